@@ -6,7 +6,7 @@ use async_trait::async_trait;
 use pollux_api::{ApiError, CheckView, ErrorCode};
 use pollux_cli::{DaemonCommands, NodeRunArgs};
 use pollux_daemon::{self as daemon, RecoverError, RunConfig, RunError, ScrubSettings, UidRange};
-use pollux_home::recovery::{RecoveryPlan, RecoveryReport, RejoinReport};
+use pollux_state_dir::recovery::{RecoveryPlan, RecoveryReport, RejoinReport};
 use pollux_wire::fault::error_chain;
 
 use crate::logging;

@@ -8,7 +8,7 @@ use std::{
 use anyhow::{Context, Result, ensure};
 use clap::Args;
 use pollux_bench::Spread;
-use pollux_chaos::views::Failover;
+use pollux_chaos::cluster::views::Failover;
 use pollux_lab::LabHost;
 use serde::Serialize;
 

@@ -6,7 +6,7 @@ use std::{
 };
 
 use anyhow::{Result, ensure};
-use pollux_chaos::views::{Cluster, Failover, Failovers};
+use pollux_chaos::cluster::views::{Cluster, Failover, Failovers};
 use pollux_lab::LabHost;
 
 use crate::testbed::BenchTestbed;

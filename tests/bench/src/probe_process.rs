@@ -9,7 +9,7 @@ use std::{
 };
 
 use anyhow::{Context, Result, anyhow, ensure};
-use pollux_chaos::probe_verdict::ProbeReports;
+use pollux_chaos::judge::probe_verdict::ProbeReports;
 use pollux_lab::LabHost;
 use pollux_probe::blackout::BlackoutReport;
 

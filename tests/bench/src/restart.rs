@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use clap::Args;
 use pollux_bench::Spread;
-use pollux_chaos::views::Failover;
+use pollux_chaos::cluster::views::Failover;
 use serde::Serialize;
 
 use crate::{

@@ -9,7 +9,7 @@ use std::{
 };
 
 use anyhow::{Context as _, Result};
-use pollux_chaos::verdict::Verdict;
+use pollux_chaos::judge::verdict::Verdict;
 use pollux_sim::{FailedSeed, FaultHits};
 use serde::{Deserialize, Serialize};
 

@@ -11,8 +11,8 @@ use std::{
 use anyhow::{Context as _, Result, ensure};
 use clap::{Parser, builder::RangedU64ValueParser};
 use pollux_chaos::{
-    guests::{GUESTS, PROTECTED_GUESTS},
-    verdict::Verdict,
+    judge::verdict::Verdict,
+    lab::guests::{GUESTS, PROTECTED_GUESTS},
 };
 use pollux_lab::NODES_MAX;
 use pollux_proof::{

@@ -4,7 +4,7 @@
 
 use std::fmt::Write as _;
 
-use pollux_chaos::{formatting::format_count, verdict::Verdict};
+use pollux_chaos::{judge::verdict::Verdict, output::formatting::format_count};
 use pollux_sim::FaultHits;
 
 use crate::{

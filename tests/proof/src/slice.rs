@@ -10,9 +10,11 @@ use std::{
 
 use anyhow::{Context as _, Result};
 use pollux_chaos::{
-    guests,
-    record::RunRecord,
-    verdict::{Finding, Verdict, judge},
+    judge::{
+        record::RunRecord,
+        verdict::{Finding, Verdict, judge},
+    },
+    lab::guests,
 };
 use pollux_qemu::kvm_usable;
 use pollux_sim::{FailedSeed, FaultHits, SimReport};
@@ -137,7 +139,7 @@ impl SliceRunner {
         signals: &mut SignalForwarder,
     ) -> Result<SliceOutcome> {
         // Use a new directory, to preserve the output of earlier runs.
-        let out = pollux_chaos::evidence::unused_dir(&self.root.join(format!("chaos-proof-{seed}")));
+        let out = pollux_chaos::output::evidence::unused_dir(&self.root.join(format!("chaos-proof-{seed}")));
         let (seed_arg, nodes_arg, time) = (seed.to_string(), nodes.to_string(), format!("{}s", time.as_secs()));
         let mut command = Command::new(self.programs.join("pollux-chaos-run"));
         command.args(["--seed", &seed_arg, "--nodes", &nodes_arg, "--for", &time]);
@@ -232,7 +234,7 @@ mod tests {
 
     #[test]
     fn lab_slice_lists_faults_and_violations() {
-        let record = include_str!("../../chaos/examples/fail.json");
+        let record = include_str!("../../../node/chaos/runner/examples/fail.json");
         let slice = lab_slice(slice(WorkKind::Lab(3), 7), &serde_json::from_str(record).unwrap());
         assert_eq!(slice.verdict, Verdict::Fail);
         let total = |count: fn(&FaultHits) -> u64| slice.faults.values().map(count).sum::<u64>();

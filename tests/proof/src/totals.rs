@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use pollux_chaos::verdict::Verdict;
+use pollux_chaos::judge::verdict::Verdict;
 use pollux_sim::{FailedSeed, FaultHits};
 
 use crate::evidence::{EvidenceEntry, FixedViolation, MachineInfo, Slice, WorkKind};

@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use pollux_chaos::{guests::MEMORY, temp_lab::TempLab};
+use pollux_chaos::lab::{guests::MEMORY, temp_lab::TempLab};
 use pollux_lab::{Cable, DaemonState, Lab, LabConfig, LabError, LabHost};
 use pollux_probe::owners::WatchedNode;
 

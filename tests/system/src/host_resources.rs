@@ -5,7 +5,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-pub use pollux_chaos::processes::{find_pids, netns, qemu_pids};
+pub use pollux_chaos::observe::processes::{find_pids, netns, qemu_pids};
 use pollux_lab::LabHost;
 
 /// Prefix of the names of the VMs' network interfaces.

@@ -43,4 +43,4 @@ pub mod volume_faults;
 pub mod wait;
 
 pub use cluster::{TestCluster, built_binary};
-pub use pollux_chaos::views;
+pub use pollux_chaos::cluster::views;

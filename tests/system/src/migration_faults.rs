@@ -6,7 +6,7 @@
 
 use std::{fs, path::PathBuf, time::Duration};
 
-pub use pollux_hooks::failpoints::Failpoint;
+pub use pollux_failpoints::failpoints::Failpoint;
 
 use crate::{
     TestCluster,

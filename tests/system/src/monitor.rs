@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use pollux_chaos::probe_verdict::ProbeReports;
+use pollux_chaos::judge::probe_verdict::ProbeReports;
 use pollux_probe::{
     instrument::Instrument,
     ledger::{Ledger, LedgerOptions, LedgerReport},

@@ -1,7 +1,7 @@
 //! A VNC viewer that keeps one connection for an entire test.
 
 use pollux_http::console::Duplex;
-use pollux_screen::{HeadlessViewer, KeyChord, Screenshot};
+use pollux_vnc::{HeadlessViewer, KeyChord, Screenshot};
 use tokio::runtime::Runtime;
 
 use crate::{

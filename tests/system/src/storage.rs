@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-pub use pollux_chaos::views::{Compared, Replica, Volume};
+pub use pollux_chaos::cluster::views::{Compared, Replica, Volume};
 use serde::Deserialize;
 
 use crate::{

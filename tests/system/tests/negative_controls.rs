@@ -3,8 +3,8 @@
 
 use std::{fs, process::Command};
 
-use pollux_chaos::{record::RunRecord, verdict::judge};
-use pollux_hooks::safeguards::Safeguard::{self, Fence, Generations, HeldOutput, Leases, Undoing};
+use pollux_chaos::judge::{record::RunRecord, verdict::judge};
+use pollux_failpoints::safeguards::Safeguard::{self, Fence, Generations, HeldOutput, Leases, Undoing};
 use pollux_system_tests::built_binary;
 
 /// Exit codes of `pollux chaos run`.

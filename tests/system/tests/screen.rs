@@ -4,7 +4,6 @@
 
 use std::{fs, path::PathBuf};
 
-use pollux_screen::Screenshot;
 use pollux_system_tests::{
     TestCluster,
     cli::exit,
@@ -13,6 +12,7 @@ use pollux_system_tests::{
     storage::POOL,
     wait::{SETTLE, wait_for},
 };
+use pollux_vnc::Screenshot;
 use serde_json::Value;
 
 /// An ISO image on n1.

@@ -8,7 +8,7 @@ use std::{
 };
 
 use pollux_api::{KeyView, UserRole};
-use pollux_trust::ApiKey;
+use pollux_auth::ApiKey;
 use rustls::{ClientConnection, StreamOwned};
 use serde_json::Value;
 
@@ -47,7 +47,7 @@ impl RemoteUser {
 
     /// Sends a request to n1 with exactly these headers. The key only serves to verify the node.
     fn send(&self, request: &str, headers: &[&str]) -> impl Read + use<> {
-        let tls = pollux_trust::client_config(self.0.parse::<ApiKey>().unwrap()).unwrap();
+        let tls = pollux_auth::client_config(self.0.parse::<ApiKey>().unwrap()).unwrap();
         let socket = TcpStream::connect(https_address("n1")).unwrap();
         socket.set_read_timeout(Some(Duration::from_secs(30))).unwrap();
         let mut stream = StreamOwned::new(ClientConnection::new(tls, "n1".try_into().unwrap()).unwrap(), socket);
@@ -137,7 +137,7 @@ fn a_removed_node_does_not_get_the_key() {
 
     // Its host keeps serving with the old certificate.
     let (tls, listener) =
-        (pollux_trust::server_config(&credential).unwrap(), std::net::TcpListener::bind(https_address("n4")).unwrap());
+        (pollux_auth::server_config(&credential).unwrap(), std::net::TcpListener::bind(https_address("n4")).unwrap());
     let (sender, requests) = std::sync::mpsc::sync_channel(64);
     std::thread::spawn(move || {
         for socket in listener.incoming() {

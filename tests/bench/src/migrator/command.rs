@@ -1,6 +1,6 @@
 //! The command line of a peer's QEMU.
 //!
-//! The machine matches Pollux's (`node/qemu/src/launch.rs`) flag for flag, including the sandbox and the shared memory
+//! The machine matches Pollux's (`node/compute/qemu/src/launch.rs`) flag for flag, including the sandbox and the shared memory
 //! file. Only its connections differ: control and console use sockets and files with a path, and the NIC uses QEMU's
 //! own TAP, as is common.
 

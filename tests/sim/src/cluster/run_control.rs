@@ -1,4 +1,4 @@
-//! Whether a model guest may run, and its brief checkpoint halts. As with QEMU (`node/agent/src/qemu/run_control.rs`),
+//! Whether a model guest may run, and its brief checkpoint halts. As with QEMU (`node/compute/agent/src/qemu/run_control.rs`),
 //! a pause waits for a halt in progress, and a guest that is being paused is never resumed.
 
 use std::sync::{Arc, Mutex as StdMutex, MutexGuard as StdMutexGuard, PoisonError};

@@ -1,4 +1,4 @@
-//! Runs a `pollux chaos run` [scenario file](pollux_chaos::scenario_file) on simulated nodes, injecting each fault into
+//! Runs a `pollux chaos run` [scenario file](pollux_chaos::scenario::scenario_file) on simulated nodes, injecting each fault into
 //! a healthy cluster.
 //!
 //! The file's limits apply in simulated time. Differences from real hosts: a paused node is only disconnected, and it
@@ -9,8 +9,9 @@
 use std::{fs, path::Path, time::Duration};
 
 use pollux_chaos::{
-    guests, record,
-    scenario_file::{FaultEntry, FaultRandomizer, FaultTarget, ScenarioFile},
+    judge::record,
+    lab::guests,
+    scenario::scenario_file::{FaultEntry, FaultRandomizer, FaultTarget, ScenarioFile},
 };
 use pollux_raft::LogFault;
 use pollux_state::{

@@ -1,0 +1,57 @@
+//! `pollux-judge`: judges the reports of `pollux-probe` for the demo chapters.
+
+use std::{
+    fs,
+    path::{Path, PathBuf},
+    process::ExitCode,
+};
+
+use anyhow::{Context as _, Result};
+use clap::Parser;
+use pollux_chaos::judge::{probe_verdict::ProbeReports, verdict::Verdict};
+use serde::de::DeserializeOwned;
+
+/// Judges a guest by its probe reports and prints the verdict.
+///
+/// Exit code: 0 PASS, 11 FAIL, 12 INCONCLUSIVE.
+#[derive(Debug, Parser)]
+#[command(name = "pollux-judge", version)]
+struct Cli {
+    /// Name of the VM.
+    vm: String,
+    /// Reports of `pollux-probe ledger`. Only the last line of each file is used.
+    #[arg(long, value_name = "FILE")]
+    ledger: Option<PathBuf>,
+    /// Reports of `pollux-probe blackout`.
+    #[arg(long, value_name = "FILE")]
+    blackout: Option<PathBuf>,
+    /// Reports of `pollux-probe owners`.
+    #[arg(long, value_name = "FILE")]
+    owners: Option<PathBuf>,
+    /// The boot ID that the guest must keep [default: reboots are allowed].
+    #[arg(long)]
+    boot: Option<String>,
+}
+
+fn main() -> ExitCode {
+    let (verdict, line) = judge(&Cli::parse())
+        .unwrap_or_else(|error| (Verdict::Inconclusive, format!("{}  {error:#}", Verdict::Inconclusive.as_str())));
+    println!("{line}");
+    ExitCode::from(verdict.exit_code())
+}
+
+fn judge(Cli { vm, ledger, blackout, owners, boot }: &Cli) -> Result<(Verdict, String)> {
+    let (ledger, datagrams, owners) =
+        (last_report(ledger.as_deref())?, last_report(blackout.as_deref())?, last_report(owners.as_deref())?);
+    let observed = ProbeReports { ledger: ledger.as_ref(), datagrams: datagrams.as_ref(), owners: owners.as_ref() };
+    let passed = || (Verdict::Pass, format!("{}  {vm} broke no rule", Verdict::Pass.as_str()));
+    Ok(observed.judge(vm, boot.as_deref()).err().unwrap_or_else(passed))
+}
+
+/// The last report of an instrument; `None`: it did not run.
+fn last_report<T: DeserializeOwned>(path: Option<&Path>) -> Result<Option<T>> {
+    let Some(path) = path else { return Ok(None) };
+    let text = fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))?;
+    let last = text.lines().next_back().unwrap_or_default();
+    serde_json::from_str(last).map(Some).with_context(|| format!("{} does not end with a report", path.display()))
+}

@@ -1,0 +1,97 @@
+//! Cluster health checks. Pure.
+
+use pollux_api::ProblemCode;
+use serde_json::json;
+
+use crate::{cluster::inventory::ClusterInventory, lab::guests::LabGuest};
+
+impl ClusterInventory {
+    /// Describes the first problem found, if any.
+    #[must_use]
+    pub fn first_problem(&self) -> Option<String> {
+        self.node_problem()
+            .or_else(|| self.guests.iter().find_map(|guest| self.vm_problem(guest)))
+            .or_else(|| self.volume_problem())
+            .or_else(|| self.pending_operation())
+    }
+
+    /// The first thing that is wrong with the nodes.
+    pub(crate) fn node_problem(&self) -> Option<String> {
+        self.clusters.iter().find_map(|cluster| {
+            let by = &cluster.answered_by;
+            let unhealthy = cluster.nodes.iter().find(|node| node.health != "alive");
+            // A lab's pools share the disk of its machine, and a tenth of that is plenty for them.
+            let problem = cluster.problems.iter().find(|problem| problem.code != ProblemCode::PoolSpaceLow);
+            let problem = problem.map(|problem| format!("{by} reports: {}", problem.what));
+            let unhealthy = unhealthy.map(|node| format!("{by} reports that {} is {}", node.name, node.health));
+            problem.or(unhealthy).or_else(|| (!cluster.quorum).then(|| format!("{by} sees no quorum")))
+        })
+    }
+
+    fn vm_problem(&self, guest: &LabGuest) -> Option<String> {
+        let Some(vm) = self.vm(guest) else { return Some(format!("there is no VM {}", guest.name)) };
+        let runs = vm.phase == "running" && vm.runtime == "running" && !vm.restarting;
+        if !runs || vm.trouble.is_some() || vm.operation.is_some() {
+            let trouble = vm.trouble.as_deref().unwrap_or("no error");
+            return Some(format!("VM {} is {} and {} ({trouble})", vm.name, vm.phase, vm.runtime));
+        }
+        vm.at_risk.then(|| format!("VM {} would not survive a host failure", vm.name))
+    }
+
+    fn volume_problem(&self) -> Option<String> {
+        self.volumes.iter().find_map(|volume| {
+            let lacking = volume.replicas.iter().find(|replica| !replica.in_sync);
+            let lacking = lacking.map(|it| format!("volume {} is not in sync in {}", volume.name, it.place));
+            lacking.or_else(|| volume.moving.is_some().then(|| format!("volume {} is migrating", volume.name)))
+        })
+    }
+
+    fn pending_operation(&self) -> Option<String> {
+        let open = self.operations.iter().find(|operation| operation.result.is_none())?;
+        Some(format!(
+            "`op list` has a {} of {} that is {}",
+            json!(open.kind).as_str().unwrap_or_default(),
+            open.vm,
+            open.phase
+        ))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{cluster::views::Problem, fixtures::healthy_cluster};
+
+    #[test]
+    fn low_pool_space_is_ignored() {
+        let first_problem = |code| {
+            let mut inventory = healthy_cluster();
+            inventory.clusters[0].problems.push(Problem::new(code, "", ""));
+            inventory.first_problem()
+        };
+        assert_eq!(first_problem(ProblemCode::PoolSpaceLow), None);
+        assert!(first_problem(ProblemCode::PoolFull).is_some());
+    }
+
+    #[test]
+    fn each_problem_is_reported() {
+        assert_eq!(healthy_cluster().first_problem(), None);
+        let first_problem = |mutate: fn(&mut ClusterInventory)| {
+            let mut inventory = healthy_cluster();
+            mutate(&mut inventory);
+            inventory.first_problem().expect("a problem")
+        };
+        assert!(first_problem(|it| it.clusters[0].nodes[1].health = "down".into()).contains("n2 is down"));
+        assert!(first_problem(|it| it.vms[1].runtime = "waiting".into()).contains("c-restart1 is running and waiting"));
+        assert!(first_problem(|it| it.vms[0].at_risk = true).contains("c-lockstep would not survive"));
+        assert!(first_problem(|it| it.volumes[0].replicas[1].in_sync = false).contains("n2:fast"));
+        assert!(first_problem(|it| drop(it.vms.pop())).contains("no VM c-none2"));
+        let mut inventory = healthy_cluster();
+        let drain = json!({
+            "id": "", "kind": "drain", "vm": "n2", "from": "", "to": "", "phase": "emptying", "blackout_ms_max": 0,
+            "cancel": false, "started": 0,
+        });
+        inventory.operations.push(serde_json::from_value(drain).unwrap());
+        assert!(inventory.first_problem().is_some_and(|why| why.contains("drain of n2")));
+    }
+}

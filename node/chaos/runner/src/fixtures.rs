@@ -1,0 +1,60 @@
+//! Test fixture: a healthy three-node cluster.
+
+use serde_json::{from_value, json};
+
+use crate::{
+    cluster::{
+        inventory::ClusterInventory,
+        views::{Cluster, Disk, Failover, Nic, Node, Replica, Secondary, Vm, Volume, secondary_on},
+    },
+    lab::guests::{GUESTS, Protection, guests, node},
+};
+
+pub(crate) fn healthy_cluster() -> ClusterInventory {
+    let alive = |number: u8| Node { name: node(number), health: "alive".into(), ..Node::default() };
+    let nodes: Vec<Node> = (1..=3).map(alive).collect();
+    let cluster =
+        Cluster { answered_by: "n1".into(), quorum: true, leader: Some("n1".into()), nodes, ..Cluster::default() };
+    let vms = GUESTS.iter().map(|guest| Vm {
+        name: guest.name.into(),
+        phase: "running".into(),
+        runtime: "running".into(),
+        node: Some(node(guest.nodes[0])),
+        protection: guest.protection.as_str().into(),
+        secondary: (guest.protection == Protection::Lockstep)
+            .then_some(Secondary { protects: true, ..secondary_on(node(2)) }),
+        nics: vec![Nic { mac: String::new(), bridge: "br0".into(), mtu: 1500, vlan: None, trunk: None }],
+        disks: vec![disk(guest.volume())],
+        ..Vm::default()
+    });
+    let volumes = GUESTS.iter().map(|guest| {
+        let replicas: Vec<Replica> = guest.nodes.iter().map(|number| replica(*number, "fast")).collect();
+        let volume = json!({
+            "id": 0, "name": guest.volume(), "size_bytes": 64 << 20, "health": "ready", "generation": 0, "version": 0,
+            "replicas": replicas, "created": 0,
+        });
+        from_value::<Volume>(volume).unwrap()
+    });
+    ClusterInventory {
+        guests: guests(GUESTS.len()),
+        clusters: vec![cluster],
+        vms: vms.collect(),
+        volumes: volumes.collect(),
+        ..ClusterInventory::default()
+    }
+}
+
+pub(crate) fn disk(volume: String) -> Disk {
+    Disk { volume, size_bytes: 0, boot: false, serial: String::new() }
+}
+
+pub(crate) fn replica(number: u8, pool: &str) -> Replica {
+    let (node, place) = (node(number), format!("{}:{pool}", node(number)));
+    let view = json!({ "id": 0, "place": place, "node": node, "state": "insync", "in_sync": true, "authority": false });
+    from_value(view).unwrap()
+}
+
+pub(crate) fn failover(vm: &str, at: u64) -> Failover {
+    let (vm, from, to) = (vm.to_owned(), node(1), node(2));
+    Failover { vm, from, to, at, outage_ms: 1_160, noticed_ms: 400, decided_ms: 700, started_ms: 60, heard_ms: None }
+}

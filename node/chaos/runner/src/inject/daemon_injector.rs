@@ -1,0 +1,204 @@
+//! Fault injection by the daemons themselves, as on real hosts. The lab restarts a killed daemon, as systemd would, and
+//! injects the faults that daemons cannot.
+
+use std::time::{Duration, Instant};
+
+use pollux_api::{
+    AbortFaults, AllowFaults, ApiError, ChaosView, FaultKind, FaultWay, FaultyStorage, InjectFault, PermissionView,
+};
+use pollux_http::client::Client;
+use pollux_lab::{Cable, DaemonState, LabHost};
+use pollux_state::chaos::{self, ALLOWED_MS_MAX, FAULTS_MAX};
+use tokio::{runtime, time};
+
+use crate::{
+    cluster::{inventory::EXTRA_VOLUME, views::Vm},
+    inject::injector::{InjectError, Injector, LabInjector},
+    lab::guests::{GUESTS, node},
+    observe::fdb_monitor::now_ms,
+    scenario::fault::Fault,
+};
+
+/// The operator name recorded in the log.
+pub(crate) const OPERATOR: &str = "pollux chaos run";
+/// Validity of a permission beyond the end of a fault, in milliseconds: the fault begins later than it is asked for.
+const PERMISSION_MARGIN_MS: u64 = 60_000;
+/// Timeout for a fault to start. The previous one must end in the log first, and a failed leader must be replaced.
+const START_TIMEOUT: Duration = Duration::from_secs(60);
+/// Timeout for a daemon to exit or pause.
+const EFFECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// Interval between polls.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Requests faults through an unaffected daemon.
+#[derive(Clone, Copy, Debug)]
+pub struct DaemonInjector<'a> {
+    /// The fallback injector.
+    pub lab: LabInjector<'a>,
+}
+
+impl Injector for DaemonInjector<'_> {
+    fn begin(&self, fault: &Fault) -> Result<(), InjectError> {
+        let Some(request) = to_request(fault, self.lab.vms) else { return self.lab.begin(fault) };
+        let sent = self.send(fault, &InjectFault { accept: self.accepted_names(), ..request });
+        sent.and_then(|()| self.wait_for_effect(fault)).inspect_err(|_| {
+            // The daemon may have died all the same, and nobody else starts it again.
+            if matches!(fault, Fault::Kill { .. }) {
+                drop(self.lab.end(fault));
+            }
+        })
+    }
+
+    fn end(&self, fault: &Fault) -> Result<(), InjectError> {
+        match *fault {
+            // These end by themselves, and the next one waits until the log knows of that.
+            Fault::Pause { with_guests: false, .. }
+            | Fault::Cut { .. }
+            | Fault::KillVm { .. }
+            | Fault::Internal { .. } => Ok(()),
+            Fault::Kill { .. } | Fault::Pause { with_guests: true, .. } | Fault::Restart { .. } => self.lab.end(fault),
+        }
+    }
+}
+
+impl DaemonInjector<'_> {
+    /// Names that match every problem in the lab. It was just healthy, and concurrent operator jobs are intended.
+    fn accepted_names(&self) -> Vec<String> {
+        let nodes = self.lab.testbed.nodes.hosts().iter().map(|host| host.name().to_owned());
+        let guests = self.lab.testbed.guests.iter().flat_map(|guest| [guest.name.to_owned(), guest.volume()]);
+        nodes.chain(guests).chain([EXTRA_VOLUME.to_owned()]).collect()
+    }
+
+    fn send(&self, fault: &Fault, request: &InjectFault) -> Result<(), InjectError> {
+        let spared = self.lab.testbed.nodes.hosts().iter().find(|host| !fault.touches(host.name()));
+        let socket = spared.and_then(LabHost::socket).ok_or(InjectError::NoRelay)?;
+        let runtime = runtime::Builder::new_current_thread().enable_all().build().map_err(InjectError::Runtime)?;
+        let client = Client::new(socket);
+        let begun = runtime.block_on(async { time::timeout(START_TIMEOUT, inject(&client, request)).await });
+        Ok(begun.map_err(|_| InjectError::Timeout(START_TIMEOUT))??)
+    }
+
+    /// Waits until the target daemon shows the fault. Most kinds cannot be verified from outside.
+    fn wait_for_effect(&self, fault: &Fault) -> Result<(), InjectError> {
+        let shows = |daemon: DaemonState| match fault {
+            Fault::Kill { .. } => daemon == DaemonState::Stopped,
+            Fault::Pause { .. } => matches!(daemon, DaemonState::Paused { .. }),
+            Fault::Cut { .. } | Fault::KillVm { .. } | Fault::Restart { .. } | Fault::Internal { .. } => true,
+        };
+        let started = Instant::now();
+        while started.elapsed() < EFFECT_TIMEOUT {
+            let nodes = self.lab.testbed.lab.status()?.nodes;
+            if nodes.iter().filter(|node| fault.touches(&node.name)).all(|node| shows(node.daemon)) {
+                return Ok(());
+            }
+            std::thread::sleep(POLL_INTERVAL);
+        }
+        Err(InjectError::NoEffect)
+    }
+}
+
+/// The API request for a fault, or `None` if a daemon cannot inject it.
+fn to_request(fault: &Fault, vms: &[Vm]) -> Option<InjectFault> {
+    let (victim, kind, other, way) = match *fault {
+        Fault::Kill { node, .. } => (node, FaultKind::Kill, None, FaultWay::Both),
+        Fault::Pause { node, with_guests: false, .. } => (node, FaultKind::Pause, None, FaultWay::Both),
+        Fault::Cut { cable, .. } => match cable {
+            Cable::All(node) => (node, FaultKind::Cut, None, FaultWay::Both),
+            Cable::Between(node, other) => (node, FaultKind::Cut, Some(other), FaultWay::Both),
+            Cable::OneWay { from, to } => (from, FaultKind::Cut, Some(to), FaultWay::Out),
+        },
+        Fault::Internal { node, kind, .. } => (node, to_api_kind(kind), None, FaultWay::Both),
+        Fault::KillVm { guest, copy } => {
+            let name = GUESTS[guest].name;
+            let secondary =
+                || vms.iter().find(|vm| vm.name == name)?.secondary.as_ref().map(|secondary| secondary.node.clone());
+            return Some(InjectFault { node: copy.then(secondary).flatten(), ..InjectFault::kill_vm(name) });
+        }
+        Fault::Pause { with_guests: true, .. } | Fault::Restart { .. } => return None,
+    };
+    let (peers, for_ms) = (other.into_iter().map(node).collect(), u64::try_from(fault.duration().as_millis()).ok()?);
+    let storage = storage(matches!(fault, Fault::Internal { of_log: true, .. }));
+    Some(InjectFault { peers, way, storage, restarted_by_caller: true, ..InjectFault::new(node(victim), kind, for_ms) })
+}
+
+/// The target of a storage fault.
+pub(crate) const fn storage(of_log: bool) -> FaultyStorage {
+    if of_log { FaultyStorage::Log } else { FaultyStorage::Pools }
+}
+
+/// Converts a fault kind to the API type.
+#[must_use]
+pub const fn to_api_kind(kind: chaos::FaultKind) -> FaultKind {
+    match kind {
+        chaos::FaultKind::Kill => FaultKind::Kill,
+        chaos::FaultKind::KillVm => FaultKind::KillVm,
+        chaos::FaultKind::Pause => FaultKind::Pause,
+        chaos::FaultKind::Restart => FaultKind::Restart,
+        chaos::FaultKind::Cut => FaultKind::Cut,
+        chaos::FaultKind::Slow => FaultKind::Slow,
+        chaos::FaultKind::Lose => FaultKind::Lose,
+        chaos::FaultKind::Full => FaultKind::Full,
+        chaos::FaultKind::IoError => FaultKind::IoError,
+        chaos::FaultKind::IoSlow => FaultKind::IoSlow,
+        chaos::FaultKind::Clock => FaultKind::Clock,
+        chaos::FaultKind::Reset => FaultKind::Reset,
+    }
+}
+
+/// Requests a fault once the previous one has ended in the log and a permission exists.
+async fn inject(client: &Client, request: &InjectFault) -> Result<(), ApiError> {
+    let permission = loop {
+        let ChaosView { permission, fault } = client.chaos().await?;
+        if fault.is_none() {
+            break permission;
+        }
+        time::sleep(POLL_INTERVAL).await;
+    };
+    let until = now_ms().saturating_add(request.for_ms).saturating_add(PERMISSION_MARGIN_MS);
+    let covers = |it: &PermissionView| it.left > 0 && it.until > until;
+    if !permission.as_ref().is_some_and(covers) {
+        let operator = OPERATOR.to_owned();
+        if permission.is_some() {
+            client.abort_faults(&AbortFaults { operator: operator.clone() }).await?;
+        }
+        let (for_s, at_most) = (ALLOWED_MS_MAX / 1_000, FAULTS_MAX);
+        client.allow_faults(&AllowFaults { for_s, operator, at_most, ..AllowFaults::default() }).await?;
+    }
+    client.inject_fault(request).await.map(drop)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fixtures::healthy_cluster;
+
+    const DURATION: Duration = Duration::from_secs(4);
+
+    #[test]
+    fn link_is_cut_at_one_end() {
+        let cut = |cable| {
+            to_request(&Fault::Cut { cable, duration: DURATION }, &[]).map(|it| (it.node, it.peers, it.way, it.for_ms))
+        };
+        assert_eq!(cut(Cable::All(2)), Some((Some(node(2)), vec![], FaultWay::Both, 4_000)));
+        assert_eq!(cut(Cable::Between(1, 3)), Some((Some(node(1)), vec![node(3)], FaultWay::Both, 4_000)));
+        assert_eq!(cut(Cable::OneWay { from: 3, to: 1 }), Some((Some(node(3)), vec![node(1)], FaultWay::Out, 4_000)));
+    }
+
+    #[test]
+    fn kill_vm_targets_primary_or_secondary() {
+        let killed =
+            |copy| to_request(&Fault::KillVm { guest: 0, copy }, &healthy_cluster().vms).map(|it| (it.node, it.vm));
+        assert_eq!(killed(false), Some((None, Some("c-lockstep".into()))));
+        assert_eq!(killed(true), Some((Some(node(2)), Some("c-lockstep".into()))));
+    }
+
+    #[test]
+    fn unsupported_faults_fall_back_to_lab() {
+        let pause = |with_guests| Fault::Pause { node: 1, with_guests, duration: DURATION };
+        assert!(to_request(&pause(false), &[]).is_some_and(|it| it.fault == FaultKind::Pause));
+        assert!(to_request(&Fault::Kill { node: 1, duration: DURATION }, &[]).is_some_and(|it| it.restarted_by_caller));
+        for fault in [pause(true), Fault::Restart { node: 1 }] {
+            assert_eq!(to_request(&fault, &[]), None, "{fault:?}");
+        }
+    }
+}

@@ -1,0 +1,153 @@
+//! Injects one fault into a lab, and ends it.
+
+use std::time::{Duration, Instant};
+
+use crate::{
+    cluster::inventory::ClusterInventory,
+    inject::{
+        daemon_injector::DaemonInjector,
+        injector::{Injector, LabInjector},
+    },
+    interrupt::Interrupt,
+    judge::pre_fault::PreFaultState,
+    lab::testbed::ChaosTestbed,
+    observe::workload::STEP_INTERVAL,
+    output::journal::Journal,
+    scenario::fault::Fault,
+};
+
+/// How long to look for the QEMU of a guest that may be between two machines.
+const FIND_QEMU_TIMEOUT: Duration = Duration::from_secs(30);
+/// Interval between attempts.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// A secondary takes over within this time of the last poll before the fault.
+const TAKEOVER_WINDOW: Duration = Duration::from_secs(5);
+
+/// The outcome of a fault.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum InjectionOutcome {
+    /// It took effect and has ended.
+    Completed,
+    /// It did not take effect.
+    Missed(String),
+    /// It took effect, and its target does not come back.
+    Stuck(String),
+}
+
+/// An injected fault.
+#[derive(Clone, Debug)]
+pub struct Injection {
+    /// Its outcome.
+    pub outcome: InjectionOutcome,
+    /// Each guest right before it, in their order.
+    pub pre_fault: Vec<PreFaultState>,
+    /// The window in which other actions may have changed its effect on a guest, relative to the start of the run.
+    pub window: (Duration, Duration),
+}
+
+/// Records the guests' state, injects the fault, waits for its duration and ends it.
+#[must_use]
+pub fn inject(
+    testbed: &ChaosTestbed,
+    fault: &Fault,
+    before: &ClusterInventory,
+    journal: &Journal,
+    interrupt: &Interrupt,
+) -> Injection {
+    burst_writes(testbed, fault, before, interrupt);
+    let started = Instant::now();
+    loop {
+        let from = journal.now();
+        let vms = testbed.nodes.vms().unwrap_or_else(|| before.vms.clone());
+        journal.note(&format!("{} begins", fault.text()));
+        let lab = LabInjector { testbed, vms: &vms };
+        let daemons = DaemonInjector { lab };
+        // Daemons take a moment to agree on a fault. One from outside comes in the middle of an operator's work.
+        let from_outside = testbed.is_busy && !matches!(fault, Fault::Internal { .. });
+        let injector: &dyn Injector = if from_outside { &lab } else { &daemons };
+        let outcome = apply_fault(injector, fault, interrupt);
+        journal.note(&format!("{} ended: {outcome:?}", fault.text()));
+        let retry = matches!((fault, &outcome), (Fault::KillVm { .. }, InjectionOutcome::Missed(_)));
+        if !retry || started.elapsed() > FIND_QEMU_TIMEOUT || interrupt.is_set() {
+            // A dead host affects only the guests that it had; an unresponsive one may still receive a migration.
+            let until = if fault.isolates_node() { journal.now() } else { from + TAKEOVER_WINDOW };
+            return Injection { outcome, pre_fault: PreFaultState::all(testbed.guests, &vms), window: (from, until) };
+        }
+        interrupt.sleep(RETRY_INTERVAL);
+    }
+}
+
+/// Starts a write burst in the targeted guests. Only writes in flight can be torn or lost, and normally there are few.
+fn burst_writes(testbed: &ChaosTestbed, fault: &Fault, before: &ClusterInventory, interrupt: &Interrupt) {
+    let states = PreFaultState::all(testbed.guests, &before.vms);
+    for (guest, (state, monitor)) in states.iter().zip(&testbed.monitors).enumerate() {
+        if fault.hits(guest, &state.node) {
+            monitor.burst_writes();
+        }
+    }
+    interrupt.sleep(STEP_INTERVAL);
+}
+
+/// Starts a fault, and ends it after its duration or on interrupt.
+fn apply_fault(injector: &dyn Injector, fault: &Fault, interrupt: &Interrupt) -> InjectionOutcome {
+    if let Err(error) = injector.begin(fault) {
+        return InjectionOutcome::Missed(error.to_string());
+    }
+    interrupt.sleep(fault.duration());
+    injector
+        .end(fault)
+        .map_or_else(|error| InjectionOutcome::Stuck(error.to_string()), |()| InjectionOutcome::Completed)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::RefCell;
+
+    use super::*;
+    use crate::inject::injector::InjectError;
+
+    /// Records its calls.
+    #[derive(Default)]
+    struct MockInjector {
+        calls: RefCell<Vec<&'static str>>,
+        does_not_begin: bool,
+        does_not_end: bool,
+    }
+
+    impl MockInjector {
+        fn note(&self, what: &'static str, fails: bool) -> Result<(), InjectError> {
+            self.calls.borrow_mut().push(what);
+            if fails { Err(std::io::Error::other(format!("it does not {what}")).into()) } else { Ok(()) }
+        }
+    }
+
+    impl Injector for MockInjector {
+        fn begin(&self, _: &Fault) -> Result<(), InjectError> {
+            self.note("begin", self.does_not_begin)
+        }
+
+        fn end(&self, _: &Fault) -> Result<(), InjectError> {
+            self.note("end", self.does_not_end)
+        }
+    }
+
+    #[test]
+    fn only_a_started_fault_is_ended() {
+        let fault = Fault::Kill { node: 1, duration: Duration::ZERO };
+        let inflicted = |injector: MockInjector| {
+            let outcome = apply_fault(&injector, &fault, &Interrupt::default());
+            (outcome, injector.calls.into_inner())
+        };
+        assert_eq!(inflicted(MockInjector::default()), (InjectionOutcome::Completed, vec!["begin", "end"]));
+        let missed = InjectionOutcome::Missed("it does not begin".into());
+        assert_eq!(
+            inflicted(MockInjector { does_not_begin: true, ..MockInjector::default() }),
+            (missed, vec!["begin"])
+        );
+        let stuck = InjectionOutcome::Stuck("it does not end".into());
+        assert_eq!(
+            inflicted(MockInjector { does_not_end: true, ..MockInjector::default() }),
+            (stuck, vec!["begin", "end"])
+        );
+    }
+}

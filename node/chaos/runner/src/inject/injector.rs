@@ -1,0 +1,144 @@
+//! The fault injector trait, and its implementation for labs.
+
+use std::{fs, io, time::Duration};
+
+use nix::{
+    sys::signal::{Signal, kill},
+    unistd::Pid,
+};
+use pollux_api::ApiError;
+use pollux_lab::{DaemonState, LabError};
+use pollux_state::chaos::FaultKind;
+use pollux_wire::fault::error_chain;
+
+use crate::{
+    cluster::views::Vm,
+    lab::{
+        guests::{GUESTS, node},
+        testbed::ChaosTestbed,
+    },
+    observe::processes,
+    scenario::fault::Fault,
+};
+
+/// A fault did not begin, or did not end.
+#[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages document the variants")]
+pub enum InjectError {
+    #[error("{}", error_chain(.0))]
+    Lab(#[from] LabError),
+    #[error(transparent)]
+    Api(#[from] ApiError),
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    #[error(transparent)]
+    Kill(#[from] nix::Error),
+    #[error("cannot start the runtime: {0}")]
+    Runtime(#[source] io::Error),
+    #[error("only a daemon can inject `{0}`")]
+    NeedsDaemon(FaultKind),
+    #[error("no unaffected node can relay it")]
+    NoRelay,
+    #[error("it did not start within {} s", .0.as_secs())]
+    Timeout(Duration),
+    #[error("its daemon is still running")]
+    NoEffect,
+    #[error("the daemon of {0} did not pause")]
+    NotPaused(String),
+    #[error("{0} is not running")]
+    VmNotRunning(&'static str),
+    #[error("{0} has no QEMU there")]
+    NoInstance(&'static str),
+    #[error("there is no {0}")]
+    UnknownNode(String),
+    #[error("{node} has no QEMU process for {vm}")]
+    NoQemu { node: String, vm: &'static str },
+}
+
+/// Injects faults into a cluster.
+pub trait Injector {
+    /// Starts a fault. It is in effect when this returns.
+    ///
+    /// # Errors
+    /// It did not take effect.
+    fn begin(&self, fault: &Fault) -> Result<(), InjectError>;
+
+    /// Ends a fault that has begun, unless it has ended by itself.
+    ///
+    /// # Errors
+    /// The victim does not come back, for this reason.
+    fn end(&self, fault: &Fault) -> Result<(), InjectError>;
+}
+
+/// Injects faults into a lab from outside.
+#[derive(Clone, Copy, Debug)]
+pub struct LabInjector<'a> {
+    /// The lab.
+    pub testbed: &'a ChaosTestbed,
+    /// Its VMs, as they were right before.
+    pub vms: &'a [Vm],
+}
+
+impl Injector for LabInjector<'_> {
+    fn begin(&self, fault: &Fault) -> Result<(), InjectError> {
+        let lab = &self.testbed.lab;
+        match *fault {
+            // It returns when the daemon is gone.
+            Fault::Kill { node: number, .. } => Ok(lab.kill(&node(number))?),
+            Fault::Pause { node: number, with_guests, .. } => {
+                lab.pause(&node(number), with_guests)?;
+                // Nothing else would resume a daemon that pauses late.
+                self.check_paused(&node(number)).inspect_err(|_| drop(lab.resume(&node(number))))
+            }
+            Fault::Cut { cable, .. } => Ok(lab.cut(cable).map(drop)?),
+            Fault::KillVm { guest, copy } => self.kill_qemu(GUESTS[guest].name, copy),
+            // The restart happens when the fault is ended.
+            Fault::Restart { .. } => Ok(()),
+            Fault::Internal { kind, .. } => Err(InjectError::NeedsDaemon(kind)),
+        }
+    }
+
+    fn end(&self, fault: &Fault) -> Result<(), InjectError> {
+        let lab = &self.testbed.lab;
+        let ended = match *fault {
+            Fault::Kill { node: number, .. } => lab.start(&node(number)),
+            Fault::Pause { node: number, .. } => lab.resume(&node(number)),
+            Fault::Cut { .. } => lab.heal(None).map(drop),
+            Fault::KillVm { .. } | Fault::Internal { .. } => Ok(()),
+            Fault::Restart { node: number } => lab.restart(&node(number)),
+        };
+        match ended {
+            // The wait for recovery covers a slow daemon.
+            Ok(()) | Err(LabError::Timeout { .. }) => Ok(()),
+            Err(error) => Err(error.into()),
+        }
+    }
+}
+
+impl LabInjector<'_> {
+    fn check_paused(&self, name: &str) -> Result<(), InjectError> {
+        let nodes = self.testbed.lab.status()?.nodes;
+        let is_paused = |daemon| matches!(daemon, DaemonState::Paused { .. });
+        let paused = nodes.iter().any(|node| node.name == name && is_paused(node.daemon));
+        if paused { Ok(()) } else { Err(InjectError::NotPaused(name.to_owned())) }
+    }
+
+    /// Kills a VM's primary QEMU, or its standby.
+    fn kill_qemu(&self, name: &'static str, copy: bool) -> Result<(), InjectError> {
+        let vm = self.vms.iter().find(|vm| vm.name == name && vm.runtime == "running");
+        let vm = vm.ok_or(InjectError::VmNotRunning(name))?;
+        let secondary = vm.secondary.as_ref().map(|secondary| secondary.node.as_str());
+        let on = if copy { secondary } else { vm.node.as_deref() };
+        let on = on.ok_or(InjectError::NoInstance(name))?;
+        let host = self.testbed.nodes.hosts().iter().find(|host| host.name() == on);
+        let host = host.ok_or_else(|| InjectError::UnknownNode(on.to_owned()))?;
+        let wanted = format!("guest={name}");
+        let is_target = |process: &i32| {
+            let line = fs::read(format!("/proc/{process}/cmdline")).unwrap_or_default();
+            line.split(|byte| *byte == 0).any(|word| word == wanted.as_bytes())
+        };
+        let found = processes::qemu_pids(host)?.into_iter().find(is_target);
+        let process = found.ok_or_else(|| InjectError::NoQemu { node: on.to_owned(), vm: name })?;
+        Ok(kill(Pid::from_raw(process), Signal::SIGKILL)?)
+    }
+}

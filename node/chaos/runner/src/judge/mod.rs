@@ -1,0 +1,10 @@
+//! Turns observations into a record, and the record into a verdict.
+
+pub mod effects;
+pub mod operator_actions;
+pub mod outage;
+pub mod pre_fault;
+pub mod probe_verdict;
+pub mod record;
+pub(crate) mod recorder;
+pub mod verdict;

@@ -1,0 +1,113 @@
+//! Each guest's node and protection just before a fault, and the effects that the fault is allowed to have. Pure.
+
+use pollux_state::chaos::FaultKind;
+
+use crate::{
+    cluster::views::{Secondary, Vm},
+    judge::operator_actions::OperatorImpact,
+    lab::guests::{LabGuest, Protection},
+};
+
+/// The state of one guest just before a fault.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PreFaultState {
+    /// The node that ran it; empty: none did.
+    pub node: String,
+    /// The wanted protection, which an operator may have changed for a while.
+    pub protection: Protection,
+    /// Its lockstep secondary was fully synced and could take over.
+    pub paired: bool,
+}
+
+impl PreFaultState {
+    /// The state of each of these guests, in order.
+    #[must_use]
+    pub fn all(guests: &[LabGuest], vms: &[Vm]) -> Vec<Self> {
+        let none = Vm::default();
+        guests.iter().map(|guest| Self::from_vm(vms.iter().find(|vm| vm.name == guest.name).unwrap_or(&none))).collect()
+    }
+
+    /// The state of one VM.
+    #[must_use]
+    pub fn from_vm(vm: &Vm) -> Self {
+        let protection = match vm.protection.as_str() {
+            "lockstep" => Protection::Lockstep,
+            "restart" => Protection::Restart,
+            _ => Protection::None,
+        };
+        // A secondary that is leaving without a successor may go at any moment.
+        let stays = |secondary: &Secondary| secondary.protects && (!secondary.leaves || secondary.successor.is_some());
+        Self { node: vm.node.clone().unwrap_or_default(), protection, paired: vm.secondary.as_ref().is_some_and(stays) }
+    }
+
+    /// The protection that it had all the time, and the reason why that was less than wanted.
+    #[must_use]
+    pub fn effective_protection(&self, impact: OperatorImpact) -> (Protection, Option<&'static str>) {
+        let OperatorImpact { restarts, migrates, moves_replica, reprotects, .. } = impact;
+        let reprotects = reprotects || moves_replica;
+        match self.protection {
+            _ if restarts => (Protection::None, Some("an operator restarted it")),
+            Protection::Lockstep if self.can_fail_over(impact) => (Protection::Lockstep, None),
+            Protection::Lockstep if migrates && reprotects => {
+                (Protection::Restart, Some("its protection was changing"))
+            }
+            Protection::Lockstep if migrates => (Protection::Restart, Some("it was migrating")),
+            Protection::Lockstep if reprotects => (Protection::None, Some("its protection was changing")),
+            Protection::Lockstep => (Protection::Restart, Some("it was not protected yet")),
+            Protection::Restart if reprotects => (Protection::None, Some("its protection was changing")),
+            Protection::Restart | Protection::None => (self.protection, None),
+        }
+    }
+
+    /// True if this fault kind or an operator justifies a reboot. `is_hit`: the fault targeted the VM or its node.
+    #[must_use]
+    pub fn may_boot(&self, kind: FaultKind, is_hit: bool, impact: OperatorImpact) -> bool {
+        let OperatorImpact { restarts, migrates, moves_replica, reprotects, .. } = impact;
+        let was_there = is_hit || migrates;
+        // Only these are started elsewhere while their host may live.
+        let is_started_elsewhere = self.protection != Protection::None || reprotects || moves_replica;
+        let boots = match kind {
+            FaultKind::Kill | FaultKind::Reset => was_there,
+            // The fault was done to the VM itself.
+            FaultKind::KillVm => is_hit,
+            FaultKind::Pause | FaultKind::Cut => was_there && is_started_elsewhere,
+            // A daemon that restarts leaves its guests to the next one.
+            FaultKind::Restart
+            | FaultKind::Slow
+            | FaultKind::Lose
+            | FaultKind::Full
+            | FaultKind::IoError
+            | FaultKind::IoSlow
+            | FaultKind::Clock => false,
+        };
+        restarts || boots && !self.can_fail_over(impact)
+    }
+
+    /// True if its secondary would take over.
+    #[must_use]
+    pub fn can_fail_over(&self, impact: OperatorImpact) -> bool {
+        self.paired && !impact.reprotects
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{fixtures::healthy_cluster, lab::guests::GUESTS};
+
+    #[test]
+    fn only_synced_secondary_counts_as_paired() {
+        let paired = |mutate: fn(&mut Vm)| {
+            let mut vms = healthy_cluster().vms;
+            mutate(&mut vms[0]);
+            PreFaultState::all(&GUESTS, &vms)[0].paired
+        };
+        assert!(paired(|_| ()));
+        assert!(!paired(|vm| vm.secondary = None));
+        assert!(!paired(|vm| vm.secondary = Some(crate::cluster::views::secondary_on("n2".into()))));
+        assert!(paired(|vm| vm.operation = Some("a move".into())));
+        assert!(!paired(|vm| vm.secondary.iter_mut().for_each(|secondary| secondary.leaves = true)));
+        let all = PreFaultState::all(&GUESTS, &healthy_cluster().vms);
+        assert_eq!((all[1].node.as_str(), all[1].protection, all[1].paired), ("n2", Protection::Restart, false));
+    }
+}

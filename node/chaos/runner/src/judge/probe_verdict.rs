@@ -1,0 +1,154 @@
+//! Applies the [verdict](crate::judge::verdict) to the probe reports of one guest. Pure.
+//!
+//! System tests, benchmarks and demo chapters inject their own faults, and are judged here by the same rules as a run.
+
+use pollux_probe::{blackout::BlackoutReport, ledger::LedgerReport, owners::OwnersReport};
+
+use crate::{
+    judge::{
+        record::{OrderCheck, OwnerCheck, RoundRecord, RunRecord, VmEffect},
+        verdict::{Verdict, VerdictRule, judge_by},
+    },
+    lab::guests::Protection,
+};
+
+/// The reports of those instruments that ran.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct ProbeReports<'a> {
+    /// Requests over TCP.
+    pub ledger: Option<&'a LedgerReport>,
+    /// Datagrams.
+    pub datagrams: Option<&'a BlackoutReport>,
+    /// The nodes that emitted its frames.
+    pub owners: Option<&'a OwnersReport>,
+}
+
+impl ProbeReports<'_> {
+    /// Judges a guest that had to keep the boot ID `boot`; `None` allows reboots.
+    ///
+    /// # Errors
+    /// The verdict is not PASS. The text has the verdict and its reasons.
+    pub fn judge(&self, vm: &str, boot: Option<&str>) -> Result<(), (Verdict, String)> {
+        let round =
+            RoundRecord { effects: vec![self.effect(vm, boot)], open: self.idle_probes(), ..RoundRecord::default() };
+        let rules =
+            [VerdictRule::OneOwner, VerdictRule::NothingLost, VerdictRule::NoUnexpectedReboot, VerdictRule::ChecksMade];
+        let judgement = judge_by(&rules, &RunRecord { rounds: vec![round], ..RunRecord::default() });
+        let reasons: Vec<String> = judgement.findings.into_iter().map(|finding| finding.what).collect();
+        match judgement.verdict {
+            Verdict::Pass => Ok(()),
+            verdict @ (Verdict::Inconclusive | Verdict::Fail) => {
+                Err((verdict, format!("{}  {}", verdict.as_str(), reasons.join("; "))))
+            }
+        }
+    }
+
+    /// Evidence of a second running instance of the guest, if any.
+    #[must_use]
+    pub fn split_brain(&self) -> Option<String> {
+        let (late, older) = self.datagrams.map_or((0, 0), |it| (it.late, it.counter_regressions));
+        let emitters = self.owners.map_or(0, |it| it.owners_max);
+        let evidence = [
+            (emitters > 1).then(|| format!("{emitters} nodes emitted its frames")),
+            (late > 0).then(|| format!("an earlier boot responded to {late} probes after the next one had started")),
+            (older > 0).then(|| format!("{older} responses came from stale memory of the same boot")),
+        ];
+        evidence.into_iter().flatten().next()
+    }
+
+    fn effect(&self, vm: &str, boot: Option<&str>) -> VmEffect {
+        let of_ledger = self.ledger.into_iter().flat_map(|it| &it.boot_ids);
+        let mut others: Vec<&String> =
+            of_ledger.chain(self.datagrams.into_iter().flat_map(|it| &it.boot_ids)).collect();
+        others.retain(|seen| Some(seen.as_str()) != boot);
+        others.sort_unstable();
+        others.dedup();
+        VmEffect {
+            vm: vm.to_owned(),
+            protection: Protection::None,
+            excuse: None,
+            hit: true,
+            owners: self.split_brain().map_or(OwnerCheck::One, OwnerCheck::Two),
+            stays: Vec::new(),
+            answers: self.ledger.map(|it| it.acked),
+            lost: self.ledger.filter(|_| boot.is_some()).map(describe_losses).unwrap_or_default(),
+            order: OrderCheck::default(),
+            boots: u32::try_from(others.len()).unwrap_or(u32::MAX),
+            may_boot: boot.is_none(),
+            silence: None,
+        }
+    }
+
+    /// Instruments that saw nothing, and so could not have seen a broken rule.
+    fn idle_probes(&self) -> Vec<String> {
+        let none = self.ledger.is_none() && self.datagrams.is_none() && self.owners.is_none();
+        let idle = [
+            (none, "no probe ran"),
+            (self.ledger.is_some_and(|it| it.acked == 0), "no request was acknowledged"),
+            (self.datagrams.is_some_and(|it| it.answered == 0), "no datagram was answered"),
+            (self.owners.is_some_and(|it| it.owners_max == 0), "no node emitted a frame"),
+        ];
+        idle.into_iter().filter(|(is_idle, _)| *is_idle).map(|(_, what)| what.to_owned()).collect()
+    }
+}
+
+/// A message for each kind of loss within one boot of a guest.
+#[must_use]
+pub fn describe_losses(ledger: &LedgerReport) -> Vec<String> {
+    let kinds = [
+        (ledger.lost_acks.max(ledger.regressions), "acknowledged requests were lost"),
+        (ledger.unverified, "acknowledged requests could not be read back"),
+        (ledger.tcp_resets, "of its connections broke"),
+    ];
+    kinds.into_iter().filter(|(count, _)| *count > 0).map(|(count, what)| format!("{count} {what}")).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    type Reports = (LedgerReport, BlackoutReport, OwnersReport);
+
+    /// The verdict on healthy reports with one change applied.
+    fn judge_with(boot: Option<&str>, mutate: fn(&mut Reports)) -> String {
+        let mut reports = (
+            LedgerReport { acked: 9, boot_ids: ["b1".to_owned()].into(), ..LedgerReport::default() },
+            BlackoutReport { answered: 9, boot_ids: ["b1".to_owned()].into(), ..BlackoutReport::default() },
+            OwnersReport { owners_max: 1, ..OwnersReport::default() },
+        );
+        mutate(&mut reports);
+        let observed = ProbeReports { ledger: Some(&reports.0), datagrams: Some(&reports.1), owners: Some(&reports.2) };
+        observed.judge("web", boot).map_or_else(|(_, why)| why, |()| "PASS".to_owned())
+    }
+
+    #[test]
+    fn each_instrument_can_break_a_rule() {
+        let stays = |mutate| judge_with(Some("b1"), mutate);
+        assert_eq!(stays(|_| ()), "PASS");
+        assert_eq!(stays(|it| it.0.lost_acks = 2), "FAIL  web: 2 acknowledged requests were lost");
+        assert_eq!(stays(|it| it.0.regressions = 1), "FAIL  web: 1 acknowledged requests were lost");
+        assert_eq!(stays(|it| it.0.unverified = 3), "FAIL  web: 3 acknowledged requests could not be read back");
+        assert_eq!(stays(|it| it.0.tcp_resets = 1), "FAIL  web: 1 of its connections broke");
+        assert_eq!(stays(|it| it.0.boot_ids = ["b2".into()].into()), "FAIL  web rebooted unexpectedly");
+        assert_eq!(stays(|it| it.1.boot_ids = ["b2".into()].into()), "FAIL  web rebooted unexpectedly");
+        assert!(stays(|it| it.1.counter_regressions = 4).starts_with("FAIL  web had a split brain: 4 responses"));
+        assert_eq!(stays(|it| it.2.owners_max = 2), "FAIL  web had a split brain: 2 nodes emitted its frames");
+    }
+
+    #[test]
+    fn allowed_reboot_excuses_losses_but_not_split_brain() {
+        assert_eq!(judge_with(None, |it| it.0.lost_acks = 2), "PASS");
+        assert!(judge_with(None, |it| it.1.late = 2).starts_with("FAIL  web had a split brain: an earlier boot"));
+    }
+
+    #[test]
+    fn idle_instrument_is_inconclusive() {
+        assert_eq!(judge_with(Some("b1"), |it| it.0.acked = 0), "INCONCLUSIVE  no request was acknowledged");
+        assert_eq!(judge_with(Some("b1"), |it| it.1.answered = 0), "INCONCLUSIVE  no datagram was answered");
+        assert_eq!(judge_with(None, |it| it.2.owners_max = 0), "INCONCLUSIVE  no node emitted a frame");
+        assert_eq!(
+            ProbeReports::default().judge("web", None).map_err(|(verdict, _)| verdict),
+            Err(Verdict::Inconclusive)
+        );
+    }
+}

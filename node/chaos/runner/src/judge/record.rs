@@ -1,0 +1,222 @@
+//! The record of a run: the input to the verdict and the reports. Pure.
+//!
+//! It is saved as JSON, so that both can be regenerated without another run. Times are relative to the start of the run
+//! unless stated otherwise. Fields missing from an older record take their defaults.
+
+use serde::{Deserialize, Serialize};
+
+use crate::lab::guests::Protection;
+
+/// All observations of a run.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct RunRecord {
+    /// Version of the program.
+    pub version: String,
+    /// Place of the run, such as `a lab of 3 nodes`.
+    pub place: String,
+    /// Commands that repeat it, in their order.
+    pub repeat: Vec<String>,
+    /// Seed of the random choices.
+    pub seed: u64,
+    /// Beginning, in milliseconds since 1970.
+    pub began_ms: u64,
+    /// Duration in milliseconds.
+    pub took_ms: u64,
+    /// Limits that the verdict applies.
+    pub limits: OutageLimits,
+    /// Names of the nodes.
+    pub nodes: Vec<String>,
+    /// VMs that were watched.
+    pub vms: Vec<RecordedVm>,
+    /// The VMs are the user's own: only their availability is probed, and only canaries can reveal lost requests.
+    pub users_own: bool,
+    /// Faults in their order, each with its effects.
+    pub rounds: Vec<RoundRecord>,
+    /// Reason for an early end.
+    pub stopped: Option<String>,
+    /// Checks of the whole run that could not be made, a sentence each.
+    pub open: Vec<String>,
+    /// Checks that this kind of run does not make, a sentence each.
+    pub unseen: Vec<String>,
+}
+
+/// Limits that the verdict applies.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct OutageLimits {
+    /// Longest outage of a lockstep VM, in milliseconds.
+    pub lockstep_ms: u64,
+    /// Longest outage of a VM that is restarted elsewhere, in milliseconds.
+    pub restart_ms: u64,
+    /// Longest time from the end of a fault until every VM is protected again, in milliseconds.
+    pub again_ms: u64,
+    /// One missed fault or check is tolerated per this many rounds; 0 tolerates none. Long random runs miss some.
+    pub rounds_per_miss: u64,
+}
+
+impl Default for OutageLimits {
+    fn default() -> Self {
+        Self { lockstep_ms: 2_000, restart_ms: 60_000, again_ms: 300_000, rounds_per_miss: 0 }
+    }
+}
+
+impl OutageLimits {
+    /// The outage limit for this protection mode, in milliseconds. An unprotected VM waits for its host indefinitely.
+    #[must_use]
+    pub const fn outage_ms(&self, protection: Protection) -> Option<u64> {
+        match protection {
+            Protection::Lockstep => Some(self.lockstep_ms),
+            Protection::Restart => Some(self.restart_ms),
+            Protection::None => None,
+        }
+    }
+}
+
+/// A VM that was watched.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RecordedVm {
+    /// Its name.
+    pub name: String,
+    /// Its configured protection.
+    pub protection: Protection,
+}
+
+/// One fault and the recovery from it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct RoundRecord {
+    /// Number, from 1.
+    pub number: u32,
+    /// The fault as the scenario has it, such as `kill leader 12s`.
+    pub fault: String,
+    /// Its kind in one word; empty: there was none.
+    pub kind: String,
+    /// The targeted nodes.
+    pub victims: Vec<String>,
+    /// Node that led the cluster before it.
+    pub leader: Option<String>,
+    /// Beginning of the fault, in milliseconds.
+    pub at_ms: u64,
+    /// Duration of the fault, in milliseconds.
+    pub lasted_ms: u64,
+    /// Why it did not take effect.
+    pub missed: Option<String>,
+    /// Recovery of the cluster.
+    pub again: RecoveryResult,
+    /// Linearizability of the labels that clients write and read through all nodes.
+    pub labels: OrderCheck,
+    /// Effects on the VMs.
+    pub effects: Vec<VmEffect>,
+    /// Violations of other guarantees, one message each.
+    pub broken: Vec<String>,
+    /// Checks that could not be made, a sentence each.
+    pub open: Vec<String>,
+}
+
+/// Recovery of the cluster after a fault.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum RecoveryResult {
+    /// Every VM was protected again so many milliseconds after the end of the fault.
+    After(u64),
+    /// Something was still wrong when the wait ended.
+    Never(String),
+    /// The run ended before.
+    #[default]
+    Unseen,
+}
+
+/// Effects of a fault on one VM.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct VmEffect {
+    /// Name of the VM.
+    pub vm: String,
+    /// Its effective protection. A migrating VM, for example, is not in lockstep at that moment.
+    pub protection: Protection,
+    /// Why it had less protection than configured.
+    #[serde(default)]
+    pub excuse: Option<String>,
+    /// The fault targeted the VM or its node.
+    pub hit: bool,
+    /// Owners, as seen from outside.
+    #[serde(default)]
+    pub owners: OwnerCheck,
+    /// Nodes that emitted its frames, in order. The first may predate the fault.
+    #[serde(default)]
+    pub stays: Vec<VmSighting>,
+    /// Acknowledged requests that a client verifies; `None` if there is no such client.
+    #[serde(default)]
+    pub answers: Option<u64>,
+    /// Lost acknowledged requests and flushed blocks, one message per kind.
+    #[serde(default)]
+    pub lost: Vec<String>,
+    /// Linearizability of values that several clients write and read concurrently.
+    #[serde(default)]
+    pub order: OrderCheck,
+    /// Number of reboots.
+    #[serde(default)]
+    pub boots: u32,
+    /// The fault or an operator justifies a reboot.
+    #[serde(default)]
+    pub may_boot: bool,
+    /// Its longest outage; `None` if not measured.
+    #[serde(default)]
+    pub silence: Option<ObservedOutage>,
+}
+
+/// The result of a linearizability check.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct OrderCheck {
+    /// Number of responses checked; 0 if there were no requests.
+    pub answers: u64,
+    /// Violations, one message per register.
+    pub misfits: Vec<String>,
+}
+
+/// Owners of a VM, as seen from outside.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum OwnerCheck {
+    /// There was never more than one.
+    One,
+    /// There were two at once, with the times and nodes.
+    Two(String),
+    /// Not checked.
+    #[default]
+    Unseen,
+}
+
+/// The first sighting of a VM on a node.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct VmSighting {
+    /// Its first sign of life there, in milliseconds.
+    pub at_ms: u64,
+    /// Name of the node.
+    pub node: String,
+}
+
+/// A period without responses.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ObservedOutage {
+    /// The last answer before it, in milliseconds.
+    pub at_ms: u64,
+    /// Its length in milliseconds.
+    pub ms: u64,
+    /// Time in which the prober did not probe, in milliseconds. Only the rest counts against the VM.
+    #[serde(default)]
+    pub blind_ms: u64,
+    /// Its phases in order, if the new owner recorded them.
+    #[serde(default)]
+    pub parts: Vec<OutagePhase>,
+}
+
+/// A phase of an outage.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OutagePhase {
+    /// Name, such as `noticed`.
+    pub name: String,
+    /// Length in milliseconds.
+    pub ms: u64,
+}

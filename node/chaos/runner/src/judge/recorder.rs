@@ -1,0 +1,62 @@
+//! Builds the record of a run, in a lab or on real hosts, and prints its progress.
+
+use std::{path::Path, time::Instant};
+
+use crate::{
+    judge::record::{RoundRecord, RunRecord},
+    output::{formatting::whole_ms, journal::format_elapsed, outputs, report},
+    scenario::schedule::FaultScript,
+};
+
+/// The record under construction, and the sink for progress lines.
+pub(crate) struct RunRecorder<'a> {
+    pub(crate) record: RunRecord,
+    /// The start of the run.
+    pub(crate) started: Instant,
+    /// Prints a line.
+    pub(crate) print: &'a dyn Fn(&str),
+}
+
+impl RunRecorder<'_> {
+    pub(crate) fn now_ms(&self) -> u64 {
+        whole_ms(self.started.elapsed())
+    }
+
+    /// Prints a timestamped message.
+    pub(crate) fn progress(&self, what: &str) {
+        (self.print)(&format!("{:>7}  {what}", format_elapsed(self.started.elapsed())));
+    }
+
+    /// Prints and records a round.
+    pub(crate) fn add(&mut self, round: RoundRecord) {
+        (self.print)(&report::line(&round, &self.record.limits));
+        self.record.rounds.push(round);
+    }
+
+    /// Saves the scenario as resolved so far, so that it outlives this process.
+    pub(crate) fn save(&self, out: &Path, script: Option<&FaultScript>) {
+        if let Err(error) = outputs::write_scenario(out, script) {
+            self.progress(&format!("cannot save the scenario: {error:#}"));
+        }
+    }
+
+    /// Adds violations found at the end to the last round, or to a new round if there is none.
+    pub(crate) fn add_violations(&mut self, broken: Vec<String>) {
+        match self.record.rounds.last_mut() {
+            Some(last) => last.broken.extend(broken),
+            None if broken.is_empty() => {}
+            None => {
+                self.record.rounds.push(RoundRecord { fault: "no fault".to_owned(), broken, ..RoundRecord::default() })
+            }
+        }
+    }
+
+    /// The record of a run that is over, with so many faults of its scenario left.
+    pub(crate) fn close(mut self, left: usize) -> RunRecord {
+        if self.record.stopped.is_none() && left > 0 {
+            self.record.open.push(format!("{left} faults of the scenario were not run"));
+        }
+        self.record.took_ms = self.now_ms();
+        self.record
+    }
+}

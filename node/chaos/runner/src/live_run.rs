@@ -1,0 +1,269 @@
+//! A run on real hosts: the daemons inject the faults, while this process monitors the user's VMs and records the
+//! results.
+//!
+//! ```text
+//!   prepare --> forecast for each VM --> run:  ready --> inject --> recover --> record
+//!                                                ^          |          |           |
+//!                                                '----------|----------|-----------'
+//!                                                stop: the active fault ends with the run
+//! ```
+//!
+//! - `endpoints` connects to the daemons, and `snapshot` is the state that they report.
+//! - `vm_monitor` probes the VMs. `canaries` are VMs that the run creates, each with an `observer`. `operator_command`
+//!   runs a concurrent command.
+//! - `targeting` turns each scenario entry into a request. `history` collects cluster state until recovery and decides
+//!   when to stop, and `effects` records it. These are pure.
+//! - `runner` sequences the steps, with a timeout on each wait.
+
+mod canaries;
+mod effects;
+mod endpoints;
+mod error;
+mod history;
+mod observer;
+mod operator_command;
+mod runner;
+mod snapshot;
+mod targeting;
+mod vm_monitor;
+
+use std::{
+    io,
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+use pollux_api::{ApiError, ErrorCode, ErrorKind, FaultForecast};
+use pollux_state::chaos::FaultKind;
+
+use self::{
+    endpoints::DaemonEndpoints,
+    runner::LiveRunner,
+    snapshot::LiveSnapshot,
+    targeting::{FaultConstraints, ResolvedFault, resolve_fault},
+};
+use crate::{
+    interrupt::Interrupt,
+    judge::{
+        pre_fault::PreFaultState,
+        record::{RecordedVm, RunRecord},
+    },
+    observe::prober,
+    scenario::{
+        scenario_file::{Canary, FaultEntry, FaultTarget, ScenarioFile},
+        schedule::{FaultScript, NextRound},
+    },
+};
+
+/// Options of a run, besides the scenario.
+#[derive(Clone, Debug, Default)]
+pub struct LiveRunConfig {
+    /// Hosts whose daemons are reached by `ssh`; empty: the daemon of this host.
+    pub via: Vec<String>,
+    /// Path of a daemon's socket on its host.
+    pub socket: PathBuf,
+    /// The program `pollux`, for an operator's commands.
+    pub program: PathBuf,
+    /// Keywords of accepted problems, such as the name of a VM.
+    pub accept: Vec<String>,
+    /// VMs whose nodes are spared.
+    pub without: Vec<String>,
+    /// Directory of the small test guest on each host, for canaries.
+    pub guest: PathBuf,
+}
+
+/// A prepared run on real hosts.
+#[derive(Debug)]
+pub struct LiveRun {
+    endpoints: DaemonEndpoints,
+    constraints: FaultConstraints,
+    /// The program `pollux`.
+    program: PathBuf,
+    /// Directory of the small test guest on each host.
+    guest: PathBuf,
+    /// The scenario as it was written.
+    file: ScenarioFile,
+    /// The same as it is played.
+    script: FaultScript,
+    /// Names of the nodes.
+    nodes: Vec<String>,
+    /// VMs that are watched.
+    vms: Vec<RecordedVm>,
+}
+
+impl LiveRunConfig {
+    /// The equivalent options of `pollux chaos run`.
+    fn options(&self) -> String {
+        let via = (!self.via.is_empty()).then(|| format!("--via {}", self.via.join(",")));
+        let accept = self.accept.iter().map(|word| format!("--accept {word}"));
+        let without = self.without.iter().map(|vm| format!("--without {vm}"));
+        via.into_iter().chain(accept).chain(without).collect::<Vec<_>>().join(" ")
+    }
+}
+
+impl LiveRun {
+    /// Connects to the cluster and looks up the scenario's VMs. The calling thread must outlive the result.
+    ///
+    /// # Errors
+    /// A daemon does not respond, or the scenario is for another cluster.
+    pub fn prepare(
+        config: LiveRunConfig,
+        file: ScenarioFile,
+        seed: u64,
+        interrupt: &Interrupt,
+    ) -> Result<Self, ApiError> {
+        if file.watches.is_empty() && file.canaries.is_empty() {
+            let todo =
+                "add `[[watch]]` with a VM and its address, or a `[[canary]]`: docs/cli.md, \"A scenario of faults\"";
+            return Err(ApiError::invalid("the scenario watches no VM, so outages cannot be detected").todo(todo));
+        }
+        // A VM that is down before the first fault proves nothing.
+        if let Err((number, reason)) = prober::check_reachable(&file.addresses()) {
+            let target =
+                file.watches.get(number).map_or_else(|| "the reference".to_owned(), |it| format!("VM {}", it.vm));
+            if matches!(&reason, prober::ProbeError::SpawnPing(error) if error.kind() == io::ErrorKind::NotFound) {
+                let todo = "install iputils-ping on this machine, or probe with `tcp` or `http`";
+                // The API has no code for a program that the client lacks.
+                let error = ApiError::new(ErrorCode::Unknown, format!("cannot probe {target}: {reason}")).todo(todo);
+                return Err(ApiError { kind: ErrorKind::Unavailable, ..error });
+            }
+            let todo = "check its address in the scenario";
+            return Err(
+                ApiError::new(ErrorCode::FailedPrecondition, format!("{target} does not respond: {reason}")).todo(todo)
+            );
+        }
+        let endpoints = DaemonEndpoints::open(&config.via, &config.socket, interrupt)?;
+        let snapshot = endpoints.snapshot(None)?;
+        let missing = |name: &String| snapshot.vm(name).is_none();
+        if let Some(name) = file.watches.iter().map(|watch| &watch.vm).chain(&config.without).find(|name| missing(name))
+        {
+            return Err(ApiError::new(ErrorCode::VmNotFound, format!("there is no VM {name}"))
+                .vm(name)
+                .todo("see `pollux vm list`"));
+        }
+        let is_watched = |name: &String| file.watches.iter().any(|watch| watch.vm == *name);
+        let watched = snapshot.vms.iter().filter(|vm| is_watched(&vm.name));
+        let watched =
+            watched.map(|vm| RecordedVm { name: vm.name.clone(), protection: PreFaultState::from_vm(vm).protection });
+        let canaries =
+            file.canaries.iter().map(|canary| RecordedVm { name: canary.name(), protection: canary.protection });
+        let vms: Vec<RecordedVm> = watched.chain(canaries).collect();
+        let nodes: Vec<String> = snapshot.cluster.nodes.iter().map(|node| node.name.clone()).collect();
+        let script = FaultScript::new(file.clone(), seed, &nodes, &vms).with_replay_options(config.options());
+        let LiveRunConfig { program, accept, without, guest, .. } = config;
+        let constraints = FaultConstraints { accept, without, endpoint: endpoints.sole_node().map(str::to_owned) };
+        Ok(Self { endpoints, constraints, program, guest, file, script, nodes, vms })
+    }
+
+    /// Forecasts each fault of the scenario as if it started now. If the seed chooses the faults, forecasts the failure
+    /// of each node.
+    ///
+    /// # Errors
+    /// A fault has no target in this cluster, or no daemon responds.
+    pub fn plan(&self) -> Result<Vec<FaultForecast>, ApiError> {
+        let snapshot = self.endpoints.snapshot(None)?.with_canaries(&self.file.canaries);
+        let faults = if self.script.remaining() == 0 {
+            self.fault_on_each_node(FaultKind::Kill, &snapshot)?
+        } else {
+            self.faults(&snapshot)?
+        };
+        faults.iter().map(|resolved| self.endpoints.forecast(&resolved.request)).collect()
+    }
+
+    /// This fault on each node that can have it.
+    fn fault_on_each_node(&self, kind: FaultKind, snapshot: &LiveSnapshot) -> Result<Vec<ResolvedFault>, ApiError> {
+        let (mut faults, mut spared) = (Vec::new(), Vec::new());
+        for node in &self.nodes {
+            let entry = FaultEntry { on: Some(FaultTarget::Node(node.clone())), ..FaultEntry::new(kind) };
+            match resolve_fault(1, &entry, snapshot, &self.constraints) {
+                Ok(resolved) => faults.push(resolved),
+                Err(reason) => spared.push(reason.to_string()),
+            }
+        }
+        if faults.is_empty() {
+            return Err(ApiError::new(
+                ErrorCode::FaultRejected,
+                format!("no node is eligible for a fault: {}", spared.join("; ")),
+            ));
+        }
+        Ok(faults)
+    }
+
+    /// True if the fault targets a canary, which does not exist yet, or its node.
+    fn targets_canary(&self, entry: &FaultEntry) -> bool {
+        let names: Vec<String> = self.file.canaries.iter().map(Canary::name).collect();
+        matches!(&entry.on, Some(FaultTarget::Owner(vm) | FaultTarget::Secondary(vm)) if names.contains(vm))
+    }
+
+    fn faults(&self, snapshot: &LiveSnapshot) -> Result<Vec<ResolvedFault>, ApiError> {
+        let (mut script, mut faults) = (self.script.clone(), Vec::new());
+        loop {
+            match script.next(|number, entry| resolve_fault(number, entry, snapshot, &self.constraints)) {
+                NextRound::Play(resolved) if !self.targets_canary(&resolved.entry) => faults.push(resolved),
+                // Killing a canary is harmless.
+                NextRound::Play(resolved) if resolved.entry.fault == FaultKind::KillVm => {}
+                // The canary may be placed on any node.
+                NextRound::Play(resolved) => faults.extend(self.fault_on_each_node(resolved.entry.fault, snapshot)?),
+                NextRound::Missed(round) => {
+                    let reason = round.missed.unwrap_or_default();
+                    let what = format!("fault {} of the scenario, `{}`: {reason}", round.number, round.fault);
+                    return Err(ApiError::new(ErrorCode::FaultRejected, what)
+                        .todo("change the scenario, or the options of the run"));
+                }
+                NextRound::Finished => return Ok(faults),
+            }
+        }
+    }
+
+    /// Checks that the faults are permitted.
+    ///
+    /// # Errors
+    /// There is no permission, or it allows too few.
+    pub fn check_permission(&self) -> Result<(), ApiError> {
+        let todo = "allow them on a node of the cluster: `pollux chaos allow 2h --operator YOU`";
+        let Some(permission) = self.endpoints.snapshot(None)?.chaos.permission else {
+            return Err(ApiError::new(ErrorCode::FaultRejected, "no faults are allowed now").todo(todo));
+        };
+        let (faults, left) = (self.script.remaining().max(1), usize::try_from(permission.left).unwrap_or(usize::MAX));
+        if faults > left {
+            let reason = format!("the scenario has {faults} faults, and {} allowed {left} more", permission.operator);
+            return Err(ApiError::new(ErrorCode::FaultRejected, reason)
+                .todo(format!("revoke that permission with `pollux chaos abort`, and {todo}")));
+        }
+        Ok(())
+    }
+
+    /// Runs the scenario until it ends, time is up, a stop condition occurs or it is interrupted. Writes its files to
+    /// `out`.
+    ///
+    /// # Errors
+    /// The VMs cannot be monitored, or the canaries cannot be created.
+    pub fn play(
+        self,
+        out: &Path,
+        time: Option<Duration>,
+        print: &dyn Fn(&str),
+        interrupt: &Interrupt,
+    ) -> Result<(RunRecord, FaultScript), ApiError> {
+        let begun = LiveRunner::start(self, print, interrupt);
+        let mut runner = begun.map_err(|error| ApiError::internal(format!("cannot watch the VMs: {error}")))?;
+        runner.create_canaries()?;
+        Ok(runner.run_scenario(out, time))
+    }
+
+    /// Describes the checks that this run does not perform.
+    fn skipped_checks(&self) -> Vec<String> {
+        let owners = if self.file.canaries.is_empty() {
+            "split brain as a VM's clients would see it: the cluster state assigns each VM to one node"
+        } else {
+            "split brain and lost requests in your own VMs: only canaries have a client that detects them"
+        };
+        let reference = "the monitoring machine's own network: the scenario has no `reference`";
+        let reference = self.file.reference.is_none().then(|| reference.to_owned());
+        let endpoint = self.constraints.endpoint.as_ref();
+        let endpoint = endpoint.map(|node| format!("faults on {node}, the run's only connection to the cluster"));
+        let spared =
+            self.constraints.without.iter().map(|vm| format!("faults on the nodes of VM {vm}, which was excluded"));
+        [Some(owners.to_owned()), reference, endpoint].into_iter().flatten().chain(spared).collect()
+    }
+}

@@ -1,0 +1,342 @@
+//! Canaries: small VMs that a run creates on the user's hosts, one per protection mode. An external client keeps a
+//! ledger for each, to detect lost requests and split brain, which a ping cannot.
+//!
+//! ```text
+//!   start   remove stale canaries --> check names and addresses --> create VMs --> they respond, without a remote shell
+//!   end     however the run ends: power off and delete them, through any node that responds
+//! ```
+
+use std::{
+    collections::BTreeSet,
+    net::{Ipv4Addr, SocketAddr},
+    path::Path,
+    thread,
+    time::{Duration, Instant},
+};
+
+use pollux_api::{ApiError, CreateVm, ErrorCode, Phase, VmView};
+use pollux_http::client::Client;
+use pollux_probe::guest::{GuestClient, TCP_PORT, UDP_PORT};
+use serde_json::json;
+
+use super::{
+    endpoints::DaemonEndpoints,
+    error::RunStopReason,
+    observer::{CanaryObserver, CanaryReport, is_watched},
+};
+use crate::{
+    interrupt::Interrupt,
+    lab::guests::KERNEL_OPTIONS,
+    observe::{guest_monitor::BOOT_TIMEOUT, prober},
+    scenario::scenario_file::Canary,
+};
+
+/// The kernel option that identifies a canary. The run ID follows it.
+const CANARY_MARKER: &str = "pollux.canary=";
+/// Memory of one, in MiB.
+const MEMORY_MIB: u64 = 224;
+/// Response timeout for a canary that is known to be up.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Timeout for removing all canaries. One may be on a node with an active fault.
+const REMOVE_TIMEOUT: Duration = Duration::from_secs(120);
+/// Interval between polls.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Time after which a canary without a client switches itself off (`deploy/guest/program`).
+const IDLE_POWEROFF: Duration = Duration::from_secs(900);
+/// Advice for an address that is in use.
+const FREE_ADDRESS_HINT: &str = "choose a free address for `[[canary]]`";
+
+/// Canaries could not be removed in time.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "{} may be left over until the next run cleans up: {}",
+    if self.left.is_empty() { "canaries".to_owned() } else { self.left.join(" and ") },
+    self.cause.as_ref().map(ToString::to_string).unwrap_or_default()
+)]
+pub(super) struct CleanupError {
+    left: Vec<String>,
+    #[source]
+    cause: Option<ApiError>,
+}
+
+/// The canaries of a run.
+#[derive(Debug)]
+pub(super) struct Canaries {
+    /// The run ID.
+    run: String,
+    /// Some may have been created.
+    may_exist: bool,
+    observers: Vec<CanaryObserver>,
+}
+
+impl Default for Canaries {
+    fn default() -> Self {
+        Self { run: format!("{:016x}", rand::random::<u64>()), may_exist: false, observers: Vec::new() }
+    }
+}
+
+impl Canaries {
+    /// Creates the canaries from the small guest in directory `guest` on every host. Removes them again if one fails.
+    ///
+    /// # Errors
+    /// A name or address is in use, or a VM does not come up.
+    pub(super) fn create(
+        &mut self,
+        endpoints: &mut DaemonEndpoints,
+        wanted: &[Canary],
+        guest: &Path,
+        interrupt: &Interrupt,
+    ) -> Result<(), ApiError> {
+        remove_stale(endpoints, wanted)?;
+        let created = wanted.iter().try_for_each(|canary| self.add(endpoints, canary, guest, interrupt));
+        created.map_err(|error| match self.remove_all(endpoints) {
+            Ok(()) => error,
+            Err(reason) => ApiError { message: format!("{}; {reason}", error.message), ..error },
+        })
+    }
+
+    fn add(
+        &mut self,
+        endpoints: &DaemonEndpoints,
+        canary: &Canary,
+        guest: &Path,
+        interrupt: &Interrupt,
+    ) -> Result<(), ApiError> {
+        let (name, ip) = (canary.name(), canary.address.ip);
+        find_conflict(canary, &endpoints.vms()?).map_or(Ok(()), Err)?;
+        if prober::is_address_in_use((ip, TCP_PORT).into()) {
+            return Err(ApiError::new(ErrorCode::AlreadyExists, format!("the address {ip} is already in use"))
+                .todo(FREE_ADDRESS_HINT));
+        }
+        let request = request(canary, guest, &self.run)?;
+        // Set first, in case the response is lost.
+        self.may_exist = true;
+        let created = endpoints.send_once(None, async |client: &Client| client.create_vm(&request).await)?;
+        if let Some(first) = created.waits_for.iter().flatten().next() {
+            let reason = format!("VM {name} cannot start on {}: {}", created.home, first.what);
+            return Err(ApiError::new(ErrorCode::HostIncompatible, reason)
+                .todo("every host needs the Pollux package and the bridge named in `[[canary]]`"));
+        }
+        let target = SocketAddr::from((ip, TCP_PORT));
+        wait_for_guest(target, interrupt).map_err(|reason| {
+            let todo = "is `address` in the network of `bridge`, and reachable from here? From another network it needs a `gateway`";
+            ApiError::new(ErrorCode::FailedPrecondition, format!("VM {name} does not respond at {ip}: {reason}")).todo(todo)
+        })?;
+        let shell = GuestClient::connect(target, RESPONSE_TIMEOUT).and_then(|mut guest| guest.request("RUN true"));
+        if !shell.is_ok_and(|answer| answer.starts_with("ERR ")) {
+            let reason = format!(
+                "the small guest on {} is older than this program, and would expose a shell to its network",
+                created.home
+            );
+            return Err(ApiError::new(ErrorCode::UpgradeRequired, reason).todo("upgrade the Pollux package there"));
+        }
+        let observer = CanaryObserver::start(name, ip);
+        self.observers
+            .push(observer.map_err(|error| ApiError::internal(format!("cannot watch the canaries: {error}")))?);
+        Ok(())
+    }
+
+    /// Observations of a VM since the last call; `None` if it is not a canary.
+    pub(super) fn take_report(&mut self, vm: &str) -> Option<CanaryReport> {
+        self.observers.iter_mut().find(|observer| observer.vm == vm).map(CanaryObserver::mark)
+    }
+
+    /// Reads back everything acknowledged since the last boots. Returns a message for each canary that lost data.
+    pub(super) fn read_back(&mut self) -> Vec<String> {
+        let lost = self.observers.iter_mut().filter_map(|observer| {
+            let lost = observer.read_back();
+            (lost > 0).then(|| format!("{}: {lost} acknowledged requests could not be read back", observer.vm))
+        });
+        lost.collect()
+    }
+
+    /// Removes the canaries.
+    ///
+    /// # Errors
+    /// Some remain. The error has their names and the cause.
+    pub(super) fn remove_all(&mut self, endpoints: &mut DaemonEndpoints) -> Result<(), CleanupError> {
+        self.observers.clear();
+        if self.may_exist { remove(endpoints, |vm| run_id(vm) == Some(self.run.as_str())) } else { Ok(()) }
+    }
+}
+
+/// Removes the canaries of earlier runs, where they can be distinguished from those of an active run.
+fn remove_stale(endpoints: &mut DaemonEndpoints, wanted: &[Canary]) -> Result<(), ApiError> {
+    let mut created: Vec<VmView> = endpoints.vms()?;
+    created.retain(|vm| run_id(vm).is_some());
+    if created.is_empty() {
+        return Ok(());
+    }
+    // During an injected fault, canaries may be unresponsive yet in use.
+    let is_busy = endpoints.snapshot(None)?.chaos.fault.is_some();
+    let is_left = |vm: &VmView| vm.phase == Phase::Stopped || !is_busy && is_orphaned(vm, wanted);
+    let (left, used): (Vec<VmView>, Vec<VmView>) = created.into_iter().partition(is_left);
+    if let Some(vm) = used.iter().find(|vm| wanted.iter().any(|canary| canary.name() == vm.name)) {
+        let name = &vm.name;
+        let what = format!("VM {name} belongs to a run that is still active or was just killed");
+        let todo = format!(
+            "wait: without a client it powers off within {} minutes, and the next run removes it. To remove it now: \
+             `pollux vm stop {name} --force && pollux vm delete {name}`",
+            IDLE_POWEROFF.as_secs() / 60
+        );
+        return Err(ApiError::new(ErrorCode::OperationInProgress, what).todo(todo));
+    }
+    let ids: BTreeSet<u64> = left.iter().map(|vm| vm.id).collect();
+    remove(endpoints, |vm| ids.contains(&vm.id)).map_err(|reason| {
+        ApiError::new(ErrorCode::Timeout, reason.to_string()).todo("see `pollux cluster status`, and repeat the run")
+    })
+}
+
+/// True if nobody watches a canary any more.
+fn is_orphaned(vm: &VmView, wanted: &[Canary]) -> bool {
+    address_in(wanted, vm).is_some_and(|ip| !is_watched((ip, UDP_PORT).into()))
+}
+
+/// A canary's address, if this scenario also lists it. An address named only by a VM is never probed.
+fn address_in(wanted: &[Canary], vm: &VmView) -> Option<Ipv4Addr> {
+    let address = kernel_option(vm, "pollux.ip=")?;
+    wanted.iter().find(|canary| canary.address.to_string() == address).map(|canary| canary.address.ip)
+}
+
+/// Switches VMs off and deletes them, until none is left.
+fn remove(endpoints: &mut DaemonEndpoints, is_target: impl Fn(&VmView) -> bool) -> Result<(), CleanupError> {
+    let since = Instant::now();
+    loop {
+        let (left, mut cause): (Vec<String>, _) = match endpoints.vms() {
+            Ok(vms) => (vms.into_iter().filter(&is_target).map(|vm| vm.name).collect(), None),
+            Err(error) => (Vec::new(), Some(error)),
+        };
+        if left.is_empty() && cause.is_none() {
+            return Ok(());
+        }
+        for name in &left {
+            if let Err(error) = endpoints.delete(name) {
+                cause = Some(error);
+            }
+        }
+        if since.elapsed() > REMOVE_TIMEOUT {
+            return Err(CleanupError { left, cause });
+        }
+        // The run may have ended because of lost connections or an interrupt.
+        endpoints.reconnect(&Interrupt::default());
+        thread::sleep(POLL_INTERVAL);
+    }
+}
+
+/// The ID of the run that created a VM, if any.
+fn run_id(vm: &VmView) -> Option<&str> {
+    kernel_option(vm, CANARY_MARKER)
+}
+
+fn kernel_option<'a>(vm: &'a VmView, name: &str) -> Option<&'a str> {
+    vm.append.split_whitespace().find_map(|word| word.strip_prefix(name))
+}
+
+/// The reason why a canary cannot have its name or its address among these VMs.
+fn find_conflict(canary: &Canary, vms: &[VmView]) -> Option<ApiError> {
+    let (name, ip) = (canary.name(), canary.address.ip);
+    if vms.iter().any(|vm| vm.name == name) {
+        let todo = format!("rename it with `pollux vm rename {name} NEW`, or remove that `[[canary]]`");
+        return Some(
+            ApiError::new(
+                ErrorCode::AlreadyExists,
+                format!("VM {name} already exists and was not created by a chaos run"),
+            )
+            .todo(todo),
+        );
+    }
+    let has_it = |vm: &&VmView| vm.addresses.iter().flatten().any(|address| *address == ip.to_string());
+    let vm = vms.iter().find(has_it)?;
+    Some(
+        ApiError::new(ErrorCode::AlreadyExists, format!("VM {} has the address {ip}", vm.name)).todo(FREE_ADDRESS_HINT),
+    )
+}
+
+/// Builds the create request. Omitted fields take their defaults.
+fn request(canary: &Canary, guest: &Path, run: &str) -> Result<CreateVm, ApiError> {
+    let (name, address) = (canary.name(), canary.address);
+    let gateway = canary.gateway.map(|gateway| format!(" pollux.gw={gateway}")).unwrap_or_default();
+    let append = format!(
+        "{KERNEL_OPTIONS} pollux.ip={address}{gateway} pollux.hostname={name} pollux.remote=ledger {CANARY_MARKER}{run}"
+    );
+    let request = json!({
+        "name": name,
+        "memory_mib": MEMORY_MIB,
+        "kernel": guest.join("vmlinuz").to_string_lossy(),
+        "initrd": guest.join("initrd.img").to_string_lossy(),
+        "append": append,
+        "nics": [{ "bridge": canary.bridge }],
+        "protection": canary.protection,
+        // Must not take capacity from the user's VMs.
+        "priority": "low",
+    });
+    serde_json::from_value(request).map_err(|error| ApiError::internal(format!("cannot describe VM {name}: {error}")))
+}
+
+/// Waits until the guest answers.
+fn wait_for_guest(target: SocketAddr, interrupt: &Interrupt) -> Result<(), RunStopReason> {
+    let started = Instant::now();
+    loop {
+        let Err(error) = GuestClient::wait(target, POLL_INTERVAL) else { return Ok(()) };
+        if interrupt.is_set() {
+            return Err(RunStopReason::Interrupted);
+        }
+        if started.elapsed() > BOOT_TIMEOUT {
+            return Err(RunStopReason::BootTimeout(error, BOOT_TIMEOUT.as_secs()));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::lab::guests::Protection;
+
+    fn canary() -> Canary {
+        let address = "192.0.2.30/24".parse().unwrap();
+        Canary { protection: Protection::Lockstep, bridge: "br0".into(), address, gateway: None }
+    }
+
+    /// The cluster's view of a VM created with these options.
+    fn vm(name: &str, append: &str, addresses: &[&str]) -> VmView {
+        let view = json!({
+            "id": 1, "name": name, "desired": "running", "phase": "running", "node": "n1", "peer": null, "home": "n1",
+            "generation": 1, "runtime": "running", "addresses": addresses, "memory_mib": 224, "vcpus": 1, "nics": [],
+            "kernel": "", "initrd": "", "append": append, "machine": "", "cpu": "", "autostart": true, "since": 0,
+            "created": 0, "stop_cause": null, "failed_starts": 0, "operation": null,
+        });
+        serde_json::from_value(view).unwrap()
+    }
+
+    #[test]
+    fn canary_has_run_id_and_no_remote_shell() {
+        let request = request(&canary(), Path::new("/usr/share/pollux/guest"), "7").unwrap();
+        assert_eq!(
+            (request.name.as_str(), request.kernel.as_str()),
+            ("canary-lockstep", "/usr/share/pollux/guest/vmlinuz")
+        );
+        assert!(request.append.contains(" pollux.remote=ledger "), "{}", request.append);
+        let created = vm(&request.name, &request.append, &[]);
+        assert_eq!((run_id(&created), kernel_option(&created, "pollux.ip=")), (Some("7"), Some("192.0.2.30/24")));
+        assert_eq!(run_id(&vm("canary-lockstep", "pollux.ip=192.0.2.30/24", &[])), None, "somebody else made that");
+    }
+
+    #[test]
+    fn only_scenario_addresses_are_probed() {
+        let address = |ip: &str| address_in(&[canary()], &vm("canary-lockstep", &format!("pollux.ip={ip}"), &[]));
+        assert_eq!(address("192.0.2.30/24"), Some(canary().address.ip));
+        assert_eq!([address("192.0.2.31/24"), address("")], [None, None]);
+    }
+
+    #[test]
+    fn a_name_or_an_address_in_use_is_refused() {
+        let refused = |vm: VmView| find_conflict(&canary(), &[vm]).unwrap();
+        let (name, address) = (refused(vm("canary-lockstep", "", &[])), refused(vm("web", "", &["192.0.2.30"])));
+        assert!(
+            name.message.contains("not created by a chaos run") && name.todo.contains("pollux vm rename"),
+            "{name:?}"
+        );
+        assert!(address.message.contains("VM web has the address 192.0.2.30"), "{address:?}");
+        assert!(find_conflict(&canary(), &[vm("web", "", &["192.0.2.3"])]).is_none());
+    }
+}

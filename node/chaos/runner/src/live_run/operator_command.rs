@@ -1,0 +1,94 @@
+//! Runs an operator command during a fault.
+
+use std::{path::Path, process::Command, thread};
+
+use crate::{
+    cluster::inventory::to_args,
+    command,
+    inject::outcome::{self, CommandError, CommandOutcome},
+    interrupt::Interrupt,
+    scenario::job::JobKind,
+};
+
+/// A command that has ended.
+#[derive(Debug)]
+pub(super) struct OperatorResult {
+    /// Its kind.
+    pub(super) kind: JobKind,
+    /// Its `pollux` arguments.
+    pub(super) command: String,
+    /// Its outcome and the reason. An error means that it violated the CLI contract.
+    pub(super) outcome: Result<(CommandOutcome, String), CommandError>,
+}
+
+/// Runs a command against the daemon on `socket` concurrently with `task`. If that fails, the command is killed.
+pub(super) fn run_concurrently<T, E>(
+    program: &Path,
+    socket: &Path,
+    (kind, line): &(JobKind, String),
+    task: impl FnOnce() -> Result<T, E>,
+) -> (Result<T, E>, OperatorResult) {
+    let stop = Interrupt::default();
+    thread::scope(|scope| {
+        let work = scope.spawn(|| run_command(program, socket, line, &stop));
+        let other = task();
+        if other.is_err() {
+            stop.set();
+        }
+        let outcome = work.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+        (other, OperatorResult { kind: *kind, command: line.clone(), outcome })
+    })
+}
+
+fn run_command(
+    program: &Path,
+    socket: &Path,
+    line: &str,
+    stop: &Interrupt,
+) -> Result<(CommandOutcome, String), CommandError> {
+    let words = to_args(&line.split_whitespace().collect::<Vec<_>>());
+    let mut pollux = Command::new(program);
+    pollux.arg("--socket").arg(socket).args(&words).args(["-o", "json"]);
+    outcome::classify(&words, &command::run(&mut pollux, outcome::timeout(&words), stop)?)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{
+        fs::{self, Permissions},
+        os::unix::fs::PermissionsExt as _,
+        time::{Duration, Instant},
+    };
+
+    use super::*;
+
+    /// `sleep` in place of `pollux` rejects the arguments and exits with 1.
+    fn run_program(program: &str, task: Result<(), ()>) -> OperatorResult {
+        let work = (JobKind::Migrate, "vm migrate web --to n2".to_owned());
+        let (other, result) = run_concurrently(Path::new(program), Path::new("/nonexistent/api.sock"), &work, || task);
+        assert_eq!(other, task);
+        result
+    }
+
+    #[test]
+    fn contract_violation_is_reported() {
+        assert!(run_program("sleep", Ok(())).outcome.is_err_and(|why| why.to_string().contains("exited with 1")));
+        assert!(
+            run_program("/nonexistent/pollux", Ok(()))
+                .outcome
+                .is_err_and(|why| why.to_string().contains("cannot be started"))
+        );
+    }
+
+    #[test]
+    fn command_is_killed_when_run_stops() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let program = dir.path().join("pollux");
+        fs::write(&program, "#!/bin/sh\nexec sleep 60\n").expect("written");
+        fs::set_permissions(&program, Permissions::from_mode(0o700)).expect("its own");
+        let began = Instant::now();
+        let outcome = run_program(&program.to_string_lossy(), Err(())).outcome;
+        assert_eq!(outcome.map(|(outcome, _)| outcome).ok(), Some(CommandOutcome::Unknown));
+        assert!(began.elapsed() < Duration::from_secs(30));
+    }
+}

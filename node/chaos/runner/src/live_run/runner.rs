@@ -1,0 +1,429 @@
+//! Runs a scenario on real hosts, fault by fault. Every wait has a timeout and can be interrupted.
+
+use std::{
+    io,
+    path::Path,
+    time::{Duration, Instant},
+};
+
+use pollux_api::{AbortFaults, ApiError, ErrorKind, EventView, InjectFault};
+use pollux_http::client::Client;
+
+use super::{
+    LiveRun,
+    canaries::Canaries,
+    effects::VmRound,
+    error::{FaultBlocker, RunStopReason},
+    history::{FaultHistory, reason_to_stop},
+    operator_command::{OperatorResult, run_concurrently},
+    snapshot::LiveSnapshot,
+    targeting::{ResolvedFault, resolve_fault},
+    vm_monitor::VmMonitor,
+};
+use crate::{
+    inject::{daemon_injector::OPERATOR, outcome::CommandOutcome},
+    interrupt::Interrupt,
+    judge::{
+        operator_actions::{OperatorAction, OperatorImpact},
+        pre_fault::PreFaultState,
+        record::{RecordedVm, RecoveryResult, RoundRecord, RunRecord, VmEffect},
+        recorder::RunRecorder,
+    },
+    observe::fdb_monitor::now_ms,
+    output::formatting::whole_ms,
+    scenario::schedule::{FaultScript, NextRound},
+};
+
+/// Interval between polls of the cluster.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Longest wait for a cluster in which a fault may begin.
+const READY_TIMEOUT: Duration = Duration::from_secs(300);
+/// Time after which a user is told what is waited for.
+const REPORT_WAIT_AFTER: Duration = Duration::from_secs(5);
+/// Grace period after a fault's duration: its daemon must start and report to the log.
+const FAULT_END_TIMEOUT: Duration = Duration::from_secs(120);
+/// Longest time without a response from any daemon. A new leader is elected within seconds.
+const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Shortest fault that the other nodes have to notice, in milliseconds.
+const DETECTABLE_MS_MIN: u64 = 10_000;
+/// Gap in milliseconds up to which a VM counts as responsive.
+const RESPONSIVE_MS: u64 = 1_000;
+/// Pause after a fault without a victim.
+const MISSED_PAUSE: Duration = Duration::from_secs(1);
+
+/// The result of a fault. The inner error means that it did not take effect.
+type InjectResult = Result<Result<(), ApiError>, RunStopReason>;
+
+/// A run under way.
+pub(super) struct LiveRunner<'a> {
+    run: LiveRun,
+    canaries: Canaries,
+    monitor: VmMonitor,
+    log: RunRecorder<'a>,
+    interrupt: &'a Interrupt,
+}
+
+impl<'a> LiveRunner<'a> {
+    /// Watches the VMs from now on.
+    ///
+    /// # Errors
+    /// The watcher cannot be started.
+    pub(super) fn start(run: LiveRun, print: &'a dyn Fn(&str), interrupt: &'a Interrupt) -> io::Result<Self> {
+        let started = Instant::now();
+        let record = RunRecord {
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            place: format!("the cluster of {}", run.nodes.join(", ")),
+            seed: run.script.resolved().seed.unwrap_or_default(),
+            began_ms: now_ms(),
+            limits: run.file.within,
+            nodes: run.nodes.clone(),
+            vms: run.vms.clone(),
+            users_own: true,
+            unseen: run.skipped_checks(),
+            ..RunRecord::default()
+        };
+        let monitor = VmMonitor::start(&run.file, run.vms.clone(), started)?;
+        Ok(Self { run, canaries: Canaries::default(), monitor, log: RunRecorder { record, started, print }, interrupt })
+    }
+
+    /// Creates the scenario's canaries and removes those of earlier runs.
+    ///
+    /// # Errors
+    /// One cannot be created. None is left behind.
+    pub(super) fn create_canaries(&mut self) -> Result<(), ApiError> {
+        let LiveRun { endpoints, file, guest, .. } = &mut self.run;
+        if !file.canaries.is_empty() {
+            (self.log.print)("creating the canaries");
+        }
+        self.canaries.create(endpoints, &file.canaries, guest, self.interrupt)
+    }
+
+    /// Runs until the scenario ends, time is up or a stop condition occurs.
+    pub(super) fn run_scenario(mut self, out: &Path, time: Option<Duration>) -> (RunRecord, FaultScript) {
+        while time.is_none_or(|time| self.log.started.elapsed() < time) {
+            match self.run_next(out) {
+                Ok(true) => {}
+                Ok(false) => break,
+                Err(reason) => {
+                    self.log.progress(&format!("stopping the run: {reason}"));
+                    self.log.record.stopped = Some(reason.to_string());
+                    break;
+                }
+            }
+        }
+        self.finish_canaries();
+        (self.log.close(self.run.script.remaining()), self.run.script)
+    }
+
+    /// Verifies everything that the canaries acknowledged, unless the run was stopped, and removes them.
+    fn finish_canaries(&mut self) {
+        let lost = if self.log.record.stopped.is_none() { self.canaries.read_back() } else { Vec::new() };
+        self.log.add_violations(lost);
+        if let Err(reason) = self.canaries.remove_all(&mut self.run.endpoints) {
+            self.log.progress(&reason.to_string());
+        }
+    }
+
+    /// Plays the next fault; false: there is none.
+    fn run_next(&mut self, out: &Path) -> Result<bool, RunStopReason> {
+        self.check_interrupt()?;
+        self.run.endpoints.reconnect(self.interrupt);
+        let snapshot = self.snapshot(None)?;
+        if remaining_faults(&snapshot)? == 0 {
+            return Ok(false);
+        }
+        let constraints = &self.run.constraints;
+        let next = self.run.script.next(|number, entry| resolve_fault(number, entry, &snapshot, constraints));
+        self.log.save(out, Some(&self.run.script));
+        match next {
+            NextRound::Finished => return Ok(false),
+            NextRound::Missed(round) => {
+                self.log.add(RoundRecord { at_ms: self.log.now_ms(), ..*round });
+                self.interrupt.sleep(MISSED_PAUSE);
+            }
+            NextRound::Play(resolved) => self.run_round(&resolved)?,
+        }
+        Ok(true)
+    }
+
+    /// Injects one fault, waits for recovery and records both.
+    fn run_round(&mut self, wanted: &ResolvedFault) -> Result<(), RunStopReason> {
+        let (number, fault, kind) = (wanted.number, wanted.entry.text(), wanted.entry.fault.name().to_owned());
+        let after = wanted.entry.after.unwrap_or_default();
+        let ready = self.wait_ready(wanted).and_then(|_| {
+            self.interrupt.sleep(after);
+            self.wait_ready(wanted)
+        });
+        let (resolved, before) = match ready {
+            Ok(ready) => ready,
+            Err(reason) => {
+                self.check_interrupt()?;
+                let (at_ms, missed) = (self.log.now_ms(), Some(reason.to_string()));
+                self.log.add(RoundRecord { number, fault, kind, at_ms, missed, ..RoundRecord::default() });
+                return Err(RunStopReason::NotReady(reason));
+            }
+        };
+
+        // Ctrl-C ends the wait before the fault, too.
+        self.check_interrupt()?;
+        let cursor = self.run.endpoints.events(None).map(|response| response.cursor).ok();
+        self.monitor.clear_finished();
+        let (from, at_ms) = (self.log.started.elapsed(), self.log.now_ms());
+        let (victims, leader) = (resolved.victims.clone(), before.cluster.leader.clone());
+        let mut round = RoundRecord { number, fault, kind, victims, leader, at_ms, ..RoundRecord::default() };
+        let mut history = FaultHistory::new(at_ms, &before);
+        let node = resolved.unreliable_node();
+        let (injected, result) = match &resolved.work {
+            None => (self.inject(&resolved, &mut history), None),
+            Some(work) => match self.run.endpoints.responsive_client(node) {
+                Ok(client) => {
+                    let inject = || self.inject(&resolved, &mut history);
+                    let (injected, result) = run_concurrently(&self.run.program, client.socket(), work, inject);
+                    (injected, Some(result))
+                }
+                Err(error) => (Ok(Err(error)), None),
+            },
+        };
+        let until = self.log.started.elapsed();
+
+        let stop = self.finish_fault(injected, &resolved, &mut history, &mut round);
+
+        let actions = result.map(|result| self.operator_actions(result, (from, until), &mut round)).unwrap_or_default();
+        let response = cursor.and_then(|cursor| self.run.endpoints.events(Some(cursor)).ok());
+        let events = response.filter(|response| response.missed == 0).map(|response| response.events);
+        if events.is_none() {
+            round.open.push("no node reported all events, so it is unknown which VMs rebooted".to_owned());
+        }
+        let impact = |vm| OperatorImpact::from_actions(vm, &actions, (from, until));
+        round.effects = self.effects(&resolved, &before, &history, &events.unwrap_or_default(), impact);
+        self.log.add(round);
+        stop.map_or(Ok(()), Err)
+    }
+
+    /// Waits for recovery from a fault that took effect, or aborts the fault if the run is stopping. Returns the reason
+    /// to stop, if any.
+    fn finish_fault(
+        &self,
+        injected: InjectResult,
+        resolved: &ResolvedFault,
+        history: &mut FaultHistory,
+        round: &mut RoundRecord,
+    ) -> Option<RunStopReason> {
+        if !matches!(injected, Ok(Err(_))) {
+            round.lasted_ms = self.log.now_ms() - round.at_ms;
+        }
+        match injected {
+            Ok(Ok(())) => {}
+            Ok(Err(reason)) => {
+                round.missed = Some(reason.to_string());
+                return None;
+            }
+            Err(reason) => {
+                self.abort(resolved);
+                return Some(reason);
+            }
+        }
+        round.again = match self.recover(resolved, history) {
+            Ok(again) => again,
+            Err(reason) => return Some(reason),
+        };
+        let is_long = resolved.isolates_node() && resolved.request.for_ms >= DETECTABLE_MS_MIN;
+        round.missed = (is_long && !history.is_detected).then(|| "no other node noticed it".to_owned());
+        match &round.again {
+            RecoveryResult::Never(reason) => Some(RunStopReason::NotRecovered { finding: reason.clone() }),
+            RecoveryResult::After(_) | RecoveryResult::Unseen => None,
+        }
+    }
+
+    /// Waits until the fault may start, and resolves it against the cluster at that time.
+    ///
+    /// # Errors
+    /// It is still blocked after [`READY_TIMEOUT`], or the run is interrupted.
+    fn wait_ready(&self, wanted: &ResolvedFault) -> Result<(ResolvedFault, LiveSnapshot), FaultBlocker> {
+        let (since, mut reported) = (Instant::now(), false);
+        loop {
+            let reason = match self.check_ready(wanted) {
+                Ok(ready) => return Ok(ready),
+                Err(reason) => reason,
+            };
+            if self.interrupt.is_set() || since.elapsed() > READY_TIMEOUT {
+                return Err(reason);
+            }
+            if !reported && since.elapsed() > REPORT_WAIT_AFTER {
+                reported = true;
+                self.log.progress(&format!("waiting: {reason}"));
+            }
+            self.interrupt.sleep(POLL_INTERVAL);
+        }
+    }
+
+    fn check_ready(&self, wanted: &ResolvedFault) -> Result<(ResolvedFault, LiveSnapshot), FaultBlocker> {
+        let snapshot = self.run.endpoints.snapshot(None)?;
+        let resolved = resolve_fault(wanted.number, &wanted.entry, &snapshot, &self.run.constraints)?;
+        self.find_blocker(&resolved.request, &snapshot).map_or(Ok((resolved, snapshot)), Err)
+    }
+
+    /// The first condition that currently blocks this fault.
+    fn find_blocker(&self, request: &InjectFault, snapshot: &LiveSnapshot) -> Option<FaultBlocker> {
+        if let Some(fault) = &snapshot.chaos.fault {
+            return Some(FaultBlocker::FaultActive { node: fault.node.clone(), fault: fault.text.clone() });
+        }
+        if let Some(outage) = self.monitor.ongoing_outages(false).into_iter().find(|outage| outage.ms > RESPONSIVE_MS) {
+            return Some(FaultBlocker::VmUnresponsive(outage.vm.to_owned()));
+        }
+        match self.run.endpoints.forecast(request) {
+            Ok(forecast) => {
+                forecast.impossible.into_iter().chain(forecast.problems).next().map(Box::new).map(FaultBlocker::Problem)
+            }
+            Err(error) => Some(error.into()),
+        }
+    }
+
+    /// Requests the fault, and polls until its node reports that it has ended.
+    fn inject(&self, resolved: &ResolvedFault, history: &mut FaultHistory) -> InjectResult {
+        let node = resolved.unreliable_node();
+        let begun =
+            self.run.endpoints.send_once(node, async |client: &Client| client.inject_fault(&resolved.request).await);
+        if let Err(error) = begun {
+            let may_have_begun = error.kind == ErrorKind::Unknown;
+            if !may_have_begun || self.snapshot(node)?.chaos.fault.is_none() {
+                return Ok(Err(error));
+            }
+        }
+        let limit = Duration::from_millis(resolved.request.for_ms) + FAULT_END_TIMEOUT;
+        let since = Instant::now();
+        loop {
+            self.interrupt.sleep(POLL_INTERVAL);
+            self.check_interrupt()?;
+            let snapshot = self.snapshot(node)?;
+            history.add(self.log.now_ms(), &snapshot, &resolved.victims);
+            remaining_faults(&snapshot)?;
+            if let Some(reason) =
+                reason_to_stop(&snapshot, &resolved.victims, self.monitor.ongoing_outages(resolved.work.is_some()))
+            {
+                return Err(reason);
+            }
+            if snapshot.chaos.fault.is_none() {
+                return Ok(Ok(()));
+            }
+            if since.elapsed() > limit {
+                return Err(RunStopReason::NodeTimeout(resolved.node.clone(), FAULT_END_TIMEOUT.as_secs()));
+            }
+        }
+    }
+
+    /// Waits until the same fault could begin again.
+    fn recover(&self, resolved: &ResolvedFault, history: &mut FaultHistory) -> Result<RecoveryResult, RunStopReason> {
+        let since = Instant::now();
+        loop {
+            self.check_interrupt()?;
+            let snapshot = self.snapshot(None)?;
+            history.add(self.log.now_ms(), &snapshot, &[]);
+            if let Some(reason) =
+                reason_to_stop(&snapshot, &resolved.victims, self.monitor.ongoing_outages(resolved.work.is_some()))
+            {
+                return Err(reason);
+            }
+            let took_ms = whole_ms(since.elapsed());
+            match self.find_blocker(&resolved.request, &snapshot) {
+                None => return Ok(RecoveryResult::After(took_ms)),
+                Some(reason) if took_ms > self.log.record.limits.again_ms => {
+                    return Ok(RecoveryResult::Never(reason.to_string()));
+                }
+                Some(_) => self.interrupt.sleep(POLL_INTERVAL),
+            }
+        }
+    }
+
+    /// Ends the fault of a node before its time, and withdraws the permission.
+    fn abort(&self, resolved: &ResolvedFault) {
+        let node = &resolved.node;
+        let request = AbortFaults { operator: OPERATOR.to_owned() };
+        let abort = async |client: &Client| client.abort_faults(&request).await;
+        // Try the node itself first: it may be cut off from the others.
+        let response = self.run.endpoints.send_to(node, abort);
+        let aborted = response.map_or_else(|| self.run.endpoints.send_once(resolved.unreliable_node(), abort), Ok);
+        match aborted {
+            Ok(_) => self.log.progress(&format!("aborting the fault on {node}; the permission is withdrawn")),
+            Err(error) => {
+                self.log.progress(&format!("the fault on {node} will last until it expires: {}", error.message))
+            }
+        }
+    }
+
+    /// The effects on each VM that is watched.
+    fn effects(
+        &mut self,
+        resolved: &ResolvedFault,
+        before: &LiveSnapshot,
+        history: &FaultHistory,
+        events: &[EventView],
+        impact: impl Fn(usize) -> OperatorImpact,
+    ) -> Vec<VmEffect> {
+        let Self { canaries, log: RunRecorder { record, .. }, monitor, .. } = self;
+        let of = |(number, vm): (usize, &RecordedVm)| {
+            let (pre_fault, impact) = (PreFaultState::from_vm(before.vm(&vm.name)?), impact(number));
+            let limit_ms = record.limits.outage_ms(pre_fault.effective_protection(impact).0);
+            let silence = monitor.worst_outage(&vm.name, limit_ms);
+            let case = VmRound { vm: &vm.name, pre_fault, impact, history, events, silence };
+            Some(case.effect(resolved, canaries.take_report(&vm.name)))
+        };
+        record.vms.iter().enumerate().filter_map(of).collect()
+    }
+
+    /// Converts an operator command to actions that may explain effects on a VM, and records its violations.
+    fn operator_actions(
+        &self,
+        result: OperatorResult,
+        (from, until): (Duration, Duration),
+        round: &mut RoundRecord,
+    ) -> Vec<OperatorAction> {
+        let OperatorResult { kind, command, outcome } = result;
+        let outcome = match outcome {
+            Ok((outcome, reason)) => {
+                let failed = outcome != CommandOutcome::Done;
+                round.open.extend(failed.then(|| format!("`pollux {command}` ended as {}: {reason}", outcome.name())));
+                outcome
+            }
+            Err(reason) => {
+                round.broken.push(format!("`pollux {command}`: {reason}"));
+                return Vec::new();
+            }
+        };
+        let is_named = |name: &String| command.split_whitespace().any(|word| word == name);
+        let vms = || self.log.record.vms.iter().enumerate();
+        // A command about a volume may concern any of them.
+        let is_about_one = vms().any(|(_, vm)| is_named(&vm.name));
+        let concerned = vms().filter(|(_, vm)| !is_about_one || is_named(&vm.name));
+        concerned.map(|(guest, _)| OperatorAction { kind, guest, from, until, outcome }).collect()
+    }
+
+    /// The cluster state, from any node other than `except`.
+    fn snapshot(&self, except: Option<&str>) -> Result<LiveSnapshot, RunStopReason> {
+        let since = Instant::now();
+        loop {
+            match self.run.endpoints.snapshot(except) {
+                Ok(snapshot) => return Ok(snapshot),
+                Err(error) if since.elapsed() > UNREACHABLE_TIMEOUT => return Err(RunStopReason::Unreachable(error)),
+                Err(_) => {
+                    self.check_interrupt()?;
+                    self.interrupt.sleep(POLL_INTERVAL);
+                }
+            }
+        }
+    }
+
+    fn check_interrupt(&self) -> Result<(), RunStopReason> {
+        if self.interrupt.is_set() { Err(RunStopReason::Interrupted) } else { Ok(()) }
+    }
+}
+
+/// Number of faults still allowed.
+///
+/// # Errors
+/// The permission was revoked or has expired.
+fn remaining_faults(snapshot: &LiveSnapshot) -> Result<u32, RunStopReason> {
+    let is_aborted = snapshot.chaos.fault.as_ref().is_some_and(|fault| fault.aborted);
+    let permission = snapshot.chaos.permission.as_ref().filter(|_| !is_aborted);
+    permission.map(|permission| permission.left).ok_or(RunStopReason::NotPermitted)
+}

@@ -1,0 +1,244 @@
+//! Resolves a scenario entry to a daemon request, using the current state of the real hosts. Pure.
+
+use pollux_api::{FaultWay, InjectFault};
+use pollux_state::chaos::{FAULT_MS, FaultKind};
+
+use super::snapshot::LiveSnapshot;
+use crate::{
+    inject::daemon_injector::{storage, to_api_kind},
+    output::formatting::whole_ms,
+    scenario::{
+        job::JobKind,
+        scenario_file::{FaultEntry, FaultTarget},
+        targeting::kind_of,
+        victims::{TargetError, Victim},
+    },
+};
+
+/// A user's conditions for each fault.
+#[derive(Clone, Debug, Default)]
+pub(super) struct FaultConstraints {
+    /// Keywords of accepted problems.
+    pub(super) accept: Vec<String>,
+    /// VMs whose nodes are spared.
+    pub(super) without: Vec<String>,
+    /// The only node through which the run reaches the cluster.
+    pub(super) endpoint: Option<String>,
+}
+
+/// A fault that is ready to be requested.
+#[derive(Clone, Debug)]
+pub(super) struct ResolvedFault {
+    /// Its number, from 1.
+    pub(super) number: u32,
+    /// The fault as the scenario has it.
+    pub(super) entry: FaultEntry,
+    /// The API request.
+    pub(super) request: InjectFault,
+    /// The node that has the fault.
+    pub(super) node: String,
+    /// Nodes that it concerns.
+    pub(super) victims: Vec<String>,
+    /// An operator's command at the same time.
+    pub(super) work: Option<(JobKind, String)>,
+}
+
+impl ResolvedFault {
+    /// True if its target is unreachable for the duration.
+    pub(super) fn isolates_node(&self) -> bool {
+        let kinds = [FaultKind::Kill, FaultKind::Pause, FaultKind::Cut, FaultKind::Reset];
+        kinds.contains(&self.entry.fault) && self.victims.len() == 1
+    }
+
+    /// The node that cannot be relied on meanwhile.
+    pub(super) fn unreliable_node(&self) -> Option<&str> {
+        // A daemon outlives the VMs on its node.
+        (self.entry.fault != FaultKind::KillVm).then_some(self.node.as_str())
+    }
+
+    /// True if it targets this VM or `node`, where the VM runs.
+    pub(super) fn hits(&self, vm: &str, node: &str) -> bool {
+        match &self.entry.on {
+            Some(FaultTarget::Owner(killed)) if self.entry.fault == FaultKind::KillVm => killed == vm,
+            _ => self.entry.fault != FaultKind::KillVm && self.victims.iter().any(|victim| victim == node),
+        }
+    }
+}
+
+/// Resolves the fully specified fault number `number`.
+///
+/// # Errors
+/// The target does not currently exist, or is excluded.
+pub(super) fn resolve_fault(
+    number: u32,
+    entry: &FaultEntry,
+    snapshot: &LiveSnapshot,
+    constraints: &FaultConstraints,
+) -> Result<ResolvedFault, TargetError> {
+    if entry.with_vms {
+        return Err(TargetError::WithVmsOnHosts);
+    }
+    let (fault, target) = (entry.fault, entry.on.as_ref().ok_or(TargetError::NoTarget)?);
+    let victim = snapshot.resolver().find(target, number)?;
+    let endpoint = constraints.endpoint.as_deref();
+    let (node, peers, way) = match victim.clone() {
+        Victim::Node(node) => (node, Vec::new(), FaultWay::Both),
+        Victim::Between(one, other) if endpoint == Some(one.as_str()) => (other, vec![one], FaultWay::Both),
+        Victim::Between(one, other) => (one, vec![other], FaultWay::Both),
+        Victim::Towards { from, to } if endpoint == Some(from.as_str()) => (to, vec![from], FaultWay::In),
+        Victim::Towards { from, to } => (from, vec![to], FaultWay::Out),
+    };
+    let vm = match target {
+        FaultTarget::Owner(vm) | FaultTarget::Secondary(vm) => Some(vm.clone()).filter(|_| fault == FaultKind::KillVm),
+        FaultTarget::Leader
+        | FaultTarget::Node(_)
+        | FaultTarget::Label(_)
+        | FaultTarget::Between(..)
+        | FaultTarget::Towards { .. } => None,
+    };
+    // A daemon outlives the VMs on its node.
+    if endpoint == Some(node.as_str()) && vm.is_none() {
+        return Err(TargetError::OnlyEndpoint(node));
+    }
+    let victims: Vec<String> = victim.nodes().into_iter().map(str::to_owned).collect();
+    check_excluded(&victims, snapshot, &constraints.without)?;
+    if let Some(permission) = &snapshot.chaos.permission {
+        if !permission.nodes.contains(&node) {
+            return Err(TargetError::NodeNotAllowed(node));
+        }
+        if !permission.faults.contains(&to_api_kind(fault)) {
+            return Err(TargetError::FaultNotAllowed(fault));
+        }
+    }
+    let lasts_ms = entry.duration.map(whole_ms);
+    let for_ms = fault.one_shot_ms_max().or(lasts_ms).unwrap_or(*FAULT_MS.start());
+    let request = InjectFault::new(node.clone(), to_api_kind(fault), for_ms);
+    let request =
+        InjectFault { vm, peers, way, storage: storage(entry.of_log), accept: constraints.accept.clone(), ..request };
+    let work = entry.command.as_deref().map(kind_of).transpose()?.zip(entry.command.clone());
+    Ok(ResolvedFault { number, entry: entry.clone(), request, node, victims, work })
+}
+
+/// Rejects targets that are the primary or secondary of one of these VMs.
+fn check_excluded(victims: &[String], snapshot: &LiveSnapshot, without: &[String]) -> Result<(), TargetError> {
+    for vm in without.iter().filter_map(|name| snapshot.vm(name)) {
+        let secondary = vm.secondary.as_ref().map(|secondary| &secondary.node);
+        if let Some(node) = vm.node.iter().chain(secondary).find(|node| victims.contains(node)) {
+            return Err(TargetError::Excluded { node: node.clone(), vm: vm.name.clone() });
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use pollux_api::PermissionView;
+
+    use super::*;
+    use crate::fixtures::healthy_cluster;
+
+    /// Three nodes. c-lockstep is on n1 and n2, c-restart1 on n2, c-restart2 on n3.
+    fn healthy_snapshot() -> LiveSnapshot {
+        let inventory = healthy_cluster();
+        LiveSnapshot { cluster: inventory.clusters[0].clone(), vms: inventory.vms, ..LiveSnapshot::default() }
+    }
+
+    fn resolve(fault: FaultKind, on: &str, constraints: &FaultConstraints) -> Result<ResolvedFault, TargetError> {
+        let entry = FaultEntry {
+            on: Some(on.parse().unwrap()),
+            duration: Some(Duration::from_secs(4)),
+            ..FaultEntry::new(fault)
+        };
+        resolve_fault(1, &entry, &healthy_snapshot(), constraints)
+    }
+
+    fn order(
+        fault: FaultKind,
+        on: &str,
+        constraints: &FaultConstraints,
+    ) -> Result<(String, Vec<String>, FaultWay), TargetError> {
+        resolve(fault, on, constraints).map(|it| (it.node, it.request.peers, it.request.way))
+    }
+
+    #[test]
+    fn link_is_cut_away_from_the_endpoint() {
+        let (free, tied) = (
+            FaultConstraints::default(),
+            FaultConstraints { endpoint: Some("n1".into()), ..FaultConstraints::default() },
+        );
+        let cut = |on, constraints| order(FaultKind::Cut, on, constraints);
+        let (n1, n2) = (|| "n1".to_owned(), || "n2".to_owned());
+        assert_eq!(cut("n1:n2", &free), Ok((n1(), vec![n2()], FaultWay::Both)));
+        assert_eq!(cut("n1:n2", &tied), Ok((n2(), vec![n1()], FaultWay::Both)));
+        assert_eq!(cut("n1>n2", &free), Ok((n1(), vec![n2()], FaultWay::Out)));
+        assert_eq!(cut("n1>n2", &tied), Ok((n2(), vec![n1()], FaultWay::In)));
+        assert!(cut("n1", &tied).is_err_and(|error| error.to_string().contains("n1 is excluded")));
+    }
+
+    #[test]
+    fn nodes_of_excluded_vm_get_no_faults() {
+        let constraints = FaultConstraints { without: vec!["c-lockstep".into()], ..FaultConstraints::default() };
+        let killed = |on| order(FaultKind::Kill, on, &constraints).map(|(node, ..)| node);
+        assert!(
+            killed("leader").is_err_and(|error| error.to_string() == "n1 is excluded because it hosts VM c-lockstep")
+        );
+        assert!(
+            killed("owner:c-restart1").is_err_and(|error| error.to_string().contains("n2 is excluded")),
+            "n2 is its secondary"
+        );
+        assert_eq!(killed("n3"), Ok("n3".to_owned()));
+    }
+
+    #[test]
+    fn permission_limits_nodes_and_kinds() {
+        let mut snapshot = healthy_snapshot();
+        snapshot.chaos.permission = Some(PermissionView {
+            operator: "ada".into(),
+            since: 0,
+            until: 0,
+            nodes: vec!["n2".into()],
+            faults: vec![to_api_kind(FaultKind::Kill)],
+            left: 1,
+        });
+        let aimed = |fault: FaultKind, on: &str| {
+            let entry = FaultEntry { on: Some(on.parse().unwrap()), ..FaultEntry::new(fault) };
+            resolve_fault(1, &entry, &snapshot, &FaultConstraints::default()).map(|aimed| aimed.node)
+        };
+        assert_eq!(aimed(FaultKind::Kill, "n2"), Ok("n2".to_owned()));
+        assert!(aimed(FaultKind::Kill, "n3").is_err_and(|error| error.to_string().contains("allowed on n3")));
+        assert!(aimed(FaultKind::Cut, "n2").is_err_and(|error| error.to_string().contains("`cut` is not among")));
+    }
+
+    #[test]
+    fn kill_vm_is_allowed_on_the_endpoint() {
+        let tied = FaultConstraints { endpoint: Some("n1".into()), ..FaultConstraints::default() };
+        let killed = |on| resolve(FaultKind::KillVm, on, &tied).map(|it| (it.node, it.request.vm));
+        let of = |node: &str| Ok((node.to_owned(), Some("c-lockstep".to_owned())));
+        assert_eq!([killed("owner:c-lockstep"), killed("second:c-lockstep")], [of("n1"), of("n2")]);
+        assert!(resolve(FaultKind::Kill, "owner:c-lockstep", &tied).is_err());
+
+        let hits = |on| resolve(FaultKind::KillVm, on, &tied).map(|it| it.hits("c-lockstep", "n1"));
+        assert_eq!([hits("owner:c-lockstep"), hits("second:c-lockstep")], [Ok(true), Ok(false)]);
+        assert_eq!(
+            resolve(FaultKind::KillVm, "owner:c-restart1", &tied).map(|it| it.hits("c-lockstep", "n2")),
+            Ok(false)
+        );
+    }
+
+    #[test]
+    fn reset_gets_the_maximum_duration() {
+        let reset = resolve(FaultKind::Reset, "n3", &FaultConstraints::default()).unwrap();
+        assert_eq!((reset.isolates_node(), reset.request.for_ms), (true, *FAULT_MS.end()));
+    }
+
+    #[test]
+    fn lab_only_faults_are_refused() {
+        let pause = FaultEntry { on: Some(FaultTarget::Leader), with_vms: true, ..FaultEntry::new(FaultKind::Pause) };
+        assert!(
+            resolve_fault(1, &pause, &healthy_snapshot(), &FaultConstraints::default())
+                .is_err_and(|error| error.to_string().contains("with-vms"))
+        );
+    }
+}

@@ -1,0 +1,214 @@
+//! One round: start the operator's jobs, inject the fault, wait for recovery, and record it all.
+
+use std::{
+    thread,
+    time::{Duration, Instant},
+};
+
+use crate::{
+    cluster::inventory::{ClusterInventory, EXTRA_VOLUME, to_args},
+    inject::{
+        injection::{Injection, InjectionOutcome, inject},
+        operator::{self, JobResult, OperatorError},
+        outcome::CommandOutcome,
+        recovery,
+    },
+    interrupt::Interrupt,
+    judge::{
+        effects::GuestRound,
+        operator_actions::{OperatorAction, OperatorImpact},
+        record::{self, RecoveryResult},
+    },
+    lab::{nodes::LabNodes, testbed::ChaosTestbed},
+    observe::guest_monitor::GuestObservations,
+    output::{formatting::whole_ms, journal::Journal},
+    scenario::{generator::PlannedRound, job::JobKind},
+    threads::{join, parallel_map},
+};
+
+/// Tries to compare all of a volume's replicas: on a busy host a digest may be late.
+const VERIFY_ATTEMPTS: usize = 3;
+/// Pause between two of them.
+const VERIFY_RETRY_DELAY: Duration = Duration::from_secs(2);
+/// A node refuses to compare more volumes at a time.
+const VERIFY_CONCURRENCY: usize = 4;
+
+/// The outcome of a round.
+#[derive(Clone, Debug)]
+pub struct RoundResult {
+    /// The round as the record has it.
+    pub recorded: record::RoundRecord,
+    /// The outcomes of an operator's commands.
+    pub outcomes: Vec<(JobKind, CommandOutcome)>,
+    /// The final cluster state, if it recovered.
+    pub after: Option<ClusterInventory>,
+}
+
+/// Runs one round in a cluster known to be healthy. `began_ms` is the start of the run in Unix milliseconds. An
+/// interrupt shortens the waits and checks.
+pub fn play(
+    testbed: &mut ChaosTestbed,
+    round: &PlannedRound,
+    before: &ClusterInventory,
+    began_ms: u64,
+    journal: &Journal,
+    interrupt: &Interrupt,
+) -> RoundResult {
+    let (injection, result) = run_jobs_and_fault(testbed, round, before, journal, interrupt);
+    let mut recorded = initial_record(round, before, &injection);
+    recorded.broken.extend(result.iter().flat_map(|result| result.violations.iter().cloned()));
+    if let InjectionOutcome::Stuck(reason) = &injection.outcome
+        && !interrupt.is_set()
+    {
+        recorded.broken.push(format!("after `{}`: {reason}", round.text));
+    }
+    for (guest, size) in result.iter().filter_map(|result| Some((result.job.guest, result.grown_to?))) {
+        testbed.sizes[guest] = size;
+    }
+
+    let since = Instant::now();
+    let after = match recovery::wait_healthy(testbed, journal, interrupt) {
+        Ok(Some(inventory)) => {
+            recorded.again = RecoveryResult::After(whole_ms(since.elapsed()));
+            Some(inventory)
+        }
+        Ok(None) => None,
+        Err(reason) => {
+            recorded.again = RecoveryResult::Never(reason.to_string());
+            None
+        }
+    };
+    // In an unhealthy cluster, guests and volumes may not respond, and its state is best preserved early.
+    if let Some(inventory) = &after {
+        recorded.broken.extend(check_guests(testbed, interrupt));
+        verify_volumes(testbed, inventory, journal, interrupt, &mut recorded);
+    }
+
+    let actions: Vec<OperatorAction> = result.iter().flat_map(|result| result.actions.iter().copied()).collect();
+    if let Some((job, command)) = &round.command {
+        let failed = actions.iter().filter(|action| action.kind == job.kind && action.outcome != CommandOutcome::Done);
+        recorded.open.extend(failed.map(|action| format!("`pollux {command}` ended as {}", action.outcome.name())));
+    }
+    // The guests have answered since, so their new owners have recorded the outages.
+    let failovers = after.as_ref().map(|_| testbed.nodes.failovers()).unwrap_or_default();
+    for (guest, pre_fault) in injection.pre_fault.into_iter().enumerate() {
+        let observed = testbed.monitors[guest].mark(round.number, &testbed.fdb).unwrap_or_else(|error| {
+            recorded.broken.push(format!("the clients' network is gone: {error}"));
+            GuestObservations::default()
+        });
+        if observed.sightings.is_empty() {
+            recorded
+                .open
+                .push(format!("it is unknown which nodes emitted the frames of {}", testbed.guests[guest].name));
+        }
+        let since = after.as_ref().and_then(|inventory| inventory.vm(&testbed.guests[guest])).map(|vm| vm.since);
+        let impact = OperatorImpact::from_actions(guest, &actions, injection.window);
+        let case = GuestRound { pre_fault, impact, since, observed, failovers: failovers.clone() };
+        recorded.effects.push(case.effect(&round.fault, guest, began_ms));
+    }
+    recorded.labels = testbed.users.check();
+    RoundResult { recorded, outcomes: actions.iter().map(|action| (action.kind, action.outcome)).collect(), after }
+}
+
+/// The record of a fault, before anything is known of its effects.
+fn initial_record(round: &PlannedRound, before: &ClusterInventory, injection: &Injection) -> record::RoundRecord {
+    let victims = before.nodes().iter().map(|node| &node.name).filter(|name| round.fault.touches(name));
+    let missed = match &injection.outcome {
+        InjectionOutcome::Missed(reason) => Some(reason.clone()),
+        InjectionOutcome::Completed | InjectionOutcome::Stuck(_) => None,
+    };
+    record::RoundRecord {
+        number: round.number,
+        fault: round.text.clone(),
+        kind: round.fault.kind().to_owned(),
+        victims: victims.cloned().collect(),
+        leader: before.leader().map(str::to_owned),
+        at_ms: whole_ms(injection.window.0),
+        lasted_ms: if missed.is_some() { 0 } else { whole_ms(round.fault.duration()) },
+        missed,
+        ..record::RoundRecord::default()
+    }
+}
+
+/// The operator's jobs, each on a thread of its own, and the fault.
+fn run_jobs_and_fault(
+    testbed: &ChaosTestbed,
+    round: &PlannedRound,
+    before: &ClusterInventory,
+    journal: &Journal,
+    interrupt: &Interrupt,
+) -> (Injection, Vec<JobResult>) {
+    let nodes = &testbed.nodes;
+    let chosen = round.jobs.iter().map(|job| (*job, job.commands(before)));
+    let scripted = round
+        .command
+        .iter()
+        .map(|(job, command)| (*job, vec![to_args(&command.split_whitespace().collect::<Vec<_>>())]));
+    let jobs: Vec<_> = chosen.chain(scripted).collect();
+    thread::scope(|scope| {
+        let work = |(job, commands)| scope.spawn(move || operator::run_job(job, commands, nodes, journal, interrupt));
+        let jobs: Vec<_> = jobs.into_iter().map(work).collect();
+        interrupt.sleep(round.after);
+        let injection = inject(testbed, &round.fault, before, journal, interrupt);
+        (injection, jobs.into_iter().map(join).collect())
+    })
+}
+
+/// Has each guest verify its disk and memory.
+fn check_guests(testbed: &ChaosTestbed, interrupt: &Interrupt) -> Vec<String> {
+    let guests = testbed.guests.iter().zip(&testbed.monitors).zip(testbed.sizes);
+    let errors = parallel_map(guests, |((guest, monitor), size)| {
+        let found = monitor.check_integrity(size, interrupt).into_iter();
+        // After an interrupt it need not have had the time to answer.
+        found.filter(|_| !interrupt.is_set()).map(|what| format!("{}: {what}", guest.name)).collect::<Vec<_>>()
+    });
+    errors.concat()
+}
+
+/// Checks that all replicas of each volume are identical.
+fn verify_volumes(
+    testbed: &ChaosTestbed,
+    inventory: &ClusterInventory,
+    journal: &Journal,
+    interrupt: &Interrupt,
+    recorded: &mut record::RoundRecord,
+) {
+    let is_ours =
+        |name: &&str| *name == EXTRA_VOLUME || testbed.guests.iter().any(|guest| name.starts_with(guest.name));
+    let (nodes, volumes) =
+        (&testbed.nodes, inventory.volumes.iter().map(|volume| volume.name.as_str()).filter(is_ours));
+    let volumes: Vec<&str> = volumes.collect();
+    let compared = |volume| (volume, verify(nodes, volume, journal, interrupt));
+    for (volume, verified) in
+        volumes.chunks(VERIFY_CONCURRENCY).flat_map(|some| parallel_map(some.iter().copied(), compared))
+    {
+        match verified {
+            Ok(None) => {}
+            Ok(Some(outcome)) => {
+                recorded.open.push(format!("the replicas of volume {volume} were not compared: {}", outcome.name()));
+            }
+            Err(reason) => recorded.broken.push(reason.to_string()),
+        }
+    }
+}
+
+/// Compares the replicas of a volume. Returns the last outcome if no attempt succeeded.
+///
+/// # Errors
+/// They differ, or the command violated the CLI contract.
+fn verify(
+    nodes: &LabNodes,
+    volume: &str,
+    journal: &Journal,
+    interrupt: &Interrupt,
+) -> Result<Option<CommandOutcome>, OperatorError> {
+    let mut tries = 1..VERIFY_ATTEMPTS;
+    while !interrupt.is_set() {
+        match operator::run_command(nodes, 0, &to_args(&["volume", "verify", volume]), journal)? {
+            (CommandOutcome::Done, _) => break,
+            (outcome, _) if tries.next().is_none() => return Ok(Some(outcome)),
+            _ => interrupt.sleep(VERIFY_RETRY_DELAY),
+        }
+    }
+    Ok(None)
+}

@@ -1,0 +1,203 @@
+//! The faults of a lab, one per round. All are time-limited.
+
+use std::time::Duration;
+
+use pollux_lab::Cable;
+use pollux_state::chaos::FaultKind;
+
+use crate::lab::guests::{GUESTS, node};
+
+/// A fault to inject into the cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Fault {
+    /// A node's daemon is killed, and its guests with it; it is started again after a while.
+    Kill {
+        /// The daemon's node.
+        node: u8,
+        /// How long it stays down.
+        duration: Duration,
+    },
+    /// A node's daemon is paused for a while.
+    Pause {
+        /// The daemon's node.
+        node: u8,
+        /// Its guests are paused too, as on a frozen host.
+        with_guests: bool,
+        /// For how long.
+        duration: Duration,
+    },
+    /// A temporary network partition.
+    Cut {
+        /// The cable, and the direction.
+        cable: Cable,
+        /// For how long.
+        duration: Duration,
+    },
+    /// A guest's QEMU is killed.
+    KillVm {
+        /// The guest's number, from 0.
+        guest: usize,
+        /// Kill the standby on the secondary instead of the primary's QEMU.
+        copy: bool,
+    },
+    /// A temporary fault that only the daemon itself can inject.
+    Internal {
+        /// The daemon's node.
+        node: u8,
+        /// The kind.
+        kind: FaultKind,
+        /// A storage fault targets the log instead of the pools.
+        of_log: bool,
+        /// For how long.
+        duration: Duration,
+    },
+    /// A node's daemon restarts gracefully and keeps its guests, as in an upgrade.
+    Restart {
+        /// The daemon's node.
+        node: u8,
+    },
+}
+
+impl Fault {
+    /// The nearest kind that the log knows.
+    #[must_use]
+    pub const fn nearest_kind(&self) -> FaultKind {
+        match self {
+            Self::Kill { .. } => FaultKind::Kill,
+            Self::Pause { .. } => FaultKind::Pause,
+            Self::Cut { .. } => FaultKind::Cut,
+            Self::KillVm { .. } => FaultKind::KillVm,
+            Self::Internal { kind, .. } => *kind,
+            Self::Restart { .. } => FaultKind::Restart,
+        }
+    }
+
+    /// Its kind in one word.
+    #[must_use]
+    pub fn kind(&self) -> &'static str {
+        match *self {
+            Self::Pause { with_guests: true, .. } => "freeze",
+            Self::Internal { kind: FaultKind::Full, of_log: true, .. } => "log-full",
+            Self::Internal { kind: FaultKind::IoError, of_log: true, .. } => "log-error",
+            Self::Internal { kind: FaultKind::IoSlow, of_log: true, .. } => "log-slow",
+            Self::Kill { .. }
+            | Self::Pause { .. }
+            | Self::Cut { .. }
+            | Self::KillVm { .. }
+            | Self::Internal { .. }
+            | Self::Restart { .. } => self.nearest_kind().name(),
+        }
+    }
+
+    /// Its duration; zero if it is instantaneous.
+    #[must_use]
+    pub const fn duration(&self) -> Duration {
+        match self {
+            Self::Kill { duration, .. }
+            | Self::Pause { duration, .. }
+            | Self::Cut { duration, .. }
+            | Self::Internal { duration, .. } => *duration,
+            Self::KillVm { .. } | Self::Restart { .. } => Duration::ZERO,
+        }
+    }
+
+    /// True if a host is unreachable for a while but its guests survive.
+    #[must_use]
+    pub const fn isolates_node(&self) -> bool {
+        match self {
+            Self::Pause { .. } | Self::Cut { .. } => true,
+            Self::Kill { .. } | Self::KillVm { .. } | Self::Restart { .. } | Self::Internal { .. } => false,
+        }
+    }
+
+    /// Retargets the fault, or one end of its link, to another node.
+    #[must_use]
+    pub const fn with_node(self, number: u8) -> Self {
+        match self {
+            Self::Kill { duration, .. } => Self::Kill { node: number, duration },
+            Self::Pause { with_guests, duration, .. } => Self::Pause { node: number, with_guests, duration },
+            Self::Cut { cable, duration } => {
+                let cable = match cable {
+                    Cable::All(_) => Cable::All(number),
+                    Cable::Between(one, other) if other == number => Cable::Between(number, one),
+                    Cable::Between(_, other) => Cable::Between(number, other),
+                    Cable::OneWay { from, to } if to == number => Cable::OneWay { from: number, to: from },
+                    Cable::OneWay { to, .. } => Cable::OneWay { from: number, to },
+                };
+                Self::Cut { cable, duration }
+            }
+            Self::KillVm { .. } => self,
+            Self::Internal { kind, of_log, duration, .. } => Self::Internal { node: number, kind, of_log, duration },
+            Self::Restart { .. } => Self::Restart { node: number },
+        }
+    }
+
+    /// The report form: `cut n1>n2 4s`.
+    #[must_use]
+    pub fn text(&self) -> String {
+        let kind = self.kind();
+        match self {
+            Self::Kill { node: of, duration }
+            | Self::Pause { node: of, duration, .. }
+            | Self::Internal { node: of, duration, .. } => {
+                format!("{kind} {} {}s", node(*of), duration.as_secs())
+            }
+            Self::Cut { cable, duration } => format!("{kind} {cable} {}s", duration.as_secs()),
+            Self::KillVm { guest, copy: false } => format!("{kind} {}", GUESTS[*guest].name),
+            Self::KillVm { guest, copy: true } => format!("{kind} second:{}", GUESTS[*guest].name),
+            Self::Restart { node: of } => format!("{kind} {}", node(*of)),
+        }
+    }
+
+    /// True if it targets this guest or the node that runs it.
+    #[must_use]
+    pub fn hits(&self, guest: usize, node: &str) -> bool {
+        self.touches(node) || *self == Self::KillVm { guest, copy: false }
+    }
+
+    /// True if it targets this node's daemon or one of its links.
+    #[must_use]
+    pub fn touches(&self, name: &str) -> bool {
+        let is = |number: u8| node(number) == name;
+        match *self {
+            Self::Kill { node, .. }
+            | Self::Pause { node, .. }
+            | Self::Restart { node }
+            | Self::Internal { node, .. } => is(node),
+            Self::Cut { cable, .. } => match cable {
+                Cable::All(of) => is(of),
+                Cable::Between(one, other) => is(one) || is(other),
+                Cable::OneWay { from, to } => is(from) || is(to),
+            },
+            Self::KillVm { .. } => false,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fault_text_matches_scenario_syntax() {
+        let duration = Duration::from_secs(4);
+        assert_eq!(Fault::Cut { cable: Cable::OneWay { from: 1, to: 2 }, duration }.text(), "cut n1>n2 4s");
+        assert_eq!(Fault::Pause { node: 3, with_guests: true, duration }.text(), "freeze n3 4s");
+        assert_eq!(Fault::KillVm { guest: 0, copy: false }.text(), "kill-vm c-lockstep");
+    }
+
+    #[test]
+    fn a_fault_can_be_aimed_at_another_node() {
+        let duration = Duration::from_secs(4);
+        let cut = |cable| Fault::Cut { cable, duration }.with_node(7).text();
+        assert_eq!(Fault::Kill { node: 1, duration }.with_node(7).text(), "kill n7 4s");
+        assert_eq!(cut(Cable::Between(1, 2)), "cut n7:n2 4s");
+        assert_eq!(cut(Cable::OneWay { from: 1, to: 7 }), "cut n7>n1 4s", "no cable leads from a node to itself");
+    }
+
+    #[test]
+    fn cut_affects_both_link_ends() {
+        let cut = Fault::Cut { cable: Cable::OneWay { from: 1, to: 2 }, duration: Duration::ZERO };
+        assert_eq!(["n1", "n2", "n3"].map(|node| cut.touches(node)), [true, true, false]);
+    }
+}

@@ -1,0 +1,9 @@
+//! Chooses faults and their targets, from a scenario file or a seed.
+
+pub mod fault;
+pub mod generator;
+pub mod job;
+pub mod scenario_file;
+pub mod schedule;
+pub mod targeting;
+pub mod victims;

@@ -1,0 +1,125 @@
+//! The scenario file: the faults of a run and its outage limits. Pure.
+//!
+//! The format is described in `docs/cli.md`, "A scenario of faults"; a test parses the example there.
+//!
+//! Parsing and writing round-trip. [`FaultRandomizer`] fills in omitted values, and the completed file repeats the run.
+
+mod address;
+mod canary;
+mod parse;
+mod randomizer;
+mod target;
+#[cfg(test)]
+mod tests;
+mod value_error;
+mod write;
+
+use std::time::Duration;
+
+use pollux_state::chaos::FaultKind;
+
+pub use address::{ProbeAddress, ProbeUrl};
+pub use canary::{Canary, CanaryAddress};
+pub use parse::ScenarioParseError;
+pub use randomizer::FaultRandomizer;
+pub use target::FaultTarget;
+pub use value_error::ValueError;
+
+use crate::judge::record::OutageLimits;
+
+/// A scenario file.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ScenarioFile {
+    /// Seed for what the file leaves open.
+    pub seed: Option<u64>,
+    /// Limits for outages and recovery.
+    pub within: OutageLimits,
+    /// An address that responds regardless of the cluster. While it is down, outages cannot be observed.
+    pub reference: Option<ProbeAddress>,
+    /// Addresses of users' VMs that are watched.
+    pub watches: Vec<WatchedVm>,
+    /// VMs that the run creates on the user's hosts.
+    pub canaries: Vec<Canary>,
+    /// Faults in their order. None: the seed chooses, until the time is over.
+    pub faults: Vec<FaultEntry>,
+}
+
+impl ScenarioFile {
+    /// The addresses to probe: those of the watches in order, then the reference.
+    #[must_use]
+    pub fn addresses(&self) -> Vec<ProbeAddress> {
+        self.watches.iter().map(|watch| &watch.at).chain(&self.reference).cloned().collect()
+    }
+
+    /// The same file, in which canaries are watched like users' VMs.
+    #[must_use]
+    pub fn with_canaries_watched(&self) -> Self {
+        let watches = self.watches.iter().cloned().chain(self.canaries.iter().map(Canary::watch)).collect();
+        Self { watches, ..self.clone() }
+    }
+}
+
+/// A VM that is watched.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct WatchedVm {
+    /// Name of the VM behind it.
+    pub vm: String,
+    /// Its address.
+    pub at: ProbeAddress,
+    /// Longest outage before the run stops.
+    pub stop: Option<Duration>,
+}
+
+/// One fault of a scenario.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct FaultEntry {
+    /// The fault.
+    pub fault: FaultKind,
+    /// Its victim. `None`: the seed chooses.
+    pub on: Option<FaultTarget>,
+    /// Its duration. `None`: the seed chooses, or it is instantaneous.
+    pub duration: Option<Duration>,
+    /// Delay after the cluster is healthy. `None`: the seed chooses.
+    pub after: Option<Duration>,
+    /// Also applies to the node's VMs.
+    pub with_vms: bool,
+    /// Targets the disk of the node's log instead of its pools.
+    pub of_log: bool,
+    /// `pollux` arguments of a concurrent operator command.
+    pub command: Option<String>,
+}
+
+/// True if this fault kind can apply to this target.
+#[must_use]
+pub fn is_valid_target(fault: FaultKind, target: &FaultTarget) -> bool {
+    match target {
+        FaultTarget::Owner(_) | FaultTarget::Secondary(_) => true,
+        FaultTarget::Leader | FaultTarget::Node(_) | FaultTarget::Label(_) => fault != FaultKind::KillVm,
+        FaultTarget::Between(..) | FaultTarget::Towards { .. } => fault == FaultKind::Cut,
+    }
+}
+
+/// True if the fault takes a duration. The others are instantaneous.
+#[must_use]
+pub const fn lasts(fault: FaultKind) -> bool {
+    fault.one_shot_ms_max().is_none()
+}
+
+impl FaultEntry {
+    /// An entry with only the kind specified.
+    #[must_use]
+    pub const fn new(fault: FaultKind) -> Self {
+        Self { fault, on: None, duration: None, after: None, with_vms: false, of_log: false, command: None }
+    }
+
+    /// The report form: `kill leader 12s`.
+    #[must_use]
+    pub fn text(&self) -> String {
+        let on = self.on.as_ref().map(ToString::to_string);
+        let with_vms = self.with_vms.then(|| "with its VMs".to_owned());
+        let lasts = self.duration.map(|time| humantime::format_duration(time).to_string());
+        let of_log = self.of_log.then(|| "log of".to_owned());
+        let words = [Some(self.fault.name().to_owned()), of_log, on, with_vms, lasts];
+        words.into_iter().flatten().collect::<Vec<_>>().join(" ")
+    }
+}

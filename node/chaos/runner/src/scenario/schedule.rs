@@ -1,0 +1,261 @@
+//! The fault schedule of a run: yields the next round from a scenario file or a seed. Pure.
+
+use rand::rngs::StdRng;
+
+use crate::{
+    cluster::inventory::ClusterInventory,
+    judge::record::{self, RecordedVm},
+    scenario::{
+        generator::{PlannedRound, RoundGenerator},
+        scenario_file::{FaultEntry, FaultRandomizer, ScenarioFile},
+        targeting,
+        victims::TargetError,
+    },
+};
+
+/// Random draws per fault to find a target that exists.
+const TARGET_ATTEMPTS: usize = 50;
+
+/// The source of a run's rounds.
+#[derive(Debug)]
+pub enum FaultSchedule {
+    /// Endless random faults with concurrent operator jobs.
+    Random(Box<RoundGenerator<StdRng>>),
+    /// A scenario file.
+    FaultScript(Box<FaultScript>),
+}
+
+/// The next step of a run, whose rounds are of type `T`.
+#[derive(Debug)]
+pub enum NextRound<T = PlannedRound> {
+    /// A round to play.
+    Play(T),
+    /// A fault without a victim at this moment, for the record.
+    Missed(Box<record::RoundRecord>),
+    /// Nothing is left.
+    Finished,
+}
+
+/// A scenario file that is being played.
+#[derive(Clone, Debug)]
+pub struct FaultScript {
+    file: ScenarioFile,
+    randomizer: FaultRandomizer,
+    /// Faults so far, with all random choices resolved.
+    resolved: Vec<FaultEntry>,
+    /// Options of `pollux chaos run` that repeat it, besides the file.
+    options: String,
+}
+
+impl FaultScript {
+    /// Plays `file` in a cluster of these nodes and VMs. `seed` fills in what the file omits.
+    #[must_use]
+    pub fn new(file: ScenarioFile, seed: u64, nodes: &[String], vms: &[RecordedVm]) -> Self {
+        let randomizer = FaultRandomizer::new(seed, nodes, vms);
+        let file = ScenarioFile { seed: Some(seed), ..file };
+        Self { file, randomizer, resolved: Vec::new(), options: "--lab".to_owned() }
+    }
+
+    /// Configures it for a lab, where the seed chooses among all fault kinds.
+    #[must_use]
+    pub fn in_lab(self) -> Self {
+        Self { randomizer: self.randomizer.with_all_kinds(), ..self }
+    }
+
+    /// Sets the options that repeat the run on real hosts.
+    #[must_use]
+    pub fn with_replay_options(self, options: String) -> Self {
+        Self { options, ..self }
+    }
+
+    /// Options of `pollux chaos run` that repeat it, besides the file.
+    #[must_use]
+    pub fn options(&self) -> &str {
+        &self.options
+    }
+
+    /// The scenario with every choice made: what was played so far.
+    #[must_use]
+    pub fn resolved(&self) -> ScenarioFile {
+        ScenarioFile { faults: self.resolved.clone(), ..self.file.clone() }
+    }
+
+    /// Number of faults that the file has and that were not played.
+    #[must_use]
+    pub fn remaining(&self) -> usize {
+        self.file.faults.len().saturating_sub(self.resolved.len())
+    }
+
+    /// True once the file's last fault was played. A file without faults never finishes: its seed supplies them.
+    #[must_use]
+    pub fn is_finished(&self) -> bool {
+        !self.file.faults.is_empty() && self.remaining() == 0
+    }
+
+    /// The next fault, which the closure resolves from its number and entry. A random target that does not exist is
+    /// redrawn.
+    pub fn next<T>(&mut self, resolve: impl Fn(u32, &FaultEntry) -> Result<T, TargetError>) -> NextRound<T> {
+        if self.is_finished() {
+            return NextRound::Finished;
+        }
+        let written = self.file.faults.get(self.resolved.len()).cloned();
+        let number = u32::try_from(self.resolved.len() + 1).unwrap_or(u32::MAX);
+        let mut attempts = 0;
+        let (entry, result) = loop {
+            let entry = match &written {
+                Some(entry) => self.randomizer.complete(entry),
+                None => self.randomizer.fault(),
+            };
+            let result = resolve(number, &entry);
+            attempts += 1;
+            let is_open = written.as_ref().is_none_or(|entry| entry.on.is_none());
+            if result.is_ok() || !is_open || attempts == TARGET_ATTEMPTS {
+                break (entry, result);
+            }
+        };
+        let (fault, kind) = (entry.text(), entry.fault.name().to_owned());
+        self.resolved.push(entry);
+        match result {
+            Ok(round) => NextRound::Play(round),
+            Err(reason) => {
+                let missed = Some(reason.to_string());
+                NextRound::Missed(Box::new(record::RoundRecord { number, fault, kind, missed, ..Default::default() }))
+            }
+        }
+    }
+}
+
+/// Describes the first fault in the file that cannot apply to this cluster.
+#[must_use]
+pub fn find_incompatibility(
+    file: &ScenarioFile,
+    nodes: &[String],
+    vms: &[RecordedVm],
+    inventory: &ClusterInventory,
+) -> Option<String> {
+    let mut randomizer = FaultRandomizer::new(0, nodes, vms);
+    let mut faults = (1..).zip(&file.faults);
+    faults.find_map(|(number, entry)| {
+        let reason = round(number, &randomizer.complete(entry), inventory).err()?;
+        Some(format!("fault {number} of the scenario: {reason}"))
+    })
+}
+
+fn round(number: u32, entry: &FaultEntry, inventory: &ClusterInventory) -> Result<PlannedRound, TargetError> {
+    let fault = targeting::fault(number, entry, inventory)?;
+    // The operator uses a node whose daemon the fault does not affect.
+    let is_spared =
+        |number: &u8| inventory.nodes().get(usize::from(*number)).is_some_and(|it| !fault.touches(&it.name));
+    let via = (0..=u8::MAX).take(inventory.nodes().len()).find(is_spared).unwrap_or_default();
+    let command = match &entry.command {
+        Some(command) => Some((targeting::job(command, inventory, via)?, command.clone())),
+        None => None,
+    };
+    let after = entry.after.unwrap_or_default();
+    Ok(PlannedRound { number, fault, text: entry.text(), after, jobs: Vec::new(), command })
+}
+
+impl FaultSchedule {
+    /// The next step. The cluster must be healthy.
+    pub fn next(&mut self, inventory: &ClusterInventory) -> NextRound {
+        match self {
+            Self::Random(scenario) => scenario
+                .next()
+                .map_or(NextRound::Finished, |round| NextRound::Play(targeting::retarget(round, inventory))),
+            Self::FaultScript(script) => script.next(|number, entry| round(number, entry, inventory)),
+        }
+    }
+
+    /// The scenario file, if it is one.
+    #[must_use]
+    pub fn script(&self) -> Option<&FaultScript> {
+        match self {
+            Self::Random(_) => None,
+            Self::FaultScript(script) => Some(script),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        fixtures::healthy_cluster,
+        lab::guests::{PROTECTED_GUESTS, Protection, guests},
+    };
+
+    fn script(text: &str) -> FaultScript {
+        let vm = |name: &str, protection| RecordedVm { name: name.into(), protection };
+        let vms = [vm("c-lockstep", Protection::Lockstep), vm("c-restart1", Protection::Restart)];
+        FaultScript::new(text.parse().unwrap(), 7, &["n1", "n2", "n3"].map(String::from), &vms)
+    }
+
+    fn next(script: &mut FaultScript) -> NextRound {
+        script.next(|number, entry| round(number, entry, &healthy_cluster()))
+    }
+
+    fn texts(script: &mut FaultScript, most: usize) -> Vec<String> {
+        let mut texts = Vec::new();
+        while texts.len() < most {
+            match next(script) {
+                NextRound::Play(round) => texts.push(round.fault.text()),
+                NextRound::Missed(round) => texts.push(format!("missed: {}", round.missed.unwrap())),
+                NextRound::Finished => break,
+            }
+        }
+        texts
+    }
+
+    #[test]
+    fn replay_has_the_same_faults() {
+        let mut first = script("[[fault]]\ndo = \"kill\"\non = \"leader\"\nfor = \"2s\"\n[[fault]]\ndo = \"cut\"\n");
+        assert_eq!((first.remaining(), first.is_finished()), (2, false));
+        let played = texts(&mut first, 9);
+        assert_eq!((played.len(), played[0].as_str(), first.remaining()), (2, "kill n1 2s", 0));
+        assert!(first.is_finished());
+        assert_eq!(texts(&mut script(&first.resolved().to_string()), 9), played);
+    }
+
+    #[test]
+    fn empty_scenario_uses_seeded_faults() {
+        let mut first = script("");
+        let played = texts(&mut first, 30);
+        assert_eq!(played.len(), 30);
+        assert_eq!(played, texts(&mut script(""), 30));
+        assert_eq!(played, texts(&mut script(&first.resolved().to_string()), 30));
+        assert!(!played.iter().any(|text| text.starts_with("missed")), "{played:?}");
+    }
+
+    #[test]
+    fn operator_uses_an_unaffected_node() {
+        let mut script = script("[[fault]]\ndo = \"kill\"\non = \"n1\"\nwhile = \"vm migrate c-restart1 --to n3\"\n");
+        let NextRound::Play(round) = next(&mut script) else { panic!("it has a victim") };
+        assert_eq!(round.command.map(|(job, _)| job.via(3)), Some(1));
+    }
+
+    #[test]
+    fn incompatible_scenario_is_rejected_early() {
+        let check = |text: &str| {
+            super::find_incompatibility(
+                &text.parse().unwrap(),
+                &[],
+                &[],
+                &ClusterInventory::expected(3, guests(PROTECTED_GUESTS)),
+            )
+        };
+        assert_eq!(check("[[fault]]\ndo = \"pause\"\non = \"second:c-lockstep\"\n"), None);
+        for (rest, reason) in [
+            ("on = \"n4\"", "no node n4"),
+            ("on = \"owner:web\"", "no such VM"),
+            ("on = \"n1\"\nwhile = \"vm delete web\"", "not a supported operator command"),
+        ] {
+            let found = check(&format!("[[fault]]\ndo = \"kill\"\n[[fault]]\ndo = \"kill\"\n{rest}\n"));
+            assert!(found.is_some_and(|found| found.contains(reason) && found.starts_with("fault 2 of")), "{rest}");
+        }
+    }
+
+    #[test]
+    fn fault_without_target_is_reported() {
+        assert!(texts(&mut script("[[fault]]\ndo = \"kill\"\non = \"n9\"\n"), 1)[0].contains("no node n9"));
+    }
+}

@@ -1,0 +1,229 @@
+//! Resolves a scenario's targets, named by cluster role, to lab nodes at the time of the fault. Pure.
+
+use std::time::Duration;
+
+use pollux_lab::Cable;
+use pollux_state::chaos::FaultKind;
+
+use crate::{
+    cluster::inventory::ClusterInventory,
+    lab::guests::{GUESTS, LabGuest, Protection},
+    scenario::{
+        fault::Fault,
+        generator::PlannedRound,
+        job::{JobKind, OperatorJob},
+        scenario_file::{FaultEntry, FaultTarget},
+        victims::{TargetError, Victim, VictimResolver},
+    },
+};
+
+/// In a lab with more nodes most of them run nothing.
+const SMALL_LAB_NODES: usize = 9;
+/// One in this many random rounds kills the host of the lockstep VM.
+const KILL_PRIMARY_EVERY: u32 = 4;
+/// Minimum and maximum downtime of that host: it returns during or just after the sync of a new secondary.
+const KILL_DURATION: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(5));
+
+/// Commands that a scenario may have an operator carry out, by their first words.
+const COMMANDS: [(&str, JobKind); 13] = [
+    ("vm migrate", JobKind::Migrate),
+    ("vm restart", JobKind::Restart),
+    ("vm protect", JobKind::Protect),
+    ("vm nic add", JobKind::Nic),
+    ("vm nic remove", JobKind::Nic),
+    ("snapshot create", JobKind::Snapshot),
+    ("volume attach", JobKind::Attach),
+    ("volume detach", JobKind::Attach),
+    ("volume grow", JobKind::Grow),
+    ("volume move", JobKind::MoveVolume),
+    ("volume replica add", JobKind::AddReplica),
+    ("volume replica remove", JobKind::RemoveReplica),
+    ("node drain", JobKind::Drain),
+];
+
+/// Resolves the fully specified entry `number` (from 1) to a fault in this cluster.
+///
+/// # Errors
+/// The target does not currently exist.
+pub fn fault(number: u32, entry: &FaultEntry, inventory: &ClusterInventory) -> Result<Fault, TargetError> {
+    let target = entry.on.as_ref().ok_or(TargetError::NoTarget)?;
+    let duration = entry.duration.unwrap_or_default();
+    let cluster = inventory.clusters.first().ok_or(TargetError::NoAnswer)?;
+    let victim = VictimResolver { cluster, vms: &inventory.vms }.find(target, number)?;
+    Ok(match entry.fault {
+        FaultKind::Kill => Fault::Kill { node: node(&victim)?, duration },
+        FaultKind::Pause => Fault::Pause { node: node(&victim)?, with_guests: entry.with_vms, duration },
+        FaultKind::Cut => Fault::Cut { cable: cable(&victim)?, duration },
+        FaultKind::Restart => Fault::Restart { node: node(&victim)? },
+        FaultKind::KillVm => {
+            let guest = |vm: &String| inventory.guests.iter().position(|guest| *vm == guest.name);
+            match target {
+                FaultTarget::Owner(vm) => {
+                    Fault::KillVm { guest: guest(vm).ok_or_else(|| unknown_vm(inventory))?, copy: false }
+                }
+                FaultTarget::Secondary(vm) => {
+                    Fault::KillVm { guest: guest(vm).ok_or_else(|| unknown_vm(inventory))?, copy: true }
+                }
+                FaultTarget::Leader
+                | FaultTarget::Node(_)
+                | FaultTarget::Label(_)
+                | FaultTarget::Between(..)
+                | FaultTarget::Towards { .. } => {
+                    return Err(TargetError::NotAVm);
+                }
+            }
+        }
+        kind @ (FaultKind::Slow
+        | FaultKind::Lose
+        | FaultKind::Full
+        | FaultKind::IoError
+        | FaultKind::IoSlow
+        | FaultKind::Clock) => Fault::Internal { node: node(&victim)?, kind, of_log: entry.of_log, duration },
+        FaultKind::Reset => return Err(TargetError::ResetInLab),
+    })
+}
+
+/// Retargets a random round. By chance alone the lockstep VM's host would die once in forty rounds, so some rounds
+/// force that. In a large lab every other fault targets a node that runs a guest, each guest in turn.
+#[must_use]
+pub fn retarget(round: PlannedRound, inventory: &ClusterInventory) -> PlannedRound {
+    let home = |guest: &LabGuest| inventory.vm(guest).and_then(|vm| number(vm.node.as_deref()?).ok());
+    let fault = if round.number % KILL_PRIMARY_EVERY == KILL_PRIMARY_EVERY - 1 {
+        let in_lockstep = GUESTS.iter().find(|guest| guest.protection == Protection::Lockstep);
+        in_lockstep
+            .and_then(home)
+            .map(|node| Fault::Kill { node, duration: round.fault.duration().clamp(KILL_DURATION.0, KILL_DURATION.1) })
+    } else if inventory.nodes().len() > SMALL_LAB_NODES && round.number.is_multiple_of(2) {
+        let turn = usize::try_from(round.number / 2).unwrap_or_default() % inventory.guests.len();
+        home(&inventory.guests[turn]).map(|node| round.fault.with_node(node))
+    } else {
+        None
+    };
+    match fault {
+        Some(fault) => PlannedRound { text: fault.text(), fault, ..round },
+        None => round,
+    }
+}
+
+/// Classifies an operator command.
+///
+/// # Errors
+/// The command is not allowed in a scenario. The error lists those that are.
+pub fn kind_of(command: &str) -> Result<JobKind, TargetError> {
+    let words = command.split_whitespace().collect::<Vec<_>>().join(" ");
+    let known = COMMANDS.into_iter().find(|(known, _)| words.starts_with(&format!("{known} ")));
+    known.map(|(_, kind)| kind).ok_or_else(|| TargetError::UnknownCommand {
+        command: command.to_owned(),
+        known: COMMANDS.map(|(known, _)| known).to_vec(),
+    })
+}
+
+/// Converts an operator command to a job, which determines its allowed effects on a guest. It runs on node `via` (from
+/// 0).
+///
+/// # Errors
+/// The command is not allowed in a scenario, or names a VM that the lab lacks.
+pub fn job(command: &str, inventory: &ClusterInventory, via: u8) -> Result<OperatorJob, TargetError> {
+    let kind = kind_of(command)?;
+    let is_named = |name: &str| command.split_whitespace().any(|word| word == name);
+    let guest = inventory.guests.iter().position(|guest| is_named(guest.name) || is_named(&guest.volume()));
+    let guest = if kind == JobKind::Drain { Some(0) } else { guest };
+    let guest = guest.ok_or_else(|| unknown_vm(inventory))?;
+    Ok(OperatorJob { kind, guest, after: Duration::ZERO, seed: OperatorJob::seed_for(via) })
+}
+
+fn node(victim: &Victim) -> Result<u8, TargetError> {
+    match victim {
+        Victim::Node(name) => number(name),
+        Victim::Between(..) | Victim::Towards { .. } => Err(TargetError::NotANode),
+    }
+}
+
+fn cable(victim: &Victim) -> Result<Cable, TargetError> {
+    Ok(match victim {
+        Victim::Node(name) => Cable::All(number(name)?),
+        Victim::Between(one, other) => Cable::Between(number(one)?, number(other)?),
+        Victim::Towards { from, to } => Cable::OneWay { from: number(from)?, to: number(to)? },
+    })
+}
+
+/// The number of a lab's node.
+fn number(name: &str) -> Result<u8, TargetError> {
+    let number = name.strip_prefix('n').and_then(|number| number.parse().ok());
+    number.ok_or_else(|| TargetError::UnknownLabNode(name.to_owned()))
+}
+
+fn unknown_vm(inventory: &ClusterInventory) -> TargetError {
+    TargetError::UnknownLabVm { known: inventory.guests.iter().map(|guest| guest.name).collect() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{fixtures::healthy_cluster, lab::guests::guests};
+
+    fn resolve(fault: FaultKind, on: &str) -> Result<String, TargetError> {
+        let entry = FaultEntry {
+            on: Some(on.parse().unwrap()),
+            duration: Some(Duration::from_secs(4)),
+            ..FaultEntry::new(fault)
+        };
+        super::fault(1, &entry, &healthy_cluster()).map(|fault| fault.text())
+    }
+
+    #[test]
+    fn victims_are_resolved_by_role() {
+        for (fault, on, text) in [
+            (FaultKind::Kill, "leader", "kill n1 4s"),
+            (FaultKind::Pause, "owner:c-restart1", "pause n2 4s"),
+            (FaultKind::Cut, "second:c-lockstep", "cut n2 4s"),
+            (FaultKind::Cut, "n1>n3", "cut n1>n3 4s"),
+            (FaultKind::KillVm, "owner:c-lockstep", "kill-vm c-lockstep"),
+            (FaultKind::KillVm, "second:c-lockstep", "kill-vm second:c-lockstep"),
+            (FaultKind::Clock, "leader", "clock n1 4s"),
+        ] {
+            assert_eq!(resolve(fault, on).as_deref(), Ok(text));
+        }
+        for (on, why) in [
+            ("n4", "no node n4; it has n1, n2, n3"),
+            ("owner:web", "no such VM; it has c-lockstep"),
+            ("second:c-restart1", "no secondary"),
+            ("label:rack1", "no node has the label rack1"),
+        ] {
+            assert!(resolve(FaultKind::Kill, on).is_err_and(|error| error.to_string().contains(why)), "{on}");
+        }
+        assert!(
+            resolve(FaultKind::Reset, "n1").is_err_and(|error| error.to_string().contains("kernel")),
+            "a lab resets nothing"
+        );
+    }
+
+    #[test]
+    fn random_faults_target_nodes_with_guests() {
+        let duration = Duration::from_secs(4);
+        let sought = |nodes: u8, number| {
+            let inventory = ClusterInventory {
+                vms: healthy_cluster().vms,
+                ..ClusterInventory::expected(nodes, guests(GUESTS.len()))
+            };
+            let fault = Fault::Kill { node: 9, duration };
+            let (text, after) = (fault.text(), Duration::ZERO);
+            retarget(PlannedRound { number, fault, text, after, jobs: Vec::new(), command: None }, &inventory).text
+        };
+        // c-lockstep is on n1, c-restart1 on n2, and c-restart2 on n3.
+        assert_eq!(
+            [1, 2, 3, 4].map(|number| sought(30, number)),
+            ["kill n9 4s", "kill n2 4s", "kill n1 4s", "kill n3 4s"]
+        );
+        assert_eq!([2, 7].map(|number| sought(9, number)), ["kill n9 4s", "kill n1 4s"]);
+    }
+
+    #[test]
+    fn operator_command_maps_to_job_kind() {
+        let job = |command: &str| job(command, &healthy_cluster(), 1).map(|job| (job.kind, job.guest, job.via(3)));
+        assert_eq!(job("vm migrate c-restart1 --to n3"), Ok((JobKind::Migrate, 1, 1)));
+        assert_eq!(job("volume grow c-lockstep-disk --size 1G"), Ok((JobKind::Grow, 0, 1)));
+        assert!(job("vm delete c-lockstep").is_err_and(|why| why.to_string().contains("vm migrate, vm restart")));
+        assert!(job("vm migrate web --to n3").is_err_and(|why| why.to_string().contains("it has c-lockstep")));
+    }
+}

@@ -1,0 +1,836 @@
+//! The actor of one VM on one node: the shell around [`VmCore`].
+//!
+//! The [registry](super::registry) starts it when the VM first involves this node. It stops when nothing of the VM
+//! remains here, or with the daemon. It selects one input at a time, applies it to the core and executes the effects;
+//! slow work runs in separate tasks that report to the mailbox.
+//!
+//! ```text
+//!   applied log ----- watch ------> +-------+ -- jobs ------> worker ----> machine
+//!   link (migration streams) -----> | actor | -- proposals -> consensus
+//!   worker, consensus (mailbox) --> |       | -- streams ---> migration source / sink
+//!   source / sink (reports) ------> +-------+ -- status ----> API
+//! ```
+//! The machine is destroyed with the actor.
+
+mod handle;
+mod lockstep;
+mod pair_change;
+mod proposals;
+mod standby_rebuild;
+
+use std::{collections::HashMap, io, sync::Arc, time::Duration};
+
+use pollux_failpoints::failpoints::{self, Failpoint};
+use pollux_link::PeerAddress;
+use pollux_replication::{
+    BaseEpoch, ConsoleLog, LockstepPrimary, MigrationSource, ReplicationSink, STREAMS, STREAMS_MAX, SuccessorSession,
+    refuse,
+};
+use pollux_state::{
+    AppliedState as Applied, UnixMs,
+    id::{Generation, OpId, Owner, VmId},
+    limits::FENCE_MS,
+    operation::MigrationReport,
+    vm::{LockstepPolicy, Phase, Vm, VmSpec},
+};
+use pollux_vm::{
+    InheritedState, KeepStatus, Millis, RequestTicket, VmActivity, VmCore, VmEffect, VmEvent, VmView,
+    event::MigrationProgress,
+    message::{ControlStreamHeader, StandbyDevices},
+};
+use tokio::{
+    sync::{mpsc, watch},
+    time::Instant,
+};
+use tokio_util::sync::CancellationToken;
+use tracing::{Instrument, Span};
+
+use super::{
+    AgentContext, DECISION_TIMEOUT_MS, KEEP_GUEST_TIMEOUT_MS,
+    host::{Guest, GuestOrigin, LaunchRequest},
+    outage::OutageTimer,
+    pause_timer::PauseTimer,
+    run_markers::RunMarkers,
+    spans,
+    worker::{self, MachineJob, MachineWorker},
+};
+
+pub use handle::ActorStatus;
+pub(super) use handle::{ActorHandle, ActorMessage, IncomingStream};
+
+/// Maximum number of queued messages for an actor; further senders wait.
+pub(super) const MAILBOX_CAPACITY: usize = 256;
+/// Maximum number of streams waiting for their migration to be admitted: the control stream and all page streams.
+const EARLY_STREAMS_MAX: usize = STREAMS_MAX as usize + 1;
+/// Renewal interval of a running guest's kernel fence, in milliseconds: a fraction of the fence's lifetime.
+const RENEW_MS: u64 = 500;
+// Several renewals may be late, or one be refused and followed by a log read, before a busy host's guests are cut off.
+const _: () = assert!(4 * RENEW_MS <= FENCE_MS);
+/// Timeout for recording on this host that a guest may run after a takeover.
+const RECORD_TIMEOUT: Duration = Duration::from_secs(1);
+
+pub(super) struct VmActor {
+    vm: VmId,
+    me: Owner,
+    core: VmCore,
+    spec: Option<VmSpec>,
+    /// User-defined lockstep limits.
+    terms: LockstepPolicy,
+    shared: Arc<AgentContext>,
+    mailbox: mpsc::Receiver<ActorMessage>,
+    sender: mpsc::Sender<ActorMessage>,
+    applied: watch::Receiver<Applied>,
+    leader: watch::Receiver<Option<pollux_state::id::NodeId>>,
+    status: watch::Sender<ActorStatus>,
+    guest: watch::Sender<Option<Arc<dyn Guest>>>,
+    /// The console output up to the end of the machine; the next machine continues it.
+    log: watch::Sender<ConsoleLog>,
+    worker: MachineWorker,
+    proposals: HashMap<RequestTicket, CancellationToken>,
+    /// The read in progress; a newer one replaces it.
+    pending_read: CancellationToken,
+    /// Cancelled when the actor ends.
+    ended: CancellationToken,
+    /// Number of the current machine; a session's reports about an older one are dropped.
+    machine: u64,
+    /// Reports of the current migration session. The channel is replaced with the session, which drops late reports
+    /// from an older one.
+    reports: mpsc::Receiver<VmEvent>,
+    reporter: mpsc::Sender<VmEvent>,
+    source: Option<MigrationSource>,
+    sink: Option<ReplicationSink>,
+    /// The session with the secondary, if the guest is in lockstep.
+    primary: Option<LockstepPrimary>,
+    /// The session with a node that is about to join that pair.
+    successor: Option<SuccessorSession>,
+    /// The initial state of the pair whose owner this node has just become.
+    base: Option<BaseEpoch>,
+    /// Streams of a migration that is committed but not yet admitted, because this node is still cleaning up after the
+    /// previous one.
+    early_streams: Vec<IncomingStream>,
+    stopwatch: PauseTimer,
+    outage: OutageTimer,
+    /// The proposal that completes a migration to this node. Downtime is measured after its response.
+    arrival: Option<(RequestTicket, pollux_state::id::OpId)>,
+    /// The time of the next renewal of the kernel's fence, while the guest runs.
+    renew_at: Option<Instant>,
+    progress: Option<(MigrationProgress, UnixMs)>,
+    /// True once the core knows that the daemon is about to exit.
+    closing: bool,
+    /// True once the core knows that its guest is to be kept for the next incarnation.
+    keeping: bool,
+    /// The generation of the kept guest, as long as this incarnation or the next may resume it.
+    kept_generation: Option<Generation>,
+    /// True if the current machine was asked to keep its guest.
+    keep_requested: bool,
+}
+
+impl VmActor {
+    pub(super) fn new(shared: Arc<AgentContext>, vm: VmId) -> (Self, ActorHandle) {
+        let (sender, mailbox) = mpsc::channel(MAILBOX_CAPACITY);
+        let (status, status_rx) = watch::channel(ActorStatus::default());
+        let (guest, guest_rx) = watch::channel(None);
+        let left = shared.host.kept_guest(vm);
+        let me = shared.me;
+        let applied = shared.log.watch();
+        let taken = applied.borrow().state.vms.get(&vm).and_then(|vm| vm.taken);
+        let remains = InheritedState {
+            unused_standby: shared.markers.never_ran(vm),
+            kept_guest: left.as_ref().map(|left| left.generation),
+            failed_takeover: taken.map(|taken| taken.op).filter(|op| shared.markers.takeover_never_ran(vm, *op)),
+        };
+        let (log, log_rx) = watch::channel(left.map_or_else(ConsoleLog::default, |left| left.log));
+        let worker = MachineWorker::start(shared.host.clone(), applied.clone(), sender.clone(), &shared.tasks);
+        let leader = shared.log.leader();
+        let (reporter, reports) = mpsc::channel(MAILBOX_CAPACITY);
+        let actor = Self {
+            vm,
+            me,
+            core: VmCore::new(me, vm, shared.limits, remains),
+            spec: None,
+            terms: LockstepPolicy::default(),
+            shared,
+            mailbox,
+            sender: sender.clone(),
+            applied,
+            leader,
+            status,
+            guest,
+            log,
+            worker,
+            proposals: HashMap::new(),
+            pending_read: CancellationToken::new(),
+            machine: 0,
+            reports,
+            reporter,
+            source: None,
+            sink: None,
+            primary: None,
+            successor: None,
+            base: None,
+            early_streams: Vec::new(),
+            stopwatch: PauseTimer::default(),
+            outage: OutageTimer::default(),
+            arrival: None,
+            renew_at: None,
+            ended: CancellationToken::new(),
+            progress: None,
+            closing: false,
+            keeping: false,
+            kept_generation: remains.kept_guest,
+            keep_requested: false,
+        };
+        let handle = ActorHandle {
+            sender,
+            status: status_rx,
+            guest: guest_rx,
+            log: log_rx,
+            attached: Arc::default(),
+            viewers: Arc::default(),
+            hotplug_lock: Arc::default(),
+            quiesce_lock: Arc::default(),
+        };
+        (actor, handle)
+    }
+
+    /// Runs until `cancel`, or until the VM no longer concerns this node.
+    pub(super) async fn run(mut self, cancel: CancellationToken) {
+        // Before the first decision, which could otherwise begin something.
+        if self.shared.closing.is_cancelled() {
+            self.handle_input(ActorInput::Closing).await;
+        }
+        if self.shared.keeping.is_cancelled() {
+            self.handle_input(ActorInput::Keeping).await;
+        }
+        let first = self.state_event();
+        self.apply(first).await;
+        while !self.is_done() {
+            match self.select(&cancel).await {
+                Some(input) => self.handle_input(input).await,
+                None => {
+                    self.shut_down().await;
+                    break;
+                }
+            }
+        }
+        let is_done = self.is_done();
+        if is_done && self.kept_generation.take().is_some() {
+            // The VM may have been removed since the actor last checked.
+            self.shared.host.discard_kept_guest(self.vm).await;
+        }
+        let _span = self.span().entered();
+        if is_done && let Err(error) = self.shared.markers.remove_all(self.vm) {
+            tracing::warn!(%error, "cannot remove the markers of a VM that has left this node");
+        }
+        self.proposals.values().for_each(CancellationToken::cancel);
+        self.pending_read.cancel();
+        self.ended.cancel();
+        self.disconnect("the daemon is releasing the VM");
+    }
+
+    /// Gives up a standby that has not run while this incarnation can still confirm that. The next one could not, if
+    /// the host reboots, and the source's copy would be lost, too (safety rule 17). Hands a guest in lockstep to its
+    /// secondary, and keeps it until it runs there.
+    async fn shut_down(&mut self) {
+        if !self.core.blocks_exit() {
+            return;
+        }
+        let given_up = async {
+            self.apply(VmEvent::DaemonExiting).await;
+            let never = CancellationToken::new();
+            while self.core.blocks_exit() {
+                let Some(input) = self.select(&never).await else { return };
+                self.handle_input(input).await;
+            }
+        };
+        let undecided = tokio::time::timeout(Duration::from_millis(DECISION_TIMEOUT_MS), given_up).await.is_err();
+        if undecided {
+            tracing::warn!(vm = %self.vm, "timed out waiting for the cluster to decide who owns the VM after this daemon exits");
+        }
+        self.keep_guest(undecided).await;
+    }
+
+    /// Keeps a lockstep guest for the next incarnation if its secondary does not take over, as when all daemons restart
+    /// together. `undecided`: the takeover may still be committed.
+    async fn keep_guest(&mut self, undecided: bool) {
+        let left = async {
+            if undecided {
+                self.apply(VmEvent::HandOffTimedOut).await;
+            }
+            let never = CancellationToken::new();
+            while self.core.keep_status() == KeepStatus::InProgress {
+                let Some(input) = self.select(&never).await else { return };
+                self.handle_input(input).await;
+            }
+        };
+        if tokio::time::timeout(Duration::from_millis(KEEP_GUEST_TIMEOUT_MS), left).await.is_err() {
+            tracing::warn!(vm = %self.vm, "timed out keeping the guest for the next daemon");
+        }
+    }
+
+    fn is_done(&self) -> bool {
+        self.core.is_idle() && !super::registry::involves(&self.applied.borrow().state, self.vm, self.me.node)
+    }
+
+    async fn select(&mut self, cancel: &CancellationToken) -> Option<ActorInput> {
+        let deadline = self.core.deadline().map(|at| self.shared.clock.timer(at));
+        let tick = async {
+            match deadline {
+                Some(at) => tokio::time::sleep_until(at).await,
+                None => std::future::pending().await,
+            }
+        };
+        let renewal = async {
+            match self.renew_at {
+                Some(at) => tokio::time::sleep_until(at).await,
+                None => std::future::pending().await,
+            }
+        };
+        // State changes come before messages, whose meaning depends on them. Fence renewal comes before both, so that
+        // messages cannot starve it.
+        tokio::select! {
+            biased;
+            () = cancel.cancelled() => None,
+            () = renewal => Some(ActorInput::RenewFence),
+            () = self.shared.closing.cancelled(), if !self.closing => Some(ActorInput::Closing),
+            () = self.shared.keeping.cancelled(), if !self.keeping => Some(ActorInput::Keeping),
+            // A failed log decides nothing more; running guests continue (safety rule 6).
+            Ok(()) = self.applied.changed() => Some(ActorInput::Applied),
+            Ok(()) = self.leader.changed() => Some(ActorInput::Leader),
+            mail = self.mailbox.recv() => mail.map(ActorInput::Message),
+            Some(event) = self.reports.recv() => Some(ActorInput::Session(event)),
+            () = tick => Some(ActorInput::Tick),
+        }
+    }
+
+    async fn handle_input(&mut self, input: ActorInput) {
+        // The state may have changed since `select` checked, and the message may depend on that change.
+        if matches!(input, ActorInput::Message(_)) && self.applied.has_changed().unwrap_or(false) {
+            let event = self.state_event();
+            self.apply(event).await;
+        }
+        match input {
+            ActorInput::Applied => {
+                let event = self.state_event();
+                self.apply(event).await;
+            }
+            ActorInput::Leader => {
+                // Any change counts: between two leaders there was a moment without one.
+                self.leader.mark_unchanged();
+                self.apply(VmEvent::LeaderLost).await;
+            }
+            ActorInput::Closing => {
+                self.closing = true;
+                self.apply(VmEvent::PowerOffGuests).await;
+            }
+            ActorInput::Keeping => {
+                self.keeping = true;
+                self.apply(VmEvent::Keep).await;
+            }
+            ActorInput::Tick => self.apply(VmEvent::Tick).await,
+            ActorInput::RenewFence => {
+                self.renew_at = Some(Instant::now() + Duration::from_millis(RENEW_MS));
+                let renewed = self.renew_fence();
+                // Only once: the read that follows takes time, and is repeated if its answer is too old to unlock the
+                // fence.
+                if !renewed && !self.core.is_fenced() {
+                    self.shared.leases.unregister(self.vm);
+                    self.span().in_scope(|| {
+                        tracing::info!("fence expired; dropping the VM's frames until the cluster confirms its owner");
+                    });
+                    self.apply(VmEvent::FenceExpired).await;
+                }
+            }
+            ActorInput::Session(event) => self.apply(event).await,
+            ActorInput::Message(mail) => self.handle_message(mail).await,
+        }
+    }
+
+    async fn handle_message(&mut self, mail: ActorMessage) {
+        match mail {
+            ActorMessage::Event(event) => {
+                if let VmEvent::ProposalApplied { ticket, .. } = &event {
+                    self.proposals.remove(ticket);
+                    if let Some((_, op)) = self.arrival.take_if(|(arrived, _)| arrived == ticket) {
+                        self.report_downtime(op);
+                    }
+                }
+                self.apply(event).await;
+            }
+            ActorMessage::Machine { number, event } => {
+                if number == self.machine {
+                    self.apply(event).await;
+                }
+            }
+            ActorMessage::Pausing(at) => self.stopwatch.on_pause(at),
+            ActorMessage::Guest(guest) => {
+                let log = self.log.borrow().clone();
+                guest.prepend_console(&log);
+                self.guest.send_replace(Some(guest.clone()));
+                if let Some(sink) = &mut self.sink {
+                    sink.attach_standby(guest);
+                }
+            }
+            ActorMessage::GuestGone => self.on_guest_gone(),
+            ActorMessage::FailOver { hard, reply } => {
+                let result = self.span().in_scope(|| self.fail_over(hard));
+                // The caller may have stopped waiting.
+                let _ = reply.send(result);
+            }
+            ActorMessage::RebuildStandby { without, reply } => self.request_standby_rebuild(without, reply),
+            ActorMessage::Compare { reply } => drop(reply.send(self.compare())),
+            ActorMessage::IncomingStream(stream) => self.span().in_scope(|| self.route_stream(stream)),
+        }
+    }
+
+    fn on_guest_gone(&mut self) {
+        if std::mem::take(&mut self.keep_requested) {
+            self.discard_kept_guest();
+        }
+        let Some(guest) = self.guest.borrow().clone() else { return };
+        // The final output of a powered-off guest is released. It stays held if a secondary may take over.
+        let has_owner = |vm: &Vm| vm.phase.owner().is_some();
+        let has_owner = self.applied.borrow().state.vms.get(&self.vm).is_some_and(has_owner);
+        // Before the guest is removed, so that readers see one or the other.
+        self.log.send_replace(if has_owner { guest.log() } else { guest.console_since(0) });
+        self.guest.send_replace(None);
+    }
+
+    /// Renews the kernel's fence for the guest's frames; `false`: it has expired.
+    fn renew_fence(&self) -> bool {
+        let guest = self.guest.borrow().clone();
+        let (Some(guest), Some(generation)) = (&guest, self.core.gate()) else { return true };
+        if self.core.needs_lease() {
+            return self.shared.leases.register(self.vm, generation, guest);
+        }
+        self.shared.leases.unregister(self.vm);
+        // The secondary's acknowledgements release the guest's output.
+        self.core.is_protected() || guest.renew_fence()
+    }
+
+    /// Routes a source's stream to its migration, now or once that is admitted.
+    fn route_stream(&mut self, stream: IncomingStream) {
+        let op = match &stream {
+            IncomingStream::Control { greeting, .. } => greeting.op,
+            IncomingStream::Pages { greeting, .. } => greeting.op,
+        };
+        let admitted = self.sink.as_ref().is_some_and(|sink| sink.is_for(op));
+        let decided = self.core.view().vm.as_ref().is_some_and(|seen| seen.copied_by(op));
+        if !admitted && decided && self.early_streams.len() < EARLY_STREAMS_MAX {
+            return self.early_streams.push(stream);
+        }
+        match (stream, &mut self.sink) {
+            (IncomingStream::Control { peer, greeting, send, recv }, Some(sink)) => {
+                sink.control(peer, greeting, send, recv)
+            }
+            (IncomingStream::Control { send, .. }, None) => refuse(send, "no incoming migration is expected"),
+            (IncomingStream::Pages { peer, greeting, recv }, Some(sink)) => sink.pages(peer, greeting, recv),
+            // Dropping a page stream tells its source to stop.
+            (IncomingStream::Pages { .. }, None) => {}
+        }
+    }
+
+    /// The newest applied state as an event for the core.
+    fn state_event(&mut self) -> VmEvent {
+        let applied = self.applied.borrow_and_update().clone();
+        if let Some(vm) = applied.state.vms.get(&self.vm) {
+            self.spec = Some(vm.spec.clone());
+            self.terms = vm.terms;
+            if let Some(primary) = &self.primary {
+                primary.set_limits(self.terms);
+            }
+            if vm.phase.owner().is_none() {
+                let outage = applied.state.failovers.outages.get(&self.vm).filter(|outage| outage.to == self.me);
+                self.outage.on_unowned(outage.map(|outage| outage.silence));
+            }
+        }
+        let view = VmView::from_state(&applied.state, applied.applied, self.vm);
+        // A guest that is about to be kept is discarded only when its machine stops.
+        if !self.keep_requested {
+            self.discard_kept_guest();
+        }
+        VmEvent::ViewUpdated(view)
+    }
+
+    /// Discards the kept guest once it can no longer be resumed.
+    fn discard_kept_guest(&mut self) {
+        if self.kept_generation.is_none() {
+            return;
+        }
+        let (applied, node) = (self.applied.borrow().clone(), self.me.node);
+        let seen = VmView::from_state(&applied.state, applied.applied, self.vm).vm;
+        let can_resume =
+            |left: &Generation| seen.as_ref().is_some_and(|seen| seen.kept_generation(*left, node).is_some());
+        if self.kept_generation.take_if(|left| !can_resume(left)).is_some() {
+            let (host, vm) = (self.shared.host.clone(), self.vm);
+            self.shared.spawn(async move { host.discard_kept_guest(vm).await });
+        }
+    }
+
+    fn now(&self) -> Millis {
+        self.shared.clock.now()
+    }
+
+    async fn apply(&mut self, event: VmEvent) {
+        let before = self.core.view();
+        let now = if let VmEvent::ViewUpdated(view) = &event { view } else { before };
+        let span = spans::span(self.vm, self.name(), before, now);
+        self.apply_in_span(event).instrument(span).await;
+    }
+
+    fn name(&self) -> Option<&str> {
+        self.spec.as_ref().map(|spec| spec.name.as_str())
+    }
+
+    /// The tracing span for work outside of events.
+    fn span(&self) -> Span {
+        spans::span(self.vm, self.name(), self.core.view(), self.core.view())
+    }
+
+    async fn apply_in_span(&mut self, event: VmEvent) {
+        if let VmEvent::ViewUpdated(view) = &event {
+            spans::log_decision(self.core.view(), view);
+        }
+        let quiet = matches!(event, VmEvent::ViewUpdated(_) | VmEvent::Tick);
+        if !quiet {
+            tracing::debug!(doing = self.core.activity().name(), ?event, "event");
+        }
+        if let VmEvent::OwnerLost { reason: why, .. }
+        | VmEvent::SessionLost(why)
+        | VmEvent::SuccessorLost { reason: why, .. } = &event
+        {
+            tracing::info!(doing = self.core.activity().name(), why, "the session with another node has ended");
+        }
+        let resumed = event == VmEvent::Resumed;
+        let before = self.core.activity();
+        let switched = {
+            let of = |view: &VmView| view.vm.as_ref().is_some_and(|seen| matches!(seen.phase, Phase::Arriving { .. }));
+            of(self.core.view()) || matches!(&event, VmEvent::ViewUpdated(view) if of(view))
+        };
+        self.stopwatch.on_event(&event, switched);
+        if matches!((&event, before), (VmEvent::OwnerLost { .. }, VmActivity::Preparing | VmActivity::Secondary)) {
+            self.outage.on_owner_lost(self.sink.as_ref().and_then(ReplicationSink::unresponsive_for));
+        }
+        let effects = self.core.on(self.now(), event);
+        let doing = self.core.activity();
+        let owns = self.core.view().vm.as_ref().is_some_and(|seen| seen.owned_by(self.me));
+        self.outage.update(doing == VmActivity::TakingOver, owns);
+        if resumed && let Some(pending) = self.outage.on_resumed() {
+            self.report_outage(pending);
+        }
+        if doing != before {
+            tracing::info!(before = before.name(), now = doing.name(), gate = ?self.core.gate(), "role");
+        }
+        for effect in effects {
+            tracing::debug!(?effect, "effect");
+            self.stopwatch.on_effect(&effect);
+            self.execute(effect).await;
+        }
+        match self.core.gate() {
+            // Immediately, in case the response came too late to unlock the fence.
+            Some(_) if resumed => self.renew_at = Some(Instant::now()),
+            Some(_) => {}
+            None => {
+                self.renew_at = None;
+                self.shared.leases.unregister(self.vm);
+            }
+        }
+        let gate = self.core.gate().filter(|_| !self.core.is_fenced());
+        let doing = if doing == VmActivity::Running && self.core.is_fenced() { VmActivity::Fenced } else { doing };
+        let status = ActorStatus { activity: doing, gate, keep: self.core.keep_status(), progress: self.progress };
+        let changed = self.status.send_if_modified(|shown| {
+            let changed = *shown != status;
+            *shown = status;
+            changed
+        });
+        if changed {
+            self.shared.notify_changed();
+        }
+    }
+
+    async fn execute(&mut self, effect: VmEffect) {
+        match effect {
+            VmEffect::Launch { standby, generation } => {
+                let copy = if self.sink.as_ref().is_some_and(ReplicationSink::is_lockstep) {
+                    GuestOrigin::RetainedMemory
+                } else {
+                    GuestOrigin::Standby
+                };
+                self.launch(if standby { copy } else { GuestOrigin::Boot }, generation).await;
+            }
+            VmEffect::RestoreKept { generation } => self.launch(GuestOrigin::Kept, generation).await,
+            VmEffect::Keep { generation } => {
+                (self.kept_generation, self.keep_requested) = (Some(generation), true);
+                self.worker.queue(MachineJob::Keep(generation)).await;
+            }
+            VmEffect::Discard => {
+                self.disconnect("the machine is stopping");
+                self.worker.queue(MachineJob::Destroy).await;
+            }
+            VmEffect::PowerButton => self.worker.press_power_button(),
+            VmEffect::FlushDisks => self.worker.queue(MachineJob::FlushDisks).await,
+            VmEffect::Pause => self.worker.queue(MachineJob::Pause).await,
+            VmEffect::Throttle { percent } => self.worker.queue(MachineJob::Throttle(percent)).await,
+            VmEffect::Resume { generation } => {
+                self.worker.queue(MachineJob::Resume(generation, self.core.confirming_ticket())).await;
+            }
+            VmEffect::Unlock => {
+                let guest = self.guest.borrow().clone();
+                if let (Some(guest), Some(proof)) = (guest, self.core.confirming_ticket()) {
+                    // If it came too late, the next check of the fence reports that.
+                    let _ = guest.unlock_fence(proof);
+                }
+            }
+            VmEffect::CloseGate => {
+                let guest = self.guest.borrow().clone();
+                if let Some(guest) = guest {
+                    guest.close_gate().await;
+                }
+            }
+            VmEffect::Announce => self.worker.queue(MachineJob::Announce).await,
+            VmEffect::Propose { ticket, command } => self.propose(ticket, command),
+            VmEffect::Withdraw { ticket } => {
+                if let Some(ask) = self.proposals.remove(&ticket) {
+                    ask.cancel();
+                }
+            }
+            VmEffect::Confirm { ticket } => self.confirm(ticket),
+            VmEffect::Connect { op, to, generation, bandwidth } => self.connect(op, to, generation, bandwidth),
+            VmEffect::SendRound { round } => {
+                if let Some(source) = &self.source {
+                    source.send_round(round);
+                }
+            }
+            VmEffect::Scan => {
+                if let Some(source) = &self.source {
+                    source.scan();
+                }
+            }
+            VmEffect::HandOver { report } => self.hand_over(report),
+            VmEffect::Disconnect { reason } => self.disconnect(&reason),
+            VmEffect::Admit { op, from, generation } => {
+                if let Err(error) = self.shared.markers.mark_never_ran(self.vm, op) {
+                    tracing::warn!(%op, %error, "cannot write the standby's never-ran marker");
+                }
+                let reporter = self.begin_session();
+                self.sink = Some(ReplicationSink::new(self.shared.services(), self.vm, op, from, generation, reporter));
+                std::mem::take(&mut self.early_streams).into_iter().for_each(|stream| self.route_stream(stream));
+            }
+            VmEffect::Load => match self.device_state() {
+                Some((state, since)) => self.worker.queue(MachineJob::Load(state, since)).await,
+                None => self.fail_later(VmEvent::LoadFailed("the device state is missing".into())),
+            },
+            VmEffect::CommitToRun { op } => {
+                // Immediately: from now on the standby may have run.
+                let cleared = self.shared.markers.clear(self.vm);
+                self.commit_to_run(op, None, std::future::ready(cleared));
+            }
+            VmEffect::CommitToTakeOver { op } => {
+                let standby = self.guest.borrow().clone();
+                self.commit_to_run(op, standby, record_takeover(self.shared.markers.clone(), self.vm, op));
+            }
+            VmEffect::Pair { op, to, generation } => {
+                let reporter = self.begin_session();
+                if let Some((guest, greeting, to)) = self.greet(op, to, generation) {
+                    let primary = LockstepPrimary::start(self.shared.services(), guest, greeting, to, reporter);
+                    primary.set_limits(self.terms);
+                    self.primary = Some(primary);
+                }
+            }
+            VmEffect::Protected { generation } => self.on_protected(generation).await,
+            VmEffect::Unpair { generation } => self.run_unprotected(generation).await,
+            VmEffect::HandOff { reason } => {
+                if let Some(primary) = &self.primary {
+                    primary.hand_off(&reason);
+                }
+            }
+            VmEffect::AdmitPair { op, from, generation } => {
+                let reporter = self.begin_session();
+                self.sink =
+                    Some(ReplicationSink::for_pair(self.shared.services(), self.vm, op, from, generation, reporter));
+                std::mem::take(&mut self.early_streams).into_iter().for_each(|stream| self.route_stream(stream));
+            }
+            VmEffect::Prepare { op, to, generation, bandwidth } => {
+                self.prepare_successor(op, to, generation, bandwidth)
+            }
+            VmEffect::PauseAtEpoch { op, owner, secondary } => self.pause_for_regroup(op, owner, secondary),
+            VmEffect::CancelSuccession => self.cancel_regroup(),
+            VmEffect::ContinuePair { op, to, generation } => self.start_next_pair(op, to, generation),
+            VmEffect::Demote { op, from, generation } => self.step_down(op, from, generation).await,
+            VmEffect::RebuildStandby(refit) => self.rebuild_standby(refit).await,
+            VmEffect::LeavePair => drop(self.end_old_pair()),
+            VmEffect::AdmitContinuedPair { op, from, generation } => self.admit_next_pair(op, from, generation).await,
+            VmEffect::Promote => self.step_up().await,
+            VmEffect::CloseCopy => {
+                if let Some(sink) = &self.sink {
+                    sink.close().await;
+                }
+            }
+            VmEffect::MigrationProgress(progress) => self.progress = Some((progress, self.shared.wall.now())),
+        }
+    }
+
+    fn hand_over(&self, mut report: MigrationReport) {
+        report.parts = self.stopwatch.parts();
+        match &self.source {
+            Some(source) => {
+                let handing_over = source.hand_over(report, self.stopwatch.paused_at());
+                let (sender, number) = (self.sender.clone(), self.machine);
+                self.shared.spawn(async move {
+                    let event = handing_over.await;
+                    // If the actor is gone, the machine has ended, too.
+                    let _ = sender.send(ActorMessage::Machine { number, event }).await;
+                });
+            }
+            None => self.fail_later(VmEvent::HandOverFailed("the connection was lost".into())),
+        }
+    }
+
+    /// Tells the core that the guest may run, once this host has `recorded` that, or why it could not.
+    ///
+    /// A `standby` is probed first. A killed QEMU takes a while to exit, and after the record the previous owner's copy cannot be used
+    /// any more (safety rule 17).
+    fn commit_to_run(
+        &self,
+        op: OpId,
+        standby: Option<Arc<dyn Guest>>,
+        recorded: impl Future<Output = io::Result<()>> + Send + 'static,
+    ) {
+        let reporter = self.reporter.clone();
+        let committing = async move {
+            failpoints::at(Failpoint::Run).await;
+            if let Some(standby) = standby
+                && standby.is_dead().await
+            {
+                let _ = reporter.send(VmEvent::MachineExited("QEMU has closed its monitor".into())).await;
+                return;
+            }
+            let event = match recorded.await {
+                Ok(()) => VmEvent::CommittedToRun,
+                Err(error) => {
+                    tracing::warn!(%op, %error, "cannot record that the guest runs here from now on");
+                    VmEvent::CommitToRunFailed(error.to_string())
+                }
+            };
+            let _ = reporter.send(event).await;
+        };
+        // If the actor is gone, nothing may run, and nobody waits for the answer.
+        let ended = self.ended.clone();
+        self.shared.spawn(async move {
+            ended.run_until_cancelled(committing).await;
+        });
+    }
+
+    async fn launch(&mut self, from: GuestOrigin, generation: Generation) {
+        self.launch_with(from, generation, StandbyDevices { index: self.core.view().index, without: None }).await;
+    }
+
+    async fn launch_with(&mut self, from: GuestOrigin, generation: Generation, devices: StandbyDevices) {
+        let Some(spec) = self.spec.clone() else {
+            return self.fail_later(VmEvent::MachineFailed("the VM's specification is missing".into()));
+        };
+        if from == GuestOrigin::Kept
+            && let Some(left) = self.shared.host.kept_guest(self.vm)
+        {
+            // The guest resumes, so its held output is released.
+            self.log.send_replace(left.full_log());
+        }
+        self.machine += 1;
+        let (events, reports) = worker::reports();
+        let offloads = self.shared.log.watch().borrow().state.level >= pollux_state::level::OFFLOADS_SINCE;
+        let order = LaunchRequest { vm: self.vm, spec, generation, from, offloads, events };
+        self.worker
+            .queue(MachineJob::Launch { number: self.machine, devices, request: Box::new(order), reports })
+            .await;
+    }
+
+    fn connect(&mut self, op: OpId, to: Owner, generation: Generation, bandwidth: Option<u64>) {
+        let reporter = self.begin_session();
+        self.progress = None;
+        if let Some((guest, greeting, to)) = self.greet(op, to, generation) {
+            self.source =
+                Some(MigrationSource::start(self.shared.services(), guest, greeting, to, bandwidth, reporter));
+        }
+    }
+
+    /// The greeting for a session with `to`; `None` if it cannot begin, which is reported to the core.
+    fn greet(
+        &self,
+        op: OpId,
+        to: Owner,
+        generation: Generation,
+    ) -> Option<(Arc<dyn Guest>, ControlStreamHeader, PeerAddress)> {
+        let Some(guest) = self.guest.borrow().clone() else {
+            self.fail_later(VmEvent::SessionLost("the machine is gone".into()));
+            return None;
+        };
+        let Some(address) = self.applied.borrow().state.nodes.get(&to.node).map(|node| node.address) else {
+            self.fail_later(VmEvent::SessionLost(format!("{} is not in the cluster", to.node)));
+            return None;
+        };
+        let greeting = ControlStreamHeader {
+            vm: self.vm,
+            op,
+            generation,
+            from: self.me,
+            index: self.core.view().index,
+            pages: guest.memory().pages(),
+            streams: STREAMS,
+            traces: None,
+        };
+        Some((guest, greeting, PeerAddress { node: to.node, address }))
+    }
+
+    /// Ends the reports of the previous session, and returns the sender for the next one.
+    fn begin_session(&mut self) -> mpsc::Sender<VmEvent> {
+        (self.reporter, self.reports) = mpsc::channel(MAILBOX_CAPACITY);
+        self.reporter.clone()
+    }
+
+    fn disconnect(&mut self, reason: &str) {
+        drop(self.begin_session());
+        self.early_streams.clear();
+        if let Some(source) = self.source.take() {
+            source.end(reason);
+        }
+        if let Some(sink) = self.sink.take() {
+            sink.end(reason);
+        }
+        if let Some(primary) = self.primary.take() {
+            primary.end(reason);
+        }
+        self.end_successor(Some(reason));
+        self.progress = None;
+    }
+
+    /// Sends a message to the actor itself.
+    fn send_to_self(&self, mail: ActorMessage) {
+        let sender = self.sender.clone();
+        self.shared.spawn(async move {
+            let _ = sender.send(mail).await;
+        });
+    }
+
+    /// Reports an effect that could not even be started.
+    fn fail_later(&self, event: VmEvent) {
+        self.send_to_self(ActorMessage::Event(event));
+    }
+}
+
+/// Durably records that the guest taken over by `op` may run here from now on. A hung disk must not delay the guest; a
+/// marker written late is harmless.
+async fn record_takeover(markers: RunMarkers, vm: VmId, op: OpId) -> io::Result<()> {
+    let recording = tokio::task::spawn_blocking(move || markers.record_takeover(vm, op));
+    tokio::time::timeout(RECORD_TIMEOUT, recording).await??
+}
+
+enum ActorInput {
+    Applied,
+    Leader,
+    RenewFence,
+    Closing,
+    Keeping,
+    Tick,
+    Session(VmEvent),
+    Message(ActorMessage),
+}

@@ -1,0 +1,162 @@
+//! The actor's Raft requests: linearizable reads, and proposals, which are retried until answered or withdrawn.
+
+use std::time::Duration;
+
+use pollux_failpoints::failpoints::{self, Failpoint};
+use pollux_state::{
+    Command, Outcome, Proposal, VmCommand, id::OpId, level::FAILOVERS_SINCE, limits::CONFIRMATION_AGE_MS,
+};
+use pollux_vm::{RequestTicket, VmEvent, VmTimeouts, VmView};
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+use super::{super::outage::PendingOutage, ActorMessage, VmActor};
+
+/// Maximum time for one attempt to propose or to read, in milliseconds. The next follows with the same id.
+const ATTEMPT_MS: u64 = 1_000;
+// A response that took a full attempt is still fresh enough to act on ...
+const _: () = assert!(ATTEMPT_MS < VmTimeouts::DEFAULT.confirmation_ttl_ms);
+// ... and the kernel accepts every answer on which a core may act.
+const _: () = assert!(VmTimeouts::DEFAULT.confirmation_ttl_ms < CONFIRMATION_AGE_MS);
+/// Delay between attempts, in milliseconds.
+const RETRY_MS: u64 = 100;
+/// How long to wait for the guest's first frame after a migration, in milliseconds.
+const FIRST_FRAME_TIMEOUT_MS: u64 = 60_000;
+/// Timeout for recording a completed failover in the log, in milliseconds.
+const FAILOVER_REPORT_TIMEOUT_MS: u64 = 60_000;
+
+impl VmActor {
+    pub(super) fn propose(&mut self, ticket: RequestTicket, mut command: Command) {
+        if let Command::Vm(VmCommand::Arrived { op, report, .. }) = &mut command {
+            report.parts = self.stopwatch.parts();
+            self.arrival = Some((ticket, *op));
+        }
+        let proposal =
+            Proposal { user: None, id: self.shared.next_id(), by: self.me.node, at: self.shared.wall.now(), command };
+        let cancel = CancellationToken::new();
+        self.proposals.insert(ticket, cancel.clone());
+        let (log, sender) = (self.shared.log.clone(), self.sender.clone());
+        self.stamp_request(ticket);
+        self.shared.spawn(cancel.run_until_cancelled_owned(async move {
+            if matches!(proposal.command, Command::Vm(VmCommand::Switchover { .. })) {
+                failpoints::at(Failpoint::Switchover).await;
+            } else if matches!(proposal.command, Command::Vm(VmCommand::Arrived { .. })) {
+                failpoints::at(Failpoint::Arrived).await;
+            } else if matches!(proposal.command, Command::Vm(VmCommand::TakeOver { .. })) {
+                failpoints::at(Failpoint::TakeOver).await;
+            }
+            let applied = log.propose_until_decided(proposal.clone()).await;
+            if let Outcome::Refused(why) = &applied.outcome {
+                tracing::info!(command = ?proposal.command, %why, "proposal rejected");
+            }
+            let answer = VmEvent::ProposalApplied { ticket, index: applied.index, outcome: applied.outcome };
+            // If the actor is gone, it needs no answer.
+            let _ = sender.send(ActorMessage::Event(answer)).await;
+        }));
+    }
+
+    /// Records the guest's first frame after a migration in the log. Informational, so not retried.
+    pub(super) fn report_downtime(&self, op: OpId) {
+        let Some(guest) = self.guest.borrow().clone() else { return };
+        let Some(downtime) = self.stopwatch.downtime() else { return };
+        let log = self.shared.log.clone();
+        let (id, by, cancel, wall) =
+            (self.shared.next_id(), self.me.node, self.ended.clone(), self.shared.wall.clone());
+        self.shared.spawn(cancel.run_until_cancelled_owned(async move {
+            let Ok(heard) =
+                tokio::time::timeout(Duration::from_millis(FIRST_FRAME_TIMEOUT_MS), guest.first_frame()).await
+            else {
+                return;
+            };
+            let command = Command::HeardAgain { op, silence_ms: downtime.until_ms(heard) };
+            let proposal = Proposal { user: None, id, by, at: wall.now(), command };
+            // Nobody waits for it, so there is a single attempt.
+            if tokio::time::timeout(Duration::from_millis(ATTEMPT_MS), log.propose_until_decided(proposal))
+                .await
+                .is_err()
+            {
+                tracing::debug!(%op, "the time of the guest's first frame may be missing in the log");
+            }
+        }));
+    }
+
+    /// Records the phases of an outage in the log, once the guest has sent a frame.
+    pub(super) fn report_outage(&self, pending: PendingOutage) {
+        let Some(guest) = self.guest.borrow().clone() else { return };
+        if self.applied.borrow().state.level < FAILOVERS_SINCE {
+            return;
+        }
+        let has_nic = self.spec.as_ref().is_some_and(|spec| !spec.nics.is_empty());
+        let (log, vm, mut machine) = (self.shared.log.clone(), self.vm, self.guest.subscribe());
+        let (id, by, cancel, wall) =
+            (self.shared.next_id(), self.me.node, self.ended.clone(), self.shared.wall.clone());
+        self.shared.spawn(cancel.run_until_cancelled_owned(async move {
+            let heard = tokio::select! {
+                heard = pending.wait_for_end(&*guest, has_nic) => heard,
+                // The machine has stopped; do not keep it alive.
+                _ = machine.changed() => return,
+            };
+            drop(guest);
+            let Some(parts) = heard else {
+                tracing::warn!("the guest was restarted after a host failure, but has sent no traffic since");
+                return;
+            };
+            tracing::info!(%parts, "outage ended");
+            let proposal =
+                Proposal { user: None, id, by, at: wall.now(), command: VmCommand::Survived { vm, parts }.into() };
+            // Another host may have died, and with it the leader.
+            if tokio::time::timeout(
+                Duration::from_millis(FAILOVER_REPORT_TIMEOUT_MS),
+                log.propose_until_decided(proposal),
+            )
+            .await
+            .is_err()
+            {
+                tracing::warn!("this failover may not have been recorded");
+            }
+        }));
+    }
+
+    pub(super) fn confirm(&mut self, ticket: RequestTicket) {
+        self.pending_read.cancel();
+        self.pending_read = CancellationToken::new();
+        let reading = self.pending_read.clone();
+        let (log, sender, vm) = (self.shared.log.clone(), self.sender.clone(), self.vm);
+        let (applied, clock, guest) = (self.applied.clone(), self.shared.clock, self.guest.subscribe());
+        self.shared.spawn(reading.run_until_cancelled_owned(async move {
+            loop {
+                let current = guest.borrow().clone();
+                if let Some(guest) = current {
+                    guest.stamp_request(ticket);
+                }
+                let asked = Instant::now();
+                let began = clock.now();
+                match log.catch_up(Duration::from_millis(ATTEMPT_MS)).await {
+                    Ok(_) => {
+                        let took_ms = u32::try_from(asked.elapsed().as_millis()).unwrap_or(u32::MAX);
+                        let view = {
+                            let applied = applied.borrow();
+                            VmView::from_state(&applied.state, applied.applied, vm)
+                        };
+                        // The core must see the state that was read before it learns that this is current.
+                        if sender.send(ActorMessage::Event(VmEvent::ViewUpdated(view))).await.is_ok() {
+                            let _ =
+                                sender.send(ActorMessage::Event(VmEvent::Confirmed { ticket, began, took_ms })).await;
+                        }
+                        return;
+                    }
+                    Err(error) => tracing::debug!(%error, "cannot read the cluster state; retrying"),
+                }
+                tokio::time::sleep(Duration::from_millis(RETRY_MS)).await;
+            }
+        }));
+    }
+
+    /// Has the kernel timestamp a log request before it is sent. The response's age counts from here.
+    fn stamp_request(&self, ticket: RequestTicket) {
+        let guest = self.guest.borrow().clone();
+        if let Some(guest) = guest {
+            guest.stamp_request(ticket);
+        }
+    }
+}

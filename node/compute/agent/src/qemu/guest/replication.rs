@@ -1,0 +1,302 @@
+//! Gives replication access to a guest's memory, device state and output, for a secondary or a migration target.
+
+use std::{
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use futures::stream::{FuturesUnordered, StreamExt};
+use pollux_failpoints::{
+    failpoints::{self, Failpoint},
+    safeguards::{self, Safeguard},
+};
+use pollux_memory::PageSet;
+use pollux_qemu::StateLayout;
+use pollux_replication::{
+    ConsoleLog, EpochHistory, EpochSample, GuestError, GuestState, NextPairRole, PagedMemory, RetainedMemoryInfo,
+    VerifyProgress,
+    dirty_readers::{DirtyPageReader, PairTraces},
+};
+use pollux_state::{
+    id::{NodeId, OpId},
+    limits::PAIR_FENCE_MS,
+};
+use pollux_vm::RequestTicket;
+use pollux_wire::fault::error_chain;
+use tokio::time::Instant;
+
+use super::{
+    super::{blocking, drives, error_context},
+    PRE_PAUSE_FLUSH_TIMEOUT, QemuGuest, fence_key,
+};
+use crate::host::Guest;
+
+/// Maximum time for which a copy waits until its host's bridges pass its frames: the spanning tree protocol takes 30 s
+/// by default. Less than a source waits for the copy.
+const FORWARDING_TIMEOUT: Duration = Duration::from_secs(45);
+/// Interval at which that is checked.
+const FORWARDING_POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// Maximum output of a guest in lockstep that its secondary does not cover yet, in bytes. Above this the guest is
+/// paused. Between two checks a guest sends no more than a few times this.
+const HELD_BYTES_MAX: u64 = 32 << 20;
+/// The same for its console: half of the kept output.
+const HELD_CONSOLE_BYTES_MAX: u64 = 32 << 10;
+
+/// An epoch's fence key, distinct from those of log requests.
+fn epoch_key(epoch: u64) -> u32 {
+    fence_key(RequestTicket(epoch)) | 1 << 31
+}
+
+#[async_trait]
+impl GuestState for QemuGuest {
+    fn memory(&self) -> Arc<dyn PagedMemory> {
+        self.memory.clone()
+    }
+
+    async fn populated(&self) -> Result<PageSet, GuestError> {
+        let memory = self.memory.clone();
+        blocking(move || {
+            let mut set = PageSet::empty(memory.pages());
+            let ranges = memory.data_ranges().map_err(error_context("the memory's extents"))?;
+            ranges.into_iter().for_each(|range| set.insert_range(range));
+            Ok(set)
+        })
+        .await
+    }
+
+    async fn track(&self) -> Result<DirtyPageReader, GuestError> {
+        let (mut tracked, memory) = (self.tracker.clone().lock_owned().await, self.memory.clone());
+        blocking(move || tracked.add_reader(&memory)).await
+    }
+
+    async fn scan(&self, reader: &DirtyPageReader, dirty: &mut PageSet) -> Result<(), GuestError> {
+        let scanned = self.scan_dirty_pages().await;
+        reader.take(dirty);
+        scanned.map(drop)
+    }
+
+    fn traces(&self) -> PairTraces {
+        self.lockstep().traces.clone()
+    }
+
+    fn begin_epochs(&self, pair: OpId, reader: &DirtyPageReader) {
+        self.lockstep().traces.begin(pair, reader);
+        if self.owns_memory() {
+            self.retain_memory(None);
+        }
+    }
+
+    fn retained_memory(&self) -> Option<RetainedMemoryInfo> {
+        self.factory.retained.get()?.get(self.vm)
+    }
+
+    fn mark_synced(&self, pair: Option<OpId>) {
+        if self.is_standby.load(Ordering::Acquire) && self.owns_memory() {
+            self.retain_memory(pair.map(|pair| (pair, None)));
+            self.track_in_background();
+        }
+    }
+
+    async fn save(&self) -> Result<Bytes, GuestError> {
+        // QEMU flushes its disks for that; they get no requests afterwards.
+        let state = self.machine.save_state().await.map_err(|error| GuestError(error_chain(&error)))?;
+        self.drives.hand_over(state).await
+    }
+
+    fn next_secondary_number(&self) -> u64 {
+        let mut lockstep = self.lockstep();
+        lockstep.secondaries += 1;
+        lockstep.secondaries
+    }
+
+    async fn hold_output(&self, number: u64, secondary: NodeId, after: u64) -> Result<(), GuestError> {
+        self.drives.begin_pair(number, secondary, after).await?;
+        match self.machine.vcpu_stats().await {
+            Ok(vcpus) => self.lockstep().vcpus = Some(Arc::new(vcpus)),
+            // Without measurements it counts as busy all the time.
+            Err(error) => {
+                tracing::warn!(vm = self.machine.name(), error = %error_chain(&error), "cannot read the CPU time of its vCPUs")
+            }
+        }
+        self.lockstep().costs = EpochHistory::default();
+        self.lockstep().compared.send_replace(None);
+        self.nics.hold(number).await;
+        self.machine.console().hold(number);
+        self.machine.screen_gate().hold(number);
+        // The pair may have ended meanwhile, before there was anything to release.
+        if self.lockstep().last_released >= number {
+            self.stop_holding(number).await;
+            return Err(GuestError("its secondary is gone".into()));
+        }
+        Ok(())
+    }
+
+    async fn state_for(&self, role: NextPairRole, secondary: NodeId, state: Bytes) -> Result<Bytes, GuestError> {
+        let devices = drives::device_state(&state)?;
+        match role {
+            NextPairRole::Primary => self.drives.state_for_next_owner(secondary, &devices).await,
+            NextPairRole::Secondary => self.drives.state_for_next_secondary(secondary, &devices),
+        }
+    }
+
+    async fn reclaim_volumes(&self) {
+        if self.run.may_run()
+            && let Err(error) = self.drives.cancel_regroup().await
+        {
+            // The guest notices, and stalls or is restarted.
+            tracing::error!(vm = self.machine.name(), %error, "cannot take back the disks of a guest that stays");
+        }
+    }
+
+    fn vcpu_times(&self) -> Vec<Duration> {
+        let vcpus = self.lockstep().vcpus.clone();
+        vcpus.map(|vcpus| vcpus.cpu_times()).unwrap_or_default()
+    }
+
+    async fn wait_until_idle(&self, limit: Duration) {
+        let vcpus = self.lockstep().vcpus.clone();
+        if let Some(vcpus) = vcpus {
+            // The runtime's own timer is too coarse.
+            let _ = tokio::task::spawn_blocking(move || vcpus.wait_idle(limit)).await;
+        }
+    }
+
+    async fn wait_until_reachable(&self) {
+        let began = Instant::now();
+        while began.elapsed() < FORWARDING_TIMEOUT {
+            if !self.nics.is_forwarding_delayed().await {
+                return;
+            }
+            tokio::time::sleep(FORWARDING_POLL_INTERVAL).await;
+        }
+        tracing::warn!(vm = %self.vm, "its bridge is not forwarding yet; the migration continues, and the guest will be announced later");
+    }
+
+    async fn prepare_pause(&self) {
+        // The rest is flushed while the guest is paused.
+        self.drives.flush(PRE_PAUSE_FLUSH_TIMEOUT).await;
+    }
+
+    async fn pause_briefly(&self) -> Result<(), GuestError> {
+        self.halt_with(self.machine.stop()).await
+    }
+
+    async fn pause_to_save(&self) -> Result<(), GuestError> {
+        self.halt_with(self.machine.stop_to_save()).await
+    }
+
+    async fn checkpoint(&self, epoch: u64) -> Result<Bytes, GuestError> {
+        // The guest is halted: its output until now belongs to this epoch, and only an epoch ends one.
+        let sealing = async {
+            self.nics.seal().await;
+            self.machine.console().seal();
+            self.machine.screen_gate().seal();
+        };
+        let (state, ()) = tokio::join!(self.machine.checkpoint(), sealing);
+        self.drives.end_epoch(epoch, state.map_err(|error| GuestError(error_chain(&error)))?).await
+    }
+
+    fn can_resume_from(&self, state: &[u8]) -> bool {
+        drives::unpack(state).is_none_or(|(_, devices)| !self.is_mid_setup(devices))
+    }
+
+    async fn sample_state(&self) -> Result<Bytes, GuestError> {
+        self.machine.checkpoint().await.map_err(|error| GuestError(error_chain(&error)))
+    }
+
+    async fn try_state(&self, state: Bytes) -> Result<(), GuestError> {
+        self.trial.load(self.memory.clone(), state).await
+    }
+
+    async fn try_epoch(&self, state: Bytes) -> Result<(), GuestError> {
+        self.try_state(drives::device_state(&state)?).await
+    }
+
+    fn check_state(&self, state: &[u8]) -> Result<(), GuestError> {
+        let (_, devices) = drives::unpack(state).ok_or_else(drives::truncated_state)?;
+        self.trial.check(devices)
+    }
+
+    fn is_complete_state(&self, state: &[u8]) -> bool {
+        drives::unpack(state).is_some_and(|(_, devices)| StateLayout::parse(devices).is_ok())
+    }
+
+    async fn is_responsive(&self) -> bool {
+        self.machine.status().await.is_ok()
+    }
+
+    async fn unpause(&self) -> Result<(), GuestError> {
+        self.run.end_halt(self.machine.cont()).await.map_err(error_context("cont"))
+    }
+
+    fn note_epoch(&self, epoch: u64) {
+        self.nics.stamp_request(epoch_key(epoch));
+    }
+
+    async fn release(&self, epoch: u64) -> bool {
+        if !self.nics.for_each_fence("release an epoch", |port| port.unlock(epoch_key(epoch))).await {
+            return false;
+        }
+        self.drives.mark_acked(epoch);
+        failpoints::at(Failpoint::Releasing).await;
+        let waited = self.nics.release(epoch).await;
+        self.machine.console().release(epoch);
+        self.machine.screen_gate().release(epoch);
+        let mut lockstep = self.lockstep();
+        lockstep.waited = waited;
+        lockstep.traces.keep_last();
+        true
+    }
+
+    fn record_epoch(&self, epoch: EpochSample) {
+        let mut lockstep = self.lockstep();
+        let (output_delay, now) = (lockstep.waited.take(), Instant::now());
+        // From now on its clock needs attention.
+        if !lockstep.costs.is_active(now) {
+            self.agent.wake.notify_one();
+        }
+        lockstep.costs.add(now, EpochSample { output_delay, ..epoch });
+    }
+
+    fn record_verify(&self, compared: VerifyProgress) {
+        self.lockstep().compared.send_replace(Some(compared));
+    }
+
+    fn output_is_full(&self) -> bool {
+        let Some(frames) = self.nics.held_bytes() else { return false };
+        frames > HELD_BYTES_MAX || *self.machine.console().held().borrow() > HELD_CONSOLE_BYTES_MAX
+    }
+
+    async fn wait_for_output(&self) {
+        if safeguards::is_off(Safeguard::HeldOutput) {
+            // Without epochs the kernel's fence would close, and hide most of the harm.
+            return tokio::time::sleep(Duration::from_millis(PAIR_FENCE_MS / 4)).await;
+        }
+        let mut held = self.nics.held().await;
+        held.extend([self.machine.console().held(), self.machine.screen_gate().held()]);
+        let mut waiting: FuturesUnordered<_> =
+            held.into_iter().map(|mut held| async move { held.wait_for(|bytes| *bytes > 0).await.is_ok() }).collect();
+        while let Some(waits) = waiting.next().await {
+            if waits {
+                return;
+            }
+        }
+        std::future::pending().await
+    }
+
+    fn log(&self) -> ConsoleLog {
+        let (start, bytes) = self.machine.console().log_with_offset();
+        ConsoleLog { start, bytes }
+    }
+
+    fn console_since(&self, from: u64) -> ConsoleLog {
+        let (start, bytes) = self.machine.console().all_since(from);
+        ConsoleLog { start, bytes }
+    }
+
+    fn prepend_console(&self, log: &ConsoleLog) {
+        self.machine.console().restore(log.start, &log.bytes);
+    }
+}

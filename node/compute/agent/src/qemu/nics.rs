@@ -1,0 +1,332 @@
+//! A guest's NICs. Each has a port that forwards frames between QEMU and a TAP, through a gate and the kernel fence.
+//!
+//! They start with closed gates, whether created with the machine or hotplugged, and are destroyed with the machine.
+
+use std::{sync::Mutex as StdMutex, time::Duration};
+
+use futures::stream::{FuturesUnordered, StreamExt};
+use pollux_failpoints::safeguards::{self, Safeguard};
+use pollux_net::{
+    Fence, FenceExpired, FrameCounters, GateError, Port, PortConfig, PortHandle, Tap, Wire, rtnl, tap_name,
+};
+use pollux_qemu::NicFd;
+use pollux_replication::GuestError;
+use pollux_state::{
+    id::{Generation, MacAddr, VmId},
+    limits::FENCE_MS,
+    vm::Nic,
+};
+use tokio::{
+    sync::{Mutex, RwLock, watch},
+    time::Instant,
+};
+
+use super::{MachineFactory, drives::locked, error_context};
+
+/// A NIC's MAC address and port.
+pub(super) type NicPort = (MacAddr, PortHandle);
+
+/// The NIC ports of one guest.
+pub(super) struct GuestNics {
+    /// The VM's name, for messages.
+    vm: String,
+    /// Write-locked while NICs are added or removed.
+    ports: RwLock<Vec<NicPort>>,
+    /// Changes only while `ports` is locked for reading.
+    /// Lock order: `ports`, then this.
+    settings: StdMutex<NicSettings>,
+}
+
+/// The settings applied to all NICs so far, to replay on a hotplugged one.
+#[derive(Clone, Copy, Default)]
+struct NicSettings {
+    /// The generation, and the time for which a renewal of the fence lasts, if they have changed.
+    advanced: Option<(Generation, Duration)>,
+    /// The number of the secondary for which frames are held, and the current epoch.
+    held: Option<(u64, u64)>,
+}
+
+impl GuestNics {
+    pub(super) fn new(vm: &str, ports: Vec<NicPort>) -> Self {
+        Self { vm: vm.to_owned(), ports: RwLock::new(ports), settings: StdMutex::default() }
+    }
+
+    /// Timestamps a request in every NIC's fence, before it is sent.
+    pub(super) fn stamp_request(&self, ticket: u32) {
+        let Ok(ports) = self.ports.try_read() else { return };
+        ports.iter().for_each(|(_, port)| port.stamp_request(ticket));
+    }
+
+    /// Applies an operation to the fence of every NIC; `false`: one has expired. While
+    /// the guest is being ended there are none.
+    pub(super) fn try_each_fence(&self, what: &str, action: impl Fn(&PortHandle) -> Result<(), FenceExpired>) -> bool {
+        self.ports.try_read().map_or(true, |ports| self.apply_to_fences(&ports, what, action))
+    }
+
+    /// The same, but waits for a hotplug in progress.
+    pub(super) async fn for_each_fence(
+        &self,
+        what: &str,
+        action: impl Fn(&PortHandle) -> Result<(), FenceExpired>,
+    ) -> bool {
+        self.apply_to_fences(&self.ports.read().await, what, action)
+    }
+
+    fn apply_to_fences(
+        &self,
+        ports: &[NicPort],
+        what: &str,
+        action: impl Fn(&PortHandle) -> Result<(), FenceExpired>,
+    ) -> bool {
+        let mut all = true;
+        for (mac, port) in ports {
+            let Err(error) = action(port) else { continue };
+            all = false;
+            tracing::debug!(vm = self.vm, %mac, %error, "cannot {what}");
+        }
+        all
+    }
+
+    /// Opens the gates for a guest that is about to run under `generation`.
+    pub(super) async fn open(&self, generation: Generation) -> Result<(), GuestError> {
+        let ports = self.ports.read().await;
+        for (_, port) in &*ports {
+            match port.set_generation(generation).await {
+                Ok(()) => port.open_gate(generation).await.map_err(error_context("a NIC's gate"))?,
+                // A stopped port sends nothing; the guest continues without that NIC.
+                Err(end) => tracing::error!(vm = self.vm, %end, "a NIC is gone"),
+            }
+        }
+        Ok(())
+    }
+
+    /// Advances to `generation`; from now on each fence renewal lasts for `time`.
+    pub(super) async fn advance(&self, generation: Generation, time: Duration) -> Result<(), GuestError> {
+        let ports = self.ports.read().await;
+        locked(&self.settings).advanced = Some((generation, time));
+        for (_, port) in &*ports {
+            match port.advance(generation).await {
+                Ok(()) | Err(GateError::Ended(_)) => {}
+                Err(error) => return Err(error_context("a NIC's gate")(error)),
+            }
+            port.reset_fence(fence_time(time));
+        }
+        Ok(())
+    }
+
+    /// Closes the gates of a guest that has not run.
+    pub(super) async fn close(&self) {
+        let ports = self.ports.read().await;
+        for (_, port) in &*ports {
+            port.close_gate().await;
+        }
+    }
+
+    /// Closes the gates of a guest that was just paused, after the frames that QEMU has sent before.
+    pub(super) async fn drain_and_close(&self) {
+        let ports = self.ports.read().await;
+        for (_, port) in &*ports {
+            if let Err(end) = port.drain().await {
+                tracing::error!(vm = self.vm, %end, "a NIC is gone");
+            }
+            port.close_gate().await;
+        }
+    }
+
+    /// Closes the gates so that no resume opens them again, not even one that is still in the worker's queue.
+    pub(super) async fn close_permanently(&self) {
+        let ports = self.ports.read().await;
+        for (_, port) in &*ports {
+            port.fence(Generation(u64::MAX)).await;
+        }
+    }
+
+    /// Holds all frames from here on, until the `number`th secondary has the guest's state from after them.
+    pub(super) async fn hold(&self, number: u64) {
+        if safeguards::is_off(Safeguard::HeldOutput) {
+            return;
+        }
+        let ports = self.ports.read().await;
+        locked(&self.settings).held = Some((number, 1));
+        for (_, port) in &*ports {
+            // A stopped port sends nothing; the guest continues without that NIC.
+            let _ = port.hold(number, 1).await;
+        }
+    }
+
+    /// Ends the epoch of a paused guest: all frames so far belong to it.
+    pub(super) async fn seal(&self) {
+        let ports = self.ports.read().await;
+        locked(&self.settings).held.iter_mut().for_each(|(_, epoch)| *epoch += 1);
+        for (_, port) in &*ports {
+            let _ = port.seal().await;
+        }
+    }
+
+    /// Releases the frames of all epochs up to `epoch`. Returns how long the oldest was held.
+    pub(super) async fn release(&self, epoch: u64) -> Option<Duration> {
+        let mut waited = None;
+        let ports = self.ports.read().await;
+        for (_, port) in &*ports {
+            waited = waited.max(port.release(epoch).await);
+        }
+        waited
+    }
+
+    /// Releases all frames held for secondaries up to the `number`th.
+    pub(super) async fn stop_holding(&self, number: u64) {
+        let ports = self.ports.read().await;
+        locked(&self.settings).held.take_if(|(held_for, _)| *held_for <= number);
+        for (_, port) in &*ports {
+            port.stop_holding(number).await;
+        }
+    }
+
+    /// Watches the number of bytes held by each NIC.
+    pub(super) async fn held(&self) -> Vec<watch::Receiver<u64>> {
+        self.ports.read().await.iter().map(|(_, port)| port.held()).collect()
+    }
+
+    /// The size of all held frames, in bytes. `None`: the guest is being ended, and holds nothing.
+    pub(super) fn held_bytes(&self) -> Option<u64> {
+        let ports = self.ports.try_read().ok()?;
+        Some(ports.iter().map(|(_, port)| *port.held().borrow()).sum())
+    }
+
+    /// The number of frames that ever left.
+    pub(super) async fn frames_out(&self) -> u64 {
+        self.ports.read().await.iter().map(|(_, port)| port.frames_out()).sum()
+    }
+
+    pub(super) async fn counters(&self) -> FrameCounters {
+        let mut frames = FrameCounters::default();
+        self.ports.read().await.iter().for_each(|(_, port)| frames += port.counters());
+        frames
+    }
+
+    /// True while a bridge is not yet forwarding a NIC's frames.
+    pub(super) async fn is_forwarding_delayed(&self) -> bool {
+        let queries: Vec<_> = self.ports.read().await.iter().map(|(_, port)| port.is_blocked()).collect();
+        futures::future::join_all(queries).await.contains(&true)
+    }
+
+    pub(super) async fn announce(&self) {
+        let ports = self.ports.read().await;
+        for (mac, port) in &*ports {
+            if let Err(error) = port.announce(*mac).await {
+                tracing::warn!(%mac, %error, "cannot announce the guest's NIC");
+            }
+        }
+    }
+
+    /// Waits until a frame has been sent. Never returns without a NIC.
+    pub(super) async fn first_frame(&self) -> Instant {
+        let first_frames: Vec<_> = self.ports.read().await.iter().map(|(_, port)| port.first_frame()).collect();
+        let mut first_frames: FuturesUnordered<_> = first_frames.into_iter().collect();
+        while let Some(first) = first_frames.next().await {
+            if let Some(first) = first {
+                return first;
+            }
+        }
+        std::future::pending().await
+    }
+
+    /// NICs that pass no frames regardless of their gate, each with a readable reason.
+    pub(super) fn problems(&self) -> Vec<(MacAddr, String)> {
+        // While the guest is being ended there are none.
+        let Ok(ports) = self.ports.try_read() else { return Vec::new() };
+        ports.iter().filter_map(|(mac, port)| Some((*mac, port.problem()?))).collect()
+    }
+
+    pub(super) async fn contains(&self, mac: MacAddr) -> bool {
+        self.ports.read().await.iter().any(|(port_mac, _)| *port_mac == mac)
+    }
+
+    /// Adds a NIC with a closed gate. From now on it is closed and held along with the others.
+    pub(super) async fn add(&self, (mac, port): NicPort) {
+        let mut ports = self.ports.write().await;
+        let NicSettings { advanced, held } = *locked(&self.settings);
+        if let Some((_, time)) = advanced {
+            port.reset_fence(fence_time(time));
+        }
+        if let Some((number, epoch)) = held {
+            // A port that has ended sends nothing.
+            let _ = port.hold(number, epoch).await;
+        }
+        ports.push((mac, port));
+    }
+
+    /// Opens the gate of a NIC hotplugged while the guest runs at `generation`.
+    pub(super) async fn open_one(&self, mac: MacAddr, generation: Generation) -> Result<(), GuestError> {
+        let ports = self.ports.read().await;
+        // Its pair may have changed since.
+        let generation = locked(&self.settings).advanced.map_or(generation, |(now, _)| now.max(generation));
+        for (_, port) in ports.iter().filter(|(port_mac, _)| *port_mac == mac) {
+            port.advance(generation).await.map_err(error_context("a NIC's gate"))?;
+        }
+        Ok(())
+    }
+
+    /// Destroys a NIC and adds its counters to `retired`.
+    pub(super) async fn remove(&self, mac: MacAddr, retired: &Mutex<FrameCounters>) {
+        let mut retired = retired.lock().await;
+        let mut ports = self.ports.write().await;
+        let (mut removed, others) = std::mem::take(&mut *ports).into_iter().partition(|(port_mac, _)| *port_mac == mac);
+        *ports = others;
+        drop(ports);
+        *retired += stop_ports(&mut removed).await;
+    }
+
+    /// The same for all NICs.
+    pub(super) async fn destroy(&self, retired: &Mutex<FrameCounters>) {
+        let mut retired = retired.lock().await;
+        let mut ports = self.ports.write().await;
+        *retired += stop_ports(&mut ports).await;
+    }
+}
+
+impl MachineFactory {
+    /// Creates a NIC with a closed gate, for a machine that runs at `generation`.
+    pub(super) async fn create_nic(
+        &self,
+        vm: VmId,
+        generation: Generation,
+        (nic, at): (&Nic, usize),
+        offloads: bool,
+    ) -> Result<(NicPort, NicFd), GuestError> {
+        let number = u8::try_from(at).map_err(error_context("a NIC's index"))?;
+        let (wire, nic_fd) = create_nic((nic, at), offloads).await?;
+        let name = tap_name(vm, number).map_err(error_context("a NIC"))?;
+        let (bridge, mtu, vlans) = (nic.bridge.clone(), nic.mtu, crate::host_check::vlans(nic));
+        let tap = rtnl::run(move || Tap::open_with_vlans(&name, &bridge, mtu, vlans))
+            .await
+            .map_err(error_context("a NIC"))?;
+        let fence =
+            Fence::install(&tap, fence_time(Duration::from_millis(FENCE_MS))).await.map_err(error_context("a NIC"))?;
+        let config = PortConfig { vm, nic: number, generation };
+        Ok(((nic.mac, Port::start(config, wire, tap, Some(fence), &self.tasks)), nic_fd))
+    }
+}
+
+/// How long the kernel passes frames after an unlock.
+fn fence_time(time: Duration) -> Duration {
+    if safeguards::is_off(Safeguard::Fence) { Duration::from_secs(86_400) } else { time }
+}
+
+/// Creates QEMU's side of a NIC, and its wire.
+pub(super) async fn create_nic((nic, slot): (&Nic, usize), offloads: bool) -> Result<(Wire, NicFd), GuestError> {
+    let mtu = nic.advertised_mtu().map(u16::try_from).transpose().map_err(error_context("a NIC's MTU"))?;
+    let (wire, tap) = Wire::open(offloads).await.map_err(error_context("a NIC"))?;
+    Ok((wire, NicFd { slot, mac: nic.mac.to_string(), tap, mtu }))
+}
+
+/// Stops NIC ports; their TAPs are gone when this returns.
+pub(super) async fn stop_ports(ports: &mut Vec<NicPort>) -> FrameCounters {
+    let mut frames = FrameCounters::default();
+    for (mac, port) in ports.drain(..) {
+        let counters = port.stop().await;
+        tracing::info!(%mac, refused = counters.refused(), ?counters, "a NIC is gone");
+        frames += counters;
+    }
+    frames
+}

@@ -1,0 +1,542 @@
+//! Page transfer: encodes a page set into frames on several streams, and writes frames into memory.
+//!
+//! Memory is divided into chunks of [`CHUNK_PAGES`] pages. A chunk always uses the same stream: its number modulo the
+//! stream count. Frames are ordered only within a stream, so this keeps an older copy of a page from arriving after a
+//! newer one.
+
+use std::{
+    pin::pin,
+    sync::{
+        Arc, Mutex as StdMutex, PoisonError,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
+};
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use pollux_failpoints::failpoints::{self, Failpoint};
+use pollux_link::{RecvStream, SendStream, StreamError};
+use pollux_memory::PageSet;
+use pollux_state::id::{Generation, OpId, VmId};
+use pollux_vm::{event::RoundReport, message::ControlStreamHeader};
+use pollux_wire::page::{
+    self, FrameStamp, GatheredPage, HEADER_BYTES, PageBatch, PageEncoder, PageFrame, PageFrameHeader, PageRun,
+};
+use tokio::sync::Mutex;
+use tokio_util::{sync::CancellationToken, task::TaskTracker};
+use tracing::Instrument;
+
+use super::{PagedMemory, ReplicationError, Result};
+
+/// Pages per chunk: all of them fit into one frame.
+pub(crate) const CHUNK_PAGES: u64 = 256;
+
+/// Time without progress after which a target has stalled, in milliseconds: its daemon answers, but does not read. A
+/// link of 0.5 Mbit/s delivers a part of each stream in half of this time.
+const STALL_TIMEOUT_MS: u64 = 10_000;
+/// Length of the parts in which a frame is sent, in bytes. One part counts as progress.
+const PART_BYTES: usize = 64 * 1024;
+/// If the connection has sent this many bytes in that time, it was busy with traffic of higher priority, such as
+/// replicas of volumes, and the target has not stalled. 0.5 Mbit/s is more than twice as much; the keep-alive traffic
+/// of an idle connection is a hundredth.
+pub(crate) const BUSY_BYTES: u64 = 4 * PART_BYTES as u64;
+
+/// Maximum number of frame buffers that a stream keeps for reuse. The connection releases them in bursts of about this
+/// many.
+const BUFFERS_MAX: usize = 8;
+
+/// Sends a short piece of data, unless the target stalls.
+pub(crate) async fn with_stall_timeout<E: Into<ReplicationError>>(
+    limiter: &dyn SendLimiter,
+    sending: impl Future<Output = Result<(), E>>,
+) -> Result<()> {
+    let mut sending = pin!(sending);
+    let mut waited_ms = 0;
+    loop {
+        let before = limiter.sent_bytes();
+        match tokio::time::timeout(Duration::from_millis(STALL_TIMEOUT_MS), &mut sending).await {
+            Ok(sent) => return sent.map_err(Into::into),
+            Err(_) if limiter.sent_bytes().saturating_sub(before) < BUSY_BYTES => {
+                return Err(ReplicationError::Stalled { ms: STALL_TIMEOUT_MS });
+            }
+            Err(_) => waited_ms += STALL_TIMEOUT_MS,
+        }
+        if waited_ms >= limiter.starved_ms_max() {
+            return Err(ReplicationError::Starved { ms: waited_ms });
+        }
+    }
+}
+
+/// Splits a frame into parts.
+fn parts(mut frame: Bytes) -> impl Iterator<Item = Bytes> {
+    std::iter::from_fn(move || (!frame.is_empty()).then(|| frame.split_to(frame.len().min(PART_BYTES))))
+}
+
+/// Rate limit and stall detection of the link to the target.
+#[async_trait]
+pub(crate) trait SendLimiter: Send + Sync {
+    /// Waits until this many bytes may be sent.
+    async fn acquire(&self, bytes: u64);
+
+    /// Bytes that the connection has sent so far, for all users.
+    fn sent_bytes(&self) -> u64;
+
+    /// Maximum time for which traffic of higher priority may block this one, in milliseconds.
+    fn starved_ms_max(&self) -> u64;
+}
+
+/// One page stream of the source.
+pub(crate) struct PageStream {
+    send: SendStream,
+    encoder: PageEncoder,
+    buffers: FrameBufferPool,
+    vm: VmId,
+    op: OpId,
+    generation: Generation,
+    frames: u64,
+    pages: u64,
+}
+
+impl PageStream {
+    pub(crate) fn new(send: SendStream, session: &ControlStreamHeader) -> Self {
+        let ControlStreamHeader { vm, op, generation, .. } = *session;
+        Self {
+            send,
+            encoder: PageEncoder::new(),
+            buffers: FrameBufferPool::default(),
+            vm,
+            op,
+            generation,
+            frames: 0,
+            pages: 0,
+        }
+    }
+
+    /// Frames sent so far.
+    pub(crate) fn frames(&self) -> u64 {
+        self.frames
+    }
+
+    /// Ends the stream: no more pages will come.
+    pub(crate) fn finish(&mut self) {
+        // A broken stream has reported its error already.
+        let _ = self.send.finish();
+    }
+
+    /// Sends those pages of `set` that belong to this stream.
+    async fn send(
+        &mut self,
+        shard: StreamShard,
+        round: u32,
+        set: &PageSet,
+        memory: &dyn PagedMemory,
+        counters: &RoundCounters,
+        limiter: &dyn SendLimiter,
+    ) -> Result<()> {
+        let (mut pages, mut zero_pages) = (0, 0);
+        for number in set.iter().filter(|number| shard.contains(*number)) {
+            // This many pages always fit into a frame, since each page is at most one run.
+            if pages == CHUNK_PAGES {
+                self.flush(round, std::mem::take(&mut zero_pages), counters, limiter).await?;
+                pages = 0;
+            }
+            pages += 1;
+            let read = |content: &mut _| memory.read(number, content);
+            let gathered = if memory.is_delta(number) {
+                self.encoder.add_delta(number, read).map(|()| GatheredPage::Content)
+            } else {
+                self.encoder.gather(number, read)
+            };
+            match gathered {
+                Ok(GatheredPage::Zero) => zero_pages += 1,
+                Ok(GatheredPage::Content) => {}
+                Err(error) => return Err(error.into()),
+            }
+        }
+        self.flush(round, zero_pages, counters, limiter).await
+    }
+
+    async fn flush(
+        &mut self,
+        round: u32,
+        zero_pages: u64,
+        counters: &RoundCounters,
+        limiter: &dyn SendLimiter,
+    ) -> Result<()> {
+        if self.encoder.is_empty() {
+            return Ok(());
+        }
+        let pages = self.encoder.pages();
+        let Self { vm, op: operation, generation, .. } = *self;
+        let stamp = FrameStamp { vm, operation, generation, round, first_sequence: self.pages };
+        if let Some(buffer) = self.buffers.take() {
+            self.encoder.reuse(buffer);
+        }
+        let frame = self.buffers.lend(self.encoder.finish(&stamp, true));
+        let wire_bytes = frame.len() as u64;
+        limiter.acquire(wire_bytes).await;
+        // However long the whole frame takes, a target that reads makes progress.
+        for part in parts(frame) {
+            with_stall_timeout(limiter, self.send.send(part)).await?;
+        }
+        self.frames += 1;
+        self.pages += pages;
+        counters.add(pages, zero_pages, wire_bytes);
+        failpoints::at(Failpoint::Pages).await;
+        // Compressing a frame takes long enough to let other tasks run.
+        tokio::task::yield_now().await;
+        Ok(())
+    }
+}
+
+/// Reuses the buffers of frames that have been acknowledged: allocating new memory costs the kernel as much as filling
+/// it.
+#[derive(Debug, Clone, Default)]
+struct FrameBufferPool(Arc<StdMutex<Vec<Vec<u8>>>>);
+
+/// A buffer that the connection holds; dropped when all of it has been acknowledged.
+struct PooledBuffer {
+    buffer: Vec<u8>,
+    pool: FrameBufferPool,
+}
+
+impl FrameBufferPool {
+    fn take(&self) -> Option<Vec<u8>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).pop()
+    }
+
+    fn lend(&self, frame: PageFrame) -> Bytes {
+        let (buffer, range) = frame.into_parts();
+        // The connection's window counts the bytes of frames, so small frames could hold a great many buffers.
+        let small = range.len() < buffer.len() / 2;
+        let copy = small.then(|| Bytes::copy_from_slice(&buffer[range.clone()]));
+        let pooled = PooledBuffer { buffer, pool: self.clone() };
+        copy.unwrap_or_else(|| Bytes::from_owner(pooled).slice(range))
+    }
+}
+
+impl AsRef<[u8]> for PooledBuffer {
+    fn as_ref(&self) -> &[u8] {
+        &self.buffer
+    }
+}
+
+impl Drop for PooledBuffer {
+    fn drop(&mut self) {
+        let mut pool = self.pool.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if pool.len() < BUFFERS_MAX {
+            pool.push(std::mem::take(&mut self.buffer));
+        }
+    }
+}
+
+/// The progress of a round over all of its streams.
+#[derive(Debug, Default)]
+pub(crate) struct RoundCounters {
+    total_pages: AtomicU64,
+    pages: AtomicU64,
+    zero_pages: AtomicU64,
+    wire_bytes: AtomicU64,
+}
+
+impl RoundCounters {
+    fn add(&self, pages: u64, zero_pages: u64, wire_bytes: u64) {
+        self.pages.fetch_add(pages, Ordering::Relaxed);
+        self.zero_pages.fetch_add(zero_pages, Ordering::Relaxed);
+        self.wire_bytes.fetch_add(wire_bytes, Ordering::Relaxed);
+    }
+
+    /// The totals so far, without the duration.
+    pub(crate) fn sent(&self) -> RoundReport {
+        let read = |count: &AtomicU64| count.load(Ordering::Relaxed);
+        RoundReport {
+            pages: read(&self.pages),
+            zero_pages: read(&self.zero_pages),
+            wire_bytes: read(&self.wire_bytes),
+            took_ms: 0,
+        }
+    }
+
+    /// The number of pages still to be sent.
+    pub(crate) fn left_pages(&self) -> u64 {
+        self.total_pages.load(Ordering::Relaxed).saturating_sub(self.pages.load(Ordering::Relaxed))
+    }
+}
+
+/// Selects the pages that belong to a stream.
+#[derive(Debug, Clone, Copy)]
+struct StreamShard {
+    stream: u64,
+    streams: u64,
+}
+
+impl StreamShard {
+    fn contains(self, page: u64) -> bool {
+        (page / CHUNK_PAGES) % self.streams == self.stream
+    }
+}
+
+/// Sends the pages of `set` over all streams in parallel, and counts them in `counters`. Waits for `limiter` before each
+/// frame.
+#[expect(clippy::too_many_arguments, reason = "the only caller has all of them")]
+pub(crate) async fn send(
+    tasks: &TaskTracker,
+    cancel: &CancellationToken,
+    streams: &[Arc<Mutex<PageStream>>],
+    round: u32,
+    set: PageSet,
+    memory: Arc<dyn PagedMemory>,
+    counters: &Arc<RoundCounters>,
+    limiter: Arc<dyn SendLimiter>,
+) -> Result<()> {
+    counters.total_pages.fetch_add(set.len(), Ordering::Relaxed);
+    let set = Arc::new(set);
+    let count = streams.len() as u64;
+    let sending = streams.iter().zip(0u64..).map(|(stream, number)| {
+        let (stream, set, memory, counters) = (stream.clone(), set.clone(), memory.clone(), counters.clone());
+        let shard = StreamShard { stream: number, streams: count };
+        let (cancel, limiter) = (cancel.clone(), limiter.clone());
+        let sending = async move {
+            let sent = async { stream.lock().await.send(shard, round, &set, &*memory, &counters, &*limiter).await };
+            cancel.run_until_cancelled(sent).await.unwrap_or(Err(ReplicationError::Cancelled))
+        };
+        tasks.spawn(sending.in_current_span())
+    });
+    let sending: Vec<_> = sending.collect();
+    for sent in sending {
+        sent.await??;
+    }
+    Ok(())
+}
+
+/// The values that a frame must have to be accepted (safety rule 4).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct FrameFence {
+    pub(crate) vm: VmId,
+    pub(crate) op: OpId,
+    pub(crate) generation: Generation,
+}
+
+impl FrameFence {
+    fn admits(&self, stamp: &FrameStamp) -> bool {
+        (self.vm, self.op, self.generation) == (stamp.vm, stamp.operation, stamp.generation)
+    }
+}
+
+/// Writes the pages of one stream into memory until the stream ends in an orderly way. `on_frame` is called after the
+/// pages of each frame are in memory, `on_data` whenever data arrives.
+pub(crate) async fn receive(
+    mut recv: RecvStream,
+    fence: FrameFence,
+    memory: Arc<dyn PagedMemory>,
+    on_data: impl Fn(),
+    on_frame: impl Fn(),
+) -> Result<()> {
+    let mut header = [0; HEADER_BYTES];
+    let (mut body, mut scratch) = (Vec::new(), Vec::new());
+    let mut sequence = 0;
+    while read_or_end(&mut recv, &mut header).await? {
+        let length = PageFrameHeader::parse(&header)?.body_bytes();
+        body.resize(length, 0);
+        if length > 0 && !fill(&mut recv, &mut body, &on_data).await? {
+            return Err(StreamError::Ended.into());
+        }
+        let batch = page::decode(&header, &body, memory.pages(), &mut scratch)?;
+        take(&batch, fence, &mut sequence, &*memory)?;
+        on_frame();
+    }
+    Ok(())
+}
+
+/// Writes the pages of one frame into memory. `sequence`: number of pages that its stream carried before.
+fn take(batch: &PageBatch<'_>, fence: FrameFence, sequence: &mut u64, memory: &dyn PagedMemory) -> Result<()> {
+    let stamp = batch.stamp();
+    if !fence.admits(stamp) {
+        return Err(ReplicationError::FrameFenced { stamp: *stamp });
+    }
+    if stamp.first_sequence != *sequence {
+        return Err(ReplicationError::FrameOutOfOrder { found: stamp.first_sequence, expected: *sequence });
+    }
+    *sequence += batch.pages();
+    batch.runs().try_for_each(|run| write_run(memory, run))
+}
+
+fn write_run(memory: &dyn PagedMemory, run: PageRun<'_>) -> Result<()> {
+    let put = match run {
+        PageRun::Zero { first, pages } => memory.zero(first..first + u64::from(pages)),
+        PageRun::Sent { first, content } => memory.write(first, content),
+        PageRun::Delta { first, difference } => memory.apply_delta(first, difference),
+    };
+    Ok(put?)
+}
+
+/// Fills `buffer`; `false` at the orderly end of the stream.
+pub(crate) async fn read_or_end(recv: &mut RecvStream, buffer: &mut [u8]) -> Result<bool> {
+    fill(recv, buffer, &|| {}).await
+}
+
+/// Like [`read_or_end`]; calls `on_data` for each part.
+pub(crate) async fn fill(recv: &mut RecvStream, buffer: &mut [u8], on_data: &impl Fn()) -> Result<bool> {
+    let mut filled = 0;
+    while filled < buffer.len() {
+        match recv.read_chunk(buffer.len() - filled).await {
+            Ok(Some(chunk)) => {
+                buffer[filled..filled + chunk.len()].copy_from_slice(&chunk);
+                filled += chunk.len();
+                on_data();
+            }
+            Ok(None) if filled == 0 => return Ok(false),
+            Ok(None) => return Err(StreamError::Ended.into()),
+            Err(error) => return Err(error.into()),
+        }
+    }
+    Ok(true)
+}
+
+#[cfg(test)]
+mod tests {
+    use pollux_memory::GuestMemory;
+    use pollux_wire::limits::PAGE_BYTES;
+
+    use super::*;
+
+    #[test]
+    fn a_page_always_travels_on_the_same_stream() {
+        let streams = 4;
+        for page in [0, 255, 256, 1023, 1024, 99_999] {
+            let carriers = (0..streams).filter(|stream| StreamShard { stream: *stream, streams }.contains(page));
+            assert_eq!(carriers.count(), 1, "page {page}");
+        }
+        assert!(StreamShard { stream: 0, streams }.contains(255) && StreamShard { stream: 1, streams }.contains(256));
+    }
+
+    /// A link that sends this many bytes per second, with a starvation limit of one minute.
+    struct FakeLink(u64, tokio::time::Instant);
+
+    #[async_trait]
+    impl SendLimiter for FakeLink {
+        async fn acquire(&self, _: u64) {}
+
+        fn sent_bytes(&self) -> u64 {
+            self.1.elapsed().as_secs() * self.0
+        }
+
+        fn starved_ms_max(&self) -> u64 {
+            60_000
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn priority_traffic_is_not_mistaken_for_a_stall() {
+        let (busy, idle) = (FakeLink(62_500, tokio::time::Instant::now()), FakeLink(100, tokio::time::Instant::now()));
+        let sends = |after_ms| async move {
+            tokio::time::sleep(Duration::from_millis(after_ms)).await;
+            Ok::<(), StreamError>(())
+        };
+        with_stall_timeout(&busy, sends(55_000)).await.expect("half a megabit per second of replicas");
+        let stalled = with_stall_timeout(&idle, sends(55_000)).await;
+        assert!(matches!(stalled, Err(ReplicationError::Stalled { .. })), "only keep-alive traffic");
+
+        let began = tokio::time::Instant::now();
+        let starved = with_stall_timeout(&busy, sends(100_000)).await.expect_err("it times out");
+        assert!(matches!(starved, ReplicationError::Starved { ms: 60_000 }), "{starved}");
+        assert_eq!(began.elapsed().as_secs(), 60);
+        assert!(starved.to_string().ends_with("carried no data of this guest for 60 s"), "{starved}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn slow_target_is_tolerated_but_stalled_one_times_out() {
+        let frame = Bytes::from((0..5 * PART_BYTES + 1).map(|at| at.to_le_bytes()[0]).collect::<Vec<u8>>());
+        let idle = FakeLink(0, tokio::time::Instant::now());
+        let mut taken = Vec::new();
+        for part in parts(frame.clone()) {
+            let slowly = async {
+                tokio::time::sleep(Duration::from_millis(STALL_TIMEOUT_MS - 1)).await;
+                taken.push(part);
+                Ok::<(), StreamError>(())
+            };
+            with_stall_timeout(&idle, slowly).await.unwrap();
+        }
+        assert_eq!((taken.len(), taken.concat()), (6, frame.to_vec()));
+
+        let stalled = with_stall_timeout(&idle, std::future::pending::<Result<()>>()).await;
+        let stalled = stalled.expect_err("it does not read");
+        assert_eq!(stalled.to_string(), "the target accepted no data for 10 s");
+    }
+
+    #[test]
+    fn fence_admits_only_matching_stamps() {
+        let fence = FrameFence { vm: VmId(1), op: OpId([1; 16]), generation: Generation(5) };
+        let stamp = FrameStamp {
+            vm: VmId(1),
+            operation: OpId([1; 16]),
+            generation: Generation(5),
+            round: 9,
+            first_sequence: 77,
+        };
+        assert!(fence.admits(&stamp));
+        assert!(!fence.admits(&FrameStamp { generation: Generation(4), ..stamp }));
+        assert!(!fence.admits(&FrameStamp { operation: OpId([2; 16]), ..stamp }));
+        assert!(!fence.admits(&FrameStamp { vm: VmId(2), ..stamp }));
+    }
+
+    /// Delivers a frame of an aborted migration after another one has filled the memory. Returns the page's content,
+    /// and whether the frame was rejected. `fence` derives the target's fence from the frame's stamp.
+    fn after_a_late_frame(fence: fn(&FrameStamp) -> FrameFence) -> (u8, bool) {
+        let memory = GuestMemory::create("pollux-test", 4 * PAGE_BYTES as u64).unwrap();
+        PagedMemory::write(&memory, 0, &[2; PAGE_BYTES]).unwrap();
+        let (vm, operation, generation) = (VmId(1), OpId([1; 16]), Generation(5));
+        let late = FrameStamp { vm, operation, generation, round: 0, first_sequence: 0 };
+        let mut encoder = PageEncoder::new();
+        encoder.page(0, &[1; PAGE_BYTES]).unwrap();
+        let frame = encoder.finish(&late, false);
+        let (header, body) = frame.split_first_chunk().unwrap();
+        let mut scratch = Vec::new();
+        let batch = page::decode(header, body, 4, &mut scratch).unwrap();
+        let taken = take(&batch, fence(&late), &mut 0, &memory);
+        let mut content = [0; PAGE_BYTES];
+        PagedMemory::read(&memory, 0, &mut content);
+        (content[0], taken.is_err())
+    }
+
+    #[test]
+    fn late_page_of_earlier_migration_is_rejected() {
+        let next = |late: &FrameStamp| FrameFence { vm: late.vm, op: OpId([2; 16]), generation: late.generation };
+        assert_eq!(after_a_late_frame(next), (2, true));
+    }
+
+    /// Negative control: a target that accepts any frame.
+    #[test]
+    fn without_the_fence_a_late_page_overwrites_newer_memory() {
+        let any = |late: &FrameStamp| FrameFence { vm: late.vm, op: late.operation, generation: late.generation };
+        assert_eq!(after_a_late_frame(any), (1, false));
+    }
+
+    #[test]
+    fn buffer_returns_to_pool_when_its_frame_is_dropped() {
+        let buffers = FrameBufferPool::default();
+        let mut encoder = PageEncoder::new();
+        let mut frame = |pages: u64, spare: Option<Vec<u8>>| {
+            spare.into_iter().for_each(|spare| encoder.reuse(spare));
+            (0..pages).for_each(|page| encoder.page(page, &[7; PAGE_BYTES]).unwrap());
+            let (vm, operation, generation) = (VmId(1), OpId([1; 16]), Generation(5));
+            encoder.finish(&FrameStamp { vm, operation, generation, round: 0, first_sequence: 0 }, false)
+        };
+        let sent = buffers.lend(frame(CHUNK_PAGES, None));
+        let part = sent.slice(10..20);
+        drop(sent);
+        assert!(buffers.take().is_none(), "a part of it is not acknowledged");
+        drop(part);
+        let spare = buffers.take();
+        assert!(spare.is_some() && buffers.take().is_none());
+
+        let small = buffers.lend(frame(1, spare));
+        assert!(buffers.take().is_some(), "a small frame holds no large buffer");
+        assert!(small.len() > PAGE_BYTES);
+
+        let sent: Vec<Bytes> = (0..2 * BUFFERS_MAX).map(|_| buffers.lend(frame(CHUNK_PAGES, None))).collect();
+        drop(sent);
+        assert_eq!(std::iter::from_fn(|| buffers.take()).count(), BUFFERS_MAX, "no more are kept");
+    }
+}

@@ -1,0 +1,384 @@
+//! One epoch on the primary, from pausing the guest to releasing its output.
+//!
+//! ```text
+//!   QEMU:    stop | saves the devices              | continue
+//!   daemon:       | scan, buffer     | send pages  | send device state | acknowledged | release
+//! ```
+//! Saving devices does not change guest memory: QEMU's own migration has also sent the last pages by then. So the two
+//! run in parallel. Large page sets are sent after the guest resumes, so that it does not wait for them.
+
+use std::{
+    pin::pin,
+    sync::{Arc, PoisonError, atomic::Ordering},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use pollux_failpoints::failpoints::{self, Failpoint};
+use pollux_memory::PageSet;
+use pollux_state::limits::PAIR_FENCE_MS;
+use pollux_vm::message::{PageChecksums, ToTarget};
+use pollux_wire::{OUTPUT_COMMIT_EVENTS, limits::PAGE_BYTES};
+use tokio::{
+    sync::watch,
+    task::JoinHandle,
+    time::{Instant, timeout},
+};
+use tracing::Instrument as _;
+
+use super::{EpochLimiter, PrimarySession, initial_copy::ROUND_TRIP_MS_MAX, page_buffer::PageBuffer};
+use crate::{
+    ConsoleLog, ReplicationError, Result,
+    control_stream::{send_console, send_message},
+    delta_cache::DeltaCache,
+    dirty_readers::DirtyPageReader,
+    epoch_stats::EpochSample,
+    flow_control::LinkEstimate,
+    page_stream::{BUSY_BYTES, with_stall_timeout},
+    staging::STAGED_BYTES_MAX,
+};
+
+/// The test that skips a page applies to epochs of more pages than this.
+const SKIP_PAGE_THRESHOLD: u64 = 1_000;
+/// Maximum number of pages buffered during the pause. With more, the guest stays paused until they are sent.
+pub(super) const BUFFER_PAGES_MAX: u64 = 65_536;
+/// Up to this many pages are sent during the pause. A larger set must arrive before the device state is sent.
+const EAGER_PAGES_MAX: u64 = 512;
+/// Milliseconds without progress after which a secondary counts as lost.
+const ACK_TIMEOUT_MS: u64 = 1_000;
+/// It also counts as lost after this many consecutive acknowledgements too late for the kernel fence. A brief load
+/// spike passes sooner.
+const LATE_ACKS_MAX: u32 = 3;
+/// Each of these thresholds that the mean round trip reaches lowers that limit by one. At the second, no pair would
+/// start.
+const SLOW_LINK_MS: [u64; 2] = [PAIR_FENCE_MS / 2, ROUND_TRIP_MS_MAX];
+
+/// The result of an epoch.
+pub(super) struct EpochOutcome {
+    /// `false`: it was merged into the next one.
+    pub(super) sent: bool,
+    pub(super) sample: EpochSample,
+    pub(super) pages: u64,
+    /// CPU time of its vCPUs up to the pause.
+    pub(super) vcpu_times: Vec<Duration>,
+    /// The time at which the guest was resumed.
+    pub(super) resumed_at: Instant,
+    /// Time from sending the epoch to its arrival at the secondary.
+    pub(super) arrived: Duration,
+}
+
+/// State that the secondary has, kept to send only differences.
+#[derive(Default)]
+pub(super) struct SecondaryState {
+    /// The device state of the last epoch.
+    state: Bytes,
+    cache: DeltaCache,
+    /// Consecutive acknowledgements that were too late for the kernel fence.
+    late_acks: u32,
+}
+
+/// The changes of an epoch.
+struct EpochSnapshot {
+    pages: EpochPages,
+    console: ConsoleLog,
+    state: Bytes,
+}
+
+/// The pages that were written in an epoch.
+struct EpochPages {
+    set: PageSet,
+    transfer: PageTransfer,
+    /// A part of the memory to compare.
+    slice: Option<PageChecksums>,
+    /// The time from which the guest waits for nothing but them.
+    begun: Instant,
+}
+
+enum PageTransfer {
+    /// They are few, and this task sends copies of them. It returns the number of bytes.
+    Sending(JoinHandle<Result<u64>>),
+    /// They have been copied.
+    Buffered(PageBuffer),
+    /// They were too many for that, and have been sent.
+    Transferred,
+}
+
+/// A device state in wire form.
+struct CompressedState {
+    bytes: Vec<u8>,
+    state_bytes: u64,
+    /// It is the difference to the last one.
+    difference: bool,
+}
+
+impl CompressedState {
+    fn new(state: &[u8], last: &[u8]) -> Self {
+        let difference = state.len() == last.len();
+        let bytes = if difference {
+            let changed: Vec<u8> = state.iter().zip(last).map(|(now, then)| now ^ then).collect();
+            lz4_flex::block::compress(&changed)
+        } else {
+            lz4_flex::block::compress(state)
+        };
+        Self { bytes, state_bytes: state.len() as u64, difference }
+    }
+}
+
+impl PrimarySession {
+    /// Pauses the guest briefly, sends its changes, and waits until the secondary has them.
+    pub(super) async fn epoch(
+        self: &Arc<Self>,
+        epoch: u64,
+        ran: Duration,
+        link: &LinkEstimate,
+        reader: &DirtyPageReader,
+        dirty: &mut PageSet,
+        sent: &mut SecondaryState,
+    ) -> Result<EpochOutcome> {
+        let began = Instant::now();
+        self.guest.pause_to_save().await?;
+        let vcpu_times = self.guest.vcpu_times();
+        tracing::trace!(epoch, "guest paused");
+        failpoints::at(Failpoint::EpochHalted).await;
+        let stopped = self.snapshot(epoch, reader, dirty, &mut sent.cache).await;
+        let pages = stopped.as_ref().map_or(0, |snapshot| snapshot.pages.set.len());
+        tracing::trace!(epoch, pages, "changes buffered");
+        let resume = async {
+            let resumed = self.guest.unpause().await.map_err(ReplicationError::Guest);
+            tracing::trace!(epoch, "guest resumed");
+            resumed.map(|()| began.elapsed())
+        };
+        let snapshot = match stopped {
+            Ok(snapshot) => snapshot,
+            Err(error) => return resume.await.and(Err(error)),
+        };
+        // A guest that has sent too much is resumed when that output has left.
+        let pause = if self.guest.output_is_full() { Duration::MAX } else { link.pause_time(ran, pages) };
+        let (begun, are_few) = (snapshot.pages.begun, matches!(snapshot.pages.transfer, PageTransfer::Sending(_)));
+        // A lost secondary will never receive it, and the guest must not stay paused for that.
+        let mut sending = pin!(self.unless_lost(self.send_epoch(epoch, snapshot, sent, (reader, dirty))));
+        let sent = if pause.is_zero() { None } else { timeout(pause, &mut sending).await.ok() };
+        let throttled = begun.elapsed();
+        let (paused, wire_bytes) = match sent {
+            Some(sent) => (resume.await?, sent?),
+            None if are_few => {
+                let (paused, sent) = tokio::join!(biased; resume, sending);
+                (paused?, sent?)
+            }
+            None => (resume.await?, sending.await?),
+        };
+        let sample = EpochSample { paused, throttled, output_delay: None, wire_bytes: wire_bytes.unwrap_or_default() };
+        Ok(EpochOutcome {
+            sent: wire_bytes.is_some(),
+            sample,
+            pages,
+            vcpu_times,
+            resumed_at: began + paused,
+            arrived: begun.elapsed(),
+        })
+    }
+
+    /// Ends an epoch of a paused guest without resuming it. Returns the device state if the secondary has it and all
+    /// output was released.
+    pub(super) async fn epoch_while_paused(
+        self: &Arc<Self>,
+        epoch: u64,
+        reader: &DirtyPageReader,
+        dirty: &mut PageSet,
+        remote: &mut SecondaryState,
+    ) -> Result<Option<Bytes>> {
+        let snapshot = self.snapshot(epoch, reader, dirty, &mut remote.cache).await?;
+        let sent = self.unless_lost(self.send_epoch(epoch, snapshot, remote, (reader, dirty))).await?;
+        let is_last = sent.is_some() && remote.late_acks == 0 && self.trial_passed() && !self.lost.is_cancelled();
+        Ok(is_last.then(|| remote.state.clone()))
+    }
+
+    /// Sends an epoch, waits until the secondary has it, and releases the guest's output up to it. Returns the number
+    /// of bytes sent; `None`: it was merged into the next one, to which its pages now belong.
+    async fn send_epoch(
+        self: &Arc<Self>,
+        epoch: u64,
+        EpochSnapshot { pages: EpochPages { mut set, transfer, slice, .. }, console, state }: EpochSnapshot,
+        remote: &mut SecondaryState,
+        (reader, dirty): (&DirtyPageReader, &mut PageSet),
+    ) -> Result<Option<u64>> {
+        let resumable = self.guest.can_resume_from(&state);
+        let packed = CompressedState::new(&state, &remote.state);
+        let mut wire_bytes = match transfer {
+            // Also of an epoch that is merged: later copies of these pages must not overtake them.
+            PageTransfer::Sending(task) => self.with_ack_timeout(task).await???,
+            PageTransfer::Buffered(mut buffer) if resumable => {
+                buffer.delta_encode(&mut set, &mut remote.cache);
+                self.with_ack_timeout(Box::pin(self.send(
+                    epoch,
+                    set.clone(),
+                    Arc::new(buffer),
+                    Arc::new(EpochLimiter(self.clone())),
+                )))
+                .await??
+            }
+            PageTransfer::Buffered(_) | PageTransfer::Transferred => 0,
+        };
+        if !resumable {
+            tracing::trace!(epoch, "a driver was setting up a device");
+            self.merged.fetch_add(1, Ordering::Relaxed);
+            dirty.union_with(&set);
+            if slice.is_some() {
+                // It is compared with the next epoch.
+                self.verifier.record_result(0, 0);
+            }
+            failpoints::at(Failpoint::EpochMerged).await;
+            return Ok(None);
+        }
+        let number = epoch - self.merged.load(Ordering::Relaxed);
+        tracing::trace!(target: OUTPUT_COMMIT_EVENTS, event = "epoch_numbered", epoch, number);
+        if set.len() > EAGER_PAGES_MAX || remote.late_acks > 0 {
+            // The kernel's deadline runs from the next message and does not allow for these pages, nor for fewer on a
+            // slow link.
+            self.with_ack_timeout(Box::pin(self.wait_for_delivery())).await??;
+        }
+        // The epoch cannot be acknowledged without the next message. If it is registered before the kernel has the
+        // shorter deadline for acknowledgements, its output is released with the next epoch.
+        let protects = *self.protects.borrow();
+        let noted = Instant::now();
+        self.guest.note_epoch(epoch);
+        wire_bytes += self.with_ack_timeout(Box::pin(self.send_state(number, &console, packed, slice))).await??;
+        remote.state = state;
+        tracing::trace!(epoch, wire_bytes, "epoch sent");
+        failpoints::at(Failpoint::EpochSent).await;
+        self.wait_for_ack(self.acknowledged.subscribe(), number).await?;
+        tracing::trace!(epoch, "acknowledged");
+        reader.confirm();
+        failpoints::at(Failpoint::EpochAcknowledged).await;
+        if !protects || self.lost.is_cancelled() || self.guest.release(epoch).await {
+            remote.late_acks = 0;
+            return Ok(Some(wire_bytes));
+        }
+        tracing::debug!(epoch, "acknowledged too late for the kernel; its output waits for the next epoch");
+        // Otherwise output would stay blocked for as long as the link is slow.
+        remote.late_acks += 1;
+        let round_trip = self.services.round_trip(&self.to);
+        let slowness: u32 = SLOW_LINK_MS.map(|ms| u32::from(round_trip >= Duration::from_millis(ms))).iter().sum();
+        if remote.late_acks + slowness >= LATE_ACKS_MAX {
+            return Err(ReplicationError::AckTooLate { ms: noted.elapsed().as_millis() });
+        }
+        Ok(Some(wire_bytes))
+    }
+
+    /// The changes of a paused guest.
+    async fn snapshot(
+        self: &Arc<Self>,
+        epoch: u64,
+        reader: &DirtyPageReader,
+        dirty: &mut PageSet,
+        cache: &mut DeltaCache,
+    ) -> Result<EpochSnapshot> {
+        let state = async {
+            let state = self.guest.checkpoint(epoch).await;
+            tracing::trace!(epoch, "devices saved");
+            state
+        };
+        let (pages, state) = tokio::join!(biased; self.collect_pages(epoch, reader, dirty, cache), state);
+        let (state, mut pages) = (state?, pages?);
+        if !matches!(pages.transfer, PageTransfer::Transferred) {
+            // The link is not to blame for the save.
+            pages.begun = Instant::now();
+        }
+        Ok(EpochSnapshot { state, pages, console: self.guest.console_since(self.console_sent.load(Ordering::Relaxed)) })
+    }
+
+    /// Finds the pages that a paused guest has written. When this returns, the guest may write them again.
+    async fn collect_pages(
+        self: &Arc<Self>,
+        epoch: u64,
+        reader: &DirtyPageReader,
+        dirty: &mut PageSet,
+        cache: &mut DeltaCache,
+    ) -> Result<EpochPages> {
+        self.guest.scan(reader, dirty).await?;
+        tracing::trace!(epoch, "memory scanned");
+        let mismatched = std::mem::take(&mut *self.mismatched.lock().unwrap_or_else(PoisonError::into_inner));
+        for page in mismatched {
+            cache.invalidate(page);
+            dirty.insert(page);
+        }
+        let mut set = std::mem::replace(dirty, PageSet::empty(self.header.pages));
+        let memory = self.guest.memory();
+        if set.len() > SKIP_PAGE_THRESHOLD && failpoints::once(Failpoint::SkipPage) {
+            let page = set.iter().nth(usize::try_from(set.len() / 2).unwrap_or_default());
+            page.into_iter().for_each(|page| set.remove(page));
+        }
+        let slice = self.verifier.next_slice(&*memory);
+        if set.len() * PAGE_BYTES as u64 > STAGED_BYTES_MAX as u64 {
+            return Err(ReplicationError::EpochTooLarge(set.len()));
+        }
+        let limiter = Arc::new(EpochLimiter(self.clone()));
+        if set.len() > BUFFER_PAGES_MAX {
+            set.iter().for_each(|page| cache.invalidate(page));
+            let begun = Instant::now();
+            self.unless_lost(async {
+                self.with_ack_timeout(Box::pin(self.send(0, set.clone(), memory, limiter))).await?
+            })
+            .await?;
+            return Ok(EpochPages { set, transfer: PageTransfer::Transferred, slice, begun });
+        }
+        let mut buffer = PageBuffer::copy(&set, &*memory);
+        let begun = Instant::now();
+        if set.len() > EAGER_PAGES_MAX {
+            return Ok(EpochPages { set, transfer: PageTransfer::Buffered(buffer), slice, begun });
+        }
+        let (session, mut changed) = (self.clone(), set.clone());
+        buffer.delta_encode(&mut changed, cache);
+        let sending = async move { session.send(epoch, changed, Arc::new(buffer), limiter).await };
+        Ok(EpochPages {
+            set,
+            transfer: PageTransfer::Sending(self.services.tasks.spawn(sending.in_current_span())),
+            slice,
+            begun,
+        })
+    }
+
+    /// Sends the rest of an epoch after its pages: console output and the device state.
+    async fn send_state(
+        self: &Arc<Self>,
+        epoch: u64,
+        said: &ConsoleLog,
+        CompressedState { bytes: packed, state_bytes, difference }: CompressedState,
+        slice: Option<PageChecksums>,
+    ) -> Result<u64> {
+        let connection = self.connected()?;
+        let frames = connection.frames().await;
+        let packed_bytes = packed.len() as u64;
+        let said = async {
+            let mut control = connection.control.lock().await;
+            self.console_sent.store(send_console(&mut control, said).await?, Ordering::Relaxed);
+            let epoch = ToTarget::Epoch { epoch, frames, state_bytes, packed_bytes, difference, slice };
+            send_message(&mut control, &epoch).await?;
+            control.write_all(&packed).await.map_err(ReplicationError::Stream)
+        };
+        with_stall_timeout(&EpochLimiter(self.clone()), said).await?;
+        Ok(packed_bytes)
+    }
+
+    /// Waits until the secondary has `acknowledged` this epoch.
+    pub(super) async fn wait_for_ack(&self, mut acknowledged: watch::Receiver<u64>, epoch: u64) -> Result<()> {
+        // The sender lives as long as this.
+        let has = async { acknowledged.wait_for(|acknowledged| *acknowledged >= epoch).await.is_ok() };
+        self.with_ack_timeout(has).await.map(drop)
+    }
+
+    /// Waits for a step of an epoch that needs the secondary. The guest's clients wait, too, so the link's own time limits are too long.
+    async fn with_ack_timeout<T>(&self, step: impl Future<Output = T>) -> Result<T> {
+        let mut step = pin!(step);
+        loop {
+            let before = self.services.sent_bytes(&self.to);
+            if let Ok(done) = timeout(Duration::from_millis(ACK_TIMEOUT_MS), &mut step).await {
+                return Ok(done);
+            }
+            // Data that has left the guest's node may still be in transit on a slow link.
+            if self.services.sent_bytes(&self.to).saturating_sub(before) < BUSY_BYTES {
+                return Err(ReplicationError::AckTimeout { ms: ACK_TIMEOUT_MS });
+            }
+        }
+    }
+}

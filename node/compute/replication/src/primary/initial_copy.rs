@@ -1,0 +1,244 @@
+//! The initial copy for lockstep: pre-copy rounds as in a migration, and a trial load.
+//!
+//! ```text
+//!   rounds -> trial: pause, device state, remaining pages | guest runs; they are sent and loaded -> rounds -> epoch 1
+//! ```
+//! Output is not held yet. A guest that writes faster than the link carries is throttled in the last rounds, as it will
+//! be in lockstep: otherwise the first epoch would be very large and delay its output.
+
+use std::{mem, sync::Arc, time::Duration};
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use pollux_failpoints::failpoints::{self, Failpoint};
+use pollux_memory::PageSet;
+use pollux_state::limits::PAIR_FENCE_MS;
+use pollux_vm::message::ToTarget;
+use pollux_wire::{fault::RemoteError, limits::PAGE_BYTES};
+use tokio::time::{Instant, timeout};
+
+use super::{
+    PrimarySession,
+    epoch::BUFFER_PAGES_MAX,
+    page_buffer::PageBuffer,
+    resync::{MissingPages, ResyncVerification},
+    throttle::CopyThrottle,
+};
+use crate::{
+    ReplicationError, Result,
+    control_stream::send_message,
+    dirty_readers::DirtyPageReader,
+    flow_control::LinkEstimate,
+    page_stream::{SendLimiter, with_stall_timeout},
+    source::DELIVERY_TIMEOUT_MS,
+};
+
+/// The copy has converged when this many pages are left, or fewer if the link cannot carry them in time.
+const REMAINING_PAGES_MAX: u64 = 4096;
+const REMAINING_PAGES_MIN: u64 = 256;
+/// After this many rounds, the rest is sent with the first epoch.
+const ROUNDS_MAX: u32 = 16;
+/// Maximum time for the secondary's trial, in milliseconds.
+const TRIAL_TIMEOUT_MS: u64 = 60_000;
+/// Maximum round trip to the secondary, in milliseconds: an epoch has to be sent, taken in and acknowledged within the
+/// time of the kernel's fence (safety rule 11).
+pub(super) const ROUND_TRIP_MS_MAX: u64 = PAIR_FENCE_MS * 3 / 4;
+/// Number of round trips of which one has to be short enough.
+const ROUND_TRIPS: u32 = 5;
+
+/// Sends the first copy, within the limits of the user and of the node.
+struct InitialCopyLimiter(Arc<PrimarySession>);
+
+#[async_trait]
+impl SendLimiter for InitialCopyLimiter {
+    async fn acquire(&self, bytes: u64) {
+        self.0.budget.acquire(bytes).await;
+        self.0.services.bulk.acquire(bytes).await;
+    }
+
+    fn sent_bytes(&self) -> u64 {
+        self.0.services.sent_bytes(&self.0.to)
+    }
+
+    fn starved_ms_max(&self) -> u64 {
+        DELIVERY_TIMEOUT_MS
+    }
+}
+
+/// The first copy, without the latest writes.
+pub(super) struct InitialCopy {
+    pub(super) reader: DirtyPageReader,
+    pub(super) pending: PageSet,
+    pub(super) link: LinkEstimate,
+    /// Released when the first epoch begins.
+    pub(super) throttle: Option<CopyThrottle>,
+    /// See [`MissingPages::is_unverified`].
+    pub(super) is_unverified: bool,
+    /// The time of the last scan.
+    scanned: Instant,
+}
+
+impl InitialCopy {
+    pub(super) fn new(reader: DirtyPageReader, pending: PageSet) -> Self {
+        Self {
+            reader,
+            pending,
+            link: LinkEstimate::default(),
+            throttle: None,
+            is_unverified: false,
+            scanned: Instant::now(),
+        }
+    }
+}
+
+/// The changes of a paused guest, and its device state.
+struct TrialSnapshot {
+    set: PageSet,
+    buffer: PageBuffer,
+    state: Bytes,
+    /// Pages written since the previous scan.
+    written: u64,
+    paused_at: Instant,
+}
+
+impl PrimarySession {
+    /// Copies the guest's memory. Returns the pages written since. The secondary has shown by a trial that it can run
+    /// the guest.
+    pub(super) async fn copy(self: &Arc<Self>, verify: ResyncVerification) -> Result<InitialCopy> {
+        let reader = self.guest.track().await.map_err(ReplicationError::Tracking)?;
+        self.connect().await?;
+        // A standby takes time to start; the core gives up on one that never does.
+        let _ = self.ready.subscribe().wait_for(|ready| *ready).await;
+        self.check_latency().await?;
+        let MissingPages { pages, is_unverified } = self.missing_pages(&reader, verify).await?;
+        let mut copied = InitialCopy { is_unverified, ..InitialCopy::new(reader, pages) };
+        self.converge(&mut copied, false).await?;
+        self.run_trial(&mut copied).await?;
+        self.converge(&mut copied, true).await?;
+        Ok(copied)
+    }
+
+    /// Refuses a secondary whose acknowledgements would be too late to release any output.
+    async fn check_latency(self: &Arc<Self>) -> Result<()> {
+        let mut shortest = Duration::MAX;
+        for _ in 0..ROUND_TRIPS {
+            let (mut delivered, sent_at) = (self.delivered.subscribe(), Instant::now());
+            self.send_control(&ToTarget::RoundEnd { frames: 0 }).await?;
+            let _ = delivered.changed().await;
+            shortest = shortest.min(sent_at.elapsed());
+            if shortest <= Duration::from_millis(ROUND_TRIP_MS_MAX) {
+                return Ok(());
+            }
+        }
+        Err(ReplicationError::LatencyTooHigh { ms: shortest.as_millis(), ms_max: ROUND_TRIP_MS_MAX })
+    }
+
+    /// Sends pending and newly dirtied pages until few are left or more rounds do not help. With `may_throttle`, a
+    /// guest that writes too fast is increasingly throttled.
+    async fn converge(self: &Arc<Self>, copied: &mut InitialCopy, may_throttle: bool) -> Result<()> {
+        for round in 1..=ROUNDS_MAX {
+            let (set, began) = (mem::replace(&mut copied.pending, PageSet::empty(self.header.pages)), Instant::now());
+            let pages = set.len();
+            self.send_counted(
+                round.into(),
+                set,
+                self.guest.memory(),
+                Arc::new(InitialCopyLimiter(self.clone())),
+                self.next_round(),
+            )
+            .await?;
+            self.wait_for_delivery().await?;
+            copied.link.record_transfer(pages, began.elapsed());
+            self.guest.scan(&copied.reader, &mut copied.pending).await.map_err(ReplicationError::Tracking)?;
+            copied.scanned = Instant::now();
+            let left = copied.pending.len();
+            if left <= REMAINING_PAGES_MIN || (left <= REMAINING_PAGES_MAX && copied.link.carries_in_time(left)) {
+                return Ok(());
+            }
+            if left > pages / 2 {
+                // The rest must fit the page buffer for the trial.
+                if !may_throttle && left <= BUFFER_PAGES_MAX / 2 {
+                    return Ok(());
+                }
+                let percent = copied.throttle.as_ref().map_or(0, CopyThrottle::percent);
+                copied.throttle = Some(self.throttle(CopyThrottle::next_step(percent))?);
+            }
+        }
+        Ok(())
+    }
+
+    fn throttle(&self, percent: u8) -> Result<CopyThrottle> {
+        let limit = self.limits.borrow().max_held_back_percent;
+        if let Some(limit) = limit.filter(|limit| percent > *limit) {
+            return Err(ReplicationError::CopyThrottleLimit(limit));
+        }
+        tracing::info!(percent, "the guest writes faster than its memory can be copied; throttling it");
+        Ok(CopyThrottle::start(&self.services, &self.guest, percent))
+    }
+
+    /// The secondary loads the guest's current state into a machine that is then discarded (safety rule 8).
+    async fn run_trial(self: &Arc<Self>, copied: &mut InitialCopy) -> Result<()> {
+        let pending = mem::replace(&mut copied.pending, PageSet::empty(self.header.pages));
+        let (session, reader) = (self.clone(), copied.reader.clone());
+        // A separate task, so that dropping this future cannot leave the guest paused.
+        let taken = self.services.tasks.spawn(async move { session.trial_snapshot(&reader, pending).await });
+        let TrialSnapshot { set, buffer, mut state, written, paused_at } = taken.await??;
+        let percent = copied.link.throttle_percent(paused_at - copied.scanned, written);
+        if percent > 0 {
+            copied.throttle = Some(self.throttle(percent)?);
+        }
+        self.send_counted(0, set, Arc::new(buffer), Arc::new(InitialCopyLimiter(self.clone())), self.next_round())
+            .await?;
+        failpoints::at(Failpoint::Trial).await;
+        if failpoints::once(Failpoint::SpoilTrial) {
+            state.truncate(state.len() / 2);
+        }
+        self.send_trial(&state).await?;
+        let mut tried = self.trial_result.subscribe();
+        let refused = match timeout(Duration::from_millis(TRIAL_TIMEOUT_MS), tried.wait_for(Option::is_some)).await {
+            Ok(tried) => tried
+                .ok()
+                .and_then(|tried| tried.clone())
+                .flatten()
+                .map(RemoteError)
+                .map(ReplicationError::TrialRefused),
+            Err(_) => Some(ReplicationError::TrialTimeout { ms: TRIAL_TIMEOUT_MS }),
+        };
+        // The guest ran meanwhile.
+        self.guest.scan(&copied.reader, &mut copied.pending).await.map_err(ReplicationError::Tracking)?;
+        refused.map_or(Ok(()), Err)
+    }
+
+    /// Pauses the guest briefly to copy its state.
+    async fn trial_snapshot(&self, reader: &DirtyPageReader, mut pending: PageSet) -> Result<TrialSnapshot> {
+        self.guest.prepare_pause().await;
+        self.guest.pause_to_save().await?;
+        let (paused_at, mut written) = (Instant::now(), PageSet::empty(self.header.pages));
+        let snapshot = async {
+            let state = self.guest.sample_state().await?;
+            self.guest.scan(reader, &mut written).await.map_err(ReplicationError::Tracking)?;
+            pending.union_with(&written);
+            if pending.len() > BUFFER_PAGES_MAX {
+                let left_mib = (pending.len() * PAGE_BYTES as u64) >> 20;
+                return Err(ReplicationError::NotConverging { left_mib });
+            }
+            let buffer = PageBuffer::copy(&pending, &*self.guest.memory());
+            Ok(TrialSnapshot { set: pending, buffer, state, written: written.len(), paused_at })
+        };
+        let snapshot = snapshot.await;
+        self.guest.unpause().await?;
+        snapshot
+    }
+
+    async fn send_trial(self: &Arc<Self>, state: &Bytes) -> Result<()> {
+        let (connection, packed) = (self.connected()?, lz4_flex::block::compress(state));
+        let frames = connection.frames().await;
+        let (state_bytes, packed_bytes) = (state.len() as u64, packed.len() as u64);
+        let sending = async {
+            let mut control = connection.control.lock().await;
+            send_message(&mut control, &ToTarget::Trial { frames, state_bytes, packed_bytes }).await?;
+            control.write_all(&packed).await.map_err(ReplicationError::Stream)
+        };
+        with_stall_timeout(&InitialCopyLimiter(self.clone()), sending).await
+    }
+}

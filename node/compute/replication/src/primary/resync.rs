@@ -1,0 +1,177 @@
+//! Incremental resync: finds the pages missing on a node with retained memory, at the start of its initial copy (safety
+//! rule 26).
+//!
+//! ```text
+//!   both have a trace of that pair:      dirty here + dirty there | brief digest sample | the rest is verified during epochs
+//!   otherwise, or on an untracked page:  digests of all pages
+//! ```
+//! The guest keeps running. The reader, which started earlier, catches pages written after their digest was taken.
+
+use std::{sync::Arc, time::Duration};
+
+use pollux_failpoints::failpoints::{self, Failpoint};
+use pollux_memory::PageSet;
+use pollux_state::id::OpId;
+use pollux_vm::message::ToTarget;
+use tokio::{sync::watch, time::Instant};
+
+use super::PrimarySession;
+use crate::{
+    ReplicationError, Result,
+    dirty_readers::DirtyPageReader,
+    verify::{self, SLICE_PAGES, VerifyProgress},
+};
+
+/// Time spent spot-checking retained memory whose differences are known.
+const SAMPLE: Duration = Duration::from_millis(150);
+/// Slices that are compared however long it takes, 256 MiB: a busy host can spend all of [`SAMPLE`] waiting for a CPU.
+const SAMPLE_SLICES_MIN: usize = 64;
+/// Slices in flight at a time, to keep both nodes busy.
+const IN_FLIGHT_MAX: u64 = 4;
+
+/// The secondary's report of its retained memory, if it has any.
+pub(super) type RetainedOfferWatch = watch::Sender<Option<RetainedOffer>>;
+
+/// What is known so far about the secondary's retained memory.
+pub(super) struct RetainedOffer {
+    pair: Option<OpId>,
+    /// Pages that were written there.
+    written: PageSet,
+    /// Pages whose digests differ.
+    differ: PageSet,
+    /// Number of slices that it has compared.
+    replies: u64,
+}
+
+/// When retained pages outside any trace are verified.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum ResyncVerification {
+    /// Before the copy counts: the VM has a secondary meanwhile.
+    Upfront,
+    /// Mostly during epochs, because the VM is unprotected until they start.
+    Background,
+}
+
+/// The pages that a first copy begins with.
+pub(super) struct MissingPages {
+    pub(super) pages: PageSet,
+    /// The secondary has other pages that were not compared.
+    pub(super) is_unverified: bool,
+}
+
+/// The first page of every slice, ordered so that any prefix is spread across all memory.
+fn spread(pages: u64) -> impl Iterator<Item = u64> {
+    let slices = pages.div_ceil(SLICE_PAGES).next_power_of_two();
+    let reversed = move |number: u64| number.reverse_bits().checked_shr(u64::BITS - slices.ilog2()).unwrap_or(0);
+    (0..slices).map(move |number| reversed(number) * SLICE_PAGES).filter(move |first| *first < pages)
+}
+
+/// Takes slices until the deadline, and at least [`SAMPLE_SLICES_MIN`].
+fn sample(slices: &mut impl Iterator<Item = u64>, deadline: Instant) -> impl Iterator<Item = u64> {
+    (0..).take_while(move |taken| *taken < SAMPLE_SLICES_MIN || Instant::now() < deadline).map_while(|_| slices.next())
+}
+
+impl PrimarySession {
+    /// The secondary has retained memory, and wrote these pages.
+    pub(super) fn on_retained_offer(&self, pair: Option<OpId>, runs: Vec<std::ops::Range<u64>>) -> Result<()> {
+        let (none, mut fit) = (|| PageSet::empty(self.header.pages), false);
+        self.retained.send_modify(|offer| {
+            let offer =
+                offer.get_or_insert_with(|| RetainedOffer { pair, written: none(), differ: none(), replies: 0 });
+            fit = offer.written.insert_runs(runs);
+        });
+        if fit { Ok(()) } else { Err(ReplicationError::ResyncOutOfRange) }
+    }
+
+    /// The secondary has compared a slice of its retained memory.
+    pub(super) fn on_digest_reply(&self, pages: Vec<u64>) {
+        self.retained.send_modify(|offer| {
+            let Some(offer) = offer else { return };
+            pages.into_iter().filter(|page| *page < self.header.pages).for_each(|page| offer.differ.insert(page));
+            offer.replies += 1;
+        });
+    }
+
+    /// The pages that a ready secondary lacks, besides those that `reader` will find.
+    pub(super) async fn missing_pages(
+        self: &Arc<Self>,
+        reader: &DirtyPageReader,
+        verify: ResyncVerification,
+    ) -> Result<MissingPages> {
+        let offer = self.retained.borrow().as_ref().map(|offer| (offer.pair, offer.written.clone()));
+        let Some((offered_pair, mut pages)) = offer else {
+            return Ok(MissingPages { pages: self.guest.populated().await?, is_unverified: false });
+        };
+        let traces = self.guest.traces();
+        let trace = traces.iter().find(|(pair, _)| Some(*pair) == offered_pair).map(|(_, trace)| trace);
+        let mut slices = spread(self.header.pages).peekable();
+        let mut is_traced = false;
+        if let Some(trace) = trace {
+            let mut deadline = Instant::now();
+            if !failpoints::once(Failpoint::ForgetTrace) {
+                trace.unconfirmed(&mut pages);
+                deadline += SAMPLE;
+            }
+            let differ = self.compare_digests(sample(&mut slices, deadline)).await?;
+            self.guest.scan(reader, &mut pages).await.map_err(ReplicationError::Tracking)?;
+            let untracked = differ.iter().filter(|page| !pages.contains(*page)).count() as u64;
+            is_traced = untracked == 0;
+            if !is_traced {
+                // This copy may fail after repairing exactly the pages that the next one would sample.
+                trace.invalidate();
+                self.guest.record_verify(VerifyProgress { pages: 0, total: 0, differed: untracked });
+                tracing::error!(
+                    pages = untracked,
+                    "retained memory differs in pages with no tracked write; comparing all of it"
+                );
+            }
+        }
+        if !is_traced || verify == ResyncVerification::Upfront {
+            pages.union_with(&self.compare_digests(&mut slices).await?);
+        }
+        let is_unproven = slices.peek().is_some();
+        tracing::info!(lacks = pages.len(), is_traced, is_unproven, "the secondary resyncs from its retained memory");
+        Ok(MissingPages { pages, is_unverified: is_unproven })
+    }
+
+    /// Has the slices with these first pages compared. Returns all pages that have differed so far.
+    async fn compare_digests(self: &Arc<Self>, slices: impl Iterator<Item = u64>) -> Result<PageSet> {
+        let mut offers = self.retained.subscribe();
+        let replies = |offer: &Option<RetainedOffer>| offer.as_ref().map_or(0, |offer| offer.replies);
+        let mut sent = replies(&offers.borrow());
+        for first in slices {
+            let pages = SLICE_PAGES.min(self.header.pages - first);
+            let digests = verify::page_checksums(&*self.guest.memory(), first, pages, verify::digest(self.header.op));
+            tokio::task::yield_now().await;
+            // The sender lives as long as this.
+            let _ = offers.wait_for(|offer| replies(offer) + IN_FLIGHT_MAX > sent).await;
+            self.send_control(&ToTarget::Digests { first, digests }).await?;
+            sent += 1;
+        }
+        let all = offers.wait_for(|offer| replies(offer) >= sent).await?;
+        all.as_ref().map(|offer| offer.differ.clone()).ok_or(ReplicationError::NoRetainedMemory)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn slice_order_is_complete_and_spread_out() {
+        for pages in [1, SLICE_PAGES, SLICE_PAGES + 1, 37 * SLICE_PAGES - 5, 64 * SLICE_PAGES] {
+            let mut all: Vec<u64> = spread(pages).collect();
+            all.sort_unstable();
+            assert!(all.into_iter().eq((0..pages).filter(|page| page % SLICE_PAGES == 0)), "{pages}");
+        }
+        assert!(spread(64 * SLICE_PAGES).take(4).map(|first| first / SLICE_PAGES).eq([0, 32, 16, 48]));
+    }
+
+    #[test]
+    fn a_sample_that_is_out_of_time_still_has_its_minimum_size() {
+        let mut slices = 0..100;
+        assert!(sample(&mut slices, Instant::now()).eq(0..64));
+        assert!(slices.eq(64..100), "the rest is left for the full comparison");
+        assert!(sample(&mut (0..100), Instant::now() + Duration::from_secs(3600)).eq(0..100));
+    }
+}

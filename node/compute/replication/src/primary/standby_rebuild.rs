@@ -1,0 +1,37 @@
+//! Rebuilds the secondary's standby with different devices while epochs continue (safety rule 27).
+
+use pollux_failpoints::failpoints::{self, Failpoint};
+use pollux_vm::message::{StandbyDevices, ToTarget};
+
+use super::LockstepPrimary;
+use crate::ReplicationError;
+
+impl LockstepPrimary {
+    /// Waits until the secondary has a standby with these devices that has passed its trial load. No new pair starts
+    /// meanwhile.
+    ///
+    /// # Errors
+    /// Why the secondary is lost. The standby may then have either set of devices.
+    pub fn rebuild_standby(
+        &self,
+        devices: StandbyDevices,
+    ) -> impl Future<Output = Result<(), ReplicationError>> + Send + use<> {
+        let session = self.session.clone();
+        async move {
+            if failpoints::once(Failpoint::SkipRefit) {
+                return Ok(());
+            }
+            let rebuilt = async {
+                let _guard = session.change_lock.lock().await;
+                session.wait_for_trial().await;
+                let mut rebuilt = session.rebuilt.subscribe();
+                session.send_control(&ToTarget::Refit(devices)).await?;
+                // The sender lives as long as the session.
+                let _ = rebuilt.changed().await;
+                failpoints::at(Failpoint::Refitted).await;
+                Ok(())
+            };
+            session.unless_lost(rebuilt).await
+        }
+    }
+}

@@ -1,0 +1,294 @@
+//! The secondary's checkpoint: the guest as of its last complete epoch.
+//!
+//! A copy reused from an earlier pair protects the guest immediately, but its states now come from another QEMU. So the
+//! first one gets a trial load alongside the epochs (safety rule 8). The trial needs unchanged memory; later epochs are
+//! acknowledged and deferred until it ends. The same applies to a standby with different devices, and to the first
+//! state with a new device (rule 27).
+
+use std::sync::{Arc, atomic::Ordering};
+
+use bytes::Bytes;
+use pollux_failpoints::failpoints::{self, Failpoint};
+use pollux_link::SendStream;
+use pollux_state::operation::MigrationReport;
+use pollux_vm::{
+    Millis, VmEvent,
+    message::{PageChecksums, StandbyDevices, ToSource},
+};
+use pollux_wire::OUTPUT_COMMIT_EVENTS;
+use tokio::{sync::MutexGuard, task::JoinHandle, time::Instant};
+
+use super::SinkSession;
+use crate::{
+    ConsoleLog, GuestError, PagedMemory, ReplicationError, Result,
+    control_stream::send_message,
+    staging::{STAGED_BYTES_MAX, StagedEpoch, StagedMemory},
+    verify,
+};
+
+/// The copy of a pair that has ended, with which the next one begins.
+pub struct ReusedCopy {
+    /// The guest's memory.
+    pub memory: Arc<dyn PagedMemory>,
+    /// Its device state, as that of an epoch.
+    pub state: Bytes,
+    /// When the guest was paused.
+    pub since: Instant,
+}
+
+/// An epoch that has arrived; its pages are in the staging area.
+pub(super) struct ReceivedEpoch {
+    pub(super) epoch: u64,
+    pub(super) state: Bytes,
+    /// The state is a difference to the previous epoch's.
+    pub(super) difference: bool,
+    /// Console output since the previous epoch.
+    pub(super) console: Vec<ConsoleLog>,
+    /// The primary may hotplug devices in lockstep. One of the previous release does not, and would not understand the
+    /// message about a new trial.
+    pub(super) may_hotplug: bool,
+}
+
+/// The state with which this node is to become the owner.
+pub(super) struct FinalState {
+    pub(super) epoch: u64,
+    pub(super) state: Bytes,
+    pub(super) report: MigrationReport,
+    /// The time at which it arrived, by the clock of the cores.
+    pub(super) at: Millis,
+    /// When the guest was paused.
+    pub(super) since: Instant,
+}
+
+/// A trial load running alongside the epochs.
+pub(super) type TrialTask = JoinHandle<Result<(), GuestError>>;
+
+/// The last complete epoch.
+#[derive(Default)]
+pub(super) struct SecondaryCheckpoint {
+    /// Its number in this session.
+    epoch: u64,
+    state: Bytes,
+    /// The time at which it arrived. `None`: there is none, or it is being applied.
+    at: Option<Instant>,
+    /// No state of this owner has been tried yet.
+    needs_trial: bool,
+    /// The pages of the epochs since the one that is being tried.
+    deferred: Option<Vec<StagedEpoch>>,
+    /// The owner waits for the trial of a new standby.
+    is_rebuilding: bool,
+    /// The standby was told that its memory has every epoch that was acknowledged. `None`: it was told nothing.
+    marked_synced: Option<bool>,
+    /// Console output that no standby has got yet.
+    console: Vec<ConsoleLog>,
+    final_state: Option<FinalState>,
+    /// No further epoch is accepted or acknowledged.
+    closed: bool,
+}
+
+impl SecondaryCheckpoint {
+    pub(super) fn from_reused(ReusedCopy { memory, state, since }: ReusedCopy) -> (Arc<dyn PagedMemory>, Self) {
+        (memory, Self { state, at: Some(since), needs_trial: true, ..Self::default() })
+    }
+
+    pub(super) fn is_complete(&self) -> bool {
+        self.at.is_some()
+    }
+
+    /// Its device state, and when the guest was paused.
+    pub(super) fn for_takeover(&self) -> Option<(Bytes, Instant)> {
+        Some((self.state.clone(), self.at?))
+    }
+
+    pub(super) fn take_final_state(&mut self) -> Option<FinalState> {
+        self.final_state.take()
+    }
+
+    /// Writes these epochs to memory. An error leaves the copy incomplete.
+    fn apply(&mut self, staging: &StagedMemory, epochs: impl IntoIterator<Item = StagedEpoch>) -> Result<()> {
+        let at = self.at.take();
+        epochs.into_iter().try_for_each(|epoch| staging.apply(epoch))?;
+        self.at = at;
+        Ok(())
+    }
+}
+
+/// Waits for the result of a trial; for ever if there is none.
+pub(super) async fn wait_for_trial(trial: &mut Option<TrialTask>) -> Result<(), GuestError> {
+    let Some(running) = trial else { return std::future::pending().await };
+    let result = running.await.unwrap_or_else(|error| Err(GuestError(error.to_string())));
+    *trial = None;
+    result
+}
+
+impl SinkSession {
+    async fn lock_checkpoint(&self) -> Result<(MutexGuard<'_, SecondaryCheckpoint>, &StagedMemory)> {
+        let (Some(copy), Some(staging)) = (&self.copy, self.staging.get()) else {
+            return Err(ReplicationError::UnexpectedEpoch);
+        };
+        Ok((copy.lock().await, staging))
+    }
+
+    /// Accepts no further epoch, and puts all that were acknowledged into the standby.
+    pub(super) async fn close(&self) -> Option<MutexGuard<'_, SecondaryCheckpoint>> {
+        let mut copy = self.copy.as_ref()?.lock().await;
+        if std::mem::replace(&mut copy.closed, true) {
+            // Its standby may have been loaded since.
+            return Some(copy);
+        }
+        if let (Some(deferred), Some(staging)) = (copy.deferred.take(), self.staging.get())
+            && let Err(why) = copy.apply(staging, deferred)
+        {
+            tracing::error!(pair = %self.op, %why, "the last epochs cannot be written to the memory");
+        }
+        self.flush_console(&mut copy);
+        self.mark_synced(&mut copy);
+        Some(copy)
+    }
+
+    /// Tells the standby whether its memory has every epoch that was acknowledged, unless it knows.
+    fn mark_synced(&self, copy: &mut SecondaryCheckpoint) {
+        let has_all = copy.is_complete() && copy.deferred.is_none();
+        if let (true, Ok(standby)) = (copy.epoch > 0, self.standby())
+            && copy.marked_synced.replace(has_all) != Some(has_all)
+        {
+            standby.mark_synced(has_all.then_some(self.op));
+        }
+    }
+
+    /// Drops the standby and its trial; the core creates a new one.
+    pub(super) async fn rebuild_standby(&self, devices: StandbyDevices) -> Result<()> {
+        let (mut copy, staging) = self.lock_checkpoint().await?;
+        if copy.closed {
+            return Ok(());
+        }
+        let deferred = copy.deferred.take();
+        copy.apply(staging, deferred.into_iter().flatten())?;
+        (copy.needs_trial, copy.is_rebuilding, copy.marked_synced) = (true, true, None);
+        self.guest.send_replace(None);
+        drop(copy);
+        self.notify(VmEvent::RebuildRequested(devices)).await;
+        Ok(())
+    }
+
+    fn flush_console(&self, copy: &mut SecondaryCheckpoint) {
+        if let Ok(standby) = self.standby() {
+            copy.console.drain(..).for_each(|log| standby.prepend_console(&log));
+        }
+    }
+
+    /// Takes a complete epoch, acknowledges it, and compares a `slice` of it. May begin the `trial`.
+    pub(super) async fn accept_epoch(
+        &self,
+        send: &mut SendStream,
+        ReceivedEpoch { epoch, state, difference, console, may_hotplug }: ReceivedEpoch,
+        slice: Option<PageChecksums>,
+        trial: &mut Option<TrialTask>,
+    ) -> Result<()> {
+        let arrived = Instant::now();
+        let (mut copy, staging) = self.lock_checkpoint().await?;
+        if copy.closed {
+            return Ok(());
+        }
+        if epoch != copy.epoch + 1 || (difference && state.len() != copy.state.len()) {
+            return Err(ReplicationError::EpochOutOfOrder { epoch, last: copy.epoch });
+        }
+        let state = if difference {
+            state.iter().zip(&copy.state).map(|(change, then)| change ^ then).collect::<Bytes>()
+        } else {
+            state
+        };
+        if !copy.needs_trial
+            && let Err(error) = self.standby()?.check_state(&state)
+        {
+            if !may_hotplug || !self.standby()?.is_complete_state(&state) {
+                return Err(ReplicationError::InvalidState(epoch, error));
+            }
+            copy.needs_trial = true;
+            send_message(send, &ToSource::Trying).await?;
+        }
+        tracing::trace!(epoch, "taken");
+        failpoints::at(Failpoint::EpochTaken).await;
+        let pages = staging.take();
+        match &mut copy.deferred {
+            Some(deferred)
+                if deferred.iter().chain([&pages]).map(StagedEpoch::bytes).sum::<usize>() > STAGED_BYTES_MAX =>
+            {
+                return Err(ReplicationError::TrialOverflow);
+            }
+            Some(deferred) => deferred.push(pages),
+            None => copy.apply(staging, [pages])?,
+        }
+        copy.console.extend(console);
+        self.flush_console(&mut copy);
+        (copy.epoch, copy.state, copy.at, copy.final_state) = (epoch, state, Some(arrived), None);
+        tracing::trace!(target: OUTPUT_COMMIT_EVENTS, event = "epoch_applied", pair = %self.op, number = epoch);
+        failpoints::at(Failpoint::EpochApplied).await;
+        self.acknowledged_at.store((self.services.now)(), Ordering::Release);
+        send_message(send, &ToSource::Acknowledged { epoch }).await?;
+        let is_applied = copy.deferred.is_none();
+        if let (true, true, Ok(standby)) = (copy.needs_trial, is_applied, self.standby()) {
+            let state = copy.state.clone();
+            *trial = Some(self.services.tasks.spawn(async move { standby.try_epoch(state).await }));
+            copy.deferred = Some(Vec::new());
+        }
+        self.mark_synced(&mut copy);
+        drop(copy);
+        let Some(slice) = slice else { return Ok(()) };
+        // Nothing changes before the next epoch is announced, which comes after this. A reply of zero pages gets the
+        // slice resent.
+        let (pages, differ) = match is_applied {
+            true => (slice.sums.len() as u64, verify::check_slice(&slice, staging)?),
+            false => (0, Vec::new()),
+        };
+        send_message(send, &ToSource::Compared { pages, differ }).await
+    }
+
+    /// The reason, if a trial has failed.
+    pub(super) fn trial_error(&self, result: Result<(), GuestError>) -> Option<GuestError> {
+        let why = result.err()?;
+        tracing::error!(pair = %self.op, %why, "the guest cannot be loaded here, and would be lost with its owner");
+        Some(why)
+    }
+
+    /// Handles the result of the background trial load.
+    pub(super) async fn finish_trial(&self, send: &mut SendStream, result: Result<(), GuestError>) -> Result<()> {
+        let (mut copy, staging) = self.lock_checkpoint().await?;
+        // The memory has changed under it if the copy was closed.
+        let Some(deferred) = copy.deferred.take() else { return Ok(()) };
+        copy.apply(staging, deferred)?;
+        if let Some(why) = self.trial_error(result) {
+            return Err(ReplicationError::TrialFailed(why));
+        }
+        copy.needs_trial = false;
+        self.mark_synced(&mut copy);
+        if std::mem::take(&mut copy.is_rebuilding) {
+            send_message(send, &ToSource::Refitted).await?;
+        }
+        send_message(send, &ToSource::Tried { refused: None }).await
+    }
+
+    /// Stores the state for this node's role in the next pair: primary if there is a `report`. All pages have arrived.
+    pub(super) async fn accept_final_state(
+        &self,
+        send: &mut SendStream,
+        epoch: u64,
+        state: Bytes,
+        report: Option<MigrationReport>,
+    ) -> Result<()> {
+        let (now, at) = (Instant::now(), (self.services.now)());
+        let (mut copy, _) = self.lock_checkpoint().await?;
+        if copy.closed {
+            return Ok(());
+        }
+        self.standby()?.check_state(&state).map_err(ReplicationError::InvalidFinalState)?;
+        match report {
+            Some(report) => {
+                let since = now.checked_sub(std::time::Duration::from_millis(report.pause_ms.into())).unwrap_or(now);
+                copy.final_state = Some(FinalState { epoch, state, report, at, since });
+            }
+            None => (copy.state, copy.at) = (state, Some(now)),
+        }
+        send_message(send, &ToSource::HasLast).await
+    }
+}

@@ -1,0 +1,393 @@
+//! The migration source: tracks dirty pages, and sends memory and device state.
+//!
+//! It lives for one migration. The connection has one control stream and [`STREAMS`] page streams; a page always uses
+//! the same stream (see [`super::pages`]), so an older copy never arrives after a newer one. Slow work runs in tasks
+//! that report to the source's owner.
+
+use std::{
+    pin::pin,
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicBool, AtomicU64, Ordering},
+    },
+    time::Duration,
+};
+
+use async_trait::async_trait;
+use pollux_failpoints::failpoints::{self, Failpoint};
+use pollux_link::{PeerAddress, RecvStream};
+use pollux_memory::PageSet;
+use pollux_state::operation::MigrationReport;
+use pollux_vm::{
+    VmEvent,
+    event::RoundReport,
+    message::{ControlStreamHeader, ToSource, ToTarget},
+};
+use tokio::{
+    sync::{Mutex, mpsc, watch},
+    time::{Instant, MissedTickBehavior},
+};
+use tokio_util::sync::CancellationToken;
+
+use super::{
+    BandwidthBudget, GuestState, ReplicationError, ReplicationServices, Result,
+    connection::ReplicationStreams,
+    control_stream::{receive_message, send_console, send_message},
+    dirty_readers::DirtyPageReader,
+    micros, millis,
+    page_stream::{self, RoundCounters, SendLimiter, with_stall_timeout},
+};
+
+/// Page streams per migration: as many as a small host can encode in parallel, with some margin for the link.
+pub const STREAMS: u16 = 4;
+/// Maximum time for the content of the send buffers (16 MiB) to reach the target, in milliseconds: enough for 0.5
+/// Mbit/s.
+pub(crate) const DELIVERY_TIMEOUT_MS: u64 = 300_000;
+/// Interval between progress reports of a round, in milliseconds.
+const PROGRESS_MS: u64 = 200;
+/// One guest that is being copied to another node.
+pub struct MigrationSource {
+    session: Arc<SourceSession>,
+}
+
+struct SourceSession {
+    services: ReplicationServices,
+    guest: Arc<dyn GuestState>,
+    header: ControlStreamHeader,
+    to: PeerAddress,
+    /// This migration's rate limit.
+    budget: BandwidthBudget,
+    events: mpsc::Sender<VmEvent>,
+    cancel: CancellationToken,
+    connection: OnceLock<ReplicationStreams>,
+    pending: Mutex<PageSet>,
+    reader: OnceLock<DirtyPageReader>,
+    /// Number of frames that the target has reported to be in its memory.
+    delivered: watch::Sender<u64>,
+    /// Position up to which the target has the guest's console output.
+    console: AtomicU64,
+    handed_over: AtomicBool,
+}
+
+impl MigrationSource {
+    /// Starts tracking and connects. Reports `PeerReady`, `PeerRefused` or `SessionLost`. `bandwidth` limits the
+    /// copying, in bytes per second.
+    #[must_use]
+    pub fn start(
+        services: ReplicationServices,
+        guest: Arc<dyn GuestState>,
+        header: ControlStreamHeader,
+        to: PeerAddress,
+        bandwidth: Option<u64>,
+        events: mpsc::Sender<VmEvent>,
+    ) -> Self {
+        let pending = Mutex::new(PageSet::empty(header.pages));
+        let session = Arc::new(SourceSession {
+            services,
+            guest,
+            header,
+            to,
+            budget: BandwidthBudget::new(bandwidth),
+            events,
+            cancel: CancellationToken::new(),
+            connection: OnceLock::new(),
+            pending,
+            reader: OnceLock::new(),
+            delivered: watch::Sender::new(0),
+            console: AtomicU64::new(0),
+            handed_over: AtomicBool::new(false),
+        });
+        session.spawn(|session| async move {
+            match session.connect().await {
+                Ok(control) => session.listen(control).await,
+                Err(error) => session.report_lost(error).await,
+            }
+        });
+        Self { session }
+    }
+
+    /// Sends pending pages, and waits until the target has them. Reports `RoundProgress`, then `RoundDelivered`.
+    pub fn send_round(&self, round: u32) {
+        self.session.spawn(move |session| async move {
+            match session.send_round(round).await {
+                Ok(report) => session.notify(VmEvent::RoundDelivered(report)).await,
+                // The connection still works.
+                Err(error @ (ReplicationError::Stalled { .. } | ReplicationError::Starved { .. })) => {
+                    session.notify(VmEvent::PeerRefused(error.to_string())).await;
+                }
+                Err(error) => session.report_lost(error).await,
+            }
+        });
+    }
+
+    /// Finds the pages written since the last scan. Reports `Scanned`.
+    pub fn scan(&self) {
+        self.session.spawn(|session| async move {
+            match session.scan_pending().await {
+                Ok(pending_pages) => session.notify(VmEvent::Scanned { pending_pages }).await,
+                Err(error) => session.report_lost(error).await,
+            }
+        });
+    }
+
+    /// Sends the rest of a guest paused at `paused_at`; yields `HandedOver` or `HandOverFailed`. Await it even if the
+    /// migration is aborted: until then QEMU is busy saving.
+    pub fn hand_over(
+        &self,
+        report: MigrationReport,
+        paused_at: Instant,
+    ) -> impl Future<Output = VmEvent> + Send + use<> {
+        let session = self.session.clone();
+        async move {
+            match session.hand_over(report, paused_at).await {
+                Ok(()) => VmEvent::HandedOver,
+                Err(error) => VmEvent::HandOverFailed(error.to_string()),
+            }
+        }
+    }
+
+    /// Ends the migration on this side.
+    pub fn end(self, reason: &str) {
+        let session = self.session;
+        session.cancel.cancel();
+        let abandon = ToTarget::Abandon { reason: reason.to_owned() };
+        session.services.clone().spawn(async move {
+            if let Some(connection) = session.connection.get() {
+                connection.close(&abandon).await;
+            }
+        });
+    }
+}
+
+/// Applies the node's and the migration's rate limits.
+#[async_trait]
+impl SendLimiter for SourceSession {
+    async fn acquire(&self, bytes: u64) {
+        self.budget.acquire(bytes).await;
+        self.services.bulk.acquire(bytes).await;
+    }
+
+    fn sent_bytes(&self) -> u64 {
+        self.services.sent_bytes(&self.to)
+    }
+
+    fn starved_ms_max(&self) -> u64 {
+        DELIVERY_TIMEOUT_MS
+    }
+}
+
+/// Without a rate limit: the guest is paused.
+struct SwitchoverLimiter(Arc<SourceSession>);
+
+#[async_trait]
+impl SendLimiter for SwitchoverLimiter {
+    async fn acquire(&self, _: u64) {}
+
+    fn sent_bytes(&self) -> u64 {
+        self.0.sent_bytes()
+    }
+
+    /// No longer than for a target that does not read.
+    fn starved_ms_max(&self) -> u64 {
+        0
+    }
+}
+
+impl SourceSession {
+    fn spawn<F, T>(self: &Arc<Self>, task: F)
+    where
+        F: FnOnce(Arc<Self>) -> T,
+        T: Future<Output = ()> + Send + 'static,
+    {
+        let cancel = self.cancel.clone();
+        let task = task(self.clone());
+        self.services.spawn(cancel.run_until_cancelled_owned(task));
+    }
+
+    async fn notify(&self, event: VmEvent) {
+        // If nobody listens, the session has ended.
+        let _ = self.events.send(event).await;
+    }
+
+    async fn report_lost(&self, error: ReplicationError) {
+        self.notify(VmEvent::SessionLost(error.to_string())).await;
+    }
+
+    /// Write-protects the memory first, then lists the existing pages: a scan finds everything written later.
+    async fn connect(&self) -> Result<RecvStream> {
+        let reader = self.guest.track().await.map_err(ReplicationError::Tracking)?;
+        if self.reader.set(reader).is_err() {
+            return Err(ReplicationError::AlreadyTracked);
+        }
+        *self.pending.lock().await = self.guest.populated().await?;
+
+        failpoints::at(Failpoint::Connect).await;
+        let (connection, replies) = ReplicationStreams::open(&self.services, &self.to, &self.header).await?;
+        if self.connection.set(connection).is_err() {
+            return Err(ReplicationError::AlreadyConnected);
+        }
+        Ok(replies)
+    }
+
+    /// Reads the target's messages until the stream ends.
+    async fn listen(&self, mut replies: RecvStream) {
+        loop {
+            match receive_message(&mut replies).await {
+                Ok(Some(ToSource::Ready)) => self.notify(VmEvent::PeerReady).await,
+                Ok(Some(ToSource::Landed { frames })) => drop(self.delivered.send_replace(frames)),
+                Ok(Some(ToSource::Refused { reason })) => {
+                    return self.notify(VmEvent::PeerRefused(format!("the target refused: {reason}"))).await;
+                }
+                // These belong to lockstep.
+                Ok(Some(
+                    ToSource::Acknowledged { .. }
+                    | ToSource::Compared { .. }
+                    | ToSource::Tried { .. }
+                    | ToSource::HasLast
+                    | ToSource::Remnant { .. }
+                    | ToSource::Differ { .. }
+                    | ToSource::Trying
+                    | ToSource::Refitted,
+                )) => {}
+                // A target that has everything and closes in an orderly way has nothing more to say; the log decides.
+                Ok(None) if self.handed_over.load(Ordering::Acquire) => return,
+                Ok(None) => return self.report_lost(ReplicationError::TargetClosed).await,
+                Err(error) => return self.report_lost(error).await,
+            }
+        }
+    }
+
+    fn connected(&self) -> Result<&ReplicationStreams> {
+        self.connection.get().ok_or(ReplicationError::TargetNotConnected)
+    }
+
+    /// Sends one round and waits until the target has it. The guest keeps writing until then, and nothing counts as
+    /// sent before: if the guest were paused while megabytes are still in send buffers, the pause would last until they
+    /// have left.
+    async fn send_round(self: &Arc<Self>, round: u32) -> Result<RoundReport> {
+        let began = Instant::now();
+        let counters = Arc::new(RoundCounters::default());
+        let so_far = || RoundReport { took_ms: millis(began.elapsed()), ..counters.sent() };
+        let mut delivered = self.delivered.subscribe();
+        let all = async {
+            self.send_pending(round, &counters, self.clone()).await?;
+            let connection = self.connected()?;
+            with_stall_timeout(&**self, self.send_console(connection)).await?;
+            let frames = connection.frames().await;
+            failpoints::at(Failpoint::Round).await;
+            let end = ToTarget::RoundEnd { frames };
+            let written = async { send_message(&mut *connection.control.lock().await, &end).await };
+            with_stall_timeout(&**self, written).await?;
+            let delivery = delivered.wait_for(|delivered| *delivered >= frames);
+            match tokio::time::timeout(Duration::from_millis(DELIVERY_TIMEOUT_MS), delivery).await {
+                // The session itself owns the sender, which outlives the wait.
+                Ok(_) => Ok(()),
+                Err(_) => Err(ReplicationError::RoundTimeout { round, ms: DELIVERY_TIMEOUT_MS }),
+            }
+        };
+        let mut all = pin!(all);
+        let mut ticks = tokio::time::interval(Duration::from_millis(PROGRESS_MS));
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            tokio::select! {
+                biased;
+                delivered = &mut all => return delivered.map(|()| so_far()),
+                _ = ticks.tick() => {
+                    let (sent, left_pages) = (so_far(), counters.left_pages());
+                    self.notify(VmEvent::RoundProgress { sent, left_pages }).await;
+                }
+            }
+        }
+    }
+
+    /// Sends the console output that the target does not have yet.
+    async fn send_console(&self, connection: &ReplicationStreams) -> Result<()> {
+        let mut control = connection.control.lock().await;
+        let log = self.guest.log().since(self.console.load(Ordering::Relaxed));
+        let written = send_console(&mut control, &log).await?;
+        self.console.store(written, Ordering::Relaxed);
+        Ok(())
+    }
+
+    async fn send_pending(
+        &self,
+        round: u32,
+        counters: &Arc<RoundCounters>,
+        limiter: Arc<dyn SendLimiter>,
+    ) -> Result<()> {
+        let pages = self.header.pages;
+        let set = std::mem::replace(&mut *self.pending.lock().await, PageSet::empty(pages));
+        let connection = self.connected()?;
+        let memory = self.guest.memory();
+        page_stream::send(
+            &self.services.tasks,
+            &self.cancel,
+            &connection.streams,
+            round,
+            set,
+            memory,
+            counters,
+            limiter,
+        )
+        .await
+    }
+
+    async fn scan_pending(&self) -> Result<u64> {
+        let mut pending = self.pending.lock().await;
+        let reader = self.reader.get().ok_or(ReplicationError::NotTracked)?;
+        self.guest.scan(reader, &mut pending).await.map_err(ReplicationError::Scan)?;
+        Ok(pending.len())
+    }
+
+    async fn hand_over(self: &Arc<Self>, mut report: MigrationReport, paused_at: Instant) -> Result<()> {
+        self.cancel.run_until_cancelled(failpoints::at(Failpoint::Paused)).await;
+        let began = Instant::now();
+        self.scan_pending().await?;
+        let round = report.rounds + 1;
+        // The last pages are sent while QEMU writes its device state. The save always runs to its end.
+        let counters = Arc::new(RoundCounters::default());
+        let pages = async {
+            let sent = self.send_pending(round, &counters, Arc::new(SwitchoverLimiter(self.clone()))).await;
+            (sent, micros(began.elapsed()))
+        };
+        let saved = async {
+            let started = Instant::now();
+            (self.guest.save().await, micros(started.elapsed()))
+        };
+        let ((sent, pages_us), (state, save_us)) = tokio::join!(pages, saved);
+        (report.parts.pages_us, report.parts.save_us) = (pages_us, save_us);
+        let state = state.map_err(ReplicationError::Save)?;
+        sent?;
+        // No device is known to write guest memory while it is saved. If one did, no later epoch would make up for it here.
+        if self.scan_pending().await? > 0 {
+            self.send_pending(round, &counters, Arc::new(SwitchoverLimiter(self.clone()))).await?;
+        }
+        if self.cancel.is_cancelled() {
+            return Err(ReplicationError::Cancelled);
+        }
+        let last = counters.sent();
+        report.rounds = round;
+        report.pages += last.pages;
+        report.zero_pages += last.zero_pages;
+        let packed = lz4_flex::block::compress(&state);
+        report.wire_bytes += last.wire_bytes + packed.len() as u64;
+        report.pause_ms = u32::try_from(paused_at.elapsed().as_millis()).unwrap_or(u32::MAX);
+
+        let connection = self.connected()?;
+        let frames = connection.frames().await;
+        let (state_bytes, packed_bytes) = (state.len() as u64, packed.len() as u64);
+        let complete = ToTarget::Complete { frames, state_bytes, packed_bytes, report };
+        // From here on the target may win, so closing the stream is no failure.
+        self.handed_over.store(true, Ordering::Release);
+        let last = async {
+            failpoints::at(Failpoint::Complete).await;
+            // Almost nothing is left, since the rounds have sent it.
+            self.send_console(connection).await?;
+            let mut control = connection.control.lock().await;
+            send_message(&mut control, &complete).await?;
+            control.write_all(&packed).await.map_err(ReplicationError::Stream)
+        };
+        // On a bad link this takes long, and an abort need not wait for it: only the save must run to its end.
+        self.cancel.run_until_cancelled(last).await.unwrap_or(Err(ReplicationError::Cancelled))
+    }
+}

@@ -1,0 +1,205 @@
+//! Serves the HTTPS API while the cluster has users, and renews its certificate.
+
+use std::{
+    io,
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
+    path::PathBuf,
+    sync::{Arc, PoisonError},
+    time::Duration,
+};
+
+use pollux_api::ApiError;
+use pollux_auth::{HttpsCredential, TrustError};
+use pollux_http::https::{self, ServerConfig};
+use pollux_state_dir::dir;
+use pollux_wire::fault::{BoxError, RemoteError};
+use tokio::{net::TcpListener, sync::watch, time::sleep};
+use tokio_util::sync::CancellationToken;
+
+use crate::{
+    access::https_ca::{self, NAMES_MAX},
+    api::Api,
+    daemon::Daemon,
+};
+
+/// Delay before another attempt to open the listener.
+const RETRY_DELAY: Duration = Duration::from_secs(2);
+const RENEWAL_CHECK_INTERVAL: Duration = Duration::from_secs(60);
+
+/// The reason why the HTTPS port is closed, or keeps its old certificate.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum HttpsError {
+    #[error("the HTTPS API is disabled on this node")]
+    Disabled,
+    #[error("the cluster has no users")]
+    NoUsers,
+    #[error("cannot listen on {0}: {1}; set another address with POLLUX_WEB")]
+    Listen(SocketAddr, #[source] io::Error),
+    #[error(transparent)]
+    LocalAddress(io::Error),
+    #[error("cannot read {0}: {1}")]
+    Read(PathBuf, #[source] io::Error),
+    #[error("{0} and {1} cannot be used: {2}")]
+    InvalidPem(PathBuf, PathBuf, #[source] TrustError),
+    #[error("{0} cannot be used: {1}")]
+    InvalidCredential(PathBuf, #[source] TrustError),
+    #[error("it has no certificate yet: {0}")]
+    NoCertificate(#[source] BoxError),
+    #[error(transparent)]
+    Authority(#[from] ApiError),
+}
+
+/// Settings of a node's HTTPS API.
+#[derive(Debug, Clone)]
+pub struct HttpsSettings {
+    /// Its address.
+    pub listen: SocketAddr,
+    /// Files of a custom certificate and key, used instead of the cluster's own.
+    pub certificate: Option<(PathBuf, PathBuf)>,
+}
+
+/// Records the listen address, or why the listener is closed.
+fn set_status(daemon: &Daemon, now: Result<SocketAddr, HttpsError>) {
+    let now = now.map_err(|error| RemoteError(error.to_string()));
+    let mut status = daemon.port.lock().unwrap_or_else(PoisonError::into_inner);
+    if *status != now {
+        match &now {
+            Ok(address) => tracing::info!(%address, "the HTTPS API is listening"),
+            Err(why) => tracing::info!(%why, "the HTTPS API is closed"),
+        }
+        *status = now;
+    }
+}
+
+/// Runs until `stop` is cancelled.
+pub(crate) async fn run(daemon: &Arc<Daemon>, settings: Option<&HttpsSettings>, stop: &CancellationToken) {
+    let Some(settings) = settings.filter(|_| !daemon.is_witness()) else {
+        return set_status(daemon, Err(HttpsError::Disabled));
+    };
+    while stop.run_until_cancelled(wait_for_users(daemon, true)).await.is_some() {
+        let closed = stop.child_token();
+        let last_user_removed = async {
+            closed.run_until_cancelled(wait_for_users(daemon, false)).await;
+            closed.cancel();
+        };
+        tokio::join!(Box::pin(serve(daemon, settings, &closed)), last_user_removed);
+        set_status(daemon, Err(HttpsError::NoUsers));
+    }
+}
+
+async fn wait_for_users(daemon: &Daemon, exist: bool) {
+    let mut applied = daemon.consensus.watch();
+    if applied.wait_for(|view| view.state.access.users.is_empty() != exist).await.is_err() {
+        // The daemon is stopping.
+        std::future::pending::<()>().await;
+    }
+}
+
+async fn serve(daemon: &Arc<Daemon>, settings: &HttpsSettings, closed: &CancellationToken) {
+    let open = async {
+        loop {
+            let opened = async { Ok::<_, HttpsError>((tls(daemon, settings).await?, bind(settings.listen).await?)) };
+            match Box::pin(opened).await {
+                Ok(opened) => return opened,
+                Err(why) => set_status(daemon, Err(why)),
+            }
+            sleep(RETRY_DELAY).await;
+        }
+    };
+    let Some((first, listener)) = closed.run_until_cancelled(open).await else { return };
+    set_status(daemon, listener.local_addr().map_err(HttpsError::LocalAddress));
+    let (renewed, current) = watch::channel(first);
+    let renew = async {
+        loop {
+            sleep(RENEWAL_CHECK_INTERVAL).await;
+            match Box::pin(tls(daemon, settings)).await {
+                Ok(next) => drop(renewed.send_replace(next)),
+                Err(why) => tracing::warn!(%why, "keeping the current HTTPS certificate"),
+            }
+        }
+    };
+    tokio::join!(
+        https::serve(Arc::new(Api(daemon.clone())), listener, current, closed.clone()),
+        closed.run_until_cancelled(renew)
+    );
+}
+
+async fn bind(address: SocketAddr) -> Result<TcpListener, HttpsError> {
+    let bound = match TcpListener::bind(address).await {
+        // A host without IPv6.
+        Err(error) if address.ip() == Ipv6Addr::UNSPECIFIED && error.kind() != io::ErrorKind::AddrInUse => {
+            TcpListener::bind((Ipv4Addr::UNSPECIFIED, address.port())).await
+        }
+        bound => bound,
+    };
+    bound.map_err(|error| HttpsError::Listen(address, error))
+}
+
+async fn tls(daemon: &Daemon, settings: &HttpsSettings) -> Result<Arc<ServerConfig>, HttpsError> {
+    if let Some((chain, key)) = &settings.certificate {
+        let read =
+            async |path: &PathBuf| tokio::fs::read(path).await.map_err(|error| HttpsError::Read(path.clone(), error));
+        let config = pollux_auth::server_config_from_pem(&read(chain).await?, &read(key).await?);
+        return config.map_err(|error| HttpsError::InvalidPem(chain.clone(), key.clone(), error));
+    }
+    let authority = https_ca::certificate(daemon).await?;
+    let (path, names, now) =
+        (daemon.dir.credential(), subject_names(daemon).await, Duration::from_millis(daemon.wall.now()));
+    let cached =
+        tokio::fs::read(&path).await.ok().and_then(|bytes| serde_json::from_slice::<HttpsCredential>(&bytes).ok());
+    let credential = match cached {
+        Some(cached)
+            if !cached.needs_renewal(&names, &authority, now) && !https_ca::revocations(daemon).contains(&cached) =>
+        {
+            cached
+        }
+        cached => match HttpsCredential::new(names, authority, now, |request| https_ca::sign(daemon, request)).await {
+            Ok(new) => {
+                let (path, saved) = (path.clone(), new.clone());
+                if let Ok(Err(error)) = tokio::task::spawn_blocking(move || dir::write_json(&path, &saved)).await {
+                    tracing::warn!(%error, "cannot save the HTTPS certificate");
+                }
+                new
+            }
+            Err(why) => {
+                tracing::warn!(%why, "cannot obtain a new HTTPS certificate");
+                cached.ok_or(HttpsError::NoCertificate(why))?
+            }
+        },
+    };
+    pollux_auth::server_config(&credential).map_err(|error| HttpsError::InvalidCredential(path, error))
+}
+
+/// The names and addresses by which people reach this host.
+async fn subject_names(daemon: &Daemon) -> Vec<String> {
+    let node = daemon.identity.name();
+    let read = async |path| tokio::fs::read_to_string(path).await.unwrap_or_default();
+    let listed = [read("/proc/sys/kernel/hostname").await, read("/etc/hosts").await].join("\n");
+    let is_long_name = |word: &&str| {
+        let rest = word.strip_prefix(node).and_then(|rest| rest.strip_prefix('.'));
+        rest.is_some_and(|rest| {
+            rest.split('.')
+                .all(|part| !part.is_empty() && part.bytes().all(|it| it.is_ascii_alphanumeric() || it == b'-'))
+        })
+    };
+    let addresses = pollux_net::rtnl::run(interface_addresses).await;
+    let own = daemon.applied().nodes.get(&daemon.identity.node()).map(|node| node.address.ip());
+    let words =
+        [node, "localhost"].into_iter().chain(listed.split_whitespace().filter(is_long_name)).map(str::to_owned);
+    let mut names = Vec::new();
+    for name in words.chain(own.into_iter().chain(addresses).map(|address| address.to_string())) {
+        if names.len() < NAMES_MAX && !names.contains(&name) {
+            names.push(name);
+        }
+    }
+    names
+}
+
+fn interface_addresses() -> Vec<IpAddr> {
+    let interfaces = nix::ifaddrs::getifaddrs().into_iter().flatten().filter_map(|interface| interface.address);
+    let addresses = interfaces.filter_map(|address| {
+        let v6 = || address.as_sockaddr_in6().map(|it| it.ip()).filter(|ip| !ip.is_unicast_link_local());
+        address.as_sockaddr_in().map(|it| IpAddr::from(it.ip())).or_else(|| v6().map(IpAddr::from))
+    });
+    addresses.collect()
+}

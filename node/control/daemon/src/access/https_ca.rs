@@ -1,0 +1,102 @@
+//! The CA for the nodes' HTTPS certificates. Every node with the cluster's CA key can act as it.
+
+use std::{net::IpAddr, time::Duration};
+
+use pollux_api::{ApiError, ErrorCode};
+use pollux_auth::{HttpsCa, HttpsSigningRequest, Revocations};
+use pollux_state::AccessCommand;
+use pollux_wire::fault::{BoxError, RemoteError};
+
+use crate::{
+    api::{propose, wait_applied},
+    daemon::Daemon,
+    nodes::ca_key::CaError,
+    peers::{
+        rpc::{Rpc, ask},
+        rpc_client,
+    },
+};
+
+/// Most names in a node's certificate.
+pub(crate) const NAMES_MAX: usize = 32;
+
+/// The CA certificate. The first call commits it.
+pub(crate) async fn certificate(daemon: &Daemon) -> Result<Vec<u8>, ApiError> {
+    if daemon.applied().access.authority.is_empty() {
+        let certificate = query_key_holders(daemon, || ask::WebAuthority).await.map_err(|error| {
+            ApiError::new(ErrorCode::NodeUnreachable, error.to_string())
+                .todo("start a node that has it; `pollux cluster share-key` copies it to another one")
+        })?;
+        let (_, index) =
+            propose(daemon, daemon.minter().next_id(), AccessCommand::OfferAuthority { certificate }.into()).await?;
+        wait_applied(daemon, index).await;
+    }
+    let certificate = Some(daemon.applied().access.authority.clone()).filter(|it| !it.is_empty());
+    certificate.ok_or_else(|| {
+        ApiError::new(ErrorCode::DaemonNotReady, "this node is behind the cluster's log").todo("try again in a moment")
+    })
+}
+
+/// The certificates of removed nodes.
+pub(crate) fn revocations(daemon: &Daemon) -> Revocations {
+    let mut list = Revocations::default();
+    daemon.applied().removed.values().for_each(|node| list.add(node.name.clone(), node.at / 1_000));
+    list
+}
+
+/// Has the CA sign a certificate.
+pub(crate) async fn sign(daemon: &Daemon, request: HttpsSigningRequest) -> Result<Vec<u8>, BoxError> {
+    Ok(query_key_holders(daemon, || ask::SignPort(request.clone())).await?)
+}
+
+async fn query_key_holders<Q: Rpc<Response = Result<Vec<u8>, RemoteError>>>(
+    daemon: &Daemon,
+    request: impl Fn() -> Q,
+) -> Result<Vec<u8>, CaError> {
+    let (state, mut error) = (daemon.applied(), CaError::Unreachable);
+    for holder in state.nodes.values().filter(|node| node.authority) {
+        match rpc_client::query(daemon, holder.id, request()).await {
+            Some(Ok(response)) => return Ok(response),
+            Some(Err(source)) => error = CaError::Refused { node: holder.name.clone(), source },
+            None => {}
+        }
+    }
+    Err(error)
+}
+
+fn local_authority(daemon: &Daemon) -> Result<HttpsCa, CaError> {
+    let ca = daemon.authority.as_ref().ok_or(CaError::NoKey)?;
+    let secret = ca.derive_secret("the ports for users")?;
+    HttpsCa::derive(&ca.cluster().to_string(), secret).map_err(CaError::Trust)
+}
+
+pub(crate) fn local_certificate(daemon: &Daemon) -> Result<Vec<u8>, CaError> {
+    local_authority(daemon)?.certificate().map_err(CaError::Trust)
+}
+
+pub(crate) fn sign_local(daemon: &Daemon, request: &HttpsSigningRequest) -> Result<Vec<u8>, CaError> {
+    let state = daemon.applied();
+    let nodes: Vec<&str> = state.hosts().map(|node| node.name.as_str()).collect();
+    if request.names.len() > NAMES_MAX || !request.names.iter().all(|name| is_allowed_name(&nodes, name)) {
+        return Err(CaError::InvalidNames);
+    }
+    local_authority(daemon)?.sign(request, Duration::from_millis(daemon.wall.now())).map_err(CaError::Trust)
+}
+
+/// Browsers trust the CA for any site, so it must not sign arbitrary names.
+fn is_allowed_name(nodes: &[&str], name: &str) -> bool {
+    let is_plain = name.bytes().all(|letter| letter.is_ascii_alphanumeric() || b"-.".contains(&letter));
+    let is_of_node = is_plain && name.split('.').next().is_some_and(|first| nodes.contains(&first));
+    is_of_node || name == "localhost" || name.parse::<IpAddr>().is_ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn made_up_names_are_not_signed() {
+        assert!(["n1", "n1.example.org", "localhost", "2001:db8::1"].iter().all(|name| is_allowed_name(&["n1"], name)));
+        assert!(!["example.org", "*.example.org", "n1.*", "n1x", ""].iter().any(|name| is_allowed_name(&["n1"], name)));
+    }
+}

@@ -1,0 +1,107 @@
+//! API handlers for users.
+
+use futures::future::join_all;
+use pollux_api::{AccessView, AddUser, ApiError, KeyView, PortView, SetUser, UserRole, UserView};
+use pollux_auth::{ApiKey, Secret};
+use pollux_http::{Users, caller};
+use pollux_state::{
+    AccessCommand, ClusterState, Refusal,
+    access::{AccessRole, User},
+    level::USERS_SINCE,
+    node::Node,
+};
+
+use crate::{
+    access::https_ca,
+    api::{Api, dry_run_commands, refusal_error},
+    peers::{rpc::ask, rpc_client},
+};
+
+const fn role(role: UserRole) -> AccessRole {
+    match role {
+        UserRole::Viewer => AccessRole::Viewer,
+        UserRole::Operator => AccessRole::Operator,
+        UserRole::Admin => AccessRole::Admin,
+    }
+}
+
+pub(crate) fn view((name, user): (&String, &User)) -> UserView {
+    let role = match user.role {
+        AccessRole::Viewer => UserRole::Viewer,
+        AccessRole::Operator => UserRole::Operator,
+        AccessRole::Admin => UserRole::Admin,
+    };
+    UserView { name: name.clone(), role, key_since: user.since }
+}
+
+fn find_user(state: &ClusterState, name: &str) -> Result<UserView, ApiError> {
+    state.access.users.get_key_value(name).map(view).ok_or_else(|| refusal_error(&Refusal::NoSuchUser(name.to_owned())))
+}
+
+impl Users for Api {
+    async fn access(&self) -> Result<AccessView, ApiError> {
+        let state = self.applied();
+        let mut ports = join_all(state.hosts().map(|node| self.https_endpoint(&state, node))).await;
+        ports.sort_by(|one, other| one.node.cmp(&other.node));
+        let authority = Some(&state.access.authority[..]).filter(|it| !it.is_empty());
+        let (certificate, fingerprint) = (authority.map(pollux_auth::pem), authority.map(pollux_auth::fingerprint));
+        Ok(AccessView { caller: caller::current(), certificate, fingerprint, ports })
+    }
+
+    async fn users(&self) -> Result<Vec<UserView>, ApiError> {
+        Ok(self.applied().access.users.iter().map(view).collect())
+    }
+
+    async fn add_user(&self, AddUser { name, role: requested }: AddUser) -> Result<KeyView, ApiError> {
+        self.with_new_key(&name, |key| AccessCommand::AddUser { name: name.clone(), role: role(requested), key }).await
+    }
+
+    async fn set_user(&self, name: &str, request: SetUser) -> Result<UserView, ApiError> {
+        self.propose(AccessCommand::SetRole { name: name.to_owned(), role: role(request.role) }.into()).await?;
+        find_user(&self.applied(), name)
+    }
+
+    async fn replace_key(&self, name: &str) -> Result<KeyView, ApiError> {
+        self.with_new_key(name, |key| AccessCommand::SetKey { name: name.to_owned(), key }).await
+    }
+
+    async fn remove_user(&self, name: &str) -> Result<UserView, ApiError> {
+        let user = find_user(&*self.state().await, name)?;
+        self.propose(AccessCommand::RemoveUser { name: name.to_owned() }.into()).await?;
+        Ok(user)
+    }
+}
+
+impl Api {
+    /// Generates a key. `command` gets only its hash; only the caller sees the secret.
+    async fn with_new_key(
+        &self,
+        name: &str,
+        command: impl FnOnce([u8; 32]) -> AccessCommand,
+    ) -> Result<KeyView, ApiError> {
+        let secret = Secret::random().ok_or_else(|| ApiError::internal("this host cannot generate random numbers"))?;
+        let command = command(secret.hash()).into();
+        dry_run_commands(&self.0, &*self.state().await, [&command])?;
+        let authority = https_ca::certificate(&self.0).await?;
+        self.propose(command).await?;
+        Ok(KeyView { user: find_user(&self.applied(), name)?, key: ApiKey::new(secret, &authority).to_string() })
+    }
+
+    async fn https_endpoint(&self, state: &ClusterState, node: &Node) -> PortView {
+        let (address, shut) = match state.level {
+            ..USERS_SINCE => (None, Some("some nodes run a version that does not support users".to_owned())),
+            _ => match rpc_client::query(&self.0, node.id, ask::Port).await {
+                Some(Ok(address)) => (Some(address), None),
+                Some(Err(error)) => (None, Some(error.0)),
+                None => (None, Some("the node does not respond".to_owned())),
+            },
+        };
+        let url = address.map(|mut address| {
+            if address.ip().is_unspecified() {
+                address.set_ip(node.address.ip());
+            }
+            format!("https://{address}")
+        });
+        PortView { node: node.name.clone(), url, shut }
+    }
+}

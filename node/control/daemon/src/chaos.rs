@@ -1,0 +1,199 @@
+//! The fault injection API: permission, requests to nodes, and abort.
+//!
+//! A fault begins only once it is committed ([`pollux_state::chaos`]), and the affected node proposes that itself. So
+//! no RPC can inject a fault without a permission.
+
+mod effects;
+mod forecast;
+mod injector;
+mod process;
+mod reset;
+mod restart_delay;
+mod safety_check;
+mod target;
+
+use std::collections::BTreeSet;
+
+use pollux_agent::host_ms;
+use pollux_api::{
+    AbortFaults, AllowFaults, ApiError, ChaosView, ErrorCode, FaultForecast, FaultKind, FaultView, InjectFault,
+    PermissionView, Problem, ProblemCode,
+};
+use pollux_http::Chaos;
+use pollux_state::{
+    ChaosCommand, ClusterState, Refusal, UnixMs,
+    chaos::{self, FaultPermission, FaultRefusal, InjectedFault},
+    id::{NodeId, OpId},
+    node::Node,
+};
+
+use self::target::FaultTarget;
+use crate::{
+    api::{Api, refusal_error},
+    lookup::find_node,
+    peers::{
+        rpc::{FaultRequest, ask},
+        rpc_client,
+    },
+};
+
+pub(crate) use effects::check as can_break;
+pub(crate) use injector::{inject_local, run_injector};
+pub(crate) use restart_delay::delay_startup;
+
+impl Chaos for Api {
+    async fn chaos(&self) -> Result<ChaosView, ApiError> {
+        let state = self.state().await;
+        Ok(view(&state, host_ms()))
+    }
+
+    async fn allow_faults(&self, request: AllowFaults) -> Result<ChaosView, ApiError> {
+        let state = self.state().await;
+        let nodes = permitted_nodes(&state, &request)?;
+        let kinds: BTreeSet<chaos::FaultKind> = match &*request.faults {
+            [] => chaos::FaultKind::ALL.into_iter().filter(|kind| !kind.is_opt_in()).collect(),
+            faults => faults.iter().copied().map(kind_from_api).collect(),
+        };
+        let until = host_ms().saturating_add(request.for_s.saturating_mul(1_000));
+        let AllowFaults { at_most: count, operator, .. } = request;
+        self.propose(ChaosCommand::AllowFaults { until, nodes, kinds, count, operator }.into()).await?;
+        Ok(view(&self.applied(), host_ms()))
+    }
+
+    async fn forecast_fault(&self, request: InjectFault) -> Result<FaultForecast, ApiError> {
+        let state = self.state().await;
+        let target = FaultTarget::resolve(&state, &request)?;
+        let mut prediction = self.assess_fault(&state, target, &request).await?;
+        // A missing permission would mask the other reasons, which are the ones wanted here.
+        let permission = state.chaos.permission_at(host_ms()).map_or(OpId([0; 16]), |permission| permission.id);
+        // An unresponsive node is already reported as a cluster problem.
+        let rpc = ask::CanBreak(build_order(&state, target, &request, permission)?);
+        let response = rpc_client::query(&self.0, target.node.id, rpc).await;
+        prediction.impossible = response.and_then(Result::err).map(|error| Problem {
+            subjects: *error.subjects,
+            ..Problem::new(ProblemCode::FaultImpossible, error.message, error.todo)
+        });
+        Ok(prediction)
+    }
+
+    async fn inject_fault(&self, request: InjectFault) -> Result<FaultView, ApiError> {
+        let state = self.state().await;
+        let target = FaultTarget::resolve(&state, &request)?;
+        let permission = state.chaos.permission_at(host_ms());
+        let permission = permission.ok_or_else(|| refusal_error(&Refusal::Fault(FaultRefusal::NotAllowed)))?.id;
+        self.check_fault_safety(&state, target, &request).await?;
+        let order = build_order(&state, target, &request, permission)?;
+        rpc_client::inject(&self.0, target.node.id, order).await
+    }
+
+    async fn abort_faults(&self, request: AbortFaults) -> Result<ChaosView, ApiError> {
+        // The fault itself may make the log unreachable.
+        self.0.faults.abort();
+        self.propose(ChaosCommand::AbortFaults { operator: request.operator }.into()).await?;
+        Ok(view(&self.applied(), host_ms()))
+    }
+}
+
+/// Builds the request for the target node.
+fn build_order(
+    state: &ClusterState,
+    target: FaultTarget<'_>,
+    request: &InjectFault,
+    permission: OpId,
+) -> Result<FaultRequest, ApiError> {
+    let peers = request.peers.iter().map(|name| find_node(state, name).map(|node| node.id));
+    let kind = kind_from_api(request.fault);
+    Ok(FaultRequest {
+        permission,
+        kind,
+        ms: kind.one_shot_ms_max().unwrap_or(request.for_ms),
+        vm: target.vm.map(|vm| vm.id),
+        peers: peers.collect::<Result<_, _>>()?,
+        way: request.way,
+        delay_ms: request.delay_ms,
+        loss_percent: request.loss_percent,
+        storage: request.storage,
+        ahead_ms: request.ahead_ms,
+        restarted_by_caller: request.restarted_by_caller,
+    })
+}
+
+/// The nodes that a permission is for.
+fn permitted_nodes(state: &ClusterState, request: &AllowFaults) -> Result<BTreeSet<NodeId>, ApiError> {
+    let AllowFaults { nodes, labels, .. } = request;
+    if nodes.is_empty() && labels.is_empty() {
+        return Ok(state.nodes.keys().copied().collect());
+    }
+    let labelled = |node: &&Node| !labels.is_empty() && labels.iter().all(|label| node.labels.contains(label));
+    let labelled: BTreeSet<NodeId> = state.nodes.values().filter(labelled).map(|node| node.id).collect();
+    if labelled.is_empty() && !labels.is_empty() {
+        return Err(ApiError::new(ErrorCode::NodeNotFound, format!("no node is labelled {}", labels.join(" and ")))
+            .todo("see `pollux node show`; label one with `pollux node set NODE --label LABEL`"));
+    }
+    let named = nodes.iter().map(|name| find_node(state, name).map(|node| node.id));
+    named.chain(labelled.into_iter().map(Ok)).collect()
+}
+
+fn view(state: &ClusterState, now: UnixMs) -> ChaosView {
+    let permission = |permission: &FaultPermission| PermissionView {
+        operator: permission.operator.clone(),
+        since: permission.since,
+        until: permission.until,
+        nodes: permission.nodes.iter().map(|node| state.node_name(*node)).collect(),
+        faults: permission.kinds.iter().copied().map(kind_to_api).collect(),
+        left: permission.left,
+    };
+    ChaosView {
+        permission: state.chaos.permission_at(now).map(permission),
+        fault: state.chaos.blocking_fault(now).map(|fault| fault_view(state, fault)),
+    }
+}
+
+fn fault_view(state: &ClusterState, fault: &InjectedFault) -> FaultView {
+    FaultView {
+        node: state.node_name(fault.node),
+        fault: kind_to_api(fault.kind),
+        vm: fault.vm.and_then(|vm| state.vms.get(&vm)).map(|vm| vm.spec.name.clone()),
+        since: fault.since,
+        until: fault.until,
+        operator: fault.operator.clone(),
+        aborted: fault.aborted,
+        text: fault.describe(),
+    }
+}
+
+/// Converts to the cluster state type.
+fn kind_from_api(value: FaultKind) -> chaos::FaultKind {
+    match value {
+        FaultKind::Kill => chaos::FaultKind::Kill,
+        FaultKind::KillVm => chaos::FaultKind::KillVm,
+        FaultKind::Pause => chaos::FaultKind::Pause,
+        FaultKind::Restart => chaos::FaultKind::Restart,
+        FaultKind::Cut => chaos::FaultKind::Cut,
+        FaultKind::Slow => chaos::FaultKind::Slow,
+        FaultKind::Lose => chaos::FaultKind::Lose,
+        FaultKind::Full => chaos::FaultKind::Full,
+        FaultKind::IoError => chaos::FaultKind::IoError,
+        FaultKind::IoSlow => chaos::FaultKind::IoSlow,
+        FaultKind::Clock => chaos::FaultKind::Clock,
+        FaultKind::Reset => chaos::FaultKind::Reset,
+    }
+}
+
+/// Converts to the API type.
+fn kind_to_api(value: chaos::FaultKind) -> FaultKind {
+    match value {
+        chaos::FaultKind::Kill => FaultKind::Kill,
+        chaos::FaultKind::KillVm => FaultKind::KillVm,
+        chaos::FaultKind::Pause => FaultKind::Pause,
+        chaos::FaultKind::Restart => FaultKind::Restart,
+        chaos::FaultKind::Cut => FaultKind::Cut,
+        chaos::FaultKind::Slow => FaultKind::Slow,
+        chaos::FaultKind::Lose => FaultKind::Lose,
+        chaos::FaultKind::Full => FaultKind::Full,
+        chaos::FaultKind::IoError => FaultKind::IoError,
+        chaos::FaultKind::IoSlow => FaultKind::IoSlow,
+        chaos::FaultKind::Clock => FaultKind::Clock,
+        chaos::FaultKind::Reset => FaultKind::Reset,
+    }
+}

@@ -1,0 +1,137 @@
+//! Proposes and applies this node's injected faults, and reports when they end.
+//!
+//! ```text
+//!   peer --Inject--> inject_local --BeginFault--> log    the fault begins if this commits in time
+//!                    run_injector -- effects until the deadline or a committed abort
+//!                      '------------- EndFault -> log    also for a fault left by an earlier incarnation
+//! ```
+
+use std::time::Duration;
+
+use pollux_agent::UptimeClock;
+use pollux_api::{ApiError, ErrorCode, FaultView};
+use pollux_state::{
+    AppliedState, ChaosCommand,
+    chaos::{FaultKind, remaining_ms},
+    id::OpId,
+};
+use tokio::time::{Instant, sleep, sleep_until};
+
+use super::{effects, fault_view};
+use crate::{
+    api::{propose, wait_applied},
+    daemon::Daemon,
+    jobs::LocalFault,
+    peers::rpc::FaultRequest,
+};
+
+/// Delay before the fault begins, so that the caller still gets the response, in milliseconds.
+const RESPONSE_GRACE_MS: u64 = 200;
+/// Retry interval for reporting the end of a fault, in milliseconds.
+const RETRY_MS: u64 = 1_000;
+
+/// Begins a fault of this node once the log has accepted it.
+pub(crate) async fn inject_local(daemon: &Daemon, order: FaultRequest) -> Result<FaultView, ApiError> {
+    effects::check(daemon, &order).await?;
+    let (id, clock) = (daemon.minter().next_id(), UptimeClock::start());
+    let FaultRequest { permission, kind, ms, vm, .. } = order;
+    let reserved = daemon.faults.reserve(id, order).ok_or_else(|| {
+        ApiError::new(ErrorCode::FaultRejected, format!("{} already has an injected fault", daemon.identity.name()))
+            .node(daemon.identity.name())
+            .todo("wait until it is over, or end it with `pollux chaos abort`")
+    })?;
+    let proposed_at = clock.now();
+    let (_, index) = propose(daemon, id, ChaosCommand::BeginFault { permission, kind, ms, vm }.into()).await?;
+    wait_applied(daemon, index).await;
+    let state = daemon.applied();
+    let accepted = state.chaos.fault.as_ref().filter(|fault| fault.id == id);
+    let Some((left, accepted)) = remaining_ms(ms, proposed_at, clock.now()).zip(accepted) else {
+        return Err(ApiError::new(
+            ErrorCode::FaultRejected,
+            "the fault was committed too late, so nothing was injected",
+        )
+        .node(daemon.identity.name())
+        .todo("see `pollux cluster status` for the reason why the log is slow, and repeat the request"));
+    };
+    reserved.begin(Instant::now() + Duration::from_millis(left));
+    Ok(fault_view(&state, accepted))
+}
+
+/// Carries out the faults of this node, for as long as the daemon runs.
+pub(crate) async fn run_injector(daemon: &Daemon) {
+    let (mut local, mut applied) = (daemon.faults.watch(), daemon.consensus.watch());
+    let mut failure = String::new();
+    loop {
+        // Read the cluster state first: a fault is recorded locally before it is committed.
+        let known = applied.borrow_and_update().state.chaos.fault.clone();
+        let fault = local.borrow_and_update().clone();
+        if let Some(fault) = &fault
+            && let Some(until) = fault.until
+        {
+            failure = run_fault(daemon, fault, until).await.err().map_or_else(String::new, |error| error.to_string());
+            daemon.faults.clear();
+            continue;
+        }
+        // It belongs to an earlier incarnation, or was committed too late.
+        let left = known.filter(|known| fault.is_none() && known.node == daemon.identity.node());
+        if let Some(left) = left {
+            let end = ChaosCommand::EndFault { fault: left.id, failure: failure.clone() };
+            match propose(daemon, daemon.minter().next_id(), end.into()).await {
+                Ok((_, index)) => {
+                    failure.clear();
+                    wait_applied(daemon, index).await;
+                }
+                Err(error) => {
+                    tracing::debug!(error = %error.message, "cannot commit the end of an injected fault yet");
+                    sleep(Duration::from_millis(RETRY_MS)).await;
+                }
+            }
+            continue;
+        }
+        tokio::select! {
+            Ok(()) = local.changed() => {}
+            Ok(()) = applied.changed() => {}
+            else => return,
+        }
+    }
+}
+
+/// Returns when the fault has ended.
+///
+/// # Errors
+/// It could not be applied.
+async fn run_fault(daemon: &Daemon, fault: &LocalFault, until: Instant) -> Result<(), effects::InjectError> {
+    tokio::select! {
+        () = sleep(Duration::from_millis(RESPONSE_GRACE_MS)) => {}
+        () = wait_aborted(daemon, fault.id) => return Ok(()),
+    }
+    let kind = fault.order.kind.name();
+    tracing::warn!(kind, left = ?until.saturating_duration_since(Instant::now()), "this node has an injected fault");
+    effects::begin(daemon, &fault.order, until).await?;
+    if fault.order.kind == FaultKind::KillVm {
+        return Ok(());
+    }
+    tokio::select! {
+        () = sleep_until(until) => {}
+        () = wait_aborted(daemon, fault.id) => {}
+    }
+    effects::end(daemon);
+    tracing::info!(kind, "the injected fault has ended");
+    Ok(())
+}
+
+/// Waits until a known fault is aborted, through the log or by a user of this daemon.
+async fn wait_aborted(daemon: &Daemon, id: OpId) {
+    let is_active =
+        |view: &AppliedState| view.state.chaos.fault.as_ref().is_some_and(|fault| fault.id == id && !fault.aborted);
+    let has_time = |local: &Option<LocalFault>| {
+        local.as_ref().is_some_and(|local| local.id == id && local.until.is_some_and(|until| until > Instant::now()))
+    };
+    let (mut applied, mut local) = (daemon.consensus.watch(), daemon.faults.watch());
+    tokio::select! {
+        Ok(_) = applied.wait_for(|view| !is_active(view)) => {}
+        Ok(_) = local.wait_for(|local| !has_time(local)) => {}
+        // The daemon is exiting, which ends the fault.
+        else => std::future::pending().await,
+    }
+}

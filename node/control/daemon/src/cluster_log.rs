@@ -1,0 +1,63 @@
+//! Gives this node's agents access to the Raft log.
+
+use std::time::Duration;
+
+use async_trait::async_trait;
+use pollux_agent::ReplicatedLog;
+use pollux_failpoints::replayed_proposals;
+use pollux_raft::Consensus;
+use pollux_state::{
+    AppliedEntry, AppliedState, Outcome, Proposal,
+    id::{Generation, NodeId, VmId},
+};
+use pollux_wire::fault::BoxError;
+use tokio::{sync::watch, time::Instant};
+
+use crate::metrics::{self, ProposalOutcome};
+
+/// This daemon's consensus, with proposal metrics.
+pub struct ClusterLog(pub Consensus);
+
+#[async_trait]
+impl ReplicatedLog for ClusterLog {
+    fn watch(&self) -> watch::Receiver<AppliedState> {
+        self.0.watch()
+    }
+
+    fn leader(&self) -> watch::Receiver<Option<NodeId>> {
+        self.0.leader()
+    }
+
+    async fn propose_until_decided(&self, proposal: Proposal) -> AppliedEntry {
+        let started = Instant::now();
+        let applied = self.0.propose_until_applied(proposal.clone()).await;
+        let refused = matches!(applied.outcome, Outcome::Refused(_));
+        metrics::record_proposal(
+            started.elapsed(),
+            if refused { ProposalOutcome::Refused } else { ProposalOutcome::Applied },
+        );
+        if !refused && !replayed_proposals::pauses().is_empty() {
+            #[expect(clippy::disallowed_methods, reason = "nothing waits for a test's replayed proposal")]
+            tokio::spawn(replay_proposal(self.0.clone(), proposal));
+        }
+        applied
+    }
+
+    async fn renew_leases(&self, vms: Vec<(VmId, Generation)>, deadline: Duration) -> Result<Vec<VmId>, BoxError> {
+        Ok(self.0.renew_leases(vms, deadline).await?)
+    }
+
+    async fn catch_up(&self, deadline: Duration) -> Result<(), BoxError> {
+        self.0.linearizable(deadline).await.map(drop).map_err(BoxError::from)
+    }
+}
+
+/// Test hook: replays a proposal under new IDs, which defeats deduplication.
+async fn replay_proposal(log: Consensus, mut proposal: Proposal) {
+    for pause in replayed_proposals::pauses() {
+        tokio::time::sleep(*pause).await;
+        proposal.id.0[0] = proposal.id.0[0].wrapping_add(1);
+        let outcome = log.propose_until_applied(proposal.clone()).await.outcome;
+        tracing::info!(?proposal.command, ?outcome, "replayed a proposal for a test");
+    }
+}

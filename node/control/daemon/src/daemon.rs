@@ -1,0 +1,93 @@
+//! The shared state of a running daemon, built in `run`.
+
+use std::{
+    net::SocketAddr,
+    path::PathBuf,
+    sync::{Arc, Mutex, OnceLock, Weak},
+};
+
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use metrics_exporter_prometheus::PrometheusHandle;
+use pollux_agent::{IdGenerator, VmRegistry, WallClock, platform::VmPlatform};
+use pollux_image::QemuImg;
+use pollux_link::{ClusterCa, Endpoint, NodeIdentity, PeerRole};
+use pollux_pools::NodeStorage;
+use pollux_raft::Consensus;
+use pollux_state::{ClusterState, id::NodeId};
+use pollux_state_dir::dir::StateDir;
+use pollux_wire::fault::RemoteError;
+use tokio::sync::watch;
+
+use crate::{
+    jobs::{FaultSlot, Transfers, Uploads, Verifications},
+    monitoring::usage_history::UsageHistory,
+    peers::rpc::Question,
+};
+
+/// A function that handles an RPC to this node.
+pub(crate) type RpcHandler = for<'a> fn(&'a Daemon, Question) -> BoxFuture<'a, Result<Bytes, RemoteError>>;
+
+/// The shared state of a running daemon.
+pub(crate) struct Daemon {
+    /// For tasks that outlive the request that started them.
+    pub(crate) weak_self: Weak<Daemon>,
+    pub(crate) identity: NodeIdentity,
+    /// Its state directory.
+    pub(crate) dir: StateDir,
+    pub(crate) authority: Option<ClusterCa>,
+    pub(crate) consensus: Consensus,
+    pub(crate) endpoint: Endpoint,
+    pub(crate) host: Arc<dyn VmPlatform>,
+    pub(crate) changes: watch::Sender<u64>,
+    pub(crate) metrics: PrometheusHandle,
+    pub(crate) usage_history: Mutex<UsageHistory>,
+    pub(crate) image_tool: QemuImg,
+    pub(crate) transfers: Transfers,
+    pub(crate) uploads: Uploads,
+    /// The address of the HTTPS API, or why it is closed.
+    pub(crate) port: Mutex<Result<SocketAddr, RemoteError>>,
+    pub(crate) verifications: Verifications,
+    /// The injected fault, if any.
+    pub(crate) faults: FaultSlot,
+    /// The sysrq trigger file. `None`: fault injection cannot reset this host.
+    pub(crate) reset_by: Option<PathBuf>,
+    /// Handles RPCs to this node.
+    pub(crate) rpc_handler: RpcHandler,
+    pub(crate) minter: IdGenerator,
+    /// The wall clock, for log entries and display.
+    pub(crate) wall: WallClock,
+    pub(crate) vms: OnceLock<VmRegistry>,
+    pub(crate) volumes: OnceLock<NodeStorage>,
+}
+
+impl Daemon {
+    /// The state that this node has applied.
+    pub(crate) fn applied(&self) -> Arc<ClusterState> {
+        self.consensus.watch().borrow().state.clone()
+    }
+
+    pub(crate) fn minter(&self) -> &IdGenerator {
+        &self.minter
+    }
+
+    /// The name of a node; its number, if it is not in the cluster any more.
+    pub(crate) fn name_of(&self, node: NodeId) -> String {
+        self.applied().node_name(node)
+    }
+
+    /// True if this node only votes.
+    pub(crate) fn is_witness(&self) -> bool {
+        self.identity.role() == PeerRole::Witness
+    }
+
+    /// The volumes of this node. `None`: the daemon does not manage them yet.
+    pub(crate) fn volumes(&self) -> Option<&NodeStorage> {
+        self.volumes.get()
+    }
+
+    /// The VMs of this node. `None`: the daemon does not manage them yet.
+    pub(crate) fn vms(&self) -> Option<&VmRegistry> {
+        self.vms.get()
+    }
+}

@@ -1,0 +1,263 @@
+//! Files uploaded for import. They are stored in the node's state directory, and never fill it, because the Raft log
+//! lives there too.
+
+use std::{
+    collections::HashMap,
+    fs::{self, File},
+    io,
+    path::PathBuf,
+    sync::{Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use bytesize::ByteSize;
+use futures::{StreamExt, stream::BoxStream};
+use pollux_api::{ApiError, BeginUpload, ErrorCode, UPLOAD_PREFIX, UploadView};
+use rustix::fs::{FallocateFlags, fallocate, statvfs};
+use tempfile::TempDir;
+use tokio::{
+    io::AsyncWriteExt,
+    time::{Instant, sleep, timeout},
+};
+
+/// Maximum pending uploads: a backup may consist of a year of incremental files.
+const UPLOADS_MAX: usize = 400;
+/// How long an upload waits for its content, and then for its import.
+const UPLOAD_TTL: Duration = Duration::from_secs(3_600);
+const SWEEP_INTERVAL: Duration = Duration::from_secs(60);
+/// Timeout for the next chunk of content.
+const CHUNK_TIMEOUT: Duration = Duration::from_secs(60);
+/// Space that must stay free, in bytes.
+const RESERVE_BYTES: u64 = 2 << 30;
+/// Bytes written between syncs. More would delay the Raft log's writes.
+const UNSYNCED_BYTES_MAX: u64 = 8 << 20;
+/// Longest name of a file, in bytes.
+const NAME_MAX: usize = 200;
+
+/// A file, which is deleted when this is dropped.
+#[derive(Debug)]
+pub(crate) struct Upload {
+    dir: TempDir,
+    name: String,
+    size_bytes: u64,
+    is_complete: bool,
+    since: Instant,
+}
+
+/// The uploads of a node, by id. One that is being filled or imported is not among them.
+#[derive(Debug)]
+pub(crate) struct Uploads {
+    dir: PathBuf,
+    waiting: Mutex<HashMap<String, Upload>>,
+    /// Held from the free space check until the allocation.
+    /// Lock order: this, then `waiting`.
+    allocating: Mutex<()>,
+}
+
+impl Upload {
+    fn file(&self) -> PathBuf {
+        self.dir.path().join(&self.name)
+    }
+
+    fn view(&self, id: &str) -> UploadView {
+        UploadView {
+            id: id.to_owned(),
+            path: format!("{UPLOAD_PREFIX}{id}/{}", self.name),
+            size_bytes: self.size_bytes,
+        }
+    }
+}
+
+/// Deletes on a blocking thread, since large files are slow to remove.
+async fn delete(uploads: Vec<Upload>) {
+    if !uploads.is_empty() {
+        // Nothing could be done about a failure.
+        let _ = tokio::task::spawn_blocking(move || drop(uploads)).await;
+    }
+}
+
+fn upload_id(path: &str) -> Option<&str> {
+    path.strip_prefix(UPLOAD_PREFIX)?.split('/').next()
+}
+
+/// Formats a list of paths for display, showing uploads by file name.
+pub(super) fn display_paths(paths: &str) -> String {
+    let plain = |path| str::strip_prefix(path, UPLOAD_PREFIX).and_then(|it| it.split_once('/')).map_or(path, |it| it.1);
+    paths.split(", ").map(plain).collect::<Vec<_>>().join(", ")
+}
+
+fn not_found() -> ApiError {
+    ApiError::new(
+        ErrorCode::UploadNotFound,
+        "this node has no such upload: it expired after an hour, was imported, or went to another node",
+    )
+    .todo("send the file again")
+}
+
+fn store_error(error: &io::Error) -> ApiError {
+    ApiError::internal(format!("this node cannot store the file: {error}"))
+}
+
+impl Uploads {
+    /// Deletes what an earlier daemon has left in `dir`.
+    pub(crate) fn new(dir: PathBuf) -> Self {
+        if let Err(error) = pollux_state_dir::dir::ignore_not_found(fs::remove_dir_all(&dir)) {
+            tracing::warn!(%error, dir = %dir.display(), "earlier uploads could not be deleted");
+        }
+        Self { dir, waiting: Mutex::default(), allocating: Mutex::default() }
+    }
+
+    fn waiting(&self) -> MutexGuard<'_, HashMap<String, Upload>> {
+        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Allocates space for a file. Blocks.
+    pub(crate) fn begin(
+        &self,
+        id: String,
+        BeginUpload { name, size_bytes }: BeginUpload,
+    ) -> Result<UploadView, ApiError> {
+        if ["", ".", ".."].contains(&name.as_str())
+            || name.len() > NAME_MAX
+            || name.contains(|it: char| it == '/' || it.is_control())
+        {
+            return Err(ApiError::invalid(format!(
+                "give the name of a file, of at most {NAME_MAX} bytes and without a directory"
+            )));
+        }
+        if size_bytes == 0 {
+            return Err(ApiError::invalid(format!("{name} is empty")).todo("copy or download it again"));
+        }
+        let _guard = self.allocating.lock().unwrap_or_else(PoisonError::into_inner);
+        if self.waiting().len() >= UPLOADS_MAX {
+            return Err(ApiError::new(
+                ErrorCode::TooManyRequests,
+                format!("{UPLOADS_MAX} uploads are already pending on this node"),
+            )
+            .todo("use another node"));
+        }
+        let created = fs::create_dir_all(&self.dir).and_then(|()| TempDir::new_in(self.dir.canonicalize()?));
+        let dir = created.map_err(|error| store_error(&error))?;
+        let free = statvfs(dir.path())
+            .map(|it| it.f_bavail.saturating_mul(it.f_frsize))
+            .map_err(|it| store_error(&it.into()))?;
+        if free.saturating_sub(RESERVE_BYTES) < size_bytes {
+            let [size, free, reserve] = [size_bytes, free, RESERVE_BYTES].map(|bytes| ByteSize(bytes).display().iec());
+            let reason = format!(
+                "{name} needs {size}, but this node has {free} free in {}, of which {reserve} is reserved",
+                self.dir.display()
+            );
+            return Err(ApiError::new(ErrorCode::InsufficientSpace, reason)
+                .todo("use another node, or copy the file to a host and import it there"));
+        }
+        let upload = Upload { dir, name, size_bytes, is_complete: false, since: Instant::now() };
+        let file = File::create_new(upload.file()).map_err(|error| store_error(&error))?;
+        fallocate(&file, FallocateFlags::empty(), 0, size_bytes).map_err(|errno| store_error(&errno.into()))?;
+        let view = upload.view(&id);
+        self.waiting().insert(id, upload);
+        Ok(view)
+    }
+
+    /// Writes its content. If that fails, or is cancelled, the upload is gone.
+    pub(crate) async fn fill(
+        &self,
+        id: &str,
+        mut content: BoxStream<'_, io::Result<Bytes>>,
+    ) -> Result<UploadView, ApiError> {
+        let upload = self.waiting().extract_if(|it, upload| it == id && !upload.is_complete).next();
+        let (_, upload) = upload.ok_or_else(not_found)?;
+        let wrong = |reason: &str| {
+            ApiError::new(ErrorCode::UploadIncomplete, format!("the upload of {} failed: {reason}", upload.name))
+                .todo("send the file again")
+        };
+        let mut file =
+            tokio::fs::File::options().write(true).open(upload.file()).await.map_err(|it| store_error(&it))?;
+        let (mut written, mut synced) = (0, 0);
+        while let Some(chunk) =
+            timeout(CHUNK_TIMEOUT, content.next()).await.map_err(|_| wrong("the client stopped sending"))?
+        {
+            let chunk = chunk.map_err(|error| wrong(&error.to_string()))?;
+            written += chunk.len() as u64;
+            if written > upload.size_bytes {
+                return Err(wrong("it is larger than announced"));
+            }
+            file.write_all(&chunk).await.map_err(|error| store_error(&error))?;
+            if written - synced >= UNSYNCED_BYTES_MAX {
+                synced = file.sync_data().await.map(|()| written).map_err(|error| store_error(&error))?;
+            }
+        }
+        file.flush().await.map_err(|error| store_error(&error))?;
+        if written < upload.size_bytes {
+            return Err(wrong("it is smaller than announced"));
+        }
+        let view = upload.view(id);
+        self.waiting().insert(id.to_owned(), Upload { is_complete: true, since: Instant::now(), ..upload });
+        Ok(view)
+    }
+
+    /// The file of the upload that `path` names. `None`: it is the path of a host's file.
+    pub(crate) fn file_of(&self, path: &str) -> Option<Result<PathBuf, ApiError>> {
+        let id = upload_id(path)?;
+        Some(self.waiting().get(id).filter(|upload| upload.is_complete).map(Upload::file).ok_or_else(not_found))
+    }
+
+    /// Takes those of these paths that are uploads, for an import that begins.
+    pub(crate) fn take(&self, paths: &[String]) -> Vec<Upload> {
+        paths.iter().filter_map(|path| self.waiting().remove(upload_id(path)?)).collect()
+    }
+
+    /// Deletes those of these paths that are uploads, if the import that they were sent for is refused.
+    pub(crate) async fn discard_on_error<T>(
+        &self,
+        paths: Vec<String>,
+        result: Result<T, ApiError>,
+    ) -> Result<T, ApiError> {
+        let Err(mut refusal) = result else { return result };
+        let uploads = self.take(&paths);
+        for upload in &uploads {
+            refusal.message = refusal.message.replace(&*upload.file().to_string_lossy(), &upload.name);
+        }
+        delete(uploads).await;
+        Err(refusal)
+    }
+
+    /// Deletes expired uploads. Never returns.
+    pub(crate) async fn sweep(&self) {
+        loop {
+            sleep(SWEEP_INTERVAL).await;
+            let old =
+                self.waiting().extract_if(|_, upload| upload.since.elapsed() >= UPLOAD_TTL).map(|(_, it)| it).collect();
+            delete(old).await;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::stream;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn upload_needs_full_content_and_a_plain_name() {
+        let dir = tempfile::tempdir().unwrap();
+        let uploads = Uploads::new(dir.path().join("uploads"));
+        let begin = |name: &str, size_bytes| uploads.begin("7".into(), BeginUpload { name: name.into(), size_bytes });
+        let fill = |content: &'static [u8]| uploads.fill("7", stream::iter([Ok(content.into())]).boxed());
+        for (name, size) in [("../node.json", 4), ("..", 4), ("", 4), ("a\n", 4), ("empty", 0), ("huge", u64::MAX)] {
+            assert!(begin(name, size).is_err(), "{name}");
+        }
+        for wrong in [&b"dis"[..], b"discs"] {
+            let path = begin("a.iso", 4).unwrap().path;
+            assert!(uploads.file_of(&path).unwrap().is_err() && fill(wrong).await.is_err());
+        }
+
+        begin("a.iso", 4).unwrap();
+        let path = fill(b"disc").await.unwrap().path;
+        assert!(fill(b"more").await.is_err(), "a complete upload cannot change");
+        assert_eq!(fs::read(uploads.file_of(&format!("{path}/../../node.json")).unwrap().unwrap()).unwrap(), b"disc");
+        drop(uploads.take(&[path]));
+        assert_eq!(fs::read_dir(dir.path().join("uploads")).unwrap().count(), 0);
+    }
+}

@@ -1,0 +1,114 @@
+//! Implements the daemon interface that the [leader tasks](pollux_leader) use.
+
+use std::sync::Arc;
+
+use futures::future::BoxFuture;
+use pollux_api::MigrateVm;
+use pollux_http::Cluster as _;
+use pollux_leader::{LeaderContext, NodeHealthMap};
+use pollux_raft::Consensus;
+use pollux_state::{
+    ClusterState, Command, Proposal, UnixMs,
+    id::{NodeId, VmId},
+    node::Node,
+    operation::AccompanyingVolume,
+    placement::Scheduler,
+    vm::{Vm, VmSpec},
+};
+use pollux_wire::fault::BoxError;
+
+use crate::{
+    api::{self, Api},
+    peers::{rpc::ask, rpc_client},
+    vms::secondaries,
+};
+
+impl LeaderContext for Api {
+    fn node(&self) -> NodeId {
+        self.0.identity.node()
+    }
+
+    fn consensus(&self) -> &Consensus {
+        &self.0.consensus
+    }
+
+    fn now(&self) -> UnixMs {
+        self.0.wall.now()
+    }
+
+    fn proposal(&self, command: Command) -> Proposal {
+        api::proposal(&self.0, self.0.minter().next_id(), command)
+    }
+
+    fn change(&self, command: Command) -> BoxFuture<'_, Result<(), BoxError>> {
+        Box::pin(async move { self.propose(command).await.map(drop).map_err(BoxError::from) })
+    }
+
+    fn read_state(&self) -> BoxFuture<'_, Arc<ClusterState>> {
+        Box::pin(async move { self.state().await })
+    }
+
+    fn read_health(&self) -> BoxFuture<'_, NodeHealthMap> {
+        Box::pin(async move { self.health().await })
+    }
+
+    fn start_blocker<'a>(&'a self, on: NodeId, spec: &'a VmSpec) -> BoxFuture<'a, Option<String>> {
+        Box::pin(async move {
+            match rpc_client::query(&self.0, on, ask::CanRun(spec.clone())).await {
+                Some(blockers) => blockers.into_iter().next().map(|first| first.what),
+                None => Some("the node does not respond".to_owned()),
+            }
+        })
+    }
+
+    fn is_isolated<'a>(&'a self, on: NodeId, spec: &'a VmSpec) -> BoxFuture<'a, bool> {
+        Box::pin(async move { !rpc_client::check_uplinks(&self.0, on, spec).await.cut_off.is_empty() })
+    }
+
+    fn secondary_blocker<'a>(
+        &'a self,
+        state: &'a ClusterState,
+        vm: &'a Vm,
+        on: &'a Node,
+        health: &'a NodeHealthMap,
+    ) -> BoxFuture<'a, Option<String>> {
+        Box::pin(async move {
+            let blockers = secondaries::secondary_blockers(self.checker(state, health), vm, on).await;
+            blockers.into_iter().next().map(|first| first.what)
+        })
+    }
+
+    fn replicas_to_migrate<'a>(
+        &'a self,
+        state: &'a ClusterState,
+        vm: &'a Vm,
+        from: NodeId,
+        health: &'a NodeHealthMap,
+    ) -> BoxFuture<'a, Vec<AccompanyingVolume>> {
+        Box::pin(async move {
+            let found = secondaries::plan_replacement(self.checker(state, health), vm, from).await;
+            found.map(|(_, moves)| moves).unwrap_or_default()
+        })
+    }
+
+    fn retained_memory(&self, vm: VmId, on: NodeId) -> BoxFuture<'_, Option<bool>> {
+        Box::pin(async move { rpc_client::query(&self.0, on, ask::Remnant(vm)).await.flatten() })
+    }
+
+    fn migration_target<'a>(
+        &'a self,
+        state: &'a ClusterState,
+        health: &'a NodeHealthMap,
+        scheduler: &'a Scheduler<'_>,
+        vm: &'a Vm,
+        from: NodeId,
+    ) -> BoxFuture<'a, Result<NodeId, BoxError>> {
+        Box::pin(
+            async move { self.checker(state, health).choose_target(scheduler, vm, from).await.map_err(BoxError::from) },
+        )
+    }
+
+    fn migrate<'a>(&'a self, vm: &'a str, to: &'a str) -> BoxFuture<'a, Result<(), BoxError>> {
+        Box::pin(async move { self.migrate_vm(vm, MigrateVm::to(to)).await.map(drop).map_err(BoxError::from) })
+    }
+}

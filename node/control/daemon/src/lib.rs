@@ -1,0 +1,48 @@
+//! The daemon: one per node, started by `pollux node run` and stopped by a signal.
+//!
+//! It opens the node's state directory ([`pollux_state_dir`]), binds the [link](pollux_link), starts consensus, commits its
+//! incarnation, and only then manages VMs. The API responds from the start, and reports which parts are not ready.
+//!
+//! ```text
+//!   start: dir, lock -> link -> consensus -> API -> incarnation committed -> linearizable read -> VMs
+//!   stop:  VMs (machines exit) -> API -> consensus -> link
+//! ```
+//!
+//! **In:** user requests ([`pollux_http::Backend`]) and RPCs from other daemons. **Out:** proposals, responses and
+//! metrics. VMs, volumes and leader tasks are separate packages, which the daemon starts and stops.
+//!
+//! It must never depend on the CLI: the binary passes in its settings ([`RunConfig`]).
+
+mod access;
+mod api;
+mod backend;
+mod chaos;
+mod cluster_log;
+mod daemon;
+mod error;
+mod jobs;
+mod leader_adapter;
+mod lifecycle;
+mod lookup;
+mod metrics;
+mod monitoring;
+mod name_list;
+mod nodes;
+mod peers;
+mod snapshots;
+mod storage;
+mod views;
+mod vms;
+
+pub use crate::metrics::MetricsError;
+pub use access::https::HttpsSettings;
+pub use cluster_log::ClusterLog;
+pub use error::RunError;
+pub use lifecycle::run::{RunConfig, run, run_with};
+pub use lifecycle::shutdown::ShutdownSignal;
+pub use lifecycle::startup::{begin_incarnation, bootstrap_cluster, confirm_current};
+pub use nodes::host_check::check;
+pub use nodes::recovery::{RecoverError, plan, recover, rejoin};
+pub use nodes::witness_check::check as check_witness;
+pub use pollux_agent::qemu::UidRange;
+pub use pollux_pools::ScrubSettings;

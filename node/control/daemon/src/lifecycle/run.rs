@@ -1,0 +1,494 @@
+//! The daemon's lifecycle, from startup to exit.
+
+use std::{
+    net::SocketAddr,
+    path::PathBuf,
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
+
+use futures::future::LocalBoxFuture;
+use pollux_agent::{
+    AgentContext, DECISION_TIMEOUT_MS, GuestLeases, IdGenerator, KEEP_GUEST_TIMEOUT_MS, RunMarkers, UptimeClock,
+    VmRegistry, WallClock, WitnessPlatform,
+    platform::{KeptGuestConfig, VmPlatform},
+    qemu::{QemuHost, UidRange},
+};
+use pollux_failpoints::{failpoints, safeguards};
+use pollux_http::server;
+use pollux_image::{QemuImg, QemuImgLimits};
+use pollux_link::{ClusterCa, Endpoint, EndpointOptions, NodeIdentity, PeerRole};
+use pollux_pools::{NodeStorage, ScrubSettings};
+use pollux_raft::{Config, Consensus, StoreLocation};
+use pollux_replication::BandwidthBudget;
+use pollux_state::{Proposal, id::Owner};
+use pollux_state_dir::{
+    cluster_switch,
+    dir::{self, NodeFile, StateDir},
+};
+use pollux_vm::{VmTimeouts, VmView};
+use pollux_wire::fault::RemoteError;
+use tokio::{net::TcpListener, sync::watch};
+use tokio_util::{sync::CancellationToken, task::TaskTracker};
+
+use crate::{
+    access::https::{self, HttpsSettings},
+    api::Api,
+    chaos,
+    cluster_log::ClusterLog,
+    daemon::Daemon,
+    error::RunError,
+    jobs::{FaultSlot, Transfers, Uploads, Verifications},
+    lifecycle::{
+        shutdown::{self, ShutdownSignal},
+        startup,
+    },
+    metrics::{self, MetricsError},
+    monitoring::collector,
+    nodes::{address, host_info, node_removal},
+    peers::{peer_service::PeerService, rpc_handlers},
+    storage,
+    vms::retained_memory,
+};
+
+/// The program that converts disk images.
+pub(crate) const QEMU_IMG: &str = "/usr/bin/qemu-img";
+/// Timeout of each shutdown step, in milliseconds. The process exits even if a step takes longer, and its machines die
+/// with it.
+const SHUTDOWN_MS_MAX: u64 = 20_000;
+/// Timeout for stopping the VMs: lockstep guests may first have to be handed over, or kept for the next daemon.
+const VM_SHUTDOWN_MS_MAX: u64 = SHUTDOWN_MS_MAX + DECISION_TIMEOUT_MS + KEEP_GUEST_TIMEOUT_MS;
+
+/// Settings of a daemon.
+#[derive(Debug, Clone)]
+pub struct RunConfig {
+    /// The node's state directory.
+    pub dir: PathBuf,
+    /// Path of the API's socket.
+    pub socket: PathBuf,
+    /// The QEMU program that runs the guests.
+    pub qemu: PathBuf,
+    /// Directory of the UEFI firmware that guests can boot by.
+    pub firmware: PathBuf,
+    /// Limit for all bulk traffic that this node sends, in bytes per second. `None`: the capacity of its links.
+    pub bulk_bandwidth: Option<u64>,
+    /// Address at which metrics are served to anyone, in addition to the API's socket. `None`: only on the socket.
+    pub metrics: Option<SocketAddr>,
+    /// The HTTPS API, which listens while there are users. `None`: disabled.
+    pub port: Option<HttpsSettings>,
+    /// The users that VMs run as.
+    pub users: UidRange,
+    /// Whether virtio devices use ioeventfd; `None`: chosen for the host.
+    pub ioeventfd: Option<bool>,
+    /// The control group that contains those of the VMs; each daemon needs its own. `None`: one named after the cluster
+    /// and the node.
+    pub cgroup: Option<String>,
+    /// Speed and frequency of the background comparison of volumes in use.
+    pub scrub: ScrubSettings,
+    /// Time for guests to shut down when the daemon stops. Zero: they are not asked.
+    pub stop_guests: Duration,
+    /// How long paused guests wait for the next daemon when only this one is stopped. Zero: they wait only during a
+    /// known restart ([`ShutdownSignal::restarting`]).
+    pub keep_guests: Duration,
+    /// The sysrq trigger file. `None`: fault injection cannot reset this host.
+    pub reset_by: Option<PathBuf>,
+}
+
+/// Runs the daemon with QEMU guests until SIGTERM, SIGINT or SIGUSR2.
+///
+/// # Errors
+/// [`RunError`]: the daemon could not start, or a part that it depends on failed.
+pub fn run(config: RunConfig) -> LocalBoxFuture<'static, Result<(), RunError>> {
+    // Boxed, or an optimised build would compile the whole daemon again in the caller's crate.
+    Box::pin(run_on_this_host(config))
+}
+
+async fn run_on_this_host(config: RunConfig) -> Result<(), RunError> {
+    abort_on_panic();
+    let shutdown = ShutdownSignal::listen()?;
+    let (qemu, firmware, users) = (config.qemu.clone(), config.firmware.clone(), config.users);
+    let ioeventfd = config.ioeventfd;
+    let machines = move |group: &str| {
+        Ok(Arc::new(QemuHost::start(qemu, &firmware, users, group, ioeventfd)?) as Arc<dyn VmPlatform>)
+    };
+    Box::pin(run_with(config, shutdown, machines)).await
+}
+
+/// Runs a daemon until `shutdown` is signalled. `machines` creates the guest platform from the cgroup's name. It is
+/// called once no earlier process of this node is left, and never on a witness.
+///
+/// # Errors
+/// As [`run`].
+pub async fn run_with(
+    config: RunConfig,
+    shutdown: ShutdownSignal,
+    machines: impl FnOnce(&str) -> std::io::Result<Arc<dyn VmPlatform>> + Send,
+) -> Result<(), RunError> {
+    let dir = StateDir::open(&config.dir);
+    if !dir.is_initialized() {
+        return Err(RunError::NoNode(config.dir));
+    }
+    let _lock = dir.lock()?;
+    let metrics_listener = match config.metrics {
+        Some(address) => {
+            let bound = TcpListener::bind(address).await;
+            Some(bound.map_err(|source| MetricsError::Listen { address, source })?)
+        }
+        None => None,
+    };
+    let Some((daemon, node)) = open_daemon(&config, &dir, &shutdown.requested, machines).await? else { return Ok(()) };
+    let (guests_off, api_stop) = (CancellationToken::new(), CancellationToken::new());
+    let run = RunningDaemon { config, dir, node, daemon, shutdown, guests_off, api_stop };
+    let (served, result, ..) = tokio::join!(
+        run.serve(),
+        run.run_until_shutdown(),
+        run.serve_https(),
+        run.count_events(),
+        run.lead(),
+        run.inject_faults(),
+        run.serve_metrics(metrics_listener)
+    );
+    run.disconnect().await;
+    tracing::info!("the daemon has stopped");
+    result.and(served)
+}
+
+/// A daemon from the time it serves peers until it exits.
+struct RunningDaemon {
+    config: RunConfig,
+    dir: StateDir,
+    node: NodeFile,
+    daemon: Arc<Daemon>,
+    shutdown: ShutdownSignal,
+    /// Cancelled once this node's own guests are off. Services for other nodes continue until then.
+    guests_off: CancellationToken,
+    /// Cancelled once there is nothing left to report on.
+    api_stop: CancellationToken,
+}
+
+impl RunningDaemon {
+    /// Serves the API. Without it the daemon cannot be controlled, so it exits.
+    async fn serve(&self) -> Result<(), RunError> {
+        let api = Arc::new(Api(self.daemon.clone()));
+        let served = server::serve(api, &self.config.socket, self.api_stop.clone()).await;
+        self.shutdown.requested.cancel();
+        served.map_err(|error| RunError::Api(error.to_string()))
+    }
+
+    /// Serves the HTTPS API.
+    async fn serve_https(&self) {
+        let (daemon, settings, stop) = (self.daemon.clone(), self.config.port.clone(), self.api_stop.clone());
+        // A separate task, so that neither untrusted clients nor certificate I/O block the rest.
+        let served = TaskTracker::new().spawn(async move {
+            let port = Box::pin(https::run(&daemon, settings.as_ref(), &stop));
+            tokio::join!(port, stop.run_until_cancelled(daemon.uploads.sweep()));
+        });
+        // A panic ends the process.
+        let _ = served.await;
+    }
+
+    /// Manages this node's guests until shutdown, then keeps or stops them.
+    async fn run_until_shutdown(&self) -> Result<(), RunError> {
+        let Self { config, dir, node, daemon, shutdown, .. } = self;
+        let result = tokio::select! {
+            () = shutdown.requested.cancelled() => Ok(()),
+            result = self.manage() => result,
+            removed = node_removal::wait_removed(daemon) => Err(removed),
+            forgot = node_removal::wait_log_loss(daemon, dir, node) => Err(forgot),
+        };
+        if result.is_ok() {
+            let restarting = shutdown.restarting.is_cancelled();
+            let timeouts =
+                shutdown::ShutdownTimeouts { stop: config.stop_guests, keep: config.keep_guests, restarting };
+            shutdown.forced.run_until_cancelled(Box::pin(shutdown::keep_or_stop_guests(daemon, timeouts))).await;
+        }
+        self.guests_off.cancel();
+        // Meanwhile the API can still report on them.
+        close(daemon, shutdown.restarting.is_cancelled()).await;
+        if matches!(result, Err(RunError::Removed { .. })) {
+            node_removal::leave(daemon).await;
+        }
+        self.api_stop.cancel();
+        result
+    }
+
+    /// Counts events for the metrics.
+    async fn count_events(&self) {
+        let counted = futures::future::join(
+            collector::count_events(self.daemon.clone()),
+            crate::monitoring::usage::watch(&self.daemon),
+        );
+        // A task of its own, so that it runs on the workers that it watches.
+        let stalls =
+            TaskTracker::new().spawn(self.api_stop.clone().run_until_cancelled_owned(metrics::stalls::watch()));
+        let _ = tokio::join!(stalls, self.api_stop.run_until_cancelled(Box::pin(counted)));
+    }
+
+    /// Does the leader's work whenever this node leads.
+    async fn lead(&self) {
+        let leader = Api(self.daemon.clone());
+        self.guests_off.run_until_cancelled(Box::pin(pollux_leader::lead(&leader))).await;
+    }
+
+    /// Runs this node's injected faults.
+    async fn inject_faults(&self) {
+        self.api_stop.run_until_cancelled(Box::pin(chaos::run_injector(&self.daemon))).await;
+    }
+
+    /// Serves metrics to anyone, if that is wanted.
+    async fn serve_metrics(&self, metrics_listener: Option<TcpListener>) {
+        if let Some(listener) = metrics_listener {
+            server::serve_metrics(Arc::new(Api(self.daemon.clone())), listener, self.api_stop.clone()).await;
+        }
+    }
+
+    /// Starts managing volumes and VMs, and cleans up after the previous daemon. Returns at shutdown.
+    async fn manage(&self) -> Result<(), RunError> {
+        // Records written from here on belong to this daemon.
+        let left = storage::journal::load_leftovers(&self.dir);
+        self.start().await?;
+        let settling = async {
+            if !self.node.moved.is_empty() {
+                address::prune_old_addresses(&self.daemon, self.node.clone()).await;
+            }
+        };
+        let clearing = Box::pin(storage::journal::clean_up(&self.daemon, left));
+        let sweeping = retained_memory::sweep(&self.daemon);
+        self.shutdown.requested.run_until_cancelled(futures::future::join3(settling, clearing, sweeping)).await;
+        Ok(())
+    }
+
+    /// Commits this incarnation of the daemon, then starts to manage the node's volumes and VMs.
+    async fn start(&self) -> Result<(), RunError> {
+        let Self { dir, daemon, .. } = self;
+        if !daemon.is_witness() {
+            pollux_qemu::sweep_throttles();
+        }
+        if dir.bootstrap_file().exists() {
+            startup::bootstrap_cluster(&daemon.consensus, &dir::read_json(&dir.bootstrap_file())?).await?;
+        }
+        let facts = if daemon.is_witness() {
+            host_info::for_witness()
+        } else {
+            host_info::gather(&*daemon.host, daemon.authority.is_some()).await
+        };
+        let (consensus, node) = (&daemon.consensus, daemon.identity.node());
+        let proposal =
+            |command| Proposal { user: None, id: daemon.minter.next_id(), by: node, at: daemon.wall.now(), command };
+        let incarnation = startup::begin_incarnation(consensus, node, (self.node.listen, facts), proposal).await?;
+        dir.remove_bootstrap_file()?;
+        consensus.announce_incarnation(incarnation);
+        // No work starts from a state that may be outdated (safety rule 3).
+        startup::confirm_current(consensus).await;
+        let me = Owner { node, incarnation };
+        let boot = host_info::boot_id().map_err(|source| RunError::Io { what: "the host's boot id", source })?;
+        let bulk = Arc::new(BandwidthBudget::new(self.config.bulk_bandwidth));
+        self.start_volumes(me, boot.clone(), bulk.clone());
+        self.keep_guests(boot.clone()).await?;
+        self.start_vms(me, boot, bulk)
+    }
+
+    fn start_volumes(&self, me: Owner, boot_id: String, bulk: Arc<BandwidthBudget>) {
+        let daemon = &self.daemon;
+        let volumes = NodeStorage::start(pollux_pools::StorageDeps {
+            me,
+            cluster: self.node.origin.clone().unwrap_or_else(|| daemon.identity.cluster().to_string()),
+            consensus: daemon.consensus.clone(),
+            endpoint: daemon.endpoint.clone(),
+            boot_id,
+            mounts: self.dir.pools(),
+            bulk,
+            scrub: self.config.scrub,
+            wall: daemon.wall.clone(),
+        });
+        daemon.host.set_volume_provider(Arc::new(volumes.clone()));
+        // Set once, here.
+        let _ = daemon.volumes.set(volumes);
+    }
+
+    /// Adopts the guests kept by the previous daemon, and prepares to keep them for the next.
+    async fn keep_guests(&self, boot: String) -> Result<(), RunError> {
+        let (applied, node) = (self.daemon.consensus.watch().borrow().clone(), self.daemon.identity.node());
+        let state = applied.state.clone();
+        let kept_guests = KeptGuestConfig {
+            dir: self.dir.guests(),
+            boot,
+            wait: shutdown::keep_timeout(self.config.keep_guests),
+            resume_generation: Box::new(move |vm, left| {
+                VmView::from_state(&applied.state, applied.applied, vm).vm?.kept_generation(left, node)
+            }),
+            volume_generation: Box::new(move |volume| Some(state.volumes.get(&volume)?.generation)),
+        };
+        let kept = self.daemon.host.enable_kept_guests(kept_guests).await;
+        kept.map_err(|source| RunError::Io { what: "the guests kept by the previous daemon", source })
+    }
+
+    fn start_vms(&self, me: Owner, boot: String, bulk: Arc<BandwidthBudget>) -> Result<(), RunError> {
+        let daemon = &self.daemon;
+        let markers = RunMarkers::open(self.dir.standby(), boot)
+            .map_err(|source| RunError::Io { what: "the standby markers", source })?;
+        tracing::info!(%me, "managing VMs");
+        let vms = VmRegistry::start(AgentContext {
+            me,
+            host: daemon.host.clone(),
+            log: Arc::new(ClusterLog(daemon.consensus.clone())),
+            endpoint: daemon.endpoint.clone(),
+            bulk,
+            markers,
+            limits: VmTimeouts::default(),
+            tasks: TaskTracker::new(),
+            clock: UptimeClock::start(),
+            wall: daemon.wall.clone(),
+            changes: daemon.changes.clone(),
+            ids: IdGenerator::random(),
+            leases: GuestLeases::default(),
+            closing: CancellationToken::new(),
+            keeping: CancellationToken::new(),
+        });
+        // Set once, here.
+        let _ = daemon.vms.set(vms);
+        Ok(())
+    }
+
+    /// Shuts down consensus, then the peer connections.
+    async fn disconnect(&self) {
+        let closing = async {
+            self.daemon.consensus.shutdown().await;
+            self.daemon.endpoint.close().await;
+        };
+        if tokio::time::timeout(Duration::from_millis(SHUTDOWN_MS_MAX), closing).await.is_err() {
+            tracing::error!("the daemon did not shut down cleanly in time");
+        }
+    }
+}
+
+/// Stops the node's VMs, then closes their volumes.
+async fn close(daemon: &Daemon, restarting: bool) {
+    if let Some(vms) = daemon.vms()
+        && tokio::time::timeout(Duration::from_millis(VM_SHUTDOWN_MS_MAX), vms.shutdown()).await.is_err()
+    {
+        tracing::error!("the VMs did not stop in time; they die with this process");
+    }
+    if !restarting {
+        daemon.host.free_retained_memory().await;
+    }
+    daemon.host.close();
+    if let Some(volumes) = daemon.volumes()
+        && tokio::time::timeout(Duration::from_millis(SHUTDOWN_MS_MAX), volumes.shutdown()).await.is_err()
+    {
+        tracing::error!("the replicas of this node were not closed in time");
+    }
+}
+
+/// Opens the node's state and starts serving peers. `None`: shutdown was requested.
+async fn open_daemon(
+    config: &RunConfig,
+    dir: &StateDir,
+    stop: &CancellationToken,
+    machines: impl FnOnce(&str) -> std::io::Result<Arc<dyn VmPlatform>>,
+) -> Result<Option<(Arc<Daemon>, NodeFile)>, RunError> {
+    cluster_switch::finish(dir)?;
+    failpoints::look_in(&config.dir);
+    let mut node: NodeFile = dir::read_json(&dir.node_file())?;
+    let identity = NodeIdentity::load(&dir.identity())?;
+    if let Some(what) = node.forgot {
+        return Err(RunError::LogEntriesLost { name: identity.name().to_owned(), what });
+    }
+    let authority = load_ca_key(dir, &identity)?;
+    let host: Arc<dyn VmPlatform> = if identity.role() == PeerRole::Witness {
+        Arc::new(WitnessPlatform)
+    } else {
+        machines(&cgroup_name(config, &node, &identity)).map_err(|error| RunError::Host(error.to_string()))?
+    };
+    if !chaos::delay_startup(dir, stop, &config.socket).await {
+        return Ok(None);
+    }
+    let metrics = metrics::install().map_err(MetricsError::from)?;
+    let service = Arc::new(PeerService::default());
+    let mut binding = EndpointOptions::new(node.listen, identity.clone());
+    binding.moved.clone_from(&node.moved);
+    let Some(endpoint) = address::bind(binding, service.clone(), stop, &config.socket).await? else {
+        return Ok(None);
+    };
+    let consensus = open_log(dir, &mut node, &identity, endpoint.clone()).await?;
+    let daemon = Arc::new_cyclic(|weak_self| Daemon {
+        weak_self: weak_self.clone(),
+        dir: StateDir::open(&config.dir),
+        identity,
+        authority,
+        consensus,
+        endpoint,
+        host,
+        changes: watch::Sender::new(0),
+        metrics,
+        usage_history: std::sync::Mutex::default(),
+        image_tool: QemuImg {
+            program: QEMU_IMG.into(),
+            identity: config.users.for_image_tool(),
+            limits: QemuImgLimits::default(),
+        },
+        transfers: Transfers::default(),
+        uploads: Uploads::new(dir.uploads()),
+        port: Err(RemoteError::new(https::HttpsError::NoUsers)).into(),
+        verifications: Verifications::default(),
+        faults: FaultSlot::default(),
+        reset_by: config.reset_by.clone(),
+        rpc_handler: rpc_handlers::handle_rpc,
+        minter: IdGenerator::random(),
+        wall: WallClock::default(),
+        vms: OnceLock::new(),
+        volumes: OnceLock::new(),
+    });
+    service.open(daemon.clone());
+    tracing::info!(node = daemon.identity.name(), listen = %node.listen, "the daemon is listening");
+    Ok(Some((daemon, node)))
+}
+
+/// The cluster's CA key, if this node has it and may use it.
+fn load_ca_key(dir: &StateDir, identity: &NodeIdentity) -> Result<Option<ClusterCa>, RunError> {
+    let path = dir.authority();
+    if !path.exists() {
+        return Ok(None);
+    }
+    if identity.role() == PeerRole::Witness {
+        tracing::error!(path = %path.display(), "only members may hold the cluster's CA key: this witness does not use it; delete it here");
+        return Ok(None);
+    }
+    Ok(Some(ClusterCa::load(&path)?))
+}
+
+/// The name of the control group for the node's VMs.
+fn cgroup_name(config: &RunConfig, node: &NodeFile, identity: &NodeIdentity) -> String {
+    config.cgroup.clone().unwrap_or_else(|| {
+        let cluster = node.origin.clone().unwrap_or_else(|| identity.cluster().to_string());
+        format!("pollux-{}-{}", cluster.get(..8).unwrap_or(&cluster), identity.node())
+    })
+}
+
+/// Starts the consensus layer with the node's log. From its first start on the node accepts that log and no other.
+async fn open_log(
+    dir: &StateDir,
+    node: &mut NodeFile,
+    identity: &NodeIdentity,
+    endpoint: Endpoint,
+) -> Result<Consensus, RunError> {
+    let known = node.log.as_deref().map(str::parse).transpose().map_err(|_| RunError::LogName(dir.node_file()))?;
+    let store = StoreLocation::Dir { path: dir.log(), known };
+    let config = Config { rules: safeguards::rules(), ..Config::new(identity.node(), store) };
+    let consensus = Consensus::start(config, endpoint).await?;
+    if known.is_none() {
+        node.log = Some(consensus.store().to_string());
+        dir::write_json(&dir.node_file(), &*node)?;
+    }
+    Ok(consensus)
+}
+
+/// Makes a failed assertion end the whole process, not one task: "stopping is safe" holds only for a whole daemon,
+/// because the kernel ends its machines with it.
+fn abort_on_panic() {
+    let report = std::panic::take_hook();
+    std::panic::set_hook(Box::new(move |info| {
+        report(info);
+        std::process::abort();
+    }));
+}

@@ -1,0 +1,135 @@
+//! Daemon shutdown on a signal. Guests are kept for the next daemon, or get time to shut down.
+
+use std::{sync::Arc, time::Duration};
+
+use pollux_agent::KEEP_GUEST_TIMEOUT_MS;
+use pollux_leader::draining::evacuate;
+use tokio::{
+    signal::unix::{SignalKind, signal},
+    time::Instant,
+};
+use tokio_util::sync::CancellationToken;
+
+use crate::{api::Api, daemon::Daemon, error::RunError, lifecycle::systemd};
+
+/// Time for guests that cannot wait for the next daemon to shut down, in milliseconds. It is short, because the others
+/// are paused meanwhile.
+const UNKEPT_STOP_MS_MAX: u64 = 10_000;
+
+/// How long guests are kept across a daemon restart unless `--keep-guests` sets it, in milliseconds.
+const KEEP_MS_DEFAULT: u64 = 600_000;
+
+/// Shutdown requests to a daemon. A process receives them as SIGTERM, SIGINT or SIGUSR2.
+#[derive(Debug, Clone, Default)]
+pub struct ShutdownSignal {
+    /// Cancelled by the first request.
+    pub requested: CancellationToken,
+    /// Cancelled by the second request, which means not to wait.
+    pub forced: CancellationToken,
+    /// Cancelled before the first request if the next daemon starts immediately (SIGUSR2): the guests wait for it.
+    pub restarting: CancellationToken,
+}
+
+impl ShutdownSignal {
+    /// Listens for the signals from here on.
+    pub(crate) fn listen() -> Result<Self, RunError> {
+        let handler = |kind| signal(kind).map_err(|source| RunError::Io { what: "a signal handler", source });
+        let (mut terminate, mut interrupt) = (handler(SignalKind::terminate())?, handler(SignalKind::interrupt())?);
+        let mut restart = handler(SignalKind::user_defined2())?;
+        let shutdown = Self::default();
+        let (token, restarting) = ([shutdown.requested.clone(), shutdown.forced.clone()], shutdown.restarting.clone());
+        #[expect(clippy::disallowed_methods, reason = "lives as long as the process: it shuts everything else down")]
+        tokio::spawn(async move {
+            for token in token {
+                tokio::select! {
+                    _ = terminate.recv() => tracing::info!("stopping: received SIGTERM"),
+                    _ = interrupt.recv() => tracing::info!("stopping: received SIGINT"),
+                    _ = restart.recv() => {
+                        tracing::info!("stopping: received SIGUSR2; the next daemon starts immediately");
+                        restarting.cancel();
+                    }
+                }
+                token.cancel();
+            }
+        });
+        Ok(shutdown)
+    }
+}
+
+/// Guest timeouts during daemon shutdown.
+pub(crate) struct ShutdownTimeouts {
+    /// For the guests to shut down.
+    pub(crate) stop: Duration,
+    /// For paused guests to wait for the next daemon.
+    pub(crate) keep: Duration,
+    /// The next daemon is known to start immediately.
+    pub(crate) restarting: bool,
+}
+
+/// How long kept guests wait for the next daemon.
+pub(crate) fn keep_timeout(keep: Duration) -> Duration {
+    if keep.is_zero() { Duration::from_millis(KEEP_MS_DEFAULT) } else { keep }
+}
+
+/// Hands the guests over to the next daemon. Those that cannot be kept, or all if no daemon follows, get time to shut
+/// down.
+pub(crate) async fn keep_or_stop_guests(daemon: &Arc<Daemon>, patience: ShutdownTimeouts) {
+    let Some(vms) = daemon.vms().filter(|_| !daemon.is_witness()) else { return };
+    // They run here afterwards, and are treated like the others.
+    vms.finish_takeovers().await;
+    if !patience.restarting && (patience.keep.is_zero() || !systemd::restart_pending().await) {
+        return shut_down_guests(daemon, patience.stop).await;
+    }
+    if !daemon.host.can_keep_guests() {
+        tracing::warn!("guests cannot wait for the next daemon without control groups");
+        return shut_down_guests(daemon, patience.stop).await;
+    }
+    vms.finish_hotplugs().await;
+    match tokio::time::timeout(Duration::from_millis(KEEP_GUEST_TIMEOUT_MS), vms.keep_guests()).await {
+        Ok(true) => return tracing::info!("the guests are paused and wait for the next daemon"),
+        Ok(false) => {
+            tracing::warn!("some guests cannot wait for the next daemon; asking them to shut down")
+        }
+        Err(_) => tracing::warn!("some guests could not be paused in time; asking them to shut down"),
+    }
+    // The kept guests stay paused meanwhile.
+    let grace = patience.stop.min(Duration::from_millis(UNKEPT_STOP_MS_MAX));
+    if tokio::time::timeout(grace, vms.stop_guests()).await.is_err() {
+        tracing::warn!("some of these guests did not shut down in time; killing them");
+    }
+}
+
+/// Migrates protected VMs away, presses the other guests' power buttons, and waits until they are off. Takes at most
+/// `patience`, half of it for the migrations.
+async fn shut_down_guests(daemon: &Arc<Daemon>, patience: Duration) {
+    let Some(vms) = daemon.vms().filter(|_| !patience.is_zero()) else { return };
+    let deadline = Instant::now() + patience;
+    if tokio::time::timeout(patience / 2, evacuate(&Api(daemon.clone()))).await.is_err() {
+        tracing::warn!("some protected VMs could not be migrated away in time");
+    }
+    tracing::info!(?patience, "asking the guests to shut down");
+    match tokio::time::timeout_at(deadline, vms.stop_guests()).await {
+        Ok(()) => tracing::info!("the guests are off"),
+        Err(_) => tracing::warn!(?patience, "some guests did not shut down in time; killing them"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rustix::process::{Signal, getpid, kill_process};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn signal_distinguishes_restart_from_stop() {
+        let (restarted, ended) =
+            (ShutdownSignal::listen().expect("signals"), ShutdownSignal::listen().expect("signals"));
+        kill_process(getpid(), Signal::USR2).expect("it is this process");
+        restarted.requested.cancelled().await;
+        assert!(restarted.restarting.is_cancelled() && !restarted.forced.is_cancelled());
+
+        // Both receive every signal, so this is the second one.
+        kill_process(getpid(), Signal::TERM).expect("it is this process");
+        ended.forced.cancelled().await;
+    }
+}

@@ -1,0 +1,92 @@
+//! Looks up objects by name.
+
+use pollux_api::{ApiError, ErrorCode};
+use pollux_state::{ClusterState, id::NodeId, node::Node, vm::Vm};
+
+/// The host with this name, unless it is drained.
+pub(crate) fn find_schedulable_host(state: &ClusterState, name: &str) -> Result<NodeId, ApiError> {
+    let node = find_host(state, name)?;
+    if node.drain.is_some() {
+        return Err(ApiError::new(ErrorCode::NodeDrained, format!("node {name} is drained, and accepts no VMs"))
+            .node(name)
+            .todo(format!("choose another node, or undrain it: `pollux node undrain {name}`")));
+    }
+    Ok(node.id)
+}
+
+pub(crate) fn find_vm<'a>(state: &'a ClusterState, name: &str) -> Result<&'a Vm, ApiError> {
+    let names = || state.vms.values().map(|vm| vm.spec.name.as_str());
+    state
+        .vms
+        .values()
+        .find(|vm| vm.spec.name == name)
+        .ok_or_else(|| not_found(ErrorCode::VmNotFound, "VM", name, names(), "pollux vm list").vm(name))
+}
+
+pub(crate) fn find_node<'a>(state: &'a ClusterState, name: &str) -> Result<&'a Node, ApiError> {
+    let names = || state.nodes.values().map(|node| node.name.as_str());
+    state
+        .nodes
+        .values()
+        .find(|node| node.name == name)
+        .ok_or_else(|| not_found(ErrorCode::NodeNotFound, "node", name, names(), "pollux node list").node(name))
+}
+
+/// The node of this name, if it can have VMs and volumes.
+pub(crate) fn find_host<'a>(state: &'a ClusterState, name: &str) -> Result<&'a Node, ApiError> {
+    let node = find_node(state, name)?;
+    if node.witness {
+        return Err(ApiError::new(
+            ErrorCode::NodeIsWitness,
+            format!("node {name} is a witness: it votes, and has neither VMs nor volumes"),
+        )
+        .node(name)
+        .todo("nothing was done; choose another node (`pollux node list`)"));
+    }
+    Ok(node)
+}
+
+pub(crate) fn not_found<'a>(
+    code: ErrorCode,
+    what: &str,
+    name: &str,
+    names: impl Iterator<Item = &'a str>,
+    list: &str,
+) -> ApiError {
+    let near = names.filter(|known| edit_distance(known, name) <= 2).min_by_key(|known| edit_distance(known, name));
+    let todo = match near {
+        Some(near) => format!("did you mean {near}? See `{list}`"),
+        None => format!("see `{list}` for the existing names"),
+    };
+    ApiError::new(code, format!("there is no {what} called {name}")).todo(todo)
+}
+
+/// Edit distance (Levenshtein): how many letters two names differ by.
+fn edit_distance(a: &str, b: &str) -> usize {
+    let b: Vec<char> = b.chars().collect();
+    let mut row: Vec<usize> = (0..=b.len()).collect();
+    for (i, x) in a.chars().enumerate() {
+        let mut diagonal = row[0];
+        row[0] = i + 1;
+        for (j, y) in b.iter().enumerate() {
+            let replaced = diagonal + usize::from(x != *y);
+            diagonal = row[j + 1];
+            row[j + 1] = replaced.min(row[j] + 1).min(diagonal + 1);
+        }
+    }
+    row[b.len()]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_not_found_error_names_the_missing_object() {
+        let state = ClusterState::default();
+        let (vm, node) = (find_vm(&state, "web").unwrap_err(), find_schedulable_host(&state, "n9").unwrap_err());
+        assert_eq!((vm.code, node.code), (ErrorCode::VmNotFound, ErrorCode::NodeNotFound));
+        assert_eq!(vm.subjects.vms, ["web"]);
+        assert_eq!(node.subjects.nodes, ["n9"]);
+    }
+}

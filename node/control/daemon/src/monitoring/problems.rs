@@ -1,0 +1,526 @@
+//! Problems of the cluster, worst first, and their remedies.
+
+use std::{
+    cell::LazyCell,
+    collections::{BTreeMap, BTreeSet},
+};
+
+use pollux_agent::host_ms;
+use pollux_api::{Health, LogState, NodeRole, NodeView, Problem, ProblemCode};
+use pollux_leader::ha_restart::suspension;
+use pollux_raft::ConsensusStatus;
+use pollux_state::{
+    ClusterState, UnixMs,
+    ha::HaSuspension,
+    id::{NodeId, VmId},
+    placement::{Scheduler, candidate_has_replicas},
+    vm::{DesiredState, Phase, Protection, StopCause, Vm},
+};
+
+use crate::{
+    api::{DownNodes, down_from_views},
+    name_list::format_names,
+    nodes::dead_hosts,
+    peers::rpc::Troubles,
+};
+
+/// The smallest number of voters that tolerates the loss of one.
+const SAFE_VOTERS: usize = 3;
+
+/// The remedy for a log that cannot be written.
+const LOG_REPAIR_ADVICE: &str = "free space on the file system of its state directory, or repair its disk; the node then \
+    rejoins automatically. Until then its VMs keep running, but cannot be stopped or migrated, and do not restart on \
+    other nodes";
+
+pub(crate) fn collect(
+    state: &ClusterState,
+    status: &ConsensusStatus,
+    nodes: &[NodeView],
+    quorum: bool,
+) -> Vec<Problem> {
+    let down = down_from_views(nodes);
+    let mut problems = log_problems(state, status, quorum);
+    problems.extend(node_problems(state, nodes, &down));
+    problems.extend(vm_problems(state, &down));
+    problems.extend(memory_problems(state));
+    problems.extend(voter_problem(nodes, quorum));
+    problems.extend(version_skew(nodes));
+    problems.extend(ca_key_problem(state).filter(|_| quorum));
+    problems
+}
+
+/// The log of this node, and the quorum.
+fn log_problems(state: &ClusterState, status: &ConsensusStatus, quorum: bool) -> Vec<Problem> {
+    let mut problems = Vec::new();
+    if let Some(failure) = &status.failure {
+        let what = format!("this node cannot write its log: {failure}");
+        problems.push(Problem::new(ProblemCode::LogFailed, what, LOG_REPAIR_ADVICE).nodes(state.name_of(status.node)));
+    }
+    // A node that cannot write its log does not answer the others, so it cannot tell whether they have a quorum.
+    if !quorum && status.failure.is_none() {
+        let voters = status.voters.iter().filter_map(|voter| state.name_of(*voter));
+        let todo = format!(
+            "bring voters back until a majority of {} is connected; meanwhile VMs keep running, except that those \
+             with restart protection are paused, and a lockstep VM stalls if it loses its secondary. If the hosts are \
+             permanently lost: `pollux cluster recover --help`",
+            voters.collect::<Vec<_>>().join(", ")
+        );
+        problems.push(Problem::new(
+            ProblemCode::NoQuorum,
+            "no quorum: no majority of the voters is reachable, and changes are impossible",
+            todo,
+        ));
+    }
+    problems
+}
+
+fn node_problems(state: &ClusterState, nodes: &[NodeView], down: &DownNodes) -> Vec<Problem> {
+    let mut problems = Vec::new();
+    // For all VMs of dead hosts, if there are any.
+    let scheduler = LazyCell::new(|| Scheduler::new(state, down.clone()));
+    for node in nodes {
+        let unresponsive = node.silent_ms.unwrap_or_default() / 1000;
+        let name = &node.name;
+        let fault = state.chaos.fault_of(NodeId(node.id), host_ms()).filter(|_| node.health != Health::Down);
+        problems.extend(fault.map(|fault| {
+            Problem::new(
+                ProblemCode::FaultInjected,
+                format!("node {name} is {}", fault.describe()),
+                dead_hosts::END_FAULT_ADVICE,
+            )
+            .nodes([name])
+        }));
+        match node.log {
+            LogState::Failed => {
+                let what = format!("node {name} cannot write its log, and accepts no changes: {}", node.log_trouble);
+                problems.push(Problem::new(ProblemCode::LogFailed, what, LOG_REPAIR_ADVICE).nodes([name]));
+                continue;
+            }
+            LogState::Low => problems.push(Problem::new(
+                ProblemCode::LogSpaceLow,
+                format!("node {name} is low on space for its log: {}", node.log_trouble),
+                "free space on the file system of its state directory; with a full disk the node accepts no changes",
+            ).nodes([name])),
+            LogState::Ok | LogState::Unknown => {}
+        }
+        match node.health {
+            Health::Alive | Health::Suspect | Health::Down if node.incarnation == 0 => problems.push(Problem::new(
+                ProblemCode::NodeNeverStarted,
+                format!("node {name} has joined, but its daemon has never started"),
+                format!("start it with `systemctl start pollux` on that host, or remove the node: `pollux node remove {name}`"),
+            ).nodes([name])),
+            Health::Down => {
+                problems.push(dead_hosts::node_down_problem(state, node, down, &scheduler));
+                // What else is wrong with it does not matter now.
+                continue;
+            }
+            Health::Suspect => problems.push(Problem::new(
+                ProblemCode::NodeSuspect,
+                format!("node {} is overdue: no heartbeat for {unresponsive} s", node.name),
+                "wait a moment; if this persists, check its load and network",
+            ).nodes([name])),
+            Health::Alive | Health::Unknown => {}
+        }
+        if node.incarnation > 0 && node.tracking != "ok" {
+            problems.push(
+                Problem::new(
+                    ProblemCode::NoDirtyTracking,
+                    format!("VMs cannot migrate off node {}: {}", node.name, node.tracking),
+                    "fix the cause, and restart the node's daemon",
+                )
+                .nodes([name]),
+            );
+        }
+        // `pollux node show` reports the lesser deficiencies.
+        if let Some(lack) = state.nodes.get(&NodeId(node.id)).and_then(|node| node.facts.missing_reason("fence")) {
+            let todo = "fix the cause, and restart the node's daemon";
+            problems
+                .push(Problem::new(ProblemCode::NoFence, format!("node {}: {lack}", node.name), todo).nodes([name]));
+        }
+    }
+    problems
+}
+
+/// VMs that do not start, wait for their target, or would not survive the loss of their host.
+fn vm_problems(state: &ClusterState, down: &DownNodes) -> Vec<Problem> {
+    let secondary_down = |vm: &Vm| vm.pair.as_ref().is_some_and(|pair| down.contains(&pair.secondary.node));
+    let on = |vm: &Vm| down.iter().any(|node| dead_hosts::runs_on(vm, *node) || dead_hosts::starts_on(vm, *node));
+    // The others are listed in the problem of their down host.
+    let vms: Vec<&Vm> = state.vms.values().filter(|vm| !secondary_down(vm) && !on(vm)).collect();
+    vms.iter().filter_map(|vm| not_running(vm)).chain(at_risk(state, &vms)).collect()
+}
+
+/// The problem of a VM that does not start, or waits for its target.
+fn not_running(vm: &Vm) -> Option<Problem> {
+    let name = &vm.spec.name;
+    match (&vm.phase, vm.desired) {
+        (Phase::Stopped { cause: StopCause::StartFailed(detail) }, DesiredState::Running) => Some(Problem::new(
+            ProblemCode::VmStartFailed,
+            format!("VM {name} does not start ({} attempts): {detail}", vm.failed_starts),
+            "fix the cause; the next attempt follows automatically",
+        ).vms([name])),
+        (Phase::Arriving { .. }, _) => Some(Problem::new(
+            ProblemCode::VmSwitchoverUnconfirmed,
+            format!("VM {name} was handed over, and its target has not reported yet that it runs"),
+            format!(
+                "if this persists, bring the target back; if the target is permanently lost, see `pollux vm takeback {name} --help`"
+            ),
+        ).vms([name])),
+        (Phase::Stopped { .. } | Phase::Running { .. } | Phase::Moving { .. }, _) => None,
+    }
+}
+
+/// VMs in lockstep that would not survive the loss of their host, those with the same reason in one problem.
+pub(crate) fn at_risk(state: &ClusterState, vms: &[&Vm]) -> Vec<Problem> {
+    let mut by_reason: BTreeMap<(String, &str), Vec<&str>> = BTreeMap::new();
+    for vm in vms.iter().filter(|vm| vm.is_at_risk() && vm.protection == Protection::Lockstep) {
+        let copied = vm.pair.as_ref().and_then(|pair| state.name_of(pair.secondary.node));
+        let is_migrating = !matches!(vm.phase, Phase::Running { .. });
+        let reason = match copied {
+            _ if is_migrating => ("it is migrating".to_owned(), "wait: it gets a new secondary after the migration"),
+            Some(node) => {
+                (format!("the copy to {node} is not complete"), "wait: it is protected once the copy is complete")
+            }
+            None if !candidate_has_replicas(state, vm) => (
+                "no other node has a copy".to_owned(),
+                "a secondary needs a replica of each volume, and must not be drained: `pollux volume replica add VOLUME NODE:POOL`, or `pollux node undrain NODE`",
+            ),
+            None => (
+                "no other node has a copy".to_owned(),
+                "the cluster looks for a healthy node with enough memory; see `pollux events` for the last attempt",
+            ),
+        };
+        by_reason.entry(reason).or_default().push(&vm.spec.name);
+    }
+    let report = by_reason.into_iter().map(|((how, todo), vms)| {
+        let host = if vms.len() == 1 { "its host" } else { "their hosts" };
+        Problem::new(
+            ProblemCode::VmUnprotected,
+            format!("{} would not survive the loss of {host} now: {how}", format_names("VM", vms.iter().copied())),
+            todo,
+        )
+        .vms(vms)
+    });
+    report.collect()
+}
+
+/// The problem of a VM whose restart protection lacks a second copy of a volume.
+pub(crate) fn cannot_restart(state: &ClusterState, vm: &Vm) -> Option<Problem> {
+    let (name, volume) = (&vm.spec.name, &state.restart_blocker(vm)?.name);
+    let what = format!("VM {name} is not protected: volume {volume} is in sync on one node only");
+    let todo =
+        format!("wait for a replica that is catching up, or add one: `pollux volume replica add {volume} NODE:POOL`");
+    Some(Problem::new(ProblemCode::VmUnprotected, what, todo).vms([name]))
+}
+
+fn ca_key_problem(state: &ClusterState) -> Option<Problem> {
+    let todo =
+        "restore the backup of the first node's `authority/` directory on a node (docs/hosts.md, \"The CA's key\")";
+    let what = "no node holds the cluster's CA key: no host can join";
+    (!state.nodes.values().any(|node| node.authority)).then(|| Problem::new(ProblemCode::NoCaKey, what, todo))
+}
+
+/// The problem of a VM whose host is down, and its remedy.
+pub(crate) fn lost_host(state: &ClusterState, vm: &Vm, down: &DownNodes) -> Option<Problem> {
+    let host = vm.phase.owner().filter(|owner| down.contains(&owner.node))?.node;
+    let (name, host_name) = (&vm.spec.name, state.name_of(host).unwrap_or_default());
+    let what = format!("VM {name} was on node {host_name}, which is {}", dead_hosts::down_state(state, host));
+    if vm.leased && vm.needs_lease() {
+        let scheduler = Scheduler::new(state, down.clone());
+        return Some(match scheduler.best_node(vm.into(), Some(host)) {
+            Some(_) => Problem::new(
+                ProblemCode::VmHostDown,
+                what,
+                "none: the VM restarts on another node, unless a problem below prevents it",
+            )
+            .vms([name])
+            .nodes([host_name]),
+            None => Problem::new(
+                ProblemCode::VmHostDown,
+                format!("{what}, and no other node can start it: {}", scheduler.explain_no_fit(vm.into(), Some(host))),
+                "fix the cause; the VM then starts automatically",
+            )
+            .vms([name])
+            .nodes([host_name]),
+        });
+    }
+    let again = if vm.restarts_with_daemon() {
+        "the VM reboots when the node's daemon is back"
+    } else {
+        "the VM then stays off"
+    };
+    let todo = format!(
+        "bring {host_name} back: {again}; if that host is permanently lost: `pollux vm release {name} --operator YOU`, then \
+         `pollux vm start {name} --node NODE`"
+    );
+    Some(Problem::new(ProblemCode::VmHostDown, what, todo).vms([name]).nodes([host_name]))
+}
+
+/// The problem of a VM whose host is up but has an injected fault.
+pub(crate) fn on_faulty_host(state: &ClusterState, vm: &Vm, down: &DownNodes) -> Option<Problem> {
+    let host = vm.phase.owner().filter(|owner| !down.contains(&owner.node))?.node;
+    let fault = state.chaos.fault_of(host, host_ms())?;
+    let (name, host) = (&vm.spec.name, state.name_of(host).unwrap_or_default());
+    Some(
+        Problem::new(
+            ProblemCode::FaultInjected,
+            format!("VM {name} runs on node {host}, which is {}", fault.describe()),
+            dead_hosts::END_FAULT_ADVICE,
+        )
+        .vms([name])
+        .nodes([host]),
+    )
+}
+
+/// Gaps in HA: restarts are suspended, or no node could take a failed host's VMs. Also returns those VMs' names.
+pub(crate) fn ha_problems(state: &ClusterState, down: &DownNodes, now: UnixMs) -> (Vec<Problem>, Vec<String>) {
+    if !state.vms.values().any(|vm| vm.protection != Protection::None) {
+        return Default::default();
+    }
+    let (halt, (no_capacity, vms)) =
+        (suspension(state, down, now).map(|halt| ha_suspended(halt, now)), restart_capacity(state, down));
+    (halt.into_iter().chain(no_capacity).collect(), vms)
+}
+
+fn ha_suspended(halt: HaSuspension, now: UnixMs) -> Problem {
+    match halt {
+        HaSuspension::Paused(until) => Problem::new(
+            ProblemCode::HealingPaused,
+            format!(
+                "a user has paused the automatic restart of VMs from unresponsive hosts, for another {} min",
+                until.saturating_sub(now).div_ceil(60_000)
+            ),
+            "none, the pause expires automatically; or end it with `pollux cluster resume-healing`",
+        ),
+        HaSuspension::Storm { unresponsive, total } => Problem::new(
+            ProblemCode::FailureStorm,
+            format!(
+                "{unresponsive} of {total} nodes are unresponsive at the same time: this may be a network failure, so \
+                 their VMs do not restart on other nodes"
+            ),
+            "check the hosts; if they are really off: `pollux cluster resume-healing --despite-storm 30m`",
+        ),
+    }
+}
+
+/// Nodes whose VMs could not restart elsewhere, and those VMs.
+fn restart_capacity(state: &ClusterState, down: &DownNodes) -> (Vec<Problem>, Vec<String>) {
+    let scheduler = Scheduler::new(state, down.clone());
+    // The reason, the nodes whose loss would be too much, and the VMs that could not restart.
+    let mut losses: Vec<(String, Vec<&str>, BTreeSet<&str>)> = Vec::new();
+    for node in state.nodes.values().filter(|node| !down.contains(&node.id)) {
+        let loss = scheduler.plan_failover(node.id);
+        let Some((_, detail)) = loss.down.first() else { continue };
+        let vms = loss.down.iter().filter_map(|(vm, _)| state.vms.get(vm)).map(|vm| vm.spec.name.as_str());
+        // While hosts are down the loss of any other is likely to be too much, for the same reason.
+        match losses.iter_mut().find(|(known, ..)| !down.is_empty() && known == detail) {
+            Some((_, nodes, all)) => {
+                nodes.push(&node.name);
+                all.extend(vms);
+            }
+            None => losses.push((detail.clone(), vec![node.name.as_str()], vms.collect())),
+        }
+    }
+    let all = losses.iter().flat_map(|(.., vms)| vms).map(|name| (*name).to_owned()).collect();
+    let report = losses.into_iter().map(|(detail, nodes, vms)| {
+        Problem::new(
+            ProblemCode::NoRestartTarget,
+            format!(
+                "if node {} is lost, {} cannot restart: {detail}",
+                nodes.join(" or "),
+                format_names("VM", vms.iter().copied())
+            ),
+            "depending on that reason, give the volumes a replica on another node (`pollux volume replica add`), free \
+             memory there, change the affinity rules (`pollux vm place`), or disable the protection of less important \
+             VMs (`pollux vm protect NAME none`)",
+        )
+        .nodes(nodes)
+        .vms(vms)
+    });
+    (report.collect(), all)
+}
+
+/// Hosts whose VMs may use more memory than there is. That is allowed, because few VMs use all of theirs at once; if
+/// they do, the host's kernel kills some.
+fn memory_problems(state: &ClusterState) -> impl Iterator<Item = Problem> {
+    state.nodes.values().filter_map(move |node| {
+        let there = state.vms.values().filter(|vm| vm.phase.owner().is_some_and(|owner| owner.node == node.id));
+        let all = there.fold(0_u64, |sum, vm| sum.saturating_add(vm.spec.memory_mib));
+        let has = Some(node.facts.memory_mib).filter(|has| *has > 0 && all > *has)?;
+        let what = format!(
+            "node {} is overcommitted: its VMs may use {all} MiB of memory, it has {has} MiB, and its kernel kills VMs if they use more",
+            node.name
+        );
+        Some(Problem::new(ProblemCode::MemoryOvercommitted, what, "migrate VMs away, or stop some; `pollux vm list` shows their memory").nodes([&node.name]))
+    })
+}
+
+/// Guest problems that a node reports: disk errors, stalls, unsaved firmware variables and disconnected NICs.
+pub(crate) fn guest_problems(state: &ClusterState, report: Troubles) -> Vec<Problem> {
+    let named = |(vm, detail): (VmId, String)| Some((state.vms.get(&vm)?.spec.name.as_str(), detail));
+    let waits = |(name, detail): (&str, String)| {
+        let todo = if pollux_state::frozen::is_pool_full(&detail) {
+            "free space in the pool, or migrate the volume to one that has some (`pollux pool list`, `pollux volume \
+             move --help`)"
+        } else {
+            "fix the cause"
+        };
+        Problem::new(
+            ProblemCode::VmDiskError,
+            format!("VM {name} is paused by a disk error: {detail}"),
+            format!("{todo}; no data is lost, and the VM then resumes automatically"),
+        )
+        .vms([name])
+    };
+    let unsaved = |(name, detail): (&str, String)| {
+        let what = format!("VM {name} runs, but its firmware variables or TPM state are not saved: {detail}");
+        Problem::new(
+            ProblemCode::VmStateNotSaved,
+            what,
+            "fix the cause; they are then saved automatically. Until then migrate the VM instead of restarting it: a \
+             fresh boot loses them",
+        )
+        .vms([name])
+    };
+    let cut_off = |(name, detail): (&str, String)| {
+        let what = format!("VM {name} runs, but has lost its network: {detail}");
+        Problem::new(
+            ProblemCode::VmNetworkLost,
+            what,
+            "fix the cause, and the VM reconnects automatically; or migrate it to another node",
+        )
+        .vms([name])
+    };
+    let waiting = report.waits.into_iter().filter_map(named).map(waits);
+    let not_saved = report.unsaved.into_iter().filter_map(named).map(unsaved);
+    let stalled = report.stalled.into_iter().filter_map(named).map(|(name, detail)| {
+        let todo = format!(
+            "check the quorum, the link to its secondary, and the load of both hosts; see `pollux vm show {name}`"
+        );
+        Problem::new(ProblemCode::VmStalled, format!("VM {name} is stalled: {detail}"), todo).vms([name])
+    });
+    waiting.chain(stalled).chain(not_saved).chain(report.cut_off.into_iter().filter_map(named).map(cut_off)).collect()
+}
+
+/// Number of voters whose loss still leaves a majority. `None`: there is no majority already, or the health of the
+/// nodes is unknown.
+pub(crate) fn failure_tolerance(nodes: &[NodeView]) -> Option<u64> {
+    let voters = nodes.iter().filter(|node| node.role == NodeRole::Voter);
+    let (alive, all) = voters.fold((0, 0), |(alive, all), node| {
+        let decides = matches!(node.health, Health::Alive | Health::Suspect) && node.log != LogState::Failed;
+        (alive + u64::from(decides), all + 1)
+    });
+    alive.checked_sub(all / 2 + 1)
+}
+
+fn voter_problem(nodes: &[NodeView], quorum: bool) -> Option<Problem> {
+    let voters: Vec<&NodeView> = nodes.iter().filter(|node| node.role == NodeRole::Voter).collect();
+    let started = nodes.iter().filter(|node| node.incarnation > 0).count();
+    if !quorum {
+        return None;
+    }
+    let dead: Vec<&str> = voters
+        .iter()
+        .filter(|node| node.health == Health::Down || node.log == LogState::Failed)
+        .map(|node| node.name.as_str())
+        .collect();
+    if failure_tolerance(nodes) == Some(0) && !dead.is_empty() {
+        return Some(
+            Problem::new(
+                ProblemCode::NoSpareVoter,
+                format!(
+                    "{} of {} voters are alive: after the loss of one more, changes are impossible",
+                    voters.len() - dead.len(),
+                    voters.len()
+                ),
+                format!(
+                    "bring back {}; or add a node: a healthy one takes over the vote automatically",
+                    dead.join(", ")
+                ),
+            )
+            .nodes(dead),
+        );
+    }
+    if voters.len().is_multiple_of(2) {
+        return Some(Problem::new(
+            ProblemCode::EvenVoters,
+            format!("an even number of voters ({}): it tolerates no more failures than one voter less", voters.len()),
+            "wait: the number becomes odd once another healthy node has received the log",
+        ));
+    }
+    if started >= SAFE_VOTERS && voters.len() < SAFE_VOTERS {
+        return Some(Problem::new(
+            ProblemCode::TooFewVoters,
+            format!("only {} of {started} nodes votes: after its loss, changes are impossible", voters.len()),
+            "wait until two other nodes have received the log; check that their daemons run",
+        ));
+    }
+    None
+}
+
+fn version_skew(nodes: &[NodeView]) -> Option<Problem> {
+    let mut by_version: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+    for node in nodes.iter().filter(|node| node.incarnation > 0) {
+        by_version.entry(&node.version).or_default().push(&node.name);
+    }
+    let each = by_version.iter().map(|(version, names)| format!("{version} on {}", names.join(", ")));
+    (by_version.len() > 1).then(|| {
+        let what = format!("the nodes run different versions of pollux: {}", each.collect::<Vec<_>>().join("; "));
+        Problem::new(
+            ProblemCode::VersionSkew,
+            what,
+            "upgrade all nodes to one version, one host at a time: install it, then `systemctl restart pollux`, which only pauses the VMs \
+             there. New features become available once all nodes have the same version",
+        )
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn nodes(health: &[Health]) -> Vec<NodeView> {
+        let node = |(at, health): (usize, &Health)| NodeView {
+            name: format!("n{}", at + 1),
+            health: *health,
+            ..pollux_fixtures::views::node()
+        };
+        health.iter().enumerate().map(node).collect()
+    }
+
+    #[test]
+    fn failure_tolerance_counts_live_voters() {
+        use Health::{Alive, Down, Suspect, Unknown};
+        let cases: [(&[Health], Option<u64>); 6] = [
+            (&[Alive], Some(0)),
+            (&[Alive, Alive, Alive], Some(1)),
+            (&[Alive, Suspect, Down], Some(0)),
+            (&[Alive, Down, Down], None),
+            (&[Alive, Alive, Alive, Alive, Down], Some(1)),
+            (&[Unknown, Unknown, Unknown], None),
+        ];
+        for (health, expected) in cases {
+            assert_eq!(failure_tolerance(&nodes(health)), expected, "{health:?}");
+        }
+    }
+
+    #[test]
+    fn voter_problems_name_the_nodes() {
+        use Health::{Alive, Down};
+        assert_eq!(voter_problem(&nodes(&[Alive, Alive, Alive]), true), None);
+        assert_eq!(voter_problem(&nodes(&[Alive]), true), None, "a single node is not a problem");
+        let no_margin = voter_problem(&nodes(&[Alive, Alive, Down]), true).expect("a problem");
+        assert!(no_margin.what.starts_with("2 of 3 voters") && no_margin.todo.contains("n3"), "{no_margin:?}");
+        let even = voter_problem(&nodes(&[Alive, Alive]), true).expect("a problem");
+        assert!(even.what.contains("even"), "{even:?}");
+    }
+
+    #[test]
+    fn nodes_of_different_versions_are_named() {
+        let mut nodes = nodes(&[Health::Alive, Health::Alive, Health::Alive]);
+        assert_eq!(version_skew(&nodes), None);
+        nodes[2].version = "0.2.0".into();
+        let skew = version_skew(&nodes).expect("a problem").what;
+        assert!(skew.contains("0.1.0 on n1, n2") && skew.contains("0.2.0 on n3"), "{skew}");
+    }
+}

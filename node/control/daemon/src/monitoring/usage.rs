@@ -1,0 +1,118 @@
+//! Samples this host's resource usage, and gathers that of all hosts for the API.
+
+use std::{collections::BTreeMap, fs, sync::PoisonError};
+
+use futures::future::join_all;
+use pollux_agent::host::GuestUsage;
+use pollux_api::{ApiError, ErrorCode, Usage, UsageView};
+use pollux_http::Figures;
+use pollux_state::{ClusterState, id::VmId, node::Node};
+use tokio::time::{Instant, MissedTickBehavior, interval};
+
+use crate::{
+    api::Api,
+    daemon::Daemon,
+    lookup::{find_host, find_vm},
+    monitoring::usage_history::{SAMPLE_INTERVAL, UsageReading},
+    peers::{rpc::ask, rpc_client},
+};
+
+/// Samples this host and its guests. Never returns.
+pub(crate) async fn watch(daemon: &Daemon) {
+    let (first, mut every) = (Instant::now(), interval(SAMPLE_INTERVAL));
+    every.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    loop {
+        every.tick().await;
+        let vms = guests(daemon, &daemon.applied()).await;
+        let read = |path| fs::read_to_string(path).unwrap_or_default();
+        let ticks = ticks(&read("/proc/stat")).unwrap_or_default();
+        let memory_bytes = memory_bytes(&read("/proc/meminfo")).unwrap_or_default();
+        let reading = UsageReading { at: daemon.wall.now(), elapsed: first.elapsed(), ticks, memory_bytes, vms };
+        daemon.usage_history.lock().unwrap_or_else(PoisonError::into_inner).add(reading);
+    }
+}
+
+/// The guests that this node runs, each with its vCPU count. Standbys are excluded.
+async fn guests(daemon: &Daemon, state: &ClusterState) -> BTreeMap<VmId, (GuestUsage, u32)> {
+    let mut guests = BTreeMap::new();
+    let Some(vms) = daemon.vms() else { return guests };
+    for vm in state.vms.values().filter(|vm| vm.phase.owner().is_some_and(|it| it.node == daemon.identity.node())) {
+        guests.extend(vms.usage(vm.id).await.map(|used| (vm.id, (used, vm.spec.vcpus))));
+    }
+    guests
+}
+
+/// Busy ticks, and all, of the first line: user, nice, system, idle, iowait, irq, softirq, steal.
+fn ticks(stat: &str) -> Option<(u64, u64)> {
+    let ticks = stat.lines().next()?.strip_prefix("cpu ")?.split_whitespace().take(8);
+    let ticks: Vec<u64> = ticks.map(|ticks| ticks.parse().ok()).collect::<Option<_>>()?;
+    let all: u64 = ticks.iter().sum();
+    Some((all - ticks.get(3)? - ticks.get(4)?, all))
+}
+
+fn memory_bytes(meminfo: &str) -> Option<u64> {
+    let kib =
+        |name| meminfo.lines().find_map(|it| it.strip_prefix(name))?.split_whitespace().next()?.parse::<u64>().ok();
+    Some(kib("MemTotal:")?.saturating_sub(kib("MemAvailable:")?) << 10)
+}
+
+impl Api {
+    /// The hosts that can be expected to answer.
+    async fn responsive_hosts<'a>(&self, state: &'a ClusterState) -> Vec<&'a Node> {
+        let down = self.down().await;
+        state.hosts().filter(|node| !down.contains(&node.id)).collect()
+    }
+}
+
+impl Figures for Api {
+    async fn usage(&self) -> Result<UsageView, ApiError> {
+        let state = self.applied();
+        let hosts = self.responsive_hosts(&state).await;
+        let response = join_all(hosts.iter().map(|node| rpc_client::query(&self.0, node.id, ask::Usage))).await;
+        let mut view = UsageView::default();
+        for (node, latest) in hosts.iter().zip(response).filter_map(|(node, response)| Some((node, response??))) {
+            view.nodes.insert(node.name.clone(), latest.host);
+            view.vms.extend(latest.vms.into_iter().filter_map(|(vm, usage)| {
+                let vm = state.vms.get(&vm).filter(|vm| vm.phase.owner().is_some_and(|it| it.node == node.id))?;
+                Some((vm.spec.name.clone(), usage))
+            }));
+        }
+        Ok(view)
+    }
+
+    async fn node_usage(&self, name: &str) -> Result<Vec<Usage>, ApiError> {
+        let node = find_host(&self.applied(), name)?.id;
+        let response = rpc_client::query(&self.0, node, ask::Past(None)).await;
+        response.ok_or_else(|| {
+            ApiError::new(
+                ErrorCode::NodeUnreachable,
+                format!("{name} does not report its usage: it is down, or runs an older version"),
+            )
+            .node(name)
+            .todo(format!("see `pollux node show {name}`"))
+        })
+    }
+
+    async fn vm_usage(&self, name: &str) -> Result<Vec<Usage>, ApiError> {
+        let state = self.applied();
+        let (vm, hosts) = (find_vm(&state, name)?.id, self.responsive_hosts(&state).await);
+        // It may have run on any of them within the hour.
+        let response =
+            join_all(hosts.iter().map(|node| rpc_client::query(&self.0, node.id, ask::Past(Some(vm))))).await;
+        let mut all: Vec<Usage> = response.into_iter().flatten().flatten().collect();
+        all.sort_by_key(|usage| usage.at);
+        Ok(all)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn iowait_and_page_cache_are_not_usage() {
+        assert_eq!(ticks("cpu  10 1 5 80 4 0 0 0 3 0\ncpu0 10 1 5 80 4 0 0 0 3 0\n"), Some((16, 100)));
+        assert_eq!(memory_bytes("MemTotal:  10 kB\nMemFree:  1 kB\nMemAvailable:  8 kB\n"), Some(2_048));
+        assert_eq!((ticks("cpu 1 2"), memory_bytes("")), (None, None));
+    }
+}

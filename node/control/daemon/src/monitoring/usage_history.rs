@@ -1,0 +1,176 @@
+//! The last hour of host and guest usage, derived from counter readings and kept only in memory.
+
+use std::{
+    collections::{BTreeMap, VecDeque},
+    time::Duration,
+};
+
+use pollux_agent::host::GuestUsage;
+use pollux_api::Usage;
+use pollux_state::{UnixMs, id::VmId};
+
+use crate::metrics::float;
+
+/// Time between two readings.
+pub(crate) const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
+/// Readings that are kept: an hour.
+const HISTORY_LEN: usize = 720;
+
+/// The counters at one instant.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct UsageReading {
+    /// The time of day, which may jump, ...
+    pub(crate) at: UnixMs,
+    /// ... and the time since the first reading.
+    pub(crate) elapsed: Duration,
+    /// The host's busy and total CPU ticks.
+    pub(crate) ticks: (u64, u64),
+    /// The host's memory that is not available.
+    pub(crate) memory_bytes: u64,
+    /// The local guests, each with its vCPU count.
+    pub(crate) vms: BTreeMap<VmId, (GuestUsage, u32)>,
+}
+
+/// The usage between two readings.
+#[derive(Debug, Clone, serde::Serialize, serde::Deserialize)]
+pub(crate) struct UsageInterval {
+    pub(crate) host: Usage,
+    pub(crate) vms: BTreeMap<VmId, Usage>,
+}
+
+/// A ring buffer of usage intervals.
+#[derive(Debug, Default)]
+pub(crate) struct UsageHistory {
+    last: Option<UsageReading>,
+    intervals: VecDeque<UsageInterval>,
+}
+
+impl UsageHistory {
+    pub(crate) fn add(&mut self, now: UsageReading) {
+        if let Some(then) = self.last.as_ref().filter(|then| then.elapsed < now.elapsed) {
+            if self.intervals.len() == HISTORY_LEN {
+                self.intervals.pop_front();
+            }
+            self.intervals.push_back(interval_between(then, &now));
+        }
+        self.last = Some(now);
+    }
+
+    pub(crate) fn latest(&self) -> Option<UsageInterval> {
+        self.intervals.back().cloned()
+    }
+
+    /// The usage of a guest, or else of the host, oldest first.
+    pub(crate) fn series(&self, vm: Option<VmId>) -> Vec<Usage> {
+        self.intervals.iter().filter_map(|it| vm.map_or(Some(&it.host), |vm| it.vms.get(&vm))).copied().collect()
+    }
+}
+
+fn interval_between(then: &UsageReading, now: &UsageReading) -> UsageInterval {
+    let time = now.elapsed.saturating_sub(then.elapsed);
+    let (mut vms, mut all) = (BTreeMap::new(), GuestUsage::default());
+    for (vm, (used, vcpus)) in &now.vms {
+        let Some((before, _)) = then.vms.get(vm).filter(|(before, _)| before.process == used.process) else { continue };
+        let delta = counter_delta(before, used);
+        let cpu_percent = percent(delta.cpu_time.as_secs_f64(), (time * *vcpus).as_secs_f64());
+        vms.insert(*vm, Usage { at: now.at, cpu_percent, memory_bytes: used.memory_bytes, ..rates(&delta, time) });
+        all.disks = all.disks + delta.disks;
+        all.received_bytes += delta.received_bytes;
+        all.sent_bytes += delta.sent_bytes;
+    }
+    let (busy, ticks) = (now.ticks.0.saturating_sub(then.ticks.0), now.ticks.1.saturating_sub(then.ticks.1));
+    let cpu_percent = percent(float(busy), float(ticks));
+    UsageInterval { host: Usage { at: now.at, cpu_percent, memory_bytes: now.memory_bytes, ..rates(&all, time) }, vms }
+}
+
+/// The increase of the counters, which drop when a device is unplugged.
+fn counter_delta(then: &GuestUsage, now: &GuestUsage) -> GuestUsage {
+    GuestUsage {
+        cpu_time: now.cpu_time.saturating_sub(then.cpu_time),
+        disks: pollux_volume::DriveStats {
+            read_bytes: now.disks.read_bytes.saturating_sub(then.disks.read_bytes),
+            written_bytes: now.disks.written_bytes.saturating_sub(then.disks.written_bytes),
+            requests: now.disks.requests.saturating_sub(then.disks.requests),
+            total_latency: now.disks.total_latency.saturating_sub(then.disks.total_latency),
+        },
+        received_bytes: now.received_bytes.saturating_sub(then.received_bytes),
+        sent_bytes: now.sent_bytes.saturating_sub(then.sent_bytes),
+        ..*now
+    }
+}
+
+/// Disk and network rates.
+fn rates(delta: &GuestUsage, time: Duration) -> Usage {
+    let per_s = |bytes: u64| u64::try_from(u128::from(bytes) * 1_000 / time.as_millis().max(1)).unwrap_or(u64::MAX);
+    let wait_us = delta.disks.total_latency.as_micros().checked_div(delta.disks.requests.into());
+    Usage {
+        read_bytes_per_s: per_s(delta.disks.read_bytes),
+        written_bytes_per_s: per_s(delta.disks.written_bytes),
+        requests_per_s: tenths(float(delta.disks.requests) / time.as_secs_f64()),
+        wait_us: wait_us.and_then(|us| us.try_into().ok()),
+        received_bytes_per_s: per_s(delta.received_bytes),
+        sent_bytes_per_s: per_s(delta.sent_bytes),
+        ..Usage::default()
+    }
+}
+
+fn percent(part: f64, total: f64) -> f64 {
+    if total > 0.0 { tenths(100.0 * part / total) } else { 0.0 }
+}
+
+fn tenths(value: f64) -> f64 {
+    (value * 10.0).round() / 10.0
+}
+
+#[cfg(test)]
+mod tests {
+    use pollux_volume::DriveStats;
+
+    use super::*;
+
+    /// Two guests with two vCPUs, each having used `units` in this process.
+    fn reading(number: u32, process: i32, units: u32) -> UsageReading {
+        let (count, total_latency) = (u64::from(units), Duration::from_millis(30) * units);
+        let disks = DriveStats { read_bytes: 500 * count, written_bytes: 0, requests: 10 * count, total_latency };
+        let cpu_time = Duration::from_secs(1) * units;
+        let used = GuestUsage { process, cpu_time, memory_bytes: 7, disks, received_bytes: 50 * count, sent_bytes: 0 };
+        let (at, vms) = (u64::from(number), [(VmId(1), (used, 2)), (VmId(2), (used, 2))].into());
+        UsageReading { at, elapsed: SAMPLE_INTERVAL * number, ticks: (250 * at, 1_000 * at), memory_bytes: 9, vms }
+    }
+
+    #[test]
+    fn host_has_own_cpu_and_summed_guest_traffic() {
+        let mut history = UsageHistory::default();
+        history.add(reading(1, 40, 100));
+        assert!(history.latest().is_none());
+        history.add(reading(2, 40, 101));
+        let UsageInterval { host, vms } = history.latest().unwrap();
+        let guest = Usage {
+            at: 2,
+            cpu_percent: 10.0,
+            memory_bytes: 7,
+            read_bytes_per_s: 100,
+            requests_per_s: 2.0,
+            wait_us: Some(3_000),
+            received_bytes_per_s: 10,
+            ..Usage::default()
+        };
+        assert_eq!(vms[&VmId(1)], guest);
+        let twice = Usage { read_bytes_per_s: 200, requests_per_s: 4.0, received_bytes_per_s: 20, ..guest };
+        assert_eq!(host, Usage { cpu_percent: 25.0, memory_bytes: 9, ..twice });
+    }
+
+    #[test]
+    fn counter_resets_cause_no_spike() {
+        let mut history = UsageHistory::default();
+        [reading(1, 40, 1), reading(2, 41, 900), reading(3, 41, 5)].into_iter().for_each(|it| history.add(it));
+        assert_eq!(history.series(Some(VmId(1))), [Usage { at: 3, memory_bytes: 7, ..Usage::default() }]);
+    }
+
+    #[test]
+    fn an_hour_is_kept() {
+        let mut history = UsageHistory::default();
+        (0..=1_000).for_each(|number| history.add(reading(number, 40, number)));
+        assert_eq!((history.series(None).len(), history.series(None)[0].at), (HISTORY_LEN, 281));
+    }
+}

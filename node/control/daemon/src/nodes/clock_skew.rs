@@ -1,0 +1,77 @@
+//! Detects clock skew between hosts. VM ownership never depends on wall clocks; displayed times and join token expiry
+//! do.
+
+use std::time::Duration;
+
+use pollux_api::{Problem, ProblemCode};
+use pollux_link::JoinToken;
+use pollux_state::id::NodeId;
+
+use crate::{
+    daemon::Daemon,
+    peers::{
+        rpc::{Troubles, ask},
+        rpc_client,
+    },
+};
+
+/// Smallest skew that is reported, in milliseconds: a response can take that long.
+const SKEW_THRESHOLD_MS: u64 = 3_000;
+
+/// Returns a node's problem report, and how far its clock is ahead of this node's in milliseconds (`None`: not
+/// reported).
+pub(crate) async fn query_node(daemon: &Daemon, node: NodeId) -> (Troubles, Option<i64>) {
+    let sent_at = daemon.wall.now();
+    let report = rpc_client::query(daemon, node, ask::Troubles).await.unwrap_or_default();
+    let ahead = report.clock.map(|clock| clock.cast_signed() - u64::midpoint(sent_at, daemon.wall.now()).cast_signed());
+    (report, ahead)
+}
+
+/// Problems of the nodes whose clocks differ from most others. `clocks` holds the lead of each node's clock over this
+/// node's, in milliseconds.
+pub(crate) fn problems(mut clocks: Vec<(String, i64)>) -> Vec<Problem> {
+    clocks.sort_by_key(|(_, ahead)| *ahead);
+    let Some((_, median)) = clocks.get(clocks.len() / 2).cloned() else { return Vec::new() };
+    clocks.sort();
+    let skewed = clocks.into_iter().filter(|(_, ahead)| ahead.abs_diff(median) >= SKEW_THRESHOLD_MS);
+    skewed
+        .map(|(node, ahead)| {
+            let by = humantime::format_duration(Duration::from_secs(ahead.abs_diff(median) / 1000));
+            let direction = if ahead > median { "ahead of" } else { "behind" };
+            Problem::new(
+                ProblemCode::ClockSkew,
+                format!("the clock of node {node} is {by} {direction} the others"),
+                "enable time synchronisation on that host (`timedatectl set-ntp true`); until then its events have the wrong time. VMs are not affected",
+            ).nodes([node])
+        })
+        .collect()
+}
+
+/// The current time by the clock of the node that made a token, or by this node's if that one cannot be asked.
+pub(crate) async fn token_issuer_time(daemon: &Daemon, secret: &[u8; 32]) -> u64 {
+    let issuer = daemon.applied().tokens.get(&JoinToken::hash(secret)).and_then(|token| token.by);
+    let ahead = match issuer {
+        Some(issuer) if issuer != daemon.identity.node() => query_node(daemon, issuer).await.1,
+        _ => None,
+    };
+    daemon.wall.now().saturating_add_signed(ahead.unwrap_or_default())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn skew_messages(clocks: &[i64]) -> Vec<String> {
+        let clocks = clocks.iter().zip(1..).map(|(ahead, at): (_, u32)| (format!("n{at}"), *ahead)).collect();
+        problems(clocks).into_iter().map(|problem| problem.what).collect()
+    }
+
+    #[test]
+    fn skew_from_the_median_is_reported() {
+        assert!(skew_messages(&[0, 1_500, -900]).is_empty());
+        assert!(skew_messages(&[]).is_empty());
+        assert_eq!(skew_messages(&[0, 3_600_000, 40]), ["the clock of node n2 is 59m 59s ahead of the others"]);
+        // This node's own clock, at 0, is the one that differs.
+        assert_eq!(skew_messages(&[0, 90_000, 90_000]), ["the clock of node n1 is 1m 30s behind the others"]);
+    }
+}

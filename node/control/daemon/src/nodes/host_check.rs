@@ -1,0 +1,149 @@
+//! Checks a host for everything that a node needs, without a cluster and without a daemon.
+
+use std::{env, fmt::Display, path::Path};
+
+use pollux_agent::{
+    platform::VmPlatform,
+    qemu::{QemuHost, UidRange},
+};
+use pollux_api::{CheckState, CheckView};
+use pollux_state::node::HostInfo;
+
+use crate::{
+    lifecycle::run::QEMU_IMG,
+    nodes::host_info::{self, FENCE},
+};
+
+const TPM: &str = "a TPM for guests";
+/// Programs that a node calls for some of its work: the program, its purpose, the severity of its absence, and Debian's
+/// package that has it.
+const PROGRAMS: [(&str, &str, CheckState, &str); 5] = [
+    (QEMU_IMG, "import and export of images", CheckState::Optional, "qemu-utils"),
+    ("mkfs.xfs", "pools on whole devices", CheckState::Optional, "xfsprogs"),
+    ("swtpm", TPM, CheckState::Optional, "swtpm"),
+    ("blkid", "finding devices", CheckState::Missing, "util-linux"),
+    ("prlimit", "holding programs to limits", CheckState::Missing, "util-linux"),
+];
+
+/// Checks this host as a daemon does when it starts.
+///
+/// # Errors
+/// If the host cannot be checked at all.
+pub async fn check(qemu: &Path, firmware: &Path) -> std::io::Result<Vec<CheckView>> {
+    let group = format!("pollux-check-{}", std::process::id());
+    let host = QemuHost::start(qemu.to_owned(), firmware, UidRange::default(), &group, None)?;
+    let facts = host_info::gather(&host, false).await;
+    let uefi = host.uefi(false);
+    let swtpm = host.test_swtpm().await;
+    host.close();
+    let mut all =
+        findings(&facts, qemu, uefi, |program| on_path(program, env::var_os("PATH").unwrap_or_default().as_ref()));
+    all.extend(swtpm.err().map(|error| CheckView {
+        what: TPM.into(),
+        state: CheckState::Optional,
+        found: pollux_wire::fault::error_chain(&error),
+        todo: "run this check as root; look for AppArmor or SELinux denials in `journalctl --dmesg`".into(),
+    }));
+    for bridge in &facts.bridges {
+        all.extend(pollux_agent::check_firewall(bridge).await.map(|reason| CheckView {
+            what: "firewall".into(),
+            // Guests may use other bridges.
+            state: CheckState::Optional,
+            found: reason.to_string(),
+            todo: String::new(),
+        }));
+    }
+    Ok(all)
+}
+
+/// True if the program exists in a directory of `path`, or among the system's administration programs.
+fn on_path(program: &str, path: &std::ffi::OsStr) -> bool {
+    // An absolute path stays as it is.
+    env::split_paths(path).chain(["/usr/sbin".into(), "/sbin".into()]).any(|dir| dir.join(program).is_file())
+}
+
+fn findings(
+    facts: &HostInfo,
+    qemu: &Path,
+    uefi: Result<&str, impl Display>,
+    has: impl Fn(&str) -> bool,
+) -> Vec<CheckView> {
+    let view = |what: &str, state, found: String, todo: String| CheckView { what: what.into(), state, found, todo };
+    let passed = |what, found| view(what, CheckState::Ok, found, String::new());
+    let mut all = vec![passed("kernel", format!("Linux {}", facts.kernel))];
+    all.push(if facts.qemu.is_empty() {
+        let todo = "apt install qemu-system-x86, or give another path with --qemu".to_owned();
+        view("QEMU", CheckState::Missing, format!("{} does not run", qemu.display()), todo)
+    } else {
+        passed("QEMU", facts.qemu.clone())
+    });
+    all.push(if facts.accelerator == "kvm" {
+        passed("processors", format!("{}, with KVM", facts.processors))
+    } else {
+        let todo = "enable virtualisation in the host's firmware, and run `modprobe kvm_intel` or `modprobe kvm_amd`";
+        let found = format!("{}, without KVM: QEMU emulates them, and guests are many times slower", facts.processors);
+        view("processors", CheckState::Optional, found, todo.to_owned())
+    });
+    all.push(if facts.tracking_refused.is_empty() {
+        passed("moving VMs", "the kernel can track the guests' writes".to_owned())
+    } else {
+        view("moving VMs", CheckState::Missing, facts.tracking_refused.clone(), String::new())
+    });
+    all.extend(facts.missing_reasons().map(|reason| {
+        // Without the fence no VM gets a NIC; the other deficiencies only weaken guest confinement.
+        let state =
+            if facts.missing_reason(FENCE) == Some(reason) { CheckState::Missing } else { CheckState::Optional };
+        view("guests", state, reason.to_owned(), String::new())
+    }));
+    all.push(if facts.bridges.is_empty() {
+        let todo = "create a bridge on a NIC of this host, with the same name on every node (docs/start.md, \"A bridge that lasts a reboot\")";
+        view("bridges", CheckState::Optional, "none: guests have no network".to_owned(), todo.to_owned())
+    } else {
+        passed("bridges", facts.bridges.join(", "))
+    });
+    all.push(match uefi {
+        Ok(build) => passed("UEFI", build.to_owned()),
+        Err(reason) => view("UEFI", CheckState::Optional, reason.to_string(), "apt install ovmf".to_owned()),
+    });
+    for (program, purpose, state, package) in PROGRAMS {
+        if !has(program) {
+            let found = format!("{program} is not installed");
+            all.push(view(purpose, state, found, format!("apt install {package}")));
+        }
+    }
+    all
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn failed_checks(facts: &HostInfo, uefi: Result<&str, &str>, has: bool) -> Vec<(String, CheckState)> {
+        let all = findings(facts, Path::new("/usr/bin/qemu"), uefi, |_| has);
+        assert!(all.iter().all(|view| view.state != CheckState::Ok || view.todo.is_empty()), "{all:?}");
+        all.into_iter().filter(|view| view.state != CheckState::Ok).map(|view| (view.what, view.state)).collect()
+    }
+
+    #[test]
+    fn missing_host_features_are_reported() {
+        let bare = HostInfo::default().with_missing(FENCE, "VMs with network cards cannot run here");
+        let lacks = failed_checks(&bare, Err("there is no UEFI firmware"), false);
+        for needed in ["QEMU", "guests", "finding devices"] {
+            assert!(lacks.contains(&(needed.to_owned(), CheckState::Missing)), "{needed}: {lacks:?}");
+        }
+        for optional in ["processors", "bridges", "UEFI", "import and export of images"] {
+            assert!(lacks.contains(&(optional.to_owned(), CheckState::Optional)), "{optional}: {lacks:?}");
+        }
+    }
+
+    #[test]
+    fn complete_host_passes_all_checks() {
+        let complete = HostInfo {
+            qemu: "QEMU 10.0.2".into(),
+            accelerator: "kvm".into(),
+            bridges: vec!["br0".into()],
+            ..HostInfo::default()
+        };
+        assert_eq!(failed_checks(&complete, Ok("2022.11"), true), []);
+    }
+}

@@ -1,0 +1,69 @@
+//! Detects this host's capabilities once, at daemon startup.
+
+use pollux_agent::platform::VmPlatform;
+use pollux_net::rtnl;
+use pollux_state::{level::LEVEL, node::HostInfo};
+
+/// Key of the missing feature on a host that cannot fence a guest's frames.
+pub(crate) const FENCE: &str = "fence";
+
+/// The reason why this host cannot run VMs with NICs.
+#[derive(Debug, thiserror::Error)]
+enum NicError {
+    #[error(transparent)]
+    Fence(#[from] pollux_net::FenceError),
+    #[error("{}", pollux_wire::fault::error_chain(.0))]
+    Wire(#[from] pollux_net::WireError),
+}
+
+/// Probes the host. Values that cannot be determined stay empty, with a log message.
+pub(crate) async fn gather(host: &dyn VmPlatform, authority: bool) -> HostInfo {
+    let bridges = rtnl::run(pollux_net::bridges).await.unwrap_or_else(|error| {
+        tracing::warn!(%error, "cannot list the bridges of this host");
+        Vec::new()
+    });
+    let mut facts = HostInfo { bridges, ..common() };
+    if let Err(error) = probe_nic_support().await {
+        tracing::warn!(%error, "VMs with NICs cannot run here");
+        facts = facts.with_missing(FENCE, &format!("VMs with NICs cannot run here: {error}"));
+    }
+    let carried = |bridge: &String| Some((bridge.clone(), pollux_net::bridge_mtu(bridge).ok()??.mtu));
+    let bridges = facts.bridges.clone();
+    let mtus: Vec<(String, u32)> = rtnl::run(move || bridges.iter().filter_map(carried).collect()).await;
+    let facts = facts.with_mtus(mtus.iter().map(|(bridge, mtu)| (bridge.as_str(), *mtu)));
+    host.probe_host(facts.with_ca_key(authority).with_level(LEVEL)).await
+}
+
+/// Tests the kernel fence and a wire, leaving nothing behind.
+async fn probe_nic_support() -> Result<(), NicError> {
+    pollux_net::Fence::preflight().await?;
+    let wire = pollux_net::Wire::open(true).await?;
+    rtnl::run(move || drop(wire)).await;
+    Ok(())
+}
+
+/// Host info of a witness, without the features that only guests need.
+pub(crate) fn for_witness() -> HostInfo {
+    common().with_ca_key(false).with_level(LEVEL)
+}
+
+/// The host info that every node reports.
+fn common() -> HostInfo {
+    HostInfo {
+        version: env!("CARGO_PKG_VERSION").into(),
+        kernel: rustix::system::uname().release().to_string_lossy().into_owned(),
+        memory_mib: memory_mib(),
+        processors: std::thread::available_parallelism().map_or(1, |count| u32::try_from(count.get()).unwrap_or(1)),
+        ..HostInfo::default()
+    }
+}
+
+fn memory_mib() -> u64 {
+    let info = rustix::system::sysinfo();
+    u64::from(info.mem_unit).saturating_mul(info.totalram) >> 20
+}
+
+/// The kernel's random ID of the current boot (see [`pollux_agent::RunMarkers`]).
+pub(crate) fn boot_id() -> std::io::Result<String> {
+    Ok(std::fs::read_to_string("/proc/sys/kernel/random/boot_id")?.trim().to_owned())
+}

@@ -1,0 +1,263 @@
+//! Removes a node, and releases the VMs of a lost one.
+//!
+//! Each step is a separate, repeatable log entry that compares the state with what the operator saw. After an
+//! interruption, the operator reruns the command.
+
+use std::{sync::Arc, time::Duration};
+
+use pollux_api::{ApiError, ErrorCode, Lost, ReleaseVm, RemoveNode, RemovedView, VmView};
+use pollux_raft::{LivenessVerdict, LostEntries, RemovalNotice};
+use pollux_state::{
+    ClusterState, Command, VmCommand,
+    id::{Generation, Incarnation, NodeId, ReplicaId},
+    limits::LOST_AFTER_MS,
+    node::Node,
+    vm::{Phase, Vm},
+    volume::Volume,
+};
+use pollux_state_dir::dir::{self, NodeFile, StateDir};
+
+use crate::{
+    api::{Api, dry_run_commands, proposal, submit_while_lost},
+    daemon::Daemon,
+    error::RunError,
+    lookup::{find_node, find_vm},
+    name_list::format_names,
+    nodes::dead_hosts,
+    storage::{self, DataLossPlan, DataLossStep},
+};
+
+/// Longest wait of a removed node until the log no longer needs its vote, in milliseconds.
+const LEAVE_TIMEOUT_MS: u64 = 10_000;
+
+impl Api {
+    pub(crate) async fn release_lost_vm(&self, name: &str, request: ReleaseVm) -> Result<VmView, ApiError> {
+        let vm = find_vm(&*self.state().await, name)?.id;
+        let expect = Generation(request.generation);
+        self.propose(Command::Vm(VmCommand::ReleaseLost { vm, expect, operator: request.operator })).await?;
+        self.vm_view_by_name(name).await
+    }
+
+    pub(crate) async fn remove_member(&self, name: &str, request: RemoveNode) -> Result<RemovedView, ApiError> {
+        let state = self.state().await;
+        let node = find_node(&state, name)?;
+        self.check_ca_key_survives(&state, node).await?;
+        let heir = fallback_home(&state, node.id, self.0.identity.node()).ok_or_else(|| {
+            let message = format!(
+                "{name} is the last node of the cluster that runs VMs; to dissolve the cluster, stop \
+                its daemon and delete its state directory"
+            );
+            ApiError::new(ErrorCode::NodeInUse, message).node(name)
+        })?;
+        let mut view = RemovedView { node: node.name.clone(), id: node.id.0, ..RemovedView::default() };
+        let (incarnation, lost) = (Incarnation(request.incarnation), request.lost.is_some());
+        let command = Command::RemoveNode { node: node.id, after: incarnation, heir, lost };
+        if let Some(lost) = request.lost {
+            self.clear_lost_node(&state, node.id, lost, &command, &mut view)
+                .await
+                .map_err(|error| with_released_vms(&view, error))?;
+        }
+        let stays = |vm: &&Vm| vm.home == node.id && !view.deleted_vms.contains(&vm.spec.name);
+        view.inherited = state.vms.values().filter(stays).map(|vm| vm.spec.name.clone()).collect();
+        let there = |volume: &&Volume| {
+            let there = |replica: &ReplicaId| state.node_of_replica(volume, *replica) == Some(node.id);
+            volume.replicas.keys().any(there) && !view.deleted_volumes.contains(&volume.name)
+        };
+        view.poorer = state.volumes.values().filter(there).map(|volume| volume.name.clone()).collect();
+        view.heir = state.name_of(heir).unwrap_or_default().to_owned();
+        self.propose(command).await.map_err(|error| with_released_vms(&view, error))?;
+        Ok(view)
+    }
+
+    /// Refuses to remove a live node that alone holds the CA's key: only a holder of the key can admit nodes, and a
+    /// live node can still pass on a copy. A lost key stays lost.
+    async fn check_ca_key_survives(&self, state: &ClusterState, node: &Node) -> Result<(), ApiError> {
+        let only = node.authority && !state.nodes.values().any(|other| other.authority && other.id != node.id);
+        let health = self.health().await.unwrap_or_default();
+        let alive = health.get(&node.id).is_some_and(|health| health.verdict != LivenessVerdict::Down);
+        if !only || !alive {
+            return Ok(());
+        }
+        let message = format!("only {} has the cluster's CA key: without it no host could join any more", node.name);
+        Err(ApiError::new(ErrorCode::NodeInUse, message).node(&node.name)
+            .todo("copy the key to another node first: `pollux cluster share-key --with NODE`, then restart that node's daemon"))
+    }
+
+    /// Releases all VMs of a lost node, if the operator saw the current generation of each and the `last` step would
+    /// succeed.
+    async fn clear_lost_node(
+        &self,
+        state: &ClusterState,
+        node: NodeId,
+        lost: Lost,
+        last: &Command,
+        view: &mut RemovedView,
+    ) -> Result<(), ApiError> {
+        let Lost { operator, vms: expected, give_up_data } = lost;
+        let owned: Vec<&Vm> =
+            state.vms.values().filter(|vm| vm.phase.owner().is_some_and(|owner| owner.node == node)).collect();
+        if let Some(changed) = owned.iter().find(|vm| expected.get(&vm.spec.name) != Some(&vm.generation.0)) {
+            let message = format!("VM {} has changed since you looked; nothing was done", changed.spec.name);
+            return Err(ApiError::new(ErrorCode::ConcurrentModification, message)
+                .vm(&changed.spec.name)
+                .todo("check the VMs again with `pollux vm list`, then repeat the command"));
+        }
+        let steps: Vec<(&str, bool, Command)> = owned
+            .into_iter()
+            .map(|vm| {
+                let (id, expect, operator, name) = (vm.id, vm.generation, operator.clone(), vm.spec.name.as_str());
+                // The migration source has a complete copy, which resumes where it was paused.
+                let back =
+                    matches!(vm.phase, Phase::Arriving { from, .. } if from.node != node && state.is_current(from));
+                let command = if back {
+                    VmCommand::TakeBack { vm: id, expect, operator }
+                } else {
+                    VmCommand::ReleaseLost { vm: id, expect, operator }
+                };
+                (name, back, command.into())
+            })
+            .collect();
+        // Dry-run all steps, so that none runs if the last would be rejected.
+        let released = dry_run_commands(&self.0, state, steps.iter().map(|(_, _, command)| command))?;
+        let abandoned = if give_up_data {
+            storage::give_up(&self.0, released, node, &operator, &self.down().await)?
+        } else {
+            check_no_data_loss(&released, node)?;
+            DataLossPlan { final_state: released, ..DataLossPlan::default() }
+        };
+        dry_run_commands(&self.0, &abandoned.final_state, [last])?;
+        if !abandoned.steps.is_empty() {
+            self.check_unresponsive(state, node).await?;
+        }
+        for (name, back, command) in steps {
+            self.propose(command).await?;
+            let done = if back { &mut view.taken_back } else { &mut view.released };
+            done.push(name.to_owned());
+        }
+        let total = abandoned.steps.len();
+        for (done, step) in abandoned.steps.into_iter().enumerate() {
+            let taken = match step {
+                DataLossStep::Propose(command) => self.propose_abandon_step(node, *command).await,
+                DataLossStep::ReplaceNvram(renewal) => {
+                    self.propose_with_nvram(std::slice::from_ref(&renewal.volume), |created| renewal.command(created))
+                        .await
+                }
+            };
+            taken.map_err(|error| with_step_count(error, done, total))?;
+        }
+        view.released.extend(abandoned.stopped);
+        view.released.retain(|vm| !abandoned.vms.contains(vm));
+        (view.older, view.deleted_volumes, view.deleted_vms) = (abandoned.stale_copy, abandoned.volumes, abandoned.vms);
+        (view.new_firmware, view.new_tpm) = (abandoned.new_firmware, abandoned.new_tpm);
+        Ok(())
+    }
+
+    /// Commits one step of abandoning a lost node's data. The leader rejects it if the node has returned.
+    async fn propose_abandon_step(&self, lost: NodeId, command: Command) -> Result<(), ApiError> {
+        let step = proposal(&self.0, self.0.minter().next_id(), command);
+        let (_, index) = submit_while_lost(&self.0, step, Some(lost)).await?;
+        self.wait_applied(index).await;
+        Ok(())
+    }
+
+    /// Refuses to abandon the data of a node with recent heartbeats, before any VM is released. Each step checks again.
+    async fn check_unresponsive(&self, state: &ClusterState, node: NodeId) -> Result<(), ApiError> {
+        let name = state.name_of(node).unwrap_or_default();
+        let health = self.health().await;
+        let Some(health) = health.as_ref().and_then(|all| all.get(&node)) else {
+            return Err(ApiError::new(
+                ErrorCode::NoQuorum,
+                format!("it is unknown whether {name} is lost, and its data is kept"),
+            )
+            .node(name)
+            .todo("try again in a moment; see `pollux cluster status`"));
+        };
+        match health.verdict {
+            LivenessVerdict::Down if health.silent_ms >= LOST_AFTER_MS => Ok(()),
+            LivenessVerdict::Alive => Err(ApiError::new(
+                ErrorCode::InvalidNodeState,
+                format!("{name} is alive: none of its data has to be given up"),
+            )
+            .node(name)
+            .todo(format!("migrate its volumes away, then remove it without --lost: `pollux node remove {name}`"))),
+            LivenessVerdict::Suspect | LivenessVerdict::Down => {
+                let message =
+                    format!("{name} has been unresponsive for only {} s, so its data is kept", health.silent_ms / 1000);
+                Err(ApiError::new(ErrorCode::InvalidNodeState, message)
+                    .node(name)
+                    .todo("try again in a moment, if its host is lost"))
+            }
+        }
+    }
+}
+
+/// Refuses to remove a lost node with unique data, which needs explicit consent.
+fn check_no_data_loss(state: &ClusterState, node: NodeId) -> Result<(), ApiError> {
+    let only = format_names("volume", storage::only_on(state, node).map(|volume| volume.name.as_str()));
+    if only.is_empty() {
+        return Ok(());
+    }
+    let name = state.name_of(node).unwrap_or_default();
+    let error = ApiError::new(ErrorCode::DataLossRisk, format!("only {name} has all of {only}; nothing was done"))
+        .node(name)
+        .todo(format!("bring {name} back. {}", dead_hosts::removal_advice(state, node, name)));
+    Err(storage::only_on(state, node).fold(error, |error, volume| error.volume(&volume.name)))
+}
+
+/// The new home for stopped VMs of `node`: the operator's node `here`, or else the oldest host that has started.
+fn fallback_home(state: &ClusterState, node: NodeId, here: NodeId) -> Option<NodeId> {
+    let others = || state.hosts().filter(|other| other.id != node);
+    let here = others().find(|other| other.id == here);
+    let started = || others().find(|other| other.incarnation != Incarnation::default());
+    here.or_else(started).or_else(|| others().next()).map(|other| other.id)
+}
+
+/// Adds the steps that were done before an error to its message.
+fn with_released_vms(view: &RemovedView, mut error: ApiError) -> ApiError {
+    let done: Vec<&str> = view.released.iter().chain(&view.taken_back).map(String::as_str).collect();
+    if !done.is_empty() {
+        error.message = format!("{} ({} released before that)", error.message, done.join(", "));
+    }
+    error
+}
+
+/// Adds to an error how many steps of abandoning data were completed.
+fn with_step_count(mut error: ApiError, done: usize, steps: usize) -> ApiError {
+    if done > 0 {
+        error.message =
+            format!("{} ({done} of {steps} steps to continue without its data were done before that)", error.message);
+    }
+    error
+}
+
+/// Waits until this node is removed. Returns the daemon's exit reason.
+pub(crate) async fn wait_removed(daemon: &Arc<Daemon>) -> RunError {
+    let name = daemon.identity.name().to_owned();
+    let how = match daemon.consensus.wait_for_removal().await {
+        RemovalNotice::Committed => "the cluster decided it".to_owned(),
+        RemovalNotice::RejectedByPeer(by) => format!("another node refuses it ({by})"),
+    };
+    tracing::error!(node = name, how, "this node was removed from the cluster; stopping its VMs and this daemon");
+    RunError::Removed { name, how }
+}
+
+/// Waits until the leader shows that this node's log lacks entries that the node had acknowledged. Returns the reason
+/// for the daemon to end and not to start again.
+pub(crate) async fn wait_log_loss(daemon: &Daemon, dir: &StateDir, node: &NodeFile) -> RunError {
+    let LostEntries { last, acknowledged } = daemon.consensus.wait_for_lost_entries().await;
+    let name = daemon.identity.name().to_owned();
+    let what = format!("its log ends at entry {last}, but it had acknowledged entry {acknowledged}");
+    tracing::error!(node = name, what, "this node's log has lost entries; this daemon is exiting");
+    let marked = NodeFile { forgot: Some(what.clone()), ..node.clone() };
+    if let Err(error) = dir::write_json(&dir.node_file(), &marked) {
+        tracing::warn!(%error, "the loss of log entries could not be recorded; the leader reports it again at the next start");
+    }
+    RunError::LogEntriesLost { name, what }
+}
+
+/// Keeps a removed node up until its removal no longer needs its vote.
+pub(crate) async fn leave(daemon: &Daemon) {
+    if !daemon.consensus.wait_for_demotion(Duration::from_millis(LEAVE_TIMEOUT_MS)).await {
+        tracing::warn!("the cluster may still need this node's vote; if it has no quorum now, start this daemon again");
+    }
+}

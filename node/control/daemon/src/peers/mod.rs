@@ -1,0 +1,6 @@
+//! RPCs between daemons.
+
+pub(crate) mod peer_service;
+pub(crate) mod rpc;
+pub(crate) mod rpc_client;
+pub(crate) mod rpc_handlers;

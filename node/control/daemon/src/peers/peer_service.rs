@@ -1,0 +1,136 @@
+//! Dispatches calls and streams from peers to the daemon's components.
+
+use std::{
+    net::SocketAddr,
+    sync::{Arc, OnceLock},
+};
+
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use pollux_link::{AllowedRoles, LinkService, RecvStream, RpcFault, SendStream, TrafficClass, VerifiedPeer};
+use pollux_replication::sample;
+use pollux_state::id::NodeId;
+use pollux_vm::message::{ControlStreamHeader, PageStreamHeader, ProbeStreamHeader};
+use pollux_wire::{
+    fault,
+    join::{JoinReply, JoinRequest},
+    limits::SizeLimit,
+    method::{CONSENSUS, CONSOLE, FORWARD, FORWARD_FOR, REPLICA, SCREEN, VM_CONTROL, VM_PAGES, VM_PROBE},
+    record,
+};
+
+use crate::{
+    daemon::Daemon,
+    nodes::{admission, clock_skew},
+    peers::rpc_handlers,
+    vms::{console, screen},
+};
+
+/// The service of a daemon. The endpoint is bound before the rest of the daemon exists; until then, peers are told to
+/// try again.
+#[derive(Default)]
+pub(crate) struct PeerService {
+    daemon: OnceLock<Arc<Daemon>>,
+}
+
+impl PeerService {
+    pub(crate) fn open(&self, daemon: Arc<Daemon>) {
+        // Only the daemon's start opens it.
+        let _ = self.daemon.set(daemon);
+    }
+
+    fn daemon(&self) -> Result<&Arc<Daemon>, RpcFault> {
+        self.daemon.get().ok_or_else(|| RpcFault::new(fault::BUSY, "the daemon is starting; try again"))
+    }
+}
+
+impl LinkService for PeerService {
+    fn allowed(&self, method: u16) -> AllowedRoles {
+        match method {
+            FORWARD => AllowedRoles::All,
+            FORWARD_FOR => AllowedRoles::Members,
+            method if CONSENSUS.contains(&method) => AllowedRoles::All,
+            _ => AllowedRoles::None,
+        }
+    }
+
+    fn allowed_session(&self, kind: u16) -> AllowedRoles {
+        match kind {
+            // A witness runs no VMs.
+            VM_CONTROL | VM_PAGES | VM_PROBE | CONSOLE | SCREEN | REPLICA => AllowedRoles::Members,
+            _ => AllowedRoles::None,
+        }
+    }
+
+    fn admits(&self, node: NodeId) -> bool {
+        self.daemon.get().is_none_or(|daemon| daemon.consensus.admits(node))
+    }
+
+    fn call(
+        &self,
+        peer: VerifiedPeer,
+        _class: TrafficClass,
+        method: u16,
+        body: Bytes,
+    ) -> BoxFuture<'_, Result<Bytes, RpcFault>> {
+        Box::pin(async move {
+            let daemon = self.daemon()?;
+            match method {
+                FORWARD | FORWARD_FOR => rpc_handlers::handle_peer_rpc(daemon, peer.role, method, &body).await,
+                method => daemon.consensus.serve(peer, method, body).await,
+            }
+        })
+    }
+
+    fn session(
+        &self,
+        peer: VerifiedPeer,
+        kind: u16,
+        header: Bytes,
+        mut send: SendStream,
+        recv: RecvStream,
+    ) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            let Some(daemon) = self.daemon.get() else { return };
+            let (Some(vms), Some(volumes)) = (daemon.vms(), daemon.volumes()) else { return };
+            match kind {
+                REPLICA => volumes.session(peer, &header, send, recv).await,
+                CONSOLE => console::serve_peer(daemon.clone(), &header, recv, send).await,
+                SCREEN => screen::serve_peer(daemon.clone(), &header, recv, send).await,
+                VM_CONTROL => match record::decode::<ControlStreamHeader>(&header, SizeLimit::Control) {
+                    Ok(greeting) => vms.accept_control_stream(peer, greeting, send, recv).await,
+                    Err(error) => {
+                        tracing::warn!(peer = %peer.node, %error, "another daemon sent a malformed migration request")
+                    }
+                },
+                VM_PAGES => match record::decode::<PageStreamHeader>(&header, SizeLimit::Control) {
+                    Ok(greeting) => {
+                        // A page stream carries no replies. It ends in an orderly way, because a reset would also discard
+                        // the acceptance.
+                        let _ = send.finish();
+                        vms.accept_page_stream(peer, greeting, recv).await;
+                    }
+                    Err(error) => {
+                        tracing::warn!(peer = %peer.node, %error, "another daemon sent a malformed header of a memory stream")
+                    }
+                },
+                VM_PROBE => match record::decode::<ProbeStreamHeader>(&header, SizeLimit::Control) {
+                    Ok(greeting) => sample::serve_probe(greeting, send, recv).await,
+                    Err(error) => {
+                        tracing::warn!(peer = %peer.node, %error, "another daemon sent a malformed request for a bandwidth probe")
+                    }
+                },
+                _ => {}
+            }
+        })
+    }
+
+    fn join(&self, from: SocketAddr, request: JoinRequest) -> BoxFuture<'_, Result<JoinReply, RpcFault>> {
+        Box::pin(async move {
+            let daemon = self.daemon()?;
+            tracing::info!(%from, name = request.name, "a node asks to join");
+            let at = clock_skew::token_issuer_time(daemon, &request.secret).await;
+            admission::admit(daemon, at, request).await
+        })
+    }
+}

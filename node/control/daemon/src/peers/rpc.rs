@@ -1,0 +1,284 @@
+//! The RPCs between daemons, and their response types. They are encoded as records and JSON, so that either daemon may
+//! be newer.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+};
+
+use pollux_agent::NetworkReachability;
+use pollux_api::{ApiError, FaultView, FaultWay, FaultyStorage, Obstacle, RejectionCounts, VerificationView};
+use pollux_pools::{ComparisonSummary, PoolUsage};
+use pollux_replication::forecast::EpochForecast;
+use pollux_state::{
+    chaos::FaultKind,
+    id::{NodeId, OpId, PoolId, ReplicaId, VmId, VolumeId},
+    vm::{Device, VmSpec},
+};
+use pollux_vm::convergence::MigrationSample;
+use pollux_wire::fault::RemoteError;
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
+
+/// Default RPC timeout in milliseconds. A user is waiting.
+const RPC_MS_MAX: u64 = 1_000;
+/// Timeout for checking whether a node could run a VM, which queries QEMU, in milliseconds.
+const CHECK_MS_MAX: u64 = 5_000;
+/// Timeout for a sample, in milliseconds: more than the sum of the source's own timeouts.
+const SAMPLE_MS_MAX: u64 = 12_000;
+/// Timeout for adding a pool, which is inspected and committed, in milliseconds.
+const ADD_POOL_MS_MAX: u64 = 30_000;
+/// Time for a snapshot, in milliseconds: it freezes the guest's file systems, and other nodes copy their replicas.
+const SNAPSHOT_MS_MAX: u64 = 9_000 + pollux_api::CLONE_MS_MAX;
+/// Time for a guest's disk to grow, in milliseconds.
+const GROW_MS_MAX: u64 = 9_000;
+/// Time for a node to pin a replica, in milliseconds. The guest is paused meanwhile.
+const PIN_MS_MAX: u64 = 2_000;
+/// Hotplug timeout in milliseconds: the guest must release the device, its last writes must be durable, and the
+/// secondary must follow.
+const PLUG_MS_MAX: u64 = 25_000;
+
+/// Timeout for injecting a fault, which must be committed first, in milliseconds.
+const INJECT_MS_MAX: u64 = 9_000;
+
+/// Whether an RPC may be retried if its outcome is unknown.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum RetryPolicy {
+    /// It is idempotent.
+    Again,
+    /// A retry could execute it twice.
+    Never,
+}
+
+/// An RPC with its response type.
+pub(crate) trait Rpc {
+    type Response: Serialize + DeserializeOwned;
+    /// Converts to the wire form.
+    fn into_request(self) -> Question;
+}
+
+macro_rules! questions {
+    ($($(#[$what:meta])* $name:ident $(($($part:ident: $type:ty),+))? -> $answer:ty, $ms_max:ident, $repeat:ident;)*) => {
+        #[derive(Debug, Serialize, Deserialize)]
+        pub(crate) enum Question { $($(#[$what])* $name $(($($type),+))?,)* }
+
+        impl Question {
+            /// Its timeout in milliseconds, and its retry policy.
+            pub(crate) fn terms(&self) -> (u64, RetryPolicy) {
+                match self { $(Self::$name { .. } => ($ms_max, RetryPolicy::$repeat),)* }
+            }
+        }
+
+        /// One request type per RPC.
+        pub(crate) mod ask {
+            use super::*;
+
+            $($(#[$what])* pub(crate) struct $name $(($(pub(crate) $type),+))?;)*
+        }
+
+        $(impl Rpc for ask::$name {
+            type Response = $answer;
+
+            fn into_request(self) -> Question {
+                let Self $(($($part),+))? = self;
+                Question::$name $(($($part),+))?
+            }
+        })*
+    };
+}
+
+questions! {
+    /// The runtime status of a VM.
+    Doing(vm: VmId) -> Doing, RPC_MS_MAX, Again;
+    /// Console output from an offset on, with its actual start offset. The response is binary, so it is a record.
+    Log(vm: VmId, from: u64) -> (u64, Vec<u8>), RPC_MS_MAX, Again;
+    /// Counts of rejected requests.
+    Refused -> RejectionCounts, RPC_MS_MAX, Again;
+    /// Blockers for running such a VM now.
+    CanRun(spec: VmSpec) -> Vec<Obstacle>, CHECK_MS_MAX, Again;
+    /// Samples a VM and the link to `to`, for a migration forecast.
+    Sample(vm: VmId, to: NodeId) -> Result<MigrationSample, RemoteError>, SAMPLE_MS_MAX, Again;
+    /// Capacity and usage of the node's pools.
+    Pools -> Vec<PoolUsage>, RPC_MS_MAX, Again;
+    /// The state of a volume that the node uses.
+    Volume(volume: VolumeId) -> Option<LiveVolume>, RPC_MS_MAX, Again;
+    /// Adds a directory as a pool, under the proposal ID `op`. Returns the pool and the log index of the change.
+    AddPool(op: OpId, name: String, path: String) -> Result<(PoolId, u64), ApiError>, ADD_POOL_MS_MAX, Again;
+    /// Starts verification `op` of a volume's replicas, optionally repairing differences.
+    Verify(op: OpId, volume: VolumeId, repair: bool) -> Result<VerificationView, ApiError>, RPC_MS_MAX, Again;
+    /// The progress of a verification.
+    Verification(op: OpId) -> Option<VerificationView>, RPC_MS_MAX, Again;
+    /// The results of the node's replica comparisons.
+    Compared -> Vec<(VolumeId, ComparisonSummary)>, RPC_MS_MAX, Again;
+    /// The node's guests that are stalled, or have unsaved firmware variables or disconnected NICs, with the reasons.
+    Troubles -> Troubles, RPC_MS_MAX, Again;
+    /// Estimates a VM's lockstep overhead with the given secondary.
+    Rehearse(vm: VmId, with: NodeId) -> Result<EpochForecast, RemoteError>, SAMPLE_MS_MAX, Again;
+    /// Fails a VM over to its secondary, by killing its process or by a planned handover.
+    FailOver(vm: VmId, hard: bool) -> Result<(), RemoteError>, RPC_MS_MAX, Never;
+    /// Starts comparing the secondary's copy with the guest.
+    Compare(vm: VmId) -> Result<(), RemoteError>, RPC_MS_MAX, Again;
+    /// Whether such a VM could reach the external network.
+    Reach(spec: VmSpec) -> NetworkReachability, RPC_MS_MAX, Again;
+    /// Sends the cluster's CA key to the given node.
+    GiveKey(to: NodeId) -> Result<(), RemoteError>, CHECK_MS_MAX, Again;
+    /// Stores the CA key.
+    TakeKey(key: CaKey) -> Result<(), RemoteError>, RPC_MS_MAX, Again;
+    /// Creates the certificate of the HTTPS CA.
+    WebAuthority -> Result<Vec<u8>, RemoteError>, RPC_MS_MAX, Again;
+    /// Signs a node's HTTPS certificate.
+    SignPort(request: pollux_auth::HttpsSigningRequest) -> Result<Vec<u8>, RemoteError>, RPC_MS_MAX, Again;
+    /// The address of the HTTPS API, or why it is closed.
+    Port -> Result<std::net::SocketAddr, RemoteError>, RPC_MS_MAX, Again;
+    /// The latest usage of the host and its guests.
+    Usage -> Option<crate::monitoring::usage_history::UsageInterval>, RPC_MS_MAX, Again;
+    /// The last hour of usage of a guest, or else of the host.
+    Past(vm: Option<VmId>) -> Vec<pollux_api::Usage>, RPC_MS_MAX, Again;
+    /// Snapshots the disks of a running VM.
+    Snapshot(taking: SnapshotRequest) -> Result<SnapshotOutcome, ApiError>, SNAPSHOT_MS_MAX, Never;
+    /// Notifies a guest that its volume has grown.
+    Grow(vm: VmId, volume: VolumeId) -> Result<(), RemoteError>, GROW_MS_MAX, Again;
+    /// Preserve the current content of this replica for the snapshot of that moment.
+    Pin(volume: VolumeId, replica: ReplicaId, moment: u64) -> Result<(), RemoteError>, PIN_MS_MAX, Again;
+    /// Hotplugs a device or, if `false`, unplugs it. Returns the log index of the change.
+    Plug(vm: VmId, device: Device, comes: bool) -> Result<u64, ApiError>, PLUG_MS_MAX, Never;
+    /// Ejects an ISO even if the guest has locked the tray. Returns the log index of the change.
+    Eject(vm: VmId, disc: Device) -> Result<u64, ApiError>, PLUG_MS_MAX, Never;
+    /// Whether the node has retained memory of this VM and, if so, can reach its owner.
+    Remnant(vm: VmId) -> Option<bool>, RPC_MS_MAX, Again;
+    /// Injects a fault if it commits. Responds just before it takes effect.
+    Inject(order: FaultRequest) -> Result<FaultView, ApiError>, INJECT_MS_MAX, Never;
+    /// Checks whether a fault could be injected.
+    CanBreak(order: FaultRequest) -> Result<(), ApiError>, RPC_MS_MAX, Again;
+}
+
+/// A hotplug operation.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum HotplugAction {
+    Add,
+    /// The guest releases the device.
+    Remove,
+    /// Without asking the guest; only for ISOs.
+    ForceEject,
+}
+
+/// A VM's runtime status on a node. It embeds the API's JSON types, so that both change together.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub(crate) struct Doing {
+    pub(crate) runtime: Option<pollux_api::Runtime>,
+    pub(crate) progress: Option<pollux_api::ProgressView>,
+    /// Why the guest is stalled although it may run.
+    pub(crate) trouble: Option<String>,
+    /// The reason why its firmware's variables are not saved.
+    pub(crate) unsaved: Option<String>,
+    /// Why its NICs are disconnected.
+    pub(crate) cut_off: Option<String>,
+    /// Its addresses, if the guest agent reports them.
+    #[serde(default)]
+    pub(crate) addresses: Option<Vec<String>>,
+    /// When the guest agent stopped responding.
+    #[serde(default)]
+    pub(crate) agent_silent_since: Option<u64>,
+    /// The number of omitted addresses.
+    #[serde(default)]
+    pub(crate) more_addresses: u64,
+    /// The progress of comparing its secondary's copy.
+    #[serde(default)]
+    pub(crate) comparison: Option<pollux_api::ComparisonView>,
+    /// It has lost its secondary, and that is not committed yet.
+    #[serde(default)]
+    pub(crate) output_held: bool,
+    /// Its lockstep overhead.
+    #[serde(default)]
+    pub(crate) cost: Option<pollux_api::LockstepCost>,
+}
+
+/// Problems of a node's guests, by VM.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub(crate) struct Troubles {
+    /// Paused by a disk error.
+    pub(crate) waits: BTreeMap<VmId, String>,
+    /// Their firmware's variables are not saved.
+    pub(crate) unsaved: BTreeMap<VmId, String>,
+    /// Their NICs are disconnected.
+    #[serde(default)]
+    pub(crate) cut_off: BTreeMap<VmId, String>,
+    /// Stalled by lockstep, now or repeatedly.
+    #[serde(default)]
+    pub(crate) stalled: BTreeMap<VmId, String>,
+    /// The node's clock, in milliseconds since 1970.
+    #[serde(default)]
+    pub(crate) clock: Option<u64>,
+}
+
+/// The key in transit. `Debug` hides it, so that it is never printed by mistake.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct CaKey(pub(crate) String);
+
+impl fmt::Debug for CaKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("CaKey(..)")
+    }
+}
+
+/// A fault to inject into a node.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct FaultRequest {
+    /// The permission that the caller has seen.
+    pub(crate) permission: OpId,
+    pub(crate) kind: FaultKind,
+    pub(crate) ms: u64,
+    /// The VM that is to be killed.
+    #[serde(default)]
+    pub(crate) vm: Option<VmId>,
+    /// Peers affected by a network fault; empty: all.
+    pub(crate) peers: BTreeSet<NodeId>,
+    pub(crate) way: FaultWay,
+    pub(crate) delay_ms: u32,
+    pub(crate) loss_percent: u8,
+    pub(crate) storage: FaultyStorage,
+    pub(crate) ahead_ms: i64,
+    pub(crate) restarted_by_caller: bool,
+}
+
+/// The volumes to snapshot.
+#[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub(crate) struct SnapshotRequest {
+    pub(crate) vm: Option<VmId>,
+    pub(crate) volumes: Vec<VolumeId>,
+    pub(crate) label: String,
+    /// Pools whose replicas can be copied.
+    pub(crate) pools: BTreeSet<PoolId>,
+}
+
+/// How a snapshot was taken.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub(crate) struct SnapshotOutcome {
+    pub(crate) frozen: bool,
+    pub(crate) pause_ms: u64,
+    /// The log index of the change.
+    pub(crate) index: u64,
+}
+
+/// The state of a volume in use. Travels between daemons as JSON, so that either may be newer.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct LiveVolume {
+    /// Its replicas.
+    pub(crate) replicas: Vec<LiveReplica>,
+    /// Number of in-flight requests.
+    pub(crate) open: u64,
+    /// The reason why the last request failed, until one succeeds.
+    pub(crate) trouble: Option<String>,
+}
+
+/// The state of a replica, as seen by the node that uses the volume.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct LiveReplica {
+    pub(crate) id: u64,
+    pub(crate) sound: bool,
+    pub(crate) reached: bool,
+    pub(crate) lacks: u64,
+    pub(crate) copied: u64,
+    pub(crate) why: Option<String>,
+}

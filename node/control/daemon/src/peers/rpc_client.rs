@@ -1,0 +1,265 @@
+//! Sends RPCs to other daemons on a user's behalf: only a VM's owner knows the state of its QEMU, and only a pool's
+//! node knows its contents.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use pollux_agent::NetworkReachability;
+use pollux_api::{ApiError, ErrorCode, FaultView, VerificationView};
+use pollux_http::caller;
+use pollux_link::{CallError, PeerAddress, TrafficClass};
+use pollux_replication::ConsoleLog;
+use pollux_state::{
+    id::{NodeId, PoolId, VmId, VolumeId},
+    level::UPLINK_CHECK_SINCE,
+    vm::{Device, VmSpec},
+};
+use pollux_wire::{
+    fault::RemoteError,
+    limits::SizeLimit,
+    method::{FORWARD, FORWARD_FOR},
+    record,
+};
+use tokio::time::Instant;
+
+use crate::{
+    daemon::Daemon,
+    peers::rpc::{FaultRequest, HotplugAction, Question, RetryPolicy, Rpc, SnapshotOutcome, SnapshotRequest, ask},
+};
+
+/// The failure of an RPC to the node that runs a VM.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum RpcError {
+    #[error("the node that runs the VM does not respond")]
+    NoResponse,
+    #[error(transparent)]
+    Transport(#[from] RpcTransportError),
+    #[error(transparent)]
+    Decode(#[from] serde_json::Error),
+    #[error(transparent)]
+    Remote(#[from] RemoteError),
+}
+
+/// Queries `node`, which may be this one; `None` if it does not respond in time.
+pub(crate) async fn query<Q: Rpc>(daemon: &Daemon, node: NodeId, request: Q) -> Option<Q::Response> {
+    serde_json::from_slice(&try_send(daemon, node, request.into_request()).await?).ok()
+}
+
+/// Sends a fallible query to the node that runs a VM.
+pub(crate) async fn query_owner<T, Q: Rpc<Response = Result<T, RemoteError>>>(
+    daemon: &Daemon,
+    node: NodeId,
+    request: Q,
+) -> Result<T, RpcError> {
+    Ok(query(daemon, node, request).await.ok_or(RpcError::NoResponse)??)
+}
+
+/// Fetches a guest's console output from `node`, starting at offset `from`.
+pub(crate) async fn console_log(daemon: &Daemon, node: NodeId, vm: VmId, from: u64) -> Option<ConsoleLog> {
+    let body = try_send(daemon, node, ask::Log(vm, from).into_request()).await?;
+    let (start, bytes): <ask::Log as Rpc>::Response = record::decode(&body, SizeLimit::Control).ok()?;
+    // Reject a response whose end offset overflows.
+    start.checked_add(bytes.len() as u64)?;
+    Some(ConsoleLog { start, bytes })
+}
+
+/// Asks `node` whether such a VM could reach the external network. A node that cannot tell reports no problems.
+pub(crate) async fn check_uplinks(daemon: &Daemon, node: NodeId, spec: &VmSpec) -> NetworkReachability {
+    if spec.nics.is_empty() || daemon.applied().level < UPLINK_CHECK_SINCE {
+        return NetworkReachability::default();
+    }
+    query(daemon, node, ask::Reach(spec.clone())).await.unwrap_or_default()
+}
+
+/// Sends `node` a command concerning a lockstep VM.
+pub(crate) async fn command<Q: Rpc<Response = Result<(), RemoteError>>>(
+    daemon: &Daemon,
+    node: NodeId,
+    request: Q,
+    what: &str,
+) -> Result<(), ApiError> {
+    let hints = RpcErrorHints {
+        what,
+        if_unreachable: "if that node is dead, the secondary takes over automatically; see `pollux vm list`",
+        if_no_response: "see `pollux vm list` for the current state",
+    };
+    let result = execute(daemon, node, request, hints).await?;
+    result.map_err(|RemoteError(reason)| {
+        ApiError::new(ErrorCode::FailedPrecondition, reason)
+            .node(daemon.name_of(node))
+            .todo("nothing was done; see the state of the protection with `pollux vm show`")
+    })
+}
+
+/// Texts for the error shown if a command gets no response.
+struct RpcErrorHints<'a> {
+    /// The action, completing "was asked to".
+    what: &'a str,
+    /// The remedy if the node was not reached.
+    if_unreachable: &'a str,
+    /// The remedy if it did not respond.
+    if_no_response: &'a str,
+}
+
+/// Runs a command on `node` and returns its response.
+async fn execute<Q: Rpc>(
+    daemon: &Daemon,
+    node: NodeId,
+    request: Q,
+    RpcErrorHints { what, if_unreachable, if_no_response }: RpcErrorHints<'_>,
+) -> Result<Q::Response, ApiError> {
+    let node_name = daemon.name_of(node);
+    let response = send(daemon, node, request.into_request()).await.map_err(|failure| match failure {
+        RpcTransportError::NotSent(reason) => {
+            ApiError::new(ErrorCode::NodeUnreachable, format!("the daemon of {node_name} cannot be reached: {reason}"))
+                .node(&node_name)
+                .todo(if_unreachable)
+        }
+        RpcTransportError::Unknown(reason) => {
+            ApiError::unknown(format!("{node_name} was asked to {what}, but did not respond: {reason}"))
+                .node(&node_name)
+                .todo(if_no_response)
+        }
+    })?;
+    serde_json::from_slice(&response)
+        .map_err(|error| ApiError::internal(format!("{node_name} sent a malformed response: {error}")).node(&node_name))
+}
+
+/// Adds a directory of `node` as a pool. Returns the pool and the log index of the change.
+pub(crate) async fn add_pool(
+    daemon: &Daemon,
+    node: NodeId,
+    name: String,
+    path: String,
+) -> Result<(PoolId, u64), ApiError> {
+    let hints = RpcErrorHints {
+        what: &format!("add pool {}:{name}", daemon.name_of(node)),
+        if_unreachable: "a pool can only be added by its own node; check with `pollux node list` that the node is alive",
+        if_no_response: "check with `pollux pool list` whether the pool exists; repeating the request does no harm",
+    };
+    execute(daemon, node, ask::AddPool(daemon.minter().next_id(), name, path), hints).await?
+}
+
+/// Has `node` compare the replicas of a volume.
+pub(crate) async fn verify(
+    daemon: &Daemon,
+    node: NodeId,
+    volume: VolumeId,
+    repair: bool,
+) -> Result<VerificationView, ApiError> {
+    let hints = RpcErrorHints {
+        what: "compare the replicas",
+        if_unreachable: "only the node that writes to a volume can compare its replicas; check with `pollux node list` that it is alive",
+        if_no_response: "repeat the request; it is refused if the comparison is already running",
+    };
+    execute(daemon, node, ask::Verify(daemon.minter().next_id(), volume, repair), hints).await?
+}
+
+/// Has `node` notify a guest that its volume has grown.
+pub(crate) async fn grow(daemon: &Daemon, node: NodeId, vm: VmId, volume: VolumeId) -> Result<(), RpcError> {
+    let response = send(daemon, node, ask::Grow(vm, volume).into_request()).await?;
+    Ok(serde_json::from_slice::<<ask::Grow as Rpc>::Response>(&response)??)
+}
+
+/// Hotplugs or unplugs a device of a VM on `node`. Returns the log index of the change.
+pub(crate) async fn hotplug(
+    daemon: &Daemon,
+    node: NodeId,
+    vm: VmId,
+    device: Device,
+    action: HotplugAction,
+) -> Result<u64, ApiError> {
+    let hints = RpcErrorHints {
+        what: if action == HotplugAction::Add { "plug it in" } else { "unplug it" },
+        if_unreachable: "the VM runs there; check with `pollux node list` that the node is alive",
+        if_no_response: "see `pollux vm show` for what the VM has now",
+    };
+    match action {
+        HotplugAction::Add | HotplugAction::Remove => {
+            execute(daemon, node, ask::Plug(vm, device, action == HotplugAction::Add), hints).await?
+        }
+        HotplugAction::ForceEject => execute(daemon, node, ask::Eject(vm, device), hints).await?,
+    }
+}
+
+/// Has `node` take a snapshot of the disks of a VM that it runs.
+pub(crate) async fn take_snapshot(
+    daemon: &Daemon,
+    node: NodeId,
+    request: SnapshotRequest,
+) -> Result<SnapshotOutcome, ApiError> {
+    let hints = RpcErrorHints {
+        what: "take the snapshot",
+        if_unreachable: "the VM runs there; check with `pollux node list` that the node is alive",
+        if_no_response: "see `pollux snapshot list`; delete a snapshot that is not usable",
+    };
+    execute(daemon, node, ask::Snapshot(request), hints).await?
+}
+
+/// Injects a fault into `node`. Its response is authoritative: if it is the leader, others learn of the fault only
+/// after an election.
+pub(crate) async fn inject(daemon: &Daemon, node: NodeId, fault: FaultRequest) -> Result<FaultView, ApiError> {
+    let hints = RpcErrorHints {
+        what: "inject a fault",
+        if_unreachable: "nothing was done; check with `pollux node list` that the node is alive",
+        if_no_response: "check with `pollux chaos list` whether the fault has begun; it expires automatically",
+    };
+    execute(daemon, node, ask::Inject(fault), hints).await?
+}
+
+/// An RPC got no response.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum RpcTransportError {
+    /// The request was certainly not executed.
+    #[error("{0}")]
+    NotSent(String),
+    /// The request may have been executed.
+    #[error("{0}")]
+    Unknown(String),
+}
+
+/// Sends a read-only RPC, and only logs a failure.
+async fn try_send(daemon: &Daemon, node: NodeId, request: Question) -> Option<Bytes> {
+    let log_failure = |error: RpcTransportError| tracing::debug!(%node, %error, "a daemon did not respond");
+    send(daemon, node, request).await.map_err(log_failure).ok()
+}
+
+/// Sends an RPC over the link, or handles it locally if `node` is this one.
+async fn send(daemon: &Daemon, node: NodeId, request: Question) -> Result<Bytes, RpcTransportError> {
+    let (ms_max, repeat) = request.terms();
+    let deadline = Duration::from_millis(ms_max);
+    if node == daemon.identity.node() {
+        let handled = tokio::time::timeout(deadline, (daemon.rpc_handler)(daemon, request)).await;
+        let response = handled.map_err(|_| RpcTransportError::Unknown("timed out".to_owned()))?;
+        response.map_err(|RemoteError(reason)| RpcTransportError::Unknown(reason))
+    } else {
+        let address = daemon.applied().nodes.get(&node).map(|node| node.address);
+        let address = address.ok_or_else(|| RpcTransportError::NotSent(format!("{node} is not in the cluster")))?;
+        let to = PeerAddress { node, address };
+        // Users exist only if all daemons support `FORWARD_FOR`.
+        let (method, body) = match caller::current() {
+            None => (FORWARD, record::encode(&request, SizeLimit::Control)),
+            Some(user) => (FORWARD_FOR, record::encode(&(user, request), SizeLimit::Control)),
+        };
+        let body = body.map_err(|error| RpcTransportError::NotSent(error.to_string()))?;
+        let (body, until) = (Bytes::from(body), Instant::now() + deadline);
+        let call = || {
+            let left = until.saturating_duration_since(Instant::now());
+            daemon.endpoint.call(&to, TrafficClass::Bulk, method, body.clone(), left)
+        };
+        // The first attempt may use a stale connection to a daemon that has restarted.
+        let result = match call().await {
+            Err(CallError::NotSent { .. }) if Instant::now() < until => call().await,
+            Err(CallError::Unknown { .. }) if Instant::now() < until && repeat == RetryPolicy::Again => call().await,
+            result => result,
+        };
+        result.map_err(|error| {
+            let reason = daemon.applied().resolve_ids(&error.to_string());
+            if error.is_definitely_not_executed() {
+                RpcTransportError::NotSent(reason)
+            } else {
+                RpcTransportError::Unknown(reason)
+            }
+        })
+    }
+}

@@ -1,0 +1,258 @@
+//! Handlers for the RPCs in [`Question`], whether from a peer or from this daemon.
+
+use std::{collections::BTreeMap, sync::PoisonError, time::Duration};
+
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use pollux_agent::{NetworkReachability, VmError};
+use pollux_api::UserView;
+use pollux_http::caller;
+use pollux_link::{PeerAddress, PeerRole, RpcFault};
+use pollux_pools::NodeStorage;
+use pollux_raft::ReadError;
+use pollux_replication::{ConsoleLog, forecast::EpochForecast};
+use pollux_state::id::{NodeId, VmId, VolumeId};
+use pollux_vm::convergence::MigrationSample;
+use pollux_wire::{
+    fault::{self, RemoteError},
+    limits::SizeLimit,
+    method::FORWARD_FOR,
+    record,
+};
+
+use crate::{
+    access::https_ca,
+    chaos,
+    daemon::Daemon,
+    nodes::ca_key,
+    peers::rpc::{Doing, HotplugAction, Question, Rpc, Troubles, ask},
+    snapshots, storage, views,
+    vms::{hotplug, retained_memory},
+};
+
+/// Timeout of a linearizable read, in milliseconds.
+const READ_TIMEOUT_MS: u64 = 3_000;
+
+/// Number of a guest's addresses that are shown; the others are counted.
+const ADDRESSES_MAX: usize = 16;
+
+const OUTPUT_HELD: &str = "it has lost its secondary, and its output is held until a quorum lets it run alone";
+
+/// The failure of an RPC on the node that handles it.
+#[derive(Debug, thiserror::Error)]
+enum HandlerError {
+    #[error("the daemon is starting")]
+    Starting,
+    #[error("{0} is not in the cluster")]
+    UnknownNode(NodeId),
+    #[error("its node cannot confirm the new size: {0}")]
+    SizeUnconfirmed(#[source] ReadError),
+    #[error(transparent)]
+    Vm(#[from] VmError),
+}
+
+/// Handles an RPC from a peer whose certificate has `role`.
+pub(crate) async fn handle_peer_rpc(
+    daemon: &Daemon,
+    role: PeerRole,
+    method: u16,
+    body: &[u8],
+) -> Result<Bytes, RpcFault> {
+    let read = match method {
+        FORWARD_FOR => {
+            record::decode::<(UserView, Question)>(body, SizeLimit::Control).map(|(user, it)| (Some(user), it))
+        }
+        _ => record::decode(body, SizeLimit::Control).map(|rpc| (None, rpc)),
+    };
+    let (user, rpc) = read.map_err(|error| RpcFault { code: fault::MALFORMED, text: error.to_string() })?;
+    // A witness that is the leader queries hosts about VMs, but must not access the CA key.
+    if role != PeerRole::Member && matches!(rpc, Question::GiveKey(_) | Question::TakeKey(_) | Question::SignPort(_)) {
+        return Err(RpcFault::new(fault::ROLE, "only members may ask for the cluster's CA key"));
+    }
+    caller::run_as(user, handle_rpc(daemon, rpc))
+        .await
+        .map_err(|RemoteError(text)| RpcFault { code: fault::INTERNAL, text })
+}
+
+/// Handles an RPC without checking the caller.
+pub(crate) fn handle_rpc(daemon: &Daemon, rpc: Question) -> BoxFuture<'_, Result<Bytes, RemoteError>> {
+    Box::pin(dispatch(daemon, rpc))
+}
+
+async fn dispatch(daemon: &Daemon, rpc: Question) -> Result<Bytes, RemoteError> {
+    let response = match rpc {
+        Question::Doing(vm) => json::<ask::Doing>(&local_vm_status(daemon, vm)),
+        Question::Log(vm, from) => {
+            let ConsoleLog { start, bytes } = daemon.vms().and_then(|vms| vms.log(vm)).unwrap_or_default().since(from);
+            for_peer(record::encode(&(start, bytes), SizeLimit::Control))
+        }
+        Question::Refused => {
+            let refused = daemon.endpoint.counters().refusals();
+            json::<ask::Refused>(&refused.map(|(what, times)| (what.to_owned(), times)).collect())
+        }
+        Question::CanRun(spec) => json::<ask::CanRun>(&daemon.host.blockers(&spec).await),
+        Question::Sample(vm, to) => json::<ask::Sample>(&for_peer(handle_sample(daemon, vm, to).await)),
+        Question::Pools => json::<ask::Pools>(&storage::local_usage(daemon).await),
+        Question::Volume(volume) => json::<ask::Volume>(&storage::live_here(daemon, volume)),
+        Question::AddPool(op, name, path) => {
+            json::<ask::AddPool>(&storage::add_pool_here(daemon, op, name, path).await)
+        }
+        Question::Verify(op, volume, repair) => json::<ask::Verify>(&storage::verify_here(daemon, op, volume, repair)),
+        Question::Verification(op) => json::<ask::Verification>(&storage::verification_here(daemon, op)),
+        Question::Compared => {
+            json::<ask::Compared>(&daemon.volumes().map(NodeStorage::comparison_results).unwrap_or_default())
+        }
+        Question::Troubles => json::<ask::Troubles>(&local_problems(daemon)),
+        Question::Rehearse(vm, to) => json::<ask::Rehearse>(&for_peer(handle_lockstep_forecast(daemon, vm, to).await)),
+        Question::FailOver(vm, hard) => json::<ask::FailOver>(&for_peer(handle_failover(daemon, vm, hard).await)),
+        Question::Reach(spec) => json::<ask::Reach>(&NetworkReachability::check(&spec).await),
+        Question::Compare(vm) => json::<ask::Compare>(&for_peer(handle_compare(daemon, vm).await)),
+        Question::GiveKey(to) => json::<ask::GiveKey>(&for_peer(Box::pin(ca_key::send_key(daemon, to)).await)),
+        Question::Grow(vm, volume) => json::<ask::Grow>(&for_peer(handle_grow(daemon, vm, volume).await)),
+        Question::Plug(vm, device, add) => {
+            let action = if add { HotplugAction::Add } else { HotplugAction::Remove };
+            json::<ask::Plug>(&hotplug::hotplug_local(daemon, vm, device, action).await)
+        }
+        Question::Eject(vm, iso) => {
+            json::<ask::Eject>(&hotplug::hotplug_local(daemon, vm, iso, HotplugAction::ForceEject).await)
+        }
+        Question::Pin(volume, replica, moment) => {
+            let pinned = for_peer(daemon.volumes().ok_or(HandlerError::Starting))?.pin(volume, replica, moment).await;
+            json::<ask::Pin>(&for_peer(pinned))
+        }
+        Question::Snapshot(taking) => json::<ask::Snapshot>(&snapshots::take(daemon, taking).await),
+        Question::Remnant(vm) => json::<ask::Remnant>(&Box::pin(retained_memory::local_status(daemon, vm)).await),
+        Question::Inject(order) => json::<ask::Inject>(&chaos::inject_local(daemon, order).await),
+        Question::CanBreak(order) => json::<ask::CanBreak>(&chaos::can_break(daemon, &order).await),
+        Question::WebAuthority => json::<ask::WebAuthority>(&for_peer(https_ca::local_certificate(daemon))),
+        Question::SignPort(request) => json::<ask::SignPort>(&for_peer(https_ca::sign_local(daemon, &request))),
+        Question::Port => json::<ask::Port>(&daemon.port.lock().unwrap_or_else(PoisonError::into_inner)),
+        Question::Usage => {
+            json::<ask::Usage>(&daemon.usage_history.lock().unwrap_or_else(PoisonError::into_inner).latest())
+        }
+        Question::Past(vm) => {
+            json::<ask::Past>(&daemon.usage_history.lock().unwrap_or_else(PoisonError::into_inner).series(vm))
+        }
+        Question::TakeKey(key) => json::<ask::TakeKey>(&for_peer(ca_key::store_key(daemon, &key))),
+    };
+    response.map(Bytes::from)
+}
+
+fn local_vm_status(daemon: &Daemon, vm: VmId) -> Doing {
+    let status = daemon.vms().and_then(|vms| vms.status(vm));
+    let progress = status.as_ref().and_then(|status| status.progress);
+    let trouble = disk_errors(daemon, vm);
+    let addresses = daemon.vms().and_then(|vms| vms.addresses(vm));
+    let output_held = is_output_held(daemon, vm);
+    Doing {
+        output_held,
+        runtime: Some(views::runtime(status.as_ref(), trouble.is_some())),
+        progress: progress.map(|(progress, since)| views::progress_view(&progress, since)),
+        trouble: trouble.or_else(|| output_held.then(|| OUTPUT_HELD.to_owned())),
+        unsaved: save_error(daemon, vm),
+        cut_off: nic_errors(daemon, vm),
+        more_addresses: addresses.as_ref().map_or(0, |all| all.len().saturating_sub(ADDRESSES_MAX) as u64),
+        addresses: addresses.map(|all| all.iter().take(ADDRESSES_MAX).map(ToString::to_string).collect()),
+        agent_silent_since: daemon.vms().and_then(|vms| vms.agent_unresponsive_since(vm)),
+        comparison: daemon.vms().and_then(|vms| vms.comparison(vm)).map(|compared| views::comparison_view(&compared)),
+        cost: daemon.vms().and_then(|vms| vms.cost(vm)).map(|cost| views::cost_view(&cost)),
+    }
+}
+
+fn local_problems(daemon: &Daemon) -> Troubles {
+    let state = daemon.applied();
+    let each = |reason: fn(&Daemon, VmId) -> Option<String>| -> BTreeMap<VmId, String> {
+        state.vms.keys().filter_map(|vm| Some((*vm, reason(daemon, *vm)?))).collect()
+    };
+    Troubles {
+        waits: each(disk_errors),
+        unsaved: each(save_error),
+        cut_off: each(nic_errors),
+        stalled: each(stall_reason),
+        clock: Some(daemon.wall.now()),
+    }
+}
+
+fn is_output_held(daemon: &Daemon, vm: VmId) -> bool {
+    daemon
+        .vms()
+        .and_then(|vms| vms.status(vm))
+        .is_some_and(|status| status.activity == pollux_vm::VmActivity::OutputHeld)
+}
+
+/// How lockstep stalls a local guest, if it does.
+fn stall_reason(daemon: &Daemon, vm: VmId) -> Option<String> {
+    if is_output_held(daemon, vm) {
+        return Some(OUTPUT_HELD.to_owned());
+    }
+    let cost = daemon.vms()?.cost(vm).filter(|cost| cost.stalls_repeatedly)?;
+    Some(format!("it stalls repeatedly, for up to {} ms", cost.stall_ms_max))
+}
+
+/// Why NICs of a local guest are disconnected, if any are.
+fn nic_errors(daemon: &Daemon, vm: VmId) -> Option<String> {
+    let nics = daemon.vms()?.disconnected_nics(vm).into_iter().map(|(mac, reason)| format!("{mac}: {reason}"));
+    nics.reduce(|all, one| format!("{all}; {one}"))
+}
+
+/// Why a local guest's firmware variables cannot be saved, if so.
+fn save_error(daemon: &Daemon, vm: VmId) -> Option<String> {
+    let (volume, reason) = daemon.vms()?.unsaved_firmware(vm)?;
+    Some(describe_volume_error(daemon, volume, &reason))
+}
+
+/// Formats a volume error with names instead of IDs.
+fn describe_volume_error(daemon: &Daemon, id: VolumeId, reason: &str) -> String {
+    let state = daemon.applied();
+    let volume = state.volumes.get(&id).map_or_else(|| id.to_string(), |it| format!("volume {}", it.name));
+    format!("{volume}: {}", state.resolve_ids(reason))
+}
+
+/// The disk errors that have paused a local guest, if any.
+pub(crate) fn disk_errors(daemon: &Daemon, vm: VmId) -> Option<String> {
+    let troubles = daemon
+        .vms()?
+        .stalled_volumes(vm)
+        .into_iter()
+        .map(|(volume, reason)| describe_volume_error(daemon, volume, &reason));
+    troubles.reduce(|all, one| format!("{all}; {one}"))
+}
+
+/// Samples a local guest's writes and the link to `to`, for a migration forecast.
+async fn handle_sample(daemon: &Daemon, vm: VmId, to: NodeId) -> Result<MigrationSample, HandlerError> {
+    Ok(daemon.vms().ok_or(HandlerError::Starting)?.sample(vm, &peer_address(daemon, to)?).await?)
+}
+
+/// Estimates the lockstep overhead of a local VM with `to` as its secondary.
+async fn handle_lockstep_forecast(daemon: &Daemon, vm: VmId, to: NodeId) -> Result<EpochForecast, HandlerError> {
+    Ok(daemon.vms().ok_or(HandlerError::Starting)?.forecast_lockstep(vm, &peer_address(daemon, to)?).await?)
+}
+
+async fn handle_failover(daemon: &Daemon, vm: VmId, hard: bool) -> Result<(), HandlerError> {
+    Ok(daemon.vms().ok_or(HandlerError::Starting)?.fail_over(vm, hard).await?)
+}
+
+async fn handle_grow(daemon: &Daemon, vm: VmId, volume: VolumeId) -> Result<(), HandlerError> {
+    // The caller has seen the new size committed, but this node may lag.
+    let current = daemon.consensus.linearizable(Duration::from_millis(READ_TIMEOUT_MS)).await;
+    current.map_err(HandlerError::SizeUnconfirmed)?;
+    Ok(daemon.vms().ok_or(HandlerError::Starting)?.grow_disk(vm, volume).await?)
+}
+
+async fn handle_compare(daemon: &Daemon, vm: VmId) -> Result<(), HandlerError> {
+    Ok(daemon.vms().ok_or(HandlerError::Starting)?.compare(vm).await?)
+}
+
+fn peer_address(daemon: &Daemon, node: NodeId) -> Result<PeerAddress, HandlerError> {
+    let address = daemon.applied().nodes.get(&node).map(|node| node.address);
+    Ok(PeerAddress { node, address: address.ok_or(HandlerError::UnknownNode(node))? })
+}
+
+fn json<Q: Rpc>(response: &Q::Response) -> Result<Vec<u8>, RemoteError> {
+    for_peer(serde_json::to_vec(response))
+}
+
+/// Unlike [`RemoteError::new`], this appends no causes to the message.
+fn for_peer<T>(result: Result<T, impl std::error::Error>) -> Result<T, RemoteError> {
+    result.map_err(|error| RemoteError(error.to_string()))
+}

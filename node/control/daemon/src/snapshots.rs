@@ -1,0 +1,437 @@
+//! API handlers for snapshots (docs/adr/0028).
+
+mod capture;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use pollux_api::{ApiError, CloneSnapshot, ClonedView, ErrorCode, SnapshotRef, SnapshotView, SnapshotVolume, Subjects};
+use pollux_http::{Backend as _, Snapshots, caller::with_caller};
+use pollux_state::{
+    ClusterState, Command, Outcome, VolumeCommand,
+    command::VolumeRollback,
+    hotplug_ports::HotplugPorts,
+    id::{NodeId, PoolId, ReplicaId, VmId, VolumeId},
+    level::{SERIALS_SINCE, SNAPSHOTS_SINCE},
+    vm::{DesiredState, Disk, DiskRole, Nic, Phase, Vm, VmSpec},
+    volume::{Snapshot, Volume},
+};
+
+use crate::{
+    api::{Api, reject_on_witness},
+    lookup::find_vm,
+    peers::{rpc::SnapshotRequest, rpc_client},
+    storage::{discard_volumes, find_volume, usage_on},
+    vms::clone_identity::{self, CloneIdentity},
+};
+
+use capture::{starting_error, wait_cloned};
+
+pub(crate) use capture::take;
+
+impl Snapshots for Api {
+    async fn snapshots(&self) -> Result<Vec<SnapshotView>, ApiError> {
+        Ok(views(&self.applied()))
+    }
+
+    async fn take_snapshot(&self, request: SnapshotRef) -> Result<SnapshotView, ApiError> {
+        // Without a quorum, holding a stopped VM's volumes would wait forever.
+        self.ensure_current().await?;
+        let state = self.applied();
+        if state.level < SNAPSHOTS_SINCE {
+            return Err(ApiError::new(
+                ErrorCode::UpgradeRequired,
+                "some nodes run an older version that does not support snapshots",
+            )
+            .todo("upgrade them first: `pollux cluster status` names them"));
+        }
+        let (vm, volumes) = resolve_target(&state, &request)?;
+        if let Ok(parts) = find_parts(&state, &request) {
+            check_finished(&request, &parts)?;
+        }
+        let pools = self.reflink_pools(&state, &volumes).await?;
+        let owner = vm.and_then(|vm| vm.phase.owner());
+        if owner.is_none() {
+            reject_on_witness(&self.0, "snapshot volumes that no running VM uses")?;
+        }
+        let (vm, volumes) = (vm.map(|vm| vm.id), volumes.iter().map(|volume| volume.id).collect());
+        let snapshot = SnapshotRequest { vm: owner.and(vm), volumes, label: request.name.clone(), pools };
+        let taken = match owner {
+            Some(owner) => rpc_client::take_snapshot(&self.0, owner.node, snapshot).await,
+            None => take(&self.0, snapshot).await,
+        };
+        let taken = taken.map_err(|error| {
+            let error = request.vm.iter().fold(error, ApiError::vm);
+            request.volume.iter().fold(error, ApiError::volume)
+        })?;
+        self.wait_applied(taken.index).await;
+        let mut view = view_of(&self.applied(), &request)?;
+        if owner.is_some() {
+            (view.frozen, view.pause_ms) = (Some(taken.frozen), Some(taken.pause_ms));
+        }
+        Ok(view)
+    }
+
+    async fn delete_snapshot(&self, request: SnapshotRef) -> Result<SnapshotView, ApiError> {
+        let state = self.state().await;
+        let view = view_of(&state, &request)?;
+        for volume in find_parts(&state, &request)? {
+            let (volume, expect) = (volume.id, volume.generation);
+            self.propose(VolumeCommand::DeleteVolume { volume, expect }.into()).await?;
+        }
+        Ok(view)
+    }
+
+    async fn roll_back(&self, request: SnapshotRef) -> Result<SnapshotView, ApiError> {
+        let state = self.state().await;
+        let (vm, volumes) = resolve_target(&state, &request)?;
+        if let Some(vm) =
+            vm.filter(|vm| vm.desired == DesiredState::Running || !matches!(vm.phase, Phase::Stopped { .. }))
+        {
+            let name = &vm.spec.name;
+            return Err(ApiError::new(
+                ErrorCode::InvalidVmState,
+                format!("VM {name} is running; its disks cannot be rolled back"),
+            )
+            .vm(name)
+            .todo(format!("run `pollux vm stop {name}` first")));
+        }
+        let parts = consistent_parts(&state, &request, &volumes)?;
+        let reflink = self.reflink_pools(&state, &parts).await?;
+        let back = |(volume, to): (&&Volume, &&Volume)| {
+            let (volume, expect, version) = (volume.id, volume.generation, volume.version);
+            VolumeRollback { volume, expect, version, to: to.id, sources: sources(to, &reflink) }
+        };
+        let volumes: Vec<VolumeRollback> = volumes.iter().zip(&parts).map(back).collect();
+        let ids: Vec<VolumeId> = volumes.iter().map(|it| it.volume).collect();
+        self.propose(Command::RollBack { volumes }).await?;
+        self.wait_volumes_ready(&ids).await?;
+        view_of(&self.applied(), &request)
+    }
+
+    async fn clone_snapshot(&self, request: CloneSnapshot) -> Result<ClonedView, ApiError> {
+        // It may take minutes, and a client that leaves must not leave half a clone.
+        let api = Self(self.0.clone());
+        let cloning = with_caller(Box::pin(async move { api.run_clone(request).await }));
+        let cloned = self.0.volumes().ok_or_else(starting_error)?.run_detached(cloning).await;
+        cloned.unwrap_or_else(|| Err(ApiError::unknown("the daemon is stopping").todo("see `pollux volume list`")))
+    }
+}
+
+impl Api {
+    async fn run_clone(&self, request: CloneSnapshot) -> Result<ClonedView, ApiError> {
+        let state = self.state().await;
+        let (user, volumes) = resolve_target(&state, &request.of)?;
+        // A volume is cloned alone, also while its VM runs.
+        let vm = user.filter(|_| request.of.vm.is_some());
+        let parts = consistent_parts(&state, &request.of, &volumes)?;
+        if let Some(vm) = vm
+            && state.vms.values().any(|other| other.spec.name == request.to)
+        {
+            return Err(ApiError::new(ErrorCode::AlreadyExists, format!("VM {} already exists", request.to))
+                .vm(&request.to)
+                .todo(format!("choose another name for the copy of {}", vm.spec.name)));
+        }
+        if vm.is_some_and(|vm| !clone_identity::seed_candidates(&state, &vm.spec).is_empty()) {
+            reject_on_witness(&self.0, "write to the clone's cloud-init disk")?;
+        }
+        let reflink = self.reflink_pools(&state, &parts).await?;
+        // The new volumes, keyed by their originals.
+        let mut created = BTreeMap::new();
+        let cloning = async {
+            let mut view = ClonedView { vm: None, volumes: Vec::new(), own_identity: false, left_out: Vec::new() };
+            for (of, part) in volumes.iter().zip(&parts) {
+                let name = vm.map_or_else(|| request.to.clone(), |vm| clone_name(&of.name, &vm.spec.name, &request.to));
+                let clone = VolumeCommand::CloneVolume {
+                    volume: part.id,
+                    name: name.clone(),
+                    sources: sources(part, &reflink),
+                };
+                let (_, Outcome::VolumeCreated(id)) = self.propose(clone.into()).await? else {
+                    return Err(ApiError::internal("unexpected outcome of creating a volume"));
+                };
+                created.insert(of.id, id);
+                if vm.is_some() && state.level >= SERIALS_SINCE {
+                    // The guest's fstab may name its disks by these.
+                    self.propose(VolumeCommand::SetSerial { volume: id, serial: of.serial() }.into()).await?;
+                }
+                view.volumes.push(name);
+            }
+            self.wait_volumes_ready(&created.values().copied().collect::<Vec<_>>()).await?;
+            if let Some(vm) = vm {
+                let full_config = request.with_cloud_init || clone_identity::never_booted(&state, &vm.phase, &parts);
+                let result = self.create_cloned_vm(vm, self.clone_spec(vm, &request.to, &created), full_config).await?;
+                (view.vm, view.own_identity) = (Some(request.to.clone()), result.is_some());
+                view.left_out = result.unwrap_or_default();
+            }
+            Ok(view)
+        };
+        let cloned = Box::pin(cloning).await;
+        if cloned.is_err() {
+            discard_volumes(&self.0, &created.into_values().collect::<Vec<_>>()).await;
+        }
+        cloned
+    }
+
+    /// The reflink-capable pools on the nodes with these volumes' replicas. Each volume needs one.
+    async fn reflink_pools(&self, state: &ClusterState, volumes: &[&Volume]) -> Result<BTreeSet<PoolId>, ApiError> {
+        let replicas = volumes.iter().flat_map(|volume| volume.replicas.values());
+        let nodes: BTreeSet<NodeId> =
+            replicas.filter_map(|replica| Some(state.pools.get(&replica.pool)?.node)).collect();
+        let result = usage_on(&self.0, &nodes).await.into_iter();
+        let reflink: BTreeSet<PoolId> = result
+            .filter(|usage| usage.space.as_ref().is_ok_and(|space| space.shares))
+            .map(|usage| usage.pool)
+            .collect();
+        for volume in volumes {
+            let has = |id: &ReplicaId| volume.replicas.get(id).is_some_and(|replica| reflink.contains(&replica.pool));
+            if !volume.set.iter().any(has) {
+                let places: Vec<String> = volume.replicas.values().map(|it| state.pool_location(it.pool)).collect();
+                let reason = format!(
+                    "no snapshot can be taken of volume {}: it is in {}, where files cannot share data (ext4, or a node that does not respond)",
+                    volume.name,
+                    places.join(" and ")
+                );
+                return Err(ApiError::new(ErrorCode::SnapshotUnsupported, reason).volume(&volume.name).todo(format!(
+                    "migrate one of its replicas to a pool on XFS or btrfs, such as a whole device, while its VM \
+                     runs: `pollux volume move {} --from {} --to NODE:POOL`",
+                    volume.name,
+                    places.first().map_or("NODE:POOL", String::as_str)
+                )));
+            }
+        }
+        Ok(reflink)
+    }
+
+    /// Waits until the nodes have created these volumes.
+    async fn wait_volumes_ready(&self, volumes: &[VolumeId]) -> Result<(), ApiError> {
+        let state = wait_cloned(&self.0, volumes).await;
+        let Some(reason) = volumes.iter().find_map(|id| state.not_ready_reason(*id)) else { return Ok(()) };
+        Err(ApiError::new(ErrorCode::Timeout, format!("the volumes are not created yet: {reason}"))
+            .todo("see `pollux volume list`"))
+    }
+
+    /// Creates the cloned VM. If it has a cloud-init disk, it gets a new identity, and this returns the omitted
+    /// configuration keys. With `full_config`, none are omitted.
+    async fn create_cloned_vm(
+        &self,
+        of: &Vm,
+        spec: VmSpec,
+        full_config: bool,
+    ) -> Result<Option<Vec<String>>, ApiError> {
+        let volumes = self.0.volumes().ok_or_else(starting_error)?;
+        let identity = CloneIdentity::new(&spec, &of.spec, full_config, self.0.wall.now());
+        let result = identity
+            .apply(&self.applied(), &spec, volumes)
+            .await
+            .map_err(|error| ApiError::new(ErrorCode::StorageFailed, error.to_string()).vm(&spec.name))?;
+        let (home, desired) = (of.home, DesiredState::Stopped { force: false });
+        self.propose(Command::CreateVm { spec, home, desired }).await?;
+        Ok(result)
+    }
+
+    /// The same VM with the cloned disks and new MAC addresses.
+    fn clone_spec(&self, vm: &Vm, name: &str, volumes: &BTreeMap<VolumeId, VolumeId>) -> VmSpec {
+        let disk = |disk: &Disk| Some(Disk { volume: *volumes.get(&disk.volume)?, ..disk.clone() });
+        let nics: Vec<Nic> = vm.spec.nics.iter().map(|nic| Nic { mac: self.new_mac(), ..nic.clone() }).collect();
+        // The guest names its NICs after their ports.
+        let ports = vm.spec.ports.as_ref().map(|ports| HotplugPorts {
+            disks: ports.disks.iter().filter_map(|(volume, port)| Some((*volumes.get(volume)?, *port))).collect(),
+            nics: vm
+                .spec
+                .nics
+                .iter()
+                .zip(&nics)
+                .filter_map(|(old, new)| Some((new.mac, *ports.nics.get(&old.mac)?)))
+                .collect(),
+        });
+        let spec = VmSpec {
+            name: name.to_owned(),
+            disks: vm.spec.disks.iter().filter_map(disk).collect(),
+            nics,
+            ports: ports.map(Box::new),
+            ..vm.spec.clone()
+        };
+        spec.assign_ports()
+    }
+}
+
+/// The replicas of a snapshot in these pools.
+fn sources(snapshot: &Volume, reflink: &BTreeSet<PoolId>) -> BTreeSet<ReplicaId> {
+    snapshot.replicas.iter().filter(|(_, replica)| reflink.contains(&replica.pool)).map(|(id, _)| *id).collect()
+}
+
+/// The name of a copied volume: `web-data` of VM `web` is `copy-data` of VM `copy`.
+fn clone_name(volume: &str, vm: &str, to: &str) -> String {
+    match volume.strip_prefix(vm) {
+        Some(rest) => format!("{to}{rest}"),
+        None => format!("{to}-{volume}"),
+    }
+}
+
+fn snapshot_info(volume: &Volume) -> Option<&Snapshot> {
+    volume.snapshot.as_ref()
+}
+
+fn subjects(of: &SnapshotRef) -> Subjects {
+    Subjects { vms: Vec::from_iter(of.vm.clone()), volumes: Vec::from_iter(of.volume.clone()), ..Subjects::default() }
+}
+
+/// The VM, if any, and the volumes that the snapshot covers.
+fn resolve_target<'a>(
+    state: &'a ClusterState,
+    of: &SnapshotRef,
+) -> Result<(Option<&'a Vm>, Vec<&'a Volume>), ApiError> {
+    match (&of.vm, &of.volume) {
+        (Some(vm), None) => {
+            let vm = find_vm(state, vm)?;
+            // ISOs do not change, and are not part of the system.
+            let own = vm.spec.disks.iter().filter(|disk| !matches!(disk.role, DiskRole::Disc(_)));
+            let volumes: Vec<&Volume> = own.filter_map(|disk| state.volumes.get(&disk.volume)).collect();
+            if volumes.is_empty() {
+                return Err(ApiError::new(ErrorCode::InvalidVmState, format!("VM {} has no volumes", vm.spec.name))
+                    .vm(&vm.spec.name)
+                    .todo("a snapshot covers disks, not the guest's memory"));
+            }
+            Ok((Some(vm), volumes))
+        }
+        (None, Some(volume)) => {
+            let volume = find_volume(state, volume)?;
+            let user = volume.user.and_then(|vm| state.vms.get(&vm)).filter(|vm| vm.phase.owner().is_some());
+            Ok((user, vec![volume]))
+        }
+        (Some(_), Some(_)) | (None, None) => Err(ApiError::invalid("name either a VM or a volume")),
+    }
+}
+
+/// The snapshots of volumes that one snapshot consists of.
+fn find_parts<'a>(state: &'a ClusterState, of: &SnapshotRef) -> Result<Vec<&'a Volume>, ApiError> {
+    let (_, volumes) = resolve_target(state, of)?;
+    let is = |it: &&Volume| {
+        snapshot_info(it).is_some_and(|it| it.label == of.name && volumes.iter().any(|volume| volume.id == it.of))
+    };
+    let parts: Vec<&Volume> = state.volumes.values().filter(is).collect();
+    if parts.is_empty() {
+        let whose = of
+            .vm
+            .as_ref()
+            .map_or_else(|| format!("volume {}", of.volume.as_deref().unwrap_or_default()), |vm| format!("VM {vm}"));
+        return Err(ApiError::new(ErrorCode::SnapshotNotFound, format!("{whose} has no snapshot {}", of.name))
+            .about(subjects(of))
+            .todo("see `pollux snapshot list`"));
+    }
+    Ok(parts)
+}
+
+/// The snapshot of each of these volumes, all from the same instant.
+fn consistent_parts<'a>(
+    state: &'a ClusterState,
+    of: &SnapshotRef,
+    volumes: &[&Volume],
+) -> Result<Vec<&'a Volume>, ApiError> {
+    let parts = find_parts(state, of)?;
+    check_finished(of, &parts)?;
+    let one_by_one = "use its volumes one by one: `--volume NAME`";
+    let part = |volume: &&Volume| {
+        let part = parts.iter().find(|part| snapshot_info(part).is_some_and(|snapshot| snapshot.of == volume.id));
+        part.copied().ok_or_else(|| {
+            let reason = format!("volume {} has no snapshot {}: it was attached later", volume.name, of.name);
+            ApiError::new(ErrorCode::SnapshotIncomplete, reason)
+                .about(subjects(of))
+                .volume(&volume.name)
+                .todo(one_by_one)
+        })
+    };
+    let all = volumes.iter().map(part).collect::<Result<Vec<&Volume>, ApiError>>()?;
+    let moments: BTreeSet<u64> = all.iter().filter_map(|part| Some(snapshot_info(part)?.moment)).collect();
+    if moments.len() > 1 {
+        let reason = format!("snapshots {} of its volumes were taken at different times", of.name);
+        return Err(ApiError::new(ErrorCode::SnapshotIncomplete, reason).about(subjects(of)).todo(one_by_one));
+    }
+    Ok(all)
+}
+
+/// Rejects a snapshot that is in progress or was abandoned, with advice on deleting it.
+fn check_finished(of: &SnapshotRef, parts: &[&Volume]) -> Result<(), ApiError> {
+    if parts.iter().all(|part| snapshot_info(part).is_some_and(|snapshot| snapshot.whole)) {
+        return Ok(());
+    }
+    let (whose, flag, name) = match (&of.vm, &of.volume) {
+        (Some(vm), _) => ("VM", "", vm.as_str()),
+        (None, volume) => ("volume", "--volume ", volume.as_deref().unwrap_or_default()),
+    };
+    let label = &of.name;
+    Err(ApiError::new(
+        ErrorCode::SnapshotIncomplete,
+        format!("snapshot {label} of {whose} {name} is being taken, or was never finished"),
+    )
+    .about(subjects(of))
+    .todo(format!("try again in a moment; if this persists, delete it: `pollux snapshot delete {flag}{name} {label}`")))
+}
+
+fn view_of(state: &ClusterState, of: &SnapshotRef) -> Result<SnapshotView, ApiError> {
+    Ok(view(state, &of.name, &find_parts(state, of)?))
+}
+
+fn view(state: &ClusterState, name: &str, parts: &[&Volume]) -> SnapshotView {
+    let source = |part: &Volume| snapshot_info(part).and_then(|snapshot| state.volumes.get(&snapshot.of));
+    let user = parts.iter().find_map(|part| state.vms.get(&source(part)?.user?));
+    SnapshotView {
+        name: name.to_owned(),
+        vm: user.map(|vm| vm.spec.name.clone()),
+        taken: parts.iter().map(|part| part.created).min().unwrap_or_default(),
+        usable: parts.iter().all(|part| snapshot_info(part).is_some_and(|snapshot| snapshot.whole)),
+        volumes: parts
+            .iter()
+            .map(|part| SnapshotVolume {
+                of: source(part).map_or_else(|| part.name.clone(), |of| of.name.clone()),
+                name: part.name.clone(),
+                size_bytes: part.size,
+                places: part.replicas.values().map(|replica| state.pool_location(replica.pool)).collect(),
+            })
+            .collect(),
+        frozen: None,
+        pause_ms: None,
+    }
+}
+
+/// All snapshots: those of one VM under one name belong together.
+fn views(state: &ClusterState) -> Vec<SnapshotView> {
+    let mut together: BTreeMap<(Option<VmId>, VolumeId, &str), Vec<&Volume>> = BTreeMap::new();
+    for part in state.volumes.values() {
+        let Some(snapshot) = snapshot_info(part) else { continue };
+        let user = state.volumes.get(&snapshot.of).and_then(|of| of.user);
+        let of = if user.is_some() { VolumeId(0) } else { snapshot.of };
+        together.entry((user, of, &snapshot.label)).or_default().push(part);
+    }
+    let mut views: Vec<SnapshotView> =
+        together.into_iter().map(|((.., name), parts)| view(state, name, &parts)).collect();
+    views.sort_by(|a, b| (&a.vm, a.taken, &a.name).cmp(&(&b.vm, b.taken, &b.name)));
+    views
+}
+
+#[cfg(test)]
+mod tests {
+    use pollux_fixtures::state::volume;
+    use pollux_state::id::Generation;
+
+    use super::*;
+
+    #[test]
+    fn an_unfinished_snapshot_is_refused_with_the_command_that_deletes_it() {
+        let part = |whole| {
+            let (of, label, generation) = (VolumeId(1), "monday".to_owned(), Generation(1));
+            Volume { snapshot: Some(Snapshot { of, label, whole, generation, moment: 0 }), ..volume(&[1], &[1]) }
+        };
+        let of = |vm: Option<&str>, volume: Option<&str>| SnapshotRef {
+            vm: vm.map(str::to_owned),
+            volume: volume.map(str::to_owned),
+            name: "monday".to_owned(),
+        };
+        let (whole, begun) = (part(true), part(false));
+        assert!(check_finished(&of(Some("web"), None), &[&whole, &whole]).is_ok());
+        let refused = check_finished(&of(Some("web"), None), &[&whole, &begun]).expect_err("one part is missing");
+        assert!(refused.todo.contains("`pollux snapshot delete web monday`"), "{refused:?}");
+        let refused = check_finished(&of(None, Some("data")), &[&begun]).expect_err("it is incomplete");
+        assert!(refused.todo.contains("`pollux snapshot delete --volume data monday`"), "{refused:?}");
+    }
+}

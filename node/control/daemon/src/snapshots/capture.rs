@@ -1,0 +1,279 @@
+//! Taking a snapshot (docs/adr/0028).
+//!
+//! ```text
+//!   pause --> nodes pin their replicas --> resume --> Snapshot --> nodes clone --> KeepSnapshot
+//! ```
+//! Volumes that no VM runs with are held instead. While some nodes run an older version, there are no pins, and the pause lasts
+//! until the clones are made.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
+
+use pollux_agent::QuiesceGuard;
+use pollux_api::{ApiError, CLONE_MS_MAX, ErrorCode};
+use pollux_disk::{DiskOp, perform};
+use pollux_http::caller::with_caller;
+use pollux_pools::{HeldVolume, NodeStorage};
+use pollux_state::{
+    ClusterState, Outcome, VolumeCommand,
+    frozen::is_pool_full,
+    id::{Generation, ReplicaId, VolumeId},
+    level::BACKGROUND_CLONES_SINCE,
+    volume::{HoldPurpose, Volume},
+};
+use tokio::time::Instant;
+
+use crate::{
+    api::{hold_error, propose},
+    daemon::Daemon,
+    peers::{
+        rpc::{SnapshotOutcome, SnapshotRequest, ask},
+        rpc_client,
+    },
+    storage::discard_volumes,
+};
+
+/// Hard limit on the guest's pause, in milliseconds.
+const PAUSE_MS_MAX: u64 = 3_000;
+/// Timeout for cloning without pins, in milliseconds: below the pause limit, to leave time for the commit.
+const COPIES_MS_MAX: u64 = 2_000;
+/// Time for replicas of a volume that was not in use to agree on their content, in milliseconds.
+const AGREE_MS_MAX: u64 = 3_000;
+/// Poll interval for that, in milliseconds.
+const POLL_MS: u64 = 20;
+
+/// The replicas that are cloned of each volume, and its generation. Another writer makes the snapshot void.
+type SnapshotSources = BTreeMap<VolumeId, (Generation, BTreeSet<ReplicaId>)>;
+
+/// Snapshots volumes that this node writes to, or unused ones. Continues if the caller goes away, because held volumes
+/// must be released.
+pub(crate) async fn take(daemon: &Daemon, request: SnapshotRequest) -> Result<SnapshotOutcome, ApiError> {
+    let (volumes, here) =
+        (daemon.volumes().ok_or_else(starting_error)?, daemon.weak_self.upgrade().ok_or_else(starting_error)?);
+    let taken = volumes.run_detached(with_caller(Box::pin(async move { take_local(&here, request).await }))).await;
+    taken.unwrap_or_else(|| Err(ApiError::new(ErrorCode::DaemonNotReady, "the daemon is stopping")))
+}
+
+pub(super) fn starting_error() -> ApiError {
+    ApiError::new(ErrorCode::DaemonNotReady, "that node's daemon is still starting").todo("try again in a moment")
+}
+
+async fn take_local(daemon: &Daemon, request: SnapshotRequest) -> Result<SnapshotOutcome, ApiError> {
+    let (vms, volumes) = (daemon.vms().ok_or_else(starting_error)?, daemon.volumes().ok_or_else(starting_error)?);
+    let (mut pause, mut held) = (None, Vec::new());
+    match request.vm {
+        Some(vm) => {
+            let paused = vms.quiesce(vm, Duration::from_millis(PAUSE_MS_MAX)).await;
+            pause = Some(paused.map_err(|reason| {
+                ApiError::new(ErrorCode::InvalidVmState, format!("the VM cannot be paused: {reason}"))
+            })?);
+        }
+        None => held = hold(volumes, &request.volumes).await?,
+    }
+    let (mut made, mut taken) = (Vec::new(), SnapshotOutcome::default());
+    let generations: Vec<Generation> = held.iter().map(HeldVolume::generation).collect();
+    let steps = async {
+        let (state, moment) = (daemon.applied(), daemon.wall.now());
+        let mut sources = sources(&state, volumes, &request, &generations)?;
+        let cloned = if state.level >= BACKGROUND_CLONES_SINCE {
+            pin(daemon, &state, &mut sources, moment).await?;
+            resume(pause.take(), &mut taken).await?;
+            propose_snapshots(daemon, &request, sources, moment, &mut made).await?;
+            wait_cloned(daemon, &made).await
+        } else {
+            propose_snapshots(daemon, &request, sources, moment, &mut made).await?;
+            let cloned = tokio::time::timeout(Duration::from_millis(COPIES_MS_MAX), wait_cloned(daemon, &made)).await;
+            // Only clones that were seen during the pause were made in time.
+            let cloned = cloned.unwrap_or_else(|_| daemon.applied());
+            resume(pause.take(), &mut taken).await?;
+            cloned
+        };
+        confirm_clones(daemon, &cloned, &made).await
+    };
+    let kept = Box::pin(steps).await;
+    drop(pause);
+    release(held).await;
+    if kept.is_err() {
+        discard_volumes(daemon, &made).await;
+    }
+    Ok(SnapshotOutcome { index: kept?, ..taken })
+}
+
+/// Lets the guest run again. Fails if it has done so already, because its pause took too long.
+async fn resume(pause: Option<QuiesceGuard>, taken: &mut SnapshotOutcome) -> Result<(), ApiError> {
+    let Some(pause) = pause else { return Ok(()) };
+    if !pause.is_paused() {
+        return Err(ApiError::new(ErrorCode::Timeout, "the nodes did not respond while the guest was paused")
+            .todo("nothing was kept; try again"));
+    }
+    taken.frozen = pause.is_frozen();
+    taken.pause_ms = u64::try_from(pause.release().await.as_millis()).unwrap_or(u64::MAX);
+    Ok(())
+}
+
+async fn hold(volumes: &NodeStorage, ids: &[VolumeId]) -> Result<Vec<HeldVolume>, ApiError> {
+    let mut held = Vec::new();
+    for id in ids {
+        match volumes.hold(*id, HoldPurpose::Snapshot).await {
+            Ok(volume) => held.push(volume),
+            Err(reason) => {
+                release(held).await;
+                return Err(hold_error(reason));
+            }
+        }
+    }
+    let until = Instant::now() + Duration::from_millis(AGREE_MS_MAX);
+    for (id, volume) in ids.iter().zip(&mut held) {
+        // Differences left from the last use are resynced only while the volume is in use.
+        while Instant::now() < until {
+            let flushed = perform(volume.disk(), DiskOp::Flush).await;
+            let status = volumes.status(*id).unwrap_or_default();
+            if flushed.is_ok() && status.replicas.iter().all(|replica| !replica.healthy || replica.missing == 0) {
+                break;
+            }
+            tokio::time::sleep(Duration::from_millis(POLL_MS)).await;
+        }
+    }
+    Ok(held)
+}
+
+async fn release(held: Vec<HeldVolume>) {
+    for volume in held {
+        if let Err(error) = volume.release(true).await {
+            tracing::warn!(%error, "a volume of which a snapshot was taken could not be released");
+        }
+    }
+}
+
+/// The up-to-date replicas in pools that can clone them. `held`: the generations of held volumes.
+fn sources(
+    state: &ClusterState,
+    volumes: &NodeStorage,
+    request: &SnapshotRequest,
+    held: &[Generation],
+) -> Result<SnapshotSources, ApiError> {
+    let mut all = SnapshotSources::new();
+    for (number, id) in request.volumes.iter().enumerate() {
+        let volume =
+            state.volumes.get(id).ok_or_else(|| ApiError::new(ErrorCode::VolumeNotFound, "the volume is gone"))?;
+        let status = volumes.status(*id).unwrap_or_default();
+        let in_sync = status.replicas.iter().filter(|replica| replica.healthy && replica.missing == 0);
+        let can_reflink = |id: &ReplicaId| volume.replicas.get(id).is_some_and(|it| request.pools.contains(&it.pool));
+        let sources: BTreeSet<ReplicaId> = in_sync.map(|replica| replica.id).filter(can_reflink).collect();
+        if sources.is_empty() {
+            let reason = format!("no replica of volume {} in a pool that can share data is up to date", volume.name);
+            return Err(ApiError::new(ErrorCode::InvalidVolumeState, reason)
+                .volume(&volume.name)
+                .todo("try again when `pollux volume show` says that it is in sync"));
+        }
+        all.insert(*id, (held.get(number).copied().unwrap_or(volume.generation), sources));
+    }
+    Ok(all)
+}
+
+/// Has the nodes pin all sources. Those that fail are left out, as long as each volume keeps one.
+async fn pin(
+    daemon: &Daemon,
+    state: &ClusterState,
+    sources: &mut SnapshotSources,
+    moment: u64,
+) -> Result<(), ApiError> {
+    let each = sources.iter().flat_map(|(id, (_, replicas))| replicas.iter().map(|replica| (*id, *replica)));
+    let each: Vec<(VolumeId, ReplicaId)> = each.collect();
+    let failures = each.into_iter().map(|(id, replica)| async move {
+        let volume = state.volumes.get(&id)?;
+        let response =
+            rpc_client::query(daemon, state.node_of_replica(volume, replica)?, ask::Pin(id, replica, moment)).await;
+        let reason = match response {
+            Some(pinned) => pinned.err()?.0,
+            None => "its node does not respond".to_owned(),
+        };
+        Some((volume, replica, reason))
+    });
+    for (volume, replica, reason) in futures::future::join_all(failures).await.into_iter().flatten() {
+        let (_, left) = sources.entry(volume.id).or_default();
+        left.remove(&replica);
+        if left.is_empty() {
+            return Err(creation_error(
+                &format!("a snapshot of {}", volume.name),
+                &state.replica_location(volume, replica),
+                &reason,
+            ));
+        }
+    }
+    Ok(())
+}
+
+/// Commits the snapshots and adds them to `made`.
+async fn propose_snapshots(
+    daemon: &Daemon,
+    request: &SnapshotRequest,
+    sources: SnapshotSources,
+    moment: u64,
+    made: &mut Vec<VolumeId>,
+) -> Result<(), ApiError> {
+    for (volume, (expect, sources)) in sources {
+        let command = VolumeCommand::Snapshot { volume, expect, label: request.label.clone(), sources, moment };
+        let (outcome, _) = propose(daemon, daemon.minter().next_id(), command.into()).await?;
+        let Outcome::VolumeCreated(snapshot) = outcome else {
+            return Err(ApiError::internal(format!("unexpected outcome of creating a snapshot: {outcome:?}")));
+        };
+        made.push(snapshot);
+    }
+    Ok(())
+}
+
+/// Waits until each replica of these volumes is cloned, has failed, or is on a node that is down. Returns the state then.
+pub(super) async fn wait_cloned(daemon: &Daemon, volumes: &[VolumeId]) -> Arc<ClusterState> {
+    let is_settled = |state: &ClusterState| {
+        let is_down = |pool| state.pools.get(&pool).is_none_or(|pool| state.availability.down.contains(&pool.node));
+        let mut unmade = volumes.iter().filter_map(|id| state.volumes.get(id)).flat_map(Volume::pending_replicas);
+        unmade.all(|(_, replica)| replica.failed.is_some() || is_down(replica.pool))
+    };
+    let mut applied = daemon.consensus.watch();
+    // The caller checks the state.
+    let _ = tokio::time::timeout(Duration::from_millis(CLONE_MS_MAX), applied.wait_for(|view| is_settled(&view.state)))
+        .await;
+    daemon.applied()
+}
+
+/// Confirms the clones that `state` has, and drops the others. Returns the position in the log.
+async fn confirm_clones(daemon: &Daemon, state: &ClusterState, made: &[VolumeId]) -> Result<u64, ApiError> {
+    let mut index = 0;
+    for id in made {
+        let volume = state
+            .volumes
+            .get(id)
+            .ok_or_else(|| ApiError::new(ErrorCode::SnapshotNotFound, "the snapshot was deleted meanwhile"))?;
+        let made = volume.replicas.iter().filter(|(_, replica)| replica.is_healthy());
+        let made: BTreeSet<ReplicaId> = made.map(|(id, _)| *id).collect();
+        if made.is_empty()
+            && let Some(error) = clone_failure(state, volume)
+        {
+            return Err(error);
+        }
+        let command = VolumeCommand::KeepSnapshot { volume: *id, made };
+        (_, index) = propose(daemon, daemon.minter().next_id(), command.into()).await?;
+    }
+    Ok(index)
+}
+
+/// The reason why a node could not copy a volume, if one has said so.
+fn clone_failure(state: &ClusterState, snapshot: &Volume) -> Option<ApiError> {
+    let (place, reason) = snapshot.replicas.values().find_map(|copy| Some((copy.pool, copy.failed.as_ref()?)))?;
+    Some(creation_error(&snapshot.name, &state.pool_location(place), reason))
+}
+
+fn creation_error(name: &str, place: &str, reason: &str) -> ApiError {
+    let code = if is_pool_full(reason) { ErrorCode::InsufficientSpace } else { ErrorCode::StorageFailed };
+    let todo = if code == ErrorCode::InsufficientSpace {
+        "nothing was kept; free space in that pool, for example by deleting old snapshots (`pollux snapshot list`), \
+         then take the snapshot"
+    } else {
+        "nothing was kept; fix the cause, then take the snapshot"
+    };
+    ApiError::new(code, format!("{name} could not be created in {place}: {reason}")).pool(place).todo(todo)
+}

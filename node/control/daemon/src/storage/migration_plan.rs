@@ -1,0 +1,377 @@
+//! Plans the storage migrations that accompany a VM migration: sources, targets and blockers.
+
+use std::collections::BTreeMap;
+
+use pollux_api::{DiskMoveView, Obstacle, Storage};
+use pollux_pools::PoolUsage;
+use pollux_state::{
+    ClusterState,
+    id::{NodeId, PoolId, ReplicaId},
+    operation::AccompanyingVolume,
+    vm::Vm,
+    volume::Volume,
+};
+
+use super::usage_on;
+use crate::daemon::Daemon;
+
+/// The reason why no pool of the target node can be chosen.
+#[derive(Debug, thiserror::Error)]
+enum TargetPoolError {
+    #[error("{0} has no pool (`pollux pool add {0}:NAME DIRECTORY`)")]
+    NoPool(String),
+    #[error("{0} has no pool {1}, only {2}")]
+    NotFound(String, String, String),
+    #[error("{0} has the pools {1}; choose one with --pool")]
+    Ambiguous(String, String),
+}
+
+/// The user's options for the volumes of a migrating VM.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct StorageOptions {
+    pub(crate) storage: Storage,
+    /// The pool at the target.
+    pub(crate) pool: Option<String>,
+}
+
+/// The effects of a migration on a VM's volumes.
+#[derive(Debug, Default)]
+pub(crate) struct StoragePlan {
+    pub(crate) migrations: Vec<AccompanyingVolume>,
+    pub(crate) disks: Vec<DiskMoveView>,
+    pub(crate) blockers: Vec<Obstacle>,
+}
+
+/// The effect on one volume.
+#[derive(Debug, PartialEq, Eq)]
+enum VolumeAction {
+    /// It is in sync at the target, in this pool.
+    AlreadyAtTarget(PoolId),
+    /// The target uses it over the network.
+    Remote,
+    /// A new replica in this pool of the target replaces that one.
+    Migrate(ReplicaId, PoolId),
+}
+
+/// Plans the storage part of migrating `vm` to `to`. Pools are queried for space only if something must be copied.
+pub(crate) async fn plan(
+    daemon: &Daemon,
+    state: &ClusterState,
+    vm: &Vm,
+    to: NodeId,
+    options: &StorageOptions,
+) -> StoragePlan {
+    let source = vm.phase.owner().map_or(vm.home, |owner| owner.node);
+    plan_volumes(daemon, state, volumes(state, vm).collect(), (source, to), options).await
+}
+
+/// Plans the storage migrations that let `to` replace `from` as the secondary of `vm`. Volumes with a replica on `to`
+/// need none.
+pub(crate) async fn plan_for_secondary(
+    daemon: &Daemon,
+    state: &ClusterState,
+    vm: &Vm,
+    from: NodeId,
+    to: NodeId,
+) -> StoragePlan {
+    let lacks = |it: &&Volume| it.replicas.keys().all(|id| state.node_of_replica(it, *id) != Some(to));
+    plan_volumes(daemon, state, volumes(state, vm).filter(lacks).collect(), (from, to), &StorageOptions::default())
+        .await
+}
+
+fn volumes<'a>(state: &'a ClusterState, vm: &'a Vm) -> impl Iterator<Item = &'a Volume> {
+    vm.spec.disks.iter().filter_map(|disk| state.volumes.get(&disk.volume))
+}
+
+async fn plan_volumes(
+    daemon: &Daemon,
+    state: &ClusterState,
+    volumes: Vec<&Volume>,
+    (source, to): (NodeId, NodeId),
+    options: &StorageOptions,
+) -> StoragePlan {
+    let mut plan = StoragePlan::default();
+    for it in volumes {
+        let place = |pool: PoolId| Some(state.pool_location(pool));
+        let mut view = DiskMoveView { volume: it.name.clone(), from: None, to: None, copy_bytes: None };
+        match choose_action(state, it, source, to, options) {
+            Ok(VolumeAction::AlreadyAtTarget(pool)) => view.to = place(pool),
+            Ok(VolumeAction::Remote) => {}
+            Ok(VolumeAction::Migrate(from, pool)) => {
+                (view.from, view.to) = (Some(state.replica_location(it, from)), place(pool));
+                plan.migrations.push(AccompanyingVolume { volume: it.id, from, pool, version: it.version });
+            }
+            Err(blocker) => plan.blockers.push(blocker),
+        }
+        plan.disks.push(view);
+    }
+    if !plan.migrations.is_empty() {
+        plan.check_space(state, &usage(daemon, state, to, &plan.migrations).await);
+    }
+    plan
+}
+
+/// The space of the pools on the target, and on the nodes with the replicas that would be read.
+async fn usage(daemon: &Daemon, state: &ClusterState, to: NodeId, along: &[AccompanyingVolume]) -> Vec<PoolUsage> {
+    let copied = along.iter().filter_map(|it| state.volumes.get(&it.volume));
+    let nodes = copied.filter_map(|it| state.node_of_replica(it, it.authority)).chain([to]).collect();
+    usage_on(daemon, &nodes).await
+}
+
+impl StoragePlan {
+    /// Determines the amount of data to copy, and checks the free space for it.
+    fn check_space(&mut self, state: &ClusterState, usage: &[PoolUsage]) {
+        let spaces = || usage.iter().filter_map(|usage| Some((usage.pool, usage.space.as_ref().ok()?)));
+        let taken: BTreeMap<ReplicaId, u64> = spaces().flat_map(|(_, space)| space.replicas.iter().copied()).collect();
+        let mut needed: BTreeMap<PoolId, u64> = BTreeMap::new();
+        for along in &self.migrations {
+            let Some(it) = state.volumes.get(&along.volume) else { continue };
+            let bytes = taken.get(&it.authority).copied();
+            *needed.entry(along.pool).or_default() += bytes.unwrap_or_default();
+            if let Some(view) = self.disks.iter_mut().find(|view| view.volume == it.name) {
+                view.copy_bytes = bytes;
+            }
+        }
+        for (pool, bytes) in needed {
+            let place = state.pool_location(pool);
+            let reported = usage.iter().find(|usage| usage.pool == pool).map(|usage| &usage.space);
+            let reason = match reported {
+                Some(Ok(space)) if space.free < bytes => {
+                    let (bytes, free) = (mib(bytes), mib(space.free));
+                    format!("{bytes} MiB of volumes would go to {place}, which has {free} MiB free")
+                }
+                Some(Ok(_)) => continue,
+                Some(Err(reason)) => format!("pool {place}, the target of its volumes, cannot be used: {reason}"),
+                None => format!(
+                    "the free space of pool {place}, the target of its volumes, is unknown: its node does not report \
+                     it"
+                ),
+            };
+            self.blockers.push(Obstacle::new("storage", reason));
+        }
+    }
+}
+
+fn mib(bytes: u64) -> u64 {
+    bytes >> 20
+}
+
+/// What happens to a volume when its VM migrates, or the blocker.
+fn choose_action(
+    state: &ClusterState,
+    it: &Volume,
+    from: NodeId,
+    to: NodeId,
+    options: &StorageOptions,
+) -> Result<VolumeAction, Obstacle> {
+    let (name, on) =
+        (&it.name, |node: NodeId| it.replicas.keys().find(|id| state.node_of_replica(it, **id) == Some(node)));
+    let (target, source) = (state.name_of(to).unwrap_or("the target"), state.name_of(from).unwrap_or("the source"));
+    let blocker = |reason: String| Obstacle::new("storage", reason);
+    if options.storage == Storage::FromAfar {
+        return Ok(VolumeAction::Remote);
+    }
+    let there: Vec<ReplicaId> =
+        it.replicas.keys().copied().filter(|id| state.node_of_replica(it, *id) == Some(to)).collect();
+    if let Some(in_sync) = there.iter().find(|id| it.set.contains(id)) {
+        let stays = on(from).filter(|_| options.storage == Storage::With);
+        if let Some(stays) = stays.map(|id| state.replica_location(it, *id)) {
+            return Err(blocker(format!(
+                "volume {name} is already on {target}, and its replica in {stays} would stay on {source}; migrate \
+                 that replica elsewhere (`pollux volume move {name} --from {stays} --to NODE:POOL`), or remove \
+                 --with-storage"
+            )));
+        }
+        return it
+            .replicas
+            .get(in_sync)
+            .map(|it| VolumeAction::AlreadyAtTarget(it.pool))
+            .ok_or_else(|| blocker(format!("{in_sync} is gone")));
+    }
+    if let Some(behind) = there.first().map(|id| state.replica_location(it, *id)) {
+        return Err(blocker(format!(
+            "the replica of volume {name} in {behind} is not in sync yet; wait until it is (`pollux volume show {name}`), or \
+             use it over the network with --from-afar"
+        )));
+    }
+    if options.storage == Storage::ComputeOnly {
+        return Err(blocker(format!(
+            "volume {name} has no replica on {target}; remove --compute-only to copy it there first, or use it over the \
+             network with --from-afar"
+        )));
+    }
+    if let Some(moving) = &it.moving {
+        return Err(blocker(format!(
+            "operation {} is migrating a replica of volume {name}; wait for it, or cancel it",
+            moving.op
+        )));
+    }
+    let replaced = on(from).copied().unwrap_or(it.authority);
+    let like = it.replicas.get(&replaced).and_then(|it| state.pools.get(&it.pool)).map(|pool| pool.name.as_str());
+    pool(state, to, options.pool.as_deref(), like).map(|pool| VolumeAction::Migrate(replaced, pool)).map_err(|reason| {
+        blocker(format!("volume {name} has no replica on {target}, and none can be created there: {reason}; or use it over the network with --from-afar"))
+    })
+}
+
+/// Chooses a pool of `to`: the `named` one, or the only one, or the one with the same name as the volume's current
+/// pool.
+fn pool(state: &ClusterState, to: NodeId, named: Option<&str>, like: Option<&str>) -> Result<PoolId, TargetPoolError> {
+    let node = state.name_of(to).unwrap_or("the target");
+    let pools: Vec<_> = state.pools.values().filter(|pool| pool.node == to).collect();
+    let called = |name: &str| pools.iter().find(|pool| pool.name == name).map(|pool| pool.id);
+    let names = || pools.iter().map(|pool| pool.name.as_str()).collect::<Vec<_>>().join(", ");
+    match (named, pools.as_slice()) {
+        (_, []) => Err(TargetPoolError::NoPool(node.into())),
+        (Some(name), _) => called(name).ok_or_else(|| TargetPoolError::NotFound(node.into(), name.into(), names())),
+        (None, [only]) => Ok(only.id),
+        (None, _) => like.and_then(called).ok_or_else(|| TargetPoolError::Ambiguous(node.into(), names())),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use pollux_fixtures::state::volume;
+    use pollux_state::{
+        id::{Incarnation, OpId, VolumeId},
+        node::{HostInfo, Node},
+        volume::{Pool, StorageMigration},
+    };
+
+    use super::*;
+
+    const N1: NodeId = NodeId(1);
+    const N3: NodeId = NodeId(3);
+
+    /// Three nodes with a pool `fast` each, and `n3:slow`.
+    fn cluster() -> ClusterState {
+        let mut state = ClusterState::default();
+        for (id, node, name) in [(1, 1, "fast"), (2, 2, "fast"), (3, 3, "fast"), (4, 3, "slow")] {
+            let (id, node) = (PoolId(id), NodeId(node));
+            let pool = Pool { id, node, name: name.into(), path: format!("/{id}"), since: 0 };
+            state.pools.insert(id, pool);
+            let address = ([127, 0, 0, 1], 1).into();
+            let (facts, incarnation) = (HostInfo::default(), Incarnation(1));
+            let name = format!("n{}", node.0);
+            let it = Node {
+                id: node,
+                name,
+                address,
+                key: [0; 32],
+                incarnation,
+                joined: 0,
+                facts,
+                authority: false,
+                labels: std::collections::BTreeSet::default(),
+                drain: None,
+                witness: false,
+            };
+            state.nodes.insert(node, it);
+        }
+        state
+    }
+
+    fn options_with(storage: Storage) -> StorageOptions {
+        StorageOptions { storage, pool: None }
+    }
+
+    /// From n1 to n3.
+    fn action_for(it: &Volume, options: &StorageOptions) -> Result<VolumeAction, Obstacle> {
+        choose_action(&cluster(), it, N1, N3, options)
+    }
+
+    #[test]
+    fn only_volumes_missing_at_the_target_migrate() {
+        let auto = options_with(Storage::Auto);
+        assert_eq!(action_for(&volume(&[1, 3], &[1, 3]), &auto), Ok(VolumeAction::AlreadyAtTarget(PoolId(3))));
+        let fast = PoolId(3);
+        assert_eq!(
+            action_for(&volume(&[1, 2], &[2, 1]), &auto),
+            Ok(VolumeAction::Migrate(ReplicaId(1), fast)),
+            "the source's replica migrates"
+        );
+        assert_eq!(
+            action_for(&volume(&[2], &[2]), &auto),
+            Ok(VolumeAction::Migrate(ReplicaId(2), fast)),
+            "or else the authority"
+        );
+        let slow = StorageOptions { pool: Some("slow".into()), ..auto };
+        assert_eq!(action_for(&volume(&[1], &[1]), &slow), Ok(VolumeAction::Migrate(ReplicaId(1), PoolId(4))));
+        assert_eq!(action_for(&volume(&[1], &[1]), &options_with(Storage::FromAfar)), Ok(VolumeAction::Remote));
+    }
+
+    #[test]
+    fn blockers_come_with_advice() {
+        let assert_blocked = |it: &Volume, options: &StorageOptions, words: &[&str]| {
+            let reason = action_for(it, options).expect_err("it is blocked").what;
+            assert!(words.iter().all(|word| reason.contains(word)), "{reason} says {words:?}");
+        };
+        assert_blocked(
+            &volume(&[1, 3], &[1]),
+            &options_with(Storage::Auto),
+            &["n3:fast is not in sync", "--from-afar"],
+        );
+        assert_blocked(
+            &volume(&[1], &[1]),
+            &options_with(Storage::ComputeOnly),
+            &["no replica on n3", "remove --compute-only"],
+        );
+        assert_blocked(
+            &volume(&[1, 3], &[1, 3]),
+            &options_with(Storage::With),
+            &["n1:fast would stay on n1", "--with-storage"],
+        );
+        let other = StorageOptions { pool: Some("huge".into()), ..StorageOptions::default() };
+        assert_blocked(&volume(&[1], &[1]), &other, &["no pool huge", "fast, slow"]);
+        let moving = StorageMigration { op: OpId([7; 16]), from: ReplicaId(1), to: ReplicaId(2), kept: None };
+        assert_blocked(
+            &Volume { moving: Some(moving), ..volume(&[1, 2], &[1]) },
+            &StorageOptions::default(),
+            &["cancel it"],
+        );
+
+        let mut state = cluster();
+        state.pools.retain(|_, pool| pool.node != N3);
+        let reason =
+            choose_action(&state, &volume(&[1], &[1]), N1, N3, &StorageOptions::default()).expect_err("no pool").what;
+        assert!(reason.contains("pollux pool add n3:NAME"), "{reason}");
+        let mut state = cluster();
+        state.pools.get_mut(&PoolId(3)).expect("there").name = "quick".into();
+        let reason =
+            choose_action(&state, &volume(&[1], &[1]), N1, N3, &StorageOptions::default()).expect_err("two pools").what;
+        assert!(reason.contains("quick, slow; choose one with --pool"), "{reason}");
+    }
+
+    #[test]
+    fn copies_need_free_space() {
+        let mut state = cluster();
+        state.volumes.insert(VolumeId(1), volume(&[1], &[1]));
+        let usage = |free: u64| {
+            let space = |free, replicas| {
+                Ok(pollux_pools::PoolCapacity {
+                    size: 1 << 40,
+                    free,
+                    used: 0,
+                    file_max: None,
+                    in_memory: false,
+                    shares: false,
+                    replicas,
+                })
+            };
+            let source = PoolUsage { pool: PoolId(1), space: space(0, vec![(ReplicaId(1), 700 << 20)]) };
+            [source, PoolUsage { pool: PoolId(3), space: space(free, Vec::new()) }]
+        };
+        let planned = |usage: &[PoolUsage]| {
+            let migrations =
+                vec![AccompanyingVolume { volume: VolumeId(1), from: ReplicaId(1), pool: PoolId(3), version: 1 }];
+            let view = DiskMoveView { volume: "data".into(), from: None, to: None, copy_bytes: None };
+            let mut plan = StoragePlan { migrations, disks: vec![view], blockers: Vec::new() };
+            plan.check_space(&state, usage);
+            plan
+        };
+        let fits = planned(&usage(701 << 20));
+        assert_eq!((fits.disks[0].copy_bytes, fits.blockers.len()), (Some(700 << 20), 0));
+        let full = planned(&usage(699 << 20));
+        assert!(full.blockers[0].what.contains("700 MiB of volumes would go to n3:fast, which has 699 MiB free"));
+        assert!(planned(&[]).blockers[0].what.contains("does not report it"), "nobody answered");
+    }
+}

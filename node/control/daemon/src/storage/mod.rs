@@ -1,0 +1,355 @@
+//! API handlers for pools and volumes.
+//!
+//! Decisions are in the applied state. Node-local information is fetched on demand: free space from the pool's node
+//! ([`pools`]), and replica status from the node that uses the volume.
+
+mod capacity;
+mod collector;
+mod data_loss;
+mod live_status;
+mod migration_plan;
+pub(crate) mod nvram;
+mod pools;
+mod problems;
+mod provisioning;
+mod resize;
+mod scrub_results;
+mod transfers;
+mod verify;
+mod views;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
+
+use pollux_api::{
+    AddPool, AddReplica, ApiError, AttachVolume, BeginUpload, CreateVolume, DeleteVolume, ErrorCode, ExportVolume,
+    GrowVolume, ImportVm, ImportVolume, InstallVm, MoveVolume, OperationView, PoolView, ProgressView, TransferView,
+    UploadView, VerificationView, VerifyVolume, VolumeView,
+};
+use pollux_http::{Cluster as _, Storage};
+use pollux_state::{
+    ClusterState, Command, VolumeCommand,
+    id::{Generation, NodeId, OpId, PoolId, ReplicaId},
+    vm::Device,
+    volume::{Pool, StorageMigrationStage, Volume},
+};
+
+use crate::{
+    api::{Api, DownNodes, down_nodes},
+    lookup::{find_node, find_vm, not_found},
+    peers::{
+        rpc::{HotplugAction, ask},
+        rpc_client,
+    },
+    vms::hotplug,
+};
+
+pub(crate) use capacity::{SpaceByPool, problems as shortages_of};
+pub(crate) use collector::collect as measure;
+pub(crate) use data_loss::{DataLossPlan, DataLossStep, only_on, plan as give_up};
+pub(crate) use live_status::local as live_here;
+pub(crate) use migration_plan::{StorageOptions, plan, plan_for_secondary};
+pub(crate) use pools::{add_local as add_pool_here, local_usage, usage_on};
+pub(crate) use problems::{collect as problems_of, volume_problem as problem_of};
+pub(crate) use provisioning::{discard_volumes, wait_created};
+pub(crate) use scrub_results::problems_of as differences_of;
+pub(crate) use transfers::journal;
+pub(crate) use verify::{local_status as verification_here, start_local as verify_here};
+
+impl Storage for Api {
+    async fn pools(&self) -> Result<Vec<PoolView>, ApiError> {
+        let state = self.applied();
+        let nodes: BTreeSet<NodeId> = state.pools.values().map(|pool| pool.node).collect();
+        let ask = nodes.iter().map(|node| rpc_client::query(&self.0, *node, ask::Pools));
+        let usage: BTreeMap<NodeId, _> = nodes.iter().copied().zip(futures::future::join_all(ask).await).collect();
+        let usage = |pool: &Pool| usage.get(&pool.node).and_then(Option::as_ref);
+        let mut views: Vec<PoolView> =
+            state.pools.values().map(|pool| views::pool(&state, pool, usage(pool).map(Vec::as_slice))).collect();
+        views.sort_by(|a, b| a.place.cmp(&b.place));
+        Ok(views)
+    }
+
+    async fn add_pool(&self, request: AddPool) -> Result<PoolView, ApiError> {
+        let state = self.state().await;
+        let node = match &request.node {
+            Some(name) => find_node(&state, name)?.id,
+            None => self.0.identity.node(),
+        };
+        let place = format!("{}:{}", state.node_name(node), request.name);
+        let (id, index) = rpc_client::add_pool(&self.0, node, request.name, request.path)
+            .await
+            .map_err(|error| error.pool(&place))?;
+        self.wait_applied(index).await;
+        self.pool_view(id).await.ok_or_else(|| {
+            ApiError::unknown(format!("{id} was added, but is not known on this node yet"))
+                .pool(place)
+                .todo("`pollux pool list` will show it in a moment")
+        })
+    }
+
+    async fn remove_pool(&self, place: &str) -> Result<PoolView, ApiError> {
+        let pool = find_pool(&*self.state().await, place)?.id;
+        let view = self.pool_view(pool).await;
+        self.propose(Command::RemovePool { pool }).await?;
+        view.ok_or_else(|| {
+            ApiError::new(ErrorCode::PoolNotFound, format!("there is no pool called {place} any more")).pool(place)
+        })
+    }
+
+    async fn volumes(&self) -> Result<Vec<VolumeView>, ApiError> {
+        let (state, down) = (self.applied(), self.down().await);
+        let volumes = state.volumes.values().filter(|volume| volume.snapshot.is_none());
+        let views = volumes.map(|volume| self.volume_view(&state, volume, &down));
+        let mut views: Vec<VolumeView> = futures::future::join_all(views).await;
+        views.sort_by(|a, b| a.name.cmp(&b.name));
+        Ok(views)
+    }
+
+    async fn volume(&self, name: &str) -> Result<VolumeView, ApiError> {
+        let (state, down) = (self.applied(), self.down().await);
+        let volume = find_volume(&state, name)?;
+        let mut view = self.volume_view(&state, volume, &down).await;
+        let compared = self.comparisons(&state, &down).await;
+        view.compared = compared.get(&volume.id).map(|compared| scrub_results::view(&state, volume, compared));
+        Ok(view)
+    }
+
+    async fn create_volume(&self, request: CreateVolume) -> Result<VolumeView, ApiError> {
+        let state = self.state().await;
+        let pools = request.pools.iter().map(|place| find_pool(&state, place).map(|pool| pool.id));
+        let pools = pools.collect::<Result<Vec<PoolId>, ApiError>>()?;
+        let (name, size) = (request.name.clone(), request.size_bytes);
+        pools::check_size(&self.0, &pools, size).await?;
+        self.propose(Command::CreateVolume { name, size, pools }).await.map_err(|error| error.volume(&request.name))?;
+        self.volume(&request.name).await
+    }
+
+    async fn grow_volume(&self, name: &str, request: GrowVolume) -> Result<VolumeView, ApiError> {
+        let state = self.state().await;
+        let (volume, size) = (find_volume(&state, name)?, request.size_bytes);
+        let pools: Vec<PoolId> = volume.replicas.values().map(|replica| replica.pool).collect();
+        pools::check_size(&self.0, &pools, size).await?;
+        let id = volume.id;
+        self.propose(Command::Volume(VolumeCommand::GrowVolume { volume: id, size })).await?;
+        let is_seen = resize::notify_guest(&self.0, id).await;
+        let mut view = self.volume(name).await?;
+        if !is_seen {
+            view.trouble.get_or_insert_with(|| resize::PENDING_MESSAGE.to_owned());
+        }
+        Ok(view)
+    }
+
+    async fn attach_volume(&self, name: &str, request: AttachVolume) -> Result<VolumeView, ApiError> {
+        let state = self.state().await;
+        let (volume, vm) = (find_volume(&state, name)?, find_vm(&state, &request.vm)?);
+        if volume.user == Some(vm.id) {
+            let message = format!("VM {} already has volume {name}", vm.spec.name);
+            return Err(ApiError::new(ErrorCode::AlreadyExists, message)
+                .vm(&vm.spec.name)
+                .volume(name)
+                .todo("nothing was changed"));
+        }
+        let (volume, expect) = (volume.id, volume.generation);
+        if hotplug::uses_hotplug(&state, vm) && !request.boot {
+            self.change_device(vm, Device::Disk(volume), HotplugAction::Add).await?;
+            return self.volume(name).await;
+        }
+        self.propose(Command::Volume(VolumeCommand::AttachVolume { vm: vm.id, volume, expect, boot: request.boot }))
+            .await?;
+        self.volume(name).await
+    }
+
+    async fn detach_volume(&self, name: &str) -> Result<VolumeView, ApiError> {
+        let state = self.state().await;
+        let volume = find_volume(&state, name)?;
+        let vm = volume.user.ok_or_else(|| {
+            ApiError::new(ErrorCode::InvalidVolumeState, format!("volume {name} is not attached to a VM")).volume(name)
+        })?;
+        let (volume, expect) = (volume.id, volume.generation);
+        if let Some(vm) = state.vms.get(&vm).filter(|vm| hotplug::uses_hotplug(&state, vm)) {
+            let device = vm.spec.device_of(volume).unwrap_or(Device::Disk(volume));
+            self.change_device(vm, device, HotplugAction::Remove).await?;
+            return self.volume(name).await;
+        }
+        self.propose(Command::Volume(VolumeCommand::DetachVolume { vm, volume, expect })).await?;
+        self.volume(name).await
+    }
+
+    async fn move_volume(&self, name: &str, request: MoveVolume) -> Result<OperationView, ApiError> {
+        let state = self.state().await;
+        let (it, to) = (find_volume(&state, name)?, find_pool(&state, &request.to)?);
+        let from = match &request.from {
+            Some(place) => find_replica(&state, it, place)?,
+            None => {
+                let mut all = it.replicas.keys();
+                let first = *all
+                    .next()
+                    .ok_or_else(|| ApiError::internal(format!("volume {name} has no replica")).volume(name))?;
+                if all.next().is_some() {
+                    let places: Vec<String> =
+                        it.replicas.keys().map(|replica| state.replica_location(it, *replica)).collect();
+                    let message = format!("volume {name} has replicas in {}", places.join(" and "));
+                    return Err(ApiError::invalid(message)
+                        .volume(name)
+                        .todo("choose the one to migrate: --from NODE:POOL"));
+                }
+                first
+            }
+        };
+        let (volume, version) = (it.id, it.version);
+        let (keep_ms, bandwidth) = (request.keep_ms, request.bandwidth);
+        let command =
+            Command::Volume(VolumeCommand::BeginVolumeMove { volume, from, pool: to.id, keep_ms, version, bandwidth });
+        let (id, _) = self.propose(command).await?;
+        self.operation(&id.to_string()).await
+    }
+
+    async fn add_replica(&self, name: &str, request: AddReplica) -> Result<VolumeView, ApiError> {
+        let state = self.state().await;
+        let (volume, pool) = (find_volume(&state, name)?, find_pool(&state, &request.pool)?);
+        let (id, version) = (volume.id, volume.version);
+        self.propose(Command::Volume(VolumeCommand::AddReplica { volume: id, pool: pool.id, version })).await?;
+        self.volume(name).await
+    }
+
+    async fn remove_replica(&self, name: &str, place: &str) -> Result<VolumeView, ApiError> {
+        let state = self.state().await;
+        let volume = find_volume(&state, name)?;
+        let replica = find_replica(&state, volume, place)?;
+        let (volume, version) = (volume.id, volume.version);
+        self.propose(Command::Volume(VolumeCommand::RemoveReplica { volume, replica, version })).await?;
+        self.volume(name).await
+    }
+
+    async fn import_volume(&self, name: &str, request: ImportVolume) -> Result<TransferView, ApiError> {
+        let paths = [&request.path].into_iter().chain(&request.changes).cloned().collect();
+        self.0.uploads.discard_on_error(paths, self.import(name, request).await).await
+    }
+
+    async fn begin_upload(&self, request: BeginUpload) -> Result<UploadView, ApiError> {
+        crate::api::reject_on_witness(&self.0, "import a file")?;
+        let daemon = self.0.clone();
+        transfers::blocking(move || daemon.uploads.begin(daemon.minter().next_id().to_string(), request)).await?
+    }
+
+    async fn install_vm(&self, request: InstallVm) -> Result<TransferView, ApiError> {
+        let paths = request.discs.clone();
+        self.0.uploads.discard_on_error(paths, Box::pin(self.create_with_installer(request)).await).await
+    }
+
+    async fn import_vm(&self, request: ImportVm) -> Result<TransferView, ApiError> {
+        let paths = [&request.image.path].into_iter().chain(&request.seed).cloned().collect();
+        self.0.uploads.discard_on_error(paths, Box::pin(self.create_from_image(request)).await).await
+    }
+
+    async fn export_volume(&self, name: &str, request: ExportVolume) -> Result<TransferView, ApiError> {
+        self.export(name, request).await
+    }
+
+    async fn transfer(&self, id: &str) -> Result<TransferView, ApiError> {
+        id.parse().ok().and_then(|id| self.0.transfers.find(id)).ok_or_else(|| {
+            ApiError::new(ErrorCode::OperationNotFound, format!("this daemon has no transfer {id}"))
+                .todo("a restart of the daemon ends its transfers; start the transfer again")
+        })
+    }
+
+    async fn verify_volume(&self, name: &str, request: VerifyVolume) -> Result<VerificationView, ApiError> {
+        self.verify(name, request.repair).await
+    }
+
+    async fn verification(&self, node: &str, id: &str) -> Result<VerificationView, ApiError> {
+        self.verification_status(node, id).await
+    }
+}
+
+impl Api {
+    /// Deletes a volume that nobody uses.
+    pub(crate) async fn delete_unused(&self, name: &str, request: DeleteVolume) -> Result<VolumeView, ApiError> {
+        let (state, down) = (self.state().await, self.down().await);
+        let volume = find_volume(&state, name)?;
+        let view = self.volume_view(&state, volume, &down).await;
+        let expect = Generation(request.generation);
+        self.propose(Command::Volume(VolumeCommand::DeleteVolume { volume: volume.id, expect })).await?;
+        Ok(view)
+    }
+
+    /// The nodes that cannot be expected to answer.
+    pub(crate) async fn down(&self) -> DownNodes {
+        down_nodes(self.health().await.as_ref())
+    }
+
+    async fn pool_view(&self, id: PoolId) -> Option<PoolView> {
+        let state = self.applied();
+        let pool = state.pools.get(&id)?;
+        let usage = rpc_client::query(&self.0, pool.node, ask::Pools).await;
+        Some(views::pool(&state, pool, usage.as_deref()))
+    }
+
+    async fn volume_view(&self, state: &Arc<ClusterState>, volume: &Volume, down: &DownNodes) -> VolumeView {
+        let user = state.writer(volume).filter(|writer| state.is_current(*writer) && !down.contains(&writer.node));
+        let live = match user {
+            Some(writer) => rpc_client::query(&self.0, writer.node, ask::Volume(volume.id)).await.flatten(),
+            None => None,
+        };
+        views::volume(state, volume, down, live.as_ref())
+    }
+}
+
+impl Api {
+    /// The progress of the volumes that migrate with a VM in `op`; `None` if none is in progress.
+    pub(crate) async fn mirroring_progress(&self, state: &Arc<ClusterState>, op: OpId) -> Option<ProgressView> {
+        let migrating = || state.migrating_volumes(op);
+        let stages: Vec<StorageMigrationStage> = migrating().filter_map(Volume::migration_stage).collect();
+        let phase = if stages.contains(&StorageMigrationStage::Copying) {
+            "mirroring"
+        } else if stages.contains(&StorageMigrationStage::Comparing) {
+            "comparing"
+        } else {
+            return None;
+        };
+        let writers = migrating().filter_map(|it| Some((it, state.writer(it)?)));
+        let ask = writers.map(|(it, writer)| rpc_client::query(&self.0, writer.node, ask::Volume(it.id)));
+        let usage = futures::future::join_all(ask).await;
+        let targets: BTreeSet<u64> = migrating().filter_map(|it| Some(it.moving?.to.0)).collect();
+        let (sent_bytes, left) = live_status::copy_progress(usage.iter().flatten().flatten(), &targets);
+        let pages_left = left.div_ceil(pollux_wire::limits::PAGE_BYTES as u64);
+        Some(ProgressView { phase: phase.to_owned(), sent_bytes, pages_left, ..ProgressView::default() })
+    }
+}
+
+/// The replica of a volume in a pool.
+pub(crate) fn find_replica(state: &ClusterState, volume: &Volume, place: &str) -> Result<ReplicaId, ApiError> {
+    let pool = find_pool(state, place)?;
+    let within = volume.replicas.iter().find(|(_, replica)| replica.pool == pool.id);
+    within.map(|(id, _)| *id).ok_or_else(|| {
+        ApiError::new(ErrorCode::ReplicaNotFound, format!("volume {} has no replica in {place}", volume.name))
+            .volume(&volume.name)
+            .pool(place)
+            .todo(format!("see its replicas with `pollux volume show {}`", volume.name))
+    })
+}
+
+/// Looks up a pool by `NODE:POOL`.
+pub(crate) fn find_pool<'a>(state: &'a ClusterState, place: &str) -> Result<&'a Pool, ApiError> {
+    let Some((node, name)) = place.split_once(':') else {
+        let todo = "write it as NODE:POOL; see `pollux pool list`";
+        return Err(ApiError::invalid(format!("{place} is not the name of a pool")).todo(todo));
+    };
+    let node = find_node(state, node)?.id;
+    let found = state.pools.values().find(|pool| pool.node == node && pool.name == name);
+    let places: Vec<String> = state.pools.keys().map(|pool| state.pool_location(*pool)).collect();
+    found.ok_or_else(|| {
+        not_found(ErrorCode::PoolNotFound, "pool", place, places.iter().map(String::as_str), "pollux pool list")
+            .pool(place)
+    })
+}
+
+/// A volume by its name.
+pub(crate) fn find_volume<'a>(state: &'a ClusterState, name: &str) -> Result<&'a Volume, ApiError> {
+    let names = || state.volumes.values().map(|volume| volume.name.as_str());
+    let found = state.volumes.values().find(|volume| volume.name == name);
+    found
+        .ok_or_else(|| not_found(ErrorCode::VolumeNotFound, "volume", name, names(), "pollux volume list").volume(name))
+}

@@ -1,0 +1,172 @@
+//! Pool operations that run on the pool's node, which alone can inspect the directory and propose it.
+
+use std::{collections::BTreeSet, path::Path, time::Duration};
+
+use pollux_api::{ApiError, ErrorCode};
+use pollux_disk::PoolError;
+use pollux_state::{
+    ClusterState, Command, Outcome,
+    id::{NodeId, OpId, PoolId},
+    limits::POOL_PATH_MAX,
+    validation::check_name,
+};
+
+use pollux_pools::{PoolDeviceError, PoolOpenError, PoolUsage};
+use pollux_wire::fault::error_chain;
+use tokio::sync::oneshot;
+
+use crate::{
+    api::{propose, refusal_error},
+    daemon::Daemon,
+    lookup::find_host,
+    peers::{rpc::ask, rpc_client},
+};
+
+/// Time limit for examining and marking a directory, or for formatting a device, in milliseconds.
+const CLAIM_TIMEOUT_MS: u64 = 20_000;
+/// Time limit for reading the log beforehand, in milliseconds.
+const READ_MS_MAX: u64 = 2_000;
+
+/// Size of a file that every file system for pools supports, in bytes.
+const SAFE_FILE_BYTES: u64 = 1 << 40;
+
+/// Refuses a volume of `size` bytes in `pools` if the file system of one does not support files of that size. Otherwise
+/// the replica there could not be created, or could not follow when the volume grows. Nobody could then use the volume,
+/// because it does not shrink again.
+pub(super) async fn check_size(daemon: &Daemon, pools: &[PoolId], size: u64) -> Result<(), ApiError> {
+    if size <= SAFE_FILE_BYTES {
+        return Ok(());
+    }
+    let state = daemon.applied();
+    let nodes: BTreeSet<NodeId> = pools.iter().filter_map(|pool| Some(state.pools.get(pool)?.node)).collect();
+    let reply = usage_on(daemon, &nodes).await.into_iter().filter(|usage| pools.contains(&usage.pool));
+    for PoolUsage { pool, space } in reply {
+        if let Some(max) = space.ok().and_then(|space| space.file_max).filter(|max| *max < size) {
+            let place = state.pool_location(pool);
+            let message = format!(
+                "the file system of pool {place} supports volumes of up to {max} bytes, and this one would have {size}"
+            );
+            return Err(ApiError::invalid(message).pool(place).todo("give a smaller size, or use a pool on XFS"));
+        }
+    }
+    Ok(())
+}
+
+/// The space and the replicas of the pools on these nodes, as far as they answer.
+pub(crate) async fn usage_on(daemon: &Daemon, nodes: &BTreeSet<NodeId>) -> Vec<PoolUsage> {
+    let queries = nodes.iter().map(|node| rpc_client::query(daemon, *node, ask::Pools));
+    futures::future::join_all(queries).await.into_iter().flatten().flatten().collect()
+}
+
+/// The space and the replicas of this node's pools.
+pub(crate) async fn local_usage(daemon: &Daemon) -> Vec<PoolUsage> {
+    match daemon.volumes() {
+        Some(volumes) => volumes.usage().await,
+        None => Vec::new(),
+    }
+}
+
+/// Makes a directory of this node its pool `name`. A repeated request with the same `op` gets the same answer. Returns
+/// the pool, and the index of the log entry that added it.
+pub(crate) async fn add_local(
+    daemon: &Daemon,
+    op: OpId,
+    name: String,
+    path: String,
+) -> Result<(PoolId, u64), ApiError> {
+    let volumes = daemon.volumes().cloned().ok_or_else(|| {
+        ApiError::new(ErrorCode::DaemonNotReady, "that node's daemon is still starting").todo("try again in a moment")
+    })?;
+    if let Err(error) = daemon.consensus.linearizable(Duration::from_millis(READ_MS_MAX)).await {
+        tracing::debug!(%error, "validating the pool against local state");
+    }
+    let state = daemon.applied();
+    // Checked before the directory is touched: if the pool were rejected, its marker would block the next attempt.
+    check(&state, daemon.identity.node(), &name, &path)?;
+    let (sender, reply) = oneshot::channel();
+    let (claims, of, at) = (volumes.clone(), name.clone(), path.clone());
+    tokio::task::spawn_blocking(move || {
+        if let Err(Ok(_)) = sender.send(claims.claim(&of, Path::new(&at))) {
+            // The storage hung, and the caller no longer waits.
+            claims.unclaim(&of);
+        }
+    });
+    let marked = tokio::time::timeout(Duration::from_millis(CLAIM_TIMEOUT_MS), reply).await;
+    let marked = marked.map_err(|_| {
+        let message = format!("{path} has not responded for {} s; its storage may be hanging", CLAIM_TIMEOUT_MS / 1000);
+        ApiError::new(ErrorCode::PoolUnavailable, message)
+            .todo("nothing was added; check that host's disks and its kernel log")
+    })?;
+    let marked = marked.map_err(|error| ApiError::internal(error.to_string()))?;
+    let command = match marked.map_err(|fault| pool_error(&state, &fault))? {
+        Some(pool) => Command::AdoptPool { pool, path },
+        None => Command::AddPool { name: name.clone(), path },
+    };
+    match propose(daemon, op, command).await {
+        Ok((Outcome::PoolAdded(pool), index)) => Ok((pool, index)),
+        other => {
+            // If the pool was added after all, it is remounted once that is applied.
+            tokio::task::spawn_blocking(move || volumes.unclaim(&name));
+            match other {
+                Ok((outcome, _)) => {
+                    Err(ApiError::internal(format!("unexpected outcome of adding a pool: {outcome:?}")))
+                }
+                Err(error) => Err(error),
+            }
+        }
+    }
+}
+
+/// Refuses a pool that the log would refuse.
+fn check(state: &ClusterState, me: NodeId, name: &str, path: &str) -> Result<(), ApiError> {
+    check_name("pool", name).map_err(|refusal| refusal_error(&refusal))?;
+    if !path.starts_with('/') || path.len() > POOL_PATH_MAX || path.chars().any(char::is_control) {
+        return Err(ApiError::new(
+            ErrorCode::InvalidPath,
+            format!("the pool's path: give an absolute path of at most {POOL_PATH_MAX} bytes"),
+        ));
+    }
+    if let Some(node) = state.nodes.get(&me).filter(|node| node.witness) {
+        find_host(state, &node.name)?;
+    }
+    let mut here = state.pools.values().filter(|pool| pool.node == me);
+    let Some(same) = here.find(|pool| pool.name == name || pool.path == path) else { return Ok(()) };
+    let place = state.pool_location(same.id);
+    let message = if same.name == name {
+        format!("pool {place} already exists, in {}", same.path)
+    } else {
+        format!("{path} is already pool {place}")
+    };
+    Err(ApiError::new(ErrorCode::AlreadyExists, message).pool(place).todo("see `pollux pool list`"))
+}
+
+fn pool_error(state: &ClusterState, fault: &PoolOpenError) -> ApiError {
+    let message = error_chain(fault);
+    // IDs in another cluster's marker must not be resolved against this one.
+    let is_ours = |cluster: &String| state.cluster.is_some_and(|ours| ours.to_string() == *cluster);
+    let is_foreign = matches!(fault, PoolOpenError::Taken { cluster, .. } if !is_ours(cluster));
+    let message = if is_foreign { message } else { state.resolve_ids(&message) };
+    match fault {
+        PoolOpenError::Pool(PoolError::NoDirectory { .. }) => ApiError::new(ErrorCode::InvalidPath, message)
+            .todo("create the directory on that node; if it has a file system of its own, mount that first"),
+        PoolOpenError::InsideMountDir { .. } => ApiError::new(ErrorCode::InvalidPath, message).todo("use another directory, or give the device itself"),
+        PoolOpenError::Pool(PoolError::NoHoles { .. }) => ApiError::new(ErrorCode::HostIncompatible, message),
+        PoolOpenError::Taken { name, .. } => ApiError::new(ErrorCode::PoolInUse, message).todo(format!(
+            "to take over the pool of a host that is down, with everything in it, add it under its own name, {name}. If that node was removed \
+             from the cluster, its replicas were given up: delete `.pollux-pool` and the directories `volume-*` in it, then add it"
+        )),
+        PoolOpenError::Unmarked { .. } | PoolOpenError::Device(PoolDeviceError::Empty { .. }) => ApiError::new(ErrorCode::StorageFailed, message),
+        PoolOpenError::Device(PoolDeviceError::Occupied { device, .. }) => {
+            let device = device.display();
+            ApiError::new(ErrorCode::PoolInUse, message).todo(format!(
+                "if its data is no longer needed, wipe it on that node: `wipefs --all {device}`, then `dd if=/dev/zero of={device} \
+                 bs=1M count=1`"
+            ))
+        }
+        PoolOpenError::Device(PoolDeviceError::Tool { .. } | PoolDeviceError::Io { .. }) => ApiError::new(ErrorCode::StorageFailed, message).todo(
+            "check that node's kernel log; `mkfs.xfs` and `blkid` come with the packages xfsprogs and util-linux",
+        ),
+        PoolOpenError::Opening { .. } => ApiError::new(ErrorCode::PoolUnavailable, message).todo("check that host's disks and its kernel log"),
+        PoolOpenError::Pool(PoolError::Io { .. }) | PoolOpenError::Io { .. } => ApiError::internal(message),
+    }
+}

@@ -1,0 +1,230 @@
+//! Problems of volumes, and their remedies.
+
+use pollux_api::{Problem, ProblemCode};
+use pollux_pools::PoolCapacity;
+use pollux_state::{
+    ClusterState,
+    id::ReplicaId,
+    volume::{HoldPurpose, Replica, Volume},
+};
+
+use super::{SpaceByPool, views};
+use crate::api::DownNodes;
+
+/// Why a replica is not usable.
+enum ReplicaFault {
+    /// Its node cannot use it, for this reason.
+    Failed(String),
+    /// Its node, of this name, is down.
+    Down(String),
+    /// It lacks writes.
+    Behind,
+    /// It lacks writes, and its pool is full.
+    Full,
+}
+
+/// Problems of degraded and unavailable volumes. Those that only wait for a down host are reported with that host.
+pub(crate) fn collect(state: &ClusterState, down: &DownNodes, space: &SpaceByPool) -> Vec<Problem> {
+    let waits = |volume: &Volume| {
+        let faults = faults(state, volume, down, space);
+        !faults.is_empty() && faults.iter().all(|(_, fault)| matches!(fault, ReplicaFault::Down(_)))
+    };
+    let volumes = state.volumes.values().filter(|volume| interrupted_import(state, volume).is_some() || !waits(volume));
+    volumes.filter_map(|volume| volume_problem(state, volume, down, space)).collect()
+}
+
+/// The problem of one volume.
+pub(crate) fn volume_problem(
+    state: &ClusterState,
+    volume: &Volume,
+    down: &DownNodes,
+    space: &SpaceByPool,
+) -> Option<Problem> {
+    if let Some(problem) = interrupted_import(state, volume) {
+        return Some(problem);
+    }
+    let faults = faults(state, volume, down, space);
+    let (place, first) = faults.first()?;
+    let (all, name) = (volume.replicas.len(), &volume.name);
+    let usable = all - faults.len();
+    let details: Vec<String> = faults.iter().map(|(place, fault)| fault.describe(place)).collect();
+    let details = details.join("; ");
+    if usable == 0 {
+        let what = format!("volume {name} cannot be used, because none of its replicas can: {details}");
+        let todo = first.advice(name, place, false);
+        // The replica that was in sync last lacks the least.
+        let behind = volume.replicas.iter().filter(|(id, replica)| {
+            !volume.set.contains(id)
+                && !replica.filling
+                && matches!(fault(state, volume, **id, replica, down), Some(ReplicaFault::Behind))
+        });
+        let left = |id: ReplicaId| views::left_sync_at(state, volume, state.node_of_replica(volume, id));
+        let older = behind.max_by_key(|(id, _)| left(**id)).map(|(_, replica)| state.pool_location(replica.pool));
+        let todo = match older {
+            Some(older) => {
+                let lost = faults
+                    .iter()
+                    .find(|(_, fault)| !matches!(fault, ReplicaFault::Behind | ReplicaFault::Full))
+                    .map(|(place, fault)| fault.advice(name, place, false));
+                format!(
+                    "{}; if that is permanently lost, there is an older copy in {older}: `pollux volume accept {name} \
+                     --from {older} --operator YOU`",
+                    lost.unwrap_or(todo)
+                )
+            }
+            None => todo,
+        };
+        return Some(Problem::new(ProblemCode::VolumeUnavailable, what, todo).volumes([name]));
+    }
+    let what = format!("volume {name} has {usable} of {all} replicas in sync: {details}");
+    Some(Problem::new(ProblemCode::VolumeDegraded, what, first.advice(name, place, true)).volumes([name]))
+}
+
+/// The unusable replicas, by pool.
+fn faults(state: &ClusterState, volume: &Volume, down: &DownNodes, space: &SpaceByPool) -> Vec<(String, ReplicaFault)> {
+    let faulty = volume.replicas.iter().filter_map(|(id, replica)| {
+        let fault = fault(state, volume, *id, replica, down)?;
+        let is_full =
+            matches!(fault, ReplicaFault::Behind) && space.get(&replica.pool).is_some_and(PoolCapacity::is_full);
+        Some((state.pool_location(replica.pool), if is_full { ReplicaFault::Full } else { fault }))
+    });
+    faulty.collect()
+}
+
+/// The problem of an import that ended before the volume was complete.
+fn interrupted_import(state: &ClusterState, volume: &Volume) -> Option<Problem> {
+    let is_active =
+        volume.holder.is_some_and(|hold| hold.purpose == HoldPurpose::Import && state.is_current(hold.owner));
+    if !volume.incomplete || is_active {
+        return None;
+    }
+    let name = &volume.name;
+    let what = format!("an import into volume {name} was never finished, and its content is incomplete");
+    Some(
+        Problem::new(
+            ProblemCode::VolumeIncomplete,
+            what,
+            format!("delete it (`pollux volume delete {name}`) and import it again"),
+        )
+        .volumes([name]),
+    )
+}
+
+fn fault(
+    state: &ClusterState,
+    volume: &Volume,
+    id: ReplicaId,
+    replica: &Replica,
+    down: &DownNodes,
+) -> Option<ReplicaFault> {
+    // The incomplete target of a storage migration is not a fault.
+    let is_target = volume.moving.is_some_and(|moving| moving.to == id);
+    if let Some(reason) = &replica.failed {
+        return Some(ReplicaFault::Failed(state.resolve_ids(reason)));
+    }
+    let node = state.node_of_replica(volume, id)?;
+    if down.contains(&node) {
+        return Some(ReplicaFault::Down(state.name_of(node).unwrap_or_default().to_owned()));
+    }
+    // A replica that does not exist yet will be made in a moment.
+    (replica.made && !is_target && !volume.set.contains(&id)).then_some(ReplicaFault::Behind)
+}
+
+impl ReplicaFault {
+    fn describe(&self, place: &str) -> String {
+        match self {
+            Self::Failed(reason) => format!("the one in {place} cannot be used ({reason})"),
+            Self::Down(node) => format!("the one in {place} is unreachable, because {node} is down"),
+            Self::Behind => format!("the one in {place} lacks writes"),
+            Self::Full => format!("the one in {place} lacks writes, and waits until that pool has free space"),
+        }
+    }
+
+    fn advice(&self, volume: &str, place: &str, others: bool) -> String {
+        match self {
+            Self::Failed(_) if others => format!(
+                "fix the cause, and the replica is used again automatically; or replace it: `pollux volume replica \
+                 add {volume} NODE:POOL`, then `pollux volume replica remove {volume} {place}`"
+            ),
+            Self::Failed(_) => "fix the cause; the replica is then used again automatically".to_owned(),
+            Self::Down(node) => format!("bring {node} back; its replica then resyncs automatically"),
+            Self::Behind => {
+                format!("none, it resyncs automatically; see the progress with `pollux volume show {volume}`")
+            }
+            Self::Full => format!(
+                "free space in {place}, and the replica resyncs automatically; or replace it: `pollux volume replica \
+                 add {volume} NODE:POOL`, then `pollux volume replica remove {volume} {place}`"
+            ),
+        }
+    }
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use std::collections::BTreeSet;
+
+    use pollux_fixtures::state::volume;
+    use pollux_state::{
+        id::{Incarnation, NodeId, Owner, PoolId},
+        volume::{Pool, VolumeHold},
+    };
+
+    use super::*;
+
+    /// A volume with replicas 1 and 2 in pools of n1 and n2, both in sync.
+    pub(in super::super) fn mirrored_volume() -> (ClusterState, Volume) {
+        let mut state = ClusterState::default();
+        for id in [1, 2] {
+            let (node, name, path) = (NodeId(id), "fast".to_owned(), "/srv/fast".to_owned());
+            state.pools.insert(PoolId(id), Pool { id: PoolId(id), node, name, path, since: 0 });
+        }
+        (state, volume(&[1, 2], &[1, 2]))
+    }
+
+    #[test]
+    fn degraded_volume_is_reported_once_with_advice() {
+        let (state, healthy) = mirrored_volume();
+        let none = DownNodes::new();
+        assert_eq!(volume_problem(&state, &healthy, &none, &SpaceByPool::new()), None);
+
+        let down = DownNodes::from([NodeId(2)]);
+        let problem = volume_problem(&state, &healthy, &down, &SpaceByPool::new()).expect("n2 is down");
+        assert!(problem.what.starts_with("volume data has 1 of 2 replicas in sync"), "{problem:?}");
+
+        let mut both = state.clone();
+        both.volumes.insert(healthy.id, healthy.clone());
+        assert!(collect(&both, &down, &SpaceByPool::new()).is_empty(), "it is reported with its host");
+
+        let behind = Volume { set: BTreeSet::from([ReplicaId(1)]), ..healthy.clone() };
+        let problem = volume_problem(&state, &behind, &none, &SpaceByPool::new()).expect("one is behind");
+        assert!(problem.what.contains("lacks writes") && problem.todo.starts_with("none, "), "{problem:?}");
+        let (size, free) = (1 << 30, 4096);
+        let full =
+            PoolCapacity { size, free, used: 0, file_max: None, in_memory: false, shares: false, replicas: Vec::new() };
+        let problem = volume_problem(&state, &behind, &none, &[(PoolId(2), full)].into()).expect("it waits for space");
+        assert!(problem.what.contains("waits until") && problem.todo.starts_with("free space"), "{problem:?}");
+
+        let mut failed = healthy.clone();
+        failed.replicas.get_mut(&ReplicaId(2)).expect("it").failed = Some("its log is torn".into());
+        let problem = volume_problem(&state, &failed, &none, &SpaceByPool::new()).expect("one failed");
+        assert!(
+            problem.what.contains("its log is torn") && problem.todo.contains("replica remove data"),
+            "{problem:?}"
+        );
+
+        let all = volume_problem(&state, &healthy, &DownNodes::from([NodeId(1), NodeId(2)]), &SpaceByPool::new())
+            .expect("all are down");
+        assert!(all.what.starts_with("volume data cannot be used"), "{all:?}");
+    }
+
+    #[test]
+    fn interrupted_import_is_reported() {
+        let (state, volume) = mirrored_volume();
+        let owner = Owner { node: NodeId(1), incarnation: Incarnation(4) };
+        let holder = Some(VolumeHold { owner, purpose: HoldPurpose::Import, since: 0 });
+        let half = Volume { incomplete: true, holder, ..volume };
+        let problem =
+            volume_problem(&state, &half, &DownNodes::new(), &SpaceByPool::new()).expect("that incarnation has ended");
+        assert!(problem.what.contains("never finished") && problem.todo.contains("volume delete data"), "{problem:?}");
+    }
+}

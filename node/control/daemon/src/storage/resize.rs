@@ -1,0 +1,32 @@
+//! Notifies a running guest that its volume has grown, even during a migration or failover.
+
+use std::{sync::Arc, time::Duration};
+
+use pollux_state::id::VolumeId;
+use tokio::time::{sleep, timeout};
+
+use crate::{daemon::Daemon, peers::rpc_client};
+
+/// Time for which the request waits, and for which this daemon keeps trying.
+const WAIT: Duration = Duration::from_secs(9);
+const RETRY_TIMEOUT: Duration = Duration::from_mins(10);
+const RETRY: Duration = Duration::from_secs(1);
+
+pub(super) const PENDING_MESSAGE: &str = "the guest does not see the new size yet; this node retries for ten minutes";
+
+/// True if the guest has the new size by now, or does not run.
+pub(super) async fn notify_guest(daemon: &Arc<Daemon>, volume: VolumeId) -> bool {
+    let Some(volumes) = daemon.volumes() else { return false };
+    let daemon = daemon.clone();
+    let retrying = async move {
+        loop {
+            let state = daemon.applied();
+            let user = state.volumes.get(&volume).and_then(|volume| state.vms.get(&volume.user?));
+            let Some((vm, owner)) = user.and_then(|vm| Some((vm, vm.phase.owner()?))) else { return };
+            let Err(why) = rpc_client::grow(&daemon, owner.node, vm.id, volume).await else { return };
+            tracing::info!(vm = vm.spec.name, %volume, %why, "the guest does not see the new size of its disk yet");
+            sleep(RETRY).await;
+        }
+    };
+    matches!(timeout(WAIT, volumes.run_detached(timeout(RETRY_TIMEOUT, Box::pin(retrying)))).await, Ok(Some(Ok(()))))
+}

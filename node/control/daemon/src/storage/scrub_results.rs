@@ -1,0 +1,118 @@
+//! Results of scrubs and verifications. Each node knows its own; the latest for a volume wins.
+
+use std::collections::BTreeMap;
+
+use pollux_api::{ComparedView, DifferingReplica, Problem, ProblemCode};
+use pollux_pools::ComparisonSummary;
+use pollux_state::{
+    ClusterState,
+    id::{ReplicaId, VolumeId},
+    volume::Volume,
+};
+
+use crate::{
+    api::{Api, DownNodes},
+    peers::{rpc::ask, rpc_client},
+};
+
+/// The newest result for each volume.
+pub(crate) type LatestComparisons = BTreeMap<VolumeId, ComparisonSummary>;
+
+impl Api {
+    /// Asks every node that is not down.
+    pub(crate) async fn comparisons(&self, state: &ClusterState, down: &DownNodes) -> LatestComparisons {
+        if state.volumes.values().all(|volume| volume.replicas.len() < 2) {
+            return LatestComparisons::new();
+        }
+        let nodes = state.hosts().map(|node| node.id).filter(|node| !down.contains(node));
+        let ask = nodes.map(|node| rpc_client::query(&self.0, node, ask::Compared));
+        newest(futures::future::join_all(ask).await.into_iter().flatten())
+    }
+}
+
+fn newest(reports: impl Iterator<Item = Vec<(VolumeId, ComparisonSummary)>>) -> LatestComparisons {
+    let mut newest = LatestComparisons::new();
+    for (volume, compared) in reports.flatten() {
+        match newest.get(&volume) {
+            Some(known) if known.at >= compared.at => {}
+            Some(_) | None => drop(newest.insert(volume, compared)),
+        }
+    }
+    newest
+}
+
+/// The API's view of a result, without replicas that no longer exist.
+pub(super) fn view(state: &ClusterState, volume: &Volume, compared: &ComparisonSummary) -> ComparedView {
+    let there = compared.differs.iter().filter(|it| volume.replicas.contains_key(&ReplicaId(it.replica)));
+    ComparedView {
+        at: compared.at,
+        by: compared.by.clone(),
+        whole: compared.whole,
+        left_out_bytes: compared.left_out,
+        differs: there
+            .map(|it| DifferingReplica {
+                place: state.replica_location(volume, ReplicaId(it.replica)),
+                bytes: it.bytes,
+                first: it.first,
+            })
+            .collect(),
+    }
+}
+
+/// Volumes whose replicas were found to differ.
+pub(crate) fn problems_of(state: &ClusterState, newest: &LatestComparisons) -> Vec<Problem> {
+    let found = newest.iter().filter_map(|(id, compared)| {
+        let volume = state.volumes.get(id)?;
+        let name = &volume.name;
+        let view = view(state, volume, compared);
+        let reports: Vec<String> = view
+            .differs
+            .iter()
+            .map(|it| format!("{} by {} bytes, the first at offset {}", it.place, it.bytes, it.first))
+            .collect();
+        if reports.is_empty() {
+            return None;
+        }
+        let authority = state.replica_location(volume, volume.authority);
+        let what = format!(
+            "volume {name}: replicas differ from the authority {authority}: {}; found by {}",
+            reports.join("; "),
+            view.by
+        );
+        let todo = format!(
+            "check the disks of these replicas; then run `pollux volume verify {name} --repair`, or, if the disk of {authority} is broken, \
+             `pollux volume replica remove {name} {authority}`"
+        );
+        Some(Problem::new(ProblemCode::ReplicasDiffer, what, todo).volumes([name]))
+    });
+    found.collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use pollux_pools::MismatchSummary;
+
+    use super::{super::problems::tests::mirrored_volume, *};
+
+    fn compared(at: u64, differs: &[u64]) -> ComparisonSummary {
+        let differs = differs.iter().map(|replica| MismatchSummary { replica: *replica, bytes: 65_536, first: 4_096 });
+        ComparisonSummary { at, by: "scrub".into(), whole: true, left_out: 0, differs: differs.collect() }
+    }
+
+    #[test]
+    fn latest_result_per_volume_wins() {
+        let (mut state, volume) = mirrored_volume();
+        state.volumes.insert(volume.id, volume.clone());
+        let reports =
+            |results: &[ComparisonSummary]| newest(results.iter().map(|result| vec![(volume.id, result.clone())]));
+        let problems = problems_of(&state, &reports(&[compared(2, &[2]), compared(1, &[])]));
+        assert_eq!(problems.len(), 1);
+        assert!(problems[0].what.starts_with("volume data: ") && problems[0].todo.contains("--repair"), "{problems:?}");
+        assert!(
+            problems_of(&state, &reports(&[compared(1, &[2]), compared(2, &[])])).is_empty(),
+            "it was repaired since"
+        );
+        assert!(problems_of(&state, &reports(&[compared(2, &[7])])).is_empty(), "that replica is gone");
+        assert!(problems_of(&ClusterState::default(), &reports(&[compared(2, &[2])])).is_empty(), "the volume is gone");
+    }
+}

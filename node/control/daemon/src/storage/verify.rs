@@ -1,0 +1,319 @@
+//! Comparisons of replicas that users request. Each is a task of the daemon that writes to the volume: it continues
+//! without a client, and ends with that daemon. Any node can start one and report its progress, by asking that daemon.
+//!
+//! ```text
+//!   pollux volume verify ------> any node --Verify(id)--------> the node that writes, or that one: Volumes::verify
+//!   GET verifications/NODE/ID -> any node --Verification(id)--> the node that compares: its progress so far
+//! ```
+
+use std::collections::BTreeSet;
+
+use pollux_api::{ApiError, ByteRange, ErrorCode, VerificationResult, VerificationView, VerifiedReplica};
+use pollux_http::Backend as _;
+use pollux_pools::{VerifyResult, VerifyStep, VolumeVerifyError};
+use pollux_state::{
+    ClusterState,
+    id::{OpId, ReplicaId, VolumeId},
+    volume::Volume,
+};
+use pollux_volume::{ReplicaComparison, ReplicaMismatch};
+
+use super::find_volume;
+use crate::{
+    api::{Api, reject_on_witness},
+    daemon::Daemon,
+    lookup::find_node,
+    peers::{rpc::ask, rpc_client},
+};
+
+impl Api {
+    /// Compares the replicas of a volume on the node that writes to it, or else on this node.
+    pub(super) async fn verify(&self, name: &str, repair: bool) -> Result<VerificationView, ApiError> {
+        let state = self.state().await;
+        let it = find_volume(&state, name)?;
+        if let Some(hold) = it.holder.filter(|hold| state.is_current(hold.owner) && !hold.purpose.is_preemptible()) {
+            let node = state.name_of(hold.owner.node).unwrap_or_default();
+            let reason = format!("volume {name} is in use: {node} is {}", hold.purpose.activity());
+            return Err(ApiError::new(ErrorCode::OperationInProgress, reason)
+                .volume(name)
+                .node(node)
+                .todo("wait until that has ended"));
+        }
+        let writer = state.writer(it).filter(|writer| state.is_current(*writer));
+        if writer.is_none() {
+            reject_on_witness(&self.0, "compare replicas")?;
+            // This node needs a hold on the volume, which requires a quorum.
+            self.ensure_current().await?;
+        }
+        let node = writer.map_or_else(|| self.0.identity.node(), |writer| writer.node);
+        rpc_client::verify(&self.0, node, it.id, repair).await.map_err(|error| error.volume(name))
+    }
+
+    /// The progress of a comparison on `node`.
+    pub(super) async fn verification_status(&self, node: &str, id: &str) -> Result<VerificationView, ApiError> {
+        let state = self.applied();
+        let by = find_node(&state, node)?.id;
+        let unknown = || {
+            ApiError::new(ErrorCode::OperationNotFound, format!("the daemon of {node} has no comparison {id}"))
+                .node(node)
+                .todo("a restart of the daemon ends its comparisons; start the comparison again")
+        };
+        let op = id.parse::<OpId>().map_err(|_| unknown())?;
+        match rpc_client::query(&self.0, by, ask::Verification(op)).await {
+            Some(Some(view)) => Ok(view),
+            Some(None) => Err(unknown()),
+            None => Err(ApiError::new(ErrorCode::NodeUnreachable, format!("the daemon of {node} does not respond"))
+                .node(node)
+                .todo("check with `pollux node list` that the node is alive")),
+        }
+    }
+}
+
+/// The progress of a comparison on this node.
+pub(crate) fn local_status(daemon: &Daemon, op: OpId) -> Option<VerificationView> {
+    daemon.verifications.find(op)
+}
+
+/// Starts a comparison on this node. A repeated request with the same `op` gets the same comparison.
+pub(crate) fn start_local(daemon: &Daemon, op: OpId, id: VolumeId, repair: bool) -> Result<VerificationView, ApiError> {
+    if let Some(existing) = daemon.verifications.find(op) {
+        return Ok(existing);
+    }
+    let volumes = daemon.volumes().ok_or_else(|| {
+        ApiError::new(ErrorCode::DaemonNotReady, "the daemon is still starting").todo("try again in a moment")
+    })?;
+    volumes.check_verifiable(id).map_err(|reason| verify_error(&reason))?;
+    let state = daemon.applied();
+    let it = state.volumes.get(&id).ok_or_else(|| verify_error(&VolumeVerifyError::NotFound(id)))?;
+    let reporter = daemon.verifications.register(op, initial_view(&state, it, op, daemon, repair))?;
+    let view = reporter.borrow().clone();
+    let (work, wall) = (volumes.clone(), daemon.wall.clone());
+    volumes.spawn_task(async move {
+        let verified =
+            work.verify(id, repair, |step, now| reporter.send_modify(|view| update_progress(view, step, now))).await;
+        reporter.send_modify(|view| {
+            match verified {
+                Ok(verified) => conclude(view, &verified),
+                Err(reason) => view.error = Some(verify_error(&reason).volume(&view.volume)),
+            }
+            "ended".clone_into(&mut view.phase);
+            view.ended = Some(wall.now());
+        });
+        let view = reporter.borrow().clone();
+        let (volume, result, error) = (&view.volume, view.result, view.error.as_ref().map(|error| &error.message));
+        let differs: Vec<&str> = view.replicas.iter().filter(|it| it.differs_bytes > 0).map(|it| &*it.place).collect();
+        tracing::info!(volume, ?result, ?differs, left_out = view.left_out_bytes, error, "replicas were compared");
+    });
+    Ok(view)
+}
+
+fn initial_view(state: &ClusterState, it: &Volume, op: OpId, daemon: &Daemon, repair: bool) -> VerificationView {
+    let replica = |id: &ReplicaId| VerifiedReplica {
+        id: id.0,
+        place: state.replica_location(it, *id),
+        authority: it.authority == *id,
+        compared: it.set.contains(id),
+        differs_bytes: 0,
+        repaired_bytes: 0,
+        places: Vec::new(),
+    };
+    VerificationView {
+        id: op.to_string(),
+        node: daemon.identity.name().to_owned(),
+        volume: it.name.clone(),
+        repair,
+        phase: "preparing".to_owned(),
+        compared_bytes: 0,
+        total_bytes: it.stored_bytes(),
+        left_out_bytes: 0,
+        replicas: it.replicas.keys().map(replica).collect(),
+        result: None,
+        started: daemon.wall.now(),
+        ended: None,
+        error: None,
+    }
+}
+
+/// Updates the progress.
+fn update_progress(view: &mut VerificationView, step: VerifyStep, now: &ReplicaComparison) {
+    match step {
+        VerifyStep::Comparing => "comparing",
+        VerifyStep::ComparingAgain => "comparing-again",
+    }
+    .clone_into(&mut view.phase);
+    view.compared_bytes = now.reached;
+    view.left_out_bytes = now.skipped_bytes();
+    // Differences that the second comparison finds are reported at the end.
+    if step == VerifyStep::Comparing {
+        for replica in &mut view.replicas {
+            let found = now.mismatches.get(&ReplicaId(replica.id));
+            (replica.differs_bytes, replica.places) = found.map(difference_view).unwrap_or_default();
+        }
+    }
+}
+
+fn difference_view(difference: &ReplicaMismatch) -> (u64, Vec<ByteRange>) {
+    let places = difference.ranges.iter().map(|range| ByteRange { start: range.start, end: range.end });
+    (difference.bytes, places.collect())
+}
+
+/// Records the result.
+fn conclude(view: &mut VerificationView, verified: &VerifyResult) {
+    let VerifyResult { authority, compared, found, after_repair } = verified;
+    let last = after_repair.as_ref().unwrap_or(found);
+    let compared: BTreeSet<u64> = compared.iter().map(|id| id.0).collect();
+    for replica in &mut view.replicas {
+        let id = ReplicaId(replica.id);
+        replica.authority = id == *authority;
+        replica.compared = compared.contains(&replica.id);
+        let (first, remaining) = (found.mismatches.get(&id), last.mismatches.get(&id));
+        let (first_bytes, first_ranges) = first.map(difference_view).unwrap_or_default();
+        let (remaining_bytes, remaining_ranges) = remaining.map(difference_view).unwrap_or_default();
+        replica.differs_bytes = remaining_bytes;
+        replica.repaired_bytes = if after_repair.is_some() { first_bytes.saturating_sub(remaining_bytes) } else { 0 };
+        replica.places = if remaining_ranges.is_empty() { first_ranges } else { remaining_ranges };
+    }
+    view.compared_bytes = last.reached.min(view.total_bytes);
+    view.left_out_bytes = last.skipped_bytes();
+    view.result = Some(if !last.mismatches.is_empty() {
+        VerificationResult::Different
+    } else if view.left_out_bytes > 0 {
+        VerificationResult::Incomplete
+    } else {
+        VerificationResult::Equal
+    });
+}
+
+fn verify_error(reason: &VolumeVerifyError) -> ApiError {
+    let (code, todo) = match reason {
+        VolumeVerifyError::NotFound(_) => (ErrorCode::VolumeNotFound, "see `pollux volume list`".to_owned()),
+        VolumeVerifyError::SingleReplica { volume, .. } => (
+            ErrorCode::InvalidVolumeState,
+            format!(
+                "see the reason with `pollux volume show {volume}`; add a replica with `pollux volume replica add {volume} NODE:POOL`"
+            ),
+        ),
+        VolumeVerifyError::OtherWriter { .. } | VolumeVerifyError::Interrupted { .. } => {
+            (ErrorCode::ConcurrentModification, "start the comparison again".to_owned())
+        }
+        VolumeVerifyError::Migrating { volume } => (
+            ErrorCode::OperationInProgress,
+            format!(
+                "wait until the storage migration has finished (`pollux volume show {volume}`), then start the \
+                comparison again"
+            ),
+        ),
+        VolumeVerifyError::InProgress { volume } => (
+            ErrorCode::OperationInProgress,
+            format!("wait until it finishes, and see the result with `pollux volume show {volume}`"),
+        ),
+        VolumeVerifyError::NotHeld(_) => (ErrorCode::InvalidVolumeState, String::new()),
+    };
+    ApiError::new(code, reason.to_string()).todo(todo)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use super::*;
+    use crate::jobs::Verifications;
+
+    const R1: ReplicaId = ReplicaId(1);
+    const R2: ReplicaId = ReplicaId(2);
+
+    fn view(repair: bool) -> VerificationView {
+        let replica = |id| VerifiedReplica {
+            id,
+            place: format!("n{id}:fast"),
+            authority: id == 1,
+            compared: true,
+            differs_bytes: 0,
+            repaired_bytes: 0,
+            places: Vec::new(),
+        };
+        VerificationView {
+            id: OpId([7; 16]).to_string(),
+            node: "n1".into(),
+            volume: "data".into(),
+            repair,
+            phase: "preparing".into(),
+            compared_bytes: 0,
+            total_bytes: 1 << 20,
+            left_out_bytes: 0,
+            replicas: vec![replica(1), replica(2), replica(3)],
+            result: None,
+            started: 0,
+            ended: None,
+            error: None,
+        }
+    }
+
+    fn differs() -> ReplicaComparison {
+        let place = 65_536..131_072;
+        let difference = ReplicaMismatch { bytes: 65_536, ranges: vec![place] };
+        ReplicaComparison {
+            reached: 1 << 20,
+            finished: true,
+            mismatches: BTreeMap::from([(R2, difference)]),
+            ..ReplicaComparison::default()
+        }
+    }
+
+    fn equal() -> ReplicaComparison {
+        ReplicaComparison { reached: 1 << 20, finished: true, ..ReplicaComparison::default() }
+    }
+
+    fn concluded(found: ReplicaComparison, after_repair: Option<ReplicaComparison>) -> VerificationView {
+        let mut view = view(after_repair.is_some());
+        update_progress(&mut view, VerifyStep::Comparing, &found);
+        let verified = VerifyResult { authority: R1, compared: [R1, R2].into(), found, after_repair };
+        conclude(&mut view, &verified);
+        view
+    }
+
+    #[test]
+    fn reports_differing_and_repaired_ranges() {
+        let view = concluded(equal(), None);
+        assert_eq!(view.result, Some(VerificationResult::Equal));
+        assert_eq!(view.replicas.iter().map(|it| it.compared).collect::<Vec<_>>(), [true, true, false]);
+
+        let view = concluded(differs(), None);
+        let place = ByteRange { start: 65_536, end: 131_072 };
+        assert_eq!(view.result, Some(VerificationResult::Different));
+        assert_eq!((view.replicas[1].differs_bytes, view.replicas[1].repaired_bytes), (65_536, 0));
+        assert_eq!(view.replicas[1].places, [place]);
+
+        let view = concluded(differs(), Some(equal()));
+        assert_eq!(view.result, Some(VerificationResult::Equal));
+        assert_eq!((view.replicas[1].differs_bytes, view.replicas[1].repaired_bytes), (0, 65_536));
+        assert_eq!(view.replicas[1].places, [place], "where it was");
+
+        let view = concluded(differs(), Some(differs()));
+        assert_eq!(view.result, Some(VerificationResult::Different), "it was not repaired, or differs again");
+        assert_eq!((view.replicas[1].differs_bytes, view.replicas[1].repaired_bytes), (65_536, 0));
+    }
+
+    #[test]
+    fn skipped_ranges_make_the_result_incomplete() {
+        let left_out = |found: ReplicaComparison| ReplicaComparison { skipped: vec![0..4_096, 8_192..12_288], ..found };
+        let view = concluded(left_out(equal()), None);
+        assert_eq!((view.result, view.left_out_bytes), (Some(VerificationResult::Incomplete), 8_192));
+        assert_eq!(concluded(left_out(differs()), None).result, Some(VerificationResult::Different));
+    }
+
+    #[test]
+    fn running_and_retained_verifications_are_bounded() {
+        let kept = Verifications::default();
+        let op = |number: u8| OpId([number; 16]);
+        let running: Vec<_> = (0..4).map(|number| kept.register(op(number), view(false)).unwrap()).collect();
+        assert!(kept.register(op(9), view(false)).is_err());
+        running[0].send_modify(|view| view.ended = Some(1));
+        for number in 10..90 {
+            let reporter = kept.register(op(number), view(false)).unwrap();
+            reporter.send_modify(|view| view.ended = Some(1));
+        }
+        assert!(kept.find(op(1)).is_some(), "it is still running");
+        assert!(kept.find(op(0)).is_none() && kept.find(op(89)).is_some());
+    }
+}

@@ -1,0 +1,244 @@
+//! API views of pools and volumes, from the cluster state and the nodes' live reports.
+
+use pollux_api::{
+    PoolState, PoolView, ReplicaState, ReplicaView, VolumeHealth, VolumeMoveView, VolumeView, WriterView,
+};
+use pollux_pools::PoolUsage;
+use pollux_state::{
+    ClusterState,
+    event::Event,
+    frozen,
+    id::{NodeId, ReplicaId},
+    operation::OperationKind,
+    volume::{Pool, Replica, StorageMigrationStage, Volume},
+};
+
+use crate::{
+    api::DownNodes,
+    peers::rpc::{LiveReplica, LiveVolume},
+};
+
+/// Shows a pool. `report`: the report of its node; `None`: there is none.
+pub(super) fn pool(state: &ClusterState, pool: &Pool, report: Option<&[PoolUsage]>) -> PoolView {
+    let node = state.node_name(pool.node);
+    let within = || {
+        let all = state.volumes.values();
+        all.filter(|volume| volume.replicas.values().any(|replica| replica.pool == pool.id))
+    };
+    let of_it = report.map(|report| report.iter().find(|usage| usage.pool == pool.id).map(|usage| &usage.space));
+    let (status, why, space) = match of_it {
+        None => (PoolState::Unknown, Some(format!("{node} does not respond")), None),
+        Some(None) => (PoolState::Unknown, Some(format!("{node} does not know the pool yet")), None),
+        Some(Some(Ok(space))) => {
+            let volatile = "in the memory of its host: its data is lost when the host goes down";
+            let warning = match space {
+                _ if space.in_memory => Some(volatile),
+                _ if space.is_full() => Some("full"),
+                _ if space.is_low() => Some("nearly full"),
+                _ => None,
+            };
+            (PoolState::Ready, warning.map(str::to_owned), Some(space))
+        }
+        Some(Some(Err(why))) => (PoolState::Failed, Some(why.to_string()), None),
+    };
+    PoolView {
+        place: state.pool_location(pool.id),
+        node,
+        name: pool.name.clone(),
+        path: pool.path.clone(),
+        state: status,
+        why,
+        size_bytes: space.map(|space| space.size),
+        free_bytes: space.map(|space| space.free),
+        used_bytes: space.map(|space| space.used),
+        promised_bytes: within().map(|volume| volume.size).fold(0, u64::saturating_add),
+        replicas: within().count() as u64,
+        since: pool.since,
+    }
+}
+
+/// Shows a volume. `live`: the report of the node that uses it; `None`: no node uses it, or the node does not answer.
+pub(super) fn volume(state: &ClusterState, volume: &Volume, down: &DownNodes, live: Option<&LiveVolume>) -> VolumeView {
+    let replicas: Vec<ReplicaView> =
+        volume.replicas.iter().map(|(id, it)| replica(state, volume, *id, it, down, live)).collect();
+    let user = volume.user.and_then(|vm| state.vms.get(&vm));
+    let vm = user.map(|vm| vm.spec.name.clone());
+    VolumeView {
+        id: volume.id.0,
+        name: volume.name.clone(),
+        size_bytes: volume.size,
+        health: health(volume, &replicas),
+        incomplete: volume.incomplete,
+        serial: volume.serial(),
+        writer: state.writer(volume).map(|writer| WriterView {
+            node: state.node_name(writer.node),
+            doing: match (&vm, volume.holder) {
+                (_, Some(hold)) => hold.purpose.activity().to_owned(),
+                (Some(vm), None) => format!("running VM {vm}"),
+                (None, None) => "using it".to_owned(),
+            },
+        }),
+        vm,
+        disc: user.is_some_and(|vm| vm.spec.isos().any(|(iso, _)| iso == volume.id)),
+        tpm: user.is_some_and(|vm| vm.spec.tpm() == Some(volume.id)),
+        firmware: user.is_some_and(|vm| vm.spec.firmware() == Some(volume.id)),
+        generation: volume.generation.0,
+        version: volume.version,
+        replicas,
+        moving: volume.moving.map(|moving| VolumeMoveView {
+            operation: moving.op.to_string(),
+            from: state.replica_location(volume, moving.from),
+            to: state.replica_location(volume, moving.to),
+            phase: match volume.migration_stage() {
+                Some(StorageMigrationStage::Comparing) => "comparing",
+                Some(StorageMigrationStage::VerifiedCopy { .. }) => "kept",
+                Some(StorageMigrationStage::Copying) | None => "copying",
+            }
+            .to_owned(),
+            keep_ms: match state.operations.get(&moving.op).map(|operation| &operation.kind) {
+                Some(OperationKind::MoveVolume { keep_ms, .. }) => *keep_ms,
+                Some(OperationKind::Migrate { .. } | OperationKind::Drain { .. }) | None => 0,
+            },
+        }),
+        open_requests: live.map(|live| live.open),
+        trouble: live.and_then(|live| live.trouble.as_deref()).map(|why| state.resolve_ids(why)),
+        compared: None,
+        created: volume.created,
+    }
+}
+
+fn replica(
+    state: &ClusterState,
+    volume: &Volume,
+    id: ReplicaId,
+    replica: &Replica,
+    down: &DownNodes,
+    live: Option<&LiveVolume>,
+) -> ReplicaView {
+    let node = state.node_of_replica(volume, id);
+    let name = node.and_then(|node| state.name_of(node)).unwrap_or_default().to_owned();
+    let in_sync = volume.set.contains(&id);
+    let reported = live.and_then(|live| live.replicas.iter().find(|reported| reported.id == id.0));
+    let is_down = node.is_some_and(|node| down.contains(&node));
+    let (status, why) = replica_state(replica, in_sync, reported, is_down.then(|| format!("{name} is down")));
+    ReplicaView {
+        id: id.0,
+        place: state.pool_location(replica.pool),
+        node: name,
+        state: status,
+        in_sync,
+        authority: volume.authority == id,
+        lacks_since: (!in_sync).then(|| left_sync_at(state, volume, node)).flatten(),
+        lacks_bytes: reported.filter(|_| status != ReplicaState::Insync).map(|reported| reported.lacks),
+        why: why.map(|why| state.resolve_ids(&why)),
+    }
+}
+
+/// Time at which the replica on that node last left the in-sync set, as far as the cluster's events go back.
+pub(super) fn left_sync_at(state: &ClusterState, volume: &Volume, node: Option<NodeId>) -> Option<u64> {
+    let of_it = |event: &&Event| {
+        event.volume == Some(volume.id) && event.node == node && frozen::is_replica_dropped(&event.text)
+    };
+    state.events.iter().rev().find(of_it).map(|event| event.at)
+}
+
+/// Determines the state of a replica. The report of its own node comes first, then that of the node that uses the
+/// volume, then the leader's view of its node.
+fn replica_state(
+    replica: &Replica,
+    in_sync: bool,
+    reported: Option<&LiveReplica>,
+    down: Option<String>,
+) -> (ReplicaState, Option<String>) {
+    if let Some(why) = &replica.failed {
+        return (ReplicaState::Failed, Some(why.clone()));
+    }
+    if !replica.made {
+        return (ReplicaState::Making, down);
+    }
+    if let Some(reported) = reported {
+        let why = reported.why.clone();
+        // A replica in a full pool refuses sessions until there is space.
+        let full = why.as_deref().is_some_and(frozen::is_pool_full);
+        return match (reported.reached, in_sync && reported.sound) {
+            (true, true) => (ReplicaState::Insync, None),
+            (true, false) => (ReplicaState::Behind, why),
+            (false, false) if full && down.is_none() => (ReplicaState::Behind, why),
+            (false, _) => (ReplicaState::Unreachable, why.or(down)),
+        };
+    }
+    match (down, in_sync) {
+        (Some(down), _) => (ReplicaState::Unreachable, Some(down)),
+        (None, true) => (ReplicaState::Insync, None),
+        (None, false) => (ReplicaState::Behind, None),
+    }
+}
+
+fn health(volume: &Volume, replicas: &[ReplicaView]) -> VolumeHealth {
+    let sound = |replica: &ReplicaView| replica.state == ReplicaState::Insync;
+    if volume.pending_replicas().next().is_some() {
+        VolumeHealth::Making
+    } else if !replicas.iter().any(sound) {
+        VolumeHealth::Failed
+    } else if replicas.iter().filter(|it| !is_migration_target(volume, it)).all(sound) {
+        VolumeHealth::Ready
+    } else {
+        VolumeHealth::Degraded
+    }
+}
+
+/// True for a storage migration's target that is not in sync yet, which does not degrade the volume.
+fn is_migration_target(volume: &Volume, replica: &ReplicaView) -> bool {
+    !replica.in_sync && volume.moving.is_some_and(|moving| moving.to.0 == replica.id)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn created_replica() -> Replica {
+        Replica { made: true, ..Replica::pending(pollux_state::id::PoolId(1)) }
+    }
+
+    fn live_replica(sound: bool, reached: bool) -> LiveReplica {
+        LiveReplica { id: 1, sound, reached, lacks: 4096, copied: 0, why: Some("it was slow".into()) }
+    }
+
+    #[test]
+    fn replica_state_prefers_node_then_writer_then_leader() {
+        let down = || Some("n2 is down".to_owned());
+        let failed = Replica { failed: Some("its log is torn".into()), ..created_replica() };
+        let state = |replica: &Replica, in_sync, reported: Option<&LiveReplica>, down| {
+            replica_state(replica, in_sync, reported, down)
+        };
+
+        let (status, why) = state(&failed, true, Some(&live_replica(true, true)), None);
+        assert_eq!((status, why.as_deref()), (ReplicaState::Failed, Some("its log is torn")));
+        let unmade = Replica { made: false, ..created_replica() };
+        assert_eq!(state(&unmade, true, None, None).0, ReplicaState::Making);
+        assert_eq!(
+            state(&created_replica(), true, Some(&live_replica(true, true)), down()).0,
+            ReplicaState::Insync,
+            "its user reaches it"
+        );
+        assert_eq!(
+            state(&created_replica(), true, Some(&live_replica(false, true)), None).0,
+            ReplicaState::Behind,
+            "it has failed just now"
+        );
+        assert_eq!(
+            state(&created_replica(), false, Some(&live_replica(false, true)), None).1.as_deref(),
+            Some("it was slow")
+        );
+        assert_eq!(
+            state(&created_replica(), true, Some(&live_replica(true, false)), None).0,
+            ReplicaState::Unreachable
+        );
+        let full =
+            LiveReplica { why: Some("the pool is full; the replica waits".into()), ..live_replica(false, false) };
+        assert_eq!(state(&created_replica(), false, Some(&full), None).0, ReplicaState::Behind, "its node answers");
+        assert_eq!(state(&created_replica(), true, None, down()).0, ReplicaState::Unreachable, "nobody uses it");
+        assert_eq!(state(&created_replica(), true, None, None).0, ReplicaState::Insync);
+        assert_eq!(state(&created_replica(), false, None, None).0, ReplicaState::Behind);
+    }
+}

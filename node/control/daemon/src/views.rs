@@ -1,0 +1,513 @@
+//! Builds API views from the cluster state, replacing IDs with names.
+
+use std::collections::BTreeMap;
+
+use bytesize::ByteSize;
+use pollux_agent::{ActorStatus, host_ms};
+use pollux_raft::{ConsensusStatus, LivenessVerdict, LogHealth, NodeHealth};
+use pollux_replication::{EpochStats, VerifyProgress};
+use pollux_state::{
+    ClusterState, ReplaceSecondaryReason, UnixMs,
+    event::Event,
+    id::{NodeId, VmId},
+    node::Node,
+    operation::{CopyReport, MigrationReport, Operation, OperationKind, OperationResult},
+    vm::{self, Vm},
+    volume::{StorageMigrationStage, Volume},
+};
+use pollux_vm::{
+    VmActivity,
+    event::{MigrationProgress, MigrationStage},
+};
+use pollux_wire::limits::PAGE_BYTES;
+
+use crate::{peers::rpc::Doing, vms::vm_policy};
+
+/// The sources of a view.
+pub(crate) struct ViewBuilder<'a> {
+    pub(crate) state: &'a ClusterState,
+    pub(crate) consensus: &'a ConsensusStatus,
+    /// The leader's judgement of the nodes; `None`: it could not be asked.
+    pub(crate) health: Option<&'a BTreeMap<NodeId, NodeHealth>>,
+}
+
+/// The request for an identical NIC.
+pub(crate) fn nic_request(existing: &vm::Nic) -> pollux_api::CreateNic {
+    let pollux_api::NicView { mac, bridge, mtu, vlan, trunk } = nic(existing);
+    pollux_api::CreateNic { bridge, mac: Some(mac), mtu: Some(mtu), vlan, trunk }
+}
+
+/// Affinity rules with names instead of ids.
+pub(crate) fn affinity_rules(state: &ClusterState, placement: &vm::AffinityRules) -> pollux_api::PlaceVm {
+    let vm_name = |id: &VmId| state.vms.get(id).map_or_else(|| id.to_string(), |vm| vm.spec.name.clone());
+    pollux_api::PlaceVm {
+        nodes: placement.nodes.iter().map(|node| state.node_name(*node)).collect(),
+        labels: placement.labels.iter().cloned().collect(),
+        apart_from: placement.apart_from.iter().map(vm_name).collect(),
+        together_with: placement.together_with.iter().map(vm_name).collect(),
+    }
+}
+
+/// The settings that change at a VM's next start.
+fn pending_changes(now: &vm::VmSpec, next: &vm::VmSpec) -> pollux_api::SetVm {
+    fn new<T: PartialEq + Clone>(now: &T, next: &T) -> Option<T> {
+        (now != next).then(|| next.clone())
+    }
+    pollux_api::SetVm {
+        memory_mib: new(&now.memory_mib, &next.memory_mib),
+        vcpus: new(&now.vcpus, &next.vcpus),
+        cpu: new(&now.cpu, &next.cpu),
+        machine: new(&now.machine, &next.machine),
+        kernel: new(&now.kernel, &next.kernel),
+        initrd: new(&now.initrd, &next.initrd),
+        append: new(&now.append, &next.append),
+        nics: new(&now.nics, &next.nics).map(|nics| nics.iter().map(nic_request).collect()),
+        hotplug: new(&now.ports.is_some(), &next.ports.is_some()),
+        watchdog: new(&now.watchdog, &next.watchdog).map(vm_policy::watchdog_to_api),
+        screen: new(&now.screen, &next.screen),
+        secure_boot: new(&now.secure_boot, &next.secure_boot),
+        windows: new(&now.windows, &next.windows),
+        // Other settings are never pending.
+        ..pollux_api::SetVm::default()
+    }
+}
+
+/// The state of a node's log, and what is wrong with it.
+fn log(health: Option<&NodeHealth>) -> (pollux_api::LogState, String) {
+    match health.map(|health| &health.log) {
+        None => (pollux_api::LogState::Unknown, String::new()),
+        Some(LogHealth::Well) => (pollux_api::LogState::Ok, String::new()),
+        Some(LogHealth::Low { free_bytes }) => {
+            (pollux_api::LogState::Low, format!("{} free on its file system", ByteSize(*free_bytes).display().iec()))
+        }
+        Some(LogHealth::Failed { why }) => (pollux_api::LogState::Failed, why.clone()),
+    }
+}
+
+/// The time for which these VMs have lacked their protection until `now`, together; `None`: never.
+pub(crate) fn unprotected<'a>(vms: impl IntoIterator<Item = &'a Vm>, now: UnixMs) -> Option<pollux_api::Unprotected> {
+    let exposed = vms.into_iter().map(|vm| vm.exposure).filter(|exposure| !exposure.is_none());
+    let times = exposed.map(|exposure| (exposure.today_ms(now), exposure.total_ms(now)));
+    let (today_ms, total_ms) = times.reduce(|sum, it| (sum.0.saturating_add(it.0), sum.1.saturating_add(it.1)))?;
+    Some(pollux_api::Unprotected { today_ms, total_ms })
+}
+
+impl ViewBuilder<'_> {
+    pub(crate) fn node(&self, node: &Node) -> pollux_api::NodeView {
+        let info = &node.facts;
+        let health = self.health.and_then(|health| health.get(&node.id));
+        let voter = self.consensus.voters.contains(&node.id);
+        let (log, log_trouble) = log(health);
+        pollux_api::NodeView {
+            id: node.id.0,
+            name: node.name.clone(),
+            address: node.address.to_string(),
+            incarnation: node.incarnation.0,
+            role: if voter { pollux_api::NodeRole::Voter } else { pollux_api::NodeRole::Learner },
+            leader: self.consensus.leader == Some(node.id),
+            witness: node.witness,
+            health: match health.map(|health| health.verdict) {
+                // It is alive, but unreliable.
+                Some(LivenessVerdict::Alive) if log == pollux_api::LogState::Failed => pollux_api::Health::Suspect,
+                Some(LivenessVerdict::Alive) => pollux_api::Health::Alive,
+                Some(LivenessVerdict::Suspect) => pollux_api::Health::Suspect,
+                Some(LivenessVerdict::Down) => pollux_api::Health::Down,
+                None => pollux_api::Health::Unknown,
+            },
+            ca_key: node.authority,
+            silent_ms: health.map(|health| health.silent_ms),
+            log,
+            log_trouble,
+            version: info.version.clone(),
+            level: info.level(),
+            qemu: info.qemu.clone(),
+            accelerator: info.accelerator.clone(),
+            memory_mib: info.memory_mib,
+            uefi: info.uefi().unwrap_or_default().to_owned(),
+            secure_boot: info.firmware(true).unwrap_or_default().to_owned(),
+            tpm: info.has_tpm(),
+            processors: info.processors,
+            bridges: info.bridges.clone(),
+            kernel: info.kernel.clone(),
+            tracking: if info.tracking_refused.is_empty() { "ok".into() } else { info.tracking_refused.clone() },
+            lacks: info.missing_reasons().map(str::to_owned).collect(),
+            labels: node.labels.iter().cloned().collect(),
+            drain: node.drain.as_ref().map(|drain| pollux_api::DrainView {
+                operation: drain.op.to_string(),
+                since: drain.since,
+                reason: drain.wish.reason.clone(),
+                deadline: drain.wish.deadline,
+                left: self.remaining_vms(node.id),
+            }),
+            refused: None,
+        }
+    }
+
+    /// Names of the VMs that keep a node from being drained.
+    fn remaining_vms(&self, node: NodeId) -> Vec<String> {
+        self.state.vms_blocking_drain(node).map(|vm| vm.spec.name.clone()).collect()
+    }
+
+    pub(crate) fn node_name(&self, node: NodeId) -> String {
+        self.state.node_name(node)
+    }
+
+    fn vm_name(&self, vm: VmId) -> String {
+        self.state.vms.get(&vm).map_or_else(|| vm.to_string(), |vm| vm.spec.name.clone())
+    }
+
+    pub(crate) fn vm(&self, vm: &Vm, doing: Doing) -> pollux_api::VmView {
+        let spec = &vm.spec;
+        let shown = vm.display_phase();
+        let (phase, peer, cause) = match &shown {
+            vm::Phase::Stopped { cause } => (pollux_api::Phase::Stopped, None, Some(cause)),
+            vm::Phase::Running { .. } => (pollux_api::Phase::Running, None, None),
+            vm::Phase::Moving { to, .. } => (pollux_api::Phase::Moving, Some(to.node), None),
+            vm::Phase::Arriving { from, .. } => (pollux_api::Phase::Arriving, Some(from.node), None),
+        };
+        let operation = shown.migration().map(|(op, _, _)| op).or_else(|| self.state.queued_migration(vm.id));
+        pollux_api::VmView {
+            id: vm.id.0,
+            name: spec.name.clone(),
+            desired: match vm.desired {
+                vm::DesiredState::Running => pollux_api::Desired::Running,
+                vm::DesiredState::Stopped { .. } => pollux_api::Desired::Stopped,
+            },
+            phase,
+            node: vm.phase.owner().map(|owner| self.node_name(owner.node)),
+            peer: peer.map(|node| self.node_name(node)),
+            home: self.node_name(vm.home),
+            generation: vm.generation.0,
+            runtime: doing.runtime.unwrap_or(pollux_api::Runtime::Unknown),
+            trouble: doing.trouble,
+            unsaved: doing.unsaved,
+            cut_off: doing.cut_off,
+            addresses: doing.addresses,
+            agent_silent_since: doing.agent_silent_since,
+            more_addresses: doing.more_addresses,
+            memory_mib: spec.memory_mib,
+            vcpus: spec.vcpus,
+            nics: spec.nics.iter().map(nic).collect(),
+            disks: spec.data_disks().enumerate().map(|(at, disk)| self.disk(spec, at, disk)).collect(),
+            screen: spec.screen,
+            secure_boot: spec.secure_boot,
+            windows: spec.windows,
+            tpm: spec.tpm().and_then(|id| self.state.volumes.get(&id)).map(|volume| volume.name.clone()),
+            discs: self.isos(spec),
+            firmware: spec.firmware().and_then(|id| self.state.volumes.get(&id)).map(|volume| volume.name.clone()),
+            kernel: spec.kernel.clone(),
+            initrd: spec.initrd.clone(),
+            append: spec.append.clone(),
+            machine: spec.machine.clone(),
+            cpu: spec.cpu.clone(),
+            uuid: spec.uuid.map(|uuid| uuid.to_string()),
+            hotplug: spec.ports.is_some(),
+            watchdog: vm_policy::watchdog_to_api(spec.watchdog),
+            priority: vm_policy::priority_to_api(spec.priority),
+            autostart: spec.autostart,
+            since: vm.since,
+            created: vm.created,
+            stop_cause: cause.map(|cause| self.state.resolve_ids(&stop_cause(cause))),
+            failed_starts: vm.failed_starts,
+            waits_for: None,
+            operation: operation.map(|op| op.to_string()),
+            protection: vm_policy::protection_to_api(vm.protection),
+            at_risk: self.state.is_unprotected(vm) || doing.output_held,
+            unprotected: unprotected([vm], host_ms()),
+            placement: affinity_rules(self.state, &vm.placement),
+            max_latency_ms: vm.terms.max_latency_ms,
+            max_held_back_percent: vm.terms.max_held_back_percent,
+            second_node: vm.terms.second_node.map(|node| self.node_name(node)),
+            secondary: vm.pair.as_ref().map(|pair| self.secondary(vm, pair, doing.cost, doing.comparison)),
+            restarting: vm.reboot.is_some(),
+            next: vm.next.as_deref().map(|next| pending_changes(spec, next).into()),
+        }
+    }
+
+    fn secondary(
+        &self,
+        vm: &Vm,
+        pair: &vm::LockstepPair,
+        cost: Option<pollux_api::LockstepCost>,
+        comparison: Option<pollux_api::ComparisonView>,
+    ) -> pollux_api::SecondaryView {
+        let successor = vm.successor.filter(|successor| successor.of == vm::PairRole::Secondary);
+        let is_unresponsive =
+            |node| self.health.and_then(|all| all.get(&node)).is_some_and(|it| it.verdict != LivenessVerdict::Alive);
+        let must_replace = match self.state.replace_reason(vm) {
+            // A user has just asked for that node. Later it gets the copy whenever it can, and nobody waits for that.
+            Some(ReplaceSecondaryReason::Prefers(node)) => pair.since <= vm.protection_asked && !is_unresponsive(node),
+            Some(ReplaceSecondaryReason::Drained | ReplaceSecondaryReason::LosesReplica) => true,
+            None => false,
+        };
+        pollux_api::SecondaryView {
+            node: self.node_name(pair.secondary.node),
+            protects: pair.protects,
+            since: pair.since,
+            leaves: self.state.unwanted_pair(vm).is_some() || successor.is_some() || must_replace,
+            successor: successor.map(|successor| self.node_name(successor.to.node)),
+            // A guest can be throttled during the initial copy, which should be visible too.
+            cost: cost.filter(|cost| pair.protects || cost.held_back_percent > 0),
+            comparison: comparison.filter(|_| pair.protects),
+        }
+    }
+
+    fn disk(&self, spec: &vm::VmSpec, at: usize, disk: &vm::Disk) -> pollux_api::DiskView {
+        let volume = self.state.volumes.get(&disk.volume);
+        pollux_api::DiskView {
+            volume: volume.map_or_else(|| disk.volume.to_string(), |volume| volume.name.clone()),
+            size_bytes: volume.map(|volume| volume.size).unwrap_or_default(),
+            boot: at == 0 && spec.kernel.is_empty(),
+            serial: volume.map_or_else(|| disk.volume.to_string(), |volume| volume.serial()),
+        }
+    }
+
+    fn isos(&self, spec: &vm::VmSpec) -> Vec<pollux_api::DiscView> {
+        let view = |(volume, drive): (_, u8)| {
+            let volume = self.state.volumes.get(&volume)?;
+            Some(pollux_api::DiscView { volume: volume.name.clone(), size_bytes: volume.size, drive: drive + 1 })
+        };
+        let mut isos: Vec<_> = spec.isos().filter_map(view).collect();
+        isos.sort_by_key(|iso| iso.drive);
+        isos
+    }
+
+    /// The operation's phase, according to the log.
+    fn phase_of(&self, operation: &Operation) -> &'static str {
+        if operation.ended.is_some() {
+            return "ended";
+        }
+        match operation.kind {
+            OperationKind::Migrate { .. } if operation.is_queued() && self.is_mirroring(operation) => "mirroring",
+            OperationKind::Migrate { .. } if operation.is_queued() => "queued",
+            OperationKind::Migrate { vm, .. } => {
+                let arriving = self.state.vms.get(&vm).is_some_and(|vm| vm.has_switched_over(operation.id));
+                if arriving { "arriving" } else { "moving" }
+            }
+            OperationKind::MoveVolume { volume, .. } => {
+                match self.state.volumes.get(&volume).and_then(Volume::migration_stage) {
+                    Some(StorageMigrationStage::Copying) | None => "copying",
+                    Some(StorageMigrationStage::Comparing) => "comparing",
+                    Some(StorageMigrationStage::VerifiedCopy { .. }) => "kept",
+                }
+            }
+            OperationKind::Drain { .. } => "emptying",
+        }
+    }
+
+    /// True if a volume that migrates with the VM is not at the target yet.
+    fn is_mirroring(&self, operation: &Operation) -> bool {
+        self.state
+            .migrating_volumes(operation.id)
+            .any(|it| !matches!(it.migration_stage(), Some(StorageMigrationStage::VerifiedCopy { .. })))
+    }
+
+    pub(crate) fn operation(
+        &self,
+        operation: &Operation,
+        progress: Option<pollux_api::ProgressView>,
+    ) -> pollux_api::OperationView {
+        let (kind, from, to, options) = match &operation.kind {
+            OperationKind::Migrate { from, to, wishes: options, .. } => {
+                (pollux_api::OperationKind::Migrate, self.node_name(*from), self.node_name(*to), Some(options))
+            }
+            OperationKind::MoveVolume { from_place, to_place, .. } => {
+                (pollux_api::OperationKind::MoveVolume, from_place.clone(), to_place.clone(), None)
+            }
+            OperationKind::Drain { node_name, .. } => {
+                (pollux_api::OperationKind::Drain, node_name.clone(), String::new(), None)
+            }
+        };
+        let (result, reason, report) = match operation.ended.as_ref().map(|(_, result)| result) {
+            None => (None, None, None),
+            Some(OperationResult::Succeeded(report)) => {
+                (Some(pollux_api::OperationResult::Succeeded), None, Some(report_view(report)))
+            }
+            Some(OperationResult::Failed { reason }) => {
+                (Some(pollux_api::OperationResult::Failed), Some(self.state.resolve_ids(reason)), None)
+            }
+            Some(OperationResult::Cancelled) => (Some(pollux_api::OperationResult::Cancelled), None, None),
+            Some(OperationResult::VolumeMoved(_) | OperationResult::Relocated | OperationResult::Emptied) => {
+                (Some(pollux_api::OperationResult::Succeeded), None, None)
+            }
+        };
+        pollux_api::OperationView {
+            id: operation.id.to_string(),
+            kind,
+            vm: operation.subject().to_owned(),
+            from,
+            to,
+            blackout_ms_max: options.map_or(0, |options| options.blackout_ms_max),
+            bandwidth: operation.kind.bandwidth(),
+            allow_throttle: options.is_some_and(|options| options.throttle),
+            phase: self.phase_of(operation).into(),
+            cancel: operation.cancel,
+            started: operation.started,
+            ended: operation.ended.as_ref().map(|(at, _)| *at),
+            result,
+            reason,
+            report,
+            progress,
+            copy: copy_view(operation),
+            left: match operation.kind {
+                OperationKind::Drain { node, .. } if operation.ended.is_none() => self.remaining_vms(node),
+                OperationKind::Drain { node, .. } => {
+                    let there = self.state.vms.values().filter(|vm| vm.is_on(node));
+                    there.map(|vm| vm.spec.name.clone()).collect()
+                }
+                OperationKind::Migrate { .. } | OperationKind::MoveVolume { .. } => {
+                    vec![]
+                }
+            },
+        }
+    }
+
+    pub(crate) fn event(&self, event: &Event) -> pollux_api::EventView {
+        pollux_api::EventView {
+            number: event.number,
+            at: event.at,
+            node: event.node.map(|node| self.node_name(node)),
+            vm: event.vm.map(|vm| self.vm_name(vm)),
+            operation: event.op.map(|op| op.to_string()),
+            text: self.state.resolve_ids(&event.text),
+            user: event.user.clone(),
+        }
+    }
+}
+
+/// Maps the owner's actor activity to the API. `waits`: the guest is paused by a disk error.
+pub(crate) fn runtime(status: Option<&ActorStatus>, waits: bool) -> pollux_api::Runtime {
+    let Some(status) = status else { return pollux_api::Runtime::None };
+    match status.activity {
+        VmActivity::Idle => pollux_api::Runtime::None,
+        VmActivity::Starting => pollux_api::Runtime::Starting,
+        VmActivity::Running if status.progress.is_some() => pollux_api::Runtime::Sending,
+        VmActivity::Running if waits => pollux_api::Runtime::Paused,
+        VmActivity::Running => pollux_api::Runtime::Running,
+        VmActivity::Fenced | VmActivity::OutputHeld => pollux_api::Runtime::Fenced,
+        VmActivity::WaitingForLease => pollux_api::Runtime::Waiting,
+        VmActivity::HandingOver => pollux_api::Runtime::Saving,
+        VmActivity::Suspended | VmActivity::HandedOver | VmActivity::Resuming | VmActivity::WaitingForDaemon => {
+            pollux_api::Runtime::Paused
+        }
+        // A secondary owns the VM just before its copy resumes.
+        VmActivity::Preparing | VmActivity::Secondary | VmActivity::TakingOver => pollux_api::Runtime::Receiving,
+        VmActivity::Receiving | VmActivity::Loading | VmActivity::Deciding => pollux_api::Runtime::Receiving,
+        VmActivity::Stopping | VmActivity::Ending => pollux_api::Runtime::Stopping,
+    }
+}
+
+/// Converts a comparison's page counts to bytes.
+pub(crate) fn comparison_view(compared: &VerifyProgress) -> pollux_api::ComparisonView {
+    let bytes = |pages: u64| pages * PAGE_BYTES as u64;
+    pollux_api::ComparisonView {
+        bytes: bytes(compared.pages),
+        of_bytes: bytes(compared.total),
+        differed_bytes: bytes(compared.differed),
+    }
+}
+
+pub(crate) fn cost_view(cost: &EpochStats) -> pollux_api::LockstepCost {
+    pollux_api::LockstepCost {
+        epochs_per_10_s: cost.epochs_per_10_s,
+        pause_us_p50: cost.pause_us_p50,
+        pause_us_p99: cost.pause_us_p99,
+        delay_us_p50: cost.delay_us_p50,
+        delay_us_p99: cost.delay_us_p99,
+        stall_ms_max: cost.stall_ms_max,
+        speed_percent: cost.runs_percent,
+        held_back_percent: cost.throttled_percent,
+        held_bytes: cost.held_bytes,
+        epoch_bytes: cost.wire_bytes,
+        clock_behind_ms: cost.paused_ms,
+    }
+}
+
+pub(crate) fn progress_view(progress: &MigrationProgress, since: UnixMs) -> pollux_api::ProgressView {
+    #[expect(clippy::cast_precision_loss, reason = "the rate is only displayed")]
+    let mib_per_s = progress.bytes_per_s as f64 / f64::from(1 << 20);
+    pollux_api::ProgressView {
+        phase: match progress.phase {
+            MigrationStage::Preparing => "preparing",
+            MigrationStage::Copying => "copying",
+            MigrationStage::SwitchingOver => "switching",
+            MigrationStage::Deciding => "arriving",
+        }
+        .into(),
+        round: progress.round,
+        sent_bytes: progress.memory_bytes,
+        wire_bytes: progress.wire_bytes,
+        pages_left: progress.pending_pages,
+        dirty_pages_per_s: progress.dirty_pages_per_s,
+        mib_per_s,
+        predicted_blackout_ms: (progress.predicted_blackout_ms > 0).then_some(progress.predicted_blackout_ms),
+        eta_s: eta_s(progress),
+        throttle_percent: progress.throttle_percent,
+        updated: since,
+    }
+}
+
+/// Seconds until what is left has been copied, what the guest writes meanwhile included; `None`: it writes faster.
+fn eta_s(progress: &MigrationProgress) -> Option<u64> {
+    let page = pollux_wire::limits::PAGE_BYTES as u64;
+    let gains = progress.bytes_per_s.checked_sub(progress.dirty_pages_per_s.saturating_mul(page))?;
+    progress.pending_pages.saturating_mul(page).checked_div(gains)
+}
+
+fn copy_view(operation: &Operation) -> Option<pollux_api::CopyView> {
+    let Some((_, OperationResult::VolumeMoved(report))) = operation.ended else { return None };
+    let CopyReport { copied_bytes, copy_ms, compare_ms } = report;
+    Some(pollux_api::CopyView { copied_bytes, copy_ms, compare_ms })
+}
+
+fn report_view(report: &MigrationReport) -> pollux_api::ReportView {
+    pollux_api::ReportView {
+        rounds: report.rounds,
+        wire_bytes: report.wire_bytes,
+        pages: report.pages,
+        zero_pages: report.zero_pages,
+        pause_ms: report.pause_ms,
+        total_ms: report.total_ms,
+        parts: pollux_api::PauseView {
+            stop_us: report.parts.stop_us,
+            pages_us: report.parts.pages_us,
+            save_us: report.parts.save_us,
+            commit_us: report.parts.commit_us,
+            load_us: report.parts.load_us,
+            resume_us: report.parts.resume_us,
+        },
+        throttle_percent: report.throttle_percent,
+        silence_ms: report.silence_ms,
+    }
+}
+
+fn nic(nic: &vm::Nic) -> pollux_api::NicView {
+    let trunk = (!nic.trunk.is_empty()).then(|| nic.trunk.to_string());
+    pollux_api::NicView { mac: nic.mac.to_string(), bridge: nic.bridge.clone(), mtu: nic.mtu, vlan: nic.vlan, trunk }
+}
+
+fn stop_cause(cause: &vm::StopCause) -> String {
+    match cause {
+        vm::StopCause::New => "never started".into(),
+        vm::StopCause::GuestPowerOff => "the guest powered off".into(),
+        vm::StopCause::Operator => "stopped by a user".into(),
+        vm::StopCause::DaemonEnded => "its node's daemon exited".into(),
+        vm::StopCause::QemuEnded(why) => format!("QEMU exited: {why}"),
+        vm::StopCause::StartFailed(why) => format!("it could not be started: {why}"),
+        vm::StopCause::HostLost(who) => format!("its host was lost: {who}"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn waiting_for_lease_has_its_own_runtime_state() {
+        let of = |activity| runtime(Some(&ActorStatus { activity, ..ActorStatus::default() }), false);
+        assert_eq!(of(VmActivity::WaitingForLease), pollux_api::Runtime::Waiting);
+        assert_eq!(of(VmActivity::WaitingForDaemon), pollux_api::Runtime::Paused);
+        assert_eq!(of(VmActivity::TakingOver), pollux_api::Runtime::Receiving);
+        assert_eq!(runtime(None, false), pollux_api::Runtime::None);
+    }
+}

@@ -1,0 +1,268 @@
+//! Gives a cloned VM its own identity, on the cloud-init seed disk that `vm create --image` creates.
+//!
+//! cloud-init reconfigures host name, SSH host keys, users and network when the instance-id changes. So the clone gets
+//! a new ID, [user data](user_data) that does not repeat the original's setup, and a [network
+//! configuration](network_config) for its NICs. cloud-init leaves `/etc/machine-id` alone.
+
+use bytes::Bytes;
+use pollux_cloud_init::{
+    cidata::{self, DISK_BYTES},
+    network_config, user_data,
+};
+use pollux_disk::{DiskError, DiskOp, DiskOutput, ReadSegment, perform};
+use pollux_pools::{HoldError, NodeStorage};
+use pollux_state::{
+    ClusterState, UnixMs,
+    id::{MacAddr, VolumeId},
+    vm::{Phase, StopCause, VmSpec},
+    volume::{HoldPurpose, Volume},
+};
+use serde_json::{Map, Value, json};
+
+/// Generation of a new VM's volume at its first snapshot, if the VM was never started: one each for the import, its end, the VM, and the snapshot.
+const UNUSED_GENERATION: u64 = 4;
+/// Generations that each further snapshot adds: for the end of the one before it, and for itself.
+const GENERATIONS_PER_SNAPSHOT: u64 = 2;
+
+/// A failure to rewrite the cloud-init disk of a clone.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum SeedError {
+    #[error("the daemon is stopping")]
+    Stopping,
+    #[error("unexpected result of a read")]
+    UnexpectedOutcome,
+    #[error("cannot rewrite the cloud-init disk: {0}")]
+    Rewrite(#[from] std::io::Error),
+    #[error(transparent)]
+    Size(#[from] std::num::TryFromIntError),
+    #[error(transparent)]
+    Hold(#[from] HoldError),
+    #[error(transparent)]
+    Disk(#[from] DiskError),
+}
+
+/// The identity of a new VM.
+#[derive(Debug, Clone)]
+pub(crate) struct CloneIdentity {
+    hostname: String,
+    instance: String,
+    /// The original's MAC addresses, each with the clone's replacement.
+    nics: Vec<(MacAddr, MacAddr)>,
+    /// The NIC that uses DHCP: the first one, as by default.
+    dhcp_nic: Option<MacAddr>,
+    /// Keep the original's entire cloud-init configuration.
+    full_config: bool,
+}
+
+impl CloneIdentity {
+    /// The identity of the clone `spec`, created at `now`.
+    pub(crate) fn new(spec: &VmSpec, original: &VmSpec, full_config: bool, now: UnixMs) -> Self {
+        let nics = original.nics.iter().zip(&spec.nics).map(|(old, new)| (old.mac, new.mac)).collect();
+        let dhcp_nic = spec.nic_slots().min_by_key(|(_, slot)| *slot).map(|(nic, _)| nic.mac);
+        Self { hostname: spec.name.clone(), instance: format!("{}-{now}", spec.name), nics, dhcp_nic, full_config }
+    }
+
+    /// Writes the identity to the seed disk among a new VM's still unattached volumes. Returns the omitted
+    /// configuration keys, or `None` without a seed disk. Continues if the caller goes away, because a held volume must
+    /// be released.
+    ///
+    /// # Errors
+    /// The disk cannot be held or rewritten.
+    pub(crate) async fn apply(
+        self,
+        state: &ClusterState,
+        spec: &VmSpec,
+        volumes: &NodeStorage,
+    ) -> Result<Option<Vec<String>>, SeedError> {
+        let disks = seed_candidates(state, spec);
+        let here = volumes.clone();
+        let written = volumes.run_detached(Box::pin(async move { self.write(&disks, &here).await })).await;
+        written.unwrap_or(Err(SeedError::Stopping))
+    }
+
+    async fn write(&self, disks: &[VolumeId], volumes: &NodeStorage) -> Result<Option<Vec<String>>, SeedError> {
+        let mut given = None;
+        for disk in disks {
+            let mut held = volumes.hold(*disk, HoldPurpose::Import).await?;
+            let written = self.write_to(held.disk()).await;
+            let released = held.release(written.is_ok()).await;
+            if let Some(left_out) = written? {
+                given.get_or_insert_with(Vec::new).extend(left_out);
+            }
+            released?;
+        }
+        Ok(given)
+    }
+
+    async fn write_to(&self, disk: &mut pollux_volume::Volume) -> Result<Option<Vec<String>>, SeedError> {
+        let bytes = u32::try_from(DISK_BYTES)?;
+        let read = perform(disk, DiskOp::Read { offset: 0, bytes }).await;
+        let DiskOutput::Read(pieces) = read? else {
+            return Err(SeedError::UnexpectedOutcome);
+        };
+        let mut content = Vec::with_capacity(DISK_BYTES);
+        for piece in pieces {
+            match piece {
+                ReadSegment::Data(data) => content.extend_from_slice(&data),
+                ReadSegment::Zeroes(bytes) => content.resize(content.len() + bytes as usize, 0),
+            }
+        }
+        let written = self.rewrite_seed(&content)?;
+        let Some((content, left_out)) = written else { return Ok(None) };
+        let write = DiskOp::Write { offset: 0, data: Bytes::from(content), durable: true };
+        perform(disk, write).await.map(|_| Some(left_out)).map_err(SeedError::Disk)
+    }
+
+    /// Returns the seed disk with this identity, and the omitted keys. `None`: `vm create --image` did not create this
+    /// disk.
+    fn rewrite_seed(&self, disk: &[u8]) -> std::io::Result<Option<(Vec<u8>, Vec<String>)>> {
+        let read = |name| cidata::read_file(disk, name);
+        let metadata = read("meta-data").and_then(|text| serde_json::from_str::<Map<String, Value>>(&text).ok());
+        let Some(mut metadata) = metadata.filter(|metadata| metadata.contains_key("instance-id")) else {
+            return Ok(None);
+        };
+        metadata.insert("instance-id".into(), json!(self.instance));
+        metadata.insert("local-hostname".into(), json!(self.hostname));
+
+        let mut files = vec![("meta-data", Value::Object(metadata).to_string())];
+        let mut left_out = Vec::new();
+        // cloud-init always requires `user-data`.
+        let user_data = read("user-data").unwrap_or_default();
+        for (name, text) in [("user-data", Some(user_data)), ("vendor-data", read("vendor-data"))] {
+            let Some(text) = text else { continue };
+            let (text, without) = user_data::for_clone(&text, self.full_config);
+            files.push((name, text));
+            left_out.extend(without);
+        }
+        if let Some(first) = self.dhcp_nic {
+            let original = read("network-config");
+            files.push(("network-config", network_config::for_clone(original.as_deref(), &self.nics, first)));
+        }
+        let files: Vec<(&str, &str)> = files.iter().map(|(name, text)| (*name, text.as_str())).collect();
+        cidata::build_image(&files).map(|disk| Some((disk, left_out)))
+    }
+}
+
+/// The VM's disks that have the size of a seed disk.
+pub(crate) fn seed_candidates(state: &ClusterState, spec: &VmSpec) -> Vec<VolumeId> {
+    let fits = |id: &VolumeId| state.volumes.get(id).is_some_and(|volume| volume.size == DISK_BYTES as u64);
+    spec.data_disks().map(|disk| disk.volume).filter(fits).collect()
+}
+
+/// True if certainly no guest had run the cloud-init configuration when these snapshots were taken: the VM never
+/// started, and an earlier VM booting with the same seed disk would have raised its generation. `phase` is the VM's
+/// current phase.
+pub(crate) fn never_booted(state: &ClusterState, phase: &Phase, snapshots: &[&Volume]) -> bool {
+    let is_unused = |part: &&Volume| {
+        let Some(taken) = &part.snapshot else { return false };
+        let all = state.volumes.values().filter_map(|volume| volume.snapshot.as_ref());
+        let earlier = all.filter(|other| other.of == taken.of && other.generation < taken.generation).count() as u64;
+        taken.generation.0 <= UNUSED_GENERATION + earlier * GENERATIONS_PER_SNAPSHOT
+    };
+    let mut for_cloud_init = snapshots.iter().filter(|part| part.size == DISK_BYTES as u64);
+    matches!(phase, Phase::Stopped { cause: StopCause::New }) && for_cloud_init.all(is_unused)
+}
+
+#[cfg(test)]
+mod tests {
+    use pollux_fixtures::state::volume;
+    use pollux_state::{id::Generation, volume::Snapshot};
+
+    use super::*;
+
+    const OLD: MacAddr = MacAddr([0x52, 0x54, 0, 0, 0, 1]);
+    const NEW: MacAddr = MacAddr([0x52, 0x54, 0, 0, 0, 0x0a]);
+
+    fn copy() -> CloneIdentity {
+        let (hostname, instance) = ("copy".into(), "copy-2".into());
+        CloneIdentity { hostname, instance, nics: vec![(OLD, NEW)], dhcp_nic: Some(NEW), full_config: false }
+    }
+
+    fn read_file(disk: &[u8], name: &str) -> String {
+        cidata::read_file(disk, name).unwrap()
+    }
+
+    #[test]
+    fn clone_gets_own_name_and_nic_and_keeps_keys() {
+        let metadata = json!({ "instance-id": "web-1", "local-hostname": "web", "public-keys": ["ssh-ed25519 AAAA"] });
+        let (text, config) = (metadata.to_string(), "#cloud-config\nruncmd: [x]\nusers: [default]\n");
+        let web = cidata::build_image(&[("meta-data", text.as_str()), ("user-data", config)]).unwrap();
+
+        let (copied, left_out) = copy().rewrite_seed(&web).unwrap().unwrap();
+        assert_eq!(left_out, ["runcmd"]);
+        let again = CloneIdentity { hostname: "third".into(), instance: "third-3".into(), dhcp_nic: None, ..copy() };
+        let (third, left_out) = again.rewrite_seed(&copied).unwrap().unwrap();
+        assert_eq!(left_out, [""; 0]);
+
+        for (disk, name, instance) in [(&copied, "copy", "copy-2"), (&third, "third", "third-3")] {
+            let is: Value = serde_json::from_str(&read_file(disk, "meta-data")).unwrap();
+            assert_eq!((&is["local-hostname"], &is["instance-id"]), (&json!(name), &json!(instance)));
+            assert_eq!(is["public-keys"], metadata["public-keys"]);
+            assert_eq!(read_file(disk, "user-data"), "#cloud-config\nusers: [default]\n");
+        }
+        let network = read_file(&copied, "network-config");
+        assert!(network.contains(r#""macaddress":"52:54:00:00:00:0a""#), "the configuration matches the clone's NIC");
+        assert!(network.contains(r#""dhcp-identifier":"mac""#), "its machine-id is the original's");
+    }
+
+    #[test]
+    fn custom_seed_files_are_adapted() {
+        let network = format!("{{version: 2, ethernets: {{lan: {{match: {{macaddress: '{OLD}'}}, mtu: 9000}}}}}}");
+        let files = [
+            ("meta-data", r#"{"instance-id": "web-1"}"#),
+            ("user-data", "#!/bin/sh\n"),
+            ("vendor-data", "#cloud-config\npackages: [a]\ntimezone: UTC\n"),
+            ("network-config", network.as_str()),
+        ];
+        let web = cidata::build_image(&files).unwrap();
+
+        let (copied, left_out) = copy().rewrite_seed(&web).unwrap().unwrap();
+        assert_eq!(left_out, ["user-data", "packages"]);
+        assert_eq!(read_file(&copied, "vendor-data"), "#cloud-config\ntimezone: UTC\n");
+        let network: Value = serde_json::from_str(&read_file(&copied, "network-config")).unwrap();
+        assert_eq!(network["ethernets"]["lan"], json!({ "match": { "macaddress": NEW.to_string() }, "mtu": 9000 }));
+
+        let all = CloneIdentity { full_config: true, ..copy() };
+        let (copied, left_out) = all.rewrite_seed(&web).unwrap().unwrap();
+        assert_eq!((read_file(&copied, "user-data").as_str(), left_out.len()), ("#!/bin/sh\n", 0));
+    }
+
+    #[test]
+    fn other_disks_stay_as_they_are() {
+        let made = |files: &[(&str, &str)]| cidata::build_image(files).unwrap();
+        for other in [
+            vec![0x5a; cidata::DISK_BYTES],
+            made(&[("user-data", "#!/bin/sh\n")]),
+            made(&[("meta-data", "instance-id: somebody's own\n")]),
+        ] {
+            assert_eq!(copy().rewrite_seed(&other).unwrap(), None);
+        }
+    }
+
+    #[test]
+    fn seed_is_unused_only_if_never_booted() {
+        let snapshot = |id, generation| {
+            let of = VolumeId(1);
+            let taken = Snapshot { of, label: "x".into(), whole: true, generation: Generation(generation), moment: 0 };
+            Volume { id: VolumeId(id), size: DISK_BYTES as u64, snapshot: Some(taken), ..volume(&[1], &[1]) }
+        };
+        let new = Phase::Stopped { cause: StopCause::New };
+        let state = |snapshots: &[&Volume]| {
+            let volumes = snapshots.iter().map(|it| (it.id, (*it).clone())).collect();
+            ClusterState { volumes, ..ClusterState::default() }
+        };
+
+        // Import, its end, the VM, the snapshot; for the second one the end of the first, and itself.
+        let (first, second) = (snapshot(2, 4), snapshot(3, 6));
+        let disk = volume(&[1], &[1]);
+        assert!(never_booted(&state(&[&first]), &new, &[&disk, &first]));
+        assert!(never_booted(&state(&[&first, &second]), &new, &[&second]));
+        assert!(!never_booted(&state(&[&second]), &new, &[&second]), "the extra generations are unexplained");
+
+        let off = Phase::Stopped { cause: StopCause::GuestPowerOff };
+        assert!(!never_booted(&state(&[&first]), &off, &[&first]), "it ran since, or before");
+        // An earlier VM got it, started, stopped and lost it.
+        let used = snapshot(2, 8);
+        assert!(!never_booted(&state(&[&used]), &new, &[&used]));
+    }
+}

@@ -1,0 +1,121 @@
+//! The machine type and CPU model of a new VM.
+//!
+//! The defaults are the best that every node supports now, so that the VM can run anywhere: the machine type of the
+//! oldest QEMU, and the highest x86-64 level common to all hosts. Distributions do not boot below their level: v2 for
+//! RHEL 9, v3 for RHEL 10. CPU vulnerability mitigation flags are added if all hosts have them. A VM keeps the machine
+//! type and CPU model that it was created with.
+
+use std::collections::BTreeSet;
+
+use pollux_state::{ClusterState, level::LONG_CPUS_SINCE, node::HostInfo};
+
+/// The newest machine type that Pollux was tested with, as the version of the QEMU that introduced it. QEMU drops a
+/// machine type six years after its introduction.
+const NEWEST: (u32, u32) = (10, 0);
+/// The oldest QEMU that Pollux works with.
+const OLDEST: (u32, u32) = (7, 2);
+
+/// Levels of x86-64 as names of CPU models, each with QEMU's model and flags for it. AES and PCLMULQDQ belong to no
+/// level, but every processor of the last ten years has them, and encryption is ten times slower without them. RDRAND
+/// belongs to none either: without it a guest's kernel gathers randomness by itself, which emulated takes it a second.
+///
+/// "x86-64 psABI", section 3.1.1, "Processor Architecture".
+const LEVELS: [(&str, &str); 2] = [
+    ("x86-64-v2", "qemu64,+aes,+pclmulqdq,+popcnt,+sse4.1,+sse4.2,+ssse3"),
+    (
+        "x86-64-v3",
+        "qemu64,+abm,+aes,+avx,+avx2,+bmi1,+bmi2,+f16c,+fma,+movbe,+pclmulqdq,+popcnt,+rdrand,+sse4.1,+sse4.2,+ssse3,+xsave,+xsaveopt",
+    ),
+];
+
+/// Chooses the machine type and the CPU model of a VM. Empty: the best that all nodes have. `cpu` may also be a level.
+pub(crate) fn machine_and_cpu(state: &ClusterState, machine: String, cpu: String) -> (String, String) {
+    let (machine, mut cpu) = choose(state.nodes.values().map(|node| &node.facts), machine, cpu);
+    if state.level >= LONG_CPUS_SINCE && LEVELS.iter().any(|(_, level)| *level == cpu) {
+        cpu += &mitigation_flags(state.nodes.values().map(|node| &node.facts));
+    }
+    (machine, cpu)
+}
+
+/// The CPU mitigation flags that all hosts have.
+fn mitigation_flags<'a>(hosts: impl Iterator<Item = &'a HostInfo>) -> String {
+    let flags_of = |host: &'a HostInfo| host.cpu_mitigations().collect::<BTreeSet<_>>();
+    let common = hosts.filter(|host| !host.qemu.is_empty()).map(flags_of).reduce(|all, one| &all & &one);
+    common.unwrap_or_default().iter().flat_map(|flag| [",+", flag]).collect()
+}
+
+fn choose<'a>(hosts: impl Iterator<Item = &'a HostInfo>, machine: String, cpu: String) -> (String, String) {
+    // Hosts that can run VMs.
+    let hosts: Vec<&HostInfo> = hosts.filter(|host| !host.qemu.is_empty()).collect();
+    let machine = if machine.is_empty() {
+        let common = hosts.iter().filter_map(|host| version(&host.qemu)).min().unwrap_or(OLDEST);
+        let (major, minor) = common.clamp(OLDEST, NEWEST);
+        format!("pc-q35-{major}.{minor}")
+    } else {
+        machine
+    };
+    let level = if cpu.is_empty() {
+        let common = hosts.iter().map(|host| host.x86_64_level()).min().unwrap_or_default();
+        Some(usize::from(common.saturating_sub(2)).min(LEVELS.len() - 1))
+    } else {
+        LEVELS.iter().position(|(name, _)| name.eq_ignore_ascii_case(&cpu))
+    };
+    (machine, level.map_or(cpu, |level| LEVELS[level].1.to_owned()))
+}
+
+/// The version in QEMU's own text: 10.0 for `10.0.2 (Debian 1:10.0.2+ds-2)`.
+fn version(qemu: &str) -> Option<(u32, u32)> {
+    let mut numbers = qemu.split(|c: char| !c.is_ascii_digit()).map(str::parse);
+    Some((numbers.next()?.ok()?, numbers.next()?.ok()?))
+}
+
+#[cfg(test)]
+mod tests {
+    use pollux_state::limits::CPU_MAX;
+
+    use super::*;
+
+    fn choice(nodes: &[(&str, u8)], machine: &str, cpu: &str) -> (String, String) {
+        let host = |(qemu, level): &(&str, u8)| {
+            HostInfo { qemu: (*qemu).into(), ..HostInfo::default() }.with_x86_64_level(*level)
+        };
+        let hosts: Vec<HostInfo> = nodes.iter().map(host).collect();
+        choose(hosts.iter(), machine.into(), cpu.into())
+    }
+
+    #[test]
+    fn defaults_are_supported_by_every_node() {
+        let (old, new) = ("7.2.17 (Debian 1:7.2+dfsg-7)", "10.0.2 (Debian 1:10.0.2+ds-2)");
+        for (nodes, machine, level) in [
+            (&[(new, 3), (new, 4)][..], "pc-q35-10.0", 1),
+            (&[(new, 3), (old, 2)], "pc-q35-7.2", 0),
+            // A witness runs no VMs.
+            (&[(new, 3), ("", 0)], "pc-q35-10.0", 1),
+            // Newer than any version that was tested.
+            (&[("13.1.0", 3)], "pc-q35-10.0", 1),
+            (&[], "pc-q35-7.2", 0),
+        ] {
+            assert_eq!(choice(nodes, "", ""), (machine.to_owned(), LEVELS[level].1.to_owned()), "{nodes:?}");
+        }
+    }
+
+    #[test]
+    fn mitigations_are_those_common_to_all_hosts() {
+        let host = |flags: &[&str]| {
+            HostInfo { qemu: "10.0.2".into(), ..HostInfo::default() }.with_cpu("GenuineIntel", "6-85-7", flags)
+        };
+        let hosts = [host(&["md-clear", "pcid", "ssbd"]), host(&["pcid", "ssbd"]), HostInfo::default()];
+        assert_eq!(mitigation_flags(hosts.iter()), ",+pcid,+ssbd");
+        let emulated = HostInfo { qemu: "10.0.2".into(), ..HostInfo::default() };
+        assert_eq!(mitigation_flags([&hosts[0], &emulated].into_iter()), "");
+    }
+
+    #[test]
+    fn explicit_choice_is_kept() {
+        let nodes = [("10.0.2", 3)];
+        let requested = ("pc-i440fx-7.2".to_owned(), "Skylake-Server,-hle".to_owned());
+        assert_eq!(choice(&nodes, &requested.0, &requested.1), requested);
+        assert_eq!(choice(&nodes, "", "X86-64-v2").1, LEVELS[0].1);
+        assert!(LEVELS.iter().all(|(_, model)| model.len() <= CPU_MAX));
+    }
+}

@@ -1,0 +1,224 @@
+//! VM creation. A request is fully validated before anything is created.
+
+use pollux_api::{ApiError, CreateVm, Firmware, Obstacle, PlaceVm, ProtectVm, VmView};
+use pollux_http::Cluster as _;
+use pollux_leader::LeaderContext as _;
+use pollux_state::{
+    ClusterState, Command, VmCommand,
+    id::NodeId,
+    level::HOTPLUG_SINCE,
+    placement::{Scheduler, VmToPlace},
+    vm::{AffinityRules, DesiredState, Disk, VmSpec},
+};
+
+use crate::{
+    api::{Api, DownNodes, check_host_paths, down_nodes, refusal_error},
+    lookup::{find_schedulable_host, find_vm},
+    peers::{rpc::ask, rpc_client},
+    storage::{
+        find_volume,
+        nvram::{FIRMWARE, NvramVolume, TPM, check_nvram_options, with_nvram},
+    },
+    vms::{
+        cpu_baseline,
+        preflight::{self, TARGETS_MAX},
+        scheduling, vm_policy,
+    },
+};
+
+/// From this level on all nodes give a VM a channel for its guest agent.
+const GUEST_AGENT_LEVEL: u32 = 2;
+
+/// A new VM that the cluster would accept.
+pub(crate) struct NewVm {
+    spec: VmSpec,
+    /// The volumes that have to be created for its firmware and its TPM.
+    pub(crate) nvram: Vec<NvramVolume>,
+    home: NodeId,
+    desired: DesiredState,
+    affinity: PlaceVm,
+    protection: pollux_api::Protection,
+    /// The cluster state with the new VM.
+    pub(crate) result: Box<ClusterState>,
+}
+
+impl NewVm {
+    /// The complete spec, if the VM should start now.
+    fn spec_if_starting(&self) -> Option<VmSpec> {
+        (self.desired == DesiredState::Running).then(|| with_nvram(&self.spec, &self.nvram))
+    }
+}
+
+impl Api {
+    /// Validates a request for a new VM against the cluster state.
+    pub(crate) async fn validate_new_vm(&self, state: &ClusterState, request: CreateVm) -> Result<NewVm, ApiError> {
+        check_host_paths([&request.kernel, &request.initrd])?;
+        if request.kernel.is_empty() && request.volumes.is_empty() {
+            return Err(ApiError::invalid("the VM has nothing to boot from: no kernel and no volume").vm(&request.name).todo(
+                "give --iso FILE for an installer, --image FILE for a cloud image, --volume NAME or --kernel FILE; in a \
+                 VM file, set `volumes` or `kernel`",
+            ));
+        }
+        let wanted = request.node.as_deref().map(|name| find_schedulable_host(state, name)).transpose()?;
+        let affinity = request.placement.clone();
+        let placement = scheduling::placement(state, affinity.clone())?;
+        placement.check().map_err(|refusal| refusal_error(&refusal))?;
+        let desired = if request.start { DesiredState::Running } else { DesiredState::Stopped { force: false } };
+        let (name, protection) = (request.name.clone(), request.protection);
+        let down = down_nodes(self.health().await.as_ref());
+        let (uefi, tpm) = (request.firmware() == Firmware::Uefi, request.has_tpm());
+        check_nvram_options(&name, (uefi, request.firmware_vars.as_deref()), (tpm, request.tpm_state.as_deref()))?;
+        let spec = self.build_spec(state, request)?;
+        let lacks = [(FIRMWARE, uefi && spec.firmware().is_none()), (TPM, tpm && spec.tpm().is_none())];
+        let nvram =
+            lacks.into_iter().filter(|(_, lacks)| *lacks).map(|(kind, _)| NvramVolume::new(kind, state, &spec, &down));
+        let nvram = nvram.collect::<Result<Vec<_>, _>>()?;
+        let full_spec = with_nvram(&spec, &nvram);
+        full_spec.validate().map_err(|refusal| refusal_error(&refusal))?;
+        state
+            .check_protection(&full_spec, vm_policy::protection_from_api(protection))
+            .map_err(|refusal| refusal_error(&refusal))?;
+        let here = self.0.identity.node();
+        let home = match wanted {
+            Some(home) => home,
+            None => {
+                self.choose_home(state, down, VmToPlace { id: None, spec: &full_spec, placement: &placement }, here)
+                    .await?
+            }
+        };
+        let create = |created| {
+            let spec = VmSpec { disks: [spec.disks.clone(), created].concat(), ..spec.clone() };
+            Command::CreateVm { spec, home, desired }
+        };
+        let mut result = Box::new(self.simulate_with(state, &nvram, create).map_err(|error| error.vm(&name))?);
+        if let Some(vm) = result.vms.get_mut(&result.last_vm) {
+            (vm.placement, vm.protection) = (placement, vm_policy::protection_from_api(protection));
+        }
+        Ok(NewVm { spec, nvram, home, desired, affinity, protection, result })
+    }
+
+    /// Prerequisites that the VM's node lacks now but may gain; the VM waits for them. `None`: it should not start, and
+    /// may be meant for a future host. Rejects a VM that could never start there.
+    pub(crate) async fn missing_prerequisites(&self, new: &NewVm) -> Result<Option<Vec<Obstacle>>, ApiError> {
+        let Some(spec) = new.spec_if_starting() else { return Ok(None) };
+        preflight::missing_prerequisites(&self.0, &spec, new.home).await.map(Some)
+    }
+
+    /// Rejects a VM that could not start on its node now, before the slow image copy. A VM created stopped may be meant
+    /// for a future host.
+    pub(crate) async fn check_new_vm_startable(&self, new: &NewVm) -> Result<(), ApiError> {
+        let Some(spec) = new.spec_if_starting() else { return Ok(()) };
+        preflight::check_creatable(&self.0, &spec, new.home).await
+    }
+
+    /// Creates a VM that was checked.
+    pub(crate) async fn commit_new_vm(&self, new: NewVm) -> Result<VmView, ApiError> {
+        let NewVm { spec, nvram, home, desired, affinity, protection, .. } = new;
+        let name = spec.name.clone();
+        self.propose_with_nvram(&nvram, |created| {
+            let mut spec = spec;
+            spec.disks.extend(created);
+            Command::CreateVm { spec, home, desired }
+        })
+        .await?;
+        self.apply_vm_policy(&name, affinity, protection).await
+    }
+
+    /// Sets a new VM's affinity rules and protection.
+    pub(crate) async fn apply_vm_policy(
+        &self,
+        name: &str,
+        affinity: PlaceVm,
+        protection: pollux_api::Protection,
+    ) -> Result<VmView, ApiError> {
+        if affinity != PlaceVm::default() {
+            let placed = async {
+                let state = self.applied();
+                let (vm, placement) = (find_vm(&state, name)?.id, scheduling::placement(&state, affinity)?);
+                self.propose(VmCommand::Place { vm, placement }.into()).await
+            };
+            placed.await.map_err(|mut error| {
+                error.message = format!("VM {name} was created, but without its affinity rules: {}", error.message);
+                error.vm(name).todo(format!("set the affinity rules again with `pollux vm place {name}`"))
+            })?;
+        }
+        if protection == pollux_api::Protection::None {
+            return self.vm_view_by_name(name).await;
+        }
+        self.protect_vm(name, ProtectVm { protection, ..ProtectVm::default() }).await.map_err(|mut error| {
+            error.message = format!("VM {name} was created, but is not protected: {}", error.message);
+            let kind = if protection == pollux_api::Protection::Restart { "restart" } else { "lockstep" };
+            error.vm(name).todo(format!("try again with `pollux vm protect {name} {kind}`"))
+        })
+    }
+
+    /// Chooses the home if the request names none. Another node replaces the local one only if it confirms that it can
+    /// run the VM.
+    async fn choose_home(
+        &self,
+        state: &ClusterState,
+        down: DownNodes,
+        guest: VmToPlace<'_>,
+        local: NodeId,
+    ) -> Result<NodeId, ApiError> {
+        let home = scheduling::initial_home(state, down.clone(), guest, local)?;
+        if self.is_isolated(home, guest.spec).await {
+            for other in Scheduler::new(state, down).ranked(guest, Some(home)).into_iter().take(TARGETS_MAX) {
+                if !self.is_isolated(other, guest.spec).await && self.start_blocker(other, guest.spec).await.is_none() {
+                    return Ok(other);
+                }
+            }
+        }
+        if home == local || *guest.placement != AffinityRules::default() {
+            return Ok(home);
+        }
+        let drained = state.nodes.get(&local).is_some_and(|node| node.drain.is_some() || node.witness);
+        let can_run = rpc_client::query(&self.0, home, ask::CanRun(guest.spec.clone()))
+            .await
+            .is_some_and(|found| found.is_empty());
+        Ok(if can_run || drained { home } else { local })
+    }
+
+    fn build_spec(&self, state: &ClusterState, request: CreateVm) -> Result<VmSpec, ApiError> {
+        let disks = request.volumes.iter().map(|name| Ok(Disk::data(find_volume(state, name)?.id)));
+        let firmware = request.firmware_vars.iter().map(|name| Ok(Disk::firmware(find_volume(state, name)?.id)));
+        let tpm = request.tpm_state.iter().map(|name| Ok(Disk::tpm(find_volume(state, name)?.id)));
+        let (memory_mib, vcpus, secure_boot) = (request.memory_mib(), request.vcpus(), request.has_secure_boot());
+        let screen = request.has_screen();
+        let isos = request
+            .discs
+            .iter()
+            .zip(0..=u8::MAX)
+            .map(|(name, drive)| Ok(Disk::iso(find_volume(state, name)?.id, drive)));
+        let nics = request.nics.into_iter().map(|nic| self.build_nic(nic, None));
+        // QEMU's emulation of AVX2 crashes graphical programs, such as installers.
+        let emulated = state.nodes.values().any(|node| !node.witness && node.facts.accelerator == "tcg");
+        let cpu = if request.cpu.is_empty() && screen && emulated { "x86-64-v2".to_owned() } else { request.cpu };
+        let (machine, cpu) = cpu_baseline::machine_and_cpu(state, request.machine, cpu);
+        let spec = VmSpec {
+            name: request.name,
+            memory_mib,
+            vcpus,
+            kernel: request.kernel,
+            initrd: request.initrd,
+            append: request.append,
+            nics: nics.collect::<Result<_, ApiError>>()?,
+            machine,
+            cpu,
+            autostart: request.autostart,
+            disks: disks.chain(firmware).chain(tpm).chain(isos).collect::<Result<_, ApiError>>()?,
+            // An older daemon would create a machine without the channel, to which such a guest cannot migrate.
+            guest_agent: state.level >= GUEST_AGENT_LEVEL,
+            // If hotplug is unsupported, an explicit request for it is rejected, while the default is dropped.
+            ports: (request.hotplug == Some(true)).then(Box::default),
+            uuid: None,
+            watchdog: vm_policy::watchdog_from_api(request.watchdog),
+            priority: vm_policy::priority_from_api(request.priority),
+            screen,
+            secure_boot,
+            windows: request.windows,
+        };
+        let default_hotplug = request.hotplug.is_none() && state.level >= HOTPLUG_SINCE && spec.supports_hotplug();
+        Ok(if default_hotplug { spec.with_ports() } else { spec.assign_ports() })
+    }
+}

@@ -1,0 +1,164 @@
+//! VM definitions, their revisions, and dry runs. A dry run applies the real commands to a copy of the cluster state.
+
+use std::collections::BTreeSet;
+
+use pollux_api::{
+    ApiError, ApplyVm, CreateNic, CreateVm, Firmware, PlanVm, SetVm, SettingChange, VmDefinition, VmPlan,
+};
+use pollux_state::{ClusterState, Refusal, id::VolumeId, limits::NIC_MTU_DEFAULT, vm::Vm};
+use serde_json::json;
+
+use crate::{
+    api::{Api, dry_run_commands, refusal_error},
+    lookup::find_vm,
+    views,
+    vms::vm_policy,
+};
+
+impl Api {
+    pub(crate) async fn apply_definition(&self, name: &str, request: ApplyVm) -> Result<VmPlan, ApiError> {
+        let state = self.state().await;
+        let vm = find_vm(&state, name)?;
+        let before = definition(&state, vm);
+        if request.revision.as_ref().is_some_and(|revision| *revision != before.revision) {
+            return Err(refusal_error(&Refusal::VmModified(name.to_owned())));
+        }
+        let settings = match (request.spec, request.set) {
+            (Some(spec), None) => changed_settings(&before.spec, spec)?,
+            (None, Some(settings)) => settings,
+            _ => return Err(ApiError::invalid("give either `spec` or `set`").vm(name)),
+        };
+        // The comparison above can race with another change, so the state machine compares again.
+        let update = self.check_update(&state, vm, settings, request.revision.is_some()).await?;
+        let plan = plan(&state, &update.result, &update.name)?;
+        if request.dry_run {
+            return Ok(VmPlan { revision: Some(before.revision), ..plan });
+        }
+        self.commit_update(update).await?;
+        Ok(plan)
+    }
+
+    pub(crate) async fn plan_new_vm(&self, request: PlanVm) -> Result<VmPlan, ApiError> {
+        let PlanVm { mut vm, new_disk, pools } = request;
+        let (state, name) = (self.state().await, vm.name.clone());
+        let mut boot_disk = None;
+        if new_disk {
+            boot_disk = Some(self.placeholder_disk(&state, &vm, pools).await?);
+            vm.volumes.insert(0, name.clone());
+        }
+        let new = Box::pin(self.validate_new_vm(&dry_run_commands(&self.0, &state, &boot_disk)?, vm)).await?;
+        let waits_for = self.missing_prerequisites(&new).await?.unwrap_or_default();
+        Ok(VmPlan { revision: None, waits_for, ..plan(&state, &new.result, &name)? })
+    }
+}
+
+/// The definition that creates a VM like this one.
+pub(crate) fn definition(state: &ClusterState, vm: &Vm) -> VmDefinition {
+    let next = vm.next.as_deref().unwrap_or(&vm.spec);
+    let volume_name = |id: VolumeId| state.volumes.get(&id).map_or_else(|| id.to_string(), |it| it.name.clone());
+    let mut isos: Vec<_> = next.isos().collect();
+    isos.sort_by_key(|(_, drive)| *drive);
+    let spec = CreateVm {
+        name: next.name.clone(),
+        memory_mib: Some(next.memory_mib),
+        vcpus: Some(next.vcpus),
+        kernel: next.kernel.clone(),
+        initrd: next.initrd.clone(),
+        append: next.append.clone(),
+        nics: next.nics.iter().map(views::nic_request).collect(),
+        volumes: next.data_disks().map(|disk| volume_name(disk.volume)).collect(),
+        screen: next.screen,
+        discs: isos.into_iter().map(|(volume, _)| volume_name(volume)).collect(),
+        firmware: if next.firmware().is_some() { Firmware::Uefi } else { Firmware::Bios },
+        firmware_vars: next.firmware().map(volume_name),
+        secure_boot: Some(next.secure_boot),
+        tpm: Some(next.tpm().is_some()),
+        tpm_state: next.tpm().map(volume_name),
+        windows: next.windows,
+        machine: next.machine.clone(),
+        cpu: next.cpu.clone(),
+        hotplug: Some(next.ports.is_some()),
+        watchdog: vm_policy::watchdog_to_api(next.watchdog),
+        priority: vm_policy::priority_to_api(next.priority),
+        autostart: next.autostart,
+        start: true,
+        protection: vm_policy::protection_to_api(vm.protection),
+        node: None,
+        placement: views::affinity_rules(state, &vm.placement),
+    };
+    // The id distinguishes a VM from a deleted one with the same settings.
+    let digest = blake3::hash(json!([vm.id.0, spec]).to_string().as_bytes());
+    VmDefinition { revision: digest.to_hex().chars().take(16).collect(), spec }
+}
+
+/// Describes how the VM `name` of the state `after` differs from the same VM `before`.
+fn plan(before: &ClusterState, after: &ClusterState, name: &str) -> Result<VmPlan, ApiError> {
+    let vm = find_vm(after, name)?;
+    let VmDefinition { revision, spec } = definition(after, vm);
+    let versions = [json!(before.vms.get(&vm.id).map(|vm| definition(before, vm).spec)), json!(spec)];
+    let settings: BTreeSet<_> = versions.iter().filter_map(|it| it.as_object()).flat_map(|it| it.keys()).collect();
+    let changes = settings.into_iter().filter(|setting| *setting != "start").filter_map(|setting| {
+        let [from, to] = versions.each_ref().map(|version| version.get(setting).map(ToString::to_string));
+        (from != to).then(|| SettingChange { setting: setting.clone(), from, to })
+    });
+    let new_volumes = after.volumes.values().filter(|volume| !before.volumes.contains_key(&volume.id));
+    Ok(VmPlan {
+        revision: Some(revision),
+        spec,
+        changes: changes.collect(),
+        new_volumes: new_volumes.map(|volume| volume.name.clone()).collect(),
+        node: after.node_name(vm.home),
+        restart_required: vm.next.is_some(),
+        waits_for: Vec::new(),
+    })
+}
+
+/// Reduces a complete definition to its changes, so that unchanged settings need no permission or cluster level.
+fn changed_settings(old: &CreateVm, mut new: CreateVm) -> Result<SetVm, ApiError> {
+    fn changed<T: PartialEq>(old: &T, new: T) -> Option<T> {
+        (*old != new).then_some(new)
+    }
+    let name = &old.name;
+    if new.discs != old.discs {
+        return Err(ApiError::invalid(format!("`discs` differs from the ISOs that are inserted in VM {name}"))
+            .vm(name)
+            .todo("change ISOs with `pollux vm insert` and `pollux vm eject`"));
+    }
+    let secure_boot = changed(&old.has_secure_boot(), new.has_secure_boot());
+    if secure_boot.is_some() && new.firmware_vars.is_some() && new.firmware_vars == old.firmware_vars {
+        return Err(ApiError::invalid(format!("changing Secure Boot needs new UEFI variables for VM {name}"))
+            .vm(name)
+            .todo("remove `firmware_vars` from the definition"));
+    }
+    for CreateNic { mtu, .. } in &mut new.nics {
+        mtu.get_or_insert(NIC_MTU_DEFAULT);
+    }
+    // `windows` implies UEFI and a screen, but `vm set` can create a Windows VM without them. That must round-trip.
+    let windows = changed(&old.windows, new.windows);
+    Ok(SetVm {
+        firmware: (windows.is_some() || old.firmware != new.firmware).then(|| new.firmware()),
+        screen: (windows.is_some() || old.screen != new.screen).then(|| new.has_screen()),
+        windows,
+        secure_boot,
+        tpm: Some(new.has_tpm()),
+        memory_mib: Some(new.memory_mib()),
+        vcpus: Some(new.vcpus()),
+        name: Some(new.name),
+        autostart: Some(new.autostart),
+        cpu: changed(&old.cpu, new.cpu).filter(|cpu| !cpu.is_empty()),
+        machine: changed(&old.machine, new.machine).filter(|machine| !machine.is_empty()),
+        kernel: changed(&old.kernel, new.kernel),
+        initrd: changed(&old.initrd, new.initrd),
+        append: Some(new.append),
+        nics: changed(&old.nics, new.nics),
+        mtu: None,
+        volumes: Some(new.volumes),
+        firmware_vars: new.firmware_vars,
+        tpm_state: new.tpm_state,
+        hotplug: changed(&old.hotplug, new.hotplug).flatten(),
+        watchdog: changed(&old.watchdog, new.watchdog),
+        priority: changed(&old.priority, new.priority),
+        placement: changed(&old.placement, new.placement),
+        protection: changed(&old.protection, new.protection),
+    })
+}

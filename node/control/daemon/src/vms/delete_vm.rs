@@ -1,0 +1,77 @@
+//! Deletes VMs, alone or with their volumes.
+
+use std::{collections::BTreeSet, sync::Arc};
+
+use pollux_api::{ApiError, DeleteVm, ErrorCode, VmView};
+use pollux_http::caller::with_caller;
+use pollux_state::{Command, VmCommand, VolumeCommand, id::VolumeId, volume::Volume};
+
+use crate::{
+    api::{Api, dry_run_commands},
+    lookup::find_vm,
+    storage,
+};
+
+impl Api {
+    pub(crate) async fn delete(&self, name: &str, request: DeleteVm) -> Result<VmView, ApiError> {
+        let state = self.state().await;
+        let vm = find_vm(&state, name)?;
+        let view = self.vm_view_by_name(name).await?;
+        let delete = Command::Vm(VmCommand::DeleteVm { vm: vm.id });
+        let Some(named) = request.volumes else {
+            self.propose(delete).await?;
+            return Ok(view);
+        };
+
+        let volumes: Vec<&Volume> = vm.spec.disks.iter().filter_map(|disk| state.volumes.get(&disk.volume)).collect();
+        check_volume_list(name, &volumes, &named)?;
+        // Deleting the VM detaches its volumes, which raises their generations.
+        let last = volumes.iter().map(|it| VolumeCommand::DeleteVolume { volume: it.id, expect: it.generation.next() });
+        let steps: Vec<Command> = [delete.clone()].into_iter().chain(last.map(Command::Volume)).collect();
+        // Dry-run all steps, so that none runs if the last would be rejected.
+        dry_run_commands(&self.0, &state, &steps).map_err(|error| error.todo("nothing was deleted"))?;
+
+        let volumes: Vec<VolumeId> = volumes.into_iter().map(|it| it.id).collect();
+        let api = Self(Arc::clone(&self.0));
+        let deleting = Box::pin(async move { api.delete_each(delete, volumes).await });
+        let deleted = self.worker()?.run_detached(with_caller(deleting)).await;
+        let interrupted = || {
+            ApiError::unknown(format!("the daemon is stopping; it is unknown which parts of VM {name} were deleted"))
+                .vm(name)
+                .todo("check with `pollux vm list` and `pollux volume list`")
+        };
+        deleted.ok_or_else(interrupted)??;
+        Ok(view)
+    }
+
+    async fn delete_each(&self, vm: Command, volumes: Vec<VolumeId>) -> Result<(), ApiError> {
+        self.propose(vm).await?;
+        let (left, state) = (storage::discard_volumes(&self.0, &volumes).await, self.applied());
+        let left: Vec<&str> = left.iter().filter_map(|id| Some(state.volumes.get(id)?.name.as_str())).collect();
+        if left.is_empty() {
+            return Ok(());
+        }
+        let message = format!("the VM is deleted, but these volumes are not: {}", left.join(", "));
+        Err(left
+            .into_iter()
+            .fold(ApiError::new(ErrorCode::InvalidVolumeState, message), ApiError::volume)
+            .todo("run `pollux volume delete` on each to see why"))
+    }
+}
+
+/// Checks that a VM has exactly the `named` volumes: another may have been attached since the user checked.
+fn check_volume_list(vm: &str, volumes: &[&Volume], named: &str) -> Result<(), ApiError> {
+    let named: BTreeSet<&str> = named.split(',').map(str::trim).filter(|name| !name.is_empty()).collect();
+    let has: BTreeSet<&str> = volumes.iter().map(|volume| volume.name.as_str()).collect();
+    if named == has {
+        return Ok(());
+    }
+    let list = |names: &BTreeSet<&str>| match names.len() {
+        0 => "none".to_owned(),
+        _ => names.iter().copied().collect::<Vec<_>>().join(", "),
+    };
+    let message = format!("VM {vm} has other volumes than you named: {}, not {}", list(&has), list(&named));
+    Err(ApiError::new(ErrorCode::DataLossRisk, message)
+        .vm(vm)
+        .todo(format!("nothing was deleted; check them with `pollux vm show {vm}`")))
+}

@@ -1,0 +1,270 @@
+//! Hotplug of disks, ISOs and NICs. Only the owner knows which devices its guest has, so it both changes the guest and
+//! commits the change. If a guest migrates before it has released a device, the new owner completes the unplug.
+
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use pollux_agent::{MTU, NETWORK, VLAN, host::HotplugError};
+use pollux_api::{ApiError, ErrorCode, ErrorKind};
+use pollux_http::caller::with_caller;
+use pollux_state::{
+    ClusterState, Command, VmCommand,
+    id::{NodeId, VmId},
+    level::HOTPLUG_SINCE,
+    vm::{Device, Nic, Vm, VmSpec},
+};
+
+use crate::{
+    api::{Api, dry_run_commands, propose, starting_error, wait_applied},
+    daemon::Daemon,
+    peers::{
+        rpc::{HotplugAction, ask},
+        rpc_client,
+    },
+};
+
+/// Timeout for learning from the log whether a VM is migrating, in milliseconds.
+const READ_TIMEOUT_MS: u64 = 1_000;
+/// Maximum number of lockstep pairs with which committing an unplug is attempted.
+const PAIRS_MAX: u32 = 3;
+
+impl Api {
+    /// Adds a device to a VM, or removes one.
+    pub(crate) async fn change_device(&self, vm: &Vm, device: Device, action: HotplugAction) -> Result<(), ApiError> {
+        if let Some(owner) = vm.phase.owner() {
+            let index = rpc_client::hotplug(&self.0, owner.node, vm.id, device, action)
+                .await
+                .map_err(|error| error.vm(&vm.spec.name))?;
+            self.wait_applied(index).await;
+        } else {
+            commit_device(&self.0, vm.id, device, action == HotplugAction::Add)
+                .await
+                .map_err(|error| error.vm(&vm.spec.name))?;
+        }
+        Ok(())
+    }
+}
+
+/// True if this VM's devices are changed by hotplug.
+pub(crate) fn uses_hotplug(state: &ClusterState, vm: &Vm) -> bool {
+    state.level >= HOTPLUG_SINCE && vm.phase.owner().is_some()
+}
+
+/// Adds or removes a device of a local VM. Returns the log index of the change.
+pub(crate) async fn hotplug_local(
+    daemon: &Daemon,
+    vm: VmId,
+    device: Device,
+    action: HotplugAction,
+) -> Result<u64, ApiError> {
+    let (volumes, here) =
+        (daemon.volumes().ok_or_else(starting_error)?, daemon.weak_self.upgrade().ok_or_else(starting_error)?);
+    let changed = async move {
+        let vms = here.vms().ok_or_else(starting_error)?;
+        let _plugging = vms.begin_hotplug(vm).await.ok_or_else(restarting_error)?;
+        if action == HotplugAction::Add {
+            plug(&here, vm, device).await
+        } else {
+            unplug(&here, vm, device, action).await
+        }
+    };
+    // Runs to completion even if the caller is gone: the cluster state must match the guest.
+    let changed = volumes.run_detached(with_caller(Box::pin(changed))).await;
+    changed.unwrap_or_else(|| Err(ApiError::new(ErrorCode::DaemonNotReady, "the daemon is stopping")))
+}
+
+async fn plug(daemon: &Daemon, id: VmId, device: Device) -> Result<u64, ApiError> {
+    let vms = daemon.vms().ok_or_else(starting_error)?;
+    if let Device::Nic(nic) = &device {
+        check_nic_on_hosts(daemon, id, nic).await?;
+    }
+    let index = commit_device(daemon, id, device.clone(), true).await?;
+    let state = daemon.applied();
+    let vm = state.vms.get(&id).ok_or_else(vm_deleted_error)?;
+    let name = &vm.spec.name;
+    let reason = match vms.plug(id, vm.spec.clone(), device.clone()).await {
+        Ok(()) => return Ok(index),
+        Err(HotplugError::NotAttached(reason)) => match commit_unplug(daemon, id, device).await {
+            Ok(_) => {
+                let reason = format!("the device was not added to VM {name}: {reason}");
+                return Err(ApiError::new(ErrorCode::HotplugFailed, reason).vm(name).todo("nothing was changed"));
+            }
+            Err(error) => {
+                tracing::warn!(vm = name, %error, "a device that the guest does not have remains in the cluster state");
+                reason
+            }
+        },
+        // The device must stay assigned while the guest may be using it.
+        Err(HotplugError::Unknown(reason)) => reason,
+    };
+    Err(ApiError::unknown(format!("the device was added to VM {name}, but the guest may not see it yet: {reason}"))
+        .vm(name)
+        .todo(format!("the guest sees it after its next start: `pollux vm restart {name}`")))
+}
+
+/// Rejects a NIC that either node of a pair cannot create: the secondary would find out only after discarding its
+/// standby. Without a pair, this prevents a NIC whose VLANs do not leave the owner's host.
+async fn check_nic_on_hosts(daemon: &Daemon, id: VmId, nic: &Nic) -> Result<(), ApiError> {
+    let state = daemon.applied();
+    let vm = state.vms.get(&id).ok_or_else(vm_deleted_error)?;
+    let (owner, secondary) = vm.owner_and_secondary();
+    if secondary.is_none() && !nic.has_vlans() {
+        return Ok(());
+    }
+    let with = VmSpec { nics: vec![nic.clone()], ..vm.spec.clone() }.assign_ports();
+    for node in owner.into_iter().chain(secondary).map(|it| it.node) {
+        let blocker = match rpc_client::query(daemon, node, ask::CanRun(with.clone())).await {
+            Some(blockers) => {
+                blockers.into_iter().find(|it| [NETWORK, MTU, VLAN].contains(&it.about.as_str())).map(|it| it.what)
+            }
+            None => Some("it does not respond".to_owned()),
+        };
+        if let Some(reason) = blocker {
+            let (name, node) = (&vm.spec.name, state.name_of(node).unwrap_or_default());
+            return Err(ApiError::new(
+                ErrorCode::HotplugFailed,
+                format!("the device was not added to VM {name}, because of {node}: {reason}"),
+            )
+            .vm(name)
+            .node(node)
+            .todo("nothing was changed"));
+        }
+    }
+    Ok(())
+}
+
+async fn unplug(daemon: &Daemon, id: VmId, device: Device, action: HotplugAction) -> Result<u64, ApiError> {
+    let state = daemon.applied();
+    let vm = state.vms.get(&id).ok_or_else(vm_deleted_error)?;
+    // Do not unplug anything whose removal would then be rejected.
+    dry_run_commands(daemon, &state, [&command(daemon, vm, device.clone(), false)])?;
+    loop {
+        let failed = match release_device(daemon, id, device.clone(), action).await {
+            Ok(index) => return Ok(index),
+            Err(failed) => failed,
+        };
+        // A migration has begun meanwhile. The guest may release the device on either host, but only its final owner
+        // can commit that, so that node retries.
+        match wait_for_migration(daemon, id).await {
+            (_, Some(owner)) if owner != daemon.identity.node() => {
+                return unplug_remote(daemon, owner, id, device, action).await;
+            }
+            (true, Some(_)) => {}
+            (_, _) => return Err(failed),
+        }
+    }
+}
+
+/// Has the guest release a device, and commits the removal.
+async fn release_device(daemon: &Daemon, id: VmId, device: Device, action: HotplugAction) -> Result<u64, ApiError> {
+    let state = daemon.applied();
+    let vm = state.vms.get(&id).ok_or_else(vm_deleted_error)?;
+    let vms = daemon.vms().ok_or_else(starting_error)?;
+    vms.unplug(id, vm.spec.clone(), device.clone(), action == HotplugAction::ForceEject).await.map_err(|reason| {
+        let name = &vm.spec.name;
+        ApiError::new(ErrorCode::HotplugFailed, format!("VM {name} still has the device: {reason}")).vm(name).todo(
+            match (&device, action) {
+                (Device::Disc(..), HotplugAction::Remove) => {
+                    format!("unmount it in the guest, or eject it anyway: `pollux vm eject {name} --force`")
+                }
+                _ => format!("try again when the guest is ready, or stop VM {name} first"),
+            },
+        )
+    })?;
+    commit_unplug(daemon, id, device).await
+}
+
+/// Commits a device's removal once the secondary's standby has dropped it too (safety rule 27).
+async fn commit_unplug(daemon: &Daemon, id: VmId, device: Device) -> Result<u64, ApiError> {
+    let vms = daemon.vms().ok_or_else(starting_error)?;
+    let mut attempts = 1..PAIRS_MAX;
+    loop {
+        let state = daemon.applied();
+        let vm = state.vms.get(&id).ok_or_else(vm_deleted_error)?;
+        // Uses the earlier generation: a later pair's standby would have the device.
+        let unplug = command(daemon, vm, device.clone(), false);
+        let refitted = vms.rebuild_standby(id, Some(device.clone())).await;
+        let lacks_it = refitted.is_ok();
+        let result = match refitted {
+            Ok(()) => commit(daemon, unplug).await,
+            Err(reason) => Err(ApiError::new(
+                ErrorCode::HotplugFailed,
+                format!("the guest of VM {} has released the device, but {reason}", vm.spec.name),
+            )
+            .vm(&vm.spec.name)
+            .todo("run the command again")),
+        };
+        if result.is_ok() || attempts.next().is_none() || !pair_changed(daemon, vm).await {
+            if lacks_it && result.as_ref().is_err_and(|error| error.kind == ErrorKind::Conflict) {
+                // The device stays in the cluster state, so the next owner's machine has it. A failure ends the pair.
+                let _ = vms.rebuild_standby(id, None).await;
+            }
+            return result;
+        }
+    }
+}
+
+/// True if the VM has stayed on this node, and its pair has changed, or does so in a moment.
+async fn pair_changed(daemon: &Daemon, before: &Vm) -> bool {
+    let mut applied = daemon.consensus.watch();
+    let changed =
+        applied.wait_for(|view| view.state.vms.get(&before.id).is_none_or(|vm| vm.generation != before.generation));
+    let changed =
+        tokio::time::timeout(Duration::from_millis(READ_TIMEOUT_MS), changed).await.is_ok_and(|seen| seen.is_ok());
+    changed && daemon.applied().vms.get(&before.id).is_some_and(|vm| vm.display_phase() == before.display_phase())
+}
+
+/// Waits until the VM is not migrating. Returns whether it was, and its owner.
+async fn wait_for_migration(daemon: &Daemon, id: VmId) -> (bool, Option<NodeId>) {
+    // This node may not know of the migration yet. Without a quorum, local state has to do.
+    let _ = daemon.consensus.linearizable(Duration::from_millis(READ_TIMEOUT_MS)).await;
+    let mut applied = daemon.consensus.watch();
+    let is_migrating =
+        |state: &ClusterState| state.vms.get(&id).is_some_and(|vm| vm.display_phase().migration().is_some());
+    let migrated = is_migrating(&applied.borrow().state);
+    // An error means that the daemon is stopping.
+    let _ = applied.wait_for(|view| !is_migrating(&view.state)).await;
+    let owner = applied.borrow().state.vms.get(&id).and_then(|vm| vm.phase.owner());
+    (migrated, owner.map(|owner| owner.node))
+}
+
+/// The same as [`unplug`], by the node that runs the VM now. Boxed, because that node may have to do the same.
+fn unplug_remote(
+    daemon: &Daemon,
+    owner: NodeId,
+    vm: VmId,
+    device: Device,
+    action: HotplugAction,
+) -> BoxFuture<'_, Result<u64, ApiError>> {
+    Box::pin(async move { rpc_client::hotplug(daemon, owner, vm, device, action).await })
+}
+
+/// Commits the addition or removal of a device.
+async fn commit_device(daemon: &Daemon, vm: VmId, device: Device, add: bool) -> Result<u64, ApiError> {
+    let state = daemon.applied();
+    commit(daemon, command(daemon, state.vms.get(&vm).ok_or_else(vm_deleted_error)?, device, add)).await
+}
+
+async fn commit(daemon: &Daemon, command: Command) -> Result<u64, ApiError> {
+    let (_, index) = propose(daemon, daemon.minter().next_id(), command).await?;
+    wait_applied(daemon, index).await;
+    Ok(index)
+}
+
+fn command(daemon: &Daemon, vm: &Vm, device: Device, add: bool) -> Command {
+    let own = daemon.applied().nodes.get(&daemon.identity.node()).map(|node| node.incarnation);
+    let (vm, expect, incarnation) = (vm.id, vm.generation, own.unwrap_or_default());
+    if add {
+        VmCommand::Plug { vm, expect, incarnation, device }.into()
+    } else {
+        VmCommand::Unplug { vm, expect, incarnation, device }.into()
+    }
+}
+
+fn vm_deleted_error() -> ApiError {
+    ApiError::new(ErrorCode::VmNotFound, "the VM was deleted meanwhile")
+}
+
+fn restarting_error() -> ApiError {
+    ApiError::new(ErrorCode::DaemonNotReady, "the daemon of its node is being restarted").todo("try again in a moment")
+}

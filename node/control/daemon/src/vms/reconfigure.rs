@@ -1,0 +1,301 @@
+//! API handlers that modify existing VMs and volumes.
+
+use pollux_api::{
+    AcceptReplica, ApiError, ApplyVm, CreateNic, EjectDisc, ErrorCode, Firmware, InsertDisc, NodeView, PlanVm,
+    RenameVolume, RestartVm, SetVm, SetVolume, VmDefinition, VmPlan, VmView, VolumeView,
+};
+use pollux_http::{Changes, Storage as _};
+use pollux_state::{
+    ClusterState, Command, VmCommand, VolumeCommand,
+    id::{Generation, MacAddr, VmId},
+    limits::NIC_MTU_DEFAULT,
+    vm::{Device, Disk, DiskRole, Nic, Phase, Vm, VmSpec, VmSpecChange},
+};
+
+use crate::{
+    api::{Api, check_host_paths, refusal_error},
+    lookup::find_vm,
+    monitoring::problems::lost_host,
+    peers::rpc::HotplugAction,
+    storage::{
+        find_replica, find_volume,
+        nvram::{FIRMWARE, NvramVolume, TPM, check_nvram_options, with_nvram},
+    },
+    vms::{cpu_baseline, definition::definition, preflight, scheduling, vm_policy},
+};
+
+impl Changes for Api {
+    async fn set_vm(&self, name: &str, request: SetVm) -> Result<VmView, ApiError> {
+        let state = self.state().await;
+        let update = self.check_update(&state, find_vm(&state, name)?, request, false).await?;
+        let name = update.name.clone();
+        self.commit_update(update).await?;
+        self.vm_view_by_name(&name).await
+    }
+
+    async fn vm_definition(&self, name: &str) -> Result<VmDefinition, ApiError> {
+        let state = self.applied();
+        Ok(definition(&state, find_vm(&state, name)?))
+    }
+
+    async fn apply_vm(&self, name: &str, request: ApplyVm) -> Result<VmPlan, ApiError> {
+        Box::pin(self.apply_definition(name, request)).await
+    }
+
+    async fn plan_vm(&self, request: PlanVm) -> Result<VmPlan, ApiError> {
+        Box::pin(self.plan_new_vm(request)).await
+    }
+
+    async fn add_nic(&self, name: &str, request: CreateNic) -> Result<VmView, ApiError> {
+        let state = self.state().await;
+        let vm = find_vm(&state, name)?;
+        let nic = self.build_nic(request, None)?;
+        self.change_device(vm, Device::Nic(nic), HotplugAction::Add).await?;
+        self.vm_view_by_name(name).await
+    }
+
+    async fn remove_nic(&self, name: &str, mac: &str) -> Result<VmView, ApiError> {
+        let state = self.state().await;
+        let vm = find_vm(&state, name)?;
+        let address = parse_mac(mac)?;
+        let Some(nic) = vm.spec.nics.iter().find(|nic| nic.mac == address).cloned() else {
+            return Err(ApiError::new(ErrorCode::DeviceNotFound, format!("VM {name} has no NIC {address}"))
+                .vm(name)
+                .todo(format!("list its NICs with `pollux vm show {name}`")));
+        };
+        self.change_device(vm, Device::Nic(nic), HotplugAction::Remove).await?;
+        self.vm_view_by_name(name).await
+    }
+
+    async fn insert_disc(&self, name: &str, request: InsertDisc) -> Result<VmView, ApiError> {
+        self.insert_cdrom(&*self.state().await, name, request).await?;
+        self.vm_view_by_name(name).await
+    }
+
+    async fn eject_disc(&self, name: &str, request: EjectDisc) -> Result<VmView, ApiError> {
+        self.eject_cdrom(&*self.state().await, name, request).await?;
+        self.vm_view_by_name(name).await
+    }
+
+    async fn accept_replica(&self, volume: &str, request: AcceptReplica) -> Result<VolumeView, ApiError> {
+        let state = self.state().await;
+        let it = find_volume(&state, volume)?;
+        let (id, replica) = (it.id, find_replica(&state, it, &request.from)?);
+        let AcceptReplica { operator, generation, version, .. } = request;
+        let expect = Generation(generation);
+        self.propose(VolumeCommand::AcceptReplica { volume: id, replica, expect, version, operator }.into()).await?;
+        self.volume(volume).await
+    }
+
+    async fn give_key(&self, node: &str) -> Result<NodeView, ApiError> {
+        self.copy_ca_key_to(node).await
+    }
+
+    async fn restart_vm(&self, name: &str, request: RestartVm) -> Result<VmView, ApiError> {
+        let state = self.state().await;
+        let vm = find_vm(&state, name)?;
+        if let Some(problem) = lost_host(&state, vm, &self.down().await) {
+            return Err(ApiError::new(ErrorCode::NodeDown, problem.what).about(problem.subjects).todo(problem.todo));
+        }
+        self.check_restartable(vm, vm.next.as_deref().unwrap_or(&vm.spec)).await?;
+        self.propose(VmCommand::Reboot { vm: vm.id, force: request.force }.into()).await?;
+        self.vm_view_by_name(name).await
+    }
+
+    async fn set_volume(&self, name: &str, request: SetVolume) -> Result<VolumeView, ApiError> {
+        let volume = find_volume(&*self.state().await, name)?.id;
+        self.propose(VolumeCommand::SetSerial { volume, serial: request.serial }.into()).await?;
+        self.volume(name).await
+    }
+
+    async fn rename_volume(&self, name: &str, request: RenameVolume) -> Result<VolumeView, ApiError> {
+        let volume = find_volume(&*self.state().await, name)?.id;
+        self.propose(VolumeCommand::RenameVolume { volume, name: request.name.clone() }.into())
+            .await
+            .map_err(|error| error.volume(name))?;
+        self.volume(&request.name).await
+    }
+}
+
+/// A validated change of a VM.
+pub(crate) struct VmUpdate {
+    vm: VmId,
+    /// The VM's name afterwards.
+    pub(crate) name: String,
+    build_change: VmSpecChange,
+    small: Vec<NvramVolume>,
+    /// The cluster state that the change would produce.
+    pub(crate) result: Box<ClusterState>,
+}
+
+/// The command for a change, once the VM's firmware and TPM volumes have been `created`.
+fn update_command(vm: VmId, mut change: VmSpecChange, created: Vec<Disk>) -> Command {
+    if let Some(disks) = &mut change.disks {
+        disks.extend(created);
+    }
+    VmCommand::ChangeVm { vm, change }.into()
+}
+
+impl Api {
+    /// Validates a change. A `conditional` one commits only if the VM's settings are still those in `state`.
+    pub(crate) async fn check_update(
+        &self,
+        state: &ClusterState,
+        vm: &Vm,
+        request: SetVm,
+        conditional: bool,
+    ) -> Result<VmUpdate, ApiError> {
+        check_host_paths(request.kernel.iter().chain(&request.initrd))?;
+        let current = vm.next.as_deref().unwrap_or(&vm.spec);
+        let (uefi, tpm) = (is_uefi(current, &request), has_tpm(current, &request));
+        check_nvram_options(
+            &current.name,
+            (uefi, request.firmware_vars.as_deref()),
+            (tpm, request.tpm_state.as_deref()),
+        )?;
+        let expect = conditional.then(|| Box::new(vm.into()));
+        let build_change = VmSpecChange { expect, ..self.build_change(state, current, request)? };
+        let next = current.with_change(build_change.clone());
+        let mut nvram = Vec::new();
+        if uefi && next.firmware().is_none() {
+            let make = if current.firmware().is_some() { NvramVolume::replacement } else { NvramVolume::new };
+            nvram.push(make(FIRMWARE, state, &next, &self.down().await)?);
+        }
+        if tpm && next.tpm().is_none() {
+            nvram.push(NvramVolume::new(TPM, state, &next, &self.down().await)?);
+        }
+        let full_spec = with_nvram(&next, &nvram);
+        // Validate before creating any volume.
+        full_spec.validate().map_err(|refusal| refusal_error(&refusal))?;
+        self.check_restartable(vm, &full_spec).await?;
+        let build_change =
+            if nvram.is_empty() { build_change } else { VmSpecChange { disks: Some(next.disks), ..build_change } };
+        let result = Box::new(
+            self.simulate_with(state, &nvram, |created| update_command(vm.id, build_change.clone(), created))?,
+        );
+        Ok(VmUpdate { vm: vm.id, name: next.name, build_change, small: nvram, result })
+    }
+
+    pub(crate) async fn commit_update(&self, update: VmUpdate) -> Result<(), ApiError> {
+        self.propose_with_nvram(&update.small, |created| update_command(update.vm, update.build_change, created)).await
+    }
+
+    /// Rejects a spec with which a running VM could not restart on its host. A stopped VM may be meant for a future
+    /// host.
+    async fn check_restartable(&self, vm: &Vm, next: &VmSpec) -> Result<(), ApiError> {
+        let Phase::Running { owner } = vm.phase else { return Ok(()) };
+        // The VM frees its current memory before it restarts.
+        let more = VmSpec { memory_mib: next.memory_mib.saturating_sub(vm.spec.memory_mib), ..next.clone() };
+        preflight::check_startable(&self.0, &more, owner.node).await
+    }
+
+    fn build_change(&self, state: &ClusterState, current: &VmSpec, request: SetVm) -> Result<VmSpecChange, ApiError> {
+        let disks = disks(state, current, &request)?;
+        let SetVm { name, autostart, memory_mib, vcpus, cpu, machine, kernel, mut initrd, mut append, .. } = request;
+        if kernel.as_deref() == Some("") {
+            // These only apply with a kernel.
+            initrd = initrd.or(Some(String::new()));
+            append = append.or(Some(String::new()));
+        }
+        let nics = match (request.nics, request.mtu) {
+            (None, None) => None,
+            (configs, mtu) => {
+                let same = |nic: &Nic| CreateNic { mac: None, mtu, ..crate::views::nic_request(nic) };
+                let configs = configs.unwrap_or_else(|| current.nics.iter().map(same).collect());
+                let configs = configs.into_iter().map(|config| CreateNic { mtu: config.mtu.or(mtu), ..config });
+                Some(
+                    configs
+                        .enumerate()
+                        .map(|(at, config)| self.build_nic(config, current.nics.get(at)))
+                        .collect::<Result<_, _>>()?,
+                )
+            }
+        };
+        let chosen =
+            cpu_baseline::machine_and_cpu(state, machine.clone().unwrap_or_default(), cpu.clone().unwrap_or_default());
+        let (machine, cpu) = (machine.map(|_| chosen.0), cpu.map(|_| chosen.1));
+        // Only q35 has hotplug ports.
+        let loses = machine.as_ref().is_some_and(|machine| !machine.contains("q35") && current.ports.is_some());
+        let ports = request.hotplug.or(loses.then_some(false));
+        Ok(VmSpecChange {
+            name,
+            autostart,
+            disks,
+            memory_mib,
+            vcpus,
+            kernel,
+            initrd,
+            append,
+            nics,
+            machine,
+            cpu,
+            ports,
+            watchdog: request.watchdog.map(vm_policy::watchdog_from_api),
+            priority: request.priority.map(vm_policy::priority_from_api),
+            screen: request.screen,
+            secure_boot: request.secure_boot,
+            windows: request.windows,
+            placement: request.placement.map(|rules| scheduling::placement(state, rules)).transpose()?.map(Box::new),
+            protection: request.protection.map(vm_policy::protection_from_api),
+            expect: None,
+        })
+    }
+
+    /// Builds a NIC from a request. The address and MTU default to those of the current NIC at its position.
+    pub(crate) fn build_nic(&self, config: CreateNic, current: Option<&Nic>) -> Result<Nic, ApiError> {
+        let mac = match config.mac {
+            Some(mac) => parse_mac(&mac)?,
+            None => current.map_or_else(|| self.new_mac(), |nic| nic.mac),
+        };
+        let trunk = config.trunk.as_deref().map(str::parse).transpose();
+        let trunk = trunk.map_err(|error| ApiError::invalid(format!("invalid trunk: {error}")))?.unwrap_or_default();
+        let mtu = config.mtu.or(current.map(|nic| nic.mtu)).unwrap_or(NIC_MTU_DEFAULT);
+        Ok(Nic { mac, bridge: config.bridge, mtu, vlan: config.vlan, trunk })
+    }
+
+    /// A locally administered address in QEMU's range; the cluster rejects duplicates.
+    pub(crate) fn new_mac(&self) -> MacAddr {
+        let mut tail = [0; 3];
+        self.0.minter().fill(&mut tail);
+        MacAddr([0x52, 0x54, 0x00, tail[0], tail[1], tail[2]])
+    }
+}
+
+fn parse_mac(text: &str) -> Result<MacAddr, ApiError> {
+    let wrong = |_| ApiError::invalid(format!("{text} is not an Ethernet address, such as 52:54:00:12:34:56"));
+    text.parse().map_err(wrong)
+}
+
+/// True if the VM is to boot by UEFI.
+fn is_uefi(current: &VmSpec, request: &SetVm) -> bool {
+    request.firmware.map_or(current.firmware().is_some(), |firmware| firmware == Firmware::Uefi)
+}
+
+/// True if the VM is to have a TPM.
+fn has_tpm(current: &VmSpec, request: &SetVm) -> bool {
+    request.tpm.unwrap_or(current.tpm().is_some() || request.tpm_state.is_some())
+}
+
+/// The VM's new volumes, except those yet to be created for its firmware and TPM; `None` if unchanged.
+fn disks(state: &ClusterState, current: &VmSpec, request: &SetVm) -> Result<Option<Vec<Disk>>, ApiError> {
+    let of = |role| current.disks.iter().filter(move |disk| disk.role == role).cloned();
+    let data: Vec<Disk> = match &request.volumes {
+        Some(names) => {
+            names.iter().map(|name| Ok(Disk::data(find_volume(state, name)?.id))).collect::<Result<_, ApiError>>()?
+        }
+        None => of(DiskRole::Data).collect(),
+    };
+    let nvram = |role, named: &Option<String>, stays: bool| match named {
+        Some(name) => find_volume(state, name).map(|volume| vec![Disk { volume: volume.id, role }]),
+        None => Ok(of(role).filter(|_| stays).collect()),
+    };
+    // The Secure Boot keys are firmware variables, so toggling it needs a new variable store.
+    let same_keys = request.secure_boot.is_none_or(|secure_boot| secure_boot == current.secure_boot);
+    let firmware = nvram(DiskRole::Firmware, &request.firmware_vars, is_uefi(current, request) && same_keys)?;
+    let tpm = nvram(DiskRole::Tpm, &request.tpm_state, has_tpm(current, request))?;
+    // Volumes added later follow the firmware's; that order is irrelevant.
+    let parts = [(DiskRole::Data, &data), (DiskRole::Firmware, &firmware), (DiskRole::Tpm, &tpm)];
+    let is_same = parts.into_iter().all(|(role, disks)| of(role).eq(disks.iter().cloned()));
+    let isos = current.isos().map(|(volume, drive)| Disk::iso(volume, drive)).collect();
+    Ok((!is_same).then(|| [data, firmware, tpm, isos].concat()))
+}

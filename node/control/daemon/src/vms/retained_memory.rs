@@ -1,0 +1,48 @@
+//! Retained guest memory on this node (safety rule 26): whether it may be needed again, and whether it is usable now.
+
+use std::time::Duration;
+
+use pollux_state::{
+    ClusterState,
+    id::{NodeId, VmId},
+    vm::Protection,
+};
+use tokio::time::{sleep, timeout};
+
+use crate::{
+    daemon::Daemon,
+    peers::{rpc::ask, rpc_client},
+};
+
+/// Interval between sweeps.
+const SWEEP_INTERVAL: Duration = Duration::from_millis(500);
+/// Response timeout for an owner that this node could pair with.
+const OWNER_TIMEOUT: Duration = Duration::from_millis(200);
+
+/// True if `node` may become the secondary of the VM soon.
+fn is_wanted(state: &ClusterState, vm: VmId, node: NodeId) -> bool {
+    state.vms.get(&vm).is_some_and(|vm| {
+        let (owner, secondary) = vm.owner_and_secondary();
+        let is_complete = secondary.is_some() && [owner, secondary].into_iter().flatten().all(|it| it.node != node);
+        vm.protection == Protection::Lockstep && vm.phase.owner().is_some() && !is_complete
+    })
+}
+
+/// Frees retained memory that is no longer needed. Never returns.
+pub(crate) async fn sweep(daemon: &Daemon) {
+    loop {
+        sleep(SWEEP_INTERVAL).await;
+        let (state, node) = (daemon.applied(), daemon.identity.node());
+        daemon.host.sweep_retained_memory(&|vm| is_wanted(&state, vm, node));
+    }
+}
+
+/// `None` without retained memory of `vm`; otherwise whether its owner responds to this node.
+pub(crate) async fn local_status(daemon: &Daemon, vm: VmId) -> Option<bool> {
+    let owner = daemon.applied().vms.get(&vm)?.phase.owner().filter(|_| daemon.host.has_retained_memory(vm))?;
+    Some(
+        timeout(OWNER_TIMEOUT, rpc_client::query(daemon, owner.node, ask::Refused))
+            .await
+            .is_ok_and(|response| response.is_some()),
+    )
+}

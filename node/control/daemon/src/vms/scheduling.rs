@@ -1,0 +1,297 @@
+//! API handlers for drains, affinity rules and balancing. [`pollux_state::placement`] makes the decisions.
+
+use std::collections::BTreeSet;
+
+use pollux_api::{
+    ApiError, Balance, BalanceStep, BalanceView, DrainNode, DrainPlan, DrainStep, ErrorCode, HealingView, LabelNode,
+    MigrateVm, NodeView, PlaceVm, SetHealing, Subjects, VmView,
+};
+use pollux_http::{Cluster as _, Hosts};
+use pollux_state::{
+    ClusterState, Command, VmCommand,
+    ha::HaSettings,
+    id::{NodeId, VmId},
+    level::SUCCESSORS_SINCE,
+    node::{DrainSpec, Node},
+    operation::AccompanyingVolume,
+    placement::{PlacementBlocker, PlacementBlockerKind, Scheduler, VmToPlace, by_priority, candidate_has_replicas},
+    vm::{AffinityRules, Vm},
+};
+
+use crate::{
+    api::{Api, down_nodes},
+    lookup::{find_host, find_node, find_vm},
+    name_list::format_names,
+    nodes::dead_hosts,
+    storage,
+    vms::{
+        preflight::{PreflightChecker, TARGETS_MAX},
+        secondaries,
+    },
+};
+
+/// Maximum migrations that one balance request lists or starts.
+const BALANCE_MAX: usize = 32;
+
+/// Chooses the home of a new VM: the node `preferred` or, if the VM does not fit there, the best other one.
+pub(crate) fn initial_home(
+    state: &ClusterState,
+    down: BTreeSet<NodeId>,
+    guest: VmToPlace<'_>,
+    preferred: NodeId,
+) -> Result<NodeId, ApiError> {
+    let scheduler = Scheduler::new(state, down);
+    let fits = state.nodes.get(&preferred).is_some_and(|node| scheduler.blockers(guest, node).is_empty());
+    match if fits { Some(preferred) } else { scheduler.best_node(guest, None) } {
+        Some(home) => Ok(home),
+        // Memory may be overcommitted: that is the decision of the user who creates the VM.
+        None if *guest.placement == AffinityRules::default() => {
+            let here = state.hosts().find(|node| node.id == preferred);
+            // A witness runs no VMs: pick the healthy, undrained host with the most free memory.
+            let unfit = |blocker: &PlacementBlocker| {
+                [PlacementBlockerKind::Peer, PlacementBlockerKind::Drain, PlacementBlockerKind::Qemu]
+                    .contains(&blocker.kind)
+            };
+            let takes = |node: &&Node| !scheduler.blockers(guest, node).iter().any(unfit);
+            let home = here.or_else(|| state.hosts().filter(takes).max_by_key(|node| scheduler.free_mib(node)));
+            home.map(|node| node.id).ok_or_else(|| {
+                ApiError::new(
+                    ErrorCode::NoEligibleNode,
+                    "no node can take the VM: all that run VMs are down, drained or without QEMU",
+                )
+                .todo("see `pollux node list`, and start a node or undrain one: `pollux node undrain NODE`")
+            })
+        }
+        None => Err(ApiError::new(
+            ErrorCode::NoEligibleNode,
+            format!("no node matches the affinity rules: {}", scheduler.explain_no_fit(guest, None)),
+        )
+        .todo("nothing was created; relax the rules, or label a node to match them (`pollux node set`)")),
+    }
+}
+
+/// Replaces the names in a request by the ids in the state.
+pub(crate) fn placement(state: &ClusterState, request: PlaceVm) -> Result<AffinityRules, ApiError> {
+    let vms = |names: &[String]| -> Result<BTreeSet<VmId>, ApiError> {
+        names.iter().map(|name| find_vm(state, name).map(|vm| vm.id)).collect()
+    };
+    Ok(AffinityRules {
+        nodes: request.nodes.iter().map(|name| find_host(state, name).map(|node| node.id)).collect::<Result<_, _>>()?,
+        labels: request.labels.into_iter().collect(),
+        apart_from: vms(&request.apart_from)?,
+        together_with: vms(&request.together_with)?,
+    })
+}
+
+impl PreflightChecker<'_> {
+    /// The node to which `vm` would migrate, or the blocker.
+    pub(crate) async fn choose_target(
+        self,
+        scheduler: &Scheduler<'_>,
+        vm: &Vm,
+        from: NodeId,
+    ) -> Result<NodeId, ApiError> {
+        let no_target = |reason: String| ApiError::new(ErrorCode::NoEligibleNode, reason).vm(&vm.spec.name);
+        if vm.phase.owner().is_none() {
+            let best = scheduler.best_node(vm.into(), Some(from));
+            return best.ok_or_else(|| no_target(scheduler.explain_no_fit(vm.into(), Some(from))));
+        }
+        let mut reason = None;
+        let nodes = scheduler.ranked_live(vm, from).into_iter().filter_map(|to| self.state.nodes.get(&to));
+        for node in nodes.take(TARGETS_MAX) {
+            let to = node.id;
+            let checked = self.check_target(vm, node, &storage::StorageOptions::default(), None).await;
+            match checked.obstacles.into_iter().next() {
+                None => return Ok(to),
+                Some(blocker) => reason = reason.or(Some(blocker.what)),
+            }
+        }
+        Err(no_target(reason.unwrap_or_else(|| scheduler.explain_no_live_fit(vm, from))))
+    }
+
+    /// How draining `node` affects `vm`, whose secondary it is or becomes by a role swap, and the storage migrations
+    /// needed.
+    async fn drain_effect_on_pair(self, vm: &Vm, node: &Node) -> (String, Vec<AccompanyingVolume>) {
+        let (state, name) = (self.state, &vm.spec.name);
+        let stays = state.level >= SUCCESSORS_SINCE;
+        let has_one = candidate_has_replicas(state, vm);
+        let other = if stays && !has_one { secondaries::plan_replacement(self, vm, node.id).await } else { None };
+        let then = match &other {
+            Some((other, _)) => {
+                format!("its replicas migrate to {}, and it stays until that node has a complete copy", other.name)
+            }
+            None if !has_one => "no other node has its volumes or can take them, so the VM will be unprotected".into(),
+            None if stays => "it stays until another node has a complete copy".into(),
+            None => "the VM gets another one, and is unprotected until then".into(),
+        };
+        let is = if vm.is_on(node.id) { "becomes" } else { "is" };
+        (
+            format!("{} {is} the secondary of VM {name}: {then}", node.name),
+            other.map(|(_, moves)| moves).unwrap_or_default(),
+        )
+    }
+}
+
+impl Api {
+    /// Checks that all VMs of a node except `without` could leave it now.
+    async fn check_drainable(&self, name: &str, without: &[String]) -> Result<(), ApiError> {
+        let plan = self.drain_plan(name).await?;
+        let stays = |step: &DrainStep| {
+            let reason = step.why_not.as_ref().filter(|_| !without.contains(&step.vm))?;
+            Some((step.vm.clone(), format!("VM {}: {reason}", step.vm)))
+        };
+        let (vms, reasons): (Vec<String>, Vec<String>) = plan.steps.iter().filter_map(stays).unzip();
+        if vms.is_empty() {
+            return Ok(());
+        }
+        let subjects = Subjects { nodes: vec![name.to_owned()], vms: vms.clone(), ..Subjects::default() };
+        if !plan.todo.is_empty() {
+            let vms = format_names("VM", vms.iter().map(String::as_str));
+            return Err(ApiError::new(ErrorCode::NodeDown, format!("{name} is down, and cannot migrate {vms} away"))
+                .about(subjects)
+                .todo(plan.todo));
+        }
+        let flags: Vec<String> = vms.iter().map(|vm| format!("--without {vm}")).collect();
+        let what = format!("{name} cannot be drained now: {}", reasons.join("; "));
+        Err(ApiError::new(ErrorCode::MigrationBlocked, what).about(subjects).todo(format!(
+            "nothing was started; remove the cause, stop the VM, or drain only the others: `pollux node drain {name} {}`",
+            flags.join(" ")
+        )))
+    }
+}
+
+impl Hosts for Api {
+    async fn drain_plan(&self, name: &str) -> Result<DrainPlan, ApiError> {
+        let (state, health) = (self.state().await, self.health().await);
+        let node = find_node(&state, name)?;
+        let mut scheduler = Scheduler::new(&state, down_nodes(health.as_ref()));
+        let mut steps = Vec::new();
+        let mut paired: Vec<&Vm> = state
+            .vms
+            .values()
+            .filter(|vm| vm.pair.as_ref().is_some_and(|pair| pair.secondary.node == node.id))
+            .collect();
+        for vm in by_priority(state.vms.values().filter(|vm| vm.is_on(node.id))) {
+            let to = match scheduler.destination(vm.id) {
+                Some(to) => Ok(to),
+                None => self.checker(&state, &health).choose_target(&scheduler, vm, node.id).await,
+            };
+            if let Ok(to) = to {
+                scheduler.assign(vm, to);
+                paired.extend(state.swaps_roles(vm, to).then_some(vm));
+            }
+            let (to, why_not) = to.map_or_else(|error| (None, Some(error.message)), |to| (state.name_of(to), None));
+            let live = vm.phase.owner().is_some();
+            steps.push(DrainStep { vm: vm.spec.name.clone(), to: to.map(str::to_owned), live, why_not });
+        }
+        let fits = steps.iter().all(|step| step.why_not.is_none());
+        let dead = !fits && down_nodes(health.as_ref()).contains(&node.id);
+        let todo = if dead {
+            let lost = dead_hosts::removal_advice(&state, node.id, &node.name);
+            format!("nothing was started; bring {name} back, and drain it then. {lost}")
+        } else {
+            String::new()
+        };
+        let mut pairs = Vec::new();
+        for vm in paired {
+            pairs.push(self.checker(&state, &health).drain_effect_on_pair(vm, node).await);
+        }
+        Ok(DrainPlan { node: node.name.clone(), fits, steps, notes: drain_warnings(&state, node, pairs), todo })
+    }
+
+    async fn drain_node(&self, name: &str, request: DrainNode) -> Result<NodeView, ApiError> {
+        let state = self.state().await;
+        let node = find_node(&state, name)?.id;
+        let without = request.without.iter().map(|name| find_vm(&state, name).map(|vm| vm.id));
+        let without: BTreeSet<VmId> = without.collect::<Result<_, _>>()?;
+        self.check_drainable(name, &request.without).await?;
+        let deadline = request.within_s.map(|within| self.0.wall.now().saturating_add(within.saturating_mul(1000)));
+        let options = DrainSpec { reason: request.reason, deadline, without, over: None };
+        self.propose(Command::DrainNode { node, drain: Some(options) }).await?;
+        self.node(name).await
+    }
+
+    async fn undrain_node(&self, name: &str) -> Result<NodeView, ApiError> {
+        let node = find_node(&*self.state().await, name)?.id;
+        self.propose(Command::DrainNode { node, drain: None }).await?;
+        self.node(name).await
+    }
+
+    async fn label_node(&self, name: &str, request: LabelNode) -> Result<NodeView, ApiError> {
+        let node = find_node(&*self.state().await, name)?.id;
+        self.propose(Command::LabelNode { node, labels: request.labels.into_iter().collect() }).await?;
+        self.node(name).await
+    }
+
+    async fn place_vm(&self, name: &str, request: PlaceVm) -> Result<VmView, ApiError> {
+        let state = self.state().await;
+        let (vm, placement) = (find_vm(&state, name)?.id, placement(&state, request)?);
+        self.propose(VmCommand::Place { vm, placement }.into()).await?;
+        self.vm_view_by_name(name).await
+    }
+
+    async fn set_healing(&self, request: SetHealing) -> Result<HealingView, ApiError> {
+        let now = self.0.wall.now();
+        let until = |time: Option<u64>| time.map_or(0, |seconds| now.saturating_add(seconds.saturating_mul(1000)));
+        let healing =
+            HaSettings { paused_until: until(request.pause_s), despite_storm_until: until(request.despite_storm_s) };
+        self.propose(Command::SetHealing { healing }).await?;
+        let later = |until: u64| Some(until).filter(|until| *until > now);
+        let (paused_until, despite_storm_until) = (later(healing.paused_until), later(healing.despite_storm_until));
+        Ok(HealingView { active: paused_until.is_none(), paused_until, despite_storm_until })
+    }
+
+    async fn balance(&self, request: Balance) -> Result<BalanceView, ApiError> {
+        let (state, health) = (self.state().await, self.health().await);
+        let steps = Scheduler::new(&state, down_nodes(health.as_ref())).balance(BALANCE_MAX);
+        let (named, mut begin) = (|node| state.name_of(node).unwrap_or_default().to_owned(), request.begin as usize);
+        let mut moves = Vec::new();
+        for (at, step) in steps.into_iter().enumerate() {
+            let Some(vm) = state.vms.get(&step.vm) else { continue };
+            let (vm, from, to) = (vm.spec.name.clone(), named(step.from), named(step.to));
+            let begun = if at < begin { Some(self.migrate_vm(&vm, MigrateVm::to(&to)).await) } else { None };
+            let (operation, why_not) = match begun {
+                Some(Ok(operation)) => (Some(operation.id), None),
+                Some(Err(error)) => (None, Some(error.message)),
+                None => (None, None),
+            };
+            // The next migration may replace one that failed to start.
+            begin += usize::from(why_not.is_some());
+            moves.push(BalanceStep { vm, from, to, operation, why_not });
+        }
+        Ok(BalanceView { moves })
+    }
+}
+
+/// Warnings about the cluster while a node is offline, besides those for its VMs.
+fn drain_warnings(state: &ClusterState, node: &Node, pairs: Vec<(String, Vec<AccompanyingVolume>)>) -> Vec<String> {
+    let (pairs, moves): (Vec<String>, Vec<Vec<AccompanyingVolume>>) = pairs.into_iter().unzip();
+    let only_there = |volume: &&pollux_state::volume::Volume| {
+        let mut nodes = volume.set.iter().filter_map(|id| state.node_of_replica(volume, *id));
+        nodes.all(|it| it == node.id)
+    };
+    let alone = state.volumes.values().filter(only_there).map(|volume| {
+        let (name, node) = (&volume.name, &node.name);
+        format!(
+            "volume {name} is in sync on {node} only: while {node} is away it cannot be used, unless it migrates \
+            with its VM"
+        )
+    });
+    let others = state.nodes.values().filter(|it| it.id != node.id && it.drain.is_none() && it.incarnation.0 > 0);
+    let few = (others.count() < 3)
+        .then(|| format!("while {} is away, the loss of one more node makes changes impossible", node.name));
+    let here = |volume: &&pollux_state::volume::Volume| {
+        volume.set.len() > 1 && volume.set.iter().any(|id| state.node_of_replica(volume, *id) == Some(node.id))
+    };
+    let stays = |volume: &&pollux_state::volume::Volume| moves.iter().flatten().all(|it| it.volume != volume.id);
+    let fewer: Vec<&str> =
+        state.volumes.values().filter(here).filter(stays).map(|volume| volume.name.as_str()).collect();
+    let fewer = (!fewer.is_empty()).then(|| {
+        format!(
+            "while {} is away, these volumes have one replica less; it catches up afterwards: {}",
+            node.name,
+            fewer.join(", ")
+        )
+    });
+    alone.chain(pairs).chain(fewer).chain(few).collect()
+}

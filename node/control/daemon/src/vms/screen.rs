@@ -1,0 +1,49 @@
+//! VNC access to a guest from any node, across migrations, failovers and restarts.
+//!
+//! ```text
+//!   viewer <-- API --> local daemon <-- link session SCREEN --> owner's daemon <--> QEMU
+//!                            `------ a pipe, if it is the owner ------'
+//! ```
+//! The daemons exchange [console](pollux_api::console) frames, with framebuffer updates as the output. In the other
+//! direction, each frame is a kind byte and a message for QEMU.
+
+mod frames;
+mod server;
+mod viewer;
+
+use std::sync::Arc;
+
+use pollux_api::{ApiError, ErrorCode};
+use pollux_http::console::Duplex;
+use pollux_link::{RecvStream, SendStream};
+use pollux_state::vm::Vm;
+use pollux_wire::{limits::SizeLimit, record};
+
+use crate::{
+    api::{reject_on_witness, starting_error},
+    daemon::Daemon,
+};
+use frames::{PIPE_BYTES, ScreenRequest};
+
+/// Attaches to the screen of a VM, on any node.
+pub(crate) fn open(daemon: &Arc<Daemon>, vm: &Vm) -> Result<Box<dyn Duplex>, ApiError> {
+    reject_on_witness(daemon, "open the screen of a VM")?;
+    if !viewer::has_screen(vm) {
+        let name = &vm.spec.name;
+        return Err(ApiError::new(ErrorCode::InvalidVmState, format!("VM {name} has no screen")).vm(name).todo(format!(
+            "use its serial console, `pollux vm console {name}`; or run `pollux vm set {name} --screen yes`, and restart it"
+        )));
+    }
+    let vms = daemon.vms().ok_or_else(starting_error)?;
+    let (ours, theirs) = tokio::io::duplex(PIPE_BYTES);
+    vms.spawn(viewer::follow(daemon.clone(), vm.id, theirs));
+    Ok(Box::new(ours))
+}
+
+/// Serves a screen that another daemon asks for.
+pub(crate) async fn serve_peer(daemon: Arc<Daemon>, header: &[u8], recv: RecvStream, send: SendStream) {
+    match record::decode::<ScreenRequest>(header, SizeLimit::Control) {
+        Ok(ScreenRequest { vm }) => server::serve(daemon, vm, Box::new(tokio::io::join(recv, send))).await,
+        Err(error) => tracing::warn!(%error, "another daemon sent a malformed request for a screen"),
+    }
+}

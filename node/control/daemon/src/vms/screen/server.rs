@@ -1,0 +1,136 @@
+//! Serves the screen of one local machine until it exits.
+//!
+//! This module does not decide ownership. The guest accepts input only while it runs under the committed generation
+//! (safety rule 1), and in lockstep its screen updates are held (rule 9).
+
+use std::{sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use futures::{Sink, SinkExt, Stream, StreamExt};
+use pollux_agent::{CONSOLES_MAX, ConsoleHandle, VncConnection, host::Guest};
+use pollux_api::console::{ConsoleEvent, ConsoleFrame, OUTPUT_BYTES_MAX};
+use pollux_http::console::{self, Duplex};
+use pollux_state::id::VmId;
+use pollux_vnc::ToMachine;
+use tokio::{sync::Mutex, time::sleep};
+use tokio_util::codec::Framed;
+
+use super::frames;
+use crate::daemon::Daemon;
+
+/// Pause after a key. The guest's keyboard holds five strokes, and drops further ones.
+const KEY_PAUSE: Duration = Duration::from_millis(12);
+/// Pause before input is offered again to a guest that is paused.
+const RETRY_DELAY: Duration = Duration::from_millis(10);
+/// Most bytes that are read from QEMU at once. In lockstep each such piece waits for an epoch.
+const CHUNK_BYTES: usize = 256 * 1024;
+/// Time for the last frame.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+
+pub(super) async fn serve(daemon: Arc<Daemon>, vm: VmId, stream: Box<dyn Duplex>) {
+    let (out, mut heard) = Framed::new(stream, console::codec()).split();
+    let out = Mutex::new(out);
+    let port = daemon.vms().and_then(|vms| vms.console(vm));
+    let slot = port.as_ref().map(ConsoleHandle::attach_viewer);
+    let last = match slot {
+        Some(None) => ConsoleEvent::Over { again: false, why: format!("it already has {CONSOLES_MAX} viewers") },
+        Some(Some(_)) | None => ConsoleEvent::Over { again: true, why: "its machine is no longer on this node".into() },
+    };
+    if let (Some(port), Some(Some(_slot))) = (port, slot) {
+        let guest = tokio::select! {
+            guest = wait_for_screen(&port) => guest,
+            // The peer sends nothing before the first event, so it has disconnected.
+            _ = heard.next() => None,
+        };
+        if let Some(guest) = guest
+            && let Ok(screen) = guest.screen().await
+            && send_event(&out, ConsoleEvent::Attached { node: daemon.identity.name().to_owned(), others: 0 })
+                .await
+                .is_some()
+        {
+            tokio::select! {
+                _ = forward_output(&screen, &out) => {}
+                _ = forward_input(&mut heard, &*guest, &screen, &out) => {}
+                () = wait_replaced(&port, &guest) => {}
+            }
+        }
+    }
+    let closing = async {
+        send_event(&out, last).await?;
+        out.lock().await.close().await.ok()
+    };
+    // The other daemon may be gone.
+    let _ = tokio::time::timeout(CLOSE_TIMEOUT, closing).await;
+}
+
+/// Waits until the guest has a picture here. `None`: the VM has left this node.
+async fn wait_for_screen(port: &ConsoleHandle) -> Option<Arc<dyn Guest>> {
+    let mut changes = port.changes();
+    loop {
+        changes.mark_seen();
+        if let Some(guest) = port.visible_guest() {
+            return Some(guest);
+        }
+        changes.machine_changed().await.then_some(())?;
+    }
+}
+
+async fn wait_replaced(port: &ConsoleHandle, guest: &Arc<dyn Guest>) {
+    let mut changes = port.changes();
+    changes.mark_seen();
+    while port.guest().is_some_and(|now| Arc::ptr_eq(&now, guest)) && changes.machine_changed().await {}
+}
+
+async fn forward_output(screen: &VncConnection, out: &Mutex<impl Sink<Bytes> + Unpin>) -> Option<()> {
+    let (mut chunk, mut at) = (vec![0; CHUNK_BYTES], 0);
+    loop {
+        let read = screen.read(&mut chunk).await.ok().filter(|read| *read > 0)?;
+        for bytes in chunk[..read].chunks(OUTPUT_BYTES_MAX) {
+            send(out, &ConsoleFrame::Output { at, bytes: Bytes::copy_from_slice(bytes) }).await?;
+            at += bytes.len() as u64;
+        }
+    }
+}
+
+async fn forward_input<E>(
+    heard: &mut (impl Stream<Item = Result<bytes::BytesMut, E>> + Unpin),
+    guest: &dyn Guest,
+    screen: &VncConnection,
+    out: &Mutex<impl Sink<Bytes> + Unpin>,
+) -> Option<()> {
+    loop {
+        let frame = heard.next().await?.ok()?;
+        let (input, is_key) = match frames::decode(&frame)? {
+            ToMachine::Control(message) => {
+                screen.send(&message).await.ok()?;
+                continue;
+            }
+            ToMachine::Pointer(input) => (input, false),
+            ToMachine::Key(input) => (input, true),
+        };
+        while !guest.send_input(screen, &input).await.ok()? {
+            // Meanwhile the peer may disconnect and resend this to the next machine, or request screen updates.
+            if let Ok(frame) = tokio::time::timeout(RETRY_DELAY, heard.next()).await {
+                let ToMachine::Control(message) = frames::decode(&frame?.ok()?)? else { return None };
+                screen.send(&message).await.ok()?;
+            }
+        }
+        if is_key {
+            // A lost key would alter a typed command, so it is resent after a failover until an epoch covers it.
+            screen.wait_checkpointed().await;
+        }
+        send_event(out, ConsoleEvent::Taken { bytes: input.len() as u64 }).await?;
+        if is_key {
+            sleep(KEY_PAUSE).await;
+        }
+    }
+}
+
+async fn send_event(out: &Mutex<impl Sink<Bytes> + Unpin>, event: ConsoleEvent) -> Option<()> {
+    send(out, &ConsoleFrame::Event(event)).await
+}
+
+/// `None`: the other daemon is gone.
+async fn send(out: &Mutex<impl Sink<Bytes> + Unpin>, heard: &ConsoleFrame) -> Option<()> {
+    out.lock().await.send(heard.encode().ok()?).await.ok()
+}

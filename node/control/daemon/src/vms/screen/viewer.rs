@@ -1,0 +1,260 @@
+//! Connects one viewer's [`VncRelay`] to whichever node runs the VM. The task ends with the viewer, the VM or the
+//! daemon.
+
+use std::{sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use futures::{FutureExt, SinkExt, StreamExt, future::BoxFuture};
+use pollux_api::console::{ConsoleEvent, ConsoleFrame};
+use pollux_http::console::{self, Duplex};
+use pollux_link::PeerAddress;
+use pollux_state::{
+    id::{Owner, VmId},
+    vm::{DesiredState, Vm},
+};
+use pollux_vnc::VncRelay;
+use pollux_wire::{fault::RemoteError, limits::SizeLimit, method, record};
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt, DuplexStream},
+    time::{Instant, sleep, sleep_until, timeout},
+};
+use tokio_util::codec::{Framed, LengthDelimitedCodec};
+
+use super::{
+    frames::{self, PIPE_BYTES, ScreenRequest},
+    server,
+};
+use crate::daemon::Daemon;
+
+/// Time without a machine after which the screen goes black: longer than a failover, and shorter than a restart on another host.
+const BLANK_AFTER: Duration = Duration::from_secs(3);
+/// Pause before the owner is asked again.
+const RETRY_DELAY: Duration = Duration::from_millis(50);
+/// Time limit for opening a session to the owner, and for a message to it.
+const OWNER_TIMEOUT: Duration = Duration::from_secs(2);
+/// Time for a former owner to confirm the last input.
+const CONFIRM_TIMEOUT: Duration = Duration::from_millis(200);
+/// Screen updates go before pages, and after consoles.
+const PRIORITY: i32 = 4;
+
+type Session = Framed<Box<dyn Duplex>, LengthDelimitedCodec>;
+
+/// The reason why a viewer was disconnected.
+#[derive(Debug, thiserror::Error)]
+enum ViewerError {
+    #[error("the screen is gone")]
+    NoScreen,
+    #[error(transparent)]
+    Stopping(#[from] tokio::sync::watch::error::RecvError),
+    #[error(transparent)]
+    Io(#[from] std::io::Error),
+    #[error(transparent)]
+    Protocol(#[from] pollux_vnc::RfbError),
+    #[error(transparent)]
+    Refused(#[from] RemoteError),
+}
+
+/// The connection to the VM's owner.
+enum OwnerLink {
+    Off,
+    Opening(BoxFuture<'static, OwnerLinkEvent>),
+    Open(Box<Session>),
+}
+
+enum OwnerLinkEvent {
+    Opened(Session),
+    Refused(String),
+    Frame(Option<ConsoleFrame>),
+}
+
+/// True if the VM has a screen, or gets one at its next start.
+pub(super) fn has_screen(vm: &Vm) -> bool {
+    vm.spec.screen || vm.next.as_ref().is_some_and(|next| next.screen)
+}
+
+struct ViewerSession {
+    daemon: Arc<Daemon>,
+    vm: VmId,
+    name: String,
+    relay: VncRelay,
+    /// The owner to which `link` leads.
+    owner: Option<Owner>,
+    link: OwnerLink,
+    /// The time at which the screen goes black without a machine.
+    blank_at: Option<Instant>,
+    /// The time since which the machine has not confirmed some input.
+    unconfirmed: Option<Instant>,
+}
+
+pub(super) async fn follow(daemon: Arc<Daemon>, vm: VmId, viewer: DuplexStream) {
+    let (relay, name) = (VncRelay::default(), String::new());
+    let mut session =
+        ViewerSession { daemon, vm, name, relay, owner: None, link: OwnerLink::Off, blank_at: None, unconfirmed: None };
+    if let Err(why) = session.run(viewer).await {
+        tracing::debug!(vm = session.name, %why, "a screen viewer disconnected");
+    }
+}
+
+impl ViewerSession {
+    async fn run(&mut self, viewer: DuplexStream) -> Result<(), ViewerError> {
+        let ((mut viewer, mut writer), mut unsent) = (tokio::io::split(viewer), Bytes::new());
+        let mut applied = self.daemon.consensus.watch();
+        applied.mark_changed();
+        let (mut typed, mut has_left) = (vec![0; 4096], false);
+        // After the viewer's EOF, continue until the guest has all its input.
+        while !(has_left && self.relay.has_delivered()) {
+            tokio::select! {
+                biased;
+                changed = applied.changed() => {
+                    changed?;
+                    let state = applied.borrow_and_update().state.clone();
+                    self.track_owner(state.vms.get(&self.vm).filter(|vm| has_screen(vm)).ok_or(ViewerError::NoScreen)?).await;
+                }
+                read = viewer.read(&mut typed), if !has_left && self.relay.accepts_input() => {
+                    let read = read?;
+                    has_left = read == 0;
+                    if has_left {
+                        self.relay.release_all();
+                    }
+                    self.relay.on_viewer_data(&typed[..read])?;
+                }
+                // Input must not wait behind a screen update on a slow link.
+                written = writer.write_buf(&mut unsent), if !unsent.is_empty() => if written.is_err() {
+                    unsent.clear();
+                },
+                event = self.link.next() => match event {
+                    OwnerLinkEvent::Refused(why) => {
+                        tracing::warn!(vm = self.name, why, "a screen viewer was refused");
+                        return Err(RemoteError(why).into());
+                    }
+                    OwnerLinkEvent::Opened(_) | OwnerLinkEvent::Frame(_) => self.handle_event(event),
+                },
+                () = sleep_until(self.blank_at.unwrap_or_else(Instant::now)), if self.blank_at.is_some() => {
+                    self.blank_at = None;
+                    self.relay.blank(&format!("{} (no picture from its host)", self.name));
+                }
+            }
+            self.flush_input().await;
+            self.unconfirmed = self.relay.awaits_machine().then(|| self.unconfirmed.unwrap_or_else(Instant::now));
+            if unsent.is_empty() {
+                unsent = self.relay.for_viewer().unwrap_or_default();
+            }
+        }
+        Ok(())
+    }
+
+    /// Follows the VM to its owner.
+    async fn track_owner(&mut self, vm: &Vm) {
+        self.name.clone_from(&vm.spec.name);
+        let owner = vm.phase.owner().filter(|_| vm.spec.screen);
+        if owner != self.owner {
+            // The old owner paused the guest before the commit, so its last acknowledgement is in flight, or it is
+            // dead.
+            let confirmed = async {
+                while self.relay.awaits_machine() {
+                    let event = self.link.next().await;
+                    self.handle_event(event);
+                }
+            };
+            let _ = timeout(CONFIRM_TIMEOUT, confirmed).await;
+            self.owner = owner;
+            self.reconnect(false, Duration::ZERO);
+            // Too slow for a migration or failover: these keys were not meant for a rebooting guest.
+            if self.unconfirmed.is_some_and(|since| since.elapsed() > BLANK_AFTER) {
+                self.relay.blank(&self.name);
+            }
+        }
+        if owner.is_none() {
+            let state = match vm.desired {
+                _ if !vm.spec.screen => "has a screen after its restart",
+                DesiredState::Running => "starting",
+                DesiredState::Stopped { .. } => "stopped",
+            };
+            self.blank_at = None;
+            self.relay.blank(&format!("{} ({state})", self.name));
+        }
+    }
+
+    fn handle_event(&mut self, event: OwnerLinkEvent) {
+        match event {
+            OwnerLinkEvent::Opened(session) => {
+                (self.link, self.blank_at) = (OwnerLink::Open(Box::new(session)), None);
+                self.relay.connected(&self.name);
+            }
+            OwnerLinkEvent::Frame(Some(ConsoleFrame::Output { bytes, .. })) => {
+                if let Err(error) = self.relay.on_machine_data(&bytes) {
+                    tracing::warn!(vm = self.name, %error, "reconnecting the screen");
+                    self.reconnect(true, OWNER_TIMEOUT);
+                }
+            }
+            OwnerLinkEvent::Frame(Some(ConsoleFrame::Event(ConsoleEvent::Taken { .. }))) => {
+                self.unconfirmed = None;
+                self.relay.ack_input();
+            }
+            OwnerLinkEvent::Refused(_)
+            | OwnerLinkEvent::Frame(Some(ConsoleFrame::Event(ConsoleEvent::Over { .. }))) => {
+                self.reconnect(false, RETRY_DELAY)
+            }
+            OwnerLinkEvent::Frame(Some(ConsoleFrame::Event(_))) => {}
+            OwnerLinkEvent::Frame(None) => self.reconnect(true, RETRY_DELAY),
+        }
+    }
+
+    fn reconnect(&mut self, may_have_arrived: bool, after: Duration) {
+        self.relay.disconnected(may_have_arrived);
+        self.blank_at = self.blank_at.or(Some(Instant::now() + BLANK_AFTER));
+        let opening = |owner| OwnerLink::Opening(open(self.daemon.clone(), self.vm, owner, after).boxed());
+        self.link = self.owner.map_or(OwnerLink::Off, opening);
+    }
+
+    async fn flush_input(&mut self) {
+        while let OwnerLink::Open(session) = &mut self.link
+            && let Some(message) = self.relay.for_machine()
+        {
+            if !matches!(timeout(OWNER_TIMEOUT, session.send(frames::encode(message))).await, Ok(Ok(()))) {
+                self.reconnect(false, RETRY_DELAY);
+            }
+        }
+    }
+}
+
+impl OwnerLink {
+    /// Cancel-safe.
+    async fn next(&mut self) -> OwnerLinkEvent {
+        match self {
+            Self::Off => std::future::pending().await,
+            Self::Opening(opening) => opening.await,
+            Self::Open(session) => OwnerLinkEvent::Frame(receive(session).await),
+        }
+    }
+}
+
+async fn receive(session: &mut Session) -> Option<ConsoleFrame> {
+    ConsoleFrame::decode(&session.next().await?.ok()?).ok()
+}
+
+/// Retries until the owner has a screen to show.
+async fn open(daemon: Arc<Daemon>, vm: VmId, owner: Owner, mut after: Duration) -> OwnerLinkEvent {
+    loop {
+        sleep(std::mem::replace(&mut after, RETRY_DELAY)).await;
+        let Some(stream) = connect(&daemon, vm, owner).await else { continue };
+        let mut session = Framed::new(stream, console::codec());
+        match receive(&mut session).await {
+            Some(ConsoleFrame::Event(ConsoleEvent::Attached { .. })) => return OwnerLinkEvent::Opened(session),
+            Some(ConsoleFrame::Event(ConsoleEvent::Over { again: false, why })) => return OwnerLinkEvent::Refused(why),
+            Some(_) | None => {}
+        }
+    }
+}
+
+async fn connect(daemon: &Arc<Daemon>, vm: VmId, Owner { node, .. }: Owner) -> Option<Box<dyn Duplex>> {
+    if node == daemon.identity.node() {
+        let (ours, theirs) = tokio::io::duplex(PIPE_BYTES);
+        daemon.vms()?.spawn(server::serve(daemon.clone(), vm, Box::new(theirs)));
+        return Some(Box::new(ours));
+    }
+    let to = PeerAddress { node, address: daemon.applied().nodes.get(&node)?.address };
+    let header = Bytes::from(record::encode(&ScreenRequest { vm }, SizeLimit::Control).ok()?);
+    let (send, recv) = daemon.endpoint.open(&to, method::SCREEN, header, PRIORITY, OWNER_TIMEOUT).await.ok()?;
+    Some(Box::new(tokio::io::join(recv, send)))
+}

@@ -1,0 +1,119 @@
+//! Request and response types of the local API, and their encoding.
+//!
+//! This crate has no sockets, HTTP or daemon code, so anything may depend on it. `pollux-http` provides the transport.
+//!
+//! Times are Unix milliseconds by the writer's clock; objects are identified by name. Paths carry a version
+//! (`/v1/...`). Within a version, fields are only added, and readers ignore unknown ones. Requests are strict: an
+//! unknown field is an error. Only `DELETE` ignores unknown query parameters.
+//!
+//! `node/interface/http/src/verbs.rs` lists the endpoints with their request and response types, as does `GET /v1/openapi.json`.
+//! A failed request returns an [`ApiError`].
+//!
+//! Reads of nodes, VMs, pools, volumes and operations return the current state, or fail with `unavailable` without a
+//! quorum. With `?stale=true` they return the responding node's last known state, and the header `pollux-age-ms` gives
+//! its age.
+//!
+//! A VM, volume, operation, transfer or verification can be long-polled: with `?wait_ms=N` and an earlier `ETag` in
+//! `If-None-Match`, the response arrives once it differs, or is `304 Not Modified` after N milliseconds. Polling is
+//! level-triggered, so a lost response is harmless.
+
+mod access;
+mod change;
+mod chaos;
+mod check;
+mod cluster;
+pub mod console;
+mod create;
+mod definition;
+mod error;
+mod event;
+mod failover;
+mod hosts;
+mod iso;
+mod migration;
+mod node;
+mod operation;
+mod placement;
+mod pool;
+mod problem;
+mod protection;
+pub mod request;
+pub mod size;
+mod snapshot;
+mod transfer;
+mod usage;
+mod verification;
+mod vm;
+pub mod vm_file;
+mod volume;
+
+pub use access::{
+    AccessView, AddUser, BeginUpload, KeyView, PortView, SetUser, UPLOAD_PREFIX, UploadView, UserRole, UserView,
+    WEB_PORT,
+};
+pub use change::{AcceptReplica, RenameVolume, RestartVm, SetVm, SetVolume};
+pub use chaos::{
+    AbortFaults, AllowFaults, ChaosView, FaultForecast, FaultKind, FaultView, FaultWay, FaultyStorage, InjectFault,
+    PermissionView, VmFate, VmForecast,
+};
+pub use check::{CheckState, CheckView};
+pub use cluster::{ClusterView, TokenRequest, TokenView};
+pub use create::{
+    CreateNic, CreateVm, Firmware, MEMORY_MIB_DEFAULT, Priority, VCPUS_DEFAULT, WINDOWS_MEMORY_MIB_DEFAULT,
+    WINDOWS_VCPUS_DEFAULT, Watchdog,
+};
+pub use definition::{ApplyVm, PlanVm, SettingChange, VmDefinition, VmPlan};
+pub use error::{ApiError, ErrorCode, ErrorKind};
+pub use event::{EventView, EventsView};
+pub use failover::{FailoverView, FailoversView};
+pub use hosts::{
+    Balance, BalanceStep, BalanceView, DrainNode, DrainPlan, DrainStep, DrainView, HealingView, LabelNode, PlaceVm,
+    SetHealing,
+};
+pub use iso::{
+    DiscView, EjectDisc, INSTALL_DISK_BYTES_DEFAULT, INSTALL_MEMORY_MIB_DEFAULT, InsertDisc, InstallVm,
+    SCREEN_PROTOCOL, WINDOWS_DISK_BYTES_DEFAULT, iso_volume_name,
+};
+pub use migration::{
+    BLACKOUT_MS_DEFAULT, DiskMoveView, ForecastView, MigrateVm, Obstacle, Preflight, PreflightView, Storage, TargetView,
+};
+pub use node::{Health, LogState, Lost, NodeRole, NodeView, RejectionCounts, RemoveNode, RemovedView};
+pub use operation::{CopyView, OperationKind, OperationResult, OperationView, PauseView, ProgressView, ReportView};
+pub use placement::{PlaceView, RECENT_EVENTS_MAX, WhyView};
+pub use pool::{AddPool, PoolState, PoolView};
+pub use problem::{Problem, ProblemCode, Subjects};
+pub use protection::{
+    BesideView, ComparisonView, FailOverVm, LockstepCost, LockstepForecast, LockstepPreflight, ProtectVm, Protection,
+    SecondaryView, Unprotected,
+};
+pub use snapshot::{CloneSnapshot, ClonedView, SnapshotRef, SnapshotView, SnapshotVolume};
+pub use transfer::{
+    ExportVolume, IMPORT_BYTES_MAX_DEFAULT, ImageFormat, ImportVm, ImportVolume, TransferKind, TransferView, VmImage,
+};
+pub use usage::{Usage, UsageView};
+pub use verification::{ByteRange, VerificationResult, VerificationView, VerifiedReplica, VerifyVolume};
+pub use vm::{DeleteVm, Desired, NicView, Phase, ReleaseVm, Runtime, StartVm, StopVm, TakeBack, VmLog, VmView};
+pub use volume::{
+    AddReplica, AttachVolume, ComparedView, CreateVolume, DeleteVolume, DifferingReplica, DiskView, GrowVolume,
+    MoveVolume, ReplicaState, ReplicaView, VolumeHealth, VolumeMoveView, VolumeView, WriterView,
+};
+
+/// Largest request body in bytes.
+pub const BODY_BYTES_MAX: usize = 1024 * 1024;
+/// Largest response that a client accepts, in bytes.
+pub const RESPONSE_BYTES_MAX: usize = 16 * 1024 * 1024;
+/// Request timeout in milliseconds.
+pub const REQUEST_MS_MAX: u64 = 15_000;
+/// Additional time for a request that clones volumes, in milliseconds. Cloning takes longer the more fragmented they are.
+pub const CLONE_MS_MAX: u64 = 9 * 60_000;
+/// Longest wait of a long poll in milliseconds; longer ones are shortened to it.
+pub const WAIT_MS_MAX: u64 = 30_000;
+/// Consoles and screens that may be attached through one daemon at the same time.
+pub const CONSOLES_MAX: usize = 64;
+
+/// Response header of a read with `?stale=true`: the age of the data in milliseconds, or [`AGE_UNKNOWN`].
+pub const AGE_HEADER: &str = "pollux-age-ms";
+/// The answering node has had no contact with a leader since its daemon started.
+pub const AGE_UNKNOWN: &str = "unknown";
+/// Header with the position of the next byte in a VM's log.
+pub const LOG_NEXT_HEADER: &str = "pollux-log-next";

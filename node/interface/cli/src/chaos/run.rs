@@ -1,0 +1,133 @@
+//! `pollux chaos run`: prints a line per fault, then the verdict. Runs in a dedicated lab or on real hosts.
+
+mod hosts;
+mod lab;
+
+use std::path::Path;
+
+use clap::Args;
+use pollux_chaos::{
+    judge::{
+        record::RunRecord,
+        verdict::{Judgement, Verdict, judge},
+    },
+    options::{ChaosRunOptions, RunSetupError},
+    output::outputs,
+    scenario::schedule::FaultScript,
+};
+use pollux_wire::fault::error_chain;
+use serde_json::json;
+
+use super::super::{
+    CliContext,
+    exit::{CliError, CliExit},
+    output::{OutputFormat, emit, note, show},
+};
+
+pub(super) const EXAMPLES: &str = "Random faults, in three nodes on this machine, as root:
+  pollux chaos run --lab                 # for 5 minutes
+  pollux chaos run --lab --for 1h --seed 7
+A scenario, and its results for a CI server:
+  pollux chaos run failover.toml --lab --junit chaos.xml
+Your own cluster, from a machine outside it, once faults are allowed:
+  pollux chaos run monthly.toml --via n1,n2,n3 --dry-run
+  pollux chaos run monthly.toml --via n1,n2,n3
+
+The manual has the format of the files (docs/cli.md, \"A scenario of faults\") and a monthly exercise (docs/hosts.md). The directory chaos-SEED has the report for a browser, and run.toml, which repeats the faults.
+
+The exit code is 0 for PASS, 11 for FAIL, and 12 for INCONCLUSIVE: no rule was broken, but too little was checked.";
+
+/// Arguments of `chaos run`.
+#[derive(Debug, Args)]
+pub(crate) struct ChaosRunArgs {
+    #[command(flatten)]
+    options: ChaosRunOptions,
+}
+
+pub(super) async fn run(context: &CliContext, verb: ChaosRunArgs) -> Result<(), CliError> {
+    let ChaosRunArgs { options } = verb;
+    if options.lab { lab::run(context, options).await } else { hosts::run(context, options).await }
+}
+
+/// Checks up front that the run's output files can be written.
+fn prepare_outputs(out: &Path, options: &ChaosRunOptions) -> Result<(), CliError> {
+    outputs::prepare(out, options.junit.as_deref()).map_err(|error| {
+        CliError::new(CliExit::Conflict, format!("{error:#}")).todo("name a directory for the report: --out DIR")
+    })
+}
+
+/// Writes the reports of a finished run and returns its verdict.
+fn finish_run(
+    format: OutputFormat,
+    out: &Path,
+    options: &ChaosRunOptions,
+    mut record: RunRecord,
+    script: Option<&FaultScript>,
+) -> Result<(), CliError> {
+    let judgement = judge(&record);
+    let (verdict, reason) = (judgement.verdict.as_str(), judgement.reason(&record));
+    let report = outputs::write_all(out, options.junit.as_deref(), &mut record, script).map_err(|error| {
+        CliError::new(CliExit::Internal, format!("{verdict}  {reason}; without a report: {error:#}"))
+    })?;
+    // A path may contain bytes that JSON cannot represent.
+    let shown = report.display().to_string();
+    let value = json!({ "verdict": verdict.to_lowercase(), "reason": reason, "seed": record.seed, "report": shown });
+    show(format, &value, |_| format!("{verdict}  {reason}\n      {shown}\n"))?;
+    verdict_result(&judgement)
+}
+
+/// Prints a progress line; to standard error if the output is JSON or YAML.
+fn print_progress(format: OutputFormat, line: &str) {
+    match format {
+        // A closed pipe does not stop the run.
+        OutputFormat::Table => drop(emit(&format!("{line}\n"))),
+        OutputFormat::Json | OutputFormat::Yaml => note(line),
+    }
+}
+
+/// The exit code for the verdict.
+fn verdict_result(judgement: &Judgement) -> Result<(), CliError> {
+    let (exit, what) = match judgement.verdict {
+        Verdict::Pass => return Ok(()),
+        Verdict::Fail => (CliExit::Broken, "the cluster failed the test"),
+        Verdict::Inconclusive => (CliExit::Inconclusive, "the test was inconclusive"),
+    };
+    let todo = judgement.findings.first().map(|finding| finding.todo.clone()).unwrap_or_default();
+    Err(CliError::new(exit, what).todo(todo))
+}
+
+impl From<RunSetupError> for CliError {
+    fn from(error: RunSetupError) -> Self {
+        match &error {
+            RunSetupError::Unreadable { .. } => Self::from_error(CliExit::Usage, &error),
+            RunSetupError::InvalidScenario { error: inner, .. } => {
+                Self::usage(error_chain(&error)).todo(inner.todo.clone())
+            }
+            RunSetupError::Incompatible(_) => Self::from_error(CliExit::Conflict, &error).todo("change the scenario"),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use pollux_chaos::scenario::scenario_file::ScenarioFile;
+
+    use super::*;
+
+    #[test]
+    fn verdicts_map_to_documented_exit_codes() {
+        for verdict in [Verdict::Pass, Verdict::Fail, Verdict::Inconclusive] {
+            let judgement = Judgement { verdict, findings: Vec::new(), checks: Vec::new() };
+            let code = verdict_result(&judgement).map_or_else(|failure| failure.exit.code(), |()| 0);
+            assert_eq!(code, verdict.exit_code());
+        }
+    }
+
+    #[test]
+    fn scenario_error_gives_location_and_hint() {
+        let error = "\n[[fault]]\ndo = \"kil\"".parse::<ScenarioFile>().unwrap_err();
+        let failure = CliError::from(RunSetupError::InvalidScenario { path: "failover.toml".into(), error });
+        assert_eq!(failure.message, "failover.toml, line 3: `do = \"kil\"` is not understood");
+        assert_eq!((failure.exit, failure.todo.starts_with("write one of kill")), (CliExit::Usage, true));
+    }
+}

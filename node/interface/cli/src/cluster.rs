@@ -1,0 +1,353 @@
+//! `pollux cluster`: cluster-wide commands.
+
+mod healing;
+mod recover;
+
+use std::{collections::BTreeMap, net::SocketAddr, path::PathBuf, time::Duration};
+
+use clap::{Args, Subcommand};
+use pollux_api::{ClusterView, FailoverView, FailoversView, TokenRequest, TokenView};
+use pollux_state_dir::{
+    DEFAULT_DIR,
+    bootstrap::{self, InitError, InitReport},
+};
+
+use super::{
+    CliContext,
+    exit::{CliError, CliExit},
+    node,
+    output::{OutputFormat, age, format_ms, format_outage, list, note, now_ms, show},
+    suggest,
+};
+
+/// Cluster commands.
+#[derive(Debug, Subcommand)]
+pub(crate) enum ClusterCommand {
+    /// Create a cluster with this host as its first node. Needs no daemon; start it afterwards with `pollux node run`.
+    #[command(after_help = "Example:\n  pollux cluster init --name n1 --listen 192.0.2.11:7700 && pollux node run")]
+    Init(InitArgs),
+    /// Create a single-use join token for one host and node name.
+    #[command(
+        after_help = "Examples:\n  pollux cluster token --node n2 --ttl 1h\n  pollux cluster token --node w1 --witness"
+    )]
+    Token(TokenArgs),
+    /// Show the cluster's health, its problems, and the remedy for each.
+    Status,
+    /// Copy the cluster's CA key to another node. Hosts can only join while a node with the key is up.
+    #[command(after_help = "Example:\n  pollux cluster share-key --with n2   # then, on n2: systemctl restart pollux")]
+    ShareKey {
+        /// Node that gets the key.
+        #[arg(long, value_name = "NODE")]
+        with: String,
+    },
+    /// Form a new cluster from the survivors after a permanent loss of quorum. Needs no daemon.
+    #[command(long_about = recover::LONG_HELP)]
+    Recover(recover::RecoverArgs),
+    /// Pause HA: do not restart the VMs of unresponsive hosts on other nodes.
+    #[command(after_help = healing::PAUSE_HELP)]
+    PauseHealing(healing::PauseHealingArgs),
+    /// Resume HA: restart the VMs of unresponsive hosts on other nodes.
+    #[command(after_help = healing::RESUME_HELP)]
+    ResumeHealing(healing::ResumeHealingArgs),
+    /// Balance VM memory across the nodes. Each run starts up to two migrations.
+    Balance(healing::BalanceArgs),
+}
+
+/// Arguments of `cluster init`.
+#[derive(Debug, Args)]
+pub(crate) struct InitArgs {
+    /// Name of the first node: 1 to 40 characters of `a-z 0-9 -`, starting with a letter.
+    #[arg(long)]
+    pub(crate) name: String,
+    /// Address on which this node's daemon listens (UDP); the other nodes must reach it.
+    #[arg(long, value_name = "ADDRESS:PORT")]
+    pub(crate) listen: SocketAddr,
+    /// The node's state directory: identity, log and keys.
+    #[arg(long, env = "POLLUX_DIR", default_value = DEFAULT_DIR)]
+    pub(crate) dir: PathBuf,
+}
+
+/// Arguments of `cluster token`.
+#[derive(Debug, Args)]
+pub(crate) struct TokenArgs {
+    /// Name of the node that joins with this token.
+    #[arg(long, value_name = "NAME")]
+    node: String,
+    /// Lifetime of the token.
+    #[arg(long, default_value = "1h", value_parser = humantime::parse_duration)]
+    ttl: Duration,
+    /// Join as a witness, which votes but runs no VMs, and needs no QEMU and few resources. A cluster of two hosts and
+    /// a witness survives the loss of one node.
+    #[arg(long)]
+    witness: bool,
+}
+
+pub(crate) async fn run(context: &CliContext, verb: ClusterCommand) -> Result<(), CliError> {
+    match verb {
+        ClusterCommand::Init(verb) => init(context.format, &verb),
+        ClusterCommand::Token(verb) => token(context, verb).await,
+        ClusterCommand::Status => status(context).await,
+        ClusterCommand::ShareKey { with } => share_key(context, &with).await,
+        ClusterCommand::Recover(verb) => Box::pin(recover::run(context, verb)).await,
+        ClusterCommand::PauseHealing(verb) => healing::pause(context, &verb).await,
+        ClusterCommand::ResumeHealing(verb) => healing::resume(context, &verb).await,
+        ClusterCommand::Balance(verb) => healing::balance(context, &verb).await,
+    }
+}
+
+/// Creates a cluster, without a daemon.
+fn init(format: OutputFormat, verb: &InitArgs) -> Result<(), CliError> {
+    let report = bootstrap::init(&verb.dir, &verb.name, verb.listen).map_err(|error| {
+        let exit = match error {
+            InitError::AlreadyInitialized(_) => CliExit::Conflict,
+            InitError::Listen(_) => CliExit::Usage,
+            InitError::Dir(_) | InitError::Authority(_) | InitError::Identity(_) => CliExit::Internal,
+        };
+        CliError::from_error(exit, &error)
+    })?;
+    show(format, &report, |report: &InitReport| {
+        let summary = list([
+            ("cluster", report.cluster.clone()),
+            ("ca", report.ca.clone()),
+            ("node", report.node.clone()),
+            ("listens on", report.listen.to_string()),
+            ("directory", report.dir.display().to_string()),
+        ]);
+        format!(
+            "{summary}\nnext: start the daemon with `pollux node run`; create a token for each further host with `pollux cluster token --node NAME`\n"
+        )
+    })
+}
+
+async fn token(context: &CliContext, verb: TokenArgs) -> Result<(), CliError> {
+    let request = TokenRequest { node: verb.node, ttl_s: verb.ttl.as_secs(), witness: verb.witness };
+    let token = context.client.create_token(&request).await?;
+    if context.format == OutputFormat::Table {
+        // Standard output holds only the token, so that `$(pollux cluster token --node n2)` works.
+        note(&format!(
+            "join token for {} {}, one use within {}:",
+            if token.witness { "witness" } else { "node" },
+            token.node,
+            format_ms(request.ttl_s.saturating_mul(1000))
+        ));
+    }
+    show(context.format, &token, |token: &TokenView| format!("{}\n", token.token))
+}
+
+async fn share_key(context: &CliContext, with: &str) -> Result<(), CliError> {
+    match context.client.give_key(with).await {
+        Ok(node) => show(context.format, &node, |node| {
+            format!(
+                "{0} has the cluster's CA key. Restart its daemon so that hosts can join through it: `systemctl restart pollux` on {0}\n",
+                node.name
+            )
+        }),
+        Err(error) => Err(suggest::for_node(&context.client, with, error).await),
+    }
+}
+
+async fn status(context: &CliContext) -> Result<(), CliError> {
+    context.show_read(&context.client.cluster().await?, status_text)
+}
+
+fn status_text(cluster: &ClusterView) -> String {
+    let state = match cluster.problems.len() {
+        0 => "healthy".to_owned(),
+        1 => "1 problem, see below".to_owned(),
+        count => format!("{count} problems, see below"),
+    };
+    let leader = cluster.leader.as_deref().unwrap_or("none");
+    let quorum = match (cluster.quorum, cluster.may_lose) {
+        (true, Some(1)) => "quorum; 1 more may be lost".to_owned(),
+        (true, Some(0)) => "quorum; none may be lost".to_owned(),
+        (true, Some(many)) => format!("quorum; {many} more may be lost"),
+        (true, None) => "quorum".to_owned(),
+        (false, _) => "NO quorum: nothing can be changed".to_owned(),
+    };
+    let as_of = match (cluster.quorum, cluster.touched_ms) {
+        (true, _) => String::new(),
+        (false, Some(ms)) => format!(", as of {} ago", format_ms(ms)),
+        (false, None) => ", of unknown age".to_owned(),
+    };
+    let mut rows = vec![
+        ("cluster", cluster.id.clone()),
+        ("state", state),
+        ("leader", format!("{leader} (term {})", cluster.term)),
+        ("voters", format!("{} ({quorum})", cluster.voters.join(", "))),
+        ("level", cluster.level.to_string()),
+        ("vms", format!("{}, {} of them running", cluster.vms, cluster.vms_running)),
+        ("failover", last_failovers(&cluster.failovers, now_ms())),
+    ];
+    rows.extend(
+        cluster.unprotected.map(|time| ("unprotected", format!("{}, of all VMs", crate::vm::view::unprotected(time)))),
+    );
+    rows.push(("answered by", format!("{}, log applied up to {}{as_of}", cluster.answered_by, cluster.applied)));
+    let mut text = list(rows);
+    text.push('\n');
+    text.push_str(&node::node_table(&cluster.nodes));
+    for problem in &cluster.problems {
+        text.push_str(&format!("\nproblem: {}\n  to do: {}\n", problem.what, problem.todo));
+    }
+    if !cluster.problems.is_empty() {
+        text.push_str("\nsee also docs/trouble.md (on hosts /usr/share/doc/pollux/docs/trouble.md)\n");
+    }
+    // Limitations of hosts, mostly the same on all of them.
+    let mut lacks: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+    for node in &cluster.nodes {
+        node.lacks.iter().for_each(|lack| lacks.entry(lack).or_default().push(&node.name));
+    }
+    for (lack, nodes) in lacks {
+        text.push_str(&format!("\nnote: {}: {lack}\n", nodes.join(", ")));
+    }
+    let members = cluster.nodes.iter().filter(|node| !node.witness).count();
+    if cluster.nodes.len() == 2 && cluster.may_lose == Some(0) {
+        text.push_str(
+            "\nnote: a two-node cluster cannot survive a node failure. Add a third node, or a small machine as \
+             witness: `pollux cluster token --node NAME --witness`\n",
+        );
+    }
+    if let Some(witness) = cluster.nodes.iter().find(|node| node.witness && node.leader) {
+        text.push_str(&format!(
+            "\nnote: witness {0} is the leader, so every change waits for its disk and network. `systemctl restart \
+             pollux` on {0} transfers leadership without interrupting any VM\n",
+            witness.name
+        ));
+    }
+    let mut holders = cluster.nodes.iter().filter(|node| node.ca_key);
+    if let (Some(only), None, 2..) = (holders.next(), holders.next(), members) {
+        text.push_str(&format!(
+            "\nnote: only {} has the cluster's CA key; if that node is lost, no host can join. Copy the key: `pollux cluster share-key --with NODE`\n",
+            only.name
+        ));
+    }
+    text
+}
+
+/// The last failover of each kind, with its age and the length of the outage.
+fn last_failovers(FailoversView { lockstep, restart }: &FailoversView, now: u64) -> String {
+    let describe = |last: &Option<FailoverView>| match last {
+        Some(last) => format!("{} ago, {} ({})", age(now, last.at), format_outage(last.outage_ms), last.vm),
+        None => "never".to_owned(),
+    };
+    format!("last proven: lockstep {}; restart {}", describe(lockstep), describe(restart))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use pollux_api::{Health, LogState, NodeRole, NodeView, Problem};
+
+    fn node(name: &str, health: Health, silent_ms: u64) -> NodeView {
+        NodeView {
+            ca_key: false,
+            id: 1,
+            name: name.into(),
+            address: format!("192.0.2.1{}:7700", name.trim_start_matches('n')),
+            incarnation: 4,
+            role: NodeRole::Voter,
+            leader: name == "n1",
+            witness: false,
+            health,
+            silent_ms: Some(silent_ms),
+            log: LogState::Ok,
+            log_trouble: String::new(),
+            version: "0.1.0".into(),
+            level: 1,
+            qemu: "Debian 1:10.0.2+ds-2+deb13u1~bpo12+1".into(),
+            accelerator: "tcg".into(),
+            memory_mib: 8192,
+            uefi: String::new(),
+            secure_boot: String::new(),
+            tpm: false,
+            processors: 4,
+            bridges: vec!["br0".into()],
+            kernel: "6.12.0".into(),
+            tracking: "ok".into(),
+            lacks: Vec::new(),
+            labels: Vec::new(),
+            drain: None,
+            refused: None,
+        }
+    }
+
+    #[test]
+    fn status_warns_about_witness_as_leader() {
+        let witness = |leader| NodeView { witness: true, leader, ..node("w3", Health::Alive, 90) };
+        let cluster = |nodes| ClusterView { nodes, problems: Vec::new(), ..degraded_cluster() };
+        let text = status_text(&cluster(vec![node("n1", Health::Alive, 0), witness(false)]));
+        assert!(text.contains("  witness  ") && !text.contains("w3 is the leader"), "{text}");
+        assert!(text.contains("a two-node cluster cannot survive a node failure"), "{text}");
+        let text = status_text(&cluster(vec![node("n2", Health::Alive, 0), witness(true)]));
+        assert!(text.contains("witness w3 is the leader"), "{text}");
+    }
+
+    fn degraded_cluster() -> ClusterView {
+        ClusterView {
+            id: "4f".repeat(16),
+            healthy: false,
+            answered_by: "n1".into(),
+            leader: Some("n1".into()),
+            term: 3,
+            quorum: true,
+            voters: vec!["n1".into(), "n2".into(), "n3".into()],
+            may_lose: Some(0),
+            touched_ms: Some(80),
+            level: 1,
+            applied: 512,
+            nodes: vec![node("n1", Health::Alive, 0), node("n2", Health::Alive, 120), node("n3", Health::Down, 95_000)],
+            vms: 2,
+            vms_running: 1,
+            cannot_restart: Vec::new(),
+            problems: vec![Problem::new(
+                pollux_api::ProblemCode::NodeDown,
+                "node n3 has been silent for 1m35s",
+                "see whether its host and its daemon run",
+            )],
+            failovers: FailoversView::default(),
+            unprotected: None,
+        }
+    }
+
+    #[test]
+    fn status_shows_the_last_failovers() {
+        let lockstep = FailoverView {
+            vm: "web".into(),
+            from: "n1".into(),
+            to: "n2".into(),
+            at: 1_000,
+            outage_ms: 1_258,
+            noticed_ms: 400,
+            decided_ms: 679,
+            started_ms: 5,
+            heard_ms: Some(174),
+        };
+        let failovers = FailoversView { lockstep: Some(lockstep), restart: None };
+        let text = last_failovers(&failovers, 3 * 86_400_000 + 1_000);
+        assert_eq!(text, "last proven: lockstep 3d00h ago, 1.2s (web); restart never");
+        assert_eq!([586, 59_999, 94_000].map(format_outage), ["586ms", "59.9s", "1m34s"]);
+    }
+
+    #[test]
+    fn the_status_of_a_cluster_that_lost_a_node_says_what_to_do() {
+        insta::assert_snapshot!(status_text(&degraded_cluster()), @r"
+        cluster      4f4f4f4f4f4f4f4f4f4f4f4f4f4f4f4f
+        state        1 problem, see below
+        leader       n1 (term 3)
+        voters       n1, n2, n3 (quorum; none may be lost)
+        level        1
+        vms          2, 1 of them running
+        failover     last proven: lockstep never; restart never
+        answered by  n1, log applied up to 512
+
+        NAME  HEALTH  ROLE    HEARD      ADDRESS          QEMU    ACCEL  CPUS   MEMORY  MOVES
+        n1    alive   leader  0ms ago    192.0.2.11:7700  10.0.2  tcg       4  8.0 GiB  yes
+        n2    alive   voter   120ms ago  192.0.2.12:7700  10.0.2  tcg       4  8.0 GiB  yes
+        n3    down    voter   1m35s ago  192.0.2.13:7700  10.0.2  tcg       4  8.0 GiB  yes
+
+        problem: node n3 has been silent for 1m35s
+          to do: see whether its host and its daemon run
+
+        see also docs/trouble.md (on hosts /usr/share/doc/pollux/docs/trouble.md)
+        ");
+    }
+}

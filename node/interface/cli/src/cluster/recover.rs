@@ -1,0 +1,168 @@
+//! `pollux cluster recover`: forms a new cluster from the survivors after a permanent loss of quorum.
+
+use std::path::PathBuf;
+
+use clap::Args;
+use pollux_state_dir::{
+    DEFAULT_DIR,
+    recovery::{RecoveryPlan, RecoveryReport, RecoveryRole, RejoinReport},
+};
+
+use super::super::{
+    CliContext,
+    confirm::confirm,
+    exit::CliError,
+    output::{age, format_time, list, now_ms, show, table},
+};
+
+pub(crate) const LONG_HELP: &str = "Form a new cluster from the survivors after a permanent loss of quorum.
+
+A cluster that has lost the majority of its voters can no longer commit changes. Bring the lost hosts back if at all possible, because then no data is lost. Recover only as a last resort:
+
+1. On a survivor, stop the daemon (`systemctl stop pollux`; its guests shut down) and run `pollux cluster recover`. This changes nothing. It shows how recent this host's state is, which hosts respond, and what may be lost. The daemons of the other survivors must be running, so that they can be compared. If another survivor has newer state, it says so: continue there.
+2. Power the lost hosts off, and make sure that they stay off.
+3. `pollux cluster recover --lost n3,n4 --operator YOU` forms the new cluster from this host's state. Start the daemon.
+4. There is now a file for each other survivor. Copy it there, run `pollux cluster recover --take FILE`, then `systemctl restart pollux`. Its guests are only paused briefly.
+
+Members of the old cluster can never join the new one. Lost nodes stay in its list until `pollux node remove NAME --lost --operator YOU` releases their VMs.
+
+DANGER: with --lost you confirm that these hosts are OFF. If they run, they are the majority of the old cluster: it continues without you, and its VMs run TWICE.";
+
+/// Arguments of `cluster recover`.
+#[derive(Debug, Args)]
+pub(crate) struct RecoverArgs {
+    /// Nodes whose hosts are lost and powered off, separated by commas. Default: those that do not respond.
+    #[arg(long, value_name = "NODE", value_delimiter = ',', conflicts_with = "take")]
+    lost: Option<Vec<String>>,
+    /// Form the new cluster. Give your name to confirm that the other nodes are lost; it is recorded in the cluster's
+    /// events.
+    #[arg(long, value_name = "WHO", requires = "lost")]
+    operator: Option<String>,
+    /// Join a cluster recovered by another survivor, using the file it created for this host.
+    #[arg(long, value_name = "FILE")]
+    take: Option<PathBuf>,
+    /// Do not prompt for this node's name as confirmation.
+    #[arg(long)]
+    yes: bool,
+    /// The node's state directory: identity, log and keys.
+    #[arg(long, env = "POLLUX_DIR", default_value = DEFAULT_DIR)]
+    dir: PathBuf,
+}
+
+pub(crate) async fn run(context: &CliContext, verb: RecoverArgs) -> Result<(), CliError> {
+    if let Some(file) = verb.take {
+        let report = context.daemon.join_recovered(&verb.dir, &file).await?;
+        return show(context.format, &report, take_text);
+    }
+    let plan = context.daemon.plan_recovery(&verb.dir, verb.lost.as_deref()).await?;
+    let (Some(lost), Some(operator)) = (verb.lost, verb.operator) else {
+        return show(context.format, &plan, plan_text);
+    };
+    if !verb.yes {
+        confirm(&warning(&plan), "node", &plan.node, "once the lost hosts are off")?;
+    }
+    let report = context.daemon.recover(&verb.dir, &lost, &operator).await?;
+    show(context.format, &report, |report| recovery_text(report, &operator))
+}
+
+fn names(plan: &RecoveryPlan, fate: RecoveryRole) -> String {
+    plan.nodes_with(fate).collect::<Vec<_>>().join(", ")
+}
+
+fn plan_text(plan: &RecoveryPlan) -> String {
+    let mut text = format!(
+        "{} has the cluster state up to {} ({} ago): entry {} of term {}\n\n",
+        plan.node,
+        format_time(plan.until),
+        age(now_ms(), plan.until),
+        plan.index,
+        plan.term
+    );
+    let rows = plan.nodes.iter().map(|node| {
+        let seen = match node {
+            _ if node.fate == RecoveryRole::Founder => "this host",
+            _ if node.knows_more => "has newer state, or a leader",
+            _ if node.agrees => "has no newer state",
+            _ if node.answers => "responds, but does not report its state",
+            _ => "silent",
+        };
+        let fate = match node.fate {
+            RecoveryRole::Founder => "forms the new cluster",
+            RecoveryRole::Survivor => "joins it",
+            RecoveryRole::Lost => "lost: must be OFF",
+        };
+        let votes = if node.votes { "yes" } else { "no" };
+        [node.name.clone(), node.address.to_string(), votes.into(), seen.into(), fate.into()]
+    });
+    text.push_str(&table(["NODE", "ADDRESS", "VOTES", "NOW", "THEN"], &[], rows));
+    for vm in &plan.vms {
+        text.push_str(&format!("\nVM {} ran on {}: its guest's memory is lost", vm.name, vm.was.join(", ")));
+    }
+    for volume in &plan.volumes {
+        let older = match &volume.older[..] {
+            [] => "all of it is lost".to_owned(),
+            older => format!("there is an older copy in {}", older.join(", ")),
+        };
+        text.push_str(&format!("\nvolume {} had its newest copy in {}: {older}", volume.name, volume.was.join(", ")));
+    }
+    text.push_str("\nanything the lost nodes committed after that entry is also lost\n\n");
+    if let Some(more) = plan.nodes.iter().find(|node| node.knows_more) {
+        text.push_str(&format!("next: run this on {}, which has newer state or a leader\n", more.name));
+    } else if plan.needless {
+        text.push_str(
+            "next: start the daemons of the surviving nodes: they are a majority, so there is nothing to recover\n",
+        );
+    } else {
+        let lost = names(plan, RecoveryRole::Lost);
+        text.push_str(&format!(
+            "next: bring {lost} back. If that is impossible: power them OFF, then `pollux cluster recover --lost {} \
+             --operator YOU`\n",
+            lost.replace(", ", ",")
+        ));
+    }
+    text
+}
+
+fn warning(plan: &RecoveryPlan) -> String {
+    format!(
+        "{} will form a new cluster from its state as of {}. You confirm that the hosts of {} are permanently \
+         OFF.\nIf they are not, they continue as the old cluster, and its VMs run TWICE.",
+        plan.node,
+        format_time(plan.until),
+        names(plan, RecoveryRole::Lost)
+    )
+}
+
+fn recovery_text(report: &RecoveryReport, operator: &str) -> String {
+    let mut text = list([
+        ("cluster", report.cluster.clone()),
+        ("recovered by", report.node.clone()),
+        ("the old log and keys", report.former.display().to_string()),
+    ]);
+    text.push_str("\nnext: `systemctl start pollux`, here\n");
+    for (node, file) in &report.survivors {
+        let path = file.display();
+        text.push_str(&format!(
+            "then, for {node}: copy {path} there (it holds a private key), and there: `pollux cluster recover --take FILE`, `systemctl restart pollux`\n"
+        ));
+    }
+    let data = if report.gives_up_data { " --give-up-data" } else { "" };
+    for node in &report.lost {
+        text.push_str(&format!(
+            "then: `pollux node remove {node} --lost --operator {operator}{data}` releases its VMs, so that you can \
+             start them elsewhere\n"
+        ));
+    }
+    text
+}
+
+fn take_text(report: &RejoinReport) -> String {
+    format!(
+        "{} belongs to the cluster recovered by {}{}; its old log is in {}\nnext: `systemctl {} pollux`\n",
+        report.node,
+        report.founder,
+        if report.running { " as of its next start" } else { "" },
+        report.former.display(),
+        if report.running { "restart" } else { "start" }
+    )
+}

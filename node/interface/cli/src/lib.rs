@@ -1,0 +1,277 @@
+//! The command line: `pollux NOUN VERB`.
+//!
+//! Each noun has a file; its larger subcommands have files in a folder of the same name. [`Cli`] is the command tree. A
+//! new subcommand needs a variant with its arguments, a function, and a line in the noun's `run`. It calls the local
+//! daemon through [`pollux_http::client`], prints the response as a table or JSON, and exits with a code for the kind
+//! of failure ([`exit`]).
+//!
+//! Some commands need no daemon: `cluster init`, `node join` and `node readdress` change a state directory
+//! ([`pollux_state_dir`]), `lab` creates its own nodes ([`pollux_lab`]), `chaos run --lab` injects faults into them
+//! ([`pollux_chaos`]), and `node run`, `node check` and `cluster recover` call the daemon's code ([`DaemonCommands`]).
+//!
+//! **In:** arguments and the files they name. **Out:** text or JSON on standard output, everything else on standard
+//! error, and the exit code.
+//!
+//! It must never depend on the daemon's packages, such as VMs, the log or QEMU: whatever a user can do must also be
+//! possible through the API.
+
+mod chaos;
+mod cluster;
+mod completions;
+mod confirm;
+mod daemon;
+mod debug;
+mod encoding;
+mod events;
+mod exit;
+mod follow;
+mod fullscreen;
+mod lab;
+mod man;
+mod metrics;
+mod name_completion;
+mod no_daemon;
+mod node;
+mod op;
+mod output;
+mod parse;
+mod polling;
+mod pool;
+mod pool_selection;
+mod protection_loss;
+mod rate;
+mod remote;
+mod snapshot;
+mod stale;
+mod suggest;
+mod terminal;
+#[cfg(test)]
+mod tests;
+mod top;
+mod user;
+mod vm;
+mod volume;
+
+use std::{env, path::PathBuf, process::ExitCode, time::Duration};
+
+use clap::{Parser, Subcommand};
+use pollux_http::{DEFAULT_SOCKET, client::Client};
+use serde::Serialize;
+
+use exit::{CliError, CliExit};
+use output::OutputFormat;
+
+pub use daemon::DaemonCommands;
+pub use node::{LogFormat, NodeRunArgs};
+
+const GETTING_STARTED: &str = "A first cluster:
+  n1# pollux cluster init --name n1 --listen 192.0.2.11:7700
+  n1# pollux node run                   # or: systemctl start pollux
+  n1# pollux cluster token --node n2    # prints a single-use join token
+  n2# pollux node join --token pollux1... --listen 192.0.2.12:7700
+  n2# pollux node run
+  n1# pollux cluster status
+
+A first VM, and its first migration:
+  n1# pollux vm create web --kernel /boot/vmlinuz --initrd /srv/web.img \\
+          --append console=ttyS0 --nic br0
+  n1# pollux vm migrate web --to n2
+
+A volume that survives the loss of a host:
+  n1# pollux pool add n1:fast /srv/fast && pollux pool add n2:fast /srv/fast
+  n1# pollux volume create data --size 10G --pool n1:fast --pool n2:fast
+  n1# pollux volume attach data --vm web    # also while web runs
+
+Only one machine? `pollux lab --help`
+
+Files and environment:
+  POLLUX_SOCKET, --socket   the daemon's socket (for root and the group pollux)
+  POLLUX_CLUSTER, --cluster nodes to use from another machine, with POLLUX_KEY
+  POLLUX_DIR, --dir         the node's state directory: identity, log and keys
+  POLLUX_QEMU, --qemu       the QEMU binary for its guests
+  POLLUX_LOG                the daemon's log filter, such as info,pollux=debug
+Exit codes: `pollux help exit-codes`";
+
+/// Help heading of the options that every command takes.
+const GLOBAL_HEADING: &str = "Global options";
+
+/// How long to wait for blocked threads on exit.
+const SHUTDOWN_TIMEOUT_MS: u64 = 2_000;
+
+/// Virtual machines that migrate between hosts without stopping.
+#[derive(Debug, Parser)]
+#[command(name = "pollux", version, after_help = GETTING_STARTED, subcommand_required = true, arg_required_else_help = true)]
+struct Cli {
+    /// Path of the daemon's socket.
+    #[arg(long, global = true, env = "POLLUX_SOCKET", default_value = DEFAULT_SOCKET, value_name = "PATH", help_heading = GLOBAL_HEADING)]
+    socket: PathBuf,
+    /// Output format.
+    #[arg(long, short, global = true, value_enum, default_value_t, value_name = "FORMAT", help_heading = GLOBAL_HEADING)]
+    output: OutputFormat,
+    /// Show the node's last known state and its age, even without a quorum.
+    #[arg(long, global = true, help_heading = GLOBAL_HEADING)]
+    stale: bool,
+    #[command(flatten)]
+    afar: remote::RemoteArgs,
+    #[command(subcommand)]
+    noun: CliCommand,
+}
+
+#[derive(Debug, Subcommand)]
+enum CliCommand {
+    /// The cluster: create it, admit nodes, check its health.
+    #[command(subcommand, arg_required_else_help = true)]
+    Cluster(cluster::ClusterCommand),
+    /// Nodes: join, run the daemon, list, drain, remove.
+    #[command(subcommand, arg_required_else_help = true)]
+    Node(node::NodeCommand),
+    /// Virtual machines: create, start, stop, migrate, protect.
+    #[command(subcommand, arg_required_else_help = true)]
+    Vm(vm::VmCommand),
+    /// Pools: storage on the nodes for the replicas of volumes.
+    #[command(subcommand, arg_required_else_help = true)]
+    Pool(pool::PoolCommand),
+    /// Volumes: virtual disks with up to three replicas.
+    #[command(subcommand, arg_required_else_help = true)]
+    Volume(volume::VolumeCommand),
+    /// Snapshots of disks: take, list, roll back, clone.
+    #[command(subcommand, arg_required_else_help = true)]
+    Snapshot(snapshot::SnapshotCommand),
+    /// Users: keys and roles for remote access.
+    #[command(subcommand, arg_required_else_help = true, after_help = user::EXAMPLES)]
+    User(user::UserCommand),
+    /// Operations: long-running tasks such as migrations.
+    #[command(subcommand, arg_required_else_help = true)]
+    Op(op::OpCommand),
+    /// Show the cluster's events, and follow new ones.
+    #[command(after_help = events::EXAMPLES)]
+    Events(events::EventsArgs),
+    /// Live view of the cluster: nodes, VMs and their protection, migrations, out-of-sync replicas.
+    #[command(after_help = top::AFTER_HELP)]
+    Top(top::TopArgs),
+    /// Collect data for a support request.
+    #[command(subcommand, arg_required_else_help = true)]
+    Debug(debug::DebugCommand),
+    /// Inject faults to test whether VMs survive them.
+    #[command(subcommand, arg_required_else_help = true)]
+    Chaos(chaos::ChaosCommand),
+    /// A test cluster on this machine, with failures on demand.
+    #[command(subcommand, arg_required_else_help = true, after_help = lab::EXAMPLES)]
+    Lab(lab::LabCommand),
+    /// Print this node's metrics in the Prometheus text format.
+    #[command(after_help = metrics::EXAMPLES)]
+    Metrics,
+    /// List the exit codes and their meaning.
+    #[command(name = "exit-codes", long_about = CliExit::table())]
+    ExitCodes,
+    /// Print shell completions for `pollux`.
+    #[command(after_help = completions::INSTALL_HELP)]
+    Completions(completions::CompletionsArgs),
+    /// Write the manual pages, one per command.
+    #[command(after_help = man::INSTALL_HELP)]
+    Man(man::ManArgs),
+}
+
+impl CliCommand {
+    /// True if the command calls a daemon. Rejects local-only commands, which make no sense with `--cluster`.
+    fn needs_remote_client(&self) -> Result<bool, CliError> {
+        use {chaos::ChaosCommand, cluster::ClusterCommand, node::NodeCommand};
+        let is_local = matches!(
+            self,
+            Self::Cluster(ClusterCommand::Init(_) | ClusterCommand::Recover(_))
+                | Self::Node(
+                    NodeCommand::Check(_) | NodeCommand::Join(_) | NodeCommand::Run(_) | NodeCommand::Readdress(_)
+                )
+                | Self::Chaos(ChaosCommand::Run(_))
+                | Self::Debug(_)
+                | Self::Lab(_)
+        );
+        if is_local {
+            return Err(CliError::usage("this command only works locally, not with --cluster")
+                .todo("run it on the host, without --cluster and POLLUX_CLUSTER"));
+        }
+        Ok(!matches!(self, Self::ExitCodes | Self::Man(_))
+            && !matches!(self, Self::Completions(verb) if verb.shell.is_some()))
+    }
+}
+
+/// What a command needs: the API client and the output format.
+struct CliContext {
+    client: Client,
+    format: OutputFormat,
+    daemon: &'static dyn DaemonCommands,
+}
+
+impl CliContext {
+    /// Prints a response. If it may be stale, JSON and YAML get an `age_ms` field, and a table gets a heading with the
+    /// age.
+    fn show_read<T: Serialize>(&self, value: &T, text: impl FnOnce(&T) -> String) -> Result<(), CliError> {
+        let Some(age) = self.client.age() else { return output::show(self.format, value, text) };
+        let aged = stale::with_age(value, age)?;
+        if self.format != OutputFormat::Table && aged.as_array().is_some_and(Vec::is_empty) {
+            // No object to carry the age.
+            output::note(&stale::age_json(age));
+        }
+        output::show(self.format, &aged, |_| format!("{}\n{}", stale::headline(age), text(value)))
+    }
+}
+
+/// Parses the command line, runs the command, reports any failure and returns the exit code.
+#[must_use]
+pub fn main(daemon: &'static dyn DaemonCommands) -> ExitCode {
+    let words: Vec<_> = env::args_os().collect();
+    let cli = match parse::parse(&words) {
+        Ok(cli) => cli,
+        Err(error) => return ExitCode::from(parse::report_error(&words, &error)),
+    };
+    let format = cli.output;
+    match run(cli, daemon) {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(failure) => {
+            output::print_error(format, &failure);
+            ExitCode::from(failure.exit.code())
+        }
+    }
+}
+
+fn run(cli: Cli, daemon: &'static dyn DaemonCommands) -> Result<(), CliError> {
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .enable_all()
+        .build()
+        .map_err(|error| CliError::new(CliExit::Internal, format!("cannot start the runtime's threads: {error}")))?;
+    let done = runtime.block_on(dispatch(cli, daemon));
+    // A thread stuck in storage, such as in `blkid`, must not block the exit.
+    runtime.shutdown_timeout(Duration::from_millis(SHUTDOWN_TIMEOUT_MS));
+    done
+}
+
+async fn dispatch(cli: Cli, daemon: &'static dyn DaemonCommands) -> Result<(), CliError> {
+    let format = cli.output;
+    if cli.stale {
+        stale::check(&cli.noun)?;
+    }
+    let mut client = Client::new(&cli.socket).with_advice(no_daemon::hint);
+    if cli.afar.is_enabled() && cli.noun.needs_remote_client()? {
+        client = client.with_remote(Box::pin(cli.afar.connect()).await?);
+    }
+    let context = CliContext { client: if cli.stale { client.stale() } else { client }, format, daemon };
+    match cli.noun {
+        CliCommand::Cluster(verb) => Box::pin(cluster::run(&context, verb)).await,
+        CliCommand::Node(verb) => Box::pin(node::run(&context, verb)).await,
+        CliCommand::Vm(verb) => Box::pin(vm::run(&context, verb)).await,
+        CliCommand::Pool(verb) => pool::run(&context, verb).await,
+        CliCommand::Volume(verb) => Box::pin(volume::run(&context, verb)).await,
+        CliCommand::Snapshot(verb) => snapshot::run(&context, verb).await,
+        CliCommand::User(verb) => Box::pin(user::run(&context, verb)).await,
+        CliCommand::Op(verb) => op::run(&context, verb).await,
+        CliCommand::Events(verb) => events::run(&context, &verb).await,
+        CliCommand::Top(verb) => top::run(&context, verb).await,
+        CliCommand::Debug(verb) => Box::pin(debug::run(&context, verb)).await,
+        CliCommand::Chaos(verb) => chaos::run(&context, verb).await,
+        CliCommand::Lab(verb) => lab::run(format, verb).await,
+        CliCommand::Metrics => metrics::run(&context).await,
+        CliCommand::ExitCodes => output::show(format, &CliExit::json_list(), |_| CliExit::table()),
+        CliCommand::Completions(verb) => completions::run(&context, &verb).await,
+        CliCommand::Man(verb) => man::run(format, &verb),
+    }
+}

@@ -1,0 +1,318 @@
+//! `pollux node`: commands for cluster members.
+
+mod check;
+mod drain;
+mod readdress;
+mod remove;
+mod run;
+
+use std::{
+    io::{self, Read},
+    net::SocketAddr,
+    path::PathBuf,
+};
+
+use clap::{Args, Subcommand};
+use pollux_api::{Health, LabelNode, LogState, NodeRole, NodeView, RejectionCounts};
+use pollux_link::JoinError;
+use pollux_state_dir::{
+    DEFAULT_DIR,
+    bootstrap::{self, JoinReport, NodeJoinError},
+};
+
+use super::{
+    CliContext,
+    exit::{CliError, CliExit},
+    output::{OutputFormat, format_ms, list, mib, show, table},
+    suggest,
+};
+
+pub(crate) use check::{DEFAULT_FIRMWARE, DEFAULT_QEMU};
+pub use run::{LogFormat, NodeRunArgs};
+
+/// Longest token read from standard input, in bytes.
+const TOKEN_BYTES_MAX: u64 = 4096;
+
+/// Node commands.
+#[derive(Debug, Subcommand)]
+pub(crate) enum NodeCommand {
+    /// Check this host against the requirements for a node.
+    #[command(after_help = check::AFTER_HELP)]
+    Check(check::CheckArgs),
+    /// Join a cluster with a token from `pollux cluster token`. Then start the daemon with `pollux node run`.
+    #[command(after_help = "Example:\n  pollux node join --token pollux1.eyJ... --listen 192.0.2.12:7700")]
+    Join(Join),
+    /// Run the daemon in the foreground, until SIGTERM or Ctrl-C. By default its VMs stop with it.
+    Run(Box<NodeRunArgs>),
+    /// Change the address of this host's node. Its daemon must be stopped.
+    #[command(after_help = readdress::EXAMPLES)]
+    Readdress(readdress::ReaddressArgs),
+    /// List all nodes.
+    List,
+    /// Show one node.
+    Show {
+        /// Name of the node.
+        name: String,
+    },
+    /// Drain a node: migrate its VMs to other nodes, and keep VMs away until `pollux node undrain`.
+    #[command(after_help = drain::EXAMPLES)]
+    Drain(drain::DrainArgs),
+    /// Let a drained node take VMs again.
+    Undrain {
+        /// Name of the node.
+        name: String,
+    },
+    /// Set the labels of a node; `pollux vm place --label` selects nodes by them.
+    Set(Set),
+    /// Remove a node permanently; its identity cannot be used again. With --lost, release the VMs of a dead host.
+    #[command(long_about = remove::LONG_HELP)]
+    Remove(remove::RemoveArgs),
+}
+
+/// Arguments of `node set`.
+#[derive(Debug, Args)]
+pub(crate) struct Set {
+    /// Name of the node.
+    name: String,
+    /// A label such as `rack1`; repeatable. Replaces all labels that the node had.
+    #[arg(long = "label", value_name = "LABEL", required_unless_present = "no_labels")]
+    labels: Vec<String>,
+    /// Remove all labels.
+    #[arg(long, conflicts_with = "labels")]
+    no_labels: bool,
+}
+
+/// Arguments of `node join`.
+#[derive(Debug, Args)]
+pub(crate) struct Join {
+    /// Token printed by `pollux cluster token --node NAME`. `-` reads it from standard input, hidden from `ps`.
+    #[arg(long)]
+    pub(crate) token: String,
+    /// Address on which this node's daemon listens (UDP); the other nodes must reach it.
+    #[arg(long, value_name = "ADDRESS:PORT")]
+    pub(crate) listen: SocketAddr,
+    /// The node's state directory: identity, log and keys.
+    #[arg(long, env = "POLLUX_DIR", default_value = DEFAULT_DIR)]
+    pub(crate) dir: PathBuf,
+}
+
+pub(crate) async fn run(context: &CliContext, verb: NodeCommand) -> Result<(), CliError> {
+    match verb {
+        NodeCommand::Check(verb) => check::run(context, verb).await,
+        NodeCommand::Join(verb) => join(context.format, verb).await,
+        NodeCommand::Run(verb) => Ok(context.daemon.run(context.client.socket(), *verb).await?),
+        NodeCommand::Readdress(verb) => readdress::run(context.format, verb),
+        NodeCommand::List => list_nodes(context).await,
+        NodeCommand::Show { name } => show_node(context, &name).await,
+        NodeCommand::Drain(verb) => drain::run(context, verb).await,
+        NodeCommand::Undrain { name } => undrain(context, &name).await,
+        NodeCommand::Set(verb) => set(context, verb).await,
+        NodeCommand::Remove(verb) => remove::run(context, verb).await,
+    }
+}
+
+/// Joins a cluster, without a daemon.
+async fn join(format: OutputFormat, verb: Join) -> Result<(), CliError> {
+    let token = if verb.token == "-" { token_from_stdin()? } else { verb.token };
+    let report = bootstrap::join(&verb.dir, &token, verb.listen).await.map_err(|error| {
+        let exit = match error {
+            NodeJoinError::AlreadyInitialized(_) => CliExit::Conflict,
+            NodeJoinError::Listen(_) | NodeJoinError::Token(_) => CliExit::Usage,
+            NodeJoinError::Join(ref refused) => join_error_exit(refused),
+            NodeJoinError::Dir(_) | NodeJoinError::Identity(_) => CliExit::Internal,
+        };
+        CliError::from_error(exit, &error)
+    })?;
+    show(format, &report, |report: &JoinReport| {
+        let summary = list([
+            ("cluster", report.cluster.clone()),
+            ("node", format!("{} (number {})", report.node, report.id)),
+            ("listens on", report.listen.to_string()),
+            ("directory", report.dir.display().to_string()),
+        ]);
+        let witness = if report.witness {
+            "This node is a witness: it votes, and needs no QEMU, bridges or pools. Its disk must keep its vote \
+             through a power failure, and it should share no power supply or switch with the hosts: `pollux node \
+             check --witness`\n\n"
+        } else {
+            ""
+        };
+        format!("{summary}\n{witness}next: start the daemon with `pollux node run`\n")
+    })
+}
+
+fn join_error_exit(error: &JoinError) -> CliExit {
+    match error {
+        JoinError::Unreachable { .. } => CliExit::Unavailable,
+        JoinError::Unknown => CliExit::Unknown,
+        JoinError::WrongName { .. } => CliExit::Usage,
+        JoinError::WrongCa { .. }
+        | JoinError::Version { .. }
+        | JoinError::TokenUnknown
+        | JoinError::TokenExpired
+        | JoinError::TokenUsed
+        | JoinError::Refused(_) => CliExit::Conflict,
+        JoinError::BadReply(_) | JoinError::Identity(_) | JoinError::Key(_) => CliExit::Internal,
+    }
+}
+
+fn token_from_stdin() -> Result<String, CliError> {
+    let mut token = String::new();
+    io::stdin()
+        .lock()
+        .take(TOKEN_BYTES_MAX)
+        .read_to_string(&mut token)
+        .map_err(|error| CliError::usage(format!("cannot read the token from standard input: {error}")))?;
+    Ok(token.trim().to_owned())
+}
+
+async fn list_nodes(context: &CliContext) -> Result<(), CliError> {
+    context.show_read(&context.client.nodes().await?, |nodes| node_table(nodes))
+}
+
+async fn show_node(context: &CliContext, name: &str) -> Result<(), CliError> {
+    match context.client.node(name).await {
+        Ok(node) => context.show_read(&node, node_details),
+        Err(error) => Err(suggest::for_node(&context.client, name, error).await),
+    }
+}
+
+async fn undrain(context: &CliContext, name: &str) -> Result<(), CliError> {
+    match context.client.undrain_node(name).await {
+        Ok(node) => show(context.format, &node, |node| format!("{} takes VMs again\n", node.name)),
+        Err(error) => Err(suggest::for_node(&context.client, name, error).await),
+    }
+}
+
+async fn set(context: &CliContext, verb: Set) -> Result<(), CliError> {
+    crate::vm::affinity::warn_of_labels(context, &verb.name, &verb.labels).await;
+    match context.client.label_node(&verb.name, &LabelNode { labels: verb.labels }).await {
+        Ok(node) => show(context.format, &node, |node| format!("{} has {}\n", node.name, labels(node))),
+        Err(error) => Err(suggest::for_node(&context.client, &verb.name, error).await),
+    }
+}
+
+fn labels(node: &NodeView) -> String {
+    if node.labels.is_empty() { "no labels".to_owned() } else { format!("labels {}", node.labels.join(", ")) }
+}
+
+/// Whether the node accepts VMs, as text.
+fn takes_vms(node: &NodeView) -> String {
+    match &node.drain {
+        _ if node.witness => "never, it is a witness".to_owned(),
+        None => "yes".to_owned(),
+        Some(drain) if drain.reason.is_empty() => "no, it is drained".to_owned(),
+        Some(drain) => format!("no, it is drained: {}", drain.reason),
+    }
+}
+
+pub(crate) fn health(health: Health) -> &'static str {
+    match health {
+        Health::Alive => "alive",
+        Health::Suspect => "suspect",
+        Health::Down => "down",
+        Health::Unknown => "unknown",
+    }
+}
+
+fn log(node: &NodeView) -> String {
+    match node.log {
+        LogState::Ok => "ok".to_owned(),
+        LogState::Low => format!("low on space: {}", node.log_trouble),
+        LogState::Failed => format!("cannot be written: {}", node.log_trouble),
+        LogState::Unknown => "unknown".to_owned(),
+    }
+}
+
+fn role(node: &NodeView) -> &'static str {
+    match node.role {
+        _ if node.leader => "leader",
+        _ if node.witness => "witness",
+        NodeRole::Voter => "voter",
+        NodeRole::Learner => "learner",
+    }
+}
+
+fn last_seen(node: &NodeView) -> String {
+    node.silent_ms.map(|ms| format!("{} ago", format_ms(ms))).unwrap_or_default()
+}
+
+/// Extracts the first number like `10.0.2` from QEMU's version line, which varies by distribution.
+fn qemu_version(node: &NodeView) -> &str {
+    let numbers = node.qemu.split(|c: char| !c.is_ascii_digit() && c != '.');
+    let version = numbers.map(|text| text.trim_matches('.')).find(|text| text.contains('.'));
+    version.unwrap_or(if node.qemu.is_empty() { "none" } else { &node.qemu })
+}
+
+/// All nodes, one per line.
+pub(crate) fn node_table(nodes: &[NodeView]) -> String {
+    table(
+        ["NAME", "HEALTH", "ROLE", "HEARD", "ADDRESS", "QEMU", "ACCEL", "CPUS", "MEMORY", "MOVES"],
+        &[7, 8],
+        nodes.iter().map(|node| {
+            let can_migrate = if node.tracking == "ok" { "yes" } else { "no" };
+            // A daemon that never started has reported no host info, and a witness runs no VMs.
+            let if_reported = |text: String| if node.incarnation == 0 || node.witness { String::new() } else { text };
+            [
+                node.name.clone(),
+                match (node.log, &node.drain) {
+                    (LogState::Failed, _) => "log failed".to_owned(),
+                    (_, Some(_)) => format!("{}, drained", health(node.health)),
+                    (_, None) => health(node.health).to_owned(),
+                },
+                role(node).to_owned(),
+                last_seen(node),
+                node.address.clone(),
+                if_reported(qemu_version(node).to_owned()),
+                if_reported(node.accelerator.clone()),
+                if_reported(node.processors.to_string()),
+                if_reported(mib(node.memory_mib)),
+                if_reported(can_migrate.to_owned()),
+            ]
+        }),
+    )
+}
+
+/// Refusals of a daemon with their counts: `wrong cluster 2, garbage 7`.
+fn refusal_counts(refused: &RejectionCounts) -> String {
+    let each = refused.iter().map(|(why, times)| format!("{} {times}", why.replace('_', " ")));
+    let all = each.collect::<Vec<_>>().join(", ");
+    if all.is_empty() { "nothing".to_owned() } else { all }
+}
+
+fn node_details(node: &NodeView) -> String {
+    list([
+        ("name", node.name.clone()),
+        ("id", node.id.to_string()),
+        ("health", health(node.health).to_owned()),
+        ("heard", last_seen(node)),
+        ("role", role(node).to_owned()),
+        ("address", node.address.clone()),
+        ("incarnation", node.incarnation.to_string()),
+        ("log", log(node)),
+        ("version", format!("{} (level {})", node.version, node.level)),
+        ("kernel", node.kernel.clone()),
+        ("qemu", node.qemu.clone()),
+        ("accelerator", node.accelerator.clone()),
+        ("cpus", node.processors.to_string()),
+        ("memory", mib(node.memory_mib)),
+        ("bridges", node.bridges.join(", ")),
+        ("uefi firmware", if node.uefi.is_empty() { "none".to_owned() } else { format!("build {}", node.uefi) }),
+        (
+            "secure boot",
+            if node.secure_boot.is_empty() { "none".to_owned() } else { format!("build {}", node.secure_boot) },
+        ),
+        ("tpm", if node.tpm { "swtpm" } else { "none" }.to_owned()),
+        (
+            "migration",
+            if node.tracking == "ok" { "possible".to_owned() } else { format!("impossible: {}", node.tracking) },
+        ),
+        ("takes vms", takes_vms(node)),
+        ("labels", if node.labels.is_empty() { "none".to_owned() } else { node.labels.join(", ") }),
+        ("lacks", if node.lacks.is_empty() { "nothing".to_owned() } else { node.lacks.join("; ") }),
+        (
+            "refused",
+            node.refused.as_ref().map_or_else(|| "unknown: the node does not respond".to_owned(), refusal_counts),
+        ),
+    ])
+}

@@ -1,0 +1,62 @@
+//! `pollux node readdress`: changes a node's address while its daemon is stopped.
+
+use std::{collections::BTreeMap, net::SocketAddr, path::PathBuf};
+
+use clap::Args;
+use pollux_state_dir::{
+    DEFAULT_DIR,
+    readdress::{ReaddressError, readdress},
+};
+
+use super::super::{
+    exit::{CliError, CliExit},
+    output::{OutputFormat, show},
+};
+
+pub(crate) const EXAMPLES: &str = "\
+One host gets a new address; the others learn it when its daemon starts:
+  systemctl stop pollux
+  pollux node readdress --listen 10.0.0.9:7700
+  systemctl start pollux
+All hosts get new addresses: stop every daemon, run this on each host (with the same list everywhere), and start the daemons:
+  pollux node readdress --listen 10.1.0.1:7700 \\
+      --moved 10.0.0.1:7700=10.1.0.1:7700 --moved 10.0.0.2:7700=10.1.0.2:7700";
+
+/// Arguments of `node readdress`.
+#[derive(Debug, Args)]
+pub(crate) struct ReaddressArgs {
+    /// New address on which this node's daemon listens (UDP); the other nodes must reach it.
+    #[arg(long, value_name = "ADDRESS:PORT")]
+    listen: SocketAddr,
+    /// Old and new address of another node that has moved too; repeatable.
+    #[arg(long, value_name = "WAS=IS", value_parser = moved)]
+    moved: Vec<(SocketAddr, SocketAddr)>,
+    /// The node's state directory: identity, log and keys.
+    #[arg(long, env = "POLLUX_DIR", default_value = DEFAULT_DIR)]
+    dir: PathBuf,
+}
+
+fn moved(text: &str) -> Result<(SocketAddr, SocketAddr), CliError> {
+    let both = text.split_once('=').and_then(|(was, is)| Some((was.trim().parse().ok()?, is.trim().parse().ok()?)));
+    both.ok_or_else(|| CliError::usage("write it as 10.0.0.2:7700=10.1.0.2:7700"))
+}
+
+pub(crate) fn run(format: OutputFormat, verb: ReaddressArgs) -> Result<(), CliError> {
+    let moved: BTreeMap<_, _> = verb.moved.into_iter().collect();
+    let report = readdress(&verb.dir, verb.listen, &moved).map_err(|error| {
+        let exit = match error {
+            ReaddressError::NoNode(_) => CliExit::NotFound,
+            ReaddressError::Address(_) => CliExit::Usage,
+            ReaddressError::Dir(_) => CliExit::Conflict,
+        };
+        CliError::from_error(exit, &error)
+    })?;
+    show(format, &report, |report| {
+        format!(
+            "the node in {} will listen on {} from its next start; its address was {}\n",
+            report.dir.display(),
+            report.listen,
+            report.before
+        )
+    })
+}

@@ -1,0 +1,163 @@
+//! `pollux op`: long-running operations, which continue whether or not they are watched.
+
+use clap::Subcommand;
+use pollux_api::{OperationKind, OperationResult, OperationView};
+use pollux_display::operation::state;
+
+use super::{
+    CliContext,
+    exit::CliError,
+    follow::{follow, pause_breakdown, report_result, short},
+    output::{age, bytes, emit, format_ms, format_time, list, now_ms, show, table},
+    rate::rate_text,
+};
+
+/// Operation commands.
+#[derive(Debug, Subcommand)]
+pub(crate) enum OpCommand {
+    /// List the running and recent operations, newest first.
+    List,
+    /// Show one operation: its progress, or its result and cost.
+    Show {
+        /// ID of the operation, or a unique prefix.
+        id: String,
+    },
+    /// Follow an operation to its end. Ctrl-C stops only the display.
+    Watch {
+        /// ID of the operation, or a unique prefix.
+        id: String,
+    },
+    /// Cancel an operation and wait for it to end. An operation past its point of no return still succeeds.
+    Cancel {
+        /// ID of the operation, or a unique prefix.
+        id: String,
+        /// Do not wait for it to end.
+        #[arg(long)]
+        detach: bool,
+    },
+}
+
+pub(crate) async fn run(context: &CliContext, verb: OpCommand) -> Result<(), CliError> {
+    let client = &context.client;
+    match verb {
+        OpCommand::List => context.show_read(&client.operations().await?, |all| operation_table(all, now_ms())),
+        OpCommand::Show { id } => {
+            context.show_read(&client.operation(&id).await?, |one| operation_details(one, now_ms()))
+        }
+        OpCommand::Watch { id } => {
+            let end = follow(client, client.operation(&id).await?).await?;
+            report_result(context.format, &end)
+        }
+        OpCommand::Cancel { id, detach: true } => show(context.format, &client.cancel_operation(&id).await?, |one| {
+            format!("operation {} is being cancelled\n", short(&one.id))
+        }),
+        OpCommand::Cancel { id, detach: false } => {
+            let end = follow(client, client.cancel_operation(&id).await?).await?;
+            match end.result {
+                // For this command, a cancelled operation is success.
+                Some(OperationResult::Cancelled) => show(context.format, &super::follow::summary(&end), |_| {
+                    if end.kind == OperationKind::Drain {
+                        return format!("operation {} is cancelled; {} takes VMs again\n", short(&end.id), end.vm);
+                    }
+                    format!("operation {} is cancelled; {} stays on {}\n", short(&end.id), end.vm, end.from)
+                }),
+                Some(OperationResult::Succeeded) => {
+                    if context.format == super::output::OutputFormat::Table {
+                        emit(&format!("operation {} was past the point of no return\n", short(&end.id)))?;
+                    }
+                    report_result(context.format, &end)
+                }
+                Some(OperationResult::Failed) | None => report_result(context.format, &end),
+            }
+        }
+    }
+}
+
+fn kind(operation: &OperationView) -> &'static str {
+    match operation.kind {
+        pollux_api::OperationKind::Migrate => "migrate",
+        pollux_api::OperationKind::MoveVolume => "move-volume",
+        pollux_api::OperationKind::Drain => "drain",
+    }
+}
+
+fn operation_table(operations: &[OperationView], now: u64) -> String {
+    table(
+        ["ID", "KIND", "WHAT", "FROM", "TO", "STATE", "STARTED", "TOOK", "REASON"],
+        &[6, 7],
+        operations.iter().map(|operation| {
+            [
+                short(&operation.id).to_owned(),
+                kind(operation).to_owned(),
+                operation.vm.clone(),
+                operation.from.clone(),
+                operation.to.clone(),
+                state(operation),
+                age(now, operation.started),
+                operation.ended.map(|ended| age(ended, operation.started)).unwrap_or_default(),
+                operation.reason.clone().unwrap_or_default(),
+            ]
+        }),
+    )
+}
+
+fn operation_details(operation: &OperationView, now: u64) -> String {
+    let mut rows =
+        vec![("operation", operation.id.clone()), ("kind", kind(operation).to_owned()), ("state", state(operation))];
+    let ends = [("from", operation.from.clone()), ("to", operation.to.clone())];
+    match operation.kind {
+        OperationKind::Migrate => rows.extend([("vm", operation.vm.clone())].into_iter().chain(ends)),
+        OperationKind::MoveVolume => rows.extend([("volume", operation.vm.clone())].into_iter().chain(ends)),
+        OperationKind::Drain => {
+            rows.push(("node", operation.vm.clone()));
+            if !operation.left.is_empty() {
+                rows.push(("VMs left", operation.left.join(", ")));
+            }
+        }
+    }
+    if operation.kind == OperationKind::Migrate {
+        rows.extend([
+            ("blackout", format!("at most {} ms requested", operation.blackout_ms_max)),
+            (
+                "bandwidth",
+                operation
+                    .bandwidth
+                    .map_or_else(|| "unlimited".to_owned(), |rate| format!("at most {}", rate_text(rate))),
+            ),
+            ("throttle", if operation.allow_throttle { "allowed" } else { "not allowed" }.to_owned()),
+        ]);
+    }
+    rows.push(("started", format!("{} ({} ago)", format_time(operation.started), age(now, operation.started))));
+    if let Some(ended) = operation.ended {
+        rows.push(("ended", format!("{}, after {}", format_time(ended), age(ended, operation.started))));
+    }
+    if let Some(reason) = &operation.reason {
+        rows.push(("reason", reason.clone()));
+    }
+    if let Some(progress) = &operation.progress {
+        rows.push(("round", progress.round.to_string()));
+        rows.push(("sent", format!("{} ({} on the wire)", bytes(progress.sent_bytes), bytes(progress.wire_bytes))));
+        rows.push((
+            "left",
+            format!("{} pages, {} dirtied per second", progress.pages_left, progress.dirty_pages_per_s),
+        ));
+    }
+    if let Some(report) = &operation.report {
+        rows.push(("paused", format!("{} ms: {}", report.pause_ms, pause_breakdown(&report.parts))));
+        rows.push((
+            "silent",
+            report.silence_ms.map_or_else(
+                || "not known: the guest's first frame has not been reported yet".to_owned(),
+                |ms| format!("{ms} ms: from the pause to the guest's first frame from {}", operation.to),
+            ),
+        ));
+        if report.throttle_percent > 0 {
+            rows.push(("throttled", format!("by up to {} %", report.throttle_percent)));
+        }
+        rows.push(("rounds", report.rounds.to_string()));
+        rows.push(("pages", format!("{}, of which {} zero", report.pages, report.zero_pages)));
+        rows.push(("on the wire", bytes(report.wire_bytes)));
+        rows.push(("took", format_ms(report.total_ms)));
+    }
+    list(rows)
+}

@@ -1,0 +1,179 @@
+//! `pollux pool`: directories and block devices on nodes that hold the replicas of volumes.
+
+use std::path::{Path, PathBuf};
+
+use clap::{Args, Subcommand};
+use pollux_api::{AddPool, PoolState, PoolView};
+
+use super::{
+    CliContext,
+    exit::{CliError, CliExit},
+    output::{bytes, show, table},
+    suggest,
+};
+
+const EXAMPLES: &str = "Examples:
+  pollux pool add fast /srv/fast              # on this node
+  pollux pool add n2:fast /srv/fast           # on n2
+  pollux pool add n2:fast /dev/disk/by-id/nvme-SAMSUNG_MZ_S4X9  # a whole device
+  pollux volume create data --size 10G --pool n1:fast --pool n2:fast
+
+A pool is a directory on ext4, XFS or btrfs, used for nothing else. If it has a file system of its own, mount that first. A
+marker file, .pollux-pool, ensures that an empty mount point is never mistaken for the pool.
+
+An empty block device gets an XFS file system, and the node's daemon mounts it. Give a device name that is the same after a reboot. A
+device that was a pool before keeps its content.";
+
+/// Pool commands.
+#[derive(Debug, Subcommand)]
+pub(crate) enum PoolCommand {
+    /// Add a directory or a whole block device of a node as a pool.
+    #[command(after_help = EXAMPLES)]
+    Add(Add),
+    /// List all pools with their size, free and used space, and faults.
+    List,
+    /// Remove a pool that has no replicas. Its directory stays; a device is unmounted.
+    Remove {
+        /// The pool, as NODE:POOL.
+        #[arg(value_name = "NODE:POOL")]
+        place: String,
+    },
+}
+
+/// Arguments of `pool add`.
+#[derive(Debug, Args)]
+pub(crate) struct Add {
+    /// Name of the pool: 1 to 40 characters of `a-z 0-9 -`, starting with a letter. Put the node's name first unless it is this node.
+    #[arg(value_name = "[NODE:]NAME")]
+    name: String,
+    /// Absolute path of the directory or block device on that node.
+    path: PathBuf,
+}
+
+pub(crate) async fn run(context: &CliContext, verb: PoolCommand) -> Result<(), CliError> {
+    let client = &context.client;
+    match verb {
+        PoolCommand::Add(verb) if client.is_remote() && !verb.name.contains(':') => {
+            Err(CliError::usage("with --cluster any node may answer")
+                .todo(format!("name the node: NODE:{}", verb.name)))
+        }
+        PoolCommand::Add(verb) => {
+            let request = request(verb)?;
+            let added = match client.add_pool(&request).await {
+                Ok(pool) => pool,
+                Err(error) => {
+                    return Err(match &request.node {
+                        Some(node) => suggest::for_node(client, node, error).await,
+                        None => error.into(),
+                    });
+                }
+            };
+            show(context.format, &added, |pool| {
+                let free = pool.free_bytes.map(|free| format!(", {} free", bytes(free))).unwrap_or_default();
+                let why = pool.why.as_ref().map(|why| format!(" ({why})")).unwrap_or_default();
+                format!("{} on {} is pool {}{free}{why}\n", pool.path, pool.node, pool.place)
+            })
+        }
+        PoolCommand::List => context.show_read(&client.pools().await?, |pools| pool_table(pools)),
+        PoolCommand::Remove { place } => match client.remove_pool(&place).await {
+            Ok(pool) => show(context.format, &pool, |pool| {
+                format!("pool {} is removed; {} on {} still exists\n", pool.place, pool.path, pool.node)
+            }),
+            Err(error) => Err(suggest::for_pool(client, &place, error).await),
+        },
+    }
+}
+
+fn request(verb: Add) -> Result<AddPool, CliError> {
+    let (node, name) = match verb.name.split_once(':') {
+        Some((node, name)) => (Some(node.to_owned()), name.to_owned()),
+        None => (None, verb.name),
+    };
+    let text = |path: &Path| path.to_str().map(str::to_owned);
+    // The working directory is only meaningful on this host.
+    if verb.path.is_relative() && node.is_some() {
+        return Err(CliError::usage(format!("{} is not an absolute path", verb.path.display()))
+            .todo("give the absolute path on that node"));
+    }
+    let path = std::path::absolute(&verb.path)
+        .map_err(|error| CliError::new(CliExit::Usage, format!("{} is not a path: {error}", verb.path.display())))?;
+    let path =
+        text(&path).ok_or_else(|| CliError::usage(format!("{} is not UTF-8; choose another path", path.display())))?;
+    Ok(AddPool { name, path, node })
+}
+
+/// All pools, one per line.
+fn pool_table(pools: &[PoolView]) -> String {
+    let amount = |count: Option<u64>| count.map_or_else(|| "unknown".to_owned(), bytes);
+    table(
+        ["POOL", "STATE", "SIZE", "FREE", "USED", "PROMISED", "REPLICAS", "PATH", "WHY"],
+        &[2, 3, 4, 5, 6],
+        pools.iter().map(|pool| {
+            [
+                pool.place.clone(),
+                state(pool.state).to_owned(),
+                amount(pool.size_bytes),
+                amount(pool.free_bytes),
+                amount(pool.used_bytes),
+                bytes(pool.promised_bytes),
+                pool.replicas.to_string(),
+                pool.path.clone(),
+                pool.why.clone().unwrap_or_default(),
+            ]
+        }),
+    )
+}
+
+fn state(state: PoolState) -> &'static str {
+    match state {
+        PoolState::Ready => "ready",
+        PoolState::Failed => "failed",
+        PoolState::Unknown => "unknown",
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use pollux_fixtures::views::pool;
+
+    use super::*;
+
+    #[test]
+    fn what_a_node_does_not_tell_is_said_to_be_unknown() {
+        let unresponsive = PoolView {
+            state: PoolState::Unknown,
+            why: Some("n2 does not answer".into()),
+            size_bytes: None,
+            free_bytes: None,
+            used_bytes: None,
+            ..pool("n2", "fast")
+        };
+        let unmounted = PoolView {
+            state: PoolState::Failed,
+            why: Some("/srv/slow is not marked as pool slow; is its file system mounted?".into()),
+            replicas: 0,
+            promised_bytes: 0,
+            ..unresponsive.clone()
+        };
+        let unmounted = PoolView { place: "n3:slow".into(), path: "/srv/slow".into(), ..unmounted };
+        insta::assert_snapshot!(pool_table(&[pool("n1", "fast"), unresponsive, unmounted]), @r"
+        POOL     STATE       SIZE      FREE     USED  PROMISED  REPLICAS  PATH       WHY
+        n1:fast  ready    100 GiB  60.0 GiB  2.0 GiB  10.0 GiB         1  /srv/fast  -
+        n2:fast  unknown  unknown   unknown  unknown  10.0 GiB         1  /srv/fast  n2 does not answer
+        n3:slow  failed   unknown   unknown  unknown       0 B         0  /srv/slow  /srv/slow is not marked as pool slow; is its file system mounted?
+        ");
+    }
+
+    #[test]
+    fn remote_pool_path_must_be_absolute() {
+        let add = |name: &str, path: &str| request(Add { name: name.into(), path: path.into() });
+        let remote = add("n2:fast", "/srv/fast").unwrap();
+        assert_eq!(
+            (remote.node.as_deref(), remote.name.as_str(), remote.path.as_str()),
+            (Some("n2"), "fast", "/srv/fast")
+        );
+        assert_eq!(add("fast", "/srv/fast").unwrap().node, None);
+        assert!(add("fast", "fast").unwrap().path.ends_with("/fast"), "relative to the working directory");
+        assert_eq!(add("n2:fast", "fast").unwrap_err().exit, CliExit::Usage);
+    }
+}

@@ -1,0 +1,97 @@
+//! Selects pools for new replicas unless the user does: those with the most free space, on different nodes.
+
+use std::{cmp::Reverse, collections::BTreeSet};
+
+use pollux_api::{ApiError, ErrorCode, PoolState, PoolView};
+use pollux_http::client::Client;
+
+use super::exit::{CliError, CliExit};
+
+/// Default number of replicas of a volume.
+const DEFAULT_REPLICAS: usize = 2;
+
+/// Selects the pools (`NODE:POOL`) for a new volume from those `named` by the user. A bare name such as `fast` matches
+/// on any node; an empty list matches any pool.
+pub(crate) async fn select_pools(client: &Client, named: &[String]) -> Result<Vec<String>, CliError> {
+    if !named.is_empty() && named.iter().all(|name| name.contains(':')) {
+        return Ok(named.to_vec());
+    }
+    select_from(&client.pools().await?, named)
+}
+
+fn select_from(pools: &[PoolView], named: &[String]) -> Result<Vec<String>, CliError> {
+    let (mut chosen, names): (Vec<String>, Vec<String>) = named.iter().cloned().partition(|name| name.contains(':'));
+    let mut nodes: BTreeSet<String> =
+        chosen.iter().filter_map(|place| Some(place.split_once(':')?.0.to_owned())).collect();
+    // Each of several pools gets one replica.
+    let (names, each) = match &names[..] {
+        [] => (vec![None], DEFAULT_REPLICAS),
+        [name] if chosen.is_empty() => (vec![Some(name)], DEFAULT_REPLICAS),
+        names => (names.iter().map(Some).collect(), 1),
+    };
+    for name in names {
+        let is_match = |pool: &&PoolView| name.is_none_or(|name| pool.name == *name);
+        let mut matching: Vec<PoolView> = pools.iter().filter(is_match).cloned().collect();
+        let enough = chosen.len() + each;
+        let before = chosen.len();
+        while let Some(pool) = most_free_pool(&mut matching, &nodes, 0).filter(|_| chosen.len() < enough) {
+            nodes.insert(pool.node.clone());
+            chosen.push(pool.place.clone());
+        }
+        if chosen.len() == before {
+            return Err(no_pool_error(name.map(String::as_str)));
+        }
+    }
+    Ok(chosen)
+}
+
+fn no_pool_error(name: Option<&str>) -> CliError {
+    match name {
+        Some(name) => ApiError::new(ErrorCode::PoolNotFound, format!("no other node has a usable pool {name}"))
+            .todo("see `pollux pool list`; NODE:POOL names the pool of one node")
+            .into(),
+        None => CliError::new(CliExit::Conflict, "there is no pool for the VM's disk")
+            .todo("create one with `pollux pool add NODE:NAME DIRECTORY`"),
+    }
+}
+
+/// The pool with the most free space, at least `bytes`, that is not on an excluded node.
+pub(crate) fn most_free_pool<'a>(
+    pools: &'a mut [PoolView],
+    excluded: &BTreeSet<String>,
+    bytes: u64,
+) -> Option<&'a mut PoolView> {
+    let fit = pools.iter_mut().filter(|pool| {
+        pool.state == PoolState::Ready && !excluded.contains(&pool.node) && pool.free_bytes.unwrap_or_default() >= bytes
+    });
+    fit.min_by_key(|pool| (Reverse(pool.free_bytes), pool.place.clone()))
+}
+
+#[cfg(test)]
+mod tests {
+    use pollux_fixtures::views::pool;
+
+    use super::*;
+
+    #[test]
+    fn bare_pool_name_matches_on_any_node() {
+        let roomy = PoolView { free_bytes: Some(90 << 30), ..pool("n3", "fast") };
+        let full = PoolView { state: PoolState::Failed, ..pool("n4", "slow") };
+        let pools = [pool("n1", "fast"), pool("n1", "slow"), pool("n2", "fast"), roomy, full];
+        let places = |named: &str| {
+            let named: Vec<String> = named.split_whitespace().map(str::to_owned).collect();
+            select_from(&pools, &named).map(|places| places.join(" ")).map_err(|failure| failure.message)
+        };
+        for (named, wanted) in [
+            ("fast", "n3:fast n1:fast"),
+            ("slow", "n1:slow"),
+            ("slow fast", "n1:slow n3:fast"),
+            ("fast n3:fast", "n3:fast n1:fast"),
+            ("", "n3:fast n1:fast"),
+        ] {
+            assert_eq!(places(named).as_deref(), Ok(wanted), "{named:?}");
+        }
+        assert!(places("fsat").unwrap_err().contains("fsat"));
+        assert!(places("slow slow").unwrap_err().contains("slow"), "one node has it");
+    }
+}

@@ -1,0 +1,112 @@
+//! `--cluster`: using the CLI from a machine outside the cluster.
+
+use std::{
+    env, fs,
+    io::IsTerminal,
+    path::{Path, PathBuf},
+};
+
+use clap::Args;
+use indicatif::{ProgressBar, ProgressStyle};
+use pollux_api::BeginUpload;
+use pollux_auth::{ApiKey, Revocations};
+use pollux_http::{
+    client::{Client, update_revocations},
+    remote::{NodeUrl, RemoteCluster},
+};
+
+use super::{
+    encoding,
+    exit::{CliError, CliExit},
+    output::{bytes, note},
+};
+
+/// Heading of these options.
+const REMOTE_HEADING: &str = "Remote access";
+
+/// Options for reaching a remote cluster.
+#[derive(Debug, Args)]
+pub(super) struct RemoteArgs {
+    /// Connect to the first of these nodes that has a quorum, instead of the socket. Examples: `n1,n2`,
+    /// `https://n1.example.org:7443`.
+    #[arg(long, global = true, env = "POLLUX_CLUSTER", value_name = "ADDRESS", value_delimiter = ',', help_heading = REMOTE_HEADING)]
+    cluster: Vec<NodeUrl>,
+    /// File with your key, if POLLUX_KEY is not set [default: ~/.config/pollux/key].
+    #[arg(long, global = true, env = "POLLUX_KEY_FILE", value_name = "FILE", help_heading = REMOTE_HEADING)]
+    key_file: Option<PathBuf>,
+}
+
+impl RemoteArgs {
+    /// True if `--cluster` was given.
+    pub(super) fn is_enabled(&self) -> bool {
+        !self.cluster.is_empty()
+    }
+
+    pub(super) async fn connect(self) -> Result<RemoteCluster, CliError> {
+        let hint = "put the key that `pollux user add` printed into ~/.config/pollux/key, or into POLLUX_KEY";
+        let wrong = |source: &str, why: CliError| why.context(source).todo(hint);
+        let (source, text) = match env::var("POLLUX_KEY") {
+            Ok(key) if self.key_file.is_none() => ("POLLUX_KEY".to_owned(), key),
+            Ok(_) | Err(_) => {
+                let config = env::var_os("XDG_CONFIG_HOME")
+                    .map(PathBuf::from)
+                    .or_else(|| Some(env::home_dir()?.join(".config")));
+                let file = self.key_file.unwrap_or_else(|| config.unwrap_or_default().join("pollux/key"));
+                let source = file.display().to_string();
+                let read = fs::read(&file).map_err(|error| {
+                    CliError::usage(format!("--cluster needs a key, but this file cannot be read: {error}"))
+                });
+                let text = read.and_then(|bytes| encoding::decode(&bytes)).map_err(|why| wrong(&source, why))?;
+                (source, text)
+            }
+        };
+        let key = text.parse::<ApiKey>().map_err(|error| wrong(&source, CliError::invalid(error)))?;
+        let state =
+            env::var_os("XDG_STATE_HOME").map(PathBuf::from).or_else(|| Some(env::home_dir()?.join(".local/state")));
+        let file = state.unwrap_or_default().join(format!("pollux/revoked-{}.json", key.cluster()));
+        let known: Revocations =
+            fs::read(&file).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok()).unwrap_or_default();
+        let mut remote = RemoteCluster::new(self.cluster, key, known.clone())?;
+        let now = Box::pin(update_revocations(&mut remote)).await;
+        if *now != known
+            && let Err(error) = save(&file, now)
+        {
+            note(&format!(
+                "warning: cannot save the list of removed nodes to {}: {error}; set XDG_STATE_HOME",
+                file.display()
+            ));
+        }
+        Ok(remote)
+    }
+}
+
+fn save(file: &Path, list: &Revocations) -> std::io::Result<()> {
+    file.parent().map_or(Ok(()), fs::create_dir_all)?;
+    let new = file.with_extension(std::process::id().to_string());
+    fs::write(&new, serde_json::to_vec(list)?)?;
+    fs::rename(new, file)
+}
+
+/// Returns the daemon's path for the local file at the absolute `path`. For a remote daemon, uploads the file first.
+pub(crate) async fn upload_if_remote(client: &Client, path: String) -> Result<String, CliError> {
+    if !client.is_remote() {
+        return Ok(path);
+    }
+    let read_error = |error: std::io::Error| CliError::usage(format!("{path} cannot be read: {error}"));
+    if !fs::metadata(&path).map_err(read_error)?.is_file() {
+        return Err(CliError::usage(format!("{path} is not a regular file")));
+    }
+    let file = tokio::fs::File::open(&path).await.map_err(read_error)?;
+    let size_bytes = file.metadata().await.map_err(read_error)?.len();
+    let name = Path::new(&path).file_name().unwrap_or_default().to_string_lossy().into_owned();
+    let upload = client.begin_upload(&BeginUpload { name, size_bytes }).await?;
+    let bar = ProgressBar::new(size_bytes).with_message(path.clone());
+    let style = ProgressStyle::with_template("sending {msg} {wide_bar} {bytes} of {total_bytes}");
+    bar.set_style(style.map_err(|error| CliError::new(CliExit::Internal, error.to_string()))?);
+    if !std::io::stderr().is_terminal() {
+        note(&format!("sending {path}: {}", bytes(size_bytes)));
+    }
+    let sent = client.fill_upload(&upload, bar.wrap_async_read(file)).await;
+    bar.finish_and_clear();
+    Ok(sent?.path)
+}

@@ -1,0 +1,116 @@
+//! `pollux vm screen`: VNC access to a guest's screen, screenshots and key input.
+
+mod listener;
+
+use std::{io, path::PathBuf, time::Duration};
+
+use clap::Args;
+use pollux_api::{ApiError, Desired, ErrorCode, Phase};
+use pollux_vnc::{HeadlessViewer, KeyChord, VncPassword};
+
+use super::super::{
+    CliContext,
+    exit::{CliError, CliExit},
+    output::note,
+    suggest,
+};
+
+pub(crate) const EXAMPLES: &str = "Examples:
+  pollux vm screen win                    # a viewer, or the ssh line for one
+  pollux vm screen win --picture now.png
+  pollux vm screen win --keys ctrl-alt-del
+  pollux vm screen web --type root --keys enter
+
+The viewer stays connected while the VM migrates, fails over or restarts, and may connect before it starts. It is TigerVNC's `vncviewer`, or the program in POLLUX_VIEWER, which gets the path of a Unix socket. Text is typed as on a US keyboard.";
+
+/// Timeout for a screenshot or for the remaining keys, and the extra time per key.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
+const TIMEOUT_PER_KEY: Duration = Duration::from_millis(200);
+
+/// Arguments of `vm screen`.
+#[derive(Debug, Args)]
+pub(crate) struct ScreenArgs {
+    /// Name of the VM.
+    name: String,
+    /// Save a PNG screenshot, before sending any keys.
+    #[arg(long, value_name = "FILE")]
+    picture: Option<PathBuf>,
+    /// Type this text.
+    #[arg(long = "type", value_name = "TEXT", allow_hyphen_values = true)]
+    text: Option<String>,
+    /// Press these keys after that, such as `enter` or `down,down,ctrl-x`.
+    #[arg(long, value_name = "KEYS", value_delimiter = ',')]
+    keys: Vec<KeyChord>,
+    /// Time between two keys. A guest that reads them more slowly loses some, without any error.
+    #[arg(long, value_name = "TIME", default_value = "60ms", value_parser = humantime::parse_duration)]
+    key_delay: Duration,
+    /// Ask viewers for a random password, which is printed. macOS Screen Sharing needs one.
+    #[arg(long, conflicts_with_all = ["picture", "text", "keys"])]
+    password: bool,
+    /// Wait for viewers on this port of 127.0.0.1. Without --password, every user of this machine can connect.
+    #[arg(long, value_name = "PORT", conflicts_with_all = ["picture", "text", "keys"])]
+    port: Option<u16>,
+}
+
+pub(super) async fn run(
+    context: &CliContext,
+    ScreenArgs { name, picture, text, keys, key_delay, password, port }: ScreenArgs,
+) -> Result<(), CliError> {
+    let client = &context.client;
+    let typed = KeyChord::from_text(text.as_deref().unwrap_or_default()).map_err(CliError::invalid)?;
+    let stream = match client.screen(&name).await {
+        Ok(stream) => stream,
+        Err(error) => return Err(suggest::for_vm(client, &name, error).await),
+    };
+    if picture.is_none() && text.is_none() && keys.is_empty() {
+        drop(stream);
+        return listener::open(client, &name, port, password.then(VncPassword::random)).await;
+    }
+    // The screen of a VM that is off is black, and takes no keys.
+    ensure_screen_active(context, &name).await?;
+    let keys: Vec<KeyChord> = typed.into_iter().chain(keys).collect();
+    let work = async {
+        let mut viewer = HeadlessViewer::new(stream).await?;
+        let png = match picture {
+            Some(_) => Some(viewer.screenshot().await?.png()?),
+            None => None,
+        };
+        for chord in &keys {
+            viewer.press(chord).await?;
+            tokio::time::sleep(key_delay).await;
+        }
+        viewer.finish().await.map(|()| png)
+    };
+    let limit = TIMEOUT_PER_KEY
+        .saturating_add(key_delay)
+        .saturating_mul(u32::try_from(keys.len()).unwrap_or(u32::MAX))
+        .saturating_add(RESPONSE_TIMEOUT);
+    let png = tokio::time::timeout(limit, work).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
+    let png = png.map_err(|error| {
+        CliError::new(CliExit::Unavailable, format!("the screen of VM {name} does not respond: {error}"))
+            .todo(format!("see `pollux vm show {name}`; a VM takes at most 16 viewers"))
+    })?;
+    ensure_screen_active(context, &name).await?;
+    if let Some((path, png)) = picture.zip(png) {
+        std::fs::write(&path, png)
+            .map_err(|error| CliError::new(CliExit::Failed, format!("cannot write {}: {error}", path.display())))?;
+        note(&format!("the screen of VM {name} is in {}", path.display()));
+    }
+    Ok(())
+}
+
+/// Fails unless the VM's screen is currently available.
+async fn ensure_screen_active(context: &CliContext, name: &str) -> Result<(), CliError> {
+    let vm = context.client.vm(name).await?;
+    let (why, todo) = match (vm.phase, vm.desired) {
+        (Phase::Stopped, Desired::Stopped) => ("is stopped", "start"),
+        (Phase::Stopped, Desired::Running) => ("is not running yet", "why"),
+        _ if !vm.screen => ("gets its screen at its next start", "restart"),
+        _ if vm.runtime == pollux_api::Runtime::Unknown => ("is on a node that does not respond", "why"),
+        _ => return Ok(()),
+    };
+    Err(ApiError::new(ErrorCode::InvalidVmState, format!("VM {name} {why}"))
+        .vm(&vm.name)
+        .todo(format!("run `pollux vm {todo} {name}`"))
+        .into())
+}

@@ -1,0 +1,161 @@
+//! A local socket that serves a VM's screen to VNC viewers. The screen has no password, so by default only this user
+//! can connect.
+
+use std::{
+    env,
+    ffi::OsString,
+    io,
+    net::Ipv4Addr,
+    os::unix::fs::{PermissionsExt, chown},
+    path::Path,
+    process::{ExitStatus, Stdio},
+};
+
+use pollux_http::{client::Client, console::Duplex};
+use pollux_vnc::VncPassword;
+use tokio::{
+    net::{TcpListener, UnixListener},
+    process::{Child, Command},
+    signal::unix::{SignalKind, signal},
+    task::JoinSet,
+};
+
+use crate::{
+    exit::{CliError, CliExit},
+    output::note,
+};
+
+/// Viewers that take the path of a socket.
+const VIEWERS: [&str; 2] = ["xtigervncviewer", "vncviewer"];
+
+#[derive(Debug, thiserror::Error)]
+enum ViewerError {
+    #[error("POLLUX_VIEWER: {0}")]
+    Spawn(#[source] io::Error),
+    #[error("the viewer exited with {0}; use `--port 5900` for another viewer")]
+    Exited(ExitStatus),
+    #[error(transparent)]
+    Io(#[from] io::Error),
+}
+
+enum VncListener {
+    Socket(UnixListener),
+    Port(TcpListener),
+}
+
+impl VncListener {
+    async fn accept(&self) -> io::Result<Box<dyn Duplex>> {
+        Ok(match self {
+            Self::Socket(listener) => Box::new(listener.accept().await?.0),
+            Self::Port(listener) => {
+                let (stream, _) = listener.accept().await?;
+                stream.set_nodelay(true)?;
+                Box::new(stream)
+            }
+        })
+    }
+}
+
+/// Serves viewers until Ctrl-C, or until the one that was started here is closed.
+pub(super) async fn open(
+    client: &Client,
+    name: &str,
+    port: Option<u16>,
+    password: Option<VncPassword>,
+) -> Result<(), CliError> {
+    serve(client, name, port, password).await.map_err(|error| {
+        CliError::new(CliExit::Failed, format!("cannot offer the screen of VM {name} to a viewer: {error}"))
+    })
+}
+
+async fn serve(
+    client: &Client,
+    name: &str,
+    port: Option<u16>,
+    password: Option<VncPassword>,
+) -> Result<(), ViewerError> {
+    let private = tempfile::Builder::new().prefix("pollux-").permissions(PermissionsExt::from_mode(0o700)).tempdir()?;
+    let path = private.path().join("screen");
+    let (endpoint, mut child) = match port {
+        Some(port) => {
+            let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await?;
+            note(&format!(
+                "the screen of VM {name} is at {}, for every user of this machine; press Ctrl-C to stop",
+                listener.local_addr()?
+            ));
+            (VncListener::Port(listener), None)
+        }
+        None => (VncListener::Socket(bind(&path)?), start_viewer(&path)?),
+    };
+    if port.is_none() && child.is_none() {
+        let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
+        let user = env::var("SUDO_USER").or_else(|_| env::var("USER")).unwrap_or_else(|_| "root".into());
+        note(&format!(
+            "the screen of VM {name} waits for a VNC viewer, until Ctrl-C. On your own machine run\n  ssh -N -L 5900:{} {user}@{host}\nand connect \
+             the viewer to localhost:5900",
+            path.display()
+        ));
+    }
+    password.iter().for_each(|password| note(&format!("viewers need the password {password}")));
+    // Handle signals so that the directory is always removed.
+    let (mut hung_up, mut ended) = (signal(SignalKind::hangup())?, signal(SignalKind::terminate())?);
+    let mut viewers = JoinSet::new();
+    loop {
+        let closed = async {
+            match &mut child {
+                Some(viewer) => viewer.wait().await,
+                None => std::future::pending().await,
+            }
+        };
+        tokio::select! {
+            viewer = endpoint.accept() => drop(viewers.spawn(proxy(client.clone(), name.to_owned(), password, viewer?))),
+            Some(_) = viewers.join_next() => {}
+            status = closed => return match status? {
+                status if status.success() => Ok(()),
+                status => Err(ViewerError::Exited(status)),
+            },
+            _ = tokio::signal::ctrl_c() => return Ok(()),
+            _ = hung_up.recv() => return Ok(()),
+            _ = ended.recv() => return Ok(()),
+        }
+    }
+}
+
+fn bind(path: &Path) -> io::Result<UnixListener> {
+    let listener = UnixListener::bind(path)?;
+    // The user's SSH tunnel runs without sudo.
+    if let Some(user) = env::var("SUDO_UID").ok().and_then(|user| user.parse().ok())
+        && rustix::process::geteuid().is_root()
+    {
+        path.ancestors().take(2).try_for_each(|part| chown(part, Some(user), None))?;
+    }
+    Ok(listener)
+}
+
+/// Starts a viewer, if there is one and a desktop for it.
+fn start_viewer(path: &Path) -> Result<Option<Child>, ViewerError> {
+    let start = |program: OsString| Command::new(program).arg(path).stdin(Stdio::null()).kill_on_drop(true).spawn();
+    if let Some(chosen) = env::var_os("POLLUX_VIEWER") {
+        return start(chosen).map(Some).map_err(ViewerError::Spawn);
+    }
+    let has_desktop = ["DISPLAY", "WAYLAND_DISPLAY"].into_iter().any(|name| env::var_os(name).is_some());
+    Ok(VIEWERS.into_iter().filter(|_| has_desktop).find_map(|program| start(program.into()).ok()))
+}
+
+async fn proxy(client: Client, name: String, password: Option<VncPassword>, mut viewer: Box<dyn Duplex>) {
+    let admitted = async {
+        if let Some(password) = password {
+            password.check(&mut viewer).await?;
+        }
+        let mut screen = client.screen(&name).await.map_err(io::Error::other)?;
+        if password.is_some() {
+            pollux_vnc::skip_security(&mut screen).await?;
+        }
+        io::Result::Ok(screen)
+    };
+    match admitted.await {
+        // Either side may end it at any time.
+        Ok(mut screen) => drop(tokio::io::copy_bidirectional(&mut viewer, &mut screen).await),
+        Err(error) => note(&format!("a viewer was rejected: {error}")),
+    }
+}

@@ -1,0 +1,323 @@
+//! VMs as tables.
+
+use pollux_api::{Desired, Phase, Priority, Protection, VmView, Watchdog};
+use pollux_display::vm::{WINDOWS, describe_nic, lockstep_overhead, nvram_label, runtime, status_reason};
+pub(crate) use pollux_display::vm::{
+    location, pending_changes, protection, state, state_and_age, time_in_state, unprotected,
+};
+
+use super::super::output::{age, bytes, format_time, list, mib, table};
+
+/// Report a guest agent that has been unresponsive this long. A normal shutdown takes less.
+const AGENT_WARN_MS: u64 = 30_000;
+
+/// All VMs, one per line.
+pub(crate) fn vm_table(vms: &[VmView], now: u64) -> String {
+    table(
+        ["NAME", "STATE", "NODE", "PROTECTION", "CPUS", "MEMORY", "DISKS", "SINCE", "WHY"],
+        &[4, 5, 6, 7],
+        vms.iter().map(|vm| {
+            [
+                vm.name.clone(),
+                state(vm),
+                location(vm),
+                protection_summary(vm),
+                vm.vcpus.to_string(),
+                mib(vm.memory_mib),
+                vm.disks.len().to_string(),
+                time_in_state(vm, now).unwrap_or_default(),
+                status_reason(vm),
+            ]
+        }),
+    )
+}
+
+/// The protection mode, and whether it is currently effective.
+fn protection_summary(vm: &VmView) -> String {
+    let kind = match vm.protection {
+        Protection::None => return String::new(),
+        Protection::Lockstep => "lockstep",
+        Protection::Restart => "restart",
+    };
+    if vm.at_risk { format!("{kind}, NOT NOW") } else { kind.to_owned() }
+}
+
+/// All details of one VM.
+pub(crate) fn vm_details(vm: &VmView, now: u64) -> String {
+    let desired = match vm.desired {
+        Desired::Running => "running",
+        Desired::Stopped => "stopped",
+    };
+    let mut rows = vec![
+        ("name", vm.name.clone()),
+        ("id", vm.id.to_string()),
+        ("state", state_and_age(vm, now)),
+        ("wanted", desired.to_owned()),
+        ("node", vm.node.clone().unwrap_or_default()),
+        ("runtime", if vm.phase == Phase::Stopped { "no QEMU" } else { runtime(vm.runtime) }.to_owned()),
+        ("home", vm.home.clone()),
+        ("generation", vm.generation.to_string()),
+    ];
+    if let Some(cause) = &vm.stop_cause {
+        rows.push(("why", cause.clone()));
+    }
+    if let Some(trouble) = &vm.trouble {
+        rows.push(("waits", format!("{trouble}; no data is lost, and the guest resumes once this is repaired")));
+    }
+    if let Some(unsaved) = &vm.unsaved {
+        rows.push((
+            "unsaved",
+            format!("{}: {unsaved}; they are saved once this is repaired, and migrate with the VM", nvram_label(vm)),
+        ));
+    }
+    if let Some(addresses) = vm.addresses.as_ref().filter(|addresses| !addresses.is_empty()) {
+        let more = if vm.more_addresses > 0 { format!(", and {} more", vm.more_addresses) } else { String::new() };
+        rows.push(("addresses", addresses.join(", ") + &more));
+    }
+    if let Some(since) = vm.agent_silent_since.filter(|since| now.saturating_sub(*since) >= AGENT_WARN_MS) {
+        rows.push(("agent", format!("unresponsive for {}: the guest may be hung", age(now, since))));
+    }
+    if let Some(cut_off) = &vm.cut_off {
+        rows.push(("cut off", format!("{cut_off}; it is connected again once this is repaired")));
+    }
+    if let Some(operation) = &vm.operation {
+        rows.push(("operation", operation.clone()));
+    }
+    rows.extend([
+        ("memory", mib(vm.memory_mib)),
+        ("vcpus", format!("{} ({})", vm.vcpus, vm.cpu)),
+        ("machine", vm.machine.clone()),
+    ]);
+    rows.extend(vm.uuid.iter().map(|uuid| ("uuid", uuid.clone())));
+    rows.extend(vm.next.iter().map(|next| ("next start", format!("with {}", pending_changes(next)))));
+    match vm.disks.first().filter(|disk| disk.boot) {
+        Some(disk) => {
+            let by = if vm.firmware.is_some() { "UEFI" } else { "the BIOS" };
+            rows.push(("boots from", format!("volume {}, through {by}", disk.volume)));
+        }
+        None => {
+            rows.extend([("kernel", vm.kernel.clone()), ("initrd", vm.initrd.clone()), ("append", vm.append.clone())])
+        }
+    }
+    rows.extend(vm.disks.iter().map(|disk| {
+        let name = format!("in the guest /dev/disk/by-id/virtio-{}", disk.serial);
+        ("disk", format!("volume {}, {}, {name}", disk.volume, bytes(disk.size_bytes)))
+    }));
+    rows.extend(
+        vm.discs
+            .iter()
+            .map(|iso| ("iso", format!("volume {}, {}, in drive {}", iso.volume, bytes(iso.size_bytes), iso.drive))),
+    );
+    rows.extend(vm.screen.then(|| ("screen", format!("yes: `pollux vm screen {}`", vm.name))));
+    let uefi = if vm.secure_boot { "UEFI with Secure Boot" } else { "UEFI" };
+    rows.extend(vm.firmware.iter().map(|volume| ("firmware", format!("{uefi}, its variables in volume {volume}"))));
+    rows.extend(vm.tpm.iter().map(|volume| ("tpm", format!("2.0, its state in volume {volume}"))));
+    rows.extend(vm.windows.then(|| ("windows", WINDOWS.to_owned())));
+    if vm.protection != Protection::None {
+        rows.push(("protection", protection(vm, now)));
+        rows.extend(vm.unprotected.map(|time| ("unprotected", unprotected(time))));
+    }
+    if vm.protection == Protection::Lockstep {
+        rows.extend(lockstep_rows(vm));
+    }
+    let rules = [
+        ("only on", &vm.placement.nodes),
+        ("only where", &vm.placement.labels),
+        ("apart from", &vm.placement.apart_from),
+        ("together with", &vm.placement.together_with),
+    ];
+    rows.extend(rules.into_iter().filter(|(_, names)| !names.is_empty()).map(|(what, names)| (what, names.join(", "))));
+    rows.extend(vm.nics.iter().map(|nic| ("nic", describe_nic(nic))));
+    if !vm.hotplug {
+        rows.push(("hotplug", "no: volumes and NICs can only be changed while it is stopped".to_owned()));
+    }
+    if vm.watchdog == Watchdog::Restart {
+        rows.push(("watchdog", "restart: if its guest hangs, it restarts".to_owned()));
+    }
+    rows.extend(priority_text(vm).map(|priority| ("priority", priority.to_owned())));
+    rows.push(("autostart", if vm.autostart { "yes" } else { "no" }.to_owned()));
+    rows.push(("created", format!("{} ({} ago)", format_time(vm.created), age(now, vm.created))));
+    list(rows)
+}
+
+/// The VM's lockstep limits and current cost.
+fn lockstep_rows(vm: &VmView) -> impl Iterator<Item = (&'static str, String)> {
+    let cost = vm.secondary.as_ref().and_then(|secondary| secondary.cost);
+    let alone = |part| format!("lockstep if the VM is held back for more than {part} % of the time");
+    let held = |part| format!("{part} % of the time: it writes or sends more than the link to its secondary carries");
+    let part = cost.map(|cost| cost.held_back_percent).filter(|part| *part > 0);
+    let rows = [
+        ("max latency", vm.max_latency_ms.map(|ms| format!("{ms} ms"))),
+        ("suspend", vm.max_held_back_percent.map(alone)),
+        ("secondary", vm.second_node.as_ref().map(|node| format!("{node} preferred"))),
+        ("cost", cost.as_ref().map(lockstep_overhead)),
+        ("held back", part.map(held)),
+    ];
+    rows.into_iter().filter_map(|(name, value)| Some((name, value?)))
+}
+
+/// The VM's placement priority, unless it is the default.
+pub(crate) fn priority_text(vm: &VmView) -> Option<&'static str> {
+    match vm.priority {
+        Priority::High => Some("high: placed before other VMs"),
+        Priority::Normal => None,
+        Priority::Low => Some("low: placed after all other VMs"),
+    }
+}
+
+/// One sentence on a VM that runs.
+pub(crate) fn running_text(vm: &VmView) -> String {
+    format!("VM {} runs on {}\n", vm.name, location(vm))
+}
+
+#[cfg(test)]
+pub(crate) mod tests {
+    use pollux_api::{Runtime, SetVm};
+    pub(crate) use pollux_fixtures::views::web;
+
+    use super::*;
+
+    const NOW: u64 = 1_700_000_090_000;
+
+    #[test]
+    fn a_list_of_vms_tells_what_each_is_doing() {
+        let moving = VmView {
+            name: "mail".into(),
+            phase: Phase::Moving,
+            peer: Some("n2".into()),
+            runtime: Runtime::Sending,
+            protection: Protection::Lockstep,
+            at_risk: true,
+            memory_mib: 2048,
+            ..web()
+        };
+        let off = VmView {
+            name: "database".into(),
+            desired: Desired::Stopped,
+            phase: Phase::Stopped,
+            node: None,
+            runtime: Runtime::None,
+            protection: Protection::Restart,
+            stop_cause: Some("the guest switched itself off".into()),
+            ..web()
+        };
+        let broken = VmView {
+            name: "old".into(),
+            phase: Phase::Stopped,
+            node: None,
+            failed_starts: 3,
+            stop_cause: Some("no kernel at /boot/none".into()),
+            ..web()
+        };
+        insta::assert_snapshot!(vm_table(&[web(), moving, off, broken], NOW), @r"
+        NAME      STATE                NODE  PROTECTION         CPUS   MEMORY  DISKS  SINCE  WHY
+        web       running              n1    -                     1  256 MiB      0  1m30s  -
+        mail      moving to n2         n1    lockstep, NOT NOW     1  2.0 GiB      0  1m30s  -
+        database  stopped              (n1)  restart               1  256 MiB      0  1m30s  the guest switched itself off
+        old       fails to start (3x)  (n1)  -                     1  256 MiB      0  1m30s  no kernel at /boot/none
+        ");
+    }
+
+    #[test]
+    fn one_vm_is_told_in_full() {
+        insta::assert_snapshot!(vm_details(&web(), NOW), @r"
+        name          web
+        id            1
+        state         running, for 1m30s
+        wanted        running
+        node          n1
+        runtime       running
+        home          n1
+        generation    3
+        memory        256 MiB
+        processors    1 (qemu64)
+        machine       pc-q35-7.2
+        kernel        /boot/vmlinuz
+        initrd        -
+        append        console=ttyS0
+        network card  52:54:00:00:00:01 on br0
+        autostart     yes
+        created       2023-11-14T22:13:20Z (1m30s ago)
+        ");
+        let mut wide = web();
+        wide.nics[0].mtu = 9000;
+        assert!(vm_details(&wide, NOW).contains("52:54:00:00:00:01 on br0, MTU 9000\n"));
+        let known = VmView { addresses: Some(vec!["192.0.2.7".into()]), more_addresses: 299, ..web() };
+        assert!(vm_details(&known, NOW).contains("addresses   192.0.2.7, and 299 more\n"));
+    }
+
+    #[test]
+    fn unresponsive_guest_agent_is_shown() {
+        let silent = |ms| vm_details(&VmView { agent_silent_since: Some(NOW - ms), ..web() }, NOW);
+        assert!(
+            silent(60_000).contains("agent       unresponsive for 1m00s: the guest may be hung\n"),
+            "{}",
+            silent(60_000)
+        );
+        assert!(!silent(5_000).contains("silent"), "it may be shutting down");
+    }
+
+    #[test]
+    fn non_default_watchdog_and_priority_are_shown() {
+        let next = SetVm { watchdog: Some(Watchdog::None), ..SetVm::default() };
+        let vm = VmView { watchdog: Watchdog::Restart, priority: Priority::High, next: Some(next.into()), ..web() };
+        let text = vm_details(&vm, NOW);
+        assert!(text.contains("watchdog    restart: if its guest hangs, it restarts\n"), "{text}");
+        assert!(text.contains("priority    high: placed before other VMs\n"), "{text}");
+        assert!(text.contains("next start  with no watchdog\n"), "{text}");
+    }
+
+    #[test]
+    fn disk_stall_is_shown_with_reason() {
+        let vm = VmView { runtime: Runtime::Paused, trouble: Some("volume data: the pool is full".into()), ..web() };
+        let text = vm_details(&vm, NOW);
+        assert!(
+            text.contains("state       paused; on n1 for 1m30s\n")
+                && text.contains("waits       volume data: the pool is full;"),
+            "{text}"
+        );
+        let row = vm_table(&[vm], NOW);
+        assert!(row.contains(" paused ") && row.contains("volume data: the pool is full"), "{row}");
+        assert!(!row.contains("1m30s"), "it has not been paused for as long as it is on its node: {row}");
+        let alone = VmView { runtime: Runtime::Waiting, ..web() };
+        assert!(vm_details(&alone, NOW).contains("state       waiting for its lease; on n1 for 1m30s\n"));
+        assert!(!vm_details(&web(), NOW).contains("waits"), "one that runs waits for nothing");
+    }
+
+    #[test]
+    fn network_loss_is_shown_with_reason() {
+        let why = "52:54:00:00:00:01: the bridge 'br0' is not on this host";
+        let vm = VmView { cut_off: Some(why.into()), ..web() };
+        let text = vm_details(&vm, NOW);
+        assert!(text.contains(&format!("cut off     {why};")), "{text}");
+        let row = vm_table(&[vm], NOW);
+        assert!(row.contains(" running ") && row.contains(why), "it runs: {row}");
+    }
+
+    #[test]
+    fn boot_volume_and_firmware_are_shown() {
+        let disk = |volume: &str, boot| pollux_api::DiskView {
+            volume: volume.into(),
+            size_bytes: 10 << 30,
+            boot,
+            serial: "volume-8".into(),
+        };
+        let vm = VmView { kernel: String::new(), disks: vec![disk("root", true), disk("data", false)], ..web() };
+        let text = vm_details(&vm, NOW);
+        assert!(text.contains("boots from  volume root, through the BIOS\n"), "{text}");
+        assert!(text.contains("volume data, 10.0 GiB, in the guest /dev/disk/by-id/virtio-volume-8\n"), "{text}");
+        assert!(!text.contains("kernel"), "{text}");
+
+        let by_uefi = VmView { firmware: Some("web-firmware".into()), ..vm };
+        let text = vm_details(&by_uefi, NOW);
+        assert!(text.contains("boots from  volume root, through UEFI\n"), "{text}");
+        assert!(text.contains("firmware    UEFI, its variables in volume web-firmware\n"), "{text}");
+        assert!(!text.contains("unsaved"), "{text}");
+        let why = "volume web-firmware: not saved for 12 s: the pool is full";
+        let unsaved = VmView { unsaved: Some(why.into()), ..by_uefi };
+        let text = vm_details(&unsaved, NOW);
+        assert!(text.contains(&format!("unsaved     firmware variables: {why};")), "{text}");
+        let row = vm_table(&[unsaved], NOW);
+        assert!(row.contains(" running ") && row.contains(why), "it runs: {row}");
+    }
+}

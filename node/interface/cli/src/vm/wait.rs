@@ -1,0 +1,307 @@
+//! Waits for a VM to reach a state. Level-triggered: each poll reads the current state, so a missed one is harmless.
+
+use std::time::Duration;
+
+use pollux_api::{Desired, Health, LogState, NodeView, Phase, Protection, Runtime, VmView};
+use pollux_http::client::Client;
+use tokio::time::Instant;
+
+use super::super::{
+    exit::{CliError, CliExit},
+    output::{format_duration, note},
+    polling::{self, WaitError, WaitLimit, record_view, unless_interrupted},
+};
+
+/// Result of one poll.
+enum WaitStatus {
+    Done,
+    Pending,
+    Failed(CliError),
+}
+
+/// Waits until no node has the right to run the VM.
+pub(crate) async fn until_stopped(
+    client: &Client,
+    vm: VmView,
+    force: bool,
+    limit: Duration,
+) -> Result<VmView, CliError> {
+    let name = vm.name.clone();
+    let (mut reported, mut warned_unresponsive) = (None, false);
+    let check = |vm: &VmView| match (vm.phase, vm.desired) {
+        (Phase::Stopped, Desired::Stopped) => WaitStatus::Done,
+        (_, Desired::Running) => WaitStatus::Failed(CliError::new(
+            CliExit::Conflict,
+            format!("VM {} will not stop: another user has started it again", vm.name),
+        )),
+        (Phase::Running | Phase::Moving | Phase::Arriving, Desired::Stopped) => {
+            // Report this immediately, not at the timeout.
+            if !force && vm.trouble.is_some() && vm.trouble != reported {
+                note(&stall_message(vm));
+                reported.clone_from(&vm.trouble);
+            }
+            if vm.runtime == Runtime::Unknown && !std::mem::replace(&mut warned_unresponsive, true) {
+                let on = vm.node.as_deref().unwrap_or("no node");
+                note(&format!(
+                    "{on} does not respond: VM {0} stops when that node is back; if it is lost, see `pollux vm why {0}`",
+                    vm.name
+                ));
+            }
+            WaitStatus::Pending
+        }
+    };
+    let vm = match poll_vm(client, vm, limit, check).await? {
+        Ok(stopped) => return Ok(stopped),
+        Err(vm) => vm,
+    };
+    let on = vm.node.as_deref().unwrap_or("no node");
+    let failure =
+        CliError::new(CliExit::TimedOut, format!("VM {name} still runs on {on} after {}", format_duration(limit)));
+    if let Some(why) = fetch_node_problem(client, on).await {
+        return Err(failure.todo(format!(
+            "{why}, see `pollux cluster status`. The VM stops as soon as that node works again. --force would not help now, and \
+             would cut the guest's power later"
+        )));
+    }
+    Err({
+        if vm.phase != Phase::Running {
+            failure.todo("it is migrating and will stop afterwards; see `pollux op list`")
+        } else if vm.trouble.is_some() && !force {
+            CliError::new(CliExit::TimedOut, format!("{}, after {}", stall_message(&vm), format_duration(limit))).todo(format!(
+                "free disk space, or repair the cause: then it stops by itself; or `pollux vm stop {name} --force` cuts its power, \
+                 and unwritten data is lost"
+            ))
+        } else if force {
+            failure.todo(format!("the request to stop stands; check that {on} is alive with `pollux node list`"))
+        } else {
+            failure.todo(format!(
+                "the guest does not react to its power button; `pollux vm stop {name} --force` cuts its power"
+            ))
+        }
+    })
+}
+
+/// The reason why a node cannot start or stop its VMs, if it cannot.
+async fn fetch_node_problem(client: &Client, node: &str) -> Option<String> {
+    node_problem(&client.node(node).await.ok()?)
+}
+
+fn node_problem(node: &NodeView) -> Option<String> {
+    match (node.health, node.log) {
+        (_, LogState::Failed) => Some(format!("{} cannot write its log and accepts no changes", node.name)),
+        (Health::Down | Health::Suspect, _) => Some(format!("{} does not respond", node.name)),
+        (Health::Alive | Health::Unknown, _) => None,
+    }
+}
+
+/// The reason why a guest does not react to its power button.
+fn stall_message(vm: &VmView) -> String {
+    let on = vm.node.as_deref().unwrap_or("no node");
+    let why = vm.trouble.as_deref().unwrap_or("it waits for its disk");
+    format!("VM {} is paused on {on} ({why}) and cannot shut down before its writes are done", vm.name)
+}
+
+/// Waits until the VM has stopped and runs again.
+pub(crate) async fn until_restarted(
+    client: &Client,
+    vm: VmView,
+    force: bool,
+    limit: Duration,
+) -> Result<VmView, CliError> {
+    let (name, failed_before) = (vm.name.clone(), vm.failed_starts);
+    let check = |vm: &VmView| match (vm.phase, vm.runtime) {
+        (Phase::Running | Phase::Moving, Runtime::Running | Runtime::Sending) if !vm.restarting => WaitStatus::Done,
+        (Phase::Stopped, _) if vm.desired == Desired::Stopped || vm.failed_starts > failed_before => start_failed(vm),
+        _ => WaitStatus::Pending,
+    };
+    poll_vm(client, vm, limit, check).await?.map_err(|vm| {
+        let what = if vm.restarting { "has not stopped" } else { "is not running again" };
+        let todo = match (vm.restarting, force) {
+            (true, false) => format!(
+                "the guest does not react to its power button; the request stands, and `pollux vm restart {name} --force` cuts its \
+                 power"
+            ),
+            (true, true) | (false, _) => {
+                format!("the request stands; see `pollux vm why {name}` for the cause")
+            }
+        };
+        CliError::new(CliExit::TimedOut, format!("VM {name} {what} after {}", format_duration(limit))).todo(todo)
+    })
+}
+
+fn start_failed(vm: &VmView) -> WaitStatus {
+    let why = vm.stop_cause.as_deref().unwrap_or("it was stopped again");
+    WaitStatus::Failed(
+        CliError::new(CliExit::Failed, format!("VM {} does not run: {why}", vm.name))
+            .todo(format!("`pollux vm log {}` shows its console output", vm.name)),
+    )
+}
+
+/// Waits until the guest runs.
+pub(crate) async fn until_running(client: &Client, vm: VmView, limit: Duration) -> Result<VmView, CliError> {
+    let name = vm.name.clone();
+    let failed_before = vm.failed_starts;
+    let check = |vm: &VmView| match (vm.phase, vm.runtime) {
+        (Phase::Running | Phase::Moving, Runtime::Running | Runtime::Sending) => WaitStatus::Done,
+        (Phase::Stopped, _) if vm.desired == Desired::Stopped || vm.failed_starts > failed_before => start_failed(vm),
+        _ => WaitStatus::Pending,
+    };
+    poll_vm(client, vm, limit, check).await?.map_err(|vm| {
+        CliError::new(
+            CliExit::TimedOut,
+            format!("VM {name} does not run on {} after {}", vm.home, format_duration(limit)),
+        )
+        .todo(format!("the request stands; see `pollux vm why {name}` for the cause"))
+    })
+}
+
+/// Waits until the VM would survive the loss of its host.
+pub(crate) async fn until_protected(client: &Client, vm: VmView, limit: Duration) -> Result<VmView, CliError> {
+    let name = vm.name.clone();
+    let check = |vm: &VmView| {
+        let has_secondary = vm.secondary.as_ref().is_some_and(|secondary| secondary.protects && !secondary.leaves);
+        if has_secondary || (vm.protection == Protection::Restart && !vm.at_risk) {
+            return WaitStatus::Done;
+        }
+        if vm.protection == Protection::None {
+            let why = format!("another user has ended the protection of VM {}", vm.name);
+            return WaitStatus::Failed(CliError::new(CliExit::Conflict, why));
+        }
+        WaitStatus::Pending
+    };
+    poll_vm(client, vm, limit, check).await?.map_err(|_| {
+        CliError::new(CliExit::TimedOut, format!("VM {name} is not protected after {}", format_duration(limit))).todo(format!(
+            "the cluster keeps trying; see `pollux vm show {name}` for the progress, and `pollux events` for failures"
+        ))
+    })
+}
+
+/// Waits until the VM runs on a different node than `before`. `killed`: its QEMU was killed there.
+pub(crate) async fn until_taken_over(
+    client: &Client,
+    vm: VmView,
+    before: &VmView,
+    killed: bool,
+    limit: Duration,
+) -> Result<VmView, CliError> {
+    let (name, migrates) = (vm.name.clone(), vm.operation.is_some() && !killed);
+    poll_vm(client, vm, limit, |vm| takeover_status(before, killed, migrates, vm)).await?.map_err(|_| {
+        CliError::new(CliExit::TimedOut, format!("no other node runs VM {name} after {}", format_duration(limit)))
+            .todo(format!("see `pollux vm show {name}` and `pollux events`"))
+    })
+}
+
+/// `migrates`: primary and secondary swap roles through a migration.
+fn takeover_status(before: &VmView, killed: bool, migrates: bool, vm: &VmView) -> WaitStatus {
+    let Some(node) = vm.node.as_deref().filter(|_| vm.runtime == Runtime::Running) else { return WaitStatus::Pending };
+    if Some(node) != before.node.as_deref() {
+        return if vm.phase == Phase::Arriving { WaitStatus::Pending } else { WaitStatus::Done };
+    }
+    // The same node regained ownership: after a stop, or because the secondary handed it back.
+    let again = vm.since != before.since;
+    let has_ended = vm.secondary.is_none() || (migrates && vm.operation.is_none());
+    let what = match (again, has_ended) {
+        (true, _) if killed => "was lost, and has rebooted on",
+        (true, _) => "runs again on",
+        // A killed guest is about to end.
+        (false, true) if !killed => "still runs on",
+        (false, _) => return WaitStatus::Pending,
+    };
+    let why = format!("VM {} {what} {node}: its secondary did not take over", vm.name);
+    WaitStatus::Failed(
+        CliError::new(CliExit::Failed, why)
+            .todo("see `pollux events` for the cause; the cluster looks for a new secondary"),
+    )
+}
+
+/// Waits until the copy of the VM was compared with the guest.
+pub(crate) async fn until_compared(client: &Client, vm: VmView, limit: Duration) -> Result<VmView, CliError> {
+    let name = vm.name.clone();
+    let check = |vm: &VmView| match vm.secondary.as_ref().map(|secondary| secondary.comparison) {
+        Some(Some(compared)) if compared.bytes == compared.of_bytes => WaitStatus::Done,
+        Some(Some(_)) => WaitStatus::Pending,
+        // Its node did not answer in time.
+        Some(None) if vm.runtime == Runtime::Unknown => WaitStatus::Pending,
+        Some(None) | None => WaitStatus::Failed(
+            CliError::new(
+                CliExit::Failed,
+                format!("the copy of VM {} was lost before all of it was compared", vm.name),
+            )
+            .todo("the cluster makes a new copy; run this again after that"),
+        ),
+    };
+    poll_vm(client, vm, limit, check).await?.map_err(|_| {
+        CliError::new(
+            CliExit::TimedOut,
+            format!("the copy of VM {name} is not compared after {}", format_duration(limit)),
+        )
+        .todo(format!("the comparison continues; see `pollux vm show {name} -o json` for its progress"))
+    })
+}
+
+/// Polls until `check` is satisfied (`Ok`) or `limit` expires (`Err` with the last view).
+async fn poll_vm(
+    client: &Client,
+    first: VmView,
+    limit: Duration,
+    mut check: impl FnMut(&VmView) -> WaitStatus,
+) -> Result<Result<VmView, VmView>, CliError> {
+    let (name, mut seen) = (first.name.clone(), None);
+    let poll = async |wait| {
+        let tagged = client.vm_after(&name, seen.as_ref(), wait).await;
+        tagged.map(|tagged| record_view(&mut seen, tagged))
+    };
+    let check = |now: &VmView| match check(now) {
+        WaitStatus::Done => Some(Ok(now.clone())),
+        WaitStatus::Failed(failure) => Some(Err(failure)),
+        WaitStatus::Pending => None,
+    };
+    let waiting = async {
+        match polling::poll_until(first, WaitLimit::Until(Instant::now() + limit), poll, check).await {
+            Ok(end) => end.map(Ok),
+            Err(WaitError::TimedOut(last)) => Ok(Err(last)),
+            Err(WaitError::Failed(_, error)) => Err(error.into()),
+        }
+    };
+    let interrupted = || {
+        CliError::new(CliExit::Interrupted, format!("no longer waiting for VM {name}; the request stands"))
+            .todo(format!("`pollux vm show {name}` shows its state"))
+    };
+    unless_interrupted(waiting, interrupted).await
+}
+
+#[cfg(test)]
+mod tests {
+    use pollux_fixtures::views::node;
+
+    use super::*;
+
+    use crate::vm::view::tests::web;
+
+    #[test]
+    fn failed_takeover_distinguishes_reboot_from_resume() {
+        let before = web();
+        let outcome = |killed, vm: VmView| match takeover_status(&before, killed, false, &vm) {
+            WaitStatus::Done => "done".to_owned(),
+            WaitStatus::Pending => "wait".to_owned(),
+            WaitStatus::Failed(failure) => failure.message,
+        };
+        let booted = || VmView { since: before.since + 1, ..web() };
+        assert!(outcome(true, booted()).contains("VM web was lost, and has rebooted on n1"));
+        assert_eq!(outcome(true, web()), "wait", "its QEMU is about to end");
+        assert!(outcome(false, web()).contains("VM web still runs on n1"));
+        assert!(outcome(false, booted()).contains("VM web runs again on n1"), "its secondary may have handed it back");
+        assert_eq!(outcome(true, VmView { node: Some("n2".into()), ..booted() }), "done");
+    }
+
+    #[test]
+    fn reports_why_a_node_cannot_stop_vms() {
+        assert_eq!(node_problem(&node()), None);
+        for (node, why) in [
+            (NodeView { log: LogState::Failed, ..node() }, "cannot write its log"),
+            (NodeView { health: Health::Down, ..node() }, "does not respond"),
+        ] {
+            assert!(node_problem(&node).is_some_and(|reported| reported.contains(why)), "{why}");
+        }
+    }
+}

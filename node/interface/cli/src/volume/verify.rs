@@ -1,0 +1,267 @@
+//! `pollux volume verify`: compares the replicas of a volume and shows the progress.
+
+use std::time::Duration;
+
+use clap::Args;
+use pollux_api::{ApiError, VerificationResult, VerificationView, VerifiedReplica, VerifyVolume};
+use pollux_http::client::{Client, ETagged};
+
+use super::{
+    super::{
+        CliContext,
+        exit::{CliError, CliExit},
+        output::{bytes, show, table},
+        polling::unless_interrupted,
+        suggest,
+    },
+    progress::{VolumeJob, wait_for_job},
+};
+
+pub(super) const EXAMPLES: &str = "Examples:
+  pollux volume verify data
+  pollux volume verify data --repair
+  pollux volume verify data --detach && pollux volume show data
+
+The node that writes to the volume compares digests of the replicas in sync, while the VM keeps running. The reference is the authority, as
+shown by `pollux volume show`. With --repair, data that differs is copied from the authority, and everything is compared again. The
+comparison cannot tell which replica is correct: if the authority is on a broken disk, remove that replica instead (`pollux volume replica
+remove`), and add another one.
+
+The exit code is 0 if all replicas are equal, 10 if they differ, and 7 if some data could not be compared.";
+
+/// Number of differing ranges shown per replica.
+const RANGES_SHOWN: usize = 3;
+
+/// Arguments of `volume verify`.
+#[derive(Debug, Args)]
+pub(crate) struct VerifyVolumeArgs {
+    /// Name of the volume.
+    name: String,
+    /// Copy data that differs from the authority, and compare again.
+    #[arg(long)]
+    repair: bool,
+    /// Do not wait for it to finish. `pollux volume show` has the result.
+    #[arg(long)]
+    detach: bool,
+}
+
+pub(super) async fn run(context: &CliContext, verb: VerifyVolumeArgs) -> Result<(), CliError> {
+    let client = &context.client;
+    let started = match client.verify_volume(&verb.name, &VerifyVolume { repair: verb.repair }).await {
+        Ok(started) => started,
+        Err(error) => return Err(suggest::for_volume(client, &verb.name, error).await),
+    };
+    if verb.detach {
+        return show(context.format, &started, |started| {
+            let VerificationView { node, volume, .. } = started;
+            format!(
+                "{node} compares the replicas of volume {volume}; see the result with `pollux volume show {volume}`\n"
+            )
+        });
+    }
+    let end = follow(client, started).await?;
+    if let Some(error) = end.error.clone() {
+        let what = format!("the replicas of volume {} were not compared", end.volume);
+        return Err(CliError::wrap(CliExit::Failed, what, error));
+    }
+    show(context.format, &end, result_text)?;
+    check_result(&end)
+}
+
+/// The exit code for the result.
+fn check_result(end: &VerificationView) -> Result<(), CliError> {
+    let volume = &end.volume;
+    match end.result {
+        Some(VerificationResult::Equal) => Ok(()),
+        Some(VerificationResult::Different) => {
+            let differs: Vec<&str> =
+                end.replicas.iter().filter(|it| it.differs_bytes > 0).map(|it| it.place.as_str()).collect();
+            let authority = end.replicas.iter().find(|it| it.authority).map(|it| it.place.as_str());
+            let authority = authority.unwrap_or("the authority");
+            let how = match (end.repair, differs.len()) {
+                (false, 1) => "differs",
+                (false, _) => "differ",
+                (true, 1) => "still differs",
+                (true, _) => "still differ",
+            };
+            let why = format!("volume {volume}: {} {how} from {authority}", differs.join(" and "));
+            let remove = format!("`pollux volume replica remove {volume} {authority}`");
+            let todo = if end.repair {
+                format!("check the disks of both; if the disk of {authority} is broken, remove that replica: {remove}")
+            } else {
+                format!(
+                    "check the disks of both; `pollux volume verify {volume} --repair` copies the data from {authority}; if the disk of \
+                     {authority} is broken, remove that replica instead: {remove}"
+                )
+            };
+            Err(CliError::new(CliExit::Differs, why).todo(todo))
+        }
+        Some(VerificationResult::Incomplete) => {
+            let why = format!(
+                "no difference was found, but {} of volume {volume} could not be compared: a replica did not answer in \
+                 time",
+                bytes(end.left_out_bytes)
+            );
+            let todo = "check the disks and network links of the replicas' hosts, or try again under less load";
+            Err(CliError::new(CliExit::Failed, why).todo(todo))
+        }
+        Some(VerificationResult::Unknown) | None => {
+            let why = format!("the daemon reports no result for the comparison of volume {volume}");
+            Err(CliError::new(CliExit::Internal, why).todo("use the `pollux` of the same version as the daemon"))
+        }
+    }
+}
+
+fn result_text(end: &VerificationView) -> String {
+    let compared = end.replicas.iter().filter(|it| it.compared).count();
+    let repaired = end.replicas.iter().any(|it| it.repaired_bytes > 0);
+    let how = match end.result {
+        Some(VerificationResult::Equal) if repaired => "are equal after a repair",
+        Some(VerificationResult::Equal) => "are equal",
+        Some(VerificationResult::Different) => "differ",
+        Some(VerificationResult::Incomplete | VerificationResult::Unknown) | None => "were partly compared",
+    };
+    let mut text = format!("volume {}: {compared} replicas of {} {how}\n\n", end.volume, bytes(end.total_bytes));
+    text.push_str(&table(
+        ["REPLICA", "COMPARED", "DIFFERS", "REPAIRED", "AUTHORITY", "FIRST PLACES"],
+        &[1, 2, 3],
+        end.replicas.iter().map(|it| row(end, it)),
+    ));
+    text
+}
+
+fn row(end: &VerificationView, it: &VerifiedReplica) -> [String; 6] {
+    let some = |count: u64| if count == 0 { String::new() } else { bytes(count) };
+    let mut ranges: Vec<String> =
+        it.places.iter().take(RANGES_SHOWN).map(|range| format!("{}-{}", range.start, range.end)).collect();
+    if it.places.len() > RANGES_SHOWN {
+        ranges.push("...".to_owned());
+    }
+    [
+        it.place.clone(),
+        if it.compared {
+            bytes(end.compared_bytes.saturating_sub(end.left_out_bytes))
+        } else {
+            "not in sync".to_owned()
+        },
+        some(it.differs_bytes),
+        some(it.repaired_bytes),
+        if it.authority { "yes" } else { "" }.to_owned(),
+        ranges.join(" "),
+    ]
+}
+
+/// Follows a comparison to its end. Ctrl-C detaches.
+async fn follow(client: &Client, first: VerificationView) -> Result<VerificationView, CliError> {
+    let (volume, node) = (first.volume.clone(), first.node.clone());
+    let interrupted = || {
+        let why = format!("no longer following the comparison of volume {volume}, which continues on {node}");
+        CliError::new(CliExit::Interrupted, why).todo(format!("see the result with `pollux volume show {volume}`"))
+    };
+    unless_interrupted(wait_for_job(client, first), interrupted).await
+}
+
+impl VolumeJob for VerificationView {
+    fn is_finished(&self) -> bool {
+        self.ended.is_some()
+    }
+
+    fn phase(&self) -> &str {
+        &self.phase
+    }
+
+    fn progress(&self) -> (u64, u64) {
+        (self.compared_bytes, self.total_bytes)
+    }
+
+    fn status_line(&self) -> String {
+        let differs: u64 = self.replicas.iter().map(|it| it.differs_bytes).sum();
+        let found = if differs > 0 { format!(", {} differ so far", bytes(differs)) } else { String::new() };
+        let done = match self.compared_bytes {
+            0 => String::new(),
+            compared => format!("  {} of {}{found}", bytes(compared), bytes(self.total_bytes)),
+        };
+        let phase = match self.phase.as_str() {
+            "comparing-again" => "repaired, comparing again",
+            phase => phase,
+        };
+        format!("{} on {}: {phase}{done}", self.volume, self.node)
+    }
+
+    async fn poll_status(
+        &self,
+        client: &Client,
+        seen: Option<&ETagged<Self>>,
+        wait: Duration,
+    ) -> Result<ETagged<Self>, ApiError> {
+        client.verification_after(&self.node, &self.id, seen, wait).await
+    }
+
+    /// A daemon restart aborts and forgets the comparison, which is safe to repeat.
+    fn lost_error(&self, error: ApiError) -> CliError {
+        let why = format!("the comparison of volume {1} on {0} was lost", self.node, self.volume);
+        CliError::wrap(CliExit::Failed, why, error).todo("start the comparison again")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use pollux_api::ByteRange;
+    use pollux_fixtures::views::{verification, volume};
+
+    use super::*;
+
+    fn different(repair: bool) -> VerificationView {
+        let mut view = verification(&volume("data", &["n1:fast", "n2:fast", "n3:slow"]), repair);
+        view.replicas[2].compared = false;
+        let other = &mut view.replicas[1];
+        other.places = (0..5).map(|number| ByteRange { start: number << 20, end: (number << 20) + 65_536 }).collect();
+        other.differs_bytes = 5 * 65_536;
+        (view.compared_bytes, view.result) = (view.total_bytes, Some(VerificationResult::Different));
+        view
+    }
+
+    #[test]
+    fn who_differs_and_where_is_told_with_what_to_do() {
+        let view = different(false);
+        insta::assert_snapshot!(result_text(&view), @r"
+        volume data: 2 replicas of 10.0 GiB differ
+
+        REPLICA     COMPARED  DIFFERS  REPAIRED  AUTHORITY  FIRST PLACES
+        n1:fast     10.0 GiB        -         -  yes        -
+        n2:fast     10.0 GiB  320 KiB         -  -          0-65536 1048576-1114112 2097152-2162688 ...
+        n3:slow  not in sync        -         -  -          -
+        ");
+        let failure = check_result(&view).unwrap_err();
+        assert_eq!(failure.exit, CliExit::Differs);
+        insta::assert_snapshot!(failure.message, @"volume data: n2:fast differs from n1:fast");
+        assert!(failure.todo.contains("--repair` copies the data from n1:fast"), "{}", failure.todo);
+    }
+
+    #[test]
+    fn what_was_repaired_is_no_failure_and_what_was_not_is() {
+        let mut view = different(true);
+        assert_eq!(check_result(&view).unwrap_err().exit, CliExit::Differs);
+        let other = &mut view.replicas[1];
+        (other.repaired_bytes, other.differs_bytes) = (other.differs_bytes, 0);
+        view.result = Some(VerificationResult::Equal);
+        insta::assert_snapshot!(result_text(&view), @r"
+        volume data: 2 replicas of 10.0 GiB are equal after a repair
+
+        REPLICA     COMPARED  DIFFERS  REPAIRED  AUTHORITY  FIRST PLACES
+        n1:fast     10.0 GiB        -         -  yes        -
+        n2:fast     10.0 GiB        -   320 KiB  -          0-65536 1048576-1114112 2097152-2162688 ...
+        n3:slow  not in sync        -         -  -          -
+        ");
+        assert!(check_result(&view).is_ok());
+    }
+
+    #[test]
+    fn incomplete_comparison_reports_skipped_bytes() {
+        let mut view = verification(&volume("data", &["n1:fast", "n2:fast"]), false);
+        (view.left_out_bytes, view.result) = (65_536, Some(VerificationResult::Incomplete));
+        let failure = check_result(&view).unwrap_err();
+        assert_eq!(failure.exit, CliExit::Failed);
+        assert!(failure.message.contains("64 KiB") || failure.message.contains("64.0 KiB"), "{}", failure.message);
+    }
+}

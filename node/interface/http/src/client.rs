@@ -1,0 +1,545 @@
+//! The typed API client for the CLI, the lab and tests, over the Unix socket or HTTPS.
+//!
+//! Each request uses a new connection, so daemon restarts need no special handling. A failed call's [`ApiError`] says
+//! whether the change may have happened.
+
+use std::{
+    io,
+    path::{Path, PathBuf},
+    pin::pin,
+    sync::{Arc, Mutex, PoisonError},
+    time::Duration,
+};
+
+use axum::body::{Body, Bytes};
+use futures::{StreamExt, future::BoxFuture};
+use http_body_util::{BodyExt, Limited};
+use hyper::{
+    HeaderMap, Method, Request, StatusCode, client::conn::http1, header, http::request::Builder, upgrade::Upgraded,
+};
+use hyper_util::rt::TokioIo;
+use pollux_api::{
+    AGE_HEADER, ApiError, DeleteVolume, ErrorCode, ErrorKind, EventsView, LOG_NEXT_HEADER, REQUEST_MS_MAX,
+    RESPONSE_BYTES_MAX, SCREEN_PROTOCOL, VmLog, WAIT_MS_MAX,
+    console::{ConsoleFrame, ConsoleStart, PROTOCOL},
+    request::segment,
+};
+use serde::{Serialize, de::DeserializeOwned};
+use tokio::{
+    io::{AsyncRead, AsyncWriteExt, ReadHalf, WriteHalf},
+    net::UnixStream,
+    time,
+};
+use tokio_util::{
+    codec::{FramedRead, LengthDelimitedCodec},
+    io::ReaderStream,
+};
+
+use super::{
+    console::{self, Duplex},
+    remote::RemoteCluster,
+    verbs::{types::*, verbs},
+};
+
+/// Time beyond the server's own limit after which the client gives up on a request, in milliseconds.
+const TIMEOUT_MARGIN_MS: u64 = 5_000;
+/// Advice when no daemon responds.
+pub const START_ADVICE: &str = "start it with `systemctl start pollux` or `pollux node run`, or give another socket with --socket (or POLLUX_SOCKET)";
+/// Name of the host in requests; a Unix socket has none.
+const HOST: &str = "pollux";
+
+/// A client of a local daemon's socket, or of a remote cluster.
+#[derive(Debug, Clone)]
+pub struct Client {
+    socket: PathBuf,
+    /// If set, the socket is not used.
+    remote: Option<Arc<RemoteCluster>>,
+    /// Allows stale reads.
+    stale: bool,
+    age: Arc<Mutex<Option<DataAge>>>,
+    /// Returns the advice when no daemon responds.
+    advice: fn() -> String,
+}
+
+/// Upper bound on the age of a node's response.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum DataAge {
+    /// At most so many milliseconds.
+    Ms(u64),
+    /// The node has not been in touch with a leader since its daemon was started.
+    Unknown,
+}
+
+/// A view with its `ETag`.
+#[derive(Debug, Clone, PartialEq)]
+pub struct ETagged<T> {
+    /// The view.
+    pub view: T,
+    tag: Option<header::HeaderValue>,
+}
+
+/// A request.
+struct ApiRequest {
+    method: Method,
+    path: String,
+    body: Vec<u8>,
+    tag: Option<header::HeaderValue>,
+    /// How long the server waits for a change.
+    wait: Duration,
+}
+
+impl ApiRequest {
+    fn new(method: Method, path: impl Into<String>) -> Self {
+        Self { method, path: path.into(), body: Vec::new(), tag: None, wait: Duration::ZERO }
+    }
+
+    fn with<T: Serialize>(self, body: &T) -> Result<Self, ApiError> {
+        let body = serde_json::to_vec(body).map_err(|error| ApiError::internal(format!("the request: {error}")))?;
+        Ok(Self { body, ..self })
+    }
+
+    fn waiting(self, wait: Duration) -> Self {
+        let wait_ms = u64::try_from(wait.as_millis()).unwrap_or(WAIT_MS_MAX).min(WAIT_MS_MAX);
+        Self { path: with_query(&self.path, &format!("wait_ms={wait_ms}")), wait, ..self }
+    }
+}
+
+struct ApiResponse {
+    status: StatusCode,
+    headers: HeaderMap,
+    body: Bytes,
+}
+
+/// Generates a verb's long-poll method, if it has one.
+macro_rules! after {
+    (($($name:ident),*) $path:literal -> $answer:ty) => {};
+    ($after:ident ($($name:ident),*) $path:literal -> $answer:ty) => {
+        /// Long-polls until the view differs from `seen` or `wait` expires.
+        pub async fn $after(
+            &self,
+            $($name: &str,)*
+            seen: Option<&ETagged<$answer>>,
+            wait: Duration,
+        ) -> Result<ETagged<$answer>, ApiError> {
+            self.long_poll(ApiRequest::new(Method::GET, format!($path, $($name = segment($name)),*)), seen, wait).await
+        }
+    };
+}
+
+/// Generates a method for each row of the verb table.
+macro_rules! calls {
+    ($($about:literal $part:ident { $(
+        $least:ident $role:ident $method:ident $path:literal $verb:ident $(/ $after:ident)? ($($name:ident),*) $(: $takes:ident)? -> $answer:ty, $what:literal;
+    )* })*) => {
+        /// The verbs of the table. A call fails with the daemon's error, or with one that says what became of the request.
+        impl Client { $($(
+            #[doc = $what]
+            pub async fn $verb(&self, $($name: &str,)* $(request: &$takes)?) -> Result<$answer, ApiError> {
+                let call = ApiRequest::new(Method::$method, format!($path, $($name = segment($name)),*));
+                let call = ApiRequest { wait: crate::dispatch::VerbKind::$role.extra_time(), ..call };
+                parse(&self.call(call$(.with::<$takes>(request)?)?).await?)
+            }
+            after! { $($after)? ($($name),*) $path -> $answer }
+        )*)* }
+    };
+}
+
+verbs!(calls);
+
+impl Client {
+    /// A client of the daemon that serves `socket`. Connects with each call, not now.
+    #[must_use]
+    pub fn new(socket: impl Into<PathBuf>) -> Self {
+        Self {
+            socket: socket.into(),
+            remote: None,
+            stale: false,
+            age: Arc::default(),
+            advice: || START_ADVICE.to_owned(),
+        }
+    }
+
+    /// Connects to a remote cluster instead.
+    #[must_use]
+    pub fn with_remote(self, remote: RemoteCluster) -> Self {
+        Self { remote: Some(Arc::new(remote)), ..self }
+    }
+
+    /// True for a remote cluster, whose daemons cannot see this program's files.
+    #[must_use]
+    pub fn is_remote(&self) -> bool {
+        self.remote.is_some()
+    }
+
+    /// Replaces [`START_ADVICE`] as the advice when no daemon responds.
+    #[must_use]
+    pub fn with_advice(mut self, advice: fn() -> String) -> Self {
+        self.advice = advice;
+        self
+    }
+
+    /// Allows stale reads, which work without a quorum. [`Self::age`] gives their age.
+    #[must_use]
+    pub fn stale(mut self) -> Self {
+        self.stale = true;
+        // Do not share the age with the client that this was cloned from.
+        self.age = Arc::default();
+        self
+    }
+
+    /// Upper bound on the age of a [stale](Self::stale) client's last read.
+    #[must_use]
+    pub fn age(&self) -> Option<DataAge> {
+        *self.age.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The socket path.
+    #[must_use]
+    pub fn socket(&self) -> &Path {
+        &self.socket
+    }
+
+    /// Events after number `after`, or all that are kept, waiting up to `wait` for the first.
+    ///
+    /// # Errors
+    /// As [`Self::cluster`].
+    pub async fn events(&self, after: Option<u64>, wait: Duration) -> Result<EventsView, ApiError> {
+        let path = after.map_or_else(|| "/v1/events".to_owned(), |after| format!("/v1/events?after={after}"));
+        parse(&self.call(ApiRequest::new(Method::GET, path).waiting(wait)).await?)
+    }
+
+    /// Deletes a stopped VM.
+    ///
+    /// # Errors
+    /// As [`Self::cluster`].
+    pub async fn delete_vm(&self, name: &str) -> Result<VmView, ApiError> {
+        parse(&self.call(ApiRequest::new(Method::DELETE, format!("/v1/vms/{}", segment(name)))).await?)
+    }
+
+    /// Deletes a stopped VM and its volumes with all their data. They must be exactly these.
+    ///
+    /// # Errors
+    /// As [`Self::cluster`].
+    pub async fn delete_vm_and_volumes(&self, name: &str, volumes: &[String]) -> Result<VmView, ApiError> {
+        let volumes: Vec<String> = volumes.iter().map(|volume| segment(volume)).collect();
+        let path = format!("/v1/vms/{}?volumes={}", segment(name), volumes.join(","));
+        parse(&self.call(ApiRequest::new(Method::DELETE, path)).await?)
+    }
+
+    /// Deletes a volume.
+    ///
+    /// # Errors
+    /// As [`Self::cluster`].
+    pub async fn delete_volume(&self, name: &str, request: &DeleteVolume) -> Result<VolumeView, ApiError> {
+        let call = ApiRequest::new(Method::DELETE, format!("/v1/volumes/{}", segment(name))).with(request)?;
+        parse(&self.call(call).await?)
+    }
+
+    /// The output of a VM on its console from position `from` on, waiting up to `wait` for something to be there.
+    ///
+    /// # Errors
+    /// As [`Self::cluster`].
+    pub async fn vm_log(&self, name: &str, from: u64, wait: Duration) -> Result<VmLog, ApiError> {
+        let call = ApiRequest::new(Method::GET, format!("/v1/vms/{}/log?from={from}", segment(name)));
+        let reply = self.call(call.waiting(wait)).await?;
+        let next = reply.headers.get(LOG_NEXT_HEADER).and_then(|value| value.to_str().ok()?.parse().ok());
+        let next = next.ok_or_else(|| malformed_response(&format!("no {LOG_NEXT_HEADER} header")))?;
+        Ok(VmLog { next, bytes: reply.body.to_vec() })
+    }
+
+    /// Attaches to a VM's serial console.
+    ///
+    /// # Errors
+    /// As [`Self::cluster`].
+    pub async fn console(&self, name: &str, start: ConsoleStart) -> Result<ConsoleConnection, ApiError> {
+        let from = match start {
+            ConsoleStart::Last(bytes) => format!("last={bytes}"),
+            ConsoleStart::At(offset) => format!("at={offset}"),
+        };
+        let path = format!("/v1/vms/{}/console?{from}", segment(name));
+        self.attach(&path, PROTOCOL).await.map(ConsoleConnection::new)
+    }
+
+    /// Attaches to a VM's screen, which speaks RFB.
+    ///
+    /// # Errors
+    /// As [`Self::cluster`].
+    pub async fn screen(&self, name: &str) -> Result<Box<dyn Duplex>, ApiError> {
+        let upgraded = self.attach(&format!("/v1/vms/{}/screen", segment(name)), SCREEN_PROTOCOL).await?;
+        Ok(Box::new(TokioIo::new(upgraded)))
+    }
+
+    async fn attach(&self, path: &str, protocol: &str) -> Result<Upgraded, ApiError> {
+        let stream = self.connect().await?;
+        let request = self
+            .request(Method::GET, path)
+            .header(header::CONNECTION, "upgrade")
+            .header(header::UPGRADE, protocol)
+            .body(Body::empty())
+            .map_err(|error| ApiError::invalid(format!("cannot build the request {path}: {error}")))?;
+        let limit = Duration::from_millis(REQUEST_MS_MAX + TIMEOUT_MARGIN_MS);
+        let upgraded = time::timeout(limit, upgrade(stream, request))
+            .await
+            .map_err(|_| self.no_response(false, "timed out"))?
+            .map_err(|error| self.no_response(false, error))?;
+        upgraded.map_err(|reply| self.response_error(path, &reply))
+    }
+
+    /// Sends the content of an upload, however long that takes.
+    ///
+    /// # Errors
+    /// As [`Self::cluster`].
+    pub async fn fill_upload(
+        &self,
+        upload: &UploadView,
+        content: impl AsyncRead + Send + 'static,
+    ) -> Result<UploadView, ApiError> {
+        let (path, stream) = (format!("/v1/uploads/{}", segment(&upload.id)), self.connect().await?);
+        let request = self.request(Method::PUT, &path).header(header::CONTENT_LENGTH, upload.size_bytes);
+        let request = request.body(Body::from_stream(ReaderStream::with_capacity(content, 256 << 10)));
+        let request =
+            request.map_err(|error| ApiError::invalid(format!("cannot build the request {path}: {error}")))?;
+        let reply = Box::pin(exchange(stream, request)).await.map_err(|error| self.no_response(false, error))?;
+        if reply.status.is_success() { parse(&reply) } else { Err(self.response_error(&path, &reply)) }
+    }
+
+    /// The node's metrics, in the text form of Prometheus.
+    ///
+    /// # Errors
+    /// As [`Self::cluster`].
+    pub async fn metrics(&self) -> Result<String, ApiError> {
+        let reply = self.call(ApiRequest::new(Method::GET, "/metrics")).await?;
+        String::from_utf8(reply.body.to_vec()).map_err(|error| malformed_response(&error.to_string()))
+    }
+
+    /// Long-polls until the view differs from `seen` or `wait` expires.
+    async fn long_poll<T: DeserializeOwned + Clone>(
+        &self,
+        call: ApiRequest,
+        seen: Option<&ETagged<T>>,
+        wait: Duration,
+    ) -> Result<ETagged<T>, ApiError> {
+        let tag = seen.and_then(|seen| seen.tag.clone());
+        let reply = self.call(ApiRequest { tag, ..call.waiting(wait) }).await?;
+        match seen {
+            Some(seen) if reply.status == StatusCode::NOT_MODIFIED => Ok(seen.clone()),
+            _ => Ok(ETagged { view: parse(&reply)?, tag: reply.headers.get(header::ETAG).cloned() }),
+        }
+    }
+
+    /// Sends one request. Boxed, because each call's future would otherwise contain a whole HTTP connection.
+    fn call(&self, call: ApiRequest) -> BoxFuture<'_, Result<ApiResponse, ApiError>> {
+        Box::pin(self.send(call))
+    }
+
+    /// Sends a request, and converts an error response into the error in its body.
+    async fn send(&self, call: ApiRequest) -> Result<ApiResponse, ApiError> {
+        let ApiRequest { method, path, body, tag, wait } = call;
+        let is_write = method != Method::GET;
+        let content = self.stale && !is_write;
+        let path = if content { with_query(&path, "stale=true") } else { path };
+        let stream = self.connect().await?;
+        let mut request = self.request(method, &path);
+        if !body.is_empty() {
+            request = request.header(header::CONTENT_TYPE, "application/json");
+        }
+        if let Some(tag) = tag {
+            request = request.header(header::IF_NONE_MATCH, tag);
+        }
+        let request = request
+            .body(Body::from(body))
+            .map_err(|error| ApiError::invalid(format!("cannot build the request {path}: {error}")))?;
+
+        let limit = wait + Duration::from_millis(REQUEST_MS_MAX + TIMEOUT_MARGIN_MS);
+        let reply = time::timeout(limit, exchange(stream, request))
+            .await
+            .map_err(|_| self.no_response(is_write, "timed out"))?
+            .map_err(|error| self.no_response(is_write, error))?;
+        if content {
+            *self.age.lock().unwrap_or_else(PoisonError::into_inner) = age_of(&reply.headers);
+        }
+        if reply.status.is_success() || reply.status == StatusCode::NOT_MODIFIED {
+            return Ok(reply);
+        }
+        Err(self.response_error(&path, &reply))
+    }
+
+    async fn connect(&self) -> Result<Box<dyn Duplex>, ApiError> {
+        match &self.remote {
+            Some(remote) => remote.connect(has_quorum).await,
+            None => Ok(Box::new(UnixStream::connect(&self.socket).await.map_err(|error| self.no_daemon(&error))?)),
+        }
+    }
+
+    /// The head of a request to the daemon that was connected last.
+    fn request(&self, method: Method, path: &str) -> Builder {
+        let request =
+            self.remote.as_ref().map_or_else(|| Builder::new().header(header::HOST, HOST), |remote| remote.request());
+        request.method(method).uri(path)
+    }
+
+    /// That daemon's address, for messages.
+    fn endpoint(&self) -> String {
+        self.remote.as_ref().map_or_else(|| self.socket.display().to_string(), |remote| remote.address().to_string())
+    }
+
+    fn response_error(&self, path: &str, reply: &ApiResponse) -> ApiError {
+        if let Some(remote) = self.remote.as_ref().filter(|_| reply.status.is_server_error()) {
+            remote.probe_again();
+        }
+        serde_json::from_slice(&reply.body).unwrap_or_else(|_| {
+            let kind = ErrorKind::from_status(reply.status.as_u16());
+            let message = format!("{} answered {path} with {}", self.endpoint(), reply.status);
+            ApiError { kind, ..ApiError::new(ErrorCode::Unknown, message) }.todo(if self.is_remote() {
+                proxy_advice(reply.status)
+            } else {
+                ""
+            })
+        })
+    }
+
+    fn no_daemon(&self, error: &io::Error) -> ApiError {
+        let socket = self.socket.display();
+        if error.kind() == io::ErrorKind::PermissionDenied {
+            return ApiError::new(
+                ErrorCode::DaemonUnreachable,
+                format!("no permission to use the daemon's socket {socket}"),
+            )
+            .todo("run this as root, or as a member of the group `pollux`");
+        }
+        ApiError::new(ErrorCode::DaemonUnreachable, format!("no daemon responds on {socket}: {error}"))
+            .todo((self.advice)())
+    }
+
+    /// The error for a request that was sent but got no response.
+    fn no_response(&self, is_write: bool, reason: impl std::fmt::Display) -> ApiError {
+        let message = format!("the daemon on {} accepted the request, but did not respond: {reason}", self.endpoint());
+        if is_write {
+            ApiError::unknown(format!("{message}; the change may or may not have happened"))
+                .todo("check the state (`pollux vm show`, `pollux op list`) before you try again")
+        } else {
+            ApiError::new(ErrorCode::DaemonUnreachable, message)
+                .todo("check that the daemon runs, and read its log; then try again")
+        }
+    }
+}
+
+/// Fetches the revocation lists of all nodes of `remote`, so that no removed node gets the key. Returns the merged
+/// list.
+pub async fn update_revocations(remote: &mut RemoteCluster) -> &pollux_auth::Revocations {
+    let fetch = |stream, request: Builder| async {
+        let reply = exchange(stream, request.body(Body::empty()).ok()?).await.ok();
+        parse(&reply.filter(|reply| reply.status.is_success())?).ok()
+    };
+    remote.merge_revocations(fetch).await
+}
+
+/// Makes a read that needs a quorum. A refusal of the key counts as a pass: the request itself will report it.
+async fn has_quorum(stream: Box<dyn Duplex>, request: Builder) -> bool {
+    let Ok(request) = request.uri("/v1/nodes").body(Body::empty()) else { return false };
+    exchange(stream, request).await.is_ok_and(|reply| !reply.status.is_server_error())
+}
+
+/// Advice for an error page that is not from Pollux.
+fn proxy_advice(status: StatusCode) -> &'static str {
+    match status {
+        StatusCode::PAYLOAD_TOO_LARGE => {
+            "a proxy limits uploads; for nginx set `client_max_body_size 0` (docs/users.md, \"Behind a reverse proxy\")"
+        }
+        StatusCode::BAD_GATEWAY | StatusCode::GATEWAY_TIMEOUT => {
+            "a proxy got no response from the node, which needs TLS 1.3; for nginx set `proxy_ssl_protocols TLSv1.3` \
+             (docs/users.md, \"Behind a reverse proxy\"). Check the state before you repeat a change"
+        }
+        _ => "",
+    }
+}
+
+fn with_query(path: &str, more: &str) -> String {
+    let separator = if path.contains('?') { '&' } else { '?' };
+    format!("{path}{separator}{more}")
+}
+
+fn age_of(headers: &HeaderMap) -> Option<DataAge> {
+    let text = headers.get(AGE_HEADER)?.to_str().ok()?;
+    Some(text.parse().map_or(DataAge::Unknown, DataAge::Ms))
+}
+
+/// A console that is attached.
+pub struct ConsoleConnection {
+    frames: FramedRead<ReadHalf<TokioIo<Upgraded>>, LengthDelimitedCodec>,
+    input: WriteHalf<TokioIo<Upgraded>>,
+}
+
+impl ConsoleConnection {
+    fn new(upgraded: Upgraded) -> Self {
+        let (read, input) = tokio::io::split(TokioIo::new(upgraded));
+        Self { frames: FramedRead::new(read, console::codec()), input }
+    }
+
+    /// Waits for the next frame; `None`: the connection is closed. Cancel-safe.
+    pub async fn recv(&mut self) -> Option<ConsoleFrame> {
+        let frame = self.frames.next().await?.ok()?;
+        ConsoleFrame::decode(&frame).ok()
+    }
+
+    /// Sends input.
+    ///
+    /// # Errors
+    /// The connection is closed.
+    pub async fn send_input(&mut self, bytes: &[u8]) -> io::Result<()> {
+        self.input.write_all(bytes).await
+    }
+}
+
+/// A request that got no complete response.
+#[derive(Debug, thiserror::Error)]
+enum HttpError {
+    #[error(transparent)]
+    Connection(#[from] hyper::Error),
+    #[error(transparent)]
+    Body(axum::BoxError),
+}
+
+/// Sends an upgrade request. Returns the response if the server declines.
+async fn upgrade(stream: Box<dyn Duplex>, request: Request<Body>) -> Result<Result<Upgraded, ApiResponse>, HttpError> {
+    let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
+    let mut response = pin!(async move {
+        let response = sender.send_request(request).await?;
+        if response.status() == StatusCode::SWITCHING_PROTOCOLS {
+            return hyper::upgrade::on(response).await.map(Ok).map_err(HttpError::Connection);
+        }
+        let (head, body) = response.into_parts();
+        let body = Limited::new(body, RESPONSE_BYTES_MAX).collect().await.map_err(HttpError::Body)?;
+        Ok(Err(ApiResponse { status: head.status, headers: head.headers, body: body.to_bytes() }))
+    });
+    tokio::select! {
+        biased;
+        response = &mut response => response,
+        _ = connection.with_upgrades() => response.await,
+    }
+}
+
+/// Drives the connection and its request together, so that no task outlives the response.
+async fn exchange(stream: Box<dyn Duplex>, request: Request<Body>) -> Result<ApiResponse, HttpError> {
+    let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
+    let mut response = pin!(async move {
+        let (head, body) = sender.send_request(request).await?.into_parts();
+        let body = Limited::new(body, RESPONSE_BYTES_MAX).collect().await.map_err(HttpError::Body)?;
+        Ok(ApiResponse { status: head.status, headers: head.headers, body: body.to_bytes() })
+    });
+    tokio::select! {
+        biased;
+        reply = &mut response => reply,
+        // The connection may finish before its last bytes are read; the response reports any error.
+        _ = connection => response.await,
+    }
+}
+
+fn parse<T: DeserializeOwned>(reply: &ApiResponse) -> Result<T, ApiError> {
+    serde_json::from_slice(&reply.body).map_err(|error| malformed_response(&error.to_string()))
+}
+
+fn malformed_response(reason: &str) -> ApiError {
+    ApiError::internal(format!("the daemon's response does not match this version of `pollux`: {reason}"))
+        .todo("use the `pollux` of the same version as the daemon")
+}

@@ -1,0 +1,249 @@
+//! Authenticates and authorizes every HTTPS request (safety rule 28).
+
+use std::{net::IpAddr, sync::Arc, time::Duration};
+
+use axum::{
+    Extension, Router,
+    extract::{MatchedPath, Request, State},
+    http::{HeaderMap, HeaderValue, Method, StatusCode, header},
+    middleware::{Next, from_fn_with_state},
+    response::{IntoResponse, Response},
+    routing::post,
+};
+use pollux_api::{ApiError, ErrorCode, UserRole, UserView};
+use pollux_auth::{ApiKey, Secret};
+use tokio::time::{Instant, sleep, sleep_until};
+
+use super::{
+    audit::AuditRecord,
+    limits::{AuthFailures, RateLimiter},
+    sessions::{SESSION_TTL, SecretHash, Sessions},
+    web_ui,
+};
+use crate::{
+    Backend,
+    caller::{self, RevocationCheck},
+    dispatch::{ErrorResponse, HandlerResult, json, read},
+    routes,
+};
+
+/// The route at which a browser exchanges a key for a session cookie, and signs out.
+const SESSION: &str = "/v1/session";
+/// Browsers let only this host set a cookie with such a name, and send it over TLS only.
+const COOKIE: &str = "__Host-pollux";
+const COOKIE_ATTRIBUTES: &str = "Path=/; Secure; HttpOnly; SameSite=Strict";
+/// Response delay for an address with many failed attempts.
+const FAILURE_DELAY: Duration = Duration::from_secs(1);
+/// How long a node without a leader trusts its user list, in milliseconds.
+const NO_LEADER_MS_MAX: u64 = 60_000;
+/// The guest controls its console log, so browsers must neither execute nor cache it. The web UI overrides these.
+const HEADERS: [(header::HeaderName, &str); 3] = [
+    (header::CONTENT_SECURITY_POLICY, "default-src 'none'; frame-ancestors 'none'"),
+    (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
+    (header::CACHE_CONTROL, "no-store"),
+];
+
+/// The address of a connection's client.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct ClientAddress(pub(super) IpAddr);
+
+/// The secret with which a request came.
+#[derive(Debug, Clone, Copy)]
+enum RequestCredential {
+    Key(SecretHash),
+    Cookie(SecretHash),
+}
+
+struct Authenticator {
+    backend: Arc<dyn Backend>,
+    sessions: Sessions,
+    failures: AuthFailures,
+    rate_limiter: RateLimiter,
+}
+
+/// Puts the routes behind authentication, and adds the session route.
+pub(super) fn with_auth(routes: Router, backend: Arc<dyn Backend>) -> Router {
+    let auth = Arc::new(Authenticator {
+        backend,
+        sessions: Sessions::default(),
+        failures: AuthFailures::default(),
+        rate_limiter: RateLimiter::default(),
+    });
+    routes
+        .route(SESSION, post(sign_in).delete(sign_out).with_state(auth.clone()))
+        .layer(from_fn_with_state(auth, admit))
+}
+
+async fn admit(
+    State(auth): State<Arc<Authenticator>>,
+    Extension(ClientAddress(from)): Extension<ClientAddress>,
+    request: Request,
+    next: Next,
+) -> Response {
+    let mut response = auth.handle(from, request, next).await;
+    for (name, value) in HEADERS {
+        response.headers_mut().entry(name).or_insert(HeaderValue::from_static(value));
+    }
+    if response.status() == StatusCode::UNAUTHORIZED {
+        response.headers_mut().insert(header::WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
+        // An unauthenticated client must not hold a connection slot.
+        response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
+    }
+    response
+}
+
+impl Authenticator {
+    fn user(&self, credential: RequestCredential) -> Option<UserView> {
+        match credential {
+            RequestCredential::Key(key) => self.backend.user_by_key(&key),
+            RequestCredential::Cookie(cookie) => self.backend.user_by_key(&self.sessions.key_of(&cookie)?),
+        }
+    }
+
+    /// A partitioned node cannot learn that a key was revoked, so after a while it allows only viewer access.
+    fn check_leader_contact(&self, min_role: UserRole) -> Result<(), ApiError> {
+        if min_role == UserRole::Viewer || self.backend.age_ms().is_some_and(|age| age <= NO_LEADER_MS_MAX) {
+            return Ok(());
+        }
+        Err(ApiError::new(
+            ErrorCode::NoQuorum,
+            "this node has no contact with the cluster, and cannot confirm that your key is still valid",
+        )
+        .todo("use another node, or the command line on this host"))
+    }
+
+    async fn handle(self: Arc<Self>, from: IpAddr, mut request: Request, next: Next) -> Response {
+        // A client needs this before it can decide to send its key.
+        if request.method() == Method::GET && request.uri().path() == crate::remote::REVOKED {
+            return ([(header::CONNECTION, "close")], json(StatusCode::OK, &self.backend.revocations()))
+                .into_response();
+        }
+        let is_page = is_for_page(&request);
+        let path = request.extensions().get::<MatchedPath>().map(|path| path.as_str().to_owned());
+        // Any user may see the web UI, or get a 404.
+        let route = path.filter(|path| path != SESSION && path != web_ui::FILES && !is_page);
+        let min_role = route.as_ref().map_or(UserRole::Viewer, |path| routes::min_role(request.method(), path));
+        let is_write = ![Method::GET, Method::HEAD].contains(request.method());
+        let known =
+            extract_credential(request.headers()).and_then(|credential| Some((credential, self.user(credential)?)));
+        let Some((credential, user)) = known else { return self.reject_unauthenticated(from, request).await };
+        sleep_until(self.rate_limiter.next(&user.name, Instant::now())).await;
+        let is_current = match route {
+            Some(_) if is_write => read(self.backend.ensure_current()).await,
+            _ => self.check_leader_contact(min_role),
+        };
+        if let Err(error) = is_current {
+            return ErrorResponse(error).into_response();
+        }
+        // The user's removal may just have been applied.
+        let Some(user) = self.user(credential) else { return self.reject_unauthenticated(from, request).await };
+        let has_effects = is_write || request.headers().contains_key(header::UPGRADE);
+        let what = format!("call {} {}", request.method(), route.unwrap_or_default());
+        // A link may lead here from anywhere: the other site cannot read the page, or put it into a frame.
+        let is_link = is_page && request.headers().get("sec-fetch-dest").is_some_and(|into| into == "document");
+        let origin = if is_link { Ok(()) } else { check_origin(request.headers(), credential, has_effects) };
+        let allowed = origin.and_then(|()| caller::check_role(&user, min_role, &what));
+        let mut record = (has_effects || allowed.is_err()).then(|| AuditRecord::new(&user.name, from, &request));
+        let response = match allowed {
+            Ok(()) => {
+                let is_revoked = move || {
+                    self.check_leader_contact(min_role).is_err()
+                        || self.user(credential).is_none_or(|user| user.role < min_role)
+                };
+                request.extensions_mut().insert(RevocationCheck(Some(Arc::new(is_revoked))));
+                request.extensions_mut().insert(credential);
+                caller::run_as(Some(user), next.run(request)).await
+            }
+            Err(error) => ErrorResponse(error).into_response(),
+        };
+        record.iter_mut().for_each(|record| record.status = Some(response.status()));
+        response
+    }
+
+    /// Keys are too long to guess, so there is no lockout. Delaying and not logging repeated failures protects the log.
+    async fn reject_unauthenticated(&self, from: IpAddr, request: Request) -> Response {
+        if let Some(file) = web_ui::public_file(request.uri().path()).filter(|_| request.method() == Method::GET) {
+            return ([(header::CONNECTION, "close")], file).into_response();
+        }
+        let message = if request.headers().contains_key(header::AUTHORIZATION) {
+            "the cluster does not know this key: it was replaced, its user was removed, or it belongs to another \
+             cluster"
+        } else {
+            "the request has no key, and no valid session"
+        };
+        if self.failures.allow(from, Instant::now()) {
+            AuditRecord::new("", from, &request).status = Some(StatusCode::UNAUTHORIZED);
+        } else {
+            sleep(FAILURE_DELAY).await;
+        }
+        if is_for_page(&request) {
+            return web_ui::sign_in(request.headers());
+        }
+        let error = ApiError::new(ErrorCode::Unauthenticated, message);
+        ErrorResponse(error.todo("an admin creates a key with `pollux user add NAME` or `pollux user key NAME`"))
+            .into_response()
+    }
+}
+
+fn is_for_page(request: &Request) -> bool {
+    request.extensions().get::<MatchedPath>().is_some_and(|route| web_ui::is_page(request.method(), route.as_str()))
+}
+
+/// A key, even an invalid one, takes precedence over a cookie.
+fn extract_credential(headers: &HeaderMap) -> Option<RequestCredential> {
+    if let Some(authorization) = headers.get(header::AUTHORIZATION) {
+        let (scheme, key) = authorization.to_str().ok()?.split_once(' ')?;
+        let key = key.parse::<ApiKey>().ok().filter(|_| scheme.eq_ignore_ascii_case("bearer"))?;
+        return Some(RequestCredential::Key(key.secret.hash()));
+    }
+    let cookies =
+        headers.get_all(header::COOKIE).iter().flat_map(|record| record.as_bytes().split(|byte| *byte == b';'));
+    let ours = cookies
+        .filter_map(|cookie| str::from_utf8(cookie).ok()?.trim().strip_prefix(COOKIE)?.strip_prefix('='))
+        .next()?;
+    Some(RequestCredential::Cookie(ours.parse::<Secret>().ok()?.hash()))
+}
+
+/// Rejects cross-origin requests: browsers also send the cookie from other ports of this host, and from sibling
+/// domains.
+fn check_origin(headers: &HeaderMap, credential: RequestCredential, has_effects: bool) -> Result<(), ApiError> {
+    let own = headers.get(header::HOST).map(|host| [b"https://", host.as_bytes()].concat());
+    let is_own = match headers.get(header::ORIGIN) {
+        Some(origin) => own.is_some_and(|own| own.eq_ignore_ascii_case(origin.as_bytes())),
+        None => !has_effects || matches!(credential, RequestCredential::Key(_)),
+    };
+    if is_own && headers.get("sec-fetch-site").is_none_or(|site| site == "same-origin" || site == "none") {
+        return Ok(());
+    }
+    Err(ApiError::new(ErrorCode::CrossOriginRequest, "the request comes from a page that this node has not served")
+        .todo("programs send a key in the header `Authorization: Bearer KEY`, and no `Origin`"))
+}
+
+async fn sign_in(
+    State(auth): State<Arc<Authenticator>>,
+    Extension(credential): Extension<RequestCredential>,
+) -> HandlerResult {
+    let RequestCredential::Key(key) = credential else {
+        return Err(
+            ApiError::new(ErrorCode::Unauthenticated, "a session starts with a key, and cannot renew itself").into()
+        );
+    };
+    let secret = Secret::random().ok_or_else(|| ApiError::internal("this host cannot generate random numbers"))?;
+    auth.sessions.begin(&secret, key);
+    with_cookie(&secret.to_string(), SESSION_TTL, json(StatusCode::CREATED, &caller::current()))
+}
+
+async fn sign_out(
+    State(auth): State<Arc<Authenticator>>,
+    Extension(credential): Extension<RequestCredential>,
+) -> HandlerResult {
+    if let RequestCredential::Cookie(cookie) = credential {
+        auth.sessions.end(&cookie);
+    }
+    with_cookie("", Duration::ZERO, json(StatusCode::OK, &caller::current()))
+}
+
+fn with_cookie(value: &str, time: Duration, response: HandlerResult) -> HandlerResult {
+    let cookie = format!("{COOKIE}={value}; Max-Age={}; {COOKIE_ATTRIBUTES}", time.as_secs());
+    Ok(([(header::SET_COOKIE, cookie)], response?).into_response())
+}

@@ -1,0 +1,74 @@
+//! Browser sessions. Each is valid only as long as its key, and all end when the daemon exits.
+
+use std::{
+    sync::{Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+use pollux_auth::Secret;
+use tokio::time::Instant;
+
+/// Time for which a session lasts, whether or not it is used.
+pub(super) const SESSION_TTL: Duration = Duration::from_secs(12 * 3_600);
+/// Session limits per key and in total; beyond them the oldest is evicted.
+const SESSIONS_PER_KEY_MAX: usize = 16;
+const SESSIONS_MAX: usize = 4096;
+
+/// The SHA-256 of a secret.
+pub(super) type SecretHash = [u8; 32];
+
+#[derive(Debug)]
+struct Session {
+    cookie: SecretHash,
+    key: SecretHash,
+    until: Instant,
+}
+
+/// Oldest first.
+#[derive(Debug, Default)]
+pub(super) struct Sessions(Mutex<Vec<Session>>);
+
+impl Sessions {
+    fn active(&self) -> MutexGuard<'_, Vec<Session>> {
+        let (mut all, now) = (self.0.lock().unwrap_or_else(PoisonError::into_inner), Instant::now());
+        all.retain(|session| now < session.until);
+        all
+    }
+
+    pub(super) fn begin(&self, cookie: &Secret, key: SecretHash) {
+        let mut all = self.active();
+        let own: Vec<usize> = (0..all.len()).filter(|at| all[*at].key == key).collect();
+        if own.len() >= SESSIONS_PER_KEY_MAX || all.len() >= SESSIONS_MAX {
+            all.remove(own.first().copied().unwrap_or_default());
+        }
+        all.push(Session { cookie: cookie.hash(), key, until: Instant::now() + SESSION_TTL });
+    }
+
+    /// The key for which a cookie stands.
+    pub(super) fn key_of(&self, cookie: &SecretHash) -> Option<SecretHash> {
+        self.active().iter().find(|session| session.cookie == *cookie).map(|session| session.key)
+    }
+
+    pub(super) fn end(&self, cookie: &SecretHash) {
+        self.active().retain(|session| session.cookie != *cookie);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn sessions_last_twelve_hours_and_evict_per_key() {
+        let (sessions, cookie, first) = (Sessions::default(), Secret::random().unwrap(), Secret::random().unwrap());
+        sessions.begin(&cookie, [1; 32]);
+        sessions.begin(&first, [2; 32]);
+        (0..SESSIONS_PER_KEY_MAX).for_each(|_| sessions.begin(&Secret::random().unwrap(), [2; 32]));
+        assert_eq!(sessions.key_of(&first.hash()), None);
+
+        tokio::time::advance(SESSION_TTL - Duration::from_secs(1)).await;
+        assert_eq!(sessions.key_of(&cookie.hash()), Some([1; 32]));
+        tokio::time::advance(Duration::from_secs(1)).await;
+        assert_eq!(sessions.key_of(&cookie.hash()), None);
+    }
+}

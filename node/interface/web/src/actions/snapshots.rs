@@ -1,0 +1,42 @@
+//! Actions on the snapshots of a VM.
+
+use pollux_api::{Phase, SnapshotView, VmView};
+use pollux_display::units::default_snapshot_name;
+use serde_json::json;
+
+use crate::action::{Action, FormInput};
+
+pub(crate) fn take(VmView { name, .. }: &VmView, now: u64) -> Action {
+    Action::new(
+        "Take snapshot",
+        format!("Take a snapshot of {name}"),
+        "POST /v1/snapshots".into(),
+        format!("snapshot create {name}"),
+    )
+    .about("It covers the disks, not the memory. The guest pauses briefly.")
+    .body(json!({ "vm": name }))
+    .field("Name", "name", " ", FormInput::Name(default_snapshot_name(now)))
+}
+
+/// The actions on one snapshot.
+pub(crate) fn for_snapshot(vm: &VmView, snapshot: &SnapshotView) -> Vec<Action> {
+    let (owner, name) = (&vm.name, &snapshot.name);
+    let which = json!({ "vm": owner, "name": name });
+    let verb = |label, verb: &str, title| {
+        Action::new(label, title, format!("POST /v1/snapshots/{verb}"), format!("snapshot {verb} {owner} {name}"))
+    };
+    let clone = verb("Clone", "clone", format!("Create a VM from {name}"))
+        .about("The new VM is not started.")
+        .body(json!({ "of": which }))
+        .field("Name of the new VM", "to", " --to ", FormInput::Name(String::new()));
+    let first = if vm.phase == Phase::Stopped { "" } else { " Stop the VM first." };
+    let back = verb("Roll back", "rollback", format!("Roll {owner} back to {name}"))
+        .about(format!("Everything written to its disks since then is lost.{first}"))
+        .body(which.clone())
+        .destructive(owner);
+    let delete = verb("Delete", "delete", format!("Delete the snapshot {name}"))
+        .about("The VM and its clones keep their content.")
+        .body(which)
+        .destructive(name);
+    if snapshot.usable { vec![clone, back, delete] } else { vec![delete] }
+}

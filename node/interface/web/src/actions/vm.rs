@@ -1,0 +1,133 @@
+//! Actions on a VM as a whole. Names that the cluster has accepted need no quoting, in a path or in a command.
+
+use pollux_api::{Desired, Phase, Protection, VmView};
+use serde_json::json;
+
+use crate::{
+    action::{Action, FormInput, Preset},
+    overview::ClusterOverview,
+};
+
+const FORCE: &str = "Cut the power. Data that the guest has not written yet is lost";
+/// The kinds of protection, the strongest first, with their labels and their names in commands.
+pub(super) const PROTECTIONS: [(Protection, &str, &str); 3] = [
+    (Protection::Lockstep, "Lockstep: it keeps running, with memory and connections", "lockstep"),
+    (Protection::Restart, "Restart: it boots again on another host", "restart"),
+    (Protection::None, "No protection: it stays down", "none"),
+];
+
+/// A verb that has the same name in the API and on the command line.
+fn verb(vm: &VmView, label: &'static str, verb: &str) -> Action {
+    let name = &vm.name;
+    Action::new(label, format!("{label} {name}"), format!("POST /v1/vms/{name}/{verb}"), format!("vm {verb} {name}"))
+}
+
+/// The actions that apply in the VM's current state.
+pub(crate) fn all(overview: &ClusterOverview, vm: &VmView) -> Vec<Action> {
+    let (is_wanted, is_off) = (vm.desired == Desired::Running, vm.phase == Phase::Stopped);
+    let others: Vec<&String> = overview
+        .schedulable_hosts()
+        .map(|node| &node.name)
+        .filter(|node| *node != vm.node.as_ref().unwrap_or(&vm.home))
+        .collect();
+    let start = || {
+        let hosts = FormInput::names(Some(&vm.home), others.iter().copied());
+        verb(vm, "Start", "start").field("Host", "node", " --node ", hosts).primary()
+    };
+    let stop = || {
+        let about =
+            "Presses the power button, and the guest shuts down. An installer may ignore it: then cut the power.";
+        verb(vm, "Stop", "stop").about(about).field(FORCE, "force", " --force", FormInput::Check)
+    };
+    let restart = || {
+        let about = "The guest shuts down, and boots again with its pending changes.";
+        verb(vm, "Restart", "restart").about(about).field(FORCE, "force", " --force", FormInput::Check)
+    };
+    let can_fail_over = vm.secondary.as_ref().is_some_and(|secondary| secondary.protects);
+    let actions = [
+        (!is_wanted && is_off).then(start),
+        (is_wanted || !is_off).then(stop),
+        (is_wanted && !is_off).then(restart),
+        (!others.is_empty()).then(|| migrate(vm, &others)),
+        Some(protect(vm)),
+        can_fail_over.then(|| fail_over(vm)),
+        Some(change(vm)),
+        (!is_wanted && is_off).then(|| delete(vm)),
+    ];
+    actions.into_iter().flatten().collect()
+}
+
+fn migrate(vm: &VmView, others: &[&String]) -> Action {
+    let about = if vm.phase == Phase::Stopped { "It starts there from now on." } else { "The guest keeps running." };
+    verb(vm, "Migrate", "migrate")
+        .about(format!("{about} Disks that the target lacks are copied first."))
+        .field("To", "to", " --to ", FormInput::names(None, others.iter().copied()))
+        .field(
+            "Throttle the guest if it writes memory too fast",
+            "allow_throttle",
+            " --allow-throttle",
+            FormInput::Check,
+        )
+        .flow("move")
+}
+
+/// Only the other kinds are offered: asking for the same again would reset its limits.
+fn protect(vm: &VmView) -> Action {
+    let others = PROTECTIONS
+        .iter()
+        .filter(|(kind, ..)| *kind != vm.protection && (*kind != Protection::Lockstep || vm.tpm.is_none()));
+    let presets =
+        others.map(|(kind, label, name)| Preset::new(label, format!(" {name}"), json!({ "protection": kind })));
+    verb(vm, "Protect", "protect")
+        .about("Its disks need replicas on two hosts. Lockstep costs the guest some speed, and delays its output by some milliseconds.")
+        .submit("Apply").field("If its host dies", "", "", FormInput::Preset(presets.collect()))
+}
+
+fn fail_over(vm: &VmView) -> Action {
+    let name = &vm.name;
+    let (request, command) = (format!("POST /v1/vms/{name}/failover"), format!("vm failover {name}"));
+    Action::new("Test failover", format!("Test the failover of {name}"), request, command)
+        .about("Its secondary takes over in a planned handover, and the guest keeps running. The command with `--hard` tests a crash of the primary.")
+}
+
+fn change(vm: &VmView) -> Action {
+    let next = vm.next.as_deref().cloned().unwrap_or_default();
+    let (vcpus, memory) = (next.vcpus.unwrap_or(vm.vcpus), next.memory_mib.unwrap_or(vm.memory_mib));
+    let action = verb(vm, "Change", "set")
+        .about("The changes apply at the next start.")
+        .field("vCPUs", "vcpus", " --vcpus ", FormInput::Count(Some(vcpus.into())))
+        .field("Memory in GiB", "memory_mib", " --memory ", FormInput::Size { unit: 1 << 20, value: Some(memory) });
+    if next.screen.unwrap_or(vm.screen) {
+        return action;
+    }
+    action.field("Add a screen and CD-ROM drives", "screen", " --screen yes", FormInput::Check)
+}
+
+fn delete(vm: &VmView) -> Action {
+    let (name, volumes) = (&vm.name, pollux_display::vm::volumes(vm));
+    let request = format!("DELETE /v1/vms/{name}?volumes={}", volumes.join(","));
+    let with = if volumes.is_empty() {
+        "It has no volumes".to_owned()
+    } else {
+        format!("All data on {} is lost", volumes.join(", "))
+    };
+    Action::new("Delete", format!("Delete {name}"), request, format!("vm delete {name} --volumes"))
+        .about(format!("{with}. This cannot be undone. To keep the volumes, use `pollux vm delete {name}`."))
+        .destructive(name)
+        .flow("leave")
+}
+
+pub(crate) fn ctrl_alt_del(VmView { name, .. }: &VmView) -> Action {
+    let (request, command) = (format!("GET /v1/vms/{name}/screen"), format!("vm screen {name} --keys ctrl-alt-del"));
+    Action::new("Ctrl-Alt-Del", format!("Press Ctrl-Alt-Del on {name}"), request, command)
+        .about("Windows asks for a password; most other guests reboot.")
+        .flow("ctrlAltDel")
+}
+
+pub(crate) fn type_text(VmView { name, .. }: &VmView) -> Action {
+    Action::new("Type", format!("Type on {name}"), format!("GET /v1/vms/{name}/screen"), format!("vm screen {name}"))
+        .about("For pasting, and for phones. The keys are those of a US keyboard.")
+        .field("Text", "text", " --type ", FormInput::Text { required: false })
+        .field("Press Enter after it", "enter", " --keys enter", FormInput::Check)
+        .flow("type")
+}

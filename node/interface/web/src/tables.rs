@@ -1,0 +1,119 @@
+//! Tables shared by several pages: VMs, operations and events.
+
+use maud::{Markup, html};
+use pollux_api::{Desired, EventView, OperationKind, OperationView, Phase, Protection, Runtime, VmView};
+use pollux_display::{
+    operation,
+    units::{bytes, format_ms, mib},
+    vm::{state, status_reason},
+};
+
+use crate::{
+    actions,
+    charts::{CPU, DISKS, MEMORY, NETWORK},
+    overview::{ClusterOverview, RenderContext},
+    widgets::{StatusTone, ago, badge, host_link, prose, section, table, vm_link},
+};
+
+/// The size of a page of guest memory.
+const PAGE_BYTES: u64 = 4096;
+
+pub(crate) fn vm_state(overview: &ClusterOverview, vm: &VmView) -> Markup {
+    if overview.is_host_down(vm) {
+        return badge(StatusTone::Bad, "its host is down");
+    }
+    let tone = match (vm.phase, vm.runtime) {
+        (Phase::Stopped, _) if vm.desired == Desired::Stopped => StatusTone::Off,
+        (Phase::Stopped, _) if vm.failed_starts > 0 => StatusTone::Bad,
+        (Phase::Running, Runtime::Running) if vm.desired == Desired::Running && !vm.restarting => StatusTone::Good,
+        (Phase::Running, Runtime::Paused | Runtime::Waiting | Runtime::Fenced | Runtime::Unknown) => {
+            StatusTone::Warning
+        }
+        _ => StatusTone::Busy,
+    };
+    badge(tone, &state(vm))
+}
+
+pub(crate) fn vm_protection(overview: &ClusterOverview, vm: &VmView) -> Markup {
+    let kind = match vm.protection {
+        Protection::None => return badge(StatusTone::Off, "not protected"),
+        Protection::Lockstep => "lockstep",
+        Protection::Restart => "restart",
+    };
+    match &vm.secondary {
+        _ if vm.phase == Phase::Stopped => badge(StatusTone::Off, &format!("{kind}, once it runs")),
+        _ if !overview.is_protected(vm) => badge(StatusTone::Warning, &format!("{kind}, not now")),
+        Some(secondary) => badge(StatusTone::Good, &format!("{kind} with {}", secondary.node)),
+        None => badge(StatusTone::Good, kind),
+    }
+}
+
+pub(crate) fn vms<'a>(overview: &ClusterOverview, vms: impl Iterator<Item = &'a VmView>, none: &str) -> Markup {
+    let row = |vm: &VmView| {
+        let usage = overview.usage.vms.get(&vm.name);
+        let reason = Some(status_reason(vm)).filter(|reason| !reason.is_empty() && vm.desired == Desired::Running);
+        let cells = [
+            html! { (vm_link(&vm.name)) @if let Some(address) = vm.addresses.iter().flatten().next() { small { (address) } } },
+            html! { (vm_state(overview, vm)) @if let Some(reason) = reason { small { (prose(&reason)) } } },
+            host_link(vm.node.as_ref().unwrap_or(&vm.home)),
+            vm_protection(overview, vm),
+            html! { @if let Some(usage) = usage { (CPU.display(usage)) " of " } (vm.vcpus) },
+            html! { @if let Some(usage) = usage { (MEMORY.display(usage)) " of " } (mib(vm.memory_mib)) },
+            html! { @if let Some(usage) = usage { (DISKS.display(usage)) } },
+            html! { @if let Some(usage) = usage { (NETWORK.display(usage)) } },
+        ];
+        (format!("vm-{}", vm.id), cells)
+    };
+    table(["Name", "State", "Host", "Protection", "CPU", "Memory", "Disks", "Network"], vms.map(row), none)
+}
+
+/// The matching unfinished operations, if any.
+pub(crate) fn active_operations(ctx: RenderContext<'_>, filter: impl Fn(&OperationView) -> bool) -> Markup {
+    let running = ctx.operations.iter().filter(|it| it.result.is_none() && filter(it));
+    let row = |it: &OperationView| {
+        let cancel = html! { @if !it.cancel { (actions::cancel(it).button(ctx)) } };
+        (format!("operation-{}", it.id), [operation_title(it), progress(it), ago(ctx.now, it.started), cancel])
+    };
+    let rows: Vec<_> = running.map(row).collect();
+    html! { @if !rows.is_empty() {
+        (section("under-way", "In progress", &html! {}, &table(["Operation", "Progress", "Started", ""], rows, "")))
+    } }
+}
+
+fn operation_title(it: &OperationView) -> Markup {
+    html! { @match it.kind {
+        OperationKind::Migrate => { "Migrate " (vm_link(&it.vm)) " from " (it.from) " to " (it.to) },
+        OperationKind::MoveVolume => { "Migrate volume " (it.vm) " from " (it.from) " to " (it.to) },
+        OperationKind::Drain => { "Drain " (host_link(&it.vm)) },
+    } }
+}
+
+fn progress(it: &OperationView) -> Markup {
+    let share = it.progress.as_ref().map(|now| (now.sent_bytes, now.sent_bytes + now.pages_left * PAGE_BYTES));
+    let share = share.filter(|(_, all)| *all > 0);
+    html! {
+        span.meter { progress aria-hidden="true" value=[share.map(|it| it.0)] max=[share.map(|it| it.1)] {} (operation::state(it)) }
+        @if let Some((sent, all)) = share { small {
+            (bytes(sent)) " of " (bytes(all))
+            @if let Some(s) = it.progress.as_ref().and_then(|now| now.eta_s).filter(|s| *s > 0) { ", about " (format_ms(s.saturating_mul(1_000))) " left" }
+        } }
+        @if !it.left.is_empty() { small { "remaining: " (it.left.join(", ")) } }
+    }
+}
+
+/// The newest of some events, newest first.
+pub(crate) fn events(overview: &ClusterOverview, limit: usize, filter: impl Fn(&EventView) -> bool) -> Markup {
+    let events: Vec<_> = overview.events.iter().rev().filter(|event| filter(event)).take(limit).collect();
+    html! {
+        @if events.is_empty() { p.none { "No recent events." } }
+        ol.events { @for event in events { li id={ "event-" (event.number) } {
+            (ago(overview.now, event.at))
+            span { (prose(&event.text)) @if let Some(user) = &event.user { " (by " (user) ")" } }
+        } } }
+    }
+}
+
+/// The section with the last ten of them.
+pub(crate) fn last_events(overview: &ClusterOverview, filter: impl Fn(&EventView) -> bool) -> Markup {
+    section("events", "Events", &html! { a href="/events" { "All events" } }, &events(overview, 10, filter))
+}

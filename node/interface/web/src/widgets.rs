@@ -1,0 +1,101 @@
+//! HTML widgets shared by the pages.
+
+use maud::{Markup, html};
+use pollux_api::{Problem, request::segment};
+use pollux_display::units::{age, format_time};
+
+/// The severity of a state. Each has its own symbol as well as a colour.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum StatusTone {
+    Good,
+    Busy,
+    Warning,
+    Bad,
+    Off,
+}
+
+impl StatusTone {
+    pub(crate) const fn class(self) -> &'static str {
+        match self {
+            Self::Good => "good",
+            Self::Busy => "busy",
+            Self::Warning => "warning",
+            Self::Bad => "bad",
+            Self::Off => "off",
+        }
+    }
+}
+
+pub(crate) fn badge(tone: StatusTone, text: &str) -> Markup {
+    html! { span.badge.(tone.class()) { (text) } }
+}
+
+/// Renders a daemon message, with backticked text as code.
+pub(crate) fn prose(text: &str) -> Markup {
+    html! { @for (at, piece) in text.split('`').enumerate() { @if at % 2 == 1 { code { (piece) } } @else { (piece) } } }
+}
+
+pub(crate) fn problems<'a>(problems: impl IntoIterator<Item = &'a Problem>) -> Markup {
+    html! {
+        ul.problems { @for problem in problems { li { strong { (prose(&problem.what)) } p { "To do: " (prose(&problem.todo)) } } } }
+    }
+}
+
+pub(crate) fn ago(now: u64, then: u64) -> Markup {
+    let text = if now.saturating_sub(then) < 1_000 { "now".to_owned() } else { format!("{} ago", age(now, then)) };
+    html! { time datetime=(format_time(then)) title=(format_time(then)) { (text) } }
+}
+
+pub(crate) fn vm_link(name: &str) -> Markup {
+    html! { a href={ "/vms/" (segment(name)) } { (name) } }
+}
+
+pub(crate) fn host_link(name: &str) -> Markup {
+    html! { a href={ "/hosts/" (segment(name)) } { (name) } }
+}
+
+/// A part of a page, with the buttons that belong to its heading.
+pub(crate) fn section(id: &str, title: &str, buttons: &Markup, content: &Markup) -> Markup {
+    html! {
+        section id=(id) aria-labelledby={ (id) "-title" } {
+            header { h2 id={ (id) "-title" } { (title) } .buttons { (buttons) } }
+            (content)
+        }
+    }
+}
+
+/// A usage bar with its label.
+pub(crate) fn meter(part: u64, total: u64, text: &str) -> Markup {
+    html! { span.meter { meter aria-hidden="true" value=(part) max=(total) high=(total / 10 * 9) optimum="0" {} (text) } }
+}
+
+/// Names with their values; those without one are left out.
+pub(crate) fn property_list(rows: impl IntoIterator<Item = (&'static str, String)>) -> Markup {
+    html! { dl.facts { @for (name, value) in rows { @if !value.is_empty() { dt { (name) } dd { (prose(&value)) } } } } }
+}
+
+pub(crate) fn count(number: usize, one: &str) -> String {
+    format!("{number} {one}{}", if number == 1 { "" } else { "s" })
+}
+
+/// A row of a table: its id, which keeps the focus in it while rows come and go, and its cells.
+pub(crate) type Row<const N: usize> = (String, [Markup; N]);
+
+/// A table whose first column names its rows. On a phone each row is a card, with the headings beside the values.
+pub(crate) fn table<const N: usize>(headings: [&str; N], rows: impl IntoIterator<Item = Row<N>>, none: &str) -> Markup {
+    let rows: Vec<_> = rows.into_iter().collect();
+    html! {
+        @if rows.is_empty() {
+            p.none { (prose(none)) }
+        } @else {
+            table {
+                thead { tr { @for heading in headings {
+                    th scope="col" { @if heading.is_empty() { span.unseen { "Actions" } } @else { (heading) } }
+                } } }
+                tbody { @for (id, cells) in rows { tr id=(id) { @for (at, (cell, heading)) in cells.iter().zip(headings).enumerate() {
+                    @if at == 0 { th scope="row" { (cell) } } @else { td data-label=(heading) { (cell) } }
+                } } } }
+            }
+        }
+    }
+}

@@ -1,0 +1,466 @@
+//! Drives storage migrations; the mirror does the copying. The volume's writer compares the replicas, waits out the old
+//! replica's retention time, and then proposes the end of the migration. Without a writer, the authority's node holds
+//! the volume while there is something to copy.
+//!
+//! Level-triggered: another writer can continue from the log alone.
+
+use std::{
+    collections::BTreeSet,
+    sync::{Arc, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+use pollux_disk::Disk as _;
+use pollux_failpoints::failpoints;
+use pollux_replication::millis;
+use pollux_state::{
+    ClusterState, Command, UnixMs, VolumeCommand,
+    command::DigestComparison,
+    id::{Generation, NodeId, OpId, ReplicaId, VolumeId},
+    operation::{CopyReport, OperationKind},
+    volume::{HoldPurpose, StorageMigration, StorageMigrationStage, Volume},
+};
+use pollux_volume::{VolumeHandle, VolumeHandover};
+use tokio::time::Instant;
+
+use super::{NodeStorage, compare_locks::ComparePurpose, verify::ROUNDS_MAX, wait_for_change};
+
+/// Delay before a failed step is repeated, in milliseconds.
+const RETRY_MS: u64 = 2_000;
+/// Time without progress after which a copy is cancelled if a drain waits for it.
+const STALLED_AFTER: Duration = Duration::from_mins(5);
+
+/// The bytes that an operation had copied at its last progress, and the time of that.
+#[derive(Debug, Default)]
+struct StallDetector(Option<((OpId, u64), Instant)>);
+
+impl StallDetector {
+    /// True once for each [`STALLED_AFTER`] in which nothing was copied.
+    fn has_stalled(&mut self, op: OpId, copied: u64, now: Instant) -> bool {
+        let since = self.0.filter(|(last, _)| *last == (op, copied)).map_or(now, |(_, since)| since);
+        self.0 = Some(((op, copied), since)).filter(|_| now - since < STALLED_AFTER);
+        self.0.is_none()
+    }
+}
+
+/// True if the migration takes a replica off a node that is still draining.
+fn blocks_drain(state: &ClusterState, volume: &Volume, moving: StorageMigration) -> bool {
+    let drain = state.node_of_replica(volume, moving.from).and_then(|node| state.nodes.get(&node)?.drain.as_ref());
+    drain.and_then(|drain| state.operations.get(&drain.op)).is_some_and(|operation| operation.ended.is_none())
+}
+
+/// A volume's migration, and the time until which its old replica is kept, if known. A VM migration keeps the old
+/// replica until it has ended.
+fn kept_until(state: &ClusterState, volume: &Volume) -> Option<(StorageMigration, UnixMs)> {
+    let moving = volume.moving?;
+    let Some(StorageMigrationStage::VerifiedCopy { since }) = volume.migration_stage() else { return None };
+    let operation = state.operations.get(&moving.op)?;
+    let keep_ms = match &operation.kind {
+        OperationKind::MoveVolume { keep_ms, .. } => *keep_ms,
+        // A failed migration returns its volumes in the same way.
+        OperationKind::Migrate { .. } if operation.ended.is_some() => 0,
+        OperationKind::Migrate { .. } | OperationKind::Drain { .. } => return None,
+    };
+    Some((moving, since.saturating_add(keep_ms)))
+}
+
+/// The migration's bandwidth limit, if any, in bytes per second.
+fn bandwidth(state: &ClusterState, moving: StorageMigration) -> Option<u64> {
+    state.operations.get(&moving.op)?.kind.bandwidth()
+}
+
+/// The replicas that are to be removed at `now`, and the delay after which that may change without an entry in the log.
+pub(super) fn retiring_replicas(
+    state: &ClusterState,
+    volume: &Volume,
+    now: UnixMs,
+) -> (BTreeSet<ReplicaId>, Option<Duration>) {
+    let kept = kept_until(state, volume).filter(|_| !state.is_needed_by_secondary(volume));
+    let Some((moving, until)) = kept else { return (BTreeSet::new(), None) };
+    let left = until.saturating_sub(now);
+    if left == 0 { ([moving.from].into(), None) } else { (BTreeSet::new(), Some(Duration::from_millis(left))) }
+}
+
+/// The in-sync replicas on its node from which a lockstep secondary may resume at `now`. A migration's new replica
+/// comes last, because it is not yet compared or the migration can still be cancelled. The old one is omitted once it
+/// is retiring, if there is another; it stays until the secondary has an epoch without it.
+pub(super) fn secondary_replicas(state: &ClusterState, volume: &Volume, node: NodeId, now: UnixMs) -> Vec<ReplicaId> {
+    let on_node = volume.set.iter().copied().filter(|replica| state.node_of_replica(volume, *replica) == Some(node));
+    let (leaving, _) = retiring_replicas(state, volume, now);
+    let (goes, mut stays): (Vec<_>, Vec<_>) = on_node.partition(|replica| leaving.contains(replica));
+    if stays.is_empty() {
+        return goes;
+    }
+    stays.sort_by_key(|replica| volume.moving.is_some_and(|moving| moving.to == *replica));
+    stays
+}
+
+/// The replicas on which a lockstep guest can resume according to `handover`, best first; `here` are the local ones.
+/// Only a replica that was notified of the last complete epoch can roll back to it, and only one that is still in sync
+/// has all data.
+pub(super) fn rollback_candidates(volume: &Volume, here: &[ReplicaId], handover: &VolumeHandover) -> Vec<ReplicaId> {
+    let notified = match (&*handover.replicas, &handover.replica) {
+        // From versions that notified one replica without naming it.
+        ([], None) => here,
+        ([], Some(one)) => std::slice::from_ref(one),
+        (all, _) => all,
+    };
+    notified.iter().copied().filter(|replica| volume.set.contains(replica)).collect()
+}
+
+/// The last proposal to end a migration. Its result depends only on the volume and the operation, so it is repeated
+/// only after one of them has changed: each proposal is an entry in every node's log.
+#[derive(Debug, Default)]
+struct FinishProposal(Option<(Volume, bool)>);
+
+impl FinishProposal {
+    /// The request to make `now`, if any. The old replica leaves the in-sync set first, so that the mirror does not miss
+    /// it.
+    fn due(&mut self, state: &ClusterState, it: &Volume, now: UnixMs) -> Option<Command> {
+        let (retiring, _) = retiring_replicas(state, it, now);
+        let moving = it.moving.filter(|moving| retiring.contains(&moving.from) && !it.set.contains(&moving.from))?;
+        let ended = state.operations.get(&moving.op).is_some_and(|operation| operation.ended.is_some());
+        let known = (it.clone(), ended);
+        if self.0.as_ref() == Some(&known) {
+            return None;
+        }
+        self.0 = Some(known);
+        Some(Command::Volume(VolumeCommand::EndVolumeMove { volume: it.id, op: moving.op, version: it.version }))
+    }
+}
+
+/// True if the volume still has the generation, and its set the version, of `it`.
+fn is_unchanged(state: &ClusterState, it: &Volume) -> bool {
+    let now = state.volumes.get(&it.id);
+    now.is_some_and(|now| (now.generation, now.version) == (it.generation, it.version))
+}
+
+/// True if the volume needs a writer at `now`: to resync a replica, compare replicas, or end a migration.
+fn needs_writer(state: &ClusterState, volume: &Volume, now: UnixMs) -> bool {
+    let outside = volume.replicas.iter().any(|(id, replica)| replica.is_healthy() && !volume.set.contains(id));
+    let migrating = match volume.migration_stage() {
+        Some(StorageMigrationStage::Comparing) => true,
+        Some(StorageMigrationStage::VerifiedCopy { .. }) => {
+            kept_until(state, volume).is_some_and(|(_, until)| until <= now)
+        }
+        Some(StorageMigrationStage::Copying) | None => false,
+    };
+    (outside || migrating) && !volume.incomplete
+}
+
+impl NodeStorage {
+    /// Drives the storage migration of a volume that is in use here under `generation`.
+    pub(super) async fn drive_migration(self, id: VolumeId, generation: Generation, handle: VolumeHandle) {
+        let mut applied = self.0.consensus.watch();
+        let mut compared: Option<(OpId, u64)> = None;
+        let mut limited: Option<u64> = None;
+        let (mut finish, mut progress) = (FinishProposal::default(), StallDetector::default());
+        loop {
+            let state = applied.borrow_and_update().state.clone();
+            let Some(it) = state.volumes.get(&id).filter(|it| it.generation == generation) else { return };
+            let mut retry_in = None;
+            let limit = it.moving.and_then(|moving| bandwidth(&state, moving));
+            if limit != limited {
+                handle.set_resync_limit(limit).await;
+                limited = limit;
+            }
+            match (it.moving, it.migration_stage()) {
+                (Some(moving), Some(StorageMigrationStage::Comparing)) if compared != Some((moving.op, it.version)) => {
+                    if self.compare(&state, it, moving, &handle).await {
+                        compared = Some((moving.op, it.version));
+                    } else {
+                        retry_in = Some(Duration::from_millis(RETRY_MS));
+                    }
+                }
+                (Some(moving), Some(StorageMigrationStage::VerifiedCopy { .. }))
+                    if kept_until(&state, it).is_some() =>
+                {
+                    handle.prefer(vec![moving.to]).await;
+                    retry_in = retiring_replicas(&state, it, self.0.wall.now()).1;
+                    if let Some(command) = finish.due(&state, it, self.0.wall.now()) {
+                        failpoints::at(failpoints::Failpoint::VolumeEnd).await;
+                        if let pollux_state::Outcome::Refused(why) = self.propose(command).await {
+                            tracing::info!(volume = it.name, %why, "the cluster refused to finish a storage migration");
+                        }
+                    }
+                }
+                (Some(moving), Some(StorageMigrationStage::Copying)) if blocks_drain(&state, it, moving) => {
+                    let copied = handle
+                        .status()
+                        .borrow()
+                        .replicas
+                        .iter()
+                        .find(|it| it.id == moving.to)
+                        .map_or(0, |it| it.copied);
+                    if progress.has_stalled(moving.op, copied, Instant::now()) {
+                        tracing::warn!(volume = it.name, "cancelling a stalled copy that blocks a drain");
+                        self.propose(Command::Cancel { op: moving.op }).await;
+                    }
+                    retry_in = Some(Duration::from_millis(RETRY_MS));
+                }
+                _ => {}
+            }
+            if !handle.is_in_use() {
+                return;
+            }
+            if !wait_for_change(&mut applied, retry_in).await {
+                return;
+            }
+        }
+    }
+
+    /// Compares the replicas, and reports the result to the log. `false`: there is no result.
+    async fn compare(
+        &self,
+        state: &Arc<ClusterState>,
+        it: &Volume,
+        moving: StorageMigration,
+        handle: &VolumeHandle,
+    ) -> bool {
+        // A running comparison would find the same. Wait for it rather than restart it.
+        let _guard = self.0.compare_locks.lock(it.id, ComparePurpose::Migration).await;
+        if !is_unchanged(&self.state(), it) {
+            return false;
+        }
+        failpoints::at(failpoints::Failpoint::VolumeCompare).await;
+        let (asked, begun) = (Instant::now(), self.0.wall.now());
+        let accepted = state.operations.get(&moving.op).map_or(begun, |operation| operation.started);
+        let copied = handle.status().borrow().replicas.iter().find(|it| it.id == moving.to).map_or(0, |it| it.copied);
+        let found = tokio::select! {
+            found = handle.compare_fully(0..it.stored_bytes(), (it.authority, false), ROUNDS_MAX, |_| ()) => found,
+            // The migration was cancelled, or the set has changed.
+            () = self.wait_for_set_change(it) => None,
+        };
+        let Some(found) = found else { return false };
+        let first =
+            found.mismatches.values().filter_map(|difference| difference.ranges.first()).map(|it| it.start).min();
+        let comparison = if let Some(first) = first {
+            let differs: Vec<String> = found.mismatches.keys().map(|id| state.replica_location(it, *id)).collect();
+            DigestComparison::Different(format!(
+                "{} differs from {} at byte {first}",
+                differs.join(", "),
+                state.replica_location(it, it.authority)
+            ))
+        } else if !found.skipped.is_empty() {
+            let bytes = found.skipped_bytes();
+            tracing::warn!(volume = it.name, bytes, "the replica comparison timed out; retrying");
+            return false;
+        } else {
+            DigestComparison::Equal(CopyReport {
+                copied_bytes: copied,
+                copy_ms: begun.saturating_sub(accepted),
+                compare_ms: millis(asked.elapsed()),
+            })
+        };
+        let (volume, op, generation, version) = (it.id, moving.op, it.generation, it.version);
+        let command = Command::Volume(VolumeCommand::Compared { volume, op, generation, version, comparison });
+        if let pollux_state::Outcome::Refused(why) = self.propose(command).await {
+            tracing::info!(volume = it.name, %why, "the cluster refused the result of a comparison");
+        }
+        true
+    }
+
+    /// Returns when the generation of a volume, or the version of its set, is no longer that of `it`.
+    async fn wait_for_set_change(&self, it: &Volume) {
+        let mut applied = self.0.consensus.watch();
+        // The channel closes only when the daemon stops.
+        let _ = applied.wait_for(|view| !is_unchanged(&view.state, it)).await;
+    }
+
+    /// Holds volumes without a living writer for as long as something is to be copied or compared.
+    pub(super) async fn maintain_idle_volumes(self) {
+        let mut applied = self.0.consensus.watch();
+        loop {
+            let (state, now) = (applied.borrow_and_update().state.clone(), self.0.wall.now());
+            for it in state.volumes.values() {
+                let here = state.node_of_replica(it, it.authority) == Some(self.0.me.node);
+                let free = state.writer(it).is_none_or(|writer| !state.is_current(writer));
+                let wanted = here && free && it.pending_replicas().next().is_none() && needs_writer(&state, it, now);
+                if wanted && self.maintained().insert(it.id) {
+                    let (this, id) = (self.clone(), it.id);
+                    self.spawn(async move {
+                        this.maintain_volume(id).await;
+                        // A volume that cannot be held is not tried again with each entry of the log.
+                        tokio::time::sleep(Duration::from_millis(RETRY_MS)).await;
+                        this.maintained().remove(&id);
+                    });
+                }
+            }
+            // The time for which an old replica is kept may end without an entry.
+            if !wait_for_change(&mut applied, Some(Duration::from_millis(RETRY_MS))).await {
+                return;
+            }
+        }
+    }
+
+    fn maintained(&self) -> MutexGuard<'_, BTreeSet<VolumeId>> {
+        self.0.maintained.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    async fn maintain_volume(&self, id: VolumeId) {
+        let mut held = match self.hold(id, HoldPurpose::Copy).await {
+            Ok(held) => held,
+            // Somebody else has taken it, or its replicas cannot be reached. The next round checks it again.
+            Err(why) => {
+                return tracing::info!(volume = %id, %why, "cannot open a volume for migration or comparison");
+            }
+        };
+        let generation = held.generation();
+        let mut applied = self.0.consensus.watch();
+        let done = async {
+            loop {
+                let state = applied.borrow_and_update().state.clone();
+                let held = state.volumes.get(&id).filter(|it| it.generation == generation);
+                if held.is_none_or(|it| !needs_writer(&state, it, self.0.wall.now()))
+                    || applied.changed().await.is_err()
+                {
+                    return;
+                }
+            }
+        };
+        let mut nothing = Vec::new();
+        let working = async {
+            loop {
+                std::future::poll_fn(|cx| held.disk().poll(cx, &mut nothing)).await;
+            }
+        };
+        tokio::select! {
+            () = done => {}
+            () = working => {}
+        }
+        if let Err(why) = held.release(true).await {
+            tracing::debug!(volume = %id, %why, "another node took over a volume during its migration or comparison");
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use pollux_fixtures::state::volume;
+    use pollux_state::{
+        id::PoolId,
+        operation::Operation,
+        volume::{Pool, VerifiedCopy},
+    };
+
+    use super::*;
+
+    const OP: OpId = OpId([7; 16]);
+    const OLD: ReplicaId = ReplicaId(1);
+    const NEW: ReplicaId = ReplicaId(2);
+    const NOW: UnixMs = 1_000;
+
+    /// A volume whose new replica was found equal, and whose old one has left the set.
+    fn migrated() -> (ClusterState, Volume) {
+        let kept = Some(VerifiedCopy { since: 0, report: CopyReport::default() });
+        let moving = Some(StorageMigration { op: OP, from: OLD, to: NEW, kept });
+        let it = Volume { version: 5, moving, ..volume(&[OLD.0, NEW.0], &[NEW.0]) };
+        let kind = OperationKind::MoveVolume {
+            volume: it.id,
+            volume_name: it.name.clone(),
+            from: OLD,
+            to: NEW,
+            from_place: "n1:fast".into(),
+            to_place: "n2:fast".into(),
+            keep_ms: 0,
+            bandwidth: Some(1_000_000),
+        };
+        let operation = Operation { id: OP, kind, cancel: false, index: 1, started: 0, begun: Some(0), ended: None };
+        let mut state = ClusterState::default();
+        state.operations.insert(OP, operation);
+        (state, it)
+    }
+
+    #[test]
+    fn rejected_proposal_is_retried_only_after_a_change() {
+        let ((state, mut it), mut finish) = (migrated(), FinishProposal::default());
+        let asked = Some(Command::Volume(VolumeCommand::EndVolumeMove { volume: it.id, op: OP, version: 5 }));
+        assert_eq!(finish.due(&state, &it, NOW), asked);
+        // The log refused it, and makes unrelated decisions.
+        assert!((0..100).all(|_| finish.due(&state, &it, NOW).is_none()));
+
+        // The new replica fails, and recovers.
+        it.replicas.entry(NEW).and_modify(|replica| replica.failed = Some("the disk is broken".into()));
+        assert_eq!(finish.due(&state, &it, NOW), asked);
+        it.replicas.entry(NEW).and_modify(|replica| replica.failed = None);
+        assert_eq!(finish.due(&state, &it, NOW), asked);
+        assert_eq!(finish.due(&state, &it, NOW), None);
+    }
+
+    #[test]
+    fn secondary_may_use_all_remaining_replicas() {
+        let secondary = NodeId(2);
+        let (mut state, mut it) = migrated();
+        for (id, node) in [(1, secondary), (2, secondary), (3, NodeId(3))] {
+            let (name, path) = (format!("p{id}"), format!("/p{id}"));
+            state.pools.insert(PoolId(id), Pool { id: PoolId(id), node, name, path, since: 0 });
+        }
+        it.set.insert(OLD);
+        assert_eq!(secondary_replicas(&state, &it, secondary, NOW), [NEW], "the old one goes now");
+        assert!(secondary_replicas(&state, &it, NodeId(3), NOW).is_empty());
+
+        // Its user wanted the old one to be kept for a while.
+        for operation in state.operations.values_mut() {
+            let OperationKind::MoveVolume { keep_ms, .. } = &mut operation.kind else {
+                panic!("it is a storage migration")
+            };
+            *keep_ms = u64::MAX;
+        }
+        assert_eq!(secondary_replicas(&state, &it, secondary, NOW), [OLD, NEW], "the migration can be cancelled");
+
+        // The newer of two replicas there moves to another node.
+        let (other, _) = migrated();
+        state.operations = other.operations;
+        it = Volume { set: [OLD, NEW, ReplicaId(3)].into(), ..volume(&[1, 2, 3], &[1]) };
+        let kept = Some(VerifiedCopy { since: 0, report: CopyReport::default() });
+        it.moving = Some(StorageMigration { op: OP, from: NEW, to: ReplicaId(3), kept });
+        assert_eq!(secondary_replicas(&state, &it, secondary, NOW), [OLD]);
+    }
+
+    #[test]
+    fn rollback_needs_an_in_sync_replica_with_the_epoch() {
+        let later = ReplicaId(3);
+        let here = [OLD, NEW, later];
+        let named = |replicas: &[ReplicaId]| VolumeHandover {
+            epoch: Some(7),
+            replica: replicas.first().copied(),
+            replicas: replicas.to_vec(),
+            ..VolumeHandover::default()
+        };
+        let set = |set: &[u64]| volume(&[1, 2, 3], set);
+        assert_eq!(rollback_candidates(&set(&[1, 2, 3]), &here, &named(&[NEW, OLD])), [NEW, OLD], "the best first");
+        // The first choice has fallen out of sync since, or was removed.
+        assert_eq!(rollback_candidates(&set(&[1, 3]), &here, &named(&[NEW, OLD])), [OLD]);
+        assert!(
+            rollback_candidates(&set(&[3]), &here, &named(&[NEW, OLD])).is_empty(),
+            "one that came later cannot go back"
+        );
+
+        let older = VolumeHandover { replicas: Vec::new(), ..named(&[NEW]) };
+        assert_eq!(rollback_candidates(&set(&[1, 2]), &here, &older), [NEW]);
+        let oldest = VolumeHandover { epoch: Some(7), ..VolumeHandover::default() };
+        assert_eq!(rollback_candidates(&set(&[2, 3]), &here, &oldest), [NEW, later]);
+    }
+
+    #[test]
+    fn a_slow_copy_has_not_stalled() {
+        let (mut progress, began) = (StallDetector::default(), Instant::now());
+        let samples = [(0, 0), (1, 1), (2, 2), (2, 3), (2, 3)];
+        let stalled =
+            samples.map(|(copied, periods)| progress.has_stalled(OP, copied, began + STALLED_AFTER * periods));
+        assert_eq!(stalled, [false, false, false, true, false]);
+    }
+
+    #[test]
+    fn migration_bandwidth_limits_the_copy() {
+        let (state, it) = migrated();
+        assert_eq!(it.moving.and_then(|moving| bandwidth(&state, moving)), Some(1_000_000));
+    }
+
+    #[test]
+    fn finish_waits_for_the_old_replica_to_leave() {
+        let (state, mut it) = migrated();
+        it.set.insert(OLD);
+        assert_eq!(FinishProposal::default().due(&state, &it, NOW), None);
+    }
+}

@@ -1,0 +1,199 @@
+//! Allowed dependencies between packages and modules. Change these tables deliberately; `docs/architecture.md` shows
+//! the layers.
+
+use std::{collections::BTreeSet, fs, path::Path};
+
+use pollux_layering::{inspect, packages};
+
+/// Each package's dependencies. Cargo rejects cycles; this rejects any other unplanned dependency.
+const ALLOWED_DEPS: &str = "
+wire:
+link: wire
+state: wire
+raft: link state wire
+api:
+auth: wire
+display: api
+web: api display
+http: api auth display web
+state-dir: link state
+failpoints: state
+mirror: wire
+disk:
+cloud-init: wire
+vnc:
+image: disk
+volume: disk link mirror wire
+cgroup:
+qemu: cgroup wire
+memory: wire
+net: wire
+vm: state wire
+replication: failpoints link memory state vm wire
+agent: api cgroup disk failpoints image link memory net qemu replication state vm volume wire
+pools: agent disk failpoints link mirror raft replication state volume wire
+leader: raft state wire
+daemon: agent api auth cloud-init disk failpoints http image leader link net pools qemu raft replication state state-dir vm vnc volume wire
+lab: cgroup
+probe: wire
+chaos: api http lab probe state vnc wire
+cli: api auth chaos cloud-init display http lab link state state-dir vnc wire
+pollux: api cli daemon state-dir wire
+";
+
+/// Known module cycles by package; each group does one job together. The list may only shrink.
+const KNOWN_CYCLES: &str = "
+state: apply command level refusal validation volume
+state: hotplug_ports vm
+raft: consensus election_state engine leader leases liveness log_monitor membership pre_vote propose read removal store
+link: dial dial_errors dispatch endpoint hello join_server listener
+link: congestion quic_config
+vm: core role
+qemu: boot launch
+qemu: checkpoint device_state machine
+qemu: exec spawner
+agent: actor console registry worker
+agent: host_check qemu
+replication: guest verify
+replication: connection source
+net: bridge netlink
+net: forwarder port tap_monitor
+image: archive convert detect file file_slice header incremental info source truncation
+lab: error name
+";
+
+/// Maximum share of the product's source in one package, in percent.
+const SHARE_MAX: usize = 17;
+
+/// A name and the words after it, for each line.
+fn table(text: &str) -> BTreeSet<(String, Vec<String>)> {
+    let line = |(name, words): (&str, &str)| (name.to_owned(), words.split_whitespace().map(str::to_owned).collect());
+    text.lines().filter_map(|text| text.split_once(':')).map(line).collect()
+}
+
+/// Asserts that the findings equal a table.
+#[track_caller]
+fn assert_matches_table(found: &BTreeSet<(String, Vec<String>)>, table: &BTreeSet<(String, Vec<String>)>, rule: &str) {
+    let new: Vec<_> = found.difference(table).collect();
+    let gone: Vec<_> = table.difference(found).collect();
+    assert!(new.is_empty() && gone.is_empty(), "{rule}\nnot in the table: {new:?}\nonly in the table: {gone:?}");
+}
+
+#[test]
+fn package_dependencies_match_the_table() {
+    let found: BTreeSet<_> = packages().into_iter().map(|it| (it.name, it.uses.into_iter().collect())).collect();
+    assert_matches_table(
+        &found,
+        &table(ALLOWED_DEPS),
+        "a package may use what its module doc allows; if that has to change, change the table, too",
+    );
+}
+
+#[test]
+fn architecture_doc_lists_packages_in_dependency_order() {
+    let layout = include_str!("../../../docs/architecture.md").split("```").nth(1).unwrap();
+    let line_of = |package: &str| layout.lines().position(|line| line.starts_with(&format!("  {package} ")));
+    for (package, uses) in table(ALLOWED_DEPS) {
+        assert!(line_of(&package).is_some(), "docs/architecture.md does not show {package}");
+        // The lab and its faults are tests, and tests use whatever they like.
+        for used in uses.iter().filter(|_| !["lab", "chaos", "probe"].contains(&package.as_str())) {
+            assert!(
+                line_of(&package) < line_of(used),
+                "docs/architecture.md shows {package} below {used}, which it uses"
+            );
+        }
+    }
+}
+
+#[test]
+fn modules_have_no_new_cycles_and_no_string_errors() {
+    let with_modules = packages().into_iter().filter(|it| it.src.join("lib.rs").exists());
+    let found = with_modules.flat_map(|package| {
+        let found = inspect(&package.src);
+        assert!(found.string_errors.is_empty(), "{}: use an error type in {:?}", package.name, found.string_errors);
+        found.cycles.into_iter().map(move |cycle| (package.name.clone(), cycle))
+    });
+    assert_matches_table(
+        &found.collect(),
+        &table(KNOWN_CYCLES),
+        "move what both sides of a cycle need into a module below them",
+    );
+}
+
+#[test]
+fn no_package_exceeds_its_size_share() {
+    let packages = packages();
+    let all: usize = packages.iter().map(|it| it.lines).sum();
+    for it in &packages {
+        let share = it.lines * 100 / all;
+        assert!(share <= SHARE_MAX, "{} holds {share} % of the product's source: split it", it.name);
+    }
+}
+
+#[test]
+fn indirect_cycles_are_found_outside_tests() {
+    let package = tempfile::tempdir().unwrap();
+    let write = |name: &str, text: &str| fs::write(package.path().join(name), text).unwrap();
+    fs::create_dir(package.path().join("low")).unwrap();
+    write("lib.rs", "mod high;\nmod low;\nmod other;\npub use high::Thing;\n");
+    write("high.rs", "use crate::low::{self, deep};\npub struct Thing;\n");
+    write("low/mod.rs", "pub mod deep;\n#[cfg(test)]\nmod tests { use crate::other::Other; }\n");
+    write("low/deep.rs", "pub struct Deep;\n");
+    write("other.rs", "use super::low::deep::Deep;\npub struct Other;\n");
+    assert!(inspect(package.path()).cycles.is_empty());
+
+    // Through a re-export of the root, and from a nested module.
+    write("low/deep.rs", "pub struct Deep(super::super::Thing);\n");
+    assert_eq!(inspect(package.path()).cycles, BTreeSet::from([vec!["high".to_owned(), "low".to_owned()]]));
+}
+
+#[test]
+fn string_errors_are_found_outside_tests() {
+    let package = tempfile::tempdir().unwrap();
+    let source = "
+        mod owned { fn f() -> Option<Result<(), String>> {} }
+        mod borrowed { struct S(Result<(), &'static str>); }
+        mod typed { fn f() -> Result<String, Error> {} }
+        #[cfg(test)] mod tests { fn f() -> Result<(), String> {} }";
+    fs::write(package.path().join("lib.rs"), source).unwrap();
+    assert_eq!(Vec::from_iter(inspect(package.path()).string_errors), ["borrowed", "owned"]);
+}
+
+/// A file that its `main.rs` does not name would never be compiled, and its tests would never run.
+#[test]
+fn every_file_of_integration_tests_is_a_module() {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
+    let list = |dir: &Path| fs::read_dir(dir).into_iter().flatten().map(|entry| entry.unwrap().path());
+    let packages = ["consensus", "node", "tests", "transport"].into_iter().flat_map(|top| list(&root.join(top)));
+    let dirs = packages.map(|package| package.join("tests")).flat_map(|tests| list(&tests).chain([tests]));
+    let mut files = 0;
+    for dir in dirs {
+        let Ok(main) = fs::read_to_string(dir.join("main.rs")) else { continue };
+        for file in list(&dir).filter(|file| file.extension().is_some_and(|it| it == "rs")) {
+            let name = file.file_stem().unwrap().to_string_lossy();
+            assert!(name == "main" || main.contains(&format!("mod {name};")), "{} is not in main.rs", file.display());
+            files += 1;
+        }
+    }
+    assert!(files > 100, "only {files} files were found");
+}
+
+#[test]
+fn every_release_is_recorded_and_tested() {
+    let releases = Path::new(env!("CARGO_MANIFEST_DIR")).join("../releases");
+    let (changelog, tests) =
+        (include_str!("../../../CHANGELOG.md"), include_str!("../../system/tests/release_compatibility.rs"));
+    let mut versions = changelog.lines().filter_map(|line| line.strip_prefix("## ")?.split(' ').next());
+
+    let current = env!("CARGO_PKG_VERSION");
+    assert_eq!(versions.next(), Some(current.trim_end_matches("-dev")), "the changelog begins with this version");
+    for version in versions {
+        for file in ["commit", "found.json", "state.tar.xz"] {
+            assert!(releases.join(version).join(file).exists(), "tests/releases/{version} lacks {file}");
+        }
+        assert!(
+            tests.contains(&format!("({version:?})")),
+            "release_compatibility.rs does not open the state of {version}"
+        );
+    }
+}
