@@ -1,16 +1,12 @@
 //! The handle that starts, drives and stops the consensus layer.
 
-use std::{
-    collections::BTreeMap,
-    net::SocketAddr,
-    sync::{Arc, Mutex, PoisonError},
-    time::Duration,
-};
+use std::{collections::BTreeMap, net::SocketAddr, sync::Arc, time::Duration};
 
 use openraft::{
     SnapshotPolicy,
     error::{InitializeError, RaftError},
 };
+use parking_lot::Mutex;
 use pollux_state::{
     AppliedEntry, AppliedState, ApplyRules, Command, Proposal,
     failure_detector::LogHealth,
@@ -219,24 +215,24 @@ impl Consensus {
 
     pub(crate) fn set_core_state(&self, state: RaftCoreState) {
         let vote = self.leadership().borrow().vote;
-        self.0.election_counter.lock().unwrap_or_else(PoisonError::into_inner).observe(self.node().0, &vote);
+        self.0.election_counter.lock().observe(self.node().0, &vote);
         self.0.core.send_replace(state);
     }
 
     pub(crate) fn record_contact(&self, at: Instant) {
-        let mut last_contact = self.0.last_contact.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last_contact = self.0.last_contact.lock();
         *last_contact = (*last_contact).max(Some(at));
     }
 
     pub(crate) fn counts(&self) -> ElectionStats {
-        self.0.election_counter.lock().unwrap_or_else(PoisonError::into_inner).counts()
+        self.0.election_counter.lock().counts()
     }
 
     /// Time since this node's last contact with the current leader: its state is at most this old. `None`: no contact
     /// since its start, and nothing is known about the age.
     #[must_use]
     pub fn since_leader_contact(&self) -> Option<Duration> {
-        let last_contact = *self.0.last_contact.lock().unwrap_or_else(PoisonError::into_inner);
+        let last_contact = *self.0.last_contact.lock();
         last_contact.map(|at| at.elapsed())
     }
 
@@ -290,11 +286,11 @@ impl Consensus {
     }
 
     pub(crate) fn log_free_bytes(&self) -> Option<u64> {
-        *self.0.log_free_bytes.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.0.log_free_bytes.lock()
     }
 
     pub(crate) fn set_log_free_bytes(&self, free_bytes: u64) {
-        *self.0.log_free_bytes.lock().unwrap_or_else(PoisonError::into_inner) = Some(free_bytes);
+        *self.0.log_free_bytes.lock() = Some(free_bytes);
     }
 
     pub(crate) fn shared(&self) -> &EngineShared {
@@ -328,11 +324,11 @@ impl Consensus {
 
     /// Records that `node` called from `address` as the leader.
     pub(crate) fn set_calling_leader(&self, node: NodeId, address: SocketAddr) {
-        *self.0.calling_leader.lock().unwrap_or_else(PoisonError::into_inner) = Some((node, address));
+        *self.0.calling_leader.lock() = Some((node, address));
     }
 
     pub(crate) fn calling_leader(&self) -> Option<(NodeId, SocketAddr)> {
-        *self.0.calling_leader.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.0.calling_leader.lock()
     }
 
     pub(crate) fn heartbeats(&self) -> &HeartbeatTracker {

@@ -5,12 +5,10 @@
 //! openraft assumes that this cannot happen, and panics on the leader. So a response that contradicts an
 //! acknowledgement never reaches openraft: the follower is notified instead, verifies it, and stops.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Mutex, PoisonError},
-};
+use std::collections::BTreeMap;
 
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use crate::types::{LogId, TypeConfig, Vote};
@@ -62,7 +60,7 @@ impl FollowerAcks {
     /// Records that `node` has all entries up to `last`.
     pub(crate) fn record(&self, node: u64, vote: Vote, last: Option<LogId>) {
         let Some(last) = last else { return };
-        let mut acks = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut acks = self.0.lock();
         let ack = acks.entry(node).or_insert(FollowerAck { vote, last });
         // Answers may arrive out of order; those to another leader are not binding.
         *ack = FollowerAck { vote, last: if ack.vote == vote { ack.last.max(last) } else { last } };
@@ -70,7 +68,7 @@ impl FollowerAcks {
 
     /// The node answered that it lacks the entry before those in the request.
     fn find_violated(&self, node: u64, range: &AppendRange) -> Option<FollowerAck> {
-        let acks = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let acks = self.0.lock();
         let ack = acks.get(&node).filter(|ack| ack.vote == range.vote)?;
         (range.prev <= Some(ack.last)).then_some(*ack)
     }

@@ -10,13 +10,10 @@
 //! election: a majority then confirmed that it had no contact with an earlier leader, and no majority has confirmed one
 //! since.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use futures::stream::{FuturesUnordered, StreamExt as _};
+use parking_lot::{Mutex, MutexGuard};
 use pollux_state::{
     Proposal,
     id::{Generation, NodeId, VmId},
@@ -73,7 +70,7 @@ impl LeaseTable {
     }
 
     fn lock_for_term(&self, term: u64) -> MutexGuard<'_, TermGrants> {
-        let mut grants = self.grants.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut grants = self.grants.lock();
         if term > grants.term {
             let (last, blocked) = (BTreeMap::new(), BTreeMap::new());
             *grants = TermGrants { term, since: Instant::now(), last, blocked };

@@ -8,13 +8,11 @@
 //! task that resets it may lag, so readers pass the term that a majority has just confirmed. A detector from an earlier
 //! term as leader would declare dead every node that has reported to another leader since.
 
-use std::{
-    sync::{Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::time::Duration;
 
 use futures::future::join_all;
 use openraft::ServerState;
+use parking_lot::{Mutex, MutexGuard};
 use pollux_state::{
     failure_detector::{FailureDetector, LogHealth, NodeHealth},
     id::{Incarnation, NodeId},
@@ -84,7 +82,7 @@ impl HeartbeatTracker {
 
     /// Locks the state and returns it with its advanced clock.
     fn lock_and_tick(&self) -> (MutexGuard<'_, TrackerState>, u64) {
-        let mut received = self.received.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut received = self.received.lock();
         let now = Instant::now();
         let passed_ms = u64::try_from(now.duration_since(received.checked_at).as_millis()).unwrap_or(u64::MAX);
         if passed_ms < self.stall_threshold_ms {

@@ -7,13 +7,14 @@
 use std::{
     collections::BTreeMap,
     sync::{
-        Arc, Mutex, PoisonError,
+        Arc,
         atomic::{AtomicBool, Ordering},
     },
     time::Duration,
 };
 
 use openraft::{EntryPayload, ServerState, error::ClientWriteError, error::RaftError};
+use parking_lot::Mutex;
 use pollux_state::{
     AppliedEntry, Proposal, Refusal,
     id::{NodeId, OpId},
@@ -371,7 +372,7 @@ struct InFlightEntry {
 
 impl InFlightProposals {
     fn watch(self: &Arc<Self>, id: OpId) -> InFlightGuard {
-        let mut watched = self.watched.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut watched = self.watched.lock();
         let entry = watched.entry(id).or_default();
         entry.watchers += 1;
         InFlightGuard { all: Arc::clone(self), id, appended: Arc::clone(&entry.appended) }
@@ -380,7 +381,7 @@ impl InFlightProposals {
     /// Records that the store got `entry`.
     pub(crate) fn appended(&self, entry: &Entry) {
         if let EntryPayload::Normal(proposal) = &entry.payload {
-            let watched = self.watched.lock().unwrap_or_else(PoisonError::into_inner);
+            let watched = self.watched.lock();
             if let Some(watched) = watched.get(&proposal.id) {
                 watched.appended.store(true, Ordering::Release);
             }
@@ -403,7 +404,7 @@ impl InFlightGuard {
 
 impl Drop for InFlightGuard {
     fn drop(&mut self) {
-        let mut watched = self.all.watched.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut watched = self.all.watched.lock();
         if let Some(entry) = watched.get_mut(&self.id) {
             entry.watchers -= 1;
             if entry.watchers == 0 {

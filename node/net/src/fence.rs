@@ -16,12 +16,9 @@
 mod bpf;
 mod permit;
 
-use std::{
-    io,
-    sync::{Arc, Mutex, PoisonError},
-    time::Duration,
-};
+use std::{io, sync::Arc, time::Duration};
 
+use parking_lot::Mutex;
 use rustix::{
     io::Errno,
     time::{ClockId, clock_gettime},
@@ -119,7 +116,7 @@ impl Fence {
     /// Makes sure that the fence is the first program of this interface, because an earlier one could accept frames. True if
     /// it was not. Blocks.
     pub(crate) fn ensure_first(&self, interface: u32) -> Result<bool, FenceError> {
-        let mut attached = self.0.attached.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut attached = self.0.attached.lock();
         if attached.as_ref().map_or(Ok(false), |filter| filter.is_first(interface))? {
             return Ok(false);
         }
@@ -170,7 +167,7 @@ impl Fence {
     }
 
     fn update<T>(&self, change: impl FnOnce(&mut SendPermit, Duration) -> T) -> T {
-        let mut permit = self.0.permit.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut permit = self.0.permit.lock();
         let result = change(&mut permit, now());
         self.0.deadline.set(permit.deadline);
         result

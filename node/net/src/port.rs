@@ -14,12 +14,9 @@
 //! Do not confuse two generations (see [`crate::Gate`]): the one *at which QEMU runs* ([`PortConfig::generation`],
 //! [`PortHandle::set_generation`]), and the *committed* one ([`PortHandle::open_gate`]).
 
-use std::{
-    io,
-    sync::{Arc, Mutex, PoisonError},
-    time::Duration,
-};
+use std::{io, sync::Arc, time::Duration};
 
+use parking_lot::Mutex;
 use pollux_wire::id::{Generation, MacAddr, VmId};
 use tokio::{
     sync::{mpsc, oneshot, watch},
@@ -288,7 +285,7 @@ impl Port {
     }
 
     fn publish(&self) {
-        *self.published.lock().unwrap_or_else(PoisonError::into_inner) = self.pump.counters;
+        *self.published.lock() = self.pump.counters;
         let held = self.pump.held_bytes();
         self.held.send_if_modified(|known| std::mem::replace(known, held) != held);
         if self.pump.counters.frames_out > 0 {
@@ -446,7 +443,7 @@ impl PortHandle {
     /// The counters as of the last frames moved. Drops in the kernel are added once a second.
     #[must_use]
     pub fn counters(&self) -> FrameCounters {
-        *self.published.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.published.lock()
     }
 
     /// Frames of the guest that were written to the TAP, as of the last ones moved.

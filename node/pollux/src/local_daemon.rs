@@ -51,10 +51,11 @@ fn config(socket: &Path, verb: NodeRunArgs) -> RunConfig {
         firmware: verb.firmware,
         bulk_bandwidth: verb.bulk_bandwidth,
         metrics: verb.metrics,
-        port: verb
-            .web
-            .0
-            .map(|listen| daemon::HttpsSettings { listen, certificate: verb.web_certificate.zip(verb.web_key) }),
+        port: verb.web.0.map(|listen| daemon::HttpsSettings {
+            web_ui: pollux_web::WEB_UI,
+            listen,
+            certificate: verb.web_certificate.zip(verb.web_key),
+        }),
         users: UidRange { first, count: last - first + 1 },
         ioeventfd: verb.ioeventfd,
         cgroup: verb.cgroup,

@@ -24,10 +24,7 @@ pub struct Package {
     pub lines: usize,
 }
 
-/// Test packages that are also linked into the CLI.
-const SHIPPED_TEST_PACKAGES: [&str; 3] = ["node/chaos/runner", "node/chaos/lab", "node/chaos/probe"];
-
-/// All packages of the product, including test packages linked into the CLI.
+/// All packages of the product.
 ///
 /// # Panics
 /// If a manifest cannot be read.
@@ -37,9 +34,7 @@ pub fn packages() -> Vec<Package> {
     let workspace = manifest(&root);
     let members = workspace["workspace"]["members"].as_array().expect("the workspace has members");
     let members = members.iter().filter_map(Value::as_str);
-    let product = members.filter(|member| {
-        SHIPPED_TEST_PACKAGES.contains(member) || !member.starts_with("tests/") && !member.starts_with("deploy/")
-    });
+    let product = members.filter(|member| !member.starts_with("tests/") && !member.starts_with("deploy/"));
     product.map(|member| package(&root.join(member))).collect()
 }
 

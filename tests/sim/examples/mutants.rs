@@ -6,7 +6,7 @@ use std::{
     io,
     process::{self, ExitCode},
     sync::{
-        Arc, Mutex, PoisonError,
+        Arc,
         atomic::{AtomicBool, AtomicU64, Ordering},
     },
     thread,
@@ -14,6 +14,7 @@ use std::{
 };
 
 use clap::{CommandFactory, Parser, ValueEnum, error::ErrorKind};
+use parking_lot::Mutex;
 use pollux_sim::{SimFailure, chaos, cluster, protocol, volume};
 use pollux_state::ApplyRules;
 use tokio::signal::unix::{SignalKind, signal};
@@ -110,7 +111,7 @@ fn search(mutant: &Mutant, seeds: u64, stop: &AtomicBool) -> Option<Box<SimFailu
             }
             let Some(failure) = (mutant.run)(seed) else { continue };
             end.fetch_min(seed, Ordering::Relaxed);
-            let mut found = found.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut found = found.lock();
             if found.as_ref().is_none_or(|other| failure.seed < other.seed) {
                 *found = Some(failure);
             }
@@ -121,7 +122,7 @@ fn search(mutant: &Mutant, seeds: u64, stop: &AtomicBool) -> Option<Box<SimFailu
             scope.spawn(work);
         }
     });
-    found.into_inner().unwrap_or_else(PoisonError::into_inner)
+    found.into_inner()
 }
 
 /// The first Ctrl-C stops the search between runs, so that no files are left behind. The second exits immediately.

@@ -3,10 +3,12 @@
 use std::{
     io::{BufRead, BufReader, Read, Write},
     process::{Child, ChildStdin, Command, Stdio},
-    sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     thread,
     time::{Duration, Instant},
 };
+
+use parking_lot::{Condvar, Mutex, MutexGuard};
 
 /// A `pollux vm console` that runs. Dropping it detaches.
 #[derive(Debug)]
@@ -32,7 +34,7 @@ struct ConsoleText {
 
 impl SharedOutput {
     fn text(&self) -> MutexGuard<'_, ConsoleText> {
-        self.text.lock().unwrap_or_else(PoisonError::into_inner)
+        self.text.lock()
     }
 
     fn add(&self, add: impl FnOnce(&mut ConsoleText)) {
@@ -105,7 +107,7 @@ impl ConsoleSession {
         while !seen(&text) {
             let left = end.saturating_duration_since(Instant::now());
             assert!(!left.is_zero(), "expected {what:?} on the console, got {:?} and {:?}", text.screen, text.notes);
-            text = self.output.more.wait_timeout(text, left).unwrap_or_else(PoisonError::into_inner).0;
+            self.output.more.wait_for(&mut text, left);
         }
     }
 

@@ -5,13 +5,14 @@ use std::{
     io,
     net::IpAddr,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc,
         atomic::{AtomicBool, Ordering},
     },
     thread::{self, JoinHandle},
     time::Duration,
 };
 
+use parking_lot::{Mutex, MutexGuard};
 use postgres::{Config, NoTls, error::SqlState};
 
 use crate::{client::VmClient, wait::wait_for};
@@ -56,7 +57,7 @@ struct SharedLedger {
 
 impl SharedLedger {
     fn entries(&self) -> MutexGuard<'_, LedgerEntries> {
-        self.entries.lock().unwrap_or_else(PoisonError::into_inner)
+        self.entries.lock()
     }
 }
 

@@ -9,7 +9,7 @@ use quinn::{ConnectionId, ConnectionIdGenerator};
 use quinn_proto::InvalidCid;
 use rand::{RngCore, SeedableRng, rngs::StdRng};
 
-use crate::counters::Counting;
+use crate::counters::AtomicCounters;
 
 const NONCE_BYTES: usize = 4;
 const PROOF_BYTES: usize = 4;
@@ -17,11 +17,11 @@ const PROOF_BYTES: usize = 4;
 pub(crate) struct CidGenerator {
     key: hmac::Key,
     random: StdRng,
-    counters: Arc<Counting>,
+    counters: Arc<AtomicCounters>,
 }
 
 impl CidGenerator {
-    pub(crate) fn new(key: &[u8; 32], counters: Arc<Counting>, seed: Option<u64>) -> Self {
+    pub(crate) fn new(key: &[u8; 32], counters: Arc<AtomicCounters>, seed: Option<u64>) -> Self {
         let random = seed.map_or_else(StdRng::from_entropy, StdRng::seed_from_u64);
         Self { key: hmac::Key::new(hmac::HMAC_SHA256, key), random, counters }
     }
@@ -66,7 +66,7 @@ mod tests {
 
     #[test]
     fn id_stays_valid_across_restarts_and_foreign_id_is_counted() {
-        let counters = Arc::new(Counting::default());
+        let counters = Arc::new(AtomicCounters::default());
         let id = CidGenerator::new(&[1; 32], counters.clone(), None).generate_cid();
 
         let later = CidGenerator::new(&[1; 32], counters.clone(), None);

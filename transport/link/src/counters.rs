@@ -20,11 +20,11 @@ macro_rules! counters {
         }
 
         #[derive(Debug, Default)]
-        pub(crate) struct Counting {
+        pub(crate) struct AtomicCounters {
             $(pub(crate) $name: AtomicCounter,)*
         }
 
-        impl Counting {
+        impl AtomicCounters {
             pub(crate) fn read(&self) -> Counters {
                 Counters { $($name: self.$name.0.load(Ordering::Relaxed),)* }
             }

@@ -10,11 +10,7 @@
 //!       └───────────── Backoff                Dialling <┘
 //! ```
 
-use std::{
-    net::SocketAddr,
-    sync::{Arc, PoisonError},
-    time::Duration,
-};
+use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use pollux_wire::{handshake::Hello, id::NodeId};
 use serde::Serialize;
@@ -95,7 +91,7 @@ pub(crate) async fn connection(
     class: TrafficClass,
     until: Instant,
 ) -> Result<quinn::Connection, DialError> {
-    let now = shared.moved.lock().unwrap_or_else(PoisonError::into_inner).get(&to.address).copied();
+    let now = shared.moved.lock().get(&to.address).copied();
     let to = &PeerAddress { address: now.unwrap_or(to.address), ..*to };
     loop {
         match step(shared, to, class)? {
@@ -120,7 +116,7 @@ fn step(shared: &Arc<EndpointState>, to: &PeerAddress, class: TrafficClass) -> R
     if shared.stop.is_cancelled() {
         return Err(DialError::Closing);
     }
-    let mut peers = shared.peers.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut peers = shared.peers.lock();
     let failures = match peers.get(&(to.node, class)) {
         Some(DialState::Open(connection)) if connection.close_reason().is_none() => {
             return Ok(DialStep::Use(connection.clone()));
@@ -161,7 +157,7 @@ fn record_attempt(
     class: TrafficClass,
     result: &Result<quinn::Connection, DialError>,
 ) {
-    let mut peers = shared.peers.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut peers = shared.peers.lock();
     let Some(state) = peers.get_mut(&(to.node, class)) else { return }; // Forgotten meanwhile.
     match result {
         Ok(connection) => {
@@ -233,7 +229,7 @@ pub(crate) fn verified_claims(connection: &quinn::Connection) -> Option<Certific
 }
 
 pub(crate) fn path_stats(shared: &EndpointState, node: NodeId, class: TrafficClass) -> Option<PathStats> {
-    let peers = shared.peers.lock().unwrap_or_else(PoisonError::into_inner);
+    let peers = shared.peers.lock();
     let Some(DialState::Open(connection)) = peers.get(&(node, class)) else { return None };
     if connection.close_reason().is_some() {
         return None;
@@ -253,7 +249,7 @@ pub(crate) fn path_stats(shared: &EndpointState, node: NodeId, class: TrafficCla
 }
 
 pub(crate) fn forget(shared: &EndpointState, node: NodeId) {
-    let mut peers = shared.peers.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut peers = shared.peers.lock();
     for class in [TrafficClass::Consensus, TrafficClass::Bulk] {
         if let Some(DialState::Open(connection)) = peers.remove(&(node, class)) {
             connection.close(0_u32.into(), b"forgotten");

@@ -1,7 +1,7 @@
 //! Translates connection errors. QUIC reports alert numbers and closed streams; a user needs to know whether the other
 //! side is off, in another cluster, another node, or of another version.
 
-use std::{net::SocketAddr, sync::PoisonError, time::Duration};
+use std::{net::SocketAddr, time::Duration};
 
 use pollux_wire::{
     handshake::{HandshakeError, HandshakeVerdict, HelloReply},
@@ -32,7 +32,7 @@ pub(crate) struct DialTarget {
 /// Maps a connection error to a dial error.
 pub(crate) fn classify_error(error: &ConnectionError, to: &DialTarget) -> DialError {
     let address = to.address;
-    let rejected = to.record.lock().unwrap_or_else(PoisonError::into_inner).take();
+    let rejected = to.record.lock().take();
     if let Some(rejected) = rejected {
         return classify_rejected(rejected, to);
     }

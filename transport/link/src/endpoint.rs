@@ -8,10 +8,11 @@ use std::{
     io,
     net::SocketAddr,
     pin::Pin,
-    sync::{Arc, Mutex, PoisonError},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
+use parking_lot::Mutex;
 use pollux_wire::{VERSION, id::NodeId, limits};
 use quinn::{AsyncTimer, AsyncUdpSocket, Runtime, TokioRuntime};
 use rustix::net::sockopt;
@@ -19,7 +20,7 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use crate::{
     congestion::ClosingFlag,
-    counters::{Counters, Counting},
+    counters::{AtomicCounters, Counters},
     dial::{self, PathStats},
     error::BindError,
     fault_injection::{LinkFault, LinkFaultInjector},
@@ -119,7 +120,7 @@ pub(crate) struct EndpointState {
     pub(crate) limits: EndpointLimits,
     pub(crate) version: u8,
     pub(crate) tls: TlsConfigs,
-    pub(crate) counters: Arc<Counting>,
+    pub(crate) counters: Arc<AtomicCounters>,
     pub(crate) service: Arc<dyn LinkService>,
     pub(crate) peers: Mutex<HashMap<(NodeId, TrafficClass), dial::DialState>>,
     pub(crate) tasks: TaskTracker,
@@ -147,7 +148,7 @@ impl Endpoint {
     pub fn bind(options: EndpointOptions, service: Arc<dyn LinkService>) -> Result<Self, BindError> {
         let EndpointOptions { address, identity, limits, moved, socket, version } = options;
         let at = |source| BindError::Socket { address, source };
-        let counters = Arc::new(Counting::default());
+        let counters = Arc::new(AtomicCounters::default());
         let tls = TlsConfigs::new(&identity, counters.clone())?;
         let tasks = TaskTracker::new();
         let closing = ClosingFlag::default();
@@ -213,7 +214,7 @@ impl Endpoint {
 
     /// Drops the new addresses of moved peers, once every node knows them.
     pub fn forget_moved(&self) {
-        self.shared().moved.lock().unwrap_or_else(PoisonError::into_inner).clear();
+        self.shared().moved.lock().clear();
     }
 
     /// Closes the connections that this node opened to a peer that has left the cluster, and frees their slots. A later
@@ -266,17 +267,17 @@ impl Drop for EndpointHandle {
 impl EndpointState {
     /// `None` once closed.
     pub(crate) fn quinn(&self) -> Option<quinn::Endpoint> {
-        self.quinn.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.quinn.lock().clone()
     }
 
     fn shut_down(&self) -> Option<quinn::Endpoint> {
         self.stop.cancel();
         self.closing.begin();
-        let quinn = self.quinn.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let quinn = self.quinn.lock().take();
         if let Some(quinn) = &quinn {
             quinn.close(0_u32.into(), b"closing");
         }
-        self.peers.lock().unwrap_or_else(PoisonError::into_inner).clear();
+        self.peers.lock().clear();
         quinn
     }
 }

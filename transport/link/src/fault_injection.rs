@@ -7,12 +7,13 @@ use std::{
     collections::BTreeSet,
     net::SocketAddr,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError, Weak,
+        Arc, Weak,
         atomic::{AtomicBool, Ordering},
     },
     time::Duration,
 };
 
+use parking_lot::Mutex;
 use quinn::{
     AsyncUdpSocket,
     udp::{EcnCodepoint, RecvMeta, Transmit},
@@ -105,7 +106,7 @@ impl LinkFaultInjector {
     /// Starts a fault, replacing any earlier one. The caller runs the returned future, which sends delayed datagrams.
     pub(crate) fn begin(&self, fault: LinkFault) -> impl Future<Output = ()> + Send + use<> {
         let (delayed, waiting) = mpsc::channel(DELAYED_MAX);
-        *self.lock() = Some(ActiveLinkFault { fault, seen: 0, delayed });
+        *self.current.lock() = Some(ActiveLinkFault { fault, seen: 0, delayed });
         self.active.store(true, Ordering::Relaxed);
         deliver(self.socket.clone(), waiting)
     }
@@ -113,7 +114,7 @@ impl LinkFaultInjector {
     /// Ends the fault early.
     pub(crate) fn end(&self) {
         self.active.store(false, Ordering::Relaxed);
-        *self.lock() = None;
+        *self.current.lock() = None;
     }
 
     /// True if datagrams have to be checked individually.
@@ -145,7 +146,7 @@ impl LinkFaultInjector {
     }
 
     fn action_for(&self, peer: SocketAddr, direction: TrafficDirection) -> DatagramAction {
-        let mut current = self.lock();
+        let mut current = self.current.lock();
         if current.as_ref().is_none_or(|running| Instant::now() >= running.fault.until) {
             *current = None;
             self.active.store(false, Ordering::Relaxed);
@@ -162,15 +163,11 @@ impl LinkFaultInjector {
             segment_size: transmit.segment_size,
             src_ip: transmit.src_ip,
         };
-        let current = self.lock();
+        let current = self.current.lock();
         if let Some(running) = &*current {
             // If the queue is full, the datagram is lost.
             let _ = running.delayed.try_send(delayed);
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Option<ActiveLinkFault>> {
-        self.current.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

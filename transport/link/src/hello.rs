@@ -9,7 +9,7 @@ use pollux_wire::{
 };
 
 use crate::{
-    counters::Counting,
+    counters::AtomicCounters,
     endpoint::EndpointState,
     service::{TrafficClass, VerifiedPeer},
     stream::{RecvStream, SendStream, StreamError},
@@ -110,7 +110,7 @@ fn check_hello(
     }
 }
 
-fn count(counters: &Counting, verdict: HandshakeVerdict) {
+fn count(counters: &AtomicCounters, verdict: HandshakeVerdict) {
     match verdict {
         HandshakeVerdict::Accepted => {}
         HandshakeVerdict::WrongVersion => counters.wrong_version.increment(),

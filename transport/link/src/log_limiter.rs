@@ -1,12 +1,8 @@
 //! Rate limit for warnings about unknown peers: a host of another cluster retries twice a second, indefinitely.
 
-use std::{
-    collections::HashMap,
-    net::IpAddr,
-    sync::{Mutex, PoisonError},
-    time::Duration,
-};
+use std::{collections::HashMap, net::IpAddr, time::Duration};
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 /// Minimum interval between warnings about one host.
@@ -21,7 +17,7 @@ pub(crate) struct PeerLogLimiter(Mutex<HashMap<IpAddr, Instant>>);
 impl PeerLogLimiter {
     /// True if a warning about this host is due.
     pub(crate) fn is_due(&self, host: IpAddr) -> bool {
-        let (mut logged, now) = (self.0.lock().unwrap_or_else(PoisonError::into_inner), Instant::now());
+        let (mut logged, now) = (self.0.lock(), Instant::now());
         logged.retain(|_, last| now.duration_since(*last) < LOG_INTERVAL);
         if logged.contains_key(&host) || logged.len() >= HOSTS_MAX {
             return false;

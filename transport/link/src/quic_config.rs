@@ -10,7 +10,7 @@ use crate::{
     certificate::sha256,
     congestion::{ClosingFlag, CongestionFactory},
     connection_id::CidGenerator,
-    counters::Counting,
+    counters::AtomicCounters,
     identity::NodeIdentity,
     service::TrafficClass,
     tls::{TlsConfigs, TlsError},
@@ -116,7 +116,7 @@ pub(crate) fn server(tls: &TlsConfigs, closing: ClosingFlag) -> Result<quinn::Se
 /// The configuration of the endpoint itself. Reset key and connection ids are derived from the identity, so that a node
 /// that restarted at its old address can tell its peers at once that their connections are gone, instead of leaving
 /// them to their idle timeouts.
-pub(crate) fn endpoint(identity: &NodeIdentity, counters: Arc<Counting>, seed: Option<u64>) -> EndpointConfig {
+pub(crate) fn endpoint(identity: &NodeIdentity, counters: Arc<AtomicCounters>, seed: Option<u64>) -> EndpointConfig {
     let key = identity.key().private_der();
     let derived = |purpose: &[u8]| sha256(&[purpose, key.secret_der()].concat());
     let mut config = plain_endpoint(&derived(b"pollux stateless reset"), seed);

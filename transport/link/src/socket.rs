@@ -14,7 +14,7 @@ use quinn::{
     udp::{RecvMeta, Transmit},
 };
 
-use crate::{counters::Counting, fault_injection::LinkFaultInjector};
+use crate::{counters::AtomicCounters, fault_injection::LinkFaultInjector};
 
 /// The version number of QUIC itself (RFC 9000, 15).
 pub(crate) const QUIC_V1: u32 = 1;
@@ -22,12 +22,16 @@ pub(crate) const QUIC_V1: u32 = 1;
 #[derive(Debug)]
 pub(crate) struct InspectingSocket {
     inner: Arc<dyn AsyncUdpSocket>,
-    counters: Arc<Counting>,
+    counters: Arc<AtomicCounters>,
     faults: Arc<LinkFaultInjector>,
 }
 
 impl InspectingSocket {
-    pub(crate) fn new(inner: Arc<dyn AsyncUdpSocket>, counters: Arc<Counting>, faults: Arc<LinkFaultInjector>) -> Self {
+    pub(crate) fn new(
+        inner: Arc<dyn AsyncUdpSocket>,
+        counters: Arc<AtomicCounters>,
+        faults: Arc<LinkFaultInjector>,
+    ) -> Self {
         Self { inner, counters, faults }
     }
 }

@@ -4,8 +4,9 @@
 //! The verifiers are thin recording wrappers around rustls's `WebPki` ones: a failed handshake yields only an alert
 //! number, but an operator needs to know *whose* certificate was refused.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
 use rustls::{
     CertificateError as RustlsCertificate, DigitallySignedStruct, DistinguishedName, Error, RootCertStore,
@@ -25,7 +26,7 @@ use rustls::{
 
 use crate::{
     certificate::{CertificateClaims, Fingerprint},
-    counters::Counting,
+    counters::AtomicCounters,
     identity::NodeIdentity,
 };
 
@@ -63,7 +64,7 @@ pub(crate) struct TlsConfigs {
 }
 
 impl TlsConfigs {
-    pub(crate) fn new(identity: &NodeIdentity, counters: Arc<Counting>) -> Result<Self, TlsError> {
+    pub(crate) fn new(identity: &NodeIdentity, counters: Arc<AtomicCounters>) -> Result<Self, TlsError> {
         let provider = provider();
         let mut roots = RootCertStore::empty();
         roots.add(identity.ca_der().clone()).map_err(TlsError::from)?;
@@ -139,7 +140,7 @@ fn provider() -> Arc<CryptoProvider> {
 
 fn record_rejection(record: &RejectionSlot, error: &Error, certificate: &CertificateDer<'_>) {
     let rejected = RejectedCertificate { error: error.clone(), claims: CertificateClaims::read(certificate).ok() };
-    *record.lock().unwrap_or_else(std::sync::PoisonError::into_inner) = Some(rejected);
+    *record.lock() = Some(rejected);
 }
 
 /// The WebPki verifier, which also records rejected certificates.
@@ -255,7 +256,7 @@ impl ServerCertVerifier for PinnedVerifier {
 #[derive(Debug)]
 struct CountingVerifier {
     inner: Arc<dyn ClientCertVerifier>,
-    counters: Arc<Counting>,
+    counters: Arc<AtomicCounters>,
 }
 
 impl ClientCertVerifier for CountingVerifier {

@@ -9,10 +9,11 @@ use std::{
     ops::{Bound, RangeBounds},
     path::PathBuf,
     str::FromStr,
-    sync::{Arc, Mutex, OnceLock, PoisonError, RwLock},
+    sync::{Arc, OnceLock},
     time::Duration,
 };
 
+use parking_lot::{Mutex, RwLock};
 use redb::{Database, Durability, ReadableDatabase, ReadableTable, TableDefinition};
 
 use super::{
@@ -242,7 +243,7 @@ impl LogDatabase {
         let disk =
             Self { database: RwLock::new(Some(database)), committed: Mutex::new(None), id, faults: OnceLock::new() };
         let committed = disk.committed_on_disk()?;
-        *disk.committed.lock().unwrap_or_else(PoisonError::into_inner) = committed;
+        *disk.committed.lock() = committed;
         Ok(disk)
     }
 
@@ -276,7 +277,7 @@ impl LogDatabase {
     }
 
     fn with_database<T>(&self, act: impl FnOnce(&Database) -> Result<T, StoreError>) -> Result<T, StoreError> {
-        let database = self.database.read().unwrap_or_else(PoisonError::into_inner);
+        let database = self.database.read();
         act(database.as_ref().ok_or(StoreError::Closed)?)
     }
 
@@ -343,11 +344,11 @@ impl LogDatabase {
     }
 
     pub(crate) fn committed(&self) -> Option<LogId> {
-        *self.committed.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.committed.lock()
     }
 
     pub(crate) fn set_committed(&self, committed: Option<LogId>) {
-        *self.committed.lock().unwrap_or_else(PoisonError::into_inner) = committed;
+        *self.committed.lock() = committed;
     }
 
     fn committed_on_disk(&self) -> Result<Option<LogId>, StoreError> {
@@ -392,7 +393,7 @@ impl LogDatabase {
 
     /// Closes the file as it is.
     pub(crate) fn abandon(&self) {
-        self.database.write().unwrap_or_else(PoisonError::into_inner).take();
+        self.database.write().take();
     }
 }
 

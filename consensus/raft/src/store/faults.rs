@@ -4,13 +4,11 @@
 //! for the injected delay. A fault expires by itself at its deadline, or when the process exits.
 
 use std::{
-    sync::{
-        Mutex, MutexGuard, PoisonError,
-        atomic::{AtomicBool, Ordering},
-    },
+    sync::atomic::{AtomicBool, Ordering},
     time::Duration,
 };
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::database::StoreError;
@@ -36,13 +34,13 @@ pub(crate) struct LogFaultInjector {
 
 impl LogFaultInjector {
     pub(crate) fn inject(&self, fault: LogFault, until: Instant) {
-        *self.lock() = Some((fault, until));
+        *self.current.lock() = Some((fault, until));
         self.active.store(true, Ordering::Relaxed);
     }
 
     pub(crate) fn clear(&self) {
         self.active.store(false, Ordering::Relaxed);
-        *self.lock() = None;
+        *self.current.lock() = None;
     }
 
     /// Checks whether a write may proceed.
@@ -70,16 +68,12 @@ impl LogFaultInjector {
         if !self.active.load(Ordering::Relaxed) {
             return None;
         }
-        let mut current = self.lock();
+        let mut current = self.current.lock();
         if current.is_none_or(|(_, until)| Instant::now() >= until) {
             *current = None;
             self.active.store(false, Ordering::Relaxed);
         }
         *current
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Option<(LogFault, Instant)>> {
-        self.current.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -9,13 +9,14 @@
 use std::{
     fmt::Debug,
     ops::{Bound, RangeBounds},
-    sync::{Arc, Mutex, PoisonError},
+    sync::Arc,
 };
 
 use openraft::{
     LogState, OptionalSend, RaftLogReader, StorageIOError,
     storage::{LogFlushed, RaftLogStorage},
 };
+use parking_lot::Mutex;
 
 use super::{
     any,
@@ -53,11 +54,11 @@ impl LogStore {
 
     /// The id of the last entry, purged ones included.
     pub(crate) fn last(&self) -> Option<LogId> {
-        *self.last.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.last.lock()
     }
 
     fn set_last(&self, last: Option<LogId>) {
-        *self.last.lock().unwrap_or_else(PoisonError::into_inner) = last;
+        *self.last.lock() = last;
     }
 
     async fn read(&self, range: impl RangeBounds<u64>, bytes_max: usize) -> Result<Vec<Entry>, StorageError> {

@@ -3,12 +3,9 @@
 //! Simulations run the real database code on it. On power loss, unsynced data is lost, or survives page by page. A disk
 //! outlives its node; each open creates a new [`DiskAttachment`] and invalidates the older ones.
 
-use std::{
-    collections::BTreeMap,
-    fmt, io,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-};
+use std::{collections::BTreeMap, fmt, io, sync::Arc};
 
+use parking_lot::{Mutex, MutexGuard};
 use redb::StorageBackend;
 
 /// Unit in which data survives or is lost at a power failure, in bytes.
@@ -97,7 +94,7 @@ impl MemoryDisk {
     }
 
     fn lock(&self) -> MutexGuard<'_, MemoryDiskState> {
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
+        self.inner.lock()
     }
 }
 

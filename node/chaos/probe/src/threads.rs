@@ -2,11 +2,13 @@
 
 use std::{
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc,
         atomic::{AtomicBool, Ordering},
     },
     thread::{self, JoinHandle},
 };
+
+use parking_lot::{Mutex, MutexGuard};
 
 /// State shared by an instrument's threads, with a stop flag.
 #[derive(Debug)]
@@ -24,7 +26,7 @@ pub(crate) struct ProbeThreads<T> {
 
 impl<T> ProbeShared<T> {
     pub(crate) fn lock(&self) -> MutexGuard<'_, T> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// True once the threads are to end.

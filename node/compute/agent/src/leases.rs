@@ -7,10 +7,11 @@
 
 use std::{
     collections::HashMap,
-    sync::{Arc, Mutex, MutexGuard, PoisonError, Weak},
+    sync::{Arc, Weak},
     time::Duration,
 };
 
+use parking_lot::Mutex;
 use pollux_failpoints::safeguards::{self, Safeguard};
 use pollux_state::{
     id::{Generation, VmId},
@@ -48,7 +49,7 @@ impl GuestLeases {
     /// has expired.
     pub(crate) fn register(&self, vm: VmId, generation: Generation, guest: &Arc<dyn Guest>) -> bool {
         let now = Instant::now();
-        let mut all = self.lock();
+        let mut all = self.0.lock();
         let new_lease = || HeldLease {
             generation,
             guest: Arc::downgrade(guest),
@@ -62,11 +63,7 @@ impl GuestLeases {
 
     /// The guest no longer runs here, or needs no lease.
     pub(crate) fn unregister(&self, vm: VmId) {
-        self.lock().remove(&vm);
-    }
-
-    fn lock(&self) -> MutexGuard<'_, HashMap<VmId, HeldLease>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock().remove(&vm);
     }
 
     /// Renews the leases for as long as the daemon lives.
@@ -82,7 +79,7 @@ impl GuestLeases {
 
     async fn renew(&self, log: &dyn ReplicatedLog, ticket: RequestTicket) -> Result<(), BoxError> {
         let of = |(vm, held): (&VmId, &HeldLease)| Some((*vm, held.generation, held.guest.upgrade()?));
-        let guests: Vec<(VmId, Generation, Arc<dyn Guest>)> = self.lock().iter().filter_map(of).collect();
+        let guests: Vec<(VmId, Generation, Arc<dyn Guest>)> = self.0.lock().iter().filter_map(of).collect();
         if guests.is_empty() {
             return Ok(());
         }
@@ -96,7 +93,7 @@ impl GuestLeases {
         for (vm, _, guest) in guests.iter().filter(|(vm, ..)| granted.contains(vm)) {
             let until = Instant::now() + Duration::from_millis(FENCE_MS);
             if guest.unlock_fence(ticket) {
-                self.lock().entry(*vm).and_modify(|held| held.until = until);
+                self.0.lock().entry(*vm).and_modify(|held| held.until = until);
             }
         }
         Ok(())

@@ -31,8 +31,9 @@ mod wall_clock;
 mod witness;
 mod worker;
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use pollux_link::Endpoint;
 use pollux_replication::{BandwidthBudget, ReplicationServices};
 use pollux_state::id::{OpId, Owner};
@@ -144,12 +145,12 @@ impl IdGenerator {
     /// A new id.
     pub fn next_id(&self) -> OpId {
         let mut bytes = [0; 16];
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).fill_bytes(&mut bytes);
+        self.0.lock().fill_bytes(&mut bytes);
         OpId(bytes)
     }
 
     /// Fills a buffer with random bytes, for a secret or an address.
     pub fn fill(&self, bytes: &mut [u8]) {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).fill_bytes(bytes);
+        self.0.lock().fill_bytes(bytes);
     }
 }

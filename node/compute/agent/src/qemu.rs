@@ -23,7 +23,7 @@ mod video;
 use std::{
     path::{Path, PathBuf},
     sync::{
-        Arc, Mutex as StdMutex, OnceLock, PoisonError, Weak,
+        Arc, OnceLock, Weak,
         atomic::{AtomicU64, Ordering},
     },
     time::{Duration, SystemTime},
@@ -31,6 +31,7 @@ use std::{
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use parking_lot::Mutex as SyncMutex;
 use pollux_cgroup::{Cgroup, CgroupError, NodeCgroups};
 use pollux_memory::GuestMemory;
 use pollux_net::FrameCounters;
@@ -91,7 +92,7 @@ struct MachineFactory {
 /// The current guests, and the frame counters of former ones.
 #[derive(Default)]
 struct GuestRoster {
-    guests: StdMutex<Vec<Weak<QemuGuest>>>,
+    guests: SyncMutex<Vec<Weak<QemuGuest>>>,
     /// Held while a guest's NICs are destroyed, so that every frame is counted exactly once.
     /// Lock order: this, then the `ports` of a guest's NICs.
     retired_counters: Mutex<FrameCounters>,
@@ -99,7 +100,7 @@ struct GuestRoster {
 
 impl GuestRoster {
     fn live_guests(&self) -> Vec<Arc<QemuGuest>> {
-        let mut guests = self.guests.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut guests = self.guests.lock();
         guests.retain(|guest| guest.strong_count() > 0);
         let known = guests.clone();
         // The filter may drop the last reference to a guest, which frees its memory.
@@ -108,7 +109,7 @@ impl GuestRoster {
     }
 
     fn register(&self, guest: &Arc<QemuGuest>) {
-        self.guests.lock().unwrap_or_else(PoisonError::into_inner).push(Arc::downgrade(guest));
+        self.guests.lock().push(Arc::downgrade(guest));
     }
 }
 

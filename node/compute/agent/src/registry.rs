@@ -1,12 +1,8 @@
 //! Keeps an actor for each VM that involves this node.
 
-use std::{
-    collections::HashMap,
-    net::IpAddr,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{collections::HashMap, net::IpAddr, sync::Arc, time::Duration};
 
+use parking_lot::{Mutex, MutexGuard};
 use pollux_link::{PeerAddress, RecvStream, SendStream, VerifiedPeer};
 use pollux_replication::{
     ConsoleLog, EpochStats, VerifyProgress,
@@ -395,6 +391,6 @@ impl VmRegistry {
     }
 
     pub(super) fn actors(&self) -> MutexGuard<'_, HashMap<VmId, ActorHandle>> {
-        self.actors.lock().unwrap_or_else(PoisonError::into_inner)
+        self.actors.lock()
     }
 }

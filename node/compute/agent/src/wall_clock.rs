@@ -10,10 +10,11 @@
 //! - injected faults themselves, which use [`host_ms`]: a skew would end their permission early, or never.
 
 use std::{
-    sync::{Arc, Mutex, PoisonError},
+    sync::Arc,
     time::{SystemTime, UNIX_EPOCH},
 };
 
+use parking_lot::Mutex;
 use pollux_replication::millis;
 use pollux_state::UnixMs;
 use tokio::time::Instant;
@@ -48,13 +49,13 @@ impl WallClock {
 
     /// The time that it shows when the host's clock shows `host_time`.
     fn read(&self, host_time: UnixMs) -> UnixMs {
-        let mut skew = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut skew = self.0.lock();
         *skew = skew.filter(|skew| Instant::now() < skew.until);
         host_time.saturating_add_signed(skew.map_or(0, |skew| skew.ahead_ms))
     }
 
     fn set(&self, skew: Option<ClockSkew>) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = skew;
+        *self.0.lock() = skew;
     }
 }
 

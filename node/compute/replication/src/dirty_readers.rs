@@ -6,8 +6,9 @@
 //! A pair's reader outlives it as its [trace](PairTraces): the pages that the other node may lack if it returns with
 //! retained memory (safety rule 26).
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
+use parking_lot::{Mutex, MutexGuard};
 use pollux_memory::PageSet;
 use pollux_state::id::OpId;
 
@@ -38,7 +39,7 @@ pub struct DirtyPageReader(Arc<Mutex<ReaderBitmaps>>);
 pub struct PairTraces(Vec<(OpId, DirtyPageReader)>);
 
 fn locked(bitmaps: &Mutex<ReaderBitmaps>) -> MutexGuard<'_, ReaderBitmaps> {
-    bitmaps.lock().unwrap_or_else(PoisonError::into_inner)
+    bitmaps.lock()
 }
 
 fn add(set: &mut Option<PageSet>, pages: PageSet) {

@@ -7,7 +7,7 @@
 use std::{
     pin::pin,
     sync::{
-        Arc, Mutex as StdMutex, PoisonError,
+        Arc,
         atomic::{AtomicU64, Ordering},
     },
     time::Duration,
@@ -15,6 +15,7 @@ use std::{
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use parking_lot::Mutex as SyncMutex;
 use pollux_failpoints::failpoints::{self, Failpoint};
 use pollux_link::{RecvStream, SendStream, StreamError};
 use pollux_memory::PageSet;
@@ -193,7 +194,7 @@ impl PageStream {
 /// Reuses the buffers of frames that have been acknowledged: allocating new memory costs the kernel as much as filling
 /// it.
 #[derive(Debug, Clone, Default)]
-struct FrameBufferPool(Arc<StdMutex<Vec<Vec<u8>>>>);
+struct FrameBufferPool(Arc<SyncMutex<Vec<Vec<u8>>>>);
 
 /// A buffer that the connection holds; dropped when all of it has been acknowledged.
 struct PooledBuffer {
@@ -203,7 +204,7 @@ struct PooledBuffer {
 
 impl FrameBufferPool {
     fn take(&self) -> Option<Vec<u8>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).pop()
+        self.0.lock().pop()
     }
 
     fn lend(&self, frame: PageFrame) -> Bytes {
@@ -224,7 +225,7 @@ impl AsRef<[u8]> for PooledBuffer {
 
 impl Drop for PooledBuffer {
     fn drop(&mut self) {
-        let mut pool = self.pool.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut pool = self.pool.0.lock();
         if pool.len() < BUFFERS_MAX {
             pool.push(std::mem::take(&mut self.buffer));
         }

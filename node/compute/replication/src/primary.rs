@@ -25,13 +25,14 @@ mod throttle;
 
 use std::{
     sync::{
-        Arc, Mutex, PoisonError,
+        Arc,
         atomic::{AtomicBool, AtomicU64, Ordering},
     },
     time::Duration,
 };
 
 use async_trait::async_trait;
+use parking_lot::Mutex;
 use pollux_failpoints::failpoints::{self, Failpoint};
 use pollux_link::{PeerAddress, RecvStream};
 use pollux_memory::PageSet;
@@ -576,7 +577,7 @@ impl PrimarySession {
         if let Some(compared) = self.verifier.record_result(pages, differ.len() as u64) {
             self.guest.record_verify(compared);
         }
-        self.mismatched.lock().unwrap_or_else(PoisonError::into_inner).extend(differ);
+        self.mismatched.lock().extend(differ);
     }
 
     /// Reads the secondary's messages until the session ends. Returns the reason.

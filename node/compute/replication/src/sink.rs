@@ -10,13 +10,14 @@ mod retained_memory;
 
 use std::{
     sync::{
-        Arc, Mutex, OnceLock, PoisonError,
+        Arc, OnceLock,
         atomic::{AtomicU64, Ordering},
     },
     time::Duration,
 };
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use pollux_link::{RecvStream, SendStream, VerifiedPeer};
 use pollux_state::id::{Generation, OpId, Owner, VmId};
 use pollux_vm::{
@@ -225,7 +226,7 @@ impl ReplicationSink {
     /// guest that resumes here.
     #[must_use]
     pub fn device_state(&mut self) -> Option<(Bytes, Instant)> {
-        self.session.state.lock().unwrap_or_else(PoisonError::into_inner).take()
+        self.session.state.lock().take()
     }
 
     /// How long the primary has been unresponsive, if that is why it counts as lost. `None`: it was just in contact,
@@ -240,7 +241,7 @@ impl ReplicationSink {
     /// last complete one.
     pub async fn close(&self) {
         let state = self.session.close().await.and_then(|copy| copy.for_takeover());
-        *self.session.state.lock().unwrap_or_else(PoisonError::into_inner) = state;
+        *self.session.state.lock() = state;
     }
 
     /// This node has become the owner as a successor. Like [`Self::close`], but the device state is the one that was handed over. Returns
@@ -248,7 +249,7 @@ impl ReplicationSink {
     pub async fn promote(&self) -> Option<(BaseEpoch, VmEvent)> {
         let FinalState { epoch, state, report, at, since } = self.session.close().await?.take_final_state()?;
         self.session.cancel.cancel();
-        *self.session.state.lock().unwrap_or_else(PoisonError::into_inner) = Some((state, since));
+        *self.session.state.lock() = Some((state, since));
         Some((BaseEpoch { epoch, paused: None }, VmEvent::AllReceived { report, at }))
     }
 
@@ -400,7 +401,7 @@ impl SinkSession {
                     let since = arrived.checked_sub(Duration::from_millis(report.pause_ms.into())).unwrap_or(arrived);
                     self.wait_for_frames(frames).await;
                     self.pages.cancel();
-                    *self.state.lock().unwrap_or_else(PoisonError::into_inner) = Some((state, since));
+                    *self.state.lock() = Some((state, since));
                     let at = (self.services.now)();
                     self.notify(VmEvent::AllReceived { report, at }).await;
                 }

@@ -3,12 +3,9 @@
 //! Until epochs begin, pages are written directly. From then on they are staged, and applied together once the epoch is
 //! complete: a takeover in mid-epoch finds the memory of the previous one.
 
-use std::{
-    mem,
-    ops::Range,
-    sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock},
-};
+use std::{mem, ops::Range, sync::Arc};
 
+use parking_lot::{Mutex, RwLock};
 use pollux_wire::limits::PAGE_BYTES;
 
 use super::{GuestError, PagedMemory};
@@ -51,18 +48,14 @@ impl StagedMemory {
         Self { memory, staged: Mutex::new(None), is_closed: RwLock::new(false) }
     }
 
-    fn staged(&self) -> MutexGuard<'_, Option<StagedEpoch>> {
-        self.staged.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Stages pages from here on.
     pub(crate) fn begin_epochs(&self) {
-        self.staged().get_or_insert_default();
+        self.staged.lock().get_or_insert_default();
     }
 
     /// Takes the staged pages; later ones belong to the next epoch.
     pub(crate) fn take(&self) -> StagedEpoch {
-        self.staged().as_mut().map(mem::take).unwrap_or_default()
+        self.staged.lock().as_mut().map(mem::take).unwrap_or_default()
     }
 
     /// Applies an epoch to the memory.
@@ -78,16 +71,16 @@ impl StagedMemory {
 
     /// When this returns, nothing is written to the memory any more.
     pub(crate) fn close(&self) {
-        *self.is_closed.write().unwrap_or_else(PoisonError::into_inner) = true;
+        *self.is_closed.write() = true;
     }
 
     fn unless_closed(&self, write: impl FnOnce(&dyn PagedMemory) -> Result<(), GuestError>) -> Result<(), GuestError> {
-        let is_closed = self.is_closed.read().unwrap_or_else(PoisonError::into_inner);
+        let is_closed = self.is_closed.read();
         if *is_closed { Err(GuestError("the session has ended".into())) } else { write(&*self.memory) }
     }
 
     fn stage(&self, bytes: usize, change: impl FnOnce() -> PageChange) -> Result<bool, GuestError> {
-        let mut staged = self.staged();
+        let mut staged = self.staged.lock();
         let Some(epoch) = staged.as_mut() else { return Ok(false) };
         epoch.bytes += bytes;
         if epoch.bytes > STAGED_BYTES_MAX {
@@ -141,18 +134,18 @@ mod tests {
         }
 
         fn read(&self, page: u64, into: &mut [u8; PAGE_BYTES]) {
-            into.fill(self.0.lock().unwrap()[usize::try_from(page).unwrap()]);
+            into.fill(self.0.lock()[usize::try_from(page).unwrap()]);
         }
 
         fn write(&self, page: u64, content: &[u8]) -> Result<(), GuestError> {
             let first = usize::try_from(page).unwrap();
             let values = content.chunks(PAGE_BYTES).map(|page| page[0]);
-            self.0.lock().unwrap()[first..].iter_mut().zip(values).for_each(|(here, value)| *here = value);
+            self.0.lock()[first..].iter_mut().zip(values).for_each(|(here, value)| *here = value);
             Ok(())
         }
 
         fn zero(&self, pages: Range<u64>) -> Result<(), GuestError> {
-            pages.into_iter().for_each(|page| self.0.lock().unwrap()[usize::try_from(page).unwrap()] = 0);
+            pages.into_iter().for_each(|page| self.0.lock()[usize::try_from(page).unwrap()] = 0);
             Ok(())
         }
     }
@@ -161,7 +154,7 @@ mod tests {
     fn memory_changes_only_by_complete_epochs() {
         let fake = Arc::new(FakeMemory::default());
         let staging = StagedMemory::new(fake.clone());
-        let now = || *fake.0.lock().unwrap();
+        let now = || *fake.0.lock();
         staging.write(0, &[1; 2 * PAGE_BYTES]).unwrap();
         assert_eq!(now(), [1, 1, 0, 0, 0, 0, 0, 0], "the initial copy is written directly");
 

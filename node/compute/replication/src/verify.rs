@@ -3,8 +3,7 @@
 //! A missed dirty page would go unnoticed until a failover. So on request, epochs carry checksums, and mismatched pages
 //! are resent.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
-
+use parking_lot::{Mutex, MutexGuard};
 use pollux_state::id::OpId;
 use pollux_vm::message::PageChecksums;
 use pollux_wire::limits::PAGE_BYTES;
@@ -53,7 +52,7 @@ impl VerifierState {
 
 impl MemoryVerifier {
     fn state(&self) -> MutexGuard<'_, VerifierState> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Begins a comparison, unless one is in progress. Returns the progress.

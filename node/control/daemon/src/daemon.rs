@@ -3,12 +3,13 @@
 use std::{
     net::SocketAddr,
     path::PathBuf,
-    sync::{Arc, Mutex, OnceLock, Weak},
+    sync::{Arc, OnceLock, Weak},
 };
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use metrics_exporter_prometheus::PrometheusHandle;
+use parking_lot::Mutex;
 use pollux_agent::{IdGenerator, VmRegistry, WallClock, platform::VmPlatform};
 use pollux_image::QemuImg;
 use pollux_link::{ClusterCa, Endpoint, NodeIdentity, PeerRole};
@@ -22,11 +23,11 @@ use tokio::sync::watch;
 use crate::{
     jobs::{FaultSlot, Transfers, Uploads, Verifications},
     monitoring::usage_history::UsageHistory,
-    peers::rpc::Question,
+    peers::rpc::RpcRequest,
 };
 
 /// A function that handles an RPC to this node.
-pub(crate) type RpcHandler = for<'a> fn(&'a Daemon, Question) -> BoxFuture<'a, Result<Bytes, RemoteError>>;
+pub(crate) type RpcHandler = for<'a> fn(&'a Daemon, RpcRequest) -> BoxFuture<'a, Result<Bytes, RemoteError>>;
 
 /// The shared state of a running daemon.
 pub(crate) struct Daemon {

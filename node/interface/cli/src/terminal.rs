@@ -4,9 +4,10 @@
 use std::{
     io::{self, IsTerminal, Read},
     panic,
-    sync::{Mutex, Once, PoisonError},
+    sync::Once,
 };
 
+use parking_lot::Mutex;
 use rustix::termios::{OptionalActions, Termios, tcgetattr, tcsetattr};
 use tokio::sync::mpsc;
 
@@ -41,7 +42,7 @@ impl RawModeGuard {
         let before = tcgetattr(io::stdin())?;
         let mut raw = before.clone();
         raw.make_raw();
-        *SAVED_TERMIOS.lock().unwrap_or_else(PoisonError::into_inner) = Some(before);
+        *SAVED_TERMIOS.lock() = Some(before);
         tcsetattr(io::stdin(), OptionalActions::Now, &raw)?;
         Ok(Some(Self(())))
     }
@@ -54,7 +55,7 @@ impl Drop for RawModeGuard {
 }
 
 fn restore() {
-    let before = SAVED_TERMIOS.lock().unwrap_or_else(PoisonError::into_inner).take();
+    let before = SAVED_TERMIOS.lock().take();
     if let Some(before) = before {
         // A terminal that has gone away needs nothing.
         let _ = tcsetattr(io::stdin(), OptionalActions::Now, &before);

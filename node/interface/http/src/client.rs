@@ -7,7 +7,7 @@ use std::{
     io,
     path::{Path, PathBuf},
     pin::pin,
-    sync::{Arc, Mutex, PoisonError},
+    sync::Arc,
     time::Duration,
 };
 
@@ -18,6 +18,7 @@ use hyper::{
     HeaderMap, Method, Request, StatusCode, client::conn::http1, header, http::request::Builder, upgrade::Upgraded,
 };
 use hyper_util::rt::TokioIo;
+use parking_lot::Mutex;
 use pollux_api::{
     AGE_HEADER, ApiError, DeleteVolume, ErrorCode, ErrorKind, EventsView, LOG_NEXT_HEADER, REQUEST_MS_MAX,
     RESPONSE_BYTES_MAX, SCREEN_PROTOCOL, VmLog, WAIT_MS_MAX,
@@ -190,7 +191,7 @@ impl Client {
     /// Upper bound on the age of a [stale](Self::stale) client's last read.
     #[must_use]
     pub fn age(&self) -> Option<DataAge> {
-        *self.age.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.age.lock()
     }
 
     /// The socket path.
@@ -356,7 +357,7 @@ impl Client {
             .map_err(|_| self.no_response(is_write, "timed out"))?
             .map_err(|error| self.no_response(is_write, error))?;
         if content {
-            *self.age.lock().unwrap_or_else(PoisonError::into_inner) = age_of(&reply.headers);
+            *self.age.lock() = age_of(&reply.headers);
         }
         if reply.status.is_success() || reply.status == StatusCode::NOT_MODIFIED {
             return Ok(reply);

@@ -33,36 +33,36 @@ use super::{Backend, REREAD_MS};
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum VerbKind {
     /// Reads the current state, which needs a quorum; or the node's last known state if the client allows stale reads.
-    Shows,
+    Read,
     /// The same, with long polling.
-    Waits,
+    Watch,
     /// Reads this node's state, with or without a quorum.
-    Tells,
+    LocalRead,
     /// Reads one daemon's job, with or without a quorum, and with long polling.
-    Follows,
+    LocalWatch,
     /// A query without side effects.
-    Asks,
+    Query,
     /// A write. After a timeout its outcome is unknown, because it may still commit.
-    Does,
+    Write,
     /// A write that creates an object.
-    Creates,
+    Create,
     /// A write that takes effect after the response.
-    Begins,
-    /// Like [`Self::Creates`], with time to clone volumes.
-    Clones,
-    /// Like [`Self::Does`], with time to clone volumes.
-    Restores,
+    Start,
+    /// Like [`Self::Create`], with time to clone volumes.
+    Clone,
+    /// Like [`Self::Write`], with time to clone volumes.
+    Restore,
 }
 
 impl VerbKind {
     /// The time that it may take beyond [`REQUEST_MS_MAX`].
     pub(crate) const fn extra_time(self) -> Duration {
-        Duration::from_millis(if matches!(self, Self::Clones | Self::Restores) { CLONE_MS_MAX } else { 0 })
+        Duration::from_millis(if matches!(self, Self::Clone | Self::Restore) { CLONE_MS_MAX } else { 0 })
     }
 
     /// True if it takes a [`ReadQuery`].
     pub(crate) const fn reads(self) -> bool {
-        matches!(self, Self::Shows | Self::Waits | Self::Tells | Self::Follows)
+        matches!(self, Self::Read | Self::Watch | Self::LocalRead | Self::LocalWatch)
     }
 }
 
@@ -77,9 +77,10 @@ pub(crate) struct ServerContext {
 }
 
 /// An API error as an HTTP response.
-pub(crate) struct ErrorResponse(pub(crate) ApiError);
+pub struct ErrorResponse(pub(crate) ApiError);
 
-pub(crate) type HandlerResult = Result<Response, ErrorResponse>;
+/// The result of a request handler.
+pub type HandlerResult = Result<Response, ErrorResponse>;
 
 /// A call of the backend, with what it returns as JSON.
 pub(crate) type BackendCall<'a> = dyn Fn() -> BoxFuture<'a, Result<Vec<u8>, ApiError>> + Sync + 'a;
@@ -110,14 +111,14 @@ impl RequestContext {
     /// Responds with the result of `call`, according to the verb's kind.
     pub(crate) async fn respond(&self, kind: VerbKind, call: &BackendCall<'_>) -> HandlerResult {
         match kind {
-            VerbKind::Tells | VerbKind::Shows => {
+            VerbKind::LocalRead | VerbKind::Read => {
                 let query = self.query()?;
-                if kind == VerbKind::Shows {
+                if kind == VerbKind::Read {
                     self.ensure_current(query).await?;
                 }
                 self.with_age(query, json_response(StatusCode::OK, read(call()).await?))
             }
-            VerbKind::Waits => {
+            VerbKind::Watch => {
                 let query = self.query()?;
                 let fetch = || async {
                     self.ensure_current(query).await?;
@@ -125,11 +126,11 @@ impl RequestContext {
                 };
                 self.with_age(query, self.respond_if_changed(query, fetch).await)
             }
-            VerbKind::Follows => self.respond_if_changed(self.query()?, call).await,
-            VerbKind::Asks => json_response(StatusCode::OK, read(call()).await?),
-            VerbKind::Does | VerbKind::Restores => json_response(StatusCode::OK, write(kind, call()).await?),
-            VerbKind::Creates | VerbKind::Clones => json_response(StatusCode::CREATED, write(kind, call()).await?),
-            VerbKind::Begins => json_response(StatusCode::ACCEPTED, write(kind, call()).await?),
+            VerbKind::LocalWatch => self.respond_if_changed(self.query()?, call).await,
+            VerbKind::Query => json_response(StatusCode::OK, read(call()).await?),
+            VerbKind::Write | VerbKind::Restore => json_response(StatusCode::OK, write(kind, call()).await?),
+            VerbKind::Create | VerbKind::Clone => json_response(StatusCode::CREATED, write(kind, call()).await?),
+            VerbKind::Start => json_response(StatusCode::ACCEPTED, write(kind, call()).await?),
         }
     }
 
@@ -199,7 +200,7 @@ impl RequestContext {
 }
 
 /// Runs a read with a timeout.
-pub(crate) async fn read<T>(work: impl Future<Output = Result<T, ApiError>>) -> Result<T, ApiError> {
+pub async fn read<T>(work: impl Future<Output = Result<T, ApiError>>) -> Result<T, ApiError> {
     time::timeout(Duration::from_millis(REQUEST_MS_MAX), work).await.unwrap_or_else(|_| {
         Err(ApiError::new(ErrorCode::Timeout, format!("no response within {} s", REQUEST_MS_MAX / 1000))
             .todo("see `pollux cluster status` for the cause"))
@@ -275,7 +276,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn only_a_timed_out_write_has_an_unknown_outcome() {
         let hanging = std::future::pending::<Result<(), ApiError>>;
-        let change = write(VerbKind::Does, hanging()).await.unwrap_err();
+        let change = write(VerbKind::Write, hanging()).await.unwrap_err();
         assert_eq!(change.kind, ErrorKind::Unknown);
         assert!(change.todo.contains("before you try again"), "{change:?}");
         assert_eq!(read(hanging()).await.unwrap_err().kind, ErrorKind::Unavailable);

@@ -8,7 +8,6 @@ mod audit;
 mod auth;
 mod limits;
 mod sessions;
-mod web_ui;
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
@@ -23,6 +22,7 @@ use tokio::{
 use tokio_rustls::TlsAcceptor;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
+pub use self::auth::WebUi;
 use super::{
     Backend, routes,
     server::{ACCEPT_PAUSE_MS, GRACE_MS, serve_connection},
@@ -44,13 +44,14 @@ const NO_TLS: &[u8] =
 /// Serves `backend` to the users that it knows, until `stop` is cancelled. Each connection gets the newest settings for TLS.
 pub async fn serve(
     backend: Arc<dyn Backend>,
+    web_ui: WebUi,
     listener: TcpListener,
     tls: watch::Receiver<Arc<ServerConfig>>,
     stop: CancellationToken,
 ) {
     let (tasks, limiter) = (TaskTracker::new(), ConnectionLimiter::default());
     let api = routes::router(backend.clone(), stop.clone(), tasks.clone());
-    let router = auth::with_auth(api.merge(web_ui::routes(backend.clone())), backend);
+    let router = auth::with_auth(api.merge((web_ui.routes)(backend.clone())), backend, web_ui);
     while let Some(accepted) = stop.run_until_cancelled(listener.accept()).await {
         match accepted {
             Ok((stream, from)) => {

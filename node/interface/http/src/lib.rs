@@ -31,7 +31,8 @@ mod tests;
 mod upgrade;
 mod verbs;
 
-pub use backend::{Backend, Changes, Chaos, Cluster, Figures, Hosts, Snapshots, Storage, Users, Verbs};
+pub use backend::{Backend, Changes, Chaos, Cluster, Hosts, ResourceUsage, Snapshots, Storage, Users, Verbs};
+pub use dispatch::{ErrorResponse, HandlerResult, read};
 pub use routes::{documented_routes, required_roles, table};
 
 /// Default path of the daemon's socket.

@@ -247,7 +247,7 @@ async fn delete_vm(
     query: Result<Query<DeleteVm>, QueryRejection>,
 ) -> HandlerResult {
     let Query(request) = query.map_err(|error| ApiError::invalid(error.body_text()))?;
-    json(StatusCode::OK, &write(VerbKind::Does, context.backend.delete_vm(&name, request)).await?)
+    json(StatusCode::OK, &write(VerbKind::Write, context.backend.delete_vm(&name, request)).await?)
 }
 
 async fn delete_volume(
@@ -258,7 +258,7 @@ async fn delete_volume(
 ) -> HandlerResult {
     let query = query.map(|Query(seen)| seen).map_err(|error| ApiError::invalid(error.body_text()));
     let request = GenerationQuery::request(query, body)?;
-    json(StatusCode::OK, &write(VerbKind::Does, context.backend.delete_volume(&name, request)).await?)
+    json(StatusCode::OK, &write(VerbKind::Write, context.backend.delete_volume(&name, request)).await?)
 }
 
 async fn fill_upload(State(context): State<ServerContext>, Path(id): Path<String>, request: Request) -> HandlerResult {

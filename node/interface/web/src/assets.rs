@@ -3,7 +3,7 @@
 use std::sync::LazyLock;
 
 macro_rules! own {
-    ($($name:literal),*) => { &[$(($name, include_bytes!(concat!("../assets", $name)))),*] };
+    ($($name:literal),*) => { &[$(($name, include_bytes!(concat!("../assets/", $name)))),*] };
 }
 
 const OWN: &[(&str, &[u8])] = own![

@@ -1,14 +1,14 @@
 //! The web UI: renders cluster state as HTML, and holds its scripts and styles.
 //!
 //! ```text
-//!   browser -- GET /vms/web, once a second --> HTTPS server: reads an [`ClusterOverview`] --> [`render`] --> HTML, merged by the script
+//!   browser -- GET /vms/web, once a second --> read a ClusterOverview --> render --> HTML, merged by the script
 //!           -- POST /v1/vms/web/migrate -----> the API, as for any program
 //! ```
 //!
 //! The UI makes changes only through the API, so it shares the API's roles, checks and audit log. `actions` defines
 //! each button's request, fields and command. The scripts in `assets/` know no verbs, except those that upload a file.
 //!
-//! **In:** API views. **Out:** text. It must never depend on the daemon, on HTTP or on a clock.
+//! **In:** API views. **Out:** responses. Only the binary depends on it, so that an edit here rebuilds nothing else.
 
 mod action;
 mod actions;
@@ -19,6 +19,7 @@ mod health;
 mod host;
 mod layout;
 mod overview;
+mod routes;
 mod tables;
 #[cfg(test)]
 mod tests;
@@ -30,6 +31,7 @@ use pollux_api::{Usage, UserView};
 pub use layout::sign_in;
 pub use overview::ClusterOverview;
 use overview::RenderContext;
+pub use routes::WEB_UI;
 
 /// One of the pages. Those of a VM and of a host come with its usage in the last hour.
 #[derive(Debug, Clone, Copy)]

@@ -5,7 +5,7 @@ use std::{
     collections::BTreeMap,
     io,
     sync::{
-        Arc, Mutex, MutexGuard, OnceLock, PoisonError,
+        Arc, OnceLock,
         atomic::{AtomicBool, Ordering},
     },
     time::{Duration, Instant},
@@ -13,6 +13,7 @@ use std::{
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use parking_lot::Mutex;
 use pollux_agent::{
     host::{
         ConsoleWrite, Guest, GuestEvent, GuestOrigin, HotplugError, KeptGuestInfo, LaunchRequest, ResumeError, VmHost,
@@ -190,13 +191,9 @@ struct FakeGuest {
 }
 
 impl FakeGuest {
-    fn console(&self) -> MutexGuard<'_, ConsoleLog> {
-        self.console.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn print_to_console(&self, text: &[u8]) {
         let end = {
-            let mut console = self.console();
+            let mut console = self.console.lock();
             console.bytes.extend(text);
             console.end()
         };
@@ -232,11 +229,11 @@ impl GuestState for FakeGuest {
     }
 
     fn log(&self) -> ConsoleLog {
-        self.console().clone()
+        self.console.lock().clone()
     }
 
     fn prepend_console(&self, log: &ConsoleLog) {
-        let mut console = self.console();
+        let mut console = self.console.lock();
         let since = std::mem::take(&mut console.bytes);
         *console = log.clone();
         console.bytes.extend(since);

@@ -102,7 +102,7 @@ impl TestCluster {
 
     /// Starts the daemon of a node, which may have run before.
     pub(crate) fn start(&mut self, name: &str) {
-        let port = daemon::HttpsSettings { listen: https_address(name), certificate: None };
+        let port = daemon::HttpsSettings { web_ui: pollux_web::WEB_UI, listen: https_address(name), certificate: None };
         let config = RunConfig {
             metrics: Some(address_of(name)),
             port: Some(port),

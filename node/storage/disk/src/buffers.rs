@@ -2,10 +2,11 @@
 
 use std::{
     ops::{Deref, DerefMut},
-    sync::{Arc, Mutex, PoisonError},
+    sync::Arc,
 };
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use zerocopy::{FromBytes, FromZeros as _, Immutable, IntoBytes, KnownLayout};
 
 use crate::disk::TRANSFER_BYTES_MAX;
@@ -50,7 +51,7 @@ impl BufferPool {
         let class = pages.ilog2() as usize;
         assert!(class < CLASSES, "{bytes} bytes exceed the maximum transfer size");
         let cached = {
-            let mut cached = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut cached = self.0.lock();
             let pages = cached.classes[class].pop();
             if let Some(pages) = &pages {
                 cached.bytes -= pages.len() * PAGE_BYTES;
@@ -63,7 +64,7 @@ impl BufferPool {
 
     fn recycle(&self, pages: Vec<Page>) {
         let bytes = pages.len() * PAGE_BYTES;
-        let mut cached = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cached = self.0.lock();
         if bytes > 0 && cached.bytes + bytes <= CACHED_BYTES_MAX {
             cached.bytes += bytes;
             cached.classes[pages.len().ilog2() as usize].push(pages);
@@ -122,7 +123,7 @@ mod tests {
     use super::*;
 
     fn cached_bytes(buffers: &BufferPool) -> usize {
-        buffers.0.lock().unwrap().bytes
+        buffers.0.lock().bytes
     }
 
     #[test]

@@ -10,13 +10,14 @@ use std::{
     collections::VecDeque,
     pin::Pin,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc,
         atomic::{AtomicBool, Ordering},
     },
     task::{Context, Poll},
     time::Duration,
 };
 
+use parking_lot::Mutex;
 use rustix::io::Errno;
 use tokio::time::{Instant, Sleep, sleep_until};
 
@@ -44,14 +45,14 @@ pub struct PoolFaultInjector {
 impl PoolFaultInjector {
     /// Begins a fault that ends at a deadline. It replaces an earlier one.
     pub fn inject(&self, fault: InjectedIoFault, until: Instant) {
-        *self.lock() = Some((fault, until));
+        *self.current.lock() = Some((fault, until));
         self.active.store(true, Ordering::Relaxed);
     }
 
     /// Ends the fault early.
     pub fn clear(&self) {
         self.active.store(false, Ordering::Relaxed);
-        *self.lock() = None;
+        *self.current.lock() = None;
     }
 
     fn is_active(&self) -> bool {
@@ -63,16 +64,12 @@ impl PoolFaultInjector {
         if !self.is_active() {
             return None;
         }
-        let mut current = self.lock();
+        let mut current = self.current.lock();
         if current.is_none_or(|(_, until)| Instant::now() >= until) {
             *current = None;
             self.active.store(false, Ordering::Relaxed);
         }
         *current
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Option<(InjectedIoFault, Instant)>> {
-        self.current.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

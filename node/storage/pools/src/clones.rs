@@ -1,11 +1,8 @@
 //! Replicas that begin as clones of others: those of snapshots, and of volumes that are made from snapshots (docs/adr/0028).
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
+use parking_lot::MutexGuard;
 use pollux_disk::{CreateError, PointInTimeClone};
 use pollux_state::{
     UnixMs,
@@ -50,7 +47,7 @@ impl From<CreateError> for CloneError {
 
 impl NodeStorage {
     pub(super) fn pins(&self) -> MutexGuard<'_, SnapshotPins> {
-        self.0.pins.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.pins.lock()
     }
 
     /// Preserves the current content of a replica of this node for the snapshot of `moment`. Nobody may write to it until

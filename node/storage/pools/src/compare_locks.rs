@@ -1,11 +1,9 @@
 //! Per-volume locks for replica comparisons. Only one may run at a time, because a new comparison replaces the mirror's
 //! current one.
 
-use std::{
-    collections::HashMap,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-};
+use std::{collections::HashMap, sync::Arc};
 
+use parking_lot::{Mutex, MutexGuard};
 use pollux_state::id::VolumeId;
 use tokio::sync::OwnedMutexGuard;
 
@@ -56,7 +54,7 @@ impl CompareLocks {
     }
 
     fn slot(&self, volume: VolumeId) -> Arc<CompareSlot> {
-        let mut slots = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut slots = self.0.lock();
         // Drop locks without a holder or waiter.
         slots.retain(|id, slot| *id == volume || Arc::strong_count(slot) > 1);
         Arc::clone(slots.entry(volume).or_default())
@@ -65,7 +63,7 @@ impl CompareLocks {
 
 impl CompareSlot {
     fn holder(&self) -> MutexGuard<'_, Option<ComparePurpose>> {
-        self.holder.lock().unwrap_or_else(PoisonError::into_inner)
+        self.holder.lock()
     }
 }
 
@@ -111,6 +109,6 @@ mod tests {
         for number in 1..100 {
             drop(locks.try_lock(VolumeId(number), ComparePurpose::Scrub));
         }
-        assert_eq!(locks.0.lock().unwrap().len(), 1);
+        assert_eq!(locks.0.lock().len(), 1);
     }
 }

@@ -16,10 +16,7 @@ use std::{
     os::unix::fs::{FileExt as _, FileTypeExt as _, MetadataExt as _, OpenOptionsExt as _},
     path::{Path, PathBuf},
     process::{Command, Output, Stdio},
-    sync::{
-        Mutex, MutexGuard, PoisonError,
-        atomic::{AtomicU64, Ordering},
-    },
+    sync::atomic::{AtomicU64, Ordering},
     time::SystemTime,
 };
 
@@ -27,6 +24,7 @@ use nix::{
     errno::Errno,
     mount::{MntFlags, MsFlags, mount, umount2},
 };
+use parking_lot::Mutex;
 use rustix::fs::{StatVfsMountFlags, statfs, statvfs};
 
 use super::{
@@ -202,21 +200,17 @@ impl PoolDevices {
 
     /// Records that a pool of this name is being added: it stays mounted, whatever [`Self::retain`] is told.
     pub(super) fn begin_add(&self, name: &str) {
-        self.adding().insert(name.to_owned());
+        self.adding.lock().insert(name.to_owned());
     }
 
     /// Records that the pool was added, or will not be.
     pub(super) fn end_add(&self, name: &str) {
-        self.adding().remove(name);
+        self.adding.lock().remove(name);
     }
 
     /// Records that no pool is being added any more: the daemon ends.
     pub(super) fn cancel_adds(&self) {
-        self.adding().clear();
-    }
-
-    fn adding(&self) -> MutexGuard<'_, BTreeSet<String>> {
-        self.adding.lock().unwrap_or_else(PoisonError::into_inner)
+        self.adding.lock().clear();
     }
 
     /// Makes a file system on an empty device. A directory, and a device with a file system of this node, stay as they
@@ -267,7 +261,7 @@ impl PoolDevices {
             let name = name.to_string_lossy();
             let Ok(guard) = self.try_lock(&name) else { continue };
             // Checked under the lock: the name may have become known, and its device mounted, before that.
-            if !known(&name) && !self.adding().contains(&*name) {
+            if !known(&name) && !self.adding.lock().contains(&*name) {
                 self.unmount(&guard);
             }
         }

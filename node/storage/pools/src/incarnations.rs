@@ -5,8 +5,9 @@ use std::{
     collections::HashMap,
     fs,
     path::{Path, PathBuf},
-    sync::{Mutex, MutexGuard, PoisonError},
 };
+
+use parking_lot::Mutex;
 
 use super::name_locks::NameLocks;
 
@@ -27,14 +28,10 @@ pub(super) struct PoolIncarnation {
 }
 
 impl PoolIncarnations {
-    fn counters(&self) -> MutexGuard<'_, HashMap<PathBuf, u64>> {
-        self.counters.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// The current incarnation of the pool in `directory`. Blocks on storage.
     pub(super) fn current(&self, directory: &Path) -> PoolIncarnation {
         let directory = canonical(directory);
-        let number = self.counters().get(&directory).copied().unwrap_or_default();
+        let number = self.counters.lock().get(&directory).copied().unwrap_or_default();
         PoolIncarnation { directory, number }
     }
 
@@ -43,7 +40,7 @@ impl PoolIncarnations {
         let key = canonical(directory);
         let _marking = self.marker_locks.lock(&key.to_string_lossy());
         let marked = mark(directory)?;
-        *self.counters().entry(key).or_default() += 1;
+        *self.counters.lock().entry(key).or_default() += 1;
         Ok(marked)
     }
 
@@ -51,7 +48,7 @@ impl PoolIncarnations {
     /// storage.
     pub(super) fn end(&self, incarnation: &PoolIncarnation, unmark: impl FnOnce(&Path)) {
         let _marking = self.marker_locks.lock(&incarnation.directory.to_string_lossy());
-        let now = self.counters().get(&incarnation.directory).copied().unwrap_or_default();
+        let now = self.counters.lock().get(&incarnation.directory).copied().unwrap_or_default();
         if now == incarnation.number {
             unmark(&incarnation.directory);
         }

@@ -37,11 +37,12 @@ mod verify;
 use std::{
     collections::{BTreeSet, HashMap},
     path::PathBuf,
-    sync::{Arc, Mutex, PoisonError},
+    sync::Arc,
     time::Duration,
 };
 
 use async_trait::async_trait;
+use parking_lot::Mutex;
 use pollux_agent::{IdGenerator, WallClock, host::VolumeProvider};
 use pollux_disk::InjectedIoFault;
 use pollux_link::{Endpoint, RecvStream, SendStream, VerifiedPeer};
@@ -196,7 +197,7 @@ impl NodeStorage {
 
     /// A volume that is in use here.
     fn handle(&self, volume: VolumeId) -> Option<VolumeHandle> {
-        let in_use = self.0.in_use.lock().unwrap_or_else(PoisonError::into_inner);
+        let in_use = self.0.in_use.lock();
         in_use.get(&volume).filter(|handle| handle.is_in_use()).cloned()
     }
 
@@ -285,7 +286,7 @@ impl NodeStorage {
                 Err(error) => return Err(error),
             }
         };
-        let mut in_use = self.0.in_use.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut in_use = self.0.in_use.lock();
         in_use.retain(|_, handle| handle.is_in_use());
         in_use.insert(id, handle.clone());
         drop(in_use);

@@ -1,11 +1,9 @@
 //! Locks for mounting, opening and unmounting pools, by name. Two devices may be pools of the same name one after the
 //! other, and the first may still hang in `mount(2)` when the second is to be mounted.
 
-use std::{
-    collections::HashMap,
-    sync::{Condvar, Mutex, MutexGuard, PoisonError},
-    time::SystemTime,
-};
+use std::{collections::HashMap, time::SystemTime};
+
+use parking_lot::{Condvar, Mutex, MutexGuard};
 
 /// The locked names, each with the time at which it was locked.
 #[derive(Debug, Default)]
@@ -23,14 +21,14 @@ pub(super) struct NameGuard<'a> {
 
 impl NameLocks {
     fn locked(&self) -> MutexGuard<'_, HashMap<String, SystemTime>> {
-        self.locked.lock().unwrap_or_else(PoisonError::into_inner)
+        self.locked.lock()
     }
 
     /// Locks a name. Waits until it is free, which may take for ever.
     pub(super) fn lock(&self, name: &str) -> NameGuard<'_> {
         let mut locked = self.locked();
         while locked.contains_key(name) {
-            locked = self.released.wait(locked).unwrap_or_else(PoisonError::into_inner);
+            self.released.wait(&mut locked);
         }
         locked.insert(name.to_owned(), SystemTime::now());
         NameGuard { locks: self, name: name.to_owned() }

@@ -11,10 +11,11 @@ use std::{
     collections::HashMap,
     fs, io,
     path::{Path, PathBuf},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     time::{Duration, SystemTime},
 };
 
+use parking_lot::{Mutex, MutexGuard};
 use pollux_disk::{Pool, PoolError};
 use pollux_state::id::{NodeId, PoolId};
 use serde::{Deserialize, Serialize};
@@ -192,7 +193,7 @@ impl LocalPools {
     }
 
     fn all(&self) -> MutexGuard<'_, HashMap<PoolId, PoolEntry>> {
-        self.all.lock().unwrap_or_else(PoisonError::into_inner)
+        self.all.lock()
     }
 
     /// Changes whenever an attempt to open a pool ends.
@@ -449,7 +450,7 @@ mod tests {
         let opens = move |devices: &PoolDevices, guard: &NameGuard<'_>, wanted: &PoolMarker, path: &Path| {
             if wanted.name == "slow" {
                 // Waits until the other end sends something, or is gone.
-                let _ = hangs.lock().unwrap_or_else(PoisonError::into_inner).recv();
+                let _ = hangs.lock().recv();
             }
             open(devices, guard, wanted, path)
         };
@@ -489,7 +490,7 @@ mod tests {
         let hanging = first.clone();
         let opens = move |devices: &PoolDevices, guard: &NameGuard<'_>, wanted: &PoolMarker, path: &Path| {
             if *path == hanging {
-                let _ = hangs.lock().unwrap_or_else(PoisonError::into_inner).recv();
+                let _ = hangs.lock().recv();
             }
             open(devices, guard, wanted, path)
         };

@@ -5,13 +5,9 @@
 //! sync. The scrub repairs nothing: it cannot know which of two replicas is right, but an operator may
 //! (docs/storage.md).
 
-use std::{
-    collections::HashMap,
-    ops::Range,
-    sync::{Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{collections::HashMap, ops::Range, time::Duration};
 
+use parking_lot::Mutex;
 use pollux_agent::WallClock;
 use pollux_state::{
     UnixMs,
@@ -160,22 +156,18 @@ impl ScrubTracker {
         u64::try_from(self.started_at.elapsed().as_millis()).unwrap_or(u64::MAX)
     }
 
-    fn all(&self) -> MutexGuard<'_, HashMap<VolumeId, VolumeScrub>> {
-        self.all.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn update<T>(&self, id: VolumeId, change: impl FnOnce(&mut VolumeScrub) -> T) -> T {
         let fresh = || VolumeScrub {
             pass: ScrubPass::new(self.now(), self.settings),
             found: ReplicaComparison::default(),
             summary: None,
         };
-        change(self.all().entry(id).or_insert_with(fresh))
+        change(self.all.lock().entry(id).or_insert_with(fresh))
     }
 
     /// Forgets volumes that are not in the cluster any more.
     fn retain(&self, exists: impl Fn(&VolumeId) -> bool) {
-        self.all().retain(|id, _| exists(id));
+        self.all.lock().retain(|id, _| exists(id));
     }
 
     /// Records that a part was compared. Returns whether replicas differ there, and whether it was the last part.
@@ -203,7 +195,7 @@ impl ScrubTracker {
     }
 
     fn summaries(&self) -> Vec<(VolumeId, ComparisonSummary)> {
-        self.all().iter().filter_map(|(id, scrub)| Some((*id, scrub.summary.clone()?))).collect()
+        self.all.lock().iter().filter_map(|(id, scrub)| Some((*id, scrub.summary.clone()?))).collect()
     }
 }
 

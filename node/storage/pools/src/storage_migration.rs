@@ -4,12 +4,9 @@
 //!
 //! Level-triggered: another writer can continue from the log alone.
 
-use std::{
-    collections::BTreeSet,
-    sync::{Arc, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
+use parking_lot::MutexGuard;
 use pollux_disk::Disk as _;
 use pollux_failpoints::failpoints;
 use pollux_replication::millis;
@@ -294,7 +291,7 @@ impl NodeStorage {
     }
 
     fn maintained(&self) -> MutexGuard<'_, BTreeSet<VolumeId>> {
-        self.0.maintained.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.maintained.lock()
     }
 
     async fn maintain_volume(&self, id: VolumeId) {

@@ -1,9 +1,6 @@
 //! Size and usage of this node's pools, for users.
 
-use std::{
-    sync::PoisonError,
-    time::{Duration, Instant},
-};
+use std::time::{Duration, Instant};
 
 use pollux_disk::{Pool, ReplicaFileInfo};
 use pollux_state::id::{PoolId, ReplicaId};
@@ -131,7 +128,7 @@ impl NodeStorage {
     /// Bytes that the sizes of these replicas count more than once, measured now or a moment ago. Waits for the storage.
     fn double_counted_bytes(&self, id: PoolId, pool: &Pool, found: &[ReplicaFileInfo]) -> Option<u64> {
         let names: Vec<String> = found.iter().map(|found| found.name.clone()).collect();
-        let shared = || self.0.shared.lock().unwrap_or_else(PoisonError::into_inner);
+        let shared = || self.0.shared.lock();
         let fresh = |known: &&SharedSpace| known.names == names && known.at.elapsed() < SHARED_AGE_MAX;
         let known = shared().get(&id).filter(fresh).map(|known| known.double_counted);
         if let Some(double_counted) = known {

@@ -9,13 +9,14 @@
 
 use std::{
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc,
         atomic::{AtomicBool, AtomicU64, Ordering},
     },
     task::{Context, Poll},
     time::Duration,
 };
 
+use parking_lot::{Mutex, MutexGuard};
 use pollux_disk::{Disk, DiskError, DiskOp, DiskOutput, IoCompletion, IoTag};
 use tokio::{
     sync::{mpsc, oneshot},
@@ -67,7 +68,7 @@ impl std::ops::Add for DriveStats {
 }
 
 fn locked(stats: &Mutex<DriveStats>) -> MutexGuard<'_, DriveStats> {
-    stats.lock().unwrap_or_else(PoisonError::into_inner)
+    stats.lock()
 }
 
 struct InsertVolume {

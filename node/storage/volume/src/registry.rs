@@ -8,15 +8,9 @@
 //! If a lockstep guest resumes from the end of an epoch, its session begins after later writes have been undone (rule
 //! 13).
 
-use std::{
-    collections::BTreeMap,
-    future::poll_fn,
-    io,
-    sync::{Arc, Mutex, PoisonError},
-    task::Poll,
-    time::Duration,
-};
+use std::{collections::BTreeMap, future::poll_fn, io, sync::Arc, task::Poll, time::Duration};
 
+use parking_lot::Mutex;
 use pollux_disk::{CreateError, OpenError, PointInTimeClone, Pool};
 use pollux_mirror::{OpTag, ReplicaFailure, ReplicaOp};
 use pollux_wire::{
@@ -280,8 +274,8 @@ impl ReplicaRegistry {
         Ok(Arc::clone(entries.by_id.entry(replica).or_default()))
     }
 
-    fn entries(&self) -> std::sync::MutexGuard<'_, Entries> {
-        self.inner.entries.lock().unwrap_or_else(PoisonError::into_inner)
+    fn entries(&self) -> parking_lot::MutexGuard<'_, Entries> {
+        self.inner.entries.lock()
     }
 }
 

@@ -44,11 +44,11 @@ impl Disk for StallingDisk {
     }
 
     fn submit(&mut self, tag: DiskTag, _: DiskOp) {
-        self.0.lock().unwrap().held.push(tag);
+        self.0.lock().held.push(tag);
     }
 
     fn poll(&mut self, cx: &mut Context<'_>, done: &mut Vec<IoCompletion>) -> Poll<()> {
-        let mut stalled = self.0.lock().unwrap();
+        let mut stalled = self.0.lock();
         stalled.waker = Some(cx.waker().clone());
         let before = done.len();
         done.extend(stalled.ended.drain(..).map(|tag| IoCompletion { tag, result: Ok(DiskOutput::Done) }));
@@ -58,7 +58,7 @@ impl Disk for StallingDisk {
 
 /// Completes all requests in flight.
 fn release(stalled: &SharedStalledIo) {
-    let mut stalled = stalled.lock().unwrap();
+    let mut stalled = stalled.lock();
     let mut held = mem::take(&mut stalled.held);
     stalled.ended.append(&mut held);
     if let Some(waker) = stalled.waker.take() {
@@ -158,7 +158,7 @@ async fn open_with_pending_write(
 ) -> LocalReplica {
     let mut replica = fixture.open(claim).await.unwrap();
     replica.submit(write(1));
-    let reached = || !stalled.lock().unwrap().held.is_empty();
+    let reached = || !stalled.lock().held.is_empty();
     poll_until(&mut replica, |_| reached()).await.unwrap();
     replica
 }
@@ -295,7 +295,7 @@ async fn cancelled_open_leaves_the_replica_usable() {
     release(&stalled);
     let mut next = fixture.open(&claim(2, 6)).await.unwrap();
     next.submit(write(9));
-    let reached = || stalled.lock().unwrap().held.len() == 1;
+    let reached = || stalled.lock().held.len() == 1;
     poll_until(&mut next, |_| reached()).await.unwrap();
 }
 
@@ -324,7 +324,7 @@ async fn generation_and_extent_are_logged_before_io() {
     assert_eq!(fixture.log().fence, Generation(5));
     assert!(fixture.log().dirty_map.active().is_empty());
     replica.submit(write(1));
-    poll_until(&mut replica, |_| !stalled.lock().unwrap().held.is_empty()).await.unwrap();
+    poll_until(&mut replica, |_| !stalled.lock().held.is_empty()).await.unwrap();
     assert_eq!(fixture.log().dirty_map.active(), &ExtentSet::covering(&(0..1)));
     // The next write needs no mark: it reaches the disk in the poll after its submission.
     release(&stalled);
@@ -332,7 +332,7 @@ async fn generation_and_extent_are_logged_before_io() {
     replica.submit(write(2));
     let mut cx = Context::from_waker(Waker::noop());
     assert!(replica.poll(&mut cx, &mut Vec::new()).is_pending());
-    assert_eq!(stalled.lock().unwrap().held.len(), 1);
+    assert_eq!(stalled.lock().held.len(), 1);
 }
 
 #[tokio::test]
@@ -351,7 +351,7 @@ async fn write_fails_when_the_log_has_no_space() {
     replica.submit(write(1));
     let done = poll_until(&mut replica, |done| done.len() == 1).await.unwrap();
     assert_eq!(done, [ReplicaReply { tag: OpTag(1), outcome: Err(ReplicaFailure::NoSpace) }]);
-    assert!(stalled.lock().unwrap().held.is_empty());
+    assert!(stalled.lock().held.is_empty());
 }
 
 #[tokio::test]
@@ -373,7 +373,7 @@ async fn log_write_error_fails_the_replica_permanently() {
         tokio::task::yield_now().await;
     };
     assert!(matches!(&refused, Refusal::OutOfUse { why, .. } if why.contains("writing its log failed")), "{refused}");
-    assert!(mark.exists() && stalled.lock().unwrap().held.is_empty());
+    assert!(mark.exists() && stalled.lock().held.is_empty());
 }
 
 #[tokio::test]

@@ -5,12 +5,10 @@
 //! ```
 //! The guest does not wait for its writes, and a takeover does not undo them.
 
-use std::{
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use futures::future::join_all;
+use parking_lot::Mutex;
 use pollux_replication::GuestError;
 use pollux_state::{
     ClusterState, Command, VolumeCommand,
@@ -42,10 +40,6 @@ impl SimDrive {
         Self { storage, me, vm, volume, last: Mutex::default() }
     }
 
-    fn last(&self) -> MutexGuard<'_, Option<WriteStamp>> {
-        self.last.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// The volume, if this daemon may write to it.
     fn writable_volume<'a>(&self, state: &'a ClusterState) -> Option<&'a Volume> {
         state.volumes.get(&self.volume).filter(|volume| state.writer(volume) == Some(self.me))
@@ -60,7 +54,7 @@ impl SimDrive {
                 let volume = self
                     .writable_volume(&state)
                     .ok_or_else(|| GuestError("another node writes to its volume".into()))?;
-                if self.last().is_some_and(|last| last.generation == volume.generation)
+                if self.last.lock().is_some_and(|last| last.generation == volume.generation)
                     || self.fence(&state, volume).await
                 {
                     return Ok(());
@@ -77,7 +71,7 @@ impl SimDrive {
         members.sort_by_key(is_remote);
         for replica in members {
             if self.storage.write(state, volume, ReplicaWrite { replica, stamp }).await {
-                *self.last() = Some(stamp);
+                *self.last.lock() = Some(stamp);
                 if is_remote(&replica) {
                     self.storage.host.recorder.reach(Milestone::RanOnReplicaOfAnother);
                 }
@@ -121,7 +115,7 @@ impl SimDrive {
 
     /// The stamp of the next write, if the volume was opened under this generation.
     fn next_stamp(&self, generation: Generation) -> Option<WriteStamp> {
-        let mut last = self.last();
+        let mut last = self.last.lock();
         let last = last.as_mut().filter(|last| last.generation == generation)?;
         last.number += 1;
         Some(*last)

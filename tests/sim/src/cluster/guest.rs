@@ -3,12 +3,10 @@
 //! Each tick increments the counter, writes it to page 0 and one other page, and sends it as a frame. The device state
 //! holds the counter and a digest of all memory, so loading it over the wrong memory is detected immediately.
 
-use std::{
-    ops::Range,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-};
+use std::{ops::Range, sync::Arc};
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use pollux_memory::PageSet;
 use pollux_replication::{GuestError, PagedMemory};
 use pollux_wire::limits::PAGE_BYTES;
@@ -33,12 +31,9 @@ impl SimMemory {
         Self { stamps: Mutex::new(vec![0; pages]), recorder }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Vec<u64>> {
-        self.stamps.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn set(&self, page: u64, stamp: u64) {
-        let slot = usize::try_from(page).ok().and_then(|page| self.lock().get_mut(page).map(|slot| *slot = stamp));
+        let slot =
+            usize::try_from(page).ok().and_then(|page| self.stamps.lock().get_mut(page).map(|slot| *slot = stamp));
         if slot.is_none() {
             self.recorder.violation(format!("page {page} does not exist"));
         }
@@ -47,12 +42,15 @@ impl SimMemory {
     /// Pages that were ever written.
     pub(super) fn populated(&self) -> PageSet {
         let mut set = PageSet::empty(PAGES);
-        (0..PAGES).zip(self.lock().iter()).filter(|(_, stamp)| **stamp != 0).for_each(|(page, _)| set.insert(page));
+        (0..PAGES)
+            .zip(self.stamps.lock().iter())
+            .filter(|(_, stamp)| **stamp != 0)
+            .for_each(|(page, _)| set.insert(page));
         set
     }
 
     fn digest(&self) -> u64 {
-        self.lock().iter().fold(0, |digest, stamp| Rng::new(digest ^ stamp).bits())
+        self.stamps.lock().iter().fold(0, |digest, stamp| Rng::new(digest ^ stamp).bits())
     }
 }
 
@@ -63,7 +61,8 @@ impl PagedMemory for SimMemory {
 
     fn read(&self, page: u64, into: &mut [u8; PAGE_BYTES]) {
         into.fill(0);
-        let stamp = usize::try_from(page).ok().and_then(|page| self.lock().get(page).copied()).unwrap_or_default();
+        let stamp =
+            usize::try_from(page).ok().and_then(|page| self.stamps.lock().get(page).copied()).unwrap_or_default();
         if stamp != 0 {
             into[..8].copy_from_slice(&stamp.to_le_bytes());
             into[8..16].copy_from_slice(&page.to_le_bytes());

@@ -4,12 +4,13 @@ use std::{
     net::SocketAddr,
     path::PathBuf,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc,
         atomic::{AtomicBool, AtomicI64, AtomicU32, AtomicU64, Ordering},
     },
     time::Duration,
 };
 
+use parking_lot::{Mutex, MutexGuard};
 use pollux_agent::VmRegistry;
 use pollux_link::NodeIdentity;
 use pollux_raft::{Consensus, LogFault, LogRetention, LostEntries, MemoryDisk, ProposeError, RaftRole};
@@ -138,12 +139,12 @@ impl SimHost {
     }
 
     pub(super) fn disk(&self) -> Arc<MemoryDisk> {
-        self.disk.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.disk.lock().clone()
     }
 
     /// Puts an empty disk in.
     pub(super) fn replace_disk(&self) {
-        *self.disk.lock().unwrap_or_else(PoisonError::into_inner) = Arc::default();
+        *self.disk.lock() = Arc::default();
     }
 
     pub(super) fn daemon(&self) -> Option<DaemonHandle> {
@@ -201,24 +202,24 @@ impl SimHost {
     }
 
     pub(super) fn pool_fault(&self) -> Option<LogFault> {
-        *self.pool_fault.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.pool_fault.lock()
     }
 
     /// Has its pool fail or wait as a log does, or work again.
     pub(super) fn set_pool_fault(&self, fault: Option<LogFault>) {
-        *self.pool_fault.lock().unwrap_or_else(PoisonError::into_inner) = fault;
+        *self.pool_fault.lock() = fault;
     }
 
     /// Takes the proposal results received since the last call.
     pub(super) fn results(&self) -> Vec<ProposalResult> {
-        std::mem::take(&mut *self.results.lock().unwrap_or_else(PoisonError::into_inner))
+        std::mem::take(&mut *self.results.lock())
     }
 
     pub(super) fn push_result(&self, result: ProposalResult) {
-        self.results.lock().unwrap_or_else(PoisonError::into_inner).push(result);
+        self.results.lock().push(result);
     }
 
     pub(super) fn lock_daemon(&self) -> MutexGuard<'_, Option<DaemonHandle>> {
-        self.daemon.lock().unwrap_or_else(PoisonError::into_inner)
+        self.daemon.lock()
     }
 }

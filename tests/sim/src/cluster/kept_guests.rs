@@ -1,11 +1,9 @@
 //! Paused guests that a simulated daemon hands over to its next incarnation (safety rule 22).
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-};
+use std::{collections::BTreeMap, sync::Arc};
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use pollux_state::id::{Generation, VmId};
 
 use super::guest::SimMemory;
@@ -25,23 +23,19 @@ pub(super) struct SimKeptGuest {
 pub(super) struct SimKeptGuests(Mutex<BTreeMap<VmId, SimKeptGuest>>);
 
 impl SimKeptGuests {
-    fn all(&self) -> MutexGuard<'_, BTreeMap<VmId, SimKeptGuest>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(super) fn insert(&self, vm: VmId, guest: SimKeptGuest) {
-        self.all().insert(vm, guest);
+        self.0.lock().insert(vm, guest);
     }
 
     pub(super) fn get(&self, vm: VmId) -> Option<SimKeptGuest> {
-        self.all().get(&vm).cloned()
+        self.0.lock().get(&vm).cloned()
     }
 
     pub(super) fn remove(&self, vm: VmId) {
-        self.all().remove(&vm);
+        self.0.lock().remove(&vm);
     }
 
     pub(super) fn clear(&self) {
-        self.all().clear();
+        self.0.lock().clear();
     }
 }

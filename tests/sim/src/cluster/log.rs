@@ -1,11 +1,9 @@
 //! The log as a simulated node's VM actors see it: the real one, unless a negative control is enabled.
 
-use std::{
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use async_trait::async_trait;
+use parking_lot::Mutex;
 use pollux_agent::ReplicatedLog;
 use pollux_daemon::ClusterLog;
 use pollux_raft::{AppliedState, Consensus};
@@ -32,10 +30,6 @@ impl SimLog {
     pub(super) fn new(consensus: Consensus, host: Arc<SimHost>) -> Self {
         Self { log: ClusterLog(consensus), host, granted: Mutex::default() }
     }
-
-    fn granted(&self) -> MutexGuard<'_, (UnixMs, Vec<VmId>)> {
-        self.granted.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 #[async_trait]
@@ -57,11 +51,11 @@ impl ReplicatedLog for SimLog {
         if control == Some(NegativeControl::LeaseUnasked) {
             return Ok(vms.into_iter().map(|(vm, _)| vm).collect());
         }
-        if control == Some(NegativeControl::LeaseByWallClock) && self.host.wall_ms() < self.granted().0 {
-            return Ok(self.granted().1.clone());
+        if control == Some(NegativeControl::LeaseByWallClock) && self.host.wall_ms() < self.granted.lock().0 {
+            return Ok(self.granted.lock().1.clone());
         }
         let granted = self.log.renew_leases(vms, deadline).await?;
-        *self.granted() = (self.host.wall_ms() + TRUSTED_MS, granted.clone());
+        *self.granted.lock() = (self.host.wall_ms() + TRUSTED_MS, granted.clone());
         Ok(granted)
     }
 

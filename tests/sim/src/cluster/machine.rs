@@ -9,7 +9,7 @@ mod traces;
 use std::{
     collections::BTreeMap,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError, Weak,
+        Arc, Weak,
         atomic::{AtomicU64, Ordering},
     },
     time::Duration,
@@ -17,6 +17,7 @@ use std::{
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 use pollux_agent::host::{
     ConsoleWrite, Guest, GuestEvent, GuestOrigin, KeptGuestInfo, LaunchRequest, ResumeError, VmHost,
 };
@@ -81,12 +82,12 @@ impl SimLauncher {
     }
 
     fn fork_rng(&self) -> Rng {
-        Rng::new(self.rng.lock().unwrap_or_else(PoisonError::into_inner).bits())
+        Rng::new(self.rng.lock().bits())
     }
 
     /// Kills the process of a VM's machine. False: there is none.
     pub(super) fn kill(&self, vm: VmId) -> bool {
-        let latest = self.latest.lock().unwrap_or_else(PoisonError::into_inner).get(&vm).and_then(Weak::upgrade);
+        let latest = self.latest.lock().get(&vm).and_then(Weak::upgrade);
         let runs = latest.filter(|machine| !machine.exited.is_cancelled());
         runs.iter().for_each(|machine| machine.kill());
         runs.is_some()
@@ -135,7 +136,7 @@ impl SimLauncher {
             events: order.events,
             exited: CancellationToken::new(),
         });
-        self.latest.lock().unwrap_or_else(PoisonError::into_inner).insert(order.vm, Arc::downgrade(&machine));
+        self.latest.lock().insert(order.vm, Arc::downgrade(&machine));
         self.tasks
             .spawn(machine.exited.clone().run_until_cancelled_owned(write_loop(machine.clone(), self.fork_rng())));
         self.tasks.spawn(machine.exited.clone().run_until_cancelled_owned(tick_loop(machine.clone(), rng)));
@@ -225,19 +226,19 @@ fn random_duration(rng: &mut Rng, (least, most): (u64, u64)) -> Duration {
 
 impl SimMachine {
     fn program(&self) -> MutexGuard<'_, GuestProgram> {
-        self.program.lock().unwrap_or_else(PoisonError::into_inner)
+        self.program.lock()
     }
 
     fn readers(&self) -> MutexGuard<'_, DirtyPageReaders> {
-        self.readers.lock().unwrap_or_else(PoisonError::into_inner)
+        self.readers.lock()
     }
 
     fn nic(&self) -> MutexGuard<'_, SimNic> {
-        self.nic.lock().unwrap_or_else(PoisonError::into_inner)
+        self.nic.lock()
     }
 
     fn rng(&self) -> MutexGuard<'_, Rng> {
-        self.rng.lock().unwrap_or_else(PoisonError::into_inner)
+        self.rng.lock()
     }
 
     async fn delay(&self, bounds: (u64, u64)) {

@@ -11,12 +11,13 @@ use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
     hash::{DefaultHasher, Hasher},
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc,
         atomic::{AtomicBool, Ordering},
     },
     time::Duration,
 };
 
+use parking_lot::{Mutex, MutexGuard};
 use pollux_raft::AppliedState;
 use pollux_replication::GuestError;
 use pollux_state::{
@@ -108,7 +109,7 @@ impl SimRecorder {
     }
 
     fn lock(&self) -> MutexGuard<'_, RecorderState> {
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
+        self.inner.lock()
     }
 
     /// Disables random failures.

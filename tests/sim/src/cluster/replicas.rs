@@ -2,12 +2,10 @@
 //!
 //! A replica holds one [`WriteStamp`], which each write replaces. [`crate::volume`] covers torn and lost writes.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Mutex, MutexGuard, PoisonError},
-};
+use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use pollux_state::{
     ClusterState,
     id::{Generation, ReplicaId, VolumeId},
@@ -52,13 +50,9 @@ struct ReplicaContents {
 }
 
 impl SimReplicas {
-    fn lock(&self) -> MutexGuard<'_, ReplicaContents> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// `false`: the replica has seen a later generation (safety rule 4).
     pub(super) fn write(&self, ReplicaWrite { replica, stamp }: ReplicaWrite) -> bool {
-        let mut contents = self.lock();
+        let mut contents = self.0.lock();
         let content = contents.replicas.entry(replica).or_default();
         *content = stamp.max(*content);
         content.generation == stamp.generation
@@ -66,14 +60,14 @@ impl SimReplicas {
 
     /// Records a write that was acknowledged to the guest.
     pub(super) fn acknowledge(&self, volume: VolumeId, stamp: WriteStamp) {
-        let mut contents = self.lock();
+        let mut contents = self.0.lock();
         let acknowledged = contents.acknowledged.entry(volume).or_default();
         *acknowledged = stamp.max(*acknowledged);
     }
 
     /// Checks that every in-sync replica has all acknowledged writes.
     pub(super) fn check(&self, state: &ClusterState) -> Result<(), String> {
-        let contents = self.lock();
+        let contents = self.0.lock();
         for (id, acknowledged) in &contents.acknowledged {
             let Some(volume) = state.volumes.get(id) else { return Err(format!("rule 12: {id} is gone")) };
             let content = |replica| contents.replicas.get(replica).copied().unwrap_or_default();

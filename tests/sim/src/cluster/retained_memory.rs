@@ -1,11 +1,9 @@
 //! Guest memory that outlives simulated machines and daemons, as in `pollux_agent` (safety rule 26). It never expires
 //! here.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-};
+use std::{collections::BTreeMap, sync::Arc};
 
+use parking_lot::Mutex;
 use pollux_replication::RetainedMemoryInfo;
 use pollux_state::id::{NodeId, VmId};
 
@@ -18,24 +16,20 @@ type RetainedEntry = (Arc<SimMemory>, RetainedMemoryInfo);
 pub(super) struct SimRetainedMemory(Mutex<BTreeMap<(NodeId, VmId), RetainedEntry>>);
 
 impl SimRetainedMemory {
-    fn all(&self) -> MutexGuard<'_, BTreeMap<(NodeId, VmId), RetainedEntry>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(super) fn insert(&self, node: NodeId, vm: VmId, kept: RetainedEntry) {
-        self.all().insert((node, vm), kept);
+        self.0.lock().insert((node, vm), kept);
     }
 
     pub(super) fn get(&self, node: NodeId, vm: VmId) -> Option<RetainedEntry> {
-        self.all().get(&(node, vm)).cloned()
+        self.0.lock().get(&(node, vm)).cloned()
     }
 
     pub(super) fn remove(&self, node: NodeId, vm: VmId) {
-        self.all().remove(&(node, vm));
+        self.0.lock().remove(&(node, vm));
     }
 
     /// The host has lost its power.
     pub(super) fn clear_node(&self, node: NodeId) {
-        self.all().retain(|(of, _), _| *of != node);
+        self.0.lock().retain(|(of, _), _| *of != node);
     }
 }

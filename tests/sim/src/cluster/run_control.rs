@@ -1,13 +1,14 @@
 //! Whether a model guest may run, and its brief checkpoint halts. As with QEMU (`node/compute/agent/src/qemu/run_control.rs`),
 //! a pause waits for a halt in progress, and a guest that is being paused is never resumed.
 
-use std::sync::{Arc, Mutex as StdMutex, MutexGuard as StdMutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex as SyncMutex;
 use tokio::sync::{Mutex, MutexGuard, OwnedMutexGuard};
 
 #[derive(Default)]
 pub(super) struct SimRunControl {
-    state: StdMutex<RunFlags>,
+    state: SyncMutex<RunFlags>,
     /// Locked while the guest is being resumed.
     resuming: Mutex<()>,
     /// Locked while the guest is halted, or must not be.
@@ -24,31 +25,27 @@ struct RunFlags {
 }
 
 impl SimRunControl {
-    fn state(&self) -> StdMutexGuard<'_, RunFlags> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// True if the guest is executing.
     pub(super) fn is_running(&self) -> bool {
-        let state = self.state();
+        let state = self.state.lock();
         state.may_run && state.halted.is_none()
     }
 
     pub(super) async fn begin_resume(&self) -> (MutexGuard<'_, ()>, MutexGuard<'_, ()>) {
         let resuming = self.resuming.lock().await;
         let halting = self.halting.lock().await;
-        self.state().forbidden = false;
+        self.state.lock().forbidden = false;
         (halting, resuming)
     }
 
     /// The guest runs, unless somebody forbade that meanwhile.
     pub(super) fn finish_resume(&self) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.may_run = !state.forbidden;
     }
 
     pub(super) fn forbid(&self) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         (state.may_run, state.forbidden) = (false, true);
     }
 
@@ -62,11 +59,11 @@ impl SimRunControl {
     /// Halts the guest until [`Self::end_halt`].
     pub(super) async fn halt(&self) {
         let halting = self.halting.clone().lock_owned().await;
-        self.state().halted = Some(halting);
+        self.state.lock().halted = Some(halting);
     }
 
     pub(super) fn end_halt(&self) {
-        let halted = self.state().halted.take();
+        let halted = self.state.lock().halted.take();
         drop(halted);
     }
 }

@@ -3,14 +3,15 @@
 //! One per incarnation, shared by the endpoint's tasks. Its port is freed when they end.
 
 use std::{
-    fmt, io,
-    io::IoSliceMut,
+    fmt,
+    io::{self, IoSliceMut},
     net::SocketAddr,
     pin::Pin,
-    sync::{Arc, Mutex, PoisonError},
+    sync::Arc,
     task::{Context, Poll},
 };
 
+use parking_lot::Mutex;
 use pollux_link::simulation::{
     AsyncUdpSocket, UdpPoller,
     udp::{RecvMeta, Transmit},
@@ -57,7 +58,7 @@ impl AsyncUdpSocket for SimSocket {
         meta: &mut [RecvMeta],
     ) -> Poll<io::Result<usize>> {
         let (Some(buffer), Some(meta)) = (buffers.first_mut(), meta.first_mut()) else { return Poll::Ready(Ok(0)) };
-        let mut readable = self.readable.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut readable = self.readable.lock();
         loop {
             if readable.is_none() {
                 match self.inner.try_recv_from(buffer) {

@@ -6,10 +6,12 @@ use std::{
     io::{self, BufRead as _, BufReader},
     os::unix::process::CommandExt as _,
     process::{Child, Command, Stdio},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     thread,
     time::{Duration, Instant, SystemTime, UNIX_EPOCH},
 };
+
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::{command, output::formatting::whole_ms};
 
@@ -93,7 +95,7 @@ pub fn now_ms() -> u64 {
 }
 
 fn lock(by_mac: &Mutex<SightingsByMac>) -> MutexGuard<'_, SightingsByMac> {
-    by_mac.lock().unwrap_or_else(PoisonError::into_inner)
+    by_mac.lock()
 }
 
 /// `52:54:00:12:34:56 dev lan-n1 master lan`: the address, and the node.

@@ -6,11 +6,12 @@
 use std::{
     io,
     path::PathBuf,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     thread,
     time::{Duration, Instant},
 };
 
+use parking_lot::{Mutex, MutexGuard};
 use pollux_api::{ErrorKind, LabelNode};
 use pollux_http::client::Client;
 use pollux_lab::LabHost;
@@ -94,7 +95,7 @@ impl Drop for LabelClients {
 }
 
 fn lock(histories: &Mutex<RegisterHistories>) -> MutexGuard<'_, RegisterHistories> {
-    histories.lock().unwrap_or_else(PoisonError::into_inner)
+    histories.lock()
 }
 
 impl LabelClient {

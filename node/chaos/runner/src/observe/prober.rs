@@ -4,11 +4,12 @@ use std::{
     io,
     net::{IpAddr, SocketAddr},
     process::Stdio,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     thread,
     time::{Duration, Instant},
 };
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::TcpStream,
@@ -67,7 +68,7 @@ impl Drop for Prober {
 }
 
 fn lock(tracker: &Mutex<OutageTracker>) -> MutexGuard<'_, OutageTracker> {
-    tracker.lock().unwrap_or_else(PoisonError::into_inner)
+    tracker.lock()
 }
 
 fn ms_since(started: Instant) -> u64 {

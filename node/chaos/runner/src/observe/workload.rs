@@ -7,13 +7,14 @@ use std::{
     io,
     net::SocketAddr,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc,
         atomic::{AtomicBool, Ordering},
     },
     thread,
     time::Duration,
 };
 
+use parking_lot::{Mutex, MutexGuard};
 use pollux_probe::guest::GuestClient;
 
 /// Blocks that a guest writes, checks and flushes, and how often in a second. Each write is flushed on every replica.
@@ -99,7 +100,7 @@ impl Drop for Workload {
 }
 
 fn lock(state: &Mutex<WorkloadState>) -> MutexGuard<'_, WorkloadState> {
-    state.lock().unwrap_or_else(PoisonError::into_inner)
+    state.lock()
 }
 
 /// One connection, for as long as it lasts.

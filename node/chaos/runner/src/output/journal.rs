@@ -1,9 +1,8 @@
 //! A timestamped log of all actions in a lab.
 
-use std::{
-    sync::{Mutex, PoisonError},
-    time::{Duration, Instant},
-};
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
 
 /// Lines, each with the time since the beginning of the run. Several threads write them.
 #[derive(Debug)]
@@ -29,13 +28,13 @@ impl Journal {
     pub fn note(&self, what: &str) {
         let now = self.now();
         let line = format!("{}.{}  {what}", format_elapsed(now), now.subsec_millis() / 100);
-        self.lines.lock().unwrap_or_else(PoisonError::into_inner).push(line);
+        self.lines.lock().push(line);
     }
 
     /// The number of lines.
     #[must_use]
     pub fn len(&self) -> usize {
-        self.lines.lock().unwrap_or_else(PoisonError::into_inner).len()
+        self.lines.lock().len()
     }
 
     /// True if there are no entries.
@@ -47,7 +46,7 @@ impl Journal {
     /// The lines after the first `known`.
     #[must_use]
     pub fn since(&self, known: usize) -> Vec<String> {
-        let lines = self.lines.lock().unwrap_or_else(PoisonError::into_inner);
+        let lines = self.lines.lock();
         lines.get(known..).unwrap_or_default().to_vec()
     }
 }

@@ -3,18 +3,14 @@
 //! A guest's clock stops whenever the guest is paused: in a migration, and many times a second in lockstep. It is set
 //! forward by that time ([`super::clock`]), and never back.
 
-use std::{
-    net::IpAddr,
-    sync::{Mutex, MutexGuard},
-    time::Duration,
-};
+use std::{net::IpAddr, time::Duration};
 
+use parking_lot::{Mutex, MutexGuard};
 use pollux_qemu::{GuestAgent, GuestAgentError};
 use tokio::{sync::Notify, time::Instant};
 
 use super::{
     clock_drift::{GuestClockReading, MIN_CORRECTION},
-    drives::locked,
     guest::QemuGuest,
 };
 use crate::host_ms;
@@ -64,11 +60,11 @@ impl GuestAgentMonitor {
     }
 
     fn report(&self) -> MutexGuard<'_, Option<AgentReport>> {
-        locked(&self.report)
+        self.report.lock()
     }
 
     fn freeze_state(&self) -> MutexGuard<'_, FreezeState> {
-        locked(&self.freeze_state)
+        self.freeze_state.lock()
     }
 
     /// The guest's addresses; `None`: no agent answers.
@@ -78,7 +74,7 @@ impl GuestAgentMonitor {
 
     /// When a previously responsive agent stopped responding, in Unix milliseconds.
     pub(super) fn unresponsive_since(&self) -> Option<u64> {
-        *locked(&self.unresponsive_since)
+        *self.unresponsive_since.lock()
     }
 
     /// Freezes the guest's file systems; `false`: nobody can, or none is frozen.
@@ -163,12 +159,12 @@ impl GuestAgentMonitor {
             Err(error) => {
                 if self.report().take().is_some() {
                     tracing::info!(vm = guest.name(), %error, "the guest agent stopped responding");
-                    *locked(&self.unresponsive_since) = Some(host_ms());
+                    *self.unresponsive_since.lock() = Some(host_ms());
                 }
                 return RETRY_POLL;
             }
         };
-        *locked(&self.unresponsive_since) = None;
+        *self.unresponsive_since.lock() = None;
         let took = asked.elapsed();
         let lost = guest.run.with_clock(|lost| lost.read(clock, asked + took / 2));
         // A slow reply leaves the time of the reading too uncertain.

@@ -9,14 +9,10 @@ mod lockstep;
 mod secondary_replicas;
 mod server;
 
-use std::{
-    collections::HashMap,
-    os::fd::OwnedFd,
-    sync::{Arc, Mutex as StdMutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{collections::HashMap, os::fd::OwnedFd, sync::Arc, time::Duration};
 
 use bytes::{BufMut, Bytes, BytesMut};
+use parking_lot::{Mutex as SyncMutex, MutexGuard};
 use pollux_disk::BLOCK_BYTES;
 use pollux_qemu::{CdromFd, DiskFd, FirmwareFd};
 use pollux_replication::GuestError;
@@ -61,7 +57,7 @@ type DiskFailures = (Instant, Vec<(usize, &'static str)>);
 pub(super) struct GuestDrives {
     vm: VmId,
     disks: Option<Arc<dyn VolumeProvider>>,
-    state: StdMutex<DrivesState>,
+    state: SyncMutex<DrivesState>,
     /// The volumes for which the guest does not wait: those of its firmware's variables, and of its TPM.
     flash_volumes: Vec<(VolumeId, FlashHandle)>,
     /// The reason why its TPM has failed.
@@ -137,7 +133,7 @@ impl GuestDrives {
         Self {
             vm,
             disks,
-            state: StdMutex::default(),
+            state: SyncMutex::default(),
             flash_volumes: Vec::new(),
             tpm_failure: watch::Sender::default(),
             tpm_busy: Arc::default(),
@@ -289,7 +285,7 @@ impl GuestDrives {
     }
 
     fn state(&self) -> MutexGuard<'_, DrivesState> {
-        locked(&self.state)
+        self.state.lock()
     }
 
     fn all(&self) -> Vec<AttachedDrive> {
@@ -694,10 +690,6 @@ pub(super) struct DriveSockets {
     pub(super) cdroms: Vec<CdromFd>,
     pub(super) firmware: Option<FirmwareFd>,
     pub(super) tpm: Option<TpmVolume>,
-}
-
-pub(super) fn locked<T>(of: &StdMutex<T>) -> MutexGuard<'_, T> {
-    of.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

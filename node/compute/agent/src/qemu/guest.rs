@@ -9,7 +9,7 @@ mod safe_point;
 use std::{
     net::IpAddr,
     sync::{
-        Arc, Mutex as StdMutex, MutexGuard,
+        Arc,
         atomic::{AtomicBool, Ordering},
     },
     time::Duration,
@@ -18,6 +18,7 @@ use std::{
 use async_trait::async_trait;
 use bytes::Bytes;
 use nix::{time::ClockId, unistd::Pid};
+use parking_lot::{Mutex as SyncMutex, MutexGuard};
 use pollux_cgroup::{Cgroup, CpuBoost};
 use pollux_memory::GuestMemory;
 use pollux_net::PortHandle;
@@ -42,7 +43,7 @@ use super::{
     blocking, destroy_cgroup,
     device_init::DeviceInitTracker,
     dirty_tracking::DirtyTracking,
-    drives::{GuestDrives, locked},
+    drives::GuestDrives,
     error_context,
     nics::{GuestNics, NicPort},
     run_control::RunControl,
@@ -76,15 +77,15 @@ pub(super) struct QemuGuest {
     cgroup: Option<Arc<Cgroup>>,
     /// CPU priority for a machine that is to resume a guest, until it has: its clients are waiting, unlike those of
     /// other guests.
-    boost: StdMutex<Option<CpuBoost>>,
+    boost: SyncMutex<Option<CpuBoost>>,
     pub(super) nics: GuestNics,
     drives: GuestDrives,
     tracker: Arc<Mutex<DirtyTracking>>,
     pub(super) run: RunControl,
     /// Lock order: this, then its `compared` channel or the dirty bitmap of a reader in its `traces`.
-    lockstep: StdMutex<GuestLockstepState>,
+    lockstep: SyncMutex<GuestLockstepState>,
     /// Devices that a driver is setting up.
-    setups: StdMutex<DeviceInitTracker>,
+    setups: SyncMutex<DeviceInitTracker>,
     /// The guest agent, and its answers.
     agent: GuestAgentMonitor,
     trial: TrialLoader,
@@ -93,7 +94,7 @@ pub(super) struct QemuGuest {
     /// True until a guest is loaded into it: QEMU has not written its memory.
     is_standby: AtomicBool,
     /// Its device state for the next incarnation, until it runs again.
-    saved: StdMutex<Option<Bytes>>,
+    saved: SyncMutex<Option<Bytes>>,
     pub(super) stopped: CancellationToken,
 }
 
@@ -155,16 +156,16 @@ impl QemuGuest {
             machine,
             memory,
             cgroup,
-            boost: StdMutex::new(boost),
+            boost: SyncMutex::new(boost),
             drives,
             tracker: Arc::new(Mutex::new(tracked)),
             run,
-            lockstep: StdMutex::default(),
-            setups: StdMutex::default(),
+            lockstep: SyncMutex::default(),
+            setups: SyncMutex::default(),
             agent: inside,
             memory_handed_off: AtomicBool::new(false),
             is_standby: AtomicBool::new(request.from != GuestOrigin::Boot),
-            saved: StdMutex::default(),
+            saved: SyncMutex::default(),
             stopped: CancellationToken::new(),
         })
     }
@@ -188,7 +189,7 @@ impl QemuGuest {
     }
 
     fn lockstep(&self) -> MutexGuard<'_, GuestLockstepState> {
-        locked(&self.lockstep)
+        self.lockstep.lock()
     }
 
     /// Closes the gate permanently, kills the process and waits for its exit.
@@ -255,7 +256,7 @@ impl QemuGuest {
 
     /// Ends the CPU boost shortly after the guest has resumed.
     fn schedule_boost_end(&self) {
-        let Some(boost) = locked(&self.boost).take() else { return };
+        let Some(boost) = self.boost.lock().take() else { return };
         self.factory.tasks.spawn(self.stopped.clone().run_until_cancelled_owned(async move {
             tokio::time::sleep(BOOST_DURATION).await;
             drop(boost);
@@ -280,7 +281,7 @@ impl Guest for QemuGuest {
             self.nics.open(generation).await
         };
         let opened = opened.await;
-        *locked(&self.saved) = None;
+        *self.saved.lock() = None;
         let result = match opened {
             Ok(()) => self.machine.cont().await,
             // No later attempt brings back what a disk has lost.
@@ -405,13 +406,13 @@ impl Guest for QemuGuest {
         let kept = self.factory.kept_guests.get().ok_or_else(|| GuestError("this node keeps no guests".into()))?;
         self.factory.discard_retained_memory(self.vm);
         self.drives.prepare_keep();
-        let saved = locked(&self.saved).clone();
+        let saved = self.saved.lock().clone();
         let state = match saved {
             // An earlier attempt failed after this. QEMU does not save a second time.
             Some(state) => state,
             None => self.save().await?,
         };
-        *locked(&self.saved) = Some(state.clone());
+        *self.saved.lock() = Some(state.clone());
         let (mut tracked, pages) = (self.tracker.clone().lock_owned().await, self.memory.pages());
         blocking(move || tracked.sync_video(pages)).await?;
         let memory = self.memory.fd().try_clone_to_owned().map_err(error_context("its memory"))?;

@@ -2,9 +2,10 @@
 //!
 //! They start with closed gates, whether created with the machine or hotplugged, and are destroyed with the machine.
 
-use std::{sync::Mutex as StdMutex, time::Duration};
+use std::time::Duration;
 
 use futures::stream::{FuturesUnordered, StreamExt};
+use parking_lot::Mutex as SyncMutex;
 use pollux_failpoints::safeguards::{self, Safeguard};
 use pollux_net::{
     Fence, FenceExpired, FrameCounters, GateError, Port, PortConfig, PortHandle, Tap, Wire, rtnl, tap_name,
@@ -21,7 +22,7 @@ use tokio::{
     time::Instant,
 };
 
-use super::{MachineFactory, drives::locked, error_context};
+use super::{MachineFactory, error_context};
 
 /// A NIC's MAC address and port.
 pub(super) type NicPort = (MacAddr, PortHandle);
@@ -34,7 +35,7 @@ pub(super) struct GuestNics {
     ports: RwLock<Vec<NicPort>>,
     /// Changes only while `ports` is locked for reading.
     /// Lock order: `ports`, then this.
-    settings: StdMutex<NicSettings>,
+    settings: SyncMutex<NicSettings>,
 }
 
 /// The settings applied to all NICs so far, to replay on a hotplugged one.
@@ -48,7 +49,7 @@ struct NicSettings {
 
 impl GuestNics {
     pub(super) fn new(vm: &str, ports: Vec<NicPort>) -> Self {
-        Self { vm: vm.to_owned(), ports: RwLock::new(ports), settings: StdMutex::default() }
+        Self { vm: vm.to_owned(), ports: RwLock::new(ports), settings: SyncMutex::default() }
     }
 
     /// Timestamps a request in every NIC's fence, before it is sent.
@@ -103,7 +104,7 @@ impl GuestNics {
     /// Advances to `generation`; from now on each fence renewal lasts for `time`.
     pub(super) async fn advance(&self, generation: Generation, time: Duration) -> Result<(), GuestError> {
         let ports = self.ports.read().await;
-        locked(&self.settings).advanced = Some((generation, time));
+        self.settings.lock().advanced = Some((generation, time));
         for (_, port) in &*ports {
             match port.advance(generation).await {
                 Ok(()) | Err(GateError::Ended(_)) => {}
@@ -147,7 +148,7 @@ impl GuestNics {
             return;
         }
         let ports = self.ports.read().await;
-        locked(&self.settings).held = Some((number, 1));
+        self.settings.lock().held = Some((number, 1));
         for (_, port) in &*ports {
             // A stopped port sends nothing; the guest continues without that NIC.
             let _ = port.hold(number, 1).await;
@@ -157,7 +158,7 @@ impl GuestNics {
     /// Ends the epoch of a paused guest: all frames so far belong to it.
     pub(super) async fn seal(&self) {
         let ports = self.ports.read().await;
-        locked(&self.settings).held.iter_mut().for_each(|(_, epoch)| *epoch += 1);
+        self.settings.lock().held.iter_mut().for_each(|(_, epoch)| *epoch += 1);
         for (_, port) in &*ports {
             let _ = port.seal().await;
         }
@@ -176,7 +177,7 @@ impl GuestNics {
     /// Releases all frames held for secondaries up to the `number`th.
     pub(super) async fn stop_holding(&self, number: u64) {
         let ports = self.ports.read().await;
-        locked(&self.settings).held.take_if(|(held_for, _)| *held_for <= number);
+        self.settings.lock().held.take_if(|(held_for, _)| *held_for <= number);
         for (_, port) in &*ports {
             port.stop_holding(number).await;
         }
@@ -245,7 +246,7 @@ impl GuestNics {
     /// Adds a NIC with a closed gate. From now on it is closed and held along with the others.
     pub(super) async fn add(&self, (mac, port): NicPort) {
         let mut ports = self.ports.write().await;
-        let NicSettings { advanced, held } = *locked(&self.settings);
+        let NicSettings { advanced, held } = *self.settings.lock();
         if let Some((_, time)) = advanced {
             port.reset_fence(fence_time(time));
         }
@@ -260,7 +261,7 @@ impl GuestNics {
     pub(super) async fn open_one(&self, mac: MacAddr, generation: Generation) -> Result<(), GuestError> {
         let ports = self.ports.read().await;
         // Its pair may have changed since.
-        let generation = locked(&self.settings).advanced.map_or(generation, |(now, _)| now.max(generation));
+        let generation = self.settings.lock().advanced.map_or(generation, |(now, _)| now.max(generation));
         for (_, port) in ports.iter().filter(|(port_mac, _)| *port_mac == mac) {
             port.advance(generation).await.map_err(error_context("a NIC's gate"))?;
         }

@@ -3,7 +3,7 @@
 use std::{
     io::{self, ErrorKind},
     path::Path,
-    sync::{Arc, PoisonError, Weak},
+    sync::{Arc, Weak},
 };
 
 use async_trait::async_trait;
@@ -178,7 +178,7 @@ impl VmPlatform for QemuHost {
     async fn frame_counters(&self) -> FrameCounters {
         let retired = self.factory.roster.retired_counters.lock().await;
         let mut frames = *retired;
-        let guests = self.factory.roster.guests.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let guests = self.factory.roster.guests.lock().clone();
         for guest in guests.iter().filter_map(Weak::upgrade) {
             frames += guest.nics.counters().await;
         }

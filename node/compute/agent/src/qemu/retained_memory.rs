@@ -10,10 +10,11 @@ use std::{
     io,
     ops::Range,
     os::{fd::OwnedFd, unix::fs::FileExt},
-    sync::{Arc, Mutex as StdMutex},
+    sync::Arc,
     time::Duration,
 };
 
+use parking_lot::Mutex as SyncMutex;
 use pollux_cgroup::{MemoryWatcher, NodeCgroups};
 use pollux_memory::{GuestMemory, PageSet};
 use pollux_replication::{GuestError, RetainedMemoryInfo};
@@ -24,7 +25,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use tokio_util::task::TaskTracker;
 
-use super::{drives::locked, error_context};
+use super::error_context;
 
 /// How long memory is retained.
 const RETENTION: Duration = Duration::from_secs(60);
@@ -38,10 +39,10 @@ pub(super) struct RetainedMemoryStore(Arc<Inner>);
 struct Inner {
     groups: NodeCgroups,
     tasks: TaskTracker,
-    entries: StdMutex<HashMap<VmId, RetainedEntry>>,
+    entries: SyncMutex<HashMap<VmId, RetainedEntry>>,
     /// Each with the metadata file it keeps open. Held while one is started or stopped.
     /// Lock order: this, then `entries`.
-    watchers: StdMutex<HashMap<VmId, (Arc<File>, MemoryWatcher)>>,
+    watchers: SyncMutex<HashMap<VmId, (Arc<File>, MemoryWatcher)>>,
 }
 
 #[derive(Clone)]
@@ -87,12 +88,12 @@ impl RetainedMemoryStore {
     /// Takes over those of an earlier daemon. Blocks.
     pub(super) fn open(groups: NodeCgroups, tasks: TaskTracker) -> Self {
         let store =
-            Self(Arc::new(Inner { groups, tasks, entries: StdMutex::default(), watchers: StdMutex::default() }));
+            Self(Arc::new(Inner { groups, tasks, entries: SyncMutex::default(), watchers: SyncMutex::default() }));
         let groups = &store.0.groups;
         for name in groups.held_names() {
             let Some(vm) = name.strip_prefix(PREFIX).and_then(|number| number.parse().ok()).map(VmId) else { continue };
             match adopt(groups, &name) {
-                Ok(entry) => drop(locked(&store.0.entries).insert(vm, entry)),
+                Ok(entry) => drop(store.0.entries.lock().insert(vm, entry)),
                 Err(why) => tracing::debug!(%vm, %why, "retained memory is gone"),
             }
             if let Err(error) = groups.release(&name) {
@@ -107,7 +108,7 @@ impl RetainedMemoryStore {
     pub(super) fn keep(&self, vm: VmId, memory: &Arc<GuestMemory>, of: Option<(OpId, Option<&PageSet>)>) {
         let metadata = of
             .map(|(pair, pages)| TraceMetadata { pair, written: pages.into_iter().flat_map(PageSet::runs).collect() });
-        let mut entries = locked(&self.0.entries);
+        let mut entries = self.0.entries.lock();
         let known = entries.remove(&vm).filter(|entry| Arc::ptr_eq(&entry.memory, memory));
         // A session may be so late that the machine has ended.
         let (is_new, since) = (known.is_none(), known.as_ref().and_then(|known| known.since));
@@ -130,21 +131,21 @@ impl RetainedMemoryStore {
 
     /// The state of the memory of `vm`, if that is kept.
     pub(super) fn get(&self, vm: VmId) -> Option<RetainedMemoryInfo> {
-        locked(&self.0.entries).get(&vm).map(|entry| RetainedMemoryInfo { trace: entry.read() })
+        self.0.entries.lock().get(&vm).map(|entry| RetainedMemoryInfo { trace: entry.read() })
     }
 
     pub(super) fn contains(&self, vm: VmId) -> bool {
-        locked(&self.0.entries).contains_key(&vm)
+        self.0.entries.lock().contains_key(&vm)
     }
 
     /// The machine of `vm` has ended. `false`: its memory is not kept.
     pub(super) fn release(&self, vm: VmId) -> bool {
-        locked(&self.0.entries).get_mut(&vm).map(|entry| entry.since = Some(Instant::now())).is_some()
+        self.0.entries.lock().get_mut(&vm).map(|entry| entry.since = Some(Instant::now())).is_some()
     }
 
     /// The retained memory of `vm` for its next machine, if it has this size.
     pub(super) fn take(&self, vm: VmId, bytes: u64) -> Option<Arc<GuestMemory>> {
-        let mut entries = locked(&self.0.entries);
+        let mut entries = self.0.entries.lock();
         let entry = entries.get_mut(&vm).filter(|entry| entry.memory.bytes() == bytes)?;
         entry.since = None;
         Some(entry.memory.clone())
@@ -162,18 +163,18 @@ impl RetainedMemoryStore {
 
     /// Bytes of retained memory that no machine uses, and that can be reclaimed.
     pub(super) fn reclaimable_bytes(&self) -> u64 {
-        locked(&self.0.entries).values().filter(|entry| entry.since.is_some()).map(RetainedEntry::bytes).sum()
+        self.0.entries.lock().values().filter(|entry| entry.since.is_some()).map(RetainedEntry::bytes).sum()
     }
 
     /// Drops all entries, and waits until no process holds one. Blocks.
     pub(super) fn clear(&self) {
-        locked(&self.0.entries).clear();
-        let watched: Vec<VmId> = locked(&self.0.watchers).keys().copied().collect();
+        self.0.entries.lock().clear();
+        let watched: Vec<VmId> = self.0.watchers.lock().keys().copied().collect();
         watched.into_iter().for_each(|vm| self.sync_watcher(vm));
     }
 
     fn retain(&self, stays: impl Fn(VmId, &RetainedEntry) -> bool) {
-        let gone: Vec<_> = locked(&self.0.entries).extract_if(|vm, entry| !stays(*vm, entry)).collect();
+        let gone: Vec<_> = self.0.entries.lock().extract_if(|vm, entry| !stays(*vm, entry)).collect();
         for (vm, entry) in gone {
             let store = self.clone();
             // Freeing much memory takes time.
@@ -191,8 +192,8 @@ impl RetainedMemoryStore {
 
     /// Starts, replaces or ends the watcher of `vm`, as its entry is now. Blocks.
     fn sync_watcher(&self, vm: VmId) {
-        let mut watchers = locked(&self.0.watchers);
-        let entry = locked(&self.0.entries).get(&vm).cloned();
+        let mut watchers = self.0.watchers.lock();
+        let entry = self.0.entries.lock().get(&vm).cloned();
         if watchers
             .get(&vm)
             .zip(entry.as_ref())

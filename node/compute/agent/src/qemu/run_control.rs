@@ -11,22 +11,20 @@
 //! A pause revokes the permission to run immediately, then waits for any resume or halt in progress. A guest that is
 //! being paused is thus never continued, and gets no input.
 
-use std::{
-    sync::{Arc, Mutex as StdMutex, MutexGuard as StdMutexGuard},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
+use parking_lot::{Mutex as SyncMutex, MutexGuard as SyncMutexGuard};
 use pollux_qemu::QmpError;
 use tokio::sync::{Mutex, MutexGuard, OwnedMutexGuard};
 use tokio_util::sync::CancellationToken;
 
-use super::{clock_drift::ClockDrift, drives::locked};
+use super::clock_drift::ClockDrift;
 
 /// A guest's run state. Lock order: `resume_lock`, `halt_lock`, then `state` or the locks of the guest's drives, NICs
 /// and machine. `state` is never held across an await.
 #[derive(Default)]
 pub(super) struct RunControl {
-    state: StdMutex<RunControlState>,
+    state: SyncMutex<RunControlState>,
     /// Locked while the guest is being resumed.
     resume_lock: Mutex<()>,
     /// Locked while the guest is halted, or must not be.
@@ -45,8 +43,8 @@ struct RunControlState {
 }
 
 impl RunControl {
-    fn state(&self) -> StdMutexGuard<'_, RunControlState> {
-        locked(&self.state)
+    fn state(&self) -> SyncMutexGuard<'_, RunControlState> {
+        self.state.lock()
     }
 
     /// True if the guest may run, and does, except for brief halts.

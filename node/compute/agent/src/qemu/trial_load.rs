@@ -3,9 +3,10 @@
 //! The machine is created like a standby, from the same specification. It sees a private copy of the standby's memory;
 //! its disks are never served, and its NICs are not connected.
 
-use std::sync::{Arc, Mutex as StdMutex, atomic::Ordering};
+use std::sync::{Arc, atomic::Ordering};
 
 use bytes::Bytes;
+use parking_lot::Mutex as SyncMutex;
 use pollux_cgroup::Cgroup;
 use pollux_memory::GuestMemory;
 use pollux_qemu::{MachineRole, StateLayout};
@@ -14,10 +15,7 @@ use pollux_wire::fault::error_chain;
 use tokio::sync::mpsc;
 
 use super::{
-    super::host::GuestOrigin,
-    LaunchRequest, MachineFactory, destroy_cgroup,
-    drives::{GuestDrives, locked},
-    nics::create_nic,
+    super::host::GuestOrigin, LaunchRequest, MachineFactory, destroy_cgroup, drives::GuestDrives, nics::create_nic,
     video,
 };
 
@@ -26,14 +24,14 @@ pub(super) struct TrialLoader {
     factory: Arc<MachineFactory>,
     request: LaunchRequest,
     /// The layout of the last state that loaded.
-    loaded: StdMutex<Option<StateLayout>>,
+    loaded: SyncMutex<Option<StateLayout>>,
 }
 
 impl TrialLoader {
     pub(super) fn new(factory: Arc<MachineFactory>, request: &LaunchRequest) -> Self {
         // Nobody needs its events.
         let request = LaunchRequest { from: GuestOrigin::Standby, events: mpsc::channel(1).0, ..request.clone() };
-        Self { factory, request, loaded: StdMutex::default() }
+        Self { factory, request, loaded: SyncMutex::default() }
     }
 
     /// Loads `state` with a copy of `memory`, which nobody may write meanwhile. Once begun it cleans up after itself,
@@ -43,14 +41,14 @@ impl TrialLoader {
         let (factory, request) = (self.factory.clone(), self.request.clone());
         let loading = self.factory.tasks.spawn(async move { factory.trial_load(&request, &memory, state).await });
         loading.await.unwrap_or_else(|error| Err(GuestError(error.to_string())))?;
-        *locked(&self.loaded) = Some(layout);
+        *self.loaded.lock() = Some(layout);
         Ok(())
     }
 
     /// Checks that a state has the same layout as the last one that loaded, if any did.
     pub(super) fn check(&self, state: &[u8]) -> Result<(), GuestError> {
         let now = StateLayout::parse(state).map_err(|error| GuestError(error.to_string()))?;
-        let loaded = locked(&self.loaded);
+        let loaded = self.loaded.lock();
         loaded
             .as_ref()
             .map_or(Ok(()), |loaded| loaded.check_compatible(&now))

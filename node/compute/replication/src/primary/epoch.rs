@@ -9,7 +9,7 @@
 
 use std::{
     pin::pin,
-    sync::{Arc, PoisonError, atomic::Ordering},
+    sync::{Arc, atomic::Ordering},
     time::Duration,
 };
 
@@ -297,7 +297,7 @@ impl PrimarySession {
     ) -> Result<EpochPages> {
         self.guest.scan(reader, dirty).await?;
         tracing::trace!(epoch, "memory scanned");
-        let mismatched = std::mem::take(&mut *self.mismatched.lock().unwrap_or_else(PoisonError::into_inner));
+        let mismatched = std::mem::take(&mut *self.mismatched.lock());
         for page in mismatched {
             cache.invalidate(page);
             dirty.insert(page);

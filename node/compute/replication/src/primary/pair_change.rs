@@ -9,13 +9,14 @@
 
 use std::{
     sync::{
-        Arc, Mutex, PoisonError,
+        Arc,
         atomic::{AtomicU32, Ordering},
     },
     time::Duration,
 };
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use pollux_failpoints::failpoints::{self, Failpoint};
 use pollux_memory::PageSet;
 use pollux_state::{
@@ -105,7 +106,7 @@ impl PairChangeState {
     }
 
     fn take_paused(&self) -> Option<PausedGuest> {
-        self.paused_guest.lock().unwrap_or_else(PoisonError::into_inner).take()
+        self.paused_guest.lock().take()
     }
 }
 
@@ -133,7 +134,7 @@ impl LockstepPrimary {
     /// A new pair has another primary. Returns the state that this node needs as its secondary. Close the gate first.
     #[must_use]
     pub fn demote(self) -> Option<Bytes> {
-        let paused = self.session.pair_change.paused_guest.lock().unwrap_or_else(PoisonError::into_inner);
+        let paused = self.session.pair_change.paused_guest.lock();
         let own_state = paused.as_ref().and_then(|paused| paused.own_state.clone());
         drop(paused);
         self.session.close(ToTarget::Regrouped);
@@ -181,7 +182,7 @@ impl PrimarySession {
             |requested: &Option<PairChangeRequest>| requested.as_ref().is_none_or(|requested| requested.op != op);
         match handed {
             Some(Ok(paused)) => {
-                *self.pair_change.paused_guest.lock().unwrap_or_else(PoisonError::into_inner) = Some(paused);
+                *self.pair_change.paused_guest.lock() = Some(paused);
                 failpoints::at(Failpoint::Standing).await;
                 let _ = self.events.send(VmEvent::PausedAtEpoch { op }).await;
                 // Also if the secondary is lost: the log may have the new pair already.

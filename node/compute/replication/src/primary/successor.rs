@@ -1,11 +1,9 @@
 //! The copy to a successor: an [initial copy](super::copy) alongside the epochs, then the remainder while the guest is
 //! paused.
 
-use std::{
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
+use parking_lot::{Mutex, MutexGuard};
 use pollux_link::PeerAddress;
 use pollux_state::{operation::MigrationReport, vm::LockstepPolicy};
 use pollux_vm::{
@@ -65,7 +63,7 @@ impl SuccessorSession {
         };
         match copied {
             Ok(copied) => {
-                *self.copied.lock().unwrap_or_else(PoisonError::into_inner) = Some(copied);
+                *self.copied.lock() = Some(copied);
                 let _ = session.events.send(VmEvent::Prepared { op: session.header.op }).await;
             }
             Err(error) => session.report_loss(VmEvent::SessionLost(error.to_string())),
@@ -79,7 +77,7 @@ impl SuccessorSession {
     /// Sends the paused guest's remaining pages. Returns the totals.
     pub(super) async fn send_rest(&self) -> Result<MigrationReport> {
         let session = &self.session;
-        let copied = self.copied.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let copied = self.copied.lock().take();
         let InitialCopy { reader, mut pending, throttle, .. } = copied.ok_or(ReplicationError::CopyEnded)?;
         let throttle_percent = throttle.map_or(0, |throttle| throttle.percent());
         session.guest.scan(&reader, &mut pending).await.map_err(ReplicationError::Tracking)?;
@@ -92,7 +90,7 @@ impl SuccessorSession {
     /// Ends the session. `reason` is set if the succession failed.
     pub fn end(self, reason: Option<&str>) {
         // This lifts the throttle.
-        self.copied.lock().unwrap_or_else(PoisonError::into_inner).take();
+        self.copied.lock().take();
         self.session.close(reason.map_or(ToTarget::Regrouped, |reason| ToTarget::Abandon { reason: reason.into() }));
     }
 }
@@ -108,7 +106,7 @@ impl CopyRounds {
 
 impl PrimarySession {
     fn rounds(&self) -> MutexGuard<'_, CopyRounds> {
-        self.rounds.lock().unwrap_or_else(PoisonError::into_inner)
+        self.rounds.lock()
     }
 
     /// Number of pages that its first copy has sent so far.

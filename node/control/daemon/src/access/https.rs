@@ -4,7 +4,7 @@ use std::{
     io,
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
     path::PathBuf,
-    sync::{Arc, PoisonError},
+    sync::Arc,
     time::Duration,
 };
 
@@ -52,6 +52,8 @@ pub(crate) enum HttpsError {
 /// Settings of a node's HTTPS API.
 #[derive(Debug, Clone)]
 pub struct HttpsSettings {
+    /// The web UI to serve.
+    pub web_ui: pollux_http::https::WebUi,
     /// Its address.
     pub listen: SocketAddr,
     /// Files of a custom certificate and key, used instead of the cluster's own.
@@ -61,7 +63,7 @@ pub struct HttpsSettings {
 /// Records the listen address, or why the listener is closed.
 fn set_status(daemon: &Daemon, now: Result<SocketAddr, HttpsError>) {
     let now = now.map_err(|error| RemoteError(error.to_string()));
-    let mut status = daemon.port.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut status = daemon.port.lock();
     if *status != now {
         match &now {
             Ok(address) => tracing::info!(%address, "the HTTPS API is listening"),
@@ -119,7 +121,7 @@ async fn serve(daemon: &Arc<Daemon>, settings: &HttpsSettings, closed: &Cancella
         }
     };
     tokio::join!(
-        https::serve(Arc::new(Api(daemon.clone())), listener, current, closed.clone()),
+        https::serve(Arc::new(Api(daemon.clone())), settings.web_ui, listener, current, closed.clone()),
         closed.run_until_cancelled(renew)
     );
 }

@@ -1,10 +1,8 @@
 //! Running and recent imports and exports.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Mutex, PoisonError},
-};
+use std::collections::BTreeMap;
 
+use parking_lot::Mutex;
 use pollux_api::{ApiError, ErrorCode, TransferKind, TransferView};
 use pollux_state::UnixMs;
 use tokio::sync::watch;
@@ -38,7 +36,7 @@ impl Transfers {
         total_bytes: u64,
         now: UnixMs,
     ) -> Result<TransferProgress, ApiError> {
-        let mut table = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut table = self.0.lock();
         let running = table.transfers.values().filter(|transfer| !transfer.borrow().ended()).count();
         if running >= RUNNING_MAX {
             let message = format!("{RUNNING_MAX} imports and exports are already running on this node");
@@ -71,7 +69,7 @@ impl Transfers {
 
     /// Its progress.
     pub(crate) fn find(&self, id: u64) -> Option<TransferView> {
-        let table = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let table = self.0.lock();
         table.transfers.get(&id).map(|transfer| transfer.borrow().clone())
     }
 }

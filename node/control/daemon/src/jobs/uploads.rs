@@ -6,13 +6,13 @@ use std::{
     fs::{self, File},
     io,
     path::PathBuf,
-    sync::{Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
 
 use bytes::Bytes;
 use bytesize::ByteSize;
 use futures::{StreamExt, stream::BoxStream};
+use parking_lot::Mutex;
 use pollux_api::{ApiError, BeginUpload, ErrorCode, UPLOAD_PREFIX, UploadView};
 use rustix::fs::{FallocateFlags, fallocate, statvfs};
 use tempfile::TempDir;
@@ -108,10 +108,6 @@ impl Uploads {
         Self { dir, waiting: Mutex::default(), allocating: Mutex::default() }
     }
 
-    fn waiting(&self) -> MutexGuard<'_, HashMap<String, Upload>> {
-        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Allocates space for a file. Blocks.
     pub(crate) fn begin(
         &self,
@@ -129,8 +125,8 @@ impl Uploads {
         if size_bytes == 0 {
             return Err(ApiError::invalid(format!("{name} is empty")).todo("copy or download it again"));
         }
-        let _guard = self.allocating.lock().unwrap_or_else(PoisonError::into_inner);
-        if self.waiting().len() >= UPLOADS_MAX {
+        let _guard = self.allocating.lock();
+        if self.waiting.lock().len() >= UPLOADS_MAX {
             return Err(ApiError::new(
                 ErrorCode::TooManyRequests,
                 format!("{UPLOADS_MAX} uploads are already pending on this node"),
@@ -155,7 +151,7 @@ impl Uploads {
         let file = File::create_new(upload.file()).map_err(|error| store_error(&error))?;
         fallocate(&file, FallocateFlags::empty(), 0, size_bytes).map_err(|errno| store_error(&errno.into()))?;
         let view = upload.view(&id);
-        self.waiting().insert(id, upload);
+        self.waiting.lock().insert(id, upload);
         Ok(view)
     }
 
@@ -165,7 +161,7 @@ impl Uploads {
         id: &str,
         mut content: BoxStream<'_, io::Result<Bytes>>,
     ) -> Result<UploadView, ApiError> {
-        let upload = self.waiting().extract_if(|it, upload| it == id && !upload.is_complete).next();
+        let upload = self.waiting.lock().extract_if(|it, upload| it == id && !upload.is_complete).next();
         let (_, upload) = upload.ok_or_else(not_found)?;
         let wrong = |reason: &str| {
             ApiError::new(ErrorCode::UploadIncomplete, format!("the upload of {} failed: {reason}", upload.name))
@@ -192,19 +188,19 @@ impl Uploads {
             return Err(wrong("it is smaller than announced"));
         }
         let view = upload.view(id);
-        self.waiting().insert(id.to_owned(), Upload { is_complete: true, since: Instant::now(), ..upload });
+        self.waiting.lock().insert(id.to_owned(), Upload { is_complete: true, since: Instant::now(), ..upload });
         Ok(view)
     }
 
     /// The file of the upload that `path` names. `None`: it is the path of a host's file.
     pub(crate) fn file_of(&self, path: &str) -> Option<Result<PathBuf, ApiError>> {
         let id = upload_id(path)?;
-        Some(self.waiting().get(id).filter(|upload| upload.is_complete).map(Upload::file).ok_or_else(not_found))
+        Some(self.waiting.lock().get(id).filter(|upload| upload.is_complete).map(Upload::file).ok_or_else(not_found))
     }
 
     /// Takes those of these paths that are uploads, for an import that begins.
     pub(crate) fn take(&self, paths: &[String]) -> Vec<Upload> {
-        paths.iter().filter_map(|path| self.waiting().remove(upload_id(path)?)).collect()
+        paths.iter().filter_map(|path| self.waiting.lock().remove(upload_id(path)?)).collect()
     }
 
     /// Deletes those of these paths that are uploads, if the import that they were sent for is refused.
@@ -226,8 +222,12 @@ impl Uploads {
     pub(crate) async fn sweep(&self) {
         loop {
             sleep(SWEEP_INTERVAL).await;
-            let old =
-                self.waiting().extract_if(|_, upload| upload.since.elapsed() >= UPLOAD_TTL).map(|(_, it)| it).collect();
+            let old = self
+                .waiting
+                .lock()
+                .extract_if(|_, upload| upload.since.elapsed() >= UPLOAD_TTL)
+                .map(|(_, it)| it)
+                .collect();
             delete(old).await;
         }
     }

@@ -1,10 +1,8 @@
 //! Running and recent replica verifications.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Mutex, PoisonError},
-};
+use std::collections::BTreeMap;
 
+use parking_lot::Mutex;
 use pollux_api::{ApiError, ErrorCode, VerificationView};
 use pollux_state::id::OpId;
 use tokio::sync::watch;
@@ -29,7 +27,7 @@ struct VerificationTable {
 impl Verifications {
     /// Its progress.
     pub(crate) fn find(&self, op: OpId) -> Option<VerificationView> {
-        let table = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let table = self.0.lock();
         table.progress.get(&op).map(|receiver| receiver.borrow().clone())
     }
 
@@ -39,7 +37,7 @@ impl Verifications {
         op: OpId,
         view: VerificationView,
     ) -> Result<watch::Sender<VerificationView>, ApiError> {
-        let mut table = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut table = self.0.lock();
         let is_running = |receiver: &watch::Receiver<VerificationView>| receiver.borrow().ended.is_none();
         if table.progress.values().filter(|receiver| is_running(receiver)).count() >= RUNNING_MAX {
             let message = format!("{} is already comparing the replicas of {RUNNING_MAX} volumes", view.node);

@@ -421,7 +421,7 @@ async fn open_daemon(
         host,
         changes: watch::Sender::new(0),
         metrics,
-        usage_history: std::sync::Mutex::default(),
+        usage_history: parking_lot::Mutex::default(),
         image_tool: QemuImg {
             program: QEMU_IMG.into(),
             identity: config.users.for_image_tool(),

@@ -1,11 +1,11 @@
 //! Samples this host's resource usage, and gathers that of all hosts for the API.
 
-use std::{collections::BTreeMap, fs, sync::PoisonError};
+use std::{collections::BTreeMap, fs};
 
 use futures::future::join_all;
 use pollux_agent::host::GuestUsage;
 use pollux_api::{ApiError, ErrorCode, Usage, UsageView};
-use pollux_http::Figures;
+use pollux_http::ResourceUsage;
 use pollux_state::{ClusterState, id::VmId, node::Node};
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
@@ -28,7 +28,7 @@ pub(crate) async fn watch(daemon: &Daemon) {
         let ticks = ticks(&read("/proc/stat")).unwrap_or_default();
         let memory_bytes = memory_bytes(&read("/proc/meminfo")).unwrap_or_default();
         let reading = UsageReading { at: daemon.wall.now(), elapsed: first.elapsed(), ticks, memory_bytes, vms };
-        daemon.usage_history.lock().unwrap_or_else(PoisonError::into_inner).add(reading);
+        daemon.usage_history.lock().add(reading);
     }
 }
 
@@ -64,7 +64,7 @@ impl Api {
     }
 }
 
-impl Figures for Api {
+impl ResourceUsage for Api {
     async fn usage(&self) -> Result<UsageView, ApiError> {
         let state = self.applied();
         let hosts = self.responsive_hosts(&state).await;

@@ -53,17 +53,17 @@ pub(crate) enum RetryPolicy {
 pub(crate) trait Rpc {
     type Response: Serialize + DeserializeOwned;
     /// Converts to the wire form.
-    fn into_request(self) -> Question;
+    fn into_request(self) -> RpcRequest;
 }
 
-macro_rules! questions {
+macro_rules! rpcs {
     ($($(#[$what:meta])* $name:ident $(($($part:ident: $type:ty),+))? -> $answer:ty, $ms_max:ident, $repeat:ident;)*) => {
         #[derive(Debug, Serialize, Deserialize)]
-        pub(crate) enum Question { $($(#[$what])* $name $(($($type),+))?,)* }
+        pub(crate) enum RpcRequest { $($(#[$what])* $name $(($($type),+))?,)* }
 
-        impl Question {
+        impl RpcRequest {
             /// Its timeout in milliseconds, and its retry policy.
-            pub(crate) fn terms(&self) -> (u64, RetryPolicy) {
+            pub(crate) fn policy(&self) -> (u64, RetryPolicy) {
                 match self { $(Self::$name { .. } => ($ms_max, RetryPolicy::$repeat),)* }
             }
         }
@@ -78,15 +78,15 @@ macro_rules! questions {
         $(impl Rpc for ask::$name {
             type Response = $answer;
 
-            fn into_request(self) -> Question {
+            fn into_request(self) -> RpcRequest {
                 let Self $(($($part),+))? = self;
-                Question::$name $(($($part),+))?
+                RpcRequest::$name $(($($part),+))?
             }
         })*
     };
 }
 
-questions! {
+rpcs! {
     /// The runtime status of a VM.
     Doing(vm: VmId) -> Doing, RPC_MS_MAX, Again;
     /// Console output from an offset on, with its actual start offset. The response is binary, so it is a record.

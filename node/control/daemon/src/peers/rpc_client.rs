@@ -24,7 +24,7 @@ use tokio::time::Instant;
 
 use crate::{
     daemon::Daemon,
-    peers::rpc::{FaultRequest, HotplugAction, Question, RetryPolicy, Rpc, SnapshotOutcome, SnapshotRequest, ask},
+    peers::rpc::{FaultRequest, HotplugAction, RetryPolicy, Rpc, RpcRequest, SnapshotOutcome, SnapshotRequest, ask},
 };
 
 /// The failure of an RPC to the node that runs a VM.
@@ -219,14 +219,14 @@ pub(crate) enum RpcTransportError {
 }
 
 /// Sends a read-only RPC, and only logs a failure.
-async fn try_send(daemon: &Daemon, node: NodeId, request: Question) -> Option<Bytes> {
+async fn try_send(daemon: &Daemon, node: NodeId, request: RpcRequest) -> Option<Bytes> {
     let log_failure = |error: RpcTransportError| tracing::debug!(%node, %error, "a daemon did not respond");
     send(daemon, node, request).await.map_err(log_failure).ok()
 }
 
 /// Sends an RPC over the link, or handles it locally if `node` is this one.
-async fn send(daemon: &Daemon, node: NodeId, request: Question) -> Result<Bytes, RpcTransportError> {
-    let (ms_max, repeat) = request.terms();
+async fn send(daemon: &Daemon, node: NodeId, request: RpcRequest) -> Result<Bytes, RpcTransportError> {
+    let (ms_max, repeat) = request.policy();
     let deadline = Duration::from_millis(ms_max);
     if node == daemon.identity.node() {
         let handled = tokio::time::timeout(deadline, (daemon.rpc_handler)(daemon, request)).await;

@@ -1,6 +1,6 @@
-//! Handlers for the RPCs in [`Question`], whether from a peer or from this daemon.
+//! Handlers for the RPCs in [`RpcRequest`], whether from a peer or from this daemon.
 
-use std::{collections::BTreeMap, sync::PoisonError, time::Duration};
+use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -25,7 +25,7 @@ use crate::{
     chaos,
     daemon::Daemon,
     nodes::ca_key,
-    peers::rpc::{Doing, HotplugAction, Question, Rpc, Troubles, ask},
+    peers::rpc::{Doing, HotplugAction, Rpc, RpcRequest, Troubles, ask},
     snapshots, storage, views,
     vms::{hotplug, retained_memory},
 };
@@ -60,13 +60,15 @@ pub(crate) async fn handle_peer_rpc(
 ) -> Result<Bytes, RpcFault> {
     let read = match method {
         FORWARD_FOR => {
-            record::decode::<(UserView, Question)>(body, SizeLimit::Control).map(|(user, it)| (Some(user), it))
+            record::decode::<(UserView, RpcRequest)>(body, SizeLimit::Control).map(|(user, it)| (Some(user), it))
         }
         _ => record::decode(body, SizeLimit::Control).map(|rpc| (None, rpc)),
     };
     let (user, rpc) = read.map_err(|error| RpcFault { code: fault::MALFORMED, text: error.to_string() })?;
     // A witness that is the leader queries hosts about VMs, but must not access the CA key.
-    if role != PeerRole::Member && matches!(rpc, Question::GiveKey(_) | Question::TakeKey(_) | Question::SignPort(_)) {
+    if role != PeerRole::Member
+        && matches!(rpc, RpcRequest::GiveKey(_) | RpcRequest::TakeKey(_) | RpcRequest::SignPort(_))
+    {
         return Err(RpcFault::new(fault::ROLE, "only members may ask for the cluster's CA key"));
     }
     caller::run_as(user, handle_rpc(daemon, rpc))
@@ -75,65 +77,65 @@ pub(crate) async fn handle_peer_rpc(
 }
 
 /// Handles an RPC without checking the caller.
-pub(crate) fn handle_rpc(daemon: &Daemon, rpc: Question) -> BoxFuture<'_, Result<Bytes, RemoteError>> {
+pub(crate) fn handle_rpc(daemon: &Daemon, rpc: RpcRequest) -> BoxFuture<'_, Result<Bytes, RemoteError>> {
     Box::pin(dispatch(daemon, rpc))
 }
 
-async fn dispatch(daemon: &Daemon, rpc: Question) -> Result<Bytes, RemoteError> {
+async fn dispatch(daemon: &Daemon, rpc: RpcRequest) -> Result<Bytes, RemoteError> {
     let response = match rpc {
-        Question::Doing(vm) => json::<ask::Doing>(&local_vm_status(daemon, vm)),
-        Question::Log(vm, from) => {
+        RpcRequest::Doing(vm) => json::<ask::Doing>(&local_vm_status(daemon, vm)),
+        RpcRequest::Log(vm, from) => {
             let ConsoleLog { start, bytes } = daemon.vms().and_then(|vms| vms.log(vm)).unwrap_or_default().since(from);
             for_peer(record::encode(&(start, bytes), SizeLimit::Control))
         }
-        Question::Refused => {
+        RpcRequest::Refused => {
             let refused = daemon.endpoint.counters().refusals();
             json::<ask::Refused>(&refused.map(|(what, times)| (what.to_owned(), times)).collect())
         }
-        Question::CanRun(spec) => json::<ask::CanRun>(&daemon.host.blockers(&spec).await),
-        Question::Sample(vm, to) => json::<ask::Sample>(&for_peer(handle_sample(daemon, vm, to).await)),
-        Question::Pools => json::<ask::Pools>(&storage::local_usage(daemon).await),
-        Question::Volume(volume) => json::<ask::Volume>(&storage::live_here(daemon, volume)),
-        Question::AddPool(op, name, path) => {
+        RpcRequest::CanRun(spec) => json::<ask::CanRun>(&daemon.host.blockers(&spec).await),
+        RpcRequest::Sample(vm, to) => json::<ask::Sample>(&for_peer(handle_sample(daemon, vm, to).await)),
+        RpcRequest::Pools => json::<ask::Pools>(&storage::local_usage(daemon).await),
+        RpcRequest::Volume(volume) => json::<ask::Volume>(&storage::live_here(daemon, volume)),
+        RpcRequest::AddPool(op, name, path) => {
             json::<ask::AddPool>(&storage::add_pool_here(daemon, op, name, path).await)
         }
-        Question::Verify(op, volume, repair) => json::<ask::Verify>(&storage::verify_here(daemon, op, volume, repair)),
-        Question::Verification(op) => json::<ask::Verification>(&storage::verification_here(daemon, op)),
-        Question::Compared => {
+        RpcRequest::Verify(op, volume, repair) => {
+            json::<ask::Verify>(&storage::verify_here(daemon, op, volume, repair))
+        }
+        RpcRequest::Verification(op) => json::<ask::Verification>(&storage::verification_here(daemon, op)),
+        RpcRequest::Compared => {
             json::<ask::Compared>(&daemon.volumes().map(NodeStorage::comparison_results).unwrap_or_default())
         }
-        Question::Troubles => json::<ask::Troubles>(&local_problems(daemon)),
-        Question::Rehearse(vm, to) => json::<ask::Rehearse>(&for_peer(handle_lockstep_forecast(daemon, vm, to).await)),
-        Question::FailOver(vm, hard) => json::<ask::FailOver>(&for_peer(handle_failover(daemon, vm, hard).await)),
-        Question::Reach(spec) => json::<ask::Reach>(&NetworkReachability::check(&spec).await),
-        Question::Compare(vm) => json::<ask::Compare>(&for_peer(handle_compare(daemon, vm).await)),
-        Question::GiveKey(to) => json::<ask::GiveKey>(&for_peer(Box::pin(ca_key::send_key(daemon, to)).await)),
-        Question::Grow(vm, volume) => json::<ask::Grow>(&for_peer(handle_grow(daemon, vm, volume).await)),
-        Question::Plug(vm, device, add) => {
+        RpcRequest::Troubles => json::<ask::Troubles>(&local_problems(daemon)),
+        RpcRequest::Rehearse(vm, to) => {
+            json::<ask::Rehearse>(&for_peer(handle_lockstep_forecast(daemon, vm, to).await))
+        }
+        RpcRequest::FailOver(vm, hard) => json::<ask::FailOver>(&for_peer(handle_failover(daemon, vm, hard).await)),
+        RpcRequest::Reach(spec) => json::<ask::Reach>(&NetworkReachability::check(&spec).await),
+        RpcRequest::Compare(vm) => json::<ask::Compare>(&for_peer(handle_compare(daemon, vm).await)),
+        RpcRequest::GiveKey(to) => json::<ask::GiveKey>(&for_peer(Box::pin(ca_key::send_key(daemon, to)).await)),
+        RpcRequest::Grow(vm, volume) => json::<ask::Grow>(&for_peer(handle_grow(daemon, vm, volume).await)),
+        RpcRequest::Plug(vm, device, add) => {
             let action = if add { HotplugAction::Add } else { HotplugAction::Remove };
             json::<ask::Plug>(&hotplug::hotplug_local(daemon, vm, device, action).await)
         }
-        Question::Eject(vm, iso) => {
+        RpcRequest::Eject(vm, iso) => {
             json::<ask::Eject>(&hotplug::hotplug_local(daemon, vm, iso, HotplugAction::ForceEject).await)
         }
-        Question::Pin(volume, replica, moment) => {
+        RpcRequest::Pin(volume, replica, moment) => {
             let pinned = for_peer(daemon.volumes().ok_or(HandlerError::Starting))?.pin(volume, replica, moment).await;
             json::<ask::Pin>(&for_peer(pinned))
         }
-        Question::Snapshot(taking) => json::<ask::Snapshot>(&snapshots::take(daemon, taking).await),
-        Question::Remnant(vm) => json::<ask::Remnant>(&Box::pin(retained_memory::local_status(daemon, vm)).await),
-        Question::Inject(order) => json::<ask::Inject>(&chaos::inject_local(daemon, order).await),
-        Question::CanBreak(order) => json::<ask::CanBreak>(&chaos::can_break(daemon, &order).await),
-        Question::WebAuthority => json::<ask::WebAuthority>(&for_peer(https_ca::local_certificate(daemon))),
-        Question::SignPort(request) => json::<ask::SignPort>(&for_peer(https_ca::sign_local(daemon, &request))),
-        Question::Port => json::<ask::Port>(&daemon.port.lock().unwrap_or_else(PoisonError::into_inner)),
-        Question::Usage => {
-            json::<ask::Usage>(&daemon.usage_history.lock().unwrap_or_else(PoisonError::into_inner).latest())
-        }
-        Question::Past(vm) => {
-            json::<ask::Past>(&daemon.usage_history.lock().unwrap_or_else(PoisonError::into_inner).series(vm))
-        }
-        Question::TakeKey(key) => json::<ask::TakeKey>(&for_peer(ca_key::store_key(daemon, &key))),
+        RpcRequest::Snapshot(taking) => json::<ask::Snapshot>(&snapshots::take(daemon, taking).await),
+        RpcRequest::Remnant(vm) => json::<ask::Remnant>(&Box::pin(retained_memory::local_status(daemon, vm)).await),
+        RpcRequest::Inject(order) => json::<ask::Inject>(&chaos::inject_local(daemon, order).await),
+        RpcRequest::CanBreak(order) => json::<ask::CanBreak>(&chaos::can_break(daemon, &order).await),
+        RpcRequest::WebAuthority => json::<ask::WebAuthority>(&for_peer(https_ca::local_certificate(daemon))),
+        RpcRequest::SignPort(request) => json::<ask::SignPort>(&for_peer(https_ca::sign_local(daemon, &request))),
+        RpcRequest::Port => json::<ask::Port>(&daemon.port.lock()),
+        RpcRequest::Usage => json::<ask::Usage>(&daemon.usage_history.lock().latest()),
+        RpcRequest::Past(vm) => json::<ask::Past>(&daemon.usage_history.lock().series(vm)),
+        RpcRequest::TakeKey(key) => json::<ask::TakeKey>(&for_peer(ca_key::store_key(daemon, &key))),
     };
     response.map(Bytes::from)
 }

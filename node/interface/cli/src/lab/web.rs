@@ -3,11 +3,12 @@
 use std::{
     fs,
     net::{Ipv4Addr, SocketAddr},
-    sync::{Arc, Mutex, PoisonError},
+    sync::Arc,
     time::Duration,
 };
 
 use clap::Args;
+use parking_lot::Mutex;
 use pollux_api::{AddPool, AddUser, ErrorKind, KeyView, UserRole, WEB_PORT};
 use pollux_http::client::Client;
 use pollux_lab::{DaemonState, Lab, LabName, NodeStatus};
@@ -145,7 +146,7 @@ type StickyNode = Arc<Mutex<String>>;
 async fn connect_to_node(name: LabName, serving: StickyNode) -> Option<TcpStream> {
     let connect = move || {
         let lab = Lab::open(&name).ok()?;
-        let mut serving = serving.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut serving = serving.lock();
         let mut running: Vec<NodeStatus> = lab.status().ok()?.nodes.into_iter().filter(is_running).collect();
         running.sort_by_key(|node| node.name == *serving);
         let stream = running.into_iter().rev().find_map(|node| {

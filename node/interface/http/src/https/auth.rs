@@ -18,7 +18,6 @@ use super::{
     audit::AuditRecord,
     limits::{AuthFailures, RateLimiter},
     sessions::{SESSION_TTL, SecretHash, Sessions},
-    web_ui,
 };
 use crate::{
     Backend,
@@ -54,7 +53,23 @@ enum RequestCredential {
     Cookie(SecretHash),
 }
 
+/// The web UI that is served beside the API.
+#[derive(Debug, Clone, Copy)]
+pub struct WebUi {
+    /// Builds its routes, which require authentication.
+    pub routes: fn(Arc<dyn Backend>) -> Router,
+    /// The route of its scripts and styles.
+    pub assets_route: &'static str,
+    /// True if the route is one of its pages.
+    pub is_page: fn(&Method, &str) -> bool,
+    /// The page for a client that has not signed in.
+    pub sign_in: fn(&HeaderMap) -> Response,
+    /// The file at a path, if it is served without authentication.
+    pub public_file: fn(&str) -> Option<Response>,
+}
+
 struct Authenticator {
+    web_ui: WebUi,
     backend: Arc<dyn Backend>,
     sessions: Sessions,
     failures: AuthFailures,
@@ -62,8 +77,9 @@ struct Authenticator {
 }
 
 /// Puts the routes behind authentication, and adds the session route.
-pub(super) fn with_auth(routes: Router, backend: Arc<dyn Backend>) -> Router {
+pub(super) fn with_auth(routes: Router, backend: Arc<dyn Backend>, web_ui: WebUi) -> Router {
     let auth = Arc::new(Authenticator {
+        web_ui,
         backend,
         sessions: Sessions::default(),
         failures: AuthFailures::default(),
@@ -118,10 +134,10 @@ impl Authenticator {
             return ([(header::CONNECTION, "close")], json(StatusCode::OK, &self.backend.revocations()))
                 .into_response();
         }
-        let is_page = is_for_page(&request);
+        let is_page = is_for_page(self.web_ui, &request);
         let path = request.extensions().get::<MatchedPath>().map(|path| path.as_str().to_owned());
         // Any user may see the web UI, or get a 404.
-        let route = path.filter(|path| path != SESSION && path != web_ui::FILES && !is_page);
+        let route = path.filter(|path| path != SESSION && path != self.web_ui.assets_route && !is_page);
         let min_role = route.as_ref().map_or(UserRole::Viewer, |path| routes::min_role(request.method(), path));
         let is_write = ![Method::GET, Method::HEAD].contains(request.method());
         let known =
@@ -162,7 +178,8 @@ impl Authenticator {
 
     /// Keys are too long to guess, so there is no lockout. Delaying and not logging repeated failures protects the log.
     async fn reject_unauthenticated(&self, from: IpAddr, request: Request) -> Response {
-        if let Some(file) = web_ui::public_file(request.uri().path()).filter(|_| request.method() == Method::GET) {
+        if let Some(file) = (self.web_ui.public_file)(request.uri().path()).filter(|_| request.method() == Method::GET)
+        {
             return ([(header::CONNECTION, "close")], file).into_response();
         }
         let message = if request.headers().contains_key(header::AUTHORIZATION) {
@@ -176,8 +193,8 @@ impl Authenticator {
         } else {
             sleep(FAILURE_DELAY).await;
         }
-        if is_for_page(&request) {
-            return web_ui::sign_in(request.headers());
+        if is_for_page(self.web_ui, &request) {
+            return (self.web_ui.sign_in)(request.headers());
         }
         let error = ApiError::new(ErrorCode::Unauthenticated, message);
         ErrorResponse(error.todo("an admin creates a key with `pollux user add NAME` or `pollux user key NAME`"))
@@ -185,8 +202,8 @@ impl Authenticator {
     }
 }
 
-fn is_for_page(request: &Request) -> bool {
-    request.extensions().get::<MatchedPath>().is_some_and(|route| web_ui::is_page(request.method(), route.as_str()))
+fn is_for_page(web_ui: WebUi, request: &Request) -> bool {
+    request.extensions().get::<MatchedPath>().is_some_and(|route| (web_ui.is_page)(request.method(), route.as_str()))
 }
 
 /// A key, even an invalid one, takes precedence over a cookie.

@@ -3,10 +3,11 @@
 use std::{
     collections::HashMap,
     net::{IpAddr, Ipv6Addr},
-    sync::{Arc, Mutex, PoisonError},
+    sync::Arc,
     time::Duration,
 };
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 /// Concurrent connections, in total and per address. Further ones are closed.
@@ -38,7 +39,7 @@ pub(super) struct ConnectionPermit(ConnectionLimiter, IpAddr);
 
 impl ConnectionLimiter {
     pub(super) fn acquire(&self, from: IpAddr) -> Option<ConnectionPermit> {
-        let (mut open, from) = (self.0.lock().unwrap_or_else(PoisonError::into_inner), client_prefix(from));
+        let (mut open, from) = (self.0.lock(), client_prefix(from));
         let has_capacity =
             open.len() < CONNECTIONS_MAX && open.iter().filter(|it| **it == from).count() < CONNECTIONS_PER_ADDRESS_MAX;
         has_capacity.then(|| {
@@ -50,7 +51,7 @@ impl ConnectionLimiter {
 
 impl Drop for ConnectionPermit {
     fn drop(&mut self) {
-        let mut open = self.0.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut open = self.0.0.lock();
         if let Some(at) = open.iter().position(|it| *it == self.1) {
             open.swap_remove(at);
         }
@@ -64,7 +65,7 @@ pub(super) struct AuthFailures(Mutex<HashMap<IpAddr, (Instant, u32)>>);
 impl AuthFailures {
     /// Counts one. `false`: there have been too many.
     pub(super) fn allow(&self, from: IpAddr, now: Instant) -> bool {
-        let (mut all, from) = (self.0.lock().unwrap_or_else(PoisonError::into_inner), client_prefix(from));
+        let (mut all, from) = (self.0.lock(), client_prefix(from));
         all.retain(|_, (since, _)| now.saturating_duration_since(*since) < MINUTE);
         if all.len() >= ADDRESSES_MAX && !all.contains_key(&from) {
             return false;
@@ -82,7 +83,7 @@ pub(super) struct RateLimiter(Mutex<HashMap<String, Instant>>);
 impl RateLimiter {
     /// The time at which a user's next request may be served.
     pub(super) fn next(&self, user: &str, now: Instant) -> Instant {
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.0.lock();
         all.retain(|_, slot| *slot > now);
         let slot = all.entry(user.to_owned()).or_insert(now);
         // Abandoned requests must not delay a user forever.

@@ -1,10 +1,8 @@
 //! Browser sessions. Each is valid only as long as its key, and all end when the daemon exits.
 
-use std::{
-    sync::{Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use pollux_auth::Secret;
 use tokio::time::Instant;
 
@@ -30,7 +28,7 @@ pub(super) struct Sessions(Mutex<Vec<Session>>);
 
 impl Sessions {
     fn active(&self) -> MutexGuard<'_, Vec<Session>> {
-        let (mut all, now) = (self.0.lock().unwrap_or_else(PoisonError::into_inner), Instant::now());
+        let (mut all, now) = (self.0.lock(), Instant::now());
         all.retain(|session| now < session.until);
         all
     }

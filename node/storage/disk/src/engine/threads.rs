@@ -7,10 +7,12 @@
 
 use std::{
     collections::VecDeque,
-    sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     task::{Context, Poll, Waker},
     time::{Duration, Instant},
 };
+
+use parking_lot::{Condvar, Mutex};
 
 use super::{DataFile, FileOp, IoEngine, IoJob, JobResult, blocking};
 
@@ -88,7 +90,7 @@ impl IoEngine for ThreadEngine {
         for lane in [&mut self.reads, &mut self.writes, &mut self.syncs] {
             lane.start(&self.file, &self.completed, finished);
         }
-        let mut completed = lock(&self.completed);
+        let mut completed = self.completed.lock();
         finished.append(&mut completed.finished);
         if finished.is_empty() {
             if !completed.waker.as_ref().is_some_and(|waker| waker.will_wake(cx.waker())) {
@@ -113,7 +115,7 @@ impl WorkerLane {
         }
         let jobs = self.pushed.len();
         let (waiting, idle) = {
-            let mut state = lock(&self.queue.state);
+            let mut state = self.queue.state.lock();
             state.jobs.extend(self.pushed.drain(..).map(|job| (Arc::clone(file), job)));
             (state.jobs.len(), state.idle)
         };
@@ -132,7 +134,7 @@ impl WorkerLane {
                 Err(error) if self.threads == 0 => {
                     tracing::error!(%error, "cannot start a storage I/O thread");
                     let errno = rustix::io::Errno::from_io_error(&error).unwrap_or(rustix::io::Errno::AGAIN);
-                    finished.extend(lock(&self.queue.state).jobs.drain(..).map(|(_, job)| fail_job(job, errno)));
+                    finished.extend(self.queue.state.lock().jobs.drain(..).map(|(_, job)| fail_job(job, errno)));
                 }
                 // The existing threads will do them later.
                 Err(_) => break,
@@ -153,21 +155,21 @@ fn fail_job(job: IoJob, errno: rustix::io::Errno) -> JobResult {
 fn run_worker(completed: &Mutex<CompletionQueue>, queue: &JobQueue, batch: usize) {
     // The number of unreported completions, and the time of the first.
     let (mut unreported, mut since) = (0, Instant::now());
-    let mut state = lock(&queue.state);
+    let mut state = queue.state.lock();
     loop {
         if let Some((file, job)) = state.jobs.pop_front() {
             drop(state);
             let finished = blocking::perform(&file.data, job);
             // Before its completion is reported: after the last one, another opener may use the replica.
             drop(file);
-            state = lock(&queue.state);
+            state = queue.state.lock();
             if unreported == 0 {
                 since = Instant::now();
             }
             unreported += 1;
             let notify = state.jobs.is_empty() || unreported >= batch || since.elapsed() >= WAKE_DELAY_MAX;
             let waker = {
-                let mut completed = lock(completed);
+                let mut completed = completed.lock();
                 completed.finished.push(finished);
                 if notify { completed.waker.take() } else { None }
             };
@@ -177,13 +179,13 @@ fn run_worker(completed: &Mutex<CompletionQueue>, queue: &JobQueue, batch: usize
             if let Some(waker) = waker {
                 drop(state);
                 waker.wake();
-                state = lock(&queue.state);
+                state = queue.state.lock();
             }
         } else if state.closed {
             return;
         } else {
             state.idle += 1;
-            state = queue.changed.wait(state).unwrap_or_else(PoisonError::into_inner);
+            queue.changed.wait(&mut state);
             state.idle -= 1;
         }
     }
@@ -191,11 +193,7 @@ fn run_worker(completed: &Mutex<CompletionQueue>, queue: &JobQueue, batch: usize
 
 impl Drop for WorkerLane {
     fn drop(&mut self) {
-        lock(&self.queue.state).closed = true;
+        self.queue.state.lock().closed = true;
         self.queue.changed.notify_all();
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -8,10 +8,11 @@ use std::{
     fs::File,
     ops::{ControlFlow, Range},
     pin::Pin,
-    sync::{Arc, Mutex, MutexGuard, PoisonError, Weak},
+    sync::{Arc, Weak},
     task::{Context, Poll},
 };
 
+use parking_lot::Mutex;
 use rustix::{fs::fstat, io::Errno};
 use tokio::task::JoinHandle;
 
@@ -31,15 +32,11 @@ const ALIGN: u64 = 64 << 10;
 /// The unfinished clones of one file.
 type PendingClones = Mutex<Vec<Weak<PointInTimeClone>>>;
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 /// Files are found by their inode, because a pool can be opened again while one of its replicas stays open.
 fn clones_of(file: &File) -> Result<Arc<PendingClones>, Errno> {
     static FILES: Mutex<BTreeMap<(u64, u64), Weak<PendingClones>>> = Mutex::new(BTreeMap::new());
     let stat = fstat(file)?;
-    let mut files = lock(&FILES);
+    let mut files = FILES.lock();
     files.retain(|_, clones| clones.strong_count() > 0);
     let known = files.entry((stat.st_dev, stat.st_ino)).or_default();
     let clones = known.upgrade().unwrap_or_default();
@@ -65,7 +62,7 @@ impl PointInTimeClone {
     pub(super) fn begin(source: File, target: File, size: u64) -> Result<Arc<Self>, Errno> {
         let (siblings, cloned) = (clones_of(&source)?, Mutex::new(Ok(AllocationMap::new(size))));
         let point = Arc::new(Self { source, target, size, cloned, step: tokio::sync::Mutex::default(), siblings });
-        let mut siblings = lock(&point.siblings);
+        let mut siblings = point.siblings.lock();
         siblings.retain(|other| other.strong_count() > 0);
         siblings.push(Arc::downgrade(&point));
         drop(siblings);
@@ -74,7 +71,7 @@ impl PointInTimeClone {
 
     /// The first part of `range` that has to be cloned before it changes. A clone that has failed needs nothing.
     fn first_missing(&self, range: &Range<u64>) -> Option<Range<u64>> {
-        let cloned = lock(&self.cloned);
+        let cloned = self.cloned.lock();
         let (mut at, end) = (range.start / ALIGN * ALIGN, range.end.next_multiple_of(ALIGN).min(self.size));
         while at < end {
             let (bytes, is_cloned) = cloned.as_ref().ok()?.run(at, end.min(at + STEP_BYTES));
@@ -92,7 +89,7 @@ impl PointInTimeClone {
             let _step = self.step.blocking_lock();
             let Some(missing) = self.first_missing(&range) else { return };
             let stepped = if is_wanted() { self.clone_step(&missing) } else { Err(Errno::CANCELED) };
-            let mut cloned = lock(&self.cloned);
+            let mut cloned = self.cloned.lock();
             match stepped {
                 Ok(end) => {
                     cloned.iter_mut().for_each(|map| map.mark(missing.start..end));
@@ -120,7 +117,7 @@ impl PointInTimeClone {
     /// Clones the rest. Blocks.
     pub(super) fn complete(&self, is_wanted: &dyn Fn() -> bool) -> Result<(), Errno> {
         self.preserve(0..self.size, is_wanted);
-        lock(&self.cloned).as_ref().map(drop).map_err(|errno| *errno)
+        self.cloned.lock().as_ref().map(drop).map_err(|errno| *errno)
     }
 }
 
@@ -143,7 +140,7 @@ impl CloneBeforeWrite {
             FileOp::Punch { offset, bytes } | FileOp::Zero { offset, bytes } => *offset..offset + bytes,
             FileOp::Read { .. } | FileOp::Sync => return Vec::new(),
         };
-        let clones = lock(&self.clones);
+        let clones = self.clones.lock();
         let lacking = clones.iter().filter_map(Weak::upgrade).filter(|clone| clone.first_missing(&range).is_some());
         lacking.map(|clone| (clone, range.clone())).collect()
     }

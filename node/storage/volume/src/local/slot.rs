@@ -3,10 +3,11 @@
 use std::{
     future::poll_fn,
     mem,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     task::{Context, Poll, Waker},
 };
 
+use parking_lot::{Mutex, MutexGuard};
 use pollux_mirror::{OpTag, ReplicaFailure};
 use tokio::runtime::Handle;
 use tokio_util::task::TaskTracker;
@@ -60,7 +61,7 @@ impl SessionSlot {
     }
 
     fn state(&self) -> MutexGuard<'_, SlotState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Begins the requests in the inbox, continues with all others, and appends results. `true` if there was anything

@@ -3,11 +3,9 @@
 //! It belongs to the replica, not to a session. Once the replica has left the in-sync set it waits for free space.
 //! Otherwise it would resync what fits, join, fail at the guest's next write and leave again, over and over.
 
-use std::{
-    sync::{Arc, Mutex, PoisonError},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
+use parking_lot::Mutex;
 use pollux_disk::PoolSpace;
 use tokio::time::Instant;
 
@@ -19,23 +17,19 @@ const WAIT_MIN: Duration = Duration::from_secs(10);
 pub(crate) struct NoSpaceBackoff(Arc<Mutex<Option<Instant>>>);
 
 impl NoSpaceBackoff {
-    fn since(&self) -> std::sync::MutexGuard<'_, Option<Instant>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// The replica has just run out of space.
     pub(crate) fn start(&self) {
-        *self.since() = Some(Instant::now());
+        *self.0.lock() = Some(Instant::now());
     }
 
     /// True if it is not known to be over.
     pub(crate) fn is_active(&self) -> bool {
-        self.since().is_some()
+        self.0.lock().is_some()
     }
 
     /// True if the replica must still wait, given its pool's space. Otherwise ends the backoff.
     pub(crate) fn must_wait(&self, space: &PoolSpace) -> bool {
-        let mut since = self.since();
+        let mut since = self.0.lock();
         let must_wait = since.is_some_and(|since| since.elapsed() < WAIT_MIN || space.is_full());
         if !must_wait {
             *since = None;

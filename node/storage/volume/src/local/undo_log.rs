@@ -2,8 +2,9 @@
 //!
 //! It belongs to the replica, not to a session: it is needed after the owner, and the session with it, has died.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::{Mutex, MutexGuard};
 use pollux_disk::ReadSegment;
 use pollux_mirror::UndoLog;
 
@@ -14,6 +15,6 @@ pub(crate) struct SharedUndoLog(Arc<Mutex<UndoLog<Vec<ReadSegment>>>>);
 impl SharedUndoLog {
     /// Hold the lock only briefly.
     pub(crate) fn lock(&self) -> MutexGuard<'_, UndoLog<Vec<ReadSegment>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }

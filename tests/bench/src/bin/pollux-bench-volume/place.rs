@@ -5,7 +5,6 @@ use std::{
     io::{Read as _, Write as _},
     path::{Path, PathBuf},
     process::{Child, Command, Stdio},
-    sync::{Mutex, MutexGuard, PoisonError},
     time::{Duration, Instant},
 };
 
@@ -14,6 +13,7 @@ use nix::{
     sys::signal::{Signal, kill},
     unistd::Pid,
 };
+use parking_lot::Mutex;
 use pollux_disk::{EngineKind, Pool};
 use pollux_lab::{Lab, LabConfig, LabDaemon, LabHost, LabName};
 use pollux_link::{ClusterCa, PeerRole};
@@ -152,7 +152,7 @@ impl VolumeWorkspace {
         command.args(["sh", "-c", SWEEP]).arg(std::env::current_exe()?).arg(self.lab.as_str()).arg(&self.path);
         command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null());
         let sweeper = command.spawn().context("cannot start `setsid`; install util-linux")?;
-        *locked(&self.sweeper) = Some(sweeper);
+        *self.sweeper.lock() = Some(sweeper);
         let daemon = LabDaemon::Command(vec!["sleep".into(), "infinity".into()]);
         let lab = Lab::up(&LabConfig { name: self.lab.clone(), nodes: NODES, daemon, dir: None })?;
         let authority = ClusterCa::create(ClusterId([7; 16]))?;
@@ -181,10 +181,10 @@ impl VolumeWorkspace {
         let stderr = fs::File::create(&stderr_path)?;
         let child = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(stderr).spawn();
         let child = child.with_context(|| format!("cannot start {name}; run deploy/packages"))?;
-        locked(&self.servers).push(ServerProcess { child, name: name.to_owned(), ours });
+        self.servers.lock().push(ServerProcess { child, name: name.to_owned(), ours });
         let deadline = Instant::now() + TIMEOUT;
         while !ready()? {
-            let ended = locked(&self.servers).last_mut().map_or(Ok(None), |server| server.child.try_wait())?;
+            let ended = self.servers.lock().last_mut().map_or(Ok(None), |server| server.child.try_wait())?;
             if let Some(status) = ended {
                 bail!("{name} exited: {status}: {}", fs::read_to_string(&stderr_path).unwrap_or_default().trim());
             }
@@ -198,7 +198,7 @@ impl VolumeWorkspace {
     pub(crate) fn stop_servers(&self) -> Result<()> {
         let mut result = Ok(());
         loop {
-            let Some(mut server) = locked(&self.servers).pop() else { break };
+            let Some(mut server) = self.servers.lock().pop() else { break };
             let ended = server.stop();
             if result.is_ok() {
                 result = ended;
@@ -210,16 +210,16 @@ impl VolumeWorkspace {
 
     /// Removes everything.
     pub(crate) fn clear(&self) -> Result<()> {
-        let servers = std::mem::take(&mut *locked(&self.servers));
+        let servers = std::mem::take(&mut *self.servers.lock());
         for mut server in servers {
             let _ = server.child.kill();
             let _ = server.child.wait();
         }
-        let mut sweeper = locked(&self.sweeper).take();
+        let mut sweeper = self.sweeper.lock().take();
         if sweeper.is_some() {
             Lab::down(&self.lab)?;
         }
-        drop(locked(&self.directory).take());
+        drop(self.directory.lock().take());
         if let Some(sweeper) = &mut sweeper {
             let _ = sweeper.kill();
             let _ = sweeper.wait();
@@ -276,8 +276,4 @@ impl ServerProcess {
             std::thread::sleep(POLL_INTERVAL);
         }
     }
-}
-
-fn locked<T>(of: &Mutex<T>) -> MutexGuard<'_, T> {
-    of.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -1,7 +1,6 @@
 //! A model machine's traces and retained memory.
 
-use std::sync::{MutexGuard, PoisonError};
-
+use parking_lot::MutexGuard;
 use pollux_memory::PageSet;
 use pollux_replication::{GuestState, PagedMemory, RetainedMemoryInfo, dirty_readers::PairTraces};
 use pollux_state::id::OpId;
@@ -10,7 +9,7 @@ use super::{super::NegativeControl, SimMachine};
 
 impl SimMachine {
     pub(super) fn lock_traces(&self) -> MutexGuard<'_, PairTraces> {
-        self.traces.lock().unwrap_or_else(PoisonError::into_inner)
+        self.traces.lock()
     }
 
     /// Registers the memory for retention, unless the machine has exited.

@@ -7,7 +7,7 @@ use pollux_replication::GuestError;
 use tokio::time::{Instant, sleep};
 
 use super::{
-    super::{clock_drift::ClockDrift, drives::locked, error_context},
+    super::{clock_drift::ClockDrift, error_context},
     QemuGuest,
 };
 
@@ -49,7 +49,7 @@ impl QemuGuest {
     }
 
     fn should_wait_for(&self, devices: Vec<String>) -> bool {
-        let mut setups = locked(&self.setups);
+        let mut setups = self.setups.lock();
         let device = setups.pending_device(devices, Instant::now());
         if let Some(device) = device {
             tracing::debug!(vm = self.name(), device, "a driver is initializing the device; delaying the save");

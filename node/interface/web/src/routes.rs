@@ -11,20 +11,20 @@ use axum::{
 };
 use pollux_api::{ApiError, Usage};
 use pollux_display::units::now_ms;
-use pollux_web::{ClusterOverview, Page, assets};
+use pollux_http::{Backend, HandlerResult, caller, https::WebUi, read};
 use tokio::{sync::Mutex, time::Instant};
 
-use crate::{
-    Backend, caller,
-    dispatch::{HandlerResult, read},
-};
+use crate::{ClusterOverview, Page, assets};
+
+/// The web UI, for the HTTPS server.
+pub const WEB_UI: WebUi = WebUi { routes, assets_route: FILES, is_page, sign_in, public_file };
 
 const HOME: &str = "/";
 const EVENTS: &str = "/events";
 const VM: &str = "/vms/{name}";
 const HOST: &str = "/hosts/{name}";
 /// The route of scripts and styles.
-pub(super) const FILES: &str = "/assets/{*path}";
+const FILES: &str = "/assets/{*path}";
 
 /// Allows scripts from and requests to this node only. The terminal library needs inline styles, and the VNC library
 /// data images.
@@ -65,7 +65,7 @@ struct OverviewCache {
     histories: Mutex<HashMap<String, (Instant, History)>>,
 }
 
-pub(super) fn routes(backend: Arc<dyn Backend>) -> Router {
+fn routes(backend: Arc<dyn Backend>) -> Router {
     Router::new()
         .route(
             HOME,
@@ -85,18 +85,18 @@ pub(super) fn routes(backend: Arc<dyn Backend>) -> Router {
 }
 
 /// True if the request is for one of the pages.
-pub(super) fn is_page(method: &Method, route: &str) -> bool {
+fn is_page(method: &Method, route: &str) -> bool {
     [Method::GET, Method::HEAD].contains(method) && [HOME, EVENTS, VM, HOST].contains(&route)
 }
 
 /// The sign-in page for an unauthenticated client.
-pub(super) fn sign_in(headers: &HeaderMap) -> Response {
+fn sign_in(headers: &HeaderMap) -> Response {
     let by_link = headers.get("sec-fetch-site").is_some_and(|site| site == "cross-site");
-    html(StatusCode::UNAUTHORIZED, pollux_web::sign_in(by_link))
+    html(StatusCode::UNAUTHORIZED, crate::sign_in(by_link))
 }
 
 /// The file at this path, if it is public.
-pub(super) fn public_file(path: &str) -> Option<Response> {
+fn public_file(path: &str) -> Option<Response> {
     assets::lookup(path).filter(|found| found.is_public).map(file)
 }
 
@@ -125,9 +125,9 @@ async fn host(State(cache): State<Arc<OverviewCache>>, Path(name): Path<String>,
 
 fn render(page: Page<'_>, overview: &ClusterOverview) -> HandlerResult {
     let user = caller::current().ok_or_else(|| ApiError::internal("a page was requested without a user"))?;
-    Ok(match pollux_web::render(page, overview, &user) {
+    Ok(match crate::render(page, overview, &user) {
         Ok(text) => html(StatusCode::OK, text),
-        Err(pollux_web::NotFound(text)) => html(StatusCode::NOT_FOUND, text),
+        Err(crate::NotFound(text)) => html(StatusCode::NOT_FOUND, text),
     })
 }
 
