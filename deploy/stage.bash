@@ -26,7 +26,7 @@ export LC_ALL=C
 : "${POLLUX:?}" "${PROBE:?}" "${GUEST:?}"
 root=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
 
-# Longest wait for an instrument's report, in seconds: reading everything back takes at most twice its patience.
+# Longest wait for an instrument's report, in seconds: reading everything back takes at most twice its timeout.
 report_timeout_s=90
 
 stage=$(mktemp -d "${TMPDIR:-/tmp}/pollux-demo.XXXXXX")
@@ -45,7 +45,7 @@ exec {terminal}>&2
 milliseconds() { echo $(((${EPOCHREALTIME/./} - ${1/./}) / 1000)); }
 seconds() { printf '%d.%d' $(($1 / 1000)) $(($1 % 1000 / 100)); }
 tell() { printf '%5s s  %s\n' "$(seconds "$(milliseconds "$begin")")" "$*"; }
-# Ends a chapter that has waited for something since the $EPOCHREALTIME of a minute ago.
+# Fails the chapter if the given $EPOCHREALTIME is at least a minute ago.
 not_later_than() { (($(milliseconds "$1") < 60000)) || { tell "FAILED: waited a minute for $2"; exit 1; }; }
 progress() { printf 'demo: %s\n' "$*" >&"$terminal"; }
 
@@ -97,7 +97,7 @@ on() {
 in_lan() { on lan "$@"; }
 value() { "$PROBE" field "$1"; }
 
-# The path of a node's network namespace. Compared by what it is, not by what the lab calls it.
+# The path of a node's network namespace. Matched by inode, not by name.
 netns_of() {
     local inode path
     inode=$(on "$1" stat --dereference --format %i /proc/self/ns/net)
@@ -107,7 +107,7 @@ netns_of() {
             return
         fi
     done
-    progress "the network namespace of $1 is not to be found in /run/netns"
+    progress "the network namespace of $1 was not found in /run/netns"
     return 1
 }
 
@@ -205,8 +205,8 @@ finish() {
     [ "$failed" = no ]
 }
 
-# Instruments that measure time run before everything else, where that is allowed: what is measured is the guest, and not how long
-# the measuring process waited for a processor.
+# Instruments that measure time get real-time priority, where that is allowed: what is measured is the guest, and not how long
+# the measuring process waited for a CPU.
 # shellcheck disable=SC2034 # for chapters
 promptly=()
 ! chrt --fifo 1 true 2> /dev/null || promptly=(chrt --fifo 1)

@@ -1,8 +1,8 @@
-# Alerts for a cluster of Pollux, for Prometheus:
+# Prometheus alerts for a Pollux cluster:
 #
 #   rule_files: [/usr/share/doc/pollux/monitoring/alerts.yaml]
 #
-# Each says in `todo` what to type next. docs/metrics.md says what the figures mean.
+# The `todo` annotation gives the next step. docs/metrics.md describes the metrics.
 groups:
   - name: pollux
     rules:
@@ -11,41 +11,41 @@ groups:
         for: 30s
         labels: { severity: critical }
         annotations:
-          summary: No majority of the voters can be reached
-          todo: "Nothing can be changed, what runs goes on. On any node: pollux cluster status"
+          summary: The cluster has no quorum
+          todo: "No changes are possible; existing workloads continue. On any node: pollux cluster status"
       - alert: PolluxNodeSilent
         expr: up{job="pollux"} == 0
         for: 1m
         labels: { severity: warning }
         annotations:
-          summary: "The daemon of {{ $labels.instance }} does not answer"
-          todo: "pollux cluster status names its VMs and what helps them"
+          summary: "The daemon of {{ $labels.instance }} is not responding"
+          todo: "pollux cluster status lists its VMs and how to recover them"
       - alert: PolluxLogNotWritable
         expr: pollux_raft_log_writable == 0
         for: 1m
         labels: { severity: critical }
         annotations:
           summary: "{{ $labels.instance }} cannot write its log"
-          todo: "Make room on the file system of its state directory, or mend its disk: it takes part again by itself"
+          todo: "Free up space on the file system of its state directory, or repair its disk: it rejoins automatically"
       - alert: PolluxLogNearlyFull
         expr: pollux_raft_log_free_bytes < 1e9
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} has little room for its log"
-          todo: "Make room on the file system of its state directory"
+          summary: "{{ $labels.instance }} is low on space for its log"
+          todo: "Free up space on the file system of its state directory"
       - alert: PolluxElectionsWithoutNeed
         expr: increase(pollux_raft_leader_changes_total[1h]) > 3
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} has seen several leaders within an hour"
-          todo: "Look at the load of the voters' disks and at the network between them"
+          todo: "Check the load on the voters' disks and the network between them"
       - alert: PolluxVmDoesNotStart
         expr: max(pollux_vms_failing) > 0
         for: 1m
         labels: { severity: critical }
         annotations:
-          summary: "{{ $value }} VMs should run and do not start"
+          summary: "{{ $value }} VMs should be running but fail to start"
           todo: "pollux vm list, then pollux vm why VM"
       - alert: PolluxVmWaitsForItsTarget
         expr: max(pollux_vms{phase="arriving"}) > 0
@@ -60,7 +60,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $value }} protected VMs would not survive the loss of their host now"
-          todo: "pollux cluster status says why"
+          todo: "pollux cluster status shows why"
       - alert: PolluxFailoverNotProven
         expr: >-
           time() - max by (kind) (pollux_failover_proven_timestamp_seconds) > 90 * 86400
@@ -69,18 +69,18 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "No VM has survived the loss of its host by {{ $labels.kind }} within 90 days, and some rely on that"
-          todo: "Lose a host on purpose: docs/vms.md, \"Proof that it works\""
+          todo: "Test a host failure: docs/vms.md, \"Proof that it works\""
       - alert: PolluxFaultOnPurpose
         expr: max by (node) (pollux_fault_on_purpose) > 0
         labels: { severity: info }
         annotations:
-          summary: "{{ $labels.node }} is broken on purpose, and other alerts may be about that"
-          todo: "pollux chaos list says who allowed that and until when; pollux chaos abort ends it"
+          summary: "{{ $labels.node }} has an injected fault, which may cause other alerts"
+          todo: "pollux chaos list shows who allowed it and until when; pollux chaos abort ends it"
       - alert: PolluxVolumeFailed
         expr: max(pollux_volumes{health="failed"}) > 0
         labels: { severity: critical }
         annotations:
-          summary: "{{ $value }} volumes have no replica that can be used"
+          summary: "{{ $value }} volumes have no usable replica"
           todo: "pollux volume list, then pollux volume show VOLUME"
       - alert: PolluxVolumeDegraded
         expr: max(pollux_volumes{health="degraded"}) > 0
@@ -101,20 +101,20 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "Pool {{ $labels.pool }} of {{ $labels.instance }} is nearly full"
-          todo: "Guests that write to it are paused when it is: pollux volume move VOLUME --to NODE:POOL"
+          todo: "Guests that write to it are paused when it is full: pollux volume move VOLUME --to NODE:POOL"
       - alert: PolluxPoolNotUsable
         expr: pollux_pool_ready == 0
         for: 1m
         labels: { severity: critical }
         annotations:
           summary: "Pool {{ $labels.pool }} of {{ $labels.instance }} cannot be used"
-          todo: "pollux pool list says why; perhaps it is not mounted"
+          todo: "pollux pool list shows why; perhaps it is not mounted"
       - alert: PolluxStaleFramesStopped
         expr: increase(pollux_gate_frames_total{outcome="refused_stale"}[5m]) > 0
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} blocked network frames of a VM that another node has taken over"
-          todo: "It should not live: look at that host"
+          todo: "That instance of the VM should not be running: check the host"
       - alert: PolluxStranger
         expr: increase(pollux_link_refusals_total{why="wrong_cluster"}[1h]) > 0
         labels: { severity: warning }

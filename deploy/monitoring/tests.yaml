@@ -1,4 +1,4 @@
-# What `promtool test rules` holds the alerts to.
+# Unit tests of the alerts, for `promtool test rules`.
 rule_files: [alerts.yaml]
 evaluation_interval: 30s
 tests:
@@ -25,15 +25,15 @@ tests:
         exp_alerts:
           - exp_labels: { severity: critical }
             exp_annotations:
-              summary: No majority of the voters can be reached
-              todo: "Nothing can be changed, what runs goes on. On any node: pollux cluster status"
+              summary: The cluster has no quorum
+              todo: "No changes are possible; existing workloads continue. On any node: pollux cluster status"
       - eval_time: 3m
         alertname: PolluxFaultOnPurpose
         exp_alerts:
           - exp_labels: { severity: info, node: n2 }
             exp_annotations:
-              summary: n2 is broken on purpose, and other alerts may be about that
-              todo: pollux chaos list says who allowed that and until when; pollux chaos abort ends it
+              summary: n2 has an injected fault, which may cause other alerts
+              todo: pollux chaos list shows who allowed it and until when; pollux chaos abort ends it
       - eval_time: 6m
         alertname: PolluxFaultOnPurpose
         exp_alerts: []
@@ -46,7 +46,7 @@ tests:
           - exp_labels: { severity: warning }
             exp_annotations:
               summary: 1 protected VMs would not survive the loss of their host now
-              todo: pollux cluster status says why
+              todo: pollux cluster status shows why
       - eval_time: 9m
         alertname: PolluxPoolNearlyFull
         exp_alerts: []
@@ -73,7 +73,7 @@ tests:
           - exp_labels: { severity: warning, kind: lockstep }
             exp_annotations:
               summary: No VM has survived the loss of its host by lockstep within 90 days, and some rely on that
-              todo: 'Lose a host on purpose: docs/vms.md, "Proof that it works"'
+              todo: 'Test a host failure: docs/vms.md, "Proof that it works"'
   - interval: 1m
     input_series:
       - series: 'pollux_vms_protected{instance="n1",kind="lockstep"}'

@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# Runs commands on a terminal, as somebody would who follows the manual. Sourced by its neighbours.
+# Runs commands on a terminal, like a user who follows the manual. Sourced by the scripts in this directory.
 
 # in_terminal TRANSCRIPT SECONDS COMMANDS [TEXT KEY]...
 #
@@ -21,7 +21,7 @@ in_terminal() {
     } | {
         SHELL=/bin/sh timeout --foreground "$seconds" script --quiet --return --flush --command "bash -emv '$transcript.commands'" "$transcript" > /dev/null || status=$?
         touch "$transcript.ended"
-        [ "$status" = 0 ] || { tail -n 60 "$transcript"; echo "the last command above ended with $status"; } >&2
+        [ "$status" = 0 ] || { tail -n 60 "$transcript"; echo "the last command above exited with $status"; } >&2
         [ "$status" = 0 ]
     }
 }

@@ -79,7 +79,7 @@ fn vm_log_lines_carry_name_generation_and_operation() {
                 && line["fields"]["phase"].as_str().is_some_and(|it| it.starts_with(phase))
         })
     };
-    let (moving, arriving) = (decided("moving from").unwrap(), decided("arriving in").unwrap());
+    let (moving, arriving) = (decided("migrating from").unwrap(), decided("arriving on").unwrap());
     assert!(moving["fields"]["index"].is_u64() && span_field(moving, "operation").is_string(), "{moving}");
     assert!(span_field(arriving, "generation").as_u64() > Some(0), "{arriving}");
 }

@@ -339,7 +339,7 @@ impl MigrationFaultTable {
         } else {
             // Only a switchover that was committed cannot be taken back.
             assert!(point >= Failpoint::Switchover, "{answer:?}");
-            answer.assert_refused(crate::cli::exit::CONFLICT, &["cannot be cancelled"]);
+            answer.assert_refused(crate::cli::exit::CONFLICT, &["can no longer be cancelled"]);
         }
         drop(hold);
     }

@@ -36,7 +36,7 @@ fn rolling_restart_keeps_guest_running() {
         let _ = cluster.pollux(via, &["node", "drain", node, "--reason", "a new version"]).code(0);
         wait_for("the node to have no VMs", SETTLE, || cluster.check_vm_count(node, 0));
         let refused = cluster.pollux(via, &["vm", "migrate", "mail", "--to", node]).code(exit::CONFLICT);
-        assert!(refused.err.contains("is being emptied"), "{}", refused.err);
+        assert!(refused.err.contains("is being drained"), "{}", refused.err);
         cluster.stop(node);
         cluster.start_node(node);
         let shown: Value = cluster.pollux(via, &["node", "show", node]).json();

@@ -29,7 +29,7 @@ fn guest_may_power_off_reboot_or_crash_during_migration() {
     });
     assert_eq!(ended.result, Some(OperationResult::Failed), "{ended:?}");
     let reason = ended.reason.as_deref().unwrap_or_default();
-    assert!(reason.contains("switched itself off"), "{reason}");
+    assert!(reason.contains("powered itself off"), "{reason}");
     let vm = cluster.wait_settled("n3");
     assert_eq!((vm.phase.as_str(), vm.desired.as_str()), ("stopped", "stopped"));
     assert!(guest.is_unreachable());

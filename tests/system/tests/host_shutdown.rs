@@ -42,7 +42,7 @@ fn guests_shut_down_with_host_and_start_again() {
     // The owner reported the stop, so it was not mistaken for a crash.
     let vm = cluster.vm("n2", "web");
     let reported = (vm.phase.as_str(), vm.desired.as_str(), vm.stop_cause.as_deref());
-    assert_eq!(reported, ("stopped", "running", Some("its node's daemon ended")));
+    assert_eq!(reported, ("stopped", "running", Some("its node's daemon exited")));
 
     // The protected VM was live-migrated away first.
     let moved = wait_for(&format!("the other one to run elsewhere, with what is in {second}"), SETTLE, || {

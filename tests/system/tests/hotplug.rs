@@ -55,7 +55,7 @@ fn disks_and_nics_are_hotplugged_and_removed() {
     // The new NIC sends and receives.
     run(&guest, &format!("ip link set eth1 up && arping -f -c 20 -I eth1 {}", CLIENT_ADDRESS));
     let taken = cluster.pollux("n1", &["volume", "attach", "logs", "--vm", "web"]);
-    taken.assert_refused(exit::CONFLICT, &["VM web has volume logs already"]);
+    taken.assert_refused(exit::CONFLICT, &["VM web already has volume logs"]);
 
     // Hotplugged devices survive a migration.
     cluster.migrate("n1", "n2");
@@ -86,10 +86,10 @@ fn failed_hotplug_changes_nothing(cluster: &TestCluster, guest: &VmClient) {
         vm["nics"].as_array().map(Vec::len)
     };
     let refused = cluster.pollux("n2", &["vm", "nic", "add", "web", "br7"]);
-    refused.assert_refused(exit::CONFLICT, &["did not get it", "br7"]);
+    refused.assert_refused(exit::CONFLICT, &["was not added to VM web", "br7"]);
     assert_eq!((nics(), list_devices(guest).as_str()), (Some(1), "vda eth0"));
     let refused = cluster.pollux("n2", &["vm", "nic", "remove", "web", "br7"]);
-    refused.assert_refused(exit::NOT_FOUND, &["no network card br7", "on br0"]);
+    refused.assert_refused(exit::NOT_FOUND, &["no NIC br7", "on br0"]);
 }
 
 /// It has volume data as vda, and logs, which came later, as vdb.

@@ -21,7 +21,7 @@ fn daemon_waits_for_its_listen_address() {
     cluster.launch("n1");
     wait_for("it to wait for its address", ADDRESS_TIMEOUT, || {
         let log = cluster.host("n1").log_tail(50);
-        if log.contains("the daemon waits for its address") { Ok(()) } else { Err(log) }
+        if log.contains("the daemon is waiting for its address") { Ok(()) } else { Err(log) }
     });
 
     let done = cluster.host("n1").exec(&["ip", "address", "add", "10.79.0.1/24", "dev", INTERFACE]);

@@ -96,7 +96,7 @@ fn drain_migrates_secondary_replicas_if_needed() {
 
     for node in ["n1", "n2"] {
         let plan: Value = cluster.pollux("n3", &["node", "drain", node, "--dry-run"]).json();
-        assert!(plan["notes"].to_string().contains("its replicas move to n3"), "{plan}");
+        assert!(plan["notes"].to_string().contains("its replicas migrate to n3"), "{plan}");
         assert!(!plan["notes"].to_string().contains("one replica less"), "{plan}");
     }
     // Drain the secondary, then immediately the owner, which first becomes the secondary.
@@ -129,7 +129,7 @@ fn commands_report_their_effect_on_protection() {
     let warns = |args: &[&str]| {
         let output = cluster.command("n1", args).output().expect("it can be started");
         assert!(output.status.success(), "{output:?}");
-        String::from_utf8_lossy(&output.stderr).contains("VM web has no second node now")
+        String::from_utf8_lossy(&output.stderr).contains("VM web has no secondary now")
     };
     let before = unprotected_ms(&cluster, "n1");
     assert!(!warns(&["volume", "replica", "remove", "data", &format!("n2:{POOL}")]));

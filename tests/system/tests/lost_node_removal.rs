@@ -36,7 +36,7 @@ fn removed_lost_host_is_rejected_when_it_returns() {
         if output.code == exit::OK {
             return Ok(output);
         }
-        output.assert_refused(exit::CONFLICT, &["n3", "silent", "try again in"]);
+        output.assert_refused(exit::CONFLICT, &["n3", "unresponsive", "try again in"]);
         Err(output.err)
     });
     assert!(removed.out.contains("web"), "it says what was released: {removed:?}");

@@ -35,7 +35,7 @@ fn long_vm_migrates_with_volumes_live_warm_and_cold() {
     let refused = cluster.pollux("n2", &["vm", "migrate", "web", "--to", "n3", "--compute-only"]);
     refused.assert_refused(exit::CONFLICT, &["volume data has no replica on n3", "--from-afar"]);
     let refused = cluster.pollux("n2", &["vm", "migrate", "web", "--to", "n2", "--with-storage"]);
-    refused.assert_refused(exit::CONFLICT, &["volume logs is on n2 already", "n1:fast would stay"]);
+    refused.assert_refused(exit::CONFLICT, &["volume logs is already on n2", "n1:fast would stay"]);
 
     // Live: both volumes reach the target before the VM; the old replicas are removed afterwards.
     cluster.migrate("n2", "n3");

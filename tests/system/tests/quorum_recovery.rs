@@ -40,7 +40,7 @@ fn survivors_form_a_new_cluster() {
     let recover =
         |lost: &str| world.pollux("n3", &["cluster", "recover", "--lost", lost, "--operator", "ada", "--yes"]);
     recover("n1").assert_refused(exit::CONFLICT, &["majority"]);
-    recover("n1,n2,n4").assert_refused(exit::CONFLICT, &["n4", "answers"]);
+    recover("n1,n2,n4").assert_refused(exit::CONFLICT, &["n4", "responds"]);
     recover("n1,n9").assert_refused(exit::NOT_FOUND, &["n9"]);
     let made: Value = recover("n1,n2").json();
     world.start_node("n3");

@@ -30,7 +30,7 @@ fn guest_reboots_and_powers_off_after_any_migration() {
         let vm = cluster.vm("n3", "web");
         if vm.phase == "stopped" { Ok(vm) } else { Err(format!("{vm:?}")) }
     });
-    assert_eq!(vm.stop_cause.as_deref(), Some("the guest switched itself off"));
+    assert_eq!(vm.stop_cause.as_deref(), Some("the guest powered off"));
 
     // Cold migration, start, then live migration.
     let _ = cluster.pollux("n1", &["vm", "migrate", "web", "--to", "n3"]).code(exit::OK);

@@ -7,9 +7,9 @@ use pollux_system_tests::{
     wait::{SETTLE, wait_for},
 };
 
-const LOG_REUSED: &str = "goes on from its remnant";
-const LOG_COPIED: &str = "its first copy was sent";
-const LOG_UNTRACKED: &str = "differ that nobody has written";
+const LOG_REUSED: &str = "resyncs from its retained memory";
+const LOG_COPIED: &str = "initial copy sent";
+const LOG_UNTRACKED: &str = "differs in pages with no tracked write";
 
 /// A guest in lockstep on n1 and n2, the only nodes with its volume. Returns its boot, too.
 fn boot_busy_guest(cluster: &TestCluster) -> (VmClient, String) {

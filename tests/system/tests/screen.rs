@@ -148,8 +148,8 @@ fn invalid_isos_are_refused_without_leftovers() {
         cluster.pollux("n1", &["vm", "create", "web", "--iso", &whole.to_string_lossy(), "--iso", second])
     };
 
-    create(&half.to_string_lossy()).assert_refused(exit::USAGE, &["half.iso", "only the beginning"]);
-    create(&text.to_string_lossy()).assert_refused(exit::USAGE, &["text.iso", "no ISO image"]);
+    create(&half.to_string_lossy()).assert_refused(exit::USAGE, &["half.iso", "a truncated ISO image"]);
+    create(&text.to_string_lossy()).assert_refused(exit::USAGE, &["text.iso", "not an ISO image"]);
     create("missing.iso").assert_refused(exit::USAGE, &["missing.iso", "cannot be opened"]);
     create("drivers").assert_refused(exit::NOT_FOUND, &["drivers"]);
 

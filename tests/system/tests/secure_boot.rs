@@ -52,9 +52,8 @@ fn long_secure_boot_refuses_unsigned_loader_and_is_never_silently_off() {
     let disk = cluster.host("n1").dir().unwrap().join("unsigned.img");
     guest_image::uefi_disk(&disk, guest_image::KERNEL_OPTIONS);
     cluster.import("root", &disk, &["n1"]);
-    pollux("vm create web --volume root --secure-boot --firmware bios")
-        .assert_refused(exit::USAGE, &["boots by a BIOS"]);
-    pollux("vm create web --kernel /vmlinuz --secure-boot").assert_refused(exit::USAGE, &["boots from a kernel"]);
+    pollux("vm create web --volume root --secure-boot --firmware bios").assert_refused(exit::USAGE, &["uses a BIOS"]);
+    pollux("vm create web --kernel /vmlinuz --secure-boot").assert_refused(exit::USAGE, &["the VM has a kernel"]);
 
     let _: Value = pollux("vm create web --volume root --secure-boot --wait").json();
     cluster.console("n1", "web", &[]).expect_output("Access Denied", LOADER_TIMEOUT);

@@ -61,7 +61,7 @@ fn snapshot_is_rolled_back_and_cloned() {
         "its VM runs, and is not cloned"
     );
     let back = ["snapshot", "rollback", "web", "monday", "--yes"];
-    cluster.pollux("n1", &back).assert_refused(exit::CONFLICT, &["web runs"]);
+    cluster.pollux("n1", &back).assert_refused(exit::CONFLICT, &["web is running"]);
     let cloned: Value = cluster.pollux("n1", &["snapshot", "clone", "web", "monday", "--to", "copy"]).json();
     assert_eq!(cloned["volumes"], serde_json::json!(["copy-data", "copy-logs"]));
     let _: Value = cluster.pollux("n1", &["vm", "stop", "web", "--force"]).json();

@@ -34,7 +34,7 @@ fn operator_accepts_a_stale_replica() {
     world.start_node("n2");
 
     let accept = ["volume", "accept", "data", "--from", "n2:disks", "--operator", "ada", "--yes"];
-    world.pollux("n3", &accept).assert_refused(exit::CONFLICT, &["n1", "silent"]);
+    world.pollux("n3", &accept).assert_refused(exit::CONFLICT, &["n1", "unresponsive"]);
     wait_for("the host to count as down", LOST_TIMEOUT, || {
         let problems = world.status("n3").problems;
         let reported = problems.iter().any(|it| it.what.contains("node n1 is down") && it.what.contains("VM web"));

@@ -90,7 +90,7 @@ fn long_tpm_state_survives_restart_migration_crash_and_stop() {
     kill(Pid::from_raw(swtpms(&cluster, "n2")[0]), Signal::SIGTERM).unwrap();
     wait_for("the reason to be reported", SETTLE, || {
         let events = pollux("events").json::<Value>().to_string();
-        if events.contains("its TPM failed: swtpm ended with") { Ok(()) } else { Err(events) }
+        if events.contains("its TPM failed: swtpm exited with") { Ok(()) } else { Err(events) }
     });
 }
 
@@ -134,7 +134,7 @@ fn adding_and_removing_tpm_overwrites_no_data() {
 
     let _: Value = pollux("vm create web --volume root --no-start").json();
     assert_eq!(pollux("vm set web --tpm yes").json::<Value>()["tpm"], "web-tpm");
-    pollux("volume detach web-tpm").assert_refused(exit::CONFLICT, &["keeps its state in it"]);
+    pollux("volume detach web-tpm").assert_refused(exit::CONFLICT, &["stores the TPM state"]);
     assert_eq!(pollux("vm set web --tpm no").json::<Value>()["tpm"], Value::Null);
     pollux("vm set web --tpm yes").assert_refused(exit::CONFLICT, &["volume web-tpm already"]);
 
@@ -145,7 +145,7 @@ fn adding_and_removing_tpm_overwrites_no_data() {
     let _ = pollux("vm start web");
     wait_for("the VM not to start", SETTLE, || {
         let why = cluster.vm("n1", "web").stop_cause.unwrap_or_default();
-        if why.contains("volume other: it holds something else than the state of a TPM") { Ok(()) } else { Err(why) }
+        if why.contains("volume other: it holds data other than TPM state") { Ok(()) } else { Err(why) }
     });
     assert!(fs::read(&file).unwrap() == data);
 }

@@ -184,7 +184,8 @@ fn missing_uefi_requirements_are_reported() {
     cluster.create_volume("root", "8M", &["n1"]);
     cluster.create_volume("vars", "1M", &["n1"]);
     let create = |args: &[&str]| cluster.pollux("n1", &[&["vm", "create", "web"], args].concat());
-    create(&["--volume", "root", "--firmware-vars", "vars"]).assert_refused(exit::USAGE, &["add --firmware uefi"]);
+    create(&["--volume", "root", "--firmware-vars", "vars"])
+        .assert_refused(exit::USAGE, &["uses a BIOS", "volume vars"]);
     create(&["--kernel", "/vmlinuz", "--firmware", "uefi"]).assert_refused(exit::USAGE, &["UEFI boots from a volume"]);
     create(&["--volume", "root", "--firmware", "uefi", "--firmware-vars", "none"])
         .assert_refused(exit::NOT_FOUND, &["none"]);
@@ -197,17 +198,19 @@ fn missing_uefi_requirements_are_reported() {
     wait_for("the VM not to start", SETTLE, || {
         let vm = cluster.vm("n1", "web");
         let why = vm.stop_cause.clone().unwrap_or_default();
-        let reported = why.contains("volume vars: it holds something else than a firmware's variables");
+        let reported = why.contains("volume vars: it holds data other than firmware variables");
         if vm.failed_starts > 0 && reported { Ok(()) } else { Err(format!("{vm:?}")) }
     });
     assert_eq!(std::fs::read(&corrupted).expect("its file can be read"), vec![7; 1 << 20]);
     let _: Vm = cluster.pollux("n1", &["vm", "stop", "web", "--force"]).json();
-    cluster.pollux("n1", &["volume", "detach", "vars"]).assert_refused(exit::CONFLICT, &["keeps its variables in it"]);
+    cluster
+        .pollux("n1", &["volume", "detach", "vars"])
+        .assert_refused(exit::CONFLICT, &["stores the firmware variables"]);
 
     // A refused VM leaves no volume behind.
     cluster
         .pollux("n1", &["vm", "create", "db", "--volume", "root", "--firmware", "uefi"])
-        .assert_refused(exit::CONFLICT, &["VM web has it"]);
+        .assert_refused(exit::CONFLICT, &["it is attached to VM web"]);
     let count = || cluster.pollux("n1", &["volume", "list"]).json::<Vec<serde_json::Value>>().len();
     assert_eq!(count(), 2);
 

@@ -15,7 +15,7 @@ fn vlan_nic_is_refused_on_non_filtering_bridge() {
     pollux("vm create db --kernel /vmlinuz --nic br0,vlan=20").assert_refused(exit::CONFLICT, IGNORES);
     let _: Value = pollux("vm create db --kernel /vmlinuz --nic br0,vlan=5,trunk=40,10-30 --no-start").json();
     pollux("vm start db").assert_refused(exit::CONFLICT, IGNORES);
-    pollux("vm set db --nic br0,vlan=20,trunk=10-30").assert_refused(exit::USAGE, &["VLAN 20 is in the trunk"]);
+    pollux("vm set db --nic br0,vlan=20,trunk=10-30").assert_refused(exit::USAGE, &["VLAN 20 is also in the trunk"]);
     let db: Value = pollux("vm set db --mtu 1400").json();
     assert_eq!((&db["nics"][0]["vlan"], &db["nics"][0]["trunk"]), (&json!(5), &json!("10-30,40")));
     let file: Value = pollux("vm export db").json();

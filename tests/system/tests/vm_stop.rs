@@ -16,13 +16,13 @@ fn vm_stopped_by_guest_or_user_stays_stopped() {
     // The guest switches itself off.
     guest.send("POWEROFF");
     let vm = wait_stopped(&cluster);
-    assert_eq!(vm.stop_cause.as_deref(), Some("the guest switched itself off"));
+    assert_eq!(vm.stop_cause.as_deref(), Some("the guest powered off"));
     cluster.wait_settled("n1");
     cluster.restart("n2");
     cluster.wait_healthy();
     let vm = cluster.wait_settled("n1");
     assert_eq!(vm.phase, "stopped", "a daemon that starts does not start what was stopped: {vm:?}");
-    assert_eq!(vm.stop_cause.as_deref(), Some("the guest switched itself off"));
+    assert_eq!(vm.stop_cause.as_deref(), Some("the guest powered off"));
     assert!(guest.is_unreachable());
 
     // A user starts it: another boot.

@@ -44,7 +44,7 @@ fn submit_dialog(cluster: &TestCluster, browser: &Browser, button: &str, fields:
 /// Creates VM `web`, leaving the browser on its page.
 fn create_vm(cluster: &TestCluster, browser: &Browser) -> String {
     let iso = iso(cluster, "First Disc");
-    let fields = [("Name", "web"), ("Image", &iso), ("Processors", "1"), ("Memory", "0.0625"), ("Disk", "0.0078125")];
+    let fields = [("Name", "web"), ("Image", &iso), ("vCPUs", "1"), ("Memory", "0.0625"), ("Disk", "0.0078125")];
     let command = submit_dialog(cluster, browser, "New VM", &fields);
     cluster.wait_console_output("n1", "web", "grub> ");
     command
@@ -94,7 +94,7 @@ fn browser_screen_survives_migration_and_failover() {
     let _ = browser.eval("(window.canvas = document.querySelector('.glass canvas'), null)");
     browser.type_with(&["ctrl", "alt"], "g");
     browser.wait_for_text("press Enter on it");
-    assert_eq!(submit_dialog(&cluster, &browser, "Move", &[("To", "n1")]), "pollux vm migrate web --to n1");
+    assert_eq!(submit_dialog(&cluster, &browser, "Migrate", &[("To", "n1")]), "pollux vm migrate web --to n1");
     browser.click("//canvas");
     check_echo(&cluster, &browser, "moving");
     browser.wait_for_text("on n1");
@@ -235,7 +235,7 @@ fn buttons_create_windows_vm_and_manage_host() {
     // Values that the user typed override the suggested ones.
     let (setup, drivers) = (iso(&cluster, "setup"), iso(&cluster, "drivers"));
     let fields =
-        [("Name", "win"), ("Image", &setup), ("Memory", "0.25"), ("System", "Windows"), ("Disc with", &drivers)];
+        [("Name", "win"), ("Image", &setup), ("Memory", "0.25"), ("System", "Windows"), ("Driver ISO", &drivers)];
     let command = submit("New VM", &fields);
     assert!(command.contains("--windows --iso drivers.iso --vcpus 2 --memory 256M --nic br0"), "{command}");
     ["UEFI with Secure Boot", "volume win-tpm", "64.0 GiB", "drivers", "running"]

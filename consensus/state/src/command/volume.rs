@@ -54,7 +54,7 @@ pub enum VolumeCommand {
         /// The generation that the user saw: it differs if the volume was used since then.
         expect: Generation,
     },
-    /// Grow a volume; its nodes see this and extend their replicas. Only while nobody writes to it.
+    /// Grow a volume; its nodes see this and extend their replicas. A volume in use can grow from level 4 on.
     GrowVolume {
         /// The volume.
         volume: VolumeId,

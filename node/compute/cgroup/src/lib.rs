@@ -323,7 +323,7 @@ impl Cgroup {
 fn create(path: &Path) -> Result<(), CgroupError> {
     match fs::create_dir(path) {
         Err(source) if source.kind() != io::ErrorKind::AlreadyExists => {
-            Err(CgroupError::Io { what: "make", path: path.to_owned(), source })
+            Err(CgroupError::Io { what: "create", path: path.to_owned(), source })
         }
         _ => Ok(()),
     }

@@ -224,7 +224,7 @@ impl DirtyTracker {
             let (pagemap, whole) = (self.pagemap.as_fd(), (mapping.start, mapping.end));
             let scanned =
                 scan(pagemap, whole, ScanAction::Report, &mut self.regions, |region| extend_spans(&mut spans, region));
-            report.calls += scanned.map_err(|errno| self.kernel_error("look", mapping, errno))?;
+            report.calls += scanned.map_err(|errno| self.kernel_error("inspect", mapping, errno))?;
             while spans.len() > SPANS_MAX {
                 spans = spans.chunks(2).map(|near| (near[0].0, near[near.len() - 1].1)).collect();
             }

@@ -1,40 +1,40 @@
-// The dialog of an action. It is a copy outside the part of the page that is renewed, so nothing changes under the user's hands.
+// The dialog of an action. It is a copy outside the part of the page that is refreshed, so it never changes while in use.
 
 import { call } from "./api.js";
 import { propose, read } from "./form.js";
 import { insert, newVm } from "./images.js";
-import { renew } from "./live.js";
-import { element, lasting, notice, prose, showFailure } from "./notice.js";
-import { offerKeyboard, screen } from "./stage.js";
+import { refresh } from "./live.js";
+import { element, stickyFailure, notice, prose, showFailure } from "./notice.js";
+import { focusScreen, screen } from "./stage.js";
 
-const once = ({ request, body }) => call(request, body);
+const sendRequest = ({ request, body }) => call(request, body);
 const FLOWS = {
   newVm,
   insert,
   ctrlAltDel: () => screen().ctrlAltDel(),
   type: ({ body: { text = "", enter } }) => screen().type(enter ? `${text}\n` : text),
-  leave: (asked) => once(asked).then(() => location.assign("/")),
+  leave: (submission) => sendRequest(submission).then(() => location.assign("/")),
 };
 
-/** Shows the dry run of a move. */
-async function forecast(form, place) {
+/** Shows the dry run of a migration. */
+async function forecast(form, container) {
   const { request, body, command } = read(form);
-  place.replaceChildren("Checking…");
+  container.replaceChildren("Checking…");
   let lines;
   try {
     const [{ obstacles, notes, forecast }] = (await call(request.replace(/migrate$/, "preflight"), body)).targets;
     lines = [...obstacles.map(({ what }) => `Not possible: ${what}`), ...notes.map(({ what }) => what)];
-    if (forecast?.why_not) lines.unshift(`Not expected to end: ${forecast.why_not}`);
+    if (forecast?.why_not) lines.unshift(`Not expected to converge: ${forecast.why_not}`);
     else if (forecast)
       lines.unshift(
         `Expect about ${Math.ceil(forecast.total_ms / 1000)} s, with a pause of ${forecast.blackout_ms} ms.`,
       );
-    else if (!obstacles.length) lines.unshift("Nothing is in the way.");
+    else if (!obstacles.length) lines.unshift("No blockers found.");
   } catch (failure) {
     lines = [`No dry run: ${failure.message}`];
   }
   const isCurrent = read(form).command === command && !form.querySelector("fieldset").disabled;
-  if (isCurrent) place.replaceChildren(...lines.map((line) => element("p", ...prose(line))));
+  if (isCurrent) container.replaceChildren(...lines.map((line) => element("p", ...prose(line))));
 }
 
 export function open(button) {
@@ -49,9 +49,9 @@ export function open(button) {
   const [dialog, closed] = [element("dialog", form), new AbortController()];
   dialog.ariaLabel = form.querySelector("h2").textContent;
 
-  const tell = (text, share) => {
+  const onProgress = (text, fraction) => {
     const bar = element("progress");
-    if (share >= 0) bar.value = share;
+    if (fraction >= 0) bar.value = fraction;
     outlook.replaceChildren(element("p", text), bar);
   };
   // Lines break between words, and not after the dashes of a flag.
@@ -61,16 +61,16 @@ export function open(button) {
         .command.split(/( )/)
         .map((word) => (word.startsWith("--") ? element("span", word) : word)),
     );
-  const hold = (event) => event.preventDefault();
+  const prevent = (event) => event.preventDefault();
 
-  // A tool that chooses for the user may raise only the second.
+  // Automation tools may fire only "change".
   for (const kind of ["input", "change"])
     form.addEventListener(kind, ({ target }) => {
       propose(target);
       showCommand();
     });
   // The key that opened the dialog may still be down.
-  form.addEventListener("keydown", (event) => event.repeat && event.key === "Enter" && hold(event));
+  form.addEventListener("keydown", (event) => event.repeat && event.key === "Enter" && prevent(event));
   const close = form.querySelector("[data-close]");
   close.onclick = () => dialog.close();
   form.querySelector("[data-copy]").onclick = ({ target }) =>
@@ -84,27 +84,27 @@ export function open(button) {
   });
   form.addEventListener("submit", async (event) => {
     event.preventDefault();
-    const asked = read(form);
+    const submission = read(form);
     fields.disabled = submit.disabled = true;
     failure.replaceChildren();
-    // Esc must not end an upload of minutes; the button does.
-    dialog.addEventListener("cancel", hold);
+    // Esc must not cancel a long upload; the button does.
+    dialog.addEventListener("cancel", prevent);
     try {
-      await (FLOWS[form.dataset.flow] ?? once)(asked, tell, closed.signal);
+      await (FLOWS[form.dataset.flow] ?? sendRequest)(submission, onProgress, closed.signal);
       dialog.close();
       // The firmware waits two seconds for Esc.
-      if (/\/(start|restart|screen)$/.test(asked.request)) offerKeyboard();
-      notice(`Accepted: \`${asked.command}\``);
+      if (/\/(start|restart|screen)$/.test(submission.request)) focusScreen();
+      notice(`Accepted: \`${submission.command}\``);
     } catch (error) {
       if (dialog.open) showFailure(failure, error);
-      else if (error !== closed.signal.reason) lasting("Failed", error);
+      else if (error !== closed.signal.reason) stickyFailure("Failed", error);
       // A request that may have happened is not offered again.
       fields.disabled = submit.disabled = error.kind === "unknown";
       outlook.replaceChildren();
       (submit.disabled ? close : submit).focus();
     }
-    dialog.removeEventListener("cancel", hold);
-    renew();
+    dialog.removeEventListener("cancel", prevent);
+    refresh();
   });
   if (form.dataset.flow === "move") {
     form.addEventListener("change", () => forecast(form, outlook));

@@ -1,6 +1,6 @@
 // A dialog's form as a request and as a command. `src/action.rs` writes the attributes that are read here.
 
-/** A word as a shell needs it. */
+/** Quotes a word for the shell. */
 function quoted(word) {
   return /^[\w./:,=@+-]+$/.test(word) ? word : `'${word.replaceAll("'", "'\\''")}'`;
 }
@@ -13,8 +13,8 @@ function merge(into, from) {
 }
 
 /** `{a: [{b: value}]}` for "a.0.b". */
-function at(place, value) {
-  return place.split(".").reduceRight((inner, name) => (name === "0" ? [inner] : { [name]: inner }), value);
+function nest(path, value) {
+  return path.split(".").reduceRight((inner, name) => (name === "0" ? [inner] : { [name]: inner }), value);
 }
 
 export function isInstaller(file) {
@@ -24,7 +24,7 @@ export function isInstaller(file) {
 /** The part of one field: its words, and its piece of the body. */
 function part(field) {
   const { flag, scale, preset } = field.dataset;
-  const with_ = (words, value) => [words, field.name ? at(field.name, value) : {}];
+  const with_ = (words, value) => [words, field.name ? nest(field.name, value) : {}];
   if (preset !== undefined) {
     const chosen = field.selectedOptions[0].dataset;
     return [chosen.flag, JSON.parse(chosen.body)];
@@ -46,7 +46,7 @@ function part(field) {
   return with_(flag + quoted(field.value), field.type === "number" ? field.valueAsNumber : field.value);
 }
 
-/** Follows a change of a field: a choice may propose values for others, which the user's own typing outlasts. */
+/** Handles a changed field: a preset may propose values for other fields, unless the user has edited them. */
 export function propose(changed) {
   changed.dataset.typed = "";
   if (!("preset" in changed.dataset)) return;
@@ -57,7 +57,7 @@ export function propose(changed) {
   }
 }
 
-/** All that the form says now. */
+/** The form's current request, command, body and files. */
 export function read(form) {
   let command = form.dataset.command;
   const body = JSON.parse(form.dataset.body);

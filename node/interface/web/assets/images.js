@@ -1,64 +1,75 @@
-// The actions that take a file: it is sent, imported, and only then used.
+// The actions that take a file: it is uploaded, imported, and only then used.
 
 import { Failure, call, pause, upload } from "./api.js";
 import { isInstaller } from "./form.js";
 
-const LOOK_MS = 300;
-const LOOK_AGAIN_MS = 2_000;
-const LOOKS_MAX = 5;
+const POLL_MS = 300;
+const RETRY_MS = 2_000;
+const ATTEMPTS_MAX = 5;
 const DRIVES = 2;
 /** The page of a new VM starts it once the screen is there: an installer may wait only seconds for a key. */
 export const TO_START = "pollux-start";
 
-/** Asks how far an import is. A question without an answer says nothing about the import. */
-async function look({ id }) {
-  for (let left = LOOKS_MAX; ; left--) {
+/** Polls an import's progress. A failed poll does not mean that the import failed. */
+async function poll({ id }) {
+  for (let left = ATTEMPTS_MAX; ; left--) {
     try {
       return await call(`GET /v1/transfers/${id}`);
     } catch ({ message }) {
-      if (left === 1) throw new Failure(`${message}; the import may go on`, "see `pollux volume list`", "unknown");
+      if (left === 1)
+        throw new Failure(`${message}; the import may still be running`, "see `pollux volume list`", "unknown");
     }
-    await pause(LOOK_AGAIN_MS);
+    await pause(RETRY_MS);
   }
 }
 
-async function follow(transfer, tell) {
+async function follow(transfer, onProgress) {
   while (transfer.phase !== "ended") {
-    tell(`Importing: ${transfer.phase}. That goes on if you close this.`, transfer.read_bytes / transfer.total_bytes);
-    await pause(LOOK_MS);
-    transfer = await look(transfer);
+    onProgress(
+      `Importing: ${transfer.phase}. It continues if you close this.`,
+      transfer.read_bytes / transfer.total_bytes,
+    );
+    await pause(POLL_MS);
+    transfer = await poll(transfer);
   }
   if (transfer.error) throw new Failure(transfer.error.message, transfer.error.todo, transfer.error.kind);
 }
 
-/** The volumes that were made of files, for another attempt after a refusal. */
+/** The volumes imported from files, for another attempt after a refusal. */
 const imported = new WeakMap();
 
-export async function newVm({ request, body: { vm, volume, disk_bytes }, files: [image, drivers] }, tell, signal) {
+export async function newVm(
+  { request, body: { vm, volume, disk_bytes }, files: [image, drivers] },
+  onProgress,
+  signal,
+) {
   const files = [image, drivers].filter(Boolean);
   if (!image && !volume) throw new Failure("The VM needs an image", "choose a file");
   if (files.length + Boolean(volume) > (files.every(isInstaller) ? DRIVES : 1)) {
-    throw new Failure(`A new VM takes ${DRIVES} discs, or one disk image`, "choose less; discs can be inserted later");
+    throw new Failure(`A new VM takes ${DRIVES} ISOs, or one disk image`, "choose fewer; ISOs can be inserted later");
   }
-  if (vm.nics && !vm.nics[0].bridge) throw new Failure("A VLAN needs a network", "choose one, or empty the VLAN");
+  if (vm.nics && !vm.nics[0].bridge) throw new Failure("A VLAN needs a network", "choose one, or clear the VLAN");
   vm = { ...vm, start: false, screen: true };
   // The upload takes long, so the daemon validates the VM first.
   await call("POST /v1/vm-plans", { vm, new_disk: true });
   const discs = [];
-  for (const disc of [image, volume, drivers].filter(Boolean))
-    discs.push(disc === volume ? disc : await upload(disc, tell, signal));
+  for (const source of [image, volume, drivers].filter(Boolean))
+    discs.push(source === volume ? source : await upload(source, onProgress, signal));
   if (files.every(isInstaller)) {
-    await follow(await call(request, { vm, discs, disk_bytes }), tell);
+    await follow(await call(request, { vm, discs, disk_bytes }), onProgress);
   } else {
-    await follow(await call("POST /v1/transfers", { vm, image: { path: discs[0], size_bytes: disk_bytes } }), tell);
+    await follow(
+      await call("POST /v1/transfers", { vm, image: { path: discs[0], size_bytes: disk_bytes } }),
+      onProgress,
+    );
   }
   if (signal.aborted) return call(`POST /v1/vms/${vm.name}/start`);
   sessionStorage.setItem(TO_START, vm.name);
   location.assign(`/vms/${vm.name}`);
 }
 
-/** As `pollux_api::disc_name`. */
-function discName(file, volumes) {
+/** As `pollux_api::iso_volume_name`. */
+function isoVolumeName(file, volumes) {
   const words =
     file.name
       .toLowerCase()
@@ -71,8 +82,8 @@ function discName(file, volumes) {
   }
 }
 
-export async function insert({ request, body: { volume }, files: [file] }, tell, signal) {
-  if (!file === !volume) throw new Failure("A drive takes one disc", "choose either a file or a volume");
+export async function insert({ request, body: { volume }, files: [file] }, onProgress, signal) {
+  if (!file === !volume) throw new Failure("A drive takes one ISO", "choose either a file or a volume");
   if (file && !imported.has(file)) {
     const [vm, volumes] = await Promise.all([
       call(request.replace(/^POST (.*)\/insert$/, "GET $1")),
@@ -80,17 +91,14 @@ export async function insert({ request, body: { volume }, files: [file] }, tell,
     ]);
     const disk = volumes.find(({ name }) => name === vm.disks[0]?.volume);
     if (!disk)
-      throw new Failure(
-        `VM ${vm.name} has no disk beside which the disc could be kept`,
-        "use the command, with `--pool`",
-      );
+      throw new Failure(`VM ${vm.name} has no disk whose pools could store the ISO`, "use the command, with `--pool`");
     const pools = disk.replicas
       .filter((replica) => replica.in_sync)
       .map((replica) => replica.place)
       .slice(0, 3);
-    const image = { path: await upload(file, tell, signal), format: "iso", pools };
-    const name = discName(file, volumes);
-    await follow(await call(`POST /v1/volumes/${name}/import`, image), tell);
+    const image = { path: await upload(file, onProgress, signal), format: "iso", pools };
+    const name = isoVolumeName(file, volumes);
+    await follow(await call(`POST /v1/volumes/${name}/import`, image), onProgress);
     imported.set(file, name);
   }
   try {

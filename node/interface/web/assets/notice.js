@@ -2,12 +2,12 @@
 
 /** Time for which the result of an action is shown. */
 const NOTICE_MS = 10_000;
-let shown;
+let hideTimer;
 
 export function element(name, ...children) {
-  const made = document.createElement(name);
-  made.append(...children);
-  return made;
+  const node = document.createElement(name);
+  node.append(...children);
+  return node;
 }
 
 /** A message of the daemon, with what it has in backticks as code. */
@@ -15,25 +15,25 @@ export function prose(text) {
   return text.split("`").map((piece, at) => (at % 2 ? element("code", piece) : piece));
 }
 
-export function showFailure(place, { message, todo }) {
-  place.replaceChildren(
+export function showFailure(container, { message, todo }) {
+  container.replaceChildren(
     element("strong", ...prose(message)),
     ...(todo ? [element("br"), "To do: ", ...prose(todo)] : []),
   );
 }
 
 export function notice(text) {
-  const place = document.getElementById("notice");
-  place.replaceChildren(...prose(text));
-  clearTimeout(shown);
-  shown = setTimeout(() => place.replaceChildren(), NOTICE_MS);
+  const container = document.getElementById("notice");
+  container.replaceChildren(...prose(text));
+  clearTimeout(hideTimer);
+  hideTimer = setTimeout(() => container.replaceChildren(), NOTICE_MS);
 }
 
 /** A failure outside a dialog. It stays until it is dismissed, or the next action has a result. */
-export function lasting(what, { message, todo }) {
-  const [place, text, dismiss] = [document.getElementById("notice"), element("p"), element("button", "Dismiss")];
+export function stickyFailure(what, { message, todo }) {
+  const [container, text, dismiss] = [document.getElementById("notice"), element("p"), element("button", "Dismiss")];
   showFailure(text, { message: `${what}: ${message}`, todo });
-  dismiss.onclick = () => place.replaceChildren();
-  clearTimeout(shown);
-  place.replaceChildren(text, dismiss);
+  dismiss.onclick = () => container.replaceChildren();
+  clearTimeout(hideTimer);
+  container.replaceChildren(text, dismiss);
 }

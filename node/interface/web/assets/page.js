@@ -1,19 +1,19 @@
-// The start of each page for users: it is kept current, and its buttons and its search box work.
+// Entry point of each signed-in page: sets up the refresh, the buttons and the search box.
 
 import { call } from "./api.js";
 import { open } from "./dialog.js";
 import { keepCurrent } from "./live.js";
-import { lasting } from "./notice.js";
-import { choose, fillScreen, look } from "./stage.js";
+import { stickyFailure } from "./notice.js";
+import { choose, enterFullscreen, syncStage } from "./stage.js";
 
 const BUTTONS = {
   ".action > button": open,
   "[data-show]": (button) => choose(button.dataset.show),
-  "#full-screen": fillScreen,
+  "#full-screen": enterFullscreen,
   "#sign-out": () =>
     call("DELETE /v1/session").then(
       () => location.replace("/"),
-      (failure) => lasting("Not signed out", failure),
+      (failure) => stickyFailure("Not signed out", failure),
     ),
 };
 
@@ -36,6 +36,6 @@ document.addEventListener("click", ({ target }) => {
 });
 document.addEventListener("input", search);
 document.addEventListener("renewed", search);
-document.addEventListener("renewed", look);
+document.addEventListener("renewed", syncStage);
 keepCurrent();
-look();
+syncStage();

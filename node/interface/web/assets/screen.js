@@ -1,17 +1,17 @@
-// A guest's screen, by noVNC. The daemon keeps this connection across moves and failovers; it only ends with that daemon.
+// A guest's screen, by noVNC. The daemon keeps this connection across migrations and failovers; it only ends with that daemon.
 
 import RFB from "./lib/@novnc/novnc/core/rfb.js";
 import Inflator from "./lib/@novnc/novnc/core/inflator.js";
-import { Failure, socketOf } from "./api.js";
+import { Failure, socketUrl } from "./api.js";
 
-const AGAIN_MS = 2_000;
+const RETRY_MS = 2_000;
 const [SHIFT, ENTER] = [0xffe1, 0xff0d];
 /** The keys that are down when the user takes the keyboard back. */
 const RELEASED = { ControlLeft: 0xffe3, ControlRight: 0xffe4, AltLeft: 0xffe9, AltRight: 0xffea };
-/** The signs that need Shift on a US keyboard. */
+/** The characters that need Shift on a US keyboard. */
 const SHIFTED = /[A-Z~!@#$%^&*()_+{}|:"<>?]/;
 
-// After a move the daemon has the viewer reset its zlib streams. noVNC's inflater loses its window at that, and fails at the next picture.
+// After a migration the daemon has the viewer reset its zlib streams. noVNC's inflater loses its window at that, and fails at the next frame.
 Inflator.prototype.reset = function () {
   Object.assign(this, new Inflator());
 };
@@ -19,23 +19,23 @@ Inflator.prototype.reset = function () {
 export class View {
   isConnected = false;
   #rfb;
-  #again;
+  #retryTimer;
   #isClosed = false;
 
-  constructor(glass, vm, say, connected) {
+  constructor(viewport, vm, setStatus, connected) {
     const connect = () => {
-      this.#rfb = new RFB(glass, socketOf(vm, "screen"));
+      this.#rfb = new RFB(viewport, socketUrl(vm, "screen"));
       Object.assign(this.#rfb, { scaleViewport: true, background: "#000", showDotCursor: true });
       this.#rfb.addEventListener("connect", () => {
         this.isConnected = true;
-        say("");
+        setStatus("");
         connected();
       });
       this.#rfb.addEventListener("disconnect", () => {
         [this.isConnected, this.#rfb] = [false, null];
         if (this.#isClosed) return;
-        say("No connection to the screen; trying again.");
-        this.#again = setTimeout(connect, AGAIN_MS);
+        setStatus("No connection to the screen; trying again.");
+        this.#retryTimer = setTimeout(connect, RETRY_MS);
       });
     };
     connect();
@@ -55,8 +55,8 @@ export class View {
   }
 
   type(text) {
-    const [odd] = text.match(/[^ -~\n]/u) ?? [];
-    if (odd) throw new Failure(`A US keyboard has no key for ${odd}, and nothing was typed`);
+    const [unsupported] = text.match(/[^ -~\n]/u) ?? [];
+    if (unsupported) throw new Failure(`A US keyboard has no key for ${unsupported}, and nothing was typed`);
     for (const letter of text) {
       const isShifted = SHIFTED.test(letter);
       if (isShifted) this.#rfb.sendKey(SHIFT, null, true);
@@ -67,7 +67,7 @@ export class View {
 
   close() {
     this.#isClosed = true;
-    clearTimeout(this.#again);
+    clearTimeout(this.#retryTimer);
     this.#rfb?.disconnect();
   }
 }

@@ -1,8 +1,8 @@
-// The place on a VM's page that shows its screen or its serial console, and lends it the keyboard.
+// The panel on a VM's page that shows its screen or its serial console, and manages its keyboard focus.
 
 import { Failure, call } from "./api.js";
 import { TO_START } from "./images.js";
-import { lasting } from "./notice.js";
+import { stickyFailure } from "./notice.js";
 
 const KEYS = {
   free: "Click it, or press Enter on it, to type.",
@@ -17,7 +17,7 @@ export function screen() {
   throw new Failure("The screen is not connected", "choose Screen, and wait for its picture");
 }
 
-export function offerKeyboard() {
+export function focusScreen() {
   if (current.kind === "screen") current.view?.focus();
 }
 
@@ -25,56 +25,58 @@ async function startIfNew(vm) {
   if (sessionStorage.getItem(TO_START) !== vm) return;
   sessionStorage.removeItem(TO_START);
   current.view.focus();
-  await call(`POST /v1/vms/${vm}/start`).catch((failure) => lasting("The VM is made, and did not start", failure));
+  await call(`POST /v1/vms/${vm}/start`).catch((failure) =>
+    stickyFailure("The VM was created, but did not start", failure),
+  );
 }
 
 async function show(stage, kind) {
   current.view?.close();
   const mine = { stage, kind };
   current = mine;
-  const [glass, said, { vm }] = [stage.querySelector(".glass"), stage.querySelector(".said"), stage.dataset];
+  const [viewport, status, { vm }] = [stage.querySelector(".glass"), stage.querySelector(".said"), stage.dataset];
   for (const tab of document.querySelectorAll("[data-show]")) tab.ariaPressed = tab.dataset.show === kind;
   stage.querySelector("code").textContent = `pollux vm ${kind} ${vm}`;
-  glass.replaceChildren();
-  glass.dataset.kind = kind;
+  viewport.replaceChildren();
+  viewport.dataset.kind = kind;
 
-  const say = (text) => {
-    if (current === mine) said.textContent = text;
+  const setStatus = (text) => {
+    if (current === mine) status.textContent = text;
   };
-  say("Connecting…");
+  setStatus("Connecting…");
   const { View } = await import(`./${kind}.js`);
   if (current !== mine) return;
-  mine.view = new View(glass, vm, say, () => startIfNew(vm));
+  mine.view = new View(viewport, vm, setStatus, () => startIfNew(vm));
 }
 
-function lendKeyboard(glass) {
+function bindKeyboard(viewport) {
   const onKey = (event) => {
     const isRelease = event.ctrlKey && event.altKey && event.code === "KeyG";
-    if (!isRelease && !(event.target === glass && event.key === "Enter")) return;
+    if (!isRelease && !(event.target === viewport && event.key === "Enter")) return;
     event.preventDefault();
     event.stopPropagation();
     if (isRelease) {
       current.view?.release?.();
-      glass.focus();
+      viewport.focus();
     } else current.view?.focus();
   };
-  glass.addEventListener("keydown", onKey, { capture: true });
-  const tell = () => {
-    const hasKeys = glass.contains(document.activeElement) && document.activeElement !== glass;
-    glass.parentElement.querySelector(".keys").textContent = KEYS[hasKeys ? "taken" : "free"];
+  viewport.addEventListener("keydown", onKey, { capture: true });
+  const updateHint = () => {
+    const hasKeys = viewport.contains(document.activeElement) && document.activeElement !== viewport;
+    viewport.parentElement.querySelector(".keys").textContent = KEYS[hasKeys ? "taken" : "free"];
   };
-  for (const kind of ["focusin", "focusout"]) glass.addEventListener(kind, () => setTimeout(tell));
-  tell();
+  for (const kind of ["focusin", "focusout"]) viewport.addEventListener(kind, () => setTimeout(updateHint));
+  updateHint();
 }
 
-/** Follows the page: a stage may have come or gone. */
-export function look() {
+/** Called after a refresh, which may have added or removed the stage. */
+export function syncStage() {
   const stage = document.querySelector(".stage");
   if (stage === (current.stage ?? null)) return;
   current.view?.close();
   current = {};
   if (!stage) return;
-  lendKeyboard(stage.querySelector(".glass"));
+  bindKeyboard(stage.querySelector(".glass"));
   show(stage, stage.dataset.first);
 }
 
@@ -82,7 +84,7 @@ export function choose(kind) {
   show(current.stage, kind);
 }
 
-export async function fillScreen() {
+export async function enterFullscreen() {
   await current.stage.requestFullscreen();
   // With that, Esc and Alt+Tab reach the guest, in browsers that can.
   navigator.keyboard?.lock().catch(() => {});

@@ -139,41 +139,41 @@ impl QemuImgExit {
 
 impl QemuImg {
     /// Runs it for its output.
-    pub(crate) async fn inspect(&self, words: &[&str], input: Stdio) -> Result<Vec<u8>, QemuImgError> {
-        self.run(QemuImgLimits::INSPECT, words, (input, Stdio::piped())).await?.into_output()
+    pub(crate) async fn inspect(&self, args: &[&str], input: Stdio) -> Result<Vec<u8>, QemuImgError> {
+        self.run(QemuImgLimits::INSPECT, args, (input, Stdio::piped())).await?.into_output()
     }
 
     /// Runs it on two connections.
     pub(crate) async fn run_connected(
         &self,
-        words: &[&str],
+        args: &[&str],
         connections: (Stdio, Stdio),
     ) -> Result<QemuImgExit, QemuImgError> {
-        self.run(self.limits, words, connections).await
+        self.run(self.limits, args, connections).await
     }
 
     async fn run(
         &self,
         limits: QemuImgLimits,
-        words: &[&str],
+        args: &[&str],
         (input, output): (Stdio, Stdio),
     ) -> Result<QemuImgExit, QemuImgError> {
         let mut command = self.command(limits);
-        command.args(words).stdin(input).stdout(output).stderr(Stdio::piped());
+        command.args(args).stdin(input).stdout(output).stderr(Stdio::piped());
         // Inherit no environment: no search path, locale or preloaded library.
         command.env_clear().env("LC_ALL", "C").current_dir("/").process_group(0).kill_on_drop(true);
         let started = command.spawn();
         // It holds our ends of the connections for as long as it lives.
         drop(command);
         let mut child = started.map_err(|source| QemuImgError::Start { program: self.program.clone(), source })?;
-        let (output, words) = (child.stdout.take(), child.stderr.take());
+        let (output, stderr) = (child.stdout.take(), child.stderr.take());
         let all = async {
-            let (status, output, words) =
-                tokio::join!(child.wait(), read_capped(output, STDOUT_MAX + 1), read_capped(words, STDERR_MAX));
-            (status, output, words)
+            let (status, output, stderr) =
+                tokio::join!(child.wait(), read_capped(output, STDOUT_MAX + 1), read_capped(stderr, STDERR_MAX));
+            (status, output, stderr)
         };
         let ended = tokio::time::timeout(Duration::from_millis(limits.time_ms), all).await;
-        let Ok((status, output, words)) = ended else {
+        let Ok((status, output, stderr)) = ended else {
             // Dropped, and so killed.
             return Err(QemuImgError::Timeout { seconds: limits.time_ms / 1000 });
         };
@@ -181,7 +181,7 @@ impl QemuImg {
         if output.len() > STDOUT_MAX {
             return Err(QemuImgError::OutputTooLarge);
         }
-        Ok(QemuImgExit { status, output, stderr: one_line(&words) })
+        Ok(QemuImgExit { status, output, stderr: one_line(&stderr) })
     }
 
     fn command(&self, limits: QemuImgLimits) -> Command {
@@ -211,8 +211,8 @@ async fn read_capped(stream: Option<impl AsyncRead + Unpin>, max: usize) -> Vec<
 }
 
 /// Puts its output on one line, without control characters: it may contain text from the image.
-fn one_line(words: &[u8]) -> String {
-    let text = String::from_utf8_lossy(words);
+fn one_line(stderr: &[u8]) -> String {
+    let text = String::from_utf8_lossy(stderr);
     let lines: Vec<&str> = text.lines().map(str::trim).filter(|line| !line.is_empty()).collect();
     let text: String = lines.join("; ").chars().map(|c| if c.is_control() { '?' } else { c }).collect();
     if text.is_empty() { "no error message".to_owned() } else { text }

@@ -144,7 +144,7 @@ impl SimWorld {
             (
                 vm,
                 op,
-                ["a user wants", "about to move", "it timed out", "acknowledged nothing"]
+                ["a user requested it", "about to migrate", "it timed out", "acknowledged nothing"]
                     .iter()
                     .any(|cause| reason.contains(cause)),
             )

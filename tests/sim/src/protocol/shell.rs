@@ -28,11 +28,11 @@ struct EventDisplay<'a>(&'a VmEvent);
 impl fmt::Display for EventDisplay<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if let VmEvent::ViewUpdated(view) = self.0 {
-            write!(f, "Decided {}: ", view.index)?;
+            write!(f, "ViewUpdated {}: ", view.index)?;
             let Some(seen) = &view.vm else { return f.write_str("no such VM") };
             write!(f, "{} {}, wanted {:?}", seen.generation, seen.phase, seen.desired)
         } else if let VmEvent::ProposalApplied { ticket, index, outcome } = self.0 {
-            write!(f, "Answered {ticket:?} {index}: {}", OutcomeDisplay(outcome))
+            write!(f, "ProposalApplied {ticket:?} {index}: {}", OutcomeDisplay(outcome))
         } else {
             write!(f, "{:?}", self.0)
         }

@@ -916,7 +916,7 @@ mod tests {
         let mut status = drives.open_volumes().remove(0).status();
         let over = status.wait_for(|status| status.stopped.is_some());
         assert!(tokio::time::timeout(Duration::from_secs(10), over).await.is_ok(), "it is still in use");
-        assert!(drives.lost_writes().is_some_and(|why| why.contains("taken out of the set")));
+        assert!(drives.lost_writes().is_some_and(|why| why.contains("removed from the in-sync set")));
         drives.shutdown().await;
     }
 

@@ -99,7 +99,7 @@ impl Handshake {
                 self.stage =
                     if left > 0 { HandshakeState::Skipping { option, bytes: left } } else { HandshakeState::Options };
                 if left == 0 {
-                    reply(out, option, answer::ERR_TOO_BIG, b"so long an option is not read");
+                    reply(out, option, answer::ERR_TOO_BIG, b"option too long");
                 }
                 Ok((skipped as usize, HandshakeStep::More))
             }
@@ -174,7 +174,7 @@ impl Handshake {
                 reply(out, option, answer::ERR_POLICY, b"this socket does not leave the host; there is no TLS on it");
             }
             option::LIST | option::STRUCTURED_REPLY | option::STARTTLS => {
-                reply(out, option, answer::ERR_INVALID, b"this option carries nothing");
+                reply(out, option, answer::ERR_INVALID, b"this option takes no data");
             }
             _ => reply(out, option, answer::ERR_UNSUPPORTED, b"unknown option"),
         }
@@ -188,7 +188,7 @@ impl Handshake {
             requests.filter(|_| fields.0.is_empty()).map(|requests| (name, requests))
         });
         let Some((name, requests)) = requests else {
-            reply(out, option, answer::ERR_INVALID, b"an export's name and a list of wishes were expected");
+            reply(out, option, answer::ERR_INVALID, b"expected an export name and a list of info requests");
             return HandshakeStep::More;
         };
         if !export.matches_name(name) {
