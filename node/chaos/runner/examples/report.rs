@@ -7,7 +7,7 @@
 use std::{env, fs};
 
 use anyhow::{Context as _, Result, bail};
-use pollux_chaos::{judge::record::RunRecord, output::page::render_html};
+use pollux_chaos::{judge::record::RunRecord, output::html_report::render_html};
 
 fn main() -> Result<()> {
     let arguments: Vec<String> = env::args().skip(1).collect();

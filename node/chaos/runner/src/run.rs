@@ -1,10 +1,7 @@
 //! A lab run: executes rounds until the schedule or the time runs out. Any violation beyond a time limit starts a new
 //! lab.
 
-use std::{
-    path::PathBuf,
-    time::{Duration, Instant},
-};
+use std::{path::PathBuf, time::Duration};
 
 use anyhow::{Result, anyhow};
 
@@ -21,7 +18,7 @@ use crate::{
         guests::{LabGuest, guests, node},
         testbed::{ChaosTestbed, TestbedConfig},
     },
-    observe::{fdb_monitor::now_ms, guest_monitor::GuestMonitor},
+    observe::guest_monitor::GuestMonitor,
     output::{evidence, journal::Journal, stats::ChaosStats},
     round,
     scenario::schedule::{FaultSchedule, FaultScript, NextRound},
@@ -29,8 +26,6 @@ use crate::{
 
 /// Labs in a row that did not come up; then the run ends. One is enough if none ever did.
 const FAILED_LABS_MAX: u32 = 3;
-/// Pause after a fault without a victim.
-const MISSED_PAUSE: Duration = Duration::from_secs(1);
 
 /// Plan of a run.
 #[derive(Clone, Debug)]
@@ -82,10 +77,8 @@ pub fn nodes_and_vms(config: &TestbedConfig) -> (Vec<String>, Vec<RecordedVm>) {
 pub fn run(plan: &LabRunPlan, schedule: FaultSchedule, print: &dyn Fn(&str), interrupt: &Interrupt) -> FinishedRun {
     let (nodes, vms) = nodes_and_vms(&plan.config);
     let record = RunRecord {
-        version: env!("CARGO_PKG_VERSION").to_owned(),
         place: format!("a lab of {} nodes on one machine", plan.config.nodes),
         seed: plan.seed,
-        began_ms: now_ms(),
         limits: plan.limits,
         nodes,
         vms,
@@ -94,7 +87,7 @@ pub fn run(plan: &LabRunPlan, schedule: FaultSchedule, print: &dyn Fn(&str), int
         ],
         ..RunRecord::default()
     };
-    let log = RunRecorder { record, started: Instant::now(), print };
+    let log = RunRecorder::start(record, print);
     let mut run = LabRun { plan, log, interrupt, schedule, stats: ChaosStats::default() };
     let mut failed = 0;
     while !run.is_over() && failed < FAILED_LABS_MAX {
@@ -157,8 +150,7 @@ impl LabRun<'_> {
             let round = match self.schedule.next(&inventory) {
                 NextRound::Play(round) => round,
                 NextRound::Missed(missed) => {
-                    self.log.add(RoundRecord { at_ms: self.log.now_ms(), ..*missed });
-                    self.interrupt.sleep(MISSED_PAUSE);
+                    self.log.skip_round(*missed, self.interrupt);
                     continue;
                 }
                 NextRound::Finished => break,

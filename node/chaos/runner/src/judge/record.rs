@@ -34,6 +34,7 @@ pub struct RunRecord {
     /// Faults in their order, each with its effects.
     pub rounds: Vec<RoundRecord>,
     /// Reason for an early end.
+    #[serde(with = "stable_reason")]
     pub stopped: Option<String>,
     /// Checks of the whole run that could not be made, a sentence each.
     pub open: Vec<String>,
@@ -135,7 +136,7 @@ pub struct VmEffect {
     /// Its effective protection. A migrating VM, for example, is not in lockstep at that moment.
     pub protection: Protection,
     /// Why it had less protection than configured.
-    #[serde(default)]
+    #[serde(default, with = "stable_reason")]
     pub excuse: Option<String>,
     /// The fault targeted the VM or its node.
     pub hit: bool,
@@ -219,4 +220,41 @@ pub struct OutagePhase {
     pub name: String,
     /// Length in milliseconds.
     pub ms: u64,
+}
+
+/// Fixed reasons keep their original wording in JSON, because CI systems key on them.
+mod stable_reason {
+    use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+    /// Each reason as displayed, and as stored.
+    const REASONS: [(&str, &str); 2] =
+        [("it was migrating", "it was moving"), ("interrupted", "somebody wanted an end")];
+
+    #[expect(clippy::ref_option, reason = "serde requires this signature")]
+    pub(super) fn serialize<S: Serializer>(reason: &Option<String>, serializer: S) -> Result<S::Ok, S::Error> {
+        let known = REASONS.into_iter().find(|(shown, _)| reason.as_deref() == Some(*shown));
+        known.map(|(_, stored)| stored).or(reason.as_deref()).serialize(serializer)
+    }
+
+    pub(super) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<String>, D::Error> {
+        let reason = Option::<String>::deserialize(deserializer)?;
+        let known = REASONS.into_iter().find(|(_, stored)| reason.as_deref() == Some(*stored));
+        Ok(known.map(|(shown, _)| shown.to_owned()).or(reason))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fixed_reasons_keep_their_json_values() {
+        let mut record: RunRecord = serde_json::from_str(include_str!("../../examples/fail.json")).unwrap();
+        record.stopped = Some("interrupted".into());
+        record.rounds[0].effects[0].excuse = Some("it was migrating".into());
+        let json = serde_json::to_value(&record).unwrap();
+        assert_eq!(json["stopped"], "somebody wanted an end");
+        assert_eq!(json["rounds"][0]["effects"][0]["excuse"], "it was moving");
+        assert_eq!(serde_json::from_value::<RunRecord>(json).unwrap(), record);
+    }
 }

@@ -1,12 +1,20 @@
 //! Builds the record of a run, in a lab or on real hosts, and prints its progress.
 
-use std::{path::Path, time::Instant};
+use std::{
+    path::Path,
+    time::{Duration, Instant},
+};
 
 use crate::{
+    interrupt::Interrupt,
     judge::record::{RoundRecord, RunRecord},
+    observe::fdb_monitor,
     output::{formatting::whole_ms, journal::format_elapsed, outputs, report},
     scenario::schedule::FaultScript,
 };
+
+/// Pause after a fault without a target.
+const MISSED_PAUSE: Duration = Duration::from_secs(1);
 
 /// The record under construction, and the sink for progress lines.
 pub(crate) struct RunRecorder<'a> {
@@ -17,7 +25,13 @@ pub(crate) struct RunRecorder<'a> {
     pub(crate) print: &'a dyn Fn(&str),
 }
 
-impl RunRecorder<'_> {
+impl<'a> RunRecorder<'a> {
+    /// Starts the clock, and stamps the record with the version and the start time.
+    pub(crate) fn start(record: RunRecord, print: &'a dyn Fn(&str)) -> Self {
+        let (version, began_ms) = (env!("CARGO_PKG_VERSION").to_owned(), fdb_monitor::now_ms());
+        Self { record: RunRecord { version, began_ms, ..record }, started: Instant::now(), print }
+    }
+
     pub(crate) fn now_ms(&self) -> u64 {
         whole_ms(self.started.elapsed())
     }
@@ -31,6 +45,12 @@ impl RunRecorder<'_> {
     pub(crate) fn add(&mut self, round: RoundRecord) {
         (self.print)(&report::line(&round, &self.record.limits));
         self.record.rounds.push(round);
+    }
+
+    /// Records a fault without a target, and pauses before the next one.
+    pub(crate) fn skip_round(&mut self, round: RoundRecord, interrupt: &Interrupt) {
+        self.add(RoundRecord { at_ms: self.now_ms(), ..round });
+        interrupt.sleep(MISSED_PAUSE);
     }
 
     /// Saves the scenario as resolved so far, so that it outlives this process.

@@ -29,7 +29,6 @@ use crate::{
         record::{RecordedVm, RecoveryResult, RoundRecord, RunRecord, VmEffect},
         recorder::RunRecorder,
     },
-    observe::fdb_monitor::now_ms,
     output::formatting::whole_ms,
     scenario::schedule::{FaultScript, NextRound},
 };
@@ -48,8 +47,6 @@ const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(30);
 const DETECTABLE_MS_MIN: u64 = 10_000;
 /// Gap in milliseconds up to which a VM counts as responsive.
 const RESPONSIVE_MS: u64 = 1_000;
-/// Pause after a fault without a victim.
-const MISSED_PAUSE: Duration = Duration::from_secs(1);
 
 /// The result of a fault. The inner error means that it did not take effect.
 type InjectResult = Result<Result<(), ApiError>, RunStopReason>;
@@ -69,12 +66,9 @@ impl<'a> LiveRunner<'a> {
     /// # Errors
     /// The watcher cannot be started.
     pub(super) fn start(run: LiveRun, print: &'a dyn Fn(&str), interrupt: &'a Interrupt) -> io::Result<Self> {
-        let started = Instant::now();
         let record = RunRecord {
-            version: env!("CARGO_PKG_VERSION").to_owned(),
             place: format!("the cluster of {}", run.nodes.join(", ")),
             seed: run.script.resolved().seed.unwrap_or_default(),
-            began_ms: now_ms(),
             limits: run.file.within,
             nodes: run.nodes.clone(),
             vms: run.vms.clone(),
@@ -82,8 +76,9 @@ impl<'a> LiveRunner<'a> {
             unseen: run.skipped_checks(),
             ..RunRecord::default()
         };
-        let monitor = VmMonitor::start(&run.file, run.vms.clone(), started)?;
-        Ok(Self { run, canaries: Canaries::default(), monitor, log: RunRecorder { record, started, print }, interrupt })
+        let log = RunRecorder::start(record, print);
+        let monitor = VmMonitor::start(&run.file, run.vms.clone(), log.started)?;
+        Ok(Self { run, canaries: Canaries::default(), monitor, log, interrupt })
     }
 
     /// Creates the scenario's canaries and removes those of earlier runs.
@@ -137,10 +132,7 @@ impl<'a> LiveRunner<'a> {
         self.log.save(out, Some(&self.run.script));
         match next {
             NextRound::Finished => return Ok(false),
-            NextRound::Missed(round) => {
-                self.log.add(RoundRecord { at_ms: self.log.now_ms(), ..*round });
-                self.interrupt.sleep(MISSED_PAUSE);
-            }
+            NextRound::Missed(round) => self.log.skip_round(*round, self.interrupt),
             NextRound::Play(resolved) => self.run_round(&resolved)?,
         }
         Ok(true)

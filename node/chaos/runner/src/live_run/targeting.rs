@@ -88,14 +88,7 @@ pub(super) fn resolve_fault(
         Victim::Towards { from, to } if endpoint == Some(from.as_str()) => (to, vec![from], FaultWay::In),
         Victim::Towards { from, to } => (from, vec![to], FaultWay::Out),
     };
-    let vm = match target {
-        FaultTarget::Owner(vm) | FaultTarget::Secondary(vm) => Some(vm.clone()).filter(|_| fault == FaultKind::KillVm),
-        FaultTarget::Leader
-        | FaultTarget::Node(_)
-        | FaultTarget::Label(_)
-        | FaultTarget::Between(..)
-        | FaultTarget::Towards { .. } => None,
-    };
+    let vm = target.vm().filter(|_| fault == FaultKind::KillVm).map(str::to_owned);
     // A daemon outlives the VMs on its node.
     if endpoint == Some(node.as_str()) && vm.is_none() {
         return Err(TargetError::OnlyEndpoint(node));

@@ -2,6 +2,8 @@
 //!
 //! Each round has a test case for each VM with a limit, and one for each cluster rule: `kill leader 12s: web answers
 //! within 2.0 s`. A violation is a failure. An unchecked rule is an error, marked INCONCLUSIVE.
+//!
+//! CI systems key on test case names, so they must never be reworded.
 
 use std::time::Duration;
 
@@ -15,17 +17,21 @@ use crate::{
     output::formatting::format_ms,
 };
 
-/// Rules about a round as a whole.
-const ROUND_RULES: [VerdictRule; 6] = [
-    VerdictRule::OneOwner,
-    VerdictRule::NothingLost,
-    VerdictRule::Linearizable,
-    VerdictRule::NoUnexpectedReboot,
-    VerdictRule::ProtectedAgain,
-    VerdictRule::OtherGuarantees,
+/// Rules about a round as a whole, with their test case names.
+const ROUND_RULES: [(VerdictRule, &str); 6] = [
+    (VerdictRule::OneOwner, "one owner"),
+    (VerdictRule::NothingLost, "no acknowledged answer or flushed block is lost"),
+    (VerdictRule::Linearizable, "each answer fits one order"),
+    (VerdictRule::NoUnexpectedReboot, "no VM boots anew without a reason"),
+    (VerdictRule::ProtectedAgain, "every VM is protected again in time"),
+    (VerdictRule::OtherGuarantees, "every other promise is kept"),
 ];
-/// Rules about the whole run.
-const RUN_RULES: [VerdictRule; 3] = [VerdictRule::ProtectedHit, VerdictRule::ChecksMade, VerdictRule::Finished];
+/// Rules about the whole run, with their test case names.
+const RUN_RULES: [(VerdictRule, &str); 3] = [
+    (VerdictRule::ProtectedHit, "a protected VM was hit"),
+    (VerdictRule::ChecksMade, "every check was made"),
+    (VerdictRule::Finished, "the run was not stopped"),
+];
 
 /// The whole file.
 ///
@@ -40,9 +46,9 @@ fn report(record: &RunRecord) -> Report {
     suite.set_time(Duration::from_millis(record.took_ms));
     suite.add_test_cases(record.rounds.iter().flat_map(|round| round_cases(record, round)));
     let overall = judge(record);
-    suite.add_test_cases(RUN_RULES.map(|rule| {
+    suite.add_test_cases(RUN_RULES.map(|(rule, name)| {
         let broken: Vec<&Finding> = overall.findings.iter().filter(|finding| finding.rule == rule).collect();
-        TestCase::new(format!("run: {}", rule.text()), status(&broken))
+        TestCase::new(format!("run: {name}"), status(&broken))
     }));
     let mut report = Report::new("pollux chaos");
     report.set_time(Duration::from_millis(record.took_ms));
@@ -65,11 +71,10 @@ fn round_cases(record: &RunRecord, round: &RoundRecord) -> Vec<TestCase> {
         case.set_time(Duration::from_millis(silence.ms));
         cases.push(case);
     }
-    let rules = ROUND_RULES.into_iter().filter(|rule| rule.applies_to(record));
-    cases
-        .extend(rules.map(|rule| {
-            TestCase::new(format!("{}: {}", round.fault, rule.text()), outcome(&judgement, &[rule], None))
-        }));
+    let rules = ROUND_RULES.into_iter().filter(|(rule, _)| rule.applies_to(record));
+    cases.extend(
+        rules.map(|(rule, name)| TestCase::new(format!("{}: {name}", round.fault), outcome(&judgement, &[rule], None))),
+    );
     cases
 }
 
@@ -120,6 +125,7 @@ mod tests {
         let text = junit(&record).unwrap();
         for wanted in [
             "name=\"kill leader 12s: web answers within 2.0 s\" time=\"1.300\"",
+            "name=\"kill leader 12s: each answer fits one order\"",
             "<failure message=\"db was down for 94 s, allowed 60 s",
             "<error message=\"INCONCLUSIVE: `pause n2 with its VMs 7s` did not take effect",
         ] {

@@ -2,9 +2,9 @@
 
 pub mod evidence;
 pub mod formatting;
+pub mod html_report;
 pub mod journal;
 pub mod junit;
 pub mod outputs;
-pub mod page;
 pub mod report;
 pub mod stats;

@@ -9,7 +9,7 @@ use anyhow::{Context as _, Result};
 
 use crate::{
     judge::record::RunRecord,
-    output::{junit::junit, page::render_html},
+    output::{html_report::render_html, junit::junit},
     scenario::schedule::FaultScript,
 };
 

@@ -56,22 +56,10 @@ pub fn fault(number: u32, entry: &FaultEntry, inventory: &ClusterInventory) -> R
         FaultKind::Cut => Fault::Cut { cable: cable(&victim)?, duration },
         FaultKind::Restart => Fault::Restart { node: node(&victim)? },
         FaultKind::KillVm => {
-            let guest = |vm: &String| inventory.guests.iter().position(|guest| *vm == guest.name);
-            match target {
-                FaultTarget::Owner(vm) => {
-                    Fault::KillVm { guest: guest(vm).ok_or_else(|| unknown_vm(inventory))?, copy: false }
-                }
-                FaultTarget::Secondary(vm) => {
-                    Fault::KillVm { guest: guest(vm).ok_or_else(|| unknown_vm(inventory))?, copy: true }
-                }
-                FaultTarget::Leader
-                | FaultTarget::Node(_)
-                | FaultTarget::Label(_)
-                | FaultTarget::Between(..)
-                | FaultTarget::Towards { .. } => {
-                    return Err(TargetError::NotAVm);
-                }
-            }
+            let vm = target.vm().ok_or(TargetError::NotAVm)?;
+            let guest = inventory.guests.iter().position(|guest| vm == guest.name);
+            let copy = matches!(target, FaultTarget::Secondary(_));
+            Fault::KillVm { guest: guest.ok_or_else(|| unknown_vm(inventory))?, copy }
         }
         kind @ (FaultKind::Slow
         | FaultKind::Lose

@@ -31,6 +31,16 @@ pub enum FaultTarget {
     },
 }
 
+impl FaultTarget {
+    /// The VM whose owner or secondary is the target.
+    pub(crate) fn vm(&self) -> Option<&str> {
+        match self {
+            Self::Owner(vm) | Self::Secondary(vm) => Some(vm),
+            Self::Leader | Self::Node(_) | Self::Label(_) | Self::Between(..) | Self::Towards { .. } => None,
+        }
+    }
+}
+
 impl fmt::Display for FaultTarget {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {

@@ -22,7 +22,7 @@ fn check(page: &str) {
     for tag in tags(page) {
         match tag.strip_prefix('/') {
             Some(ended) => assert_eq!(open.pop(), Some(ended)),
-            None if ["!doctype", "meta"].contains(&tag) => {}
+            None if ["!DOCTYPE", "meta"].contains(&tag) => {}
             None => {
                 assert!(known.contains(&tag), "there is a tag <{tag}>");
                 open.push(tag);
@@ -85,6 +85,7 @@ fn hostile_names_are_escaped() {
         let page = render_html(&record);
         check(&page);
         assert!(!page.contains("<script") && !page.contains("\" onmouseover") && !page.contains("<img"), "{name}");
+        assert!(!page.contains('\0'), "{name}");
     }
 }
 
@@ -103,4 +104,11 @@ fn passing_run_shows_its_totals() {
     let page = render_html(&record);
     check(&page);
     assert!(page.contains("<h1>2 of 2 faults took effect; 11,400 acknowledged requests, none lost"), "{page}");
+}
+
+#[test]
+fn text_is_escaped_in_content_and_attributes() {
+    let (title, text) = ("\" onclick='x'", "<script>&\u{0}\u{202e}");
+    let wanted = "<b title=\"&quot; onclick=&#39;x&#39;\">&lt;script&gt;&amp;\u{fffd}\u{fffd}</b>";
+    assert_eq!(sanitize(&html! { b title=(title) { (text) } }).into_string(), wanted);
 }
