@@ -1,23 +1,10 @@
 //! Parses files of public SSH keys. They are validated up front: a key that sshd skips would lock its owner out of the
 //! new VM.
 
-use base64::{Engine as _, engine::general_purpose::STANDARD};
+use ssh_key::{Algorithm, PublicKey};
 
 use crate::exit::CliError;
 
-/// A part of a key that may have any length.
-const ANY_LENGTH: usize = 0;
-/// The types of keys that OpenSSH accepts, each with the lengths of the parts after the type's name, in bytes (RFC 4253, 5656 and 8709; OpenSSH's
-/// `PROTOCOL.u2f`).
-const TYPES: [(&str, &[usize]); 7] = [
-    ("ssh-ed25519", &[32]),
-    ("ssh-rsa", &[ANY_LENGTH, ANY_LENGTH]),
-    ("ecdsa-sha2-nistp256", &[8, 65]),
-    ("ecdsa-sha2-nistp384", &[8, 97]),
-    ("ecdsa-sha2-nistp521", &[8, 133]),
-    ("sk-ssh-ed25519@openssh.com", &[32, ANY_LENGTH]),
-    ("sk-ecdsa-sha2-nistp256@openssh.com", &[8, 65, ANY_LENGTH]),
-];
 /// Suffix of certificate key types.
 const CERT_SUFFIX: &str = "-cert-v01@openssh.com";
 /// Key options without a value (sshd(8)), in lowercase. Most may begin with `no-`.
@@ -88,13 +75,17 @@ fn strip_list_syntax(line: &str) -> &str {
     inside('"').or_else(|| inside('\'')).unwrap_or(line).trim()
 }
 
+/// Options are split off here, because `ssh_key::AuthorizedKeys` accepts unknown ones and fails on quoted spaces.
 fn check(line: &str) -> Result<(), CliError> {
     let (first, rest) = split(line, |letter| letter == ' ' || letter == '\t');
-    let lengths = |name: &str| TYPES.iter().find(|(known, _)| *known == name).map(|(_, lengths)| *lengths);
-    let (options, key) = if lengths(first).is_some() { ("", line) } else { (first, rest) };
+    let is_type = |name| {
+        Algorithm::new(name)
+            .is_ok_and(|it| !matches!(it, Algorithm::Dsa | Algorithm::Rsa { hash: Some(_) } | Algorithm::Other(_)))
+    };
+    let (options, key) = if is_type(first) { ("", line) } else { (first, rest) };
     let mut words = key.split_whitespace();
     let (name, blob) = (words.next().unwrap_or_default(), words.next().unwrap_or_default());
-    let Some(lengths) = lengths(name) else {
+    if !is_type(name) {
         if [first, name].iter().any(|word| word.ends_with(CERT_SUFFIX)) {
             return Err(CliError::usage("it is a certificate, not a key; give the file without `-cert` in its name"));
         }
@@ -107,14 +98,16 @@ fn check(line: &str) -> Result<(), CliError> {
             "{:?} is not a public key; one begins with its type, such as ssh-ed25519",
             excerpt(line)
         )));
-    };
+    }
     if let Some(unknown) = unknown_option(options) {
         return Err(CliError::usage(format!(
             "{:?} before the key is not a key option; known_hosts holds host keys, which cannot be used to log in",
             excerpt(unknown)
         )));
     }
-    if !is_complete(name, lengths, blob) {
+    // The parser tolerates some wrong field lengths that sshd does not, so the key must also encode to the same text.
+    let key = format!("{name} {blob}");
+    if PublicKey::from_openssh(&key).and_then(|parsed| parsed.to_openssh()) != Ok(key) {
         return Err(CliError::usage(format!("the key after {name} is cut off or damaged; copy the whole line")));
     }
     Ok(())
@@ -157,26 +150,6 @@ fn is_option(option: &str) -> bool {
     }
 }
 
-/// True if `blob` is exactly one complete key of this type.
-fn is_complete(name: &str, lengths: &[usize], blob: &str) -> bool {
-    let Ok(bytes) = STANDARD.decode(blob) else { return false };
-    let Some((inner, mut rest)) = next_field(&bytes) else { return false };
-    for length in lengths {
-        let Some((found, after)) = next_field(rest) else { return false };
-        if found.is_empty() || (*length != ANY_LENGTH && *length != found.len()) {
-            return false;
-        }
-        rest = after;
-    }
-    inner == name.as_bytes() && rest.is_empty()
-}
-
-/// Splits off the first length-prefixed field of a key.
-fn next_field(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
-    let (length, rest) = bytes.split_first_chunk()?;
-    rest.split_at_checked(u32::from_be_bytes(*length) as usize)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -197,7 +170,7 @@ mod tests {
     #[test]
     fn all_key_types_parse_with_and_without_options() {
         let lines: Vec<&str> = EACH.lines().skip(2).collect();
-        assert_eq!(lines.len(), TYPES.len() + 1, "and one with options");
+        assert_eq!(lines.len(), 8, "seven types, and one with options");
         assert_eq!(usable(EACH), lines);
         assert_eq!(usable(&EACH.replace('\n', "\r\n")), lines, "as saved on Windows");
         for options in [r#"from="10.0.0.0/8,!10.0.0.1",No-PTY"#, "cert-authority", r#"environment="A=b c""#] {
@@ -223,6 +196,7 @@ mod tests {
             (format!("ssh-ed25519 {}", &blob[..64]), "cut off"),
             ("ssh-ed25519".to_owned(), "cut off"),
             (format!("ssh-rsa {blob}"), "cut off or damaged"),
+            (key.replace("NTE5AAAAI", "NTE5AAAAJ"), "cut off or damaged"),
             (format!("web.example.com,10.0.0.1 {key}"), "known_hosts"),
             (format!("|1|c2FsdA==|aGFzaA== {key}"), "known_hosts"),
             (format!("[web]:2222 {key}"), "known_hosts"),
