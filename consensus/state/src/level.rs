@@ -187,7 +187,7 @@ impl Applier<'_> {
         let common = started.map(|node| node.facts.level()).min().unwrap_or_default();
         if common > self.state.level {
             self.state.level = common;
-            let text = format!("all nodes support level {common}; older versions of pollux can no longer join");
+            let text = format!("all nodes support level {common}; older versions of pollux can no longer participate");
             self.event(EventSubject::default(), text);
         }
     }

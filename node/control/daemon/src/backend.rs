@@ -31,7 +31,7 @@ use crate::{
     lookup::{find_host, find_node, find_schedulable_host, find_vm},
     monitoring::problems::{at_risk, cannot_restart, lost_host, on_faulty_host},
     peers::{
-        rpc::{Doing, ask},
+        rpc::{VmRuntimeStatus, ask},
         rpc_client,
     },
     storage,
@@ -45,10 +45,10 @@ const READ_TIMEOUT_MS: u64 = 5_000;
 const TOKEN_TTL_S_MAX: u64 = 7 * 24 * 3600;
 
 impl Api {
-    async fn runtime_status(&self, vm: &Vm) -> Doing {
+    async fn runtime_status(&self, vm: &Vm) -> VmRuntimeStatus {
         match vm.phase.owner() {
             Some(owner) => rpc_client::query(&self.0, owner.node, ask::Doing(vm.id)).await.unwrap_or_default(),
-            None => Doing { runtime: Some(Runtime::None), ..Doing::default() },
+            None => VmRuntimeStatus { runtime: Some(Runtime::None), ..VmRuntimeStatus::default() },
         }
     }
 
@@ -219,9 +219,9 @@ impl Cluster for Api {
             self.comparisons(&state, &down),
             self.reported_problems(&state, &down)
         );
-        problems.extend(storage::problems_of(&state, &down, &space));
-        problems.extend(storage::shortages_of(&state, &space));
-        problems.extend(storage::differences_of(&state, &compared));
+        problems.extend(storage::volume_problems(&state, &down, &space));
+        problems.extend(storage::capacity_problems(&state, &space));
+        problems.extend(storage::scrub_problems(&state, &compared));
         problems.extend(troubles);
         let (gaps, cannot_restart) = crate::monitoring::problems::ha_problems(&state, &down, self.0.wall.now());
         problems.extend(gaps);
@@ -434,7 +434,7 @@ impl Cluster for Api {
         let space = self.pool_space(&state, &down).await;
         let disks = vm.spec.disks.iter().filter_map(|disk| state.volumes.get(&disk.volume));
         let mut troubles: Vec<Problem> =
-            disks.filter_map(|volume| storage::problem_of(&state, volume, &down, &space)).collect();
+            disks.filter_map(|volume| storage::volume_problem(&state, volume, &down, &space)).collect();
         match lost_host(&state, vm, &down).or_else(|| on_faulty_host(&state, vm, &down)) {
             Some(of_host) => troubles.push(of_host),
             None => troubles.extend(at_risk(&state, &[vm]).into_iter().chain(cannot_restart(&state, vm))),

@@ -37,7 +37,7 @@ use crate::{
     },
 };
 
-pub(crate) use effects::check as can_break;
+pub(crate) use effects::check_injectable;
 pub(crate) use injector::{inject_local, run_injector};
 pub(crate) use restart_delay::delay_startup;
 

@@ -17,14 +17,14 @@ use pollux_state::{
 };
 
 use crate::{
-    api::{Api, reject_on_witness},
+    api::{Api, reject_on_witness, starting_error},
     lookup::find_vm,
     peers::{rpc::SnapshotRequest, rpc_client},
     storage::{discard_volumes, find_volume, usage_on},
     vms::clone_identity::{self, CloneIdentity},
 };
 
-use capture::{starting_error, wait_cloned};
+use capture::wait_cloned;
 
 pub(crate) use capture::take;
 

@@ -21,7 +21,7 @@ use pollux_vm::{
 };
 use pollux_wire::limits::PAGE_BYTES;
 
-use crate::{peers::rpc::Doing, vms::vm_policy};
+use crate::{peers::rpc::VmRuntimeStatus, vms::vm_policy};
 
 /// The sources of a view.
 pub(crate) struct ViewBuilder<'a> {
@@ -156,7 +156,7 @@ impl ViewBuilder<'_> {
         self.state.vms.get(&vm).map_or_else(|| vm.to_string(), |vm| vm.spec.name.clone())
     }
 
-    pub(crate) fn vm(&self, vm: &Vm, doing: Doing) -> pollux_api::VmView {
+    pub(crate) fn vm(&self, vm: &Vm, doing: VmRuntimeStatus) -> pollux_api::VmView {
         let spec = &vm.spec;
         let shown = vm.display_phase();
         let (phase, peer, cause) = match &shown {
@@ -423,6 +423,7 @@ pub(crate) fn cost_view(cost: &EpochStats) -> pollux_api::LockstepCost {
     }
 }
 
+/// `since` is the time of the change, not of the read, or every long poll would return immediately.
 pub(crate) fn progress_view(progress: &MigrationProgress, since: UnixMs) -> pollux_api::ProgressView {
     #[expect(clippy::cast_precision_loss, reason = "the rate is only displayed")]
     let mib_per_s = progress.bytes_per_s as f64 / f64::from(1 << 20);

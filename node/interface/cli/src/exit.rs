@@ -191,7 +191,7 @@ mod tests {
     #[test]
     fn every_exit_code_is_listed_once() {
         insta::assert_snapshot!(CliExit::table(), @r"
-            0  done, or accepted where the verb does not wait
+            0  done, or accepted if the command does not wait
             1  internal error or a broken host; see the daemon's log
             2  invalid request: flags, names, a file
             3  no such node, VM, pool, volume or operation
@@ -202,9 +202,9 @@ mod tests {
             8  the operation was cancelled; the state is the same as before it
             9  timed out waiting: the request stands and may still succeed
            10  compared, and the copies differ; the differences are on standard output
-           11  FAIL: a cluster that was broken on purpose did not hold; the report says how
-           12  INCONCLUSIVE: too little was seen to tell whether it held
-           13  from afar: a wrong key, a role that does not allow it, or a node that is not trusted; nothing changed
+           11  FAIL: the cluster did not survive the injected faults; see the report
+           12  INCONCLUSIVE: the chaos run checked too little for a verdict
+           13  remote access denied: wrong key, insufficient role or untrusted node; nothing changed
           130  interrupted with Ctrl-C; the request stands
         ");
     }

@@ -11,7 +11,7 @@ use std::{ffi::OsString, os::unix::process::CommandExt, path::PathBuf};
 
 use clap::{Args, Subcommand};
 use pollux_lab::{
-    Cable, DEFAULT_LAB, DaemonState, Lab as Made, LabConfig, LabDaemon, LabError, LabName, LabStatus, NODES_MAX, names,
+    Cable, DEFAULT_LAB, DaemonState, Lab, LabConfig, LabDaemon, LabError, LabName, LabStatus, NODES_MAX, names,
 };
 
 use super::{
@@ -150,15 +150,15 @@ pub(crate) async fn run(format: OutputFormat, verb: LabCommand) -> Result<(), Cl
         LabCommand::Exec(verb) => exec(&verb),
         LabCommand::Env(verb) => shell::export(format, &verb),
         LabCommand::Web(verb) => web::run(format, verb).await,
-        LabCommand::Cut(verb) => show_status(format, &Made::open(&verb.lab.name)?.cut(verb.cable)?),
-        LabCommand::Heal(verb) => show_status(format, &Made::open(&verb.lab.name)?.heal(verb.cable)?),
+        LabCommand::Cut(verb) => show_status(format, &Lab::open(&verb.lab.name)?.cut(verb.cable)?),
+        LabCommand::Heal(verb) => show_status(format, &Lab::open(&verb.lab.name)?.heal(verb.cable)?),
         LabCommand::Kill(verb) => on_node(format, &verb, |lab, node| lab.kill(node)),
         LabCommand::Stop(verb) => on_node(format, &verb, |lab, node| lab.stop(node)),
         LabCommand::Pause(verb) => on_node(format, &verb.node, |lab, node| lab.pause(node, verb.with_vms)),
         LabCommand::Resume(verb) => on_node(format, &verb, |lab, node| lab.resume(node)),
         LabCommand::Start(verb) => on_node(format, &verb, |lab, node| lab.start(node)),
         LabCommand::Restart(verb) => on_node(format, &verb, |lab, node| lab.restart(node)),
-        LabCommand::Status(verb) => show_status(format, &Made::open(&verb.name)?.status()?),
+        LabCommand::Status(verb) => show_status(format, &Lab::open(&verb.name)?.status()?),
         LabCommand::Down(verb) => down(format, &verb.name),
     }
 }
@@ -172,7 +172,7 @@ pub(super) fn program() -> Result<PathBuf, CliError> {
 fn up(format: OutputFormat, verb: Up) -> Result<(), CliError> {
     let program = program()?;
     let daemon = LabDaemon::Pollux(program.clone());
-    let status = Made::up(&LabConfig { name: verb.lab.name, nodes: verb.nodes, daemon, dir: verb.dir })?.status()?;
+    let status = Lab::up(&LabConfig { name: verb.lab.name, nodes: verb.nodes, daemon, dir: verb.dir })?.status()?;
     show(format, &status, |status| {
         let tour = tour::text(status, &shell::command_name(&program), tour::find_guest(&program).as_deref());
         format!("{}{tour}", status_text(status))
@@ -181,7 +181,7 @@ fn up(format: OutputFormat, verb: Up) -> Result<(), CliError> {
 
 /// Replaces this process with the command, so signals, terminal and exit code pass through.
 fn exec(verb: &Exec) -> Result<(), CliError> {
-    let mut command = Made::open(&verb.lab.name)?.host(&verb.host)?.command(&verb.command);
+    let mut command = Lab::open(&verb.lab.name)?.host(&verb.host)?.command(&verb.command);
     let error = command.exec();
     Err(CliError::new(CliExit::Internal, format!("cannot run `ip netns exec`: {error}"))
         .todo("install the package iproute2"))
@@ -190,9 +190,9 @@ fn exec(verb: &Exec) -> Result<(), CliError> {
 fn on_node(
     format: OutputFormat,
     verb: &LabNodeArgs,
-    act: impl FnOnce(&Made, &str) -> Result<(), LabError>,
+    act: impl FnOnce(&Lab, &str) -> Result<(), LabError>,
 ) -> Result<(), CliError> {
-    let lab = Made::open(&verb.lab.name)?;
+    let lab = Lab::open(&verb.lab.name)?;
     act(&lab, &verb.node)?;
     show_status(format, &lab.status()?)
 }
@@ -200,7 +200,7 @@ fn on_node(
 fn down(format: OutputFormat, name: &LabName) -> Result<(), CliError> {
     // Removing a missing lab succeeds, so that cleanup is idempotent, but the message should reveal a typo.
     let known = names().contains(name);
-    Made::down(name)?;
+    Lab::down(name)?;
     show(format, &serde_json::json!({ "name": name, "was_up": known }), |_| match known {
         true => format!("lab {name} is down\n"),
         false => format!("lab {name} does not exist\n"),

@@ -7,7 +7,7 @@ use std::{fs, path::PathBuf};
 
 use clap::{Args, Command, CommandFactory};
 use clap_mangen::{
-    Man as Pages,
+    Man,
     roff::{Roff, bold, roman},
 };
 
@@ -78,7 +78,7 @@ fn gather(command: &Command, parents: &[&str], pages: &mut Vec<ManPage>) -> std:
 
 fn render(command: &Command, parents: &[&str]) -> std::io::Result<Vec<u8>> {
     let source = concat!("pollux ", env!("CARGO_PKG_VERSION"));
-    let page = Pages::new(command.clone()).section(SECTION).source(source).manual("Pollux Manual");
+    let page = Man::new(command.clone()).section(SECTION).source(source).manual("Pollux Manual");
     let mut text = Vec::new();
     page.render_title(&mut text)?;
     page.render_name_section(&mut text)?;

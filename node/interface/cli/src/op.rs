@@ -145,7 +145,7 @@ fn operation_details(operation: &OperationView, now: u64) -> String {
     if let Some(report) = &operation.report {
         rows.push(("paused", format!("{} ms: {}", report.pause_ms, pause_breakdown(&report.parts))));
         rows.push((
-            "silent",
+            "downtime",
             report.silence_ms.map_or_else(
                 || "not known: the guest's first frame has not been reported yet".to_owned(),
                 |ms| format!("{ms} ms: from the pause to the guest's first frame from {}", operation.to),

@@ -113,15 +113,15 @@ mod tests {
             ),
             (
                 "invalid value 'lots' for '--memory <SIZE>': lots is not an amount of memory; write it as 512M or 2G",
-                "see `--help` of the verb for its arguments",
+                "see the command's `--help` for its arguments",
             ),
             (
-                "a verb is missing",
+                "a subcommand is missing",
                 "see `--help` for the list",
             ),
             (
                 "the following required arguments were not provided: <NAME>",
-                "see `--help` of the verb for its arguments",
+                "see the command's `--help` for its arguments",
             ),
         ]
         "#);

@@ -56,7 +56,7 @@ pub(crate) fn stale_banner(ctx: RenderContext<'_>) -> Markup {
         cluster.touched_ms.map_or_else(|| "is of unknown age".to_owned(), |ms| format!("is {} old", format_ms(ms)));
     html! { @if !cluster.quorum { p #stale.banner.bad {
         "This page " (age) ": " (cluster.answered_by) " has no contact with a majority of the nodes. If only "
-        (cluster.answered_by) " is cut off, another host has newer data."
+        (cluster.answered_by) " is cut off, another host has newer cluster state."
     } } }
 }
 

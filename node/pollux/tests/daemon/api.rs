@@ -123,7 +123,10 @@ fn delete_ignores_unknown_query_parameters() {
 
     let delete = |query: &str, body: &str| cluster.raw(&format!("DELETE /v1/volumes/data?_=1700000000{query}"), body);
     let unseen = delete("", "");
-    assert!(unseen.starts_with("HTTP/1.1 400") && unseen.contains("lacks the generation"), "{unseen}");
+    assert!(
+        unseen.starts_with("HTTP/1.1 400") && unseen.contains("lacks the volume's expected generation"),
+        "{unseen}"
+    );
     let stale = delete("", r#"{"generation":99}"#);
     assert!(stale.starts_with("HTTP/1.1 409"), "{stale}");
     assert_eq!(reason_in(&stale), "concurrent_modification volumes=data");

@@ -47,7 +47,7 @@ fn fault_needs_permission_and_is_reported() {
     cluster.run("vm create web --kernel /boot/vmlinuz --node n2 --wait").success();
     let slow = |node| fault(node, FaultKind::Slow, 60_000);
 
-    let refused = ["nothing would start the daemon of n2 again", "VM web would be down", "Restart=on-failure"];
+    let refused = ["nothing would restart the daemon of n2", "VM web would be down", "Restart=on-failure"];
     let forecast = cluster.run("chaos inject n2 kill --dry-run").failed(4, &refused);
     assert_eq!(forecast.out, "kill n2: web would be down\n");
     assert_eq!(cluster.run("chaos inject n2 cut --dry-run").success().out, "cut n2: no VM is affected\n");
@@ -57,21 +57,21 @@ fn fault_needs_permission_and_is_reported() {
     allow(&cluster, "n2");
     let refused = inject(&cluster, &slow("n3")).unwrap_err();
     assert!(refused.message.contains("no faults are allowed on n3"), "{refused:?}");
-    assert_eq!(problems(&cluster), "[]", "nothing was broken");
+    assert_eq!(problems(&cluster), "[]", "no fault was injected");
 
     let injected = cluster.run("chaos inject n2 slow --for 1m").success().out;
     assert!(
-        injected.starts_with("n2 is slow to send on purpose until ") && injected.ends_with("(ada)\n"),
+        injected.starts_with("n2 is slow to send due to an injected fault until ") && injected.ends_with("(ada)\n"),
         "{injected}"
     );
     let report = problems(&cluster);
-    assert!(report.contains("node n2 is slow to send on purpose until "), "{report}");
+    assert!(report.contains("node n2 is slow to send due to an injected fault until "), "{report}");
     let all: Vec<Problem> = serde_json::from_str(&report).unwrap();
     assert!(all.iter().any(|it| it.code == ProblemCode::FaultInjected && it.subjects.nodes == ["n2"]), "{report}");
     let why: Value = cluster.json("vm why web");
-    assert!(why["troubles"].to_string().contains("which is slow to send on purpose"), "{why}");
+    assert!(why["troubles"].to_string().contains("which is slow to send due to an injected fault"), "{why}");
     let refused = inject(&cluster, &slow("n2")).unwrap_err();
-    assert!(refused.message.starts_with("nothing was broken: node n2 is slow"), "{refused:?}");
+    assert!(refused.message.starts_with("no fault was injected: node n2 is slow"), "{refused:?}");
     let refused =
         inject(&cluster, &InjectFault { accept: vec!["slow".into()], ..fault("n2", FaultKind::Kill, 60_000) });
     assert!(refused.unwrap_err().message.contains("VM web would be down"), "nothing protects it");
@@ -83,7 +83,7 @@ fn fault_needs_permission_and_is_reported() {
     wait_for_recovery(&cluster);
     wait_for("the node to report its recovery", || {
         let events = cluster.json("events").to_string();
-        if events.contains("n2 is not slow to send on purpose any more") { Ok(()) } else { Err(events) }
+        if events.contains("n2 is no longer slow to send due to an injected fault") { Ok(()) } else { Err(events) }
     });
 }
 
@@ -95,7 +95,11 @@ fn partitioned_host_aborts_its_fault_locally() {
     inject(&cluster, &fault("n2", FaultKind::Cut, 300_000)).unwrap();
     wait_for("the others to lose it", || {
         let report = problems(&cluster);
-        if report.contains("n2 is down on purpose") || report.contains("no heartbeat") { Ok(()) } else { Err(report) }
+        if report.contains("n2 is down due to an injected fault") || report.contains("no heartbeat") {
+            Ok(())
+        } else {
+            Err(report)
+        }
     });
     cluster.on("n2", &["chaos", "abort"]).success();
     wait_for_recovery(&cluster);
@@ -109,18 +113,18 @@ fn vm_restarts_after_injected_kill() {
     cluster.run("vm create cron --kernel /boot/vmlinuz --no-start").success();
     assert_eq!(cluster.run("chaos inject web kill-vm --dry-run").success().out, "kill-vm n2: web restarts on n2\n");
     allow(&cluster, "n2");
-    cluster.run("chaos inject cron kill-vm").failed(4, &["VM cron does not run"]);
+    cluster.run("chaos inject cron kill-vm").failed(4, &["VM cron is not running"]);
     cluster.run("chaos inject n2 kill-vm").failed(3, &["n2"]);
 
     let injected = cluster.run("chaos inject web kill-vm").success().out;
-    assert_eq!(injected, "n2 is killing a VM on purpose (ada): web\n");
+    assert_eq!(injected, "n2 is killing a VM due to an injected fault (ada): web\n");
     wait_for("the VM to boot again", || match cluster.fake_state().boots["web"] {
         2 => Ok(()),
         boots => Err(format!("{boots} boots")),
     });
     wait_for_recovery(&cluster);
     let events = cluster.json("events").to_string();
-    assert!(events.contains("VM web is killed on purpose on n2 (ada)"), "{events}");
+    assert!(events.contains("VM web is killed by fault injection on n2 (ada)"), "{events}");
 }
 
 #[test]
@@ -149,7 +153,7 @@ fn reset_needs_explicit_permission_and_configuration() {
     assert!(!chaos.permission.unwrap().faults.contains(&FaultKind::Reset), "nobody has named it");
     cluster.run("chaos abort").success();
     cluster.run("chaos allow 1h --operator ada --faults reset").success();
-    cluster.run("chaos inject n2 reset").failed(4, &["n2 is not reset", "was not told how"]);
+    cluster.run("chaos inject n2 reset").failed(4, &["cannot reset the host of n2", "has no reset trigger configured"]);
 }
 
 #[test]
@@ -205,7 +209,7 @@ fn run_that_hits_no_vm_is_inconclusive() {
     let report = cluster.run(&run).failed(12, &["the test was inconclusive"]).out;
     assert!(report.contains("pause w3 3s") && report.contains("INCONCLUSIVE  no protected VM was hit"), "{report}");
     let record = fs::read_to_string(dir.path().join("out/record.json")).unwrap();
-    assert!(record.contains("\"missed\": null") && record.contains("faults of n1"), "{record}");
+    assert!(record.contains("\"missed\": null") && record.contains("faults on n1"), "{record}");
 }
 
 #[test]

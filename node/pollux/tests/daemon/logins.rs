@@ -34,7 +34,7 @@ fn bad_key_or_hostname_creates_nothing() {
         ("--ssh-key DIR/cut.pub", ["cut.pub: line 1", "cut off"]),
         ("--ssh-key DIR/id.pub --ssh-key DIR/known_hosts", ["known_hosts: line 1", "holds host keys"]),
         ("--ssh-key DIR/id.pub --cloud-init DIR/users", ["users: the key", "- default"]),
-        ("--ssh-key DIR/id.pub --cloud-init DIR/broken", ["broken: it is", "no YAML"]),
+        ("--ssh-key DIR/id.pub --cloud-init DIR/broken", ["broken: it is", "not valid YAML"]),
         ("--ssh-key DIR/id.pub --hostname my..server", ["my..server", "such as web-1"]),
     ] {
         create(&cluster, &files, words).failed(2, &expected);
@@ -42,7 +42,7 @@ fn bad_key_or_hostname_creates_nothing() {
     assert!(cluster.run("volume list -o json").success().json::<Vec<Value>>().is_empty());
 
     let created = create(&cluster, &files, "--ssh-key DIR/id.pub --hostname my_server.example.").success();
-    assert!(!created.err.contains("nobody"), "{created:?}");
+    assert!(!created.err.contains("nobody") && !created.err.contains("--ssh-key"), "{created:?}");
 }
 
 #[test]

@@ -16,7 +16,7 @@ fn node_without_its_log_cannot_rejoin() {
     fs::rename(&log, &aside).unwrap();
 
     // Its daemon reports that and exits.
-    let expected = ["raft.redb", "put the right one back", "join as a new node"];
+    let expected = ["raft.redb", "restore the right log", "join the host as a new node"];
     cluster.on("w3", &["node", "run", "--dir", dir.to_str().unwrap()]).failed(1, &expected);
     assert!(!log.join("raft.redb").exists(), "no empty log was created");
 

@@ -19,7 +19,7 @@ fn mass_failure_blocks_restarts_until_operator_confirms() {
     cluster.kill("n4");
     wait_for("the cluster to ask for an operator", || {
         let status = cluster.json("cluster status");
-        let reported = status["problems"].to_string().contains("2 of 5 nodes are silent at once");
+        let reported = status["problems"].to_string().contains("2 of 5 nodes are unresponsive at the same time");
         if reported { Ok(()) } else { Err(status["problems"].to_string()) }
     });
     let web = cluster.json("vm show web");

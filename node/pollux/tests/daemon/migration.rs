@@ -80,7 +80,7 @@ fn migrations_queue_and_queued_one_cancels_immediately() {
     let operation = |id: &str| cluster.json(&format!("op show {id}"));
     let (first, second, waiting) = (migrate("web"), migrate("other"), migrate("third"));
     assert_eq!(operation(&waiting)["phase"], "queued");
-    cluster.run("vm migrate third --to n3").failed(4, &["third", "waits"]);
+    cluster.run("vm migrate third --to n3").failed(4, &["third", "is waiting"]);
     assert_eq!(cluster.json(&format!("op cancel {waiting}"))["result"], "cancelled");
 
     let again = migrate("third");

@@ -32,7 +32,7 @@ fn daemon_reports_waiting_for_its_address() {
             let output = CliOutput::capture(command(&socket, &words));
             if output.err.contains(UNASSIGNED_IP) { Ok(output) } else { Err(format!("{output:?}")) }
         });
-        output.failed(5, &["waits for its address", "pollux node readdress"]);
+        output.failed(5, &["is waiting for its address", "pollux node readdress"]);
     }
     shutdown.requested.cancel();
     daemon.join().unwrap().unwrap();

@@ -53,7 +53,7 @@ fn join_needs_valid_unused_unexpired_token() {
     // From another cluster: the secret is not sent.
     let mut foreign = good.clone();
     foreign.0.ca_fingerprint[0] ^= 1;
-    join(&foreign.to_string()).failed(4, &["authority", "not sent"]);
+    join(&foreign.to_string()).failed(4, &["a different CA", "not sent"]);
 
     // Forged.
     let mut forged = good.clone();

@@ -19,7 +19,7 @@ fn lockstep_dry_run_names_existing_secondary() {
     });
     let output = cluster.run("vm protect web lockstep --dry-run").success().out;
     assert!(
-        output.contains(&format!("{secondary} is its second node already")) && !output.contains("a move"),
+        output.contains(&format!("{secondary} is already its secondary")) && !output.contains("a migration"),
         "{output}"
     );
 

@@ -120,7 +120,7 @@ fn https_is_open_while_users_exist_even_without_ca_node() {
 
     cluster.on("n2", &["user", "remove", "root"]).success();
     wait_for("the port to close", || TcpStream::connect(https_address("n2")).err().ok_or_else(String::new));
-    root.run_at(&["n2"], "vm list").failed(5, &["no node answers", "pollux user ports"]);
+    root.run_at(&["n2"], "vm list").failed(5, &["no node responds", "pollux user ports"]);
 }
 
 #[test]
@@ -227,7 +227,7 @@ fn forged_credentials_fail_and_events_name_the_user() {
     guessed.run("vm list").failed(DENIED, &["does not know this key"]);
     let foreign = RemoteUser(format!("{}{}", &ops.0[..44], "0".repeat(32)));
     foreign.run("vm list").failed(DENIED, &["the key was not sent"]);
-    RemoteUser("secret".into()).run("vm list").failed(2, &["POLLUX_KEY", "no key"]);
+    RemoteUser("secret".into()).run("vm list").failed(2, &["POLLUX_KEY", "not a key"]);
     for header in [
         "authorization: Bearer root",
         "authorization: Basic cm9vdDo=",
@@ -246,7 +246,10 @@ fn forged_credentials_fail_and_events_name_the_user() {
     root.run("user set ops --role viewer").success();
     ops.run("vm stop web").failed(DENIED, &["user ops has the role viewer", "--role operator"]);
     let events = cluster.run("events").success().out;
-    assert!(events.contains("on br0 now (by ops)") && events.contains("user ops is viewer now (by root)"), "{events}");
+    assert!(
+        events.contains("on br0 (by ops)") && events.contains("user ops now has the role viewer (by root)"),
+        "{events}"
+    );
 }
 
 #[test]
@@ -260,7 +263,7 @@ fn operator_can_upload_but_not_use_host_paths() {
     for words in
         ["vm create new --kernel /etc/shadow", "vm set web --kernel /etc/shadow", "vm set web --initrd /etc/shadow"]
     {
-        ops.run(words).failed(DENIED, &["needs admin to name a file of a host"]);
+        ops.run(words).failed(DENIED, &["needs admin to use a path on a host"]);
     }
     let path = disk.display();
     for (request, body) in [

@@ -98,7 +98,7 @@ fn image_import_is_validated_before_copying() {
     for (name, more, code, expected) in [
         ("web", "", 4, "VM web already exists"),
         ("data", "", 4, "pollux volume delete data"),
-        (long.as_str(), "", 2, "at most 35 letters"),
+        (long.as_str(), "", 2, "at most 35 characters"),
         ("db", "--pool n1:fsat", 3, "did you mean n1:fast"),
         ("db", "--node n9", 3, "n9"),
         ("db", "--nic br9", 4, "it has no bridge br9"),

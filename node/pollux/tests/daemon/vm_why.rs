@@ -62,5 +62,5 @@ fn stopped_vm_reports_lost_host_or_volume() {
     cluster.run("vm start homeless").failed(4, &["n2, which is down"]);
     let why = cluster.json("vm why diskless");
     assert_eq!(node_fields(&why, "fits"), [false; 3], "{why}");
-    assert!(why.to_string().contains("no node that is well has volume far in sync"), "{why}");
+    assert!(why.to_string().contains("no healthy node has volume far in sync"), "{why}");
 }

@@ -15,7 +15,7 @@ fn hung_guest_is_restarted_with_an_event() {
     // It would never shut down by itself.
     cluster.run("vm restart web").success();
     let events = cluster.run("events").success().out;
-    assert!(events.contains("VM web hangs on n1: its watchdog has expired; it restarts"), "{events}");
+    assert!(events.contains("VM web is hung on n1: its watchdog has expired; restarting it"), "{events}");
 }
 
 #[test]

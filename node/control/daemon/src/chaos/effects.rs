@@ -3,8 +3,8 @@
 use std::{collections::BTreeSet, io, net::SocketAddr, time::Duration};
 
 use pollux_api::{ApiError, ErrorCode, FaultWay, FaultyStorage};
-use pollux_disk::InjectedIoFault as PoolHarm;
-use pollux_link::{LinkFault, LinkFaultKind as LinkHarm, TrafficDirection};
+use pollux_disk::InjectedIoFault;
+use pollux_link::{LinkFault, LinkFaultKind, TrafficDirection};
 use pollux_raft::LogFault;
 use pollux_state::{
     chaos::{FaultKind, InjectedFault},
@@ -34,7 +34,7 @@ pub(super) enum InjectError {
 }
 
 /// Rejects a fault that cannot be injected on this node, before it is proposed.
-pub(crate) async fn check(daemon: &Daemon, order: &FaultRequest) -> Result<(), ApiError> {
+pub(crate) async fn check_injectable(daemon: &Daemon, order: &FaultRequest) -> Result<(), ApiError> {
     let name = daemon.identity.name();
     let invalid = |message: String| Err(ApiError::invalid(message).todo("nothing was done; correct the request"));
     let is_slow = matches!(order.kind, FaultKind::Slow | FaultKind::IoSlow);
@@ -94,13 +94,15 @@ pub(super) async fn begin(daemon: &Daemon, order: &FaultRequest, until: Instant)
             tokio::task::spawn_blocking(move || process::pause(left)).await.map_err(io::Error::from)??
         }
         FaultKind::Restart => process::restart().await?,
-        FaultKind::Cut => inject_network_fault(daemon, order, LinkHarm::Cut, until),
-        FaultKind::Slow => inject_network_fault(daemon, order, LinkHarm::Slow(delay), until),
-        FaultKind::Lose => inject_network_fault(daemon, order, LinkHarm::Lose(order.loss_percent), until),
-        FaultKind::Full => inject_storage_fault(daemon, order.storage, PoolHarm::Full, LogFault::Full, until),
-        FaultKind::IoError => inject_storage_fault(daemon, order.storage, PoolHarm::IoError, LogFault::Fails, until),
+        FaultKind::Cut => inject_network_fault(daemon, order, LinkFaultKind::Cut, until),
+        FaultKind::Slow => inject_network_fault(daemon, order, LinkFaultKind::Slow(delay), until),
+        FaultKind::Lose => inject_network_fault(daemon, order, LinkFaultKind::Lose(order.loss_percent), until),
+        FaultKind::Full => inject_storage_fault(daemon, order.storage, InjectedIoFault::Full, LogFault::Full, until),
+        FaultKind::IoError => {
+            inject_storage_fault(daemon, order.storage, InjectedIoFault::IoError, LogFault::Fails, until)
+        }
         FaultKind::IoSlow => {
-            inject_storage_fault(daemon, order.storage, PoolHarm::Slow(delay), LogFault::Slow(delay), until);
+            inject_storage_fault(daemon, order.storage, InjectedIoFault::Slow(delay), LogFault::Slow(delay), until);
         }
         FaultKind::Clock => daemon.wall.inject_skew(order.ahead_ms, until),
         FaultKind::Reset => return Err(reset::reset(daemon.reset_by.as_deref()).await.into()),
@@ -108,7 +110,7 @@ pub(super) async fn begin(daemon: &Daemon, order: &FaultRequest, until: Instant)
     Ok(())
 }
 
-fn inject_network_fault(daemon: &Daemon, order: &FaultRequest, kind: LinkHarm, until: Instant) {
+fn inject_network_fault(daemon: &Daemon, order: &FaultRequest, kind: LinkFaultKind, until: Instant) {
     let state = daemon.applied();
     let is_affected =
         |node: &&Node| node.id != daemon.identity.node() && (order.peers.is_empty() || order.peers.contains(&node.id));
@@ -124,7 +126,7 @@ fn inject_network_fault(daemon: &Daemon, order: &FaultRequest, kind: LinkHarm, u
 fn inject_storage_fault(
     daemon: &Daemon,
     storage: FaultyStorage,
-    pool_fault: PoolHarm,
+    pool_fault: InjectedIoFault,
     log_fault: LogFault,
     until: Instant,
 ) {

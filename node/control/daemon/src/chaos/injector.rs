@@ -32,7 +32,7 @@ const RETRY_MS: u64 = 1_000;
 
 /// Begins a fault of this node once the log has accepted it.
 pub(crate) async fn inject_local(daemon: &Daemon, order: FaultRequest) -> Result<FaultView, ApiError> {
-    effects::check(daemon, &order).await?;
+    effects::check_injectable(daemon, &order).await?;
     let (id, clock) = (daemon.minter().next_id(), UptimeClock::start());
     let FaultRequest { permission, kind, ms, vm, .. } = order;
     let reserved = daemon.faults.reserve(id, order).ok_or_else(|| {

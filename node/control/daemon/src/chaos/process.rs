@@ -7,7 +7,7 @@ use std::{
 
 use nix::{
     sys::{
-        signal::{SigEvent, SigevNotify, Signal as Sent},
+        signal::{SigEvent, SigevNotify, Signal as NixSignal},
         timer::{Expiration, Timer, TimerSetTimeFlags},
     },
     time::ClockId,
@@ -32,8 +32,8 @@ pub(super) fn pause(time: Duration) -> io::Result<()> {
     // A timer of zero never fires.
     let time = time.max(STOPPED_WITHIN);
     // The kernel does not repeat a signal that is ignored, as this one is without a handler.
-    let _handler = signal(SignalKind::from_raw(Sent::SIGCONT as i32))?;
-    let wake = SigEvent::new(SigevNotify::SigevSignal { signal: Sent::SIGCONT, si_value: 0 });
+    let _handler = signal(SignalKind::from_raw(NixSignal::SIGCONT as i32))?;
+    let wake = SigEvent::new(SigevNotify::SigevSignal { signal: NixSignal::SIGCONT, si_value: 0 });
     let mut timer = Timer::new(ClockId::CLOCK_MONOTONIC, wake)?;
     let (wakes, deadline) = (Expiration::IntervalDelayed(time.into(), WAKE_INTERVAL.into()), Instant::now() + time);
     timer.set(wakes, TimerSetTimeFlags::empty())?;

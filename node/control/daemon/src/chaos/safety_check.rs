@@ -77,14 +77,15 @@ fn outage_cause(state: &ClusterState, node: &Node, vm: &Vm) -> (String, &'static
     }
 }
 
-/// A problem of VMs is accepted by all their names, and any other by a word of its description.
+/// A problem of VMs is accepted by all their names, and any other by its code or a word of its description.
 fn is_accepted(problem: &Problem, accepted: &[String]) -> bool {
     let vms = &problem.subjects.vms;
     if !vms.is_empty() {
         return vms.iter().all(|vm| accepted.contains(vm));
     }
     let mut words = problem.what.split(|letter: char| !letter.is_alphanumeric() && letter != '-');
-    words.any(|word| !word.is_empty() && accepted.iter().any(|accepted| accepted == word))
+    accepted.iter().any(|word| serde_json::json!(problem.code) == *word)
+        || words.any(|word| !word.is_empty() && accepted.iter().any(|accepted| accepted == word))
 }
 
 #[cfg(test)]
@@ -98,6 +99,7 @@ mod tests {
     #[test]
     fn a_problem_without_vms_is_accepted_by_a_whole_word_of_it() {
         let problem = Problem::new(ProblemCode::NodeSuspect, "node rack-2 is overdue: no heartbeat", "");
+        assert!(accepts(&problem, "node_suspect") && !accepts(&problem, "node_down"));
         assert!(accepts(&problem, "rack-2") && accepts(&problem, "overdue"));
         assert!(!accepts(&problem, "rack") && !accepts(&problem, ""));
     }

@@ -54,7 +54,7 @@ impl CountedState {
 type MigrationEntry<'a> = (OpId, Option<&'a OperationResult>);
 
 /// The migrations from `node` in the cluster state.
-pub(crate) fn from(state: &ClusterState, node: NodeId) -> impl Iterator<Item = MigrationEntry<'_>> {
+pub(crate) fn migrations_from(state: &ClusterState, node: NodeId) -> impl Iterator<Item = MigrationEntry<'_>> {
     state.operations.values().filter_map(move |operation| {
         let OperationKind::Migrate { from, .. } = operation.kind else { return None };
         (from == node).then(|| (operation.id, operation.ended.as_ref().map(|(_, result)| result)))
@@ -62,7 +62,10 @@ pub(crate) fn from(state: &ClusterState, node: NodeId) -> impl Iterator<Item = M
 }
 
 /// Counts what is new. Whatever exists at the first poll belongs to an earlier incarnation.
-pub(crate) fn count<'a>(known: &mut CountedMigrations, migrations: impl Iterator<Item = MigrationEntry<'a>>) {
+pub(crate) fn count_migrations<'a>(
+    known: &mut CountedMigrations,
+    migrations: impl Iterator<Item = MigrationEntry<'a>>,
+) {
     let Some(before) = known.0.take() else {
         known.0 = Some(migrations.map(|(id, ended)| (id, CountedState::new(ended))).collect());
         return;
@@ -133,18 +136,18 @@ pub(super) mod tests {
             let (good, bad) = (succeeded(None), OperationResult::Failed { reason: "no".into() });
             let mut known = CountedMigrations::default();
             // At the first poll, one has finished and one is running.
-            count(&mut known, [(id(1), Some(&good)), (id(2), None)].into_iter());
+            count_migrations(&mut known, [(id(1), Some(&good)), (id(2), None)].into_iter());
             // It ends, another begins, and one starts and ends between two polls.
             let all = [(id(1), Some(&good)), (id(2), Some(&bad)), (id(3), None), (id(4), Some(&good))];
-            count(&mut known, all.into_iter());
-            count(&mut known, all.into_iter());
+            count_migrations(&mut known, all.into_iter());
+            count_migrations(&mut known, all.into_iter());
             // The last one's downtime arrives only after it has finished.
             let with_downtime = succeeded(Some(44));
             let all = [all[0], all[1], all[2], (id(4), Some(&with_downtime))];
-            count(&mut known, all.into_iter());
-            count(&mut known, all.into_iter());
+            count_migrations(&mut known, all.into_iter());
+            count_migrations(&mut known, all.into_iter());
             // Pruned operations change nothing.
-            count(&mut known, all[2..].iter().copied());
+            count_migrations(&mut known, all[2..].iter().copied());
             recorder.handle().render()
         });
         for line in [

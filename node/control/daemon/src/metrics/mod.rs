@@ -18,7 +18,7 @@ use std::{net::SocketAddr, time::Duration};
 
 use metrics_exporter_prometheus::{BuildError, Matcher, PrometheusBuilder, PrometheusHandle, PrometheusRecorder};
 
-pub(crate) use migrations::{CountedMigrations as KnownMoves, count as count_moves, from as moves_from};
+pub(crate) use migrations::{CountedMigrations, count_migrations, migrations_from};
 pub(crate) use per_object::{HEALTHS, PoolSample, VolumeSample};
 pub(crate) use sample::{FailoverSample, MetricsSample, PHASES, RUNTIMES, RaftSample, float};
 
@@ -71,7 +71,7 @@ metrics! {
 
     MOVES_STARTED = Counter "pollux_moves_started_total" [""] "Accepted migrations from this node.";
     MOVES_ENDED = Counter "pollux_moves_ended_total" ["result"] "Finished migrations from this node.";
-    MOVES_UNDER_WAY = Gauge "pollux_moves_under_way" [""] "Migrations from this node in progress.";
+    MOVES_UNDER_WAY = Gauge "pollux_moves_under_way" [""] "Unfinished migrations from this node.";
     MOVE_PAUSE = Histogram "pollux_move_pause_seconds" [""] "Guest pause in migrations from this node.";
     MOVE_BLACKOUT = Histogram "pollux_move_blackout_seconds" [""] "Time without a frame from the guest in migrations from this node, as clients see it.";
     MOVE_TIME = Histogram "pollux_move_seconds" [""] "Duration of successful migrations from this node.";

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use pollux_net::FrameCounters as Frames;
+use pollux_net::FrameCounters;
 use pollux_vm::event::MigrationProgress;
 use pollux_wire::limits::PAGE_BYTES;
 
@@ -50,7 +50,7 @@ pub(crate) struct MetricsSample {
     pub(crate) active_migrations: u64,
     /// The progress of those that have begun.
     pub(crate) progress: Vec<MigrationProgress>,
-    pub(crate) frames: Frames,
+    pub(crate) frames: FrameCounters,
     pub(crate) raft: RaftSample,
     pub(crate) link: pollux_link::Counters,
     /// Other nodes with a connection, by its class.
@@ -248,7 +248,7 @@ pub(super) mod tests {
                 dirty_pages_per_s: 7,
                 ..MigrationProgress::default()
             }],
-            frames: Frames { frames_out: 10, bytes_out: 1000, refused_stale: 1, ..Frames::default() },
+            frames: FrameCounters { frames_out: 10, bytes_out: 1000, refused_stale: 1, ..FrameCounters::default() },
             raft: RaftSample {
                 term: 3,
                 is_leader: true,

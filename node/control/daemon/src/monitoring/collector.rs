@@ -14,7 +14,7 @@ use pollux_state::{
 
 use crate::{
     daemon::Daemon,
-    metrics::{self, FailoverSample, KnownMoves, MetricsSample, PHASES, RUNTIMES, RaftSample},
+    metrics::{self, CountedMigrations, FailoverSample, MetricsSample, PHASES, RUNTIMES, RaftSample},
     peers::rpc_handlers,
     storage, views,
 };
@@ -24,7 +24,7 @@ const UPKEEP_MS: u64 = 10_000;
 
 /// Counts this node's migrations and leader changes for the daemon's lifetime.
 pub(crate) async fn count_events(daemon: Arc<Daemon>) {
-    let mut known = KnownMoves::default();
+    let mut known = CountedMigrations::default();
     let (mut applied, mut leader) = (daemon.consensus.watch(), daemon.consensus.leader());
     let mut last_leader = None;
     let me = daemon.identity.node();
@@ -33,7 +33,7 @@ pub(crate) async fn count_events(daemon: Arc<Daemon>) {
         let view = applied.borrow_and_update().clone();
         // There are no migrations before the bootstrap entry is applied.
         if view.state.cluster.is_some() {
-            metrics::count_moves(&mut known, metrics::moves_from(&view.state, me));
+            metrics::count_migrations(&mut known, metrics::migrations_from(&view.state, me));
         }
         let leads = *leader.borrow_and_update();
         if leads.is_some() && leads != last_leader {
@@ -64,7 +64,7 @@ async fn collect(daemon: &Daemon) -> MetricsSample {
         frames: daemon.host.frame_counters().await,
         machines: daemon.host.machine_count() as u64,
         link: daemon.endpoint.counters(),
-        active_migrations: metrics::moves_from(&state, me).filter(|(_, ended)| ended.is_none()).count() as u64,
+        active_migrations: metrics::migrations_from(&state, me).filter(|(_, ended)| ended.is_none()).count() as u64,
         raft: RaftSample {
             term: status.term,
             is_leader: status.role == RaftRole::Leader,
@@ -113,7 +113,7 @@ async fn collect(daemon: &Daemon) -> MetricsSample {
             sample.progress.extend(status.and_then(|status| status.progress).map(|(progress, _)| progress));
         }
     }
-    storage::measure(daemon, &state, &mut sample).await;
+    storage::collect_metrics(daemon, &state, &mut sample).await;
     for (class, label) in [(TrafficClass::Consensus, "consensus"), (TrafficClass::Bulk, "bulk")] {
         let others = state.nodes.keys().filter(|node| **node != me);
         let connected = others.filter(|node| daemon.endpoint.path_stats(**node, class).is_some()).count() as u64;

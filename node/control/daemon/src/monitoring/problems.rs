@@ -21,7 +21,7 @@ use crate::{
     api::{DownNodes, down_from_views},
     name_list::format_names,
     nodes::dead_hosts,
-    peers::rpc::Troubles,
+    peers::rpc::GuestProblems,
 };
 
 /// The smallest number of voters that tolerates the loss of one.
@@ -356,7 +356,7 @@ fn memory_problems(state: &ClusterState) -> impl Iterator<Item = Problem> {
 }
 
 /// Guest problems that a node reports: disk errors, stalls, unsaved firmware variables and disconnected NICs.
-pub(crate) fn guest_problems(state: &ClusterState, report: Troubles) -> Vec<Problem> {
+pub(crate) fn guest_problems(state: &ClusterState, report: GuestProblems) -> Vec<Problem> {
     let named = |(vm, detail): (VmId, String)| Some((state.vms.get(&vm)?.spec.name.as_str(), detail));
     let waits = |(name, detail): (&str, String)| {
         let todo = if pollux_state::frozen::is_pool_full(&detail) {

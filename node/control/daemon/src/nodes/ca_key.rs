@@ -73,7 +73,7 @@ impl Api {
                     "restore the backup of the first node's `authority/` directory on a node (docs/hosts.md, \"The CA's key\")",
                 )
             })?;
-            rpc_client::command(&self.0, holder, ask::GiveKey(node.id), "copy the CA key").await?;
+            rpc_client::ca_key_command(&self.0, holder, ask::GiveKey(node.id), "copy the CA key").await?;
         }
         pollux_http::Cluster::node(self, name).await
     }
@@ -86,7 +86,7 @@ pub(crate) async fn send_key(daemon: &Daemon, to: NodeId) -> Result<(), CaError>
     }
     let authority = daemon.authority.as_ref().ok_or(CaError::NoKey)?;
     let key = ask::TakeKey(CaKey(authority.to_pem()));
-    rpc_client::command(daemon, to, key, "store the CA key").await.map_err(CaError::Transfer)
+    rpc_client::ca_key_command(daemon, to, key, "store the CA key").await.map_err(CaError::Transfer)
 }
 
 /// Stores the key that another node sent, if it belongs to this cluster.

@@ -10,7 +10,7 @@ use pollux_state::id::NodeId;
 use crate::{
     daemon::Daemon,
     peers::{
-        rpc::{Troubles, ask},
+        rpc::{GuestProblems, ask},
         rpc_client,
     },
 };
@@ -20,7 +20,7 @@ const SKEW_THRESHOLD_MS: u64 = 3_000;
 
 /// Returns a node's problem report, and how far its clock is ahead of this node's in milliseconds (`None`: not
 /// reported).
-pub(crate) async fn query_node(daemon: &Daemon, node: NodeId) -> (Troubles, Option<i64>) {
+pub(crate) async fn query_node(daemon: &Daemon, node: NodeId) -> (GuestProblems, Option<i64>) {
     let sent_at = daemon.wall.now();
     let report = rpc_client::query(daemon, node, ask::Troubles).await.unwrap_or_default();
     let ahead = report.clock.map(|clock| clock.cast_signed() - u64::midpoint(sent_at, daemon.wall.now()).cast_signed());

@@ -120,7 +120,7 @@ impl Api {
         // Dry-run all steps, so that none runs if the last would be rejected.
         let released = dry_run_commands(&self.0, state, steps.iter().map(|(_, _, command)| command))?;
         let abandoned = if give_up_data {
-            storage::give_up(&self.0, released, node, &operator, &self.down().await)?
+            storage::plan_data_loss(&self.0, released, node, &operator, &self.down().await)?
         } else {
             check_no_data_loss(&released, node)?;
             DataLossPlan { final_state: released, ..DataLossPlan::default() }

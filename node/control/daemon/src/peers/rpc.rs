@@ -88,7 +88,7 @@ macro_rules! rpcs {
 
 rpcs! {
     /// The runtime status of a VM.
-    Doing(vm: VmId) -> Doing, RPC_MS_MAX, Again;
+    Doing(vm: VmId) -> VmRuntimeStatus, RPC_MS_MAX, Again;
     /// Console output from an offset on, with its actual start offset. The response is binary, so it is a record.
     Log(vm: VmId, from: u64) -> (u64, Vec<u8>), RPC_MS_MAX, Again;
     /// Counts of rejected requests.
@@ -110,7 +110,7 @@ rpcs! {
     /// The results of the node's replica comparisons.
     Compared -> Vec<(VolumeId, ComparisonSummary)>, RPC_MS_MAX, Again;
     /// The node's guests that are stalled, or have unsaved firmware variables or disconnected NICs, with the reasons.
-    Troubles -> Troubles, RPC_MS_MAX, Again;
+    Troubles -> GuestProblems, RPC_MS_MAX, Again;
     /// Estimates a VM's lockstep overhead with the given secondary.
     Rehearse(vm: VmId, with: NodeId) -> Result<EpochForecast, RemoteError>, SAMPLE_MS_MAX, Again;
     /// Fails a VM over to its secondary, by killing its process or by a planned handover.
@@ -163,7 +163,7 @@ pub(crate) enum HotplugAction {
 
 /// A VM's runtime status on a node. It embeds the API's JSON types, so that both change together.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
-pub(crate) struct Doing {
+pub(crate) struct VmRuntimeStatus {
     pub(crate) runtime: Option<pollux_api::Runtime>,
     pub(crate) progress: Option<pollux_api::ProgressView>,
     /// Why the guest is stalled although it may run.
@@ -194,7 +194,7 @@ pub(crate) struct Doing {
 
 /// Problems of a node's guests, by VM.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
-pub(crate) struct Troubles {
+pub(crate) struct GuestProblems {
     /// Paused by a disk error.
     pub(crate) waits: BTreeMap<VmId, String>,
     /// Their firmware's variables are not saved.

@@ -91,6 +91,20 @@ pub(crate) async fn command<Q: Rpc<Response = Result<(), RemoteError>>>(
     })
 }
 
+/// Sends `node` a command concerning the cluster's CA key.
+pub(crate) async fn ca_key_command<Q: Rpc<Response = Result<(), RemoteError>>>(
+    daemon: &Daemon,
+    node: NodeId,
+    request: Q,
+    what: &str,
+) -> Result<(), ApiError> {
+    let todo = "check with `pollux node list` that the node is alive, and try again";
+    let hints = RpcErrorHints { what, if_unreachable: todo, if_no_response: todo };
+    let result = execute(daemon, node, request, hints).await?;
+    result
+        .map_err(|RemoteError(reason)| ApiError::new(ErrorCode::FailedPrecondition, reason).node(daemon.name_of(node)))
+}
+
 /// Texts for the error shown if a command gets no response.
 struct RpcErrorHints<'a> {
     /// The action, completing "was asked to".

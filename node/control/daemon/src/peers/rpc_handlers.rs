@@ -25,7 +25,7 @@ use crate::{
     chaos,
     daemon::Daemon,
     nodes::ca_key,
-    peers::rpc::{Doing, HotplugAction, Rpc, RpcRequest, Troubles, ask},
+    peers::rpc::{GuestProblems, HotplugAction, Rpc, RpcRequest, VmRuntimeStatus, ask},
     snapshots, storage, views,
     vms::{hotplug, retained_memory},
 };
@@ -95,14 +95,14 @@ async fn dispatch(daemon: &Daemon, rpc: RpcRequest) -> Result<Bytes, RemoteError
         RpcRequest::CanRun(spec) => json::<ask::CanRun>(&daemon.host.blockers(&spec).await),
         RpcRequest::Sample(vm, to) => json::<ask::Sample>(&for_peer(handle_sample(daemon, vm, to).await)),
         RpcRequest::Pools => json::<ask::Pools>(&storage::local_usage(daemon).await),
-        RpcRequest::Volume(volume) => json::<ask::Volume>(&storage::live_here(daemon, volume)),
+        RpcRequest::Volume(volume) => json::<ask::Volume>(&storage::local_volume_status(daemon, volume)),
         RpcRequest::AddPool(op, name, path) => {
-            json::<ask::AddPool>(&storage::add_pool_here(daemon, op, name, path).await)
+            json::<ask::AddPool>(&storage::add_local_pool(daemon, op, name, path).await)
         }
         RpcRequest::Verify(op, volume, repair) => {
-            json::<ask::Verify>(&storage::verify_here(daemon, op, volume, repair))
+            json::<ask::Verify>(&storage::start_local_verification(daemon, op, volume, repair))
         }
-        RpcRequest::Verification(op) => json::<ask::Verification>(&storage::verification_here(daemon, op)),
+        RpcRequest::Verification(op) => json::<ask::Verification>(&storage::local_verification(daemon, op)),
         RpcRequest::Compared => {
             json::<ask::Compared>(&daemon.volumes().map(NodeStorage::comparison_results).unwrap_or_default())
         }
@@ -129,7 +129,7 @@ async fn dispatch(daemon: &Daemon, rpc: RpcRequest) -> Result<Bytes, RemoteError
         RpcRequest::Snapshot(taking) => json::<ask::Snapshot>(&snapshots::take(daemon, taking).await),
         RpcRequest::Remnant(vm) => json::<ask::Remnant>(&Box::pin(retained_memory::local_status(daemon, vm)).await),
         RpcRequest::Inject(order) => json::<ask::Inject>(&chaos::inject_local(daemon, order).await),
-        RpcRequest::CanBreak(order) => json::<ask::CanBreak>(&chaos::can_break(daemon, &order).await),
+        RpcRequest::CanBreak(order) => json::<ask::CanBreak>(&chaos::check_injectable(daemon, &order).await),
         RpcRequest::WebAuthority => json::<ask::WebAuthority>(&for_peer(https_ca::local_certificate(daemon))),
         RpcRequest::SignPort(request) => json::<ask::SignPort>(&for_peer(https_ca::sign_local(daemon, &request))),
         RpcRequest::Port => json::<ask::Port>(&daemon.port.lock()),
@@ -140,13 +140,13 @@ async fn dispatch(daemon: &Daemon, rpc: RpcRequest) -> Result<Bytes, RemoteError
     response.map(Bytes::from)
 }
 
-fn local_vm_status(daemon: &Daemon, vm: VmId) -> Doing {
+fn local_vm_status(daemon: &Daemon, vm: VmId) -> VmRuntimeStatus {
     let status = daemon.vms().and_then(|vms| vms.status(vm));
     let progress = status.as_ref().and_then(|status| status.progress);
     let trouble = disk_errors(daemon, vm);
     let addresses = daemon.vms().and_then(|vms| vms.addresses(vm));
     let output_held = is_output_held(daemon, vm);
-    Doing {
+    VmRuntimeStatus {
         output_held,
         runtime: Some(views::runtime(status.as_ref(), trouble.is_some())),
         progress: progress.map(|(progress, since)| views::progress_view(&progress, since)),
@@ -161,12 +161,12 @@ fn local_vm_status(daemon: &Daemon, vm: VmId) -> Doing {
     }
 }
 
-fn local_problems(daemon: &Daemon) -> Troubles {
+fn local_problems(daemon: &Daemon) -> GuestProblems {
     let state = daemon.applied();
     let each = |reason: fn(&Daemon, VmId) -> Option<String>| -> BTreeMap<VmId, String> {
         state.vms.keys().filter_map(|vm| Some((*vm, reason(daemon, *vm)?))).collect()
     };
-    Troubles {
+    GuestProblems {
         waits: each(disk_errors),
         unsaved: each(save_error),
         cut_off: each(nic_errors),

@@ -27,7 +27,7 @@ use pollux_state::{
 use tokio::time::Instant;
 
 use crate::{
-    api::{hold_error, propose},
+    api::{hold_error, propose, starting_error},
     daemon::Daemon,
     peers::{
         rpc::{SnapshotOutcome, SnapshotRequest, ask},
@@ -55,10 +55,6 @@ pub(crate) async fn take(daemon: &Daemon, request: SnapshotRequest) -> Result<Sn
         (daemon.volumes().ok_or_else(starting_error)?, daemon.weak_self.upgrade().ok_or_else(starting_error)?);
     let taken = volumes.run_detached(with_caller(Box::pin(async move { take_local(&here, request).await }))).await;
     taken.unwrap_or_else(|| Err(ApiError::new(ErrorCode::DaemonNotReady, "the daemon is stopping")))
-}
-
-pub(super) fn starting_error() -> ApiError {
-    ApiError::new(ErrorCode::DaemonNotReady, "that node's daemon is still starting").todo("try again in a moment")
 }
 
 async fn take_local(daemon: &Daemon, request: SnapshotRequest) -> Result<SnapshotOutcome, ApiError> {

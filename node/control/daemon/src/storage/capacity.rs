@@ -34,7 +34,7 @@ impl Api {
 }
 
 /// Problems of all pools that hold replicas and have a tenth of their space left, or less.
-pub(crate) fn problems(state: &ClusterState, spaces: &SpaceByPool) -> Vec<Problem> {
+pub(crate) fn capacity_problems(state: &ClusterState, spaces: &SpaceByPool) -> Vec<Problem> {
     let pools = |short: fn(&PoolCapacity) -> bool| -> BTreeSet<PoolId> {
         spaces.iter().filter(|(_, space)| short(space)).map(|(pool, _)| *pool).collect()
     };
@@ -143,7 +143,10 @@ mod tests {
         let state = fixture();
         let reports = |free| {
             let of = |id, free, replicas: &[(u64, u64)]| (PoolId(id), space(free, replicas));
-            super::problems(&state, &[of(1, free, &[(1, 5 << 30)]), of(2, 50 << 30, &[]), of(3, 60 << 30, &[])].into())
+            capacity_problems(
+                &state,
+                &[of(1, free, &[(1, 5 << 30)]), of(2, 50 << 30, &[]), of(3, 60 << 30, &[])].into(),
+            )
         };
         assert!(reports(11 << 30).is_empty());
         let low = reports(9 << 30);
@@ -161,9 +164,9 @@ mod tests {
     #[test]
     fn pool_without_replicas_is_not_reported() {
         let mut state = fixture();
-        assert!(super::problems(&state, &[(PoolId(3), space(0, &[]))].into()).is_empty());
+        assert!(capacity_problems(&state, &[(PoolId(3), space(0, &[]))].into()).is_empty());
         let nowhere = Volume { set: BTreeSet::new(), replicas: BTreeMap::new(), ..mirrored_volume().1 };
         state.volumes.insert(nowhere.id, nowhere);
-        assert!(super::problems(&state, &[(PoolId(1), space(0, &[]))].into()).is_empty());
+        assert!(capacity_problems(&state, &[(PoolId(1), space(0, &[]))].into()).is_empty());
     }
 }

@@ -6,7 +6,7 @@ use pollux_api::{ReplicaState, VolumeHealth, VolumeView};
 use pollux_pools::{ComparisonSummary, NodeStorage};
 use pollux_state::ClusterState;
 
-use super::{live_here, local_usage, views};
+use super::{local_usage, local_volume_status, views};
 use crate::{
     api::DownNodes,
     daemon::Daemon,
@@ -15,11 +15,11 @@ use crate::{
 
 /// Adds the space of this node's pools, the state of the volumes that it uses, and the health of all volumes in the
 /// cluster.
-pub(crate) async fn collect(daemon: &Daemon, state: &ClusterState, sample: &mut MetricsSample) {
+pub(crate) async fn collect_metrics(daemon: &Daemon, state: &ClusterState, sample: &mut MetricsSample) {
     let compared: BTreeMap<_, _> =
         daemon.volumes().map(NodeStorage::comparison_results).unwrap_or_default().into_iter().collect();
     for volume in state.volumes.values() {
-        let live = live_here(daemon, volume.id);
+        let live = local_volume_status(daemon, volume.id);
         let view = views::volume(state, volume, &DownNodes::new(), live.as_ref());
         if let Some(label) = health_label(view.health) {
             *sample.healths.entry(label).or_default() += 1;

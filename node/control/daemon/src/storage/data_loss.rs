@@ -79,7 +79,7 @@ pub(crate) fn only_on(state: &ClusterState, node: NodeId) -> impl Iterator<Item 
 ///
 /// # Errors
 /// A step would be rejected, or another replica may be recoverable.
-pub(crate) fn plan(
+pub(crate) fn plan_data_loss(
     daemon: &Daemon,
     state: ClusterState,
     node: NodeId,

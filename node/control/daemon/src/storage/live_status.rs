@@ -11,7 +11,7 @@ use crate::{
 };
 
 /// The state of a volume that this node uses.
-pub(crate) fn local(daemon: &Daemon, volume: VolumeId) -> Option<LiveVolume> {
+pub(crate) fn local_volume_status(daemon: &Daemon, volume: VolumeId) -> Option<LiveVolume> {
     daemon.volumes()?.status(volume).map(LiveVolume::from)
 }
 

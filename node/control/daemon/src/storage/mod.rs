@@ -46,17 +46,17 @@ use crate::{
     vms::hotplug,
 };
 
-pub(crate) use capacity::{SpaceByPool, problems as shortages_of};
-pub(crate) use collector::collect as measure;
-pub(crate) use data_loss::{DataLossPlan, DataLossStep, only_on, plan as give_up};
-pub(crate) use live_status::local as live_here;
+pub(crate) use capacity::{SpaceByPool, capacity_problems};
+pub(crate) use collector::collect_metrics;
+pub(crate) use data_loss::{DataLossPlan, DataLossStep, only_on, plan_data_loss};
+pub(crate) use live_status::local_volume_status;
 pub(crate) use migration_plan::{StorageOptions, plan, plan_for_secondary};
-pub(crate) use pools::{add_local as add_pool_here, local_usage, usage_on};
-pub(crate) use problems::{collect as problems_of, volume_problem as problem_of};
+pub(crate) use pools::{add_local_pool, local_usage, usage_on};
+pub(crate) use problems::{volume_problem, volume_problems};
 pub(crate) use provisioning::{discard_volumes, wait_created};
-pub(crate) use scrub_results::problems_of as differences_of;
+pub(crate) use scrub_results::scrub_problems;
 pub(crate) use transfers::journal;
-pub(crate) use verify::{local_status as verification_here, start_local as verify_here};
+pub(crate) use verify::{local_verification, start_local_verification};
 
 impl Storage for Api {
     async fn pools(&self) -> Result<Vec<PoolView>, ApiError> {

@@ -16,7 +16,7 @@ use pollux_wire::fault::error_chain;
 use tokio::sync::oneshot;
 
 use crate::{
-    api::{propose, refusal_error},
+    api::{propose, refusal_error, starting_error},
     daemon::Daemon,
     lookup::find_host,
     peers::{rpc::ask, rpc_client},
@@ -68,15 +68,13 @@ pub(crate) async fn local_usage(daemon: &Daemon) -> Vec<PoolUsage> {
 
 /// Makes a directory of this node its pool `name`. A repeated request with the same `op` gets the same answer. Returns
 /// the pool, and the index of the log entry that added it.
-pub(crate) async fn add_local(
+pub(crate) async fn add_local_pool(
     daemon: &Daemon,
     op: OpId,
     name: String,
     path: String,
 ) -> Result<(PoolId, u64), ApiError> {
-    let volumes = daemon.volumes().cloned().ok_or_else(|| {
-        ApiError::new(ErrorCode::DaemonNotReady, "that node's daemon is still starting").todo("try again in a moment")
-    })?;
+    let volumes = daemon.volumes().cloned().ok_or_else(starting_error)?;
     if let Err(error) = daemon.consensus.linearizable(Duration::from_millis(READ_MS_MAX)).await {
         tracing::debug!(%error, "validating the pool against local state");
     }

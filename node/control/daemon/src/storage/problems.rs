@@ -24,7 +24,7 @@ enum ReplicaFault {
 }
 
 /// Problems of degraded and unavailable volumes. Those that only wait for a down host are reported with that host.
-pub(crate) fn collect(state: &ClusterState, down: &DownNodes, space: &SpaceByPool) -> Vec<Problem> {
+pub(crate) fn volume_problems(state: &ClusterState, down: &DownNodes, space: &SpaceByPool) -> Vec<Problem> {
     let waits = |volume: &Volume| {
         let faults = faults(state, volume, down, space);
         !faults.is_empty() && faults.iter().all(|(_, fault)| matches!(fault, ReplicaFault::Down(_)))
@@ -193,7 +193,7 @@ pub(super) mod tests {
 
         let mut both = state.clone();
         both.volumes.insert(healthy.id, healthy.clone());
-        assert!(collect(&both, &down, &SpaceByPool::new()).is_empty(), "it is reported with its host");
+        assert!(volume_problems(&both, &down, &SpaceByPool::new()).is_empty(), "it is reported with its host");
 
         let behind = Volume { set: BTreeSet::from([ReplicaId(1)]), ..healthy.clone() };
         let problem = volume_problem(&state, &behind, &none, &SpaceByPool::new()).expect("one is behind");

@@ -60,7 +60,7 @@ pub(super) fn view(state: &ClusterState, volume: &Volume, compared: &ComparisonS
 }
 
 /// Volumes whose replicas were found to differ.
-pub(crate) fn problems_of(state: &ClusterState, newest: &LatestComparisons) -> Vec<Problem> {
+pub(crate) fn scrub_problems(state: &ClusterState, newest: &LatestComparisons) -> Vec<Problem> {
     let found = newest.iter().filter_map(|(id, compared)| {
         let volume = state.volumes.get(id)?;
         let name = &volume.name;
@@ -105,14 +105,17 @@ mod tests {
         state.volumes.insert(volume.id, volume.clone());
         let reports =
             |results: &[ComparisonSummary]| newest(results.iter().map(|result| vec![(volume.id, result.clone())]));
-        let problems = problems_of(&state, &reports(&[compared(2, &[2]), compared(1, &[])]));
+        let problems = scrub_problems(&state, &reports(&[compared(2, &[2]), compared(1, &[])]));
         assert_eq!(problems.len(), 1);
         assert!(problems[0].what.starts_with("volume data: ") && problems[0].todo.contains("--repair"), "{problems:?}");
         assert!(
-            problems_of(&state, &reports(&[compared(1, &[2]), compared(2, &[])])).is_empty(),
+            scrub_problems(&state, &reports(&[compared(1, &[2]), compared(2, &[])])).is_empty(),
             "it was repaired since"
         );
-        assert!(problems_of(&state, &reports(&[compared(2, &[7])])).is_empty(), "that replica is gone");
-        assert!(problems_of(&ClusterState::default(), &reports(&[compared(2, &[2])])).is_empty(), "the volume is gone");
+        assert!(scrub_problems(&state, &reports(&[compared(2, &[7])])).is_empty(), "that replica is gone");
+        assert!(
+            scrub_problems(&ClusterState::default(), &reports(&[compared(2, &[2])])).is_empty(),
+            "the volume is gone"
+        );
     }
 }

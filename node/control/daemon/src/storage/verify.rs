@@ -20,7 +20,7 @@ use pollux_volume::{ReplicaComparison, ReplicaMismatch};
 
 use super::find_volume;
 use crate::{
-    api::{Api, reject_on_witness},
+    api::{Api, reject_on_witness, starting_error},
     daemon::Daemon,
     lookup::find_node,
     peers::{rpc::ask, rpc_client},
@@ -70,18 +70,21 @@ impl Api {
 }
 
 /// The progress of a comparison on this node.
-pub(crate) fn local_status(daemon: &Daemon, op: OpId) -> Option<VerificationView> {
+pub(crate) fn local_verification(daemon: &Daemon, op: OpId) -> Option<VerificationView> {
     daemon.verifications.find(op)
 }
 
 /// Starts a comparison on this node. A repeated request with the same `op` gets the same comparison.
-pub(crate) fn start_local(daemon: &Daemon, op: OpId, id: VolumeId, repair: bool) -> Result<VerificationView, ApiError> {
+pub(crate) fn start_local_verification(
+    daemon: &Daemon,
+    op: OpId,
+    id: VolumeId,
+    repair: bool,
+) -> Result<VerificationView, ApiError> {
     if let Some(existing) = daemon.verifications.find(op) {
         return Ok(existing);
     }
-    let volumes = daemon.volumes().ok_or_else(|| {
-        ApiError::new(ErrorCode::DaemonNotReady, "the daemon is still starting").todo("try again in a moment")
-    })?;
+    let volumes = daemon.volumes().ok_or_else(starting_error)?;
     volumes.check_verifiable(id).map_err(|reason| verify_error(&reason))?;
     let state = daemon.applied();
     let it = state.volumes.get(&id).ok_or_else(|| verify_error(&VolumeVerifyError::NotFound(id)))?;

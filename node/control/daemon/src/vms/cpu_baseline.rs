@@ -54,7 +54,11 @@ fn choose<'a>(hosts: impl Iterator<Item = &'a HostInfo>, machine: String, cpu: S
     } else {
         machine
     };
-    let level = if cpu.is_empty() {
+    let graphical = cpu.eq_ignore_ascii_case("graphical");
+    let level = if graphical && hosts.iter().any(|host| host.accelerator == "tcg") {
+        // QEMU's emulation of AVX2 crashes graphical installers.
+        Some(0)
+    } else if graphical || cpu.is_empty() {
         let common = hosts.iter().map(|host| host.x86_64_level()).min().unwrap_or_default();
         Some(usize::from(common.saturating_sub(2)).min(LEVELS.len() - 1))
     } else {
@@ -117,5 +121,13 @@ mod tests {
         assert_eq!(choice(&nodes, &requested.0, &requested.1), requested);
         assert_eq!(choice(&nodes, "", "X86-64-v2").1, LEVELS[0].1);
         assert!(LEVELS.iter().all(|(_, model)| model.len() <= CPU_MAX));
+    }
+
+    #[test]
+    fn graphical_cpu_avoids_avx2_only_under_emulation() {
+        for (accelerator, cpu, level) in [("tcg", "graphical", 0), ("kvm", "graphical", 1), ("tcg", "", 1)] {
+            let host = HostInfo { qemu: "10.0.2".into(), accelerator: accelerator.into(), ..Default::default() };
+            assert_eq!(choose([host.with_x86_64_level(3)].iter(), String::new(), cpu.into()).1, LEVELS[level].1);
+        }
     }
 }

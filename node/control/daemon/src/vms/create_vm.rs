@@ -191,10 +191,7 @@ impl Api {
             .zip(0..=u8::MAX)
             .map(|(name, drive)| Ok(Disk::iso(find_volume(state, name)?.id, drive)));
         let nics = request.nics.into_iter().map(|nic| self.build_nic(nic, None));
-        // QEMU's emulation of AVX2 crashes graphical programs, such as installers.
-        let emulated = state.nodes.values().any(|node| !node.witness && node.facts.accelerator == "tcg");
-        let cpu = if request.cpu.is_empty() && screen && emulated { "x86-64-v2".to_owned() } else { request.cpu };
-        let (machine, cpu) = cpu_baseline::machine_and_cpu(state, request.machine, cpu);
+        let (machine, cpu) = cpu_baseline::machine_and_cpu(state, request.machine, request.cpu);
         let spec = VmSpec {
             name: request.name,
             memory_mib,

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use pollux_api::{
     ApiError, ApplyVm, CreateNic, CreateVm, Firmware, PlanVm, SetVm, SettingChange, VmDefinition, VmPlan,
 };
-use pollux_state::{ClusterState, Refusal, id::VolumeId, limits::NIC_MTU_DEFAULT, vm::Vm};
+use pollux_state::{ClusterState, Refusal, id::VolumeId, level::REVISIONS_SINCE, limits::NIC_MTU_DEFAULT, vm::Vm};
 use serde_json::json;
 
 use crate::{
@@ -23,13 +23,16 @@ impl Api {
         if request.revision.as_ref().is_some_and(|revision| *revision != before.revision) {
             return Err(refusal_error(&Refusal::VmModified(name.to_owned())));
         }
+        let is_complete = request.spec.is_some();
         let settings = match (request.spec, request.set) {
             (Some(spec), None) => changed_settings(&before.spec, spec)?,
             (None, Some(settings)) => settings,
             _ => return Err(ApiError::invalid("give either `spec` or `set`").vm(name)),
         };
         // The comparison above can race with another change, so the state machine compares again.
-        let update = self.check_update(&state, vm, settings, request.revision.is_some()).await?;
+        // A complete definition was reduced to its changes against this state, so it needs the same comparison.
+        let conditional = request.revision.is_some() || (is_complete && state.level >= REVISIONS_SINCE);
+        let update = self.check_update(&state, vm, settings, conditional).await?;
         let plan = plan(&state, &update.result, &update.name)?;
         if request.dry_run {
             return Ok(VmPlan { revision: Some(before.revision), ..plan });

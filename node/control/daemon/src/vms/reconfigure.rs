@@ -122,7 +122,7 @@ pub(crate) struct VmUpdate {
     vm: VmId,
     /// The VM's name afterwards.
     pub(crate) name: String,
-    build_change: VmSpecChange,
+    change: VmSpecChange,
     small: Vec<NvramVolume>,
     /// The cluster state that the change would produce.
     pub(crate) result: Box<ClusterState>,
@@ -154,8 +154,8 @@ impl Api {
             (tpm, request.tpm_state.as_deref()),
         )?;
         let expect = conditional.then(|| Box::new(vm.into()));
-        let build_change = VmSpecChange { expect, ..self.build_change(state, current, request)? };
-        let next = current.with_change(build_change.clone());
+        let change = VmSpecChange { expect, ..self.build_change(state, current, request)? };
+        let next = current.with_change(change.clone());
         let mut nvram = Vec::new();
         if uefi && next.firmware().is_none() {
             let make = if current.firmware().is_some() { NvramVolume::replacement } else { NvramVolume::new };
@@ -168,16 +168,19 @@ impl Api {
         // Validate before creating any volume.
         full_spec.validate().map_err(|refusal| refusal_error(&refusal))?;
         self.check_restartable(vm, &full_spec).await?;
-        let build_change =
-            if nvram.is_empty() { build_change } else { VmSpecChange { disks: Some(next.disks), ..build_change } };
-        let result = Box::new(
-            self.simulate_with(state, &nvram, |created| update_command(vm.id, build_change.clone(), created))?,
-        );
-        Ok(VmUpdate { vm: vm.id, name: next.name, build_change, small: nvram, result })
+        let change = if nvram.is_empty() { change } else { VmSpecChange { disks: Some(next.disks), ..change } };
+        let result =
+            Box::new(self.simulate_with(state, &nvram, |created| update_command(vm.id, change.clone(), created))?);
+        Ok(VmUpdate { vm: vm.id, name: next.name, change, small: nvram, result })
     }
 
     pub(crate) async fn commit_update(&self, update: VmUpdate) -> Result<(), ApiError> {
-        self.propose_with_nvram(&update.small, |created| update_command(update.vm, update.build_change, created)).await
+        let protection = update.change.protection;
+        self.propose_with_nvram(&update.small, |created| update_command(update.vm, update.change, created)).await?;
+        if protection.is_some_and(|protection| protection != pollux_state::vm::Protection::Lockstep) {
+            self.wait_unpaired(update.vm).await;
+        }
+        Ok(())
     }
 
     /// Rejects a spec with which a running VM could not restart on its host. A stopped VM may be meant for a future

@@ -127,7 +127,7 @@ mod tests {
     fn scenario_error_gives_location_and_hint() {
         let error = "\n[[fault]]\ndo = \"kil\"".parse::<ScenarioFile>().unwrap_err();
         let failure = CliError::from(RunSetupError::InvalidScenario { path: "failover.toml".into(), error });
-        assert_eq!(failure.message, "failover.toml, line 3: `do = \"kil\"` is not understood");
-        assert_eq!((failure.exit, failure.todo.starts_with("write one of kill")), (CliExit::Usage, true));
+        assert_eq!(failure.message, "failover.toml, line 3: `do = \"kil\"` is invalid");
+        assert_eq!((failure.exit, failure.todo.starts_with("use one of kill")), (CliExit::Usage, true));
     }
 }

@@ -84,7 +84,7 @@ fn plan_text(plan: &RecoveryPlan) -> String {
             _ if node.knows_more => "has newer state, or a leader",
             _ if node.agrees => "has no newer state",
             _ if node.answers => "responds, but does not report its state",
-            _ => "silent",
+            _ => "unresponsive",
         };
         let fate = match node.fate {
             RecoveryRole::Founder => "forms the new cluster",

@@ -249,7 +249,7 @@ pub(crate) async fn run(context: &CliContext, verb: CreateVmArgs) -> Result<(), 
         match context.client.plan_vm(&planned).await {
             Ok(plan) if dry_run => return show(context.format, &plan, super::plan::describe),
             // An older daemon lacks the route, and validates only after the upload.
-            Err(error) if dry_run || error.code != ErrorCode::Unknown => {
+            Err(error) if dry_run || !matches!(error.code, ErrorCode::Unknown | ErrorCode::RouteNotFound) => {
                 return Err(super::from_image::suggest_name(&context.client, &request, &planned.pools, error).await);
             }
             Ok(_) | Err(_) => {}

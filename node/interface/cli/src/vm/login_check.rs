@@ -106,8 +106,8 @@ mod tests {
     #[test]
     fn user_data_ignored_by_cloud_init_is_rejected() {
         for (config, expected) in [
-            ("packages: [nginx", "no YAML"),
-            ("runcmd: \"echo", "no YAML"),
+            ("packages: [nginx", "not valid YAML"),
+            ("runcmd: \"echo", "not valid YAML"),
             ("- nginx", "`packages: [nginx]`"),
             ("packages nginx", "`packages: [nginx]`"),
         ] {

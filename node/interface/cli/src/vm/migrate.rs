@@ -176,7 +176,7 @@ fn target_details(view: &PreflightView, target: &TargetView, budget_ms: Option<u
     let from = view.from.as_deref().unwrap_or("nowhere");
     let mut text = format!("VM {} from {from} to {}: dry run, nothing is started\n\n", view.vm, target.node);
     if !target.obstacles.is_empty() {
-        text.push_str("obstacles:\n");
+        text.push_str("blockers:\n");
         for blocker in &target.obstacles {
             text.push_str(&format!("  {}: {}\n", blocker.about, blocker.what));
         }

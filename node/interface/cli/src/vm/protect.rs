@@ -72,7 +72,7 @@ pub(crate) struct ProtectArgs {
     /// it gets.
     #[arg(long, value_name = "PERCENT", value_parser = percent)]
     max_held_back: Option<u8>,
-    /// Preferred secondary. If the VM currently has another, it is unprotected during the change.
+    /// Preferred secondary. If the VM has another that is in sync, that one stays until the new one is ready.
     #[arg(long, value_name = "NODE")]
     second_node: Option<String>,
     /// Only show the possible secondaries and the expected cost. The measurement pauses the guest once, for a few

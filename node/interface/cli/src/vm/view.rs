@@ -143,12 +143,12 @@ pub(crate) fn vm_details(vm: &VmView, now: u64) -> String {
 /// The VM's lockstep limits and current cost.
 fn lockstep_rows(vm: &VmView) -> impl Iterator<Item = (&'static str, String)> {
     let cost = vm.secondary.as_ref().and_then(|secondary| secondary.cost);
-    let alone = |part| format!("lockstep if the VM is held back for more than {part} % of the time");
+    let alone = |part| format!("if the VM is held back for more than {part} % of the time");
     let held = |part| format!("{part} % of the time: it writes or sends more than the link to its secondary carries");
     let part = cost.map(|cost| cost.held_back_percent).filter(|part| *part > 0);
     let rows = [
         ("max latency", vm.max_latency_ms.map(|ms| format!("{ms} ms"))),
-        ("suspend", vm.max_held_back_percent.map(alone)),
+        ("unprotected", vm.max_held_back_percent.map(alone)),
         ("secondary", vm.second_node.as_ref().map(|node| format!("{node} preferred"))),
         ("cost", cost.as_ref().map(lockstep_overhead)),
         ("held back", part.map(held)),
@@ -221,23 +221,23 @@ pub(crate) mod tests {
     #[test]
     fn one_vm_is_told_in_full() {
         insta::assert_snapshot!(vm_details(&web(), NOW), @r"
-        name          web
-        id            1
-        state         running, for 1m30s
-        wanted        running
-        node          n1
-        runtime       running
-        home          n1
-        generation    3
-        memory        256 MiB
-        processors    1 (qemu64)
-        machine       pc-q35-7.2
-        kernel        /boot/vmlinuz
-        initrd        -
-        append        console=ttyS0
-        network card  52:54:00:00:00:01 on br0
-        autostart     yes
-        created       2023-11-14T22:13:20Z (1m30s ago)
+        name        web
+        id          1
+        state       running, for 1m30s
+        wanted      running
+        node        n1
+        runtime     running
+        home        n1
+        generation  3
+        memory      256 MiB
+        vcpus       1 (qemu64)
+        machine     pc-q35-7.2
+        kernel      /boot/vmlinuz
+        initrd      -
+        append      console=ttyS0
+        nic         52:54:00:00:00:01 on br0
+        autostart   yes
+        created     2023-11-14T22:13:20Z (1m30s ago)
         ");
         let mut wide = web();
         wide.nics[0].mtu = 9000;
@@ -254,7 +254,7 @@ pub(crate) mod tests {
             "{}",
             silent(60_000)
         );
-        assert!(!silent(5_000).contains("silent"), "it may be shutting down");
+        assert!(!silent(5_000).contains("unresponsive"), "it may be shutting down");
     }
 
     #[test]

@@ -216,7 +216,7 @@ mod tests {
         generation     7
         in-sync set    n1:fast (version 4)
         open requests  3
-        move           n1:fast -> n3:slow, copying (operation 01234567)
+        migration      n1:fast -> n3:slow, copying (operation 01234567)
         created        2023-11-14T22:13:20Z (1m30s ago)
 
         REPLICA  STATE        MISSING  AUTHORITY  WHY

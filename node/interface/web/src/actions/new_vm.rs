@@ -17,11 +17,13 @@ const IMAGE: &str = "An installer (.iso), or the disk of a machine (.qcow2, .vmd
 const DRIVERS: &str = "Windows finds its disk only after Load driver from virtio-win.iso.";
 
 pub(crate) fn new_vm(overview: &ClusterOverview) -> Action {
-    let mut action = Action::new("New VM", "New VM".into(), "POST /v1/installations".into(), "vm create".into())
-        .submit("Create and start")
-        .flow("newVm")
-        .field("Name", "vm.name", " ", FormInput::Name(String::new()))
-        .field_with_hint("Image", IMAGE, "", " --iso ", FormInput::File(".iso,.qcow2,.vmdk,.ova,.vhd,.raw,.img"));
+    let mut action =
+        Action::new("New VM", "New VM".into(), "POST /v1/installations".into(), "vm create --cpu graphical".into())
+            .body(json!({ "vm": { "cpu": "graphical" } }))
+            .submit("Create and start")
+            .flow("newVm")
+            .field("Name", "vm.name", " ", FormInput::Name(String::new()))
+            .field_with_hint("Image", IMAGE, "", " --iso ", FormInput::File(".iso,.qcow2,.vmdk,.ova,.vhd,.raw,.img"));
     let free = free_volumes(overview);
     if !free.is_empty() {
         action = action.field("Or an existing ISO volume", "volume", " --iso ", FormInput::names(Some("—"), free));

@@ -17,7 +17,10 @@ use pollux_pools::NodeStorage;
 use pollux_wire::fault::error_chain;
 use tokio::sync::watch;
 
-use crate::{api::Api, jobs::TransferProgress};
+use crate::{
+    api::{Api, starting_error},
+    jobs::TransferProgress,
+};
 
 /// Interval between reports of progress, in milliseconds.
 const PROGRESS_INTERVAL_MS: u64 = 200;
@@ -30,9 +33,7 @@ const APPLYING: &str = "applying";
 impl Api {
     /// Runs work that outlives the client's request.
     pub(crate) fn worker(&self) -> Result<&NodeStorage, ApiError> {
-        let starting =
-            || ApiError::new(ErrorCode::DaemonNotReady, "the daemon is still starting").todo("try again in a moment");
-        self.0.volumes().ok_or_else(starting)
+        self.0.volumes().ok_or_else(starting_error)
     }
 }
 
