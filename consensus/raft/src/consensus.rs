@@ -8,8 +8,8 @@ use openraft::{
 };
 use parking_lot::Mutex;
 use pollux_state::{
-    AppliedEntry, AppliedState, ApplyRules, Command, Proposal,
-    failure_detector::LogHealth,
+    AppliedEntry, AppliedState, ApplySafetyChecks, Command, Proposal,
+    failure_detector::RaftLogHealth,
     id::{Incarnation, NodeId},
 };
 use pollux_wire::limits;
@@ -19,54 +19,53 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use crate::{
     election_state::{self, RaftCoreState},
     election_stats::{ElectionCounter, ElectionStats},
-    engine::{EngineShared, RaftEngine},
-    leader,
-    leases::LeaseTable,
-    liveness,
+    ha_lease_grants::LeaseGrantTable,
+    leader, liveness,
     liveness::HeartbeatTracker,
-    log_monitor, membership,
-    message::Network,
-    peers::Peers,
+    log_failure_recovery, membership_reconciler,
+    node_removal::LostLogEntries,
+    openraft_instance::{RaftEngine, RaftEngineShared},
+    openraft_types::{Leadership, Raft, RaftMember},
+    peers::RaftPeers,
     pre_vote,
     propose::{InFlightProposals, ProposeError},
-    removal::LostEntries,
+    rpc_messages::ConsensusNetwork,
     store::{
-        StoreOpenMode,
-        database::{StoreError, StoreId, StoreLocation},
-        faults::LogFault,
+        RaftStoreOpenMode,
+        database::{RaftStoreError, RaftStoreLocation, StoreId},
+        fault_injection::InjectedRaftLogFault,
         log::LogStore,
     },
     timing::{LogRetention, PURGE_BATCH, RaftTiming, SNAPSHOT_CHUNK_TIMEOUT},
-    types::{Leadership, Raft, RaftMember},
 };
 
 /// The configuration of a node's consensus layer.
 #[derive(Debug, Clone)]
-pub struct Config {
+pub struct ConsensusConfig {
     /// This node. Always the same for the same store.
     pub node: NodeId,
     /// The store of its log, vote and snapshot.
-    pub store: StoreLocation,
+    pub store: RaftStoreLocation,
     /// Heartbeat interval and election timeouts.
     pub timing: RaftTiming,
     /// Log compaction thresholds.
     pub retention: LogRetention,
     /// The enabled safeguards. Only negative controls change the default.
-    pub rules: ApplyRules,
+    pub rules: ApplySafetyChecks,
     /// Random seed, for simulations.
     pub seed: Option<u64>,
 }
 
-impl Config {
+impl ConsensusConfig {
     /// The default configuration.
     #[must_use]
-    pub fn new(node: NodeId, store: StoreLocation) -> Self {
+    pub fn new(node: NodeId, store: RaftStoreLocation) -> Self {
         Self {
             node,
             store,
             timing: RaftTiming::default(),
             retention: LogRetention::default(),
-            rules: ApplyRules::default(),
+            rules: ApplySafetyChecks::default(),
             seed: None,
         }
     }
@@ -74,7 +73,7 @@ impl Config {
 
 /// The consensus layer did not start.
 #[derive(Debug, thiserror::Error)]
-pub enum StartError {
+pub enum ConsensusStartError {
     /// The timeouts are inconsistent.
     #[error(
         "invalid consensus timing: {0}; the heartbeat interval must be below the minimum election timeout, and the minimum below the maximum"
@@ -82,7 +81,7 @@ pub enum StartError {
     Timing(String),
     /// The store could not be opened.
     #[error(transparent)]
-    Store(#[from] StoreError),
+    Store(#[from] RaftStoreError),
     /// The content of the store could not be loaded.
     #[error("the log could not be loaded: {0}")]
     Load(String),
@@ -90,7 +89,7 @@ pub enum StartError {
 
 /// Bootstrapping the cluster failed.
 #[derive(Debug, thiserror::Error)]
-pub enum BootstrapError {
+pub enum ClusterBootstrapError {
     /// The proposal is not a [`Command::Found`].
     #[error("only a `Found` proposal can bootstrap a cluster")]
     WrongCommand,
@@ -104,14 +103,14 @@ pub enum BootstrapError {
 
 /// A running consensus layer. Cheap to clone; runs until [`shutdown`](Self::shutdown).
 #[derive(Clone)]
-pub struct Consensus(Arc<Inner>);
+pub struct Consensus(Arc<ConsensusInner>);
 
-struct Inner {
-    shared: EngineShared,
+struct ConsensusInner {
+    shared: RaftEngineShared,
     engine: watch::Sender<RaftEngine>,
     /// The leadership according to the running engine; without one, nobody leads.
     leadership: watch::Sender<Leadership>,
-    log: watch::Sender<LogHealth>,
+    log: watch::Sender<RaftLogHealth>,
     log_free_bytes: Mutex<Option<u64>>,
     view: watch::Receiver<AppliedState>,
     /// Held during a node removal, so that the leader checks removals one at a time.
@@ -123,24 +122,27 @@ struct Inner {
     /// The last contact with the current leader.
     last_contact: Mutex<Option<Instant>>,
     heartbeats: HeartbeatTracker,
-    leases: Arc<LeaseTable>,
+    leases: Arc<LeaseGrantTable>,
     /// The node that last called this one as its leader, with its address. A node whose log has failed does not learn
     /// of new members otherwise.
     calling_leader: Mutex<Option<(NodeId, SocketAddr)>>,
-    lost_entries: watch::Sender<Option<LostEntries>>,
+    lost_entries: watch::Sender<Option<LostLogEntries>>,
     tasks: TaskTracker,
     stop: CancellationToken,
 }
 
 impl Consensus {
-    pub(crate) async fn start_on(config: Config, network: Arc<dyn Network>) -> Result<Self, StartError> {
+    pub(crate) async fn start_on(
+        config: ConsensusConfig,
+        network: Arc<dyn ConsensusNetwork>,
+    ) -> Result<Self, ConsensusStartError> {
         let (view, watched) = watch::channel(AppliedState::default());
-        let peers = Peers::new(network, watched.clone(), config.timing.heartbeat);
+        let peers = RaftPeers::new(network, watched.clone(), config.timing.heartbeat);
         let (in_flight, view) = (Arc::default(), Arc::new(view));
-        let shared = EngineShared { config, peers, in_flight, view, log_faults: Arc::default() };
-        let engine = RaftEngine::start(&shared, StoreOpenMode::Startup).await?;
+        let shared = RaftEngineShared { config, peers, in_flight, view, log_faults: Arc::default() };
+        let engine = RaftEngine::start(&shared, RaftStoreOpenMode::Startup).await?;
         let leadership = engine.raft.server_metrics().borrow().clone();
-        let consensus = Self(Arc::new(Inner {
+        let consensus = Self(Arc::new(ConsensusInner {
             shared,
             engine: watch::Sender::new(engine),
             leadership: watch::Sender::new(leadership),
@@ -154,7 +156,7 @@ impl Consensus {
             election_counter: Mutex::default(),
             last_contact: Mutex::default(),
             heartbeats: HeartbeatTracker::new(),
-            leases: Arc::new(LeaseTable::new()),
+            leases: Arc::new(LeaseGrantTable::new()),
             calling_leader: Mutex::default(),
             lost_entries: watch::Sender::new(None),
             tasks: TaskTracker::new(),
@@ -166,11 +168,11 @@ impl Consensus {
 
     fn start_tasks(&self) {
         let tasks = &self.0.tasks;
-        tasks.spawn(log_monitor::run(self.clone()));
+        tasks.spawn(log_failure_recovery::run(self.clone()));
         tasks.spawn(election_state::run(self.clone()));
         tasks.spawn(pre_vote::run(self.clone()));
         tasks.spawn(leader::heartbeats::run(self.clone()));
-        tasks.spawn(membership::run(self.clone()));
+        tasks.spawn(membership_reconciler::run(self.clone()));
         tasks.spawn(liveness::run(self.clone()));
         tasks.spawn(leader::run(self.clone()));
         tasks.close();
@@ -179,14 +181,20 @@ impl Consensus {
     /// Bootstraps a single-node cluster with `proposal` as its first. May be retried with the same proposal.
     ///
     /// # Errors
-    /// [`BootstrapError`]. If another proposal bootstrapped the cluster, the result holds the state's refusal.
-    pub async fn bootstrap(&self, proposal: Proposal, deadline: Duration) -> Result<AppliedEntry, BootstrapError> {
-        let Command::Found { name, address, .. } = &proposal.command else { return Err(BootstrapError::WrongCommand) };
+    /// [`ClusterBootstrapError`]. If another proposal bootstrapped the cluster, the result holds the state's refusal.
+    pub async fn bootstrap(
+        &self,
+        proposal: Proposal,
+        deadline: Duration,
+    ) -> Result<AppliedEntry, ClusterBootstrapError> {
+        let Command::Found { name, address, .. } = &proposal.command else {
+            return Err(ClusterBootstrapError::WrongCommand);
+        };
         let first = RaftMember { name: name.clone(), address: *address };
         match self.raft().initialize(BTreeMap::from([(self.node().0, first)])).await {
             // Not allowed: the log exists already, so this was done before.
             Ok(()) | Err(RaftError::APIError(InitializeError::NotAllowed(_))) => {}
-            Err(error) => return Err(BootstrapError::Stopped(error.to_string())),
+            Err(error) => return Err(ClusterBootstrapError::Stopped(error.to_string())),
         }
         Ok(self.propose(proposal, deadline).await?)
     }
@@ -262,12 +270,12 @@ impl Consensus {
 
     /// The health of this node's log.
     #[must_use]
-    pub fn log_health(&self) -> LogHealth {
+    pub fn log_health(&self) -> RaftLogHealth {
         self.0.log.borrow().clone()
     }
 
     /// Makes this node's log fail or stall until a deadline. Replaces any earlier injected fault.
-    pub fn inject_log_fault(&self, fault: LogFault, until: Instant) {
+    pub fn inject_log_fault(&self, fault: InjectedRaftLogFault, until: Instant) {
         self.0.shared.log_faults.inject(fault, until);
     }
 
@@ -277,7 +285,7 @@ impl Consensus {
     }
 
     /// Sets the health. `true` if it has changed.
-    pub(crate) fn set_log_health(&self, health: LogHealth) -> bool {
+    pub(crate) fn set_log_health(&self, health: RaftLogHealth) -> bool {
         self.0.log.send_if_modified(|known| {
             let changed = *known != health;
             *known = health;
@@ -293,7 +301,7 @@ impl Consensus {
         *self.0.log_free_bytes.lock() = Some(free_bytes);
     }
 
-    pub(crate) fn shared(&self) -> &EngineShared {
+    pub(crate) fn shared(&self) -> &RaftEngineShared {
         &self.0.shared
     }
 
@@ -314,7 +322,7 @@ impl Consensus {
         self.0.engine.borrow().log.clone()
     }
 
-    pub(crate) fn peers(&self) -> &Peers {
+    pub(crate) fn peers(&self) -> &RaftPeers {
         &self.0.shared.peers
     }
 
@@ -335,11 +343,11 @@ impl Consensus {
         &self.0.heartbeats
     }
 
-    pub(crate) fn leases(&self) -> &Arc<LeaseTable> {
+    pub(crate) fn leases(&self) -> &Arc<LeaseGrantTable> {
         &self.0.leases
     }
 
-    pub(crate) fn lost_entries(&self) -> &watch::Sender<Option<LostEntries>> {
+    pub(crate) fn lost_entries(&self) -> &watch::Sender<Option<LostLogEntries>> {
         &self.0.lost_entries
     }
 
@@ -390,9 +398,9 @@ impl Consensus {
     }
 }
 
-pub(crate) fn openraft_config(config: &Config) -> Result<openraft::Config, StartError> {
+pub(crate) fn openraft_config(config: &ConsensusConfig) -> Result<openraft::Config, ConsensusStartError> {
     let millis = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
-    let Config { timing, retention, .. } = config;
+    let ConsensusConfig { timing, retention, .. } = config;
     let raft = openraft::Config {
         cluster_name: "pollux".to_owned(),
         // `leader::heartbeats` sends them.
@@ -411,5 +419,5 @@ pub(crate) fn openraft_config(config: &Config) -> Result<openraft::Config, Start
         enable_elect: false,
         ..openraft::Config::default()
     };
-    raft.validate().map_err(|error| StartError::Timing(error.to_string()))
+    raft.validate().map_err(|error| ConsensusStartError::Timing(error.to_string()))
 }

@@ -10,10 +10,10 @@ use tokio::time::{Instant, timeout};
 
 use crate::{
     consensus::Consensus,
-    message::PreVoteRequest,
+    openraft_types::{Fatal, LogId, Raft},
+    rpc_messages::PreVoteRequest,
     store::log::LogStore,
     timing::RaftTiming,
-    types::{Fatal, LogId, Raft},
 };
 
 /// A node's view of the leader and the voters.
@@ -102,7 +102,7 @@ pub(crate) async fn run(consensus: Consensus) {
                 consensus.set_core_state(RaftCoreState::Known(election));
             }
             Ok(Err(error)) => {
-                // `log_monitor` reports the reason, and the recovery.
+                // `log_failure_recovery` reports the reason, and the recovery.
                 tracing::debug!(%error, "the consensus core has stopped");
                 consensus.set_core_state(RaftCoreState::Stopped);
             }

@@ -2,7 +2,7 @@
 
 use serde::Serialize;
 
-use crate::types::Vote;
+use crate::openraft_types::Vote;
 
 /// Counters since the start of the consensus layer; they only increase. Each has the name of its metric.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]

@@ -3,26 +3,26 @@
 
 use bytes::Bytes;
 use pollux_wire::{
-    codec::{DecodeError, EncodeError},
-    limits::SizeLimit,
-    record,
+    cbor_record,
+    codec::{WireDecodeError, WireEncodeError},
+    limits::EncodedSizeLimit,
 };
 use serde::{Serialize, de::DeserializeOwned};
 
 /// The limit of values in the store; a snapshot is the largest.
-pub(crate) const STORED: SizeLimit = SizeLimit::State;
+pub(crate) const STORED: EncodedSizeLimit = EncodedSizeLimit::State;
 /// The limit of messages between consensus layers.
-const MESSAGE: SizeLimit = SizeLimit::Consensus;
+const MESSAGE: EncodedSizeLimit = EncodedSizeLimit::Consensus;
 /// The limit of one proposal. Many fit into one message.
-pub(crate) const PROPOSAL: SizeLimit = SizeLimit::Small;
+pub(crate) const PROPOSAL: EncodedSizeLimit = EncodedSizeLimit::Small;
 
 /// The reason why a value cannot be encoded or decoded.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum CodecError {
+pub(crate) enum RaftCodecError {
     #[error(transparent)]
-    Encode(#[from] EncodeError),
+    Encode(#[from] WireEncodeError),
     #[error(transparent)]
-    Decode(#[from] DecodeError),
+    Decode(#[from] WireDecodeError),
     #[error("an empty value")]
     Empty,
     #[error("the value has version {found}, but this pollux supports up to {known}")]
@@ -31,23 +31,23 @@ pub(crate) enum CodecError {
     Level { found: u32, known: u32 },
 }
 
-pub(crate) fn encode_stored<T: Serialize>(value: &T) -> Result<Vec<u8>, CodecError> {
-    Ok(record::encode(value, STORED)?)
+pub(crate) fn encode_stored<T: Serialize>(value: &T) -> Result<Vec<u8>, RaftCodecError> {
+    Ok(cbor_record::encode(value, STORED)?)
 }
 
-pub(crate) fn decode_stored<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, CodecError> {
-    Ok(record::decode(bytes, STORED)?)
+pub(crate) fn decode_stored<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, RaftCodecError> {
+    Ok(cbor_record::decode(bytes, STORED)?)
 }
 
-pub(crate) fn encode<T: Serialize>(value: &T) -> Result<Bytes, CodecError> {
-    Ok(record::encode(value, MESSAGE).map(Bytes::from)?)
+pub(crate) fn encode<T: Serialize>(value: &T) -> Result<Bytes, RaftCodecError> {
+    Ok(cbor_record::encode(value, MESSAGE).map(Bytes::from)?)
 }
 
-pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, CodecError> {
-    Ok(record::decode(bytes, MESSAGE)?)
+pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, RaftCodecError> {
+    Ok(cbor_record::decode(bytes, MESSAGE)?)
 }
 
 /// Checks that a proposal is small enough for the log.
-pub(crate) fn check_proposal<T: Serialize>(proposal: &T) -> Result<(), CodecError> {
-    Ok(record::encode(proposal, PROPOSAL).map(drop)?)
+pub(crate) fn check_proposal<T: Serialize>(proposal: &T) -> Result<(), RaftCodecError> {
+    Ok(cbor_record::encode(proposal, PROPOSAL).map(drop)?)
 }

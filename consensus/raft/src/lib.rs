@@ -10,13 +10,13 @@
 //!   link   --serve----> append, vote, snapshot | forwarded proposals | read index | heartbeats
 //!          <--call----- Peers: the same RPCs, outgoing
 //! ```
-//! Tasks that run from start to shutdown: openraft's own; [`log_monitor`] (restarts openraft when the log is writable
+//! Tasks that run from start to shutdown: openraft's own; [`log_failure_recovery`] (restarts openraft when the log is writable
 //! again), [`election_state`] (polls the core's election state), [`pre_vote`] (pre-vote), [`leader`] (publishes the
-//! leader and sends its heartbeats), [`membership`] (the leader adds joined nodes, replaces dead voters and drops
+//! leader and sends its heartbeats), [`membership_reconciler`] (the leader adds joined nodes, replaces dead voters and drops
 //! removed nodes), [`liveness`] (node heartbeats and the leader's failure detector).
 //!
 //! This package enforces safety rules 2 (an unknown outcome is not a "no": [`propose`]), 3 (read before acting:
-//! [`read`]) and 7 (a node is fenced before its VMs restart elsewhere: [`leases`]). It also persists a vote before
+//! [`linearizable_read`]) and 7 (a node is fenced before its VMs restart elsewhere: [`ha_lease_grants`]). It also persists a vote before
 //! granting it, and an entry before acknowledging it ([`store`]).
 //!
 //! [`pollux_state`] interprets the entries. This package must never depend on the node packages.
@@ -25,48 +25,48 @@ mod consensus;
 mod election_state;
 mod election_stats;
 mod encoding;
-mod engine;
-mod follower_acks;
+mod ha_lease_grants;
 mod leader;
-mod leases;
+mod linearizable_read;
 mod liveness;
-mod log_monitor;
-mod membership;
-mod message;
+mod log_failure_recovery;
+mod lost_entry_detection;
+mod membership_reconciler;
+mod node_removal;
+mod openraft_instance;
+mod openraft_types;
 mod peers;
 mod pre_vote;
 mod propose;
-mod read;
-pub mod recovery;
-mod removal;
+pub mod quorum_loss_recovery;
+mod rpc_messages;
 mod rpc_server;
-mod runtime;
+mod seeded_runtime;
 mod status;
 mod store;
 #[cfg(test)]
 mod tests;
 mod timing;
 mod transport;
-mod types;
-mod voters;
+mod voter_selection;
 
-pub use consensus::{BootstrapError, Config, Consensus, StartError};
+pub use consensus::{ClusterBootstrapError, Consensus, ConsensusConfig, ConsensusStartError};
 pub use election_stats::ElectionStats;
-pub use liveness::{HEARTBEAT_INTERVAL, LivenessError};
-pub use message::{CallError, LeaderCallError};
+pub use linearizable_read::LinearizableReadError;
+pub use liveness::{HEARTBEAT_INTERVAL, LivenessQueryError};
+pub use node_removal::{LostLogEntries, NodeRemovalNotice};
 pub use pollux_state::{
     AppliedState,
-    failure_detector::{LivenessVerdict, LogHealth, NodeHealth},
+    failure_detector::{LivenessVerdict, NodeHealth, RaftLogHealth},
 };
 pub use propose::ProposeError;
-pub use read::ReadError;
-pub use removal::{LostEntries, RemovalNotice};
+pub use rpc_messages::{LeaderRpcError, RaftRpcError};
 pub use status::{ConsensusStatus, RaftRole};
 pub use store::{
-    database::{StoreError, StoreId, StoreLocation},
-    faults::LogFault,
-    memory_disk::MemoryDisk,
+    database::{RaftStoreError, RaftStoreLocation, StoreId},
+    fault_injection::InjectedRaftLogFault,
+    simulated_disk::SimulatedLogDisk,
 };
 pub use timing::{LogRetention, RaftTiming};
 pub use transport::FAULT_NOT_ALLOWED;
-pub use voters::{VOTERS_MAX, voter_count};
+pub use voter_selection::{VOTERS_MAX, voter_count};

@@ -14,16 +14,16 @@ use futures::future::join_all;
 use openraft::ServerState;
 use parking_lot::{Mutex, MutexGuard};
 use pollux_state::{
-    failure_detector::{FailureDetector, LogHealth, NodeHealth},
+    failure_detector::{FailureDetector, NodeHealth, RaftLogHealth},
     id::{Incarnation, NodeId},
 };
-use pollux_wire::fault::RemoteError;
+use pollux_wire::rpc_error_codes::RemoteError;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until};
 
 use crate::{
     consensus::Consensus,
-    message::{self, HeartbeatRequest, LivenessReply},
-    read::LeaderError,
+    linearizable_read::LeadershipCheckError,
+    rpc_messages::{self, HeartbeatRequest, LivenessReply},
 };
 
 /// Interval between a node's heartbeats to the leader.
@@ -34,7 +34,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// Why node liveness is unavailable.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum LivenessError {
+pub enum LivenessQueryError {
     /// No leader confirmed by a majority answered in time.
     #[error(
         "no leader reported the live nodes within {waited_ms} ms ({last}); a majority of the voters must run and reach each other"
@@ -54,7 +54,7 @@ const STALL_THRESHOLD_MS: u64 = 4 * HEARTBEAT_INTERVAL_MS;
 /// The heartbeats that this node has received as the leader; none on other nodes.
 #[derive(Debug)]
 pub(crate) struct HeartbeatTracker {
-    received: Mutex<TrackerState>,
+    received: Mutex<HeartbeatTrackerState>,
     /// [`STALL_THRESHOLD_MS`], except in negative controls.
     stall_threshold_ms: u64,
 }
@@ -62,26 +62,26 @@ pub(crate) struct HeartbeatTracker {
 /// The failure detector, with a clock that stops while this process is stalled, so that heartbeats missed then do not
 /// count.
 #[derive(Debug)]
-struct TrackerState {
+struct HeartbeatTrackerState {
     awake_ms: u64,
     checked_at: Instant,
-    list: Option<TermDetector>,
+    list: Option<TermFailureDetector>,
 }
 
 #[derive(Debug)]
-struct TermDetector {
+struct TermFailureDetector {
     term: u64,
     detector: FailureDetector,
 }
 
 impl HeartbeatTracker {
     pub(crate) fn new() -> Self {
-        let received = TrackerState { awake_ms: 0, checked_at: Instant::now(), list: None };
+        let received = HeartbeatTrackerState { awake_ms: 0, checked_at: Instant::now(), list: None };
         Self { received: Mutex::new(received), stall_threshold_ms: STALL_THRESHOLD_MS }
     }
 
     /// Locks the state and returns it with its advanced clock.
-    fn lock_and_tick(&self) -> (MutexGuard<'_, TrackerState>, u64) {
+    fn lock_and_tick(&self) -> (MutexGuard<'_, HeartbeatTrackerState>, u64) {
         let mut received = self.received.lock();
         let now = Instant::now();
         let passed_ms = u64::try_from(now.duration_since(received.checked_at).as_millis()).unwrap_or(u64::MAX);
@@ -102,12 +102,14 @@ impl HeartbeatTracker {
         let (mut received, now_ms) = self.lock_and_tick();
         match (&mut received.list, term) {
             (Some(list), Some(term)) if list.term == term => list.detector.set_nodes(members, now_ms),
-            (list, Some(term)) => *list = Some(TermDetector { term, detector: FailureDetector::new(now_ms, members) }),
+            (list, Some(term)) => {
+                *list = Some(TermFailureDetector { term, detector: FailureDetector::new(now_ms, members) })
+            }
             (list, None) => *list = None,
         }
     }
 
-    pub(crate) fn record(&self, node: NodeId, incarnation: Incarnation, log: LogHealth) {
+    pub(crate) fn record(&self, node: NodeId, incarnation: Incarnation, log: RaftLogHealth) {
         let (mut received, now_ms) = self.lock_and_tick();
         if let Some(list) = &mut received.list {
             list.detector.record_heartbeat(node, incarnation, log, now_ms);
@@ -124,7 +126,7 @@ impl HeartbeatTracker {
     /// Simulates a detector left from an earlier term as leader, with no heartbeats since this node started.
     #[cfg(test)]
     pub(crate) fn set_stale_detector(&self, term: u64, members: impl IntoIterator<Item = NodeId>) {
-        self.lock_and_tick().0.list = Some(TermDetector { term, detector: FailureDetector::new(0, members) });
+        self.lock_and_tick().0.list = Some(TermFailureDetector { term, detector: FailureDetector::new(0, members) });
     }
 }
 
@@ -165,7 +167,7 @@ async fn send_heartbeat(consensus: &Consensus) {
                 return consensus.heartbeats().record(node, heartbeat.incarnation, heartbeat.log);
             }
             let address = consensus.known_address(node);
-            let sent = consensus.peers().call::<message::Heartbeat>(node, address, &heartbeat, HEARTBEAT_INTERVAL);
+            let sent = consensus.peers().call::<rpc_messages::Heartbeat>(node, address, &heartbeat, HEARTBEAT_INTERVAL);
             if let Err(error) = sent.await {
                 tracing::debug!(%node, %error, "no reply to a heartbeat");
             }
@@ -174,7 +176,8 @@ async fn send_heartbeat(consensus: &Consensus) {
     // Its own log does not tell it about new or moved nodes, but a leader keeps calling it.
     let send_to_caller = async {
         let Some((node, address)) = consensus.calling_leader().filter(|_| leader_unknown) else { return };
-        let sent = consensus.peers().call_at::<message::Heartbeat>(node, Some(address), &heartbeat, HEARTBEAT_INTERVAL);
+        let sent =
+            consensus.peers().call_at::<rpc_messages::Heartbeat>(node, Some(address), &heartbeat, HEARTBEAT_INTERVAL);
         if let Err(error) = sent.await {
             tracing::debug!(%node, %error, "no reply to a heartbeat sent to the calling leader");
         }
@@ -200,8 +203,8 @@ impl Consensus {
     /// The leader's verdict on every member, itself included.
     ///
     /// # Errors
-    /// [`LivenessError`]: no confirmed leader answered.
-    pub async fn liveness(&self, deadline: Duration) -> Result<Vec<NodeHealth>, LivenessError> {
+    /// [`LivenessQueryError`]: no confirmed leader answered.
+    pub async fn liveness(&self, deadline: Duration) -> Result<Vec<NodeHealth>, LivenessQueryError> {
         let started = Instant::now();
         let end = started + deadline;
         let mut leadership = self.leadership();
@@ -213,7 +216,7 @@ impl Consensus {
                 let reply = if leader == self.node() {
                     Ok(self.local_liveness(wait).await)
                 } else {
-                    self.peers().call::<message::Liveness>(leader, self.known_address(leader), &(), wait).await
+                    self.peers().call::<rpc_messages::Liveness>(leader, self.known_address(leader), &(), wait).await
                 };
                 let term = leadership.borrow().vote.leader_id.term;
                 match reply {
@@ -226,7 +229,7 @@ impl Consensus {
             }
             let now = Instant::now();
             if now >= end || self.is_stopping() {
-                return Err(LivenessError::NoLeader { waited_ms: (now - started).as_millis(), last });
+                return Err(LivenessQueryError::NoLeader { waited_ms: (now - started).as_millis(), last });
             }
             tokio::select! {
                 () = sleep_until(end.min(now + RETRY_DELAY)) => {}
@@ -251,11 +254,11 @@ impl Consensus {
 }
 
 /// Accepts a leader's verdicts unless they are from a term before `term`, the latest that this node knows.
-fn check_term(reply: LivenessReply, term: u64) -> Result<Vec<NodeHealth>, LeaderError> {
+fn check_term(reply: LivenessReply, term: u64) -> Result<Vec<NodeHealth>, LeadershipCheckError> {
     match reply {
         LivenessReply::Nodes { nodes, term: of } if of >= term => Ok(nodes),
-        LivenessReply::Nodes { term: of, .. } => Err(LeaderError::StaleTerm(of, term)),
-        LivenessReply::NotNow { why } => Err(LeaderError::Remote(RemoteError(why))),
+        LivenessReply::Nodes { term: of, .. } => Err(LeadershipCheckError::StaleTerm(of, term)),
+        LivenessReply::NotNow { why } => Err(LeadershipCheckError::Remote(RemoteError(why))),
     }
 }
 
@@ -282,7 +285,7 @@ mod tests {
 
     fn with_fresh_heartbeat(heartbeats: HeartbeatTracker) -> HeartbeatTracker {
         heartbeats.set_term(Some(TERM), [ME, OTHER]);
-        heartbeats.record(OTHER, Incarnation(1), LogHealth::Well);
+        heartbeats.record(OTHER, Incarnation(1), RaftLogHealth::Well);
         heartbeats
     }
 
@@ -294,7 +297,7 @@ mod tests {
     async fn run_for(heartbeats: &HeartbeatTracker, time: Duration) {
         for _ in 0..time.as_millis() / HEARTBEAT_INTERVAL.as_millis() {
             advance(HEARTBEAT_INTERVAL).await;
-            heartbeats.record(ME, Incarnation(1), LogHealth::Well);
+            heartbeats.record(ME, Incarnation(1), RaftLogHealth::Well);
         }
     }
 
@@ -329,7 +332,7 @@ mod tests {
         let heartbeats = heartbeats();
         for _ in 0..DOWN_AFTER_MS * 10 {
             advance(Duration::from_micros(100)).await;
-            heartbeats.record(ME, Incarnation(1), LogHealth::Well);
+            heartbeats.record(ME, Incarnation(1), RaftLogHealth::Well);
         }
         assert_eq!(verdict(&heartbeats), LivenessVerdict::Down);
     }

@@ -14,15 +14,17 @@ use pollux_state::{AppliedState, id::NodeId};
 use tokio::{sync::watch, time::Instant};
 
 use crate::{
-    follower_acks::{AppendRange, FollowerAck, FollowerAcks},
-    message::{Append, CallError, Network, RaftRpc, ReportLostEntries, RequestVote, SnapshotChunk, call_rpc},
-    types::{RaftMember, TypeConfig},
+    lost_entry_detection::{AppendEntriesRange, FollowerAck, FollowerAcks},
+    openraft_types::{RaftMember, TypeConfig},
+    rpc_messages::{
+        Append, ConsensusNetwork, RaftRpc, RaftRpcError, ReportLostEntries, RequestVote, SnapshotChunk, call_rpc,
+    },
 };
 
 /// The network, with the known addresses. Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct Peers {
-    network: Arc<dyn Network>,
+pub(crate) struct RaftPeers {
+    network: Arc<dyn ConsensusNetwork>,
     view: watch::Receiver<AppliedState>,
     /// How long openraft waits before retrying an unreachable node.
     backoff: Duration,
@@ -33,8 +35,12 @@ pub(crate) struct Peers {
     muted: Arc<watch::Sender<Option<(u64, Instant)>>>,
 }
 
-impl Peers {
-    pub(crate) fn new(network: Arc<dyn Network>, view: watch::Receiver<AppliedState>, backoff: Duration) -> Self {
+impl RaftPeers {
+    pub(crate) fn new(
+        network: Arc<dyn ConsensusNetwork>,
+        view: watch::Receiver<AppliedState>,
+        backoff: Duration,
+    ) -> Self {
         Self { network, view, backoff, removal_notice: Arc::default(), acks: Arc::default(), muted: Arc::default() }
     }
 
@@ -59,7 +65,7 @@ impl Peers {
         known: Option<SocketAddr>,
         request: &E::Request,
         deadline: Duration,
-    ) -> impl Future<Output = Result<E::Reply, CallError>> + Send {
+    ) -> impl Future<Output = Result<E::Reply, RaftRpcError>> + Send {
         let address = self.view.borrow().state.nodes.get(&node).map(|node| node.address).or(known);
         self.call_at::<E>(node, address, request, deadline)
     }
@@ -71,12 +77,13 @@ impl Peers {
         address: Option<SocketAddr>,
         request: &E::Request,
         deadline: Duration,
-    ) -> impl Future<Output = Result<E::Reply, CallError>> + Send {
+    ) -> impl Future<Output = Result<E::Reply, RaftRpcError>> + Send {
         let removal_notice = Arc::clone(&self.removal_notice);
         async move {
-            let address = address.ok_or_else(|| CallError::NotSent(format!("the address of {node} is not known")))?;
+            let address =
+                address.ok_or_else(|| RaftRpcError::NotSent(format!("the address of {node} is not known")))?;
             let response = call_rpc::<E>(&*self.network, node, address, request, deadline).await;
-            if let Err(CallError::NotAdmitted(why)) = &response {
+            if let Err(RaftRpcError::NotAdmitted(why)) = &response {
                 removal_notice.send_if_modified(|known| known.is_none() && known.replace(why.clone()).is_none());
             }
             response
@@ -84,24 +91,24 @@ impl Peers {
     }
 }
 
-impl RaftNetworkFactory<TypeConfig> for Peers {
-    type Network = PeerClient;
+impl RaftNetworkFactory<TypeConfig> for RaftPeers {
+    type Network = RaftPeerClient;
 
-    async fn new_client(&mut self, target: u64, node: &RaftMember) -> PeerClient {
-        PeerClient { peers: self.clone(), target, address: node.address }
+    async fn new_client(&mut self, target: u64, node: &RaftMember) -> RaftPeerClient {
+        RaftPeerClient { peers: self.clone(), target, address: node.address }
     }
 }
 
 /// openraft's connection to one node.
-pub(crate) struct PeerClient {
-    peers: Peers,
+pub(crate) struct RaftPeerClient {
+    peers: RaftPeers,
     target: u64,
     address: SocketAddr,
 }
 
 type PeerRpcError<E> = RPCError<u64, RaftMember, RaftError<u64, E>>;
 
-impl PeerClient {
+impl RaftPeerClient {
     async fn call<E: RaftRpc, F: std::error::Error>(
         &self,
         request: &E::Request,
@@ -110,12 +117,12 @@ impl PeerClient {
         let started = Instant::now();
         let asked = self.peers.call::<E>(NodeId(self.target), Some(self.address), request, option.hard_ttl());
         asked.await.map_err(|error| match error {
-            CallError::NotSent(_) | CallError::NotAdmitted(_) => RPCError::Unreachable(Unreachable::new(&error)),
+            RaftRpcError::NotSent(_) | RaftRpcError::NotAdmitted(_) => RPCError::Unreachable(Unreachable::new(&error)),
             // openraft retries these immediately. A node that fails fast because its log has failed would be flooded.
-            CallError::Unknown(_) | CallError::Fault(_) if started.elapsed() < self.peers.backoff => {
+            RaftRpcError::Unknown(_) | RaftRpcError::Fault(_) if started.elapsed() < self.peers.backoff => {
                 RPCError::Unreachable(Unreachable::new(&error))
             }
-            CallError::Unknown(_) | CallError::Fault(_) => RPCError::Network(NetworkError::new(&error)),
+            RaftRpcError::Unknown(_) | RaftRpcError::Fault(_) => RPCError::Network(NetworkError::new(&error)),
         })
     }
 
@@ -141,17 +148,17 @@ impl PeerClient {
 #[error("it lacks entries that it had acknowledged")]
 struct LostEntriesError;
 
-impl RaftNetwork<TypeConfig> for PeerClient {
+impl RaftNetwork<TypeConfig> for RaftPeerClient {
     async fn append_entries(
         &mut self,
         rpc: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<u64>, PeerRpcError<openraft::error::Infallible>> {
         if self.peers.is_muted(rpc.vote.leader_id.term) {
-            let error = CallError::NotSent("this leader is waiting for the others to elect a new one".to_owned());
+            let error = RaftRpcError::NotSent("this leader is waiting for the others to elect a new one".to_owned());
             return Err(RPCError::Unreachable(Unreachable::new(&error)));
         }
-        let asked = AppendRange::from_request(&rpc);
+        let asked = AppendEntriesRange::from_request(&rpc);
         let response = self.call::<Append, _>(&rpc, &option).await?;
         match self.peers.acks.check_response(self.target, &asked, &response) {
             Some(lost) => Err(self.report_lost_entries(lost, &option).await),

@@ -27,12 +27,12 @@ use tokio::{
 
 use crate::{
     consensus::Consensus,
-    encoding::{CodecError, check_proposal},
+    encoding::{RaftCodecError, check_proposal},
+    ha_lease_grants::LeaseRenewalBlock,
     leader,
-    leases::RenewalBlock,
-    message::{CallError, Propose, ProposeReply, ProposeRequest},
-    removal::LeaderVeto,
-    types::{Entry, Raft, Vote},
+    node_removal::LeaderProposalVeto,
+    openraft_types::{Entry, Raft, Vote},
+    rpc_messages::{Propose, ProposeReply, ProposeRequest, RaftRpcError},
 };
 
 /// Delay before the next attempt if nothing has changed.
@@ -91,11 +91,11 @@ pub(crate) enum InvalidProposal {
     #[error(transparent)]
     Level(#[from] Refusal),
     #[error(transparent)]
-    Encoding(#[from] CodecError),
+    Encoding(#[from] RaftCodecError),
 }
 
 /// The result of one attempt.
-enum AttemptOutcome {
+enum ProposeAttemptOutcome {
     Applied(AppliedEntry),
     NotAppended(String),
     Unknown(String),
@@ -163,18 +163,18 @@ impl Consensus {
                     attempt = self.attempt(NodeId(leader), (&proposal, lost), left.min(ATTEMPT_TIMEOUT)) => attempt,
                     // Another node leads: waiting for this one is useless, although it may have appended the entry.
                     Ok(_) = leadership.wait_for(|now| now.current_leader.is_some_and(|now| now != leader)) => {
-                        AttemptOutcome::Unknown(format!("{} is no longer the leader", NodeId(leader)))
+                        ProposeAttemptOutcome::Unknown(format!("{} is no longer the leader", NodeId(leader)))
                     }
                 };
                 match attempt {
-                    AttemptOutcome::Applied(applied) => return Ok(applied),
-                    AttemptOutcome::NotAppended(why) => last = why,
-                    AttemptOutcome::Unknown(why) => {
+                    ProposeAttemptOutcome::Applied(applied) => return Ok(applied),
+                    ProposeAttemptOutcome::NotAppended(why) => last = why,
+                    ProposeAttemptOutcome::Unknown(why) => {
                         maybe_appended = true;
                         last = why;
                     }
-                    AttemptOutcome::Refused(why) if maybe_appended => last = why,
-                    AttemptOutcome::Refused(why) => return Err(ProposeError::Refused { id, why }),
+                    ProposeAttemptOutcome::Refused(why) if maybe_appended => last = why,
+                    ProposeAttemptOutcome::Refused(why) => return Err(ProposeError::Refused { id, why }),
                 }
             }
             let now = Instant::now();
@@ -210,13 +210,13 @@ impl Consensus {
         leader: NodeId,
         (proposal, lost): (&Proposal, Option<NodeId>),
         wait: Duration,
-    ) -> AttemptOutcome {
+    ) -> ProposeAttemptOutcome {
         if leader == self.node() {
             return match self.append_as_leader(proposal.clone(), lost, wait).await {
-                ProposeReply::Applied(applied) => AttemptOutcome::Applied(applied),
-                ProposeReply::NotAppended { why, .. } => AttemptOutcome::NotAppended(why),
-                ProposeReply::Unknown { why } => AttemptOutcome::Unknown(why),
-                ProposeReply::Refused { why } => AttemptOutcome::Refused(why),
+                ProposeReply::Applied(applied) => ProposeAttemptOutcome::Applied(applied),
+                ProposeReply::NotAppended { why, .. } => ProposeAttemptOutcome::NotAppended(why),
+                ProposeReply::Unknown { why } => ProposeAttemptOutcome::Unknown(why),
+                ProposeReply::Refused { why } => ProposeAttemptOutcome::Refused(why),
             };
         }
         // A tenth of the time is reserved for the network.
@@ -224,15 +224,16 @@ impl Consensus {
         let request = ProposeRequest { proposal: proposal.clone(), wait_ms, lost };
         let reply = self.peers().call::<Propose>(leader, self.known_address(leader), &request, wait);
         match reply.await {
-            Ok(ProposeReply::Applied(applied)) => AttemptOutcome::Applied(applied),
-            Ok(ProposeReply::NotAppended { why, .. }) | Err(CallError::NotSent(why) | CallError::NotAdmitted(why)) => {
-                AttemptOutcome::NotAppended(format!("{leader}: {why}"))
+            Ok(ProposeReply::Applied(applied)) => ProposeAttemptOutcome::Applied(applied),
+            Ok(ProposeReply::NotAppended { why, .. })
+            | Err(RaftRpcError::NotSent(why) | RaftRpcError::NotAdmitted(why)) => {
+                ProposeAttemptOutcome::NotAppended(format!("{leader}: {why}"))
             }
-            Ok(ProposeReply::Unknown { why }) | Err(CallError::Unknown(why)) => {
-                AttemptOutcome::Unknown(format!("{leader}: {why}"))
+            Ok(ProposeReply::Unknown { why }) | Err(RaftRpcError::Unknown(why)) => {
+                ProposeAttemptOutcome::Unknown(format!("{leader}: {why}"))
             }
-            Ok(ProposeReply::Refused { why }) => AttemptOutcome::Refused(why),
-            Err(CallError::Fault(why)) => AttemptOutcome::Refused(format!("{leader} replied: {why}")),
+            Ok(ProposeReply::Refused { why }) => ProposeAttemptOutcome::Refused(why),
+            Err(RaftRpcError::Fault(why)) => ProposeAttemptOutcome::Refused(format!("{leader} replied: {why}")),
         }
     }
 
@@ -245,8 +246,8 @@ impl Consensus {
     ) -> ProposeReply {
         let reserved = match self.reserve(&mut proposal, lost, wait).await {
             Ok(reserved) => reserved,
-            Err(LeaderVeto::Retry(why)) => return ProposeReply::NotAppended { leader: None, why },
-            Err(LeaderVeto::Reject(why)) => return ProposeReply::Refused { why },
+            Err(LeaderProposalVeto::Retry(why)) => return ProposeReply::NotAppended { leader: None, why },
+            Err(LeaderProposalVeto::Reject(why)) => return ProposeReply::Refused { why },
         };
         let (by, in_flight) = (proposal.by, self.in_flight().watch(proposal.id));
         self.leases().record_proposal(self.leadership().borrow().vote.leader_id.term, by);
@@ -276,15 +277,15 @@ impl Consensus {
         proposal: &mut Proposal,
         lost: Option<NodeId>,
         wait: Duration,
-    ) -> Result<AppendGuards, LeaderVeto> {
+    ) -> Result<PendingProposalGuards, LeaderProposalVeto> {
         // A partitioned openraft leader keeps leading, and would queue proposals for as long as that lasts.
         if !leader::has_quorum_contact(self) {
-            return Err(LeaderVeto::Retry("it cannot reach a majority".to_owned()));
+            return Err(LeaderProposalVeto::Retry("it cannot reach a majority".to_owned()));
         }
         let (mut lock, mut leader_term, mut block) = (None, 0, None);
         if proposal.command.removes_node() {
             let locked = timeout(wait, self.removal_lock().clone().lock_owned()).await;
-            lock = Some(locked.map_err(|_| LeaderVeto::Retry("another node is being removed".to_owned()))?);
+            lock = Some(locked.map_err(|_| LeaderProposalVeto::Retry("another node is being removed".to_owned()))?);
         }
         if proposal.command.declares_dead() || proposal.command.removes_node() || lost.is_some() {
             leader_term = self.catch_up_as_leader(wait).await?;
@@ -297,15 +298,15 @@ impl Consensus {
             let term = self.catch_up_as_leader(wait).await?;
             block = self.revoke_lease(term, proposal)?;
         }
-        Ok(AppendGuards { removal: lock.map(|lock| (lock, leader_term)), block })
+        Ok(PendingProposalGuards { removal: lock.map(|lock| (lock, leader_term)), block })
     }
 
     /// Writes an entry, even if nobody waits for its outcome any more. The reservations last until that is known.
     fn start_writing(
         &self,
         proposal: Proposal,
-        AppendGuards { removal, block }: AppendGuards,
-    ) -> JoinHandle<Option<Result<AppliedEntry, AppendFailure>>> {
+        PendingProposalGuards { removal, block }: PendingProposalGuards,
+    ) -> JoinHandle<Option<Result<AppliedEntry, ProposalAppendFailure>>> {
         let raft = self.raft();
         let (ended, end) = oneshot::channel::<()>();
         if let Some((lock, leader_term)) = removal {
@@ -335,47 +336,49 @@ impl Consensus {
 }
 
 /// Guards held until an entry's outcome is known.
-struct AppendGuards {
+struct PendingProposalGuards {
     /// The lock that serializes removals, and the term in which this one was checked.
     removal: Option<(OwnedMutexGuard<()>, u64)>,
-    block: Option<RenewalBlock>,
+    block: Option<LeaseRenewalBlock>,
 }
 
-struct AppendFailure {
+struct ProposalAppendFailure {
     leader: Option<NodeId>,
     why: String,
 }
 
-async fn write(raft: &Raft, proposal: Proposal) -> Result<AppliedEntry, AppendFailure> {
+async fn write(raft: &Raft, proposal: Proposal) -> Result<AppliedEntry, ProposalAppendFailure> {
     match raft.client_write(proposal).await {
-        Ok(written) => written
-            .data
-            .ok_or_else(|| AppendFailure { leader: None, why: "the entry was applied without an outcome".to_owned() }),
-        Err(RaftError::APIError(ClientWriteError::ForwardToLeader(forward))) => {
-            Err(AppendFailure { leader: forward.leader_id.map(NodeId), why: "this node is not the leader".to_owned() })
-        }
-        Err(error) => Err(AppendFailure { leader: None, why: error.to_string() }),
+        Ok(written) => written.data.ok_or_else(|| ProposalAppendFailure {
+            leader: None,
+            why: "the entry was applied without an outcome".to_owned(),
+        }),
+        Err(RaftError::APIError(ClientWriteError::ForwardToLeader(forward))) => Err(ProposalAppendFailure {
+            leader: forward.leader_id.map(NodeId),
+            why: "this node is not the leader".to_owned(),
+        }),
+        Err(error) => Err(ProposalAppendFailure { leader: None, why: error.to_string() }),
     }
 }
 
 /// Tracks which of the proposals in progress have reached the store.
 #[derive(Debug, Default)]
 pub(crate) struct InFlightProposals {
-    watched: Mutex<BTreeMap<OpId, InFlightEntry>>,
+    watched: Mutex<BTreeMap<OpId, InFlightProposal>>,
 }
 
 #[derive(Debug, Default)]
-struct InFlightEntry {
+struct InFlightProposal {
     watchers: usize,
     appended: Arc<AtomicBool>,
 }
 
 impl InFlightProposals {
-    fn watch(self: &Arc<Self>, id: OpId) -> InFlightGuard {
+    fn watch(self: &Arc<Self>, id: OpId) -> InFlightProposalGuard {
         let mut watched = self.watched.lock();
         let entry = watched.entry(id).or_default();
         entry.watchers += 1;
-        InFlightGuard { all: Arc::clone(self), id, appended: Arc::clone(&entry.appended) }
+        InFlightProposalGuard { all: Arc::clone(self), id, appended: Arc::clone(&entry.appended) }
     }
 
     /// Records that the store got `entry`.
@@ -390,19 +393,19 @@ impl InFlightProposals {
 }
 
 /// One attempt for one proposal, from before openraft gets it until its outcome is known.
-struct InFlightGuard {
+struct InFlightProposalGuard {
     all: Arc<InFlightProposals>,
     id: OpId,
     appended: Arc<AtomicBool>,
 }
 
-impl InFlightGuard {
+impl InFlightProposalGuard {
     fn was_appended(&self) -> bool {
         self.appended.load(Ordering::Acquire)
     }
 }
 
-impl Drop for InFlightGuard {
+impl Drop for InFlightProposalGuard {
     fn drop(&mut self) {
         let mut watched = self.all.watched.lock();
         if let Some(entry) = watched.get_mut(&self.id) {

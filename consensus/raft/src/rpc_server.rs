@@ -9,12 +9,12 @@ use pollux_state::id::NodeId;
 use crate::{
     consensus::Consensus,
     encoding::{STORED, decode, encode},
-    message::{
+    openraft_types::{Raft, Vote},
+    pre_vote,
+    rpc_messages::{
         Append, Heartbeat, HeartbeatRequest, Lease, Liveness, PreVote, Propose, ProposeRequest, RaftRpc, ReadIndex,
         ReportLostEntries, RequestVote, SnapshotChunk,
     },
-    pre_vote,
-    types::{Raft, Vote},
 };
 
 /// Maximum time for which a peer can make this node wait for its proposal.
@@ -22,7 +22,7 @@ const PROPOSE_WAIT_MAX: Duration = Duration::from_secs(10);
 
 /// The reason why a request was refused. It has changed nothing.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum RpcRefusal {
+pub(crate) enum RaftRpcRefusal {
     #[error("{0} is not a consensus method")]
     NoSuchMethod(u16),
     #[error("malformed request: {0}")]
@@ -35,10 +35,10 @@ pub(crate) enum RpcRefusal {
 
 impl Consensus {
     /// Handles a request from the peer `from`, as identified by its certificate.
-    pub(crate) async fn handle_rpc(&self, from: NodeId, method: u16, body: &[u8]) -> Result<Bytes, RpcRefusal> {
+    pub(crate) async fn handle_rpc(&self, from: NodeId, method: u16, body: &[u8]) -> Result<Bytes, RaftRpcRefusal> {
         // Its statements about its log are not true, and its vote could help to lose acknowledged entries.
         if method != ReportLostEntries::METHOD && self.lost_entries().borrow().is_some() {
-            return Err(RpcRefusal::Stopped("it lost entries that it had acknowledged".into()));
+            return Err(RaftRpcRefusal::Stopped("it lost entries that it had acknowledged".into()));
         }
         let raft = self.raft();
         match method {
@@ -60,7 +60,7 @@ impl Consensus {
             ReportLostEntries::METHOD => {
                 let ack = decode_request::<ReportLostEntries>(body)?;
                 check_vote_sender(from, &ack.vote)?;
-                self.handle_lost_entries(&ack).await.map_err(|error| RpcRefusal::NotAllowed(error.to_string()))?;
+                self.handle_lost_entries(&ack).await.map_err(|error| RaftRpcRefusal::NotAllowed(error.to_string()))?;
                 reply::<ReportLostEntries>(&())
             }
             PreVote::METHOD => {
@@ -70,7 +70,8 @@ impl Consensus {
             }
             Propose::METHOD => {
                 let ProposeRequest { proposal, wait_ms, lost } = decode_request::<Propose>(body)?;
-                self.validate_proposal(from, &proposal).map_err(|error| RpcRefusal::NotAllowed(error.to_string()))?;
+                self.validate_proposal(from, &proposal)
+                    .map_err(|error| RaftRpcRefusal::NotAllowed(error.to_string()))?;
                 let wait = Duration::from_millis(wait_ms).min(PROPOSE_WAIT_MAX);
                 reply::<Propose>(&self.append_as_leader(proposal, lost, wait).await)
             }
@@ -91,7 +92,7 @@ impl Consensus {
                 decode_request::<Liveness>(body)?;
                 reply::<Liveness>(&self.local_liveness(self.timing().election_max).await)
             }
-            other => Err(RpcRefusal::NoSuchMethod(other)),
+            other => Err(RaftRpcRefusal::NoSuchMethod(other)),
         }
     }
 }
@@ -100,10 +101,10 @@ impl Consensus {
 async fn install_chunk(
     raft: &Raft,
     chunk: <SnapshotChunk as RaftRpc>::Request,
-) -> Result<<SnapshotChunk as RaftRpc>::Reply, RpcRefusal> {
+) -> Result<<SnapshotChunk as RaftRpc>::Reply, RaftRpcRefusal> {
     let end = usize::try_from(chunk.offset).ok().and_then(|start| start.checked_add(chunk.data.len()));
     if end.is_none_or(|end| end > STORED.bytes()) {
-        return Err(RpcRefusal::NotAllowed(format!("the snapshot is larger than {} bytes", STORED.bytes())));
+        return Err(RaftRpcRefusal::NotAllowed(format!("the snapshot is larger than {} bytes", STORED.bytes())));
     }
     match raft.install_snapshot(chunk).await {
         Ok(response) => Ok(Ok(response)),
@@ -112,20 +113,24 @@ async fn install_chunk(
     }
 }
 
-fn decode_request<E: RaftRpc>(body: &[u8]) -> Result<E::Request, RpcRefusal> {
-    decode(body).map_err(|error| RpcRefusal::Malformed(error.to_string()))
+fn decode_request<E: RaftRpc>(body: &[u8]) -> Result<E::Request, RaftRpcRefusal> {
+    decode(body).map_err(|error| RaftRpcRefusal::Malformed(error.to_string()))
 }
 
-fn reply<E: RaftRpc>(reply: &E::Reply) -> Result<Bytes, RpcRefusal> {
-    encode(reply).map_err(|error| RpcRefusal::Stopped(error.to_string()))
+fn reply<E: RaftRpc>(reply: &E::Reply) -> Result<Bytes, RaftRpcRefusal> {
+    encode(reply).map_err(|error| RaftRpcRefusal::Stopped(error.to_string()))
 }
 
-fn stopped(error: impl std::fmt::Display) -> RpcRefusal {
-    RpcRefusal::Stopped(error.to_string())
+fn stopped(error: impl std::fmt::Display) -> RaftRpcRefusal {
+    RaftRpcRefusal::Stopped(error.to_string())
 }
 
 /// Checks that a node leads, or asks for votes, only in its own name.
-fn check_vote_sender(from: NodeId, vote: &Vote) -> Result<(), RpcRefusal> {
+fn check_vote_sender(from: NodeId, vote: &Vote) -> Result<(), RaftRpcRefusal> {
     let named = vote.leader_id().node_id;
-    if named == from.0 { Ok(()) } else { Err(RpcRefusal::NotAllowed(format!("{from} claims to be {}", NodeId(named)))) }
+    if named == from.0 {
+        Ok(())
+    } else {
+        Err(RaftRpcRefusal::NotAllowed(format!("{from} claims to be {}", NodeId(named))))
+    }
 }

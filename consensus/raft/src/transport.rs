@@ -5,26 +5,27 @@ use std::{net::SocketAddr, sync::Arc, time::Duration};
 use async_trait::async_trait;
 use bytes::Bytes;
 use pollux_link::{
-    CallError as LinkError, DialError, Endpoint, NotSent, PeerAddress, RpcFault, TrafficClass, VerifiedPeer,
+    DialError, NotSentReason, PeerAddress, QuicEndpoint, RpcCallError as LinkError, RpcFault, TrafficClass,
+    VerifiedPeer,
 };
 use pollux_state::id::NodeId;
 use pollux_wire::{
-    fault::{self, error_chain},
     handshake::HandshakeVerdict,
-    method,
+    rpc_error_codes::{self, error_chain},
+    rpc_method_numbers,
 };
 
 use crate::{
-    consensus::{Config, Consensus, StartError},
-    message::{CallError, Network},
-    rpc_server::RpcRefusal,
+    consensus::{Consensus, ConsensusConfig, ConsensusStartError},
+    rpc_messages::{ConsensusNetwork, RaftRpcError},
+    rpc_server::RaftRpcRefusal,
 };
 
 /// The fault for a valid request that is not allowed, whichever node is asked.
-pub const FAULT_NOT_ALLOWED: u16 = fault::SERVICE_FIRST;
+pub const FAULT_NOT_ALLOWED: u16 = rpc_error_codes::SERVICE_FIRST;
 
 #[async_trait]
-impl Network for Endpoint {
+impl ConsensusNetwork for QuicEndpoint {
     async fn call(
         &self,
         node: NodeId,
@@ -32,18 +33,18 @@ impl Network for Endpoint {
         method: u16,
         body: Bytes,
         deadline: Duration,
-    ) -> Result<Bytes, CallError> {
+    ) -> Result<Bytes, RaftRpcError> {
         let to = PeerAddress { node, address };
         Self::call(self, &to, TrafficClass::Consensus, method, body, deadline).await.map_err(|error| {
             let text = error_chain(&error);
             match error {
-                _ if not_admitted(&error) => CallError::NotAdmitted(text),
+                _ if not_admitted(&error) => RaftRpcError::NotAdmitted(text),
                 LinkError::NotSent { .. } | LinkError::TooLarge { .. } | LinkError::Refused { .. } => {
-                    CallError::NotSent(text)
+                    RaftRpcError::NotSent(text)
                 }
-                LinkError::Fault { fault, .. } if is_permanent_rejection(fault.code) => CallError::Fault(text),
+                LinkError::Fault { fault, .. } if is_permanent_rejection(fault.code) => RaftRpcError::Fault(text),
                 // Any other failure may have happened after the entry was in the log.
-                LinkError::Fault { .. } | LinkError::Unknown { .. } => CallError::Unknown(text),
+                LinkError::Fault { .. } | LinkError::Unknown { .. } => RaftRpcError::Unknown(text),
             }
         })
     }
@@ -52,8 +53,8 @@ impl Network for Endpoint {
 /// True if the other side reports that this node has left the cluster.
 fn not_admitted(error: &LinkError) -> bool {
     match error {
-        LinkError::Refused { fault, .. } => fault.code == fault::NOT_ADMITTED,
-        LinkError::NotSent { reason: NotSent::Dial(dialled), .. } => {
+        LinkError::Refused { fault, .. } => fault.code == rpc_error_codes::NOT_ADMITTED,
+        LinkError::NotSent { reason: NotSentReason::Dial(dialled), .. } => {
             let first = if let DialError::BackingOff { last } = dialled { last } else { dialled };
             matches!(first, DialError::Refused { verdict: HandshakeVerdict::NotAdmitted, .. })
         }
@@ -66,16 +67,16 @@ fn not_admitted(error: &LinkError) -> bool {
 
 /// True if a fault means that nothing was done, and that repeating the request would not help.
 fn is_permanent_rejection(code: u16) -> bool {
-    matches!(code, FAULT_NOT_ALLOWED | fault::MALFORMED | fault::METHOD)
+    matches!(code, FAULT_NOT_ALLOWED | rpc_error_codes::MALFORMED | rpc_error_codes::METHOD)
 }
 
-impl From<RpcRefusal> for RpcFault {
-    fn from(refusal: RpcRefusal) -> Self {
+impl From<RaftRpcRefusal> for RpcFault {
+    fn from(refusal: RaftRpcRefusal) -> Self {
         let code = match refusal {
-            RpcRefusal::NoSuchMethod(_) => fault::METHOD,
-            RpcRefusal::Malformed(_) => fault::MALFORMED,
-            RpcRefusal::NotAllowed(_) => FAULT_NOT_ALLOWED,
-            RpcRefusal::Stopped(_) => fault::INTERNAL,
+            RaftRpcRefusal::NoSuchMethod(_) => rpc_error_codes::METHOD,
+            RaftRpcRefusal::Malformed(_) => rpc_error_codes::MALFORMED,
+            RaftRpcRefusal::NotAllowed(_) => FAULT_NOT_ALLOWED,
+            RaftRpcRefusal::Stopped(_) => rpc_error_codes::INTERNAL,
         };
         Self::new(code, refusal.to_string())
     }
@@ -86,17 +87,17 @@ impl Consensus {
     /// calls of class [`TrafficClass::Consensus`] to [`serve`](Self::serve), and answer [`fault::CLOSING`] until it can.
     ///
     /// # Errors
-    /// [`StartError`].
-    pub async fn start(config: Config, endpoint: Endpoint) -> Result<Self, StartError> {
+    /// [`ConsensusStartError`].
+    pub async fn start(config: ConsensusConfig, endpoint: QuicEndpoint) -> Result<Self, ConsensusStartError> {
         Self::start_on(config, Arc::new(endpoint)).await
     }
 
-    /// Answers a call of another node's consensus layer: the methods in [`pollux_wire::method::CONSENSUS`].
+    /// Answers a call of another node's consensus layer: the methods in [`pollux_wire::rpc_method_numbers::CONSENSUS`].
     ///
     /// # Errors
     /// A [`Fault`] if the request is malformed or not allowed to this peer, or this node has stopped.
     pub async fn serve(&self, peer: VerifiedPeer, kind: u16, body: Bytes) -> Result<Bytes, RpcFault> {
-        if kind == method::APPEND {
+        if kind == rpc_method_numbers::APPEND {
             self.set_calling_leader(peer.node, peer.address);
         }
         Ok(self.handle_rpc(peer.node, kind, &body).await?)

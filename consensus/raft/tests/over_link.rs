@@ -10,16 +10,16 @@ use std::{
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use pollux_link::{
-    AllowedRoles, ClusterCa, Endpoint, EndpointOptions, JoinReply, JoinRequest, LinkService, NodeIdentity, PeerRole,
-    RecvStream, RpcFault, SendStream, TrafficClass, VerifiedPeer,
+    AllowedPeerRoles, ClusterCa, JoinReply, JoinRequest, LinkService, NodeTlsIdentity, PeerRole, QuicEndpoint,
+    QuicEndpointOptions, RecvStream, RpcFault, SendStream, TrafficClass, VerifiedPeer,
 };
-use pollux_raft::{Config, Consensus, StoreLocation};
+use pollux_raft::{Consensus, ConsensusConfig, RaftStoreLocation};
 use pollux_state::{
     Command, Outcome, Proposal,
     id::{ClusterId, Incarnation, NodeId, OpId},
     node::HostInfo,
 };
-use pollux_wire::fault;
+use pollux_wire::rpc_error_codes;
 use tempfile::TempDir;
 
 const LONG: Duration = Duration::from_secs(60);
@@ -29,12 +29,12 @@ const LONG: Duration = Duration::from_secs(60);
 struct ConsensusService(OnceLock<Consensus>);
 
 impl LinkService for ConsensusService {
-    fn allowed(&self, _method: u16) -> AllowedRoles {
-        AllowedRoles::All
+    fn allowed(&self, _method: u16) -> AllowedPeerRoles {
+        AllowedPeerRoles::All
     }
 
-    fn allowed_session(&self, _kind: u16) -> AllowedRoles {
-        AllowedRoles::None
+    fn allowed_session(&self, _kind: u16) -> AllowedPeerRoles {
+        AllowedPeerRoles::None
     }
 
     fn call(
@@ -47,7 +47,7 @@ impl LinkService for ConsensusService {
         Box::pin(async move {
             match self.0.get() {
                 Some(consensus) => consensus.serve(peer, method, body).await,
-                None => Err(RpcFault::new(fault::CLOSING, "starting")),
+                None => Err(RpcFault::new(rpc_error_codes::CLOSING, "starting")),
             }
         })
     }
@@ -69,10 +69,10 @@ impl LinkService for ConsensusService {
 }
 
 /// Binds a node's previous address, which a task of its last incarnation may still hold briefly.
-async fn bind(address: SocketAddr, identity: NodeIdentity, service: &Arc<ConsensusService>) -> Endpoint {
+async fn bind(address: SocketAddr, identity: NodeTlsIdentity, service: &Arc<ConsensusService>) -> QuicEndpoint {
     let until = tokio::time::Instant::now() + LONG;
     loop {
-        match Endpoint::bind(EndpointOptions::new(address, identity.clone()), service.clone()) {
+        match QuicEndpoint::bind(QuicEndpointOptions::new(address, identity.clone()), service.clone()) {
             Ok(endpoint) => return endpoint,
             Err(error) => assert!(tokio::time::Instant::now() < until, "{error}"),
         }
@@ -80,17 +80,17 @@ async fn bind(address: SocketAddr, identity: NodeIdentity, service: &Arc<Consens
     }
 }
 
-struct TestNode {
+struct QuicRaftTestNode {
     consensus: Consensus,
-    endpoint: Endpoint,
+    endpoint: QuicEndpoint,
 }
 
-impl TestNode {
-    async fn start(identity: NodeIdentity, address: SocketAddr, directory: PathBuf) -> Self {
+impl QuicRaftTestNode {
+    async fn start(identity: NodeTlsIdentity, address: SocketAddr, directory: PathBuf) -> Self {
         let service = Arc::new(ConsensusService::default());
         let node = identity.node();
         let endpoint = bind(address, identity, &service).await;
-        let config = Config::new(node, StoreLocation::Dir { path: directory, known: None });
+        let config = ConsensusConfig::new(node, RaftStoreLocation::Dir { path: directory, known: None });
         let consensus = Consensus::start(config, endpoint.clone()).await.unwrap();
         consensus.announce_incarnation(Incarnation(1));
         assert!(service.0.set(consensus.clone()).is_ok());
@@ -103,15 +103,15 @@ impl TestNode {
     }
 }
 
-struct TestCluster {
+struct QuicRaftTestCluster {
     directory: TempDir,
-    identities: Vec<NodeIdentity>,
+    identities: Vec<NodeTlsIdentity>,
     addresses: Vec<SocketAddr>,
-    nodes: Vec<Option<TestNode>>,
+    nodes: Vec<Option<QuicRaftTestNode>>,
     proposals: u128,
 }
 
-impl TestCluster {
+impl QuicRaftTestCluster {
     async fn bootstrapped() -> Self {
         let authority = ClusterCa::create(ClusterId([7; 16])).unwrap();
         let identity = |id| authority.identity(NodeId(id), &format!("n{id}"), PeerRole::Member).unwrap();
@@ -126,7 +126,7 @@ impl TestCluster {
         for id in 1..=3 {
             // Each node keeps the address that it bound first, as with a configured port.
             let any = SocketAddr::from(([127, 0, 0, 1], 0));
-            let node = TestNode::start(cluster.identities[id - 1].clone(), any, cluster.store_dir(id)).await;
+            let node = QuicRaftTestNode::start(cluster.identities[id - 1].clone(), any, cluster.store_dir(id)).await;
             cluster.addresses.push(node.endpoint.local_address());
             cluster.nodes.push(Some(node));
         }
@@ -162,7 +162,7 @@ impl TestCluster {
 
     async fn start(&mut self, id: usize) {
         let identity = self.identities[id - 1].clone();
-        self.nodes[id - 1] = Some(TestNode::start(identity, self.addresses[id - 1], self.store_dir(id)).await);
+        self.nodes[id - 1] = Some(QuicRaftTestNode::start(identity, self.addresses[id - 1], self.store_dir(id)).await);
     }
 
     async fn stop(&mut self, id: usize) {
@@ -210,7 +210,7 @@ impl TestCluster {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn cluster_survives_leader_loss_and_full_restart() {
-    let mut cluster = TestCluster::bootstrapped().await;
+    let mut cluster = QuicRaftTestCluster::bootstrapped().await;
 
     // Any node proposes, any node reads what was written before.
     for number in 100..110 {

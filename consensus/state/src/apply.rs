@@ -6,35 +6,35 @@
 
 mod access;
 mod affinity;
-mod availability;
+mod availability_events;
 mod chaos;
-mod disks;
+mod disk_attachment;
+mod disk_serials;
 mod drains;
-mod failovers;
+mod epoch_rewinds;
+mod failover_history;
 mod ha_restart;
-mod holds;
 mod hotplug;
+mod lockstep_pairs;
 mod migration_queue;
 mod migration_volumes;
 mod migrations;
 mod node_removal;
 mod nodes;
 mod ownership;
-mod pairs;
+mod pair_member_replacement;
 mod pools;
+pub(crate) mod quorum_recovery;
 mod reconfigure;
-pub(crate) mod recovery;
 mod replicas;
-mod rewinds;
-mod serials;
-mod snapshots;
 mod storage_migrations;
-mod successors;
 mod vms;
+mod volume_holds;
+mod volume_snapshots;
 mod volumes;
 mod witnesses;
 
-pub use successors::ReplaceSecondaryReason;
+pub use pair_member_replacement::ReplaceSecondaryReason;
 
 use alloc::{
     collections::{BTreeMap, VecDeque},
@@ -47,18 +47,18 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     access::AccessControl,
-    availability::Availability,
+    availability_events::RecordedAvailability,
     chaos::ChaosState,
     command::{AppliedEntry, Command, Outcome, Proposal, Refusal, VmCommand, VolumeCommand},
-    event::Event,
-    failover::FailoverHistory,
-    ha::HaSettings,
+    event::ClusterEvent,
+    failover_history::FailoverHistory,
+    ha_settings::HaSettings,
     id::{ClusterId, Generation, Incarnation, NodeId, OpId, Owner, PoolId, ReplicaId, VmId, VolumeId},
     limits::{EVENTS_MAX, NAME_MAX, OPERATIONS_MAX, OUTCOMES_MAX},
     node::{JoinTokenRecord, Node, RemovedNode},
     operation::{Operation, OperationKind, OperationResult},
-    text::{clip, sanitize},
-    vm::{Phase, Vm},
+    text_sanitizing::{clip, sanitize},
+    vm::{Vm, VmOwnershipPhase},
     volume::{Pool, Volume},
 };
 
@@ -80,7 +80,7 @@ pub struct ClusterState {
     /// Operations by id.
     pub operations: BTreeMap<OpId, Operation>,
     /// Recent events, oldest first.
-    pub events: VecDeque<Event>,
+    pub events: VecDeque<ClusterEvent>,
     /// The number of the newest event.
     pub last_event: u64,
     /// Outcomes of recent proposals, so that a repeated proposal gets the same answer.
@@ -108,7 +108,7 @@ pub struct ClusterState {
     pub healing: HaSettings,
     /// Clusters that this one was recovered from. Pools may still carry their IDs.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub former: Vec<FormerCluster>,
+    pub former: Vec<PreRecoveryCluster>,
     /// The last failovers.
     #[serde(default, skip_serializing_if = "FailoverHistory::is_empty")]
     pub failovers: FailoverHistory,
@@ -119,13 +119,13 @@ pub struct ClusterState {
     #[serde(default, skip_serializing_if = "AccessControl::is_unused")]
     pub access: AccessControl,
     /// Failed hosts and lost quorums that events have recorded.
-    #[serde(default, skip_serializing_if = "Availability::is_empty")]
-    pub availability: Availability,
+    #[serde(default, skip_serializing_if = "RecordedAvailability::is_empty")]
+    pub availability: RecordedAvailability,
 }
 
 /// A cluster that was recovered ([`crate::QuorumRecovery`]).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct FormerCluster {
+pub struct PreRecoveryCluster {
     /// Its identity.
     pub cluster: ClusterId,
     /// The last replica ID known to the node that recovered the cluster. The lost nodes may have issued later ones, up
@@ -137,7 +137,7 @@ pub struct FormerCluster {
 
 /// The position of an entry in the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct EntryPosition {
+pub struct LogEntryPosition {
     /// Its number.
     pub index: u64,
     /// The term in which it was appended.
@@ -145,7 +145,7 @@ pub struct EntryPosition {
 }
 
 /// For a log that has had only one leader.
-impl From<u64> for EntryPosition {
+impl From<u64> for LogEntryPosition {
     fn from(index: u64) -> Self {
         Self { index, term: 0 }
     }
@@ -163,7 +163,7 @@ pub struct AppliedState {
 /// The enabled safety checks: normally all. Disabling any needs the feature `negative-controls`; tests use that to show
 /// that a check is necessary.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ApplyRules {
+pub struct ApplySafetyChecks {
     compare_generation: bool,
     compare_version: bool,
     compare_incarnation: bool,
@@ -175,7 +175,7 @@ pub struct ApplyRules {
     pub(crate) pools_level: u32,
 }
 
-impl Default for ApplyRules {
+impl Default for ApplySafetyChecks {
     fn default() -> Self {
         Self {
             compare_generation: true,
@@ -191,7 +191,7 @@ impl Default for ApplyRules {
 }
 
 #[cfg(any(test, feature = "negative-controls"))]
-impl ApplyRules {
+impl ApplySafetyChecks {
     /// Ownership proposals take effect regardless of the generation that they name.
     #[must_use]
     pub fn without_generation_check() -> Self {
@@ -244,15 +244,15 @@ impl ApplyRules {
 impl ClusterState {
     /// Applies the entry at this log position. Total: every entry gets an outcome in every state, and a refusal changes
     /// nothing but the recorded outcomes.
-    pub fn apply(&mut self, position: impl Into<EntryPosition>, proposal: &Proposal) -> AppliedEntry {
-        self.apply_with(&ApplyRules::default(), position, proposal)
+    pub fn apply(&mut self, position: impl Into<LogEntryPosition>, proposal: &Proposal) -> AppliedEntry {
+        self.apply_with(&ApplySafetyChecks::default(), position, proposal)
     }
 
     /// [`Self::apply`] under other rules. Other rules exist only with the feature `negative-controls`.
     pub fn apply_with(
         &mut self,
-        rules: &ApplyRules,
-        position: impl Into<EntryPosition>,
+        rules: &ApplySafetyChecks,
+        position: impl Into<LogEntryPosition>,
         proposal: &Proposal,
     ) -> AppliedEntry {
         if let Some(applied) = self.outcomes.get(&proposal.id).filter(|_| rules.deduplicate) {
@@ -260,7 +260,8 @@ impl ClusterState {
             return applied.clone();
         }
         let position = position.into();
-        let outcome = Applier { state: self, rules, position, proposal }.execute().unwrap_or_else(Outcome::Refused);
+        let outcome =
+            LogEntryApplier { state: self, rules, position, proposal }.execute().unwrap_or_else(Outcome::Refused);
         let applied = AppliedEntry { index: position.index, outcome };
         self.record_outcome(proposal.id, applied.clone());
         applied
@@ -276,7 +277,7 @@ impl ClusterState {
     /// absence from all volumes mean that it was deleted.
     #[must_use]
     pub fn has_issued(&self, replica: ReplicaId) -> bool {
-        let skipped = |former: &FormerCluster| replica > former.last_replica && replica <= former.skipped;
+        let skipped = |former: &PreRecoveryCluster| replica > former.last_replica && replica <= former.skipped;
         replica <= self.last_replica && !self.former.iter().any(skipped)
     }
 
@@ -332,10 +333,10 @@ impl ClusterState {
 }
 
 /// The context for applying one log entry.
-pub(crate) struct Applier<'a> {
+pub(crate) struct LogEntryApplier<'a> {
     pub(crate) state: &'a mut ClusterState,
-    rules: &'a ApplyRules,
-    position: EntryPosition,
+    rules: &'a ApplySafetyChecks,
+    position: LogEntryPosition,
     proposal: &'a Proposal,
 }
 
@@ -348,7 +349,7 @@ pub(crate) struct EventSubject {
     volume: Option<VolumeId>,
 }
 
-impl Applier<'_> {
+impl LogEntryApplier<'_> {
     fn execute(&mut self) -> Result<Outcome, Refusal> {
         let proposal = self.proposal;
         self.check_proposer()?;
@@ -566,7 +567,7 @@ impl Applier<'_> {
     }
 
     /// Sets the VM's phase. If the owner changes, so does the writer of each of its volumes.
-    fn enter_phase(&mut self, id: VmId, phase: Phase) -> Result<Generation, Refusal> {
+    fn enter_phase(&mut self, id: VmId, phase: VmOwnershipPhase) -> Result<Generation, Refusal> {
         let at = self.proposal.at;
         let vm = self.vm_mut(id)?;
         let before = vm.generation;
@@ -611,7 +612,7 @@ impl Applier<'_> {
         let EventSubject { node, vm, op, volume } = subject;
         let (number, at) = (state.last_event, self.proposal.at);
         let user = self.proposal.user.as_deref().map(|user| clip(user, NAME_MAX));
-        state.events.push_back(Event { number, at, node, vm, op, volume, user, text: sanitize(text.as_ref()) });
+        state.events.push_back(ClusterEvent { number, at, node, vm, op, volume, user, text: sanitize(text.as_ref()) });
     }
 }
 

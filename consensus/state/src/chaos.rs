@@ -151,7 +151,7 @@ impl core::fmt::Display for FaultKind {
 
 /// A user's permission for faults.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct FaultPermission {
+pub struct FaultInjectionPermission {
     /// The proposal that granted it. A fault refers to this ID, so that it cannot start under a later permission.
     pub id: OpId,
     /// The user who gave it.
@@ -208,7 +208,7 @@ impl InjectedFault {
 pub struct ChaosState {
     /// The last permission, unless it was withdrawn.
     #[serde(default)]
-    pub permission: Option<FaultPermission>,
+    pub permission: Option<FaultInjectionPermission>,
     /// The last fault, unless its node has ended it.
     #[serde(default)]
     pub fault: Option<InjectedFault>,
@@ -274,7 +274,7 @@ pub enum FaultRefusal {
 impl ChaosState {
     /// The permission in force at `now`.
     #[must_use]
-    pub fn permission_at(&self, now: UnixMs) -> Option<&FaultPermission> {
+    pub fn permission_at(&self, now: UnixMs) -> Option<&FaultInjectionPermission> {
         self.permission.as_ref().filter(|permission| now < permission.until)
     }
 
@@ -300,7 +300,7 @@ impl ChaosState {
     ///
     /// # Errors
     /// Another one is in force.
-    pub(crate) fn allow(&mut self, permission: FaultPermission) -> Result<(), FaultRefusal> {
+    pub(crate) fn allow(&mut self, permission: FaultInjectionPermission) -> Result<(), FaultRefusal> {
         if let Some(given) = self.permission_at(permission.since) {
             return Err(FaultRefusal::AllowedAlready { operator: given.operator.clone(), until: given.until });
         }

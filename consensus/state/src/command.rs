@@ -15,14 +15,14 @@ pub use self::{
     access::AccessCommand,
     chaos::ChaosCommand,
     vm::VmCommand,
-    volume::{DigestComparison, VolumeCommand},
+    volume::{ReplicaDigestComparison, VolumeCommand},
 };
-pub use crate::refusal::{Refusal, TokenRefusal};
+pub use crate::refusal::{JoinTokenRefusal, Refusal};
 
 use crate::{
     UnixMs,
-    availability::AvailabilityChange,
-    ha::HaSettings,
+    availability_events::AvailabilityChange,
+    ha_settings::HaSettings,
     id::{ClusterId, Generation, Incarnation, NodeId, OpId, PoolId, ReplicaId, VmId, VolumeId},
     node::{DrainSpec, HostInfo},
     vm::{DesiredState, VmSpec},

@@ -11,7 +11,7 @@ use crate::{
 
 /// One event. The last [`crate::limits::EVENTS_MAX`] are kept.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Event {
+pub struct ClusterEvent {
     /// Rises by one with each event, without gaps.
     pub number: u64,
     /// The time, by the proposer's clock.

@@ -31,7 +31,7 @@ pub enum LivenessVerdict {
 
 /// The health of a node's log, as the node reports it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum LogHealth {
+pub enum RaftLogHealth {
     /// Written normally, with enough free space.
     #[default]
     Well,
@@ -47,7 +47,7 @@ pub enum LogHealth {
     },
 }
 
-impl LogHealth {
+impl RaftLogHealth {
     /// The reason why the log cannot be written, if it cannot.
     #[must_use]
     pub fn failure(&self) -> Option<&str> {
@@ -70,7 +70,7 @@ pub struct NodeHealth {
     /// The incarnation that sent the last heartbeat; `None`: this leader has received none.
     pub incarnation: Option<Incarnation>,
     /// The health of its log, from the last heartbeat.
-    pub log: LogHealth,
+    pub log: RaftLogHealth,
 }
 
 /// The leader's failure detector.
@@ -84,7 +84,7 @@ pub struct FailureDetector {
 struct LastHeartbeat {
     at_ms: u64,
     incarnation: Option<Incarnation>,
-    log: LogHealth,
+    log: RaftLogHealth,
 }
 
 impl FailureDetector {
@@ -102,13 +102,14 @@ impl FailureDetector {
         let at_ms = self.advance(now_ms);
         let mut known = core::mem::take(&mut self.nodes);
         for node in nodes {
-            let last = known.remove(&node).unwrap_or(LastHeartbeat { at_ms, incarnation: None, log: LogHealth::Well });
+            let last =
+                known.remove(&node).unwrap_or(LastHeartbeat { at_ms, incarnation: None, log: RaftLogHealth::Well });
             self.nodes.insert(node, last);
         }
     }
 
     /// Records a heartbeat. It is ignored if the sender is no member or an earlier incarnation.
-    pub fn record_heartbeat(&mut self, node: NodeId, incarnation: Incarnation, log: LogHealth, now_ms: u64) {
+    pub fn record_heartbeat(&mut self, node: NodeId, incarnation: Incarnation, log: RaftLogHealth, now_ms: u64) {
         let at_ms = self.advance(now_ms);
         if let Some(last) = self.nodes.get_mut(&node)
             && last.incarnation.is_none_or(|latest| incarnation >= latest)
@@ -166,7 +167,7 @@ mod tests {
     #[test]
     fn node_is_suspect_then_down_until_next_heartbeat() {
         let mut detector = FailureDetector::new(0, [N1, N2]);
-        detector.record_heartbeat(N1, INCARNATION, LogHealth::Well, 500);
+        detector.record_heartbeat(N1, INCARNATION, RaftLogHealth::Well, 500);
         assert_eq!(health_of(&detector, N1, 500 + SUSPECT_AFTER_MS - 1).verdict, LivenessVerdict::Alive);
         assert_eq!(health_of(&detector, N1, 500 + SUSPECT_AFTER_MS).verdict, LivenessVerdict::Suspect);
         assert_eq!(health_of(&detector, N1, 500 + DOWN_AFTER_MS - 1).verdict, LivenessVerdict::Suspect);
@@ -176,24 +177,24 @@ mod tests {
             verdict: LivenessVerdict::Down,
             silent_ms: DOWN_AFTER_MS,
             incarnation: Some(INCARNATION),
-            log: LogHealth::Well,
+            log: RaftLogHealth::Well,
         };
         assert_eq!(down, expected);
 
-        detector.record_heartbeat(N1, INCARNATION, LogHealth::Well, 9_000);
+        detector.record_heartbeat(N1, INCARNATION, RaftLogHealth::Well, 9_000);
         assert_eq!(health_of(&detector, N1, 9_100).verdict, LivenessVerdict::Alive);
     }
 
     #[test]
     fn node_with_failed_log_is_alive_and_reports_it() {
         let mut detector = FailureDetector::new(0, [N1]);
-        let failed = LogHealth::Failed { why: "no space left on device".into() };
+        let failed = RaftLogHealth::Failed { why: "no space left on device".into() };
         detector.record_heartbeat(N1, INCARNATION, failed.clone(), 100);
         let health = health_of(&detector, N1, 200);
         assert_eq!((health.verdict, health.log), (LivenessVerdict::Alive, failed));
 
-        detector.record_heartbeat(N1, INCARNATION, LogHealth::Well, 300);
-        assert_eq!(health_of(&detector, N1, 300).log, LogHealth::Well);
+        detector.record_heartbeat(N1, INCARNATION, RaftLogHealth::Well, 300);
+        assert_eq!(health_of(&detector, N1, 300).log, RaftLogHealth::Well);
     }
 
     #[test]
@@ -207,29 +208,29 @@ mod tests {
     #[test]
     fn heartbeat_of_earlier_incarnation_is_ignored() {
         let mut detector = FailureDetector::new(0, [N1]);
-        detector.record_heartbeat(N1, INCARNATION, LogHealth::Well, 100);
-        detector.record_heartbeat(N1, Incarnation(2), LogHealth::Well, 2_000);
+        detector.record_heartbeat(N1, INCARNATION, RaftLogHealth::Well, 100);
+        detector.record_heartbeat(N1, Incarnation(2), RaftLogHealth::Well, 2_000);
         assert_eq!(health_of(&detector, N1, 2_000).silent_ms, 1_900);
     }
 
     #[test]
     fn detector_follows_membership_changes() {
         let mut detector = FailureDetector::new(0, [N1]);
-        detector.record_heartbeat(N1, INCARNATION, LogHealth::Well, 50);
+        detector.record_heartbeat(N1, INCARNATION, RaftLogHealth::Well, 50);
         detector.set_nodes([N1, N2], 5_000);
         assert_eq!(health_of(&detector, N1, 5_000).silent_ms, 4_950);
         assert_eq!(health_of(&detector, N2, 5_000).silent_ms, 0);
 
         detector.set_nodes([N2], 6_000);
-        detector.record_heartbeat(N1, INCARNATION, LogHealth::Well, 6_000);
+        detector.record_heartbeat(N1, INCARNATION, RaftLogHealth::Well, 6_000);
         assert_eq!(detector.health(6_000).len(), 1);
     }
 
     #[test]
     fn backward_clock_jump_is_harmless() {
         let mut detector = FailureDetector::new(10_000, [N1]);
-        detector.record_heartbeat(N1, INCARNATION, LogHealth::Well, 20_000);
-        detector.record_heartbeat(N1, INCARNATION, LogHealth::Well, 3);
+        detector.record_heartbeat(N1, INCARNATION, RaftLogHealth::Well, 20_000);
+        detector.record_heartbeat(N1, INCARNATION, RaftLogHealth::Well, 3);
         assert_eq!(health_of(&detector, N1, 0).silent_ms, 0);
         assert_eq!(health_of(&detector, N1, 20_500).silent_ms, 500);
         assert_eq!(health_of(&detector, N1, u64::MAX).verdict, LivenessVerdict::Down);

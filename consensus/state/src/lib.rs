@@ -8,7 +8,7 @@
 //! proposer's wall-clock time, which is used for display, for the expiry of tokens and to tell a steady run from a failed
 //! start, never to decide who may act.
 //!
-//! The life cycle of the right to run one VM ([`vm::Phase`]). Every arrow compares the generation; `+` marks those that
+//! The life cycle of the right to run one VM ([`vm::VmOwnershipPhase`]). Every arrow compares the generation; `+` marks those that
 //! raise it:
 //!
 //! ```text
@@ -32,25 +32,25 @@ extern crate std;
 
 pub mod access;
 pub mod apply;
-pub mod availability;
+pub mod availability_events;
 pub mod chaos;
 pub mod command;
 pub mod event;
-pub mod failover;
+pub mod failover_history;
 pub mod failure_detector;
-pub mod ha;
+pub mod feature_level;
+pub mod ha_settings;
 pub mod hotplug_ports;
 mod id_names;
 pub mod invariant;
-pub mod level;
 pub mod limits;
 pub mod node;
 pub mod operation;
 pub mod placement;
 mod refusal;
-pub mod text;
+pub mod smbios_uuid;
+pub mod text_sanitizing;
 pub mod unprotected_time;
-pub mod uuid;
 pub mod validation;
 pub mod vlan;
 pub mod vm;
@@ -60,14 +60,14 @@ pub mod volume;
 mod tests;
 
 pub use apply::{
-    AppliedState, ApplyRules, ClusterState, EntryPosition, FormerCluster, ReplaceSecondaryReason,
-    recovery::QuorumRecovery,
+    AppliedState, ApplySafetyChecks, ClusterState, LogEntryPosition, PreRecoveryCluster, ReplaceSecondaryReason,
+    quorum_recovery::QuorumRecovery,
 };
 pub use command::{
-    AccessCommand, AppliedEntry, ChaosCommand, Command, Outcome, Proposal, Refusal, TokenRefusal, VmCommand,
+    AccessCommand, AppliedEntry, ChaosCommand, Command, JoinTokenRefusal, Outcome, Proposal, Refusal, VmCommand,
     VolumeCommand,
 };
-pub use pollux_wire::{frozen, id};
+pub use pollux_wire::{frozen_reason_texts, id};
 
 /// Milliseconds since 1970-01-01T00:00:00Z by the writer's clock. For display, for the expiry of tokens and to tell a
 /// steady run from a failed start, never to decide who may act.

@@ -139,14 +139,14 @@ const CPU_MITIGATIONS: &str = "cpu-guards";
 
 /// The time stamp counter (TSC) of a host's CPUs, if guests use it directly.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Tsc {
+pub struct HostTscInfo {
     /// Its frequency in kHz.
     pub khz: u32,
     /// The CPUs can present another frequency to a guest (TSC scaling).
     pub scales: bool,
 }
 
-impl Tsc {
+impl HostTscInfo {
     /// True if a guest whose counter runs at `khz` keeps correct time here. The tolerance of 250 parts in a million is
     /// KVM's own (`tsc_tolerance_ppm`).
     #[must_use]
@@ -165,7 +165,7 @@ impl HostInfo {
 
     /// Records the CPUs' time stamp counter.
     #[must_use]
-    pub fn with_tsc(mut self, tsc: Tsc) -> Self {
+    pub fn with_tsc(mut self, tsc: HostTscInfo) -> Self {
         self.extra.insert(TSC_KHZ.into(), alloc::format!("{}", tsc.khz));
         self.extra.insert(TSC_SCALES.into(), if tsc.scales { "yes" } else { "no" }.into());
         self
@@ -173,9 +173,9 @@ impl HostInfo {
 
     /// The processors' time stamp counter; `None`: QEMU emulates it, or nothing is known.
     #[must_use]
-    pub fn tsc(&self) -> Option<Tsc> {
+    pub fn tsc(&self) -> Option<HostTscInfo> {
         let khz = self.extra.get(TSC_KHZ)?.parse().ok()?;
-        Some(Tsc { khz, scales: self.extra.get(TSC_SCALES).is_some_and(|scales| scales == "yes") })
+        Some(HostTscInfo { khz, scales: self.extra.get(TSC_SCALES).is_some_and(|scales| scales == "yes") })
     }
 
     /// Adds the level of x86-64 that the host can give to guests.

@@ -145,7 +145,7 @@ pub struct MigrationOptions {
 
 /// A volume that migrates with its VM: a new replica on the target replaces another one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct AccompanyingVolume {
+pub struct VolumeMigratingWithVm {
     /// The volume.
     pub volume: VolumeId,
     /// The replica that is removed once the VM has arrived.
@@ -170,7 +170,7 @@ pub enum OperationResult {
     /// A user cancelled it; the VM is where it was.
     Cancelled,
     /// A volume has migrated, with these statistics.
-    VolumeMoved(CopyReport),
+    VolumeMoved(ReplicaCopyReport),
     /// The home of a stopped VM is now at the target.
     Relocated,
     /// The node has no VMs left except those that may stay.
@@ -179,7 +179,7 @@ pub enum OperationResult {
 
 /// Measurements of copying a replica, reported by the volume's writer with the comparison of the digests.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct CopyReport {
+pub struct ReplicaCopyReport {
     /// Bytes copied, without holes, with writes that arrived during the copy.
     pub copied_bytes: u64,
     /// Time from the beginning until the new replica joined the in-sync set, in milliseconds.
@@ -205,7 +205,7 @@ pub struct MigrationReport {
     /// From the beginning to `Arrived`.
     pub total_ms: u64,
     /// The breakdown of the pause.
-    pub parts: PauseBreakdown,
+    pub parts: MigrationPauseBreakdown,
     /// Largest part of its speed that the guest lost to throttling, in percent; 0: none.
     pub throttle_percent: u8,
     /// Time during which neither node let a frame of the guest pass, in milliseconds: from the pause at the source to
@@ -216,7 +216,7 @@ pub struct MigrationReport {
 /// The parts of a pause, in microseconds. They overlap: the device state is saved while the last pages travel, and
 /// loaded while the switchover is committed.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PauseBreakdown {
+pub struct MigrationPauseBreakdown {
     /// Until the guest was paused, all of its frames had left and the gate was closed.
     pub stop_us: u32,
     /// Finding and sending the last pages.

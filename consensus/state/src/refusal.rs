@@ -7,8 +7,8 @@ use serde::{Deserialize, Serialize};
 use crate::{
     chaos::FaultRefusal,
     id::{Generation, Incarnation, NodeId, OpId, Owner, ReplicaId},
-    text::sanitize,
-    vm::{Phase, Vm},
+    text_sanitizing::sanitize,
+    vm::{Vm, VmOwnershipPhase},
     volume::Volume,
 };
 
@@ -43,7 +43,7 @@ pub enum Refusal {
     },
     /// The join token is unknown, used, expired or for another name.
     #[error("the join token is refused: {0}; create a new one with `pollux cluster token --node NAME`")]
-    Token(TokenRefusal),
+    Token(JoinTokenRefusal),
     /// The VM is at another generation: it was changed in the meantime.
     #[error("VM {vm} has generation {current} ({phase}), not {expected}: it was changed in the meantime")]
     Generation {
@@ -54,7 +54,7 @@ pub enum Refusal {
         /// The current value.
         current: Generation,
         /// The phase of the VM now.
-        phase: Phase,
+        phase: VmOwnershipPhase,
     },
     /// The proposer has no right to do this.
     #[error("{by} may not do this to VM {vm}: {why}")]
@@ -68,7 +68,7 @@ pub enum Refusal {
         /// The VM's generation now.
         current: Generation,
         /// The phase of the VM now.
-        phase: Phase,
+        phase: VmOwnershipPhase,
     },
     /// The proposal names an incarnation that is not the node's current one.
     #[error(
@@ -84,7 +84,7 @@ pub enum Refusal {
         /// The VM's generation.
         generation: Generation,
         /// The phase of the VM now.
-        phase: Phase,
+        phase: VmOwnershipPhase,
     },
     /// The daemon that started does not follow the node's current incarnation.
     #[error(
@@ -108,7 +108,7 @@ pub enum Refusal {
         /// The VM's generation now.
         current: Generation,
         /// The phase of the VM now.
-        phase: Phase,
+        phase: VmOwnershipPhase,
     },
     /// A limit of the cluster is reached.
     #[error("the cluster's limit of {limit} {what} is reached; remove some first")]
@@ -234,7 +234,7 @@ pub enum Refusal {
 
 /// The reason why a join token is refused.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
-pub enum TokenRefusal {
+pub enum JoinTokenRefusal {
     /// A new token has the same secret as an existing one.
     #[error("its secret is in use already")]
     InUse,
@@ -264,7 +264,7 @@ impl Refusal {
     /// The current generation and phase of the VM that the proposal was about. Every refusal of a change of ownership
     /// has them, which saves the proposer a second query.
     #[must_use]
-    pub fn vm_state(&self) -> Option<(Generation, &Phase)> {
+    pub fn vm_state(&self) -> Option<(Generation, &VmOwnershipPhase)> {
         match self {
             Self::Generation { current, phase, .. }
             | Self::NotYours { current, phase, .. }

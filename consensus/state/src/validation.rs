@@ -13,7 +13,7 @@ use crate::{
         PATH_MAX, SECTOR_BYTES, VCPUS, VOLUME_BYTES,
     },
     refusal::Refusal,
-    text::clip,
+    text_sanitizing::clip,
     vlan,
     vm::{DiskRole, Nic, VmSpec},
 };

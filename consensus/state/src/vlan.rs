@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     limits::{NAME_MAX, TRUNK_RANGES_MAX, VLANS},
-    text::clip,
+    text_sanitizing::clip,
 };
 
 /// An invalid VLAN ID or trunk. The texts reach the replicated state in refusals, so they must not change.
@@ -28,9 +28,9 @@ pub enum VlanError {
 
 /// The VLANs whose frames the guest sends and receives tagged on a NIC. As text: `10-30,40`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Trunk(Box<[(u16, u16)]>);
+pub struct VlanTrunk(Box<[(u16, u16)]>);
 
-impl Trunk {
+impl VlanTrunk {
     /// True if it has no VLAN.
     #[must_use]
     pub fn is_empty(&self) -> bool {
@@ -59,7 +59,7 @@ impl Trunk {
     }
 }
 
-impl FromStr for Trunk {
+impl FromStr for VlanTrunk {
     type Err = VlanError;
 
     /// Ranges may come in any order, and overlap.
@@ -83,7 +83,7 @@ impl FromStr for Trunk {
     }
 }
 
-impl fmt::Display for Trunk {
+impl fmt::Display for VlanTrunk {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for (at, (first, last)) in self.0.iter().enumerate() {
             write!(f, "{}{first}", if at == 0 { "" } else { "," })?;
@@ -116,12 +116,12 @@ mod tests {
 
     #[test]
     fn trunk_ranges_are_sorted_and_merged() {
-        let read = |text: &str| text.parse::<Trunk>().map(|trunk| trunk.to_string());
+        let read = |text: &str| text.parse::<VlanTrunk>().map(|trunk| trunk.to_string());
         assert_eq!(read("40,10-30,20-25,31").as_deref(), Ok("10-31,40"));
         assert_eq!(read("1-4094").as_deref(), Ok("1-4094"));
         for wrong in ["", "0", "4095", "30-10", "10-", "1-2-3", "ten", "1,3,5,7,9,11,13,15,17"] {
             assert!(read(wrong).is_err(), "{wrong}");
         }
-        assert!(Trunk([(10, 20), (20, 30)].into()).check().is_err());
+        assert!(VlanTrunk([(10, 20), (20, 30)].into()).check().is_err());
     }
 }

@@ -11,9 +11,9 @@ use crate::{
     hotplug_ports::HotplugPorts,
     id::{Generation, MacAddr, NodeId, OpId, Owner, VmId, VolumeId},
     limits::{NIC_MTU_DEFAULT, TAKEOVER_MS_MAX},
+    smbios_uuid::MachineUuid,
     unprotected_time::UnprotectedTime,
-    uuid::MachineUuid,
-    vlan::Trunk,
+    vlan::VlanTrunk,
 };
 
 /// The specification that the user asked for. While the VM runs, only its name, `autostart`, `priority` and hotplugged
@@ -57,11 +57,11 @@ pub struct VmSpec {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub uuid: Option<MachineUuid>,
     /// Reaction to a guest that hangs. The VM has watchdog devices for that from its next start on.
-    #[serde(default, skip_serializing_if = "Watchdog::is_none")]
-    pub watchdog: Watchdog,
+    #[serde(default, skip_serializing_if = "GuestWatchdogAction::is_none")]
+    pub watchdog: GuestWatchdogAction,
     /// Its priority when there is not enough capacity for all VMs.
-    #[serde(default, skip_serializing_if = "Priority::is_normal")]
-    pub priority: Priority,
+    #[serde(default, skip_serializing_if = "VmPlacementPriority::is_normal")]
+    pub priority: VmPlacementPriority,
     /// It has a screen, a pointer, and [`CDROM_DRIVES`](crate::limits::CDROM_DRIVES) CD-ROM drives.
     #[serde(default, skip_serializing_if = "core::ops::Not::not")]
     pub screen: bool,
@@ -76,7 +76,7 @@ pub struct VmSpec {
 /// The action when a guest's watchdog expires.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Watchdog {
+pub enum GuestWatchdogAction {
     /// The cluster takes no action.
     #[default]
     None,
@@ -84,7 +84,7 @@ pub enum Watchdog {
     Restart,
 }
 
-impl Watchdog {
+impl GuestWatchdogAction {
     /// True for the default.
     #[must_use]
     pub const fn is_none(&self) -> bool {
@@ -95,7 +95,7 @@ impl Watchdog {
 /// The priority of a VM. Higher ones are placed first.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Priority {
+pub enum VmPlacementPriority {
     /// Before all others.
     High,
     /// The default.
@@ -105,7 +105,7 @@ pub enum Priority {
     Low,
 }
 
-impl Priority {
+impl VmPlacementPriority {
     /// True for the default.
     #[must_use]
     pub const fn is_normal(&self) -> bool {
@@ -116,7 +116,7 @@ impl Priority {
 /// A hotpluggable device.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Device {
+pub enum HotpluggableDevice {
     /// A volume, as a disk.
     Disk(VolumeId),
     /// A NIC. For unplugging, it is identified by its MAC address.
@@ -125,7 +125,7 @@ pub enum Device {
     Disc(VolumeId, u8),
 }
 
-impl Device {
+impl HotpluggableDevice {
     /// Its volume, if it has one.
     #[must_use]
     pub const fn volume(&self) -> Option<VolumeId> {
@@ -167,10 +167,10 @@ pub struct VmSpecChange {
     pub ports: Option<bool>,
     /// As [`VmSpec::watchdog`].
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub watchdog: Option<Watchdog>,
+    pub watchdog: Option<GuestWatchdogAction>,
     /// As [`VmSpec::priority`]. Takes effect immediately.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub priority: Option<Priority>,
+    pub priority: Option<VmPlacementPriority>,
     /// As [`VmSpec::screen`].
     #[serde(skip_serializing_if = "Option::is_none")]
     pub screen: Option<bool>,
@@ -188,19 +188,19 @@ pub struct VmSpecChange {
     pub protection: Option<Protection>,
     /// Compare-and-set: the change is refused unless the VM still has these settings.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub expect: Option<Box<VmSettings>>,
+    pub expect: Option<Box<CompareAndSetVmSettings>>,
 }
 
 /// The settings of a VM that compare-and-set covers. The log carries them rather than a hash, whose input would have
 /// to be encoded identically by every version.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct VmSettings {
+pub struct CompareAndSetVmSettings {
     spec: VmSpec,
     placement: AffinityRules,
     protection: Protection,
 }
 
-impl From<&Vm> for VmSettings {
+impl From<&Vm> for CompareAndSetVmSettings {
     fn from(vm: &Vm) -> Self {
         // The first start assigns the UUID, which is not a user's change.
         let spec = VmSpec { uuid: None, ..vm.next.as_deref().unwrap_or(&vm.spec).clone() };
@@ -357,15 +357,15 @@ pub struct Nic {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub vlan: Option<u16>,
     /// The VLANs that its guest tags itself.
-    #[serde(default, skip_serializing_if = "Trunk::is_empty")]
-    pub trunk: Trunk,
+    #[serde(default, skip_serializing_if = "VlanTrunk::is_empty")]
+    pub trunk: VlanTrunk,
 }
 
 impl Nic {
     /// A NIC that leaves its VLAN to the bridge.
     #[must_use]
     pub fn new(mac: MacAddr, bridge: String, mtu: u32) -> Self {
-        Self { mac, bridge, mtu, vlan: None, trunk: Trunk::default() }
+        Self { mac, bridge, mtu, vlan: None, trunk: VlanTrunk::default() }
     }
 
     /// True if it needs a bridge that filters VLANs.
@@ -456,7 +456,7 @@ pub struct LockstepPair {
 
 /// A node that will replace the owner or the secondary, while the pair keeps protecting the VM.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Successor {
+pub struct PairReplacementNode {
     /// The migration, or the proposal that requested another secondary.
     pub op: OpId,
     /// The role that it assumes.
@@ -477,7 +477,7 @@ pub enum PairRole {
     Secondary,
 }
 
-impl Successor {
+impl PairReplacementNode {
     /// The owner and the secondary after this succession.
     #[must_use]
     pub fn resulting_pair(&self, owner: Owner, secondary: Owner) -> (Owner, Owner) {
@@ -505,7 +505,7 @@ pub struct PendingTakeover {
 /// The ownership state of a VM. The crate's documentation has the state diagram.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Phase {
+pub enum VmOwnershipPhase {
     /// Nobody may run it.
     Stopped {
         /// The reason why it does not run.
@@ -537,7 +537,7 @@ pub enum Phase {
     },
 }
 
-impl Phase {
+impl VmOwnershipPhase {
     /// The incarnation that may let the VM act, if any.
     #[must_use]
     pub fn owner(&self) -> Option<Owner> {
@@ -579,7 +579,7 @@ pub enum StopCause {
     HostLost(String),
 }
 
-impl fmt::Display for Phase {
+impl fmt::Display for VmOwnershipPhase {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Stopped { cause } => write!(f, "stopped: {cause}"),
@@ -618,7 +618,7 @@ pub struct Vm {
     /// The fencing token.
     pub generation: Generation,
     /// Its ownership state.
-    pub phase: Phase,
+    pub phase: VmOwnershipPhase,
     /// Number of consecutive failed starts, which determines the backoff before the next one.
     /// [`StopCause::StartFailed`] counts, and so does [`StopCause::QemuEnded`] within [`crate::limits::STEADY_RUN_MS`].
     /// A user's start, a steady run, an orderly stop and a completed migration reset it to 0. A claim alone proves
@@ -640,7 +640,7 @@ pub struct Vm {
     /// The last time at which a user requested protection: a new request makes the leader retry immediately.
     #[serde(default)]
     pub protection_asked: UnixMs,
-    /// Its pair, if it has one. Only in [`Phase::Running`].
+    /// Its pair, if it has one. Only in [`VmOwnershipPhase::Running`].
     #[serde(default)]
     pub pair: Option<LockstepPair>,
     /// Its owner has committed to stopping the guest without a lease, and so has every later owner: once the lease has
@@ -662,7 +662,7 @@ pub struct Vm {
     /// The node that is to become its owner or its secondary. Only while a secondary protects it; a new owner stays here until it
     /// has said that the guest runs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub successor: Option<Successor>,
+    pub successor: Option<PairReplacementNode>,
     /// The time for which it lacked its protection.
     #[serde(default, skip_serializing_if = "UnprotectedTime::is_none")]
     pub exposure: UnprotectedTime,
@@ -679,25 +679,27 @@ impl Vm {
     /// True if the migration `op` has switched over: the target owns the VM and has not reported yet that it runs.
     #[must_use]
     pub fn has_switched_over(&self, op: OpId) -> bool {
-        matches!(self.display_phase(), Phase::Arriving { op: arriving, .. } if arriving == op)
+        matches!(self.display_phase(), VmOwnershipPhase::Arriving { op: arriving, .. } if arriving == op)
     }
 
-    /// The phase shown to users. Internally, a VM that migrates in lockstep keeps [`Phase::Running`], with all of its
+    /// The phase shown to users. Internally, a VM that migrates in lockstep keeps [`VmOwnershipPhase::Running`], with all of its
     /// rules.
     #[must_use]
-    pub fn display_phase(&self) -> Phase {
+    pub fn display_phase(&self) -> VmOwnershipPhase {
         match self.successor {
-            Some(Successor { op, of: PairRole::Owner, from, to }) if self.phase.owner() == Some(to) => {
-                Phase::Arriving { op, from, to }
+            Some(PairReplacementNode { op, of: PairRole::Owner, from, to }) if self.phase.owner() == Some(to) => {
+                VmOwnershipPhase::Arriving { op, from, to }
             }
-            Some(Successor { op, of: PairRole::Owner, from, to }) => Phase::Moving { op, from, to },
-            Some(Successor { of: PairRole::Secondary, .. }) | None => self.phase.clone(),
+            Some(PairReplacementNode { op, of: PairRole::Owner, from, to }) => {
+                VmOwnershipPhase::Moving { op, from, to }
+            }
+            Some(PairReplacementNode { of: PairRole::Secondary, .. }) | None => self.phase.clone(),
         }
     }
 
     /// The successor that has not assumed its role yet.
     #[must_use]
-    pub fn pending_successor(&self) -> Option<Successor> {
+    pub fn pending_successor(&self) -> Option<PairReplacementNode> {
         self.successor.filter(|successor| self.phase.owner() != Some(successor.to))
     }
 
@@ -716,7 +718,7 @@ impl Vm {
     }
 
     /// Sets the VM's phase, which ends its pair. The caller also raises the generations of its volumes.
-    pub(crate) fn enter(&mut self, phase: Phase, at: UnixMs) -> Generation {
+    pub(crate) fn enter(&mut self, phase: VmOwnershipPhase, at: UnixMs) -> Generation {
         self.since = at;
         self.transition(phase, None)
     }
@@ -781,14 +783,14 @@ impl Vm {
     /// Gives it another owner and keeps it protected. The caller also raises the generations of its volumes.
     pub(crate) fn transfer_to(&mut self, owner: Owner, pair: LockstepPair, at: UnixMs) -> Generation {
         let successor = self.successor;
-        let generation = self.transition(Phase::Running { owner }, Some(pair));
+        let generation = self.transition(VmOwnershipPhase::Running { owner }, Some(pair));
         (self.successor, self.home, self.since, self.failed_starts) = (successor, owner.node, at, 0);
         generation
     }
 
     /// The only code that writes `phase`, `pair` and `generation`. A change of owner ends a takeover, and a change of
     /// owner or secondary ends a pending succession.
-    fn transition(&mut self, phase: Phase, pair: Option<LockstepPair>) -> Generation {
+    fn transition(&mut self, phase: VmOwnershipPhase, pair: Option<LockstepPair>) -> Generation {
         let (before, waits) = (self.owner_and_secondary(), self.pending_successor().is_some());
         (self.phase, self.pair) = (phase, pair);
         if self.phase.owner() != before.0 || (waits && self.owner_and_secondary() != before) {

@@ -27,7 +27,7 @@ use crate::{
     ClusterState, UnixMs,
     id::{Generation, NodeId, OpId, Owner, PoolId, ReplicaId, VmId, VolumeId},
     limits::VOLUME_BLOCK_BYTES,
-    operation::CopyReport,
+    operation::ReplicaCopyReport,
 };
 
 /// A directory on a node that holds replicas. Users write it `NODE:NAME`. Its size and free space change without any
@@ -137,7 +137,7 @@ pub struct VolumeHold {
     /// The incarnation that holds it.
     pub owner: Owner,
     /// The purpose.
-    pub purpose: HoldPurpose,
+    pub purpose: VolumeHoldPurpose,
     /// The time at which that began.
     pub since: UnixMs,
 }
@@ -145,7 +145,7 @@ pub struct VolumeHold {
 /// The purpose of a hold.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum HoldPurpose {
+pub enum VolumeHoldPurpose {
     /// The volume is filled from a file: until that is done no VM may use it.
     Import,
     /// The volume is read into a file.
@@ -158,7 +158,7 @@ pub enum HoldPurpose {
     Snapshot,
 }
 
-impl HoldPurpose {
+impl VolumeHoldPurpose {
     /// True if the work can be interrupted and resumed later, so that it blocks nobody.
     #[must_use]
     pub fn is_preemptible(self) -> bool {
@@ -200,7 +200,7 @@ pub struct VerifiedCopy {
     /// The time at which the digests matched.
     pub since: UnixMs,
     /// The measurements of the copy.
-    pub report: CopyReport,
+    pub report: ReplicaCopyReport,
 }
 
 /// The progress of a storage migration.

@@ -31,7 +31,7 @@ fn main() {
     MANIFESTS.iter().for_each(|name| println!("cargo::rerun-if-changed={name}"));
     if let Err(error) = write_table() {
         let error = error.to_string().replace('\n', " ");
-        println!("cargo::error=the web UI's libraries are missing: {error}. See CONTRIBUTING.md, \"The page\"");
+        println!("cargo::error=the web UI's libraries are missing: {error}. See CONTRIBUTING.md, \"Web UI\"");
     }
 }
 

@@ -14,7 +14,7 @@
 //! includes host suspend.
 
 mod bpf;
-mod permit;
+mod send_permit;
 
 use std::{io, sync::Arc, time::Duration};
 
@@ -25,34 +25,34 @@ use rustix::{
 };
 
 use self::{
-    bpf::{DeadlineMap, FenceProgram},
-    permit::SendPermit,
+    bpf::{BpfDeadlineMap, BpfFenceProgram},
+    send_permit::NicSendPermit,
 };
-use crate::{netlink, rtnl, sys, tap::Tap};
+use crate::{netlink, rtnl_lock_offload, sys, tap::Tap};
 
 /// Maximum age of a log response, counted from the request.
 pub const RESPONSE_MAX_AGE: Duration = Duration::from_millis(1_250);
 
 /// The fence of one NIC. It is locked when made, and when its last clone is dropped.
 #[derive(Debug, Clone)]
-pub struct Fence(Arc<Inner>);
+pub struct KernelNicFence(Arc<NicFenceInner>);
 
 #[derive(Debug)]
-struct Inner {
-    permit: Mutex<SendPermit>,
-    deadline: DeadlineMap,
+struct NicFenceInner {
+    permit: Mutex<NicSendPermit>,
+    deadline: BpfDeadlineMap,
     /// Held while waiting for the RTNL lock.
-    attached: Mutex<Option<FenceProgram>>,
+    attached: Mutex<Option<BpfFenceProgram>>,
 }
 
 /// The permission to send has expired: the daemon was stalled, or the log's answer took too long.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the permission to send has expired; ownership must be confirmed again")]
-pub struct FenceExpired;
+pub struct SendPermitExpired;
 
 /// A TAP has no fence, and nothing should be written to it.
 #[derive(Debug, thiserror::Error)]
-pub enum FenceError {
+pub enum NicFenceAttachError {
     /// The kernel lacks BPF or tcx.
     #[error(
         "the network fence needs Linux 6.6 or newer with CONFIG_BPF_SYSCALL and CONFIG_NET_XGRESS; boot such a kernel"
@@ -71,7 +71,7 @@ pub enum FenceError {
     Kernel(#[source] io::Error),
 }
 
-impl From<io::Error> for FenceError {
+impl From<io::Error> for NicFenceAttachError {
     fn from(source: io::Error) -> Self {
         match Errno::from_io_error(&source) {
             Some(Errno::PERM | Errno::ACCESS) => Self::NotPermitted,
@@ -81,30 +81,31 @@ impl From<io::Error> for FenceError {
     }
 }
 
-impl Fence {
+impl KernelNicFence {
     /// Puts a locked fence on `tap`, in the calling thread's network namespace, which must be the TAP's. Later
     /// permissions are valid for `time`.
     ///
     /// # Errors
-    /// See [`FenceError`].
-    pub async fn install(tap: &Tap, time: Duration) -> Result<Self, FenceError> {
+    /// See [`NicFenceAttachError`].
+    pub async fn install(tap: &Tap, time: Duration) -> Result<Self, NicFenceAttachError> {
         let interface = tap.index();
-        rtnl::run(move || Self::attach(interface, time)).await
+        rtnl_lock_offload::run(move || Self::attach(interface, time)).await
     }
 
-    fn attach(interface: u32, time: Duration) -> Result<Self, FenceError> {
+    fn attach(interface: u32, time: Duration) -> Result<Self, NicFenceAttachError> {
         check_clock()?;
-        let permit = Mutex::new(SendPermit::new(time));
-        let fence = Self(Arc::new(Inner { permit, deadline: DeadlineMap::new()?, attached: Mutex::default() }));
+        let permit = Mutex::new(NicSendPermit::new(time));
+        let fence =
+            Self(Arc::new(NicFenceInner { permit, deadline: BpfDeadlineMap::new()?, attached: Mutex::default() }));
         fence.ensure_first(interface).map(|_| fence)
     }
 
     /// Tests on a TAP of its own whether this host supports fences.
     ///
     /// # Errors
-    /// See [`FenceError`]: no VM with a NIC can run here.
-    pub async fn preflight() -> Result<(), FenceError> {
-        rtnl::run(|| {
+    /// See [`NicFenceAttachError`]: no VM with a NIC can run here.
+    pub async fn preflight() -> Result<(), NicFenceAttachError> {
+        rtnl_lock_offload::run(|| {
             let name = format!("pxf{}", std::process::id());
             let _tap = sys::create_tap(&name, false)?;
             let link = netlink::link(&name)?.ok_or_else(|| io::Error::from(io::ErrorKind::NotFound))?;
@@ -115,12 +116,12 @@ impl Fence {
 
     /// Makes sure that the fence is the first program of this interface, because an earlier one could accept frames. True if
     /// it was not. Blocks.
-    pub(crate) fn ensure_first(&self, interface: u32) -> Result<bool, FenceError> {
+    pub(crate) fn ensure_first(&self, interface: u32) -> Result<bool, NicFenceAttachError> {
         let mut attached = self.0.attached.lock();
         if attached.as_ref().map_or(Ok(false), |filter| filter.is_first(interface))? {
             return Ok(false);
         }
-        let filter = FenceProgram::load(&self.0.deadline)?;
+        let filter = BpfFenceProgram::load(&self.0.deadline)?;
         filter.attach_first(interface)?;
         if let Some(old) = attached.replace(filter) {
             // It fails if that program is gone already.
@@ -138,16 +139,16 @@ impl Fence {
     ///
     /// # Errors
     /// The request is too old, or has already unlocked the fence.
-    pub fn unlock(&self, request: u32) -> Result<(), FenceExpired> {
-        self.update(|permit, now| permit.unlock(request, now)).then_some(()).ok_or(FenceExpired)
+    pub fn unlock(&self, request: u32) -> Result<(), SendPermitExpired> {
+        self.update(|permit, now| permit.unlock(request, now)).then_some(()).ok_or(SendPermitExpired)
     }
 
     /// Renews the current permission, from now on.
     ///
     /// # Errors
-    /// There is none any more: only [`Fence::unlock`] grants it again.
-    pub fn renew(&self) -> Result<(), FenceExpired> {
-        self.update(SendPermit::renew).then_some(()).ok_or(FenceExpired)
+    /// There is none any more: only [`KernelNicFence::unlock`] grants it again.
+    pub fn renew(&self) -> Result<(), SendPermitExpired> {
+        self.update(NicSendPermit::renew).then_some(()).ok_or(SendPermitExpired)
     }
 
     /// Locks the fence.
@@ -157,7 +158,7 @@ impl Fence {
 
     /// Locks the fence so that no earlier request unlocks it. Later permissions are valid for `time`.
     pub(crate) fn reset(&self, time: Duration) {
-        self.update(|permit, _| *permit = SendPermit::new(time));
+        self.update(|permit, _| *permit = NicSendPermit::new(time));
     }
 
     /// Number of frames that the kernel has dropped.
@@ -166,7 +167,7 @@ impl Fence {
         self.0.deadline.dropped()
     }
 
-    fn update<T>(&self, change: impl FnOnce(&mut SendPermit, Duration) -> T) -> T {
+    fn update<T>(&self, change: impl FnOnce(&mut NicSendPermit, Duration) -> T) -> T {
         let mut permit = self.0.permit.lock();
         let result = change(&mut permit, now());
         self.0.deadline.set(permit.deadline);
@@ -179,14 +180,14 @@ fn now() -> Duration {
 }
 
 /// Checks that the kernel judges deadlines by this process's clock. A time namespace could shift them.
-fn check_clock() -> Result<(), FenceError> {
+fn check_clock() -> Result<(), NicFenceAttachError> {
     const MARGIN: Duration = Duration::from_millis(10);
-    let deadline = DeadlineMap::new()?;
-    let filter = FenceProgram::load(&deadline)?;
+    let deadline = BpfDeadlineMap::new()?;
+    let filter = BpfFenceProgram::load(&deadline)?;
     deadline.set(now());
     let ahead = filter.dry_run()?;
     let soon = now() + MARGIN;
     deadline.set(soon);
     let behind = !filter.dry_run()? && now() < soon;
-    if ahead || behind { Err(FenceError::OtherClock) } else { Ok(()) }
+    if ahead || behind { Err(NicFenceAttachError::OtherClock) } else { Ok(()) }
 }

@@ -1,6 +1,6 @@
 //! Entry points for `tests/fuzz`; only with the feature `fuzzing`.
 
-use crate::frames::{FRAME_BYTES_MAX, TAG_BYTES, check_size, ethernet, restore_vlan_tag};
+use crate::offload_header::{FRAME_BYTES_MAX, TAG_BYTES, check_size, ethernet, restore_vlan_tag};
 
 /// Takes `bytes` for a frame of a guest, behind its offload header, from which the kernel has taken a VLAN tag.
 ///

@@ -17,7 +17,7 @@ use pollux_wire::id::Generation;
 
 /// Passes only frames of the committed generation. One per port, owned by the port's task.
 #[derive(Debug, Clone, Default)]
-pub struct Gate {
+pub struct NicGenerationGate {
     open_at: Option<Generation>,
     highest: Generation,
     passed: u64,
@@ -27,16 +27,16 @@ pub struct Gate {
 /// The gate's decision about one frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[must_use = "a frame that was refused must not leave"]
-pub enum GateVerdict {
+pub enum FrameGateVerdict {
     /// Let it through, now: the answer holds only until the gate is next changed.
     Pass,
     /// Drop it.
-    Refuse(GateRefusal),
+    Refuse(FrameGateRefusal),
 }
 
 /// The reason why a frame does not pass.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum GateRefusal {
+pub enum FrameGateRefusal {
     /// The gate is closed.
     #[error("the gate is closed")]
     Closed,
@@ -74,7 +74,7 @@ pub enum GateOpenError {
     NeverRan,
 }
 
-impl Gate {
+impl NicGenerationGate {
     /// A gate that lets nothing through and has seen nothing.
     #[must_use]
     pub const fn closed() -> Self {
@@ -111,16 +111,20 @@ impl Gate {
     }
 
     /// Checks one frame by the generation of its QEMU, and counts the verdict.
-    pub fn check(&mut self, stamp: Generation) -> GateVerdict {
+    pub fn check(&mut self, stamp: Generation) -> FrameGateVerdict {
         let verdict = match self.open_at {
-            None => GateVerdict::Refuse(GateRefusal::Closed),
-            Some(committed) if stamp < committed => GateVerdict::Refuse(GateRefusal::Stale { stamp, committed }),
-            Some(committed) if stamp > committed => GateVerdict::Refuse(GateRefusal::Ahead { stamp, committed }),
-            Some(_) => GateVerdict::Pass,
+            None => FrameGateVerdict::Refuse(FrameGateRefusal::Closed),
+            Some(committed) if stamp < committed => {
+                FrameGateVerdict::Refuse(FrameGateRefusal::Stale { stamp, committed })
+            }
+            Some(committed) if stamp > committed => {
+                FrameGateVerdict::Refuse(FrameGateRefusal::Ahead { stamp, committed })
+            }
+            Some(_) => FrameGateVerdict::Pass,
         };
         match verdict {
-            GateVerdict::Pass => self.passed = self.passed.saturating_add(1),
-            GateVerdict::Refuse(_) => self.refused = self.refused.saturating_add(1),
+            FrameGateVerdict::Pass => self.passed = self.passed.saturating_add(1),
+            FrameGateVerdict::Refuse(_) => self.refused = self.refused.saturating_add(1),
         }
         verdict
     }

@@ -1,7 +1,7 @@
 use pollux_wire::id::Generation;
 use proptest::prelude::*;
 
-use super::{Gate, GateOpenError, GateRefusal, GateVerdict};
+use super::{FrameGateRefusal, FrameGateVerdict, GateOpenError, NicGenerationGate};
 
 const G1: Generation = Generation(1);
 const G2: Generation = Generation(2);
@@ -9,38 +9,42 @@ const G3: Generation = Generation(3);
 
 #[test]
 fn a_new_gate_lets_nothing_through() {
-    let mut gate = Gate::closed();
+    let mut gate = NicGenerationGate::closed();
 
-    assert_eq!(gate.check(G1), GateVerdict::Refuse(GateRefusal::Closed));
+    assert_eq!(gate.check(G1), FrameGateVerdict::Refuse(FrameGateRefusal::Closed));
     assert_eq!((gate.passed(), gate.refused()), (0, 1));
 }
 
 #[test]
 fn only_the_committed_generation_passes() {
-    let mut gate = Gate::closed();
+    let mut gate = NicGenerationGate::closed();
     gate.open(G2).unwrap();
 
-    assert_eq!(gate.check(G1), GateVerdict::Refuse(GateRefusal::Stale { stamp: G1, committed: G2 }));
-    assert_eq!(gate.check(G2), GateVerdict::Pass);
-    assert_eq!(gate.check(G3), GateVerdict::Refuse(GateRefusal::Ahead { stamp: G3, committed: G2 }));
+    assert_eq!(gate.check(G1), FrameGateVerdict::Refuse(FrameGateRefusal::Stale { stamp: G1, committed: G2 }));
+    assert_eq!(gate.check(G2), FrameGateVerdict::Pass);
+    assert_eq!(gate.check(G3), FrameGateVerdict::Refuse(FrameGateRefusal::Ahead { stamp: G3, committed: G2 }));
     assert_eq!((gate.passed(), gate.refused()), (1, 2));
 }
 
 #[test]
 fn a_closed_gate_reopens_at_the_same_generation_but_never_at_a_lower_one() {
-    let mut gate = Gate::closed();
+    let mut gate = NicGenerationGate::closed();
     gate.open(G2).unwrap();
     gate.close();
 
     assert_eq!(gate.open(G1), Err(GateOpenError::Superseded { requested: G1, highest: G2 }));
-    assert_eq!(gate.check(G1), GateVerdict::Refuse(GateRefusal::Closed), "a refused open leaves the gate closed");
+    assert_eq!(
+        gate.check(G1),
+        FrameGateVerdict::Refuse(FrameGateRefusal::Closed),
+        "a refused open leaves the gate closed"
+    );
     gate.open(G2).unwrap();
-    assert_eq!(gate.check(G2), GateVerdict::Pass);
+    assert_eq!(gate.check(G2), FrameGateVerdict::Pass);
 }
 
 #[test]
 fn a_refused_open_leaves_an_open_gate_as_it_was() {
-    let mut gate = Gate::closed();
+    let mut gate = NicGenerationGate::closed();
     gate.open(G3).unwrap();
 
     assert!(gate.open(G2).is_err());
@@ -50,46 +54,46 @@ fn a_refused_open_leaves_an_open_gate_as_it_was() {
 
 #[test]
 fn a_fence_closes_the_gate_of_an_older_owner_and_leaves_the_owner_itself_alone() {
-    let mut gate = Gate::closed();
+    let mut gate = NicGenerationGate::closed();
     gate.open(G2).unwrap();
 
     gate.fence(G2);
-    assert_eq!(gate.check(G2), GateVerdict::Pass);
+    assert_eq!(gate.check(G2), FrameGateVerdict::Pass);
     gate.fence(G3);
-    assert_eq!(gate.check(G2), GateVerdict::Refuse(GateRefusal::Closed));
+    assert_eq!(gate.check(G2), FrameGateVerdict::Refuse(FrameGateRefusal::Closed));
     assert!(gate.open(G2).is_err());
     gate.open(G3).unwrap();
 }
 
 #[test]
 fn frame_stamp_cannot_lock_out_owner() {
-    let mut gate = Gate::closed();
+    let mut gate = NicGenerationGate::closed();
     let _ = gate.check(Generation(u64::MAX));
 
     gate.open(G1).unwrap();
 
-    assert_eq!(gate.check(G1), GateVerdict::Pass);
+    assert_eq!(gate.check(G1), FrameGateVerdict::Pass);
 }
 
 #[test]
 fn nobody_owns_the_frames_of_a_vm_that_never_ran() {
-    assert_eq!(Gate::closed().open(Generation(0)), Err(GateOpenError::NeverRan));
+    assert_eq!(NicGenerationGate::closed().open(Generation(0)), Err(GateOpenError::NeverRan));
 }
 
 #[derive(Debug, Clone, Copy)]
-enum Step {
+enum GateTestStep {
     Open(u64),
     Close,
     Fence(u64),
     Frame(u64),
 }
 
-fn step() -> impl Strategy<Value = Step> {
+fn step() -> impl Strategy<Value = GateTestStep> {
     prop_oneof![
-        (0..6_u64).prop_map(Step::Open),
-        Just(Step::Close),
-        (0..6_u64).prop_map(Step::Fence),
-        (0..6_u64).prop_map(Step::Frame),
+        (0..6_u64).prop_map(GateTestStep::Open),
+        Just(GateTestStep::Close),
+        (0..6_u64).prop_map(GateTestStep::Fence),
+        (0..6_u64).prop_map(GateTestStep::Frame),
     ]
 }
 
@@ -98,13 +102,13 @@ proptest! {
     /// was an open at the frame's generation and nothing higher was committed since.
     #[test]
     fn in_any_order_of_events_only_the_latest_owner_emits(steps in prop::collection::vec(step(), 0..64)) {
-        let mut gate = Gate::closed();
+        let mut gate = NicGenerationGate::closed();
         let mut committed_max = 0;
         let mut owner = None;
         let mut judged = 0;
         for step in steps {
             match step {
-                Step::Open(generation) => {
+                GateTestStep::Open(generation) => {
                     let allowed = generation > 0 && generation >= committed_max;
                     prop_assert_eq!(gate.open(Generation(generation)).is_ok(), allowed);
                     if allowed {
@@ -112,18 +116,18 @@ proptest! {
                         committed_max = generation;
                     }
                 }
-                Step::Close => {
+                GateTestStep::Close => {
                     gate.close();
                     owner = None;
                 }
-                Step::Fence(generation) => {
+                GateTestStep::Fence(generation) => {
                     gate.fence(Generation(generation));
                     committed_max = committed_max.max(generation);
                     owner = owner.filter(|held| *held >= generation);
                 }
-                Step::Frame(stamp) => {
+                GateTestStep::Frame(stamp) => {
                     judged += 1;
-                    let passes = gate.check(Generation(stamp)) == GateVerdict::Pass;
+                    let passes = gate.check(Generation(stamp)) == FrameGateVerdict::Pass;
                     prop_assert_eq!(passes, owner == Some(stamp));
                     prop_assert!(!passes || stamp == committed_max, "a frame of a generation that is over left");
                 }
@@ -136,17 +140,17 @@ proptest! {
 
 /// A host knows that its VM has migrated away, but acts on an older log response. Returns whether a frame of its QEMU
 /// leaves.
-fn passes_after_stale_response(open: fn(&mut Gate, Generation)) -> bool {
-    let mut gate = Gate::closed();
+fn passes_after_stale_response(open: fn(&mut NicGenerationGate, Generation)) -> bool {
+    let mut gate = NicGenerationGate::closed();
     gate.open(G1).unwrap();
     gate.fence(G2);
     open(&mut gate, G1);
-    gate.check(G1) == GateVerdict::Pass
+    gate.check(G1) == FrameGateVerdict::Pass
 }
 
 #[test]
 fn stale_response_does_not_reopen_gate() {
-    let open: fn(&mut Gate, Generation) = |gate, generation| {
+    let open: fn(&mut NicGenerationGate, Generation) = |gate, generation| {
         let _ = gate.open(generation);
     };
 
@@ -156,8 +160,8 @@ fn stale_response_does_not_reopen_gate() {
 /// Negative control: the same with a gate that forgets its highest generation.
 #[test]
 fn forgetful_gate_reopens_for_former_owner() {
-    let forgetful: fn(&mut Gate, Generation) = |gate, generation| {
-        *gate = Gate::closed();
+    let forgetful: fn(&mut NicGenerationGate, Generation) = |gate, generation| {
+        *gate = NicGenerationGate::closed();
         gate.open(generation).unwrap();
     };
 
@@ -166,19 +170,19 @@ fn forgetful_gate_reopens_for_former_owner() {
 
 /// One VM migrates from host to host. Each host keeps its QEMU running at its original generation, as a stalled daemon
 /// would, and every gate sees each commit. Returns how many frames left from former owners.
-fn frames_of_former_owners(judge: fn(&mut Gate, Generation) -> GateVerdict) -> usize {
+fn frames_of_former_owners(judge: fn(&mut NicGenerationGate, Generation) -> FrameGateVerdict) -> usize {
     const MIGRATIONS: u64 = 5;
-    let mut gates: Vec<Gate> = Vec::new();
+    let mut gates: Vec<NicGenerationGate> = Vec::new();
     let mut escaped = 0;
     for current in 1..=MIGRATIONS {
-        gates.push(Gate::closed());
+        gates.push(NicGenerationGate::closed());
         for gate in &mut gates {
             // The hole that the check is for: a shell that opens every gate on every commit. Only the stamp is left to
             // tell the owner's QEMU from the others.
             gate.open(Generation(current)).unwrap();
         }
         for (gate, stamp) in gates.iter_mut().zip(1..) {
-            let passes = judge(gate, Generation(stamp)) == GateVerdict::Pass;
+            let passes = judge(gate, Generation(stamp)) == FrameGateVerdict::Pass;
             escaped += usize::from(passes && stamp != current);
             assert!(passes || stamp != current, "the owner itself was shut out");
         }
@@ -188,15 +192,15 @@ fn frames_of_former_owners(judge: fn(&mut Gate, Generation) -> GateVerdict) -> u
 
 #[test]
 fn former_owner_that_missed_migration_emits_nothing() {
-    assert_eq!(frames_of_former_owners(Gate::check), 0);
+    assert_eq!(frames_of_former_owners(NicGenerationGate::check), 0);
 }
 
 /// Negative control: a gate that skips the comparison must pass frames of two owners.
 #[test]
 fn without_the_generation_check_a_former_owner_emits() {
-    let blind: fn(&mut Gate, Generation) -> GateVerdict = |gate, _stamp| match gate.open_at() {
-        Some(_) => GateVerdict::Pass,
-        None => GateVerdict::Refuse(GateRefusal::Closed),
+    let blind: fn(&mut NicGenerationGate, Generation) -> FrameGateVerdict = |gate, _stamp| match gate.open_at() {
+        Some(_) => FrameGateVerdict::Pass,
+        None => FrameGateVerdict::Refuse(FrameGateRefusal::Closed),
     };
 
     assert!(frames_of_former_owners(blind) > 0);

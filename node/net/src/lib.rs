@@ -5,50 +5,53 @@
 //!        <-- Wire <-- Gate <-- Tap <-- bridge <--
 //! ```
 //!
-//! A [`Port`] serves one NIC of one QEMU process. The VM's actor starts and stops it with that QEMU, and passes it the
-//! QEMU's generation and the committed one through the [`PortHandle`]. Only the port holds the TAP, so the interface
+//! A [`NicPortTask`] serves one NIC of one QEMU process. The VM's actor starts and stops it with that QEMU, and passes it the
+//! QEMU's generation and the committed one through the [`NicPortHandle`]. Only the port holds the TAP, so the interface
 //! disappears with it.
 //!
-//! The [`Gate`] enforces safety rules 1 and 4: a frame leaves only if its QEMU's generation is the committed one. It is
-//! pure, so that every order of events can be tested without a network. Behind it is the kernel's [`Fence`], which
+//! The [`NicGenerationGate`] enforces safety rules 1 and 4: a frame leaves only if its QEMU's generation is the committed one. It is
+//! pure, so that every order of events can be tested without a network. Behind it is the kernel's [`KernelNicFence`], which
 //! works even while this process is stalled (rule 5). Lockstep output is held between the two until the secondary has
 //! the epoch (rule 9).
 //!
-//! Functions that query or change interfaces block. Tasks call them through [`rtnl::run`].
+//! Functions that query or change interfaces block. Tasks call them through [`rtnl_lock_offload::run`].
 //!
-//! This package must never depend on the log or on QEMU: it is given generations and a [`Wire`].
+//! This package must never depend on the log or on QEMU: it is given generations and a [`QemuTapWire`].
 
-mod announce;
-mod bridge;
-mod counters;
+mod bridge_mtu;
 mod fence;
-mod firewall;
-mod forwarder;
-mod frames;
+mod firewall_check;
+mod frame_counters;
+mod frame_forwarder;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
 mod gate;
-mod hold;
-mod multicast;
+mod lockstep_output_hold;
+mod multicast_query;
 mod netlink;
-mod port;
-pub mod rtnl;
+mod nic_port_task;
+mod offload_header;
+mod qemu_tap_wire;
+mod rarp_announce;
+pub mod rtnl_lock_offload;
 mod sys;
 mod tap;
 mod tap_monitor;
 mod uplink_check;
 mod vlans;
-mod wire;
 
-pub use bridge::{BridgeMtu, MTU_DEFAULT, bridge_mtu, bridges};
-pub use counters::FrameCounters;
-pub use fence::{Fence, FenceError, FenceExpired, RESPONSE_MAX_AGE};
-pub use firewall::firewall_blocks;
-pub use frames::{FRAME_BYTES_MAX, FRAME_BYTES_MIN, OFFLOAD_BYTES};
-pub use gate::{Gate, GateOpenError, GateRefusal, GateVerdict};
-pub use hold::{HeldFrame, HoldBuffer};
-pub use port::{AnnounceError, DrainResult, GateError, Port, PortConfig, PortExit, PortHandle};
+pub use bridge_mtu::{BridgeMtu, MTU_DEFAULT, bridge_mtu, bridges};
+pub use fence::{KernelNicFence, NicFenceAttachError, RESPONSE_MAX_AGE, SendPermitExpired};
+pub use firewall_check::firewall_blocks;
+pub use frame_counters::FrameCounters;
+pub use gate::{FrameGateRefusal, FrameGateVerdict, GateOpenError, NicGenerationGate};
+pub use lockstep_output_hold::{HeldFrame, OutputHoldBuffer};
+pub use nic_port_task::{
+    NicPortConfig, NicPortDrainResult, NicPortExitReason, NicPortHandle, NicPortTask, PortGateOpenError,
+    RarpAnnounceError,
+};
+pub use offload_header::{FRAME_BYTES_MAX, FRAME_BYTES_MIN, OFFLOAD_BYTES};
+pub use qemu_tap_wire::{QemuTapWire, TapWireSetupError};
 pub use tap::{Tap, TapError, tap_name};
 pub use uplink_check::{UplinkProblem, UplinkStatus, VlanProblem, check_uplink, check_vlans};
 pub use vlans::VlanConfig;
-pub use wire::{Wire, WireError};

@@ -28,7 +28,7 @@ use rustix::net::{
     sockopt::{Timeout, set_socket_timeout},
 };
 
-use crate::bridge::BRIDGE;
+use crate::bridge_mtu::BRIDGE;
 
 const REPLY_BYTES_MAX: usize = 64 * 1024;
 const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
@@ -56,7 +56,7 @@ const VLAN_MESSAGE_BYTES: usize = 8;
 
 /// An interface as the kernel describes it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct LinkInfo {
+pub(crate) struct NetInterfaceInfo {
     pub(crate) index: u32,
     pub(crate) name: String,
     /// "bridge", "veth", "tun"; none for physical ones.
@@ -77,7 +77,7 @@ pub(crate) struct LinkInfo {
     pub(crate) blocked: bool,
 }
 
-impl LinkInfo {
+impl NetInterfaceInfo {
     /// True for a bridge that filters VLANs.
     pub(crate) fn filters_vlans(&self) -> bool {
         self.bridge.is_some_and(|bridge| bridge.vlan.is_some())
@@ -97,7 +97,7 @@ pub(crate) struct BridgeSettings {
 
 /// Changes of an interface; `None` leaves a setting as it is.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct LinkChange {
+pub(crate) struct NetInterfaceChange {
     pub(crate) address: Option<[u8; 6]>,
     pub(crate) mtu: Option<u32>,
     pub(crate) bridge: Option<u32>,
@@ -106,7 +106,7 @@ pub(crate) struct LinkChange {
 }
 
 /// The interface called `name`, if there is one.
-pub(crate) fn link(name: &str) -> io::Result<Option<LinkInfo>> {
+pub(crate) fn link(name: &str) -> io::Result<Option<NetInterfaceInfo>> {
     let mut message = LinkMessage::default();
     message.attributes.push(LinkAttribute::IfName(name.to_owned()));
     match request(RTM_GETLINK, NLM_F_ACK, &encode(&message)) {
@@ -117,7 +117,7 @@ pub(crate) fn link(name: &str) -> io::Result<Option<LinkInfo>> {
 }
 
 /// Every interface there is.
-pub(crate) fn links() -> io::Result<Vec<LinkInfo>> {
+pub(crate) fn links() -> io::Result<Vec<NetInterfaceInfo>> {
     for _ in 0..DUMP_TRIES_MAX {
         let reply = request(RTM_GETLINK, NLM_F_DUMP, &encode(&LinkMessage::default()))?;
         if !reply.interrupted {
@@ -200,7 +200,7 @@ pub(crate) fn detach(index: u32) -> io::Result<()> {
 }
 
 /// Changes interface `index`.
-pub(crate) fn set_link(index: u32, change: LinkChange) -> io::Result<()> {
+pub(crate) fn set_link(index: u32, change: NetInterfaceChange) -> io::Result<()> {
     let flags = if change.up { LinkFlags::Up } else { LinkFlags::empty() };
     let mut message = LinkMessage::default();
     message.header = LinkHeader { index, flags, change_mask: flags, ..LinkHeader::default() };
@@ -270,7 +270,7 @@ fn request_on(protocol: Option<Protocol>, kind: u16, flags: u16, body: &[u8]) ->
     let mut header = NetlinkHeader::default();
     (header.message_type, header.flags) = (kind, NLM_F_REQUEST | flags);
     header.length = u32::try_from(header.buffer_len() + body.len()).expect("requests here are a few dozen bytes long");
-    crate::rtnl::assert_may_block();
+    crate::rtnl_lock_offload::assert_may_block();
     let socket = socket_with(AddressFamily::NETLINK, SocketType::RAW, SocketFlags::CLOEXEC, protocol)?;
     set_socket_timeout(&socket, Timeout::Recv, Some(REPLY_TIMEOUT))?;
     send(&socket, &[&encode(&header), body].concat(), SendFlags::empty())?;
@@ -303,14 +303,14 @@ fn parse_datagram(mut bytes: &[u8], reply: &mut NetlinkReply) -> io::Result<bool
     Ok(false)
 }
 
-fn parse_link(body: &[u8]) -> Option<LinkInfo> {
+fn parse_link(body: &[u8]) -> Option<NetInterfaceInfo> {
     let header = LinkHeader::parse(body).ok()?;
     let field = |kind| value(&body[header.buffer_len()..], kind);
     let number = |kind| parse_u32(field(kind)?.get(..4)?).ok();
     let info = |kind| value(field(libc::IFLA_LINKINFO)?, kind);
     let bridge_data = |kind, data| info(data).filter(|_| info(kind).is_some_and(|name| text(name) == BRIDGE));
     let port = bridge_data(libc::IFLA_INFO_SLAVE_KIND, libc::IFLA_INFO_SLAVE_DATA).unwrap_or_default();
-    Some(LinkInfo {
+    Some(NetInterfaceInfo {
         index: header.index,
         name: text(field(libc::IFLA_IFNAME)?),
         kind: info(libc::IFLA_INFO_KIND).map(text),

@@ -38,12 +38,12 @@ const IFF_TUN_EXCL: u16 = 0x8000;
 
 /// `struct ifreq` as TUNSETIFF uses it: a name, the flags, and the rest of the union.
 #[repr(C, align(8))]
-struct InterfaceRequest {
+struct TunSetIffRequest {
     name: [u8; NAME_BYTES_MAX + 1],
     flags: u16,
     rest: [u8; 22],
 }
-const _: () = assert!(size_of::<InterfaceRequest>() == 40, "struct ifreq has 40 bytes on every 64-bit Linux");
+const _: () = assert!(size_of::<TunSetIffRequest>() == 40, "struct ifreq has 40 bytes on every 64-bit Linux");
 
 /// Makes a non-persistent TAP called `name` in the calling thread's network namespace: it is gone when the file closes.
 /// The file is non-blocking and not inherited by child processes.
@@ -51,15 +51,15 @@ pub(crate) fn create_tap(name: &str, offload_header: bool) -> io::Result<File> {
     let flags = OFlags::NONBLOCK.bits().cast_signed();
     let file = OpenOptions::new().read(true).write(true).custom_flags(flags).open(TUN_DEVICE)?;
     let flags = IFF_TAP | IFF_NO_PI | IFF_TUN_EXCL | if offload_header { IFF_VNET_HDR } else { 0 };
-    let mut request = InterfaceRequest { name: [0; 16], flags, rest: [0; 22] };
+    let mut request = TunSetIffRequest { name: [0; 16], flags, rest: [0; 22] };
     if name.len() > NAME_BYTES_MAX {
         return Err(io::ErrorKind::InvalidInput.into());
     }
     request.name[..name.len()].copy_from_slice(name.as_bytes());
     // SAFETY: TUNSETIFF reads one `struct ifreq` from the address it is given and writes one back to the same place.
-    // `InterfaceRequest` has that struct's size, at least its alignment, its first two fields in their places and no
+    // `TunSetIffRequest` has that struct's size, at least its alignment, its first two fields in their places and no
     // padding, every bit pattern is a valid value of it, and the borrow outlives the call.
-    let request = unsafe { Updater::<TUNSETIFF, InterfaceRequest>::new(&mut request) };
+    let request = unsafe { Updater::<TUNSETIFF, TunSetIffRequest>::new(&mut request) };
     // SAFETY: the opcode and its argument belong together (above), and the file is an open tun device.
     unsafe { ioctl(&file, request) }?;
     Ok(file)
@@ -112,7 +112,7 @@ pub(crate) fn packets_dropped(socket: &impl AsFd) -> io::Result<u32> {
 
 /// The one control message that a packet socket is asked for.
 #[repr(C)]
-struct AuxDataMessage {
+struct PacketAuxDataMessage {
     header: libc::cmsghdr,
     aux: libc::tpacket_auxdata,
 }
@@ -122,15 +122,15 @@ const _: () = assert!(size_of::<libc::cmsghdr>().is_multiple_of(size_of::<usize>
 /// that the kernel has taken out of it.
 pub(crate) fn receive_packet(socket: &impl AsFd, buffer: &mut [u8]) -> io::Result<(usize, Option<[u8; 4]>)> {
     // SAFETY: both consist of integers and pointers, for which zero is a valid value.
-    let (mut control, mut message): (AuxDataMessage, libc::msghdr) = unsafe { std::mem::zeroed() };
+    let (mut control, mut message): (PacketAuxDataMessage, libc::msghdr) = unsafe { std::mem::zeroed() };
     let mut part = libc::iovec { iov_base: buffer.as_mut_ptr().cast(), iov_len: buffer.len() };
     (message.msg_iov, message.msg_iovlen) = (&raw mut part, 1);
-    (message.msg_control, message.msg_controllen) = ((&raw mut control).cast(), size_of::<AuxDataMessage>());
+    (message.msg_control, message.msg_controllen) = ((&raw mut control).cast(), size_of::<PacketAuxDataMessage>());
     // SAFETY: `message` points to `buffer` and `control` with their lengths; all three outlive the call, and any bytes
     // are valid in them.
     let bytes = unsafe { libc::recvmsg(socket.as_fd().as_raw_fd(), &raw mut message, libc::MSG_DONTWAIT) };
     let bytes = usize::try_from(bytes).map_err(|_| io::Error::last_os_error())?;
-    let AuxDataMessage { header, aux } = control;
+    let PacketAuxDataMessage { header, aux } = control;
     let is_tagged = header.cmsg_type == libc::PACKET_AUXDATA && aux.tp_status & libc::TP_STATUS_VLAN_VALID != 0;
     let ([a, b], [c, d]) = (aux.tp_vlan_tpid.to_be_bytes(), aux.tp_vlan_tci.to_be_bytes());
     Ok((bytes, is_tagged.then_some([a, b, c, d])))

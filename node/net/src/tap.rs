@@ -12,9 +12,9 @@ use rustix::io::Errno;
 use tokio::io::{Interest, unix::AsyncFd};
 
 use crate::{
-    bridge::{self, BRIDGE, BridgeMtu, MTU_DEFAULT, bridge_mtu, bridges},
-    frames::{FRAME_BYTES_MAX, FRAME_BYTES_MIN, OFFLOAD_BYTES, with_empty_header},
-    netlink::{self, LinkChange},
+    bridge_mtu::{self, BRIDGE, BridgeMtu, MTU_DEFAULT, bridge_mtu, bridges},
+    netlink::{self, NetInterfaceChange},
+    offload_header::{FRAME_BYTES_MAX, FRAME_BYTES_MIN, OFFLOAD_BYTES, with_empty_header},
     sys::{self, NAME_BYTES_MAX},
     vlans::VlanConfig,
 };
@@ -214,11 +214,12 @@ impl Tap {
             .map_err(failed("finding the new interface"))?;
 
         // Before it is up, so that the host never sends on it. Not needed on a kernel without IPv6.
-        let no_ipv6 = LinkChange { no_ipv6_address: true, ..LinkChange::default() };
+        let no_ipv6 = NetInterfaceChange { no_ipv6_address: true, ..NetInterfaceChange::default() };
         if let Err(error) = netlink::set_link(created.index, no_ipv6) {
             tracing::debug!(tap = name, %error, "the TAP keeps its IPv6 settings");
         }
-        let identity = LinkChange { address: Some(own_address(name)), mtu: Some(mtu), ..LinkChange::default() };
+        let identity =
+            NetInterfaceChange { address: Some(own_address(name)), mtu: Some(mtu), ..NetInterfaceChange::default() };
         netlink::set_link(created.index, identity).map_err(|source| TapError::BadMtu {
             name: name.to_owned(),
             mtu,
@@ -234,13 +235,14 @@ impl Tap {
     /// with VLANs of its own is down until it has them.
     fn attach(&self, bridge: u32) -> Result<(), TapError> {
         let failed = |what| move |source| TapError::Kernel { name: self.name.clone(), what, source };
-        let attach = LinkChange { bridge: Some(bridge), up: self.vlans.is_empty(), ..LinkChange::default() };
+        let attach =
+            NetInterfaceChange { bridge: Some(bridge), up: self.vlans.is_empty(), ..NetInterfaceChange::default() };
         if self.vlans.is_empty() {
             return netlink::set_link(self.index, attach).map_err(failed("attaching to the bridge"));
         }
         netlink::detach(self.index).map_err(failed("bringing the interface down"))?;
         netlink::set_link(self.index, attach).map_err(failed("attaching to the bridge"))?;
-        let up = LinkChange { up: true, ..LinkChange::default() };
+        let up = NetInterfaceChange { up: true, ..NetInterfaceChange::default() };
         let set = netlink::set_vlan_entries(self.index, &self.vlans.entries())
             .and_then(|()| netlink::set_link(self.index, up));
         if set.is_err() {
@@ -274,7 +276,7 @@ impl Tap {
     }
 
     /// True if it is up on its own bridge, but not confined to its VLANs: it was reattached, or filtering was disabled.
-    fn has_lost_vlans(&self, tap: &netlink::LinkInfo) -> io::Result<bool> {
+    fn has_lost_vlans(&self, tap: &netlink::NetInterfaceInfo) -> io::Result<bool> {
         if self.vlans.is_empty() || !tap.up {
             return Ok(false);
         }
@@ -291,7 +293,7 @@ impl Tap {
 
     /// Checks that frames pass between it and its bridge. Either may be down deliberately, so neither is brought up
     /// again.
-    fn check_up(&self, tap: &netlink::LinkInfo) -> Result<(), TapError> {
+    fn check_up(&self, tap: &netlink::NetInterfaceInfo) -> Result<(), TapError> {
         let down = |name: &str| TapError::Down { name: name.to_owned() };
         if !tap.up {
             return Err(down(&self.name));
@@ -409,10 +411,10 @@ fn classify_error(name: &str, source: io::Error) -> TapError {
 }
 
 /// Tells whether an interface is the TAP of a guest on this host.
-pub(crate) fn is_guest_tap(link: &netlink::LinkInfo) -> bool {
+pub(crate) fn is_guest_tap(link: &netlink::NetInterfaceInfo) -> bool {
     let number = link.name.strip_prefix("px").and_then(|rest| rest.split_once('n')).map(|(vm, nic)| [vm, nic]);
     let numbered = number.is_some_and(|parts| parts.iter().all(|part| part.parse::<u64>().is_ok()));
-    numbered && link.kind.as_deref() == Some(bridge::TAP)
+    numbered && link.kind.as_deref() == Some(bridge_mtu::TAP)
 }
 
 /// An address for the host's side of the TAP. Nothing is ever sent to or from it; it only has to differ between the TAPs

@@ -12,9 +12,9 @@ use tokio::{
 };
 
 use crate::{
-    fence::{Fence, FenceError},
-    forwarder::FrameForwarder,
-    rtnl,
+    fence::{KernelNicFence, NicFenceAttachError},
+    frame_forwarder::FrameForwarder,
+    rtnl_lock_offload,
     tap::{Tap, TapAttachment, TapError, TapStatus},
 };
 
@@ -23,7 +23,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Periodically checks and repairs a TAP's attachment to its bridge.
 pub(crate) struct TapMonitor {
-    fence: Option<Fence>,
+    fence: Option<KernelNicFence>,
     due: Instant,
     running: Option<Pin<Box<dyn Future<Output = TapCheck> + Send>>>,
     problem: watch::Sender<Option<String>>,
@@ -39,7 +39,7 @@ pub(crate) struct TapCheck {
 
 impl TapCheck {
     /// Blocks.
-    fn run(tap: &Tap, is_gone: bool, fence: Option<&Fence>) -> Self {
+    fn run(tap: &Tap, is_gone: bool, fence: Option<&KernelNicFence>) -> Self {
         let guard = |tap: &Tap| fence.map_or(Ok(false), |fence| fence.ensure_first(tap.index()));
         let mut attachment =
             if is_gone { Ok(TapAttachment::Gone) } else { tap.reattach().map_err(TapRepairError::from) };
@@ -67,12 +67,12 @@ enum TapRepairError {
     #[error(transparent)]
     Tap(#[from] TapError),
     #[error(transparent)]
-    Fence(#[from] FenceError),
+    Fence(#[from] NicFenceAttachError),
 }
 
 impl TapMonitor {
     /// Also returns a receiver for the reason why the port is cut off, if it is.
-    pub(crate) fn new(fence: Option<Fence>) -> (Self, watch::Receiver<Option<String>>) {
+    pub(crate) fn new(fence: Option<KernelNicFence>) -> (Self, watch::Receiver<Option<String>>) {
         let (problem, reported) = watch::channel(None);
         (Self { fence, due: Instant::now() + CHECK_INTERVAL, running: None, problem }, reported)
     }
@@ -84,7 +84,7 @@ impl TapMonitor {
         }
         let running = self.running.get_or_insert_with(|| {
             let (tap, is_gone, fence) = (pump.tap.clone(), pump.tap_is_gone, self.fence.clone());
-            Box::pin(rtnl::run(move || TapCheck::run(&tap, is_gone, fence.as_ref())))
+            Box::pin(rtnl_lock_offload::run(move || TapCheck::run(&tap, is_gone, fence.as_ref())))
         });
         let check = running.await;
         (self.running, self.due) = (None, Instant::now() + CHECK_INTERVAL);
@@ -127,7 +127,7 @@ impl TapMonitor {
         let Some(replacement) = check.replacement else { return check.attachment };
         pump.tap_is_gone = true;
         let unused = pump.replace_tap(Arc::new(replacement?));
-        rtnl::run(move || drop(unused)).await;
+        rtnl_lock_offload::run(move || drop(unused)).await;
         Ok(TapAttachment::Gone)
     }
 }

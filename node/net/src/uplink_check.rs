@@ -7,8 +7,8 @@
 use std::io;
 
 use crate::{
-    bridge::BRIDGE,
-    netlink::{self, BridgeSettings, LinkInfo, PortVlans},
+    bridge_mtu::BRIDGE,
+    netlink::{self, BridgeSettings, NetInterfaceInfo, PortVlans},
     tap,
     vlans::{VlanConfig, format_ranges},
 };
@@ -122,7 +122,7 @@ pub fn check_vlans(bridge: &str, vlans: &VlanConfig) -> io::Result<Option<VlanPr
 }
 
 /// A bridge's settings and uplinks.
-fn bridge_uplinks(bridge: &str) -> io::Result<Option<(BridgeSettings, Vec<LinkInfo>)>> {
+fn bridge_uplinks(bridge: &str) -> io::Result<Option<(BridgeSettings, Vec<NetInterfaceInfo>)>> {
     let mut links = netlink::links()?;
     let itself = links.iter().find(|link| link.name == bridge && link.kind.as_deref() == Some(BRIDGE));
     let Some((index, settings)) = itself.and_then(|link| Some((link.index, link.bridge?))) else { return Ok(None) };
@@ -130,12 +130,12 @@ fn bridge_uplinks(bridge: &str) -> io::Result<Option<(BridgeSettings, Vec<LinkIn
     Ok(Some((settings, links)))
 }
 
-fn names(ports: &[LinkInfo]) -> String {
+fn names(ports: &[NetInterfaceInfo]) -> String {
     ports.iter().map(|port| port.name.as_str()).collect::<Vec<_>>().join(", ")
 }
 
 /// True if one of the ports is in the VLAN.
-fn any_carries(ports: &[LinkInfo], members: &[(u32, PortVlans)], vlan: u16) -> bool {
+fn any_carries(ports: &[NetInterfaceInfo], members: &[(u32, PortVlans)], vlan: u16) -> bool {
     ports.iter().any(|port| members.iter().any(|(of, vlans)| *of == port.index && vlans.contains(vlan)))
 }
 
@@ -144,14 +144,14 @@ fn problem(
     bridge: &str,
     settings: BridgeSettings,
     own: &VlanConfig,
-    uplinks: &[LinkInfo],
+    uplinks: &[NetInterfaceInfo],
     members: &[(u32, PortVlans)],
 ) -> Option<UplinkProblem> {
     let bridge = bridge.to_owned();
     if uplinks.is_empty() {
         return Some(UplinkProblem::NoPort { bridge });
     }
-    let linked: Vec<LinkInfo> = uplinks.iter().filter(|port| port.up && port.carrier).cloned().collect();
+    let linked: Vec<NetInterfaceInfo> = uplinks.iter().filter(|port| port.up && port.carrier).cloned().collect();
     if linked.is_empty() {
         return Some(UplinkProblem::NoLink { bridge, ports: names(uplinks) });
     }
@@ -169,7 +169,8 @@ mod tests {
 
     #[test]
     fn filtering_bridge_must_carry_default_vlan() {
-        let port = LinkInfo { index: 7, name: "eth1".into(), up: true, carrier: true, ..LinkInfo::default() };
+        let port =
+            NetInterfaceInfo { index: 7, name: "eth1".into(), up: true, carrier: true, ..NetInterfaceInfo::default() };
         let filters = |vlan| BridgeSettings { vlan, ..BridgeSettings::default() };
         let members = [(7, PortVlans(vec![10..=10, 20..=30])), (8, PortVlans(vec![1..=1]))];
         let why = |vlan| problem("br0", filters(vlan), &VlanConfig::default(), std::slice::from_ref(&port), &members);

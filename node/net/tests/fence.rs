@@ -13,7 +13,7 @@ use nix::{
     sys::signal::{Signal, kill},
     unistd::Pid,
 };
-use pollux_net::{Fence, FenceExpired, Tap, tap_name};
+use pollux_net::{KernelNicFence, SendPermitExpired, Tap, tap_name};
 use pollux_wire::id::{Generation, VmId};
 use rustix::process::{PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open};
 use tokio::{
@@ -29,7 +29,7 @@ const SOCKET: &str = "POLLUX_TEST_SLEEPER";
 const UNFENCED: &str = "POLLUX_TEST_UNFENCED";
 
 /// A port in a process of its own, which keeps its fence unlocked as long as it is awake.
-struct PortProcess {
+struct NicPortTestProcess {
     process: Child,
     /// QEMU's end of its wire.
     qemu: File,
@@ -38,7 +38,7 @@ struct PortProcess {
     _dir: tempfile::TempDir,
 }
 
-impl PortProcess {
+impl NicPortTestProcess {
     async fn start(fenced: bool) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("sleeper");
@@ -100,7 +100,7 @@ impl PortProcess {
     }
 }
 
-impl Drop for PortProcess {
+impl Drop for NicPortTestProcess {
     fn drop(&mut self) {
         let _ = self.process.kill();
         let _ = self.process.wait();
@@ -117,7 +117,7 @@ fn sleeper() {
         let tap = Tap::open(&tap_name(VmId(1), 0).unwrap(), BRIDGE, MTU).unwrap();
         let fence = match std::env::var(UNFENCED) {
             Ok(_) => None,
-            Err(_) => Some(Fence::install(&tap, FENCE_PERIOD).await.unwrap()),
+            Err(_) => Some(KernelNicFence::install(&tap, FENCE_PERIOD).await.unwrap()),
         };
         let FakeGuest { port, qemu, .. } = FakeGuest::with_tap(tap, fence.clone(), G1).await;
         port.open_gate(G1).await.unwrap();
@@ -160,7 +160,7 @@ fn sleeper() {
 fn stalled_daemon_emits_nothing_until_reconfirmed() {
     in_namespace(|| async {
         let peer = BridgePeer::join();
-        let mut sleeper = PortProcess::start(true).await;
+        let mut sleeper = NicPortTestProcess::start(true).await;
         sleeper.send_frame(1);
         assert_eq!(peer.recv_number().await, 1);
 
@@ -178,7 +178,7 @@ fn stalled_daemon_emits_nothing_until_reconfirmed() {
 fn short_stall_loses_no_frame() {
     in_namespace(|| async {
         let peer = BridgePeer::join();
-        let mut sleeper = PortProcess::start(true).await;
+        let mut sleeper = NicPortTestProcess::start(true).await;
         sleeper.send_frame(1);
         assert_eq!(peer.recv_number().await, 1);
 
@@ -194,7 +194,7 @@ fn short_stall_loses_no_frame() {
 fn without_the_fence_a_daemon_that_slept_emits_when_it_wakes() {
     in_namespace(|| async {
         let peer = BridgePeer::join();
-        let mut sleeper = PortProcess::start(false).await;
+        let mut sleeper = NicPortTestProcess::start(false).await;
         sleeper.send_frame(1);
         assert_eq!(peer.recv_number().await, 1);
 
@@ -210,7 +210,7 @@ fn a_recreated_tap_is_fenced_and_keeps_the_shorter_timeout() {
     in_namespace(|| async {
         let peer = BridgePeer::join();
         let tap = Tap::open("px1n0", BRIDGE, MTU).unwrap();
-        let fence = Fence::install(&tap, Duration::from_secs(3600)).await.unwrap();
+        let fence = KernelNicFence::install(&tap, Duration::from_secs(3600)).await.unwrap();
         let guest = FakeGuest::with_tap(tap, Some(fence.clone()), G1).await;
         guest.port.open_gate(G1).await.unwrap();
         guest.port.reset_fence(FENCE_PERIOD);
@@ -238,7 +238,7 @@ fn killed_daemon_leaves_no_fence() {
     in_namespace(|| async {
         let peer = BridgePeer::join();
         let open = || Tap::open(&tap_name(VmId(1), 0).unwrap(), BRIDGE, MTU);
-        let mut sleeper = PortProcess::start(true).await;
+        let mut sleeper = NicPortTestProcess::start(true).await;
         sleeper.send_frame(1);
         assert_eq!(peer.recv_number().await, 1);
         sleeper.stall_with_frame(FENCE_PERIOD * 2).await;
@@ -257,8 +257,8 @@ fn killed_daemon_leaves_no_fence() {
 fn a_fence_moves_back_in_front_of_another_bpf_program() {
     in_namespace(|| async {
         let tap = Tap::open("px1n0", BRIDGE, MTU).unwrap();
-        let fence = Fence::install(&tap, FENCE_PERIOD).await.unwrap();
-        let other = Fence::install(&tap, FENCE_PERIOD).await.unwrap();
+        let fence = KernelNicFence::install(&tap, FENCE_PERIOD).await.unwrap();
+        let other = KernelNicFence::install(&tap, FENCE_PERIOD).await.unwrap();
         tap.send(&frame(PEER, GUEST, 1, 60)).await.unwrap();
         assert_eq!((other.dropped(), fence.dropped()), (1, 0));
 
@@ -277,7 +277,7 @@ fn a_frame_of_many_segments_is_fenced_like_any_other() {
     in_namespace(|| async {
         let peer = BridgePeer::join();
         let tap = Tap::open("px1n0", BRIDGE, MTU).unwrap();
-        let fence = Fence::install(&tap, TIMEOUT).await.unwrap();
+        let fence = KernelNicFence::install(&tap, TIMEOUT).await.unwrap();
         let guest = FakeGuest::with_tap(tap, Some(fence.clone()), G1).await;
         guest.port.open_gate(G1).await.unwrap();
 
@@ -295,7 +295,7 @@ fn a_frame_of_many_segments_is_fenced_like_any_other() {
 fn whether_a_host_can_do_it_is_tried_without_a_trace() {
     in_namespace(|| async {
         let before = interfaces();
-        Fence::preflight().await.expect("this host can");
+        KernelNicFence::preflight().await.expect("this host can");
 
         assert_eq!(interfaces(), before);
     });
@@ -316,22 +316,22 @@ fn a_shifted_boot_clock_is_refused() {
 fn response_unlocks_once_and_only_while_fresh() {
     in_namespace(|| async {
         let tap = Tap::open("px1n0", BRIDGE, MTU).unwrap();
-        let fence = Fence::install(&tap, FENCE_PERIOD).await.unwrap();
+        let fence = KernelNicFence::install(&tap, FENCE_PERIOD).await.unwrap();
 
-        assert!(matches!(fence.unlock(1), Err(FenceExpired)), "nobody asked that");
+        assert!(matches!(fence.unlock(1), Err(SendPermitExpired)), "nobody asked that");
         fence.stamp_request(1);
         fence.stamp_request(1);
         tokio::time::sleep(FENCE_PERIOD + FENCE_PERIOD / 4).await;
-        assert!(matches!(fence.unlock(1), Err(FenceExpired)), "that was asked too long ago");
+        assert!(matches!(fence.unlock(1), Err(SendPermitExpired)), "that was asked too long ago");
 
         fence.stamp_request(2);
         fence.stamp_request(3);
         fence.unlock(2).unwrap();
-        assert!(matches!(fence.unlock(2), Err(FenceExpired)), "that answer was used");
+        assert!(matches!(fence.unlock(2), Err(SendPermitExpired)), "that answer was used");
         fence.renew().unwrap();
         fence.lock();
         fence.lock();
-        assert!(matches!(fence.renew(), Err(FenceExpired)), "what is locked cannot be renewed");
+        assert!(matches!(fence.renew(), Err(SendPermitExpired)), "what is locked cannot be renewed");
         fence.unlock(3).unwrap();
     });
 }
@@ -341,7 +341,7 @@ fn fence_expires_unless_renewed() {
     in_namespace(|| async {
         let peer = BridgePeer::join();
         let tap = Tap::open("px1n0", BRIDGE, MTU).unwrap();
-        let fence = Fence::install(&tap, FENCE_PERIOD).await.unwrap();
+        let fence = KernelNicFence::install(&tap, FENCE_PERIOD).await.unwrap();
         tap.send(&frame(PEER, GUEST, 1, 60)).await.unwrap(); // locked
         fence.stamp_request(1);
         fence.unlock(1).unwrap();
@@ -364,7 +364,7 @@ fn fence_expires_unless_renewed() {
 fn the_fence_and_the_hosts_firewall_do_not_see_each_other() {
     in_namespace(|| async {
         let tap = Tap::open("px1n0", BRIDGE, MTU).unwrap();
-        let fence = Fence::install(&tap, FENCE_PERIOD).await.unwrap();
+        let fence = KernelNicFence::install(&tap, FENCE_PERIOD).await.unwrap();
         assert_eq!(nft("list ruleset"), "");
 
         nft("flush ruleset");

@@ -3,7 +3,7 @@
 use std::{io::Write as _, time::Duration};
 
 use crate::fixture::*;
-use pollux_net::{AnnounceError, FRAME_BYTES_MAX, GateError, PortExit, Tap, rtnl};
+use pollux_net::{FRAME_BYTES_MAX, NicPortExitReason, PortGateOpenError, RarpAnnounceError, Tap, rtnl_lock_offload};
 use pollux_wire::id::{Generation, MacAddr};
 
 const G1: Generation = Generation(1);
@@ -43,7 +43,7 @@ fn a_gate_never_reopens_below_what_it_has_seen() {
 
         guest.port.fence(G2).await;
 
-        assert!(matches!(guest.port.open_gate(G1).await, Err(GateError::Refused(_))));
+        assert!(matches!(guest.port.open_gate(G1).await, Err(PortGateOpenError::Refused(_))));
         guest.port.open_gate(G2).await.unwrap();
     });
 }
@@ -218,7 +218,7 @@ fn large_frame_is_segmented_only_where_needed() {
 fn the_host_has_no_interface_for_a_wire() {
     in_namespace(|| async {
         let before = interfaces();
-        let _wire = pollux_net::Wire::open(true).await.unwrap();
+        let _wire = pollux_net::QemuTapWire::open(true).await.unwrap();
         assert_eq!(interfaces(), before);
     });
 }
@@ -241,7 +241,7 @@ fn an_announcement_teaches_the_bridge_where_the_guest_is() {
         let peer = BridgePeer::join();
         let guest = FakeGuest::start(G1).await;
 
-        assert!(matches!(guest.port.announce(GUEST).await, Err(AnnounceError::Refused(_))));
+        assert!(matches!(guest.port.announce(GUEST).await, Err(RarpAnnounceError::Refused(_))));
         assert_eq!(learnt_port(GUEST), None, "a closed gate announces nothing");
         guest.port.open_gate(G1).await.unwrap();
         guest.port.announce(GUEST).await.unwrap();
@@ -461,7 +461,7 @@ fn a_port_ends_with_its_qemu() {
         drop(guest.qemu);
 
         let end = guest.port.wait_stopped().await;
-        assert!(matches!(end, PortExit::QemuClosed), "ended otherwise: {end}");
+        assert!(matches!(end, NicPortExitReason::QemuClosed), "ended otherwise: {end}");
         assert!(!has_interface(&guest.tap));
     });
 }
@@ -551,8 +551,8 @@ fn frames_and_epochs_do_not_wait_for_the_rtnl_lock() {
         let guest = FakeGuest::start(G1).await;
         let lock = std::sync::Arc::new(tokio::sync::Mutex::new(()));
         let (held, mut waiters) = (lock.lock().await, tokio::task::JoinSet::new());
-        for lock in std::iter::repeat_n(lock.clone(), rtnl::THREADS_MAX) {
-            waiters.spawn(rtnl::run(move || drop(lock.blocking_lock())));
+        for lock in std::iter::repeat_n(lock.clone(), rtnl_lock_offload::THREADS_MAX) {
+            waiters.spawn(rtnl_lock_offload::run(move || drop(lock.blocking_lock())));
         }
 
         // An announcement starts a check of the TAP.
@@ -575,5 +575,5 @@ fn frames_and_epochs_do_not_wait_for_the_rtnl_lock() {
 async fn a_task_that_takes_the_rtnl_lock_itself_is_caught() {
     let tasks = tokio_util::task::TaskTracker::new();
     assert!(tasks.spawn(async { pollux_net::bridges() }).await.unwrap_err().is_panic());
-    assert!(tasks.spawn(rtnl::run(pollux_net::bridges)).await.is_ok());
+    assert!(tasks.spawn(rtnl_lock_offload::run(pollux_net::bridges)).await.is_ok());
 }

@@ -116,7 +116,7 @@ async fn vlan_is_restored_without_leaking() {
         String::from_utf8_lossy(&shown).split_whitespace().skip(2).eq([NIC, "20", "PVID", "Egress", "Untagged"])
     };
     let is_up = || !Command::new("ip").args(["link", "show", "dev", NIC, "up"]).output().unwrap().stdout.is_empty();
-    let monitor = LinkMonitor::start();
+    let monitor = BridgePortMonitor::start();
 
     ip(&["link", "set", NIC, "nomaster"]);
     wait_until("it is back on its bridge", is_back).await;
@@ -125,7 +125,7 @@ async fn vlan_is_restored_without_leaking() {
     assert!(!monitor.saw_it_up_in_the_default_vlan());
 
     // The control for the monitor: reattach the TAP while it is up.
-    let monitor = LinkMonitor::start();
+    let monitor = BridgePortMonitor::start();
     ip(&["link", "set", NIC, "nomaster"]);
     ip(&["link", "set", NIC, "master", BRIDGE]);
     wait_until("it has its own VLAN alone again", is_back).await;
@@ -160,9 +160,9 @@ async fn an_uplink_must_carry_the_vlans() {
 }
 
 /// The kernel's notices about the ports of bridges, each with the port's flags and VLANs at that moment.
-struct LinkMonitor(OwnedFd);
+struct BridgePortMonitor(OwnedFd);
 
-impl LinkMonitor {
+impl BridgePortMonitor {
     fn start() -> Self {
         const RTMGRP_LINK: u32 = 1;
         let socket = socket_with(AddressFamily::NETLINK, SocketType::RAW, SocketFlags::NONBLOCK, None).unwrap();

@@ -25,7 +25,7 @@ pub(crate) fn start(format: LogFormat) -> Result<(), ApiError> {
         ApiError::invalid(format!("{FILTER_VARIABLE} is not a log filter: {error}"))
             .todo("try `info`, or `info,pollux=debug`")
     })?;
-    let writer = Mutex::new(LossyWriter { out: io::stderr(), format, dropped: 0 });
+    let writer = Mutex::new(LossyLogWriter { out: io::stderr(), format, dropped: 0 });
     // Drop lines that cannot be written, as on a full disk. Reporting that on standard error would kill the process.
     let builder = tracing_subscriber::fmt().with_env_filter(filter).with_writer(writer).log_internal_errors(false);
     let result = match format {
@@ -37,13 +37,13 @@ pub(crate) fn start(format: LogFormat) -> Result<(), ApiError> {
 
 /// Drops lines while their reader, such as journald, is stalled: waiting for it would stall heartbeats and guests. There is no
 /// queue, which would lose the last lines before a crash.
-struct LossyWriter<W> {
+struct LossyLogWriter<W> {
     out: W,
     format: LogFormat,
     dropped: u64,
 }
 
-impl<W: Write + AsFd> Write for LossyWriter<W> {
+impl<W: Write + AsFd> Write for LossyLogWriter<W> {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         if poll(&mut [PollFd::new(&self.out, PollFlags::OUT)], Some(&Timespec::default())) == Ok(0) {
             self.dropped += 1;
@@ -73,7 +73,7 @@ mod tests {
     #[test]
     fn stalled_reader_gets_count_of_dropped_lines() {
         let (out, mut reader) = UnixStream::pair().unwrap();
-        let mut log = LossyWriter { out, format: LogFormat::Json, dropped: 0 };
+        let mut log = LossyLogWriter { out, format: LogFormat::Json, dropped: 0 };
         (0..100_000).for_each(|_| log.write_all(b"\n").unwrap());
         let mut buffer = vec![0; 100_000];
         let kept = reader.read(&mut buffer).unwrap();

@@ -1,10 +1,10 @@
 //! The `pollux` binary, which combines the daemon and the CLI.
 
-mod local_daemon;
 mod logging;
+mod offline_commands;
 
 use std::process::ExitCode;
 
 fn main() -> ExitCode {
-    pollux_cli::main(&local_daemon::LocalDaemon)
+    pollux_cli::main(&offline_commands::OfflineCommandRunner)
 }

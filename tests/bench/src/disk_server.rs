@@ -13,9 +13,9 @@ const START_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Dropping it kills it.
-pub(crate) struct DiskServer(Child);
+pub(crate) struct BenchDiskServerProcess(Child);
 
-impl DiskServer {
+impl BenchDiskServerProcess {
     /// Runs `command`, and waits until it `listens`.
     pub(crate) fn start(name: &str, mut command: Command, listens: impl Fn() -> Result<bool>) -> Result<Self> {
         let child = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn();
@@ -32,7 +32,7 @@ impl DiskServer {
     }
 }
 
-impl Drop for DiskServer {
+impl Drop for BenchDiskServerProcess {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();

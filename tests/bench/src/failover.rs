@@ -7,16 +7,16 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 use clap::Args;
-use pollux_bench::Spread;
-use pollux_chaos::cluster::views::Failover;
+use pollux_bench::MedianAndRange;
+use pollux_chaos::cluster::cli_json::Failover;
 use pollux_lab::LabHost;
 use serde::Serialize;
 
 use crate::{
-    lockstep::ProtectedVm,
-    outage::wait_for_failover,
-    probe_process::{ProbeProcess, check_rules},
-    testbed::{BenchTestbed, WorkspaceHandle},
+    lockstep::LockstepBenchVm,
+    outage_phases::wait_for_failover,
+    probe_process::{BlackoutProbeProcess, check_rules},
+    testbed::{BenchTestbed, BenchWorkspaceHandle},
 };
 
 /// How long the client probes before a kill, and after the guest responds again.
@@ -24,7 +24,7 @@ const SETTLE_TIME: Duration = Duration::from_millis(500);
 
 /// Length of the run.
 #[derive(Debug, Clone, Args)]
-pub(crate) struct FailoverOptions {
+pub(crate) struct FailoverBenchOptions {
     /// Number of host failures.
     #[arg(long, default_value_t = 30, value_parser = clap::value_parser!(u32).range(1..=1000))]
     kills: u32,
@@ -49,14 +49,14 @@ pub(crate) struct FailoverStat {
 type PhaseTimes = Vec<(&'static str, f64)>;
 
 /// Runs the benchmark. The caller tears the lab down.
-pub(crate) fn run(workspace: &WorkspaceHandle, options: &FailoverOptions) -> Result<Vec<FailoverStat>> {
+pub(crate) fn run(workspace: &BenchWorkspaceHandle, options: &FailoverBenchOptions) -> Result<Vec<FailoverStat>> {
     eprintln!("bench: bringing up three nodes");
     let testbed = BenchTestbed::set_up(workspace)?;
     let lab = &testbed.lab;
-    let vm = ProtectedVm::start(&testbed)?;
+    let vm = LockstepBenchVm::start(&testbed)?;
     let boot = testbed.wait_booted()?.boot;
     let (mut owner, mut secondary) = vm.protect_via(&testbed.source)?;
-    let mut probe = ProbeProcess::start(&testbed)?;
+    let mut probe = BlackoutProbeProcess::start(&testbed)?;
     let mut samples: BTreeMap<&'static str, Vec<PhaseTimes>> = BTreeMap::new();
     for kill in 1..=options.kills {
         if options.planned {
@@ -93,7 +93,12 @@ pub(crate) fn run(workspace: &WorkspaceHandle, options: &FailoverOptions) -> Res
 }
 
 /// Migrates the VM to its `secondary`.
-fn swap_roles(testbed: &BenchTestbed, probe: &mut ProbeProcess, boot: &str, secondary: &str) -> Result<PhaseTimes> {
+fn swap_roles(
+    testbed: &BenchTestbed,
+    probe: &mut BlackoutProbeProcess,
+    boot: &str,
+    secondary: &str,
+) -> Result<PhaseTimes> {
     let unprotected_ms = || {
         let output: serde_json::Value = serde_json::from_str(&testbed.pollux(&["cluster", "status"])?)?;
         output["unprotected"]["total_ms"].as_f64().context("the cluster does not report the unprotected time")
@@ -102,7 +107,7 @@ fn swap_roles(testbed: &BenchTestbed, probe: &mut ProbeProcess, boot: &str, seco
     let before = unprotected_ms()?;
     probe.mark("before")?;
     let result: serde_json::Value =
-        serde_json::from_str(&testbed.pollux(&["vm", "migrate", crate::vm::NAME, "--to", secondary])?)?;
+        serde_json::from_str(&testbed.pollux(&["vm", "migrate", crate::vm_with_volume::NAME, "--to", secondary])?)?;
     std::thread::sleep(2 * SETTLE_TIME);
     let report = probe.mark("move")?;
     check_rules(&report, boot)?;
@@ -135,7 +140,8 @@ fn phase_times(downtime_ms: f64, outage: &Failover, reprotected: Duration) -> Ph
 
 fn summarize(case: &'static str, kills: &[PhaseTimes]) -> Vec<FailoverStat> {
     let of = |at: usize| {
-        let Spread { median, least, most } = Spread::from_samples(kills.iter().map(|phases| phases[at].1))?;
+        let MedianAndRange { median, least, most } =
+            MedianAndRange::from_samples(kills.iter().map(|phases| phases[at].1))?;
         Some(FailoverStat { case, metric: kills[0][at].0, kills: kills.len(), median, least, most })
     };
     (0..kills.first().map_or(0, |phases| phases.len())).filter_map(of).collect()

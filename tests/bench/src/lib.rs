@@ -1,8 +1,8 @@
 //! Code shared by the benchmarks: signal handling, result rows and link shaping.
 
+mod json_result_row;
 mod link_shaping;
-mod row;
 
+pub use json_result_row::{BenchRow, MedianAndRange};
 pub use link_shaping::LinkShaping;
 pub use pollux_chaos::signals::{INTERRUPTED, unless_interrupted};
-pub use row::{BenchRow, Spread};

@@ -1,8 +1,8 @@
 //! `lockstep`: compares client latency and guest speed with and without lockstep.
 
 mod guest;
+mod host_usage_meter;
 mod load;
-mod meter;
 mod stats;
 
 use std::{
@@ -14,12 +14,12 @@ use anyhow::{Context, Result, ensure};
 use clap::Args;
 
 pub(crate) use self::stats::{rows, table, verdicts};
-pub(crate) use self::{guest::ProtectedVm, load::GuestLoad, meter::epoch_stat};
+pub(crate) use self::{guest::LockstepBenchVm, host_usage_meter::epoch_stat, load::GuestLoad};
 use self::{
-    meter::HostCounters,
-    stats::{Comparison, LockstepSample},
+    host_usage_meter::HostCounters,
+    stats::{LockstepMetricComparison, LockstepSample},
 };
-use crate::testbed::{BenchTestbed, WorkspaceHandle};
+use crate::testbed::{BenchTestbed, BenchWorkspaceHandle};
 
 /// Concurrent connections for the throughput measurement.
 const CLIENTS: usize = 16;
@@ -30,7 +30,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Cases and length of the run.
 #[derive(Debug, Clone, Args)]
-pub(crate) struct LockstepOptions {
+pub(crate) struct LockstepBenchOptions {
     /// Times that each case is measured both ways.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=100))]
     runs: u32,
@@ -43,10 +43,13 @@ pub(crate) struct LockstepOptions {
 }
 
 /// Runs the benchmark. The caller tears the lab down.
-pub(crate) fn run(workspace: &WorkspaceHandle, options: &LockstepOptions) -> Result<Vec<Comparison>> {
+pub(crate) fn run(
+    workspace: &BenchWorkspaceHandle,
+    options: &LockstepBenchOptions,
+) -> Result<Vec<LockstepMetricComparison>> {
     eprintln!("bench: bringing up three nodes");
     let testbed = BenchTestbed::set_up(workspace)?;
-    let vm = ProtectedVm::start(&testbed)?;
+    let vm = LockstepBenchVm::start(&testbed)?;
     let seconds = Duration::from_secs(options.seconds);
     let cases = if options.cases.is_empty() { GuestLoad::ALL.to_vec() } else { options.cases.clone() };
     let mut comparisons = Vec::new();
@@ -73,7 +76,7 @@ pub(crate) fn run(workspace: &WorkspaceHandle, options: &LockstepOptions) -> Res
 fn measure(testbed: &BenchTestbed, time: Duration) -> Result<LockstepSample> {
     let meter = HostCounters::read(testbed)?;
     let mut latencies = request_latencies(testbed, time)?;
-    let pause_ms = meter::epoch_stat(testbed, "pause_us_p50")?.map(|us| us / 1e3);
+    let pause_ms = host_usage_meter::epoch_stat(testbed, "pause_us_p50")?.map(|us| us / 1e3);
     latencies.sort_unstable();
     let at = |percent: usize| latencies[(latencies.len() * percent / 100).min(latencies.len() - 1)];
     let answered = thread::scope(|scope| {

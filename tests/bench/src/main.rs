@@ -3,31 +3,31 @@
 //! Compare ratios within one run. Absolute times say more about the machine than about the programs.
 //!
 //! The benchmark runs on a thread, while the main thread waits for it or a signal and then cleans up. A separate
-//! process cleans up if this one is killed ([`testbed::Sweeper`]).
+//! process cleans up if this one is killed ([`testbed::BenchCleanupProcess`]).
 
 mod cpu_load;
+mod daemon_footprint;
 mod disk_server;
 mod failover;
-mod footprint;
+mod ha_restart;
 mod lockstep;
-mod machine;
+mod lockstep_resync;
 mod migrate;
 mod migration_case;
+mod migration_report;
 mod migration_stats;
 mod migrator;
-mod outage;
+mod outage_phases;
 mod probe_process;
-mod report;
-mod restart;
+mod qemu_checkpoint_cost;
 mod restart_daemon;
-mod resync;
-mod screen;
+mod screen_overhead;
 mod snapshot;
-mod steady;
+mod spurious_failover;
 mod storage;
 mod testbed;
 mod traffic_meter;
-mod vm;
+mod vm_with_volume;
 
 use std::{io::Write as _, path::PathBuf, process::ExitCode};
 
@@ -39,45 +39,45 @@ use tokio::{
     sync::oneshot,
 };
 
-use testbed::{Programs, Workspace, WorkspaceHandle};
+use testbed::{BenchProgramPaths, BenchWorkspace, BenchWorkspaceHandle};
 
 /// Compares Pollux with its peers. Needs root: it runs in its own network namespaces.
 #[derive(Parser)]
 #[command(name = "pollux-bench", version)]
-struct Cli {
+struct BenchCli {
     #[command(subcommand)]
-    bench: Bench,
+    bench: BenchSubcommand,
 }
 
 #[derive(Subcommand)]
-enum Bench {
+enum BenchSubcommand {
     /// Migrates the same guest with Pollux, QEMU's pre-copy over TCP, and QEMU's multifd over TLS.
-    Migrate(Migrate),
+    Migrate(MigrationBenchArgs),
     /// Migrates the disk of a writing guest with Pollux and with QEMU's mirror job.
-    StorageMove(StorageMove),
+    StorageMove(StorageMoveBenchArgs),
     /// Measures client requests to the same guest with and without lockstep.
-    Lockstep(Lockstep),
+    Lockstep(LockstepBenchArgs),
     /// Migrates and protects the same guest with and without a screen.
-    Screen(Screen),
+    Screen(ScreenBenchArgs),
     /// Takes snapshots of a fragmented volume under a guest that writes.
-    Snapshot(Snapshot),
+    Snapshot(SnapshotBenchArgs),
     /// Pauses, saves and resumes the same guest in QEMU alone, with Pollux's devices and with variants.
-    Machine(Machine),
+    Machine(CheckpointBenchArgs),
     /// Repeatedly kills the host of a lockstep VM, and breaks down the outage.
-    Failover(Failover),
+    Failover(FailoverBenchArgs),
     /// Briefly takes a node from a large lockstep VM, and measures the time from its return until the VM is protected.
-    Resync(Resync),
+    Resync(ResyncBenchArgs),
     /// Repeatedly kills the host of a VM with restart protection, and breaks down the time until it runs again.
-    Restart(Restart),
+    Restart(HaRestartBenchArgs),
     /// Repeatedly restarts the daemon of a VM's host, and measures the outage for its clients.
-    RestartDaemon(RestartDaemon),
+    RestartDaemon(DaemonRestartBenchArgs),
     /// Watches a lockstep VM on busy hosts without failures, and counts changes of its pair: there must be none.
-    Steady(Steady),
+    Steady(SteadyStateBenchArgs),
 }
 
 /// Options common to all benchmarks.
 #[derive(Args)]
-struct CommonOptions {
+struct CommonBenchOptions {
     /// Print a JSON array of rows instead of the table; the verdicts go to standard error.
     #[arg(long)]
     json: bool,
@@ -96,91 +96,91 @@ struct CommonOptions {
 }
 
 #[derive(Args)]
-struct StorageMove {
+struct StorageMoveBenchArgs {
     #[command(flatten)]
-    wish: storage::StorageOptions,
+    wish: storage::StorageMoveBenchOptions,
     #[command(flatten)]
-    common: CommonOptions,
+    common: CommonBenchOptions,
 }
 
 #[derive(Args)]
-struct Lockstep {
+struct LockstepBenchArgs {
     #[command(flatten)]
-    wish: lockstep::LockstepOptions,
+    wish: lockstep::LockstepBenchOptions,
     #[command(flatten)]
-    common: CommonOptions,
+    common: CommonBenchOptions,
 }
 
 #[derive(Args)]
-struct Snapshot {
+struct SnapshotBenchArgs {
     #[command(flatten)]
-    wish: snapshot::SnapshotOptions,
+    wish: snapshot::SnapshotBenchOptions,
     #[command(flatten)]
-    common: CommonOptions,
+    common: CommonBenchOptions,
 }
 
 #[derive(Args)]
-struct Screen {
+struct ScreenBenchArgs {
     #[command(flatten)]
-    wish: screen::ScreenOptions,
+    wish: screen_overhead::ScreenBenchOptions,
     #[command(flatten)]
-    common: CommonOptions,
+    common: CommonBenchOptions,
 }
 
 #[derive(Args)]
-struct Machine {
+struct CheckpointBenchArgs {
     #[command(flatten)]
-    wish: machine::MachineOptions,
+    wish: qemu_checkpoint_cost::CheckpointBenchOptions,
     #[command(flatten)]
-    common: CommonOptions,
+    common: CommonBenchOptions,
 }
 
 #[derive(Args)]
-struct Failover {
+struct FailoverBenchArgs {
     #[command(flatten)]
-    wish: failover::FailoverOptions,
+    wish: failover::FailoverBenchOptions,
     #[command(flatten)]
-    common: CommonOptions,
+    common: CommonBenchOptions,
 }
 
 #[derive(Args)]
-struct Resync {
+struct ResyncBenchArgs {
     #[command(flatten)]
-    wish: resync::ResyncOptions,
+    wish: lockstep_resync::LockstepResyncBenchOptions,
     #[command(flatten)]
-    common: CommonOptions,
+    common: CommonBenchOptions,
 }
 
 #[derive(Args)]
-struct Restart {
+struct HaRestartBenchArgs {
     #[command(flatten)]
-    wish: restart::RestartOptions,
+    wish: ha_restart::HaRestartBenchOptions,
     #[command(flatten)]
-    common: CommonOptions,
+    common: CommonBenchOptions,
 }
 
 #[derive(Args)]
-struct RestartDaemon {
+struct DaemonRestartBenchArgs {
     #[command(flatten)]
-    wish: restart_daemon::DaemonRestartOptions,
+    wish: restart_daemon::DaemonRestartBenchOptions,
     #[command(flatten)]
-    common: CommonOptions,
+    common: CommonBenchOptions,
 }
 
 #[derive(Args)]
-struct Steady {
+struct SteadyStateBenchArgs {
     #[command(flatten)]
-    wish: steady::SteadyOptions,
+    wish: spurious_failover::SteadyStateBenchOptions,
     #[command(flatten)]
-    common: CommonOptions,
+    common: CommonBenchOptions,
 }
 
 #[derive(Args)]
-struct Migrate {
+struct MigrationBenchArgs {
     #[command(flatten)]
-    wish: migrate::MigrateOptions,
+    wish: migrate::MigrationBenchOptions,
     #[command(flatten)]
-    common: CommonOptions,
+    common: CommonBenchOptions,
 }
 
 /// The results of a benchmark.
@@ -191,7 +191,7 @@ struct BenchOutput {
 }
 
 fn main() -> ExitCode {
-    match run(Cli::parse().bench) {
+    match run(BenchCli::parse().bench) {
         Ok(code) => code,
         Err(error) => {
             eprintln!("pollux-bench: {error:#}");
@@ -200,54 +200,62 @@ fn main() -> ExitCode {
     }
 }
 
-fn run(bench: Bench) -> Result<ExitCode> {
+fn run(bench: BenchSubcommand) -> Result<ExitCode> {
     match bench {
-        Bench::Migrate(Migrate { wish, common }) => in_workspace(common, move |workspace, handle| {
-            let comparisons = migrate::run(workspace, handle, &wish)?;
-            let (rows, table) = (report::rows(&comparisons), report::table(&comparisons));
-            Ok(BenchOutput { rows: json(&rows)?, table, verdicts: report::verdicts(&comparisons) })
-        }),
-        Bench::Machine(Machine { wish, common }) => in_workspace(common, move |workspace, handle| {
-            let rows = machine::run(workspace, handle, &wish)?;
-            Ok(BenchOutput { rows: json(&rows)?, table: machine::table(&rows), verdicts: Vec::new() })
-        }),
-        Bench::StorageMove(StorageMove { wish, common }) => in_workspace(common, move |workspace, handle| {
-            let comparisons = storage::run(workspace, handle, &wish)?;
-            let (rows, table) = (storage::rows(&comparisons), storage::table(&comparisons));
-            Ok(BenchOutput { rows: json(&rows)?, table, verdicts: storage::verdicts(&comparisons) })
-        }),
-        Bench::Lockstep(Lockstep { wish, common }) => in_workspace(common, move |workspace, _| {
+        BenchSubcommand::Migrate(MigrationBenchArgs { wish, common }) => {
+            in_workspace(common, move |workspace, handle| {
+                let comparisons = migrate::run(workspace, handle, &wish)?;
+                let (rows, table) = (migration_report::rows(&comparisons), migration_report::table(&comparisons));
+                Ok(BenchOutput { rows: json(&rows)?, table, verdicts: migration_report::verdicts(&comparisons) })
+            })
+        }
+        BenchSubcommand::Machine(CheckpointBenchArgs { wish, common }) => {
+            in_workspace(common, move |workspace, handle| {
+                let rows = qemu_checkpoint_cost::run(workspace, handle, &wish)?;
+                Ok(BenchOutput { rows: json(&rows)?, table: qemu_checkpoint_cost::table(&rows), verdicts: Vec::new() })
+            })
+        }
+        BenchSubcommand::StorageMove(StorageMoveBenchArgs { wish, common }) => {
+            in_workspace(common, move |workspace, handle| {
+                let comparisons = storage::run(workspace, handle, &wish)?;
+                let (rows, table) = (storage::rows(&comparisons), storage::table(&comparisons));
+                Ok(BenchOutput { rows: json(&rows)?, table, verdicts: storage::verdicts(&comparisons) })
+            })
+        }
+        BenchSubcommand::Lockstep(LockstepBenchArgs { wish, common }) => in_workspace(common, move |workspace, _| {
             let comparisons = lockstep::run(workspace, &wish)?;
             let (rows, table) = (lockstep::rows(&comparisons), lockstep::table(&comparisons));
             Ok(BenchOutput { rows: json(&rows)?, table, verdicts: lockstep::verdicts(&comparisons) })
         }),
-        Bench::Screen(Screen { wish, common }) => in_workspace(common, move |workspace, _| {
-            let rows = screen::run(workspace, &wish)?;
-            Ok(BenchOutput { rows: json(&rows)?, table: screen::table(&rows), verdicts: Vec::new() })
+        BenchSubcommand::Screen(ScreenBenchArgs { wish, common }) => in_workspace(common, move |workspace, _| {
+            let rows = screen_overhead::run(workspace, &wish)?;
+            Ok(BenchOutput { rows: json(&rows)?, table: screen_overhead::table(&rows), verdicts: Vec::new() })
         }),
-        Bench::Snapshot(Snapshot { wish, common }) => in_workspace(common, move |workspace, _| {
+        BenchSubcommand::Snapshot(SnapshotBenchArgs { wish, common }) => in_workspace(common, move |workspace, _| {
             let rows = snapshot::run(workspace, &wish)?;
-            Ok(BenchOutput { rows: json(&rows)?, table: machine::table(&rows), verdicts: Vec::new() })
+            Ok(BenchOutput { rows: json(&rows)?, table: qemu_checkpoint_cost::table(&rows), verdicts: Vec::new() })
         }),
-        Bench::Failover(Failover { wish, common }) => in_workspace(common, move |workspace, _| {
+        BenchSubcommand::Failover(FailoverBenchArgs { wish, common }) => in_workspace(common, move |workspace, _| {
             let stats = failover::run(workspace, &wish)?;
             Ok(BenchOutput { rows: json(&stats)?, table: failover::table(&stats), verdicts: Vec::new() })
         }),
-        Bench::Resync(Resync { wish, common }) => in_workspace(common, move |workspace, _| {
-            let stats = resync::run(workspace, &wish)?;
-            Ok(BenchOutput { rows: json(&stats)?, table: resync::table(&stats), verdicts: Vec::new() })
+        BenchSubcommand::Resync(ResyncBenchArgs { wish, common }) => in_workspace(common, move |workspace, _| {
+            let stats = lockstep_resync::run(workspace, &wish)?;
+            Ok(BenchOutput { rows: json(&stats)?, table: lockstep_resync::table(&stats), verdicts: Vec::new() })
         }),
-        Bench::Restart(Restart { wish, common }) => in_workspace(common, move |workspace, _| {
-            let stats = restart::run(workspace, &wish)?;
-            Ok(BenchOutput { rows: json(&stats)?, table: restart::table(&stats), verdicts: Vec::new() })
+        BenchSubcommand::Restart(HaRestartBenchArgs { wish, common }) => in_workspace(common, move |workspace, _| {
+            let stats = ha_restart::run(workspace, &wish)?;
+            Ok(BenchOutput { rows: json(&stats)?, table: ha_restart::table(&stats), verdicts: Vec::new() })
         }),
-        Bench::RestartDaemon(RestartDaemon { wish, common }) => in_workspace(common, move |workspace, _| {
-            let stats = restart_daemon::run(workspace, &wish)?;
-            Ok(BenchOutput { rows: json(&stats)?, table: restart_daemon::table(&stats), verdicts: Vec::new() })
-        }),
-        Bench::Steady(Steady { wish, common }) => in_workspace(common, move |workspace, _| {
-            let result = steady::run(workspace, &wish)?;
-            Ok(BenchOutput { rows: json(&result)?, table: steady::table(&result), verdicts: Vec::new() })
+        BenchSubcommand::RestartDaemon(DaemonRestartBenchArgs { wish, common }) => {
+            in_workspace(common, move |workspace, _| {
+                let stats = restart_daemon::run(workspace, &wish)?;
+                Ok(BenchOutput { rows: json(&stats)?, table: restart_daemon::table(&stats), verdicts: Vec::new() })
+            })
+        }
+        BenchSubcommand::Steady(SteadyStateBenchArgs { wish, common }) => in_workspace(common, move |workspace, _| {
+            let result = spurious_failover::run(workspace, &wish)?;
+            Ok(BenchOutput { rows: json(&result)?, table: spurious_failover::table(&result), verdicts: Vec::new() })
         }),
     }
 }
@@ -258,13 +266,13 @@ fn json(rows: &impl serde::Serialize) -> Result<serde_json::Value> {
 
 /// Measures on a thread, cleans up and prints the results.
 fn in_workspace(
-    common: CommonOptions,
-    measure: impl FnOnce(&WorkspaceHandle, &Handle) -> Result<BenchOutput> + Send + 'static,
+    common: CommonBenchOptions,
+    measure: impl FnOnce(&BenchWorkspaceHandle, &Handle) -> Result<BenchOutput> + Send + 'static,
 ) -> Result<ExitCode> {
-    let CommonOptions { json, guest, pollux, probe, qemu } = common;
-    let programs = Programs::find(pollux, probe, qemu, &guest)?;
+    let CommonBenchOptions { json, guest, pollux, probe, qemu } = common;
+    let programs = BenchProgramPaths::find(pollux, probe, qemu, &guest)?;
     let runtime = Runtime::new().context("cannot start the runtime")?;
-    let workspace = Workspace::create(programs)?;
+    let workspace = BenchWorkspace::create(programs)?;
     let (ended, end) = oneshot::channel();
     let worker = {
         let (workspace, handle) = (workspace.handle(), runtime.handle().clone());

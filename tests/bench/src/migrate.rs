@@ -17,11 +17,11 @@ use tokio::runtime::Handle;
 use crate::{
     cpu_load,
     migration_case::MigrationCase,
-    migration_stats::{Comparison, Metric, MigrationSample, compare},
-    migrator::MigrationSystem,
-    probe_process::{ProbeProcess, check_rules},
-    testbed::{BenchTestbed, WorkspaceHandle},
-    traffic_meter::TrafficMeter,
+    migration_stats::{MigrationBenchMetric, MigrationMetricComparison, MigrationSample, compare},
+    migrator::BenchedMigrationSystem,
+    probe_process::{BlackoutProbeProcess, check_rules},
+    testbed::{BenchTestbed, BenchWorkspaceHandle},
+    traffic_meter::MigrationTrafficMeter,
 };
 
 /// How long the client probes before and after a migration.
@@ -29,7 +29,7 @@ const SETTLE_TIME: Duration = Duration::from_secs(1);
 
 /// The migrations to measure.
 #[derive(Debug, Clone, Args)]
-pub(crate) struct MigrateOptions {
+pub(crate) struct MigrationBenchOptions {
     /// Migrations per system and case.
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=1000))]
     runs: u32,
@@ -38,7 +38,7 @@ pub(crate) struct MigrateOptions {
     cases: Vec<MigrationCase>,
     /// Only this system, to profile it; may be given several times. Without Pollux and a peer there is nothing to compare.
     #[arg(long = "system", value_enum)]
-    systems: Vec<MigrationSystem>,
+    systems: Vec<BenchedMigrationSystem>,
     /// Keep every CPU busy during the migrations.
     #[arg(long)]
     busy: bool,
@@ -47,14 +47,18 @@ pub(crate) struct MigrateOptions {
 }
 
 /// Runs all cases. The caller tears the lab down.
-pub(crate) fn run(workspace: &WorkspaceHandle, runtime: &Handle, options: &MigrateOptions) -> Result<Vec<Comparison>> {
+pub(crate) fn run(
+    workspace: &BenchWorkspaceHandle,
+    runtime: &Handle,
+    options: &MigrationBenchOptions,
+) -> Result<Vec<MigrationMetricComparison>> {
     let cases = if options.cases.is_empty() { &MigrationCase::ALL[..] } else { &options.cases };
-    let systems = if options.systems.is_empty() { &MigrationSystem::ALL[..] } else { &options.systems };
+    let systems = if options.systems.is_empty() { &BenchedMigrationSystem::ALL[..] } else { &options.systems };
     let (runs, busy) = (options.runs, if options.busy { cpu_load::cpu_count() } else { 0 });
     eprintln!("bench: bringing up three nodes");
     let testbed = BenchTestbed::set_up(workspace)?;
     options.cables.apply(&testbed.lab, &testbed.nodes())?;
-    let mut progress = Progress::new(cases.len() * systems.len() * runs as usize);
+    let mut progress = BenchProgressPrinter::new(cases.len() * systems.len() * runs as usize);
     let mut comparisons = Vec::new();
     for case in cases {
         let mut samples = Vec::new();
@@ -77,20 +81,20 @@ fn measure(
     testbed: &BenchTestbed,
     runtime: &Handle,
     case: MigrationCase,
-    system: MigrationSystem,
+    system: BenchedMigrationSystem,
     busy: usize,
 ) -> Result<MigrationSample> {
     let mut migrator = system.start(testbed, runtime, case)?;
     let boot = testbed.wait_booted()?.boot;
     case.prepare(|timeout| testbed.connect(timeout))?;
 
-    let mut probe = ProbeProcess::start(testbed)?;
+    let mut probe = BlackoutProbeProcess::start(testbed)?;
     thread::sleep(SETTLE_TIME);
     let quiet = probe.mark("before")?;
     ensure!(quiet.answered > 0, "the guest answers no datagrams: {quiet:?}");
 
     let (pause, total, traffic) = cpu_load::with_load(busy, || {
-        let meter = TrafficMeter::start(&testbed.source);
+        let meter = MigrationTrafficMeter::start(&testbed.source);
         let started = Instant::now();
         let sample = (migrator.migrate()?, started.elapsed(), meter.finish()?);
         thread::sleep(SETTLE_TIME);
@@ -124,20 +128,20 @@ fn validate(report: &BlackoutReport, boot: &str) -> Result<()> {
 }
 
 /// The progress, on standard error.
-struct Progress {
+struct BenchProgressPrinter {
     since: Instant,
     done: usize,
     total: usize,
 }
 
-impl Progress {
+impl BenchProgressPrinter {
     fn new(total: usize) -> Self {
         Self { since: Instant::now(), done: 0, total }
     }
 
     fn report(&mut self, what: &str, sample: &MigrationSample, case: MigrationCase) {
         self.done += 1;
-        let values: Vec<String> = Metric::ALL
+        let values: Vec<String> = MigrationBenchMetric::ALL
             .iter()
             .map(|metric| format!("{} {:.*}", metric.name(), metric.digits(), sample.value(*metric, case)))
             .collect();

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use clap::ValueEnum;
-use pollux_probe::guest::GuestClient;
+use pollux_probe::guest_connection::GuestProbeConnection;
 
 /// Longest wait for the guest to fill or to check its memory.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(180);
@@ -49,17 +49,17 @@ impl MigrationCase {
     }
 
     /// Starts the workload, and returns once it runs.
-    pub(crate) fn prepare(self, connect: impl Fn(Duration) -> Result<GuestClient>) -> Result<()> {
+    pub(crate) fn prepare(self, connect: impl Fn(Duration) -> Result<GuestProbeConnection>) -> Result<()> {
         self.requests().iter().try_for_each(|request| request_ok(&connect, request))
     }
 
     /// Has the guest verify the memory that it filled.
-    pub(crate) fn check(self, connect: impl Fn(Duration) -> Result<GuestClient>) -> Result<()> {
+    pub(crate) fn check(self, connect: impl Fn(Duration) -> Result<GuestProbeConnection>) -> Result<()> {
         if self.requests().is_empty() { Ok(()) } else { request_ok(&connect, "CHECK") }
     }
 }
 
-fn request_ok(connect: &impl Fn(Duration) -> Result<GuestClient>, request: &str) -> Result<()> {
+fn request_ok(connect: &impl Fn(Duration) -> Result<GuestProbeConnection>, request: &str) -> Result<()> {
     let response = connect(RESPONSE_TIMEOUT)?.request(request);
     let response = response.with_context(|| format!("the guest did not answer {request}"))?;
     if !response.starts_with("OK") {

@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
-use pollux_bench::Spread;
+use pollux_bench::MedianAndRange;
 
-use crate::{migration_case::MigrationCase, migrator::MigrationSystem};
+use crate::{migration_case::MigrationCase, migrator::BenchedMigrationSystem};
 
 /// A metric, in report order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Metric {
+pub(crate) enum MigrationBenchMetric {
     /// From request to completion, in seconds.
     Total,
     /// Bytes that crossed the link between the nodes.
@@ -22,7 +22,7 @@ pub(crate) enum Metric {
     Pause,
 }
 
-impl Metric {
+impl MigrationBenchMetric {
     pub(crate) const ALL: [Self; 5] = [Self::Total, Self::Wire, Self::Rate, Self::Blackout, Self::Pause];
 
     pub(crate) fn name(self) -> &'static str {
@@ -56,31 +56,31 @@ pub(crate) struct MigrationSample {
 }
 
 impl MigrationSample {
-    pub(crate) fn value(&self, metric: Metric, case: MigrationCase) -> f64 {
+    pub(crate) fn value(&self, metric: MigrationBenchMetric, case: MigrationCase) -> f64 {
         match metric {
-            Metric::Total => self.total.as_secs_f64(),
-            Metric::Wire => self.wire_bytes as f64,
-            Metric::Rate => {
+            MigrationBenchMetric::Total => self.total.as_secs_f64(),
+            MigrationBenchMetric::Wire => self.wire_bytes as f64,
+            MigrationBenchMetric::Rate => {
                 let megabytes = f64::from(case.memory_mib()) * f64::from(1 << 20) / 1e6;
                 megabytes / self.wire_busy.as_secs_f64()
             }
-            Metric::Blackout => self.blackout_ms,
-            Metric::Pause => self.pause_ms,
+            MigrationBenchMetric::Blackout => self.blackout_ms,
+            MigrationBenchMetric::Pause => self.pause_ms,
         }
     }
 }
 
 /// Pollux against one peer, for one metric of one case.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Comparison {
+pub(crate) struct MigrationMetricComparison {
     pub(crate) case: MigrationCase,
-    pub(crate) metric: Metric,
-    pub(crate) pollux: Spread,
-    pub(crate) peer: Spread,
-    pub(crate) peer_system: MigrationSystem,
+    pub(crate) metric: MigrationBenchMetric,
+    pub(crate) pollux: MedianAndRange,
+    pub(crate) peer: MedianAndRange,
+    pub(crate) peer_system: BenchedMigrationSystem,
 }
 
-impl Comparison {
+impl MigrationMetricComparison {
     /// The ratio of the medians.
     pub(crate) fn ratio(&self) -> f64 {
         self.pollux.median / self.peer.median
@@ -88,16 +88,23 @@ impl Comparison {
 }
 
 /// Compares every metric of a case with every peer, skipping systems without samples.
-pub(crate) fn compare(case: MigrationCase, samples: &[(MigrationSystem, MigrationSample)]) -> Vec<Comparison> {
-    let spread = |system, metric: Metric| {
+pub(crate) fn compare(
+    case: MigrationCase,
+    samples: &[(BenchedMigrationSystem, MigrationSample)],
+) -> Vec<MigrationMetricComparison> {
+    let spread = |system, metric: MigrationBenchMetric| {
         let of = samples.iter().filter(|(by, _)| *by == system);
-        Spread::from_samples(of.map(|(_, sample)| sample.value(metric, case)))
+        MedianAndRange::from_samples(of.map(|(_, sample)| sample.value(metric, case)))
     };
     let both = |(metric, peer_system)| {
-        let (pollux, peer) = (spread(MigrationSystem::Pollux, metric)?, spread(peer_system, metric)?);
-        Some(Comparison { case, metric, pollux, peer, peer_system })
+        let (pollux, peer) = (spread(BenchedMigrationSystem::Pollux, metric)?, spread(peer_system, metric)?);
+        Some(MigrationMetricComparison { case, metric, pollux, peer, peer_system })
     };
-    Metric::ALL.iter().flat_map(|metric| MigrationSystem::PEERS.map(|peer| (*metric, peer))).filter_map(both).collect()
+    MigrationBenchMetric::ALL
+        .iter()
+        .flat_map(|metric| BenchedMigrationSystem::PEERS.map(|peer| (*metric, peer)))
+        .filter_map(both)
+        .collect()
 }
 
 #[cfg(test)]
@@ -116,30 +123,30 @@ mod tests {
 
     #[test]
     fn rate_is_memory_over_busy_time() {
-        let rate = sample(2000, 1.0).value(Metric::Rate, MigrationCase::Idle);
+        let rate = sample(2000, 1.0).value(MigrationBenchMetric::Rate, MigrationCase::Idle);
         assert!((rate - 536.870_912).abs() < 1e-9, "{rate}");
     }
 
     #[test]
     fn ratios_are_of_medians_and_each_peer_has_its_own() {
         let samples = [
-            (MigrationSystem::Pollux, sample(1000, 50.0)),
-            (MigrationSystem::PrecopyTcp, sample(2000, 100.0)),
-            (MigrationSystem::MultifdTls, sample(4000, 200.0)),
-            (MigrationSystem::Pollux, sample(3000, 150.0)),
+            (BenchedMigrationSystem::Pollux, sample(1000, 50.0)),
+            (BenchedMigrationSystem::PrecopyTcp, sample(2000, 100.0)),
+            (BenchedMigrationSystem::MultifdTls, sample(4000, 200.0)),
+            (BenchedMigrationSystem::Pollux, sample(3000, 150.0)),
         ];
         let comparisons = compare(MigrationCase::Idle, &samples);
-        assert_eq!(comparisons.len(), Metric::ALL.len() * MigrationSystem::PEERS.len());
+        assert_eq!(comparisons.len(), MigrationBenchMetric::ALL.len() * BenchedMigrationSystem::PEERS.len());
         let ratio = |metric, peer| {
             let found = comparisons.iter().find(|found| found.metric == metric && found.peer_system == peer);
             found.unwrap().ratio()
         };
-        assert!((ratio(Metric::Total, MigrationSystem::PrecopyTcp) - 1.0).abs() < 1e-9);
-        assert!((ratio(Metric::Blackout, MigrationSystem::MultifdTls) - 0.5).abs() < 1e-9);
+        assert!((ratio(MigrationBenchMetric::Total, BenchedMigrationSystem::PrecopyTcp) - 1.0).abs() < 1e-9);
+        assert!((ratio(MigrationBenchMetric::Blackout, BenchedMigrationSystem::MultifdTls) - 0.5).abs() < 1e-9);
         assert!(
             compare(MigrationCase::Idle, &samples[..2])
                 .iter()
-                .all(|found| found.peer_system == MigrationSystem::PrecopyTcp)
+                .all(|found| found.peer_system == BenchedMigrationSystem::PrecopyTcp)
         );
     }
 }

@@ -1,10 +1,10 @@
 //! The live migration systems under comparison.
 
 mod certificates;
-pub(crate) mod command;
 mod pollux;
-pub(crate) mod qemu;
+pub(crate) mod qemu_command_line;
 mod qemu_native;
+pub(crate) mod qemu_process;
 
 use std::collections::BTreeMap;
 
@@ -23,7 +23,7 @@ pub(crate) const VCPUS: &str = "1";
 
 /// A system that migrates guests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub(crate) enum MigrationSystem {
+pub(crate) enum BenchedMigrationSystem {
     /// Pollux.
     Pollux,
     /// QEMU's own pre-copy over plain TCP.
@@ -34,7 +34,7 @@ pub(crate) enum MigrationSystem {
     MultifdTls,
 }
 
-impl MigrationSystem {
+impl BenchedMigrationSystem {
     /// In the order in which they take turns.
     pub(crate) const ALL: [Self; 3] = [Self::Pollux, Self::PrecopyTcp, Self::MultifdTls];
     pub(crate) const PEERS: [Self; 2] = [Self::PrecopyTcp, Self::MultifdTls];
@@ -53,30 +53,36 @@ impl MigrationSystem {
         testbed: &'a BenchTestbed,
         runtime: &'a Handle,
         case: MigrationCase,
-    ) -> Result<Box<dyn Migrator + 'a>> {
+    ) -> Result<Box<dyn BenchGuestMigrator + 'a>> {
         Ok(match self {
-            Self::Pollux => Box::new(pollux::PolluxVm::create(testbed, case)?),
-            Self::PrecopyTcp => {
-                Box::new(qemu_native::QemuPair::start(testbed, runtime, case, qemu_native::QemuTransport::Tcp)?)
-            }
-            Self::MultifdTls => {
-                Box::new(qemu_native::QemuPair::start(testbed, runtime, case, qemu_native::QemuTransport::MultifdTls)?)
-            }
+            Self::Pollux => Box::new(pollux::PolluxMigrationBenchVm::create(testbed, case)?),
+            Self::PrecopyTcp => Box::new(qemu_native::QemuMigrationPair::start(
+                testbed,
+                runtime,
+                case,
+                qemu_native::QemuMigrationTransport::Tcp,
+            )?),
+            Self::MultifdTls => Box::new(qemu_native::QemuMigrationPair::start(
+                testbed,
+                runtime,
+                case,
+                qemu_native::QemuMigrationTransport::MultifdTls,
+            )?),
         })
     }
 }
 
 /// The pause of a migration, as the hypervisor reports it.
-pub(crate) struct ReportedPause {
+pub(crate) struct ReportedMigrationPause {
     pub(crate) ms: f64,
     /// Its phases, if reported.
     pub(crate) parts_us: BTreeMap<String, u32>,
 }
 
 /// A guest that one of the systems runs.
-pub(crate) trait Migrator {
+pub(crate) trait BenchGuestMigrator {
     /// Migrates it from source to target and waits for completion, including whatever must be started on the target.
-    fn migrate(&mut self) -> Result<ReportedPause>;
+    fn migrate(&mut self) -> Result<ReportedMigrationPause>;
 
     /// Stops the guest. Nothing of it runs when this returns.
     fn destroy(self: Box<Self>) -> Result<()>;

@@ -20,13 +20,13 @@ const INTERVAL_US: &str = "1000";
 
 /// A running probe, killed on drop.
 #[derive(Debug)]
-pub(crate) struct ProbeProcess {
+pub(crate) struct BlackoutProbeProcess {
     child: Child,
     input: ChildStdin,
     reports: BufReader<ChildStdout>,
 }
 
-impl ProbeProcess {
+impl BlackoutProbeProcess {
     pub(crate) fn start(testbed: &BenchTestbed) -> Result<Self> {
         let (probe, target) = (testbed.programs.probe.to_string_lossy().into_owned(), BenchTestbed::udp().to_string());
         let mut argv = if can_use_realtime(&testbed.client) { vec!["chrt", "--fifo", "1"] } else { Vec::new() };
@@ -57,7 +57,7 @@ pub(crate) fn check_rules(report: &BlackoutReport, boot: &str) -> Result<()> {
     judged.map_err(|(_, reason)| anyhow!("{reason}: {report:?}"))
 }
 
-impl Drop for ProbeProcess {
+impl Drop for BlackoutProbeProcess {
     fn drop(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();

@@ -10,14 +10,14 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 use clap::Args;
-use pollux_bench::Spread;
+use pollux_bench::MedianAndRange;
 use serde::Serialize;
 
 use crate::{
-    lockstep::ProtectedVm,
-    probe_process::{ProbeProcess, check_rules},
-    testbed::{BenchTestbed, WorkspaceHandle},
-    vm::NAME,
+    lockstep::LockstepBenchVm,
+    probe_process::{BlackoutProbeProcess, check_rules},
+    testbed::{BenchTestbed, BenchWorkspaceHandle},
+    vm_with_volume::NAME,
 };
 
 /// The longest wait for the guest after a restart.
@@ -27,7 +27,7 @@ const SETTLE_TIME: Duration = Duration::from_secs(1);
 
 /// Length of the run.
 #[derive(Debug, Clone, Args)]
-pub(crate) struct DaemonRestartOptions {
+pub(crate) struct DaemonRestartBenchOptions {
     /// Number of restarts, half of them on the leader.
     #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u32).range(2..=1000))]
     restarts: u32,
@@ -44,16 +44,19 @@ pub(crate) struct DaemonRestartStat {
 }
 
 /// Runs the benchmark. The caller tears the lab down.
-pub(crate) fn run(workspace: &WorkspaceHandle, options: &DaemonRestartOptions) -> Result<Vec<DaemonRestartStat>> {
+pub(crate) fn run(
+    workspace: &BenchWorkspaceHandle,
+    options: &DaemonRestartBenchOptions,
+) -> Result<Vec<DaemonRestartStat>> {
     eprintln!("bench: bringing up three nodes");
     let mut workspace = workspace.clone();
     workspace.programs.pollux = service_wrapper(&workspace)?;
     let testbed = BenchTestbed::set_up(&workspace)?;
     let lab = &testbed.lab;
-    let vm = ProtectedVm::start(&testbed)?;
+    let vm = LockstepBenchVm::start(&testbed)?;
     let boot = testbed.wait_booted()?.boot;
     // Both live through all restarts: a lost connection ends the run.
-    let (mut guest, mut probe) = (testbed.connect(RESPONSE_TIMEOUT)?, ProbeProcess::start(&testbed)?);
+    let (mut guest, mut probe) = (testbed.connect(RESPONSE_TIMEOUT)?, BlackoutProbeProcess::start(&testbed)?);
     let (mut leading, mut following) = (Vec::new(), Vec::new());
     for restart in 1..=options.restarts {
         let leads = restart % 2 == 1;
@@ -83,14 +86,14 @@ pub(crate) fn run(workspace: &WorkspaceHandle, options: &DaemonRestartOptions) -
     vm.destroy()?;
     let stat = |(metric, pauses): (&'static str, Vec<f64>)| {
         let restarts = pauses.len();
-        let Spread { median, least, most } = Spread::from_samples(pauses)?;
+        let MedianAndRange { median, least, most } = MedianAndRange::from_samples(pauses)?;
         Some(DaemonRestartStat { metric, restarts, median, least, most })
     };
     Ok([("pause_ms", following), ("pause_of_leader_ms", leading)].into_iter().filter_map(stat).collect())
 }
 
 /// The program with the settings that `deploy/units/pollux.service` gives it.
-fn service_wrapper(workspace: &WorkspaceHandle) -> Result<PathBuf> {
+fn service_wrapper(workspace: &BenchWorkspaceHandle) -> Result<PathBuf> {
     let path = workspace.files.join("pollux");
     let script = format!("#!/bin/sh\nPOLLUX_KEEP_GUESTS=1h exec {} \"$@\"\n", workspace.programs.pollux.display());
     fs::write(&path, script).and_then(|()| fs::set_permissions(&path, fs::Permissions::from_mode(0o755)))?;

@@ -11,13 +11,13 @@ use std::{
 
 use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
-use pollux_bench::{BenchRow, Spread};
-use pollux_chaos::command::run_checked;
-use pollux_lab::DaemonState;
+use pollux_bench::{BenchRow, MedianAndRange};
+use pollux_chaos::child_process::run_checked;
+use pollux_lab::LabDaemonState;
 
 use crate::{
-    testbed::{BenchTestbed, WorkspaceHandle},
-    vm::{self, DISK, MEMORY_MIB, NAME},
+    testbed::{BenchTestbed, BenchWorkspaceHandle},
+    vm_with_volume::{self, DISK, MEMORY_MIB, NAME},
 };
 
 const METRICS: [&str; 3] = ["pause_ms", "longest_io_ms", "command_ms"];
@@ -26,7 +26,7 @@ const STRIDE: u64 = 8192;
 
 /// The size of the run.
 #[derive(Debug, Clone, Args)]
-pub(crate) struct SnapshotOptions {
+pub(crate) struct SnapshotBenchOptions {
     /// Extents of the volume. Each takes 4 KiB in the directory for temporary files.
     #[arg(long, default_value_t = 1_000_000, value_parser = clap::value_parser!(u64).range(2_048..=100_000_000))]
     extents: u64,
@@ -36,7 +36,7 @@ pub(crate) struct SnapshotOptions {
 }
 
 /// Runs the benchmark. The caller tears the lab down.
-pub(crate) fn run(workspace: &WorkspaceHandle, options: &SnapshotOptions) -> Result<Vec<BenchRow>> {
+pub(crate) fn run(workspace: &BenchWorkspaceHandle, options: &SnapshotBenchOptions) -> Result<Vec<BenchRow>> {
     eprintln!("bench: bringing up three nodes, and writing {} extents", options.extents);
     let (testbed, size) = (BenchTestbed::set_up(workspace)?, options.extents * STRIDE);
     let pool = xfs_pool(&testbed, size + (1 << 30))?;
@@ -49,10 +49,10 @@ pub(crate) fn run(workspace: &WorkspaceHandle, options: &SnapshotOptions) -> Res
     rustix::fs::ioctl_ficlone(File::create(pool.join("peer"))?, replica)?;
     let peer_ms = started.elapsed().as_secs_f64() * 1e3;
 
-    vm::start(&testbed, MEMORY_MIB)?;
+    vm_with_volume::start(&testbed, MEMORY_MIB)?;
     testbed.wait_booted()?;
     let all = (1..=options.runs).map(|run| measure(&testbed, run)).collect::<Result<Vec<_>>>()?;
-    let median = |at: usize| Some(Spread::from_samples(all.iter().map(|values| values[at]))?.median);
+    let median = |at: usize| Some(MedianAndRange::from_samples(all.iter().map(|values| values[at]))?.median);
     Ok(METRICS
         .into_iter()
         .enumerate()
@@ -63,7 +63,7 @@ pub(crate) fn run(workspace: &WorkspaceHandle, options: &SnapshotOptions) -> Res
 /// Mounts XFS as a pool of n2, in its daemon's mount namespace so that it disappears with the daemon. Returns its path
 /// from this process.
 fn xfs_pool(testbed: &BenchTestbed, bytes: u64) -> Result<PathBuf> {
-    let DaemonState::Running { pid } = testbed.lab.status()?.nodes[1].daemon else {
+    let LabDaemonState::Running { pid } = testbed.lab.status()?.nodes[1].daemon else {
         bail!("the daemon of n2 has exited")
     };
     let (image, at) = (testbed.files.join("xfs.img"), testbed.files.join("xfs"));

@@ -5,9 +5,9 @@
 //! A B), so that background noise affects all equally.
 
 mod image;
-mod neighbour;
-mod pollux;
-mod qemu;
+mod noisy_neighbour;
+mod pollux_volume_move;
+mod qemu_block_mirror;
 mod stats;
 
 use std::{
@@ -20,11 +20,11 @@ use clap::{Args, ValueEnum};
 use pollux_bench::LinkShaping;
 use tokio::runtime::Handle;
 
-use self::neighbour::NoisyNeighbour;
-pub(crate) use self::stats::{Comparison, StorageSample, rows, table, verdicts};
+use self::noisy_neighbour::NoisyNeighbour;
+pub(crate) use self::stats::{StorageMoveComparison, StorageMoveSample, rows, table, verdicts};
 use crate::{
-    testbed::{BenchTestbed, WorkspaceHandle},
-    traffic_meter::TrafficMeter,
+    testbed::{BenchTestbed, BenchWorkspaceHandle},
+    traffic_meter::MigrationTrafficMeter,
 };
 
 /// The guest writes, flushes and reads back so many blocks of 4 KiB.
@@ -39,7 +39,7 @@ const MIB: u64 = 1 << 20;
 
 /// The storage migrations to measure.
 #[derive(Debug, Clone, Args)]
-pub(crate) struct StorageOptions {
+pub(crate) struct StorageMoveBenchOptions {
     /// Migrations per system.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=100))]
     runs: u32,
@@ -56,12 +56,12 @@ pub(crate) struct StorageOptions {
     cables: LinkShaping,
     /// Only this system, to profile it; may be given several times.
     #[arg(long = "system", value_enum)]
-    systems: Vec<StorageSystem>,
+    systems: Vec<BenchedDiskMoveSystem>,
 }
 
 /// A system that migrates disks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub(crate) enum StorageSystem {
+pub(crate) enum BenchedDiskMoveSystem {
     /// Pollux: `volume move`.
     Pollux,
     /// QEMU's `blockdev-mirror` to a `qemu-nbd` over plain TCP, in its default background mode.
@@ -73,7 +73,7 @@ pub(crate) enum StorageSystem {
     Neighbour,
 }
 
-impl StorageSystem {
+impl BenchedDiskMoveSystem {
     const ALL: [Self; 3] = [Self::Pollux, Self::QemuMirror, Self::QemuMirrorBlocking];
     const PEERS: [Self; 3] = [Self::QemuMirror, Self::QemuMirrorBlocking, Self::Neighbour];
 
@@ -88,7 +88,7 @@ impl StorageSystem {
 }
 
 /// A guest with its disk.
-trait DiskMigrator {
+trait BenchDiskMigrator {
     /// Migrates the disk from source to target and waits for completion. Returns the time until both were in sync.
     fn migrate_disk(&mut self) -> Result<Duration>;
 
@@ -102,29 +102,43 @@ trait DiskMigrator {
 }
 
 /// Runs the benchmark. The caller tears the lab down.
-pub(crate) fn run(workspace: &WorkspaceHandle, runtime: &Handle, options: &StorageOptions) -> Result<Vec<Comparison>> {
+pub(crate) fn run(
+    workspace: &BenchWorkspaceHandle,
+    runtime: &Handle,
+    options: &StorageMoveBenchOptions,
+) -> Result<Vec<StorageMoveComparison>> {
     eprintln!("bench: bringing up three nodes");
     let testbed = BenchTestbed::set_up(workspace)?;
     options.cables.apply(&testbed.lab, &testbed.nodes())?;
     let image = testbed.files.join("image");
     image::create(&image, options.size * MIB).context("cannot create the image")?;
-    crate::vm::create_pools(&testbed, [&testbed.source, &testbed.target])?;
-    let systems = if options.systems.is_empty() { StorageSystem::ALL.to_vec() } else { options.systems.clone() };
+    crate::vm_with_volume::create_pools(&testbed, [&testbed.source, &testbed.target])?;
+    let systems =
+        if options.systems.is_empty() { BenchedDiskMoveSystem::ALL.to_vec() } else { options.systems.clone() };
     let mut samples = Vec::new();
     for run in 1..=options.runs {
         for system in &systems {
             let what = format!("{run}/{} {:20}", options.runs, system.name());
-            let guest: Box<dyn DiskMigrator + '_> = match system {
-                StorageSystem::Pollux => Box::new(pollux::PolluxVm::start(&testbed, &image, options.bandwidth_mb)?),
-                StorageSystem::QemuMirror => Box::new(qemu::QemuVm::start(&testbed, runtime, &image, "background")?),
-                StorageSystem::QemuMirrorBlocking => {
-                    Box::new(qemu::QemuVm::start(&testbed, runtime, &image, "write-blocking")?)
+            let guest: Box<dyn BenchDiskMigrator + '_> = match system {
+                BenchedDiskMoveSystem::Pollux => {
+                    Box::new(pollux_volume_move::PolluxStorageBenchVm::start(&testbed, &image, options.bandwidth_mb)?)
                 }
-                StorageSystem::Neighbour => Box::new(NoisyNeighbour {
-                    guest: Box::new(qemu::QemuVm::start(&testbed, runtime, &image, "background")?),
+                BenchedDiskMoveSystem::QemuMirror => {
+                    Box::new(qemu_block_mirror::QemuStorageBenchVm::start(&testbed, runtime, &image, "background")?)
+                }
+                BenchedDiskMoveSystem::QemuMirrorBlocking => {
+                    Box::new(qemu_block_mirror::QemuStorageBenchVm::start(&testbed, runtime, &image, "write-blocking")?)
+                }
+                BenchedDiskMoveSystem::Neighbour => Box::new(NoisyNeighbour {
+                    guest: Box::new(qemu_block_mirror::QemuStorageBenchVm::start(
+                        &testbed,
+                        runtime,
+                        &image,
+                        "background",
+                    )?),
                     file: testbed.files.join("neighbour"),
                     bytes: options.size * MIB / 4,
-                    mb_per_s: options.bandwidth_mb.unwrap_or(neighbour::MB_PER_S),
+                    mb_per_s: options.bandwidth_mb.unwrap_or(noisy_neighbour::MB_PER_S),
                 }),
             };
             let sample = measure(&testbed, guest, options).with_context(|| format!("{what} failed"))?;
@@ -138,9 +152,9 @@ pub(crate) fn run(workspace: &WorkspaceHandle, runtime: &Handle, options: &Stora
 /// Boots one guest, migrates and checks its disk, and destroys it.
 fn measure(
     testbed: &BenchTestbed,
-    mut guest: Box<dyn DiskMigrator + '_>,
-    options: &StorageOptions,
-) -> Result<StorageSample> {
+    mut guest: Box<dyn BenchDiskMigrator + '_>,
+    options: &StorageMoveBenchOptions,
+) -> Result<StorageMoveSample> {
     testbed.wait_booted()?;
     request_ok(testbed, &format!("DISK /dev/vda {BLOCKS} {}", options.rate))?;
     thread::sleep(WARM_UP);
@@ -149,7 +163,7 @@ fn measure(
     // Resets the latency statistics.
     request_ok(testbed, &format!("DISK /dev/vda {BLOCKS} {}", options.rate))?;
 
-    let meter = TrafficMeter::start(&testbed.source);
+    let meter = MigrationTrafficMeter::start(&testbed.source);
     let started = Instant::now();
     let synced = guest.migrate_disk()?;
     let total = started.elapsed();
@@ -161,7 +175,7 @@ fn measure(
     request_ok(testbed, &format!("DISK /dev/vda {BLOCKS} 0"))?;
     request_ok(testbed, "DISKCHECK").context("after the migration")?;
     guest.destroy()?;
-    Ok(StorageSample {
+    Ok(StorageMoveSample {
         total,
         synced,
         wire_bytes,

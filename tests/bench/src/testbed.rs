@@ -13,8 +13,8 @@ use std::{
 };
 
 use anyhow::{Context, Result, bail, ensure};
-use pollux_lab::{Lab, LabConfig, LabDaemon, LabHost, LabName, leftovers};
-use pollux_probe::guest::{GuestClient, Hello, TCP_PORT, UDP_PORT};
+use pollux_lab::{Lab, LabConfig, LabDaemonProgram, LabHost, LabName, leftovers};
+use pollux_probe::guest_connection::{GuestHelloReply, GuestProbeConnection, TCP_PORT, UDP_PORT};
 use tempfile::TempDir;
 
 /// Nodes of the lab: source, target, and one more for the quorum.
@@ -30,7 +30,7 @@ const SWEEP: &str = r#"cat > /dev/null; "$0" lab down --name "$1"; rm -rf "$2""#
 
 /// The programs and files that are used.
 #[derive(Debug, Clone)]
-pub(crate) struct Programs {
+pub(crate) struct BenchProgramPaths {
     pub(crate) pollux: PathBuf,
     pub(crate) probe: PathBuf,
     pub(crate) qemu: PathBuf,
@@ -38,7 +38,7 @@ pub(crate) struct Programs {
     pub(crate) initrd: PathBuf,
 }
 
-impl Programs {
+impl BenchProgramPaths {
     /// Checks that all exist, before anything is created.
     pub(crate) fn find(pollux: Option<PathBuf>, probe: Option<PathBuf>, qemu: PathBuf, guest: &Path) -> Result<Self> {
         let sibling = |name: &str| -> Result<PathBuf> {
@@ -61,32 +61,36 @@ impl Programs {
 
 /// The lab name and directory that this run must clean up. Owned by the main thread.
 #[derive(Debug)]
-pub(crate) struct Workspace {
+pub(crate) struct BenchWorkspace {
     lab: LabName,
     files: TempDir,
-    programs: Programs,
-    sweeper: Sweeper,
+    programs: BenchProgramPaths,
+    sweeper: BenchCleanupProcess,
 }
 
 /// The same for the thread that measures.
 #[derive(Debug, Clone)]
-pub(crate) struct WorkspaceHandle {
+pub(crate) struct BenchWorkspaceHandle {
     pub(crate) lab: LabName,
     pub(crate) files: PathBuf,
-    pub(crate) programs: Programs,
+    pub(crate) programs: BenchProgramPaths,
 }
 
-impl Workspace {
-    pub(crate) fn create(programs: Programs) -> Result<Self> {
+impl BenchWorkspace {
+    pub(crate) fn create(programs: BenchProgramPaths) -> Result<Self> {
         let lab: LabName = format!("bench{}", std::process::id()).parse()?;
         let files = tempfile::Builder::new().prefix("pollux-bench.").tempdir();
         let files = files.context("cannot create a temporary directory")?;
-        let sweeper = Sweeper::spawn(&programs.pollux, &lab, files.path())?;
+        let sweeper = BenchCleanupProcess::spawn(&programs.pollux, &lab, files.path())?;
         Ok(Self { lab, files, programs, sweeper })
     }
 
-    pub(crate) fn handle(&self) -> WorkspaceHandle {
-        WorkspaceHandle { lab: self.lab.clone(), files: self.files.path().to_owned(), programs: self.programs.clone() }
+    pub(crate) fn handle(&self) -> BenchWorkspaceHandle {
+        BenchWorkspaceHandle {
+            lab: self.lab.clone(),
+            files: self.files.path().to_owned(),
+            programs: self.programs.clone(),
+        }
     }
 
     /// Tears down whatever exists.
@@ -102,9 +106,9 @@ impl Workspace {
 
 /// A process that cleans up if this one dies without having [dismissed](Self::dismiss) it.
 #[derive(Debug)]
-pub(crate) struct Sweeper(Child);
+pub(crate) struct BenchCleanupProcess(Child);
 
-impl Sweeper {
+impl BenchCleanupProcess {
     /// In its own session, so that it survives signals to our process group.
     fn spawn(pollux: &Path, lab: &LabName, files: &Path) -> Result<Self> {
         let mut command = Command::new("setsid");
@@ -130,15 +134,15 @@ pub(crate) struct BenchTestbed {
     pub(crate) third: LabHost,
     pub(crate) client: LabHost,
     pub(crate) files: PathBuf,
-    pub(crate) programs: Programs,
+    pub(crate) programs: BenchProgramPaths,
     /// Guests run a guest agent.
     pub(crate) with_agent: bool,
 }
 
 impl BenchTestbed {
-    pub(crate) fn set_up(workspace: &WorkspaceHandle) -> Result<Self> {
-        let WorkspaceHandle { lab, files, programs } = workspace.clone();
-        let daemon = LabDaemon::Pollux(programs.pollux.clone());
+    pub(crate) fn set_up(workspace: &BenchWorkspaceHandle) -> Result<Self> {
+        let BenchWorkspaceHandle { lab, files, programs } = workspace.clone();
+        let daemon = LabDaemonProgram::Pollux(programs.pollux.clone());
         let lab = Lab::up(&LabConfig { name: lab, nodes: NODES, daemon, dir: None })?;
         let host = |name| lab.host(name);
         let (source, target, third, client) = (host("n1")?, host("n2")?, host("n3")?, host("lan")?);
@@ -164,16 +168,16 @@ impl BenchTestbed {
     }
 
     /// Connects the client to the guest.
-    pub(crate) fn connect(&self, timeout: Duration) -> Result<GuestClient> {
+    pub(crate) fn connect(&self, timeout: Duration) -> Result<GuestProbeConnection> {
         let address = SocketAddr::from((GUEST, TCP_PORT));
-        let guest = self.client.in_netns(|| GuestClient::connect(address, timeout))?;
+        let guest = self.client.in_netns(|| GuestProbeConnection::connect(address, timeout))?;
         guest.with_context(|| format!("the guest does not answer at {address}"))
     }
 
     /// Waits until the guest has booted.
-    pub(crate) fn wait_booted(&self) -> Result<Hello> {
+    pub(crate) fn wait_booted(&self) -> Result<GuestHelloReply> {
         let address = SocketAddr::from((GUEST, TCP_PORT));
-        let hello = self.client.in_netns(|| GuestClient::wait(address, BOOT_TIMEOUT))?;
+        let hello = self.client.in_netns(|| GuestProbeConnection::wait(address, BOOT_TIMEOUT))?;
         hello.with_context(|| format!("no guest answered at {address} within {} s", BOOT_TIMEOUT.as_secs()))
     }
 

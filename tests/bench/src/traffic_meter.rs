@@ -28,13 +28,13 @@ const TAIL_BYTES: u64 = 16 << 10;
 
 /// A running sampler.
 #[derive(Debug)]
-pub(crate) struct TrafficMeter {
+pub(crate) struct MigrationTrafficMeter {
     stop: Arc<AtomicBool>,
-    sampling: JoinHandle<Result<Vec<Sample>>>,
+    sampling: JoinHandle<Result<Vec<TrafficCounterSample>>>,
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Sample {
+struct TrafficCounterSample {
     at: Instant,
     sent: u64,
     received: u64,
@@ -42,14 +42,14 @@ struct Sample {
 
 /// The traffic of a migration.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Traffic {
+pub(crate) struct MigrationTraffic {
     /// Both directions, as the kernel counts them: whole frames, where one frame may be as large as 64 KiB.
     pub(crate) bytes: u64,
     /// From the first MiB to the last byte.
     pub(crate) busy: Duration,
 }
 
-impl TrafficMeter {
+impl MigrationTrafficMeter {
     /// Starts sampling the source's interface.
     pub(crate) fn start(source: &LabHost) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
@@ -59,14 +59,14 @@ impl TrafficMeter {
     }
 
     /// Stops sampling and returns the totals.
-    pub(crate) fn finish(self) -> Result<Traffic> {
+    pub(crate) fn finish(self) -> Result<MigrationTraffic> {
         self.stop.store(true, Ordering::Relaxed);
         let samples = self.sampling.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
         traffic(&samples).context("nothing was copied")
     }
 }
 
-fn sample(stop: &AtomicBool) -> Result<Vec<Sample>> {
+fn sample(stop: &AtomicBool) -> Result<Vec<TrafficCounterSample>> {
     let mut samples = vec![read()?];
     while !stop.load(Ordering::Relaxed) {
         thread::sleep(SAMPLE_INTERVAL);
@@ -75,11 +75,11 @@ fn sample(stop: &AtomicBool) -> Result<Vec<Sample>> {
     Ok(samples)
 }
 
-fn read() -> Result<Sample> {
+fn read() -> Result<TrafficCounterSample> {
     // This thread's own namespace, which is not that of the process.
     let text = fs::read_to_string("/proc/thread-self/net/dev").context("the interface counters cannot be read")?;
     let (received, sent) = counters(&text).with_context(|| format!("there is no interface {INTERFACE}"))?;
-    Ok(Sample { at: Instant::now(), sent, received })
+    Ok(TrafficCounterSample { at: Instant::now(), sent, received })
 }
 
 /// Bytes received and sent.
@@ -89,12 +89,12 @@ fn counters(text: &str) -> Option<(u64, u64)> {
     Some((fields.next()?.parse().ok()?, fields.nth(7)?.parse().ok()?))
 }
 
-fn traffic(samples: &[Sample]) -> Option<Traffic> {
+fn traffic(samples: &[TrafficCounterSample]) -> Option<MigrationTraffic> {
     let (first, last) = (samples.first()?, samples.last()?);
     let sent = last.sent - first.sent;
     let at = |bytes: u64| samples.iter().find(|sample| sample.sent - first.sent >= bytes).map(|sample| sample.at);
     let (begin, end) = (at(START_BYTES)?, at(sent - TAIL_BYTES)?);
-    Some(Traffic { bytes: sent + last.received - first.received, busy: end.saturating_duration_since(begin) })
+    Some(MigrationTraffic { bytes: sent + last.received - first.received, busy: end.saturating_duration_since(begin) })
 }
 
 #[cfg(test)]
@@ -112,7 +112,8 @@ mod tests {
     #[test]
     fn busy_time_spans_first_mib_to_last_byte() {
         let start = Instant::now();
-        let sample = |ms, sent| Sample { at: start + Duration::from_millis(ms), sent, received: 5 + sent / 100 };
+        let sample =
+            |ms, sent| TrafficCounterSample { at: start + Duration::from_millis(ms), sent, received: 5 + sent / 100 };
         let mib = 1 << 20;
         let samples = [
             sample(0, 1000),
@@ -130,6 +131,6 @@ mod tests {
     #[test]
     fn idle_link_yields_no_traffic() {
         let at = Instant::now();
-        assert!(traffic(&[Sample { at, sent: 7, received: 7 }; 3]).is_none());
+        assert!(traffic(&[TrafficCounterSample { at, sent: 7, received: 7 }; 3]).is_none());
     }
 }

@@ -1,8 +1,8 @@
 //! Analyses the dependencies between this repository's packages and between their modules. The tests enforce the
 //! layering.
 
-mod modules;
+mod module_graph;
 mod packages;
 
-pub use modules::{ModuleViolations, inspect};
-pub use packages::{Package, packages};
+pub use module_graph::{ModuleViolations, inspect};
+pub use packages::{WorkspacePackage, packages};

@@ -13,7 +13,7 @@ const PREFIX: &str = "pollux-";
 
 /// A package of the product.
 #[derive(Debug, Clone)]
-pub struct Package {
+pub struct WorkspacePackage {
     /// Its name, without our prefix.
     pub name: String,
     /// The folder of its source.
@@ -29,7 +29,7 @@ pub struct Package {
 /// # Panics
 /// If a manifest cannot be read.
 #[must_use]
-pub fn packages() -> Vec<Package> {
+pub fn packages() -> Vec<WorkspacePackage> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
     let workspace = manifest(&root);
     let members = workspace["workspace"]["members"].as_array().expect("the workspace has members");
@@ -38,12 +38,12 @@ pub fn packages() -> Vec<Package> {
     product.map(|member| package(&root.join(member))).collect()
 }
 
-fn package(dir: &Path) -> Package {
+fn package(dir: &Path) -> WorkspacePackage {
     let (manifest, src) = (manifest(dir), dir.join("src"));
     let name = manifest["package"]["name"].as_str().expect("a package has a name");
     let uses = manifest["dependencies"].as_table().expect("a package has dependencies").keys();
     let uses = uses.filter_map(|name| name.strip_prefix(PREFIX)).map(str::to_owned).collect();
-    Package { name: name.trim_start_matches(PREFIX).to_owned(), uses, lines: lines(&src), src }
+    WorkspacePackage { name: name.trim_start_matches(PREFIX).to_owned(), uses, lines: lines(&src), src }
 }
 
 fn manifest(dir: &Path) -> Table {

@@ -43,23 +43,23 @@ pollux: api cli daemon state-dir web wire
 
 /// Known module cycles by package; each group does one job together. The list may only shrink.
 const KNOWN_CYCLES: &str = "
-state: apply command level refusal validation volume
+state: apply command feature_level refusal validation volume
 state: hotplug_ports vm
-raft: consensus election_state engine leader leases liveness log_monitor membership pre_vote propose read removal store
-link: dial dial_errors dispatch endpoint hello join_server listener
-link: congestion quic_config
+raft: consensus election_state ha_lease_grants leader linearizable_read liveness log_failure_recovery membership_reconciler node_removal openraft_instance pre_vote propose store
+link: dial dial_errors endpoint hello join_server listener stream_dispatch
+link: congestion_close_bypass quic_config
 vm: core role
-qemu: boot launch
-qemu: checkpoint device_state machine
-qemu: exec spawner
-agent: actor console registry worker
-agent: host_check qemu
-replication: guest verify
-replication: connection source
-net: bridge netlink
-net: forwarder port tap_monitor
-image: archive convert detect file file_slice header incremental info source truncation
-lab: error name
+qemu: boot_files machine_config
+qemu: device_checkpoint device_state machine
+qemu: fork_exec spawner
+agent: actor actor_registry console machine_worker
+agent: qemu vm_admission_check
+replication: guest_traits memory_verification
+replication: source source_streams
+net: bridge_mtu netlink
+net: frame_forwarder nic_port_task tap_monitor
+image: archive convert detect file_backed_disk file_slice header import_source incremental info_crosscheck truncation
+lab: error resource_names
 ";
 
 /// Maximum share of the product's source in one package, in percent.
@@ -137,6 +137,10 @@ fn indirect_cycles_are_found_outside_tests() {
 
     // Through a re-export of the root, and from a nested module.
     write("low/deep.rs", "pub struct Deep(super::super::Thing);\n");
+    assert_eq!(inspect(package.path()).cycles, BTreeSet::from([vec!["high".to_owned(), "low::deep".to_owned()]]));
+
+    // A folder with code of its own counts as one module.
+    write("low/mod.rs", "pub mod deep;\npub struct Low;\n");
     assert_eq!(inspect(package.path()).cycles, BTreeSet::from([vec!["high".to_owned(), "low".to_owned()]]));
 }
 

@@ -9,7 +9,7 @@ use std::{
 };
 
 use anyhow::{Context as _, Result};
-use pollux_chaos::judge::verdict::Verdict;
+use pollux_chaos::judge::verdict::ChaosVerdict;
 use pollux_sim::{FailedSeed, FaultHits};
 use serde::{Deserialize, Serialize};
 
@@ -21,7 +21,7 @@ const FIRST_SEED: u64 = 10_000;
 #[serde(rename_all = "lowercase")]
 pub enum EvidenceEntry {
     /// A finished slice of work.
-    Slice(Slice),
+    Slice(FinishedProofSlice),
     /// A violation was fixed.
     Mended(FixedViolation),
 }
@@ -29,7 +29,7 @@ pub enum EvidenceEntry {
 /// The kinds of work.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum WorkKind {
+pub enum ProofWorkKind {
     /// Simulated migrations, lockstep and restarts.
     Protocol,
     /// A simulated volume.
@@ -44,7 +44,7 @@ pub enum WorkKind {
 
 /// A finished slice of work.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Slice {
+pub struct FinishedProofSlice {
     /// Commit of the source.
     pub commit: String,
     /// Level of its log.
@@ -52,7 +52,7 @@ pub struct Slice {
     /// End of the slice, such as `2026-12-24T13:00:00Z`.
     pub date: String,
     /// Kind of the work.
-    pub work: WorkKind,
+    pub work: ProofWorkKind,
     /// First seed.
     pub from: u64,
     /// Number of seeds. A lab has one.
@@ -63,14 +63,14 @@ pub struct Slice {
     /// Duration.
     pub seconds: u64,
     /// Machine that it ran on.
-    pub machine: MachineInfo,
+    pub machine: ProofHostInfo,
     /// Faults that took effect, by kind.
     pub faults: BTreeMap<String, FaultHits>,
     /// Number of times that each milestone was reached, for all that there are.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub milestones: BTreeMap<String, u64>,
     /// Verdict.
-    pub verdict: Verdict,
+    pub verdict: ChaosVerdict,
     /// Reason why it is inconclusive.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub open: Option<String>,
@@ -81,7 +81,7 @@ pub struct Slice {
 
 /// A machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct MachineInfo {
+pub struct ProofHostInfo {
     /// Number of CPUs.
     pub cores: u64,
     /// Memory, in GiB.
@@ -94,13 +94,13 @@ pub struct MachineInfo {
 /// A violation that was fixed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FixedViolation {
-    /// Its name, as [`Slice::violation_name`] gives it.
+    /// Its name, as [`FinishedProofSlice::violation_name`] gives it.
     pub rule: String,
     /// Its regression test.
     pub test: String,
 }
 
-impl WorkKind {
+impl ProofWorkKind {
     /// Its name in one word, as `deploy/sim` has it.
     #[must_use]
     pub const fn name(self) -> &'static str {
@@ -120,7 +120,7 @@ impl WorkKind {
     }
 }
 
-impl fmt::Display for WorkKind {
+impl fmt::Display for ProofWorkKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Lab(nodes) => write!(f, "lab of {nodes} nodes"),
@@ -129,17 +129,17 @@ impl fmt::Display for WorkKind {
     }
 }
 
-impl Slice {
+impl FinishedProofSlice {
     /// The command that repeats it, at its commit.
     #[must_use]
     pub fn replay_command(&self) -> String {
         match self.work {
-            WorkKind::Lab(nodes) => {
+            ProofWorkKind::Lab(nodes) => {
                 let nodes = if nodes == 3 { String::new() } else { format!(" --nodes {nodes}") };
                 let vms = self.vms.map(|vms| format!(" --vms {vms}")).unwrap_or_default();
                 format!("deploy/chaos --seed {} --for {}m{nodes}{vms}", self.from, self.seconds.div_ceil(60))
             }
-            WorkKind::Protocol | WorkKind::Volume | WorkKind::Cluster | WorkKind::Chaos => {
+            ProofWorkKind::Protocol | ProofWorkKind::Volume | ProofWorkKind::Cluster | ProofWorkKind::Chaos => {
                 format!("deploy/sim {} --from {} --seeds {}", self.work.name(), self.from, self.seeds)
             }
         }
@@ -154,7 +154,7 @@ impl Slice {
 
 /// The first seed that this kind of work has not tried.
 #[must_use]
-pub fn next_seed(evidence: &[EvidenceEntry], work: WorkKind) -> u64 {
+pub fn next_seed(evidence: &[EvidenceEntry], work: ProofWorkKind) -> u64 {
     let end = |entry: &EvidenceEntry| match entry {
         EvidenceEntry::Slice(slice) if slice.work.name() == work.name() => Some(slice.from + slice.seeds),
         EvidenceEntry::Slice(_) | EvidenceEntry::Mended(_) => None,
@@ -200,7 +200,7 @@ pub fn append(path: &Path, entry: &EvidenceEntry) -> Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::totals::tests::slice;
+    use crate::evidence_totals::tests::slice;
 
     #[test]
     fn lines_are_added_and_read_back() {
@@ -208,7 +208,7 @@ mod tests {
         let path = dir.path().join("evidence.jsonl");
         assert!(read(&path).unwrap().is_empty());
         let entries = [
-            EvidenceEntry::Slice(slice(WorkKind::Lab(30), 7)),
+            EvidenceEntry::Slice(slice(ProofWorkKind::Lab(30), 7)),
             EvidenceEntry::Mended(FixedViolation { rule: "lab-7".into(), test: "a_test".into() }),
         ];
         entries.iter().for_each(|entry| append(&path, entry).unwrap());
@@ -221,20 +221,22 @@ mod tests {
 
     #[test]
     fn each_kind_continues_after_its_last_seed() {
-        let evidence =
-            [EvidenceEntry::Slice(slice(WorkKind::Protocol, 10_000)), EvidenceEntry::Slice(slice(WorkKind::Lab(3), 4))];
-        assert_eq!(next_seed(&evidence, WorkKind::Protocol), 10_100);
-        assert_eq!(next_seed(&evidence, WorkKind::Volume), FIRST_SEED);
-        assert_eq!(next_seed(&evidence, WorkKind::Lab(30)), 5, "a seed names one lab, whatever its size");
+        let evidence = [
+            EvidenceEntry::Slice(slice(ProofWorkKind::Protocol, 10_000)),
+            EvidenceEntry::Slice(slice(ProofWorkKind::Lab(3), 4)),
+        ];
+        assert_eq!(next_seed(&evidence, ProofWorkKind::Protocol), 10_100);
+        assert_eq!(next_seed(&evidence, ProofWorkKind::Volume), FIRST_SEED);
+        assert_eq!(next_seed(&evidence, ProofWorkKind::Lab(30)), 5, "a seed names one lab, whatever its size");
     }
 
     #[test]
     fn a_slice_is_repeated_by_a_command() {
-        assert_eq!(slice(WorkKind::Cluster, 5).replay_command(), "deploy/sim cluster --from 5 --seeds 100");
-        assert_eq!(slice(WorkKind::Lab(3), 5).replay_command(), "deploy/chaos --seed 5 --for 2m");
-        assert_eq!(slice(WorkKind::Lab(30), 5).replay_command(), "deploy/chaos --seed 5 --for 2m --nodes 30");
+        assert_eq!(slice(ProofWorkKind::Cluster, 5).replay_command(), "deploy/sim cluster --from 5 --seeds 100");
+        assert_eq!(slice(ProofWorkKind::Lab(3), 5).replay_command(), "deploy/chaos --seed 5 --for 2m");
+        assert_eq!(slice(ProofWorkKind::Lab(30), 5).replay_command(), "deploy/chaos --seed 5 --for 2m --nodes 30");
         assert_eq!(
-            Slice { vms: Some(2), ..slice(WorkKind::Lab(3), 5) }.replay_command(),
+            FinishedProofSlice { vms: Some(2), ..slice(ProofWorkKind::Lab(3), 5) }.replay_command(),
             "deploy/chaos --seed 5 --for 2m --vms 2"
         );
     }

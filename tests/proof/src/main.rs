@@ -11,20 +11,20 @@ use std::{
 use anyhow::{Context as _, Result, ensure};
 use clap::{Parser, builder::RangedU64ValueParser};
 use pollux_chaos::{
-    judge::verdict::Verdict,
+    judge::verdict::ChaosVerdict,
     lab::guests::{GUESTS, PROTECTED_GUESTS},
 };
 use pollux_lab::NODES_MAX;
 use pollux_proof::{
-    evidence::{self, EvidenceEntry, FixedViolation, Slice},
-    page::page,
+    evidence::{self, EvidenceEntry, FinishedProofSlice, FixedViolation},
+    evidence_totals::EvidenceTotals,
+    markdown_report::page,
     provenance,
-    schedule::{SliceSchedule, WorkFilter},
     signals::SignalForwarder,
-    slice::{SliceOutcome, SliceRunner},
-    totals::EvidenceTotals,
+    slice::{ProofSliceOutcome, ProofSliceRunner},
+    slice_schedule::{ProofWorkFilter, SoakTestRotation},
 };
-use pollux_state::level::LEVEL;
+use pollux_state::feature_level::LEVEL;
 
 /// Alternates simulations and labs on new seeds, adds each finished slice to the evidence, and writes docs/proof.md.
 ///
@@ -33,13 +33,13 @@ use pollux_state::level::LEVEL;
 /// Exit code: 0 every slice passed, 11 one violated a rule, 12 none did, but one was inconclusive or could not run.
 #[derive(Debug, Parser)]
 #[command(name = "deploy/prove")]
-struct Cli {
+struct ProofCli {
     /// Duration, such as 10m or 8h. A lab's last fault runs to completion.
     #[arg(long = "for", value_name = "TIME", default_value = "1h", value_parser = humantime::parse_duration)]
     time: Duration,
     /// Run only this kind of work.
     #[arg(long)]
-    only: Option<WorkFilter>,
+    only: Option<ProofWorkFilter>,
     /// Nodes of each lab.
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u8).range(3..=i64::from(NODES_MAX)))]
     nodes: u8,
@@ -61,12 +61,12 @@ struct Cli {
 }
 
 /// The files of the proof.
-struct Files {
+struct ProofFilePaths {
     evidence: PathBuf,
     page: PathBuf,
 }
 
-impl Files {
+impl ProofFilePaths {
     fn write_page(&self) -> Result<()> {
         let text = page(&evidence::read(&self.evidence)?, LEVEL);
         fs::write(&self.page, text).with_context(|| format!("cannot write {}", self.page.display()))
@@ -80,24 +80,24 @@ impl Files {
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> ExitCode {
-    let cli = Cli::parse();
+    let cli = ProofCli::parse();
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
-    let files = Files { evidence: root.join("tests/proof/evidence.jsonl"), page: root.join("docs/proof.md") };
+    let files = ProofFilePaths { evidence: root.join("tests/proof/evidence.jsonl"), page: root.join("docs/proof.md") };
     let done = match (cli.mended.clone().zip(cli.test.clone()), cli.write) {
-        (Some((rule, test)), _) => mark_fixed(&files, FixedViolation { rule, test }).map(|()| Verdict::Pass),
-        (None, true) => files.write_page().map(|()| Verdict::Pass),
+        (Some((rule, test)), _) => mark_fixed(&files, FixedViolation { rule, test }).map(|()| ChaosVerdict::Pass),
+        (None, true) => files.write_page().map(|()| ChaosVerdict::Pass),
         (None, false) => prove(&cli, root, &files).await,
     };
     match done {
         Ok(verdict) => ExitCode::from(verdict.exit_code()),
         Err(error) => {
             eprintln!("deploy/prove: {error:#}");
-            ExitCode::from(Verdict::Inconclusive.exit_code())
+            ExitCode::from(ChaosVerdict::Inconclusive.exit_code())
         }
     }
 }
 
-fn mark_fixed(files: &Files, fixed: FixedViolation) -> Result<()> {
+fn mark_fixed(files: &ProofFilePaths, fixed: FixedViolation) -> Result<()> {
     let known = evidence::read(&files.evidence)?;
     let open: Vec<String> =
         EvidenceTotals::from_entries(&known).open.iter().map(|(slice, broken)| slice.violation_name(broken)).collect();
@@ -110,35 +110,35 @@ fn mark_fixed(files: &Files, fixed: FixedViolation) -> Result<()> {
     files.add(&EvidenceEntry::Mended(fixed))
 }
 
-async fn prove(cli: &Cli, root: PathBuf, files: &Files) -> Result<Verdict> {
+async fn prove(cli: &ProofCli, root: PathBuf, files: &ProofFilePaths) -> Result<ChaosVerdict> {
     let programs = env::current_exe().context("cannot determine the path of this program")?;
     let programs = programs.parent().context("this program's path has no parent directory")?.to_owned();
     let (commit, machine) = (provenance::commit(&root)?, provenance::machine()?);
-    let runner = SliceRunner { root, programs, pools: cli.at.clone(), commit, machine, vms: cli.vms };
+    let runner = ProofSliceRunner { root, programs, pools: cli.at.clone(), commit, machine, vms: cli.vms };
     let mut signals = SignalForwarder::listen().context("cannot install signal handlers")?;
-    let mut schedule = SliceSchedule { only: cli.only, nodes: cli.nodes, turn: 0, skipped: Vec::new() };
-    let (started, mut worst) = (Instant::now(), Verdict::Pass);
+    let mut schedule = SoakTestRotation { only: cli.only, nodes: cli.nodes, turn: 0, skipped: Vec::new() };
+    let (started, mut worst) = (Instant::now(), ChaosVerdict::Pass);
     while !signals.received
         && let Some((work, time)) = schedule.next(cli.time.saturating_sub(started.elapsed()))
     {
         let seed = evidence::next_seed(&evidence::read(&files.evidence)?, work);
         let slice = match runner.run(work, seed, time, &mut signals).await? {
-            SliceOutcome::Evidence(slice) => slice,
-            SliceOutcome::Crashed(slice) => {
+            ProofSliceOutcome::Evidence(slice) => slice,
+            ProofSliceOutcome::Crashed(slice) => {
                 schedule.skipped.push(work);
                 slice
             }
-            SliceOutcome::NotRun(reason) => {
+            ProofSliceOutcome::NotRun(reason) => {
                 eprintln!("deploy/prove: {work}: {reason}; continuing without it");
-                worst = worst.max(Verdict::Inconclusive);
+                worst = worst.max(ChaosVerdict::Inconclusive);
                 schedule.skipped.push(work);
                 continue;
             }
-            SliceOutcome::Interrupted => break,
+            ProofSliceOutcome::Interrupted => break,
         };
         print_slice(&slice);
         // An interrupted lab is expected to be inconclusive.
-        if !signals.received || slice.verdict == Verdict::Fail {
+        if !signals.received || slice.verdict == ChaosVerdict::Fail {
             worst = worst.max(slice.verdict);
         }
         files.add(&EvidenceEntry::Slice(slice))?;
@@ -148,8 +148,8 @@ async fn prove(cli: &Cli, root: PathBuf, files: &Files) -> Result<Verdict> {
 }
 
 /// Prints to standard output, ignoring errors: the evidence is written even if the reader is gone.
-fn print_slice(slice: &Slice) {
-    let Slice { work, from, seeds, seconds, verdict, .. } = slice;
+fn print_slice(slice: &FinishedProofSlice) {
+    let FinishedProofSlice { work, from, seeds, seconds, verdict, .. } = slice;
     let mut text = format!(
         "{}  {work}, {seeds} seeds starting at {from}, {} faults in {seconds} s",
         verdict.as_str(),

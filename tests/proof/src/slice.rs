@@ -11,24 +11,24 @@ use std::{
 use anyhow::{Context as _, Result};
 use pollux_chaos::{
     judge::{
-        record::RunRecord,
-        verdict::{Finding, Verdict, judge},
+        record::ChaosRunRecord,
+        verdict::{ChaosRuleViolation, ChaosVerdict, judge},
     },
     lab::guests,
 };
 use pollux_qemu::kvm_usable;
-use pollux_sim::{FailedSeed, FaultHits, SimReport};
-use pollux_state::{level::LEVEL, vm::Protection};
+use pollux_sim::{FailedSeed, FaultHits, SeedSweepReport};
+use pollux_state::{feature_level::LEVEL, vm::Protection};
 use tokio::{io::AsyncReadExt as _, process::Command};
 
 use crate::{
-    evidence::{MachineInfo, Slice, WorkKind},
+    evidence::{FinishedProofSlice, ProofHostInfo, ProofWorkKind},
     signals::SignalForwarder,
 };
 
 /// The environment in which slices run.
 #[derive(Clone, Debug)]
-pub struct SliceRunner {
+pub struct ProofSliceRunner {
     /// The source.
     pub root: PathBuf,
     /// Directory with the programs.
@@ -38,54 +38,54 @@ pub struct SliceRunner {
     /// Commit of the source.
     pub commit: String,
     /// This machine.
-    pub machine: MachineInfo,
+    pub machine: ProofHostInfo,
     /// VMs of each lab, if not all.
     pub vms: Option<usize>,
 }
 
 /// The outcome of a slice.
 #[derive(Debug)]
-pub enum SliceOutcome {
+pub enum ProofSliceOutcome {
     /// It is evidence.
-    Evidence(Slice),
+    Evidence(FinishedProofSlice),
     /// The program ended without a result, which breaks a rule. More of this work would end likewise.
-    Crashed(Slice),
+    Crashed(FinishedProofSlice),
     /// Nothing could be tried, for this reason.
     NotRun(String),
     /// It was interrupted before it had results.
     Interrupted,
 }
 
-impl SliceRunner {
+impl ProofSliceRunner {
     /// Runs a slice from this seed on, for so long.
     ///
     /// # Errors
     /// Its program cannot be run.
     pub async fn run(
         &self,
-        work: WorkKind,
+        work: ProofWorkKind,
         seed: u64,
         time: Duration,
         signals: &mut SignalForwarder,
-    ) -> Result<SliceOutcome> {
+    ) -> Result<ProofSliceOutcome> {
         let started = Instant::now();
         let end = match work {
-            WorkKind::Lab(nodes) => self.run_lab(nodes, seed, time, signals).await?,
-            WorkKind::Protocol | WorkKind::Volume | WorkKind::Cluster | WorkKind::Chaos => {
+            ProofWorkKind::Lab(nodes) => self.run_lab(nodes, seed, time, signals).await?,
+            ProofWorkKind::Protocol | ProofWorkKind::Volume | ProofWorkKind::Cluster | ProofWorkKind::Chaos => {
                 self.run_simulation(work, seed, time, signals).await?
             }
         };
         Ok(match end {
-            SliceOutcome::Evidence(slice) => {
-                SliceOutcome::Evidence(Slice { seconds: started.elapsed().as_secs(), ..slice })
+            ProofSliceOutcome::Evidence(slice) => {
+                ProofSliceOutcome::Evidence(FinishedProofSlice { seconds: started.elapsed().as_secs(), ..slice })
             }
-            SliceOutcome::Crashed(_) | SliceOutcome::NotRun(_) | SliceOutcome::Interrupted => end,
+            ProofSliceOutcome::Crashed(_) | ProofSliceOutcome::NotRun(_) | ProofSliceOutcome::Interrupted => end,
         })
     }
 
     /// A slice that has found nothing yet.
-    fn blank(&self, work: WorkKind, seed: u64) -> Slice {
-        Slice {
+    fn blank(&self, work: ProofWorkKind, seed: u64) -> FinishedProofSlice {
+        FinishedProofSlice {
             commit: self.commit.clone(),
             level: LEVEL,
             date: humantime::format_rfc3339_seconds(SystemTime::now()).to_string(),
@@ -94,10 +94,10 @@ impl SliceRunner {
             seeds: 1,
             vms: self.vms.filter(|_| work.is_lab()),
             seconds: 0,
-            machine: MachineInfo { kvm: work.is_lab().then(kvm_usable), ..self.machine },
+            machine: ProofHostInfo { kvm: work.is_lab().then(kvm_usable), ..self.machine },
             faults: BTreeMap::new(),
             milestones: BTreeMap::new(),
-            verdict: Verdict::Pass,
+            verdict: ChaosVerdict::Pass,
             open: None,
             broken: Vec::new(),
         }
@@ -105,11 +105,11 @@ impl SliceRunner {
 
     async fn run_simulation(
         &self,
-        work: WorkKind,
+        work: ProofWorkKind,
         seed: u64,
         time: Duration,
         signals: &mut SignalForwarder,
-    ) -> Result<SliceOutcome> {
+    ) -> Result<ProofSliceOutcome> {
         let (from, time) = (seed.to_string(), format!("{}s", time.as_secs()));
         let mut command = Command::new(self.programs.join("pollux-sim"));
         command.args([work.name(), "--from", &from, "--for", &time, "--json"]).current_dir(&self.root);
@@ -122,12 +122,12 @@ impl SliceRunner {
         read.context("cannot read the output of pollux-sim")?;
         let status = status.context("cannot wait for pollux-sim")?;
         if signals.received {
-            return Ok(SliceOutcome::Interrupted);
+            return Ok(ProofSliceOutcome::Interrupted);
         }
         let blank = self.blank(work, seed);
-        Ok(match serde_json::from_str::<SimReport>(&text) {
-            Ok(report) => SliceOutcome::Evidence(simulation_slice(blank, report)),
-            Err(_) => SliceOutcome::Crashed(crash_slice(blank, status, &time)),
+        Ok(match serde_json::from_str::<SeedSweepReport>(&text) {
+            Ok(report) => ProofSliceOutcome::Evidence(simulation_slice(blank, report)),
+            Err(_) => ProofSliceOutcome::Crashed(crash_slice(blank, status, &time)),
         })
     }
 
@@ -137,7 +137,7 @@ impl SliceRunner {
         seed: u64,
         time: Duration,
         signals: &mut SignalForwarder,
-    ) -> Result<SliceOutcome> {
+    ) -> Result<ProofSliceOutcome> {
         // Use a new directory, to preserve the output of earlier runs.
         let out = pollux_chaos::output::evidence::unused_dir(&self.root.join(format!("chaos-proof-{seed}")));
         let (seed_arg, nodes_arg, time) = (seed.to_string(), nodes.to_string(), format!("{}s", time.as_secs()));
@@ -154,24 +154,24 @@ impl SliceRunner {
                 if out.exists() {
                     remove_reports(&out)?;
                 }
-                return Ok(SliceOutcome::Interrupted);
+                return Ok(ProofSliceOutcome::Interrupted);
             }
             Ok(record) => {
-                return Ok(SliceOutcome::NotRun(format!("no fault could be tried: {}", record.open.join("; "))));
+                return Ok(ProofSliceOutcome::NotRun(format!("no fault could be tried: {}", record.open.join("; "))));
             }
             Err(error) => {
-                return Ok(SliceOutcome::NotRun(format!("pollux-chaos-run left no record ({status}): {error:#}")));
+                return Ok(ProofSliceOutcome::NotRun(format!("pollux-chaos-run left no record ({status}): {error:#}")));
             }
         };
-        let slice = lab_slice(self.blank(WorkKind::Lab(nodes), seed), &record);
-        if slice.verdict != Verdict::Fail {
+        let slice = lab_slice(self.blank(ProofWorkKind::Lab(nodes), seed), &record);
+        if slice.verdict != ChaosVerdict::Fail {
             remove_reports(&out)?;
         }
-        Ok(SliceOutcome::Evidence(slice))
+        Ok(ProofSliceOutcome::Evidence(slice))
     }
 }
 
-fn read_record(out: &Path) -> Result<RunRecord> {
+fn read_record(out: &Path) -> Result<ChaosRunRecord> {
     let path = out.join("record.json");
     let text = fs::read_to_string(&path).with_context(|| format!("cannot read {}", path.display()))?;
     serde_json::from_str(&text).with_context(|| format!("cannot parse {}", path.display()))
@@ -183,22 +183,22 @@ fn remove_reports(out: &Path) -> Result<()> {
 }
 
 /// The slice for a simulation's report.
-fn simulation_slice(blank: Slice, report: SimReport) -> Slice {
-    let SimReport { from, seeds, faults, milestones, broken, .. } = report;
-    let verdict = if broken.is_empty() { Verdict::Pass } else { Verdict::Fail };
-    Slice { from, seeds, faults, milestones, verdict, broken, ..blank }
+fn simulation_slice(blank: FinishedProofSlice, report: SeedSweepReport) -> FinishedProofSlice {
+    let SeedSweepReport { from, seeds, faults, milestones, broken, .. } = report;
+    let verdict = if broken.is_empty() { ChaosVerdict::Pass } else { ChaosVerdict::Fail };
+    FinishedProofSlice { from, seeds, faults, milestones, verdict, broken, ..blank }
 }
 
 /// The slice for a simulation without a report. No seed may crash the program.
-fn crash_slice(blank: Slice, status: ExitStatus, time: &str) -> Slice {
+fn crash_slice(blank: FinishedProofSlice, status: ExitStatus, time: &str) -> FinishedProofSlice {
     let (seed, work) = (blank.from, blank.work.name());
     let replay = format!("deploy/sim {work} --from {seed} --for {time}");
     let broken = FailedSeed { seed, what: format!("the simulation ended without a result ({status})"), replay };
-    Slice { verdict: Verdict::Fail, broken: vec![broken], ..blank }
+    FinishedProofSlice { verdict: ChaosVerdict::Fail, broken: vec![broken], ..blank }
 }
 
 /// The slice for a lab's record.
-fn lab_slice(blank: Slice, record: &RunRecord) -> Slice {
+fn lab_slice(blank: FinishedProofSlice, record: &ChaosRunRecord) -> FinishedProofSlice {
     let judgement = judge(record);
     let mut faults = BTreeMap::<String, FaultHits>::new();
     // A violation found at the end, without a fault, has no kind.
@@ -207,22 +207,29 @@ fn lab_slice(blank: Slice, record: &RunRecord) -> Slice {
         hits.faults += 1;
         for effect in round.effects.iter().filter(|effect| effect.hit) {
             hits.hit(match effect.protection {
-                guests::Protection::Lockstep => Protection::Lockstep,
-                guests::Protection::Restart => Protection::Restart,
-                guests::Protection::None => Protection::None,
+                guests::LabGuestProtection::Lockstep => Protection::Lockstep,
+                guests::LabGuestProtection::Restart => Protection::Restart,
+                guests::LabGuestProtection::None => Protection::None,
             });
         }
     }
-    let command = Slice { seconds: record.took_ms / 1_000, ..blank.clone() }.replay_command();
-    let broken = |finding: &Finding| FailedSeed {
+    let command = FinishedProofSlice { seconds: record.took_ms / 1_000, ..blank.clone() }.replay_command();
+    let broken = |finding: &ChaosRuleViolation| FailedSeed {
         seed: blank.from,
         what: finding.what.clone(),
         replay: finding.round.map_or_else(|| command.clone(), |round| format!("{command} --from {round}")),
     };
-    let (cluster, run): (Vec<&Finding>, Vec<&Finding>) =
+    let (cluster, run): (Vec<&ChaosRuleViolation>, Vec<&ChaosRuleViolation>) =
         judgement.findings.iter().partition(|finding| finding.rule.is_about_cluster());
-    let open = run.first().filter(|_| judgement.verdict == Verdict::Inconclusive).map(|finding| finding.what.clone());
-    Slice { faults, verdict: judgement.verdict, open, broken: cluster.into_iter().map(broken).collect(), ..blank }
+    let open =
+        run.first().filter(|_| judgement.verdict == ChaosVerdict::Inconclusive).map(|finding| finding.what.clone());
+    FinishedProofSlice {
+        faults,
+        verdict: judgement.verdict,
+        open,
+        broken: cluster.into_iter().map(broken).collect(),
+        ..blank
+    }
 }
 
 #[cfg(test)]
@@ -230,13 +237,13 @@ mod tests {
     use std::os::unix::process::ExitStatusExt as _;
 
     use super::*;
-    use crate::totals::tests::slice;
+    use crate::evidence_totals::tests::slice;
 
     #[test]
     fn lab_slice_lists_faults_and_violations() {
         let record = include_str!("../../../node/chaos/runner/examples/fail.json");
-        let slice = lab_slice(slice(WorkKind::Lab(3), 7), &serde_json::from_str(record).unwrap());
-        assert_eq!(slice.verdict, Verdict::Fail);
+        let slice = lab_slice(slice(ProofWorkKind::Lab(3), 7), &serde_json::from_str(record).unwrap());
+        assert_eq!(slice.verdict, ChaosVerdict::Fail);
         let total = |count: fn(&FaultHits) -> u64| slice.faults.values().map(count).sum::<u64>();
         // The last of four faults did not take effect.
         assert_eq!((total(|it| it.faults), slice.broken.len()), (3, 1));
@@ -249,17 +256,17 @@ mod tests {
     #[test]
     fn inconclusive_lab_has_a_reason() {
         let slice = lab_slice(
-            slice(WorkKind::Lab(3), 7),
-            &RunRecord { stopped: Some("Ctrl-C".into()), ..RunRecord::default() },
+            slice(ProofWorkKind::Lab(3), 7),
+            &ChaosRunRecord { stopped: Some("Ctrl-C".into()), ..ChaosRunRecord::default() },
         );
-        assert_eq!((slice.verdict, slice.broken.len()), (Verdict::Inconclusive, 0));
+        assert_eq!((slice.verdict, slice.broken.len()), (ChaosVerdict::Inconclusive, 0));
         assert!(slice.open.is_some());
     }
 
     #[test]
     fn a_simulation_that_crashes_has_broken_a_rule() {
-        let slice = crash_slice(slice(WorkKind::Volume, 10_000), ExitStatus::from_raw(6), "60s");
-        assert_eq!((slice.verdict, slice.broken.len()), (Verdict::Fail, 1));
+        let slice = crash_slice(slice(ProofWorkKind::Volume, 10_000), ExitStatus::from_raw(6), "60s");
+        assert_eq!((slice.verdict, slice.broken.len()), (ChaosVerdict::Fail, 1));
         assert_eq!(slice.broken[0].replay, "deploy/sim volume --from 10000 --for 60s");
     }
 }

@@ -2,8 +2,8 @@
 
 use std::path::Path;
 
-use pollux_proof::{evidence, page::page};
-use pollux_state::level::LEVEL;
+use pollux_proof::{evidence, markdown_report::page};
+use pollux_state::feature_level::LEVEL;
 
 #[test]
 fn proof_page_matches_the_evidence() {

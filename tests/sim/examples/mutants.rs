@@ -16,7 +16,7 @@ use std::{
 use clap::{CommandFactory, Parser, ValueEnum, error::ErrorKind};
 use parking_lot::Mutex;
 use pollux_sim::{SimFailure, chaos, cluster, protocol, volume};
-use pollux_state::ApplyRules;
+use pollux_state::ApplySafetyChecks;
 use tokio::signal::unix::{SignalKind, signal};
 
 /// Exit code after Ctrl-C.
@@ -33,7 +33,7 @@ const FOUND_MAX: usize = 100;
 /// Exit code: 0 if every defect was found, 1 if not, 130 after Ctrl-C.
 #[derive(Parser)]
 #[command(name = "deploy/mutants")]
-struct Cli {
+struct MutantsCli {
     /// Run only this defect, and print the end of the trace that found it.
     #[arg(long, value_name = "DEFECT")]
     only: Option<String>,
@@ -51,51 +51,53 @@ struct Mutant {
     run: Box<dyn Fn(u64) -> Option<Box<SimFailure>> + Sync>,
 }
 
-fn protocol_mutant(defect: String, settings: protocol::SimSettings) -> Mutant {
-    let first = settings.control.map_or(0, protocol::NegativeControl::first_seed);
+fn protocol_mutant(defect: String, settings: protocol::ProtocolSimSettings) -> Mutant {
+    let first = settings.control.map_or(0, protocol::ProtocolNegativeControl::first_seed);
     let run = Box::new(move |seed| protocol::run(first + seed, &settings).err());
-    Mutant { simulation: "protocol", defect, seeds: protocol::NegativeControl::SEEDS, run }
+    Mutant { simulation: "protocol", defect, seeds: protocol::ProtocolNegativeControl::SEEDS, run }
 }
 
-fn volume_mutant(control: volume::NegativeControl) -> Mutant {
-    let settings = volume::SimSettings { control: Some(control), ..volume::SimSettings::default() };
+fn volume_mutant(control: volume::VolumeNegativeControl) -> Mutant {
+    let settings = volume::VolumeSimSettings { control: Some(control), ..volume::VolumeSimSettings::default() };
     let run = Box::new(move |seed| volume::run(control.first_seed() + seed, &settings).err());
-    Mutant { simulation: "volume", defect: control.name(), seeds: volume::NegativeControl::SEEDS, run }
+    Mutant { simulation: "volume", defect: control.name(), seeds: volume::VolumeNegativeControl::SEEDS, run }
 }
 
-fn chaos_mutant(defect: String, settings: chaos::SimSettings) -> Mutant {
+fn chaos_mutant(defect: String, settings: chaos::ChaosSimSettings) -> Mutant {
     let run = Box::new(move |seed| chaos::run(seed, &settings).err());
-    Mutant { simulation: "chaos", defect, seeds: chaos::NegativeControl::SEEDS, run }
+    Mutant { simulation: "chaos", defect, seeds: chaos::ChaosSimNegativeControl::SEEDS, run }
 }
 
-fn cluster_mutant(control: cluster::NegativeControl) -> Mutant {
-    let settings = cluster::SimSettings {
-        faults: cluster::NegativeControl::FAULT_TIME,
+fn cluster_mutant(control: cluster::ClusterSimNegativeControl) -> Mutant {
+    let settings = cluster::ClusterSimSettings {
+        faults: cluster::ClusterSimNegativeControl::FAULT_TIME,
         control: Some(control),
-        ..cluster::SimSettings::default()
+        ..cluster::ClusterSimSettings::default()
     };
     let run = Box::new(move |seed| cluster::run(control.first_seed() + seed, &settings).err());
-    Mutant { simulation: "cluster", defect: control.name(), seeds: cluster::NegativeControl::SEEDS, run }
+    Mutant { simulation: "cluster", defect: control.name(), seeds: cluster::ClusterSimNegativeControl::SEEDS, run }
 }
 
 /// All mutants. The slow cluster ones come last.
 fn mutants() -> Vec<Mutant> {
-    let rules = ApplyRules::without_generation_check();
-    let unfenced = protocol::SimSettings { rules, check_state: false, ..protocol::SimSettings::default() };
-    let rules = ApplyRules::without_one_fault_at_a_time();
-    let two_at_once = chaos::SimSettings { rules, check_state: false, ..chaos::SimSettings::default() };
+    let rules = ApplySafetyChecks::without_generation_check();
+    let unfenced =
+        protocol::ProtocolSimSettings { rules, check_state: false, ..protocol::ProtocolSimSettings::default() };
+    let rules = ApplySafetyChecks::without_one_fault_at_a_time();
+    let two_at_once = chaos::ChaosSimSettings { rules, check_state: false, ..chaos::ChaosSimSettings::default() };
     let mut all = vec![protocol_mutant("no-generation-check".to_owned(), unfenced)];
-    for control in protocol::NegativeControl::value_variants() {
-        let settings = protocol::SimSettings { control: Some(*control), ..protocol::SimSettings::default() };
+    for control in protocol::ProtocolNegativeControl::value_variants() {
+        let settings =
+            protocol::ProtocolSimSettings { control: Some(*control), ..protocol::ProtocolSimSettings::default() };
         all.push(protocol_mutant(control.name(), settings));
     }
-    all.extend(volume::NegativeControl::value_variants().iter().copied().map(volume_mutant));
+    all.extend(volume::VolumeNegativeControl::value_variants().iter().copied().map(volume_mutant));
     all.push(chaos_mutant("two-faults-at-once".to_owned(), two_at_once));
-    for control in chaos::NegativeControl::value_variants() {
-        let settings = chaos::SimSettings { control: Some(*control), ..chaos::SimSettings::default() };
+    for control in chaos::ChaosSimNegativeControl::value_variants() {
+        let settings = chaos::ChaosSimSettings { control: Some(*control), ..chaos::ChaosSimSettings::default() };
         all.push(chaos_mutant(control.name(), settings));
     }
-    all.extend(cluster::NegativeControl::value_variants().iter().copied().map(cluster_mutant));
+    all.extend(cluster::ClusterSimNegativeControl::value_variants().iter().copied().map(cluster_mutant));
     all
 }
 
@@ -150,14 +152,14 @@ fn format_seconds(time: Duration) -> String {
 }
 
 fn main() -> io::Result<ExitCode> {
-    let Cli { only, seeds } = Cli::parse();
+    let MutantsCli { only, seeds } = MutantsCli::parse();
     let mut mutants = mutants();
     if let Some(only) = &only {
         let names: Vec<String> = mutants.iter().map(|mutant| mutant.defect.clone()).collect();
         mutants.retain(|mutant| mutant.defect == *only);
         if mutants.is_empty() {
             let message = format!("unknown defect {only}; known defects: {}", names.join(", "));
-            Cli::command().error(ErrorKind::InvalidValue, message).exit();
+            MutantsCli::command().error(ErrorKind::InvalidValue, message).exit();
         }
     }
     let stop = Arc::new(AtomicBool::new(false));

@@ -8,15 +8,18 @@ use std::net::SocketAddr;
 
 use clap::ValueEnum;
 use pollux_state::{
-    ApplyRules, ChaosCommand, ClusterState, Command, Outcome as Decided, Proposal,
+    ApplySafetyChecks, ChaosCommand, ClusterState, Command, Outcome as Decided, Proposal,
     chaos::{CLOCK_SKEW_MS, FaultKind, remaining_ms},
+    feature_level::LEVEL,
     id::{ClusterId, Incarnation, NodeId, OpId},
     invariant,
-    level::LEVEL,
     node::HostInfo,
 };
 
-use crate::{FaultCounts, MilestoneCounts, Rng, SimFailure, event_queue::EventQueue, panics, trace::RunTrace};
+use crate::{
+    CoverageMilestoneCounts, FaultCounts, SeededSimRng, SimFailure, event_queue::EventQueue, panic_capture,
+    trace::SimRunTrace,
+};
 
 /// Nodes of the cluster.
 const NODES: usize = 5;
@@ -30,14 +33,14 @@ const LOST_PERMILLE: u64 = 50;
 const LATE_PERMILLE: u64 = 100;
 const LATE_MS_MAX: u64 = 60_000;
 
-/// A deliberate defect. "Two faults at once" is a state machine rule instead; see [`SimSettings::rules`].
+/// A deliberate defect. "Two faults at once" is a state machine rule instead; see [`ChaosSimSettings::rules`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub enum NegativeControl {
+pub enum ChaosSimNegativeControl {
     /// A node starts its fault no matter how late it was accepted.
     HeardLate,
 }
 
-impl NegativeControl {
+impl ChaosSimNegativeControl {
     /// Each defect is found by one of so many seeds.
     pub const SEEDS: u64 = 100;
 
@@ -50,7 +53,7 @@ impl NegativeControl {
 
 /// A situation that at least one of many runs must reach.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
-pub enum Milestone {
+pub enum ChaosSimMilestone {
     /// A fault was aborted before its node learned that it was accepted.
     AbortedUnheard,
 }
@@ -64,28 +67,28 @@ pub enum ChaosFaultKind {
 
 /// The settings of a simulation.
 #[derive(Debug, Clone)]
-pub struct SimSettings {
+pub struct ChaosSimSettings {
     /// Events.
     pub steps: u64,
     /// A deliberate defect.
-    pub control: Option<NegativeControl>,
+    pub control: Option<ChaosSimNegativeControl>,
     /// The rules of the state machine.
-    pub rules: ApplyRules,
+    pub rules: ApplySafetyChecks,
     /// Check the state machine's own invariants too. Off for a negative control in the state machine.
     pub check_state: bool,
     /// Print every line of the trace.
     pub print: bool,
 }
 
-impl Default for SimSettings {
+impl Default for ChaosSimSettings {
     fn default() -> Self {
-        Self { steps: 1_000, control: None, rules: ApplyRules::default(), check_state: true, print: false }
+        Self { steps: 1_000, control: None, rules: ApplySafetyChecks::default(), check_state: true, print: false }
     }
 }
 
 /// The outcome of a run that broke no rule.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Outcome {
+pub struct ChaosSimOutcome {
     /// Hash of the trace; identical for the same seed and settings.
     pub trace_hash: u64,
     /// Faults that took hold.
@@ -97,10 +100,10 @@ pub struct Outcome {
     /// Faults that an abort ended.
     pub aborted: u64,
     /// The milestones that were reached.
-    pub milestones: MilestoneCounts<Milestone>,
+    pub milestones: CoverageMilestoneCounts<ChaosSimMilestone>,
 }
 
-impl Outcome {
+impl ChaosSimOutcome {
     /// Adds the counts of another run.
     pub fn add(&mut self, other: &Self) {
         self.faults.add(&other.faults);
@@ -111,7 +114,7 @@ impl Outcome {
     }
 }
 
-enum SimEvent {
+enum ChaosSimEvent {
     /// A user does something.
     User,
     /// A proposal reaches the log.
@@ -131,33 +134,33 @@ struct RequestedFault {
 }
 
 #[derive(Default, Clone, Copy)]
-struct SimNode {
+struct ChaosSimNode {
     /// Lead of its clock over the true time, in milliseconds.
     skew_ms: u64,
     requested: Option<RequestedFault>,
     active_fault: Option<OpId>,
 }
 
-struct SimWorld {
-    settings: SimSettings,
-    rng: Rng,
-    trace: RunTrace,
-    queue: EventQueue<SimEvent>,
+struct ChaosSimWorld {
+    settings: ChaosSimSettings,
+    rng: SeededSimRng,
+    trace: SimRunTrace,
+    queue: EventQueue<ChaosSimEvent>,
     now: u64,
     log: u64,
     state: ClusterState,
-    nodes: [SimNode; NODES],
-    outcome: Outcome,
+    nodes: [ChaosSimNode; NODES],
+    outcome: ChaosSimOutcome,
 }
 
 /// Runs one seed.
 ///
 /// # Errors
 /// The first rule that was broken.
-pub fn run(seed: u64, settings: &SimSettings) -> Result<Outcome, Box<SimFailure>> {
-    let mut world = SimWorld::new(seed, settings.clone());
+pub fn run(seed: u64, settings: &ChaosSimSettings) -> Result<ChaosSimOutcome, Box<SimFailure>> {
+    let mut world = ChaosSimWorld::new(seed, settings.clone());
     let mut steps = 0;
-    let result = panics::catch(|| {
+    let result = panic_capture::catch(|| {
         world.bootstrap()?;
         while steps < settings.steps {
             steps += 1;
@@ -166,7 +169,7 @@ pub fn run(seed: u64, settings: &SimSettings) -> Result<Outcome, Box<SimFailure>
         Ok(())
     });
     match result {
-        Ok(()) => Ok(Outcome { trace_hash: world.trace.hash(), ..world.outcome }),
+        Ok(()) => Ok(ChaosSimOutcome { trace_hash: world.trace.hash(), ..world.outcome }),
         Err(what) => {
             let control = settings.control.map(|control| format!(" --control {}", control.name())).unwrap_or_default();
             let tail = world.trace.tail();
@@ -183,12 +186,12 @@ fn address(node: usize) -> SocketAddr {
     SocketAddr::from(([127, 0, 0, 1], 7_001 + u16::try_from(node).unwrap_or_default()))
 }
 
-impl SimWorld {
-    fn new(seed: u64, settings: SimSettings) -> Self {
-        let mut rng = Rng::new(seed);
-        let nodes = [(); NODES].map(|()| SimNode { skew_ms: rng.below(CLOCK_SKEW_MS), ..SimNode::default() });
+impl ChaosSimWorld {
+    fn new(seed: u64, settings: ChaosSimSettings) -> Self {
+        let mut rng = SeededSimRng::new(seed);
+        let nodes = [(); NODES].map(|()| ChaosSimNode { skew_ms: rng.below(CLOCK_SKEW_MS), ..ChaosSimNode::default() });
         Self {
-            trace: RunTrace::new(settings.print),
+            trace: SimRunTrace::new(settings.print),
             settings,
             rng,
             queue: EventQueue::new(),
@@ -196,7 +199,7 @@ impl SimWorld {
             log: 0,
             state: ClusterState::default(),
             nodes,
-            outcome: Outcome::default(),
+            outcome: ChaosSimOutcome::default(),
         }
     }
 
@@ -222,17 +225,17 @@ impl SimWorld {
             let start = Command::StartIncarnation { after: Incarnation::default(), address: address(node), facts };
             propose(self, node, start)?;
         }
-        self.schedule(0, SimEvent::User);
+        self.schedule(0, ChaosSimEvent::User);
         Ok(())
     }
 
-    fn schedule(&mut self, delay: u64, what: SimEvent) {
+    fn schedule(&mut self, delay: u64, what: ChaosSimEvent) {
         let tie = self.rng.bits();
         self.queue.push(self.now + delay, tie, what);
     }
 
     /// Sends a message, which may be delayed or lost.
-    fn send(&mut self, what: SimEvent) {
+    fn send(&mut self, what: ChaosSimEvent) {
         if !self.rng.chance(LOST_PERMILLE) {
             let most = if self.rng.chance(LATE_PERMILLE) { LATE_MS_MAX } else { 50 };
             let delay = self.rng.between(1, most);
@@ -247,7 +250,7 @@ impl SimWorld {
     fn propose(&mut self, by: usize, command: ChaosCommand) -> OpId {
         let id = OpId(self.rng.bytes());
         let proposal = self.proposal(by, id, command.into());
-        self.send(SimEvent::Append(Box::new(proposal)));
+        self.send(ChaosSimEvent::Append(Box::new(proposal)));
         id
     }
 
@@ -255,10 +258,10 @@ impl SimWorld {
         let (at, what) = self.queue.pop().ok_or("the event queue is empty")?;
         self.now = self.now.max(at);
         match what {
-            SimEvent::User => self.user_action(),
-            SimEvent::Append(proposal) => self.on_proposal(&proposal)?,
-            SimEvent::Reply { node, fault, accepted } => self.on_reply(node, fault, accepted)?,
-            SimEvent::FaultEnd { node, fault, aborted } => self.on_fault_end(node, fault, aborted),
+            ChaosSimEvent::User => self.user_action(),
+            ChaosSimEvent::Append(proposal) => self.on_proposal(&proposal)?,
+            ChaosSimEvent::Reply { node, fault, accepted } => self.on_reply(node, fault, accepted)?,
+            ChaosSimEvent::FaultEnd { node, fault, aborted } => self.on_fault_end(node, fault, aborted),
         }
         Ok(())
     }
@@ -286,7 +289,7 @@ impl SimWorld {
             }
         }
         let pause = self.rng.between(10, 10_000);
-        self.schedule(pause, SimEvent::User);
+        self.schedule(pause, ChaosSimEvent::User);
     }
 
     fn on_proposal(&mut self, proposal: &Proposal) -> Result<(), String> {
@@ -294,15 +297,15 @@ impl SimWorld {
         let node = (0..NODES).find(|node| node_id(*node) == proposal.by).ok_or("proposal from an unknown node")?;
         if matches!(proposal.command, Command::Chaos(ChaosCommand::BeginFault { .. })) {
             self.outcome.refused += u64::from(!accepted);
-            self.send(SimEvent::Reply { node, fault: proposal.id, accepted });
+            self.send(ChaosSimEvent::Reply { node, fault: proposal.id, accepted });
         }
         let aborted = self.state.chaos.fault.as_ref().filter(|fault| fault.aborted);
         let aborted = aborted.and_then(|fault| Some(((0..NODES).find(|node| node_id(*node) == fault.node)?, fault.id)));
         if let Some((node, fault)) = aborted {
             if self.nodes[node].requested.is_some_and(|requested| requested.fault == fault) {
-                self.outcome.milestones.reach(Milestone::AbortedUnheard);
+                self.outcome.milestones.reach(ChaosSimMilestone::AbortedUnheard);
             }
-            self.send(SimEvent::FaultEnd { node, fault, aborted: true });
+            self.send(ChaosSimEvent::FaultEnd { node, fault, aborted: true });
         }
         Ok(())
     }
@@ -328,7 +331,7 @@ impl SimWorld {
             return Ok(());
         }
         let left = match self.settings.control {
-            Some(NegativeControl::HeardLate) => Some(requested.ms),
+            Some(ChaosSimNegativeControl::HeardLate) => Some(requested.ms),
             None => remaining_ms(requested.ms, requested.at, self.now),
         };
         let Some(left) = left else {
@@ -342,7 +345,7 @@ impl SimWorld {
         }
         self.outcome.faults.count(ChaosFaultKind::OnPurpose, []);
         self.nodes[node].active_fault = Some(fault);
-        self.schedule(left, SimEvent::FaultEnd { node, fault, aborted: false });
+        self.schedule(left, ChaosSimEvent::FaultEnd { node, fault, aborted: false });
         Ok(())
     }
 

@@ -16,7 +16,7 @@
 //!    └──── rules <── recorder <── applied states (watch), frames, memory ──────────────────────────────────────────────┘
 //! ```
 //!
-//! [`SimScenario`] takes the faults from a `pollux chaos run` file instead.
+//! [`SimChaosScenario`] takes the faults from a `pollux chaos run` file instead.
 //!
 //! In every other run each VM has a volume with a replica on every host, and pools fail too. The in-sync set entries
 //! are real, as are their effects on restarts, pairs, drains and removals. Writers and replicas are models, because the
@@ -28,39 +28,39 @@
 //! proposals. Most seeds therefore replay to the millisecond, but some diverge by a datagram after a crash. A failure
 //! that depends on such an order may need a few runs of its seed.
 
+mod chaos_scenario;
 mod convergence;
+mod coverage_milestones;
 mod daemon;
-mod disruptions;
-mod drive;
-mod fault;
-mod fence;
+mod disruption_history;
+mod fault_injector;
+mod fault_kinds;
 mod guest;
+mod guest_disk;
+mod guest_run_control;
 mod host;
-mod injector;
 mod kept_guests;
-mod leader;
-mod log;
+mod leader_task_adapter;
 mod machine;
-mod milestone;
+mod migrating_user;
 mod negative_control;
 mod nic;
-mod operator;
+mod nic_fence;
+mod node_join_remove;
+mod peer_service;
+mod raft_log_adapter;
 mod random_faults;
 mod recorder;
 mod replicas;
 mod retained_memory;
 pub mod run;
-mod run_control;
-mod scenario;
-mod service;
-mod socket;
 mod storage;
-mod user;
+mod turmoil_udp_socket;
 mod world;
 
+pub use chaos_scenario::SimChaosScenario;
 pub use convergence::CONVERGE_TIMEOUT;
-pub use fault::FaultKind;
-pub use milestone::Milestone;
-pub use negative_control::NegativeControl;
-pub use run::{Outcome, SimSettings, run};
-pub use scenario::SimScenario;
+pub use coverage_milestones::ClusterSimMilestone;
+pub use fault_kinds::ClusterSimFaultKind;
+pub use negative_control::ClusterSimNegativeControl;
+pub use run::{ClusterSimOutcome, ClusterSimSettings, run};

@@ -4,11 +4,11 @@ use std::{cmp::Ordering, collections::BinaryHeap};
 
 /// A min-heap of events by due time.
 pub(crate) struct EventQueue<T> {
-    heap: BinaryHeap<QueuedEvent<T>>,
+    heap: BinaryHeap<QueuedSimEvent<T>>,
     entries: u64,
 }
 
-struct QueuedEvent<T> {
+struct QueuedSimEvent<T> {
     key: (u64, u64, u64),
     event: T,
 }
@@ -21,7 +21,7 @@ impl<T> EventQueue<T> {
     /// `tie` decides among things due at the same time.
     pub(crate) fn push(&mut self, at: u64, tie: u64, event: T) {
         self.entries += 1;
-        self.heap.push(QueuedEvent { key: (at, tie, self.entries), event });
+        self.heap.push(QueuedSimEvent { key: (at, tie, self.entries), event });
     }
 
     pub(crate) fn pop(&mut self) -> Option<(u64, T)> {
@@ -29,21 +29,21 @@ impl<T> EventQueue<T> {
     }
 }
 
-impl<T> PartialEq for QueuedEvent<T> {
+impl<T> PartialEq for QueuedSimEvent<T> {
     fn eq(&self, other: &Self) -> bool {
         self.key == other.key
     }
 }
 
-impl<T> Eq for QueuedEvent<T> {}
+impl<T> Eq for QueuedSimEvent<T> {}
 
-impl<T> PartialOrd for QueuedEvent<T> {
+impl<T> PartialOrd for QueuedSimEvent<T> {
     fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
         Some(self.cmp(other))
     }
 }
 
-impl<T> Ord for QueuedEvent<T> {
+impl<T> Ord for QueuedSimEvent<T> {
     /// Reversed, because `BinaryHeap` is a max-heap.
     fn cmp(&self, other: &Self) -> Ordering {
         other.key.cmp(&self.key)

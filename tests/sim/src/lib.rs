@@ -13,24 +13,24 @@
 
 pub mod chaos;
 pub mod cluster;
+mod coverage_milestones;
 mod event_queue;
-mod failure;
+mod failure_report;
 mod fault_counts;
-mod milestones;
-mod panics;
+mod panic_capture;
 pub mod placement_bench;
 pub mod protocol;
-mod report;
 mod rng;
+mod seed_sweep_report;
 mod trace;
 pub mod volume;
 
-pub use failure::SimFailure;
+pub use coverage_milestones::CoverageMilestoneCounts;
+pub use failure_report::SimFailure;
 pub use fault_counts::{FaultCounts, FaultHits};
-pub use milestones::MilestoneCounts;
-use pollux_state::vm::{Priority, VmSpec, Watchdog};
-pub use report::{FailedSeed, SimCounts, SimReport};
-pub use rng::Rng;
+use pollux_state::vm::{GuestWatchdogAction, VmPlacementPriority, VmSpec};
+pub use rng::SeededSimRng;
+pub use seed_sweep_report::{FailedSeed, SeedSweepReport, SimCounts};
 
 /// A small VM without disks.
 fn small_vm(name: impl Into<String>) -> VmSpec {
@@ -49,11 +49,11 @@ fn small_vm(name: impl Into<String>) -> VmSpec {
         guest_agent: false,
         ports: None,
         uuid: None,
-        watchdog: Watchdog::None,
+        watchdog: GuestWatchdogAction::None,
         screen: false,
         secure_boot: false,
         windows: false,
-        priority: Priority::Normal,
+        priority: VmPlacementPriority::Normal,
     }
 }
 

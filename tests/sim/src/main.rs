@@ -10,8 +10,8 @@ use std::{
 
 use clap::{Args, Parser, Subcommand};
 use pollux_sim::{
-    FailedSeed, SimCounts, SimFailure, SimReport, chaos, cluster, placement_bench,
-    protocol::{self, NegativeControl, SimSettings},
+    FailedSeed, SeedSweepReport, SimCounts, SimFailure, chaos, cluster, placement_bench,
+    protocol::{self, ProtocolNegativeControl, ProtocolSimSettings},
     volume,
 };
 use tracing_subscriber::EnvFilter;
@@ -23,9 +23,9 @@ const MILESTONES_AFTER: u64 = 10_000;
 
 /// Runs seeded cluster simulations.
 #[derive(Parser)]
-struct Cli {
+struct SimulatorCli {
     #[command(subcommand)]
-    simulation: Option<Simulation>,
+    simulation: Option<SimulatorSubcommand>,
     /// If no simulation is named, run all with this many seeds each (a hundredth for `cluster`).
     #[arg(long, default_value_t = 1_000)]
     seeds: u64,
@@ -35,21 +35,21 @@ struct Cli {
 }
 
 #[derive(Subcommand)]
-enum Simulation {
+enum SimulatorSubcommand {
     /// The migration protocol: real state machine and VM cores, model guests, links and log.
-    Protocol(Protocol),
+    Protocol(ProtocolSimArgs),
     /// A mirrored volume: real mirror and dirty bitmaps, model disks, links, log and guest.
-    Volume(Volume),
+    Volume(VolumeSimArgs),
     /// Entire nodes: real consensus, link and VM actors, simulated network, disks and machines.
-    Cluster(Cluster),
+    Cluster(ClusterSimArgs),
     /// Fault injection: real state machine, model clocks, users and network.
-    Chaos(Chaos),
+    Chaos(ChaosSimArgs),
     /// Measure how long the real scheduler takes to plan for the loss of a node in a synthetic cluster.
-    Places(Places),
+    Places(PlacementSimArgs),
 }
 
 #[derive(Args, Clone, Copy)]
-struct Places {
+struct PlacementSimArgs {
     /// Number of hosts.
     #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u64).range(2..))]
     nodes: u64,
@@ -59,7 +59,7 @@ struct Places {
 }
 
 #[derive(Args, Clone, Copy)]
-struct SeedArgs {
+struct SeedSweepArgs {
     /// Number of seeds.
     #[arg(long, default_value_t = 1_000)]
     seeds: u64,
@@ -81,70 +81,70 @@ struct SeedArgs {
 }
 
 #[derive(Args)]
-struct Protocol {
+struct ProtocolSimArgs {
     #[command(flatten)]
-    seeds: SeedArgs,
+    seeds: SeedSweepArgs,
     /// Number of events with faults before the cluster must converge.
-    #[arg(long, default_value_t = SimSettings::default().steps)]
+    #[arg(long, default_value_t = ProtocolSimSettings::default().steps)]
     steps: u64,
     /// Enable a deliberate defect, to check that it is detected.
     #[arg(long)]
-    control: Option<NegativeControl>,
+    control: Option<ProtocolNegativeControl>,
 }
 
 #[derive(Args)]
-struct Volume {
+struct VolumeSimArgs {
     #[command(flatten)]
-    seeds: SeedArgs,
+    seeds: SeedSweepArgs,
     /// Number of events with faults before the replicas must converge.
-    #[arg(long, default_value_t = volume::SimSettings::default().steps)]
+    #[arg(long, default_value_t = volume::VolumeSimSettings::default().steps)]
     steps: u64,
     /// Enable a deliberate defect, to check that it is detected.
     #[arg(long)]
-    control: Option<volume::NegativeControl>,
+    control: Option<volume::VolumeNegativeControl>,
 }
 
 #[derive(Args)]
-struct Cluster {
+struct ClusterSimArgs {
     #[command(flatten)]
-    seeds: SeedArgs,
+    seeds: SeedSweepArgs,
     /// Simulated seconds with faults, before the cluster must converge.
-    #[arg(long, default_value_t = cluster::SimSettings::default().faults.as_secs())]
+    #[arg(long, default_value_t = cluster::ClusterSimSettings::default().faults.as_secs())]
     seconds: u64,
     /// Enable a deliberate defect, to check that it is detected.
     #[arg(long)]
-    control: Option<cluster::NegativeControl>,
+    control: Option<cluster::ClusterSimNegativeControl>,
     /// Take the faults from a `pollux chaos run` scenario. If it lists none, the seed picks them for `--seconds`.
     #[arg(long, value_name = "FILE", conflicts_with = "control")]
     scenario: Option<PathBuf>,
 }
 
 #[derive(Args)]
-struct Chaos {
+struct ChaosSimArgs {
     #[command(flatten)]
-    seeds: SeedArgs,
+    seeds: SeedSweepArgs,
     /// Enable a deliberate defect, to check that it is detected.
     #[arg(long)]
-    control: Option<chaos::NegativeControl>,
+    control: Option<chaos::ChaosSimNegativeControl>,
 }
 
 fn main() -> ExitCode {
-    let cli = Cli::parse();
+    let cli = SimulatorCli::parse();
     let good = match cli.simulation {
-        Some(Simulation::Protocol(args)) => simulate_protocol(&args),
-        Some(Simulation::Volume(args)) => simulate_volume(&args),
-        Some(Simulation::Cluster(args)) => simulate_cluster(&args),
-        Some(Simulation::Chaos(args)) => simulate_chaos(&args),
-        Some(Simulation::Places(args)) => measure_placement(args),
+        Some(SimulatorSubcommand::Protocol(args)) => simulate_protocol(&args),
+        Some(SimulatorSubcommand::Volume(args)) => simulate_volume(&args),
+        Some(SimulatorSubcommand::Cluster(args)) => simulate_cluster(&args),
+        Some(SimulatorSubcommand::Chaos(args)) => simulate_chaos(&args),
+        Some(SimulatorSubcommand::Places(args)) => measure_placement(args),
         None => {
             let seeds =
-                SeedArgs { seeds: cli.seeds, from: cli.from, time: None, seed: None, trace: false, json: false };
-            let protocol = Protocol { seeds, steps: SimSettings::default().steps, control: None };
-            let chaos = Chaos { seeds, control: None };
-            let volume = Volume { seeds, steps: volume::SimSettings::default().steps, control: None };
-            let seeds = SeedArgs { seeds: cli.seeds.div_ceil(CLUSTER_RUN_COST), ..seeds };
-            let seconds = cluster::SimSettings::default().faults.as_secs();
-            let cluster = Cluster { seeds, seconds, control: None, scenario: None };
+                SeedSweepArgs { seeds: cli.seeds, from: cli.from, time: None, seed: None, trace: false, json: false };
+            let protocol = ProtocolSimArgs { seeds, steps: ProtocolSimSettings::default().steps, control: None };
+            let chaos = ChaosSimArgs { seeds, control: None };
+            let volume = VolumeSimArgs { seeds, steps: volume::VolumeSimSettings::default().steps, control: None };
+            let seeds = SeedSweepArgs { seeds: cli.seeds.div_ceil(CLUSTER_RUN_COST), ..seeds };
+            let seconds = cluster::ClusterSimSettings::default().faults.as_secs();
+            let cluster = ClusterSimArgs { seeds, seconds, control: None, scenario: None };
             // No short-circuit: run all even if one fails.
             simulate_protocol(&protocol)
                 & simulate_volume(&volume)
@@ -155,37 +155,38 @@ fn main() -> ExitCode {
     if good { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-fn measure_placement(Places { nodes, vms }: Places) -> bool {
-    let placement_bench::PlanningTimes { median, max, all, placed, down } = placement_bench::measure(nodes, vms);
+fn measure_placement(PlacementSimArgs { nodes, vms }: PlacementSimArgs) -> bool {
+    let placement_bench::FailoverPlanningTimes { median, max, all, placed, down } =
+        placement_bench::measure(nodes, vms);
     println!("losing one of {nodes} nodes with {vms} VMs: planned in {median:.1?} (median), {max:.1?} (maximum)");
     println!("losing each node in turn: {all:.1?}; {placed} VMs get a new host, {down} get none");
     down == 0
 }
 
-fn simulate_protocol(args: &Protocol) -> bool {
-    let Protocol { seeds, steps, control } = *args;
-    let settings = SimSettings { steps, control, print: seeds.trace, ..SimSettings::default() };
+fn simulate_protocol(args: &ProtocolSimArgs) -> bool {
+    let ProtocolSimArgs { seeds, steps, control } = *args;
+    let settings = ProtocolSimSettings { steps, control, print: seeds.trace, ..ProtocolSimSettings::default() };
     let enough = control.is_none().then_some(MILESTONES_AFTER);
     simulate("protocol", seeds, enough, |seed| protocol::run(seed, &settings))
 }
 
-fn simulate_volume(args: &Volume) -> bool {
-    let Volume { seeds, steps, control } = *args;
-    let settings = volume::SimSettings { steps, control, print: seeds.trace };
+fn simulate_volume(args: &VolumeSimArgs) -> bool {
+    let VolumeSimArgs { seeds, steps, control } = *args;
+    let settings = volume::VolumeSimSettings { steps, control, print: seeds.trace };
     let enough = control.is_none().then_some(MILESTONES_AFTER);
     simulate("volume", seeds, enough, |seed| volume::run(seed, &settings))
 }
 
-fn simulate_chaos(args: &Chaos) -> bool {
-    let Chaos { seeds, control } = *args;
-    let settings = chaos::SimSettings { control, print: seeds.trace, ..chaos::SimSettings::default() };
+fn simulate_chaos(args: &ChaosSimArgs) -> bool {
+    let ChaosSimArgs { seeds, control } = *args;
+    let settings = chaos::ChaosSimSettings { control, print: seeds.trace, ..chaos::ChaosSimSettings::default() };
     let enough = control.is_none().then_some(MILESTONES_AFTER);
     simulate("chaos", seeds, enough, |seed| chaos::run(seed, &settings))
 }
 
-fn simulate_cluster(args: &Cluster) -> bool {
-    let Cluster { seeds, seconds, control, .. } = *args;
-    let scenario = match args.scenario.as_deref().map(cluster::SimScenario::read).transpose() {
+fn simulate_cluster(args: &ClusterSimArgs) -> bool {
+    let ClusterSimArgs { seeds, seconds, control, .. } = *args;
+    let scenario = match args.scenario.as_deref().map(cluster::SimChaosScenario::read).transpose() {
         Ok(scenario) => scenario,
         Err(error) => {
             eprintln!("{error}");
@@ -198,7 +199,8 @@ fn simulate_cluster(args: &Cluster) -> bool {
         tracing_subscriber::fmt().with_env_filter(filter).without_time().init();
     }
     let planned = control.is_some() || scenario.is_some();
-    let settings = cluster::SimSettings { faults: Duration::from_secs(seconds), control, scenario, print: seeds.trace };
+    let settings =
+        cluster::ClusterSimSettings { faults: Duration::from_secs(seconds), control, scenario, print: seeds.trace };
     let enough = (!planned).then_some(MILESTONES_AFTER / CLUSTER_RUN_COST);
     simulate("cluster", seeds, enough, |seed| cluster::run(seed, &settings))
 }
@@ -207,12 +209,12 @@ fn simulate_cluster(args: &Cluster) -> bool {
 /// reports unreached milestones; a defect or scenario may prevent some. Returns true if there was neither.
 fn simulate<T: SimCounts>(
     name: &str,
-    seeds: SeedArgs,
+    seeds: SeedSweepArgs,
     enough: Option<u64>,
     run: impl Fn(u64) -> Result<T, Box<SimFailure>> + Sync,
 ) -> bool {
     let began = Instant::now();
-    let SweepResult { count, total, failures } = sweep(seeds, &run);
+    let SeedSweepResult { count, total, failures } = sweep(seeds, &run);
     let seconds = began.elapsed().as_secs_f64();
     for (number, failure) in failures.iter().enumerate() {
         if number == 0 && !seeds.trace {
@@ -230,7 +232,7 @@ fn simulate<T: SimCounts>(
     }
     let good = failures.is_empty() && missed.is_empty();
     if seeds.json {
-        let report = SimReport {
+        let report = SeedSweepReport {
             simulation: name.to_owned(),
             from: seeds.first(),
             seeds: count,
@@ -246,7 +248,7 @@ fn simulate<T: SimCounts>(
     good
 }
 
-impl SeedArgs {
+impl SeedSweepArgs {
     fn first(&self) -> u64 {
         self.seed.unwrap_or(self.from)
     }
@@ -262,7 +264,7 @@ impl SeedArgs {
 }
 
 /// The outcome of many seeds.
-struct SweepResult<T> {
+struct SeedSweepResult<T> {
     /// Number of seeds.
     count: u64,
     total: T,
@@ -271,7 +273,10 @@ struct SweepResult<T> {
 }
 
 /// Runs seeds on all CPUs.
-fn sweep<T: SimCounts>(seeds: SeedArgs, run: &(impl Fn(u64) -> Result<T, Box<SimFailure>> + Sync)) -> SweepResult<T> {
+fn sweep<T: SimCounts>(
+    seeds: SeedSweepArgs,
+    run: &(impl Fn(u64) -> Result<T, Box<SimFailure>> + Sync),
+) -> SeedSweepResult<T> {
     let (began, next, end) = (Instant::now(), AtomicU64::new(seeds.first()), seeds.end());
     let workers = thread::available_parallelism().map_or(1, usize::from);
     let work = || {
@@ -299,5 +304,5 @@ fn sweep<T: SimCounts>(seeds: SeedArgs, run: &(impl Fn(u64) -> Result<T, Box<Sim
         }
     });
     failures.sort_by_key(|failure| failure.seed);
-    SweepResult { count: next.into_inner().min(end) - seeds.first(), total, failures }
+    SeedSweepResult { count: next.into_inner().min(end) - seeds.first(), total, failures }
 }

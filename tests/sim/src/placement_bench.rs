@@ -10,11 +10,11 @@ use pollux_state::{
     id::{Generation, Incarnation, NodeId, Owner, PoolId, ReplicaId, VmId, VolumeId},
     node::{HostInfo, Node},
     placement::Scheduler,
-    vm::{DesiredState, Disk, DiskRole, Phase, Protection, Vm, VmSpec},
+    vm::{DesiredState, Disk, DiskRole, Protection, Vm, VmOwnershipPhase, VmSpec},
     volume::{Pool, Replica, Volume},
 };
 
-use crate::{Rng, small_vm};
+use crate::{SeededSimRng, small_vm};
 
 /// Host memory. Fifty VMs of the sizes below allocate about half of it.
 const HOST_GIB: u64 = 512;
@@ -26,7 +26,7 @@ const GIB: u64 = 1 << 30;
 
 /// The measurement.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct PlanningTimes {
+pub struct FailoverPlanningTimes {
     /// Median time to plan for the loss of one node.
     pub median: Duration,
     /// The longest.
@@ -41,10 +41,10 @@ pub struct PlanningTimes {
 
 /// Plans for the loss of every single node.
 #[must_use]
-pub fn measure(nodes: u64, vms: u64) -> PlanningTimes {
-    let state = cluster(nodes, vms, &mut Rng::new(0));
+pub fn measure(nodes: u64, vms: u64) -> FailoverPlanningTimes {
+    let state = cluster(nodes, vms, &mut SeededSimRng::new(0));
     let began = Instant::now();
-    let mut times = PlanningTimes::default();
+    let mut times = FailoverPlanningTimes::default();
     let mut took: Vec<Duration> = Vec::new();
     for node in state.nodes.keys() {
         let began = Instant::now();
@@ -61,7 +61,7 @@ pub fn measure(nodes: u64, vms: u64) -> PlanningTimes {
     times
 }
 
-fn cluster(nodes: u64, vms: u64, rng: &mut Rng) -> ClusterState {
+fn cluster(nodes: u64, vms: u64, rng: &mut SeededSimRng) -> ClusterState {
     let mut state = ClusterState::default();
     for number in 1..=nodes {
         let (id, pool) = (NodeId(number), PoolId(number));
@@ -109,7 +109,7 @@ fn guest(number: u64, home: NodeId, memory_mib: u64) -> Vm {
         desired: DesiredState::Running,
         home,
         generation: Generation(1),
-        phase: Phase::Running { owner: Owner { node: home, incarnation: Incarnation(1) } },
+        phase: VmOwnershipPhase::Running { owner: Owner { node: home, incarnation: Incarnation(1) } },
         failed_starts: 0,
         since: 0,
         created: 0,

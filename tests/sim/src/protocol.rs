@@ -14,7 +14,7 @@
 //!                                 links model
 //! ```
 //!
-//! A model of the kernel [`fence`] sits between gate and LAN: daemons freeze, hosts are suspended, and an operator
+//! A model of the kernel [`nic_fence_model`] sits between gate and LAN: daemons freeze, hosts are suspended, and an operator
 //! declares long-unresponsive hosts lost.
 //!
 //! A [`lockstep`] pair copies full snapshots. The leader task that picks secondaries acts as another user.
@@ -27,31 +27,31 @@
 
 mod daemon;
 mod events;
-mod fault;
+mod fault_injection;
 mod fault_stats;
-mod fence;
 mod guest;
 mod kept_guests;
-mod last_copy;
+mod last_guest_copy_check;
 mod lease;
 mod link;
 mod lockstep;
-mod log;
+mod lockstep_succession;
+mod memory_transfer;
 mod milestone;
 pub mod negative_control;
+mod nic_fence_model;
 mod oracle;
+mod raft_log_model;
 mod run;
-mod shell;
 mod shutdown;
-mod succession;
-mod transfer;
 mod user;
+mod vm_effect_executor;
 mod world;
 
-pub use fault::ProtocolFaultKind as FaultKind;
-pub use milestone::Milestone;
-pub use negative_control::NegativeControl;
-pub use run::{Outcome, SimSettings, run};
+pub use fault_injection::ProtocolFaultKind as FaultKind;
+pub use milestone::ProtocolSimMilestone;
+pub use negative_control::ProtocolNegativeControl;
+pub use run::{ProtocolSimOutcome, ProtocolSimSettings, run};
 
 /// Milliseconds of model time.
 type Time = u64;

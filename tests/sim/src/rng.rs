@@ -3,9 +3,9 @@
 
 /// Pseudo-random numbers from a seed.
 #[derive(Debug, Clone)]
-pub struct Rng(u64);
+pub struct SeededSimRng(u64);
 
-impl Rng {
+impl SeededSimRng {
     /// The sequence of `seed`.
     #[must_use]
     pub fn new(seed: u64) -> Self {

@@ -6,13 +6,13 @@ use std::{collections::VecDeque, fmt};
 const TAIL_LINES: usize = 200;
 
 /// The last lines of a run, and a hash of all lines.
-pub(crate) struct RunTrace {
+pub(crate) struct SimRunTrace {
     lines: VecDeque<String>,
     hash: u64,
     print: bool,
 }
 
-impl RunTrace {
+impl SimRunTrace {
     pub(crate) fn new(print: bool) -> Self {
         Self { lines: VecDeque::with_capacity(TAIL_LINES), hash: 0xCBF2_9CE4_8422_2325, print }
     }

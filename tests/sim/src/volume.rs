@@ -17,21 +17,21 @@
 //! or interrupted request; after a power failure, anything no older than the last flush. A read must return one of
 //! them, which then stays fixed. After faults stop, all replicas must be in sync, identical and legal.
 
-mod guest;
-mod host;
-mod migration;
+mod guest_io_model;
+mod guest_migration;
 mod milestone;
+mod mirror_host;
 mod negative_control;
-mod operator;
 mod oracle;
+mod replica_set_changes;
+mod replica_store_model;
 mod run;
 mod scrub;
-mod store;
 mod world;
 
-pub use milestone::{FaultKind, Milestone};
-pub use negative_control::NegativeControl;
-pub use run::{Outcome, SimSettings, run};
+pub use milestone::{VolumeSimFaultKind, VolumeSimMilestone};
+pub use negative_control::VolumeNegativeControl;
+pub use run::{VolumeSimOutcome, VolumeSimSettings, run};
 
 /// Milliseconds of model time.
 type Time = u64;

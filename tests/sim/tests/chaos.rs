@@ -1,16 +1,16 @@
 //! The fault injection simulation on fixed seeds, and its negative controls.
 
-use pollux_sim::chaos::{NegativeControl, Outcome, SimSettings, run};
-use pollux_state::ApplyRules;
+use pollux_sim::chaos::{ChaosSimNegativeControl, ChaosSimOutcome, ChaosSimSettings, run};
+use pollux_state::ApplySafetyChecks;
 
 /// Seeds of the daily run; `pollux-sim` runs more.
 const SEEDS: u64 = 100;
 
 #[test]
 fn only_one_fault_is_active_despite_late_replies() {
-    let mut total = Outcome::default();
+    let mut total = ChaosSimOutcome::default();
     for seed in 0..SEEDS {
-        match run(seed, &SimSettings::default()) {
+        match run(seed, &ChaosSimSettings::default()) {
             Ok(outcome) => total.add(&outcome),
             Err(failure) => panic!("{failure}"),
         }
@@ -21,22 +21,25 @@ fn only_one_fault_is_active_despite_late_replies() {
 }
 
 /// Asserts that the defect is detected by the expected rule.
-fn assert_detected(settings: &SimSettings) {
-    let failure = (0..NegativeControl::SEEDS).find_map(|seed| run(seed, settings).err());
+fn assert_detected(settings: &ChaosSimSettings) {
+    let failure = (0..ChaosSimNegativeControl::SEEDS).find_map(|seed| run(seed, settings).err());
     let failure = failure.expect("the simulation did not detect the defect");
     assert!(failure.what.contains("have injected faults at once"), "detected by the wrong rule: {failure}");
 }
 
 #[test]
 fn without_the_check_two_faults_run_at_once() {
-    assert_detected(&SimSettings {
-        rules: ApplyRules::without_one_fault_at_a_time(),
+    assert_detected(&ChaosSimSettings {
+        rules: ApplySafetyChecks::without_one_fault_at_a_time(),
         check_state: false,
-        ..SimSettings::default()
+        ..ChaosSimSettings::default()
     });
 }
 
 #[test]
 fn detects_fault_started_after_late_reply() {
-    assert_detected(&SimSettings { control: Some(NegativeControl::HeardLate), ..SimSettings::default() });
+    assert_detected(&ChaosSimSettings {
+        control: Some(ChaosSimNegativeControl::HeardLate),
+        ..ChaosSimSettings::default()
+    });
 }

@@ -2,15 +2,15 @@
 
 use std::time::Duration;
 
-use pollux_sim::cluster::{NegativeControl, Outcome, SimScenario, SimSettings, run};
+use pollux_sim::cluster::{ClusterSimNegativeControl, ClusterSimOutcome, ClusterSimSettings, SimChaosScenario, run};
 
 /// Seeds of the daily run; `pollux-sim` runs more.
 const SEEDS: u64 = 8;
 
 #[test]
 fn fixed_seeds_break_no_rule_and_converge() {
-    let settings = SimSettings { faults: Duration::from_secs(15), ..SimSettings::default() };
-    let mut total = Outcome::default();
+    let settings = ClusterSimSettings { faults: Duration::from_secs(15), ..ClusterSimSettings::default() };
+    let mut total = ClusterSimOutcome::default();
     for seed in 0..SEEDS {
         match run(seed, &settings) {
             Ok(outcome) => total.add(&outcome),
@@ -18,17 +18,21 @@ fn fixed_seeds_break_no_rule_and_converge() {
         }
     }
     // A simulation in which nothing happens proves nothing.
-    let Outcome { migrations, restarts, takeovers, crashes, frames, .. } = total;
+    let ClusterSimOutcome { migrations, restarts, takeovers, crashes, frames, .. } = total;
     let failovers = restarts >= SEEDS / 4 && takeovers >= SEEDS / 2;
     let busy = migrations >= SEEDS && crashes >= SEEDS && total.faults.total() > 3 * SEEDS && frames > 1_000 * SEEDS;
     assert!(busy && failovers && total.writes > 50 * SEEDS, "too little happened: {total:?}");
 }
 
 /// Asserts that one of `rules` detects the defect. Other seeds may fail differently, for example by not converging.
-fn assert_detected(control: NegativeControl, rules: &[&str]) {
-    let settings =
-        SimSettings { faults: NegativeControl::FAULT_TIME, control: Some(control), ..SimSettings::default() };
-    let mut failures = (0..NegativeControl::SEEDS).filter_map(|seed| run(control.first_seed() + seed, &settings).err());
+fn assert_detected(control: ClusterSimNegativeControl, rules: &[&str]) {
+    let settings = ClusterSimSettings {
+        faults: ClusterSimNegativeControl::FAULT_TIME,
+        control: Some(control),
+        ..ClusterSimSettings::default()
+    };
+    let mut failures =
+        (0..ClusterSimNegativeControl::SEEDS).filter_map(|seed| run(control.first_seed() + seed, &settings).err());
     let failure = failures.find(|failure| rules.iter().any(|rule| failure.what.contains(rule)));
     let failure = failure.expect("none of the expected rules detected the defect");
     let report = failure.to_string();
@@ -38,60 +42,63 @@ fn assert_detected(control: NegativeControl, rules: &[&str]) {
 
 #[test]
 fn detects_missed_dirty_page() {
-    assert_detected(NegativeControl::ForgetOnePage, &["over other memory"]);
+    assert_detected(ClusterSimNegativeControl::ForgetOnePage, &["over other memory"]);
 }
 
 #[test]
 fn detects_guest_running_while_paused() {
-    assert_detected(NegativeControl::PauseInVain, &["was saved while it ran", "rule 1", "memory went back"]);
+    assert_detected(ClusterSimNegativeControl::PauseInVain, &["was saved while it ran", "rule 1", "memory went back"]);
 }
 
 #[test]
 fn detects_lost_log_disk() {
     assert_detected(
-        NegativeControl::ForgetfulDisk,
+        ClusterSimNegativeControl::ForgetfulDisk,
         &["diverges from other nodes", "is not in the state", "earlier incarnation"],
     );
 }
 
 #[test]
 fn detects_self_granted_leases() {
-    assert_detected(NegativeControl::LeaseUnasked, &["rule 1"]);
+    assert_detected(ClusterSimNegativeControl::LeaseUnasked, &["rule 1"]);
 }
 
 #[test]
 fn detects_unheld_lockstep_output() {
-    assert_detected(NegativeControl::OutputNotHeld, &["memory went back"]);
+    assert_detected(ClusterSimNegativeControl::OutputNotHeld, &["memory went back"]);
 }
 
 #[test]
 fn detects_a_cloned_host() {
-    assert_detected(NegativeControl::ClonedHost, &["rule 1", "diverges from other nodes", "earlier incarnation"]);
+    assert_detected(
+        ClusterSimNegativeControl::ClonedHost,
+        &["rule 1", "diverges from other nodes", "earlier incarnation"],
+    );
 }
 
 #[test]
 fn detects_ignored_node_with_failed_log() {
-    assert_detected(NegativeControl::FailedLogUnheard, &["though nothing has happened to"]);
+    assert_detected(ClusterSimNegativeControl::FailedLogUnheard, &["though nothing has happened to"]);
 }
 
 #[test]
 fn detects_wall_clock_leases() {
-    assert_detected(NegativeControl::LeaseByWallClock, &["rule 1"]);
+    assert_detected(ClusterSimNegativeControl::LeaseByWallClock, &["rule 1"]);
 }
 
 #[test]
 fn detects_an_overstated_level() {
-    assert_detected(NegativeControl::LevelOverstated, &["understands level"]);
+    assert_detected(ClusterSimNegativeControl::LevelOverstated, &["understands level"]);
 }
 
 #[test]
 fn detects_ignored_kept_guests() {
-    assert_detected(NegativeControl::LeftGuestForgotten, &["rebooted after a single disruption"]);
+    assert_detected(ClusterSimNegativeControl::LeftGuestForgotten, &["rebooted after a single disruption"]);
 }
 
 #[test]
 fn detects_in_sync_replica_missing_a_write() {
-    assert_detected(NegativeControl::ReplicaLeftBehind, &["rule 12"]);
+    assert_detected(ClusterSimNegativeControl::ReplicaLeftBehind, &["rule 12"]);
 }
 
 /// One of each fault that a scenario has.
@@ -118,17 +125,17 @@ do = "kill-vm"
 on = "owner:web"
 "#;
 
-fn scenario(text: &str) -> Result<SimScenario, String> {
+fn scenario(text: &str) -> Result<SimChaosScenario, String> {
     let file = tempfile::NamedTempFile::new().expect("a temporary file");
     std::fs::write(file.path(), text).expect("written");
-    SimScenario::read(file.path())
+    SimChaosScenario::read(file.path())
 }
 
 #[test]
 #[ignore = "slow: deploy/test --all"]
 fn scenario_runs_within_its_limits() {
     let scenario = scenario(SCENARIO).expect("it can be simulated");
-    let settings = SimSettings { scenario: Some(scenario), ..SimSettings::default() };
+    let settings = ClusterSimSettings { scenario: Some(scenario), ..ClusterSimSettings::default() };
     let outcome = run(0, &settings).unwrap_or_else(|failure| panic!("{failure}"));
     assert_eq!(outcome.faults.total(), 5, "{outcome:?}");
     assert_eq!(outcome.migrations + outcome.failed, 1, "the scenario's migration: {outcome:?}");
@@ -139,7 +146,7 @@ fn scenario_runs_within_its_limits() {
 fn lockstep_guest_stays_reachable_when_latency_exceeds_fence() {
     let faults = ["second", "owner"].map(|part| format!("{{ do = 'slow', on = '{part}:c-lockstep', for = '15s' }}"));
     let scenario = scenario(&format!("fault = [{}]", faults.join(", "))).expect("it can be simulated");
-    let settings = SimSettings { scenario: Some(scenario), ..SimSettings::default() };
+    let settings = ClusterSimSettings { scenario: Some(scenario), ..ClusterSimSettings::default() };
     let outcome = run(0, &settings).unwrap_or_else(|failure| panic!("{failure}"));
     assert_eq!((outcome.faults.total(), outcome.restarts), (2, 0), "{outcome:?}");
 }
@@ -155,5 +162,5 @@ fn unsupported_scenarios_are_refused_with_reason() {
 
 #[test]
 fn detects_stale_retained_memory() {
-    assert_detected(NegativeControl::StaleRemnant, &["rule 26"]);
+    assert_detected(ClusterSimNegativeControl::StaleRemnant, &["rule 26"]);
 }

@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use pollux_sim::cluster::{SimSettings, run};
+use pollux_sim::cluster::{ClusterSimSettings, run};
 use serde_json::Value;
 use tracing_subscriber::{EnvFilter, fmt::MakeWriter};
 
@@ -15,9 +15,9 @@ const SEEDS: u64 = 8;
 
 /// The messages that were logged.
 #[derive(Clone, Default)]
-struct LogBuffer(Arc<Mutex<Vec<u8>>>);
+struct CapturedLogMessages(Arc<Mutex<Vec<u8>>>);
 
-impl Write for LogBuffer {
+impl Write for CapturedLogMessages {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.0.lock().unwrap().write(bytes)
     }
@@ -27,7 +27,7 @@ impl Write for LogBuffer {
     }
 }
 
-impl MakeWriter<'_> for LogBuffer {
+impl MakeWriter<'_> for CapturedLogMessages {
     type Writer = Self;
 
     fn make_writer(&self) -> Self {
@@ -37,11 +37,11 @@ impl MakeWriter<'_> for LogBuffer {
 
 #[test]
 fn vm_log_lines_carry_name_generation_and_operation() {
-    let logged = LogBuffer::default();
+    let logged = CapturedLogMessages::default();
     // Lease messages cover all VMs of a node.
-    let filter = EnvFilter::new("off,pollux_agent=debug,pollux_agent::leases=off");
+    let filter = EnvFilter::new("off,pollux_agent=debug,pollux_agent::lease_renewal=off");
     let subscriber = tracing_subscriber::fmt().json().with_env_filter(filter).with_writer(logged.clone()).finish();
-    let settings = SimSettings { faults: Duration::from_secs(5), ..SimSettings::default() };
+    let settings = ClusterSimSettings { faults: Duration::from_secs(5), ..ClusterSimSettings::default() };
     let migrations = tracing::subscriber::with_default(subscriber, || {
         (0..SEEDS)
             .map(|seed| run(seed, &settings).unwrap_or_else(|failure| panic!("{failure}")).migrations)

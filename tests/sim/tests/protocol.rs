@@ -2,20 +2,20 @@
 
 use pollux_sim::{
     SimFailure,
-    protocol::{NegativeControl, Outcome, SimSettings, run},
+    protocol::{ProtocolNegativeControl, ProtocolSimOutcome, ProtocolSimSettings, run},
 };
-use pollux_state::ApplyRules;
+use pollux_state::ApplySafetyChecks;
 
 /// Seeds of `deploy/test --all`; `pollux-sim` runs more.
 const SEEDS: u64 = 500;
 
-fn first_failure(settings: &SimSettings) -> Option<Box<SimFailure>> {
-    let first = settings.control.map_or(0, NegativeControl::first_seed);
-    (first..first + NegativeControl::SEEDS).find_map(|seed| run(seed, settings).err())
+fn first_failure(settings: &ProtocolSimSettings) -> Option<Box<SimFailure>> {
+    let first = settings.control.map_or(0, ProtocolNegativeControl::first_seed);
+    (first..first + ProtocolNegativeControl::SEEDS).find_map(|seed| run(seed, settings).err())
 }
 
 /// Asserts that one of `rules` detects the defect.
-fn assert_detected(settings: &SimSettings, rules: &[&str]) {
+fn assert_detected(settings: &ProtocolSimSettings, rules: &[&str]) {
     let failure = first_failure(settings).expect("the simulation did not detect the defect");
     let matched = rules.iter().any(|rule| failure.what.contains(rule));
     assert!(matched, "detected by the wrong rule: {failure}");
@@ -24,15 +24,15 @@ fn assert_detected(settings: &SimSettings, rules: &[&str]) {
 #[test]
 fn a_quarter_of_the_fixed_seeds_break_no_rule() {
     for seed in 0..SEEDS / 4 {
-        run(seed, &SimSettings::default()).unwrap_or_else(|failure| panic!("{failure}"));
+        run(seed, &ProtocolSimSettings::default()).unwrap_or_else(|failure| panic!("{failure}"));
     }
 }
 
 #[test]
 #[ignore = "slow: deploy/test --all"]
 fn fixed_seeds_break_no_rule_and_converge() {
-    let settings = SimSettings::default();
-    let mut total = Outcome::default();
+    let settings = ProtocolSimSettings::default();
+    let mut total = ProtocolSimOutcome::default();
     for seed in 0..SEEDS {
         match run(seed, &settings) {
             Ok(outcome) => total.add(&outcome),
@@ -40,7 +40,7 @@ fn fixed_seeds_break_no_rule_and_converge() {
         }
     }
     // A simulation in which nothing happens proves nothing either.
-    let Outcome {
+    let ProtocolSimOutcome {
         migrations,
         aborted,
         handed_back,
@@ -68,7 +68,7 @@ fn fixed_seeds_break_no_rule_and_converge() {
 
 #[test]
 fn a_seed_gives_the_same_trace_every_time() {
-    let settings = SimSettings::default();
+    let settings = ProtocolSimSettings::default();
     for seed in [1, 77, 4_242] {
         let (first, second) = (run(seed, &settings).map_err(|it| it.what), run(seed, &settings).map_err(|it| it.what));
         assert_eq!(first, second);
@@ -79,7 +79,10 @@ fn a_seed_gives_the_same_trace_every_time() {
 
 #[test]
 fn failure_includes_replay_command() {
-    let settings = SimSettings { control: Some(NegativeControl::ResumeBeforeCommit), ..SimSettings::default() };
+    let settings = ProtocolSimSettings {
+        control: Some(ProtocolNegativeControl::ResumeBeforeCommit),
+        ..ProtocolSimSettings::default()
+    };
     let failure = first_failure(&settings).expect("a defect that shows").to_string();
     assert!(failure.contains("cargo run -p pollux-sim -- protocol --seed "), "{failure}");
     assert!(failure.contains("--control resume-before-commit"), "{failure}");
@@ -88,224 +91,283 @@ fn failure_includes_replay_command() {
 
 #[test]
 fn detects_missing_generation_check() {
-    let rules = ApplyRules::without_generation_check();
+    let rules = ApplySafetyChecks::without_generation_check();
     assert_detected(
-        &SimSettings { rules, check_state: false, ..SimSettings::default() },
+        &ProtocolSimSettings { rules, check_state: false, ..ProtocolSimSettings::default() },
         &["rule 1)", "rule 2)", "rule 17)"],
     );
 }
 
 #[test]
 fn detects_resume_on_timeout() {
-    let settings = SimSettings { control: Some(NegativeControl::ResumeOnTimeout), ..SimSettings::default() };
+    let settings = ProtocolSimSettings {
+        control: Some(ProtocolNegativeControl::ResumeOnTimeout),
+        ..ProtocolSimSettings::default()
+    };
     assert_detected(&settings, &["rule 1)", "rule 17)"]);
 }
 
 #[test]
 fn detects_missed_dirty_page() {
-    let settings = SimSettings { control: Some(NegativeControl::ForgetOnePage), ..SimSettings::default() };
+    let settings =
+        ProtocolSimSettings { control: Some(ProtocolNegativeControl::ForgetOnePage), ..ProtocolSimSettings::default() };
     assert_detected(&settings, &["other memory or device state"]);
 }
 
 #[test]
 fn detects_resume_before_commit() {
-    let settings = SimSettings { control: Some(NegativeControl::ResumeBeforeCommit), ..SimSettings::default() };
+    let settings = ProtocolSimSettings {
+        control: Some(ProtocolNegativeControl::ResumeBeforeCommit),
+        ..ProtocolSimSettings::default()
+    };
     assert_detected(&settings, &["rule 1)"]);
 }
 
 #[test]
 fn detects_live_host_declared_lost() {
-    let settings = SimSettings { control: Some(NegativeControl::CarelessOperator), ..SimSettings::default() };
+    let settings = ProtocolSimSettings {
+        control: Some(ProtocolNegativeControl::CarelessOperator),
+        ..ProtocolSimSettings::default()
+    };
     assert_detected(&settings, &["rule 1)"]);
 }
 
 #[test]
 fn detects_target_handing_back_guest_that_ran() {
-    let settings = SimSettings { control: Some(NegativeControl::AlwaysUntouched), ..SimSettings::default() };
+    let settings = ProtocolSimSettings {
+        control: Some(ProtocolNegativeControl::AlwaysUntouched),
+        ..ProtocolSimSettings::default()
+    };
     assert_detected(&settings, &["its guest had acted", "memory went back"]);
 }
 
 #[test]
 fn detects_confirmations_that_never_expire() {
-    let settings = SimSettings { control: Some(NegativeControl::AnswersNeverAge), ..SimSettings::default() };
+    let settings = ProtocolSimSettings {
+        control: Some(ProtocolNegativeControl::AnswersNeverAge),
+        ..ProtocolSimSettings::default()
+    };
     assert_detected(&settings, &["(rule 2)", "(rule 3)"]);
 }
 
 #[test]
 fn detects_clock_stopping_during_suspend() {
-    let settings = SimSettings { control: Some(NegativeControl::CoresClockStandsStill), ..SimSettings::default() };
+    let settings = ProtocolSimSettings {
+        control: Some(ProtocolNegativeControl::CoresClockStandsStill),
+        ..ProtocolSimSettings::default()
+    };
     assert_detected(&settings, &["(rule 2)"]);
 }
 
 #[test]
 fn detects_host_declared_lost_too_early() {
-    let settings = SimSettings { control: Some(NegativeControl::HastyOperator), ..SimSettings::default() };
+    let settings =
+        ProtocolSimSettings { control: Some(ProtocolNegativeControl::HastyOperator), ..ProtocolSimSettings::default() };
     assert_detected(&settings, &["rule 1)"]);
 }
 
 #[test]
 fn detects_a_missing_fence() {
-    let settings = SimSettings { control: Some(NegativeControl::NoFence), ..SimSettings::default() };
+    let settings =
+        ProtocolSimSettings { control: Some(ProtocolNegativeControl::NoFence), ..ProtocolSimSettings::default() };
     assert_detected(&settings, &["rule 1)"]);
 }
 
 #[test]
 fn detects_fence_ignoring_suspend() {
-    let settings = SimSettings { control: Some(NegativeControl::FenceSleepsToo), ..SimSettings::default() };
+    let settings = ProtocolSimSettings {
+        control: Some(ProtocolNegativeControl::FenceSleepsToo),
+        ..ProtocolSimSettings::default()
+    };
     assert_detected(&settings, &["rule 1)"]);
 }
 
 /// Asserts that the defect loses a guest although a complete copy survives.
-fn assert_loses_last_copy(control: NegativeControl) {
-    let settings = SimSettings { control: Some(control), ..SimSettings::default() };
+fn assert_loses_last_copy(control: ProtocolNegativeControl) {
+    let settings = ProtocolSimSettings { control: Some(control), ..ProtocolSimSettings::default() };
     assert_detected(&settings, &["a complete copy of it survived"]);
 }
 
 #[test]
 fn detects_restarted_source_not_awaiting_target() {
-    assert_loses_last_copy(NegativeControl::HastySource);
+    assert_loses_last_copy(ProtocolNegativeControl::HastySource);
 }
 
 #[test]
 fn detects_exit_overtaking_resume_result() {
-    assert_loses_last_copy(NegativeControl::EndsOutrunResumes);
+    assert_loses_last_copy(ProtocolNegativeControl::EndsOutrunResumes);
 }
 
 #[test]
 fn detects_exit_overtaking_handover_result() {
-    assert_loses_last_copy(NegativeControl::EndsOutrunHandOvers);
+    assert_loses_last_copy(ProtocolNegativeControl::EndsOutrunHandOvers);
 }
 
 #[test]
 fn detects_shutdown_without_final_report() {
-    assert_loses_last_copy(NegativeControl::SilentLeaving);
+    assert_loses_last_copy(ProtocolNegativeControl::SilentLeaving);
 }
 
 #[test]
 fn detects_target_never_handing_back() {
-    assert_loses_last_copy(NegativeControl::NeverUntouched);
+    assert_loses_last_copy(ProtocolNegativeControl::NeverUntouched);
 }
 
 #[test]
 fn detects_unheld_lockstep_output() {
-    let settings = SimSettings { control: Some(NegativeControl::NothingHeld), ..SimSettings::default() };
+    let settings =
+        ProtocolSimSettings { control: Some(ProtocolNegativeControl::NothingHeld), ..ProtocolSimSettings::default() };
     assert_detected(&settings, &["memory went back"]);
 }
 
 #[test]
 fn detects_output_released_before_ack() {
-    let settings = SimSettings { control: Some(NegativeControl::ReleaseBeforeAcknowledged), ..SimSettings::default() };
+    let settings = ProtocolSimSettings {
+        control: Some(ProtocolNegativeControl::ReleaseBeforeAcknowledged),
+        ..ProtocolSimSettings::default()
+    };
     assert_detected(&settings, &["memory went back", "rule 1)"]);
 }
 
 #[test]
 fn detects_unpairing_without_commit() {
-    let settings = SimSettings { control: Some(NegativeControl::AloneUnasked), ..SimSettings::default() };
+    let settings =
+        ProtocolSimSettings { control: Some(ProtocolNegativeControl::AloneUnasked), ..ProtocolSimSettings::default() };
     assert_detected(&settings, &["rule 1)", "memory went back"]);
 }
 
 #[test]
 fn detects_takeover_before_fence_expires() {
-    let settings = SimSettings { control: Some(NegativeControl::HastySecondary), ..SimSettings::default() };
+    let settings = ProtocolSimSettings {
+        control: Some(ProtocolNegativeControl::HastySecondary),
+        ..ProtocolSimSettings::default()
+    };
     assert_detected(&settings, &["rule 1)"]);
 }
 
 #[test]
 fn detects_guest_exit_mistaken_for_secondary_loss() {
-    let settings = SimSettings { control: Some(NegativeControl::LostWithItsGuest), ..SimSettings::default() };
+    let settings = ProtocolSimSettings {
+        control: Some(ProtocolNegativeControl::LostWithItsGuest),
+        ..ProtocolSimSettings::default()
+    };
     assert_detected(&settings, &["a complete copy of it survived"]);
 }
 
 #[test]
 fn detects_protection_without_complete_copy() {
-    let settings = SimSettings { control: Some(NegativeControl::CopyUnawaited), ..SimSettings::default() };
+    let settings =
+        ProtocolSimSettings { control: Some(ProtocolNegativeControl::CopyUnawaited), ..ProtocolSimSettings::default() };
     assert_detected(&settings, &["(rule 8)"]);
 }
 
 #[test]
 fn detects_secondary_handing_back_guest_that_ran() {
-    let settings = SimSettings { control: Some(NegativeControl::AlwaysInVain), ..SimSettings::default() };
+    let settings =
+        ProtocolSimSettings { control: Some(ProtocolNegativeControl::AlwaysInVain), ..ProtocolSimSettings::default() };
     assert_detected(&settings, &["its guest had acted", "memory went back"]);
 }
 
 #[test]
 fn detects_secondary_never_handing_back() {
-    assert_loses_last_copy(NegativeControl::NeverInVain);
+    assert_loses_last_copy(ProtocolNegativeControl::NeverInVain);
 }
 
 #[test]
 fn detects_restart_before_lease_expires() {
-    let settings = SimSettings { control: Some(NegativeControl::HastyRestart), ..SimSettings::default() };
+    let settings =
+        ProtocolSimSettings { control: Some(ProtocolNegativeControl::HastyRestart), ..ProtocolSimSettings::default() };
     assert_detected(&settings, &["(rule 1)"]);
 }
 
 #[test]
 fn detects_lease_granted_during_restart() {
-    let settings = SimSettings { control: Some(NegativeControl::AnswersWhileRestarting), ..SimSettings::default() };
+    let settings = ProtocolSimSettings {
+        control: Some(ProtocolNegativeControl::AnswersWhileRestarting),
+        ..ProtocolSimSettings::default()
+    };
     assert_detected(&settings, &["(rule 1)"]);
 }
 
 #[test]
 fn detects_restart_from_earlier_term() {
-    let settings = SimSettings { control: Some(NegativeControl::RestartOfAnEarlierTerm), ..SimSettings::default() };
+    let settings = ProtocolSimSettings {
+        control: Some(ProtocolNegativeControl::RestartOfAnEarlierTerm),
+        ..ProtocolSimSettings::default()
+    };
     assert_detected(&settings, &["(rule 1)"]);
 }
 
 #[test]
 fn detects_owner_running_without_lease() {
-    let settings = SimSettings { control: Some(NegativeControl::LeaseUnasked), ..SimSettings::default() };
+    let settings =
+        ProtocolSimSettings { control: Some(ProtocolNegativeControl::LeaseUnasked), ..ProtocolSimSettings::default() };
     assert_detected(&settings, &["(rule 1)"]);
 }
 
 #[test]
 fn detects_resume_of_stale_kept_guest() {
-    let settings = SimSettings { control: Some(NegativeControl::OldGuestsGoOn), ..SimSettings::default() };
+    let settings =
+        ProtocolSimSettings { control: Some(ProtocolNegativeControl::OldGuestsGoOn), ..ProtocolSimSettings::default() };
     assert_detected(&settings, &["other memory or device state", "its memory went back"]);
 }
 
 #[test]
 fn detects_ignored_kept_guests() {
-    assert_loses_last_copy(NegativeControl::GuestsForgotten);
+    assert_loses_last_copy(ProtocolNegativeControl::GuestsForgotten);
 }
 
 #[test]
 fn detects_guest_killed_before_commit() {
-    let settings = SimSettings { control: Some(NegativeControl::EndBeforeCommit), ..SimSettings::default() };
+    let settings = ProtocolSimSettings {
+        control: Some(ProtocolNegativeControl::EndBeforeCommit),
+        ..ProtocolSimSettings::default()
+    };
     assert_detected(&settings, &["(rule 1)", "(rule 17)"]);
 }
 
 #[test]
 fn detects_unreported_leader_loss() {
-    let settings = SimSettings { control: Some(NegativeControl::LeaderLossUntold), ..SimSettings::default() };
+    let settings = ProtocolSimSettings {
+        control: Some(ProtocolNegativeControl::LeaderLossUntold),
+        ..ProtocolSimSettings::default()
+    };
     assert_detected(&settings, &["(rule 2)", "(rule 3)", "(rule 17)"]);
 }
 
 #[test]
 fn detects_output_released_when_hold_is_full() {
-    let settings = SimSettings { control: Some(NegativeControl::ReleaseWhenFull), ..SimSettings::default() };
+    let settings = ProtocolSimSettings {
+        control: Some(ProtocolNegativeControl::ReleaseWhenFull),
+        ..ProtocolSimSettings::default()
+    };
     assert_detected(&settings, &["memory went back", "(rule 1)"]);
 }
 
 /// An owner resumes its guest after a late `Paired`, under a fence grant that outlasts the takeover.
 #[test]
 fn detects_unheld_lockstep_announcement() {
-    let control = NegativeControl::AnnouncementNotHeld;
-    let failure = first_failure(&SimSettings { control: Some(control), ..SimSettings::default() }).expect("it shows");
+    let control = ProtocolNegativeControl::AnnouncementNotHeld;
+    let failure = first_failure(&ProtocolSimSettings { control: Some(control), ..ProtocolSimSettings::default() })
+        .expect("it shows");
     assert!(failure.what.contains("is announced where it is not"), "{failure}");
-    run(failure.seed, &SimSettings::default()).unwrap_or_else(|failure| panic!("{failure}"));
+    run(failure.seed, &ProtocolSimSettings::default()).unwrap_or_else(|failure| panic!("{failure}"));
 }
 
 /// An owner unfreezes while its VM is being restarted elsewhere, aborts a migration just before that entry, and gets
 /// the reply after it.
 #[test]
 fn reply_overtaken_by_restart_grants_no_lease() {
-    run(36_416, &SimSettings::default()).unwrap_or_else(|failure| panic!("{failure}"));
+    run(36_416, &ProtocolSimSettings::default()).unwrap_or_else(|failure| panic!("{failure}"));
 }
 
 #[test]
 fn detects_resume_before_regroup_commits() {
     assert_detected(
-        &SimSettings { control: Some(NegativeControl::GoesOnUndecided), ..SimSettings::default() },
+        &ProtocolSimSettings {
+            control: Some(ProtocolNegativeControl::GoesOnUndecided),
+            ..ProtocolSimSettings::default()
+        },
         &["rule 1)", "rule 17)", "rule 25)"],
     );
 }
@@ -313,7 +375,10 @@ fn detects_resume_before_regroup_commits() {
 #[test]
 fn detects_regroup_before_successor_has_guest() {
     assert_detected(
-        &SimSettings { control: Some(NegativeControl::LastUnawaited), ..SimSettings::default() },
+        &ProtocolSimSettings {
+            control: Some(ProtocolNegativeControl::LastUnawaited),
+            ..ProtocolSimSettings::default()
+        },
         &["rule 25)"],
     );
 }
@@ -321,7 +386,10 @@ fn detects_regroup_before_successor_has_guest() {
 #[test]
 fn detects_new_owner_not_holding_output() {
     assert_detected(
-        &SimSettings { control: Some(NegativeControl::NewOwnerHoldsNothing), ..SimSettings::default() },
+        &ProtocolSimSettings {
+            control: Some(ProtocolNegativeControl::NewOwnerHoldsNothing),
+            ..ProtocolSimSettings::default()
+        },
         &["rule 1)", "rule 17)"],
     );
 }

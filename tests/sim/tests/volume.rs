@@ -2,17 +2,17 @@
 
 use pollux_sim::{
     SimFailure,
-    volume::{NegativeControl, Outcome, SimSettings, run},
+    volume::{VolumeNegativeControl, VolumeSimOutcome, VolumeSimSettings, run},
 };
 
 /// Seeds of `deploy/test --all`; `pollux-sim` runs more.
 const SEEDS: u64 = 400;
 
 /// Asserts that one of `rules` detects the defect.
-fn assert_detected(control: NegativeControl, rules: &[&str]) {
-    let settings = SimSettings { control: Some(control), ..SimSettings::default() };
+fn assert_detected(control: VolumeNegativeControl, rules: &[&str]) {
+    let settings = VolumeSimSettings { control: Some(control), ..VolumeSimSettings::default() };
     let first = control.first_seed();
-    let failure = (first..first + NegativeControl::SEEDS).find_map(|seed| run(seed, &settings).err());
+    let failure = (first..first + VolumeNegativeControl::SEEDS).find_map(|seed| run(seed, &settings).err());
     let failure: Box<SimFailure> = failure.expect("the simulation did not detect the defect");
     let matched = rules.iter().any(|rule| failure.what.contains(rule));
     assert!(matched, "detected by the wrong rule: {failure}");
@@ -21,22 +21,22 @@ fn assert_detected(control: NegativeControl, rules: &[&str]) {
 #[test]
 fn a_quarter_of_the_fixed_seeds_break_no_rule() {
     for seed in 0..SEEDS / 4 {
-        run(seed, &SimSettings::default()).unwrap_or_else(|failure| panic!("{failure}"));
+        run(seed, &VolumeSimSettings::default()).unwrap_or_else(|failure| panic!("{failure}"));
     }
 }
 
 #[test]
 #[ignore = "slow: deploy/test --all"]
 fn fixed_seeds_break_no_rule_and_converge() {
-    let mut total = Outcome::default();
+    let mut total = VolumeSimOutcome::default();
     for seed in 0..SEEDS {
-        match run(seed, &SimSettings::default()) {
+        match run(seed, &VolumeSimSettings::default()) {
             Ok(outcome) => total.add(&outcome),
             Err(failure) => panic!("{failure}"),
         }
     }
     // A simulation in which nothing happens proves nothing either.
-    let Outcome {
+    let VolumeSimOutcome {
         acknowledged,
         parked,
         hosts,
@@ -60,68 +60,71 @@ fn fixed_seeds_break_no_rule_and_converge() {
 
 #[test]
 fn a_seed_gives_the_same_trace_every_time() {
-    let hash = |seed| run(seed, &SimSettings::default()).map(|outcome| outcome.trace_hash).map_err(|it| it.what);
+    let hash = |seed| run(seed, &VolumeSimSettings::default()).map(|outcome| outcome.trace_hash).map_err(|it| it.what);
     assert_eq!(hash(77), hash(77));
     assert_ne!(hash(1), hash(2));
 }
 
 #[test]
 fn acknowledging_before_the_replica_has_it_is_found() {
-    assert_detected(NegativeControl::AcknowledgeEarly, &["rule 12"]);
+    assert_detected(VolumeNegativeControl::AcknowledgeEarly, &["rule 12"]);
 }
 
 #[test]
 fn leaving_the_set_without_an_entry_is_found() {
-    assert_detected(NegativeControl::LeaveWithoutEntry, &["rule 12"]);
+    assert_detected(VolumeNegativeControl::LeaveWithoutEntry, &["rule 12"]);
 }
 
 #[test]
 fn taking_writes_of_an_older_generation_is_found() {
     assert_detected(
-        NegativeControl::AcceptOlder,
+        VolumeNegativeControl::AcceptOlder,
         &["which it may not", "the replicas differ", "rule 12", "rule 14", "when compared"],
     );
 }
 
 #[test]
 fn taking_back_a_mark_that_a_write_has_used_is_found() {
-    assert_detected(NegativeControl::UsedMarkTakenBack, &["which it may not", "the replicas differ", "rule 14"]);
+    assert_detected(VolumeNegativeControl::UsedMarkTakenBack, &["which it may not", "the replicas differ", "rule 14"]);
 }
 
 #[test]
 fn writing_without_the_activity_log_is_found() {
-    assert_detected(NegativeControl::NoActivityLog, &["which it may not", "the replicas differ", "rule 14"]);
+    assert_detected(VolumeNegativeControl::NoActivityLog, &["which it may not", "the replicas differ", "rule 14"]);
 }
 
 #[test]
 fn losing_one_dirty_chunk_is_found() {
-    assert_detected(NegativeControl::ForgetOneGrain, &["which it may not", "the replicas differ", "rule 14"]);
+    assert_detected(VolumeNegativeControl::ForgetOneGrain, &["which it may not", "the replicas differ", "rule 14"]);
 }
 
 #[test]
 fn a_skipped_flush_is_found() {
-    assert_detected(NegativeControl::FlushInVain, &["which it may not", "rule 14"]);
+    assert_detected(VolumeNegativeControl::FlushInVain, &["which it may not", "rule 14"]);
 }
 
 #[test]
 fn sealing_with_outstanding_requests_is_found() {
-    assert_detected(NegativeControl::SealOpen, &["which it may not", "the replicas differ", "rule 12", "rule 14"]);
+    assert_detected(
+        VolumeNegativeControl::SealOpen,
+        &["which it may not", "the replicas differ", "rule 12", "rule 14"],
+    );
 }
 
 #[test]
 fn incomplete_bitmap_for_new_replica_is_found() {
     assert_detected(
-        NegativeControl::NoteTooLittle,
+        VolumeNegativeControl::NoteTooLittle,
         &["which it may not", "the replicas differ", "rule 14", "differ before"],
     );
 }
 
 #[test]
 fn a_faked_digest_is_found() {
-    assert_detected(NegativeControl::DigestInVain, &["is corrupt; found: false"]);
+    assert_detected(VolumeNegativeControl::DigestInVain, &["is corrupt; found: false"]);
 }
 
 #[test]
 fn holding_a_request_for_ever_is_found() {
-    assert_detected(NegativeControl::HoldForEver, &["rule 16"]);
+    assert_detected(VolumeNegativeControl::HoldForEver, &["rule 16"]);
 }

@@ -27,7 +27,7 @@ const ELEMENT: &str = "element-6066-11e4-a52e-4f735466cecf";
 
 /// A browser session. Methods panic if the page never reaches the expected state. Chromium exits with the lab.
 #[derive(Debug)]
-pub struct Browser {
+pub struct WebDriverBrowser {
     lan: LabHost,
     session: String,
     url: String,
@@ -42,7 +42,7 @@ impl TestCluster {
     /// # Panics
     /// If the browser does not start.
     #[must_use]
-    pub fn browser(&self) -> Browser {
+    pub fn browser(&self) -> WebDriverBrowser {
         let (lan, first) = (self.host("lan"), self.host("n1"));
         let dir = first.dir().expect("a node has a directory, which goes with the lab");
         let web = lan
@@ -56,8 +56,13 @@ impl TestCluster {
         let mut driver = lan.command(&["chromedriver", &format!("--port={DRIVER_PORT}")]);
         let driver = driver.env("HOME", dir).env("TMPDIR", dir).stdout(Stdio::null()).stderr(Stdio::null()).spawn();
         let [url, key] = ["url", "key"].map(|name| login[name].as_str().expect("it is text").to_owned());
-        let mut browser =
-            Browser { lan, session: String::new(), url, key, children: [web, driver.expect("chromedriver starts")] };
+        let mut browser = WebDriverBrowser {
+            lan,
+            session: String::new(),
+            url,
+            key,
+            children: [web, driver.expect("chromedriver starts")],
+        };
 
         // A lab needs root, and as root Chromium has no sandbox.
         let args = [
@@ -76,7 +81,7 @@ impl TestCluster {
     }
 }
 
-impl Browser {
+impl WebDriverBrowser {
     fn request(&self, method: &str, path: &str, body: &Value) -> Result<Value, String> {
         let exchange = || -> std::io::Result<Value> {
             let mut stream = TcpStream::connect((Ipv4Addr::LOCALHOST, DRIVER_PORT))?;
@@ -203,7 +208,7 @@ impl Browser {
     }
 }
 
-impl Drop for Browser {
+impl Drop for WebDriverBrowser {
     fn drop(&mut self) {
         if !self.session.is_empty() {
             let _ = self.request("DELETE", "", &json!({}));

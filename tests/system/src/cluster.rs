@@ -10,20 +10,20 @@ use std::{
 };
 
 use pollux_chaos::lab::{guests::MEMORY, temp_lab::TempLab};
-use pollux_lab::{Cable, DaemonState, Lab, LabConfig, LabError, LabHost};
-use pollux_probe::owners::WatchedNode;
+use pollux_lab::{Lab, LabConfig, LabDaemonState, LabError, LabHost, LabLinkSelector};
+use pollux_probe::split_brain::SplitBrainWatchedNode;
 
 use crate::{
-    cli::{CliOutput, exit},
-    client::VmClient,
+    cli_json::{ClusterStatusJson, Event, Happened, Node, Operation, OperationResultJson, Problem, ProblemCode, Vm},
+    cli_runner::{CliOutput, exit},
     console::ConsoleSession,
-    guest_image::{GuestImage, KERNEL_OPTIONS},
+    daemon_stack_dumps,
+    fillable_pool::SMALL_POOL,
+    guest_client::TestGuestClient,
+    guest_image::{KERNEL_OPTIONS, TestGuestBootFiles},
+    guest_safety_monitor::{CLIENT_TIMEOUT, GuestSafetyMonitor},
     host_resources,
-    migration_progress::RunningMigration,
-    monitor::{CLIENT_TIMEOUT, GuestMonitor},
-    small_pool::SMALL_POOL,
-    stacks,
-    views::{Cluster, Event, Happened, Node, Operation, OperationOutput, Problem, ProblemCode, Vm},
+    migration_progress::RunningMigrateCommand,
     wait::{SETTLE, wait_for},
 };
 
@@ -38,7 +38,7 @@ pub struct TestCluster {
     lab: TempLab,
     nodes: Vec<String>,
     pollux: PathBuf,
-    image: GuestImage,
+    image: TestGuestBootFiles,
 }
 
 impl TestCluster {
@@ -76,10 +76,10 @@ impl TestCluster {
 
     #[track_caller]
     fn build(pollux: &Path, nodes: u8, dir: Option<PathBuf>, make: fn(&LabConfig) -> Result<Lab, LabError>) -> Self {
-        let image = GuestImage::build();
+        let image = TestGuestBootFiles::build();
         let lab = TempLab::create(pollux, nodes, dir, make);
         let lab = lab.unwrap_or_else(|error| panic!("the lab does not come up: {error:#}"));
-        stacks::print_on_sigterm(lab.name().clone());
+        daemon_stack_dumps::print_on_sigterm(lab.name().clone());
         let nodes = (1..=nodes).map(|number| format!("n{number}")).collect();
         Self { lab, nodes, pollux: pollux.to_owned(), image }
     }
@@ -135,7 +135,7 @@ impl TestCluster {
 
     /// The boot files of the test guest.
     #[must_use]
-    pub fn image(&self) -> &GuestImage {
+    pub fn image(&self) -> &TestGuestBootFiles {
         &self.image
     }
 
@@ -165,7 +165,7 @@ impl TestCluster {
     /// # Panics
     /// If that is refused.
     #[track_caller]
-    pub fn create_vm(&self, name: &str, node: &str, address: Ipv4Addr, extra: &[&str]) -> VmClient {
+    pub fn create_vm(&self, name: &str, node: &str, address: Ipv4Addr, extra: &[&str]) -> TestGuestClient {
         let append = format!("{KERNEL_OPTIONS} pollux.ip={address}/24 pollux.hostname={name}");
         let (kernel, initrd) = (self.image.kernel.to_string_lossy(), self.image.initrd.to_string_lossy());
         let mut args = vec!["vm", "create", name, "--node", node, "--nic", "br0"];
@@ -175,7 +175,7 @@ impl TestCluster {
         args.extend(["--kernel", &kernel, "--initrd", &initrd, "--append", &append]);
         args.extend(extra);
         let _: Vm = self.pollux(node, &args).json();
-        VmClient::new(self.host("lan"), address)
+        TestGuestClient::new(self.host("lan"), address)
     }
 
     /// Creates VM `web` and waits until its guest responds. Returns a client and the boot ID.
@@ -183,7 +183,7 @@ impl TestCluster {
     /// # Panics
     /// If it does not boot.
     #[track_caller]
-    pub fn boot_vm(&self, node: &str) -> (VmClient, String) {
+    pub fn boot_vm(&self, node: &str) -> (TestGuestClient, String) {
         let client = self.create_vm("web", node, ADDRESS, &[]);
         let boot = client.boot_id();
         (client, boot)
@@ -192,10 +192,10 @@ impl TestCluster {
     /// Starts a migration through node `via` and follows it.
     #[track_caller]
     #[must_use]
-    pub fn start_migration(&self, via: &str, to: &str, extra: &[&str]) -> RunningMigration {
+    pub fn start_migration(&self, via: &str, to: &str, extra: &[&str]) -> RunningMigrateCommand {
         let mut args = vec!["vm", "migrate", "web", "--to", to, "-o", "json"];
         args.extend(extra);
-        RunningMigration::start(format!("{via}# pollux {}", args.join(" ")), self.command(via, &args))
+        RunningMigrateCommand::start(format!("{via}# pollux {}", args.join(" ")), self.command(via, &args))
     }
 
     /// Starts a detached migration and returns the operation ID.
@@ -205,7 +205,7 @@ impl TestCluster {
     #[track_caller]
     #[must_use]
     pub fn migrate_detached(&self, via: &str, to: &str) -> String {
-        let begun: OperationOutput = self.pollux(via, &["vm", "migrate", "web", "--to", to, "--detach"]).json();
+        let begun: OperationResultJson = self.pollux(via, &["vm", "migrate", "web", "--to", to, "--detach"]).json();
         begun.operation
     }
 
@@ -237,7 +237,7 @@ impl TestCluster {
     pub fn node_with_quorum(&self, nodes: &[&str]) -> String {
         wait_for("a node that answers", SETTLE, || {
             let answers = |node: &&&str| {
-                let cluster: Result<Cluster, String> = self.pollux(node, &["cluster", "status"]).try_json();
+                let cluster: Result<ClusterStatusJson, String> = self.pollux(node, &["cluster", "status"]).try_json();
                 cluster.is_ok_and(|cluster| cluster.quorum)
             };
             nodes.iter().find(answers).map(|node| (*node).to_owned()).ok_or_else(|| "nobody".to_owned())
@@ -264,18 +264,18 @@ impl TestCluster {
 
     /// Starts recording the guest's acknowledgements and which nodes send its frames.
     #[must_use]
-    pub fn monitor(&self, client: &VmClient) -> GuestMonitor {
+    pub fn monitor(&self, client: &TestGuestClient) -> GuestSafetyMonitor {
         self.monitor_with(client, CLIENT_TIMEOUT)
     }
 
     /// Starts monitoring with a custom client timeout.
     #[must_use]
-    pub fn monitor_with(&self, client: &VmClient, timeout: Duration) -> GuestMonitor {
+    pub fn monitor_with(&self, client: &TestGuestClient, timeout: Duration) -> GuestSafetyMonitor {
         let watched = self
             .nodes
             .iter()
-            .map(|node| WatchedNode { node: node.clone(), netns: host_resources::netns(&self.host(node)) });
-        GuestMonitor::start(client, &watched.collect::<Vec<_>>(), timeout)
+            .map(|node| SplitBrainWatchedNode { node: node.clone(), netns: host_resources::netns(&self.host(node)) });
+        GuestSafetyMonitor::start(client, &watched.collect::<Vec<_>>(), timeout)
     }
 
     /// An API client and its runtime, for data that no command prints.
@@ -350,7 +350,7 @@ impl TestCluster {
     /// If the command fails.
     #[track_caller]
     #[must_use]
-    pub fn status(&self, via: &str) -> Cluster {
+    pub fn status(&self, via: &str) -> ClusterStatusJson {
         self.pollux(via, &["cluster", "status"]).json()
     }
 
@@ -403,10 +403,10 @@ impl TestCluster {
     }
 
     #[track_caller]
-    fn wait_status(&self, what: &str, good: fn(&Cluster) -> bool) {
+    fn wait_status(&self, what: &str, good: fn(&ClusterStatusJson) -> bool) {
         for node in self.nodes() {
             wait_for(&format!("{node} to see {what}"), SETTLE, || {
-                let cluster: Cluster = self.pollux(node, &["cluster", "status"]).try_json()?;
+                let cluster: ClusterStatusJson = self.pollux(node, &["cluster", "status"]).try_json()?;
                 let alive = cluster.nodes.iter().all(|node| node.health == "alive");
                 if good(&cluster) && cluster.quorum && alive && cluster.nodes.len() == self.nodes.len() {
                     Ok(())
@@ -564,7 +564,7 @@ impl TestCluster {
     #[must_use]
     pub fn daemon_pid(&self, node: &str) -> i32 {
         match self.daemon_state(node) {
-            Some(DaemonState::Running { pid }) => pid,
+            Some(LabDaemonState::Running { pid }) => pid,
             other => panic!("the daemon of {node} does not run: {other:?}"),
         }
     }
@@ -572,10 +572,10 @@ impl TestCluster {
     /// A node's daemon runs.
     #[must_use]
     pub fn is_running(&self, node: &str) -> bool {
-        matches!(self.daemon_state(node), Some(DaemonState::Running { .. }))
+        matches!(self.daemon_state(node), Some(LabDaemonState::Running { .. }))
     }
 
-    fn daemon_state(&self, node: &str) -> Option<DaemonState> {
+    fn daemon_state(&self, node: &str) -> Option<LabDaemonState> {
         let status = self.lab.status().unwrap_or_else(|error| panic!("{error}"));
         status.nodes.iter().find(|status| status.name == node).map(|status| status.daemon)
     }
@@ -586,7 +586,7 @@ impl TestCluster {
     /// If that fails.
     #[track_caller]
     pub fn cut(&self, cable: &str) {
-        let cable: Cable = cable.parse().unwrap_or_else(|error| panic!("{error}"));
+        let cable: LabLinkSelector = cable.parse().unwrap_or_else(|error| panic!("{error}"));
         self.lab.cut(cable).unwrap_or_else(|error| panic!("cannot cut the link: {error}"));
     }
 
@@ -629,7 +629,7 @@ impl TestCluster {
     #[track_caller]
     pub fn migrate_with(&self, via: &str, to: &str, extra: &[&str]) {
         let output = self.pollux(via, &[&["vm", "migrate", "web", "--to", to], extra].concat()).code(exit::OK);
-        let ended: OperationOutput = output.value();
+        let ended: OperationResultJson = output.value();
         assert_eq!(ended.result.as_deref(), Some("succeeded"), "{ended:?}");
         assert!(ended.report.is_some(), "a successful migration has a report: {ended:?}");
     }
@@ -638,7 +638,7 @@ impl TestCluster {
 impl Drop for TestCluster {
     fn drop(&mut self) {
         if thread::panicking() {
-            stacks::print(&self.lab);
+            daemon_stack_dumps::print(&self.lab);
             for node in &self.nodes {
                 if let Ok(host) = self.lab.host(node) {
                     eprintln!("--- last log lines of {node}:\n{}", host.log_tail(TAIL_LINES));

@@ -15,11 +15,11 @@ use parking_lot::{Condvar, Mutex, MutexGuard};
 pub struct ConsoleSession {
     child: Child,
     keys: Option<ChildStdin>,
-    output: Arc<SharedOutput>,
+    output: Arc<SharedConsoleOutput>,
 }
 
 #[derive(Debug, Default)]
-struct SharedOutput {
+struct SharedConsoleOutput {
     text: Mutex<ConsoleText>,
     more: Condvar,
 }
@@ -32,7 +32,7 @@ struct ConsoleText {
     notes: String,
 }
 
-impl SharedOutput {
+impl SharedConsoleOutput {
     fn text(&self) -> MutexGuard<'_, ConsoleText> {
         self.text.lock()
     }
@@ -49,7 +49,7 @@ impl ConsoleSession {
         let mut child = command.spawn().expect("`pollux` can be started");
         let (keys, mut screen) = (child.stdin.take(), child.stdout.take().expect("a pipe"));
         let notes = child.stderr.take().expect("a pipe");
-        let output = Arc::new(SharedOutput::default());
+        let output = Arc::new(SharedConsoleOutput::default());
         let shown = Arc::clone(&output);
         thread::spawn(move || {
             let mut buffer = [0; 4096];

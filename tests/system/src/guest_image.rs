@@ -10,14 +10,14 @@ pub const KERNEL_OPTIONS: &str = include_str!("../../../deploy/guest/kernel-opti
 
 /// The boot files of the small guest.
 #[derive(Clone, Debug)]
-pub struct GuestImage {
+pub struct TestGuestBootFiles {
     /// The kernel.
     pub kernel: PathBuf,
     /// The initial RAM disk.
     pub initrd: PathBuf,
 }
 
-impl GuestImage {
+impl TestGuestBootFiles {
     /// Builds the image if it is missing or out of date.
     ///
     /// # Panics

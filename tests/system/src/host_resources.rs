@@ -5,7 +5,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-pub use pollux_chaos::observe::processes::{find_pids, netns, qemu_pids};
+pub use pollux_chaos::observe::qemu_processes::{find_pids, netns, qemu_pids};
 use pollux_lab::LabHost;
 
 /// Prefix of the names of the VMs' network interfaces.
@@ -44,12 +44,12 @@ pub fn throttle_cgroups(qemu: i32) -> Vec<String> {
 
 /// A shared memory limit for a process and its children, lifted on drop.
 #[derive(Debug)]
-pub struct MemoryLimit {
+pub struct ProcessMemoryLimit {
     group: PathBuf,
     home: PathBuf,
 }
 
-impl MemoryLimit {
+impl ProcessMemoryLimit {
     /// Limits `process` to what it uses now and `bytes` more.
     ///
     /// # Errors
@@ -70,7 +70,7 @@ impl MemoryLimit {
     }
 }
 
-impl Drop for MemoryLimit {
+impl Drop for ProcessMemoryLimit {
     fn drop(&mut self) {
         let members = fs::read_to_string(self.group.join("cgroup.procs")).unwrap_or_default();
         for member in members.lines() {

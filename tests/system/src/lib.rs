@@ -3,44 +3,44 @@
 //!
 //! - [`TestCluster`] is one cluster and its lab. It is torn down however the test ends; on failure it prints the
 //!   daemons' stacks and log tails.
-//! - [`cli`] runs `pollux` on a node as a user would. [`views`] deliberately redefines the JSON that the tests read: a
+//! - [`cli_runner`] runs `pollux` on a node as a user would. [`cli_json`] deliberately redefines the JSON that the tests read: a
 //!   renamed field breaks users' scripts, so it must break these tests too.
 //! - [`migration_progress`] follows a migration, so that a fault can be injected in a chosen phase.
 //! - [`console`] attaches to a guest's serial console.
-//! - [`client`] talks to the guest from the client network; [`monitor`] keeps the ledger and records which nodes send
+//! - [`guest_client`] talks to the guest from the client network; [`guest_safety_monitor`] keeps the ledger and records which nodes send
 //!   frames.
-//! - [`debian`] is the Debian guest and its disk workloads; [`postgres_ledger`] records its PostgreSQL commits.
-//! - [`small_pool`] is a pool that can be filled; [`small_log`] is a Raft log disk that can be filled or made to hang.
-//! - [`migration_faults`] injects every fault at every failpoint of a migration, and [`volume_faults`] of a storage
+//! - [`debian_guest`] is the Debian guest and its disk workloads; [`postgres_ledger`] records its PostgreSQL commits.
+//! - [`fillable_pool`] is a pool that can be filled; [`raft_log_filesystem`] is a Raft log disk that can be filled or made to hang.
+//! - [`migration_faults`] injects every fault at every failpoint of a migration, and [`volume_migration_faults`] of a storage
 //!   migration. [`storage`] has the other pool and volume helpers.
 //! - [`host_resources`] counts processes and interfaces without asking the daemons.
 //! - [`wait`] is the only way to wait: for a condition, with a deadline.
 //!
 //! The tests need root, QEMU and a prior `cargo build -p pollux`.
 
-mod ballast;
 pub mod browser;
-pub mod cli;
-pub mod client;
+pub mod cli_runner;
 mod cluster;
 pub mod console;
-pub mod debian;
+mod daemon_stack_dumps;
+pub mod debian_guest;
+mod disk_ballast_file;
+pub mod fillable_pool;
+pub mod guest_client;
 pub mod guest_image;
+pub mod guest_safety_monitor;
 pub mod host_resources;
 mod lockstep;
 pub mod lockstep_faults;
 pub mod migration_faults;
 pub mod migration_progress;
-pub mod monitor;
 pub mod postgres_ledger;
-pub mod screen;
-pub mod small_log;
-pub mod small_pool;
-mod stacks;
+pub mod raft_log_filesystem;
 pub mod storage;
 pub mod tpm;
-pub mod volume_faults;
+pub mod vnc_viewer;
+pub mod volume_migration_faults;
 pub mod wait;
 
 pub use cluster::{TestCluster, built_binary};
-pub use pollux_chaos::cluster::views;
+pub use pollux_chaos::cluster::cli_json;

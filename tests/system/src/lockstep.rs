@@ -2,7 +2,7 @@
 
 use crate::{
     TestCluster,
-    views::Vm,
+    cli_json::Vm,
     wait::{SETTLE, wait_for},
 };
 

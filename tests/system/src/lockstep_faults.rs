@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use crate::{
     TestCluster,
-    client::VmClient,
+    cli_json::Vm,
+    guest_client::TestGuestClient,
     migration_faults::{Failpoint, FailpointGuard},
-    views::Vm,
     wait::{SETTLE, try_wait_for, wait_for},
 };
 
@@ -115,7 +115,7 @@ const OUTAGE_UNPROTECTED: Duration = Duration::from_secs(3);
 /// A cluster that runs one case after another.
 pub struct LockstepFaultTable {
     world: TestCluster,
-    guest: VmClient,
+    guest: TestGuestClient,
     boot: String,
 }
 

@@ -10,9 +10,9 @@ pub use pollux_failpoints::failpoints::Failpoint;
 
 use crate::{
     TestCluster,
-    client::VmClient,
-    monitor::CLIENT_TIMEOUT,
-    views::{Operation, OperationResult},
+    cli_json::{Operation, OperationResult},
+    guest_client::TestGuestClient,
+    guest_safety_monitor::CLIENT_TIMEOUT,
     wait::{SETTLE, try_wait_for, wait_for},
 };
 
@@ -130,13 +130,13 @@ const CANCEL_TIMEOUT: Duration = Duration::from_secs(1);
 /// A cluster that runs one case after another.
 pub struct MigrationFaultTable {
     world: TestCluster,
-    guest: VmClient,
+    guest: TestGuestClient,
     boot: String,
 }
 
 /// The node that is leader when the migration starts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum LeaderPosition {
+pub enum MigrationRaftLeaderRole {
     /// The source.
     Source,
     /// The target.
@@ -147,7 +147,7 @@ pub enum LeaderPosition {
 
 /// The nodes' roles in a case.
 #[derive(Debug)]
-struct Roles {
+struct MigrationNodeRoles {
     source: String,
     target: String,
     third: String,
@@ -169,7 +169,7 @@ impl MigrationFaultTable {
     /// # Panics
     /// If a check fails.
     #[track_caller]
-    pub fn run_case(&mut self, point: Failpoint, fault: MigrationFault, leads: LeaderPosition) {
+    pub fn run_case(&mut self, point: Failpoint, fault: MigrationFault, leads: MigrationRaftLeaderRole) {
         eprintln!("=== {fault:?} at {point:?}; leader: {leads:?}");
         let roles = self.assign_roles(leads);
         let before = self.world.wait_settled(&roles.third);
@@ -212,7 +212,7 @@ impl MigrationFaultTable {
     }
 
     /// Assigns the roles, first migrating the VM if necessary.
-    fn assign_roles(&self, leads: LeaderPosition) -> Roles {
+    fn assign_roles(&self, leads: MigrationRaftLeaderRole) -> MigrationNodeRoles {
         let leader = self.world.leader("n1");
         let at = self.world.wait_settled(&leader).owner().to_owned();
         let other_than = |taken: &[&str]| {
@@ -220,21 +220,28 @@ impl MigrationFaultTable {
             free.expect("three nodes").to_owned()
         };
         let source = match leads {
-            LeaderPosition::Source => leader.clone(),
-            LeaderPosition::Target | LeaderPosition::Third if at == leader => other_than(&[&leader]),
-            LeaderPosition::Target | LeaderPosition::Third => at.clone(),
+            MigrationRaftLeaderRole::Source => leader.clone(),
+            MigrationRaftLeaderRole::Target | MigrationRaftLeaderRole::Third if at == leader => other_than(&[&leader]),
+            MigrationRaftLeaderRole::Target | MigrationRaftLeaderRole::Third => at.clone(),
         };
         if source != at {
             self.world.migrate(&leader, &source);
         }
-        let target = if leads == LeaderPosition::Target { leader } else { other_than(&[&leader, &source]) };
+        let target = if leads == MigrationRaftLeaderRole::Target { leader } else { other_than(&[&leader, &source]) };
         let third = other_than(&[&source, &target]);
-        Roles { source, target, third }
+        MigrationNodeRoles { source, target, third }
     }
 
-    fn inject(&self, fault: MigrationFault, point: Failpoint, roles: &Roles, op_id: &str, hold: FailpointGuard) {
+    fn inject(
+        &self,
+        fault: MigrationFault,
+        point: Failpoint,
+        roles: &MigrationNodeRoles,
+        op_id: &str,
+        hold: FailpointGuard,
+    ) {
         let cluster = &self.world;
-        let Roles { source, target, third } = roles;
+        let MigrationNodeRoles { source, target, third } = roles;
         match fault {
             MigrationFault::SourceDaemon => self.crash_and_restart(source, hold, !at_source(point)),
             MigrationFault::TargetDaemon => self.crash_and_restart(target, hold, at_source(point)),
@@ -330,7 +337,7 @@ impl MigrationFaultTable {
             });
         }
         let answer = self.world.pollux(via, &["op", "cancel", op_id, "--detach"]);
-        if answer.code == crate::cli::exit::OK {
+        if answer.code == crate::cli_runner::exit::OK {
             let within_limit = try_wait_for(CANCEL_TIMEOUT, || self.world.poll_operation(via, op_id));
             assert!(
                 within_limit.is_ok(),
@@ -339,7 +346,7 @@ impl MigrationFaultTable {
         } else {
             // Only a switchover that was committed cannot be taken back.
             assert!(point >= Failpoint::Switchover, "{answer:?}");
-            answer.assert_refused(crate::cli::exit::CONFLICT, &["can no longer be cancelled"]);
+            answer.assert_refused(crate::cli_runner::exit::CONFLICT, &["can no longer be cancelled"]);
         }
         drop(hold);
     }

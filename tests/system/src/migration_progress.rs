@@ -8,7 +8,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::cli::{CliOutput, exit_code};
+use crate::cli_runner::{CliOutput, exit_code};
 
 /// Maximum number of buffered lines before the program blocks.
 const LINES_MAX: usize = 1024;
@@ -18,7 +18,7 @@ pub const PHASES: [&str; 4] = ["preparing", "copying", "switching", "arriving"];
 
 /// A running `pollux vm migrate`. Dropping it kills the command, not the migration.
 #[derive(Debug)]
-pub struct RunningMigration {
+pub struct RunningMigrateCommand {
     command_line: String,
     child: Child,
     lines: Receiver<String>,
@@ -26,7 +26,7 @@ pub struct RunningMigration {
     progress: Vec<String>,
 }
 
-impl RunningMigration {
+impl RunningMigrateCommand {
     pub(crate) fn start(command_line: String, mut command: Command) -> Self {
         let command = command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
         let mut child = command.spawn().unwrap_or_else(|error| panic!("`{command_line}` cannot be started: {error}"));
@@ -96,7 +96,7 @@ impl RunningMigration {
     }
 }
 
-impl Drop for RunningMigration {
+impl Drop for RunningMigrateCommand {
     fn drop(&mut self) {
         // It may have ended already.
         let _ = self.child.kill();

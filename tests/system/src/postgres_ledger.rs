@@ -15,7 +15,7 @@ use std::{
 use parking_lot::{Mutex, MutexGuard};
 use postgres::{Config, NoTls, error::SqlState};
 
-use crate::{client::VmClient, wait::wait_for};
+use crate::{guest_client::TestGuestClient, wait::wait_for};
 
 /// Clients at the same time, each on a connection of its own.
 const WRITERS: i64 = 4;
@@ -33,7 +33,7 @@ const PROGRESS_COMMITS: usize = 20;
 
 /// The entries of a ledger.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct LedgerEntries {
+pub struct PostgresLedgerEntries {
     /// The server has said that these are committed.
     pub acknowledged: BTreeSet<i64>,
     /// The connection broke before the reply, so these may or may not be committed.
@@ -44,37 +44,37 @@ pub struct LedgerEntries {
 
 /// Clients that commit, one transaction after the other, until they are told to end.
 #[derive(Debug)]
-pub struct PostgresLedger {
-    shared: Arc<SharedLedger>,
+pub struct PostgresCommitLedger {
+    shared: Arc<SharedPostgresLedger>,
     writers: Vec<JoinHandle<()>>,
 }
 
 #[derive(Debug, Default)]
-struct SharedLedger {
+struct SharedPostgresLedger {
     stop: AtomicBool,
-    entries: Mutex<LedgerEntries>,
+    entries: Mutex<PostgresLedgerEntries>,
 }
 
-impl SharedLedger {
-    fn entries(&self) -> MutexGuard<'_, LedgerEntries> {
+impl SharedPostgresLedger {
+    fn entries(&self) -> MutexGuard<'_, PostgresLedgerEntries> {
         self.entries.lock()
     }
 }
 
-impl PostgresLedger {
+impl PostgresCommitLedger {
     /// Makes the table in the guest, and starts.
     ///
     /// # Panics
     /// If PostgreSQL does not answer.
     #[track_caller]
     #[must_use]
-    pub fn start(client: &VmClient) -> Self {
+    pub fn start(client: &TestGuestClient) -> Self {
         let made = client.in_namespace(|| {
             let mut server = connect(client.ip()).map_err(io::Error::other)?;
             server.batch_execute("CREATE TABLE ledger (entry bigint PRIMARY KEY)").map_err(io::Error::other)
         });
         made.unwrap_or_else(|error| panic!("the ledger's table cannot be made: {error}"));
-        let shared = Arc::new(SharedLedger::default());
+        let shared = Arc::new(SharedPostgresLedger::default());
         let write = |writer: i64| {
             let (shared, client) = (Arc::clone(&shared), client.clone());
             thread::spawn(move || {
@@ -116,7 +116,7 @@ impl PostgresLedger {
     /// # Panics
     /// If one has panicked.
     #[must_use]
-    pub fn close(self) -> LedgerEntries {
+    pub fn close(self) -> PostgresLedgerEntries {
         self.shared.stop.store(true, Ordering::Relaxed);
         for writer in self.writers {
             writer.join().expect("a client of PostgreSQL has ended");
@@ -125,7 +125,7 @@ impl PostgresLedger {
     }
 }
 
-impl LedgerEntries {
+impl PostgresLedgerEntries {
     /// Checks that the guest's table has what it acknowledged, and nothing that nobody wrote.
     ///
     /// # Errors
@@ -153,7 +153,7 @@ impl LedgerEntries {
     /// # Panics
     /// If they differ, or PostgreSQL does not respond.
     #[track_caller]
-    pub fn assert_present(&self, client: &VmClient) {
+    pub fn assert_present(&self, client: &TestGuestClient) {
         let found = client.in_namespace(|| {
             let mut server = connect(client.ip()).map_err(io::Error::other)?;
             let rows = server.query("SELECT entry FROM ledger", &[]).map_err(io::Error::other)?;
@@ -181,7 +181,7 @@ fn connect(address: IpAddr) -> Result<postgres::Client, postgres::Error> {
     config.connect(NoTls)
 }
 
-fn run_writer(client: &VmClient, first: i64, shared: &SharedLedger) {
+fn run_writer(client: &TestGuestClient, first: i64, shared: &SharedPostgresLedger) {
     let mut next = first;
     while !shared.stop.load(Ordering::Relaxed) {
         let Ok(mut server) = connect(client.ip()) else {
@@ -216,13 +216,17 @@ mod tests {
 
     #[test]
     fn lost_and_phantom_commits_are_detected() {
-        let entries = LedgerEntries { acknowledged: [1, 2, 3].into(), unknown: [4, 5].into(), refused: Vec::new() };
+        let entries =
+            PostgresLedgerEntries { acknowledged: [1, 2, 3].into(), unknown: [4, 5].into(), refused: Vec::new() };
         assert_eq!(entries.compare(&[1, 2, 3].into()), Ok(()));
         assert_eq!(entries.compare(&[1, 2, 3, 5].into()), Ok(()), "a commit with an unknown outcome may be present");
         assert!(entries.compare(&[1, 3, 4].into()).unwrap_err().contains("1 are lost ([2])"));
         assert!(entries.compare(&[1, 2, 3, 6].into()).unwrap_err().contains("nobody wrote [6]"));
-        let refused = LedgerEntries { refused: vec!["could not extend file".into()], ..entries };
+        let refused = PostgresLedgerEntries { refused: vec!["could not extend file".into()], ..entries };
         assert!(refused.compare(&[1, 2, 3].into()).unwrap_err().contains("could not extend"));
-        assert!(LedgerEntries::default().compare(&BTreeSet::new()).is_err(), "a ledger without entries proves nothing");
+        assert!(
+            PostgresLedgerEntries::default().compare(&BTreeSet::new()).is_err(),
+            "a ledger without entries proves nothing"
+        );
     }
 }

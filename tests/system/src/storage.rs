@@ -9,14 +9,14 @@ use std::{
     time::Duration,
 };
 
-pub use pollux_chaos::cluster::views::{Compared, Replica, Volume};
+pub use pollux_chaos::cluster::cli_json::{Compared, Replica, Volume};
 use serde::Deserialize;
 
 use crate::{
     TestCluster,
-    client::VmClient,
-    small_pool::SMALL_POOL,
-    views::in_sync_nodes,
+    cli_json::in_sync_nodes,
+    fillable_pool::SMALL_POOL,
+    guest_client::TestGuestClient,
     wait::{SETTLE, wait_for},
 };
 
@@ -36,7 +36,7 @@ pub struct Pool {
 
 /// The result of `volume verify`.
 #[derive(Clone, Debug, Deserialize)]
-pub struct Verification {
+pub struct VolumeVerifyOutput {
     /// The node that compared.
     pub node: String,
     /// `equal`, `different` or `incomplete`.
@@ -275,7 +275,7 @@ pub fn first_difference(one: &Path, other: &Path) -> Option<u64> {
     }
 }
 
-impl VmClient {
+impl TestGuestClient {
     /// Has the guest write, flush and read back the first `blocks` blocks of its first disk, `rate` times a second.
     ///
     /// # Panics

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::client::VmClient;
+use crate::guest_client::TestGuestClient;
 
 /// Longest wait for a command in the guest.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
@@ -13,7 +13,7 @@ const INDEX: &str = "01000001";
 const SESSION: &str = "00000009 40000009 0000 00 0000";
 
 /// Sends the TPM a command, without its tag and length. Returns the response from its code on. Both are in hexadecimal.
-fn send(guest: &VmClient, command: &str) -> String {
+fn send(guest: &TestGuestClient, command: &str) -> String {
     let command = command.replace(' ', "");
     let packet = format!("8002{:08x}{command}", 6 + command.len() / 2);
     let line = format!(
@@ -26,7 +26,7 @@ fn send(guest: &VmClient, command: &str) -> String {
 }
 
 /// Defines the index: four bytes that the owner reads and writes.
-pub fn define(guest: &VmClient) {
+pub fn define(guest: &TestGuestClient) {
     send(guest, &format!("0000012a {OWNER} {SESSION} 0000 000e {INDEX} 000b 02020002 0000 0004"));
 }
 
@@ -34,7 +34,7 @@ pub fn define(guest: &VmClient) {
 ///
 /// # Panics
 /// If the TPM refuses.
-pub fn write(guest: &VmClient, value: u32) {
+pub fn write(guest: &TestGuestClient, value: u32) {
     let response = send(guest, &format!("00000137 {OWNER} {INDEX} {SESSION} 0004 {value:08x} 0000"));
     assert!(response.starts_with("00000000"), "{response}");
 }
@@ -44,18 +44,18 @@ pub fn write(guest: &VmClient, value: u32) {
 /// # Panics
 /// If the response is malformed.
 #[must_use]
-pub fn read(guest: &VmClient) -> Option<u32> {
+pub fn read(guest: &TestGuestClient) -> Option<u32> {
     let response = send(guest, &format!("0000014e {OWNER} {INDEX} {SESSION} 0004 0000"));
     response.starts_with("00000000").then(|| u32::from_str_radix(&response[20..28], 16).expect("it is hexadecimal"))
 }
 
 /// Extends the register that [`measurement`] reads.
-pub fn extend(guest: &VmClient) {
+pub fn extend(guest: &TestGuestClient) {
     send(guest, &format!("00000182 00000010 {SESSION} 00000001 000b {}", "5a".repeat(32)));
 }
 
 /// A register that a reset clears.
 #[must_use]
-pub fn measurement(guest: &VmClient) -> String {
+pub fn measurement(guest: &TestGuestClient) -> String {
     guest.run("busybox cat /sys/class/tpm/tpm0/pcr-sha256/16", COMMAND_TIMEOUT).output
 }

@@ -4,9 +4,9 @@ use std::{fs, path::PathBuf, process::Command};
 
 use pollux_system_tests::{
     TestCluster,
-    cli::exit,
+    cli_json::VolumeHealth,
+    cli_runner::exit,
     storage::{Pool, Volume},
-    views::VolumeHealth,
     wait::{SETTLE, wait_for},
 };
 

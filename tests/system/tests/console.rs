@@ -2,8 +2,8 @@
 
 use pollux_system_tests::{
     TestCluster,
-    cli::exit,
-    client::VmClient,
+    cli_runner::exit,
+    guest_client::TestGuestClient,
     wait::{SETTLE, wait_for},
 };
 
@@ -53,7 +53,7 @@ fn console_works_from_any_node_across_migration(cluster: &TestCluster) {
 }
 
 /// It runs on n2.
-fn console_survives_daemon_restart_and_power_off(cluster: &TestCluster, guest: &VmClient, boot: &str) {
+fn console_survives_daemon_restart_and_power_off(cluster: &TestCluster, guest: &TestGuestClient, boot: &str) {
     let mut console = cluster.console("n1", "web", &["--last", "0"]);
     console.expect_notice("attached to web on n2", SETTLE);
 

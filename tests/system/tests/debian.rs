@@ -18,12 +18,12 @@ use std::{
 
 use pollux_system_tests::{
     TestCluster,
-    client::VmClient,
+    cli_json::{Problem, Vm, in_sync_nodes},
+    fillable_pool::{FillableTestPool, SMALL_POOL},
+    guest_client::TestGuestClient,
     guest_image,
-    postgres_ledger::PostgresLedger,
-    small_pool::{SMALL_POOL, SmallPool},
+    postgres_ledger::PostgresCommitLedger,
     storage::{POOL, Replica, first_difference},
-    views::{Problem, Vm, in_sync_nodes},
     wait::{SETTLE, wait_for},
 };
 
@@ -101,7 +101,7 @@ fn debian_survives_replica_crash_partition_and_freeze() {
     let (guest, boot) = boot_with_data_volume(&cluster);
     let data = cluster.data_disk("n1", "data");
     guest.set_up_data_disk(&data);
-    let ledger = PostgresLedger::start(&guest);
+    let ledger = PostgresCommitLedger::start(&guest);
     guest.start_fio();
     let wait_progress = || {
         ledger.wait_progress(PROGRESS_TIMEOUT);
@@ -157,7 +157,7 @@ fn debian_keeps_commits_after_total_outage() {
     let data = cluster.data_disk("n1", "data");
     guest.set_up_data_disk(&data);
     guest.write_canary();
-    let ledger = PostgresLedger::start(&guest);
+    let ledger = PostgresCommitLedger::start(&guest);
     guest.start_fio();
     ledger.wait_progress(PROGRESS_TIMEOUT);
     guest.wait_fio_progress(PROGRESS_TIMEOUT);
@@ -197,7 +197,7 @@ fn debian_keeps_commits_after_daemon_and_ha_restarts() {
     let data = cluster.data_disk("n1", "data");
     guest.set_up_data_disk(&data);
     let _: Vm = cluster.pollux("n3", &["vm", "protect", "web", "restart"]).json();
-    let ledger = PostgresLedger::start(&guest);
+    let ledger = PostgresCommitLedger::start(&guest);
     ledger.wait_progress(PROGRESS_TIMEOUT);
 
     // A daemon restart only pauses the guest.
@@ -231,7 +231,7 @@ fn debian_pauses_on_full_pool_without_io_errors() {
     let (guest, boot) = cluster.boot_debian("n1", &["root", "data"]);
     let data = cluster.data_disk("n1", "data");
     guest.set_up_data_disk(&data);
-    let ledger = PostgresLedger::start(&guest);
+    let ledger = PostgresCommitLedger::start(&guest);
     guest.start_file_writes();
     let wait_progress = || {
         ledger.wait_progress(PROGRESS_TIMEOUT);
@@ -294,7 +294,7 @@ fn debian_pauses_on_full_pool_without_io_errors() {
     cluster.shut_down_vm("n1");
     cluster.assert_replicas_equal("n1", "data");
     drop(cluster);
-    pools.iter().for_each(SmallPool::wait_detached);
+    pools.iter().for_each(FillableTestPool::wait_detached);
 }
 
 #[test]
@@ -311,7 +311,7 @@ fn debian_in_lockstep_keeps_committing_through_failovers() {
         if vm.addresses == Some(vec!["10.78.0.10".to_owned()]) { Ok(()) } else { Err(format!("{vm:?}")) }
     });
     guest.start_pgbench();
-    let ledger = PostgresLedger::start(&guest);
+    let ledger = PostgresCommitLedger::start(&guest);
     let wait_progress = || {
         ledger.wait_progress(PROGRESS_TIMEOUT);
         guest.wait_pgbench_progress(PROGRESS_TIMEOUT);
@@ -340,7 +340,7 @@ fn debian_in_lockstep_keeps_committing_through_failovers() {
 }
 
 /// The guest up on n1, with its root there alone, and a volume `data` with replicas on n1 and n2 as its second disk.
-fn boot_with_data_volume(cluster: &TestCluster) -> (VmClient, String) {
+fn boot_with_data_volume(cluster: &TestCluster) -> (TestGuestClient, String) {
     cluster.add_pools();
     let image = cluster.debian_image("n1");
     cluster.import("root", &image, &["n1"]);

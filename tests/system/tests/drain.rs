@@ -4,9 +4,9 @@ use std::net::Ipv4Addr;
 
 use pollux_system_tests::{
     TestCluster,
-    cli::exit,
+    cli_json::Vm,
+    cli_runner::exit,
     migration_faults::{Failpoint, FailpointGuard},
-    views::Vm,
     wait::{SETTLE, wait_for},
 };
 use serde_json::Value;

@@ -37,7 +37,8 @@ fn thawed_daemon_sends_nothing_until_ownership_is_confirmed() {
     thread::sleep(FREEZE_TIME);
     cluster.resume(node);
     wait_for("the node to report its guest as fenced", SETTLE, || {
-        let vm: pollux_system_tests::views::Vm = cluster.pollux(node, &["vm", "show", "web", "--stale"]).try_json()?;
+        let vm: pollux_system_tests::cli_json::Vm =
+            cluster.pollux(node, &["vm", "show", "web", "--stale"]).try_json()?;
         if vm.runtime == "fenced" { Ok(()) } else { Err(format!("{vm:?}")) }
     });
     let listening = std::time::Instant::now();

@@ -7,7 +7,7 @@ use std::{
 
 use pollux_system_tests::{
     TestCluster,
-    views::Vm,
+    cli_json::Vm,
     wait::{SETTLE, wait_for},
 };
 

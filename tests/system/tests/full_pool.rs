@@ -4,10 +4,10 @@ use std::net::Ipv4Addr;
 
 use pollux_system_tests::{
     TestCluster,
-    cli::exit,
-    client::VmClient,
-    small_pool::SMALL_POOL,
-    views::{OperationOutput, Vm},
+    cli_json::{OperationResultJson, Vm},
+    cli_runner::exit,
+    fillable_pool::SMALL_POOL,
+    guest_client::TestGuestClient,
     wait::{SETTLE, wait_for},
 };
 
@@ -25,7 +25,7 @@ fn wait_paused(cluster: &TestCluster) {
     });
 }
 
-fn start_vm(cluster: &TestCluster, guest: &VmClient) {
+fn start_vm(cluster: &TestCluster, guest: &TestGuestClient) {
     let _: Vm = cluster.pollux("n1", &["vm", "start", "web", "--wait"]).json();
     guest.boot_id();
     // The disk has data from the previous boot.
@@ -68,7 +68,7 @@ fn long_guest_on_full_pool_can_be_stopped_or_migrated() {
     pool.fill();
     guest.start_disk_workload(BLOCKS, RATE);
     wait_paused(&cluster);
-    let ended: OperationOutput =
+    let ended: OperationResultJson =
         cluster.pollux("n3", &["vm", "migrate", "web", "--to", "n2", "--pool", "fast"]).code(exit::OK).value();
     assert_eq!(ended.result.as_deref(), Some("succeeded"), "{ended:?}");
     cluster.wait_in_sync("n3", "data", &["n2"]);

@@ -2,8 +2,8 @@
 
 use pollux_system_tests::{
     TestCluster,
+    cli_json::{Operation, OperationResult, Vm},
     migration_faults::{Failpoint, FailpointGuard},
-    views::{Operation, OperationResult, Vm},
     wait::{SETTLE, wait_for},
 };
 

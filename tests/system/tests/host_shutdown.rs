@@ -4,8 +4,8 @@ use std::{fs, net::Ipv4Addr, os::unix::fs::PermissionsExt as _};
 
 use pollux_system_tests::{
     TestCluster,
-    cli::exit,
-    views::{Vm, in_sync_nodes},
+    cli_json::{Vm, in_sync_nodes},
+    cli_runner::exit,
     wait::{SETTLE, wait_for},
 };
 

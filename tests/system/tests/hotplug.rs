@@ -5,8 +5,8 @@ use std::{net::Ipv4Addr, time::Duration};
 use pollux_lab::CLIENT_ADDRESS;
 use pollux_system_tests::{
     TestCluster,
-    cli::exit,
-    client::VmClient,
+    cli_runner::exit,
+    guest_client::TestGuestClient,
     migration_faults::{Failpoint, FailpointGuard},
     wait::wait_for,
 };
@@ -16,18 +16,18 @@ const ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 78, 0, 10);
 /// Longest time for a command in the guest, and until it has noticed a device.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(20);
 
-fn run(guest: &VmClient, command: &str) -> String {
+fn run(guest: &TestGuestClient, command: &str) -> String {
     let ran = guest.run(command, COMMAND_TIMEOUT);
     assert_eq!(ran.code, 0, "{command}: {}", ran.output);
     ran.output.trim().to_owned()
 }
 
 /// The guest's names for its disks and NICs.
-fn list_devices(guest: &VmClient) -> String {
+fn list_devices(guest: &TestGuestClient) -> String {
     run(guest, "echo $(ls /sys/block | grep vd) $(ls /sys/class/net | grep eth)")
 }
 
-fn wait_devices(guest: &VmClient, devices: &str) {
+fn wait_devices(guest: &TestGuestClient, devices: &str) {
     wait_for("the guest to notice its devices", COMMAND_TIMEOUT, || match list_devices(guest) {
         now if now == devices => Ok(()),
         other => Err(other),
@@ -80,7 +80,7 @@ fn disks_and_nics_are_hotplugged_and_removed() {
     assert_eq!(guest.boot_id(), boot, "it never stopped");
 }
 
-fn failed_hotplug_changes_nothing(cluster: &TestCluster, guest: &VmClient) {
+fn failed_hotplug_changes_nothing(cluster: &TestCluster, guest: &TestGuestClient) {
     let nics = || {
         let vm: Value = cluster.pollux("n2", &["vm", "show", "web"]).json();
         vm["nics"].as_array().map(Vec::len)
@@ -93,7 +93,7 @@ fn failed_hotplug_changes_nothing(cluster: &TestCluster, guest: &VmClient) {
 }
 
 /// It has volume data as vda, and logs, which came later, as vdb.
-fn ejected_disk_migrates_and_reattaches(cluster: &TestCluster, guest: &VmClient) {
+fn ejected_disk_migrates_and_reattaches(cluster: &TestCluster, guest: &TestGuestClient) {
     run(guest, "printf data | dd of=/dev/vda conv=notrunc,fsync 2>&1");
     run(
         guest,
@@ -140,7 +140,7 @@ fn a_vm_without_ports_gets_them_at_its_next_start() {
 }
 
 /// Boots a lockstep guest on n1 and n2 with volume `data`; `logs` stays unattached. Also returns the boot ID.
-fn boot_in_lockstep(cluster: &TestCluster) -> (VmClient, String) {
+fn boot_in_lockstep(cluster: &TestCluster) -> (TestGuestClient, String) {
     cluster.add_pools();
     ["data", "logs"].iter().for_each(|name| cluster.create_volume(name, "16M", &["n1", "n2"]));
     let guest = cluster.create_vm("web", "n1", ADDRESS, &["--volume", "data"]);

@@ -10,9 +10,9 @@ use std::{
 use pollux_lab::CLIENT_ADDRESS;
 use pollux_system_tests::{
     TestCluster,
-    cli::exit,
-    client::VmClient,
-    views::{Vm, Why},
+    cli_json::{Vm, Why},
+    cli_runner::exit,
+    guest_client::TestGuestClient,
     wait::{SETTLE, wait_for},
 };
 
@@ -70,7 +70,7 @@ fn set_bridge_mtu(cluster: &TestCluster, node: &str, mtu: &str) {
 }
 
 /// Checks with the guest's NIC counters that datagrams pass unfragmented in both directions.
-fn check_jumbo_frames(cluster: &TestCluster, guest: &VmClient) {
+fn check_jumbo_frames(cluster: &TestCluster, guest: &TestGuestClient) {
     let (lan, bytes) = (cluster.host("lan"), WRITES * LARGE as u64);
     let sink = lan
         .in_netns(|| UdpSocket::bind((CLIENT_ADDRESS, 0)))
@@ -103,7 +103,7 @@ fn check_jumbo_frames(cluster: &TestCluster, guest: &VmClient) {
 }
 
 /// Frames and bytes received, frames and bytes sent.
-fn nic_counters(guest: &VmClient) -> [u64; 4] {
+fn nic_counters(guest: &TestGuestClient) -> [u64; 4] {
     let reply = guest.request("NET");
     let figures: Vec<u64> = reply.split_whitespace().skip(1).filter_map(|figure| figure.parse().ok()).collect();
     figures.try_into().unwrap_or_else(|figures| panic!("{reply}: {figures:?}"))

@@ -8,9 +8,9 @@ use nix::{
 };
 use pollux_system_tests::{
     TestCluster,
-    client::VmClient,
+    cli_json::Vm,
+    guest_client::TestGuestClient,
     migration_faults::{Failpoint, FailpointGuard},
-    views::Vm,
     wait::{SETTLE, wait_for},
 };
 use tempfile::TempDir;
@@ -135,7 +135,7 @@ fn wait_exit(cluster: &TestCluster) {
 
 /// Stops a daemon at a failpoint of the handover, with SIGKILL or another SIGTERM, and checks whether its guest
 /// survives.
-fn terminate_at(cluster: &TestCluster, guest: &VmClient, point: Failpoint, killed: bool, survives: bool) {
+fn terminate_at(cluster: &TestCluster, guest: &TestGuestClient, point: Failpoint, killed: bool, survives: bool) {
     let before = guest.boot_id();
     let hold = FailpointGuard::arm(cluster, "n1", point);
     send_sigterm(cluster);

@@ -4,11 +4,11 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use pollux_system_tests::{
     TestCluster,
-    cli::exit,
-    client::VmClient,
+    cli_json::{Happened, Vm},
+    cli_runner::exit,
+    guest_client::TestGuestClient,
     migration_faults::{Failpoint, FailpointGuard},
     storage::POOL,
-    views::{Happened, Vm},
     wait::{SETTLE, wait_for},
 };
 
@@ -193,7 +193,7 @@ fn lockstep_guest_migrates_and_fails_over_on_request() {
 }
 
 /// Checks that the guest agent corrects the clock after a pause. Returns the guest's baseline lag behind this host.
-fn check_clock_after_migration(cluster: &TestCluster, guest: &VmClient) -> i64 {
+fn check_clock_after_migration(cluster: &TestCluster, guest: &TestGuestClient) -> i64 {
     wait_for("its address to be reported", SETTLE, || {
         let vm = cluster.vm("n2", "web");
         if vm.addresses == Some(vec!["10.78.0.10".to_owned()]) { Ok(()) } else { Err(format!("{vm:?}")) }
@@ -207,13 +207,13 @@ fn check_clock_after_migration(cluster: &TestCluster, guest: &VmClient) -> i64 {
     before
 }
 
-fn check_clock_drift(guest: &VmClient, before: i64) -> Result<(), String> {
+fn check_clock_drift(guest: &TestGuestClient, before: i64) -> Result<(), String> {
     let lost = clock_lag_ms(guest) - before;
     if lost.abs() < 250 { Ok(()) } else { Err(format!("it lost {lost} ms")) }
 }
 
 /// The lag of the guest's clock behind this host's, in milliseconds; negative: it is ahead.
-fn clock_lag_ms(guest: &VmClient) -> i64 {
+fn clock_lag_ms(guest: &TestGuestClient) -> i64 {
     let reply = guest.request("TIME");
     let guest_time: i64 = reply.strip_prefix("OK ").and_then(|guest_time| guest_time.parse().ok()).expect("a time");
     let now = SystemTime::now().duration_since(UNIX_EPOCH).expect("after 1970").as_millis();
@@ -238,7 +238,7 @@ fn a_copy_that_cannot_be_loaded_protects_nothing() {
     assert_eq!(guest.boot_id(), boot);
 }
 
-fn skipped_page_is_detected_and_resent(cluster: &TestCluster, guest: &VmClient, owner: &str) {
+fn skipped_page_is_detected_and_resent(cluster: &TestCluster, guest: &TestGuestClient, owner: &str) {
     let _ = cluster.pollux("n3", &["vm", "verify", "web"]).code(exit::OK);
 
     guest.request("FILL 16 random");

@@ -4,7 +4,7 @@ use std::net::Ipv4Addr;
 
 use pollux_system_tests::{
     TestCluster,
-    client::VmClient,
+    guest_client::TestGuestClient,
     migration_faults::{Failpoint, FailpointGuard},
     storage::POOL,
     wait::{SETTLE, wait_for},
@@ -16,7 +16,7 @@ const BLOCKS: u32 = 2048;
 const RATE: u32 = 300;
 
 /// A guest on n1 that writes to its memory and to a volume with replicas on n1 to n3, with its copy on n2. Returns its boot, too.
-fn boot_busy_guest(cluster: &TestCluster) -> (VmClient, String) {
+fn boot_busy_guest(cluster: &TestCluster) -> (TestGuestClient, String) {
     cluster.add_pools();
     cluster.create_volume("data", "32M", &["n1", "n2", "n3"]);
     let guest = cluster.create_vm("web", "n1", Ipv4Addr::new(10, 78, 0, 10), &["--volume", "data"]);
@@ -41,7 +41,7 @@ fn pair_nodes(cluster: &TestCluster, via: &str) -> (String, String) {
     (vm.owner().to_owned(), secondary.node.clone())
 }
 
-fn assert_intact(guest: &VmClient, boot: &str) {
+fn assert_intact(guest: &TestGuestClient, boot: &str) {
     assert_eq!(guest.boot_id(), boot, "the guest must not reboot");
     guest.wait_disk_progress(SETTLE);
     guest.check_disk();
@@ -149,14 +149,14 @@ fn commands_report_their_effect_on_protection() {
 
 /// The node that is killed during a migration.
 #[derive(Debug, Clone, Copy)]
-enum Victim {
+enum KilledLockstepNode {
     Owner,
     Target,
 }
 
 /// Each case migrates the guest, to its secondary if `swaps` and otherwise to the third node, and kills the old or new
 /// owner at a failpoint.
-fn run_cases(cases: &[(Victim, Failpoint, bool)]) {
+fn run_cases(cases: &[(KilledLockstepNode, Failpoint, bool)]) {
     let cluster = TestCluster::start(3);
     let (guest, boot) = boot_busy_guest(&cluster);
     let monitor = cluster.monitor(&guest);
@@ -166,8 +166,8 @@ fn run_cases(cases: &[(Victim, Failpoint, bool)]) {
         let (owner, secondary) = cluster.enable_lockstep("n1");
         let target = if *swaps { secondary.clone() } else { cluster.third_node(&owner, &secondary) };
         let (victim, survivor) = match who {
-            Victim::Owner => (&owner, &secondary),
-            Victim::Target => (&target, if *swaps { &owner } else { &secondary }),
+            KilledLockstepNode::Owner => (&owner, &secondary),
+            KilledLockstepNode::Target => (&target, if *swaps { &owner } else { &secondary }),
         };
         let hold = FailpointGuard::arm(&cluster, victim, *point);
         let begun = cluster.migrate_detached(survivor, &target);
@@ -187,13 +187,19 @@ fn run_cases(cases: &[(Victim, Failpoint, bool)]) {
 
 #[test]
 fn guest_survives_owner_crash_during_regroup_or_load() {
-    run_cases(&[(Victim::Owner, Failpoint::Standing, true), (Victim::Target, Failpoint::Load, true)]);
+    run_cases(&[
+        (KilledLockstepNode::Owner, Failpoint::Standing, true),
+        (KilledLockstepNode::Target, Failpoint::Load, true),
+    ]);
 }
 
 /// The guest has run there and written to its disk, and the secondary has only the epoch with which the pair began.
 #[test]
 fn guest_survives_new_owner_crash_before_first_epoch() {
-    run_cases(&[(Victim::Target, Failpoint::EpochHalted, true), (Victim::Target, Failpoint::EpochHalted, false)]);
+    run_cases(&[
+        (KilledLockstepNode::Target, Failpoint::EpochHalted, true),
+        (KilledLockstepNode::Target, Failpoint::EpochHalted, false),
+    ]);
 }
 
 #[test]

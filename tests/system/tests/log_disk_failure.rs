@@ -3,9 +3,9 @@
 
 use pollux_system_tests::{
     TestCluster,
-    cli::exit,
-    client::VmClient,
-    views::Vm,
+    cli_json::Vm,
+    cli_runner::exit,
+    guest_client::TestGuestClient,
     wait::{SETTLE, wait_for},
 };
 
@@ -68,7 +68,7 @@ fn create(cluster: &TestCluster, number: usize) {
     let _ = cluster.pollux("n2", &["vm", "create", &name, "--no-start", "--kernel", &kernel, "--append", &long]);
 }
 
-fn assert_keeps_guest(cluster: &TestCluster, guest: &VmClient, boot: &str) {
+fn assert_keeps_guest(cluster: &TestCluster, guest: &TestGuestClient, boot: &str) {
     let leader = wait_for("another to lead", SETTLE, || {
         let leader = cluster.leader("n2");
         if leader == "n1" { Err(leader) } else { Ok(leader) }
@@ -85,7 +85,7 @@ fn assert_keeps_guest(cluster: &TestCluster, guest: &VmClient, boot: &str) {
     assert_eq!((cluster.check_vm_count("n2", 0), cluster.check_vm_count("n3", 0)), (Ok(()), Ok(())));
 }
 
-fn wait_rejoined(cluster: &TestCluster, guest: &VmClient, boot: &str) {
+fn wait_rejoined(cluster: &TestCluster, guest: &TestGuestClient, boot: &str) {
     wait_for("its log to be written again", SETTLE, || check_log_state(cluster, "ok"));
     cluster.wait_healthy();
     assert_eq!(guest.boot_id(), boot, "the same guest keeps running");

@@ -3,8 +3,8 @@
 
 use pollux_system_tests::{
     TestCluster,
-    cli::exit,
-    views::Vm,
+    cli_json::Vm,
+    cli_runner::exit,
     wait::{SETTLE, wait_for},
 };
 

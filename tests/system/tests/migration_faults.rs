@@ -3,13 +3,13 @@
 use pollux_system_tests::migration_faults::{
     FAILPOINTS,
     Failpoint::{self, *},
-    LeaderPosition::{self, Source, Target, Third},
     MigrationFault::{self, *},
     MigrationFaultTable,
+    MigrationRaftLeaderRole::{self, Source, Target, Third},
 };
 
 /// Faults of the source, of the leader and of all nodes.
-const SOURCE: [(Failpoint, MigrationFault, LeaderPosition); 8] = [
+const SOURCE: [(Failpoint, MigrationFault, MigrationRaftLeaderRole); 8] = [
     (Switchover, SourceDaemon, Third),
     (Paused, SourceQemu, Third),
     (Complete, SourceIsolated, Source),
@@ -20,7 +20,7 @@ const SOURCE: [(Failpoint, MigrationFault, LeaderPosition); 8] = [
     (Paused, AllDaemons, Third),
 ];
 /// Faults of the target and of its link to the source.
-const TARGET: [(Failpoint, MigrationFault, LeaderPosition); 8] = [
+const TARGET: [(Failpoint, MigrationFault, MigrationRaftLeaderRole); 8] = [
     (Round, TargetDaemon, Target),
     (Run, TargetDaemon, Third),
     (Load, TargetQemu, Third),
@@ -31,7 +31,7 @@ const TARGET: [(Failpoint, MigrationFault, LeaderPosition); 8] = [
     (Arrived, LinkToSource, Third),
 ];
 
-fn run_cases(cases: impl IntoIterator<Item = (Failpoint, MigrationFault, LeaderPosition)>) {
+fn run_cases(cases: impl IntoIterator<Item = (Failpoint, MigrationFault, MigrationRaftLeaderRole)>) {
     let mut table = MigrationFaultTable::start();
     for (place, fault, leads) in cases {
         table.run_case(place, fault, leads);

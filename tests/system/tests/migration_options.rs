@@ -2,10 +2,10 @@
 
 use pollux_system_tests::{
     TestCluster,
-    cli::exit,
-    client::VmClient,
+    cli_json::{OperationResultJson, Preflight},
+    cli_runner::exit,
+    guest_client::TestGuestClient,
     host_resources,
-    views::{OperationOutput, Preflight},
     wait::SETTLE,
 };
 
@@ -27,7 +27,7 @@ fn migration_honours_options_and_cancellation() {
     assert_eq!(guest.boot_id(), boot);
 }
 
-fn dry_run_lists_blockers_and_starts_nothing(cluster: &TestCluster, guest: &VmClient) {
+fn dry_run_lists_blockers_and_starts_nothing(cluster: &TestCluster, guest: &TestGuestClient) {
     let output = cluster.pollux("n3", &["vm", "migrate", "web", "--dry-run"]).code(exit::OK);
     let all: Preflight = output.value();
     let fits: Vec<(&str, bool)> = all.targets.iter().map(|target| (target.node.as_str(), target.fits)).collect();
@@ -55,7 +55,7 @@ fn dry_run_lists_blockers_and_starts_nothing(cluster: &TestCluster, guest: &VmCl
     cluster.pollux("n1", &["vm", "migrate", "web", "--to", "n1", "--dry-run"]).assert_refused(exit::CONFLICT, &["n1"]);
 }
 
-fn cancel_during_copy_leaves_vm_on_source(cluster: &TestCluster, guest: &VmClient, boot: &str) {
+fn cancel_during_copy_leaves_vm_on_source(cluster: &TestCluster, guest: &TestGuestClient, boot: &str) {
     guest.request("DIRTY 96 200");
     let before = cluster.wait_settled("n1");
     let monitor = cluster.monitor(guest);
@@ -65,7 +65,7 @@ fn cancel_during_copy_leaves_vm_on_source(cluster: &TestCluster, guest: &VmClien
     let operation = cluster.last_operation("n3");
 
     // Cancellation is a success for `op cancel`, but not for `vm migrate`.
-    let cancelled: OperationOutput = cluster.pollux("n3", &["op", "cancel", &operation.id[..10]]).json();
+    let cancelled: OperationResultJson = cluster.pollux("n3", &["op", "cancel", &operation.id[..10]]).json();
     assert_eq!((cancelled.operation.as_str(), cancelled.result.as_deref()), (operation.id.as_str(), Some("cancelled")));
     let _ = migration.wait(SETTLE).code(exit::CANCELLED);
 
@@ -80,13 +80,13 @@ fn cancel_during_copy_leaves_vm_on_source(cluster: &TestCluster, guest: &VmClien
 }
 
 /// The downtime limit cannot be met. The migration fails with a report, and the guest is unaffected.
-fn non_converging_migration_fails_with_reason(cluster: &TestCluster, guest: &VmClient, boot: &str) {
+fn non_converging_migration_fails_with_reason(cluster: &TestCluster, guest: &TestGuestClient, boot: &str) {
     guest.request(FAST);
     let monitor = cluster.monitor(guest);
 
     let output = cluster.pollux("n1", &["vm", "migrate", "web", "--to", "n2", "--max-blackout", "35ms"]);
     let output = output.code(exit::FAILED);
-    let ended: OperationOutput = output.value();
+    let ended: OperationResultJson = output.value();
     assert_eq!(ended.result.as_deref(), Some("failed"));
     let reason = ended.reason.expect("a failed migration has a reason");
     assert!(
@@ -101,13 +101,13 @@ fn non_converging_migration_fails_with_reason(cluster: &TestCluster, guest: &VmC
     monitor.finish().assert_nothing_lost(boot);
 }
 
-fn throttled_migration_converges_and_lifts_throttle(cluster: &TestCluster, guest: &VmClient, boot: &str) {
+fn throttled_migration_converges_and_lifts_throttle(cluster: &TestCluster, guest: &TestGuestClient, boot: &str) {
     let monitor = cluster.monitor(guest);
     let qemus = |node: &str| host_resources::qemu_pids(&cluster.host(node)).expect("its processes can be listed");
     let source = qemus("n1");
     let args = ["--bandwidth", "60MB", "--allow-throttle", "--max-blackout", "300ms"];
     let output = cluster.start_migration("n1", "n2", &args).wait(SETTLE * 2).code(exit::OK);
-    let ended: OperationOutput = output.value();
+    let ended: OperationResultJson = output.value();
     let report = ended.report.expect("a successful migration has a report");
     assert!(report.throttle_percent > 0, "it would not have converged otherwise: {report:?}");
     assert_eq!(guest.boot_id(), boot);

@@ -5,9 +5,9 @@ use std::net::Ipv4Addr;
 
 use pollux_system_tests::{
     TestCluster,
-    cli::exit,
+    cli_json::{OperationResult, OperationResultJson, Vm},
+    cli_runner::exit,
     migration_faults::{Failpoint, FailpointGuard},
-    views::{OperationOutput, OperationResult, Vm},
     wait::{SETTLE, wait_for},
 };
 
@@ -27,7 +27,7 @@ fn long_target_keeps_replica_when_source_dies() {
 
     // The volume and the first round of memory have been copied.
     let hold = FailpointGuard::arm(&cluster, "n1", Failpoint::Round);
-    let begun: OperationOutput = cluster.pollux("n2", &["vm", "migrate", "web", "--to", "n3", "--detach"]).json();
+    let begun: OperationResultJson = cluster.pollux("n2", &["vm", "migrate", "web", "--to", "n3", "--detach"]).json();
     hold.wait_reached_by(&cluster, "n2", &begun.operation);
     cluster.wait_in_sync("n2", "data", &["n1", "n3"]);
     guest.start_disk_workload(BLOCKS, 0);

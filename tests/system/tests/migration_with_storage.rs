@@ -4,8 +4,8 @@ use std::net::Ipv4Addr;
 
 use pollux_system_tests::{
     TestCluster,
-    cli::exit,
-    views::{OperationOutput, OperationResult, Preflight, Vm},
+    cli_json::{OperationResult, OperationResultJson, Preflight, Vm},
+    cli_runner::exit,
     wait::{SETTLE, wait_for},
 };
 
@@ -47,7 +47,7 @@ fn long_vm_migrates_with_volumes_live_warm_and_cold() {
 
     // Warm: the same with a paused guest.
     let began = cluster.pollux("n2", &["vm", "migrate", "web", "--to", "n2", "--warm"]).code(exit::OK);
-    let ended: OperationOutput = began.value();
+    let ended: OperationResultJson = began.value();
     assert_eq!(ended.report.map(|report| report.rounds), Some(2), "one round while paused, and the final one");
     cluster.wait_in_sync("n1", "data", &["n2"]);
     cluster.wait_in_sync("n1", "logs", &["n2", "n3"]);
@@ -57,7 +57,8 @@ fn long_vm_migrates_with_volumes_live_warm_and_cold() {
 
     // Cold: the VM stays stopped, and later starts on its new home.
     let _: Vm = cluster.pollux("n1", &["vm", "stop", "web"]).json();
-    let ended: OperationOutput = cluster.pollux("n3", &["vm", "migrate", "web", "--to", "n1"]).code(exit::OK).value();
+    let ended: OperationResultJson =
+        cluster.pollux("n3", &["vm", "migrate", "web", "--to", "n1"]).code(exit::OK).value();
     assert!(ended.result.as_deref() == Some("succeeded") && ended.report.is_none(), "{ended:?}");
     let vm = cluster.vm("n3", "web");
     assert_eq!((vm.phase.as_str(), vm.desired.as_str(), vm.home.as_str()), ("stopped", "stopped", "n1"));
@@ -99,7 +100,7 @@ fn long_cancelled_migration_leaves_volume_on_source() {
     let mirroring = |to: &str| {
         // So slowly that it can be seen.
         let args = ["vm", "migrate", "web", "--to", to, "--bandwidth", "2MB", "--detach"];
-        let begun: OperationOutput = cluster.pollux("n1", &args).json();
+        let begun: OperationResultJson = cluster.pollux("n1", &args).json();
         wait_for("the volume copy to start", SETTLE, || {
             let seen = cluster.operation("n1", &begun.operation);
             let copies = seen.progress.as_ref().is_some_and(|it| it.phase == "mirroring" && it.sent_bytes > 0);
@@ -110,14 +111,14 @@ fn long_cancelled_migration_leaves_volume_on_source() {
     };
 
     let operation = mirroring("n2");
-    let ended: OperationOutput = cluster.pollux("n3", &["op", "cancel", &operation]).json();
+    let ended: OperationResultJson = cluster.pollux("n3", &["op", "cancel", &operation]).json();
     assert_eq!(ended.result.as_deref(), Some("cancelled"));
     stays("the copy to be gone after a cancellation");
 
     // The target dies with half a copy, and comes back.
     let operation = mirroring("n3");
     cluster.kill("n3");
-    let _: OperationOutput = cluster.pollux("n1", &["op", "cancel", &operation]).json();
+    let _: OperationResultJson = cluster.pollux("n1", &["op", "cancel", &operation]).json();
     cluster.start_node("n3");
     stays("the copy to be gone from a node that was dead when it was given up");
 

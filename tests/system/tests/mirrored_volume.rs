@@ -3,7 +3,7 @@
 
 use pollux_system_tests::{
     TestCluster,
-    views::Vm,
+    cli_json::Vm,
     wait::{SETTLE, wait_for},
 };
 

@@ -3,8 +3,10 @@
 
 use std::{fs, process::Command};
 
-use pollux_chaos::judge::{record::RunRecord, verdict::judge};
-use pollux_failpoints::safeguards::Safeguard::{self, Fence, Generations, HeldOutput, Leases, Undoing};
+use pollux_chaos::judge::{record::ChaosRunRecord, verdict::judge};
+use pollux_failpoints::safeguard_switches::DisableableSafeguard::{
+    self, Fence, Generations, HeldOutput, Leases, Undoing,
+};
 use pollux_system_tests::built_binary;
 
 /// Exit codes of `pollux chaos run`.
@@ -12,7 +14,7 @@ const PASS: i32 = 0;
 const FAIL: i32 = 11;
 
 /// Each safeguard, the faults that need it, and the number of attempts allowed, since some violations depend on timing.
-const CONTROLS: [(Safeguard, &str, usize); 5] = [
+const CONTROLS: [(DisableableSafeguard, &str, usize); 5] = [
     // The daemon wakes with frames of a guest that was started elsewhere meanwhile.
     (Fence, r#"{ do = "pause", on = "owner:c-restart1", for = "30s" }"#, 1),
     // Its guest runs on while the cluster starts it elsewhere.
@@ -26,7 +28,7 @@ const CONTROLS: [(Safeguard, &str, usize); 5] = [
 ];
 
 /// Injects faults into a lab until a rule is broken. Returns the exit code and the output.
-fn run_chaos(faults: &str, without: Option<Safeguard>) -> (Option<i32>, String) {
+fn run_chaos(faults: &str, without: Option<DisableableSafeguard>) -> (Option<i32>, String) {
     let dir = tempfile::tempdir().expect("a directory can be made");
     // Generous limits: slowness on a busy machine is not under test.
     let limits = "lockstep = \"1m\"\nrestart = \"5m\"\nagain = \"5m\"";
@@ -42,7 +44,7 @@ fn run_chaos(faults: &str, without: Option<Safeguard>) -> (Option<i32>, String) 
     let ended = command.output().expect("it can be started");
     let output = [ended.stdout, ended.stderr].map(|text| String::from_utf8_lossy(&text).into_owned()).concat();
     let record = fs::read(dir.path().join("out/record.json")).unwrap_or_else(|error| panic!("{error}: {output}"));
-    let record: RunRecord = serde_json::from_slice(&record).expect("the record is valid");
+    let record: ChaosRunRecord = serde_json::from_slice(&record).expect("the record is valid");
     let last_round = record.rounds.last().map(|round| round.number);
     for finding in judge(&record).findings.iter().filter(|finding| finding.rule.is_about_cluster()) {
         assert_eq!(finding.round, last_round, "the run continued despite --fail-fast: {output}");

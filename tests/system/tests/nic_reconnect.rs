@@ -1,8 +1,9 @@
 //! When a host's network is reconfigured, NICs reconnect automatically. The problem is reported until they do.
 
 use pollux_system_tests::{
-    TestCluster, host_resources,
-    views::{Problem, Vm},
+    TestCluster,
+    cli_json::{Problem, Vm},
+    host_resources,
     wait::{SETTLE, wait_for},
 };
 

@@ -4,7 +4,7 @@ use std::{net::Ipv4Addr, path::Path, time::Duration};
 
 use pollux_system_tests::{
     TestCluster,
-    cli::exit,
+    cli_runner::exit,
     wait::{SETTLE, wait_for},
 };
 use serde_json::Value;

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use pollux_system_tests::{
     TestCluster,
-    client::VmClient,
+    cli_json::{ClusterStatusJson, Node},
+    guest_client::TestGuestClient,
     guest_image,
-    views::{Cluster, Node},
     wait::wait_for,
 };
 use serde_json::Value;
@@ -50,7 +50,7 @@ fn debian_host_recovers_from_kill_and_reset() {
 }
 
 /// Boots the guest on n1, installs the package in it, and has it join as the manual says. Returns the guest and its boot.
-fn boot_and_join(cluster: &TestCluster) -> (VmClient, String) {
+fn boot_and_join(cluster: &TestCluster) -> (TestGuestClient, String) {
     cluster.add_pools();
     let dir = cluster.host("n1").dir().expect("a node has a directory").to_owned();
     // With /8 it reaches both the node and the guest network.
@@ -78,7 +78,7 @@ fn boot_and_join(cluster: &TestCluster) -> (VmClient, String) {
 #[track_caller]
 fn wait_rejoined(world: &TestCluster, before: &Node) -> Node {
     wait_for("the host to rejoin", REJOIN_TIMEOUT, || {
-        let status: Cluster = world.pollux("n1", &["cluster", "status"]).try_json()?;
+        let status: ClusterStatusJson = world.pollux("n1", &["cluster", "status"]).try_json()?;
         let chaos: Value = world.pollux("n1", &["chaos", "list"]).try_json()?;
         let is_new =
             |node: &&Node| node.name == NAME && node.health == "alive" && node.incarnation > before.incarnation;

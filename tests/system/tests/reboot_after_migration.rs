@@ -2,10 +2,10 @@
 
 use pollux_system_tests::{
     TestCluster,
-    cli::exit,
-    client::VmClient,
+    cli_json::Vm,
+    cli_runner::exit,
+    guest_client::TestGuestClient,
     host_resources,
-    views::Vm,
     wait::{SETTLE, wait_for},
 };
 
@@ -42,7 +42,7 @@ fn guest_reboots_and_powers_off_after_any_migration() {
 }
 
 /// Reboots the guest and checks that it keeps its QEMU and generation.
-fn check_reboot(cluster: &TestCluster, guest: &VmClient, node: &str, how: &str) {
+fn check_reboot(cluster: &TestCluster, guest: &TestGuestClient, node: &str, how: &str) {
     let machine = || {
         (host_resources::qemu_pids(&cluster.host(node)).expect("it can be seen"), cluster.vm(node, "web").generation)
     };

@@ -2,7 +2,7 @@
 
 use std::{fs, time::Duration};
 
-use pollux_system_tests::{TestCluster, cli::exit, client::VmClient, views::Vm};
+use pollux_system_tests::{TestCluster, cli_json::Vm, cli_runner::exit, guest_client::TestGuestClient};
 use serde_json::Value;
 
 /// Longest time for a command in the guest.
@@ -54,11 +54,11 @@ fn config_changes_apply_at_next_restart() {
     assert_eq!((vcpus(&guest), guest.run("cat /sys/block/vda/size", COMMAND_TIMEOUT).output.trim()), (1, "32768"));
 }
 
-fn vcpus(guest: &VmClient) -> u32 {
+fn vcpus(guest: &TestGuestClient) -> u32 {
     guest.run("nproc", COMMAND_TIMEOUT).output.trim().parse().expect("a number")
 }
 
-fn memory_mib(guest: &VmClient) -> u64 {
+fn memory_mib(guest: &TestGuestClient) -> u64 {
     let output = guest.run("awk '/MemTotal/ { print int($2 / 1024) }' /proc/meminfo", COMMAND_TIMEOUT).output;
     output.trim().parse().expect("a number")
 }

@@ -18,9 +18,9 @@ use nix::{
 };
 use pollux_system_tests::{
     TestCluster,
-    client::VmClient,
+    cli_json::Vm,
+    guest_client::TestGuestClient,
     tpm,
-    views::Vm,
     wait::{SETTLE, wait_for},
 };
 use serde::Deserialize;
@@ -33,7 +33,7 @@ const KILLED_AFTER_MS: [u64; 7] = [5, 15, 40, 90, 180, 350, 700];
 
 /// `found.json`.
 #[derive(Deserialize)]
-struct ReleaseState {
+struct OldReleaseExpectedState {
     /// SHA-256 of what is in each volume.
     sums: BTreeMap<String, String>,
     pools: Vec<Value>,
@@ -75,7 +75,7 @@ fn check_release(release: &str) {
     let release = Path::new(env!("CARGO_MANIFEST_DIR")).join("../releases").join(release);
     let (world, _mounted) = unpack(&release);
     let text = fs::read_to_string(release.join("found.json")).expect("it is beside");
-    let found: ReleaseState = serde_json::from_str(&text).expect("what the tool writes");
+    let found: OldReleaseExpectedState = serde_json::from_str(&text).expect("what the tool writes");
 
     // A format conversion at the first start may be interrupted at any point.
     for (round, after) in KILLED_AFTER_MS.into_iter().enumerate() {
@@ -162,7 +162,7 @@ fn check_release(release: &str) {
     });
 
     // The VM that was running starts again and can migrate.
-    let web = VmClient::at(&world, "10.78.0.10".parse().expect("an address"));
+    let web = TestGuestClient::at(&world, "10.78.0.10".parse().expect("an address"));
     let boot = web.boot_id();
     world.migrate("n1", "n1");
     assert_eq!(web.boot_id(), boot);

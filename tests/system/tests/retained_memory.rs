@@ -2,7 +2,7 @@
 
 use pollux_system_tests::{
     TestCluster,
-    client::VmClient,
+    guest_client::TestGuestClient,
     migration_faults::{Failpoint, FailpointGuard},
     wait::{SETTLE, wait_for},
 };
@@ -12,7 +12,7 @@ const LOG_COPIED: &str = "initial copy sent";
 const LOG_UNTRACKED: &str = "differs in pages with no tracked write";
 
 /// A guest in lockstep on n1 and n2, the only nodes with its volume. Returns its boot, too.
-fn boot_busy_guest(cluster: &TestCluster) -> (VmClient, String) {
+fn boot_busy_guest(cluster: &TestCluster) -> (TestGuestClient, String) {
     cluster.add_pools();
     cluster.create_volume("data", "16M", &["n1", "n2"]);
     let guest = cluster.create_vm("web", "n1", std::net::Ipv4Addr::new(10, 78, 0, 10), &["--volume", "data"]);

@@ -6,10 +6,10 @@ use std::{fs, path::PathBuf};
 
 use pollux_system_tests::{
     TestCluster,
-    cli::exit,
+    cli_runner::exit,
     guest_image,
-    screen::ScreenSession,
     storage::POOL,
+    vnc_viewer::VncViewerSession,
     wait::{SETTLE, wait_for},
 };
 use pollux_vnc::Screenshot;
@@ -36,7 +36,7 @@ fn lit_pixels(picture: &Screenshot) -> usize {
 }
 
 /// Has GRUB write a word, and returns the screen with it.
-fn echo(cluster: &TestCluster, screen: &mut ScreenSession, word: &str) -> Screenshot {
+fn echo(cluster: &TestCluster, screen: &mut VncViewerSession, word: &str) -> Screenshot {
     screen.type_text(&format!("echo {word}$grub_platform\n"));
     let answer = format!("{word}pc");
     // GRUB draws before it writes the next prompt.
@@ -46,7 +46,7 @@ fn echo(cluster: &TestCluster, screen: &mut ScreenSession, word: &str) -> Screen
 
 /// The screen has all that was on it `before`, but for the cursor.
 #[track_caller]
-fn assert_still_shows(screen: &mut ScreenSession, before: &Screenshot) {
+fn assert_still_shows(screen: &mut VncViewerSession, before: &Screenshot) {
     screen.wait_for("the earlier picture", |now| {
         let lost = before.pixels().iter().zip(now.pixels()).filter(|(then, now)| **then != [0; 3] && then != now);
         now.size() == before.size() && lost.count() <= 32
@@ -163,7 +163,7 @@ fn the_seventeenth_viewer_is_refused_until_another_leaves() {
     create(&cluster, &["n1", "n2"]);
     let _ = cluster.pollux("n1", &["vm", "start", "web"]).code(exit::OK);
     cluster.wait_console_output("n1", "web", "grub> ");
-    let mut viewers: Vec<ScreenSession> = (0..16).map(|_| cluster.screen("n1", "web")).collect();
+    let mut viewers: Vec<VncViewerSession> = (0..16).map(|_| cluster.screen("n1", "web")).collect();
     let gets_in =
         || cluster.command("n2", &["vm", "screen", "web", "--keys", "enter"]).output().unwrap().status.success();
     assert!(!gets_in() && !gets_in());

@@ -4,8 +4,8 @@ use std::net::Ipv4Addr;
 
 use pollux_system_tests::{
     TestCluster,
-    cli::exit,
-    storage::{Compared, Verification, Volume},
+    cli_runner::exit,
+    storage::{Compared, Volume, VolumeVerifyOutput},
     wait::{SETTLE, wait_for},
 };
 
@@ -46,9 +46,9 @@ fn long_scrub_reports_corruption_without_repairing() {
     });
 
     // Only an operator can order the repair.
-    let still: Verification = cluster.pollux("n3", &["volume", "verify", "data"]).code(exit::DIFFERS).value();
+    let still: VolumeVerifyOutput = cluster.pollux("n3", &["volume", "verify", "data"]).code(exit::DIFFERS).value();
     assert_eq!(still.result, "different");
-    let _: Verification = cluster.pollux("n3", &["volume", "verify", "data", "--repair"]).code(exit::OK).value();
+    let _: VolumeVerifyOutput = cluster.pollux("n3", &["volume", "verify", "data", "--repair"]).code(exit::OK).value();
     let equal = wait_scrub(&cluster, "a scrub to find them equal again", |compared| compared.whole);
     assert!(equal.differs.is_empty(), "{equal:?}");
 }

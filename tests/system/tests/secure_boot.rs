@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use pollux_system_tests::{
     TestCluster,
-    cli::exit,
+    cli_runner::exit,
     guest_image,
     wait::{SETTLE, wait_for},
 };

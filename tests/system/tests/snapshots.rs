@@ -4,7 +4,7 @@ use std::{fs, net::Ipv4Addr, time::Duration};
 
 use pollux_system_tests::{
     TestCluster,
-    cli::{CliOutput, exit},
+    cli_runner::{CliOutput, exit},
 };
 use serde_json::Value;
 

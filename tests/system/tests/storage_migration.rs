@@ -5,9 +5,11 @@ use std::net::Ipv4Addr;
 
 use pollux_system_tests::{
     TestCluster,
+    cli_json::{Operation, OperationResult, Vm},
     storage::{POOL, Volume},
-    views::{Operation, OperationResult, Vm},
-    volume_faults::{VolumeFaultTable, VolumeMigrationFault, VolumeMigrationPhase, wait_no_stray_replicas},
+    volume_migration_faults::{
+        VolumeMigrationFault, VolumeMigrationFaultTable, VolumeMigrationPhase, wait_no_stray_replicas,
+    },
     wait::SETTLE,
 };
 
@@ -65,7 +67,7 @@ fn long_ten_storage_migrations_under_load_lose_nothing() {
 }
 
 fn run_cases(cases: impl IntoIterator<Item = (VolumeMigrationPhase, VolumeMigrationFault)>) {
-    let mut table = VolumeFaultTable::start();
+    let mut table = VolumeMigrationFaultTable::start();
     for (phase, fault) in cases {
         table.run_case(phase, fault);
     }

@@ -5,7 +5,7 @@ use std::net::Ipv4Addr;
 
 use pollux_system_tests::{
     TestCluster,
-    views::Vm,
+    cli_json::Vm,
     wait::{SETTLE, wait_for},
 };
 

@@ -8,7 +8,7 @@ use nix::{
 };
 use pollux_system_tests::{
     TestCluster,
-    cli::exit,
+    cli_runner::exit,
     host_resources, tpm,
     wait::{SETTLE, wait_for},
 };

@@ -5,10 +5,10 @@ use std::{net::Ipv4Addr, time::Duration};
 
 use pollux_system_tests::{
     TestCluster,
-    cli::exit,
-    client::VmClient,
+    cli_json::{Vm, in_sync_nodes},
+    cli_runner::exit,
+    guest_client::TestGuestClient,
     guest_image,
-    views::{Vm, in_sync_nodes},
     wait::{SETTLE, wait_for},
 };
 
@@ -46,7 +46,7 @@ fn wait_saved(cluster: &TestCluster, node: &str, volume: &str, name: &str) {
 }
 
 /// The guest sets a variable that its firmware is to keep.
-fn set_variable(guest: &VmClient, name: &str, value: &str) {
+fn set_variable(guest: &TestGuestClient, name: &str, value: &str) {
     // Four attribute bytes: non-volatile, with boot and runtime access. They must be written together with the value.
     let file = format!("{VARIABLES}/{name}-{VENDOR_GUID}");
     let set = format!(
@@ -57,7 +57,7 @@ fn set_variable(guest: &VmClient, name: &str, value: &str) {
 }
 
 /// The variable as the guest reads it from its firmware; `None`: there is none.
-fn read_variable(guest: &VmClient, name: &str) -> Option<String> {
+fn read_variable(guest: &TestGuestClient, name: &str) -> Option<String> {
     let ran = guest.run(&format!("busybox tail -c +5 {VARIABLES}/{name}-{VENDOR_GUID}"), COMMAND_TIMEOUT);
     (ran.code == 0).then(|| ran.output.trim_end().to_owned())
 }
@@ -68,10 +68,10 @@ fn replica_nodes(cluster: &TestCluster, via: &str, volume: &str) -> Vec<String> 
     in_sync_nodes(&seen).into_iter().map(str::to_owned).collect()
 }
 
-fn create_vm(cluster: &TestCluster, via: &str, args: &[&str]) -> VmClient {
+fn create_vm(cluster: &TestCluster, via: &str, args: &[&str]) -> TestGuestClient {
     let create = ["vm", "create", "web", "--node", via, "--memory", "256M", "--nic", "br0", "--volume", "root"];
     let _: Vm = cluster.pollux(via, &[&create[..], args].concat()).json();
-    VmClient::at(cluster, ADDRESS)
+    TestGuestClient::at(cluster, ADDRESS)
 }
 
 fn force_stop(cluster: &TestCluster, via: &str) {

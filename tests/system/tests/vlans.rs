@@ -2,7 +2,7 @@
 
 use std::net::Ipv4Addr;
 
-use pollux_system_tests::{TestCluster, cli::exit};
+use pollux_system_tests::{TestCluster, cli_runner::exit};
 use serde_json::{Value, json};
 
 #[test]

@@ -4,8 +4,8 @@ use std::{fs, net::Ipv4Addr, time::Duration};
 
 use pollux_system_tests::{
     TestCluster,
-    cli::exit,
-    views::Why,
+    cli_json::Why,
+    cli_runner::exit,
     wait::{SETTLE, wait_for},
 };
 use serde_json::Value;

@@ -2,7 +2,7 @@
 
 use std::net::Ipv4Addr;
 
-use pollux_system_tests::{TestCluster, cli::exit, storage::Verification, views::Vm, wait::SETTLE};
+use pollux_system_tests::{TestCluster, cli_json::Vm, cli_runner::exit, storage::VolumeVerifyOutput, wait::SETTLE};
 
 /// Blocks that the guest's load writes: the first 8 MiB.
 const BLOCKS: u32 = 2048;
@@ -11,7 +11,7 @@ const RATE: u32 = 100;
 const WRITE_ONCE: &str = "dd if=/dev/urandom of=/dev/vda bs=1M seek=40 count=4 conv=fsync";
 const CORRUPT_AT: u64 = 41 << 20;
 
-fn verify(cluster: &TestCluster, more: &[&str], code: i32) -> Verification {
+fn verify(cluster: &TestCluster, more: &[&str], code: i32) -> VolumeVerifyOutput {
     // n3 has no replica or VM. It forwards to the writer, or compares by itself if there is none.
     let output = cluster.pollux("n3", &[&["volume", "verify", "data"], more].concat());
     output.code(code).value()

@@ -4,8 +4,8 @@ use std::fs;
 
 use pollux_system_tests::{
     TestCluster,
-    browser::{Browser, ENTER, TAB},
-    cli::exit,
+    browser::{ENTER, TAB, WebDriverBrowser},
+    cli_runner::exit,
     guest_image,
     wait::{SETTLE, wait_for},
 };
@@ -24,7 +24,7 @@ fn iso(cluster: &TestCluster, name: &str) -> String {
 
 /// Opens, fills in and submits a dialog. Returns the command it shows, after checking that the CLI accepts it.
 #[track_caller]
-fn submit_dialog(cluster: &TestCluster, browser: &Browser, button: &str, fields: &[(&str, &str)]) -> String {
+fn submit_dialog(cluster: &TestCluster, browser: &WebDriverBrowser, button: &str, fields: &[(&str, &str)]) -> String {
     if button.starts_with('/') {
         browser.click(button)
     } else {
@@ -42,7 +42,7 @@ fn submit_dialog(cluster: &TestCluster, browser: &Browser, button: &str, fields:
 }
 
 /// Creates VM `web`, leaving the browser on its page.
-fn create_vm(cluster: &TestCluster, browser: &Browser) -> String {
+fn create_vm(cluster: &TestCluster, browser: &WebDriverBrowser) -> String {
     let iso = iso(cluster, "First Disc");
     let fields = [("Name", "web"), ("Image", &iso), ("vCPUs", "1"), ("Memory", "0.0625"), ("Disk", "0.0078125")];
     let command = submit_dialog(cluster, browser, "New VM", &fields);
@@ -52,7 +52,7 @@ fn create_vm(cluster: &TestCluster, browser: &Browser) -> String {
 
 /// Waits until the browser has the picture that another viewer gets, and returns its number of pixels that are not black.
 #[track_caller]
-fn wait_for_screen(cluster: &TestCluster, browser: &Browser, more_than: usize) -> usize {
+fn wait_for_screen(cluster: &TestCluster, browser: &WebDriverBrowser, more_than: usize) -> usize {
     /// Pixels of the cursor, which blinks.
     const CURSOR: usize = 18;
     let mut screen = cluster.screen("n3", "web");
@@ -65,7 +65,7 @@ fn wait_for_screen(cluster: &TestCluster, browser: &Browser, more_than: usize) -
 
 /// Types a command wherever the focus is. Its answer has to come from the guest, and to appear on the screen.
 #[track_caller]
-fn check_echo(cluster: &TestCluster, browser: &Browser, word: &str) {
+fn check_echo(cluster: &TestCluster, browser: &WebDriverBrowser, word: &str) {
     let before = wait_for_screen(cluster, browser, 0);
     browser.type_text(&format!("echo {word}$grub_platform{ENTER}"));
     cluster.wait_console_output("n3", "web", &format!("{word}pc"));

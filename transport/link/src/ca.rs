@@ -19,10 +19,10 @@ use rustls::pki_types::{CertificateDer, CertificateSigningRequestDer, PrivateKey
 use x509_parser::prelude::{FromDer, X509Certificate};
 
 use crate::{
-    certificate::{CertificateClaims, Fingerprint, server_name},
-    identity::{IdentityError, NodeIdentity},
-    key::{KeyError, NodeKey},
-    role::PeerRole,
+    certificate::{CertificateClaims, CertificateFingerprint, server_name},
+    identity::{NodeIdentityError, NodeTlsIdentity},
+    node_key_pair::{NodeKeyPair, NodeKeyPairError},
+    peer_role::PeerRole,
     secret_file::{self, SecretReadError},
 };
 
@@ -76,17 +76,17 @@ pub enum ClusterCaError {
     },
     /// The key cannot be used.
     #[error(transparent)]
-    Key(#[from] KeyError),
+    Key(#[from] NodeKeyPairError),
     /// The issued certificate is not a valid identity.
     #[error("the issued certificate is unusable")]
-    Identity(#[from] IdentityError),
+    Identity(#[from] NodeIdentityError),
 }
 
 /// A certificate authority with its private key.
 #[derive(Debug)]
 pub struct ClusterCa {
     cluster: ClusterId,
-    key: NodeKey,
+    key: NodeKeyPair,
     certificate: CertificateDer<'static>,
 }
 
@@ -96,8 +96,8 @@ impl ClusterCa {
     /// # Errors
     /// If the system has no randomness.
     pub fn create(cluster: ClusterId) -> Result<Self, ClusterCaError> {
-        let key = NodeKey::generate()?;
-        let certificate = ca_params(cluster).self_signed(&*key.0).map_err(KeyError::from)?;
+        let key = NodeKeyPair::generate()?;
+        let certificate = ca_params(cluster).self_signed(&*key.0).map_err(NodeKeyPairError::from)?;
         Ok(Self { cluster, key, certificate: certificate.der().clone() })
     }
 
@@ -122,7 +122,7 @@ impl ClusterCa {
         let key = PrivateKeyDer::from_pem_slice(text).map_err(|_| ClusterCaError::Damaged("no private key"))?;
         let certificate =
             CertificateDer::from_pem_slice(text).map_err(|_| ClusterCaError::Damaged("no certificate"))?;
-        let key = NodeKey::from_der(&key)?;
+        let key = NodeKeyPair::from_der(&key)?;
         let (_, parsed) =
             X509Certificate::from_der(&certificate).map_err(|_| ClusterCaError::Damaged("not a certificate"))?;
         if parsed.public_key().subject_public_key.data.as_ref() != key.public() {
@@ -179,7 +179,7 @@ impl ClusterCa {
         let request = CertificateSigningRequestParams::from_der(&CertificateSigningRequestDer::from(signing_request))
             .map_err(|error| unusable(error.to_string()))?;
         let params = self.node_params(node, name, role)?;
-        let issuer = Issuer::from_ca_cert_der(&self.certificate, &*self.key.0).map_err(KeyError::from)?;
+        let issuer = Issuer::from_ca_cert_der(&self.certificate, &*self.key.0).map_err(NodeKeyPairError::from)?;
         let certificate =
             params.signed_by(&request.public_key, &issuer).map_err(|error| unusable(error.to_string()))?;
         Ok(certificate.der().to_vec())
@@ -189,10 +189,10 @@ impl ClusterCa {
     ///
     /// # Errors
     /// As [`Self::issue`].
-    pub fn identity(&self, node: NodeId, name: &str, role: PeerRole) -> Result<NodeIdentity, ClusterCaError> {
-        let key = NodeKey::generate()?;
+    pub fn identity(&self, node: NodeId, name: &str, role: PeerRole) -> Result<NodeTlsIdentity, ClusterCaError> {
+        let key = NodeKeyPair::generate()?;
         let certificate = self.issue(node, name, role, &key.signing_request(name)?)?;
-        Ok(NodeIdentity::new(certificate, self.certificate.to_vec(), key)?)
+        Ok(NodeTlsIdentity::new(certificate, self.certificate.to_vec(), key)?)
     }
 
     /// The cluster to which the authority belongs.
@@ -209,8 +209,8 @@ impl ClusterCa {
 
     /// The fingerprint of its certificate, which join tokens contain.
     #[must_use]
-    pub fn fingerprint(&self) -> Fingerprint {
-        Fingerprint::compute(&self.certificate)
+    pub fn fingerprint(&self) -> CertificateFingerprint {
+        CertificateFingerprint::compute(&self.certificate)
     }
 
     /// Derives a secret for `purpose` that only holders of the CA key can compute.
@@ -220,7 +220,7 @@ impl ClusterCa {
     pub fn derive_secret(&self, purpose: &str) -> Result<[u8; 32], ClusterCaError> {
         // Ed25519 signatures are deterministic, and no certificate starts with this text.
         let signed = rcgen::SigningKey::sign(&*self.key.0, format!("pollux secret for {purpose}").as_bytes());
-        Ok(blake3::derive_key("pollux secret of an authority", &signed.map_err(KeyError::from)?))
+        Ok(blake3::derive_key("pollux secret of an authority", &signed.map_err(NodeKeyPairError::from)?))
     }
 
     fn node_params(&self, node: NodeId, name: &str, role: PeerRole) -> Result<CertificateParams, ClusterCaError> {
@@ -231,7 +231,7 @@ impl ClusterCa {
             return Err(ClusterCaError::NoNode);
         }
         let claims = CertificateClaims { cluster: self.cluster, role, node, name: name.to_owned() };
-        let text = |text: String| text.as_str().try_into().map_err(KeyError::from);
+        let text = |text: String| text.as_str().try_into().map_err(NodeKeyPairError::from);
         let mut params = CertificateParams::default();
         params.distinguished_name = rcgen::DistinguishedName::new();
         params.distinguished_name.push(DnType::CommonName, name);
@@ -288,7 +288,7 @@ mod tests {
         let mode = fs::metadata(directory.path().join("identity.pem")).unwrap().permissions().mode();
         assert_eq!(mode & 0o777, 0o600);
 
-        let loaded = NodeIdentity::load(directory.path()).unwrap();
+        let loaded = NodeTlsIdentity::load(directory.path()).unwrap();
         assert_eq!(
             (loaded.cluster(), loaded.node(), loaded.name(), loaded.role()),
             (ClusterId([3; 16]), NodeId(7), "helios", PeerRole::Witness)
@@ -303,18 +303,18 @@ mod tests {
         let authority = authority();
         authority.identity(NodeId(1), "a", PeerRole::Member).unwrap().save(directory.path()).unwrap();
         let other = authority.identity(NodeId(2), "b", PeerRole::Member).unwrap();
-        assert!(matches!(other.save(directory.path()), Err(IdentityError::Exists(_))));
-        assert_eq!(NodeIdentity::load(directory.path()).unwrap().node(), NodeId(1));
+        assert!(matches!(other.save(directory.path()), Err(NodeIdentityError::Exists(_))));
+        assert_eq!(NodeTlsIdentity::load(directory.path()).unwrap().node(), NodeId(1));
     }
 
     #[test]
     fn generated_key_is_persisted() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("joining.pem");
-        let made = NodeKey::load_or_generate(&path).unwrap();
-        assert_eq!(NodeKey::load_or_generate(&path).unwrap().public(), made.public());
+        let made = NodeKeyPair::load_or_generate(&path).unwrap();
+        assert_eq!(NodeKeyPair::load_or_generate(&path).unwrap().public(), made.public());
         fs::set_permissions(&path, fs::Permissions::from_mode(0o604)).unwrap();
-        assert!(matches!(NodeKey::load_or_generate(&path), Err(IdentityError::Exposed { bits: 0o004, .. })));
+        assert!(matches!(NodeKeyPair::load_or_generate(&path), Err(NodeIdentityError::Exposed { bits: 0o004, .. })));
     }
 
     #[test]
@@ -323,18 +323,18 @@ mod tests {
         authority().identity(NodeId(1), "a", PeerRole::Member).unwrap().save(directory.path()).unwrap();
         let path = directory.path().join("identity.pem");
         fs::set_permissions(&path, fs::Permissions::from_mode(0o640)).unwrap();
-        assert!(matches!(NodeIdentity::load(directory.path()), Err(IdentityError::Exposed { bits: 0o040, .. })));
+        assert!(matches!(NodeTlsIdentity::load(directory.path()), Err(NodeIdentityError::Exposed { bits: 0o040, .. })));
     }
 
     #[test]
     fn mismatched_key_or_ca_is_refused() {
         let (ours, theirs) = (authority(), authority());
-        let key = NodeKey::generate().unwrap();
+        let key = NodeKeyPair::generate().unwrap();
         let certificate = ours.issue(NodeId(1), "a", PeerRole::Member, &key.signing_request("a").unwrap()).unwrap();
-        let other_key = NodeKey::generate().unwrap();
-        assert!(NodeIdentity::new(certificate.clone(), ours.certificate().to_vec(), key.clone()).is_ok());
-        assert!(NodeIdentity::new(certificate.clone(), theirs.certificate().to_vec(), key).is_err());
-        assert!(NodeIdentity::new(certificate, ours.certificate().to_vec(), other_key).is_err());
+        let other_key = NodeKeyPair::generate().unwrap();
+        assert!(NodeTlsIdentity::new(certificate.clone(), ours.certificate().to_vec(), key.clone()).is_ok());
+        assert!(NodeTlsIdentity::new(certificate.clone(), theirs.certificate().to_vec(), key).is_err());
+        assert!(NodeTlsIdentity::new(certificate, ours.certificate().to_vec(), other_key).is_err());
     }
 
     #[test]
@@ -350,7 +350,7 @@ mod tests {
     #[test]
     fn a_request_without_its_private_key_is_refused() {
         let authority = authority();
-        let mut request = NodeKey::generate().unwrap().signing_request("a").unwrap();
+        let mut request = NodeKeyPair::generate().unwrap().signing_request("a").unwrap();
         let last = request.len() - 1;
         request[last] ^= 1;
         let refused = authority.issue(NodeId(1), "a", PeerRole::Member, &request);
@@ -359,7 +359,7 @@ mod tests {
 
     #[test]
     fn names_are_dns_labels() {
-        let request = NodeKey::generate().unwrap().signing_request("x").unwrap();
+        let request = NodeKeyPair::generate().unwrap().signing_request("x").unwrap();
         for bad in ["", "-a", "a-", "a.b", "a b", "ä", &"x".repeat(64)] {
             let refused = authority().issue(NodeId(1), bad, PeerRole::Member, &request);
             assert!(matches!(refused, Err(ClusterCaError::Name(_))), "{bad}");

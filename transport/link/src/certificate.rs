@@ -10,7 +10,7 @@ use x509_parser::{
     prelude::{FromDer, X509Certificate},
 };
 
-use crate::role::PeerRole;
+use crate::peer_role::PeerRole;
 
 /// The certificate is not a valid node certificate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -86,9 +86,9 @@ pub(crate) fn server_name(cluster: ClusterId, node: NodeId) -> String {
 
 /// SHA-256 of a DER encoding.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
-pub struct Fingerprint(pub [u8; 32]);
+pub struct CertificateFingerprint(pub [u8; 32]);
 
-impl Fingerprint {
+impl CertificateFingerprint {
     /// The fingerprint of these bytes.
     #[must_use]
     pub fn compute(der: &[u8]) -> Self {
@@ -96,13 +96,13 @@ impl Fingerprint {
     }
 }
 
-impl fmt::Display for Fingerprint {
+impl fmt::Display for CertificateFingerprint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.0.iter().try_for_each(|byte| write!(f, "{byte:02x}"))
     }
 }
 
-impl fmt::Debug for Fingerprint {
+impl fmt::Debug for CertificateFingerprint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Fingerprint({self})")
     }

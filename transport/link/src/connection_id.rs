@@ -9,18 +9,18 @@ use quinn::{ConnectionId, ConnectionIdGenerator};
 use quinn_proto::InvalidCid;
 use rand::{RngCore, SeedableRng, rngs::StdRng};
 
-use crate::counters::AtomicCounters;
+use crate::endpoint_counters::AtomicCounters;
 
 const NONCE_BYTES: usize = 4;
 const PROOF_BYTES: usize = 4;
 
-pub(crate) struct CidGenerator {
+pub(crate) struct QuicConnectionIdGenerator {
     key: hmac::Key,
     random: StdRng,
     counters: Arc<AtomicCounters>,
 }
 
-impl CidGenerator {
+impl QuicConnectionIdGenerator {
     pub(crate) fn new(key: &[u8; 32], counters: Arc<AtomicCounters>, seed: Option<u64>) -> Self {
         let random = seed.map_or_else(StdRng::from_entropy, StdRng::seed_from_u64);
         Self { key: hmac::Key::new(hmac::HMAC_SHA256, key), random, counters }
@@ -33,7 +33,7 @@ impl CidGenerator {
     }
 }
 
-impl ConnectionIdGenerator for CidGenerator {
+impl ConnectionIdGenerator for QuicConnectionIdGenerator {
     fn generate_cid(&mut self) -> ConnectionId {
         let mut id = [0; NONCE_BYTES + PROOF_BYTES];
         let (nonce, proof) = id.split_at_mut(NONCE_BYTES);
@@ -67,13 +67,13 @@ mod tests {
     #[test]
     fn id_stays_valid_across_restarts_and_foreign_id_is_counted() {
         let counters = Arc::new(AtomicCounters::default());
-        let id = CidGenerator::new(&[1; 32], counters.clone(), None).generate_cid();
+        let id = QuicConnectionIdGenerator::new(&[1; 32], counters.clone(), None).generate_cid();
 
-        let later = CidGenerator::new(&[1; 32], counters.clone(), None);
+        let later = QuicConnectionIdGenerator::new(&[1; 32], counters.clone(), None);
         assert!(later.validate(&id).is_ok());
         assert_eq!(counters.read().garbage, 0);
 
-        let other = CidGenerator::new(&[2; 32], counters.clone(), None);
+        let other = QuicConnectionIdGenerator::new(&[2; 32], counters.clone(), None);
         assert!(other.validate(&id).is_err());
         assert_eq!(counters.read().garbage, 1);
     }

@@ -12,7 +12,7 @@
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
-use pollux_wire::{handshake::Hello, id::NodeId};
+use pollux_wire::{handshake::PeerHandshakeHello, id::NodeId};
 use serde::Serialize;
 use tokio::{
     sync::watch,
@@ -22,10 +22,10 @@ use tokio::{
 use crate::{
     certificate::{CertificateClaims, server_name},
     dial_errors::{DialTarget, check_handshake, classify_error},
-    endpoint::EndpointState,
+    endpoint::QuicEndpointState,
     error::DialError,
     hello, quic_config,
-    service::TrafficClass,
+    service_trait::TrafficClass,
     tls::RejectionSlot,
 };
 
@@ -48,7 +48,7 @@ pub struct PeerAddress {
 
 /// Statistics of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
-pub struct PathStats {
+pub struct QuicPathStats {
     /// The address of the peer.
     pub address: SocketAddr,
     /// Estimated round trip time, in microseconds.
@@ -86,7 +86,7 @@ enum DialStep {
 
 /// The connection to a peer. Opens it if necessary.
 pub(crate) async fn connection(
-    shared: &Arc<EndpointState>,
+    shared: &Arc<QuicEndpointState>,
     to: &PeerAddress,
     class: TrafficClass,
     until: Instant,
@@ -112,7 +112,7 @@ pub(crate) async fn connection(
     }
 }
 
-fn step(shared: &Arc<EndpointState>, to: &PeerAddress, class: TrafficClass) -> Result<DialStep, DialError> {
+fn step(shared: &Arc<QuicEndpointState>, to: &PeerAddress, class: TrafficClass) -> Result<DialStep, DialError> {
     if shared.stop.is_cancelled() {
         return Err(DialError::Closing);
     }
@@ -139,7 +139,12 @@ fn step(shared: &Arc<EndpointState>, to: &PeerAddress, class: TrafficClass) -> R
     Ok(DialStep::Join(outcome))
 }
 
-async fn attempt(shared: Arc<EndpointState>, to: PeerAddress, class: TrafficClass, sender: watch::Sender<DialOutcome>) {
+async fn attempt(
+    shared: Arc<QuicEndpointState>,
+    to: PeerAddress,
+    class: TrafficClass,
+    sender: watch::Sender<DialOutcome>,
+) {
     let waited = quic_config::dial_timeout(class);
     let result = tokio::select! {
         () = shared.stop.cancelled() => return,
@@ -152,7 +157,7 @@ async fn attempt(shared: Arc<EndpointState>, to: PeerAddress, class: TrafficClas
 }
 
 fn record_attempt(
-    shared: &EndpointState,
+    shared: &QuicEndpointState,
     to: &PeerAddress,
     class: TrafficClass,
     result: &Result<quinn::Connection, DialError>,
@@ -185,7 +190,11 @@ fn backoff(class: TrafficClass, failures: u32) -> Duration {
     BACKOFF_INITIAL.saturating_mul(1 << failures.saturating_sub(1).min(16)).min(max)
 }
 
-async fn open(shared: &EndpointState, to: &PeerAddress, class: TrafficClass) -> Result<quinn::Connection, DialError> {
+async fn open(
+    shared: &QuicEndpointState,
+    to: &PeerAddress,
+    class: TrafficClass,
+) -> Result<quinn::Connection, DialError> {
     let identity = &shared.identity;
     let record = RejectionSlot::default();
     let destination =
@@ -211,7 +220,7 @@ async fn open(shared: &EndpointState, to: &PeerAddress, class: TrafficClass) -> 
         return Err(DialError::WrongNode { address: to.address, expected: to.node, found });
     }
 
-    let hello = Hello {
+    let hello = PeerHandshakeHello {
         version: shared.version,
         purpose: hello::purpose(class),
         cluster: identity.cluster(),
@@ -228,14 +237,14 @@ pub(crate) fn verified_claims(connection: &quinn::Connection) -> Option<Certific
     CertificateClaims::read(chain.first()?).ok()
 }
 
-pub(crate) fn path_stats(shared: &EndpointState, node: NodeId, class: TrafficClass) -> Option<PathStats> {
+pub(crate) fn path_stats(shared: &QuicEndpointState, node: NodeId, class: TrafficClass) -> Option<QuicPathStats> {
     let peers = shared.peers.lock();
     let Some(DialState::Open(connection)) = peers.get(&(node, class)) else { return None };
     if connection.close_reason().is_some() {
         return None;
     }
     let stats = connection.stats();
-    Some(PathStats {
+    Some(QuicPathStats {
         address: canonical(connection.remote_address()),
         rtt_us: u64::try_from(stats.path.rtt.as_micros()).unwrap_or(u64::MAX),
         sent_bytes: stats.udp_tx.bytes,
@@ -248,7 +257,7 @@ pub(crate) fn path_stats(shared: &EndpointState, node: NodeId, class: TrafficCla
     })
 }
 
-pub(crate) fn forget(shared: &EndpointState, node: NodeId) {
+pub(crate) fn forget(shared: &QuicEndpointState, node: NodeId) {
     let mut peers = shared.peers.lock();
     for class in [TrafficClass::Consensus, TrafficClass::Bulk] {
         if let Some(DialState::Open(connection)) = peers.remove(&(node, class)) {

@@ -4,14 +4,14 @@
 use std::{net::SocketAddr, time::Duration};
 
 use pollux_wire::{
-    handshake::{HandshakeError, HandshakeVerdict, HelloReply},
+    handshake::{HandshakeDecodeError, HandshakeVerdict, HelloReply},
     id::{ClusterId, NodeId},
 };
 use quinn::{ConnectionError, TransportErrorCode};
 
 use crate::{
     error::DialError,
-    hello::HelloError,
+    hello::PeerHandshakeError,
     tls::{self, RejectedCertificate, RejectionSlot},
 };
 
@@ -43,10 +43,10 @@ pub(crate) fn classify_error(error: &ConnectionError, to: &DialTarget) -> DialEr
         ConnectionError::TimedOut => DialError::Unreachable { address, waited: Duration::ZERO },
         ConnectionError::LocallyClosed => DialError::Closing,
         ConnectionError::ConnectionClosed(close) => match classify_close(close.error_code) {
-            CloseReason::UnknownCa => foreign(),
-            CloseReason::Busy => DialError::Refused { address, verdict: HandshakeVerdict::Busy },
-            CloseReason::NoProtocol => not_pollux(),
-            CloseReason::WrongName | CloseReason::Other => broken(),
+            HandshakeCloseReason::UnknownCa => foreign(),
+            HandshakeCloseReason::Busy => DialError::Refused { address, verdict: HandshakeVerdict::Busy },
+            HandshakeCloseReason::NoProtocol => not_pollux(),
+            HandshakeCloseReason::WrongName | HandshakeCloseReason::Other => broken(),
         },
         ConnectionError::VersionMismatch | ConnectionError::TransportError(_) => not_pollux(),
         ConnectionError::ApplicationClosed(_) | ConnectionError::Reset | ConnectionError::CidsExhausted => broken(),
@@ -72,7 +72,7 @@ fn classify_rejected(rejected: RejectedCertificate, to: &DialTarget) -> DialErro
 
 /// Checks the handshake response on the dialling side.
 pub(crate) fn check_handshake(
-    answer: Result<HelloReply, HelloError>,
+    answer: Result<HelloReply, PeerHandshakeError>,
     connection: &quinn::Connection,
     to: &DialTarget,
 ) -> Result<(), DialError> {
@@ -91,14 +91,14 @@ pub(crate) fn check_handshake(
             DialError::WrongCluster { address, ours: to.cluster, theirs: None }
         }
         Ok(HelloReply { verdict, .. }) => DialError::Refused { address, verdict },
-        Err(HelloError::Handshake(HandshakeError::Version { ours, theirs })) => {
+        Err(PeerHandshakeError::Handshake(HandshakeDecodeError::Version { ours, theirs })) => {
             DialError::Version { address, ours, theirs }
         }
-        Err(HelloError::Handshake(error @ (HandshakeError::NotPollux | HandshakeError::Malformed))) => {
-            DialError::NotPollux { address, detail: error.to_string() }
-        }
+        Err(PeerHandshakeError::Handshake(
+            error @ (HandshakeDecodeError::NotPollux | HandshakeDecodeError::Malformed),
+        )) => DialError::NotPollux { address, detail: error.to_string() },
         // A server that rejects our certificate reports this only after our side of the handshake is complete.
-        Err(HelloError::Stream(error)) => match connection.close_reason() {
+        Err(PeerHandshakeError::Stream(error)) => match connection.close_reason() {
             Some(reason) => classify_error(&reason, to),
             None => DialError::Broken { address, detail: error.to_string() },
         },
@@ -109,7 +109,7 @@ pub(crate) fn check_handshake(
 
 /// The reason with which the other side's transport closed a connection during its setup.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum CloseReason {
+pub(crate) enum HandshakeCloseReason {
     /// Another authority issued our certificate.
     UnknownCa,
     /// Our certificate is for another name than expected.
@@ -122,17 +122,17 @@ pub(crate) enum CloseReason {
     Other,
 }
 
-pub(crate) fn classify_close(code: TransportErrorCode) -> CloseReason {
+pub(crate) fn classify_close(code: TransportErrorCode) -> HandshakeCloseReason {
     let alert = |number| code == TransportErrorCode::crypto(number);
     if alert(ALERT_UNKNOWN_CA) {
-        CloseReason::UnknownCa
+        HandshakeCloseReason::UnknownCa
     } else if alert(ALERT_BAD_CERTIFICATE) {
-        CloseReason::WrongName
+        HandshakeCloseReason::WrongName
     } else if alert(ALERT_NO_PROTOCOL) {
-        CloseReason::NoProtocol
+        HandshakeCloseReason::NoProtocol
     } else if code == TransportErrorCode::CONNECTION_REFUSED {
-        CloseReason::Busy
+        HandshakeCloseReason::Busy
     } else {
-        CloseReason::Other
+        HandshakeCloseReason::Other
     }
 }

@@ -19,18 +19,18 @@ use rustix::net::sockopt;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use crate::{
-    congestion::ClosingFlag,
-    counters::{AtomicCounters, Counters},
-    dial::{self, PathStats},
-    error::BindError,
+    congestion_close_bypass::EndpointClosingFlag,
+    datagram_filter::DatagramFilterSocket,
+    dial::{self, QuicPathStats},
+    endpoint_counters::{AtomicCounters, Counters},
+    error::EndpointBindError,
     fault_injection::{LinkFault, LinkFaultInjector},
-    identity::NodeIdentity,
+    identity::NodeTlsIdentity,
     listener,
     log_limiter::PeerLogLimiter,
     quic_config,
-    service::{LinkService, TrafficClass},
-    simulation,
-    socket::InspectingSocket,
+    service_trait::{LinkService, TrafficClass},
+    simulated_socket,
     tls::TlsConfigs,
 };
 
@@ -42,7 +42,7 @@ const SOCKET_BUFFER_BYTES: usize = 4 << 20;
 
 /// The limits of an endpoint.
 #[derive(Debug, Clone, Copy)]
-pub struct EndpointLimits {
+pub struct QuicEndpointLimits {
     /// Peers to which this node has a connection, or is opening one.
     pub peers: usize,
     /// Connections from peers.
@@ -57,7 +57,7 @@ pub struct EndpointLimits {
     pub sessions_per_connection: usize,
 }
 
-impl Default for EndpointLimits {
+impl Default for QuicEndpointLimits {
     fn default() -> Self {
         Self {
             peers: 256,
@@ -73,29 +73,29 @@ impl Default for EndpointLimits {
 /// The parameters of an endpoint.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
-pub struct EndpointOptions {
+pub struct QuicEndpointOptions {
     /// The address to listen on; port 0 selects any free port.
     pub address: SocketAddr,
     /// The identity of this node.
-    pub identity: NodeIdentity,
+    pub identity: NodeTlsIdentity,
     /// The limits.
-    pub limits: EndpointLimits,
+    pub limits: QuicEndpointLimits,
     /// New addresses of peers that have moved, by their old ones.
     pub moved: BTreeMap<SocketAddr, SocketAddr>,
     /// A simulated network instead of the kernel's.
-    pub socket: Option<simulation::SimulatedSocket>,
+    pub socket: Option<simulated_socket::SimulatedSocket>,
     /// The protocol version to use: [`VERSION`]. Other values only serve to test the refusal of other versions.
     pub version: u8,
 }
 
-impl EndpointOptions {
+impl QuicEndpointOptions {
     /// Options with the default limits, on a real socket.
     #[must_use]
-    pub fn new(address: SocketAddr, identity: NodeIdentity) -> Self {
+    pub fn new(address: SocketAddr, identity: NodeTlsIdentity) -> Self {
         Self {
             address,
             identity,
-            limits: EndpointLimits::default(),
+            limits: QuicEndpointLimits::default(),
             moved: BTreeMap::new(),
             socket: None,
             version: VERSION,
@@ -105,19 +105,19 @@ impl EndpointOptions {
 
 /// A bound endpoint. Clones are the same endpoint; when the last one is dropped it closes without waiting.
 #[derive(Clone)]
-pub struct Endpoint {
-    handle: Arc<EndpointHandle>,
+pub struct QuicEndpoint {
+    handle: Arc<QuicEndpointCloseGuard>,
 }
 
-/// Closes the endpoint with the last clone. The endpoint's own tasks hold [`EndpointState`], not this.
-struct EndpointHandle {
-    shared: Arc<EndpointState>,
+/// Closes the endpoint with the last clone. The endpoint's own tasks hold [`QuicEndpointState`], not this.
+struct QuicEndpointCloseGuard {
+    shared: Arc<QuicEndpointState>,
 }
 
 /// The state that the endpoint's tasks share.
-pub(crate) struct EndpointState {
-    pub(crate) identity: NodeIdentity,
-    pub(crate) limits: EndpointLimits,
+pub(crate) struct QuicEndpointState {
+    pub(crate) identity: NodeTlsIdentity,
+    pub(crate) limits: QuicEndpointLimits,
     pub(crate) version: u8,
     pub(crate) tls: TlsConfigs,
     pub(crate) counters: Arc<AtomicCounters>,
@@ -125,7 +125,7 @@ pub(crate) struct EndpointState {
     pub(crate) peers: Mutex<HashMap<(NodeId, TrafficClass), dial::DialState>>,
     pub(crate) tasks: TaskTracker,
     pub(crate) stop: CancellationToken,
-    pub(crate) closing: ClosingFlag,
+    pub(crate) closing: EndpointClosingFlag,
     pub(crate) moved: Mutex<BTreeMap<SocketAddr, SocketAddr>>,
     pub(crate) rejection_log: PeerLogLimiter,
     faults: Arc<LinkFaultInjector>,
@@ -133,26 +133,26 @@ pub(crate) struct EndpointState {
     quinn: Mutex<Option<quinn::Endpoint>>,
 }
 
-impl fmt::Debug for Endpoint {
+impl fmt::Debug for QuicEndpoint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let shared = self.shared();
         f.debug_struct("Endpoint").field("node", &shared.identity.node()).field("local", &shared.local).finish()
     }
 }
 
-impl Endpoint {
+impl QuicEndpoint {
     /// Binds the socket and starts to serve. Requires a tokio runtime.
     ///
     /// # Errors
     /// If the address cannot be bound or the identity cannot be used.
-    pub fn bind(options: EndpointOptions, service: Arc<dyn LinkService>) -> Result<Self, BindError> {
-        let EndpointOptions { address, identity, limits, moved, socket, version } = options;
-        let at = |source| BindError::Socket { address, source };
+    pub fn bind(options: QuicEndpointOptions, service: Arc<dyn LinkService>) -> Result<Self, EndpointBindError> {
+        let QuicEndpointOptions { address, identity, limits, moved, socket, version } = options;
+        let at = |source| EndpointBindError::Socket { address, source };
         let counters = Arc::new(AtomicCounters::default());
         let tls = TlsConfigs::new(&identity, counters.clone())?;
         let tasks = TaskTracker::new();
-        let closing = ClosingFlag::default();
-        let runtime: Arc<dyn Runtime> = Arc::new(TrackedRuntime { tasks: tasks.clone() });
+        let closing = EndpointClosingFlag::default();
+        let runtime: Arc<dyn Runtime> = Arc::new(TaskTrackingQuinnRuntime { tasks: tasks.clone() });
         let seed = socket.as_ref().map(|socket| socket.seed);
         let socket = match socket {
             Some(simulated) => simulated.socket,
@@ -163,11 +163,11 @@ impl Endpoint {
         let quinn = quinn::Endpoint::new_with_abstract_socket(
             quic_config::endpoint(&identity, counters.clone(), seed),
             Some(quic_config::server(&tls, closing.clone())?),
-            Arc::new(InspectingSocket::new(socket, counters.clone(), faults.clone())),
+            Arc::new(DatagramFilterSocket::new(socket, counters.clone(), faults.clone())),
             runtime,
         )
         .map_err(at)?;
-        let shared = Arc::new(EndpointState {
+        let shared = Arc::new(QuicEndpointState {
             identity,
             limits,
             version,
@@ -185,7 +185,7 @@ impl Endpoint {
             quinn: Mutex::new(Some(quinn.clone())),
         });
         shared.tasks.spawn(listener::accept(shared.clone(), quinn));
-        Ok(Self { handle: Arc::new(EndpointHandle { shared }) })
+        Ok(Self { handle: Arc::new(QuicEndpointCloseGuard { shared }) })
     }
 
     /// The address on which it listens.
@@ -196,7 +196,7 @@ impl Endpoint {
 
     /// The identity of this node.
     #[must_use]
-    pub fn identity(&self) -> &NodeIdentity {
+    pub fn identity(&self) -> &NodeTlsIdentity {
         &self.shared().identity
     }
 
@@ -208,7 +208,7 @@ impl Endpoint {
 
     /// Statistics of the connection to a peer. `None` if this node has not opened one.
     #[must_use]
-    pub fn path_stats(&self, node: NodeId, class: TrafficClass) -> Option<PathStats> {
+    pub fn path_stats(&self, node: NodeId, class: TrafficClass) -> Option<QuicPathStats> {
         dial::path_stats(self.shared(), node, class)
     }
 
@@ -252,19 +252,19 @@ impl Endpoint {
         }
     }
 
-    pub(crate) fn shared(&self) -> &Arc<EndpointState> {
+    pub(crate) fn shared(&self) -> &Arc<QuicEndpointState> {
         &self.handle.shared
     }
 }
 
-impl Drop for EndpointHandle {
+impl Drop for QuicEndpointCloseGuard {
     fn drop(&mut self) {
         self.shared.shut_down();
         self.shared.tasks.close();
     }
 }
 
-impl EndpointState {
+impl QuicEndpointState {
     /// `None` once closed.
     pub(crate) fn quinn(&self) -> Option<quinn::Endpoint> {
         self.quinn.lock().clone()
@@ -297,11 +297,11 @@ fn open_socket(address: SocketAddr) -> io::Result<std::net::UdpSocket> {
 
 /// The tokio runtime, with all of quinn's tasks under the endpoint's tracker.
 #[derive(Debug)]
-pub(crate) struct TrackedRuntime {
+pub(crate) struct TaskTrackingQuinnRuntime {
     pub(crate) tasks: TaskTracker,
 }
 
-impl Runtime for TrackedRuntime {
+impl Runtime for TaskTrackingQuinnRuntime {
     fn new_timer(&self, at: Instant) -> Pin<Box<dyn AsyncTimer>> {
         TokioRuntime.new_timer(at)
     }

@@ -7,11 +7,11 @@ use pollux_wire::{
     id::{ClusterId, NodeId},
 };
 
-use crate::{service::RpcFault, stream::StreamError, tls::TlsError};
+use crate::{service_trait::RpcFault, stream::SessionStreamError, tls::TlsConfigBuildError};
 
 /// An endpoint could not be bound.
 #[derive(Debug, thiserror::Error)]
-pub enum BindError {
+pub enum EndpointBindError {
     /// The address is in use, or not an address of this host.
     #[error("cannot listen on {address} (UDP)")]
     Socket {
@@ -23,7 +23,7 @@ pub enum BindError {
     },
     /// The identity cannot be used for TLS.
     #[error(transparent)]
-    Tls(#[from] TlsError),
+    Tls(#[from] TlsConfigBuildError),
 }
 
 /// A connection could not be opened. Nothing was sent over it.
@@ -116,7 +116,7 @@ pub enum DialError {
 
 /// A call ended without an answer.
 #[derive(Debug, thiserror::Error)]
-pub enum CallError {
+pub enum RpcCallError {
     /// Definitely not executed: it was never sent completely.
     #[error("call {method} did not reach {node}")]
     NotSent {
@@ -126,7 +126,7 @@ pub enum CallError {
         method: u16,
         /// The reason.
         #[source]
-        reason: NotSent,
+        reason: NotSentReason,
     },
     /// Definitely not executed: larger than the method permits.
     #[error("call {method} has {size_bytes} bytes, the limit is {limit_bytes}")]
@@ -157,7 +157,7 @@ pub enum CallError {
         method: u16,
         /// The reason.
         #[source]
-        reason: Unknown,
+        reason: UnknownOutcomeReason,
     },
     /// The service reported a failure.
     #[error("call {method} failed on {node}: {fault}")]
@@ -171,7 +171,7 @@ pub enum CallError {
     },
 }
 
-impl CallError {
+impl RpcCallError {
     /// True if it may have been executed although there was no answer.
     #[must_use]
     pub const fn is_unknown(&self) -> bool {
@@ -188,7 +188,7 @@ impl CallError {
 
 /// The reason why a call was not sent.
 #[derive(Debug, Clone, thiserror::Error)]
-pub enum NotSent {
+pub enum NotSentReason {
     /// There is no connection.
     #[error(transparent)]
     Dial(#[from] DialError),
@@ -197,18 +197,18 @@ pub enum NotSent {
     Deadline(Duration),
     /// The connection was lost before it was sent completely.
     #[error("the connection was lost before it was sent completely")]
-    Lost(#[source] StreamError),
+    Lost(#[source] SessionStreamError),
 }
 
 /// The reason why an outcome is unknown.
 #[derive(Debug, Clone, thiserror::Error)]
-pub enum Unknown {
+pub enum UnknownOutcomeReason {
     /// There was no answer before the deadline.
     #[error("no response within {0:?}")]
     Deadline(Duration),
     /// The connection was lost, or the receiver gave up, before the answer arrived.
     #[error("the connection was lost before the response arrived")]
-    Lost(#[source] StreamError),
+    Lost(#[source] SessionStreamError),
     /// The answer is malformed.
     #[error("the response is malformed")]
     Malformed,
@@ -224,7 +224,7 @@ pub enum Unknown {
 
 /// A session could not be opened. The service at the other side may have seen it begin and end, unless it was refused.
 #[derive(Debug, thiserror::Error)]
-pub enum OpenError {
+pub enum PeerSessionOpenError {
     /// There is no connection.
     #[error("session {kind} did not reach {node}")]
     Dial {
@@ -275,7 +275,7 @@ pub enum OpenError {
         kind: u16,
         /// The cause.
         #[source]
-        source: StreamError,
+        source: SessionStreamError,
     },
     /// The answer is malformed.
     #[error("{node} sent a malformed response to session {kind}")]

@@ -39,7 +39,7 @@ pub enum LinkFaultKind {
 
 /// The direction of the traffic that a fault concerns.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum TrafficDirection {
+pub enum LinkFaultDirection {
     /// Both directions.
     Both,
     /// From the peers to this node.
@@ -56,7 +56,7 @@ pub struct LinkFault {
     /// The addresses at which these peers listen. They send from there, too.
     pub peers: BTreeSet<SocketAddr>,
     /// The direction.
-    pub direction: TrafficDirection,
+    pub direction: LinkFaultDirection,
     /// The time at which it ends.
     pub until: Instant,
 }
@@ -92,7 +92,7 @@ struct DelayedDatagram {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum DatagramAction {
+enum DatagramFaultAction {
     Pass,
     Discard,
     Delay(Duration),
@@ -125,10 +125,10 @@ impl LinkFaultInjector {
     /// True if the outgoing datagram was dropped or delayed.
     pub(crate) fn intercept_send(&self, transmit: &Transmit<'_>) -> bool {
         self.is_active()
-            && match self.action_for(transmit.destination, TrafficDirection::Out) {
-                DatagramAction::Pass => false,
-                DatagramAction::Discard => true,
-                DatagramAction::Delay(time) => {
+            && match self.action_for(transmit.destination, LinkFaultDirection::Out) {
+                DatagramFaultAction::Pass => false,
+                DatagramFaultAction::Discard => true,
+                DatagramFaultAction::Delay(time) => {
                     self.delay(transmit, time);
                     true
                 }
@@ -140,18 +140,18 @@ impl LinkFaultInjector {
         if self.is_active() {
             let (length, stride) = (meta.len.min(buffer.len()), meta.stride.max(1));
             meta.len = retain_segments(buffer, length, stride, || {
-                self.action_for(meta.addr, TrafficDirection::In) == DatagramAction::Pass
+                self.action_for(meta.addr, LinkFaultDirection::In) == DatagramFaultAction::Pass
             });
         }
     }
 
-    fn action_for(&self, peer: SocketAddr, direction: TrafficDirection) -> DatagramAction {
+    fn action_for(&self, peer: SocketAddr, direction: LinkFaultDirection) -> DatagramFaultAction {
         let mut current = self.current.lock();
         if current.as_ref().is_none_or(|running| Instant::now() >= running.fault.until) {
             *current = None;
             self.active.store(false, Ordering::Relaxed);
         }
-        current.as_mut().map_or(DatagramAction::Pass, |running| running.action_for(peer, direction))
+        current.as_mut().map_or(DatagramFaultAction::Pass, |running| running.action_for(peer, direction))
     }
 
     fn delay(&self, transmit: &Transmit<'_>, time: Duration) {
@@ -172,19 +172,19 @@ impl LinkFaultInjector {
 }
 
 impl ActiveLinkFault {
-    fn action_for(&mut self, peer: SocketAddr, direction: TrafficDirection) -> DatagramAction {
+    fn action_for(&mut self, peer: SocketAddr, direction: LinkFaultDirection) -> DatagramFaultAction {
         let LinkFault { kind, peers, direction: affected, .. } = &self.fault;
         let peer = SocketAddr::new(peer.ip().to_canonical(), peer.port());
-        if !peers.contains(&peer) || (*affected != TrafficDirection::Both && *affected != direction) {
-            return DatagramAction::Pass;
+        if !peers.contains(&peer) || (*affected != LinkFaultDirection::Both && *affected != direction) {
+            return DatagramFaultAction::Pass;
         }
         match kind {
-            LinkFaultKind::Cut => DatagramAction::Discard,
-            LinkFaultKind::Slow(time) if direction == TrafficDirection::Out => DatagramAction::Delay(*time),
-            LinkFaultKind::Slow(_) => DatagramAction::Pass,
+            LinkFaultKind::Cut => DatagramFaultAction::Discard,
+            LinkFaultKind::Slow(time) if direction == LinkFaultDirection::Out => DatagramFaultAction::Delay(*time),
+            LinkFaultKind::Slow(_) => DatagramFaultAction::Pass,
             LinkFaultKind::Lose(percent) => {
                 self.seen += 1;
-                if is_lost(self.seen, *percent) { DatagramAction::Discard } else { DatagramAction::Pass }
+                if is_lost(self.seen, *percent) { DatagramFaultAction::Discard } else { DatagramFaultAction::Pass }
             }
         }
     }

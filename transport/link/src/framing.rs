@@ -3,25 +3,27 @@
 
 use bytes::{Bytes, BytesMut};
 use pollux_wire::{
-    frame::{REQUEST_HEADER_BYTES, RESPONSE_HEADER_BYTES, RequestHeader, ResponseHeader, ResponseStatus},
     limits,
+    rpc_headers::{
+        REQUEST_HEADER_BYTES, RESPONSE_HEADER_BYTES, RpcRequestHeader, RpcResponseHeader, RpcResponseStatus,
+    },
 };
 
 use crate::{
-    service::RpcFault,
-    stream::{RecvStream, SendStream, StreamError},
+    service_trait::RpcFault,
+    stream::{RecvStream, SendStream, SessionStreamError},
 };
 
 /// A response could not be read.
 #[derive(Debug)]
-pub(crate) enum ResponseError {
-    Stream(StreamError),
+pub(crate) enum RpcResponseReadError {
+    Stream(SessionStreamError),
     Malformed,
     TooLarge { size_bytes: usize },
 }
 
-impl From<StreamError> for ResponseError {
-    fn from(error: StreamError) -> Self {
+impl From<SessionStreamError> for RpcResponseReadError {
+    fn from(error: SessionStreamError) -> Self {
         Self::Stream(error)
     }
 }
@@ -36,24 +38,24 @@ pub(crate) enum RpcResponse {
 
 pub(crate) async fn write_request(
     send: &mut SendStream,
-    header: RequestHeader,
+    header: RpcRequestHeader,
     body: Bytes,
-) -> Result<(), StreamError> {
+) -> Result<(), SessionStreamError> {
     send.send(Bytes::copy_from_slice(&header.to_bytes())).await?;
     if body.is_empty() { Ok(()) } else { send.send(body).await }
 }
 
 /// Reads the request header of a stream; `None` if it is malformed.
-pub(crate) async fn read_request_header(recv: &mut RecvStream) -> Result<Option<RequestHeader>, StreamError> {
+pub(crate) async fn read_request_header(recv: &mut RecvStream) -> Result<Option<RpcRequestHeader>, SessionStreamError> {
     let mut bytes = [0; REQUEST_HEADER_BYTES];
     recv.read_exact(&mut bytes).await?;
-    Ok(RequestHeader::parse(bytes).ok())
+    Ok(RpcRequestHeader::parse(bytes).ok())
 }
 
-pub(crate) async fn read_body(recv: &mut RecvStream, size_bytes: usize) -> Result<Bytes, StreamError> {
+pub(crate) async fn read_body(recv: &mut RecvStream, size_bytes: usize) -> Result<Bytes, SessionStreamError> {
     let mut body = BytesMut::new();
     while body.len() < size_bytes {
-        let chunk = recv.read_chunk(size_bytes - body.len()).await?.ok_or(StreamError::Ended)?;
+        let chunk = recv.read_chunk(size_bytes - body.len()).await?.ok_or(SessionStreamError::Ended)?;
         if chunk.len() == size_bytes {
             return Ok(chunk);
         }
@@ -62,36 +64,39 @@ pub(crate) async fn read_body(recv: &mut RecvStream, size_bytes: usize) -> Resul
     Ok(body.freeze())
 }
 
-pub(crate) async fn write_response(send: &mut SendStream, response: RpcResponse) -> Result<(), StreamError> {
+pub(crate) async fn write_response(send: &mut SendStream, response: RpcResponse) -> Result<(), SessionStreamError> {
     let (status, body) = match response {
-        RpcResponse::Done(body) => (ResponseStatus::Done, body),
-        RpcResponse::Fault(fault) => (ResponseStatus::Fault(fault.code), truncate_text(fault.text)),
-        RpcResponse::Refused(fault) => (ResponseStatus::Refused(fault.code), truncate_text(fault.text)),
+        RpcResponse::Done(body) => (RpcResponseStatus::Done, body),
+        RpcResponse::Fault(fault) => (RpcResponseStatus::Fault(fault.code), truncate_text(fault.text)),
+        RpcResponse::Refused(fault) => (RpcResponseStatus::Refused(fault.code), truncate_text(fault.text)),
     };
     // Callers have already checked limits far below 4 GiB.
-    let body_bytes = u32::try_from(body.len()).map_err(|_| StreamError::Closed)?;
-    send.send(Bytes::copy_from_slice(&ResponseHeader { status, body_bytes }.to_bytes())).await?;
+    let body_bytes = u32::try_from(body.len()).map_err(|_| SessionStreamError::Closed)?;
+    send.send(Bytes::copy_from_slice(&RpcResponseHeader { status, body_bytes }.to_bytes())).await?;
     if body.is_empty() { Ok(()) } else { send.send(body).await }
 }
 
-pub(crate) async fn read_response(recv: &mut RecvStream, limit_bytes: usize) -> Result<RpcResponse, ResponseError> {
+pub(crate) async fn read_response(
+    recv: &mut RecvStream,
+    limit_bytes: usize,
+) -> Result<RpcResponse, RpcResponseReadError> {
     let mut bytes = [0; RESPONSE_HEADER_BYTES];
     recv.read_exact(&mut bytes).await?;
-    let outcome = ResponseHeader::parse(bytes).map_err(|_| ResponseError::Malformed)?;
-    let size_bytes = usize::try_from(outcome.body_bytes).map_err(|_| ResponseError::Malformed)?;
+    let outcome = RpcResponseHeader::parse(bytes).map_err(|_| RpcResponseReadError::Malformed)?;
+    let size_bytes = usize::try_from(outcome.body_bytes).map_err(|_| RpcResponseReadError::Malformed)?;
     let limit_bytes = match outcome.status {
-        ResponseStatus::Done => limit_bytes,
-        ResponseStatus::Fault(_) | ResponseStatus::Refused(_) => limits::FAULT_TEXT_BYTES_MAX,
+        RpcResponseStatus::Done => limit_bytes,
+        RpcResponseStatus::Fault(_) | RpcResponseStatus::Refused(_) => limits::FAULT_TEXT_BYTES_MAX,
     };
     if size_bytes > limit_bytes {
-        return Err(ResponseError::TooLarge { size_bytes });
+        return Err(RpcResponseReadError::TooLarge { size_bytes });
     }
     let body = read_body(recv, size_bytes).await?;
     let fault = |code| RpcFault::new(code, String::from_utf8_lossy(&body).into_owned());
     Ok(match outcome.status {
-        ResponseStatus::Done => RpcResponse::Done(body),
-        ResponseStatus::Fault(code) => RpcResponse::Fault(fault(code)),
-        ResponseStatus::Refused(code) => RpcResponse::Refused(fault(code)),
+        RpcResponseStatus::Done => RpcResponse::Done(body),
+        RpcResponseStatus::Fault(code) => RpcResponse::Fault(fault(code)),
+        RpcResponseStatus::Refused(code) => RpcResponse::Refused(fault(code)),
     })
 }
 

@@ -3,46 +3,50 @@
 
 use pollux_wire::{
     handshake::{
-        ConnectionPurpose, HELLO_BYTES, HELLO_REPLY_BYTES, HandshakeError, HandshakeVerdict, Hello, HelloReply,
+        ConnectionPurpose, HELLO_BYTES, HELLO_REPLY_BYTES, HandshakeDecodeError, HandshakeVerdict, HelloReply,
+        PeerHandshakeHello,
     },
     id::NodeId,
 };
 
 use crate::{
-    counters::AtomicCounters,
-    endpoint::EndpointState,
-    service::{TrafficClass, VerifiedPeer},
-    stream::{RecvStream, SendStream, StreamError},
+    endpoint::QuicEndpointState,
+    endpoint_counters::AtomicCounters,
+    service_trait::{TrafficClass, VerifiedPeer},
+    stream::{RecvStream, SendStream, SessionStreamError},
 };
 
 /// The handshake failed.
 #[derive(Debug)]
-pub(crate) enum HelloError {
-    Stream(StreamError),
-    Handshake(HandshakeError),
+pub(crate) enum PeerHandshakeError {
+    Stream(SessionStreamError),
+    Handshake(HandshakeDecodeError),
 }
 
-impl From<StreamError> for HelloError {
-    fn from(error: StreamError) -> Self {
+impl From<SessionStreamError> for PeerHandshakeError {
+    fn from(error: SessionStreamError) -> Self {
         Self::Stream(error)
     }
 }
 
-impl From<quinn::ConnectionError> for HelloError {
+impl From<quinn::ConnectionError> for PeerHandshakeError {
     fn from(error: quinn::ConnectionError) -> Self {
-        Self::Stream(StreamError::Lost(error.to_string()))
+        Self::Stream(SessionStreamError::Lost(error.to_string()))
     }
 }
 
 /// The dialling side.
-pub(crate) async fn send_hello(connection: &quinn::Connection, hello: Hello) -> Result<HelloReply, HelloError> {
+pub(crate) async fn send_hello(
+    connection: &quinn::Connection,
+    hello: PeerHandshakeHello,
+) -> Result<HelloReply, PeerHandshakeError> {
     let (send, recv) = connection.open_bi().await?;
     let (mut send, mut recv) = (SendStream::new(send), RecvStream::new(recv));
     send.write_all(&hello.to_bytes()).await?;
     send.finish()?;
     let mut answer = [0; HELLO_REPLY_BYTES];
     recv.read_exact(&mut answer).await?;
-    HelloReply::parse(answer, hello.version).map_err(HelloError::Handshake)
+    HelloReply::parse(answer, hello.version).map_err(PeerHandshakeError::Handshake)
 }
 
 /// The identity that the other side may claim.
@@ -56,15 +60,15 @@ pub(crate) enum ExpectedPeer {
 
 /// The accepting side. `None`: the peer was refused and notified.
 pub(crate) async fn receive(
-    shared: &EndpointState,
+    shared: &QuicEndpointState,
     connection: &quinn::Connection,
     expected: &ExpectedPeer,
-) -> Result<Option<ConnectionPurpose>, HelloError> {
+) -> Result<Option<ConnectionPurpose>, PeerHandshakeError> {
     let (send, recv) = connection.accept_bi().await?;
     let (mut send, mut recv) = (SendStream::new(send), RecvStream::new(recv));
     let mut hello = [0; HELLO_BYTES];
     recv.read_exact(&mut hello).await?;
-    let hello = Hello::parse(hello, shared.version);
+    let hello = PeerHandshakeHello::parse(hello, shared.version);
     let verdict = check_hello(shared, &hello, expected);
     let answer = HelloReply { version: shared.version, verdict, node: shared.identity.node() };
     send.write_all(&answer.to_bytes()).await?;
@@ -74,8 +78,10 @@ pub(crate) async fn receive(
         Ok(_) | Err(_) => {
             let from = connection.remote_address();
             match hello {
-                Err(HandshakeError::NotPollux | HandshakeError::Malformed) => shared.counters.malformed.increment(),
-                Ok(_) | Err(HandshakeError::Version { .. }) => count(&shared.counters, verdict),
+                Err(HandshakeDecodeError::NotPollux | HandshakeDecodeError::Malformed) => {
+                    shared.counters.malformed.increment()
+                }
+                Ok(_) | Err(HandshakeDecodeError::Version { .. }) => count(&shared.counters, verdict),
             }
             tracing::warn!(%from, ?hello, %verdict, ours = shared.version, "refused a connection");
             // Wait only so that the answer arrives before the close. It does not matter if the peer has gone already.
@@ -86,14 +92,16 @@ pub(crate) async fn receive(
 }
 
 fn check_hello(
-    shared: &EndpointState,
-    hello: &Result<Hello, HandshakeError>,
+    shared: &QuicEndpointState,
+    hello: &Result<PeerHandshakeHello, HandshakeDecodeError>,
     expected: &ExpectedPeer,
 ) -> HandshakeVerdict {
     let hello = match hello {
         Ok(hello) => hello,
-        Err(HandshakeError::Version { .. }) => return HandshakeVerdict::WrongVersion,
-        Err(HandshakeError::NotPollux | HandshakeError::Malformed) => return HandshakeVerdict::WrongIdentity,
+        Err(HandshakeDecodeError::Version { .. }) => return HandshakeVerdict::WrongVersion,
+        Err(HandshakeDecodeError::NotPollux | HandshakeDecodeError::Malformed) => {
+            return HandshakeVerdict::WrongIdentity;
+        }
     };
     if hello.cluster != shared.identity.cluster() {
         return HandshakeVerdict::WrongCluster;

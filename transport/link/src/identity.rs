@@ -8,9 +8,9 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject};
 use x509_parser::prelude::{FromDer, X509Certificate};
 
 use crate::{
-    certificate::{CertificateClaims, CertificateError, Fingerprint},
-    key::{KeyError, NodeKey},
-    role::PeerRole,
+    certificate::{CertificateClaims, CertificateError, CertificateFingerprint},
+    node_key_pair::{NodeKeyPair, NodeKeyPairError},
+    peer_role::PeerRole,
     secret_file::{self, SecretReadError},
 };
 
@@ -19,7 +19,7 @@ pub const IDENTITY_FILE: &str = "identity.pem";
 
 /// The identity cannot be used, read or written.
 #[derive(Debug, thiserror::Error)]
-pub enum IdentityError {
+pub enum NodeIdentityError {
     /// This node has none.
     #[error("this node has no identity yet ({} does not exist): create a cluster or join one", .0.display())]
     Missing(PathBuf),
@@ -52,32 +52,33 @@ pub enum IdentityError {
     Certificate(#[from] CertificateError),
     /// The key cannot be used.
     #[error(transparent)]
-    Key(#[from] KeyError),
+    Key(#[from] NodeKeyPairError),
 }
 
-impl NodeKey {
+impl NodeKeyPair {
     /// Loads the key from `path` (mode 0600), or generates and saves one. A joining node saves its key before its first
     /// request: if the response is lost, the cluster recognises the node by the key.
     ///
     /// # Errors
     /// If the file cannot be read or written, contains no key, or is accessible to others.
-    pub fn load_or_generate(path: &Path) -> Result<Self, IdentityError> {
-        match secret_file::read_private(path).map_err(|error| IdentityError::from_read_error(path, error))? {
+    pub fn load_or_generate(path: &Path) -> Result<Self, NodeIdentityError> {
+        match secret_file::read_private(path).map_err(|error| NodeIdentityError::from_read_error(path, error))? {
             None => {
                 let key = Self::generate()?;
                 secret_file::write(path, &secret_file::pem("PRIVATE KEY", key.private_der().secret_der()))
-                    .map_err(|source| IdentityError::Io { path: path.to_owned(), source })?;
+                    .map_err(|source| NodeIdentityError::Io { path: path.to_owned(), source })?;
                 Ok(key)
             }
             Some(text) => {
-                let key = PrivateKeyDer::from_pem_slice(&text).map_err(|_| IdentityError::Damaged("no private key"))?;
+                let key =
+                    PrivateKeyDer::from_pem_slice(&text).map_err(|_| NodeIdentityError::Damaged("no private key"))?;
                 Ok(Self::from_der(&key)?)
             }
         }
     }
 }
 
-impl IdentityError {
+impl NodeIdentityError {
     fn from_read_error(path: &Path, error: SecretReadError) -> Self {
         let path = path.to_owned();
         match error {
@@ -89,30 +90,30 @@ impl IdentityError {
 
 /// A node's identity. Its parts have been checked against each other.
 #[derive(Debug, Clone)]
-pub struct NodeIdentity {
+pub struct NodeTlsIdentity {
     cluster: ClusterId,
     node: NodeId,
     name: String,
     role: PeerRole,
     certificate: CertificateDer<'static>,
     ca: CertificateDer<'static>,
-    key: NodeKey,
+    key: NodeKeyPair,
 }
 
-impl NodeIdentity {
+impl NodeTlsIdentity {
     /// Combines the parts of an identity.
     ///
     /// # Errors
     /// If the certificate is not that of a node, or was issued by another authority or for another key.
-    pub fn new(certificate: Vec<u8>, ca: Vec<u8>, key: NodeKey) -> Result<Self, IdentityError> {
+    pub fn new(certificate: Vec<u8>, ca: Vec<u8>, key: NodeKeyPair) -> Result<Self, NodeIdentityError> {
         let claims = CertificateClaims::read(&certificate)?;
         let (_, own) = X509Certificate::from_der(&certificate).map_err(|_| CertificateError::Unreadable)?;
         let (_, authority) = X509Certificate::from_der(&ca).map_err(|_| CertificateError::Unreadable)?;
         if own.public_key().subject_public_key.data.as_ref() != key.public() {
-            return Err(IdentityError::Damaged("the certificate is for another key"));
+            return Err(NodeIdentityError::Damaged("the certificate is for another key"));
         }
         if own.verify_signature(Some(authority.public_key())).is_err() {
-            return Err(IdentityError::Damaged("the certificate was issued by another CA"));
+            return Err(NodeIdentityError::Damaged("the certificate was issued by another CA"));
         }
         let CertificateClaims { cluster, role, node, name } = claims;
         Ok(Self { cluster, node, name, role, certificate: certificate.into(), ca: ca.into(), key })
@@ -122,38 +123,39 @@ impl NodeIdentity {
     ///
     /// # Errors
     /// The directory has none, it is damaged, or others can read the key.
-    pub fn load(directory: &Path) -> Result<Self, IdentityError> {
+    pub fn load(directory: &Path) -> Result<Self, NodeIdentityError> {
         let path = directory.join(IDENTITY_FILE);
-        let read = secret_file::read_private(&path).map_err(|error| IdentityError::from_read_error(&path, error))?;
-        Self::from_pem(&read.ok_or(IdentityError::Missing(path))?)
+        let read =
+            secret_file::read_private(&path).map_err(|error| NodeIdentityError::from_read_error(&path, error))?;
+        Self::from_pem(&read.ok_or(NodeIdentityError::Missing(path))?)
     }
 
     /// Reads what [`Self::to_pem`] wrote.
     ///
     /// # Errors
     /// The text is damaged.
-    pub fn from_pem(text: &[u8]) -> Result<Self, IdentityError> {
-        let key = PrivateKeyDer::from_pem_slice(text).map_err(|_| IdentityError::Damaged("no private key"))?;
+    pub fn from_pem(text: &[u8]) -> Result<Self, NodeIdentityError> {
+        let key = PrivateKeyDer::from_pem_slice(text).map_err(|_| NodeIdentityError::Damaged("no private key"))?;
         let mut certificates = CertificateDer::pem_slice_iter(text);
         let (Some(Ok(own)), Some(Ok(ca)), None) = (certificates.next(), certificates.next(), certificates.next())
         else {
-            return Err(IdentityError::Damaged("not exactly two certificates"));
+            return Err(NodeIdentityError::Damaged("not exactly two certificates"));
         };
-        Self::new(own.to_vec(), ca.to_vec(), NodeKey::from_der(&key)?)
+        Self::new(own.to_vec(), ca.to_vec(), NodeKeyPair::from_der(&key)?)
     }
 
     /// Writes the identity into a state directory, with mode 0600. Repeating this with the same identity is allowed.
     ///
     /// # Errors
     /// If it cannot be written, or if there is another one.
-    pub fn save(&self, directory: &Path) -> Result<(), IdentityError> {
+    pub fn save(&self, directory: &Path) -> Result<(), NodeIdentityError> {
         let path = directory.join(IDENTITY_FILE);
         match Self::load(directory) {
             Ok(existing) if existing.certificate == self.certificate => return Ok(()),
-            Err(IdentityError::Missing(_)) => {}
-            Ok(_) | Err(_) => return Err(IdentityError::Exists(path)),
+            Err(NodeIdentityError::Missing(_)) => {}
+            Ok(_) | Err(_) => return Err(NodeIdentityError::Exists(path)),
         }
-        secret_file::write(&path, &self.to_pem()).map_err(|source| IdentityError::Io { path, source })
+        secret_file::write(&path, &self.to_pem()).map_err(|source| NodeIdentityError::Io { path, source })
     }
 
     /// The identity as PEM, including the private key.
@@ -211,8 +213,8 @@ impl NodeIdentity {
 
     /// The CA's fingerprint, which join tokens contain.
     #[must_use]
-    pub fn ca_fingerprint(&self) -> Fingerprint {
-        Fingerprint::compute(&self.ca)
+    pub fn ca_fingerprint(&self) -> CertificateFingerprint {
+        CertificateFingerprint::compute(&self.ca)
     }
 
     /// The node's own certificate first, then the authority's: a joiner needs both to check its token.
@@ -224,7 +226,7 @@ impl NodeIdentity {
         &self.ca
     }
 
-    pub(crate) fn key(&self) -> &NodeKey {
+    pub(crate) fn key(&self) -> &NodeKeyPair {
         &self.key
     }
 }

@@ -5,20 +5,20 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use pollux_wire::{
-    fault,
-    frame::StreamKind,
+    cbor_record,
     join::JoinRequest,
-    limits::{JOIN_BYTES_MAX, SizeLimit},
-    record,
+    limits::{EncodedSizeLimit, JOIN_BYTES_MAX},
+    rpc_error_codes,
+    rpc_headers::RpcStreamKind,
 };
 use tokio::time::timeout;
 
 use crate::{
     dial::canonical,
-    endpoint::EndpointState,
+    endpoint::QuicEndpointState,
     framing::{self, RpcResponse},
-    service::RpcFault,
-    stream::{RecvStream, SendStream, StreamError},
+    service_trait::RpcFault,
+    stream::{RecvStream, SendStream, SessionStreamError},
 };
 
 /// Timeout for the request. It directly follows the handshake, and an idle peer would block a slot for other joining
@@ -27,10 +27,10 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum duration of a join, including the cluster's decision.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
 
-const _: () = assert!(JOIN_BYTES_MAX <= SizeLimit::Small.bytes());
+const _: () = assert!(JOIN_BYTES_MAX <= EncodedSizeLimit::Small.bytes());
 
 /// Handles the single join of a connection.
-pub(crate) async fn serve(shared: &EndpointState, connection: &quinn::Connection) {
+pub(crate) async fn serve(shared: &QuicEndpointState, connection: &quinn::Connection) {
     let from = canonical(connection.remote_address());
     match timeout(JOIN_TIMEOUT, exchange(shared, connection)).await {
         Ok(Ok(())) => {}
@@ -43,9 +43,9 @@ pub(crate) async fn serve(shared: &EndpointState, connection: &quinn::Connection
     connection.close(0_u32.into(), b"done");
 }
 
-async fn exchange(shared: &EndpointState, connection: &quinn::Connection) -> Result<(), StreamError> {
+async fn exchange(shared: &QuicEndpointState, connection: &quinn::Connection) -> Result<(), SessionStreamError> {
     let asked = timeout(REQUEST_TIMEOUT, read(shared, connection)).await;
-    let (mut send, request) = asked.map_err(|_| StreamError::Lost("no request received".to_owned()))??;
+    let (mut send, request) = asked.map_err(|_| SessionStreamError::Lost("no request received".to_owned()))??;
     let answer = match request {
         Ok(request) => decide(shared, connection, request).await,
         Err(fault) => RpcResponse::Refused(fault),
@@ -57,17 +57,17 @@ async fn exchange(shared: &EndpointState, connection: &quinn::Connection) -> Res
 
 /// Reads the request. The inner error is the reason why it is invalid.
 async fn read(
-    shared: &EndpointState,
+    shared: &QuicEndpointState,
     connection: &quinn::Connection,
-) -> Result<(SendStream, Result<JoinRequest, RpcFault>), StreamError> {
-    let (send, recv) = connection.accept_bi().await.map_err(|error| StreamError::Lost(error.to_string()))?;
+) -> Result<(SendStream, Result<JoinRequest, RpcFault>), SessionStreamError> {
+    let (send, recv) = connection.accept_bi().await.map_err(|error| SessionStreamError::Lost(error.to_string()))?;
     let (send, mut recv) = (SendStream::new(send), RecvStream::new(recv));
     let malformed = |what: &str| {
         shared.counters.malformed.increment();
         Err(RpcFault::malformed(what))
     };
     let Some(opening) =
-        framing::read_request_header(&mut recv).await?.filter(|opening| opening.kind == StreamKind::Join)
+        framing::read_request_header(&mut recv).await?.filter(|opening| opening.kind == RpcStreamKind::Join)
     else {
         return Ok((send, malformed("not a join")));
     };
@@ -75,28 +75,28 @@ async fn read(
     if size_bytes > JOIN_BYTES_MAX {
         shared.counters.oversize.increment();
         let text = format!("the join request has {size_bytes} bytes, the limit is {JOIN_BYTES_MAX}");
-        return Ok((send, Err(RpcFault::new(fault::TOO_LARGE, text))));
+        return Ok((send, Err(RpcFault::new(rpc_error_codes::TOO_LARGE, text))));
     }
     let body = framing::read_body(&mut recv, size_bytes).await?;
-    let request = record::decode(&body, SizeLimit::Small).or_else(|_| malformed("not a join request"));
+    let request = cbor_record::decode(&body, EncodedSizeLimit::Small).or_else(|_| malformed("not a join request"));
     Ok((send, request))
 }
 
-async fn decide(shared: &EndpointState, connection: &quinn::Connection, request: JoinRequest) -> RpcResponse {
+async fn decide(shared: &QuicEndpointState, connection: &quinn::Connection, request: JoinRequest) -> RpcResponse {
     let from = canonical(connection.remote_address());
     let name = request.name.clone();
     match shared.service.join(from, request).await {
-        Ok(reply) => match record::encode(&reply, SizeLimit::Small) {
+        Ok(reply) => match cbor_record::encode(&reply, EncodedSizeLimit::Small) {
             Ok(bytes) => {
                 shared.counters.joins_served.increment();
                 tracing::info!(%from, name, node = %reply.node, "admitted a node");
                 RpcResponse::Done(Bytes::from(bytes))
             }
-            Err(error) => RpcResponse::Fault(RpcFault::new(fault::ANSWER_TOO_LARGE, error.to_string())),
+            Err(error) => RpcResponse::Fault(RpcFault::new(rpc_error_codes::ANSWER_TOO_LARGE, error.to_string())),
         },
         Err(fault) => {
             shared.counters.joins_refused.increment();
-            if fault::is_bad_token(fault.code) {
+            if rpc_error_codes::is_bad_token(fault.code) {
                 shared.counters.bad_token.increment();
             }
             tracing::warn!(%from, name, %fault, "refused to admit a node");

@@ -12,12 +12,12 @@ use tokio::{
 
 use crate::{
     dial::{canonical, verified_claims},
-    dial_errors::{CloseReason, classify_close},
-    dispatch,
-    endpoint::EndpointState,
+    dial_errors::{HandshakeCloseReason, classify_close},
+    endpoint::QuicEndpointState,
     hello::{self, ExpectedPeer},
     join_server,
-    service::{TrafficClass, VerifiedPeer},
+    service_trait::{TrafficClass, VerifiedPeer},
+    stream_dispatch,
     tls::{ALPN_JOIN, ALPN_NODE},
 };
 
@@ -25,7 +25,7 @@ use crate::{
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Accepts connections until the endpoint closes.
-pub(crate) async fn accept(shared: Arc<EndpointState>, quinn: quinn::Endpoint) {
+pub(crate) async fn accept(shared: Arc<QuicEndpointState>, quinn: quinn::Endpoint) {
     let handshakes = Arc::new(Semaphore::new(shared.limits.handshakes));
     let connections = Arc::new(Semaphore::new(shared.limits.connections));
     let joins = Arc::new(Semaphore::new(shared.limits.joins));
@@ -68,7 +68,7 @@ pub(crate) async fn accept(shared: Arc<EndpointState>, quinn: quinn::Endpoint) {
 }
 
 async fn serve(
-    shared: Arc<EndpointState>,
+    shared: Arc<QuicEndpointState>,
     connecting: quinn::Connecting,
     handshake: OwnedSemaphorePermit,
     joins: Arc<Semaphore>,
@@ -119,17 +119,17 @@ async fn serve(
     match (expected, purpose) {
         (ExpectedPeer::Joiner { .. }, _) => join_server::serve(&shared, &connection).await,
         (ExpectedPeer::Peer(peer), ConnectionPurpose::Consensus) => {
-            dispatch::serve(shared, connection, peer, TrafficClass::Consensus).await
+            stream_dispatch::serve(shared, connection, peer, TrafficClass::Consensus).await
         }
         (ExpectedPeer::Peer(peer), ConnectionPurpose::Bulk | ConnectionPurpose::Join) => {
-            dispatch::serve(shared, connection, peer, TrafficClass::Bulk).await
+            stream_dispatch::serve(shared, connection, peer, TrafficClass::Bulk).await
         }
     }
     drop(join_permit);
 }
 
 /// Identifies the peer, by protocol and certificate.
-fn identify(shared: &EndpointState, connection: &quinn::Connection) -> Option<ExpectedPeer> {
+fn identify(shared: &QuicEndpointState, connection: &quinn::Connection) -> Option<ExpectedPeer> {
     let protocol = connection.handshake_data()?.downcast::<HandshakeData>().ok()?.protocol?;
     if protocol == ALPN_JOIN {
         return Some(ExpectedPeer::Joiner { busy: false });
@@ -144,15 +144,15 @@ fn identify(shared: &EndpointState, connection: &quinn::Connection) -> Option<Ex
     Some(ExpectedPeer::Peer(VerifiedPeer { node: claims.node, role: claims.role, address }))
 }
 
-fn count_failure(shared: &EndpointState, error: &ConnectionError) {
+fn count_failure(shared: &QuicEndpointState, error: &ConnectionError) {
     // If this side rejects a certificate the code is an alert from 42 to 48, and the verifier has counted it.
     let rejected_here = |code| (42..=48).any(|alert| code == TransportErrorCode::crypto(alert));
     match error {
         ConnectionError::TransportError(error) if rejected_here(error.code) => {}
         ConnectionError::ConnectionClosed(close) => match classify_close(close.error_code) {
-            CloseReason::UnknownCa => shared.counters.wrong_cluster.increment(),
-            CloseReason::WrongName => shared.counters.wrong_identity.increment(),
-            CloseReason::Busy | CloseReason::NoProtocol | CloseReason::Other => {
+            HandshakeCloseReason::UnknownCa => shared.counters.wrong_cluster.increment(),
+            HandshakeCloseReason::WrongName => shared.counters.wrong_identity.increment(),
+            HandshakeCloseReason::Busy | HandshakeCloseReason::NoProtocol | HandshakeCloseReason::Other => {
                 shared.counters.handshakes_failed.increment()
             }
         },

@@ -8,12 +8,12 @@ use quinn::{AckFrequencyConfig, EndpointConfig, IdleTimeout, MtuDiscoveryConfig,
 
 use crate::{
     certificate::sha256,
-    congestion::{ClosingFlag, CongestionFactory},
-    connection_id::CidGenerator,
-    counters::AtomicCounters,
-    identity::NodeIdentity,
-    service::TrafficClass,
-    tls::{TlsConfigs, TlsError},
+    congestion_close_bypass::{CongestionControllerFactory, EndpointClosingFlag},
+    connection_id::QuicConnectionIdGenerator,
+    endpoint_counters::AtomicCounters,
+    identity::NodeTlsIdentity,
+    service_trait::TrafficClass,
+    tls::{TlsConfigBuildError, TlsConfigs},
 };
 
 /// Idle timeout of a consensus connection. A killed peer sends nothing, so this limits how long calls go to a dead one;
@@ -65,7 +65,7 @@ pub(crate) const fn dial_timeout(class: TrafficClass) -> Duration {
 
 /// The smaller of both sides' idle timeouts applies, so the dialling side determines it by its class.
 fn transport(
-    closing: ClosingFlag,
+    closing: EndpointClosingFlag,
     idle: Duration,
     keep_alive: Option<Duration>,
     streams_max: usize,
@@ -89,12 +89,12 @@ fn transport(
         .receive_window(CONNECTION_WINDOW_BYTES.into())
         .send_window(SEND_WINDOW_BYTES)
         .mtu_discovery_config(Some(mtu))
-        .congestion_controller_factory(Arc::new(CongestionFactory::new(closing)));
+        .congestion_controller_factory(Arc::new(CongestionControllerFactory::new(closing)));
     config
 }
 
 /// The transport of a dialling side. It accepts no streams from the other side, since each side dials for itself.
-pub(crate) fn client(closing: ClosingFlag, class: TrafficClass) -> Arc<TransportConfig> {
+pub(crate) fn client(closing: EndpointClosingFlag, class: TrafficClass) -> Arc<TransportConfig> {
     let (idle, keep_alive) = match class {
         TrafficClass::Consensus => (CONSENSUS_IDLE, CONSENSUS_KEEP_ALIVE),
         TrafficClass::Bulk => (BULK_IDLE, BULK_KEEP_ALIVE),
@@ -103,7 +103,10 @@ pub(crate) fn client(closing: ClosingFlag, class: TrafficClass) -> Arc<Transport
 }
 
 /// The configuration for incoming connections.
-pub(crate) fn server(tls: &TlsConfigs, closing: ClosingFlag) -> Result<quinn::ServerConfig, TlsError> {
+pub(crate) fn server(
+    tls: &TlsConfigs,
+    closing: EndpointClosingFlag,
+) -> Result<quinn::ServerConfig, TlsConfigBuildError> {
     let mut config = quinn::ServerConfig::with_crypto(Arc::new(tls.server()?));
     config
         .transport_config(Arc::new(transport(closing, BULK_IDLE, None, STREAMS_MAX)))
@@ -116,12 +119,12 @@ pub(crate) fn server(tls: &TlsConfigs, closing: ClosingFlag) -> Result<quinn::Se
 /// The configuration of the endpoint itself. Reset key and connection ids are derived from the identity, so that a node
 /// that restarted at its old address can tell its peers at once that their connections are gone, instead of leaving
 /// them to their idle timeouts.
-pub(crate) fn endpoint(identity: &NodeIdentity, counters: Arc<AtomicCounters>, seed: Option<u64>) -> EndpointConfig {
+pub(crate) fn endpoint(identity: &NodeTlsIdentity, counters: Arc<AtomicCounters>, seed: Option<u64>) -> EndpointConfig {
     let key = identity.key().private_der();
     let derived = |purpose: &[u8]| sha256(&[purpose, key.secret_der()].concat());
     let mut config = plain_endpoint(&derived(b"pollux stateless reset"), seed);
     let cid_key = derived(b"pollux connection id");
-    config.cid_generator(move || Box::new(CidGenerator::new(&cid_key, counters.clone(), seed)));
+    config.cid_generator(move || Box::new(QuicConnectionIdGenerator::new(&cid_key, counters.clone(), seed)));
     config
 }
 
@@ -129,7 +132,7 @@ pub(crate) fn endpoint(identity: &NodeIdentity, counters: Arc<AtomicCounters>, s
 pub(crate) fn plain_endpoint(reset_key: &[u8; 32], seed: Option<u64>) -> EndpointConfig {
     let mut config = EndpointConfig::new(Arc::new(hmac::Key::new(hmac::HMAC_SHA256, reset_key)));
     config
-        .supported_versions(vec![crate::socket::QUIC_V1])
+        .supported_versions(vec![crate::datagram_filter::QUIC_V1])
         // Only then does a datagram without the fixed bit certainly not belong to us.
         .grease_quic_bit(false)
         .rng_seed(seed.map(|seed| sha256(&seed.to_le_bytes())));

@@ -5,21 +5,21 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use pollux_wire::{
-    frame::{RequestHeader, StreamKind},
     limits::{self, SESSION_HEADER_BYTES_MAX},
+    rpc_headers::{RpcRequestHeader, RpcStreamKind},
 };
 use tokio::time::{Instant, timeout_at};
 
 use crate::{
     dial::{self, PeerAddress},
-    endpoint::Endpoint,
-    error::OpenError,
-    framing::{self, ResponseError, RpcResponse},
-    service::TrafficClass,
-    stream::{RecvStream, SendStream, StreamError},
+    endpoint::QuicEndpoint,
+    error::PeerSessionOpenError,
+    framing::{self, RpcResponse, RpcResponseReadError},
+    service_trait::TrafficClass,
+    stream::{RecvStream, SendStream, SessionStreamError},
 };
 
-impl Endpoint {
+impl QuicEndpoint {
     /// Opens a session of this kind. Streams with a higher `priority` go first on their connection: control sessions
     /// above page sessions. `deadline` limits the opening, not the session.
     ///
@@ -32,65 +32,68 @@ impl Endpoint {
         header: Bytes,
         priority: i32,
         deadline: Duration,
-    ) -> Result<(SendStream, RecvStream), OpenError> {
+    ) -> Result<(SendStream, RecvStream), PeerSessionOpenError> {
         let node = to.node;
         if header.len() > SESSION_HEADER_BYTES_MAX {
             let (size_bytes, limit_bytes) = (header.len(), SESSION_HEADER_BYTES_MAX);
-            return Err(OpenError::TooLarge { kind, size_bytes, limit_bytes });
+            return Err(PeerSessionOpenError::TooLarge { kind, size_bytes, limit_bytes });
         }
         let deadline = deadline.min(limits::DEADLINE_MAX);
         let until = Instant::now() + deadline;
-        let mut lost = StreamError::Closed;
+        let mut lost = SessionStreamError::Closed;
         for _ in 0..2 {
             let connection = dial::connection(self.shared(), to, TrafficClass::Bulk, until)
                 .await
-                .map_err(|source| OpenError::Dial { node, kind, source })?;
+                .map_err(|source| PeerSessionOpenError::Dial { node, kind, source })?;
             let left = until.saturating_duration_since(Instant::now());
-            let opening = RequestHeader {
-                kind: StreamKind::Session,
+            let opening = RpcRequestHeader {
+                kind: RpcStreamKind::Session,
                 method: kind,
                 body_bytes: u32::try_from(header.len()).unwrap_or(u32::MAX),
                 timeout_ms: u32::try_from(left.as_millis()).unwrap_or(u32::MAX),
             };
             let opened = timeout_at(until, request_session(&connection, opening, header.clone(), priority)).await;
-            match opened.map_err(|_| OpenError::Deadline { node, kind, deadline })? {
+            match opened.map_err(|_| PeerSessionOpenError::Deadline { node, kind, deadline })? {
                 Ok((send, recv, RpcResponse::Done(_))) => return Ok((send, recv)),
                 Ok((_, _, RpcResponse::Fault(fault) | RpcResponse::Refused(fault))) => {
-                    return Err(OpenError::Refused { node, kind, fault });
+                    return Err(PeerSessionOpenError::Refused { node, kind, fault });
                 }
                 // A connection that was dead before anything was sent is replaced once.
                 Err(SessionRequestError::NotOpened(error)) => lost = error,
-                Err(SessionRequestError::Response(ResponseError::Stream(source))) => {
-                    return Err(OpenError::Lost { node, kind, source });
+                Err(SessionRequestError::Response(RpcResponseReadError::Stream(source))) => {
+                    return Err(PeerSessionOpenError::Lost { node, kind, source });
                 }
-                Err(SessionRequestError::Response(ResponseError::Malformed | ResponseError::TooLarge { .. })) => {
-                    return Err(OpenError::Malformed { node, kind });
+                Err(SessionRequestError::Response(
+                    RpcResponseReadError::Malformed | RpcResponseReadError::TooLarge { .. },
+                )) => {
+                    return Err(PeerSessionOpenError::Malformed { node, kind });
                 }
             }
         }
-        Err(OpenError::Lost { node, kind, source: lost })
+        Err(PeerSessionOpenError::Lost { node, kind, source: lost })
     }
 }
 
 enum SessionRequestError {
-    NotOpened(StreamError),
-    Response(ResponseError),
+    NotOpened(SessionStreamError),
+    Response(RpcResponseReadError),
 }
 
 async fn request_session(
     connection: &quinn::Connection,
-    opening: RequestHeader,
+    opening: RpcRequestHeader,
     header: Bytes,
     priority: i32,
 ) -> Result<(SendStream, RecvStream, RpcResponse), SessionRequestError> {
-    let lost = |error: quinn::ConnectionError| SessionRequestError::NotOpened(StreamError::Lost(error.to_string()));
+    let lost =
+        |error: quinn::ConnectionError| SessionRequestError::NotOpened(SessionStreamError::Lost(error.to_string()));
     let (send, recv) = connection.open_bi().await.map_err(lost)?;
     let (mut send, mut recv) = (SendStream::new(send), RecvStream::new(recv));
     send.set_priority(priority);
     match framing::write_request(&mut send, opening, header).await {
         // The receiver does not want the rest; its answer has the reason.
-        Ok(()) | Err(StreamError::Abandoned(_)) => {}
-        Err(error) => return Err(SessionRequestError::Response(ResponseError::Stream(error))),
+        Ok(()) | Err(SessionStreamError::Abandoned(_)) => {}
+        Err(error) => return Err(SessionRequestError::Response(RpcResponseReadError::Stream(error))),
     }
     let answer = framing::read_response(&mut recv, 0).await.map_err(SessionRequestError::Response)?;
     Ok((send, recv, answer))

@@ -17,7 +17,7 @@ pub(crate) const DEADLINE: u32 = 2;
 
 /// A stream failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum StreamError {
+pub enum SessionStreamError {
     /// The other side reset its half, or told this side to stop.
     #[error("the peer aborted the stream (code {0})")]
     Abandoned(u64),
@@ -32,7 +32,7 @@ pub enum StreamError {
     Closed,
 }
 
-impl From<quinn::WriteError> for StreamError {
+impl From<quinn::WriteError> for SessionStreamError {
     fn from(error: quinn::WriteError) -> Self {
         match error {
             quinn::WriteError::Stopped(code) => Self::Abandoned(code.into_inner()),
@@ -42,7 +42,7 @@ impl From<quinn::WriteError> for StreamError {
     }
 }
 
-impl From<quinn::ReadError> for StreamError {
+impl From<quinn::ReadError> for SessionStreamError {
     fn from(error: quinn::ReadError) -> Self {
         match error {
             quinn::ReadError::Reset(code) => Self::Abandoned(code.into_inner()),
@@ -54,7 +54,7 @@ impl From<quinn::ReadError> for StreamError {
     }
 }
 
-impl From<quinn::ReadExactError> for StreamError {
+impl From<quinn::ReadExactError> for SessionStreamError {
     fn from(error: quinn::ReadExactError) -> Self {
         match error {
             quinn::ReadExactError::FinishedEarly(_) => Self::Ended,
@@ -79,7 +79,7 @@ impl SendStream {
     ///
     /// # Errors
     /// If the peer abandoned the stream or the connection is lost.
-    pub async fn send(&mut self, bytes: Bytes) -> Result<(), StreamError> {
+    pub async fn send(&mut self, bytes: Bytes) -> Result<(), SessionStreamError> {
         Ok(self.inner.write_chunk(bytes).await?)
     }
 
@@ -88,7 +88,11 @@ impl SendStream {
     ///
     /// # Errors
     /// As [`Self::send`].
-    pub fn poll_send(&mut self, context: &mut Context<'_>, chunks: &mut [Bytes]) -> Poll<Result<usize, StreamError>> {
+    pub fn poll_send(
+        &mut self,
+        context: &mut Context<'_>,
+        chunks: &mut [Bytes],
+    ) -> Poll<Result<usize, SessionStreamError>> {
         // The future keeps its state in the stream and the chunks, so it can be recreated for each poll.
         let sending = std::pin::pin!(self.inner.write_chunks(chunks));
         sending.poll(context).map(|written| Ok(written?.chunks))
@@ -98,7 +102,7 @@ impl SendStream {
     ///
     /// # Errors
     /// As [`Self::send`].
-    pub async fn write_all(&mut self, bytes: &[u8]) -> Result<(), StreamError> {
+    pub async fn write_all(&mut self, bytes: &[u8]) -> Result<(), SessionStreamError> {
         Ok(self.inner.write_all(bytes).await?)
     }
 
@@ -106,9 +110,9 @@ impl SendStream {
     ///
     /// # Errors
     /// If the stream is already closed on this side.
-    pub fn finish(&mut self) -> Result<(), StreamError> {
+    pub fn finish(&mut self) -> Result<(), SessionStreamError> {
         self.ended = true;
-        self.inner.finish().map_err(|_| StreamError::Closed)
+        self.inner.finish().map_err(|_| SessionStreamError::Closed)
     }
 
     /// Waits until the peer's transport has received everything up to the end, or has abandoned the stream. It has no
@@ -116,12 +120,12 @@ impl SendStream {
     ///
     /// # Errors
     /// If the peer abandoned the stream or the connection is lost.
-    pub async fn wait_delivered(&mut self) -> Result<(), StreamError> {
+    pub async fn wait_delivered(&mut self) -> Result<(), SessionStreamError> {
         match self.inner.stopped().await {
             Ok(None) => Ok(()),
-            Ok(Some(code)) => Err(StreamError::Abandoned(code.into_inner())),
-            Err(quinn::StoppedError::ConnectionLost(reason)) => Err(StreamError::Lost(reason.to_string())),
-            Err(quinn::StoppedError::ZeroRttRejected) => Err(StreamError::Closed),
+            Ok(Some(code)) => Err(SessionStreamError::Abandoned(code.into_inner())),
+            Err(quinn::StoppedError::ConnectionLost(reason)) => Err(SessionStreamError::Lost(reason.to_string())),
+            Err(quinn::StoppedError::ZeroRttRejected) => Err(SessionStreamError::Closed),
         }
     }
 
@@ -175,8 +179,8 @@ impl RecvStream {
     /// Fills the buffer.
     ///
     /// # Errors
-    /// [`StreamError::Ended`] when the stream ends first, also when it ends before the first byte.
-    pub async fn read_exact(&mut self, buffer: &mut [u8]) -> Result<(), StreamError> {
+    /// [`SessionStreamError::Ended`] when the stream ends first, also when it ends before the first byte.
+    pub async fn read_exact(&mut self, buffer: &mut [u8]) -> Result<(), SessionStreamError> {
         Ok(self.inner.read_exact(buffer).await?)
     }
 
@@ -184,7 +188,7 @@ impl RecvStream {
     ///
     /// # Errors
     /// If the peer abandoned the stream or the connection is lost.
-    pub async fn read_chunk(&mut self, bytes_max: usize) -> Result<Option<Bytes>, StreamError> {
+    pub async fn read_chunk(&mut self, bytes_max: usize) -> Result<Option<Bytes>, SessionStreamError> {
         Ok(self.inner.read_chunk(bytes_max, true).await?.map(|chunk| chunk.bytes))
     }
 
@@ -196,7 +200,7 @@ impl RecvStream {
         &mut self,
         context: &mut Context<'_>,
         bytes_max: usize,
-    ) -> Poll<Result<Option<Bytes>, StreamError>> {
+    ) -> Poll<Result<Option<Bytes>, SessionStreamError>> {
         // The future keeps its state in the stream, so it can be recreated for each poll.
         let reading = std::pin::pin!(self.inner.read_chunk(bytes_max, true));
         reading.poll(context).map(|chunk| Ok(chunk?.map(|chunk| chunk.bytes)))

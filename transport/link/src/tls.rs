@@ -25,9 +25,9 @@ use rustls::{
 };
 
 use crate::{
-    certificate::{CertificateClaims, Fingerprint},
-    counters::AtomicCounters,
-    identity::NodeIdentity,
+    certificate::{CertificateClaims, CertificateFingerprint},
+    endpoint_counters::AtomicCounters,
+    identity::NodeTlsIdentity,
 };
 
 /// The application protocol of nodes that have a certificate.
@@ -38,9 +38,9 @@ pub(crate) const ALPN_JOIN: &[u8] = b"pollux-join";
 /// The configuration of TLS cannot be built.
 #[derive(Debug, Clone, thiserror::Error)]
 #[error("cannot set up TLS: {0}")]
-pub struct TlsError(String);
+pub struct TlsConfigBuildError(String);
 
-impl TlsError {
+impl TlsConfigBuildError {
     fn from(error: impl std::fmt::Display) -> Self {
         Self(error.to_string())
     }
@@ -64,21 +64,21 @@ pub(crate) struct TlsConfigs {
 }
 
 impl TlsConfigs {
-    pub(crate) fn new(identity: &NodeIdentity, counters: Arc<AtomicCounters>) -> Result<Self, TlsError> {
+    pub(crate) fn new(identity: &NodeTlsIdentity, counters: Arc<AtomicCounters>) -> Result<Self, TlsConfigBuildError> {
         let provider = provider();
         let mut roots = RootCertStore::empty();
-        roots.add(identity.ca_der().clone()).map_err(TlsError::from)?;
+        roots.add(identity.ca_der().clone()).map_err(TlsConfigBuildError::from)?;
         let roots = Arc::new(roots);
 
         let verifier = WebPkiServerVerifier::builder_with_provider(roots.clone(), provider.clone())
             .build()
-            .map_err(TlsError::from)?;
+            .map_err(TlsConfigBuildError::from)?;
         let mut client = rustls::ClientConfig::builder_with_provider(provider.clone())
             .with_protocol_versions(&[&rustls::version::TLS13])
-            .map_err(TlsError::from)?
+            .map_err(TlsConfigBuildError::from)?
             .with_webpki_verifier(verifier.clone())
             .with_client_auth_cert(identity.chain(), identity.key().private_der())
-            .map_err(TlsError::from)?;
+            .map_err(TlsConfigBuildError::from)?;
         client.alpn_protocols = vec![ALPN_NODE.to_vec()];
         client.resumption = Resumption::disabled();
 
@@ -87,13 +87,13 @@ impl TlsConfigs {
         let inner = WebPkiClientVerifier::builder_with_provider(roots, provider.clone())
             .allow_unauthenticated()
             .build()
-            .map_err(TlsError::from)?;
+            .map_err(TlsConfigBuildError::from)?;
         let mut server = rustls::ServerConfig::builder_with_provider(provider)
             .with_protocol_versions(&[&rustls::version::TLS13])
-            .map_err(TlsError::from)?
-            .with_client_cert_verifier(Arc::new(CountingVerifier { inner, counters }))
+            .map_err(TlsConfigBuildError::from)?
+            .with_client_cert_verifier(Arc::new(CountingClientCertVerifier { inner, counters }))
             .with_single_cert(identity.chain(), identity.key().private_der())
-            .map_err(TlsError::from)?;
+            .map_err(TlsConfigBuildError::from)?;
         server.alpn_protocols = vec![ALPN_NODE.to_vec(), ALPN_JOIN.to_vec()];
         server.send_tls13_tickets = 0;
 
@@ -101,31 +101,34 @@ impl TlsConfigs {
     }
 
     /// The configuration for one dial. A rejected certificate is left in `record`.
-    pub(crate) fn client(&self, record: RejectionSlot) -> Result<QuicClientConfig, TlsError> {
+    pub(crate) fn client(&self, record: RejectionSlot) -> Result<QuicClientConfig, TlsConfigBuildError> {
         let mut config = self.client.clone();
-        let verifier = RecordingVerifier { inner: self.verifier.clone(), record };
+        let verifier = RecordingServerCertVerifier { inner: self.verifier.clone(), record };
         config.dangerous().set_certificate_verifier(Arc::new(verifier));
-        QuicClientConfig::try_from(config).map_err(TlsError::from)
+        QuicClientConfig::try_from(config).map_err(TlsConfigBuildError::from)
     }
 
-    pub(crate) fn server(&self) -> Result<QuicServerConfig, TlsError> {
-        QuicServerConfig::try_from(self.server.clone()).map_err(TlsError::from)
+    pub(crate) fn server(&self) -> Result<QuicServerConfig, TlsConfigBuildError> {
+        QuicServerConfig::try_from(self.server.clone()).map_err(TlsConfigBuildError::from)
     }
 }
 
 /// The configuration for a join: no certificate of its own, and a server whose authority has this fingerprint.
-pub(crate) fn join_config(authority: Fingerprint, record: RejectionSlot) -> Result<QuicClientConfig, TlsError> {
+pub(crate) fn join_config(
+    authority: CertificateFingerprint,
+    record: RejectionSlot,
+) -> Result<QuicClientConfig, TlsConfigBuildError> {
     let provider = provider();
-    let verifier = PinnedVerifier { authority, provider: provider.clone(), record };
+    let verifier = PinnedCaCertVerifier { authority, provider: provider.clone(), record };
     let mut config = rustls::ClientConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&rustls::version::TLS13])
-        .map_err(TlsError::from)?
+        .map_err(TlsConfigBuildError::from)?
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(verifier))
         .with_no_client_auth();
     config.alpn_protocols = vec![ALPN_JOIN.to_vec()];
     config.resumption = Resumption::disabled();
-    QuicClientConfig::try_from(config).map_err(TlsError::from)
+    QuicClientConfig::try_from(config).map_err(TlsConfigBuildError::from)
 }
 
 /// AES-128-GCM comes first: it is the fastest with AES instructions, and 128 bits are enough. Otherwise the provider's
@@ -145,12 +148,12 @@ fn record_rejection(record: &RejectionSlot, error: &Error, certificate: &Certifi
 
 /// The WebPki verifier, which also records rejected certificates.
 #[derive(Debug)]
-struct RecordingVerifier {
+struct RecordingServerCertVerifier {
     inner: Arc<WebPkiServerVerifier>,
     record: RejectionSlot,
 }
 
-impl ServerCertVerifier for RecordingVerifier {
+impl ServerCertVerifier for RecordingServerCertVerifier {
     fn verify_server_cert(
         &self,
         end_entity: &CertificateDer<'_>,
@@ -190,13 +193,13 @@ impl ServerCertVerifier for RecordingVerifier {
 /// Accepts a server whose chain ends in the authority that the token names. The server's name does not matter: a joiner
 /// knows only the cluster, not the node at an address.
 #[derive(Debug)]
-struct PinnedVerifier {
-    authority: Fingerprint,
+struct PinnedCaCertVerifier {
+    authority: CertificateFingerprint,
     provider: Arc<CryptoProvider>,
     record: RejectionSlot,
 }
 
-impl PinnedVerifier {
+impl PinnedCaCertVerifier {
     fn verify(
         &self,
         end_entity: &CertificateDer<'_>,
@@ -205,7 +208,7 @@ impl PinnedVerifier {
     ) -> Result<(), Error> {
         let authority = others
             .iter()
-            .find(|certificate| Fingerprint::compute(certificate) == self.authority)
+            .find(|certificate| CertificateFingerprint::compute(certificate) == self.authority)
             .ok_or(Error::InvalidCertificate(RustlsCertificate::UnknownIssuer))?;
         let mut roots = RootCertStore::empty();
         roots.add(authority.clone().into_owned())?;
@@ -215,7 +218,7 @@ impl PinnedVerifier {
     }
 }
 
-impl ServerCertVerifier for PinnedVerifier {
+impl ServerCertVerifier for PinnedCaCertVerifier {
     fn verify_server_cert(
         &self,
         end_entity: &CertificateDer<'_>,
@@ -254,12 +257,12 @@ impl ServerCertVerifier for PinnedVerifier {
 
 /// The WebPki verifier for incoming connections, which also counts and reports rejected certificates.
 #[derive(Debug)]
-struct CountingVerifier {
+struct CountingClientCertVerifier {
     inner: Arc<dyn ClientCertVerifier>,
     counters: Arc<AtomicCounters>,
 }
 
-impl ClientCertVerifier for CountingVerifier {
+impl ClientCertVerifier for CountingClientCertVerifier {
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
         // No hint: a client of another cluster would withhold its certificate, and would not learn the reason.
         &[]

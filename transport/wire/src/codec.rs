@@ -13,11 +13,11 @@ use bincode::{
 };
 use serde::{Serialize, de::DeserializeOwned};
 
-use crate::limits::{self, SizeLimit};
+use crate::limits::{self, EncodedSizeLimit};
 
 /// A value that cannot be encoded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum EncodeError {
+pub enum WireEncodeError {
     /// The encoding would exceed the limit of its class.
     #[error("the encoding would exceed {limit_bytes} bytes, the limit of this kind of message")]
     TooLarge {
@@ -31,7 +31,7 @@ pub enum EncodeError {
 
 /// The bytes do not encode a value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum DecodeError {
+pub enum WireDecodeError {
     /// The message exceeds the limit of its class.
     #[error("{found_bytes} bytes, but the limit for this kind of message is {limit_bytes}")]
     TooLarge {
@@ -61,12 +61,12 @@ const FIXED: FixedIntConfig = config::standard().with_fixed_int_encoding();
 ///
 /// # Errors
 /// If it is larger, or its type has no encoding.
-pub fn encode<T: Serialize + ?Sized>(value: &T, limit: SizeLimit) -> Result<Vec<u8>, EncodeError> {
+pub fn encode<T: Serialize + ?Sized>(value: &T, limit: EncodedSizeLimit) -> Result<Vec<u8>, WireEncodeError> {
     let mut bounded = BoundedWriter { bytes: Vec::new(), limit_bytes: limit.bytes(), overflowed: false };
     match bincode::serde::encode_into_writer(value, &mut bounded, FIXED) {
         Ok(()) => Ok(bounded.bytes),
-        Err(_) if bounded.overflowed => Err(EncodeError::TooLarge { limit_bytes: limit.bytes() }),
-        Err(_) => Err(EncodeError::Unencodable),
+        Err(_) if bounded.overflowed => Err(WireEncodeError::TooLarge { limit_bytes: limit.bytes() }),
+        Err(_) => Err(WireEncodeError::Unencodable),
     }
 }
 
@@ -75,31 +75,31 @@ pub fn encode<T: Serialize + ?Sized>(value: &T, limit: SizeLimit) -> Result<Vec<
 ///
 /// # Errors
 /// If there are too many or too few bytes, or invalid ones.
-pub fn decode<T: DeserializeOwned>(bytes: &[u8], limit: SizeLimit) -> Result<T, DecodeError> {
+pub fn decode<T: DeserializeOwned>(bytes: &[u8], limit: EncodedSizeLimit) -> Result<T, WireDecodeError> {
     if bytes.len() > limit.bytes() {
-        return Err(DecodeError::TooLarge { found_bytes: bytes.len(), limit_bytes: limit.bytes() });
+        return Err(WireDecodeError::TooLarge { found_bytes: bytes.len(), limit_bytes: limit.bytes() });
     }
     match limit {
-        SizeLimit::Small => decode_with(bytes, FIXED.with_limit::<{ limits::SMALL_BYTES_MAX }>()),
-        SizeLimit::Control => decode_with(bytes, FIXED.with_limit::<{ limits::CONTROL_BYTES_MAX }>()),
-        SizeLimit::Consensus => decode_with(bytes, FIXED.with_limit::<{ limits::CONSENSUS_BYTES_MAX }>()),
-        SizeLimit::State => decode_with(bytes, FIXED.with_limit::<{ limits::STATE_BYTES_MAX }>()),
+        EncodedSizeLimit::Small => decode_with(bytes, FIXED.with_limit::<{ limits::SMALL_BYTES_MAX }>()),
+        EncodedSizeLimit::Control => decode_with(bytes, FIXED.with_limit::<{ limits::CONTROL_BYTES_MAX }>()),
+        EncodedSizeLimit::Consensus => decode_with(bytes, FIXED.with_limit::<{ limits::CONSENSUS_BYTES_MAX }>()),
+        EncodedSizeLimit::State => decode_with(bytes, FIXED.with_limit::<{ limits::STATE_BYTES_MAX }>()),
     }
 }
 
-fn decode_with<T: DeserializeOwned, C: Config>(bytes: &[u8], config: C) -> Result<T, DecodeError> {
+fn decode_with<T: DeserializeOwned, C: Config>(bytes: &[u8], config: C) -> Result<T, WireDecodeError> {
     let (value, used) = bincode::serde::decode_from_slice(bytes, config).map_err(classify)?;
     match bytes.len() - used {
         0 => Ok(value),
-        extra_bytes => Err(DecodeError::Trailing { extra_bytes }),
+        extra_bytes => Err(WireDecodeError::Trailing { extra_bytes }),
     }
 }
 
 #[expect(clippy::wildcard_enum_match_arm, reason = "the variants are another crate's and all the rest mean the same")]
-fn classify(error: RawDecode) -> DecodeError {
+fn classify(error: RawDecode) -> WireDecodeError {
     match error {
-        RawDecode::UnexpectedEnd { .. } | RawDecode::LimitExceeded => DecodeError::Truncated,
-        _ => DecodeError::Malformed,
+        RawDecode::UnexpectedEnd { .. } | RawDecode::LimitExceeded => WireDecodeError::Truncated,
+        _ => WireDecodeError::Malformed,
     }
 }
 
@@ -160,22 +160,22 @@ mod tests {
     proptest! {
         #[test]
         fn values_survive_a_round_trip(value in sample()) {
-            let bytes = encode(&value, SizeLimit::Small).unwrap();
-            prop_assert_eq!(decode::<Sample>(&bytes, SizeLimit::Small), Ok(value));
+            let bytes = encode(&value, EncodedSizeLimit::Small).unwrap();
+            prop_assert_eq!(decode::<Sample>(&bytes, EncodedSizeLimit::Small), Ok(value));
         }
 
         #[test]
         fn garbage_is_refused_or_round_trips(bytes in proptest::collection::vec(any::<u8>(), 0..300)) {
-            if let Ok(value) = decode::<Sample>(&bytes, SizeLimit::Small) {
-                prop_assert_eq!(encode(&value, SizeLimit::Small).unwrap(), bytes);
+            if let Ok(value) = decode::<Sample>(&bytes, EncodedSizeLimit::Small) {
+                prop_assert_eq!(encode(&value, EncodedSizeLimit::Small).unwrap(), bytes);
             }
         }
 
         #[test]
         fn truncated_message_is_refused(value in sample(), cut in 1_usize..20) {
-            let bytes = encode(&value, SizeLimit::Small).unwrap();
+            let bytes = encode(&value, EncodedSizeLimit::Small).unwrap();
             let short = &bytes[..bytes.len().saturating_sub(cut)];
-            prop_assert!(decode::<Sample>(short, SizeLimit::Small).is_err());
+            prop_assert!(decode::<Sample>(short, EncodedSizeLimit::Small).is_err());
         }
     }
 
@@ -197,33 +197,36 @@ mod tests {
             &[1, 5, 0, 0, 0],
         ]
         .concat();
-        assert_eq!(encode(&value, SizeLimit::Small).unwrap(), golden);
+        assert_eq!(encode(&value, EncodedSizeLimit::Small).unwrap(), golden);
     }
 
     #[test]
     fn trailing_bytes_are_refused() {
-        let mut bytes = encode(&Sample::Nothing, SizeLimit::Small).unwrap();
+        let mut bytes = encode(&Sample::Nothing, EncodedSizeLimit::Small).unwrap();
         bytes.extend([0, 0]);
-        assert_eq!(decode::<Sample>(&bytes, SizeLimit::Small), Err(DecodeError::Trailing { extra_bytes: 2 }));
+        assert_eq!(
+            decode::<Sample>(&bytes, EncodedSizeLimit::Small),
+            Err(WireDecodeError::Trailing { extra_bytes: 2 })
+        );
     }
 
     #[test]
     fn encoder_and_decoder_enforce_the_limit() {
         let fits = vec![1_u8; limits::SMALL_BYTES_MAX - 8];
-        let bytes = encode(&fits, SizeLimit::Small).unwrap();
+        let bytes = encode(&fits, EncodedSizeLimit::Small).unwrap();
         assert_eq!(bytes.len(), limits::SMALL_BYTES_MAX);
-        assert_eq!(decode::<Vec<u8>>(&bytes, SizeLimit::Small).unwrap(), fits);
+        assert_eq!(decode::<Vec<u8>>(&bytes, EncodedSizeLimit::Small).unwrap(), fits);
 
         let over = vec![1_u8; limits::SMALL_BYTES_MAX - 7];
-        let refused = EncodeError::TooLarge { limit_bytes: limits::SMALL_BYTES_MAX };
-        assert_eq!(encode(&over, SizeLimit::Small), Err(refused));
-        let bytes = encode(&over, SizeLimit::Control).unwrap();
-        assert!(matches!(decode::<Vec<u8>>(&bytes, SizeLimit::Small), Err(DecodeError::TooLarge { .. })));
+        let refused = WireEncodeError::TooLarge { limit_bytes: limits::SMALL_BYTES_MAX };
+        assert_eq!(encode(&over, EncodedSizeLimit::Small), Err(refused));
+        let bytes = encode(&over, EncodedSizeLimit::Control).unwrap();
+        assert!(matches!(decode::<Vec<u8>>(&bytes, EncodedSizeLimit::Small), Err(WireDecodeError::TooLarge { .. })));
     }
 
     #[test]
     fn declared_length_is_not_trusted() {
         let huge_length = u64::MAX.to_le_bytes();
-        assert_eq!(decode::<String>(&huge_length, SizeLimit::State), Err(DecodeError::Truncated));
+        assert_eq!(decode::<String>(&huge_length, EncodedSizeLimit::State), Err(WireDecodeError::Truncated));
     }
 }

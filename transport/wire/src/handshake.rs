@@ -21,7 +21,7 @@ use crate::id::{ClusterId, NodeId};
 
 /// The first bytes of every connection.
 pub const MAGIC: [u8; 4] = *b"PLUX";
-/// Size of a [`Hello`], in bytes.
+/// Size of a [`PeerHandshakeHello`], in bytes.
 pub const HELLO_BYTES: usize = 32;
 /// Size of a [`HelloReply`], in bytes.
 pub const HELLO_REPLY_BYTES: usize = 16;
@@ -58,7 +58,7 @@ impl ConnectionPurpose {
 
 /// The first message of the dialling side.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Hello {
+pub struct PeerHandshakeHello {
     /// Its version of the protocol.
     pub version: u8,
     /// The purpose of the connection.
@@ -130,7 +130,7 @@ pub struct HelloReply {
 
 /// The bytes are not a valid hello or answer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum HandshakeError {
+pub enum HandshakeDecodeError {
     /// The other side does not speak the Pollux protocol.
     #[error("the other side does not speak the Pollux protocol")]
     NotPollux,
@@ -170,7 +170,7 @@ struct RawHelloReply {
 
 const _: () = assert!(size_of::<RawHello>() == HELLO_BYTES && size_of::<RawHelloReply>() == HELLO_REPLY_BYTES);
 
-impl Hello {
+impl PeerHandshakeHello {
     /// The encoding for the wire.
     #[must_use]
     pub fn to_bytes(self) -> [u8; HELLO_BYTES] {
@@ -188,17 +188,17 @@ impl Hello {
     ///
     /// # Errors
     /// If it is malformed, or of another version.
-    pub fn parse(bytes: [u8; HELLO_BYTES], ours: u8) -> Result<Self, HandshakeError> {
+    pub fn parse(bytes: [u8; HELLO_BYTES], ours: u8) -> Result<Self, HandshakeDecodeError> {
         let raw: RawHello = zerocopy::transmute!(bytes);
         if raw.magic != MAGIC || raw.version == 0 {
-            return Err(HandshakeError::NotPollux);
+            return Err(HandshakeDecodeError::NotPollux);
         }
         if raw.version != ours {
-            return Err(HandshakeError::Version { ours, theirs: raw.version });
+            return Err(HandshakeDecodeError::Version { ours, theirs: raw.version });
         }
-        let purpose = ConnectionPurpose::from_byte(raw.purpose).ok_or(HandshakeError::Malformed)?;
+        let purpose = ConnectionPurpose::from_byte(raw.purpose).ok_or(HandshakeDecodeError::Malformed)?;
         if raw.zero != U16::ZERO {
-            return Err(HandshakeError::Malformed);
+            return Err(HandshakeDecodeError::Malformed);
         }
         Ok(Self { version: raw.version, purpose, cluster: ClusterId(raw.cluster), node: NodeId(raw.node.get()) })
     }
@@ -221,17 +221,17 @@ impl HelloReply {
     ///
     /// # Errors
     /// If it is malformed, or the answering side uses another version.
-    pub fn parse(bytes: [u8; HELLO_REPLY_BYTES], ours: u8) -> Result<Self, HandshakeError> {
+    pub fn parse(bytes: [u8; HELLO_REPLY_BYTES], ours: u8) -> Result<Self, HandshakeDecodeError> {
         let raw: RawHelloReply = zerocopy::transmute!(bytes);
         if raw.magic != MAGIC || raw.version == 0 {
-            return Err(HandshakeError::NotPollux);
+            return Err(HandshakeDecodeError::NotPollux);
         }
         if raw.version != ours {
-            return Err(HandshakeError::Version { ours, theirs: raw.version });
+            return Err(HandshakeDecodeError::Version { ours, theirs: raw.version });
         }
-        let verdict = HandshakeVerdict::from_byte(raw.verdict).ok_or(HandshakeError::Malformed)?;
+        let verdict = HandshakeVerdict::from_byte(raw.verdict).ok_or(HandshakeDecodeError::Malformed)?;
         if raw.zero != U16::ZERO {
-            return Err(HandshakeError::Malformed);
+            return Err(HandshakeDecodeError::Malformed);
         }
         Ok(Self { version: raw.version, verdict, node: NodeId(raw.node.get()) })
     }
@@ -243,14 +243,18 @@ mod tests {
 
     use super::*;
 
-    const HELLO: Hello =
-        Hello { version: 1, purpose: ConnectionPurpose::Bulk, cluster: ClusterId([0xab; 16]), node: NodeId(0x0102) };
+    const HELLO: PeerHandshakeHello = PeerHandshakeHello {
+        version: 1,
+        purpose: ConnectionPurpose::Bulk,
+        cluster: ClusterId([0xab; 16]),
+        node: NodeId(0x0102),
+    };
 
     #[test]
     fn hello_matches_golden_bytes() {
         let golden = [&b"PLUX"[..], &[1, 2, 0, 0], &[0xab; 16], &[2, 1, 0, 0, 0, 0, 0, 0]].concat();
         assert_eq!(HELLO.to_bytes()[..], golden[..]);
-        assert_eq!(Hello::parse(HELLO.to_bytes(), 1), Ok(HELLO));
+        assert_eq!(PeerHandshakeHello::parse(HELLO.to_bytes(), 1), Ok(HELLO));
     }
 
     #[test]
@@ -266,23 +270,23 @@ mod tests {
         let mut bytes = HELLO.to_bytes();
         bytes[4] = 9;
         bytes[5..].fill(0xff);
-        assert_eq!(Hello::parse(bytes, 1), Err(HandshakeError::Version { ours: 1, theirs: 9 }));
+        assert_eq!(PeerHandshakeHello::parse(bytes, 1), Err(HandshakeDecodeError::Version { ours: 1, theirs: 9 }));
     }
 
     #[test]
     fn zero_version_or_purpose_is_invalid() {
         let mut no_version = HELLO.to_bytes();
         no_version[4] = 0;
-        assert_eq!(Hello::parse(no_version, 1), Err(HandshakeError::NotPollux));
+        assert_eq!(PeerHandshakeHello::parse(no_version, 1), Err(HandshakeDecodeError::NotPollux));
         let mut no_purpose = HELLO.to_bytes();
         no_purpose[5] = 0;
-        assert_eq!(Hello::parse(no_purpose, 1), Err(HandshakeError::Malformed));
+        assert_eq!(PeerHandshakeHello::parse(no_purpose, 1), Err(HandshakeDecodeError::Malformed));
     }
 
     proptest! {
         #[test]
         fn accepted_messages_round_trip(bytes in any::<[u8; 32]>(), answer in any::<[u8; 16]>()) {
-            if let Ok(hello) = Hello::parse(bytes, 1) {
+            if let Ok(hello) = PeerHandshakeHello::parse(bytes, 1) {
                 prop_assert_eq!(hello.to_bytes(), bytes);
             }
             if let Ok(parsed) = HelloReply::parse(answer, 1) {
@@ -294,7 +298,7 @@ mod tests {
         fn a_flipped_byte_never_panics(at in 0_usize..32, with in any::<u8>()) {
             let mut bytes = HELLO.to_bytes();
             bytes[at] ^= with;
-            let _ = Hello::parse(bytes, 1);
+            let _ = PeerHandshakeHello::parse(bytes, 1);
         }
     }
 }

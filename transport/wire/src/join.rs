@@ -51,13 +51,13 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::{limits::SizeLimit, record};
+    use crate::{cbor_record, limits::EncodedSizeLimit};
 
     /// Checks that this version understands a message of another: `then` is the message as it was first sent, as JSON,
     /// which has the same shape.
     fn assert_decodes_to<T: DeserializeOwned + PartialEq + fmt::Debug>(then: &Value, now: &T) {
-        let bytes = record::encode(then, SizeLimit::Small).unwrap();
-        assert_eq!(record::decode(&bytes, SizeLimit::Small).as_ref(), Ok(now), "{then}");
+        let bytes = cbor_record::encode(then, EncodedSizeLimit::Small).unwrap();
+        assert_eq!(cbor_record::decode(&bytes, EncodedSizeLimit::Small).as_ref(), Ok(now), "{then}");
     }
 
     #[test]

@@ -8,15 +8,15 @@
 //! |---|---|
 //! | [`id`] | identifiers of the objects in a cluster |
 //! | [`limits`] | sizes and counts, each with its unit |
-//! | [`method`] | the numbers of calls and sessions |
-//! | [`fault`] | the codes of failures that a peer may report |
-//! | [`frozen`] | texts that released daemons and logs depend on |
-//! | [`record`] | an encoding that other versions can read |
+//! | [`rpc_method_numbers`] | the numbers of calls and sessions |
+//! | [`rpc_error_codes`] | the codes of failures that a peer may report |
+//! | [`frozen_reason_texts`] | texts that released daemons and logs depend on |
+//! | [`cbor_record`] | an encoding that other versions can read |
 //! | [`codec`] | a compact encoding for types that never change |
 //! | [`handshake`] | the first bytes on every connection |
-//! | [`frame`] | the header of each call, session and answer |
+//! | [`rpc_headers`] | the header of each call, session and answer |
 //! | [`join`] | the request of a new node, and the reply |
-//! | [`token`] | the join token, as text |
+//! | [`join_token`] | the join token, as text |
 //! | [`page`] | a batch of guest memory pages |
 #![no_std]
 
@@ -24,22 +24,22 @@ extern crate alloc;
 #[cfg(test)]
 extern crate std;
 
+pub mod cbor_record;
 pub mod codec;
-pub mod fault;
-pub mod frame;
-pub mod frozen;
+pub mod frozen_reason_texts;
 pub mod handshake;
 pub mod id;
 pub mod join;
+pub mod join_token;
 pub mod limits;
-pub mod method;
 pub mod page;
-pub mod record;
-pub mod token;
+pub mod rpc_error_codes;
+pub mod rpc_headers;
+pub mod rpc_method_numbers;
 
 /// The protocol version of this build. Raise it only if an older build could misread a newer one; the newer one then
 /// also supports the previous version, since nodes of two successive releases form one cluster. Additions wait for the
-/// cluster's level instead (`pollux_state::level`) and do not change this. 0 is no version.
+/// cluster's level instead (`pollux_state::feature_level`) and do not change this. 0 is no version.
 pub const VERSION: u8 = 5;
 
 /// Log target of the events by which `pollux-probe` checks output commit across nodes. Each has its kind in the field `event`.

@@ -55,7 +55,7 @@ pub const RUNS_PER_FRAME_MAX: usize = 512;
 
 /// The size classes of encoded values.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum SizeLimit {
+pub enum EncodedSizeLimit {
     /// [`SMALL_BYTES_MAX`].
     Small,
     /// [`CONTROL_BYTES_MAX`].
@@ -66,7 +66,7 @@ pub enum SizeLimit {
     State,
 }
 
-impl SizeLimit {
+impl EncodedSizeLimit {
     /// The limit in bytes.
     #[must_use]
     pub const fn bytes(self) -> usize {

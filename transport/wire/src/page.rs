@@ -21,8 +21,8 @@
 mod decode;
 mod encode;
 
-pub use decode::{PageBatch, PageRun, decode};
-pub use encode::{FrameFull, GatheredPage, PageEncoder, PageFrame};
+pub use decode::{DecodedPageBatch, PageRun, decode};
+pub use encode::{EncodedPageKind, PageEncoder, PageFrame, PageFrameFull};
 
 use zerocopy::{
     FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned,
@@ -50,7 +50,7 @@ const KIND_DELTA: u8 = 3;
 
 /// The replication to which a frame belongs, and its position there.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct FrameStamp {
+pub struct PageFrameStamp {
     /// The VM whose memory it is.
     pub vm: VmId,
     /// The operation that sends it.
@@ -65,7 +65,7 @@ pub struct FrameStamp {
 
 /// The bytes are not a frame, or must not be applied.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum PageError {
+pub enum PageFrameError {
     /// No frame starts here.
     #[error("the bytes are not a page frame")]
     NotAFrame,
@@ -112,7 +112,7 @@ pub enum PageError {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PageFrameHeader {
     /// The replication to which the frame belongs.
-    pub stamp: FrameStamp,
+    pub stamp: PageFrameStamp,
     /// True if the payload is one LZ4 block.
     pub compressed: bool,
     runs: usize,
@@ -122,7 +122,7 @@ pub struct PageFrameHeader {
 
 #[derive(Debug, Clone, Copy, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
 #[repr(C)]
-struct RawHeader {
+struct RawPageFrameHeader {
     magic: [u8; 4],
     format: u8,
     flags: u8,
@@ -139,43 +139,43 @@ struct RawHeader {
 
 #[derive(Debug, Clone, Copy, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
 #[repr(C)]
-struct RawRun {
+struct RawPageRun {
     first: U64,
     pages: U32,
     kind: u8,
     zero: [u8; 3],
 }
 
-const _: () = assert!(size_of::<RawHeader>() == HEADER_BYTES && size_of::<RawRun>() == RUN_BYTES);
+const _: () = assert!(size_of::<RawPageFrameHeader>() == HEADER_BYTES && size_of::<RawPageRun>() == RUN_BYTES);
 
 impl PageFrameHeader {
     /// Parses a header.
     ///
     /// # Errors
     /// If it is malformed, or announces more than the limits permit.
-    pub fn parse(bytes: &[u8; HEADER_BYTES]) -> Result<Self, PageError> {
-        let raw: RawHeader = zerocopy::transmute!(*bytes);
+    pub fn parse(bytes: &[u8; HEADER_BYTES]) -> Result<Self, PageFrameError> {
+        let raw: RawPageFrameHeader = zerocopy::transmute!(*bytes);
         if raw.magic != MAGIC || raw.format == 0 {
-            return Err(PageError::NotAFrame);
+            return Err(PageFrameError::NotAFrame);
         }
         if raw.format != FORMAT {
-            return Err(PageError::Format { theirs: raw.format });
+            return Err(PageFrameError::Format { theirs: raw.format });
         }
         if raw.flags & !FLAG_LZ4 != 0 {
-            return Err(PageError::Flags(raw.flags));
+            return Err(PageFrameError::Flags(raw.flags));
         }
         let compressed = raw.flags & FLAG_LZ4 != 0;
-        let size = |number: U32| usize::try_from(number.get()).map_err(|_| PageError::TooLarge);
+        let size = |number: U32| usize::try_from(number.get()).map_err(|_| PageFrameError::TooLarge);
         let (runs, pages, payload_bytes) = (usize::from(raw.runs.get()), size(raw.pages)?, size(raw.payload_bytes)?);
         if runs > RUNS_PER_FRAME_MAX || pages > PAGES_PER_FRAME_MAX || payload_bytes > pages * PAGE_BYTES {
-            return Err(PageError::TooLarge);
+            return Err(PageFrameError::TooLarge);
         }
         // Compression must save something; a block as long as its pages would be a second encoding of the same frame.
         let full_size = payload_bytes == pages * PAGE_BYTES;
         if compressed == full_size {
-            return Err(PageError::Payload);
+            return Err(PageFrameError::Payload);
         }
-        let stamp = FrameStamp {
+        let stamp = PageFrameStamp {
             vm: VmId(raw.vm.get()),
             operation: OpId(raw.operation),
             generation: Generation(raw.generation.get()),
@@ -192,7 +192,7 @@ impl PageFrameHeader {
     }
 }
 
-fn checksum(mut header: RawHeader, body: &[u8]) -> u32 {
+fn checksum(mut header: RawPageFrameHeader, body: &[u8]) -> u32 {
     header.crc = U32::ZERO;
     let mut hasher = crc32fast::Hasher::new();
     hasher.update(header.as_bytes());
@@ -204,7 +204,7 @@ fn checksum(mut header: RawHeader, body: &[u8]) -> u32 {
 #[cfg(any(test, feature = "fuzzing"))]
 #[must_use]
 pub fn with_checksum(header: &[u8; HEADER_BYTES], body: &[u8]) -> [u8; HEADER_BYTES] {
-    let mut header: RawHeader = zerocopy::transmute!(*header);
+    let mut header: RawPageFrameHeader = zerocopy::transmute!(*header);
     header.crc = U32::new(checksum(header, body));
     zerocopy::transmute!(header)
 }

@@ -21,7 +21,7 @@ use crate::{
     election_state::RaftCoreState,
     leader::has_quorum_contact,
     liveness::HEARTBEAT_INTERVAL_MS,
-    message::{Heartbeat, HeartbeatRequest},
+    rpc_messages::{Heartbeat, HeartbeatRequest},
 };
 
 /// Sends heartbeats while this node leads, until the consensus layer stops.

@@ -17,11 +17,11 @@ use parking_lot::{Mutex, RwLock};
 use redb::{Database, Durability, ReadableDatabase, ReadableTable, TableDefinition};
 
 use super::{
-    faults::LogFaultInjector,
-    memory_disk::MemoryDisk,
-    space_reserve::{LogFile, SpaceReserve},
+    fault_injection::LogFaultInjector,
+    simulated_disk::SimulatedLogDisk,
+    space_reserve::{PreallocatedRaftLogFile, RaftLogSpaceReserve},
 };
-use crate::{encoding::CodecError, types::LogId};
+use crate::{encoding::RaftCodecError, openraft_types::LogId};
 
 /// The format that is written. 9: values are records.
 pub(super) const FORMAT: u32 = 9;
@@ -49,7 +49,7 @@ const KEY_SNAPSHOT_DATA: &str = "snapshot-data";
 
 /// Where a node's log, vote and snapshot are stored.
 #[derive(Debug, Clone)]
-pub enum StoreLocation {
+pub enum RaftStoreLocation {
     /// The file `raft.redb` in this directory. Commits run on a thread of their own.
     Dir {
         /// The directory, created if missing.
@@ -60,7 +60,7 @@ pub enum StoreLocation {
         known: Option<StoreId>,
     },
     /// Memory that outlives the node, for simulations. Commits run in place, because a simulation has a single thread.
-    Memory(Arc<MemoryDisk>),
+    Memory(Arc<SimulatedLogDisk>),
 }
 
 /// Identifies a store, from its creation on.
@@ -88,7 +88,7 @@ impl FromStr for StoreId {
 
 /// The store could not be opened, read or written.
 #[derive(Debug, Clone, thiserror::Error)]
-pub enum StoreError {
+pub enum RaftStoreError {
     /// The directory could not be created.
     #[error("cannot create the directory {path} for the log: {reason}")]
     Directory {
@@ -154,17 +154,17 @@ pub enum StoreError {
     Closed,
 }
 
-pub(super) fn io(what: &'static str, error: impl Into<redb::Error>) -> StoreError {
-    StoreError::Io { what, reason: error.into().to_string() }
+pub(super) fn io(what: &'static str, error: impl Into<redb::Error>) -> RaftStoreError {
+    RaftStoreError::Io { what, reason: error.into().to_string() }
 }
 
-pub(crate) fn codec_failed(what: &'static str, error: CodecError) -> StoreError {
-    StoreError::Io { what, reason: error.to_string() }
+pub(crate) fn codec_failed(what: &'static str, error: RaftCodecError) -> RaftStoreError {
+    RaftStoreError::Io { what, reason: error.to_string() }
 }
 
 /// One change of the store. Changes are applied atomically, in the order of their submission.
 #[derive(Debug)]
-pub(crate) enum StoreChange {
+pub(crate) enum RaftStoreChange {
     Append(Vec<(u64, Vec<u8>)>),
     /// Removes entries from this index on.
     Truncate(u64),
@@ -181,14 +181,14 @@ pub(crate) enum StoreChange {
 
 /// A stored snapshot.
 #[derive(Debug)]
-pub(crate) struct StoredSnapshot {
+pub(crate) struct StoredRaftSnapshot {
     pub(crate) meta: Vec<u8>,
     pub(crate) data: Vec<u8>,
 }
 
 /// The open database.
 #[derive(Debug)]
-pub(crate) struct LogDatabase {
+pub(crate) struct RaftLogDatabase {
     /// `None` once closed. Locked for the duration of one read or one transaction.
     database: RwLock<Option<Database>>,
     /// The newest committed log id, written with the next change or when closing. It only saves a restarted node the
@@ -199,8 +199,8 @@ pub(crate) struct LogDatabase {
     faults: OnceLock<Arc<LogFaultInjector>>,
 }
 
-pub(super) fn open_failed(name: &str, error: &dyn fmt::Display) -> StoreError {
-    StoreError::Open { name: name.to_owned(), reason: error.to_string() }
+pub(super) fn open_failed(name: &str, error: &dyn fmt::Display) -> RaftStoreError {
+    RaftStoreError::Open { name: name.to_owned(), reason: error.to_string() }
 }
 
 pub(super) fn builder() -> redb::Builder {
@@ -209,30 +209,30 @@ pub(super) fn builder() -> redb::Builder {
     builder
 }
 
-impl LogDatabase {
-    pub(crate) fn open(store: &StoreLocation) -> Result<Self, StoreError> {
+impl RaftLogDatabase {
+    pub(crate) fn open(store: &RaftStoreLocation) -> Result<Self, RaftStoreError> {
         let (database, id) = match store {
-            StoreLocation::Dir { path, known } => {
+            RaftStoreLocation::Dir { path, known } => {
                 let file = path.join(FILE);
                 let name = file.display().to_string();
                 if known.is_some() && !file.exists() {
-                    return Err(StoreError::WrongStore { name, found: "it is missing" });
+                    return Err(RaftStoreError::WrongStore { name, found: "it is missing" });
                 }
                 let at =
-                    |error: std::io::Error| StoreError::Directory { path: path.clone(), reason: error.to_string() };
+                    |error: std::io::Error| RaftStoreError::Directory { path: path.clone(), reason: error.to_string() };
                 std::fs::create_dir_all(path).map_err(at)?;
-                let reserve = Arc::new(SpaceReserve::new(path));
-                let backend = LogFile::open(&file, reserve)?;
+                let reserve = Arc::new(RaftLogSpaceReserve::new(path));
+                let backend = PreallocatedRaftLogFile::open(&file, reserve)?;
                 let database = builder().create_with_backend(backend).map_err(|error| open_failed(&name, &error))?;
                 let id = prepare(&database, &name, StoreId(rand::random()))?;
                 if known.is_some_and(|known| known != id) {
-                    return Err(StoreError::WrongStore { name, found: "it has a different ID" });
+                    return Err(RaftStoreError::WrongStore { name, found: "it has a different ID" });
                 }
                 // The directory's entry must survive a power cut, too.
                 std::fs::File::open(path).and_then(|directory| directory.sync_all()).map_err(at)?;
                 (database, id)
             }
-            StoreLocation::Memory(disk) => {
+            RaftStoreLocation::Memory(disk) => {
                 let name = "in memory";
                 let database =
                     builder().create_with_backend(disk.attach()).map_err(|error| open_failed(name, &error))?;
@@ -265,7 +265,7 @@ impl LogDatabase {
 
     /// Sets the format that a future version would write.
     #[cfg(test)]
-    pub(super) fn set_format(&self, format: u32) -> Result<(), StoreError> {
+    pub(super) fn set_format(&self, format: u32) -> Result<(), RaftStoreError> {
         const WHAT: &str = "writing the format";
         self.with_database(|database| {
             let transaction = database.begin_write().map_err(|error| io(WHAT, error))?;
@@ -276,12 +276,12 @@ impl LogDatabase {
         })
     }
 
-    fn with_database<T>(&self, act: impl FnOnce(&Database) -> Result<T, StoreError>) -> Result<T, StoreError> {
+    fn with_database<T>(&self, act: impl FnOnce(&Database) -> Result<T, RaftStoreError>) -> Result<T, RaftStoreError> {
         let database = self.database.read();
-        act(database.as_ref().ok_or(StoreError::Closed)?)
+        act(database.as_ref().ok_or(RaftStoreError::Closed)?)
     }
 
-    fn read_metadata(&self, what: &'static str, key: &str) -> Result<Option<Vec<u8>>, StoreError> {
+    fn read_metadata(&self, what: &'static str, key: &str) -> Result<Option<Vec<u8>>, RaftStoreError> {
         self.with_database(|database| {
             let transaction = database.begin_read().map_err(|error| io(what, error))?;
             let table = transaction.open_table(METADATA).map_err(|error| io(what, error))?;
@@ -291,7 +291,11 @@ impl LogDatabase {
     }
 
     /// Entries of `range` in order, at most `bytes_max` bytes of them but at least one entry.
-    pub(crate) fn entries(&self, range: impl RangeBounds<u64>, bytes_max: usize) -> Result<Vec<Vec<u8>>, StoreError> {
+    pub(crate) fn entries(
+        &self,
+        range: impl RangeBounds<u64>,
+        bytes_max: usize,
+    ) -> Result<Vec<Vec<u8>>, RaftStoreError> {
         const WHAT: &str = "reading log entries";
         let bounds: (Bound<u64>, Bound<u64>) = (range.start_bound().cloned(), range.end_bound().cloned());
         self.with_database(|database| {
@@ -312,7 +316,7 @@ impl LogDatabase {
         })
     }
 
-    pub(crate) fn last_entry(&self) -> Result<Option<Vec<u8>>, StoreError> {
+    pub(crate) fn last_entry(&self) -> Result<Option<Vec<u8>>, RaftStoreError> {
         const WHAT: &str = "reading the last log entry";
         self.with_database(|database| {
             let transaction = database.begin_read().map_err(|error| io(WHAT, error))?;
@@ -322,16 +326,16 @@ impl LogDatabase {
         })
     }
 
-    pub(crate) fn vote(&self) -> Result<Option<Vec<u8>>, StoreError> {
+    pub(crate) fn vote(&self) -> Result<Option<Vec<u8>>, RaftStoreError> {
         self.read_metadata("reading the vote", KEY_VOTE)
     }
 
-    pub(crate) fn purged(&self) -> Result<Option<Vec<u8>>, StoreError> {
+    pub(crate) fn purged(&self) -> Result<Option<Vec<u8>>, RaftStoreError> {
         self.read_metadata("reading the end of the purged log", KEY_PURGED)
     }
 
     /// The snapshot's description and content, from the same version of the tables.
-    pub(crate) fn snapshot(&self) -> Result<Option<StoredSnapshot>, StoreError> {
+    pub(crate) fn snapshot(&self) -> Result<Option<StoredRaftSnapshot>, RaftStoreError> {
         const WHAT: &str = "reading the snapshot";
         self.with_database(|database| {
             let transaction = database.begin_read().map_err(|error| io(WHAT, error))?;
@@ -339,7 +343,8 @@ impl LogDatabase {
             let meta = table.get(KEY_SNAPSHOT_META).map_err(|error| io(WHAT, error))?;
             let data = table.get(KEY_SNAPSHOT_DATA).map_err(|error| io(WHAT, error))?;
             let stored = meta.zip(data);
-            Ok(stored.map(|(meta, data)| StoredSnapshot { meta: meta.value().to_vec(), data: data.value().to_vec() }))
+            Ok(stored
+                .map(|(meta, data)| StoredRaftSnapshot { meta: meta.value().to_vec(), data: data.value().to_vec() }))
         })
     }
 
@@ -351,7 +356,7 @@ impl LogDatabase {
         *self.committed.lock() = committed;
     }
 
-    fn committed_on_disk(&self) -> Result<Option<LogId>, StoreError> {
+    fn committed_on_disk(&self) -> Result<Option<LogId>, RaftStoreError> {
         const WHAT: &str = "reading the committed position";
         self.read_metadata(WHAT, KEY_COMMITTED)?
             .map(|bytes| super::decode(&bytes))
@@ -360,7 +365,7 @@ impl LogDatabase {
     }
 
     /// Applies `changes` in order in one transaction. They are on disk when it returns.
-    pub(crate) fn commit(&self, changes: &[StoreChange]) -> Result<(), StoreError> {
+    pub(crate) fn commit(&self, changes: &[RaftStoreChange]) -> Result<(), RaftStoreError> {
         const WHAT: &str = "writing the log";
         if let Some(faults) = self.faults.get() {
             faults.check()?;
@@ -384,8 +389,8 @@ impl LogDatabase {
         })
     }
 
-    /// Writes data that is still in memory, and closes the file. Later calls fail with [`StoreError::Closed`].
-    pub(crate) fn close(&self) -> Result<(), StoreError> {
+    /// Writes data that is still in memory, and closes the file. Later calls fail with [`RaftStoreError::Closed`].
+    pub(crate) fn close(&self) -> Result<(), RaftStoreError> {
         let written = self.commit(&[]);
         self.abandon();
         written
@@ -398,13 +403,13 @@ impl LogDatabase {
 }
 
 /// Creates the tables if they are missing, and reads the store's id; a new store gets `new_id`.
-fn prepare(database: &Database, name: &str, new_id: StoreId) -> Result<StoreId, StoreError> {
+fn prepare(database: &Database, name: &str, new_id: StoreId) -> Result<StoreId, RaftStoreError> {
     const WHAT: &str = "preparing the log's tables";
     let transaction = database.begin_write().map_err(|error| io(WHAT, error))?;
     let (format, id) = {
         transaction.open_table(LOG).map_err(|error| io(WHAT, error))?;
         let mut metadata = transaction.open_table(METADATA).map_err(|error| io(WHAT, error))?;
-        let mut get_or_insert = |key, new: &[u8]| -> Result<Vec<u8>, StoreError> {
+        let mut get_or_insert = |key, new: &[u8]| -> Result<Vec<u8>, RaftStoreError> {
             let found = metadata.get(key).map_err(|error| io(WHAT, error))?.map(|value| value.value().to_vec());
             if found.is_none() {
                 metadata.insert(key, new).map_err(|error| io(WHAT, error))?;
@@ -415,10 +420,10 @@ fn prepare(database: &Database, name: &str, new_id: StoreId) -> Result<StoreId, 
     };
     let found = <[u8; 4]>::try_from(format).map_or(u32::MAX, u32::from_le_bytes);
     if found > FORMAT {
-        return Err(StoreError::Newer { name: name.to_owned(), found, known: FORMAT });
+        return Err(RaftStoreError::Newer { name: name.to_owned(), found, known: FORMAT });
     }
     if found < OLDEST_FORMAT {
-        return Err(StoreError::Older { name: name.to_owned(), found, known: OLDEST_FORMAT });
+        return Err(RaftStoreError::Older { name: name.to_owned(), found, known: OLDEST_FORMAT });
     }
     if found < FORMAT {
         let mut metadata = transaction.open_table(METADATA).map_err(|error| io(WHAT, error))?;
@@ -427,30 +432,30 @@ fn prepare(database: &Database, name: &str, new_id: StoreId) -> Result<StoreId, 
         tracing::info!(log = name, from = found, to = FORMAT, "upgraded the log format; older versions cannot read it");
     }
     transaction.commit().map_err(|error| io(WHAT, error))?;
-    let malformed = |_| StoreError::Io { what: WHAT, reason: "its identity is malformed".to_owned() };
+    let malformed = |_| RaftStoreError::Io { what: WHAT, reason: "its identity is malformed".to_owned() };
     <[u8; 16]>::try_from(id).map(StoreId).map_err(malformed)
 }
 
 fn write(
-    change: &StoreChange,
+    change: &RaftStoreChange,
     log: &mut redb::Table<'_, u64, &'static [u8]>,
     metadata: &mut redb::Table<'_, &'static str, &'static [u8]>,
 ) -> Result<(), redb::StorageError> {
     match change {
-        StoreChange::Append(entries) => {
+        RaftStoreChange::Append(entries) => {
             for (index, bytes) in entries {
                 log.insert(index, bytes.as_slice())?;
             }
         }
-        StoreChange::Truncate(since) => log.retain_in(*since.., |_, _| false)?,
-        StoreChange::Purge(upto, log_id) => {
+        RaftStoreChange::Truncate(since) => log.retain_in(*since.., |_, _| false)?,
+        RaftStoreChange::Purge(upto, log_id) => {
             log.retain_in(..=*upto, |_, _| false)?;
             metadata.insert(KEY_PURGED, log_id.as_slice())?;
         }
-        StoreChange::Vote(vote) => {
+        RaftStoreChange::Vote(vote) => {
             metadata.insert(KEY_VOTE, vote.as_slice())?;
         }
-        StoreChange::Snapshot { index, meta, data } => {
+        RaftStoreChange::Snapshot { index, meta, data } => {
             // A snapshot built here may be finished after a newer one arrived from the leader and the log behind that
             // was purged.
             let newest = metadata.get(KEY_SNAPSHOT_INDEX)?.map(|value| <[u8; 8]>::try_from(value.value()));

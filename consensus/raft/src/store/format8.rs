@@ -8,24 +8,24 @@
 mod command;
 mod state;
 
-use pollux_wire::{codec, record};
+use pollux_wire::{cbor_record, codec};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use crate::{
-    encoding::{CodecError, STORED},
-    types::{LogId, Membership},
+    encoding::{RaftCodecError, STORED},
+    openraft_types::{LogId, Membership},
 };
 
 /// A value of the store that can be read in every supported format.
-pub(crate) trait Stored: Serialize + DeserializeOwned {
+pub(crate) trait VersionedStoreValue: Serialize + DeserializeOwned {
     /// The frozen type.
     type Format8: Serialize + DeserializeOwned;
 
     /// Reads a value in format 8.
-    fn from_format8(bytes: &[u8]) -> Result<Self, CodecError> {
+    fn from_format8(bytes: &[u8]) -> Result<Self, RaftCodecError> {
         let frozen: Self::Format8 = codec::decode(bytes, STORED)?;
-        let record = record::encode(&frozen, STORED)?;
-        Ok(record::decode(&record, STORED)?)
+        let record = cbor_record::encode(&frozen, STORED)?;
+        Ok(cbor_record::decode(&record, STORED)?)
     }
 }
 
@@ -44,31 +44,31 @@ enum Payload {
     Membership(Membership),
 }
 
-impl Stored for crate::types::Entry {
+impl VersionedStoreValue for crate::openraft_types::Entry {
     type Format8 = Entry;
 }
 
-impl Stored for pollux_state::ClusterState {
+impl VersionedStoreValue for pollux_state::ClusterState {
     type Format8 = state::ClusterState;
 }
 
 // openraft's own types have not changed since.
-impl Stored for LogId {
+impl VersionedStoreValue for LogId {
     type Format8 = Self;
 }
 
-impl Stored for crate::types::Vote {
+impl VersionedStoreValue for crate::openraft_types::Vote {
     type Format8 = Self;
 }
 
-impl Stored for crate::types::SnapshotMeta {
+impl VersionedStoreValue for crate::openraft_types::SnapshotMeta {
     type Format8 = Self;
 }
 
 #[cfg(test)]
 mod tests {
     use pollux_state::{ClusterState, Proposal};
-    use pollux_wire::limits::SizeLimit;
+    use pollux_wire::limits::EncodedSizeLimit;
 
     use super::*;
 
@@ -84,10 +84,10 @@ mod tests {
         let now = include_str!("../../../state/src/tests/golden/proposals.hex").lines();
         let mut read = 0;
         for (then, now) in then.zip(now) {
-            let frozen: command::Proposal = codec::decode(&from_hex(then), SizeLimit::Small).unwrap();
-            let record = record::encode(&frozen, SizeLimit::Small).unwrap();
-            let now: Proposal = record::decode(&from_hex(now), SizeLimit::Small).unwrap();
-            assert_eq!(record::decode(&record, SizeLimit::Small), Ok(now));
+            let frozen: command::Proposal = codec::decode(&from_hex(then), EncodedSizeLimit::Small).unwrap();
+            let record = cbor_record::encode(&frozen, EncodedSizeLimit::Small).unwrap();
+            let now: Proposal = cbor_record::decode(&from_hex(now), EncodedSizeLimit::Small).unwrap();
+            assert_eq!(cbor_record::decode(&record, EncodedSizeLimit::Small), Ok(now));
             read += 1;
         }
         assert_eq!(read, 38, "number of proposals in format 8");
@@ -101,7 +101,8 @@ mod tests {
 
         // Nothing is lost: the converted value equals the frozen one.
         let frozen: state::ClusterState = codec::decode(&bytes, STORED).unwrap();
-        let back: state::ClusterState = record::decode(&record::encode(&state, STORED).unwrap(), STORED).unwrap();
+        let back: state::ClusterState =
+            cbor_record::decode(&cbor_record::encode(&state, STORED).unwrap(), STORED).unwrap();
         assert_eq!(codec::encode(&back, STORED), codec::encode(&frozen, STORED));
         assert_eq!(codec::encode(&frozen, STORED).unwrap(), bytes);
     }

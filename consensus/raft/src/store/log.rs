@@ -4,7 +4,7 @@
 //! returning earlier would gain nothing, and entries are readable when it returns without a second copy of them.
 //!
 //! A read blocks while a commit waits for the disk, so reads do not run on the runtime's own threads
-//! ([`StoreWriter::read`]).
+//! ([`RaftStoreWriter::read`]).
 
 use std::{
     fmt::Debug,
@@ -20,13 +20,13 @@ use parking_lot::Mutex;
 
 use super::{
     any,
-    database::{LogDatabase, StoreChange, StoreError, codec_failed},
+    database::{RaftLogDatabase, RaftStoreChange, RaftStoreError, codec_failed},
     decode, encode,
-    writer::StoreWriter,
+    writer::RaftStoreWriter,
 };
 use crate::{
+    openraft_types::{Entry, LogId, StorageError, TypeConfig, Vote},
     propose::InFlightProposals,
-    types::{Entry, LogId, StorageError, TypeConfig, Vote},
 };
 
 /// Maximum size of the entries in one message to a follower, in bytes; a single entry is sent whatever its size.
@@ -35,8 +35,8 @@ const REPLICATION_BYTES_MAX: usize = 256 << 10;
 /// Access to the log. Cheap to clone; the clones are the readers of the replication tasks.
 #[derive(Clone)]
 pub(crate) struct LogStore {
-    disk: Arc<LogDatabase>,
-    writer: StoreWriter,
+    disk: Arc<RaftLogDatabase>,
+    writer: RaftStoreWriter,
     in_flight: Arc<InFlightProposals>,
     /// The last entry, purged ones included. Kept in memory because the disk may not answer.
     last: Arc<Mutex<Option<LogId>>>,
@@ -44,10 +44,10 @@ pub(crate) struct LogStore {
 
 impl LogStore {
     pub(super) fn load(
-        disk: Arc<LogDatabase>,
-        writer: StoreWriter,
+        disk: Arc<RaftLogDatabase>,
+        writer: RaftStoreWriter,
         in_flight: Arc<InFlightProposals>,
-    ) -> Result<Self, StoreError> {
+    ) -> Result<Self, RaftStoreError> {
         let last = Arc::new(Mutex::new(last(&disk)?));
         Ok(Self { disk, writer, in_flight, last })
     }
@@ -70,7 +70,7 @@ impl LogStore {
     }
 }
 
-fn last(disk: &LogDatabase) -> Result<Option<LogId>, StoreError> {
+fn last(disk: &RaftLogDatabase) -> Result<Option<LogId>, RaftStoreError> {
     let decode_failed = |error| codec_failed("decoding the end of the log", error);
     match disk.last_entry()? {
         Some(bytes) => Ok(Some(decode::<Entry>(&bytes).map_err(decode_failed)?.log_id)),
@@ -78,7 +78,7 @@ fn last(disk: &LogDatabase) -> Result<Option<LogId>, StoreError> {
     }
 }
 
-fn purged(disk: &LogDatabase) -> Result<Option<LogId>, StoreError> {
+fn purged(disk: &RaftLogDatabase) -> Result<Option<LogId>, RaftStoreError> {
     let decode_failed = |error| codec_failed("decoding the end of the purged log", error);
     disk.purged()?.map(|bytes| decode(&bytes)).transpose().map_err(decode_failed)
 }
@@ -112,13 +112,13 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), StorageError> {
         let bytes = encode(vote).map_err(|error| StorageIOError::write_vote(any(error)))?;
         self.writer
-            .commit(StoreChange::Vote(bytes))
+            .commit(RaftStoreChange::Vote(bytes))
             .await
             .map_err(|error| StorageIOError::write_vote(any(error)).into())
     }
 
     async fn read_vote(&mut self) -> Result<Option<Vote>, StorageError> {
-        let read = self.writer.read(&self.disk, LogDatabase::vote).await;
+        let read = self.writer.read(&self.disk, RaftLogDatabase::vote).await;
         let bytes = read.map_err(|error| StorageIOError::read_vote(any(error)))?;
         bytes.map(|bytes| decode(&bytes)).transpose().map_err(|error| StorageIOError::read_vote(any(error)).into())
     }
@@ -151,14 +151,14 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn truncate(&mut self, log_id: LogId) -> Result<(), StorageError> {
         let failed = |error| StorageIOError::write_logs(any(error));
-        self.writer.commit(StoreChange::Truncate(log_id.index)).await.map_err(failed)?;
+        self.writer.commit(RaftStoreChange::Truncate(log_id.index)).await.map_err(failed)?;
         self.set_last(self.writer.read(&self.disk, last).await.map_err(failed)?);
         Ok(())
     }
 
     async fn purge(&mut self, log_id: LogId) -> Result<(), StorageError> {
         let bytes = encode(&log_id).map_err(|error| StorageIOError::write_logs(any(error)))?;
-        let change = StoreChange::Purge(log_id.index, bytes);
+        let change = RaftStoreChange::Purge(log_id.index, bytes);
         self.writer.commit(change).await.map_err(|error| StorageIOError::write_logs(any(error)))?;
         self.set_last(self.last().max(Some(log_id)));
         Ok(())

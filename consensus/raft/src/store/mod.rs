@@ -11,11 +11,11 @@
 //! the leader reports later commits.
 
 pub(crate) mod database;
-pub(crate) mod faults;
+pub(crate) mod fault_injection;
 mod format8;
 pub(crate) mod log;
-pub(crate) mod memory_disk;
-mod rewrite;
+mod rewrite_after_failure;
+pub(crate) mod simulated_disk;
 pub(crate) mod space_reserve;
 pub(crate) mod state_machine;
 #[cfg(test)]
@@ -25,17 +25,17 @@ pub(crate) mod writer;
 use std::sync::Arc;
 
 use openraft::AnyError;
-use pollux_state::{AppliedState, ApplyRules};
+use pollux_state::{AppliedState, ApplySafetyChecks};
 use tokio::sync::watch;
 
 use self::{
-    database::{LogDatabase, StoreError, StoreLocation},
-    format8::Stored,
+    database::{RaftLogDatabase, RaftStoreError, RaftStoreLocation},
+    format8::VersionedStoreValue,
     log::LogStore,
-    state_machine::StateMachine,
-    writer::StoreWriter,
+    state_machine::ClusterStateMachine,
+    writer::RaftStoreWriter,
 };
-use crate::{encoding::CodecError, propose::InFlightProposals};
+use crate::{encoding::RaftCodecError, propose::InFlightProposals};
 
 /// The first byte of a value, which shows its encoding: a record. 0 is never written.
 const RECORD: u8 = 2;
@@ -43,65 +43,66 @@ const RECORD: u8 = 2;
 const FORMAT_8: u8 = 1;
 
 /// The components of an open store.
-pub(crate) struct OpenStore {
+pub(crate) struct OpenedRaftStore {
     pub(crate) log: LogStore,
-    pub(crate) machine: StateMachine,
-    pub(crate) writer: StoreWriter,
-    pub(crate) disk: Arc<LogDatabase>,
+    pub(crate) machine: ClusterStateMachine,
+    pub(crate) writer: RaftStoreWriter,
+    pub(crate) disk: Arc<RaftLogDatabase>,
 }
 
 /// Why a store is being opened.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum StoreOpenMode {
+pub(crate) enum RaftStoreOpenMode {
     /// The node starts.
     Startup,
-    /// A write has failed: see [`rewrite`].
+    /// A write has failed: see [`rewrite_after_failure`].
     AfterFailure,
 }
 
 /// Opens a store, or creates an empty one. Publishes the state to `view` if it is newer than the current one.
 pub(crate) async fn open(
-    store: &StoreLocation,
-    mode: StoreOpenMode,
-    rules: ApplyRules,
+    store: &RaftStoreLocation,
+    mode: RaftStoreOpenMode,
+    rules: ApplySafetyChecks,
     in_flight: Arc<InFlightProposals>,
     view: Arc<watch::Sender<AppliedState>>,
-) -> Result<OpenStore, StoreError> {
+) -> Result<OpenedRaftStore, RaftStoreError> {
     let disk = match store {
-        StoreLocation::Memory(_) => LogDatabase::open(store),
+        RaftStoreLocation::Memory(_) => RaftLogDatabase::open(store),
         // This may take long, or hang.
-        StoreLocation::Dir { .. } => {
+        RaftStoreLocation::Dir { .. } => {
             let store = store.clone();
             let opened = tokio::task::spawn_blocking(move || open_disk(&store, mode)).await;
-            opened.unwrap_or_else(|error| Err(StoreError::Io { what: "opening the log", reason: error.to_string() }))
+            opened
+                .unwrap_or_else(|error| Err(RaftStoreError::Io { what: "opening the log", reason: error.to_string() }))
         }
     };
     let disk = Arc::new(disk?);
-    let writer = StoreWriter::start(store, &disk)?;
+    let writer = RaftStoreWriter::start(store, &disk)?;
     let log = LogStore::load(Arc::clone(&disk), writer.clone(), in_flight)?;
-    let machine = StateMachine::load(Arc::clone(&disk), writer.clone(), rules, view)?;
-    Ok(OpenStore { log, machine, writer, disk })
+    let machine = ClusterStateMachine::load(Arc::clone(&disk), writer.clone(), rules, view)?;
+    Ok(OpenedRaftStore { log, machine, writer, disk })
 }
 
-fn open_disk(store: &StoreLocation, mode: StoreOpenMode) -> Result<LogDatabase, StoreError> {
-    if let (StoreLocation::Dir { path, .. }, StoreOpenMode::AfterFailure) = (store, mode) {
-        rewrite::rewrite_store(path)?;
+fn open_disk(store: &RaftStoreLocation, mode: RaftStoreOpenMode) -> Result<RaftLogDatabase, RaftStoreError> {
+    if let (RaftStoreLocation::Dir { path, .. }, RaftStoreOpenMode::AfterFailure) = (store, mode) {
+        rewrite_after_failure::rewrite_store(path)?;
     }
-    LogDatabase::open(store)
+    RaftLogDatabase::open(store)
 }
 
-pub(crate) fn encode<T: Stored>(value: &T) -> Result<Vec<u8>, CodecError> {
+pub(crate) fn encode<T: VersionedStoreValue>(value: &T) -> Result<Vec<u8>, RaftCodecError> {
     let mut bytes = vec![RECORD];
     bytes.extend(crate::encoding::encode_stored(value)?);
     Ok(bytes)
 }
 
-pub(crate) fn decode<T: Stored>(bytes: &[u8]) -> Result<T, CodecError> {
+pub(crate) fn decode<T: VersionedStoreValue>(bytes: &[u8]) -> Result<T, RaftCodecError> {
     match bytes.split_first() {
         Some((&RECORD, rest)) => crate::encoding::decode_stored(rest),
         Some((&FORMAT_8, rest)) => T::from_format8(rest),
-        Some((&found, _)) => Err(CodecError::Version { found, known: RECORD }),
-        None => Err(CodecError::Empty),
+        Some((&found, _)) => Err(RaftCodecError::Version { found, known: RECORD }),
+        None => Err(RaftCodecError::Empty),
     }
 }
 

@@ -1,7 +1,7 @@
 //! Reserves file system space for the log.
 //!
-//! After one failed write the database rejects everything, and its node drops out of consensus. So [`LogFile`]
-//! preallocates blocks before it grows, and a [`SpaceReserve`] is released when the log needs blocks on a full file
+//! After one failed write the database rejects everything, and its node drops out of consensus. So [`PreallocatedRaftLogFile`]
+//! preallocates blocks before it grows, and a [`RaftLogSpaceReserve`] is released when the log needs blocks on a full file
 //! system. Both work on file systems that write in place (ext4, XFS); on copy-on-write ones like btrfs, only the
 //! reserve helps.
 
@@ -17,7 +17,7 @@ use pollux_wire::limits;
 use redb::{BackendError, StorageBackend, backends::FileBackend};
 use rustix::fs::{FallocateFlags, fallocate, statfs, statvfs};
 
-use super::database::StoreError;
+use super::database::RaftStoreError;
 
 /// Maximum size of the reserve, in bytes: that of the largest possible snapshot.
 const RESERVE_BYTES_MAX: u64 = limits::STATE_BYTES_MAX as u64;
@@ -32,14 +32,14 @@ const LOW_DIVISOR: u64 = 10;
 
 /// The space on the log's file system.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct DiskSpace {
+pub(crate) struct LogFilesystemSpace {
     /// Free bytes, without the reserve.
     pub(crate) free_bytes: u64,
     /// Total bytes.
     total_bytes: u64,
 }
 
-impl DiskSpace {
+impl LogFilesystemSpace {
     fn query(directory: &Path) -> io::Result<Self> {
         let system = statvfs(directory)?;
         let bytes = |blocks: u64| blocks.saturating_mul(system.f_frsize);
@@ -58,17 +58,17 @@ impl DiskSpace {
 
 /// A file that only holds blocks.
 #[derive(Debug, Clone)]
-pub(crate) struct SpaceReserve(PathBuf);
+pub(crate) struct RaftLogSpaceReserve(PathBuf);
 
-impl SpaceReserve {
+impl RaftLogSpaceReserve {
     pub(crate) fn new(directory: &Path) -> Self {
         Self(directory.join("reserve"))
     }
 
     /// Determines the free space, and creates the reserve if it is missing and takes at most half of that.
-    pub(crate) fn refresh(&self) -> io::Result<DiskSpace> {
+    pub(crate) fn refresh(&self) -> io::Result<LogFilesystemSpace> {
         let directory = self.0.parent().unwrap_or(Path::new("."));
-        let space = DiskSpace::query(directory)?;
+        let space = LogFilesystemSpace::query(directory)?;
         let bytes = space.reserve_bytes();
         if self.0.exists() || space.free_bytes / 2 < bytes || statfs(directory)?.f_type == TMPFS {
             return Ok(space);
@@ -80,7 +80,7 @@ impl SpaceReserve {
             tracing::debug!(%error, "no reserve for the log");
             let _ = std::fs::remove_file(&self.0);
         }
-        DiskSpace::query(directory)
+        LogFilesystemSpace::query(directory)
     }
 
     /// Releases the blocks; false if there were none.
@@ -95,17 +95,17 @@ impl SpaceReserve {
 
 /// The database's file, which allocates its blocks before they are written.
 #[derive(Debug)]
-pub(super) struct LogFile {
+pub(super) struct PreallocatedRaftLogFile {
     file: File,
     /// redb's own access to the same file, for reads, writes and locks.
     backend: FileBackend,
-    reserve: Arc<SpaceReserve>,
+    reserve: Arc<RaftLogSpaceReserve>,
 }
 
-impl LogFile {
-    pub(super) fn open(path: &Path, reserve: Arc<SpaceReserve>) -> Result<Self, StoreError> {
+impl PreallocatedRaftLogFile {
+    pub(super) fn open(path: &Path, reserve: Arc<RaftLogSpaceReserve>) -> Result<Self, RaftStoreError> {
         let name = path.display().to_string();
-        let failed = |reason: String| StoreError::Open { name: name.clone(), reason };
+        let failed = |reason: String| RaftStoreError::Open { name: name.clone(), reason };
         let opened = OpenOptions::new().read(true).write(true).create(true).truncate(false).open(path);
         let file = opened.map_err(|error| failed(error.to_string()))?;
         let duplicate = file.try_clone().map_err(|error| failed(error.to_string()))?;
@@ -141,7 +141,7 @@ fn is_full(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 
-impl StorageBackend for LogFile {
+impl StorageBackend for PreallocatedRaftLogFile {
     fn len(&self) -> io::Result<u64> {
         self.backend.len()
     }

@@ -6,39 +6,41 @@
 use std::{io::Cursor, sync::Arc};
 
 use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder, Snapshot, StorageIOError, storage::RaftStateMachine};
-use pollux_state::{AppliedEntry, AppliedState, ApplyRules, ClusterState, EntryPosition, level::LEVEL};
+use pollux_state::{
+    AppliedEntry, AppliedState, ApplySafetyChecks, ClusterState, LogEntryPosition, feature_level::LEVEL,
+};
 use tokio::sync::watch;
 
 use super::{
     any,
-    database::{LogDatabase, StoreChange, StoreError, StoredSnapshot, codec_failed},
+    database::{RaftLogDatabase, RaftStoreChange, RaftStoreError, StoredRaftSnapshot, codec_failed},
     decode, encode,
-    writer::StoreWriter,
+    writer::RaftStoreWriter,
 };
 use crate::{
-    encoding::CodecError,
-    types::{Entry, LogId, SnapshotMeta, StorageError, StoredMembership, TypeConfig},
+    encoding::RaftCodecError,
+    openraft_types::{Entry, LogId, SnapshotMeta, StorageError, StoredMembership, TypeConfig},
 };
 
 /// The state machine.
-pub(crate) struct StateMachine {
-    disk: Arc<LogDatabase>,
-    writer: StoreWriter,
-    rules: ApplyRules,
+pub(crate) struct ClusterStateMachine {
+    disk: Arc<RaftLogDatabase>,
+    writer: RaftStoreWriter,
+    rules: ApplySafetyChecks,
     state: Arc<ClusterState>,
     applied: Option<LogId>,
     membership: StoredMembership,
     view: Arc<watch::Sender<AppliedState>>,
 }
 
-impl StateMachine {
+impl ClusterStateMachine {
     /// Begins with the state of the last snapshot, or an empty one.
     pub(super) fn load(
-        disk: Arc<LogDatabase>,
-        writer: StoreWriter,
-        rules: ApplyRules,
+        disk: Arc<RaftLogDatabase>,
+        writer: RaftStoreWriter,
+        rules: ApplySafetyChecks,
         view: Arc<watch::Sender<AppliedState>>,
-    ) -> Result<Self, StoreError> {
+    ) -> Result<Self, RaftStoreError> {
         let broken = |error| codec_failed("decoding the snapshot", error);
         let mut machine = Self {
             writer,
@@ -49,7 +51,7 @@ impl StateMachine {
             view,
             disk: Arc::clone(&disk),
         };
-        if let Some(StoredSnapshot { meta, data }) = disk.snapshot()? {
+        if let Some(StoredRaftSnapshot { meta, data }) = disk.snapshot()? {
             let meta: SnapshotMeta = decode(&meta).map_err(broken)?;
             let state: ClusterState = decode(&data).map_err(broken)?;
             check_level(&state).map_err(broken)?;
@@ -80,22 +82,22 @@ impl StateMachine {
 }
 
 /// Refuses a cluster at a level that this build does not know: entries would have a different effect here (ADR 0022).
-fn check_level(state: &ClusterState) -> Result<(), CodecError> {
+fn check_level(state: &ClusterState) -> Result<(), RaftCodecError> {
     if state.level <= LEVEL {
         return Ok(());
     }
-    Err(CodecError::Level { found: state.level, known: LEVEL })
+    Err(RaftCodecError::Level { found: state.level, known: LEVEL })
 }
 
-fn position(id: LogId) -> EntryPosition {
-    EntryPosition { index: id.index, term: id.leader_id.term }
+fn position(id: LogId) -> LogEntryPosition {
+    LogEntryPosition { index: id.index, term: id.leader_id.term }
 }
 
 fn index(id: Option<LogId>) -> u64 {
     id.map_or(0, |id| id.index)
 }
 
-impl RaftStateMachine<TypeConfig> for StateMachine {
+impl RaftStateMachine<TypeConfig> for ClusterStateMachine {
     type SnapshotBuilder = StateSnapshotBuilder;
 
     async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembership), StorageError> {
@@ -150,7 +152,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         check_level(&state).map_err(failed)?;
         let encoded = encode(meta).map_err(failed)?;
         self.writer
-            .commit(StoreChange::Snapshot { index: index(meta.last_log_id), meta: encoded, data })
+            .commit(RaftStoreChange::Snapshot { index: index(meta.last_log_id), meta: encoded, data })
             .await
             .map_err(|error| StorageIOError::write_snapshot(Some(meta.signature()), any(error)))?;
         self.replace(meta, state);
@@ -158,9 +160,9 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     }
 
     async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot<TypeConfig>>, StorageError> {
-        let read = self.writer.read(&self.disk, LogDatabase::snapshot).await;
+        let read = self.writer.read(&self.disk, RaftLogDatabase::snapshot).await;
         let stored = read.map_err(|error| StorageIOError::read_snapshot(None, any(error)))?;
-        let Some(StoredSnapshot { meta, data }) = stored else { return Ok(None) };
+        let Some(StoredRaftSnapshot { meta, data }) = stored else { return Ok(None) };
         let meta = decode(&meta).map_err(|error| StorageIOError::read_snapshot(None, any(error)))?;
         Ok(Some(Snapshot { meta, snapshot: Box::new(Cursor::new(data)) }))
     }
@@ -168,7 +170,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
 
 /// The state at one moment, which is written as a snapshot while the machine continues.
 pub(crate) struct StateSnapshotBuilder {
-    writer: StoreWriter,
+    writer: RaftStoreWriter,
     state: Arc<ClusterState>,
     applied: Option<LogId>,
     membership: StoredMembership,
@@ -183,7 +185,7 @@ impl RaftSnapshotBuilder<TypeConfig> for StateSnapshotBuilder {
         let data = encode(&*self.state).map_err(failed)?;
         let encoded = encode(&meta).map_err(failed)?;
         self.writer
-            .commit(StoreChange::Snapshot { index: index(meta.last_log_id), meta: encoded, data: data.clone() })
+            .commit(RaftStoreChange::Snapshot { index: index(meta.last_log_id), meta: encoded, data: data.clone() })
             .await
             .map_err(|error| StorageIOError::write_snapshot(Some(meta.signature()), any(error)))?;
         Ok(Snapshot { meta, snapshot: Box::new(Cursor::new(data)) })

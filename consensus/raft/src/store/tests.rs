@@ -11,60 +11,60 @@ use tempfile::TempDir;
 use tokio::time::Instant;
 
 use super::{
-    database::{FORMAT, OLDEST_FORMAT, StoreChange},
-    faults::{LogFault, LogFaultInjector},
-    memory_disk::MemoryDisk,
+    database::{FORMAT, OLDEST_FORMAT, RaftStoreChange},
+    fault_injection::{InjectedRaftLogFault, LogFaultInjector},
+    simulated_disk::SimulatedLogDisk,
     *,
 };
-use crate::types::{StorageError, TypeConfig};
+use crate::openraft_types::{StorageError, TypeConfig};
 
-async fn open(store: &StoreLocation) -> Result<OpenStore, StoreError> {
-    super::open(store, StoreOpenMode::Startup, ApplyRules::default(), Arc::default(), Arc::default()).await
+async fn open(store: &RaftStoreLocation) -> Result<OpenedRaftStore, RaftStoreError> {
+    super::open(store, RaftStoreOpenMode::Startup, ApplySafetyChecks::default(), Arc::default(), Arc::default()).await
 }
 
-struct DirStoreBuilder;
+struct OnDiskTestStoreBuilder;
 
-impl StoreBuilder<TypeConfig, LogStore, StateMachine, TempDir> for DirStoreBuilder {
-    async fn build(&self) -> Result<(TempDir, LogStore, StateMachine), StorageError> {
+impl StoreBuilder<TypeConfig, LogStore, ClusterStateMachine, TempDir> for OnDiskTestStoreBuilder {
+    async fn build(&self) -> Result<(TempDir, LogStore, ClusterStateMachine), StorageError> {
         let directory = TempDir::new().unwrap();
-        let opened = open(&StoreLocation::Dir { path: directory.path().to_owned(), known: None }).await.unwrap();
+        let opened = open(&RaftStoreLocation::Dir { path: directory.path().to_owned(), known: None }).await.unwrap();
         Ok((directory, opened.log, opened.machine))
     }
 }
 
-struct MemoryStoreBuilder;
+struct InMemoryTestStoreBuilder;
 
-impl StoreBuilder<TypeConfig, LogStore, StateMachine, ()> for MemoryStoreBuilder {
-    async fn build(&self) -> Result<((), LogStore, StateMachine), StorageError> {
-        let opened = open(&StoreLocation::Memory(Arc::default())).await.unwrap();
+impl StoreBuilder<TypeConfig, LogStore, ClusterStateMachine, ()> for InMemoryTestStoreBuilder {
+    async fn build(&self) -> Result<((), LogStore, ClusterStateMachine), StorageError> {
+        let opened = open(&RaftStoreLocation::Memory(Arc::default())).await.unwrap();
         Ok(((), opened.log, opened.machine))
     }
 }
 
 #[test]
 fn openraft_accepts_the_store_in_a_directory() {
-    Suite::test_all(DirStoreBuilder).unwrap();
+    Suite::test_all(OnDiskTestStoreBuilder).unwrap();
 }
 
 #[test]
 fn openraft_accepts_the_store_in_memory() {
-    Suite::test_all(MemoryStoreBuilder).unwrap();
+    Suite::test_all(InMemoryTestStoreBuilder).unwrap();
 }
 
-fn log_id(index: u64) -> crate::types::LogId {
+fn log_id(index: u64) -> crate::openraft_types::LogId {
     openraft::testing::log_id(1, 1, index)
 }
 
-async fn save(opened: &mut OpenStore, index: u64) {
-    let entry: crate::types::Entry = openraft::testing::blank_ent(1, 1, index);
+async fn save(opened: &mut OpenedRaftStore, index: u64) {
+    let entry: crate::openraft_types::Entry = openraft::testing::blank_ent(1, 1, index);
     opened.log.blocking_append([entry]).await.unwrap();
 }
 
 #[tokio::test]
 async fn acknowledged_writes_survive_power_loss() {
     for seed in 0..64_usize {
-        let disk = Arc::new(MemoryDisk::new());
-        let store = StoreLocation::Memory(Arc::clone(&disk));
+        let disk = Arc::new(SimulatedLogDisk::new());
+        let store = RaftStoreLocation::Memory(Arc::clone(&disk));
         let mut opened = open(&store).await.unwrap();
         opened.log.save_vote(&openraft::Vote::new(3, 2)).await.unwrap();
         for index in 0..20 {
@@ -88,8 +88,8 @@ async fn acknowledged_writes_survive_power_loss() {
 
 #[tokio::test]
 async fn lost_disk_fails_all_later_writes() {
-    let disk = Arc::new(MemoryDisk::new());
-    let mut opened = open(&StoreLocation::Memory(Arc::clone(&disk))).await.unwrap();
+    let disk = Arc::new(SimulatedLogDisk::new());
+    let mut opened = open(&RaftStoreLocation::Memory(Arc::clone(&disk))).await.unwrap();
     save(&mut opened, 0).await;
 
     disk.power_loss();
@@ -101,19 +101,22 @@ async fn lost_disk_fails_all_later_writes() {
 #[tokio::test]
 async fn failed_commit_blocks_writes_even_after_disk_recovers() {
     let directory = TempDir::new().unwrap();
-    let on_thread = StoreLocation::Dir { path: directory.path().to_owned(), known: None };
-    for store in [on_thread, StoreLocation::Memory(Arc::default())] {
+    let on_thread = RaftStoreLocation::Dir { path: directory.path().to_owned(), known: None };
+    for store in [on_thread, RaftStoreLocation::Memory(Arc::default())] {
         let (opened, faults) = (open(&store).await.unwrap(), Arc::<LogFaultInjector>::default());
         opened.disk.set_faults(Arc::clone(&faults));
-        faults.inject(LogFault::Full, Instant::now() + Duration::from_secs(3_600));
+        faults.inject(InjectedRaftLogFault::Full, Instant::now() + Duration::from_secs(3_600));
         assert!(
-            matches!(opened.writer.commit(StoreChange::Vote(vec![1])).await, Err(StoreError::Io { .. })),
+            matches!(opened.writer.commit(RaftStoreChange::Vote(vec![1])).await, Err(RaftStoreError::Io { .. })),
             "{store:?}"
         );
 
         faults.clear();
 
-        assert!(matches!(opened.writer.commit(StoreChange::Vote(vec![2])).await, Err(StoreError::Closed)), "{store:?}");
+        assert!(
+            matches!(opened.writer.commit(RaftStoreChange::Vote(vec![2])).await, Err(RaftStoreError::Closed)),
+            "{store:?}"
+        );
         assert_eq!(opened.disk.vote().unwrap(), None, "{store:?}");
     }
 }
@@ -121,11 +124,11 @@ async fn failed_commit_blocks_writes_even_after_disk_recovers() {
 #[tokio::test]
 async fn closed_store_reopens_and_rejects_late_writes() {
     let directory = TempDir::new().unwrap();
-    let store = StoreLocation::Dir { path: directory.path().to_owned(), known: None };
+    let store = RaftStoreLocation::Dir { path: directory.path().to_owned(), known: None };
     let mut opened = open(&store).await.unwrap();
     save(&mut opened, 0).await;
     opened.log.save_committed(Some(log_id(0))).await.unwrap();
-    assert!(matches!(open(&store).await, Err(StoreError::Open { .. })), "already open");
+    assert!(matches!(open(&store).await, Err(RaftStoreError::Open { .. })), "already open");
 
     opened.writer.close().await.unwrap();
 
@@ -136,8 +139,8 @@ async fn closed_store_reopens_and_rejects_late_writes() {
 
 #[tokio::test]
 async fn an_older_snapshot_does_not_replace_a_newer_one() {
-    let opened = open(&StoreLocation::Memory(Arc::default())).await.unwrap();
-    let snapshot = |index: u64| StoreChange::Snapshot { index, meta: vec![1], data: index.to_le_bytes().to_vec() };
+    let opened = open(&RaftStoreLocation::Memory(Arc::default())).await.unwrap();
+    let snapshot = |index: u64| RaftStoreChange::Snapshot { index, meta: vec![1], data: index.to_le_bytes().to_vec() };
 
     opened.writer.commit(snapshot(9)).await.unwrap();
     opened.writer.commit(snapshot(7)).await.unwrap();
@@ -148,51 +151,51 @@ async fn an_older_snapshot_does_not_replace_a_newer_one() {
 #[test]
 fn missing_or_foreign_store_is_rejected() {
     let (mine, others) = (TempDir::new().unwrap(), TempDir::new().unwrap());
-    let at = |path: &TempDir, known| StoreLocation::Dir { path: path.path().to_owned(), known };
-    let first = LogDatabase::open(&at(&mine, None)).unwrap().id();
-    LogDatabase::open(&at(&others, None)).unwrap();
+    let at = |path: &TempDir, known| RaftStoreLocation::Dir { path: path.path().to_owned(), known };
+    let first = RaftLogDatabase::open(&at(&mine, None)).unwrap().id();
+    RaftLogDatabase::open(&at(&others, None)).unwrap();
 
-    let again = LogDatabase::open(&at(&mine, Some(first))).unwrap();
+    let again = RaftLogDatabase::open(&at(&mine, Some(first))).unwrap();
     assert_eq!((again.id(), first.to_string().parse()), (first, Ok(first)));
     drop(again);
 
-    let exchanged = LogDatabase::open(&at(&others, Some(first)));
-    assert!(matches!(exchanged, Err(StoreError::WrongStore { .. })), "{exchanged:?}");
+    let exchanged = RaftLogDatabase::open(&at(&others, Some(first)));
+    assert!(matches!(exchanged, Err(RaftStoreError::WrongStore { .. })), "{exchanged:?}");
     std::fs::remove_file(mine.path().join("raft.redb")).unwrap();
-    let gone = LogDatabase::open(&at(&mine, Some(first)));
-    assert!(matches!(gone, Err(StoreError::WrongStore { .. })), "{gone:?}");
+    let gone = RaftLogDatabase::open(&at(&mine, Some(first)));
+    assert!(matches!(gone, Err(RaftStoreError::WrongStore { .. })), "{gone:?}");
     assert!(!mine.path().join("raft.redb").exists(), "no empty store is created in its place");
 }
 
 #[test]
 fn unsupported_store_format_is_rejected() {
     let directory = TempDir::new().unwrap();
-    let store = StoreLocation::Dir { path: directory.path().to_owned(), known: None };
-    LogDatabase::open(&store).unwrap().set_format(FORMAT + 1).unwrap();
+    let store = RaftStoreLocation::Dir { path: directory.path().to_owned(), known: None };
+    RaftLogDatabase::open(&store).unwrap().set_format(FORMAT + 1).unwrap();
 
-    let refused = LogDatabase::open(&store);
+    let refused = RaftLogDatabase::open(&store);
 
     assert!(
-        matches!(refused, Err(StoreError::Newer { found, known: FORMAT, .. }) if found == FORMAT + 1),
+        matches!(refused, Err(RaftStoreError::Newer { found, known: FORMAT, .. }) if found == FORMAT + 1),
         "{refused:?}"
     );
-    let older = StoreLocation::Dir { path: directory.path().join("older"), known: None };
-    LogDatabase::open(&older).unwrap().set_format(OLDEST_FORMAT - 1).unwrap();
-    let refused = LogDatabase::open(&older);
+    let older = RaftStoreLocation::Dir { path: directory.path().join("older"), known: None };
+    RaftLogDatabase::open(&older).unwrap().set_format(OLDEST_FORMAT - 1).unwrap();
+    let refused = RaftLogDatabase::open(&older);
     assert!(
-        matches!(refused, Err(StoreError::Older { found, known: OLDEST_FORMAT, .. }) if found == OLDEST_FORMAT - 1),
+        matches!(refused, Err(RaftStoreError::Older { found, known: OLDEST_FORMAT, .. }) if found == OLDEST_FORMAT - 1),
         "{refused:?}"
     );
 }
 
 #[test]
 fn stored_value_encoding_is_stable() {
-    let entry: crate::types::Entry = openraft::testing::blank_ent(2, 3, 5);
+    let entry: crate::openraft_types::Entry = openraft::testing::blank_ent(2, 3, 5);
     let golden = b"\x02\xa2\x66log_id\xa2\x69leader_id\xa2\x64term\x02\x67node_id\x03\x65index\x05\x67payload\x65Blank";
 
     assert_eq!(encode(&entry).unwrap(), golden);
-    assert_eq!(decode::<crate::types::Entry>(golden).unwrap().log_id, entry.log_id);
-    assert!(decode::<crate::types::Entry>(&[3, 0]).unwrap_err().to_string().contains("version 3"));
+    assert_eq!(decode::<crate::openraft_types::Entry>(golden).unwrap().log_id, entry.log_id);
+    assert!(decode::<crate::openraft_types::Entry>(&[3, 0]).unwrap_err().to_string().contains("version 3"));
 }
 
 #[test]
@@ -204,14 +207,14 @@ fn format_8_entries_are_readable() {
         5, 0, 0, 0, 0, 0, 0, 0, // index
         0, 0, 0, 0, // blank
     ];
-    let entry: crate::types::Entry = openraft::testing::blank_ent(2, 3, 5);
-    assert_eq!(decode::<crate::types::Entry>(&blank).unwrap(), entry);
+    let entry: crate::openraft_types::Entry = openraft::testing::blank_ent(2, 3, 5);
+    assert_eq!(decode::<crate::openraft_types::Entry>(&blank).unwrap(), entry);
 }
 
 #[tokio::test]
 async fn rewritten_store_keeps_its_content() {
     let directory = TempDir::new().unwrap();
-    let store = StoreLocation::Dir { path: directory.path().to_owned(), known: None };
+    let store = RaftStoreLocation::Dir { path: directory.path().to_owned(), known: None };
     let mut opened = open(&store).await.unwrap();
     opened.log.save_vote(&openraft::Vote::new(3, 2)).await.unwrap();
     for index in 0..5 {
@@ -221,8 +224,14 @@ async fn rewritten_store_keeps_its_content() {
     opened.disk.abandon();
     std::fs::write(directory.path().join("raft.redb.new"), "an attempt that was cut off").unwrap();
 
-    let known = StoreLocation::Dir { path: directory.path().to_owned(), known: Some(id) };
-    let again = super::open(&known, StoreOpenMode::AfterFailure, ApplyRules::default(), Arc::default(), Arc::default());
+    let known = RaftStoreLocation::Dir { path: directory.path().to_owned(), known: Some(id) };
+    let again = super::open(
+        &known,
+        RaftStoreOpenMode::AfterFailure,
+        ApplySafetyChecks::default(),
+        Arc::default(),
+        Arc::default(),
+    );
     let mut again = again.await.unwrap();
 
     assert_eq!(again.log.read_vote().await.unwrap(), Some(openraft::Vote::new(3, 2)));

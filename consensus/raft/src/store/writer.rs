@@ -2,8 +2,8 @@
 //!
 //! A commit blocks on the disk, so a real node uses one thread (`raft-log`), which batches all queued changes into one
 //! transaction and reports them in order. A simulation is single-threaded with an in-memory disk, so it commits inline,
-//! and waits out injected delays on tokio's clock. The thread exits when the last [`StoreWriter`] is dropped, or at
-//! [`StoreWriter::close`]. After a failed commit both reject everything, because the disk's content is then unknown.
+//! and waits out injected delays on tokio's clock. The thread exits when the last [`RaftStoreWriter`] is dropped, or at
+//! [`RaftStoreWriter::close`]. After a failed commit both reject everything, because the disk's content is then unknown.
 //!
 //! The only difference: a change whose submitter is dropped while waiting is still written by the thread, but never
 //! inline.
@@ -17,36 +17,36 @@ use tokio::{
     time::Instant,
 };
 
-use super::database::{LogDatabase, StoreChange, StoreError, StoreLocation};
-use crate::types::TypeConfig;
+use super::database::{RaftLogDatabase, RaftStoreChange, RaftStoreError, RaftStoreLocation};
+use crate::openraft_types::TypeConfig;
 
 /// Maximum number of queued changes. openraft waits for each of its own; snapshots may be queued in addition.
 const QUEUE_CHANGES_MAX: usize = 64;
 
 /// A change, and the recipients of its result.
-pub(crate) struct WriterJob {
-    request: WriterRequest,
-    done: oneshot::Sender<Result<(), StoreError>>,
+pub(crate) struct RaftStoreWriteJob {
+    request: RaftStoreWriterRequest,
+    done: oneshot::Sender<Result<(), RaftStoreError>>,
     /// openraft's callback for appended entries.
     flushed: Option<LogFlushed<TypeConfig>>,
 }
 
-pub(crate) enum WriterRequest {
-    Change(StoreChange),
+pub(crate) enum RaftStoreWriterRequest {
+    Change(RaftStoreChange),
     Close,
 }
 
 /// The start time of the commit in progress, if any.
 #[derive(Default)]
-pub(crate) struct CommitTimer(Mutex<Option<Instant>>);
+pub(crate) struct DiskCommitTimer(Mutex<Option<Instant>>);
 
 /// Marks a commit as in progress until dropped.
-struct CommitTimerGuard<'a>(&'a CommitTimer);
+struct DiskCommitTimerGuard<'a>(&'a DiskCommitTimer);
 
-impl CommitTimer {
-    fn begin(&self) -> CommitTimerGuard<'_> {
+impl DiskCommitTimer {
+    fn begin(&self) -> DiskCommitTimerGuard<'_> {
         self.set(Some(Instant::now()));
-        CommitTimerGuard(self)
+        DiskCommitTimerGuard(self)
     }
 
     fn set(&self, since: Option<Instant>) {
@@ -59,7 +59,7 @@ impl CommitTimer {
     }
 }
 
-impl Drop for CommitTimerGuard<'_> {
+impl Drop for DiskCommitTimerGuard<'_> {
     fn drop(&mut self) {
         self.0.set(None);
     }
@@ -67,40 +67,39 @@ impl Drop for CommitTimerGuard<'_> {
 
 /// Commits changes, in order.
 #[derive(Clone)]
-pub(crate) enum StoreWriter {
+pub(crate) enum RaftStoreWriter {
     /// On a thread of its own.
     Threaded {
         /// The queue of changes.
-        queue: mpsc::Sender<WriterJob>,
+        queue: mpsc::Sender<RaftStoreWriteJob>,
         /// Times the current commit.
-        busy: Arc<CommitTimer>,
+        busy: Arc<DiskCommitTimer>,
     },
     /// On the caller's task.
     Inline {
         /// The disk.
-        disk: Arc<LogDatabase>,
+        disk: Arc<RaftLogDatabase>,
         /// Held by the change that is being committed. False once no more commits are possible.
         writable: Arc<tokio::sync::Mutex<bool>>,
         /// Times the current commit.
-        busy: Arc<CommitTimer>,
+        busy: Arc<DiskCommitTimer>,
     },
 }
 
-impl StoreWriter {
-    pub(crate) fn start(store: &StoreLocation, disk: &Arc<LogDatabase>) -> Result<Self, StoreError> {
+impl RaftStoreWriter {
+    pub(crate) fn start(store: &RaftStoreLocation, disk: &Arc<RaftLogDatabase>) -> Result<Self, RaftStoreError> {
         match store {
-            StoreLocation::Memory(_) => {
+            RaftStoreLocation::Memory(_) => {
                 let writable = Arc::new(tokio::sync::Mutex::new(true));
                 Ok(Self::Inline { disk: Arc::clone(disk), writable, busy: Arc::default() })
             }
-            StoreLocation::Dir { .. } => {
+            RaftStoreLocation::Dir { .. } => {
                 let (queue, jobs) = mpsc::channel(QUEUE_CHANGES_MAX);
-                let (disk, busy) = (Arc::clone(disk), Arc::<CommitTimer>::default());
+                let (disk, busy) = (Arc::clone(disk), Arc::<DiskCommitTimer>::default());
                 let timer = Arc::clone(&busy);
-                thread::Builder::new()
-                    .name("raft-log".to_owned())
-                    .spawn(move || run(&disk, jobs, &timer))
-                    .map_err(|error| StoreError::Io { what: "starting the log's thread", reason: error.to_string() })?;
+                thread::Builder::new().name("raft-log".to_owned()).spawn(move || run(&disk, jobs, &timer)).map_err(
+                    |error| RaftStoreError::Io { what: "starting the log's thread", reason: error.to_string() },
+                )?;
                 Ok(Self::Threaded { queue, busy })
             }
         }
@@ -115,21 +114,21 @@ impl StoreWriter {
     /// Reads from the disk on another thread, because a commit may hang on it.
     pub(crate) async fn read<T: Send + 'static>(
         &self,
-        disk: &Arc<LogDatabase>,
-        read: impl FnOnce(&LogDatabase) -> Result<T, StoreError> + Send + 'static,
-    ) -> Result<T, StoreError> {
+        disk: &Arc<RaftLogDatabase>,
+        read: impl FnOnce(&RaftLogDatabase) -> Result<T, RaftStoreError> + Send + 'static,
+    ) -> Result<T, RaftStoreError> {
         match self {
             Self::Inline { disk, .. } => read(disk),
             Self::Threaded { .. } => {
                 let disk = Arc::clone(disk);
-                tokio::task::spawn_blocking(move || read(&disk)).await.unwrap_or(Err(StoreError::Closed))
+                tokio::task::spawn_blocking(move || read(&disk)).await.unwrap_or(Err(RaftStoreError::Closed))
             }
         }
     }
 
     /// Returns when `change` is on disk.
-    pub(crate) async fn commit(&self, change: StoreChange) -> Result<(), StoreError> {
-        self.submit(WriterRequest::Change(change), None).await
+    pub(crate) async fn commit(&self, change: RaftStoreChange) -> Result<(), RaftStoreError> {
+        self.submit(RaftStoreWriterRequest::Change(change), None).await
     }
 
     /// As [`commit`](Self::commit), but first calls `flushed`, in the order of submission.
@@ -137,23 +136,27 @@ impl StoreWriter {
         &self,
         entries: Vec<(u64, Vec<u8>)>,
         flushed: LogFlushed<TypeConfig>,
-    ) -> Result<(), StoreError> {
-        self.submit(WriterRequest::Change(StoreChange::Append(entries)), Some(flushed)).await
+    ) -> Result<(), RaftStoreError> {
+        self.submit(RaftStoreWriterRequest::Change(RaftStoreChange::Append(entries)), Some(flushed)).await
     }
 
     /// Closes the database after all earlier changes.
-    pub(crate) async fn close(&self) -> Result<(), StoreError> {
-        self.submit(WriterRequest::Close, None).await
+    pub(crate) async fn close(&self) -> Result<(), RaftStoreError> {
+        self.submit(RaftStoreWriterRequest::Close, None).await
     }
 
-    async fn submit(&self, request: WriterRequest, flushed: Option<LogFlushed<TypeConfig>>) -> Result<(), StoreError> {
+    async fn submit(
+        &self,
+        request: RaftStoreWriterRequest,
+        flushed: Option<LogFlushed<TypeConfig>>,
+    ) -> Result<(), RaftStoreError> {
         let (done, reply) = oneshot::channel();
-        let job = WriterJob { request, done, flushed };
+        let job = RaftStoreWriteJob { request, done, flushed };
         match self {
             Self::Inline { disk, writable, busy } => {
                 let mut healthy = writable.lock().await;
                 if !*healthy {
-                    return Err(StoreError::Closed);
+                    return Err(RaftStoreError::Closed);
                 }
                 let delay = disk.delay();
                 if !delay.is_zero() {
@@ -162,13 +165,13 @@ impl StoreWriter {
                 }
                 *healthy = execute(disk, vec![job]);
             }
-            Self::Threaded { queue, .. } => queue.send(job).await.map_err(|_| StoreError::Closed)?,
+            Self::Threaded { queue, .. } => queue.send(job).await.map_err(|_| RaftStoreError::Closed)?,
         }
-        reply.await.unwrap_or(Err(StoreError::Closed))
+        reply.await.unwrap_or(Err(RaftStoreError::Closed))
     }
 }
 
-fn run(disk: &LogDatabase, mut jobs: mpsc::Receiver<WriterJob>, busy: &CommitTimer) {
+fn run(disk: &RaftLogDatabase, mut jobs: mpsc::Receiver<RaftStoreWriteJob>, busy: &DiskCommitTimer) {
     while let Some(first) = jobs.blocking_recv() {
         let mut batch = vec![first];
         while batch.len() < QUEUE_CHANGES_MAX
@@ -187,17 +190,17 @@ fn run(disk: &LogDatabase, mut jobs: mpsc::Receiver<WriterJob>, busy: &CommitTim
 }
 
 /// Commits a batch and reports the results; false if no more commits are possible.
-fn execute(disk: &LogDatabase, batch: Vec<WriterJob>) -> bool {
+fn execute(disk: &RaftLogDatabase, batch: Vec<RaftStoreWriteJob>) -> bool {
     let mut changes = Vec::with_capacity(batch.len());
     let mut waiting = Vec::with_capacity(batch.len());
     let mut closing = Vec::new();
-    for WriterJob { request, done, flushed } in batch {
+    for RaftStoreWriteJob { request, done, flushed } in batch {
         match request {
-            WriterRequest::Change(change) => {
+            RaftStoreWriterRequest::Change(change) => {
                 changes.push(change);
                 waiting.push((done, flushed));
             }
-            WriterRequest::Close => closing.push(done),
+            RaftStoreWriterRequest::Close => closing.push(done),
         }
     }
     let result = if changes.is_empty() { Ok(()) } else { disk.commit(&changes) };

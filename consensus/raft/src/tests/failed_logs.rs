@@ -3,21 +3,21 @@
 use pollux_state::{VmCommand, id::Generation};
 
 use super::{membership::run_a_vm, *};
-use crate::{LivenessVerdict, LogFault, LogHealth, NodeHealth, ProposeError};
+use crate::{InjectedRaftLogFault, LivenessVerdict, NodeHealth, ProposeError, RaftLogHealth};
 
 /// The leader's opinion of `node`, asked through `via`.
-async fn health(cluster: &TestCluster, via: u64, node: u64) -> NodeHealth {
+async fn health(cluster: &InMemoryRaftCluster, via: u64, node: u64) -> NodeHealth {
     let all = cluster.node(via).liveness(SOON).await.unwrap();
     all.into_iter().find(|health| health.node == NodeId(node)).unwrap()
 }
 
 /// Appends an entry, so that a full disk is noticed.
-async fn write(cluster: &TestCluster, via: u64, number: u64) {
+async fn write(cluster: &InMemoryRaftCluster, via: u64, number: u64) {
     let _ = cluster.node(via).propose(token(number, NodeId(via)), SOON).await;
 }
 
 /// Waits until `node` reports its log as failed or healthy.
-async fn wait_for_log_health(cluster: &TestCluster, node: u64, fails: bool) {
+async fn wait_for_log_health(cluster: &InMemoryRaftCluster, node: u64, fails: bool) {
     let consensus = cluster.node(node);
     let reached = async {
         while consensus.log_health().failure().is_some() != fails {
@@ -29,7 +29,7 @@ async fn wait_for_log_health(cluster: &TestCluster, node: u64, fails: bool) {
 
 #[tokio::test(start_paused = true)]
 async fn leader_with_full_disk_is_replaced_but_not_declared_dead() {
-    let mut cluster = TestCluster::with_nodes(3).await;
+    let mut cluster = InMemoryRaftCluster::with_nodes(3).await;
     assert!(is_leader(&cluster.node(1)));
     let start = Command::StartIncarnation { after: Incarnation(0), address: address(1), facts: HostInfo::default() };
     cluster.propose(1, start).await;
@@ -45,7 +45,7 @@ async fn leader_with_full_disk_is_replaced_but_not_declared_dead() {
     tokio::time::sleep(LONG).await;
     let seen = health(&cluster, leader.0, 1).await;
     assert_eq!(seen.verdict, LivenessVerdict::Alive, "{seen:?}");
-    assert!(matches!(seen.log, LogHealth::Failed { .. }), "{seen:?}");
+    assert!(matches!(seen.log, RaftLogHealth::Failed { .. }), "{seen:?}");
     let release = Command::Vm(VmCommand::ReleaseLost { vm, expect: Generation(1), operator: "anna".into() });
     let refused = cluster.node(2).propose(proposal(900, NodeId(2), release), SOON).await;
     assert!(matches!(&refused, Err(ProposeError::Refused { why, .. }) if why.contains("log")), "{refused:?}");
@@ -53,7 +53,7 @@ async fn leader_with_full_disk_is_replaced_but_not_declared_dead() {
 
 #[tokio::test(start_paused = true)]
 async fn node_rejoins_without_stale_views_once_space_is_free() {
-    let cluster = TestCluster::with_nodes(3).await;
+    let cluster = InMemoryRaftCluster::with_nodes(3).await;
     cluster.node(1).propose(token(41, NodeId(1)), SOON).await.unwrap();
     let incarnation = cluster.node(1).incarnation();
     let mut view = cluster.node(1).watch();
@@ -76,7 +76,7 @@ async fn node_rejoins_without_stale_views_once_space_is_free() {
     cluster.node(1).propose(token(44, NodeId(1)), SOON).await.unwrap();
     cluster.node(1).linearizable(SOON).await.unwrap();
     let reported = async {
-        while health(&cluster, 2, 1).await.log != LogHealth::Well {
+        while health(&cluster, 2, 1).await.log != RaftLogHealth::Well {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     };
@@ -85,7 +85,7 @@ async fn node_rejoins_without_stale_views_once_space_is_free() {
 
 #[tokio::test(start_paused = true)]
 async fn voter_with_failed_log_is_replaced_immediately() {
-    let cluster = TestCluster::with_nodes(4).await;
+    let cluster = InMemoryRaftCluster::with_nodes(4).await;
     let voters = cluster.node(1).status().voters;
     let failing = voters.iter().copied().find(|node| *node != NodeId(1)).unwrap();
     let stays = voters.iter().copied().find(|node| ![NodeId(1), failing].contains(node)).unwrap();
@@ -107,7 +107,7 @@ async fn voter_with_failed_log_is_replaced_immediately() {
 
 #[tokio::test(start_paused = true)]
 async fn follower_that_lost_entries_stops_and_leader_survives() {
-    let cluster = TestCluster::with_nodes(3).await;
+    let cluster = InMemoryRaftCluster::with_nodes(3).await;
     let leader = NodeId(1);
     assert!(is_leader(&cluster.node(1)));
     // A copy of the directory of node 3 as it is now, put back later.
@@ -131,7 +131,7 @@ async fn follower_that_lost_entries_stops_and_leader_survives() {
 
 #[tokio::test(start_paused = true)]
 async fn leader_that_lost_its_log_tail_steps_down() {
-    let cluster = TestCluster::with_nodes(3).await;
+    let cluster = InMemoryRaftCluster::with_nodes(3).await;
     assert!(is_leader(&cluster.node(1)));
     let copy = cluster.disk(1).snapshot();
     for number in 100..105 {
@@ -158,7 +158,7 @@ async fn leader_that_lost_its_log_tail_steps_down() {
 
 #[tokio::test(start_paused = true)]
 async fn new_leader_gets_heartbeats_from_node_with_failed_log() {
-    let mut cluster = TestCluster::with_nodes(3).await;
+    let mut cluster = InMemoryRaftCluster::with_nodes(3).await;
     cluster.disk(3).set_full(true);
     write(&cluster, 1, 41).await;
     wait_for_log_health(&cluster, 3, true).await;
@@ -186,13 +186,13 @@ async fn new_leader_gets_heartbeats_from_node_with_failed_log() {
     tokio::time::sleep(LONG).await;
     let seen = health(&cluster, leader.0, 3).await;
     assert_eq!(seen.verdict, LivenessVerdict::Alive, "{seen:?}");
-    assert!(matches!(seen.log, LogHealth::Failed { .. }), "{seen:?}");
+    assert!(matches!(seen.log, RaftLogHealth::Failed { .. }), "{seen:?}");
 }
 
 #[tokio::test(start_paused = true)]
 async fn injected_log_failure_ends_at_its_deadline() {
-    let cluster = TestCluster::with_nodes(3).await;
-    for (fault, number) in [(LogFault::Full, 41), (LogFault::Fails, 51)] {
+    let cluster = InMemoryRaftCluster::with_nodes(3).await;
+    for (fault, number) in [(InjectedRaftLogFault::Full, 41), (InjectedRaftLogFault::Fails, 51)] {
         let deadline = tokio::time::Instant::now() + SOON;
         cluster.node(2).inject_log_fault(fault, deadline);
         write(&cluster, 1, number).await;
@@ -209,9 +209,9 @@ async fn injected_log_failure_ends_at_its_deadline() {
 
 #[tokio::test(start_paused = true)]
 async fn hung_log_counts_as_failed_until_it_responds() {
-    let cluster = TestCluster::with_nodes(3).await;
+    let cluster = InMemoryRaftCluster::with_nodes(3).await;
     let deadline = tokio::time::Instant::now() + SOON;
-    cluster.node(2).inject_log_fault(LogFault::Slow(SOON), deadline);
+    cluster.node(2).inject_log_fault(InjectedRaftLogFault::Slow(SOON), deadline);
     write(&cluster, 1, 41).await;
     wait_for_log_health(&cluster, 2, true).await;
     let reported = cluster.node(2).log_health();

@@ -15,14 +15,14 @@ use tokio_util::task::TaskTracker;
 
 use crate::{
     Consensus,
-    message::{CallError, Network},
+    rpc_messages::{ConsensusNetwork, RaftRpcError},
 };
 
 #[derive(Default)]
-pub(super) struct FakeNetwork(Mutex<Inner>);
+pub(super) struct FakeNetwork(Mutex<FakeNetworkState>);
 
 #[derive(Default)]
-struct Inner {
+struct FakeNetworkState {
     attached: BTreeMap<NodeId, Consensus>,
     cut: BTreeSet<(NodeId, NodeId)>,
     /// A node whose messages take longer, and that time.
@@ -32,8 +32,8 @@ struct Inner {
 }
 
 impl FakeNetwork {
-    pub(super) fn endpoint(self: &Arc<Self>, from: NodeId) -> Arc<dyn Network> {
-        Arc::new(FakeEndpoint { from, network: Arc::clone(self), late: TaskTracker::new() })
+    pub(super) fn endpoint(self: &Arc<Self>, from: NodeId) -> Arc<dyn ConsensusNetwork> {
+        Arc::new(FakeNetworkEndpoint { from, network: Arc::clone(self), late: TaskTracker::new() })
     }
 
     pub(super) fn attach(&self, consensus: Consensus) {
@@ -97,7 +97,7 @@ impl FakeNetwork {
     }
 }
 
-struct FakeEndpoint {
+struct FakeNetworkEndpoint {
     from: NodeId,
     network: Arc<FakeNetwork>,
     /// In-flight requests whose callers have timed out.
@@ -105,7 +105,7 @@ struct FakeEndpoint {
 }
 
 #[async_trait]
-impl Network for FakeEndpoint {
+impl ConsensusNetwork for FakeNetworkEndpoint {
     async fn call(
         &self,
         node: NodeId,
@@ -113,7 +113,7 @@ impl Network for FakeEndpoint {
         method: u16,
         body: Bytes,
         deadline: Duration,
-    ) -> Result<Bytes, CallError> {
+    ) -> Result<Bytes, RaftRpcError> {
         assert_eq!(address, super::address(node.0), "{node} was called at the wrong address");
         let (there, back) = (self.network.delay(self.from), self.network.delay(node));
         if there + back > deadline {
@@ -124,31 +124,31 @@ impl Network for FakeEndpoint {
                 peer?.handle_rpc(from, method, &body).await.ok()
             });
             sleep(deadline).await;
-            return Err(CallError::Unknown("no answer in time".to_owned()));
+            return Err(RaftRpcError::Unknown("no answer in time".to_owned()));
         }
         sleep(Duration::from_millis(1) + there + back).await;
         if self.network.is_cut(self.from, node) {
             sleep(deadline).await;
-            return Err(CallError::Unknown("no answer in time".to_owned()));
+            return Err(RaftRpcError::Unknown("no answer in time".to_owned()));
         }
         let Some(peer) = self.network.attached(node) else {
-            return Err(CallError::NotSent("nobody listens there".to_owned()));
+            return Err(RaftRpcError::NotSent("nobody listens there".to_owned()));
         };
         if !peer.admits(self.from) {
-            return Err(CallError::NotAdmitted(format!("{node} does not know {} any more", self.from)));
+            return Err(RaftRpcError::NotAdmitted(format!("{node} does not know {} any more", self.from)));
         }
-        if method == pollux_wire::method::APPEND {
+        if method == pollux_wire::rpc_method_numbers::APPEND {
             peer.set_calling_leader(self.from, super::address(self.from.0));
         }
         let reply = timeout(deadline, peer.handle_rpc(self.from, method, &body)).await;
         if self.network.should_drop_reply(method) || self.network.is_cut(self.from, node) {
             sleep(deadline).await;
-            return Err(CallError::Unknown("the answer got lost".to_owned()));
+            return Err(RaftRpcError::Unknown("the answer got lost".to_owned()));
         }
         match reply {
             Ok(Ok(reply)) => Ok(reply),
-            Ok(Err(refusal)) => Err(CallError::Fault(refusal.to_string())),
-            Err(_) => Err(CallError::Unknown("no answer in time".to_owned())),
+            Ok(Err(refusal)) => Err(RaftRpcError::Fault(refusal.to_string())),
+            Err(_) => Err(RaftRpcError::Unknown("no answer in time".to_owned())),
         }
     }
 }

@@ -1,11 +1,11 @@
 //! Crashes, partitions, delays and lost messages.
 
 use super::*;
-use crate::{ProposeError, ReadError};
+use crate::{LinearizableReadError, ProposeError};
 
 #[tokio::test(start_paused = true)]
 async fn cluster_survives_leader_failure() {
-    let cluster = TestCluster::with_nodes(3).await;
+    let cluster = InMemoryRaftCluster::with_nodes(3).await;
     let before = cluster.node(2).propose(token(41, NodeId(2)), SOON).await.unwrap();
     cluster.kill(1).await;
 
@@ -21,7 +21,7 @@ async fn cluster_survives_leader_failure() {
 
 #[tokio::test(start_paused = true)]
 async fn a_dead_leader_is_replaced_within_two_leases() {
-    let cluster = TestCluster::with_nodes(3).await;
+    let cluster = InMemoryRaftCluster::with_nodes(3).await;
     cluster.node(3).linearizable(SOON).await.unwrap();
     let begun = tokio::time::Instant::now();
     cluster.kill(1).await;
@@ -35,7 +35,7 @@ async fn a_dead_leader_is_replaced_within_two_leases() {
 #[tokio::test(start_paused = true)]
 async fn leader_with_slow_network_commits_or_yields() {
     for (delay_ms, stays) in [(200, true), (700, false)] {
-        let cluster = TestCluster::with_nodes(3).await;
+        let cluster = InMemoryRaftCluster::with_nodes(3).await;
         cluster.network.slow_down(NodeId(1), Duration::from_millis(delay_ms));
 
         let decided = cluster.node(2).propose(token(41, NodeId(2)), SOON).await;
@@ -48,11 +48,11 @@ async fn leader_with_slow_network_commits_or_yields() {
 
 #[tokio::test(start_paused = true)]
 async fn leader_does_not_yield_for_slow_follower_disks() {
-    let cluster = TestCluster::with_nodes(3).await;
+    let cluster = InMemoryRaftCluster::with_nodes(3).await;
     let (leader, until) = (cluster.node(1), tokio::time::Instant::now() + Duration::from_secs(3));
     let term = leader.leadership().borrow().vote.leader_id.term;
     for follower in [2, 3] {
-        cluster.node(follower).inject_log_fault(crate::LogFault::Slow(Duration::from_secs(3)), until);
+        cluster.node(follower).inject_log_fault(crate::InjectedRaftLogFault::Slow(Duration::from_secs(3)), until);
     }
 
     let waits = leader.propose(token(41, NodeId(1)), Duration::from_millis(2_500)).await;
@@ -63,7 +63,7 @@ async fn leader_does_not_yield_for_slow_follower_disks() {
 
 #[tokio::test(start_paused = true)]
 async fn total_power_loss_keeps_acknowledged_entries() {
-    let cluster = TestCluster::with_nodes(3).await;
+    let cluster = InMemoryRaftCluster::with_nodes(3).await;
     for number in 100..120 {
         cluster.node(number % 3 + 1).propose(token(number, NodeId(number % 3 + 1)), SOON).await.unwrap();
     }
@@ -84,7 +84,7 @@ async fn total_power_loss_keeps_acknowledged_entries() {
 
 #[tokio::test(start_paused = true)]
 async fn minority_never_commits_and_reports_unknown_outcomes() {
-    let cluster = TestCluster::with_nodes(3).await;
+    let cluster = InMemoryRaftCluster::with_nodes(3).await;
     let leader = NodeId(1);
     assert!(is_leader(&cluster.node(1)));
 
@@ -92,7 +92,10 @@ async fn minority_never_commits_and_reports_unknown_outcomes() {
     cluster.network.isolate(leader);
     let alone = cluster.node(1).propose(token(42, leader), Duration::from_secs(3)).await;
     assert!(matches!(alone, Err(ProposeError::Unknown { .. })), "{alone:?}");
-    assert!(matches!(cluster.node(1).linearizable(Duration::from_secs(2)).await, Err(ReadError::NoLeader { .. })));
+    assert!(matches!(
+        cluster.node(1).linearizable(Duration::from_secs(2)).await,
+        Err(LinearizableReadError::NoLeader { .. })
+    ));
 
     // After the partition heals, all agree on one outcome.
     let new_leader = cluster.wait_for_leader_among(&[2, 3]).await;
@@ -114,7 +117,7 @@ async fn minority_never_commits_and_reports_unknown_outcomes() {
 #[tokio::test(start_paused = true)]
 async fn partitioned_node_reports_no_leader() {
     for (cut_off, led_before) in [(NodeId(1), true), (NodeId(3), false)] {
-        let cluster = TestCluster::with_nodes(3).await;
+        let cluster = InMemoryRaftCluster::with_nodes(3).await;
         assert_eq!(is_leader(&cluster.node(cut_off.0)), led_before);
         let mut known_leader = cluster.node(cut_off.0).leader();
         tokio::time::timeout(SOON, known_leader.wait_for(Option::is_some)).await.unwrap().unwrap();
@@ -131,9 +134,9 @@ async fn partitioned_node_reports_no_leader() {
 
 #[tokio::test(start_paused = true)]
 async fn proposal_is_retried_after_lost_reply() {
-    let cluster = TestCluster::with_nodes(3).await;
+    let cluster = InMemoryRaftCluster::with_nodes(3).await;
     assert!(is_leader(&cluster.node(1)));
-    cluster.network.drop_replies(pollux_wire::method::PROPOSE, 2);
+    cluster.network.drop_replies(pollux_wire::rpc_method_numbers::PROPOSE, 2);
 
     let applied = cluster.node(2).propose(token(42, NodeId(2)), SOON).await.unwrap();
 
@@ -142,8 +145,8 @@ async fn proposal_is_retried_after_lost_reply() {
 
 #[tokio::test(start_paused = true)]
 async fn lost_reply_at_deadline_gives_unknown_outcome() {
-    let cluster = TestCluster::with_nodes(3).await;
-    cluster.network.drop_replies(pollux_wire::method::PROPOSE, usize::MAX);
+    let cluster = InMemoryRaftCluster::with_nodes(3).await;
+    cluster.network.drop_replies(pollux_wire::rpc_method_numbers::PROPOSE, usize::MAX);
 
     let outcome = cluster.node(2).propose(token(42, NodeId(2)), Duration::from_secs(3)).await;
 
@@ -154,7 +157,7 @@ async fn lost_reply_at_deadline_gives_unknown_outcome() {
 
 #[tokio::test(start_paused = true)]
 async fn a_node_that_was_cut_off_does_not_depose_the_leader_when_it_returns() {
-    let cluster = TestCluster::with_nodes(3).await;
+    let cluster = InMemoryRaftCluster::with_nodes(3).await;
     let before = cluster.node(1).status();
     assert_eq!(before.role, RaftRole::Leader);
 
@@ -170,7 +173,7 @@ async fn a_node_that_was_cut_off_does_not_depose_the_leader_when_it_returns() {
 
 #[tokio::test(start_paused = true)]
 async fn a_node_that_lost_only_the_leader_does_not_depose_it_either() {
-    let cluster = TestCluster::with_nodes(3).await;
+    let cluster = InMemoryRaftCluster::with_nodes(3).await;
     let before = cluster.node(1).status();
 
     cluster.network.cut(NodeId(1), NodeId(3));
@@ -185,7 +188,7 @@ async fn a_node_that_lost_only_the_leader_does_not_depose_it_either() {
 
 #[tokio::test(start_paused = true)]
 async fn a_single_node_leads_again_after_a_power_cut() {
-    let cluster = TestCluster::bootstrap(LogRetention::default()).await;
+    let cluster = InMemoryRaftCluster::bootstrap(LogRetention::default()).await;
     cluster.node(1).propose(token(42, NodeId(1)), SOON).await.unwrap();
     cluster.kill(1).await;
 
@@ -198,7 +201,7 @@ async fn a_single_node_leads_again_after_a_power_cut() {
 /// The leader is killed before it persists its last commit index, and restarts.
 #[tokio::test(start_paused = true)]
 async fn a_leader_that_was_killed_forgets_nothing_that_was_committed() {
-    let cluster = TestCluster::with_nodes(3).await;
+    let cluster = InMemoryRaftCluster::with_nodes(3).await;
     let before = cluster.node(1).status();
     assert_eq!(before.role, RaftRole::Leader);
     cluster.node(1).propose(token(42, NodeId(1)), SOON).await.unwrap();
@@ -213,11 +216,11 @@ async fn a_leader_that_was_killed_forgets_nothing_that_was_committed() {
 
 #[tokio::test(start_paused = true)]
 async fn forged_vote_request_is_rejected() {
-    let cluster = TestCluster::with_nodes(3).await;
+    let cluster = InMemoryRaftCluster::with_nodes(3).await;
     let request = openraft::raft::VoteRequest::<u64>::new(openraft::Vote::new(99, 3), None);
     let body = crate::encoding::encode(&request).unwrap();
 
-    let forged = cluster.node(1).handle_rpc(NodeId(2), pollux_wire::method::VOTE, &body).await;
+    let forged = cluster.node(1).handle_rpc(NodeId(2), pollux_wire::rpc_method_numbers::VOTE, &body).await;
 
-    assert!(matches!(forged, Err(crate::rpc_server::RpcRefusal::NotAllowed(_))), "{forged:?}");
+    assert!(matches!(forged, Err(crate::rpc_server::RaftRpcRefusal::NotAllowed(_))), "{forged:?}");
 }

@@ -2,11 +2,11 @@
 
 use pollux_state::{
     VmCommand,
-    failover::RestartTiming,
+    failover_history::HaRestartTiming,
+    feature_level::LEVEL,
     id::Generation,
-    level::LEVEL,
     limits::LEASE_MS,
-    vm::{LockstepPolicy, Phase, Protection},
+    vm::{LockstepPolicy, Protection, VmOwnershipPhase},
 };
 
 use super::{membership::run_a_vm, *};
@@ -15,8 +15,8 @@ use crate::ProposeError;
 const LEASE: Duration = Duration::from_millis(LEASE_MS);
 
 /// Three nodes of this version; the third runs a VM under a lease, at generation 1.
-async fn cluster() -> (TestCluster, pollux_state::id::VmId) {
-    let mut cluster = TestCluster::with_nodes(3).await;
+async fn cluster() -> (InMemoryRaftCluster, pollux_state::id::VmId) {
+    let mut cluster = InMemoryRaftCluster::with_nodes(3).await;
     for node in 1..=3 {
         let after = Incarnation(u64::from(node != 1));
         let facts = HostInfo::default().with_level(LEVEL);
@@ -28,7 +28,7 @@ async fn cluster() -> (TestCluster, pollux_state::id::VmId) {
 }
 
 fn restart(vm: pollux_state::id::VmId, expect: u64) -> Command {
-    VmCommand::Restart { vm, expect: Generation(expect), to: NodeId(2), term: 0, silence: RestartTiming::default() }
+    VmCommand::Restart { vm, expect: Generation(expect), to: NodeId(2), term: 0, silence: HaRestartTiming::default() }
         .into()
 }
 
@@ -50,7 +50,7 @@ async fn vm_restarts_elsewhere_only_after_lease_expiry() {
     let applied = cluster.node(1).propose(proposal(901, NodeId(1), restart(vm, 1)), LEASE).await.unwrap();
     assert_eq!(applied.outcome, Outcome::Owned(Generation(2)));
     let state = cluster.node(1).watch().borrow().state.clone();
-    assert!(matches!(state.vms[&vm].phase, Phase::Stopped { .. }) && state.vms[&vm].home == NodeId(2));
+    assert!(matches!(state.vms[&vm].phase, VmOwnershipPhase::Stopped { .. }) && state.vms[&vm].home == NodeId(2));
     let waited_ms = state.failovers.outages[&vm].silence.decided_ms;
     assert!((LEASE_MS / 4..=LEASE_MS).contains(&u64::from(waited_ms)), "the log records the wait: {waited_ms} ms");
 

@@ -4,11 +4,14 @@ use pollux_state::{
     VmCommand,
     id::{Generation, VmId},
     limits::LOST_AFTER_MS,
-    vm::{DesiredState, Priority, VmSpec, Watchdog},
+    vm::{DesiredState, GuestWatchdogAction, VmPlacementPriority, VmSpec},
 };
 
 use super::*;
-use crate::{ProposeError, RemovalNotice, message::LivenessReply, removal::LeaderVeto, types::RaftMember};
+use crate::{
+    NodeRemovalNotice, ProposeError, node_removal::LeaderProposalVeto, openraft_types::RaftMember,
+    rpc_messages::LivenessReply,
+};
 
 /// Longer than the timeout after which an unresponsive voter is replaced.
 const PAST_VOTER_TIMEOUT: Duration = Duration::from_secs(40);
@@ -24,7 +27,7 @@ fn remove(node: u64, heir: u64) -> Command {
 }
 
 /// Waits until `asked` knows that these, and nobody else, vote.
-async fn wait_for_voter_set(cluster: &TestCluster, asked: u64, voters: &[u64]) {
+async fn wait_for_voter_set(cluster: &InMemoryRaftCluster, asked: u64, voters: &[u64]) {
     let exactly = |now: &openraft::metrics::RaftServerMetrics<u64, RaftMember>| {
         let membership = now.membership_config.membership();
         membership.get_joint_config().len() == 1 && membership.voter_ids().eq(voters.iter().copied())
@@ -34,13 +37,18 @@ async fn wait_for_voter_set(cluster: &TestCluster, asked: u64, voters: &[u64]) {
     assert!(seen.is_ok(), "{voters:?} never voted: {:?}", cluster.node(asked).status());
 }
 
-async fn try_propose(cluster: &TestCluster, by: u64, number: u64, command: Command) -> Result<Outcome, ProposeError> {
+async fn try_propose(
+    cluster: &InMemoryRaftCluster,
+    by: u64,
+    number: u64,
+    command: Command,
+) -> Result<Outcome, ProposeError> {
     let proposed = cluster.node(by).propose(proposal(number, NodeId(by), command), SOON).await;
     proposed.map(|applied| applied.outcome)
 }
 
 /// A VM that node `owner` runs, at generation 1.
-pub(super) async fn run_a_vm(cluster: &mut TestCluster, owner: u64) -> VmId {
+pub(super) async fn run_a_vm(cluster: &mut InMemoryRaftCluster, owner: u64) -> VmId {
     let spec = VmSpec {
         name: "web".into(),
         memory_mib: 64,
@@ -56,11 +64,11 @@ pub(super) async fn run_a_vm(cluster: &mut TestCluster, owner: u64) -> VmId {
         guest_agent: false,
         ports: None,
         uuid: None,
-        watchdog: Watchdog::None,
+        watchdog: GuestWatchdogAction::None,
         screen: false,
         secure_boot: false,
         windows: false,
-        priority: Priority::Normal,
+        priority: VmPlacementPriority::Normal,
     };
     let create = Command::CreateVm { spec, home: NodeId(owner), desired: DesiredState::Running };
     let Outcome::Created(vm) = cluster.propose(owner, create).await.outcome else { panic!("created") };
@@ -72,14 +80,14 @@ pub(super) async fn run_a_vm(cluster: &mut TestCluster, owner: u64) -> VmId {
 
 #[tokio::test(start_paused = true)]
 async fn two_nodes_have_one_voter_and_five_have_five() {
-    let two = TestCluster::with_nodes(2).await;
+    let two = InMemoryRaftCluster::with_nodes(2).await;
     tokio::time::sleep(SOON).await;
     assert_eq!(two.node(2).status().voters, [NodeId(1)]);
     two.kill(2).await;
     let alone = two.node(1).propose(token(42, NodeId(1)), SOON).await;
     assert!(alone.is_ok(), "the non-voter of two nodes may fail: {alone:?}");
 
-    let five = TestCluster::with_nodes(5).await;
+    let five = InMemoryRaftCluster::with_nodes(5).await;
     five.kill(1).await;
     five.kill(2).await;
     five.node(4).propose(token(42, NodeId(4)), LONG).await.expect("two of five may be lost");
@@ -88,7 +96,7 @@ async fn two_nodes_have_one_voter_and_five_have_five() {
 /// Negative control: why a VM is protected only where three nodes have started.
 #[tokio::test(start_paused = true)]
 async fn two_nodes_lose_quorum_with_their_only_voter() {
-    let cluster = TestCluster::with_nodes(2).await;
+    let cluster = InMemoryRaftCluster::with_nodes(2).await;
     cluster.kill(1).await;
     let alone = cluster.node(2).propose(token(42, NodeId(2)), LONG).await;
     assert!(matches!(alone, Err(ProposeError::NoLeader { .. } | ProposeError::Unknown { .. })), "{alone:?}");
@@ -96,7 +104,7 @@ async fn two_nodes_lose_quorum_with_their_only_voter() {
 
 #[tokio::test(start_paused = true)]
 async fn a_dead_voter_is_replaced_and_does_not_get_its_vote_back() {
-    let cluster = TestCluster::with_nodes(4).await;
+    let cluster = InMemoryRaftCluster::with_nodes(4).await;
     let survivor = if is_leader(&cluster.node(2)) { 3 } else { 2 };
     let (dead, stays) = (if survivor == 2 { 3 } else { 2 }, survivor);
     assert!(!is_leader(&cluster.node(dead)));
@@ -117,7 +125,7 @@ async fn a_dead_voter_is_replaced_and_does_not_get_its_vote_back() {
 
 #[tokio::test(start_paused = true)]
 async fn flapping_hosts_cause_few_voter_changes() {
-    let cluster = TestCluster::with_nodes(4).await;
+    let cluster = InMemoryRaftCluster::with_nodes(4).await;
     let terms = cluster.node(1).status().term;
     let mut sets = std::collections::BTreeSet::new();
     let mut changes = 0;
@@ -138,14 +146,14 @@ async fn flapping_hosts_cause_few_voter_changes() {
 
 #[tokio::test(start_paused = true)]
 async fn removed_node_is_notified_demoted_and_locked_out() {
-    let mut cluster = TestCluster::with_nodes(4).await;
+    let mut cluster = InMemoryRaftCluster::with_nodes(4).await;
     let gone = cluster.node(3);
     let (learned, demoted) = {
         let (waiting, gone) = (gone.clone(), gone.clone());
         let removed = async move { (waiting.wait_for_removal().await, gone.wait_for_demotion(LONG).await) };
         tokio::join!(removed, cluster.propose(2, remove(3, 1))).0
     };
-    assert_eq!((learned, demoted), (RemovalNotice::Committed, true));
+    assert_eq!((learned, demoted), (NodeRemovalNotice::Committed, true));
     wait_for_voter_set(&cluster, 1, &[1, 2, 4]).await;
     let known = |node: u64| cluster.node(node).status().learners.contains(&NodeId(3));
     let mut left = LONG.as_millis();
@@ -167,10 +175,10 @@ async fn removed_node_is_notified_demoted_and_locked_out() {
     let refused = try_propose(&cluster, 3, 900, start.clone()).await;
     assert!(matches!(refused, Err(ProposeError::NoLeader { .. } | ProposeError::Unknown { .. })), "{refused:?}");
     let forged =
-        crate::message::ProposeRequest { proposal: proposal(901, NodeId(3), start), wait_ms: 1_000, lost: None };
+        crate::rpc_messages::ProposeRequest { proposal: proposal(901, NodeId(3), start), wait_ms: 1_000, lost: None };
     let body = crate::encoding::encode(&forged).unwrap();
     for node in [1, 2, 4] {
-        let _ = cluster.node(node).handle_rpc(NodeId(3), pollux_wire::method::PROPOSE, &body).await;
+        let _ = cluster.node(node).handle_rpc(NodeId(3), pollux_wire::rpc_method_numbers::PROPOSE, &body).await;
         assert!(!cluster.node(node).admits(NodeId(3)), "node {node} forgot it");
     }
     cluster.node(1).linearizable(SOON).await.unwrap();
@@ -180,7 +188,7 @@ async fn removed_node_is_notified_demoted_and_locked_out() {
 
 #[tokio::test(start_paused = true)]
 async fn node_removed_while_partitioned_learns_it_from_peers() {
-    let mut cluster = TestCluster::with_nodes(3).await;
+    let mut cluster = InMemoryRaftCluster::with_nodes(3).await;
     cluster.network.isolate(NodeId(3));
     cluster.propose(1, remove(3, 1)).await;
     wait_for_voter_set(&cluster, 2, &[1]).await;
@@ -190,14 +198,14 @@ async fn node_removed_while_partitioned_learns_it_from_peers() {
 
     cluster.network.heal();
     let notice = timeout(LONG, evicted.wait_for_removal()).await.expect("it was never notified");
-    assert!(matches!(notice, RemovalNotice::RejectedByPeer(_)), "{notice:?}");
+    assert!(matches!(notice, NodeRemovalNotice::RejectedByPeer(_)), "{notice:?}");
     assert!(!evicted.watch().borrow().state.is_removed(NodeId(3)), "the log does not reach it any more");
 }
 
 #[tokio::test(start_paused = true)]
 async fn cluster_survives_leader_removal() {
     for size in [2, 3, 4, 5] {
-        let mut cluster = TestCluster::with_nodes(size).await;
+        let mut cluster = InMemoryRaftCluster::with_nodes(size).await;
         assert!(is_leader(&cluster.node(1)));
         // Until the others have the log.
         tokio::time::sleep(SOON).await;
@@ -220,7 +228,7 @@ async fn cluster_survives_leader_removal() {
 
 #[tokio::test(start_paused = true)]
 async fn next_leader_completes_an_interrupted_removal() {
-    let mut cluster = TestCluster::with_nodes(4).await;
+    let mut cluster = InMemoryRaftCluster::with_nodes(4).await;
     cluster.propose(1, remove(1, 2)).await;
     cluster.kill(1).await;
     wait_for_voter_set(&cluster, 2, &[2, 3, 4]).await;
@@ -228,7 +236,7 @@ async fn next_leader_completes_an_interrupted_removal() {
 
 #[tokio::test(start_paused = true)]
 async fn removal_that_breaks_quorum_is_refused() {
-    let cluster = TestCluster::with_nodes(2).await;
+    let cluster = InMemoryRaftCluster::with_nodes(2).await;
     cluster.kill(2).await;
     tokio::time::sleep(SOON).await;
 
@@ -245,7 +253,7 @@ async fn removal_that_breaks_quorum_is_refused() {
 /// Either of the two may be removed, but not both.
 #[tokio::test(start_paused = true)]
 async fn concurrent_removals_cannot_break_quorum() {
-    let cluster = TestCluster::with_nodes(3).await;
+    let cluster = InMemoryRaftCluster::with_nodes(3).await;
     cluster.kill(3).await;
     tokio::time::sleep(SOON).await;
 
@@ -256,7 +264,7 @@ async fn concurrent_removals_cannot_break_quorum() {
 
 #[tokio::test(start_paused = true)]
 async fn a_vm_is_released_only_while_the_leader_counts_its_host_dead() {
-    let mut cluster = TestCluster::with_nodes(3).await;
+    let mut cluster = InMemoryRaftCluster::with_nodes(3).await;
     let vm = run_a_vm(&mut cluster, 3).await;
     let release = release_lost(vm);
 
@@ -292,7 +300,7 @@ async fn a_vm_is_released_only_while_the_leader_counts_its_host_dead() {
 
 #[tokio::test(start_paused = true)]
 async fn data_is_abandoned_only_while_its_host_is_lost() {
-    let cluster = TestCluster::with_nodes(3).await;
+    let cluster = InMemoryRaftCluster::with_nodes(3).await;
     // Any command works: the leader only checks the node that must be lost.
     let give_up = async |number: u64| {
         let proposal = token(number, NodeId(2));
@@ -326,7 +334,7 @@ fn release_lost(vm: VmId) -> Command {
 /// The node leads again after another did, and its task has not yet reset the old failure detector.
 #[tokio::test(start_paused = true)]
 async fn detector_from_earlier_term_declares_no_node_lost() {
-    let mut cluster = TestCluster::with_nodes(3).await;
+    let mut cluster = InMemoryRaftCluster::with_nodes(3).await;
     let vm = run_a_vm(&mut cluster, 3).await;
     tokio::time::sleep(Duration::from_millis(LOST_AFTER_MS)).await;
     let leader = cluster.node(1);
@@ -345,7 +353,7 @@ async fn detector_from_earlier_term_declares_no_node_lost() {
 
 #[tokio::test(start_paused = true)]
 async fn stalled_leader_declares_no_node_lost() {
-    let mut cluster = TestCluster::with_nodes(3).await;
+    let mut cluster = InMemoryRaftCluster::with_nodes(3).await;
     let vm = run_a_vm(&mut cluster, 3).await;
     let leader = cluster.node(1);
     let term = leader.status().term;
@@ -354,12 +362,12 @@ async fn stalled_leader_declares_no_node_lost() {
     tokio::time::advance(Duration::from_secs(60)).await;
 
     let veto = leader.veto(term, &proposal(900, NodeId(1), release_lost(vm)));
-    assert!(matches!(&veto, Some(LeaderVeto::Reject(why)) if why.contains("is alive")), "{veto:?}");
+    assert!(matches!(&veto, Some(LeaderProposalVeto::Reject(why)) if why.contains("is alive")), "{veto:?}");
 }
 
 #[tokio::test(start_paused = true)]
 async fn elections_are_counted_and_a_quiet_cluster_has_none() {
-    let cluster = TestCluster::with_nodes(3).await;
+    let cluster = InMemoryRaftCluster::with_nodes(3).await;
     tokio::time::sleep(LONG).await;
     let quiet = |node: u64| cluster.node(node).status().counts;
     let before = [quiet(2), quiet(3)];
@@ -380,7 +388,7 @@ async fn elections_are_counted_and_a_quiet_cluster_has_none() {
 
 #[tokio::test(start_paused = true)]
 async fn node_reports_time_since_leader_contact() {
-    let cluster = TestCluster::with_nodes(3).await;
+    let cluster = InMemoryRaftCluster::with_nodes(3).await;
     cluster.node(3).linearizable(SOON).await.unwrap();
     tokio::time::sleep(SOON).await;
     for node in [1, 3] {

@@ -1,13 +1,13 @@
 //! Complete consensus layers on an in-memory network with tokio's paused clock: hours pass in milliseconds, and a stuck
 //! test fails at its deadline.
 
-mod basics;
 mod failed_logs;
 mod fake_network;
 mod faults;
+mod healthy_cluster;
 mod leases;
-mod levels;
 mod membership;
+mod rolling_upgrades;
 mod snapshots;
 
 use std::{sync::Arc, time::Duration};
@@ -20,7 +20,7 @@ use pollux_state::{
 use tokio::time::timeout;
 
 use self::fake_network::FakeNetwork;
-use crate::{AppliedState, Config, Consensus, LogRetention, MemoryDisk, RaftRole, StoreLocation};
+use crate::{AppliedState, Consensus, ConsensusConfig, LogRetention, RaftRole, RaftStoreLocation, SimulatedLogDisk};
 
 /// Longer than any operation here, in simulated time.
 const LONG: Duration = Duration::from_secs(60);
@@ -62,14 +62,14 @@ fn token(number: u64, by: NodeId) -> Proposal {
 }
 
 /// A cluster of consensus layers; node ids begin with 1.
-struct TestCluster {
+struct InMemoryRaftCluster {
     network: Arc<FakeNetwork>,
-    disks: Vec<Arc<MemoryDisk>>,
+    disks: Vec<Arc<SimulatedLogDisk>>,
     retention: LogRetention,
     proposals: u64,
 }
 
-impl TestCluster {
+impl InMemoryRaftCluster {
     /// Bootstraps a single node.
     async fn bootstrap(retention: LogRetention) -> Self {
         let mut cluster = Self { network: Arc::default(), disks: Vec::new(), retention, proposals: 1_000_000 };
@@ -90,7 +90,7 @@ impl TestCluster {
         cluster
     }
 
-    fn disk(&self, node: u64) -> &MemoryDisk {
+    fn disk(&self, node: u64) -> &SimulatedLogDisk {
         &self.disks[usize::try_from(node).unwrap() - 1]
     }
 
@@ -98,17 +98,17 @@ impl TestCluster {
         self.disks.push(Arc::default());
     }
 
-    fn config(&self, node: u64) -> Config {
+    fn config(&self, node: u64) -> ConsensusConfig {
         let disk = &self.disks[usize::try_from(node).unwrap() - 1];
-        let store = StoreLocation::Memory(Arc::clone(disk));
-        Config { retention: self.retention, seed: Some(node), ..Config::new(NodeId(node), store) }
+        let store = RaftStoreLocation::Memory(Arc::clone(disk));
+        ConsensusConfig { retention: self.retention, seed: Some(node), ..ConsensusConfig::new(NodeId(node), store) }
     }
 
     async fn start(&self, node: u64) -> Consensus {
         self.start_with(node, self.config(node)).await
     }
 
-    async fn start_with(&self, node: u64, config: Config) -> Consensus {
+    async fn start_with(&self, node: u64, config: ConsensusConfig) -> Consensus {
         let port = self.network.endpoint(NodeId(node));
         let consensus = Consensus::start_on(config, port).await.unwrap();
         self.network.attach(consensus.clone());
@@ -152,7 +152,7 @@ impl TestCluster {
 
     /// Waits until every node sees this many voters. A change known to only some still needs the old majority.
     async fn wait_for_voters(&self, voters: u64) {
-        let enough = |now: &openraft::metrics::RaftServerMetrics<u64, crate::types::RaftMember>| {
+        let enough = |now: &openraft::metrics::RaftServerMetrics<u64, crate::openraft_types::RaftMember>| {
             let membership = now.membership_config.membership();
             membership.get_joint_config().len() == 1 && membership.voter_ids().count() as u64 == voters
         };

@@ -5,7 +5,7 @@ use super::*;
 const SHORT: LogRetention = LogRetention { snapshot_after: 100, entries_kept: 10 };
 
 /// Appends `count` entries with little effect: repeated bootstraps, each refused.
-async fn fill(cluster: &TestCluster, first: u64, count: u64) {
+async fn fill(cluster: &InMemoryRaftCluster, first: u64, count: u64) {
     for number in first..first + count {
         let outcome = cluster.node(1).propose(bootstrap(number), SOON).await.unwrap().outcome;
         assert!(matches!(outcome, Outcome::Refused(_)));
@@ -14,7 +14,7 @@ async fn fill(cluster: &TestCluster, first: u64, count: u64) {
 
 #[tokio::test(start_paused = true)]
 async fn a_late_node_catches_up_through_a_snapshot() {
-    let mut cluster = TestCluster::bootstrap(SHORT).await;
+    let mut cluster = InMemoryRaftCluster::bootstrap(SHORT).await;
     cluster.node(1).propose(token(42, NodeId(1)), SOON).await.unwrap();
     fill(&cluster, 10_000, 400).await;
     let mut metrics = cluster.node(1).raft().metrics();
@@ -34,7 +34,7 @@ async fn a_late_node_catches_up_through_a_snapshot() {
 
 #[tokio::test(start_paused = true)]
 async fn restart_loads_snapshot_and_replays_log() {
-    let cluster = TestCluster::bootstrap(SHORT).await;
+    let cluster = InMemoryRaftCluster::bootstrap(SHORT).await;
     fill(&cluster, 10_000, 350).await;
     cluster.node(1).propose(token(42, NodeId(1)), SOON).await.unwrap();
     let before = cluster.node(1).watch().borrow().clone();
@@ -50,7 +50,7 @@ async fn restart_loads_snapshot_and_replays_log() {
 
 #[tokio::test(start_paused = true)]
 async fn leader_partitioned_during_removal_can_remove_again() {
-    let mut cluster = TestCluster::bootstrap(SHORT).await;
+    let mut cluster = InMemoryRaftCluster::bootstrap(SHORT).await;
     for _ in 0..4 {
         cluster.join().await;
     }

@@ -2,16 +2,16 @@
 
 use alloc::format;
 
-use super::{Applier, EventSubject};
+use super::{EventSubject, LogEntryApplier};
 use crate::{
     access::{AccessRole, User},
     command::{AccessCommand, Outcome, Refusal},
     limits::{CERTIFICATE_MAX, NAME_MAX, USERS_MAX},
-    text::clip,
+    text_sanitizing::clip,
     validation::check_name,
 };
 
-impl Applier<'_> {
+impl LogEntryApplier<'_> {
     pub(super) fn apply_access_command(&mut self, command: &AccessCommand) -> Result<Outcome, Refusal> {
         // A witness may run in a less trusted location.
         self.host(self.proposal.by)?;

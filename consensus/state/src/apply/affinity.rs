@@ -2,17 +2,17 @@
 
 use alloc::{collections::BTreeSet, format, string::String};
 
-use super::{Applier, EventSubject};
+use super::{EventSubject, LogEntryApplier};
 use crate::{
     command::{Outcome, Refusal},
-    ha::HaSettings,
+    ha_settings::HaSettings,
     id::{NodeId, VmId},
     limits::{AFFINITY_ENTRIES_MAX, HA_OVERRIDE_MS_MAX, NAME_MAX},
-    text::sanitize,
+    text_sanitizing::sanitize,
     vm::AffinityRules,
 };
 
-impl Applier<'_> {
+impl LogEntryApplier<'_> {
     pub(super) fn set_affinity(&mut self, id: VmId, placement: &AffinityRules) -> Result<Outcome, Refusal> {
         self.check_affinity_rules(id, placement)?;
         self.vm_mut(id)?.placement = placement.clone();

@@ -2,17 +2,17 @@
 
 use alloc::{collections::BTreeSet, format, string::String, vec::Vec};
 
-use super::{Applier, EventSubject, require_operator};
+use super::{EventSubject, LogEntryApplier, require_operator};
 use crate::{
     UnixMs,
-    chaos::{ALLOWED_MS_MAX, FAULT_MS, FAULTS_MAX, FaultKind, FaultPermission, InjectedFault},
+    chaos::{ALLOWED_MS_MAX, FAULT_MS, FAULTS_MAX, FaultInjectionPermission, FaultKind, InjectedFault},
     command::{ChaosCommand, Outcome, Refusal},
     id::{NodeId, OpId, VmId},
     limits::NAME_MAX,
-    text::{clip, list},
+    text_sanitizing::{clip, list},
 };
 
-impl Applier<'_> {
+impl LogEntryApplier<'_> {
     pub(super) fn apply_chaos_command(&mut self, command: &ChaosCommand) -> Result<Outcome, Refusal> {
         match command {
             ChaosCommand::AllowFaults { until, nodes, kinds, count, operator } => {
@@ -54,7 +54,7 @@ impl Applier<'_> {
             list(names.iter().map(String::as_str)),
         );
         let (nodes, kinds) = (nodes.clone(), kinds.clone());
-        self.state.chaos.allow(FaultPermission { id, operator, since, until, nodes, kinds, left: count })?;
+        self.state.chaos.allow(FaultInjectionPermission { id, operator, since, until, nodes, kinds, left: count })?;
         self.event(EventSubject::default(), text);
         Ok(Outcome::Done)
     }

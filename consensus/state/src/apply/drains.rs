@@ -5,16 +5,16 @@
 
 use alloc::{format, string::String, vec::Vec};
 
-use super::{Applier, EventSubject};
+use super::{EventSubject, LogEntryApplier};
 use crate::{
     ClusterState,
     command::{Outcome, Refusal},
+    feature_level::SUCCESSORS_SINCE,
     id::{NodeId, OpId},
-    level::SUCCESSORS_SINCE,
     limits::DRAIN_EXEMPT_MAX,
     node::{Drain, DrainSpec},
     operation::{Operation, OperationKind, OperationResult},
-    text::sanitize,
+    text_sanitizing::sanitize,
     vm::{DesiredState, Vm},
 };
 
@@ -54,7 +54,7 @@ impl Vm {
     }
 }
 
-impl Applier<'_> {
+impl LogEntryApplier<'_> {
     pub(super) fn drain_node(&mut self, id: NodeId, drain: Option<&DrainSpec>) -> Result<Outcome, Refusal> {
         let node = self.node(id)?;
         let (name, before) = (node.name.clone(), node.drain.clone());

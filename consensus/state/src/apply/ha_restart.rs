@@ -16,17 +16,17 @@
 
 use alloc::{format, string::String, vec::Vec};
 
-use super::{Applier, EventSubject};
+use super::{EventSubject, LogEntryApplier};
 use crate::{
     ClusterState,
     command::{Outcome, Refusal},
-    failover::{FailoverKind, PendingFailover, RestartTiming},
-    frozen::LEFT_SET,
+    failover_history::{FailoverKind, HaRestartTiming, PendingFailover},
+    feature_level::MIGRATION_LEASES_SINCE,
+    frozen_reason_texts::LEFT_SET,
     id::{Generation, Incarnation, NodeId, Owner, ReplicaId, VmId},
-    level::MIGRATION_LEASES_SINCE,
     operation::OperationResult,
-    text::sanitize,
-    vm::{DesiredState, Phase, Protection, StopCause, VmSpec},
+    text_sanitizing::sanitize,
+    vm::{DesiredState, Protection, StopCause, VmOwnershipPhase, VmSpec},
     volume::Volume,
 };
 
@@ -62,7 +62,7 @@ impl ClusterState {
     }
 }
 
-impl Applier<'_> {
+impl LogEntryApplier<'_> {
     /// The owner commits to running the VM under a lease. The guest runs, so a takeover is over then, too.
     pub(super) fn commit_to_lease(
         &mut self,
@@ -76,10 +76,10 @@ impl Applier<'_> {
             return Err(Refusal::wrong_phase(vm, "it needs no lease"));
         }
         let owner = match vm.phase {
-            Phase::Running { owner } => owner,
+            VmOwnershipPhase::Running { owner } => owner,
             // A VM that was in lockstep starts migrating without a lease, and its host may die meanwhile.
-            Phase::Moving { from, .. } if self.state.level >= MIGRATION_LEASES_SINCE => from,
-            Phase::Stopped { .. } | Phase::Moving { .. } | Phase::Arriving { .. } => {
+            VmOwnershipPhase::Moving { from, .. } if self.state.level >= MIGRATION_LEASES_SINCE => from,
+            VmOwnershipPhase::Stopped { .. } | VmOwnershipPhase::Moving { .. } | VmOwnershipPhase::Arriving { .. } => {
                 return Err(Refusal::wrong_phase(vm, "only the owner of a running VM can commit to a lease"));
             }
         };
@@ -106,7 +106,7 @@ impl Applier<'_> {
         expect: Generation,
         to: NodeId,
         term: u64,
-        silence: RestartTiming,
+        silence: HaRestartTiming,
     ) -> Result<Outcome, Refusal> {
         let vm = self.vm_at(id, expect)?;
         if vm.protection == Protection::None || vm.desired != DesiredState::Running {
@@ -146,7 +146,7 @@ impl Applier<'_> {
         if owned {
             let why = format!("{host} stopped responding");
             vm.failed_starts = 0;
-            generation = self.enter_phase(id, Phase::Stopped { cause: StopCause::HostLost(why.clone()) })?;
+            generation = self.enter_phase(id, VmOwnershipPhase::Stopped { cause: StopCause::HostLost(why.clone()) })?;
             if let Some(op) = failed_migration {
                 self.end_operation(op, OperationResult::Failed { reason: sanitize(&why) });
             }

@@ -5,39 +5,39 @@
 
 use alloc::{boxed::Box, collections::BTreeMap, format, string::String};
 
-use super::{Applier, EventSubject};
+use super::{EventSubject, LogEntryApplier};
 use crate::{
     command::{Outcome, Refusal},
+    feature_level::LOCKSTEP_HOTPLUG_SINCE,
     id::{Generation, Incarnation, Owner, VmId, VolumeId},
-    level::LOCKSTEP_HOTPLUG_SINCE,
-    vm::{Device, Disk, DiskRole, Phase, Protection, Vm, VmSpec},
+    vm::{Disk, DiskRole, HotpluggableDevice, Protection, Vm, VmOwnershipPhase, VmSpec},
 };
 
-impl Applier<'_> {
+impl LogEntryApplier<'_> {
     pub(super) fn plug(
         &mut self,
         id: VmId,
         expect: Generation,
         incarnation: Incarnation,
-        device: &Device,
+        device: &HotpluggableDevice,
     ) -> Result<Outcome, Refusal> {
         let vm = self.hotpluggable_vm(id, expect, incarnation, device)?;
         let name = &vm.spec.name;
         match device {
-            Device::Disc(..) if !vm.spec.screen => {
+            HotpluggableDevice::Disc(..) if !vm.spec.screen => {
                 let reason = format!(
                     "it has no CD-ROM drive, which requires a screen; run `pollux vm set {name} --screen yes`, and \
                      restart it if it is running"
                 );
                 return Err(Refusal::wrong_phase(vm, reason));
             }
-            Device::Disk(volume) | Device::Disc(volume, _) => {
+            HotpluggableDevice::Disk(volume) | HotpluggableDevice::Disc(volume, _) => {
                 self.check_attachable_to(id, self.volume(*volume)?)?;
                 if let Some(reason) = self.state.not_ready_reason(*volume) {
                     return Err(Refusal::wrong_phase(vm, reason));
                 }
             }
-            Device::Nic(nic) => {
+            HotpluggableDevice::Nic(nic) => {
                 if has_nic(&vm.spec, device) || vm.next.as_ref().is_some_and(|next| has_nic(next, device)) {
                     return Err(Refusal::invalid("nics", format!("VM {name} already has NIC {}", nic.mac)));
                 }
@@ -73,11 +73,11 @@ impl Applier<'_> {
         id: VmId,
         expect: Generation,
         incarnation: Incarnation,
-        device: &Device,
+        device: &HotpluggableDevice,
     ) -> Result<Outcome, Refusal> {
         let vm = self.hotpluggable_vm(id, expect, incarnation, device)?;
         match device {
-            Device::Disk(volume) => {
+            HotpluggableDevice::Disk(volume) => {
                 let volume = self.volume(*volume)?;
                 self.check_detachable(vm, volume)?;
                 let name = &vm.spec.name;
@@ -86,11 +86,11 @@ impl Applier<'_> {
                     return Err(Refusal::volume(volume, format!("VM {name} boots from it; stop {name} first")));
                 }
             }
-            Device::Disc(volume, _) => self.check_detachable(vm, self.volume(*volume)?)?,
-            Device::Nic(nic) if !has_nic(&vm.spec, device) => {
+            HotpluggableDevice::Disc(volume, _) => self.check_detachable(vm, self.volume(*volume)?)?,
+            HotpluggableDevice::Nic(nic) if !has_nic(&vm.spec, device) => {
                 return Err(Refusal::invalid("nics", format!("VM {} has no NIC {}", vm.spec.name, nic.mac)));
             }
-            Device::Nic(_) => {}
+            HotpluggableDevice::Nic(_) => {}
         }
         // The guest has released only the exact device that this entry names.
         if let Some(volume) = device.volume()
@@ -114,19 +114,21 @@ impl Applier<'_> {
         id: VmId,
         expect: Generation,
         incarnation: Incarnation,
-        device: &Device,
+        device: &HotpluggableDevice,
     ) -> Result<&Vm, Refusal> {
         let (vm, by) = (self.vm_at(id, expect)?, self.proposal.by);
         let claimed = Owner { node: by, incarnation };
         let name = &vm.spec.name;
         match vm.display_phase() {
-            Phase::Running { owner } if owner.node != by => {
+            VmOwnershipPhase::Running { owner } if owner.node != by => {
                 return Err(Refusal::not_owner(vm, by, format!("it runs on {}", self.node_name(owner.node))));
             }
-            Phase::Running { owner } if owner != claimed => return Err(Refusal::stale(vm, claimed, owner.incarnation)),
-            Phase::Running { .. } => self.check_incarnation(vm, claimed)?,
-            Phase::Stopped { .. } => return self.stopped_vm(id),
-            Phase::Moving { .. } | Phase::Arriving { .. } => {
+            VmOwnershipPhase::Running { owner } if owner != claimed => {
+                return Err(Refusal::stale(vm, claimed, owner.incarnation));
+            }
+            VmOwnershipPhase::Running { .. } => self.check_incarnation(vm, claimed)?,
+            VmOwnershipPhase::Stopped { .. } => return self.stopped_vm(id),
+            VmOwnershipPhase::Moving { .. } | VmOwnershipPhase::Arriving { .. } => {
                 return Err(Refusal::wrong_phase(vm, "it is migrating; wait for that to finish"));
             }
         }
@@ -141,7 +143,7 @@ impl Applier<'_> {
             let reason = "its secondary has just taken over and not yet confirmed that it runs; try again in a moment";
             return Err(Refusal::wrong_phase(vm, reason));
         }
-        if vm.spec.ports.is_none() && !matches!(device, Device::Disc(..)) {
+        if vm.spec.ports.is_none() && !matches!(device, HotpluggableDevice::Disc(..)) {
             let reason = format!(
                 "it has no hotplug ports; stop it first, or run `pollux vm set {name} --hotplug yes` and restart it"
             );
@@ -153,7 +155,7 @@ impl Applier<'_> {
     fn commit_devices(
         &mut self,
         id: VmId,
-        device: &Device,
+        device: &HotpluggableDevice,
         spec: VmSpec,
         next: Option<VmSpec>,
         text: String,
@@ -185,38 +187,38 @@ impl Applier<'_> {
         Ok(())
     }
 
-    fn describe_device(&self, device: &Device) -> String {
+    fn describe_device(&self, device: &HotpluggableDevice) -> String {
         let name = |volume| self.state.volumes.get(volume).map_or("", |volume| volume.name.as_str());
         match device {
-            Device::Disk(volume) => format!("volume {}", name(volume)),
-            Device::Disc(volume, _) => format!("ISO {}", name(volume)),
-            Device::Nic(nic) => format!("NIC {} on {}", nic.mac, nic.bridge),
+            HotpluggableDevice::Disk(volume) => format!("volume {}", name(volume)),
+            HotpluggableDevice::Disc(volume, _) => format!("ISO {}", name(volume)),
+            HotpluggableDevice::Nic(nic) => format!("NIC {} on {}", nic.mac, nic.bridge),
         }
     }
 }
 
-fn has_nic(spec: &VmSpec, device: &Device) -> bool {
-    matches!(device, Device::Nic(nic) if spec.nics.iter().any(|its| its.mac == nic.mac))
+fn has_nic(spec: &VmSpec, device: &HotpluggableDevice) -> bool {
+    matches!(device, HotpluggableDevice::Nic(nic) if spec.nics.iter().any(|its| its.mac == nic.mac))
 }
 
-fn with_device(spec: &VmSpec, device: &Device) -> VmSpec {
+fn with_device(spec: &VmSpec, device: &HotpluggableDevice) -> VmSpec {
     let mut spec = spec.clone();
     match device {
-        Device::Disk(volume) => spec.disks.push(Disk::data(*volume)),
-        Device::Disc(volume, drive) => spec.disks.push(Disk::iso(*volume, *drive)),
-        Device::Nic(nic) => spec.nics.push(nic.clone()),
+        HotpluggableDevice::Disk(volume) => spec.disks.push(Disk::data(*volume)),
+        HotpluggableDevice::Disc(volume, drive) => spec.disks.push(Disk::iso(*volume, *drive)),
+        HotpluggableDevice::Nic(nic) => spec.nics.push(nic.clone()),
     }
     spec.assign_ports()
 }
 
 /// The specification for the next start. There the device has the port that it has `now`, if that is free.
-fn next_with_device(next: &VmSpec, device: &Device, now: &VmSpec) -> VmSpec {
+fn next_with_device(next: &VmSpec, device: &HotpluggableDevice, now: &VmSpec) -> VmSpec {
     let mut next = next.clone();
     if let (Some(ports), Some(now)) = (&mut next.ports, &now.ports) {
         match device {
-            Device::Disk(volume) => keep_port(&mut ports.disks, &now.disks, *volume),
-            Device::Nic(nic) => keep_port(&mut ports.nics, &now.nics, nic.mac),
-            Device::Disc(..) => {}
+            HotpluggableDevice::Disk(volume) => keep_port(&mut ports.disks, &now.disks, *volume),
+            HotpluggableDevice::Nic(nic) => keep_port(&mut ports.nics, &now.nics, nic.mac),
+            HotpluggableDevice::Disc(..) => {}
         }
     }
     with_device(&next, device)
@@ -231,21 +233,23 @@ fn keep_port<D: Ord + Copy>(next: &mut BTreeMap<D, u8>, now: &BTreeMap<D, u8>, d
 impl VmSpec {
     /// The disk or CD-ROM that a volume of this VM backs.
     #[must_use]
-    pub fn device_of(&self, volume: VolumeId) -> Option<Device> {
+    pub fn device_of(&self, volume: VolumeId) -> Option<HotpluggableDevice> {
         match self.disks.iter().find(|disk| disk.volume == volume)?.role {
-            DiskRole::Data => Some(Device::Disk(volume)),
-            DiskRole::Disc(drive) => Some(Device::Disc(volume, drive)),
+            DiskRole::Data => Some(HotpluggableDevice::Disk(volume)),
+            DiskRole::Disc(drive) => Some(HotpluggableDevice::Disc(volume, drive)),
             DiskRole::Firmware | DiskRole::Tpm => None,
         }
     }
 
     /// This specification without `device`. The others keep their ports.
     #[must_use]
-    pub fn without_device(&self, device: &Device) -> Self {
+    pub fn without_device(&self, device: &HotpluggableDevice) -> Self {
         let mut spec = self.clone();
         match device {
-            Device::Disk(volume) | Device::Disc(volume, _) => spec.disks.retain(|disk| disk.volume != *volume),
-            Device::Nic(nic) => spec.nics.retain(|its| its.mac != nic.mac),
+            HotpluggableDevice::Disk(volume) | HotpluggableDevice::Disc(volume, _) => {
+                spec.disks.retain(|disk| disk.volume != *volume)
+            }
+            HotpluggableDevice::Nic(nic) => spec.nics.retain(|its| its.mac != nic.mac),
         }
         spec.assign_ports()
     }

@@ -5,7 +5,7 @@
 //! A migration with volumes takes no slot until they are on the target. A cold migration needs no slot: once the
 //! volumes are on the target, the VM's home changes.
 //!
-//! The target of a lockstep VM becomes its owner's [successor](super::successors). If the VM cannot stay protected, it
+//! The target of a lockstep VM becomes its owner's [successor](super::pair_member_replacement). If the VM cannot stay protected, it
 //! migrates once its owner has ended the pair, which the owner does when everything else is ready
 //! ([`ClusterState::awaits_unpairing`]). A takeover in progress has to complete first.
 //!
@@ -18,13 +18,13 @@ use alloc::{
     vec::Vec,
 };
 
-use super::{Applier, EventSubject};
+use super::{EventSubject, LogEntryApplier};
 use crate::{
     ClusterState,
     id::{Generation, Incarnation, NodeId, OpId, Owner, VmId},
     limits::MIGRATIONS_PER_NODE_MAX,
     operation::{Operation, OperationKind, OperationResult},
-    vm::{DesiredState, PairRole, Phase, Successor, Vm},
+    vm::{DesiredState, PairReplacementNode, PairRole, Vm, VmOwnershipPhase},
     volume::StorageMigrationStage,
 };
 
@@ -40,7 +40,7 @@ struct QueuedMigration {
 }
 
 /// How a queued migration can proceed.
-enum MigrationMode {
+enum QueuedMigrationMode {
     /// A running guest, from and to these incarnations.
     Live(Owner, Owner),
     /// A stopped VM: only its home changes.
@@ -49,7 +49,7 @@ enum MigrationMode {
 
 /// The reason why a queued migration fails. The texts are part of the replicated state, so they must not change.
 #[derive(Debug, thiserror::Error)]
-enum ObsoleteMigration {
+enum QueuedMigrationFailure {
     #[error("the VM was deleted before the move began")]
     Deleted,
     #[error("the target, {0}, has left the cluster")]
@@ -61,7 +61,7 @@ enum ObsoleteMigration {
     #[error("{0} took the VM over before the move began")]
     TakenOver(String),
     #[error("the VM was {0} before the move began")]
-    PhaseChanged(Phase),
+    PhaseChanged(VmOwnershipPhase),
     #[error("the daemon of {0}, the source, was started again")]
     SourceRestarted(String),
 }
@@ -111,9 +111,11 @@ impl ClusterState {
     /// The number of migrations currently copying from or to `node`.
     fn migrations_at(&self, node: NodeId) -> usize {
         let copies = |vm: &&Vm| match vm.display_phase() {
-            Phase::Moving { from, to, .. } => from.node == node || to.node == node,
+            VmOwnershipPhase::Moving { from, to, .. } => from.node == node || to.node == node,
             // The copying is over.
-            Phase::Arriving { .. } | Phase::Stopped { .. } | Phase::Running { .. } => false,
+            VmOwnershipPhase::Arriving { .. } | VmOwnershipPhase::Stopped { .. } | VmOwnershipPhase::Running { .. } => {
+                false
+            }
         };
         self.vms.values().filter(copies).count()
     }
@@ -125,13 +127,13 @@ impl ClusterState {
     }
 }
 
-impl Applier<'_> {
+impl LogEntryApplier<'_> {
     /// Starts every due migration, and fails the obsolete ones.
     pub(super) fn advance_queue(&mut self) {
         for queued in self.state.queued_migrations() {
             match self.migration_mode(queued) {
-                Ok(MigrationMode::Cold) if self.state.volumes_arrived(queued.op) => self.relocate(queued),
-                Ok(MigrationMode::Cold | MigrationMode::Live(..)) => {}
+                Ok(QueuedMigrationMode::Cold) if self.state.volumes_arrived(queued.op) => self.relocate(queued),
+                Ok(QueuedMigrationMode::Cold | QueuedMigrationMode::Live(..)) => {}
                 Err(reason) => self.fail_queued(queued, reason.to_string()),
             }
         }
@@ -141,7 +143,7 @@ impl Applier<'_> {
             let is_paired = |vm: &Vm| vm.pair.is_some() && !self.state.stays_protected(vm, due.to);
             let waits = |vm: &Vm| is_paired(vm) || vm.taken.is_some() || vm.successor.is_some();
             let stays = self.state.vms.get(&due.vm).is_some_and(waits);
-            if !stays && let Ok(MigrationMode::Live(from, to)) = self.migration_mode(due) {
+            if !stays && let Ok(QueuedMigrationMode::Live(from, to)) = self.migration_mode(due) {
                 self.start_queued(due, from, to);
             }
         }
@@ -151,34 +153,37 @@ impl Applier<'_> {
     fn migration_mode(
         &self,
         QueuedMigration { vm, from, to, generation, cold, .. }: QueuedMigration,
-    ) -> Result<MigrationMode, ObsoleteMigration> {
-        let Some(vm) = self.state.vms.get(&vm) else { return Err(ObsoleteMigration::Deleted) };
+    ) -> Result<QueuedMigrationMode, QueuedMigrationFailure> {
+        let Some(vm) = self.state.vms.get(&vm) else { return Err(QueuedMigrationFailure::Deleted) };
         let incarnation_of =
             |node: NodeId| self.state.nodes.get(&node).map_or(Incarnation::default(), |node| node.incarnation);
         if incarnation_of(to) == Incarnation::default() {
-            return Err(ObsoleteMigration::TargetRemoved(self.node_name(to)));
+            return Err(QueuedMigrationFailure::TargetRemoved(self.node_name(to)));
         }
         let same = vm.generation == generation;
         let owner = match vm.phase {
-            Phase::Running { owner } if !cold && same && owner.node == from => owner,
-            Phase::Stopped { .. } if cold && same && vm.home == from => {
+            VmOwnershipPhase::Running { owner } if !cold && same && owner.node == from => owner,
+            VmOwnershipPhase::Stopped { .. } if cold && same && vm.home == from => {
                 let stays = vm.desired != DesiredState::Running;
-                return if stays { Ok(MigrationMode::Cold) } else { Err(ObsoleteMigration::Starting) };
+                return if stays { Ok(QueuedMigrationMode::Cold) } else { Err(QueuedMigrationFailure::Starting) };
             }
-            Phase::Running { owner } if owner.node != from => {
-                return Err(ObsoleteMigration::TakenOver(self.node_name(owner.node)));
+            VmOwnershipPhase::Running { owner } if owner.node != from => {
+                return Err(QueuedMigrationFailure::TakenOver(self.node_name(owner.node)));
             }
-            Phase::Running { .. } | Phase::Stopped { .. } | Phase::Moving { .. } | Phase::Arriving { .. } => {
-                return Err(ObsoleteMigration::PhaseChanged(vm.phase.clone()));
+            VmOwnershipPhase::Running { .. }
+            | VmOwnershipPhase::Stopped { .. }
+            | VmOwnershipPhase::Moving { .. }
+            | VmOwnershipPhase::Arriving { .. } => {
+                return Err(QueuedMigrationFailure::PhaseChanged(vm.phase.clone()));
             }
         };
         if vm.effective_desired() != DesiredState::Running {
-            return Err(ObsoleteMigration::Stopping);
+            return Err(QueuedMigrationFailure::Stopping);
         }
         if !self.state.is_current(owner) {
-            return Err(ObsoleteMigration::SourceRestarted(self.node_name(from)));
+            return Err(QueuedMigrationFailure::SourceRestarted(self.node_name(from)));
         }
-        Ok(MigrationMode::Live(owner, Owner { node: to, incarnation: incarnation_of(to) }))
+        Ok(QueuedMigrationMode::Live(owner, Owner { node: to, incarnation: incarnation_of(to) }))
     }
 
     fn start_queued(&mut self, QueuedMigration { op, vm: id, .. }: QueuedMigration, from: Owner, to: Owner) {
@@ -190,10 +195,10 @@ impl Applier<'_> {
         }
         // Neither can fail for a VM that exists.
         if vm.pair.is_some() {
-            let _ = self.begin_succession(id, Successor { op, of: PairRole::Owner, from, to });
+            let _ = self.begin_succession(id, PairReplacementNode { op, of: PairRole::Owner, from, to });
             return;
         }
-        let _ = self.enter_phase(id, Phase::Moving { op, from, to });
+        let _ = self.enter_phase(id, VmOwnershipPhase::Moving { op, from, to });
         let (source, target) = (self.node_name(from.node), self.node_name(to.node));
         let about = EventSubject { node: Some(to.node), vm: Some(id), op: Some(op), ..EventSubject::default() };
         self.event(about, format!("VM {name} is migrating from {source} to {target}"));

@@ -11,22 +11,22 @@ use alloc::{
     vec::Vec,
 };
 
-use super::{Applier, EventSubject};
+use super::{EventSubject, LogEntryApplier};
 use crate::{
     command::Refusal,
     id::{NodeId, OpId, ReplicaId, VmId, VolumeId},
     limits::DISKS_MAX,
-    operation::{AccompanyingVolume, OperationKind},
+    operation::{OperationKind, VolumeMigratingWithVm},
     volume::StorageMigration,
 };
 
-impl Applier<'_> {
+impl LogEntryApplier<'_> {
     /// Checks that these volumes of `vm` can migrate with it to `to`. Changes nothing.
     pub(super) fn check_migration_volumes(
         &self,
         vm: VmId,
         to: NodeId,
-        along: &[AccompanyingVolume],
+        along: &[VolumeMigratingWithVm],
     ) -> Result<(), Refusal> {
         if along.len() > DISKS_MAX {
             return Err(Refusal::invalid("along", format!("{} volumes; a VM has at most {DISKS_MAX}", along.len())));
@@ -52,7 +52,7 @@ impl Applier<'_> {
         Ok(())
     }
 
-    pub(super) fn begin_migration_volumes(&mut self, op: OpId, along: &[AccompanyingVolume]) -> Result<(), Refusal> {
+    pub(super) fn begin_migration_volumes(&mut self, op: OpId, along: &[VolumeMigratingWithVm]) -> Result<(), Refusal> {
         for it in along {
             let to = self.new_replica(it.volume, it.pool)?;
             let volume = self.volume_mut(it.volume)?;

@@ -6,14 +6,14 @@
 
 use alloc::{format, string::String};
 
-use super::{Applier, EventSubject, require_operator};
+use super::{EventSubject, LogEntryApplier, require_operator};
 use crate::{
     command::{Outcome, Refusal},
     id::{Generation, Incarnation, NodeId, OpId, Owner, VmId},
     limits::{BANDWIDTH, BLACKOUT_MS},
-    operation::{AccompanyingVolume, MigrationOptions, MigrationReport, Operation, OperationKind, OperationResult},
-    text::sanitize,
-    vm::{DesiredState, Phase, Vm},
+    operation::{MigrationOptions, MigrationReport, Operation, OperationKind, OperationResult, VolumeMigratingWithVm},
+    text_sanitizing::sanitize,
+    vm::{DesiredState, Vm, VmOwnershipPhase},
 };
 
 /// A migration as recorded in the VM's phase.
@@ -24,14 +24,14 @@ struct ActiveMigration {
     to: Owner,
 }
 
-impl Applier<'_> {
+impl LogEntryApplier<'_> {
     pub(super) fn begin_migration(
         &mut self,
         id: VmId,
         expect: Generation,
         to: NodeId,
         wishes: MigrationOptions,
-        along: &[AccompanyingVolume],
+        along: &[VolumeMigratingWithVm],
     ) -> Result<Outcome, Refusal> {
         let (op, at) = (self.proposal.id, self.proposal.at);
         if self.state.operations.contains_key(&op) {
@@ -41,18 +41,18 @@ impl Applier<'_> {
         }
         let vm = self.vm_at(id, expect)?;
         let (from, cold) = match (vm.display_phase(), vm.effective_desired()) {
-            (Phase::Running { owner }, DesiredState::Running) => (owner.node, false),
-            (Phase::Stopped { .. }, DesiredState::Stopped { .. }) => (vm.home, true),
-            (Phase::Running { .. }, DesiredState::Stopped { .. }) => {
+            (VmOwnershipPhase::Running { owner }, DesiredState::Running) => (owner.node, false),
+            (VmOwnershipPhase::Stopped { .. }, DesiredState::Stopped { .. }) => (vm.home, true),
+            (VmOwnershipPhase::Running { .. }, DesiredState::Stopped { .. }) => {
                 return Err(Refusal::wrong_phase(
                     vm,
                     "it is being stopped; wait until it has stopped, or start it again",
                 ));
             }
-            (Phase::Stopped { .. }, DesiredState::Running) => {
+            (VmOwnershipPhase::Stopped { .. }, DesiredState::Running) => {
                 return Err(Refusal::wrong_phase(vm, "it is being started; wait until it runs, or stop it first"));
             }
-            (Phase::Moving { .. } | Phase::Arriving { .. }, _) => {
+            (VmOwnershipPhase::Moving { .. } | VmOwnershipPhase::Arriving { .. }, _) => {
                 return Err(Refusal::wrong_phase(vm, "it is migrating; wait for that to finish, or cancel it"));
             }
         };
@@ -152,7 +152,7 @@ impl Applier<'_> {
         self.check_incarnation(vm, to)?;
 
         let name = vm.spec.name.clone();
-        let generation = self.enter_phase(id, Phase::Arriving { op, from, to })?;
+        let generation = self.enter_phase(id, VmOwnershipPhase::Arriving { op, from, to })?;
         let (source, target) = (self.node_name(from.node), self.node_name(to.node));
         let about = EventSubject { node: Some(to.node), vm: Some(id), op: Some(op), ..EventSubject::default() };
         self.event(about, format!("VM {name} switches over from {source} to {target}"));
@@ -177,7 +177,7 @@ impl Applier<'_> {
         }
         self.check_incarnation(vm, to)?;
 
-        let generation = self.enter_phase(id, Phase::Running { owner: to })?;
+        let generation = self.enter_phase(id, VmOwnershipPhase::Running { owner: to })?;
         let vm = self.vm_mut(id)?;
         vm.home = to.node;
         vm.failed_starts = 0;
@@ -243,7 +243,7 @@ impl Applier<'_> {
     /// An operator declares the target dead. The responsibility is the operator's, so the log keeps the name.
     pub(super) fn take_back(&mut self, id: VmId, expect: Generation, operator: &str) -> Result<Outcome, Refusal> {
         let vm = self.vm_at(id, expect)?;
-        let Phase::Arriving { op, from, to } = vm.phase else {
+        let VmOwnershipPhase::Arriving { op, from, to } = vm.phase else {
             return Err(Refusal::wrong_phase(
                 vm,
                 "only a VM whose target stopped responding after the switchover can be taken back",
@@ -267,7 +267,7 @@ impl Applier<'_> {
         result: OperationResult,
         text: &str,
     ) -> Result<Outcome, Refusal> {
-        let generation = self.enter_phase(id, Phase::Running { owner: from })?;
+        let generation = self.enter_phase(id, VmOwnershipPhase::Running { owner: from })?;
         self.end_operation(op, result);
         self.event(EventSubject { node: Some(from.node), vm: Some(id), op: Some(op), ..EventSubject::default() }, text);
         Ok(Outcome::Owned(generation))
@@ -277,26 +277,28 @@ impl Applier<'_> {
 /// The migration `op` of this VM, if it has not switched over.
 fn before_switchover(vm: &Vm, op: OpId) -> Result<ActiveMigration, Refusal> {
     match vm.phase {
-        Phase::Moving { op: running, from, to } if running == op => Ok(ActiveMigration { op, from, to }),
-        Phase::Arriving { op: running, .. } if running == op => {
+        VmOwnershipPhase::Moving { op: running, from, to } if running == op => Ok(ActiveMigration { op, from, to }),
+        VmOwnershipPhase::Arriving { op: running, .. } if running == op => {
             Err(Refusal::wrong_phase(vm, "its switchover was committed first"))
         }
-        Phase::Stopped { .. } | Phase::Running { .. } | Phase::Moving { .. } | Phase::Arriving { .. } => {
-            Err(Refusal::wrong_phase(vm, no_such_migration(op)))
-        }
+        VmOwnershipPhase::Stopped { .. }
+        | VmOwnershipPhase::Running { .. }
+        | VmOwnershipPhase::Moving { .. }
+        | VmOwnershipPhase::Arriving { .. } => Err(Refusal::wrong_phase(vm, no_such_migration(op))),
     }
 }
 
 /// The migration `op` of this VM, if it has switched over and not ended.
 fn after_switchover(vm: &Vm, op: OpId) -> Result<ActiveMigration, Refusal> {
     match vm.phase {
-        Phase::Arriving { op: running, from, to } if running == op => Ok(ActiveMigration { op, from, to }),
-        Phase::Moving { op: running, .. } if running == op => {
+        VmOwnershipPhase::Arriving { op: running, from, to } if running == op => Ok(ActiveMigration { op, from, to }),
+        VmOwnershipPhase::Moving { op: running, .. } if running == op => {
             Err(Refusal::wrong_phase(vm, "its migration has not switched over yet"))
         }
-        Phase::Stopped { .. } | Phase::Running { .. } | Phase::Moving { .. } | Phase::Arriving { .. } => {
-            Err(Refusal::wrong_phase(vm, no_such_migration(op)))
-        }
+        VmOwnershipPhase::Stopped { .. }
+        | VmOwnershipPhase::Running { .. }
+        | VmOwnershipPhase::Moving { .. }
+        | VmOwnershipPhase::Arriving { .. } => Err(Refusal::wrong_phase(vm, no_such_migration(op))),
     }
 }
 

@@ -5,18 +5,18 @@
 
 use alloc::{format, string::String, vec::Vec};
 
-use super::{Applier, EventSubject, require_operator};
+use super::{EventSubject, LogEntryApplier, require_operator};
 use crate::{
     command::{Outcome, Refusal},
     id::{Generation, Incarnation, NodeId, VmId},
     limits::REMOVED_MAX,
     node::RemovedNode,
     operation::OperationResult,
-    text::sanitize,
-    vm::{DesiredState, Phase, StopCause, Vm},
+    text_sanitizing::sanitize,
+    vm::{DesiredState, StopCause, Vm, VmOwnershipPhase},
 };
 
-impl Applier<'_> {
+impl LogEntryApplier<'_> {
     /// An operator declares the owner's host off. The responsibility is the operator's, so the log keeps the name.
     pub(super) fn release_lost(&mut self, id: VmId, expect: Generation, operator: &str) -> Result<Outcome, Refusal> {
         let vm = self.vm_at(id, expect)?;
@@ -32,7 +32,8 @@ impl Applier<'_> {
         // A person decides where to start it next, since only they can know what the guest left behind.
         vm.desired = DesiredState::Stopped { force: false };
         vm.failed_starts = 0;
-        let generation = self.enter_phase(id, Phase::Stopped { cause: StopCause::HostLost(sanitize(&declaration)) })?;
+        let generation =
+            self.enter_phase(id, VmOwnershipPhase::Stopped { cause: StopCause::HostLost(sanitize(&declaration)) })?;
         if let Some(op) = failed_migration {
             self.end_operation(
                 op,

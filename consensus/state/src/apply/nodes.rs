@@ -7,19 +7,19 @@ use alloc::{
 };
 use core::net::SocketAddr;
 
-use super::{Applier, EventSubject};
+use super::{EventSubject, LogEntryApplier};
 use crate::{
     UnixMs,
-    command::{Outcome, Refusal, TokenRefusal},
+    command::{JoinTokenRefusal, Outcome, Refusal},
+    feature_level::TOKEN_CLOCKS_SINCE,
     id::{ClusterId, Incarnation, NodeId},
-    level::TOKEN_CLOCKS_SINCE,
     limits::{BRIDGE_MAX, BRIDGES_MAX, EXTRA_HOST_INFO_MAX, HOST_INFO_MAX, NAME_MAX, NODES_MAX, TOKENS_MAX},
     node::{HostInfo, JoinTokenRecord, Node},
-    text::clip,
+    text_sanitizing::clip,
     validation::{check_address, check_name},
 };
 
-impl Applier<'_> {
+impl LogEntryApplier<'_> {
     pub(super) fn bootstrap(
         &mut self,
         cluster: ClusterId,
@@ -52,7 +52,7 @@ impl Applier<'_> {
             return Err(Refusal::invalid("ttl", "the token would expire immediately; give it a longer lifetime"));
         }
         if self.state.tokens.contains_key(&secret_hash) {
-            return Err(Refusal::Token(TokenRefusal::InUse));
+            return Err(Refusal::Token(JoinTokenRefusal::InUse));
         }
         if self.state.tokens.values().filter(|token| token.expires > now).count() >= TOKENS_MAX {
             return Err(Refusal::full("join tokens", TOKENS_MAX));
@@ -74,23 +74,23 @@ impl Applier<'_> {
         key: [u8; 32],
     ) -> Result<Outcome, Refusal> {
         let Some(token) = self.state.tokens.get(secret_hash) else {
-            return Err(Refusal::Token(TokenRefusal::Unknown));
+            return Err(Refusal::Token(JoinTokenRefusal::Unknown));
         };
         if token.node_name != name {
             let (made_for, asked) = (token.node_name.clone(), quote_name(name));
-            return Err(Refusal::Token(TokenRefusal::OtherName { made_for, asked }));
+            return Err(Refusal::Token(JoinTokenRefusal::OtherName { made_for, asked }));
         }
         match token.used {
             // The first answer may have been lost. The same node may ask again at any time.
             Some((user, node)) if user == key && !self.state.is_removed(node) => return Ok(Outcome::Joined(node)),
             Some((user, node)) if user == key => return Err(Refusal::Removed(self.node_name(node))),
             Some((_, node)) => {
-                return Err(Refusal::Token(TokenRefusal::Used { by: self.node_name(node) }));
+                return Err(Refusal::Token(JoinTokenRefusal::Used { by: self.node_name(node) }));
             }
             None => {}
         }
         if token.expires <= self.proposal.at {
-            return Err(Refusal::Token(TokenRefusal::Expired));
+            return Err(Refusal::Token(JoinTokenRefusal::Expired));
         }
         self.check_name_free(name)?;
         check_address(address)?;

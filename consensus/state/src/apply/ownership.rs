@@ -2,20 +2,20 @@
 
 use alloc::{format, string::ToString};
 
-use super::{Applier, EventSubject};
+use super::{EventSubject, LogEntryApplier};
 use crate::{
     command::{Outcome, Refusal},
-    frozen::STARTS,
+    feature_level::UUIDS_SINCE,
+    frozen_reason_texts::STARTS,
     id::{Generation, Incarnation, OpId, Owner, VmId},
-    level::UUIDS_SINCE,
     limits::STEADY_RUN_MS,
     operation::OperationResult,
-    text::sanitize,
-    uuid::MachineUuid,
-    vm::{DesiredState, Phase, StopCause, Vm},
+    smbios_uuid::MachineUuid,
+    text_sanitizing::sanitize,
+    vm::{DesiredState, StopCause, Vm, VmOwnershipPhase},
 };
 
-impl Applier<'_> {
+impl LogEntryApplier<'_> {
     /// The home boots the VM: it was stopped, or the guest died with an earlier incarnation of the node.
     pub(super) fn claim(&mut self, id: VmId, expect: Generation, incarnation: Incarnation) -> Result<Outcome, Refusal> {
         let by = self.proposal.by;
@@ -32,7 +32,7 @@ impl Applier<'_> {
         if let Some(why) = vm.spec.disks.iter().find_map(|disk| self.state.not_ready_reason(disk.volume)) {
             return Err(Refusal::wrong_phase(vm, why));
         }
-        let revived = !matches!(vm.phase, Phase::Stopped { .. });
+        let revived = !matches!(vm.phase, VmOwnershipPhase::Stopped { .. });
         let uuid = (self.state.level >= UUIDS_SINCE).then(|| MachineUuid::from_proposal(self.proposal.id));
         let vm = self.vm_mut(id)?;
         vm.end_run();
@@ -52,7 +52,7 @@ impl Applier<'_> {
         let owner = Owner { node: self.proposal.by, incarnation };
         let vm = self.vm_at(id, expect)?;
         self.check_incarnation(vm, owner)?;
-        if matches!(vm.phase, Phase::Stopped { .. }) {
+        if matches!(vm.phase, VmOwnershipPhase::Stopped { .. }) {
             return Err(Refusal::wrong_phase(vm, "its guest has already stopped"));
         }
         // Kept until the guest runs, so that the node's next incarnation knows that no other node ran it meanwhile.
@@ -75,7 +75,7 @@ impl Applier<'_> {
         how: &str,
     ) -> Result<Outcome, Refusal> {
         let name = self.vm(id)?.spec.name.clone();
-        let generation = self.enter_phase(id, Phase::Running { owner })?;
+        let generation = self.enter_phase(id, VmOwnershipPhase::Running { owner })?;
         let host = self.node_name(owner.node);
         if let Some((op, suffix)) = failed_migration {
             let reason = format!("the daemon of {host}, the source, was restarted{suffix}");
@@ -90,10 +90,10 @@ impl Applier<'_> {
     /// Checks that `owner` may boot the VM. Returns the migration that this interrupts.
     fn check_claimable(&self, vm: &Vm, owner: Owner) -> Result<Option<OpId>, Refusal> {
         let (holder, failed_migration) = match &vm.phase {
-            Phase::Stopped { .. } => return Ok(None),
-            Phase::Running { owner } => (*owner, None),
-            Phase::Moving { op, from, .. } => (*from, Some(*op)),
-            Phase::Arriving { to, .. } => {
+            VmOwnershipPhase::Stopped { .. } => return Ok(None),
+            VmOwnershipPhase::Running { owner } => (*owner, None),
+            VmOwnershipPhase::Moving { op, from, .. } => (*from, Some(*op)),
+            VmOwnershipPhase::Arriving { to, .. } => {
                 let target = self.node_name(to.node);
                 let why = format!(
                     "it switched over to {target}, which has not yet confirmed that it runs or handed it back; if \
@@ -124,13 +124,13 @@ impl Applier<'_> {
         let (by, at) = (self.proposal.by, self.proposal.at);
         let vm = self.vm_at(id, expect)?;
         let (owner, failed_migration) = match &vm.phase {
-            Phase::Running { owner } => (*owner, None),
-            Phase::Moving { op, from, .. } => (*from, Some(*op)),
+            VmOwnershipPhase::Running { owner } => (*owner, None),
+            VmOwnershipPhase::Moving { op, from, .. } => (*from, Some(*op)),
             // The target won, and its guest may have acted: the source's older copy must not act again.
-            Phase::Arriving { op, to, .. } => (*to, Some(*op)),
-            Phase::Stopped { .. } => return Err(Refusal::wrong_phase(vm, "it is stopped already")),
+            VmOwnershipPhase::Arriving { op, to, .. } => (*to, Some(*op)),
+            VmOwnershipPhase::Stopped { .. } => return Err(Refusal::wrong_phase(vm, "it is stopped already")),
         };
-        let end = if matches!(vm.phase, Phase::Arriving { .. }) { "target" } else { "source" };
+        let end = if matches!(vm.phase, VmOwnershipPhase::Arriving { .. }) { "target" } else { "source" };
         if owner.node != by {
             return Err(Refusal::not_owner(vm, by, format!("it runs on {}", self.node_name(owner.node))));
         }
@@ -148,7 +148,7 @@ impl Applier<'_> {
             vm.desired = DesiredState::Stopped { force: false };
         }
         let (vm_name, restarts) = (vm.spec.name.clone(), vm.reboot.is_some() && vm.desired == DesiredState::Running);
-        let generation = self.enter_phase(id, Phase::Stopped { cause: cause.clone() })?;
+        let generation = self.enter_phase(id, VmOwnershipPhase::Stopped { cause: cause.clone() })?;
         let host = self.node_name(by);
         if let Some(op) = failed_migration {
             let reason = format!("the VM stopped on {host}, the {end}: {cause}");

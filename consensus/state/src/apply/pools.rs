@@ -2,18 +2,18 @@
 
 use alloc::{collections::BTreeSet, format, string::String};
 
-use super::{Applier, EventSubject};
+use super::{EventSubject, LogEntryApplier};
 use crate::{
     command::{Outcome, Refusal},
     id::{NodeId, PoolId},
     limits::{POOL_PATH_MAX, POOLS_MAX},
     operation::{Operation, OperationKind, OperationResult},
-    text::{list, sanitize},
+    text_sanitizing::{list, sanitize},
     validation::{check_name, check_path},
     volume::{Pool, Volume},
 };
 
-impl Applier<'_> {
+impl LogEntryApplier<'_> {
     /// Proposed by the node itself, which has checked and claimed the directory.
     pub(super) fn add_pool(&mut self, name: &str, path: &str) -> Result<Outcome, Refusal> {
         let (node, since) = (self.proposal.by, self.proposal.at);

@@ -2,21 +2,24 @@
 
 use alloc::{boxed::Box, format, vec::Vec};
 
-use super::{Applier, EventSubject, snapshots::check_writable};
+use super::{EventSubject, LogEntryApplier, volume_snapshots::check_writable};
 use crate::{
     command::{Outcome, Refusal},
     id::{Generation, Incarnation, MacAddr, Owner, VmId, VolumeId},
-    text::list,
+    text_sanitizing::list,
     validation::check_name,
-    vm::{DesiredState, Disk, LockstepPolicy, PendingReboot, Protection, Vm, VmSettings, VmSpec, VmSpecChange},
+    vm::{
+        CompareAndSetVmSettings, DesiredState, Disk, LockstepPolicy, PendingReboot, Protection, Vm, VmSpec,
+        VmSpecChange,
+    },
 };
 
-impl Applier<'_> {
+impl LogEntryApplier<'_> {
     /// Takes effect immediately if the VM has no owner. Otherwise only its name, `autostart` and `priority` change now,
     /// and the rest at the next start.
     pub(super) fn reconfigure_vm(&mut self, id: VmId, change: &VmSpecChange) -> Result<Outcome, Refusal> {
         let vm = self.vm(id)?;
-        if change.expect.as_ref().is_some_and(|expected| **expected != VmSettings::from(vm)) {
+        if change.expect.as_ref().is_some_and(|expected| **expected != CompareAndSetVmSettings::from(vm)) {
             return Err(Refusal::VmModified(vm.spec.name.clone()));
         }
         let immediate = VmSpecChange {

@@ -6,17 +6,17 @@
 
 use alloc::{format, string::String};
 
-use super::{Applier, EventSubject, require_operator};
+use super::{EventSubject, LogEntryApplier, require_operator};
 use crate::{
     command::{Outcome, Refusal},
-    frozen::LEFT_SET,
+    frozen_reason_texts::LEFT_SET,
     id::{Generation, PoolId, ReplicaId, VolumeId},
     limits::{FAILURE_REASON_MAX, REPLICAS_MAX},
-    text::clip,
+    text_sanitizing::clip,
     volume::{Replica, Volume},
 };
 
-impl Applier<'_> {
+impl LogEntryApplier<'_> {
     pub(super) fn mark_replica_created(&mut self, id: VolumeId, replica: ReplicaId) -> Result<Outcome, Refusal> {
         let known = self.own_replica(id, replica)?;
         if known.is_healthy() {

@@ -5,17 +5,17 @@
 
 use alloc::format;
 
-use super::{Applier, EventSubject, migrations::check_bandwidth};
+use super::{EventSubject, LogEntryApplier, migrations::check_bandwidth};
 use crate::{
-    command::{DigestComparison, Outcome, Refusal},
+    command::{Outcome, Refusal, ReplicaDigestComparison},
     id::{Generation, OpId, PoolId, ReplicaId, VolumeId},
     limits::KEEP_MS_MAX,
     operation::{Operation, OperationKind, OperationResult},
-    text::sanitize,
+    text_sanitizing::sanitize,
     volume::{StorageMigration, StorageMigrationStage, VerifiedCopy, Volume},
 };
 
-impl Applier<'_> {
+impl LogEntryApplier<'_> {
     pub(super) fn begin_storage_migration(
         &mut self,
         id: VolumeId,
@@ -80,7 +80,7 @@ impl Applier<'_> {
         op: OpId,
         generation: Generation,
         version: u64,
-        comparison: &DigestComparison,
+        comparison: &ReplicaDigestComparison,
     ) -> Result<Outcome, Refusal> {
         let volume = self.volume_for_writer(id, generation, version)?;
         let moving = find_migration(volume, op)?;
@@ -90,7 +90,7 @@ impl Applier<'_> {
         let (name, location) = (volume.name.clone(), self.state.replica_location(volume, moving.to));
         let about = EventSubject { op: Some(op), volume: Some(id), ..EventSubject::default() };
         match comparison {
-            DigestComparison::Equal(report) => {
+            ReplicaDigestComparison::Equal(report) => {
                 let kept = VerifiedCopy { since: self.proposal.at, report: *report };
                 self.volume_mut(id)?.moving = Some(StorageMigration { kept: Some(kept), ..moving });
                 let old = self.state.volumes.get(&id).map(|it| self.state.replica_location(it, moving.from));
@@ -100,7 +100,7 @@ impl Applier<'_> {
                     format!("volume {name} has migrated to {location}; the replica in {old} is kept for now"),
                 );
             }
-            DigestComparison::Different(mismatch) => {
+            ReplicaDigestComparison::Different(mismatch) => {
                 let reason = format!("the copy in {location} is not equal to what it was copied from: {mismatch}");
                 let ended = self.state.operations.get(&op).is_some_and(|it| it.ended.is_some());
                 if ended && !self.state.operations.get(&op).is_some_and(Operation::is_done) {
@@ -133,7 +133,7 @@ impl Applier<'_> {
         let alone = volume.set.len() == 1 && volume.set.contains(&moving.to);
         let report = match moving.kept {
             Some(kept) => kept.report,
-            None if alone => crate::operation::CopyReport::default(),
+            None if alone => crate::operation::ReplicaCopyReport::default(),
             None => {
                 let why = "its new replica has not been verified yet; the old one stays until then";
                 return Err(Refusal::volume(volume, why));

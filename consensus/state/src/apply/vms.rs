@@ -2,16 +2,16 @@
 
 use alloc::format;
 
-use super::{Applier, EventSubject};
+use super::{EventSubject, LogEntryApplier};
 use crate::{
     command::{Outcome, Refusal},
     id::{Generation, NodeId, OpId, VmId},
     limits::VMS_MAX,
     operation::{OperationKind, OperationResult},
-    vm::{AffinityRules, DesiredState, LockstepPolicy, Phase, Protection, StopCause, Vm, VmSpec},
+    vm::{AffinityRules, DesiredState, LockstepPolicy, Protection, StopCause, Vm, VmOwnershipPhase, VmSpec},
 };
 
-impl Applier<'_> {
+impl LogEntryApplier<'_> {
     pub(super) fn create_vm(&mut self, spec: &VmSpec, home: NodeId, desired: DesiredState) -> Result<Outcome, Refusal> {
         spec.validate()?;
         let home_name = self.host(home)?.name.clone();
@@ -31,7 +31,7 @@ impl Applier<'_> {
             desired,
             home,
             generation: Generation::default(),
-            phase: Phase::Stopped { cause: StopCause::New },
+            phase: VmOwnershipPhase::Stopped { cause: StopCause::New },
             failed_starts: 0,
             since: now,
             created: now,
@@ -67,7 +67,7 @@ impl Applier<'_> {
         let before = (vm.desired, vm.home);
         let home = home.unwrap_or(vm.home);
         self.host(home)?;
-        if home != vm.home && !matches!(vm.phase, Phase::Stopped { .. }) {
+        if home != vm.home && !matches!(vm.phase, VmOwnershipPhase::Stopped { .. }) {
             let reason = "its home can only be changed while it is stopped; stop it first, migrate it, or use `pollux vm \
                 release` if its host is permanently lost";
             return Err(Refusal::wrong_phase(vm, reason));
@@ -95,7 +95,7 @@ impl Applier<'_> {
 
     pub(super) fn delete_vm(&mut self, id: VmId) -> Result<Outcome, Refusal> {
         let vm = self.vm(id)?;
-        if vm.desired == DesiredState::Running || !matches!(vm.phase, Phase::Stopped { .. }) {
+        if vm.desired == DesiredState::Running || !matches!(vm.phase, VmOwnershipPhase::Stopped { .. }) {
             let reason = format!("it is not stopped; run `pollux vm stop {}` first", vm.spec.name);
             return Err(Refusal::wrong_phase(vm, reason));
         }

@@ -7,21 +7,21 @@ use alloc::{
 };
 
 use super::{
-    Applier, EventSubject,
-    snapshots::{check_writable, delete_command},
+    EventSubject, LogEntryApplier,
+    volume_snapshots::{check_writable, delete_command},
 };
 use crate::{
     command::{Outcome, Refusal},
+    feature_level::{LOCKSTEP_GROW_SINCE, ONLINE_GROW_SINCE},
     id::{Generation, PoolId, ReplicaId, VolumeId},
-    level::{LOCKSTEP_GROW_SINCE, ONLINE_GROW_SINCE},
     limits::{INITIAL_REPLICAS_MAX, VOLUMES_MAX},
-    text::size as sized,
+    text_sanitizing::size as sized,
     validation::{check_name, check_size},
-    vm::Phase,
+    vm::VmOwnershipPhase,
     volume::{Replica, Snapshot, Volume},
 };
 
-impl Applier<'_> {
+impl LogEntryApplier<'_> {
     /// All replicas start in the in-sync set, and their nodes create them when they see the entry. Nothing is written
     /// before that.
     pub(super) fn create_volume(&mut self, name: &str, size: u64, pools: &[PoolId]) -> Result<Outcome, Refusal> {
@@ -163,7 +163,7 @@ impl Applier<'_> {
             );
             return Err(Refusal::volume(volume, reason));
         }
-        if matches!(vm.display_phase(), Phase::Stopped { .. } | Phase::Running { .. }) {
+        if matches!(vm.display_phase(), VmOwnershipPhase::Stopped { .. } | VmOwnershipPhase::Running { .. }) {
             return Ok(());
         }
         Err(Refusal::volume(volume, format!("VM {name} is migrating; wait for that to finish")))

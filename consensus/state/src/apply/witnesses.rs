@@ -3,7 +3,7 @@
 
 use alloc::format;
 
-use super::Applier;
+use super::LogEntryApplier;
 use crate::{
     ClusterState,
     command::Refusal,
@@ -41,7 +41,7 @@ fn has_started(node: &Node) -> bool {
     node.incarnation != Incarnation::default()
 }
 
-impl Applier<'_> {
+impl LogEntryApplier<'_> {
     /// The node, if it can have VMs and volumes.
     pub(super) fn host(&self, id: NodeId) -> Result<&Node, Refusal> {
         let node = self.node(id)?;

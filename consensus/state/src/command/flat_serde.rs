@@ -33,14 +33,14 @@ impl Serialize for Command {
 
 impl<'de> Deserialize<'de> for Command {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        deserializer.deserialize_enum("Command", &[], CommandVisitor)
+        deserializer.deserialize_enum("Command", &[], CommandSerdeVisitor)
     }
 }
 
 /// Reads the name of the kind first, then the rest as the group that the kind belongs to.
-struct CommandVisitor;
+struct CommandSerdeVisitor;
 
-impl<'de> Visitor<'de> for CommandVisitor {
+impl<'de> Visitor<'de> for CommandSerdeVisitor {
     type Value = Command;
 
     fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -51,26 +51,26 @@ impl<'de> Visitor<'de> for CommandVisitor {
         let (kind, content) = data.variant::<String>()?;
         let in_group = |group: &[&str]| group.contains(&kind.as_str());
         if in_group(VmCommand::VARIANTS) {
-            VmCommand::deserialize(TaggedVariant { kind, content }).map(Command::Vm)
+            VmCommand::deserialize(PreReadSerdeVariant { kind, content }).map(Command::Vm)
         } else if in_group(VolumeCommand::VARIANTS) {
-            VolumeCommand::deserialize(TaggedVariant { kind, content }).map(Command::Volume)
+            VolumeCommand::deserialize(PreReadSerdeVariant { kind, content }).map(Command::Volume)
         } else if in_group(ChaosCommand::VARIANTS) {
-            ChaosCommand::deserialize(TaggedVariant { kind, content }).map(Command::Chaos)
+            ChaosCommand::deserialize(PreReadSerdeVariant { kind, content }).map(Command::Chaos)
         } else if in_group(AccessCommand::VARIANTS) {
-            AccessCommand::deserialize(TaggedVariant { kind, content }).map(Command::Access)
+            AccessCommand::deserialize(PreReadSerdeVariant { kind, content }).map(Command::Access)
         } else {
-            Command::deserialize(TaggedVariant { kind, content })
+            Command::deserialize(PreReadSerdeVariant { kind, content })
         }
     }
 }
 
 /// An enum whose kind has been read and whose content has not.
-struct TaggedVariant<A> {
+struct PreReadSerdeVariant<A> {
     kind: String,
     content: A,
 }
 
-impl<'de, A: VariantAccess<'de>> Deserializer<'de> for TaggedVariant<A> {
+impl<'de, A: VariantAccess<'de>> Deserializer<'de> for PreReadSerdeVariant<A> {
     type Error = A::Error;
 
     fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, A::Error> {
@@ -83,7 +83,7 @@ impl<'de, A: VariantAccess<'de>> Deserializer<'de> for TaggedVariant<A> {
     }
 }
 
-impl<'de, A: VariantAccess<'de>> EnumAccess<'de> for TaggedVariant<A> {
+impl<'de, A: VariantAccess<'de>> EnumAccess<'de> for PreReadSerdeVariant<A> {
     type Error = A::Error;
     type Variant = A;
 

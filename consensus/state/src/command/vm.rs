@@ -6,15 +6,18 @@ use serde::{Deserialize, Serialize};
 use strum::VariantNames;
 
 use crate::{
-    failover::{OutageBreakdown, RestartTiming},
-    id::{Generation, Incarnation, NodeId, OpId, VmId},
-    level::{
+    failover_history::{HaRestartTiming, OutageBreakdown},
+    feature_level::{
         FAILOVERS_SINCE, LONG_CPUS_SINCE, PRIORITIES_SINCE, REVISIONS_SINCE, SCREENS_SINCE, SUCCESSORS_SINCE,
         VLANS_SINCE, WATCHDOGS_SINCE, WINDOWS_SINCE,
     },
+    id::{Generation, Incarnation, NodeId, OpId, VmId},
     limits::CPU_MAX_LEGACY,
-    operation::{AccompanyingVolume, MigrationOptions, MigrationReport},
-    vm::{AffinityRules, DesiredState, Device, DiskRole, LockstepPolicy, Nic, Protection, StopCause, VmSpecChange},
+    operation::{MigrationOptions, MigrationReport, VolumeMigratingWithVm},
+    vm::{
+        AffinityRules, DesiredState, DiskRole, HotpluggableDevice, LockstepPolicy, Nic, Protection, StopCause,
+        VmSpecChange,
+    },
 };
 
 /// A change of one VM. Commands that change who may run it compare its generation.
@@ -81,7 +84,7 @@ pub enum VmCommand {
         /// The migration options.
         wishes: MigrationOptions,
         /// Volumes that migrate with it. The others stay where they are and are accessed from the target.
-        along: Vec<AccompanyingVolume>,
+        along: Vec<VolumeMigratingWithVm>,
     },
     /// The target has every byte and requests ownership: generation + 1.
     Switchover {
@@ -258,8 +261,8 @@ pub enum VmCommand {
         /// The term in which the leader waited for the lease to expire. The leader fills this in itself.
         term: u64,
         /// The time that passed until then, for display.
-        #[serde(default, skip_serializing_if = "RestartTiming::is_unknown")]
-        silence: RestartTiming,
+        #[serde(default, skip_serializing_if = "HaRestartTiming::is_unknown")]
+        silence: HaRestartTiming,
     },
     /// Set the VM's affinity rules. They take effect when it is next started, migrated or balanced.
     Place {
@@ -300,7 +303,7 @@ pub enum VmCommand {
         /// The owner's incarnation.
         incarnation: Incarnation,
         /// The device.
-        device: Device,
+        device: HotpluggableDevice,
     },
     /// Remove a device. If the VM is running, its owner proposes this after the guest has released the device.
     Unplug {
@@ -311,7 +314,7 @@ pub enum VmCommand {
         /// The owner's incarnation.
         incarnation: Incarnation,
         /// The device.
-        device: Device,
+        device: HotpluggableDevice,
     },
     /// `by`, which took over or restarted the VM of a failed host, has seen output from the guest. Informational only,
     /// so it compares no generation.
@@ -372,14 +375,13 @@ impl VmCommand {
             } => REVISIONS_SINCE,
             Self::ChangeVm { change, .. } if change.screen.is_some() => SCREENS_SINCE,
             Self::ChangeVm { change, .. } if change.nics.iter().flatten().any(Nic::has_vlans) => VLANS_SINCE,
-            Self::Plug { device: Device::Nic(nic), .. } if nic.has_vlans() => VLANS_SINCE,
+            Self::Plug { device: HotpluggableDevice::Nic(nic), .. } if nic.has_vlans() => VLANS_SINCE,
             Self::ChangeVm { change, .. } if change.secure_boot.or(change.windows).is_some() => WINDOWS_SINCE,
             Self::ChangeVm { change, .. } if change.disks.iter().flatten().any(|disk| disk.role == DiskRole::Tpm) => {
                 WINDOWS_SINCE
             }
-            Self::Plug { device: Device::Disc(..), .. } | Self::Unplug { device: Device::Disc(..), .. } => {
-                SCREENS_SINCE
-            }
+            Self::Plug { device: HotpluggableDevice::Disc(..), .. }
+            | Self::Unplug { device: HotpluggableDevice::Disc(..), .. } => SCREENS_SINCE,
             Self::ChangeVm { change, .. } if matches!(&change.cpu, Some(cpu) if cpu.len() > CPU_MAX_LEGACY) => {
                 LONG_CPUS_SINCE
             }

@@ -8,8 +8,8 @@ use strum::VariantNames;
 use crate::{
     UnixMs,
     id::{Generation, Incarnation, OpId, PoolId, ReplicaId, VmId, VolumeId},
-    operation::CopyReport,
-    volume::HoldPurpose,
+    operation::ReplicaCopyReport,
+    volume::VolumeHoldPurpose,
 };
 
 /// A change of one volume. Commands that change who may write to it compare its generation; those about its replicas
@@ -179,7 +179,7 @@ pub enum VolumeCommand {
         /// The incarnation of `by`; must be the current one.
         incarnation: Incarnation,
         /// The purpose.
-        purpose: HoldPurpose,
+        purpose: VolumeHoldPurpose,
     },
     /// `by`, which held the volume, has finished its work: generation + 1. Outcome: [`super::Outcome::Owned`].
     DropVolume {
@@ -218,7 +218,7 @@ pub enum VolumeCommand {
         /// The version of the set, unchanged throughout the comparison.
         version: u64,
         /// The result.
-        comparison: DigestComparison,
+        comparison: ReplicaDigestComparison,
     },
     /// Remove the old replica of a storage migration: version + 1. The proposer has waited for the retention time.
     EndVolumeMove {
@@ -233,9 +233,9 @@ pub enum VolumeCommand {
 
 /// The result of comparing two replicas.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum DigestComparison {
+pub enum ReplicaDigestComparison {
     /// Their digests are equal.
-    Equal(CopyReport),
+    Equal(ReplicaCopyReport),
     /// Their digests differ at the described location. The migration has failed.
     Different(String),
 }

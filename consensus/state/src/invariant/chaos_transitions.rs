@@ -2,15 +2,17 @@
 
 use alloc::format;
 
-use super::{InvariantViolation, Transition, require};
+use super::{ClusterStateTransition, InvariantViolation, require};
 use crate::{
-    chaos::{ALLOWED_MS_MAX, CLOCK_SKEW_MS, ChaosState, FAULT_MS, FaultKind, FaultPermission},
+    chaos::{ALLOWED_MS_MAX, CLOCK_SKEW_MS, ChaosState, FAULT_MS, FaultInjectionPermission, FaultKind},
     command::{ChaosCommand, Command, Proposal},
     id::OpId,
 };
 
 /// Checks that faults are permitted beforehand, and one at a time.
-pub(super) fn check_chaos(Transition { before, after, proposal }: Transition<'_>) -> Result<(), InvariantViolation> {
+pub(super) fn check_chaos(
+    ClusterStateTransition { before, after, proposal }: ClusterStateTransition<'_>,
+) -> Result<(), InvariantViolation> {
     let (was, is) = (&before.chaos, &after.chaos);
     if was == is {
         return Ok(());
@@ -21,7 +23,7 @@ pub(super) fn check_chaos(Transition { before, after, proposal }: Transition<'_>
     let allowed = match command {
         ChaosCommand::AllowFaults { .. } => {
             let expired = was.permission.as_ref().is_none_or(|old| old.until <= proposal.at);
-            let lasts = |new: &FaultPermission| new.until <= proposal.at.saturating_add(ALLOWED_MS_MAX);
+            let lasts = |new: &FaultInjectionPermission| new.until <= proposal.at.saturating_add(ALLOWED_MS_MAX);
             expired && was.fault == is.fault && is.permission.as_ref().is_some_and(lasts)
         }
         ChaosCommand::BeginFault { permission, kind, ms, .. } => {

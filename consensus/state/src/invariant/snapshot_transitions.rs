@@ -2,14 +2,14 @@
 
 use alloc::{format, string::String};
 
-use super::{InvariantViolation, Transition, require, volumes::describe_volume};
+use super::{ClusterStateTransition, InvariantViolation, require, volumes::describe_volume};
 use crate::{
     command::{Command, VolumeCommand, VolumeRollback},
     id::ReplicaId,
     volume::{Replica, Snapshot, Volume},
 };
 
-impl Transition<'_> {
+impl ClusterStateTransition<'_> {
     /// The rollback of this volume, if the proposal has one. It replaces all content-related fields together.
     pub(super) fn rollback_of(&self, old: &Volume) -> Option<VolumeRollback> {
         let Command::RollBack { volumes } = &self.proposal.command else { return None };

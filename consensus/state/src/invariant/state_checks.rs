@@ -11,7 +11,7 @@ use crate::{
         TOKENS_MAX, VMS_MAX, VOLUMES_MAX,
     },
     operation::{Operation, OperationKind},
-    vm::{PairRole, Phase, StopCause, Vm},
+    vm::{PairRole, StopCause, Vm, VmOwnershipPhase},
 };
 
 impl ClusterState {
@@ -122,7 +122,7 @@ impl ClusterState {
 
     fn check_vm(&self, vm: &Vm) -> Result<(), InvariantViolation> {
         if let Some(pair) = &vm.pair {
-            let runs = matches!(vm.phase, Phase::Running { owner } if owner.node != pair.secondary.node);
+            let runs = matches!(vm.phase, VmOwnershipPhase::Running { owner } if owner.node != pair.secondary.node);
             require(runs, "only a VM that runs has a secondary, on another node", || vm.spec.name.clone())?;
             require(self.nodes.contains_key(&pair.secondary.node), "a secondary is a member", || vm.spec.name.clone())?;
             let lacks = self.unsynced_volume_on(&vm.spec, pair.secondary.node);
@@ -138,12 +138,12 @@ impl ClusterState {
             let same = now == (&next.name, next.autostart, next.priority, &next.disks) && next.validate().is_ok();
             require(same, "a VM's pending specification is valid, with the same name and volumes", name)?;
         }
-        let alone = matches!(vm.phase, Phase::Running { .. }) && vm.pair.is_none();
+        let alone = matches!(vm.phase, VmOwnershipPhase::Running { .. }) && vm.pair.is_none();
         require(vm.taken.is_none() || alone, "no pair or migration starts before a takeover is complete", name)?;
         let waits = vm.next.is_some() || vm.reboot.is_some();
         require(!waits || vm.phase.owner().is_some(), "only a running VM has a pending change or reboot", name)?;
         require(self.nodes.contains_key(&vm.home), "a VM's home is a member", name)?;
-        let new = vm.phase == Phase::Stopped { cause: StopCause::New };
+        let new = vm.phase == VmOwnershipPhase::Stopped { cause: StopCause::New };
         require(new == (vm.generation == Generation(0)), "a VM is at generation 0 exactly if it never ran", name)?;
 
         let Some(owner) = vm.phase.owner() else { return Ok(()) };
@@ -171,7 +171,7 @@ impl ClusterState {
     fn check_successor(&self, vm: &Vm) -> Result<(), InvariantViolation> {
         let Some(successor) = vm.successor else { return Ok(()) };
         let name = || format!("VM {}: {successor:?}", vm.spec.name);
-        let runs = matches!(vm.phase, Phase::Running { .. }) && vm.taken.is_none();
+        let runs = matches!(vm.phase, VmOwnershipPhase::Running { .. }) && vm.taken.is_none();
         require(runs, "only a VM that runs has a successor", name)?;
         let moves = self.operations.get(&successor.op).is_some_and(|it| it.begun.is_some() && it.ended.is_none());
         require(
@@ -241,8 +241,10 @@ impl ClusterState {
         }
         let copying = |node: NodeId| {
             let ends = |vm: &&Vm| match vm.display_phase() {
-                Phase::Moving { from, to, .. } => from.node == node || to.node == node,
-                Phase::Stopped { .. } | Phase::Running { .. } | Phase::Arriving { .. } => false,
+                VmOwnershipPhase::Moving { from, to, .. } => from.node == node || to.node == node,
+                VmOwnershipPhase::Stopped { .. }
+                | VmOwnershipPhase::Running { .. }
+                | VmOwnershipPhase::Arriving { .. } => false,
             };
             self.vms.values().filter(ends).count()
         };

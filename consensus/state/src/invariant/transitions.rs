@@ -5,14 +5,17 @@ use alloc::{
     string::{String, ToString},
 };
 
-use super::{InvariantViolation, Transition, chaos_transitions::check_chaos, require, volume_transitions::check_disks};
+use super::{
+    ClusterStateTransition, InvariantViolation, chaos_transitions::check_chaos, require,
+    volume_transitions::check_disks,
+};
 use crate::{
     ClusterState,
     command::{Command, Outcome, Proposal, VmCommand, VolumeCommand},
     id::{NodeId, Owner, VmId},
     node::Node,
     operation::{Operation, OperationKind, OperationResult},
-    vm::{DesiredState, LockstepPair, PendingTakeover, Phase, StopCause, Vm, VmSpec},
+    vm::{DesiredState, LockstepPair, PendingTakeover, StopCause, Vm, VmOwnershipPhase, VmSpec},
 };
 
 /// Checks that `proposal`, with this outcome, may lead from `before` to `after`. Call [`ClusterState::check`] on
@@ -40,7 +43,7 @@ pub fn check(
     if let Outcome::Refused(refusal) = outcome {
         return require(same_except_outcomes(before, after), "a refusal changes nothing", || refusal.to_string());
     }
-    let transition = Transition { before, after, proposal };
+    let transition = ClusterStateTransition { before, after, proposal };
     check_nodes(transition)?;
     check_vms(transition)?;
     check_failovers(transition)?;
@@ -88,7 +91,9 @@ fn same_except_outcomes(before: &ClusterState, after: &ClusterState) -> bool {
         && (volumes, last_volume, last_replica) == (&after.volumes, &after.last_volume, &after.last_replica)
 }
 
-fn check_nodes(Transition { before, after, proposal }: Transition<'_>) -> Result<(), InvariantViolation> {
+fn check_nodes(
+    ClusterStateTransition { before, after, proposal }: ClusterStateTransition<'_>,
+) -> Result<(), InvariantViolation> {
     require(before.cluster.is_none() || before.cluster == after.cluster, "a cluster keeps its identity", || {
         format!("{:?} became {:?}", before.cluster, after.cluster)
     })?;
@@ -133,15 +138,15 @@ fn check_removed(after: &ClusterState, old: &Node, proposal: &Proposal) -> Resul
     require(kept && after.is_removed(old.id), "a node that was removed is remembered", || old.name.clone())
 }
 
-fn check_vms(transition: Transition<'_>) -> Result<(), InvariantViolation> {
-    let Transition { before, after, proposal } = transition;
+fn check_vms(transition: ClusterStateTransition<'_>) -> Result<(), InvariantViolation> {
+    let ClusterStateTransition { before, after, proposal } = transition;
     require(after.last_vm >= before.last_vm, "the last VM ID never decreases", || after.last_vm.to_string())?;
     for (id, old) in &before.vms {
         if let Some(new) = after.vms.get(id) {
             check_vm(old, new, transition)?;
         } else {
             let requested = matches!(&proposal.command, Command::Vm(VmCommand::DeleteVm { vm }) if vm == id);
-            let idle = matches!(old.phase, Phase::Stopped { .. }) && old.desired != DesiredState::Running;
+            let idle = matches!(old.phase, VmOwnershipPhase::Stopped { .. }) && old.desired != DesiredState::Running;
             require(requested && idle, "a VM is deleted only on request and when stopped", || old.spec.name.clone())?;
         }
     }
@@ -153,7 +158,7 @@ fn check_vms(transition: Transition<'_>) -> Result<(), InvariantViolation> {
 }
 
 /// Checks the change of a VM: what runs, who may run it, and where its home is.
-fn check_vm(old: &Vm, new: &Vm, transition: Transition<'_>) -> Result<(), InvariantViolation> {
+fn check_vm(old: &Vm, new: &Vm, transition: ClusterStateTransition<'_>) -> Result<(), InvariantViolation> {
     check_spec(old, new, transition.proposal)?;
     let rights = (old.phase.owner(), active_secondary(old)) != (new.phase.owner(), active_secondary(new));
     let expected = if rights { old.generation.next() } else { old.generation };
@@ -171,7 +176,7 @@ fn describe(old: &Vm, new: &Vm) -> String {
 
 fn check_spec(old: &Vm, new: &Vm, proposal: &Proposal) -> Result<(), InvariantViolation> {
     let disks = matches!(proposal.command, Command::Volume(VolumeCommand::AttachVolume { vm, .. }) | Command::Volume(VolumeCommand::DetachVolume { vm, .. }) if vm == old.id)
-        && matches!(old.phase, Phase::Stopped { .. })
+        && matches!(old.phase, VmOwnershipPhase::Stopped { .. })
         && old.desired != DesiredState::Running;
     // Changes that waited for the end of a run take effect with it.
     let claimed = matches!(proposal.command, Command::Vm(VmCommand::Claim { vm, .. }) if vm == old.id);
@@ -194,12 +199,12 @@ fn check_spec(old: &Vm, new: &Vm, proposal: &Proposal) -> Result<(), InvariantVi
     };
     let devices = matches!(proposal.command, Command::Vm(VmCommand::Plug { vm, .. } | VmCommand::Unplug { vm, .. }) if vm == old.id)
         && match old.phase {
-            Phase::Running { owner } => {
+            VmOwnershipPhase::Running { owner } => {
                 let is_followed = new.successor.is_none() && new.pair.as_ref().is_none_or(|pair| pair.protects);
                 owner.node == proposal.by && is_followed
             }
-            Phase::Stopped { .. } => old.desired != DesiredState::Running,
-            Phase::Moving { .. } | Phase::Arriving { .. } => false,
+            VmOwnershipPhase::Stopped { .. } => old.desired != DesiredState::Running,
+            VmOwnershipPhase::Moving { .. } | VmOwnershipPhase::Arriving { .. } => false,
         };
     let plugged = VmSpec {
         disks: new.spec.disks.clone(),
@@ -215,12 +220,12 @@ fn check_spec(old: &Vm, new: &Vm, proposal: &Proposal) -> Result<(), InvariantVi
 }
 
 /// Checks that ownership changes only by an entry that names the generation, and only as the state diagram allows.
-fn check_phase(old: &Vm, new: &Vm, transition: Transition<'_>) -> Result<(), InvariantViolation> {
+fn check_phase(old: &Vm, new: &Vm, transition: ClusterStateTransition<'_>) -> Result<(), InvariantViolation> {
     if old.phase == new.phase {
         return Ok(());
     }
     let details = || describe(old, new);
-    let Transition { after, proposal, .. } = transition;
+    let ClusterStateTransition { after, proposal, .. } = transition;
     let begun = is_migration_start(old, new, transition);
     let compared = proposal.command.expected_generation() == Some((old.id, old.generation)) || begun;
     require(compared, "who may run a VM changes only by an entry that names its generation", details)?;
@@ -235,7 +240,7 @@ fn check_phase(old: &Vm, new: &Vm, transition: Transition<'_>) -> Result<(), Inv
 fn check_home(
     old: &Vm,
     new: &Vm,
-    Transition { before, after, proposal }: Transition<'_>,
+    ClusterStateTransition { before, after, proposal }: ClusterStateTransition<'_>,
 ) -> Result<(), InvariantViolation> {
     if old.home == new.home {
         return Ok(());
@@ -273,51 +278,59 @@ fn is_allowed(old: &Vm, new: &Vm, proposal: &Proposal) -> bool {
     let own = |owner: &Owner| owner.node == by;
     match (&old.phase, &new.phase, &proposal.command) {
         _ if is_takeover_reverted(old, new, proposal) || is_regroup(old, new, proposal) => true,
-        (Phase::Stopped { .. }, Phase::Running { owner }, Command::Vm(VmCommand::Claim { .. })) => {
-            own(owner) && old.home == by
-        }
         (
-            Phase::Running { owner: dead } | Phase::Moving { from: dead, .. },
-            Phase::Running { owner },
+            VmOwnershipPhase::Stopped { .. },
+            VmOwnershipPhase::Running { owner },
+            Command::Vm(VmCommand::Claim { .. }),
+        ) => own(owner) && old.home == by,
+        (
+            VmOwnershipPhase::Running { owner: dead } | VmOwnershipPhase::Moving { from: dead, .. },
+            VmOwnershipPhase::Running { owner },
             Command::Vm(VmCommand::Claim { .. } | VmCommand::Continue { .. }),
         ) => revived(dead, owner),
         (
-            Phase::Running { owner } | Phase::Moving { from: owner, .. } | Phase::Arriving { to: owner, .. },
-            Phase::Stopped { .. },
+            VmOwnershipPhase::Running { owner }
+            | VmOwnershipPhase::Moving { from: owner, .. }
+            | VmOwnershipPhase::Arriving { to: owner, .. },
+            VmOwnershipPhase::Stopped { .. },
             Command::Vm(VmCommand::Release { .. }),
         ) => own(owner),
         (
-            Phase::Moving { op, from, to },
-            Phase::Arriving { op: o, from: f, to: t },
+            VmOwnershipPhase::Moving { op, from, to },
+            VmOwnershipPhase::Arriving { op: o, from: f, to: t },
             Command::Vm(VmCommand::Switchover { op: named, .. }),
         ) => (op, from, to) == (o, f, t) && op == named && own(to),
         (
-            Phase::Moving { op, from, to },
-            Phase::Running { owner },
+            VmOwnershipPhase::Moving { op, from, to },
+            VmOwnershipPhase::Running { owner },
             Command::Vm(VmCommand::AbortMove { op: named, .. }),
         ) => owner == from && op == named && (own(from) || own(to)),
         (
-            Phase::Arriving { op, to, .. },
-            Phase::Running { owner },
+            VmOwnershipPhase::Arriving { op, to, .. },
+            VmOwnershipPhase::Running { owner },
             Command::Vm(VmCommand::Arrived { op: named, .. }),
         ) => owner == to && op == named && own(to),
         (
-            Phase::Arriving { op, from, to },
-            Phase::Running { owner },
+            VmOwnershipPhase::Arriving { op, from, to },
+            VmOwnershipPhase::Running { owner },
             Command::Vm(VmCommand::GiveBack { op: named, .. }),
         ) => owner == from && op == named && own(to),
-        (Phase::Arriving { from, .. }, Phase::Running { owner }, Command::Vm(VmCommand::TakeBack { .. })) => {
-            owner == from
-        }
         (
-            Phase::Running { .. } | Phase::Moving { .. } | Phase::Arriving { .. },
-            Phase::Stopped { cause: StopCause::HostLost(_) },
+            VmOwnershipPhase::Arriving { from, .. },
+            VmOwnershipPhase::Running { owner },
+            Command::Vm(VmCommand::TakeBack { .. }),
+        ) => owner == from,
+        (
+            VmOwnershipPhase::Running { .. } | VmOwnershipPhase::Moving { .. } | VmOwnershipPhase::Arriving { .. },
+            VmOwnershipPhase::Stopped { cause: StopCause::HostLost(_) },
             Command::Vm(VmCommand::ReleaseLost { .. }),
         ) => new.desired != DesiredState::Running,
         // Only if the owner committed to a lease.
         (
-            Phase::Running { owner } | Phase::Moving { from: owner, .. } | Phase::Arriving { to: owner, .. },
-            Phase::Stopped { cause: StopCause::HostLost(_) },
+            VmOwnershipPhase::Running { owner }
+            | VmOwnershipPhase::Moving { from: owner, .. }
+            | VmOwnershipPhase::Arriving { to: owner, .. },
+            VmOwnershipPhase::Stopped { cause: StopCause::HostLost(_) },
             Command::Vm(VmCommand::Restart { .. }),
         ) => {
             old.leased
@@ -326,9 +339,11 @@ fn is_allowed(old: &Vm, new: &Vm, proposal: &Proposal) -> bool {
                 && new.desired == DesiredState::Running
         }
         // Only from a protected pair, and only by its secondary.
-        (Phase::Running { .. }, Phase::Running { owner }, Command::Vm(VmCommand::TakeOver { .. })) => {
-            own(owner) && active_secondary(old) == Some(*owner)
-        }
+        (
+            VmOwnershipPhase::Running { .. },
+            VmOwnershipPhase::Running { owner },
+            Command::Vm(VmCommand::TakeOver { .. }),
+        ) => own(owner) && active_secondary(old) == Some(*owner),
         _ => false,
     }
 }
@@ -350,7 +365,7 @@ fn is_takeover_reverted(old: &Vm, new: &Vm, proposal: &Proposal) -> bool {
     let by = proposal.by;
     let resumed = matches!(proposal.command, Command::Vm(VmCommand::Continue { vm, .. }) if vm == old.id);
     let its = old.taken.is_some_and(|taken| taken.in_vain && taken.from.node == by);
-    resumed && its && matches!(new.phase, Phase::Running { owner } if owner.node == by) && new.home == by
+    resumed && its && matches!(new.phase, VmOwnershipPhase::Running { owner } if owner.node == by) && new.home == by
 }
 
 /// The allowed changes of a takeover that is not over yet (safety rule 17).
@@ -384,7 +399,7 @@ fn active_secondary(vm: &Vm) -> Option<Owner> {
 fn check_pair(
     old: &Vm,
     new: &Vm,
-    Transition { after, proposal, .. }: Transition<'_>,
+    ClusterStateTransition { after, proposal, .. }: ClusterStateTransition<'_>,
 ) -> Result<(), InvariantViolation> {
     let details = || format!("VM {}: {:?} became {:?}", old.spec.name, old.pair, new.pair);
     let by = proposal.by;
@@ -428,8 +443,15 @@ fn check_pair(
 
 /// A migration starts: the one just requested, or a queued one that was accepted for this VM, these nodes and this
 /// generation.
-fn is_migration_start(old: &Vm, new: &Vm, Transition { before, proposal, .. }: Transition<'_>) -> bool {
-    let (Phase::Running { owner }, Phase::Moving { op, from, to }) = (&old.phase, &new.phase) else { return false };
+fn is_migration_start(
+    old: &Vm,
+    new: &Vm,
+    ClusterStateTransition { before, proposal, .. }: ClusterStateTransition<'_>,
+) -> bool {
+    let (VmOwnershipPhase::Running { owner }, VmOwnershipPhase::Moving { op, from, to }) = (&old.phase, &new.phase)
+    else {
+        return false;
+    };
     let requested = matches!(
         proposal.command,
         Command::Vm(VmCommand::BeginMove { vm, expect, to: target, .. })
@@ -449,11 +471,13 @@ fn is_migration_start(old: &Vm, new: &Vm, Transition { before, proposal, .. }: T
 
 /// A failed migration returned ownership to the original incarnation of its source.
 fn is_handed_back(old: &Vm, new: &Vm) -> bool {
-    matches!((&old.phase, &new.phase), (Phase::Arriving { from, .. }, Phase::Running { owner }) if from == owner)
+    matches!((&old.phase, &new.phase), (VmOwnershipPhase::Arriving { from, .. }, VmOwnershipPhase::Running { owner }) if from == owner)
 }
 
 /// Only the VM's current owner can update the failover history.
-fn check_failovers(Transition { before, after, proposal }: Transition<'_>) -> Result<(), InvariantViolation> {
+fn check_failovers(
+    ClusterStateTransition { before, after, proposal }: ClusterStateTransition<'_>,
+) -> Result<(), InvariantViolation> {
     let (old, new) = (&before.failovers, &after.failovers);
     let owns = |vm: &VmId| before.vms.get(vm).and_then(|vm| vm.phase.owner()).is_some_and(|it| it.node == proposal.by);
     let reported = matches!(&proposal.command, Command::Vm(VmCommand::Survived { vm, .. }) if owns(vm));
@@ -463,8 +487,8 @@ fn check_failovers(Transition { before, after, proposal }: Transition<'_>) -> Re
     })
 }
 
-fn check_operations(transition: Transition<'_>) -> Result<(), InvariantViolation> {
-    let Transition { before, after, proposal } = transition;
+fn check_operations(transition: ClusterStateTransition<'_>) -> Result<(), InvariantViolation> {
+    let ClusterStateTransition { before, after, proposal } = transition;
     for (id, old) in &before.operations {
         match after.operations.get(id) {
             Some(new) => {
@@ -496,7 +520,11 @@ fn check_operations(transition: Transition<'_>) -> Result<(), InvariantViolation
 
 /// The kind of an operation after this transition. A queued migration's generation may follow that of its VM when a
 /// pair changes it.
-fn expected_kind(old: &Operation, new: &Operation, Transition { before, after, .. }: Transition<'_>) -> OperationKind {
+fn expected_kind(
+    old: &Operation,
+    new: &Operation,
+    ClusterStateTransition { before, after, .. }: ClusterStateTransition<'_>,
+) -> OperationKind {
     let mut kind = old.kind.clone();
     if let OperationKind::Migrate { vm, generation, .. } = &mut kind
         && let (Some(was), Some(is)) = (before.vms.get(vm), after.vms.get(vm))
@@ -522,7 +550,9 @@ fn only_adds_downtime(old: &Operation, new: &Operation) -> bool {
     expected == *new
 }
 
-fn check_events(Transition { before, after, .. }: Transition<'_>) -> Result<(), InvariantViolation> {
+fn check_events(
+    ClusterStateTransition { before, after, .. }: ClusterStateTransition<'_>,
+) -> Result<(), InvariantViolation> {
     require(after.last_event >= before.last_event, "the number of the last event never decreases", || {
         format!("{} became {}", before.last_event, after.last_event)
     })?;

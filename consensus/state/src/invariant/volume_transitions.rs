@@ -2,17 +2,17 @@
 
 use alloc::{collections::BTreeSet, format, string::ToString};
 
-use super::{InvariantViolation, Transition, require, volumes::describe_volume};
+use super::{ClusterStateTransition, InvariantViolation, require, volumes::describe_volume};
 use crate::{
     command::{Command, VmCommand, VolumeCommand},
     id::{OpId, Owner, ReplicaId},
-    operation::{AccompanyingVolume, Operation, OperationKind},
-    vm::{DesiredState, Phase, Vm},
-    volume::{HoldPurpose, Replica, StorageMigration, Volume, VolumeHold},
+    operation::{Operation, OperationKind, VolumeMigratingWithVm},
+    vm::{DesiredState, Vm, VmOwnershipPhase},
+    volume::{Replica, StorageMigration, Volume, VolumeHold, VolumeHoldPurpose},
 };
 
-pub(super) fn check_disks(transition: Transition<'_>) -> Result<(), InvariantViolation> {
-    let Transition { before, after, proposal } = transition;
+pub(super) fn check_disks(transition: ClusterStateTransition<'_>) -> Result<(), InvariantViolation> {
+    let ClusterStateTransition { before, after, proposal } = transition;
     transition.check_pools()?;
     let minted = (before.last_volume, before.last_replica) <= (after.last_volume, after.last_replica)
         && before.last_replica <= after.last_replica;
@@ -37,7 +37,7 @@ pub(super) fn check_disks(transition: Transition<'_>) -> Result<(), InvariantVio
     Ok(())
 }
 
-impl Transition<'_> {
+impl ClusterStateTransition<'_> {
     fn check_pools(&self) -> Result<(), InvariantViolation> {
         let Self { before, after, proposal } = self;
         require(after.last_pool >= before.last_pool, "the last pool ID never decreases", || {
@@ -81,8 +81,9 @@ impl Transition<'_> {
         let grown = matches!(self.proposal.command, Command::Volume(VolumeCommand::GrowVolume { volume, .. }) if volume == old.id)
             && old.user.and_then(|vm| self.before.vms.get(&vm)).is_none_or(|vm| {
                 // Wherever there is a copy of the guest, there would be a disk of the old size. Only a secondary follows.
-                let follows = vm.pair.is_none() || self.before.level >= crate::level::LOCKSTEP_GROW_SINCE;
-                follows && matches!(vm.display_phase(), Phase::Stopped { .. } | Phase::Running { .. })
+                let follows = vm.pair.is_none() || self.before.level >= crate::feature_level::LOCKSTEP_GROW_SINCE;
+                follows
+                    && matches!(vm.display_phase(), VmOwnershipPhase::Stopped { .. } | VmOwnershipPhase::Running { .. })
             })
             && new.size > old.size;
         require(old.size == new.size || grown, "a volume only grows, and not while its VM migrates", what)?;
@@ -129,12 +130,12 @@ impl Transition<'_> {
                 what,
             )?;
         }
-        let imports = new.holder.is_some_and(|held| held.purpose == HoldPurpose::Import);
+        let imports = new.holder.is_some_and(|held| held.purpose == VolumeHoldPurpose::Import);
         require(!imports || new.incomplete, "an import is incomplete until its node reports it done", what)?;
         let done = matches!(self.proposal.command, Command::Volume(VolumeCommand::DropVolume { done, .. }) if done)
             && old
                 .holder
-                .is_some_and(|held| held.purpose == HoldPurpose::Import && held.owner.node == self.proposal.by);
+                .is_some_and(|held| held.purpose == VolumeHoldPurpose::Import && held.owner.node == self.proposal.by);
         require(
             new.incomplete || !old.incomplete || done,
             "an import is incomplete until its node reports it done",
@@ -148,7 +149,8 @@ impl Transition<'_> {
                 "a node holds a volume only for itself, in its current incarnation",
                 what,
             )?;
-            let is_stopped = |vm: &Vm| matches!(vm.phase, Phase::Stopped { .. }) && vm.desired != DesiredState::Running;
+            let is_stopped =
+                |vm: &Vm| matches!(vm.phase, VmOwnershipPhase::Stopped { .. }) && vm.desired != DesiredState::Running;
             let user = new.user.and_then(|vm| self.after.vms.get(&vm));
             require(user.is_none_or(is_stopped), "nobody holds a volume whose VM should run", what)?;
             let free = old.holder.is_none_or(|was| !self.before.is_current(was.owner) || was.purpose.is_preemptible());
@@ -160,7 +162,7 @@ impl Transition<'_> {
     /// True if the proposal comes from the owner of `vm`, and the VM has no pair.
     fn is_from_owner(&self, vm: &Vm) -> bool {
         let compared = self.proposal.command.expected_generation() == Some((vm.id, vm.generation));
-        let own = matches!(vm.phase, Phase::Running { owner } if owner.node == self.proposal.by && self.before.is_current(owner));
+        let own = matches!(vm.phase, VmOwnershipPhase::Running { owner } if owner.node == self.proposal.by && self.before.is_current(owner));
         compared && own && vm.pair.is_none()
     }
 
@@ -239,7 +241,7 @@ impl Transition<'_> {
     }
 
     /// This volume's part in a VM migration, if the proposal requests one.
-    fn migrated_with_vm(&self, old: &Volume) -> Option<&AccompanyingVolume> {
+    fn migrated_with_vm(&self, old: &Volume) -> Option<&VolumeMigratingWithVm> {
         let Command::Vm(VmCommand::BeginMove { vm, along, .. }) = &self.proposal.command else { return None };
         along.iter().find(|it| it.volume == old.id && old.user == Some(*vm))
     }

@@ -12,7 +12,7 @@ use crate::{
     limits::REPLICAS_MAX,
     operation::OperationKind,
     validation::{check_name, check_size},
-    volume::{HoldPurpose, Volume},
+    volume::{Volume, VolumeHoldPurpose},
 };
 
 impl ClusterState {
@@ -87,7 +87,7 @@ impl ClusterState {
         if let Some(held) = volume.holder {
             require(owner.is_none(), "nobody holds a volume of a running VM", name)?;
             require(self.has_existed(held.owner), "a holder is a past or current incarnation of its node", name)?;
-            let alone = held.purpose != HoldPurpose::Import || volume.user.is_none();
+            let alone = held.purpose != VolumeHoldPurpose::Import || volume.user.is_none();
             require(alone, "a volume being imported is not attached", name)?;
         }
         let complete = volume.user.is_none() || !volume.incomplete;

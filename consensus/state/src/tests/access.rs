@@ -15,7 +15,7 @@ fn add(name: &str, key: u8) -> Command {
 
 #[test]
 fn user_names_and_keys_are_unique() {
-    let mut cluster = upgraded(StateFixture::with_data());
+    let mut cluster = upgraded(ClusterStateFixture::with_data());
     cluster.accept(N1, add("backup", 1));
     assert!(matches!(cluster.refuse(N1, add("backup", 2)), Refusal::NameTaken(_)));
     cluster.refuse(N1, add("other", 1));
@@ -33,8 +33,8 @@ fn user_names_and_keys_are_unique() {
 
 #[test]
 fn users_need_their_level_and_are_limited() {
-    assert!(matches!(StateFixture::with_data().refuse(N1, add("early", 1)), Refusal::NotYet { .. }));
-    let mut cluster = upgraded(StateFixture::with_data());
+    assert!(matches!(ClusterStateFixture::with_data().refuse(N1, add("early", 1)), Refusal::NotYet { .. }));
+    let mut cluster = upgraded(ClusterStateFixture::with_data());
     for key in (0..=u8::MAX).take(USERS_MAX) {
         cluster.accept(N1, add(&format!("u{key}"), key));
     }
@@ -43,7 +43,7 @@ fn users_need_their_level_and_are_limited() {
 
 #[test]
 fn first_https_ca_is_kept() {
-    let mut cluster = upgraded(StateFixture::with_data());
+    let mut cluster = upgraded(ClusterStateFixture::with_data());
     let offer = |certificate: Vec<u8>| Command::from(AccessCommand::OfferAuthority { certificate });
     cluster.refuse(N1, offer(vec![1; CERTIFICATE_MAX + 1]));
     cluster.accept(N1, offer(vec![1]));
@@ -53,7 +53,7 @@ fn first_https_ca_is_kept() {
 
 #[test]
 fn remote_user_changes_need_admin_and_are_attributed() {
-    let mut cluster = upgraded(StateFixture::with_data());
+    let mut cluster = upgraded(ClusterStateFixture::with_data());
     cluster.accept(N1, add("root", 2));
     let by_root =
         |id| Proposal { id: op_id(id), by: N1, at: NOON, user: Some("root".into()), command: add("backup", 1) };

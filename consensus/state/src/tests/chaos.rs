@@ -4,18 +4,18 @@ use alloc::string::ToString;
 
 use super::fixture::*;
 use crate::{
-    ApplyRules, ChaosCommand, Command, Outcome, Refusal,
+    ApplySafetyChecks, ChaosCommand, Command, Outcome, Refusal,
     chaos::{CLOCK_SKEW_MS, FaultKind, FaultRefusal},
     id::{NodeId, OpId, VmId},
 };
 
 /// Three nodes of this version.
-fn fixture() -> StateFixture {
-    upgraded(StateFixture::three_nodes())
+fn fixture() -> ClusterStateFixture {
+    upgraded(ClusterStateFixture::three_nodes())
 }
 
 /// The same, where n1 and n2 may be killed or cut off, `count` times in all; with the permission.
-fn permitted(count: u32) -> (StateFixture, OpId) {
+fn permitted(count: u32) -> (ClusterStateFixture, OpId) {
     let mut cluster = fixture();
     cluster.accept(N3, allow_faults([N1, N2], [FaultKind::Kill, FaultKind::Cut], count));
     let permission = cluster.state.chaos.permission.as_ref().expect("it was given").id;
@@ -31,12 +31,12 @@ fn abort(operator: &str) -> Command {
 }
 
 /// The active fault, with its node.
-fn active_fault(cluster: &StateFixture) -> Option<(OpId, NodeId)> {
+fn active_fault(cluster: &ClusterStateFixture) -> Option<(OpId, NodeId)> {
     cluster.state.chaos.fault_at(cluster.now).map(|fault| (fault.id, fault.node))
 }
 
 #[track_caller]
-fn refused(cluster: &mut StateFixture, by: NodeId, command: Command) -> FaultRefusal {
+fn refused(cluster: &mut ClusterStateFixture, by: NodeId, command: Command) -> FaultRefusal {
     let refusal = cluster.refuse(by, command);
     let Refusal::Fault(why) = refusal else { panic!("refused, but for another reason: {refusal}") };
     why
@@ -76,7 +76,7 @@ fn fault_needs_a_matching_permission() {
 
 #[test]
 fn only_kill_vm_takes_a_vm() {
-    let mut cluster = upgraded(StateFixture::with_web_running());
+    let mut cluster = upgraded(ClusterStateFixture::with_web_running());
     cluster.accept(N3, allow_faults([N1], [FaultKind::Kill, FaultKind::KillVm], 9));
     let permission = cluster.state.chaos.permission.as_ref().expect("it was given").id;
     let begin = |kind, vm| -> Command { ChaosCommand::BeginFault { permission, kind, ms: 1_000, vm }.into() };
@@ -163,7 +163,7 @@ fn abort_revokes_permission_and_fault_blocks_until_ended() {
 }
 
 /// n1 and n2 are asked to fail at the same moment. Returns those that do.
-fn concurrent_faults(rules: ApplyRules) -> alloc::vec::Vec<NodeId> {
+fn concurrent_faults(rules: ApplySafetyChecks) -> alloc::vec::Vec<NodeId> {
     let (mut cluster, permission) = permitted(9);
     cluster.rules = rules;
     let begins = |node: &NodeId| cluster.propose(*node, begin_fault(permission, FaultKind::Kill)) == Outcome::Done;
@@ -172,6 +172,10 @@ fn concurrent_faults(rules: ApplyRules) -> alloc::vec::Vec<NodeId> {
 
 #[test]
 fn only_one_of_two_concurrent_faults_starts() {
-    assert_eq!(concurrent_faults(ApplyRules::default()), [N1]);
-    assert_eq!(concurrent_faults(ApplyRules::without_one_fault_at_a_time()), [N1, N2], "without the check both do");
+    assert_eq!(concurrent_faults(ApplySafetyChecks::default()), [N1]);
+    assert_eq!(
+        concurrent_faults(ApplySafetyChecks::without_one_fault_at_a_time()),
+        [N1, N2],
+        "without the check both do"
+    );
 }

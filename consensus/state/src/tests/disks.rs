@@ -25,7 +25,7 @@ fn boots_from(name: &str, disks: &[VolumeId]) -> VmSpec {
 
 #[test]
 fn pools_are_known_by_node_and_name() {
-    let mut cluster = StateFixture::three_nodes();
+    let mut cluster = ClusterStateFixture::three_nodes();
     assert_eq!(cluster.accept(N1, add_pool("fast")), Outcome::PoolAdded(P1));
     assert_eq!(cluster.last_event(), "pool n1:fast was added: /srv/fast");
     assert_eq!(cluster.accept(N2, add_pool("fast")), Outcome::PoolAdded(P2), "each node has its own");
@@ -41,7 +41,7 @@ fn pools_are_known_by_node_and_name() {
 
 #[test]
 fn only_empty_pool_is_removed_and_id_is_not_reused() {
-    let mut cluster = StateFixture::with_data();
+    let mut cluster = ClusterStateFixture::with_data();
     let refusal = cluster.refuse(N3, Command::RemovePool { pool: P1 });
     let expected = "pool n1:fast cannot be removed: it holds replicas of data; move them first";
     assert!(refusal.to_string().starts_with(expected), "{refusal}");
@@ -53,8 +53,8 @@ fn only_empty_pool_is_removed_and_id_is_not_reused() {
 
 #[test]
 fn pool_and_volume_limits_are_enforced() {
-    let mut cluster = StateFixture::with_data();
-    let fill = |cluster: &mut StateFixture, what: &dyn Fn(usize) -> Command| {
+    let mut cluster = ClusterStateFixture::with_data();
+    let fill = |cluster: &mut ClusterStateFixture, what: &dyn Fn(usize) -> Command| {
         let mut number = 0;
         loop {
             let proposal = cluster.proposal(N1, what(number));
@@ -74,7 +74,7 @@ fn pool_and_volume_limits_are_enforced() {
 
 #[test]
 fn a_volume_has_a_size_and_one_to_three_different_pools() {
-    let mut cluster = StateFixture::with_new_data();
+    let mut cluster = ClusterStateFixture::with_new_data();
     assert_eq!(cluster.last_event(), "volume data of 10 GiB was created in n1:fast and n2:fast");
     assert_eq!(cluster.set(), (0, 1, vec![R1, R2]));
     assert_eq!(cluster.data().authority, R1);
@@ -93,7 +93,7 @@ fn a_volume_has_a_size_and_one_to_three_different_pools() {
 
 #[test]
 fn volume_is_not_writable_before_replicas_exist() {
-    let mut cluster = StateFixture::with_new_data();
+    let mut cluster = ClusterStateFixture::with_new_data();
     cluster.accept(N1, replica_created(R1));
     let spec = VmSpec { disks: vec![Disk::data(DATA)], ..spec("web") };
     cluster.accept(N1, Command::CreateVm { spec, home: N1, desired: DesiredState::Running });
@@ -114,7 +114,7 @@ fn volume_is_not_writable_before_replicas_exist() {
 
 #[test]
 fn only_its_node_reports_replica_state() {
-    let mut cluster = StateFixture::with_new_data();
+    let mut cluster = ClusterStateFixture::with_new_data();
     assert_volume(&cluster.refuse(N2, replica_created(R1)), "belongs to another node");
     assert_volume(&cluster.refuse(N1, failed(R2, "no")), "belongs to another node");
     assert!(matches!(cluster.refuse(N1, replica_created(R3)), Refusal::NoSuchReplica { .. }));
@@ -133,7 +133,7 @@ fn only_its_node_reports_replica_state() {
 
 #[test]
 fn volume_generation_follows_the_writer() {
-    let mut cluster = StateFixture::with_web_on_data();
+    let mut cluster = ClusterStateFixture::with_web_on_data();
     assert_eq!((cluster.data().generation, cluster.writer()), (Generation(1), None), "attached");
     cluster.accept(N1, set_desired(DesiredState::Running));
     cluster.accept(N1, claim(0, FIRST_RUN));
@@ -164,7 +164,7 @@ fn volume_generation_follows_the_writer() {
 
 #[test]
 fn attach_and_detach_need_a_stopped_vm() {
-    let mut cluster = StateFixture::with_data();
+    let mut cluster = ClusterStateFixture::with_data();
     cluster.accept(N1, create("web", N1, DesiredState::Running));
     assert!(cluster.refuse(N3, attach(0)).to_string().contains("pollux vm stop web"), "it is about to be started");
     cluster.accept(N1, set_desired(STOP));
@@ -186,7 +186,7 @@ fn attach_and_detach_need_a_stopped_vm() {
 
 #[test]
 fn the_volume_to_boot_from_comes_first_and_stays() {
-    let mut cluster = StateFixture::with_data();
+    let mut cluster = ClusterStateFixture::with_data();
     let Outcome::VolumeCreated(root) = cluster.accept(N1, create_volume("root", &[P1])) else { panic!("created") };
     cluster.accept(N1, Command::CreateVm { spec: boots_from("web", &[root]), home: N1, desired: STOP });
     assert_eq!(cluster.state.volumes[&root].user, Some(WEB));
@@ -258,8 +258,8 @@ fn uefi_needs_a_volume_to_boot_from_and_one_for_its_variables() {
 
 #[test]
 fn the_firmwares_variables_stay_with_the_vm_and_outlive_it() {
-    let mut cluster = StateFixture::with_data();
-    let new = |cluster: &mut StateFixture, name| {
+    let mut cluster = ClusterStateFixture::with_data();
+    let new = |cluster: &mut ClusterStateFixture, name| {
         let Outcome::VolumeCreated(volume) = cluster.accept(N1, create_volume(name, &[P1])) else { panic!("created") };
         cluster.accept(
             N1,
@@ -292,7 +292,7 @@ fn the_firmwares_variables_stay_with_the_vm_and_outlive_it() {
 
 #[test]
 fn volumes_per_vm_are_limited() {
-    let mut cluster = StateFixture::with_data();
+    let mut cluster = ClusterStateFixture::with_data();
     cluster.accept(N1, create("web", N1, STOP));
     for number in 0..DISKS_MAX {
         let name = format!("v{number}");
@@ -307,7 +307,7 @@ fn volumes_per_vm_are_limited() {
 
 #[test]
 fn volume_belongs_to_one_vm() {
-    let mut cluster = StateFixture::with_web_on_data();
+    let mut cluster = ClusterStateFixture::with_web_on_data();
     let db = |disks: &[VolumeId]| Command::CreateVm { spec: boots_from("db", disks), home: N1, desired: STOP };
     assert_volume(
         &cluster.refuse(N1, db(&[DATA])),
@@ -322,7 +322,7 @@ fn volume_belongs_to_one_vm() {
 
 #[test]
 fn deletion_needs_detached_volume_and_current_generation() {
-    let mut cluster = StateFixture::with_web_on_data();
+    let mut cluster = ClusterStateFixture::with_web_on_data();
     let delete = |expect| Command::Volume(VolumeCommand::DeleteVolume { volume: DATA, expect: Generation(expect) });
     assert_volume(&cluster.refuse(N1, delete(1)), "it is attached to VM web");
     let late = cluster.proposal(N1, delete(0));
@@ -340,7 +340,7 @@ fn deletion_needs_detached_volume_and_current_generation() {
 #[test]
 fn volume_grows_online_unless_vm_is_migrating() {
     let grow = |size| Command::Volume(VolumeCommand::GrowVolume { volume: DATA, size });
-    let mut cluster = upgraded(StateFixture::with_web_writing());
+    let mut cluster = upgraded(ClusterStateFixture::with_web_writing());
     let before = cluster.data().generation;
     cluster.accept(N3, grow(20 * GIB));
     assert_eq!((cluster.data().size, cluster.data().generation), (20 * GIB, before), "its writer continues");
@@ -350,7 +350,7 @@ fn volume_grows_online_unless_vm_is_migrating() {
 
 #[test]
 fn a_volume_grows_while_nobody_writes() {
-    let mut cluster = StateFixture::with_web_writing();
+    let mut cluster = ClusterStateFixture::with_web_writing();
     let grow = |size| Command::Volume(VolumeCommand::GrowVolume { volume: DATA, size });
     assert_volume(&cluster.refuse(N1, grow(20 * GIB)), "VM web is using it");
     cluster.accept(N1, set_desired(STOP));
@@ -366,7 +366,7 @@ fn a_volume_grows_while_nobody_writes() {
 
 #[test]
 fn storage_migration_has_no_downtime_report() {
-    let mut cluster = StateFixture::with_web_writing();
+    let mut cluster = ClusterStateFixture::with_web_writing();
     let silence = Command::HeardAgain { op: OpId([1; 16]), silence_ms: 5 };
     assert!(matches!(cluster.refuse(N1, silence), Refusal::NoSuchOperation(_)));
     let Outcome::Accepted(op) = cluster.accept(N1, migrate_data(P3, 1)) else { panic!("accepted") };

@@ -5,8 +5,8 @@ use alloc::string::ToString;
 use super::fixture::*;
 use crate::{
     Command, Outcome, VmCommand,
+    feature_level::LEVEL,
     id::{Generation, Incarnation, NodeId, OpId, VmId},
-    level::LEVEL,
     node::{DrainSpec, HostInfo},
     operation::OperationResult,
     vm::{DesiredState, LockstepPolicy, Protection, StopCause},
@@ -19,8 +19,8 @@ fn drain(node: NodeId, request: DrainSpec) -> Command {
 }
 
 /// Three daemons of this version. `web` runs on n1, which is being drained.
-fn draining(request: DrainSpec) -> (StateFixture, OpId) {
-    let mut cluster = StateFixture::with_web();
+fn draining(request: DrainSpec) -> (ClusterStateFixture, OpId) {
+    let mut cluster = ClusterStateFixture::with_web();
     for node in [N1, N2, N3] {
         cluster.accept(node, start_with(node, FIRST_RUN, HostInfo::default().with_level(LEVEL)));
     }

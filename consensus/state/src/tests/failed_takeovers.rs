@@ -4,16 +4,16 @@ use alloc::string::ToString;
 
 use super::{
     fixture::*,
-    pairs::{SECOND_RUN, begin_pair, protected},
+    lockstep_pairs::{SECOND_RUN, begin_pair, protected},
 };
 use crate::{
     Command, Outcome, Refusal, VmCommand,
-    failover::RestartTiming,
+    failover_history::HaRestartTiming,
+    feature_level::{FAILED_TAKEOVERS_SINCE, LEVEL},
     id::{Generation, Incarnation, MacAddr, NodeId, OpId},
-    level::{FAILED_TAKEOVERS_SINCE, LEVEL},
     limits::TAKEOVER_MS_MAX,
     node::HostInfo,
-    vm::{Device, LockstepPolicy, Nic, PendingTakeover, Phase, Protection},
+    vm::{HotpluggableDevice, LockstepPolicy, Nic, PendingTakeover, Protection, VmOwnershipPhase},
 };
 
 const THIRD_RUN: Incarnation = Incarnation(3);
@@ -26,12 +26,12 @@ fn leased(expect: u64, incarnation: Incarnation) -> Command {
     VmCommand::Leased { vm: WEB, expect: Generation(expect), incarnation }.into()
 }
 
-fn restart_daemon(cluster: &mut StateFixture, node: NodeId) {
+fn restart_daemon(cluster: &mut ClusterStateFixture, node: NodeId) {
     cluster.accept(node, start_with(node, SECOND_RUN, HostInfo::default().with_level(LEVEL)));
 }
 
 /// n2 has taken web over from n1, at generation 3, and has yet to let it run.
-pub(super) fn taken_over() -> (StateFixture, OpId) {
+pub(super) fn taken_over() -> (ClusterStateFixture, OpId) {
     let (mut cluster, op) = protected();
     cluster.accept(N2, take_over(op, 2, SECOND_RUN));
     assert_eq!(cluster.web().taken, Some(PendingTakeover { op, from: daemon(N1, 2), in_vain: false }));
@@ -39,7 +39,7 @@ pub(super) fn taken_over() -> (StateFixture, OpId) {
 }
 
 /// The same, and n2's daemon exited before the guest ran.
-fn failed_takeover() -> (StateFixture, OpId) {
+fn failed_takeover() -> (ClusterStateFixture, OpId) {
     let (mut cluster, op) = taken_over();
     restart_daemon(&mut cluster, N2);
     assert_eq!(cluster.accept(N2, give_back(op, 3)), Outcome::Owned(Generation(3)));
@@ -96,7 +96,7 @@ fn vm_restarts_if_new_owner_never_reports() {
     let (mut cluster, _) = taken_over();
     assert_eq!(cluster.web().lost_after_ms(), TAKEOVER_MS_MAX, "it may return and report a failed takeover");
     let restart =
-        VmCommand::Restart { vm: WEB, expect: Generation(3), to: N3, term: 0, silence: RestartTiming::default() };
+        VmCommand::Restart { vm: WEB, expect: Generation(3), to: N3, term: 0, silence: HaRestartTiming::default() };
     assert_eq!(cluster.accept(N3, restart.into()), Outcome::Owned(Generation(4)));
     assert_eq!((cluster.web().taken, cluster.web().home), (None, N3));
     assert!(matches!(cluster.refuse(N1, resume(3, SECOND_RUN)), Refusal::Generation { .. }));
@@ -131,7 +131,7 @@ fn pending_takeover_blocks_pairing_and_migration() {
     );
     cluster.accept(N2, leased(3, SECOND_RUN));
     assert!(!cluster.web().leased);
-    assert_eq!(cluster.web().phase, Phase::Moving { op, from: daemon(N2, 2), to: daemon(N3, 2) });
+    assert_eq!(cluster.web().phase, VmOwnershipPhase::Moving { op, from: daemon(N2, 2), to: daemon(N3, 2) });
 }
 
 #[test]
@@ -141,7 +141,7 @@ fn pending_takeover_blocks_node_removal_and_hotplug() {
     let refusal = cluster.refuse(N3, remove);
     assert!(refusal.to_string().contains("was just taken over from it"), "{refusal}");
 
-    let device = Device::Nic(Nic::new(MacAddr([2, 0, 0, 0, 0, 9]), "lan1".to_string(), 1500));
+    let device = HotpluggableDevice::Nic(Nic::new(MacAddr([2, 0, 0, 0, 0, 9]), "lan1".to_string(), 1500));
     let plug = VmCommand::Plug { vm: WEB, expect: Generation(3), incarnation: SECOND_RUN, device };
     let refusal = cluster.refuse(N2, plug.into());
     assert!(refusal.to_string().contains("has just taken over"), "the copy would lack it: {refusal}");

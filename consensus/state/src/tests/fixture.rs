@@ -9,18 +9,21 @@ use alloc::{
 use core::net::SocketAddr;
 
 use crate::{
-    AppliedEntry, ApplyRules, ChaosCommand, ClusterState, Command, Outcome, Proposal, Refusal, UnixMs, VmCommand,
-    VolumeCommand,
+    AppliedEntry, ApplySafetyChecks, ChaosCommand, ClusterState, Command, Outcome, Proposal, Refusal, UnixMs,
+    VmCommand, VolumeCommand,
     chaos::FaultKind,
-    command::DigestComparison,
-    failover::OutageBreakdown,
+    command::ReplicaDigestComparison,
+    failover_history::OutageBreakdown,
+    feature_level::LEVEL,
     id::{ClusterId, Generation, Incarnation, MacAddr, NodeId, OpId, Owner, PoolId, ReplicaId, VmId, VolumeId},
     invariant,
-    level::LEVEL,
     node::HostInfo,
-    operation::{AccompanyingVolume, CopyReport, MigrationOptions, MigrationReport, OperationResult, PauseBreakdown},
-    vm::{DesiredState, Disk, Nic, Phase, Priority, StopCause, Vm, VmSpec, Watchdog},
-    volume::{HoldPurpose, Volume},
+    operation::{
+        MigrationOptions, MigrationPauseBreakdown, MigrationReport, OperationResult, ReplicaCopyReport,
+        VolumeMigratingWithVm,
+    },
+    vm::{DesiredState, Disk, GuestWatchdogAction, Nic, StopCause, Vm, VmOwnershipPhase, VmPlacementPriority, VmSpec},
+    volume::{Volume, VolumeHoldPurpose},
 };
 
 pub(super) const N1: NodeId = NodeId(1);
@@ -46,17 +49,17 @@ pub(super) const FIRST_RUN: Incarnation = Incarnation(1);
 pub(super) const NOON: UnixMs = 1_800_000_000_000;
 
 #[derive(Clone)]
-pub(super) struct StateFixture {
+pub(super) struct ClusterStateFixture {
     pub(super) state: ClusterState,
-    pub(super) rules: ApplyRules,
+    pub(super) rules: ApplySafetyChecks,
     pub(super) now: UnixMs,
     index: u64,
     proposals: u64,
 }
 
-impl StateFixture {
+impl ClusterStateFixture {
     pub(super) fn empty() -> Self {
-        Self { state: ClusterState::default(), rules: ApplyRules::default(), now: NOON, index: 0, proposals: 0 }
+        Self { state: ClusterState::default(), rules: ApplySafetyChecks::default(), now: NOON, index: 0, proposals: 0 }
     }
 
     /// n1, n2 and n3, each in its first incarnation.
@@ -173,7 +176,7 @@ impl StateFixture {
         self.index += 1;
         let before = self.state.clone();
         let applied = self.state.apply_with(&self.rules, self.index, proposal);
-        if self.rules == ApplyRules::default() {
+        if self.rules == ApplySafetyChecks::default() {
             let first = before.outcomes.get(&proposal.id).map_or(self.index, |applied| applied.index);
             assert_eq!(applied.index, first, "an outcome has the index of its first application");
             invariant::check(&before, &self.state, proposal, &applied.outcome).expect("the step is allowed");
@@ -218,7 +221,7 @@ impl StateFixture {
     }
 
     /// Generation and phase of `web`.
-    pub(super) fn web_state(&self) -> (Generation, Phase) {
+    pub(super) fn web_state(&self) -> (Generation, VmOwnershipPhase) {
         (self.web().generation, self.web().phase.clone())
     }
 
@@ -233,7 +236,7 @@ impl StateFixture {
 
 /// `op` failed, and its reason names all of `words`.
 #[track_caller]
-pub(super) fn assert_failed(cluster: &StateFixture, op: OpId, words: &[&str]) {
+pub(super) fn assert_failed(cluster: &ClusterStateFixture, op: OpId, words: &[&str]) {
     match cluster.result(op) {
         Some(OperationResult::Failed { reason }) => {
             assert!(words.iter().all(|word| reason.contains(word)), "{reason:?} names {words:?}");
@@ -253,12 +256,12 @@ pub(super) fn daemon(node: NodeId, incarnation: u64) -> Owner {
     Owner { node, incarnation: Incarnation(incarnation) }
 }
 
-pub(super) fn running(owner: Owner) -> Phase {
-    Phase::Running { owner }
+pub(super) fn running(owner: Owner) -> VmOwnershipPhase {
+    VmOwnershipPhase::Running { owner }
 }
 
-pub(super) fn stopped(cause: StopCause) -> Phase {
-    Phase::Stopped { cause }
+pub(super) fn stopped(cause: StopCause) -> VmOwnershipPhase {
+    VmOwnershipPhase::Stopped { cause }
 }
 
 pub(super) fn name(node: NodeId) -> String {
@@ -296,11 +299,11 @@ pub(super) fn spec(name: &str) -> VmSpec {
         guest_agent: false,
         ports: None,
         uuid: None,
-        watchdog: Watchdog::None,
+        watchdog: GuestWatchdogAction::None,
         screen: false,
         secure_boot: false,
         windows: false,
-        priority: Priority::Normal,
+        priority: VmPlacementPriority::Normal,
     }
 }
 
@@ -357,7 +360,7 @@ pub(super) fn begin_migration(expect: u64, to: NodeId) -> Command {
 
 /// Migrates `web` to n3, and `data` with it: from the replica `from` to `n3:fast`.
 pub(super) fn migrate_with_data(expect: u64, from: ReplicaId, version: u64) -> Command {
-    let along = vec![AccompanyingVolume { volume: DATA, from, pool: P3, version }];
+    let along = vec![VolumeMigratingWithVm { volume: DATA, from, pool: P3, version }];
     Command::Vm(VmCommand::BeginMove {
         vm: WEB,
         expect: Generation(expect),
@@ -381,7 +384,7 @@ pub(super) fn arrived(op: OpId, expect: u64) -> Command {
 }
 
 pub(super) fn report() -> MigrationReport {
-    let parts = PauseBreakdown {
+    let parts = MigrationPauseBreakdown {
         stop_us: 1_200,
         pages_us: 4_000,
         save_us: 9_000,
@@ -461,7 +464,7 @@ pub(super) fn detach(expect: u64) -> Command {
     Command::Volume(VolumeCommand::DetachVolume { vm: WEB, volume: DATA, expect: Generation(expect) })
 }
 
-pub(super) fn hold(expect: u64, incarnation: u64, purpose: HoldPurpose) -> Command {
+pub(super) fn hold(expect: u64, incarnation: u64, purpose: VolumeHoldPurpose) -> Command {
     let incarnation = Incarnation(incarnation);
     Command::Volume(VolumeCommand::HoldVolume { volume: DATA, expect: Generation(expect), incarnation, purpose })
 }
@@ -482,12 +485,12 @@ pub(super) fn migrate_data(pool: PoolId, version: u64) -> Command {
     })
 }
 
-pub(super) fn copy_report() -> CopyReport {
-    CopyReport { copied_bytes: 3 * GIB, copy_ms: 40_000, compare_ms: 9_000 }
+pub(super) fn copy_report() -> ReplicaCopyReport {
+    ReplicaCopyReport { copied_bytes: 3 * GIB, copy_ms: 40_000, compare_ms: 9_000 }
 }
 
 pub(super) fn equal(op: OpId, generation: u64, version: u64) -> Command {
-    let comparison = DigestComparison::Equal(copy_report());
+    let comparison = ReplicaDigestComparison::Equal(copy_report());
     Command::Volume(VolumeCommand::Compared {
         volume: DATA,
         op,
@@ -498,7 +501,7 @@ pub(super) fn equal(op: OpId, generation: u64, version: u64) -> Command {
 }
 
 pub(super) fn different(op: OpId, generation: u64, version: u64) -> Command {
-    let comparison = DigestComparison::Different("4 KiB at 12345".to_string());
+    let comparison = ReplicaDigestComparison::Different("4 KiB at 12345".to_string());
     Command::Volume(VolumeCommand::Compared {
         volume: DATA,
         op,
@@ -546,7 +549,7 @@ pub(super) fn end_fault(fault: OpId) -> ChaosCommand {
 }
 
 /// Upgrades all nodes to the current level.
-pub(super) fn upgraded(mut cluster: StateFixture) -> StateFixture {
+pub(super) fn upgraded(mut cluster: ClusterStateFixture) -> ClusterStateFixture {
     for node in cluster.state.nodes.values_mut() {
         node.facts = node.facts.clone().with_level(LEVEL);
     }

@@ -9,30 +9,31 @@ use alloc::{
 };
 
 use pollux_wire::{
-    limits::{STATE_BYTES_MAX, SizeLimit},
-    record,
+    cbor_record,
+    limits::{EncodedSizeLimit, STATE_BYTES_MAX},
 };
 
 use super::fixture::*;
 use crate::{
     AccessCommand, ChaosCommand, ClusterState, Command, Outcome, Proposal, Refusal, VmCommand, VolumeCommand,
     access::{AccessControl, AccessRole, User},
-    availability::AvailabilityChange,
-    chaos::{ChaosState, FAULTS_MAX, FaultKind, FaultPermission, InjectedFault},
+    availability_events::AvailabilityChange,
+    chaos::{ChaosState, FAULTS_MAX, FaultInjectionPermission, FaultKind, InjectedFault},
     command::VolumeRollback,
-    event::Event,
-    failover::{Failover, FailoverHistory, FailoverKind, PendingFailover, RestartTiming},
-    ha::HaSettings,
+    event::ClusterEvent,
+    failover_history::{CompletedFailover, FailoverHistory, FailoverKind, HaRestartTiming, PendingFailover},
+    ha_settings::HaSettings,
     id::{Generation, Incarnation, MacAddr, NodeId, OpId, Owner, PoolId, ReplicaId, VmId, VolumeId},
     limits::*,
     node::{Drain, DrainSpec, HostInfo, JoinTokenRecord, Node, RemovedNode},
     operation::{OperationKind, OperationResult},
-    uuid::MachineUuid,
+    smbios_uuid::MachineUuid,
     vm::{
-        AffinityRules, DesiredState, Device, Disk, LockstepPair, LockstepPolicy, Nic, PairRole, PendingReboot,
-        PendingTakeover, Priority, Protection, StopCause, Successor, Vm, VmSpec, VmSpecChange, Watchdog,
+        AffinityRules, DesiredState, Disk, GuestWatchdogAction, HotpluggableDevice, LockstepPair, LockstepPolicy, Nic,
+        PairReplacementNode, PairRole, PendingReboot, PendingTakeover, Protection, StopCause, Vm, VmPlacementPriority,
+        VmSpec, VmSpecChange,
     },
-    volume::{HoldPurpose, Pool, Replica, Snapshot, StorageMigration, VerifiedCopy, Volume, VolumeHold},
+    volume::{Pool, Replica, Snapshot, StorageMigration, VerifiedCopy, Volume, VolumeHold, VolumeHoldPurpose},
 };
 
 /// One proposal per kind of command, in the order of their declaration. The `match` is here to not compile when a command is
@@ -72,7 +73,7 @@ pub(super) fn sample_proposals() -> Vec<Proposal> {
         join_set(R2, 3, 8),
         attach(4),
         detach(5),
-        hold(6, 3, HoldPurpose::Verify),
+        hold(6, 3, VolumeHoldPurpose::Verify),
         drop_hold(7),
         migrate_data(P3, 9),
         equal(op, 8, 10),
@@ -85,7 +86,7 @@ pub(super) fn sample_proposals() -> Vec<Proposal> {
         end_pair(op, 10),
         VmCommand::Protect { vm: WEB, protection: Protection::Restart, terms: LockstepPolicy::default() }.into(),
         VmCommand::Leased { vm: WEB, expect: Generation(9), incarnation: Incarnation(3) }.into(),
-        VmCommand::Restart { vm: WEB, expect: Generation(9), to: N2, term: 4, silence: RestartTiming::default() }
+        VmCommand::Restart { vm: WEB, expect: Generation(9), to: N2, term: 4, silence: HaRestartTiming::default() }
             .into(),
         VmCommand::Place { vm: WEB, placement: placement() }.into(),
         Command::SetHealing { healing: HaSettings { paused_until: NOON, despite_storm_until: 0 } },
@@ -130,10 +131,16 @@ pub(super) fn sample_proposals() -> Vec<Proposal> {
             vm: WEB,
             expect: Generation(4),
             incarnation: FIRST_RUN,
-            device: Device::Nic(spec("ftp").nics.remove(0)),
+            device: HotpluggableDevice::Nic(spec("ftp").nics.remove(0)),
         }
         .into(),
-        VmCommand::Unplug { vm: WEB, expect: Generation(4), incarnation: FIRST_RUN, device: Device::Disk(DATA) }.into(),
+        VmCommand::Unplug {
+            vm: WEB,
+            expect: Generation(4),
+            incarnation: FIRST_RUN,
+            device: HotpluggableDevice::Disk(DATA),
+        }
+        .into(),
         VmCommand::Hung { vm: WEB, expect: Generation(4), incarnation: FIRST_RUN }.into(),
         VmCommand::Survived { vm: WEB, parts: outage_parts() }.into(),
         allow_faults([N1, N2], [FaultKind::Kill, FaultKind::IoSlow], 6),
@@ -143,8 +150,13 @@ pub(super) fn sample_proposals() -> Vec<Proposal> {
         VmCommand::Regroup { vm: WEB, op, expect: Generation(4) }.into(),
         VmCommand::CallOff { vm: WEB, op, expect: Generation(4), reason: "no answer".into() }.into(),
         VmCommand::DismissSecondary { vm: WEB, expect: Generation(4) }.into(),
-        VmCommand::Plug { vm: WEB, expect: Generation(4), incarnation: FIRST_RUN, device: Device::Disc(DATA, 1) }
-            .into(),
+        VmCommand::Plug {
+            vm: WEB,
+            expect: Generation(4),
+            incarnation: FIRST_RUN,
+            device: HotpluggableDevice::Disc(DATA, 1),
+        }
+        .into(),
         AccessCommand::AddUser { name: "backup".into(), role: AccessRole::Viewer, key: [7; 32] }.into(),
         AccessCommand::SetRole { name: "backup".into(), role: AccessRole::Operator }.into(),
         AccessCommand::SetKey { name: "backup".into(), key: [8; 32] }.into(),
@@ -160,7 +172,7 @@ pub(super) fn sample_proposals() -> Vec<Proposal> {
             change: VmSpecChange {
                 placement: Some(placement().into()),
                 protection: Some(Protection::Restart),
-                expect: Some(Box::new(StateFixture::with_web().web().into())),
+                expect: Some(Box::new(ClusterStateFixture::with_web().web().into())),
                 ..VmSpecChange::default()
             },
         }
@@ -281,8 +293,8 @@ fn change() -> VmSpecChange {
 /// A cluster with a VM in every phase, a used and an unused token, migrations with every result, and many kinds of
 /// outcomes.
 fn sample_state() -> ClusterState {
-    let mut cluster = StateFixture::with_web_running();
-    let begin = |cluster: &mut StateFixture, generation| {
+    let mut cluster = ClusterStateFixture::with_web_running();
+    let begin = |cluster: &mut ClusterStateFixture, generation| {
         let outcome = cluster.accept(N3, begin_migration(generation, N2));
         let Outcome::Accepted(op) = outcome else { panic!("accepted, not {outcome:?}") };
         op
@@ -297,7 +309,7 @@ fn sample_state() -> ClusterState {
     cluster.accept(N2, arrived(op, 2));
     cluster.accept(N1, token(NodeId(4), NOON + 1_000));
 
-    let create = |cluster: &mut StateFixture, name: &str| {
+    let create = |cluster: &mut ClusterStateFixture, name: &str| {
         let outcome = cluster.accept(N1, create(name, N1, DesiredState::Running));
         let Outcome::Created(vm) = outcome else { panic!("created, not {outcome:?}") };
         vm
@@ -357,11 +369,11 @@ fn sample_state() -> ClusterState {
 }
 
 /// Adds pools, and volumes that are attached, held, out of sync, and in every stage of migration.
-fn add_volumes(cluster: &mut StateFixture) {
+fn add_volumes(cluster: &mut ClusterStateFixture) {
     for (node, name) in [(N1, "fast"), (N2, "fast"), (N3, "fast"), (N1, "slow")] {
         cluster.accept(node, add_pool(name));
     }
-    let volume = |cluster: &mut StateFixture, name: &str, pools: &[PoolId]| {
+    let volume = |cluster: &mut ClusterStateFixture, name: &str, pools: &[PoolId]| {
         let Outcome::VolumeCreated(volume) = cluster.accept(N1, create_volume(name, pools)) else { panic!("created") };
         let replicas = cluster.state.volumes[&volume].replicas.clone();
         for (replica, pool) in replicas.into_iter().map(|(id, replica)| (id, replica.pool)) {
@@ -373,7 +385,7 @@ fn add_volumes(cluster: &mut StateFixture) {
         volume
     };
     let held = volume(cluster, "held", &[P1, P2]);
-    let purpose = HoldPurpose::Import;
+    let purpose = VolumeHoldPurpose::Import;
     let hold = Command::Volume(VolumeCommand::HoldVolume {
         volume: held,
         expect: Generation(0),
@@ -464,13 +476,14 @@ fn from_hex(digits: &str) -> Vec<u8> {
 /// something else: a field that was added needs a default, and a name stays for ever.
 #[test]
 fn golden_proposals_still_decode() {
-    let encode = |proposal: &Proposal| hex(&record::encode(proposal, SizeLimit::Small).expect("it can be written"));
+    let encode =
+        |proposal: &Proposal| hex(&cbor_record::encode(proposal, EncodedSizeLimit::Small).expect("it can be written"));
     let pinned: Vec<&str> = include_str!("golden/proposals.hex").lines().collect();
     let proposals = sample_proposals();
     let new: Vec<String> = proposals.iter().skip(pinned.len()).map(encode).collect();
     assert!(new.is_empty(), "add the encodings of the new commands to golden/proposals.hex:\n{}", new.join("\n"));
     for (proposal, pinned) in proposals.iter().zip(pinned) {
-        let then = record::decode::<Proposal>(&from_hex(pinned), SizeLimit::Small);
+        let then = cbor_record::decode::<Proposal>(&from_hex(pinned), EncodedSizeLimit::Small);
         assert_eq!(then.as_ref(), Ok(proposal), "written today it is {}", encode(proposal));
     }
 }
@@ -480,8 +493,8 @@ fn golden_proposals_still_decode() {
 fn golden_snapshot_still_decodes() {
     let now = sample_state();
     let bytes = from_hex(include_str!("golden/state.hex").trim());
-    let fresh = || hex(&record::encode(&now, SizeLimit::State).expect("it can be written"));
-    let Ok(then) = record::decode::<ClusterState>(&bytes, SizeLimit::State) else {
+    let fresh = || hex(&cbor_record::encode(&now, EncodedSizeLimit::State).expect("it can be written"));
+    let Ok(then) = cbor_record::decode::<ClusterState>(&bytes, EncodedSizeLimit::State) else {
         panic!("it cannot be read; a new one is:\n{}", fresh())
     };
     then.check().expect("sound");
@@ -490,8 +503,8 @@ fn golden_snapshot_still_decodes() {
     assert_eq!((&then.vms, &then.operations), (&now.vms, &now.operations));
     assert_eq!((&then.pools, &then.volumes), (&now.pools, &now.volumes));
     assert!(then.outcomes.keys().eq(now.outcomes.keys()));
-    let again = record::encode(&then, SizeLimit::State).expect("it can be written");
-    assert_eq!(record::decode(&again, SizeLimit::State), Ok(then));
+    let again = cbor_record::encode(&then, EncodedSizeLimit::State).expect("it can be written");
+    assert_eq!(cbor_record::decode(&again, EncodedSizeLimit::State), Ok(then));
 }
 
 #[test]
@@ -534,8 +547,8 @@ fn largest_possible_state_fits_in_a_snapshot() {
         cpu: "c".repeat(CPU_MAX),
         disks: vec![Disk::data(VolumeId(u64::MAX)); DISKS_MAX],
         uuid: Some(MachineUuid::from_proposal(OpId([0xff; 16]))),
-        watchdog: Watchdog::Restart,
-        priority: Priority::High,
+        watchdog: GuestWatchdogAction::Restart,
+        priority: VmPlacementPriority::High,
         screen: true,
         secure_boot: true,
         windows: true,
@@ -553,17 +566,17 @@ fn largest_possible_state_fits_in_a_snapshot() {
     };
     let (next, reboot) = (Some(Box::new(spec.clone())), Some(PendingReboot { force: true }));
     let taken = Some(PendingTakeover { op: op_id(1), from: secondary, in_vain: true });
-    let successor = Some(Successor { op: op_id(1), of: PairRole::Secondary, from: secondary, to: secondary });
+    let successor = Some(PairReplacementNode { op: op_id(1), of: PairRole::Secondary, from: secondary, to: secondary });
     let mut vm =
         Vm { spec, phase: phase.clone(), pair, placement, next, reboot, taken, successor, ..state.vms[&WEB].clone() };
     [(true, 0), (false, u64::MAX), (true, u64::MAX)]
         .into_iter()
         .for_each(|(at_risk, at)| vm.exposure.update(at_risk, at));
     state.vms.extend((0..VMS_MAX as u64).map(|id| (VmId(id), vm.clone())));
-    let silence = RestartTiming { noticed_ms: u32::MAX, decided_ms: u32::MAX };
+    let silence = HaRestartTiming { noticed_ms: u32::MAX, decided_ms: u32::MAX };
     let outage = PendingFailover { kind: FailoverKind::Lockstep, from: NodeId(u64::MAX), to: secondary, silence };
     let (vm, from, to) = ("v".repeat(NAME_MAX), NodeId(u64::MAX), NodeId(u64::MAX));
-    let last = Some(Failover { vm, from, to, at: u64::MAX, parts: outage_parts() });
+    let last = Some(CompletedFailover { vm, from, to, at: u64::MAX, parts: outage_parts() });
     let outages = (0..VMS_MAX as u64).map(|id| (VmId(u64::MAX - id), outage)).collect();
     state.failovers = FailoverHistory { lockstep: last.clone(), restart: last, outages };
     let refusal = Refusal::WrongPhase { vm: "v".repeat(NAME_MAX), why: text(), current: Generation(1), phase };
@@ -596,8 +609,16 @@ fn largest_possible_state_fits_in_a_snapshot() {
         authority: vec![0xff; crate::limits::CERTIFICATE_MAX],
     };
     let user = Some("u".repeat(NAME_MAX));
-    let event =
-        Event { user, number: 1, at: NOON, node: Some(N1), vm: Some(WEB), op: Some(op_id(1)), text: text(), volume };
+    let event = ClusterEvent {
+        user,
+        number: 1,
+        at: NOON,
+        node: Some(N1),
+        vm: Some(WEB),
+        op: Some(op_id(1)),
+        text: text(),
+        volume,
+    };
     state.events = vec![event; EVENTS_MAX].into();
     let token = JoinTokenRecord {
         node_name: "n".repeat(NAME_MAX),
@@ -630,7 +651,7 @@ fn largest_possible_state_fits_in_a_snapshot() {
         size: u64::MAX,
         generation: Generation(u64::MAX),
         user: Some(VmId(u64::MAX)),
-        holder: Some(VolumeHold { owner, purpose: HoldPurpose::Verify, since: u64::MAX }),
+        holder: Some(VolumeHold { owner, purpose: VolumeHoldPurpose::Verify, since: u64::MAX }),
         set: replicas.keys().copied().collect(),
         replicas,
         version: u64::MAX,
@@ -655,7 +676,7 @@ fn largest_possible_state_fits_in_a_snapshot() {
     state.volumes = (0..VOLUMES_MAX as u64).map(|id| (VolumeId(u64::MAX - id), volume.clone())).collect();
 
     let operator = || "o".repeat(NAME_MAX);
-    let permission = FaultPermission {
+    let permission = FaultInjectionPermission {
         id: op_id(1),
         operator: operator(),
         since: u64::MAX,
@@ -676,12 +697,16 @@ fn largest_possible_state_fits_in_a_snapshot() {
     };
     state.chaos = ChaosState { permission: Some(permission), fault: Some(fault) };
 
-    let bytes = record::encode(&state, SizeLimit::State).expect("it fits");
+    let bytes = cbor_record::encode(&state, EncodedSizeLimit::State).expect("it fits");
     assert!(bytes.len() < STATE_BYTES_MAX, "{} bytes", bytes.len());
-    assert_eq!(record::decode::<ClusterState>(&bytes, SizeLimit::State).as_ref(), Ok(&state), "and is read back");
+    assert_eq!(
+        cbor_record::decode::<ClusterState>(&bytes, EncodedSizeLimit::State).as_ref(),
+        Ok(&state),
+        "and is read back"
+    );
 
     // Negative control: twice the VMs would not fit.
     let vm = state.vms[&VmId(0)].clone();
     state.vms.extend((0..VMS_MAX as u64).map(|id| (VmId(VMS_MAX as u64 + id), vm.clone())));
-    assert!(record::encode(&state, SizeLimit::State).is_err());
+    assert!(cbor_record::encode(&state, EncodedSizeLimit::State).is_err());
 }

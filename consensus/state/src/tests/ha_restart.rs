@@ -4,10 +4,10 @@ use alloc::{string::ToString, vec};
 
 use super::fixture::*;
 use crate::{
-    Command, EntryPosition, Outcome, Refusal, VmCommand,
-    failover::RestartTiming,
+    Command, LogEntryPosition, Outcome, Refusal, VmCommand,
+    failover_history::HaRestartTiming,
+    feature_level::{FAILED_TAKEOVERS_SINCE, LEVEL, MIGRATION_LEASES_SINCE},
     id::{Generation, Incarnation, NodeId},
-    level::{FAILED_TAKEOVERS_SINCE, LEVEL, MIGRATION_LEASES_SINCE},
     node::HostInfo,
     vm::{DesiredState, LockstepPolicy, Protection, StopCause},
 };
@@ -23,12 +23,12 @@ pub(super) fn leased(expect: u64, incarnation: Incarnation) -> Command {
 }
 
 pub(super) fn restart(expect: u64, to: NodeId) -> Command {
-    VmCommand::Restart { vm: WEB, expect: Generation(expect), to, term: 0, silence: RestartTiming::default() }.into()
+    VmCommand::Restart { vm: WEB, expect: Generation(expect), to, term: 0, silence: HaRestartTiming::default() }.into()
 }
 
 /// Three daemons of this version; web runs on n1 at generation 1 with restart protection.
-pub(super) fn restart_requested() -> StateFixture {
-    let mut cluster = StateFixture::with_web();
+pub(super) fn restart_requested() -> ClusterStateFixture {
+    let mut cluster = ClusterStateFixture::with_web();
     for node in [N1, N2, N3] {
         cluster.accept(node, start_with(node, FIRST_RUN, HostInfo::default().with_level(LEVEL)));
     }
@@ -87,7 +87,7 @@ fn lease_wait_from_another_term_is_refused() {
     let mut cluster = restart_requested();
     cluster.accept(N1, leased(1, SECOND_RUN));
     let proposal = cluster.proposal(N2, restart(1, N2));
-    let applied = cluster.state.apply(EntryPosition { index: 1_000, term: 5 }, &proposal);
+    let applied = cluster.state.apply(LogEntryPosition { index: 1_000, term: 5 }, &proposal);
     let Outcome::Refused(refusal) = applied.outcome else { panic!("{applied:?}") };
     assert!(refusal.to_string().contains("was in term 0, but the current term is 5"), "{refusal}");
 }
@@ -165,7 +165,7 @@ fn vm_that_fails_to_start_gets_another_home() {
 
 #[test]
 fn restart_protection_needs_two_replicas() {
-    let mut cluster = StateFixture::with_web_on_data();
+    let mut cluster = ClusterStateFixture::with_web_on_data();
     for node in [N1, N2, N3] {
         cluster.accept(node, start_with(node, FIRST_RUN, HostInfo::default().with_level(LEVEL)));
     }
@@ -179,7 +179,7 @@ fn restart_protection_needs_two_replicas() {
 
 #[test]
 fn replicas_of_failed_host_leave_the_set() {
-    let mut cluster = StateFixture::with_web_writing();
+    let mut cluster = ClusterStateFixture::with_web_writing();
     for node in [N1, N2, N3] {
         cluster.accept(node, start_with(node, FIRST_RUN, HostInfo::default().with_level(LEVEL)));
     }
@@ -222,12 +222,13 @@ fn next_incarnation_resumes_the_kept_guest() {
 
 #[test]
 fn a_vm_is_unprotected_while_only_its_own_host_has_its_volume_in_sync() {
-    let mut cluster = upgraded(StateFixture::with_web_writing());
+    let mut cluster = upgraded(ClusterStateFixture::with_web_writing());
     cluster
         .accept(N1, VmCommand::Protect { vm: WEB, protection: Protection::Restart, terms: Default::default() }.into());
     cluster.accept(N1, VmCommand::Leased { vm: WEB, expect: cluster.web().generation, incarnation: FIRST_RUN }.into());
-    let unprotected =
-        |cluster: &StateFixture| (cluster.state.is_unprotected(cluster.web()), cluster.web().exposure.since.is_some());
+    let unprotected = |cluster: &ClusterStateFixture| {
+        (cluster.state.is_unprotected(cluster.web()), cluster.web().exposure.since.is_some())
+    };
     assert_eq!(unprotected(&cluster), (false, false));
 
     cluster.accept(N1, leave(R2, cluster.data().generation.0, cluster.data().version));

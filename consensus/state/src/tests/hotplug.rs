@@ -4,21 +4,21 @@ use alloc::{boxed::Box, string::ToString, vec::Vec};
 
 use super::{
     fixture::*,
-    pairs::{begin_pair, disable_successors},
+    lockstep_pairs::{begin_pair, disable_successors},
 };
 use crate::{
     Command, Outcome, Refusal, VmCommand, VolumeCommand,
+    feature_level::{LEVEL, QUEUED_ATTACH_CHECK_SINCE},
     id::{Generation, Incarnation, MacAddr, OpId, ReplicaId, VolumeId},
-    level::{LEVEL, QUEUED_ATTACH_CHECK_SINCE},
-    vm::{DesiredState, Device, Disk, LockstepPolicy, Nic, Protection, StopCause, VmSpec, VmSpecChange},
+    vm::{DesiredState, Disk, HotpluggableDevice, LockstepPolicy, Nic, Protection, StopCause, VmSpec, VmSpecChange},
     volume::Volume,
 };
 
 const EXTRA: VolumeId = VolumeId(2);
 
 /// Web runs on n1 at generation 1, with ports, the volume `data` and one NIC. The volume `extra` is unattached.
-fn fixture() -> StateFixture {
-    let mut cluster = upgraded(StateFixture::with_data());
+fn fixture() -> ClusterStateFixture {
+    let mut cluster = upgraded(ClusterStateFixture::with_data());
     cluster.accept(N1, create_volume("extra", &[P1]));
     cluster.accept(N1, extra_created());
     let spec = VmSpec { disks: [Disk::data(DATA)].into(), ports: Some(Box::default()), ..spec("web") };
@@ -31,15 +31,15 @@ fn extra_created() -> Command {
     VolumeCommand::ReplicaMade { volume: EXTRA, replica: R3 }.into()
 }
 
-fn plug(device: Device) -> Command {
+fn plug(device: HotpluggableDevice) -> Command {
     VmCommand::Plug { vm: WEB, expect: Generation(1), incarnation: FIRST_RUN, device }.into()
 }
 
-fn unplug(device: Device) -> Command {
+fn unplug(device: HotpluggableDevice) -> Command {
     VmCommand::Unplug { vm: WEB, expect: Generation(1), incarnation: FIRST_RUN, device }.into()
 }
 
-fn extra(cluster: &StateFixture) -> &Volume {
+fn extra(cluster: &ClusterStateFixture) -> &Volume {
     &cluster.state.volumes[&EXTRA]
 }
 
@@ -50,7 +50,7 @@ fn test_nic(last: u8) -> Nic {
 /// The numbers of volumes, or the last bytes of addresses, each with its port.
 type PortAssignments = Vec<(u64, u8)>;
 
-fn ports(cluster: &StateFixture) -> (PortAssignments, PortAssignments) {
+fn ports(cluster: &ClusterStateFixture) -> (PortAssignments, PortAssignments) {
     let ports = cluster.web().spec.ports.clone().expect("it has ports");
     let disks = ports.disks.into_iter().map(|(volume, port)| (volume.0, port)).collect();
     (disks, ports.nics.into_iter().map(|(mac, port)| (mac.0[5].into(), port)).collect())
@@ -60,17 +60,17 @@ fn ports(cluster: &StateFixture) -> (PortAssignments, PortAssignments) {
 fn disk_hotplug_adds_and_removes() {
     let mut cluster = fixture();
     let before = extra(&cluster).generation;
-    let Outcome::Owned(generation) = cluster.accept(N1, plug(Device::Disk(EXTRA))) else { panic!("owned") };
+    let Outcome::Owned(generation) = cluster.accept(N1, plug(HotpluggableDevice::Disk(EXTRA))) else { panic!("owned") };
     assert_eq!(generation, before.next(), "the previous writer is fenced");
     assert_eq!(extra(&cluster).user, Some(WEB));
     assert_eq!(cluster.last_event(), "VM web now has volume extra");
     assert_eq!(ports(&cluster).0, [(1, 0), (2, 1)]);
-    cluster.refuse(N1, plug(Device::Disk(EXTRA)));
+    cluster.refuse(N1, plug(HotpluggableDevice::Disk(EXTRA)));
 
-    cluster.accept(N1, unplug(Device::Disk(EXTRA)));
+    cluster.accept(N1, unplug(HotpluggableDevice::Disk(EXTRA)));
     assert_eq!((extra(&cluster).user, ports(&cluster).0), (None, [(1, 0)].into()));
     assert_eq!(cluster.last_event(), "VM web no longer has volume extra");
-    cluster.refuse(N1, unplug(Device::Disk(EXTRA)));
+    cluster.refuse(N1, unplug(HotpluggableDevice::Disk(EXTRA)));
 }
 
 #[test]
@@ -83,20 +83,20 @@ fn queued_migration_refuses_source_only_volume() {
         (cluster, op)
     };
     let (mut cluster, op) = waiting(LEVEL);
-    let refusal = cluster.refuse(N1, plug(Device::Disk(EXTRA))).to_string();
+    let refusal = cluster.refuse(N1, plug(HotpluggableDevice::Disk(EXTRA))).to_string();
     assert!(refusal.contains("would stay behind on n1") && refusal.contains(&op.to_string()), "{refusal}");
     let there = VolumeId(3);
     cluster.accept(N1, create_volume("there", &[P1, P3]));
     for (node, replica) in [(N1, ReplicaId(5)), (N3, ReplicaId(6))] {
         cluster.accept(node, VolumeCommand::ReplicaMade { volume: there, replica }.into());
     }
-    cluster.accept(N1, plug(Device::Disk(there)));
+    cluster.accept(N1, plug(HotpluggableDevice::Disk(there)));
     cluster.accept(N2, Command::Cancel { op });
-    cluster.accept(N1, plug(Device::Disk(EXTRA)));
+    cluster.accept(N1, plug(HotpluggableDevice::Disk(EXTRA)));
 
     // Members of an older version would have given it to the VM.
     let (mut cluster, _) = waiting(QUEUED_ATTACH_CHECK_SINCE - 1);
-    cluster.accept(N1, plug(Device::Disk(EXTRA)));
+    cluster.accept(N1, plug(HotpluggableDevice::Disk(EXTRA)));
 }
 
 #[test]
@@ -104,15 +104,15 @@ fn nic_keeps_its_port_when_another_is_removed() {
     let mut cluster = fixture();
     let first = cluster.web().spec.nics[0].clone();
     for last in [1, 2] {
-        cluster.accept(N1, plug(Device::Nic(test_nic(last))));
+        cluster.accept(N1, plug(HotpluggableDevice::Nic(test_nic(last))));
     }
-    let refusal = cluster.refuse(N1, plug(Device::Nic(test_nic(2))));
+    let refusal = cluster.refuse(N1, plug(HotpluggableDevice::Nic(test_nic(2))));
     assert!(refusal.to_string().contains("already has NIC 02:00:00:00:00:02"), "{refusal}");
-    cluster.accept(N1, unplug(Device::Nic(test_nic(1))));
+    cluster.accept(N1, unplug(HotpluggableDevice::Nic(test_nic(1))));
     let port_of_first = (first.mac.0[5].into(), 0);
     assert!(ports(&cluster).1.contains(&(2, 2)), "guests name NICs after their slot");
     // The next one takes the freed port, and no NIC changes port at the next start.
-    cluster.accept(N1, plug(Device::Nic(test_nic(3))));
+    cluster.accept(N1, plug(HotpluggableDevice::Nic(test_nic(3))));
     assert!([port_of_first, (2, 2), (3, 1)].iter().all(|port| ports(&cluster).1.contains(port)));
 }
 
@@ -121,8 +121,8 @@ fn pending_spec_gets_hotplugged_devices() {
     let mut cluster = fixture();
     let change = VmSpecChange { memory_mib: Some(1024), ..VmSpecChange::default() };
     cluster.accept(N2, VmCommand::ChangeVm { vm: WEB, change }.into());
-    cluster.accept(N1, plug(Device::Disk(EXTRA)));
-    cluster.accept(N1, plug(Device::Nic(test_nic(1))));
+    cluster.accept(N1, plug(HotpluggableDevice::Disk(EXTRA)));
+    cluster.accept(N1, plug(HotpluggableDevice::Nic(test_nic(1))));
     let next = cluster.web().next.clone().expect("the memory waits");
     assert_eq!((next.memory_mib, next.disks.len(), next.nics.len()), (1024, 2, 2));
     assert_eq!(cluster.web().spec.memory_mib, 512);
@@ -131,24 +131,25 @@ fn pending_spec_gets_hotplugged_devices() {
 #[test]
 fn hotplug_needs_the_owner_and_no_migration() {
     let mut cluster = fixture();
-    assert!(matches!(cluster.refuse(N2, plug(Device::Disk(EXTRA))), Refusal::NotYours { .. }));
+    assert!(matches!(cluster.refuse(N2, plug(HotpluggableDevice::Disk(EXTRA))), Refusal::NotYours { .. }));
     let late = |expect, incarnation| {
-        VmCommand::Plug { vm: WEB, expect: Generation(expect), incarnation, device: Device::Disk(EXTRA) }.into()
+        VmCommand::Plug { vm: WEB, expect: Generation(expect), incarnation, device: HotpluggableDevice::Disk(EXTRA) }
+            .into()
     };
     cluster.refuse(N1, late(0, FIRST_RUN));
     assert!(matches!(cluster.refuse(N1, late(1, Incarnation(2))), Refusal::StaleIncarnation { .. }));
 
     let Outcome::Accepted(op) = cluster.accept(N3, begin_migration(1, N2)) else { panic!("accepted") };
-    assert!(cluster.refuse(N1, plug(Device::Disk(EXTRA))).to_string().contains("it is migrating"));
-    cluster.refuse(N1, unplug(Device::Disk(DATA)));
+    assert!(cluster.refuse(N1, plug(HotpluggableDevice::Disk(EXTRA))).to_string().contains("it is migrating"));
+    cluster.refuse(N1, unplug(HotpluggableDevice::Disk(DATA)));
     cluster.accept(N1, abort_migration(op, 1));
-    cluster.accept(N1, plug(Device::Disk(EXTRA)));
+    cluster.accept(N1, plug(HotpluggableDevice::Disk(EXTRA)));
 }
 
 #[test]
 fn a_vm_without_ports_gets_them_at_its_next_start() {
-    let mut cluster = upgraded(StateFixture::with_web_running());
-    let refusal = cluster.refuse(N1, plug(Device::Nic(test_nic(1))));
+    let mut cluster = upgraded(ClusterStateFixture::with_web_running());
+    let refusal = cluster.refuse(N1, plug(HotpluggableDevice::Nic(test_nic(1))));
     assert!(refusal.to_string().contains("pollux vm set web --hotplug yes"), "{refusal}");
     let change =
         |ports| VmCommand::ChangeVm { vm: WEB, change: VmSpecChange { ports: Some(ports), ..VmSpecChange::default() } };
@@ -170,18 +171,18 @@ fn any_node_changes_devices_of_a_stopped_vm() {
     cluster.accept(N1, set_desired(DesiredState::Stopped { force: false }));
     cluster.accept(N1, release(1, FIRST_RUN, StopCause::Operator));
     let at_2 = |device| VmCommand::Plug { vm: WEB, expect: Generation(2), incarnation: Incarnation(0), device };
-    cluster.accept(N3, at_2(Device::Nic(test_nic(1))).into());
-    cluster.accept(N2, at_2(Device::Disk(EXTRA)).into());
+    cluster.accept(N3, at_2(HotpluggableDevice::Nic(test_nic(1))).into());
+    cluster.accept(N2, at_2(HotpluggableDevice::Disk(EXTRA)).into());
     assert_eq!((cluster.web().spec.nics.len(), cluster.web().spec.disks.len()), (2, 2));
     let gone = VmCommand::Unplug {
         vm: WEB,
         expect: Generation(2),
         incarnation: Incarnation(0),
-        device: Device::Nic(test_nic(1)),
+        device: HotpluggableDevice::Nic(test_nic(1)),
     };
     cluster.accept(N3, gone.into());
     cluster.accept(N1, set_desired(DesiredState::Running));
-    cluster.refuse(N3, at_2(Device::Nic(test_nic(1))).into());
+    cluster.refuse(N3, at_2(HotpluggableDevice::Nic(test_nic(1))).into());
 }
 
 #[test]
@@ -189,20 +190,20 @@ fn protected_vm_refuses_unmirrored_volume() {
     let mut cluster = fixture();
     let protect = |protection| VmCommand::Protect { vm: WEB, protection, terms: crate::vm::LockstepPolicy::default() };
     cluster.accept(N1, protect(Protection::Restart).into());
-    let refusal = cluster.refuse(N1, plug(Device::Disk(EXTRA)));
+    let refusal = cluster.refuse(N1, plug(HotpluggableDevice::Disk(EXTRA)));
     assert!(refusal.to_string().contains("pollux volume replica add"), "{refusal}");
     cluster.accept(N1, protect(Protection::None).into());
-    cluster.accept(N1, plug(Device::Disk(EXTRA)));
+    cluster.accept(N1, plug(HotpluggableDevice::Disk(EXTRA)));
 }
 
 #[test]
 fn nic_keeps_its_port_in_the_pending_spec() {
     let mut cluster = fixture();
-    cluster.accept(N1, plug(Device::Nic(test_nic(1))));
+    cluster.accept(N1, plug(HotpluggableDevice::Nic(test_nic(1))));
     let nics = Some(cluster.web().spec.nics[..1].to_vec());
     cluster
         .accept(N1, VmCommand::ChangeVm { vm: WEB, change: VmSpecChange { nics, ..VmSpecChange::default() } }.into());
-    cluster.accept(N1, plug(Device::Nic(test_nic(2))));
+    cluster.accept(N1, plug(HotpluggableDevice::Nic(test_nic(2))));
     let next = cluster.web().next.clone().and_then(|next| next.ports).expect("it waits");
     assert_eq!(next.nics.get(&test_nic(2).mac), Some(&2));
     assert_eq!(next.nics.len(), 2);
@@ -210,7 +211,7 @@ fn nic_keeps_its_port_in_the_pending_spec() {
 
 #[test]
 fn boot_disk_cannot_be_unplugged() {
-    let mut cluster = upgraded(StateFixture::with_data());
+    let mut cluster = upgraded(ClusterStateFixture::with_data());
     cluster.accept(N1, create_volume("extra", &[P1]));
     cluster.accept(N1, extra_created());
     let disks = [Disk::data(DATA), Disk::data(EXTRA)].into();
@@ -219,9 +220,9 @@ fn boot_disk_cannot_be_unplugged() {
     let spec = VmSpec { ports: Some(Box::default()), ..spec };
     cluster.accept(N1, Command::CreateVm { spec: spec.assign_ports(), home: N1, desired: DesiredState::Running });
     cluster.accept(N1, claim(0, FIRST_RUN));
-    let refusal = cluster.refuse(N1, unplug(Device::Disk(DATA)));
+    let refusal = cluster.refuse(N1, unplug(HotpluggableDevice::Disk(DATA)));
     assert!(refusal.to_string().contains("boots from it"), "{refusal}");
-    cluster.accept(N1, unplug(Device::Disk(EXTRA)));
+    cluster.accept(N1, unplug(HotpluggableDevice::Disk(EXTRA)));
 }
 
 #[test]
@@ -237,7 +238,7 @@ fn new_boot_disk_gets_the_first_port() {
 }
 
 /// Web is to be in lockstep, and n2 has begun to copy it. Returns the pair.
-fn start_initial_copy(cluster: &mut StateFixture) -> OpId {
+fn start_initial_copy(cluster: &mut ClusterStateFixture) -> OpId {
     cluster.accept(
         N3,
         VmCommand::Protect { vm: WEB, protection: Protection::Lockstep, terms: LockstepPolicy::default() }.into(),
@@ -250,7 +251,7 @@ fn start_initial_copy(cluster: &mut StateFixture) -> OpId {
 fn hotplug_restarts_the_initial_copy() {
     let mut cluster = fixture();
     let op = start_initial_copy(&mut cluster);
-    cluster.accept(N1, plug(Device::Nic(test_nic(9))));
+    cluster.accept(N1, plug(HotpluggableDevice::Nic(test_nic(9))));
     assert_eq!(cluster.web().pair, None, "its standby lacks the NIC");
     cluster.refuse(N1, VmCommand::Paired { vm: WEB, op, expect: Generation(1) }.into());
 }
@@ -260,14 +261,14 @@ fn lockstep_hotplug_needs_the_current_generation() {
     let mut cluster = fixture();
     let op = start_initial_copy(&mut cluster);
     cluster.accept(N1, VmCommand::Paired { vm: WEB, op, expect: Generation(1) }.into());
-    let (vm, expect, incarnation, nic) = (WEB, Generation(2), FIRST_RUN, Device::Nic(test_nic(9)));
+    let (vm, expect, incarnation, nic) = (WEB, Generation(2), FIRST_RUN, HotpluggableDevice::Nic(test_nic(9)));
     let hotplug = |device| Command::from(VmCommand::Plug { vm, expect, incarnation, device });
     cluster.accept(N1, hotplug(nic.clone()));
     cluster.refuse(N1, unplug(nic.clone()));
     cluster.accept(N1, VmCommand::Unplug { vm, expect, incarnation, device: nic.clone() }.into());
     assert!(cluster.web().has_synced_secondary());
 
-    let refusal = cluster.refuse(N1, hotplug(Device::Disk(EXTRA)));
+    let refusal = cluster.refuse(N1, hotplug(HotpluggableDevice::Disk(EXTRA)));
     assert!(refusal.to_string().contains("volume replica add"), "{refusal}");
     disable_successors(&mut cluster);
     let refusal = cluster.refuse(N1, hotplug(nic));
@@ -277,33 +278,34 @@ fn lockstep_hotplug_needs_the_current_generation() {
 #[test]
 fn iso_needs_a_drive_but_no_port() {
     let mut headless = fixture();
-    let refusal = headless.refuse(N1, plug(Device::Disc(EXTRA, 0)));
+    let refusal = headless.refuse(N1, plug(HotpluggableDevice::Disc(EXTRA, 0)));
     assert!(refusal.to_string().contains("--screen yes"), "{refusal}");
 
-    let mut cluster = upgraded(StateFixture::with_data());
+    let mut cluster = upgraded(ClusterStateFixture::with_data());
     cluster.accept(N1, create_volume("extra", &[P1]));
     cluster.accept(N1, extra_created());
     let spec = VmSpec { disks: [Disk::iso(DATA, 0)].into(), screen: true, ..spec("web") };
     cluster.accept(N1, Command::CreateVm { spec, home: N1, desired: DesiredState::Running });
     cluster.accept(N1, claim(0, FIRST_RUN));
     for taken_or_missing in [0, 2] {
-        cluster.refuse(N1, plug(Device::Disc(EXTRA, taken_or_missing)));
+        cluster.refuse(N1, plug(HotpluggableDevice::Disc(EXTRA, taken_or_missing)));
     }
-    cluster.accept(N1, plug(Device::Disc(EXTRA, 1)));
+    cluster.accept(N1, plug(HotpluggableDevice::Disc(EXTRA, 1)));
     assert_eq!(extra(&cluster).user, Some(WEB));
     cluster.refuse(
         N1,
         VmCommand::ChangeVm { vm: WEB, change: VmSpecChange { screen: Some(false), ..VmSpecChange::default() } }.into(),
     );
 
-    cluster.refuse(N1, unplug(Device::Disc(EXTRA, 0)));
-    cluster.accept(N1, unplug(Device::Disc(EXTRA, 1)));
+    cluster.refuse(N1, unplug(HotpluggableDevice::Disc(EXTRA, 0)));
+    cluster.accept(N1, unplug(HotpluggableDevice::Disc(EXTRA, 1)));
     assert_eq!((extra(&cluster).user, cluster.web().spec.isos().collect::<Vec<_>>()), (None, [(DATA, 0)].into()));
 }
 
 #[test]
 fn nic_vlans_are_validated_and_need_their_level() {
-    let tagged = |vlan, trunk: &str| Device::Nic(Nic { vlan, trunk: trunk.parse().unwrap(), ..test_nic(7) });
+    let tagged =
+        |vlan, trunk: &str| HotpluggableDevice::Nic(Nic { vlan, trunk: trunk.parse().unwrap(), ..test_nic(7) });
     let mut cluster = fixture();
     for wrong in [0, 4_095, 20] {
         let refusal = cluster.refuse(N1, plug(tagged(Some(wrong), "10-30")));
@@ -315,7 +317,7 @@ fn nic_vlans_are_validated_and_need_their_level() {
     let create = Command::CreateVm { spec: cluster.web().spec.clone(), home: N1, desired: DesiredState::Running };
     let change = VmCommand::ChangeVm { vm: WEB, change: VmSpecChange { nics: Some(nics), ..VmSpecChange::default() } };
     for command in [create, change.into(), plug(tagged(None, "10"))] {
-        assert_eq!(command.level(), crate::level::VLANS_SINCE, "{command:?}");
+        assert_eq!(command.level(), crate::feature_level::VLANS_SINCE, "{command:?}");
     }
 }
 
@@ -325,8 +327,8 @@ fn a_tpm_and_lockstep_exclude_each_other_in_either_order() {
     let disks = Some([Disk::tpm(DATA)].into());
     let tpm: Command =
         VmCommand::ChangeVm { vm: WEB, change: VmSpecChange { disks, ..VmSpecChange::default() } }.into();
-    assert_eq!(tpm.level(), crate::level::WINDOWS_SINCE);
-    let mut cluster = upgraded(StateFixture::with_data());
+    assert_eq!(tpm.level(), crate::feature_level::WINDOWS_SINCE);
+    let mut cluster = upgraded(ClusterStateFixture::with_data());
     cluster.accept(N1, create("web", N1, DesiredState::Stopped { force: false }));
 
     cluster.accept(N1, protect(Protection::Lockstep));

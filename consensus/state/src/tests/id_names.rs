@@ -4,7 +4,7 @@ use super::fixture::*;
 
 #[test]
 fn ids_resolve_to_names_and_locations() {
-    let cluster = StateFixture::with_web_writing();
+    let cluster = ClusterStateFixture::with_web_writing();
     for (input, expected) in [
         ("node-2: no session with replica-2 on node-2.", "n2: no session with n2:fast on n2."),
         ("VM web runs in node-1/i1, not node-3", "VM web runs in n1, not n3"),
@@ -16,7 +16,7 @@ fn ids_resolve_to_names_and_locations() {
 
 #[test]
 fn id_lookalikes_are_left_unchanged() {
-    let mut cluster = StateFixture::with_web_writing();
+    let mut cluster = ClusterStateFixture::with_web_writing();
     for text in [
         "node-9 and replica-77 are unknown",
         "/srv/fast/volume-1-replica-1/data",

@@ -4,7 +4,7 @@ use alloc::string::ToString;
 
 use super::fixture::*;
 use crate::{
-    Command, Outcome, Refusal, TokenRefusal,
+    Command, JoinTokenRefusal, Outcome, Refusal,
     id::{ClusterId, Incarnation, NodeId},
     node::HostInfo,
     vm::DesiredState,
@@ -12,7 +12,7 @@ use crate::{
 
 #[test]
 fn bootstrap_happens_once_and_first() {
-    let mut fixture = StateFixture::empty();
+    let mut fixture = ClusterStateFixture::empty();
     let early = fixture.refuse(N1, create("web", N1, DesiredState::Running));
     assert_eq!(early, Refusal::Founding("not initialized yet; run `pollux cluster init`".to_string()));
 
@@ -28,7 +28,7 @@ fn bootstrap_happens_once_and_first() {
 
 #[test]
 fn bootstrap_refuses_bad_address_or_name() {
-    let mut fixture = StateFixture::empty();
+    let mut fixture = ClusterStateFixture::empty();
     let (cluster, key) = (ClusterId([1; 16]), [1; 32]);
     for (name, address) in [("N1", "192.0.2.1:7000"), ("", "192.0.2.1:7000"), ("n1", "0.0.0.0:7000"), ("n1", "[::1]:0")]
     {
@@ -41,7 +41,7 @@ fn bootstrap_refuses_bad_address_or_name() {
 
 #[test]
 fn a_node_joins_with_its_token() {
-    let mut fixture = StateFixture::empty();
+    let mut fixture = ClusterStateFixture::empty();
     fixture.accept(N1, bootstrap());
     fixture.accept(N1, token(N2, NOON + 1_000));
 
@@ -54,7 +54,7 @@ fn a_node_joins_with_its_token() {
 
 #[test]
 fn retried_join_returns_the_same_node() {
-    let mut fixture = StateFixture::empty();
+    let mut fixture = ClusterStateFixture::empty();
     fixture.accept(N1, bootstrap());
     fixture.accept(N1, token(N2, NOON + 1_000));
     fixture.accept(N1, join(N2));
@@ -66,35 +66,35 @@ fn retried_join_returns_the_same_node() {
 
 #[test]
 fn invalid_token_uses_are_refused() {
-    let mut fixture = StateFixture::empty();
+    let mut fixture = ClusterStateFixture::empty();
     fixture.accept(N1, bootstrap());
 
     // Never issued.
-    assert!(matches!(fixture.refuse(N1, join(N2)), Refusal::Token(TokenRefusal::Unknown)));
+    assert!(matches!(fixture.refuse(N1, join(N2)), Refusal::Token(JoinTokenRefusal::Unknown)));
 
     // Issued for another name.
     fixture.accept(N1, token(N2, NOON + 1_000));
     let other = Command::Join { secret_hash: bytes(N2), name: "n9".to_string(), address: address(N2), key: bytes(N2) };
     assert!(
-        matches!(fixture.refuse(N1, other), Refusal::Token(TokenRefusal::OtherName { made_for, .. }) if made_for == "n2")
+        matches!(fixture.refuse(N1, other), Refusal::Token(JoinTokenRefusal::OtherName { made_for, .. }) if made_for == "n2")
     );
 
     // Used by somebody else.
     fixture.accept(N1, join(N2));
     let impostor =
         Command::Join { secret_hash: bytes(N2), name: "n2".to_string(), address: address(N3), key: bytes(N3) };
-    assert!(matches!(fixture.refuse(N1, impostor), Refusal::Token(TokenRefusal::Used { by }) if by == "n2"));
+    assert!(matches!(fixture.refuse(N1, impostor), Refusal::Token(JoinTokenRefusal::Used { by }) if by == "n2"));
 
     // Expired to the millisecond.
     fixture.accept(N1, token(N3, NOON + 1_000));
     fixture.now = NOON + 1_000;
-    assert!(matches!(fixture.refuse(N1, join(N3)), Refusal::Token(TokenRefusal::Expired)));
+    assert!(matches!(fixture.refuse(N1, join(N3)), Refusal::Token(JoinTokenRefusal::Expired)));
     assert_eq!(fixture.state.nodes.len(), 2);
 }
 
 #[test]
 fn node_names_addresses_and_keys_are_unique() {
-    let mut fixture = StateFixture::three_nodes();
+    let mut fixture = ClusterStateFixture::three_nodes();
     assert_eq!(fixture.refuse(N1, token(N2, NOON + 1_000)), Refusal::NameTaken("n2".to_string()));
 
     let n4 = NodeId(4);
@@ -109,7 +109,7 @@ fn node_names_addresses_and_keys_are_unique() {
 
 #[test]
 fn a_token_must_have_time_left_and_a_secret_of_its_own() {
-    let mut fixture = StateFixture::three_nodes();
+    let mut fixture = ClusterStateFixture::three_nodes();
     let n4 = NodeId(4);
     assert!(matches!(fixture.refuse(N1, token(n4, NOON)), Refusal::Invalid { what, .. } if what == "ttl"));
     fixture.accept(N1, token(n4, NOON + 1));
@@ -118,7 +118,7 @@ fn a_token_must_have_time_left_and_a_secret_of_its_own() {
 
 #[test]
 fn each_daemon_start_is_a_new_incarnation() {
-    let mut fixture = StateFixture::three_nodes();
+    let mut fixture = ClusterStateFixture::three_nodes();
     assert_eq!(fixture.state.nodes[&N1].incarnation, Incarnation(1));
     assert_eq!(fixture.restart(N1), Incarnation(2));
     assert_eq!(fixture.last_event(), "the daemon of n1 started again");
@@ -132,7 +132,7 @@ fn each_daemon_start_is_a_new_incarnation() {
 
 #[test]
 fn late_start_proposal_does_not_replace_live_incarnation() {
-    let mut fixture = StateFixture::three_nodes();
+    let mut fixture = ClusterStateFixture::three_nodes();
     let late = start_incarnation(N1, Incarnation(1));
     fixture.restart(N1);
     assert!(matches!(fixture.refuse(N1, late), Refusal::AnotherLife { current: Incarnation(2), .. }));
@@ -141,7 +141,7 @@ fn late_start_proposal_does_not_replace_live_incarnation() {
 
 #[test]
 fn two_hosts_can_swap_addresses() {
-    let mut fixture = StateFixture::three_nodes();
+    let mut fixture = ClusterStateFixture::three_nodes();
     let facts = HostInfo::default();
     let after = FIRST_RUN;
     fixture.accept(N1, Command::StartIncarnation { after, address: address(N2), facts: facts.clone() });
@@ -151,7 +151,7 @@ fn two_hosts_can_swap_addresses() {
 
 #[test]
 fn unknown_node_cannot_propose() {
-    let mut fixture = StateFixture::with_web();
+    let mut fixture = ClusterStateFixture::with_web();
     let unknown = NodeId(9);
     let no_such = Refusal::NoSuchNode("node-9".to_string());
     assert_eq!(fixture.refuse(unknown, start_incarnation(N1, FIRST_RUN)), no_such);
@@ -161,7 +161,7 @@ fn unknown_node_cannot_propose() {
 
 #[test]
 fn ca_key_flag_follows_the_last_report() {
-    let mut fixture = StateFixture::three_nodes();
+    let mut fixture = ClusterStateFixture::three_nodes();
     let start = |after, facts| Command::StartIncarnation { after, address: address(N1), facts };
     fixture.accept(N1, start(FIRST_RUN, HostInfo::default()));
     assert!(fixture.state.nodes[&N1].authority, "it says nothing about it");

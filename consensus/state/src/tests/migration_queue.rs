@@ -12,19 +12,19 @@ use crate::{
 };
 
 /// A cluster with this many VMs running on n1.
-fn with_running(vms: usize) -> (StateFixture, Vec<VmId>) {
-    let mut cluster = StateFixture::three_nodes();
+fn with_running(vms: usize) -> (ClusterStateFixture, Vec<VmId>) {
+    let mut cluster = ClusterStateFixture::three_nodes();
     let vms = (0..vms).map(|number| running_on(&mut cluster, &format!("v{number}"), N1)).collect();
     (cluster, vms)
 }
 
-fn running_on(cluster: &mut StateFixture, name: &str, home: NodeId) -> VmId {
+fn running_on(cluster: &mut ClusterStateFixture, name: &str, home: NodeId) -> VmId {
     let Outcome::Created(vm) = cluster.accept(N1, create(name, home, DesiredState::Running)) else { panic!("created") };
     cluster.accept(home, Command::Vm(VmCommand::Claim { vm, expect: Generation(0), incarnation: FIRST_RUN }));
     vm
 }
 
-fn begin(cluster: &mut StateFixture, vm: VmId, to: NodeId) -> OpId {
+fn begin(cluster: &mut ClusterStateFixture, vm: VmId, to: NodeId) -> OpId {
     let command = Command::Vm(VmCommand::BeginMove {
         vm,
         expect: Generation(1),
@@ -36,14 +36,14 @@ fn begin(cluster: &mut StateFixture, vm: VmId, to: NodeId) -> OpId {
     op
 }
 
-fn abort(cluster: &mut StateFixture, vm: VmId, op: OpId) {
+fn abort(cluster: &mut ClusterStateFixture, vm: VmId, op: OpId) {
     cluster.accept(
         N1,
         Command::Vm(VmCommand::AbortMove { vm, op, expect: Generation(1), reason: "the link broke".into() }),
     );
 }
 
-fn is_queued(cluster: &StateFixture, op: OpId) -> bool {
+fn is_queued(cluster: &ClusterStateFixture, op: OpId) -> bool {
     cluster.state.operations[&op].is_queued()
 }
 
@@ -138,7 +138,7 @@ fn source_restart_fails_queued_migrations() {
 
 #[test]
 fn a_switchover_that_was_committed_is_not_cancelled() {
-    let (mut cluster, op) = StateFixture::with_web_arriving();
+    let (mut cluster, op) = ClusterStateFixture::with_web_arriving();
     let refusal = cluster.refuse(N3, Command::Cancel { op });
     assert!(
         matches!(&refusal, Refusal::WrongPhase { why, .. } if why.contains("can no longer be cancelled")),
@@ -148,7 +148,7 @@ fn a_switchover_that_was_committed_is_not_cancelled() {
 
 #[test]
 fn target_reports_downtime_once_after_success() {
-    let (mut cluster, op) = StateFixture::with_web_arriving();
+    let (mut cluster, op) = ClusterStateFixture::with_web_arriving();
     let downtime = |silence_ms| Command::HeardAgain { op, silence_ms };
     cluster.refuse(N2, downtime(120));
     cluster.accept(N2, arrived(op, 2));
@@ -161,7 +161,7 @@ fn target_reports_downtime_once_after_success() {
 
 #[test]
 fn a_bandwidth_outside_its_bounds_is_refused_by_name() {
-    let mut cluster = StateFixture::with_web_running();
+    let mut cluster = ClusterStateFixture::with_web_running();
     let mut slow = migration_options(300);
     slow.bandwidth = Some(10);
     let refusal = cluster.refuse(

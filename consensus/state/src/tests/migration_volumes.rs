@@ -6,21 +6,21 @@ use super::fixture::*;
 use crate::{
     Command, Outcome, Refusal, VmCommand, VolumeCommand,
     id::{Generation, Incarnation, OpId},
-    operation::{AccompanyingVolume, OperationResult},
-    vm::{DesiredState, Phase, StopCause},
-    volume::{HoldPurpose, StorageMigrationStage},
+    operation::{OperationResult, VolumeMigratingWithVm},
+    vm::{DesiredState, StopCause, VmOwnershipPhase},
+    volume::{StorageMigrationStage, VolumeHoldPurpose},
 };
 
 /// `web` runs on n1 and is queued to migrate to n3; the new replica was just created. Volume generation 2, version 2.
-fn mirroring() -> (StateFixture, OpId) {
-    let mut cluster = StateFixture::with_web_writing();
+fn mirroring() -> (ClusterStateFixture, OpId) {
+    let mut cluster = ClusterStateFixture::with_web_writing();
     let Outcome::Accepted(op) = cluster.accept(N2, migrate_with_data(1, R1, 1)) else { panic!("accepted") };
     cluster.accept(N3, replica_created(R3));
     (cluster, op)
 }
 
 /// The new replica is complete, at version 3, and the VM is migrating.
-fn migrating() -> (StateFixture, OpId) {
+fn migrating() -> (ClusterStateFixture, OpId) {
     let (mut cluster, op) = mirroring();
     cluster.accept(N1, join_set(R3, 2, 2));
     cluster.accept(N1, equal(op, 2, 3));
@@ -28,8 +28,8 @@ fn migrating() -> (StateFixture, OpId) {
 }
 
 /// `web` is stopped on n1, with a cold migration to n3 pending.
-fn cold() -> (StateFixture, OpId) {
-    let mut cluster = StateFixture::with_web_on_data();
+fn cold() -> (ClusterStateFixture, OpId) {
+    let mut cluster = ClusterStateFixture::with_web_on_data();
     let Outcome::Accepted(op) = cluster.accept(N2, migrate_with_data(0, R1, 1)) else { panic!("accepted") };
     cluster.accept(N3, replica_created(R3));
     (cluster, op)
@@ -47,7 +47,7 @@ fn volume_migrates_first_and_old_replica_is_removed_last() {
     cluster.accept(N1, join_set(R3, 2, 2));
     assert!(cluster.state.operations[&op].is_queued(), "nobody has compared them yet");
     cluster.accept(N1, equal(op, 2, 3));
-    assert_eq!(cluster.web_state().1, Phase::Moving { op, from: daemon(N1, 1), to: daemon(N3, 1) });
+    assert_eq!(cluster.web_state().1, VmOwnershipPhase::Moving { op, from: daemon(N1, 1), to: daemon(N3, 1) });
 
     let early = |refusal: Refusal| assert!(refusal.to_string().contains("has not arrived yet"), "{refusal}");
     early(cluster.refuse(N1, end_migration(op, 3)));
@@ -65,21 +65,22 @@ fn volume_migrates_first_and_old_replica_is_removed_last() {
 
 #[test]
 fn failed_migration_rolls_back_its_volume() {
-    let cancel = |cluster: &mut StateFixture, op| drop(cluster.accept(N2, Command::Cancel { op }));
-    let stop =
-        |cluster: &mut StateFixture, _| drop(cluster.accept(N2, set_desired(DesiredState::Stopped { force: false })));
-    let restart = |cluster: &mut StateFixture, _| {
+    let cancel = |cluster: &mut ClusterStateFixture, op| drop(cluster.accept(N2, Command::Cancel { op }));
+    let stop = |cluster: &mut ClusterStateFixture, _| {
+        drop(cluster.accept(N2, set_desired(DesiredState::Stopped { force: false })))
+    };
+    let restart = |cluster: &mut ClusterStateFixture, _| {
         cluster.restart(N1);
     };
-    let ended = |cluster: &mut StateFixture, _| {
+    let ended = |cluster: &mut ClusterStateFixture, _| {
         drop(cluster.accept(N1, release(1, FIRST_RUN, StopCause::QemuEnded("signal 9".into()))));
     };
-    let abort = |cluster: &mut StateFixture, op| drop(cluster.accept(N1, abort_migration(op, 1)));
-    let give_back = |cluster: &mut StateFixture, op| {
+    let abort = |cluster: &mut ClusterStateFixture, op| drop(cluster.accept(N1, abort_migration(op, 1)));
+    let give_back = |cluster: &mut ClusterStateFixture, op| {
         cluster.accept(N3, switchover(op, 1, FIRST_RUN));
         cluster.accept(N3, give_back(op, 2));
     };
-    type Scenario = (fn() -> (StateFixture, OpId), fn(&mut StateFixture, OpId));
+    type Scenario = (fn() -> (ClusterStateFixture, OpId), fn(&mut ClusterStateFixture, OpId));
     let scenarios: [Scenario; 4] = [(mirroring, cancel), (mirroring, stop), (mirroring, restart), (mirroring, ended)];
     for (at, (begin, end)) in scenarios.into_iter().enumerate() {
         let (mut cluster, op) = begin();
@@ -92,7 +93,7 @@ fn failed_migration_rolls_back_its_volume() {
     }
 
     // A complete copy is migrated back: the aborting node does not know which other replicas survive.
-    for (at, end) in [abort as fn(&mut StateFixture, OpId), give_back].into_iter().enumerate() {
+    for (at, end) in [abort as fn(&mut ClusterStateFixture, OpId), give_back].into_iter().enumerate() {
         let (mut cluster, op) = migrating();
         end(&mut cluster, op);
         let back = cluster.data().moving.expect("it is reversed");
@@ -107,7 +108,7 @@ fn failed_migration_rolls_back_its_volume() {
 #[test]
 fn possibly_last_replica_is_never_removed() {
     // The target aborts because the source's host, which has the only other replica, is dead.
-    let mut cluster = StateFixture::with_web_writing();
+    let mut cluster = ClusterStateFixture::with_web_writing();
     let Outcome::Accepted(op) = cluster.accept(N2, migrate_with_data(1, R1, 1)) else { panic!("accepted") };
     cluster.accept(N3, replica_created(R3));
     cluster.accept(N1, leave(R2, 2, 2));
@@ -179,7 +180,7 @@ fn copy_mismatch_fails_only_a_queued_migration() {
 #[test]
 fn cold_migration_includes_volume_and_leaves_vm_stopped() {
     let (mut cluster, op) = cold();
-    let purpose = HoldPurpose::Copy;
+    let purpose = VolumeHoldPurpose::Copy;
     cluster.accept(N1, hold(1, 1, purpose));
     cluster.accept(N1, join_set(R3, 2, 2));
     assert_eq!(cluster.web().home, N1);
@@ -191,7 +192,7 @@ fn cold_migration_includes_volume_and_leaves_vm_stopped() {
     assert_eq!(cluster.set().2, [R2, R3]);
 
     // Without volumes there is nothing to wait for.
-    let mut cluster = StateFixture::with_web();
+    let mut cluster = ClusterStateFixture::with_web();
     cluster.accept(N1, set_desired(DesiredState::Stopped { force: false }));
     let Outcome::Accepted(op) = cluster.accept(N2, begin_migration(0, N2)) else { panic!("accepted") };
     assert_eq!((cluster.web().home, cluster.result(op)), (N2, Some(&OperationResult::Relocated)));
@@ -209,8 +210,8 @@ fn starting_the_vm_fails_its_cold_migration() {
 
 #[test]
 fn invalid_volumes_are_refused_up_front() {
-    let mut cluster = StateFixture::with_web_writing();
-    let with = |along: &[AccompanyingVolume]| {
+    let mut cluster = ClusterStateFixture::with_web_writing();
+    let with = |along: &[VolumeMigratingWithVm]| {
         Command::Vm(VmCommand::BeginMove {
             vm: WEB,
             expect: Generation(1),
@@ -219,27 +220,30 @@ fn invalid_volumes_are_refused_up_front() {
             along: along.to_vec(),
         })
     };
-    let data = AccompanyingVolume { volume: DATA, from: R1, pool: P3, version: 1 };
+    let data = VolumeMigratingWithVm { volume: DATA, from: R1, pool: P3, version: 1 };
     for (along, expected) in [
-        (vec![AccompanyingVolume { pool: SLOW, ..data }], "is not on n3"),
-        (vec![AccompanyingVolume { pool: P2, ..data }], "it has a replica in n2:fast already"),
+        (vec![VolumeMigratingWithVm { pool: SLOW, ..data }], "is not on n3"),
+        (vec![VolumeMigratingWithVm { pool: P2, ..data }], "it has a replica in n2:fast already"),
         (vec![data, data], "it is listed twice"),
-        (vec![AccompanyingVolume { from: R3, ..data }], "replica-3"),
-        (vec![AccompanyingVolume { version: 7, ..data }], "version"),
+        (vec![VolumeMigratingWithVm { from: R3, ..data }], "replica-3"),
+        (vec![VolumeMigratingWithVm { version: 7, ..data }], "version"),
         (vec![data; 9], "at most 8"),
     ] {
         let refusal = cluster.refuse(N1, with(&along)).to_string();
         assert!(refusal.contains(expected), "{refusal} says {expected:?}");
     }
     let Outcome::VolumeCreated(volume) = cluster.accept(N1, create_volume("other", &[P1])) else { panic!("created") };
-    let refusal = cluster.refuse(N1, with(&[AccompanyingVolume { volume, version: 1, ..data }])).to_string();
+    let refusal = cluster.refuse(N1, with(&[VolumeMigratingWithVm { volume, version: 1, ..data }])).to_string();
     assert!(refusal.contains("it is not attached to this VM"), "{refusal}");
     assert!(cluster.state.operations.is_empty() && cluster.data().moving.is_none());
 
     cluster.accept(N1, with(&[data]));
     let version = cluster.data().version;
     assert!(
-        cluster.refuse(N1, with(&[AccompanyingVolume { version, ..data }])).to_string().contains("cancel that first")
+        cluster
+            .refuse(N1, with(&[VolumeMigratingWithVm { version, ..data }]))
+            .to_string()
+            .contains("cancel that first")
     );
     assert!(
         cluster
@@ -266,7 +270,7 @@ fn operation_is_kept_while_its_volume_migrates() {
 #[test]
 fn losing_a_replica_node_does_not_fail_the_migration() {
     // `data` goes from n2 to n3 while `web` goes from n1 to n3.
-    let mut cluster = StateFixture::with_web_writing();
+    let mut cluster = ClusterStateFixture::with_web_writing();
     let Outcome::Accepted(op) = cluster.accept(N1, migrate_with_data(1, R2, 1)) else { panic!("accepted") };
     cluster.accept(N3, replica_created(R3));
     cluster.accept(N1, join_set(R3, 2, 2));

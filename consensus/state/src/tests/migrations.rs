@@ -7,21 +7,25 @@ use crate::{
     Command, Outcome, Refusal, VmCommand,
     id::{Generation, Incarnation, NodeId},
     operation::OperationResult,
-    vm::{DesiredState, Phase, StopCause},
+    vm::{DesiredState, StopCause, VmOwnershipPhase},
 };
 
 const SECOND_RUN: Incarnation = Incarnation(2);
 
 #[test]
 fn migration_completes_on_the_target() {
-    let mut cluster = StateFixture::with_web_running();
+    let mut cluster = ClusterStateFixture::with_web_running();
     let Outcome::Accepted(op) = cluster.accept(N3, begin_migration(1, N2)) else { panic!("accepted") };
     let (from, to) = (daemon(N1, 1), daemon(N2, 1));
-    assert_eq!(cluster.web_state(), (Generation(1), Phase::Moving { op, from, to }), "the source lost nothing yet");
+    assert_eq!(
+        cluster.web_state(),
+        (Generation(1), VmOwnershipPhase::Moving { op, from, to }),
+        "the source lost nothing yet"
+    );
     assert_eq!(cluster.last_event(), "VM web is migrating from n1 to n2");
 
     assert_eq!(cluster.accept(N2, switchover(op, 1, FIRST_RUN)), Outcome::Owned(Generation(2)));
-    assert_eq!(cluster.web_state(), (Generation(2), Phase::Arriving { op, from, to }));
+    assert_eq!(cluster.web_state(), (Generation(2), VmOwnershipPhase::Arriving { op, from, to }));
     assert_eq!((cluster.web().home, cluster.result(op)), (N1, None));
 
     assert_eq!(cluster.accept(N2, arrived(op, 2)), Outcome::Owned(Generation(2)));
@@ -33,7 +37,7 @@ fn migration_completes_on_the_target() {
 
 #[test]
 fn invalid_migrations_are_refused() {
-    let mut cluster = StateFixture::with_web();
+    let mut cluster = ClusterStateFixture::with_web();
     assert!(matches!(cluster.refuse(N1, begin_migration(0, N2)), Refusal::WrongPhase { .. }), "it does not run");
     cluster.accept(N1, claim(0, FIRST_RUN));
     assert!(matches!(cluster.refuse(N1, begin_migration(0, N2)), Refusal::Generation { .. }));
@@ -59,13 +63,13 @@ fn invalid_migrations_are_refused() {
 
 #[test]
 fn vm_has_one_migration_at_a_time() {
-    let (mut cluster, _) = StateFixture::with_web_migrating();
+    let (mut cluster, _) = ClusterStateFixture::with_web_migrating();
     assert!(matches!(cluster.refuse(N1, begin_migration(1, N3)), Refusal::WrongPhase { .. }));
 }
 
 #[test]
 fn only_the_target_incarnation_switches_over() {
-    let (mut cluster, op) = StateFixture::with_web_migrating();
+    let (mut cluster, op) = ClusterStateFixture::with_web_migrating();
     for node in [N1, N3] {
         assert!(matches!(cluster.refuse(node, switchover(op, 1, FIRST_RUN)), Refusal::NotYours { .. }));
     }
@@ -84,7 +88,7 @@ fn only_the_target_incarnation_switches_over() {
 
 #[test]
 fn switchover_succeeds_after_source_crash() {
-    let (mut cluster, op) = StateFixture::with_web_migrating();
+    let (mut cluster, op) = ClusterStateFixture::with_web_migrating();
     cluster.restart(N1);
     cluster.accept(N2, switchover(op, 1, FIRST_RUN));
     cluster.accept(N2, arrived(op, 2));
@@ -93,14 +97,14 @@ fn switchover_succeeds_after_source_crash() {
 
 #[test]
 fn first_of_switchover_and_abort_wins() {
-    let (mut cluster, op) = StateFixture::with_web_migrating();
+    let (mut cluster, op) = ClusterStateFixture::with_web_migrating();
     assert_eq!(cluster.accept(N1, abort_migration(op, 1)), Outcome::Owned(Generation(1)));
     assert_eq!(cluster.web_state(), (Generation(1), running(daemon(N1, 1))));
     assert_eq!(cluster.result(op), Some(&OperationResult::Failed { reason: "the link broke".to_string() }));
     assert_eq!(cluster.last_event(), "the migration of VM web to n2 failed, it stays on n1: the link broke");
     assert!(matches!(cluster.refuse(N2, switchover(op, 1, FIRST_RUN)), Refusal::WrongPhase { .. }));
 
-    let (mut cluster, op) = StateFixture::with_web_arriving();
+    let (mut cluster, op) = ClusterStateFixture::with_web_arriving();
     assert!(matches!(cluster.refuse(N1, abort_migration(op, 1)), Refusal::Generation { .. }));
     assert!(matches!(
         cluster.refuse(N1, abort_migration(op, 2)),
@@ -110,7 +114,7 @@ fn first_of_switchover_and_abort_wins() {
 
 #[test]
 fn only_source_or_target_node_can_abort() {
-    let (mut cluster, op) = StateFixture::with_web_migrating();
+    let (mut cluster, op) = ClusterStateFixture::with_web_migrating();
     assert!(matches!(cluster.refuse(N3, abort_migration(op, 1)), Refusal::NotYours { .. }));
     assert!(matches!(cluster.refuse(N1, abort_migration(op, 2)), Refusal::Generation { .. }));
     cluster.restart(N1);
@@ -125,7 +129,7 @@ fn only_source_or_target_node_can_abort() {
 
 #[test]
 fn stale_proposals_do_not_affect_a_later_migration() {
-    let (mut cluster, first) = StateFixture::with_web_migrating();
+    let (mut cluster, first) = ClusterStateFixture::with_web_migrating();
     cluster.accept(N1, abort_migration(first, 1));
     let Outcome::Accepted(second) = cluster.accept(N1, begin_migration(1, N2)) else { panic!("accepted") };
     assert!(matches!(cluster.refuse(N2, switchover(first, 1, FIRST_RUN)), Refusal::WrongPhase { .. }));
@@ -135,7 +139,7 @@ fn stale_proposals_do_not_affect_a_later_migration() {
 
 #[test]
 fn only_the_target_that_switched_over_arrives() {
-    let (mut cluster, op) = StateFixture::with_web_migrating();
+    let (mut cluster, op) = ClusterStateFixture::with_web_migrating();
     assert!(matches!(cluster.refuse(N2, arrived(op, 1)), Refusal::WrongPhase { .. }), "not before the switchover");
     cluster.accept(N2, switchover(op, 1, FIRST_RUN));
     for node in [N1, N3] {
@@ -149,7 +153,7 @@ fn only_the_target_that_switched_over_arrives() {
 
 #[test]
 fn target_hands_back_a_vm_it_cannot_run() {
-    let (mut cluster, op) = StateFixture::with_web_arriving();
+    let (mut cluster, op) = ClusterStateFixture::with_web_arriving();
     for node in [N1, N3] {
         assert!(matches!(cluster.refuse(node, give_back(op, 2)), Refusal::NotYours { .. }));
     }
@@ -163,7 +167,7 @@ fn target_hands_back_a_vm_it_cannot_run() {
 
 #[test]
 fn restarted_target_hands_the_vm_back() {
-    let (mut cluster, op) = StateFixture::with_web_arriving();
+    let (mut cluster, op) = ClusterStateFixture::with_web_arriving();
     cluster.restart(N2);
     cluster.accept(N2, give_back(op, 2));
     assert_eq!(cluster.web_state(), (Generation(3), running(daemon(N1, 1))));
@@ -171,7 +175,7 @@ fn restarted_target_hands_the_vm_back() {
 
 #[test]
 fn source_boots_vm_after_both_daemons_crash() {
-    let (mut cluster, op) = StateFixture::with_web_arriving();
+    let (mut cluster, op) = ClusterStateFixture::with_web_arriving();
     cluster.restart(N1);
     cluster.restart(N2);
     cluster.accept(N2, give_back(op, 2));
@@ -181,7 +185,7 @@ fn source_boots_vm_after_both_daemons_crash() {
 
 #[test]
 fn take_back_needs_a_named_operator() {
-    let (mut cluster, op) = StateFixture::with_web_migrating();
+    let (mut cluster, op) = ClusterStateFixture::with_web_migrating();
     assert!(matches!(cluster.refuse(N3, take_back(1)), Refusal::WrongPhase { .. }), "the source has it still");
     cluster.accept(N2, switchover(op, 1, FIRST_RUN));
     let nameless = Command::Vm(VmCommand::TakeBack { vm: WEB, expect: Generation(2), operator: " ".to_string() });
@@ -200,7 +204,7 @@ fn take_back_needs_a_named_operator() {
 
 #[test]
 fn source_executes_a_stop_during_migration() {
-    let (mut cluster, op) = StateFixture::with_web_migrating();
+    let (mut cluster, op) = ClusterStateFixture::with_web_migrating();
     cluster.accept(N3, set_desired(DesiredState::Stopped { force: false }));
     assert_eq!(cluster.result(op), None);
     cluster.accept(N1, release(1, FIRST_RUN, StopCause::Operator));
@@ -209,7 +213,7 @@ fn source_executes_a_stop_during_migration() {
 
 #[test]
 fn vm_migrates_back_and_forth() {
-    let mut cluster = StateFixture::with_web_running();
+    let mut cluster = ClusterStateFixture::with_web_running();
     for generation in 1..=20 {
         let (from, to) = if generation % 2 == 1 { (N1, N2) } else { (N2, N1) };
         let Outcome::Accepted(op) = cluster.accept(N3, begin_migration(generation, to)) else { panic!("accepted") };

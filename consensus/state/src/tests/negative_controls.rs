@@ -5,16 +5,16 @@ use super::{
     ha_restart::{restart, restart_requested},
 };
 use crate::{
-    ApplyRules, Command, Outcome, VmCommand, VolumeCommand,
+    ApplySafetyChecks, Command, Outcome, VmCommand, VolumeCommand,
     id::{Generation, NodeId, Owner, ReplicaId},
     vm::{DesiredState, StopCause},
-    volume::HoldPurpose,
+    volume::VolumeHoldPurpose,
 };
 
 /// n1 stopped `web` and, lacking a response, proposed the release twice. In between the user started it again. Returns
 /// the nodes that believe they own it.
-fn late_release(rules: ApplyRules) -> alloc::vec::Vec<NodeId> {
-    let mut cluster = StateFixture::with_web_running();
+fn late_release(rules: ApplySafetyChecks) -> alloc::vec::Vec<NodeId> {
+    let mut cluster = ClusterStateFixture::with_web_running();
     cluster.rules = rules;
     let mut told = alloc::vec::Vec::new();
     let late = cluster.proposal(N1, release(1, FIRST_RUN, StopCause::Operator));
@@ -36,18 +36,18 @@ fn late_release(rules: ApplyRules) -> alloc::vec::Vec<NodeId> {
 
 #[test]
 fn a_late_release_stops_nothing() {
-    assert_eq!(late_release(ApplyRules::default()), [N1]);
+    assert_eq!(late_release(ApplySafetyChecks::default()), [N1]);
 }
 
 #[test]
 fn without_generation_check_late_release_causes_split_brain() {
-    assert_eq!(late_release(ApplyRules::without_generation_check()), [N1, N2]);
+    assert_eq!(late_release(ApplySafetyChecks::without_generation_check()), [N1, N2]);
 }
 
 /// An operator declared the unresponsive n1 lost and released `web` at generation 1, but the proposal was delayed.
 /// Meanwhile n1 returned and restarted `web`. Returns the nodes that believe they own it.
-fn late_loss_declaration(rules: ApplyRules) -> alloc::vec::Vec<NodeId> {
-    let mut cluster = StateFixture::with_web_running();
+fn late_loss_declaration(rules: ApplySafetyChecks) -> alloc::vec::Vec<NodeId> {
+    let mut cluster = ClusterStateFixture::with_web_running();
     cluster.rules = rules;
     let late = cluster.proposal(N3, release_lost(1));
     let incarnation = cluster.restart(N1);
@@ -66,18 +66,18 @@ fn late_loss_declaration(rules: ApplyRules) -> alloc::vec::Vec<NodeId> {
 
 #[test]
 fn late_loss_declaration_spares_a_returned_host() {
-    assert_eq!(late_loss_declaration(ApplyRules::default()), [N1]);
+    assert_eq!(late_loss_declaration(ApplySafetyChecks::default()), [N1]);
 }
 
 #[test]
 fn without_generation_check_late_loss_declaration_causes_split_brain() {
-    assert_eq!(late_loss_declaration(ApplyRules::without_generation_check()), [N1, N2]);
+    assert_eq!(late_loss_declaration(ApplySafetyChecks::without_generation_check()), [N1, N2]);
 }
 
 /// An operator took `web` back from the unresponsive n2 at generation 2, but the proposal was delayed. Meanwhile n2
 /// handed it back, and a second migration switched over to n3. Returns the final owner.
-fn late_take_back(rules: ApplyRules) -> Option<Owner> {
-    let (mut cluster, op) = StateFixture::with_web_arriving();
+fn late_take_back(rules: ApplySafetyChecks) -> Option<Owner> {
+    let (mut cluster, op) = ClusterStateFixture::with_web_arriving();
     cluster.rules = rules;
     let late = cluster.proposal(N3, take_back(2));
     cluster.accept(N2, give_back(op, 2));
@@ -89,24 +89,24 @@ fn late_take_back(rules: ApplyRules) -> Option<Owner> {
 
 #[test]
 fn late_take_back_spares_a_later_target() {
-    assert_eq!(late_take_back(ApplyRules::default()), Some(daemon(N3, 1)));
+    assert_eq!(late_take_back(ApplySafetyChecks::default()), Some(daemon(N3, 1)));
 }
 
 #[test]
 fn without_generation_check_late_take_back_revives_the_source() {
-    assert_eq!(late_take_back(ApplyRules::without_generation_check()), Some(daemon(N1, 1)));
+    assert_eq!(late_take_back(ApplySafetyChecks::without_generation_check()), Some(daemon(N1, 1)));
 }
 
 /// The acknowledged writes, and the last that each replica has. A write is acknowledged when every replica of the set
 /// has it; no other gets it.
 #[derive(Default)]
-struct WriteLedger {
+struct AckedReplicaWrites {
     acknowledged: u64,
     has: alloc::collections::BTreeMap<ReplicaId, u64>,
 }
 
-impl WriteLedger {
-    fn write(&mut self, cluster: &StateFixture) {
+impl AckedReplicaWrites {
+    fn write(&mut self, cluster: &ClusterStateFixture) {
         self.acknowledged += 1;
         for replica in &cluster.data().set {
             self.has.insert(*replica, self.acknowledged);
@@ -114,16 +114,16 @@ impl WriteLedger {
     }
 
     /// Number of acknowledged writes that are lost if all nodes restart and the authority's data counts.
-    fn lost(&self, cluster: &StateFixture) -> u64 {
+    fn lost(&self, cluster: &ClusterStateFixture) -> u64 {
         self.acknowledged - self.has.get(&cluster.data().authority).copied().unwrap_or_default()
     }
 }
 
 /// n1 resynced r2 and proposed `JoinSet`, with unknown outcome. r2 failed again, and n1's `LeaveSet` voids that
 /// proposal. Writes continued without r2; then r1 failed. Returns the number of acknowledged writes lost.
-fn late_join_set(rules: ApplyRules) -> u64 {
-    let mut cluster = StateFixture::with_web_writing();
-    let mut ledger = WriteLedger::default();
+fn late_join_set(rules: ApplySafetyChecks) -> u64 {
+    let mut cluster = ClusterStateFixture::with_web_writing();
+    let mut ledger = AckedReplicaWrites::default();
     ledger.write(&cluster);
     cluster.rules = rules;
     cluster.accept(N1, leave(R2, 2, 1));
@@ -139,19 +139,19 @@ fn late_join_set(rules: ApplyRules) -> u64 {
 
 #[test]
 fn late_join_admits_no_stale_replica() {
-    assert_eq!(late_join_set(ApplyRules::default()), 0);
+    assert_eq!(late_join_set(ApplySafetyChecks::default()), 0);
 }
 
 #[test]
 fn without_version_check_late_join_loses_writes() {
-    assert_eq!(late_join_set(ApplyRules::without_version_check()), 1);
+    assert_eq!(late_join_set(ApplySafetyChecks::without_version_check()), 1);
 }
 
 /// n1 resynced r2 and proposed `JoinSet`, which was delayed. Meanwhile `web` was stopped and started, and its new
 /// writer, unaware of that, writes only to r1. Returns the number of acknowledged writes lost when r1 fails.
-fn stale_writer_join(rules: ApplyRules) -> u64 {
-    let mut cluster = StateFixture::with_web_writing();
-    let mut ledger = WriteLedger::default();
+fn stale_writer_join(rules: ApplySafetyChecks) -> u64 {
+    let mut cluster = ClusterStateFixture::with_web_writing();
+    let mut ledger = AckedReplicaWrites::default();
     ledger.write(&cluster);
     cluster.rules = rules;
     cluster.accept(N1, leave(R2, 2, 1));
@@ -167,18 +167,18 @@ fn stale_writer_join(rules: ApplyRules) -> u64 {
 
 #[test]
 fn stale_writer_cannot_change_the_set() {
-    assert_eq!(stale_writer_join(ApplyRules::default()), 0);
+    assert_eq!(stale_writer_join(ApplySafetyChecks::default()), 0);
 }
 
 #[test]
 fn without_generation_check_stale_writer_loses_writes() {
-    assert_eq!(stale_writer_join(ApplyRules::without_generation_check()), 1);
+    assert_eq!(stale_writer_join(ApplySafetyChecks::without_generation_check()), 1);
 }
 
 /// A user deleted the unused `data`, but the proposal was delayed. Meanwhile it was attached, used and detached.
 /// Returns whether it still exists.
-fn late_deletion(rules: ApplyRules) -> bool {
-    let mut cluster = StateFixture::with_data();
+fn late_deletion(rules: ApplySafetyChecks) -> bool {
+    let mut cluster = ClusterStateFixture::with_data();
     cluster.rules = rules;
     cluster.accept(N1, create("web", N1, DesiredState::Stopped { force: false }));
     let late =
@@ -191,31 +191,31 @@ fn late_deletion(rules: ApplyRules) -> bool {
 
 #[test]
 fn late_deletion_spares_a_volume_used_since() {
-    assert!(late_deletion(ApplyRules::default()));
-    assert!(!late_deletion(ApplyRules::without_generation_check()));
+    assert!(late_deletion(ApplySafetyChecks::default()));
+    assert!(!late_deletion(ApplySafetyChecks::without_generation_check()));
 }
 
 /// n2 requested a hold on the unused `data` for an import, but the proposal was delayed. Meanwhile n1 began to verify
 /// it. Returns the writer.
-fn late_hold(rules: ApplyRules) -> Option<Owner> {
-    let mut cluster = StateFixture::with_data();
+fn late_hold(rules: ApplySafetyChecks) -> Option<Owner> {
+    let mut cluster = ClusterStateFixture::with_data();
     cluster.rules = rules;
-    let late = cluster.proposal(N2, hold(0, 1, HoldPurpose::Import));
-    cluster.accept(N1, hold(0, 1, HoldPurpose::Verify));
+    let late = cluster.proposal(N2, hold(0, 1, VolumeHoldPurpose::Import));
+    cluster.accept(N1, hold(0, 1, VolumeHoldPurpose::Verify));
     cluster.apply(&late);
     cluster.writer()
 }
 
 #[test]
 fn late_hold_does_not_preempt_a_newer_one() {
-    assert_eq!(late_hold(ApplyRules::default()), Some(daemon(N1, 1)));
-    assert_eq!(late_hold(ApplyRules::without_generation_check()), Some(daemon(N2, 1)));
+    assert_eq!(late_hold(ApplySafetyChecks::default()), Some(daemon(N1, 1)));
+    assert_eq!(late_hold(ApplySafetyChecks::without_generation_check()), Some(daemon(N2, 1)));
 }
 
 /// n1 proposed to start `web`, and its daemon died before the proposal arrived. Returns whether `web` has no owner or a
 /// live one.
-fn late_claim(rules: ApplyRules) -> bool {
-    let mut cluster = StateFixture::with_web();
+fn late_claim(rules: ApplySafetyChecks) -> bool {
+    let mut cluster = ClusterStateFixture::with_web();
     cluster.rules = rules;
     let late = cluster.proposal(N1, claim(0, FIRST_RUN));
     cluster.restart(N1);
@@ -225,17 +225,17 @@ fn late_claim(rules: ApplyRules) -> bool {
 
 #[test]
 fn late_claim_of_dead_daemon_is_refused() {
-    assert!(late_claim(ApplyRules::default()));
+    assert!(late_claim(ApplySafetyChecks::default()));
 }
 
 #[test]
 fn without_incarnation_check_dead_daemon_owns_a_vm() {
-    assert!(!late_claim(ApplyRules::without_incarnation_check()));
+    assert!(!late_claim(ApplySafetyChecks::without_incarnation_check()));
 }
 
 /// The answer to the creation of `web` was lost, so it is asked for again. It was deleted in between. Returns the number of VMs.
-fn repeated_creation(rules: ApplyRules) -> usize {
-    let mut cluster = StateFixture::three_nodes();
+fn repeated_creation(rules: ApplySafetyChecks) -> usize {
+    let mut cluster = ClusterStateFixture::three_nodes();
     cluster.rules = rules;
     let asked = cluster.proposal(N1, create("web", N1, DesiredState::Stopped { force: false }));
     cluster.apply(&asked);
@@ -246,16 +246,16 @@ fn repeated_creation(rules: ApplyRules) -> usize {
 
 #[test]
 fn a_repeated_creation_makes_no_second_vm() {
-    assert_eq!(repeated_creation(ApplyRules::default()), 0);
+    assert_eq!(repeated_creation(ApplySafetyChecks::default()), 0);
 }
 
 #[test]
 fn without_deduplication_deleted_vm_reappears() {
-    assert_eq!(repeated_creation(ApplyRules::without_deduplication()), 1);
+    assert_eq!(repeated_creation(ApplySafetyChecks::without_deduplication()), 1);
 }
 
 /// n1 runs `web` behind a partition, and never committed to a lease. Returns the nodes that believe they own it.
-fn unleased_restart(rules: ApplyRules) -> alloc::vec::Vec<NodeId> {
+fn unleased_restart(rules: ApplySafetyChecks) -> alloc::vec::Vec<NodeId> {
     let mut cluster = restart_requested();
     cluster.rules = rules;
     let mut told = alloc::vec![N1];
@@ -269,18 +269,18 @@ fn unleased_restart(rules: ApplyRules) -> alloc::vec::Vec<NodeId> {
 
 #[test]
 fn unleased_vm_is_not_restarted_elsewhere() {
-    assert_eq!(unleased_restart(ApplyRules::default()), [N1]);
+    assert_eq!(unleased_restart(ApplySafetyChecks::default()), [N1]);
 }
 
 #[test]
 fn without_lease_commitment_restart_causes_split_brain() {
-    assert_eq!(unleased_restart(ApplyRules::without_lease_commitment()), [N1, N2]);
+    assert_eq!(unleased_restart(ApplySafetyChecks::without_lease_commitment()), [N1, N2]);
 }
 
 /// `data` migrates to n3 in its own operation while a migration of `web` to n2 fails. Returns whether the new replica
 /// still exists.
-fn concurrent_rollback(rules: ApplyRules) -> bool {
-    let (mut cluster, _) = StateFixture::with_data_migrating();
+fn concurrent_rollback(rules: ApplySafetyChecks) -> bool {
+    let (mut cluster, _) = ClusterStateFixture::with_data_migrating();
     cluster.rules = rules;
     let Outcome::Accepted(op) = cluster.accept(N3, begin_migration(1, N2)) else {
         panic!("a migration has an operation")
@@ -291,18 +291,18 @@ fn concurrent_rollback(rules: ApplyRules) -> bool {
 
 #[test]
 fn rollback_removes_only_its_own_replicas() {
-    assert!(concurrent_rollback(ApplyRules::default()));
+    assert!(concurrent_rollback(ApplySafetyChecks::default()));
 }
 
 #[test]
 fn greedy_rollback_removes_replicas_of_other_operations() {
-    assert!(!concurrent_rollback(ApplyRules::with_greedy_rollbacks()));
+    assert!(!concurrent_rollback(ApplySafetyChecks::with_greedy_rollbacks()));
 }
 
 /// n3 was removed while partitioned, and n4 joins. Then n3's daemon, unaware of that, adds a pool. `reused`: node IDs
 /// are reissued. Returns whether the pool exists, and whether the invariants hold.
 fn removed_node_proposal(reused: bool) -> (bool, bool) {
-    let mut cluster = StateFixture::three_nodes();
+    let mut cluster = ClusterStateFixture::three_nodes();
     cluster.accept(N1, remove(N3));
     if reused {
         cluster.state.last_node = N2;

@@ -2,7 +2,7 @@
 
 use alloc::string::ToString;
 
-use pollux_wire::{limits::SizeLimit, record};
+use pollux_wire::{cbor_record, limits::EncodedSizeLimit};
 
 use super::fixture::*;
 use crate::{
@@ -25,14 +25,14 @@ fn assert_in_use(refusal: &Refusal, expected: &str) {
 }
 
 /// Joined, and its daemon never started.
-fn join_unstarted(cluster: &mut StateFixture) {
+fn join_unstarted(cluster: &mut ClusterStateFixture) {
     cluster.accept(N1, token(N4, NOON + 1_000));
     cluster.accept(N1, join(N4));
 }
 
 #[test]
 fn removed_node_can_no_longer_propose() {
-    let mut cluster = StateFixture::with_web_running();
+    let mut cluster = ClusterStateFixture::with_web_running();
     assert_eq!(cluster.accept(N1, remove(N3)), Outcome::Done);
     assert_eq!(cluster.last_event(), "n3 was removed from the cluster");
     assert!(cluster.state.is_removed(N3) && !cluster.state.is_removed(N2) && !cluster.state.is_removed(N4));
@@ -48,7 +48,7 @@ fn removed_node_can_no_longer_propose() {
 
 #[test]
 fn removal_revokes_token_and_key_but_frees_the_name() {
-    let mut cluster = StateFixture::three_nodes();
+    let mut cluster = ClusterStateFixture::three_nodes();
     cluster.accept(N1, remove(N3));
 
     // Its own old token, which it may show as often as it likes while it is a member.
@@ -67,7 +67,7 @@ fn removal_revokes_token_and_key_but_frees_the_name() {
 
 #[test]
 fn id_of_removed_node_is_not_reused() {
-    let mut cluster = StateFixture::three_nodes();
+    let mut cluster = ClusterStateFixture::three_nodes();
     cluster.accept(N1, remove(N3));
     join_unstarted(&mut cluster);
     assert_eq!(cluster.state.nodes.keys().copied().collect::<alloc::vec::Vec<_>>(), [N1, N2, N4]);
@@ -75,17 +75,17 @@ fn id_of_removed_node_is_not_reused() {
 
 #[test]
 fn removal_survives_a_snapshot() {
-    let mut cluster = StateFixture::three_nodes();
+    let mut cluster = ClusterStateFixture::three_nodes();
     cluster.accept(N1, remove(N3));
-    let bytes = record::encode(&cluster.state, SizeLimit::State).expect("it fits");
-    cluster.state = record::decode::<ClusterState>(&bytes, SizeLimit::State).expect("it is read back");
+    let bytes = cbor_record::encode(&cluster.state, EncodedSizeLimit::State).expect("it fits");
+    cluster.state = cbor_record::decode::<ClusterState>(&bytes, EncodedSizeLimit::State).expect("it is read back");
     assert_eq!(cluster.refuse(N3, start_incarnation(N3, FIRST_RUN)), Refusal::Removed("n3".to_string()));
     assert_eq!(cluster.refuse(N1, join(N3)), Refusal::Removed("n3".to_string()));
 }
 
 #[test]
 fn a_node_that_never_started_can_be_removed() {
-    let mut cluster = StateFixture::three_nodes();
+    let mut cluster = ClusterStateFixture::three_nodes();
     join_unstarted(&mut cluster);
     cluster.accept(N2, Command::RemoveNode { node: N4, after: Incarnation(0), heir: N1, lost: false });
     assert_eq!(cluster.refuse(N4, start_incarnation(N4, Incarnation(0))), Refusal::Removed("n4".to_string()));
@@ -93,7 +93,7 @@ fn a_node_that_never_started_can_be_removed() {
 
 #[test]
 fn removal_is_refused_if_node_started_meanwhile() {
-    let mut cluster = StateFixture::three_nodes();
+    let mut cluster = ClusterStateFixture::three_nodes();
     join_unstarted(&mut cluster);
     cluster.restart(N4);
     let refusal = cluster.refuse(N1, Command::RemoveNode { node: N4, after: Incarnation(0), heir: N1, lost: false });
@@ -102,30 +102,30 @@ fn removal_is_refused_if_node_started_meanwhile() {
 
 #[test]
 fn removal_needs_another_node_as_new_home() {
-    let mut cluster = StateFixture::empty();
+    let mut cluster = ClusterStateFixture::empty();
     cluster.accept(N1, bootstrap());
     cluster.restart(N1);
     assert_in_use(&cluster.refuse(N1, remove(N1)), "the last node");
 
-    let mut cluster = StateFixture::three_nodes();
+    let mut cluster = ClusterStateFixture::three_nodes();
     assert!(matches!(cluster.refuse(N1, remove(N1)), Refusal::Invalid { what, .. } if what == "heir"));
 }
 
 #[test]
 fn node_with_a_vm_cannot_be_removed() {
     let inherit = Command::RemoveNode { node: N1, after: FIRST_RUN, heir: N2, lost: false };
-    assert_in_use(&StateFixture::with_web().refuse(N2, inherit.clone()), "VM web is about to start there");
-    assert_in_use(&StateFixture::with_web_running().refuse(N2, inherit.clone()), "it owns VM web");
-    let (mut moving, _) = StateFixture::with_web_migrating();
+    assert_in_use(&ClusterStateFixture::with_web().refuse(N2, inherit.clone()), "VM web is about to start there");
+    assert_in_use(&ClusterStateFixture::with_web_running().refuse(N2, inherit.clone()), "it owns VM web");
+    let (mut moving, _) = ClusterStateFixture::with_web_migrating();
     assert_in_use(&moving.refuse(N3, inherit.clone()), "VM web is migrating");
     assert_in_use(&moving.refuse(N3, remove(N2)), "VM web is migrating");
-    let (mut arriving, _) = StateFixture::with_web_arriving();
+    let (mut arriving, _) = ClusterStateFixture::with_web_arriving();
     assert_in_use(&arriving.refuse(N3, inherit), "VM web is migrating");
 }
 
 #[test]
 fn stopped_vms_get_a_new_home() {
-    let mut cluster = StateFixture::with_web_running();
+    let mut cluster = ClusterStateFixture::with_web_running();
     cluster.accept(N3, set_desired(DesiredState::Stopped { force: true }));
     cluster.accept(N1, release(1, FIRST_RUN, StopCause::Operator));
     cluster.accept(N3, Command::RemoveNode { node: N1, after: FIRST_RUN, heir: N2, lost: false });
@@ -137,19 +137,19 @@ fn stopped_vms_get_a_new_home() {
 
 #[test]
 fn vm_due_to_start_on_lost_node_stays_stopped() {
-    let mut cluster = StateFixture::with_web();
+    let mut cluster = ClusterStateFixture::with_web();
     assert_eq!(cluster.web().desired, DesiredState::Running);
     cluster.accept(N3, Command::RemoveNode { node: N1, after: FIRST_RUN, heir: N2, lost: true });
     assert_eq!((cluster.web().home, cluster.web().desired), (N2, DesiredState::Stopped { force: false }));
 
     // Even a lost node cannot be removed while it owns a VM.
     let lost = Command::RemoveNode { node: N1, after: FIRST_RUN, heir: N2, lost: true };
-    assert_in_use(&StateFixture::with_web_running().refuse(N2, lost), "it owns VM web");
+    assert_in_use(&ClusterStateFixture::with_web_running().refuse(N2, lost), "it owns VM web");
 }
 
 #[test]
 fn operator_releases_vm_of_lost_host_and_starts_it_elsewhere() {
-    let mut cluster = StateFixture::with_web_running();
+    let mut cluster = ClusterStateFixture::with_web_running();
     assert_eq!(cluster.accept(N2, release_lost(1)), Outcome::Owned(Generation(2)));
     assert_eq!(cluster.web_state(), (Generation(2), stopped(lost("carol declared n1 lost"))));
     assert_eq!(cluster.web().desired, DesiredState::Stopped { force: false }, "nothing starts by itself");
@@ -169,12 +169,12 @@ fn operator_releases_vm_of_lost_host_and_starts_it_elsewhere() {
 
 #[test]
 fn release_fails_the_active_migration() {
-    let (mut moving, op) = StateFixture::with_web_migrating();
+    let (mut moving, op) = ClusterStateFixture::with_web_migrating();
     moving.accept(N3, release_lost(1));
     assert_failed(&moving, op, &["carol", "n1"]);
 
     // The target won it and is lost: nobody knows what the guest did there, so the source's older copy is not used.
-    let (mut arriving, op) = StateFixture::with_web_arriving();
+    let (mut arriving, op) = ClusterStateFixture::with_web_arriving();
     arriving.accept(N3, release_lost(2));
     assert_eq!(arriving.web_state(), (Generation(3), stopped(lost("carol declared n2 lost"))));
     assert_failed(&arriving, op, &["carol", "n2"]);
@@ -182,9 +182,9 @@ fn release_fails_the_active_migration() {
 
 #[test]
 fn a_release_needs_a_name_an_owner_and_the_generation_that_was_seen() {
-    let mut cluster = StateFixture::with_web();
+    let mut cluster = ClusterStateFixture::with_web();
     assert!(matches!(cluster.refuse(N2, release_lost(0)), Refusal::WrongPhase { .. }));
-    let mut cluster = StateFixture::with_web_running();
+    let mut cluster = ClusterStateFixture::with_web_running();
     let nameless = Command::Vm(VmCommand::ReleaseLost { vm: WEB, expect: Generation(1), operator: " ".to_string() });
     assert!(matches!(cluster.refuse(N2, nameless), Refusal::Invalid { what, .. } if what == "operator"));
     assert!(matches!(cluster.refuse(N2, release_lost(0)), Refusal::Generation { .. }));
@@ -194,7 +194,7 @@ fn a_release_needs_a_name_an_owner_and_the_generation_that_was_seen() {
 
 #[test]
 fn removed_list_is_bounded_and_ids_stay_refused() {
-    let mut cluster = StateFixture::three_nodes();
+    let mut cluster = ClusterStateFixture::three_nodes();
     for number in 4..=(4 + REMOVED_MAX as u64) {
         let node = NodeId(number);
         cluster.accept(N1, token(node, cluster.now + 1));

@@ -7,7 +7,7 @@ use crate::{
     Command, Outcome, Refusal, VmCommand,
     id::{Generation, Incarnation, NodeId, VmId},
     limits::STEADY_RUN_MS,
-    vm::{DesiredState, Phase, StopCause},
+    vm::{DesiredState, StopCause, VmOwnershipPhase},
 };
 
 const STOP: DesiredState = DesiredState::Stopped { force: false };
@@ -15,7 +15,7 @@ const SECOND_RUN: Incarnation = Incarnation(2);
 
 #[test]
 fn home_claims_a_vm_that_should_run() {
-    let mut cluster = StateFixture::with_web();
+    let mut cluster = ClusterStateFixture::with_web();
     assert_eq!(cluster.accept(N1, claim(0, FIRST_RUN)), Outcome::Owned(Generation(1)));
     assert_eq!(cluster.web_state(), (Generation(1), running(daemon(N1, 1))));
     assert_eq!(cluster.last_event(), "VM web starts on n1");
@@ -23,7 +23,7 @@ fn home_claims_a_vm_that_should_run() {
 
 #[test]
 fn second_claim_is_refused_with_current_state() {
-    let mut cluster = StateFixture::with_web_running();
+    let mut cluster = ClusterStateFixture::with_web_running();
     let refusal = cluster.refuse(N1, claim(0, FIRST_RUN));
     let expected = Refusal::Generation {
         vm: "web".to_string(),
@@ -41,7 +41,7 @@ fn second_claim_is_refused_with_current_state() {
 
 #[test]
 fn only_current_incarnation_of_home_claims() {
-    let mut cluster = StateFixture::with_web();
+    let mut cluster = ClusterStateFixture::with_web();
     let refusal = cluster.refuse(N2, claim(0, FIRST_RUN));
     assert!(matches!(&refusal, Refusal::NotYours { by: N2, why, .. } if why == "its home is n1"));
     assert_eq!(refusal.vm_state(), Some((Generation(0), &stopped(StopCause::New))));
@@ -61,7 +61,7 @@ fn only_current_incarnation_of_home_claims() {
 
 #[test]
 fn a_node_whose_daemon_never_started_owns_nothing() {
-    let mut cluster = StateFixture::with_web();
+    let mut cluster = ClusterStateFixture::with_web();
     let n4 = NodeId(4);
     cluster.accept(N1, token(n4, NOON + 1_000));
     cluster.accept(N1, join(n4));
@@ -73,7 +73,7 @@ fn a_node_whose_daemon_never_started_owns_nothing() {
 
 #[test]
 fn restarted_daemon_must_claim_again() {
-    let mut cluster = StateFixture::with_web_running();
+    let mut cluster = ClusterStateFixture::with_web_running();
     cluster.restart(N1);
     assert_eq!(cluster.web_state(), (Generation(1), running(daemon(N1, 1))), "only the node itself may tell");
 
@@ -87,7 +87,7 @@ fn restarted_daemon_must_claim_again() {
 
 #[test]
 fn source_restart_fails_the_migration() {
-    let (mut cluster, op) = StateFixture::with_web_migrating();
+    let (mut cluster, op) = ClusterStateFixture::with_web_migrating();
     cluster.restart(N1);
     cluster.accept(N1, claim(1, SECOND_RUN));
     assert_eq!(cluster.web_state(), (Generation(2), running(daemon(N1, 2))));
@@ -97,13 +97,13 @@ fn source_restart_fails_the_migration() {
 
 #[test]
 fn owner_cannot_claim_a_migrating_vm() {
-    let (mut cluster, _) = StateFixture::with_web_migrating();
+    let (mut cluster, _) = ClusterStateFixture::with_web_migrating();
     assert!(matches!(cluster.refuse(N1, claim(1, FIRST_RUN)), Refusal::WrongPhase { .. }));
 }
 
 #[test]
 fn operator_stop_is_recorded_once() {
-    let mut cluster = StateFixture::with_web_running();
+    let mut cluster = ClusterStateFixture::with_web_running();
     cluster.accept(N2, set_desired(DesiredState::Stopped { force: true }));
     assert_eq!(cluster.accept(N1, release(1, FIRST_RUN, StopCause::Operator)), Outcome::Owned(Generation(2)));
     assert_eq!(cluster.web_state(), (Generation(2), stopped(StopCause::Operator)));
@@ -117,7 +117,7 @@ fn operator_stop_is_recorded_once() {
 
 #[test]
 fn guest_power_off_is_not_a_failure() {
-    let mut cluster = StateFixture::with_web_running();
+    let mut cluster = ClusterStateFixture::with_web_running();
     cluster.accept(N1, release(1, FIRST_RUN, StopCause::GuestPowerOff));
     assert_eq!(cluster.web().desired, STOP);
     cluster.restart(N1);
@@ -127,7 +127,7 @@ fn guest_power_off_is_not_a_failure() {
 #[test]
 fn autostart_decides_after_daemon_exit() {
     for (autostart, desired) in [(true, DesiredState::Running), (false, STOP)] {
-        let mut cluster = StateFixture::three_nodes();
+        let mut cluster = ClusterStateFixture::three_nodes();
         let mut spec = spec("web");
         spec.autostart = autostart;
         cluster.accept(N1, Command::CreateVm { spec, home: N1, desired: DesiredState::Running });
@@ -140,7 +140,7 @@ fn autostart_decides_after_daemon_exit() {
 
 #[test]
 fn only_its_owners_node_releases_a_vm() {
-    let mut cluster = StateFixture::with_web_running();
+    let mut cluster = ClusterStateFixture::with_web_running();
     let refusal = cluster.refuse(N2, release(1, FIRST_RUN, StopCause::Operator));
     assert!(matches!(&refusal, Refusal::NotYours { why, .. } if why == "it runs on n1"));
     assert_eq!(refusal.vm_state(), Some((Generation(1), &running(daemon(N1, 1)))));
@@ -150,7 +150,7 @@ fn only_its_owners_node_releases_a_vm() {
 
 #[test]
 fn stopping_the_vm_fails_its_migration() {
-    let (mut cluster, op) = StateFixture::with_web_migrating();
+    let (mut cluster, op) = ClusterStateFixture::with_web_migrating();
     cluster.accept(N1, release(1, FIRST_RUN, StopCause::GuestPowerOff));
     assert_eq!(cluster.web_state(), (Generation(2), stopped(StopCause::GuestPowerOff)));
     assert_failed(&cluster, op, &["stopped on n1", "the guest powered itself off"]);
@@ -158,8 +158,8 @@ fn stopping_the_vm_fails_its_migration() {
 
 #[test]
 fn arriving_vm_refuses_claims_and_source_release() {
-    let (mut cluster, op) = StateFixture::with_web_arriving();
-    let arriving = Phase::Arriving { op, from: daemon(N1, 1), to: daemon(N2, 1) };
+    let (mut cluster, op) = ClusterStateFixture::with_web_arriving();
+    let arriving = VmOwnershipPhase::Arriving { op, from: daemon(N1, 1), to: daemon(N2, 1) };
     let refusal = cluster.refuse(N1, release(2, FIRST_RUN, StopCause::Operator));
     assert!(matches!(&refusal, Refusal::NotYours { .. }));
     assert_eq!(refusal.vm_state(), Some((Generation(2), &arriving)));
@@ -175,7 +175,7 @@ fn arriving_vm_refuses_claims_and_source_release() {
 
 #[test]
 fn source_boots_vm_after_target_releases_it() {
-    let (mut cluster, op) = StateFixture::with_web_arriving();
+    let (mut cluster, op) = ClusterStateFixture::with_web_arriving();
     cluster.restart(N2);
     cluster.accept(N2, release(2, SECOND_RUN, StopCause::DaemonEnded));
     assert_eq!(cluster.web_state(), (Generation(3), stopped(StopCause::DaemonEnded)));
@@ -187,7 +187,7 @@ fn source_boots_vm_after_target_releases_it() {
 
 #[test]
 fn a_start_that_came_after_the_stop_counts() {
-    let mut cluster = StateFixture::with_web_running();
+    let mut cluster = ClusterStateFixture::with_web_running();
     cluster.accept(N2, set_desired(DesiredState::Stopped { force: true }));
     cluster.accept(N2, set_desired(DesiredState::Running));
     cluster.accept(N1, release(1, FIRST_RUN, StopCause::Operator));
@@ -196,11 +196,11 @@ fn a_start_that_came_after_the_stop_counts() {
 
 #[test]
 fn failed_starts_are_counted_until_a_steady_run() {
-    let mut cluster = StateFixture::with_web();
+    let mut cluster = ClusterStateFixture::with_web();
     let failed = || StopCause::StartFailed("no such kernel".to_string());
     let died = || StopCause::QemuEnded("killed by signal 11".to_string());
     let mut generation = 0;
-    let mut run = |cluster: &mut StateFixture, cause: StopCause, lasted: u64| {
+    let mut run = |cluster: &mut ClusterStateFixture, cause: StopCause, lasted: u64| {
         cluster.accept(N1, claim(generation, FIRST_RUN));
         cluster.now += lasted;
         cluster.accept(N1, release(generation + 1, FIRST_RUN, cause));

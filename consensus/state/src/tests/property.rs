@@ -15,33 +15,33 @@ use proptest::{
     test_runner::{Config, RngAlgorithm, TestCaseError, TestError, TestRng, TestRunner},
 };
 
-use pollux_wire::{limits::SizeLimit, record};
+use pollux_wire::{cbor_record, limits::EncodedSizeLimit};
 
 use super::fixture::*;
 use crate::{
-    AccessCommand, ApplyRules, ChaosCommand, ClusterState, Command, Outcome, Proposal, VmCommand, VolumeCommand,
+    AccessCommand, ApplySafetyChecks, ChaosCommand, ClusterState, Command, Outcome, Proposal, VmCommand, VolumeCommand,
     access::AccessRole,
-    availability::AvailabilityChange,
+    availability_events::AvailabilityChange,
     chaos::FaultKind,
-    command::{DigestComparison, VolumeRollback},
-    failover::RestartTiming,
-    ha::HaSettings,
+    command::{ReplicaDigestComparison, VolumeRollback},
+    failover_history::HaRestartTiming,
+    feature_level::LEVEL,
+    ha_settings::HaSettings,
     id::{Generation, Incarnation, NodeId, OpId, Owner, PoolId, ReplicaId, VmId, VolumeId},
     invariant,
-    level::LEVEL,
     node::{DrainSpec, HostInfo},
-    operation::{AccompanyingVolume, OperationKind},
+    operation::{OperationKind, VolumeMigratingWithVm},
     vm::{
-        AffinityRules, DesiredState, Device, Disk, LockstepPolicy, Priority, Protection, StopCause, VmSpecChange,
-        Watchdog,
+        AffinityRules, DesiredState, Disk, GuestWatchdogAction, HotpluggableDevice, LockstepPolicy, Protection,
+        StopCause, VmPlacementPriority, VmSpecChange,
     },
-    volume::{HoldPurpose, Pool, Volume},
+    volume::{Pool, Volume, VolumeHoldPurpose},
 };
 
 /// A random proposal, relative to the current state: mostly valid, sometimes stale, early, repeated or from the wrong
 /// node.
 #[derive(Debug, Clone)]
-struct RandomAction {
+struct RandomProposal {
     kind: u8,
     /// Overrides the proposer, which is normally the entitled node.
     proposer: Option<u64>,
@@ -60,7 +60,7 @@ fn off_by() -> impl Strategy<Value = i64> {
     prop_oneof![12 => Just(0), 1 => Just(-1), 1 => Just(1), 1 => Just(-2)]
 }
 
-fn action(kind: impl Strategy<Value = u8>) -> impl Strategy<Value = RandomAction> {
+fn action(kind: impl Strategy<Value = u8>) -> impl Strategy<Value = RandomProposal> {
     (
         kind,
         prop::option::weighted(0.15, 0..6_u64),
@@ -71,7 +71,7 @@ fn action(kind: impl Strategy<Value = u8>) -> impl Strategy<Value = RandomAction
         any::<u8>(),
         prop::option::weighted(0.08, any::<prop::sample::Index>()),
     )
-        .prop_map(|(kind, proposer, vm, node, generation, skew, variant, repeat)| RandomAction {
+        .prop_map(|(kind, proposer, vm, node, generation, skew, variant, repeat)| RandomProposal {
             kind,
             proposer,
             vm,
@@ -97,27 +97,27 @@ const PAIRS_START: u8 = 54;
 /// Kinds from this on advance a storage migration.
 const ADVANCE_START: u8 = 50;
 
-fn vm_actions() -> impl Strategy<Value = Vec<RandomAction>> {
+fn vm_actions() -> impl Strategy<Value = Vec<RandomProposal>> {
     prop::collection::vec(action(0..VMS_END), 1..160)
 }
 
-fn disk_actions() -> impl Strategy<Value = Vec<RandomAction>> {
+fn disk_actions() -> impl Strategy<Value = Vec<RandomProposal>> {
     prop::collection::vec(action(prop_oneof![1 => 0..VMS_END, 5 => VMS_END..PAIRS_START]), 1..240)
 }
 
-fn pair_actions() -> impl Strategy<Value = Vec<RandomAction>> {
+fn pair_actions() -> impl Strategy<Value = Vec<RandomProposal>> {
     prop::collection::vec(action(prop_oneof![1 => 0..VMS_END, 4 => PAIRS_START..FAULTS_START]), 1..160)
 }
 
-fn fault_actions() -> impl Strategy<Value = Vec<RandomAction>> {
+fn fault_actions() -> impl Strategy<Value = Vec<RandomProposal>> {
     prop::collection::vec(action(prop_oneof![1 => 0..VMS_END, 4 => FAULTS_START..USERS_START]), 1..160)
 }
 
-fn user_actions() -> impl Strategy<Value = Vec<RandomAction>> {
+fn user_actions() -> impl Strategy<Value = Vec<RandomProposal>> {
     prop::collection::vec(action(prop_oneof![1 => 0..VMS_END, 4 => USERS_START..ACTIONS_END]), 1..60)
 }
 
-fn actions() -> impl Strategy<Value = Vec<RandomAction>> {
+fn actions() -> impl Strategy<Value = Vec<RandomProposal>> {
     let mixed = prop::collection::vec(action(0..ACTIONS_END), 1..240);
     prop_oneof![vm_actions(), disk_actions(), pair_actions(), fault_actions(), mixed]
 }
@@ -126,8 +126,8 @@ fn actions() -> impl Strategy<Value = Vec<RandomAction>> {
 type CommandCoverage = BTreeSet<(String, bool)>;
 
 /// Two replicas of one state machine, with the history of owners and writers.
-struct PropertyDriver {
-    rules: ApplyRules,
+struct StateMachineProptestDriver {
+    rules: ApplySafetyChecks,
     state: ClusterState,
     twin: ClusterState,
     past: Vec<Proposal>,
@@ -137,9 +137,9 @@ struct PropertyDriver {
     writers: BTreeMap<(VolumeId, Generation), Owner>,
 }
 
-impl PropertyDriver {
-    fn new(rules: ApplyRules) -> Self {
-        let mut cluster = StateFixture::with_web_on_data();
+impl StateMachineProptestDriver {
+    fn new(rules: ApplySafetyChecks) -> Self {
+        let mut cluster = ClusterStateFixture::with_web_on_data();
         cluster.accept(N1, set_desired(DesiredState::Running));
         for node in [N1, N2, N3] {
             cluster.accept(node, start(node, FIRST_RUN));
@@ -150,7 +150,7 @@ impl PropertyDriver {
         Self { rules, twin: cluster.state.clone(), state: cluster.state, past: Vec::new(), owners, writers }
     }
 
-    fn step(&mut self, action: &RandomAction) -> Result<Outcome, String> {
+    fn step(&mut self, action: &RandomProposal) -> Result<Outcome, String> {
         let mut proposal = self.proposal(action);
         if let Some(earlier) = action.repeat.filter(|_| !self.past.is_empty()) {
             proposal = earlier.get(&self.past).clone();
@@ -182,7 +182,7 @@ impl PropertyDriver {
         Ok(applied.outcome)
     }
 
-    fn proposal(&self, action: &RandomAction) -> Proposal {
+    fn proposal(&self, action: &RandomProposal) -> Proposal {
         let (by, command) = match action.kind {
             ..VMS_END => self.vm_command(action),
             VMS_END..PAIRS_START => self.disk_command(action),
@@ -195,7 +195,7 @@ impl PropertyDriver {
     }
 
     /// The clock barely advances, so even one-second faults block others until they are ended.
-    fn fault_command(&self, action: &RandomAction) -> (NodeId, Command) {
+    fn fault_command(&self, action: &RandomProposal) -> (NodeId, Command) {
         let (node, kinds) = (NodeId(action.node), [FaultKind::Kill, FaultKind::Cut, FaultKind::IoSlow]);
         let kind = kinds[usize::from(action.variant % 3)];
         let odd = action.variant.is_multiple_of(16);
@@ -217,7 +217,7 @@ impl PropertyDriver {
         (action.proposer.map_or(entitled, NodeId), command.into())
     }
 
-    fn vm_command(&self, action: &RandomAction) -> (NodeId, Command) {
+    fn vm_command(&self, action: &RandomProposal) -> (NodeId, Command) {
         let vm = VmId(action.vm.min(self.state.last_vm.0 + 1));
         let known = self.state.vms.get(&vm);
         let node = NodeId(action.node);
@@ -312,7 +312,7 @@ impl PropertyDriver {
         (by, command)
     }
 
-    fn change(&self, action: &RandomAction) -> VmSpecChange {
+    fn change(&self, action: &RandomProposal) -> VmSpecChange {
         let (one, other) = (action.variant.is_multiple_of(4), action.variant.is_multiple_of(3));
         let disks = [None, Some(vec![]), Some(vec![Disk::data(VolumeId(action.node))])];
         VmSpecChange {
@@ -321,8 +321,8 @@ impl PropertyDriver {
             disks: disks[usize::from(action.variant / 2 % 3)].clone(),
             memory_mib: one.then(|| u64::from(action.variant) * 8),
             nics: other.then(|| spec(["web", "db"][usize::from(one)]).nics),
-            watchdog: one.then_some(Watchdog::Restart),
-            priority: other.then_some(Priority::High),
+            watchdog: one.then_some(GuestWatchdogAction::Restart),
+            priority: other.then_some(VmPlacementPriority::High),
             protection: [Protection::None, Protection::Restart, Protection::Lockstep]
                 .get(usize::from(action.variant % 7))
                 .copied(),
@@ -330,7 +330,7 @@ impl PropertyDriver {
         }
     }
 
-    fn disk_command(&self, action: &RandomAction) -> (NodeId, Command) {
+    fn disk_command(&self, action: &RandomProposal) -> (NodeId, Command) {
         let next = match action.kind {
             ADVANCE_START.. => self.advance_migration(action),
             32 | 48 | 49 => self.snapshot_command(action),
@@ -429,8 +429,8 @@ impl PropertyDriver {
                 bandwidth: None,
             }),
             46 | 47 => {
-                let equal = DigestComparison::Equal(copy_report());
-                let different = DigestComparison::Different("4 KiB at 0".to_string());
+                let equal = ReplicaDigestComparison::Equal(copy_report());
+                let different = ReplicaDigestComparison::Different("4 KiB at 0".to_string());
                 let comparison = if action.variant.is_multiple_of(4) { different } else { equal };
                 Command::Volume(VolumeCommand::Compared { volume, op, generation: expect, version, comparison })
             }
@@ -443,7 +443,7 @@ impl PropertyDriver {
     }
 
     /// Lockstep of a VM without volumes, mostly the next step of it.
-    fn pair_command(&self, action: &RandomAction) -> (NodeId, Command) {
+    fn pair_command(&self, action: &RandomProposal) -> (NodeId, Command) {
         let node = NodeId(action.node);
         let Some(vm) = self.state.vms.values().find(|vm| vm.spec.disks.is_empty()) else {
             return (node, create("calm", node, DesiredState::Running));
@@ -513,7 +513,7 @@ impl PropertyDriver {
                 },
                 _ => {
                     let term = u64::from(action.variant.is_multiple_of(8));
-                    VmCommand::Restart { vm: id, expect, to: node, term, silence: RestartTiming::default() }
+                    VmCommand::Restart { vm: id, expect, to: node, term, silence: HaRestartTiming::default() }
                 }
             };
             return (by(if matches!(command, VmCommand::Leased { .. }) { owner } else { node }), command.into());
@@ -557,13 +557,13 @@ impl PropertyDriver {
     }
 
     /// The volumes of `vm`, to whichever pool is on `to`.
-    fn accompanying_volumes(&self, vm: VmId, to: NodeId, action: &RandomAction) -> Vec<AccompanyingVolume> {
+    fn accompanying_volumes(&self, vm: VmId, to: NodeId, action: &RandomProposal) -> Vec<VolumeMigratingWithVm> {
         let of_vm = self.state.volumes.values().filter(|it| it.user == Some(vm));
         let one = |it: &Volume| {
             let free = |pool: &&Pool| pool.node == to && it.replicas.values().all(|replica| replica.pool != pool.id);
             let pool = self.state.pools.values().find(free)?.id;
             let from = *it.replicas.keys().next()?;
-            Some(AccompanyingVolume {
+            Some(VolumeMigratingWithVm {
                 volume: it.id,
                 from,
                 pool,
@@ -574,7 +574,7 @@ impl PropertyDriver {
     }
 
     /// The next command of a storage migration in progress.
-    fn advance_migration(&self, action: &RandomAction) -> Option<(NodeId, Command)> {
+    fn advance_migration(&self, action: &RandomProposal) -> Option<(NodeId, Command)> {
         let volume = self.state.volumes.values().find(|it| it.moving.is_some())?;
         let (id, moving, generation, version) = (volume.id, volume.moving?, volume.generation, volume.version);
         let (op, replica) = (moving.op, moving.to);
@@ -600,13 +600,13 @@ impl PropertyDriver {
         }
         let Some(writer) = self.state.writer(volume) else {
             let incarnation = self.state.nodes.get(&by)?.incarnation;
-            let purpose = HoldPurpose::Copy;
+            let purpose = VolumeHoldPurpose::Copy;
             return Some((
                 by,
                 Command::Volume(VolumeCommand::HoldVolume { volume: id, expect: generation, incarnation, purpose }),
             ));
         };
-        let comparison = DigestComparison::Equal(copy_report());
+        let comparison = ReplicaDigestComparison::Equal(copy_report());
         let command = if volume.set.contains(&replica) {
             Command::Volume(VolumeCommand::Compared { volume: id, op, generation, version, comparison })
         } else {
@@ -616,16 +616,16 @@ impl PropertyDriver {
     }
 
     /// Plugs or unplugs a device of a running VM.
-    fn hotplug_command(&self, action: &RandomAction) -> Option<(NodeId, Command)> {
+    fn hotplug_command(&self, action: &RandomProposal) -> Option<(NodeId, Command)> {
         let (vm, owner) = self.state.vms.values().find_map(|vm| Some((vm, vm.phase.owner()?)))?;
         let free = |volume: &&Volume| volume.user.is_none() && volume.pending_replicas().next().is_none();
         let free = self.state.volumes.values().find(free).map_or(VolumeId(action.vm), |volume| volume.id);
         let (disks, nics) = (vm.spec.disks.last(), vm.spec.nics.last());
         let (out, device) = match action.variant / 2 % 4 {
-            0 => (true, Device::Disk(disks.map_or(free, |disk| disk.volume))),
-            1 => (true, Device::Nic(nics.unwrap_or(&spec("ftp").nics[0]).clone())),
-            2 => (false, Device::Nic(spec("ftp").nics.remove(0))),
-            _ => (false, Device::Disk(free)),
+            0 => (true, HotpluggableDevice::Disk(disks.map_or(free, |disk| disk.volume))),
+            1 => (true, HotpluggableDevice::Nic(nics.unwrap_or(&spec("ftp").nics[0]).clone())),
+            2 => (false, HotpluggableDevice::Nic(spec("ftp").nics.remove(0))),
+            _ => (false, HotpluggableDevice::Disk(free)),
         };
         let expect = Generation(vm.generation.0.saturating_add_signed(action.generation));
         let (vm, incarnation) = (vm.id, Incarnation(owner.incarnation.0.saturating_add_signed(action.skew)));
@@ -638,7 +638,7 @@ impl PropertyDriver {
     }
 
     /// Mostly the next step of a snapshot's life.
-    fn snapshot_command(&self, action: &RandomAction) -> Option<(NodeId, Command)> {
+    fn snapshot_command(&self, action: &RandomProposal) -> Option<(NodeId, Command)> {
         let (by, odd) = (NodeId(action.node), action.variant.is_multiple_of(16));
         if action.variant.is_multiple_of(5) {
             let has = |name: &str| self.state.pools.values().any(|pool| pool.node == by && pool.name == name);
@@ -660,7 +660,7 @@ impl PropertyDriver {
             let (id, expect) = (volume.id, volume.generation);
             let Some(writer) = self.state.writer(volume) else {
                 let incarnation = self.state.nodes.get(&by)?.incarnation;
-                let purpose = HoldPurpose::Snapshot;
+                let purpose = VolumeHoldPurpose::Snapshot;
                 return Some((by, VolumeCommand::HoldVolume { volume: id, expect, incarnation, purpose }.into()));
             };
             let sources = if odd { [ReplicaId(99)].into() } else { volume.set.clone() };
@@ -694,14 +694,14 @@ impl PropertyDriver {
         Some((by, command))
     }
 
-    fn some_operation(&self, action: &RandomAction) -> OpId {
+    fn some_operation(&self, action: &RandomProposal) -> OpId {
         let mut known = self.state.operations.keys();
         known.nth(usize::from(action.variant) % self.state.operations.len().max(1)).copied().unwrap_or(op_id(5))
     }
 }
 
 /// A user management command.
-fn user_command(action: &RandomAction) -> (NodeId, Command) {
+fn user_command(action: &RandomProposal) -> (NodeId, Command) {
     let (name, key) = (format!("user{}", action.vm), [action.variant % 8; 32]);
     let role = [AccessRole::Viewer, AccessRole::Operator, AccessRole::Admin][usize::from(action.variant % 3)];
     let command = match action.kind - USERS_START {
@@ -729,13 +729,13 @@ fn cause(variant: u8) -> StopCause {
     }
 }
 
-fn purpose(variant: u8) -> HoldPurpose {
+fn purpose(variant: u8) -> VolumeHoldPurpose {
     match variant % 5 {
-        4 => HoldPurpose::Snapshot,
-        0 => HoldPurpose::Import,
-        1 => HoldPurpose::Export,
-        2 => HoldPurpose::Copy,
-        _ => HoldPurpose::Verify,
+        4 => VolumeHoldPurpose::Snapshot,
+        0 => VolumeHoldPurpose::Import,
+        1 => VolumeHoldPurpose::Export,
+        2 => VolumeHoldPurpose::Copy,
+        _ => VolumeHoldPurpose::Verify,
     }
 }
 
@@ -752,16 +752,21 @@ fn kind(command: &Command) -> String {
     text.split(' ').next().unwrap_or_default().to_string()
 }
 
-fn drive(rules: &ApplyRules, actions: &[RandomAction], tally: &RefCell<CommandCoverage>) -> Result<(), TestCaseError> {
-    let mut drive = PropertyDriver::new(rules.clone());
+fn drive(
+    rules: &ApplySafetyChecks,
+    actions: &[RandomProposal],
+    tally: &RefCell<CommandCoverage>,
+) -> Result<(), TestCaseError> {
+    let mut drive = StateMachineProptestDriver::new(rules.clone());
     for action in actions {
         let outcome = drive.step(action).map_err(TestCaseError::fail)?;
         let command = &drive.past.last().expect("just proposed").command;
         tally.borrow_mut().insert((kind(command), !matches!(outcome, Outcome::Refused(_))));
     }
-    let bytes = record::encode(&drive.state, SizeLimit::State).map_err(|it| TestCaseError::fail(it.to_string()))?;
+    let bytes =
+        cbor_record::encode(&drive.state, EncodedSizeLimit::State).map_err(|it| TestCaseError::fail(it.to_string()))?;
     prop_assert_eq!(
-        record::decode::<ClusterState>(&bytes, SizeLimit::State),
+        cbor_record::decode::<ClusterState>(&bytes, EncodedSizeLimit::State),
         Ok(drive.state),
         "it survives a snapshot"
     );
@@ -779,7 +784,7 @@ proptest! {
 
     #[test]
     fn every_step_is_allowed_and_every_state_is_sound(deeds in actions()) {
-        drive(&ApplyRules::default(), &deeds, &RefCell::default())?;
+        drive(&ApplySafetyChecks::default(), &deeds, &RefCell::default())?;
     }
 }
 
@@ -788,20 +793,20 @@ proptest! {
 fn every_command_is_both_accepted_and_refused() {
     let tally = RefCell::default();
     fixed_runner(256)
-        .run(&vm_actions(), |actions| drive(&ApplyRules::default(), &actions, &tally))
+        .run(&vm_actions(), |actions| drive(&ApplySafetyChecks::default(), &actions, &tally))
         .expect("all allowed");
     fixed_runner(128)
-        .run(&disk_actions(), |actions| drive(&ApplyRules::default(), &actions, &tally))
+        .run(&disk_actions(), |actions| drive(&ApplySafetyChecks::default(), &actions, &tally))
         .expect("all allowed");
 
     fixed_runner(128)
-        .run(&pair_actions(), |actions| drive(&ApplyRules::default(), &actions, &tally))
+        .run(&pair_actions(), |actions| drive(&ApplySafetyChecks::default(), &actions, &tally))
         .expect("all allowed");
     fixed_runner(128)
-        .run(&fault_actions(), |actions| drive(&ApplyRules::default(), &actions, &tally))
+        .run(&fault_actions(), |actions| drive(&ApplySafetyChecks::default(), &actions, &tally))
         .expect("all allowed");
     fixed_runner(32)
-        .run(&user_actions(), |actions| drive(&ApplyRules::default(), &actions, &tally))
+        .run(&user_actions(), |actions| drive(&ApplySafetyChecks::default(), &actions, &tally))
         .expect("all allowed");
 
     let tally = tally.into_inner();
@@ -816,7 +821,7 @@ fn every_command_is_both_accepted_and_refused() {
 }
 
 /// Returns the first violation under `weak`, with the same actions each time.
-fn first_violation(weak: &ApplyRules, actions: &impl Strategy<Value = Vec<RandomAction>>) -> String {
+fn first_violation(weak: &ApplySafetyChecks, actions: &impl Strategy<Value = Vec<RandomProposal>>) -> String {
     match fixed_runner(256).run(actions, |actions| drive(weak, &actions, &RefCell::default())) {
         Err(TestError::Fail(reason, _)) => reason.message().to_string(),
         other => panic!("the checks did not notice: {other:?}"),
@@ -825,7 +830,7 @@ fn first_violation(weak: &ApplyRules, actions: &impl Strategy<Value = Vec<Random
 
 #[test]
 fn without_generation_check_an_invariant_breaks() {
-    let weak = ApplyRules::without_generation_check();
+    let weak = ApplySafetyChecks::without_generation_check();
     let broken = first_violation(&weak, &vm_actions());
     assert!(broken.contains("names its generation"), "{broken}");
     let broken = first_violation(&weak, &prop::collection::vec(action(VMS_END..PAIRS_START), 1..160));
@@ -834,30 +839,30 @@ fn without_generation_check_an_invariant_breaks() {
 
 #[test]
 fn without_version_check_an_invariant_breaks() {
-    let broken = first_violation(&ApplyRules::without_version_check(), &disk_actions());
+    let broken = first_violation(&ApplySafetyChecks::without_version_check(), &disk_actions());
     assert!(broken.contains("replica") || broken.contains("at its current version"), "{broken}");
 }
 
 #[test]
 fn without_fault_exclusion_an_invariant_breaks() {
-    let broken = first_violation(&ApplyRules::without_one_fault_at_a_time(), &fault_actions());
+    let broken = first_violation(&ApplySafetyChecks::without_one_fault_at_a_time(), &fault_actions());
     assert!(broken.contains("only one node has an injected fault at a time"), "{broken}");
 }
 
 #[test]
 fn without_incarnation_check_an_invariant_breaks() {
-    let broken = first_violation(&ApplyRules::without_incarnation_check(), &vm_actions());
+    let broken = first_violation(&ApplySafetyChecks::without_incarnation_check(), &vm_actions());
     assert!(broken.contains("in its current incarnation"), "{broken}");
 }
 
 #[test]
 fn without_deduplication_an_invariant_breaks() {
-    let broken = first_violation(&ApplyRules::without_deduplication(), &vm_actions());
+    let broken = first_violation(&ApplySafetyChecks::without_deduplication(), &vm_actions());
     assert!(broken.contains("a repeated proposal changes nothing"), "{broken}");
 }
 
 #[test]
 fn without_lease_commitment_an_invariant_breaks() {
-    let broken = first_violation(&ApplyRules::without_lease_commitment(), &pair_actions());
+    let broken = first_violation(&ApplySafetyChecks::without_lease_commitment(), &pair_actions());
     assert!(broken.contains("ownership follows the state diagram"), "{broken}");
 }

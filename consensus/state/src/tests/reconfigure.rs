@@ -5,10 +5,13 @@ use alloc::{boxed::Box, string::ToString, vec};
 use super::fixture::*;
 use crate::{
     Command, Refusal, VmCommand, VolumeCommand,
+    feature_level::LEVEL,
     id::{Generation, Incarnation, NodeId},
-    level::LEVEL,
     node::HostInfo,
-    vm::{AffinityRules, DesiredState, Disk, Nic, Priority, Protection, StopCause, VmSpec, VmSpecChange, Watchdog},
+    vm::{
+        AffinityRules, DesiredState, Disk, GuestWatchdogAction, Nic, Protection, StopCause, VmPlacementPriority,
+        VmSpec, VmSpecChange,
+    },
 };
 
 /// Starts a daemon's second incarnation.
@@ -30,7 +33,7 @@ fn reboot(force: bool) -> Command {
 
 #[test]
 fn stopped_vm_changes_immediately() {
-    let mut cluster = upgraded(StateFixture::with_web());
+    let mut cluster = upgraded(ClusterStateFixture::with_web());
     let before = cluster.web().spec.clone();
     cluster.accept(N2, memory(1024));
     assert_eq!(cluster.web().spec, VmSpec { memory_mib: 1024, ..before });
@@ -44,7 +47,7 @@ fn stopped_vm_changes_immediately() {
 
 #[test]
 fn running_vm_changes_when_it_stops() {
-    let mut cluster = upgraded(StateFixture::with_web_running());
+    let mut cluster = upgraded(ClusterStateFixture::with_web_running());
     let before = cluster.web().spec.clone();
     cluster.accept(N2, memory(1024));
     cluster.accept(N2, change(VmSpecChange { name: Some("www".into()), vcpus: Some(4), ..VmSpecChange::default() }));
@@ -66,7 +69,7 @@ fn running_vm_changes_when_it_stops() {
 
 #[test]
 fn pending_changes_apply_after_daemon_crash() {
-    let mut cluster = upgraded(StateFixture::with_web_running());
+    let mut cluster = upgraded(ClusterStateFixture::with_web_running());
     cluster.accept(N2, memory(1024));
     cluster.accept(N1, start(N1));
     cluster.accept(N1, claim(1, Incarnation(2)));
@@ -75,7 +78,7 @@ fn pending_changes_apply_after_daemon_crash() {
 
 #[test]
 fn reverted_change_leaves_nothing_pending() {
-    let mut cluster = upgraded(StateFixture::with_web_running());
+    let mut cluster = upgraded(ClusterStateFixture::with_web_running());
     let now = cluster.web().spec.memory_mib;
     cluster.accept(N2, memory(1024));
     cluster.accept(N2, memory(now));
@@ -84,7 +87,7 @@ fn reverted_change_leaves_nothing_pending() {
 
 #[test]
 fn pending_mac_address_is_reserved() {
-    let mut cluster = upgraded(StateFixture::with_web_running());
+    let mut cluster = upgraded(ClusterStateFixture::with_web_running());
     let nics = spec("db").nics;
     cluster.accept(N2, change(VmSpecChange { nics: Some(nics.clone()), ..VmSpecChange::default() }));
     let refusal = cluster.refuse(N1, create("db", N1, DesiredState::Running));
@@ -98,7 +101,7 @@ fn pending_mac_address_is_reserved() {
 
 #[test]
 fn volumes_are_exchanged_while_the_vm_is_stopped() {
-    let mut cluster = upgraded(StateFixture::with_web_on_data());
+    let mut cluster = upgraded(ClusterStateFixture::with_web_on_data());
     let (generation, disks) = (cluster.state.volumes[&DATA].generation, cluster.web().spec.disks.clone());
     let none = || change(VmSpecChange { disks: Some(vec![]), ..VmSpecChange::default() });
     cluster.accept(N1, none());
@@ -116,7 +119,7 @@ fn volumes_are_exchanged_while_the_vm_is_stopped() {
 
 #[test]
 fn a_restart_ends_one_run_and_begins_the_next() {
-    let mut cluster = upgraded(StateFixture::with_web_running());
+    let mut cluster = upgraded(ClusterStateFixture::with_web_running());
     for cause in [StopCause::GuestPowerOff, StopCause::Operator, StopCause::DaemonEnded] {
         let generation = cluster.web().generation.0;
         cluster.accept(N3, reboot(false));
@@ -141,19 +144,28 @@ fn a_restart_ends_one_run_and_begins_the_next() {
 /// A VM that is waiting for capacity needs its priority before its next start.
 #[test]
 fn priority_applies_immediately_and_watchdog_at_next_start() {
-    let mut cluster = upgraded(StateFixture::with_web_running());
-    let request =
-        VmSpecChange { priority: Some(Priority::High), watchdog: Some(Watchdog::Restart), ..VmSpecChange::default() };
+    let mut cluster = upgraded(ClusterStateFixture::with_web_running());
+    let request = VmSpecChange {
+        priority: Some(VmPlacementPriority::High),
+        watchdog: Some(GuestWatchdogAction::Restart),
+        ..VmSpecChange::default()
+    };
     cluster.accept(N2, change(request));
-    assert_eq!((cluster.web().spec.priority, cluster.web().spec.watchdog), (Priority::High, Watchdog::None));
+    assert_eq!(
+        (cluster.web().spec.priority, cluster.web().spec.watchdog),
+        (VmPlacementPriority::High, GuestWatchdogAction::None)
+    );
     assert_eq!(cluster.last_event(), "VM web was changed, partly effective at its next start: watchdog and priority");
     cluster.accept(N1, release(1, FIRST_RUN, StopCause::Operator));
-    assert_eq!((cluster.web().spec.priority, cluster.web().spec.watchdog), (Priority::High, Watchdog::Restart));
+    assert_eq!(
+        (cluster.web().spec.priority, cluster.web().spec.watchdog),
+        (VmPlacementPriority::High, GuestWatchdogAction::Restart)
+    );
 }
 
 #[test]
 fn only_the_owner_restarts_a_hung_guest() {
-    let mut cluster = upgraded(StateFixture::with_web_running());
+    let mut cluster = upgraded(ClusterStateFixture::with_web_running());
     let hung = |expect, incarnation| VmCommand::Hung { vm: WEB, expect: Generation(expect), incarnation }.into();
     assert!(matches!(cluster.refuse(N2, hung(1, FIRST_RUN)), Refusal::NotYours { .. }));
     assert!(matches!(cluster.refuse(N1, hung(0, FIRST_RUN)), Refusal::Generation { .. }));
@@ -178,7 +190,7 @@ fn only_the_owner_restarts_a_hung_guest() {
 
 #[test]
 fn volume_rename_keeps_names_unique() {
-    let mut cluster = upgraded(StateFixture::with_web_on_data());
+    let mut cluster = upgraded(ClusterStateFixture::with_web_on_data());
     let rename = |name: &str| Command::Volume(VolumeCommand::RenameVolume { volume: DATA, name: name.to_string() });
     cluster.accept(N1, create_volume("logs", &[P1]));
     assert_eq!(cluster.refuse(N1, rename("logs")), Refusal::NameTaken("logs".into()));
@@ -192,7 +204,7 @@ fn volume_rename_keeps_names_unique() {
 
 #[test]
 fn conditional_change_is_atomic_and_detects_other_writers() {
-    let mut cluster = StateFixture::with_web();
+    let mut cluster = ClusterStateFixture::with_web();
     let conditional = VmSpecChange {
         vcpus: Some(4),
         protection: Some(Protection::Restart),

@@ -24,7 +24,7 @@ fn assert_not_the_writer(refusal: &Refusal, expected: &str) {
 
 #[test]
 fn replica_leaves_and_rejoins_the_set() {
-    let mut cluster = StateFixture::with_web_writing();
+    let mut cluster = ClusterStateFixture::with_web_writing();
     assert_eq!(cluster.set(), (2, 1, vec![R1, R2]));
     assert_eq!(cluster.accept(N1, leave(R2, 2, 1)), Outcome::Set(2));
     let told = "the replica of volume data in n2:fast is not in sync any more: it does not answer";
@@ -39,7 +39,7 @@ fn replica_leaves_and_rejoins_the_set() {
 
 #[test]
 fn authority_is_always_in_the_set() {
-    let mut cluster = StateFixture::with_web_writing();
+    let mut cluster = ClusterStateFixture::with_web_writing();
     cluster.accept(N1, leave(R1, 2, 1));
     assert_eq!(cluster.data().authority, R2);
     cluster.accept(N1, join_set(R1, 2, 2));
@@ -50,7 +50,7 @@ fn authority_is_always_in_the_set() {
 
 #[test]
 fn last_replica_cannot_leave_the_set() {
-    let mut cluster = StateFixture::with_web_writing();
+    let mut cluster = ClusterStateFixture::with_web_writing();
     cluster.accept(N1, leave(R2, 2, 1));
     assert_volume(&cluster.refuse(N1, leave(R1, 2, 2)), "the last in sync");
     assert_eq!(cluster.set(), (2, 2, vec![R1]));
@@ -58,7 +58,7 @@ fn last_replica_cannot_leave_the_set() {
 
 #[test]
 fn repeated_leave_voids_a_pending_join() {
-    let mut cluster = StateFixture::with_web_writing();
+    let mut cluster = ClusterStateFixture::with_web_writing();
     cluster.accept(N1, leave(R2, 2, 1));
     let unknown = cluster.proposal(N1, join_set(R2, 2, 2));
     assert_eq!(cluster.accept(N1, leave(R2, 2, 2)), Outcome::Set(3));
@@ -69,7 +69,7 @@ fn repeated_leave_voids_a_pending_join() {
 
 #[test]
 fn only_the_current_writer_changes_the_set() {
-    let mut cluster = StateFixture::with_web_writing();
+    let mut cluster = ClusterStateFixture::with_web_writing();
     assert_not_the_writer(&cluster.refuse(N2, leave(R1, 2, 1)), "n1 is its writer");
     assert!(matches!(cluster.refuse(N1, leave(R2, 1, 1)), Refusal::VolumeGeneration { .. }), "before it was started");
     assert!(matches!(cluster.refuse(N1, leave(R2, 2, 0)), Refusal::VolumeVersion { .. }));
@@ -78,13 +78,13 @@ fn only_the_current_writer_changes_the_set() {
     cluster.restart(N1);
     assert_not_the_writer(&cluster.refuse(N1, leave(R2, 2, 1)), "has exited");
 
-    let mut cluster = StateFixture::with_web_on_data();
+    let mut cluster = ClusterStateFixture::with_web_on_data();
     assert_not_the_writer(&cluster.refuse(N1, leave(R2, 1, 1)), "it currently has no writer");
 }
 
 #[test]
 fn control_of_the_set_migrates_with_the_vm() {
-    let mut cluster = StateFixture::with_web_writing();
+    let mut cluster = ClusterStateFixture::with_web_writing();
     let Outcome::Accepted(op) = cluster.accept(N3, begin_migration(1, N2)) else { panic!("accepted") };
     cluster.accept(N1, leave(R2, 2, 1));
     cluster.accept(N1, join_set(R2, 2, 2));
@@ -98,7 +98,7 @@ fn control_of_the_set_migrates_with_the_vm() {
 
 #[test]
 fn only_healthy_replicas_join_the_set() {
-    let mut cluster = StateFixture::with_web_writing();
+    let mut cluster = ClusterStateFixture::with_web_writing();
     let added = Command::Volume(VolumeCommand::AddReplica { volume: DATA, pool: P3, version: 1 });
     assert_eq!(cluster.accept(N2, added), Outcome::ReplicaAdded(R3));
     assert_eq!((cluster.set(), cluster.last_event()), ((2, 2, vec![R1, R2]), "volume data gets a replica in n3:fast"));
@@ -112,7 +112,7 @@ fn only_healthy_replicas_join_the_set() {
 
 #[test]
 fn replicas_need_distinct_pools_and_are_limited() {
-    let mut cluster = StateFixture::with_web_writing();
+    let mut cluster = ClusterStateFixture::with_web_writing();
     let add = |pool, version| Command::Volume(VolumeCommand::AddReplica { volume: DATA, pool, version });
     assert_volume(&cluster.refuse(N1, add(P2, 1)), "it has a replica in n2:fast already");
     cluster.accept(N1, add(P3, 1));
@@ -125,7 +125,7 @@ fn replicas_need_distinct_pools_and_are_limited() {
 
 #[test]
 fn the_last_replica_that_can_be_used_is_not_removed() {
-    let mut cluster = StateFixture::with_web_writing();
+    let mut cluster = ClusterStateFixture::with_web_writing();
     let remove = |replica, version| Command::Volume(VolumeCommand::RemoveReplica { volume: DATA, replica, version });
     cluster.accept(N1, leave(R2, 2, 1));
     assert_volume(&cluster.refuse(N3, remove(R1, 2)), "the last usable one in sync");
@@ -144,7 +144,7 @@ fn the_last_replica_that_can_be_used_is_not_removed() {
 
 #[test]
 fn removed_replica_leaves_the_set() {
-    let mut cluster = StateFixture::with_web_writing();
+    let mut cluster = ClusterStateFixture::with_web_writing();
     assert_eq!(
         cluster.accept(N3, Command::Volume(VolumeCommand::RemoveReplica { volume: DATA, replica: R1, version: 1 })),
         Outcome::Set(2)
@@ -155,7 +155,7 @@ fn removed_replica_leaves_the_set() {
 
 #[test]
 fn operator_can_accept_a_stale_replica() {
-    let mut cluster = upgraded(StateFixture::with_web_writing());
+    let mut cluster = upgraded(ClusterStateFixture::with_web_writing());
     let accept = |replica, expect, version, operator: &str| {
         let operator = operator.into();
         Command::Volume(VolumeCommand::AcceptReplica {
@@ -197,7 +197,7 @@ fn remove_lost(node: NodeId, incarnation: u64) -> Command {
 
 #[test]
 fn a_node_with_replicas_leaves_only_when_it_is_lost() {
-    let mut cluster = StateFixture::with_web_writing();
+    let mut cluster = ClusterStateFixture::with_web_writing();
     assert_in_use(&cluster.refuse(N1, remove(N2)), "its pools hold replicas of data; migrate them first");
     cluster.accept(N1, remove_lost(N2, 1));
     assert_eq!((cluster.set(), cluster.data().replicas.len()), ((2, 2, vec![R1]), 1));
@@ -211,7 +211,7 @@ fn a_node_with_replicas_leaves_only_when_it_is_lost() {
 
 #[test]
 fn a_node_with_the_last_replica_in_sync_stays_even_if_it_is_lost() {
-    let mut cluster = StateFixture::with_web_writing();
+    let mut cluster = ClusterStateFixture::with_web_writing();
     cluster.accept(N1, leave(R2, 2, 1));
     cluster.accept(N1, set_desired(DesiredState::Stopped { force: false }));
     cluster.accept(N1, release(1, FIRST_RUN, StopCause::Operator));

@@ -15,11 +15,11 @@ use crate::{
     id::{Incarnation, MacAddr, NodeId, VmId},
     node::{Drain, DrainSpec, HostInfo},
     placement::{Scheduler, live_blockers},
-    vm::{AffinityRules, DesiredState, Nic, Phase, Priority, Protection, Vm},
+    vm::{AffinityRules, DesiredState, Nic, Protection, Vm, VmOwnershipPhase, VmPlacementPriority},
 };
 
 /// A cluster with one node for each memory size, in GiB.
-fn hosts(cluster: &StateFixture, sizes: &[u64]) -> ClusterState {
+fn hosts(cluster: &ClusterStateFixture, sizes: &[u64]) -> ClusterState {
     let mut state = cluster.state.clone();
     let one = state.nodes[&N1].clone();
     state.nodes.clear();
@@ -38,7 +38,7 @@ fn hosts(cluster: &StateFixture, sizes: &[u64]) -> ClusterState {
 fn add_running_vm(state: &mut ClusterState, like: &Vm, (id, node, mib): (u64, u64, u64)) {
     let mut vm = like.clone();
     (vm.id, vm.home, vm.spec.memory_mib, vm.protection) = (VmId(id), NodeId(node), mib, Protection::Restart);
-    (vm.phase, vm.desired) = (Phase::Running { owner: daemon(NodeId(node), 1) }, DesiredState::Running);
+    (vm.phase, vm.desired) = (VmOwnershipPhase::Running { owner: daemon(NodeId(node), 1) }, DesiredState::Running);
     vm.spec.name = alloc::format!("vm{id}");
     state.vms.insert(vm.id, vm);
 }
@@ -51,7 +51,7 @@ fn reasons(state: &ClusterState, vm: u64, node: u64) -> Vec<&'static str> {
 
 #[test]
 fn affinity_and_host_blockers_are_reported() {
-    let cluster = StateFixture::with_web();
+    let cluster = ClusterStateFixture::with_web();
     let mut state = hosts(&cluster, &[8, 8, 8]);
     add_running_vm(&mut state, cluster.web(), (1, 1, 1024));
     add_running_vm(&mut state, cluster.web(), (2, 2, 1024));
@@ -77,7 +77,7 @@ fn affinity_and_host_blockers_are_reported() {
 
 #[test]
 fn host_with_missing_capability_ranks_last() {
-    let cluster = StateFixture::with_web();
+    let cluster = ClusterStateFixture::with_web();
     let mut state = hosts(&cluster, &[8, 8, 8]);
     add_running_vm(&mut state, cluster.web(), (1, 1, 1024));
     let nic = Nic::new(MacAddr([2; 6]), "br9".to_string(), 9_000);
@@ -106,7 +106,7 @@ fn host_with_missing_capability_ranks_last() {
 
 #[test]
 fn insufficient_failover_capacity_is_reported() {
-    let cluster = StateFixture::with_web();
+    let cluster = ClusterStateFixture::with_web();
     let mut state = hosts(&cluster, &[8, 8, 8]);
     for (id, node, mib) in [(1, 1, 5_000), (2, 2, 5_000), (3, 3, 5_000)] {
         add_running_vm(&mut state, cluster.web(), (id, node, mib));
@@ -122,7 +122,7 @@ fn insufficient_failover_capacity_is_reported() {
 
 #[test]
 fn vms_are_placed_by_priority_then_size() {
-    let cluster = StateFixture::with_web();
+    let cluster = ClusterStateFixture::with_web();
     let mut state = hosts(&cluster, &[8, 8, 2]);
     add_running_vm(&mut state, cluster.web(), (4, 2, 6_000));
     for (id, mib) in [(1, 900), (2, 1_000), (3, 800)] {
@@ -133,14 +133,14 @@ fn vms_are_placed_by_priority_then_size() {
         loss.moved.iter().map(|step| step.vm.0).collect()
     };
     assert_eq!(survivors(&state), [2, 1], "there is room for one on each of the others");
-    state.vms.get_mut(&VmId(3)).expect("vm3").spec.priority = Priority::High;
-    state.vms.get_mut(&VmId(2)).expect("vm2").spec.priority = Priority::Low;
+    state.vms.get_mut(&VmId(3)).expect("vm3").spec.priority = VmPlacementPriority::High;
+    state.vms.get_mut(&VmId(2)).expect("vm2").spec.priority = VmPlacementPriority::Low;
     assert_eq!(survivors(&state), [3, 1]);
 }
 
 #[test]
 fn balanced_cluster_needs_no_migrations() {
-    let cluster = StateFixture::with_web();
+    let cluster = ClusterStateFixture::with_web();
     let mut state = hosts(&cluster, &[16, 16, 16]);
     for id in 1..=6 {
         add_running_vm(&mut state, cluster.web(), (id, 1, 2_000));
@@ -149,14 +149,14 @@ fn balanced_cluster_needs_no_migrations() {
     assert_eq!(steps.len(), 4, "two stay: {steps:?}");
     for step in &steps {
         let vm = state.vms.get_mut(&step.vm).expect("it is there");
-        (vm.home, vm.phase) = (step.to, Phase::Running { owner: daemon(step.to, 1) });
+        (vm.home, vm.phase) = (step.to, VmOwnershipPhase::Running { owner: daemon(step.to, 1) });
     }
     assert!(Scheduler::new(&state, BTreeSet::new()).balance(16).is_empty());
 }
 
 #[test]
 fn live_migration_needs_compatible_cpus() {
-    let cluster = StateFixture::with_web();
+    let cluster = ClusterStateFixture::with_web();
     let mut state = hosts(&cluster, &[8, 8, 8, 8]);
     add_running_vm(&mut state, cluster.web(), (1, 1, 1024));
     let older = NodeId(4);
@@ -186,7 +186,7 @@ fn live_migration_needs_compatible_cpus() {
 
 #[test]
 fn balancing_skips_incompatible_hosts() {
-    let cluster = StateFixture::with_web();
+    let cluster = ClusterStateFixture::with_web();
     let mut state = hosts(&cluster, &[16, 16]);
     for id in 1..=6 {
         add_running_vm(&mut state, cluster.web(), (id, 1, 2_000));
@@ -211,7 +211,7 @@ proptest! {
         sizes in prop::collection::vec(2..32_u64, 2..8),
         vms in prop::collection::vec((0..8_u64, 100..9_000_u64, 0..20_u64), 0..40),
     ) {
-        let world = StateFixture::with_web();
+        let world = ClusterStateFixture::with_web();
         let mut state = hosts(&world, &sizes);
         for (id, (node, mib, other)) in vms.iter().enumerate() {
             let (id, node) = (id as u64 + 1, NodeId(node % sizes.len() as u64 + 1));
@@ -229,7 +229,7 @@ proptest! {
         prop_assert_eq!(loss.moved.len() + loss.down.len(), there, "each goes somewhere, or it is said why not");
         for step in &loss.moved {
             let vm = state.vms.get_mut(&step.vm).expect("it is there");
-            (vm.home, vm.phase) = (step.to, Phase::Running { owner: daemon(step.to, 1) });
+            (vm.home, vm.phase) = (step.to, VmOwnershipPhase::Running { owner: daemon(step.to, 1) });
             for node in state.nodes.values().filter(|node| node.id != lost) {
                 let used: u64 = state.vms.values().filter(|vm| vm.home == node.id).map(|vm| vm.spec.memory_mib).sum();
                 prop_assert!(used <= node.facts.memory_mib, "{} has {} and gave {used}", node.name, node.facts.memory_mib);
@@ -247,7 +247,7 @@ proptest! {
 
 #[test]
 fn a_vm_with_a_tpm_prefers_the_firmware_build_of_its_last_host() {
-    let cluster = StateFixture::with_web();
+    let cluster = ClusterStateFixture::with_web();
     let mut state = hosts(&cluster, &[8, 8, 8]);
     add_running_vm(&mut state, cluster.web(), (1, 1, 1024));
     for (node, build) in state.nodes.values_mut().zip(["old", "new", "old"]) {

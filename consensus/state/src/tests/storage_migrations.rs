@@ -8,7 +8,7 @@ use crate::{
     id::{Incarnation, OpId},
     limits::{BANDWIDTH, KEEP_MS_MAX},
     operation::OperationResult,
-    volume::{HoldPurpose, StorageMigrationStage},
+    volume::{StorageMigrationStage, VolumeHoldPurpose},
 };
 
 #[track_caller]
@@ -18,14 +18,14 @@ fn assert_volume(refusal: &Refusal, expected: &str) {
 }
 
 /// Copied and in the set, at version 3.
-fn comparing() -> (StateFixture, OpId) {
-    let (mut cluster, op) = StateFixture::with_data_migrating();
+fn comparing() -> (ClusterStateFixture, OpId) {
+    let (mut cluster, op) = ClusterStateFixture::with_data_migrating();
     cluster.accept(N1, join_set(R3, 2, 2));
     (cluster, op)
 }
 
 /// The same, and verified.
-fn verified() -> (StateFixture, OpId) {
+fn verified() -> (ClusterStateFixture, OpId) {
     let (mut cluster, op) = comparing();
     cluster.accept(N1, equal(op, 2, 3));
     (cluster, op)
@@ -33,7 +33,7 @@ fn verified() -> (StateFixture, OpId) {
 
 #[test]
 fn old_replica_is_removed_last() {
-    let (mut cluster, op) = StateFixture::with_data_migrating();
+    let (mut cluster, op) = ClusterStateFixture::with_data_migrating();
     assert_eq!(
         (cluster.set(), cluster.data().migration_stage()),
         ((2, 2, vec![R1, R2]), Some(StorageMigrationStage::Copying))
@@ -63,7 +63,7 @@ fn old_replica_is_removed_last() {
 
 #[test]
 fn migration_can_be_cancelled_while_old_replica_exists() {
-    for setup in [StateFixture::with_data_migrating, comparing, verified] {
+    for setup in [ClusterStateFixture::with_data_migrating, comparing, verified] {
         let (mut cluster, op) = setup();
         let version = cluster.data().version;
         cluster.accept(N2, Command::Cancel { op });
@@ -149,7 +149,7 @@ fn only_the_writer_compares() {
 
 #[test]
 fn volume_has_one_migration_at_a_time() {
-    let (mut cluster, op) = StateFixture::with_data_migrating();
+    let (mut cluster, op) = ClusterStateFixture::with_data_migrating();
     let begin = |from, pool, keep_ms, version| {
         let bandwidth = None;
         Command::Volume(VolumeCommand::BeginVolumeMove { volume: DATA, from, pool, keep_ms, version, bandwidth })
@@ -185,7 +185,7 @@ fn volume_has_one_migration_at_a_time() {
 
 #[test]
 fn migrating_volume_cannot_be_deleted_or_grown() {
-    let mut cluster = StateFixture::with_data();
+    let mut cluster = ClusterStateFixture::with_data();
     let Outcome::Accepted(op) = cluster.accept(N1, migrate_data(P3, 1)) else { panic!("accepted") };
     let delete = Command::Volume(VolumeCommand::DeleteVolume { volume: DATA, expect: cluster.data().generation });
     let grow = Command::Volume(VolumeCommand::GrowVolume { volume: DATA, size: 20 * GIB });
@@ -199,10 +199,10 @@ fn migrating_volume_cannot_be_deleted_or_grown() {
 
 #[test]
 fn volume_migrates_without_a_running_vm() {
-    let mut cluster = StateFixture::with_data();
+    let mut cluster = ClusterStateFixture::with_data();
     let Outcome::Accepted(op) = cluster.accept(N1, migrate_data(SLOW, 1)) else { panic!("accepted") };
     cluster.accept(N1, replica_created(R3));
-    cluster.accept(N2, hold(0, 1, HoldPurpose::Copy));
+    cluster.accept(N2, hold(0, 1, VolumeHoldPurpose::Copy));
     cluster.accept(N2, join_set(R3, 1, 2));
     cluster.accept(N2, equal(op, 1, 3));
     cluster.accept(N2, drop_hold(1));
@@ -212,7 +212,7 @@ fn volume_migrates_without_a_running_vm() {
 
 #[test]
 fn repeated_request_starts_one_migration() {
-    let mut cluster = StateFixture::with_data();
+    let mut cluster = ClusterStateFixture::with_data();
     let begin = cluster.proposal(N1, migrate_data(P3, 1));
     cluster.apply(&begin);
     cluster.state.outcomes.remove(&begin.id);
@@ -225,13 +225,13 @@ fn repeated_request_starts_one_migration() {
 #[test]
 fn migration_fails_when_source_or_target_is_lost() {
     let lost = |node, heir| Command::RemoveNode { node, after: Incarnation(1), heir, lost: true };
-    let (mut target, op) = StateFixture::with_data_migrating();
+    let (mut target, op) = ClusterStateFixture::with_data_migrating();
     target.accept(N1, lost(N3, N1));
     assert_eq!((target.set(), target.data().moving), ((2, 3, vec![R1, R2]), None));
     assert_failed(&target, op, &["n3", "removed"]);
 
     // If the source is lost, the new replica stays like any added one.
-    let mut source = StateFixture::with_data();
+    let mut source = ClusterStateFixture::with_data();
     let begin = Command::Volume(VolumeCommand::BeginVolumeMove {
         volume: DATA,
         from: R2,

@@ -18,7 +18,7 @@ const STOP: DesiredState = DesiredState::Stopped { force: false };
 
 #[test]
 fn new_vm_is_stopped_regardless_of_desired_state() {
-    let mut cluster = StateFixture::three_nodes();
+    let mut cluster = ClusterStateFixture::three_nodes();
     assert_eq!(cluster.accept(N3, create("web", N1, DesiredState::Running)), Outcome::Created(WEB));
     assert_eq!(cluster.web_state(), (Generation(0), stopped(StopCause::New)));
     assert_eq!((cluster.web().home, cluster.web().desired), (N1, DesiredState::Running));
@@ -27,7 +27,7 @@ fn new_vm_is_stopped_regardless_of_desired_state() {
 
 #[test]
 fn vm_names_and_mac_addresses_are_unique() {
-    let mut cluster = StateFixture::with_web();
+    let mut cluster = ClusterStateFixture::with_web();
     assert_eq!(cluster.refuse(N1, create("web", N2, STOP)), Refusal::NameTaken("web".to_string()));
 
     let mut other = spec("db");
@@ -78,7 +78,7 @@ fn a_specification_is_refused_for_each_field_that_is_wrong() {
         ("mtu", |spec| spec.nics[0].mtu = 1279),
         ("mtu", |spec| spec.nics[0].mtu = 9001),
     ];
-    let mut cluster = StateFixture::three_nodes();
+    let mut cluster = ClusterStateFixture::three_nodes();
     for (number, (field, breakage)) in breakages.into_iter().enumerate() {
         let mut spec = spec("web");
         breakage(&mut spec);
@@ -90,7 +90,7 @@ fn a_specification_is_refused_for_each_field_that_is_wrong() {
 
 #[test]
 fn a_vm_gets_another_home_only_while_it_is_stopped() {
-    let mut cluster = StateFixture::with_web();
+    let mut cluster = ClusterStateFixture::with_web();
     let on = |home| Command::Vm(VmCommand::SetDesired { vm: WEB, desired: DesiredState::Running, home: Some(home) });
     cluster.accept(N3, on(N2));
     assert_eq!(cluster.web().home, N2);
@@ -107,7 +107,7 @@ fn a_vm_gets_another_home_only_while_it_is_stopped() {
 
 #[test]
 fn unchanged_desired_state_records_no_event() {
-    let mut cluster = StateFixture::with_web();
+    let mut cluster = ClusterStateFixture::with_web();
     let events = cluster.state.last_event;
     cluster.accept(N2, set_desired(DesiredState::Running));
     assert_eq!(cluster.state.last_event, events);
@@ -117,7 +117,7 @@ fn unchanged_desired_state_records_no_event() {
 
 #[test]
 fn only_a_fully_stopped_vm_is_deleted() {
-    let mut cluster = StateFixture::with_web();
+    let mut cluster = ClusterStateFixture::with_web();
     let delete = Command::Vm(VmCommand::DeleteVm { vm: WEB });
     assert!(matches!(cluster.refuse(N1, delete.clone()), Refusal::WrongPhase { .. }), "it is about to start");
     cluster.accept(N1, claim(0, FIRST_RUN));
@@ -134,7 +134,7 @@ fn only_a_fully_stopped_vm_is_deleted() {
 
 #[test]
 fn cancelled_migration_ends_when_source_aborts() {
-    let (mut cluster, op) = StateFixture::with_web_migrating();
+    let (mut cluster, op) = ClusterStateFixture::with_web_migrating();
     cluster.accept(N3, Command::Cancel { op });
     assert_eq!(cluster.result(op), None);
     assert_eq!(cluster.last_event(), "a user cancelled the migration of VM web to n2");
@@ -148,7 +148,7 @@ fn cancelled_migration_ends_when_source_aborts() {
 
 #[test]
 fn a_cancellation_does_not_undo_a_switchover_that_was_first() {
-    let (mut cluster, op) = StateFixture::with_web_migrating();
+    let (mut cluster, op) = ClusterStateFixture::with_web_migrating();
     cluster.accept(N3, Command::Cancel { op });
     cluster.accept(N2, switchover(op, 1, FIRST_RUN));
     assert!(matches!(cluster.refuse(N1, abort_migration(op, 1)), Refusal::Generation { .. }));
@@ -158,7 +158,7 @@ fn a_cancellation_does_not_undo_a_switchover_that_was_first() {
 
 #[test]
 fn blackout_out_of_range_is_refused() {
-    let mut cluster = StateFixture::with_web_running();
+    let mut cluster = ClusterStateFixture::with_web_running();
     for (ms, right) in [(BLACKOUT_MS.start() - 1, false), (BLACKOUT_MS.end() + 1, false), (*BLACKOUT_MS.end(), true)] {
         let command = Command::Vm(VmCommand::BeginMove {
             vm: WEB,

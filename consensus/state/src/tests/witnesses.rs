@@ -2,22 +2,22 @@
 
 use alloc::{string::ToString, vec::Vec};
 
-use pollux_wire::{limits::SizeLimit, record};
+use pollux_wire::{cbor_record, limits::EncodedSizeLimit};
 
 use super::fixture::*;
 use crate::{
-    Command, EntryPosition, Outcome, QuorumRecovery, Refusal, VmCommand,
+    Command, LogEntryPosition, Outcome, QuorumRecovery, Refusal, VmCommand,
+    feature_level::{LEVEL, WITNESS_SINCE},
     id::{ClusterId, Generation, Incarnation, NodeId},
-    level::{LEVEL, WITNESS_SINCE},
     node::{DrainSpec, HostInfo},
     placement::Scheduler,
     vm::{AffinityRules, DesiredState, LockstepPolicy, Protection},
-    volume::HoldPurpose,
+    volume::VolumeHoldPurpose,
 };
 
 /// n1 and n2 are hosts, n3 is a witness. `web` runs on n1 at generation 1.
-fn with_witness() -> StateFixture {
-    let mut cluster = StateFixture::empty();
+fn with_witness() -> ClusterStateFixture {
+    let mut cluster = ClusterStateFixture::empty();
     cluster.accept(N1, bootstrap());
     cluster.accept(N1, start(N1, Incarnation(0)));
     cluster.accept(N1, token(N2, NOON + 1_000));
@@ -50,7 +50,7 @@ fn only_the_token_determines_the_witness_role() {
 /// The field's name is part of the log format, and members' tokens are encoded as before witnesses existed.
 #[test]
 fn witness_token_encodes_one_extra_field() {
-    let written = |command: &Command| record::encode(command, SizeLimit::Small).expect("it can be written");
+    let written = |command: &Command| cbor_record::encode(command, EncodedSizeLimit::Small).expect("it can be written");
     let mut expected = written(&token(N2, NOON));
     // The number of fields, behind the name of the command.
     expected[b"\xa1\x68AddToken".len()] += 1;
@@ -60,7 +60,7 @@ fn witness_token_encodes_one_extra_field() {
 
 #[test]
 fn witness_token_needs_its_level() {
-    let mut cluster = StateFixture::empty();
+    let mut cluster = ClusterStateFixture::empty();
     cluster.accept(N1, bootstrap());
     let older = WITNESS_SINCE - 1;
     cluster.accept(N1, start_with(N1, Incarnation(0), HostInfo::default().with_level(older)));
@@ -104,7 +104,7 @@ fn a_witness_gets_no_vm_and_no_volume() {
         VmCommand::Place { vm: WEB, placement: on_n3 }.into(),
         VmCommand::Protect { vm: WEB, protection: Protection::Lockstep, terms: second }.into(),
         add_pool("fast"),
-        hold(0, 1, HoldPurpose::Export),
+        hold(0, 1, VolumeHoldPurpose::Export),
         Command::RemoveNode { node: N2, after: FIRST_RUN, heir: N3, lost: false },
     ] {
         let refusal = cluster.refuse(N3, command.clone()).to_string();
@@ -136,7 +136,7 @@ fn sole_surviving_witness_becomes_a_member() {
         at: NOON,
     };
     let state =
-        with_witness().state.recover(EntryPosition { index: 1_000, term: 9 }, &recovery).expect("it is recovered");
+        with_witness().state.recover(LogEntryPosition { index: 1_000, term: 9 }, &recovery).expect("it is recovered");
     let founder = &state.nodes[&N3];
     assert!(founder.authority && !founder.witness, "somebody has to admit others");
 }

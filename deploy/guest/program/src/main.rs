@@ -49,19 +49,19 @@
 //!
 //! # QEMU guest agent
 //!
-//! In the small guest this program serves the agent requests that Pollux uses ([`agent`]).
+//! In the small guest this program serves the agent requests that Pollux uses ([`qemu_guest_agent`]).
 //!
 //! # Power button
 //!
 //! The ACPI power button, reported through the event devices, acts like `POWEROFF`.
 
-mod agent;
-mod disk;
-mod memory;
+mod disk_workload;
+mod memory_workload;
 mod power;
-mod service;
+mod qemu_guest_agent;
+mod request_handler;
 mod shell;
-mod traffic;
+mod traffic_generator;
 
 use std::{
     fs,
@@ -75,7 +75,7 @@ use std::{
     time::Duration,
 };
 
-use service::{RemoteAccess, Response, Service};
+use request_handler::{AllowedGuestRequests, TestGuestResponse, TestGuestService};
 
 /// Port of the line protocol.
 const TCP_PORT: u16 = 7000;
@@ -103,25 +103,25 @@ fn main() -> io::Result<()> {
 
     let boot = boot_id()?;
     let remote = if std::env::var_os("POLLUX_GUEST_REMOTE").is_some_and(|remote| remote == "ledger") {
-        RemoteAccess::Ledger
+        AllowedGuestRequests::Ledger
     } else {
-        RemoteAccess::Everything
+        AllowedGuestRequests::Everything
     };
-    let service = Arc::new(Service::new(boot, remote));
+    let service = Arc::new(TestGuestService::new(boot, remote));
     let listener = TcpListener::bind(("0.0.0.0", TCP_PORT))?;
     let socket = UdpSocket::bind(("0.0.0.0", UDP_PORT))?;
 
-    traffic::discard()?;
+    traffic_generator::discard()?;
     let buttons = power::watch_buttons();
     // Elsewhere QEMU's own is installed.
     if std::env::var_os("POLLUX_GUEST_AGENT").is_some() {
-        agent::serve();
+        qemu_guest_agent::serve();
     }
     thread::spawn(move || echo(&socket, boot));
     let dirtier = Arc::clone(&service);
     thread::spawn(move || dirtier.memory().dirty_forever());
 
-    if remote == RemoteAccess::Ledger {
+    if remote == AllowedGuestRequests::Ledger {
         let service = Arc::clone(&service);
         thread::spawn(move || power_off_when_idle(&service));
     }
@@ -137,7 +137,7 @@ fn boot_id() -> io::Result<u64> {
     u64::from_str_radix(&digits, 16).map_err(io::Error::other)
 }
 
-fn serve(listener: &TcpListener, service: &Arc<Service>) -> io::Result<()> {
+fn serve(listener: &TcpListener, service: &Arc<TestGuestService>) -> io::Result<()> {
     let open = Arc::new(AtomicUsize::new(0));
     loop {
         // Ignore a client that disconnected before the accept.
@@ -157,7 +157,7 @@ fn serve(listener: &TcpListener, service: &Arc<Service>) -> io::Result<()> {
 }
 
 /// Answers one connection's lines until it ends.
-fn serve_connection(stream: TcpStream, service: &Service) -> io::Result<()> {
+fn serve_connection(stream: TcpStream, service: &TestGuestService) -> io::Result<()> {
     stream.set_nodelay(true)?;
     let mut reader = BufReader::new(stream.try_clone()?);
     let mut writer = stream;
@@ -172,8 +172,8 @@ fn serve_connection(stream: TcpStream, service: &Service) -> io::Result<()> {
             return Err(io::Error::new(io::ErrorKind::InvalidData, "a line without end"));
         }
         match service.handle(&String::from_utf8_lossy(&line)) {
-            Response::Line(text) => writer.write_all(format!("{text}\n").as_bytes())?,
-            Response::Power(action) => {
+            TestGuestResponse::Line(text) => writer.write_all(format!("{text}\n").as_bytes())?,
+            TestGuestResponse::Power(action) => {
                 writer.write_all(b"OK\n")?;
                 power::execute(action)?;
             }
@@ -182,7 +182,7 @@ fn serve_connection(stream: TcpStream, service: &Service) -> io::Result<()> {
 }
 
 /// Powers the machine off after [`IDLE_POWEROFF`] without a request.
-fn power_off_when_idle(service: &Service) {
+fn power_off_when_idle(service: &TestGuestService) {
     while service.idle() < IDLE_POWEROFF {
         thread::sleep(POLL_INTERVAL);
     }

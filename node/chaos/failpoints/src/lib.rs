@@ -4,4 +4,4 @@
 
 pub mod failpoints;
 pub mod replayed_proposals;
-pub mod safeguards;
+pub mod safeguard_switches;

@@ -4,7 +4,7 @@ use std::{fs, path::PathBuf};
 
 use pollux_cgroup::Cgroup;
 
-use crate::name::LabName;
+use crate::resource_names::LabName;
 
 /// The prefix of the groups of a lab's daemons; the node's name follows.
 pub(crate) fn prefix(lab: &LabName) -> String {

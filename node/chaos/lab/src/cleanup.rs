@@ -13,10 +13,9 @@ use rustix::process::Signal;
 use crate::{
     cgroups,
     error::LabError,
-    lock,
-    name::{LabName, NAMESPACES_DIR},
-    network,
-    process::{self, ProcessId, proc_file},
+    lock, network,
+    process_identity::{self, ProcessId, proc_file},
+    resource_names::{LabName, NAMESPACES_DIR},
 };
 
 /// Timeouts after SIGTERM and after SIGKILL.
@@ -46,14 +45,14 @@ pub fn leftovers(name: &LabName) -> Vec<String> {
 /// environment). Excludes the caller and its ancestors, which may be in the lab.
 pub(crate) fn processes(name: &LabName) -> Vec<ProcessId> {
     let marker = name.marker();
-    let spared = process::self_and_ancestors();
+    let spared = process_identity::self_and_ancestors();
     let networks = networks(name);
     let owned = |pid: i32| {
         let marked = fs::read(proc_file(pid, "environ"))
             .is_ok_and(|environment| environment.split(|byte| *byte == 0).any(|entry| entry == marker.as_bytes()));
         marked || identity(&proc_file(pid, "ns/net")).is_some_and(|network| networks.contains(&network))
     };
-    let found = process::all().into_iter().filter(|pid| !spared.contains(pid) && owned(*pid));
+    let found = process_identity::all().into_iter().filter(|pid| !spared.contains(pid) && owned(*pid));
     found.filter_map(ProcessId::from_pid).filter(|process| process.is_alive()).collect()
 }
 

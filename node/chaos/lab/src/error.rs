@@ -2,7 +2,7 @@
 
 use std::{io, path::PathBuf};
 
-use crate::name::NODES_MAX;
+use crate::resource_names::NODES_MAX;
 
 /// A lab operation failed. Its partial work is either undone or cleaned up by `down`.
 #[derive(Debug, thiserror::Error)]

@@ -12,10 +12,11 @@ use nix::sched::{CloneFlags, setns};
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    cgroups, command,
+    cgroups,
     error::LabError,
-    name::{LabName, MARKER, NAMESPACES_DIR},
-    state::LabDaemon,
+    external_programs,
+    resource_names::{LabName, MARKER, NAMESPACES_DIR},
+    state_file::LabDaemonProgram,
 };
 
 /// File with extra arguments for a node's daemon, one per line.
@@ -28,12 +29,12 @@ pub struct LabHost {
     pub(crate) name: String,
     /// A node's directory; clients have none.
     pub(crate) dir: Option<PathBuf>,
-    pub(crate) daemon: LabDaemon,
+    pub(crate) daemon: LabDaemonProgram,
 }
 
 /// The output of a command and its exit code.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct HostOutput {
+pub struct LabCommandOutput {
     /// Its exit code; `None` if a signal ended it.
     pub code: Option<i32>,
     /// Its standard output.
@@ -123,7 +124,7 @@ impl LabHost {
         if let (Some(dir), Some(socket)) = (&self.dir, self.socket()) {
             command.env("POLLUX_DIR", dir).env("POLLUX_SOCKET", socket);
         }
-        if let LabDaemon::Pollux(binary) = &self.daemon
+        if let LabDaemonProgram::Pollux(binary) = &self.daemon
             && let Some(bin_dir) = binary.parent()
             && let Ok(path) =
                 env::join_paths([bin_dir.to_owned()].into_iter().chain(env::split_paths(&inherited_path())))
@@ -136,12 +137,12 @@ impl LabHost {
     ///
     /// # Errors
     /// The command cannot be started. Its exit code is part of the result.
-    pub fn exec(&self, argv: &[impl AsRef<std::ffi::OsStr>]) -> Result<HostOutput, LabError> {
+    pub fn exec(&self, argv: &[impl AsRef<std::ffi::OsStr>]) -> Result<LabCommandOutput, LabError> {
         let mut command = self.command(argv);
         let Output { status, stdout, stderr } =
-            command.output().map_err(|error| command::spawn_error(&command, error))?;
+            command.output().map_err(|error| external_programs::spawn_error(&command, error))?;
         let text = |bytes: Vec<u8>| String::from_utf8_lossy(&bytes).into_owned();
-        Ok(HostOutput { code: status.code(), stdout: text(stdout), stderr: text(stderr) })
+        Ok(LabCommandOutput { code: status.code(), stdout: text(stdout), stderr: text(stderr) })
     }
 
     /// Runs `work` on a thread in this host's network namespace. Sockets that it opens stay in that namespace.

@@ -13,15 +13,15 @@ use rustix::process::Signal;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    cgroups, cleanup, cluster,
+    cgroups, cleanup, cluster_setup,
     error::LabError,
     host::LabHost,
     lock::LabLock,
-    name::{self, CLIENTS, LabName, NODES_MAX, names},
     network,
-    partition::{Cable, LinkCut, node_number},
-    process::{self, DaemonState, ProcessId},
-    state::{LabConfig, LabDaemon, LabState},
+    partition::{LabLinkSelector, LinkCut, node_number},
+    process_identity::{self, LabDaemonState, ProcessId},
+    resource_names::{self, CLIENTS, LabName, NODES_MAX, names},
+    state_file::{LabConfig, LabDaemonProgram, LabState},
 };
 
 /// Longest path of a lab's directory, in bytes: the path of a Unix socket in it has to fit 107.
@@ -42,7 +42,7 @@ pub struct Lab {
 
 /// Tears the lab down on drop, even during a panic. For tests.
 #[derive(Debug)]
-pub struct LabGuard(Lab);
+pub struct LabTeardownGuard(Lab);
 
 /// The state of a lab.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -52,14 +52,14 @@ pub struct LabStatus {
     /// Its directory.
     pub dir: PathBuf,
     /// Its nodes.
-    pub nodes: Vec<NodeStatus>,
+    pub nodes: Vec<LabNodeStatus>,
     /// Directions of cables that are cut, such as `n1>n2`.
     pub cuts: Vec<String>,
 }
 
 /// One node of a lab.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct NodeStatus {
+pub struct LabNodeStatus {
     /// Its name.
     pub name: String,
     /// The address on which its daemon listens.
@@ -69,7 +69,7 @@ pub struct NodeStatus {
     /// Its directory.
     pub dir: PathBuf,
     /// The state of its daemon.
-    pub daemon: DaemonState,
+    pub daemon: LabDaemonState,
 }
 
 impl Lab {
@@ -144,8 +144,8 @@ impl Lab {
 
     /// Tears the lab down when the result is dropped.
     #[must_use]
-    pub fn guard(self) -> LabGuard {
-        LabGuard(self)
+    pub fn guard(self) -> LabTeardownGuard {
+        LabTeardownGuard(self)
     }
 
     /// Its name.
@@ -166,7 +166,7 @@ impl Lab {
     /// The lab has no such host.
     pub fn host(&self, name: &str) -> Result<LabHost, LabError> {
         let state = self.state()?;
-        let nodes: Vec<String> = state.nodes.iter().map(|node| name::node(node.number)).collect();
+        let nodes: Vec<String> = state.nodes.iter().map(|node| resource_names::node(node.number)).collect();
         if name == CLIENTS || nodes.iter().any(|node| node == name) {
             return Ok(self.new_host(name, state.daemon_of(name)));
         }
@@ -177,14 +177,14 @@ impl Lab {
     /// The network namespace with the two switches. On the one of the guests' network, the port `lan-NODE` leads to each node.
     #[must_use]
     pub fn switch_namespace(&self) -> String {
-        self.name.namespace(name::SWITCH)
+        self.name.namespace(resource_names::SWITCH)
     }
 
     /// Cuts links of the cluster network, but not of the guests' network. Idempotent.
     ///
     /// # Errors
     /// The lab has no such node, or the kernel refuses.
-    pub fn cut(&self, cable: Cable) -> Result<LabStatus, LabError> {
+    pub fn cut(&self, cable: LabLinkSelector) -> Result<LabStatus, LabError> {
         self.rewire(|state| {
             let more = cable.cuts(state.size())?;
             state.cuts.extend(more);
@@ -196,7 +196,7 @@ impl Lab {
     ///
     /// # Errors
     /// The lab has no such node, or the kernel refuses.
-    pub fn heal(&self, cable: Option<Cable>) -> Result<LabStatus, LabError> {
+    pub fn heal(&self, cable: Option<LabLinkSelector>) -> Result<LabStatus, LabError> {
         self.rewire(|state| {
             let healed = cable.map(|cable| cable.cuts(state.size())).transpose()?;
             state.cuts.retain(|cut| healed.as_ref().is_some_and(|healed| !healed.contains(cut)));
@@ -229,7 +229,7 @@ impl Lab {
         let _lock = LabLock::acquire(&self.name)?;
         self.terminate_locked(node, Signal::USR2, STOP_TIMEOUT)?;
         let (host, process) = self.relaunch(node)?;
-        cluster::wait_ready(&host, process)
+        cluster_setup::wait_ready(&host, process)
     }
 
     fn terminate(&self, node: &str, signal: Signal, within: Duration) -> Result<(), LabError> {
@@ -253,7 +253,7 @@ impl Lab {
         daemon.signal(Signal::STOP);
         // Wait for the daemon to stop first, so that it spawns no more children.
         daemon.wait_paused(Instant::now() + PAUSE_TIMEOUT);
-        for child in process::descendants(daemon.pid).into_iter().filter(|_| with_vms) {
+        for child in process_identity::descendants(daemon.pid).into_iter().filter(|_| with_vms) {
             child.signal(Signal::STOP);
         }
         Ok(())
@@ -266,7 +266,7 @@ impl Lab {
     pub fn resume(&self, node: &str) -> Result<(), LabError> {
         let _lock = LabLock::acquire(&self.name)?;
         let daemon = self.running(node)?;
-        for child in process::descendants(daemon.pid) {
+        for child in process_identity::descendants(daemon.pid) {
             child.signal(Signal::CONT);
         }
         daemon.signal(Signal::CONT);
@@ -280,7 +280,7 @@ impl Lab {
     pub fn start(&self, node: &str) -> Result<(), LabError> {
         let _lock = LabLock::acquire(&self.name)?;
         let (host, process) = self.relaunch(node)?;
-        cluster::wait_ready(&host, process)
+        cluster_setup::wait_ready(&host, process)
     }
 
     /// The same without waiting, to interfere with a starting daemon.
@@ -300,7 +300,7 @@ impl Lab {
         let _lock = LabLock::acquire(&self.name)?;
         let number = self.number(node)?;
         let mut state = self.state()?;
-        state.node(number)?.daemon = Some(LabDaemon::Pollux(pollux.to_owned()).canonicalize()?);
+        state.node(number)?.daemon = Some(LabDaemonProgram::Pollux(pollux.to_owned()).canonicalize()?);
         state.save(&self.dir)
     }
 
@@ -310,7 +310,7 @@ impl Lab {
     /// The nodes are not all alive `within` that time: the error says what it saw instead.
     pub fn wait_alive(&self, observer: &str, nodes: &[&str], within: Duration) -> Result<(), LabError> {
         let nodes: Vec<String> = nodes.iter().map(|node| (*node).to_owned()).collect();
-        cluster::wait_alive(&self.host(observer)?, &nodes, within)
+        cluster_setup::wait_alive(&self.host(observer)?, &nodes, within)
     }
 
     /// The state of the lab.
@@ -325,17 +325,17 @@ impl Lab {
     #[must_use]
     pub fn running_node(&self) -> Option<String> {
         let nodes = self.status().ok()?.nodes;
-        nodes.into_iter().find(|node| matches!(node.daemon, DaemonState::Running { .. })).map(|node| node.name)
+        nodes.into_iter().find(|node| matches!(node.daemon, LabDaemonState::Running { .. })).map(|node| node.name)
     }
 
     fn describe(&self, state: &LabState) -> LabStatus {
         let nodes = state.nodes.iter().map(|node| {
-            let name = name::node(node.number);
-            NodeStatus {
-                address: name::address(node.number),
+            let name = resource_names::node(node.number);
+            LabNodeStatus {
+                address: resource_names::address(node.number),
                 namespace: self.name.namespace(&name),
                 dir: self.dir.join(&name),
-                daemon: node.process.map_or(DaemonState::Stopped, ProcessId::daemon_state),
+                daemon: node.process.map_or(LabDaemonState::Stopped, ProcessId::daemon_state),
                 name,
             }
         });
@@ -354,19 +354,19 @@ impl Lab {
     /// Starts all daemons; those of Pollux as a new cluster.
     fn start_daemons(&self, mut state: LabState) -> Result<(), LabError> {
         let hosts: Vec<LabHost> =
-            state.nodes.iter().map(|node| self.new_host(&name::node(node.number), &state.daemon)).collect();
-        let forms_a_cluster = matches!(state.daemon, LabDaemon::Pollux(_));
+            state.nodes.iter().map(|node| self.new_host(&resource_names::node(node.number), &state.daemon)).collect();
+        let forms_a_cluster = matches!(state.daemon, LabDaemonProgram::Pollux(_));
         for (host, number) in hosts.iter().zip(1..) {
             if forms_a_cluster && number == 1 {
-                cluster::bootstrap(host, number)?;
+                cluster_setup::bootstrap(host, number)?;
             } else if forms_a_cluster {
-                cluster::join(host, number, &hosts[0])?;
+                cluster_setup::join(host, number, &hosts[0])?;
             }
             let process = self.run(&mut state, host, number)?;
-            cluster::wait_ready(host, process)?;
+            cluster_setup::wait_ready(host, process)?;
         }
         if forms_a_cluster {
-            cluster::wait_formed(&hosts[0], hosts.len())?;
+            cluster_setup::wait_formed(&hosts[0], hosts.len())?;
         }
         Ok(())
     }
@@ -392,7 +392,7 @@ impl Lab {
             symlink(&self.dir, self.name.path()).map_err(failed())?;
         }
         for node in &state.nodes {
-            fs::create_dir(self.dir.join(name::node(node.number))).map_err(failed())?;
+            fs::create_dir(self.dir.join(resource_names::node(node.number))).map_err(failed())?;
         }
         state.save(&self.dir)
     }
@@ -449,7 +449,7 @@ impl Lab {
 
     /// Starts a daemon and remembers which process it is.
     fn run(&self, state: &mut LabState, host: &LabHost, number: u8) -> Result<ProcessId, LabError> {
-        let process = cluster::start(host)?;
+        let process = cluster_setup::start(host)?;
         state.node(number)?.process = Some(process);
         state.save(&self.dir)?;
         Ok(process)
@@ -462,14 +462,15 @@ impl Lab {
     }
 
     fn number(&self, node: &str) -> Result<u8, LabError> {
-        let hosts = || self.state().map(|state| state.nodes.iter().map(|node| name::node(node.number)).collect());
+        let hosts =
+            || self.state().map(|state| state.nodes.iter().map(|node| resource_names::node(node.number)).collect());
         match node_number(node) {
             Some(number) => Ok(number),
             None => Err(LabError::NoHost { lab: self.name.to_string(), host: node.to_owned(), hosts: hosts()? }),
         }
     }
 
-    fn new_host(&self, name: &str, daemon: &LabDaemon) -> LabHost {
+    fn new_host(&self, name: &str, daemon: &LabDaemonProgram) -> LabHost {
         let dir = (name != CLIENTS).then(|| self.dir.join(name));
         LabHost { lab: self.name.clone(), name: name.to_owned(), dir, daemon: daemon.clone() }
     }
@@ -479,7 +480,7 @@ impl Lab {
     }
 }
 
-impl Deref for LabGuard {
+impl Deref for LabTeardownGuard {
     type Target = Lab;
 
     fn deref(&self) -> &Lab {
@@ -487,7 +488,7 @@ impl Deref for LabGuard {
     }
 }
 
-impl Drop for LabGuard {
+impl Drop for LabTeardownGuard {
     fn drop(&mut self) {
         if let Err(error) = Lab::down(&self.0.name) {
             tracing::error!(lab = %self.0.name, %error, "could not tear down the lab");

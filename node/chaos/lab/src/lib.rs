@@ -19,24 +19,24 @@
 
 mod cgroups;
 mod cleanup;
-mod cluster;
-mod command;
+mod cluster_setup;
 mod error;
+mod external_programs;
 mod host;
 mod lab;
 mod lock;
-mod name;
 mod network;
 mod partition;
-mod process;
-mod state;
+mod process_identity;
+mod resource_names;
+mod state_file;
 
 pub use cleanup::leftovers;
-pub use cluster::formation_timeout;
+pub use cluster_setup::formation_timeout;
 pub use error::LabError;
-pub use host::{HostOutput, LabHost};
-pub use lab::{Lab, LabGuard, LabStatus, NodeStatus};
-pub use name::{CLIENT_ADDRESS, CLUSTER_PORT, DEFAULT_LAB, LabName, NODES_MAX, names};
-pub use partition::Cable;
-pub use process::{DaemonState, ProcessId};
-pub use state::{LabConfig, LabDaemon};
+pub use host::{LabCommandOutput, LabHost};
+pub use lab::{Lab, LabNodeStatus, LabStatus, LabTeardownGuard};
+pub use partition::LabLinkSelector;
+pub use process_identity::{LabDaemonState, ProcessId};
+pub use resource_names::{CLIENT_ADDRESS, CLUSTER_PORT, DEFAULT_LAB, LabName, NODES_MAX, names};
+pub use state_file::{LabConfig, LabDaemonProgram};

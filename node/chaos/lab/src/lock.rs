@@ -13,7 +13,7 @@ use rustix::fs::{FlockOperation, flock};
 
 use crate::{
     error::LabError,
-    name::{LABS_DIR, LabName},
+    resource_names::{LABS_DIR, LabName},
 };
 
 /// Longest wait for another process. Longer than `up` takes, which holds the lock all the while.

@@ -3,10 +3,10 @@
 use std::{fs, path::Path};
 
 use crate::{
-    command::{ip, nft},
     error::LabError,
-    name::{self, CLIENT_ADDRESS, CLIENTS, LabName, NAMESPACES_DIR, SWITCH},
+    external_programs::{ip, nft},
     partition::LinkCut,
+    resource_names::{self, CLIENT_ADDRESS, CLIENTS, LabName, NAMESPACES_DIR, SWITCH},
 };
 
 /// A node's interface on the cluster network.
@@ -33,9 +33,9 @@ pub(crate) fn create(lab: &LabName, nodes: u8) -> Result<(), LabError> {
     set_jumbo_mtu([(&*switch, LAN_SWITCH), (&switch, "clients"), (&clients, LAN)])?;
     ip(&["-n", &clients, "address", "add", &format!("{CLIENT_ADDRESS}/24"), "dev", LAN])?;
     for number in 1..=nodes {
-        let node = add_namespace(lab, &name::node(number))?;
+        let node = add_namespace(lab, &resource_names::node(number))?;
         add_veth(&node, CLUSTER, &switch, &format!("cluster-n{number}"), CLUSTER_SWITCH)?;
-        let address = format!("{}/24", name::address(number).ip());
+        let address = format!("{}/24", resource_names::address(number).ip());
         ip(&["-n", &node, "address", "add", &address, "dev", CLUSTER])?;
         add_bridge(&node, BRIDGE)?;
         add_veth(&node, LAN, &switch, &format!("lan-n{number}"), LAN_SWITCH)?;
@@ -75,7 +75,7 @@ pub(crate) fn apply_cuts<'a>(
     cuts: impl Iterator<Item = &'a LinkCut>,
 ) -> Result<(), LabError> {
     let cut_off: Vec<String> =
-        cuts.filter(|cut| cut.to == number).map(|cut| name::address(cut.from).ip().to_string()).collect();
+        cuts.filter(|cut| cut.to == number).map(|cut| resource_names::address(cut.from).ip().to_string()).collect();
     // Drop silently on arrival, like a cut cable. Declaring the table first lets the delete succeed even if it did not
     // exist.
     let mut script = "table inet pollux_lab\ndelete table inet pollux_lab\n".to_owned();
@@ -90,7 +90,7 @@ pub(crate) fn apply_cuts<'a>(
              }}\n"
         );
     }
-    nft(&lab.namespace(&name::node(number)), &script)
+    nft(&lab.namespace(&resource_names::node(number)), &script)
 }
 
 fn add_namespace(lab: &LabName, host: &str) -> Result<String, LabError> {

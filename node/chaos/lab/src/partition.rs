@@ -6,12 +6,12 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     error::LabError,
-    name::{self, NODES_MAX},
+    resource_names::{self, NODES_MAX},
 };
 
 /// One or more links between nodes, in the CLI's notation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Cable {
+pub enum LabLinkSelector {
     /// `n1`: from and to every other node.
     All(u8),
     /// `n1:n2`: both ways between two nodes.
@@ -32,7 +32,7 @@ pub(crate) struct LinkCut {
     pub(crate) to: u8,
 }
 
-impl fmt::Display for Cable {
+impl fmt::Display for LabLinkSelector {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::All(node) => write!(f, "n{node}"),
@@ -42,7 +42,7 @@ impl fmt::Display for Cable {
     }
 }
 
-impl FromStr for Cable {
+impl FromStr for LabLinkSelector {
     type Err = LabError;
 
     fn from_str(text: &str) -> Result<Self, LabError> {
@@ -60,7 +60,7 @@ impl FromStr for Cable {
     }
 }
 
-impl Cable {
+impl LabLinkSelector {
     /// The directions it stands for in a lab of `nodes` nodes.
     pub(crate) fn cuts(self, nodes: u8) -> Result<BTreeSet<LinkCut>, LabError> {
         let cuts: BTreeSet<LinkCut> = match self {
@@ -78,7 +78,7 @@ impl Cable {
             Self::Between(a, b) | Self::OneWay { from: a, to: b } => [a, b],
         };
         match named.into_iter().find(|node| *node == 0 || *node > nodes) {
-            Some(unknown) => Err(LabError::BadCable(name::node(unknown))),
+            Some(unknown) => Err(LabError::BadCable(resource_names::node(unknown))),
             None => Ok(cuts),
         }
     }
@@ -87,14 +87,14 @@ impl Cable {
 impl LinkCut {
     /// In the CLI's notation.
     pub(crate) fn notation(self) -> String {
-        format!("{}>{}", name::node(self.from), name::node(self.to))
+        format!("{}>{}", resource_names::node(self.from), resource_names::node(self.to))
     }
 }
 
 /// The number in a node's name.
 pub(crate) fn node_number(name: &str) -> Option<u8> {
     let number: u8 = name.strip_prefix('n')?.parse().ok()?;
-    (1..=NODES_MAX).contains(&number).then_some(number).filter(|number| name == name::node(*number))
+    (1..=NODES_MAX).contains(&number).then_some(number).filter(|number| name == resource_names::node(*number))
 }
 
 #[cfg(test)]
@@ -102,7 +102,7 @@ mod tests {
     use super::*;
 
     fn notation(cable: &str, nodes: u8) -> Vec<String> {
-        let cable: Cable = cable.parse().unwrap();
+        let cable: LabLinkSelector = cable.parse().unwrap();
         cable.cuts(nodes).unwrap().into_iter().map(LinkCut::notation).collect()
     }
 
@@ -117,15 +117,15 @@ mod tests {
     #[test]
     fn cable_notation_round_trips() {
         for text in ["n1", "n1:n3", "n3>n1"] {
-            assert_eq!(text.parse::<Cable>().unwrap().to_string(), text);
+            assert_eq!(text.parse::<LabLinkSelector>().unwrap().to_string(), text);
         }
     }
 
     #[test]
     fn invalid_cables_are_rejected() {
         for bad in ["", "n", "n0", "n31", "n01", "1", "n1:n1", "n1>n1", "n1:", "n1>n2>n3", "lan"] {
-            assert!(bad.parse::<Cable>().is_err(), "{bad:?} was accepted");
+            assert!(bad.parse::<LabLinkSelector>().is_err(), "{bad:?} was accepted");
         }
-        assert!("n4".parse::<Cable>().unwrap().cuts(3).is_err(), "a lab of three has no fourth node");
+        assert!("n4".parse::<LabLinkSelector>().unwrap().cuts(3).is_err(), "a lab of three has no fourth node");
     }
 }

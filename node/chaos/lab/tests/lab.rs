@@ -10,7 +10,8 @@ use std::{
 };
 
 use pollux_lab::{
-    CLIENT_ADDRESS, Cable, DaemonState, Lab, LabConfig, LabDaemon, LabError, LabGuard, LabName, leftovers,
+    CLIENT_ADDRESS, Lab, LabConfig, LabDaemonProgram, LabDaemonState, LabError, LabLinkSelector, LabName,
+    LabTeardownGuard, leftovers,
 };
 
 /// A name no other test has, nor any other run at the same time.
@@ -19,15 +20,15 @@ fn unique(letter: char) -> LabName {
 }
 
 fn config(name: &LabName, nodes: u8, daemon: &[&str]) -> LabConfig {
-    let daemon = LabDaemon::Command(daemon.iter().map(|word| (*word).to_owned()).collect());
+    let daemon = LabDaemonProgram::Command(daemon.iter().map(|word| (*word).to_owned()).collect());
     LabConfig { name: name.clone(), nodes, daemon, dir: None }
 }
 
-fn up(letter: char, nodes: u8) -> LabGuard {
+fn up(letter: char, nodes: u8) -> LabTeardownGuard {
     Lab::up(&config(&unique(letter), nodes, &["sleep", "600"])).unwrap().guard()
 }
 
-fn cable(text: &str) -> Cable {
+fn cable(text: &str) -> LabLinkSelector {
     text.parse().unwrap()
 }
 
@@ -49,14 +50,14 @@ fn can_reach(lab: &Lab, from: u8, to: u8) -> bool {
     false
 }
 
-fn daemon(lab: &Lab, node: usize) -> DaemonState {
+fn daemon(lab: &Lab, node: usize) -> LabDaemonState {
     lab.status().unwrap().nodes[node - 1].daemon
 }
 
-fn pid(state: DaemonState) -> i32 {
+fn pid(state: LabDaemonState) -> i32 {
     match state {
-        DaemonState::Running { pid } | DaemonState::Paused { pid } => pid,
-        DaemonState::Stopped => panic!("the daemon does not run"),
+        LabDaemonState::Running { pid } | LabDaemonState::Paused { pid } => pid,
+        LabDaemonState::Stopped => panic!("the daemon does not run"),
     }
 }
 
@@ -125,13 +126,13 @@ fn daemon_state_changes_are_persisted() {
     let first = pid(daemon(&lab, 1));
 
     lab.pause("n1", false).unwrap();
-    assert_eq!(daemon(&lab, 1), DaemonState::Paused { pid: first });
+    assert_eq!(daemon(&lab, 1), LabDaemonState::Paused { pid: first });
     lab.resume("n1").unwrap();
-    assert_eq!(daemon(&lab, 1), DaemonState::Running { pid: first });
+    assert_eq!(daemon(&lab, 1), LabDaemonState::Running { pid: first });
     assert!(matches!(lab.start("n1"), Err(LabError::Running { .. })));
 
     lab.kill("n1").unwrap();
-    assert_eq!(daemon(&lab, 1), DaemonState::Stopped);
+    assert_eq!(daemon(&lab, 1), LabDaemonState::Stopped);
     assert!(matches!(lab.kill("n1"), Err(LabError::NotRunning { .. })));
     assert!(matches!(lab.pause("n1", true), Err(LabError::NotRunning { .. })));
 
@@ -200,7 +201,7 @@ fn failed_setup_tears_down_and_reports_cause() {
     fs::write(&pollux, format!("#!/bin/sh\n[ \"$1\" = cluster ] || {{ {script}; }}\n")).unwrap();
     fs::set_permissions(&pollux, std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
 
-    let config = LabConfig { name: name.clone(), nodes: 2, daemon: LabDaemon::Pollux(pollux), dir: None };
+    let config = LabConfig { name: name.clone(), nodes: 2, daemon: LabDaemonProgram::Pollux(pollux), dir: None };
     let error = Lab::up(&config).unwrap_err();
 
     assert!(
@@ -214,7 +215,7 @@ fn failed_setup_tears_down_and_reports_cause() {
 fn prepared_nodes_start_from_supplied_state() {
     let sleeps = ["sh", "-c", "read -r seconds < notes && exec sleep $seconds"];
     let lab = Lab::prepare(&config(&unique('m'), 2, &sleeps)).unwrap().guard();
-    assert_eq!([1, 2].map(|node| daemon(&lab, node)), [DaemonState::Stopped; 2]);
+    assert_eq!([1, 2].map(|node| daemon(&lab, node)), [LabDaemonState::Stopped; 2]);
     assert!(can_reach(&lab, 1, 2), "the network is there");
 
     fs::write(lab.host("n1").unwrap().dir().unwrap().join("notes"), "600\n").unwrap();
@@ -222,7 +223,7 @@ fn prepared_nodes_start_from_supplied_state() {
 
     let running = pid(daemon(&lab, 1));
     assert!(matches!(lab.launch("n1"), Err(LabError::Running { pid, .. }) if pid == running));
-    assert_eq!(daemon(&lab, 2), DaemonState::Stopped);
+    assert_eq!(daemon(&lab, 2), LabDaemonState::Stopped);
 }
 
 #[test]
@@ -276,7 +277,7 @@ fn teardown_leaves_other_labs_alone() {
     drop(one);
 
     assert_eq!(daemon(&other, 1), survivor);
-    assert!(matches!(survivor, DaemonState::Running { .. }));
+    assert!(matches!(survivor, LabDaemonState::Running { .. }));
 }
 
 #[test]
@@ -312,5 +313,5 @@ fn teardown_refuses_to_empty_foreign_mount() {
     let (kept, runs) = (at.join("precious").exists(), daemon(&lab, 1));
     assert!(mount(&["umount"]));
     assert!(matches!(refused, Err(LabError::Mounted { at: named }) if named == at));
-    assert!(kept && matches!(runs, DaemonState::Running { .. }), "{runs:?}");
+    assert!(kept && matches!(runs, LabDaemonState::Running { .. }), "{runs:?}");
 }

@@ -1,6 +1,6 @@
 //! Measures guest downtime: a numbered datagram every millisecond, and the longest gap between responses.
 //!
-//! A sender and a receiver thread share a [`BlackoutState`]. The sender skips missed slots, since a burst after a stall
+//! A sender and a receiver thread share a [`BlackoutProbeState`]. The sender skips missed slots, since a burst after a stall
 //! would measure nothing. Its own stalls are reported as `longest_send_gap_ms`; only the excess over that can be blamed
 //! on the guest.
 
@@ -15,8 +15,8 @@ use std::{
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    gaps::{GapTracker, milliseconds},
-    instrument::{Instrument, TOTAL},
+    instrument::{ProbeInstrument, TOTAL},
+    longest_gap::{LongestGapTracker, milliseconds},
     threads::{ProbeShared, ProbeThreads},
 };
 
@@ -75,12 +75,12 @@ impl BlackoutReport {
 
 /// State shared by the sender and receiver. It has no socket or clock.
 #[derive(Debug)]
-struct BlackoutState {
+struct BlackoutProbeState {
     start: Instant,
     window: BlackoutReport,
     total: BlackoutReport,
-    answers: GapTracker,
-    sends: GapTracker,
+    answers: LongestGapTracker,
+    sends: LongestGapTracker,
     /// The last answered probe of each slot.
     answered: Vec<u64>,
     /// In the order of their first answers.
@@ -89,14 +89,14 @@ struct BlackoutState {
     latest: Option<(String, u64, u64)>,
 }
 
-impl BlackoutState {
+impl BlackoutProbeState {
     fn new(start: Instant) -> Self {
         Self {
             start,
             window: BlackoutReport::default(),
             total: BlackoutReport { window: TOTAL.to_owned(), ..BlackoutReport::default() },
-            answers: GapTracker::new(start),
-            sends: GapTracker::new(start),
+            answers: LongestGapTracker::new(start),
+            sends: LongestGapTracker::new(start),
             answered: vec![0; REMEMBERED_PROBES],
             boots: Vec::new(),
             latest: None,
@@ -171,7 +171,7 @@ fn parse(datagram: &[u8]) -> Option<(u64, u64, &str)> {
 
 /// The running instrument. Dropping it stops its threads, too.
 #[derive(Debug)]
-pub struct BlackoutProbe(ProbeThreads<BlackoutState>);
+pub struct BlackoutProbe(ProbeThreads<BlackoutProbeState>);
 
 impl BlackoutProbe {
     /// Starts to send a datagram to the guest's UDP port every `interval`.
@@ -182,14 +182,14 @@ impl BlackoutProbe {
         socket.set_read_timeout(Some(RECEIVE_TIMEOUT))?;
         let receiving = socket.try_clone()?;
 
-        let mut threads = ProbeThreads::new(BlackoutState::new(Instant::now()));
+        let mut threads = ProbeThreads::new(BlackoutProbeState::new(Instant::now()));
         threads.spawn(move |state| send(&socket, interval, state));
         threads.spawn(move |state| receive(&receiving, state));
         Ok(Self(threads))
     }
 }
 
-impl Instrument for BlackoutProbe {
+impl ProbeInstrument for BlackoutProbe {
     type Report = BlackoutReport;
 
     fn mark(&self, name: &str) -> BlackoutReport {
@@ -203,7 +203,7 @@ impl Instrument for BlackoutProbe {
     }
 }
 
-fn send(socket: &UdpSocket, interval: Duration, state: &ProbeShared<BlackoutState>) {
+fn send(socket: &UdpSocket, interval: Duration, state: &ProbeShared<BlackoutProbeState>) {
     let mut due = Instant::now();
     for probe in 1_u64.. {
         if state.is_stopped() {
@@ -217,7 +217,7 @@ fn send(socket: &UdpSocket, interval: Duration, state: &ProbeShared<BlackoutStat
     }
 }
 
-fn receive(socket: &UdpSocket, state: &ProbeShared<BlackoutState>) {
+fn receive(socket: &UdpSocket, state: &ProbeShared<BlackoutProbeState>) {
     let mut buffer = [0; ANSWER_BYTES_MAX];
     while !state.is_stopped() {
         // A timeout, or the echo of a refused datagram: neither is an answer.
@@ -231,9 +231,9 @@ fn receive(socket: &UdpSocket, state: &ProbeShared<BlackoutState>) {
 mod tests {
     use super::*;
 
-    fn new_state() -> (BlackoutState, Instant) {
+    fn new_state() -> (BlackoutProbeState, Instant) {
         let start = Instant::now();
-        (BlackoutState::new(start), start)
+        (BlackoutProbeState::new(start), start)
     }
 
     #[test]

@@ -9,7 +9,7 @@ use serde::Serialize;
 pub const TOTAL: &str = "total";
 
 /// Something that measures while it exists, window after window.
-pub trait Instrument {
+pub trait ProbeInstrument {
     /// The report about a window.
     type Report: Serialize;
 
@@ -22,7 +22,7 @@ pub trait Instrument {
 
 /// Runs an instrument by the lines of `input`: `mark NAME` ends a window, the end of input ends everything. Every report is
 /// one line of JSON on `output`.
-pub fn run_interactive<I: Instrument>(instrument: I, input: impl BufRead, mut output: impl Write) -> Result<()> {
+pub fn run_interactive<I: ProbeInstrument>(instrument: I, input: impl BufRead, mut output: impl Write) -> Result<()> {
     for line in input.lines() {
         let line = line.context("cannot read standard input")?;
         let words: Vec<&str> = line.split_whitespace().collect();

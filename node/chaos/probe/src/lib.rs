@@ -5,8 +5,8 @@
 //!
 //! - [`blackout`] sends a datagram every millisecond and tracks the longest gap between responses.
 //! - [`ledger`] keeps TCP connections busy and checks that the guest retains every acknowledged request.
-//! - [`registers`] has clients write and read the same values, and checks [`linearizability`].
-//! - [`owners`] watches the nodes' TAPs for two instances of the guest emitting frames at the same time.
+//! - [`linearizability_clients`] has clients write and read the same values, and checks [`linearizability`].
+//! - [`split_brain`] watches the nodes' TAPs for two instances of the guest emitting frames at the same time.
 //!
 //! Time is divided into *windows*. The caller ends a window, and its report covers whatever ended in it. A gap that is
 //! still open counts in that window, and again at full length in the window where it ends, so a mark never shortens a
@@ -18,14 +18,14 @@
 //! end of input it prints the total and exits. Its other commands are for scripts.
 
 pub mod blackout;
-pub mod guest;
+pub mod demo_summary;
+pub mod guest_connection;
 pub mod instrument;
 pub mod ledger;
 pub mod linearizability;
+pub mod linearizability_clients;
 pub mod output_commit;
-pub mod owners;
-pub mod registers;
-pub mod summary;
+pub mod split_brain;
 
-mod gaps;
+mod longest_gap;
 mod threads;

@@ -22,7 +22,7 @@ use std::{collections::BTreeMap, time::Duration};
 #[derive(Clone, Debug)]
 pub struct RegisterHistory {
     /// Indexed by value. The first is the register's initial value.
-    values: Vec<ValueHistory>,
+    values: Vec<RegisterValueHistory>,
     /// The first read of a value that nobody had written yet.
     unwritten: Option<(usize, Duration)>,
     /// Responses since the last check.
@@ -39,7 +39,7 @@ pub struct RegisterHistories {
 
 /// A value, and the calls that wrote or read it.
 #[derive(Clone, Copy, Debug)]
-struct ValueHistory {
+struct RegisterValueHistory {
     /// When its write was sent.
     written: Duration,
     /// The first response to a call with this value; `None`: it may never have been applied.
@@ -52,7 +52,7 @@ struct ValueHistory {
 
 /// The interval in which a value was current.
 #[derive(Clone, Copy, Debug)]
-struct ValueInterval {
+struct RegisterValueInterval {
     value: usize,
     from: Duration,
     to: Duration,
@@ -60,7 +60,7 @@ struct ValueInterval {
 
 impl Default for RegisterHistory {
     fn default() -> Self {
-        let first = ValueHistory {
+        let first = RegisterValueHistory {
             written: Duration::ZERO,
             first_response: Some(Duration::ZERO),
             last_call: Duration::ZERO,
@@ -75,7 +75,7 @@ impl RegisterHistory {
     ///
     /// Without an answer it may have happened, may happen later, or never.
     pub fn write(&mut self, now: Duration) -> usize {
-        self.values.push(ValueHistory { written: now, first_response: None, last_call: now, refused: false });
+        self.values.push(RegisterValueHistory { written: now, first_response: None, last_call: now, refused: false });
         self.values.len() - 1
     }
 
@@ -122,9 +122,9 @@ impl RegisterHistory {
         for (number, value) in self.values.iter().enumerate() {
             let Some(first_response) = value.first_response else { continue };
             if first_response < value.last_call {
-                spans.push(ValueInterval { value: number, from: first_response, to: value.last_call });
+                spans.push(RegisterValueInterval { value: number, from: first_response, to: value.last_call });
             } else {
-                moments.push(ValueInterval { value: number, from: value.last_call, to: first_response });
+                moments.push(RegisterValueInterval { value: number, from: value.last_call, to: first_response });
             }
         }
         spans.sort_unstable_by_key(|interval| interval.from);
@@ -163,13 +163,13 @@ impl RegisterHistories {
     }
 }
 
-impl ValueHistory {
+impl RegisterValueHistory {
     fn record_response(&mut self, now: Duration) {
         self.first_response = Some(self.first_response.map_or(now, |first| first.min(now)));
     }
 }
 
-impl ValueInterval {
+impl RegisterValueInterval {
     fn describe(&self) -> String {
         format!("value {} was there {}", self.value, self.span())
     }

@@ -13,13 +13,13 @@ use anyhow::{Context, Result, bail};
 use clap::{Parser, Subcommand};
 use pollux_probe::{
     blackout::BlackoutProbe,
-    guest::GuestClient,
+    demo_summary::{self, LockstepDemoSummary, MigrationDemoSummary},
+    guest_connection::GuestProbeConnection,
     instrument::run_interactive,
-    ledger::{Ledger, LedgerOptions},
+    ledger::{AckLedgerOptions, AckLedgerProbe},
+    linearizability_clients::{RegisterProbe, RegisterProbeOptions},
     output_commit::early_frames,
-    owners::{OwnerSampler, WatchedNode},
-    registers::{RegisterProbe, RegistersOptions},
-    summary::{self, LockstepSummary, MigrateSummary},
+    split_brain::{SplitBrainSampler, SplitBrainWatchedNode},
 };
 
 /// Watches the Pollux test guest from outside, as a client would.
@@ -29,13 +29,13 @@ use pollux_probe::{
 /// is 0 regardless of the results; the caller judges them.
 #[derive(Parser)]
 #[command(name = "pollux-probe", version)]
-struct Arguments {
+struct ProbeCliArgs {
     #[command(subcommand)]
-    command: Command,
+    command: ProbeSubcommand,
 }
 
 #[derive(Subcommand)]
-enum Command {
+enum ProbeSubcommand {
     /// Sends numbered datagrams and reports the longest gap between responses.
     Blackout {
         /// The guest's UDP address, e.g. 10.78.0.10:7001.
@@ -79,7 +79,7 @@ enum Command {
     Owners {
         /// A node and its network namespace, e.g. n1=/run/netns/plx-demo-n1; once for every node.
         #[arg(long = "node", required = true, value_parser = parse_node)]
-        nodes: Vec<WatchedNode>,
+        nodes: Vec<SplitBrainWatchedNode>,
         /// Prefix of the names of the TAPs.
         #[arg(long, default_value = "px")]
         tap_prefix: String,
@@ -152,7 +152,7 @@ enum Command {
 }
 
 fn main() -> ExitCode {
-    match run(Arguments::parse().command) {
+    match run(ProbeCliArgs::parse().command) {
         Ok(code) => code,
         Err(error) => {
             eprintln!("pollux-probe: {error:#}");
@@ -161,50 +161,57 @@ fn main() -> ExitCode {
     }
 }
 
-fn run(command: Command) -> Result<ExitCode> {
+fn run(command: ProbeSubcommand) -> Result<ExitCode> {
     let done = match command {
-        Command::Run { tcp, timeout_s, words } => {
+        ProbeSubcommand::Run { tcp, timeout_s, words } => {
             return run_in_guest(tcp, Duration::from_secs(timeout_s), &words.join(" "));
         }
-        Command::Blackout { udp, interval_us } => {
+        ProbeSubcommand::Blackout { udp, interval_us } => {
             let blackout = BlackoutProbe::start(udp, Duration::from_micros(interval_us));
             measure(blackout.with_context(|| format!("cannot send datagrams to {udp}"))?)
         }
-        Command::Ledger { tcp, connections, rate, patience_s } => measure(Ledger::start(LedgerOptions {
-            target: tcp,
-            connections: connections.into(),
-            requests_per_second: rate,
-            timeout: Duration::from_secs(patience_s),
-        })),
-        Command::Registers { tcp, clients, rate, patience_s } => measure(RegisterProbe::start(RegistersOptions {
-            target: tcp,
-            clients: clients.into(),
-            requests_per_second: rate,
-            timeout: Duration::from_secs(patience_s),
-            since: Instant::now(),
-        })),
-        Command::Owners { nodes, tap_prefix, interval_us } => {
-            measure(OwnerSampler::start(&nodes, &tap_prefix, Duration::from_micros(interval_us))?)
+        ProbeSubcommand::Ledger { tcp, connections, rate, patience_s } => {
+            measure(AckLedgerProbe::start(AckLedgerOptions {
+                target: tcp,
+                connections: connections.into(),
+                requests_per_second: rate,
+                timeout: Duration::from_secs(patience_s),
+            }))
         }
-        Command::Wait { tcp, timeout_s } => {
-            let hello = GuestClient::wait(tcp, Duration::from_secs(timeout_s));
+        ProbeSubcommand::Registers { tcp, clients, rate, patience_s } => {
+            measure(RegisterProbe::start(RegisterProbeOptions {
+                target: tcp,
+                clients: clients.into(),
+                requests_per_second: rate,
+                timeout: Duration::from_secs(patience_s),
+                since: Instant::now(),
+            }))
+        }
+        ProbeSubcommand::Owners { nodes, tap_prefix, interval_us } => {
+            measure(SplitBrainSampler::start(&nodes, &tap_prefix, Duration::from_micros(interval_us))?)
+        }
+        ProbeSubcommand::Wait { tcp, timeout_s } => {
+            let hello = GuestProbeConnection::wait(tcp, Duration::from_secs(timeout_s));
             let hello = hello.with_context(|| format!("no guest answered at {tcp} within {timeout_s} s"))?;
             println!("{}", hello.boot);
             Ok(())
         }
-        Command::Say { tcp, timeout_s, words } => send_request(tcp, Duration::from_secs(timeout_s), &words.join(" ")),
-        Command::Field { path } => field(&path),
-        Command::Summarize { chapter, blackout, ledger, owners, prefix, logs, reprotected } => {
+        ProbeSubcommand::Say { tcp, timeout_s, words } => {
+            send_request(tcp, Duration::from_secs(timeout_s), &words.join(" "))
+        }
+        ProbeSubcommand::Field { path } => field(&path),
+        ProbeSubcommand::Summarize { chapter, blackout, ledger, owners, prefix, logs, reprotected } => {
             let (blackout, ledger, owners) =
-                (summary::read(&blackout)?, summary::read(&ledger)?, summary::read(&owners)?);
+                (demo_summary::read(&blackout)?, demo_summary::read(&ledger)?, demo_summary::read(&owners)?);
             let line = if chapter == "lockstep" {
                 let logs =
                     logs.iter().map(fs::read_to_string).collect::<Result<Vec<_>, _>>().context("cannot read a log")?;
                 let early = early_frames(logs.iter().map(String::as_str))?;
-                let summary = LockstepSummary::from_reports(&blackout, &ledger, &owners, &prefix, early, reprotected)?;
+                let summary =
+                    LockstepDemoSummary::from_reports(&blackout, &ledger, &owners, &prefix, early, reprotected)?;
                 serde_json::to_string(&summary)?
             } else {
-                serde_json::to_string(&MigrateSummary::from_reports(&blackout, &ledger, &owners, &prefix)?)?
+                serde_json::to_string(&MigrationDemoSummary::from_reports(&blackout, &ledger, &owners, &prefix)?)?
             };
             println!("{line}");
             Ok(())
@@ -213,17 +220,17 @@ fn run(command: Command) -> Result<ExitCode> {
     done.map(|()| ExitCode::SUCCESS)
 }
 
-fn measure(instrument: impl pollux_probe::instrument::Instrument) -> Result<()> {
+fn measure(instrument: impl pollux_probe::instrument::ProbeInstrument) -> Result<()> {
     run_interactive(instrument, io::stdin().lock(), io::stdout().lock())
 }
 
-fn parse_node(text: &str) -> Result<WatchedNode> {
+fn parse_node(text: &str) -> Result<SplitBrainWatchedNode> {
     let (node, netns) = text.split_once('=').context("expected NODE=PATH, e.g. n1=/run/netns/plx-demo-n1")?;
-    Ok(WatchedNode { node: node.to_owned(), netns: netns.into() })
+    Ok(SplitBrainWatchedNode { node: node.to_owned(), netns: netns.into() })
 }
 
 fn send_request(tcp: SocketAddr, timeout: Duration, request: &str) -> Result<()> {
-    let response = GuestClient::connect(tcp, timeout).and_then(|mut guest| guest.request(request));
+    let response = GuestProbeConnection::connect(tcp, timeout).and_then(|mut guest| guest.request(request));
     let response = response.with_context(|| format!("the guest at {tcp} did not answer {request}"))?;
     if let Some(reason) = response.strip_prefix("ERR ") {
         bail!("the guest at {tcp} refused {request}: {reason}");
@@ -233,7 +240,7 @@ fn send_request(tcp: SocketAddr, timeout: Duration, request: &str) -> Result<()>
 }
 
 fn run_in_guest(tcp: SocketAddr, timeout: Duration, command: &str) -> Result<ExitCode> {
-    let ran = GuestClient::connect(tcp, timeout).and_then(|mut guest| guest.run(command));
+    let ran = GuestProbeConnection::connect(tcp, timeout).and_then(|mut guest| guest.run(command));
     let ran = ran.with_context(|| format!("the outcome of {command} in the guest at {tcp} is unknown"))?;
     print!("{}", ran.output);
     Ok(ran.code.try_into().map_or(ExitCode::FAILURE, |code: u8| code.into()))

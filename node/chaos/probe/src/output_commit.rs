@@ -15,7 +15,7 @@ use serde_json::Value;
 
 /// A line of a JSON log.
 #[derive(Deserialize)]
-struct LogLine {
+struct DaemonJsonLogLine {
     /// RFC 3339 in UTC with a fixed precision, so it sorts as text.
     timestamp: String,
     target: String,
@@ -39,7 +39,7 @@ enum OutputCommitEvent {
 }
 
 /// The pair of a primary.
-struct Pair {
+struct LoggedLockstepPair {
     id: String,
     hold: u64,
     /// The secondary's number for each epoch.
@@ -51,14 +51,14 @@ struct Pair {
 /// # Errors
 /// An event is malformed, or no frame left while the guest was in lockstep, so that the logs prove nothing.
 pub fn early_frames<'a>(logs: impl IntoIterator<Item = &'a str>) -> Result<u64> {
-    let mut primaries: BTreeMap<usize, Pair> = BTreeMap::new();
+    let mut primaries: BTreeMap<usize, LoggedLockstepPair> = BTreeMap::new();
     // For each pair, its secondary and the last epoch that it applied.
     let mut applied: BTreeMap<String, (usize, u64)> = BTreeMap::new();
     let (mut checked, mut early) = (0_u64, 0);
     for (_, node, event) in events(logs)? {
         match event {
             OutputCommitEvent::HoldStarted { pair, hold } => {
-                primaries.insert(node, Pair { id: pair, hold, numbers: BTreeMap::new() });
+                primaries.insert(node, LoggedLockstepPair { id: pair, hold, numbers: BTreeMap::new() });
             }
             OutputCommitEvent::HoldEnded { hold } => {
                 primaries.retain(|primary, pair| *primary != node || pair.hold > hold)
@@ -95,8 +95,8 @@ fn events<'a>(logs: impl IntoIterator<Item = &'a str>) -> Result<Vec<(String, us
     let mut events = Vec::new();
     for (node, log) in logs.into_iter().enumerate() {
         // A daemon that is killed can leave half a line.
-        let lines = log.lines().filter_map(|line| serde_json::from_str::<LogLine>(line).ok());
-        for LogLine { timestamp, fields, .. } in lines.filter(|line| line.target == OUTPUT_COMMIT_EVENTS) {
+        let lines = log.lines().filter_map(|line| serde_json::from_str::<DaemonJsonLogLine>(line).ok());
+        for DaemonJsonLogLine { timestamp, fields, .. } in lines.filter(|line| line.target == OUTPUT_COMMIT_EVENTS) {
             let event = OutputCommitEvent::deserialize(&fields)
                 .with_context(|| format!("malformed event at {timestamp}: {fields}"))?;
             events.push((timestamp, node, event));

@@ -10,14 +10,14 @@ use crate::fake;
 use crate::fake::FakeGuest;
 use pollux_probe::{
     blackout::BlackoutProbe,
-    guest::GuestClient,
-    instrument::{Instrument, run_interactive},
-    ledger::{Ledger, LedgerOptions, LedgerReport},
-    registers::{RegisterProbe, RegistersOptions},
+    guest_connection::GuestProbeConnection,
+    instrument::{ProbeInstrument, run_interactive},
+    ledger::{AckLedgerOptions, AckLedgerProbe, AckLedgerReport},
+    linearizability_clients::{RegisterProbe, RegisterProbeOptions},
 };
 
-fn ledger(guest: &FakeGuest) -> Ledger {
-    Ledger::start(LedgerOptions {
+fn ledger(guest: &FakeGuest) -> AckLedgerProbe {
+    AckLedgerProbe::start(AckLedgerOptions {
         target: guest.tcp,
         connections: 4,
         requests_per_second: 1000,
@@ -26,7 +26,7 @@ fn ledger(guest: &FakeGuest) -> Ledger {
 }
 
 /// Lets a ledger fill up: marks windows until this many requests were acknowledged in them. Returns the last window.
-fn fill(ledger: &Ledger, requests: u64) -> LedgerReport {
+fn fill(ledger: &AckLedgerProbe, requests: u64) -> AckLedgerReport {
     let deadline = Instant::now() + Duration::from_secs(20);
     let mut acked = 0;
     loop {
@@ -101,7 +101,7 @@ fn reboot_is_detected_on_live_connections() {
     let guest = FakeGuest::start();
     let ledger = ledger(&guest);
     fill(&ledger, 100);
-    *guest.memory.lock().unwrap() = fake::Memory { boot: "b1".to_owned(), ..fake::Memory::default() };
+    *guest.memory.lock().unwrap() = fake::FakeGuestState { boot: "b1".to_owned(), ..fake::FakeGuestState::default() };
     fill(&ledger, 600);
     let total = ledger.finish();
     assert!(total.lost_acks > 0, "{total:?}");
@@ -124,7 +124,7 @@ fn dead_guest_times_out_with_unverified_values() {
 }
 
 fn registers(guest: &FakeGuest) -> RegisterProbe {
-    RegisterProbe::start(RegistersOptions {
+    RegisterProbe::start(RegisterProbeOptions {
         target: guest.tcp,
         clients: 4,
         requests_per_second: 1000,
@@ -177,7 +177,7 @@ fn memory_rollback_is_not_linearizable() {
 #[test]
 fn pause_shows_in_window_and_total() {
     let guest = FakeGuest::start();
-    GuestClient::wait(guest.tcp, Duration::from_secs(5)).unwrap();
+    GuestProbeConnection::wait(guest.tcp, Duration::from_secs(5)).unwrap();
     let blackout = BlackoutProbe::start(guest.udp, Duration::from_millis(1)).unwrap();
     std::thread::sleep(Duration::from_millis(100));
     let quiet = blackout.mark("quiet");
@@ -211,7 +211,7 @@ fn interactive_mode_prints_windows_and_total() {
     let guest = FakeGuest::start();
     let mut output = Vec::new();
     run_interactive(ledger(&guest), &b"mark one\n\nmark two\n"[..], &mut output).unwrap();
-    let reports: Vec<LedgerReport> =
+    let reports: Vec<AckLedgerReport> =
         String::from_utf8(output).unwrap().lines().map(|line| serde_json::from_str(line).unwrap()).collect();
     let windows: Vec<&str> = reports.iter().map(|report| report.window.as_str()).collect();
     assert_eq!(windows, ["one", "two", "total"]);

@@ -18,7 +18,7 @@ const NEVER: u64 = 1_000;
 
 /// A call of a small history.
 #[derive(Clone, Copy, Debug)]
-struct RandomCall {
+struct RandomRegisterCall {
     writes: bool,
     sent: u64,
     took: u64,
@@ -28,9 +28,10 @@ struct RandomCall {
     open: bool,
 }
 
-fn any_call() -> impl Strategy<Value = RandomCall> {
-    (any::<bool>(), 1..=LAST, 0..8_u64, any::<usize>(), prop::bool::weighted(0.2))
-        .prop_map(|(writes, sent, took, choice, open)| RandomCall { writes, sent, took, choice, open: open && writes })
+fn any_call() -> impl Strategy<Value = RandomRegisterCall> {
+    (any::<bool>(), 1..=LAST, 0..8_u64, any::<usize>(), prop::bool::weighted(0.2)).prop_map(
+        |(writes, sent, took, choice, open)| RandomRegisterCall { writes, sent, took, choice, open: open && writes },
+    )
 }
 
 fn at(moment: u64) -> Duration {
@@ -38,10 +39,10 @@ fn at(moment: u64) -> Duration {
 }
 
 /// Feeds the same calls to both checkers.
-fn histories(calls: &[RandomCall]) -> (RegisterHistory, todc_utils::History<RegisterOperation<usize>>) {
+fn histories(calls: &[RandomRegisterCall]) -> (RegisterHistory, todc_utils::History<RegisterOperation<usize>>) {
     let (mut history, mut actions) = (RegisterHistory::default(), Vec::new());
     let writes = calls.iter().filter(|call| call.writes).count();
-    let mut note = |number: usize, call: &RandomCall, operation: RegisterOperation<usize>| {
+    let mut note = |number: usize, call: &RandomRegisterCall, operation: RegisterOperation<usize>| {
         let answered = if call.open { NEVER } else { call.sent + call.took };
         // Of an answer and a call at the same moment the call comes first: neither is known to be the earlier one.
         actions.push(((call.sent, 0), (number, Call(operation))));
@@ -65,7 +66,7 @@ fn histories(calls: &[RandomCall]) -> (RegisterHistory, todc_utils::History<Regi
 
 /// A register as it should be: each call takes effect at a moment of its own, while it is under way. Returns the last value, and a time at which
 /// every call is over.
-fn atomic(calls: &[RandomCall]) -> (RegisterHistory, usize, u64) {
+fn atomic(calls: &[RandomRegisterCall]) -> (RegisterHistory, usize, u64) {
     let (mut history, mut value) = (RegisterHistory::default(), 0);
     let moments = (1_u64..).map(|number| number * 10);
     for (call, moment) in calls.iter().zip(moments) {

@@ -4,24 +4,29 @@ use serde_json::{from_value, json};
 
 use crate::{
     cluster::{
+        cli_json::{ClusterStatusJson, Disk, Failover, Nic, Node, Replica, Secondary, Vm, Volume, secondary_on},
         inventory::ClusterInventory,
-        views::{Cluster, Disk, Failover, Nic, Node, Replica, Secondary, Vm, Volume, secondary_on},
     },
-    lab::guests::{GUESTS, Protection, guests, node},
+    lab::guests::{GUESTS, LabGuestProtection, guests, node},
 };
 
 pub(crate) fn healthy_cluster() -> ClusterInventory {
     let alive = |number: u8| Node { name: node(number), health: "alive".into(), ..Node::default() };
     let nodes: Vec<Node> = (1..=3).map(alive).collect();
-    let cluster =
-        Cluster { answered_by: "n1".into(), quorum: true, leader: Some("n1".into()), nodes, ..Cluster::default() };
+    let cluster = ClusterStatusJson {
+        answered_by: "n1".into(),
+        quorum: true,
+        leader: Some("n1".into()),
+        nodes,
+        ..ClusterStatusJson::default()
+    };
     let vms = GUESTS.iter().map(|guest| Vm {
         name: guest.name.into(),
         phase: "running".into(),
         runtime: "running".into(),
         node: Some(node(guest.nodes[0])),
         protection: guest.protection.as_str().into(),
-        secondary: (guest.protection == Protection::Lockstep)
+        secondary: (guest.protection == LabGuestProtection::Lockstep)
             .then_some(Secondary { protects: true, ..secondary_on(node(2)) }),
         nics: vec![Nic { mac: String::new(), bridge: "br0".into(), mtu: 1500, vlan: None, trunk: None }],
         disks: vec![disk(guest.volume())],

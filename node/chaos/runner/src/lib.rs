@@ -10,21 +10,21 @@
 //! - `live_run` does the same on real hosts, monitoring the user's VMs. Both use a `recorder`.
 //! - `options` are the command-line options, and `outputs` the files that a run writes.
 
+pub mod cancellation_flag;
+pub mod child_process;
 pub mod cluster;
-pub mod command;
 #[cfg(test)]
 mod fixtures;
 pub mod inject;
-pub mod interrupt;
 pub mod judge;
 pub mod lab;
+pub mod lab_run;
 pub mod live_run;
 pub mod observe;
 pub mod options;
 pub mod output;
 pub mod round;
-pub mod run;
 pub mod scenario;
+mod scoped_threads;
 pub mod signals;
-mod threads;
-pub mod tunnel;
+pub mod ssh_tunnel;

@@ -9,23 +9,23 @@
 //! ```
 //!
 //! - `endpoints` connects to the daemons, and `snapshot` is the state that they report.
-//! - `vm_monitor` probes the VMs. `canaries` are VMs that the run creates, each with an `observer`. `operator_command`
+//! - `vm_outage_monitor` probes the VMs. `canaries` are VMs that the run creates, each with an `observer`. `operator_command`
 //!   runs a concurrent command.
 //! - `targeting` turns each scenario entry into a request. `history` collects cluster state until recovery and decides
 //!   when to stop, and `effects` records it. These are pure.
 //! - `runner` sequences the steps, with a timeout on each wait.
 
 mod canaries;
-mod effects;
-mod endpoints;
+mod canary_observer;
+mod cluster_snapshot;
+mod daemon_endpoints;
 mod error;
-mod history;
-mod observer;
+mod fault_effects;
 mod operator_command;
+mod post_fault_observations;
 mod runner;
-mod snapshot;
 mod targeting;
-mod vm_monitor;
+mod vm_outage_monitor;
 
 use std::{
     io,
@@ -37,27 +37,27 @@ use pollux_api::{ApiError, ErrorCode, ErrorKind, FaultForecast};
 use pollux_state::chaos::FaultKind;
 
 use self::{
-    endpoints::DaemonEndpoints,
-    runner::LiveRunner,
-    snapshot::LiveSnapshot,
+    cluster_snapshot::ObservedClusterState,
+    daemon_endpoints::DaemonEndpoints,
+    runner::RealHostChaosRunner,
     targeting::{FaultConstraints, ResolvedFault, resolve_fault},
 };
 use crate::{
-    interrupt::Interrupt,
+    cancellation_flag::CancellationFlag,
     judge::{
         pre_fault::PreFaultState,
-        record::{RecordedVm, RunRecord},
+        record::{ChaosRunRecord, WatchedVmRecord},
     },
-    observe::prober,
+    observe::reachability_prober,
     scenario::{
-        scenario_file::{Canary, FaultEntry, FaultTarget, ScenarioFile},
-        schedule::{FaultScript, NextRound},
+        scenario_file::{CanaryVmSpec, FaultTarget, ScenarioFaultEntry, ScenarioFile},
+        schedule::{FaultScript, NextFaultRound},
     },
 };
 
 /// Options of a run, besides the scenario.
 #[derive(Clone, Debug, Default)]
-pub struct LiveRunConfig {
+pub struct RealHostChaosConfig {
     /// Hosts whose daemons are reached by `ssh`; empty: the daemon of this host.
     pub via: Vec<String>,
     /// Path of a daemon's socket on its host.
@@ -74,7 +74,7 @@ pub struct LiveRunConfig {
 
 /// A prepared run on real hosts.
 #[derive(Debug)]
-pub struct LiveRun {
+pub struct RealHostChaosRun {
     endpoints: DaemonEndpoints,
     constraints: FaultConstraints,
     /// The program `pollux`.
@@ -88,10 +88,10 @@ pub struct LiveRun {
     /// Names of the nodes.
     nodes: Vec<String>,
     /// VMs that are watched.
-    vms: Vec<RecordedVm>,
+    vms: Vec<WatchedVmRecord>,
 }
 
-impl LiveRunConfig {
+impl RealHostChaosConfig {
     /// The equivalent options of `pollux chaos run`.
     fn options(&self) -> String {
         let via = (!self.via.is_empty()).then(|| format!("--via {}", self.via.join(",")));
@@ -101,16 +101,16 @@ impl LiveRunConfig {
     }
 }
 
-impl LiveRun {
+impl RealHostChaosRun {
     /// Connects to the cluster and looks up the scenario's VMs. The calling thread must outlive the result.
     ///
     /// # Errors
     /// A daemon does not respond, or the scenario is for another cluster.
     pub fn prepare(
-        config: LiveRunConfig,
+        config: RealHostChaosConfig,
         file: ScenarioFile,
         seed: u64,
-        interrupt: &Interrupt,
+        interrupt: &CancellationFlag,
     ) -> Result<Self, ApiError> {
         if file.watches.is_empty() && file.canaries.is_empty() {
             let todo =
@@ -118,10 +118,11 @@ impl LiveRun {
             return Err(ApiError::invalid("the scenario watches no VM, so outages cannot be detected").todo(todo));
         }
         // A VM that is down before the first fault proves nothing.
-        if let Err((number, reason)) = prober::check_reachable(&file.addresses()) {
+        if let Err((number, reason)) = reachability_prober::check_reachable(&file.addresses()) {
             let target =
                 file.watches.get(number).map_or_else(|| "the reference".to_owned(), |it| format!("VM {}", it.vm));
-            if matches!(&reason, prober::ProbeError::SpawnPing(error) if error.kind() == io::ErrorKind::NotFound) {
+            if matches!(&reason, reachability_prober::ReachabilityProbeError::SpawnPing(error) if error.kind() == io::ErrorKind::NotFound)
+            {
                 let todo = "install iputils-ping on this machine, or probe with `tcp` or `http`";
                 // The API has no code for a program that the client lacks.
                 let error = ApiError::new(ErrorCode::Unknown, format!("cannot probe {target}: {reason}")).todo(todo);
@@ -143,14 +144,14 @@ impl LiveRun {
         }
         let is_watched = |name: &String| file.watches.iter().any(|watch| watch.vm == *name);
         let watched = snapshot.vms.iter().filter(|vm| is_watched(&vm.name));
-        let watched =
-            watched.map(|vm| RecordedVm { name: vm.name.clone(), protection: PreFaultState::from_vm(vm).protection });
+        let watched = watched
+            .map(|vm| WatchedVmRecord { name: vm.name.clone(), protection: PreFaultState::from_vm(vm).protection });
         let canaries =
-            file.canaries.iter().map(|canary| RecordedVm { name: canary.name(), protection: canary.protection });
-        let vms: Vec<RecordedVm> = watched.chain(canaries).collect();
+            file.canaries.iter().map(|canary| WatchedVmRecord { name: canary.name(), protection: canary.protection });
+        let vms: Vec<WatchedVmRecord> = watched.chain(canaries).collect();
         let nodes: Vec<String> = snapshot.cluster.nodes.iter().map(|node| node.name.clone()).collect();
         let script = FaultScript::new(file.clone(), seed, &nodes, &vms).with_replay_options(config.options());
-        let LiveRunConfig { program, accept, without, guest, .. } = config;
+        let RealHostChaosConfig { program, accept, without, guest, .. } = config;
         let constraints = FaultConstraints { accept, without, endpoint: endpoints.sole_node().map(str::to_owned) };
         Ok(Self { endpoints, constraints, program, guest, file, script, nodes, vms })
     }
@@ -171,10 +172,15 @@ impl LiveRun {
     }
 
     /// This fault on each node that can have it.
-    fn fault_on_each_node(&self, kind: FaultKind, snapshot: &LiveSnapshot) -> Result<Vec<ResolvedFault>, ApiError> {
+    fn fault_on_each_node(
+        &self,
+        kind: FaultKind,
+        snapshot: &ObservedClusterState,
+    ) -> Result<Vec<ResolvedFault>, ApiError> {
         let (mut faults, mut spared) = (Vec::new(), Vec::new());
         for node in &self.nodes {
-            let entry = FaultEntry { on: Some(FaultTarget::Node(node.clone())), ..FaultEntry::new(kind) };
+            let entry =
+                ScenarioFaultEntry { on: Some(FaultTarget::Node(node.clone())), ..ScenarioFaultEntry::new(kind) };
             match resolve_fault(1, &entry, snapshot, &self.constraints) {
                 Ok(resolved) => faults.push(resolved),
                 Err(reason) => spared.push(reason.to_string()),
@@ -190,27 +196,29 @@ impl LiveRun {
     }
 
     /// True if the fault targets a canary, which does not exist yet, or its node.
-    fn targets_canary(&self, entry: &FaultEntry) -> bool {
-        let names: Vec<String> = self.file.canaries.iter().map(Canary::name).collect();
+    fn targets_canary(&self, entry: &ScenarioFaultEntry) -> bool {
+        let names: Vec<String> = self.file.canaries.iter().map(CanaryVmSpec::name).collect();
         matches!(&entry.on, Some(FaultTarget::Owner(vm) | FaultTarget::Secondary(vm)) if names.contains(vm))
     }
 
-    fn faults(&self, snapshot: &LiveSnapshot) -> Result<Vec<ResolvedFault>, ApiError> {
+    fn faults(&self, snapshot: &ObservedClusterState) -> Result<Vec<ResolvedFault>, ApiError> {
         let (mut script, mut faults) = (self.script.clone(), Vec::new());
         loop {
             match script.next(|number, entry| resolve_fault(number, entry, snapshot, &self.constraints)) {
-                NextRound::Play(resolved) if !self.targets_canary(&resolved.entry) => faults.push(resolved),
+                NextFaultRound::Play(resolved) if !self.targets_canary(&resolved.entry) => faults.push(resolved),
                 // Killing a canary is harmless.
-                NextRound::Play(resolved) if resolved.entry.fault == FaultKind::KillVm => {}
+                NextFaultRound::Play(resolved) if resolved.entry.fault == FaultKind::KillVm => {}
                 // The canary may be placed on any node.
-                NextRound::Play(resolved) => faults.extend(self.fault_on_each_node(resolved.entry.fault, snapshot)?),
-                NextRound::Missed(round) => {
+                NextFaultRound::Play(resolved) => {
+                    faults.extend(self.fault_on_each_node(resolved.entry.fault, snapshot)?)
+                }
+                NextFaultRound::Missed(round) => {
                     let reason = round.missed.unwrap_or_default();
                     let what = format!("fault {} of the scenario, `{}`: {reason}", round.number, round.fault);
                     return Err(ApiError::new(ErrorCode::FaultRejected, what)
                         .todo("change the scenario, or the options of the run"));
                 }
-                NextRound::Finished => return Ok(faults),
+                NextFaultRound::Finished => return Ok(faults),
             }
         }
     }
@@ -243,9 +251,9 @@ impl LiveRun {
         out: &Path,
         time: Option<Duration>,
         print: &dyn Fn(&str),
-        interrupt: &Interrupt,
-    ) -> Result<(RunRecord, FaultScript), ApiError> {
-        let begun = LiveRunner::start(self, print, interrupt);
+        interrupt: &CancellationFlag,
+    ) -> Result<(ChaosRunRecord, FaultScript), ApiError> {
+        let begun = RealHostChaosRunner::start(self, print, interrupt);
         let mut runner = begun.map_err(|error| ApiError::internal(format!("cannot watch the VMs: {error}")))?;
         runner.create_canaries()?;
         Ok(runner.run_scenario(out, time))

@@ -9,16 +9,16 @@ use clap::{Parser, builder::RangedU64ValueParser};
 use pollux_chaos::{
     judge::{
         record::OutageLimits,
-        verdict::{Verdict, judge},
+        verdict::{ChaosVerdict, judge},
     },
     lab::{
+        guest_hardware_variants,
         guests::{GUESTS, PROTECTED_GUESTS},
-        hardware,
         testbed::TestbedConfig,
     },
-    output::{outputs, report},
-    run::{LabRunPlan, run},
-    scenario::{generator::RoundGenerator, schedule::FaultSchedule},
+    lab_run::{LabChaosRunPlan, run},
+    output::{report, run_files},
+    scenario::{generator::FaultRoundGenerator, schedule::FaultSchedule},
     signals::{INTERRUPTED, run_gracefully},
 };
 use pollux_lab::NODES_MAX;
@@ -35,7 +35,7 @@ const LIMITS: OutageLimits =
 /// Exit code: 0 PASS, 11 FAIL, 12 INCONCLUSIVE, 130 aborted by a second signal.
 #[derive(Debug, Parser)]
 #[command(name = "pollux-chaos-run", version)]
-struct Cli {
+struct ChaosSoakCliArgs {
     /// Duration, such as 5m or 2h. The last round runs to completion.
     #[arg(long = "for", value_name = "TIME", default_value = "2h", value_parser = humantime::parse_duration)]
     time: Duration,
@@ -72,16 +72,16 @@ struct Cli {
 }
 
 fn main() -> ExitCode {
-    match play(&Cli::parse()) {
+    match play(&ChaosSoakCliArgs::parse()) {
         Ok(code) => code,
         Err(error) => {
             eprintln!("chaos: {error:#}");
-            ExitCode::from(Verdict::Inconclusive.exit_code())
+            ExitCode::from(ChaosVerdict::Inconclusive.exit_code())
         }
     }
 }
 
-fn play(cli: &Cli) -> Result<ExitCode> {
+fn play(cli: &ChaosSoakCliArgs) -> Result<ExitCode> {
     ensure!(nix::unistd::geteuid().is_root(), "run it as root; it creates network namespaces");
     print_line(&format!(
         "--seed {}, from round {} on, for {}",
@@ -93,9 +93,9 @@ fn play(cli: &Cli) -> Result<ExitCode> {
     let plan = plan(cli)?;
     let out = plan.out.clone();
     let scenario =
-        RoundGenerator::new(StdRng::seed_from_u64(cli.seed), cli.nodes, plan.config.vms).starting_at(cli.from);
+        FaultRoundGenerator::new(StdRng::seed_from_u64(cli.seed), cli.nodes, plan.config.vms).starting_at(cli.from);
     let schedule = FaultSchedule::Random(Box::new(scenario));
-    outputs::prepare(&out, None)?;
+    run_files::prepare(&out, None)?;
     let work = run_gracefully(
         move |interrupt| run(&plan, schedule, &print_line, interrupt),
         || {
@@ -106,7 +106,7 @@ fn play(cli: &Cli) -> Result<ExitCode> {
     );
     let finished = Runtime::new().context("cannot start the runtime")?.block_on(work)?;
     let Some(mut finished) = finished else { return Ok(ExitCode::from(INTERRUPTED)) };
-    match outputs::write_all(&out, None, &mut finished.record, finished.schedule.script()) {
+    match run_files::write_all(&out, None, &mut finished.record, finished.schedule.script()) {
         Ok(report) => print_line(&format!("\n{}", report.display())),
         Err(error) => print_line(&format!("\ncannot write the report: {error:#}")),
     }
@@ -114,12 +114,12 @@ fn play(cli: &Cli) -> Result<ExitCode> {
     Ok(ExitCode::from(judge(&finished.record).verdict.exit_code()))
 }
 
-fn plan(cli: &Cli) -> Result<LabRunPlan> {
+fn plan(cli: &ChaosSoakCliArgs) -> Result<LabChaosRunPlan> {
     // Daemons have other working directories, so the path must be absolute.
     let guest = cli.guest.canonicalize().with_context(|| format!("there is no {}", cli.guest.display()))?;
     let program = env::current_exe().context("cannot determine the path of this program")?.with_file_name("pollux");
     let vms = cli.vms.unwrap_or(GUESTS.len());
-    let hardware = if cli.varied { hardware::choose(cli.seed, &GUESTS[..vms]) } else { Vec::new() };
+    let hardware = if cli.varied { guest_hardware_variants::choose(cli.seed, &GUESTS[..vms]) } else { Vec::new() };
     GUESTS.iter().zip(&hardware).for_each(|(guest, features)| print_line(&format!("{}: {features:?}", guest.name)));
     let config = TestbedConfig {
         program,
@@ -131,7 +131,7 @@ fn plan(cli: &Cli) -> Result<LabRunPlan> {
         hardware,
         snapshots: true,
     };
-    Ok(LabRunPlan {
+    Ok(LabChaosRunPlan {
         config,
         time: Some(cli.time),
         seed: cli.seed,

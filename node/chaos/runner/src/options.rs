@@ -11,11 +11,11 @@ use clap::Args;
 use crate::{
     cluster::inventory::ClusterInventory,
     lab::{guests::guests, testbed::TestbedConfig},
+    lab_run::{LabChaosRunPlan, nodes_and_vms},
     live_run,
     output::evidence::unused_dir,
-    run::{LabRunPlan, nodes_and_vms},
     scenario::{
-        job::JobKind,
+        operator_job::OperatorJobKind,
         scenario_file::{ScenarioFile, ScenarioParseError},
         schedule::{FaultSchedule, FaultScript, find_incompatibility},
         targeting::kind_of,
@@ -70,7 +70,7 @@ pub struct ChaosRunOptions {
 
 /// Why a run cannot start.
 #[derive(Debug, thiserror::Error)]
-pub enum RunSetupError {
+pub enum ChaosRunSetupError {
     /// The scenario file cannot be read.
     #[error("cannot read {path}")]
     Unreadable {
@@ -95,12 +95,12 @@ pub enum RunSetupError {
 
 #[derive(Debug, PartialEq, thiserror::Error)]
 #[error("expected host names: n1,n2,n3")]
-struct InvalidHost;
+struct InvalidSshHost;
 
 /// Validates a host name, rejecting anything that `ssh` would take as an option.
-fn host(text: &str) -> Result<String, InvalidHost> {
+fn host(text: &str) -> Result<String, InvalidSshHost> {
     let is_host = !text.is_empty() && !text.starts_with('-') && text.chars().all(|letter| letter.is_ascii_graphic());
-    is_host.then(|| text.to_owned()).ok_or(InvalidHost)
+    is_host.then(|| text.to_owned()).ok_or(InvalidSshHost)
 }
 
 impl ChaosRunOptions {
@@ -109,10 +109,14 @@ impl ChaosRunOptions {
     ///
     /// # Errors
     /// The scenario cannot be read, or cannot run in a lab.
-    pub fn lab_plan(&self, program: PathBuf, guest: PathBuf) -> Result<(LabRunPlan, FaultSchedule), RunSetupError> {
+    pub fn lab_plan(
+        &self,
+        program: PathBuf,
+        guest: PathBuf,
+    ) -> Result<(LabChaosRunPlan, FaultSchedule), ChaosRunSetupError> {
         let file = self.scenario.as_deref().map_or_else(|| Ok(ScenarioFile::default()), read)?;
         let mut commands = file.faults.iter().filter_map(|entry| entry.command.as_deref());
-        let snapshots = commands.any(|command| kind_of(command) == Ok(JobKind::Snapshot));
+        let snapshots = commands.any(|command| kind_of(command) == Ok(OperatorJobKind::Snapshot));
         let config = TestbedConfig {
             program,
             guest,
@@ -125,18 +129,18 @@ impl ChaosRunOptions {
         };
         let (nodes, vms) = nodes_and_vms(&config);
         if !file.watches.is_empty() {
-            return Err(RunSetupError::Incompatible("a lab watches its own VMs; remove `[[watch]]`".to_owned()));
+            return Err(ChaosRunSetupError::Incompatible("a lab watches its own VMs; remove `[[watch]]`".to_owned()));
         }
         if !file.canaries.is_empty() {
-            return Err(RunSetupError::Incompatible("a lab has its own VMs; remove `[[canary]]`".to_owned()));
+            return Err(ChaosRunSetupError::Incompatible("a lab has its own VMs; remove `[[canary]]`".to_owned()));
         }
         if let Some(reason) =
             find_incompatibility(&file, &nodes, &vms, &ClusterInventory::expected(NODES, guests(config.vms)))
         {
-            return Err(RunSetupError::Incompatible(reason));
+            return Err(ChaosRunSetupError::Incompatible(reason));
         }
         let seed = self.seed_for(&file);
-        let plan = LabRunPlan {
+        let plan = LabChaosRunPlan {
             config,
             time: self.time_for(&file),
             seed,
@@ -158,16 +162,16 @@ impl ChaosRunOptions {
         program: PathBuf,
         socket: PathBuf,
         guest: PathBuf,
-    ) -> Result<(live_run::LiveRunConfig, ScenarioFile, u64), RunSetupError> {
+    ) -> Result<(live_run::RealHostChaosConfig, ScenarioFile, u64), ChaosRunSetupError> {
         let Some(path) = &self.scenario else {
             let reason =
                 "real hosts need a scenario that names the VMs to watch; or add --lab to run in a temporary lab";
-            return Err(RunSetupError::Incompatible(reason.to_owned()));
+            return Err(ChaosRunSetupError::Incompatible(reason.to_owned()));
         };
         let file = read(path)?;
         let seed = self.seed_for(&file);
         let Self { via, accept, without, .. } = self.clone();
-        Ok((live_run::LiveRunConfig { via, socket, program, accept, without, guest }, file, seed))
+        Ok((live_run::RealHostChaosConfig { via, socket, program, accept, without, guest }, file, seed))
     }
 
     fn seed_for(&self, file: &ScenarioFile) -> u64 {
@@ -187,17 +191,17 @@ impl ChaosRunOptions {
     }
 }
 
-fn read(path: &Path) -> Result<ScenarioFile, RunSetupError> {
+fn read(path: &Path) -> Result<ScenarioFile, ChaosRunSetupError> {
     let text =
-        fs::read_to_string(path).map_err(|source| RunSetupError::Unreadable { path: path.to_owned(), source })?;
-    text.parse::<ScenarioFile>().map_err(|error| RunSetupError::InvalidScenario { path: path.to_owned(), error })
+        fs::read_to_string(path).map_err(|source| ChaosRunSetupError::Unreadable { path: path.to_owned(), source })?;
+    text.parse::<ScenarioFile>().map_err(|error| ChaosRunSetupError::InvalidScenario { path: path.to_owned(), error })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn plan_for(text: &str, options: ChaosRunOptions) -> Result<LabRunPlan, String> {
+    fn plan_for(text: &str, options: ChaosRunOptions) -> Result<LabChaosRunPlan, String> {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("failover.toml");
         fs::write(&path, text).unwrap();

@@ -6,24 +6,24 @@ use std::{
 };
 
 use crate::{
+    cancellation_flag::CancellationFlag,
     cluster::inventory::{ClusterInventory, EXTRA_VOLUME, to_args},
     inject::{
-        injection::{Injection, InjectionOutcome, inject},
-        operator::{self, JobResult, OperatorError},
-        outcome::CommandOutcome,
-        recovery,
+        cli_outcome::CliRunOutcome,
+        injection::{ActiveLabFault, FaultInjectionOutcome, inject},
+        operator_jobs::{self, OperatorCommandError, OperatorJobResult},
+        recovery_wait,
     },
-    interrupt::Interrupt,
     judge::{
-        effects::GuestRound,
-        operator_actions::{OperatorAction, OperatorImpact},
-        record::{self, RecoveryResult},
+        fault_effects::GuestInFaultRound,
+        operator_actions::{OperatorAction, OperatorImpactOnGuest},
+        record::{self, PostFaultRecoveryResult},
     },
-    lab::{nodes::LabNodes, testbed::ChaosTestbed},
+    lab::{node_cli::LabNodes, testbed::ChaosTestbed},
     observe::guest_monitor::GuestObservations,
-    output::{formatting::whole_ms, journal::Journal},
-    scenario::{generator::PlannedRound, job::JobKind},
-    threads::{join, parallel_map},
+    output::{formatting::whole_ms, journal::ChaosActionJournal},
+    scenario::{generator::PlannedFaultRound, operator_job::OperatorJobKind},
+    scoped_threads::{join, parallel_map},
 };
 
 /// Tries to compare all of a volume's replicas: on a busy host a digest may be late.
@@ -35,11 +35,11 @@ const VERIFY_CONCURRENCY: usize = 4;
 
 /// The outcome of a round.
 #[derive(Clone, Debug)]
-pub struct RoundResult {
+pub struct FaultRoundResult {
     /// The round as the record has it.
-    pub recorded: record::RoundRecord,
+    pub recorded: record::FaultRoundRecord,
     /// The outcomes of an operator's commands.
-    pub outcomes: Vec<(JobKind, CommandOutcome)>,
+    pub outcomes: Vec<(OperatorJobKind, CliRunOutcome)>,
     /// The final cluster state, if it recovered.
     pub after: Option<ClusterInventory>,
 }
@@ -48,16 +48,16 @@ pub struct RoundResult {
 /// interrupt shortens the waits and checks.
 pub fn play(
     testbed: &mut ChaosTestbed,
-    round: &PlannedRound,
+    round: &PlannedFaultRound,
     before: &ClusterInventory,
     began_ms: u64,
-    journal: &Journal,
-    interrupt: &Interrupt,
-) -> RoundResult {
+    journal: &ChaosActionJournal,
+    interrupt: &CancellationFlag,
+) -> FaultRoundResult {
     let (injection, result) = run_jobs_and_fault(testbed, round, before, journal, interrupt);
     let mut recorded = initial_record(round, before, &injection);
     recorded.broken.extend(result.iter().flat_map(|result| result.violations.iter().cloned()));
-    if let InjectionOutcome::Stuck(reason) = &injection.outcome
+    if let FaultInjectionOutcome::Stuck(reason) = &injection.outcome
         && !interrupt.is_set()
     {
         recorded.broken.push(format!("after `{}`: {reason}", round.text));
@@ -67,14 +67,14 @@ pub fn play(
     }
 
     let since = Instant::now();
-    let after = match recovery::wait_healthy(testbed, journal, interrupt) {
+    let after = match recovery_wait::wait_healthy(testbed, journal, interrupt) {
         Ok(Some(inventory)) => {
-            recorded.again = RecoveryResult::After(whole_ms(since.elapsed()));
+            recorded.again = PostFaultRecoveryResult::After(whole_ms(since.elapsed()));
             Some(inventory)
         }
         Ok(None) => None,
         Err(reason) => {
-            recorded.again = RecoveryResult::Never(reason.to_string());
+            recorded.again = PostFaultRecoveryResult::Never(reason.to_string());
             None
         }
     };
@@ -86,7 +86,7 @@ pub fn play(
 
     let actions: Vec<OperatorAction> = result.iter().flat_map(|result| result.actions.iter().copied()).collect();
     if let Some((job, command)) = &round.command {
-        let failed = actions.iter().filter(|action| action.kind == job.kind && action.outcome != CommandOutcome::Done);
+        let failed = actions.iter().filter(|action| action.kind == job.kind && action.outcome != CliRunOutcome::Done);
         recorded.open.extend(failed.map(|action| format!("`pollux {command}` ended as {}", action.outcome.name())));
     }
     // The guests have answered since, so their new owners have recorded the outages.
@@ -102,22 +102,26 @@ pub fn play(
                 .push(format!("it is unknown which nodes emitted the frames of {}", testbed.guests[guest].name));
         }
         let since = after.as_ref().and_then(|inventory| inventory.vm(&testbed.guests[guest])).map(|vm| vm.since);
-        let impact = OperatorImpact::from_actions(guest, &actions, injection.window);
-        let case = GuestRound { pre_fault, impact, since, observed, failovers: failovers.clone() };
+        let impact = OperatorImpactOnGuest::from_actions(guest, &actions, injection.window);
+        let case = GuestInFaultRound { pre_fault, impact, since, observed, failovers: failovers.clone() };
         recorded.effects.push(case.effect(&round.fault, guest, began_ms));
     }
     recorded.labels = testbed.users.check();
-    RoundResult { recorded, outcomes: actions.iter().map(|action| (action.kind, action.outcome)).collect(), after }
+    FaultRoundResult { recorded, outcomes: actions.iter().map(|action| (action.kind, action.outcome)).collect(), after }
 }
 
 /// The record of a fault, before anything is known of its effects.
-fn initial_record(round: &PlannedRound, before: &ClusterInventory, injection: &Injection) -> record::RoundRecord {
+fn initial_record(
+    round: &PlannedFaultRound,
+    before: &ClusterInventory,
+    injection: &ActiveLabFault,
+) -> record::FaultRoundRecord {
     let victims = before.nodes().iter().map(|node| &node.name).filter(|name| round.fault.touches(name));
     let missed = match &injection.outcome {
-        InjectionOutcome::Missed(reason) => Some(reason.clone()),
-        InjectionOutcome::Completed | InjectionOutcome::Stuck(_) => None,
+        FaultInjectionOutcome::Missed(reason) => Some(reason.clone()),
+        FaultInjectionOutcome::Completed | FaultInjectionOutcome::Stuck(_) => None,
     };
-    record::RoundRecord {
+    record::FaultRoundRecord {
         number: round.number,
         fault: round.text.clone(),
         kind: round.fault.kind().to_owned(),
@@ -126,18 +130,18 @@ fn initial_record(round: &PlannedRound, before: &ClusterInventory, injection: &I
         at_ms: whole_ms(injection.window.0),
         lasted_ms: if missed.is_some() { 0 } else { whole_ms(round.fault.duration()) },
         missed,
-        ..record::RoundRecord::default()
+        ..record::FaultRoundRecord::default()
     }
 }
 
 /// The operator's jobs, each on a thread of its own, and the fault.
 fn run_jobs_and_fault(
     testbed: &ChaosTestbed,
-    round: &PlannedRound,
+    round: &PlannedFaultRound,
     before: &ClusterInventory,
-    journal: &Journal,
-    interrupt: &Interrupt,
-) -> (Injection, Vec<JobResult>) {
+    journal: &ChaosActionJournal,
+    interrupt: &CancellationFlag,
+) -> (ActiveLabFault, Vec<OperatorJobResult>) {
     let nodes = &testbed.nodes;
     let chosen = round.jobs.iter().map(|job| (*job, job.commands(before)));
     let scripted = round
@@ -146,7 +150,8 @@ fn run_jobs_and_fault(
         .map(|(job, command)| (*job, vec![to_args(&command.split_whitespace().collect::<Vec<_>>())]));
     let jobs: Vec<_> = chosen.chain(scripted).collect();
     thread::scope(|scope| {
-        let work = |(job, commands)| scope.spawn(move || operator::run_job(job, commands, nodes, journal, interrupt));
+        let work =
+            |(job, commands)| scope.spawn(move || operator_jobs::run_job(job, commands, nodes, journal, interrupt));
         let jobs: Vec<_> = jobs.into_iter().map(work).collect();
         interrupt.sleep(round.after);
         let injection = inject(testbed, &round.fault, before, journal, interrupt);
@@ -155,7 +160,7 @@ fn run_jobs_and_fault(
 }
 
 /// Has each guest verify its disk and memory.
-fn check_guests(testbed: &ChaosTestbed, interrupt: &Interrupt) -> Vec<String> {
+fn check_guests(testbed: &ChaosTestbed, interrupt: &CancellationFlag) -> Vec<String> {
     let guests = testbed.guests.iter().zip(&testbed.monitors).zip(testbed.sizes);
     let errors = parallel_map(guests, |((guest, monitor), size)| {
         let found = monitor.check_integrity(size, interrupt).into_iter();
@@ -169,9 +174,9 @@ fn check_guests(testbed: &ChaosTestbed, interrupt: &Interrupt) -> Vec<String> {
 fn verify_volumes(
     testbed: &ChaosTestbed,
     inventory: &ClusterInventory,
-    journal: &Journal,
-    interrupt: &Interrupt,
-    recorded: &mut record::RoundRecord,
+    journal: &ChaosActionJournal,
+    interrupt: &CancellationFlag,
+    recorded: &mut record::FaultRoundRecord,
 ) {
     let is_ours =
         |name: &&str| *name == EXTRA_VOLUME || testbed.guests.iter().any(|guest| name.starts_with(guest.name));
@@ -199,13 +204,13 @@ fn verify_volumes(
 fn verify(
     nodes: &LabNodes,
     volume: &str,
-    journal: &Journal,
-    interrupt: &Interrupt,
-) -> Result<Option<CommandOutcome>, OperatorError> {
+    journal: &ChaosActionJournal,
+    interrupt: &CancellationFlag,
+) -> Result<Option<CliRunOutcome>, OperatorCommandError> {
     let mut tries = 1..VERIFY_ATTEMPTS;
     while !interrupt.is_set() {
-        match operator::run_command(nodes, 0, &to_args(&["volume", "verify", volume]), journal)? {
-            (CommandOutcome::Done, _) => break,
+        match operator_jobs::run_command(nodes, 0, &to_args(&["volume", "verify", volume]), journal)? {
+            (CliRunOutcome::Done, _) => break,
             (outcome, _) if tries.next().is_none() => return Ok(Some(outcome)),
             _ => interrupt.sleep(VERIFY_RETRY_DELAY),
         }

@@ -1,6 +1,6 @@
 //! The actor of one VM on one node: the shell around [`VmCore`].
 //!
-//! The [registry](super::registry) starts it when the VM first involves this node. It stops when nothing of the VM
+//! The [registry](super::actor_registry) starts it when the VM first involves this node. It stops when nothing of the VM
 //! remains here, or with the daemon. It selects one input at a time, applies it to the core and executes the effects;
 //! slow work runs in separate tasks that report to the mailbox.
 //!
@@ -23,20 +23,21 @@ use std::{collections::HashMap, io, sync::Arc, time::Duration};
 use pollux_failpoints::failpoints::{self, Failpoint};
 use pollux_link::PeerAddress;
 use pollux_replication::{
-    BaseEpoch, ConsoleLog, LockstepPrimary, MigrationSource, ReplicationSink, STREAMS, STREAMS_MAX, SuccessorSession,
-    refuse,
+    ConsoleLog, LockstepPrimary, MigrationSource, PairSuccessorSession, PreviousPairFinalEpoch, ReplicationSink,
+    STREAMS, STREAMS_MAX, refuse,
 };
 use pollux_state::{
     AppliedState as Applied, UnixMs,
     id::{Generation, OpId, Owner, VmId},
     limits::FENCE_MS,
     operation::MigrationReport,
-    vm::{LockstepPolicy, Phase, Vm, VmSpec},
+    vm::{LockstepPolicy, Vm, VmOwnershipPhase, VmSpec},
 };
 use pollux_vm::{
-    InheritedState, KeepStatus, Millis, RequestTicket, VmActivity, VmCore, VmEffect, VmEvent, VmView,
-    event::MigrationProgress,
-    message::{ControlStreamHeader, StandbyDevices},
+    GuestPreservationStatus, Millis, PreviousDaemonLeftovers, VmActivity, VmCore, VmEffect, VmEffectTicket, VmEvent,
+    VmReplicatedStateView,
+    events_and_effects::MigrationProgress,
+    migration_messages::{ControlStreamHeader, StandbyDevices},
 };
 use tokio::{
     sync::{mpsc, watch},
@@ -46,17 +47,17 @@ use tokio_util::sync::CancellationToken;
 use tracing::{Instrument, Span};
 
 use super::{
-    AgentContext, DECISION_TIMEOUT_MS, KEEP_GUEST_TIMEOUT_MS,
-    host::{Guest, GuestOrigin, LaunchRequest},
-    outage::OutageTimer,
-    pause_timer::PauseTimer,
-    run_markers::RunMarkers,
-    spans,
-    worker::{self, MachineJob, MachineWorker},
+    DECISION_TIMEOUT_MS, KEEP_GUEST_TIMEOUT_MS, VmActorSharedContext,
+    hypervisor_traits::{Guest, GuestInitialState, GuestLaunchRequest},
+    machine_worker::{self, MachineJob, MachineWorker},
+    migration_pause_timer::MigrationPauseTimer,
+    never_ran_markers::GuestNeverRanMarkers,
+    outage_timer::OutageTimer,
+    tracing_spans,
 };
 
-pub use handle::ActorStatus;
-pub(super) use handle::{ActorHandle, ActorMessage, IncomingStream};
+pub use handle::VmActorStatus;
+pub(super) use handle::{IncomingStream, VmActorHandle, VmActorMessage};
 
 /// Maximum number of queued messages for an actor; further senders wait.
 pub(super) const MAILBOX_CAPACITY: usize = 256;
@@ -76,17 +77,17 @@ pub(super) struct VmActor {
     spec: Option<VmSpec>,
     /// User-defined lockstep limits.
     terms: LockstepPolicy,
-    shared: Arc<AgentContext>,
-    mailbox: mpsc::Receiver<ActorMessage>,
-    sender: mpsc::Sender<ActorMessage>,
+    shared: Arc<VmActorSharedContext>,
+    mailbox: mpsc::Receiver<VmActorMessage>,
+    sender: mpsc::Sender<VmActorMessage>,
     applied: watch::Receiver<Applied>,
     leader: watch::Receiver<Option<pollux_state::id::NodeId>>,
-    status: watch::Sender<ActorStatus>,
+    status: watch::Sender<VmActorStatus>,
     guest: watch::Sender<Option<Arc<dyn Guest>>>,
     /// The console output up to the end of the machine; the next machine continues it.
     log: watch::Sender<ConsoleLog>,
     worker: MachineWorker,
-    proposals: HashMap<RequestTicket, CancellationToken>,
+    proposals: HashMap<VmEffectTicket, CancellationToken>,
     /// The read in progress; a newer one replaces it.
     pending_read: CancellationToken,
     /// Cancelled when the actor ends.
@@ -102,16 +103,16 @@ pub(super) struct VmActor {
     /// The session with the secondary, if the guest is in lockstep.
     primary: Option<LockstepPrimary>,
     /// The session with a node that is about to join that pair.
-    successor: Option<SuccessorSession>,
+    successor: Option<PairSuccessorSession>,
     /// The initial state of the pair whose owner this node has just become.
-    base: Option<BaseEpoch>,
+    base: Option<PreviousPairFinalEpoch>,
     /// Streams of a migration that is committed but not yet admitted, because this node is still cleaning up after the
     /// previous one.
     early_streams: Vec<IncomingStream>,
-    stopwatch: PauseTimer,
+    stopwatch: MigrationPauseTimer,
     outage: OutageTimer,
     /// The proposal that completes a migration to this node. Downtime is measured after its response.
-    arrival: Option<(RequestTicket, pollux_state::id::OpId)>,
+    arrival: Option<(VmEffectTicket, pollux_state::id::OpId)>,
     /// The time of the next renewal of the kernel's fence, while the guest runs.
     renew_at: Option<Instant>,
     progress: Option<(MigrationProgress, UnixMs)>,
@@ -126,15 +127,15 @@ pub(super) struct VmActor {
 }
 
 impl VmActor {
-    pub(super) fn new(shared: Arc<AgentContext>, vm: VmId) -> (Self, ActorHandle) {
+    pub(super) fn new(shared: Arc<VmActorSharedContext>, vm: VmId) -> (Self, VmActorHandle) {
         let (sender, mailbox) = mpsc::channel(MAILBOX_CAPACITY);
-        let (status, status_rx) = watch::channel(ActorStatus::default());
+        let (status, status_rx) = watch::channel(VmActorStatus::default());
         let (guest, guest_rx) = watch::channel(None);
         let left = shared.host.kept_guest(vm);
         let me = shared.me;
         let applied = shared.log.watch();
         let taken = applied.borrow().state.vms.get(&vm).and_then(|vm| vm.taken);
-        let remains = InheritedState {
+        let remains = PreviousDaemonLeftovers {
             unused_standby: shared.markers.never_ran(vm),
             kept_guest: left.as_ref().map(|left| left.generation),
             failed_takeover: taken.map(|taken| taken.op).filter(|op| shared.markers.takeover_never_ran(vm, *op)),
@@ -169,7 +170,7 @@ impl VmActor {
             successor: None,
             base: None,
             early_streams: Vec::new(),
-            stopwatch: PauseTimer::default(),
+            stopwatch: MigrationPauseTimer::default(),
             outage: OutageTimer::default(),
             arrival: None,
             renew_at: None,
@@ -180,7 +181,7 @@ impl VmActor {
             kept_generation: remains.kept_guest,
             keep_requested: false,
         };
-        let handle = ActorHandle {
+        let handle = VmActorHandle {
             sender,
             status: status_rx,
             guest: guest_rx,
@@ -197,10 +198,10 @@ impl VmActor {
     pub(super) async fn run(mut self, cancel: CancellationToken) {
         // Before the first decision, which could otherwise begin something.
         if self.shared.closing.is_cancelled() {
-            self.handle_input(ActorInput::Closing).await;
+            self.handle_input(VmActorInput::Closing).await;
         }
         if self.shared.keeping.is_cancelled() {
-            self.handle_input(ActorInput::Keeping).await;
+            self.handle_input(VmActorInput::Keeping).await;
         }
         let first = self.state_event();
         self.apply(first).await;
@@ -258,7 +259,7 @@ impl VmActor {
                 self.apply(VmEvent::HandOffTimedOut).await;
             }
             let never = CancellationToken::new();
-            while self.core.keep_status() == KeepStatus::InProgress {
+            while self.core.keep_status() == GuestPreservationStatus::InProgress {
                 let Some(input) = self.select(&never).await else { return };
                 self.handle_input(input).await;
             }
@@ -269,10 +270,10 @@ impl VmActor {
     }
 
     fn is_done(&self) -> bool {
-        self.core.is_idle() && !super::registry::involves(&self.applied.borrow().state, self.vm, self.me.node)
+        self.core.is_idle() && !super::actor_registry::involves(&self.applied.borrow().state, self.vm, self.me.node)
     }
 
-    async fn select(&mut self, cancel: &CancellationToken) -> Option<ActorInput> {
+    async fn select(&mut self, cancel: &CancellationToken) -> Option<VmActorInput> {
         let deadline = self.core.deadline().map(|at| self.shared.clock.timer(at));
         let tick = async {
             match deadline {
@@ -291,44 +292,44 @@ impl VmActor {
         tokio::select! {
             biased;
             () = cancel.cancelled() => None,
-            () = renewal => Some(ActorInput::RenewFence),
-            () = self.shared.closing.cancelled(), if !self.closing => Some(ActorInput::Closing),
-            () = self.shared.keeping.cancelled(), if !self.keeping => Some(ActorInput::Keeping),
+            () = renewal => Some(VmActorInput::RenewFence),
+            () = self.shared.closing.cancelled(), if !self.closing => Some(VmActorInput::Closing),
+            () = self.shared.keeping.cancelled(), if !self.keeping => Some(VmActorInput::Keeping),
             // A failed log decides nothing more; running guests continue (safety rule 6).
-            Ok(()) = self.applied.changed() => Some(ActorInput::Applied),
-            Ok(()) = self.leader.changed() => Some(ActorInput::Leader),
-            mail = self.mailbox.recv() => mail.map(ActorInput::Message),
-            Some(event) = self.reports.recv() => Some(ActorInput::Session(event)),
-            () = tick => Some(ActorInput::Tick),
+            Ok(()) = self.applied.changed() => Some(VmActorInput::Applied),
+            Ok(()) = self.leader.changed() => Some(VmActorInput::Leader),
+            mail = self.mailbox.recv() => mail.map(VmActorInput::Message),
+            Some(event) = self.reports.recv() => Some(VmActorInput::Session(event)),
+            () = tick => Some(VmActorInput::Tick),
         }
     }
 
-    async fn handle_input(&mut self, input: ActorInput) {
+    async fn handle_input(&mut self, input: VmActorInput) {
         // The state may have changed since `select` checked, and the message may depend on that change.
-        if matches!(input, ActorInput::Message(_)) && self.applied.has_changed().unwrap_or(false) {
+        if matches!(input, VmActorInput::Message(_)) && self.applied.has_changed().unwrap_or(false) {
             let event = self.state_event();
             self.apply(event).await;
         }
         match input {
-            ActorInput::Applied => {
+            VmActorInput::Applied => {
                 let event = self.state_event();
                 self.apply(event).await;
             }
-            ActorInput::Leader => {
+            VmActorInput::Leader => {
                 // Any change counts: between two leaders there was a moment without one.
                 self.leader.mark_unchanged();
                 self.apply(VmEvent::LeaderLost).await;
             }
-            ActorInput::Closing => {
+            VmActorInput::Closing => {
                 self.closing = true;
                 self.apply(VmEvent::PowerOffGuests).await;
             }
-            ActorInput::Keeping => {
+            VmActorInput::Keeping => {
                 self.keeping = true;
                 self.apply(VmEvent::Keep).await;
             }
-            ActorInput::Tick => self.apply(VmEvent::Tick).await,
-            ActorInput::RenewFence => {
+            VmActorInput::Tick => self.apply(VmEvent::Tick).await,
+            VmActorInput::RenewFence => {
                 self.renew_at = Some(Instant::now() + Duration::from_millis(RENEW_MS));
                 let renewed = self.renew_fence();
                 // Only once: the read that follows takes time, and is repeated if its answer is too old to unlock the
@@ -341,14 +342,14 @@ impl VmActor {
                     self.apply(VmEvent::FenceExpired).await;
                 }
             }
-            ActorInput::Session(event) => self.apply(event).await,
-            ActorInput::Message(mail) => self.handle_message(mail).await,
+            VmActorInput::Session(event) => self.apply(event).await,
+            VmActorInput::Message(mail) => self.handle_message(mail).await,
         }
     }
 
-    async fn handle_message(&mut self, mail: ActorMessage) {
+    async fn handle_message(&mut self, mail: VmActorMessage) {
         match mail {
-            ActorMessage::Event(event) => {
+            VmActorMessage::Event(event) => {
                 if let VmEvent::ProposalApplied { ticket, .. } = &event {
                     self.proposals.remove(ticket);
                     if let Some((_, op)) = self.arrival.take_if(|(arrived, _)| arrived == ticket) {
@@ -357,13 +358,13 @@ impl VmActor {
                 }
                 self.apply(event).await;
             }
-            ActorMessage::Machine { number, event } => {
+            VmActorMessage::Machine { number, event } => {
                 if number == self.machine {
                     self.apply(event).await;
                 }
             }
-            ActorMessage::Pausing(at) => self.stopwatch.on_pause(at),
-            ActorMessage::Guest(guest) => {
+            VmActorMessage::Pausing(at) => self.stopwatch.on_pause(at),
+            VmActorMessage::Guest(guest) => {
                 let log = self.log.borrow().clone();
                 guest.prepend_console(&log);
                 self.guest.send_replace(Some(guest.clone()));
@@ -371,15 +372,15 @@ impl VmActor {
                     sink.attach_standby(guest);
                 }
             }
-            ActorMessage::GuestGone => self.on_guest_gone(),
-            ActorMessage::FailOver { hard, reply } => {
+            VmActorMessage::GuestGone => self.on_guest_gone(),
+            VmActorMessage::FailOver { hard, reply } => {
                 let result = self.span().in_scope(|| self.fail_over(hard));
                 // The caller may have stopped waiting.
                 let _ = reply.send(result);
             }
-            ActorMessage::RebuildStandby { without, reply } => self.request_standby_rebuild(without, reply),
-            ActorMessage::Compare { reply } => drop(reply.send(self.compare())),
-            ActorMessage::IncomingStream(stream) => self.span().in_scope(|| self.route_stream(stream)),
+            VmActorMessage::RebuildStandby { without, reply } => self.request_standby_rebuild(without, reply),
+            VmActorMessage::Compare { reply } => drop(reply.send(self.compare())),
+            VmActorMessage::IncomingStream(stream) => self.span().in_scope(|| self.route_stream(stream)),
         }
     }
 
@@ -444,7 +445,7 @@ impl VmActor {
                 self.outage.on_unowned(outage.map(|outage| outage.silence));
             }
         }
-        let view = VmView::from_state(&applied.state, applied.applied, self.vm);
+        let view = VmReplicatedStateView::from_state(&applied.state, applied.applied, self.vm);
         // A guest that is about to be kept is discarded only when its machine stops.
         if !self.keep_requested {
             self.discard_kept_guest();
@@ -458,7 +459,7 @@ impl VmActor {
             return;
         }
         let (applied, node) = (self.applied.borrow().clone(), self.me.node);
-        let seen = VmView::from_state(&applied.state, applied.applied, self.vm).vm;
+        let seen = VmReplicatedStateView::from_state(&applied.state, applied.applied, self.vm).vm;
         let can_resume =
             |left: &Generation| seen.as_ref().is_some_and(|seen| seen.kept_generation(*left, node).is_some());
         if self.kept_generation.take_if(|left| !can_resume(left)).is_some() {
@@ -474,7 +475,7 @@ impl VmActor {
     async fn apply(&mut self, event: VmEvent) {
         let before = self.core.view();
         let now = if let VmEvent::ViewUpdated(view) = &event { view } else { before };
-        let span = spans::span(self.vm, self.name(), before, now);
+        let span = tracing_spans::span(self.vm, self.name(), before, now);
         self.apply_in_span(event).instrument(span).await;
     }
 
@@ -484,12 +485,12 @@ impl VmActor {
 
     /// The tracing span for work outside of events.
     fn span(&self) -> Span {
-        spans::span(self.vm, self.name(), self.core.view(), self.core.view())
+        tracing_spans::span(self.vm, self.name(), self.core.view(), self.core.view())
     }
 
     async fn apply_in_span(&mut self, event: VmEvent) {
         if let VmEvent::ViewUpdated(view) = &event {
-            spans::log_decision(self.core.view(), view);
+            tracing_spans::log_decision(self.core.view(), view);
         }
         let quiet = matches!(event, VmEvent::ViewUpdated(_) | VmEvent::Tick);
         if !quiet {
@@ -504,7 +505,9 @@ impl VmActor {
         let resumed = event == VmEvent::Resumed;
         let before = self.core.activity();
         let switched = {
-            let of = |view: &VmView| view.vm.as_ref().is_some_and(|seen| matches!(seen.phase, Phase::Arriving { .. }));
+            let of = |view: &VmReplicatedStateView| {
+                view.vm.as_ref().is_some_and(|seen| matches!(seen.phase, VmOwnershipPhase::Arriving { .. }))
+            };
             of(self.core.view()) || matches!(&event, VmEvent::ViewUpdated(view) if of(view))
         };
         self.stopwatch.on_event(&event, switched);
@@ -537,7 +540,7 @@ impl VmActor {
         }
         let gate = self.core.gate().filter(|_| !self.core.is_fenced());
         let doing = if doing == VmActivity::Running && self.core.is_fenced() { VmActivity::Fenced } else { doing };
-        let status = ActorStatus { activity: doing, gate, keep: self.core.keep_status(), progress: self.progress };
+        let status = VmActorStatus { activity: doing, gate, keep: self.core.keep_status(), progress: self.progress };
         let changed = self.status.send_if_modified(|shown| {
             let changed = *shown != status;
             *shown = status;
@@ -552,13 +555,13 @@ impl VmActor {
         match effect {
             VmEffect::Launch { standby, generation } => {
                 let copy = if self.sink.as_ref().is_some_and(ReplicationSink::is_lockstep) {
-                    GuestOrigin::RetainedMemory
+                    GuestInitialState::RetainedMemory
                 } else {
-                    GuestOrigin::Standby
+                    GuestInitialState::Standby
                 };
-                self.launch(if standby { copy } else { GuestOrigin::Boot }, generation).await;
+                self.launch(if standby { copy } else { GuestInitialState::Boot }, generation).await;
             }
-            VmEffect::RestoreKept { generation } => self.launch(GuestOrigin::Kept, generation).await,
+            VmEffect::RestoreKept { generation } => self.launch(GuestInitialState::Kept, generation).await,
             VmEffect::Keep { generation } => {
                 (self.kept_generation, self.keep_requested) = (Some(generation), true);
                 self.worker.queue(MachineJob::Keep(generation)).await;
@@ -679,7 +682,7 @@ impl VmActor {
                 self.shared.spawn(async move {
                     let event = handing_over.await;
                     // If the actor is gone, the machine has ended, too.
-                    let _ = sender.send(ActorMessage::Machine { number, event }).await;
+                    let _ = sender.send(VmActorMessage::Machine { number, event }).await;
                 });
             }
             None => self.fail_later(VmEvent::HandOverFailed("the connection was lost".into())),
@@ -721,24 +724,24 @@ impl VmActor {
         });
     }
 
-    async fn launch(&mut self, from: GuestOrigin, generation: Generation) {
+    async fn launch(&mut self, from: GuestInitialState, generation: Generation) {
         self.launch_with(from, generation, StandbyDevices { index: self.core.view().index, without: None }).await;
     }
 
-    async fn launch_with(&mut self, from: GuestOrigin, generation: Generation, devices: StandbyDevices) {
+    async fn launch_with(&mut self, from: GuestInitialState, generation: Generation, devices: StandbyDevices) {
         let Some(spec) = self.spec.clone() else {
             return self.fail_later(VmEvent::MachineFailed("the VM's specification is missing".into()));
         };
-        if from == GuestOrigin::Kept
+        if from == GuestInitialState::Kept
             && let Some(left) = self.shared.host.kept_guest(self.vm)
         {
             // The guest resumes, so its held output is released.
             self.log.send_replace(left.full_log());
         }
         self.machine += 1;
-        let (events, reports) = worker::reports();
-        let offloads = self.shared.log.watch().borrow().state.level >= pollux_state::level::OFFLOADS_SINCE;
-        let order = LaunchRequest { vm: self.vm, spec, generation, from, offloads, events };
+        let (events, reports) = machine_worker::reports();
+        let offloads = self.shared.log.watch().borrow().state.level >= pollux_state::feature_level::OFFLOADS_SINCE;
+        let order = GuestLaunchRequest { vm: self.vm, spec, generation, from, offloads, events };
         self.worker
             .queue(MachineJob::Launch { number: self.machine, devices, request: Box::new(order), reports })
             .await;
@@ -804,7 +807,7 @@ impl VmActor {
     }
 
     /// Sends a message to the actor itself.
-    fn send_to_self(&self, mail: ActorMessage) {
+    fn send_to_self(&self, mail: VmActorMessage) {
         let sender = self.sender.clone();
         self.shared.spawn(async move {
             let _ = sender.send(mail).await;
@@ -813,18 +816,18 @@ impl VmActor {
 
     /// Reports an effect that could not even be started.
     fn fail_later(&self, event: VmEvent) {
-        self.send_to_self(ActorMessage::Event(event));
+        self.send_to_self(VmActorMessage::Event(event));
     }
 }
 
 /// Durably records that the guest taken over by `op` may run here from now on. A hung disk must not delay the guest; a
 /// marker written late is harmless.
-async fn record_takeover(markers: RunMarkers, vm: VmId, op: OpId) -> io::Result<()> {
+async fn record_takeover(markers: GuestNeverRanMarkers, vm: VmId, op: OpId) -> io::Result<()> {
     let recording = tokio::task::spawn_blocking(move || markers.record_takeover(vm, op));
     tokio::time::timeout(RECORD_TIMEOUT, recording).await??
 }
 
-enum ActorInput {
+enum VmActorInput {
     Applied,
     Leader,
     RenewFence,
@@ -832,5 +835,5 @@ enum ActorInput {
     Keeping,
     Tick,
     Session(VmEvent),
-    Message(ActorMessage),
+    Message(VmActorMessage),
 }

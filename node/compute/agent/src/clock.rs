@@ -10,14 +10,14 @@ use crate::host_suspend::suspended;
 
 /// Time since the daemon started, including host suspend.
 #[derive(Debug, Clone, Copy)]
-pub struct UptimeClock {
+pub struct DaemonUptimeClock {
     started: Instant,
     suspended: Duration,
     /// Reads the total time for which the host was suspended since it booted.
     read_suspended: fn() -> Duration,
 }
 
-impl UptimeClock {
+impl DaemonUptimeClock {
     /// A clock that begins now.
     #[must_use]
     pub fn start() -> Self {

@@ -5,9 +5,12 @@ use std::cell::Cell;
 use pollux_state::{
     Outcome,
     id::{Generation, Incarnation, NodeId, Owner, VmId},
-    vm::{DesiredState, Phase, Protection, StopCause},
+    vm::{DesiredState, Protection, StopCause, VmOwnershipPhase},
 };
-use pollux_vm::{Effects, InheritedState, VmCore, VmEffect, VmEvent, VmTimeouts, VmView, view::VmRecord};
+use pollux_vm::{
+    Effects, PreviousDaemonLeftovers, VmCore, VmEffect, VmEvent, VmReplicatedStateView, VmTimeouts,
+    replicated_state_view::VmRecord,
+};
 use tokio::time::advance;
 
 use super::*;
@@ -29,7 +32,7 @@ fn suspend(time: Duration) {
 
 #[tokio::test(start_paused = true)]
 async fn clock_includes_host_suspend_time() {
-    let clock = UptimeClock::start_with(fake_suspend_time);
+    let clock = DaemonUptimeClock::start_with(fake_suspend_time);
     assert_eq!(clock.now(), 0, "whatever was before the daemon");
     advance(MINUTE).await;
     assert_eq!(clock.now(), 60_000);
@@ -41,7 +44,7 @@ async fn clock_includes_host_suspend_time() {
 
 #[tokio::test(start_paused = true)]
 async fn timer_fires_on_time_after_suspend() {
-    let clock = UptimeClock::start_with(fake_suspend_time);
+    let clock = DaemonUptimeClock::start_with(fake_suspend_time);
     let begun = Instant::now();
     assert_eq!(clock.timer(90_000), begun + Duration::from_secs(90));
 
@@ -57,13 +60,13 @@ async fn timer_fires_on_time_after_suspend() {
 
 /// The core's effects, given `clock`, when the host is suspended for a minute between gaining ownership and resuming
 /// the guest.
-async fn granted_before_a_suspension(clock: UptimeClock) -> Effects {
+async fn granted_before_a_suspension(clock: DaemonUptimeClock) -> Effects {
     let (me, vm) = (Owner { node: NodeId(1), incarnation: Incarnation(3) }, VmId(7));
-    let mut core = VmCore::new(me, vm, VmTimeouts::default(), InheritedState::default());
+    let mut core = VmCore::new(me, vm, VmTimeouts::default(), PreviousDaemonLeftovers::default());
     let seen = VmRecord {
         ready: true,
         generation: Generation(4),
-        phase: Phase::Stopped { cause: StopCause::Operator },
+        phase: VmOwnershipPhase::Stopped { cause: StopCause::Operator },
         desired: DesiredState::Running,
         home: me.node,
         autostart: true,
@@ -83,7 +86,7 @@ async fn granted_before_a_suspension(clock: UptimeClock) -> Effects {
         may_resign: true,
         owner_incarnation: None,
     };
-    let asked = core.on(clock.now(), VmEvent::ViewUpdated(VmView { index: 100, vm: Some(seen) }));
+    let asked = core.on(clock.now(), VmEvent::ViewUpdated(VmReplicatedStateView { index: 100, vm: Some(seen) }));
     let ticket = asked
         .iter()
         .find_map(|effect| if let VmEffect::Propose { ticket, .. } = effect { Some(*ticket) } else { None });
@@ -107,7 +110,7 @@ fn resumes_guest(effects: &Effects) -> bool {
 
 #[tokio::test(start_paused = true)]
 async fn ownership_is_reconfirmed_after_host_suspend() {
-    let effects = granted_before_a_suspension(UptimeClock::start_with(fake_suspend_time)).await;
+    let effects = granted_before_a_suspension(DaemonUptimeClock::start_with(fake_suspend_time)).await;
     assert!(!resumes_guest(&effects), "{effects:?}");
     assert!(effects.iter().any(|effect| matches!(effect, VmEffect::Confirm { .. })), "{effects:?}");
 }
@@ -115,6 +118,6 @@ async fn ownership_is_reconfirmed_after_host_suspend() {
 /// Negative control: a clock that stops during suspend.
 #[tokio::test(start_paused = true)]
 async fn guest_resumes_if_clock_ignores_suspend() {
-    let effects = granted_before_a_suspension(UptimeClock::start_with(|| Duration::ZERO)).await;
+    let effects = granted_before_a_suspension(DaemonUptimeClock::start_with(|| Duration::ZERO)).await;
     assert!(resumes_guest(&effects), "the control itself is broken: {effects:?}");
 }

@@ -10,8 +10,8 @@ use pollux_vm::VmActivity;
 use tokio::sync::watch;
 
 use super::{
-    actor::{ActorHandle, ActorStatus},
-    host::Guest,
+    actor::{VmActorHandle, VmActorStatus},
+    hypervisor_traits::Guest,
 };
 
 /// Maximum number of consoles attached to one VM at the same time, whether or not they may type; and of its viewers.
@@ -19,23 +19,23 @@ pub const CONSOLES_MAX: u64 = 16;
 
 /// The console of one VM on this node.
 pub struct ConsoleHandle {
-    handle: ActorHandle,
+    handle: VmActorHandle,
 }
 
 /// Counts an attached console for as long as it exists.
-pub struct AttachGuard {
+pub struct ConsoleAttachGuard {
     count: Arc<watch::Sender<u64>>,
 }
 
 /// Waits for changes of the console.
 pub struct ConsoleWatch {
     guest: watch::Receiver<Option<Arc<dyn Guest>>>,
-    status: watch::Receiver<ActorStatus>,
+    status: watch::Receiver<VmActorStatus>,
     written: Option<watch::Receiver<u64>>,
 }
 
 impl ConsoleHandle {
-    pub(super) fn new(handle: ActorHandle) -> Self {
+    pub(super) fn new(handle: VmActorHandle) -> Self {
         Self { handle }
     }
 
@@ -67,24 +67,24 @@ impl ConsoleHandle {
 
     /// Counts one more attached console; `None` if the limit is reached.
     #[must_use]
-    pub fn attach(&self) -> Option<AttachGuard> {
+    pub fn attach(&self) -> Option<ConsoleAttachGuard> {
         Self::admit(self.handle.attached.clone())
     }
 
     /// The same for a viewer of its screen.
     #[must_use]
-    pub fn attach_viewer(&self) -> Option<AttachGuard> {
+    pub fn attach_viewer(&self) -> Option<ConsoleAttachGuard> {
         Self::admit(self.handle.viewers.clone())
     }
 
-    fn admit(count: Arc<watch::Sender<u64>>) -> Option<AttachGuard> {
+    fn admit(count: Arc<watch::Sender<u64>>) -> Option<ConsoleAttachGuard> {
         let admitted = count.send_if_modified(|count| {
             let admitted = *count < CONSOLES_MAX;
             *count += u64::from(admitted);
             admitted
         });
         // Create no guard on refusal: dropping it would free a slot.
-        admitted.then(|| AttachGuard { count })
+        admitted.then(|| ConsoleAttachGuard { count })
     }
 
     /// The number of attached consoles.
@@ -100,7 +100,7 @@ impl ConsoleHandle {
     }
 }
 
-impl Drop for AttachGuard {
+impl Drop for ConsoleAttachGuard {
     fn drop(&mut self) {
         self.count.send_modify(|count| *count = count.saturating_sub(1));
     }

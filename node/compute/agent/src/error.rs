@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
-use pollux_replication::{GuestError, ReplicationError};
-use pollux_wire::fault::BoxError;
+use pollux_replication::{GuestOperationError, ReplicationError};
+use pollux_wire::rpc_error_codes::BoxError;
 use tokio::task::JoinError;
 
 /// A request to a VM on this node failed. The caller names the VM.
 #[derive(Debug, thiserror::Error)]
 #[expect(missing_docs, reason = "the messages document the variants")]
-pub enum VmError {
+pub enum VmRequestError {
     #[error("it is no longer running on this node")]
     Gone,
     #[error("it is not running on this node")]
@@ -25,7 +25,7 @@ pub enum VmError {
     #[error("timed out after {} s", .0.as_secs())]
     Timeout(Duration),
     #[error("its secondary could not apply the change: {0}")]
-    Secondary(#[source] Box<VmError>),
+    Secondary(#[source] Box<VmRequestError>),
     #[error("it is waiting for its disks: {0}")]
     DisksStalled(String),
     #[error("another snapshot of it is being taken; try again in a moment")]
@@ -35,7 +35,7 @@ pub enum VmError {
     #[error("cannot read the cluster state: {0}")]
     Log(#[source] BoxError),
     #[error(transparent)]
-    Guest(#[from] GuestError),
+    Guest(#[from] GuestOperationError),
     #[error(transparent)]
     Replication(#[from] ReplicationError),
     #[error(transparent)]

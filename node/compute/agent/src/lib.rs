@@ -1,6 +1,6 @@
 //! Runs this node's VMs: one actor per VM that involves the node, and their shared state.
 //!
-//! The daemon starts [`VmRegistry`] once its incarnation is committed and a linearizable read has confirmed the state
+//! The daemon starts [`VmActorRegistry`] once its incarnation is committed and a linearizable read has confirmed the state
 //! (safety rules 1 and 3). It watches the applied state, keeps an actor for every VM that involves this node, and
 //! routes migration streams to them. Shutting it down stops every machine on this node.
 //!
@@ -10,31 +10,31 @@
 //! [`host::VolumeProvider`].
 
 mod actor;
+mod actor_registry;
 mod clock;
 mod console;
 mod error;
-pub mod host;
-mod host_check;
 mod host_suspend;
-mod hotplug;
-mod leases;
+mod hotplug_tracker;
+pub mod hypervisor_traits;
+mod lease_renewal;
 mod live_changes;
-mod outage;
-mod pause_timer;
+mod machine_worker;
+mod migration_pause_timer;
+mod never_ran_markers;
+mod outage_timer;
 pub mod platform;
 pub mod qemu;
-mod registry;
 pub mod replicated_log;
-mod run_markers;
-mod spans;
+mod tracing_spans;
+mod vm_admission_check;
 mod wall_clock;
-mod witness;
-mod worker;
+mod witness_platform;
 
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use pollux_link::Endpoint;
+use pollux_link::QuicEndpoint;
 use pollux_replication::{BandwidthBudget, ReplicationServices};
 use pollux_state::id::{OpId, Owner};
 use pollux_vm::VmTimeouts;
@@ -43,20 +43,20 @@ use tokio::sync::watch;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use tracing::Instrument;
 
-pub use actor::ActorStatus;
-pub use clock::UptimeClock;
-pub use console::{AttachGuard, CONSOLES_MAX, ConsoleHandle, ConsoleWatch};
-pub use error::VmError;
-pub use host_check::{FIRMWARE, MTU, NETWORK, NetworkReachability, TPM, VLAN, check_firewall};
-pub use hotplug::HotplugGuard;
-pub use leases::GuestLeases;
+pub use actor::VmActorStatus;
+pub use actor_registry::VmActorRegistry;
+pub use clock::DaemonUptimeClock;
+pub use console::{CONSOLES_MAX, ConsoleAttachGuard, ConsoleHandle, ConsoleWatch};
+pub use error::VmRequestError;
+pub use hotplug_tracker::HotplugGuard;
+pub use lease_renewal::GuestLeases;
 pub use live_changes::QuiesceGuard;
+pub use never_ran_markers::GuestNeverRanMarkers;
 pub use pollux_qemu::VncConnection;
-pub use registry::VmRegistry;
 pub use replicated_log::ReplicatedLog;
-pub use run_markers::RunMarkers;
+pub use vm_admission_check::{FIRMWARE, MTU, NETWORK, TPM, VLAN, VmNetworkWarnings, check_firewall};
 pub use wall_clock::{WallClock, host_ms};
-pub use witness::WitnessPlatform;
+pub use witness_platform::WitnessPlatform;
 
 /// Timeout for an exiting daemon to pause a guest and save everything its next incarnation needs, in milliseconds. A
 /// disk request may take 30 s (safety rule 16), and QEMU waits for those in flight. The guest is safe however long it
@@ -67,25 +67,25 @@ pub const KEEP_GUEST_TIMEOUT_MS: u64 = 35_000;
 pub const DECISION_TIMEOUT_MS: u64 = 5_000;
 
 /// The state that all actors of a node share.
-pub struct AgentContext {
+pub struct VmActorSharedContext {
     /// This incarnation of the node's daemon.
     pub me: Owner,
     /// Creates machines.
-    pub host: Arc<dyn host::VmHost>,
+    pub host: Arc<dyn hypervisor_traits::GuestLauncher>,
     /// The log.
     pub log: Arc<dyn ReplicatedLog>,
     /// Connections to other nodes.
-    pub endpoint: Endpoint,
+    pub endpoint: QuicEndpoint,
     /// The rate limit for all bulk traffic of this node.
     pub bulk: Arc<BandwidthBudget>,
     /// Markers that prove a standby never ran.
-    pub markers: RunMarkers,
+    pub markers: GuestNeverRanMarkers,
     /// The time limits of the cores.
     pub limits: VmTimeouts,
     /// Tracks the tasks of all actors.
     pub tasks: TaskTracker,
     /// The clock of the cores.
-    pub clock: UptimeClock,
+    pub clock: DaemonUptimeClock,
     /// Wall-clock time, for log entries and display.
     pub wall: WallClock,
     /// Changes whenever the API's view of the VMs changes.
@@ -100,7 +100,7 @@ pub struct AgentContext {
     pub keeping: CancellationToken,
 }
 
-impl AgentContext {
+impl VmActorSharedContext {
     fn notify_changed(&self) {
         self.changes.send_modify(|count| *count += 1);
     }

@@ -5,21 +5,21 @@ use std::{
     time::{Duration, Instant},
 };
 
-use pollux_replication::GuestError;
+use pollux_replication::GuestOperationError;
 use pollux_state::{
     id::{Generation, VmId, VolumeId},
-    vm::{Device, VmSpec},
+    vm::{HotpluggableDevice, VmSpec},
 };
 use tokio::sync::{Mutex, OwnedMutexGuard, oneshot};
 use tokio_util::task::TaskTracker;
 use tracing::Instrument as _;
 
 use super::{
-    actor::ActorMessage,
-    error::VmError,
-    host::{Guest, HotplugError},
-    hotplug::HotplugGuard,
-    registry::VmRegistry,
+    actor::VmActorMessage,
+    actor_registry::VmActorRegistry,
+    error::VmRequestError,
+    hotplug_tracker::HotplugGuard,
+    hypervisor_traits::{Guest, HotplugError},
 };
 
 /// Maximum time until a guest that was just resumed runs, in milliseconds.
@@ -63,25 +63,26 @@ impl QuiesceGuard {
     }
 }
 
-impl VmRegistry {
+impl VmActorRegistry {
     /// Grows a running guest's disk after the resize was committed.
     ///
     /// # Errors
     /// If that fails, the guest sees the new size at its next start.
-    pub async fn grow_disk(&self, vm: VmId, volume: VolumeId) -> Result<(), VmError> {
-        let guest = self.guest(vm).ok_or(VmError::NotRunning)?;
+    pub async fn grow_disk(&self, vm: VmId, volume: VolumeId) -> Result<(), VmRequestError> {
+        let guest = self.guest(vm).ok_or(VmRequestError::NotRunning)?;
         // A separate task: the caller may be cancelled, and the guest must not stay paused.
         Ok(self.shared.tasks.spawn(async move { guest.grow(volume).await }).await??)
     }
 
     /// The guest of `vm`, and the generation under which it runs here. One that was resumed a moment ago may still wait
     /// for the log.
-    async fn running_guest(&self, vm: VmId) -> Result<(Generation, Arc<dyn Guest>), VmError> {
-        let mut status = self.watch(vm).ok_or(VmError::NotReady)?;
+    async fn running_guest(&self, vm: VmId) -> Result<(Generation, Arc<dyn Guest>), VmRequestError> {
+        let mut status = self.watch(vm).ok_or(VmRequestError::NotReady)?;
         let runs = status.wait_for(|status| status.gate.is_some());
         let runs = tokio::time::timeout(Duration::from_millis(RESUME_TIMEOUT_MS), runs).await;
-        let generation = runs.ok().and_then(Result::ok).and_then(|status| status.gate).ok_or(VmError::NotReady)?;
-        Ok((generation, self.guest(vm).ok_or(VmError::NotReady)?))
+        let generation =
+            runs.ok().and_then(Result::ok).and_then(|status| status.gate).ok_or(VmRequestError::NotReady)?;
+        Ok((generation, self.guest(vm).ok_or(VmRequestError::NotReady)?))
     }
 
     /// Takes the hotplug lock of `vm`. `None` if its guest is being kept for the next daemon, with its current devices.
@@ -106,20 +107,26 @@ impl VmRegistry {
     ///
     /// # Errors
     /// See [`HotplugError`].
-    pub async fn plug(&self, vm: VmId, spec: VmSpec, device: Device) -> Result<(), HotplugError> {
-        let without = |error: VmError| HotplugError::NotAttached(GuestError(error.to_string()));
+    pub async fn plug(&self, vm: VmId, spec: VmSpec, device: HotpluggableDevice) -> Result<(), HotplugError> {
+        let without = |error: VmRequestError| HotplugError::NotAttached(GuestOperationError(error.to_string()));
         self.rebuild_standby(vm, None).await.map_err(without)?;
         let (generation, guest) = self.running_guest(vm).await.map_err(without)?;
         // A separate task: the caller may be cancelled, and no device may stay half attached.
         let task = self.shared.tasks.spawn(async move { guest.plug(generation, &spec, &device).await });
-        task.await.unwrap_or_else(|error| Err(HotplugError::Unknown(GuestError(error.to_string()))))
+        task.await.unwrap_or_else(|error| Err(HotplugError::Unknown(GuestOperationError(error.to_string()))))
     }
 
     /// Hot-unplugs a device from `spec`; afterwards this node does not use it.
     ///
     /// # Errors
     /// After a failure the guest may still release it later; it then gets it back at its next start.
-    pub async fn unplug(&self, vm: VmId, spec: VmSpec, device: Device, force: bool) -> Result<(), VmError> {
+    pub async fn unplug(
+        &self,
+        vm: VmId,
+        spec: VmSpec,
+        device: HotpluggableDevice,
+        force: bool,
+    ) -> Result<(), VmRequestError> {
         let (_, guest) = self.running_guest(vm).await?;
         Ok(self.shared.tasks.spawn(async move { guest.unplug(&spec, &device, force).await }).await??)
     }
@@ -129,32 +136,32 @@ impl VmRegistry {
     ///
     /// # Errors
     /// If the rebuild fails or times out.
-    pub async fn rebuild_standby(&self, vm: VmId, without: Option<Device>) -> Result<(), VmError> {
-        let rebuilt = self.request(vm, |reply| ActorMessage::RebuildStandby { without, reply });
+    pub async fn rebuild_standby(&self, vm: VmId, without: Option<HotpluggableDevice>) -> Result<(), VmRequestError> {
+        let rebuilt = self.request(vm, |reply| VmActorMessage::RebuildStandby { without, reply });
         let limit = Duration::from_millis(REBUILD_TIMEOUT_MS);
-        let rebuilt = tokio::time::timeout(limit, rebuilt).await.unwrap_or(Err(VmError::Timeout(limit)));
-        rebuilt.map_err(|error| VmError::Secondary(Box::new(error)))
+        let rebuilt = tokio::time::timeout(limit, rebuilt).await.unwrap_or(Err(VmRequestError::Timeout(limit)));
+        rebuilt.map_err(|error| VmRequestError::Secondary(Box::new(error)))
     }
 
     /// Freezes the guest's file systems, if its agent can, and pauses it for at most `time`. Concurrent callers wait.
     ///
     /// # Errors
     /// If the guest cannot be quiesced. It then runs as before.
-    pub async fn quiesce(&self, vm: VmId, time: Duration) -> Result<QuiesceGuard, VmError> {
-        let lock = self.actors().get(&vm).map(|handle| handle.quiesce_lock.clone()).ok_or(VmError::NotReady)?;
+    pub async fn quiesce(&self, vm: VmId, time: Duration) -> Result<QuiesceGuard, VmRequestError> {
+        let lock = self.actors().get(&vm).map(|handle| handle.quiesce_lock.clone()).ok_or(VmRequestError::NotReady)?;
         let guard = lock_quiesce(lock).await?;
         let runs = self.status(vm).is_some_and(|status| status.gate.is_some());
-        let guest = self.guest(vm).filter(|_| runs).ok_or(VmError::NotReady)?;
+        let guest = self.guest(vm).filter(|_| runs).ok_or(VmRequestError::NotReady)?;
         if let Some((_, why)) = guest.stalled_volumes().into_iter().next() {
-            return Err(VmError::DisksStalled(why));
+            return Err(VmRequestError::DisksStalled(why));
         }
         halt(&self.shared.tasks, vm, guest, guard, time).await
     }
 }
 
-async fn lock_quiesce(lock: Arc<Mutex<()>>) -> Result<OwnedMutexGuard<()>, VmError> {
+async fn lock_quiesce(lock: Arc<Mutex<()>>) -> Result<OwnedMutexGuard<()>, VmRequestError> {
     let guard = tokio::time::timeout(Duration::from_millis(QUIESCE_LOCK_TIMEOUT_MS), lock.lock_owned()).await;
-    guard.map_err(|_| VmError::SnapshotInProgress)
+    guard.map_err(|_| VmRequestError::SnapshotInProgress)
 }
 
 /// Freezes and halts a guest, until the result is dropped or the `time` is over. Its `guard` ends when its file systems are thawed.
@@ -164,7 +171,7 @@ async fn halt(
     guest: Arc<dyn Guest>,
     guard: OwnedMutexGuard<()>,
     time: Duration,
-) -> Result<QuiesceGuard, VmError> {
+) -> Result<QuiesceGuard, VmRequestError> {
     let (paused_tx, paused_rx) = oneshot::channel();
     let (resume, resume_rx) = oneshot::channel::<()>();
     let (resumed_tx, resumed_rx) = oneshot::channel();
@@ -176,7 +183,7 @@ async fn halt(
         let mut halted = guest.pause_briefly().await;
         let is_halted = halted.is_ok();
         if is_halted && !guest.wait_firmware_saved().await {
-            halted = Err(GuestError("its firmware's variables or its TPM's state are not saved yet".into()));
+            halted = Err(GuestOperationError("its firmware's variables or its TPM's state are not saved yet".into()));
         }
         if paused_tx.send(halted.map(|()| frozen)).is_ok() && is_halted {
             // Dropped, or too late: both mean the same.
@@ -194,7 +201,7 @@ async fn halt(
     };
     // A separate task: the guest must resume even if the caller is cancelled.
     tasks.spawn(work.in_current_span());
-    let frozen = paused_rx.await.map_err(|_| VmError::ShuttingDown)??;
+    let frozen = paused_rx.await.map_err(|_| VmRequestError::ShuttingDown)??;
     Ok(QuiesceGuard { resume, resumed: resumed_rx, frozen })
 }
 
@@ -203,11 +210,11 @@ mod tests {
     use async_trait::async_trait;
     use bytes::Bytes;
     use pollux_memory::PageSet;
-    use pollux_replication::{ConsoleLog, GuestState, PagedMemory, dirty_readers::DirtyPageReader};
+    use pollux_replication::{ConsoleLog, PagedMemory, ReplicableGuest, dirty_page_readers::DirtyPageReader};
     use tokio::sync::watch;
 
     use super::{
-        super::host::{ConsoleWrite, ResumeError},
+        super::hypervisor_traits::{ConsoleWriteResult, GuestResumeError},
         *,
     };
 
@@ -222,33 +229,33 @@ mod tests {
     }
 
     #[async_trait]
-    impl GuestState for RecordingGuest {
+    impl ReplicableGuest for RecordingGuest {
         fn memory(&self) -> Arc<dyn PagedMemory> {
             unreachable!()
         }
 
-        async fn populated(&self) -> Result<PageSet, GuestError> {
+        async fn populated(&self) -> Result<PageSet, GuestOperationError> {
             unreachable!()
         }
 
-        async fn track(&self) -> Result<DirtyPageReader, GuestError> {
+        async fn track(&self) -> Result<DirtyPageReader, GuestOperationError> {
             unreachable!()
         }
 
-        async fn scan(&self, _: &DirtyPageReader, _: &mut PageSet) -> Result<(), GuestError> {
+        async fn scan(&self, _: &DirtyPageReader, _: &mut PageSet) -> Result<(), GuestOperationError> {
             unreachable!()
         }
 
-        async fn save(&self) -> Result<Bytes, GuestError> {
+        async fn save(&self) -> Result<Bytes, GuestOperationError> {
             unreachable!()
         }
 
-        async fn pause_briefly(&self) -> Result<(), GuestError> {
+        async fn pause_briefly(&self) -> Result<(), GuestOperationError> {
             self.record("halt");
             Ok(())
         }
 
-        async fn unpause(&self) -> Result<(), GuestError> {
+        async fn unpause(&self) -> Result<(), GuestOperationError> {
             self.record("resume");
             Ok(())
         }
@@ -262,11 +269,11 @@ mod tests {
 
     #[async_trait]
     impl Guest for RecordingGuest {
-        async fn resume(&self, _: Generation) -> Result<(), ResumeError> {
+        async fn resume(&self, _: Generation) -> Result<(), GuestResumeError> {
             unreachable!()
         }
 
-        async fn pause(&self) -> Result<(), GuestError> {
+        async fn pause(&self) -> Result<(), GuestOperationError> {
             unreachable!()
         }
 
@@ -274,7 +281,7 @@ mod tests {
 
         async fn announce(&self) {}
 
-        async fn throttle(&self, _: u8) -> Result<(), GuestError> {
+        async fn throttle(&self, _: u8) -> Result<(), GuestOperationError> {
             unreachable!()
         }
 
@@ -282,11 +289,11 @@ mod tests {
             unreachable!()
         }
 
-        async fn power_button(&self) -> Result<(), GuestError> {
+        async fn power_button(&self) -> Result<(), GuestOperationError> {
             unreachable!()
         }
 
-        async fn load(&self, _: Bytes) -> Result<(), GuestError> {
+        async fn load(&self, _: Bytes) -> Result<(), GuestOperationError> {
             unreachable!()
         }
 
@@ -307,7 +314,7 @@ mod tests {
             unreachable!()
         }
 
-        fn write_console(&self, _: &[u8]) -> ConsoleWrite {
+        fn write_console(&self, _: &[u8]) -> ConsoleWriteResult {
             unreachable!()
         }
     }

@@ -1,4 +1,4 @@
-//! The daemon's interface to its host's machines, apart from creating them ([`VmHost`]). Production uses QEMU
+//! The daemon's interface to its host's machines, apart from creating them ([`GuestLauncher`]). Production uses QEMU
 //! ([`super::qemu`]), a witness has none ([`super::WitnessPlatform`]), and daemon tests use fakes.
 
 use std::{path::PathBuf, sync::Arc, time::Duration};
@@ -12,11 +12,11 @@ use pollux_state::{
     vm::VmSpec,
 };
 
-use super::host::{VmHost, VolumeProvider};
+use super::hypervisor_traits::{GuestLauncher, VolumeProvider};
 
 /// The machines of one host, for one incarnation of its daemon.
 #[async_trait]
-pub trait VmPlatform: VmHost {
+pub trait VmPlatform: GuestLauncher {
     /// Adds the hypervisor's capabilities to this node's host info.
     async fn probe_host(&self, info: HostInfo) -> HostInfo;
 
@@ -62,7 +62,7 @@ pub struct KeptGuestConfig {
     /// Time for which they wait.
     pub wait: Duration,
     /// The generation at which this incarnation may resume a VM kept at the given one
-    /// ([`pollux_vm::view::VmRecord::kept_generation`]). `None` discards the guest.
+    /// ([`pollux_vm::replicated_state_view::VmRecord::kept_generation`]). `None` discards the guest.
     pub resume_generation: Box<dyn Fn(VmId, Generation) -> Option<Generation> + Send>,
     /// The current generation of a volume. That of a VM rises with its pair, too.
     pub volume_generation: Box<dyn Fn(VolumeId) -> Option<Generation> + Send>,

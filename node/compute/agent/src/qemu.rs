@@ -3,22 +3,22 @@
 //! [`QemuHost`] belongs to the daemon and launches each [`QemuGuest`]. The worker owns and destroys the guest;
 //! migration sessions borrow it. Its parts do not know each other; only this module coordinates them.
 
-mod agent_monitor;
 mod clock_drift;
-mod device_init;
 mod dirty_tracking;
+mod driver_init_wait;
 mod drives;
 mod firmware;
 mod guest;
-mod kept_guests;
+mod guest_agent_monitor;
+mod kept_across_restart;
 mod nics;
+mod pause_resume;
 mod platform;
 mod retained_memory;
-mod run_control;
 pub(crate) mod tpm;
-mod trial_load;
+mod trial_state_load;
 mod uid_range;
-mod video;
+mod video_memory_copy;
 
 use std::{
     path::{Path, PathBuf},
@@ -36,29 +36,29 @@ use pollux_cgroup::{Cgroup, CgroupError, NodeCgroups};
 use pollux_memory::GuestMemory;
 use pollux_net::FrameCounters;
 use pollux_qemu::{
-    Accelerator, BootSource, GuestAgent, MachineConfig, MachineRole, NicFd, QemuMachine, QemuSpawner, TrackingMode,
-    VirtioOptions, known_virtio_options, kvm_usable,
+    Accelerator, BootSource, DirtyTrackingMode, GuestAgent, MachineConfig, NicTapFd, QemuLaunchPurpose, QemuMachine,
+    QemuSpawner, VirtioOptions, known_virtio_options, kvm_usable,
 };
-use pollux_replication::GuestError;
+use pollux_replication::GuestOperationError;
 use pollux_state::id::VmId;
-use pollux_wire::fault::error_chain;
+use pollux_wire::rpc_error_codes::error_chain;
 use tokio::sync::Mutex;
 use tokio_util::task::TaskTracker;
 
 use drives::{DriveSockets, GuestDrives};
 use firmware::UefiImages;
 use guest::QemuGuest;
-use kept_guests::KeptGuests;
+use kept_across_restart::GuestsKeptAcrossRestart;
 use nics::{NicPort, stop_ports};
 use retained_memory::RetainedMemoryStore;
 
 use super::{
-    host::{Guest, GuestOrigin, KeptGuestInfo, LaunchRequest, VmHost, VolumeProvider},
-    host_check::{self, ProbeCache},
+    hypervisor_traits::{Guest, GuestInitialState, GuestLaunchRequest, GuestLauncher, KeptGuestInfo, VolumeProvider},
+    vm_admission_check::{self, ProbeCache},
 };
 
 pub use firmware::FirmwareError;
-pub use uid_range::UidRange;
+pub use uid_range::QemuUidRange;
 
 /// Creates QEMU guests.
 pub struct QemuHost {
@@ -73,7 +73,7 @@ struct MachineFactory {
     accelerator: Accelerator,
     /// See [`VirtioOptions::without_ioeventfd`].
     without_ioeventfd: bool,
-    users: UidRange,
+    users: QemuUidRange,
     cgroups: Result<NodeCgroups, CgroupError>,
     uefi: UefiImages,
     /// The options for virtio devices that the QEMU with this modification time knows.
@@ -84,21 +84,21 @@ struct MachineFactory {
     /// Set once this node may use volumes.
     disks: OnceLock<Arc<dyn VolumeProvider>>,
     /// The guests that are kept for the next incarnation of the daemon.
-    kept_guests: OnceLock<KeptGuests>,
+    kept_guests: OnceLock<GuestsKeptAcrossRestart>,
     retained: OnceLock<RetainedMemoryStore>,
-    roster: GuestRoster,
+    roster: QemuGuestRegistry,
 }
 
 /// The current guests, and the frame counters of former ones.
 #[derive(Default)]
-struct GuestRoster {
+struct QemuGuestRegistry {
     guests: SyncMutex<Vec<Weak<QemuGuest>>>,
     /// Held while a guest's NICs are destroyed, so that every frame is counted exactly once.
     /// Lock order: this, then the `ports` of a guest's NICs.
     retired_counters: Mutex<FrameCounters>,
 }
 
-impl GuestRoster {
+impl QemuGuestRegistry {
     fn live_guests(&self) -> Vec<Arc<QemuGuest>> {
         let mut guests = self.guests.lock();
         guests.retain(|guest| guest.strong_count() > 0);
@@ -124,7 +124,7 @@ impl QemuHost {
     pub fn start(
         binary: PathBuf,
         firmware: &Path,
-        users: UidRange,
+        users: QemuUidRange,
         group: &str,
         ioeventfd: Option<bool>,
     ) -> std::io::Result<Self> {
@@ -144,7 +144,7 @@ impl QemuHost {
             disks: OnceLock::new(),
             kept_guests: OnceLock::new(),
             retained: OnceLock::new(),
-            roster: GuestRoster::default(),
+            roster: QemuGuestRegistry::default(),
         };
         Ok(Self { factory: Arc::new(factory), probe_cache: ProbeCache::default() })
     }
@@ -156,18 +156,19 @@ impl QemuHost {
 }
 
 #[async_trait]
-impl VmHost for QemuHost {
-    async fn launch(&self, request: LaunchRequest) -> Result<Arc<dyn Guest>, GuestError> {
+impl GuestLauncher for QemuHost {
+    async fn launch(&self, request: GuestLaunchRequest) -> Result<Arc<dyn Guest>, GuestOperationError> {
         let factory = &self.factory;
-        if request.from != GuestOrigin::Kept {
+        if request.from != GuestInitialState::Kept {
             factory.forget(request.vm).await?;
         }
-        let reused =
-            (request.from == GuestOrigin::RetainedMemory).then(|| factory.take_retained_memory(&request)).flatten();
-        let has_memory = reused.is_some() || request.from == GuestOrigin::Kept;
+        let reused = (request.from == GuestInitialState::RetainedMemory)
+            .then(|| factory.take_retained_memory(&request))
+            .flatten();
+        let has_memory = reused.is_some() || request.from == GuestInitialState::Kept;
         if let Some(retained) = factory.retained.get()
             && !has_memory
-            && host_check::memory_blocker(&request.spec, 0).is_some()
+            && vm_admission_check::memory_blocker(&request.spec, 0).is_some()
         {
             // The host needs the memory.
             retained.sweep(|_| false);
@@ -176,8 +177,12 @@ impl VmHost for QemuHost {
             return factory.launch(request, memory, None).await;
         }
         factory.discard_retained_memory(request.vm);
-        let request = LaunchRequest {
-            from: if request.from == GuestOrigin::RetainedMemory { GuestOrigin::Standby } else { request.from },
+        let request = GuestLaunchRequest {
+            from: if request.from == GuestInitialState::RetainedMemory {
+                GuestInitialState::Standby
+            } else {
+                request.from
+            },
             ..request
         };
         let (memory, kept_state) = factory.prepare_memory(&request).await?;
@@ -202,10 +207,10 @@ impl MachineFactory {
     /// Creates a machine on this memory, and loads the kept device state, if any.
     async fn launch(
         self: &Arc<Self>,
-        request: LaunchRequest,
+        request: GuestLaunchRequest,
         memory: Arc<GuestMemory>,
         kept_state: Option<KeptDeviceState>,
-    ) -> Result<Arc<dyn Guest>, GuestError> {
+    ) -> Result<Arc<dyn Guest>, GuestOperationError> {
         let mut ports = Vec::new();
         let release = || self.retained.get().map(|retained| retained.release(request.vm));
         let group = self.create_cgroup("vm", &request).await.inspect_err(|_| _ = release())?;
@@ -252,27 +257,27 @@ impl MachineFactory {
     /// A machine's memory: new, or kept by an earlier incarnation with the matching device state.
     async fn prepare_memory(
         &self,
-        request: &LaunchRequest,
-    ) -> Result<(Arc<GuestMemory>, Option<KeptDeviceState>), GuestError> {
-        if request.from != GuestOrigin::Kept {
-            let memory = GuestMemory::create(&request.spec.name, video::memory_file_bytes(&request.spec))
+        request: &GuestLaunchRequest,
+    ) -> Result<(Arc<GuestMemory>, Option<KeptDeviceState>), GuestOperationError> {
+        if request.from != GuestInitialState::Kept {
+            let memory = GuestMemory::create(&request.spec.name, video_memory_copy::memory_file_bytes(&request.spec))
                 .map_err(error_context("its memory"))?;
             return Ok((Arc::new(memory), None));
         }
-        let kept = self.kept_guests.get().ok_or_else(|| GuestError("this node keeps no guests".into()))?;
+        let kept = self.kept_guests.get().ok_or_else(|| GuestOperationError("this node keeps no guests".into()))?;
         let (memory, state, since) = kept.take(request).await?;
         Ok((Arc::new(memory), Some((state, since))))
     }
 
     /// Discards a VM's kept state, so that no later incarnation resumes it.
-    async fn forget(&self, vm: VmId) -> Result<(), GuestError> {
+    async fn forget(&self, vm: VmId) -> Result<(), GuestOperationError> {
         let Some(kept) = self.kept_guests.get().cloned() else { return Ok(()) };
         blocking(move || kept.discard(vm)).await
     }
 
     /// Takes the VM's retained memory for this machine.
-    fn take_retained_memory(&self, request: &LaunchRequest) -> Option<Arc<GuestMemory>> {
-        self.retained.get()?.take(request.vm, video::memory_file_bytes(&request.spec))
+    fn take_retained_memory(&self, request: &GuestLaunchRequest) -> Option<Arc<GuestMemory>> {
+        self.retained.get()?.take(request.vm, video_memory_copy::memory_file_bytes(&request.spec))
     }
 
     fn discard_retained_memory(&self, vm: VmId) {
@@ -280,10 +285,14 @@ impl MachineFactory {
     }
 
     /// An empty control group for a machine, after everything in it has ended (safety rule 18).
-    async fn create_cgroup(&self, purpose: &str, request: &LaunchRequest) -> Result<Option<Arc<Cgroup>>, GuestError> {
+    async fn create_cgroup(
+        &self,
+        purpose: &str,
+        request: &GuestLaunchRequest,
+    ) -> Result<Option<Arc<Cgroup>>, GuestOperationError> {
         let Ok(groups) = &self.cgroups else { return Ok(None) };
         let (name, vcpus) = (format!("{purpose}-{}", request.vm.0), request.spec.vcpus);
-        let (groups, memory_bytes) = (groups.clone(), video::memory_file_bytes(&request.spec));
+        let (groups, memory_bytes) = (groups.clone(), video_memory_copy::memory_file_bytes(&request.spec));
         blocking(move || groups.create(&name, vcpus, memory_bytes).map_err(error_context("its control group")))
             .await
             .map(|group| Some(Arc::new(group)))
@@ -292,12 +301,12 @@ impl MachineFactory {
     /// Creates the machine itself. `ports` is filled even on failure, for the caller to stop.
     async fn create_machine(
         &self,
-        request: &LaunchRequest,
+        request: &GuestLaunchRequest,
         memory: &Arc<GuestMemory>,
         ports: &mut Vec<NicPort>,
         sockets: DriveSockets,
         group: Option<&Cgroup>,
-    ) -> Result<(QemuMachine, Option<GuestAgent>), GuestError> {
+    ) -> Result<(QemuMachine, Option<GuestAgent>), GuestOperationError> {
         let spec = &request.spec;
         let mut nics = Vec::new();
         for nic in spec.nic_slots() {
@@ -305,9 +314,13 @@ impl MachineFactory {
             ports.push(port);
             nics.push(nic_fd);
         }
-        let role = if request.from == GuestOrigin::Boot { MachineRole::Fresh } else { MachineRole::Incoming };
+        let role = if request.from == GuestInitialState::Boot {
+            QemuLaunchPurpose::Fresh
+        } else {
+            QemuLaunchPurpose::Incoming
+        };
         let (machine, agent) = self.start(request, memory, role, nics, sockets, group).await?;
-        if request.from == GuestOrigin::Standby {
+        if request.from == GuestInitialState::Standby {
             // The source sends only pages that were ever written. A QEMU that waits for a state leaves the others empty, and
             // this does not rely on it.
             if let Err(error) = zero_memory(memory).await {
@@ -322,13 +335,13 @@ impl MachineFactory {
     /// Starts QEMU with its ends of the NICs and disks.
     async fn start(
         &self,
-        request: &LaunchRequest,
+        request: &GuestLaunchRequest,
         memory: &GuestMemory,
-        role: MachineRole,
-        nics: Vec<NicFd>,
+        role: QemuLaunchPurpose,
+        nics: Vec<NicTapFd>,
         sockets: DriveSockets,
         group: Option<&Cgroup>,
-    ) -> Result<(QemuMachine, Option<GuestAgent>), GuestError> {
+    ) -> Result<(QemuMachine, Option<GuestAgent>), GuestOperationError> {
         let spec = &request.spec;
         let boot = if spec.kernel.is_empty() {
             BootSource::Disk
@@ -371,10 +384,11 @@ impl MachineFactory {
             role,
             identity: self.users.for_vm(request.vm),
             cgroup: group.map(Cgroup::procs),
-            tracking: TrackingMode::Optional,
+            tracking: DirtyTrackingMode::Optional,
         };
-        let machine =
-            QemuMachine::start(&self.spawner, launch).await.map_err(|error| GuestError(error_chain(&error)))?;
+        let machine = QemuMachine::start(&self.spawner, launch)
+            .await
+            .map_err(|error| GuestOperationError(error_chain(&error)))?;
         Ok((machine, agent))
     }
 }
@@ -398,16 +412,16 @@ impl MachineFactory {
 }
 
 /// Turns all of a guest's memory into holes, which read as zeros and take no space.
-async fn zero_memory(memory: &Arc<GuestMemory>) -> Result<(), GuestError> {
+async fn zero_memory(memory: &Arc<GuestMemory>) -> Result<(), GuestOperationError> {
     let memory = memory.clone();
     blocking(move || memory.zero_range(0..memory.pages()).map_err(error_context("its memory"))).await
 }
 
 /// Runs work whose duration depends on the size of the memory on a thread for blocking work.
 async fn blocking<T: Send + 'static>(
-    work: impl FnOnce() -> Result<T, GuestError> + Send + 'static,
-) -> Result<T, GuestError> {
-    tokio::task::spawn_blocking(work).await.unwrap_or_else(|error| Err(GuestError(error.to_string())))
+    work: impl FnOnce() -> Result<T, GuestOperationError> + Send + 'static,
+) -> Result<T, GuestOperationError> {
+    tokio::task::spawn_blocking(work).await.unwrap_or_else(|error| Err(GuestOperationError(error.to_string())))
 }
 
 /// Kills every process left in a machine's control group.
@@ -418,6 +432,6 @@ async fn destroy_cgroup(group: Option<Arc<Cgroup>>) {
     }
 }
 
-fn error_context<E: std::error::Error>(what: &'static str) -> impl FnOnce(E) -> GuestError {
-    move |error| GuestError(format!("{what}: {}", error_chain(&error)))
+fn error_context<E: std::error::Error>(what: &'static str) -> impl FnOnce(E) -> GuestOperationError {
+    move |error| GuestOperationError(format!("{what}: {}", error_chain(&error)))
 }

@@ -7,7 +7,7 @@ use pollux_state::{
     AppliedEntry, AppliedState, Proposal,
     id::{Generation, NodeId, VmId},
 };
-use pollux_wire::fault::BoxError;
+use pollux_wire::rpc_error_codes::BoxError;
 use tokio::sync::watch;
 
 /// Reads and changes the replicated state.

@@ -4,7 +4,7 @@
 //! skews them all together, as a wrong host clock would.
 //!
 //! These have their own clocks and are unaffected:
-//! - ownership decisions, which use the cores' [steady clock](crate::UptimeClock);
+//! - ownership decisions, which use the cores' [steady clock](crate::DaemonUptimeClock);
 //! - guests, whose QEMU reads the host clock at boot, and which are only corrected for their pauses;
 //! - certificates, which never expire;
 //! - injected faults themselves, which use [`host_ms`]: a skew would end their permission early, or never.
@@ -21,11 +21,11 @@ use tokio::time::Instant;
 
 /// The wall clock of a daemon. Clones are the same clock.
 #[derive(Debug, Clone, Default)]
-pub struct WallClock(Arc<Mutex<Option<ClockSkew>>>);
+pub struct WallClock(Arc<Mutex<Option<InjectedClockSkew>>>);
 
 /// An injected fault. It expires by itself, because every read checks the deadline.
 #[derive(Debug, Clone, Copy)]
-struct ClockSkew {
+struct InjectedClockSkew {
     ahead_ms: i64,
     until: Instant,
 }
@@ -39,7 +39,7 @@ impl WallClock {
 
     /// Skews the clock against the host's by `ahead_ms`, which may be negative, until a deadline.
     pub fn inject_skew(&self, ahead_ms: i64, until: Instant) {
-        self.set(Some(ClockSkew { ahead_ms, until }));
+        self.set(Some(InjectedClockSkew { ahead_ms, until }));
     }
 
     /// Removes the skew early.
@@ -54,7 +54,7 @@ impl WallClock {
         host_time.saturating_add_signed(skew.map_or(0, |skew| skew.ahead_ms))
     }
 
-    fn set(&self, skew: Option<ClockSkew>) {
+    fn set(&self, skew: Option<InjectedClockSkew>) {
         *self.0.lock() = skew;
     }
 }

@@ -12,12 +12,12 @@ use std::{
 use crate::Cgroup;
 
 /// The usual value of a control group's `cpu.weight`, and ten times that share.
-const WEIGHT: PriorityLevels = PriorityLevels { normal: "100", boosted: "1000" };
+const WEIGHT: CpuBoostLevels = CpuBoostLevels { normal: "100", boosted: "1000" };
 /// The same as the nice value of a session's group.
-const NICE: PriorityLevels = PriorityLevels { normal: "0", boosted: "-10" };
+const NICE: CpuBoostLevels = CpuBoostLevels { normal: "0", boosted: "-10" };
 
 #[derive(Debug, Clone, Copy)]
-struct PriorityLevels {
+struct CpuBoostLevels {
     normal: &'static str,
     boosted: &'static str,
 }
@@ -42,7 +42,7 @@ impl CpuBoost {
         }
     }
 
-    fn write(path: &Path, PriorityLevels { normal, boosted }: PriorityLevels) -> io::Result<Self> {
+    fn write(path: &Path, CpuBoostLevels { normal, boosted }: CpuBoostLevels) -> io::Result<Self> {
         let mut file = File::options().write(true).open(path)?;
         file.write_all(boosted.as_bytes())?;
         Ok(Self { file, normal })

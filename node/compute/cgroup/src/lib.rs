@@ -6,7 +6,7 @@
 //! [`NodeCgroups`] belongs to a daemon, [`Cgroup`] to a machine. Creating a group kills the processes that an earlier
 //! run left in it and waits until it is empty (safety rule 18); destroying it does the same and removes it. The caller
 //! names the node's own group. Two daemons on one host must not share that name, because each kills the processes it
-//! finds there. A [`HolderCommand`] keeps a guest's memory in a separate group while no daemon runs, and [`CpuBoost`]
+//! finds there. A [`MemoryHolderCommand`] keeps a guest's memory in a separate group while no daemon runs, and [`CpuBoost`]
 //! gives a machine CPU priority.
 //!
 //! Limits need the `memory` and `pids` controllers in this hierarchy. If the host has them in another (the hybrid
@@ -32,11 +32,11 @@ use rustix::{
 };
 
 pub use cpu_boost::CpuBoost;
-pub use memory_holder::{HolderCommand, MemoryWatcher};
+pub use memory_holder::{MemoryHolderCommand, RetainedMemoryHolder};
 
 /// The controllers that limits need.
 const CONTROLLERS: [&str; 2] = ["memory", "pids"];
-/// Prefix of the groups that keep a guest's memory for the next daemon ([`HolderCommand`]).
+/// Prefix of the groups that keep a guest's memory for the next daemon ([`MemoryHolderCommand`]).
 const HOLDER_PREFIX: &str = "kept-";
 /// Time that killed processes may take to disappear.
 const KILL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -81,7 +81,7 @@ pub enum CgroupError {
 /// The controllers for limits could not be enabled.
 #[derive(Debug, thiserror::Error)]
 #[expect(missing_docs, reason = "the messages document the variants")]
-pub enum ControllerError {
+pub enum CgroupControllerError {
     #[error(
         "VMs have no resource limits: the controllers {} are not in the cgroup2 hierarchy at {}; boot with \
          systemd.unified_cgroup_hierarchy=1",
@@ -97,7 +97,7 @@ pub enum ControllerError {
 #[derive(Debug, Clone)]
 pub struct NodeCgroups {
     node: PathBuf,
-    limits_error: Option<Arc<ControllerError>>,
+    limits_error: Option<Arc<CgroupControllerError>>,
 }
 
 /// The group of one machine. Dropping it leaves the group in place until [`Cgroup::destroy`] or the next
@@ -156,7 +156,7 @@ impl NodeCgroups {
 
     /// The reason why VMs on this host have no limits; `None` if they have.
     #[must_use]
-    pub fn limits_error(&self) -> Option<&ControllerError> {
+    pub fn limits_error(&self) -> Option<&CgroupControllerError> {
         self.limits_error.as_deref()
     }
 
@@ -178,7 +178,7 @@ impl NodeCgroups {
         Ok(group)
     }
 
-    /// The group of the [`HolderCommand`] with that name.
+    /// The group of the [`MemoryHolderCommand`] with that name.
     pub(crate) fn holder_group(&self, name: &str) -> Cgroup {
         Cgroup { path: self.node.join(format!("{HOLDER_PREFIX}{name}")) }
     }
@@ -336,7 +336,7 @@ fn children(path: &Path) -> Vec<Cgroup> {
 }
 
 /// Enables the controllers for the groups below `node`; the error is the reason for [`NodeCgroups::limits_error`].
-fn enable_controllers(mount: &Path, node: &Path) -> Result<(), ControllerError> {
+fn enable_controllers(mount: &Path, node: &Path) -> Result<(), CgroupControllerError> {
     for parent in [mount, node] {
         // For the throttle. Without it the throttle uses the older hierarchy, or refuses.
         if let Err(error) = fs::write(parent.join("cgroup.subtree_control"), "+cpu") {
@@ -348,11 +348,11 @@ fn enable_controllers(mount: &Path, node: &Path) -> Result<(), ControllerError> 
             .filter(|wanted| !available.split_whitespace().any(|name| name == *wanted))
             .collect();
         if !missing.is_empty() {
-            return Err(ControllerError::Missing(missing, mount.to_owned()));
+            return Err(CgroupControllerError::Missing(missing, mount.to_owned()));
         }
         let request = CONTROLLERS.map(|name| format!("+{name}")).join(" ");
         fs::write(parent.join("cgroup.subtree_control"), request)
-            .map_err(|source| ControllerError::NotDelegated { parent: parent.to_owned(), source })?;
+            .map_err(|source| CgroupControllerError::NotDelegated { parent: parent.to_owned(), source })?;
     }
     Ok(())
 }

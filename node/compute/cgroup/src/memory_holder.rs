@@ -4,7 +4,7 @@
 //!   CGROUP2 MOUNT / NODE / kept-12 / cgroup.procs     its PID, through which the next daemon opens the same file
 //! ```
 //! The process is outside the daemon's own group, so stopping the service does not kill it. It exits after a timeout,
-//! so that a daemon that never returns does not leak the memory. For a [`MemoryWatcher`] the timeout starts when the
+//! so that a daemon that never returns does not leak the memory. For a [`RetainedMemoryHolder`] the timeout starts when the
 //! daemon exits, even without warning.
 
 use std::{
@@ -21,7 +21,7 @@ use crate::{Cgroup, CgroupError, NodeCgroups};
 
 /// The program that keeps a file open: any that does not read its standard input.
 #[derive(Debug, Clone)]
-pub struct HolderCommand {
+pub struct MemoryHolderCommand {
     /// The program.
     pub program: PathBuf,
     /// Its arguments.
@@ -31,14 +31,14 @@ pub struct HolderCommand {
 /// A process that holds a memory file and its metadata open while this value exists, and for some time after this
 /// process exits.
 #[derive(Debug)]
-pub struct MemoryWatcher {
+pub struct RetainedMemoryHolder {
     process: Child,
     group: Cgroup,
     /// The process reads the other end.
     _alive: PipeWriter,
 }
 
-impl MemoryWatcher {
+impl RetainedMemoryHolder {
     /// Ends the process now. Blocks.
     ///
     /// # Errors
@@ -80,7 +80,7 @@ impl NodeCgroups {
     ///
     /// # Errors
     /// The process could not be started, or not moved to its group; then nothing is kept.
-    pub fn hold(&self, name: &str, memory: OwnedFd, holder: &HolderCommand) -> Result<(), CgroupError> {
+    pub fn hold(&self, name: &str, memory: OwnedFd, holder: &MemoryHolderCommand) -> Result<(), CgroupError> {
         let mut command = Command::new(&holder.program);
         command.args(&holder.arguments).stdin(memory).stdout(Stdio::null()).stderr(Stdio::null());
         self.holder_group(name).start(&mut command).map(drop)
@@ -97,7 +97,7 @@ impl NodeCgroups {
         memory: OwnedFd,
         metadata: OwnedFd,
         after: Duration,
-    ) -> Result<MemoryWatcher, CgroupError> {
+    ) -> Result<RetainedMemoryHolder, CgroupError> {
         let group = self.holder_group(name);
         group.destroy()?;
         let (end, alive) = io::pipe().map_err(|source| group.io_error("create a pipe for", source))?;
@@ -105,7 +105,7 @@ impl NodeCgroups {
         command.args(["-c", r#"exec 3<&2 2>/dev/null 4<&0 5>&1 >/dev/null; read -r _ <&3; exec sleep "$0""#]);
         let process =
             group.start(command.arg(after.as_secs().to_string()).stdin(memory).stdout(metadata).stderr(end))?;
-        Ok(MemoryWatcher { process, group, _alive: alive })
+        Ok(RetainedMemoryHolder { process, group, _alive: alive })
     }
 
     /// Opens the memory that is kept under that name.
@@ -116,7 +116,7 @@ impl NodeCgroups {
         self.holder_group(name).open_fd(0)
     }
 
-    /// Opens the memory and metadata that a [`MemoryWatcher`] keeps under that name.
+    /// Opens the memory and metadata that a [`RetainedMemoryHolder`] keeps under that name.
     ///
     /// # Errors
     /// There is none.
@@ -164,7 +164,7 @@ mod tests {
     #[test]
     fn held_file_survives_daemon_start_until_released() {
         let Some((node, groups)) = groups("holds") else { return };
-        let holder = HolderCommand { program: "sleep".into(), arguments: vec!["60".into()] };
+        let holder = MemoryHolderCommand { program: "sleep".into(), arguments: vec!["60".into()] };
         let mut file = tempfile::tempfile().unwrap();
         file.write_all(b"what the guest remembers").unwrap();
         groups.hold("vm-7", file.into(), &holder).unwrap();
@@ -203,7 +203,7 @@ mod tests {
             let (memory, metadata) = groups.open_watched("copy").ok()?;
             Some([memory, metadata].map(|file| io::read_to_string(file).unwrap()))
         };
-        let MemoryWatcher { mut process, _alive: alive, .. } =
+        let RetainedMemoryHolder { mut process, _alive: alive, .. } =
             groups.watch("copy", with("memory"), with("note"), Duration::from_secs(2)).unwrap();
         wait_until(|| texts().is_some());
         drop(alive);
@@ -220,7 +220,7 @@ mod tests {
     #[test]
     fn a_holder_that_has_ended_holds_nothing() {
         let Some((_, groups)) = groups("ended") else { return };
-        let holder = HolderCommand { program: "true".into(), arguments: vec![] };
+        let holder = MemoryHolderCommand { program: "true".into(), arguments: vec![] };
         // It may be gone before it is in its group.
         let held = groups.hold("vm-7", tempfile::tempfile().unwrap().into(), &holder);
         wait_until(|| held.is_err() || groups.open_held("vm-7").is_err());

@@ -11,9 +11,9 @@ use std::{
 use rustix::io::Errno;
 
 use crate::{
-    GuestMemory, PAGE, PageSet, TrackingUnsupported,
-    proc_maps::{FileMapping, mappings_of},
-    sys::{self, PageRegion, ScanAction},
+    DirtyTrackingUnsupported, GuestMemory, PAGE, PageSet,
+    proc_maps::{ProcMapsEntry, mappings_of},
+    sys::{self, PagemapScanAction, PagemapScanRegion},
 };
 
 /// Regions the kernel reports per call; more written regions than this take further calls. 96 KiB of buffer.
@@ -31,7 +31,7 @@ const MAPPINGS_MAX: usize = 64;
 
 /// The tracking of a QEMU's writes failed.
 #[derive(Debug, thiserror::Error)]
-pub enum TrackError {
+pub enum DirtyTrackingError {
     /// The kernel cannot do it.
     #[error("process {pid}: its writes cannot be tracked")]
     Unsupported {
@@ -39,7 +39,7 @@ pub enum TrackError {
         pid: i32,
         /// The reason, with the remedy.
         #[source]
-        source: TrackingUnsupported,
+        source: DirtyTrackingUnsupported,
     },
     /// A file below `/proc/PID` could not be read.
     #[error("process {pid}: cannot read its `{file}`; has it exited, or is /proc mounted with hidepid?")]
@@ -107,7 +107,7 @@ pub enum TrackError {
 
 /// The result and the cost of one scan.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct ScanReport {
+pub struct DirtyPageScanReport {
     /// Pages written since the scan before. One mapped twice and written through both counts twice.
     pub pages: u64,
     /// Runs of such pages.
@@ -126,8 +126,8 @@ pub struct DirtyTracker {
     pidfd: OwnedFd,
     uffd: OwnedFd,
     pagemap: File,
-    mappings: Vec<FileMapping>,
-    regions: Vec<PageRegion>,
+    mappings: Vec<ProcMapsEntry>,
+    regions: Vec<PagemapScanRegion>,
     pages: u64,
 }
 
@@ -140,27 +140,29 @@ impl DirtyTracker {
     ///
     /// # Errors
     /// The kernel does not offer this kind of tracking, or the process has exited or does not map the memory.
-    pub fn attach(pid: i32, pidfd: OwnedFd, uffd: OwnedFd, memory: &GuestMemory) -> Result<Self, TrackError> {
-        sys::uffd_handshake(uffd.as_fd())
-            .map_err(|errno| TrackError::Unsupported { pid, source: TrackingUnsupported::handshake(errno) })?;
-        let proc = |file| move |source| TrackError::Proc { pid, file, source };
+    pub fn attach(pid: i32, pidfd: OwnedFd, uffd: OwnedFd, memory: &GuestMemory) -> Result<Self, DirtyTrackingError> {
+        sys::uffd_handshake(uffd.as_fd()).map_err(|errno| DirtyTrackingError::Unsupported {
+            pid,
+            source: DirtyTrackingUnsupported::handshake(errno),
+        })?;
+        let proc = |file| move |source| DirtyTrackingError::Proc { pid, file, source };
         let pagemap = File::open(format!("/proc/{pid}/pagemap")).map_err(proc("pagemap"))?;
         let maps = std::fs::read_to_string(format!("/proc/{pid}/maps")).map_err(proc("maps"))?;
         // While the process is not reaped its number is not reused, so both files above were its own.
         if has_exited(pidfd.as_fd()) {
-            return Err(TrackError::Exited { pid });
+            return Err(DirtyTrackingError::Exited { pid });
         }
 
         let file = rustix::fs::fstat(memory.fd()).map_err(|errno| proc("maps")(errno.into()))?;
         let mappings = mappings_of(&maps, rustix::fs::major(file.st_dev), rustix::fs::minor(file.st_dev), file.st_ino);
         if mappings.is_empty() || mappings.len() > MAPPINGS_MAX {
-            return Err(TrackError::Mappings { pid, memory: memory.name().to_owned(), count: mappings.len() });
+            return Err(DirtyTrackingError::Mappings { pid, memory: memory.name().to_owned(), count: mappings.len() });
         }
-        for &FileMapping { start, end, file_offset } in &mappings {
+        for &ProcMapsEntry { start, end, file_offset } in &mappings {
             let within = file_offset.checked_add(end - start).is_some_and(|last| last <= memory.bytes());
             if !within || !start.is_multiple_of(PAGE) || !file_offset.is_multiple_of(PAGE) {
                 let (memory, pages) = (memory.name().to_owned(), memory.pages());
-                return Err(TrackError::OutOfBounds { pid, memory, start, end, file_offset, pages });
+                return Err(DirtyTrackingError::OutOfBounds { pid, memory, start, end, file_offset, pages });
             }
         }
 
@@ -170,7 +172,7 @@ impl DirtyTracker {
             uffd,
             pagemap,
             mappings,
-            regions: vec![PageRegion::default(); REGIONS_MAX],
+            regions: vec![PagemapScanRegion::default(); REGIONS_MAX],
             pages: memory.pages(),
         };
         tracker.mappings.iter().try_for_each(|mapping| tracker.protect(mapping))?;
@@ -185,16 +187,16 @@ impl DirtyTracker {
     ///
     /// # Panics
     /// The pages are out of bounds.
-    pub fn also_track(&mut self, address: u64, pages: Range<u64>) -> Result<(), TrackError> {
+    pub fn also_track(&mut self, address: u64, pages: Range<u64>) -> Result<(), DirtyTrackingError> {
         assert!(pages.start < pages.end && pages.end <= self.pages, "pages {pages:?} of {}", self.pages);
         let end = address.saturating_add((pages.end - pages.start) * PAGE);
-        let mapping = FileMapping { start: address, end, file_offset: pages.start * PAGE };
+        let mapping = ProcMapsEntry { start: address, end, file_offset: pages.start * PAGE };
         self.protect(&mapping)?;
         self.mappings.push(mapping);
         Ok(())
     }
 
-    fn protect(&self, mapping: &FileMapping) -> Result<(), TrackError> {
+    fn protect(&self, mapping: &ProcMapsEntry) -> Result<(), DirtyTrackingError> {
         let (uffd, start, length) = (self.uffd.as_fd(), mapping.start, mapping.end - mapping.start);
         sys::uffd_register(uffd, start, length).map_err(|errno| self.kernel_error("register", mapping, errno))?;
         sys::uffd_protect(uffd, start, length).map_err(|errno| self.kernel_error("protect", mapping, errno))
@@ -214,35 +216,36 @@ impl DirtyTracker {
     ///
     /// # Panics
     /// `dirty` has a different bound.
-    pub fn scan(&mut self, dirty: &mut PageSet) -> Result<ScanReport, TrackError> {
+    pub fn scan(&mut self, dirty: &mut PageSet) -> Result<DirtyPageScanReport, DirtyTrackingError> {
         assert_eq!(dirty.pages(), self.pages, "a set over another guest's pages");
         let begin = Instant::now();
-        let mut report = ScanReport::default();
+        let mut report = DirtyPageScanReport::default();
         let mut spans = Vec::new();
         for mapping in &self.mappings {
             spans.clear();
             let (pagemap, whole) = (self.pagemap.as_fd(), (mapping.start, mapping.end));
-            let scanned =
-                scan(pagemap, whole, ScanAction::Report, &mut self.regions, |region| extend_spans(&mut spans, region));
+            let scanned = scan(pagemap, whole, PagemapScanAction::Report, &mut self.regions, |region| {
+                extend_spans(&mut spans, region)
+            });
             report.calls += scanned.map_err(|errno| self.kernel_error("inspect", mapping, errno))?;
             while spans.len() > SPANS_MAX {
                 spans = spans.chunks(2).map(|near| (near[0].0, near[near.len() - 1].1)).collect();
             }
             for range in &spans {
-                let take = |region: &PageRegion| {
+                let take = |region: &PagemapScanRegion| {
                     let first = (region.start - mapping.start + mapping.file_offset) / PAGE;
                     let pages = (region.end - region.start) / PAGE;
                     dirty.insert_range(first..first + pages);
                     report.pages += pages;
                     report.regions += 1;
                 };
-                let protected = scan(pagemap, *range, ScanAction::Protect, &mut self.regions, take);
+                let protected = scan(pagemap, *range, PagemapScanAction::Protect, &mut self.regions, take);
                 report.calls += protected.map_err(|errno| self.kernel_error("scan", mapping, errno))?;
             }
         }
         // An exited process has no pages: it would look like one that writes nothing.
         if has_exited(self.pidfd.as_fd()) {
-            return Err(TrackError::Exited { pid: self.pid });
+            return Err(DirtyTrackingError::Exited { pid: self.pid });
         }
         report.took = begin.elapsed();
         Ok(report)
@@ -258,7 +261,7 @@ impl DirtyTracker {
     ///
     /// # Errors
     /// The process has exited or a system call fails; closing the descriptor still ends the tracking.
-    pub fn stop_tracking(self) -> Result<(), TrackError> {
+    pub fn stop_tracking(self) -> Result<(), DirtyTrackingError> {
         for mapping in &self.mappings {
             sys::uffd_unregister(self.uffd.as_fd(), mapping.start, mapping.end - mapping.start)
                 .map_err(|errno| self.kernel_error("stop tracking", mapping, errno))?;
@@ -266,11 +269,11 @@ impl DirtyTracker {
         Ok(())
     }
 
-    fn kernel_error(&self, step: &'static str, mapping: &FileMapping, errno: Errno) -> TrackError {
+    fn kernel_error(&self, step: &'static str, mapping: &ProcMapsEntry, errno: Errno) -> DirtyTrackingError {
         if has_exited(self.pidfd.as_fd()) {
-            return TrackError::Exited { pid: self.pid };
+            return DirtyTrackingError::Exited { pid: self.pid };
         }
-        TrackError::Kernel { pid: self.pid, step, start: mapping.start, end: mapping.end, source: errno.into() }
+        DirtyTrackingError::Kernel { pid: self.pid, step, start: mapping.start, end: mapping.end, source: errno.into() }
     }
 }
 
@@ -278,9 +281,9 @@ impl DirtyTracker {
 fn scan(
     pagemap: BorrowedFd<'_>,
     (start, end): (u64, u64),
-    action: ScanAction,
-    regions: &mut [PageRegion],
-    mut each: impl FnMut(&PageRegion),
+    action: PagemapScanAction,
+    regions: &mut [PagemapScanRegion],
+    mut each: impl FnMut(&PagemapScanRegion),
 ) -> Result<u64, Errno> {
     let (mut at, mut calls) = (start, 0);
     while at < end {
@@ -300,7 +303,7 @@ fn scan(
 
 /// Adds a run of pages to the last span if it is near, or starts a new one: each span costs a call. The kernel may
 /// repeat a run in its next result if its buffer filled up.
-fn extend_spans(spans: &mut Vec<(u64, u64)>, region: &PageRegion) {
+fn extend_spans(spans: &mut Vec<(u64, u64)>, region: &PagemapScanRegion) {
     match spans.last_mut() {
         Some((_, end)) if region.start.saturating_sub(*end) <= GAP_BYTES_MAX => *end = region.end.max(*end),
         _ => spans.push((region.start, region.end)),

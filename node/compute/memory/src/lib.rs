@@ -14,18 +14,18 @@
 //! It must never depend on page transport or on QEMU: it knows only a process and a file.
 
 mod dirty_tracker;
+mod dirty_tracking_preflight;
 mod kernel_version;
 mod memfd;
 mod page_set;
-mod preflight;
 mod proc_maps;
 mod sys;
 
-pub use dirty_tracker::{DirtyTracker, ScanReport, TrackError};
+pub use dirty_tracker::{DirtyPageScanReport, DirtyTracker, DirtyTrackingError};
+pub use dirty_tracking_preflight::{DirtyTrackingUnsupported, preflight};
 pub use kernel_version::KernelVersion;
-pub use memfd::{GUEST_BYTES_MAX, GuestMemory, MemoryError};
+pub use memfd::{GUEST_BYTES_MAX, GuestMemory, GuestMemoryError};
 pub use page_set::PageSet;
-pub use preflight::{TrackingUnsupported, preflight};
 
 /// Bytes in a page, as a file offset.
 const PAGE: u64 = pollux_wire::limits::PAGE_BYTES as u64;

@@ -19,7 +19,7 @@ pub const GUEST_BYTES_MAX: u64 = 16 << 40;
 
 /// A guest's memory could not be created, read or changed.
 #[derive(Debug, thiserror::Error)]
-pub enum MemoryError {
+pub enum GuestMemoryError {
     /// The size is not allowed.
     #[error(
         "guest memory `{name}` of {bytes} bytes: the size must be a multiple of {PAGE_BYTES} between one page and {GUEST_BYTES_MAX}"
@@ -112,12 +112,12 @@ impl GuestMemory {
     ///
     /// # Errors
     /// The size is no whole number of pages or beyond [`GUEST_BYTES_MAX`], or the kernel refuses.
-    pub fn create(name: &str, bytes: u64) -> Result<Self, MemoryError> {
+    pub fn create(name: &str, bytes: u64) -> Result<Self, GuestMemoryError> {
         let refused = |step| {
-            move |source: Errno| MemoryError::Create { name: name.to_owned(), bytes, step, source: source.into() }
+            move |source: Errno| GuestMemoryError::Create { name: name.to_owned(), bytes, step, source: source.into() }
         };
         if bytes == 0 || !bytes.is_multiple_of(PAGE) || bytes > GUEST_BYTES_MAX || usize::try_from(bytes).is_err() {
-            return Err(MemoryError::Size { name: name.to_owned(), bytes });
+            return Err(GuestMemoryError::Size { name: name.to_owned(), bytes });
         }
 
         let file = memory_file(name).map_err(refused("create the memory file"))?;
@@ -131,9 +131,9 @@ impl GuestMemory {
     ///
     /// # Errors
     /// The file does not match, or a system call fails.
-    pub fn from_fd(name: &str, bytes: u64, file: OwnedFd) -> Result<Self, MemoryError> {
+    pub fn from_fd(name: &str, bytes: u64, file: OwnedFd) -> Result<Self, GuestMemoryError> {
         let refused = |step| {
-            move |source: Errno| MemoryError::Create { name: name.to_owned(), bytes, step, source: source.into() }
+            move |source: Errno| GuestMemoryError::Create { name: name.to_owned(), bytes, step, source: source.into() }
         };
         let found = rustix::fs::fstat(&file).map_err(refused("stat the memory file"))?.st_size;
         let sealed = rustix::fs::fcntl_get_seals(&file).unwrap_or(SealFlags::empty());
@@ -141,7 +141,7 @@ impl GuestMemory {
             u64::try_from(found) == Ok(bytes) && sealed.contains(SealFlags::SHRINK | SealFlags::GROW) && bytes > 0
         });
         let Some(length) = length else {
-            return Err(MemoryError::Mismatch { name: name.to_owned(), bytes, found: found.unsigned_abs() });
+            return Err(GuestMemoryError::Mismatch { name: name.to_owned(), bytes, found: found.unsigned_abs() });
         };
         let mapping = SharedMapping::map(file.as_fd(), 0, length).map_err(refused("map the memory file"))?;
         Ok(Self { name: name.to_owned(), file, mapping, pages: bytes / PAGE })
@@ -225,8 +225,8 @@ impl GuestMemory {
     ///
     /// # Errors
     /// Seeking in the file fails.
-    pub fn data_ranges(&self) -> Result<Vec<Range<u64>>, MemoryError> {
-        let failed = |source: Errno| MemoryError::Ranges { name: self.name.clone(), source: source.into() };
+    pub fn data_ranges(&self) -> Result<Vec<Range<u64>>, GuestMemoryError> {
+        let failed = |source: Errno| GuestMemoryError::Ranges { name: self.name.clone(), source: source.into() };
         let mut ranges = Vec::new();
         let mut at = 0;
         while at < self.bytes() {
@@ -258,7 +258,7 @@ impl GuestMemory {
     ///
     /// # Panics
     /// The range is out of bounds, or `content` is not whole pages.
-    pub fn write_pages(&self, first: u64, content: &[u8]) -> Result<(), MemoryError> {
+    pub fn write_pages(&self, first: u64, content: &[u8]) -> Result<(), GuestMemoryError> {
         assert!(content.len().is_multiple_of(PAGE_BYTES), "{} bytes are not whole pages", content.len());
         let end = first + (content.len() / PAGE_BYTES) as u64;
         self.offset(first..end);
@@ -269,7 +269,7 @@ impl GuestMemory {
                 Err(Errno::INTR) => {}
                 failed => {
                     let source = failed.err().unwrap_or(Errno::NOSPC).into();
-                    return Err(MemoryError::Write { name: self.name.clone(), first, end, source });
+                    return Err(GuestMemoryError::Write { name: self.name.clone(), first, end, source });
                 }
             }
         }
@@ -283,7 +283,7 @@ impl GuestMemory {
     ///
     /// # Panics
     /// The guest has no such page.
-    pub fn zero_page(&self, page: u64) -> Result<(), MemoryError> {
+    pub fn zero_page(&self, page: u64) -> Result<(), GuestMemoryError> {
         self.zero_range(page..page + 1)
     }
 
@@ -294,14 +294,19 @@ impl GuestMemory {
     ///
     /// # Panics
     /// The range is out of bounds.
-    pub fn zero_range(&self, range: Range<u64>) -> Result<(), MemoryError> {
+    pub fn zero_range(&self, range: Range<u64>) -> Result<(), GuestMemoryError> {
         self.offset(range.clone());
         if range.is_empty() {
             return Ok(());
         }
         let how = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
         rustix::fs::fallocate(&self.file, how, range.start * PAGE, (range.end - range.start) * PAGE).map_err(|errno| {
-            MemoryError::Discard { name: self.name.clone(), first: range.start, end: range.end, source: errno.into() }
+            GuestMemoryError::Discard {
+                name: self.name.clone(),
+                first: range.start,
+                end: range.end,
+                source: errno.into(),
+            }
         })
     }
 
@@ -370,10 +375,13 @@ mod tests {
         assert_eq!(after.data_ranges().unwrap(), vec![7..8]);
 
         let other_size = GuestMemory::from_fd("again", PAGE, after.fd().try_clone_to_owned().unwrap());
-        assert!(matches!(other_size, Err(MemoryError::Mismatch { .. })));
+        assert!(matches!(other_size, Err(GuestMemoryError::Mismatch { .. })));
         let file = tempfile::tempfile().unwrap();
         file.set_len(PAGES * PAGE).unwrap();
-        assert!(matches!(GuestMemory::from_fd("again", PAGES * PAGE, file.into()), Err(MemoryError::Mismatch { .. })));
+        assert!(matches!(
+            GuestMemory::from_fd("again", PAGES * PAGE, file.into()),
+            Err(GuestMemoryError::Mismatch { .. })
+        ));
     }
 
     #[test]
@@ -446,7 +454,7 @@ mod tests {
     #[test]
     fn invalid_size_is_rejected() {
         for bytes in [0, 1, PAGE + 1, GUEST_BYTES_MAX + PAGE] {
-            assert!(matches!(GuestMemory::create("odd", bytes), Err(MemoryError::Size { .. })), "{bytes}");
+            assert!(matches!(GuestMemory::create("odd", bytes), Err(GuestMemoryError::Size { .. })), "{bytes}");
         }
     }
 

@@ -2,7 +2,7 @@
 
 /// One mapping of the file in question.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct FileMapping {
+pub(crate) struct ProcMapsEntry {
     /// First address.
     pub(crate) start: u64,
     /// Address after the last.
@@ -15,7 +15,7 @@ pub(crate) struct FileMapping {
 ///
 /// The name column is ignored, because the process chooses it. Lines that do not parse are skipped: other kinds of
 /// mapping may have any format.
-pub(crate) fn mappings_of(maps: &str, major: u32, minor: u32, inode: u64) -> Vec<FileMapping> {
+pub(crate) fn mappings_of(maps: &str, major: u32, minor: u32, inode: u64) -> Vec<ProcMapsEntry> {
     let parse = |line: &str| {
         let mut fields = line.split_ascii_whitespace();
         let (start, end) = fields.next()?.split_once('-')?;
@@ -26,7 +26,7 @@ pub(crate) fn mappings_of(maps: &str, major: u32, minor: u32, inode: u64) -> Vec
             && u32::from_str_radix(line_minor, 16).ok()? == minor
             && fields.next()?.parse::<u64>().ok()? == inode;
         let (start, end) = (u64::from_str_radix(start, 16).ok()?, u64::from_str_radix(end, 16).ok()?);
-        (same && start < end).then_some(FileMapping { start, end, file_offset })
+        (same && start < end).then_some(ProcMapsEntry { start, end, file_offset })
     };
     maps.lines().filter_map(parse).collect()
 }
@@ -51,8 +51,8 @@ not a line
         assert_eq!(
             found,
             [
-                FileMapping { start: 0x7f00, end: 0x7f80, file_offset: 0 },
-                FileMapping { start: 0x8000, end: 0x8080, file_offset: 0x4000 },
+                ProcMapsEntry { start: 0x7f00, end: 0x7f80, file_offset: 0 },
+                ProcMapsEntry { start: 0x8000, end: 0x8080, file_offset: 0x4000 },
             ]
         );
         assert_eq!(mappings_of(MAPS, 8, 1, 77), []);

@@ -108,7 +108,7 @@ struct UffdWriteProtect {
 /// One run of pages with the same categories, by address.
 #[repr(C)]
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct PageRegion {
+pub(crate) struct PagemapScanRegion {
     pub(crate) start: u64,
     pub(crate) end: u64,
     pub(crate) categories: u64,
@@ -116,7 +116,7 @@ pub(crate) struct PageRegion {
 
 #[repr(C)]
 #[derive(Debug)]
-struct PmScanArg {
+struct PagemapScanArg {
     size: u64,
     flags: u64,
     start: u64,
@@ -135,7 +135,7 @@ const UFFDIO_API: Opcode = opcode::read_write::<UffdApi>(0xaa, 0x3f);
 const UFFDIO_REGISTER: Opcode = opcode::read_write::<UffdRegister>(0xaa, 0x00);
 const UFFDIO_UNREGISTER: Opcode = opcode::read::<UffdRange>(0xaa, 0x01);
 const UFFDIO_WRITEPROTECT: Opcode = opcode::read_write::<UffdWriteProtect>(0xaa, 0x06);
-const PAGEMAP_SCAN: Opcode = opcode::read_write::<PmScanArg>(b'f', 16);
+const PAGEMAP_SCAN: Opcode = opcode::read_write::<PagemapScanArg>(b'f', 16);
 
 // The kernel's layouts, and with them the sizes encoded in the request numbers.
 const _: () = {
@@ -143,10 +143,13 @@ const _: () = {
     assert!(size_of::<UffdRange>() == 16);
     assert!(size_of::<UffdRegister>() == 32 && std::mem::offset_of!(UffdRegister, mode) == 16);
     assert!(size_of::<UffdWriteProtect>() == 24 && std::mem::offset_of!(UffdWriteProtect, mode) == 16);
-    assert!(size_of::<PageRegion>() == 24 && std::mem::offset_of!(PageRegion, categories) == 16);
-    assert!(size_of::<PmScanArg>() == 96 && std::mem::offset_of!(PmScanArg, walk_end) == 32);
-    assert!(std::mem::offset_of!(PmScanArg, vec) == 40 && std::mem::offset_of!(PmScanArg, max_pages) == 56);
-    assert!(std::mem::offset_of!(PmScanArg, category_mask) == 72 && std::mem::offset_of!(PmScanArg, return_mask) == 88);
+    assert!(size_of::<PagemapScanRegion>() == 24 && std::mem::offset_of!(PagemapScanRegion, categories) == 16);
+    assert!(size_of::<PagemapScanArg>() == 96 && std::mem::offset_of!(PagemapScanArg, walk_end) == 32);
+    assert!(std::mem::offset_of!(PagemapScanArg, vec) == 40 && std::mem::offset_of!(PagemapScanArg, max_pages) == 56);
+    assert!(
+        std::mem::offset_of!(PagemapScanArg, category_mask) == 72
+            && std::mem::offset_of!(PagemapScanArg, return_mask) == 88
+    );
     assert!(UFFDIO_API == 0xc018_aa3f && UFFDIO_REGISTER == 0xc020_aa00 && UFFDIO_UNREGISTER == 0x8010_aa01);
     assert!(UFFDIO_WRITEPROTECT == 0xc018_aa06 && PAGEMAP_SCAN == 0xc060_6610);
 };
@@ -184,7 +187,7 @@ pub(crate) fn uffd_protect(uffd: BorrowedFd<'_>, start: u64, length: u64) -> Res
 
 /// The treatment of the pages that a scan finds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum ScanAction {
+pub(crate) enum PagemapScanAction {
     /// Only reports them.
     Report,
     /// Protects them again, each atomically.
@@ -197,12 +200,12 @@ pub(crate) enum ScanAction {
 pub(crate) fn scan_written(
     pagemap: BorrowedFd<'_>,
     (start, end): (u64, u64),
-    action: ScanAction,
-    regions: &mut [PageRegion],
+    action: PagemapScanAction,
+    regions: &mut [PagemapScanRegion],
 ) -> Result<(usize, u64), Errno> {
-    let protect = if action == ScanAction::Protect { PM_SCAN_WP_MATCHING } else { 0 };
-    let argument = PmScanArg {
-        size: size_of::<PmScanArg>() as u64,
+    let protect = if action == PagemapScanAction::Protect { PM_SCAN_WP_MATCHING } else { 0 };
+    let argument = PagemapScanArg {
+        size: size_of::<PagemapScanArg>() as u64,
         flags: protect | PM_SCAN_CHECK_WPASYNC,
         start,
         end,
@@ -223,7 +226,7 @@ pub(crate) fn scan_written(
 }
 
 /// `PAGEMAP_SCAN` has two outputs: the region count as its result, and `walk_end` in its argument.
-struct PagemapScanIoctl(PmScanArg);
+struct PagemapScanIoctl(PagemapScanArg);
 
 // SAFETY: request and argument type belong together, as asserted above; the kernel writes `walk_end` and the vector, whose
 // validity the caller of `ioctl` answers for.
@@ -241,7 +244,7 @@ unsafe impl Ioctl for PagemapScanIoctl {
 
     unsafe fn output_from_ptr(count: IoctlOutput, argument: *mut c_void) -> rustix::io::Result<Self::Output> {
         // SAFETY: `argument` is what `as_ptr` returned, still alive and initialised.
-        let walk_end = unsafe { (*argument.cast::<PmScanArg>()).walk_end };
+        let walk_end = unsafe { (*argument.cast::<PagemapScanArg>()).walk_end };
         Ok((usize::try_from(count).map_err(|_| Errno::OVERFLOW)?, walk_end))
     }
 }

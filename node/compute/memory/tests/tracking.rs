@@ -8,7 +8,7 @@ use std::{
     sync::atomic::{AtomicBool, AtomicU64, Ordering},
 };
 
-use pollux_memory::{DirtyTracker, GuestMemory, PageSet, TrackError};
+use pollux_memory::{DirtyTracker, DirtyTrackingError, GuestMemory, PageSet};
 use proptest::prelude::*;
 use rustix::{
     mm::{MapFlags, ProtFlags, UserfaultfdFlags},
@@ -18,17 +18,17 @@ use rustix::{
 const PAGE: usize = 4096;
 
 /// Memory as a guest has it: mapped and written in words.
-struct GuestMapping {
+struct TestGuestMemoryMapping {
     start: *mut core::ffi::c_void,
     bytes: usize,
 }
 
 // SAFETY: all access is by atomic words.
-unsafe impl Send for GuestMapping {}
+unsafe impl Send for TestGuestMemoryMapping {}
 // SAFETY: as above.
-unsafe impl Sync for GuestMapping {}
+unsafe impl Sync for TestGuestMemoryMapping {}
 
-impl GuestMapping {
+impl TestGuestMemoryMapping {
     fn map(memory: &GuestMemory, first_page: u64, pages: usize) -> Self {
         let (bytes, offset) = (pages * PAGE, first_page * PAGE as u64);
         // SAFETY: a new mapping, wherever the kernel likes.
@@ -46,7 +46,7 @@ impl GuestMapping {
     }
 }
 
-impl Drop for GuestMapping {
+impl Drop for TestGuestMemoryMapping {
     fn drop(&mut self) {
         // SAFETY: mapped once, unmapped once; references into it borrow this.
         unsafe { rustix::mm::munmap(self.start, self.bytes).unwrap() }
@@ -71,7 +71,7 @@ fn memory(pages: usize) -> GuestMemory {
 fn alternating_dirty_pages_are_found_across_several_calls() {
     const PAGES: usize = 16384;
     let memory = memory(PAGES);
-    let guest = GuestMapping::map(&memory, 0, PAGES);
+    let guest = TestGuestMemoryMapping::map(&memory, 0, PAGES);
     let mut tracker = track(&memory);
     let mut dirty = PageSet::empty(PAGES as u64);
     assert_eq!(tracker.mappings(), 2, "the node's own mapping is here too");
@@ -92,7 +92,7 @@ fn alternating_dirty_pages_are_found_across_several_calls() {
 fn pages_far_apart_are_all_found_and_protected_again() {
     const PAGES: usize = 100_000;
     let memory = memory(PAGES);
-    let guest = GuestMapping::map(&memory, 0, PAGES);
+    let guest = TestGuestMemoryMapping::map(&memory, 0, PAGES);
     let mut tracker = track(&memory);
     for _ in 0..2 {
         (0..PAGES).step_by(100).for_each(|page| guest.word(page, 0).store(1, Ordering::Relaxed));
@@ -107,8 +107,8 @@ fn pages_far_apart_are_all_found_and_protected_again() {
 #[test]
 fn partial_mapping_reports_guest_page_numbers() {
     let memory = memory(100);
-    let low = GuestMapping::map(&memory, 0, 30);
-    let high = GuestMapping::map(&memory, 40, 60);
+    let low = TestGuestMemoryMapping::map(&memory, 0, 30);
+    let high = TestGuestMemoryMapping::map(&memory, 40, 60);
     let mut tracker = track(&memory);
     low.word(29, 0).store(1, Ordering::Relaxed);
     high.word(0, 0).store(1, Ordering::Relaxed);
@@ -122,7 +122,7 @@ fn partial_mapping_reports_guest_page_numbers() {
 #[test]
 fn reads_are_not_reported_and_tracking_stops() {
     let memory = memory(16);
-    let guest = GuestMapping::map(&memory, 0, 16);
+    let guest = TestGuestMemoryMapping::map(&memory, 0, 16);
     guest.word(3, 0).store(7, Ordering::Relaxed);
     let mut tracker = track(&memory);
     let mut dirty = PageSet::empty(16);
@@ -154,13 +154,13 @@ fn attach_distinguishes_unmapped_from_exited_process() {
     // Dead and not yet reaped: that is how a QEMU that died is found.
     let dead = loop {
         match attach(other.id()) {
-            Err(TrackError::Mappings { .. }) => {}
+            Err(DirtyTrackingError::Mappings { .. }) => {}
             result => break result,
         }
     };
     other.wait().unwrap();
-    assert!(matches!(alive, Err(TrackError::Mappings { count: 0, .. })), "{alive:?}");
-    assert!(matches!(dead, Err(TrackError::Exited { .. } | TrackError::Proc { .. })), "{dead:?}");
+    assert!(matches!(alive, Err(DirtyTrackingError::Mappings { count: 0, .. })), "{alive:?}");
+    assert!(matches!(dead, Err(DirtyTrackingError::Exited { .. } | DirtyTrackingError::Proc { .. })), "{dead:?}");
 }
 
 /// Runs *scan, then copy* 200 times against a writer at full speed. After the writer stops, one more pass must make
@@ -200,7 +200,7 @@ fn copy_with_concurrent_writer(
     const PAGES: usize = 512;
     const ROUNDS: usize = 200;
     let memory = memory(PAGES);
-    let guest = GuestMapping::map(&memory, 0, PAGES);
+    let guest = TestGuestMemoryMapping::map(&memory, 0, PAGES);
     let mut tracker = track(&memory);
     let mut dirty = PageSet::empty(PAGES as u64);
     let mut copy = vec![[0; PAGE]; PAGES];
@@ -249,7 +249,7 @@ proptest! {
         rounds in proptest::collection::vec(proptest::collection::vec((0usize..600, 0usize..512), 0..60), 1..6),
     ) {
         let memory = memory(600);
-        let guest = GuestMapping::map(&memory, 0, 600);
+        let guest = TestGuestMemoryMapping::map(&memory, 0, 600);
         for page in populated {
             guest.word(page, 0).store(1, Ordering::Relaxed);
         }

@@ -15,7 +15,7 @@ use tokio::process::{Child, Command};
 
 use crate::{
     Accelerator, VirtioOptions,
-    devices::{MIGRATE_EXTRA, TUNNEL_OFFLOADS},
+    pci_devices::{MIGRATE_EXTRA, TUNNEL_OFFLOADS},
 };
 
 /// Time within which QEMU must answer.
@@ -34,7 +34,7 @@ pub enum QemuProbeError {
 
 /// A capability that the VM needs and this QEMU lacks: one sentence.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum MissingCapability {
+pub enum MissingQemuCapability {
     /// Its machine type.
     Machine(String),
     /// Its CPU model, or features of it.
@@ -50,7 +50,7 @@ pub async fn missing_capabilities(
     accelerator: Accelerator,
     machine: &str,
     cpu: &str,
-) -> Result<Vec<MissingCapability>, QemuProbeError> {
+) -> Result<Vec<MissingQemuCapability>, QemuProbeError> {
     let (model, wanted) = parse_cpu(cpu);
     // `max`, because the expansion of any other model lists only the features that were asked for.
     let expansion = json!({ "type": "full", "model": { "name": "max" } });
@@ -66,15 +66,16 @@ pub async fn missing_capabilities(
     if let Some(machines) = reply_to("machines").and_then(|reply| reply["return"].as_array())
         && !machines.iter().any(|known| known["name"] == machine || known["alias"] == machine)
     {
-        missing.push(MissingCapability::Machine(format!("its QEMU has no machine type {machine}")));
+        missing.push(MissingQemuCapability::Machine(format!("its QEMU has no machine type {machine}")));
     }
     if let Some(cpus) = reply_to("cpus").and_then(|reply| reply["return"].as_array()) {
         let known = cpus.iter().find(|known| known["name"] == model);
         match known {
             None if !cpus.is_empty() => {
-                missing.push(MissingCapability::Cpu(format!("its QEMU has no CPU model {model}")))
+                missing.push(MissingQemuCapability::Cpu(format!("its QEMU has no CPU model {model}")))
             }
-            _ => missing.extend(missing_features(known, reply_to("max"), &model, &wanted).map(MissingCapability::Cpu)),
+            _ => missing
+                .extend(missing_features(known, reply_to("max"), &model, &wanted).map(MissingQemuCapability::Cpu)),
         }
     }
     Ok(missing)

@@ -3,8 +3,8 @@
 use serde_json::json;
 
 use crate::{
-    devices::{CdromFd, cdrom_id, cdrom_node},
     machine::{QemuMachine, REPLY_TIMEOUT},
+    pci_devices::{CdromNbdSocket, cdrom_id, cdrom_node},
     qmp::QmpError,
 };
 
@@ -13,7 +13,7 @@ impl QemuMachine {
     ///
     /// # Errors
     /// See [`QmpError`]. After [`QmpError::Rejected`] it is not inserted.
-    pub async fn insert_iso(&self, CdromFd { drive, socket }: CdromFd) -> Result<(), QmpError> {
+    pub async fn insert_iso(&self, CdromNbdSocket { drive, socket }: CdromNbdSocket) -> Result<(), QmpError> {
         let (id, node) = (cdrom_id(drive), cdrom_node(drive));
         self.drop_iso(drive).await;
         self.add_drive(node.clone(), socket, true).await?;

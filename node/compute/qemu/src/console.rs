@@ -17,7 +17,7 @@ use rustix::net::RecvFlags;
 use tokio::{io::Interest, sync::watch};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
-use output_hold::OutputHold;
+use output_hold::LockstepOutputHold;
 use ring::ConsoleRing;
 
 pub use ring::CONSOLE_RING_BYTES;
@@ -48,7 +48,7 @@ pub struct SerialConsole {
 #[derive(Debug, Default)]
 struct ConsoleBuffer {
     ring: ConsoleRing,
-    held: Option<OutputHold>,
+    held: Option<LockstepOutputHold>,
 }
 
 impl ConsoleBuffer {
@@ -117,7 +117,7 @@ impl SerialConsole {
     pub fn hold(&self, number: u64) {
         self.update(|state| {
             let visible = state.visible_end();
-            state.held = Some(OutputHold::new(number, visible));
+            state.held = Some(LockstepOutputHold::new(number, visible));
         });
     }
 

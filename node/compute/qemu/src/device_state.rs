@@ -15,7 +15,8 @@ use tokio::{
 };
 
 use crate::{
-    ProcessExit, QemuMachine, QmpError, ram_section::without_video, smi_lock::without_stale_lock, state_layout::MAGIC,
+    QemuMachine, QemuProcessExit, QmpError, device_state_layout::MAGIC, ram_section::without_video,
+    smi_lock::without_stale_lock,
 };
 
 /// Time for a save or a load. Milliseconds are usual; a disk write that is held back can make it longer.
@@ -33,7 +34,7 @@ const PIPE_NAME: &str = "pollux-state";
 
 /// The device state was not saved. The machine is still paused; it can be continued or saved again.
 #[derive(Debug, thiserror::Error)]
-pub enum SaveError {
+pub enum DeviceStateSaveError {
     /// The pipe could not be created.
     #[error("VM `{name}`: cannot create a pipe for its device state")]
     Pipe {
@@ -76,7 +77,7 @@ pub enum SaveError {
 
 /// The device state was not loaded. The machine is useless now: drop it and start another.
 #[derive(Debug, thiserror::Error)]
-pub enum LoadError {
+pub enum DeviceStateLoadError {
     /// The data is not a device state. It was not passed to QEMU, which waits forever on input that is too short.
     #[error("VM `{name}`: these {bytes} bytes are not a device state")]
     NotState {
@@ -111,7 +112,7 @@ pub enum LoadError {
         /// The VM.
         name: String,
         /// How it exited.
-        exit: ProcessExit,
+        exit: QemuProcessExit,
     },
     /// QEMU gave up but did not exit.
     #[error("VM `{name}`: loading its device state ended as `{status}`")]
@@ -137,15 +138,15 @@ impl QemuMachine {
     /// waits for that.
     ///
     /// # Errors
-    /// See [`SaveError`]; the machine remains as it was.
-    pub async fn save_state(&self) -> Result<Bytes, SaveError> {
+    /// See [`DeviceStateSaveError`]; the machine remains as it was.
+    pub async fn save_state(&self) -> Result<Bytes, DeviceStateSaveError> {
         let name = || self.name().to_owned();
-        let failed = |source| SaveError::Qmp { name: name(), source };
+        let failed = |source| DeviceStateSaveError::Qmp { name: name(), source };
         let _guard = self.state_lock.lock().await;
         self.wait_for_aborted_save().await.map_err(failed)?;
-        let (ours, theirs) = state_pipe().map_err(|source| SaveError::Pipe { name: name(), source })?;
-        let mut ours =
-            pipe::Receiver::from_owned_fd(ours).map_err(|source| SaveError::Pipe { name: name(), source })?;
+        let (ours, theirs) = state_pipe().map_err(|source| DeviceStateSaveError::Pipe { name: name(), source })?;
+        let mut ours = pipe::Receiver::from_owned_fd(ours)
+            .map_err(|source| DeviceStateSaveError::Pipe { name: name(), source })?;
         let mut migration = self.qmp().migration();
         let before = migration.borrow().run;
         self.save_pending.store(true, Ordering::Relaxed);
@@ -157,12 +158,13 @@ impl QemuMachine {
         let save = async {
             getfd.wait(STATE_TIMEOUT).await.map_err(failed)?;
             migrate.wait(STATE_TIMEOUT).await.map_err(failed)?;
-            let state = read_all(&mut ours).await.map_err(|source| SaveError::Pipe { name: name(), source })?;
-            let state = state.ok_or_else(|| SaveError::TooLarge { name: name() })?;
+            let state =
+                read_all(&mut ours).await.map_err(|source| DeviceStateSaveError::Pipe { name: name(), source })?;
+            let state = state.ok_or_else(|| DeviceStateSaveError::TooLarge { name: name() })?;
             let ended = tokio::select! {
                 ended = migration.wait_for(|now| now.run > before && now.outcome().is_some()) => ended,
                 exit = self.child().exited() => {
-                    return Err(SaveError::Failed { name: name(), status: format!("QEMU exited: {exit}") });
+                    return Err(DeviceStateSaveError::Failed { name: name(), status: format!("QEMU exited: {exit}") });
                 }
             };
             match ended.ok().and_then(|run| run.outcome()) {
@@ -171,8 +173,8 @@ impl QemuMachine {
                     // A state in an unknown format keeps its video memory.
                     Ok(self.video().and_then(|_| without_video(&state)).unwrap_or(state))
                 }
-                Some(Err(status)) => Err(SaveError::Failed { name: name(), status: status.to_string() }),
-                None => Err(SaveError::Failed { name: name(), status: "the connection ended".to_owned() }),
+                Some(Err(status)) => Err(DeviceStateSaveError::Failed { name: name(), status: status.to_string() }),
+                None => Err(DeviceStateSaveError::Failed { name: name(), status: "the connection ended".to_owned() }),
             }
         };
         match tokio::time::timeout(STATE_TIMEOUT, save).await {
@@ -180,7 +182,7 @@ impl QemuMachine {
             Err(_) => {
                 // Best effort: nobody waits for the reply.
                 let _ = self.qmp().begin("migrate_cancel", json!({}), None);
-                Err(SaveError::Timeout { name: name() })
+                Err(DeviceStateSaveError::Timeout { name: name() })
             }
         }
     }
@@ -206,21 +208,22 @@ impl QemuMachine {
         tokio::time::timeout(STATE_TIMEOUT, poll).await.unwrap_or_else(|_| Err(slow()))
     }
 
-    /// Loads another machine's device state into one started as [`crate::MachineRole::Incoming`], whose memory must already
+    /// Loads another machine's device state into one started as [`crate::QemuLaunchPurpose::Incoming`], whose memory must already
     /// equal that machine's. It changes no page of it. Afterwards the machine is paused.
     ///
     /// # Errors
-    /// See [`LoadError`]; the machine is useless then.
-    pub async fn load_state(&self, state: Bytes) -> Result<(), LoadError> {
+    /// See [`DeviceStateLoadError`]; the machine is useless then.
+    pub async fn load_state(&self, state: Bytes) -> Result<(), DeviceStateLoadError> {
         let name = || self.name().to_owned();
-        let failed = |source| LoadError::Qmp { name: name(), source };
+        let failed = |source| DeviceStateLoadError::Qmp { name: name(), source };
         if !state.starts_with(MAGIC) {
-            return Err(LoadError::NotState { name: name(), bytes: state.len() });
+            return Err(DeviceStateLoadError::NotState { name: name(), bytes: state.len() });
         }
         let state = without_stale_lock(state);
         let _guard = self.state_lock.lock().await;
-        let (theirs, ours) = state_pipe().map_err(|source| LoadError::Pipe { name: name(), source })?;
-        let mut ours = pipe::Sender::from_owned_fd(ours).map_err(|source| LoadError::Pipe { name: name(), source })?;
+        let (theirs, ours) = state_pipe().map_err(|source| DeviceStateLoadError::Pipe { name: name(), source })?;
+        let mut ours =
+            pipe::Sender::from_owned_fd(ours).map_err(|source| DeviceStateLoadError::Pipe { name: name(), source })?;
         let mut migration = self.qmp().migration();
         let load = async {
             let mut getfd = self.qmp().begin("getfd", json!({ "fdname": PIPE_NAME }), Some(theirs)).map_err(failed)?;
@@ -235,17 +238,22 @@ impl QemuMachine {
             let ended = migration.wait_for(|now| now.outcome().is_some()).await.ok().and_then(|run| run.outcome());
             match (ended, sent) {
                 (Some(Ok(())), Ok(())) => Ok(()),
-                (Some(Ok(())), Err(source)) => Err(LoadError::Pipe { name: name(), source }),
-                (Some(Err(status)), _) => Err(LoadError::Failed { name: name(), status: status.to_string() }),
-                (None, _) => Err(LoadError::Failed { name: name(), status: "the connection ended".to_owned() }),
+                (Some(Ok(())), Err(source)) => Err(DeviceStateLoadError::Pipe { name: name(), source }),
+                (Some(Err(status)), _) => {
+                    Err(DeviceStateLoadError::Failed { name: name(), status: status.to_string() })
+                }
+                (None, _) => {
+                    Err(DeviceStateLoadError::Failed { name: name(), status: "the connection ended".to_owned() })
+                }
             }
         };
-        let loaded =
-            tokio::time::timeout(STATE_TIMEOUT, load).await.unwrap_or(Err(LoadError::Timeout { name: name() }));
+        let loaded = tokio::time::timeout(STATE_TIMEOUT, load)
+            .await
+            .unwrap_or(Err(DeviceStateLoadError::Timeout { name: name() }));
         let Err(error) = loaded else { return Ok(()) };
         // A failed load usually makes QEMU exit, and its stderr explains more than a broken connection.
         match tokio::time::timeout(EXIT_GRACE, self.child().exited()).await {
-            Ok(exit) => Err(LoadError::Exited { name: name(), exit }),
+            Ok(exit) => Err(DeviceStateLoadError::Exited { name: name(), exit }),
             Err(_) => Err(error),
         }
     }

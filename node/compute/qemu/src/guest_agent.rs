@@ -50,11 +50,11 @@ pub enum GuestAgentError {
 /// The daemon's end of a guest's channel.
 #[derive(Debug)]
 pub struct GuestAgent {
-    channel: Mutex<AgentChannel>,
+    channel: Mutex<GuestAgentChannel>,
 }
 
 #[derive(Debug)]
-struct AgentChannel {
+struct GuestAgentChannel {
     stream: UnixStream,
     /// The beginning of an incomplete line.
     read: Vec<u8>,
@@ -85,7 +85,7 @@ impl GuestAgent {
         let (ours, qemu_end) = StdUnixStream::pair()?;
         ours.set_nonblocking(true)?;
         qemu_end.set_nonblocking(true)?;
-        let channel = AgentChannel {
+        let channel = GuestAgentChannel {
             stream: UnixStream::from_std(ours)?,
             read: Vec::new(),
             sync_id: 0,
@@ -121,7 +121,7 @@ impl GuestAgent {
     /// See [`GuestAgentError`].
     pub async fn addresses(&self) -> Result<Vec<IpAddr>, GuestAgentError> {
         let reply = self.execute("guest-network-get-interfaces", || json!({}), REPLY_TIMEOUT).await?;
-        let nics: Vec<GuestInterface> =
+        let nics: Vec<GuestNetworkInterface> =
             serde_json::from_value(reply).map_err(|error| GuestAgentError::BadReply(error.to_string()))?;
         Ok(nics.into_iter().flat_map(|nic| nic.addresses).filter_map(InterfaceAddress::routable).collect())
     }
@@ -156,7 +156,7 @@ impl GuestAgent {
     }
 }
 
-impl AgentChannel {
+impl GuestAgentChannel {
     /// Synchronizes with the agent, skipping all earlier output.
     async fn sync(&mut self) -> Result<(), GuestAgentError> {
         // QEMU reads nothing while no agent has the port open. More sync requests would only fill the socket.
@@ -168,7 +168,7 @@ impl AgentChannel {
         loop {
             let line = self.read_line().await?;
             let Some(at) = line.iter().rposition(|byte| *byte == SENTINEL) else { continue };
-            let reply: Result<AgentReply, _> = serde_json::from_slice(&line[at + 1..]);
+            let reply: Result<GuestAgentReply, _> = serde_json::from_slice(&line[at + 1..]);
             if reply.is_ok_and(|reply| reply.value.as_ref().and_then(Value::as_u64) == Some(self.sync_id.into())) {
                 return Ok(());
             }
@@ -178,10 +178,10 @@ impl AgentChannel {
     async fn execute(&mut self, command: &str, arguments: Value) -> Result<Value, GuestAgentError> {
         self.send_line(json!({ "execute": command, "arguments": arguments }).to_string().as_bytes()).await?;
         let line = self.read_line().await?;
-        let reply: AgentReply =
+        let reply: GuestAgentReply =
             serde_json::from_slice(&line).map_err(|error| GuestAgentError::BadReply(error.to_string()))?;
         match (reply.value, reply.error) {
-            (_, Some(AgentErrorReply { desc })) => Err(GuestAgentError::Refused(desc)),
+            (_, Some(GuestAgentErrorReply { desc })) => Err(GuestAgentError::Refused(desc)),
             (Some(value), None) => Ok(value),
             (None, None) => Err(GuestAgentError::BadReply("neither an answer nor an error".into())),
         }
@@ -221,19 +221,19 @@ impl AgentChannel {
 }
 
 #[derive(Deserialize)]
-struct AgentReply {
+struct GuestAgentReply {
     #[serde(rename = "return")]
     value: Option<Value>,
-    error: Option<AgentErrorReply>,
+    error: Option<GuestAgentErrorReply>,
 }
 
 #[derive(Deserialize)]
-struct AgentErrorReply {
+struct GuestAgentErrorReply {
     desc: String,
 }
 
 #[derive(Deserialize)]
-struct GuestInterface {
+struct GuestNetworkInterface {
     #[serde(rename = "ip-addresses", default)]
     addresses: Vec<InterfaceAddress>,
 }

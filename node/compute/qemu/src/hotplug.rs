@@ -6,8 +6,8 @@ use serde_json::{Value, json};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::{
-    devices::{self, DiskFd, NicFd, QemuDevice},
-    machine::{MachineStatus, QemuMachine, REPLY_TIMEOUT},
+    machine::{QemuMachine, QemuMachineStatus, REPLY_TIMEOUT},
+    pci_devices::{self, DiskNbdSocket, NicTapFd, QemuDevice},
     qmp::QmpError,
 };
 
@@ -30,8 +30,8 @@ pub enum DeviceSlot {
 impl DeviceSlot {
     fn id(self) -> String {
         match self {
-            Self::Disk(slot) => devices::disk_id(slot),
-            Self::Nic(slot) => devices::nic_id(slot),
+            Self::Disk(slot) => pci_devices::disk_id(slot),
+            Self::Nic(slot) => pci_devices::nic_id(slot),
         }
     }
 }
@@ -41,8 +41,8 @@ impl QemuMachine {
     ///
     /// # Errors
     /// See [`QmpError`]. After [`QmpError::Rejected`] the machine does not have it.
-    pub async fn plug_disk(&self, disk: DiskFd) -> Result<(), QmpError> {
-        let (device, slot) = (devices::disk(&disk, true, self.virtio), disk.slot);
+    pub async fn plug_disk(&self, disk: DiskNbdSocket) -> Result<(), QmpError> {
+        let (device, slot) = (pci_devices::disk(&disk, true, self.virtio), disk.slot);
         // One may be left of a disk that the guest ejected.
         self.drop_drives(slot).await?;
         self.add_drive(format!("disk{slot}"), disk.socket, false).await?;
@@ -81,8 +81,8 @@ impl QemuMachine {
     ///
     /// # Errors
     /// See [`QmpError`]. After [`QmpError::Rejected`] the machine does not have it.
-    pub async fn plug_nic(&self, nic: NicFd) -> Result<(), QmpError> {
-        let (device, slot) = (devices::nic(&nic, true, self.virtio), nic.slot);
+    pub async fn plug_nic(&self, nic: NicTapFd) -> Result<(), QmpError> {
+        let (device, slot) = (pci_devices::nic(&nic, true, self.virtio), nic.slot);
         self.drop_netdev(slot).await;
         let fd_name = self.pass_fd(format!("nic{slot}"), nic.tap).await?;
         self.execute("netdev_add", json!({ "type": "tap", "id": format!("net{slot}"), "fd": fd_name })).await?;
@@ -102,7 +102,7 @@ impl QemuMachine {
     /// # Errors
     /// See [`QmpError`].
     pub async fn request_unplug(&self, device: DeviceSlot) -> Result<bool, QmpError> {
-        if self.status().await? != MachineStatus::Running {
+        if self.status().await? != QemuMachineStatus::Running {
             return Ok(false);
         }
         sleep(TICK).await;

@@ -3,7 +3,7 @@
 //! The [`QemuSpawner`] is one permanent thread per daemon. It starts every QEMU as an unprivileged, sandboxed child
 //! that dies with the daemon and gets its memory, sockets and files as descriptors. A [`ChildProcess`] is such a
 //! process. A [`QemuMachine`] adds its control socket ([`Qmp`]) and serial port ([`SerialConsole`]), and is driven by
-//! the VM's actor. It takes commands, and returns [`MachineEvent`]s, device state and console output. It ends when QEMU
+//! the VM's actor. It takes commands, and returns [`QemuMachineEvent`]s, device state and console output. It ends when QEMU
 //! exits; dropping it kills QEMU.
 //!
 //! Every machine starts paused, and runs no instruction before [`QemuMachine::cont`].
@@ -12,66 +12,70 @@
 //! descriptors.
 
 mod blocking;
-mod boot;
+mod boot_files;
 mod capabilities;
 mod cdrom;
-mod checkpoint;
-mod child;
+mod child_process;
 mod console;
+mod device_checkpoint;
 mod device_state;
-mod devices;
-mod exec;
+mod device_state_layout;
+mod fork_exec;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
 mod guest_agent;
 mod host_cpu;
 mod host_info;
 mod hotplug;
-#[cfg_attr(not(target_arch = "x86_64"), path = "inject_other.rs")]
-mod inject;
-mod launch;
 mod machine;
+mod machine_config;
+mod pci_devices;
 mod qmp;
 mod ram_blocks;
 mod ram_section;
-mod screen;
 mod secure_boot;
 mod smi_lock;
 mod spawner;
-mod state_layout;
 mod sys;
-mod throttle;
+#[cfg_attr(not(target_arch = "x86_64"), path = "syscall_injection_stub.rs")]
+mod syscall_injection;
 mod tpm;
 mod uefi;
 mod vcpu_stats;
-mod video;
-mod virtio;
+mod vcpu_throttle;
+mod video_memory;
+mod virtio_init_detection;
+mod vnc_connection;
 
 pub use blocking::in_place;
-pub use boot::BootSource;
-pub use capabilities::{MissingCapability, QemuProbeError, known_virtio_options, missing_capabilities};
-pub use checkpoint::CheckpointError;
-pub use child::{ChildProcess, ExitStatus, ProcessExit, STDERR_TAIL_BYTES, TrackingHandles};
+pub use boot_files::BootSource;
+pub use capabilities::{MissingQemuCapability, QemuProbeError, known_virtio_options, missing_capabilities};
+pub use child_process::{ChildProcess, DirtyTrackingHandles, ExitStatus, QemuProcessExit, STDERR_TAIL_BYTES};
 pub use console::{CONSOLE_RING_BYTES, SerialConsole};
-pub use device_state::{LoadError, SaveError};
-pub use devices::{CDROM_DRIVES, CdromFd, DISKS_MAX, DiskFd, NICS_MAX, NicFd, VirtioOptions};
+pub use device_checkpoint::DeviceCheckpointError;
+pub use device_state::{DeviceStateLoadError, DeviceStateSaveError};
+pub use device_state_layout::{DeviceStateLayout, DeviceStateLayoutError};
 pub use guest_agent::{GuestAgent, GuestAgentError};
 pub use host_cpu::HostCpuInfo;
 pub use host_info::{QemuVersion, QemuVersionError, kvm_usable, qemu_version, tsc, x86_64_level};
 pub use hotplug::DeviceSlot;
-pub use inject::TrackingUnavailable;
-pub use launch::{Accelerator, FirmwareFd, LaunchError, MachineConfig, MachineRole, ProcessUser, TrackingMode};
-pub use machine::{MachineEvent, MachineStatus, QemuMachine, SetThrottleError, StartError, VcpuStatsError};
-pub use qmp::{MigrationError, PendingReply, Qmp, QmpError, QmpEvent};
+pub use machine::{
+    QemuMachine, QemuMachineEvent, QemuMachineStatus, QemuStartError, SetVcpuThrottleError, VcpuStatsError,
+};
+pub use machine_config::{
+    Accelerator, DirtyTrackingMode, FirmwareFd, MachineConfig, MachineConfigError, ProcessUser, QemuLaunchPurpose,
+};
+pub use pci_devices::{CDROM_DRIVES, CdromNbdSocket, DISKS_MAX, DiskNbdSocket, NICS_MAX, NicTapFd, VirtioOptions};
+pub use qmp::{PendingQmpReply, Qmp, QmpError, QmpEvent, QmpMigrationError};
 pub use ram_blocks::RamBlockError;
 pub use ram_section::with_video;
-pub use screen::{ScreenGate, VncConnection};
 pub use secure_boot::has_keys;
-pub use spawner::{QemuSpawner, SpawnError};
-pub use state_layout::{StateLayout, StateLayoutError};
-pub use throttle::{ThrottleError, sweep as sweep_throttles};
+pub use spawner::{QemuSpawnError, QemuSpawner};
+pub use syscall_injection::TrackingUnavailable;
 pub use tpm::{SWTPM, Tpm, TpmError, TpmLaunch, TpmStateSource, find_swtpm};
 pub use uefi::{UefiError, UefiFirmware, is_variable_store};
 pub use vcpu_stats::VcpuStats;
-pub use video::{VIDEO_BYTES, VideoMemory};
-pub use virtio::initializing_devices;
+pub use vcpu_throttle::{CgroupThrottleError, sweep as sweep_throttles};
+pub use video_memory::{VIDEO_BYTES, VideoMemory};
+pub use virtio_init_detection::initializing_devices;
+pub use vnc_connection::{LockstepScreenGate, VncConnection};

@@ -24,14 +24,14 @@ use serde_json::{Value, json};
 use tokio::sync::{Mutex, Notify};
 
 use crate::{
-    ChildProcess, MachineConfig, ProcessExit, QemuSpawner, Qmp, QmpError, QmpEvent, SerialConsole, SpawnError,
-    TrackingHandles, TrackingUnavailable, VirtioOptions,
-    checkpoint::CheckpointState,
-    child::ControlSockets,
-    screen::{ScreenGate, VncConnection},
-    throttle::{ThrottleError, VcpuThrottle},
+    ChildProcess, DirtyTrackingHandles, MachineConfig, QemuProcessExit, QemuSpawnError, QemuSpawner, Qmp, QmpError,
+    QmpEvent, SerialConsole, TrackingUnavailable, VirtioOptions,
+    child_process::QemuControlSockets,
+    device_checkpoint::DeviceCheckpointState,
     vcpu_stats::VcpuStats,
-    video::VideoMemory,
+    vcpu_throttle::{CgroupThrottleError, VcpuThrottle},
+    video_memory::VideoMemory,
+    vnc_connection::{LockstepScreenGate, VncConnection},
 };
 
 /// Time within which QEMU must reply.
@@ -51,17 +51,17 @@ const ANNOUNCE_ROUNDS: u32 = 1;
 
 /// A machine was not started. No process is left.
 #[derive(Debug, thiserror::Error)]
-pub enum StartError {
+pub enum QemuStartError {
     /// The process could not be started.
     #[error(transparent)]
-    Spawn(#[from] SpawnError),
+    Spawn(#[from] QemuSpawnError),
     /// QEMU exited before it was ready; `exit` has the tail of its stderr.
     #[error("VM `{name}` was not started: QEMU exited with {exit}")]
     Exited {
         /// The VM.
         name: String,
         /// How it exited.
-        exit: ProcessExit,
+        exit: QemuProcessExit,
     },
     /// QEMU runs, but its control connection failed; it was killed.
     #[error("VM `{name}` was not started: cannot control QEMU")]
@@ -85,13 +85,13 @@ pub enum StartError {
 
 /// The guest could not be slowed down and runs at full speed.
 #[derive(Debug, thiserror::Error)]
-pub enum SetThrottleError {
+pub enum SetVcpuThrottleError {
     /// QEMU did not list the threads of its vCPUs.
     #[error(transparent)]
     Qmp(#[from] QmpError),
     /// The kernel refused.
     #[error(transparent)]
-    Throttle(#[from] ThrottleError),
+    Throttle(#[from] CgroupThrottleError),
 }
 
 /// The load of a guest's vCPUs could not be read.
@@ -107,7 +107,7 @@ pub enum VcpuStatsError {
 
 /// The state of a machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum MachineStatus {
+pub enum QemuMachineStatus {
     /// The guest runs.
     Running,
     /// The guest is paused, on command or by itself. Contains QEMU's run state: `prelaunch`, `paused`, `postmigrate`,
@@ -138,7 +138,7 @@ const PAUSED: [&str; 10] = [
 
 /// An event of a machine, by itself or caused by a command.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum MachineEvent {
+pub enum QemuMachineEvent {
     /// The guest switched itself off (`guest`), or QEMU was told to end. The process remains, paused.
     GuestShutdown {
         /// The guest did it.
@@ -165,7 +165,7 @@ pub enum MachineEvent {
         reason: String,
     },
     /// The process has ended. The last event; every later call returns it again.
-    Exited(ProcessExit),
+    Exited(QemuProcessExit),
 }
 
 /// A QEMU that answers commands. Dropping it kills the process.
@@ -176,7 +176,7 @@ pub struct QemuMachine {
     /// A second monitor, which only saves devices.
     pub(crate) save_qmp: Qmp,
     console: SerialConsole,
-    screen_gate: ScreenGate,
+    screen_gate: LockstepScreenGate,
     /// Present if its device states leave that out.
     video: Option<Arc<VideoMemory>>,
     control_lost_reported: AtomicBool,
@@ -190,7 +190,7 @@ pub struct QemuMachine {
     /// A save has begun and may not have ended.
     pub(crate) save_pending: AtomicBool,
     /// Lock order: this, then `state_lock`.
-    pub(crate) checkpoints: Mutex<CheckpointState>,
+    pub(crate) checkpoints: Mutex<DeviceCheckpointState>,
 }
 
 impl QemuMachine {
@@ -198,15 +198,15 @@ impl QemuMachine {
     /// device state.
     ///
     /// # Errors
-    /// See [`StartError`]; no process is left.
-    pub async fn start(spawner: &QemuSpawner, config: MachineConfig) -> Result<Self, StartError> {
+    /// See [`QemuStartError`]; no process is left.
+    pub async fn start(spawner: &QemuSpawner, config: MachineConfig) -> Result<Self, QemuStartError> {
         let (name, virtio, screen) = (config.name.clone(), config.virtio, config.screen);
         let mut child = spawner.spawn(config).await?;
-        let Some(ControlSockets { qmp, save_qmp, serial }) = child.sockets.take() else {
+        let Some(QemuControlSockets { qmp, save_qmp, serial }) = child.sockets.take() else {
             unreachable!("a new child has its sockets")
         };
         let console = SerialConsole::start(serial, spawner.tasks())
-            .map_err(|source| StartError::Sockets { name: name.clone(), source })?;
+            .map_err(|source| QemuStartError::Sockets { name: name.clone(), source })?;
         let ready = async {
             let tasks = spawner.tasks();
             let (qmp, save_qmp) = tokio::try_join!(Qmp::connect(qmp, tasks), Qmp::connect(save_qmp, tasks))?;
@@ -226,18 +226,18 @@ impl QemuMachine {
             // The connection ends just before the process does, and the exit status gives the reason.
             Err(source @ QmpError::Closed { .. }) => {
                 return Err(match tokio::time::timeout(REPLY_TIMEOUT, child.exited()).await {
-                    Ok(exit) => StartError::Exited { name, exit },
-                    Err(_) => StartError::Qmp { name, source },
+                    Ok(exit) => QemuStartError::Exited { name, exit },
+                    Err(_) => QemuStartError::Qmp { name, source },
                 });
             }
-            Err(source) => return Err(StartError::Qmp { name, source }),
+            Err(source) => return Err(QemuStartError::Qmp { name, source }),
         };
         let video = if screen { Some(VideoMemory::find(&qmp, child.pid()).await) } else { None };
         if let Some(Err(why)) = &video {
             tracing::info!(vm = name, %why, "every device state will include all video memory");
         }
         Ok(Self {
-            screen_gate: ScreenGate::default(),
+            screen_gate: LockstepScreenGate::default(),
             video: video.and_then(Result::ok).map(Arc::new),
             child,
             qmp,
@@ -279,7 +279,7 @@ impl QemuMachine {
 
     /// The gate for its screen updates.
     #[must_use]
-    pub fn screen_gate(&self) -> &ScreenGate {
+    pub fn screen_gate(&self) -> &LockstepScreenGate {
         &self.screen_gate
     }
 
@@ -301,7 +301,7 @@ impl QemuMachine {
     ///
     /// # Errors
     /// The reason why there are none.
-    pub fn take_tracking(&mut self) -> Result<TrackingHandles, TrackingUnavailable> {
+    pub fn take_tracking(&mut self) -> Result<DirtyTrackingHandles, TrackingUnavailable> {
         self.child.take_tracking()
     }
 
@@ -346,7 +346,7 @@ impl QemuMachine {
     ///
     /// # Errors
     /// QEMU does not list the threads of its vCPUs, or the kernel refuses.
-    pub async fn throttle(&self, percent: u8) -> Result<(), SetThrottleError> {
+    pub async fn throttle(&self, percent: u8) -> Result<(), SetVcpuThrottleError> {
         let mut throttle = self.throttle.lock().await;
         if percent == 0 {
             // Dropping it restores the speed.
@@ -380,7 +380,7 @@ impl QemuMachine {
         Ok(threads)
     }
 
-    /// Tells QEMU to end; [`MachineEvent::Exited`] follows.
+    /// Tells QEMU to end; [`QemuMachineEvent::Exited`] follows.
     ///
     /// # Errors
     /// See [`QmpError`].
@@ -392,7 +392,7 @@ impl QemuMachine {
         }
     }
 
-    /// Kills QEMU; [`MachineEvent::Exited`] follows.
+    /// Kills QEMU; [`QemuMachineEvent::Exited`] follows.
     pub fn kill(&self) {
         self.child.kill();
     }
@@ -401,14 +401,14 @@ impl QemuMachine {
     ///
     /// # Errors
     /// [`QmpError::Rejected`] or [`QmpError::Closed`].
-    pub async fn status(&self) -> Result<MachineStatus, QmpError> {
+    pub async fn status(&self) -> Result<QemuMachineStatus, QmpError> {
         let reply = self.execute_without_timeout("query-status").await?;
         Ok(match (reply["running"].as_bool(), reply["status"].as_str().unwrap_or_default()) {
-            (Some(true), _) => MachineStatus::Running,
-            (_, "inmigrate") => MachineStatus::Incoming,
-            (_, "io-error") => MachineStatus::DiskFailed,
-            (_, status) if PAUSED.contains(&status) => MachineStatus::Paused(status.to_owned()),
-            (_, status) => MachineStatus::Failed(status.to_owned()),
+            (Some(true), _) => QemuMachineStatus::Running,
+            (_, "inmigrate") => QemuMachineStatus::Incoming,
+            (_, "io-error") => QemuMachineStatus::DiskFailed,
+            (_, status) if PAUSED.contains(&status) => QemuMachineStatus::Paused(status.to_owned()),
+            (_, status) => QemuMachineStatus::Failed(status.to_owned()),
         })
     }
 
@@ -433,9 +433,9 @@ impl QemuMachine {
         Ok(failed.collect())
     }
 
-    /// Returns the next event. One consumer at a time. Cancelling it loses nothing. After [`MachineEvent::Exited`] it
+    /// Returns the next event. One consumer at a time. Cancelling it loses nothing. After [`QemuMachineEvent::Exited`] it
     /// returns that again at once.
-    pub async fn next_event(&self) -> MachineEvent {
+    pub async fn next_event(&self) -> QemuMachineEvent {
         while let Some(event) = self.qmp.next_event().await {
             if event.name == "DEVICE_DELETED" {
                 self.device_deleted.notify_waiters();
@@ -447,13 +447,13 @@ impl QemuMachine {
         // Usually the connection ends because the process does. Report the other case once.
         if !self.control_lost_reported.load(Ordering::Relaxed) {
             if let Ok(exit) = tokio::time::timeout(CONTROL_GRACE, self.child.exited()).await {
-                return MachineEvent::Exited(exit);
+                return QemuMachineEvent::Exited(exit);
             }
             self.control_lost_reported.store(true, Ordering::Relaxed);
             let reason = self.qmp.closed().unwrap_or_default();
-            return MachineEvent::ControlLost { reason };
+            return QemuMachineEvent::ControlLost { reason };
         }
-        MachineEvent::Exited(self.child.exited().await)
+        QemuMachineEvent::Exited(self.child.exited().await)
     }
 
     /// Sends a command once and waits for its reply without a deadline.
@@ -481,19 +481,19 @@ impl QemuMachine {
 const CONTROL_GRACE: Duration = Duration::from_secs(2);
 
 /// Translates an event of QEMU; `None` if it says nothing about the machine's state.
-fn translate(event: &QmpEvent) -> Option<MachineEvent> {
+fn translate(event: &QmpEvent) -> Option<QemuMachineEvent> {
     let guest = || event.data["guest"].as_bool().unwrap_or(false);
     match event.name.as_str() {
         "SHUTDOWN" => {
             let reason = event.data["reason"].as_str().unwrap_or_default().to_owned();
-            Some(MachineEvent::GuestShutdown { guest: guest(), reason })
+            Some(QemuMachineEvent::GuestShutdown { guest: guest(), reason })
         }
-        "RESET" => Some(MachineEvent::Reset { guest: guest() }),
-        "STOP" => Some(MachineEvent::Stopped),
-        "RESUME" => Some(MachineEvent::Resumed),
-        "GUEST_PANICKED" => Some(MachineEvent::Panicked),
+        "RESET" => Some(QemuMachineEvent::Reset { guest: guest() }),
+        "STOP" => Some(QemuMachineEvent::Stopped),
+        "RESUME" => Some(QemuMachineEvent::Resumed),
+        "GUEST_PANICKED" => Some(QemuMachineEvent::Panicked),
         // Of a machine without [`MachineConfig::watchdog`], QEMU resets the guest itself.
-        "WATCHDOG" if event.data["action"] == "none" => Some(MachineEvent::WatchdogExpired),
+        "WATCHDOG" if event.data["action"] == "none" => Some(QemuMachineEvent::WatchdogExpired),
         _ => None,
     }
 }

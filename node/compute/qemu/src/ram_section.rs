@@ -53,7 +53,7 @@ impl<'a> RamSection<'a> {
     pub(crate) fn parse(state: &'a [u8]) -> Option<Self> {
         let head = memmem::find(&state[..state.len().min(HEAD_SEARCH_BYTES)], HEAD)?;
         let id = *state[..head].last_chunk()?;
-        let mut reader = StateReader { state, at: head + HEAD.len() };
+        let mut reader = RamSectionReader { state, at: head + HEAD.len() };
         let video = reader.sizes()?;
         reader.footer(id)?;
         let mut blocks = Self { id, video, pages_begin: reader.at, video_pages: Vec::new(), end: 0 };
@@ -121,12 +121,12 @@ pub fn with_video(state: Bytes, pages: &[u64], read: impl Fn(u64, &mut [u8; PAGE
     full.freeze()
 }
 
-struct StateReader<'a> {
+struct RamSectionReader<'a> {
     state: &'a [u8],
     at: usize,
 }
 
-impl<'a> StateReader<'a> {
+impl<'a> RamSectionReader<'a> {
     fn take(&mut self, bytes: usize) -> Option<&'a [u8]> {
         let taken = self.state.get(self.at..)?.get(..bytes)?;
         self.at += bytes;

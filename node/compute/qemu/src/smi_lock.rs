@@ -12,7 +12,7 @@
 
 use bytes::Bytes;
 
-use crate::state_layout::sections;
+use crate::device_state_layout::sections;
 
 /// The end of the name of the chipset's section, behind its address.
 const CHIPSET: &str = "/ICH9LPC";

@@ -24,11 +24,11 @@ use tokio::sync::{mpsc, oneshot};
 use tokio_util::task::TaskTracker;
 
 use crate::{
-    Accelerator, ChildProcess, MachineConfig, ProcessUser, TrackingMode, TrackingUnavailable,
-    boot::BootFiles,
-    child::{ControlSockets, SpawnedProcess},
-    exec::{ExecRequest, StartedProcess, execute},
-    launch::{InheritedFds, LaunchError},
+    Accelerator, ChildProcess, DirtyTrackingMode, MachineConfig, ProcessUser, TrackingUnavailable,
+    boot_files::BootFiles,
+    child_process::{QemuControlSockets, SpawnedProcess},
+    fork_exec::{ForkExecRequest, StartedProcess, execute},
+    machine_config::{InheritedFds, MachineConfigError},
 };
 
 /// Maximum number of launches that wait for the thread.
@@ -36,7 +36,7 @@ const LAUNCHES_MAX: usize = 16;
 
 /// A QEMU was not started. No process is left.
 #[derive(Debug, thiserror::Error)]
-pub enum SpawnError {
+pub enum QemuSpawnError {
     /// The configuration is inconsistent or unsupported.
     #[error("VM `{name}` cannot be started: {reason}")]
     BadLaunch {
@@ -44,7 +44,7 @@ pub enum SpawnError {
         name: String,
         /// The reason.
         #[source]
-        reason: LaunchError,
+        reason: MachineConfigError,
     },
     /// A file that it boots from could not be opened.
     #[error("VM `{name}` cannot be started: cannot open its boot file `{}`", path.display())]
@@ -97,7 +97,7 @@ pub enum SpawnError {
 }
 
 /// A helper program for one QEMU, confined in the same way.
-pub(crate) struct HelperLaunch {
+pub(crate) struct HelperProcessConfig {
     /// The VM's name.
     pub(crate) name: String,
     pub(crate) binary: PathBuf,
@@ -112,16 +112,16 @@ pub(crate) struct HelperLaunch {
     pub(crate) cgroup: Option<PathBuf>,
 }
 
-enum SpawnJob {
-    Start { launch: Box<MachineConfig>, reply: oneshot::Sender<Result<SpawnedProcess, SpawnError>> },
-    Helper { launch: HelperLaunch, reply: oneshot::Sender<Result<SpawnedProcess, SpawnError>> },
-    Trial { binary: PathBuf, identity: Option<ProcessUser>, reply: oneshot::Sender<Result<(), SpawnError>> },
+enum QemuSpawnJob {
+    Start { launch: Box<MachineConfig>, reply: oneshot::Sender<Result<SpawnedProcess, QemuSpawnError>> },
+    Helper { launch: HelperProcessConfig, reply: oneshot::Sender<Result<SpawnedProcess, QemuSpawnError>> },
+    Trial { binary: PathBuf, identity: Option<ProcessUser>, reply: oneshot::Sender<Result<(), QemuSpawnError>> },
 }
 
 /// Starts QEMUs. Dropping it or [shutting it down](Self::shutdown) kills all of them.
 #[derive(Debug)]
 pub struct QemuSpawner {
-    jobs: Mutex<Option<mpsc::Sender<SpawnJob>>>,
+    jobs: Mutex<Option<mpsc::Sender<QemuSpawnJob>>>,
     thread: Mutex<Option<JoinHandle<()>>>,
     tasks: TaskTracker,
 }
@@ -132,14 +132,14 @@ impl QemuSpawner {
     /// # Errors
     /// The system cannot create a thread.
     pub fn start() -> io::Result<Self> {
-        let (jobs, mut inbox) = mpsc::channel::<SpawnJob>(LAUNCHES_MAX);
+        let (jobs, mut inbox) = mpsc::channel::<QemuSpawnJob>(LAUNCHES_MAX);
         let thread = std::thread::Builder::new().name("qemu-spawner".to_owned()).spawn(move || {
             while let Some(job) = inbox.blocking_recv() {
                 // If the caller has gone away, dropping the reply kills and reaps the process.
                 match job {
-                    SpawnJob::Start { launch, reply } => drop(reply.send(start(*launch))),
-                    SpawnJob::Helper { launch, reply } => drop(reply.send(start_helper(launch))),
-                    SpawnJob::Trial { binary, identity, reply } => {
+                    QemuSpawnJob::Start { launch, reply } => drop(reply.send(start(*launch))),
+                    QemuSpawnJob::Helper { launch, reply } => drop(reply.send(start_helper(launch))),
+                    QemuSpawnJob::Trial { binary, identity, reply } => {
                         drop(reply.send(run_tracking_probe(binary, identity)))
                     }
                 }
@@ -151,22 +151,22 @@ impl QemuSpawner {
     /// Starts one QEMU, and returns when it executes: its machine is not initialised yet.
     ///
     /// # Errors
-    /// See [`SpawnError`]; no process is left.
-    pub async fn spawn(&self, launch: MachineConfig) -> Result<ChildProcess, SpawnError> {
+    /// See [`QemuSpawnError`]; no process is left.
+    pub async fn spawn(&self, launch: MachineConfig) -> Result<ChildProcess, QemuSpawnError> {
         let name = launch.name.clone();
-        let spawned = self.submit(&name, |reply| SpawnJob::Start { launch: Box::new(launch), reply }).await?;
+        let spawned = self.submit(&name, |reply| QemuSpawnJob::Start { launch: Box::new(launch), reply }).await?;
         self.watch(spawned)
     }
 
     /// The same for a helper.
-    pub(crate) async fn spawn_helper(&self, launch: HelperLaunch) -> Result<ChildProcess, SpawnError> {
+    pub(crate) async fn spawn_helper(&self, launch: HelperProcessConfig) -> Result<ChildProcess, QemuSpawnError> {
         let name = launch.name.clone();
-        self.watch(self.submit(&name, |reply| SpawnJob::Helper { launch, reply }).await?)
+        self.watch(self.submit(&name, |reply| QemuSpawnJob::Helper { launch, reply }).await?)
     }
 
-    fn watch(&self, spawned: SpawnedProcess) -> Result<ChildProcess, SpawnError> {
+    fn watch(&self, spawned: SpawnedProcess) -> Result<ChildProcess, QemuSpawnError> {
         let name = spawned.name.clone();
-        ChildProcess::watch(spawned, &self.tasks).map_err(|source| SpawnError::Step {
+        ChildProcess::watch(spawned, &self.tasks).map_err(|source| QemuSpawnError::Step {
             name,
             step: "watch the process",
             source,
@@ -177,17 +177,17 @@ impl QemuSpawner {
     /// like a machine, takes a userfaultfd out of it and drops it.
     ///
     /// # Errors
-    /// [`SpawnError::Untracked`] if its writes cannot be tracked, others if it cannot be started.
-    pub async fn probe_tracking(&self, binary: PathBuf, identity: Option<ProcessUser>) -> Result<(), SpawnError> {
-        self.submit(TRIAL, |reply| SpawnJob::Trial { binary, identity, reply }).await
+    /// [`QemuSpawnError::Untracked`] if its writes cannot be tracked, others if it cannot be started.
+    pub async fn probe_tracking(&self, binary: PathBuf, identity: Option<ProcessUser>) -> Result<(), QemuSpawnError> {
+        self.submit(TRIAL, |reply| QemuSpawnJob::Trial { binary, identity, reply }).await
     }
 
     async fn submit<T>(
         &self,
         name: &str,
-        job: impl FnOnce(oneshot::Sender<Result<T, SpawnError>>) -> SpawnJob,
-    ) -> Result<T, SpawnError> {
-        let ended = || SpawnError::ShutDown { name: name.to_owned() };
+        job: impl FnOnce(oneshot::Sender<Result<T, QemuSpawnError>>) -> QemuSpawnJob,
+    ) -> Result<T, QemuSpawnError> {
+        let ended = || QemuSpawnError::ShutDown { name: name.to_owned() };
         let jobs = self.jobs.lock().expect("no holder panics").clone().ok_or_else(ended)?;
         let (reply, result) = oneshot::channel();
         jobs.send(job(reply)).await.map_err(|_| ended())?;
@@ -213,14 +213,14 @@ impl QemuSpawner {
 }
 
 /// Starts one QEMU; runs on the spawner's thread.
-fn start(launch: MachineConfig) -> Result<SpawnedProcess, SpawnError> {
+fn start(launch: MachineConfig) -> Result<SpawnedProcess, QemuSpawnError> {
     let name = launch.name.clone();
     let failed = |step| {
         let name = name.clone();
-        move |source: io::Error| SpawnError::Step { name, step, source }
+        move |source: io::Error| QemuSpawnError::Step { name, step, source }
     };
-    launch.check().map_err(|reason| SpawnError::BadLaunch { name: name.clone(), reason })?;
-    let boot = BootFiles::open(&launch.boot, launch.identity).map_err(|(path, source)| SpawnError::BootFile {
+    launch.check().map_err(|reason| QemuSpawnError::BadLaunch { name: name.clone(), reason })?;
+    let boot = BootFiles::open(&launch.boot, launch.identity).map_err(|(path, source)| QemuSpawnError::BootFile {
         name: name.clone(),
         path,
         source,
@@ -247,7 +247,7 @@ fn start(launch: MachineConfig) -> Result<SpawnedProcess, SpawnError> {
     descriptors.extend(flash.map(AsRawFd::as_raw_fd));
 
     let groups = if launch.accelerator == Accelerator::Kvm { kvm_group() } else { None };
-    let request = ExecRequest {
+    let request = ForkExecRequest {
         name: &launch.name,
         binary: &launch.binary,
         title: "qemu",
@@ -261,13 +261,13 @@ fn start(launch: MachineConfig) -> Result<SpawnedProcess, SpawnError> {
         tracking: launch.tracking,
     };
     let StartedProcess { process, stderr, uffd } = execute(request)?;
-    Ok(SpawnedProcess { name, process, stderr, sockets: Some(ControlSockets { qmp, save_qmp, serial }), uffd })
+    Ok(SpawnedProcess { name, process, stderr, sockets: Some(QemuControlSockets { qmp, save_qmp, serial }), uffd })
 }
 
 /// Starts one helper; runs on the spawner's thread.
-fn start_helper(launch: HelperLaunch) -> Result<SpawnedProcess, SpawnError> {
-    let HelperLaunch { name, binary, title, arguments, descriptors, tmp, identity, cgroup } = launch;
-    let request = ExecRequest {
+fn start_helper(launch: HelperProcessConfig) -> Result<SpawnedProcess, QemuSpawnError> {
+    let HelperProcessConfig { name, binary, title, arguments, descriptors, tmp, identity, cgroup } = launch;
+    let request = ForkExecRequest {
         name: &name,
         binary: &binary,
         title,
@@ -278,24 +278,24 @@ fn start_helper(launch: HelperLaunch) -> Result<SpawnedProcess, SpawnError> {
         tmp: Some(tmp),
         identity,
         threads: THREAD_OVERHEAD.into(),
-        tracking: TrackingMode::Off,
+        tracking: DirtyTrackingMode::Off,
     };
     let StartedProcess { process, stderr, uffd } = execute(request)?;
     Ok(SpawnedProcess { name, process, stderr, sockets: None, uffd })
 }
 
-fn open_cgroup(name: &str, procs: Option<&Path>) -> Result<Option<OwnedFd>, SpawnError> {
+fn open_cgroup(name: &str, procs: Option<&Path>) -> Result<Option<OwnedFd>, QemuSpawnError> {
     let opened = procs.map(|procs| rustix::fs::open(procs, OFlags::WRONLY | OFlags::CLOEXEC, Mode::empty()));
     let step = "open the control group's `cgroup.procs`";
-    opened.transpose().map_err(|errno| SpawnError::Step { name: name.to_owned(), step, source: errno.into() })
+    opened.transpose().map_err(|errno| QemuSpawnError::Step { name: name.to_owned(), step, source: errno.into() })
 }
 
 /// The process name of the test of tracking.
 const TRIAL: &str = "trial";
 
 /// See [`QemuSpawner::probe_tracking`]; runs on the spawner's thread.
-fn run_tracking_probe(binary: PathBuf, identity: Option<ProcessUser>) -> Result<(), SpawnError> {
-    let request = ExecRequest {
+fn run_tracking_probe(binary: PathBuf, identity: Option<ProcessUser>) -> Result<(), QemuSpawnError> {
+    let request = ForkExecRequest {
         name: TRIAL,
         binary: &binary,
         title: "qemu",
@@ -306,7 +306,7 @@ fn run_tracking_probe(binary: PathBuf, identity: Option<ProcessUser>) -> Result<
         tmp: None,
         identity,
         threads: THREAD_OVERHEAD.into(),
-        tracking: TrackingMode::Required,
+        tracking: DirtyTrackingMode::Required,
     };
     // Dropping the result kills the process.
     execute(request).map(drop)

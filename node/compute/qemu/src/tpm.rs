@@ -30,8 +30,10 @@ use tokio::{
     time::{Instant, sleep_until},
 };
 
-use self::{fd_passing::pair, state_file::StateFile};
-use crate::{ChildProcess, ExitStatus, ProcessExit, ProcessUser, QemuSpawner, SpawnError, spawner::HelperLaunch};
+use self::{fd_passing::pair, state_file::SwtpmStateFile};
+use crate::{
+    ChildProcess, ExitStatus, ProcessUser, QemuProcessExit, QemuSpawnError, QemuSpawner, spawner::HelperProcessConfig,
+};
 
 /// The program, and Debian's package that has it.
 pub const SWTPM: &str = "swtpm";
@@ -78,10 +80,10 @@ pub struct TpmLaunch {
 pub enum TpmError {
     /// The process could not be started.
     #[error(transparent)]
-    Spawn(#[from] SpawnError),
+    Spawn(#[from] QemuSpawnError),
     /// The process has ended.
     #[error("swtpm exited with {0}")]
-    Exited(ProcessExit),
+    Exited(QemuProcessExit),
     /// It runs, but does not initialise the TPM, or stores no state.
     #[error("swtpm did not initialise a TPM (result {0:#x})")]
     Init(u32),
@@ -103,7 +105,7 @@ pub enum TpmStateSource {
 #[derive(Debug)]
 pub struct Tpm {
     child: ChildProcess,
-    file: StateFile,
+    file: SwtpmStateFile,
     control: TpmChannel,
 }
 
@@ -121,13 +123,13 @@ impl Tpm {
     /// See [`TpmError`]; no process is left.
     pub async fn start(spawner: &QemuSpawner, launch: TpmLaunch) -> Result<(Self, OwnedFd), TpmError> {
         let TpmLaunch { name, binary, state, identity, cgroup } = launch;
-        let (file, tmp) = StateFile::create(state, identity)?;
+        let (file, tmp) = SwtpmStateFile::create(state, identity)?;
         let ((qemu, qemu_end), (swtpm, control)) = (pair()?, pair()?);
         let store = format!("backend-uri=file:///tmp/{}", state_file::NAME);
         let channel = format!("type=unixio,clientfd={}", control.as_raw_fd());
         let arguments = ["socket", "--tpm2", "--tpmstate", &store, "--ctrl", &channel].map(OsString::from).into();
         let descriptors = vec![control];
-        let helper = HelperLaunch { name, binary, title: SWTPM, arguments, descriptors, tmp, identity, cgroup };
+        let helper = HelperProcessConfig { name, binary, title: SWTPM, arguments, descriptors, tmp, identity, cgroup };
         let child = spawner.spawn_helper(helper).await?;
         Ok((Self { child, file, control: TpmChannel { qemu, swtpm } }, qemu_end))
     }
@@ -175,7 +177,7 @@ impl Tpm {
 /// Errors of QEMU's sockets mean that it has ended, and are none of the TPM.
 async fn relay<F: Future<Output = ()>>(
     control: &mut TpmChannel,
-    file: &mut StateFile,
+    file: &mut SwtpmStateFile,
     busy: &Mutex<()>,
     save: impl Fn(Bytes, TpmStateSource) -> F,
 ) -> io::Result<()> {
@@ -285,7 +287,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn swtpm_times_out_only_with_reply_pending() {
         let ((mut qemu_end, qemu), (swtpm, mut swtpm_end)) = (UnixStream::pair().unwrap(), UnixStream::pair().unwrap());
-        let (mut control, mut file) = (TpmChannel { qemu, swtpm }, StateFile::create(Bytes::new(), None).unwrap().0);
+        let (mut control, mut file) =
+            (TpmChannel { qemu, swtpm }, SwtpmStateFile::create(Bytes::new(), None).unwrap().0);
         let begun = Instant::now();
         let machine = async {
             qemu_end.write_u32(1).await.unwrap();

@@ -4,8 +4,10 @@ use std::time::Duration;
 
 use crate::guest::{BootFormat, QemuFixture, copy_memory, memory, qemu, sector, wait_until};
 use pollux_memory::GuestMemory;
-use pollux_net::Wire;
-use pollux_qemu::{MachineConfig, MachineRole, QemuMachine, VirtioOptions, initializing_devices, known_virtio_options};
+use pollux_net::QemuTapWire;
+use pollux_qemu::{
+    MachineConfig, QemuLaunchPurpose, QemuMachine, VirtioOptions, initializing_devices, known_virtio_options,
+};
 
 /// Sets up the card in slot 8 through its PCI configuration, step by step: see [`disk`].
 ///
@@ -48,22 +50,22 @@ const FRAME: u16 = 0x1a4;
 const FRAME_BYTES: u8 = 72;
 
 /// A step of the program.
-enum DriverStep {
+enum VirtioDriverInitStep {
     /// Writes a NIC register: address, length, value.
     Write(u16, u8, u16),
     /// Prints a letter, and waits until something is typed.
     Wait(u8),
 }
 use crate::guest;
-use DriverStep::{Wait, Write};
+use VirtioDriverInitStep::{Wait, Write};
 
 /// Sets the NIC's status.
-fn status(status: u16) -> DriverStep {
+fn status(status: u16) -> VirtioDriverInitStep {
     Write(0x14, 1, status)
 }
 
 /// Sets the ring addresses of the selected queue.
-fn rings([descriptors, available, used]: [u16; 3]) -> [DriverStep; 4] {
+fn rings([descriptors, available, used]: [u16; 3]) -> [VirtioDriverInitStep; 4] {
     let ring = |register, offset| Write(register, 4, PROGRAM_AT + offset);
     [Write(0x18, 2, 2), ring(0x20, descriptors), ring(0x28, available), ring(0x30, used)]
 }
@@ -116,9 +118,9 @@ async fn wait_for_letter(machine: &QemuMachine, letter: char) {
 async fn start(
     fixture: &QemuFixture,
     memory: &GuestMemory,
-    role: MachineRole,
+    role: QemuLaunchPurpose,
     short_states: bool,
-) -> (QemuMachine, Wire) {
+) -> (QemuMachine, QemuTapWire) {
     start_with(
         fixture,
         memory,
@@ -132,10 +134,10 @@ async fn start(
 async fn start_with(
     fixture: &QemuFixture,
     memory: &GuestMemory,
-    role: MachineRole,
+    role: QemuLaunchPurpose,
     virtio: VirtioOptions,
     offloads: bool,
-) -> (QemuMachine, Wire) {
+) -> (QemuMachine, QemuTapWire) {
     let (nic, wire) = guest::nic(1, offloads).await;
     let boot = sector(&fixture.path("driver"), &disk());
     let launch =
@@ -146,7 +148,7 @@ async fn start_with(
 #[tokio::test]
 async fn nic_initializes_until_queues_are_enabled() {
     let (fixture, memory) = (QemuFixture::new(), memory());
-    let (machine, _wire) = start(&fixture, &memory, MachineRole::Fresh, false).await;
+    let (machine, _wire) = start(&fixture, &memory, QemuLaunchPurpose::Fresh, false).await;
     machine.cont().await.unwrap();
     for (letter, expected) in [('d', true), ('e', false), ('f', true), ('g', false)] {
         wait_for_letter(&machine, letter).await;
@@ -163,7 +165,7 @@ async fn nic_initializes_until_queues_are_enabled() {
 const FRAME_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Waits for the guest's frame, skipping announcements.
-async fn sends_frame(mut wire: Wire) -> bool {
+async fn sends_frame(mut wire: QemuTapWire) -> bool {
     while let Some(frame) = guest::frame(&mut wire, FRAME_TIMEOUT).await {
         if frame.iter().all(|byte| *byte == 0) {
             return true;
@@ -178,11 +180,11 @@ async fn migration_may_gain_offloads_but_not_lose_them() {
     for (before, after) in [(false, false), (false, true), (true, false)] {
         let (fixture, source_memory, target_memory, virtio) =
             (QemuFixture::new(), memory(), memory(), VirtioOptions::default());
-        let (source, _wire) = start_with(&fixture, &source_memory, MachineRole::Fresh, virtio, before).await;
+        let (source, _wire) = start_with(&fixture, &source_memory, QemuLaunchPurpose::Fresh, virtio, before).await;
         source.cont().await.unwrap();
         wait_for_letter(&source, 'd').await;
         source.stop().await.unwrap();
-        let (target, wire) = start_with(&fixture, &target_memory, MachineRole::Incoming, virtio, after).await;
+        let (target, wire) = start_with(&fixture, &target_memory, QemuLaunchPurpose::Incoming, virtio, after).await;
         copy_memory(&source_memory, &target_memory);
 
         let loaded = target.load_state(source.save_state().await.unwrap()).await;
@@ -206,14 +208,14 @@ async fn short_state_breaks_nic_only_during_init() {
     }
     for short_states in [true, false] {
         let (fixture, source_memory) = (QemuFixture::new(), memory());
-        let (source, _wire) = start(&fixture, &source_memory, MachineRole::Fresh, short_states).await;
+        let (source, _wire) = start(&fixture, &source_memory, QemuLaunchPurpose::Fresh, short_states).await;
         source.cont().await.unwrap();
         // With the letter at which the guest has sent its next frame.
         for (letter, sent, survives) in [('d', 'e', !short_states), ('e', 'g', true), ('f', 'g', !short_states)] {
             wait_for_letter(&source, letter).await;
             source.stop().await.unwrap();
             let (state, target_memory) = (source.save_state().await.unwrap(), memory());
-            let (target, wire) = start(&fixture, &target_memory, MachineRole::Incoming, !short_states).await;
+            let (target, wire) = start(&fixture, &target_memory, QemuLaunchPurpose::Incoming, !short_states).await;
             copy_memory(&source_memory, &target_memory);
             target.load_state(state).await.unwrap();
             target.cont().await.unwrap();

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::guest;
 use crate::guest::{BootFormat, QemuFixture, memory, nic, wait_for_count};
-use pollux_qemu::{DeviceSlot, MachineConfig, MachineRole, QemuMachine};
+use pollux_qemu::{DeviceSlot, MachineConfig, QemuLaunchPurpose, QemuMachine};
 use serde_json::json;
 
 /// The guest has no hotplug driver, like any guest early in its boot.
@@ -15,7 +15,7 @@ async fn unplug_request_during_boot_can_be_repeated() {
     let launch = MachineConfig {
         ports: true,
         nics: vec![nic],
-        ..fixture.config("early", &memory, BootFormat::Sector, MachineRole::Fresh)
+        ..fixture.config("early", &memory, BootFormat::Sector, QemuLaunchPurpose::Fresh)
     };
     let machine = QemuMachine::start(&fixture.spawner, launch).await.unwrap();
 

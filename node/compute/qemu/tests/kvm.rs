@@ -4,10 +4,10 @@
 
 use crate::guest::{PAGES_WRITTEN, QemuFixture, TIMEOUT, kvm_opens, memory, numbers, wait_for_count, wait_for_writes};
 use pollux_memory::{DirtyTracker, GuestMemory, PageSet};
-use pollux_qemu::{MachineRole, QemuMachine, TrackingHandles};
+use pollux_qemu::{DirtyTrackingHandles, QemuLaunchPurpose, QemuMachine};
 use pollux_wire::{
     id::{Generation, OpId, VmId},
-    page::{FrameStamp, HEADER_BYTES, PageEncoder, PageRun, decode},
+    page::{HEADER_BYTES, PageEncoder, PageFrameStamp, PageRun, decode},
 };
 
 /// Pages in a frame.
@@ -17,10 +17,10 @@ const ROUNDS: u32 = 5;
 /// Numbers that the guest prints after the migration.
 const NUMBERS: usize = 20;
 
-async fn start(fixture: &QemuFixture, memory: &GuestMemory, role: MachineRole) -> (QemuMachine, DirtyTracker) {
+async fn start(fixture: &QemuFixture, memory: &GuestMemory, role: QemuLaunchPurpose) -> (QemuMachine, DirtyTracker) {
     let launch = fixture.kvm_config("castor", memory, role);
     let mut machine = QemuMachine::start(&fixture.spawner, launch).await.unwrap();
-    let TrackingHandles { pid, pidfd, uffd } = machine.take_tracking().unwrap();
+    let DirtyTrackingHandles { pid, pidfd, uffd } = machine.take_tracking().unwrap();
     let tracker = DirtyTracker::attach(pid, pidfd, uffd, memory).unwrap();
     (machine, tracker)
 }
@@ -28,8 +28,13 @@ async fn start(fixture: &QemuFixture, memory: &GuestMemory, role: MachineRole) -
 /// Brings the pages of `set` from one memory to the other, and takes them out of it.
 fn copy(set: &mut PageSet, source_memory: &GuestMemory, target_memory: &GuestMemory) {
     let mut encoder = PageEncoder::new();
-    let stamp =
-        FrameStamp { vm: VmId(1), operation: OpId([1; 16]), generation: Generation(1), round: 1, first_sequence: 0 };
+    let stamp = PageFrameStamp {
+        vm: VmId(1),
+        operation: OpId([1; 16]),
+        generation: Generation(1),
+        round: 1,
+        first_sequence: 0,
+    };
     let pages: Vec<u64> = set.iter().collect();
     for batch in pages.chunks(FRAME_PAGES) {
         for page in batch {
@@ -60,7 +65,7 @@ fn counts(memory: &GuestMemory) -> Vec<u32> {
 
 /// The guest's count after a migration.
 #[derive(Debug)]
-struct MigrationResult {
+struct MigratedGuestCounter {
     /// Every page holds at the target what it held at the paused source.
     memory_matches: bool,
     /// The last number printed before the migration.
@@ -69,7 +74,7 @@ struct MigrationResult {
     after: Vec<u32>,
 }
 
-impl MigrationResult {
+impl MigratedGuestCounter {
     /// The guest counts on as if nothing had happened.
     fn is_continuous(&self) -> bool {
         // The line at the switchover may be split between both sides.
@@ -80,10 +85,10 @@ impl MigrationResult {
 
 /// A complete migration: pre-copy, pause, final pages, device state, resume. Without `scan_after_pause`, writes since
 /// the last round are lost.
-async fn migrate(scan_after_pause: bool) -> MigrationResult {
+async fn migrate(scan_after_pause: bool) -> MigratedGuestCounter {
     let (fixture, source_memory, target_memory) = (QemuFixture::new(), memory(), memory());
-    let (source, mut tracker) = start(&fixture, &source_memory, MachineRole::Fresh).await;
-    let (target, _tracker) = start(&fixture, &target_memory, MachineRole::Incoming).await;
+    let (source, mut tracker) = start(&fixture, &source_memory, QemuLaunchPurpose::Fresh).await;
+    let (target, _tracker) = start(&fixture, &target_memory, QemuLaunchPurpose::Incoming).await;
     source.cont().await.unwrap();
     wait_for_count(&source, NUMBERS).await;
     // Clear anything that the incoming machine wrote at startup.
@@ -120,7 +125,7 @@ async fn migrate(scan_after_pause: bool) -> MigrationResult {
     // A guest with incomplete memory may hang.
     let limit = if scan_after_pause { TIMEOUT } else { TIMEOUT / 30 };
     let _ = tokio::time::timeout(limit, wait_for_count(&target, NUMBERS)).await;
-    MigrationResult { memory_matches, last_before, after: numbers(&target.console().log()) }
+    MigratedGuestCounter { memory_matches, last_before, after: numbers(&target.console().log()) }
 }
 
 #[tokio::test]

@@ -8,14 +8,14 @@ use crate::guest::{
     wait_for_writes, wait_until,
 };
 use bytes::Bytes;
-use pollux_memory::{DirtyTracker, GuestMemory, PageSet, TrackError};
+use pollux_memory::{DirtyTracker, DirtyTrackingError, GuestMemory, PageSet};
 use pollux_qemu::{
-    LoadError, MachineConfig, MachineEvent, MachineRole, MachineStatus, QemuMachine, QmpError, SaveError,
-    TrackingHandles,
+    DeviceStateLoadError, DeviceStateSaveError, DirtyTrackingHandles, MachineConfig, QemuLaunchPurpose, QemuMachine,
+    QemuMachineEvent, QemuMachineStatus, QmpError,
 };
 
 fn track(machine: &mut QemuMachine, memory: &GuestMemory) -> DirtyTracker {
-    let TrackingHandles { pid, pidfd, uffd } = machine.take_tracking().unwrap();
+    let DirtyTrackingHandles { pid, pidfd, uffd } = machine.take_tracking().unwrap();
     DirtyTracker::attach(pid, pidfd, uffd, memory).unwrap()
 }
 
@@ -42,14 +42,17 @@ async fn assert_exact_dirty_pages(mut machine: QemuMachine, memory: &GuestMemory
 
     machine.kill();
     machine.child().exited().await;
-    assert!(matches!(tracker.scan(&mut dirty), Err(TrackError::Exited { .. })), "scanning a dead process must fail");
+    assert!(
+        matches!(tracker.scan(&mut dirty), Err(DirtyTrackingError::Exited { .. })),
+        "scanning a dead process must fail"
+    );
 }
 
 #[tokio::test]
 async fn each_scan_sees_the_96_pages_and_no_other() {
     for format in [BootFormat::Sector, BootFormat::Kernel] {
         let (fixture, memory) = (QemuFixture::new(), memory());
-        let machine = fixture.start("counts", &memory, format, MachineRole::Fresh).await;
+        let machine = fixture.start("counts", &memory, format, QemuLaunchPurpose::Fresh).await;
         assert_exact_dirty_pages(machine, &memory).await;
     }
 }
@@ -62,7 +65,7 @@ async fn each_scan_sees_the_96_pages_under_kvm() {
         return;
     }
     let (fixture, memory) = (QemuFixture::new(), memory());
-    let launch = fixture.kvm_config("counts", &memory, MachineRole::Fresh);
+    let launch = fixture.kvm_config("counts", &memory, QemuLaunchPurpose::Fresh);
     let machine = QemuMachine::start(&fixture.spawner, launch).await.unwrap();
     assert_exact_dirty_pages(machine, &memory).await;
 }
@@ -75,8 +78,8 @@ async fn incoming_machine_writes_no_memory() {
         let (fixture, memory) = (QemuFixture::new(), memory());
         let page = [0xa5; 4096];
         (0..memory.pages()).for_each(|at| memory.write_page(at, &page));
-        let machine = fixture.start("waits", &memory, format, MachineRole::Incoming).await;
-        assert_eq!(machine.status().await.unwrap(), MachineStatus::Incoming);
+        let machine = fixture.start("waits", &memory, format, QemuLaunchPurpose::Incoming).await;
+        assert_eq!(machine.status().await.unwrap(), QemuMachineStatus::Incoming);
         let mut now = [0; 4096];
         for at in 0..memory.pages() {
             memory.read_page(at, &mut now);
@@ -90,7 +93,7 @@ async fn incoming_machine_writes_no_memory() {
 async fn two_hundred_cycles_of_stop_save_cont() {
     const CYCLES: usize = 200;
     let (fixture, memory) = (QemuFixture::new(), memory());
-    let machine = fixture.start("epochs", &memory, BootFormat::Kernel, MachineRole::Fresh).await;
+    let machine = fixture.start("epochs", &memory, BootFormat::Kernel, QemuLaunchPurpose::Fresh).await;
     machine.cont().await.unwrap();
     wait_for_count(&machine, 1).await;
 
@@ -103,7 +106,7 @@ async fn two_hundred_cycles_of_stop_save_cont() {
         sizes.push(state.len());
         machine.cont().await.unwrap();
         // An owner takes its events.
-        for expected in [MachineEvent::Stopped, MachineEvent::Resumed] {
+        for expected in [QemuMachineEvent::Stopped, QemuMachineEvent::Resumed] {
             while machine.next_event().await != expected {}
         }
     }
@@ -131,7 +134,7 @@ async fn saving_the_devices_writes_no_memory_of_the_guest() {
     let launch = MachineConfig {
         nics: vec![nic],
         ports: true,
-        ..fixture.config("castor", &memory, BootFormat::Sector, MachineRole::Fresh)
+        ..fixture.config("castor", &memory, BootFormat::Sector, QemuLaunchPurpose::Fresh)
     };
     let mut machine = QemuMachine::start(&fixture.spawner, launch).await.unwrap();
     let mut tracker = track(&mut machine, &memory);
@@ -151,7 +154,7 @@ async fn saving_the_devices_writes_no_memory_of_the_guest() {
 
 /// The way in which a device state is saved.
 #[derive(Clone, Copy, PartialEq)]
-enum SaveMethod {
+enum DeviceStateSaveMethod {
     Migration,
     /// The third of three checkpoints, of which the first alone is saved whole.
     Epochs,
@@ -161,16 +164,16 @@ enum SaveMethod {
 #[tokio::test]
 async fn guest_resumes_in_another_qemu() {
     for (format, method) in [
-        (BootFormat::Sector, SaveMethod::Epochs),
-        (BootFormat::Kernel, SaveMethod::Migration),
-        (BootFormat::Kernel, SaveMethod::Epochs),
+        (BootFormat::Sector, DeviceStateSaveMethod::Epochs),
+        (BootFormat::Kernel, DeviceStateSaveMethod::Migration),
+        (BootFormat::Kernel, DeviceStateSaveMethod::Epochs),
     ] {
         let fixture = QemuFixture::new();
         let (source_memory, target_memory) = (memory(), memory());
         let ((first, _wire1), (second, _wire2)) = (guest::nic(1, true).await, guest::nic(2, true).await);
         let launch = MachineConfig {
             nics: vec![first, second],
-            ..fixture.config("castor", &source_memory, format, MachineRole::Fresh)
+            ..fixture.config("castor", &source_memory, format, QemuLaunchPurpose::Fresh)
         };
         let source = QemuMachine::start(&fixture.spawner, launch).await.unwrap();
         source.cont().await.unwrap();
@@ -178,16 +181,16 @@ async fn guest_resumes_in_another_qemu() {
         let ((first, mut wire), (second, _wire4)) = (guest::nic(1, true).await, guest::nic(2, true).await);
         let launch = MachineConfig {
             nics: vec![first, second],
-            ..fixture.config("castor", &target_memory, format, MachineRole::Incoming)
+            ..fixture.config("castor", &target_memory, format, QemuLaunchPurpose::Incoming)
         };
         let mut target = QemuMachine::start(&fixture.spawner, launch).await.unwrap();
-        assert_eq!(target.status().await.unwrap(), MachineStatus::Incoming);
+        assert_eq!(target.status().await.unwrap(), QemuMachineStatus::Incoming);
         let mut tracker = track(&mut target, &target_memory);
 
         source.stop().await.unwrap();
         let state = match method {
-            SaveMethod::Migration => source.save_state().await.unwrap(),
-            SaveMethod::Epochs => {
+            DeviceStateSaveMethod::Migration => source.save_state().await.unwrap(),
+            DeviceStateSaveMethod::Epochs => {
                 for _ in 0..2 {
                     source.checkpoint().await.unwrap();
                     source.cont().await.unwrap();
@@ -206,7 +209,7 @@ async fn guest_resumes_in_another_qemu() {
         tracker.scan(&mut written).unwrap();
         target.load_state(state).await.unwrap();
         assert_eq!(contents(&target_memory), before, "loading changes no page");
-        assert_eq!(target.status().await.unwrap(), MachineStatus::Paused("paused".to_owned()));
+        assert_eq!(target.status().await.unwrap(), QemuMachineStatus::Paused("paused".to_owned()));
 
         source.kill();
         target.cont().await.unwrap();
@@ -273,18 +276,20 @@ async fn guest_with_nic_driver_reboots_after_migration() {
         ..fixture.config("castor", memory, BootFormat::Sector, role)
     };
     let boot = guest::sector(&fixture.path("driver"), &DRIVER);
-    let source = QemuMachine::start(&fixture.spawner, launch(boot.clone(), first, &source_memory, MachineRole::Fresh))
-        .await
-        .unwrap();
+    let source =
+        QemuMachine::start(&fixture.spawner, launch(boot.clone(), first, &source_memory, QemuLaunchPurpose::Fresh))
+            .await
+            .unwrap();
     source.cont().await.unwrap();
     wait_until("the driver to be there", || source.console().log().ends_with(b"d")).await;
 
     source.stop().await.unwrap();
     let state = source.save_state().await.unwrap();
     let (second, _wire2) = guest::nic(1, true).await;
-    let target = QemuMachine::start(&fixture.spawner, launch(boot, second, &target_memory, MachineRole::Incoming))
-        .await
-        .unwrap();
+    let target =
+        QemuMachine::start(&fixture.spawner, launch(boot, second, &target_memory, QemuLaunchPurpose::Incoming))
+            .await
+            .unwrap();
     copy_memory(&source_memory, &target_memory);
     target.load_state(state).await.unwrap();
     target.cont().await.unwrap();
@@ -293,14 +298,14 @@ async fn guest_with_nic_driver_reboots_after_migration() {
     let reset = async {
         loop {
             match target.next_event().await {
-                MachineEvent::Reset { guest } => break assert!(guest),
-                MachineEvent::Exited(exit) => panic!("QEMU ended: {exit}"),
-                MachineEvent::GuestShutdown { .. }
-                | MachineEvent::Stopped
-                | MachineEvent::Resumed
-                | MachineEvent::Panicked
-                | MachineEvent::WatchdogExpired
-                | MachineEvent::ControlLost { .. } => {}
+                QemuMachineEvent::Reset { guest } => break assert!(guest),
+                QemuMachineEvent::Exited(exit) => panic!("QEMU ended: {exit}"),
+                QemuMachineEvent::GuestShutdown { .. }
+                | QemuMachineEvent::Stopped
+                | QemuMachineEvent::Resumed
+                | QemuMachineEvent::Panicked
+                | QemuMachineEvent::WatchdogExpired
+                | QemuMachineEvent::ControlLost { .. } => {}
             }
         }
     };
@@ -325,16 +330,16 @@ fn contents(memory: &GuestMemory) -> Vec<(u64, [u8; 4096])> {
 #[tokio::test]
 async fn trial_load_leaves_memory_unchanged() {
     let (fixture, memory) = (QemuFixture::new(), memory());
-    let source = fixture.start("tried", &memory, BootFormat::Kernel, MachineRole::Fresh).await;
+    let source = fixture.start("tried", &memory, BootFormat::Kernel, QemuLaunchPurpose::Fresh).await;
     source.cont().await.unwrap();
     wait_for_count(&source, 3).await;
     source.stop().await.unwrap();
     let (state, before) = (source.checkpoint().await.unwrap(), contents(&memory));
 
-    let trial = fixture.start("trial", &memory, BootFormat::Kernel, MachineRole::Trial).await;
+    let trial = fixture.start("trial", &memory, BootFormat::Kernel, QemuLaunchPurpose::Trial).await;
     trial.load_state(state).await.unwrap();
 
-    assert_eq!(trial.status().await.unwrap(), MachineStatus::Paused("paused".to_owned()));
+    assert_eq!(trial.status().await.unwrap(), QemuMachineStatus::Paused("paused".to_owned()));
     assert_eq!(contents(&memory), before);
     drop(trial);
     source.cont().await.unwrap();
@@ -344,43 +349,47 @@ async fn trial_load_leaves_memory_unchanged() {
 #[tokio::test]
 async fn invalid_state_fails_with_a_reason() {
     let (fixture, memory) = (QemuFixture::new(), memory());
-    let source = fixture.start("good", &memory, BootFormat::Sector, MachineRole::Fresh).await;
+    let source = fixture.start("good", &memory, BootFormat::Sector, QemuLaunchPurpose::Fresh).await;
     let state = source.save_state().await.unwrap();
-    let waiting = fixture.start("wary", &guest::memory(), BootFormat::Sector, MachineRole::Incoming).await;
+    let waiting = fixture.start("wary", &guest::memory(), BootFormat::Sector, QemuLaunchPurpose::Incoming).await;
     for none in [Bytes::new(), Bytes::from_static(b"not a device state at all")] {
-        assert!(matches!(waiting.load_state(none).await, Err(LoadError::NotState { .. })));
+        assert!(matches!(waiting.load_state(none).await, Err(DeviceStateLoadError::NotState { .. })));
     }
 
     let broken = Bytes::from_static(b"QEVM, or so it says; but what follows is no device state");
     for broken in [broken, state.slice(..4), state.slice(..state.len() / 2), state.slice(..state.len() - 100)] {
         let elsewhere = guest::memory();
-        let target = fixture.start("broken", &elsewhere, BootFormat::Sector, MachineRole::Incoming).await;
+        let target = fixture.start("broken", &elsewhere, BootFormat::Sector, QemuLaunchPurpose::Incoming).await;
         let length = broken.len();
         match target.load_state(broken).await {
-            Err(LoadError::Exited { exit, .. }) => assert!(!exit.stderr_tail.is_empty(), "{length} bytes: {exit}"),
+            Err(DeviceStateLoadError::Exited { exit, .. }) => {
+                assert!(!exit.stderr_tail.is_empty(), "{length} bytes: {exit}")
+            }
             other => panic!("{length} bytes: {other:?}"),
         }
     }
     // The state of a machine with other devices.
     let elsewhere = guest::memory();
-    let launch =
-        MachineConfig { vcpus: 2, ..fixture.config("other", &elsewhere, BootFormat::Sector, MachineRole::Incoming) };
+    let launch = MachineConfig {
+        vcpus: 2,
+        ..fixture.config("other", &elsewhere, BootFormat::Sector, QemuLaunchPurpose::Incoming)
+    };
     let other = QemuMachine::start(&fixture.spawner, launch).await.unwrap();
-    assert!(matches!(other.load_state(state).await, Err(LoadError::Exited { .. })));
+    assert!(matches!(other.load_state(state).await, Err(DeviceStateLoadError::Exited { .. })));
 }
 
 #[tokio::test]
 async fn machine_survives_refused_or_cancelled_save() {
     let (fixture, memory) = (QemuFixture::new(), memory());
-    let waiting = fixture.start("waiting", &memory, BootFormat::Sector, MachineRole::Incoming).await;
+    let waiting = fixture.start("waiting", &memory, BootFormat::Sector, QemuLaunchPurpose::Incoming).await;
     let refused = waiting.save_state().await;
     assert!(
-        matches!(&refused, Err(SaveError::Qmp { source: QmpError::Rejected { .. }, .. })),
+        matches!(&refused, Err(DeviceStateSaveError::Qmp { source: QmpError::Rejected { .. }, .. })),
         "nothing to save before the load: {refused:?}"
     );
     drop(waiting);
 
-    let machine = fixture.start("hasty", &memory, BootFormat::Sector, MachineRole::Fresh).await;
+    let machine = fixture.start("hasty", &memory, BootFormat::Sector, QemuLaunchPurpose::Fresh).await;
     machine.cont().await.unwrap();
     wait_for_count(&machine, 1).await;
     for after in [0, 1, 2, 3, 4, 5, 6, 7, 8, 10, 12] {

@@ -5,18 +5,18 @@ use std::{fs, io::Read, process::Stdio, time::Duration};
 use crate::guest;
 use crate::guest::{BootFormat, NOBODY, QemuFixture, TIMEOUT, exists, memory, wait_until};
 use pollux_qemu::{
-    ExitStatus, MachineConfig, MachineEvent, MachineRole, MachineStatus, QemuMachine, QemuSpawner, SpawnError,
-    StartError, TrackingMode,
+    DirtyTrackingMode, ExitStatus, MachineConfig, QemuLaunchPurpose, QemuMachine, QemuMachineEvent, QemuMachineStatus,
+    QemuSpawnError, QemuSpawner, QemuStartError,
 };
 use rustix::process::{Pid, Signal, kill_process};
 
 #[tokio::test]
 async fn a_machine_starts_paused_as_nobody_and_leaves_nothing() {
     let (fixture, memory) = (QemuFixture::new(), memory());
-    let machine = fixture.start("polite, isn't it", &memory, BootFormat::Sector, MachineRole::Fresh).await;
+    let machine = fixture.start("polite, isn't it", &memory, BootFormat::Sector, QemuLaunchPurpose::Fresh).await;
     let pid = machine.child().pid();
 
-    assert_eq!(machine.status().await.unwrap(), MachineStatus::Paused("prelaunch".to_owned()));
+    assert_eq!(machine.status().await.unwrap(), QemuMachineStatus::Paused("prelaunch".to_owned()));
     let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
     let field =
         |name: &str| status.lines().find(|line| line.starts_with(name)).unwrap().split_ascii_whitespace().nth(1);
@@ -32,7 +32,7 @@ async fn a_machine_starts_paused_as_nobody_and_leaves_nothing() {
     }
 
     machine.kill();
-    assert_eq!(machine.next_event().await, MachineEvent::Exited(machine.child().exited().await));
+    assert_eq!(machine.next_event().await, QemuMachineEvent::Exited(machine.child().exited().await));
     assert_eq!(machine.child().exit().unwrap().status, ExitStatus::Signal(9));
     assert!(!exists(pid), "it is reaped");
     assert!(machine.cont().await.is_err());
@@ -42,7 +42,7 @@ async fn a_machine_starts_paused_as_nobody_and_leaves_nothing() {
 #[tokio::test]
 async fn a_guests_memory_is_in_no_core_dump() {
     let (fixture, memory) = (QemuFixture::new(), memory());
-    let machine = fixture.start("discreet", &memory, BootFormat::Sector, MachineRole::Fresh).await;
+    let machine = fixture.start("discreet", &memory, BootFormat::Sector, QemuLaunchPurpose::Fresh).await;
     for process in ["self".to_owned(), machine.child().pid().to_string()] {
         let smaps = fs::read_to_string(format!("/proc/{process}/smaps")).unwrap();
         let (mut lines, mut mappings) = (smaps.lines(), 0);
@@ -58,26 +58,26 @@ async fn a_guests_memory_is_in_no_core_dump() {
 #[tokio::test]
 async fn quit_exits_and_reports_events() {
     let (fixture, memory) = (QemuFixture::new(), memory());
-    let machine = fixture.start("quits", &memory, BootFormat::Kernel, MachineRole::Fresh).await;
+    let machine = fixture.start("quits", &memory, BootFormat::Kernel, QemuLaunchPurpose::Fresh).await;
     machine.cont().await.unwrap();
-    assert_eq!(machine.status().await.unwrap(), MachineStatus::Running);
+    assert_eq!(machine.status().await.unwrap(), QemuMachineStatus::Running);
     machine.quit().await.unwrap();
 
     let mut events = Vec::new();
     let exit = loop {
         let event = machine.next_event().await;
-        if let MachineEvent::Exited(exit) = event {
+        if let QemuMachineEvent::Exited(exit) = event {
             break exit;
         }
         events.push(event);
     };
     assert_eq!(exit.status, ExitStatus::Code(0));
-    assert!(events.contains(&MachineEvent::Resumed), "{events:?}");
+    assert!(events.contains(&QemuMachineEvent::Resumed), "{events:?}");
     assert!(
-        events.contains(&MachineEvent::GuestShutdown { guest: false, reason: "host-qmp-quit".to_owned() }),
+        events.contains(&QemuMachineEvent::GuestShutdown { guest: false, reason: "host-qmp-quit".to_owned() }),
         "{events:?}"
     );
-    assert_eq!(machine.next_event().await, MachineEvent::Exited(exit), "the end is told to whoever asks again");
+    assert_eq!(machine.next_event().await, QemuMachineEvent::Exited(exit), "the end is told to whoever asks again");
 }
 
 /// `cli`, write "S5, now" to the chipset's power register, `hlt` for ever.
@@ -90,15 +90,16 @@ const RESET: [u8; 8] = [0xfa, 0xb0, 0xfe, 0xe6, 0x64, 0xf4, 0xeb, 0xfd];
 async fn power_off_is_reported_and_process_stays() {
     let (fixture, memory) = (QemuFixture::new(), memory());
     let boot = guest::sector(&fixture.path("off"), &POWER_OFF);
-    let launch = MachineConfig { boot, ..fixture.config("tired", &memory, BootFormat::Sector, MachineRole::Fresh) };
+    let launch =
+        MachineConfig { boot, ..fixture.config("tired", &memory, BootFormat::Sector, QemuLaunchPurpose::Fresh) };
     let machine = QemuMachine::start(&fixture.spawner, launch).await.unwrap();
     machine.cont().await.unwrap();
-    let off = MachineEvent::GuestShutdown { guest: true, reason: "guest-shutdown".to_owned() };
+    let off = QemuMachineEvent::GuestShutdown { guest: true, reason: "guest-shutdown".to_owned() };
     tokio::time::timeout(TIMEOUT, async { while machine.next_event().await != off {} }).await.unwrap();
-    tokio::time::timeout(TIMEOUT, async { while machine.next_event().await != MachineEvent::Stopped {} })
+    tokio::time::timeout(TIMEOUT, async { while machine.next_event().await != QemuMachineEvent::Stopped {} })
         .await
         .unwrap();
-    assert_eq!(machine.status().await.unwrap(), MachineStatus::Paused("shutdown".to_owned()));
+    assert_eq!(machine.status().await.unwrap(), QemuMachineStatus::Paused("shutdown".to_owned()));
     assert_eq!(machine.child().exit(), None);
 }
 
@@ -106,10 +107,11 @@ async fn power_off_is_reported_and_process_stays() {
 async fn reset_is_reported_and_powerdown_accepted() {
     let (fixture, memory) = (QemuFixture::new(), memory());
     let boot = guest::sector(&fixture.path("reset"), &RESET);
-    let launch = MachineConfig { boot, ..fixture.config("restless", &memory, BootFormat::Sector, MachineRole::Fresh) };
+    let launch =
+        MachineConfig { boot, ..fixture.config("restless", &memory, BootFormat::Sector, QemuLaunchPurpose::Fresh) };
     let machine = QemuMachine::start(&fixture.spawner, launch).await.unwrap();
     machine.cont().await.unwrap();
-    let reset = MachineEvent::Reset { guest: true };
+    let reset = QemuMachineEvent::Reset { guest: true };
     tokio::time::timeout(TIMEOUT, async { while machine.next_event().await != reset {} }).await.unwrap();
     machine.powerdown().await.unwrap();
 }
@@ -129,31 +131,32 @@ async fn watchdog_expiry_is_only_reported() {
     let launch = MachineConfig {
         boot,
         watchdog: true,
-        ..fixture.config("stuck", &memory, BootFormat::Sector, MachineRole::Fresh)
+        ..fixture.config("stuck", &memory, BootFormat::Sector, QemuLaunchPurpose::Fresh)
     };
     let machine = QemuMachine::start(&fixture.spawner, launch).await.unwrap();
     machine.cont().await.unwrap();
-    let expired = async { while machine.next_event().await != MachineEvent::WatchdogExpired {} };
+    let expired = async { while machine.next_event().await != QemuMachineEvent::WatchdogExpired {} };
     tokio::time::timeout(TIMEOUT, expired).await.unwrap();
-    assert_eq!(machine.status().await.unwrap(), MachineStatus::Running);
+    assert_eq!(machine.status().await.unwrap(), QemuMachineStatus::Running);
 }
 
 #[tokio::test]
 async fn a_dropped_machine_and_a_shut_down_spawner_leave_no_process() {
     let (fixture, memory) = (QemuFixture::new(), memory());
-    let dropped = fixture.start("dropped", &memory, BootFormat::Sector, MachineRole::Fresh).await;
+    let dropped = fixture.start("dropped", &memory, BootFormat::Sector, QemuLaunchPurpose::Fresh).await;
     let pid = dropped.child().pid();
     drop(dropped);
     wait_until("the dropped machine's process to go", || !exists(pid)).await;
 
-    let kept = fixture.start("kept", &memory, BootFormat::Sector, MachineRole::Fresh).await;
+    let kept = fixture.start("kept", &memory, BootFormat::Sector, QemuLaunchPurpose::Fresh).await;
     tokio::time::timeout(TIMEOUT, fixture.spawner.shutdown())
         .await
         .expect("shutdown waits for what it killed, not longer");
     assert!(!exists(kept.child().pid()));
     assert_eq!(kept.child().exit().unwrap().status, ExitStatus::Signal(9));
-    let late = fixture.spawner.spawn(fixture.config("late", &memory, BootFormat::Sector, MachineRole::Fresh)).await;
-    assert!(matches!(late, Err(SpawnError::ShutDown { .. })));
+    let late =
+        fixture.spawner.spawn(fixture.config("late", &memory, BootFormat::Sector, QemuLaunchPurpose::Fresh)).await;
+    assert!(matches!(late, Err(QemuSpawnError::ShutDown { .. })));
 }
 
 /// Not a test of its own: the process that [`qemu_dies_with_killed_daemon`] starts and kills.
@@ -161,7 +164,7 @@ async fn a_dropped_machine_and_a_shut_down_spawner_leave_no_process() {
 #[ignore = "started by another test"]
 async fn a_daemon_that_waits_to_be_killed() {
     let (fixture, memory) = (QemuFixture::new(), memory());
-    let machine = fixture.start("orphan to be", &memory, BootFormat::Sector, MachineRole::Fresh).await;
+    let machine = fixture.start("orphan to be", &memory, BootFormat::Sector, QemuLaunchPurpose::Fresh).await;
     machine.cont().await.unwrap();
     // Negative control: nothing ties this one to the life of its parent.
     let mut other = tokio::process::Command::new("sleep");
@@ -201,13 +204,13 @@ async fn qemu_dies_with_killed_daemon() {
 #[tokio::test]
 async fn failed_start_gives_reason_and_leaks_nothing() {
     let (fixture, memory) = (QemuFixture::new(), memory());
-    let launch = || fixture.config("refused", &memory, BootFormat::Sector, MachineRole::Fresh);
+    let launch = || fixture.config("refused", &memory, BootFormat::Sector, QemuLaunchPurpose::Fresh);
     let spawn = |launch: MachineConfig| fixture.spawner.spawn(launch);
 
     let missing = spawn(MachineConfig { binary: "/nonexistent/qemu".into(), ..launch() }).await;
-    assert!(matches!(missing, Err(SpawnError::Exec { .. })), "{missing:?}");
+    assert!(matches!(missing, Err(QemuSpawnError::Exec { .. })), "{missing:?}");
     let boot = pollux_qemu::BootSource::Sector(fixture.path("nothing"));
-    assert!(matches!(spawn(MachineConfig { boot, ..launch() }).await, Err(SpawnError::BootFile { .. })));
+    assert!(matches!(spawn(MachineConfig { boot, ..launch() }).await, Err(QemuSpawnError::BootFile { .. })));
     for invalid in [
         MachineConfig { machine: "q35,accel=kvm".to_owned(), ..launch() },
         MachineConfig { cpu: "max id=x".to_owned(), ..launch() },
@@ -215,21 +218,21 @@ async fn failed_start_gives_reason_and_leaks_nothing() {
         MachineConfig { memory_bytes: 4096, ..launch() },
         MachineConfig { binary: "qemu".into(), ..launch() },
     ] {
-        assert!(matches!(spawn(invalid).await, Err(SpawnError::BadLaunch { .. })));
+        assert!(matches!(spawn(invalid).await, Err(QemuSpawnError::BadLaunch { .. })));
     }
     // A control group whose file takes no process number.
     let cgroup = Some(fixture.path("no such group"));
-    assert!(matches!(spawn(MachineConfig { cgroup, ..launch() }).await, Err(SpawnError::Step { .. })));
+    assert!(matches!(spawn(MachineConfig { cgroup, ..launch() }).await, Err(QemuSpawnError::Step { .. })));
     let joined = spawn(MachineConfig { cgroup: Some("/dev/full".into()), ..launch() }).await;
     assert!(
-        matches!(&joined, Err(SpawnError::Step { step: "join the VM's control group", .. })),
+        matches!(&joined, Err(QemuSpawnError::Step { step: "join the VM's control group", .. })),
         "a step that fails in the new process is named: {joined:?}"
     );
 
     let unknown =
         QemuMachine::start(&fixture.spawner, MachineConfig { machine: "pc-q35-0.1".to_owned(), ..launch() }).await;
     match unknown {
-        Err(StartError::Exited { exit, .. }) => {
+        Err(QemuStartError::Exited { exit, .. }) => {
             assert_eq!(exit.status, ExitStatus::Code(1));
             assert!(exit.stderr_tail.contains("machine"), "QEMU's own words: {exit}");
         }
@@ -242,17 +245,18 @@ async fn failed_start_gives_reason_and_leaks_nothing() {
 #[tokio::test]
 async fn non_qemu_binary_fails_to_start() {
     let (fixture, memory) = (QemuFixture::new(), memory());
-    let launch = fixture.config("true", &memory, BootFormat::Sector, MachineRole::Fresh);
+    let launch = fixture.config("true", &memory, BootFormat::Sector, QemuLaunchPurpose::Fresh);
     let started = QemuMachine::start(&fixture.spawner, MachineConfig { binary: "/bin/true".into(), ..launch }).await;
-    assert!(matches!(started, Err(StartError::Exited { .. })), "{started:?}");
+    assert!(matches!(started, Err(QemuStartError::Exited { .. })), "{started:?}");
 }
 
 #[tokio::test]
 async fn requested_tracking_can_be_taken_once() {
     let (fixture, memory) = (QemuFixture::new(), memory());
-    for (mode, expected) in [(TrackingMode::Required, true), (TrackingMode::Optional, true), (TrackingMode::Off, false)]
+    for (mode, expected) in
+        [(DirtyTrackingMode::Required, true), (DirtyTrackingMode::Optional, true), (DirtyTrackingMode::Off, false)]
     {
-        let launch = fixture.config("tracked", &memory, BootFormat::Sector, MachineRole::Fresh);
+        let launch = fixture.config("tracked", &memory, BootFormat::Sector, QemuLaunchPurpose::Fresh);
         let mut machine =
             QemuMachine::start(&fixture.spawner, MachineConfig { tracking: mode, ..launch }).await.unwrap();
         assert_eq!(machine.take_tracking().is_ok(), expected, "{mode:?}");
@@ -265,7 +269,7 @@ async fn requested_tracking_can_be_taken_once() {
 async fn root_only_kernel_file_still_boots() {
     use std::os::unix::fs::PermissionsExt;
     let (fixture, memory) = (QemuFixture::new(), memory());
-    let launch = fixture.config("secret", &memory, BootFormat::Kernel, MachineRole::Fresh);
+    let launch = fixture.config("secret", &memory, BootFormat::Kernel, QemuLaunchPurpose::Fresh);
     for name in ["kernel", "initrd"] {
         fs::set_permissions(fixture.path(name), fs::Permissions::from_mode(0o600)).unwrap();
     }
@@ -287,12 +291,12 @@ async fn cancelled_spawns_leak_no_process() {
     let memories: Vec<_> = (0..MACHINES).map(|_| memory()).collect();
     for memory in &memories {
         // Cancelled before the reply.
-        let launch = fixture.config("left alone", memory, BootFormat::Sector, MachineRole::Fresh);
+        let launch = fixture.config("left alone", memory, BootFormat::Sector, QemuLaunchPurpose::Fresh);
         let _ = tokio::time::timeout(Duration::ZERO, fixture.spawner.spawn(launch)).await;
     }
     let mut machines = Vec::new();
     for memory in &memories {
-        machines.push(fixture.start("one of many", memory, BootFormat::Sector, MachineRole::Fresh).await);
+        machines.push(fixture.start("one of many", memory, BootFormat::Sector, QemuLaunchPurpose::Fresh).await);
     }
     let mut mine: Vec<i32> = machines.iter().map(|machine| machine.child().pid()).collect();
     mine.sort_unstable();

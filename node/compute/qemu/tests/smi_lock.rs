@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use crate::guest::{BootFormat, QemuFixture, memory};
-use pollux_qemu::{MachineRole, QemuMachine};
+use pollux_qemu::{QemuLaunchPurpose, QemuMachine};
 use serde_json::json;
 
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -34,7 +34,7 @@ async fn set_smi_enable(machine: &QemuMachine, value: u32) -> bool {
 async fn smi_lock_survives_migration_but_not_reset() {
     let (fixture, memory) = (QemuFixture::new(), memory());
     for is_reset in [false, true] {
-        let source = fixture.start("here", &memory, BootFormat::Sector, MachineRole::Fresh).await;
+        let source = fixture.start("here", &memory, BootFormat::Sector, QemuLaunchPurpose::Fresh).await;
         assert!(set_smi_enable(&source, ON).await);
         write_config(&source, 0xa0, 0x10).await;
         assert!(!set_smi_enable(&source, OFF).await);
@@ -43,7 +43,7 @@ async fn smi_lock_survives_migration_but_not_reset() {
             monitor(&source, "info status".to_owned()).await;
         }
 
-        let target = fixture.start("there", &memory, BootFormat::Sector, MachineRole::Trial).await;
+        let target = fixture.start("there", &memory, BootFormat::Sector, QemuLaunchPurpose::Trial).await;
         target.load_state(source.checkpoint().await.unwrap()).await.unwrap();
         assert!(set_smi_enable(&target, ON).await, "the firmware halts");
         assert_eq!(set_smi_enable(&target, OFF).await, is_reset);

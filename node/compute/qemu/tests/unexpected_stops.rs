@@ -13,17 +13,17 @@ use std::{
 
 use crate::guest::{BootFormat, QemuFixture, TIMEOUT, kvm_opens, memory, sector, wait_for_count, wait_until};
 use pollux_disk::{
-    Disk, DiskError, DiskOp, DiskOutput, IoCompletion, IoTag, ReadSegment,
-    nbd::{ServeOptions, serve},
+    Disk, DiskError, DiskOp, DiskOpOutput, IoCompletion, IoTag, ReadSegment,
+    nbd::{NbdServeOptions, serve},
 };
-use pollux_qemu::{DiskFd, MachineConfig, MachineEvent, MachineRole, MachineStatus, QemuMachine};
+use pollux_qemu::{DiskNbdSocket, MachineConfig, QemuLaunchPurpose, QemuMachine, QemuMachineEvent, QemuMachineStatus};
 use rustix::io::Errno;
 use serde_json::json;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 /// Waits until the machine says that the guest stopped, and asks why.
-async fn wait_for_stop(machine: &QemuMachine) -> MachineStatus {
-    let stopped = async { while machine.next_event().await != MachineEvent::Stopped {} };
+async fn wait_for_stop(machine: &QemuMachine) -> QemuMachineStatus {
+    let stopped = async { while machine.next_event().await != QemuMachineEvent::Stopped {} };
     tokio::time::timeout(TIMEOUT, stopped).await.expect("it stops");
     machine.status().await.unwrap()
 }
@@ -31,12 +31,12 @@ async fn wait_for_stop(machine: &QemuMachine) -> MachineStatus {
 #[tokio::test]
 async fn command_sent_ahead_waits_for_completion() {
     let (fixture, memory) = (QemuFixture::new(), memory());
-    let machine = fixture.start("castor", &memory, BootFormat::Sector, MachineRole::Fresh).await;
+    let machine = fixture.start("castor", &memory, BootFormat::Sector, QemuLaunchPurpose::Fresh).await;
 
     // Each query withdraws it.
     for _ in 0..100 {
         machine.qmp().send_ahead("cont", json!({}));
-        assert_eq!(machine.status().await.unwrap(), MachineStatus::Paused("prelaunch".to_owned()));
+        assert_eq!(machine.status().await.unwrap(), QemuMachineStatus::Paused("prelaunch".to_owned()));
     }
     machine.qmp().send_ahead("stop", json!({}));
     machine.qmp().send_ahead("cont", json!({}));
@@ -45,7 +45,7 @@ async fn command_sent_ahead_waits_for_completion() {
     wait_for_count(&machine, 5).await;
     machine.stop().await.unwrap();
 
-    assert_eq!(machine.status().await.unwrap(), MachineStatus::Paused("paused".to_owned()));
+    assert_eq!(machine.status().await.unwrap(), QemuMachineStatus::Paused("paused".to_owned()));
     assert_eq!(machine.qmp().late_replies(), 0);
 }
 
@@ -86,12 +86,12 @@ impl Disk for FlakyDisk {
             DiskOp::Read { offset: offset @ READ_AT, bytes } if self.refuses.load(Ordering::Relaxed) => {
                 Err(DiskError::Io { action: "reading", offset, bytes: bytes.into(), source: Errno::IO })
             }
-            DiskOp::Read { bytes, .. } => Ok(DiskOutput::Read(vec![ReadSegment::Zeroes(bytes)])),
+            DiskOp::Read { bytes, .. } => Ok(DiskOpOutput::Read(vec![ReadSegment::Zeroes(bytes)])),
             DiskOp::Write { .. }
             | DiskOp::WriteZeroes { .. }
             | DiskOp::Trim { .. }
             | DiskOp::Flush
-            | DiskOp::BlockStatus { .. } => Ok(DiskOutput::Done),
+            | DiskOp::BlockStatus { .. } => Ok(DiskOpOutput::Done),
         };
         self.done.push(IoCompletion { tag, result });
     }
@@ -113,19 +113,19 @@ async fn every_repeated_disk_failure_is_seen() {
     let mut disk = FlakyDisk { refuses: refuses.clone(), done: Vec::new() };
     let served = {
         let stop = stop.clone();
-        let options = ServeOptions { name: String::new(), read_only: false };
+        let options = NbdServeOptions { name: String::new(), read_only: false };
         tasks.spawn(async move { serve(ours, &mut disk, &options, &stop).await })
     };
     let launch = MachineConfig {
         boot: sector(&fixture.path("reads"), &READS),
-        disks: vec![DiskFd { slot: 0, serial: "moody".to_owned(), socket: theirs.into() }],
-        ..fixture.config("patient", &memory, BootFormat::Sector, MachineRole::Fresh)
+        disks: vec![DiskNbdSocket { slot: 0, serial: "moody".to_owned(), socket: theirs.into() }],
+        ..fixture.config("patient", &memory, BootFormat::Sector, QemuLaunchPurpose::Fresh)
     };
     let machine = QemuMachine::start(&fixture.spawner, launch).await.unwrap();
 
     for _ in 0..5 {
         machine.cont().await.unwrap();
-        assert_eq!(wait_for_stop(&machine).await, MachineStatus::DiskFailed);
+        assert_eq!(wait_for_stop(&machine).await, QemuMachineStatus::DiskFailed);
         assert_eq!(machine.failed_disks().await.unwrap(), [(0, "a request failed")]);
     }
     assert_eq!(machine.console().log(), b"", "the guest knows nothing of it");
@@ -133,7 +133,7 @@ async fn every_repeated_disk_failure_is_seen() {
     refuses.store(false, Ordering::Relaxed);
     machine.cont().await.unwrap();
     wait_until("the guest to have what it asked for", || machine.console().log().starts_with(b"r")).await;
-    assert_eq!(machine.status().await.unwrap(), MachineStatus::Running);
+    assert_eq!(machine.status().await.unwrap(), QemuMachineStatus::Running);
     machine.kill();
     machine.child().exited().await;
     stop.cancel();
@@ -144,11 +144,11 @@ async fn every_repeated_disk_failure_is_seen() {
 #[tokio::test]
 async fn debugger_stop_counts_as_failure() {
     let (fixture, memory) = (QemuFixture::new(), memory());
-    let machine = fixture.start("debugged", &memory, BootFormat::Sector, MachineRole::Fresh).await;
+    let machine = fixture.start("debugged", &memory, BootFormat::Sector, QemuLaunchPurpose::Fresh).await;
     machine.cont().await.unwrap();
     wait_for_count(&machine, 1).await;
     machine.stop().await.unwrap();
-    assert_eq!(wait_for_stop(&machine).await, MachineStatus::Paused("paused".to_owned()));
+    assert_eq!(wait_for_stop(&machine).await, QemuMachineStatus::Paused("paused".to_owned()));
 
     // QEMU creates the socket as user `nobody`.
     let directory = tempfile::tempdir().unwrap();
@@ -163,7 +163,7 @@ async fn debugger_stop_counts_as_failure() {
     debugger.read_exact(&mut reply).unwrap();
     assert_eq!(&reply, b"+$OK#9a");
     debugger.write_all(b"+$c#63").unwrap();
-    assert_eq!(wait_for_stop(&machine).await, MachineStatus::Failed("debug".to_owned()));
+    assert_eq!(wait_for_stop(&machine).await, QemuMachineStatus::Failed("debug".to_owned()));
 }
 
 /// Instructions that KVM cannot execute: `fsin`, on a host where KVM must emulate each one, and a jump to an address
@@ -177,9 +177,9 @@ async fn kvm_internal_error_counts_as_failure() {
     }
     let (fixture, memory) = (QemuFixture::new(), memory());
     let boot = sector(&fixture.path("astray"), &UNEXECUTABLE);
-    let launch = MachineConfig { boot, ..fixture.kvm_config("astray", &memory, MachineRole::Fresh) };
+    let launch = MachineConfig { boot, ..fixture.kvm_config("astray", &memory, QemuLaunchPurpose::Fresh) };
     let machine = QemuMachine::start(&fixture.spawner, launch).await.unwrap();
     machine.cont().await.unwrap();
-    assert_eq!(wait_for_stop(&machine).await, MachineStatus::Failed("internal-error".to_owned()));
+    assert_eq!(wait_for_stop(&machine).await, QemuMachineStatus::Failed("internal-error".to_owned()));
     assert!(machine.cont().await.is_err(), "nothing continues it");
 }

@@ -2,7 +2,7 @@
 
 use crate::guest::{BootFormat, QemuFixture, wait_until};
 use pollux_memory::GuestMemory;
-use pollux_qemu::{MachineConfig, MachineRole, QemuMachine, StateLayout, VIDEO_BYTES, with_video};
+use pollux_qemu::{DeviceStateLayout, MachineConfig, QemuLaunchPurpose, QemuMachine, VIDEO_BYTES, with_video};
 
 const MEMORY_BYTES: u64 = 32 << 20;
 
@@ -22,7 +22,7 @@ async fn state_omits_video_memory_until_added() {
             .await
             .unwrap()
     };
-    let source = start(MachineRole::Fresh).await;
+    let source = start(QemuLaunchPurpose::Fresh).await;
     source.cont().await.unwrap();
     wait_until("the BIOS to write on the screen", || video_of(&source)[..4096] != [0; 4096]).await;
     source.stop().await.unwrap();
@@ -30,10 +30,10 @@ async fn state_omits_video_memory_until_added() {
     let pages: Vec<u64> = (0..VIDEO_BYTES / 4096).collect();
     let full =
         with_video(state.clone(), &pages, |page, into| *into = picture.as_chunks().0[usize::try_from(page).unwrap()]);
-    assert_eq!(StateLayout::parse(&full), StateLayout::parse(&state));
+    assert_eq!(DeviceStateLayout::parse(&full), DeviceStateLayout::parse(&state));
 
     for (state, has_picture) in [(full, true), (state, false)] {
-        let target = start(MachineRole::Trial).await;
+        let target = start(QemuLaunchPurpose::Trial).await;
         target.load_state(state).await.unwrap();
         assert_eq!(video_of(&target) == picture, has_picture);
     }

@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use pollux_link::RecvStream;
-use pollux_vm::message::ToTarget;
+use pollux_vm::migration_messages::MessageToTarget;
 use pollux_wire::limits::DEVICE_STATE_BYTES_MAX;
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch},
@@ -19,21 +19,21 @@ pub(crate) const HEARTBEAT_TIMEOUT_MS: u64 = 400;
 const QUEUE_MAX: usize = 32;
 
 /// A message, with the device state if one follows it.
-type ReceivedMessage = (ToTarget, Bytes);
+type ReceivedMessage = (MessageToTarget, Bytes);
 /// A queued message. The permit delays reading the next device state until this one has been taken.
 type QueuedMessage = (ReceivedMessage, Option<OwnedSemaphorePermit>);
 
 /// The queue of incoming control messages. Dropping it stops the reader task.
-pub(crate) struct ControlReader {
+pub(crate) struct ControlStreamReader {
     messages: mpsc::Receiver<Result<QueuedMessage>>,
-    last_contact: LastContact,
+    last_contact: LastSourceContact,
 }
 
 /// When data last arrived from the source.
 #[derive(Clone)]
-pub(crate) struct LastContact(watch::Receiver<Instant>);
+pub(crate) struct LastSourceContact(watch::Receiver<Instant>);
 
-impl ControlReader {
+impl ControlStreamReader {
     /// Begins to read. `contact` is updated with each message, and with everything else that the source sends.
     pub(crate) fn spawn(services: &ReplicationServices, contact: watch::Sender<Instant>, recv: RecvStream) -> Self {
         let (sender, messages) = mpsc::channel(QUEUE_MAX);
@@ -45,7 +45,7 @@ impl ControlReader {
                 () = sender.closed() => {}
             }
         });
-        Self { messages, last_contact: LastContact(last_contact) }
+        Self { messages, last_contact: LastSourceContact(last_contact) }
     }
 
     /// The next message; `None`: the source has closed the stream in an orderly way.
@@ -54,12 +54,12 @@ impl ControlReader {
     }
 
     /// When data last arrived from the source, processed or not.
-    pub(crate) fn last_contact(&self) -> LastContact {
+    pub(crate) fn last_contact(&self) -> LastSourceContact {
         self.last_contact.clone()
     }
 }
 
-impl LastContact {
+impl LastSourceContact {
     /// Waits until the source times out, and returns the error.
     pub(crate) async fn wait_for_timeout(&self) -> ReplicationError {
         loop {
@@ -83,7 +83,8 @@ async fn read(mut recv: RecvStream, sender: &mpsc::Sender<Result<QueuedMessage>>
         contact.send_replace(Instant::now());
         let failed = received.is_err();
         // Heartbeats have no content to queue.
-        if !matches!(received, Ok(((ToTarget::Alive, _), _))) && (sender.send(received).await.is_err() || failed) {
+        if !matches!(received, Ok(((MessageToTarget::Alive, _), _))) && (sender.send(received).await.is_err() || failed)
+        {
             return;
         }
     }
@@ -91,24 +92,24 @@ async fn read(mut recv: RecvStream, sender: &mpsc::Sender<Result<QueuedMessage>>
 
 async fn with_state(
     recv: &mut RecvStream,
-    message: ToTarget,
+    message: MessageToTarget,
     states: &Arc<Semaphore>,
     contact: &watch::Sender<Instant>,
 ) -> Result<QueuedMessage> {
     let (state_bytes, packed_bytes) = match &message {
-        ToTarget::Complete { state_bytes, packed_bytes, .. }
-        | ToTarget::Epoch { state_bytes, packed_bytes, .. }
-        | ToTarget::Last { state_bytes, packed_bytes, .. }
-        | ToTarget::Trial { state_bytes, packed_bytes, .. } => (*state_bytes, *packed_bytes),
-        ToTarget::Abandon { .. }
-        | ToTarget::RoundEnd { .. }
-        | ToTarget::Console { .. }
-        | ToTarget::BeginEpochs
-        | ToTarget::Alive
-        | ToTarget::Regrouped
-        | ToTarget::Digests { .. }
-        | ToTarget::Refit(_)
-        | ToTarget::HandOff { .. } => return Ok(((message, Bytes::new()), None)),
+        MessageToTarget::Complete { state_bytes, packed_bytes, .. }
+        | MessageToTarget::Epoch { state_bytes, packed_bytes, .. }
+        | MessageToTarget::Last { state_bytes, packed_bytes, .. }
+        | MessageToTarget::Trial { state_bytes, packed_bytes, .. } => (*state_bytes, *packed_bytes),
+        MessageToTarget::Abandon { .. }
+        | MessageToTarget::RoundEnd { .. }
+        | MessageToTarget::Console { .. }
+        | MessageToTarget::BeginEpochs
+        | MessageToTarget::Alive
+        | MessageToTarget::Regrouped
+        | MessageToTarget::Digests { .. }
+        | MessageToTarget::Refit(_)
+        | MessageToTarget::HandOff { .. } => return Ok(((message, Bytes::new()), None)),
     };
     let permit = states.clone().acquire_owned().await?;
     let state = receive_state(recv, state_bytes, packed_bytes, contact).await?;

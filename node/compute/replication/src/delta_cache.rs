@@ -23,13 +23,13 @@ pub(crate) enum PageEncoding {
 }
 
 /// A direct-mapped cache of recently sent pages.
-pub(crate) struct DeltaCache {
+pub(crate) struct PageDeltaCache {
     numbers: Vec<u64>,
     /// Contents of all slots, allocated lazily: the kernel provides a page of memory when a slot is first written.
     contents: Vec<u8>,
 }
 
-impl Default for DeltaCache {
+impl Default for PageDeltaCache {
     fn default() -> Self {
         // A flat byte vector gets untouched zero pages from the kernel; a vector of page arrays would be written in
         // full.
@@ -37,7 +37,7 @@ impl Default for DeltaCache {
     }
 }
 
-impl DeltaCache {
+impl PageDeltaCache {
     /// Chooses the form for a page, converts `content` to it, and records the content that the secondary will have.
     pub(crate) fn encode(&mut self, page: u64, content: &mut [u8; PAGE_BYTES]) -> PageEncoding {
         let slot = slot_index(page);
@@ -89,16 +89,16 @@ mod tests {
     #[test]
     fn slots_take_memory_once_they_are_used() {
         let before = resident();
-        let mut cache = DeltaCache::default();
+        let mut cache = PageDeltaCache::default();
         assert_eq!(cache.encode(7, &mut [1; PAGE_BYTES]), PageEncoding::Full);
         assert!(resident().saturating_sub(before) < SLOTS * PAGE_BYTES / 2, "all slots were written");
     }
 
     #[test]
     fn secondary_reconstructs_every_encoding() {
-        let (mut cache, mut remote) = (DeltaCache::default(), [0; PAGE_BYTES]);
+        let (mut cache, mut remote) = (PageDeltaCache::default(), [0; PAGE_BYTES]);
         let mut page = [0; PAGE_BYTES];
-        let mut sent = |cache: &mut DeltaCache, now: &[u8; PAGE_BYTES]| {
+        let mut sent = |cache: &mut PageDeltaCache, now: &[u8; PAGE_BYTES]| {
             let mut content = *now;
             let encoding = cache.encode(7, &mut content);
             match encoding {

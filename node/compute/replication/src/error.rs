@@ -1,14 +1,14 @@
 //! The errors of replication. They become text only in an event for the VM's core, or in a message to the peer.
 
-use pollux_link::{OpenError, StreamError};
+use pollux_link::{PeerSessionOpenError, SessionStreamError};
 use pollux_state::limits::PAIR_FENCE_MS;
 use pollux_wire::{
-    codec::{DecodeError, EncodeError},
-    fault::RemoteError,
-    page::{FrameFull, FrameStamp, PageError},
+    codec::{WireDecodeError, WireEncodeError},
+    page::{PageFrameError, PageFrameFull, PageFrameStamp},
+    rpc_error_codes::RemoteError,
 };
 
-use super::{GuestError, staging::STAGED_BYTES_MAX, verify::PagesOutOfRange};
+use super::{GuestOperationError, epoch_staging::STAGED_BYTES_MAX, memory_verification::PagesOutOfRange};
 
 pub(crate) type Result<T, E = ReplicationError> = std::result::Result<T, E>;
 
@@ -18,9 +18,9 @@ pub(crate) type Result<T, E = ReplicationError> = std::result::Result<T, E>;
 pub enum ReplicationError {
     // The local guest and runtime.
     #[error(transparent)]
-    Guest(#[from] GuestError),
+    Guest(#[from] GuestOperationError),
     #[error("the guest's memory cannot be tracked: {0}")]
-    Tracking(#[source] GuestError),
+    Tracking(#[source] GuestOperationError),
     #[error(transparent)]
     Task(#[from] tokio::task::JoinError),
     #[error(transparent)]
@@ -30,9 +30,9 @@ pub enum ReplicationError {
 
     // The connection.
     #[error(transparent)]
-    Open(#[from] OpenError),
+    Open(#[from] PeerSessionOpenError),
     #[error(transparent)]
-    Stream(#[from] StreamError),
+    Stream(#[from] SessionStreamError),
     #[error("connected twice")]
     AlreadyConnected,
     #[error("the target accepted no data for {} s", .ms / 1000)]
@@ -44,17 +44,17 @@ pub enum ReplicationError {
 
     // Messages, frames and device states.
     #[error(transparent)]
-    Encode(#[from] EncodeError),
+    Encode(#[from] WireEncodeError),
     #[error(transparent)]
-    Decode(#[from] DecodeError),
+    Decode(#[from] WireDecodeError),
     #[error("a control message of {0} bytes is too long")]
     MessageTooLong(usize),
     #[error(transparent)]
-    FrameFull(#[from] FrameFull),
+    FrameFull(#[from] PageFrameFull),
     #[error(transparent)]
-    InvalidFrame(#[from] PageError),
+    InvalidFrame(#[from] PageFrameError),
     #[error("rejected a frame of {} for {} at {}", .stamp.operation, .stamp.vm, .stamp.generation)]
-    FrameFenced { stamp: FrameStamp },
+    FrameFenced { stamp: PageFrameStamp },
     #[error("a frame starts at page {found} of its stream, not at {expected}")]
     FrameOutOfOrder { found: u64, expected: u64 },
     #[error(transparent)]
@@ -74,9 +74,9 @@ pub enum ReplicationError {
     #[error("the guest is not tracked")]
     NotTracked,
     #[error("dirty tracking failed: {0}")]
-    Scan(#[source] GuestError),
+    Scan(#[source] GuestOperationError),
     #[error("the device state could not be saved: {0}")]
-    Save(#[source] GuestError),
+    Save(#[source] GuestOperationError),
     #[error("the target is not connected")]
     TargetNotConnected,
     #[error("the target closed the connection")]
@@ -145,19 +145,19 @@ pub enum ReplicationError {
     #[error("an epoch's console output exceeds the buffer")]
     ConsoleOverflow,
     #[error("the device state of epoch {0} is invalid: {1}")]
-    InvalidState(u64, #[source] GuestError),
+    InvalidState(u64, #[source] GuestOperationError),
     #[error("its last device state is invalid: {0}")]
-    InvalidFinalState(#[source] GuestError),
+    InvalidFinalState(#[source] GuestOperationError),
     #[error("more than {STAGED_BYTES_MAX} bytes of pages arrived during its trial load")]
     TrialOverflow,
     #[error("the secondary could not load the guest: {0}")]
-    TrialFailed(#[source] GuestError),
+    TrialFailed(#[source] GuestOperationError),
 
     // Samples.
     #[error("the target cannot be reached: {0}")]
-    TargetUnreachable(#[source] OpenError),
+    TargetUnreachable(#[source] PeerSessionOpenError),
     #[error("the target does not accept pages: {0}")]
-    SampleRefused(#[source] StreamError),
+    SampleRefused(#[source] SessionStreamError),
     #[error("the target did not receive 16 MiB within {} s", .ms / 1000)]
     SampleTimeout { ms: u64 },
     #[error("the sample has more than {0} frames")]

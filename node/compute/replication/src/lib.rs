@@ -10,32 +10,32 @@
 //!       |                                                                ^
 //!       `----- device state, console ---> control stream ----------------'
 //! ```
-//! It must never depend on the daemon, the log or the API: it uses the guest through [`GuestState`] and the node
+//! It must never depend on the daemon, the log or the API: it uses the guest through [`ReplicableGuest`] and the node
 //! through [`ReplicationServices`].
 
 pub mod bandwidth;
 mod checkpoint_pacing;
-mod connection;
 mod control_reader;
 mod control_stream;
 mod delta_cache;
-pub mod dirty_readers;
+pub mod dirty_page_readers;
+mod epoch_staging;
 mod epoch_stats;
 mod error;
-mod flow_control;
-pub mod forecast;
-pub mod guest;
+pub mod guest_traits;
+mod lockstep_flow_control;
+pub mod lockstep_forecast;
+mod memory_verification;
+pub mod migration_forecast_sample;
 mod page_stream;
 mod primary;
-pub mod sample;
 mod sink;
 mod source;
-mod staging;
-mod verify;
+mod source_streams;
 
 use std::{sync::Arc, time::Duration};
 
-use pollux_link::{Endpoint, PeerAddress, TrafficClass};
+use pollux_link::{PeerAddress, QuicEndpoint, TrafficClass};
 use pollux_vm::Millis;
 use tokio_util::task::TaskTracker;
 use tracing::Instrument;
@@ -45,17 +45,19 @@ use error::Result;
 pub use bandwidth::BandwidthBudget;
 pub use epoch_stats::{EpochHistory, EpochSample, EpochStats};
 pub use error::ReplicationError;
-pub use guest::{ConsoleLog, GuestError, GuestState, NextPairRole, PagedMemory, RetainedMemoryInfo};
-pub use primary::{BaseEpoch, LockstepPrimary, PairChangeRequest, SuccessorSession};
-pub use sink::{ReplicationSink, ReusedCopy, STREAMS_MAX, refuse};
+pub use guest_traits::{
+    ConsoleLog, GuestOperationError, NextPairRole, PagedMemory, ReplicableGuest, RetainedMemoryInfo,
+};
+pub use memory_verification::{MemoryVerifyProgress, PagesOutOfRange};
+pub use primary::{LockstepPrimary, PairChangeRequest, PairSuccessorSession, PreviousPairFinalEpoch};
+pub use sink::{ReplicationSink, ReusedSecondaryCopy, STREAMS_MAX, refuse};
 pub use source::{MigrationSource, STREAMS};
-pub use verify::{PagesOutOfRange, VerifyProgress};
 
 /// The services of a node that replication uses.
 #[derive(Clone)]
 pub struct ReplicationServices {
     /// Connections to other nodes.
-    pub endpoint: Endpoint,
+    pub endpoint: QuicEndpoint,
     /// The rate limit for all bulk traffic of this node.
     pub bulk: Arc<BandwidthBudget>,
     /// Tracks the tasks of all sessions.

@@ -17,12 +17,13 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use parking_lot::Mutex as SyncMutex;
 use pollux_failpoints::failpoints::{self, Failpoint};
-use pollux_link::{RecvStream, SendStream, StreamError};
+use pollux_link::{RecvStream, SendStream, SessionStreamError};
 use pollux_memory::PageSet;
 use pollux_state::id::{Generation, OpId, VmId};
-use pollux_vm::{event::RoundReport, message::ControlStreamHeader};
+use pollux_vm::{events_and_effects::PrecopyRoundReport, migration_messages::ControlStreamHeader};
 use pollux_wire::page::{
-    self, FrameStamp, GatheredPage, HEADER_BYTES, PageBatch, PageEncoder, PageFrame, PageFrameHeader, PageRun,
+    self, DecodedPageBatch, EncodedPageKind, HEADER_BYTES, PageEncoder, PageFrame, PageFrameHeader, PageFrameStamp,
+    PageRun,
 };
 use tokio::sync::Mutex;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
@@ -49,7 +50,7 @@ const BUFFERS_MAX: usize = 8;
 
 /// Sends a short piece of data, unless the target stalls.
 pub(crate) async fn with_stall_timeout<E: Into<ReplicationError>>(
-    limiter: &dyn SendLimiter,
+    limiter: &dyn PageSendLimiter,
     sending: impl Future<Output = Result<(), E>>,
 ) -> Result<()> {
     let mut sending = pin!(sending);
@@ -76,7 +77,7 @@ fn parts(mut frame: Bytes) -> impl Iterator<Item = Bytes> {
 
 /// Rate limit and stall detection of the link to the target.
 #[async_trait]
-pub(crate) trait SendLimiter: Send + Sync {
+pub(crate) trait PageSendLimiter: Send + Sync {
     /// Waits until this many bytes may be sent.
     async fn acquire(&self, bytes: u64);
 
@@ -91,7 +92,7 @@ pub(crate) trait SendLimiter: Send + Sync {
 pub(crate) struct PageStream {
     send: SendStream,
     encoder: PageEncoder,
-    buffers: FrameBufferPool,
+    buffers: PageFrameBufferPool,
     vm: VmId,
     op: OpId,
     generation: Generation,
@@ -105,7 +106,7 @@ impl PageStream {
         Self {
             send,
             encoder: PageEncoder::new(),
-            buffers: FrameBufferPool::default(),
+            buffers: PageFrameBufferPool::default(),
             vm,
             op,
             generation,
@@ -128,12 +129,12 @@ impl PageStream {
     /// Sends those pages of `set` that belong to this stream.
     async fn send(
         &mut self,
-        shard: StreamShard,
+        shard: PageStreamShard,
         round: u32,
         set: &PageSet,
         memory: &dyn PagedMemory,
-        counters: &RoundCounters,
-        limiter: &dyn SendLimiter,
+        counters: &PrecopyRoundCounters,
+        limiter: &dyn PageSendLimiter,
     ) -> Result<()> {
         let (mut pages, mut zero_pages) = (0, 0);
         for number in set.iter().filter(|number| shard.contains(*number)) {
@@ -145,13 +146,13 @@ impl PageStream {
             pages += 1;
             let read = |content: &mut _| memory.read(number, content);
             let gathered = if memory.is_delta(number) {
-                self.encoder.add_delta(number, read).map(|()| GatheredPage::Content)
+                self.encoder.add_delta(number, read).map(|()| EncodedPageKind::Content)
             } else {
                 self.encoder.gather(number, read)
             };
             match gathered {
-                Ok(GatheredPage::Zero) => zero_pages += 1,
-                Ok(GatheredPage::Content) => {}
+                Ok(EncodedPageKind::Zero) => zero_pages += 1,
+                Ok(EncodedPageKind::Content) => {}
                 Err(error) => return Err(error.into()),
             }
         }
@@ -162,15 +163,15 @@ impl PageStream {
         &mut self,
         round: u32,
         zero_pages: u64,
-        counters: &RoundCounters,
-        limiter: &dyn SendLimiter,
+        counters: &PrecopyRoundCounters,
+        limiter: &dyn PageSendLimiter,
     ) -> Result<()> {
         if self.encoder.is_empty() {
             return Ok(());
         }
         let pages = self.encoder.pages();
         let Self { vm, op: operation, generation, .. } = *self;
-        let stamp = FrameStamp { vm, operation, generation, round, first_sequence: self.pages };
+        let stamp = PageFrameStamp { vm, operation, generation, round, first_sequence: self.pages };
         if let Some(buffer) = self.buffers.take() {
             self.encoder.reuse(buffer);
         }
@@ -194,15 +195,15 @@ impl PageStream {
 /// Reuses the buffers of frames that have been acknowledged: allocating new memory costs the kernel as much as filling
 /// it.
 #[derive(Debug, Clone, Default)]
-struct FrameBufferPool(Arc<SyncMutex<Vec<Vec<u8>>>>);
+struct PageFrameBufferPool(Arc<SyncMutex<Vec<Vec<u8>>>>);
 
 /// A buffer that the connection holds; dropped when all of it has been acknowledged.
 struct PooledBuffer {
     buffer: Vec<u8>,
-    pool: FrameBufferPool,
+    pool: PageFrameBufferPool,
 }
 
-impl FrameBufferPool {
+impl PageFrameBufferPool {
     fn take(&self) -> Option<Vec<u8>> {
         self.0.lock().pop()
     }
@@ -234,14 +235,14 @@ impl Drop for PooledBuffer {
 
 /// The progress of a round over all of its streams.
 #[derive(Debug, Default)]
-pub(crate) struct RoundCounters {
+pub(crate) struct PrecopyRoundCounters {
     total_pages: AtomicU64,
     pages: AtomicU64,
     zero_pages: AtomicU64,
     wire_bytes: AtomicU64,
 }
 
-impl RoundCounters {
+impl PrecopyRoundCounters {
     fn add(&self, pages: u64, zero_pages: u64, wire_bytes: u64) {
         self.pages.fetch_add(pages, Ordering::Relaxed);
         self.zero_pages.fetch_add(zero_pages, Ordering::Relaxed);
@@ -249,9 +250,9 @@ impl RoundCounters {
     }
 
     /// The totals so far, without the duration.
-    pub(crate) fn sent(&self) -> RoundReport {
+    pub(crate) fn sent(&self) -> PrecopyRoundReport {
         let read = |count: &AtomicU64| count.load(Ordering::Relaxed);
-        RoundReport {
+        PrecopyRoundReport {
             pages: read(&self.pages),
             zero_pages: read(&self.zero_pages),
             wire_bytes: read(&self.wire_bytes),
@@ -267,12 +268,12 @@ impl RoundCounters {
 
 /// Selects the pages that belong to a stream.
 #[derive(Debug, Clone, Copy)]
-struct StreamShard {
+struct PageStreamShard {
     stream: u64,
     streams: u64,
 }
 
-impl StreamShard {
+impl PageStreamShard {
     fn contains(self, page: u64) -> bool {
         (page / CHUNK_PAGES) % self.streams == self.stream
     }
@@ -288,15 +289,15 @@ pub(crate) async fn send(
     round: u32,
     set: PageSet,
     memory: Arc<dyn PagedMemory>,
-    counters: &Arc<RoundCounters>,
-    limiter: Arc<dyn SendLimiter>,
+    counters: &Arc<PrecopyRoundCounters>,
+    limiter: Arc<dyn PageSendLimiter>,
 ) -> Result<()> {
     counters.total_pages.fetch_add(set.len(), Ordering::Relaxed);
     let set = Arc::new(set);
     let count = streams.len() as u64;
     let sending = streams.iter().zip(0u64..).map(|(stream, number)| {
         let (stream, set, memory, counters) = (stream.clone(), set.clone(), memory.clone(), counters.clone());
-        let shard = StreamShard { stream: number, streams: count };
+        let shard = PageStreamShard { stream: number, streams: count };
         let (cancel, limiter) = (cancel.clone(), limiter.clone());
         let sending = async move {
             let sent = async { stream.lock().await.send(shard, round, &set, &*memory, &counters, &*limiter).await };
@@ -313,14 +314,14 @@ pub(crate) async fn send(
 
 /// The values that a frame must have to be accepted (safety rule 4).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct FrameFence {
+pub(crate) struct PageFrameFence {
     pub(crate) vm: VmId,
     pub(crate) op: OpId,
     pub(crate) generation: Generation,
 }
 
-impl FrameFence {
-    fn admits(&self, stamp: &FrameStamp) -> bool {
+impl PageFrameFence {
+    fn admits(&self, stamp: &PageFrameStamp) -> bool {
         (self.vm, self.op, self.generation) == (stamp.vm, stamp.operation, stamp.generation)
     }
 }
@@ -329,7 +330,7 @@ impl FrameFence {
 /// pages of each frame are in memory, `on_data` whenever data arrives.
 pub(crate) async fn receive(
     mut recv: RecvStream,
-    fence: FrameFence,
+    fence: PageFrameFence,
     memory: Arc<dyn PagedMemory>,
     on_data: impl Fn(),
     on_frame: impl Fn(),
@@ -341,7 +342,7 @@ pub(crate) async fn receive(
         let length = PageFrameHeader::parse(&header)?.body_bytes();
         body.resize(length, 0);
         if length > 0 && !fill(&mut recv, &mut body, &on_data).await? {
-            return Err(StreamError::Ended.into());
+            return Err(SessionStreamError::Ended.into());
         }
         let batch = page::decode(&header, &body, memory.pages(), &mut scratch)?;
         take(&batch, fence, &mut sequence, &*memory)?;
@@ -351,7 +352,12 @@ pub(crate) async fn receive(
 }
 
 /// Writes the pages of one frame into memory. `sequence`: number of pages that its stream carried before.
-fn take(batch: &PageBatch<'_>, fence: FrameFence, sequence: &mut u64, memory: &dyn PagedMemory) -> Result<()> {
+fn take(
+    batch: &DecodedPageBatch<'_>,
+    fence: PageFrameFence,
+    sequence: &mut u64,
+    memory: &dyn PagedMemory,
+) -> Result<()> {
     let stamp = batch.stamp();
     if !fence.admits(stamp) {
         return Err(ReplicationError::FrameFenced { stamp: *stamp });
@@ -388,7 +394,7 @@ pub(crate) async fn fill(recv: &mut RecvStream, buffer: &mut [u8], on_data: &imp
                 on_data();
             }
             Ok(None) if filled == 0 => return Ok(false),
-            Ok(None) => return Err(StreamError::Ended.into()),
+            Ok(None) => return Err(SessionStreamError::Ended.into()),
             Err(error) => return Err(error.into()),
         }
     }
@@ -406,17 +412,20 @@ mod tests {
     fn a_page_always_travels_on_the_same_stream() {
         let streams = 4;
         for page in [0, 255, 256, 1023, 1024, 99_999] {
-            let carriers = (0..streams).filter(|stream| StreamShard { stream: *stream, streams }.contains(page));
+            let carriers = (0..streams).filter(|stream| PageStreamShard { stream: *stream, streams }.contains(page));
             assert_eq!(carriers.count(), 1, "page {page}");
         }
-        assert!(StreamShard { stream: 0, streams }.contains(255) && StreamShard { stream: 1, streams }.contains(256));
+        assert!(
+            PageStreamShard { stream: 0, streams }.contains(255)
+                && PageStreamShard { stream: 1, streams }.contains(256)
+        );
     }
 
     /// A link that sends this many bytes per second, with a starvation limit of one minute.
     struct FakeLink(u64, tokio::time::Instant);
 
     #[async_trait]
-    impl SendLimiter for FakeLink {
+    impl PageSendLimiter for FakeLink {
         async fn acquire(&self, _: u64) {}
 
         fn sent_bytes(&self) -> u64 {
@@ -433,7 +442,7 @@ mod tests {
         let (busy, idle) = (FakeLink(62_500, tokio::time::Instant::now()), FakeLink(100, tokio::time::Instant::now()));
         let sends = |after_ms| async move {
             tokio::time::sleep(Duration::from_millis(after_ms)).await;
-            Ok::<(), StreamError>(())
+            Ok::<(), SessionStreamError>(())
         };
         with_stall_timeout(&busy, sends(55_000)).await.expect("half a megabit per second of replicas");
         let stalled = with_stall_timeout(&idle, sends(55_000)).await;
@@ -455,7 +464,7 @@ mod tests {
             let slowly = async {
                 tokio::time::sleep(Duration::from_millis(STALL_TIMEOUT_MS - 1)).await;
                 taken.push(part);
-                Ok::<(), StreamError>(())
+                Ok::<(), SessionStreamError>(())
             };
             with_stall_timeout(&idle, slowly).await.unwrap();
         }
@@ -468,8 +477,8 @@ mod tests {
 
     #[test]
     fn fence_admits_only_matching_stamps() {
-        let fence = FrameFence { vm: VmId(1), op: OpId([1; 16]), generation: Generation(5) };
-        let stamp = FrameStamp {
+        let fence = PageFrameFence { vm: VmId(1), op: OpId([1; 16]), generation: Generation(5) };
+        let stamp = PageFrameStamp {
             vm: VmId(1),
             operation: OpId([1; 16]),
             generation: Generation(5),
@@ -477,18 +486,18 @@ mod tests {
             first_sequence: 77,
         };
         assert!(fence.admits(&stamp));
-        assert!(!fence.admits(&FrameStamp { generation: Generation(4), ..stamp }));
-        assert!(!fence.admits(&FrameStamp { operation: OpId([2; 16]), ..stamp }));
-        assert!(!fence.admits(&FrameStamp { vm: VmId(2), ..stamp }));
+        assert!(!fence.admits(&PageFrameStamp { generation: Generation(4), ..stamp }));
+        assert!(!fence.admits(&PageFrameStamp { operation: OpId([2; 16]), ..stamp }));
+        assert!(!fence.admits(&PageFrameStamp { vm: VmId(2), ..stamp }));
     }
 
     /// Delivers a frame of an aborted migration after another one has filled the memory. Returns the page's content,
     /// and whether the frame was rejected. `fence` derives the target's fence from the frame's stamp.
-    fn after_a_late_frame(fence: fn(&FrameStamp) -> FrameFence) -> (u8, bool) {
+    fn after_a_late_frame(fence: fn(&PageFrameStamp) -> PageFrameFence) -> (u8, bool) {
         let memory = GuestMemory::create("pollux-test", 4 * PAGE_BYTES as u64).unwrap();
         PagedMemory::write(&memory, 0, &[2; PAGE_BYTES]).unwrap();
         let (vm, operation, generation) = (VmId(1), OpId([1; 16]), Generation(5));
-        let late = FrameStamp { vm, operation, generation, round: 0, first_sequence: 0 };
+        let late = PageFrameStamp { vm, operation, generation, round: 0, first_sequence: 0 };
         let mut encoder = PageEncoder::new();
         encoder.page(0, &[1; PAGE_BYTES]).unwrap();
         let frame = encoder.finish(&late, false);
@@ -503,26 +512,28 @@ mod tests {
 
     #[test]
     fn late_page_of_earlier_migration_is_rejected() {
-        let next = |late: &FrameStamp| FrameFence { vm: late.vm, op: OpId([2; 16]), generation: late.generation };
+        let next =
+            |late: &PageFrameStamp| PageFrameFence { vm: late.vm, op: OpId([2; 16]), generation: late.generation };
         assert_eq!(after_a_late_frame(next), (2, true));
     }
 
     /// Negative control: a target that accepts any frame.
     #[test]
     fn without_the_fence_a_late_page_overwrites_newer_memory() {
-        let any = |late: &FrameStamp| FrameFence { vm: late.vm, op: late.operation, generation: late.generation };
+        let any =
+            |late: &PageFrameStamp| PageFrameFence { vm: late.vm, op: late.operation, generation: late.generation };
         assert_eq!(after_a_late_frame(any), (1, false));
     }
 
     #[test]
     fn buffer_returns_to_pool_when_its_frame_is_dropped() {
-        let buffers = FrameBufferPool::default();
+        let buffers = PageFrameBufferPool::default();
         let mut encoder = PageEncoder::new();
         let mut frame = |pages: u64, spare: Option<Vec<u8>>| {
             spare.into_iter().for_each(|spare| encoder.reuse(spare));
             (0..pages).for_each(|page| encoder.page(page, &[7; PAGE_BYTES]).unwrap());
             let (vm, operation, generation) = (VmId(1), OpId([1; 16]), Generation(5));
-            encoder.finish(&FrameStamp { vm, operation, generation, round: 0, first_sequence: 0 }, false)
+            encoder.finish(&PageFrameStamp { vm, operation, generation, round: 0, first_sequence: 0 }, false)
         };
         let sent = buffers.lend(frame(CHUNK_PAGES, None));
         let part = sent.slice(10..20);

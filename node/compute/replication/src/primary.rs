@@ -14,14 +14,14 @@
 //! One task per pair does all this, and reports its end to the VM's core. A paused guest is always resumed, even if the
 //! session ends meanwhile: the gate decides whether its output may leave.
 
+mod copy_to_successor;
 mod epoch;
 mod initial_copy;
+mod initial_copy_throttle;
 mod page_buffer;
 mod pair_change;
 mod resync;
 mod standby_rebuild;
-mod successor;
-mod throttle;
 
 use std::{
     sync::{
@@ -39,8 +39,8 @@ use pollux_memory::PageSet;
 use pollux_state::vm::LockstepPolicy;
 use pollux_vm::{
     VmEvent,
-    event::RoundReport,
-    message::{ControlStreamHeader, ToSource, ToTarget},
+    events_and_effects::PrecopyRoundReport,
+    migration_messages::{ControlStreamHeader, MessageToSource, MessageToTarget},
 };
 use pollux_wire::OUTPUT_COMMIT_EVENTS;
 use tokio::{
@@ -49,21 +49,21 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use epoch::{EpochOutcome, SecondaryState};
-use initial_copy::InitialCopy;
+use epoch::{EpochOutcome, SecondaryDeltaBase};
+use initial_copy::LockstepInitialCopy;
 use pair_change::PairChangeState;
 
-pub use pair_change::{BaseEpoch, PairChangeRequest};
-pub use successor::SuccessorSession;
+pub use copy_to_successor::PairSuccessorSession;
+pub use pair_change::{PairChangeRequest, PreviousPairFinalEpoch};
 
 use super::{
-    BandwidthBudget, GuestError, GuestState, PagedMemory, ReplicationError, ReplicationServices, Result,
+    BandwidthBudget, GuestOperationError, PagedMemory, ReplicableGuest, ReplicationError, ReplicationServices, Result,
     checkpoint_pacing::{CheckpointPacer, busiest_vcpu, interval_for_delay},
-    connection::ReplicationStreams,
     control_stream::{receive_message, send_message},
-    flow_control::ThrottleMeter,
-    page_stream::{self, RoundCounters, SendLimiter, with_stall_timeout},
-    verify::MemoryVerifier,
+    lockstep_flow_control::ThrottledTimeMeter,
+    memory_verification::MemoryVerifier,
+    page_stream::{self, PageSendLimiter, PrecopyRoundCounters, with_stall_timeout},
+    source_streams::ReplicationStreams,
 };
 
 /// Minimum and maximum checkpoint interval for a guest without output, in milliseconds: no client would miss that work
@@ -85,7 +85,7 @@ fn idle_interval(ran: Duration, pages: u64) -> Duration {
 }
 
 /// The guest's run since its last pause.
-struct RunPeriod {
+struct GuestRunSincePause {
     since: Instant,
     /// CPU time of its vCPUs at that pause.
     vcpu_times: Vec<Duration>,
@@ -106,7 +106,7 @@ pub struct LockstepPrimary {
 
 struct PrimarySession {
     services: ReplicationServices,
-    guest: Arc<dyn GuestState>,
+    guest: Arc<dyn ReplicableGuest>,
     /// Number of this secondary, counting all that the guest has had.
     number: u64,
     header: ControlStreamHeader,
@@ -144,7 +144,7 @@ struct PrimarySession {
     /// A user's limit on the rate of the first copy.
     budget: BandwidthBudget,
     /// All pages that were sent, and those of the round in progress.
-    rounds: Mutex<CopyRounds>,
+    rounds: Mutex<InitialCopyPageCounts>,
     pair_change: PairChangeState,
     retained: resync::RetainedOfferWatch,
     /// Held while the secondary rebuilds its standby, or the guest is paused for a new pair.
@@ -156,10 +156,10 @@ struct PrimarySession {
 
 /// Page counts of the initial copy, for display.
 #[derive(Default)]
-struct CopyRounds {
+struct InitialCopyPageCounts {
     count: u32,
-    completed: RoundReport,
-    current: Arc<RoundCounters>,
+    completed: PrecopyRoundReport,
+    current: Arc<PrecopyRoundCounters>,
 }
 
 impl LockstepPrimary {
@@ -167,7 +167,7 @@ impl LockstepPrimary {
     #[must_use]
     pub fn start(
         services: ReplicationServices,
-        guest: Arc<dyn GuestState>,
+        guest: Arc<dyn ReplicableGuest>,
         header: ControlStreamHeader,
         to: PeerAddress,
         events: mpsc::Sender<VmEvent>,
@@ -180,10 +180,10 @@ impl LockstepPrimary {
     #[must_use]
     pub fn continue_from(
         services: ReplicationServices,
-        guest: Arc<dyn GuestState>,
+        guest: Arc<dyn ReplicableGuest>,
         (header, to): (ControlStreamHeader, PeerAddress),
         events: mpsc::Sender<VmEvent>,
-        base: BaseEpoch,
+        base: PreviousPairFinalEpoch,
     ) -> Self {
         Self::spawn(
             PrimarySession { base_epoch: base.epoch, ..PrimarySession::new(services, guest, header, to, events) },
@@ -191,7 +191,7 @@ impl LockstepPrimary {
         )
     }
 
-    fn spawn(session: PrimarySession, base: Option<BaseEpoch>) -> Self {
+    fn spawn(session: PrimarySession, base: Option<PreviousPairFinalEpoch>) -> Self {
         let session = Arc::new(session);
         let running = session.clone();
         session.services.spawn(async move {
@@ -223,7 +223,7 @@ impl LockstepPrimary {
         !self.session.lost.is_cancelled()
     }
 
-    /// Compares the whole copy with the guest; [`GuestState::record_verify`] gets the progress.
+    /// Compares the whole copy with the guest; [`ReplicableGuest::record_verify`] gets the progress.
     pub fn verify(&self) {
         self.session.verify();
     }
@@ -233,7 +233,7 @@ impl LockstepPrimary {
         self.session.offered.store(true, Ordering::Release);
         let (session, reason) = (self.session.clone(), reason.to_owned());
         self.session.services.spawn(async move {
-            if let Err(error) = session.send_control(&ToTarget::HandOff { reason }).await {
+            if let Err(error) = session.send_control(&MessageToTarget::HandOff { reason }).await {
                 session.report_loss(VmEvent::SessionLost(error.to_string()));
             }
         });
@@ -241,20 +241,20 @@ impl LockstepPrimary {
 
     /// Tells the secondary that the guest does not continue here. No more output may leave.
     pub fn hand_off(&self, reason: &str) {
-        self.session.close(ToTarget::HandOff { reason: reason.to_owned() });
+        self.session.close(MessageToTarget::HandOff { reason: reason.to_owned() });
     }
 
     /// Ends the session on this side.
     pub fn end(self, reason: &str) {
-        self.session.close(ToTarget::Abandon { reason: reason.to_owned() });
+        self.session.close(MessageToTarget::Abandon { reason: reason.to_owned() });
     }
 }
 
 /// Sends epochs without a rate limit.
-struct EpochLimiter(Arc<PrimarySession>);
+struct UnlimitedEpochSend(Arc<PrimarySession>);
 
 #[async_trait]
-impl SendLimiter for EpochLimiter {
+impl PageSendLimiter for UnlimitedEpochSend {
     async fn acquire(&self, _: u64) {}
 
     fn sent_bytes(&self) -> u64 {
@@ -269,7 +269,7 @@ impl SendLimiter for EpochLimiter {
 impl PrimarySession {
     fn new(
         services: ReplicationServices,
-        guest: Arc<dyn GuestState>,
+        guest: Arc<dyn ReplicableGuest>,
         header: ControlStreamHeader,
         to: PeerAddress,
         events: mpsc::Sender<VmEvent>,
@@ -326,7 +326,7 @@ impl PrimarySession {
     }
 
     /// Sends a final message and closes the session.
-    fn close(self: &Arc<Self>, last_message: ToTarget) {
+    fn close(self: &Arc<Self>, last_message: MessageToTarget) {
         self.cancel.cancel();
         let session = self.clone();
         self.services.spawn(async move {
@@ -376,21 +376,21 @@ impl PrimarySession {
     fn keep_alive(self: &Arc<Self>) {
         let alive = self.clone();
         self.services.spawn(self.lost.clone().run_until_cancelled_owned(async move {
-            while alive.send_control(&ToTarget::Alive).await.is_ok() {
+            while alive.send_control(&MessageToTarget::Alive).await.is_ok() {
                 sleep(Duration::from_millis(HEARTBEAT_MS)).await;
             }
         }));
     }
 
     /// Holds the guest's output for this secondary. `after` is the last epoch of the previous pair, or 0.
-    async fn hold_output(&self, after: u64) -> Result<(), GuestError> {
+    async fn hold_output(&self, after: u64) -> Result<(), GuestOperationError> {
         self.guest.hold_output(self.number, self.to.node, after).await?;
         tracing::trace!(target: OUTPUT_COMMIT_EVENTS, event = "hold_started", pair = %self.header.op, hold = self.number);
         Ok(())
     }
 
     /// Makes the first copy, and holds the guest's output from then on.
-    async fn begin(self: &Arc<Self>) -> Result<InitialCopy> {
+    async fn begin(self: &Arc<Self>) -> Result<LockstepInitialCopy> {
         let copied = self.unless_lost(self.copy(resync::ResyncVerification::Background)).await?;
         tracing::info!(pair = %self.header.op, pages = self.copied_pages(), "initial copy sent; holding output");
         self.hold_output(0).await?;
@@ -399,21 +399,21 @@ impl PrimarySession {
             self.verify();
         }
         failpoints::at(Failpoint::BeginEpochs).await;
-        self.send_control(&ToTarget::BeginEpochs).await?;
+        self.send_control(&MessageToTarget::BeginEpochs).await?;
         self.keep_alive();
         Ok(copied)
     }
 
-    async fn run(self: &Arc<Self>, base: Option<BaseEpoch>) -> Result<()> {
+    async fn run(self: &Arc<Self>, base: Option<PreviousPairFinalEpoch>) -> Result<()> {
         let mut copied = base.is_some();
-        let InitialCopy { reader, pending: mut dirty, mut link, throttle, .. } = match base {
+        let LockstepInitialCopy { reader, pending: mut dirty, mut link, throttle, .. } = match base {
             Some(base) => self.begin_after(base).await?,
             None => self.begin().await?,
         };
-        let mut remote = SecondaryState::default();
-        let (mut pacer, mut meter) = (CheckpointPacer::default(), ThrottleMeter::default());
+        let mut remote = SecondaryDeltaBase::default();
+        let (mut pacer, mut meter) = (CheckpointPacer::default(), ThrottledTimeMeter::default());
         let mut then = Instant::now();
-        let mut run = RunPeriod {
+        let mut run = GuestRunSincePause {
             since: Instant::now(),
             vcpu_times: self.guest.vcpu_times(),
             paused: Duration::ZERO,
@@ -458,7 +458,7 @@ impl PrimarySession {
                 return Err(ReplicationError::ThrottleLimit { percent, most });
             }
             then = Instant::now();
-            run = RunPeriod {
+            run = GuestRunSincePause {
                 since: resumed_at,
                 vcpu_times,
                 paused,
@@ -493,7 +493,7 @@ impl PrimarySession {
     }
 
     /// Waits until the next epoch may and should begin.
-    async fn wait_until_due(&self, run: &RunPeriod, pacer: &CheckpointPacer) {
+    async fn wait_until_due(&self, run: &GuestRunSincePause, pacer: &CheckpointPacer) {
         loop {
             let ran = run.since.elapsed();
             let wait = match self.latency_max() {
@@ -527,7 +527,7 @@ impl PrimarySession {
     /// Waits until the secondary has all sent pages in its memory.
     async fn wait_for_delivery(self: &Arc<Self>) -> Result<()> {
         let frames = self.connected()?.frames().await;
-        self.send_control(&ToTarget::RoundEnd { frames }).await?;
+        self.send_control(&MessageToTarget::RoundEnd { frames }).await?;
         let _ = self.delivered.subscribe().wait_for(|delivered| *delivered >= frames).await;
         Ok(())
     }
@@ -537,7 +537,7 @@ impl PrimarySession {
         round: u64,
         set: PageSet,
         memory: Arc<dyn PagedMemory>,
-        limiter: Arc<dyn SendLimiter>,
+        limiter: Arc<dyn PageSendLimiter>,
     ) -> Result<u64> {
         self.send_counted(round, set, memory, limiter, Arc::default()).await
     }
@@ -547,8 +547,8 @@ impl PrimarySession {
         round: u64,
         set: PageSet,
         memory: Arc<dyn PagedMemory>,
-        limiter: Arc<dyn SendLimiter>,
-        counters: Arc<RoundCounters>,
+        limiter: Arc<dyn PageSendLimiter>,
+        counters: Arc<PrecopyRoundCounters>,
     ) -> Result<u64> {
         let (round, streams) = (u32::try_from(round).unwrap_or(u32::MAX), &self.connected()?.streams);
         page_stream::send(&self.services.tasks, &self.lost, streams, round, set, memory, &counters, limiter).await?;
@@ -559,9 +559,9 @@ impl PrimarySession {
         self.connection.get().ok_or(ReplicationError::SecondaryNotConnected)
     }
 
-    async fn send_control(self: &Arc<Self>, message: &ToTarget) -> Result<()> {
+    async fn send_control(self: &Arc<Self>, message: &MessageToTarget) -> Result<()> {
         let sending = async { send_message(&mut *self.connected()?.control.lock().await, message).await };
-        with_stall_timeout(&EpochLimiter(self.clone()), sending).await
+        with_stall_timeout(&UnlimitedEpochSend(self.clone()), sending).await
     }
 
     /// The secondary has compared a slice.
@@ -584,19 +584,19 @@ impl PrimarySession {
     async fn listen(&self, mut replies: RecvStream) -> Result<(), VmEvent> {
         loop {
             match receive_message(&mut replies).await {
-                Ok(Some(ToSource::Ready)) => drop(self.ready.send_replace(true)),
-                Ok(Some(ToSource::Landed { frames })) => drop(self.delivered.send_replace(frames)),
-                Ok(Some(ToSource::Acknowledged { epoch })) => drop(self.acknowledged.send_replace(epoch)),
-                Ok(Some(ToSource::Tried { refused })) => drop(self.trial_result.send_replace(Some(refused))),
-                Ok(Some(ToSource::Trying)) => drop(self.trial_result.send_replace(None)),
-                Ok(Some(ToSource::Refitted)) => self.rebuilt.send_replace(()),
-                Ok(Some(ToSource::Remnant { of, written })) => {
+                Ok(Some(MessageToSource::Ready)) => drop(self.ready.send_replace(true)),
+                Ok(Some(MessageToSource::Landed { frames })) => drop(self.delivered.send_replace(frames)),
+                Ok(Some(MessageToSource::Acknowledged { epoch })) => drop(self.acknowledged.send_replace(epoch)),
+                Ok(Some(MessageToSource::Tried { refused })) => drop(self.trial_result.send_replace(Some(refused))),
+                Ok(Some(MessageToSource::Trying)) => drop(self.trial_result.send_replace(None)),
+                Ok(Some(MessageToSource::Refitted)) => self.rebuilt.send_replace(()),
+                Ok(Some(MessageToSource::Remnant { of, written })) => {
                     self.on_retained_offer(of, written).map_err(|error| VmEvent::SessionLost(error.to_string()))?;
                 }
-                Ok(Some(ToSource::Differ { pages })) => self.on_digest_reply(pages),
-                Ok(Some(ToSource::HasLast)) => self.pair_change.final_ack(),
-                Ok(Some(ToSource::Compared { pages, differ })) => self.on_slice_compared(pages, differ),
-                Ok(Some(ToSource::Refused { reason })) => {
+                Ok(Some(MessageToSource::Differ { pages })) => self.on_digest_reply(pages),
+                Ok(Some(MessageToSource::HasLast)) => self.pair_change.final_ack(),
+                Ok(Some(MessageToSource::Compared { pages, differ })) => self.on_slice_compared(pages, differ),
+                Ok(Some(MessageToSource::Refused { reason })) => {
                     return Err(VmEvent::PeerRefused(format!("the secondary refused: {reason}")));
                 }
                 Ok(None) => return Err(VmEvent::SessionLost("the secondary closed the connection".into())),

@@ -22,7 +22,7 @@ use pollux_link::{RecvStream, SendStream, VerifiedPeer};
 use pollux_state::id::{Generation, OpId, Owner, VmId};
 use pollux_vm::{
     VmEvent,
-    message::{ControlStreamHeader, PageStreamHeader, ToSource, ToTarget},
+    migration_messages::{ControlStreamHeader, MessageToSource, MessageToTarget, PageStreamHeader},
 };
 use tokio::{
     sync::{Notify, mpsc, watch},
@@ -30,16 +30,16 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use checkpoint::{FinalState, ReceivedEpoch, SecondaryCheckpoint};
+use checkpoint::{HandoverGuestState, ReceivedEpoch, SecondaryCheckpoint};
 
-pub use checkpoint::ReusedCopy;
+pub use checkpoint::ReusedSecondaryCopy;
 
 use super::{
-    BaseEpoch, ConsoleLog, GuestState, PagedMemory, ReplicationError, ReplicationServices, Result,
-    control_reader::{ControlReader, HEARTBEAT_TIMEOUT_MS, LastContact},
+    ConsoleLog, PagedMemory, PreviousPairFinalEpoch, ReplicableGuest, ReplicationError, ReplicationServices, Result,
+    control_reader::{ControlStreamReader, HEARTBEAT_TIMEOUT_MS, LastSourceContact},
     control_stream::send_message,
-    page_stream::{self, FrameFence},
-    staging::StagedMemory,
+    epoch_staging::EpochStagedMemory,
+    page_stream::{self, PageFrameFence},
 };
 
 /// Maximum time to tell an abandoned owner the reason, in milliseconds.
@@ -51,14 +51,14 @@ pub const STREAMS_MAX: u16 = 16;
 
 /// One guest that is being copied to this node.
 pub struct ReplicationSink {
-    session: Arc<SinkSession>,
+    session: Arc<ReplicationSinkSession>,
     /// The destination of its pages, once there is one.
     memory: Option<Arc<dyn PagedMemory>>,
     control: Option<(ControlStreamHeader, SendStream, RecvStream)>,
     streams: Vec<RecvStream>,
 }
 
-struct SinkSession {
+struct ReplicationSinkSession {
     services: ReplicationServices,
     vm: VmId,
     op: OpId,
@@ -75,13 +75,13 @@ struct SinkSession {
     /// The device state, and when the guest was paused.
     state: Mutex<Option<(Bytes, Instant)>>,
     /// The standby, once it exists.
-    guest: watch::Sender<Option<Arc<dyn GuestState>>>,
+    guest: watch::Sender<Option<Arc<dyn ReplicableGuest>>>,
     /// The copy came from an earlier pair: epochs start immediately, with or without a standby.
     is_reused: bool,
     /// Only for a secondary.
     /// Lock order: this, then `guest` or the locks of `staging`.
     copy: Option<tokio::sync::Mutex<SecondaryCheckpoint>>,
-    staging: OnceLock<Arc<StagedMemory>>,
+    staging: OnceLock<Arc<EpochStagedMemory>>,
     /// The time at which the last epoch was acknowledged, by the clock of the cores.
     acknowledged_at: AtomicU64,
 }
@@ -89,7 +89,7 @@ struct SinkSession {
 /// Refuses a source.
 pub fn refuse(mut send: SendStream, reason: &'static str) {
     tracing::warn!(reason, "a migration was refused");
-    let message = ToSource::Refused { reason: reason.to_owned() };
+    let message = MessageToSource::Refused { reason: reason.to_owned() };
     // A source that cannot be told learns it from the log.
     #[expect(
         clippy::disallowed_methods,
@@ -136,11 +136,11 @@ impl ReplicationSink {
         services: ReplicationServices,
         (vm, op, from, generation): (VmId, OpId, Owner, Generation),
         events: mpsc::Sender<VmEvent>,
-        kept: ReusedCopy,
+        kept: ReusedSecondaryCopy,
     ) -> Self {
         let (memory, copy) = SecondaryCheckpoint::from_reused(kept);
         let mut sink = Self::admit(services, vm, op, from, generation, events, Some(copy));
-        sink.session.staging.get_or_init(|| Arc::new(StagedMemory::new(memory.clone()))).begin_epochs();
+        sink.session.staging.get_or_init(|| Arc::new(EpochStagedMemory::new(memory.clone()))).begin_epochs();
         sink.memory = Some(memory);
         sink
     }
@@ -154,7 +154,7 @@ impl ReplicationSink {
         events: mpsc::Sender<VmEvent>,
         copy: Option<SecondaryCheckpoint>,
     ) -> Self {
-        let session = Arc::new(SinkSession {
+        let session = Arc::new(ReplicationSinkSession {
             services,
             vm,
             op,
@@ -216,7 +216,7 @@ impl ReplicationSink {
     }
 
     /// The standby exists.
-    pub fn attach_standby(&mut self, guest: Arc<dyn GuestState>) {
+    pub fn attach_standby(&mut self, guest: Arc<dyn ReplicableGuest>) {
         self.memory.get_or_insert_with(|| guest.memory());
         self.session.guest.send_replace(Some(guest));
         self.begin();
@@ -246,19 +246,19 @@ impl ReplicationSink {
 
     /// This node has become the owner as a successor. Like [`Self::close`], but the device state is the one that was handed over. Returns
     /// the beginning of the next pair, and the event with the measurements; `None`: nothing was handed over.
-    pub async fn promote(&self) -> Option<(BaseEpoch, VmEvent)> {
-        let FinalState { epoch, state, report, at, since } = self.session.close().await?.take_final_state()?;
+    pub async fn promote(&self) -> Option<(PreviousPairFinalEpoch, VmEvent)> {
+        let HandoverGuestState { epoch, state, report, at, since } = self.session.close().await?.take_final_state()?;
         self.session.cancel.cancel();
         *self.session.state.lock() = Some((state, since));
-        Some((BaseEpoch { epoch, paused: None }, VmEvent::AllReceived { report, at }))
+        Some((PreviousPairFinalEpoch { epoch, paused: None }, VmEvent::AllReceived { report, at }))
     }
 
     /// This node is the next pair's secondary: ends the session and returns the copy, or `None` if it is incomplete.
-    pub async fn into_copy(self) -> Option<ReusedCopy> {
+    pub async fn into_copy(self) -> Option<ReusedSecondaryCopy> {
         let state = self.session.close().await.and_then(|copy| copy.for_takeover());
         self.session.cancel.cancel();
         let (state, since) = state?;
-        Some(ReusedCopy { memory: self.memory?, state, since })
+        Some(ReusedSecondaryCopy { memory: self.memory?, state, since })
     }
 
     /// Ends the migration on this side.
@@ -274,7 +274,7 @@ impl ReplicationSink {
         let Some(memory) = &self.memory else { return };
         for recv in self.streams.drain(..) {
             let (session, memory) = (self.session.clone(), self.session.staged(memory));
-            let fence = FrameFence { vm: session.vm, op: session.op, generation: session.generation };
+            let fence = PageFrameFence { vm: session.vm, op: session.op, generation: session.generation };
             session.clone().spawn(async move {
                 let on_data = || {
                     session.last_contact.send_replace(Instant::now());
@@ -301,7 +301,7 @@ impl ReplicationSink {
                 if let Some(Err(why)) = session.cancel.run_until_cancelled(serving).await {
                     if session.copy.is_some() {
                         // A live primary can show it to the user. Otherwise only the log has it.
-                        let refusal = ToSource::Refused { reason: why.to_string() };
+                        let refusal = MessageToSource::Refused { reason: why.to_string() };
                         let sending = send_message(&mut send, &refusal);
                         let _ = timeout(Duration::from_millis(CLOSE_TIMEOUT_MS), sending).await;
                     }
@@ -314,7 +314,7 @@ impl ReplicationSink {
     }
 }
 
-impl SinkSession {
+impl ReplicationSinkSession {
     fn spawn(self: Arc<Self>, task: impl Future<Output = ()> + Send + 'static) {
         self.services.spawn(self.cancel.clone().run_until_cancelled_owned(task));
     }
@@ -343,11 +343,11 @@ impl SinkSession {
         if self.copy.is_none() {
             return memory.clone();
         }
-        self.staging.get_or_init(|| Arc::new(StagedMemory::new(memory.clone()))).clone()
+        self.staging.get_or_init(|| Arc::new(EpochStagedMemory::new(memory.clone()))).clone()
     }
 
     /// The standby. Only a copy that was kept is served before there is one.
-    fn standby(&self) -> Result<Arc<dyn GuestState>> {
+    fn standby(&self) -> Result<Arc<dyn ReplicableGuest>> {
         self.guest.borrow().clone().ok_or(ReplicationError::NoStandby)
     }
 
@@ -362,7 +362,7 @@ impl SinkSession {
     async fn with_heartbeat_timeout<T>(
         &self,
         in_lockstep: bool,
-        last: &LastContact,
+        last: &LastSourceContact,
         future: impl Future<Output = T>,
     ) -> Result<T> {
         if !in_lockstep {
@@ -381,8 +381,8 @@ impl SinkSession {
             self.standby()?.wait_until_reachable().await;
             self.offer_retained_memory(send, header.traces.as_deref()).await?;
         }
-        send_message(send, &ToSource::Ready).await?;
-        let mut reader = ControlReader::spawn(&self.services, self.last_contact.clone(), recv);
+        send_message(send, &MessageToSource::Ready).await?;
+        let mut reader = ControlStreamReader::spawn(&self.services, self.last_contact.clone(), recv);
         let (mut in_lockstep, mut console, mut trial) = (self.is_reused, Vec::new(), None);
         loop {
             let last = reader.last_contact();
@@ -396,7 +396,7 @@ impl SinkSession {
             };
             let Some((message, state)) = next else { return Err(ReplicationError::SourceClosed) };
             match message {
-                ToTarget::Complete { frames, report, .. } => {
+                MessageToTarget::Complete { frames, report, .. } => {
                     let arrived = Instant::now();
                     let since = arrived.checked_sub(Duration::from_millis(report.pause_ms.into())).unwrap_or(arrived);
                     self.wait_for_frames(frames).await;
@@ -405,34 +405,36 @@ impl SinkSession {
                     let at = (self.services.now)();
                     self.notify(VmEvent::AllReceived { report, at }).await;
                 }
-                ToTarget::RoundEnd { frames } => {
+                MessageToTarget::RoundEnd { frames } => {
                     self.with_heartbeat_timeout(in_lockstep, &reader.last_contact(), self.wait_for_frames(frames))
                         .await?;
-                    send_message(send, &ToSource::Landed { frames }).await?;
+                    send_message(send, &MessageToSource::Landed { frames }).await?;
                 }
-                ToTarget::Console { start, bytes } if in_lockstep => {
+                MessageToTarget::Console { start, bytes } if in_lockstep => {
                     if console.len() >= CONSOLE_PARTS_MAX {
                         return Err(ReplicationError::ConsoleOverflow);
                     }
                     console.push(ConsoleLog { start, bytes });
                 }
-                ToTarget::Console { start, bytes } => self.standby()?.prepend_console(&ConsoleLog { start, bytes }),
-                ToTarget::Abandon { reason } => {
+                MessageToTarget::Console { start, bytes } => {
+                    self.standby()?.prepend_console(&ConsoleLog { start, bytes })
+                }
+                MessageToTarget::Abandon { reason } => {
                     self.report_loss_as(reason, VmEvent::PeerAbandoned).await;
                     return Ok(());
                 }
-                ToTarget::BeginEpochs => {
+                MessageToTarget::BeginEpochs => {
                     let staging = self.staging.get().ok_or(ReplicationError::UnexpectedLockstep)?;
                     staging.begin_epochs();
                     in_lockstep = true;
                 }
-                ToTarget::Alive => {}
-                ToTarget::Trial { frames, .. } => {
+                MessageToTarget::Alive => {}
+                MessageToTarget::Trial { frames, .. } => {
                     self.wait_for_frames(frames).await;
                     let refused = self.trial_error(self.standby()?.try_state(state).await).map(|why| why.to_string());
-                    send_message(send, &ToSource::Tried { refused }).await?;
+                    send_message(send, &MessageToSource::Tried { refused }).await?;
                 }
-                ToTarget::Epoch { epoch, frames, difference, slice, .. } => {
+                MessageToTarget::Epoch { epoch, frames, difference, slice, .. } => {
                     // The sender may die in the middle.
                     self.with_heartbeat_timeout(true, &reader.last_contact(), self.wait_for_frames(frames)).await?;
                     let received = ReceivedEpoch {
@@ -444,21 +446,21 @@ impl SinkSession {
                     };
                     self.accept_epoch(send, received, slice, &mut trial).await?;
                 }
-                ToTarget::Last { epoch, frames, report, .. } => {
+                MessageToTarget::Last { epoch, frames, report, .. } => {
                     self.with_heartbeat_timeout(in_lockstep, &reader.last_contact(), self.wait_for_frames(frames))
                         .await?;
                     self.accept_final_state(send, epoch, state, report).await?;
                 }
-                ToTarget::Digests { first, digests } => self.compare_digests(send, first, digests).await?,
-                ToTarget::Refit(devices) => {
+                MessageToTarget::Digests { first, digests } => self.compare_digests(send, first, digests).await?,
+                MessageToTarget::Refit(devices) => {
                     trial = None;
                     self.rebuild_standby(devices).await?;
                 }
-                ToTarget::Regrouped => {
+                MessageToTarget::Regrouped => {
                     self.pages.cancel();
                     return Ok(());
                 }
-                ToTarget::HandOff { reason } => {
+                MessageToTarget::HandOff { reason } => {
                     self.report_loss_as(reason, VmEvent::PeerAbandoned).await;
                     return Ok(());
                 }

@@ -20,8 +20,8 @@ use pollux_memory::PageSet;
 use pollux_state::operation::MigrationReport;
 use pollux_vm::{
     VmEvent,
-    event::RoundReport,
-    message::{ControlStreamHeader, ToSource, ToTarget},
+    events_and_effects::PrecopyRoundReport,
+    migration_messages::{ControlStreamHeader, MessageToSource, MessageToTarget},
 };
 use tokio::{
     sync::{Mutex, mpsc, watch},
@@ -30,12 +30,12 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    BandwidthBudget, GuestState, ReplicationError, ReplicationServices, Result,
-    connection::ReplicationStreams,
+    BandwidthBudget, ReplicableGuest, ReplicationError, ReplicationServices, Result,
     control_stream::{receive_message, send_console, send_message},
-    dirty_readers::DirtyPageReader,
+    dirty_page_readers::DirtyPageReader,
     micros, millis,
-    page_stream::{self, RoundCounters, SendLimiter, with_stall_timeout},
+    page_stream::{self, PageSendLimiter, PrecopyRoundCounters, with_stall_timeout},
+    source_streams::ReplicationStreams,
 };
 
 /// Page streams per migration: as many as a small host can encode in parallel, with some margin for the link.
@@ -47,12 +47,12 @@ pub(crate) const DELIVERY_TIMEOUT_MS: u64 = 300_000;
 const PROGRESS_MS: u64 = 200;
 /// One guest that is being copied to another node.
 pub struct MigrationSource {
-    session: Arc<SourceSession>,
+    session: Arc<MigrationSourceSession>,
 }
 
-struct SourceSession {
+struct MigrationSourceSession {
     services: ReplicationServices,
-    guest: Arc<dyn GuestState>,
+    guest: Arc<dyn ReplicableGuest>,
     header: ControlStreamHeader,
     to: PeerAddress,
     /// This migration's rate limit.
@@ -75,14 +75,14 @@ impl MigrationSource {
     #[must_use]
     pub fn start(
         services: ReplicationServices,
-        guest: Arc<dyn GuestState>,
+        guest: Arc<dyn ReplicableGuest>,
         header: ControlStreamHeader,
         to: PeerAddress,
         bandwidth: Option<u64>,
         events: mpsc::Sender<VmEvent>,
     ) -> Self {
         let pending = Mutex::new(PageSet::empty(header.pages));
-        let session = Arc::new(SourceSession {
+        let session = Arc::new(MigrationSourceSession {
             services,
             guest,
             header,
@@ -150,7 +150,7 @@ impl MigrationSource {
     pub fn end(self, reason: &str) {
         let session = self.session;
         session.cancel.cancel();
-        let abandon = ToTarget::Abandon { reason: reason.to_owned() };
+        let abandon = MessageToTarget::Abandon { reason: reason.to_owned() };
         session.services.clone().spawn(async move {
             if let Some(connection) = session.connection.get() {
                 connection.close(&abandon).await;
@@ -161,7 +161,7 @@ impl MigrationSource {
 
 /// Applies the node's and the migration's rate limits.
 #[async_trait]
-impl SendLimiter for SourceSession {
+impl PageSendLimiter for MigrationSourceSession {
     async fn acquire(&self, bytes: u64) {
         self.budget.acquire(bytes).await;
         self.services.bulk.acquire(bytes).await;
@@ -177,10 +177,10 @@ impl SendLimiter for SourceSession {
 }
 
 /// Without a rate limit: the guest is paused.
-struct SwitchoverLimiter(Arc<SourceSession>);
+struct UnlimitedSwitchoverSend(Arc<MigrationSourceSession>);
 
 #[async_trait]
-impl SendLimiter for SwitchoverLimiter {
+impl PageSendLimiter for UnlimitedSwitchoverSend {
     async fn acquire(&self, _: u64) {}
 
     fn sent_bytes(&self) -> u64 {
@@ -193,7 +193,7 @@ impl SendLimiter for SwitchoverLimiter {
     }
 }
 
-impl SourceSession {
+impl MigrationSourceSession {
     fn spawn<F, T>(self: &Arc<Self>, task: F)
     where
         F: FnOnce(Arc<Self>) -> T,
@@ -233,21 +233,21 @@ impl SourceSession {
     async fn listen(&self, mut replies: RecvStream) {
         loop {
             match receive_message(&mut replies).await {
-                Ok(Some(ToSource::Ready)) => self.notify(VmEvent::PeerReady).await,
-                Ok(Some(ToSource::Landed { frames })) => drop(self.delivered.send_replace(frames)),
-                Ok(Some(ToSource::Refused { reason })) => {
+                Ok(Some(MessageToSource::Ready)) => self.notify(VmEvent::PeerReady).await,
+                Ok(Some(MessageToSource::Landed { frames })) => drop(self.delivered.send_replace(frames)),
+                Ok(Some(MessageToSource::Refused { reason })) => {
                     return self.notify(VmEvent::PeerRefused(format!("the target refused: {reason}"))).await;
                 }
                 // These belong to lockstep.
                 Ok(Some(
-                    ToSource::Acknowledged { .. }
-                    | ToSource::Compared { .. }
-                    | ToSource::Tried { .. }
-                    | ToSource::HasLast
-                    | ToSource::Remnant { .. }
-                    | ToSource::Differ { .. }
-                    | ToSource::Trying
-                    | ToSource::Refitted,
+                    MessageToSource::Acknowledged { .. }
+                    | MessageToSource::Compared { .. }
+                    | MessageToSource::Tried { .. }
+                    | MessageToSource::HasLast
+                    | MessageToSource::Remnant { .. }
+                    | MessageToSource::Differ { .. }
+                    | MessageToSource::Trying
+                    | MessageToSource::Refitted,
                 )) => {}
                 // A target that has everything and closes in an orderly way has nothing more to say; the log decides.
                 Ok(None) if self.handed_over.load(Ordering::Acquire) => return,
@@ -264,10 +264,10 @@ impl SourceSession {
     /// Sends one round and waits until the target has it. The guest keeps writing until then, and nothing counts as
     /// sent before: if the guest were paused while megabytes are still in send buffers, the pause would last until they
     /// have left.
-    async fn send_round(self: &Arc<Self>, round: u32) -> Result<RoundReport> {
+    async fn send_round(self: &Arc<Self>, round: u32) -> Result<PrecopyRoundReport> {
         let began = Instant::now();
-        let counters = Arc::new(RoundCounters::default());
-        let so_far = || RoundReport { took_ms: millis(began.elapsed()), ..counters.sent() };
+        let counters = Arc::new(PrecopyRoundCounters::default());
+        let so_far = || PrecopyRoundReport { took_ms: millis(began.elapsed()), ..counters.sent() };
         let mut delivered = self.delivered.subscribe();
         let all = async {
             self.send_pending(round, &counters, self.clone()).await?;
@@ -275,7 +275,7 @@ impl SourceSession {
             with_stall_timeout(&**self, self.send_console(connection)).await?;
             let frames = connection.frames().await;
             failpoints::at(Failpoint::Round).await;
-            let end = ToTarget::RoundEnd { frames };
+            let end = MessageToTarget::RoundEnd { frames };
             let written = async { send_message(&mut *connection.control.lock().await, &end).await };
             with_stall_timeout(&**self, written).await?;
             let delivery = delivered.wait_for(|delivered| *delivered >= frames);
@@ -312,8 +312,8 @@ impl SourceSession {
     async fn send_pending(
         &self,
         round: u32,
-        counters: &Arc<RoundCounters>,
-        limiter: Arc<dyn SendLimiter>,
+        counters: &Arc<PrecopyRoundCounters>,
+        limiter: Arc<dyn PageSendLimiter>,
     ) -> Result<()> {
         let pages = self.header.pages;
         let set = std::mem::replace(&mut *self.pending.lock().await, PageSet::empty(pages));
@@ -345,9 +345,9 @@ impl SourceSession {
         self.scan_pending().await?;
         let round = report.rounds + 1;
         // The last pages are sent while QEMU writes its device state. The save always runs to its end.
-        let counters = Arc::new(RoundCounters::default());
+        let counters = Arc::new(PrecopyRoundCounters::default());
         let pages = async {
-            let sent = self.send_pending(round, &counters, Arc::new(SwitchoverLimiter(self.clone()))).await;
+            let sent = self.send_pending(round, &counters, Arc::new(UnlimitedSwitchoverSend(self.clone()))).await;
             (sent, micros(began.elapsed()))
         };
         let saved = async {
@@ -360,7 +360,7 @@ impl SourceSession {
         sent?;
         // No device is known to write guest memory while it is saved. If one did, no later epoch would make up for it here.
         if self.scan_pending().await? > 0 {
-            self.send_pending(round, &counters, Arc::new(SwitchoverLimiter(self.clone()))).await?;
+            self.send_pending(round, &counters, Arc::new(UnlimitedSwitchoverSend(self.clone()))).await?;
         }
         if self.cancel.is_cancelled() {
             return Err(ReplicationError::Cancelled);
@@ -376,7 +376,7 @@ impl SourceSession {
         let connection = self.connected()?;
         let frames = connection.frames().await;
         let (state_bytes, packed_bytes) = (state.len() as u64, packed.len() as u64);
-        let complete = ToTarget::Complete { frames, state_bytes, packed_bytes, report };
+        let complete = MessageToTarget::Complete { frames, state_bytes, packed_bytes, report };
         // From here on the target may win, so closing the stream is no failure.
         self.handed_over.store(true, Ordering::Release);
         let last = async {

@@ -9,11 +9,11 @@
 
 use alloc::{format, string::String};
 
-use pollux_state::frozen::TOO_FAST;
+use pollux_state::frozen_reason_texts::TOO_FAST;
 use pollux_wire::limits::PAGE_BYTES;
 use serde::{Deserialize, Serialize};
 
-use crate::event::RoundReport;
+use crate::events_and_effects::PrecopyRoundReport;
 
 /// Consecutive rounds that may fail to shrink the dirty set to [`SHRINK_PERCENT`] before the migration counts as
 /// stalled, if the guest cannot be throttled: its load may drop by itself.
@@ -59,7 +59,7 @@ pub fn stall_limit(may_throttle: bool, percent: u8) -> u32 {
 
 /// The decision after a round.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum RoundVerdict {
+pub enum PrecopyRoundVerdict {
     /// The dirty set fits the budget, and another round would not help.
     SwitchOver,
     /// Send another round.
@@ -111,12 +111,12 @@ impl ConvergenceTracker {
     pub fn after_round(
         &mut self,
         round: u32,
-        report: RoundReport,
+        report: PrecopyRoundReport,
         pending_pages: u64,
         commit_ms: u64,
         budget_ms: u64,
         stalled_max: u32,
-    ) -> RoundVerdict {
+    ) -> PrecopyRoundVerdict {
         let took_ms = report.took_ms.max(1);
         // Zero pages cost almost nothing, so only the others show the speed of the link; very small rounds show
         // nothing.
@@ -136,15 +136,15 @@ impl ConvergenceTracker {
             self.fitting += 1;
             let copy_ms = predicted - FIXED_MS - commit_ms;
             let enough = copy_ms <= GOOD_ENOUGH_MS || !worthwhile || self.fitting > FITTING_ROUNDS_MAX;
-            return if enough { RoundVerdict::SwitchOver } else { RoundVerdict::AnotherRound };
+            return if enough { PrecopyRoundVerdict::SwitchOver } else { PrecopyRoundVerdict::AnotherRound };
         }
         self.fitting = 0;
         self.stalled = if helped { 0 } else { self.stalled + 1 };
         if self.stalled >= stalled_max || self.rounds >= ROUNDS_MAX {
             (self.stalled, self.rounds) = (0, 0);
-            return RoundVerdict::Stalled(self.stall_reason(round, predicted, budget_ms));
+            return PrecopyRoundVerdict::Stalled(self.stall_reason(round, predicted, budget_ms));
         }
-        RoundVerdict::AnotherRound
+        PrecopyRoundVerdict::AnotherRound
     }
 
     fn stall_reason(&self, round: u32, predicted: u64, budget_ms: u64) -> String {
@@ -161,7 +161,7 @@ impl ConvergenceTracker {
 
 /// The properties of a guest and a link, from a short sample.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct MigrationSample {
+pub struct MigrationForecastSample {
     /// Pages of memory that were ever written.
     pub pages: u64,
     /// The part of these that is zero, in thousandths.
@@ -197,7 +197,7 @@ pub struct MigrationEstimate {
 
 /// Simulates a migration of the sampled guest with [`ConvergenceTracker::after_round`].
 #[must_use]
-pub fn estimate_migration(sample: &MigrationSample, budget_ms: u64, may_throttle: bool) -> MigrationEstimate {
+pub fn estimate_migration(sample: &MigrationForecastSample, budget_ms: u64, may_throttle: bool) -> MigrationEstimate {
     let mut tracker = ConvergenceTracker::default();
     let nonzero = |pages: u64| pages.saturating_mul(1000 - sample.zero_permille.min(1000)) / 1000;
     let page = PAGE_BYTES as u64;
@@ -221,20 +221,22 @@ pub fn estimate_migration(sample: &MigrationSample, budget_ms: u64, may_throttle
         let speed = u64::from(100 - plan.throttle_percent);
         let written = sample.dirty_pages_per_s.saturating_mul(speed) / 100;
         let pending = (written.saturating_mul(took_ms) / 1000).min(sample.dirty_pages_max);
-        let report = RoundReport { pages, zero_pages: pages - sent, wire_bytes: wire(sent), took_ms };
+        let report = PrecopyRoundReport { pages, zero_pages: pages - sent, wire_bytes: wire(sent), took_ms };
         let limit = stall_limit(may_throttle, plan.throttle_percent);
         let verdict = tracker.after_round(plan.rounds, report, pending, sample.commit_ms, budget_ms, limit);
         (pages, sent) = (pending, pending);
         match verdict {
-            RoundVerdict::AnotherRound => {}
-            RoundVerdict::SwitchOver => break,
-            RoundVerdict::Stalled(reason) => match next_throttle_step(plan.throttle_percent).filter(|_| may_throttle) {
-                Some(percent) => plan.throttle_percent = percent,
-                None => {
-                    plan.stall_reason = Some(reason);
-                    break;
+            PrecopyRoundVerdict::AnotherRound => {}
+            PrecopyRoundVerdict::SwitchOver => break,
+            PrecopyRoundVerdict::Stalled(reason) => {
+                match next_throttle_step(plan.throttle_percent).filter(|_| may_throttle) {
+                    Some(percent) => plan.throttle_percent = percent,
+                    None => {
+                        plan.stall_reason = Some(reason);
+                        break;
+                    }
                 }
-            },
+            }
         }
     }
     plan.rounds += 1;
@@ -248,8 +250,8 @@ pub fn estimate_migration(sample: &MigrationSample, budget_ms: u64, may_throttle
 mod tests {
     use super::*;
 
-    fn round(pages: u64, took_ms: u64) -> RoundReport {
-        RoundReport { pages, zero_pages: 0, wire_bytes: pages * 4096, took_ms }
+    fn round(pages: u64, took_ms: u64) -> PrecopyRoundReport {
+        PrecopyRoundReport { pages, zero_pages: 0, wire_bytes: pages * 4096, took_ms }
     }
 
     #[test]
@@ -258,7 +260,7 @@ mod tests {
         // 100,000 pages in 1 s are 390 MiB/s; 210 pages more take 2 ms.
         assert_eq!(
             tracker.after_round(1, round(100_000, 1000), 210, 5, 300, STALLED_ROUNDS_MAX),
-            RoundVerdict::SwitchOver
+            PrecopyRoundVerdict::SwitchOver
         );
         assert_eq!(tracker.blackout_ms(210, 5), 2 + FIXED_MS + 5);
     }
@@ -268,21 +270,21 @@ mod tests {
         let mut tracker = ConvergenceTracker::default();
         assert_eq!(
             tracker.after_round(1, round(100_000, 1000), 50_000, 5, 300, STALLED_ROUNDS_MAX),
-            RoundVerdict::AnotherRound
+            PrecopyRoundVerdict::AnotherRound
         );
         // 250 ms: it would fit, and another round will make it half as much.
         assert_eq!(
             tracker.after_round(2, round(50_000, 500), 25_000, 5, 300, STALLED_ROUNDS_MAX),
-            RoundVerdict::AnotherRound
+            PrecopyRoundVerdict::AnotherRound
         );
         assert_eq!(
             tracker.after_round(3, round(25_000, 250), 12_500, 5, 300, STALLED_ROUNDS_MAX),
-            RoundVerdict::AnotherRound
+            PrecopyRoundVerdict::AnotherRound
         );
         // The working set: it will not become less.
         assert_eq!(
             tracker.after_round(4, round(12_500, 125), 11_000, 5, 300, STALLED_ROUNDS_MAX),
-            RoundVerdict::SwitchOver
+            PrecopyRoundVerdict::SwitchOver
         );
     }
 
@@ -291,9 +293,12 @@ mod tests {
         let mut tracker = ConvergenceTracker::default();
         assert_eq!(
             tracker.after_round(1, round(100_000, 1000), 5_000, 5, 300, STALLED_ROUNDS_MAX),
-            RoundVerdict::AnotherRound
+            PrecopyRoundVerdict::AnotherRound
         );
-        assert_eq!(tracker.after_round(2, round(5_000, 50), 250, 5, 300, STALLED_ROUNDS_MAX), RoundVerdict::SwitchOver);
+        assert_eq!(
+            tracker.after_round(2, round(5_000, 50), 250, 5, 300, STALLED_ROUNDS_MAX),
+            PrecopyRoundVerdict::SwitchOver
+        );
     }
 
     #[test]
@@ -303,7 +308,7 @@ mod tests {
         let rounds = (1..).find(|number| {
             pending = pending * 60 / 100;
             tracker.after_round(*number, round(100_000, 1000), pending, 5, 60_000_000, STALLED_ROUNDS_MAX)
-                == RoundVerdict::SwitchOver
+                == PrecopyRoundVerdict::SwitchOver
         });
         assert_eq!(rounds, Some(FITTING_ROUNDS_MAX + 1));
     }
@@ -315,9 +320,9 @@ mod tests {
         let report = loop {
             rounds += 1;
             match tracker.after_round(rounds, round(50_000, 1000), 50_000, 5, 300, STALLED_ROUNDS_MAX) {
-                RoundVerdict::AnotherRound => {}
-                RoundVerdict::Stalled(report) => break report,
-                RoundVerdict::SwitchOver => panic!("50,000 pages do not fit 300 ms at 50,000 pages per second"),
+                PrecopyRoundVerdict::AnotherRound => {}
+                PrecopyRoundVerdict::Stalled(report) => break report,
+                PrecopyRoundVerdict::SwitchOver => panic!("50,000 pages do not fit 300 ms at 50,000 pages per second"),
             }
         };
         assert_eq!(rounds, STALLED_ROUNDS_MAX + 1);
@@ -325,7 +330,7 @@ mod tests {
         // It continues once the guest is throttled.
         assert_eq!(
             tracker.after_round(rounds + 1, round(50_000, 1000), 40_000, 5, 300, STALLED_ROUNDS_MAX),
-            RoundVerdict::AnotherRound
+            PrecopyRoundVerdict::AnotherRound
         );
     }
 
@@ -337,7 +342,7 @@ mod tests {
             pending = pending * 85 / 100;
             matches!(
                 tracker.after_round(*round_number, round(50_000, 1000), pending, 5, 300, STALLED_ROUNDS_MAX),
-                RoundVerdict::Stalled(_)
+                PrecopyRoundVerdict::Stalled(_)
             )
         });
         assert_eq!(rounds, Some(ROUNDS_MAX));
@@ -355,7 +360,7 @@ mod tests {
     }
 
     /// 256 MiB, half of it zero, compressible to a third, over a 100 MiB/s link.
-    const IDLE: MigrationSample = MigrationSample {
+    const IDLE: MigrationForecastSample = MigrationForecastSample {
         pages: 65_536,
         zero_permille: 500,
         wire_permille: 333,
@@ -377,7 +382,7 @@ mod tests {
 
     #[test]
     fn estimate_converges_for_busy_guest_only_with_throttle() {
-        let busy = MigrationSample { dirty_pages_per_s: 40_000, ..IDLE };
+        let busy = MigrationForecastSample { dirty_pages_per_s: 40_000, ..IDLE };
         let stalls = estimate_migration(&busy, 300, false).stall_reason.expect("40,000 pages are more than 25,600");
         assert!(stalls.contains("carries 100 MiB/s"), "{stalls}");
         let slowed = estimate_migration(&busy, 300, true);
@@ -386,7 +391,7 @@ mod tests {
 
     #[test]
     fn a_small_working_set_converges_however_often_it_is_written() {
-        let hot = MigrationSample { dirty_pages_per_s: 1_000_000, dirty_pages_max: 2_000, ..IDLE };
+        let hot = MigrationForecastSample { dirty_pages_per_s: 1_000_000, dirty_pages_max: 2_000, ..IDLE };
         let plan = estimate_migration(&hot, 300, false);
         assert_eq!((plan.stall_reason.clone(), plan.blackout_ms), (None, FIXED_MS + 5 + 79), "{plan:?}");
     }

@@ -8,15 +8,15 @@ use pollux_state::{
     failure_detector::DOWN_AFTER_MS,
     id::{Generation, OpId, Owner, VmId},
     limits::{LOST_AFTER_MS, PAIR_FENCE_MS},
-    text::sanitize,
-    vm::{DesiredState, PendingTakeover, Phase, StopCause},
+    text_sanitizing::sanitize,
+    vm::{DesiredState, PendingTakeover, StopCause, VmOwnershipPhase},
 };
 
 use crate::{
     Millis, VmActivity,
-    event::{Effects, RequestTicket, VmEffect, VmEvent},
-    role::{Discarding, IdleRole, RoleTransition, VmRole},
-    view::{VmRecord, VmView},
+    events_and_effects::{Effects, VmEffect, VmEffectTicket, VmEvent},
+    replicated_state_view::{VmRecord, VmReplicatedStateView},
+    role::{Discarding, IdleRole, VmRole, VmRoleTransition},
 };
 
 /// Minimum time between a refused proposal and the next one, in milliseconds; the view must have caught up, too. Every
@@ -85,7 +85,7 @@ impl Default for VmTimeouts {
 
 /// State that an earlier incarnation of the daemon certainly left behind.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct InheritedState {
+pub struct PreviousDaemonLeftovers {
     /// The incoming migration whose standby never ran.
     pub unused_standby: Option<OpId>,
     /// The generation at which it kept the paused guest: see [`VmEffect::Keep`].
@@ -96,7 +96,7 @@ pub struct InheritedState {
 
 /// The progress of keeping a guest for the daemon's next incarnation.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub enum KeepStatus {
+pub enum GuestPreservationStatus {
     /// Not requested, or there is no guest.
     #[default]
     NotRequested,
@@ -111,19 +111,19 @@ pub enum KeepStatus {
 /// A proposal without an answer: its outcome is unknown (safety rule 2).
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct PendingProposal {
-    ticket: RequestTicket,
+    ticket: VmEffectTicket,
     command: Command,
     since: Millis,
 }
 
 /// A quorum confirmation of the view, valid as of the request time `since` or later.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct ViewConfirmation {
+struct QuorumViewConfirmation {
     generation: Generation,
-    phase: Phase,
+    phase: VmOwnershipPhase,
     since: Millis,
     /// The ticket of the request.
-    ticket: RequestTicket,
+    ticket: VmEffectTicket,
 }
 
 /// One node's state machine for one VM. Created when the VM first involves the node, dropped when nothing of it is left
@@ -134,21 +134,21 @@ pub struct VmCore {
     pub(crate) vm: VmId,
     pub(crate) limits: VmTimeouts,
     pub(crate) now: Millis,
-    pub(crate) view: VmView,
+    pub(crate) view: VmReplicatedStateView,
     pub(crate) role: VmRole,
     /// The generation for which the gate is open, according to the effects so far.
     gate: Option<Generation>,
     /// True if the kernel's fence has expired while the gate was open.
     fenced: bool,
     proposals: Vec<PendingProposal>,
-    last_ticket: RequestTicket,
+    last_ticket: VmEffectTicket,
     /// No proposal before this time, because one was refused.
     backoff_until: Millis,
     /// The read in progress that will confirm the view.
-    pending_read: Option<RequestTicket>,
+    pending_read: Option<VmEffectTicket>,
     /// Proof that the view is current, from a read or a proposal's result (safety rule 3). It expires, because after a
     /// process stall or a retried proposal it may be old.
-    confirmed: Option<ViewConfirmation>,
+    confirmed: Option<QuorumViewConfirmation>,
     /// Duration of the last read, which estimates that of a commit, in milliseconds.
     pub(crate) quorum_ms: u32,
     /// Throttling of the guest in percent, according to the effects so far.
@@ -185,19 +185,19 @@ pub struct VmCore {
 impl VmCore {
     /// A core for `vm` in the incarnation `me`, with the state that earlier ones left behind.
     #[must_use]
-    pub fn new(me: Owner, vm: VmId, limits: VmTimeouts, inherited: InheritedState) -> Self {
-        let InheritedState { unused_standby, kept_guest, failed_takeover } = inherited;
+    pub fn new(me: Owner, vm: VmId, limits: VmTimeouts, inherited: PreviousDaemonLeftovers) -> Self {
+        let PreviousDaemonLeftovers { unused_standby, kept_guest, failed_takeover } = inherited;
         Self {
             me,
             vm,
             limits,
             now: 0,
-            view: VmView::EMPTY,
+            view: VmReplicatedStateView::EMPTY,
             role: VmRole::Idle(IdleRole::new(0)),
             gate: None,
             fenced: false,
             proposals: vec![],
-            last_ticket: RequestTicket(0),
+            last_ticket: VmEffectTicket(0),
             backoff_until: 0,
             pending_read: None,
             confirmed: None,
@@ -261,12 +261,12 @@ impl VmCore {
             let took = record.takeover.filter(|taken| !taken.in_vain).map(|taken| taken.op);
             record.owned_by(self.me) && took.is_some() && took == self.failed_takeover
         };
-        let waits = self.is_taken_over() && self.keep_status() != KeepStatus::Done;
+        let waits = self.is_taken_over() && self.keep_status() != GuestPreservationStatus::Done;
         if self.is_protected() || waits || self.view.vm.as_ref().is_some_and(failed_takeover) {
             return true;
         }
         let phase = self.view.vm.as_ref().map(|record| &record.phase);
-        let incoming = matches!(phase, Some(Phase::Moving { to, .. } | Phase::Arriving { to, .. }) if *to == self.me);
+        let incoming = matches!(phase, Some(VmOwnershipPhase::Moving { to, .. } | VmOwnershipPhase::Arriving { to, .. }) if *to == self.me);
         incoming && matches!(self.role, VmRole::Sink(_) | VmRole::Discarding(_) | VmRole::Idle(_))
     }
 
@@ -299,20 +299,22 @@ impl VmCore {
 
     /// The progress of keeping the guest for the daemon's next incarnation.
     #[must_use]
-    pub fn keep_status(&self) -> KeepStatus {
+    pub fn keep_status(&self) -> GuestPreservationStatus {
         let own = self.is_taken_over() || self.view.vm.as_ref().is_some_and(|record| record.owned_by(self.me));
         match &self.role {
-            VmRole::Keeping(keeping) if keeping.is_done() => KeepStatus::Done,
-            VmRole::Idle(_) | VmRole::Sink(_) | VmRole::Secondary(_) | VmRole::Successor(_) => KeepStatus::NotRequested,
+            VmRole::Keeping(keeping) if keeping.is_done() => GuestPreservationStatus::Done,
+            VmRole::Idle(_) | VmRole::Sink(_) | VmRole::Secondary(_) | VmRole::Successor(_) => {
+                GuestPreservationStatus::NotRequested
+            }
             VmRole::Starting(_)
             | VmRole::Running(_)
             | VmRole::Source(_)
             | VmRole::Keeping(_)
             | VmRole::Releasing(_)
             | VmRole::Discarding(_) => match own && !self.is_protected() {
-                _ if self.keep_failed => KeepStatus::Refused,
-                true if self.keeping => KeepStatus::InProgress,
-                true | false => KeepStatus::NotRequested,
+                _ if self.keep_failed => GuestPreservationStatus::Refused,
+                true if self.keeping => GuestPreservationStatus::InProgress,
+                true | false => GuestPreservationStatus::NotRequested,
             },
         }
     }
@@ -337,13 +339,13 @@ impl VmCore {
 
     /// The request that confirmed the view. It unlocks the kernel fence.
     #[must_use]
-    pub fn confirming_ticket(&self) -> Option<RequestTicket> {
+    pub fn confirming_ticket(&self) -> Option<VmEffectTicket> {
         self.confirmed.as_ref().map(|confirmation| confirmation.ticket)
     }
 
     /// The newest known state.
     #[must_use]
-    pub fn view(&self) -> &VmView {
+    pub fn view(&self) -> &VmReplicatedStateView {
         &self.view
     }
 
@@ -394,13 +396,13 @@ impl VmCore {
         }
     }
 
-    fn update_view(&mut self, view: VmView) {
+    fn update_view(&mut self, view: VmReplicatedStateView) {
         self.view = view;
         self.confirmed
             .take_if(|confirmation| !self.view.vm.as_ref().is_some_and(|record| confirmation.matches(record)));
     }
 
-    fn handle_outcome(&mut self, ticket: RequestTicket, index: u64, outcome: &Outcome) {
+    fn handle_outcome(&mut self, ticket: VmEffectTicket, index: u64, outcome: &Outcome) {
         let Some(at) = self.proposals.iter().position(|proposal| proposal.ticket == ticket) else { return };
         let proposal = self.proposals.remove(at);
         match outcome {
@@ -441,7 +443,7 @@ impl VmCore {
         for _ in 0..TRANSITIONS_MAX {
             let role = mem::replace(&mut self.role, VmRole::Discarding(Discarding));
             match role.step(self, fx) {
-                RoleTransition::Stay(role) => {
+                VmRoleTransition::Stay(role) => {
                     self.role = role;
                     // Lift the throttle however the migration ended.
                     if !matches!(self.role, VmRole::Source(_)) {
@@ -449,7 +451,7 @@ impl VmCore {
                     }
                     return self.unlock(fx);
                 }
-                RoleTransition::Switch(role) => self.role = role,
+                VmRoleTransition::Switch(role) => self.role = role,
             }
         }
         panic!("{} is stuck in a loop of role changes: {:?} with {:?}", self.vm, self.role, self.view);
@@ -509,8 +511,8 @@ impl VmCore {
     }
 
     /// Records that the request `ticket`, sent at `since`, confirmed the view.
-    fn mark_confirmed(&mut self, since: Millis, ticket: RequestTicket) {
-        let confirmation = |record: &VmRecord| ViewConfirmation {
+    fn mark_confirmed(&mut self, since: Millis, ticket: VmEffectTicket) {
+        let confirmation = |record: &VmRecord| QuorumViewConfirmation {
             generation: record.generation,
             phase: record.phase.clone(),
             since,
@@ -644,10 +646,10 @@ impl VmCore {
     }
 
     /// Destroys the machine, whatever its state.
-    pub(crate) fn discard(&mut self, fx: &mut Effects) -> RoleTransition {
+    pub(crate) fn discard(&mut self, fx: &mut Effects) -> VmRoleTransition {
         self.close_gate(fx);
         fx.push(VmEffect::Discard);
-        RoleTransition::Switch(VmRole::Discarding(Discarding))
+        VmRoleTransition::Switch(VmRole::Discarding(Discarding))
     }
 
     /// True if nothing new may begin here.
@@ -675,13 +677,13 @@ impl VmCore {
         self.view.vm.as_ref().filter(|record| record.owned_by(self.me) && record.generation == generation)
     }
 
-    fn ticket(&mut self) -> RequestTicket {
+    fn ticket(&mut self) -> VmEffectTicket {
         self.last_ticket.0 += 1;
         self.last_ticket
     }
 }
 
-impl ViewConfirmation {
+impl QuorumViewConfirmation {
     fn matches(&self, record: &VmRecord) -> bool {
         (self.generation, &self.phase) == (record.generation, &record.phase)
     }
@@ -702,31 +704,33 @@ impl VmRecord {
                 // It was granted, so the VM was wanted running and at home then, whatever this older copy of the log
                 // says.
                 (self.desired, self.home) = (DesiredState::Running, me.node);
-                Phase::Running { owner: me }
+                VmOwnershipPhase::Running { owner: me }
             }
             (VmCommand::Continue { .. }, _) => {
                 self.home = me.node;
                 taken = self.takeover.filter(|taken| taken.in_vain && taken.from.node == me.node);
-                Phase::Running { owner: me }
+                VmOwnershipPhase::Running { owner: me }
             }
-            (VmCommand::Release { cause, .. }, _) => Phase::Stopped { cause: cause.clone() },
-            (VmCommand::Switchover { op: requested, .. }, Phase::Moving { op, from, to }) if op == requested => {
-                // The source may have committed to a lease during the migration, after this view. That binds this node.
-                self.leased = true;
-                Phase::Arriving { op: *op, from: *from, to: *to }
-            }
-            (VmCommand::Arrived { op: requested, .. }, Phase::Arriving { op, .. }) if op == requested => {
-                self.home = me.node;
-                Phase::Running { owner: me }
-            }
-            (VmCommand::Arrived { op, .. } | VmCommand::CallOff { op, .. }, Phase::Running { .. }) => {
-                return self.successor.take_if(|successor| successor.op == *op).is_some();
-            }
-            (VmCommand::AbortMove { op: requested, .. }, Phase::Moving { op, from, .. })
-            | (VmCommand::GiveBack { op: requested, .. }, Phase::Arriving { op, from, .. })
+            (VmCommand::Release { cause, .. }, _) => VmOwnershipPhase::Stopped { cause: cause.clone() },
+            (VmCommand::Switchover { op: requested, .. }, VmOwnershipPhase::Moving { op, from, to })
                 if op == requested =>
             {
-                Phase::Running { owner: *from }
+                // The source may have committed to a lease during the migration, after this view. That binds this node.
+                self.leased = true;
+                VmOwnershipPhase::Arriving { op: *op, from: *from, to: *to }
+            }
+            (VmCommand::Arrived { op: requested, .. }, VmOwnershipPhase::Arriving { op, .. }) if op == requested => {
+                self.home = me.node;
+                VmOwnershipPhase::Running { owner: me }
+            }
+            (VmCommand::Arrived { op, .. } | VmCommand::CallOff { op, .. }, VmOwnershipPhase::Running { .. }) => {
+                return self.successor.take_if(|successor| successor.op == *op).is_some();
+            }
+            (VmCommand::AbortMove { op: requested, .. }, VmOwnershipPhase::Moving { op, from, .. })
+            | (VmCommand::GiveBack { op: requested, .. }, VmOwnershipPhase::Arriving { op, from, .. })
+                if op == requested =>
+            {
+                VmOwnershipPhase::Running { owner: *from }
             }
             (VmCommand::Paired { op, .. }, _) => {
                 let Some(pair) = self.pair.as_mut().filter(|pair| pair.op == *op) else { return false };
@@ -739,7 +743,7 @@ impl VmRecord {
                 (self.leased, self.takeover) = (true, None);
                 return true;
             }
-            (VmCommand::GiveBack { op, .. }, Phase::Running { .. }) => {
+            (VmCommand::GiveBack { op, .. }, VmOwnershipPhase::Running { .. }) => {
                 let Some(taken) = self.takeover.as_mut().filter(|taken| taken.op == *op) else { return false };
                 taken.in_vain = true;
                 return true;
@@ -760,12 +764,12 @@ impl VmRecord {
                 self.generation = generation;
                 return true;
             }
-            (VmCommand::TakeOver { op, .. }, Phase::Running { owner }) => {
+            (VmCommand::TakeOver { op, .. }, VmOwnershipPhase::Running { owner }) => {
                 // The entry commits this node to a lease, whatever protection this older copy of the log knows.
                 (self.home, self.pair, self.leased) = (me.node, None, true);
                 // An older cluster records no takeover; the next view corrects this.
                 taken = Some(PendingTakeover { op: *op, from: *owner, in_vain: false });
-                Phase::Running { owner: me }
+                VmOwnershipPhase::Running { owner: me }
             }
             _ => return false,
         };

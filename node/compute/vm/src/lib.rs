@@ -3,7 +3,7 @@
 //! It must never depend on a clock, I/O or tasks; `no_std` enforces that. The shell (`pollux_agent`) selects an event,
 //! applies it with [`VmCore::on`] and executes the [`VmEffect`]s; the simulator does the same with a fake guest.
 //!
-//! **Decisions come from the log alone.** The core holds the latest [`VmView`] of its VM and reconciles its role
+//! **Decisions come from the log alone.** The core holds the latest [`VmReplicatedStateView`] of its VM and reconciles its role
 //! (`role.rs`) with it. Until an entry is committed, the core does only what every outcome allows (safety rule 2). A
 //! proposal's result is also a committed decision; using it avoids waiting for the local log on the hot path.
 //!
@@ -30,15 +30,15 @@ extern crate std;
 mod activity;
 pub mod convergence;
 mod core;
-pub mod event;
-pub mod message;
+pub mod events_and_effects;
+pub mod migration_messages;
+pub mod replicated_state_view;
 mod role;
-pub mod view;
 
-pub use self::core::{InheritedState, KeepStatus, VmCore, VmTimeouts};
+pub use self::core::{GuestPreservationStatus, PreviousDaemonLeftovers, VmCore, VmTimeouts};
 pub use activity::VmActivity;
-pub use event::{Effects, RequestTicket, VmEffect, VmEvent};
-pub use view::VmView;
+pub use events_and_effects::{Effects, VmEffect, VmEffectTicket, VmEvent};
+pub use replicated_state_view::VmReplicatedStateView;
 
 /// Milliseconds since an arbitrary point in this daemon's incarnation.
 pub type Millis = u64;

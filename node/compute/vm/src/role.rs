@@ -13,22 +13,22 @@ mod releasing;
 mod running;
 mod secondary;
 mod starting;
-mod successor;
+mod successor_promotion;
 
 pub(crate) use idle::IdleRole;
-pub(crate) use kept_guest::KeepingRole;
-pub(crate) use migration_source::SourceRole;
-pub(crate) use migration_target::TargetRole;
+pub(crate) use kept_guest::GuestPreservationRole;
+pub(crate) use migration_source::MigrationSourceRole;
+pub(crate) use migration_target::MigrationTargetRole;
 pub(crate) use releasing::ReleasingRole;
 pub(crate) use running::RunningRole;
 pub(crate) use secondary::SecondaryRole;
 pub(crate) use starting::StartingRole;
-pub(crate) use successor::SuccessorRole;
+pub(crate) use successor_promotion::PromotedSuccessorRole;
 
 use crate::{
     Millis, VmActivity,
     core::VmCore,
-    event::{Effects, VmEvent},
+    events_and_effects::{Effects, VmEvent},
 };
 
 /// The role of a node in a VM.
@@ -41,15 +41,15 @@ pub(crate) enum VmRole {
     /// The guest runs here.
     Running(RunningRole),
     /// The guest is migrating to another node, running or paused.
-    Source(SourceRole),
+    Source(MigrationSourceRole),
     /// This node is the target of a migration.
-    Sink(TargetRole),
+    Sink(MigrationTargetRole),
     /// A copy is kept here for lockstep.
     Secondary(SecondaryRole),
     /// A lockstep migration has made that copy the primary; it is being loaded.
-    Successor(SuccessorRole),
+    Successor(PromotedSuccessorRole),
     /// The guest is paused: for the next incarnation of this daemon, or until its secondary runs it.
-    Keeping(KeepingRole),
+    Keeping(GuestPreservationRole),
     /// The guest has stopped; that must be committed before its machine is destroyed.
     Releasing(ReleasingRole),
     /// The machine is being destroyed.
@@ -62,7 +62,7 @@ pub(crate) struct Discarding;
 
 /// The result of a step.
 #[derive(Debug)]
-pub(crate) enum RoleTransition {
+pub(crate) enum VmRoleTransition {
     /// The role stays.
     Stay(VmRole),
     /// Another role, which steps immediately.
@@ -85,7 +85,7 @@ impl VmRole {
         }
     }
 
-    pub(crate) fn step(self, core: &mut VmCore, fx: &mut Effects) -> RoleTransition {
+    pub(crate) fn step(self, core: &mut VmCore, fx: &mut Effects) -> VmRoleTransition {
         match self {
             Self::Idle(idle) => idle.step(core, fx),
             Self::Starting(starting) => starting.step(core, fx),
@@ -96,7 +96,7 @@ impl VmRole {
             Self::Successor(successor) => successor.step(core, fx),
             Self::Keeping(keeping) => keeping.step(core, fx),
             Self::Releasing(releasing) => releasing.step(core, fx),
-            Self::Discarding(Discarding) => RoleTransition::Stay(Self::Discarding(Discarding)),
+            Self::Discarding(Discarding) => VmRoleTransition::Stay(Self::Discarding(Discarding)),
         }
     }
 

@@ -1,15 +1,15 @@
 //! After the kernel fence expires, a running guest is unlocked only by a fresh read of the log.
 
 use crate::rig::*;
-use pollux_vm::{RequestTicket, VmEffect, VmEvent};
+use pollux_vm::{VmEffect, VmEffectTicket, VmEvent};
 
-fn read_ticket(fx: &[VmEffect]) -> Option<RequestTicket> {
+fn read_ticket(fx: &[VmEffect]) -> Option<VmEffectTicket> {
     fx.iter().find_map(|effect| if let VmEffect::Confirm { ticket } = effect { Some(*ticket) } else { None })
 }
 
 #[test]
 fn fenced_guest_is_unlocked_by_a_later_read() {
-    let mut rig = TestRig::with_running_guest();
+    let mut rig = VmCoreTestRig::with_running_guest();
     let before = rig.core.confirming_ticket();
 
     let fx = rig.send(VmEvent::FenceExpired);
@@ -26,7 +26,7 @@ fn fenced_guest_is_unlocked_by_a_later_read() {
 
 #[test]
 fn read_from_before_fence_expiry_does_not_unlock() {
-    let mut rig = TestRig::with_running_guest();
+    let mut rig = VmCoreTestRig::with_running_guest();
     let first = rig.send(VmEvent::FenceExpired);
     let second = rig.send(VmEvent::FenceExpired);
 
@@ -36,7 +36,7 @@ fn read_from_before_fence_expiry_does_not_unlock() {
 
 #[test]
 fn stalled_node_discards_vm_owned_elsewhere() {
-    let mut rig = TestRig::with_running_guest();
+    let mut rig = VmCoreTestRig::with_running_guest();
     let fx = rig.send(VmEvent::FenceExpired);
 
     let gone = rig.commit(7, running(OTHER));
@@ -47,7 +47,7 @@ fn stalled_node_discards_vm_owned_elsewhere() {
 
 #[test]
 fn a_closed_gate_needs_no_unlocking() {
-    let mut rig = TestRig::new();
+    let mut rig = VmCoreTestRig::new();
     let fx = rig.commit(4, STOPPED);
     rig.reply(&fx, owned(5));
 
@@ -58,7 +58,7 @@ fn a_closed_gate_needs_no_unlocking() {
 
 #[test]
 fn guest_resumes_with_the_confirming_ticket() {
-    let mut rig = TestRig::new();
+    let mut rig = VmCoreTestRig::new();
     let fx = rig.commit(4, STOPPED);
     let (claim, _) = proposal(&fx).expect("it is claimed");
     rig.reply(&fx, owned(5));

@@ -4,13 +4,16 @@ use crate::rig::*;
 use pollux_state::{
     Command, VmCommand,
     id::Generation,
-    vm::{DesiredState, Phase, Protection, StopCause},
+    vm::{DesiredState, Protection, StopCause, VmOwnershipPhase},
 };
-use pollux_vm::{InheritedState, KeepStatus, VmEffect, VmEvent};
+use pollux_vm::{GuestPreservationStatus, PreviousDaemonLeftovers, VmEffect, VmEvent};
 
 /// The previous incarnation kept its guest at generation 5.
-fn next_incarnation() -> TestRig {
-    TestRig::with_inherited(InheritedState { kept_guest: Some(Generation(5)), ..InheritedState::default() })
+fn next_incarnation() -> VmCoreTestRig {
+    VmCoreTestRig::with_inherited(PreviousDaemonLeftovers {
+        kept_guest: Some(Generation(5)),
+        ..PreviousDaemonLeftovers::default()
+    })
 }
 
 fn continue_command() -> Command {
@@ -19,14 +22,14 @@ fn continue_command() -> Command {
 
 #[test]
 fn guest_is_paused_before_it_is_kept() {
-    let mut rig = TestRig::with_running_guest();
+    let mut rig = VmCoreTestRig::with_running_guest();
     assert_eq!(rig.send(VmEvent::Keep), vec![VmEffect::Pause]);
-    assert!(rig.core.keep_status() == KeepStatus::InProgress);
+    assert!(rig.core.keep_status() == GuestPreservationStatus::InProgress);
     assert_eq!(rig.send(VmEvent::Paused), vec![VmEffect::Keep { generation: Generation(5) }]);
     assert_eq!(rig.core.gate(), None);
-    assert!(rig.core.keep_status() == KeepStatus::InProgress);
+    assert!(rig.core.keep_status() == GuestPreservationStatus::InProgress);
     assert!(rig.send(VmEvent::Kept).is_empty());
-    assert_eq!(rig.core.keep_status(), KeepStatus::Done);
+    assert_eq!(rig.core.keep_status(), GuestPreservationStatus::Done);
     assert!(
         rig.wait(60_000).is_empty() && rig.send(VmEvent::LeaderLost).is_empty(),
         "it belongs to the next incarnation"
@@ -35,19 +38,19 @@ fn guest_is_paused_before_it_is_kept() {
 
 #[test]
 fn guest_that_cannot_be_kept_resumes() {
-    let mut rig = TestRig::with_running_guest();
+    let mut rig = VmCoreTestRig::with_running_guest();
     rig.send(VmEvent::Keep);
     rig.send(VmEvent::Paused);
     let fx = rig.send(VmEvent::KeepFailed("the disk is full".into()));
     let fx = if resumes(&fx) { fx } else { rig.confirm(&fx, 2) };
     assert!(resumes(&fx), "{fx:?}");
     rig.send(VmEvent::Resumed);
-    assert_eq!((rig.core.activity(), rig.core.keep_status()), (VmActivity::Running, KeepStatus::Refused));
+    assert_eq!((rig.core.activity(), rig.core.keep_status()), (VmActivity::Running, GuestPreservationStatus::Refused));
 }
 
 #[test]
 fn keeping_a_guest_aborts_its_migration() {
-    let mut rig = TestRig::with_running_guest();
+    let mut rig = VmCoreTestRig::with_running_guest();
     rig.commit(5, migrating_out(OP));
     let fx = rig.send(VmEvent::Keep);
     assert!(aborts_because(&fx, "restarted"), "{fx:?}");
@@ -80,7 +83,7 @@ fn kept_guest_is_restored_only_once() {
 fn guest_that_ran_elsewhere_is_not_restored() {
     let mut rig = next_incarnation();
     assert!(rig.commit(8, running(OTHER)).is_empty());
-    let fx = rig.commit(9, Phase::Stopped { cause: StopCause::Operator });
+    let fx = rig.commit(9, VmOwnershipPhase::Stopped { cause: StopCause::Operator });
     let fx = rig.reply(&fx, owned(10));
     assert_eq!(fx, vec![VmEffect::Launch { standby: false, generation: Generation(10) }]);
 }
@@ -112,7 +115,7 @@ fn guest_that_cannot_be_restored_reboots() {
     let fx = rig.send(VmEvent::KeptGuestLost("its memory is gone".into()));
     assert!(releases_because(&fx, &failure), "{fx:?}");
     rig.record.failed_starts = 1;
-    rig.commit(7, Phase::Stopped { cause: failure });
+    rig.commit(7, VmOwnershipPhase::Stopped { cause: failure });
     rig.send(VmEvent::Discarded);
     let fx = rig.wait(A_SECOND + LIMITS.restart_ms);
     let fx = rig.reply(&fx, owned(8));
@@ -161,7 +164,7 @@ fn exit_before_restore_leaves_kept_guest_untouched() {
 
 #[test]
 fn guest_being_kept_still_needs_its_lease() {
-    let mut rig = TestRig::with_running_guest();
+    let mut rig = VmCoreTestRig::with_running_guest();
     (rig.record.protection, rig.record.leased) = (Protection::Restart, true);
     rig.publish();
     rig.send(VmEvent::Keep);

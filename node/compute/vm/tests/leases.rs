@@ -4,13 +4,13 @@ use crate::rig::*;
 use pollux_state::{
     Command, Outcome, VmCommand,
     id::Generation,
-    vm::{Phase, Protection, StopCause},
+    vm::{Protection, StopCause, VmOwnershipPhase},
 };
 use pollux_vm::{VmEffect, VmEvent};
 
 /// A running guest whose owner has not committed to a lease yet.
-fn newly_protected() -> (TestRig, pollux_vm::event::Effects) {
-    let mut rig = TestRig::with_running_guest();
+fn newly_protected() -> (VmCoreTestRig, pollux_vm::events_and_effects::Effects) {
+    let mut rig = VmCoreTestRig::with_running_guest();
     (rig.record.protection, rig.record.leased) = (Protection::Restart, false);
     let fx = rig.publish();
     (rig, fx)
@@ -34,16 +34,18 @@ fn owner_commits_to_lease_once_and_only_if_needed() {
 
 #[test]
 fn owner_commits_to_lease_during_migration() {
-    let moving = Phase::Moving { op: OP, from: ME, to: OTHER };
-    let proposes = |fx: &pollux_vm::event::Effects| matches!(proposed(fx), Some(Command::Vm(VmCommand::Leased { .. })));
+    let moving = VmOwnershipPhase::Moving { op: OP, from: ME, to: OTHER };
+    let proposes = |fx: &pollux_vm::events_and_effects::Effects| {
+        matches!(proposed(fx), Some(Command::Vm(VmCommand::Leased { .. })))
+    };
     // Its pair has just ended for the migration.
-    let mut rig = TestRig::with_running_guest();
+    let mut rig = VmCoreTestRig::with_running_guest();
     rig.record.protection = Protection::Lockstep;
     let fx = rig.commit(5, moving.clone());
     assert!(proposes(&fx) && rig.core.needs_lease(), "{fx:?}");
 
     // Older nodes would not understand it.
-    let mut rig = TestRig::with_running_guest();
+    let mut rig = VmCoreTestRig::with_running_guest();
     (rig.record.protection, rig.record.leases_in_migrations) = (Protection::Lockstep, false);
     let fx = rig.commit(5, moving);
     assert!(!proposes(&fx), "{fx:?}");
@@ -53,7 +55,7 @@ fn owner_commits_to_lease_during_migration() {
 fn lease_commitment_of_source_binds_the_target() {
     // A user protects the migrating VM, and its source commits to a lease. The target switches over before it sees
     // either.
-    let mut rig = TestRig::new();
+    let mut rig = VmCoreTestRig::new();
     rig.record.home = OTHER.node;
     rig.commit(5, migrating_in(OP));
     rig.send(VmEvent::MachineReady);
@@ -63,7 +65,7 @@ fn lease_commitment_of_source_binds_the_target() {
     let fx = rig.send(VmEvent::CommittedToRun);
     assert!(resumes(&fx) && rig.core.needs_lease(), "{fx:?}");
 
-    rig.commit(6, Phase::Arriving { op: OP, from: OTHER, to: ME });
+    rig.commit(6, VmOwnershipPhase::Arriving { op: OP, from: OTHER, to: ME });
     assert!(!rig.core.needs_lease(), "the committed state has no protection");
 }
 
@@ -92,7 +94,7 @@ fn guest_restarted_elsewhere_is_discarded() {
     rig.send(VmEvent::FenceExpired);
     rig.send(VmEvent::Paused);
     rig.record.home = OTHER.node;
-    let fx = rig.commit(6, Phase::Stopped { cause: StopCause::HostLost("n1 fell silent".into()) });
+    let fx = rig.commit(6, VmOwnershipPhase::Stopped { cause: StopCause::HostLost("n1 fell silent".into()) });
     assert!(fx.contains(&VmEffect::Discard), "{fx:?}");
 }
 

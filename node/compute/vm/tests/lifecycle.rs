@@ -4,13 +4,13 @@ use crate::rig::*;
 use pollux_state::{
     Command, Outcome, VmCommand,
     id::Generation,
-    vm::{DesiredState, Phase, StopCause},
+    vm::{DesiredState, StopCause, VmOwnershipPhase},
 };
-use pollux_vm::{VmEffect, VmEvent, VmView};
+use pollux_vm::{VmEffect, VmEvent, VmReplicatedStateView};
 
 #[test]
 fn start_claims_launches_then_resumes() {
-    let mut rig = TestRig::new();
+    let mut rig = VmCoreTestRig::new();
 
     let fx = rig.commit(4, STOPPED);
     let claim = Command::Vm(VmCommand::Claim { vm: VM, expect: Generation(4), incarnation: ME.incarnation });
@@ -31,7 +31,7 @@ fn start_claims_launches_then_resumes() {
 
 #[test]
 fn stopped_or_remote_vm_is_ignored() {
-    let mut rig = TestRig::new();
+    let mut rig = VmCoreTestRig::new();
     rig.record.desired = DesiredState::Stopped { force: false };
     assert!(rig.publish().is_empty());
 
@@ -44,7 +44,7 @@ fn stopped_or_remote_vm_is_ignored() {
 
 #[test]
 fn claim_waits_for_volume_creation() {
-    let mut rig = TestRig::new();
+    let mut rig = VmCoreTestRig::new();
     rig.record.ready = false;
     assert!(rig.publish().is_empty(), "the log would refuse it, again and again");
     rig.record.ready = true;
@@ -53,7 +53,7 @@ fn claim_waits_for_volume_creation() {
 
 #[test]
 fn start_after_leader_loss_needs_a_fresh_read() {
-    let mut rig = TestRig::new();
+    let mut rig = VmCoreTestRig::new();
     let fx = rig.commit(4, STOPPED);
     rig.reply(&fx, owned(5));
 
@@ -71,7 +71,7 @@ fn start_after_leader_loss_needs_a_fresh_read() {
 
 #[test]
 fn failed_start_is_retried_with_backoff() {
-    let mut rig = TestRig::new();
+    let mut rig = VmCoreTestRig::new();
     let fx = rig.commit(4, STOPPED);
     rig.reply(&fx, owned(5));
 
@@ -82,7 +82,7 @@ fn failed_start_is_retried_with_backoff() {
     let fx = rig.reply(&fx, owned(6));
     assert_eq!(fx, [VmEffect::Discard]);
     rig.record.failed_starts = 2;
-    rig.commit(6, pollux_state::vm::Phase::Stopped { cause });
+    rig.commit(6, pollux_state::vm::VmOwnershipPhase::Stopped { cause });
 
     assert!(rig.send(VmEvent::Discarded).is_empty(), "it waits");
     assert_eq!(rig.core.deadline(), Some(rig.now + 2 * LIMITS.restart_ms));
@@ -93,7 +93,7 @@ fn failed_start_is_retried_with_backoff() {
 
 #[test]
 fn powered_off_machine_stays_until_release_commits() {
-    let mut rig = TestRig::with_running_guest();
+    let mut rig = VmCoreTestRig::with_running_guest();
 
     assert_eq!(rig.send(VmEvent::GuestOff), [VmEffect::CloseGate, VmEffect::FlushDisks]);
     assert!(rig.publish().is_empty(), "the release waits for the flush");
@@ -111,7 +111,7 @@ fn powered_off_machine_stays_until_release_commits() {
 
 #[test]
 fn a_stop_presses_the_power_button_once() {
-    let mut rig = TestRig::with_running_guest();
+    let mut rig = VmCoreTestRig::with_running_guest();
     rig.record.desired = DesiredState::Stopped { force: false };
 
     assert_eq!(rig.publish(), [VmEffect::PowerButton]);
@@ -125,7 +125,7 @@ fn a_stop_presses_the_power_button_once() {
 
 #[test]
 fn a_forced_stop_does_not_wait_for_the_disks_of_a_guest_that_is_off() {
-    let mut rig = TestRig::with_running_guest();
+    let mut rig = VmCoreTestRig::with_running_guest();
     rig.record.desired = DesiredState::Stopped { force: false };
     rig.publish();
     assert_eq!(rig.send(VmEvent::GuestOff), [VmEffect::CloseGate, VmEffect::FlushDisks]);
@@ -139,14 +139,14 @@ fn a_forced_stop_does_not_wait_for_the_disks_of_a_guest_that_is_off() {
 
 #[test]
 fn powered_off_guest_is_discarded_on_ownership_loss() {
-    let mut rig = TestRig::with_running_guest();
+    let mut rig = VmCoreTestRig::with_running_guest();
     rig.send(VmEvent::GuestOff);
     assert_eq!(rig.commit(6, running(OTHER)), [VmEffect::Discard]);
 }
 
 #[test]
 fn forced_stop_releases_without_guest_shutdown() {
-    let mut rig = TestRig::with_running_guest();
+    let mut rig = VmCoreTestRig::with_running_guest();
     rig.record.desired = DesiredState::Stopped { force: true };
 
     let fx = rig.publish();
@@ -157,7 +157,7 @@ fn forced_stop_releases_without_guest_shutdown() {
 
 #[test]
 fn unexpected_machine_exit_releases_the_vm() {
-    let mut rig = TestRig::with_running_guest();
+    let mut rig = VmCoreTestRig::with_running_guest();
     let fx = rig.send(VmEvent::MachineExited("signal 9".into()));
     assert_eq!(fx.first(), Some(&VmEffect::CloseGate));
     assert!(releases_because(&fx, &StopCause::QemuEnded("signal 9".into())), "{fx:?}");
@@ -165,7 +165,7 @@ fn unexpected_machine_exit_releases_the_vm() {
 
 #[test]
 fn failed_guest_is_released_before_discard() {
-    let mut rig = TestRig::with_running_guest();
+    let mut rig = VmCoreTestRig::with_running_guest();
     let fx = rig.send(VmEvent::GuestFailed("KVM gave up".into()));
     assert_eq!(fx.first(), Some(&VmEffect::CloseGate));
     assert!(releases_because(&fx, &StopCause::QemuEnded("KVM gave up".into())), "{fx:?}");
@@ -174,7 +174,7 @@ fn failed_guest_is_released_before_discard() {
 
 #[test]
 fn a_guest_that_hangs_restarts_through_the_log() {
-    let mut rig = TestRig::with_running_guest();
+    let mut rig = VmCoreTestRig::with_running_guest();
     let fx = rig.send(VmEvent::GuestHung);
     let hung = Command::Vm(VmCommand::Hung { vm: VM, expect: Generation(5), incarnation: ME.incarnation });
     assert_eq!((proposed(&fx), fx.len()), (Some(&hung), 1), "its machine stays until the log agrees: {fx:?}");
@@ -194,7 +194,7 @@ fn a_guest_that_hangs_restarts_through_the_log() {
 
 #[test]
 fn watchdog_has_a_grace_period_after_disk_stall() {
-    let mut rig = TestRig::with_running_guest();
+    let mut rig = VmCoreTestRig::with_running_guest();
     rig.send(VmEvent::DiskStalled);
     assert!(rig.send(VmEvent::GuestHung).is_empty());
     rig.wait(LIMITS.watchdog_grace_ms - 1);
@@ -206,7 +206,7 @@ fn watchdog_has_a_grace_period_after_disk_stall() {
 
 #[test]
 fn hang_during_shutdown_is_reported() {
-    let mut rig = TestRig::with_running_guest();
+    let mut rig = VmCoreTestRig::with_running_guest();
     rig.record.desired = DesiredState::Stopped { force: false };
     rig.publish();
     let fx = rig.send(VmEvent::GuestHung);
@@ -215,7 +215,7 @@ fn hang_during_shutdown_is_reported() {
 
 #[test]
 fn failed_resume_releases_the_vm() {
-    let mut rig = TestRig::new();
+    let mut rig = VmCoreTestRig::new();
     let fx = rig.commit(4, STOPPED);
     rig.reply(&fx, owned(5));
     rig.send(VmEvent::MachineReady);
@@ -227,7 +227,7 @@ fn failed_resume_releases_the_vm() {
 
 #[test]
 fn long_exit_reason_is_truncated() {
-    let mut rig = TestRig::with_running_guest();
+    let mut rig = VmCoreTestRig::with_running_guest();
     let fx = rig.send(VmEvent::MachineExited("x".repeat(100_000)));
     let Some(Command::Vm(VmCommand::Release { cause: StopCause::QemuEnded(why), .. })) = proposed(&fx) else {
         panic!("{fx:?}")
@@ -237,7 +237,7 @@ fn long_exit_reason_is_truncated() {
 
 #[test]
 fn refused_proposal_is_retried_after_backoff() {
-    let mut rig = TestRig::new();
+    let mut rig = VmCoreTestRig::new();
     let fx = rig.commit(4, STOPPED);
     assert!(rig.reply(&fx, too_late()).is_empty());
     assert!(rig.publish().is_empty());
@@ -249,7 +249,7 @@ fn refused_proposal_is_retried_after_backoff() {
 
 #[test]
 fn a_proposal_is_withdrawn_when_its_generation_has_passed() {
-    let mut rig = TestRig::new();
+    let mut rig = VmCoreTestRig::new();
     let fx = rig.commit(4, STOPPED);
     let (ticket, _) = proposal(&fx).expect("a claim");
     assert_eq!(rig.commit(5, running(OTHER)), [VmEffect::Withdraw { ticket }]);
@@ -257,7 +257,7 @@ fn a_proposal_is_withdrawn_when_its_generation_has_passed() {
 
 #[test]
 fn granted_claim_overrides_a_stale_view() {
-    let mut rig = TestRig::new();
+    let mut rig = VmCoreTestRig::new();
     let claim = rig.commit(4, STOPPED);
     rig.record.desired = DesiredState::Stopped { force: false };
     rig.publish();
@@ -269,16 +269,16 @@ fn granted_claim_overrides_a_stale_view() {
 
 #[test]
 fn an_older_view_changes_nothing() {
-    let mut rig = TestRig::with_running_guest();
-    assert!(rig.send(VmEvent::ViewUpdated(VmView::EMPTY)).is_empty());
+    let mut rig = VmCoreTestRig::with_running_guest();
+    assert!(rig.send(VmEvent::ViewUpdated(VmReplicatedStateView::EMPTY)).is_empty());
     assert_eq!(rig.core.gate(), Some(Generation(5)));
 }
 
 /// The target may have everything, and be about to propose the switchover.
 #[test]
 fn restarted_source_waits_for_its_target() {
-    let moving = pollux_state::vm::Phase::Moving { op: OP, from: ME_BEFORE, to: OTHER };
-    let mut rig = TestRig::new();
+    let moving = pollux_state::vm::VmOwnershipPhase::Moving { op: OP, from: ME_BEFORE, to: OTHER };
+    let mut rig = VmCoreTestRig::new();
     let fx = rig.commit(4, moving.clone());
     assert_eq!(proposed(&fx), None, "{fx:?}");
     assert_eq!(rig.core.deadline(), Some(rig.now + LIMITS.switchover_ms));
@@ -287,7 +287,7 @@ fn restarted_source_waits_for_its_target() {
     let fx = rig.confirm(&read, 2);
     assert!(matches!(proposed(&fx), Some(Command::Vm(VmCommand::Claim { .. }))), "{fx:?}");
 
-    let mut rig = TestRig::new();
+    let mut rig = VmCoreTestRig::new();
     rig.commit(4, moving);
     let fx = rig.commit(4, running(ME_BEFORE));
     assert!(matches!(proposed(&fx), Some(Command::Vm(VmCommand::Claim { .. }))), "the target gave up: {fx:?}");
@@ -296,8 +296,8 @@ fn restarted_source_waits_for_its_target() {
 /// Without a leader the target cannot propose anything either.
 #[test]
 fn wait_for_target_restarts_on_leader_change() {
-    let mut rig = TestRig::new();
-    rig.commit(4, pollux_state::vm::Phase::Moving { op: OP, from: ME_BEFORE, to: OTHER });
+    let mut rig = VmCoreTestRig::new();
+    rig.commit(4, pollux_state::vm::VmOwnershipPhase::Moving { op: OP, from: ME_BEFORE, to: OTHER });
     rig.wait(LIMITS.switchover_ms - 1);
     assert_eq!(proposed(&rig.send(VmEvent::LeaderLost)), None);
     assert_eq!(rig.core.deadline(), Some(rig.now + LIMITS.switchover_ms));
@@ -313,11 +313,11 @@ fn wait_for_target_restarts_on_leader_change() {
 
 #[test]
 fn vm_of_earlier_incarnation_is_reclaimed_or_released() {
-    let mut rig = TestRig::new();
+    let mut rig = VmCoreTestRig::new();
     let fx = rig.commit(4, running(ME_BEFORE));
     assert!(matches!(proposed(&fx), Some(Command::Vm(VmCommand::Claim { .. }))), "{fx:?}");
 
-    let mut rig = TestRig::new();
+    let mut rig = VmCoreTestRig::new();
     rig.record.autostart = false;
     let fx = rig.commit(4, running(ME_BEFORE));
     assert!(releases_because(&fx, &StopCause::DaemonEnded), "{fx:?}");
@@ -325,7 +325,7 @@ fn vm_of_earlier_incarnation_is_reclaimed_or_released() {
 
 #[test]
 fn host_shutdown_powers_guest_off_for_later_restart() {
-    let mut rig = TestRig::with_running_guest();
+    let mut rig = VmCoreTestRig::with_running_guest();
     assert_eq!(rig.send(VmEvent::PowerOffGuests), [VmEffect::PowerButton]);
     assert_eq!(rig.wait(6_000), [VmEffect::PowerButton], "it may not have seen the first one");
     assert_eq!(rig.send(VmEvent::GuestOff), [VmEffect::CloseGate, VmEffect::FlushDisks]);
@@ -334,7 +334,7 @@ fn host_shutdown_powers_guest_off_for_later_restart() {
 
     // An exiting daemon does not restart it.
     rig.reply(&fx, Outcome::Owned(Generation(6)));
-    rig.commit(6, Phase::Stopped { cause: StopCause::DaemonEnded });
+    rig.commit(6, VmOwnershipPhase::Stopped { cause: StopCause::DaemonEnded });
     rig.send(VmEvent::Discarded);
     assert!(proposal(&rig.wait(60_000)).is_none());
 }

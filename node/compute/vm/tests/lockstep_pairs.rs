@@ -6,7 +6,7 @@ use pollux_state::{
     id::Generation,
     vm::{DesiredState, LockstepPair, Protection},
 };
-use pollux_vm::{KeepStatus, VmEffect, VmEvent};
+use pollux_vm::{GuestPreservationStatus, VmEffect, VmEvent};
 
 #[test]
 fn primary_continues_alone_only_after_commit() {
@@ -133,12 +133,12 @@ fn a_guest_that_no_secondary_can_take_over_waits_for_the_next_daemon() {
     let mut rig = protected();
     rig.send(VmEvent::Keep);
     rig.send(VmEvent::DaemonExiting);
-    assert_eq!(rig.core.keep_status(), KeepStatus::NotRequested, "its secondary has everything, too");
+    assert_eq!(rig.core.keep_status(), GuestPreservationStatus::NotRequested, "its secondary has everything, too");
     assert!(rig.send(VmEvent::HandOffTimedOut).contains(&VmEffect::Pause));
     let fx = rig.send(VmEvent::Paused);
     assert_eq!(fx, [VmEffect::Keep { generation: rig.record.generation }]);
     rig.send(VmEvent::Kept);
-    assert_eq!(rig.core.keep_status(), KeepStatus::Done);
+    assert_eq!(rig.core.keep_status(), GuestPreservationStatus::Done);
 
     // Without a next daemon it ends with this one.
     let mut rig = protected();
@@ -172,12 +172,12 @@ fn guest_is_kept_if_secondary_is_lost_during_exit() {
     rig.record.pair = None;
     assert!(rig.commit(7, running(ME)).is_empty());
     rig.send(VmEvent::Kept);
-    assert_eq!(rig.core.keep_status(), KeepStatus::Done);
+    assert_eq!(rig.core.keep_status(), GuestPreservationStatus::Done);
 }
 
 #[test]
 fn killed_daemon_waits_for_takeover_before_reboot() {
-    let mut rig = TestRig::new();
+    let mut rig = VmCoreTestRig::new();
     (rig.record.protection, rig.record.pair) = (Protection::Lockstep, pair(OTHER, true));
     assert!(rig.commit(6, running(ME_BEFORE)).is_empty());
     assert!(rig.wait(LIMITS.take_over_ms - 1).is_empty());

@@ -2,10 +2,12 @@
 
 use pollux_state::{
     id::{Generation, Incarnation, NodeId, OpId, Owner, VmId},
-    operation::{MigrationReport, PauseBreakdown},
+    operation::{MigrationPauseBreakdown, MigrationReport},
 };
-use pollux_vm::message::{ControlStreamHeader, PageStreamHeader, ProbeStreamHeader, ToSource, ToTarget};
-use pollux_wire::{limits::SizeLimit, record};
+use pollux_vm::migration_messages::{
+    BandwidthProbeHeader, ControlStreamHeader, MessageToSource, MessageToTarget, PageStreamHeader,
+};
+use pollux_wire::{cbor_record, limits::EncodedSizeLimit};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
@@ -14,8 +16,8 @@ const OP: OpId = OpId([9; 16]);
 /// Checks that this version understands a message of another: `then` is the message as it was first sent, as JSON,
 /// which has the same shape.
 fn assert_decodes_as<T: DeserializeOwned + PartialEq + std::fmt::Debug>(then: &Value, now: &T) {
-    let bytes = record::encode(then, SizeLimit::Control).expect("it is small");
-    assert_eq!(record::decode(&bytes, SizeLimit::Control).as_ref(), Ok(now), "{then}");
+    let bytes = cbor_record::encode(then, EncodedSizeLimit::Control).expect("it is small");
+    assert_eq!(cbor_record::decode(&bytes, EncodedSizeLimit::Control).as_ref(), Ok(now), "{then}");
 }
 
 #[test]
@@ -39,12 +41,12 @@ fn stream_header_format_is_stable() {
     );
     let stream = PageStreamHeader { vm: VmId(7), op: OP, index: 300, stream: 3 };
     assert_decodes_as(&json!({ "vm": 7, "op": op, "index": 300, "stream": 3 }), &stream);
-    assert_decodes_as(&json!({ "pages": 131_072 }), &ProbeStreamHeader { pages: 131_072 });
+    assert_decodes_as(&json!({ "pages": 131_072 }), &BandwidthProbeHeader { pages: 131_072 });
 }
 
 #[test]
 fn source_message_format_is_stable() {
-    let parts = PauseBreakdown { stop_us: 1, pages_us: 2, save_us: 3, commit_us: 4, load_us: 5, resume_us: 6 };
+    let parts = MigrationPauseBreakdown { stop_us: 1, pages_us: 2, save_us: 3, commit_us: 4, load_us: 5, resume_us: 6 };
     let report = MigrationReport {
         rounds: 2,
         wire_bytes: 1 << 20,
@@ -63,17 +65,17 @@ fn source_message_format_is_stable() {
     });
     assert_decodes_as(
         &json!({ "Complete": { "frames": 6, "state_bytes": 300_000, "packed_bytes": 9000, "report": report_json } }),
-        &ToTarget::Complete { frames: 6, state_bytes: 300_000, packed_bytes: 9_000, report },
+        &MessageToTarget::Complete { frames: 6, state_bytes: 300_000, packed_bytes: 9_000, report },
     );
-    assert_decodes_as(&json!({ "Abandon": { "reason": "no" } }), &ToTarget::Abandon { reason: "no".into() });
-    assert_decodes_as(&json!({ "RoundEnd": { "frames": 5 } }), &ToTarget::RoundEnd { frames: 5 });
-    let text = ToTarget::Console { start: 65_536, bytes: b"ok\n".to_vec() };
+    assert_decodes_as(&json!({ "Abandon": { "reason": "no" } }), &MessageToTarget::Abandon { reason: "no".into() });
+    assert_decodes_as(&json!({ "RoundEnd": { "frames": 5 } }), &MessageToTarget::RoundEnd { frames: 5 });
+    let text = MessageToTarget::Console { start: 65_536, bytes: b"ok\n".to_vec() };
     assert_decodes_as(&json!({ "Console": { "start": 65_536, "bytes": b"ok\n" } }), &text);
 }
 
 #[test]
 fn target_message_format_is_stable() {
-    assert_decodes_as(&json!("Ready"), &ToSource::Ready);
-    assert_decodes_as(&json!({ "Refused": { "reason": "no" } }), &ToSource::Refused { reason: "no".into() });
-    assert_decodes_as(&json!({ "Landed": { "frames": 5 } }), &ToSource::Landed { frames: 5 });
+    assert_decodes_as(&json!("Ready"), &MessageToSource::Ready);
+    assert_decodes_as(&json!({ "Refused": { "reason": "no" } }), &MessageToSource::Refused { reason: "no".into() });
+    assert_decodes_as(&json!({ "Landed": { "frames": 5 } }), &MessageToSource::Landed { frames: 5 });
 }

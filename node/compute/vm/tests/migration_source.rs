@@ -4,24 +4,24 @@ use crate::rig::*;
 use pollux_state::{
     Command, VmCommand,
     id::Generation,
-    vm::{DesiredState, Phase, StopCause},
+    vm::{DesiredState, StopCause, VmOwnershipPhase},
 };
 use pollux_vm::{Effects, VmEffect, VmEvent};
 
-fn arriving_there() -> Phase {
-    Phase::Arriving { op: OP, from: ME, to: OTHER }
+fn arriving_there() -> VmOwnershipPhase {
+    VmOwnershipPhase::Arriving { op: OP, from: ME, to: OTHER }
 }
 
 /// The migration is committed and the source is connecting to its target.
-fn connecting() -> TestRig {
-    let mut rig = TestRig::with_running_guest();
+fn connecting() -> VmCoreTestRig {
+    let mut rig = VmCoreTestRig::with_running_guest();
     let fx = rig.commit(5, migrating_out(OP));
     assert_eq!(fx, [VmEffect::Connect { op: OP, to: OTHER, generation: Generation(5), bandwidth: None }]);
     rig
 }
 
 /// The first round is in progress; the log has been read once.
-fn copying() -> TestRig {
+fn copying() -> VmCoreTestRig {
     let mut rig = connecting();
     let fx = rig.send(VmEvent::PeerReady);
     assert!(fx.contains(&VmEffect::SendRound { round: 1 }), "{fx:?}");
@@ -30,7 +30,7 @@ fn copying() -> TestRig {
 }
 
 /// The remaining pages fit the budget, so the core measures how long a commit takes now.
-fn probing() -> (TestRig, Effects) {
+fn probing() -> (VmCoreTestRig, Effects) {
     let mut rig = copying();
     assert_eq!(rig.send(VmEvent::RoundDelivered(round(10_000, 100))), [VmEffect::Scan]);
     let fx = rig.send(VmEvent::Scanned { pending_pages: 10 });
@@ -38,14 +38,14 @@ fn probing() -> (TestRig, Effects) {
     (rig, fx)
 }
 
-fn pausing() -> TestRig {
+fn pausing() -> VmCoreTestRig {
     let (mut rig, fx) = probing();
     assert_eq!(rig.confirm(&fx, 3), [VmEffect::Pause]);
     assert_eq!(rig.core.gate(), Some(Generation(5)), "frames sent before the pause may leave");
     rig
 }
 
-fn handing_over() -> TestRig {
+fn handing_over() -> VmCoreTestRig {
     let mut rig = pausing();
     let fx = rig.send(VmEvent::Paused);
     assert!(matches!(fx[..], [VmEffect::HandOver { .. }]), "{fx:?}");
@@ -53,7 +53,7 @@ fn handing_over() -> TestRig {
     rig
 }
 
-fn handed_over() -> TestRig {
+fn handed_over() -> VmCoreTestRig {
     let mut rig = handing_over();
     assert!(rig.send(VmEvent::HandedOver).is_empty());
     assert_eq!(rig.core.activity(), VmActivity::HandedOver);
@@ -250,7 +250,7 @@ fn machine_exit_during_handover_waits_for_its_result() {
 /// Only the target can have the guest: an abort would lose it.
 #[test]
 fn source_without_machine_aborts_only_on_target_timeout() {
-    let reasons: [fn(&mut TestRig) -> Effects; 4] = [
+    let reasons: [fn(&mut VmCoreTestRig) -> Effects; 4] = [
         |rig| rig.send(VmEvent::SessionLost("timed out".into())),
         |rig| rig.send(VmEvent::PeerRefused("no such move".into())),
         |rig| {
@@ -369,8 +369,8 @@ fn take_back_resumes_like_hand_back() {
 }
 
 /// The first round is in progress, and throttling is allowed.
-fn copying_with_throttle() -> TestRig {
-    let mut rig = TestRig::with_running_guest();
+fn copying_with_throttle() -> VmCoreTestRig {
+    let mut rig = VmCoreTestRig::with_running_guest();
     rig.record.migration_options = rig
         .record
         .migration_options
@@ -382,7 +382,7 @@ fn copying_with_throttle() -> TestRig {
 }
 
 /// Runs rounds without progress until the core requests something else.
-fn stall(rig: &mut TestRig) -> Effects {
+fn stall(rig: &mut VmCoreTestRig) -> Effects {
     loop {
         rig.send(VmEvent::RoundDelivered(round(50_000, 1_000)));
         let fx = rig.send(VmEvent::Scanned { pending_pages: 50_000 });
@@ -436,7 +436,7 @@ fn throttle_is_lifted_before_the_pause() {
 
 #[test]
 fn throttle_is_lifted_however_the_migration_ends() {
-    let ends: [fn(&mut TestRig) -> Effects; 3] = [
+    let ends: [fn(&mut VmCoreTestRig) -> Effects; 3] = [
         |rig| {
             rig.record.cancel = true;
             let fx = rig.publish();

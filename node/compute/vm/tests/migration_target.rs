@@ -4,16 +4,16 @@ use crate::rig::*;
 use pollux_state::{
     Command, VmCommand,
     id::Generation,
-    vm::{DesiredState, Phase, StopCause},
+    vm::{DesiredState, StopCause, VmOwnershipPhase},
 };
 use pollux_vm::{Effects, VmEffect, VmEvent};
 
-fn arriving_here() -> Phase {
-    Phase::Arriving { op: OP, from: OTHER, to: ME }
+fn arriving_here() -> VmOwnershipPhase {
+    VmOwnershipPhase::Arriving { op: OP, from: OTHER, to: ME }
 }
 
-fn receiving() -> TestRig {
-    let mut rig = TestRig::new();
+fn receiving() -> VmCoreTestRig {
+    let mut rig = VmCoreTestRig::new();
     rig.record.home = OTHER.node;
     let fx = rig.commit(5, migrating_in(OP));
     let admit = VmEffect::Admit { op: OP, from: OTHER, generation: Generation(5) };
@@ -22,7 +22,7 @@ fn receiving() -> TestRig {
 }
 
 /// Everything is here; the switchover is proposed.
-fn loading() -> (TestRig, Effects) {
+fn loading() -> (VmCoreTestRig, Effects) {
     let mut rig = receiving();
     rig.send(VmEvent::MachineReady);
     let fx = rig.send(received(rig.now));
@@ -33,7 +33,7 @@ fn loading() -> (TestRig, Effects) {
 }
 
 /// The switchover is committed and the state loaded; the target is recording that the guest may run.
-fn committing() -> TestRig {
+fn committing() -> VmCoreTestRig {
     let (mut rig, fx) = loading();
     rig.send(VmEvent::Loaded);
     let fx = rig.reply(&fx, owned(6));
@@ -41,7 +41,7 @@ fn committing() -> TestRig {
     rig
 }
 
-fn arrived() -> (TestRig, Effects) {
+fn arrived() -> (VmCoreTestRig, Effects) {
     let mut rig = committing();
     let fx = rig.send(VmEvent::CommittedToRun);
     assert!(resumes(&fx), "{fx:?}");
@@ -325,23 +325,23 @@ fn late_arrival_result_does_not_undo_next_migration() {
 
 #[test]
 fn target_restart_before_switchover_aborts() {
-    let mut rig = TestRig::after_restart(Some(OP));
-    let fx = rig.commit(5, Phase::Moving { op: OP, from: OTHER, to: ME_BEFORE });
+    let mut rig = VmCoreTestRig::after_restart(Some(OP));
+    let fx = rig.commit(5, VmOwnershipPhase::Moving { op: OP, from: OTHER, to: ME_BEFORE });
     assert!(aborts_because(&fx, "restarted"), "{fx:?}");
 }
 
 #[test]
 fn target_restart_before_resume_hands_back() {
-    let mut rig = TestRig::after_restart(Some(OP));
-    let fx = rig.commit(6, Phase::Arriving { op: OP, from: OTHER, to: ME_BEFORE });
+    let mut rig = VmCoreTestRig::after_restart(Some(OP));
+    let fx = rig.commit(6, VmOwnershipPhase::Arriving { op: OP, from: OTHER, to: ME_BEFORE });
     assert!(matches!(proposed(&fx), Some(Command::Vm(VmCommand::GiveBack { op: OP, .. }))), "{fx:?}");
 }
 
 #[test]
 fn target_restart_after_possible_resume_does_not_hand_back() {
     for unused_standby in [None, Some(NEXT_OP)] {
-        let mut rig = TestRig::after_restart(unused_standby);
-        let fx = rig.commit(6, Phase::Arriving { op: OP, from: OTHER, to: ME_BEFORE });
+        let mut rig = VmCoreTestRig::after_restart(unused_standby);
+        let fx = rig.commit(6, VmOwnershipPhase::Arriving { op: OP, from: OTHER, to: ME_BEFORE });
         assert!(releases_because(&fx, &StopCause::DaemonEnded), "{fx:?}");
     }
 }

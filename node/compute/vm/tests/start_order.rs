@@ -3,24 +3,24 @@
 use crate::rig::*;
 use pollux_state::{
     ClusterState, Command, Outcome, Proposal, VmCommand,
+    feature_level::LEVEL,
     id::{ClusterId, Generation, Incarnation, NodeId, OpId, VmId},
-    level::LEVEL,
     node::HostInfo,
-    vm::{DesiredState, Priority, StopCause, VmSpec, Watchdog},
+    vm::{DesiredState, GuestWatchdogAction, StopCause, VmPlacementPriority, VmSpec},
 };
-use pollux_vm::{Effects, VmView};
+use pollux_vm::{Effects, VmReplicatedStateView};
 
 const N1: NodeId = NodeId(1);
 const FIRST_INCARNATION: Incarnation = Incarnation(1);
 
 /// The log of a cluster of one node.
 #[derive(Default)]
-struct TestLog {
+struct SingleNodeClusterLog {
     state: ClusterState,
     index: u64,
 }
 
-impl TestLog {
+impl SingleNodeClusterLog {
     fn accept(&mut self, command: Command) -> Outcome {
         self.index += 1;
         let proposal = Proposal { user: None, id: OpId(u128::from(self.index).to_be_bytes()), by: N1, at: 0, command };
@@ -40,7 +40,7 @@ impl TestLog {
         self.accept(Command::StartIncarnation { after, address: ([10, 0, 0, 1], 7700).into(), facts });
     }
 
-    fn create(&mut self, name: &str, priority: Priority) -> VmId {
+    fn create(&mut self, name: &str, priority: VmPlacementPriority) -> VmId {
         let spec = VmSpec {
             name: name.into(),
             memory_mib: 64,
@@ -56,7 +56,7 @@ impl TestLog {
             guest_agent: false,
             ports: None,
             uuid: None,
-            watchdog: Watchdog::None,
+            watchdog: GuestWatchdogAction::None,
             screen: false,
             secure_boot: false,
             windows: false,
@@ -73,15 +73,19 @@ impl TestLog {
 
     /// True if the VM lets others start first.
     fn waits(&self, vm: VmId) -> bool {
-        VmView::from_state(&self.state, self.index, vm).vm.expect("it is there").yields_to_priority
+        VmReplicatedStateView::from_state(&self.state, self.index, vm).vm.expect("it is there").yields_to_priority
     }
 }
 
 #[test]
 fn vms_start_by_priority_when_their_node_does() {
-    let mut log = TestLog::bootstrap();
-    let [low, normal, high] = [("low", Priority::Low), ("normal", Priority::Normal), ("high", Priority::High)]
-        .map(|(name, priority)| log.create(name, priority));
+    let mut log = SingleNodeClusterLog::bootstrap();
+    let [low, normal, high] = [
+        ("low", VmPlacementPriority::Low),
+        ("normal", VmPlacementPriority::Normal),
+        ("high", VmPlacementPriority::High),
+    ]
+    .map(|(name, priority)| log.create(name, priority));
     assert_eq!([low, normal, high].map(|vm| log.waits(vm)), [true, true, false]);
     log.claim(high, 0, FIRST_INCARNATION);
     assert_eq!([low, normal].map(|vm| log.waits(vm)), [true, false]);
@@ -95,8 +99,8 @@ fn vms_start_by_priority_when_their_node_does() {
 
 #[test]
 fn nobody_waits_for_a_vm_that_fails_to_start() {
-    let mut log = TestLog::bootstrap();
-    let (high, low) = (log.create("high", Priority::High), log.create("low", Priority::Low));
+    let mut log = SingleNodeClusterLog::bootstrap();
+    let (high, low) = (log.create("high", VmPlacementPriority::High), log.create("low", VmPlacementPriority::Low));
     log.claim(high, 0, FIRST_INCARNATION);
     let cause = StopCause::StartFailed("no kernel".into());
     log.accept(VmCommand::Release { vm: high, expect: Generation(1), incarnation: FIRST_INCARNATION, cause }.into());
@@ -108,7 +112,7 @@ fn vm_yields_to_higher_priority_until_timeout() {
     let claims = |fx: &Effects| matches!(proposed(fx), Some(Command::Vm(VmCommand::Claim { .. })));
     for phase in [STOPPED, running(ME_BEFORE)] {
         let waits = || {
-            let mut rig = TestRig::new();
+            let mut rig = VmCoreTestRig::new();
             rig.record.yields_to_priority = true;
             assert!(rig.commit(4, phase.clone()).is_empty());
             assert_eq!(rig.core.deadline(), Some(rig.now + LIMITS.priority_wait_ms));

@@ -4,15 +4,15 @@ use crate::rig::{lockstep::*, *};
 use pollux_state::{
     Command, VmCommand,
     id::{Generation, NodeId, OpId, Owner},
-    vm::{LockstepPair, PairRole, Successor},
+    vm::{LockstepPair, PairReplacementNode, PairRole},
 };
-use pollux_vm::{Effects, VmActivity, VmEffect, VmEvent, message::StandbyDevices};
+use pollux_vm::{Effects, VmActivity, VmEffect, VmEvent, migration_messages::StandbyDevices};
 
 const MIGRATION: OpId = OpId([8; 16]);
 const NEXT: OpId = OpId([7; 16]);
 
-fn swap(from: Owner, to: Owner) -> Option<Successor> {
-    Some(Successor { op: MIGRATION, of: PairRole::Owner, from, to })
+fn swap(from: Owner, to: Owner) -> Option<PairReplacementNode> {
+    Some(PairReplacementNode { op: MIGRATION, of: PairRole::Owner, from, to })
 }
 
 fn next_pair(secondary: Owner) -> Option<LockstepPair> {
@@ -20,7 +20,7 @@ fn next_pair(secondary: Owner) -> Option<LockstepPair> {
 }
 
 /// The guest is paused for a role swap with its secondary. Returns the proposal of the new pair.
-fn paused_for_swap() -> (TestRig, Effects) {
+fn paused_for_swap() -> (VmCoreTestRig, Effects) {
     let mut rig = protected();
     rig.record.successor = swap(ME, OTHER);
     rig.wait(2 * LIMITS.confirmation_ttl_ms);
@@ -34,7 +34,7 @@ fn paused_for_swap() -> (TestRig, Effects) {
 }
 
 /// This node was the secondary, and the log has made it the owner at generation 7. Returns the effects of that.
-fn promoted(mut rig: TestRig) -> (TestRig, Effects) {
+fn promoted(mut rig: VmCoreTestRig) -> (VmCoreTestRig, Effects) {
     (rig.record.successor, rig.record.pair, rig.record.home) = (swap(OTHER, ME), next_pair(OTHER), ME.node);
     let fx = rig.commit(7, running(ME));
     (rig, fx)
@@ -54,7 +54,7 @@ fn guest_paused_for_new_pair_resumes_only_after_commit() {
 }
 
 /// A third node has a complete copy, and a read is checking for a quorum.
-fn copied() -> (TestRig, Effects) {
+fn copied() -> (VmCoreTestRig, Effects) {
     let mut rig = protected();
     rig.wait(2 * LIMITS.confirmation_ttl_ms);
     rig.record.successor = swap(ME, Owner { node: NodeId(9), ..OTHER });

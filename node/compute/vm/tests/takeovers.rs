@@ -6,17 +6,17 @@ use pollux_state::{
     id::Generation,
     vm::{PendingTakeover, Protection, StopCause},
 };
-use pollux_vm::{Effects, InheritedState, KeepStatus, VmEffect, VmEvent};
+use pollux_vm::{Effects, GuestPreservationStatus, PreviousDaemonLeftovers, VmEffect, VmEvent};
 
 /// Commits that `OTHER` took over the VM that this node owned at generation 6.
-fn taken_from_here(rig: &mut TestRig, failed: bool) -> Effects {
+fn taken_from_here(rig: &mut VmCoreTestRig, failed: bool) -> Effects {
     (rig.record.pair, rig.record.home) = (None, OTHER.node);
     rig.record.takeover = Some(PendingTakeover { op: OP, from: ME, in_vain: failed });
     rig.commit(7, running(OTHER))
 }
 
 /// This node took over from `OTHER`, and the guest has not run yet.
-fn taking_over() -> TestRig {
+fn taking_over() -> VmCoreTestRig {
     let mut rig = secondary_with_copy();
     rig.send(owner_lost(&rig));
     rig.send(VmEvent::Loaded);
@@ -81,15 +81,17 @@ fn exiting_daemon_keeps_its_copy_if_takeover_is_slow() {
     taken_from_here(&mut rig, false);
     assert!(rig.send(VmEvent::Paused).is_empty() && rig.core.blocks_exit(), "it waits for the guest to run there");
     assert_eq!(rig.send(VmEvent::HandOffTimedOut), [VmEffect::Keep { generation: Generation(6) }]);
-    assert_eq!(rig.core.keep_status(), KeepStatus::InProgress);
+    assert_eq!(rig.core.keep_status(), GuestPreservationStatus::InProgress);
     assert!(rig.send(VmEvent::Kept).is_empty());
-    assert!(rig.core.keep_status() == KeepStatus::Done && !rig.core.blocks_exit());
+    assert!(rig.core.keep_status() == GuestPreservationStatus::Done && !rig.core.blocks_exit());
 }
 
 #[test]
 fn restarted_primary_resumes_only_after_failed_takeover() {
-    let mut rig =
-        TestRig::with_inherited(InheritedState { kept_guest: Some(Generation(6)), ..InheritedState::default() });
+    let mut rig = VmCoreTestRig::with_inherited(PreviousDaemonLeftovers {
+        kept_guest: Some(Generation(6)),
+        ..PreviousDaemonLeftovers::default()
+    });
     (rig.record.home, rig.record.takeover) =
         (OTHER.node, Some(PendingTakeover { op: OP, from: ME_BEFORE, in_vain: false }));
     assert!(rig.commit(7, running(OTHER)).is_empty() && rig.wait(3_600_000).is_empty());
@@ -194,7 +196,10 @@ fn takeover_committed_after_qemu_exit_hands_back() {
 #[test]
 fn restarted_secondary_hands_back_only_if_guest_never_ran() {
     let next = |failed_takeover| {
-        let mut rig = TestRig::with_inherited(InheritedState { failed_takeover, ..InheritedState::default() });
+        let mut rig = VmCoreTestRig::with_inherited(PreviousDaemonLeftovers {
+            failed_takeover,
+            ..PreviousDaemonLeftovers::default()
+        });
         rig.record.takeover = Some(PendingTakeover { op: OP, from: OTHER, in_vain: false });
         let fx = rig.commit(7, running(ME_BEFORE));
         (rig, fx)
@@ -222,10 +227,10 @@ fn unsaved_guest_stays_paused_while_takeover_is_possible() {
     rig.send(VmEvent::Paused);
     for _ in 0..3 {
         assert!(rig.send(VmEvent::KeepFailed("the disk is full".into())).is_empty(), "neither resumed nor given up");
-        assert_eq!(rig.core.keep_status(), KeepStatus::InProgress);
+        assert_eq!(rig.core.keep_status(), GuestPreservationStatus::InProgress);
         assert_eq!(rig.core.deadline(), Some(rig.now + LIMITS.restart_ms));
         assert_eq!(rig.wait(LIMITS.restart_ms), [VmEffect::Keep { generation: Generation(6) }]);
     }
     rig.send(VmEvent::Kept);
-    assert_eq!(rig.core.keep_status(), KeepStatus::Done);
+    assert_eq!(rig.core.keep_status(), GuestPreservationStatus::Done);
 }

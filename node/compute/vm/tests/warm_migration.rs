@@ -1,12 +1,12 @@
 //! The source of a warm migration: the guest is paused for the entire transfer.
 
 use crate::rig::*;
-use pollux_state::{Command, Outcome, VmCommand, id::Generation, operation::MigrationOptions, vm::Phase};
+use pollux_state::{Command, Outcome, VmCommand, id::Generation, operation::MigrationOptions, vm::VmOwnershipPhase};
 use pollux_vm::{VmEffect, VmEvent};
 
 /// The target is there, and the guest is being paused.
-fn pausing() -> TestRig {
-    let mut rig = TestRig::with_running_guest();
+fn pausing() -> VmCoreTestRig {
+    let mut rig = VmCoreTestRig::with_running_guest();
     rig.record.migration_options =
         rig.record.migration_options.map(|options| MigrationOptions { warm: true, ..options });
     rig.commit(5, migrating_out(OP));
@@ -17,7 +17,7 @@ fn pausing() -> TestRig {
 }
 
 /// The only round is in progress.
-fn sending() -> TestRig {
+fn sending() -> VmCoreTestRig {
     let mut rig = pausing();
     assert_eq!(rig.send(VmEvent::Paused), [VmEffect::SendRound { round: 1 }]);
     assert_eq!((rig.core.activity(), rig.core.gate()), (VmActivity::Suspended, None));
@@ -34,7 +34,7 @@ fn warm_migration_sends_one_round_then_hands_over() {
     assert_eq!((report.rounds, report.pages), (1, 1_000_000));
     assert!(rig.send(VmEvent::HandedOver).is_empty());
 
-    let arriving = Phase::Arriving { op: OP, from: ME, to: OTHER };
+    let arriving = VmOwnershipPhase::Arriving { op: OP, from: ME, to: OTHER };
     assert!(rig.commit(6, arriving).is_empty(), "the copy here stays");
     assert_eq!(rig.commit(6, running(OTHER)).last(), Some(&VmEffect::Discard));
 }
@@ -42,7 +42,7 @@ fn warm_migration_sends_one_round_then_hands_over() {
 #[test]
 fn cancelled_warm_migration_resumes_on_the_source() {
     // During the pause request, and after it.
-    for (begin, still_runs) in [(pausing as fn() -> TestRig, true), (sending, false)] {
+    for (begin, still_runs) in [(pausing as fn() -> VmCoreTestRig, true), (sending, false)] {
         let mut rig = begin();
         rig.record.cancel = true;
         let fx = rig.publish();

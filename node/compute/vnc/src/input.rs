@@ -6,7 +6,7 @@
 
 use std::collections::VecDeque;
 
-use crate::requests::{Key, Pointer, ViewerMessage};
+use crate::viewer_messages::{Key, Pointer, ViewerMessage};
 
 /// Number of queued events at which the viewer is blocked.
 const QUEUE_MAX: usize = 1024;
@@ -14,7 +14,7 @@ const QUEUE_MAX: usize = 1024;
 const HELD_MAX: usize = 16;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum InputEvent {
+enum VncInputEvent {
     Stroke(Key),
     Modifier { key: Key, down: bool },
     Pointer(Pointer),
@@ -22,8 +22,8 @@ enum InputEvent {
 
 /// Pending input. One event is in flight at a time, so at most one is in doubt when a machine dies.
 #[derive(Debug, Default)]
-pub(crate) struct InputQueue {
-    queue: VecDeque<InputEvent>,
+pub(crate) struct VncInputQueue {
+    queue: VecDeque<VncInputEvent>,
     /// The first event is in flight.
     is_sent: bool,
     /// The keys and buttons that the guest knows as down.
@@ -40,22 +40,22 @@ fn is_modifier(key: Key) -> bool {
     }
 }
 
-impl InputQueue {
+impl VncInputQueue {
     pub(crate) fn key(&mut self, key: Key, down: bool) {
         if is_modifier(key) {
-            self.queue.push_back(InputEvent::Modifier { key, down });
+            self.queue.push_back(VncInputEvent::Modifier { key, down });
         } else if down {
-            self.queue.push_back(InputEvent::Stroke(key));
+            self.queue.push_back(VncInputEvent::Stroke(key));
         }
     }
 
     pub(crate) fn pointer(&mut self, now: Pointer) {
         // Coalesce movements, but keep the positions at which buttons change.
-        let moves = |event: &InputEvent| matches!(event, InputEvent::Pointer(it) if it.buttons == now.buttons);
+        let moves = |event: &VncInputEvent| matches!(event, VncInputEvent::Pointer(it) if it.buttons == now.buttons);
         if self.queue.len() >= 2 && self.queue.iter().rev().take(2).all(moves) {
             self.queue.pop_back();
         }
-        self.queue.push_back(InputEvent::Pointer(now));
+        self.queue.push_back(VncInputEvent::Pointer(now));
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -76,13 +76,13 @@ impl InputQueue {
         self.is_sent = true;
         let mut bytes = Vec::new();
         match event {
-            InputEvent::Stroke(key) => {
+            VncInputEvent::Stroke(key) => {
                 [true, false].into_iter().for_each(|down| ViewerMessage::Key { key, down }.encode(&mut bytes))
             }
-            InputEvent::Modifier { key, down } => ViewerMessage::Key { key, down }.encode(&mut bytes),
-            InputEvent::Pointer(pointer) => ViewerMessage::Pointer(pointer).encode(&mut bytes),
+            VncInputEvent::Modifier { key, down } => ViewerMessage::Key { key, down }.encode(&mut bytes),
+            VncInputEvent::Pointer(pointer) => ViewerMessage::Pointer(pointer).encode(&mut bytes),
         }
-        Some((bytes, !matches!(event, InputEvent::Pointer(_))))
+        Some((bytes, !matches!(event, VncInputEvent::Pointer(_))))
     }
 
     /// The guest has received the event in flight.
@@ -91,20 +91,20 @@ impl InputQueue {
             return;
         }
         match self.queue.pop_front() {
-            Some(InputEvent::Modifier { key, down }) => {
+            Some(VncInputEvent::Modifier { key, down }) => {
                 self.held.retain(|held| *held != key);
                 self.held.extend((down && self.held.len() < HELD_MAX).then_some(key));
             }
-            Some(InputEvent::Pointer(pointer)) => self.pointer = Some(pointer).filter(|it| it.buttons != 0),
-            Some(InputEvent::Stroke(_)) | None => {}
+            Some(VncInputEvent::Pointer(pointer)) => self.pointer = Some(pointer).filter(|it| it.buttons != 0),
+            Some(VncInputEvent::Stroke(_)) | None => {}
         }
     }
 
     /// The keys that may be down once all that waits has arrived, or only some of it.
     fn modifiers(&self) -> Vec<Key> {
         let waiting = self.queue.iter().filter_map(|event| match event {
-            InputEvent::Modifier { key, .. } => Some(*key),
-            InputEvent::Stroke(_) | InputEvent::Pointer(_) => None,
+            VncInputEvent::Modifier { key, .. } => Some(*key),
+            VncInputEvent::Stroke(_) | VncInputEvent::Pointer(_) => None,
         });
         let mut all = Vec::new();
         for key in self.held.iter().copied().chain(waiting) {
@@ -116,14 +116,16 @@ impl InputQueue {
     }
 
     pub(crate) fn release_all(&mut self) {
-        let keys = self.modifiers().into_iter().map(|key| InputEvent::Modifier { key, down: false });
-        self.queue.extend(keys.chain(self.pointer.map(|it| InputEvent::Pointer(Pointer { buttons: 0, ..it }))));
+        let keys = self.modifiers().into_iter().map(|key| VncInputEvent::Modifier { key, down: false });
+        self.queue.extend(keys.chain(self.pointer.map(|it| VncInputEvent::Pointer(Pointer { buttons: 0, ..it }))));
     }
 
     /// Discards pending input. The next guest may be the same one, so its modifiers are still released.
     pub(crate) fn discard(&mut self) {
-        let strokes =
-            self.modifiers().into_iter().flat_map(|key| [true, false].map(|down| InputEvent::Modifier { key, down }));
+        let strokes = self
+            .modifiers()
+            .into_iter()
+            .flat_map(|key| [true, false].map(|down| VncInputEvent::Modifier { key, down }));
         *self = Self { queue: strokes.collect(), ..Self::default() };
     }
 
@@ -131,10 +133,10 @@ impl InputQueue {
     /// `may_have_arrived`.
     pub(crate) fn replay_held(&mut self, may_have_arrived: bool) {
         if std::mem::take(&mut self.is_sent) && may_have_arrived {
-            self.queue.pop_front_if(|event| matches!(event, InputEvent::Stroke(_)));
+            self.queue.pop_front_if(|event| matches!(event, VncInputEvent::Stroke(_)));
         }
-        let keys = self.held.drain(..).map(|key| InputEvent::Modifier { key, down: true });
-        for event in keys.chain(self.pointer.take().map(InputEvent::Pointer)) {
+        let keys = self.held.drain(..).map(|key| VncInputEvent::Modifier { key, down: true });
+        for event in keys.chain(self.pointer.take().map(VncInputEvent::Pointer)) {
             self.queue.push_front(event);
         }
     }

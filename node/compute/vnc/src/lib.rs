@@ -12,19 +12,19 @@
 //!
 //! It must never depend on where a VM runs, nor on who may see it.
 
+mod headless_viewer;
 mod input;
-mod keys;
+mod key_chords;
 mod password;
 mod relay;
-mod requests;
 mod rfb;
 mod screenshot;
-mod updates;
-mod viewer;
+mod server_message_parser;
+mod viewer_messages;
 
-pub use keys::{KeyChord, KeyError};
+pub use headless_viewer::HeadlessViewer;
+pub use key_chords::{KeyChord, KeyChordParseError};
 pub use password::{VncPassword, skip_security};
-pub use relay::{ToMachine, VncRelay};
+pub use relay::{VncMessageToQemu, VncRelay};
 pub use rfb::RfbError;
 pub use screenshot::Screenshot;
-pub use viewer::HeadlessViewer;

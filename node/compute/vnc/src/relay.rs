@@ -9,13 +9,13 @@ use std::collections::VecDeque;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 use crate::{
-    input::InputQueue,
-    requests::ViewerMessage,
+    input::VncInputQueue,
     rfb::{
-        self, HELLO, NAME, NO_SECURITY, ParseError, PixelFormat, RAW, RRE, RfbError, RfbReader, SCANCODES, SIZE,
+        self, HELLO, NAME, NO_SECURITY, PixelFormat, RAW, RRE, RfbError, RfbParseError, RfbReader, SCANCODES, SIZE,
         ScreenSize, TIGHT, VERSION, invalid,
     },
-    updates::{self, UpdateParser},
+    server_message_parser::{self, RfbUpdateParser},
+    viewer_messages::ViewerMessage,
 };
 
 /// The size of a screen that no machine has shown yet: that of a BIOS.
@@ -30,7 +30,7 @@ const COMPRESSION_LEVELS: std::ops::RangeInclusive<i32> = -256..=-247;
 
 /// A message for the machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum ToMachine {
+pub enum VncMessageToQemu {
     /// Concerns screen updates, and goes to QEMU immediately.
     Control(Vec<u8>),
     /// Pointer input, which needs a running guest. Confirm it with [`VncRelay::ack_input`].
@@ -41,7 +41,7 @@ pub enum ToMachine {
 
 /// The progress of the viewer's handshake.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum HandshakeStage {
+enum RfbHandshakeStage {
     Version,
     /// Only RFB 3.8 expects a security result when there is no password.
     Security {
@@ -58,8 +58,8 @@ enum HandshakeStage {
 
 /// The connection to a machine.
 #[derive(Debug, Default)]
-struct MachineConnection {
-    updates: UpdateParser,
+struct UpstreamVncConnection {
+    updates: RfbUpdateParser,
     /// The size of its screen, from the end of its handshake on.
     size: Option<ScreenSize>,
     /// The viewer knows that its zlib streams are new.
@@ -69,7 +69,7 @@ struct MachineConnection {
 /// Keeps one VNC viewer connected while the VM changes machines.
 #[derive(Debug)]
 pub struct VncRelay {
-    stage: HandshakeStage,
+    stage: RfbHandshakeStage,
     viewer_buffer: BytesMut,
     format: PixelFormat,
     encodings: Vec<i32>,
@@ -81,8 +81,8 @@ pub struct VncRelay {
     /// Whether the viewer awaits an update, and whether that must cover the full screen.
     wants_update: bool,
     needs_full_update: bool,
-    machine: Option<MachineConnection>,
-    input: InputQueue,
+    machine: Option<UpstreamVncConnection>,
+    input: VncInputQueue,
     for_viewer: VecDeque<Bytes>,
     for_machine: VecDeque<Vec<u8>>,
 }
@@ -90,7 +90,7 @@ pub struct VncRelay {
 impl Default for VncRelay {
     fn default() -> Self {
         Self {
-            stage: HandshakeStage::Version,
+            stage: RfbHandshakeStage::Version,
             viewer_buffer: BytesMut::new(),
             format: PixelFormat::BGRX,
             encodings: Vec::new(),
@@ -100,7 +100,7 @@ impl Default for VncRelay {
             wants_update: false,
             needs_full_update: true,
             machine: None,
-            input: InputQueue::default(),
+            input: VncInputQueue::default(),
             for_viewer: [Bytes::from_static(VERSION)].into(),
             for_machine: VecDeque::new(),
         }
@@ -114,12 +114,14 @@ impl VncRelay {
     }
 
     /// The next message for the machine.
-    pub fn for_machine(&mut self) -> Option<ToMachine> {
+    pub fn for_machine(&mut self) -> Option<VncMessageToQemu> {
         if let Some(message) = self.for_machine.pop_front() {
-            return Some(ToMachine::Control(message));
+            return Some(VncMessageToQemu::Control(message));
         }
         self.machine_size()?;
-        self.input.next().map(|(bytes, is_key)| if is_key { ToMachine::Key(bytes) } else { ToMachine::Pointer(bytes) })
+        self.input
+            .next()
+            .map(|(bytes, is_key)| if is_key { VncMessageToQemu::Key(bytes) } else { VncMessageToQemu::Pointer(bytes) })
     }
 
     /// False while the input queue is full.
@@ -167,7 +169,7 @@ impl VncRelay {
 
     /// There is a connection to a machine, whose screen is to have this title.
     pub fn connected(&mut self, title: &str) {
-        (self.machine, self.is_blank) = (Some(MachineConnection::default()), false);
+        (self.machine, self.is_blank) = (Some(UpstreamVncConnection::default()), false);
         self.for_machine.push_back(HELLO.to_vec());
         self.set_title(title);
     }
@@ -231,25 +233,27 @@ impl VncRelay {
         self.machine.as_ref()?.size
     }
 
-    fn read_message(&mut self, reader: &mut RfbReader<'_>) -> Result<(), ParseError> {
+    fn read_message(&mut self, reader: &mut RfbReader<'_>) -> Result<(), RfbParseError> {
         let (reply, next): (&'static [u8], _) = match self.stage {
-            HandshakeStage::Version => match &reader.array()? {
-                VERSION => (&[1, NO_SECURITY], HandshakeStage::Security { expects_result: true }),
-                b"RFB 003.007\n" => (&[1, NO_SECURITY], HandshakeStage::Security { expects_result: false }),
-                version if version.starts_with(b"RFB 003.") => (&[0, 0, 0, NO_SECURITY], HandshakeStage::ClientInit),
+            RfbHandshakeStage::Version => match &reader.array()? {
+                VERSION => (&[1, NO_SECURITY], RfbHandshakeStage::Security { expects_result: true }),
+                b"RFB 003.007\n" => (&[1, NO_SECURITY], RfbHandshakeStage::Security { expects_result: false }),
+                version if version.starts_with(b"RFB 003.") => (&[0, 0, 0, NO_SECURITY], RfbHandshakeStage::ClientInit),
                 _ => return invalid("the client is not a VNC viewer"),
             },
-            HandshakeStage::Security { .. } if reader.u8()? != NO_SECURITY => {
+            RfbHandshakeStage::Security { .. } if reader.u8()? != NO_SECURITY => {
                 return invalid("the viewer insists on a password");
             }
-            HandshakeStage::Security { expects_result } => {
-                (if expects_result { &[0; 4] } else { &[] }, HandshakeStage::ClientInit)
+            RfbHandshakeStage::Security { expects_result } => {
+                (if expects_result { &[0; 4] } else { &[] }, RfbHandshakeStage::ClientInit)
             }
-            HandshakeStage::ClientInit => reader.u8().map(|_| (&[][..], HandshakeStage::ServerInit))?,
-            HandshakeStage::ServerInit => {
+            RfbHandshakeStage::ClientInit => reader.u8().map(|_| (&[][..], RfbHandshakeStage::ServerInit))?,
+            RfbHandshakeStage::ServerInit => {
                 return reader.u8().and_then(|_| invalid("the viewer sent data before the handshake finished"));
             }
-            HandshakeStage::Configuring | HandshakeStage::Watching => return self.serve(ViewerMessage::read(reader)?),
+            RfbHandshakeStage::Configuring | RfbHandshakeStage::Watching => {
+                return self.serve(ViewerMessage::read(reader)?);
+            }
         };
         self.for_viewer.extend(Some(Bytes::from_static(reply)).filter(|reply| !reply.is_empty()));
         self.stage = next;
@@ -257,7 +261,7 @@ impl VncRelay {
         Ok(())
     }
 
-    fn serve(&mut self, request: ViewerMessage) -> Result<(), ParseError> {
+    fn serve(&mut self, request: ViewerMessage) -> Result<(), RfbParseError> {
         match request {
             ViewerMessage::Format(format) => {
                 self.format = format;
@@ -267,7 +271,7 @@ impl VncRelay {
                 self.encodings = encodings;
                 self.forward(&self.supported_encodings());
             }
-            ViewerMessage::Update([incremental, ..]) if self.stage == HandshakeStage::Watching => {
+            ViewerMessage::Update([incremental, ..]) if self.stage == RfbHandshakeStage::Watching => {
                 (self.wants_update, self.needs_full_update) = (true, self.needs_full_update || incremental == 0);
                 if self.needs_full_update { self.refresh() } else { self.forward(&request) }
             }
@@ -275,7 +279,7 @@ impl VncRelay {
                 return invalid("the viewer does not support screen resizing");
             }
             ViewerMessage::Update(_) => {
-                (self.stage, self.wants_update) = (HandshakeStage::Watching, true);
+                (self.stage, self.wants_update) = (RfbHandshakeStage::Watching, true);
                 self.send_title();
                 self.sync_machine();
                 self.refresh();
@@ -289,7 +293,7 @@ impl VncRelay {
 
     /// Forwards a request, if the machine has received the earlier ones.
     fn forward(&mut self, request: &ViewerMessage) {
-        if self.stage == HandshakeStage::Watching && self.machine_size().is_some() {
+        if self.stage == RfbHandshakeStage::Watching && self.machine_size().is_some() {
             let mut message = Vec::new();
             request.encode(&mut message);
             self.for_machine.push_back(message);
@@ -307,9 +311,9 @@ impl VncRelay {
     /// Synchronizes screen size and settings between viewer and machine, as far as both are ready.
     fn sync_machine(&mut self) {
         self.send_server_init();
-        let Some(size) = self.machine_size().filter(|_| self.stage == HandshakeStage::Watching) else { return };
+        let Some(size) = self.machine_size().filter(|_| self.stage == RfbHandshakeStage::Watching) else { return };
         if std::mem::replace(&mut self.size, size) != size {
-            self.for_viewer.push_back(updates::update_header(size, SIZE).into());
+            self.for_viewer.push_back(server_message_parser::update_header(size, SIZE).into());
         }
         self.forward(&ViewerMessage::Format(self.format));
         self.forward(&self.supported_encodings());
@@ -331,7 +335,7 @@ impl VncRelay {
                 true => (RRE, 4 + self.format.bytes()),
                 false => (RAW, self.size.pixels() * self.format.bytes()),
             };
-            let mut message = updates::update_header(self.size, encoding);
+            let mut message = server_message_parser::update_header(self.size, encoding);
             message.put_bytes(0, bytes);
             self.for_viewer.push_back(message.into());
             (self.wants_update, self.needs_full_update) = (false, false);
@@ -341,8 +345,8 @@ impl VncRelay {
     /// Ends the viewer's handshake, once the size of the screen is known.
     fn send_server_init(&mut self) {
         let size = self.machine_size().or(self.is_blank.then_some(self.size));
-        let Some(size) = size.filter(|_| self.stage == HandshakeStage::ServerInit) else { return };
-        (self.size, self.stage) = (size, HandshakeStage::Configuring);
+        let Some(size) = size.filter(|_| self.stage == RfbHandshakeStage::ServerInit) else { return };
+        (self.size, self.stage) = (size, RfbHandshakeStage::Configuring);
         let mut message = [&size.0.to_be_bytes()[..], &size.1.to_be_bytes(), &self.format.0].concat();
         rfb::put_text(&mut message, &self.title);
         self.for_viewer.push_back(message.into());
@@ -356,8 +360,8 @@ impl VncRelay {
     }
 
     fn send_title(&mut self) {
-        if self.stage == HandshakeStage::Watching && self.encodings.contains(&NAME) {
-            let mut message = updates::update_header(ScreenSize(0, 0), NAME);
+        if self.stage == RfbHandshakeStage::Watching && self.encodings.contains(&NAME) {
+            let mut message = server_message_parser::update_header(ScreenSize(0, 0), NAME);
             rfb::put_text(&mut message, &self.title);
             self.for_viewer.push_back(message.into());
         }

@@ -24,23 +24,23 @@ pub struct RfbError(pub(crate) &'static str);
 
 /// The reason why a message was not read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum ParseError {
+pub(crate) enum RfbParseError {
     /// The rest of it has yet to come.
     Incomplete,
     Invalid(RfbError),
 }
 
 /// The next message, if all of it is there.
-pub(crate) fn if_complete<T>(read: Result<T, ParseError>) -> Result<Option<T>, RfbError> {
+pub(crate) fn if_complete<T>(read: Result<T, RfbParseError>) -> Result<Option<T>, RfbError> {
     match read {
         Ok(message) => Ok(Some(message)),
-        Err(ParseError::Incomplete) => Ok(None),
-        Err(ParseError::Invalid(error)) => Err(error),
+        Err(RfbParseError::Incomplete) => Ok(None),
+        Err(RfbParseError::Invalid(error)) => Err(error),
     }
 }
 
-pub(crate) const fn invalid<T>(why: &'static str) -> Result<T, ParseError> {
-    Err(ParseError::Invalid(RfbError(why)))
+pub(crate) const fn invalid<T>(why: &'static str) -> Result<T, RfbParseError> {
+    Err(RfbParseError::Invalid(RfbError(why)))
 }
 
 /// Reads what has come so far.
@@ -54,30 +54,30 @@ impl<'a> RfbReader<'a> {
         Self { bytes, at: 0 }
     }
 
-    pub(crate) fn take(&mut self, count: usize) -> Result<&'a [u8], ParseError> {
-        let taken = self.bytes.get(self.at..).and_then(|rest| rest.get(..count)).ok_or(ParseError::Incomplete)?;
+    pub(crate) fn take(&mut self, count: usize) -> Result<&'a [u8], RfbParseError> {
+        let taken = self.bytes.get(self.at..).and_then(|rest| rest.get(..count)).ok_or(RfbParseError::Incomplete)?;
         self.at += count;
         Ok(taken)
     }
 
-    pub(crate) fn array<const N: usize>(&mut self) -> Result<[u8; N], ParseError> {
-        self.take(N)?.try_into().map_err(|_| ParseError::Incomplete)
+    pub(crate) fn array<const N: usize>(&mut self) -> Result<[u8; N], RfbParseError> {
+        self.take(N)?.try_into().map_err(|_| RfbParseError::Incomplete)
     }
 
-    pub(crate) fn u8(&mut self) -> Result<u8, ParseError> {
+    pub(crate) fn u8(&mut self) -> Result<u8, RfbParseError> {
         self.array().map(u8::from_be_bytes)
     }
 
-    pub(crate) fn u16(&mut self) -> Result<u16, ParseError> {
+    pub(crate) fn u16(&mut self) -> Result<u16, RfbParseError> {
         self.array().map(u16::from_be_bytes)
     }
 
-    pub(crate) fn u32(&mut self) -> Result<u32, ParseError> {
+    pub(crate) fn u32(&mut self) -> Result<u32, RfbParseError> {
         self.array().map(u32::from_be_bytes)
     }
 
     /// Length-prefixed text.
-    pub(crate) fn text(&mut self) -> Result<&'a [u8], ParseError> {
+    pub(crate) fn text(&mut self) -> Result<&'a [u8], RfbParseError> {
         const BYTES_MAX: u32 = 1 << 20;
         match self.u32()? {
             length @ ..=BYTES_MAX => self.take(length as usize),
@@ -125,7 +125,7 @@ pub(crate) fn put_text(into: &mut Vec<u8>, text: &str) {
 }
 
 /// Reads a server's answers to [`HELLO`], and returns the size of its screen.
-pub(crate) fn read_handshake(reader: &mut RfbReader<'_>) -> Result<ScreenSize, ParseError> {
+pub(crate) fn read_handshake(reader: &mut RfbReader<'_>) -> Result<ScreenSize, RfbParseError> {
     if reader.array()? != *VERSION {
         return invalid("the VNC server does not speak RFB 3.8");
     }

@@ -2,7 +2,7 @@
 
 use std::io;
 
-use crate::{rfb::ScreenSize, updates::Rectangle};
+use crate::{rfb::ScreenSize, server_message_parser::RfbRectangle};
 
 /// Red, green and blue of each pixel, row by row.
 #[derive(Clone, PartialEq, Eq)]
@@ -23,7 +23,7 @@ impl Screenshot {
     }
 
     /// Draws a rectangle of raw pixels, as far as it is within the picture.
-    pub(crate) fn draw(&mut self, Rectangle { at: (x, y), size, .. }: Rectangle, raw: &[u8]) {
+    pub(crate) fn draw(&mut self, RfbRectangle { at: (x, y), size, .. }: RfbRectangle, raw: &[u8]) {
         let (raw, _) = raw.as_chunks::<4>();
         let rows = self.pixels.chunks_mut(self.size.0.max(1).into()).skip(y.into()).take(size.1.into());
         for (row, drawn) in rows.zip(raw.chunks(size.0.max(1).into())) {

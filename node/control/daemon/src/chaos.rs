@@ -3,13 +3,13 @@
 //! A fault begins only once it is committed ([`pollux_state::chaos`]), and the affected node proposes that itself. So
 //! no RPC can inject a fault without a permission.
 
-mod effects;
+mod apply_fault;
+mod daemon_process_faults;
 mod forecast;
 mod injector;
-mod process;
-mod reset;
 mod restart_delay;
 mod safety_check;
+mod sysrq_host_reset;
 mod target;
 
 use std::collections::BTreeSet;
@@ -22,22 +22,22 @@ use pollux_api::{
 use pollux_http::Chaos;
 use pollux_state::{
     ChaosCommand, ClusterState, Refusal, UnixMs,
-    chaos::{self, FaultPermission, FaultRefusal, InjectedFault},
+    chaos::{self, FaultInjectionPermission, FaultRefusal, InjectedFault},
     id::{NodeId, OpId},
     node::Node,
 };
 
 use self::target::FaultTarget;
 use crate::{
-    api::{Api, refusal_error},
-    lookup::find_node,
+    api_helpers::{Api, refusal_error},
+    name_lookup::find_node,
     peers::{
         rpc::{FaultRequest, ask},
         rpc_client,
     },
 };
 
-pub(crate) use effects::check_injectable;
+pub(crate) use apply_fault::check_injectable;
 pub(crate) use injector::{inject_local, run_injector};
 pub(crate) use restart_delay::delay_startup;
 
@@ -135,7 +135,7 @@ fn permitted_nodes(state: &ClusterState, request: &AllowFaults) -> Result<BTreeS
 }
 
 fn view(state: &ClusterState, now: UnixMs) -> ChaosView {
-    let permission = |permission: &FaultPermission| PermissionView {
+    let permission = |permission: &FaultInjectionPermission| PermissionView {
         operator: permission.operator.clone(),
         since: permission.since,
         until: permission.until,

@@ -10,7 +10,7 @@ use pollux_state::{
     AppliedEntry, AppliedState, Outcome, Proposal,
     id::{Generation, NodeId, VmId},
 };
-use pollux_wire::fault::BoxError;
+use pollux_wire::rpc_error_codes::BoxError;
 use tokio::{sync::watch, time::Instant};
 
 use crate::metrics::{self, ProposalOutcome};

@@ -10,18 +10,18 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use metrics_exporter_prometheus::PrometheusHandle;
 use parking_lot::Mutex;
-use pollux_agent::{IdGenerator, VmRegistry, WallClock, platform::VmPlatform};
+use pollux_agent::{IdGenerator, VmActorRegistry, WallClock, platform::VmPlatform};
 use pollux_image::QemuImg;
-use pollux_link::{ClusterCa, Endpoint, NodeIdentity, PeerRole};
+use pollux_link::{ClusterCa, NodeTlsIdentity, PeerRole, QuicEndpoint};
 use pollux_pools::NodeStorage;
 use pollux_raft::Consensus;
 use pollux_state::{ClusterState, id::NodeId};
 use pollux_state_dir::dir::StateDir;
-use pollux_wire::fault::RemoteError;
+use pollux_wire::rpc_error_codes::RemoteError;
 use tokio::sync::watch;
 
 use crate::{
-    jobs::{FaultSlot, Transfers, Uploads, Verifications},
+    jobs::{ActiveFaultSlot, ImportExportJobs, ReplicaVerifyJobs, UploadedImageStore},
     monitoring::usage_history::UsageHistory,
     peers::rpc::RpcRequest,
 };
@@ -33,24 +33,24 @@ pub(crate) type RpcHandler = for<'a> fn(&'a Daemon, RpcRequest) -> BoxFuture<'a,
 pub(crate) struct Daemon {
     /// For tasks that outlive the request that started them.
     pub(crate) weak_self: Weak<Daemon>,
-    pub(crate) identity: NodeIdentity,
+    pub(crate) identity: NodeTlsIdentity,
     /// Its state directory.
     pub(crate) dir: StateDir,
     pub(crate) authority: Option<ClusterCa>,
     pub(crate) consensus: Consensus,
-    pub(crate) endpoint: Endpoint,
+    pub(crate) endpoint: QuicEndpoint,
     pub(crate) host: Arc<dyn VmPlatform>,
     pub(crate) changes: watch::Sender<u64>,
     pub(crate) metrics: PrometheusHandle,
     pub(crate) usage_history: Mutex<UsageHistory>,
     pub(crate) image_tool: QemuImg,
-    pub(crate) transfers: Transfers,
-    pub(crate) uploads: Uploads,
+    pub(crate) transfers: ImportExportJobs,
+    pub(crate) uploads: UploadedImageStore,
     /// The address of the HTTPS API, or why it is closed.
     pub(crate) port: Mutex<Result<SocketAddr, RemoteError>>,
-    pub(crate) verifications: Verifications,
+    pub(crate) verifications: ReplicaVerifyJobs,
     /// The injected fault, if any.
-    pub(crate) faults: FaultSlot,
+    pub(crate) faults: ActiveFaultSlot,
     /// The sysrq trigger file. `None`: fault injection cannot reset this host.
     pub(crate) reset_by: Option<PathBuf>,
     /// Handles RPCs to this node.
@@ -58,7 +58,7 @@ pub(crate) struct Daemon {
     pub(crate) minter: IdGenerator,
     /// The wall clock, for log entries and display.
     pub(crate) wall: WallClock,
-    pub(crate) vms: OnceLock<VmRegistry>,
+    pub(crate) vms: OnceLock<VmActorRegistry>,
     pub(crate) volumes: OnceLock<NodeStorage>,
 }
 
@@ -88,7 +88,7 @@ impl Daemon {
     }
 
     /// The VMs of this node. `None`: the daemon does not manage them yet.
-    pub(crate) fn vms(&self) -> Option<&VmRegistry> {
+    pub(crate) fn vms(&self) -> Option<&VmActorRegistry> {
         self.vms.get()
     }
 }

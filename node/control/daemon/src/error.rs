@@ -2,39 +2,39 @@
 
 use std::path::PathBuf;
 
-use pollux_link::{BindError, ClusterCaError, IdentityError};
-use pollux_raft::{BootstrapError, StartError};
-use pollux_state_dir::dir::DirError;
+use pollux_link::{ClusterCaError, EndpointBindError, NodeIdentityError};
+use pollux_raft::{ClusterBootstrapError, ConsensusStartError};
+use pollux_state_dir::dir::StateDirError;
 
 use crate::metrics::MetricsError;
 
 /// The daemon could not start, or could not continue.
 #[derive(Debug, thiserror::Error)]
-pub enum RunError {
+pub enum DaemonRunError {
     /// The directory belongs to no node.
     #[error("{0} is not the state directory of a node; run `pollux cluster init` or `pollux node join` first")]
     NoNode(PathBuf),
     /// A file in the directory cannot be used.
     #[error(transparent)]
-    Dir(#[from] DirError),
+    Dir(#[from] StateDirError),
     /// The node's identity cannot be read.
     #[error("the node's identity cannot be read: {0}")]
-    Identity(#[from] IdentityError),
+    Identity(#[from] NodeIdentityError),
     /// The CA's key cannot be read.
     #[error("the cluster's CA key cannot be read: {0}")]
     Authority(#[from] ClusterCaError),
     /// The node's address cannot be bound.
     #[error(transparent)]
-    Bind(#[from] BindError),
+    Bind(#[from] EndpointBindError),
     /// The consensus layer cannot start.
     #[error(transparent)]
-    Consensus(#[from] StartError),
+    Consensus(#[from] ConsensusStartError),
     /// The id of the log's store in `node.json` is malformed.
     #[error("{0} has an unknown name for the node's log; the file was edited, or written by a newer version")]
     LogName(PathBuf),
     /// The first log entry could not be committed.
     #[error("the cluster could not be created: {0}")]
-    Bootstrap(#[from] BootstrapError),
+    Bootstrap(#[from] ClusterBootstrapError),
     /// The thread that starts QEMU cannot run.
     #[error("guests cannot be started here: {0}")]
     Host(String),

@@ -1,11 +1,11 @@
 //! Tracks this daemon's long-running jobs and their progress. Some finished ones are retained.
 
-mod faults;
+mod active_fault_slot;
 mod transfers;
 mod uploads;
 mod verifications;
 
-pub(crate) use faults::{FaultSlot, LocalFault};
-pub(crate) use transfers::{TransferProgress, Transfers};
-pub(crate) use uploads::Uploads;
-pub(crate) use verifications::Verifications;
+pub(crate) use active_fault_slot::{ActiveFaultSlot, LocalInjectedFault};
+pub(crate) use transfers::{ImportExportJobs, TransferProgress};
+pub(crate) use uploads::UploadedImageStore;
+pub(crate) use verifications::ReplicaVerifyJobs;

@@ -11,16 +11,16 @@ use pollux_state::{
     ClusterState, Command, Proposal, UnixMs,
     id::{NodeId, VmId},
     node::Node,
-    operation::AccompanyingVolume,
+    operation::VolumeMigratingWithVm,
     placement::Scheduler,
     vm::{Vm, VmSpec},
 };
-use pollux_wire::fault::BoxError;
+use pollux_wire::rpc_error_codes::BoxError;
 
 use crate::{
-    api::{self, Api},
+    api_helpers::{self, Api},
     peers::{rpc::ask, rpc_client},
-    vms::secondaries,
+    vms::secondary_candidates,
 };
 
 impl LeaderContext for Api {
@@ -37,7 +37,7 @@ impl LeaderContext for Api {
     }
 
     fn proposal(&self, command: Command) -> Proposal {
-        api::proposal(&self.0, self.0.minter().next_id(), command)
+        api_helpers::proposal(&self.0, self.0.minter().next_id(), command)
     }
 
     fn change(&self, command: Command) -> BoxFuture<'_, Result<(), BoxError>> {
@@ -73,7 +73,7 @@ impl LeaderContext for Api {
         health: &'a NodeHealthMap,
     ) -> BoxFuture<'a, Option<String>> {
         Box::pin(async move {
-            let blockers = secondaries::secondary_blockers(self.checker(state, health), vm, on).await;
+            let blockers = secondary_candidates::secondary_blockers(self.checker(state, health), vm, on).await;
             blockers.into_iter().next().map(|first| first.what)
         })
     }
@@ -84,9 +84,9 @@ impl LeaderContext for Api {
         vm: &'a Vm,
         from: NodeId,
         health: &'a NodeHealthMap,
-    ) -> BoxFuture<'a, Vec<AccompanyingVolume>> {
+    ) -> BoxFuture<'a, Vec<VolumeMigratingWithVm>> {
         Box::pin(async move {
-            let found = secondaries::plan_replacement(self.checker(state, health), vm, from).await;
+            let found = secondary_candidates::plan_replacement(self.checker(state, health), vm, from).await;
             found.map(|(_, moves)| moves).unwrap_or_default()
         })
     }

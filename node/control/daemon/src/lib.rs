@@ -11,11 +11,11 @@
 //! **In:** user requests ([`pollux_http::Backend`]) and RPCs from other daemons. **Out:** proposals, responses and
 //! metrics. VMs, volumes and leader tasks are separate packages, which the daemon starts and stops.
 //!
-//! It must never depend on the CLI: the binary passes in its settings ([`RunConfig`]).
+//! It must never depend on the CLI: the binary passes in its settings ([`DaemonRunConfig`]).
 
 mod access;
-mod api;
-mod backend;
+mod api_handlers;
+mod api_helpers;
 mod chaos;
 mod cluster_log;
 mod daemon;
@@ -23,10 +23,10 @@ mod error;
 mod jobs;
 mod leader_adapter;
 mod lifecycle;
-mod lookup;
 mod metrics;
 mod monitoring;
-mod name_list;
+mod name_list_format;
+mod name_lookup;
 mod nodes;
 mod peers;
 mod snapshots;
@@ -37,12 +37,12 @@ mod vms;
 pub use crate::metrics::MetricsError;
 pub use access::https::HttpsSettings;
 pub use cluster_log::ClusterLog;
-pub use error::RunError;
-pub use lifecycle::run::{RunConfig, run, run_with};
+pub use error::DaemonRunError;
+pub use lifecycle::run::{DaemonRunConfig, run, run_with};
 pub use lifecycle::shutdown::ShutdownSignal;
-pub use lifecycle::startup::{begin_incarnation, bootstrap_cluster, confirm_current};
+pub use lifecycle::startup_entries::{begin_incarnation, bootstrap_cluster, confirm_current};
 pub use nodes::host_check::check;
-pub use nodes::recovery::{RecoverError, plan, recover, rejoin};
-pub use nodes::witness_check::check as check_witness;
-pub use pollux_agent::qemu::UidRange;
+pub use nodes::quorum_loss_recovery::{ClusterRecoveryError, plan, recover, rejoin};
+pub use nodes::witness_disk_check::check as check_witness;
+pub use pollux_agent::qemu::QemuUidRange;
 pub use pollux_pools::ScrubSettings;

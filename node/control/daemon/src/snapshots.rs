@@ -9,16 +9,16 @@ use pollux_http::{Backend as _, Snapshots, caller::with_caller};
 use pollux_state::{
     ClusterState, Command, Outcome, VolumeCommand,
     command::VolumeRollback,
+    feature_level::{SERIALS_SINCE, SNAPSHOTS_SINCE},
     hotplug_ports::HotplugPorts,
     id::{NodeId, PoolId, ReplicaId, VmId, VolumeId},
-    level::{SERIALS_SINCE, SNAPSHOTS_SINCE},
-    vm::{DesiredState, Disk, DiskRole, Nic, Phase, Vm, VmSpec},
+    vm::{DesiredState, Disk, DiskRole, Nic, Vm, VmOwnershipPhase, VmSpec},
     volume::{Snapshot, Volume},
 };
 
 use crate::{
-    api::{Api, reject_on_witness, starting_error},
-    lookup::find_vm,
+    api_helpers::{Api, reject_on_witness, starting_error},
+    name_lookup::find_vm,
     peers::{rpc::SnapshotRequest, rpc_client},
     storage::{discard_volumes, find_volume, usage_on},
     vms::clone_identity::{self, CloneIdentity},
@@ -85,7 +85,7 @@ impl Snapshots for Api {
         let state = self.state().await;
         let (vm, volumes) = resolve_target(&state, &request)?;
         if let Some(vm) =
-            vm.filter(|vm| vm.desired == DesiredState::Running || !matches!(vm.phase, Phase::Stopped { .. }))
+            vm.filter(|vm| vm.desired == DesiredState::Running || !matches!(vm.phase, VmOwnershipPhase::Stopped { .. }))
         {
             let name = &vm.spec.name;
             return Err(ApiError::new(

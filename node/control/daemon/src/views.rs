@@ -3,28 +3,28 @@
 use std::collections::BTreeMap;
 
 use bytesize::ByteSize;
-use pollux_agent::{ActorStatus, host_ms};
-use pollux_raft::{ConsensusStatus, LivenessVerdict, LogHealth, NodeHealth};
-use pollux_replication::{EpochStats, VerifyProgress};
+use pollux_agent::{VmActorStatus, host_ms};
+use pollux_raft::{ConsensusStatus, LivenessVerdict, NodeHealth, RaftLogHealth};
+use pollux_replication::{EpochStats, MemoryVerifyProgress};
 use pollux_state::{
     ClusterState, ReplaceSecondaryReason, UnixMs,
-    event::Event,
+    event::ClusterEvent,
     id::{NodeId, VmId},
     node::Node,
-    operation::{CopyReport, MigrationReport, Operation, OperationKind, OperationResult},
+    operation::{MigrationReport, Operation, OperationKind, OperationResult, ReplicaCopyReport},
     vm::{self, Vm},
     volume::{StorageMigrationStage, Volume},
 };
 use pollux_vm::{
     VmActivity,
-    event::{MigrationProgress, MigrationStage},
+    events_and_effects::{MigrationProgress, MigrationStage},
 };
 use pollux_wire::limits::PAGE_BYTES;
 
-use crate::{peers::rpc::VmRuntimeStatus, vms::vm_policy};
+use crate::{peers::rpc::VmRuntimeStatus, vms::policy_conversions};
 
 /// The sources of a view.
-pub(crate) struct ViewBuilder<'a> {
+pub(crate) struct ApiViewBuilder<'a> {
     pub(crate) state: &'a ClusterState,
     pub(crate) consensus: &'a ConsensusStatus,
     /// The leader's judgement of the nodes; `None`: it could not be asked.
@@ -63,7 +63,7 @@ fn pending_changes(now: &vm::VmSpec, next: &vm::VmSpec) -> pollux_api::SetVm {
         append: new(&now.append, &next.append),
         nics: new(&now.nics, &next.nics).map(|nics| nics.iter().map(nic_request).collect()),
         hotplug: new(&now.ports.is_some(), &next.ports.is_some()),
-        watchdog: new(&now.watchdog, &next.watchdog).map(vm_policy::watchdog_to_api),
+        watchdog: new(&now.watchdog, &next.watchdog).map(policy_conversions::watchdog_to_api),
         screen: new(&now.screen, &next.screen),
         secure_boot: new(&now.secure_boot, &next.secure_boot),
         windows: new(&now.windows, &next.windows),
@@ -76,11 +76,11 @@ fn pending_changes(now: &vm::VmSpec, next: &vm::VmSpec) -> pollux_api::SetVm {
 fn log(health: Option<&NodeHealth>) -> (pollux_api::LogState, String) {
     match health.map(|health| &health.log) {
         None => (pollux_api::LogState::Unknown, String::new()),
-        Some(LogHealth::Well) => (pollux_api::LogState::Ok, String::new()),
-        Some(LogHealth::Low { free_bytes }) => {
+        Some(RaftLogHealth::Well) => (pollux_api::LogState::Ok, String::new()),
+        Some(RaftLogHealth::Low { free_bytes }) => {
             (pollux_api::LogState::Low, format!("{} free on its file system", ByteSize(*free_bytes).display().iec()))
         }
-        Some(LogHealth::Failed { why }) => (pollux_api::LogState::Failed, why.clone()),
+        Some(RaftLogHealth::Failed { why }) => (pollux_api::LogState::Failed, why.clone()),
     }
 }
 
@@ -92,7 +92,7 @@ pub(crate) fn unprotected<'a>(vms: impl IntoIterator<Item = &'a Vm>, now: UnixMs
     Some(pollux_api::Unprotected { today_ms, total_ms })
 }
 
-impl ViewBuilder<'_> {
+impl ApiViewBuilder<'_> {
     pub(crate) fn node(&self, node: &Node) -> pollux_api::NodeView {
         let info = &node.facts;
         let health = self.health.and_then(|health| health.get(&node.id));
@@ -160,10 +160,10 @@ impl ViewBuilder<'_> {
         let spec = &vm.spec;
         let shown = vm.display_phase();
         let (phase, peer, cause) = match &shown {
-            vm::Phase::Stopped { cause } => (pollux_api::Phase::Stopped, None, Some(cause)),
-            vm::Phase::Running { .. } => (pollux_api::Phase::Running, None, None),
-            vm::Phase::Moving { to, .. } => (pollux_api::Phase::Moving, Some(to.node), None),
-            vm::Phase::Arriving { from, .. } => (pollux_api::Phase::Arriving, Some(from.node), None),
+            vm::VmOwnershipPhase::Stopped { cause } => (pollux_api::Phase::Stopped, None, Some(cause)),
+            vm::VmOwnershipPhase::Running { .. } => (pollux_api::Phase::Running, None, None),
+            vm::VmOwnershipPhase::Moving { to, .. } => (pollux_api::Phase::Moving, Some(to.node), None),
+            vm::VmOwnershipPhase::Arriving { from, .. } => (pollux_api::Phase::Arriving, Some(from.node), None),
         };
         let operation = shown.migration().map(|(op, _, _)| op).or_else(|| self.state.queued_migration(vm.id));
         pollux_api::VmView {
@@ -202,8 +202,8 @@ impl ViewBuilder<'_> {
             cpu: spec.cpu.clone(),
             uuid: spec.uuid.map(|uuid| uuid.to_string()),
             hotplug: spec.ports.is_some(),
-            watchdog: vm_policy::watchdog_to_api(spec.watchdog),
-            priority: vm_policy::priority_to_api(spec.priority),
+            watchdog: policy_conversions::watchdog_to_api(spec.watchdog),
+            priority: policy_conversions::priority_to_api(spec.priority),
             autostart: spec.autostart,
             since: vm.since,
             created: vm.created,
@@ -211,7 +211,7 @@ impl ViewBuilder<'_> {
             failed_starts: vm.failed_starts,
             waits_for: None,
             operation: operation.map(|op| op.to_string()),
-            protection: vm_policy::protection_to_api(vm.protection),
+            protection: policy_conversions::protection_to_api(vm.protection),
             at_risk: self.state.is_unprotected(vm) || doing.output_held,
             unprotected: unprotected([vm], host_ms()),
             placement: affinity_rules(self.state, &vm.placement),
@@ -362,7 +362,7 @@ impl ViewBuilder<'_> {
         }
     }
 
-    pub(crate) fn event(&self, event: &Event) -> pollux_api::EventView {
+    pub(crate) fn event(&self, event: &ClusterEvent) -> pollux_api::EventView {
         pollux_api::EventView {
             number: event.number,
             at: event.at,
@@ -376,7 +376,7 @@ impl ViewBuilder<'_> {
 }
 
 /// Maps the owner's actor activity to the API. `waits`: the guest is paused by a disk error.
-pub(crate) fn runtime(status: Option<&ActorStatus>, waits: bool) -> pollux_api::Runtime {
+pub(crate) fn runtime(status: Option<&VmActorStatus>, waits: bool) -> pollux_api::Runtime {
     let Some(status) = status else { return pollux_api::Runtime::None };
     match status.activity {
         VmActivity::Idle => pollux_api::Runtime::None,
@@ -398,7 +398,7 @@ pub(crate) fn runtime(status: Option<&ActorStatus>, waits: bool) -> pollux_api::
 }
 
 /// Converts a comparison's page counts to bytes.
-pub(crate) fn comparison_view(compared: &VerifyProgress) -> pollux_api::ComparisonView {
+pub(crate) fn comparison_view(compared: &MemoryVerifyProgress) -> pollux_api::ComparisonView {
     let bytes = |pages: u64| pages * PAGE_BYTES as u64;
     pollux_api::ComparisonView {
         bytes: bytes(compared.pages),
@@ -457,7 +457,7 @@ fn eta_s(progress: &MigrationProgress) -> Option<u64> {
 
 fn copy_view(operation: &Operation) -> Option<pollux_api::CopyView> {
     let Some((_, OperationResult::VolumeMoved(report))) = operation.ended else { return None };
-    let CopyReport { copied_bytes, copy_ms, compare_ms } = report;
+    let ReplicaCopyReport { copied_bytes, copy_ms, compare_ms } = report;
     Some(pollux_api::CopyView { copied_bytes, copy_ms, compare_ms })
 }
 
@@ -505,7 +505,7 @@ mod tests {
 
     #[test]
     fn waiting_for_lease_has_its_own_runtime_state() {
-        let of = |activity| runtime(Some(&ActorStatus { activity, ..ActorStatus::default() }), false);
+        let of = |activity| runtime(Some(&VmActorStatus { activity, ..VmActorStatus::default() }), false);
         assert_eq!(of(VmActivity::WaitingForLease), pollux_api::Runtime::Waiting);
         assert_eq!(of(VmActivity::WaitingForDaemon), pollux_api::Runtime::Paused);
         assert_eq!(of(VmActivity::TakingOver), pollux_api::Runtime::Receiving);

@@ -12,9 +12,9 @@ use pollux_state::{
     node::{DrainSpec, Node},
     operation::OperationResult,
     placement::{Scheduler, by_priority},
-    vm::{DesiredState, Phase, Protection, Vm},
+    vm::{DesiredState, Protection, Vm, VmOwnershipPhase},
 };
-use pollux_wire::fault::BoxError;
+use pollux_wire::rpc_error_codes::BoxError;
 use tokio::time::{Instant, MissedTickBehavior};
 
 use crate::{LeaderContext, ha_restart};
@@ -123,8 +123,9 @@ async fn drain_step(
     attempts: &mut DrainAttempts,
 ) {
     attempts.retain(|vm, _| state.vms.contains_key(vm));
-    let is_migrating =
-        |vm: &&&Vm| matches!(vm.display_phase(), Phase::Moving { .. }) || state.queued_migration(vm.id).is_some();
+    let is_migrating = |vm: &&&Vm| {
+        matches!(vm.display_phase(), VmOwnershipPhase::Moving { .. }) || state.queued_migration(vm.id).is_some()
+    };
     let slots = MIGRATIONS_PER_NODE_MAX.saturating_sub(vms.iter().filter(is_migrating).count());
     let now = Instant::now();
     for vm in vms.iter().filter(|vm| !is_migrating(vm)) {

@@ -12,12 +12,12 @@ use futures::{StreamExt as _, stream::FuturesUnordered};
 use pollux_raft::{LivenessVerdict, NodeHealth};
 use pollux_state::{
     ClusterState, UnixMs, VmCommand,
-    failover::RestartTiming,
-    ha::HaSuspension,
+    failover_history::HaRestartTiming,
+    ha_settings::HaSuspension,
     id::{Incarnation, NodeId, VmId},
     limits::LEASE_MS,
     placement::{Scheduler, by_priority},
-    vm::{DesiredState, Phase, Protection, StopCause, Vm},
+    vm::{DesiredState, Protection, StopCause, Vm, VmOwnershipPhase},
 };
 use tokio::{
     sync::{Semaphore, mpsc},
@@ -85,7 +85,7 @@ pub(crate) async fn run(daemon: &dyn LeaderContext) {
             let last_contact = |node: &NodeHealth| Some((node.node, now.checked_sub(last_leader.since_contact(node))?));
             let last_contact: LastContacts = health.iter().filter_map(last_contact).collect();
             let restarted = restart(daemon, &state, &down, &last_contact, &lost, &tried).await;
-            for RestartAttempt { vm, from, to } in restarted {
+            for HaRestartAttempt { vm, from, to } in restarted {
                 if to.is_some() {
                     tried.entry(vm).or_default().insert(from);
                 } else {
@@ -120,13 +120,13 @@ fn is_eligible(vm: &Vm) -> bool {
 /// True if the VM's host is down, or its home failed to start it.
 fn needs_new_host(vm: &Vm, down: &BTreeSet<NodeId>, tried: &FailedNodes) -> bool {
     match &vm.phase {
-        Phase::Stopped { cause: StopCause::StartFailed(_) } if vm.failed_starts >= STARTS_MAX => {
+        VmOwnershipPhase::Stopped { cause: StopCause::StartFailed(_) } if vm.failed_starts >= STARTS_MAX => {
             down.contains(&vm.home) || !tried.get(&vm.id).is_some_and(|tried| tried.contains(&vm.home))
         }
-        Phase::Stopped { .. } => down.contains(&vm.home),
-        Phase::Running { owner } | Phase::Moving { from: owner, .. } | Phase::Arriving { to: owner, .. } => {
-            vm.leased && down.contains(&owner.node)
-        }
+        VmOwnershipPhase::Stopped { .. } => down.contains(&vm.home),
+        VmOwnershipPhase::Running { owner }
+        | VmOwnershipPhase::Moving { from: owner, .. }
+        | VmOwnershipPhase::Arriving { to: owner, .. } => vm.leased && down.contains(&owner.node),
     }
 }
 
@@ -137,7 +137,7 @@ fn is_in_grace_period(vm: &Vm, health: &[NodeHealth]) -> bool {
 }
 
 /// The outcome of an attempt to restart a VM.
-struct RestartAttempt {
+struct HaRestartAttempt {
     vm: VmId,
     /// Its old home.
     from: NodeId,
@@ -146,7 +146,7 @@ struct RestartAttempt {
 }
 
 /// Concurrency limits for host checks and for proposals. They are separate, so that neither blocks the other.
-struct RestartPermits {
+struct HaRestartSemaphores {
     checks: Semaphore,
     proposals: Semaphore,
 }
@@ -161,9 +161,9 @@ async fn restart(
     last_contact: &LastContacts,
     lost: &[&Vm],
     tried: &FailedNodes,
-) -> Vec<RestartAttempt> {
+) -> Vec<HaRestartAttempt> {
     let mut scheduler = Scheduler::new(state, down.clone());
-    let permits = RestartPermits { checks: Semaphore::new(CONCURRENCY), proposals: Semaphore::new(CONCURRENCY) };
+    let permits = HaRestartSemaphores { checks: Semaphore::new(CONCURRENCY), proposals: Semaphore::new(CONCURRENCY) };
     let (notify, mut placed) = mpsc::channel(lost.len().max(1));
     let (mut restarts, mut restarted) = (FuturesUnordered::new(), Vec::new());
     for group in lost.chunk_by(|one, next| one.spec.priority == next.spec.priority) {
@@ -223,19 +223,19 @@ async fn restart_one(
     vm: &Vm,
     candidates: Vec<NodeId>,
     last_contact: &LastContacts,
-    permits: &RestartPermits,
+    permits: &HaRestartSemaphores,
     placed: mpsc::Sender<(VmId, Option<NodeId>)>,
-) -> RestartAttempt {
+) -> HaRestartAttempt {
     let permit = permits.checks.acquire().await;
     let target = first_fit(daemon, state, vm, candidates).await;
     drop(permit);
     // The channel has capacity for every VM, and a closed receiver no longer needs the result.
     let _ = placed.send((vm.id, target)).await;
-    let without = RestartAttempt { vm: vm.id, from: vm.home, to: None };
+    let without = HaRestartAttempt { vm: vm.id, from: vm.home, to: None };
     let Some(to) = target else { return without };
     let _permit = permits.proposals.acquire().await;
     if propose_restart(daemon, state, vm, last_contact, to).await {
-        RestartAttempt { to: target, ..without }
+        HaRestartAttempt { to: target, ..without }
     } else {
         without
     }
@@ -281,7 +281,7 @@ async fn propose_restart(
     );
     let last_seen = vm.phase.owner().and_then(|owner| last_contact.get(&owner.node));
     let noticed_ms = last_seen.map_or(0, |at| u32::try_from(at.elapsed().as_millis()).unwrap_or(u32::MAX));
-    let silence = RestartTiming { noticed_ms, ..RestartTiming::default() };
+    let silence = HaRestartTiming { noticed_ms, ..HaRestartTiming::default() };
     let command = VmCommand::Restart { vm: vm.id, expect: vm.generation, to, term: 0, silence }.into();
     let why = match daemon
         .consensus()

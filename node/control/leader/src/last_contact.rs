@@ -29,7 +29,7 @@ impl LastLeader {
 
 #[cfg(test)]
 mod tests {
-    use pollux_raft::{LivenessVerdict, LogHealth};
+    use pollux_raft::{LivenessVerdict, RaftLogHealth};
     use pollux_state::id::Incarnation;
 
     use super::*;
@@ -41,7 +41,7 @@ mod tests {
             verdict: LivenessVerdict::Down,
             silent_ms: 3_000,
             incarnation,
-            log: LogHealth::Well,
+            log: RaftLogHealth::Well,
         };
         let mut last = LastLeader::default();
         last.record(NodeId(1), Duration::from_millis(20));

@@ -13,9 +13,9 @@
 //!
 //! [`pollux_state::placement`] ranks the nodes. Host-local information comes through the trait [`LeaderContext`]: this package must never depend on the daemon itself, nor on VMs, volumes and QEMU.
 
-mod availability;
+mod availability_events;
 pub mod draining;
-mod former_peers;
+mod former_lockstep_peers;
 pub mod ha_restart;
 mod last_contact;
 mod pairing;
@@ -29,11 +29,11 @@ use pollux_state::{
     ClusterState, Command, Proposal, UnixMs,
     id::{NodeId, VmId},
     node::Node,
-    operation::AccompanyingVolume,
+    operation::VolumeMigratingWithVm,
     placement::Scheduler,
     vm::{Vm, VmSpec},
 };
-use pollux_wire::fault::BoxError;
+use pollux_wire::rpc_error_codes::BoxError;
 
 /// The leader's view of the nodes' health. `None`: the leader could not be asked.
 pub type NodeHealthMap = Option<BTreeMap<NodeId, NodeHealth>>;
@@ -89,7 +89,7 @@ pub trait LeaderContext: Send + Sync {
         _vm: &'a Vm,
         _from: NodeId,
         _: &'a NodeHealthMap,
-    ) -> BoxFuture<'a, Vec<AccompanyingVolume>> {
+    ) -> BoxFuture<'a, Vec<VolumeMigratingWithVm>> {
         Box::pin(async move { Vec::new() })
     }
 
@@ -119,7 +119,7 @@ pub async fn lead(daemon: &dyn LeaderContext) {
         pairing::run(daemon),
         ha_restart::run(daemon),
         draining::run(daemon),
-        availability::watch_hosts(daemon),
-        availability::watch_quorum(daemon)
+        availability_events::watch_hosts(daemon),
+        availability_events::watch_quorum(daemon)
     );
 }

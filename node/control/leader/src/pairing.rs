@@ -2,7 +2,7 @@
 //! secondary that must leave, or is not the preferred one.
 //!
 //! The leader proposes one entry; the two nodes see it and form the pair. After a pair has failed, the leader retries
-//! later, with another node if possible. A node with retained memory of the guest ([`FormerPeers`]) is tried first, and
+//! later, with another node if possible. A node with retained memory of the guest ([`FormerLockstepPeers`]) is tried first, and
 //! immediately.
 
 use std::{
@@ -16,14 +16,14 @@ use pollux_state::{
     id::{NodeId, OpId, VmId},
     node::Node,
     placement,
-    vm::{DesiredState, PairRole, Phase, Protection, Vm},
+    vm::{DesiredState, PairRole, Protection, Vm, VmOwnershipPhase},
 };
 use tokio::time::{Instant, MissedTickBehavior};
 
 use crate::{
     LeaderContext, NodeHealthMap,
-    former_peers::{FormerPeer, FormerPeers},
-    secondary_replacement::{ReplacementWait, is_losing_replica},
+    former_lockstep_peers::{FormerLockstepPeer, FormerLockstepPeers},
+    secondary_replacement::{SecondaryReplacementWait, is_losing_replica},
 };
 
 /// Interval between checks.
@@ -53,7 +53,7 @@ struct PairingAttempts {
     /// The node that was last seen to be the secondary's successor.
     successor: Option<NodeId>,
     /// Present while no node can be the successor.
-    replacement_wait: Option<ReplacementWait>,
+    replacement_wait: Option<SecondaryReplacementWait>,
     failures: u32,
     not_before: Option<Instant>,
     /// The secondary of the last pair that ended.
@@ -94,7 +94,7 @@ impl PairingAttempts {
             // The backoff between successors does not delay an unprotected VM.
             self.not_before = None;
         }
-        if !matches!(vm.phase, Phase::Running { .. }) {
+        if !matches!(vm.phase, VmOwnershipPhase::Running { .. }) {
             // The pair ended with a migration, or because the VM stopped: that is not a failure.
             *self = Self { requested_at: self.requested_at, ..Self::default() };
             return;
@@ -118,7 +118,7 @@ pub(crate) async fn run(daemon: &dyn LeaderContext) {
     let mut ticks = tokio::time::interval(POLL_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut attempts = BTreeMap::<VmId, PairingAttempts>::new();
-    let mut former_peers = FormerPeers::default();
+    let mut former_peers = FormerLockstepPeers::default();
     loop {
         ticks.tick().await;
         let (me, state) = (daemon.node(), daemon.consensus().watch().borrow().state.clone());
@@ -153,7 +153,7 @@ pub(crate) async fn run(daemon: &dyn LeaderContext) {
                 continue;
             }
             if replace.is_some_and(ReplaceSecondaryReason::is_forced) {
-                let waiting = tried.replacement_wait.get_or_insert(ReplacementWait::since(now));
+                let waiting = tried.replacement_wait.get_or_insert(SecondaryReplacementWait::since(now));
                 if !waiting.keep_waiting(daemon, vm).await {
                     propose(daemon, vm, VmCommand::DismissSecondary { vm: vm.id, expect: vm.generation }).await;
                 }
@@ -165,7 +165,7 @@ pub(crate) async fn run(daemon: &dyn LeaderContext) {
 }
 
 fn wants_pair(state: &ClusterState, vm: &Vm) -> bool {
-    let runs = matches!(vm.phase, Phase::Running { owner } if state.is_current(owner));
+    let runs = matches!(vm.phase, VmOwnershipPhase::Running { owner } if state.is_current(owner));
     let alone = vm.pair.is_none() && vm.taken.is_none() && vm.successor.is_none();
     runs && alone && vm.desired == DesiredState::Running && !state.awaits_unpairing(vm.id)
 }
@@ -179,7 +179,12 @@ fn wants_successor(state: &ClusterState, vm: &Vm) -> Option<ReplaceSecondaryReas
 
 /// Proposes a node with retained memory as the secondary, and returns whether that was committed. `None`: it is not
 /// eligible now.
-async fn try_rejoin(daemon: &dyn LeaderContext, state: &ClusterState, vm: &Vm, former: FormerPeer) -> Option<bool> {
+async fn try_rejoin(
+    daemon: &dyn LeaderContext,
+    state: &ClusterState,
+    vm: &Vm,
+    former: FormerLockstepPeer,
+) -> Option<bool> {
     let is_wanted = vm
         .terms
         .second_node
@@ -220,12 +225,12 @@ async fn pair(
     daemon: &dyn LeaderContext,
     state: &ClusterState,
     vm: &Vm,
-    (avoid, former): (Option<NodeId>, Option<FormerPeer>),
+    (avoid, former): (Option<NodeId>, Option<FormerLockstepPeer>),
     replace: Option<ReplaceSecondaryReason>,
 ) -> bool {
     let Some((mut candidates, health)) = candidates(daemon, state, vm).await else { return true };
     // The owner would try to reach it for a long time.
-    candidates.retain(|node| former != Some(FormerPeer { node: node.id, reaches_owner: false }));
+    candidates.retain(|node| former != Some(FormerLockstepPeer { node: node.id, reaches_owner: false }));
     if replace.is_some() {
         candidates.retain(|node| !is_losing_replica(state, vm, node.id));
     }

@@ -8,7 +8,7 @@ use pollux_raft::LivenessVerdict;
 use pollux_state::{
     ClusterState, Command, VolumeCommand,
     id::NodeId,
-    operation::AccompanyingVolume,
+    operation::VolumeMigratingWithVm,
     placement,
     vm::Vm,
     volume::{StorageMigrationStage, Volume},
@@ -22,14 +22,14 @@ const GRACE_PERIOD: Duration = Duration::from_secs(15);
 
 /// The wait for a node that can replace one secondary.
 #[derive(Debug)]
-pub(crate) struct ReplacementWait {
+pub(crate) struct SecondaryReplacementWait {
     /// The start of the wait, or the last time at which a copy that may end it was in progress.
     since: Instant,
     /// True once the storage migrations were started. Failed or cancelled ones are not retried.
     has_migrated: bool,
 }
 
-impl ReplacementWait {
+impl SecondaryReplacementWait {
     pub(crate) fn since(now: Instant) -> Self {
         Self { since: now, has_migrated: false }
     }
@@ -72,9 +72,9 @@ impl ReplacementWait {
 }
 
 /// Starts storage migrations. `false`: there are none, or not all were committed.
-async fn migrate_replicas(daemon: &dyn LeaderContext, vm: &Vm, migrations: Vec<AccompanyingVolume>) -> bool {
+async fn migrate_replicas(daemon: &dyn LeaderContext, vm: &Vm, migrations: Vec<VolumeMigratingWithVm>) -> bool {
     let has_some = !migrations.is_empty();
-    for AccompanyingVolume { volume, from, pool, version } in migrations {
+    for VolumeMigratingWithVm { volume, from, pool, version } in migrations {
         let begin = VolumeCommand::BeginVolumeMove { volume, from, pool, keep_ms: 0, version, bandwidth: None };
         if let Err(error) = daemon.change(Command::Volume(begin)).await {
             tracing::info!(vm = vm.spec.name, %error, "cannot migrate a replica off the drained secondary yet");

@@ -7,8 +7,8 @@ use std::{
 };
 
 use pollux_link::{
-    ClusterCa, ClusterCaError, Fingerprint, IdentityError, JoinError, JoinToken, NodeIdentity, NodeKey, PeerRole,
-    TokenError,
+    CertificateFingerprint, ClusterCa, ClusterCaError, ClusterJoinError, JoinToken, JoinTokenParseError,
+    NodeIdentityError, NodeKeyPair, NodeTlsIdentity, PeerRole,
 };
 use pollux_state::{
     Command, Proposal,
@@ -16,7 +16,7 @@ use pollux_state::{
 };
 use serde::Serialize;
 
-use crate::dir::{self, DirError, NodeFile, StateDir};
+use crate::dir::{self, NodeConfigFile, StateDir, StateDirError};
 
 /// The ID of the node that bootstraps a cluster.
 const FIRST_NODE: NodeId = NodeId(1);
@@ -25,7 +25,7 @@ const JOIN_MS_MAX: u64 = 20_000;
 
 /// A newly bootstrapped cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct InitReport {
+pub struct ClusterInitReport {
     /// The cluster's identity.
     pub cluster: String,
     /// The first node's name.
@@ -40,7 +40,7 @@ pub struct InitReport {
 
 /// Bootstrapping failed.
 #[derive(Debug, thiserror::Error)]
-pub enum InitError {
+pub enum ClusterInitError {
     /// The directory belongs to a node already.
     #[error("{0} already belongs to a node; choose another directory, or delete it if that node no longer exists")]
     AlreadyInitialized(PathBuf),
@@ -49,27 +49,27 @@ pub enum InitError {
     Listen(SocketAddr),
     /// The directory cannot be used.
     #[error(transparent)]
-    Dir(#[from] DirError),
+    Dir(#[from] StateDirError),
     /// The CA cannot be created or stored.
     #[error("cannot create the cluster's CA: {0}")]
     Authority(#[from] ClusterCaError),
     /// The first node's identity cannot be stored.
     #[error("cannot store the node's identity: {0}")]
-    Identity(#[from] IdentityError),
+    Identity(#[from] NodeIdentityError),
 }
 
 /// Bootstraps a cluster with this node as its first: creates the CA and the node's identity. The daemon does the rest
 /// at its first start. `node.json` is written last, so that an incomplete directory is never taken for a complete one.
 ///
 /// # Errors
-/// [`InitError`]; the directory can be used again.
-pub fn init(path: &Path, name: &str, listen: SocketAddr) -> Result<InitReport, InitError> {
+/// [`ClusterInitError`]; the directory can be used again.
+pub fn init(path: &Path, name: &str, listen: SocketAddr) -> Result<ClusterInitReport, ClusterInitError> {
     let dir = StateDir::open(path);
     if dir.is_initialized() {
-        return Err(InitError::AlreadyInitialized(path.to_owned()));
+        return Err(ClusterInitError::AlreadyInitialized(path.to_owned()));
     }
     if listen.ip().is_unspecified() || listen.port() == 0 {
-        return Err(InitError::Listen(listen));
+        return Err(ClusterInitError::Listen(listen));
     }
     let dir = StateDir::create(path)?;
     dir.clear_unfinished_bootstrap()?;
@@ -84,8 +84,8 @@ pub fn init(path: &Path, name: &str, listen: SocketAddr) -> Result<InitReport, I
     let at = u64::try_from(now.as_millis()).unwrap_or(u64::MAX);
     let proposal = Proposal { user: None, id: OpId(rand::random()), by: FIRST_NODE, at, command };
     dir::write_json(&dir.bootstrap_file(), &proposal)?;
-    dir::write_json(&dir.node_file(), &NodeFile::new(listen))?;
-    Ok(InitReport {
+    dir::write_json(&dir.node_file(), &NodeConfigFile::new(listen))?;
+    Ok(ClusterInitReport {
         cluster: cluster.to_string(),
         node: name.to_owned(),
         listen,
@@ -122,16 +122,16 @@ pub enum NodeJoinError {
     Listen(SocketAddr),
     /// The token is malformed.
     #[error("{0}")]
-    Token(#[from] TokenError),
+    Token(#[from] JoinTokenParseError),
     /// The directory cannot be used.
     #[error(transparent)]
-    Dir(#[from] DirError),
+    Dir(#[from] StateDirError),
     /// The cluster refused, or did not answer.
     #[error("{0}")]
-    Join(#[from] JoinError),
+    Join(#[from] ClusterJoinError),
     /// The node's key, or the identity that it received, cannot be stored.
     #[error("cannot store the node's key and identity: {0}")]
-    Identity(#[from] IdentityError),
+    Identity(#[from] NodeIdentityError),
 }
 
 /// Joins the cluster that made `token`.
@@ -148,12 +148,12 @@ pub async fn join(path: &Path, token: &str, listen: SocketAddr) -> Result<JoinRe
     }
     let token: JoinToken = token.trim().parse()?;
     let dir = StateDir::create(path)?;
-    let identity = match NodeIdentity::load(&dir.identity()) {
+    let identity = match NodeTlsIdentity::load(&dir.identity()) {
         // An earlier attempt was admitted, but could not write `node.json`.
         Ok(known) if known.cluster() == token.cluster && known.name() == token.node_name => known,
         Ok(_) | Err(_) => request_join(&dir, &token, listen).await?,
     };
-    dir::write_json(&dir.node_file(), &NodeFile::new(listen))?;
+    dir::write_json(&dir.node_file(), &NodeConfigFile::new(listen))?;
     dir.remove_join_keys()?;
     Ok(JoinReport {
         cluster: identity.cluster().to_string(),
@@ -165,8 +165,8 @@ pub async fn join(path: &Path, token: &str, listen: SocketAddr) -> Result<JoinRe
     })
 }
 
-async fn request_join(dir: &StateDir, token: &JoinToken, listen: SocketAddr) -> Result<NodeIdentity, NodeJoinError> {
-    let key = NodeKey::load_or_generate(&dir.joining_key(token))?;
+async fn request_join(dir: &StateDir, token: &JoinToken, listen: SocketAddr) -> Result<NodeTlsIdentity, NodeJoinError> {
+    let key = NodeKeyPair::load_or_generate(&dir.joining_key(token))?;
     let deadline = Duration::from_millis(JOIN_MS_MAX);
     let joined = pollux_link::join(token, &token.node_name, listen, &key, deadline).await?;
     joined.identity.save(&dir.identity())?;
@@ -176,5 +176,5 @@ async fn request_join(dir: &StateDir, token: &JoinToken, listen: SocketAddr) -> 
 /// The hash of a node's key, as the cluster's state holds it.
 #[must_use]
 pub fn key_hash(public: &[u8]) -> [u8; 32] {
-    Fingerprint::compute(public).0
+    CertificateFingerprint::compute(public).0
 }

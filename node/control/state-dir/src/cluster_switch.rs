@@ -15,26 +15,26 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use pollux_link::NodeIdentity;
+use pollux_link::NodeTlsIdentity;
 use serde::{Deserialize, Serialize};
 
-use crate::dir::{self, DirError, NodeFile, StateDir, ignore_not_found, io_error};
+use crate::dir::{self, NodeConfigFile, StateDir, StateDirError, ignore_not_found, io_error};
 
 /// The parts that make a node a member of a cluster.
 const PARTS: [&str; 3] = ["identity", "authority", "log"];
 
 #[derive(Debug, Serialize, Deserialize)]
-struct SwitchRecord {
+struct ClusterSwitchRecord {
     /// Directory in `former/` for the old parts, named after the cluster that the node leaves.
     leaves: String,
-    node: NodeFile,
+    node: NodeConfigFile,
 }
 
 /// Creates an empty directory for the new parts.
 ///
 /// # Errors
-/// [`DirError`].
-pub fn begin(dir: &StateDir) -> Result<StateDir, DirError> {
+/// [`StateDirError`].
+pub fn begin(dir: &StateDir) -> Result<StateDir, StateDirError> {
     let path = dir.staging();
     ignore_not_found(fs::remove_dir_all(&path)).map_err(|source| io_error(&path, source))?;
     StateDir::create(&path)
@@ -43,27 +43,27 @@ pub fn begin(dir: &StateDir) -> Result<StateDir, DirError> {
 /// Declares the new parts complete: the next [`finish`], at the latest that of the next daemon, puts them in place.
 ///
 /// # Errors
-/// [`DirError`].
-pub fn commit(dir: &StateDir, leaves: &NodeIdentity, node: NodeFile) -> Result<PathBuf, DirError> {
+/// [`StateDirError`].
+pub fn commit(dir: &StateDir, leaves: &NodeTlsIdentity, node: NodeConfigFile) -> Result<PathBuf, StateDirError> {
     let (staged, cluster) = (StateDir::open(&dir.staging()), leaves.cluster().to_string());
     // The directory may exist, if a person has restored an earlier state by hand.
     let names = std::iter::once(cluster.clone()).chain((2..).map(|time| format!("{cluster}-{time}")));
     let leaves = names.into_iter().find(|name| !dir.former(name).exists()).unwrap_or(cluster);
     let former = dir.former(&leaves);
-    dir::write_json(&staged.node_file(), &SwitchRecord { leaves, node })?;
+    dir::write_json(&staged.node_file(), &ClusterSwitchRecord { leaves, node })?;
     Ok(former)
 }
 
 /// Finishes a replacement that was declared complete, if there is one.
 ///
 /// # Errors
-/// [`DirError`].
-pub fn finish(dir: &StateDir) -> Result<(), DirError> {
+/// [`StateDirError`].
+pub fn finish(dir: &StateDir) -> Result<(), StateDirError> {
     let staged = StateDir::open(&dir.staging());
     if !staged.node_file().exists() {
         return Ok(());
     }
-    let SwitchRecord { leaves, node } = dir::read_json(&staged.node_file())?;
+    let ClusterSwitchRecord { leaves, node } = dir::read_json(&staged.node_file())?;
     let former = StateDir::create(&dir.former(&leaves))?;
     let marker = dir.former(&leaves).join("whole");
     if !marker.exists() {
@@ -77,7 +77,7 @@ pub fn finish(dir: &StateDir) -> Result<(), DirError> {
     ignore_not_found(fs::remove_dir_all(dir.staging())).map_err(|source| io_error(&dir.staging(), source))
 }
 
-fn move_part(from: &StateDir, to: &StateDir, part: &str) -> Result<(), DirError> {
+fn move_part(from: &StateDir, to: &StateDir, part: &str) -> Result<(), StateDirError> {
     let (from, to) = (from.join(part), to.join(part));
     match fs::rename(&from, &to) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(io_error(&from, error)),
@@ -85,7 +85,7 @@ fn move_part(from: &StateDir, to: &StateDir, part: &str) -> Result<(), DirError>
     }
 }
 
-fn sync_dir(path: &Path) -> Result<(), DirError> {
+fn sync_dir(path: &Path) -> Result<(), StateDirError> {
     File::open(path).and_then(|file| file.sync_all()).map_err(|source| io_error(path, source))
 }
 
@@ -108,15 +108,15 @@ mod tests {
             let temp = tempfile::tempdir().expect("a directory");
             let dir = StateDir::create(&temp.path().join("n1")).expect("made");
             let listen = "10.0.0.1:7700".parse().expect("an address");
-            dir::write_json(&dir.node_file(), &NodeFile::new(listen)).expect("written");
+            dir::write_json(&dir.node_file(), &NodeConfigFile::new(listen)).expect("written");
             PARTS.iter().for_each(|part| write_tag(&dir, part, "old"));
             let staged = begin(&dir).expect("it is begun");
             finish(&dir).expect("nothing is decided yet");
             assert_eq!(read_tag(&dir, "log").as_deref(), Some("old"));
             // This node has no authority in the new cluster.
             ["identity", "log"].iter().for_each(|part| write_tag(&staged, part, "new"));
-            let node = NodeFile { origin: Some("c1".into()), ..NodeFile::new(listen) };
-            dir::write_json(&staged.node_file(), &SwitchRecord { leaves: "c1".into(), node: node.clone() })
+            let node = NodeConfigFile { origin: Some("c1".into()), ..NodeConfigFile::new(listen) };
+            dir::write_json(&staged.node_file(), &ClusterSwitchRecord { leaves: "c1".into(), node: node.clone() })
                 .expect("decided");
 
             let former = StateDir::create(&dir.former("c1")).expect("made");
@@ -132,7 +132,7 @@ mod tests {
                 let now = PARTS.map(|part| read_tag(&dir, part));
                 assert_eq!(now, [Some("new".into()), None, Some("new".into())], "after {done} steps");
                 assert_eq!(PARTS.map(|part| read_tag(&former, part)), [(); 3].map(|()| Some("old".to_owned())));
-                assert_eq!(dir::read_json::<NodeFile>(&dir.node_file()).expect("read"), node);
+                assert_eq!(dir::read_json::<NodeConfigFile>(&dir.node_file()).expect("read"), node);
                 assert!(!dir.staging().exists());
             }
         }

@@ -3,7 +3,7 @@
 //! ```text
 //!   identity/      this node's certificate and key, and the cluster's CA certificate
 //!   authority/     the CA key; on the first node, and on nodes that have received a copy
-//!   node.json      the node's address, and the rest of `NodeFile`
+//!   node.json      the node's address, and the rest of `NodeConfigFile`
 //!   founding.json  the bootstrap log entry; only on the first node, until it is committed
 //!   joining-*.pem  the key of a pending join request
 //!   log/           the Raft store
@@ -30,7 +30,7 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 /// A state directory that cannot be used.
 #[derive(Debug, thiserror::Error)]
-pub enum DirError {
+pub enum StateDirError {
     /// A file or directory in it cannot be read or written.
     #[error("{path}: {source}")]
     Io {
@@ -58,7 +58,7 @@ pub struct StateDir(PathBuf);
 
 /// The content of `node.json`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct NodeFile {
+pub struct NodeConfigFile {
     /// Version of this file's format.
     pub version: u8,
     /// The address at which the daemon listens and the other nodes reach it.
@@ -79,7 +79,7 @@ pub struct NodeFile {
     pub origin: Option<String>,
 }
 
-impl NodeFile {
+impl NodeConfigFile {
     /// The file of a node that has not run yet.
     #[must_use]
     pub fn new(listen: SocketAddr) -> Self {
@@ -97,8 +97,8 @@ impl StateDir {
     /// Opens the directory, or creates it, accessible to root only.
     ///
     /// # Errors
-    /// [`DirError`].
-    pub fn create(path: &Path) -> Result<Self, DirError> {
+    /// [`StateDirError`].
+    pub fn create(path: &Path) -> Result<Self, StateDirError> {
         fs::DirBuilder::new().recursive(true).mode(0o700).create(path).map_err(|source| io_error(path, source))?;
         Ok(Self(path.to_owned()))
     }
@@ -127,7 +127,7 @@ impl StateDir {
         self.0.join("authority")
     }
 
-    /// Path of `node.json`, a [`NodeFile`].
+    /// Path of `node.json`, a [`NodeConfigFile`].
     #[must_use]
     pub fn node_file(&self) -> PathBuf {
         self.0.join("node.json")
@@ -148,8 +148,8 @@ impl StateDir {
     /// Deletes the bootstrap entry's file once it is in the log.
     ///
     /// # Errors
-    /// [`DirError`].
-    pub fn remove_bootstrap_file(&self) -> Result<(), DirError> {
+    /// [`StateDirError`].
+    pub fn remove_bootstrap_file(&self) -> Result<(), StateDirError> {
         let path = self.bootstrap_file();
         ignore_not_found(fs::remove_file(&path)).map_err(|source| io_error(&path, source))
     }
@@ -164,8 +164,8 @@ impl StateDir {
     /// Deletes the keys of all requests to join: the node has joined, and its key is part of its identity.
     ///
     /// # Errors
-    /// [`DirError`].
-    pub(crate) fn remove_join_keys(&self) -> Result<(), DirError> {
+    /// [`StateDirError`].
+    pub(crate) fn remove_join_keys(&self) -> Result<(), StateDirError> {
         let entries = fs::read_dir(&self.0).map_err(|source| io_error(&self.0, source))?;
         for entry in entries {
             let path = entry.map_err(|source| io_error(&self.0, source))?.path();
@@ -181,8 +181,8 @@ impl StateDir {
     /// has run on them, and no other node knows their cluster.
     ///
     /// # Errors
-    /// [`DirError`].
-    pub(crate) fn clear_unfinished_bootstrap(&self) -> Result<(), DirError> {
+    /// [`StateDirError`].
+    pub(crate) fn clear_unfinished_bootstrap(&self) -> Result<(), StateDirError> {
         if self.authority().exists() && !self.is_initialized() {
             for path in [self.identity(), self.authority()] {
                 ignore_not_found(fs::remove_dir_all(&path)).map_err(|source| io_error(&path, source))?;
@@ -261,8 +261,8 @@ impl StateDir {
     /// Locks the directory for this process until the returned file is dropped.
     ///
     /// # Errors
-    /// [`DirError::InUse`]: another process has it.
-    pub fn lock(&self) -> Result<File, DirError> {
+    /// [`StateDirError::InUse`]: another process has it.
+    pub fn lock(&self) -> Result<File, StateDirError> {
         let path = self.0.join("lock");
         let file = OpenOptions::new()
             .write(true)
@@ -273,7 +273,7 @@ impl StateDir {
             .map_err(|source| io_error(&path, source))?;
         match flock(&file, FlockOperation::NonBlockingLockExclusive) {
             Ok(()) => Ok(file),
-            Err(rustix::io::Errno::WOULDBLOCK) => Err(DirError::InUse(self.0.clone())),
+            Err(rustix::io::Errno::WOULDBLOCK) => Err(StateDirError::InUse(self.0.clone())),
             Err(error) => Err(io_error(&path, error.into())),
         }
     }
@@ -282,9 +282,10 @@ impl StateDir {
 /// Writes a file atomically, readable only by root.
 ///
 /// # Errors
-/// [`DirError`]; the file is unchanged.
-pub fn write_json<T: Serialize>(path: &Path, value: &T) -> Result<(), DirError> {
-    let text = serde_json::to_vec_pretty(value).map_err(|source| DirError::Malformed { path: path.into(), source })?;
+/// [`StateDirError`]; the file is unchanged.
+pub fn write_json<T: Serialize>(path: &Path, value: &T) -> Result<(), StateDirError> {
+    let text =
+        serde_json::to_vec_pretty(value).map_err(|source| StateDirError::Malformed { path: path.into(), source })?;
     let fresh = path.with_extension("new");
     let write = || {
         let mut file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&fresh)?;
@@ -302,10 +303,10 @@ pub fn write_json<T: Serialize>(path: &Path, value: &T) -> Result<(), DirError> 
 /// Reads a file that [`write_json`] has written.
 ///
 /// # Errors
-/// [`DirError`]: it is not there, or malformed.
-pub fn read_json<T: DeserializeOwned>(path: &Path) -> Result<T, DirError> {
+/// [`StateDirError`]: it is not there, or malformed.
+pub fn read_json<T: DeserializeOwned>(path: &Path) -> Result<T, StateDirError> {
     let text = fs::read(path).map_err(|source| io_error(path, source))?;
-    serde_json::from_slice(&text).map_err(|source| DirError::Malformed { path: path.into(), source })
+    serde_json::from_slice(&text).map_err(|source| StateDirError::Malformed { path: path.into(), source })
 }
 
 /// Accepts the removal of a file that never existed.
@@ -321,8 +322,8 @@ pub fn ignore_not_found(removed: io::Result<()>) -> io::Result<()> {
 
 /// The error for a failed access to `path`.
 #[must_use]
-pub fn io_error(path: &Path, source: io::Error) -> DirError {
-    DirError::Io { path: path.to_owned(), source }
+pub fn io_error(path: &Path, source: io::Error) -> StateDirError {
+    StateDirError::Io { path: path.to_owned(), source }
 }
 
 #[cfg(test)]
@@ -334,7 +335,7 @@ mod tests {
         let temporary = tempfile::tempdir().expect("a temporary directory");
         let dir = StateDir::create(&temporary.path().join("state")).expect("made");
         let held = dir.lock().expect("the first daemon has it");
-        assert!(matches!(dir.lock(), Err(DirError::InUse(_))));
+        assert!(matches!(dir.lock(), Err(StateDirError::InUse(_))));
         drop(held);
         dir.lock().expect("the next daemon has it");
     }
@@ -343,12 +344,12 @@ mod tests {
     fn json_round_trips_and_errors_name_the_file() {
         let temporary = tempfile::tempdir().expect("a temporary directory");
         let path = temporary.path().join("node.json");
-        let node = NodeFile::new("10.0.0.1:7700".parse().expect("an address"));
+        let node = NodeConfigFile::new("10.0.0.1:7700".parse().expect("an address"));
         write_json(&path, &node).expect("written");
-        assert_eq!(read_json::<NodeFile>(&path).expect("read"), node);
+        assert_eq!(read_json::<NodeConfigFile>(&path).expect("read"), node);
 
         fs::write(&path, "{").expect("written");
-        let error = read_json::<NodeFile>(&path).expect_err("half a file");
+        let error = read_json::<NodeConfigFile>(&path).expect_err("half a file");
         assert!(error.to_string().contains("node.json"), "{error}");
     }
 }

@@ -14,8 +14,8 @@
 pub mod bootstrap;
 pub mod cluster_switch;
 pub mod dir;
+pub mod disaster_recovery_plan;
 pub mod readdress;
-pub mod recovery;
 
 /// Default directory for a node's identity, log and keys.
 pub const DEFAULT_DIR: &str = "/var/lib/pollux";

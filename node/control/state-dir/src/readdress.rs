@@ -12,7 +12,7 @@ use std::{
 
 use serde::Serialize;
 
-use crate::dir::{self, DirError, NodeFile, StateDir};
+use crate::dir::{self, NodeConfigFile, StateDir, StateDirError};
 
 /// The new address of a node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -38,7 +38,7 @@ pub enum ReaddressError {
     Address(SocketAddr),
     /// The directory cannot be used, or its daemon runs.
     #[error(transparent)]
-    Dir(#[from] DirError),
+    Dir(#[from] StateDirError),
 }
 
 /// Gives the node in `path` another address, and records the new addresses of others. Its daemon must not run.
@@ -59,7 +59,7 @@ pub fn readdress(
         return Err(ReaddressError::Address(*address));
     }
     let _lock = dir.lock()?;
-    let mut node: NodeFile = dir::read_json(&dir.node_file())?;
+    let mut node: NodeConfigFile = dir::read_json(&dir.node_file())?;
     let before = std::mem::replace(&mut node.listen, listen);
     // The same list can be used on all hosts, so this node may be in it.
     node.moved = moved.iter().filter(|(_, now)| **now != listen).map(|(was, now)| (*was, *now)).collect();
@@ -87,7 +87,7 @@ mod tests {
         let other = (address("10.0.0.2:7700"), address("10.1.0.2:7700"));
         let report = readdress(&path, new, &[(old, new), other].into()).expect("nobody uses it");
         assert_eq!((report.before, report.listen, &report.moved), (old, new, &[other].into()));
-        let kept: NodeFile = dir::read_json(&StateDir::open(&path).node_file()).expect("it is there");
+        let kept: NodeConfigFile = dir::read_json(&StateDir::open(&path).node_file()).expect("it is there");
         assert_eq!((kept.listen, kept.moved), (new, [other].into()));
 
         let lock = StateDir::open(&path).lock().expect("nobody has it");

@@ -26,7 +26,7 @@ const EVENT: u8 = 2;
 
 /// Position at which a client starts to read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum ConsoleStart {
+pub enum ConsoleStartPosition {
     /// This many bytes before the end of the output so far.
     Last(u64),
     /// At this position in the guest's whole output.
@@ -88,7 +88,7 @@ pub enum ConsoleEvent {
 /// A frame that does not decode.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("this version cannot decode a console frame of {0} bytes")]
-pub struct BadFrame(usize);
+pub struct BadConsoleFrame(usize);
 
 impl ConsoleFrame {
     /// Encodes the frame body. Output must not exceed [`OUTPUT_BYTES_MAX`].
@@ -115,8 +115,8 @@ impl ConsoleFrame {
     ///
     /// # Errors
     /// The frame is malformed.
-    pub fn decode(frame: &[u8]) -> Result<Self, BadFrame> {
-        let bad = BadFrame(frame.len());
+    pub fn decode(frame: &[u8]) -> Result<Self, BadConsoleFrame> {
+        let bad = BadConsoleFrame(frame.len());
         match frame.split_first() {
             Some((&OUTPUT, body)) => {
                 let (at, bytes) = body.split_first_chunk().ok_or(bad)?;
@@ -147,7 +147,7 @@ mod tests {
         for garbage in
             [&b""[..], b"\x01short", b"\x01\xff\xff\xff\xff\xff\xff\xff\xffx", b"\x02{}", b"\x03", b"\x02\xff"]
         {
-            assert_eq!(ConsoleFrame::decode(garbage), Err(BadFrame(garbage.len())), "{garbage:?}");
+            assert_eq!(ConsoleFrame::decode(garbage), Err(BadConsoleFrame(garbage.len())), "{garbage:?}");
         }
         let newer = [b"\x02".as_slice(), br#"{"news":"resized","columns":80}"#].concat();
         assert_eq!(

@@ -18,32 +18,32 @@
 //! level-triggered, so a lost response is harmless.
 
 mod access;
-mod change;
 mod chaos;
-mod check;
 mod cluster;
 pub mod console;
-mod create;
-mod definition;
+mod create_vm;
 mod error;
 mod event;
 mod failover;
-mod hosts;
+mod host_check;
+mod import_export;
 mod iso;
 mod migration;
 mod node;
 mod operation;
-mod placement;
+mod placement_explanation;
 mod pool;
 mod problem;
 mod protection;
-pub mod request;
+mod replica_verification;
+pub mod request_codec;
+mod scheduling;
 pub mod size;
 mod snapshot;
-mod transfer;
+mod update_requests;
 mod usage;
-mod verification;
 mod vm;
+mod vm_definition;
 pub mod vm_file;
 mod volume;
 
@@ -51,24 +51,21 @@ pub use access::{
     AccessView, AddUser, BeginUpload, KeyView, PortView, SetUser, UPLOAD_PREFIX, UploadView, UserRole, UserView,
     WEB_PORT,
 };
-pub use change::{AcceptReplica, RenameVolume, RestartVm, SetVm, SetVolume};
 pub use chaos::{
     AbortFaults, AllowFaults, ChaosView, FaultForecast, FaultKind, FaultView, FaultWay, FaultyStorage, InjectFault,
     PermissionView, VmFate, VmForecast,
 };
-pub use check::{CheckState, CheckView};
 pub use cluster::{ClusterView, TokenRequest, TokenView};
-pub use create::{
+pub use create_vm::{
     CreateNic, CreateVm, Firmware, MEMORY_MIB_DEFAULT, Priority, VCPUS_DEFAULT, WINDOWS_MEMORY_MIB_DEFAULT,
     WINDOWS_VCPUS_DEFAULT, Watchdog,
 };
-pub use definition::{ApplyVm, PlanVm, SettingChange, VmDefinition, VmPlan};
 pub use error::{ApiError, ErrorCode, ErrorKind};
 pub use event::{EventView, EventsView};
 pub use failover::{FailoverView, FailoversView};
-pub use hosts::{
-    Balance, BalanceStep, BalanceView, DrainNode, DrainPlan, DrainStep, DrainView, HealingView, LabelNode, PlaceVm,
-    SetHealing,
+pub use host_check::{CheckState, CheckView};
+pub use import_export::{
+    ExportVolume, IMPORT_BYTES_MAX_DEFAULT, ImageFormat, ImportVm, ImportVolume, TransferKind, TransferView, VmImage,
 };
 pub use iso::{
     DiscView, EjectDisc, INSTALL_DISK_BYTES_DEFAULT, INSTALL_MEMORY_MIB_DEFAULT, InsertDisc, InstallVm,
@@ -79,20 +76,23 @@ pub use migration::{
 };
 pub use node::{Health, LogState, Lost, NodeRole, NodeView, RejectionCounts, RemoveNode, RemovedView};
 pub use operation::{CopyView, OperationKind, OperationResult, OperationView, PauseView, ProgressView, ReportView};
-pub use placement::{PlaceView, RECENT_EVENTS_MAX, WhyView};
+pub use placement_explanation::{PlaceView, RECENT_EVENTS_MAX, WhyView};
 pub use pool::{AddPool, PoolState, PoolView};
 pub use problem::{Problem, ProblemCode, Subjects};
 pub use protection::{
     BesideView, ComparisonView, FailOverVm, LockstepCost, LockstepForecast, LockstepPreflight, ProtectVm, Protection,
     SecondaryView, Unprotected,
 };
-pub use snapshot::{CloneSnapshot, ClonedView, SnapshotRef, SnapshotView, SnapshotVolume};
-pub use transfer::{
-    ExportVolume, IMPORT_BYTES_MAX_DEFAULT, ImageFormat, ImportVm, ImportVolume, TransferKind, TransferView, VmImage,
+pub use replica_verification::{ByteRange, VerificationResult, VerificationView, VerifiedReplica, VerifyVolume};
+pub use scheduling::{
+    Balance, BalanceStep, BalanceView, DrainNode, DrainPlan, DrainStep, DrainView, HealingView, LabelNode, PlaceVm,
+    SetHealing,
 };
+pub use snapshot::{CloneSnapshot, ClonedView, SnapshotRef, SnapshotView, SnapshotVolume};
+pub use update_requests::{AcceptReplica, RenameVolume, RestartVm, SetVm, SetVolume};
 pub use usage::{Usage, UsageView};
-pub use verification::{ByteRange, VerificationResult, VerificationView, VerifiedReplica, VerifyVolume};
 pub use vm::{DeleteVm, Desired, NicView, Phase, ReleaseVm, Runtime, StartVm, StopVm, TakeBack, VmLog, VmView};
+pub use vm_definition::{ApplyVm, PlanVm, SettingChange, VmDefinition, VmPlan};
 pub use volume::{
     AddReplica, AttachVolume, ComparedView, CreateVolume, DeleteVolume, DifferingReplica, DiskView, GrowVolume,
     MoveVolume, ReplicaState, ReplicaView, VolumeHealth, VolumeMoveView, VolumeView, WriterView,

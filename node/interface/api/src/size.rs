@@ -3,7 +3,7 @@
 /// A text that is not a valid amount of bytes.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[expect(missing_docs, reason = "the messages document the variants")]
-pub enum SizeError {
+pub enum ByteSizeParseError {
     #[error("{0} is not a size; write it as 512M, 10G or 1.5T (powers of 1024)")]
     InvalidSize(String),
     #[error("{0} is not an amount of memory; write it as 512M or 2G")]
@@ -19,8 +19,8 @@ pub enum SizeError {
 ///
 /// # Errors
 /// The text is not a size.
-pub fn size(text: &str) -> Result<u64, SizeError> {
-    let invalid = || SizeError::InvalidSize(text.to_owned());
+pub fn size(text: &str) -> Result<u64, ByteSizeParseError> {
+    let invalid = || ByteSizeParseError::InvalidSize(text.to_owned());
     let text = text.trim();
     let digits = text.find(|c: char| !c.is_ascii_digit() && c != '.' && c != ',').unwrap_or(text.len());
     let (number, unit) = text.split_at(digits);
@@ -43,21 +43,22 @@ pub fn size(text: &str) -> Result<u64, SizeError> {
     let scale = 10u64.checked_pow(scale).ok_or_else(invalid)?;
     let bytes =
         whole.checked_mul(1 << shift).and_then(|whole| whole.checked_add(part.checked_mul(1 << shift)? / scale));
-    bytes.ok_or_else(|| SizeError::TooLarge(text.to_owned()))
+    bytes.ok_or_else(|| ByteSizeParseError::TooLarge(text.to_owned()))
 }
 
 /// An amount of memory in MiB: a bare number of them, or a [`size`].
 ///
 /// # Errors
 /// The text is not an amount of memory.
-pub fn memory_mib(text: &str) -> Result<u64, SizeError> {
+pub fn memory_mib(text: &str) -> Result<u64, ByteSizeParseError> {
     const MIB: u64 = 1 << 20;
     if let Ok(mib) = text.trim().parse::<u64>() {
-        return mib.checked_mul(MIB).map(|_| mib).ok_or_else(|| SizeError::TooLarge(format!("{text} MiB")));
+        return mib.checked_mul(MIB).map(|_| mib).ok_or_else(|| ByteSizeParseError::TooLarge(format!("{text} MiB")));
     }
-    let invalid = || SizeError::InvalidMemory(text.to_owned());
-    let bytes = size(text).map_err(|why| if matches!(why, SizeError::TooLarge(_)) { why } else { invalid() })?;
-    if bytes.is_multiple_of(MIB) { Ok(bytes / MIB) } else { Err(SizeError::FractionalMib(text.to_owned())) }
+    let invalid = || ByteSizeParseError::InvalidMemory(text.to_owned());
+    let bytes =
+        size(text).map_err(|why| if matches!(why, ByteSizeParseError::TooLarge(_)) { why } else { invalid() })?;
+    if bytes.is_multiple_of(MIB) { Ok(bytes / MIB) } else { Err(ByteSizeParseError::FractionalMib(text.to_owned())) }
 }
 
 #[cfg(test)]
@@ -82,7 +83,7 @@ mod tests {
             assert_eq!(size(typed), Ok(10 << 30), "{typed}");
         }
         assert_eq!(size("1,5G"), Ok(3 << 29));
-        assert!(matches!(size("1,500G"), Err(SizeError::InvalidSize(_))), "the comma is ambiguous");
+        assert!(matches!(size("1,500G"), Err(ByteSizeParseError::InvalidSize(_))), "the comma is ambiguous");
     }
 
     #[test]

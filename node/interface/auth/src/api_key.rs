@@ -16,7 +16,7 @@ pub(crate) fn sha256(bytes: &[u8]) -> [u8; 32] {
 
 /// 160 random bits. `Debug` hides them.
 #[derive(Clone)]
-pub struct Secret([u8; SECRET_BYTES]);
+pub struct ApiKeySecret([u8; SECRET_BYTES]);
 
 /// The text is not a key. The error omits it, since it may be another secret.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -35,7 +35,7 @@ fn hex(bytes: &[u8], f: &mut fmt::Formatter<'_>) -> fmt::Result {
     bytes.iter().try_for_each(|byte| write!(f, "{byte:02x}"))
 }
 
-impl Secret {
+impl ApiKeySecret {
     /// A new one. `None`: the system has no randomness.
     #[must_use]
     pub fn random() -> Option<Self> {
@@ -50,19 +50,19 @@ impl Secret {
     }
 }
 
-impl fmt::Debug for Secret {
+impl fmt::Debug for ApiKeySecret {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Secret(..)")
     }
 }
 
-impl fmt::Display for Secret {
+impl fmt::Display for ApiKeySecret {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         hex(&self.0, f)
     }
 }
 
-impl FromStr for Secret {
+impl FromStr for ApiKeySecret {
     type Err = InvalidApiKey;
 
     fn from_str(text: &str) -> Result<Self, InvalidApiKey> {
@@ -74,7 +74,7 @@ impl FromStr for Secret {
 #[derive(Debug, Clone)]
 pub struct ApiKey {
     /// The part by which the cluster knows the user.
-    pub secret: Secret,
+    pub secret: ApiKeySecret,
     pin: [u8; PIN_BYTES],
 }
 
@@ -86,7 +86,7 @@ fn pin(certificate: &[u8]) -> [u8; PIN_BYTES] {
 impl ApiKey {
     /// The key for a cluster whose authority has this certificate.
     #[must_use]
-    pub fn new(secret: Secret, authority: &[u8]) -> Self {
+    pub fn new(secret: ApiKeySecret, authority: &[u8]) -> Self {
         Self { secret, pin: pin(authority) }
     }
 
@@ -126,7 +126,7 @@ mod tests {
 
     #[test]
     fn pasted_key_parses_and_malformed_keys_fail() {
-        let key = ApiKey::new(Secret::random().unwrap(), b"authority");
+        let key = ApiKey::new(ApiKeySecret::random().unwrap(), b"authority");
         let text = key.to_string();
         let read: ApiKey = format!("\u{feff} {}\r\n{}\n", &text[..50], &text[50..]).parse().unwrap();
         assert!(read.secret.hash() == key.secret.hash() && read.pins(b"authority") && !read.pins(b"another"));

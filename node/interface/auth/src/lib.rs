@@ -9,13 +9,13 @@
 //! It must never depend on the user list or on HTTP.
 
 mod api_key;
-mod ca;
-mod credential;
-mod revocations;
+mod https_ca;
+mod https_credential;
+mod revoked_certificates;
 mod tls;
 
-pub use api_key::{ApiKey, InvalidApiKey, Secret};
-pub use ca::{HttpsCa, HttpsSigningRequest, TrustError, fingerprint, pem};
-pub use credential::HttpsCredential;
-pub use revocations::Revocations;
+pub use api_key::{ApiKey, ApiKeySecret, InvalidApiKey};
+pub use https_ca::{HttpsCa, HttpsCertificateError, HttpsSigningRequest, fingerprint, pem};
+pub use https_credential::HttpsCredential;
+pub use revoked_certificates::RevokedNodeCertificates;
 pub use tls::{client_config, server_config, server_config_from_pem};

@@ -13,7 +13,7 @@ use rustls::{
     server::ParsedCertificate,
 };
 
-use crate::{ApiKey, HttpsCredential, TrustError};
+use crate::{ApiKey, HttpsCertificateError, HttpsCredential};
 
 fn provider() -> Arc<CryptoProvider> {
     Arc::new(crypto::aws_lc_rs::default_provider())
@@ -22,7 +22,7 @@ fn provider() -> Arc<CryptoProvider> {
 fn build_server_config(
     chain: Vec<CertificateDer<'static>>,
     key: PrivateKeyDer<'static>,
-) -> Result<Arc<ServerConfig>, TrustError> {
+) -> Result<Arc<ServerConfig>, HttpsCertificateError> {
     let builder = ServerConfig::builder_with_provider(provider()).with_safe_default_protocol_versions()?;
     let mut config = builder.with_no_client_auth().with_single_cert(chain, key)?;
     config.alpn_protocols = vec![b"http/1.1".to_vec()];
@@ -33,7 +33,7 @@ fn build_server_config(
 ///
 /// # Errors
 /// The key does not match the certificate.
-pub fn server_config(credential: &HttpsCredential) -> Result<Arc<ServerConfig>, TrustError> {
+pub fn server_config(credential: &HttpsCredential) -> Result<Arc<ServerConfig>, HttpsCertificateError> {
     let chain = [&credential.certificate, &credential.authority].map(|der| der.clone().into());
     build_server_config(chain.into(), PrivatePkcs8KeyDer::from(credential.key.clone()).into())
 }
@@ -42,17 +42,17 @@ pub fn server_config(credential: &HttpsCredential) -> Result<Arc<ServerConfig>, 
 ///
 /// # Errors
 /// They are malformed, or do not match.
-pub fn server_config_from_pem(chain: &[u8], key: &[u8]) -> Result<Arc<ServerConfig>, TrustError> {
+pub fn server_config_from_pem(chain: &[u8], key: &[u8]) -> Result<Arc<ServerConfig>, HttpsCertificateError> {
     let chain = CertificateDer::pem_slice_iter(chain).collect::<Result<Vec<_>, _>>().ok().filter(|it| !it.is_empty());
-    let key = PrivateKeyDer::from_pem_slice(key).map_err(|_| TrustError::Pem("the key file"));
-    build_server_config(chain.ok_or(TrustError::Pem("the certificate file"))?, key?)
+    let key = PrivateKeyDer::from_pem_slice(key).map_err(|_| HttpsCertificateError::Pem("the key file"));
+    build_server_config(chain.ok_or(HttpsCertificateError::Pem("the certificate file"))?, key?)
 }
 
 /// For a user with this key.
 ///
 /// # Errors
 /// This program's TLS is broken.
-pub fn client_config(key: ApiKey) -> Result<Arc<ClientConfig>, TrustError> {
+pub fn client_config(key: ApiKey) -> Result<Arc<ClientConfig>, HttpsCertificateError> {
     let verifier = PinnedCaVerifier { key, algorithms: provider().signature_verification_algorithms };
     let builder = ClientConfig::builder_with_provider(provider()).with_safe_default_protocol_versions()?;
     Ok(Arc::new(builder.dangerous().with_custom_certificate_verifier(Arc::new(verifier)).with_no_client_auth()))
@@ -163,7 +163,7 @@ mod tests {
     };
 
     use super::*;
-    use crate::{HttpsCa, Secret};
+    use crate::{ApiKeySecret, HttpsCa};
 
     const NOW: Duration = Duration::from_secs(1_800_000_000);
     const DAY: Duration = Duration::from_secs(86_400);
@@ -182,7 +182,7 @@ mod tests {
     fn a_removal_revokes_the_earlier_certificates_of_that_name() {
         let credential = credential(1, b"");
         let is_revoked = |node: &str, at: Duration| {
-            let mut list = crate::Revocations::default();
+            let mut list = crate::RevokedNodeCertificates::default();
             list.add(node.to_owned(), at.as_secs());
             list.add(node.to_owned(), 0);
             list.contains(&credential)
@@ -199,7 +199,7 @@ mod tests {
             params.not_after = rcgen::date_time_ymd(2030, 1, 1);
             params.self_signed(&rcgen::KeyPair::generate().unwrap()).unwrap().der().clone()
         });
-        let key = ApiKey::new(Secret::random().unwrap(), b"");
+        let key = ApiKey::new(ApiKeySecret::random().unwrap(), b"");
         let verifier = PinnedCaVerifier { key, algorithms: provider().signature_verification_algorithms };
         let verify = |trusted: &CertificateDer<'_>, name: &str, now| {
             verifier.verify_foreign(
@@ -221,7 +221,7 @@ mod tests {
     fn a_key_trusts_the_nodes_of_its_cluster_for_a_year_and_no_others() {
         let certificate = |secret| HttpsCa::derive("c", [secret; 32]).unwrap().certificate().unwrap();
         let (ours, theirs) = (certificate(0xff), certificate(2));
-        let key = ApiKey::new(Secret::random().unwrap(), &ours);
+        let key = ApiKey::new(ApiKeySecret::random().unwrap(), &ours);
         let verifier = PinnedCaVerifier { key, algorithms: provider().signature_verification_algorithms };
         let trusts = |node: &HttpsCredential, now| {
             server_config(node).unwrap();

@@ -9,7 +9,7 @@ use clap::{Args, Subcommand};
 use pollux_api::{ClusterView, FailoverView, FailoversView, TokenRequest, TokenView};
 use pollux_state_dir::{
     DEFAULT_DIR,
-    bootstrap::{self, InitError, InitReport},
+    bootstrap::{self, ClusterInitError, ClusterInitReport},
 };
 
 use super::{
@@ -25,12 +25,12 @@ use super::{
 pub(crate) enum ClusterCommand {
     /// Create a cluster with this host as its first node. Needs no daemon; start it afterwards with `pollux node run`.
     #[command(after_help = "Example:\n  pollux cluster init --name n1 --listen 192.0.2.11:7700 && pollux node run")]
-    Init(InitArgs),
+    Init(ClusterInitArgs),
     /// Create a single-use join token for one host and node name.
     #[command(
         after_help = "Examples:\n  pollux cluster token --node n2 --ttl 1h\n  pollux cluster token --node w1 --witness"
     )]
-    Token(TokenArgs),
+    Token(JoinTokenArgs),
     /// Show the cluster's health, its problems, and the remedy for each.
     Status,
     /// Copy the cluster's CA key to another node. Hosts can only join while a node with the key is up.
@@ -42,7 +42,7 @@ pub(crate) enum ClusterCommand {
     },
     /// Form a new cluster from the survivors after a permanent loss of quorum. Needs no daemon.
     #[command(long_about = recover::LONG_HELP)]
-    Recover(recover::RecoverArgs),
+    Recover(recover::ClusterRecoverArgs),
     /// Pause HA: do not restart the VMs of unresponsive hosts on other nodes.
     #[command(after_help = healing::PAUSE_HELP)]
     PauseHealing(healing::PauseHealingArgs),
@@ -55,7 +55,7 @@ pub(crate) enum ClusterCommand {
 
 /// Arguments of `cluster init`.
 #[derive(Debug, Args)]
-pub(crate) struct InitArgs {
+pub(crate) struct ClusterInitArgs {
     /// Name of the first node: 1 to 40 characters of `a-z 0-9 -`, starting with a letter.
     #[arg(long)]
     pub(crate) name: String,
@@ -69,7 +69,7 @@ pub(crate) struct InitArgs {
 
 /// Arguments of `cluster token`.
 #[derive(Debug, Args)]
-pub(crate) struct TokenArgs {
+pub(crate) struct JoinTokenArgs {
     /// Name of the node that joins with this token.
     #[arg(long, value_name = "NAME")]
     node: String,
@@ -96,16 +96,18 @@ pub(crate) async fn run(context: &CliContext, verb: ClusterCommand) -> Result<()
 }
 
 /// Creates a cluster, without a daemon.
-fn init(format: OutputFormat, verb: &InitArgs) -> Result<(), CliError> {
+fn init(format: OutputFormat, verb: &ClusterInitArgs) -> Result<(), CliError> {
     let report = bootstrap::init(&verb.dir, &verb.name, verb.listen).map_err(|error| {
         let exit = match error {
-            InitError::AlreadyInitialized(_) => CliExit::Conflict,
-            InitError::Listen(_) => CliExit::Usage,
-            InitError::Dir(_) | InitError::Authority(_) | InitError::Identity(_) => CliExit::Internal,
+            ClusterInitError::AlreadyInitialized(_) => CliExit::Conflict,
+            ClusterInitError::Listen(_) => CliExit::Usage,
+            ClusterInitError::Dir(_) | ClusterInitError::Authority(_) | ClusterInitError::Identity(_) => {
+                CliExit::Internal
+            }
         };
         CliError::from_error(exit, &error)
     })?;
-    show(format, &report, |report: &InitReport| {
+    show(format, &report, |report: &ClusterInitReport| {
         let summary = list([
             ("cluster", report.cluster.clone()),
             ("ca", report.ca.clone()),
@@ -119,7 +121,7 @@ fn init(format: OutputFormat, verb: &InitArgs) -> Result<(), CliError> {
     })
 }
 
-async fn token(context: &CliContext, verb: TokenArgs) -> Result<(), CliError> {
+async fn token(context: &CliContext, verb: JoinTokenArgs) -> Result<(), CliError> {
     let request = TokenRequest { node: verb.node, ttl_s: verb.ttl.as_secs(), witness: verb.witness };
     let token = context.client.create_token(&request).await?;
     if context.format == OutputFormat::Table {

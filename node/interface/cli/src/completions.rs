@@ -64,7 +64,7 @@ complete -c pollux -n '__pollux_names > /dev/null' -f -a '(__pollux_names)'
 pub(crate) struct CompletionsArgs {
     /// The shell.
     #[arg(required_unless_present = "names")]
-    pub(super) shell: Option<Shell>,
+    pub(super) shell: Option<CompletionShell>,
     /// Print the names that can complete this command line.
     #[arg(long, value_name = "LINE", hide = true, allow_hyphen_values = true, conflicts_with = "shell")]
     names: Option<String>,
@@ -72,7 +72,7 @@ pub(crate) struct CompletionsArgs {
 
 /// Supported shells.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub(super) enum Shell {
+pub(super) enum CompletionShell {
     Bash,
     Zsh,
     Fish,
@@ -90,11 +90,11 @@ pub(crate) async fn run(context: &CliContext, verb: &CompletionsArgs) -> Result<
     }
 }
 
-fn script(shell: Shell) -> String {
+fn script(shell: CompletionShell) -> String {
     let script = generate(shell);
     match shell {
-        Shell::Bash => script.replace("complete -F _pollux ", "complete -F _pollux_or_names ") + BASH,
-        Shell::Zsh => {
+        CompletionShell::Bash => script.replace("complete -F _pollux ", "complete -F _pollux_or_names ") + BASH,
+        CompletionShell::Zsh => {
             // The colon in a value's name would end it.
             let script = VALUES_WITH_COLON.iter().fold(script, |script, value| {
                 script.replace(&format!(":{value}:"), &format!(":{}:", value.replace(':', "\\:")))
@@ -103,17 +103,17 @@ fn script(shell: Shell) -> String {
             let begins = "\n_pollux() {";
             script.replace(":_default'", ":_pollux_names'").replacen(begins, &format!("{ZSH}{begins}"), 1)
         }
-        Shell::Fish => script.replace(" -r\n", " -r -f -a '(__pollux_names_or_files)'\n") + FISH,
+        CompletionShell::Fish => script.replace(" -r\n", " -r -f -a '(__pollux_names_or_files)'\n") + FISH,
     }
 }
 
-fn generate(shell: Shell) -> String {
+fn generate(shell: CompletionShell) -> String {
     let (mut command, mut script) = (Cli::command(), Vec::new());
     let name = command.get_name().to_owned();
     match shell {
-        Shell::Bash => clap_complete::generate(shells::Bash, &mut command, name, &mut script),
-        Shell::Zsh => clap_complete::generate(shells::Zsh, &mut command, name, &mut script),
-        Shell::Fish => clap_complete::generate(shells::Fish, &mut command, name, &mut script),
+        CompletionShell::Bash => clap_complete::generate(shells::Bash, &mut command, name, &mut script),
+        CompletionShell::Zsh => clap_complete::generate(shells::Zsh, &mut command, name, &mut script),
+        CompletionShell::Fish => clap_complete::generate(shells::Fish, &mut command, name, &mut script),
     }
     String::from_utf8_lossy(&script).into_owned()
 }
@@ -129,7 +129,7 @@ mod tests {
 
     #[test]
     fn every_shell_completes_every_command() {
-        for shell in Shell::value_variants() {
+        for shell in CompletionShell::value_variants() {
             let script = script(*shell);
             for noun in Cli::command().get_subcommands() {
                 for verb in noun.get_subcommands().chain([noun]) {
@@ -149,7 +149,7 @@ mod tests {
             words.len() - 1
         );
         let mut input = bash.stdin.take().unwrap();
-        input.write_all(script(Shell::Bash).as_bytes()).unwrap();
+        input.write_all(script(CompletionShell::Bash).as_bytes()).unwrap();
         input.write_all(ask.as_bytes()).unwrap();
         drop(input);
         String::from_utf8(bash.wait_with_output().unwrap().stdout).unwrap().trim().to_owned()
@@ -166,12 +166,12 @@ mod tests {
 
     #[test]
     fn every_shell_asks_for_names_where_they_belong() {
-        let bash = script(Shell::Bash);
+        let bash = script(CompletionShell::Bash);
         assert!(bash.contains("complete -F _pollux_or_names ") && !bash.contains("complete -F _pollux "), "{bash}");
-        let zsh = script(Shell::Zsh);
+        let zsh = script(CompletionShell::Zsh);
         assert!(zsh.contains(":NODE\\:POOL:_pollux_names'") && !zsh.contains(":_default'"), "{zsh}");
         assert!(zsh.find("\n_pollux_names() {") < zsh.find("\n_pollux() {"));
-        let fish = script(Shell::Fish);
+        let fish = script(CompletionShell::Fish);
         assert!(fish.contains(" -l to ") && !fish.lines().any(|line| line.ends_with(" -r")), "{fish}");
     }
 }

@@ -4,7 +4,7 @@
 use std::fmt::{Display, Write as _};
 
 use pollux_api::{ApiError, ErrorCode, ErrorKind, Subjects};
-use pollux_wire::fault::error_chain;
+use pollux_wire::rpc_error_codes::error_chain;
 
 /// All exit codes. The table in `pollux help exit-codes` is generated from this.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -244,7 +244,7 @@ mod tests {
     #[test]
     fn error_causes_appear_only_once() {
         let inner = std::io::Error::other("disk full");
-        let error = pollux_http::server::ServeError::Io { action: "listen on", path: "/x".into(), source: inner };
+        let error = pollux_http::server::ApiServeError::Io { action: "listen on", path: "/x".into(), source: inner };
         assert_eq!(CliError::from_error(CliExit::Internal, &error).message, "cannot listen on /x: disk full");
     }
 }

@@ -15,7 +15,7 @@ use pollux_http::client::Client;
 use super::{
     exit::{CliError, CliExit},
     output::{OutputFormat, bytes, format_ms, note, show},
-    polling::{WaitLimit, poll_until, record_view, unless_interrupted},
+    polling::{PollingTimeLimit, poll_until, record_view, unless_interrupted},
 };
 
 /// Bytes of a guest page.
@@ -198,7 +198,7 @@ async fn wait_for_end(
         screen.update(now, &progress, entered);
         now.result.is_some().then(|| now.clone())
     };
-    poll_until(first, WaitLimit::Unlimited, poll, check).await.map_err(|error| {
+    poll_until(first, PollingTimeLimit::Unlimited, poll, check).await.map_err(|error| {
         let (_, why) = error.into_parts();
         // Whatever the error claims, the operation was accepted.
         CliError::wrap(CliExit::TimedOut, format!("can no longer follow operation {id}; it continues"), why)

@@ -3,15 +3,16 @@
 //! All commands but `lab web` block, as nothing else runs meanwhile; `lab exec` replaces this process with the given
 //! command.
 
-mod shell;
+mod shell_env;
 mod tour;
-mod web;
+mod web_ui_proxy;
 
 use std::{ffi::OsString, os::unix::process::CommandExt, path::PathBuf};
 
 use clap::{Args, Subcommand};
 use pollux_lab::{
-    Cable, DEFAULT_LAB, DaemonState, Lab, LabConfig, LabDaemon, LabError, LabName, LabStatus, NODES_MAX, names,
+    DEFAULT_LAB, Lab, LabConfig, LabDaemonProgram, LabDaemonState, LabError, LabLinkSelector, LabName, LabStatus,
+    NODES_MAX, names,
 };
 
 use super::{
@@ -48,14 +49,14 @@ pub(crate) enum LabCommand {
     #[command(after_help = "Example:\n  pollux lab exec n1 -- pollux vm list")]
     Exec(Exec),
     /// Print shell commands that point `pollux` at a node's daemon.
-    #[command(after_help = shell::EXAMPLES)]
+    #[command(after_help = shell_env::EXAMPLES)]
     Env(LabNodeArgs),
     /// Serve the lab's web UI on this machine, and print a key for it. Adds pools if the lab has none.
-    Web(web::WebArgs),
+    Web(web_ui_proxy::LabWebProxyArgs),
     /// Cut links of the cluster's network. The guests' network is not affected.
-    Cut(CutArgs),
+    Cut(LabPartitionArgs),
     /// Restore cut links.
-    Heal(HealArgs),
+    Heal(LabHealArgs),
     /// Kill a node's daemon.
     Kill(LabNodeArgs),
     /// Stop a node's daemon gracefully, as in a host shutdown.
@@ -109,20 +110,20 @@ pub(crate) struct Exec {
 
 /// Arguments of `lab cut`.
 #[derive(Debug, Args)]
-pub(crate) struct CutArgs {
+pub(crate) struct LabPartitionArgs {
     #[command(flatten)]
     lab: LabNameArgs,
     /// `n1` (all its links), `n1:n2` (both directions) or `n1>n2` (one direction).
-    cable: Cable,
+    cable: LabLinkSelector,
 }
 
 /// Arguments of `lab heal`.
 #[derive(Debug, Args)]
-pub(crate) struct HealArgs {
+pub(crate) struct LabHealArgs {
     #[command(flatten)]
     lab: LabNameArgs,
     /// The link, as for `cut` [default: all].
-    cable: Option<Cable>,
+    cable: Option<LabLinkSelector>,
 }
 
 /// One node of a lab.
@@ -148,8 +149,8 @@ pub(crate) async fn run(format: OutputFormat, verb: LabCommand) -> Result<(), Cl
     match verb {
         LabCommand::Up(verb) => up(format, verb),
         LabCommand::Exec(verb) => exec(&verb),
-        LabCommand::Env(verb) => shell::export(format, &verb),
-        LabCommand::Web(verb) => web::run(format, verb).await,
+        LabCommand::Env(verb) => shell_env::export(format, &verb),
+        LabCommand::Web(verb) => web_ui_proxy::run(format, verb).await,
         LabCommand::Cut(verb) => show_status(format, &Lab::open(&verb.lab.name)?.cut(verb.cable)?),
         LabCommand::Heal(verb) => show_status(format, &Lab::open(&verb.lab.name)?.heal(verb.cable)?),
         LabCommand::Kill(verb) => on_node(format, &verb, |lab, node| lab.kill(node)),
@@ -171,10 +172,10 @@ pub(super) fn program() -> Result<PathBuf, CliError> {
 
 fn up(format: OutputFormat, verb: Up) -> Result<(), CliError> {
     let program = program()?;
-    let daemon = LabDaemon::Pollux(program.clone());
+    let daemon = LabDaemonProgram::Pollux(program.clone());
     let status = Lab::up(&LabConfig { name: verb.lab.name, nodes: verb.nodes, daemon, dir: verb.dir })?.status()?;
     show(format, &status, |status| {
-        let tour = tour::text(status, &shell::command_name(&program), tour::find_guest(&program).as_deref());
+        let tour = tour::text(status, &shell_env::command_name(&program), tour::find_guest(&program).as_deref());
         format!("{}{tour}", status_text(status))
     })
 }
@@ -223,9 +224,9 @@ fn status_text(status: &LabStatus) -> String {
         &[2],
         status.nodes.iter().map(|node| {
             let (daemon, process) = match node.daemon {
-                DaemonState::Running { pid } => ("running", pid.to_string()),
-                DaemonState::Paused { pid } => ("paused", pid.to_string()),
-                DaemonState::Stopped => ("stopped", String::new()),
+                LabDaemonState::Running { pid } => ("running", pid.to_string()),
+                LabDaemonState::Paused { pid } => ("paused", pid.to_string()),
+                LabDaemonState::Stopped => ("stopped", String::new()),
             };
             [node.name.clone(), daemon.to_owned(), process, node.address.to_string(), node.namespace.clone()]
         }),
@@ -260,13 +261,13 @@ impl From<LabError> for CliError {
 
 #[cfg(test)]
 mod tests {
-    use pollux_lab::NodeStatus;
+    use pollux_lab::LabNodeStatus;
 
     use super::*;
 
     #[test]
     fn the_status_of_a_lab_tells_what_was_done_to_it() {
-        let node = |number: u8, daemon| NodeStatus {
+        let node = |number: u8, daemon| LabNodeStatus {
             name: format!("n{number}"),
             address: format!("10.77.0.{number}:7700").parse().unwrap(),
             namespace: format!("plx-lab-n{number}"),
@@ -276,7 +277,7 @@ mod tests {
         let status = LabStatus {
             name: "lab".parse().unwrap(),
             dir: "/run/pollux-lab/lab".into(),
-            nodes: vec![node(1, DaemonState::Running { pid: 4711 }), node(2, DaemonState::Stopped)],
+            nodes: vec![node(1, LabDaemonState::Running { pid: 4711 }), node(2, LabDaemonState::Stopped)],
             cuts: vec!["n1>n2".into()],
         };
         insta::assert_snapshot!(status_text(&status), @r"

@@ -7,7 +7,7 @@
 //!
 //! Some commands need no daemon: `cluster init`, `node join` and `node readdress` change a state directory
 //! ([`pollux_state_dir`]), `lab` creates its own nodes ([`pollux_lab`]), `chaos run --lab` injects faults into them
-//! ([`pollux_chaos`]), and `node run`, `node check` and `cluster recover` call the daemon's code ([`DaemonCommands`]).
+//! ([`pollux_chaos`]), and `node run`, `node check` and `cluster recover` call the daemon's code ([`InProcessDaemonCommands`]).
 //!
 //! **In:** arguments and the files they name. **Out:** text or JSON on standard output, everything else on standard
 //! error, and the exit code.
@@ -15,22 +15,21 @@
 //! It must never depend on the daemon's packages, such as VMs, the log or QEMU: whatever a user can do must also be
 //! possible through the API.
 
+mod bandwidth_arg;
 mod chaos;
 mod cluster;
 mod completions;
 mod confirm;
-mod daemon;
-mod debug;
-mod encoding;
 mod events;
 mod exit;
 mod follow;
-mod fullscreen;
+mod fullscreen_detection;
+mod in_process_commands;
 mod lab;
 mod man;
 mod metrics;
 mod name_completion;
-mod no_daemon;
+mod no_daemon_hint;
 mod node;
 mod op;
 mod output;
@@ -39,14 +38,15 @@ mod polling;
 mod pool;
 mod pool_selection;
 mod protection_loss;
-mod rate;
 mod remote;
 mod snapshot;
-mod stale;
+mod stale_reads;
 mod suggest;
+mod support_bundle;
 mod terminal;
 #[cfg(test)]
 mod tests;
+mod text_file_encoding;
 mod top;
 mod user;
 mod vm;
@@ -61,7 +61,7 @@ use serde::Serialize;
 use exit::{CliError, CliExit};
 use output::OutputFormat;
 
-pub use daemon::DaemonCommands;
+pub use in_process_commands::InProcessDaemonCommands;
 pub use node::{LogFormat, NodeRunArgs};
 
 const GETTING_STARTED: &str = "A first cluster:
@@ -112,7 +112,7 @@ struct Cli {
     #[arg(long, global = true, help_heading = GLOBAL_HEADING)]
     stale: bool,
     #[command(flatten)]
-    afar: remote::RemoteArgs,
+    afar: remote::RemoteClusterArgs,
     #[command(subcommand)]
     noun: CliCommand,
 }
@@ -151,7 +151,7 @@ enum CliCommand {
     Top(top::TopArgs),
     /// Collect data for a support request.
     #[command(subcommand, arg_required_else_help = true)]
-    Debug(debug::DebugCommand),
+    Debug(support_bundle::DebugCommand),
     /// Inject faults to test whether VMs survive them.
     #[command(subcommand, arg_required_else_help = true)]
     Chaos(chaos::ChaosCommand),
@@ -199,7 +199,7 @@ impl CliCommand {
 struct CliContext {
     client: Client,
     format: OutputFormat,
-    daemon: &'static dyn DaemonCommands,
+    daemon: &'static dyn InProcessDaemonCommands,
 }
 
 impl CliContext {
@@ -207,18 +207,18 @@ impl CliContext {
     /// age.
     fn show_read<T: Serialize>(&self, value: &T, text: impl FnOnce(&T) -> String) -> Result<(), CliError> {
         let Some(age) = self.client.age() else { return output::show(self.format, value, text) };
-        let aged = stale::with_age(value, age)?;
+        let aged = stale_reads::with_age(value, age)?;
         if self.format != OutputFormat::Table && aged.as_array().is_some_and(Vec::is_empty) {
             // No object to carry the age.
-            output::note(&stale::age_json(age));
+            output::note(&stale_reads::age_json(age));
         }
-        output::show(self.format, &aged, |_| format!("{}\n{}", stale::headline(age), text(value)))
+        output::show(self.format, &aged, |_| format!("{}\n{}", stale_reads::headline(age), text(value)))
     }
 }
 
 /// Parses the command line, runs the command, reports any failure and returns the exit code.
 #[must_use]
-pub fn main(daemon: &'static dyn DaemonCommands) -> ExitCode {
+pub fn main(daemon: &'static dyn InProcessDaemonCommands) -> ExitCode {
     let words: Vec<_> = env::args_os().collect();
     let cli = match parse::parse(&words) {
         Ok(cli) => cli,
@@ -234,7 +234,7 @@ pub fn main(daemon: &'static dyn DaemonCommands) -> ExitCode {
     }
 }
 
-fn run(cli: Cli, daemon: &'static dyn DaemonCommands) -> Result<(), CliError> {
+fn run(cli: Cli, daemon: &'static dyn InProcessDaemonCommands) -> Result<(), CliError> {
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .build()
@@ -245,12 +245,12 @@ fn run(cli: Cli, daemon: &'static dyn DaemonCommands) -> Result<(), CliError> {
     done
 }
 
-async fn dispatch(cli: Cli, daemon: &'static dyn DaemonCommands) -> Result<(), CliError> {
+async fn dispatch(cli: Cli, daemon: &'static dyn InProcessDaemonCommands) -> Result<(), CliError> {
     let format = cli.output;
     if cli.stale {
-        stale::check(&cli.noun)?;
+        stale_reads::check(&cli.noun)?;
     }
-    let mut client = Client::new(&cli.socket).with_advice(no_daemon::hint);
+    let mut client = Client::new(&cli.socket).with_advice(no_daemon_hint::hint);
     if cli.afar.is_enabled() && cli.noun.needs_remote_client()? {
         client = client.with_remote(Box::pin(cli.afar.connect()).await?);
     }
@@ -266,7 +266,7 @@ async fn dispatch(cli: Cli, daemon: &'static dyn DaemonCommands) -> Result<(), C
         CliCommand::Op(verb) => op::run(&context, verb).await,
         CliCommand::Events(verb) => events::run(&context, &verb).await,
         CliCommand::Top(verb) => top::run(&context, verb).await,
-        CliCommand::Debug(verb) => Box::pin(debug::run(&context, verb)).await,
+        CliCommand::Debug(verb) => Box::pin(support_bundle::run(&context, verb)).await,
         CliCommand::Chaos(verb) => chaos::run(&context, verb).await,
         CliCommand::Lab(verb) => lab::run(format, verb).await,
         CliCommand::Metrics => metrics::run(&context).await,

@@ -16,7 +16,7 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Objects with names.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum ObjectKind {
+enum CompletableObjectKind {
     Node,
     Vm,
     NodeOrVm,
@@ -42,25 +42,25 @@ pub(super) async fn complete(line: &str, client: &Client) -> Option<String> {
     Some(names.iter().map(|name| format!("{name}\n")).collect())
 }
 
-async fn list_names(client: &Client, kind: ObjectKind) -> Result<Vec<String>, ApiError> {
+async fn list_names(client: &Client, kind: CompletableObjectKind) -> Result<Vec<String>, ApiError> {
     Ok(match kind {
-        ObjectKind::Node => client.nodes().await?.into_iter().map(|node| node.name).collect(),
-        ObjectKind::Vm => client.vms().await?.into_iter().map(|vm| vm.name).collect(),
-        ObjectKind::NodeOrVm => {
+        CompletableObjectKind::Node => client.nodes().await?.into_iter().map(|node| node.name).collect(),
+        CompletableObjectKind::Vm => client.vms().await?.into_iter().map(|vm| vm.name).collect(),
+        CompletableObjectKind::NodeOrVm => {
             let (nodes, vms) = (client.nodes().await?, client.vms().await?);
             nodes.into_iter().map(|node| node.name).chain(vms.into_iter().map(|vm| vm.name)).collect()
         }
-        ObjectKind::NodePool => client.pools().await?.into_iter().map(|pool| pool.place).collect(),
-        ObjectKind::Pool => client.pools().await?.into_iter().map(|pool| pool.name).collect(),
-        ObjectKind::Volume => client.volumes().await?.into_iter().map(|volume| volume.name).collect(),
-        ObjectKind::Operation => {
+        CompletableObjectKind::NodePool => client.pools().await?.into_iter().map(|pool| pool.place).collect(),
+        CompletableObjectKind::Pool => client.pools().await?.into_iter().map(|pool| pool.name).collect(),
+        CompletableObjectKind::Volume => client.volumes().await?.into_iter().map(|volume| volume.name).collect(),
+        CompletableObjectKind::Operation => {
             client.operations().await?.iter().map(|operation| short(&operation.id).to_owned()).collect()
         }
     })
 }
 
 /// The kind of object whose name belongs at the end of this command line.
-fn expected_kind(root: &Command, line: &str) -> Option<ObjectKind> {
+fn expected_kind(root: &Command, line: &str) -> Option<CompletableObjectKind> {
     let (words, typed) = split_words(line);
     let program = words.iter().rposition(|word| word.rsplit('/').next() == Some(root.get_name()))?;
     let (mut command, mut path, mut given, mut awaits) = (root, Vec::new(), 0, None);
@@ -99,24 +99,24 @@ fn find_option<'a>(command: &'a Command, word: &str) -> Option<&'a Arg> {
 }
 
 /// The kind of object named by an argument of the command at `path`, derived from its value name in the help.
-fn argument_kind(path: &[&str], argument: &Arg) -> Option<ObjectKind> {
+fn argument_kind(path: &[&str], argument: &Arg) -> Option<CompletableObjectKind> {
     let (noun, verb) = (*path.first()?, *path.last()?);
     let makes = matches!(verb, "create" | "import");
     match (argument.get_value_names()?.first()?.as_str(), noun) {
         // Lab nodes belong to another cluster.
         (_, "lab") => None,
-        ("NODE", _) => Some(ObjectKind::Node),
-        ("NODE|VM", _) => Some(ObjectKind::NodeOrVm),
-        ("VM", _) => Some(ObjectKind::Vm),
-        ("NODE:POOL", _) => Some(ObjectKind::NodePool),
-        ("POOL", _) => Some(ObjectKind::Pool),
-        ("VOLUME", _) => Some(ObjectKind::Volume),
-        ("ID", "op") => Some(ObjectKind::Operation),
-        ("NAME", "vm") if argument.get_long() == Some("volume") => Some(ObjectKind::Volume),
+        ("NODE", _) => Some(CompletableObjectKind::Node),
+        ("NODE|VM", _) => Some(CompletableObjectKind::NodeOrVm),
+        ("VM", _) => Some(CompletableObjectKind::Vm),
+        ("NODE:POOL", _) => Some(CompletableObjectKind::NodePool),
+        ("POOL", _) => Some(CompletableObjectKind::Pool),
+        ("VOLUME", _) => Some(CompletableObjectKind::Volume),
+        ("ID", "op") => Some(CompletableObjectKind::Operation),
+        ("NAME", "vm") if argument.get_long() == Some("volume") => Some(CompletableObjectKind::Volume),
         ("NAME", _) if makes || !argument.is_positional() => None,
-        ("NAME", "node") => Some(ObjectKind::Node),
-        ("NAME", "vm") => Some(ObjectKind::Vm),
-        ("NAME", "volume") => Some(ObjectKind::Volume),
+        ("NAME", "node") => Some(CompletableObjectKind::Node),
+        ("NAME", "vm") => Some(CompletableObjectKind::Vm),
+        ("NAME", "volume") => Some(CompletableObjectKind::Volume),
         _ => None,
     }
 }
@@ -147,25 +147,25 @@ mod tests {
         let mut root = Cli::command();
         root.build();
         for (line, kind) in [
-            ("pollux vm show ", Some(ObjectKind::Vm)),
-            ("pollux -o json vm show we", Some(ObjectKind::Vm)),
-            ("sudo /usr/bin/pollux vm migrate web --to ", Some(ObjectKind::Node)),
-            ("pollux vm migrate web --to=n", Some(ObjectKind::Node)),
-            ("pollux vm migrate web --pool ", Some(ObjectKind::Pool)),
-            ("pollux vm set web --kernel '' --volume ", Some(ObjectKind::Volume)),
-            ("pollux vm create db --volume ", Some(ObjectKind::Volume)),
+            ("pollux vm show ", Some(CompletableObjectKind::Vm)),
+            ("pollux -o json vm show we", Some(CompletableObjectKind::Vm)),
+            ("sudo /usr/bin/pollux vm migrate web --to ", Some(CompletableObjectKind::Node)),
+            ("pollux vm migrate web --to=n", Some(CompletableObjectKind::Node)),
+            ("pollux vm migrate web --pool ", Some(CompletableObjectKind::Pool)),
+            ("pollux vm set web --kernel '' --volume ", Some(CompletableObjectKind::Volume)),
+            ("pollux vm create db --volume ", Some(CompletableObjectKind::Volume)),
             ("pollux vm create ", None),
             ("pollux vm create db --kernel /bo", None),
             ("pollux vm rename web ", None),
-            ("pollux vm nic add ", Some(ObjectKind::Vm)),
-            ("pollux volume create data --size 1G --pool n1:", Some(ObjectKind::NodePool)),
-            ("pollux volume replica add data ", Some(ObjectKind::NodePool)),
-            ("pollux volume attach data --vm ", Some(ObjectKind::Vm)),
-            ("pollux volume export ", Some(ObjectKind::Volume)),
+            ("pollux vm nic add ", Some(CompletableObjectKind::Vm)),
+            ("pollux volume create data --size 1G --pool n1:", Some(CompletableObjectKind::NodePool)),
+            ("pollux volume replica add data ", Some(CompletableObjectKind::NodePool)),
+            ("pollux volume attach data --vm ", Some(CompletableObjectKind::Vm)),
+            ("pollux volume export ", Some(CompletableObjectKind::Volume)),
             ("pollux volume export data --to ", None),
-            ("pollux node drain ", Some(ObjectKind::Node)),
-            ("pollux chaos inject ", Some(ObjectKind::NodeOrVm)),
-            ("pollux op watch ", Some(ObjectKind::Operation)),
+            ("pollux node drain ", Some(CompletableObjectKind::Node)),
+            ("pollux chaos inject ", Some(CompletableObjectKind::NodeOrVm)),
+            ("pollux op watch ", Some(CompletableObjectKind::Operation)),
             ("pollux lab kill ", None),
             ("pollux vm ", None),
             ("pollux vm show --st", None),

@@ -14,7 +14,7 @@ use std::{
 
 use clap::{Args, Subcommand};
 use pollux_api::{Health, LabelNode, LogState, NodeRole, NodeView, RejectionCounts};
-use pollux_link::JoinError;
+use pollux_link::ClusterJoinError;
 use pollux_state_dir::{
     DEFAULT_DIR,
     bootstrap::{self, JoinReport, NodeJoinError},
@@ -38,7 +38,7 @@ const TOKEN_BYTES_MAX: u64 = 4096;
 pub(crate) enum NodeCommand {
     /// Check this host against the requirements for a node.
     #[command(after_help = check::AFTER_HELP)]
-    Check(check::CheckArgs),
+    Check(check::NodeCheckArgs),
     /// Join a cluster with a token from `pollux cluster token`. Then start the daemon with `pollux node run`.
     #[command(after_help = "Example:\n  pollux node join --token pollux1.eyJ... --listen 192.0.2.12:7700")]
     Join(Join),
@@ -66,7 +66,7 @@ pub(crate) enum NodeCommand {
     Set(Set),
     /// Remove a node permanently; its identity cannot be used again. With --lost, release the VMs of a dead host.
     #[command(long_about = remove::LONG_HELP)]
-    Remove(remove::RemoveArgs),
+    Remove(remove::NodeRemoveArgs),
 }
 
 /// Arguments of `node set`.
@@ -141,18 +141,18 @@ async fn join(format: OutputFormat, verb: Join) -> Result<(), CliError> {
     })
 }
 
-fn join_error_exit(error: &JoinError) -> CliExit {
+fn join_error_exit(error: &ClusterJoinError) -> CliExit {
     match error {
-        JoinError::Unreachable { .. } => CliExit::Unavailable,
-        JoinError::Unknown => CliExit::Unknown,
-        JoinError::WrongName { .. } => CliExit::Usage,
-        JoinError::WrongCa { .. }
-        | JoinError::Version { .. }
-        | JoinError::TokenUnknown
-        | JoinError::TokenExpired
-        | JoinError::TokenUsed
-        | JoinError::Refused(_) => CliExit::Conflict,
-        JoinError::BadReply(_) | JoinError::Identity(_) | JoinError::Key(_) => CliExit::Internal,
+        ClusterJoinError::Unreachable { .. } => CliExit::Unavailable,
+        ClusterJoinError::Unknown => CliExit::Unknown,
+        ClusterJoinError::WrongName { .. } => CliExit::Usage,
+        ClusterJoinError::WrongCa { .. }
+        | ClusterJoinError::Version { .. }
+        | ClusterJoinError::TokenUnknown
+        | ClusterJoinError::TokenExpired
+        | ClusterJoinError::TokenUsed
+        | ClusterJoinError::Refused(_) => CliExit::Conflict,
+        ClusterJoinError::BadReply(_) | ClusterJoinError::Identity(_) | ClusterJoinError::Key(_) => CliExit::Internal,
     }
 }
 

@@ -6,10 +6,10 @@ use pollux_display::operation::state;
 
 use super::{
     CliContext,
+    bandwidth_arg::rate_text,
     exit::CliError,
     follow::{follow, pause_breakdown, report_result, short},
     output::{age, bytes, emit, format_ms, format_time, list, now_ms, show, table},
-    rate::rate_text,
 };
 
 /// Operation commands.

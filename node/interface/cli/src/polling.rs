@@ -18,7 +18,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// How long to poll.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum WaitLimit {
+pub(crate) enum PollingTimeLimit {
     /// Until done, as long as the daemon responds.
     Unlimited,
     /// Until this deadline, even if the daemon does not respond.
@@ -27,14 +27,14 @@ pub(crate) enum WaitLimit {
 
 /// Reason why the wait ended early.
 #[derive(Debug)]
-pub(crate) enum WaitError<V> {
+pub(crate) enum PollingError<V> {
     /// The deadline passed. Holds the last view.
     TimedOut(V),
     /// Polling failed. Holds the last view and the error.
     Failed(V, ApiError),
 }
 
-impl<V> WaitError<V> {
+impl<V> PollingError<V> {
     /// The last view, and the error that ended a wait without a limit.
     pub(crate) fn into_parts(self) -> (V, ApiError) {
         match self {
@@ -47,31 +47,31 @@ impl<V> WaitError<V> {
 /// Polls until `check` returns a result. `poll` returns on a change, or after the given time.
 pub(crate) async fn poll_until<V, T>(
     first: V,
-    limit: WaitLimit,
+    limit: PollingTimeLimit,
     mut poll: impl AsyncFnMut(Duration) -> Result<V, ApiError>,
     mut check: impl FnMut(&V) -> Option<T>,
-) -> Result<T, WaitError<V>> {
+) -> Result<T, PollingError<V>> {
     let (mut now, mut last_response) = (first, Instant::now());
     loop {
         if let Some(end) = check(&now) {
             return Ok(end);
         }
         let left = match limit {
-            WaitLimit::Unlimited => LONG_POLL,
-            WaitLimit::Until(end) => end.saturating_duration_since(Instant::now()).min(LONG_POLL),
+            PollingTimeLimit::Unlimited => LONG_POLL,
+            PollingTimeLimit::Until(end) => end.saturating_duration_since(Instant::now()).min(LONG_POLL),
         };
         if left.is_zero() {
-            return Err(WaitError::TimedOut(now));
+            return Err(PollingError::TimedOut(now));
         }
         let waits = match limit {
-            WaitLimit::Unlimited => last_response.elapsed() < UNAVAILABLE_TIMEOUT,
-            WaitLimit::Until(_) => true,
+            PollingTimeLimit::Unlimited => last_response.elapsed() < UNAVAILABLE_TIMEOUT,
+            PollingTimeLimit::Until(_) => true,
         };
         match poll(left).await {
             Ok(seen) => (now, last_response) = (seen, Instant::now()),
             // Whatever this error claims, the original request was accepted.
             Err(error) if error.kind == ErrorKind::Unavailable && waits => time::sleep(left.min(RETRY_DELAY)).await,
-            Err(error) => return Err(WaitError::Failed(now, error)),
+            Err(error) => return Err(PollingError::Failed(now, error)),
         }
     }
 }
@@ -117,11 +117,14 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn unavailable_daemon_is_retried_until_timeout() {
         let responses = &[Ok(1), Err(ErrorKind::Unavailable), Err(ErrorKind::Unavailable), Ok(7)];
-        assert!(matches!(poll_until(0, WaitLimit::Unlimited, scripted_responses(responses), seven).await, Ok(7)));
+        assert!(matches!(
+            poll_until(0, PollingTimeLimit::Unlimited, scripted_responses(responses), seven).await,
+            Ok(7)
+        ));
 
         let (unavailable, since) = (&[Ok(1), Err(ErrorKind::Unavailable)], Instant::now());
-        let lost = poll_until(0, WaitLimit::Unlimited, scripted_responses(unavailable), seven).await;
-        assert!(matches!(lost, Err(WaitError::Failed(1, _))), "{lost:?}");
+        let lost = poll_until(0, PollingTimeLimit::Unlimited, scripted_responses(unavailable), seven).await;
+        assert!(matches!(lost, Err(PollingError::Failed(1, _))), "{lost:?}");
         assert!(
             (UNAVAILABLE_TIMEOUT..UNAVAILABLE_TIMEOUT + 2 * RETRY_DELAY).contains(&since.elapsed()),
             "{:?}",
@@ -132,17 +135,18 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn polling_continues_until_the_deadline() {
         let (unavailable, since) = (&[Ok(1), Err(ErrorKind::Unavailable)], Instant::now());
-        let limit = WaitLimit::Until(since + 2 * UNAVAILABLE_TIMEOUT);
+        let limit = PollingTimeLimit::Until(since + 2 * UNAVAILABLE_TIMEOUT);
         let late = poll_until(0, limit, scripted_responses(unavailable), seven).await;
-        assert!(matches!(late, Err(WaitError::TimedOut(1))), "{late:?}");
+        assert!(matches!(late, Err(PollingError::TimedOut(1))), "{late:?}");
         assert!((2 * UNAVAILABLE_TIMEOUT..3 * UNAVAILABLE_TIMEOUT).contains(&since.elapsed()), "{:?}", since.elapsed());
     }
 
     #[tokio::test(start_paused = true)]
     async fn satisfied_initial_state_needs_no_poll() {
         let never = scripted_responses(&[Err(ErrorKind::NotFound)]);
-        assert!(matches!(poll_until(7, WaitLimit::Until(Instant::now()), never, seven).await, Ok(7)));
-        let lost = poll_until(1, WaitLimit::Unlimited, scripted_responses(&[Err(ErrorKind::NotFound)]), seven).await;
-        assert!(matches!(lost, Err(WaitError::Failed(1, _))), "other errors are not retried: {lost:?}");
+        assert!(matches!(poll_until(7, PollingTimeLimit::Until(Instant::now()), never, seven).await, Ok(7)));
+        let lost =
+            poll_until(1, PollingTimeLimit::Unlimited, scripted_responses(&[Err(ErrorKind::NotFound)]), seven).await;
+        assert!(matches!(lost, Err(PollingError::Failed(1, _))), "other errors are not retried: {lost:?}");
     }
 }

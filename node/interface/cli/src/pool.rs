@@ -134,7 +134,7 @@ fn state(state: PoolState) -> &'static str {
 
 #[cfg(test)]
 mod tests {
-    use pollux_fixtures::views::pool;
+    use pollux_fixtures::api_views::pool;
 
     use super::*;
 

@@ -69,7 +69,7 @@ pub(crate) fn most_free_pool<'a>(
 
 #[cfg(test)]
 mod tests {
-    use pollux_fixtures::views::pool;
+    use pollux_fixtures::api_views::pool;
 
     use super::*;
 

@@ -11,7 +11,7 @@ use super::{
 
 /// The VMs that had a secondary before a command.
 #[derive(Debug)]
-pub(crate) struct ProtectedVms(BTreeSet<String>);
+pub(crate) struct LockstepVmsBeforeCommand(BTreeSet<String>);
 
 fn is_paired(vm: &VmView) -> bool {
     vm.secondary.as_ref().is_some_and(|secondary| secondary.protects)
@@ -25,7 +25,7 @@ async fn vms(context: &CliContext) -> Vec<VmView> {
     }
 }
 
-impl ProtectedVms {
+impl LockstepVmsBeforeCommand {
     pub(crate) async fn capture(context: &CliContext) -> Self {
         Self(vms(context).await.into_iter().filter(is_paired).map(|vm| vm.name).collect())
     }

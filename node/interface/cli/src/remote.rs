@@ -9,16 +9,16 @@ use std::{
 use clap::Args;
 use indicatif::{ProgressBar, ProgressStyle};
 use pollux_api::BeginUpload;
-use pollux_auth::{ApiKey, Revocations};
+use pollux_auth::{ApiKey, RevokedNodeCertificates};
 use pollux_http::{
     client::{Client, update_revocations},
-    remote::{NodeUrl, RemoteCluster},
+    remote_cluster::{NodeUrl, RemoteCluster},
 };
 
 use super::{
-    encoding,
     exit::{CliError, CliExit},
     output::{bytes, note},
+    text_file_encoding,
 };
 
 /// Heading of these options.
@@ -26,7 +26,7 @@ const REMOTE_HEADING: &str = "Remote access";
 
 /// Options for reaching a remote cluster.
 #[derive(Debug, Args)]
-pub(super) struct RemoteArgs {
+pub(super) struct RemoteClusterArgs {
     /// Connect to the first of these nodes that has a quorum, instead of the socket. Examples: `n1,n2`,
     /// `https://n1.example.org:7443`.
     #[arg(long, global = true, env = "POLLUX_CLUSTER", value_name = "ADDRESS", value_delimiter = ',', help_heading = REMOTE_HEADING)]
@@ -36,7 +36,7 @@ pub(super) struct RemoteArgs {
     key_file: Option<PathBuf>,
 }
 
-impl RemoteArgs {
+impl RemoteClusterArgs {
     /// True if `--cluster` was given.
     pub(super) fn is_enabled(&self) -> bool {
         !self.cluster.is_empty()
@@ -56,7 +56,8 @@ impl RemoteArgs {
                 let read = fs::read(&file).map_err(|error| {
                     CliError::usage(format!("--cluster needs a key, but this file cannot be read: {error}"))
                 });
-                let text = read.and_then(|bytes| encoding::decode(&bytes)).map_err(|why| wrong(&source, why))?;
+                let text =
+                    read.and_then(|bytes| text_file_encoding::decode(&bytes)).map_err(|why| wrong(&source, why))?;
                 (source, text)
             }
         };
@@ -64,7 +65,7 @@ impl RemoteArgs {
         let state =
             env::var_os("XDG_STATE_HOME").map(PathBuf::from).or_else(|| Some(env::home_dir()?.join(".local/state")));
         let file = state.unwrap_or_default().join(format!("pollux/revoked-{}.json", key.cluster()));
-        let known: Revocations =
+        let known: RevokedNodeCertificates =
             fs::read(&file).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok()).unwrap_or_default();
         let mut remote = RemoteCluster::new(self.cluster, key, known.clone())?;
         let now = Box::pin(update_revocations(&mut remote)).await;
@@ -80,7 +81,7 @@ impl RemoteArgs {
     }
 }
 
-fn save(file: &Path, list: &Revocations) -> std::io::Result<()> {
+fn save(file: &Path, list: &RevokedNodeCertificates) -> std::io::Result<()> {
     file.parent().map_or(Ok(()), fs::create_dir_all)?;
     let new = file.with_extension(std::process::id().to_string());
     fs::write(&new, serde_json::to_vec(list)?)?;

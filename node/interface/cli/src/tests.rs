@@ -1,8 +1,8 @@
 //! Tests of the CLI definition: what it accepts, and what it rejects before contacting a daemon. Tests with a daemon
 //! are in `node/pollux/tests/daemon`.
 
+mod command_reference_docs;
 mod compat;
-mod manual;
 
 use clap::{Command, CommandFactory, Parser, error::ErrorKind};
 

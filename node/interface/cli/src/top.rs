@@ -263,7 +263,7 @@ fn lockstep(vm: &VmView) -> String {
 #[cfg(test)]
 mod tests {
     use pollux_api::{FailoversView, LockstepCost, NodeView, OperationKind, Problem, ProgressView, SecondaryView};
-    use pollux_fixtures::views::{self, OPERATION};
+    use pollux_fixtures::api_views::{self, OPERATION};
 
     use super::*;
 
@@ -273,7 +273,7 @@ mod tests {
 
     #[test]
     fn one_screen_has_what_matters_first() {
-        let node = |name: &str| NodeView { name: name.into(), silent_ms: Some(40), ..views::node() };
+        let node = |name: &str| NodeView { name: name.into(), silent_ms: Some(40), ..api_views::node() };
         let cost = LockstepCost {
             epochs_per_10_s: 100,
             pause_us_p50: 900,
@@ -350,7 +350,7 @@ mod tests {
             vms: vec![db, lost],
             volumes: vec![VolumeView {
                 health: VolumeHealth::Degraded,
-                ..views::volume("data", &["n1:fast", "n2:fast"])
+                ..api_views::volume("data", &["n1:fast", "n2:fast"])
             }],
             operations: vec![OperationView {
                 id: OPERATION.into(),

@@ -25,7 +25,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A user's role.
 #[derive(Debug, Clone, Copy, clap::ValueEnum)]
-pub(crate) enum RoleArg {
+pub(crate) enum UserRoleArg {
     /// Can read everything except consoles, screens and their logs.
     Viewer,
     /// Can also use those; create, change, start, stop, migrate and protect VMs; and take snapshots.
@@ -35,12 +35,12 @@ pub(crate) enum RoleArg {
     Admin,
 }
 
-impl From<RoleArg> for UserRole {
-    fn from(role: RoleArg) -> Self {
+impl From<UserRoleArg> for UserRole {
+    fn from(role: UserRoleArg) -> Self {
         match role {
-            RoleArg::Viewer => Self::Viewer,
-            RoleArg::Operator => Self::Operator,
-            RoleArg::Admin => Self::Admin,
+            UserRoleArg::Viewer => Self::Viewer,
+            UserRoleArg::Operator => Self::Operator,
+            UserRoleArg::Admin => Self::Admin,
         }
     }
 }
@@ -56,7 +56,7 @@ pub(crate) enum UserCommand {
         name: String,
         /// Their role.
         #[arg(long, value_enum)]
-        role: RoleArg,
+        role: UserRoleArg,
     },
     /// List all users.
     List,
@@ -67,7 +67,7 @@ pub(crate) enum UserCommand {
         name: String,
         /// Their role.
         #[arg(long, value_enum)]
-        role: RoleArg,
+        role: UserRoleArg,
     },
     /// Replace a user's key and print the new one. The old key and its sessions are revoked.
     Key {

@@ -2,7 +2,7 @@
 
 use axum::body::Bytes;
 use futures::{future::BoxFuture, stream::BoxStream};
-use pollux_api::{ApiError, DeleteVm, DeleteVolume, EventsView, VmLog, console::ConsoleStart};
+use pollux_api::{ApiError, DeleteVm, DeleteVolume, EventsView, VmLog, console::ConsoleStartPosition};
 use tokio::sync::watch;
 
 use super::{
@@ -73,7 +73,11 @@ pub trait Backend: Verbs {
     fn vm_log<'a>(&'a self, name: &'a str, from: u64) -> BoxFuture<'a, Result<VmLog, ApiError>>;
 
     /// Attaches to the VM's serial console ([`super::console`]) until either side closes.
-    fn console<'a>(&'a self, name: &'a str, start: ConsoleStart) -> BoxFuture<'a, Result<Box<dyn Duplex>, ApiError>>;
+    fn console<'a>(
+        &'a self,
+        name: &'a str,
+        start: ConsoleStartPosition,
+    ) -> BoxFuture<'a, Result<Box<dyn Duplex>, ApiError>>;
 
     /// Attaches to the VM's screen over RFB until the client closes, whether or not the VM runs.
     fn screen<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<Box<dyn Duplex>, ApiError>>;
@@ -89,7 +93,7 @@ pub trait Backend: Verbs {
     fn user_by_key(&self, key: &[u8; 32]) -> Option<UserView>;
 
     /// The revoked certificates, as far as this node knows.
-    fn revocations(&self) -> pollux_auth::Revocations;
+    fn revocations(&self) -> pollux_auth::RevokedNodeCertificates;
 
     /// The metrics of this node, in the text form of Prometheus.
     fn metrics(&self) -> BoxFuture<'_, Result<String, ApiError>>;

@@ -52,9 +52,9 @@ pub(crate) fn check_role(
 
 /// Checks whether the user of a long-lived connection has lost access. By default, never.
 #[derive(Clone, Default)]
-pub(crate) struct RevocationCheck(pub(crate) Option<Arc<dyn Fn() -> bool + Send + Sync>>);
+pub(crate) struct UserRevocationCheck(pub(crate) Option<Arc<dyn Fn() -> bool + Send + Sync>>);
 
-impl RevocationCheck {
+impl UserRevocationCheck {
     pub(crate) async fn wait(self) {
         let Some(is_revoked) = self.0 else { return std::future::pending().await };
         while !is_revoked() {

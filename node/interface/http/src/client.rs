@@ -22,8 +22,8 @@ use parking_lot::Mutex;
 use pollux_api::{
     AGE_HEADER, ApiError, DeleteVolume, ErrorCode, ErrorKind, EventsView, LOG_NEXT_HEADER, REQUEST_MS_MAX,
     RESPONSE_BYTES_MAX, SCREEN_PROTOCOL, VmLog, WAIT_MS_MAX,
-    console::{ConsoleFrame, ConsoleStart, PROTOCOL},
-    request::segment,
+    console::{ConsoleFrame, ConsoleStartPosition, PROTOCOL},
+    request_codec::segment,
 };
 use serde::{Serialize, de::DeserializeOwned};
 use tokio::{
@@ -38,7 +38,7 @@ use tokio_util::{
 
 use super::{
     console::{self, Duplex},
-    remote::RemoteCluster,
+    remote_cluster::RemoteCluster,
     verbs::{types::*, verbs},
 };
 
@@ -57,14 +57,14 @@ pub struct Client {
     remote: Option<Arc<RemoteCluster>>,
     /// Allows stale reads.
     stale: bool,
-    age: Arc<Mutex<Option<DataAge>>>,
+    age: Arc<Mutex<Option<ResponseStaleness>>>,
     /// Returns the advice when no daemon responds.
     advice: fn() -> String,
 }
 
 /// Upper bound on the age of a node's response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum DataAge {
+pub enum ResponseStaleness {
     /// At most so many milliseconds.
     Ms(u64),
     /// The node has not been in touch with a leader since its daemon was started.
@@ -80,7 +80,7 @@ pub struct ETagged<T> {
 }
 
 /// A request.
-struct ApiRequest {
+struct OutgoingHttpRequest {
     method: Method,
     path: String,
     body: Vec<u8>,
@@ -89,7 +89,7 @@ struct ApiRequest {
     wait: Duration,
 }
 
-impl ApiRequest {
+impl OutgoingHttpRequest {
     fn new(method: Method, path: impl Into<String>) -> Self {
         Self { method, path: path.into(), body: Vec::new(), tag: None, wait: Duration::ZERO }
     }
@@ -122,7 +122,7 @@ macro_rules! after {
             seen: Option<&ETagged<$answer>>,
             wait: Duration,
         ) -> Result<ETagged<$answer>, ApiError> {
-            self.long_poll(ApiRequest::new(Method::GET, format!($path, $($name = segment($name)),*)), seen, wait).await
+            self.long_poll(OutgoingHttpRequest::new(Method::GET, format!($path, $($name = segment($name)),*)), seen, wait).await
         }
     };
 }
@@ -136,8 +136,8 @@ macro_rules! calls {
         impl Client { $($(
             #[doc = $what]
             pub async fn $verb(&self, $($name: &str,)* $(request: &$takes)?) -> Result<$answer, ApiError> {
-                let call = ApiRequest::new(Method::$method, format!($path, $($name = segment($name)),*));
-                let call = ApiRequest { wait: crate::dispatch::VerbKind::$role.extra_time(), ..call };
+                let call = OutgoingHttpRequest::new(Method::$method, format!($path, $($name = segment($name)),*));
+                let call = OutgoingHttpRequest { wait: crate::dispatch::ApiVerbKind::$role.extra_time(), ..call };
                 parse(&self.call(call$(.with::<$takes>(request)?)?).await?)
             }
             after! { $($after)? ($($name),*) $path -> $answer }
@@ -190,7 +190,7 @@ impl Client {
 
     /// Upper bound on the age of a [stale](Self::stale) client's last read.
     #[must_use]
-    pub fn age(&self) -> Option<DataAge> {
+    pub fn age(&self) -> Option<ResponseStaleness> {
         *self.age.lock()
     }
 
@@ -206,7 +206,7 @@ impl Client {
     /// As [`Self::cluster`].
     pub async fn events(&self, after: Option<u64>, wait: Duration) -> Result<EventsView, ApiError> {
         let path = after.map_or_else(|| "/v1/events".to_owned(), |after| format!("/v1/events?after={after}"));
-        parse(&self.call(ApiRequest::new(Method::GET, path).waiting(wait)).await?)
+        parse(&self.call(OutgoingHttpRequest::new(Method::GET, path).waiting(wait)).await?)
     }
 
     /// Deletes a stopped VM.
@@ -214,7 +214,7 @@ impl Client {
     /// # Errors
     /// As [`Self::cluster`].
     pub async fn delete_vm(&self, name: &str) -> Result<VmView, ApiError> {
-        parse(&self.call(ApiRequest::new(Method::DELETE, format!("/v1/vms/{}", segment(name)))).await?)
+        parse(&self.call(OutgoingHttpRequest::new(Method::DELETE, format!("/v1/vms/{}", segment(name)))).await?)
     }
 
     /// Deletes a stopped VM and its volumes with all their data. They must be exactly these.
@@ -224,7 +224,7 @@ impl Client {
     pub async fn delete_vm_and_volumes(&self, name: &str, volumes: &[String]) -> Result<VmView, ApiError> {
         let volumes: Vec<String> = volumes.iter().map(|volume| segment(volume)).collect();
         let path = format!("/v1/vms/{}?volumes={}", segment(name), volumes.join(","));
-        parse(&self.call(ApiRequest::new(Method::DELETE, path)).await?)
+        parse(&self.call(OutgoingHttpRequest::new(Method::DELETE, path)).await?)
     }
 
     /// Deletes a volume.
@@ -232,7 +232,7 @@ impl Client {
     /// # Errors
     /// As [`Self::cluster`].
     pub async fn delete_volume(&self, name: &str, request: &DeleteVolume) -> Result<VolumeView, ApiError> {
-        let call = ApiRequest::new(Method::DELETE, format!("/v1/volumes/{}", segment(name))).with(request)?;
+        let call = OutgoingHttpRequest::new(Method::DELETE, format!("/v1/volumes/{}", segment(name))).with(request)?;
         parse(&self.call(call).await?)
     }
 
@@ -241,7 +241,7 @@ impl Client {
     /// # Errors
     /// As [`Self::cluster`].
     pub async fn vm_log(&self, name: &str, from: u64, wait: Duration) -> Result<VmLog, ApiError> {
-        let call = ApiRequest::new(Method::GET, format!("/v1/vms/{}/log?from={from}", segment(name)));
+        let call = OutgoingHttpRequest::new(Method::GET, format!("/v1/vms/{}/log?from={from}", segment(name)));
         let reply = self.call(call.waiting(wait)).await?;
         let next = reply.headers.get(LOG_NEXT_HEADER).and_then(|value| value.to_str().ok()?.parse().ok());
         let next = next.ok_or_else(|| malformed_response(&format!("no {LOG_NEXT_HEADER} header")))?;
@@ -252,10 +252,10 @@ impl Client {
     ///
     /// # Errors
     /// As [`Self::cluster`].
-    pub async fn console(&self, name: &str, start: ConsoleStart) -> Result<ConsoleConnection, ApiError> {
+    pub async fn console(&self, name: &str, start: ConsoleStartPosition) -> Result<ConsoleConnection, ApiError> {
         let from = match start {
-            ConsoleStart::Last(bytes) => format!("last={bytes}"),
-            ConsoleStart::At(offset) => format!("at={offset}"),
+            ConsoleStartPosition::Last(bytes) => format!("last={bytes}"),
+            ConsoleStartPosition::At(offset) => format!("at={offset}"),
         };
         let path = format!("/v1/vms/{}/console?{from}", segment(name));
         self.attach(&path, PROTOCOL).await.map(ConsoleConnection::new)
@@ -309,19 +309,19 @@ impl Client {
     /// # Errors
     /// As [`Self::cluster`].
     pub async fn metrics(&self) -> Result<String, ApiError> {
-        let reply = self.call(ApiRequest::new(Method::GET, "/metrics")).await?;
+        let reply = self.call(OutgoingHttpRequest::new(Method::GET, "/metrics")).await?;
         String::from_utf8(reply.body.to_vec()).map_err(|error| malformed_response(&error.to_string()))
     }
 
     /// Long-polls until the view differs from `seen` or `wait` expires.
     async fn long_poll<T: DeserializeOwned + Clone>(
         &self,
-        call: ApiRequest,
+        call: OutgoingHttpRequest,
         seen: Option<&ETagged<T>>,
         wait: Duration,
     ) -> Result<ETagged<T>, ApiError> {
         let tag = seen.and_then(|seen| seen.tag.clone());
-        let reply = self.call(ApiRequest { tag, ..call.waiting(wait) }).await?;
+        let reply = self.call(OutgoingHttpRequest { tag, ..call.waiting(wait) }).await?;
         match seen {
             Some(seen) if reply.status == StatusCode::NOT_MODIFIED => Ok(seen.clone()),
             _ => Ok(ETagged { view: parse(&reply)?, tag: reply.headers.get(header::ETAG).cloned() }),
@@ -329,13 +329,13 @@ impl Client {
     }
 
     /// Sends one request. Boxed, because each call's future would otherwise contain a whole HTTP connection.
-    fn call(&self, call: ApiRequest) -> BoxFuture<'_, Result<ApiResponse, ApiError>> {
+    fn call(&self, call: OutgoingHttpRequest) -> BoxFuture<'_, Result<ApiResponse, ApiError>> {
         Box::pin(self.send(call))
     }
 
     /// Sends a request, and converts an error response into the error in its body.
-    async fn send(&self, call: ApiRequest) -> Result<ApiResponse, ApiError> {
-        let ApiRequest { method, path, body, tag, wait } = call;
+    async fn send(&self, call: OutgoingHttpRequest) -> Result<ApiResponse, ApiError> {
+        let OutgoingHttpRequest { method, path, body, tag, wait } = call;
         let is_write = method != Method::GET;
         let content = self.stale && !is_write;
         let path = if content { with_query(&path, "stale=true") } else { path };
@@ -427,7 +427,7 @@ impl Client {
 
 /// Fetches the revocation lists of all nodes of `remote`, so that no removed node gets the key. Returns the merged
 /// list.
-pub async fn update_revocations(remote: &mut RemoteCluster) -> &pollux_auth::Revocations {
+pub async fn update_revocations(remote: &mut RemoteCluster) -> &pollux_auth::RevokedNodeCertificates {
     let fetch = |stream, request: Builder| async {
         let reply = exchange(stream, request.body(Body::empty()).ok()?).await.ok();
         parse(&reply.filter(|reply| reply.status.is_success())?).ok()
@@ -460,9 +460,9 @@ fn with_query(path: &str, more: &str) -> String {
     format!("{path}{separator}{more}")
 }
 
-fn age_of(headers: &HeaderMap) -> Option<DataAge> {
+fn age_of(headers: &HeaderMap) -> Option<ResponseStaleness> {
     let text = headers.get(AGE_HEADER)?.to_str().ok()?;
-    Some(text.parse().map_or(DataAge::Unknown, DataAge::Ms))
+    Some(text.parse().map_or(ResponseStaleness::Unknown, ResponseStaleness::Ms))
 }
 
 /// A console that is attached.
@@ -494,7 +494,7 @@ impl ConsoleConnection {
 
 /// A request that got no complete response.
 #[derive(Debug, thiserror::Error)]
-enum HttpError {
+enum HttpTransportError {
     #[error(transparent)]
     Connection(#[from] hyper::Error),
     #[error(transparent)]
@@ -502,15 +502,18 @@ enum HttpError {
 }
 
 /// Sends an upgrade request. Returns the response if the server declines.
-async fn upgrade(stream: Box<dyn Duplex>, request: Request<Body>) -> Result<Result<Upgraded, ApiResponse>, HttpError> {
+async fn upgrade(
+    stream: Box<dyn Duplex>,
+    request: Request<Body>,
+) -> Result<Result<Upgraded, ApiResponse>, HttpTransportError> {
     let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
     let mut response = pin!(async move {
         let response = sender.send_request(request).await?;
         if response.status() == StatusCode::SWITCHING_PROTOCOLS {
-            return hyper::upgrade::on(response).await.map(Ok).map_err(HttpError::Connection);
+            return hyper::upgrade::on(response).await.map(Ok).map_err(HttpTransportError::Connection);
         }
         let (head, body) = response.into_parts();
-        let body = Limited::new(body, RESPONSE_BYTES_MAX).collect().await.map_err(HttpError::Body)?;
+        let body = Limited::new(body, RESPONSE_BYTES_MAX).collect().await.map_err(HttpTransportError::Body)?;
         Ok(Err(ApiResponse { status: head.status, headers: head.headers, body: body.to_bytes() }))
     });
     tokio::select! {
@@ -521,11 +524,11 @@ async fn upgrade(stream: Box<dyn Duplex>, request: Request<Body>) -> Result<Resu
 }
 
 /// Drives the connection and its request together, so that no task outlives the response.
-async fn exchange(stream: Box<dyn Duplex>, request: Request<Body>) -> Result<ApiResponse, HttpError> {
+async fn exchange(stream: Box<dyn Duplex>, request: Request<Body>) -> Result<ApiResponse, HttpTransportError> {
     let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
     let mut response = pin!(async move {
         let (head, body) = sender.send_request(request).await?.into_parts();
-        let body = Limited::new(body, RESPONSE_BYTES_MAX).collect().await.map_err(HttpError::Body)?;
+        let body = Limited::new(body, RESPONSE_BYTES_MAX).collect().await.map_err(HttpTransportError::Body)?;
         Ok(ApiResponse { status: head.status, headers: head.headers, body: body.to_bytes() })
     });
     tokio::select! {

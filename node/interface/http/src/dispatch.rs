@@ -18,7 +18,7 @@ use axum::{
 use futures::future::BoxFuture;
 use pollux_api::{
     AGE_HEADER, AGE_UNKNOWN, ApiError, CLONE_MS_MAX, ErrorCode, REQUEST_MS_MAX, WAIT_MS_MAX,
-    request::{self, ReadQuery},
+    request_codec::{self, ReadQuery},
 };
 use serde::{Serialize, de::DeserializeOwned};
 use tokio::{
@@ -31,7 +31,7 @@ use super::{Backend, REREAD_MS};
 
 /// The semantics of a verb.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum VerbKind {
+pub(crate) enum ApiVerbKind {
     /// Reads the current state, which needs a quorum; or the node's last known state if the client allows stale reads.
     Read,
     /// The same, with long polling.
@@ -54,7 +54,7 @@ pub(crate) enum VerbKind {
     Restore,
 }
 
-impl VerbKind {
+impl ApiVerbKind {
     /// The time that it may take beyond [`REQUEST_MS_MAX`].
     pub(crate) const fn extra_time(self) -> Duration {
         Duration::from_millis(if matches!(self, Self::Clone | Self::Restore) { CLONE_MS_MAX } else { 0 })
@@ -68,7 +68,7 @@ impl VerbKind {
 
 /// The common context of all requests.
 #[derive(Clone)]
-pub(crate) struct ServerContext {
+pub(crate) struct ApiServerContext {
     pub(crate) backend: Arc<dyn Backend>,
     pub(crate) stop: CancellationToken,
     /// Consoles outlive the request that asked for them.
@@ -87,15 +87,15 @@ pub(crate) type BackendCall<'a> = dyn Fn() -> BoxFuture<'a, Result<Vec<u8>, ApiE
 
 /// A request, without its path and its body.
 pub(crate) struct RequestContext {
-    pub(crate) context: ServerContext,
+    pub(crate) context: ApiServerContext,
     headers: HeaderMap,
     query: Result<ReadQuery, ApiError>,
 }
 
-impl FromRequestParts<ServerContext> for RequestContext {
+impl FromRequestParts<ApiServerContext> for RequestContext {
     type Rejection = Infallible;
 
-    async fn from_request_parts(parts: &mut Parts, context: &ServerContext) -> Result<Self, Infallible> {
+    async fn from_request_parts(parts: &mut Parts, context: &ApiServerContext) -> Result<Self, Infallible> {
         let query = Query::try_from_uri(&parts.uri).map(|Query(query)| query);
         let query = query.map_err(|error| ApiError::invalid(error.body_text()));
         Ok(Self { context: context.clone(), headers: parts.headers.clone(), query })
@@ -109,16 +109,16 @@ impl RequestContext {
     }
 
     /// Responds with the result of `call`, according to the verb's kind.
-    pub(crate) async fn respond(&self, kind: VerbKind, call: &BackendCall<'_>) -> HandlerResult {
+    pub(crate) async fn respond(&self, kind: ApiVerbKind, call: &BackendCall<'_>) -> HandlerResult {
         match kind {
-            VerbKind::LocalRead | VerbKind::Read => {
+            ApiVerbKind::LocalRead | ApiVerbKind::Read => {
                 let query = self.query()?;
-                if kind == VerbKind::Read {
+                if kind == ApiVerbKind::Read {
                     self.ensure_current(query).await?;
                 }
                 self.with_age(query, json_response(StatusCode::OK, read(call()).await?))
             }
-            VerbKind::Watch => {
+            ApiVerbKind::Watch => {
                 let query = self.query()?;
                 let fetch = || async {
                     self.ensure_current(query).await?;
@@ -126,11 +126,11 @@ impl RequestContext {
                 };
                 self.with_age(query, self.respond_if_changed(query, fetch).await)
             }
-            VerbKind::LocalWatch => self.respond_if_changed(self.query()?, call).await,
-            VerbKind::Query => json_response(StatusCode::OK, read(call()).await?),
-            VerbKind::Write | VerbKind::Restore => json_response(StatusCode::OK, write(kind, call()).await?),
-            VerbKind::Create | VerbKind::Clone => json_response(StatusCode::CREATED, write(kind, call()).await?),
-            VerbKind::Start => json_response(StatusCode::ACCEPTED, write(kind, call()).await?),
+            ApiVerbKind::LocalWatch => self.respond_if_changed(self.query()?, call).await,
+            ApiVerbKind::Query => json_response(StatusCode::OK, read(call()).await?),
+            ApiVerbKind::Write | ApiVerbKind::Restore => json_response(StatusCode::OK, write(kind, call()).await?),
+            ApiVerbKind::Create | ApiVerbKind::Clone => json_response(StatusCode::CREATED, write(kind, call()).await?),
+            ApiVerbKind::Start => json_response(StatusCode::ACCEPTED, write(kind, call()).await?),
         }
     }
 
@@ -159,7 +159,7 @@ impl RequestContext {
     where
         F: Future<Output = Result<T, ApiError>>,
     {
-        let ServerContext { backend, stop, .. } = &self.context;
+        let ApiServerContext { backend, stop, .. } = &self.context;
         let end = Instant::now() + Duration::from_millis(query.wait_ms.min(WAIT_MS_MAX));
         // Subscribe before the first read, so that no change is missed.
         let mut changes = backend.changes();
@@ -208,7 +208,10 @@ pub async fn read<T>(work: impl Future<Output = Result<T, ApiError>>) -> Result<
 }
 
 /// Runs a write with a timeout, after which its outcome is unknown: it may still commit.
-pub(crate) async fn write<T>(kind: VerbKind, work: impl Future<Output = Result<T, ApiError>>) -> Result<T, ApiError> {
+pub(crate) async fn write<T>(
+    kind: ApiVerbKind,
+    work: impl Future<Output = Result<T, ApiError>>,
+) -> Result<T, ApiError> {
     let limit = Duration::from_millis(REQUEST_MS_MAX) + kind.extra_time();
     time::timeout(limit, work).await.unwrap_or_else(|_| {
         Err(ApiError::unknown(format!(
@@ -254,16 +257,16 @@ impl IntoResponse for ErrorResponse {
 /// A JSON body, as [`request::body`] reads it.
 pub(crate) struct Body<T>(pub(crate) T);
 
-impl<T: DeserializeOwned> FromRequest<ServerContext> for Body<T> {
+impl<T: DeserializeOwned> FromRequest<ApiServerContext> for Body<T> {
     type Rejection = ErrorResponse;
 
-    async fn from_request(request: Request, context: &ServerContext) -> Result<Self, ErrorResponse> {
+    async fn from_request(request: Request, context: &ApiServerContext) -> Result<Self, ErrorResponse> {
         let read = Bytes::from_request(request, context);
         let bytes = time::timeout(Duration::from_millis(REQUEST_MS_MAX), read)
             .await
             .map_err(|_| ApiError::invalid("the body of the request did not arrive in time"))?
             .map_err(|error| ApiError::invalid(format!("the request's body: {}", error.body_text())))?;
-        Ok(Self(request::body(&bytes)?))
+        Ok(Self(request_codec::body(&bytes)?))
     }
 }
 
@@ -276,7 +279,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn only_a_timed_out_write_has_an_unknown_outcome() {
         let hanging = std::future::pending::<Result<(), ApiError>>;
-        let change = write(VerbKind::Write, hanging()).await.unwrap_err();
+        let change = write(ApiVerbKind::Write, hanging()).await.unwrap_err();
         assert_eq!(change.kind, ErrorKind::Unknown);
         assert!(change.todo.contains("before you try again"), "{change:?}");
         assert_eq!(read(hanging()).await.unwrap_err().kind, ErrorKind::Unavailable);

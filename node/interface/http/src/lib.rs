@@ -18,17 +18,17 @@
 mod backend;
 pub mod caller;
 pub mod client;
+mod connection_upgrade;
 pub mod console;
 mod dispatch;
 pub mod https;
-mod listener;
 mod openapi;
-pub mod remote;
+pub mod remote_cluster;
 mod routes;
 pub mod server;
 #[cfg(test)]
 mod tests;
-mod upgrade;
+mod unix_socket_listener;
 mod verbs;
 
 pub use backend::{Backend, Changes, Chaos, Cluster, Hosts, ResourceUsage, Snapshots, Storage, Users, Verbs};

@@ -1,11 +1,11 @@
 //! Generates the OpenAPI 3.0 document from the API's request and response types.
 
 use axum::routing::MethodRouter;
-use pollux_api::{ApiError, UserRole, request::ReadQuery};
+use pollux_api::{ApiError, UserRole, request_codec::ReadQuery};
 use schemars::{JsonSchema, Schema, SchemaGenerator, generate::SchemaSettings};
 use serde_json::{Map, Value, json};
 
-use super::dispatch::{ServerContext, VerbKind};
+use super::dispatch::{ApiServerContext, ApiVerbKind};
 
 /// Generates and registers a type's schema.
 type SchemaFn = fn(&mut SchemaGenerator) -> Schema;
@@ -21,11 +21,11 @@ pub(crate) struct Route {
     pub(crate) query: Option<SchemaFn>,
     /// The type of its body, if it has one.
     pub(crate) body: &'static [SchemaFn],
-    pub(crate) response: ResponseKind,
-    pub(crate) serve: fn() -> MethodRouter<ServerContext>,
+    pub(crate) response: OpenApiResponseKind,
+    pub(crate) serve: fn() -> MethodRouter<ApiServerContext>,
 }
 
-pub(crate) enum ResponseKind {
+pub(crate) enum OpenApiResponseKind {
     Json(SchemaFn),
     Text,
     /// A bidirectional stream: a screen, or a [`pollux_api::console`].
@@ -37,7 +37,7 @@ pub(crate) fn schema_of<T: JsonSchema>(generator: &mut SchemaGenerator) -> Schem
 }
 
 /// The query type for this kind of verb.
-pub(crate) const fn query(kind: VerbKind) -> Option<SchemaFn> {
+pub(crate) const fn query(kind: ApiVerbKind) -> Option<SchemaFn> {
     if kind.reads() { Some(schema_of::<ReadQuery>) } else { None }
 }
 
@@ -80,9 +80,11 @@ fn operation(route: &Route, generator: &mut SchemaGenerator) -> Value {
         "content": { "application/json": { "schema": schema_of::<ApiError>(generator) } },
     });
     let (status, good) = match route.response {
-        ResponseKind::Json(describe) => ("2XX", json!({ "application/json": { "schema": describe(generator) } })),
-        ResponseKind::Text => ("2XX", json!({ "text/plain": { "schema": { "type": "string" } } })),
-        ResponseKind::Console => ("101", json!({})),
+        OpenApiResponseKind::Json(describe) => {
+            ("2XX", json!({ "application/json": { "schema": describe(generator) } }))
+        }
+        OpenApiResponseKind::Text => ("2XX", json!({ "text/plain": { "schema": { "type": "string" } } })),
+        OpenApiResponseKind::Console => ("101", json!({})),
     };
     let mut operation = json!({
         "operationId": operation_id(route.method, route.path),

@@ -14,7 +14,7 @@ use pollux_api::{
     ApiError, BODY_BYTES_MAX, CONSOLES_MAX, DeleteVm, DeleteVolume, ErrorCode, EventsView, LOG_NEXT_HEADER,
     SCREEN_PROTOCOL, UserRole, VmLog,
     console::PROTOCOL,
-    request::{ConsoleQuery, GenerationQuery, ReadQuery},
+    request_codec::{ConsoleQuery, DeleteVolumeQuery, ReadQuery},
 };
 use serde_json::{Map, Value};
 use tokio::sync::Semaphore;
@@ -22,11 +22,11 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use super::{
     Backend, METRICS_CONTENT_TYPE,
+    connection_upgrade::attach,
     dispatch::{
-        Body, ErrorResponse, HandlerResult, RequestContext, ServerContext, VerbKind, encode, json, read, write,
+        ApiServerContext, ApiVerbKind, Body, ErrorResponse, HandlerResult, RequestContext, encode, json, read, write,
     },
-    openapi::{self, ResponseKind, Route, schema_of},
-    upgrade::attach,
+    openapi::{self, OpenApiResponseKind, Route, schema_of},
     verbs::{types::*, verbs},
 };
 
@@ -47,9 +47,9 @@ macro_rules! routes {
             path: $path,
             min_role: UserRole::$least,
             summary: $what,
-            query: openapi::query(VerbKind::$role),
+            query: openapi::query(ApiVerbKind::$role),
             body: &[$(schema_of::<$takes>)?],
-            response: ResponseKind::Json(schema_of::<$answer>),
+            response: OpenApiResponseKind::Json(schema_of::<$answer>),
             serve: || {
                 async fn handler(
                     call: RequestContext,
@@ -57,7 +57,7 @@ macro_rules! routes {
                     $(Body(request): Body<$takes>,)?
                 ) -> HandlerResult {
                     let backend = &call.context.backend;
-                    call.respond(VerbKind::$role, &|| Box::pin(async {
+                    call.respond(ApiVerbKind::$role, &|| Box::pin(async {
                         encode(&backend.$verb($(&$name,)* $($takes::clone(&request))?).await?)
                     })).await
                 }
@@ -78,7 +78,7 @@ const SPECIAL_ROUTES: &[Route] = &[
         summary: "Events",
         query: Some(schema_of::<ReadQuery>),
         body: &[],
-        response: ResponseKind::Json(schema_of::<EventsView>),
+        response: OpenApiResponseKind::Json(schema_of::<EventsView>),
         serve: || get(events),
     },
     Route {
@@ -88,7 +88,7 @@ const SPECIAL_ROUTES: &[Route] = &[
         summary: "Delete a stopped VM, and its volumes if they are named",
         query: Some(schema_of::<DeleteVm>),
         body: &[],
-        response: ResponseKind::Json(schema_of::<VmView>),
+        response: OpenApiResponseKind::Json(schema_of::<VmView>),
         serve: || delete(delete_vm),
     },
     // It takes the same as a body, too, which strict clients do not send.
@@ -99,7 +99,7 @@ const SPECIAL_ROUTES: &[Route] = &[
         summary: "Delete a volume and its data",
         query: Some(schema_of::<DeleteVolume>),
         body: &[],
-        response: ResponseKind::Json(schema_of::<VolumeView>),
+        response: OpenApiResponseKind::Json(schema_of::<VolumeView>),
         serve: || delete(delete_volume),
     },
     Route {
@@ -109,7 +109,7 @@ const SPECIAL_ROUTES: &[Route] = &[
         summary: "Output of a guest on its serial console; the header `pollux-log-next` has the position for the next request",
         query: Some(schema_of::<ReadQuery>),
         body: &[],
-        response: ResponseKind::Text,
+        response: OpenApiResponseKind::Text,
         serve: || get(vm_log),
     },
     Route {
@@ -119,7 +119,7 @@ const SPECIAL_ROUTES: &[Route] = &[
         summary: "Open a guest's serial console; needs `Upgrade: pollux-console`, or a WebSocket",
         query: Some(schema_of::<ConsoleQuery>),
         body: &[],
-        response: ResponseKind::Console,
+        response: OpenApiResponseKind::Console,
         serve: || get(console),
     },
     Route {
@@ -129,7 +129,7 @@ const SPECIAL_ROUTES: &[Route] = &[
         summary: "Open a guest's screen for a VNC viewer; needs `Upgrade: rfb`, or a WebSocket",
         query: None,
         body: &[],
-        response: ResponseKind::Console,
+        response: OpenApiResponseKind::Console,
         serve: || get(screen),
     },
     Route {
@@ -139,7 +139,7 @@ const SPECIAL_ROUTES: &[Route] = &[
         summary: "Send the content of an upload",
         query: None,
         body: &[],
-        response: ResponseKind::Json(schema_of::<UploadView>),
+        response: OpenApiResponseKind::Json(schema_of::<UploadView>),
         serve: || put(fill_upload),
     },
     Route {
@@ -149,7 +149,7 @@ const SPECIAL_ROUTES: &[Route] = &[
         summary: "The node's metrics in the Prometheus text format",
         query: None,
         body: &[],
-        response: ResponseKind::Text,
+        response: OpenApiResponseKind::Text,
         serve: || get(metrics),
     },
     Route {
@@ -159,7 +159,7 @@ const SPECIAL_ROUTES: &[Route] = &[
         summary: "This description",
         query: None,
         body: &[],
-        response: ResponseKind::Json(|_| schemars::json_schema!({ "type": "object" })),
+        response: OpenApiResponseKind::Json(|_| schemars::json_schema!({ "type": "object" })),
         serve: || get(description),
     },
 ];
@@ -170,7 +170,7 @@ fn all() -> impl Iterator<Item = &'static Route> {
 
 /// All of the API.
 pub(crate) fn router(backend: Arc<dyn Backend>, stop: CancellationToken, tasks: TaskTracker) -> Router {
-    api_router().with_state(ServerContext { backend, stop, tasks, consoles: Arc::new(Semaphore::new(CONSOLES_MAX)) })
+    api_router().with_state(ApiServerContext { backend, stop, tasks, consoles: Arc::new(Semaphore::new(CONSOLES_MAX)) })
 }
 
 /// The minimum role for a route. Unlisted routes require an admin.
@@ -197,7 +197,7 @@ pub fn documented_routes() -> Vec<String> {
     all().map(|route| format!("{} {}", route.method, route.path)).collect()
 }
 
-fn api_router() -> Router<ServerContext> {
+fn api_router() -> Router<ApiServerContext> {
     all()
         .fold(Router::new(), |router, route| router.route(route.path, (route.serve)()))
         .fallback(no_such_path)
@@ -211,7 +211,7 @@ pub(crate) fn metrics_only(backend: Arc<dyn Backend>, stop: CancellationToken, t
         .route("/metrics", get(metrics))
         .fallback(async || ErrorResponse(ApiError::new(ErrorCode::RouteNotFound, "only /metrics is served here")))
         .method_not_allowed_fallback(no_such_method)
-        .with_state(ServerContext { backend, stop, tasks, consoles: Arc::new(Semaphore::new(0)) })
+        .with_state(ApiServerContext { backend, stop, tasks, consoles: Arc::new(Semaphore::new(0)) })
 }
 
 /// Fails every request with `error`.
@@ -229,7 +229,7 @@ async fn description() -> HandlerResult {
     json(StatusCode::OK, document())
 }
 
-async fn metrics(State(context): State<ServerContext>) -> HandlerResult {
+async fn metrics(State(context): State<ApiServerContext>) -> HandlerResult {
     let text = read(context.backend.metrics()).await?;
     Ok(([(header::CONTENT_TYPE, HeaderValue::from_static(METRICS_CONTENT_TYPE))], text).into_response())
 }
@@ -242,26 +242,30 @@ async fn events(ctx: RequestContext) -> HandlerResult {
 }
 
 async fn delete_vm(
-    State(context): State<ServerContext>,
+    State(context): State<ApiServerContext>,
     Path(name): Path<String>,
     query: Result<Query<DeleteVm>, QueryRejection>,
 ) -> HandlerResult {
     let Query(request) = query.map_err(|error| ApiError::invalid(error.body_text()))?;
-    json(StatusCode::OK, &write(VerbKind::Write, context.backend.delete_vm(&name, request)).await?)
+    json(StatusCode::OK, &write(ApiVerbKind::Write, context.backend.delete_vm(&name, request)).await?)
 }
 
 async fn delete_volume(
-    State(context): State<ServerContext>,
+    State(context): State<ApiServerContext>,
     Path(name): Path<String>,
-    query: Result<Query<GenerationQuery>, QueryRejection>,
+    query: Result<Query<DeleteVolumeQuery>, QueryRejection>,
     Body(body): Body<Map<String, Value>>,
 ) -> HandlerResult {
     let query = query.map(|Query(seen)| seen).map_err(|error| ApiError::invalid(error.body_text()));
-    let request = GenerationQuery::request(query, body)?;
-    json(StatusCode::OK, &write(VerbKind::Write, context.backend.delete_volume(&name, request)).await?)
+    let request = DeleteVolumeQuery::request(query, body)?;
+    json(StatusCode::OK, &write(ApiVerbKind::Write, context.backend.delete_volume(&name, request)).await?)
 }
 
-async fn fill_upload(State(context): State<ServerContext>, Path(id): Path<String>, request: Request) -> HandlerResult {
+async fn fill_upload(
+    State(context): State<ApiServerContext>,
+    Path(id): Path<String>,
+    request: Request,
+) -> HandlerResult {
     let content = request.into_body().into_data_stream().map(|chunk| chunk.map_err(std::io::Error::other));
     let filled = context.stop.run_until_cancelled(context.backend.fill_upload(&id, content.boxed())).await;
     json(
@@ -282,7 +286,7 @@ async fn vm_log(ctx: RequestContext, Path(name): Path<String>) -> HandlerResult 
 }
 
 async fn console(
-    State(context): State<ServerContext>,
+    State(context): State<ApiServerContext>,
     Path(name): Path<String>,
     query: Result<Query<ConsoleQuery>, QueryRejection>,
     request: Request,
@@ -292,7 +296,7 @@ async fn console(
     attach(context, request, ("console", PROTOCOL), backend.console(&name, query.start())).await
 }
 
-async fn screen(State(context): State<ServerContext>, Path(name): Path<String>, request: Request) -> HandlerResult {
+async fn screen(State(context): State<ApiServerContext>, Path(name): Path<String>, request: Request) -> HandlerResult {
     let backend = Arc::clone(&context.backend);
     attach(context, request, ("screen", SCREEN_PROTOCOL), backend.screen(&name)).await
 }

@@ -21,9 +21,9 @@ use tokio::{
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use tracing::{debug, info, warn};
 
-use super::{Backend, listener::ApiSocket, routes};
+use super::{Backend, routes, unix_socket_listener::ApiSocket};
 
-pub use super::listener::ServeError;
+pub use super::unix_socket_listener::ApiServeError;
 
 /// Connections served at the same time; further ones wait in the kernel's queue.
 const CONNECTIONS_MAX: usize = 128;
@@ -40,7 +40,7 @@ pub(crate) const ACCEPT_PAUSE_MS: u64 = 100;
 ///
 /// # Errors
 /// The socket cannot be bound, usually because another daemon serves it. Once bound, this returns only after `stop`.
-pub async fn serve(backend: Arc<dyn Backend>, socket: &Path, stop: CancellationToken) -> Result<(), ServeError> {
+pub async fn serve(backend: Arc<dyn Backend>, socket: &Path, stop: CancellationToken) -> Result<(), ApiServeError> {
     let listener = ApiSocket::bind(socket)?;
     info!(socket = %socket.display(), "serving the API");
     let tasks = TaskTracker::new();
@@ -54,7 +54,7 @@ pub async fn serve(backend: Arc<dyn Backend>, socket: &Path, stop: CancellationT
 ///
 /// # Errors
 /// As [`serve`].
-pub async fn serve_error(error: ApiError, socket: &Path, stop: CancellationToken) -> Result<(), ServeError> {
+pub async fn serve_error(error: ApiError, socket: &Path, stop: CancellationToken) -> Result<(), ApiServeError> {
     let listener = ApiSocket::bind(socket)?;
     accept_loop(&listener, &routes::error_router(error), TaskTracker::new(), stop).await;
     Ok(())

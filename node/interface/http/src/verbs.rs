@@ -6,7 +6,7 @@
 //!   min role  kind    method and path               function, params   request    response OpenAPI summary
 //! ```
 //!
-//! [`VerbKind`](crate::dispatch::VerbKind) defines the kinds. `vm/vm_after` names two client methods, of which the
+//! [`ApiVerbKind`](crate::dispatch::ApiVerbKind) defines the kinds. `vm/vm_after` names two client methods, of which the
 //! second long-polls. The few verbs that do not return JSON, or take their input differently, are written by hand in
 //! those three modules.
 

@@ -9,10 +9,10 @@ pub(crate) mod vm;
 
 use pollux_api::OperationView;
 
-use crate::action::Action;
+use crate::action_dialog::WebUiAction;
 
-pub(crate) fn cancel(OperationView { id, vm, .. }: &OperationView) -> Action {
+pub(crate) fn cancel(OperationView { id, vm, .. }: &OperationView) -> WebUiAction {
     let (request, command) = (format!("POST /v1/operations/{id}/cancel"), format!("op cancel {id:.8}"));
-    Action::new("Cancel it", format!("Cancel the operation on {vm}"), request, command)
+    WebUiAction::new("Cancel it", format!("Cancel the operation on {vm}"), request, command)
         .about("An operation that is past its point of no return still succeeds.")
 }

@@ -34,7 +34,7 @@ pub static ROOT: LazyLock<String> = LazyLock::new(|| {
 
 /// A file for browsers.
 #[derive(Debug, Clone, Copy)]
-pub struct Asset {
+pub struct StaticWebAsset {
     /// Its media type.
     pub content_type: &'static str,
     /// Its content.
@@ -45,7 +45,7 @@ pub struct Asset {
 
 /// The file at the path of a request.
 #[must_use]
-pub fn lookup(path: &str) -> Option<Asset> {
+pub fn lookup(path: &str) -> Option<StaticWebAsset> {
     let name = path.strip_prefix(ROOT.as_str())?;
     let (table, name, is_public) = name.strip_prefix("lib/").map_or((OWN, name, true), |name| (LIBRARIES, name, false));
     let (_, content) = table.iter().find(|(known, _)| *known == name)?;
@@ -55,7 +55,7 @@ pub fn lookup(path: &str) -> Option<Asset> {
         Some("svg") => "image/svg+xml",
         _ => "text/plain; charset=utf-8",
     };
-    Some(Asset { content_type, content, is_public })
+    Some(StaticWebAsset { content_type, content, is_public })
 }
 
 pub(crate) fn url(name: &str) -> String {

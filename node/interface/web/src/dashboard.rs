@@ -7,10 +7,9 @@ use pollux_api::UserRole;
 
 use crate::{
     actions,
-    charts::{CPU, DISKS, MEMORY, NETWORK, UsageMetric},
-    health, host,
-    overview::{ClusterOverview, RenderContext},
-    tables,
+    cluster_overview::{ClusterOverview, PageRenderContext},
+    health_summary, host_pages, tables,
+    usage_charts::{CPU, DISKS, MEMORY, NETWORK, UsageMetric},
     widgets::{problems, section, vm_link},
 };
 
@@ -18,8 +17,8 @@ use crate::{
 const BUSIEST: usize = 3;
 const BUSIEST_FROM: usize = 6;
 
-pub(crate) fn home(ctx: RenderContext<'_>) -> Markup {
-    let (tone, sentence) = health::summary(&ctx);
+pub(crate) fn home(ctx: PageRenderContext<'_>) -> Markup {
+    let (tone, sentence) = health_summary::summary(&ctx);
     let none = match (ctx.pools.is_empty(), ctx.user.role) {
         (true, UserRole::Admin) => {
             "No VMs yet. Their disks need a pool first: a directory or a device on a host. Create one for each host with Add pool, above."
@@ -37,17 +36,17 @@ pub(crate) fn home(ctx: RenderContext<'_>) -> Markup {
         html! { @if !without_pool.is_empty() { (actions::host::add_pool(&without_pool).primary().button(ctx)) } };
     html! {
         .verdict.(tone.class()) { h1 { (sentence) } (problems(&ctx.cluster.problems)) }
-        (health::key_figures(&ctx))
+        (health_summary::key_figures(&ctx))
         (search("Search hosts, VMs and events"))
         (tables::active_operations(ctx, |_| true))
-        (section("hosts", "Hosts", &add_pool, &host::table(&ctx)))
+        (section("hosts", "Hosts", &add_pool, &host_pages::table(&ctx)))
         (section("vms", "Virtual machines", &new_vm, &tables::vms(&ctx, ctx.vms.iter(), none)))
         (busiest(&ctx))
         (tables::last_events(&ctx, |_| true))
     }
 }
 
-pub(crate) fn events(ctx: RenderContext<'_>) -> Markup {
+pub(crate) fn events(ctx: PageRenderContext<'_>) -> Markup {
     html! {
         h1 { "Events" }
         (search("Search events"))

@@ -10,32 +10,32 @@
 //!
 //! **In:** API views. **Out:** responses. Only the binary depends on it, so that an edit here rebuilds nothing else.
 
-mod action;
+mod action_dialog;
 mod actions;
 pub mod assets;
-mod charts;
+mod cluster_overview;
 mod dashboard;
-mod health;
-mod host;
-mod layout;
-mod overview;
+mod health_summary;
+mod host_pages;
+mod page_layout;
 mod routes;
 mod tables;
 #[cfg(test)]
 mod tests;
-mod vm;
+mod usage_charts;
+mod vm_page;
 mod widgets;
 
 use pollux_api::{Usage, UserView};
 
-pub use layout::sign_in;
-pub use overview::ClusterOverview;
-use overview::RenderContext;
+pub use cluster_overview::ClusterOverview;
+use cluster_overview::PageRenderContext;
+pub use page_layout::sign_in;
 pub use routes::WEB_UI;
 
 /// One of the pages. Those of a VM and of a host come with its usage in the last hour.
 #[derive(Debug, Clone, Copy)]
-pub enum Page<'a> {
+pub enum WebUiPage<'a> {
     /// The whole cluster.
     Home,
     /// All events that the cluster keeps.
@@ -48,25 +48,26 @@ pub enum Page<'a> {
 
 /// The HTML of the page for a missing object.
 #[derive(Debug)]
-pub struct NotFound(pub String);
+pub struct NotFoundPage(pub String);
 
 /// Renders a complete page for a user.
 ///
 /// # Errors
 /// No VM or host has that name.
-pub fn render(page: Page<'_>, overview: &ClusterOverview, user: &UserView) -> Result<String, NotFound> {
-    let ctx = RenderContext { overview, user };
-    let missing = |kind, name: &str| NotFound(layout::wrap(ctx, "Not found", &layout::missing(kind, name)));
+pub fn render(page: WebUiPage<'_>, overview: &ClusterOverview, user: &UserView) -> Result<String, NotFoundPage> {
+    let ctx = PageRenderContext { overview, user };
+    let missing =
+        |kind, name: &str| NotFoundPage(page_layout::wrap(ctx, "Not found", &page_layout::missing(kind, name)));
     match page {
-        Page::Home => Ok(layout::wrap(ctx, "Cluster", &dashboard::home(ctx))),
-        Page::Events => Ok(layout::wrap(ctx, "Events", &dashboard::events(ctx))),
-        Page::Vm(name, history) => {
+        WebUiPage::Home => Ok(page_layout::wrap(ctx, "Cluster", &dashboard::home(ctx))),
+        WebUiPage::Events => Ok(page_layout::wrap(ctx, "Events", &dashboard::events(ctx))),
+        WebUiPage::Vm(name, history) => {
             let found = overview.vm(name).ok_or_else(|| missing("VM", name))?;
-            Ok(layout::wrap(ctx, name, &vm::page(ctx, found, history)))
+            Ok(page_layout::wrap(ctx, name, &vm_page::page(ctx, found, history)))
         }
-        Page::Host(name, history) => {
+        WebUiPage::Host(name, history) => {
             let found = overview.node(name).ok_or_else(|| missing("host", name))?;
-            Ok(layout::wrap(ctx, name, &host::page(ctx, found, history)))
+            Ok(page_layout::wrap(ctx, name, &host_pages::page(ctx, found, history)))
         }
     }
 }

@@ -14,7 +14,7 @@ use pollux_display::units::now_ms;
 use pollux_http::{Backend, HandlerResult, caller, https::WebUi, read};
 use tokio::{sync::Mutex, time::Instant};
 
-use crate::{ClusterOverview, Page, assets};
+use crate::{ClusterOverview, WebUiPage, assets};
 
 /// The web UI, for the HTTPS server.
 pub const WEB_UI: WebUi = WebUi { routes, assets_route: FILES, is_page, sign_in, public_file };
@@ -69,11 +69,11 @@ fn routes(backend: Arc<dyn Backend>) -> Router {
     Router::new()
         .route(
             HOME,
-            get(async |State(cache): State<Arc<OverviewCache>>, headers| cache.show(Page::Home, &headers).await),
+            get(async |State(cache): State<Arc<OverviewCache>>, headers| cache.show(WebUiPage::Home, &headers).await),
         )
         .route(
             EVENTS,
-            get(async |State(cache): State<Arc<OverviewCache>>, headers| cache.show(Page::Events, &headers).await),
+            get(async |State(cache): State<Arc<OverviewCache>>, headers| cache.show(WebUiPage::Events, &headers).await),
         )
         .route(VM, get(vm))
         .route(HOST, get(host))
@@ -100,7 +100,7 @@ fn public_file(path: &str) -> Option<Response> {
     assets::lookup(path).filter(|found| found.is_public).map(file)
 }
 
-fn file(file: assets::Asset) -> Response {
+fn file(file: assets::StaticWebAsset) -> Response {
     let headers =
         [(header::CONTENT_TYPE, file.content_type), (header::CACHE_CONTROL, "private, max-age=31536000, immutable")];
     (headers, file.content).into_response()
@@ -114,25 +114,25 @@ fn html(status: StatusCode, text: String) -> Response {
 async fn vm(State(cache): State<Arc<OverviewCache>>, Path(name): Path<String>, headers: HeaderMap) -> HandlerResult {
     let history = cache.history(format!("vms/{name}"), cache.backend.vm_usage(&name));
     let (overview, hour) = tokio::join!(cache.overview(&headers), history);
-    render(Page::Vm(&name, &hour), &*overview?)
+    render(WebUiPage::Vm(&name, &hour), &*overview?)
 }
 
 async fn host(State(cache): State<Arc<OverviewCache>>, Path(name): Path<String>, headers: HeaderMap) -> HandlerResult {
     let history = cache.history(format!("hosts/{name}"), cache.backend.node_usage(&name));
     let (overview, hour) = tokio::join!(cache.overview(&headers), history);
-    render(Page::Host(&name, &hour), &*overview?)
+    render(WebUiPage::Host(&name, &hour), &*overview?)
 }
 
-fn render(page: Page<'_>, overview: &ClusterOverview) -> HandlerResult {
+fn render(page: WebUiPage<'_>, overview: &ClusterOverview) -> HandlerResult {
     let user = caller::current().ok_or_else(|| ApiError::internal("a page was requested without a user"))?;
     Ok(match crate::render(page, overview, &user) {
         Ok(text) => html(StatusCode::OK, text),
-        Err(crate::NotFound(text)) => html(StatusCode::NOT_FOUND, text),
+        Err(crate::NotFoundPage(text)) => html(StatusCode::NOT_FOUND, text),
     })
 }
 
 impl OverviewCache {
-    async fn show(&self, page: Page<'_>, headers: &HeaderMap) -> HandlerResult {
+    async fn show(&self, page: WebUiPage<'_>, headers: &HeaderMap) -> HandlerResult {
         render(page, &*self.overview(headers).await?)
     }
 

@@ -10,8 +10,8 @@ use pollux_display::{
 
 use crate::{
     actions,
-    charts::{CPU, DISKS, MEMORY, NETWORK},
-    overview::{ClusterOverview, RenderContext},
+    cluster_overview::{ClusterOverview, PageRenderContext},
+    usage_charts::{CPU, DISKS, MEMORY, NETWORK},
     widgets::{StatusTone, ago, badge, host_link, prose, section, table, vm_link},
 };
 
@@ -68,7 +68,7 @@ pub(crate) fn vms<'a>(overview: &ClusterOverview, vms: impl Iterator<Item = &'a 
 }
 
 /// The matching unfinished operations, if any.
-pub(crate) fn active_operations(ctx: RenderContext<'_>, filter: impl Fn(&OperationView) -> bool) -> Markup {
+pub(crate) fn active_operations(ctx: PageRenderContext<'_>, filter: impl Fn(&OperationView) -> bool) -> Markup {
     let running = ctx.operations.iter().filter(|it| it.result.is_none() && filter(it));
     let row = |it: &OperationView| {
         let cancel = html! { @if !it.cancel { (actions::cancel(it).button(ctx)) } };

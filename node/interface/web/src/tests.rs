@@ -3,9 +3,9 @@
 use pollux_api::{
     ClusterView, FailoversView, Health, NodeView, Problem, Protection, SecondaryView, Usage, UsageView, VmView,
 };
-use pollux_fixtures::views::{node, web};
+use pollux_fixtures::api_views::{node, web};
 
-use crate::{ClusterOverview, assets, charts, health::summary, widgets::StatusTone};
+use crate::{ClusterOverview, assets, health_summary::summary, usage_charts, widgets::StatusTone};
 
 /// Three healthy nodes, with `web` in lockstep on n1 and n2.
 fn healthy() -> ClusterOverview {
@@ -91,12 +91,13 @@ fn a_vm_counts_as_protected_only_while_another_host_could_take_it() {
 #[test]
 fn chart_breaks_the_line_at_gaps() {
     let at = |at, cpu_percent| Usage { at, cpu_percent, ..Usage::default() };
-    let drawn = charts::usage(&[at(0, 0.0), at(5_000, 50.0), at(55_000, 200.0), at(60_000, 100.0)], 1).into_string();
+    let drawn =
+        usage_charts::usage(&[at(0, 0.0), at(5_000, 50.0), at(55_000, 200.0), at(60_000, 100.0)], 1).into_string();
     assert!(
         drawn.contains(r#"<polyline points="0,100 50,75 "></polyline><polyline points="550,0 600,50 ">"#),
         "{drawn}"
     );
-    assert_eq!(charts::usage(&[at(0, 0.0)], 1).into_string(), "");
+    assert_eq!(usage_charts::usage(&[at(0, 0.0)], 1).into_string(), "");
 }
 
 #[test]

@@ -1,7 +1,7 @@
 //! HTML widgets shared by the pages.
 
 use maud::{Markup, html};
-use pollux_api::{Problem, request::segment};
+use pollux_api::{Problem, request_codec::segment};
 use pollux_display::units::{age, format_time};
 
 /// The severity of a state. Each has its own symbol as well as a colour.

@@ -38,24 +38,24 @@ const NAME: &[u8; 16] = b"pollux_fence\0\0\0\0";
 
 /// The only value of the program's map.
 #[repr(C)]
-struct MapValue {
+struct BpfDeadlineValue {
     deadline_ns: AtomicU64,
     dropped: AtomicU64,
 }
 
 /// A deadline in `CLOCK_BOOTTIME` that programs enforce. A new one has passed.
 #[derive(Debug)]
-pub(super) struct DeadlineMap {
+pub(super) struct BpfDeadlineMap {
     map: OwnedFd,
-    shared: *mut MapValue,
+    shared: *mut BpfDeadlineValue,
 }
 
 // SAFETY: the mapping belongs to this value, and is accessed only through atomics.
-unsafe impl Send for DeadlineMap {}
+unsafe impl Send for BpfDeadlineMap {}
 // SAFETY: as above.
-unsafe impl Sync for DeadlineMap {}
+unsafe impl Sync for BpfDeadlineMap {}
 
-impl DeadlineMap {
+impl BpfDeadlineMap {
     pub(super) fn new() -> io::Result<Self> {
         let (key_bytes, value_bytes, entries) = (4, 16, 1);
         // SAFETY: the request has no addresses, and returns a new descriptor.
@@ -64,11 +64,12 @@ impl DeadlineMap {
         };
         let access = ProtFlags::READ | ProtFlags::WRITE;
         // SAFETY: the kernel chooses the address, so nothing is replaced.
-        let shared = unsafe { mmap(std::ptr::null_mut(), size_of::<MapValue>(), access, MapFlags::SHARED, &map, 0) }?;
+        let shared =
+            unsafe { mmap(std::ptr::null_mut(), size_of::<BpfDeadlineValue>(), access, MapFlags::SHARED, &map, 0) }?;
         Ok(Self { map, shared: shared.cast() })
     }
 
-    fn shared(&self) -> &MapValue {
+    fn shared(&self) -> &BpfDeadlineValue {
         // SAFETY: the page is aligned, initialised, and mapped until `self` is dropped.
         unsafe { &*self.shared }
     }
@@ -83,24 +84,24 @@ impl DeadlineMap {
     }
 }
 
-impl Drop for DeadlineMap {
+impl Drop for BpfDeadlineMap {
     fn drop(&mut self) {
         self.set(Duration::ZERO);
         // SAFETY: `new` mapped exactly this, and no reference to it outlives `self`.
-        let _ = unsafe { munmap(self.shared.cast(), size_of::<MapValue>()) };
+        let _ = unsafe { munmap(self.shared.cast(), size_of::<BpfDeadlineValue>()) };
     }
 }
 
 /// A loaded program.
 #[derive(Debug)]
-pub(super) struct FenceProgram(OwnedFd);
+pub(super) struct BpfFenceProgram(OwnedFd);
 
 /// `struct bpf_insn`: opcode, source and destination register in one byte, offset, immediate value.
 #[repr(C)]
 struct BpfInstruction(u8, u8, i16, i32);
 
-impl FenceProgram {
-    pub(super) fn load(deadline: &DeadlineMap) -> io::Result<Self> {
+impl BpfFenceProgram {
+    pub(super) fn load(deadline: &BpfDeadlineMap) -> io::Result<Self> {
         const LENGTH: u32 = 11;
         let op = |code, to: u8, from: u8, offset, value| BpfInstruction(code, from << 4 | to, offset, value);
         let code: [BpfInstruction; LENGTH as usize] = [
@@ -129,7 +130,7 @@ impl FenceProgram {
 
     /// Attaches it to an interface, in front of any other program.
     pub(super) fn attach_first(&self, interface: u32) -> io::Result<()> {
-        crate::rtnl::assert_may_block();
+        crate::rtnl_lock_offload::assert_may_block();
         // SAFETY: the request has no addresses.
         unsafe { bpf(PROG_ATTACH, &[interface, self.descriptor(), TCX_INGRESS, F_BEFORE]) }.map(drop)
     }
@@ -141,7 +142,7 @@ impl FenceProgram {
 
     /// True if it is the first program of this interface.
     pub(super) fn is_first(&self, interface: u32) -> io::Result<bool> {
-        crate::rtnl::assert_may_block();
+        crate::rtnl_lock_offload::assert_may_block();
         let (mut type_and_id, mut ids) = ([0_u32; 2], [0_u32; PROGRAMS_MAX as usize]);
         // SAFETY: the kernel writes at most the 8 bytes of `type_and_id`, during the call.
         unsafe { bpf(OBJ_GET_INFO_BY_FD, &[[self.descriptor(), 8], address(type_and_id.as_mut_ptr())].concat()) }?;

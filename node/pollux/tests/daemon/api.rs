@@ -9,7 +9,7 @@ use std::{
 use pollux_api::{
     BODY_BYTES_MAX, CreateVm, Desired, ErrorCode, ErrorKind, Phase, Runtime, StartVm, StopVm, TakeBack, WAIT_MS_MAX,
 };
-use pollux_http::client::DataAge;
+use pollux_http::client::ResponseStaleness;
 
 use crate::harness::{TestCluster, reason, wait_for};
 
@@ -212,7 +212,7 @@ fn only_stale_reads_work_without_quorum() {
     assert_eq!(refused.subjects.nodes, ["n1"]);
     let stale = client.clone().stale();
     assert_eq!(cluster.block_on(stale.vms()).unwrap().len(), 1);
-    assert!(matches!(stale.age(), Some(DataAge::Ms(_))), "{:?}", stale.age());
+    assert!(matches!(stale.age(), Some(ResponseStaleness::Ms(_))), "{:?}", stale.age());
     assert_eq!(client.age(), None);
     cluster.run("vm list").failed(5, &["no quorum", "--stale"]);
     assert!(cluster.run("vm list --stale").success().out.contains("web"));

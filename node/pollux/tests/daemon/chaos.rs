@@ -12,7 +12,7 @@ use serde_json::Value;
 
 use crate::{
     harness::{TestCluster, wait_for},
-    process::DaemonProcess,
+    process_harness::DaemonProcess,
 };
 
 fn fault(node: &str, fault: FaultKind, for_ms: u64) -> InjectFault {

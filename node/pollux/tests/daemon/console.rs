@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use pollux_api::{
     ErrorKind,
-    console::{ConsoleEvent, ConsoleFrame, ConsoleStart},
+    console::{ConsoleEvent, ConsoleFrame, ConsoleStartPosition},
 };
 
 use crate::harness::{TIMEOUT, TestCluster};
@@ -13,13 +13,13 @@ use crate::harness::{TIMEOUT, TestCluster};
 fn console_is_bidirectional_and_closes_on_shutdown() {
     let mut cluster = TestCluster::with_web();
     let client = cluster.client("n1");
-    let refused = cluster.block_on(client.console("wbe", ConsoleStart::Last(10))).err().unwrap();
+    let refused = cluster.block_on(client.console("wbe", ConsoleStartPosition::Last(10))).err().unwrap();
     assert_eq!(refused.kind, ErrorKind::NotFound, "a refusal is an ordinary answer: {refused:?}");
 
     let log = cluster.block_on(client.vm_log("web", 0, Duration::ZERO)).unwrap();
     assert_eq!((log.bytes.as_slice(), log.next), (b"ready\n".as_slice(), 6));
 
-    let mut console = cluster.block_on(client.console("web", ConsoleStart::At(log.next))).unwrap();
+    let mut console = cluster.block_on(client.console("web", ConsoleStartPosition::At(log.next))).unwrap();
     let attached = cluster.block_on(console.recv());
     assert_eq!(attached, Some(ConsoleFrame::Event(ConsoleEvent::Attached { node: "n1".into(), others: 0 })));
     // Byte for byte, text or not.

@@ -15,22 +15,22 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use pollux_agent::{
-    host::{
-        ConsoleWrite, Guest, GuestEvent, GuestOrigin, HotplugError, KeptGuestInfo, LaunchRequest, ResumeError, VmHost,
-        VolumeProvider,
+    hypervisor_traits::{
+        ConsoleWriteResult, Guest, GuestEvent, GuestInitialState, GuestLaunchRequest, GuestLauncher, GuestResumeError,
+        HotplugError, KeptGuestInfo, VolumeProvider,
     },
     platform::{KeptGuestConfig, VmPlatform},
 };
 use pollux_api::Obstacle;
 use pollux_memory::{GuestMemory, PageSet};
 use pollux_replication::{
-    ConsoleLog, GuestError, GuestState, PagedMemory,
-    dirty_readers::{DirtyPageReader, DirtyPageReaders},
+    ConsoleLog, GuestOperationError, PagedMemory, ReplicableGuest,
+    dirty_page_readers::{DirtyPageReader, DirtyPageReaders},
 };
 use pollux_state::{
     id::{Generation, VmId, VolumeId},
     node::HostInfo,
-    vm::{Device, VmSpec},
+    vm::{HotpluggableDevice, VmSpec},
 };
 use tokio::sync::{mpsc, watch};
 
@@ -106,15 +106,15 @@ struct FakeHost {
 }
 
 #[async_trait]
-impl VmHost for FakeHost {
-    async fn launch(&self, order: LaunchRequest) -> Result<Arc<dyn Guest>, GuestError> {
+impl GuestLauncher for FakeHost {
+    async fn launch(&self, order: GuestLaunchRequest) -> Result<Arc<dyn Guest>, GuestOperationError> {
         let broken = self.hosts.state.borrow().start_errors.get(&self.node).cloned();
         if let Some(why) = broken {
-            return Err(GuestError(why));
+            return Err(GuestOperationError(why));
         }
         let memory = GuestMemory::create(&order.spec.name, order.spec.memory_mib << 20)
-            .map_err(|error| GuestError(error.to_string()))?;
-        if order.from == GuestOrigin::Boot {
+            .map_err(|error| GuestOperationError(error.to_string()))?;
+        if order.from == GuestInitialState::Boot {
             memory.write_page(0, &[1; 4096]);
             self.hosts.change(|state| *state.boots.entry(order.spec.name.clone()).or_default() += 1);
         }
@@ -202,29 +202,29 @@ impl FakeGuest {
 }
 
 #[async_trait]
-impl GuestState for FakeGuest {
+impl ReplicableGuest for FakeGuest {
     fn memory(&self) -> Arc<dyn PagedMemory> {
         self.memory.clone()
     }
 
-    async fn populated(&self) -> Result<PageSet, GuestError> {
+    async fn populated(&self) -> Result<PageSet, GuestOperationError> {
         // The sender lives as long as this.
         let _ = self.hosts.state.subscribe().wait_for(|state| !state.stall_copy).await;
         let mut pages = PageSet::empty(self.memory.pages());
-        let written = self.memory.data_ranges().map_err(|error| GuestError(error.to_string()))?;
+        let written = self.memory.data_ranges().map_err(|error| GuestOperationError(error.to_string()))?;
         written.into_iter().for_each(|range| pages.insert_range(range));
         Ok(pages)
     }
 
-    async fn track(&self) -> Result<DirtyPageReader, GuestError> {
+    async fn track(&self) -> Result<DirtyPageReader, GuestOperationError> {
         Ok(DirtyPageReaders::default().subscribe())
     }
 
-    async fn scan(&self, _: &DirtyPageReader, _: &mut PageSet) -> Result<(), GuestError> {
+    async fn scan(&self, _: &DirtyPageReader, _: &mut PageSet) -> Result<(), GuestOperationError> {
         Ok(())
     }
 
-    async fn save(&self) -> Result<Bytes, GuestError> {
+    async fn save(&self) -> Result<Bytes, GuestOperationError> {
         Ok(Bytes::from_static(b"device state"))
     }
 
@@ -243,14 +243,14 @@ impl GuestState for FakeGuest {
 
 #[async_trait]
 impl Guest for FakeGuest {
-    async fn resume(&self, _: Generation) -> Result<(), ResumeError> {
+    async fn resume(&self, _: Generation) -> Result<(), GuestResumeError> {
         if !self.runs.swap(true, Ordering::AcqRel) {
             self.print_to_console(b"ready\n");
         }
         Ok(())
     }
 
-    async fn pause(&self) -> Result<(), GuestError> {
+    async fn pause(&self) -> Result<(), GuestOperationError> {
         self.runs.store(false, Ordering::Release);
         Ok(())
     }
@@ -259,7 +259,7 @@ impl Guest for FakeGuest {
 
     async fn announce(&self) {}
 
-    async fn throttle(&self, _: u8) -> Result<(), GuestError> {
+    async fn throttle(&self, _: u8) -> Result<(), GuestOperationError> {
         Ok(())
     }
 
@@ -267,7 +267,7 @@ impl Guest for FakeGuest {
         std::future::pending().await
     }
 
-    async fn power_button(&self) -> Result<(), GuestError> {
+    async fn power_button(&self) -> Result<(), GuestOperationError> {
         let (ignores, hangs) = {
             let state = self.hosts.state.borrow();
             (state.ignores_shutdown, state.hang)
@@ -279,7 +279,7 @@ impl Guest for FakeGuest {
         Ok(())
     }
 
-    async fn load(&self, _: Bytes) -> Result<(), GuestError> {
+    async fn load(&self, _: Bytes) -> Result<(), GuestOperationError> {
         Ok(())
     }
 
@@ -289,7 +289,7 @@ impl Guest for FakeGuest {
         let _ = self.events.try_send(GuestEvent::Ended("killed".into()));
     }
 
-    async fn keep(&self, _: Generation) -> Result<(), GuestError> {
+    async fn keep(&self, _: Generation) -> Result<(), GuestOperationError> {
         self.hosts.change(|state| state.kept += 1);
         Ok(())
     }
@@ -298,23 +298,23 @@ impl Guest for FakeGuest {
         self.runs.store(false, Ordering::Release);
     }
 
-    async fn grow(&self, volume: VolumeId) -> Result<(), GuestError> {
-        let disks = self.disks.as_ref().ok_or_else(|| GuestError("there are no disks".into()))?;
+    async fn grow(&self, volume: VolumeId) -> Result<(), GuestOperationError> {
+        let disks = self.disks.as_ref().ok_or_else(|| GuestOperationError("there are no disks".into()))?;
         let size = disks.size(volume)?;
         self.hosts.change(|state| state.grown.push(size));
         Ok(())
     }
 
-    async fn plug(&self, _: Generation, _: &VmSpec, _: &Device) -> Result<(), HotplugError> {
+    async fn plug(&self, _: Generation, _: &VmSpec, _: &HotpluggableDevice) -> Result<(), HotplugError> {
         Ok(())
     }
 
-    async fn unplug(&self, _: &VmSpec, _: &Device, _: bool) -> Result<(), GuestError> {
+    async fn unplug(&self, _: &VmSpec, _: &HotpluggableDevice, _: bool) -> Result<(), GuestOperationError> {
         self.hosts.change(|state| state.unplug_requests += 1);
         let mut state = self.hosts.state.subscribe();
         let released = state.wait_for(|state| !state.blocks_unplug);
         let gone = tokio::time::timeout(UNPLUG_TIMEOUT, released).await.is_ok();
-        if gone { Ok(()) } else { Err(GuestError("the guest has not let go of it".into())) }
+        if gone { Ok(()) } else { Err(GuestOperationError("the guest has not let go of it".into())) }
     }
 
     fn stalled_volumes(&self) -> Vec<(VolumeId, String)> {
@@ -325,11 +325,11 @@ impl Guest for FakeGuest {
         self.written.subscribe()
     }
 
-    fn write_console(&self, bytes: &[u8]) -> ConsoleWrite {
+    fn write_console(&self, bytes: &[u8]) -> ConsoleWriteResult {
         if !self.runs.load(Ordering::Acquire) {
-            return ConsoleWrite::Paused;
+            return ConsoleWriteResult::Paused;
         }
         self.print_to_console(&bytes.to_ascii_uppercase());
-        ConsoleWrite::Accepted(bytes.len())
+        ConsoleWriteResult::Accepted(bytes.len())
     }
 }

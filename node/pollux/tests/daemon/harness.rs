@@ -10,7 +10,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use pollux_daemon::{self as daemon, RunConfig, RunError, ScrubSettings, ShutdownSignal};
+use pollux_daemon::{self as daemon, DaemonRunConfig, DaemonRunError, ScrubSettings, ShutdownSignal};
 use pollux_http::client::Client;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -39,7 +39,7 @@ struct TestNode {
     name: String,
     shutdown: ShutdownSignal,
     killed: CancellationToken,
-    daemon: Option<JoinHandle<Result<(), RunError>>>,
+    daemon: Option<JoinHandle<Result<(), DaemonRunError>>>,
 }
 
 impl TestCluster {
@@ -103,7 +103,7 @@ impl TestCluster {
     /// Starts the daemon of a node, which may have run before.
     pub(crate) fn start(&mut self, name: &str) {
         let port = daemon::HttpsSettings { web_ui: pollux_web::WEB_UI, listen: https_address(name), certificate: None };
-        let config = RunConfig {
+        let config = DaemonRunConfig {
             metrics: Some(address_of(name)),
             port: Some(port),
             ..config(self.state_dir(name), self.socket(name))
@@ -257,8 +257,8 @@ impl Drop for TestCluster {
 }
 
 /// Settings of a daemon with fake guests.
-pub(crate) fn config(dir: PathBuf, socket: PathBuf) -> RunConfig {
-    RunConfig {
+pub(crate) fn config(dir: PathBuf, socket: PathBuf) -> DaemonRunConfig {
+    DaemonRunConfig {
         ioeventfd: None,
         dir,
         socket,

@@ -10,13 +10,13 @@ use crate::harness::TestCluster;
 const VM_FILE_PREFIX: &str = "vm-file.";
 
 /// The recorded output of each command, and the facts about each field.
-struct RecordedSchema {
+struct RecordedJsonSchema {
     /// `vm show`, or `vm migrate --dry-run` where a flag makes the difference.
     printed: BTreeMap<String, String>,
     parts: BTreeMap<String, Vec<String>>,
 }
 
-impl RecordedSchema {
+impl RecordedJsonSchema {
     fn read() -> Self {
         let lines = |name: &str| {
             let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/promises").join(name);
@@ -138,7 +138,7 @@ fn json_output_matches_recorded_schema() {
     cluster.pool("n1", "fast");
     cluster.pool("n2", "fast");
     cluster.run("vm create web --kernel /boot/vmlinuz --node n1 --wait").success();
-    let (record, dir) = (RecordedSchema::read(), cluster.dir().display().to_string());
+    let (record, dir) = (RecordedJsonSchema::read(), cluster.dir().display().to_string());
     for words in COMMANDS {
         let said = cluster.run(&format!("-o json {}", words.replace("DIR", &dir)));
         // A refused dry run still prints its result.
@@ -154,7 +154,7 @@ fn json_output_matches_recorded_schema() {
 
 #[test]
 fn value_with_wrong_shape_is_detected() {
-    let record = RecordedSchema::read();
+    let record = RecordedJsonSchema::read();
     let vm = |change: fn(&mut Value)| {
         let mut vm = serde_json::json!({ "name": "web", "node": null, "nics": [] });
         change(&mut vm);

@@ -8,11 +8,11 @@ use std::{
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use pollux_link::{
-    AllowedRoles, Endpoint, EndpointOptions, JoinReply, JoinRequest, LinkService, NodeIdentity, PeerAddress, PeerRole,
-    RecvStream, RpcFault, SendStream, TrafficClass, VerifiedPeer,
+    AllowedPeerRoles, JoinReply, JoinRequest, LinkService, NodeTlsIdentity, PeerAddress, PeerRole, QuicEndpoint,
+    QuicEndpointOptions, RecvStream, RpcFault, SendStream, TrafficClass, VerifiedPeer,
 };
 use pollux_state::id::NodeId;
-use pollux_wire::{limits::SizeLimit, method::FORWARD, record};
+use pollux_wire::{cbor_record, limits::EncodedSizeLimit, rpc_method_numbers::FORWARD};
 use serde_json::{Value, json};
 
 use crate::harness::{TIMEOUT, TestCluster, wait_for};
@@ -30,8 +30,8 @@ fn with_witness() -> TestCluster {
     cluster
 }
 
-fn identity(cluster: &TestCluster, node: &str) -> NodeIdentity {
-    NodeIdentity::load(&cluster.dir().join(node).join("identity")).unwrap()
+fn identity(cluster: &TestCluster, node: &str) -> NodeTlsIdentity {
+    NodeTlsIdentity::load(&cluster.dir().join(node).join("identity")).unwrap()
 }
 
 #[test]
@@ -101,10 +101,10 @@ fn witness_certificate_cannot_fetch_ca_key() {
     cluster.stop("w2");
 
     // Use its certificate directly, bypassing its daemon.
-    let binding = EndpointOptions::new((Ipv4Addr::LOCALHOST, 0).into(), identity(&cluster, "w2"));
-    let request = record::encode(&json!({ "GiveKey": 2 }), SizeLimit::Control).unwrap();
+    let binding = QuicEndpointOptions::new((Ipv4Addr::LOCALHOST, 0).into(), identity(&cluster, "w2"));
+    let request = cbor_record::encode(&json!({ "GiveKey": 2 }), EncodedSizeLimit::Control).unwrap();
     let response = cluster.block_on(async {
-        let endpoint = Endpoint::bind(binding, Arc::new(RejectingService)).unwrap();
+        let endpoint = QuicEndpoint::bind(binding, Arc::new(RejectingService)).unwrap();
         let to = PeerAddress { node: NodeId(1), address };
         let response = endpoint.call(&to, TrafficClass::Bulk, FORWARD, request.into(), TIMEOUT).await;
         endpoint.close().await;
@@ -118,12 +118,12 @@ fn witness_certificate_cannot_fetch_ca_key() {
 struct RejectingService;
 
 impl LinkService for RejectingService {
-    fn allowed(&self, _: u16) -> AllowedRoles {
-        AllowedRoles::None
+    fn allowed(&self, _: u16) -> AllowedPeerRoles {
+        AllowedPeerRoles::None
     }
 
-    fn allowed_session(&self, _: u16) -> AllowedRoles {
-        AllowedRoles::None
+    fn allowed_session(&self, _: u16) -> AllowedPeerRoles {
+        AllowedPeerRoles::None
     }
 
     fn call(&self, _: VerifiedPeer, _: TrafficClass, _: u16, _: Bytes) -> BoxFuture<'_, Result<Bytes, RpcFault>> {

@@ -18,12 +18,12 @@ const BLOCK: u64 = BLOCK_BYTES as u64;
 /// Tracks which blocks may be allocated. Ranges are in bytes.
 #[derive(Debug, Clone)]
 pub(crate) struct AllocationMap {
-    chunks: Vec<MapChunk>,
+    chunks: Vec<AllocationMapChunk>,
     size: u64,
 }
 
 #[derive(Debug, Clone)]
-enum MapChunk {
+enum AllocationMapChunk {
     Hole,
     Data,
     /// Holes and data, with the number of set bits.
@@ -40,13 +40,13 @@ impl AllocationMap {
     /// A map with holes only.
     pub(crate) fn new(size: u64) -> Self {
         let chunks = usize::try_from(size.div_ceil(CHUNK_BLOCKS * BLOCK)).expect("the chunk count fits in usize");
-        Self { chunks: vec![MapChunk::Hole; chunks], size }
+        Self { chunks: vec![AllocationMapChunk::Hole; chunks], size }
     }
 
     /// Extends the map to `size` bytes, with a hole.
     pub(crate) fn grow(&mut self, size: u64) {
         let longer = Self::new(size);
-        self.chunks.resize(self.chunks.len().max(longer.chunks.len()), MapChunk::Hole);
+        self.chunks.resize(self.chunks.len().max(longer.chunks.len()), AllocationMapChunk::Hole);
         self.size = self.size.max(size);
     }
 
@@ -84,9 +84,9 @@ impl AllocationMap {
     fn has_data(&self, block: u64) -> bool {
         let (chunk, bit) = split(block);
         match &self.chunks[chunk] {
-            MapChunk::Hole => false,
-            MapChunk::Data => true,
-            MapChunk::Mixed(bits) => bits.words[word(bit)] >> (bit % 64) & 1 == 1,
+            AllocationMapChunk::Hole => false,
+            AllocationMapChunk::Data => true,
+            AllocationMapChunk::Mixed(bits) => bits.words[word(bit)] >> (bit % 64) & 1 == 1,
         }
     }
 }
@@ -115,7 +115,7 @@ fn for_chunks(blocks: Range<u64>, mut each: impl FnMut(usize, Range<u64>)) {
     }
 }
 
-impl MapChunk {
+impl AllocationMapChunk {
     fn set(&mut self, bits: Range<u64>, data: bool) {
         if bits == (0..CHUNK_BLOCKS) {
             *self = if data { Self::Data } else { Self::Hole };
@@ -227,12 +227,12 @@ mod tests {
     fn uniform_chunk_frees_its_bitmap() {
         let mut map = AllocationMap::new(SIZE);
         map.mark(BLOCK..2 * BLOCK);
-        assert!(matches!(map.chunks[0], MapChunk::Mixed(_)));
+        assert!(matches!(map.chunks[0], AllocationMapChunk::Mixed(_)));
         map.unmark(0..3 * BLOCK);
-        assert!(matches!(map.chunks[0], MapChunk::Hole));
+        assert!(matches!(map.chunks[0], AllocationMapChunk::Hole));
 
         map.mark(0..CHUNK_BLOCKS * BLOCK - 1);
-        assert!(matches!(map.chunks[0], MapChunk::Data));
+        assert!(matches!(map.chunks[0], AllocationMapChunk::Data));
         assert_eq!(runs(&map, 0..SIZE), [(CHUNK_BLOCKS * BLOCK, true), ((CHUNK_BLOCKS + 100) * BLOCK, false)]);
     }
 

@@ -31,7 +31,7 @@ pub struct IoTag(pub u64);
 /// An operation. Offsets and lengths are in bytes, multiples of [`SECTOR_BYTES`], within the disk, and not empty.
 #[derive(Debug, Clone)]
 pub enum DiskOp {
-    /// Read; ends in [`DiskOutput::Read`].
+    /// Read; ends in [`DiskOpOutput::Read`].
     Read {
         /// The offset, in bytes.
         offset: u64,
@@ -73,7 +73,7 @@ pub enum DiskOp {
     },
     /// Put every write that ended before this was submitted on stable storage.
     Flush,
-    /// Report data and holes. Ends with [`DiskOutput::Extents`].
+    /// Report data and holes. Ends with [`DiskOpOutput::Extents`].
     BlockStatus {
         /// The offset, in bytes.
         offset: u64,
@@ -104,13 +104,13 @@ impl DiskOp {
 
 /// The result of an operation.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum DiskOutput {
+pub enum DiskOpOutput {
     /// Done, without data.
     Done,
     /// The data of a read: in order, without gaps, of the requested length.
     Read(Vec<ReadSegment>),
     /// Extents in order, without gaps, from the requested offset on; at least one, and perhaps not up to the end.
-    Extents(Vec<Extent>),
+    Extents(Vec<DataOrHoleExtent>),
 }
 
 /// A part of the data of a read.
@@ -144,7 +144,7 @@ impl ReadSegment {
 
 /// A range that is either data or a hole.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Extent {
+pub struct DataOrHoleExtent {
     /// Its length, in bytes; never 0.
     pub bytes: u64,
     /// True if it may have data. Otherwise it is a hole and reads as zeros.
@@ -157,7 +157,7 @@ pub struct IoCompletion {
     /// The tag of the operation.
     pub tag: IoTag,
     /// The result. If a write failed, any part of it may have been written.
-    pub result: Result<DiskOutput, DiskError>,
+    pub result: Result<DiskOpOutput, DiskError>,
 }
 
 /// The reason why an operation failed.
@@ -267,7 +267,7 @@ impl<D: Disk + ?Sized> Disk for Box<D> {
 ///
 /// # Panics
 /// If another operation ends meanwhile.
-pub async fn perform(disk: &mut (impl Disk + ?Sized), operation: DiskOp) -> Result<DiskOutput, DiskError> {
+pub async fn perform(disk: &mut (impl Disk + ?Sized), operation: DiskOp) -> Result<DiskOpOutput, DiskError> {
     const ONLY: IoTag = IoTag(u64::MAX);
     disk.submit(ONLY, operation);
     let mut done = Vec::with_capacity(1);

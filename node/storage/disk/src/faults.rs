@@ -21,7 +21,7 @@ use parking_lot::Mutex;
 use rustix::io::Errno;
 use tokio::time::{Instant, Sleep, sleep_until};
 
-use crate::engine::{FileOp, IoEngine, IoJob, JobResult};
+use crate::engine::{FileOp, IoEngine, IoJob, IoJobResult};
 
 /// The effect of a fault on a pool.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -88,16 +88,16 @@ impl InjectedIoFault {
 }
 
 /// Wraps an engine and applies the pool's injected fault to its jobs.
-pub(crate) struct FaultyEngine {
+pub(crate) struct FaultInjectingIoEngine {
     engine: Box<dyn IoEngine>,
     faults: Arc<PoolFaultInjector>,
     /// Jobs that wait, with the time at which they begin.
     delayed: VecDeque<(Instant, IoJob)>,
     timer: Option<Pin<Box<Sleep>>>,
-    failed: Vec<JobResult>,
+    failed: Vec<IoJobResult>,
 }
 
-impl FaultyEngine {
+impl FaultInjectingIoEngine {
     pub(crate) fn new(engine: Box<dyn IoEngine>, faults: Arc<PoolFaultInjector>) -> Self {
         Self { engine, faults, delayed: VecDeque::new(), timer: None, failed: Vec::new() }
     }
@@ -126,11 +126,11 @@ impl FaultyEngine {
     }
 }
 
-impl IoEngine for FaultyEngine {
+impl IoEngine for FaultInjectingIoEngine {
     fn push(&mut self, job: IoJob) {
         let Some((fault, until)) = self.faults.current_fault() else { return self.engine.push(job) };
         if let Some(errno) = fault.error(&job.op) {
-            self.failed.push(JobResult { id: job.id, result: Err(errno), buffer: None });
+            self.failed.push(IoJobResult { id: job.id, result: Err(errno), buffer: None });
         } else if let InjectedIoFault::Slow(time) = fault {
             self.delayed.push_back((until.min(Instant::now() + time), job));
         } else {
@@ -138,7 +138,7 @@ impl IoEngine for FaultyEngine {
         }
     }
 
-    fn poll(&mut self, cx: &mut Context<'_>, finished: &mut Vec<JobResult>) -> Poll<()> {
+    fn poll(&mut self, cx: &mut Context<'_>, finished: &mut Vec<IoJobResult>) -> Poll<()> {
         if !self.delayed.is_empty() {
             self.start_delayed(cx);
         }

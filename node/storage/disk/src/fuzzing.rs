@@ -1,8 +1,8 @@
 //! Entry points for `tests/fuzz`; only with the feature `fuzzing`.
 
 use crate::{
-    buffers::BufferPool,
-    nbd::{ClientEvent, INBOX_BYTES, NbdDecoder, NbdExport},
+    buffer_pool::BufferPool,
+    nbd::{INBOX_BYTES, NbdClientEvent, NbdDecoder, NbdExport},
 };
 
 /// Reads `bytes` as those of a client, in pieces of `piece` bytes.
@@ -24,14 +24,14 @@ pub fn nbd_client(piece: usize, bytes: &[u8]) {
         loop {
             out.clear();
             match decoder.next(&export, &mut out) {
-                Ok(Some(ClientEvent::Request { operation, .. })) => {
+                Ok(Some(NbdClientEvent::Request { operation, .. })) => {
                     assert!(operation.check(export.size).is_ok(), "{operation:?}")
                 }
                 Ok(Some(
-                    ClientEvent::Negotiated(_)
-                    | ClientEvent::Refused { .. }
-                    | ClientEvent::Disconnect
-                    | ClientEvent::Aborted,
+                    NbdClientEvent::Negotiated(_)
+                    | NbdClientEvent::Refused { .. }
+                    | NbdClientEvent::Disconnect
+                    | NbdClientEvent::Aborted,
                 )) => {}
                 Ok(None) => break,
                 Err(_) => return,

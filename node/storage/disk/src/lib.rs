@@ -13,25 +13,25 @@
 //! out.
 
 mod allocation_map;
-mod buffers;
+mod buffer_pool;
 mod disk;
 mod engine;
 mod faults;
 pub mod nbd;
 mod replica;
-mod zeroes;
+mod zero_detection;
 
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
 
-pub use buffers::{BufferPool, IoBuffer};
+pub use buffer_pool::{BufferPool, IoBuffer};
 pub use disk::{
-    BLOCK_BYTES, Disk, DiskError, DiskOp, DiskOutput, Extent, IoCompletion, IoTag, ReadSegment, SECTOR_BYTES,
-    TRANSFER_BYTES_MAX, check_range, perform,
+    BLOCK_BYTES, DataOrHoleExtent, Disk, DiskError, DiskOp, DiskOpOutput, IoCompletion, IoTag, ReadSegment,
+    SECTOR_BYTES, TRANSFER_BYTES_MAX, check_range, perform,
 };
-pub use engine::EngineKind;
+pub use engine::IoEngineKind;
 pub use faults::{InjectedIoFault, PoolFaultInjector};
 pub use replica::{
-    CreateError, DeleteError, GrowError, MEMORY_FS_TYPES, OpenError, PointInTimeClone, Pool, PoolError, PoolSpace,
-    Replica, ReplicaFileInfo, SidecarFiles, VOLUME_BYTES_MAX, is_full,
+    MEMORY_FS_TYPES, PointInTimeClone, Pool, PoolDirectoryError, PoolSpace, Replica, ReplicaCreateError,
+    ReplicaDeleteError, ReplicaFileInfo, ReplicaGrowError, ReplicaOpenError, SidecarFiles, VOLUME_BYTES_MAX, is_full,
 };

@@ -7,7 +7,7 @@ use std::{
 };
 
 use crate::fixture::*;
-use pollux_disk::{CreateError, DiskOp, EngineKind, GrowError, Pool, VOLUME_BYTES_MAX, perform};
+use pollux_disk::{DiskOp, IoEngineKind, Pool, ReplicaCreateError, ReplicaGrowError, VOLUME_BYTES_MAX, perform};
 
 #[test]
 fn trim_frees_preallocated_space_after_reopen() {
@@ -18,14 +18,14 @@ fn trim_frees_preallocated_space_after_reopen() {
                 pool.create("v", 64 * MIB).unwrap();
                 let blocks = || fs::metadata(path.join("v/data")).unwrap().blocks();
                 let empty = blocks();
-                let mut disk = pool.open_replica("v", 64 * MIB, EngineKind::Best).await.unwrap();
+                let mut disk = pool.open_replica("v", 64 * MIB, IoEngineKind::Best).await.unwrap();
                 let (offset, bytes, durable) = (8 * MIB, 16 * MIB, true);
                 let zeroes = DiskOp::WriteZeroes { offset, bytes, may_punch: false, fast_only: false, durable };
                 perform(&mut disk, zeroes).await.unwrap();
                 assert!(blocks() >= empty + bytes / 512, "{kind} preallocates space");
                 drop(disk);
 
-                let mut disk = pool.open_replica("v", 64 * MIB, EngineKind::Best).await.unwrap();
+                let mut disk = pool.open_replica("v", 64 * MIB, IoEngineKind::Best).await.unwrap();
                 perform(&mut disk, DiskOp::Trim { offset, bytes, durable }).await.unwrap();
 
                 assert!(blocks() <= empty + 8, "{kind}: {} blocks of {bytes} bytes are left", blocks() - empty);
@@ -72,10 +72,10 @@ fn volume_size_is_limited_by_maximum_file_size() {
             }
 
             let refused = pool.create("larger", VOLUME_BYTES_MAX).unwrap_err();
-            assert!(matches!(refused, CreateError::TooLarge { .. }), "{refused:?}");
+            assert!(matches!(refused, ReplicaCreateError::TooLarge { .. }), "{refused:?}");
             assert!(refused.to_string().ends_with(&format!("supports files of up to {max} bytes")), "{refused}");
             let refused = pool.grow("largest", VOLUME_BYTES_MAX).unwrap_err();
-            assert!(matches!(refused, GrowError::TooLarge { .. }), "{refused:?}");
+            assert!(matches!(refused, ReplicaGrowError::TooLarge { .. }), "{refused:?}");
         });
     }
 }
@@ -93,7 +93,7 @@ fn clone_is_unaffected_by_later_writes() {
         (0..SIZE).step_by(8192).for_each(|offset| raw_file.write_all_at(&[1; 4096], offset).unwrap());
         raw_file.sync_all().unwrap();
         run(async {
-            let mut disk = pool.open_replica("v", SIZE, EngineKind::Best).await.unwrap();
+            let mut disk = pool.open_replica("v", SIZE, IoEngineKind::Best).await.unwrap();
             let mut change = async |step: u64| {
                 let offset = step * 7_919 % (SIZE / BLOCK - 20) * BLOCK;
                 let operation = match step % 3 {

@@ -3,7 +3,7 @@
 use std::{fs, os::unix::fs::MetadataExt as _, process::Output};
 
 use crate::fixture::*;
-use pollux_disk::{EngineKind, Pool, Replica};
+use pollux_disk::{IoEngineKind, Pool, Replica};
 use serde_json::Value;
 use tokio::{net::UnixListener, process::Command};
 use tokio_util::sync::CancellationToken;
@@ -25,7 +25,7 @@ async fn run_ok(argv: &[&str]) -> String {
 }
 
 /// Serves a new replica to `test`, which gets the URI and the pool's directory.
-fn with_server<F: Future<Output = ()>>(kind: EngineKind, test: impl FnOnce(String, std::path::PathBuf) -> F) {
+fn with_server<F: Future<Output = ()>>(kind: IoEngineKind, test: impl FnOnce(String, std::path::PathBuf) -> F) {
     run(async {
         let dir = TestPool::new();
         let disk: Replica = dir.replica(SIZE, kind).await;
@@ -45,7 +45,7 @@ fn with_server<F: Future<Output = ()>>(kind: EngineKind, test: impl FnOnce(Strin
 
 #[test]
 fn nbdinfo_sees_what_is_offered() {
-    with_server(EngineKind::Best, |uri, _| async move {
+    with_server(IoEngineKind::Best, |uri, _| async move {
         let info: Value = serde_json::from_str(&run_ok(&["nbdinfo", "--json", &uri]).await).unwrap();
         assert_eq!(info["protocol"], "newstyle-fixed");
         assert_eq!(info["TLS"], false);
@@ -152,7 +152,7 @@ fn qemu_gets_enospc_and_recovers() {
         run(async {
             let pool = Pool::open(path).unwrap();
             pool.create("v", SIZE).unwrap();
-            let disk = pool.open_replica("v", SIZE, EngineKind::Best).await.unwrap();
+            let disk = pool.open_replica("v", SIZE, IoEngineKind::Best).await.unwrap();
             let (socket, stop) = (path.join("socket"), CancellationToken::new());
             let uri = format!("nbd+unix:///?socket={}", socket.display());
             let serving = serve_each(UnixListener::bind(&socket).unwrap(), disk, stop.clone());
@@ -174,7 +174,7 @@ fn qemu_gets_enospc_and_recovers() {
 
 #[test]
 fn qemu_img_converts_into_a_volume_and_finds_it_equal() {
-    with_server(EngineKind::Best, |uri, dir| async move {
+    with_server(IoEngineKind::Best, |uri, dir| async move {
         let (raw, cow) = (dir.join("raw"), dir.join("cow"));
         // Every other MiB.
         let bytes: Vec<u8> = (0..4).flat_map(|_| [pattern(MIB, 247), vec![0; 1 << 20]].concat()).collect();

@@ -12,7 +12,7 @@ use proptest::{prelude::*, strategy::ValueTree as _, test_runner::TestRunner};
 
 async fn read(disk: &mut Replica, offset: u64, bytes: u32) -> Vec<u8> {
     let outcome = perform(disk, DiskOp::Read { offset, bytes }).await.unwrap();
-    let DiskOutput::Read(pieces) = outcome else { panic!("{outcome:?}") };
+    let DiskOpOutput::Read(pieces) = outcome else { panic!("{outcome:?}") };
     flatten(pieces)
 }
 
@@ -27,14 +27,14 @@ fn flatten(pieces: Vec<ReadSegment>) -> Vec<u8> {
     bytes
 }
 
-async fn write(disk: &mut Replica, offset: u64, data: &[u8], durable: bool) -> Result<DiskOutput, DiskError> {
+async fn write(disk: &mut Replica, offset: u64, data: &[u8], durable: bool) -> Result<DiskOpOutput, DiskError> {
     perform(disk, DiskOp::Write { offset, data: data.to_vec().into(), durable }).await
 }
 
-async fn extents(disk: &mut Replica) -> Vec<Extent> {
+async fn extents(disk: &mut Replica) -> Vec<DataOrHoleExtent> {
     let bytes = disk.size();
     let outcome = perform(disk, DiskOp::BlockStatus { offset: 0, bytes, extents_max: 1000 }).await.unwrap();
-    let DiskOutput::Extents(extents) = outcome else { panic!("{outcome:?}") };
+    let DiskOpOutput::Extents(extents) = outcome else { panic!("{outcome:?}") };
     extents
 }
 
@@ -100,7 +100,7 @@ fn uncached_data_is_read_correctly() {
         }
 
         for IoCompletion { tag, result } in completions(&mut disk, 64).await {
-            let DiskOutput::Read(pieces) = result.unwrap() else { panic!("a read returns data") };
+            let DiskOpOutput::Read(pieces) = result.unwrap() else { panic!("a read returns data") };
             let at = usize::try_from(tag.0).unwrap() * 65536;
             assert!(flatten(pieces) == data[at..at + 65536]);
         }
@@ -127,15 +127,15 @@ fn zeros_never_become_data() {
         assert!(blocks() >= empty + 2048);
         write(&mut disk, MIB, &vec![0; 1 << 20], true).await.unwrap();
         assert_eq!(blocks(), empty);
-        assert_eq!(extents(&mut disk).await, [Extent { bytes: 64 * MIB, data: false }]);
+        assert_eq!(extents(&mut disk).await, [DataOrHoleExtent { bytes: 64 * MIB, data: false }]);
 
         // Zeros between data stay holes.
         let mixed = [vec![1; 8192], vec![0; 8192], vec![2; 4096]].concat();
         write(&mut disk, 0, &mixed, true).await.unwrap();
         assert_eq!(blocks(), empty + 24);
         assert_eq!(read(&mut disk, 0, 20480).await, mixed);
-        let data = |bytes| Extent { bytes, data: true };
-        let hole = |bytes| Extent { bytes, data: false };
+        let data = |bytes| DataOrHoleExtent { bytes, data: true };
+        let hole = |bytes| DataOrHoleExtent { bytes, data: false };
         assert_eq!(extents(&mut disk).await, [data(8192), hole(8192), data(4096), hole(64 * MIB - 20480)]);
         drop(disk);
 
@@ -154,7 +154,7 @@ fn zeros_never_become_data() {
 struct ModelDisk(Vec<u8>);
 
 #[derive(Debug, Clone)]
-enum Action {
+enum DiskModelTestAction {
     Write { sector: u64, pattern: Vec<(u16, u8)>, durable: bool },
     Zeroes { sector: u64, sectors: u64, may_punch: bool },
     Trim { sector: u64, sectors: u64 },
@@ -165,19 +165,19 @@ enum Action {
 
 const SMALL: u64 = 2 * MIB;
 
-fn any_actions() -> impl Strategy<Value = Vec<Action>> {
+fn any_actions() -> impl Strategy<Value = Vec<DiskModelTestAction>> {
     let sector = 0..SMALL / 512;
     // Runs of identical bytes: zeros half of the time, with lengths around the thresholds.
     let run = (prop_oneof![Just(8u16), Just(1), Just(128), 1u16..200], prop_oneof![Just(0u8), 0u8..3]);
     let action = prop_oneof![
         5 => (sector.clone(), prop::collection::vec(run, 1..6), prop::bool::weighted(0.1))
-            .prop_map(|(sector, pattern, durable)| Action::Write { sector, pattern, durable }),
+            .prop_map(|(sector, pattern, durable)| DiskModelTestAction::Write { sector, pattern, durable }),
         2 => (sector.clone(), 1..600u64, any::<bool>())
-            .prop_map(|(sector, sectors, may_punch)| Action::Zeroes { sector, sectors, may_punch }),
-        1 => (sector.clone(), 1..600u64).prop_map(|(sector, sectors)| Action::Trim { sector, sectors }),
-        3 => (sector, 1..600u32).prop_map(|(sector, sectors)| Action::Read { sector, sectors }),
-        1 => Just(Action::Flush),
-        1 => Just(Action::Reopen),
+            .prop_map(|(sector, sectors, may_punch)| DiskModelTestAction::Zeroes { sector, sectors, may_punch }),
+        1 => (sector.clone(), 1..600u64).prop_map(|(sector, sectors)| DiskModelTestAction::Trim { sector, sectors }),
+        3 => (sector, 1..600u32).prop_map(|(sector, sectors)| DiskModelTestAction::Read { sector, sectors }),
+        1 => Just(DiskModelTestAction::Flush),
+        1 => Just(DiskModelTestAction::Reopen),
     ];
     prop::collection::vec(action, 1..60)
 }
@@ -194,7 +194,7 @@ fn replica_matches_a_model_disk() {
                 let mut disk = Some(fixture.replica(SMALL, kind).await);
                 let mut model = ModelDisk(vec![0; usize::try_from(SMALL).unwrap()]);
                 for action in scenario {
-                    if matches!(action, Action::Reopen) {
+                    if matches!(action, DiskModelTestAction::Reopen) {
                         drop(disk.take());
                         disk = Some(fixture.pool.open_replica("v", SMALL, kind).await.unwrap());
                     } else {
@@ -210,13 +210,13 @@ fn replica_matches_a_model_disk() {
     });
 }
 
-async fn play(disk: &mut Replica, model: &mut ModelDisk, action: Action) {
+async fn play(disk: &mut Replica, model: &mut ModelDisk, action: DiskModelTestAction) {
     let range = |sector: u64, bytes: u64| {
         let (start, end) = (sector * 512, (sector * 512 + bytes).min(SMALL));
         usize::try_from(start).unwrap()..usize::try_from(end).unwrap()
     };
     match action {
-        Action::Write { sector, pattern, durable } => {
+        DiskModelTestAction::Write { sector, pattern, durable } => {
             let mut data = Vec::new();
             for (sectors, byte) in pattern {
                 data.resize(data.len() + usize::from(sectors) * 512, byte);
@@ -226,14 +226,14 @@ async fn play(disk: &mut Replica, model: &mut ModelDisk, action: Action) {
             write(disk, sector * 512, &data, durable).await.unwrap();
             model.0[range].copy_from_slice(&data);
         }
-        Action::Zeroes { sector, sectors, may_punch } => {
+        DiskModelTestAction::Zeroes { sector, sectors, may_punch } => {
             let range = range(sector, sectors * 512);
             let bytes = range.len() as u64;
             let (offset, fast_only, durable) = (sector * 512, false, false);
             perform(disk, DiskOp::WriteZeroes { offset, bytes, may_punch, fast_only, durable }).await.unwrap();
             model.0[range].fill(0);
         }
-        Action::Trim { sector, sectors } => {
+        DiskModelTestAction::Trim { sector, sectors } => {
             let range = range(sector, sectors * 512);
             let bytes = range.len() as u64;
             perform(disk, DiskOp::Trim { offset: sector * 512, bytes, durable: false }).await.unwrap();
@@ -243,13 +243,13 @@ async fn play(disk: &mut Replica, model: &mut ModelDisk, action: Action) {
                 model.0[start..end].fill(0);
             }
         }
-        Action::Read { sector, sectors } => {
+        DiskModelTestAction::Read { sector, sectors } => {
             let range = range(sector, u64::from(sectors) * 512);
             let bytes = u32::try_from(range.len()).unwrap();
             assert!(read(disk, sector * 512, bytes).await == model.0[range]);
         }
-        Action::Flush => drop(perform(disk, DiskOp::Flush).await.unwrap()),
-        Action::Reopen => unreachable!("done elsewhere"),
+        DiskModelTestAction::Flush => drop(perform(disk, DiskOp::Flush).await.unwrap()),
+        DiskModelTestAction::Reopen => unreachable!("done elsewhere"),
     }
 }
 
@@ -317,8 +317,8 @@ fn exclusive_lock_lasts_until_the_last_write() {
         let fixture = TestPool::new();
         let mut disk = fixture.replica(64 * MIB, kind).await;
         let again = fixture.pool.open_replica("v", 64 * MIB, kind).await;
-        assert!(matches!(again, Err(OpenError::Busy { .. })), "{again:?}");
-        assert!(matches!(fixture.pool.delete("v"), Err(DeleteError::Open(OpenError::Busy { .. }))));
+        assert!(matches!(again, Err(ReplicaOpenError::Busy { .. })), "{again:?}");
+        assert!(matches!(fixture.pool.delete("v"), Err(ReplicaDeleteError::Open(ReplicaOpenError::Busy { .. }))));
         // It may grow meanwhile, and its user finds that out.
         fixture.pool.grow("v", 65 * MIB).unwrap();
         assert_eq!((disk.size(), disk.refresh_size(), disk.size()), (64 * MIB, 65 * MIB, 65 * MIB));
@@ -337,7 +337,7 @@ fn exclusive_lock_lasts_until_the_last_write() {
         let mut next = loop {
             match fixture.pool.open_replica("v", 65 * MIB, kind).await {
                 Ok(disk) => break disk,
-                Err(OpenError::Busy { .. }) => tokio::task::yield_now().await,
+                Err(ReplicaOpenError::Busy { .. }) => tokio::task::yield_now().await,
                 Err(error) => panic!("{error}"),
             }
         };
@@ -357,11 +357,11 @@ fn closed_replica_grows_but_never_shrinks() {
     fixture.pool.grow("v", 2 * MIB).unwrap();
     assert_eq!(fs::metadata(fixture.path("v/data")).unwrap().len(), 2 * MIB);
     for to in [MIB, 2 * MIB + 512, VOLUME_BYTES_MAX + 4096] {
-        assert!(matches!(fixture.pool.grow("v", to), Err(GrowError::BadSize { .. })), "{to}");
+        assert!(matches!(fixture.pool.grow("v", to), Err(ReplicaGrowError::BadSize { .. })), "{to}");
     }
     run(async {
-        let wrong = fixture.pool.open_replica("v", MIB, EngineKind::Best).await.unwrap_err();
-        assert!(matches!(wrong, OpenError::WrongSize { found, .. } if found == 2 * MIB), "{wrong}");
+        let wrong = fixture.pool.open_replica("v", MIB, IoEngineKind::Best).await.unwrap_err();
+        assert!(matches!(wrong, ReplicaOpenError::WrongSize { found, .. } if found == 2 * MIB), "{wrong}");
     });
 }
 
@@ -369,12 +369,12 @@ fn closed_replica_grows_but_never_shrinks() {
 fn invalid_pool_entries_are_not_opened() {
     let fixture = TestPool::new();
     let open = |name: &'static str| {
-        run(async { fixture.pool.open_replica(name, MIB, EngineKind::Best).await.map(drop).unwrap_err() })
+        run(async { fixture.pool.open_replica(name, MIB, IoEngineKind::Best).await.map(drop).unwrap_err() })
     };
     for name in ["", ".", "..", "../v", "a/b", ".new.v"] {
-        assert!(matches!(open(name), OpenError::NotFound { .. }), "{name:?}");
+        assert!(matches!(open(name), ReplicaOpenError::NotFound { .. }), "{name:?}");
     }
-    assert!(matches!(open("absent"), OpenError::NotFound { .. }));
+    assert!(matches!(open("absent"), ReplicaOpenError::NotFound { .. }));
 
     fs::create_dir(fixture.path("empty")).unwrap();
     fs::write(fixture.path("file"), "").unwrap();
@@ -391,12 +391,12 @@ fn invalid_pool_entries_are_not_opened() {
     fs::write(fixture.path("odd/data"), "odd").unwrap();
     for name in ["empty", "file", "link", "linked-data", "hard", "directory", "pipe", "odd"] {
         let error = open(name);
-        assert!(matches!(error, OpenError::NotAReplica { .. }), "{name}: {error:?}");
+        assert!(matches!(error, ReplicaOpenError::NotAReplica { .. }), "{name}: {error:?}");
     }
     let link = fixture.path("to-the-pool");
     symlink(fixture.directory.path(), &link).unwrap();
-    assert!(matches!(Pool::open(&link), Err(PoolError::NoDirectory { .. })));
-    assert!(matches!(Pool::open(&fixture.path("file")), Err(PoolError::NoDirectory { .. })));
+    assert!(matches!(Pool::open(&link), Err(PoolDirectoryError::NoDirectory { .. })));
+    assert!(matches!(Pool::open(&fixture.path("file")), Err(PoolDirectoryError::NoDirectory { .. })));
 }
 
 #[test]
@@ -406,8 +406,8 @@ fn failed_replica_is_reported_and_deletable() {
     fs::write(fixture.path("v/failed"), "syncing failed: EIO").unwrap();
 
     run(async {
-        let error = fixture.pool.open_replica("v", MIB, EngineKind::Best).await.unwrap_err();
-        assert!(matches!(&error, OpenError::Failed { reason, .. } if reason.contains("EIO")), "{error}");
+        let error = fixture.pool.open_replica("v", MIB, IoEngineKind::Best).await.unwrap_err();
+        assert!(matches!(&error, ReplicaOpenError::Failed { reason, .. } if reason.contains("EIO")), "{error}");
     });
 
     assert_eq!(fixture.pool.list().unwrap()[0].failed.as_deref(), Some("syncing failed: EIO"));
@@ -436,12 +436,12 @@ fn pool_lists_replicas_and_usage() {
 fn invalid_names_and_sizes_create_nothing() {
     let fixture = TestPool::new();
     for name in ["", ".", "a/b", ".hidden", "white space", &"x".repeat(101)] {
-        assert!(matches!(fixture.pool.create(name, MIB), Err(CreateError::BadName { .. })), "{name:?}");
+        assert!(matches!(fixture.pool.create(name, MIB), Err(ReplicaCreateError::BadName { .. })), "{name:?}");
     }
     for size in [0, 512, MIB + 1, VOLUME_BYTES_MAX + 4096, u64::MAX] {
-        assert!(matches!(fixture.pool.create("v", size), Err(CreateError::BadSize { .. })), "{size}");
+        assert!(matches!(fixture.pool.create("v", size), Err(ReplicaCreateError::BadSize { .. })), "{size}");
     }
     fixture.pool.create("v", MIB).unwrap();
-    assert!(matches!(fixture.pool.create("v", MIB), Err(CreateError::Exists { .. })));
+    assert!(matches!(fixture.pool.create("v", MIB), Err(ReplicaCreateError::Exists { .. })));
     assert_eq!(fs::read_dir(fixture.directory.path()).unwrap().count(), 1);
 }

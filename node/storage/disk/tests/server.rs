@@ -8,7 +8,7 @@ use std::{
 
 use crate::fixture::*;
 use pollux_disk::{
-    nbd::{BYTES_IN_FLIGHT_MAX, NbdExit, REQUESTS_IN_FLIGHT_MAX, ServeOptions, serve},
+    nbd::{BYTES_IN_FLIGHT_MAX, NbdExit, NbdServeOptions, REQUESTS_IN_FLIGHT_MAX, serve},
     *,
 };
 use tokio::{
@@ -21,10 +21,10 @@ const SIZE: u64 = 256 * MIB;
 
 /// A disk whose operations the test completes.
 #[derive(Clone, Default)]
-struct MockDisk(Arc<Mutex<MockState>>);
+struct MockDisk(Arc<Mutex<NbdMockDiskState>>);
 
 #[derive(Default)]
-struct MockState {
+struct NbdMockDiskState {
     /// In the order in which they came.
     log: Vec<String>,
     pending: BTreeMap<u64, DiskOp>,
@@ -39,7 +39,7 @@ struct MockState {
 }
 
 impl MockDisk {
-    fn with<T>(&self, act: impl FnOnce(&mut MockState) -> T) -> T {
+    fn with<T>(&self, act: impl FnOnce(&mut NbdMockDiskState) -> T) -> T {
         let mut state = self.0.lock().unwrap();
         let result = act(&mut state);
         if let Some(waker) = state.waker.take() {
@@ -58,7 +58,7 @@ impl MockDisk {
     }
 
     /// Ends the operation at `offset`.
-    fn complete(&self, at: u64, result: Result<DiskOutput, DiskError>) {
+    fn complete(&self, at: u64, result: Result<DiskOpOutput, DiskError>) {
         self.with(|state| {
             let tag =
                 *state.pending.iter().find(|(_, pending)| offset(pending) == at).expect("the operation is pending").0;
@@ -129,7 +129,7 @@ async fn run_server<D: Disk, F: Future<Output = ()>>(
 ) -> NbdExit {
     let (ours, theirs) = UnixStream::pair().unwrap();
     let stop = CancellationToken::new();
-    let options = ServeOptions { name: "web-0".to_owned(), read_only: false };
+    let options = NbdServeOptions { name: "web-0".to_owned(), read_only: false };
     let token = stop.clone();
     let (end, ()) = tokio::join!(serve(ours, &mut disk, &options, &stop), async {
         test(NbdClient::handshake(theirs).await, token).await;
@@ -141,8 +141,8 @@ fn io_error() -> DiskError {
     DiskError::Io { action: "reading", offset: 0, bytes: 512, source: rustix::io::Errno::IO }
 }
 
-fn data(byte: u8, bytes: u32) -> Result<DiskOutput, DiskError> {
-    Ok(DiskOutput::Read(vec![ReadSegment::Data(vec![byte; bytes as usize].into())]))
+fn data(byte: u8, bytes: u32) -> Result<DiskOpOutput, DiskError> {
+    Ok(DiskOpOutput::Read(vec![ReadSegment::Data(vec![byte; bytes as usize].into())]))
 }
 
 #[test]
@@ -158,7 +158,7 @@ fn replies_follow_completion_order() {
 
             mock.complete(8192, data(3, 1024));
             assert_eq!(client.recv().await, NbdReply { cookie: 3, error: 0, data: vec![3; 1024] });
-            mock.complete(4096, Ok(DiskOutput::Done));
+            mock.complete(4096, Ok(DiskOpOutput::Done));
             assert_eq!(client.recv_status(2).await, 0);
             mock.complete(0, data(1, 512));
             assert_eq!(client.recv().await, NbdReply { cookie: 1, error: 0, data: vec![1; 512] });
@@ -242,7 +242,7 @@ fn in_flight_limits_are_enforced() {
             assert_eq!(mock.log().len(), before + fit);
             for at in 0..fit as u64 + 2 {
                 mock.wait_for_ops(before + usize::try_from(at).unwrap() + 1).await;
-                let zeroes = DiskOutput::Read(vec![ReadSegment::Zeroes(TRANSFER_BYTES_MAX)]);
+                let zeroes = DiskOpOutput::Read(vec![ReadSegment::Zeroes(TRANSFER_BYTES_MAX)]);
                 mock.complete(at * 512, Ok(zeroes));
                 assert_eq!(client.recv().await.data.len(), TRANSFER_BYTES_MAX as usize);
             }
@@ -265,7 +265,7 @@ fn in_flight_requests_complete_before_exit() {
                 tokio::task::yield_now().await;
             }
             assert_eq!(mock.log().len(), 1, "nothing new is taken");
-            mock.complete(0, Ok(DiskOutput::Done));
+            mock.complete(0, Ok(DiskOpOutput::Done));
             assert_eq!(client.recv_status(1).await, 0);
             // Nothing follows but EOF, or a reset because of unread data.
             let mut rest = Vec::new();
@@ -281,7 +281,7 @@ fn in_flight_requests_complete_before_exit() {
             client.write(0, 1, 0, &[1; 512]).await;
             client.send(DISCONNECT, 0, 0, 0, 0).await;
             mock.wait_for_ops(1).await;
-            mock.complete(0, Ok(DiskOutput::Done));
+            mock.complete(0, Ok(DiskOpOutput::Done));
             assert_eq!(client.recv_status(1).await, 0);
         })
         .await;
@@ -293,7 +293,7 @@ fn in_flight_requests_complete_before_exit() {
             client.write(0, 1, 0, &[1; 512]).await;
             mock.wait_for_ops(1).await;
             drop(client);
-            mock.complete(0, Ok(DiskOutput::Done));
+            mock.complete(0, Ok(DiskOpOutput::Done));
         })
         .await;
         assert!(matches!(end, NbdExit::Closed), "{end}");
@@ -315,12 +315,12 @@ fn garbage_input_is_a_protocol_error() {
 }
 
 /// A mock disk with a write cache, which may or may not honour flushes.
-struct CachingDisk {
+struct WriteCacheMockDisk {
     mock: MockDisk,
     cache: Vec<u64>,
 }
 
-impl Disk for CachingDisk {
+impl Disk for WriteCacheMockDisk {
     fn size(&self) -> u64 {
         SIZE
     }
@@ -346,7 +346,7 @@ impl Disk for CachingDisk {
                 | DiskOp::Trim { .. }
                 | DiskOp::BlockStatus { .. } => {}
             }
-            state.done.push(IoCompletion { tag, result: Ok(DiskOutput::Done) });
+            state.done.push(IoCompletion { tag, result: Ok(DiskOpOutput::Done) });
         });
     }
 
@@ -359,7 +359,7 @@ impl Disk for CachingDisk {
 async fn count_violations(skips_flush: bool) -> usize {
     let mock = MockDisk::default();
     mock.with(|state| state.skips_flush = skips_flush);
-    let disk = CachingDisk { mock: mock.clone(), cache: Vec::new() };
+    let disk = WriteCacheMockDisk { mock: mock.clone(), cache: Vec::new() };
     run_server(disk, async |mut client, _| {
         for round in 0..50u64 {
             for write in 0..4 {
@@ -385,7 +385,7 @@ async fn count_violations(skips_flush: bool) -> usize {
     mock.with(|state| state.violations.len())
 }
 
-impl MockState {
+impl NbdMockDiskState {
     fn check(&mut self, what: &str, covered: &[u64]) {
         if let Some(missing) = covered.iter().find(|offset| !self.stable.contains(offset)) {
             self.violations.push(format!("{what} was answered, and the write at {missing} is not stable"));
@@ -405,7 +405,7 @@ fn a_flush_that_answers_before_the_write_it_covers_is_caught() {
 fn a_read_only_export_refuses_writes() {
     run(async {
         let (ours, theirs) = UnixStream::pair().unwrap();
-        let options = ServeOptions { name: String::new(), read_only: true };
+        let options = NbdServeOptions { name: String::new(), read_only: true };
         let (mut mock, stop) = (MockDisk::default(), CancellationToken::new());
         let (_, ()) = tokio::join!(serve(ours, &mut mock, &options, &stop), async {
             let mut client = NbdClient::handshake(theirs).await;

@@ -10,7 +10,7 @@ fn sidecar_updates_and_replacements_persist() {
     run(async {
         let fixture = TestPool::new();
         fixture.pool.create_with("v", MIB, &[("log", b"first")]).unwrap();
-        let replica = fixture.pool.open_replica("v", MIB, EngineKind::Threads).await.unwrap();
+        let replica = fixture.pool.open_replica("v", MIB, IoEngineKind::Threads).await.unwrap();
         let sidecars = replica.sidecars();
         let (file, bytes) = sidecars.read("log", 100).unwrap().unwrap();
         assert_eq!(bytes, b"first");
@@ -27,7 +27,7 @@ fn sidecar_updates_and_replacements_persist() {
         assert!(!fixture.path("v/log.unfinished").exists());
 
         drop((replica, sidecars));
-        let replica = fixture.pool.open_replica("v", MIB, EngineKind::Threads).await.unwrap();
+        let replica = fixture.pool.open_replica("v", MIB, IoEngineKind::Threads).await.unwrap();
         assert_eq!(replica.sidecars().read("log", 100).unwrap().unwrap().1, b"Second");
     });
 }
@@ -36,16 +36,19 @@ fn sidecar_updates_and_replacements_persist() {
 fn sidecar_handle_keeps_the_replica_locked() {
     run(async {
         let fixture = TestPool::new();
-        let replica = fixture.replica(MIB, EngineKind::Threads).await;
+        let replica = fixture.replica(MIB, IoEngineKind::Threads).await;
         let sidecars = replica.sidecars();
         drop(replica);
-        let busy = fixture.pool.open_replica("v", MIB, EngineKind::Threads).await.unwrap_err();
-        assert!(matches!(busy, OpenError::Busy { .. }), "{busy}");
+        let busy = fixture.pool.open_replica("v", MIB, IoEngineKind::Threads).await.unwrap_err();
+        assert!(matches!(busy, ReplicaOpenError::Busy { .. }), "{busy}");
 
         sidecars.mark_failed("its log is damaged").unwrap();
         drop(sidecars);
-        let failed = fixture.pool.open_replica("v", MIB, EngineKind::Threads).await.unwrap_err();
-        assert!(matches!(&failed, OpenError::Failed { reason, .. } if reason == "its log is damaged"), "{failed}");
+        let failed = fixture.pool.open_replica("v", MIB, IoEngineKind::Threads).await.unwrap_err();
+        assert!(
+            matches!(&failed, ReplicaOpenError::Failed { reason, .. } if reason == "its log is damaged"),
+            "{failed}"
+        );
     });
 }
 
@@ -53,7 +56,7 @@ fn sidecar_handle_keeps_the_replica_locked() {
 fn linked_sidecar_files_are_rejected() {
     run(async {
         let fixture = TestPool::new();
-        let replica = fixture.replica(MIB, EngineKind::Threads).await;
+        let replica = fixture.replica(MIB, IoEngineKind::Threads).await;
         let sidecars = replica.sidecars();
         fs::write(fixture.path("elsewhere"), b"secret").unwrap();
         std::os::unix::fs::symlink(fixture.path("elsewhere"), fixture.path("v/link")).unwrap();

@@ -4,15 +4,15 @@
 //! descriptor says which of them are disks. Without one, content and names decide. An archive with more than one disk is
 //! refused, so that none is dropped unnoticed.
 
-mod entries;
-pub(crate) mod manifest;
+pub(crate) mod ova_manifest;
 pub(crate) mod ovf;
+mod tar_entries;
 
 use percent_encoding::percent_decode_str;
 
 use self::{
-    entries::{ArchiveEntries, ArchiveEntry},
-    manifest::Manifest,
+    ova_manifest::OvaManifest,
+    tar_entries::{ArchiveEntries, ArchiveEntry},
 };
 use crate::{
     detect::{self, DetectedImage},
@@ -44,7 +44,7 @@ pub(crate) fn find_disk(archive: &FileSlice) -> Result<DetectedImage, ImageReadE
     let disk = match disks[..] {
         [disk] => disk,
         [] => return Err(ImageRefusal::NoDisk.into()),
-        _ => return Err(ImageRefusal::MultipleDisks { names: entries::names(&disks) }.into()),
+        _ => return Err(ImageRefusal::MultipleDisks { names: tar_entries::names(&disks) }.into()),
     };
     let (format, image) =
         detect::disk_format(disk.data.clone(), &disk.data.head(HEAD_BYTES)?).map_err(|error| match error {
@@ -55,7 +55,7 @@ pub(crate) fn find_disk(archive: &FileSlice) -> Result<DetectedImage, ImageReadE
         })?;
     let mut checksums = Vec::new();
     if let Some(file) = entries.find_unique("mf")? {
-        let manifest = Manifest::read(&entries, file)?;
+        let manifest = OvaManifest::read(&entries, file)?;
         let unlisted = || ImageRefusal::NotInManifest { manifest: file.name.clone(), name: disk.name.clone() };
         checksums.extend(descriptor.and_then(|descriptor| manifest.checksum(descriptor)));
         checksums.push(manifest.checksum(disk).ok_or_else(unlisted)?);
@@ -71,14 +71,14 @@ fn declared_disks<'a>(
     let invalid = |reason| ImageRefusal::Ovf { name: descriptor.name.clone(), reason };
     let mut disks = Vec::new();
     for href in ovf::disk_files(&descriptor.text()?).map_err(invalid)? {
-        if entries::has_extension(&href, "iso") {
+        if tar_entries::has_extension(&href, "iso") {
             continue;
         }
         // It should be a URL, but not every exporter escapes it.
         let names = [href.as_str(), &percent_decode_str(&href).decode_utf8_lossy()];
         let find = |suffix| names.iter().find_map(|name| entries.find(descriptor, &format!("{name}{suffix}")));
         let Some(disk) = find("") else {
-            let name = entries::normalise(names[1]);
+            let name = tar_entries::normalise(names[1]);
             let is_chunked = find(".000000000").is_some();
             return Err(
                 if is_chunked { ImageRefusal::Chunked { name } } else { ImageRefusal::MissingDisk { name } }.into()
@@ -94,7 +94,7 @@ fn guess_disks(entries: &ArchiveEntries) -> Result<Vec<&ArchiveEntry>, ImageRead
     let mut disks = Vec::new();
     for entry in entries.iter() {
         let is_any =
-            |name, extensions: &[&str]| extensions.iter().any(|extension| entries::has_extension(name, extension));
+            |name, extensions: &[&str]| extensions.iter().any(|extension| tar_entries::has_extension(name, extension));
         if is_any(&entry.name, &NON_DISK_EXTENSIONS) {
             continue;
         }

@@ -10,8 +10,8 @@ use std::{
 
 use bytes::Bytes;
 use pollux_disk::{
-    Disk, DiskError, DiskOp, DiskOutput, Extent, IoCompletion, IoTag, ReadSegment,
-    nbd::{ServeOptions, serve},
+    DataOrHoleExtent, Disk, DiskError, DiskOp, DiskOpOutput, IoCompletion, IoTag, ReadSegment,
+    nbd::{NbdServeOptions, serve},
     perform,
 };
 use serde_json::{Value, json};
@@ -20,14 +20,14 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{
     empty_qcow2,
-    file::FileDisk,
+    file_backed_disk::FileDisk,
     file_slice::FileSlice,
     header::{DiskImageFormat, ImageRefusal},
-    info,
+    import_source::{ImportSourceError, SourceImage},
+    info_crosscheck,
     qcow2::CLUSTER,
     qemu_img::{QemuImg, QemuImgError, QemuImgExit},
-    source::{SourceError, SourceImage},
-    writeback::Writeback,
+    writeback_limit::WritebackLimiter,
 };
 
 /// Bytes per read of a volume that is exported.
@@ -35,7 +35,7 @@ const CHUNK_BYTES: u32 = 4 << 20;
 
 /// The progress of an import or an export.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct ConvertProgress {
+pub struct ImageConvertProgress {
     /// `false` while the content is copied, `true` while it is compared.
     pub comparing: bool,
     /// Bytes read from the source in this phase. They may exceed the size of the image, or fall short of it if that is
@@ -47,7 +47,7 @@ pub struct ConvertProgress {
 
 /// The result of an import or an export.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct ConvertReport {
+pub struct ImageConvertReport {
     /// Bytes of the disk in the image.
     pub size: u64,
     /// Bytes that were written; the rest are holes.
@@ -56,7 +56,7 @@ pub struct ConvertReport {
 
 /// A format for exports.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum OutputFormat {
+pub enum ImageExportFormat {
     /// A sparse raw file.
     Raw,
     /// A qcow2 without a backing file.
@@ -65,10 +65,10 @@ pub enum OutputFormat {
 
 /// The import or export failed. The data written so far remains.
 #[derive(Debug, thiserror::Error)]
-pub enum ConvertError {
+pub enum ImageConvertError {
     /// The file.
     #[error(transparent)]
-    Source(#[from] SourceError),
+    Source(#[from] ImportSourceError),
     /// The program.
     #[error(transparent)]
     Tool(#[from] QemuImgError),
@@ -112,7 +112,7 @@ impl InspectedImage {
     ///
     /// # Errors
     /// The image is refused, with the reason.
-    pub async fn inspect(tool: &QemuImg, source: SourceImage, size_max: u64) -> Result<Self, ConvertError> {
+    pub async fn inspect(tool: &QemuImg, source: SourceImage, size_max: u64) -> Result<Self, ImageConvertError> {
         let header = source.header();
         if header.size > size_max {
             return Err(source.refuse(ImageRefusal::TooLarge { size: header.size, max: size_max }).into());
@@ -128,7 +128,7 @@ impl InspectedImage {
         };
         let (output, _) = tokio::join!(inspecting, serve(ours, &mut disk, &options, &stop));
         let output = output.map_err(|error| classify_error(&source, error))?;
-        info::check(&output, &header).map_err(|refused| source.refuse(refused))?;
+        info_crosscheck::check(&output, &header).map_err(|refused| source.refuse(refused))?;
         Ok(Self(source))
     }
 
@@ -137,12 +137,13 @@ impl InspectedImage {
     ///
     /// # Errors
     /// The image is cut off, or cannot be read.
-    pub async fn check_complete(self) -> Result<CompleteImage, ConvertError> {
+    pub async fn check_complete(self) -> Result<UntruncatedImage, ImageConvertError> {
         let stop = CancellationToken::new();
         let (source, stopped, _guard) = (self.0.clone(), stop.clone(), stop.drop_guard());
         let checked = tokio::task::spawn_blocking(move || source.check_complete(&stopped)).await;
-        checked.map_err(|error| ConvertError::Io { what: "reading the image's tables", source: error.into() })??;
-        Ok(CompleteImage(self))
+        checked
+            .map_err(|error| ImageConvertError::Io { what: "reading the image's tables", source: error.into() })??;
+        Ok(UntruncatedImage(self))
     }
 
     /// The size of the disk in it, in bytes.
@@ -166,22 +167,22 @@ impl InspectedImage {
 
 /// An image that is complete.
 #[derive(Debug, Clone)]
-pub struct CompleteImage(InspectedImage);
+pub struct UntruncatedImage(InspectedImage);
 
 /// Fills `volume`, all of which must be holes, with what is in an image, and compares the two. At most `data_max` bytes are written.
 ///
 /// # Errors
-/// See [`ConvertError`].
+/// See [`ImageConvertError`].
 pub async fn import<D: Disk + ?Sized>(
     tool: &QemuImg,
-    CompleteImage(image): &CompleteImage,
+    UntruncatedImage(image): &UntruncatedImage,
     volume: &mut D,
     data_max: u64,
-    progress: &watch::Sender<ConvertProgress>,
-) -> Result<ConvertReport, ConvertError> {
+    progress: &watch::Sender<ImageConvertProgress>,
+) -> Result<ImageConvertReport, ImageConvertError> {
     let (size, volume_size) = (image.size(), volume.size());
     if volume_size < size {
-        return Err(ConvertError::TooSmall { volume: volume_size, image: size });
+        return Err(ImageConvertError::TooSmall { volume: volume_size, image: size });
     }
     let mut file = FileDisk::new(image.0.image.clone());
     let mut source = MeteredDisk::new(&mut file, progress, None);
@@ -189,7 +190,7 @@ pub async fn import<D: Disk + ?Sized>(
     let mut written = MeteredDisk::new(volume, progress, Some(data_max));
     let converted = convert(tool, (&mut source, image.format()), (&mut written, DiskImageFormat::Raw)).await?;
     if written.exceeded {
-        return Err(ConvertError::TooMuchData { max: data_max });
+        return Err(ImageConvertError::TooMuchData { max: data_max });
     }
     converted.into_output().map_err(|error| classify_error(&image.0, error))?;
     let written_bytes = progress.borrow().written_bytes;
@@ -200,11 +201,11 @@ pub async fn import<D: Disk + ?Sized>(
     let mut compared = MeteredDisk::new(volume, progress, None);
     compare(tool, (&mut source, image.format()), (&mut compared, DiskImageFormat::Raw)).await?;
     image.0.check_unchanged()?;
-    Ok(ConvertReport { size, written_bytes })
+    Ok(ImageConvertReport { size, written_bytes })
 }
 
 /// Turns an error of `qemu-img` into a refusal of the image, if the image is the cause.
-fn classify_error(source: &SourceImage, error: QemuImgError) -> ConvertError {
+fn classify_error(source: &SourceImage, error: QemuImgError) -> ImageConvertError {
     match error.image_error() {
         Some(reason) => source.refuse(ImageRefusal::Unreadable { message: reason.to_owned() }).into(),
         None => error.into(),
@@ -219,7 +220,7 @@ async fn convert(
     tool: &QemuImg,
     from: FormattedDisk<'_, impl Disk>,
     to: FormattedDisk<'_, impl Disk>,
-) -> Result<QemuImgExit, ConvertError> {
+) -> Result<QemuImgExit, ImageConvertError> {
     run_on_disks(tool, &["convert", "-n", "--target-is-zero", "-O", to.1.as_str()], from, to, false).await
 }
 
@@ -228,11 +229,11 @@ async fn compare(
     tool: &QemuImg,
     one: FormattedDisk<'_, impl Disk>,
     other: FormattedDisk<'_, impl Disk>,
-) -> Result<(), ConvertError> {
+) -> Result<(), ImageConvertError> {
     let exit = run_on_disks(tool, &["compare", "-q"], one, other, true).await?;
     match exit.status.code() {
         Some(0) => Ok(()),
-        Some(1) => Err(ConvertError::Mismatch),
+        Some(1) => Err(ImageConvertError::Mismatch),
         _ => Err(exit.into_error().into()),
     }
 }
@@ -244,7 +245,7 @@ async fn run_on_disks(
     (from, from_format): FormattedDisk<'_, impl Disk>,
     (to, to_format): FormattedDisk<'_, impl Disk>,
     read_only: bool,
-) -> Result<QemuImgExit, ConvertError> {
+) -> Result<QemuImgExit, ImageConvertError> {
     let (from_ours, from_theirs) = socket_pair()?;
     let (to_ours, to_theirs) = socket_pair()?;
     let (stop, from_options, to_options) = (CancellationToken::new(), serve_options(true), serve_options(read_only));
@@ -263,19 +264,19 @@ async fn run_on_disks(
 /// Reads the first `size` bytes of `volume` into a new, empty file in the given format, puts that on stable storage and compares the two.
 ///
 /// # Errors
-/// See [`ConvertError`].
+/// See [`ImageConvertError`].
 pub async fn export<D: Disk + ?Sized>(
     tool: &QemuImg,
     volume: &mut D,
     size: u64,
-    (file, kind): (Arc<File>, OutputFormat),
-    progress: &watch::Sender<ConvertProgress>,
-) -> Result<ConvertReport, ConvertError> {
+    (file, kind): (Arc<File>, ImageExportFormat),
+    progress: &watch::Sender<ImageConvertProgress>,
+) -> Result<ImageConvertReport, ImageConvertError> {
     let mut volume = MeteredDisk::new(volume, progress, None);
     volume.size = size;
     match kind {
-        OutputFormat::Raw => export_raw(&mut volume, file, progress).await,
-        OutputFormat::Qcow2 => export_qcow2(tool, volume, file, progress).await,
+        ImageExportFormat::Raw => export_raw(&mut volume, file, progress).await,
+        ImageExportFormat::Qcow2 => export_qcow2(tool, volume, file, progress).await,
     }
 }
 
@@ -283,8 +284,8 @@ async fn export_qcow2<D: Disk + ?Sized>(
     tool: &QemuImg,
     mut volume: MeteredDisk<'_, D>,
     file: Arc<File>,
-    progress: &watch::Sender<ConvertProgress>,
-) -> Result<ConvertReport, ConvertError> {
+    progress: &watch::Sender<ImageConvertProgress>,
+) -> Result<ImageConvertReport, ImageConvertError> {
     let size = volume.size;
     volume.counts_reads = true;
     let image = FileSlice { file: Arc::clone(&file), start: 0, bytes: empty_qcow2::bytes_max(size) };
@@ -295,26 +296,26 @@ async fn export_qcow2<D: Disk + ?Sized>(
     convert(tool, (&mut volume, DiskImageFormat::Raw), (&mut written, DiskImageFormat::Qcow2)).await?.into_output()?;
     // A cluster whose end is zeros may have been written in part only.
     let sized = file.metadata().and_then(|meta| file.set_len(meta.len().next_multiple_of(CLUSTER)));
-    sized.map_err(|source| ConvertError::Io { what: "sizing the file", source })?;
+    sized.map_err(|source| ImageConvertError::Io { what: "sizing the file", source })?;
     perform(&mut target, DiskOp::Flush).await?;
     let written_bytes = progress.borrow().written_bytes;
 
     progress.send_modify(|now| (now.comparing, now.read_bytes) = (true, 0));
     compare(tool, (&mut volume, DiskImageFormat::Raw), (&mut target, DiskImageFormat::Qcow2)).await?;
-    Ok(ConvertReport { size, written_bytes })
+    Ok(ImageConvertReport { size, written_bytes })
 }
 
 /// Copies the bytes of `volume`, holes staying holes.
 async fn export_raw<D: Disk>(
     volume: &mut D,
     file: Arc<File>,
-    progress: &watch::Sender<ConvertProgress>,
-) -> Result<ConvertReport, ConvertError> {
+    progress: &watch::Sender<ImageConvertProgress>,
+) -> Result<ImageConvertReport, ImageConvertError> {
     let size = volume.size();
-    let failed = |what: &'static str| move |source| ConvertError::Io { what, source };
+    let failed = |what: &'static str| move |source| ImageConvertError::Io { what, source };
     file.set_len(size).map_err(failed("sizing the file"))?;
     let mut target = FileDisk::new(FileSlice { file, start: 0, bytes: size });
-    let mut writeback = Writeback::default();
+    let mut writeback = WritebackLimiter::default();
     let mut at = 0;
     while at < size {
         let (bytes, pieces) = read_next_extent(volume, at).await?;
@@ -336,31 +337,36 @@ async fn export_raw<D: Disk>(
         for (offset, data) in pieces {
             let length = u32::try_from(data.len()).unwrap_or(CHUNK_BYTES);
             match perform(&mut target, DiskOp::Read { offset, bytes: length }).await? {
-                DiskOutput::Read(pieces) if pieces == [ReadSegment::Data(data)] => {}
-                DiskOutput::Read(_) | DiskOutput::Done | DiskOutput::Extents(_) => return Err(ConvertError::Mismatch),
+                DiskOpOutput::Read(pieces) if pieces == [ReadSegment::Data(data)] => {}
+                DiskOpOutput::Read(_) | DiskOpOutput::Done | DiskOpOutput::Extents(_) => {
+                    return Err(ImageConvertError::Mismatch);
+                }
             }
         }
         progress.send_modify(|now| now.read_bytes += bytes);
         at += bytes;
     }
-    Ok(ConvertReport { size, written_bytes })
+    Ok(ImageConvertReport { size, written_bytes })
 }
 
 /// Examines a disk from `at` on: returns the number of bytes covered, and the data among them, each piece with its
 /// offset.
-async fn read_next_extent<D: Disk + ?Sized>(disk: &mut D, at: u64) -> Result<(u64, Vec<(u64, Bytes)>), ConvertError> {
+async fn read_next_extent<D: Disk + ?Sized>(
+    disk: &mut D,
+    at: u64,
+) -> Result<(u64, Vec<(u64, Bytes)>), ImageConvertError> {
     let left = disk.size() - at;
     let status = DiskOp::BlockStatus { offset: at, bytes: left, extents_max: 1 };
-    let DiskOutput::Extents(extents) = perform(disk, status).await? else {
+    let DiskOpOutput::Extents(extents) = perform(disk, status).await? else {
         unreachable!("block status returns extents");
     };
-    let extent = extents.first().copied().unwrap_or(Extent { bytes: left, data: true });
+    let extent = extents.first().copied().unwrap_or(DataOrHoleExtent { bytes: left, data: true });
     if !extent.data {
         return Ok((extent.bytes.min(left), Vec::new()));
     }
     let bytes = extent.bytes.min(left).min(u64::from(CHUNK_BYTES));
     let read = DiskOp::Read { offset: at, bytes: u32::try_from(bytes).unwrap_or(CHUNK_BYTES) };
-    let DiskOutput::Read(pieces) = perform(disk, read).await? else { unreachable!("a read returns data") };
+    let DiskOpOutput::Read(pieces) = perform(disk, read).await? else { unreachable!("a read returns data") };
     let (mut offset, mut found) = (at, Vec::new());
     for piece in pieces {
         let length = u64::from(piece.bytes());
@@ -373,16 +379,16 @@ async fn read_next_extent<D: Disk + ?Sized>(disk: &mut D, at: u64) -> Result<(u6
 }
 
 /// Makes a connection: our end, and the end that becomes a descriptor of the child.
-fn socket_pair() -> Result<(UnixStream, Stdio), ConvertError> {
-    let failed = |source| ConvertError::Io { what: "creating a socket pair", source };
+fn socket_pair() -> Result<(UnixStream, Stdio), ImageConvertError> {
+    let failed = |source| ImageConvertError::Io { what: "creating a socket pair", source };
     let (ours, theirs) = UnixStream::pair().map_err(failed)?;
     let theirs = theirs.into_std().map_err(failed)?;
     theirs.set_nonblocking(false).map_err(failed)?;
     Ok((ours, Stdio::from(std::os::fd::OwnedFd::from(theirs))))
 }
 
-fn serve_options(read_only: bool) -> ServeOptions {
-    ServeOptions { name: String::new(), read_only }
+fn serve_options(read_only: bool) -> NbdServeOptions {
+    NbdServeOptions { name: String::new(), read_only }
 }
 
 /// Describes to `qemu-img` the image behind its descriptor `descriptor`: with the format that we found, so that it does
@@ -403,17 +409,17 @@ struct MeteredDisk<'a, D: ?Sized> {
     disk: &'a mut D,
     /// Size that the client sees, in bytes.
     size: u64,
-    progress: &'a watch::Sender<ConvertProgress>,
+    progress: &'a watch::Sender<ImageConvertProgress>,
     counts_reads: bool,
     left: Option<u64>,
     refused: Vec<IoCompletion>,
     exceeded: bool,
-    writeback: Writeback,
+    writeback: WritebackLimiter,
 }
 
 impl<'a, D: Disk + ?Sized> MeteredDisk<'a, D> {
-    fn new(disk: &'a mut D, progress: &'a watch::Sender<ConvertProgress>, left: Option<u64>) -> Self {
-        let (size, writeback) = (disk.size(), Writeback::default());
+    fn new(disk: &'a mut D, progress: &'a watch::Sender<ImageConvertProgress>, left: Option<u64>) -> Self {
+        let (size, writeback) = (disk.size(), WritebackLimiter::default());
         Self { disk, size, progress, counts_reads: false, left, refused: Vec::new(), exceeded: false, writeback }
     }
 }

@@ -4,7 +4,7 @@
 //! Anything else, such as a downloaded error page, gets a specific refusal.
 
 use crate::{
-    archive::{self, manifest::Checksum},
+    archive::{self, ova_manifest::OvaFileChecksum},
     file_slice::{FileSlice, ImageReadError},
     header::{DiskImageFormat, HEAD_BYTES, ImageRefusal, SECTOR, be32, be64, le64},
 };
@@ -65,7 +65,7 @@ pub(crate) struct DetectedImage {
     /// The part of the file that is the image.
     pub(crate) image: FileSlice,
     /// The checksums from its manifest, if it came with one.
-    pub(crate) checksums: Vec<Checksum>,
+    pub(crate) checksums: Vec<OvaFileChecksum>,
 }
 
 /// The signature of a Linux kernel: byte offset and magic. Documentation/arch/x86/boot.rst of Linux.

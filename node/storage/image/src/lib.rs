@@ -23,23 +23,24 @@ mod archive;
 mod convert;
 mod detect;
 mod empty_qcow2;
-mod file;
+mod file_backed_disk;
 mod file_slice;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
 mod header;
+mod import_source;
 mod incremental;
-mod info;
+mod info_crosscheck;
 mod qcow2;
 mod qemu_img;
-mod source;
 mod truncation;
-mod writeback;
+mod writeback_limit;
 
 pub use convert::{
-    CompleteImage, ConvertError, ConvertProgress, ConvertReport, InspectedImage, OutputFormat, export, import,
+    ImageConvertError, ImageConvertProgress, ImageConvertReport, ImageExportFormat, InspectedImage, UntruncatedImage,
+    export, import,
 };
 pub use header::{DiskImageFormat, ImageHeader, ImageRefusal, OvfError};
+pub use import_source::{ImportSourceError, SourceImage};
 pub use incremental::{IncrementalImage, apply, export_changes, verify_restore};
 pub use qemu_img::{QemuImg, QemuImgError, QemuImgLimits, SandboxUser};
-pub use source::{SourceError, SourceImage};

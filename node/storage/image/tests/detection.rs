@@ -9,15 +9,15 @@ use std::{
 };
 
 use pollux_image::{
-    DiskImageFormat, ImageHeader, ImageRefusal, InspectedImage, QemuImg, QemuImgLimits, SandboxUser, SourceError,
+    DiskImageFormat, ImageHeader, ImageRefusal, ImportSourceError, InspectedImage, QemuImg, QemuImgLimits, SandboxUser,
     SourceImage,
 };
 
 const SIZE: u64 = 8 << 20;
 
-pub(crate) struct DetectionFixture(tempfile::TempDir);
+pub(crate) struct FormatDetectionFixture(tempfile::TempDir);
 
-impl DetectionFixture {
+impl FormatDetectionFixture {
     /// A directory with `disk.raw`: a boot sector, and some data.
     pub(crate) fn new() -> Self {
         let fixture = Self(tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).unwrap());
@@ -43,13 +43,13 @@ impl DetectionFixture {
         assert!(output.status.success(), "{output:?}");
     }
 
-    pub(crate) fn open(&self, name: &str) -> Result<SourceImage, SourceError> {
+    pub(crate) fn open(&self, name: &str) -> Result<SourceImage, ImportSourceError> {
         SourceImage::open(&self.path(name), None)
     }
 
     pub(crate) fn refused(&self, name: &str) -> ImageRefusal {
         match self.open(name) {
-            Err(SourceError::Refused { refused, .. }) => refused,
+            Err(ImportSourceError::Refused { refused, .. }) => refused,
             other => panic!("{name}: {other:?}"),
         }
     }
@@ -60,7 +60,7 @@ pub(crate) const VMDK: ImageHeader = ImageHeader { format: DiskImageFormat::Vmdk
 
 #[test]
 fn raw_disk_is_detected_by_signature() {
-    let fixture = DetectionFixture::new();
+    let fixture = FormatDetectionFixture::new();
     for (at, make) in ["mkfs.ext4 -q", "mkfs.vfat", "mkswap -q", "mkfs.xfs -q"].into_iter().enumerate() {
         let name = format!("{at}.img");
         File::create(fixture.path(&name)).unwrap().set_len(512 << 20).unwrap();
@@ -89,7 +89,7 @@ fn raw_disk_is_detected_by_signature() {
 
 #[test]
 fn file_without_signature_needs_explicit_raw_format() {
-    let fixture = DetectionFixture::new();
+    let fixture = FormatDetectionFixture::new();
     fixture.write("zeros", &[0; 1 << 20]);
     fixture.write("letters", "lorem ipsum ".repeat(9_000).as_bytes());
     for name in ["zeros", "letters"] {
@@ -104,7 +104,7 @@ fn file_without_signature_needs_explicit_raw_format() {
 
 #[test]
 fn server_error_pages_are_rejected() {
-    let fixture = DetectionFixture::new();
+    let fixture = FormatDetectionFixture::new();
     for (text, what) in [
         ("<html><head><title>404 Not Found</title></head></html>", "a web page"),
         ("\u{feff}\r\n<!DOCTYPE HTML>\n<p>Sign in", "a web page"),
@@ -120,7 +120,7 @@ fn server_error_pages_are_rejected() {
 
 #[test]
 fn unsupported_formats_get_conversion_advice() {
-    let fixture = DetectionFixture::new();
+    let fixture = FormatDetectionFixture::new();
     for (format, what) in [("vhdx", "VHDX"), ("vpc", "VHD"), ("vdi", "VDI"), ("qed", "QED")] {
         fixture.run(&format!("qemu-img convert -O {format} disk.raw {format}"));
         let error = fixture.refused(format).to_string();
@@ -136,7 +136,7 @@ fn unsupported_formats_get_conversion_advice() {
 
 #[test]
 fn a_vhd_of_fixed_size_gives_its_disk_without_the_footer() {
-    let fixture = DetectionFixture::new();
+    let fixture = FormatDetectionFixture::new();
     fixture.run("qemu-img convert -O vpc -o subformat=fixed,force_size=on disk.raw fixed.vhd");
     assert_eq!(fs::metadata(fixture.path("fixed.vhd")).unwrap().len(), SIZE + 512);
     assert_eq!(fixture.open("fixed.vhd").unwrap().header(), RAW);
@@ -148,7 +148,7 @@ fn a_vhd_of_fixed_size_gives_its_disk_without_the_footer() {
 }
 
 /// An appliance as VMware exports it, with a manifest.
-fn appliance(fixture: &DetectionFixture) {
+fn appliance(fixture: &FormatDetectionFixture) {
     fixture.run("qemu-img convert -O vmdk -o subformat=streamOptimized disk.raw disk-1.vmdk");
     fixture.write("a.ovf", b"<?xml version=\"1.0\"?><Envelope/>");
     let digests =
@@ -166,7 +166,7 @@ pub(crate) fn tool() -> QemuImg {
 
 #[tokio::test]
 async fn ova_disk_is_read_in_place() {
-    let fixture = DetectionFixture::new();
+    let fixture = FormatDetectionFixture::new();
     appliance(&fixture);
     fixture.run("tar --format=ustar -cf a.ova a.ovf a.mf disk-1.vmdk");
 
@@ -193,7 +193,7 @@ async fn ova_disk_is_read_in_place() {
 
 #[test]
 fn archive_must_hold_exactly_one_disk() {
-    let fixture = DetectionFixture::new();
+    let fixture = FormatDetectionFixture::new();
     appliance(&fixture);
     fixture.run("tar -cf one.tar disk.raw");
     assert_eq!(fixture.open("one.tar").unwrap().header(), RAW);
@@ -228,7 +228,7 @@ fn archive_must_hold_exactly_one_disk() {
 
 #[test]
 fn the_files_of_a_split_vmdk_are_refused_with_the_command_that_joins_them() {
-    let fixture = DetectionFixture::new();
+    let fixture = FormatDetectionFixture::new();
     fixture.run("qemu-img convert -O vmdk -o subformat=twoGbMaxExtentSparse disk.raw split.vmdk");
     assert_eq!(fixture.refused("split-s001.vmdk"), ImageRefusal::SplitVmdk);
     assert_eq!(fixture.refused("split.vmdk"), ImageRefusal::ExternalFiles);
@@ -236,10 +236,10 @@ fn the_files_of_a_split_vmdk_are_refused_with_the_command_that_joins_them() {
 
 #[test]
 fn a_symbolic_link_is_followed_to_an_iso_image_only() {
-    let fixture = DetectionFixture::new();
+    let fixture = FormatDetectionFixture::new();
     fixture.write("tools-1.2.iso", &[&[0; 32_768][..], b"\0BEA01", &[0; 2042]].concat());
     fixture.run("ln -s tools-1.2.iso tools.iso");
     fixture.run("ln -s disk.raw disk.iso");
     assert_eq!(SourceImage::open_iso(&fixture.path("tools.iso")).unwrap().bytes(), 34_816);
-    assert!(matches!(SourceImage::open_iso(&fixture.path("disk.iso")), Err(SourceError::Refused { .. })));
+    assert!(matches!(SourceImage::open_iso(&fixture.path("disk.iso")), Err(ImportSourceError::Refused { .. })));
 }

@@ -9,10 +9,10 @@ use std::{
     sync::Arc,
 };
 
-use pollux_disk::{DiskOp, DiskOutput, EngineKind, Pool, ReadSegment, Replica, perform};
+use pollux_disk::{DiskOp, DiskOpOutput, IoEngineKind, Pool, ReadSegment, Replica, perform};
 use pollux_image::{
-    CompleteImage, ConvertError, ConvertProgress, DiskImageFormat, ImageRefusal, InspectedImage, OutputFormat, QemuImg,
-    QemuImgLimits, SandboxUser, SourceError, SourceImage, export, import,
+    DiskImageFormat, ImageConvertError, ImageConvertProgress, ImageExportFormat, ImageRefusal, ImportSourceError,
+    InspectedImage, QemuImg, QemuImgLimits, SandboxUser, SourceImage, UntruncatedImage, export, import,
 };
 use tokio::sync::watch;
 
@@ -48,7 +48,7 @@ impl ImportFixture {
     }
 
     /// The same disk, inspected and checked.
-    async fn image(&self) -> CompleteImage {
+    async fn image(&self) -> UntruncatedImage {
         inspect(&self.disk(), None).await.unwrap().check_complete().await.unwrap()
     }
 
@@ -61,7 +61,7 @@ impl ImportFixture {
 
     async fn volume(&self, name: &str, size: u64) -> Replica {
         self.pool.create(name, size).unwrap();
-        self.pool.open_replica(name, size, EngineKind::default()).await.unwrap()
+        self.pool.open_replica(name, size, IoEngineKind::default()).await.unwrap()
     }
 }
 
@@ -72,7 +72,7 @@ pub(crate) fn tool() -> QemuImg {
     QemuImg { program: "/usr/bin/qemu-img".into(), identity, limits }
 }
 
-pub(crate) async fn inspect(path: &Path, format: Option<DiskImageFormat>) -> Result<InspectedImage, ConvertError> {
+pub(crate) async fn inspect(path: &Path, format: Option<DiskImageFormat>) -> Result<InspectedImage, ImageConvertError> {
     InspectedImage::inspect(&tool(), SourceImage::open(path, format)?, 1 << 40).await
 }
 
@@ -80,15 +80,17 @@ async fn refused(path: &Path, format: Option<DiskImageFormat>) -> ImageRefusal {
     refusal(inspect(path, format).await)
 }
 
-fn refusal(result: Result<impl std::fmt::Debug, ConvertError>) -> ImageRefusal {
+fn refusal(result: Result<impl std::fmt::Debug, ImageConvertError>) -> ImageRefusal {
     match result {
-        Err(ConvertError::Source(SourceError::Refused { refused, .. })) => refused,
+        Err(ImageConvertError::Source(ImportSourceError::Refused { refused, .. })) => refused,
         other => panic!("{other:?}"),
     }
 }
 
 async fn first_byte(disk: &mut Replica, offset: u64) -> u8 {
-    let DiskOutput::Read(pieces) = perform(disk, DiskOp::Read { offset, bytes: 512 }).await.unwrap() else { panic!() };
+    let DiskOpOutput::Read(pieces) = perform(disk, DiskOp::Read { offset, bytes: 512 }).await.unwrap() else {
+        panic!()
+    };
     match &pieces[0] {
         ReadSegment::Data(data) => data[0],
         ReadSegment::Zeroes(_) => 0,
@@ -114,7 +116,7 @@ async fn each_format_imports_intact_and_sparse() {
         assert_eq!((image.format(), image.size()), (*format, SIZE), "{}", path.display());
         let image = image.check_complete().await.unwrap();
         let mut volume = fixture.volume(&format!("v{at}"), SIZE + (4 << 20)).await;
-        let progress = watch::Sender::new(ConvertProgress::default());
+        let progress = watch::Sender::new(ImageConvertProgress::default());
 
         let report = import(&tool(), &image, &mut volume, SIZE, &progress).await.unwrap();
 
@@ -217,7 +219,8 @@ async fn read_errors_are_attributed_to_the_image() {
 
     let image = inspect(&damaged, None).await.unwrap().check_complete().await.unwrap();
     let mut volume = fixture.volume("v", SIZE).await;
-    let imported = import(&tool(), &image, &mut volume, SIZE, &watch::Sender::new(ConvertProgress::default())).await;
+    let imported =
+        import(&tool(), &image, &mut volume, SIZE, &watch::Sender::new(ImageConvertProgress::default())).await;
 
     assert!(
         matches!(refusal(imported), ImageRefusal::Unreadable { message } if message.contains("error while reading"))
@@ -242,7 +245,7 @@ async fn image_with_only_bad_refcounts_is_accepted() {
 
     let image = inspect(&open, None).await.unwrap().check_complete().await.unwrap();
     let mut volume = fixture.volume("v", SIZE).await;
-    import(&tool(), &image, &mut volume, SIZE, &watch::Sender::new(ConvertProgress::default())).await.unwrap();
+    import(&tool(), &image, &mut volume, SIZE, &watch::Sender::new(ImageConvertProgress::default())).await.unwrap();
 
     assert_eq!(first_byte(&mut volume, 2 << 20).await, 0x5a);
     assert_eq!(first_byte(&mut volume, SIZE - 512).await, 7);
@@ -260,12 +263,15 @@ async fn only_a_regular_file_is_opened_and_no_link_is_followed() {
     assert!(Command::new("mkfifo").arg(&pipe).status().unwrap().success());
 
     let open = |path: &Path| SourceImage::open(path, None).map(|source| source.header());
-    assert!(matches!(open(&fixture.path("link")), Err(SourceError::Link { .. })));
-    assert!(matches!(open(&fixture.path("way/disk.raw")), Err(SourceError::Link { .. })), "a link within the path");
-    assert!(matches!(open(&pipe), Err(SourceError::Special { kind: "a pipe", .. })));
-    assert!(matches!(open(Path::new("/dev/zero")), Err(SourceError::Special { .. })));
-    assert!(matches!(open(fixture.dir.path()), Err(SourceError::Special { kind: "a directory", .. })));
-    assert!(matches!(open(&fixture.path("none")), Err(SourceError::Open { .. })));
+    assert!(matches!(open(&fixture.path("link")), Err(ImportSourceError::Link { .. })));
+    assert!(
+        matches!(open(&fixture.path("way/disk.raw")), Err(ImportSourceError::Link { .. })),
+        "a link within the path"
+    );
+    assert!(matches!(open(&pipe), Err(ImportSourceError::Special { kind: "a pipe", .. })));
+    assert!(matches!(open(Path::new("/dev/zero")), Err(ImportSourceError::Special { .. })));
+    assert!(matches!(open(fixture.dir.path()), Err(ImportSourceError::Special { kind: "a directory", .. })));
+    assert!(matches!(open(&fixture.path("none")), Err(ImportSourceError::Open { .. })));
     assert_eq!(open(&fixture.path("real/disk.raw")).unwrap().size, SIZE);
 }
 
@@ -274,14 +280,14 @@ async fn import_stops_at_the_data_limit() {
     let fixture = ImportFixture::new();
     let image = fixture.image().await;
     let mut volume = fixture.volume("v", SIZE).await;
-    let progress = watch::Sender::new(ConvertProgress::default());
+    let progress = watch::Sender::new(ImageConvertProgress::default());
     let failure = import(&tool(), &image, &mut volume, 1 << 20, &progress).await.unwrap_err();
-    assert!(matches!(failure, ConvertError::TooMuchData { max } if max == 1 << 20), "{failure:?}");
+    assert!(matches!(failure, ImageConvertError::TooMuchData { max } if max == 1 << 20), "{failure:?}");
     assert!(progress.borrow().written_bytes <= 1 << 20, "{:?}", progress.borrow());
 
     let mut small = fixture.volume("small", 1 << 20).await;
     let failure = import(&tool(), &image, &mut small, SIZE, &progress).await.unwrap_err();
-    assert!(matches!(failure, ConvertError::TooSmall { .. }), "{failure:?}");
+    assert!(matches!(failure, ImageConvertError::TooSmall { .. }), "{failure:?}");
 }
 
 #[tokio::test]
@@ -294,7 +300,7 @@ async fn hanging_qemu_img_is_killed() {
     fs::write(&script, "#!/bin/sh\nexec sleep 1000\n").unwrap();
     fs::set_permissions(&script, std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
     let sleeper = QemuImg { program: script, identity: None, limits };
-    let progress = watch::Sender::new(ConvertProgress::default());
+    let progress = watch::Sender::new(ImageConvertProgress::default());
     let failure = import(&sleeper, &image, &mut volume, SIZE, &progress).await.unwrap_err();
     assert!(failure.to_string().contains("was killed"), "{failure}");
 }
@@ -316,7 +322,7 @@ async fn sandboxed_child_has_no_privileges() {
     fs::set_permissions(&script, std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
     fs::set_permissions(open.path(), std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
     let curious = QemuImg { program: script, ..tool() };
-    let progress = watch::Sender::new(ConvertProgress::default());
+    let progress = watch::Sender::new(ImageConvertProgress::default());
     let failure = import(&curious, &image, &mut volume, SIZE, &progress).await.unwrap_err().to_string();
     let wanted = ["1879048269; 1; CapBnd:?0000000000000000; 0;", "/etc/shadow: Permission denied"];
     assert!(wanted.iter().all(|wanted| failure.contains(wanted)), "{failure}");
@@ -330,11 +336,11 @@ async fn a_volume_is_exported_with_its_holes() {
     let fixture = ImportFixture::new();
     let image = fixture.image().await;
     let mut volume = fixture.volume("v", SIZE + 4096).await;
-    import(&tool(), &image, &mut volume, SIZE, &watch::Sender::new(ConvertProgress::default())).await.unwrap();
+    import(&tool(), &image, &mut volume, SIZE, &watch::Sender::new(ImageConvertProgress::default())).await.unwrap();
 
-    for (name, kind) in [("out.raw", OutputFormat::Raw), ("out.qcow2", OutputFormat::Qcow2)] {
+    for (name, kind) in [("out.raw", ImageExportFormat::Raw), ("out.qcow2", ImageExportFormat::Qcow2)] {
         let out = File::options().read(true).write(true).create_new(true).open(fixture.path(name)).unwrap();
-        let progress = watch::Sender::new(ConvertProgress::default());
+        let progress = watch::Sender::new(ImageConvertProgress::default());
         let report = export(&tool(), &mut volume, SIZE, (Arc::new(out), kind), &progress).await.unwrap();
 
         assert!((2 << 20..4 << 20).contains(&report.written_bytes), "{report:?}");

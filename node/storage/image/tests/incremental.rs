@@ -9,10 +9,10 @@ use std::{
 };
 
 use bytes::Bytes;
-use pollux_disk::{BLOCK_BYTES, DiskOp, EngineKind, Pool, Replica, perform};
+use pollux_disk::{BLOCK_BYTES, DiskOp, IoEngineKind, Pool, Replica, perform};
 use pollux_image::{
-    ConvertError, ConvertProgress, ConvertReport, ImageRefusal, IncrementalImage, SourceError, SourceImage, apply,
-    export_changes, verify_restore,
+    ImageConvertError, ImageConvertProgress, ImageConvertReport, ImageRefusal, ImportSourceError, IncrementalImage,
+    SourceImage, apply, export_changes, verify_restore,
 };
 use tokio::sync::watch;
 
@@ -26,7 +26,7 @@ const LARGER: u64 = 515 * MIB;
 struct BackupFixture {
     dir: tempfile::TempDir,
     pool: Pool,
-    progress: watch::Sender<ConvertProgress>,
+    progress: watch::Sender<ImageConvertProgress>,
 }
 
 impl BackupFixture {
@@ -46,7 +46,7 @@ impl BackupFixture {
         // Replicas consist of whole blocks.
         let whole = size.next_multiple_of(BLOCK);
         self.pool.create(name, whole).unwrap();
-        let mut disk = self.pool.open_replica(name, whole, EngineKind::default()).await.unwrap();
+        let mut disk = self.pool.open_replica(name, whole, IoEngineKind::default()).await.unwrap();
         for (offset, byte) in content {
             let bytes = MIB.min(size - offset);
             let data = Bytes::from(vec![*byte; usize::try_from(bytes).unwrap()]);
@@ -65,15 +65,15 @@ impl BackupFixture {
         ]
     }
 
-    async fn export(&self, now: &mut (Replica, u64), before: &mut (Replica, u64), name: &str) -> ConvertReport {
+    async fn export(&self, now: &mut (Replica, u64), before: &mut (Replica, u64), name: &str) -> ImageConvertReport {
         let file = File::options().read(true).write(true).create_new(true).open(self.path(name)).unwrap();
-        self.progress.send_replace(ConvertProgress::default());
+        self.progress.send_replace(ImageConvertProgress::default());
         let (now, before) = ((&mut now.0, now.1), (&mut before.0, before.1));
         export_changes(now, before, "data@earlier", Arc::new(file), &self.progress).await.unwrap()
     }
 
     /// Applies files with changes to a new disk with Monday's content.
-    async fn restore(&self, name: &str, size: u64, changes: &[&str]) -> Result<(), ConvertError> {
+    async fn restore(&self, name: &str, size: u64, changes: &[&str]) -> Result<(), ImageConvertError> {
         let last = SIZE / MIB * MIB;
         let mut disk = self.disk(name, size, &[(0, 1), (7 * MIB, 2), (300 * MIB, 3), (last, 4)]).await;
         let all = changes.iter().map(|name| IncrementalImage::open(&self.path(name))).collect::<Result<Vec<_>, _>>()?;
@@ -96,9 +96,9 @@ impl BackupFixture {
     }
 }
 
-fn refused<T: std::fmt::Debug>(result: Result<T, ConvertError>) -> ImageRefusal {
+fn refused<T: std::fmt::Debug>(result: Result<T, ImageConvertError>) -> ImageRefusal {
     match result {
-        Err(ConvertError::Source(SourceError::Refused { refused, .. })) => refused,
+        Err(ImageConvertError::Source(ImportSourceError::Refused { refused, .. })) => refused,
         other => panic!("{other:?}"),
     }
 }
@@ -122,7 +122,7 @@ async fn changes_bring_an_earlier_disk_to_a_later_state() {
     fixture.assert_same("exact", "tue");
 
     let small = fixture.restore("small", SIZE, &["tue.qcow2", "wed.qcow2"]).await;
-    assert!(matches!(small, Err(ConvertError::TooSmall { image: LARGER, .. })), "{small:?}");
+    assert!(matches!(small, Err(ImageConvertError::TooSmall { image: LARGER, .. })), "{small:?}");
 }
 
 #[tokio::test]
@@ -139,7 +139,7 @@ async fn changes_are_not_applied_to_another_disk() {
 
     let skipped = refused(fixture.restore("skipped", LARGER, &["wed.qcow2"]).await);
     assert_eq!(skipped, ImageRefusal::WrongBase { since: "data@earlier".to_owned() });
-    let whole = refused(SourceImage::open(&fixture.path("tue.qcow2"), None).map_err(ConvertError::from));
+    let whole = refused(SourceImage::open(&fixture.path("tue.qcow2"), None).map_err(ImageConvertError::from));
     assert_eq!(whole, ImageRefusal::Incremental { since: "data@earlier".to_owned() });
 }
 
@@ -151,7 +151,7 @@ async fn damaged_files_are_refused() {
     let bytes = fs::read(fixture.path("tue.qcow2")).unwrap();
     for end in [0, 1, 103, 200, 65536, bytes.len() / 2, bytes.len() - 65536] {
         fs::write(fixture.path("cut.qcow2"), &bytes[..end]).unwrap();
-        let refused = refused(IncrementalImage::open(&fixture.path("cut.qcow2")).map_err(ConvertError::from));
+        let refused = refused(IncrementalImage::open(&fixture.path("cut.qcow2")).map_err(ImageConvertError::from));
         assert!(matches!(refused, ImageRefusal::NotIncremental | ImageRefusal::Truncated { .. }), "{end}: {refused:?}");
     }
     // One bit of the data.

@@ -3,10 +3,10 @@
 use std::{fs, io::Write as _};
 
 use aws_lc_rs::digest::{SHA256, digest};
-use pollux_image::{ConvertError, ImageRefusal, InspectedImage, OvfError, SourceError};
+use pollux_image::{ImageConvertError, ImageRefusal, ImportSourceError, InspectedImage, OvfError};
 use tar::EntryType;
 
-use crate::detection::{DetectionFixture, RAW, VMDK, tool};
+use crate::detection::{FormatDetectionFixture, RAW, VMDK, tool};
 
 /// A descriptor with these disks, a blank disk and an ISO image.
 fn descriptor(disks: &[&str]) -> String {
@@ -19,23 +19,23 @@ fn descriptor(disks: &[&str]) -> String {
     )
 }
 
-fn ova_fixture() -> DetectionFixture {
-    let fixture = DetectionFixture::new();
+fn ova_fixture() -> FormatDetectionFixture {
+    let fixture = FormatDetectionFixture::new();
     fixture.run("qemu-img convert -O vmdk -o subformat=streamOptimized disk.raw sys.vmdk");
     fixture.run("cp disk.raw tools.iso");
     fixture
 }
 
-fn pack(fixture: &DetectionFixture, disks: &[&str], files: &str) {
+fn pack(fixture: &FormatDetectionFixture, disks: &[&str], files: &str) {
     fixture.write("a.ovf", descriptor(disks).as_bytes());
     fixture.run(&format!("tar -cf a.ova a.ovf {files}"));
 }
 
-fn sha256(fixture: &DetectionFixture, name: &str) -> String {
+fn sha256(fixture: &FormatDetectionFixture, name: &str) -> String {
     data_encoding::HEXLOWER.encode(digest(&SHA256, &fs::read(fixture.path(name)).unwrap()).as_ref())
 }
 
-async fn verify(fixture: &DetectionFixture) -> Result<(), ImageRefusal> {
+async fn verify(fixture: &FormatDetectionFixture) -> Result<(), ImageRefusal> {
     match InspectedImage::inspect(&tool(), fixture.open("a.ova").unwrap(), 1 << 30)
         .await
         .unwrap()
@@ -43,7 +43,7 @@ async fn verify(fixture: &DetectionFixture) -> Result<(), ImageRefusal> {
         .await
     {
         Ok(_) => Ok(()),
-        Err(ConvertError::Source(SourceError::Refused { refused, .. })) => Err(refused),
+        Err(ImageConvertError::Source(ImportSourceError::Refused { refused, .. })) => Err(refused),
         Err(error) => panic!("{error}"),
     }
 }
@@ -159,7 +159,7 @@ fn a_manifest_that_cannot_be_matched_is_an_error() {
 #[test]
 fn huge_headers_and_descriptors_are_not_read_into_memory() {
     const BYTES: u64 = 1 << 30;
-    let fixture = DetectionFixture::new();
+    let fixture = FormatDetectionFixture::new();
     let headers = [EntryType::GNULongName, EntryType::GNULongLink, EntryType::XHeader, EntryType::XGlobalHeader];
     let descriptor = (EntryType::Regular, "its OVF descriptor or manifest is larger than 4 MiB");
     for (kind, reason) in

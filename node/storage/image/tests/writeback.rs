@@ -6,7 +6,7 @@ use std::{
     task::{Context, Poll},
 };
 
-use pollux_disk::{Disk, DiskOp, EngineKind, IoCompletion, IoTag, Pool, Replica};
+use pollux_disk::{Disk, DiskOp, IoCompletion, IoEngineKind, IoTag, Pool, Replica};
 use pollux_image::{DiskImageFormat, IncrementalImage, apply, export_changes, import};
 use tokio::sync::watch;
 
@@ -17,21 +17,21 @@ const BYTES: usize = 40 * MIB;
 const SIZE: u64 = BYTES as u64;
 
 /// A replica that records how many MiB each of its syncs had to write.
-struct SyncRecorder {
+struct FsyncSizeRecorder {
     replica: Replica,
     unsynced_bytes: usize,
     syncs_mib: Vec<usize>,
 }
 
-impl SyncRecorder {
+impl FsyncSizeRecorder {
     async fn create(pool: &Pool, name: &str) -> Self {
         pool.create(name, SIZE).unwrap();
-        let replica = pool.open_replica(name, SIZE, EngineKind::default()).await.unwrap();
+        let replica = pool.open_replica(name, SIZE, IoEngineKind::default()).await.unwrap();
         Self { replica, unsynced_bytes: 0, syncs_mib: Vec::new() }
     }
 }
 
-impl Disk for SyncRecorder {
+impl Disk for FsyncSizeRecorder {
     fn size(&self) -> u64 {
         self.replica.size()
     }
@@ -64,11 +64,11 @@ async fn an_import_and_a_restore_sync_every_16_mib() {
 
     fs::write(&image, vec![0x5a; BYTES]).unwrap();
     let image = inspect(&image, Some(DiskImageFormat::Raw)).await.unwrap().check_complete().await.unwrap();
-    let mut imported = SyncRecorder::create(&pool, "imported").await;
+    let mut imported = FsyncSizeRecorder::create(&pool, "imported").await;
     import(&tool(), &image, &mut imported, SIZE, &progress).await.unwrap();
     assert_eq!(imported.syncs_mib, [16, 16, 8]);
 
-    let mut restored = SyncRecorder::create(&pool, "restored").await;
+    let mut restored = FsyncSizeRecorder::create(&pool, "restored").await;
     let file = Arc::new(File::create_new(&backup).unwrap());
     export_changes((&mut imported, SIZE), (&mut restored, SIZE), "data@empty", file, &progress).await.unwrap();
     apply(&IncrementalImage::open(&backup).unwrap(), &mut restored, SIZE, &progress).await.unwrap();

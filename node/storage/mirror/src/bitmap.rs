@@ -20,9 +20,9 @@ const _: () =
 
 /// A set of chunks, for volumes of up to 256 TiB.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub struct ChunkSet(RoaringBitmap);
+pub struct VolumeChunkSet(RoaringBitmap);
 
-impl Eq for ChunkSet {}
+impl Eq for VolumeChunkSet {}
 
 /// A set of extents.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -30,7 +30,7 @@ pub struct ExtentSet(RoaringBitmap);
 
 impl Eq for ExtentSet {}
 
-impl ChunkSet {
+impl VolumeChunkSet {
     /// All chunks that overlap `range`.
     #[must_use]
     pub fn covering(range: &Range<u64>) -> Self {
@@ -192,7 +192,7 @@ impl ExtentSet {
     }
 }
 
-impl From<&ExtentSet> for ChunkSet {
+impl From<&ExtentSet> for VolumeChunkSet {
     fn from(extents: &ExtentSet) -> Self {
         let mut chunks = RoaringBitmap::new();
         for extent in &extents.0 {
@@ -242,12 +242,12 @@ macro_rules! as_runs {
     };
 }
 
-as_runs!(ChunkSet);
+as_runs!(VolumeChunkSet);
 as_runs!(ExtentSet);
 
 #[cfg(test)]
 mod tests {
-    use pollux_wire::{codec, limits::SizeLimit};
+    use pollux_wire::{codec, limits::EncodedSizeLimit};
     use std::collections::BTreeSet;
 
     use proptest::prelude::*;
@@ -260,7 +260,7 @@ mod tests {
         /// Compares with a plain set of numbers.
         #[test]
         fn chunk_set_matches_a_model_set(ranges in prop::collection::vec((any::<bool>(), 0..UNITS * DIRTY_CHUNK_BYTES, 0..3 * EXTENT_BYTES), 0..20)) {
-            let mut grains = ChunkSet::default();
+            let mut grains = VolumeChunkSet::default();
             let mut model = BTreeSet::new();
             for (add, start, bytes) in ranges {
                 let range = start..start + bytes;
@@ -283,8 +283,8 @@ mod tests {
                 from = run.end;
             }
             prop_assert_eq!(&found, &model);
-            let bytes = codec::encode(&grains, SizeLimit::State).unwrap();
-            prop_assert_eq!(codec::decode::<ChunkSet>(&bytes, SizeLimit::State).unwrap(), grains);
+            let bytes = codec::encode(&grains, EncodedSizeLimit::State).unwrap();
+            prop_assert_eq!(codec::decode::<VolumeChunkSet>(&bytes, EncodedSizeLimit::State).unwrap(), grains);
         }
     }
 
@@ -292,17 +292,17 @@ mod tests {
     fn extent_converts_to_all_its_chunks() {
         let extents = ExtentSet::covering(&(EXTENT_BYTES - 1..EXTENT_BYTES + 1));
         assert_eq!(extents.len(), 2);
-        let chunks = ChunkSet::from(&extents);
+        let chunks = VolumeChunkSet::from(&extents);
         assert_eq!(chunks.bytes(), 2 * EXTENT_BYTES);
         assert_eq!(chunks.next_run(0, u64::MAX), Some(0..2 * EXTENT_BYTES));
-        let some = ChunkSet::covering(&(3 * EXTENT_BYTES - 1..4 * EXTENT_BYTES));
+        let some = VolumeChunkSet::covering(&(3 * EXTENT_BYTES - 1..4 * EXTENT_BYTES));
         assert!(some.within(&extents).is_empty());
         assert_eq!(some.within(&ExtentSet::covering(&(3 * EXTENT_BYTES..3 * EXTENT_BYTES + 1))).bytes(), EXTENT_BYTES);
     }
 
     #[test]
     fn scattered_chunks_coarsen_to_few_runs() {
-        let mut chunks = ChunkSet::default();
+        let mut chunks = VolumeChunkSet::default();
         for extent in [0, 2, 4] {
             for chunk in [0, 2, 4] {
                 let start = extent * EXTENT_BYTES + chunk * DIRTY_CHUNK_BYTES;
@@ -321,9 +321,9 @@ mod tests {
 
     #[test]
     fn unordered_runs_are_rejected() {
-        let bytes = codec::encode(&std::vec![(5_u32, 9_u32), (7, 12)], SizeLimit::State).unwrap();
-        assert!(codec::decode::<ChunkSet>(&bytes, SizeLimit::State).is_err());
-        let bytes = codec::encode(&std::vec![(5_u32, 4_u32)], SizeLimit::State).unwrap();
-        assert!(codec::decode::<ExtentSet>(&bytes, SizeLimit::State).is_err());
+        let bytes = codec::encode(&std::vec![(5_u32, 9_u32), (7, 12)], EncodedSizeLimit::State).unwrap();
+        assert!(codec::decode::<VolumeChunkSet>(&bytes, EncodedSizeLimit::State).is_err());
+        let bytes = codec::encode(&std::vec![(5_u32, 4_u32)], EncodedSizeLimit::State).unwrap();
+        assert!(codec::decode::<ExtentSet>(&bytes, EncodedSizeLimit::State).is_err());
     }
 }

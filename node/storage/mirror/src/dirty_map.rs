@@ -1,9 +1,9 @@
 //! A replica's persistent dirty bitmaps: the extents that may differ from other replicas, and the data that out-of-sync
 //! replicas lack (safety rule 14).
 //!
-//! The store keeps a log of [`DirtyRecord`]s. A record from [`DirtyMap::before_write`] or [`DirtyMap::record_leave`] is
+//! The store keeps a log of [`DirtyMapRecord`]s. A record from [`ReplicaDirtyBitmaps::before_write`] or [`ReplicaDirtyBitmaps::record_leave`] is
 //! on stable storage before the data is touched or the reply sent; the others may follow later, in order. Losing those
-//! costs resync, never data. After any crash or shutdown [`DirtyMap::replay`] returns a superset of the true state.
+//! costs resync, never data. After any crash or shutdown [`ReplicaDirtyBitmaps::replay`] returns a superset of the true state.
 //!
 //! A replica's missing data is recorded only when its extent settles: until then the extent is active, and all of it
 //! counts as missing.
@@ -14,7 +14,7 @@ use core::ops::Range;
 use pollux_wire::id::ReplicaId;
 use serde::{Deserialize, Serialize};
 
-use crate::bitmap::{ChunkSet, ExtentSet};
+use crate::bitmap::{ExtentSet, VolumeChunkSet};
 
 /// Maximum number of tracked out-of-sync replicas: a volume has at most four replicas (during a storage migration),
 /// including this one.
@@ -22,22 +22,22 @@ const MISSING_MAX: usize = 3;
 
 /// The dirty bitmaps of one replica.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-pub struct DirtyMap {
+pub struct ReplicaDirtyBitmaps {
     active: ExtentSet,
-    missing: BTreeMap<ReplicaId, ChunkSet>,
+    missing: BTreeMap<ReplicaId, VolumeChunkSet>,
 }
 
 /// An update to the dirty map.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub enum DirtyRecord {
+pub enum DirtyMapRecord {
     /// A full snapshot, which starts a log.
-    Whole(DirtyMap),
+    Whole(ReplicaDirtyBitmaps),
     /// These extents may differ from here on.
     Active(ExtentSet),
     /// These extents no longer differ; other replicas lack this data in them.
-    Settled(ExtentSet, Vec<(ReplicaId, ChunkSet)>),
+    Settled(ExtentSet, Vec<(ReplicaId, VolumeChunkSet)>),
     /// That replica leaves the set and lacks this data.
-    Missing(ReplicaId, ChunkSet),
+    Missing(ReplicaId, VolumeChunkSet),
     /// That replica no longer lacks this range.
     Regained(ReplicaId, Range<u64>),
     /// That replica is in the set again, or has been removed from the volume: nothing needs to be recorded for it.
@@ -54,12 +54,12 @@ pub enum DirtyMapError {
     TooMany(usize),
 }
 
-impl DirtyMap {
+impl ReplicaDirtyBitmaps {
     /// The record that must be on stable storage before a byte of `range` is changed; `None`: no record is necessary.
     #[must_use]
-    pub fn before_write(&self, range: &Range<u64>) -> Option<DirtyRecord> {
+    pub fn before_write(&self, range: &Range<u64>) -> Option<DirtyMapRecord> {
         let cold = ExtentSet::covering(range).without(&self.active);
-        (!cold.is_empty()).then_some(DirtyRecord::Active(cold))
+        (!cold.is_empty()).then_some(DirtyMapRecord::Active(cold))
     }
 
     /// A change of `range` begins: all missing replicas lack it from now on. Its extents must be active.
@@ -73,18 +73,18 @@ impl DirtyMap {
 
     /// The record for extents that have settled.
     #[must_use]
-    pub fn settle(&self, extents: &ExtentSet) -> DirtyRecord {
+    pub fn settle(&self, extents: &ExtentSet) -> DirtyMapRecord {
         let lacks = self.missing.iter().map(|(id, lacks)| (*id, lacks.within(extents)));
-        DirtyRecord::Settled(extents.clone(), lacks.filter(|(_, lacks)| !lacks.is_empty()).collect())
+        DirtyMapRecord::Settled(extents.clone(), lacks.filter(|(_, lacks)| !lacks.is_empty()).collect())
     }
 
     /// The record for a replica that is about to leave the set.
     ///
     /// # Errors
     /// [`DirtyMapError::TooMany`].
-    pub fn record_leave(&self, replica: ReplicaId) -> Result<DirtyRecord, DirtyMapError> {
+    pub fn record_leave(&self, replica: ReplicaId) -> Result<DirtyMapRecord, DirtyMapError> {
         self.check_capacity(replica)?;
-        Ok(DirtyRecord::Missing(replica, ChunkSet::from(&self.active)))
+        Ok(DirtyMapRecord::Missing(replica, VolumeChunkSet::from(&self.active)))
     }
 
     fn check_capacity(&self, replica: ReplicaId) -> Result<(), DirtyMapError> {
@@ -99,19 +99,19 @@ impl DirtyMap {
     ///
     /// # Errors
     /// [`DirtyMapError::TooMany`].
-    pub fn record_missing(&self, replica: ReplicaId, lacks: &ChunkSet) -> Result<DirtyRecord, DirtyMapError> {
+    pub fn record_missing(&self, replica: ReplicaId, lacks: &VolumeChunkSet) -> Result<DirtyMapRecord, DirtyMapError> {
         self.check_capacity(replica)?;
-        let mut all = ChunkSet::from(&self.active);
+        let mut all = VolumeChunkSet::from(&self.active);
         all.union(lacks);
-        Ok(DirtyRecord::Missing(replica, all))
+        Ok(DirtyMapRecord::Missing(replica, all))
     }
 
     /// Applies a record that is on stable storage, or will be.
-    pub fn apply(&mut self, record: &DirtyRecord) {
+    pub fn apply(&mut self, record: &DirtyMapRecord) {
         match record {
-            DirtyRecord::Whole(marks) => *self = marks.clone(),
-            DirtyRecord::Active(extents) => self.active.union(extents),
-            DirtyRecord::Settled(extents, lacks) => {
+            DirtyMapRecord::Whole(marks) => *self = marks.clone(),
+            DirtyMapRecord::Active(extents) => self.active.union(extents),
+            DirtyMapRecord::Settled(extents, lacks) => {
                 self.active.subtract(extents);
                 for (replica, lacks) in lacks {
                     if let Some(known) = self.missing.get_mut(replica) {
@@ -119,14 +119,14 @@ impl DirtyMap {
                     }
                 }
             }
-            DirtyRecord::Missing(replica, lacks) => self.missing.entry(*replica).or_default().union(lacks),
-            DirtyRecord::Regained(replica, range) => {
+            DirtyMapRecord::Missing(replica, lacks) => self.missing.entry(*replica).or_default().union(lacks),
+            DirtyMapRecord::Regained(replica, range) => {
                 if let Some(known) = self.missing.get_mut(replica) {
                     known.remove(range);
                 }
             }
-            DirtyRecord::Returned(replica) => drop(self.missing.remove(replica)),
-            DirtyRecord::Welcome(extents) => {
+            DirtyMapRecord::Returned(replica) => drop(self.missing.remove(replica)),
+            DirtyMapRecord::Welcome(extents) => {
                 self.active = extents.clone();
                 self.missing.clear();
             }
@@ -135,10 +135,10 @@ impl DirtyMap {
 
     /// Rebuilds the dirty map from a log, whose end may have been truncated.
     #[must_use]
-    pub fn replay<'a>(records: impl IntoIterator<Item = &'a DirtyRecord>) -> Self {
+    pub fn replay<'a>(records: impl IntoIterator<Item = &'a DirtyMapRecord>) -> Self {
         let mut marks = Self::default();
         records.into_iter().for_each(|record| marks.apply(record));
-        let active = ChunkSet::from(&marks.active);
+        let active = VolumeChunkSet::from(&marks.active);
         marks.missing.values_mut().for_each(|lacks| lacks.union(&active));
         marks
     }
@@ -151,7 +151,7 @@ impl DirtyMap {
 
     /// The data that each missing replica lacks.
     #[must_use]
-    pub fn missing(&self) -> &BTreeMap<ReplicaId, ChunkSet> {
+    pub fn missing(&self) -> &BTreeMap<ReplicaId, VolumeChunkSet> {
         &self.missing
     }
 }
@@ -168,12 +168,12 @@ mod tests {
     /// A simulated store: the marks and their log.
     #[derive(Default)]
     struct Store {
-        marks: DirtyMap,
-        log: Vec<DirtyRecord>,
+        marks: ReplicaDirtyBitmaps,
+        log: Vec<DirtyMapRecord>,
     }
 
     impl Store {
-        fn write(&mut self, record: DirtyRecord) {
+        fn write(&mut self, record: DirtyMapRecord) {
             self.marks.apply(&record);
             self.log.push(record);
         }
@@ -201,7 +201,7 @@ mod tests {
     #[test]
     #[should_panic(expected = "before it is marked")]
     fn write_to_unmarked_extent_panics() {
-        DirtyMap::default().begin_write(&(0..512));
+        ReplicaDirtyBitmaps::default().begin_write(&(0..512));
     }
 
     /// Whatever prefix of the log survives, it shows that a missing replica lacks the writes made since.
@@ -220,30 +220,30 @@ mod tests {
             }
         }
         for kept in 2..=store.log.len() {
-            let after = DirtyMap::replay(&store.log[..kept]);
+            let after = ReplicaDirtyBitmaps::replay(&store.log[..kept]);
             for (_, range) in wanted.iter().filter(|(written, _)| *written <= kept) {
                 assert!(after.missing()[&R2].overlaps(range), "{range:?} of {kept} records");
             }
         }
         assert!(store.marks.missing()[&R2].bytes() < EXTENT_BYTES * 2, "but not everything");
 
-        store.write(DirtyRecord::Regained(R2, 0..DIRTY_CHUNK_BYTES));
+        store.write(DirtyMapRecord::Regained(R2, 0..DIRTY_CHUNK_BYTES));
         assert!(!store.marks.missing()[&R2].overlaps(&(0..DIRTY_CHUNK_BYTES)));
         store.change(&(0..512));
         assert!(store.marks.missing()[&R2].overlaps(&(0..512)), "written again");
-        store.write(DirtyRecord::Returned(R2));
-        assert!(DirtyMap::replay(&store.log).missing().is_empty());
+        store.write(DirtyMapRecord::Returned(R2));
+        assert!(ReplicaDirtyBitmaps::replay(&store.log).missing().is_empty());
     }
 
     #[test]
     fn added_replica_record_includes_active_extents() {
         let mut store = Store::default();
         store.change(&(EXTENT_BYTES..EXTENT_BYTES + 512));
-        let lacks = ChunkSet::covering(&(5 * EXTENT_BYTES..7 * EXTENT_BYTES));
+        let lacks = VolumeChunkSet::covering(&(5 * EXTENT_BYTES..7 * EXTENT_BYTES));
         store.write(store.marks.record_missing(R2, &lacks).unwrap());
         let mut wanted = lacks;
-        wanted.union(&ChunkSet::from(&ExtentSet::covering(&(EXTENT_BYTES..EXTENT_BYTES + 1))));
-        assert_eq!(DirtyMap::replay(&store.log).missing()[&R2], wanted);
+        wanted.union(&VolumeChunkSet::from(&ExtentSet::covering(&(EXTENT_BYTES..EXTENT_BYTES + 1))));
+        assert_eq!(ReplicaDirtyBitmaps::replay(&store.log).missing()[&R2], wanted);
     }
 
     #[test]
@@ -254,9 +254,9 @@ mod tests {
         store.marks.record_leave(ReplicaId(3)).expect("it is already tracked");
         store.write(store.marks.record_leave(ReplicaId(4)).unwrap());
         assert_eq!(store.marks.record_leave(ReplicaId(5)), Err(DirtyMapError::TooMany(3)));
-        store.write(DirtyRecord::Returned(ReplicaId(4)));
+        store.write(DirtyMapRecord::Returned(ReplicaId(4)));
         store.marks.record_leave(ReplicaId(5)).expect("a slot is free again");
-        store.write(DirtyRecord::Welcome(ExtentSet::default()));
+        store.write(DirtyMapRecord::Welcome(ExtentSet::default()));
         assert!(store.marks.missing().is_empty());
     }
 }

@@ -21,11 +21,11 @@
 //! Components:
 //! - [`Mirror`], where the guest runs: decides which replicas get a request, and when it is acknowledged (safety rule
 //!   12; `mirror/io.rs`).
-//! - [`DirtyMap`], one per replica: the extents that may differ from other replicas, and the data that each out-of-sync
+//! - [`ReplicaDirtyBitmaps`], one per replica: the extents that may differ from other replicas, and the data that each out-of-sync
 //!   replica lacks (rule 14). It is persisted before the data diverges. [`ExtentPremarker`] pre-marks extents for
 //!   sequential writers.
 //! - [`reunite`]: determines what to resync, and from where, after a crash or when a replica returns (rules 14 and 15).
-//!   [`take_over`] does so after a clean handover to another mirror; with a [`Seal`] nothing has to be copied.
+//!   [`take_over`] does so after a clean handover to another mirror; with a [`MirrorHandoverSeal`] nothing has to be copied.
 //! - [`UndoLog`]: the writes that a replica rolls back when a lockstep guest resumes there from the end of an epoch.
 //!
 //! **Two replicas differ** at most within the union of their active extents. An extent is active on a replica from
@@ -39,27 +39,29 @@ extern crate std;
 
 mod bitmap;
 mod dirty_map;
-mod event;
+mod extent_premarking;
+mod handover_seal;
 mod hot_extents;
+mod inputs_and_effects;
 mod mirror;
-mod premark;
 mod range_locks;
 mod request;
 mod resync_plan;
-mod seal;
 mod undo_log;
 
-pub use bitmap::{ChunkSet, DIRTY_CHUNK_BYTES, EXTENT_BYTES, ExtentSet};
-pub use dirty_map::{DirtyMap, DirtyMapError, DirtyRecord};
-pub use event::{CompareError, MirrorEffect, MirrorEvent, MirrorStatus, MirrorStopReason, ReplicaStatus};
+pub use bitmap::{DIRTY_CHUNK_BYTES, EXTENT_BYTES, ExtentSet, VolumeChunkSet};
+pub use dirty_map::{DirtyMapError, DirtyMapRecord, ReplicaDirtyBitmaps};
+pub use extent_premarking::ExtentPremarker;
+pub use handover_seal::{MirrorHandoverSeal, VolumeTakeoverError, take_over};
+pub use inputs_and_effects::{
+    MirrorEffect, MirrorInput, MirrorStatus, MirrorStopReason, ReplicaCompareError, ReplicaStatus,
+};
 pub use mirror::{Mirror, MirrorLimits};
-pub use premark::ExtentPremarker;
 pub use request::{
-    Digest, GuestRequest, HashAlgorithm, OpTag, ReplicaFailure, ReplicaOp, RequestId, RequestKind, RequestResult,
-    WriteKind,
+    Digest, GuestIoId, GuestIoKind, GuestIoRequest, HashAlgorithm, ReplicaFailure, ReplicaOp, ReplicaOpTag,
+    RequestResult, WriteKind,
 };
 pub use resync_plan::{ReplicaDirtyMap, ResyncPlan, plan_resync};
-pub use seal::{Seal, VolumeTakeoverError, take_over};
 pub use undo_log::{EpochBoundary, UNDO_BYTES_MAX, UndoLog, UndoLogError, UndoStep};
 
 /// Milliseconds since an arbitrary point in this daemon incarnation.

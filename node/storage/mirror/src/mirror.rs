@@ -1,9 +1,9 @@
 //! The mirror state machine, which runs on the guest's node: state, limits and event dispatch.
 
+mod add_remove_replicas;
 mod compare;
-mod io;
-mod membership;
-mod replicas;
+mod guest_io;
+mod in_sync_set;
 mod resync;
 mod shutdown;
 
@@ -16,21 +16,21 @@ use core::ops::Range;
 use pollux_wire::id::ReplicaId;
 
 use self::{
-    compare::CompareState,
-    io::InFlightRequest,
-    membership::{MirrorPeer, SyncState},
+    compare::ReplicaCompareState,
+    guest_io::InFlightMirrorIo,
+    in_sync_set::{MirrorPeer, ReplicaSyncState},
     resync::ResyncCopy,
 };
 use crate::{
     Millis,
-    bitmap::{ChunkSet, ExtentSet},
-    event::{MirrorEffect, MirrorEvent, MirrorStatus, MirrorStopReason, ReplicaStatus},
+    bitmap::{ExtentSet, VolumeChunkSet},
     hot_extents::HotExtents,
+    inputs_and_effects::{MirrorEffect, MirrorInput, MirrorStatus, MirrorStopReason, ReplicaStatus},
     range_locks::RangeLocks,
-    request::{GuestRequest, HashAlgorithm, OpTag, ReplicaFailure, ReplicaOp, RequestId},
+    request::{GuestIoId, GuestIoRequest, HashAlgorithm, ReplicaFailure, ReplicaOp, ReplicaOpTag},
 };
 
-/// Maximum time between two events that counts as elapsed, in milliseconds. [`MirrorEvent::Tick`] comes more often, so a
+/// Maximum time between two events that counts as elapsed, in milliseconds. [`MirrorInput::Tick`] comes more often, so a
 /// longer gap means that the process slept.
 const EVENT_GAP_MS_MAX: Millis = 1_000;
 
@@ -88,17 +88,17 @@ pub struct Mirror {
 
     ranges: RangeLocks,
     hot_extents: HotExtents,
-    in_flight: BTreeMap<RequestId, InFlightRequest>,
+    in_flight: BTreeMap<GuestIoId, InFlightMirrorIo>,
     /// Waiting requests, in the order in which they came.
-    waiting: VecDeque<(GuestRequest, Millis)>,
+    waiting: VecDeque<(GuestIoRequest, Millis)>,
     /// Number of leading requests that are blocked until something completes.
     blocked_count: usize,
     /// The time until which the limit for lockstep applies.
     lockstep_until: Millis,
-    pending: BTreeMap<OpTag, PendingOp>,
-    last_tag: OpTag,
+    pending: BTreeMap<ReplicaOpTag, PendingReplicaOp>,
+    last_tag: ReplicaOpTag,
     /// Records of leaving replicas that are not yet on stable storage, as (recording member, missing replica).
-    leave_records: BTreeMap<OpTag, (ReplicaId, ReplicaId)>,
+    leave_records: BTreeMap<ReplicaOpTag, (ReplicaId, ReplicaId)>,
     /// Records that the last member could not write while unreachable; retried later.
     leave_record_retries: BTreeSet<(ReplicaId, ReplicaId)>,
     /// The replica whose proposed set change is not yet committed.
@@ -106,19 +106,19 @@ pub struct Mirror {
     /// Replicas that must not return to the set.
     released: BTreeSet<ReplicaId>,
     /// Pending bitmap updates, as (recording member, out-of-sync replica).
-    bitmap_updates: BTreeMap<OpTag, (ReplicaId, ReplicaId)>,
+    bitmap_updates: BTreeMap<ReplicaOpTag, (ReplicaId, ReplicaId)>,
     /// Pending requests to members to drop a bitmap.
-    bitmap_removals: BTreeSet<OpTag>,
+    bitmap_removals: BTreeSet<ReplicaOpTag>,
     /// The mirror's own flush, which lets extents settle.
     flush: Option<InternalFlush>,
     /// Abandoned writes still in flight to an out-of-sync replica. Copies to the same range must wait for them.
-    stragglers: BTreeMap<OpTag, (ReplicaId, Range<u64>)>,
+    stragglers: BTreeMap<ReplicaOpTag, (ReplicaId, Range<u64>)>,
     /// Flushes of replicas that are catching up, with the extents that they cover.
-    checkpoints: BTreeMap<OpTag, ExtentSet>,
+    checkpoints: BTreeMap<ReplicaOpTag, ExtentSet>,
     /// Settled extents that members are being told about: a change that overtook the message would be unmarked there.
-    settling: BTreeMap<OpTag, ExtentSet>,
+    settling: BTreeMap<ReplicaOpTag, ExtentSet>,
     /// The same for a replica that has just joined: only these extents are still active there.
-    join_notices: BTreeMap<OpTag, ExtentSet>,
+    join_notices: BTreeMap<ReplicaOpTag, ExtentSet>,
     /// Replicas whose join notice must be resent.
     join_notice_retries: BTreeSet<ReplicaId>,
     copies: BTreeMap<u64, ResyncCopy>,
@@ -129,10 +129,10 @@ pub struct Mirror {
     credit: i64,
     /// Size of the next piece to copy or compare, in bytes.
     piece_bytes: u64,
-    comparison: Option<CompareState>,
+    comparison: Option<ReplicaCompareState>,
     hash: HashAlgorithm,
     /// Requests whose state has changed.
-    touched: Vec<RequestId>,
+    touched: Vec<GuestIoId>,
     review_all: bool,
     /// True if something has completed that may unblock a waiting request.
     freed: bool,
@@ -164,20 +164,20 @@ struct InternalFlush {
     keep: usize,
     /// The replicas that were asked, and the requests in flight.
     replicas: BTreeSet<ReplicaId>,
-    pending: BTreeSet<OpTag>,
+    pending: BTreeSet<ReplicaOpTag>,
 }
 
 /// An outstanding request to a replica.
 #[derive(Debug, Clone, Copy)]
-struct PendingOp {
+struct PendingReplicaOp {
     replica: ReplicaId,
     since: Millis,
-    purpose: OpPurpose,
+    purpose: ReplicaOpPurpose,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum OpPurpose {
-    Request(RequestId),
+enum ReplicaOpPurpose {
+    Request(GuestIoId),
     RecordLeave,
     Copy(u64),
     JoinFlush,
@@ -211,7 +211,7 @@ impl Mirror {
         size: u64,
         limits: MirrorLimits,
         (version, members): (u64, BTreeSet<ReplicaId>),
-        missing: BTreeMap<ReplicaId, ChunkSet>,
+        missing: BTreeMap<ReplicaId, VolumeChunkSet>,
         active: &ExtentSet,
         prefer: Vec<ReplicaId>,
     ) -> Self {
@@ -221,9 +221,9 @@ impl Mirror {
             missing.iter().any(|(id, missing)| members.contains(id) && missing.is_empty()),
             "one member must have all data"
         );
-        let peer = |(id, mut missing): (ReplicaId, ChunkSet)| {
+        let peer = |(id, mut missing): (ReplicaId, VolumeChunkSet)| {
             missing.clip(size);
-            let state = if members.contains(&id) { SyncState::Member } else { SyncState::Out };
+            let state = if members.contains(&id) { ReplicaSyncState::Member } else { ReplicaSyncState::Out };
             (id, MirrorPeer::new(state, missing))
         };
         Self {
@@ -242,7 +242,7 @@ impl Mirror {
             blocked_count: 0,
             lockstep_until: 0,
             pending: BTreeMap::new(),
-            last_tag: OpTag(0),
+            last_tag: ReplicaOpTag(0),
             leave_records: BTreeMap::new(),
             leave_record_retries: BTreeSet::new(),
             proposed: None,
@@ -278,13 +278,13 @@ impl Mirror {
     }
 
     /// Applies one event. Total: any event in any order is either meaningful or ignored.
-    pub fn on(&mut self, now: Millis, event: MirrorEvent) -> Vec<MirrorEffect> {
+    pub fn on(&mut self, now: Millis, event: MirrorInput) -> Vec<MirrorEffect> {
         // Time during which the process slept does not count as waiting for replicas.
         self.now += now.saturating_sub(self.last_event_at).min(EVENT_GAP_MS_MAX);
         self.last_event_at = self.last_event_at.max(now);
         let mut fx = Vec::new();
         if self.stopped {
-            if let MirrorEvent::Request(request) = event {
+            if let MirrorInput::Request(request) = event {
                 fx.push(MirrorEffect::Reply { request: request.id, result: Err(ReplicaFailure::Fenced) });
             }
             return fx;
@@ -297,32 +297,32 @@ impl Mirror {
             return fx;
         }
         match event {
-            MirrorEvent::Request(request) => self.request(request, &mut fx),
-            MirrorEvent::Done { tag, outcome } => self.on_done(tag, outcome, &mut fx),
-            MirrorEvent::Disconnected { replica, reason } => self.on_disconnect(replica, &reason, &mut fx),
-            MirrorEvent::Rebooted { replica } => self.on_reboot(replica, &mut fx),
-            MirrorEvent::Active(extents) => self.hot_extents.adopt(&extents),
-            MirrorEvent::SetCommitted { version, members } => self.on_set_committed(version, members, &mut fx),
-            MirrorEvent::StartResync { replica, missing } => self.start_resync(replica, &missing),
-            MirrorEvent::Credit(bytes) => {
+            MirrorInput::Request(request) => self.request(request, &mut fx),
+            MirrorInput::Done { tag, outcome } => self.on_done(tag, outcome, &mut fx),
+            MirrorInput::Disconnected { replica, reason } => self.on_disconnect(replica, &reason, &mut fx),
+            MirrorInput::Rebooted { replica } => self.on_reboot(replica, &mut fx),
+            MirrorInput::Active(extents) => self.hot_extents.adopt(&extents),
+            MirrorInput::SetCommitted { version, members } => self.on_set_committed(version, members, &mut fx),
+            MirrorInput::StartResync { replica, missing } => self.start_resync(replica, &missing),
+            MirrorInput::Credit(bytes) => {
                 // Unused credit is not saved up beyond this.
                 let max = self.limits.copy_bytes.saturating_mul(self.limits.copies_max as u64);
                 let bytes = i64::try_from(bytes).unwrap_or(i64::MAX);
                 self.credit = self.credit.saturating_add(bytes).min(i64::try_from(max).unwrap_or(i64::MAX).max(bytes));
             }
-            MirrorEvent::Holes { total_bytes, bytes } => self.on_holes(total_bytes, bytes),
-            MirrorEvent::Tick => self.tick(&mut fx),
-            MirrorEvent::Seal { generation } => self.seal(generation, &mut fx),
-            MirrorEvent::Unseal => self.unseal(&mut fx),
-            MirrorEvent::Finish => self.finish(&mut fx),
-            MirrorEvent::Added { replica } => self.add_replica(replica),
-            MirrorEvent::Release { replica } => self.release(replica, &mut fx),
-            MirrorEvent::Removed { replica } => self.remove_replica(replica, &mut fx),
-            MirrorEvent::Fenced => self.stop(MirrorStopReason::Stale, &mut fx),
-            MirrorEvent::Prefer(prefer) => self.prefer = prefer,
-            MirrorEvent::Grown(size) => self.size = self.size.max(size),
-            MirrorEvent::Compare { range, authority, repair } => self.compare(range, authority, repair),
-            MirrorEvent::Digest { tag, digest } => self.on_digest(tag, digest, &mut fx),
+            MirrorInput::Holes { total_bytes, bytes } => self.on_holes(total_bytes, bytes),
+            MirrorInput::Tick => self.tick(&mut fx),
+            MirrorInput::Seal { generation } => self.seal(generation, &mut fx),
+            MirrorInput::Unseal => self.unseal(&mut fx),
+            MirrorInput::Finish => self.finish(&mut fx),
+            MirrorInput::Added { replica } => self.add_replica(replica),
+            MirrorInput::Release { replica } => self.release(replica, &mut fx),
+            MirrorInput::Removed { replica } => self.remove_replica(replica, &mut fx),
+            MirrorInput::Fenced => self.stop(MirrorStopReason::Stale, &mut fx),
+            MirrorInput::Prefer(prefer) => self.prefer = prefer,
+            MirrorInput::Grown(size) => self.size = self.size.max(size),
+            MirrorInput::Compare { range, authority, repair } => self.compare(range, authority, repair),
+            MirrorInput::Digest { tag, digest } => self.on_digest(tag, digest, &mut fx),
         }
         if self.sealed {
             return fx;
@@ -344,7 +344,7 @@ impl Mirror {
     pub fn status(&self) -> MirrorStatus {
         let peer = |(id, peer): (&ReplicaId, &MirrorPeer)| ReplicaStatus {
             replica: *id,
-            healthy: peer.state == SyncState::Member,
+            healthy: peer.state == ReplicaSyncState::Member,
             missing: peer.missing.bytes(),
         };
         MirrorStatus {
@@ -357,17 +357,17 @@ impl Mirror {
     /// True if the replica is outside the set, idle, and not about to be removed: it may catch up.
     #[must_use]
     pub fn can_resync(&self, replica: ReplicaId) -> bool {
-        let out = self.peers.get(&replica).is_some_and(|peer| peer.state == SyncState::Out);
+        let out = self.peers.get(&replica).is_some_and(|peer| peer.state == ReplicaSyncState::Out);
         out && !self.released.contains(&replica)
     }
 
     /// True if the replica is in the set and has not failed.
     #[must_use]
     pub fn is_healthy(&self, replica: ReplicaId) -> bool {
-        self.peers.get(&replica).is_some_and(|peer| peer.state == SyncState::Member)
+        self.peers.get(&replica).is_some_and(|peer| peer.state == ReplicaSyncState::Member)
     }
 
-    /// True if nothing more is copied or compared until the next [`MirrorEvent::Credit`].
+    /// True if nothing more is copied or compared until the next [`MirrorInput::Credit`].
     #[must_use]
     pub fn is_out_of_credit(&self) -> bool {
         self.credit <= 0
@@ -397,38 +397,38 @@ impl Mirror {
         self.advance_finish(fx);
     }
 
-    fn on_done(&mut self, tag: OpTag, outcome: Result<(), ReplicaFailure>, fx: &mut Vec<MirrorEffect>) {
-        let Some(PendingOp { replica, purpose, .. }) = self.pending.remove(&tag) else { return };
+    fn on_done(&mut self, tag: ReplicaOpTag, outcome: Result<(), ReplicaFailure>, fx: &mut Vec<MirrorEffect>) {
+        let Some(PendingReplicaOp { replica, purpose, .. }) = self.pending.remove(&tag) else { return };
         self.stragglers.remove(&tag);
         if outcome == Err(ReplicaFailure::Fenced) {
             self.stop(MirrorStopReason::Stale, fx);
             return;
         }
-        if let OpPurpose::Request(request) = purpose {
+        if let ReplicaOpPurpose::Request(request) = purpose {
             self.on_op_done(request, replica, outcome.clone());
         }
         if let Err(failure) = &outcome {
             self.fail_replica(replica, failure, fx);
         }
         match (purpose, &outcome) {
-            (OpPurpose::Checkpoint, Ok(())) => self.on_checkpoint_done(replica, tag, fx),
-            (OpPurpose::Checkpoint, Err(_)) => drop(self.checkpoints.remove(&tag)),
-            (OpPurpose::RecordLeave, Ok(())) => drop(self.leave_records.remove(&tag)),
-            (OpPurpose::Copy(copy), _) => self.advance_copy(copy, tag, outcome.is_ok(), fx),
-            (OpPurpose::JoinFlush, Ok(())) => self.join_flushed(replica, tag),
-            (OpPurpose::InternalFlush, _) => self.on_flush_done(tag, outcome.is_ok(), fx),
-            (OpPurpose::RecordLeave, Err(_)) => self.on_record_failed(tag),
-            (OpPurpose::Settling, Ok(())) => {
+            (ReplicaOpPurpose::Checkpoint, Ok(())) => self.on_checkpoint_done(replica, tag, fx),
+            (ReplicaOpPurpose::Checkpoint, Err(_)) => drop(self.checkpoints.remove(&tag)),
+            (ReplicaOpPurpose::RecordLeave, Ok(())) => drop(self.leave_records.remove(&tag)),
+            (ReplicaOpPurpose::Copy(copy), _) => self.advance_copy(copy, tag, outcome.is_ok(), fx),
+            (ReplicaOpPurpose::JoinFlush, Ok(())) => self.join_flushed(replica, tag),
+            (ReplicaOpPurpose::InternalFlush, _) => self.on_flush_done(tag, outcome.is_ok(), fx),
+            (ReplicaOpPurpose::RecordLeave, Err(_)) => self.on_record_failed(tag),
+            (ReplicaOpPurpose::Settling, Ok(())) => {
                 self.settling.remove(&tag);
                 self.freed = true;
             }
-            (OpPurpose::Settling, Err(_)) => self.settling_failed(replica, tag),
-            (OpPurpose::JoinNotice, Ok(())) => self.on_join_notice_done(replica, tag, fx),
-            (OpPurpose::UpdateBitmap, _) => self.on_bitmap_stored(tag, outcome.as_ref().err(), fx),
-            (OpPurpose::RemoveBitmap, _) => drop(self.bitmap_removals.remove(&tag)),
-            (OpPurpose::Digest, _) => self.finish_digest(replica, tag, None, fx),
-            (OpPurpose::JoinNotice, Err(_)) => self.on_join_notice_failed(replica, tag),
-            (OpPurpose::JoinFlush, Err(_)) | (OpPurpose::Request(_) | OpPurpose::Detached, _) => {}
+            (ReplicaOpPurpose::Settling, Err(_)) => self.settling_failed(replica, tag),
+            (ReplicaOpPurpose::JoinNotice, Ok(())) => self.on_join_notice_done(replica, tag, fx),
+            (ReplicaOpPurpose::UpdateBitmap, _) => self.on_bitmap_stored(tag, outcome.as_ref().err(), fx),
+            (ReplicaOpPurpose::RemoveBitmap, _) => drop(self.bitmap_removals.remove(&tag)),
+            (ReplicaOpPurpose::Digest, _) => self.finish_digest(replica, tag, None, fx),
+            (ReplicaOpPurpose::JoinNotice, Err(_)) => self.on_join_notice_failed(replica, tag),
+            (ReplicaOpPurpose::JoinFlush, Err(_)) | (ReplicaOpPurpose::Request(_) | ReplicaOpPurpose::Detached, _) => {}
         }
     }
 
@@ -457,22 +457,22 @@ impl Mirror {
     fn submit(
         &mut self,
         replica: ReplicaId,
-        purpose: OpPurpose,
-        request: Option<RequestId>,
+        purpose: ReplicaOpPurpose,
+        request: Option<GuestIoId>,
         op: ReplicaOp,
         range: Range<u64>,
         fx: &mut Vec<MirrorEffect>,
-    ) -> OpTag {
+    ) -> ReplicaOpTag {
         self.last_tag.0 += 1;
         let tag = self.last_tag;
-        self.pending.insert(tag, PendingOp { replica, since: self.now, purpose });
+        self.pending.insert(tag, PendingReplicaOp { replica, since: self.now, purpose });
         fx.push(MirrorEffect::Submit { replica, tag, request, op, range });
         tag
     }
 
     /// The extents that may differ, as chunks.
-    fn hot_chunks(&self) -> ChunkSet {
-        let mut hot = ChunkSet::from(&self.hot_extents.extents());
+    fn hot_chunks(&self) -> VolumeChunkSet {
+        let mut hot = VolumeChunkSet::from(&self.hot_extents.extents());
         hot.clip(self.size);
         hot
     }
@@ -480,14 +480,14 @@ impl Mirror {
     /// The replicas that must reply before the guest's request completes: the set, and those that may already be in it.
     fn required_replicas(&self) -> BTreeSet<ReplicaId> {
         let possible_member = |(id, peer): (&ReplicaId, &MirrorPeer)| {
-            matches!(peer.state, SyncState::Joining(_) | SyncState::Failing { .. }).then_some(*id)
+            matches!(peer.state, ReplicaSyncState::Joining(_) | ReplicaSyncState::Failing { .. }).then_some(*id)
         };
         self.members.iter().copied().chain(self.peers.iter().filter_map(possible_member)).collect()
     }
 
     /// The members that have not failed, in order of preference for reading.
     fn healthy_replicas(&self) -> Vec<ReplicaId> {
-        let healthy = |id: &ReplicaId| self.peers.get(id).is_some_and(|peer| peer.state == SyncState::Member);
+        let healthy = |id: &ReplicaId| self.peers.get(id).is_some_and(|peer| peer.state == ReplicaSyncState::Member);
         let preferred = self.prefer.iter().copied().filter(healthy);
         let others = self.peers.keys().copied().filter(|id| healthy(id) && !self.prefer.contains(id));
         preferred.chain(others).collect()

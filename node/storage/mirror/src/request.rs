@@ -3,28 +3,28 @@
 use alloc::string::String;
 use core::ops::Range;
 
-use pollux_wire::{frozen::POOL_FULL, id::ReplicaId};
+use pollux_wire::{frozen_reason_texts::POOL_FULL, id::ReplicaId};
 
 use crate::{
-    bitmap::{ChunkSet, ExtentSet},
+    bitmap::{ExtentSet, VolumeChunkSet},
     undo_log::EpochBoundary,
 };
 
 /// Identifies a guest request. Unique within a mirror.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct RequestId(pub u64);
+pub struct GuestIoId(pub u64);
 
 /// Identifies a request to one replica. Unique within a mirror.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct OpTag(pub u64);
+pub struct ReplicaOpTag(pub u64);
 
 /// A request of the guest's device.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct GuestRequest {
+pub struct GuestIoRequest {
     /// Identifies it.
-    pub id: RequestId,
+    pub id: GuestIoId,
     /// The operation.
-    pub kind: RequestKind,
+    pub kind: GuestIoKind,
     /// The range, in bytes; empty for a flush.
     pub range: Range<u64>,
 }
@@ -44,7 +44,7 @@ pub enum HashAlgorithm {
 
 /// The kind of a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum RequestKind {
+pub enum GuestIoKind {
     /// Read the range.
     Read,
     /// Change the range.
@@ -88,7 +88,7 @@ pub enum ReplicaOp {
     /// Write the data that another operation has read.
     Copy {
         /// The tag of the read.
-        read: OpTag,
+        read: ReplicaOpTag,
     },
     /// Put everything that has ended on stable storage.
     Flush,
@@ -104,9 +104,9 @@ pub enum ReplicaOp {
     /// These extents have settled.
     Settled(ExtentSet),
     /// Note on stable storage that a replica outside the set lacks this data and the active extents
-    /// ([`crate::DirtyMap::record_missing`]).
-    RecordMissing(ReplicaId, ChunkSet),
-    /// Return the digest of a range; holes count as zeros. Ends with [`crate::MirrorEvent::Digest`].
+    /// ([`crate::ReplicaDirtyBitmaps::record_missing`]).
+    RecordMissing(ReplicaId, VolumeChunkSet),
+    /// Return the digest of a range; holes count as zeros. Ends with [`crate::MirrorInput::Digest`].
     Digest(HashAlgorithm),
     /// Later requests belong to the next epoch of a guest in lockstep; `None`: lockstep has ended. It does not come
     /// from a mirror: the shell sends it between two requests of the guest.
@@ -133,7 +133,7 @@ pub enum ReplicaFailure {
     Fenced,
 }
 
-impl RequestKind {
+impl GuestIoKind {
     /// True if it changes data.
     #[must_use]
     pub fn is_write(self) -> bool {

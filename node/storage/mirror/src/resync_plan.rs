@@ -5,21 +5,21 @@ use alloc::collections::{BTreeMap, BTreeSet};
 use pollux_wire::id::ReplicaId;
 
 use crate::{
-    bitmap::{ChunkSet, ExtentSet},
-    dirty_map::DirtyMap,
+    bitmap::{ExtentSet, VolumeChunkSet},
+    dirty_map::ReplicaDirtyBitmaps,
 };
 
 /// The dirty map from a replica's activity log.
-pub type ReplicaDirtyMap = DirtyMap;
+pub type ReplicaDirtyMap = ReplicaDirtyBitmaps;
 
 /// The initial state of a [`crate::Mirror`].
 #[derive(Debug, Clone, PartialEq)]
 pub struct ResyncPlan {
     /// The missing data of each replica.
-    pub missing: BTreeMap<ReplicaId, ChunkSet>,
+    pub missing: BTreeMap<ReplicaId, VolumeChunkSet>,
     /// Extents in which replicas of the set may differ.
     pub active: ExtentSet,
-    /// Removed replicas for which members still have bitmaps: send [`crate::MirrorEvent::Removed`] for each.
+    /// Removed replicas for which members still have bitmaps: send [`crate::MirrorInput::Removed`] for each.
     pub removed: BTreeSet<ReplicaId>,
 }
 
@@ -40,11 +40,11 @@ pub fn plan_resync(
     let of_members = || reports.iter().filter(|(id, _)| members.contains(id)).map(|(_, report)| report);
     let mut active = ExtentSet::default();
     of_members().for_each(|report| active.union(report.active()));
-    let mut differing = ChunkSet::from(&active);
+    let mut differing = VolumeChunkSet::from(&active);
     differing.clip(size);
     let missing = |id: &ReplicaId| {
         if *id == authority {
-            return ChunkSet::default();
+            return VolumeChunkSet::default();
         }
         let mut missing = differing.clone();
         if !members.contains(id) {
@@ -52,7 +52,7 @@ pub fn plan_resync(
             match (bitmaps.clone().next(), reports.get(id)) {
                 (Some(_), Some(own)) => {
                     bitmaps.for_each(|bitmap| missing.union(bitmap));
-                    missing.union(&ChunkSet::from(own.active()));
+                    missing.union(&VolumeChunkSet::from(own.active()));
                     missing.clip(size);
                 }
                 // The bitmap is absent or incomplete.
@@ -68,7 +68,7 @@ pub fn plan_resync(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{bitmap::EXTENT_BYTES, dirty_map::DirtyRecord};
+    use crate::{bitmap::EXTENT_BYTES, dirty_map::DirtyMapRecord};
 
     const SIZE: u64 = 16 * EXTENT_BYTES;
     const R1: ReplicaId = ReplicaId(1);
@@ -79,11 +79,11 @@ mod tests {
         ExtentSet::covering(&(number * EXTENT_BYTES..number * EXTENT_BYTES + 1))
     }
 
-    fn marks(records: &[DirtyRecord]) -> DirtyMap {
-        DirtyMap::replay(records)
+    fn marks(records: &[DirtyMapRecord]) -> ReplicaDirtyBitmaps {
+        ReplicaDirtyBitmaps::replay(records)
     }
 
-    fn plan(members: &[ReplicaId], reports: &[(ReplicaId, DirtyMap)]) -> ResyncPlan {
+    fn plan(members: &[ReplicaId], reports: &[(ReplicaId, ReplicaDirtyBitmaps)]) -> ResyncPlan {
         let all = [R1, R2, R3].into();
         plan_resync(SIZE, &all, &members.iter().copied().collect(), R1, &reports.iter().cloned().collect())
     }
@@ -91,27 +91,30 @@ mod tests {
     #[test]
     fn members_differ_only_in_active_extents() {
         let reports = [
-            (R1, marks(&[DirtyRecord::Active(extent(1))])),
-            (R2, marks(&[DirtyRecord::Active(extent(2))])),
+            (R1, marks(&[DirtyMapRecord::Active(extent(1))])),
+            (R2, marks(&[DirtyMapRecord::Active(extent(2))])),
             (R3, marks(&[])),
         ];
         let plan = plan(&[R1, R2, R3], &reports);
         assert!(plan.missing[&R1].is_empty(), "it is the authority");
         let mut both = extent(1);
         both.union(&extent(2));
-        assert_eq!((&plan.missing[&R2], &plan.missing[&R3]), (&ChunkSet::from(&both), &ChunkSet::from(&both)));
+        assert_eq!(
+            (&plan.missing[&R2], &plan.missing[&R3]),
+            (&VolumeChunkSet::from(&both), &VolumeChunkSet::from(&both))
+        );
         assert_eq!(plan.active, both);
     }
 
     #[test]
     fn non_member_lacks_recorded_chunks_and_active_extents() {
-        let noted = ChunkSet::covering(&(5 * EXTENT_BYTES..5 * EXTENT_BYTES + 1));
-        let first = marks(&[DirtyRecord::Missing(R2, noted.clone()), DirtyRecord::Active(extent(1))]);
-        let second = marks(&[DirtyRecord::Active(extent(7))]);
+        let noted = VolumeChunkSet::covering(&(5 * EXTENT_BYTES..5 * EXTENT_BYTES + 1));
+        let first = marks(&[DirtyMapRecord::Missing(R2, noted.clone()), DirtyMapRecord::Active(extent(1))]);
+        let second = marks(&[DirtyMapRecord::Active(extent(7))]);
         let plan = plan(&[R1], &[(R1, first), (R2, second)]);
         let mut wanted = noted;
-        wanted.union(&ChunkSet::from(&extent(1)));
-        wanted.union(&ChunkSet::from(&extent(7)));
+        wanted.union(&VolumeChunkSet::from(&extent(1)));
+        wanted.union(&VolumeChunkSet::from(&extent(7)));
         assert_eq!(plan.missing[&R2], wanted);
         assert_eq!(plan.missing[&R3].bytes(), SIZE, "no member has a bitmap for it");
     }
@@ -119,17 +122,17 @@ mod tests {
     #[test]
     fn bitmap_of_removed_replica_is_reported() {
         let first = marks(&[
-            DirtyRecord::Missing(R2, ChunkSet::default()),
-            DirtyRecord::Missing(ReplicaId(9), ChunkSet::default()),
+            DirtyMapRecord::Missing(R2, VolumeChunkSet::default()),
+            DirtyMapRecord::Missing(ReplicaId(9), VolumeChunkSet::default()),
         ]);
         assert_eq!(plan(&[R1], &[(R1, first)]).removed, [ReplicaId(9)].into());
     }
 
     #[test]
     fn unreachable_replica_needs_full_resync_unless_member() {
-        let first = marks(&[DirtyRecord::Missing(R2, ChunkSet::default()), DirtyRecord::Active(extent(1))]);
+        let first = marks(&[DirtyMapRecord::Missing(R2, VolumeChunkSet::default()), DirtyMapRecord::Active(extent(1))]);
         let plan = plan(&[R1, R3], &[(R1, first)]);
         assert_eq!(plan.missing[&R2].bytes(), SIZE);
-        assert_eq!(plan.missing[&R3], ChunkSet::from(&extent(1)));
+        assert_eq!(plan.missing[&R3], VolumeChunkSet::from(&extent(1)));
     }
 }

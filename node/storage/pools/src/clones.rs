@@ -3,11 +3,11 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use parking_lot::MutexGuard;
-use pollux_disk::{CreateError, PointInTimeClone};
+use pollux_disk::{PointInTimeClone, ReplicaCreateError};
 use pollux_state::{
     UnixMs,
+    feature_level::BACKGROUND_CLONES_SINCE,
     id::{ReplicaId, VolumeId},
-    level::BACKGROUND_CLONES_SINCE,
 };
 use pollux_volume::ReplicaPath;
 
@@ -21,7 +21,7 @@ pub(super) type SnapshotPins = BTreeMap<(ReplicaId, UnixMs), Arc<PointInTimeClon
 
 /// A replica was not cloned.
 #[derive(Debug, thiserror::Error)]
-pub enum CloneError {
+pub enum ReplicaCloneError {
     /// The log has no such replica on this node.
     #[error("the source replica no longer exists")]
     Gone,
@@ -36,12 +36,12 @@ pub enum CloneError {
     Pool(#[from] Arc<PoolOpenError>),
     /// The file system has refused.
     #[error(transparent)]
-    Create(CreateError),
+    Create(ReplicaCreateError),
 }
 
-impl From<CreateError> for CloneError {
-    fn from(error: CreateError) -> Self {
-        if matches!(error, CreateError::NoSpace { .. }) { Self::NoSpace } else { Self::Create(error) }
+impl From<ReplicaCreateError> for ReplicaCloneError {
+    fn from(error: ReplicaCreateError) -> Self {
+        if matches!(error, ReplicaCreateError::NoSpace { .. }) { Self::NoSpace } else { Self::Create(error) }
     }
 }
 
@@ -54,13 +54,14 @@ impl NodeStorage {
     /// this has returned.
     ///
     /// # Errors
-    /// See [`CloneError`].
-    pub async fn pin(&self, volume: VolumeId, replica: ReplicaId, moment: UnixMs) -> Result<(), CloneError> {
+    /// See [`ReplicaCloneError`].
+    pub async fn pin(&self, volume: VolumeId, replica: ReplicaId, moment: UnixMs) -> Result<(), ReplicaCloneError> {
         let state = self.state();
         let pool = state.volumes.get(&volume).and_then(|it| state.pools.get(&it.replicas.get(&replica)?.pool));
-        let pool = self.0.pools.try_get(pool.filter(|pool| pool.node == self.0.me.node).ok_or(CloneError::Gone)?)?;
+        let pool =
+            self.0.pools.try_get(pool.filter(|pool| pool.node == self.0.me.node).ok_or(ReplicaCloneError::Gone)?)?;
         let point = tokio::task::spawn_blocking(move || pool.point_in_time(&replica_name(volume, replica)));
-        let point = point.await.map_err(|_| CloneError::NotPinned)??;
+        let point = point.await.map_err(|_| ReplicaCloneError::NotPinned)??;
         self.pins().entry((replica, moment)).or_insert(point);
         let volumes = self.clone();
         self.spawn(async move {
@@ -78,17 +79,18 @@ impl NodeStorage {
         replica: ReplicaId,
         source: ReplicaId,
         location: &ReplicaPath,
-    ) -> Result<(), CloneError> {
+    ) -> Result<(), ReplicaCloneError> {
         if location.pool.find(&location.name).is_some() {
             return Ok(());
         }
         let state = self.state();
-        let it = state.volumes.get(&volume).ok_or(CloneError::Gone)?;
+        let it = state.volumes.get(&volume).ok_or(ReplicaCloneError::Gone)?;
         let point = if let Some(snapshot) = it.snapshot.as_ref().filter(|_| state.level >= BACKGROUND_CLONES_SINCE) {
-            self.pins().remove(&(source, snapshot.moment)).ok_or(CloneError::NotPinned)?
+            self.pins().remove(&(source, snapshot.moment)).ok_or(ReplicaCloneError::NotPinned)?
         } else {
             // The source is a snapshot, or its guest is paused until this is done.
-            let origin = state.volumes.values().find(|it| it.replicas.contains_key(&source)).ok_or(CloneError::Gone)?;
+            let origin =
+                state.volumes.values().find(|it| it.replicas.contains_key(&source)).ok_or(ReplicaCloneError::Gone)?;
             location.pool.point_in_time(&replica_name(origin.id, source))?
         };
         let is_known = || self.state().volumes.get(&volume).is_some_and(|it| it.replicas.contains_key(&replica));

@@ -9,7 +9,7 @@ use tokio::sync::OwnedMutexGuard;
 
 /// The purpose of a comparison.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum ComparePurpose {
+pub(crate) enum ReplicaComparePurpose {
     /// A storage migration, which keeps the old replica until the comparison is done.
     Migration,
     /// A user's request.
@@ -20,40 +20,44 @@ pub(crate) enum ComparePurpose {
 
 /// One fair lock per volume, with the purpose of its holder.
 #[derive(Debug, Default)]
-pub(super) struct CompareLocks(Mutex<HashMap<VolumeId, Arc<CompareSlot>>>);
+pub(super) struct ReplicaCompareLocks(Mutex<HashMap<VolumeId, Arc<ReplicaCompareLockSlot>>>);
 
 #[derive(Debug, Default)]
-struct CompareSlot {
+struct ReplicaCompareLockSlot {
     mutex: Arc<tokio::sync::Mutex<()>>,
-    holder: Mutex<Option<ComparePurpose>>,
+    holder: Mutex<Option<ReplicaComparePurpose>>,
 }
 
 /// A held lock, released on drop.
 #[derive(Debug)]
-pub(super) struct CompareGuard {
-    slot: Arc<CompareSlot>,
+pub(super) struct ReplicaCompareLockGuard {
+    slot: Arc<ReplicaCompareLockSlot>,
     _guard: OwnedMutexGuard<()>,
 }
 
-impl CompareLocks {
+impl ReplicaCompareLocks {
     /// Takes the lock if it is free. Otherwise returns the holder's purpose.
-    pub(super) fn try_lock(&self, volume: VolumeId, purpose: ComparePurpose) -> Result<CompareGuard, ComparePurpose> {
+    pub(super) fn try_lock(
+        &self,
+        volume: VolumeId,
+        purpose: ReplicaComparePurpose,
+    ) -> Result<ReplicaCompareLockGuard, ReplicaComparePurpose> {
         let slot = self.slot(volume);
         match Arc::clone(&slot.mutex).try_lock_owned() {
-            Ok(guard) => Ok(CompareGuard::new(slot, guard, purpose)),
+            Ok(guard) => Ok(ReplicaCompareLockGuard::new(slot, guard, purpose)),
             // No purpose is recorded while the lock changes hands. Any value will do then.
-            Err(_) => Err(slot.holder().unwrap_or(ComparePurpose::Scrub)),
+            Err(_) => Err(slot.holder().unwrap_or(ReplicaComparePurpose::Scrub)),
         }
     }
 
     /// Waits for the lock, in call order.
-    pub(super) async fn lock(&self, volume: VolumeId, purpose: ComparePurpose) -> CompareGuard {
+    pub(super) async fn lock(&self, volume: VolumeId, purpose: ReplicaComparePurpose) -> ReplicaCompareLockGuard {
         let slot = self.slot(volume);
         let guard = Arc::clone(&slot.mutex).lock_owned().await;
-        CompareGuard::new(slot, guard, purpose)
+        ReplicaCompareLockGuard::new(slot, guard, purpose)
     }
 
-    fn slot(&self, volume: VolumeId) -> Arc<CompareSlot> {
+    fn slot(&self, volume: VolumeId) -> Arc<ReplicaCompareLockSlot> {
         let mut slots = self.0.lock();
         // Drop locks without a holder or waiter.
         slots.retain(|id, slot| *id == volume || Arc::strong_count(slot) > 1);
@@ -61,20 +65,20 @@ impl CompareLocks {
     }
 }
 
-impl CompareSlot {
-    fn holder(&self) -> MutexGuard<'_, Option<ComparePurpose>> {
+impl ReplicaCompareLockSlot {
+    fn holder(&self) -> MutexGuard<'_, Option<ReplicaComparePurpose>> {
         self.holder.lock()
     }
 }
 
-impl CompareGuard {
-    fn new(slot: Arc<CompareSlot>, guard: OwnedMutexGuard<()>, purpose: ComparePurpose) -> Self {
+impl ReplicaCompareLockGuard {
+    fn new(slot: Arc<ReplicaCompareLockSlot>, guard: OwnedMutexGuard<()>, purpose: ReplicaComparePurpose) -> Self {
         *slot.holder() = Some(purpose);
         Self { slot, _guard: guard }
     }
 }
 
-impl Drop for CompareGuard {
+impl Drop for ReplicaCompareLockGuard {
     fn drop(&mut self) {
         // This happens before the lock is released.
         *self.slot.holder() = None;
@@ -89,25 +93,25 @@ mod tests {
 
     #[tokio::test]
     async fn lock_is_exclusive_and_passes_to_the_waiter() {
-        let locks = CompareLocks::default();
-        let scrub = locks.try_lock(V, ComparePurpose::Scrub).expect("nobody compares");
-        assert_eq!(locks.try_lock(V, ComparePurpose::Verify).err(), Some(ComparePurpose::Scrub));
-        assert!(locks.try_lock(VolumeId(2), ComparePurpose::Verify).is_ok(), "other volumes are independent");
+        let locks = ReplicaCompareLocks::default();
+        let scrub = locks.try_lock(V, ReplicaComparePurpose::Scrub).expect("nobody compares");
+        assert_eq!(locks.try_lock(V, ReplicaComparePurpose::Verify).err(), Some(ReplicaComparePurpose::Scrub));
+        assert!(locks.try_lock(VolumeId(2), ReplicaComparePurpose::Verify).is_ok(), "other volumes are independent");
 
-        let (taken, ()) = tokio::join!(locks.lock(V, ComparePurpose::Migration), async {
+        let (taken, ()) = tokio::join!(locks.lock(V, ReplicaComparePurpose::Migration), async {
             tokio::task::yield_now().await;
             drop(scrub);
         });
-        assert_eq!(locks.try_lock(V, ComparePurpose::Scrub).err(), Some(ComparePurpose::Migration));
+        assert_eq!(locks.try_lock(V, ReplicaComparePurpose::Scrub).err(), Some(ReplicaComparePurpose::Migration));
         drop(taken);
-        assert!(locks.try_lock(V, ComparePurpose::Scrub).is_ok());
+        assert!(locks.try_lock(V, ReplicaComparePurpose::Scrub).is_ok());
     }
 
     #[test]
     fn unused_locks_are_pruned() {
-        let locks = CompareLocks::default();
+        let locks = ReplicaCompareLocks::default();
         for number in 1..100 {
-            drop(locks.try_lock(VolumeId(number), ComparePurpose::Scrub));
+            drop(locks.try_lock(VolumeId(number), ReplicaComparePurpose::Scrub));
         }
         assert_eq!(locks.0.lock().len(), 1);
     }

@@ -17,9 +17,9 @@ const DOMAIN: &[u8] = b"pollux pool on a device\0";
 
 /// A node of a cluster, as the superblocks of its devices identify it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct DeviceOwner(String);
+pub(super) struct PoolDeviceOwner(String);
 
-impl DeviceOwner {
+impl PoolDeviceOwner {
     pub(super) fn new(cluster: &str, node: NodeId) -> Self {
         let mut context = Context::new(&SHA256);
         context.update(DOMAIN);
@@ -49,14 +49,14 @@ mod tests {
 
     #[test]
     fn uuid_identifies_cluster_and_node() {
-        let ours = DeviceOwner::new("c1", NodeId(1));
+        let ours = PoolDeviceOwner::new("c1", NodeId(1));
         let uuid = ours.uuid(u64::MAX);
         // The format on existing disks.
         assert_eq!(uuid, "17309149-fa62-819e-bfff-ffffffffffff");
         assert!(ours.owns(&uuid) && ours.owns(&uuid.to_uppercase()) && ours.owns(&ours.uuid(0)));
         assert_ne!(uuid, ours.uuid(0));
         assert_eq!(&ours.uuid(0)[19..], "8000-000000000000");
-        for other in [DeviceOwner::new("c1", NodeId(2)), DeviceOwner::new("c2", NodeId(1))] {
+        for other in [PoolDeviceOwner::new("c1", NodeId(2)), PoolDeviceOwner::new("c2", NodeId(1))] {
             assert!(!other.owns(&uuid) && !ours.owns(&other.uuid(0)));
         }
         assert!(!ours.owns("") && !ours.owns("2f0c8a7e-1b7b-4c59-9d8e-1b2f3c4d5e6f"));

@@ -9,7 +9,7 @@ use std::{
 
 use parking_lot::Mutex;
 
-use super::name_locks::NameLocks;
+use super::pool_name_locks::PoolNameLocks;
 
 /// The current incarnation of each directory that became a pool since this daemon started.
 #[derive(Debug, Default)]
@@ -17,7 +17,7 @@ pub(super) struct PoolIncarnations {
     /// Never locked while storage is used, which may hang.
     counters: Mutex<HashMap<PathBuf, u64>>,
     /// Locks a directory while its marker changes.
-    marker_locks: NameLocks,
+    marker_locks: PoolNameLocks,
 }
 
 /// One use of a directory as a pool.

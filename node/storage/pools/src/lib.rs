@@ -2,8 +2,8 @@
 //!
 //! The daemon starts [`NodeStorage`] once its incarnation is committed and a linearizable read has shown that the state
 //! is current. From then on it is level-triggered: it reconciles this node's pools with the applied state
-//! ([`reconcile`]). It admits sessions from the writer named in that state ([`admission`]), and connects running
-//! volumes to their replicas and the log ([`connector`]). It stops with the daemon, after the VMs.
+//! ([`reconcile`]). It admits sessions from the writer named in that state ([`session_admission`]), and connects running
+//! volumes to their replicas and the log ([`volume_connector`]). It stops with the daemon, after the VMs.
 //!
 //! ```text
 //!   applied log --> reconcile --> POOL/volume-N-replica-M      created, removed, grown
@@ -16,23 +16,23 @@
 //!
 //! It must never depend on its callers: the daemon, the API server or the command line.
 
-mod admission;
-mod claim;
+mod block_device_pools;
+mod claim_directory;
 mod clones;
 mod compare_locks;
-mod connector;
-mod device;
 mod device_owner;
-mod hold;
+mod idle_volume_hold;
 mod incarnations;
-mod name_locks;
-mod pools;
+mod local_pools;
+mod pool_name_locks;
 mod reconcile;
-mod rollback;
 mod scrub;
+mod session_admission;
 mod storage_migration;
+mod takeover_rollback;
 mod usage;
-mod verify;
+mod verify_replicas;
+mod volume_connector;
 
 use std::{
     collections::{BTreeSet, HashMap},
@@ -43,12 +43,12 @@ use std::{
 
 use async_trait::async_trait;
 use parking_lot::Mutex;
-use pollux_agent::{IdGenerator, WallClock, host::VolumeProvider};
+use pollux_agent::{IdGenerator, WallClock, hypervisor_traits::VolumeProvider};
 use pollux_disk::InjectedIoFault;
-use pollux_link::{Endpoint, RecvStream, SendStream, VerifiedPeer};
+use pollux_link::{QuicEndpoint, RecvStream, SendStream, VerifiedPeer};
 use pollux_mirror::MirrorLimits;
 use pollux_raft::{AppliedState as Applied, Consensus};
-use pollux_replication::{BandwidthBudget, GuestError};
+use pollux_replication::{BandwidthBudget, GuestOperationError};
 use pollux_state::{
     ClusterState,
     id::{Generation, NodeId, Owner, PoolId, ReplicaId, VmId, VolumeId},
@@ -60,16 +60,17 @@ use tokio::{sync::watch, time::Instant};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use self::{
-    compare_locks::CompareLocks, connector::VolumeConnector, pools::LocalPools, scrub::ScrubTracker, usage::SharedSpace,
+    compare_locks::ReplicaCompareLocks, local_pools::LocalPools, scrub::ScrubTracker, usage::ReflinkSharedSpace,
+    volume_connector::VolumeConnector,
 };
 
-pub use clones::CloneError;
-pub use device::PoolDeviceError;
-pub use hold::{HeldVolume, HoldError};
-pub use pools::PoolOpenError;
-pub use scrub::{ComparisonSummary, MismatchSummary, ScrubSettings};
+pub use block_device_pools::PoolDeviceError;
+pub use clones::ReplicaCloneError;
+pub use idle_volume_hold::{HeldVolume, VolumeHoldError};
+pub use local_pools::PoolOpenError;
+pub use scrub::{ReplicaComparisonSummary, ReplicaMismatchSummary, ScrubSettings};
 pub use usage::{PoolCapacity, PoolUsage};
-pub use verify::{VerifyResult, VerifyStep, VolumeVerifyError};
+pub use verify_replicas::{VolumeVerifyError, VolumeVerifyResult, VolumeVerifyStep};
 
 /// Maximum time for which a replica may lag behind another one before it leaves the in-sync set, in milliseconds. The
 /// guest's writes may stall for as long when a host dies. Disks may take longer to sync on a bad day; that costs no
@@ -89,13 +90,13 @@ const CLOSE_MS_MAX: u64 = 5_000;
 
 /// Manages this node's pools, replicas and running volumes. Clones share everything.
 #[derive(Clone)]
-pub struct NodeStorage(Arc<Inner>);
+pub struct NodeStorage(Arc<NodeStorageInner>);
 
-struct Inner {
+struct NodeStorageInner {
     me: Owner,
     cluster: String,
     consensus: Consensus,
-    endpoint: Endpoint,
+    endpoint: QuicEndpoint,
     registry: ReplicaRegistry,
     pools: Arc<LocalPools>,
     minter: IdGenerator,
@@ -106,10 +107,10 @@ struct Inner {
     maintained: Mutex<BTreeSet<VolumeId>>,
     bulk: Arc<BandwidthBudget>,
     /// Space that replicas share with each other, by pool.
-    shared: Mutex<HashMap<PoolId, SharedSpace>>,
+    shared: Mutex<HashMap<PoolId, ReflinkSharedSpace>>,
     pins: Mutex<clones::SnapshotPins>,
     /// Serializes comparisons of each volume.
-    compare_locks: CompareLocks,
+    compare_locks: ReplicaCompareLocks,
     /// The results of comparisons, and the slow comparison in the background.
     scrubs: ScrubTracker,
     tasks: TaskTracker,
@@ -125,7 +126,7 @@ pub struct StorageDeps {
     /// The log.
     pub consensus: Consensus,
     /// The connections to other nodes.
-    pub endpoint: Endpoint,
+    pub endpoint: QuicEndpoint,
     /// The boot id of this host.
     pub boot_id: String,
     /// The directory in which the block devices of pools are mounted.
@@ -156,7 +157,7 @@ impl NodeStorage {
     #[must_use]
     pub fn start(deps: StorageDeps) -> Self {
         let StorageDeps { me, cluster, consensus, endpoint, boot_id, mounts, bulk, scrub, wall } = deps;
-        let inner = Inner {
+        let inner = NodeStorageInner {
             me,
             pools: Arc::new(LocalPools::new(cluster.clone(), me.node, mounts)),
             cluster,
@@ -170,7 +171,7 @@ impl NodeStorage {
             bulk,
             shared: Mutex::default(),
             pins: Mutex::default(),
-            compare_locks: CompareLocks::default(),
+            compare_locks: ReplicaCompareLocks::default(),
             scrubs: ScrubTracker::new(scrub, wall),
             tasks: TaskTracker::new(),
             cancel: CancellationToken::new(),
@@ -369,7 +370,7 @@ impl VolumeProvider for NodeStorage {
         self.state().volumes.get(&volume).map(|volume| volume.name.clone())
     }
 
-    fn size(&self, volume: VolumeId) -> Result<u64, GuestError> {
+    fn size(&self, volume: VolumeId) -> Result<u64, GuestOperationError> {
         let state = self.state();
         state.volumes.get(&volume).map(|volume| volume.size).ok_or_else(|| not_found(volume))
     }
@@ -397,20 +398,20 @@ impl VolumeProvider for NodeStorage {
         generation: Generation,
         volume: VolumeId,
         handover: Option<VolumeHandover>,
-    ) -> Result<(Volume, VolumeHandle), GuestError> {
+    ) -> Result<(Volume, VolumeHandle), GuestOperationError> {
         let state = self.wait_for_state(|state| state.vms.get(&vm).is_none_or(|vm| vm.generation >= generation)).await;
         let it = state.volumes.get(&volume).ok_or_else(|| not_found(volume))?;
         let is_current = state.vms.get(&vm).is_some_and(|vm| vm.generation == generation);
         if !is_current || it.user != Some(vm) || state.writer(it) != Some(self.0.me) {
-            return Err(GuestError(format!("this VM may no longer write to volume {} on this node", it.name)));
+            return Err(GuestOperationError(format!("this VM may no longer write to volume {} on this node", it.name)));
         }
         let limits = MirrorLimits { lag_ms: LAG_MS, lockstep_lag_ms: LOCKSTEP_LAG_MS, ..MirrorLimits::default() };
-        self.start_volume(&state, it, handover, limits).await.map_err(|error| GuestError(error.to_string()))
+        self.start_volume(&state, it, handover, limits).await.map_err(|error| GuestOperationError(error.to_string()))
     }
 }
 
-fn not_found(volume: VolumeId) -> GuestError {
-    GuestError(format!("{volume} is no longer in the cluster"))
+fn not_found(volume: VolumeId) -> GuestOperationError {
+    GuestOperationError(format!("{volume} is no longer in the cluster"))
 }
 
 #[cfg(test)]

@@ -2,14 +2,14 @@
 
 use std::{collections::BTreeSet, path::PathBuf, sync::Arc, time::Duration};
 
-use pollux_disk::{CreateError, DeleteError, EngineKind, GrowError, PoolError};
+use pollux_disk::{IoEngineKind, PoolDirectoryError, ReplicaCreateError, ReplicaDeleteError, ReplicaGrowError};
 use pollux_state::{
     ClusterState, Command, Outcome, VolumeCommand,
     id::{PoolId, ReplicaId, VolumeId},
 };
 use pollux_volume::ReplicaPath;
 
-use super::{CloneError, NodeStorage, PoolOpenError, parse_replica_name, replica_name, wait_for_change};
+use super::{NodeStorage, PoolOpenError, ReplicaCloneError, parse_replica_name, replica_name, wait_for_change};
 
 /// Delay before a failed step is repeated, in milliseconds.
 const RETRY_MS: u64 = 10_000;
@@ -18,7 +18,7 @@ const OPENING_MS_MAX: u64 = 10_000;
 
 /// A failed operation on a pool of this node.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum StorageError {
+pub(super) enum PoolOperationError {
     #[error("{0} is not in {1}")]
     Missing(String, PathBuf),
     #[error("it has failed: {0}")]
@@ -28,13 +28,13 @@ pub(super) enum StorageError {
     #[error(transparent)]
     Open(#[from] Arc<PoolOpenError>),
     #[error(transparent)]
-    Read(#[from] PoolError),
+    Read(#[from] PoolDirectoryError),
     #[error(transparent)]
-    Create(#[from] CloneError),
+    Create(#[from] ReplicaCloneError),
     #[error(transparent)]
-    Grow(#[from] GrowError),
+    Grow(#[from] ReplicaGrowError),
     #[error(transparent)]
-    Delete(#[from] DeleteError),
+    Delete(#[from] ReplicaDeleteError),
     #[error(transparent)]
     Task(#[from] tokio::task::JoinError),
     #[error(transparent)]
@@ -126,7 +126,7 @@ impl NodeStorage {
                 let Some(pool) = pool else { continue };
                 let name = replica_name(volume.id, *id);
                 let location = match self.0.pools.try_get(pool) {
-                    Ok(pool) => Some(Ok(ReplicaPath { pool, name, engine: EngineKind::default(), rewind: None })),
+                    Ok(pool) => Some(Ok(ReplicaPath { pool, name, engine: IoEngineKind::default(), rewind: None })),
                     Err(error) if error.is_recently_opening(Duration::from_millis(OPENING_MS_MAX)) => None,
                     Err(error) => Some(Err(error)),
                 };
@@ -248,22 +248,22 @@ impl NodeStorage {
 }
 
 /// Creates a replica. An existing one was created by an earlier incarnation, which exited before it could report that.
-fn create(location: &ReplicaPath, size: u64) -> Result<(), StorageError> {
+fn create(location: &ReplicaPath, size: u64) -> Result<(), PoolOperationError> {
     match location.create(size) {
         Ok(()) => Ok(()),
-        Err(CreateError::Exists { .. }) => grow(location, size),
+        Err(ReplicaCreateError::Exists { .. }) => grow(location, size),
         // The conversion gives a full pool its frozen text.
-        Err(error) => Err(StorageError::Create(error.into())),
+        Err(error) => Err(PoolOperationError::Create(error.into())),
     }
 }
 
 /// Extends a replica to the size of its volume. Never creates a missing one: an empty replica would pass for a complete
 /// one.
-fn grow(location: &ReplicaPath, size: u64) -> Result<(), StorageError> {
-    let missing = || StorageError::Missing(location.name.clone(), location.pool.path().to_owned());
+fn grow(location: &ReplicaPath, size: u64) -> Result<(), PoolOperationError> {
+    let missing = || PoolOperationError::Missing(location.name.clone(), location.pool.path().to_owned());
     let found = location.pool.find(&location.name).ok_or_else(missing)?;
     if let Some(reason) = &found.failed {
-        return Err(StorageError::Failed(reason.clone()));
+        return Err(PoolOperationError::Failed(reason.clone()));
     }
     // Nobody writes to the new part of a volume before its replicas have it.
     if found.size < size {
@@ -274,7 +274,7 @@ fn grow(location: &ReplicaPath, size: u64) -> Result<(), StorageError> {
 
 /// Runs `work` on a thread that may block, away from the threads on which everything else runs.
 async fn blocking<T: Send + 'static>(
-    work: impl FnOnce() -> Result<T, StorageError> + Send + 'static,
-) -> Result<T, StorageError> {
+    work: impl FnOnce() -> Result<T, PoolOperationError> + Send + 'static,
+) -> Result<T, PoolOperationError> {
     tokio::task::spawn_blocking(work).await?
 }

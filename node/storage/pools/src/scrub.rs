@@ -18,7 +18,7 @@ use pollux_volume::{ReplicaComparison, VolumeHandle};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-use super::{NodeStorage, compare_locks::ComparePurpose, wait_for_change};
+use super::{NodeStorage, compare_locks::ReplicaComparePurpose, wait_for_change};
 
 /// Length of a part, in bytes: a disk reads it within a few milliseconds.
 const PART_BYTES: u64 = 1 << 20;
@@ -94,7 +94,7 @@ impl ScrubPass {
 /// The result of a volume's last comparison, as far as this daemon knows. Daemons send it to each other as JSON.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct ComparisonSummary {
+pub struct ReplicaComparisonSummary {
     /// Time of the last change, in milliseconds since 1970.
     pub at: u64,
     /// The kind of comparison: `verify` or `scrub`.
@@ -104,13 +104,13 @@ pub struct ComparisonSummary {
     /// Bytes that were skipped.
     pub left_out: u64,
     /// Replicas that differ from the authority.
-    pub differs: Vec<MismatchSummary>,
+    pub differs: Vec<ReplicaMismatchSummary>,
 }
 
 /// A replica that differs.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct MismatchSummary {
+pub struct ReplicaMismatchSummary {
     /// The replica.
     pub replica: u64,
     /// Total length of the pieces that differ, in bytes.
@@ -119,9 +119,9 @@ pub struct MismatchSummary {
     pub first: u64,
 }
 
-impl ComparisonSummary {
+impl ReplicaComparisonSummary {
     fn new(found: &ReplicaComparison, by: &str, whole: bool, at: UnixMs) -> Self {
-        let differing = found.mismatches.iter().map(|(replica, difference)| MismatchSummary {
+        let differing = found.mismatches.iter().map(|(replica, difference)| ReplicaMismatchSummary {
             replica: replica.0,
             bytes: difference.bytes,
             first: difference.ranges.first().map_or(0, |range| range.start),
@@ -144,7 +144,7 @@ struct VolumeScrub {
     pass: ScrubPass,
     /// The findings of this pass.
     found: ReplicaComparison,
-    summary: Option<ComparisonSummary>,
+    summary: Option<ReplicaComparisonSummary>,
 }
 
 impl ScrubTracker {
@@ -178,7 +178,7 @@ impl ScrubTracker {
             scrub.found.merge(found);
             let finished = scrub.pass.advance(part, started, now, it.stored_bytes(), self.settings);
             if mismatch || finished {
-                scrub.summary = Some(ComparisonSummary::new(&scrub.found, "scrub", finished, self.wall.now()));
+                scrub.summary = Some(ReplicaComparisonSummary::new(&scrub.found, "scrub", finished, self.wall.now()));
             }
             if finished {
                 scrub.found = ReplicaComparison::default();
@@ -190,11 +190,11 @@ impl ScrubTracker {
     /// Records a comparison that a user asked for. The next pass begins as if a pass had ended now.
     pub(super) fn record_verify(&self, id: VolumeId, found: &ReplicaComparison) {
         let pass = ScrubPass::after(self.now(), self.settings);
-        let summary = Some(ComparisonSummary::new(found, "verify", true, self.wall.now()));
+        let summary = Some(ReplicaComparisonSummary::new(found, "verify", true, self.wall.now()));
         self.update(id, |scrub| *scrub = VolumeScrub { pass, found: ReplicaComparison::default(), summary });
     }
 
-    fn summaries(&self) -> Vec<(VolumeId, ComparisonSummary)> {
+    fn summaries(&self) -> Vec<(VolumeId, ReplicaComparisonSummary)> {
         self.all.lock().iter().filter_map(|(id, scrub)| Some((*id, scrub.summary.clone()?))).collect()
     }
 }
@@ -202,7 +202,7 @@ impl ScrubTracker {
 impl NodeStorage {
     /// The results of comparisons on this node.
     #[must_use]
-    pub fn comparison_results(&self) -> Vec<(VolumeId, ComparisonSummary)> {
+    pub fn comparison_results(&self) -> Vec<(VolumeId, ReplicaComparisonSummary)> {
         self.0.scrubs.summaries()
     }
 
@@ -239,7 +239,7 @@ impl NodeStorage {
         {
             return false;
         }
-        let Ok(_turn) = self.0.compare_locks.try_lock(it.id, ComparePurpose::Scrub) else { return false };
+        let Ok(_turn) = self.0.compare_locks.try_lock(it.id, ReplicaComparePurpose::Scrub) else { return false };
         let started = self.0.scrubs.now();
         let compared = handle.compare_fully(part.clone(), (it.authority, false), 1, |_| ()).await;
         let Some(found) = compared else { return false };

@@ -12,15 +12,15 @@ use pollux_failpoints::failpoints;
 use pollux_replication::millis;
 use pollux_state::{
     ClusterState, Command, UnixMs, VolumeCommand,
-    command::DigestComparison,
+    command::ReplicaDigestComparison,
     id::{Generation, NodeId, OpId, ReplicaId, VolumeId},
-    operation::{CopyReport, OperationKind},
-    volume::{HoldPurpose, StorageMigration, StorageMigrationStage, Volume},
+    operation::{OperationKind, ReplicaCopyReport},
+    volume::{StorageMigration, StorageMigrationStage, Volume, VolumeHoldPurpose},
 };
 use pollux_volume::{VolumeHandle, VolumeHandover};
 use tokio::time::Instant;
 
-use super::{NodeStorage, compare_locks::ComparePurpose, verify::ROUNDS_MAX, wait_for_change};
+use super::{NodeStorage, compare_locks::ReplicaComparePurpose, verify_replicas::ROUNDS_MAX, wait_for_change};
 
 /// Delay before a failed step is repeated, in milliseconds.
 const RETRY_MS: u64 = 2_000;
@@ -29,9 +29,9 @@ const STALLED_AFTER: Duration = Duration::from_mins(5);
 
 /// The bytes that an operation had copied at its last progress, and the time of that.
 #[derive(Debug, Default)]
-struct StallDetector(Option<((OpId, u64), Instant)>);
+struct VolumeCopyStallDetector(Option<((OpId, u64), Instant)>);
 
-impl StallDetector {
+impl VolumeCopyStallDetector {
     /// True once for each [`STALLED_AFTER`] in which nothing was copied.
     fn has_stalled(&mut self, op: OpId, copied: u64, now: Instant) -> bool {
         let since = self.0.filter(|(last, _)| *last == (op, copied)).map_or(now, |(_, since)| since);
@@ -108,9 +108,9 @@ pub(super) fn rollback_candidates(volume: &Volume, here: &[ReplicaId], handover:
 /// The last proposal to end a migration. Its result depends only on the volume and the operation, so it is repeated
 /// only after one of them has changed: each proposal is an entry in every node's log.
 #[derive(Debug, Default)]
-struct FinishProposal(Option<(Volume, bool)>);
+struct VolumeMoveFinishProposal(Option<(Volume, bool)>);
 
-impl FinishProposal {
+impl VolumeMoveFinishProposal {
     /// The request to make `now`, if any. The old replica leaves the in-sync set first, so that the mirror does not miss
     /// it.
     fn due(&mut self, state: &ClusterState, it: &Volume, now: UnixMs) -> Option<Command> {
@@ -151,7 +151,7 @@ impl NodeStorage {
         let mut applied = self.0.consensus.watch();
         let mut compared: Option<(OpId, u64)> = None;
         let mut limited: Option<u64> = None;
-        let (mut finish, mut progress) = (FinishProposal::default(), StallDetector::default());
+        let (mut finish, mut progress) = (VolumeMoveFinishProposal::default(), VolumeCopyStallDetector::default());
         loop {
             let state = applied.borrow_and_update().state.clone();
             let Some(it) = state.volumes.get(&id).filter(|it| it.generation == generation) else { return };
@@ -215,7 +215,7 @@ impl NodeStorage {
         handle: &VolumeHandle,
     ) -> bool {
         // A running comparison would find the same. Wait for it rather than restart it.
-        let _guard = self.0.compare_locks.lock(it.id, ComparePurpose::Migration).await;
+        let _guard = self.0.compare_locks.lock(it.id, ReplicaComparePurpose::Migration).await;
         if !is_unchanged(&self.state(), it) {
             return false;
         }
@@ -233,7 +233,7 @@ impl NodeStorage {
             found.mismatches.values().filter_map(|difference| difference.ranges.first()).map(|it| it.start).min();
         let comparison = if let Some(first) = first {
             let differs: Vec<String> = found.mismatches.keys().map(|id| state.replica_location(it, *id)).collect();
-            DigestComparison::Different(format!(
+            ReplicaDigestComparison::Different(format!(
                 "{} differs from {} at byte {first}",
                 differs.join(", "),
                 state.replica_location(it, it.authority)
@@ -243,7 +243,7 @@ impl NodeStorage {
             tracing::warn!(volume = it.name, bytes, "the replica comparison timed out; retrying");
             return false;
         } else {
-            DigestComparison::Equal(CopyReport {
+            ReplicaDigestComparison::Equal(ReplicaCopyReport {
                 copied_bytes: copied,
                 copy_ms: begun.saturating_sub(accepted),
                 compare_ms: millis(asked.elapsed()),
@@ -295,7 +295,7 @@ impl NodeStorage {
     }
 
     async fn maintain_volume(&self, id: VolumeId) {
-        let mut held = match self.hold(id, HoldPurpose::Copy).await {
+        let mut held = match self.hold(id, VolumeHoldPurpose::Copy).await {
             Ok(held) => held,
             // Somebody else has taken it, or its replicas cannot be reached. The next round checks it again.
             Err(why) => {
@@ -349,7 +349,7 @@ mod tests {
 
     /// A volume whose new replica was found equal, and whose old one has left the set.
     fn migrated() -> (ClusterState, Volume) {
-        let kept = Some(VerifiedCopy { since: 0, report: CopyReport::default() });
+        let kept = Some(VerifiedCopy { since: 0, report: ReplicaCopyReport::default() });
         let moving = Some(StorageMigration { op: OP, from: OLD, to: NEW, kept });
         let it = Volume { version: 5, moving, ..volume(&[OLD.0, NEW.0], &[NEW.0]) };
         let kind = OperationKind::MoveVolume {
@@ -370,7 +370,7 @@ mod tests {
 
     #[test]
     fn rejected_proposal_is_retried_only_after_a_change() {
-        let ((state, mut it), mut finish) = (migrated(), FinishProposal::default());
+        let ((state, mut it), mut finish) = (migrated(), VolumeMoveFinishProposal::default());
         let asked = Some(Command::Volume(VolumeCommand::EndVolumeMove { volume: it.id, op: OP, version: 5 }));
         assert_eq!(finish.due(&state, &it, NOW), asked);
         // The log refused it, and makes unrelated decisions.
@@ -409,7 +409,7 @@ mod tests {
         let (other, _) = migrated();
         state.operations = other.operations;
         it = Volume { set: [OLD, NEW, ReplicaId(3)].into(), ..volume(&[1, 2, 3], &[1]) };
-        let kept = Some(VerifiedCopy { since: 0, report: CopyReport::default() });
+        let kept = Some(VerifiedCopy { since: 0, report: ReplicaCopyReport::default() });
         it.moving = Some(StorageMigration { op: OP, from: NEW, to: ReplicaId(3), kept });
         assert_eq!(secondary_replicas(&state, &it, secondary, NOW), [OLD]);
     }
@@ -441,7 +441,7 @@ mod tests {
 
     #[test]
     fn a_slow_copy_has_not_stalled() {
-        let (mut progress, began) = (StallDetector::default(), Instant::now());
+        let (mut progress, began) = (VolumeCopyStallDetector::default(), Instant::now());
         let samples = [(0, 0), (1, 1), (2, 2), (2, 3), (2, 3)];
         let stalled =
             samples.map(|(copied, periods)| progress.has_stalled(OP, copied, began + STALLED_AFTER * periods));
@@ -458,6 +458,6 @@ mod tests {
     fn finish_waits_for_the_old_replica_to_leave() {
         let (state, mut it) = migrated();
         it.set.insert(OLD);
-        assert_eq!(FinishProposal::default().due(&state, &it, NOW), None);
+        assert_eq!(VolumeMoveFinishProposal::default().due(&state, &it, NOW), None);
     }
 }

@@ -4,11 +4,11 @@ use std::time::{Duration, Instant};
 
 use pollux_disk::{Pool, ReplicaFileInfo};
 use pollux_state::id::{PoolId, ReplicaId};
-use pollux_wire::fault::RemoteError;
+use pollux_wire::rpc_error_codes::RemoteError;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Semaphore;
 
-use super::{NodeStorage, reconcile::StorageError};
+use super::{NodeStorage, reconcile::PoolOperationError};
 
 /// Limits the number of pools that are examined at the same time: each occupies a thread for as long as its storage
 /// hangs.
@@ -24,7 +24,7 @@ const SHARED_MS_MAX: u64 = 200;
 const SHARED_AGE_MAX: Duration = Duration::from_secs(60);
 
 /// Space that the replicas of a pool share with each other.
-pub(super) struct SharedSpace {
+pub(super) struct ReflinkSharedSpace {
     names: Vec<String>,
     at: Instant,
     /// Bytes that their sizes count more than once; `None`: it takes too long to know.
@@ -85,13 +85,14 @@ impl NodeStorage {
         let ours = state.pools.values().filter(|pool| pool.node == self.0.me.node);
         let queries = ours.map(|pool| async {
             let query = tokio::time::timeout(Duration::from_millis(QUERY_MS_MAX), self.query_pool(pool.clone()));
-            let space = query.await.unwrap_or_else(|_| Err(StorageError::Timeout(pool.path.clone(), QUERY_MS_MAX)));
+            let space =
+                query.await.unwrap_or_else(|_| Err(PoolOperationError::Timeout(pool.path.clone(), QUERY_MS_MAX)));
             PoolUsage { pool: pool.id, space: space.map_err(|error| RemoteError(error.to_string())) }
         });
         futures::future::join_all(queries).await
     }
 
-    async fn query_pool(&self, pool: pollux_state::volume::Pool) -> Result<PoolCapacity, StorageError> {
+    async fn query_pool(&self, pool: pollux_state::volume::Pool) -> Result<PoolCapacity, PoolOperationError> {
         let (this, id) = (self.clone(), pool.id);
         let has_clones = self
             .state()
@@ -129,14 +130,14 @@ impl NodeStorage {
     fn double_counted_bytes(&self, id: PoolId, pool: &Pool, found: &[ReplicaFileInfo]) -> Option<u64> {
         let names: Vec<String> = found.iter().map(|found| found.name.clone()).collect();
         let shared = || self.0.shared.lock();
-        let fresh = |known: &&SharedSpace| known.names == names && known.at.elapsed() < SHARED_AGE_MAX;
+        let fresh = |known: &&ReflinkSharedSpace| known.names == names && known.at.elapsed() < SHARED_AGE_MAX;
         let known = shared().get(&id).filter(fresh).map(|known| known.double_counted);
         if let Some(double_counted) = known {
             return double_counted;
         }
         let until = Instant::now() + Duration::from_millis(SHARED_MS_MAX);
         let double_counted = pool.double_counted_bytes(names.iter().map(String::as_str), until);
-        shared().insert(id, SharedSpace { names, at: Instant::now(), double_counted });
+        shared().insert(id, ReflinkSharedSpace { names, at: Instant::now(), double_counted });
         double_counted
     }
 }

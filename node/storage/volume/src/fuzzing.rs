@@ -5,7 +5,10 @@ use pollux_disk::{BufferPool, TRANSFER_BYTES_MAX};
 
 use crate::{
     activity_log::frames as log,
-    session::frames::{FrameDecoder, FrameEncoder, ReplyFrame, ReplyHeader, RequestHeader, SendQueue, length},
+    session::frames::{
+        ReplicaFrameDecoder, ReplicaFrameEncoder, ReplicaReplyFrame, ReplicaReplyHeader, ReplicaRequestHeader,
+        ReplicaSendQueue, length,
+    },
 };
 
 /// Decodes `bytes` as session requests and as replies, in chunks of `chunk` bytes.
@@ -14,10 +17,10 @@ use crate::{
 /// If a decoded message exceeds the message limits, or cannot be re-encoded.
 pub fn session(chunk: usize, bytes: &[u8]) {
     let (mut requests, mut replies) = (
-        FrameDecoder::<RequestHeader>::new(BufferPool::default()),
-        FrameDecoder::<ReplyHeader>::new(BufferPool::default()),
+        ReplicaFrameDecoder::<ReplicaRequestHeader>::new(BufferPool::default()),
+        ReplicaFrameDecoder::<ReplicaReplyHeader>::new(BufferPool::default()),
     );
-    let mut encoder = FrameEncoder::default();
+    let mut encoder = ReplicaFrameEncoder::default();
     let (mut requests_failed, mut replies_failed) = (false, false);
     for chunk in bytes.chunks(chunk.max(1)) {
         requests.feed(Bytes::copy_from_slice(chunk));
@@ -29,7 +32,7 @@ pub fn session(chunk: usize, bytes: &[u8]) {
                             && length(&request.data) <= u64::from(TRANSFER_BYTES_MAX)
                     );
                     assert!(
-                        encoder.request(request, &mut SendQueue::default()).is_ok(),
+                        encoder.request(request, &mut ReplicaSendQueue::default()).is_ok(),
                         "a decoded request can be encoded"
                     );
                 }
@@ -40,8 +43,8 @@ pub fn session(chunk: usize, bytes: &[u8]) {
         replies.feed(Bytes::copy_from_slice(chunk));
         while !replies_failed {
             match replies.next() {
-                Ok(Some(ReplyFrame::Reply(done))) => encoder.reply(done, &mut SendQueue::default()),
-                Ok(Some(ReplyFrame::Closed(_)) | None) => break,
+                Ok(Some(ReplicaReplyFrame::Reply(done))) => encoder.reply(done, &mut ReplicaSendQueue::default()),
+                Ok(Some(ReplicaReplyFrame::Closed(_)) | None) => break,
                 Err(_) => replies_failed = true,
             }
         }

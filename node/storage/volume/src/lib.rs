@@ -17,32 +17,34 @@
 pub mod fuzzing;
 
 mod activity_log;
-mod claim;
-mod client;
-mod digest;
-mod drive;
 mod flash;
 mod local;
-mod refusal;
+mod qemu_drive;
+mod range_digest;
 mod registry;
+mod replica_client;
 mod session;
+mod session_claim;
+mod session_refusal;
 mod undo_journal;
 mod volume;
 
-pub use claim::{OpenedSession, ReplicaClaim, ReplicaPath, SessionAuthorizer, SessionId};
-pub use client::{ReplicaClient, ReplicaReply, ReplicaRequest, SessionLost};
-pub use drive::{Drive, DriveHandle, DriveStats};
 pub use flash::{
-    FirmwareFlash, FlashHandle, FlashInitError, TpmSaveTask, TpmSaver, TpmStateError, load as load_state, prepare,
+    FirmwareFlash, FirmwareFlashHandle, FlashInitError, TpmSaveTask, TpmSaver, TpmStateError, load as load_state,
+    prepare,
 };
 pub use local::LocalReplica;
 pub use pollux_mirror::{EpochBoundary, MirrorStopReason};
-pub use refusal::Refusal;
+pub use qemu_drive::{DriveHandle, DriveStats, QemuFacingDrive};
 pub use registry::{PoolFull, ReplicaRegistry, boot_id};
+pub use replica_client::{ReplicaClient, ReplicaReply, ReplicaRequest, ReplicaSessionLost};
 pub use session::{
-    BYTES_IN_FLIGHT_MAX, OPEN_TIMEOUT, REQUESTS_IN_FLIGHT_MAX, RemoteReplica, RemoteReplicaError, SessionEnd, serve,
+    BYTES_IN_FLIGHT_MAX, OPEN_TIMEOUT, REQUESTS_IN_FLIGHT_MAX, RemoteReplica, RemoteReplicaError,
+    ReplicaSessionEndReason, serve,
 };
+pub use session_claim::{OpenedReplicaSession, ReplicaClaim, ReplicaPath, ReplicaSessionAuthorizer, ReplicaSessionId};
+pub use session_refusal::Refusal;
 pub use volume::{
-    ConnectedReplica, InSyncSet, ReplicaComparison, ReplicaConnector, ReplicaMismatch, ReplicaState, SetChange, Volume,
-    VolumeHandle, VolumeHandover, VolumeStartError, VolumeStartParams, VolumeStatus,
+    ConnectedReplica, InSyncSet, InSyncSetChange, ReplicaComparison, ReplicaConnector, ReplicaMismatch, ReplicaState,
+    Volume, VolumeHandle, VolumeHandover, VolumeStartError, VolumeStartParams, VolumeStatus,
 };

@@ -11,30 +11,30 @@
 use std::{collections::BTreeMap, future::poll_fn, io, sync::Arc, task::Poll, time::Duration};
 
 use parking_lot::Mutex;
-use pollux_disk::{CreateError, OpenError, PointInTimeClone, Pool};
-use pollux_mirror::{OpTag, ReplicaFailure, ReplicaOp};
+use pollux_disk::{PointInTimeClone, Pool, ReplicaCreateError, ReplicaOpenError};
+use pollux_mirror::{ReplicaFailure, ReplicaOp, ReplicaOpTag};
 use pollux_wire::{
-    fault::error_chain,
     id::{Generation, ReplicaId},
+    rpc_error_codes::error_chain,
 };
 use tokio::time::Instant;
 use tokio_util::task::TaskTracker;
 
 use crate::{
     activity_log::{
-        file::{self, ActivityLogError, LogFile},
-        frames::LogCorruption,
+        file::{self, ActivityLogError, ActivityLogFile},
+        frames::ActivityLogCorruption,
         ledger::ActivityLog,
     },
-    claim::{OpenedSession, ReplicaClaim, ReplicaPath},
-    client::{ReplicaReply, ReplicaRequest},
     local::{
         LocalReplica,
-        server::ReplicaServer,
+        replica_server::ReplicaServer,
+        session_slot::{ReplicaSessionRevokeReason, ReplicaSessionSlot, drain},
         shared_state::SharedReplicaState,
-        slot::{RevokeReason, SessionSlot, drain},
     },
-    refusal::Refusal,
+    replica_client::{ReplicaReply, ReplicaRequest},
+    session_claim::{OpenedReplicaSession, ReplicaClaim, ReplicaPath},
+    session_refusal::Refusal,
     undo_journal::UndoJournal,
 };
 
@@ -46,22 +46,22 @@ const CLOSE_POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// Opens and fences sessions with local replicas. Clones share the registry.
 #[derive(Debug, Clone)]
 pub struct ReplicaRegistry {
-    inner: Arc<Inner>,
+    inner: Arc<ReplicaRegistryInner>,
 }
 
 #[derive(Debug)]
-struct Inner {
+struct ReplicaRegistryInner {
     boot: String,
     tasks: TaskTracker,
-    entries: Mutex<Entries>,
+    entries: Mutex<ReplicaRegistryEntries>,
     #[cfg(test)]
-    fault: Option<FencingDefect>,
+    fault: Option<InjectedFencingDefect>,
 }
 
 /// Deliberate defects of the fence, for tests that must notice them.
 #[cfg(test)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum FencingDefect {
+enum InjectedFencingDefect {
     /// A session of an older generation begins.
     AcceptsOlder,
     /// A session continues after one of a newer generation has begun.
@@ -71,16 +71,16 @@ enum FencingDefect {
 }
 
 #[derive(Debug, Default)]
-struct Entries {
+struct ReplicaRegistryEntries {
     closed: bool,
-    by_id: BTreeMap<ReplicaId, Arc<tokio::sync::Mutex<ReplicaEntry>>>,
+    by_id: BTreeMap<ReplicaId, Arc<tokio::sync::Mutex<ReplicaRegistryEntry>>>,
 }
 
 /// One replica. It is locked while it is being opened or ended, and others wait for that.
 #[derive(Debug, Default)]
-struct ReplicaEntry {
+struct ReplicaRegistryEntry {
     /// The last session that was admitted.
-    slot: Option<Arc<SessionSlot>>,
+    slot: Option<Arc<ReplicaSessionSlot>>,
     /// The highest generation that was admitted.
     fence: Generation,
     /// The server between two sessions: taken from one, and not yet given to the next.
@@ -109,21 +109,21 @@ impl ReplicaPath {
     /// Creates an empty replica of a volume of `size` bytes. Blocks on storage.
     ///
     /// # Errors
-    /// See [`CreateError`].
-    pub fn create(&self, size: u64) -> Result<(), CreateError> {
+    /// See [`ReplicaCreateError`].
+    pub fn create(&self, size: u64) -> Result<(), ReplicaCreateError> {
         self.pool.create_with(&self.name, size, &[(file::NAME, &file::initial_contents())])
     }
 
     /// Like [`Self::create`], as a clone of a replica in the same pool. It gives up once `is_wanted` is false.
     ///
     /// # Errors
-    /// See [`CreateError`].
+    /// See [`ReplicaCreateError`].
     pub fn create_clone(
         &self,
         source: &PointInTimeClone,
         size: u64,
         is_wanted: &dyn Fn() -> bool,
-    ) -> Result<(), CreateError> {
+    ) -> Result<(), ReplicaCreateError> {
         self.pool.create_from(&self.name, (source, size), &[(file::NAME, &file::initial_contents())], is_wanted)
     }
 }
@@ -134,7 +134,7 @@ impl ReplicaRegistry {
     pub fn new(boot: String) -> Self {
         let (tasks, entries) = (TaskTracker::new(), Mutex::default());
         Self {
-            inner: Arc::new(Inner {
+            inner: Arc::new(ReplicaRegistryInner {
                 boot,
                 tasks,
                 entries,
@@ -153,7 +153,7 @@ impl ReplicaRegistry {
         &self,
         claim: &ReplicaClaim,
         location: &ReplicaPath,
-    ) -> Result<OpenedSession<LocalReplica>, Refusal> {
+    ) -> Result<OpenedReplicaSession<LocalReplica>, Refusal> {
         self.open_at_epoch(claim, location, None).await
     }
 
@@ -167,7 +167,7 @@ impl ReplicaRegistry {
         claim: &ReplicaClaim,
         location: &ReplicaPath,
         epoch: Option<u64>,
-    ) -> Result<OpenedSession<LocalReplica>, Refusal> {
+    ) -> Result<OpenedReplicaSession<LocalReplica>, Refusal> {
         let entry = self.entry(claim.replica)?;
         let mut entry = entry.lock().await;
         #[cfg(test)]
@@ -187,9 +187,14 @@ impl ReplicaRegistry {
         }
         let Some(server) = entry.idle_server.take() else { return Err(unavailable(claim, "it was closed meanwhile")) };
         let dirty_map = server.dirty_map().clone();
-        let slot = SessionSlot::new(*claim, server, self.inner.tasks.clone());
+        let slot = ReplicaSessionSlot::new(*claim, server, self.inner.tasks.clone());
         entry.slot = Some(Arc::clone(&slot));
-        Ok(OpenedSession { client: LocalReplica::new(slot), dirty_map, boot_id: self.inner.boot.clone(), written })
+        Ok(OpenedReplicaSession {
+            client: LocalReplica::new(slot),
+            dirty_map,
+            boot_id: self.inner.boot.clone(),
+            written,
+        })
     }
 
     /// Fences the previous owner, and stores the writes that would return the replica to the end of `epoch`. They take effect at
@@ -246,7 +251,7 @@ impl ReplicaRegistry {
         let entry = self.entries().by_id.get(&replica).cloned();
         if let Some(entry) = entry {
             let mut entry = entry.lock().await;
-            entry.revoke(&RevokeReason::Ended(why.to_owned())).await;
+            entry.revoke(&ReplicaSessionRevokeReason::Ended(why.to_owned())).await;
             entry.idle_server = None;
             entry.shared.undo_log.lock().end_epoch(None);
         }
@@ -266,7 +271,7 @@ impl ReplicaRegistry {
         self.inner.tasks.wait().await;
     }
 
-    fn entry(&self, replica: ReplicaId) -> Result<Arc<tokio::sync::Mutex<ReplicaEntry>>, Refusal> {
+    fn entry(&self, replica: ReplicaId) -> Result<Arc<tokio::sync::Mutex<ReplicaRegistryEntry>>, Refusal> {
         let mut entries = self.entries();
         if entries.closed {
             return Err(Refusal::Unavailable { replica, why: "its node's daemon is being stopped".into() });
@@ -274,12 +279,12 @@ impl ReplicaRegistry {
         Ok(Arc::clone(entries.by_id.entry(replica).or_default()))
     }
 
-    fn entries(&self) -> parking_lot::MutexGuard<'_, Entries> {
+    fn entries(&self) -> parking_lot::MutexGuard<'_, ReplicaRegistryEntries> {
         self.inner.entries.lock()
     }
 }
 
-impl ReplicaEntry {
+impl ReplicaRegistryEntry {
     /// Fences older sessions, and leaves the replica open and idle in `between`.
     async fn admit(&mut self, claim: &ReplicaClaim, location: &ReplicaPath) -> Result<(), Refusal> {
         self.check_claim(claim)?;
@@ -351,7 +356,7 @@ impl ReplicaEntry {
     }
 
     /// Takes the server from the current session, if any, and waits until nothing is in flight.
-    async fn revoke(&mut self, why: &RevokeReason) {
+    async fn revoke(&mut self, why: &ReplicaSessionRevokeReason) {
         if let Some(server) = self.slot.as_ref().and_then(|slot| slot.take(why.clone())) {
             self.idle_server = Some(server);
         }
@@ -388,7 +393,7 @@ impl ReplicaEntry {
 }
 
 /// Tag of the single request that a replica gets between two sessions.
-const SOLE_TAG: OpTag = OpTag(0);
+const SOLE_TAG: ReplicaOpTag = ReplicaOpTag(0);
 
 /// Waits for that request.
 async fn finish(server: &mut ReplicaServer, mut done: Vec<ReplicaReply>, claim: &ReplicaClaim) -> Result<(), Refusal> {
@@ -405,11 +410,11 @@ async fn finish(server: &mut ReplicaServer, mut done: Vec<ReplicaReply>, claim: 
 }
 
 /// The reason with which the previous session ends.
-fn revoke_reason(claim: &ReplicaClaim, fence: Generation) -> RevokeReason {
+fn revoke_reason(claim: &ReplicaClaim, fence: Generation) -> ReplicaSessionRevokeReason {
     if claim.generation > fence {
-        RevokeReason::Fenced
+        ReplicaSessionRevokeReason::Fenced
     } else {
-        RevokeReason::Ended(format!("a newer session with {} has begun", claim.replica))
+        ReplicaSessionRevokeReason::Ended(format!("a newer session with {} has begun", claim.replica))
     }
 }
 
@@ -423,14 +428,16 @@ async fn open_server(
         match location.pool.open_replica(&location.name, claim.size, location.engine).await {
             // A session that has just left is still closing it: its threads release the file one after the other, and
             // the kernel does not report when the lock is free.
-            Err(OpenError::Busy { .. }) if Instant::now() < until => tokio::time::sleep(CLOSE_POLL_INTERVAL).await,
+            Err(ReplicaOpenError::Busy { .. }) if Instant::now() < until => {
+                tokio::time::sleep(CLOSE_POLL_INTERVAL).await
+            }
             opened => break opened,
         }
     };
     let replica = replica.map_err(|error| open_refusal(claim, &error))?;
     let sidecars = replica.sidecars();
     let opened = tokio::task::spawn_blocking(move || {
-        LogFile::open(sidecars.clone()).inspect_err(|error| {
+        ActivityLogFile::open(sidecars.clone()).inspect_err(|error| {
             // Recording the failure also shows it in the list of the pool's replicas.
             if is_permanent(error)
                 && let Err(error) = sidecars.mark_failed(&error_chain(error))
@@ -455,20 +462,20 @@ async fn open_server(
 fn is_permanent(error: &ActivityLogError) -> bool {
     match error {
         ActivityLogError::Damaged(damage) => {
-            !matches!(damage, LogCorruption::Version { .. } | LogCorruption::UnknownRecord { .. })
+            !matches!(damage, ActivityLogCorruption::Version { .. } | ActivityLogCorruption::UnknownRecord { .. })
         }
         ActivityLogError::Missing | ActivityLogError::Io(_) => false,
     }
 }
 
-fn open_refusal(claim: &ReplicaClaim, error: &OpenError) -> Refusal {
+fn open_refusal(claim: &ReplicaClaim, error: &ReplicaOpenError) -> Refusal {
     let (replica, why) = (claim.replica, error_chain(error));
     match error {
-        OpenError::NotFound { .. }
-        | OpenError::NotAReplica { .. }
-        | OpenError::WrongSize { .. }
-        | OpenError::Failed { .. } => Refusal::OutOfUse { replica, why },
-        OpenError::Busy { .. } | OpenError::Io { .. } => Refusal::Unavailable { replica, why },
+        ReplicaOpenError::NotFound { .. }
+        | ReplicaOpenError::NotAReplica { .. }
+        | ReplicaOpenError::WrongSize { .. }
+        | ReplicaOpenError::Failed { .. } => Refusal::OutOfUse { replica, why },
+        ReplicaOpenError::Busy { .. } | ReplicaOpenError::Io { .. } => Refusal::Unavailable { replica, why },
     }
 }
 

@@ -8,14 +8,14 @@ use std::{
     time::Duration,
 };
 
-use pollux_disk::{Disk, DiskOp, DiskOutput, EngineKind, IoCompletion, IoTag as DiskTag, Pool};
+use pollux_disk::{Disk, DiskOp, DiskOpOutput, IoCompletion, IoEngineKind, IoTag as DiskTag, Pool};
 use pollux_mirror::{ExtentSet, ReplicaFailure, ReplicaOp, WriteKind};
 use pollux_wire::id::{Incarnation, NodeId, Owner, VolumeId};
 
 use super::*;
 use crate::{
     activity_log::frames,
-    client::{ReplicaClient, ReplicaReply, ReplicaRequest, SessionLost},
+    replica_client::{ReplicaClient, ReplicaReply, ReplicaRequest, ReplicaSessionLost},
 };
 
 const SIZE: u64 = 1 << 24;
@@ -51,7 +51,7 @@ impl Disk for StallingDisk {
         let mut stalled = self.0.lock();
         stalled.waker = Some(cx.waker().clone());
         let before = done.len();
-        done.extend(stalled.ended.drain(..).map(|tag| IoCompletion { tag, result: Ok(DiskOutput::Done) }));
+        done.extend(stalled.ended.drain(..).map(|tag| IoCompletion { tag, result: Ok(DiskOpOutput::Done) }));
         if done.len() > before { Poll::Ready(()) } else { Poll::Pending }
     }
 }
@@ -66,28 +66,30 @@ fn release(stalled: &SharedStalledIo) {
     }
 }
 
-struct RegistryFixture {
+struct ReplicaRegistryFixture {
     directory: tempfile::TempDir,
     location: ReplicaPath,
     registry: ReplicaRegistry,
 }
 
-impl RegistryFixture {
-    fn new(fault: Option<FencingDefect>) -> Self {
+impl ReplicaRegistryFixture {
+    fn new(fault: Option<InjectedFencingDefect>) -> Self {
         let directory = tempfile::tempdir().unwrap();
         let pool = Pool::open(directory.path()).unwrap();
-        let location = ReplicaPath { pool, name: "v".to_owned(), engine: EngineKind::Threads, rewind: None };
+        let location = ReplicaPath { pool, name: "v".to_owned(), engine: IoEngineKind::Threads, rewind: None };
         location.create(SIZE).unwrap();
         let (tasks, entries) = (TaskTracker::new(), Mutex::default());
-        let registry = ReplicaRegistry { inner: Arc::new(Inner { boot: "a boot".to_owned(), tasks, entries, fault }) };
+        let registry = ReplicaRegistry {
+            inner: Arc::new(ReplicaRegistryInner { boot: "a boot".to_owned(), tasks, entries, fault }),
+        };
         Self { directory, location, registry }
     }
 
     /// Opens the replica with a disk that holds its requests back. `divert`: jobs of the log write to this file.
     async fn open_stalled(&self, divert: Option<File>) -> SharedStalledIo {
         let claim = claim(1, 1);
-        let replica = self.location.pool.open_replica("v", SIZE, EngineKind::Threads).await.unwrap();
-        let (mut log, replayed, capacity) = LogFile::open(replica.sidecars()).unwrap();
+        let replica = self.location.pool.open_replica("v", SIZE, IoEngineKind::Threads).await.unwrap();
+        let (mut log, replayed, capacity) = ActivityLogFile::open(replica.sidecars()).unwrap();
         if let Some(file) = divert {
             log = log.diverted(file);
         }
@@ -108,7 +110,7 @@ impl RegistryFixture {
         self.registry.open(claim, &self.location).await.map(|opened| opened.client)
     }
 
-    fn log(&self) -> frames::ReplayedLog {
+    fn log(&self) -> frames::ReplayedActivityLog {
         frames::replay(&fs::read(self.directory.path().join("v/log")).unwrap()).unwrap()
     }
 }
@@ -121,7 +123,7 @@ fn claim(node: u64, generation: u64) -> ReplicaClaim {
 fn write(tag: u64) -> ReplicaRequest {
     let data = vec![pollux_disk::ReadSegment::Data(vec![1; 4096].into())];
     ReplicaRequest {
-        tag: OpTag(tag),
+        tag: ReplicaOpTag(tag),
         op: ReplicaOp::Modify { change: WriteKind::Write, durable: false },
         range: 0..4096,
         data,
@@ -132,7 +134,7 @@ fn write(tag: u64) -> ReplicaRequest {
 async fn poll_until(
     replica: &mut LocalReplica,
     mut condition: impl FnMut(&[ReplicaReply]) -> bool,
-) -> Result<Vec<ReplicaReply>, SessionLost> {
+) -> Result<Vec<ReplicaReply>, ReplicaSessionLost> {
     let mut done = Vec::new();
     let waiting = poll_fn(|cx| {
         while !condition(&done) {
@@ -152,7 +154,7 @@ async fn poll_until(
 
 /// A session with one write that the disk has not ended.
 async fn open_with_pending_write(
-    fixture: &RegistryFixture,
+    fixture: &ReplicaRegistryFixture,
     stalled: &SharedStalledIo,
     claim: &ReplicaClaim,
 ) -> LocalReplica {
@@ -167,37 +169,37 @@ impl ReplicaRegistry {
     /// Opens an entry as a faulty registry would, which the check must detect.
     pub(super) fn open_defective(
         &self,
-        entry: &mut ReplicaEntry,
+        entry: &mut ReplicaRegistryEntry,
         claim: &ReplicaClaim,
-    ) -> Option<OpenedSession<LocalReplica>> {
-        let opened = |slot| OpenedSession {
+    ) -> Option<OpenedReplicaSession<LocalReplica>> {
+        let opened = |slot| OpenedReplicaSession {
             client: LocalReplica::new(slot),
-            dirty_map: pollux_mirror::DirtyMap::default(),
+            dirty_map: pollux_mirror::ReplicaDirtyBitmaps::default(),
             boot_id: String::new(),
             written: None,
         };
         let slot = entry.slot.clone()?;
         match self.inner.fault? {
-            FencingDefect::AcceptsOlder if claim.generation < entry.fence => {
-                let server = slot.take(RevokeReason::Fenced)?;
-                let slot = SessionSlot::new(*claim, server, self.inner.tasks.clone());
+            InjectedFencingDefect::AcceptsOlder if claim.generation < entry.fence => {
+                let server = slot.take(ReplicaSessionRevokeReason::Fenced)?;
+                let slot = ReplicaSessionSlot::new(*claim, server, self.inner.tasks.clone());
                 entry.slot = Some(slot.clone());
                 Some(opened(slot))
             }
-            FencingDefect::OlderContinues if claim.generation > entry.fence => Some(opened(slot)),
-            FencingDefect::DoesNotWait => {
-                let server = slot.take(RevokeReason::Fenced)?;
-                let slot = SessionSlot::new(*claim, server, self.inner.tasks.clone());
+            InjectedFencingDefect::OlderContinues if claim.generation > entry.fence => Some(opened(slot)),
+            InjectedFencingDefect::DoesNotWait => {
+                let server = slot.take(ReplicaSessionRevokeReason::Fenced)?;
+                let slot = ReplicaSessionSlot::new(*claim, server, self.inner.tasks.clone());
                 entry.slot = Some(slot.clone());
                 Some(opened(slot))
             }
-            FencingDefect::AcceptsOlder | FencingDefect::OlderContinues => None,
+            InjectedFencingDefect::AcceptsOlder | InjectedFencingDefect::OlderContinues => None,
         }
     }
 }
 
-async fn check_stale_open(fault: Option<FencingDefect>) -> Result<(), String> {
-    let fixture = RegistryFixture::new(fault);
+async fn check_stale_open(fault: Option<InjectedFencingDefect>) -> Result<(), String> {
+    let fixture = ReplicaRegistryFixture::new(fault);
     let _newer = fixture.open(&claim(1, 6)).await.unwrap();
     match fixture.open(&claim(2, 5)).await {
         Err(Refusal::Fenced { seen: Generation(6), .. }) => Ok(()),
@@ -205,8 +207,8 @@ async fn check_stale_open(fault: Option<FencingDefect>) -> Result<(), String> {
     }
 }
 
-async fn check_stale_session(fault: Option<FencingDefect>) -> Result<(), String> {
-    let fixture = RegistryFixture::new(fault);
+async fn check_stale_session(fault: Option<InjectedFencingDefect>) -> Result<(), String> {
+    let fixture = ReplicaRegistryFixture::new(fault);
     let stalled = fixture.open_stalled(None).await;
     let mut older = open_with_pending_write(&fixture, &stalled, &claim(1, 5)).await;
     let newer = claim(2, 6);
@@ -233,8 +235,8 @@ async fn check_stale_session(fault: Option<FencingDefect>) -> Result<(), String>
     Ok(())
 }
 
-async fn check_drain(fault: Option<FencingDefect>, leaves: bool) -> Result<(), String> {
-    let fixture = RegistryFixture::new(fault);
+async fn check_drain(fault: Option<InjectedFencingDefect>, leaves: bool) -> Result<(), String> {
+    let fixture = ReplicaRegistryFixture::new(fault);
     let stalled = fixture.open_stalled(None).await;
     let mut older = Some(open_with_pending_write(&fixture, &stalled, &claim(1, 5)).await);
     if leaves {
@@ -254,7 +256,7 @@ async fn check_drain(fault: Option<FencingDefect>, leaves: bool) -> Result<(), S
     match older {
         None => Ok(()),
         Some(mut older) => match poll_until(&mut older, |_| false).await {
-            Err(SessionLost { reason }) if reason.contains("newer session") => Ok(()),
+            Err(ReplicaSessionLost { reason }) if reason.contains("newer session") => Ok(()),
             other => Err(format!("{other:?}")),
         },
     }
@@ -263,13 +265,15 @@ async fn check_drain(fault: Option<FencingDefect>, leaves: bool) -> Result<(), S
 #[tokio::test]
 async fn stale_generation_cannot_open_a_session() {
     check_stale_open(None).await.unwrap();
-    check_stale_open(Some(FencingDefect::AcceptsOlder)).await.expect_err("accepting a stale generation is detected");
+    check_stale_open(Some(InjectedFencingDefect::AcceptsOlder))
+        .await
+        .expect_err("accepting a stale generation is detected");
 }
 
 #[tokio::test]
 async fn stale_session_is_fenced() {
     check_stale_session(None).await.unwrap();
-    let found = check_stale_session(Some(FencingDefect::OlderContinues)).await;
+    let found = check_stale_session(Some(InjectedFencingDefect::OlderContinues)).await;
     found.expect_err("a continuing stale session is detected");
 }
 
@@ -278,13 +282,13 @@ async fn new_session_waits_for_previous_to_drain() {
     for leaves in [false, true] {
         check_drain(None, leaves).await.unwrap();
     }
-    let found = check_drain(Some(FencingDefect::DoesNotWait), false).await;
+    let found = check_drain(Some(InjectedFencingDefect::DoesNotWait), false).await;
     found.expect_err("skipping the drain is detected");
 }
 
 #[tokio::test]
 async fn cancelled_open_leaves_the_replica_usable() {
-    let fixture = RegistryFixture::new(None);
+    let fixture = ReplicaRegistryFixture::new(None);
     let stalled = fixture.open_stalled(None).await;
     let _older = open_with_pending_write(&fixture, &stalled, &claim(1, 5)).await;
     let impatient = claim(2, 6);
@@ -301,7 +305,7 @@ async fn cancelled_open_leaves_the_replica_usable() {
 
 #[tokio::test]
 async fn close_drains_io_and_releases_the_replica() {
-    let fixture = RegistryFixture::new(None);
+    let fixture = ReplicaRegistryFixture::new(None);
     let stalled = fixture.open_stalled(None).await;
     drop(open_with_pending_write(&fixture, &stalled, &claim(1, 5)).await);
     let mut closing = pin!(fixture.registry.close());
@@ -318,7 +322,7 @@ async fn close_drains_io_and_releases_the_replica() {
 
 #[tokio::test]
 async fn generation_and_extent_are_logged_before_io() {
-    let fixture = RegistryFixture::new(None);
+    let fixture = ReplicaRegistryFixture::new(None);
     let stalled = fixture.open_stalled(None).await;
     let mut replica = fixture.open(&claim(1, 5)).await.unwrap();
     assert_eq!(fixture.log().fence, Generation(5));
@@ -337,7 +341,7 @@ async fn generation_and_extent_are_logged_before_io() {
 
 #[tokio::test]
 async fn write_fails_when_the_log_has_no_space() {
-    let fixture = RegistryFixture::new(None);
+    let fixture = ReplicaRegistryFixture::new(None);
     let stalled = fixture.open_stalled(Some(File::options().write(true).open("/dev/full").unwrap())).await;
     assert_eq!(fixture.registry.check_pool_full(REPLICA, &fixture.location.pool).await, None);
     // The log has no space for the fence either.
@@ -346,17 +350,17 @@ async fn write_fails_when_the_log_has_no_space() {
     let waits = fixture.registry.check_pool_full(REPLICA, &fixture.location.pool).await.expect("it ran out of space");
     assert!(waits.to_string().starts_with("the pool is full"), "{waits}");
     let server = fixture.registry.entry(REPLICA).unwrap().lock().await.idle_server.take().unwrap();
-    let slot = SessionSlot::new(claim(1, 5), server, TaskTracker::new());
+    let slot = ReplicaSessionSlot::new(claim(1, 5), server, TaskTracker::new());
     let mut replica = LocalReplica::new(slot);
     replica.submit(write(1));
     let done = poll_until(&mut replica, |done| done.len() == 1).await.unwrap();
-    assert_eq!(done, [ReplicaReply { tag: OpTag(1), outcome: Err(ReplicaFailure::NoSpace) }]);
+    assert_eq!(done, [ReplicaReply { tag: ReplicaOpTag(1), outcome: Err(ReplicaFailure::NoSpace) }]);
     assert!(stalled.lock().held.is_empty());
 }
 
 #[tokio::test]
 async fn log_write_error_fails_the_replica_permanently() {
-    let fixture = RegistryFixture::new(None);
+    let fixture = ReplicaRegistryFixture::new(None);
     let stalled = fixture.open_stalled(Some(File::open("/dev/null").unwrap())).await;
     let refused = fixture.open(&claim(1, 5)).await.unwrap_err();
     assert!(
@@ -378,7 +382,7 @@ async fn log_write_error_fails_the_replica_permanently() {
 
 #[tokio::test]
 async fn damaged_or_missing_log_is_reported() {
-    let fixture = RegistryFixture::new(None);
+    let fixture = ReplicaRegistryFixture::new(None);
     drop(fixture.open(&claim(1, 5)).await.unwrap());
     let path = fixture.directory.path().join("v/log");
     let intact = fs::read(&path).unwrap();
@@ -409,7 +413,7 @@ async fn request(
     let bytes = usize::try_from(range.end - range.start).unwrap();
     let writes = matches!(op, ReplicaOp::Modify { change: WriteKind::Write, .. });
     let data = if writes { vec![pollux_disk::ReadSegment::Data(vec![fill; bytes].into())] } else { Vec::new() };
-    replica.submit(ReplicaRequest { tag: OpTag(1), op, range, data });
+    replica.submit(ReplicaRequest { tag: ReplicaOpTag(1), op, range, data });
     let mut done = poll_until(replica, |done| done.len() == 1).await.unwrap();
     done.remove(0).outcome.unwrap()
 }
@@ -427,8 +431,8 @@ async fn blocks_after_a_takeover(as_of: Option<u64>) -> [u8; 4] {
     blocks_of(&with_half_an_epoch().await, &claim(2, 6), as_of).await
 }
 
-async fn with_half_an_epoch() -> RegistryFixture {
-    let fixture = RegistryFixture::new(None);
+async fn with_half_an_epoch() -> ReplicaRegistryFixture {
+    let fixture = ReplicaRegistryFixture::new(None);
     let mut owner = fixture.open(&claim(1, 5)).await.unwrap();
     let write = ReplicaOp::Modify { change: WriteKind::Write, durable: false };
     let epoch = |ended| ReplicaOp::Epoch(Some(pollux_mirror::EpochBoundary { pair: 1, ended, safe: 0 }));
@@ -443,7 +447,7 @@ async fn with_half_an_epoch() -> RegistryFixture {
     fixture
 }
 
-async fn blocks_of(fixture: &RegistryFixture, claim: &ReplicaClaim, as_of: Option<u64>) -> [u8; 4] {
+async fn blocks_of(fixture: &ReplicaRegistryFixture, claim: &ReplicaClaim, as_of: Option<u64>) -> [u8; 4] {
     let opened = fixture.registry.open_at_epoch(claim, &fixture.location, as_of).await.unwrap();
     assert_eq!(opened.dirty_map.active(), &ExtentSet::covering(&(0..1)), "it may differ from others");
     let mut next = opened.client;

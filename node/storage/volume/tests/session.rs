@@ -46,7 +46,9 @@ async fn every_operation_works_remotely() {
         .await
         .unwrap();
     let copied = vec![ReadSegment::Zeroes(4096), ReadSegment::Data(pattern(512, 9).into()), ReadSegment::Zeroes(3584)];
-    request(&mut client, (ReplicaOp::Copy { read: pollux_mirror::OpTag(5) }, copied), 16384..24576).await.unwrap();
+    request(&mut client, (ReplicaOp::Copy { read: pollux_mirror::ReplicaOpTag(5) }, copied), 16384..24576)
+        .await
+        .unwrap();
     let mut expected = pattern(65536, 1);
     expected[..24576].fill(0);
     expected[20480..20992].copy_from_slice(&pattern(512, 9));
@@ -100,7 +102,7 @@ async fn concurrent_requests_complete_exactly_once() {
     for number in 0..400_u64 {
         let (op, data) = write(&pattern(4096, u8::try_from(number % 200).unwrap()), number % 50 == 0);
         let range = number * 4096..(number + 1) * 4096;
-        client.submit(ReplicaRequest { tag: pollux_mirror::OpTag(number), op, range, data });
+        client.submit(ReplicaRequest { tag: pollux_mirror::ReplicaOpTag(number), op, range, data });
     }
     let mut tags: Vec<u64> = wait_for_replies(&mut client, 400).await.unwrap().iter().map(|done| done.tag.0).collect();
     tags.sort_unstable();
@@ -178,7 +180,12 @@ async fn session_ends_with_its_link_or_either_side() {
     assert!(wait_for_close(&mut client).await.ends_with("the replica is being removed"));
 
     let mut client = RemoteReplica::open(&a.endpoint, &b.to(), &claim(1, 5)).await.unwrap().client;
-    client.submit(ReplicaRequest { tag: pollux_mirror::OpTag(1), op: ReplicaOp::Flush, range: 0..0, data: Vec::new() });
+    client.submit(ReplicaRequest {
+        tag: pollux_mirror::ReplicaOpTag(1),
+        op: ReplicaOp::Flush,
+        range: 0..0,
+        data: Vec::new(),
+    });
     b.endpoint.close().await;
     let reason = wait_for_close(&mut client).await;
     assert!(reason.starts_with("replica-7 on node-2: "), "{reason}");

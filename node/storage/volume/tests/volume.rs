@@ -13,15 +13,16 @@ use std::{
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use pollux_disk::{Disk, DiskError, DiskOp, DiskOutput, EngineKind, IoTag, Pool, ReadSegment, perform};
+use pollux_disk::{Disk, DiskError, DiskOp, DiskOpOutput, IoEngineKind, IoTag, Pool, ReadSegment, perform};
 use pollux_mirror::{EpochBoundary, MirrorLimits, ReplicaFailure, ReplicaOp, VolumeTakeoverError};
 use pollux_volume::{
-    ConnectedReplica, Drive, InSyncSet, ReplicaClaim, ReplicaClient, ReplicaConnector, ReplicaPath, ReplicaRegistry,
-    ReplicaReply, SessionLost, SetChange, Volume, VolumeHandle, VolumeHandover, VolumeStartError, VolumeStartParams,
+    ConnectedReplica, InSyncSet, InSyncSetChange, QemuFacingDrive, ReplicaClaim, ReplicaClient, ReplicaConnector,
+    ReplicaPath, ReplicaRegistry, ReplicaReply, ReplicaSessionLost, Volume, VolumeHandle, VolumeHandover,
+    VolumeStartError, VolumeStartParams,
 };
 use pollux_wire::{
-    fault::BoxError,
     id::{Generation, Incarnation, NodeId, Owner, ReplicaId, VolumeId},
+    rpc_error_codes::BoxError,
 };
 use tokio::sync::watch;
 
@@ -36,10 +37,10 @@ const ME: Owner = Owner { node: NodeId(1), incarnation: Incarnation(1) };
 /// Two replicas in two pools, and a log that commits immediately. Links can be cut, and pools filled.
 struct VolumeFixture {
     dir: tempfile::TempDir,
-    inner: Arc<Inner>,
+    inner: Arc<VolumeFixtureInner>,
 }
 
-struct Inner {
+struct VolumeFixtureInner {
     registry: Mutex<ReplicaRegistry>,
     locations: BTreeMap<ReplicaId, ReplicaPath>,
     cut: watch::Sender<BTreeSet<ReplicaId>>,
@@ -53,7 +54,7 @@ struct Inner {
     /// Number of bandwidth requests.
     grant_requests: AtomicU32,
     set: watch::Sender<InSyncSet>,
-    proposals: Mutex<Vec<SetChange>>,
+    proposals: Mutex<Vec<InSyncSetChange>>,
     /// The log has given the right to write to another generation, and refuses all changes of the set.
     superseded: AtomicBool,
     generation: Mutex<Generation>,
@@ -61,10 +62,10 @@ struct Inner {
     authority: Mutex<ReplicaId>,
 }
 
-struct TestConnector(Arc<Inner>, Generation);
+struct TestReplicaConnector(Arc<VolumeFixtureInner>, Generation);
 
 /// A replica client that can lose its link or run out of space.
-struct FaultyClient {
+struct FaultyReplicaClient {
     client: Box<dyn ReplicaClient>,
     id: ReplicaId,
     cut: watch::Receiver<BTreeSet<ReplicaId>>,
@@ -74,7 +75,7 @@ struct FaultyClient {
     reported: bool,
 }
 
-impl ReplicaClient for FaultyClient {
+impl ReplicaClient for FaultyReplicaClient {
     fn submit(&mut self, request: pollux_volume::ReplicaRequest) {
         if matches!(request.op, ReplicaOp::Digest(_)) {
             self.digests.fetch_add(1, Ordering::Relaxed);
@@ -92,12 +93,12 @@ impl ReplicaClient for FaultyClient {
         &mut self,
         cx: &mut std::task::Context<'_>,
         done: &mut Vec<ReplicaReply>,
-    ) -> std::task::Poll<Result<(), SessionLost>> {
+    ) -> std::task::Poll<Result<(), ReplicaSessionLost>> {
         if self.cut.borrow().contains(&self.id) {
             if std::mem::replace(&mut self.reported, true) {
                 return std::task::Poll::Pending;
             }
-            return std::task::Poll::Ready(Err(SessionLost { reason: "the link was cut".into() }));
+            return std::task::Poll::Ready(Err(ReplicaSessionLost { reason: "the link was cut".into() }));
         }
         if !self.refused.is_empty() {
             done.append(&mut self.refused);
@@ -111,7 +112,7 @@ impl ReplicaClient for FaultyClient {
     }
 }
 
-impl ReplicaConnector for TestConnector {
+impl ReplicaConnector for TestReplicaConnector {
     fn open(&self, replica: ReplicaId) -> BoxFuture<'static, Result<ConnectedReplica, BoxError>> {
         let (inner, generation) = (Arc::clone(&self.0), self.1);
         Box::pin(async move {
@@ -124,7 +125,8 @@ impl ReplicaConnector for TestConnector {
             *inner.opened.lock().unwrap().entry(replica).or_default() += 1;
             let (cut, full) = (inner.cut.subscribe(), inner.full.subscribe());
             let (client, digests) = (Box::new(opened.client), Arc::clone(&inner.digests));
-            let client = FaultyClient { client, id: replica, cut, full, digests, refused: Vec::new(), reported: false };
+            let client =
+                FaultyReplicaClient { client, id: replica, cut, full, digests, refused: Vec::new(), reported: false };
             Ok(ConnectedReplica {
                 client: Box::new(client),
                 dirty_map: opened.dirty_map,
@@ -134,7 +136,7 @@ impl ReplicaConnector for TestConnector {
         })
     }
 
-    fn propose_change(&self, change: SetChange) -> BoxFuture<'static, ()> {
+    fn propose_change(&self, change: InSyncSetChange) -> BoxFuture<'static, ()> {
         let inner = Arc::clone(&self.0);
         Box::pin(async move {
             inner.proposals.lock().unwrap().push(change.clone());
@@ -142,13 +144,13 @@ impl ReplicaConnector for TestConnector {
                 return;
             }
             inner.set.send_if_modified(|set| {
-                let (SetChange::Leave { version, .. } | SetChange::Join { version, .. }) = change;
+                let (InSyncSetChange::Leave { version, .. } | InSyncSetChange::Join { version, .. }) = change;
                 if version != set.version {
                     return false;
                 }
                 match change {
-                    SetChange::Leave { replica, .. } => drop(set.members.remove(&replica)),
-                    SetChange::Join { replica, .. } => drop(set.members.insert(replica)),
+                    InSyncSetChange::Leave { replica, .. } => drop(set.members.remove(&replica)),
+                    InSyncSetChange::Join { replica, .. } => drop(set.members.insert(replica)),
                 }
                 set.version += 1;
                 true
@@ -178,13 +180,13 @@ impl VolumeFixture {
             std::fs::create_dir(&path).unwrap();
             let pool = Pool::open(&path).unwrap();
             let location =
-                ReplicaPath { pool, name: format!("volume-1-{id}"), engine: EngineKind::default(), rewind: None };
+                ReplicaPath { pool, name: format!("volume-1-{id}"), engine: IoEngineKind::default(), rewind: None };
             location.create(SIZE).unwrap();
             locations.insert(id, location);
         }
         let set =
             InSyncSet { version: 1, members: [R1, R2].into(), replicas: [R1, R2].into(), retiring: BTreeSet::new() };
-        let inner = Inner {
+        let inner = VolumeFixtureInner {
             registry: Mutex::new(ReplicaRegistry::new("boot".into())),
             locations,
             cut: watch::Sender::default(),
@@ -223,7 +225,7 @@ impl VolumeFixture {
             prefer: vec![R1],
             limits,
         };
-        let connector = TestConnector(Arc::clone(&self.inner), generation);
+        let connector = TestReplicaConnector(Arc::clone(&self.inner), generation);
         Volume::start(plan, Arc::new(connector), self.inner.set.subscribe()).await
     }
 
@@ -268,13 +270,13 @@ impl VolumeFixture {
     }
 }
 
-async fn write(volume: &mut Volume, offset: u64, byte: u8, bytes: usize) -> Result<DiskOutput, DiskError> {
+async fn write(volume: &mut Volume, offset: u64, byte: u8, bytes: usize) -> Result<DiskOpOutput, DiskError> {
     let data = Bytes::from(vec![byte; bytes]);
     perform(volume, DiskOp::Write { offset, data, durable: false }).await
 }
 
 async fn read(volume: &mut Volume, offset: u64, bytes: u32) -> Vec<u8> {
-    let DiskOutput::Read(pieces) = perform(volume, DiskOp::Read { offset, bytes }).await.unwrap() else {
+    let DiskOpOutput::Read(pieces) = perform(volume, DiskOp::Read { offset, bytes }).await.unwrap() else {
         panic!("a read returns data")
     };
     let mut all = Vec::new();
@@ -327,7 +329,7 @@ async fn unreachable_replica_is_evicted_then_resynced() {
         "a write that R2 does not have is not acknowledged while it is in the set"
     );
     let proposals = fixture.inner.proposals.lock().unwrap().clone();
-    assert!(matches!(&proposals[..], [SetChange::Leave { replica: R2, version: 1, .. }]));
+    assert!(matches!(&proposals[..], [InSyncSetChange::Leave { replica: R2, version: 1, .. }]));
     let before = fixture.allocated(R2);
 
     fixture.cut([]);
@@ -623,7 +625,7 @@ async fn paused_guest_cannot_resume_after_lost_writes() {
 async fn writing_guest_resumes_after_failed_takeover() {
     let fixture = VolumeFixture::new();
     let (volume, handle) = fixture.start().await;
-    let (mut drive, to) = Drive::empty(SIZE);
+    let (mut drive, to) = QemuFacingDrive::empty(SIZE);
     let mut nothing = Vec::new();
     let put = tokio::select! {
         put = to.insert(volume) => put,
@@ -666,7 +668,7 @@ async fn writing_guest_resumes_after_failed_takeover() {
 /// It waits for its disks, and its daemon is restarted again.
 #[tokio::test]
 async fn a_paused_guest_can_be_saved_before_it_has_a_volume() {
-    let (mut drive, _to) = Drive::empty(SIZE);
+    let (mut drive, _to) = QemuFacingDrive::empty(SIZE);
     perform(&mut drive, DiskOp::Flush).await.expect("nothing was written here");
     let read = perform(&mut drive, DiskOp::Read { offset: 0, bytes: 4096 }).await;
     assert!(matches!(read, Err(DiskError::Fenced)), "{read:?}");

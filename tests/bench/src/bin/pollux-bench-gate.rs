@@ -21,9 +21,9 @@ use std::{
 use anyhow::{Context, Result, bail, ensure};
 use clap::Parser;
 use nix::sched::{CloneFlags, unshare};
-use pollux_bench::{BenchRow, Spread};
-use pollux_net::{Fence, MTU_DEFAULT, Port, PortConfig, PortHandle, Tap, Wire};
-use pollux_probe::guest::{GuestClient, TCP_PORT, UDP_PORT};
+use pollux_bench::{BenchRow, MedianAndRange};
+use pollux_net::{KernelNicFence, MTU_DEFAULT, NicPortConfig, NicPortHandle, NicPortTask, QemuTapWire, Tap};
+use pollux_probe::guest_connection::{GuestProbeConnection, TCP_PORT, UDP_PORT};
 use pollux_wire::id::{Generation, VmId};
 use rustix::io::FdFlags;
 use tokio_util::task::TaskTracker;
@@ -50,7 +50,7 @@ const STREAM_BYTES: usize = 32 << 10;
 /// Compares the gate with plain TAPs. Needs root: it runs in its own network namespace.
 #[derive(Parser)]
 #[command(name = "pollux-bench-gate", version)]
-struct Cli {
+struct GateBenchCli {
     /// Boots per backend.
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=100))]
     runs: u32,
@@ -59,7 +59,7 @@ struct Cli {
     seconds: u64,
     /// Only that case; may be given several times.
     #[arg(long = "case", value_parser = case)]
-    cases: Vec<TrafficCase>,
+    cases: Vec<NicBenchTrafficCase>,
     /// Print a JSON array of rows instead of the table.
     #[arg(long)]
     json: bool,
@@ -96,7 +96,7 @@ impl NicBackend {
 
 /// The traffic of a measurement.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct TrafficCase {
+struct NicBenchTrafficCase {
     name: &'static str,
     stream: bool,
     outbound: bool,
@@ -104,20 +104,20 @@ struct TrafficCase {
     mtu: u32,
 }
 
-const CASES: [TrafficCase; 10] = [
-    TrafficCase { name: "udp-small-out", stream: false, outbound: true, bytes: SMALL, mtu: MTU },
-    TrafficCase { name: "udp-full-out", stream: false, outbound: true, bytes: FULL, mtu: MTU },
-    TrafficCase { name: "udp-small-in", stream: false, outbound: false, bytes: SMALL, mtu: MTU },
-    TrafficCase { name: "udp-full-in", stream: false, outbound: false, bytes: FULL, mtu: MTU },
-    TrafficCase { name: "tcp-out", stream: true, outbound: true, bytes: STREAM_BYTES, mtu: MTU },
-    TrafficCase { name: "tcp-in", stream: true, outbound: false, bytes: STREAM_BYTES, mtu: MTU },
-    TrafficCase { name: "udp-9000-out", stream: false, outbound: true, bytes: LARGE, mtu: LARGE_MTU },
-    TrafficCase { name: "udp-9000-in", stream: false, outbound: false, bytes: LARGE, mtu: LARGE_MTU },
-    TrafficCase { name: "tcp-9000-out", stream: true, outbound: true, bytes: STREAM_BYTES, mtu: LARGE_MTU },
-    TrafficCase { name: "tcp-9000-in", stream: true, outbound: false, bytes: STREAM_BYTES, mtu: LARGE_MTU },
+const CASES: [NicBenchTrafficCase; 10] = [
+    NicBenchTrafficCase { name: "udp-small-out", stream: false, outbound: true, bytes: SMALL, mtu: MTU },
+    NicBenchTrafficCase { name: "udp-full-out", stream: false, outbound: true, bytes: FULL, mtu: MTU },
+    NicBenchTrafficCase { name: "udp-small-in", stream: false, outbound: false, bytes: SMALL, mtu: MTU },
+    NicBenchTrafficCase { name: "udp-full-in", stream: false, outbound: false, bytes: FULL, mtu: MTU },
+    NicBenchTrafficCase { name: "tcp-out", stream: true, outbound: true, bytes: STREAM_BYTES, mtu: MTU },
+    NicBenchTrafficCase { name: "tcp-in", stream: true, outbound: false, bytes: STREAM_BYTES, mtu: MTU },
+    NicBenchTrafficCase { name: "udp-9000-out", stream: false, outbound: true, bytes: LARGE, mtu: LARGE_MTU },
+    NicBenchTrafficCase { name: "udp-9000-in", stream: false, outbound: false, bytes: LARGE, mtu: LARGE_MTU },
+    NicBenchTrafficCase { name: "tcp-9000-out", stream: true, outbound: true, bytes: STREAM_BYTES, mtu: LARGE_MTU },
+    NicBenchTrafficCase { name: "tcp-9000-in", stream: true, outbound: false, bytes: STREAM_BYTES, mtu: LARGE_MTU },
 ];
 
-fn case(name: &str) -> Result<TrafficCase, String> {
+fn case(name: &str) -> Result<NicBenchTrafficCase, String> {
     CASES
         .into_iter()
         .find(|case| case.name == name)
@@ -125,14 +125,14 @@ fn case(name: &str) -> Result<TrafficCase, String> {
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Throughput {
+struct NicFrameThroughput {
     frames_per_s: f64,
     mb_per_s: f64,
     /// CPU time per frame, in QEMU and in this process, which runs the gate and the host's end of the traffic.
     cpu_us_per_frame: f64,
 }
 
-impl Throughput {
+impl NicFrameThroughput {
     /// Computes the rates over `elapsed` seconds, and the CPU time per frame.
     fn new(frames: u64, bytes: u64, elapsed: f64, cpu: f64) -> Self {
         Self {
@@ -144,7 +144,7 @@ impl Throughput {
 }
 
 fn main() -> Result<()> {
-    let cli = Cli::parse();
+    let cli = GateBenchCli::parse();
     let resolve = |path: PathBuf, todo: &str| {
         path.canonicalize().with_context(|| format!("there is no {}; {todo}", path.display()))
     };
@@ -159,21 +159,21 @@ fn main() -> Result<()> {
     ip(&["link", "set", "lo", "up"])?;
 
     let runtime = tokio::runtime::Runtime::new().context("cannot start the runtime")?;
-    let cases: Vec<TrafficCase> =
+    let cases: Vec<NicBenchTrafficCase> =
         CASES.into_iter().filter(|case| cli.cases.is_empty() || cli.cases.contains(case)).collect();
     let mut flows = Vec::new();
     for run in 1..=cli.runs {
         for (mtu, backend) in [MTU, LARGE_MTU].into_iter().flat_map(|mtu| NicBackend::ALL.map(|backend| (mtu, backend)))
         {
-            let cases: Vec<TrafficCase> = cases.iter().filter(|case| case.mtu == mtu).copied().collect();
+            let cases: Vec<NicBenchTrafficCase> = cases.iter().filter(|case| case.mtu == mtu).copied().collect();
             if cases.is_empty() {
                 continue;
             }
             eprintln!("bench: run {run} of {}, {}, an MTU of {mtu}", cli.runs, backend.name());
-            let machine = Machine::boot(backend, mtu, &cli, &kernel, &initrd, &runtime)?;
+            let machine = GateBenchGuest::boot(backend, mtu, &cli, &kernel, &initrd, &runtime)?;
             for case in cases {
                 let flow = measure(&machine, case, Duration::from_secs(cli.seconds))?;
-                let Throughput { frames_per_s, mb_per_s, cpu_us_per_frame } = flow;
+                let NicFrameThroughput { frames_per_s, mb_per_s, cpu_us_per_frame } = flow;
                 eprintln!(
                     "bench:   {:14} {frames_per_s:9.0} frames/s {mb_per_s:8.1} MB/s {cpu_us_per_frame:7.1} us of CPU per frame",
                     case.name
@@ -197,16 +197,16 @@ fn main() -> Result<()> {
 }
 
 /// A booted guest on one NIC backend, killed on drop.
-struct Machine {
+struct GateBenchGuest {
     qemu: Child,
-    port: Option<FenceRenewer>,
+    port: Option<NicFenceRenewer>,
 }
 
-impl Machine {
+impl GateBenchGuest {
     fn boot(
         backend: NicBackend,
         mtu: u32,
-        cli: &Cli,
+        cli: &GateBenchCli,
         kernel: &PathBuf,
         initrd: &PathBuf,
         runtime: &tokio::runtime::Runtime,
@@ -236,19 +236,19 @@ impl Machine {
         let port = match backend {
             NicBackend::Gate => {
                 let _entered = runtime.enter();
-                let (ours, theirs) = runtime.block_on(Wire::open(true))?;
+                let (ours, theirs) = runtime.block_on(QemuTapWire::open(true))?;
                 rustix::io::fcntl_setfd(&theirs, FdFlags::empty())?;
                 let number = theirs.as_fd().as_raw_fd();
                 command.args(["-netdev", &format!("tap,id=net0,fd={number}")]);
                 inherited = Some(theirs);
                 let tap = Tap::open(TAP, BRIDGE, mtu)?;
-                let fence = runtime.block_on(Fence::install(&tap, FENCE_TIMEOUT))?;
+                let fence = runtime.block_on(KernelNicFence::install(&tap, FENCE_TIMEOUT))?;
                 fence.stamp_request(1);
                 fence.unlock(1)?;
-                let config = PortConfig { vm: VmId(1), nic: 0, generation: Generation(1) };
-                let port = Port::start(config, ours, tap, Some(fence), &TaskTracker::new());
+                let config = NicPortConfig { vm: VmId(1), nic: 0, generation: Generation(1) };
+                let port = NicPortTask::start(config, ours, tap, Some(fence), &TaskTracker::new());
                 runtime.block_on(port.open_gate(Generation(1)))?;
-                Some(FenceRenewer::start(port))
+                Some(NicFenceRenewer::start(port))
             }
             NicBackend::Tap | NicBackend::TapPlain => {
                 let header = if backend == NicBackend::Tap { "on" } else { "off" };
@@ -267,19 +267,19 @@ impl Machine {
                 thread::sleep(Duration::from_millis(50));
             }
         }
-        GuestClient::wait((GUEST, TCP_PORT).into(), BOOT_TIMEOUT).context("the guest does not respond")?;
+        GuestProbeConnection::wait((GUEST, TCP_PORT).into(), BOOT_TIMEOUT).context("the guest does not respond")?;
         Ok(machine)
     }
 }
 
 /// Renews a port's fence, as a live daemon does.
-struct FenceRenewer {
+struct NicFenceRenewer {
     stop: Arc<AtomicBool>,
     thread: Option<thread::JoinHandle<()>>,
 }
 
-impl FenceRenewer {
-    fn start(port: PortHandle) -> Self {
+impl NicFenceRenewer {
+    fn start(port: NicPortHandle) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let stopped = stop.clone();
         let renew = move || {
@@ -294,7 +294,7 @@ impl FenceRenewer {
     }
 }
 
-impl Drop for FenceRenewer {
+impl Drop for NicFenceRenewer {
     fn drop(&mut self) {
         self.stop.store(true, Ordering::Relaxed);
         if let Some(thread) = self.thread.take() {
@@ -304,7 +304,7 @@ impl Drop for FenceRenewer {
     }
 }
 
-impl Drop for Machine {
+impl Drop for GateBenchGuest {
     fn drop(&mut self) {
         let _ = self.qemu.kill();
         let _ = self.qemu.wait();
@@ -317,11 +317,11 @@ impl Drop for Machine {
     }
 }
 
-fn measure(machine: &Machine, case: TrafficCase, length: Duration) -> Result<Throughput> {
+fn measure(machine: &GateBenchGuest, case: NicBenchTrafficCase, length: Duration) -> Result<NicFrameThroughput> {
     if case.outbound { from_guest(machine, case, length) } else { to_guest(machine, case, length) }
 }
 
-impl Machine {
+impl GateBenchGuest {
     /// Processor time taken so far, in seconds.
     fn cpu(&self) -> Result<f64> {
         let ticks = |process: &str| -> Result<u64> {
@@ -337,7 +337,7 @@ impl Machine {
 }
 
 /// The guest sends; the kernel counts what passes the TAP.
-fn from_guest(machine: &Machine, case: TrafficCase, length: Duration) -> Result<Throughput> {
+fn from_guest(machine: &GateBenchGuest, case: NicBenchTrafficCase, length: Duration) -> Result<NicFrameThroughput> {
     let received = Arc::new(AtomicU64::new(0));
     // Nobody reads it: what does not fit is dropped at little cost, after it was counted.
     let datagrams = UdpSocket::bind((HOST, 0))?;
@@ -366,11 +366,11 @@ fn from_guest(machine: &Machine, case: TrafficCase, length: Duration) -> Result<
     let bytes = if case.stream { received.load(Ordering::Relaxed) - bytes_before } else { after.1 - before.1 };
     let response = requester.join().ok().context("the guest request thread panicked")??;
     ensure!(response.starts_with("OK "), "the guest answered {response}");
-    Ok(Throughput::new(after.0 - before.0, bytes, elapsed, cpu))
+    Ok(NicFrameThroughput::new(after.0 - before.0, bytes, elapsed, cpu))
 }
 
 /// The host sends; the guest counts what its NIC received.
-fn to_guest(machine: &Machine, case: TrafficCase, length: Duration) -> Result<Throughput> {
+fn to_guest(machine: &GateBenchGuest, case: NicBenchTrafficCase, length: Duration) -> Result<NicFrameThroughput> {
     let to = SocketAddr::from((GUEST, DISCARD_PORT));
     let stop = Arc::new(AtomicBool::new(false));
     let stopped = stop.clone();
@@ -402,7 +402,7 @@ fn to_guest(machine: &Machine, case: TrafficCase, length: Duration) -> Result<Th
     wait_for_echo()?;
     let (elapsed, cpu) = (started.elapsed().as_secs_f64(), machine.cpu()? - cpu);
     let after = guest_counters()?;
-    Ok(Throughput::new(after.0 - before.0, after.1 - before.1, elapsed, cpu))
+    Ok(NicFrameThroughput::new(after.0 - before.0, after.1 - before.1, elapsed, cpu))
 }
 
 /// Waits for the guest to echo a datagram, which it handles after all earlier ones.
@@ -421,7 +421,7 @@ fn wait_for_echo() -> Result<()> {
 }
 
 fn guest_request(request: &str) -> Result<String> {
-    Ok(GuestClient::connect((GUEST, TCP_PORT).into(), TIMEOUT)?.request(request)?)
+    Ok(GuestProbeConnection::connect((GUEST, TCP_PORT).into(), TIMEOUT)?.request(request)?)
 }
 
 /// Frames and bytes that the guest's NIC has received.
@@ -449,12 +449,15 @@ fn ip(arguments: &[&str]) -> Result<()> {
 }
 
 /// Extracts one metric from a measurement.
-type MetricFn = fn(&Throughput) -> f64;
+type MetricFn = fn(&NicFrameThroughput) -> f64;
 
-fn rows(cases: &[TrafficCase], flows: &[(NicBackend, TrafficCase, Throughput)]) -> Vec<BenchRow> {
-    let median = |backend, case: TrafficCase, metric: MetricFn| {
+fn rows(
+    cases: &[NicBenchTrafficCase],
+    flows: &[(NicBackend, NicBenchTrafficCase, NicFrameThroughput)],
+) -> Vec<BenchRow> {
+    let median = |backend, case: NicBenchTrafficCase, metric: MetricFn| {
         let of = flows.iter().filter(|(by, what, _)| (*by, *what) == (backend, case));
-        Spread::from_samples(of.map(|(_, _, flow)| metric(flow))).map(|spread| spread.median)
+        MedianAndRange::from_samples(of.map(|(_, _, flow)| metric(flow))).map(|spread| spread.median)
     };
     let metrics: [(&'static str, MetricFn); 3] = [
         ("frames_per_s", |flow| flow.frames_per_s),

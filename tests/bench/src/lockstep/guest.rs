@@ -5,28 +5,28 @@ use pollux_lab::LabHost;
 
 use crate::{
     testbed::BenchTestbed,
-    vm::{self, DISK, NAME, pool_on},
+    vm_with_volume::{self, DISK, NAME, pool_on},
 };
 
 /// A guest on the testbed.
-pub(crate) struct ProtectedVm<'a> {
+pub(crate) struct LockstepBenchVm<'a> {
     testbed: &'a BenchTestbed,
 }
 
-impl<'a> ProtectedVm<'a> {
+impl<'a> LockstepBenchVm<'a> {
     /// Boots it on the first node.
     pub(crate) fn start(testbed: &'a BenchTestbed) -> Result<Self> {
-        Self::with_memory(testbed, vm::MEMORY_MIB)
+        Self::with_memory(testbed, vm_with_volume::MEMORY_MIB)
     }
 
     /// The same with this much memory.
     pub(crate) fn with_memory(testbed: &'a BenchTestbed, memory_mib: u32) -> Result<Self> {
-        vm::create_pools(testbed, testbed.nodes())?;
+        vm_with_volume::create_pools(testbed, testbed.nodes())?;
         let pools = testbed.nodes().map(|node| pool_on(node.name()));
         let mut args = vec!["volume", "create", DISK, "--size", "64M"];
         args.extend(pools.iter().flat_map(|place| ["--pool", place]));
         testbed.pollux(&args)?;
-        vm::start(testbed, memory_mib)?;
+        vm_with_volume::start(testbed, memory_mib)?;
         testbed.wait_booted()?;
         Ok(Self { testbed })
     }
@@ -48,6 +48,6 @@ impl<'a> ProtectedVm<'a> {
 
     /// Deletes the VM and its volume.
     pub(crate) fn destroy(self) -> Result<()> {
-        vm::destroy(self.testbed)
+        vm_with_volume::destroy(self.testbed)
     }
 }

@@ -3,9 +3,9 @@
 use std::{fmt, time::Duration};
 
 use comfy_table::{CellAlignment, Table, presets::NOTHING};
-use pollux_bench::{BenchRow, Spread};
+use pollux_bench::{BenchRow, MedianAndRange};
 
-use super::meter::HostUsage;
+use super::host_usage_meter::HostUsage;
 
 /// The peer name of the unprotected guest.
 const PEER: &str = "unprotected";
@@ -53,27 +53,27 @@ impl fmt::Display for LockstepSample {
 
 /// One metric with and without lockstep.
 #[derive(Debug, Clone)]
-pub(crate) struct Comparison {
+pub(crate) struct LockstepMetricComparison {
     case: &'static str,
     metric: &'static str,
-    protected: Spread,
+    protected: MedianAndRange,
     /// `None`: only lockstep has it.
-    unprotected: Option<Spread>,
+    unprotected: Option<MedianAndRange>,
 }
 
 pub(super) fn compare(
     case: &'static str,
     protected: &[LockstepSample],
     unprotected: &[LockstepSample],
-) -> Vec<Comparison> {
+) -> Vec<LockstepMetricComparison> {
     let metrics = protected.first().map(LockstepSample::values).into_iter().flatten();
     let spread = |all: &[LockstepSample], metric: &str| {
         let values = all.iter().flat_map(LockstepSample::values);
-        Spread::from_samples(values.filter(|(name, _)| *name == metric).map(|(_, value)| value))
+        MedianAndRange::from_samples(values.filter(|(name, _)| *name == metric).map(|(_, value)| value))
     };
     metrics
         .filter_map(|(metric, _)| {
-            Some(Comparison {
+            Some(LockstepMetricComparison {
                 case,
                 metric,
                 protected: spread(protected, metric)?,
@@ -83,18 +83,19 @@ pub(super) fn compare(
         .collect()
 }
 
-pub(crate) fn rows(comparisons: &[Comparison]) -> Vec<BenchRow> {
-    let row =
-        |it: &Comparison| Some(BenchRow::new(it.case, it.metric, it.protected.median, it.unprotected?.median, PEER));
+pub(crate) fn rows(comparisons: &[LockstepMetricComparison]) -> Vec<BenchRow> {
+    let row = |it: &LockstepMetricComparison| {
+        Some(BenchRow::new(it.case, it.metric, it.protected.median, it.unprotected?.median, PEER))
+    };
     comparisons.iter().filter_map(row).collect()
 }
 
 /// Medians, with the range in parentheses.
-pub(crate) fn table(comparisons: &[Comparison]) -> String {
+pub(crate) fn table(comparisons: &[LockstepMetricComparison]) -> String {
     let mut table = Table::new();
     table.load_preset(NOTHING);
     table.set_header(["CASE", "METRIC", "IN LOCKSTEP", "", "ALONE", "", "RATIO"]);
-    let range = |spread: Spread| format!("({:.2} - {:.2})", spread.least, spread.most);
+    let range = |spread: MedianAndRange| format!("({:.2} - {:.2})", spread.least, spread.most);
     for it in comparisons {
         table.add_row([
             it.case.to_owned(),
@@ -117,9 +118,9 @@ pub(crate) fn table(comparisons: &[Comparison]) -> String {
 }
 
 /// One line for each delay that lockstep adds.
-pub(crate) fn verdicts(comparisons: &[Comparison]) -> Vec<String> {
-    let added = |it: &&Comparison| it.metric.starts_with("request_ms");
-    let line = |it: &Comparison| {
+pub(crate) fn verdicts(comparisons: &[LockstepMetricComparison]) -> Vec<String> {
+    let added = |it: &&LockstepMetricComparison| it.metric.starts_with("request_ms");
+    let line = |it: &LockstepMetricComparison| {
         Some(format!("{:8} {} is {:.1} ms more", it.case, it.metric, it.protected.median - it.unprotected?.median))
     };
     comparisons.iter().filter(added).filter_map(line).collect()

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use anyhow::{Context, Result, ensure};
 use serde::Deserialize;
 
-use super::{CPU, DOWNTIME_BUDGET_MS, MACHINE, Migrator, ReportedPause, VCPUS};
+use super::{BenchGuestMigrator, CPU, DOWNTIME_BUDGET_MS, MACHINE, ReportedMigrationPause, VCPUS};
 use crate::{
     migration_case::MigrationCase,
     testbed::{BenchTestbed, MAC},
@@ -16,7 +16,7 @@ const NAME: &str = "bench";
 
 /// A VM of the lab's cluster.
 #[derive(Debug)]
-pub(super) struct PolluxVm<'a> {
+pub(super) struct PolluxMigrationBenchVm<'a> {
     testbed: &'a BenchTestbed,
 }
 
@@ -24,16 +24,16 @@ pub(super) struct PolluxVm<'a> {
 #[derive(Debug, Deserialize)]
 struct MigrateOutput {
     result: Option<String>,
-    report: Option<Report>,
+    report: Option<MigrationPauseReport>,
 }
 
 #[derive(Debug, Deserialize)]
-struct Report {
+struct MigrationPauseReport {
     pause_ms: u32,
     parts: BTreeMap<String, u32>,
 }
 
-impl<'a> PolluxVm<'a> {
+impl<'a> PolluxMigrationBenchVm<'a> {
     pub(super) fn create(testbed: &'a BenchTestbed, case: MigrationCase) -> Result<Self> {
         let vm = Self { testbed };
         let (kernel, initrd) = (testbed.programs.kernel.to_string_lossy(), testbed.programs.initrd.to_string_lossy());
@@ -48,8 +48,8 @@ impl<'a> PolluxVm<'a> {
     }
 }
 
-impl Migrator for PolluxVm<'_> {
-    fn migrate(&mut self) -> Result<ReportedPause> {
+impl BenchGuestMigrator for PolluxMigrationBenchVm<'_> {
+    fn migrate(&mut self) -> Result<ReportedMigrationPause> {
         let budget = format!("{DOWNTIME_BUDGET_MS}ms");
         let to = self.testbed.target.name();
         let json = self.testbed.pollux(&["vm", "migrate", NAME, "--to", to, "--max-blackout", &budget])?;
@@ -57,7 +57,7 @@ impl Migrator for PolluxVm<'_> {
             serde_json::from_str(&json).with_context(|| format!("unexpected output from pollux: {json:?}"))?;
         ensure!(output.result.as_deref() == Some("succeeded"), "the migration ended as {json}");
         let report = output.report.with_context(|| format!("a successful migration has no report: {json}"))?;
-        Ok(ReportedPause { ms: report.pause_ms.into(), parts_us: report.parts })
+        Ok(ReportedMigrationPause { ms: report.pause_ms.into(), parts_us: report.parts })
     }
 
     fn destroy(self: Box<Self>) -> Result<()> {

@@ -8,9 +8,9 @@ use tokio::runtime::Handle;
 use tokio_util::task::TaskTracker;
 
 use super::{
-    DOWNTIME_BUDGET_MS, Migrator, ReportedPause, certificates,
-    command::{QemuMachine, Role},
-    qemu::{Qemu, create_tap, delete_tap},
+    BenchGuestMigrator, DOWNTIME_BUDGET_MS, ReportedMigrationPause, certificates,
+    qemu_command_line::{BenchQemuConfig, QemuMigrationRole},
+    qemu_process::{StandaloneQemuProcess, create_tap, delete_tap},
 };
 use crate::{
     migration_case::MigrationCase,
@@ -28,7 +28,7 @@ const MIGRATION_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// The transport of the peers' memory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum QemuTransport {
+pub(super) enum QemuMigrationTransport {
     /// One plain TCP connection, QEMU's default.
     Tcp,
     /// Several connections, encrypted. Pages are not compressed, which is QEMU's default too.
@@ -36,37 +36,38 @@ pub(super) enum QemuTransport {
 }
 
 /// The source QEMU, and the target once the migration starts.
-pub(super) struct QemuPair<'a> {
+pub(super) struct QemuMigrationPair<'a> {
     testbed: &'a BenchTestbed,
     runtime: &'a Handle,
     case: MigrationCase,
-    transport: QemuTransport,
+    transport: QemuMigrationTransport,
     tasks: TaskTracker,
-    source: Qemu,
-    target: Option<Qemu>,
+    source: StandaloneQemuProcess,
+    target: Option<StandaloneQemuProcess>,
 }
 
-impl<'a> QemuPair<'a> {
+impl<'a> QemuMigrationPair<'a> {
     pub(super) fn start(
         testbed: &'a BenchTestbed,
         runtime: &'a Handle,
         case: MigrationCase,
-        transport: QemuTransport,
+        transport: QemuMigrationTransport,
     ) -> Result<Self> {
-        if transport == QemuTransport::MultifdTls && !credentials(testbed).exists() {
+        if transport == QemuMigrationTransport::MultifdTls && !credentials(testbed).exists() {
             certificates::write(&credentials(testbed)).context("cannot create certificates for QEMU")?;
         }
         create_tap(&testbed.source)?;
         create_tap(&testbed.target)?;
         let tasks = TaskTracker::new();
-        let source = start_qemu(testbed, runtime, &tasks, case, transport, Role::Source)?;
+        let source = start_qemu(testbed, runtime, &tasks, case, transport, QemuMigrationRole::Source)?;
         Ok(Self { testbed, runtime, case, transport, tasks, source, target: None })
     }
 }
 
-impl Migrator for QemuPair<'_> {
-    fn migrate(&mut self) -> Result<ReportedPause> {
-        let target = start_qemu(self.testbed, self.runtime, &self.tasks, self.case, self.transport, Role::Target)?;
+impl BenchGuestMigrator for QemuMigrationPair<'_> {
+    fn migrate(&mut self) -> Result<ReportedMigrationPause> {
+        let target =
+            start_qemu(self.testbed, self.runtime, &self.tasks, self.case, self.transport, QemuMigrationRole::Target)?;
         let target = self.target.insert(target);
         let address = format!("tcp:{}:{PORT}", node_address(&self.testbed.target)?);
         let migration = async {
@@ -88,7 +89,7 @@ impl Migrator for QemuPair<'_> {
             }
         };
         let ms = info["downtime"].as_f64().with_context(|| format!("QEMU reports no downtime: {info}"))?;
-        Ok(ReportedPause { ms, parts_us: BTreeMap::new() })
+        Ok(ReportedMigrationPause { ms, parts_us: BTreeMap::new() })
     }
 
     fn destroy(self: Box<Self>) -> Result<()> {
@@ -105,24 +106,24 @@ fn start_qemu(
     runtime: &Handle,
     tasks: &TaskTracker,
     case: MigrationCase,
-    transport: QemuTransport,
-    role: Role,
-) -> Result<Qemu> {
-    let keys = (transport == QemuTransport::MultifdTls).then(|| credentials(testbed));
-    let machine = QemuMachine { credentials: keys.as_deref(), ..QemuMachine::plain(case.memory_mib(), role) };
-    Qemu::start(testbed, runtime, tasks, &machine, setup(transport, role))
+    transport: QemuMigrationTransport,
+    role: QemuMigrationRole,
+) -> Result<StandaloneQemuProcess> {
+    let keys = (transport == QemuMigrationTransport::MultifdTls).then(|| credentials(testbed));
+    let machine = BenchQemuConfig { credentials: keys.as_deref(), ..BenchQemuConfig::plain(case.memory_mib(), role) };
+    StandaloneQemuProcess::start(testbed, runtime, tasks, &machine, setup(transport, role))
 }
 
 /// The settings of each side before a migration.
-fn setup(transport: QemuTransport, role: Role) -> Vec<(&'static str, Value)> {
+fn setup(transport: QemuMigrationTransport, role: QemuMigrationRole) -> Vec<(&'static str, Value)> {
     let on = |capability: &str| json!({ "capability": capability, "state": true });
     let mut capabilities = vec![on("events")];
     let mut parameters = json!({ "max-bandwidth": BANDWIDTH_MAX, "downtime-limit": DOWNTIME_BUDGET_MS });
-    if transport == QemuTransport::MultifdTls {
+    if transport == QemuMigrationTransport::MultifdTls {
         capabilities.push(on("multifd"));
         parameters["multifd-channels"] = channels().into();
         parameters["tls-creds"] = "tls".into();
-        if role == Role::Source {
+        if role == QemuMigrationRole::Source {
             parameters["tls-hostname"] = certificates::HOSTNAME.into();
         }
     }

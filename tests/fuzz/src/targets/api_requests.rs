@@ -8,12 +8,12 @@ use pollux_api::{
     ExportVolume, GrowVolume, ImportVm, ImportVolume, MigrateVm, MoveVolume, NodeView, OperationView, PoolView,
     Preflight, PreflightView, ReleaseVm, RemoveNode, RemovedView, StartVm, StopVm, TakeBack, TokenRequest, TokenView,
     VmView, VolumeView, WhyView,
-    request::{ConsoleQuery, ReadQuery, body, segment},
+    request_codec::{ConsoleQuery, ReadQuery, body, segment},
 };
 use pollux_state::{
     id::{MacAddr, VolumeId},
     limits::NIC_MTU_DEFAULT,
-    vm::{Disk, Nic, Priority, VmSpec, Watchdog},
+    vm::{Disk, GuestWatchdogAction, Nic, VmPlacementPriority, VmSpec},
 };
 use serde::{Serialize, de::DeserializeOwned};
 
@@ -60,11 +60,11 @@ fn check_create_vm(request: CreateVm) {
         guest_agent: true,
         ports: None,
         uuid: None,
-        watchdog: Watchdog::None,
+        watchdog: GuestWatchdogAction::None,
         screen: false,
         secure_boot,
         windows: request.windows,
-        priority: Priority::Normal,
+        priority: VmPlacementPriority::Normal,
     };
     match spec.validate() {
         Ok(()) => {

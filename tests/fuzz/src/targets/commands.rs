@@ -13,12 +13,12 @@ use pollux_state::{
     invariant,
     limits::NIC_MTU_DEFAULT,
     node::HostInfo,
-    operation::{AccompanyingVolume, MigrationOptions, MigrationReport, OperationKind},
-    vm::{DesiredState, Device, Disk, Nic, Priority, StopCause, VmSpec, Watchdog},
+    operation::{MigrationOptions, MigrationReport, OperationKind, VolumeMigratingWithVm},
+    vm::{DesiredState, Disk, GuestWatchdogAction, HotpluggableDevice, Nic, StopCause, VmPlacementPriority, VmSpec},
 };
 use pollux_wire::{
-    limits::SizeLimit,
-    record::{decode, encode},
+    cbor_record::{decode, encode},
+    limits::EncodedSizeLimit,
 };
 
 const NODES: u64 = 4;
@@ -30,13 +30,13 @@ const ENTRIES_MAX: usize = 64;
 const SNAPSHOT_EVERY: u64 = 16;
 
 #[derive(Default)]
-struct FuzzLog {
+struct FuzzedProposalLog {
     state: ClusterState,
     index: u64,
     past: Vec<Proposal>,
 }
 
-impl FuzzLog {
+impl FuzzedProposalLog {
     fn apply(&mut self, proposal: Proposal) {
         self.index += 1;
         let before = self.state.clone();
@@ -45,8 +45,8 @@ impl FuzzLog {
         step.unwrap_or_else(|violation| panic!("{proposal:?}: {violation}"));
         self.state.check().unwrap_or_else(|violation| panic!("{proposal:?}: {violation}"));
         if self.index.is_multiple_of(SNAPSHOT_EVERY) {
-            let bytes = encode(&self.state, SizeLimit::State).expect("a state fits");
-            assert_eq!(decode::<ClusterState>(&bytes, SizeLimit::State).as_ref(), Ok(&self.state));
+            let bytes = encode(&self.state, EncodedSizeLimit::State).expect("a state fits");
+            assert_eq!(decode::<ClusterState>(&bytes, EncodedSizeLimit::State).as_ref(), Ok(&self.state));
         }
         self.past.push(proposal);
     }
@@ -162,7 +162,7 @@ impl FuzzLog {
     }
 
     /// Some of a VM's volumes, to pools of the node or of any.
-    fn pick_volumes(&self, input: &mut Unstructured<'_>, vm: VmId, to: NodeId) -> Result<Vec<AccompanyingVolume>> {
+    fn pick_volumes(&self, input: &mut Unstructured<'_>, vm: VmId, to: NodeId) -> Result<Vec<VolumeMigratingWithVm>> {
         let mut along = Vec::new();
         for it in self.state.volumes.values().filter(|it| it.user == Some(vm)) {
             let pools = self.state.pools.values().filter(|pool| pool.node == to).map(|pool| pool.id);
@@ -171,7 +171,7 @@ impl FuzzLog {
                 continue;
             }
             let (pool, from) = (*input.choose(&pools)?, *input.choose(&replicas)?);
-            along.push(AccompanyingVolume { volume: it.id, from, pool, version: off_by(input, it.version)? });
+            along.push(VolumeMigratingWithVm { volume: it.id, from, pool, version: off_by(input, it.version)? });
         }
         Ok(along)
     }
@@ -245,12 +245,12 @@ fn host_info(input: &mut Unstructured<'_>) -> Result<HostInfo> {
     Ok(info)
 }
 
-fn device(input: &mut Unstructured<'_>) -> Result<Device> {
+fn device(input: &mut Unstructured<'_>) -> Result<HotpluggableDevice> {
     if input.arbitrary()? {
-        return Ok(Device::Disk(VolumeId(input.int_in_range(1..=3)?)));
+        return Ok(HotpluggableDevice::Disk(VolumeId(input.int_in_range(1..=3)?)));
     }
     let mac = MacAddr([0x52, 0x54, 0, 0, 0, input.int_in_range(0..=7)?]);
-    Ok(Device::Nic(Nic::new(mac, "br0".into(), NIC_MTU_DEFAULT)))
+    Ok(HotpluggableDevice::Nic(Nic::new(mac, "br0".into(), NIC_MTU_DEFAULT)))
 }
 
 fn spec(input: &mut Unstructured<'_>, vm: VmId) -> Result<VmSpec> {
@@ -269,11 +269,11 @@ fn spec(input: &mut Unstructured<'_>, vm: VmId) -> Result<VmSpec> {
         guest_agent: input.arbitrary()?,
         ports: None,
         uuid: None,
-        watchdog: Watchdog::None,
+        watchdog: GuestWatchdogAction::None,
         screen: false,
         secure_boot: false,
         windows: false,
-        priority: Priority::Normal,
+        priority: VmPlacementPriority::Normal,
     };
     for _ in 0..input.int_in_range(0..=2)? {
         let mac = MacAddr([0x52, 0x54, 0, 0, 0, input.int_in_range(0..=7)?]);
@@ -300,7 +300,7 @@ pub(crate) fn run(bytes: &[u8]) {
     let mut input = Unstructured::new(bytes);
     // Also cover a cluster that is not bootstrapped.
     let bootstrapped = input.ratio(15, 16).unwrap_or(true);
-    let mut log = if bootstrapped { FuzzLog::bootstrap() } else { FuzzLog::default() };
+    let mut log = if bootstrapped { FuzzedProposalLog::bootstrap() } else { FuzzedProposalLog::default() };
     for _ in 0..ENTRIES_MAX {
         if input.is_empty() || log.propose_next(&mut input).is_err() {
             break;

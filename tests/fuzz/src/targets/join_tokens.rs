@@ -3,14 +3,14 @@
 use std::str;
 
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
-use pollux_wire::token::Token;
+use pollux_wire::join_token::JoinTokenFields;
 
 fn digest(_: &[u8]) -> [u8; 32] {
     [0; 32]
 }
 
 fn read(text: &str) {
-    if let Ok(token) = Token::read(text, digest) {
+    if let Ok(token) = JoinTokenFields::read(text, digest) {
         assert_eq!(token.check(), Ok(()));
         assert_eq!(token.write(digest).expect("it was as long before"), text.trim());
     }

@@ -2,14 +2,14 @@
 
 use pollux_state::{ClusterState, Proposal, invariant};
 use pollux_wire::{
-    limits::SizeLimit,
-    record::{decode, encode},
+    cbor_record::{decode, encode},
+    limits::EncodedSizeLimit,
 };
 
 pub(crate) fn run(bytes: &[u8]) {
     let Some((kind, bytes)) = bytes.split_first() else { return };
     if kind % 4 == 0 {
-        let _ = decode::<ClusterState>(bytes, SizeLimit::State);
+        let _ = decode::<ClusterState>(bytes, EncodedSizeLimit::State);
         return;
     }
     // Several entries, each after its length in two bytes, applied in order.
@@ -17,9 +17,9 @@ pub(crate) fn run(bytes: &[u8]) {
     while let Some((length, after)) = rest.split_first_chunk::<2>() {
         let entry = &after[..usize::from(u16::from_le_bytes(*length)).min(after.len())];
         rest = &after[entry.len()..];
-        if let Ok(proposal) = decode::<Proposal>(entry, SizeLimit::Consensus) {
-            let again = encode(&proposal, SizeLimit::State).expect("it is not much longer than before");
-            assert_eq!(decode::<Proposal>(&again, SizeLimit::State).as_ref(), Ok(&proposal));
+        if let Ok(proposal) = decode::<Proposal>(entry, EncodedSizeLimit::Consensus) {
+            let again = encode(&proposal, EncodedSizeLimit::State).expect("it is not much longer than before");
+            assert_eq!(decode::<Proposal>(&again, EncodedSizeLimit::State).as_ref(), Ok(&proposal));
             index += 1;
             let before = state.clone();
             let applied = state.apply(index, &proposal);

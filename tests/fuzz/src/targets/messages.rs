@@ -2,18 +2,18 @@
 
 use std::fmt::Debug;
 
-use pollux_vm::message::{ControlStreamHeader, PageStreamHeader, ToSource, ToTarget};
+use pollux_vm::migration_messages::{ControlStreamHeader, MessageToSource, MessageToTarget, PageStreamHeader};
 use pollux_wire::{
+    cbor_record::{decode, encode},
     join::{JoinReply, JoinRequest},
-    limits::SizeLimit,
-    record::{decode, encode},
+    limits::EncodedSizeLimit,
 };
 use serde::{Serialize, de::DeserializeOwned};
 
 fn round_trip<T: Serialize + DeserializeOwned + PartialEq + Debug>(bytes: &[u8]) {
-    if let Ok(value) = decode::<T>(bytes, SizeLimit::Control) {
-        let again = encode(&value, SizeLimit::State).expect("it is not much longer than before");
-        assert_eq!(decode::<T>(&again, SizeLimit::State).as_ref(), Ok(&value));
+    if let Ok(value) = decode::<T>(bytes, EncodedSizeLimit::Control) {
+        let again = encode(&value, EncodedSizeLimit::State).expect("it is not much longer than before");
+        assert_eq!(decode::<T>(&again, EncodedSizeLimit::State).as_ref(), Ok(&value));
     }
 }
 
@@ -22,8 +22,8 @@ pub(crate) fn run(bytes: &[u8]) {
     match kind % 6 {
         0 => round_trip::<ControlStreamHeader>(bytes),
         1 => round_trip::<PageStreamHeader>(bytes),
-        2 => round_trip::<ToTarget>(bytes),
-        3 => round_trip::<ToSource>(bytes),
+        2 => round_trip::<MessageToTarget>(bytes),
+        3 => round_trip::<MessageToSource>(bytes),
         4 => round_trip::<JoinRequest>(bytes),
         _ => round_trip::<JoinReply>(bytes),
     }

@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use pollux_raft::{AppliedState, voter_count};
-use pollux_state::vm::{Phase, Protection, Vm};
+use pollux_state::vm::{Protection, Vm, VmOwnershipPhase};
 
 use super::{
-    host::{RunningIncarnation, SimHost},
-    operator::SimOperator,
-    user::SimUser,
+    host::{SimDaemonIncarnation, SimHost},
+    migrating_user::SimUser,
+    node_join_remove::SimOperator,
     world::SimCluster,
 };
 
@@ -85,8 +85,11 @@ impl SimCluster<'_> {
             return None;
         }
         match vm.phase {
-            Phase::Running { owner } if !lost.contains(&owner.node) => {}
-            Phase::Running { .. } | Phase::Stopped { .. } | Phase::Moving { .. } | Phase::Arriving { .. } => {
+            VmOwnershipPhase::Running { owner } if !lost.contains(&owner.node) => {}
+            VmOwnershipPhase::Running { .. }
+            | VmOwnershipPhase::Stopped { .. }
+            | VmOwnershipPhase::Moving { .. }
+            | VmOwnershipPhase::Arriving { .. } => {
                 return Some(format!("{} is {}", vm.id, vm.phase));
             }
         }
@@ -128,12 +131,12 @@ fn unconverged_host(host: &SimHost, newest: &AppliedState, voters: Option<usize>
     if view.applied != newest.applied {
         return Some(format!("{} is at entry {} of {}", host.name, view.applied, newest.applied));
     }
-    let Some(RunningIncarnation { me, vms, .. }) = daemon.incarnation else {
+    let Some(SimDaemonIncarnation { me, vms, .. }) = daemon.incarnation else {
         return Some(format!("{} has not committed its incarnation; the leader is {:?}", host.name, status.leader));
     };
     for vm in newest.state.vms.values() {
         let shown = vms.status(vm.id).unwrap_or_default();
-        let owner = matches!(vm.phase, Phase::Running { owner } if owner == me);
+        let owner = matches!(vm.phase, VmOwnershipPhase::Running { owner } if owner == me);
         let expected = owner.then_some(vm.generation);
         if shown.gate != expected {
             let phase = &vm.phase;

@@ -10,12 +10,13 @@ use std::{
 };
 
 use pollux_agent::{
-    AgentContext, GuestLeases, IdGenerator, KEEP_GUEST_TIMEOUT_MS, RunMarkers, UptimeClock, VmRegistry, WallClock,
+    DaemonUptimeClock, GuestLeases, GuestNeverRanMarkers, IdGenerator, KEEP_GUEST_TIMEOUT_MS, VmActorRegistry,
+    VmActorSharedContext, WallClock,
 };
 use pollux_daemon::{begin_incarnation, bootstrap_cluster, confirm_current};
-use pollux_link::{Endpoint, EndpointOptions, simulation};
-use pollux_raft::{Config, Consensus, StoreLocation};
-use pollux_state::{Proposal, id::Owner, level::LEVEL, node::HostInfo, vm::Vm};
+use pollux_link::{QuicEndpoint, QuicEndpointOptions, simulated_socket};
+use pollux_raft::{Consensus, ConsensusConfig, RaftStoreLocation};
+use pollux_state::{Proposal, feature_level::LEVEL, id::Owner, node::HostInfo, vm::Vm};
 use pollux_vm::VmTimeouts;
 use tokio::{
     sync::{mpsc, watch},
@@ -24,16 +25,16 @@ use tokio::{
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use super::{
-    NegativeControl,
-    host::{DaemonHandle, RunningIncarnation, SimHost},
-    leader::SimLeader,
-    log::SimLog,
-    machine::SimLauncher,
-    service::SimPeerService,
-    socket::SimSocket,
-    storage::SimStorage,
+    ClusterSimNegativeControl,
+    host::{SimDaemonHandle, SimDaemonIncarnation, SimHost},
+    leader_task_adapter::SimLeaderTaskAdapter,
+    machine::SimMachineLauncher,
+    peer_service::SimPeerService,
+    raft_log_adapter::SimRaftLogAdapter,
+    storage::SimDaemonStorage,
+    turmoil_udp_socket::TurmoilUdpSocket,
 };
-use crate::Rng;
+use crate::SeededSimRng;
 
 /// Shortest and longest time between two changes of devices, in milliseconds.
 const HOTPLUG_INTERVAL_MS: (u64, u64) = (500, 6_000);
@@ -58,7 +59,7 @@ const LIMITS: VmTimeouts = VmTimeouts {
 
 /// The reason for a graceful exit.
 #[derive(Debug, PartialEq, Eq)]
-enum DaemonExit {
+enum SimDaemonExitReason {
     Removed,
     LostLog,
     Signalled,
@@ -71,12 +72,12 @@ pub(super) async fn run_daemon(host: Arc<SimHost>) -> turmoil::Result {
     }
     let starts = host.daemon_starts.fetch_add(1, Ordering::Relaxed);
     // Each incarnation gets its own random stream, derived from the node's seed.
-    let mut rng = Rng::new(host.seed ^ (starts << 32));
-    let socket = Arc::new(SimSocket::bind(PORT).await?);
-    let mut binding = EndpointOptions::new(host.address, host.identity.clone());
-    binding.socket = Some(simulation::SimulatedSocket::new(socket, rng.bits()));
-    let endpoint = Endpoint::bind(binding, Arc::new(SimPeerService(host.clone())))?;
-    let mut config = Config::new(host.id, StoreLocation::Memory(host.disk()));
+    let mut rng = SeededSimRng::new(host.seed ^ (starts << 32));
+    let socket = Arc::new(TurmoilUdpSocket::bind(PORT).await?);
+    let mut binding = QuicEndpointOptions::new(host.address, host.identity.clone());
+    binding.socket = Some(simulated_socket::SimulatedSocket::new(socket, rng.bits()));
+    let endpoint = QuicEndpoint::bind(binding, Arc::new(SimPeerService(host.clone())))?;
+    let mut config = ConsensusConfig::new(host.id, RaftStoreLocation::Memory(host.disk()));
     config.seed = Some(rng.bits());
     config.retention = host.retention;
     let consensus = Consensus::start(config, endpoint.clone()).await?;
@@ -84,7 +85,7 @@ pub(super) async fn run_daemon(host: Arc<SimHost>) -> turmoil::Result {
     let ((proposals, proposals_rx), (log_faults, mut log_faults_rx)) =
         (mpsc::channel(PROPOSALS_MAX), mpsc::channel(LOG_FAULTS_MAX));
     let shutdown = CancellationToken::new();
-    *host.lock_daemon() = Some(DaemonHandle {
+    *host.lock_daemon() = Some(SimDaemonHandle {
         consensus: consensus.clone(),
         proposals,
         log_faults,
@@ -104,23 +105,23 @@ pub(super) async fn run_daemon(host: Arc<SimHost>) -> turmoil::Result {
     tasks.spawn(record_applied(host.clone(), consensus.clone(), level));
     let end = tokio::select! {
         result = Box::pin(serve(&host, &consensus, &endpoint, &tasks, (rng, level), proposals_rx)) => return result,
-        _ = consensus.wait_for_removal() => DaemonExit::Removed,
+        _ = consensus.wait_for_removal() => SimDaemonExitReason::Removed,
         forgotten = consensus.wait_for_lost_entries() => {
             host.mark_log_lost(&forgotten);
-            DaemonExit::LostLog
+            SimDaemonExitReason::LostLog
         }
-        () = shutdown.cancelled() => DaemonExit::Signalled,
+        () = shutdown.cancelled() => SimDaemonExitReason::Signalled,
     };
     host.recorder.note(format!("{} exits: {end:?}", host.name));
-    if let Some(RunningIncarnation { vms, .. }) = host.daemon().and_then(|daemon| daemon.incarnation) {
-        if end == DaemonExit::Signalled {
+    if let Some(SimDaemonIncarnation { vms, .. }) = host.daemon().and_then(|daemon| daemon.incarnation) {
+        if end == SimDaemonExitReason::Signalled {
             vms.finish_takeovers().await;
             // Guests that are not handed over in time are stopped.
             let _ = timeout(Duration::from_millis(KEEP_GUEST_TIMEOUT_MS), vms.keep_guests()).await;
         }
         vms.shutdown().await;
     }
-    if end == DaemonExit::Removed {
+    if end == SimDaemonExitReason::Removed {
         consensus.wait_for_demotion(REMOVAL_LINGER_MAX).await;
     }
     consensus.shutdown().await;
@@ -151,16 +152,16 @@ async fn record_applied(host: Arc<SimHost>, consensus: Consensus, level: u32) {
 async fn serve(
     host: &Arc<SimHost>,
     consensus: &Consensus,
-    endpoint: &Endpoint,
+    endpoint: &QuicEndpoint,
     tasks: &TaskTracker,
-    (mut rng, level): (Rng, u32),
+    (mut rng, level): (SeededSimRng, u32),
     mut proposals_rx: mpsc::Receiver<Proposal>,
 ) -> turmoil::Result {
     let ids = IdGenerator::seeded(rng.bits());
     if let Some(first_entry) = &host.first_entry {
         bootstrap_cluster(consensus, first_entry).await?;
     }
-    let overstates = host.recorder.control == Some(NegativeControl::LevelOverstated);
+    let overstates = host.recorder.control == Some(ClusterSimNegativeControl::LevelOverstated);
     let facts = host_info(if overstates { LEVEL } else { level });
     let proposal = |command| Proposal { user: None, id: ids.next_id(), by: host.id, at: host.wall_ms(), command };
     let incarnation = begin_incarnation(consensus, host.id, (host.address, facts), proposal).await?;
@@ -169,18 +170,18 @@ async fn serve(
     let me = Owner { node: host.id, incarnation };
     let boot = format!("boot-{}", host.boots.load(Ordering::Relaxed));
     let vm_tasks = TaskTracker::new();
-    let storage = Arc::new(SimStorage::new(host.clone(), consensus.clone(), endpoint.clone(), rng.bits()));
-    let machines = Arc::new(SimLauncher::new(me, storage.clone(), vm_tasks.clone(), rng.bits()));
-    let vms = VmRegistry::start(AgentContext {
+    let storage = Arc::new(SimDaemonStorage::new(host.clone(), consensus.clone(), endpoint.clone(), rng.bits()));
+    let machines = Arc::new(SimMachineLauncher::new(me, storage.clone(), vm_tasks.clone(), rng.bits()));
+    let vms = VmActorRegistry::start(VmActorSharedContext {
         me,
         host: machines.clone(),
-        log: Arc::new(SimLog::new(consensus.clone(), host.clone())),
+        log: Arc::new(SimRaftLogAdapter::new(consensus.clone(), host.clone())),
         endpoint: endpoint.clone(),
         bulk: Arc::default(),
-        markers: RunMarkers::open(host.marker_dir.clone(), boot)?,
+        markers: GuestNeverRanMarkers::open(host.marker_dir.clone(), boot)?,
         limits: LIMITS,
         tasks: vm_tasks,
-        clock: UptimeClock::start(),
+        clock: DaemonUptimeClock::start(),
         wall: WallClock::default(),
         changes: watch::Sender::new(0),
         ids,
@@ -188,15 +189,15 @@ async fn serve(
         closing: CancellationToken::new(),
         keeping: CancellationToken::new(),
     });
-    tasks.spawn(simulate_hotplug(vms.clone(), host.clone(), consensus.clone(), Rng::new(rng.bits())));
+    tasks.spawn(simulate_hotplug(vms.clone(), host.clone(), consensus.clone(), SeededSimRng::new(rng.bits())));
     {
         let mut slot = host.lock_daemon();
         if let Some(daemon) = &mut *slot {
-            daemon.incarnation = Some(RunningIncarnation { me, vms, machines });
+            daemon.incarnation = Some(SimDaemonIncarnation { me, vms, machines });
         }
     }
     host.recorder.note(format!("{} is up as {me}", host.name));
-    let leader = SimLeader::new(host.clone(), consensus.clone(), endpoint.clone(), rng.bits());
+    let leader = SimLeaderTaskAdapter::new(host.clone(), consensus.clone(), endpoint.clone(), rng.bits());
     tasks.spawn(async move { Box::pin(pollux_leader::lead(&leader)).await });
     if host.has_pool.load(Ordering::Relaxed) {
         tasks.spawn(async move { storage.reconcile().await });
@@ -226,7 +227,7 @@ fn host_info(level: u32) -> HostInfo {
 }
 
 /// Periodically has the secondaries of this node's guests replace their standbys, as for a hotplug (safety rule 27).
-async fn simulate_hotplug(vms: VmRegistry, host: Arc<SimHost>, consensus: Consensus, mut rng: Rng) {
+async fn simulate_hotplug(vms: VmActorRegistry, host: Arc<SimHost>, consensus: Consensus, mut rng: SeededSimRng) {
     while !host.recorder.faults_over() {
         tokio::time::sleep(Duration::from_millis(rng.between(HOTPLUG_INTERVAL_MS.0, HOTPLUG_INTERVAL_MS.1))).await;
         let state = consensus.watch().borrow().state.clone();

@@ -8,11 +8,11 @@ use std::{ops::Range, sync::Arc};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use pollux_memory::PageSet;
-use pollux_replication::{GuestError, PagedMemory};
+use pollux_replication::{GuestOperationError, PagedMemory};
 use pollux_wire::limits::PAGE_BYTES;
 
-use super::recorder::SimRecorder;
-use crate::Rng;
+use super::recorder::SimSafetyRecorder;
+use crate::SeededSimRng;
 
 /// Pages of a guest.
 pub(super) const PAGES: u64 = 256;
@@ -22,11 +22,11 @@ const STATE_BYTES: usize = 24;
 /// A guest's memory: one stamp per page, 0 for a page that is zero. As bytes a page is its stamp and its own number.
 pub(super) struct SimMemory {
     stamps: Mutex<Vec<u64>>,
-    recorder: Arc<SimRecorder>,
+    recorder: Arc<SimSafetyRecorder>,
 }
 
 impl SimMemory {
-    pub(super) fn new(recorder: Arc<SimRecorder>) -> Self {
+    pub(super) fn new(recorder: Arc<SimSafetyRecorder>) -> Self {
         let pages = usize::try_from(PAGES).unwrap_or_default();
         Self { stamps: Mutex::new(vec![0; pages]), recorder }
     }
@@ -50,7 +50,7 @@ impl SimMemory {
     }
 
     fn digest(&self) -> u64 {
-        self.stamps.lock().iter().fold(0, |digest, stamp| Rng::new(digest ^ stamp).bits())
+        self.stamps.lock().iter().fold(0, |digest, stamp| SeededSimRng::new(digest ^ stamp).bits())
     }
 }
 
@@ -69,7 +69,7 @@ impl PagedMemory for SimMemory {
         }
     }
 
-    fn write(&self, first: u64, content: &[u8]) -> Result<(), GuestError> {
+    fn write(&self, first: u64, content: &[u8]) -> Result<(), GuestOperationError> {
         for (page, bytes) in (first..).zip(content.chunks(PAGE_BYTES)) {
             let (stamp, number) = (read_u64(bytes, 0), read_u64(bytes, 8));
             if number != page {
@@ -80,24 +80,24 @@ impl PagedMemory for SimMemory {
         Ok(())
     }
 
-    fn zero(&self, pages: Range<u64>) -> Result<(), GuestError> {
+    fn zero(&self, pages: Range<u64>) -> Result<(), GuestOperationError> {
         pages.for_each(|page| self.set(page, 0));
         Ok(())
     }
 }
 
 /// The program in a machine.
-pub(super) struct GuestProgram {
+pub(super) struct SimGuestProgram {
     pub(super) memory: Arc<SimMemory>,
     /// The guest's boot number; 0 in a standby that has not been loaded.
     pub(super) boot: u64,
     pub(super) counter: u64,
     dirty: Option<PageSet>,
-    rng: Rng,
+    rng: SeededSimRng,
 }
 
-impl GuestProgram {
-    pub(super) fn new(memory: Arc<SimMemory>, boot: u64, rng: Rng) -> Self {
+impl SimGuestProgram {
+    pub(super) fn new(memory: Arc<SimMemory>, boot: u64, rng: SeededSimRng) -> Self {
         Self { memory, boot, counter: 0, dirty: None, rng }
     }
 

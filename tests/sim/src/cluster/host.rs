@@ -11,18 +11,22 @@ use std::{
 };
 
 use parking_lot::{Mutex, MutexGuard};
-use pollux_agent::VmRegistry;
-use pollux_link::NodeIdentity;
-use pollux_raft::{Consensus, LogFault, LogRetention, LostEntries, MemoryDisk, ProposeError, RaftRole};
+use pollux_agent::VmActorRegistry;
+use pollux_link::NodeTlsIdentity;
+use pollux_raft::{
+    Consensus, InjectedRaftLogFault, LogRetention, LostLogEntries, ProposeError, RaftRole, SimulatedLogDisk,
+};
 use pollux_state::{
     AppliedEntry, Proposal, UnixMs,
+    feature_level::LEVEL,
     id::{NodeId, Owner, VmId},
-    level::LEVEL,
 };
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
-use super::{NegativeControl, kept_guests::SimKeptGuests, machine::SimLauncher, recorder::SimRecorder};
+use super::{
+    ClusterSimNegativeControl, kept_guests::SimKeptGuests, machine::SimMachineLauncher, recorder::SimSafetyRecorder,
+};
 
 /// The beginning of a run by the clocks of its hosts.
 const START_TIME: UnixMs = 1_800_000_000_000;
@@ -35,9 +39,9 @@ pub(super) struct SimHost {
     pub(super) id: NodeId,
     pub(super) name: String,
     pub(super) address: SocketAddr,
-    pub(super) identity: NodeIdentity,
-    disk: Mutex<Arc<MemoryDisk>>,
-    pub(super) recorder: Arc<SimRecorder>,
+    pub(super) identity: NodeTlsIdentity,
+    disk: Mutex<Arc<SimulatedLogDisk>>,
+    pub(super) recorder: Arc<SimSafetyRecorder>,
     /// The cluster's first entry, on the bootstrap node.
     pub(super) first_entry: Option<Proposal>,
     pub(super) retention: LogRetention,
@@ -56,35 +60,35 @@ pub(super) struct SimHost {
     /// Its daemons keep a pool.
     pub(super) has_pool: AtomicBool,
     /// The pool's current fault, if any.
-    pool_fault: Mutex<Option<LogFault>>,
+    pool_fault: Mutex<Option<InjectedRaftLogFault>>,
     /// Lead of its wall clock over the true time, in milliseconds.
     skew_ms: AtomicI64,
     /// The highest level that the version installed on it understands.
     pub(super) level: AtomicU32,
-    daemon: Mutex<Option<DaemonHandle>>,
+    daemon: Mutex<Option<SimDaemonHandle>>,
     results: Mutex<Vec<ProposalResult>>,
 }
 
 /// A running daemon, as the simulation sees it.
 #[derive(Clone)]
-pub(super) struct DaemonHandle {
+pub(super) struct SimDaemonHandle {
     pub(super) consensus: Consensus,
     /// The queue for the proposals of users.
     pub(super) proposals: mpsc::Sender<Proposal>,
     /// The queue for faults of its log, each with its duration.
-    pub(super) log_faults: mpsc::Sender<(LogFault, Duration)>,
+    pub(super) log_faults: mpsc::Sender<(InjectedRaftLogFault, Duration)>,
     /// Cancelled to make the daemon exit and keep its guests.
     pub(super) shutdown: CancellationToken,
     /// Set once the incarnation is committed.
-    pub(super) incarnation: Option<RunningIncarnation>,
+    pub(super) incarnation: Option<SimDaemonIncarnation>,
 }
 
 /// A committed incarnation, which manages VMs.
 #[derive(Clone)]
-pub(super) struct RunningIncarnation {
+pub(super) struct SimDaemonIncarnation {
     pub(super) me: Owner,
-    pub(super) vms: VmRegistry,
-    pub(super) machines: Arc<SimLauncher>,
+    pub(super) vms: VmActorRegistry,
+    pub(super) machines: Arc<SimMachineLauncher>,
 }
 
 /// The parts of which a [`SimHost`] is made.
@@ -92,8 +96,8 @@ pub(super) struct SimHostConfig {
     pub(super) id: NodeId,
     pub(super) name: String,
     pub(super) address: SocketAddr,
-    pub(super) identity: NodeIdentity,
-    pub(super) recorder: Arc<SimRecorder>,
+    pub(super) identity: NodeTlsIdentity,
+    pub(super) recorder: Arc<SimSafetyRecorder>,
     pub(super) first_entry: Option<Proposal>,
     pub(super) retention: LogRetention,
     pub(super) marker_dir: PathBuf,
@@ -138,7 +142,7 @@ impl SimHost {
         self.skew_ms.fetch_add(by_ms, Ordering::Relaxed);
     }
 
-    pub(super) fn disk(&self) -> Arc<MemoryDisk> {
+    pub(super) fn disk(&self) -> Arc<SimulatedLogDisk> {
         self.disk.lock().clone()
     }
 
@@ -147,7 +151,7 @@ impl SimHost {
         *self.disk.lock() = Arc::default();
     }
 
-    pub(super) fn daemon(&self) -> Option<DaemonHandle> {
+    pub(super) fn daemon(&self) -> Option<SimDaemonHandle> {
         self.lock_daemon().clone()
     }
 
@@ -157,9 +161,12 @@ impl SimHost {
     }
 
     /// Its log lacks entries that it had acknowledged, which only a defect can bring about.
-    pub(super) fn mark_log_lost(&self, forgotten: &LostEntries) {
+    pub(super) fn mark_log_lost(&self, forgotten: &LostLogEntries) {
         self.lost_log.store(true, Ordering::Relaxed);
-        if !matches!(self.recorder.control, Some(NegativeControl::ForgetfulDisk | NegativeControl::ClonedHost)) {
+        if !matches!(
+            self.recorder.control,
+            Some(ClusterSimNegativeControl::ForgetfulDisk | ClusterSimNegativeControl::ClonedHost)
+        ) {
             self.recorder.violation(format!("{} has lost what it acknowledged: {forgotten:?}", self.name));
         }
     }
@@ -193,7 +200,7 @@ impl SimHost {
     }
 
     /// Has the log of its daemon fail or wait, if there is one.
-    pub(super) fn inject_log_fault(&self, fault: LogFault, time: Duration) {
+    pub(super) fn inject_log_fault(&self, fault: InjectedRaftLogFault, time: Duration) {
         let slot = self.lock_daemon();
         if let Some(daemon) = &*slot {
             // With a full queue, the daemon has enough faults already.
@@ -201,12 +208,12 @@ impl SimHost {
         }
     }
 
-    pub(super) fn pool_fault(&self) -> Option<LogFault> {
+    pub(super) fn pool_fault(&self) -> Option<InjectedRaftLogFault> {
         *self.pool_fault.lock()
     }
 
     /// Has its pool fail or wait as a log does, or work again.
-    pub(super) fn set_pool_fault(&self, fault: Option<LogFault>) {
+    pub(super) fn set_pool_fault(&self, fault: Option<InjectedRaftLogFault>) {
         *self.pool_fault.lock() = fault;
     }
 
@@ -219,7 +226,7 @@ impl SimHost {
         self.results.lock().push(result);
     }
 
-    pub(super) fn lock_daemon(&self) -> MutexGuard<'_, Option<DaemonHandle>> {
+    pub(super) fn lock_daemon(&self) -> MutexGuard<'_, Option<SimDaemonHandle>> {
         self.daemon.lock()
     }
 }

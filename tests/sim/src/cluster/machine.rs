@@ -1,10 +1,10 @@
 //! Model machines that the VM actors drive instead of QEMU, through the real traits.
 //!
-//! [`SimLauncher`] creates them for one daemon incarnation. Each guest ticks in its own task unless it is paused or
+//! [`SimMachineLauncher`] creates them for one daemon incarnation. Each guest ticks in its own task unless it is paused or
 //! halted. As with QEMU, every command takes some time and can therefore race with others.
 
-mod state;
-mod traces;
+mod retained_memory;
+mod state_capture;
 
 use std::{
     collections::BTreeMap,
@@ -18,15 +18,16 @@ use std::{
 use async_trait::async_trait;
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
-use pollux_agent::host::{
-    ConsoleWrite, Guest, GuestEvent, GuestOrigin, KeptGuestInfo, LaunchRequest, ResumeError, VmHost,
+use pollux_agent::hypervisor_traits::{
+    ConsoleWriteResult, Guest, GuestEvent, GuestInitialState, GuestLaunchRequest, GuestLauncher, GuestResumeError,
+    KeptGuestInfo,
 };
 use pollux_replication::{
-    ConsoleLog, GuestError, GuestState, RetainedMemoryInfo,
-    dirty_readers::{DirtyPageReaders, PairTraces},
+    ConsoleLog, GuestOperationError, ReplicableGuest, RetainedMemoryInfo,
+    dirty_page_readers::{DirtyPageReaders, FormerPairDirtyPages},
 };
 use pollux_state::id::{Generation, Owner, VmId};
-use pollux_vm::RequestTicket;
+use pollux_vm::VmEffectTicket;
 use tokio::{
     sync::{mpsc, watch},
     time::sleep,
@@ -34,17 +35,17 @@ use tokio::{
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use super::{
-    Milestone, NegativeControl,
-    drive::SimDrive,
-    guest::{GuestProgram, SimMemory},
+    ClusterSimMilestone, ClusterSimNegativeControl,
+    guest::{SimGuestProgram, SimMemory},
+    guest_disk::SimDrive,
+    guest_run_control::SimGuestRunControl,
     host::SimHost,
     kept_guests::SimKeptGuest,
-    nic::{GuestPacket, SimNic},
-    recorder::SimRecorder,
-    run_control::SimRunControl,
-    storage::SimStorage,
+    nic::{SimGuestPacket, SimNic},
+    recorder::SimSafetyRecorder,
+    storage::SimDaemonStorage,
 };
-use crate::Rng;
+use crate::SeededSimRng;
 
 /// Interval between guest ticks.
 const TICK_MS: (u64, u64) = (3, 12);
@@ -59,30 +60,30 @@ const FAILING_PERMILLE: u64 = 30;
 
 /// Creates the machines of one daemon incarnation.
 #[derive(Clone)]
-pub(super) struct SimLauncher {
+pub(super) struct SimMachineLauncher {
     me: Owner,
     host: Arc<SimHost>,
-    storage: Arc<SimStorage>,
+    storage: Arc<SimDaemonStorage>,
     tasks: TaskTracker,
-    rng: Arc<Mutex<Rng>>,
+    rng: Arc<Mutex<SeededSimRng>>,
     /// The last machine of each VM.
     latest: Arc<Mutex<BTreeMap<VmId, Weak<SimMachine>>>>,
 }
 
-impl SimLauncher {
-    pub(super) fn new(me: Owner, storage: Arc<SimStorage>, tasks: TaskTracker, seed: u64) -> Self {
+impl SimMachineLauncher {
+    pub(super) fn new(me: Owner, storage: Arc<SimDaemonStorage>, tasks: TaskTracker, seed: u64) -> Self {
         Self {
             me,
             host: storage.host.clone(),
             storage,
             tasks,
-            rng: Arc::new(Mutex::new(Rng::new(seed))),
+            rng: Arc::new(Mutex::new(SeededSimRng::new(seed))),
             latest: Arc::default(),
         }
     }
 
-    fn fork_rng(&self) -> Rng {
-        Rng::new(self.rng.lock().bits())
+    fn fork_rng(&self) -> SeededSimRng {
+        SeededSimRng::new(self.rng.lock().bits())
     }
 
     /// Kills the process of a VM's machine. False: there is none.
@@ -94,24 +95,28 @@ impl SimLauncher {
     }
 
     /// Creates a machine, reusing its predecessor's memory if given.
-    async fn create(&self, order: LaunchRequest, reused: Option<Arc<SimMemory>>) -> Result<Arc<dyn Guest>, GuestError> {
+    async fn create(
+        &self,
+        order: GuestLaunchRequest,
+        reused: Option<Arc<SimMemory>>,
+    ) -> Result<Arc<dyn Guest>, GuestOperationError> {
         let mut rng = self.fork_rng();
         sleep(random_duration(&mut rng, LAUNCH_MS)).await;
         let recorder = &self.host.recorder;
         if recorder.random_failure(order.vm, self.me.node, &mut rng, FAILING_PERMILLE) {
-            return Err(GuestError("the machine does not start".into()));
+            return Err(GuestOperationError("the machine does not start".into()));
         }
-        let boot = if order.from == GuestOrigin::Boot { recorder.new_boot() } else { 0 };
-        let kept = self.host.kept.get(order.vm).filter(|_| order.from == GuestOrigin::Kept);
+        let boot = if order.from == GuestInitialState::Boot { recorder.new_boot() } else { 0 };
+        let kept = self.host.kept.get(order.vm).filter(|_| order.from == GuestInitialState::Kept);
         let memory = reused.or_else(|| kept.as_ref().map(|kept| kept.memory.clone()));
         let memory = memory.unwrap_or_else(|| Arc::new(SimMemory::new(recorder.clone())));
-        let mut program = GuestProgram::new(memory.clone(), boot, Rng::new(rng.bits()));
+        let mut program = SimGuestProgram::new(memory.clone(), boot, SeededSimRng::new(rng.bits()));
         if let Some(kept) = kept {
             program.load(&kept.state).map_err(|reason| recorder.refuse(format!("kept guest: {reason}")))?;
             self.host.kept.remove(order.vm);
-            recorder.reach(Milestone::LeftGuestWentOn);
-        } else if order.from == GuestOrigin::Kept {
-            return Err(GuestError("there is no kept guest".into()));
+            recorder.reach(ClusterSimMilestone::LeftGuestWentOn);
+        } else if order.from == GuestInitialState::Kept {
+            return Err(GuestOperationError("there is no kept guest".into()));
         }
         let machine = Arc::new(SimMachine {
             vm: order.vm,
@@ -119,7 +124,7 @@ impl SimLauncher {
             host: self.host.clone(),
             recorder: recorder.clone(),
             memory,
-            rng: Mutex::new(Rng::new(rng.bits())),
+            rng: Mutex::new(SeededSimRng::new(rng.bits())),
             program: Mutex::new(program),
             nic: Mutex::new(SimNic::new(order.vm, self.me, recorder.clone())),
             drive: order
@@ -127,7 +132,7 @@ impl SimLauncher {
                 .disks
                 .first()
                 .map(|disk| SimDrive::new(self.storage.clone(), self.me, order.vm, disk.volume)),
-            run_control: SimRunControl::default(),
+            run_control: SimGuestRunControl::default(),
             readers: Mutex::default(),
             traces: Mutex::default(),
             launcher: self.clone(),
@@ -145,15 +150,15 @@ impl SimLauncher {
 }
 
 #[async_trait]
-impl VmHost for SimLauncher {
-    async fn launch(&self, order: LaunchRequest) -> Result<Arc<dyn Guest>, GuestError> {
+impl GuestLauncher for SimMachineLauncher {
+    async fn launch(&self, order: GuestLaunchRequest) -> Result<Arc<dyn Guest>, GuestOperationError> {
         let store = &self.host.recorder.retained;
-        let retained = store.get(self.me.node, order.vm).filter(|_| order.from == GuestOrigin::RetainedMemory);
+        let retained = store.get(self.me.node, order.vm).filter(|_| order.from == GuestInitialState::RetainedMemory);
         match retained {
             Some((_, RetainedMemoryInfo { trace: Some(_) })) => {
-                self.host.recorder.reach(Milestone::BeganWithTracedRemnant)
+                self.host.recorder.reach(ClusterSimMilestone::BeganWithTracedRemnant)
             }
-            Some(_) => self.host.recorder.reach(Milestone::BeganWithUntracedRemnant),
+            Some(_) => self.host.recorder.reach(ClusterSimMilestone::BeganWithUntracedRemnant),
             None => store.remove(self.me.node, order.vm),
         }
         self.create(order, retained.map(|(memory, _)| memory)).await
@@ -164,7 +169,7 @@ impl VmHost for SimLauncher {
             .host
             .kept
             .get(vm)
-            .filter(|_| self.host.recorder.control != Some(NegativeControl::LeftGuestForgotten))?;
+            .filter(|_| self.host.recorder.control != Some(ClusterSimNegativeControl::LeftGuestForgotten))?;
         Some(KeptGuestInfo { generation: kept.generation, log: ConsoleLog::default(), held: Vec::new(), since: None })
     }
 
@@ -177,17 +182,17 @@ struct SimMachine {
     vm: VmId,
     me: Owner,
     host: Arc<SimHost>,
-    recorder: Arc<SimRecorder>,
+    recorder: Arc<SimSafetyRecorder>,
     memory: Arc<SimMemory>,
-    rng: Mutex<Rng>,
-    program: Mutex<GuestProgram>,
+    rng: Mutex<SeededSimRng>,
+    program: Mutex<SimGuestProgram>,
     nic: Mutex<SimNic>,
     drive: Option<SimDrive>,
-    run_control: SimRunControl,
+    run_control: SimGuestRunControl,
     readers: Mutex<DirtyPageReaders>,
-    traces: Mutex<PairTraces>,
+    traces: Mutex<FormerPairDirtyPages>,
     /// Creates its replacement.
-    launcher: SimLauncher,
+    launcher: SimMachineLauncher,
     /// Number of secondaries that the guest has had, and the last of them for which its output is no longer held.
     secondaries: AtomicU64,
     last_released: AtomicU64,
@@ -195,7 +200,7 @@ struct SimMachine {
     exited: CancellationToken,
 }
 
-async fn tick_loop(machine: Arc<SimMachine>, mut rng: Rng) {
+async fn tick_loop(machine: Arc<SimMachine>, mut rng: SeededSimRng) {
     loop {
         sleep(random_duration(&mut rng, TICK_MS)).await;
         if !machine.run_control.is_running() {
@@ -204,13 +209,13 @@ async fn tick_loop(machine: Arc<SimMachine>, mut rng: Rng) {
         let packet = {
             let mut program = machine.program();
             program.tick();
-            GuestPacket { boot: program.boot, counter: program.counter }
+            SimGuestPacket { boot: program.boot, counter: program.counter }
         };
         machine.nic().send(packet);
     }
 }
 
-async fn write_loop(machine: Arc<SimMachine>, mut rng: Rng) {
+async fn write_loop(machine: Arc<SimMachine>, mut rng: SeededSimRng) {
     let Some(drive) = &machine.drive else { return };
     loop {
         sleep(random_duration(&mut rng, WRITE_MS)).await;
@@ -220,12 +225,12 @@ async fn write_loop(machine: Arc<SimMachine>, mut rng: Rng) {
     }
 }
 
-fn random_duration(rng: &mut Rng, (least, most): (u64, u64)) -> Duration {
+fn random_duration(rng: &mut SeededSimRng, (least, most): (u64, u64)) -> Duration {
     Duration::from_millis(rng.between(least, most))
 }
 
 impl SimMachine {
-    fn program(&self) -> MutexGuard<'_, GuestProgram> {
+    fn program(&self) -> MutexGuard<'_, SimGuestProgram> {
         self.program.lock()
     }
 
@@ -237,7 +242,7 @@ impl SimMachine {
         self.nic.lock()
     }
 
-    fn rng(&self) -> MutexGuard<'_, Rng> {
+    fn rng(&self) -> MutexGuard<'_, SeededSimRng> {
         self.rng.lock()
     }
 
@@ -260,8 +265,8 @@ impl SimMachine {
 
 #[async_trait]
 impl Guest for SimMachine {
-    async fn resume(&self, generation: Generation) -> Result<(), ResumeError> {
-        let not_resumed = |reason: String| Err(ResumeError::StillPaused(GuestError(reason)));
+    async fn resume(&self, generation: Generation) -> Result<(), GuestResumeError> {
+        let not_resumed = |reason: String| Err(GuestResumeError::StillPaused(GuestOperationError(reason)));
         let _alone = self.run_control.begin_resume().await;
         if self.should_fail() {
             return not_resumed("the machine failed to resume".into());
@@ -269,8 +274,8 @@ impl Guest for SimMachine {
         if let Some(drive) = &self.drive {
             let opened = self.exited.run_until_cancelled(drive.open(generation)).await;
             opened
-                .unwrap_or_else(|| Err(GuestError("its process is gone".into())))
-                .map_err(ResumeError::StillPaused)?;
+                .unwrap_or_else(|| Err(GuestOperationError("its process is gone".into())))
+                .map_err(GuestResumeError::StillPaused)?;
         }
         let opened = self.nic().open(generation);
         if let Err(refused) = opened {
@@ -284,8 +289,8 @@ impl Guest for SimMachine {
         Ok(())
     }
 
-    async fn pause(&self) -> Result<(), GuestError> {
-        if self.recorder.control == Some(NegativeControl::PauseInVain) {
+    async fn pause(&self) -> Result<(), GuestOperationError> {
+        if self.recorder.control == Some(ClusterSimNegativeControl::PauseInVain) {
             self.delay(COMMAND_MS).await;
             return Ok(());
         }
@@ -295,11 +300,11 @@ impl Guest for SimMachine {
         Ok(())
     }
 
-    fn stamp_request(&self, ticket: RequestTicket) {
+    fn stamp_request(&self, ticket: VmEffectTicket) {
         self.nic().fence.note_request(ticket.0);
     }
 
-    fn unlock_fence(&self, ticket: RequestTicket) -> bool {
+    fn unlock_fence(&self, ticket: VmEffectTicket) -> bool {
         self.nic().fence.unlock(ticket.0)
     }
 
@@ -307,8 +312,8 @@ impl Guest for SimMachine {
         self.nic().fence.renew()
     }
 
-    async fn advance(&self, generation: Generation, time: Duration) -> Result<(), GuestError> {
-        self.nic().advance(generation, time).map_err(|refused| GuestError(refused.to_string()))
+    async fn advance(&self, generation: Generation, time: Duration) -> Result<(), GuestOperationError> {
+        self.nic().advance(generation, time).map_err(|refused| GuestOperationError(refused.to_string()))
     }
 
     fn hold_count(&self) -> u64 {
@@ -327,7 +332,7 @@ impl Guest for SimMachine {
 
     async fn announce(&self) {}
 
-    async fn throttle(&self, _: u8) -> Result<(), GuestError> {
+    async fn throttle(&self, _: u8) -> Result<(), GuestOperationError> {
         Ok(())
     }
 
@@ -335,36 +340,40 @@ impl Guest for SimMachine {
         tokio::time::Instant::now()
     }
 
-    async fn power_button(&self) -> Result<(), GuestError> {
+    async fn power_button(&self) -> Result<(), GuestOperationError> {
         Ok(())
     }
 
-    async fn load(&self, state: Bytes) -> Result<(), GuestError> {
+    async fn load(&self, state: Bytes) -> Result<(), GuestOperationError> {
         self.before_loading().await;
         self.delay(LOAD_MS).await;
         if self.should_fail() {
-            return Err(GuestError("the device state does not load".into()));
+            return Err(GuestOperationError("the device state does not load".into()));
         }
         let loaded = self.program().load(&state);
         loaded.map_err(|reason| self.recorder.refuse(reason))
     }
 
-    async fn keep(&self, generation: Generation) -> Result<(), GuestError> {
+    async fn keep(&self, generation: Generation) -> Result<(), GuestOperationError> {
         self.delay(COMMAND_MS).await;
         if self.should_fail() {
-            return Err(GuestError("its state cannot be written".into()));
+            return Err(GuestOperationError("its state cannot be written".into()));
         }
         let state = self.save().await?;
         self.recorder.retained.remove(self.me.node, self.vm);
-        *self.lock_traces() = PairTraces::default();
+        *self.lock_traces() = FormerPairDirtyPages::default();
         self.host.kept.insert(self.vm, SimKeptGuest { generation, memory: self.memory.clone(), state });
         Ok(())
     }
 
-    async fn step_down(&self, order: LaunchRequest) -> Result<Arc<dyn Guest>, GuestError> {
+    async fn step_down(&self, order: GuestLaunchRequest) -> Result<Arc<dyn Guest>, GuestOperationError> {
         self.die();
         let is_standby = self.program().boot == 0;
-        self.recorder.reach(if is_standby { Milestone::StandbyWasReplaced } else { Milestone::OwnerSteppedDown });
+        self.recorder.reach(if is_standby {
+            ClusterSimMilestone::StandbyWasReplaced
+        } else {
+            ClusterSimMilestone::OwnerSteppedDown
+        });
         self.launcher.create(order, Some(self.memory.clone())).await
     }
 
@@ -383,7 +392,7 @@ impl Guest for SimMachine {
         watch::Sender::new(0).subscribe()
     }
 
-    fn write_console(&self, _: &[u8]) -> ConsoleWrite {
-        ConsoleWrite::Paused
+    fn write_console(&self, _: &[u8]) -> ConsoleWriteResult {
+        ConsoleWriteResult::Paused
     }
 }

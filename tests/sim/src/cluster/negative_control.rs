@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use clap::ValueEnum;
-use pollux_raft::LogFault;
+use pollux_raft::InjectedRaftLogFault;
 
-use super::fault::ClusterFault;
+use super::fault_kinds::ClusterSimFault;
 
 /// A deliberate defect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub enum NegativeControl {
+pub enum ClusterSimNegativeControl {
     /// Each scan misses one dirty page.
     ForgetOnePage,
     /// A paused guest keeps running with its gate open.
@@ -36,7 +36,7 @@ pub enum NegativeControl {
     StaleRemnant,
 }
 
-impl NegativeControl {
+impl ClusterSimNegativeControl {
     /// Each defect is found by one of so many seeds.
     pub const SEEDS: u64 = 20;
     /// The simulated fault time that each of those seeds needs.
@@ -50,11 +50,11 @@ impl NegativeControl {
 
     /// The fault that exposes a defect which other faults would mask. Such a run injects only this one, on the node of
     /// a leased VM.
-    pub(super) fn exposing_fault(self) -> Option<fn(usize) -> ClusterFault> {
+    pub(super) fn exposing_fault(self) -> Option<fn(usize) -> ClusterSimFault> {
         match self {
-            Self::LeaseUnasked | Self::LeaseByWallClock => Some(ClusterFault::Isolate),
-            Self::FailedLogUnheard => Some(|node| ClusterFault::LogDisk(node, LogFault::Full)),
-            Self::LeftGuestForgotten => Some(ClusterFault::Restart),
+            Self::LeaseUnasked | Self::LeaseByWallClock => Some(ClusterSimFault::Isolate),
+            Self::FailedLogUnheard => Some(|node| ClusterSimFault::LogDisk(node, InjectedRaftLogFault::Full)),
+            Self::LeftGuestForgotten => Some(ClusterSimFault::Restart),
             Self::ForgetOnePage
             | Self::PauseInVain
             | Self::ForgetfulDisk

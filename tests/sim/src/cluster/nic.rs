@@ -6,15 +6,15 @@
 
 use std::{sync::Arc, time::Duration};
 
-use pollux_net::{Gate, GateOpenError, GateVerdict, HoldBuffer};
+use pollux_net::{FrameGateVerdict, GateOpenError, NicGenerationGate, OutputHoldBuffer};
 use pollux_state::id::{Generation, Owner, VmId};
 use tokio::sync::watch;
 
 use super::{
-    NegativeControl,
-    fence::SimFence,
+    ClusterSimNegativeControl,
     guest::read_u64,
-    recorder::{ObservedFrame, SimRecorder},
+    nic_fence::SimKernelNicFence,
+    recorder::{ObservedGuestFrame, SimSafetyRecorder},
 };
 
 /// Size of an encoded guest packet.
@@ -22,12 +22,12 @@ const PACKET_BYTES: u64 = 16;
 
 /// What a guest sends: its boot number and its counter.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct GuestPacket {
+pub(super) struct SimGuestPacket {
     pub(super) boot: u64,
     pub(super) counter: u64,
 }
 
-impl GuestPacket {
+impl SimGuestPacket {
     fn encode(self) -> Vec<u8> {
         [self.boot, self.counter].into_iter().flat_map(u64::to_le_bytes).collect()
     }
@@ -40,12 +40,12 @@ impl GuestPacket {
 pub(super) struct SimNic {
     vm: VmId,
     me: Owner,
-    recorder: Arc<SimRecorder>,
-    gate: Gate,
+    recorder: Arc<SimSafetyRecorder>,
+    gate: NicGenerationGate,
     /// The generation under which the guest runs.
     runs_under: Generation,
-    pub(super) fence: SimFence,
-    hold: Option<HoldBuffer>,
+    pub(super) fence: SimKernelNicFence,
+    hold: Option<OutputHoldBuffer>,
     /// Number of the secondary for which output is held.
     held_for: u64,
     /// Number of held packets.
@@ -53,14 +53,14 @@ pub(super) struct SimNic {
 }
 
 impl SimNic {
-    pub(super) fn new(vm: VmId, me: Owner, recorder: Arc<SimRecorder>) -> Self {
+    pub(super) fn new(vm: VmId, me: Owner, recorder: Arc<SimSafetyRecorder>) -> Self {
         Self {
             vm,
             me,
             recorder,
-            gate: Gate::closed(),
+            gate: NicGenerationGate::closed(),
             runs_under: Generation::default(),
-            fence: SimFence::locked(),
+            fence: SimKernelNicFence::locked(),
             hold: None,
             held_for: 0,
             held: watch::Sender::new(0),
@@ -68,8 +68,8 @@ impl SimNic {
     }
 
     /// The guest sends something.
-    pub(super) fn send(&mut self, packet: GuestPacket) {
-        if self.gate.check(self.runs_under) != GateVerdict::Pass {
+    pub(super) fn send(&mut self, packet: SimGuestPacket) {
+        if self.gate.check(self.runs_under) != FrameGateVerdict::Pass {
             return;
         }
         match &mut self.hold {
@@ -88,13 +88,13 @@ impl SimNic {
 
     /// Negative control: held output has already been sent.
     fn leaks(&self) -> bool {
-        self.recorder.control == Some(NegativeControl::OutputNotHeld)
+        self.recorder.control == Some(ClusterSimNegativeControl::OutputNotHeld)
     }
 
-    fn emit(&mut self, GuestPacket { boot, counter }: GuestPacket) {
-        if self.gate.check(self.runs_under) == GateVerdict::Pass && self.fence.is_open() {
+    fn emit(&mut self, SimGuestPacket { boot, counter }: SimGuestPacket) {
+        if self.gate.check(self.runs_under) == FrameGateVerdict::Pass && self.fence.is_open() {
             let Self { vm, me: owner, runs_under: generation, .. } = *self;
-            self.recorder.frame(ObservedFrame { vm, owner, generation, boot, counter });
+            self.recorder.frame(ObservedGuestFrame { vm, owner, generation, boot, counter });
         }
     }
 
@@ -128,7 +128,7 @@ impl SimNic {
         self.held_for = number;
         match &mut self.hold {
             Some(hold) => hold.restart(1),
-            None => self.hold = Some(HoldBuffer::new()),
+            None => self.hold = Some(OutputHoldBuffer::new()),
         }
     }
 
@@ -143,7 +143,7 @@ impl SimNic {
     pub(super) fn release(&mut self, epoch: u64) {
         while let Some(frame) = self.hold.as_mut().and_then(|hold| hold.pop_up_to(epoch)) {
             if !self.leaks() {
-                self.emit(GuestPacket::decode(&frame.bytes));
+                self.emit(SimGuestPacket::decode(&frame.bytes));
             }
         }
         self.update_held();
@@ -163,7 +163,7 @@ impl SimNic {
     }
 
     fn update_held(&self) {
-        let waiting = self.hold.as_ref().map_or(0, HoldBuffer::bytes) / PACKET_BYTES;
+        let waiting = self.hold.as_ref().map_or(0, OutputHoldBuffer::bytes) / PACKET_BYTES;
         self.held.send_if_modified(|known| std::mem::replace(known, waiting) != waiting);
     }
 }

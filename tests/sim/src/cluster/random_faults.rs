@@ -2,16 +2,16 @@
 
 use std::{sync::atomic::Ordering, time::Duration};
 
-use pollux_raft::LogFault;
-use pollux_state::{id::VmId, level::LEVEL, vm::Protection};
+use pollux_raft::InjectedRaftLogFault;
+use pollux_state::{feature_level::LEVEL, id::VmId, vm::Protection};
 
 use super::{
-    NegativeControl,
-    fault::ClusterFault,
-    injector::{FaultInjector, SHUTDOWN_TIMEOUT},
+    ClusterSimNegativeControl,
+    fault_injector::{ClusterSimFaultInjector, SHUTDOWN_TIMEOUT},
+    fault_kinds::ClusterSimFault,
     world::SimCluster,
 };
-use crate::Rng;
+use crate::SeededSimRng;
 
 /// Time between the beginnings of two faults, in milliseconds.
 const INTERVAL_MS: (u64, u64) = (200, 4_000);
@@ -24,22 +24,22 @@ const LOG_MS: (u64, u64) = (20, 7_000);
 /// Steps of a clock, in milliseconds: up to a day.
 const CLOCK_STEPS_MS: [i64; 6] = [-86_400_000, -3_600_000, -5_000, 5_000, 3_600_000, 86_400_000];
 
-pub(super) struct RandomFaults {
-    rng: Rng,
+pub(super) struct RandomFaultPicker {
+    rng: SeededSimRng,
     next: Duration,
     /// The time at which the next host with an older version gets the newest, and the time until the one after that.
     upgrade: (Duration, Duration),
 }
 
-impl RandomFaults {
+impl RandomFaultPicker {
     /// For `time`, within which all hosts are upgraded.
-    pub(super) fn new(mut rng: Rng, now: Duration, time: Duration) -> Self {
+    pub(super) fn new(mut rng: SeededSimRng, now: Duration, time: Duration) -> Self {
         let (first, pause) = (Duration::from_millis(rng.between(INTERVAL_MS.0, INTERVAL_MS.1)), time / 4);
         Self { rng, next: now + first, upgrade: (now + pause / 2, pause) }
     }
 
     /// Injects a fault or an upgrade if one is due.
-    pub(super) fn tick(&mut self, faults: &mut FaultInjector, world: &mut SimCluster<'_>) {
+    pub(super) fn tick(&mut self, faults: &mut ClusterSimFaultInjector, world: &mut SimCluster<'_>) {
         let now = world.now();
         if now >= self.upgrade.0 {
             self.upgrade.0 += self.upgrade.1;
@@ -49,7 +49,7 @@ impl RandomFaults {
         if now < self.next {
             return;
         }
-        if let Some(fault) = world.recorder.control.and_then(NegativeControl::exposing_fault) {
+        if let Some(fault) = world.recorder.control.and_then(ClusterSimNegativeControl::exposing_fault) {
             if faults.injected.total() == 0 {
                 inject_for_control(fault, faults, world);
             }
@@ -61,56 +61,63 @@ impl RandomFaults {
         let aimed = self.pick_vm(world).filter(|_| self.rng.chance(500));
         let a = aimed.map_or(random, |(_, node)| node);
         let (fault, duration) = match (self.rng.below(100), aimed) {
-            (0..12, Some((vm, node))) => (ClusterFault::KillVm(vm, node), Duration::ZERO),
+            (0..12, Some((vm, node))) => (ClusterSimFault::KillVm(vm, node), Duration::ZERO),
             (0..12, None) => {
                 // The leader's clock matters most: it runs the failure detector.
                 let leader = world.hosts.iter().position(|host| host.is_leader()).filter(|_| self.rng.chance(500));
-                (ClusterFault::Clock(leader.unwrap_or(a), self.rng.pick(&CLOCK_STEPS_MS)), Duration::MAX)
+                (ClusterSimFault::Clock(leader.unwrap_or(a), self.rng.pick(&CLOCK_STEPS_MS)), Duration::MAX)
             }
             (12..24, _) if world.has_volumes() => {
                 let duration = Duration::from_millis(self.rng.between(DURATION_MS.0, DURATION_MS.1));
-                (ClusterFault::PoolDisk(random, self.pick_disk_fault()), duration)
+                (ClusterSimFault::PoolDisk(random, self.pick_disk_fault()), duration)
             }
             _ => self.pick_fault(a, &members, faults),
         };
         let is_down = world.hosts[a].daemon().is_none();
-        if !(faults.any(|other| other.conflicts_with(fault)) || is_down && matches!(fault, ClusterFault::LogDisk(..))) {
+        if !(faults.any(|other| other.conflicts_with(fault))
+            || is_down && matches!(fault, ClusterSimFault::LogDisk(..)))
+        {
             faults.begin(fault, duration, world);
         }
     }
 
     /// A fault of this member, with its duration.
-    fn pick_fault(&mut self, a: usize, members: &[usize], faults: &FaultInjector) -> (ClusterFault, Duration) {
+    fn pick_fault(
+        &mut self,
+        a: usize,
+        members: &[usize],
+        faults: &ClusterSimFaultInjector,
+    ) -> (ClusterSimFault, Duration) {
         let others: Vec<usize> = members.iter().copied().filter(|member| *member != a).collect();
         let b = self.rng.pick(&others);
         let long = Duration::from_millis(self.rng.between(LONG_DURATION_MS.0, LONG_DURATION_MS.1));
         let short = Duration::from_millis(self.rng.between(DURATION_MS.0, DURATION_MS.1));
         match self.rng.below(100) {
-            0..3 => (ClusterFault::Kill(a), short),
-            3..7 => (ClusterFault::Kill(a), long),
-            7..14 => (ClusterFault::PowerLoss(a), short),
-            14..20 => (ClusterFault::PowerLoss(a), long),
-            20..28 => (ClusterFault::Restart(a), SHUTDOWN_TIMEOUT),
-            28..36 if !faults.any(|fault| matches!(fault, ClusterFault::Die(_))) => {
-                (ClusterFault::Die(a), Duration::MAX)
+            0..3 => (ClusterSimFault::Kill(a), short),
+            3..7 => (ClusterSimFault::Kill(a), long),
+            7..14 => (ClusterSimFault::PowerLoss(a), short),
+            14..20 => (ClusterSimFault::PowerLoss(a), long),
+            20..28 => (ClusterSimFault::Restart(a), SHUTDOWN_TIMEOUT),
+            28..36 if !faults.any(|fault| matches!(fault, ClusterSimFault::Die(_))) => {
+                (ClusterSimFault::Die(a), Duration::MAX)
             }
-            28..46 => (ClusterFault::Cut(a, b), short),
-            46..58 => (ClusterFault::CutOneWay(a, b), short),
-            58..66 => (ClusterFault::Hold(a, b), short),
-            66..70 => (ClusterFault::SlowLink(a, b), short),
-            70..73 => (ClusterFault::SlowNode(a), short),
-            73..77 => (ClusterFault::PacketLoss(a), short),
-            77..81 => (ClusterFault::Freeze(a), short),
-            81..91 => (ClusterFault::Isolate(a), long),
-            _ => (ClusterFault::LogDisk(a, self.pick_disk_fault()), long),
+            28..46 => (ClusterSimFault::Cut(a, b), short),
+            46..58 => (ClusterSimFault::CutOneWay(a, b), short),
+            58..66 => (ClusterSimFault::Hold(a, b), short),
+            66..70 => (ClusterSimFault::SlowLink(a, b), short),
+            70..73 => (ClusterSimFault::SlowNode(a), short),
+            73..77 => (ClusterSimFault::PacketLoss(a), short),
+            77..81 => (ClusterSimFault::Freeze(a), short),
+            81..91 => (ClusterSimFault::Isolate(a), long),
+            _ => (ClusterSimFault::LogDisk(a, self.pick_disk_fault()), long),
         }
     }
 
-    fn pick_disk_fault(&mut self) -> LogFault {
+    fn pick_disk_fault(&mut self) -> InjectedRaftLogFault {
         match self.rng.below(3) {
-            0 => LogFault::Full,
-            1 => LogFault::Fails,
-            _ => LogFault::Slow(Duration::from_millis(self.rng.between(LOG_MS.0, LOG_MS.1))),
+            0 => InjectedRaftLogFault::Full,
+            1 => InjectedRaftLogFault::Fails,
+            _ => InjectedRaftLogFault::Slow(Duration::from_millis(self.rng.between(LOG_MS.0, LOG_MS.1))),
         }
     }
 
@@ -126,15 +133,19 @@ impl RandomFaults {
 
 /// Injects the single fault of a negative control run. It lasts for [`SHUTDOWN_TIMEOUT`], or until the safety phase
 /// ends.
-fn inject_for_control(fault: fn(usize) -> ClusterFault, faults: &mut FaultInjector, world: &mut SimCluster<'_>) {
+fn inject_for_control(
+    fault: fn(usize) -> ClusterSimFault,
+    faults: &mut ClusterSimFaultInjector,
+    world: &mut SimCluster<'_>,
+) {
     let state = world.recorder.newest().state;
     let leased = state.vms.values().find(|vm| vm.leased && vm.protection == Protection::Restart);
     let owner = leased.and_then(|vm| vm.phase.owner());
     let Some(node) = world.hosts.iter().position(|host| Some(host.id) == owner.map(|owner| owner.node)) else {
         return;
     };
-    if world.recorder.control == Some(NegativeControl::LeaseByWallClock) {
-        faults.begin(ClusterFault::Clock(node, CLOCK_STEPS_MS[0]), Duration::MAX, world);
+    if world.recorder.control == Some(ClusterSimNegativeControl::LeaseByWallClock) {
+        faults.begin(ClusterSimFault::Clock(node, CLOCK_STEPS_MS[0]), Duration::MAX, world);
     }
     faults.begin(fault(node), SHUTDOWN_TIMEOUT, world);
 }

@@ -3,7 +3,7 @@
 //! Shared by the entire run: nodes report every state they apply, and machines every frame they send. It records the
 //! first violation, the milestones reached and the tail of the trace.
 
-mod rules;
+mod safety_rules;
 #[cfg(test)]
 mod tests;
 
@@ -19,7 +19,7 @@ use std::{
 
 use parking_lot::{Mutex, MutexGuard};
 use pollux_raft::AppliedState;
-use pollux_replication::GuestError;
+use pollux_replication::GuestOperationError;
 use pollux_state::{
     ClusterState,
     id::{Generation, NodeId, Owner, VmId, VolumeId},
@@ -27,12 +27,12 @@ use pollux_state::{
 };
 
 use super::{
-    Milestone, NegativeControl,
-    disruptions::{Disruption, DisruptionHistory},
-    replicas::{SimReplicas, WriteStamp},
+    ClusterSimMilestone, ClusterSimNegativeControl,
+    disruption_history::{DisruptionHistory, SimNodeDisruption},
+    replicas::{SimReplicas, SimVolumeWriteStamp},
     retained_memory::SimRetainedMemory,
 };
-use crate::{MilestoneCounts, Rng};
+use crate::{CoverageMilestoneCounts, SeededSimRng};
 
 /// Lines that a failure shows.
 const TAIL_LINES: usize = 120;
@@ -41,7 +41,7 @@ const STATES_KEPT: usize = 1_000;
 
 /// A frame that passed a machine's gate.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct ObservedFrame {
+pub(super) struct ObservedGuestFrame {
     pub(super) vm: VmId,
     pub(super) owner: Owner,
     pub(super) generation: Generation,
@@ -51,7 +51,7 @@ pub(super) struct ObservedFrame {
 
 /// The counts for the outcome of a run.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct RunCounters {
+pub(super) struct ClusterSimCounters {
     pub(super) frames: u64,
     pub(super) writes: u64,
     pub(super) boots: u64,
@@ -62,18 +62,18 @@ pub(super) struct RunCounters {
     pub(super) takeovers: u64,
 }
 
-pub(super) struct SimRecorder {
+pub(super) struct SimSafetyRecorder {
     /// The defect of this run, if there is one.
-    pub(super) control: Option<NegativeControl>,
+    pub(super) control: Option<ClusterSimNegativeControl>,
     pub(super) replicas: SimReplicas,
     pub(super) retained: SimRetainedMemory,
     print: bool,
     faults_over: AtomicBool,
-    inner: Mutex<RecorderState>,
+    inner: Mutex<SafetyRecorderState>,
 }
 
 #[derive(Default)]
-struct RecorderState {
+struct SafetyRecorderState {
     /// Simulated time, as far as the run has come.
     now: Duration,
     violation: Option<String>,
@@ -86,18 +86,18 @@ struct RecorderState {
     newest: AppliedState,
     /// The owner of each generation, by the log.
     owners: BTreeMap<(VmId, Generation), Owner>,
-    last: BTreeMap<VmId, (ObservedFrame, Duration)>,
+    last: BTreeMap<VmId, (ObservedGuestFrame, Duration)>,
     /// The longest time between two frames.
     outages: BTreeMap<VmId, Duration>,
     /// VMs whose guests must not reboot before their next frame.
     must_survive: BTreeSet<VmId>,
     disruptions: DisruptionHistory,
-    milestones: MilestoneCounts<Milestone>,
-    counters: RunCounters,
+    milestones: CoverageMilestoneCounts<ClusterSimMilestone>,
+    counters: ClusterSimCounters,
 }
 
-impl SimRecorder {
-    pub(super) fn new(print: bool, control: Option<NegativeControl>) -> Self {
+impl SimSafetyRecorder {
+    pub(super) fn new(print: bool, control: Option<ClusterSimNegativeControl>) -> Self {
         Self {
             control,
             replicas: SimReplicas::default(),
@@ -108,7 +108,7 @@ impl SimRecorder {
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, RecorderState> {
+    fn lock(&self) -> MutexGuard<'_, SafetyRecorderState> {
         self.inner.lock()
     }
 
@@ -144,9 +144,9 @@ impl SimRecorder {
     }
 
     /// A machine refuses the state of a guest, which breaks a rule.
-    pub(super) fn refuse(&self, reason: String) -> GuestError {
+    pub(super) fn refuse(&self, reason: String) -> GuestOperationError {
         self.violation(reason.clone());
-        GuestError(reason)
+        GuestOperationError(reason)
     }
 
     pub(super) fn first_violation(&self) -> Option<String> {
@@ -166,7 +166,7 @@ impl SimRecorder {
         self.lock().newest.applied
     }
 
-    pub(super) fn counters(&self) -> RunCounters {
+    pub(super) fn counters(&self) -> ClusterSimCounters {
         let inner = self.lock();
         let mut counters = inner.counters.clone();
         for operation in inner.newest.state.operations.values() {
@@ -186,11 +186,11 @@ impl SimRecorder {
         counters
     }
 
-    pub(super) fn reach(&self, milestone: Milestone) {
+    pub(super) fn reach(&self, milestone: ClusterSimMilestone) {
         self.lock().milestones.reach(milestone);
     }
 
-    pub(super) fn milestones(&self) -> MilestoneCounts<Milestone> {
+    pub(super) fn milestones(&self) -> CoverageMilestoneCounts<ClusterSimMilestone> {
         self.lock().milestones.clone()
     }
 
@@ -198,15 +198,15 @@ impl SimRecorder {
     pub(super) fn note_join(&self) {
         let mut inner = self.lock();
         if inner.disruptions.any_host_unreachable() {
-            inner.milestones.reach(Milestone::JoinedAmidTrouble);
+            inner.milestones.reach(ClusterSimMilestone::JoinedAmidTrouble);
         }
     }
 
     /// Records the start of a fault. Returns the index with which to end it.
-    pub(super) fn begin_disruption(&self, disruption: Disruption, nodes: Vec<NodeId>) -> usize {
+    pub(super) fn begin_disruption(&self, disruption: SimNodeDisruption, nodes: Vec<NodeId>) -> usize {
         let mut inner = self.lock();
         // A guest must survive one disruption, but not necessarily two.
-        if let Disruption::VmFailure(vm) = disruption {
+        if let SimNodeDisruption::VmFailure(vm) = disruption {
             inner.must_survive.remove(&vm);
         } else {
             inner.must_survive.clear();
@@ -227,15 +227,15 @@ impl SimRecorder {
 
     /// True if the log of `node` has a fault.
     pub(super) fn has_log_fault(&self, node: NodeId) -> bool {
-        self.lock().disruptions.current(node) == Some(Disruption::LogFault)
+        self.lock().disruptions.current(node) == Some(SimNodeDisruption::LogFault)
     }
 
     /// Decides randomly whether a VM's machine on `node` fails. Never true after faults end.
-    pub(super) fn random_failure(&self, vm: VmId, node: NodeId, rng: &mut Rng, permille: u64) -> bool {
+    pub(super) fn random_failure(&self, vm: VmId, node: NodeId, rng: &mut SeededSimRng, permille: u64) -> bool {
         let fails = !self.faults_over() && rng.chance(permille);
         if fails {
             self.note(format!("the machine of {vm} in {node} fails"));
-            self.end_disruption(self.begin_disruption(Disruption::VmFailure(vm), vec![node]));
+            self.end_disruption(self.begin_disruption(SimNodeDisruption::VmFailure(vm), vec![node]));
         }
         fails
     }
@@ -246,7 +246,7 @@ impl SimRecorder {
     }
 
     /// The last frame of a VM, and how long ago it was.
-    pub(super) fn last_frame(&self, vm: VmId) -> Option<(ObservedFrame, Duration)> {
+    pub(super) fn last_frame(&self, vm: VmId) -> Option<(ObservedGuestFrame, Duration)> {
         let inner = self.lock();
         inner.last.get(&vm).map(|(frame, at)| (*frame, inner.now.saturating_sub(*at)))
     }
@@ -288,7 +288,7 @@ impl SimRecorder {
     }
 
     /// Records a volume write that was acknowledged to the guest.
-    pub(super) fn acknowledge(&self, volume: VolumeId, stamp: WriteStamp) {
+    pub(super) fn acknowledge(&self, volume: VolumeId, stamp: SimVolumeWriteStamp) {
         self.replicas.acknowledge(volume, stamp);
         let mut inner = self.lock();
         inner.counters.writes += 1;
@@ -298,7 +298,7 @@ impl SimRecorder {
     }
 
     /// A frame left a machine.
-    pub(super) fn frame(&self, frame: ObservedFrame) {
+    pub(super) fn frame(&self, frame: ObservedGuestFrame) {
         let mut inner = self.lock();
         inner.counters.frames += 1;
         if let Err(what) = inner.check_frame(&frame) {
@@ -312,7 +312,7 @@ impl SimRecorder {
     }
 }
 
-impl RecorderState {
+impl SafetyRecorderState {
     fn now(&self) -> Duration {
         turmoil::sim_elapsed().unwrap_or(self.now)
     }

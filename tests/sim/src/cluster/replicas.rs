@@ -1,6 +1,6 @@
 //! Model replicas, and the check that every in-sync one has all acknowledged writes (safety rule 12).
 //!
-//! A replica holds one [`WriteStamp`], which each write replaces. [`crate::volume`] covers torn and lost writes.
+//! A replica holds one [`SimVolumeWriteStamp`], which each write replaces. [`crate::volume`] covers torn and lost writes.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +15,7 @@ use super::guest::read_u64;
 
 /// The content of a volume after a write. Later ones are greater.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct WriteStamp {
+pub(super) struct SimVolumeWriteStamp {
     /// The volume's generation under which it was written.
     pub(super) generation: Generation,
     /// Number of the write under that.
@@ -24,34 +24,34 @@ pub(super) struct WriteStamp {
 
 /// A write to one replica.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct ReplicaWrite {
+pub(super) struct SimReplicaWrite {
     pub(super) replica: ReplicaId,
-    pub(super) stamp: WriteStamp,
+    pub(super) stamp: SimVolumeWriteStamp,
 }
 
-impl ReplicaWrite {
+impl SimReplicaWrite {
     pub(super) fn encode(self) -> Bytes {
         [self.replica.0, self.stamp.generation.0, self.stamp.number].into_iter().flat_map(u64::to_le_bytes).collect()
     }
 
     pub(super) fn decode(bytes: &[u8]) -> Self {
-        let stamp = WriteStamp { generation: Generation(read_u64(bytes, 8)), number: read_u64(bytes, 16) };
+        let stamp = SimVolumeWriteStamp { generation: Generation(read_u64(bytes, 8)), number: read_u64(bytes, 16) };
         Self { replica: ReplicaId(read_u64(bytes, 0)), stamp }
     }
 }
 
 #[derive(Default)]
-pub(super) struct SimReplicas(Mutex<ReplicaContents>);
+pub(super) struct SimReplicas(Mutex<SimReplicaContents>);
 
 #[derive(Default)]
-struct ReplicaContents {
-    replicas: BTreeMap<ReplicaId, WriteStamp>,
-    acknowledged: BTreeMap<VolumeId, WriteStamp>,
+struct SimReplicaContents {
+    replicas: BTreeMap<ReplicaId, SimVolumeWriteStamp>,
+    acknowledged: BTreeMap<VolumeId, SimVolumeWriteStamp>,
 }
 
 impl SimReplicas {
     /// `false`: the replica has seen a later generation (safety rule 4).
-    pub(super) fn write(&self, ReplicaWrite { replica, stamp }: ReplicaWrite) -> bool {
+    pub(super) fn write(&self, SimReplicaWrite { replica, stamp }: SimReplicaWrite) -> bool {
         let mut contents = self.0.lock();
         let content = contents.replicas.entry(replica).or_default();
         *content = stamp.max(*content);
@@ -59,7 +59,7 @@ impl SimReplicas {
     }
 
     /// Records a write that was acknowledged to the guest.
-    pub(super) fn acknowledge(&self, volume: VolumeId, stamp: WriteStamp) {
+    pub(super) fn acknowledge(&self, volume: VolumeId, stamp: SimVolumeWriteStamp) {
         let mut contents = self.0.lock();
         let acknowledged = contents.acknowledged.entry(volume).or_default();
         *acknowledged = stamp.max(*acknowledged);

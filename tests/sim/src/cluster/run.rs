@@ -5,20 +5,20 @@ use std::{
     time::Duration,
 };
 
-use pollux_state::level::LEVEL;
+use pollux_state::feature_level::LEVEL;
 
 use super::{
-    CONVERGE_TIMEOUT, Milestone, NegativeControl,
-    fault::FaultKind,
-    injector::FaultInjector,
-    operator::SimOperator,
-    random_faults::RandomFaults,
-    recorder::SimRecorder,
-    scenario::SimScenario,
-    user::{SimUser, VMS},
+    CONVERGE_TIMEOUT, ClusterSimMilestone, ClusterSimNegativeControl,
+    chaos_scenario::SimChaosScenario,
+    fault_injector::ClusterSimFaultInjector,
+    fault_kinds::ClusterSimFaultKind,
+    migrating_user::{SimUser, VMS},
+    node_join_remove::SimOperator,
+    random_faults::RandomFaultPicker,
+    recorder::SimSafetyRecorder,
     world::SimCluster,
 };
-use crate::{MilestoneCounts, Rng, SimFailure, panics};
+use crate::{CoverageMilestoneCounts, SeededSimRng, SimFailure, panic_capture};
 
 /// Runs of a thousand in which one host joins and another one leaves.
 const MEMBERS_CHANGE_PERMILLE: u64 = 500;
@@ -35,18 +35,18 @@ const PACES: [[u64; 2]; 3] = [[2, 1], [5, 2], [20, 5]];
 
 /// The settings of a simulation.
 #[derive(Debug, Clone)]
-pub struct SimSettings {
+pub struct ClusterSimSettings {
     /// Length of the safety phase, in simulated time.
     pub faults: Duration,
     /// A deliberate defect.
-    pub control: Option<NegativeControl>,
+    pub control: Option<ClusterSimNegativeControl>,
     /// Faults from a file instead of random ones.
-    pub scenario: Option<SimScenario>,
+    pub scenario: Option<SimChaosScenario>,
     /// Print what happens.
     pub print: bool,
 }
 
-impl Default for SimSettings {
+impl Default for ClusterSimSettings {
     fn default() -> Self {
         Self { faults: Duration::from_secs(20), control: None, scenario: None, print: false }
     }
@@ -54,7 +54,7 @@ impl Default for SimSettings {
 
 /// The outcome of a run that broke no rule.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Outcome {
+pub struct ClusterSimOutcome {
     /// Hash of the sequence of VM decisions.
     pub trace_hash: u64,
     /// Entries of the log.
@@ -78,16 +78,16 @@ pub struct Outcome {
     /// Lockstep takeovers.
     pub takeovers: u64,
     /// Faults.
-    pub faults: crate::FaultCounts<FaultKind>,
+    pub faults: crate::FaultCounts<ClusterSimFaultKind>,
     /// Crashes among them.
     pub crashes: u64,
     /// Simulated time to converge after the last fault; the maximum over several runs.
     pub converge_ms_max: u64,
     /// The milestones that were reached.
-    pub milestones: MilestoneCounts<Milestone>,
+    pub milestones: CoverageMilestoneCounts<ClusterSimMilestone>,
 }
 
-impl Outcome {
+impl ClusterSimOutcome {
     /// Adds the counts of another run.
     pub fn add(&mut self, other: &Self) {
         self.entries += other.entries;
@@ -111,33 +111,37 @@ impl Outcome {
 ///
 /// # Errors
 /// The first rule that was broken, be it seen by the recorder or by an assertion anywhere.
-pub fn run(seed: u64, settings: &SimSettings) -> Result<Outcome, Box<SimFailure>> {
-    let recorder = Arc::new(SimRecorder::new(settings.print, settings.control));
-    let what = match panics::catch(|| run_phases(seed, settings, &recorder)) {
+pub fn run(seed: u64, settings: &ClusterSimSettings) -> Result<ClusterSimOutcome, Box<SimFailure>> {
+    let recorder = Arc::new(SimSafetyRecorder::new(settings.print, settings.control));
+    let what = match panic_capture::catch(|| run_phases(seed, settings, &recorder)) {
         Ok(outcome) => return Ok(outcome),
         Err(what) => what,
     };
     let mut options = String::new();
-    if settings.faults != SimSettings::default().faults {
+    if settings.faults != ClusterSimSettings::default().faults {
         options += &format!(" --seconds {}", settings.faults.as_secs());
     }
     if let Some(control) = settings.control {
         options += &format!(" --control {}", control.name());
     }
-    options += &settings.scenario.as_ref().map(SimScenario::options).unwrap_or_default();
+    options += &settings.scenario.as_ref().map(SimChaosScenario::options).unwrap_or_default();
     let (steps, tail) = (recorder.now_ms(), recorder.tail());
     Err(Box::new(SimFailure { simulation: "cluster", seed, steps, what, tail, options }))
 }
 
-fn run_phases(seed: u64, settings: &SimSettings, recorder: &Arc<SimRecorder>) -> Result<Outcome, String> {
-    let mut rng = Rng::new(seed);
+fn run_phases(
+    seed: u64,
+    settings: &ClusterSimSettings,
+    recorder: &Arc<SimSafetyRecorder>,
+) -> Result<ClusterSimOutcome, String> {
+    let mut rng = SeededSimRng::new(seed);
     let [latency, tick] = rng.pick(&PACES).map(Duration::from_millis);
     // Use tmpfs, so that markers never wait for a disk.
     let markers = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir());
     let markers = markers.map_err(|error| format!("cannot create the marker directory: {error}"))?;
     let mut world = SimCluster::new(&mut rng, (latency, tick), markers.path(), recorder)?;
-    let mut user = SimUser::new(Rng::new(rng.bits()), recorder.clone());
-    let mut faults = FaultInjector::new(Rng::new(rng.bits()), latency, recorder.clone());
+    let mut user = SimUser::new(SeededSimRng::new(rng.bits()), recorder.clone());
+    let mut faults = ClusterSimFaultInjector::new(SeededSimRng::new(rng.bits()), latency, recorder.clone());
     let mut operator = match &settings.scenario {
         Some(scenario) => {
             world.enable_volumes();
@@ -147,7 +151,7 @@ fn run_phases(seed: u64, settings: &SimSettings, recorder: &Arc<SimRecorder>) ->
         }
         None => run_random_faults(settings, &mut rng, &mut world, &mut user, &mut faults)?,
     };
-    let timeout = settings.scenario.as_ref().map_or(CONVERGE_TIMEOUT, SimScenario::converge_timeout);
+    let timeout = settings.scenario.as_ref().map_or(CONVERGE_TIMEOUT, SimChaosScenario::converge_timeout);
 
     recorder.note("faults are over".into());
     faults.stop(&mut world);
@@ -155,7 +159,7 @@ fn run_phases(seed: u64, settings: &SimSettings, recorder: &Arc<SimRecorder>) ->
     operator.end_faults(world.now());
     let converge_ms_max = world.converge(&mut user, &mut operator, timeout)?;
     let counters = recorder.counters();
-    Ok(Outcome {
+    Ok(ClusterSimOutcome {
         trace_hash: recorder.trace_hash(),
         entries: recorder.entries(),
         acknowledged: user.acknowledged.len() as u64,
@@ -176,32 +180,34 @@ fn run_phases(seed: u64, settings: &SimSettings, recorder: &Arc<SimRecorder>) ->
 
 /// The safety phase, with random faults, users and operator.
 fn run_random_faults(
-    settings: &SimSettings,
-    rng: &mut Rng,
+    settings: &ClusterSimSettings,
+    rng: &mut SeededSimRng,
     world: &mut SimCluster<'_>,
     user: &mut SimUser,
-    faults: &mut FaultInjector,
+    faults: &mut ClusterSimFaultInjector,
 ) -> Result<SimOperator, String> {
     let single_fault = settings.control.is_some_and(|control| control.exposing_fault().is_some());
     if single_fault {
         world.recorder.end_faults();
     }
-    if settings.control == Some(NegativeControl::LevelOverstated) || (!single_fault && rng.chance(OLD_PERMILLE)) {
+    if settings.control == Some(ClusterSimNegativeControl::LevelOverstated)
+        || (!single_fault && rng.chance(OLD_PERMILLE))
+    {
         world.hosts.iter().for_each(|host| host.level.store(LEVEL - 1, Ordering::Relaxed));
     }
     if settings
         .control
-        .map_or_else(|| rng.chance(VOLUMES_PERMILLE), |control| control == NegativeControl::ReplicaLeftBehind)
+        .map_or_else(|| rng.chance(VOLUMES_PERMILLE), |control| control == ClusterSimNegativeControl::ReplicaLeftBehind)
     {
         world.enable_volumes();
     }
     let vms = VMS.map(|(name, protection)| (name.to_owned(), protection));
     world.bootstrap(user, &vms)?;
-    let change =
-        settings.control == Some(NegativeControl::ClonedHost) || (!single_fault && rng.chance(MEMBERS_CHANGE_PERMILLE));
+    let change = settings.control == Some(ClusterSimNegativeControl::ClonedHost)
+        || (!single_fault && rng.chance(MEMBERS_CHANGE_PERMILLE));
     let newcomer = change.then(|| world.newcomer.clone());
-    let mut operator = SimOperator::new(Rng::new(rng.bits()), world.now(), newcomer, &world.hosts);
-    let mut random_faults = RandomFaults::new(Rng::new(rng.bits()), world.now(), settings.faults);
+    let mut operator = SimOperator::new(SeededSimRng::new(rng.bits()), world.now(), newcomer, &world.hosts);
+    let mut random_faults = RandomFaultPicker::new(SeededSimRng::new(rng.bits()), world.now(), settings.faults);
     if !single_fault {
         world.set_loss(rng.pick(&[0.0, 0.0, 0.000_5, 0.005]));
     }

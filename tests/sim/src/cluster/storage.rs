@@ -6,28 +6,28 @@ use std::{sync::Arc, time::Duration};
 
 use pollux_agent::{IdGenerator, ReplicatedLog as _};
 use pollux_daemon::ClusterLog;
-use pollux_link::{Endpoint, PeerAddress, TrafficClass};
-use pollux_raft::{Consensus, LogFault as Harm};
+use pollux_link::{PeerAddress, QuicEndpoint, TrafficClass};
+use pollux_raft::{Consensus, InjectedRaftLogFault as Harm};
 use pollux_state::{ClusterState, Command, Proposal, VolumeCommand, id::NodeId, volume::Volume};
-use pollux_wire::method::REPLICA;
+use pollux_wire::rpc_method_numbers::REPLICA;
 use tokio::time::{sleep, timeout};
 
-use super::{host::SimHost, replicas::ReplicaWrite};
+use super::{host::SimHost, replicas::SimReplicaWrite};
 
 /// Replica write timeout, the same as the real one in lockstep.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Interval between pool reconciliations.
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
 
-pub(super) struct SimStorage {
+pub(super) struct SimDaemonStorage {
     pub(super) host: Arc<SimHost>,
     log: ClusterLog,
-    endpoint: Endpoint,
+    endpoint: QuicEndpoint,
     minter: IdGenerator,
 }
 
-impl SimStorage {
-    pub(super) fn new(host: Arc<SimHost>, consensus: Consensus, endpoint: Endpoint, seed: u64) -> Self {
+impl SimDaemonStorage {
+    pub(super) fn new(host: Arc<SimHost>, consensus: Consensus, endpoint: QuicEndpoint, seed: u64) -> Self {
         Self { host, log: ClusterLog(consensus), endpoint, minter: IdGenerator::seeded(seed) }
     }
 
@@ -45,7 +45,7 @@ impl SimStorage {
     }
 
     /// Returns `false` if the write failed or timed out.
-    pub(super) async fn write(&self, state: &ClusterState, volume: &Volume, write: ReplicaWrite) -> bool {
+    pub(super) async fn write(&self, state: &ClusterState, volume: &Volume, write: SimReplicaWrite) -> bool {
         let Some(node) = state.node_of_replica(volume, write.replica).and_then(|node| state.nodes.get(&node)) else {
             return false;
         };
@@ -69,7 +69,7 @@ impl SimStorage {
 }
 
 /// Writes to a replica in the pool of this host, as far as that works.
-pub(super) async fn write_local(host: &SimHost, write: ReplicaWrite) -> bool {
+pub(super) async fn write_local(host: &SimHost, write: SimReplicaWrite) -> bool {
     match host.pool_fault() {
         Some(Harm::Full | Harm::Fails) => return false,
         Some(Harm::Slow(time)) => sleep(time).await,

@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use pollux_link::{ClusterCa, Fingerprint, PeerRole as Part};
+use pollux_link::{CertificateFingerprint, ClusterCa, PeerRole as Part};
 use pollux_raft::{ConsensusStatus, LogRetention, RaftRole};
 use pollux_state::{
     Command, Outcome, Proposal,
@@ -17,14 +17,14 @@ use pollux_state::{
 use turmoil::{Builder, Sim};
 
 use super::{
-    NegativeControl,
+    ClusterSimNegativeControl,
     daemon::{self, PORT},
     host::{SimHost, SimHostConfig},
-    operator::next_join_step,
-    recorder::SimRecorder,
-    user::{self, SimUser},
+    migrating_user::{self, SimUser},
+    node_join_remove::next_join_step,
+    recorder::SimSafetyRecorder,
 };
-use crate::{Rng, panics};
+use crate::{SeededSimRng, panic_capture};
 
 /// Initial number of nodes. One more may join.
 pub(super) const NODES: u64 = 3;
@@ -43,7 +43,7 @@ pub(super) struct SimCluster<'a> {
     pub(super) hosts: Vec<Arc<SimHost>>,
     /// A host that could join it.
     pub(super) newcomer: Arc<SimHost>,
-    pub(super) recorder: Arc<SimRecorder>,
+    pub(super) recorder: Arc<SimSafetyRecorder>,
     /// Per-datagram probability that a link breaks.
     loss: f64,
 }
@@ -56,10 +56,10 @@ impl Drop for SimCluster<'_> {
 
 impl SimCluster<'_> {
     pub(super) fn new(
-        rng: &mut Rng,
+        rng: &mut SeededSimRng,
         (latency, tick): (Duration, Duration),
         marker_dir: &Path,
-        recorder: &Arc<SimRecorder>,
+        recorder: &Arc<SimSafetyRecorder>,
     ) -> Result<Self, String> {
         let sim = Builder::new()
             .rng_seed(rng.bits())
@@ -78,11 +78,11 @@ impl SimCluster<'_> {
         let retention = rng.pick(&[LogRetention { snapshot_after: 20, entries_kept: 5 }, LogRetention::default()]);
         let mut host = |number: u64| {
             let name = format!("n{number}");
-            let cloned = recorder.control == Some(NegativeControl::ClonedHost) && number > NODES;
+            let cloned = recorder.control == Some(ClusterSimNegativeControl::ClonedHost) && number > NODES;
             let id = NodeId(if cloned { NODES } else { number });
             let address = SocketAddr::new(sim.lookup(name.as_str()), PORT);
             let identity = authority.identity(id, &name, Part::Member).map_err(|error| error.to_string())?;
-            let key = Fingerprint::compute(identity.public_key()).0;
+            let key = CertificateFingerprint::compute(identity.public_key()).0;
             let first_entry = (number == 1).then(|| {
                 let command = Command::Found { cluster, name: name.clone(), address, key };
                 Proposal { user: None, id: OpId(rng.bytes()), by: id, at: 1, command }
@@ -164,7 +164,7 @@ impl SimCluster<'_> {
     pub(super) fn step(&mut self) -> Result<(), String> {
         self.sim.step().map_err(|error| format!("a daemon exited: {error}"))?;
         self.recorder.set_now(self.sim.elapsed());
-        if panics::has_panicked() {
+        if panic_capture::has_panicked() {
             return Err("a panic".into());
         }
         self.recorder.first_violation().map_or(Ok(()), Err)
@@ -186,7 +186,7 @@ impl SimCluster<'_> {
     /// A host that was accepted as a member starts its daemon.
     pub(super) fn add_host(&mut self, newcomer: Arc<SimHost>) {
         self.recorder.note_join();
-        if self.recorder.control == Some(NegativeControl::ClonedHost)
+        if self.recorder.control == Some(ClusterSimNegativeControl::ClonedHost)
             && let Some(origin) = self.hosts.last()
         {
             newcomer.disk().restore(origin.disk().snapshot());
@@ -221,10 +221,10 @@ impl SimCluster<'_> {
         for (number, (name, protection)) in vms.iter().enumerate() {
             let home = self.hosts[number % self.hosts.len()].id;
             let volume = self.has_volumes().then(|| self.create_volume(user, name)).transpose()?;
-            let created = self.commit(user, 0, user::create(name, home, volume))?;
+            let created = self.commit(user, 0, migrating_user::create(name, home, volume))?;
             let Outcome::Created(vm) = created else { return Err(format!("{name} was not created: {created:?}")) };
             if *protection != Protection::None {
-                self.commit(user, 0, user::protect(vm, *protection))?;
+                self.commit(user, 0, migrating_user::protect(vm, *protection))?;
             }
         }
         // The cluster would not survive the permanent loss of a single voter.

@@ -7,20 +7,20 @@ use std::collections::{BTreeMap, VecDeque};
 
 use pollux_state::{
     ClusterState, Command,
+    feature_level::LEVEL,
     id::{Incarnation, NodeId, OpId, Owner, VmId},
-    level::LEVEL,
     node::HostInfo,
-    vm::{Phase, Vm},
+    vm::{Vm, VmOwnershipPhase},
 };
-use pollux_vm::{InheritedState, VmCore, VmEvent, VmTimeouts, VmView};
+use pollux_vm::{PreviousDaemonLeftovers, VmCore, VmEvent, VmReplicatedStateView, VmTimeouts};
 
 use super::{
-    NegativeControl, Time,
-    events::{DaemonTask, ProcessId},
-    lockstep::{PAIR_FENCE_MS, SimPairState},
-    log::SimLog,
+    ProtocolNegativeControl, Time,
+    events::{SimDaemonProcessId, SimDaemonTask},
+    lockstep::{PAIR_FENCE_MS, SimLockstepPairState},
+    raft_log_model::SimReplicatedLog,
     run::address,
-    world::{SimActor, SimDaemon, SimWorld},
+    world::{ProtocolSimWorld, SimDaemon, SimVmActor},
 };
 
 /// The real limits, scaled to simulated time.
@@ -38,7 +38,7 @@ pub(super) const LIMITS: VmTimeouts = VmTimeouts {
     watchdog_grace_ms: 600,
 };
 
-impl SimWorld {
+impl ProtocolSimWorld {
     /// The daemon of a node is started. What it knows of the log may be older than what its earlier process knew.
     pub(super) fn start(&mut self, node: usize) {
         if self.nodes[node].daemon.is_some() {
@@ -69,21 +69,21 @@ impl SimWorld {
         host.daemon = Some(daemon);
         let (id, applied) = (host.id, host.applied);
         self.trace_line(format_args!("{id} starts a daemon (process {serial}), which knows the log up to {applied}"));
-        let process = ProcessId { node, serial };
+        let process = SimDaemonProcessId { node, serial };
         self.request_incarnation(process);
         self.schedule_apply(process);
     }
 
     /// Reads the previous incarnation and proposes the next.
-    pub(super) fn request_incarnation(&mut self, process: ProcessId) {
-        let ProcessId { node, .. } = process;
+    pub(super) fn request_incarnation(&mut self, process: SimDaemonProcessId) {
+        let SimDaemonProcessId { node, .. } = process;
         let after = self.log.state.nodes.get(&self.nodes[node].id).map(|node| node.incarnation).unwrap_or_default();
         let command =
             Command::StartIncarnation { after, address: address(node), facts: HostInfo::default().with_level(LEVEL) };
         self.propose(process, None, command);
     }
 
-    pub(super) fn begin_incarnation(&mut self, process: ProcessId, incarnation: Incarnation) {
+    pub(super) fn begin_incarnation(&mut self, process: SimDaemonProcessId, incarnation: Incarnation) {
         let node = self.nodes[process.node].id;
         self.trace_line(format_args!("{node} begins incarnation {incarnation}"));
         // A daemon catches up with the log before it manages VMs, so it never acts on stale state.
@@ -96,7 +96,7 @@ impl SimWorld {
         self.process_greetings(process);
     }
 
-    pub(super) fn dispatch(&mut self, process: ProcessId, task: DaemonTask) {
+    pub(super) fn dispatch(&mut self, process: SimDaemonProcessId, task: SimDaemonTask) {
         let Some(daemon) = self.daemon(process) else { return };
         if daemon.stopped.is_some() {
             daemon.backlog.push_back(task);
@@ -105,65 +105,67 @@ impl SimWorld {
         self.perform(process, task);
     }
 
-    pub(super) fn perform(&mut self, process: ProcessId, task: DaemonTask) {
+    pub(super) fn perform(&mut self, process: SimDaemonProcessId, task: SimDaemonTask) {
         match task {
-            DaemonTask::Apply => self.apply(process),
-            DaemonTask::ProposalReply { id, about, applied } => self.on_proposal_reply(process, id, about, applied),
-            DaemonTask::Retry { id } => self.send_proposal(process, id),
-            DaemonTask::ReadReply { vm, ticket, began, index } => self.on_read_reply(process, vm, ticket, began, index),
-            DaemonTask::Leased { vm, ticket } => self.on_lease_granted(process, vm, ticket),
-            DaemonTask::ReadRetry { vm, ticket } => self.send_read(process, vm, ticket),
-            DaemonTask::LeaderLost => self.leader_lost(process),
-            DaemonTask::Tick(vm) => {
+            SimDaemonTask::Apply => self.apply(process),
+            SimDaemonTask::ProposalReply { id, about, applied } => self.on_proposal_reply(process, id, about, applied),
+            SimDaemonTask::Retry { id } => self.send_proposal(process, id),
+            SimDaemonTask::ReadReply { vm, ticket, began, index } => {
+                self.on_read_reply(process, vm, ticket, began, index)
+            }
+            SimDaemonTask::Leased { vm, ticket } => self.on_lease_granted(process, vm, ticket),
+            SimDaemonTask::ReadRetry { vm, ticket } => self.send_read(process, vm, ticket),
+            SimDaemonTask::LeaderLost => self.leader_lost(process),
+            SimDaemonTask::Tick(vm) => {
                 if let Some(actor) = self.actor(process, vm) {
                     actor.tick = None;
                     self.notify(process, vm, VmEvent::Tick);
                 }
             }
-            DaemonTask::RenewFence { vm, renewal } => self.on_renewal_due(process, vm, renewal),
-            DaemonTask::Machine { vm, machine, work } => self.on_machine_event(process, vm, machine, work),
-            DaemonTask::Gone { vm, machine } => self.on_machine_gone(process, vm, machine),
-            DaemonTask::Send { vm, session, pages } => self.send_pages(process, vm, session, pages),
-            DaemonTask::Session { vm, session, event } => {
+            SimDaemonTask::RenewFence { vm, renewal } => self.on_renewal_due(process, vm, renewal),
+            SimDaemonTask::Machine { vm, machine, work } => self.on_machine_event(process, vm, machine, work),
+            SimDaemonTask::Gone { vm, machine } => self.on_machine_gone(process, vm, machine),
+            SimDaemonTask::Send { vm, session, pages } => self.send_pages(process, vm, session, pages),
+            SimDaemonTask::Session { vm, session, event } => {
                 if self.actor(process, vm).is_some_and(|actor| actor.session == Some(session)) {
                     self.notify(process, vm, event);
                 }
             }
-            DaemonTask::Deliver { session, to, wire } => self.on_message(session, to, wire),
-            DaemonTask::SessionLost { session, to } => self.session_lost(session, to),
-            DaemonTask::Epoch { vm, session } => self.epoch(process, vm, session),
-            DaemonTask::EpochLate { vm, session, epoch } => self.epoch_late(process, vm, session, epoch),
-            DaemonTask::CheckOwner { vm, session } => self.check_owner(process, vm, session),
-            DaemonTask::Regroup(vm, step) => self.regroup_step(process, vm, step),
-            DaemonTask::ReleaseOutput { vm, machine, session, epoch } => {
+            SimDaemonTask::Deliver { session, to, wire } => self.on_message(session, to, wire),
+            SimDaemonTask::SessionLost { session, to } => self.session_lost(session, to),
+            SimDaemonTask::Epoch { vm, session } => self.epoch(process, vm, session),
+            SimDaemonTask::EpochLate { vm, session, epoch } => self.epoch_late(process, vm, session, epoch),
+            SimDaemonTask::CheckOwner { vm, session } => self.check_owner(process, vm, session),
+            SimDaemonTask::Regroup(vm, step) => self.regroup_step(process, vm, step),
+            SimDaemonTask::ReleaseOutput { vm, machine, session, epoch } => {
                 let held = self.machine(process, vm).filter(|it| it.serial == machine).and_then(|it| it.hold.as_ref());
                 if held.is_some_and(|hold| hold.session == session) {
                     self.release_output(process, vm, epoch);
                 }
             }
-            DaemonTask::Shutdown { keeps } => self.begin_shutdown(process.node, keeps),
-            DaemonTask::ShutdownTimeout => self.on_shutdown_timeout(process),
-            DaemonTask::KeepTimeout => self.shut_down(process.node),
+            SimDaemonTask::Shutdown { keeps } => self.begin_shutdown(process.node, keeps),
+            SimDaemonTask::ShutdownTimeout => self.on_shutdown_timeout(process),
+            SimDaemonTask::KeepTimeout => self.shut_down(process.node),
         }
     }
 
-    fn leader_lost(&mut self, process: ProcessId) {
+    fn leader_lost(&mut self, process: SimDaemonProcessId) {
         let now = self.now;
         for vm in self.vms_of(process) {
             if let Some(actor) = self.actor(process, vm) {
                 actor.stale_since = now;
-                if self.settings.control != Some(NegativeControl::LeaderLossUntold) {
+                if self.settings.control != Some(ProtocolNegativeControl::LeaderLossUntold) {
                     self.notify(process, vm, VmEvent::LeaderLost);
                 }
             }
         }
     }
 
-    fn vms_of(&mut self, process: ProcessId) -> Vec<VmId> {
+    fn vms_of(&mut self, process: SimDaemonProcessId) -> Vec<VmId> {
         self.daemon(process).map(|daemon| daemon.actors.keys().copied().collect()).unwrap_or_default()
     }
 
-    fn apply(&mut self, process: ProcessId) {
+    fn apply(&mut self, process: SimDaemonProcessId) {
         let Some(daemon) = self.daemon(process) else { return };
         daemon.applying = false;
         let linked = self.nodes[process.node].has_quorum;
@@ -180,7 +182,10 @@ impl SimWorld {
             self.trace_line(format_args!("{id} sees a later incarnation of itself and exits"));
             self.crash(process.node);
             let delay = self.random_delay(5, 50);
-            self.schedule(delay, super::events::SimEvent::Heal(super::events::FaultRecovery::Start(process.node)));
+            self.schedule(
+                delay,
+                super::events::ProtocolSimEvent::Heal(super::events::ProtocolFaultRecovery::Start(process.node)),
+            );
             return;
         }
         self.notify_all(process);
@@ -189,7 +194,7 @@ impl SimWorld {
     }
 
     /// True if an earlier process's `StartIncarnation` was appended late and superseded this one.
-    fn is_superseded(&mut self, process: ProcessId) -> bool {
+    fn is_superseded(&mut self, process: SimDaemonProcessId) -> bool {
         let identity = self.daemon(process).and_then(|daemon| daemon.identity);
         let node = &self.nodes[process.node];
         let current = node.state.nodes.get(&node.id).map(|node| node.incarnation);
@@ -197,7 +202,7 @@ impl SimWorld {
     }
 
     fn apply_up_to(&mut self, node: usize, index: u64) {
-        let SimLog { entries, .. } = &self.log;
+        let SimReplicatedLog { entries, .. } = &self.log;
         let host = &mut self.nodes[node];
         let entries = entries.iter().zip(1u64..).filter(|(_, at)| (host.applied + 1..=index).contains(at));
         for (entry, at) in entries {
@@ -207,7 +212,7 @@ impl SimWorld {
     }
 
     /// Sends the newest state to every core of a node, creating and dropping cores as needed.
-    pub(super) fn notify_all(&mut self, process: ProcessId) {
+    pub(super) fn notify_all(&mut self, process: SimDaemonProcessId) {
         let Some(me) = self.daemon(process).and_then(|daemon| daemon.identity) else { return };
         let node = &self.nodes[process.node];
         let leaving = node.daemon.as_ref().is_some_and(|daemon| daemon.leaving);
@@ -221,10 +226,10 @@ impl SimWorld {
         vms.dedup();
         for vm in vms {
             let node = &self.nodes[process.node];
-            let view = VmView::from_state(&node.state, node.applied, vm);
+            let view = VmReplicatedStateView::from_state(&node.state, node.applied, vm);
             let concerned = node.state.vms.get(&vm).is_some_and(|vm| concerns(vm, node.id));
             self.notify(process, vm, VmEvent::ViewUpdated(view));
-            let idle = |actor: &mut SimActor| actor.core.is_idle() && actor.machine.is_none();
+            let idle = |actor: &mut SimVmActor| actor.core.is_idle() && actor.machine.is_none();
             if !concerned
                 && self.actor(process, vm).is_some_and(idle)
                 && let Some(daemon) = self.daemon(process)
@@ -235,45 +240,50 @@ impl SimWorld {
         }
     }
 
-    fn create_actor(&mut self, process: ProcessId, me: Owner, vm: VmId) {
+    fn create_actor(&mut self, process: SimDaemonProcessId, me: Owner, vm: VmId) {
         let node = &self.nodes[process.node];
         let record = node.records.get(&vm).copied();
         let certain = record.filter(|it| !it.committed_to_run && it.by != process.serial && it.boot == node.boot);
         let mut unused_standby: Option<OpId> = certain.map(|record| record.op);
-        if self.settings.control == Some(NegativeControl::AlwaysUntouched) {
+        if self.settings.control == Some(ProtocolNegativeControl::AlwaysUntouched) {
             unused_standby = record.map(|record| record.op);
-        } else if self.settings.control == Some(NegativeControl::NeverUntouched) {
+        } else if self.settings.control == Some(ProtocolNegativeControl::NeverUntouched) {
             unused_standby = None;
         }
         let taken = node.state.vms.get(&vm).and_then(|vm| vm.taken).map(|taken| taken.op);
         let ran = |op: &OpId| record.is_some_and(|it| it.op == *op && it.committed_to_run);
         // Unlike a migration's record, this one survives a host reboot.
         let mut failed_takeover = taken.filter(|op| !ran(op));
-        if self.settings.control == Some(NegativeControl::AlwaysInVain) {
+        if self.settings.control == Some(ProtocolNegativeControl::AlwaysInVain) {
             failed_takeover = taken;
-        } else if self.settings.control == Some(NegativeControl::NeverInVain) {
+        } else if self.settings.control == Some(ProtocolNegativeControl::NeverInVain) {
             failed_takeover = None;
         }
         let mut limits = LIMITS;
         let phase = node.state.vms.get(&vm).map(|vm| &vm.phase);
-        let was_source = matches!(phase, Some(Phase::Moving { from, .. }) if from.node == me.node && *from != me);
-        if was_source && self.settings.control == Some(NegativeControl::HastySource) {
+        let was_source =
+            matches!(phase, Some(VmOwnershipPhase::Moving { from, .. }) if from.node == me.node && *from != me);
+        if was_source && self.settings.control == Some(ProtocolNegativeControl::HastySource) {
             limits.switchover_ms = 0;
         }
-        if self.settings.control == Some(NegativeControl::HastySecondary) {
+        if self.settings.control == Some(ProtocolNegativeControl::HastySecondary) {
             limits.pair_fence_ms = 0;
         }
-        if self.settings.control == Some(NegativeControl::AnswersNeverAge) {
+        if self.settings.control == Some(ProtocolNegativeControl::AnswersNeverAge) {
             limits.confirmation_ttl_ms = Time::MAX;
         }
         let now = self.now;
         let kept_guest = self.kept_generation(process.node, vm);
         let Some(daemon) = self.daemon(process) else { return };
         let keeping = daemon.keeping;
-        daemon.actors.entry(vm).or_insert_with(|| SimActor {
+        daemon.actors.entry(vm).or_insert_with(|| SimVmActor {
             core: {
-                let mut core =
-                    VmCore::new(me, vm, limits, InheritedState { unused_standby, kept_guest, failed_takeover });
+                let mut core = VmCore::new(
+                    me,
+                    vm,
+                    limits,
+                    PreviousDaemonLeftovers { unused_standby, kept_guest, failed_takeover },
+                );
                 let begun = if keeping { core.on(0, VmEvent::Keep) } else { Vec::new() };
                 assert!(begun.is_empty(), "a new core has no effects: {begun:?}");
                 core
@@ -287,7 +297,7 @@ impl SimWorld {
             confirmed_at: None,
             tick: None,
             renewal: None,
-            lockstep: SimPairState::default(),
+            lockstep: SimLockstepPairState::default(),
             regroup: Default::default(),
             restored: false,
             report_pending: false,

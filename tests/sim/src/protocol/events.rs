@@ -4,17 +4,17 @@ use pollux_state::{
     AppliedEntry, Proposal,
     id::{Generation, OpId, VmId},
 };
-use pollux_vm::{RequestTicket, VmEvent};
+use pollux_vm::{VmEffectTicket, VmEvent};
 
 use super::{
     Time,
-    lease::PendingRestart,
-    link::{LinkMessage, SessionEnd},
+    lease::PendingHaRestart,
+    link::{SimLinkMessage, SimSessionSide},
 };
 
 /// Identifies a daemon process by node and serial. Its incarnation is only assigned later.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct ProcessId {
+pub(super) struct SimDaemonProcessId {
     pub(super) node: usize,
     pub(super) serial: u64,
 }
@@ -28,13 +28,13 @@ pub(super) struct SimInstant {
 
 /// A scheduled event.
 #[derive(Debug, Clone)]
-pub(super) enum SimEvent {
+pub(super) enum ProtocolSimEvent {
     /// A proposal reaches the leader. `from` is the process waiting for the reply, if any.
-    Append { proposal: Proposal, sender: usize, from: Option<ProcessId> },
+    Append { proposal: Proposal, sender: usize, from: Option<SimDaemonProcessId> },
     /// A read reaches the leader.
-    ReadAtLeader { from: ProcessId, vm: VmId, ticket: RequestTicket, began: SimInstant },
+    ReadAtLeader { from: SimDaemonProcessId, vm: VmId, ticket: VmEffectTicket, began: SimInstant },
     /// A task for one process, if it is still alive. Deferred while the process is stopped.
-    To(ProcessId, DaemonTask),
+    To(SimDaemonProcessId, SimDaemonTask),
     /// The guests of a VM are asked to count, and write to their memory.
     Traffic(VmId),
     /// A user does something.
@@ -42,26 +42,26 @@ pub(super) enum SimEvent {
     /// The leader picks secondaries for lockstep VMs.
     CheckPairs,
     /// A lease renewal reaches the leader.
-    LeaseAtLeader { from: ProcessId, vm: VmId, generation: Generation, ticket: RequestTicket },
+    LeaseAtLeader { from: SimDaemonProcessId, vm: VmId, generation: Generation, ticket: VmEffectTicket },
     /// The leader checks for VMs on unresponsive hosts.
     CheckLostHosts,
     /// One of them is started elsewhere.
-    Restart(PendingRestart),
+    Restart(PendingHaRestart),
     /// A fault.
     Fault,
     /// A fault aimed at this VM's migration, on this node.
     TargetedFault(VmId, usize),
     /// A fault ends.
-    Heal(FaultRecovery),
+    Heal(ProtocolFaultRecovery),
 }
 
 /// The end of a fault.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum FaultRecovery {
+pub(super) enum ProtocolFaultRecovery {
     /// The daemon of a node starts.
     Start(usize),
     /// A stopped daemon resumes.
-    Wake(ProcessId),
+    Wake(SimDaemonProcessId),
     /// A node reaches the quorum again.
     Rejoin(usize),
     /// The quorum works again.
@@ -74,19 +74,19 @@ pub(super) enum FaultRecovery {
 
 /// Work for one daemon process.
 #[derive(Debug, Clone)]
-pub(super) enum DaemonTask {
+pub(super) enum SimDaemonTask {
     /// Apply some of the log.
     Apply,
     /// An answer to a proposal.
-    ProposalReply { id: OpId, about: Option<(VmId, RequestTicket)>, applied: AppliedEntry },
+    ProposalReply { id: OpId, about: Option<(VmId, VmEffectTicket)>, applied: AppliedEntry },
     /// A proposal has no answer yet.
     Retry { id: OpId },
     /// The leader's answer to a read: the log was at least this long when it was begun.
-    ReadReply { vm: VmId, ticket: RequestTicket, began: SimInstant, index: u64 },
+    ReadReply { vm: VmId, ticket: VmEffectTicket, began: SimInstant, index: u64 },
     /// A lease was granted.
-    Leased { vm: VmId, ticket: RequestTicket },
+    Leased { vm: VmId, ticket: VmEffectTicket },
     /// A read has no answer yet.
-    ReadRetry { vm: VmId, ticket: RequestTicket },
+    ReadRetry { vm: VmId, ticket: VmEffectTicket },
     /// The node has lost contact with the leader.
     LeaderLost,
     /// The time a core asked to be woken.
@@ -94,7 +94,7 @@ pub(super) enum DaemonTask {
     /// Renews the fence. `renewal` identifies the renewal loop started at the last resume.
     RenewFence { vm: VmId, renewal: u64 },
     /// A machine event; ignored if the machine has been replaced.
-    Machine { vm: VmId, machine: u64, work: MachineEvent },
+    Machine { vm: VmId, machine: u64, work: SimMachineEvent },
     /// The machine is gone.
     Gone { vm: VmId, machine: Option<u64> },
     /// The source sends some pages of a round.
@@ -102,9 +102,9 @@ pub(super) enum DaemonTask {
     /// A session event; ignored if the session has been replaced.
     Session { vm: VmId, session: u64, event: VmEvent },
     /// Something arrives.
-    Deliver { session: u64, to: SessionEnd, wire: LinkMessage },
+    Deliver { session: u64, to: SimSessionSide, wire: SimLinkMessage },
     /// The connection is seen to be gone.
-    SessionLost { session: u64, to: SessionEnd },
+    SessionLost { session: u64, to: SimSessionSide },
     /// The owner of a guest in lockstep makes an epoch, if its session is still this one.
     Epoch { vm: VmId, session: u64 },
     /// That epoch should have been acknowledged by now.
@@ -112,7 +112,7 @@ pub(super) enum DaemonTask {
     /// The secondary checks when it last heard from the owner.
     CheckOwner { vm: VmId, session: u64 },
     /// A step in the change of a pair.
-    Regroup(VmId, super::succession::SuccessionStep),
+    Regroup(VmId, super::lockstep_succession::SimLockstepSuccessionStep),
     /// The output that waited up to this epoch leaves.
     ReleaseOutput { vm: VmId, machine: u64, session: Option<u64>, epoch: u64 },
     /// The grace period for a takeover during shutdown is over. `keeps`: the guests are kept for the next daemon.
@@ -125,7 +125,7 @@ pub(super) enum DaemonTask {
 
 /// An event of a machine or its driver.
 #[derive(Debug, Clone)]
-pub(super) enum MachineEvent {
+pub(super) enum SimMachineEvent {
     /// It has launched.
     Launched,
     /// The launch failed.
@@ -169,4 +169,4 @@ pub(super) enum MachineEvent {
 }
 
 /// The events to come.
-pub(super) type SimEventQueue = crate::event_queue::EventQueue<SimEvent>;
+pub(super) type SimEventQueue = crate::event_queue::EventQueue<ProtocolSimEvent>;

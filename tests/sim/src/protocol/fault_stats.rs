@@ -3,11 +3,11 @@
 use pollux_state::{id::VmId, vm::Vm};
 
 use super::{
-    fault::ProtocolFaultKind,
-    world::{SimDaemon, SimWorld},
+    fault_injection::ProtocolFaultKind,
+    world::{ProtocolSimWorld, SimDaemon},
 };
 
-impl SimWorld {
+impl ProtocolSimWorld {
     /// Counts an imminent daemon fault, if there is a daemon it can affect.
     pub(super) fn count_daemon_fault(&mut self, kind: ProtocolFaultKind, node: usize) {
         let is_responsive = |daemon: &SimDaemon| {

@@ -6,8 +6,8 @@ use std::collections::VecDeque;
 use pollux_state::id::Generation;
 
 use super::{
-    fence::{KernelClocks, SimFence},
-    lockstep::HeldOutput,
+    lockstep::SimHeldGuestOutput,
+    nic_fence_model::{SimKernelClocks, SimNicFence},
 };
 
 /// Pages of a guest, one bit each in a `u64`.
@@ -19,13 +19,13 @@ const COUNTER_PAGE: usize = 1;
 
 /// The content of a guest: versions of pages, and the device state saved with them.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct GuestSnapshot {
+pub(super) struct SimGuestSnapshot {
     pub(super) pages: [u64; PAGES],
     /// Fits exactly one content of the memory.
     pub(super) device: u64,
 }
 
-impl GuestSnapshot {
+impl SimGuestSnapshot {
     /// The number of its boot, and how far it has counted.
     pub(super) fn progress(&self) -> (u64, u64) {
         (self.pages[BOOT_PAGE], self.pages[COUNTER_PAGE])
@@ -41,7 +41,7 @@ impl GuestSnapshot {
 
 /// The guest's acknowledgement that it counted to `counter` in boot `boot`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct GuestFrame {
+pub(super) struct SimGuestAckFrame {
     pub(super) boot: u64,
     pub(super) counter: u64,
 }
@@ -68,7 +68,7 @@ pub(super) struct SimMachine {
     pub(super) serial: u64,
     pub(super) standby: bool,
     pub(super) state: SimMachineState,
-    pub(super) guest: GuestSnapshot,
+    pub(super) guest: SimGuestSnapshot,
     /// Device state was loaded, or the guest booted here.
     pub(super) loaded: bool,
     /// The guest has run in this machine.
@@ -86,19 +86,19 @@ pub(super) struct SimMachine {
     /// Pages written since the last scan; `None`: not tracked.
     pub(super) dirty: Option<u64>,
     /// Frames that the guest sent and the gate has not seen yet.
-    pub(super) frames: VecDeque<GuestFrame>,
+    pub(super) frames: VecDeque<SimGuestAckFrame>,
     /// The generation for which the gate is open.
     pub(super) gate: Option<Generation>,
     /// The fence on its NICs.
-    pub(super) fence: SimFence,
+    pub(super) fence: SimNicFence,
     /// Its output waits, in lockstep.
-    pub(super) hold: Option<HeldOutput>,
+    pub(super) hold: Option<SimHeldGuestOutput>,
 }
 
 impl SimMachine {
     /// `boot` is the number of a fresh boot, or `None` for a standby.
-    pub(super) fn new(serial: u64, boot: Option<u64>, fence: SimFence) -> Self {
-        let mut guest = GuestSnapshot { pages: [0; PAGES], device: 0 };
+    pub(super) fn new(serial: u64, boot: Option<u64>, fence: SimNicFence) -> Self {
+        let mut guest = SimGuestSnapshot { pages: [0; PAGES], device: 0 };
         guest.pages[BOOT_PAGE] = boot.unwrap_or_default();
         Self {
             serial,
@@ -125,7 +125,7 @@ impl SimMachine {
     }
 
     /// Could let something out, on a host with these clocks.
-    pub(super) fn can_send(&self, clocks: KernelClocks) -> bool {
+    pub(super) fn can_send(&self, clocks: SimKernelClocks) -> bool {
         self.gate.is_some()
             && self.state == SimMachineState::Running
             && self.fence.is_open(clocks)
@@ -134,11 +134,11 @@ impl SimMachine {
 
     /// True if the guest is stalled by too much held output.
     pub(super) fn is_full(&self) -> bool {
-        self.hold.as_ref().is_some_and(HeldOutput::is_full)
+        self.hold.as_ref().is_some_and(SimHeldGuestOutput::is_full)
     }
 
     /// The guest answers a request and writes to `others`, in all with values never used before.
-    pub(super) fn count(&mut self, others: &[usize], version: &mut u64) -> GuestFrame {
+    pub(super) fn count(&mut self, others: &[usize], version: &mut u64) -> SimGuestAckFrame {
         for page in others.iter().map(|page| COUNTER_PAGE + 1 + page % (PAGES - COUNTER_PAGE - 1)) {
             *version += 1;
             self.write(page, *version);
@@ -150,8 +150,8 @@ impl SimMachine {
     }
 
     /// The guest's count, as its memory says.
-    pub(super) fn progress(&self) -> GuestFrame {
-        GuestFrame { boot: self.guest.pages[BOOT_PAGE], counter: self.guest.pages[COUNTER_PAGE] }
+    pub(super) fn progress(&self) -> SimGuestAckFrame {
+        SimGuestAckFrame { boot: self.guest.pages[BOOT_PAGE], counter: self.guest.pages[COUNTER_PAGE] }
     }
 
     pub(super) fn boot(&self) -> u64 {

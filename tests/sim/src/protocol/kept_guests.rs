@@ -3,23 +3,23 @@
 
 use pollux_state::{
     id::{Generation, NodeId, Owner, VmId},
-    vm::{Phase, Vm},
+    vm::{Vm, VmOwnershipPhase},
 };
-use pollux_vm::{KeepStatus, VmEvent, VmView};
+use pollux_vm::{GuestPreservationStatus, VmEvent, VmReplicatedStateView};
 
 use super::{
-    NegativeControl, Time,
-    events::{DaemonTask, MachineEvent, ProcessId},
-    guest::{GuestSnapshot, SimMachineState},
-    world::{SimDaemon, SimHost, SimWorld},
+    ProtocolNegativeControl, Time,
+    events::{SimDaemonProcessId, SimDaemonTask, SimMachineEvent},
+    guest::{SimGuestSnapshot, SimMachineState},
+    world::{ProtocolSimWorld, SimDaemon, SimHost},
 };
 
 /// How long an exiting daemon waits for its guests to pause, scaled from the real timeout.
 pub(super) const KEEP_MS: Time = 200;
 
-/// Reimplements `RunCounters::kept_generation`, so that the oracle does not share its bugs.
+/// Reimplements `ClusterSimCounters::kept_generation`, so that the oracle does not share its bugs.
 fn can_resume(vm: &Vm, kept: Generation, node: NodeId) -> bool {
-    let owned = matches!(vm.phase, Phase::Running { owner } | Phase::Moving { from: owner, .. } if owner.node == node);
+    let owned = matches!(vm.phase, VmOwnershipPhase::Running { owner } | VmOwnershipPhase::Moving { from: owner, .. } if owner.node == node);
     let taken = vm.taken.filter(|taken| taken.from.node == node);
     match vm.generation.0.checked_sub(kept.0) {
         Some(0) => owned,
@@ -38,10 +38,10 @@ pub(super) struct SimKeptGuest {
     pub(super) generation: Generation,
     /// The host's boot at which it did.
     pub(super) boot: u64,
-    guest: GuestSnapshot,
+    guest: SimGuestSnapshot,
 }
 
-impl SimWorld {
+impl ProtocolSimWorld {
     /// Asks a node's daemon to exit and keep its guests.
     pub(super) fn keep_guests(&mut self, node: usize) {
         let ready = |daemon: &&mut SimDaemon| {
@@ -49,13 +49,13 @@ impl SimWorld {
         };
         let Some(daemon) = self.nodes[node].daemon.as_mut().filter(ready) else { return };
         daemon.keeping = true;
-        let process = ProcessId { node, serial: daemon.serial };
+        let process = SimDaemonProcessId { node, serial: daemon.serial };
         let vms: Vec<VmId> = daemon.actors.keys().copied().collect();
         self.trace_line(format_args!("process {} is asked to exit and keep its guests", process.serial));
         for vm in vms {
             self.notify(process, vm, VmEvent::Keep);
         }
-        self.schedule_task(process, KEEP_MS, DaemonTask::KeepTimeout);
+        self.schedule_task(process, KEEP_MS, SimDaemonTask::KeepTimeout);
     }
 
     /// Shuts down the daemons whose guests have all been kept.
@@ -69,7 +69,10 @@ impl SimWorld {
                 let owner = actor.core.view().vm.as_ref().and_then(|seen| seen.phase.owner());
                 own(owner)
                     && actor.machine.is_some()
-                    && matches!(actor.core.keep_status(), KeepStatus::NotRequested | KeepStatus::InProgress)
+                    && matches!(
+                        actor.core.keep_status(),
+                        GuestPreservationStatus::NotRequested | GuestPreservationStatus::InProgress
+                    )
                     && !actor.core.is_protected()
             });
             if waits && !open {
@@ -79,7 +82,7 @@ impl SimWorld {
     }
 
     /// Saves a guest and retains its memory, at its core's request.
-    pub(super) fn keep_guest(&mut self, process: ProcessId, vm: VmId, generation: Generation) {
+    pub(super) fn keep_guest(&mut self, process: SimDaemonProcessId, vm: VmId, generation: Generation) {
         let fails = self.should_fail(self.profile.fail_hand_over);
         let boot = self.nodes[process.node].boot;
         let Some(machine) = self.machine(process, vm) else { return };
@@ -97,9 +100,9 @@ impl SimWorld {
     /// At the start of an incarnation, drops the kept guests that it may not resume.
     pub(super) fn prune_kept_guests(&mut self, node: usize) {
         let SimHost { id, state, applied, kept, .. } = &mut self.nodes[node];
-        let careless = self.settings.control == Some(NegativeControl::OldGuestsGoOn);
+        let careless = self.settings.control == Some(ProtocolNegativeControl::OldGuestsGoOn);
         kept.retain(|vm, kept| {
-            let seen = VmView::from_state(state, *applied, *vm).vm;
+            let seen = VmReplicatedStateView::from_state(state, *applied, *vm).vm;
             let at = seen.and_then(|seen| {
                 if careless { Some(seen.generation) } else { seen.kept_generation(kept.generation, *id) }
             });
@@ -112,16 +115,16 @@ impl SimWorld {
     pub(super) fn kept_generation(&self, node: usize, vm: VmId) -> Option<Generation> {
         let host = &self.nodes[node];
         let kept = host.kept.get(&vm).filter(|kept| kept.boot == host.boot)?;
-        Some(kept.generation).filter(|_| self.settings.control != Some(NegativeControl::GuestsForgotten))
+        Some(kept.generation).filter(|_| self.settings.control != Some(ProtocolNegativeControl::GuestsForgotten))
     }
 
     /// Launches a machine from a kept guest.
-    pub(super) fn restore_kept(&mut self, process: ProcessId, vm: VmId) {
+    pub(super) fn restore_kept(&mut self, process: SimDaemonProcessId, vm: VmId) {
         let kept = self.nodes[process.node].kept.get(&vm).cloned();
         self.launch(process, vm, None);
         self.actor(process, vm).into_iter().for_each(|actor| actor.restored = true);
         let (Some(machine), Some(kept)) = (self.machine(process, vm), kept) else {
-            return self.schedule_machine(process, vm, (0, 1), MachineEvent::Failed);
+            return self.schedule_machine(process, vm, (0, 1), SimMachineEvent::Failed);
         };
         (machine.guest, machine.loaded) = (kept.guest, true);
     }

@@ -5,17 +5,17 @@ use std::collections::BTreeMap;
 
 use pollux_state::{
     Command, VmCommand,
-    failover::RestartTiming,
+    failover_history::HaRestartTiming,
     id::{Generation, NodeId, VmId},
     vm::{DesiredState, Protection, Vm},
 };
-use pollux_vm::{RequestTicket, VmEvent};
+use pollux_vm::{VmEffectTicket, VmEvent};
 
 use super::{
-    NegativeControl, Time,
-    events::{DaemonTask, ProcessId, SimEvent},
-    fence::{FENCE_MS, REPLY_AGE_MS_MAX},
-    world::SimWorld,
+    ProtocolNegativeControl, Time,
+    events::{ProtocolSimEvent, SimDaemonProcessId, SimDaemonTask},
+    nic_fence_model::{FENCE_MS, REPLY_AGE_MS_MAX},
+    world::ProtocolSimWorld,
 };
 
 /// This long after the leader's last reply to a node, no leased guest there can act.
@@ -25,7 +25,7 @@ const LEASE_TICKET_BASE: u64 = 1 << 42;
 
 /// Lease state, reset for each new leader.
 #[derive(Debug, Default)]
-pub(super) struct LeaseTable {
+pub(super) struct SimLeaderLeaseTable {
     term: u64,
     since: Time,
     last: BTreeMap<usize, Time>,
@@ -33,7 +33,7 @@ pub(super) struct LeaseTable {
     barred: BTreeMap<usize, u32>,
 }
 
-impl LeaseTable {
+impl SimLeaderLeaseTable {
     pub(super) fn new_leader(&mut self, now: Time) {
         *self = Self { term: self.term + 1, since: now, ..Self::default() };
     }
@@ -41,7 +41,7 @@ impl LeaseTable {
 
 /// An entry on its way into the log.
 #[derive(Debug, Clone)]
-pub(super) struct PendingRestart {
+pub(super) struct PendingHaRestart {
     vm: VmId,
     expect: Generation,
     to: NodeId,
@@ -49,7 +49,7 @@ pub(super) struct PendingRestart {
     term: u64,
 }
 
-impl SimWorld {
+impl ProtocolSimWorld {
     /// A node proposes something. Until then its guests may have acted without asking the leader.
     pub(super) fn note_proposal(&mut self, node: usize) {
         self.log.leases.last.insert(node, self.now);
@@ -58,7 +58,9 @@ impl SimWorld {
     /// Records a reply that lets the guests of `node` act. Returns `false` if the leader must not send it.
     pub(super) fn try_reply(&mut self, node: usize) -> bool {
         let leases = &mut self.log.leases;
-        if leases.barred.contains_key(&node) && self.settings.control != Some(NegativeControl::AnswersWhileRestarting) {
+        if leases.barred.contains_key(&node)
+            && self.settings.control != Some(ProtocolNegativeControl::AnswersWhileRestarting)
+        {
             return false;
         }
         leases.last.insert(node, self.now);
@@ -66,8 +68,8 @@ impl SimWorld {
     }
 
     /// Requests a lease renewal and checks the fence.
-    pub(super) fn renew_lease(&mut self, process: ProcessId, vm: VmId) {
-        let (clocks, ticket) = (self.clocks(process.node), RequestTicket(LEASE_TICKET_BASE + self.serial()));
+    pub(super) fn renew_lease(&mut self, process: SimDaemonProcessId, vm: VmId) {
+        let (clocks, ticket) = (self.clocks(process.node), VmEffectTicket(LEASE_TICKET_BASE + self.serial()));
         let Some(actor) = self.actor(process, vm) else { return };
         let (Some(generation), fenced) = (actor.core.gate(), actor.core.is_fenced()) else { return };
         let Some(machine) = &mut actor.machine else { return };
@@ -76,14 +78,20 @@ impl SimWorld {
         machine.fence.note_request(ticket, clocks);
         if !self.should_fail(self.profile.lose) {
             let delay = self.leader_delay();
-            self.schedule(delay, SimEvent::LeaseAtLeader { from: process, vm, generation, ticket });
+            self.schedule(delay, ProtocolSimEvent::LeaseAtLeader { from: process, vm, generation, ticket });
         }
         if !passes && !fenced {
             self.notify(process, vm, VmEvent::FenceExpired);
         }
     }
 
-    pub(super) fn lease_at_leader(&mut self, from: ProcessId, vm: VmId, generation: Generation, ticket: RequestTicket) {
+    pub(super) fn lease_at_leader(
+        &mut self,
+        from: SimDaemonProcessId,
+        vm: VmId,
+        generation: Generation,
+        ticket: VmEffectTicket,
+    ) {
         if self.log.down || !self.nodes[from.node].has_quorum || !self.try_reply(from.node) {
             return;
         }
@@ -91,11 +99,11 @@ impl SimWorld {
         let runs = |vm: &Vm| vm.generation == generation && vm.phase.owner().is_some_and(|owner| owner.node == node);
         if known.is_some_and(runs) {
             let delay = self.leader_delay();
-            self.schedule_task(from, delay, DaemonTask::Leased { vm, ticket });
+            self.schedule_task(from, delay, SimDaemonTask::Leased { vm, ticket });
         }
     }
 
-    pub(super) fn on_lease_granted(&mut self, process: ProcessId, vm: VmId, ticket: RequestTicket) {
+    pub(super) fn on_lease_granted(&mut self, process: SimDaemonProcessId, vm: VmId, ticket: VmEffectTicket) {
         let clocks = self.clocks(process.node);
         if let Some(machine) = self.machine(process, vm) {
             machine.fence.unlock(ticket, clocks);
@@ -105,13 +113,13 @@ impl SimWorld {
     /// Finds a VM whose owner's lease has expired, and stops replying to that node.
     pub(super) fn check_lost_hosts(&mut self) {
         let pause = self.random_delay(20, 80);
-        self.schedule(pause, SimEvent::CheckLostHosts);
+        self.schedule(pause, ProtocolSimEvent::CheckLostHosts);
         let (to, term) = (self.pick_node(), self.log.leases.term);
         if self.log.down {
             return;
         }
         let timeout =
-            if self.settings.control == Some(NegativeControl::HastyRestart) { FENCE_MS / 2 } else { LEASE_MS };
+            if self.settings.control == Some(ProtocolNegativeControl::HastyRestart) { FENCE_MS / 2 } else { LEASE_MS };
         let lost = |vm: &&Vm| {
             let Some(owner) = vm.phase.owner() else { return false };
             let leases = &self.log.leases;
@@ -133,17 +141,17 @@ impl SimWorld {
         *self.log.leases.barred.entry(from).or_default() += 1;
         // Long enough for the host to be back, or another leader to be there.
         let delay = self.random_delay(1, 600);
-        self.schedule(delay, SimEvent::Restart(PendingRestart { vm, expect, to, from, term }));
+        self.schedule(delay, ProtocolSimEvent::Restart(PendingHaRestart { vm, expect, to, from, term }));
     }
 
-    pub(super) fn restart(&mut self, restart: PendingRestart) {
-        let PendingRestart { vm, expect, to, from, term } = restart;
-        let current =
-            term == self.log.leases.term || self.settings.control == Some(NegativeControl::RestartOfAnEarlierTerm);
+    pub(super) fn restart(&mut self, restart: PendingHaRestart) {
+        let PendingHaRestart { vm, expect, to, from, term } = restart;
+        let current = term == self.log.leases.term
+            || self.settings.control == Some(ProtocolNegativeControl::RestartOfAnEarlierTerm);
         if self.log.down || !current {
             return;
         }
-        let silence = RestartTiming::default();
+        let silence = HaRestartTiming::default();
         let proposal = self.user_proposal(0, Command::Vm(VmCommand::Restart { vm, expect, to, term: 0, silence }));
         self.append(proposal);
         let barred = &mut self.log.leases.barred;

@@ -4,15 +4,15 @@
 use pollux_state::{
     id::{Generation, OpId, Owner, VmId},
     operation::MigrationReport,
-    vm::Phase,
+    vm::VmOwnershipPhase,
 };
 use pollux_vm::VmEvent;
 
 use super::{
     Time,
-    events::{DaemonTask, ProcessId, SimEvent},
-    guest::GuestSnapshot,
-    world::SimWorld,
+    events::{ProtocolSimEvent, SimDaemonProcessId, SimDaemonTask},
+    guest::SimGuestSnapshot,
+    world::ProtocolSimWorld,
 };
 
 /// Page streams of a session. A page always takes the same one, so that its versions stay in order.
@@ -20,32 +20,32 @@ pub(super) const STREAMS: usize = 2;
 
 /// One end of a session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum SessionEnd {
+pub(super) enum SimSessionSide {
     Source,
     Target,
 }
 
 /// A message on a link.
 #[derive(Debug, Clone)]
-pub(super) enum LinkMessage {
+pub(super) enum SimLinkMessage {
     Greeting,
     Ready,
     Refused(String),
     Pages(Vec<(usize, u64)>),
     Complete { frames: u64, device: u64, report: MigrationReport },
     Abandon(String),
-    Epoch { epoch: u64, guest: Box<GuestSnapshot> },
+    Epoch { epoch: u64, guest: Box<SimGuestSnapshot> },
     Acknowledged(u64),
     HandOff(String),
     Alive,
-    Last { guest: Box<GuestSnapshot>, for_owner: bool },
+    Last { guest: Box<SimGuestSnapshot>, for_owner: bool },
     HasLast,
     Regrouped,
 }
 
 /// The connection of one migration or pair.
 #[derive(Debug)]
-pub(super) struct SimSession {
+pub(super) struct SimReplicationSession {
     pub(super) vm: VmId,
     /// True for a lockstep pair, false for a migration.
     pub(super) pair: bool,
@@ -54,8 +54,8 @@ pub(super) struct SimSession {
     /// The log index at which the source saw the operation.
     index: u64,
     pub(super) from: Owner,
-    pub(super) source: ProcessId,
-    pub(super) target: ProcessId,
+    pub(super) source: SimDaemonProcessId,
+    pub(super) target: SimDaemonProcessId,
     pub(super) broken: bool,
     /// Arrival time of the last message on each stream: pages, control, and the reverse direction.
     cursors: [Time; STREAMS + 2],
@@ -64,26 +64,33 @@ pub(super) struct SimSession {
     pub(super) complete: Option<(u64, u64, MigrationReport)>,
 }
 
-impl SimSession {
-    pub(super) fn has(&self, process: ProcessId) -> bool {
+impl SimReplicationSession {
+    pub(super) fn has(&self, process: SimDaemonProcessId) -> bool {
         self.source == process || self.target == process
     }
 
-    fn process(&self, end: SessionEnd) -> ProcessId {
+    fn process(&self, end: SimSessionSide) -> SimDaemonProcessId {
         match end {
-            SessionEnd::Source => self.source,
-            SessionEnd::Target => self.target,
+            SimSessionSide::Source => self.source,
+            SimSessionSide::Target => self.target,
         }
     }
 }
 
-impl SimWorld {
-    pub(super) fn connect(&mut self, source: ProcessId, vm: VmId, op: OpId, to: Owner, generation: Generation) {
+impl ProtocolSimWorld {
+    pub(super) fn connect(
+        &mut self,
+        source: SimDaemonProcessId,
+        vm: VmId,
+        op: OpId,
+        to: Owner,
+        generation: Generation,
+    ) {
         let id = self.serial();
         let target = self.node_index(to.node);
         let serial = self.nodes[target].daemon.as_ref().map(|daemon| daemon.serial).unwrap_or_default();
         let index = self.nodes[source.node].applied;
-        let target = ProcessId { node: target, serial };
+        let target = SimDaemonProcessId { node: target, serial };
         let Some(from) = self.daemon(source).and_then(|daemon| daemon.identity) else { return };
         let Some(actor) = self.actor(source, vm) else { return };
         let leftover = actor.session.replace(id);
@@ -94,7 +101,7 @@ impl SimWorld {
         if let Some(old) = leftover {
             self.violate(format!("{vm} starts a migration with leftover connection {old} (rule 18)"));
         }
-        let session = SimSession {
+        let session = SimReplicationSession {
             vm,
             pair: false,
             op,
@@ -110,36 +117,37 @@ impl SimWorld {
             complete: None,
         };
         self.sessions.insert(id, session);
-        self.send(id, SessionEnd::Target, STREAMS, LinkMessage::Greeting);
+        self.send(id, SimSessionSide::Target, STREAMS, SimLinkMessage::Greeting);
     }
 
     /// Sends a message. `stream` applies only towards the target; the reverse direction has one stream.
-    pub(super) fn send(&mut self, id: u64, to: SessionEnd, stream: usize, wire: LinkMessage) {
+    pub(super) fn send(&mut self, id: u64, to: SimSessionSide, stream: usize, wire: SimLinkMessage) {
         let delay = self.random_delay(1, 7);
         let now = self.now;
         let Some(session) = self.sessions.get_mut(&id).filter(|session| !session.broken) else { return };
         let (from, target) = match to {
-            SessionEnd::Target => (session.source.node, session.target),
-            SessionEnd::Source => (session.target.node, session.source),
+            SimSessionSide::Target => (session.source.node, session.target),
+            SimSessionSide::Source => (session.target.node, session.source),
         };
-        let cursor = &mut session.cursors[if to == SessionEnd::Target { stream } else { STREAMS + 1 }];
+        let cursor = &mut session.cursors[if to == SimSessionSide::Target { stream } else { STREAMS + 1 }];
         *cursor = (*cursor).max(now + delay);
         let at = *cursor;
         if self.cut[from][target.node] || self.daemon(target).is_none() {
             return self.sever(id, None);
         }
         // No random tie-break: simultaneous messages of a stream must stay in order.
-        self.queue.push(at, 0, SimEvent::To(target, DaemonTask::Deliver { session: id, to, wire }));
+        self.queue.push(at, 0, ProtocolSimEvent::To(target, SimDaemonTask::Deliver { session: id, to, wire }));
     }
 
-    pub(super) fn on_message(&mut self, id: u64, to: SessionEnd, wire: LinkMessage) {
+    pub(super) fn on_message(&mut self, id: u64, to: SimSessionSide, wire: SimLinkMessage) {
         let Some(session) = self.sessions.get(&id).filter(|session| !session.broken) else { return };
         let (process, vm, pair) = (session.process(to), session.vm, session.pair);
-        let other = session.process(if to == SessionEnd::Source { SessionEnd::Target } else { SessionEnd::Source });
+        let other =
+            session.process(if to == SimSessionSide::Source { SimSessionSide::Target } else { SimSessionSide::Source });
         if self.cut[other.node][process.node] {
             return self.sever(id, None);
         }
-        if let LinkMessage::Greeting = wire {
+        if let SimLinkMessage::Greeting = wire {
             if let Some(daemon) = self.daemon(process) {
                 daemon.greetings.push(id);
             }
@@ -151,31 +159,31 @@ impl SimWorld {
             return;
         }
         match wire {
-            LinkMessage::Greeting => {}
-            LinkMessage::Ready if joins => self.notify(process, vm, VmEvent::Prepared { op }),
-            LinkMessage::Refused(reason) if joins => self.notify(process, vm, VmEvent::SuccessorLost { op, reason }),
-            LinkMessage::Alive => self.note_owner_alive(process, vm, id),
-            LinkMessage::Last { guest, for_owner } => self.receive_last(process, vm, id, *guest, for_owner),
-            LinkMessage::HasLast => self.on_last_ack(process, vm),
-            LinkMessage::Regrouped => self.actor(process, vm).into_iter().for_each(|actor| actor.session = None),
-            LinkMessage::Ready if pair => self.begin_epochs(process, vm, id),
-            LinkMessage::Ready => self.notify(process, vm, VmEvent::PeerReady),
-            LinkMessage::Epoch { epoch, guest } => self.receive_epoch(process, vm, id, epoch, *guest),
-            LinkMessage::Acknowledged(epoch) => self.on_ack(process, vm, id, epoch),
-            LinkMessage::HandOff(reason) => self.owner_lost(process, vm, &reason),
-            LinkMessage::Abandon(reason) if pair => self.owner_lost(process, vm, &reason),
-            LinkMessage::Refused(reason) => self.notify(process, vm, VmEvent::PeerRefused(reason)),
-            LinkMessage::Pages(pages) => self.receive_pages(process, id, &pages),
-            LinkMessage::Complete { frames, device, report } => {
+            SimLinkMessage::Greeting => {}
+            SimLinkMessage::Ready if joins => self.notify(process, vm, VmEvent::Prepared { op }),
+            SimLinkMessage::Refused(reason) if joins => self.notify(process, vm, VmEvent::SuccessorLost { op, reason }),
+            SimLinkMessage::Alive => self.note_owner_alive(process, vm, id),
+            SimLinkMessage::Last { guest, for_owner } => self.receive_last(process, vm, id, *guest, for_owner),
+            SimLinkMessage::HasLast => self.on_last_ack(process, vm),
+            SimLinkMessage::Regrouped => self.actor(process, vm).into_iter().for_each(|actor| actor.session = None),
+            SimLinkMessage::Ready if pair => self.begin_epochs(process, vm, id),
+            SimLinkMessage::Ready => self.notify(process, vm, VmEvent::PeerReady),
+            SimLinkMessage::Epoch { epoch, guest } => self.receive_epoch(process, vm, id, epoch, *guest),
+            SimLinkMessage::Acknowledged(epoch) => self.on_ack(process, vm, id, epoch),
+            SimLinkMessage::HandOff(reason) => self.owner_lost(process, vm, &reason),
+            SimLinkMessage::Abandon(reason) if pair => self.owner_lost(process, vm, &reason),
+            SimLinkMessage::Refused(reason) => self.notify(process, vm, VmEvent::PeerRefused(reason)),
+            SimLinkMessage::Pages(pages) => self.receive_pages(process, id, &pages),
+            SimLinkMessage::Complete { frames, device, report } => {
                 self.receive_complete(process, id, (frames, device, report))
             }
-            LinkMessage::Abandon(reason) => self.notify(process, vm, VmEvent::PeerAbandoned(reason)),
+            SimLinkMessage::Abandon(reason) => self.notify(process, vm, VmEvent::PeerAbandoned(reason)),
         }
     }
 
     /// A target admits the sessions it waits for, refuses those that the log knows to be over, and lets the others wait: its
     /// copy of the log may be behind.
-    pub(super) fn process_greetings(&mut self, process: ProcessId) {
+    pub(super) fn process_greetings(&mut self, process: SimDaemonProcessId) {
         let Some(daemon) = self.daemon(process) else { return };
         for id in std::mem::take(&mut daemon.greetings) {
             let Some(session) = self.sessions.get(&id).filter(|session| !session.broken) else { continue };
@@ -198,12 +206,11 @@ impl SimWorld {
             }
             let node = &self.nodes[process.node];
             let seen = node.state.vms.get(&vm);
-            let migrating =
-                matches!(seen.map(|vm| &vm.phase), Some(Phase::Moving { op: current, .. }) if *current == op);
+            let migrating = matches!(seen.map(|vm| &vm.phase), Some(VmOwnershipPhase::Moving { op: current, .. }) if *current == op);
             let joins = seen.and_then(|vm| vm.pending_successor()).is_some_and(|successor| successor.op == op);
             let on = migrating || joins || seen.and_then(|vm| vm.pair.as_ref()).is_some_and(|pair| pair.op == op);
             if node.applied >= index && !on {
-                self.send(id, SessionEnd::Source, 0, LinkMessage::Refused("there is no such migration".into()));
+                self.send(id, SimSessionSide::Source, 0, SimLinkMessage::Refused("there is no such migration".into()));
             } else if let Some(daemon) = self.daemon(process) {
                 daemon.greetings.push(id);
             }
@@ -211,7 +218,7 @@ impl SimWorld {
     }
 
     /// Replies once the standby is ready and its source has connected.
-    pub(super) fn send_ready(&mut self, process: ProcessId, vm: VmId) {
+    pub(super) fn send_ready(&mut self, process: SimDaemonProcessId, vm: VmId) {
         let Some(actor) = self.actor(process, vm) else { return };
         let Some(id) = actor.session else { return };
         let ready = actor
@@ -219,13 +226,13 @@ impl SimWorld {
             .as_ref()
             .is_some_and(|machine| machine.standby && machine.state == super::guest::SimMachineState::Paused);
         if (ready || actor.lockstep.kept) && self.sessions.get(&id).is_some_and(|session| session.target == process) {
-            self.send(id, SessionEnd::Source, 0, LinkMessage::Ready);
+            self.send(id, SimSessionSide::Source, 0, SimLinkMessage::Ready);
         }
     }
 
     /// One end disconnects, with or without a message. Data in flight may or may not arrive.
-    pub(super) fn disconnect(&mut self, process: ProcessId, vm: VmId, reason: &str) {
-        self.end_succession(process, vm, LinkMessage::Abandon(reason.into()));
+    pub(super) fn disconnect(&mut self, process: SimDaemonProcessId, vm: VmId, reason: &str) {
+        self.end_succession(process, vm, SimLinkMessage::Abandon(reason.into()));
         self.end_halt(process, vm);
         let Some(actor) = self.actor(process, vm) else { return };
         actor.pending = 0;
@@ -235,7 +242,7 @@ impl SimWorld {
         let Some(id) = actor.session.take() else { return };
         let Some(session) = self.sessions.get(&id) else { return };
         if session.source == process && self.rng.chance(500) {
-            self.send(id, SessionEnd::Target, STREAMS, LinkMessage::Abandon(reason.into()));
+            self.send(id, SimSessionSide::Target, STREAMS, SimLinkMessage::Abandon(reason.into()));
         } else if self.rng.chance(500) {
             self.sever(id, Some(process));
             return;
@@ -243,20 +250,20 @@ impl SimWorld {
         self.sever_later(id, process);
     }
 
-    pub(super) fn sever_later(&mut self, id: u64, hung_up: ProcessId) {
+    pub(super) fn sever_later(&mut self, id: u64, hung_up: SimDaemonProcessId) {
         let Some(session) = self.sessions.get(&id) else { return };
-        let end = if session.source == hung_up { SessionEnd::Target } else { SessionEnd::Source };
+        let end = if session.source == hung_up { SimSessionSide::Target } else { SimSessionSide::Source };
         let last = session.cursors.iter().copied().max().unwrap_or_default();
         let delay = self.random_delay(1, 40) + last.saturating_sub(self.now);
         let other = session_process(self, id, end);
-        self.schedule_task(other, delay, DaemonTask::SessionLost { session: id, to: end });
+        self.schedule_task(other, delay, SimDaemonTask::SessionLost { session: id, to: end });
     }
 
     /// Breaks a session. `gone` is the end that needs no notification.
-    pub(super) fn sever(&mut self, id: u64, gone: Option<ProcessId>) {
+    pub(super) fn sever(&mut self, id: u64, gone: Option<SimDaemonProcessId>) {
         let Some(session) = self.sessions.get_mut(&id).filter(|session| !session.broken) else { return };
         session.broken = true;
-        let ends: Vec<SessionEnd> = [SessionEnd::Source, SessionEnd::Target]
+        let ends: Vec<SimSessionSide> = [SimSessionSide::Source, SimSessionSide::Target]
             .into_iter()
             .filter(|end| Some(session.process(*end)) != gone)
             .collect();
@@ -266,15 +273,16 @@ impl SimWorld {
             if position == sure || !self.should_fail(200) {
                 let delay = self.random_delay(1, 120);
                 let process = session_process(self, id, end);
-                self.schedule_task(process, delay, DaemonTask::SessionLost { session: id, to: end });
+                self.schedule_task(process, delay, SimDaemonTask::SessionLost { session: id, to: end });
             }
         }
     }
 
-    pub(super) fn session_lost(&mut self, id: u64, to: SessionEnd) {
+    pub(super) fn session_lost(&mut self, id: u64, to: SimSessionSide) {
         let Some(session) = self.sessions.get_mut(&id) else { return };
         session.broken = true;
-        let (process, vm, is_secondary) = (session.process(to), session.vm, session.pair && to == SessionEnd::Target);
+        let (process, vm, is_secondary) =
+            (session.process(to), session.vm, session.pair && to == SimSessionSide::Target);
         let op = session.op;
         if self.actor(process, vm).is_some_and(|actor| actor.regroup.joiner == Some(id)) {
             return self.notify(process, vm, VmEvent::SuccessorLost { op, reason: "it timed out".into() });
@@ -288,6 +296,6 @@ impl SimWorld {
     }
 }
 
-fn session_process(world: &SimWorld, id: u64, end: SessionEnd) -> ProcessId {
+fn session_process(world: &ProtocolSimWorld, id: u64, end: SimSessionSide) -> SimDaemonProcessId {
     world.sessions[&id].process(end)
 }

@@ -9,18 +9,18 @@ use std::collections::VecDeque;
 use pollux_state::{
     Command, VmCommand,
     id::{Generation, OpId, Owner, VmId},
-    vm::{DesiredState, LockstepPair, Phase, Protection, Vm},
+    vm::{DesiredState, LockstepPair, Protection, Vm, VmOwnershipPhase},
 };
-use pollux_vm::{RequestTicket, VmEvent};
+use pollux_vm::{VmEffectTicket, VmEvent};
 
 use super::{
-    NegativeControl, Time,
-    events::{DaemonTask, MachineEvent, ProcessId, SimEvent},
-    fence::FENCE_MS,
-    guest::{GuestFrame, GuestSnapshot, SimMachine, SimMachineState},
-    link::{LinkMessage, STREAMS, SessionEnd},
-    milestone::Milestone,
-    world::{NODES, PendingRead, SimWorld},
+    ProtocolNegativeControl, Time,
+    events::{ProtocolSimEvent, SimDaemonProcessId, SimDaemonTask, SimMachineEvent},
+    guest::{SimGuestAckFrame, SimGuestSnapshot, SimMachine, SimMachineState},
+    link::{STREAMS, SimLinkMessage, SimSessionSide},
+    milestone::ProtocolSimMilestone,
+    nic_fence_model::FENCE_MS,
+    world::{NODES, PendingRaftRead, ProtocolSimWorld},
 };
 
 /// How long the fence accepts an epoch's acknowledgement, scaled to simulated time.
@@ -37,19 +37,19 @@ const UNPAIRED_TICKET_BASE: u64 = 1 << 41;
 
 /// Guest output that may not be released yet.
 #[derive(Debug, Default)]
-pub(super) struct HeldOutput {
+pub(super) struct SimHeldGuestOutput {
     /// The session whose epochs these are: each counts from 1.
     pub(super) session: Option<u64>,
     /// The epoch under way.
     epoch: u64,
-    frames: VecDeque<(u64, GuestFrame)>,
+    frames: VecDeque<(u64, SimGuestAckFrame)>,
     /// The epoch of an announcement that waits.
     announcement: Option<u64>,
 }
 
 /// A node's state for a pair, apart from the session.
 #[derive(Debug, Default)]
-pub(super) struct SimPairState {
+pub(super) struct SimLockstepPairState {
     /// Owner: the first epoch after protection was committed.
     pub(super) protects: Option<u64>,
     /// Owner: the last epoch that the secondary has.
@@ -57,9 +57,9 @@ pub(super) struct SimPairState {
     /// The other side is given up: nothing more is sent, let out or acknowledged.
     pub(super) peer_lost: bool,
     /// Secondary: the guest as of the last complete epoch.
-    pub(super) copy: Option<GuestSnapshot>,
+    pub(super) copy: Option<SimGuestSnapshot>,
     /// Successor: the guest to resume as the new owner.
-    pub(super) handed: Option<GuestSnapshot>,
+    pub(super) handed: Option<SimGuestSnapshot>,
     /// The pair follows another, and the secondary has kept its copy.
     pub(super) kept: bool,
     /// Owner of such a pair: the secondary is ready.
@@ -70,7 +70,7 @@ pub(super) struct SimPairState {
     owner_seen: Time,
 }
 
-impl SimPairState {
+impl SimLockstepPairState {
     /// Owner: true if no epoch of this machine is under way.
     pub(super) fn is_acknowledged(&self, machine: &Option<SimMachine>) -> bool {
         machine
@@ -80,19 +80,19 @@ impl SimPairState {
     }
 }
 
-impl SimWorld {
+impl ProtocolSimWorld {
     /// The owner begins to copy its guest.
-    pub(super) fn pair(&mut self, process: ProcessId, vm: VmId, op: OpId, to: Owner, generation: Generation) {
+    pub(super) fn pair(&mut self, process: SimDaemonProcessId, vm: VmId, op: OpId, to: Owner, generation: Generation) {
         self.connect(process, vm, op, to, generation);
         let Some(actor) = self.actor(process, vm) else { return };
-        actor.lockstep = SimPairState::default();
+        actor.lockstep = SimLockstepPairState::default();
         if let Some(session) = actor.session.and_then(|id| self.sessions.get_mut(&id)) {
             session.pair = true;
         }
     }
 
     /// The secondary's standby is ready; start holding output.
-    pub(super) fn begin_epochs(&mut self, process: ProcessId, vm: VmId, session: u64) {
+    pub(super) fn begin_epochs(&mut self, process: SimDaemonProcessId, vm: VmId, session: u64) {
         let Some(actor) = self.actor(process, vm) else { return };
         if actor.lockstep.kept {
             if !std::mem::replace(&mut actor.lockstep.ready, true) {
@@ -104,13 +104,13 @@ impl SimWorld {
             return;
         }
         self.next_epoch(process, vm, session);
-        if self.settings.control == Some(NegativeControl::CopyUnawaited) {
+        if self.settings.control == Some(ProtocolNegativeControl::CopyUnawaited) {
             self.notify(process, vm, VmEvent::PairCopied);
         }
     }
 
     /// The guest's output belongs to the first epoch of a new session from here on. `false`: its machine has ended.
-    pub(super) fn restart_hold(&mut self, process: ProcessId, vm: VmId) -> bool {
+    pub(super) fn restart_hold(&mut self, process: SimDaemonProcessId, vm: VmId) -> bool {
         self.flush(process, vm);
         let session = self.actor(process, vm).and_then(|actor| actor.session);
         let Some(machine) = self.machine(process, vm).filter(|machine| machine.alive()) else { return false };
@@ -121,19 +121,19 @@ impl SimWorld {
         true
     }
 
-    pub(super) fn next_epoch(&mut self, process: ProcessId, vm: VmId, session: u64) {
+    pub(super) fn next_epoch(&mut self, process: SimDaemonProcessId, vm: VmId, session: u64) {
         let pause = self.random_delay(EPOCH_MS.0, EPOCH_MS.1);
-        self.schedule_task(process, pause, DaemonTask::Epoch { vm, session });
+        self.schedule_task(process, pause, SimDaemonTask::Epoch { vm, session });
     }
 
     /// Takes a checkpoint and seals the output sent so far with it.
-    pub(super) fn epoch(&mut self, process: ProcessId, vm: VmId, session: u64) {
+    pub(super) fn epoch(&mut self, process: SimDaemonProcessId, vm: VmId, session: u64) {
         self.flush(process, vm);
         let (clocks, control) = (self.clocks(process.node), self.settings.control);
         let Some(actor) = self.actor(process, vm).filter(|actor| actor.session == Some(session)) else { return };
         let peer_lost = actor.lockstep.peer_lost;
         if actor.machine.as_ref().is_some_and(|machine| !machine.alive())
-            && control == Some(NegativeControl::LostWithItsGuest)
+            && control == Some(ProtocolNegativeControl::LostWithItsGuest)
         {
             return self.notify(process, vm, VmEvent::SessionLost("the guest could not be stopped".into()));
         }
@@ -148,17 +148,17 @@ impl SimWorld {
         let Some(hold) = &mut machine.hold else { return };
         let epoch = hold.epoch;
         hold.epoch += 1;
-        machine.fence.note_request(RequestTicket(EPOCH_TICKET_BASE + epoch), clocks);
+        machine.fence.note_request(VmEffectTicket(EPOCH_TICKET_BASE + epoch), clocks);
         self.halt_if_wanted(process, vm, session);
-        self.send(session, SessionEnd::Target, STREAMS, LinkMessage::Epoch { epoch, guest: Box::new(guest) });
-        self.schedule_task(process, PEER_TIMEOUT_MS, DaemonTask::EpochLate { vm, session, epoch });
-        if self.settings.control == Some(NegativeControl::ReleaseBeforeAcknowledged) {
+        self.send(session, SimSessionSide::Target, STREAMS, SimLinkMessage::Epoch { epoch, guest: Box::new(guest) });
+        self.schedule_task(process, PEER_TIMEOUT_MS, SimDaemonTask::EpochLate { vm, session, epoch });
+        if self.settings.control == Some(ProtocolNegativeControl::ReleaseBeforeAcknowledged) {
             self.release_epoch(process, vm, epoch);
         }
     }
 
     /// The deadline for an epoch's acknowledgement has passed.
-    pub(super) fn epoch_late(&mut self, process: ProcessId, vm: VmId, session: u64, epoch: u64) {
+    pub(super) fn epoch_late(&mut self, process: SimDaemonProcessId, vm: VmId, session: u64, epoch: u64) {
         let clocks = self.clocks(process.node);
         let Some(actor) = self.actor(process, vm).filter(|actor| actor.session == Some(session)) else { return };
         if actor.lockstep.acknowledged >= epoch || actor.lockstep.peer_lost {
@@ -166,7 +166,8 @@ impl SimWorld {
         }
         actor.lockstep.peer_lost = true;
         self.end_halt(process, vm);
-        if let (Some(NegativeControl::AloneUnasked), Some(machine)) = (self.settings.control, self.machine(process, vm))
+        if let (Some(ProtocolNegativeControl::AloneUnasked), Some(machine)) =
+            (self.settings.control, self.machine(process, vm))
         {
             machine.fence.force_open(clocks);
             self.release_output(process, vm, u64::MAX);
@@ -177,28 +178,28 @@ impl SimWorld {
     /// An epoch reaches the secondary.
     pub(super) fn receive_epoch(
         &mut self,
-        process: ProcessId,
+        process: SimDaemonProcessId,
         vm: VmId,
         session: u64,
         epoch: u64,
-        guest: GuestSnapshot,
+        guest: SimGuestSnapshot,
     ) {
         let last = self.core_time(process.node);
         let Some(actor) = self.actor(process, vm).filter(|actor| !actor.lockstep.peer_lost) else { return };
         (actor.lockstep.copy, actor.lockstep.handed, actor.lockstep.last) = (Some(guest), None, last);
-        self.send(session, SessionEnd::Source, 0, LinkMessage::Acknowledged(epoch));
+        self.send(session, SimSessionSide::Source, 0, SimLinkMessage::Acknowledged(epoch));
         self.note_owner_alive(process, vm, session);
     }
 
     /// The secondary received something from the owner.
-    pub(super) fn note_owner_alive(&mut self, process: ProcessId, vm: VmId, session: u64) {
+    pub(super) fn note_owner_alive(&mut self, process: SimDaemonProcessId, vm: VmId, session: u64) {
         let now = self.now;
         self.actor(process, vm).into_iter().for_each(|actor| actor.lockstep.owner_seen = now);
-        self.schedule_task(process, PEER_TIMEOUT_MS, DaemonTask::CheckOwner { vm, session });
+        self.schedule_task(process, PEER_TIMEOUT_MS, SimDaemonTask::CheckOwner { vm, session });
     }
 
     /// The secondary checks when it last heard from the owner.
-    pub(super) fn check_owner(&mut self, process: ProcessId, vm: VmId, session: u64) {
+    pub(super) fn check_owner(&mut self, process: SimDaemonProcessId, vm: VmId, session: u64) {
         let now = self.now;
         let Some(actor) = self.actor(process, vm).filter(|actor| actor.session == Some(session)) else { return };
         if now >= actor.lockstep.owner_seen + PEER_TIMEOUT_MS {
@@ -207,7 +208,7 @@ impl SimWorld {
     }
 
     /// From here on the secondary acknowledges nothing.
-    pub(super) fn owner_lost(&mut self, process: ProcessId, vm: VmId, reason: &str) {
+    pub(super) fn owner_lost(&mut self, process: SimDaemonProcessId, vm: VmId, reason: &str) {
         let Some(actor) = self.actor(process, vm).filter(|actor| !actor.lockstep.peer_lost) else { return };
         actor.lockstep.peer_lost = true;
         let last = actor.lockstep.last;
@@ -220,14 +221,14 @@ impl SimWorld {
     }
 
     /// The secondary has this epoch.
-    pub(super) fn on_ack(&mut self, process: ProcessId, vm: VmId, session: u64, epoch: u64) {
+    pub(super) fn on_ack(&mut self, process: SimDaemonProcessId, vm: VmId, session: u64, epoch: u64) {
         let Some(actor) = self.actor(process, vm).filter(|actor| !actor.lockstep.peer_lost) else { return };
         actor.lockstep.acknowledged = epoch;
         if actor.regroup.halted {
             let clocks = self.clocks(process.node);
             if !self
                 .machine(process, vm)
-                .is_some_and(|machine| machine.fence.unlock(RequestTicket(EPOCH_TICKET_BASE + epoch), clocks))
+                .is_some_and(|machine| machine.fence.unlock(VmEffectTicket(EPOCH_TICKET_BASE + epoch), clocks))
             {
                 return self.resume_epochs(process, vm);
             }
@@ -244,14 +245,14 @@ impl SimWorld {
     }
 
     /// Releases output up to this epoch if the fence still accepts it, after a delay that is long on a busy host.
-    fn release_epoch(&mut self, process: ProcessId, vm: VmId, epoch: u64) {
+    fn release_epoch(&mut self, process: SimDaemonProcessId, vm: VmId, epoch: u64) {
         let busy = self.should_fail(300);
         let (clocks, delay) = (self.clocks(process.node), self.random_delay(0, if busy { PAIR_FENCE_MS } else { 3 }));
         let Some(actor) = self.actor(process, vm) else { return };
         let (session, Some(machine)) = (actor.session, actor.machine.as_mut()) else { return };
-        if machine.fence.unlock(RequestTicket(EPOCH_TICKET_BASE + epoch), clocks) {
+        if machine.fence.unlock(VmEffectTicket(EPOCH_TICKET_BASE + epoch), clocks) {
             let machine = machine.serial;
-            self.schedule_task(process, delay, DaemonTask::ReleaseOutput { vm, machine, session, epoch });
+            self.schedule_task(process, delay, SimDaemonTask::ReleaseOutput { vm, machine, session, epoch });
             if busy && self.should_fail(self.profile.targeted) {
                 // Make the secondary lose the owner while released output is in flight.
                 session.into_iter().for_each(|id| self.sever(id, None));
@@ -260,23 +261,23 @@ impl SimWorld {
     }
 
     /// The guest stalls until some output is released.
-    pub(super) fn output_is_full(&mut self, process: ProcessId, vm: VmId) {
-        self.milestones.reach(Milestone::OutputWasFull);
-        if self.settings.control == Some(NegativeControl::ReleaseWhenFull) {
+    pub(super) fn output_is_full(&mut self, process: SimDaemonProcessId, vm: VmId) {
+        self.milestones.reach(ProtocolSimMilestone::OutputWasFull);
+        if self.settings.control == Some(ProtocolNegativeControl::ReleaseWhenFull) {
             self.release_output(process, vm, u64::MAX);
         }
     }
 
     /// Announces the VM to the bridges. In lockstep this is held like guest frames.
-    pub(super) fn announce(&mut self, process: ProcessId, vm: VmId) {
-        let waits = self.settings.control != Some(NegativeControl::AnnouncementNotHeld);
+    pub(super) fn announce(&mut self, process: SimDaemonProcessId, vm: VmId) {
+        let waits = self.settings.control != Some(ProtocolNegativeControl::AnnouncementNotHeld);
         match self.machine(process, vm).and_then(|machine| machine.hold.as_mut()) {
             Some(hold) if waits => hold.announcement = Some(hold.epoch),
             Some(_) | None => self.check_announcement(process, vm),
         }
     }
 
-    pub(super) fn release_output(&mut self, process: ProcessId, vm: VmId, epoch: u64) {
+    pub(super) fn release_output(&mut self, process: SimDaemonProcessId, vm: VmId, epoch: u64) {
         let open = self.machine(process, vm).filter(|machine| machine.gate.is_some());
         if open.and_then(|machine| machine.hold.as_mut()?.announcement.take_if(|of| *of <= epoch)).is_some() {
             self.check_announcement(process, vm);
@@ -312,7 +313,7 @@ impl SimWorld {
     }
 
     /// It is committed that the secondary protects the guest.
-    pub(super) fn on_protected(&mut self, process: ProcessId, vm: VmId, generation: Generation) {
+    pub(super) fn on_protected(&mut self, process: SimDaemonProcessId, vm: VmId, generation: Generation) {
         self.oracle.protected += 1;
         let Some(actor) = self.actor(process, vm) else { return };
         if let Some(machine) = &mut actor.machine {
@@ -326,30 +327,30 @@ impl SimWorld {
     }
 
     /// The end of the pair is committed. Output flows again once a confirmation unlocks the fence.
-    pub(super) fn unpair(&mut self, process: ProcessId, vm: VmId, generation: Generation) {
+    pub(super) fn unpair(&mut self, process: SimDaemonProcessId, vm: VmId, generation: Generation) {
         self.disconnect(process, vm, "the owner continues without a secondary");
         let Some(actor) = self.actor(process, vm) else { return };
-        actor.lockstep = SimPairState::default();
+        actor.lockstep = SimLockstepPairState::default();
         let Some(machine) = &mut actor.machine else { return };
         machine.gate = machine.gate.map(|_| generation);
         machine.fence.set_grant_time(FENCE_MS);
         if machine.hold.is_some() {
             self.confirm_unpaired(process, vm);
         } else {
-            self.schedule_machine(process, vm, (0, 3), MachineEvent::OutputReleased);
+            self.schedule_machine(process, vm, (0, 3), SimMachineEvent::OutputReleased);
         }
     }
 
-    fn confirm_unpaired(&mut self, process: ProcessId, vm: VmId) {
-        let ticket = RequestTicket(UNPAIRED_TICKET_BASE + self.serial());
+    fn confirm_unpaired(&mut self, process: SimDaemonProcessId, vm: VmId) {
+        let ticket = VmEffectTicket(UNPAIRED_TICKET_BASE + self.serial());
         if let Some(daemon) = self.daemon(process) {
-            daemon.reads.push(PendingRead { vm, ticket, reached: None });
+            daemon.reads.push(PendingRaftRead { vm, ticket, reached: None });
             self.send_read(process, vm, ticket);
         }
     }
 
     /// Returns true if the ticket was a request to release output without a secondary.
-    pub(super) fn on_unpaired_reply(&mut self, process: ProcessId, vm: VmId, ticket: RequestTicket) -> bool {
+    pub(super) fn on_unpaired_reply(&mut self, process: SimDaemonProcessId, vm: VmId, ticket: VmEffectTicket) -> bool {
         if ticket.0 < UNPAIRED_TICKET_BASE {
             return false;
         }
@@ -357,7 +358,7 @@ impl SimWorld {
         let session = self.actor(process, vm).and_then(|actor| actor.session);
         if session.is_some_and(|id| self.sessions.get(&id).is_some_and(|session| session.pair)) {
             // The output is now held for a new secondary.
-            self.schedule_machine(process, vm, (0, 3), MachineEvent::OutputReleased);
+            self.schedule_machine(process, vm, (0, 3), SimMachineEvent::OutputReleased);
             return true;
         }
         let Some(machine) = self.machine(process, vm) else { return true };
@@ -366,7 +367,7 @@ impl SimWorld {
             if let Some(machine) = self.machine(process, vm) {
                 machine.hold = None;
             }
-            self.schedule_machine(process, vm, (0, 3), MachineEvent::OutputReleased);
+            self.schedule_machine(process, vm, (0, 3), SimMachineEvent::OutputReleased);
         } else {
             self.confirm_unpaired(process, vm);
         }
@@ -374,19 +375,19 @@ impl SimWorld {
     }
 
     /// Hands the guest to the secondary, which gets the message or times out.
-    pub(super) fn hand_off(&mut self, process: ProcessId, vm: VmId, reason: String) {
+    pub(super) fn hand_off(&mut self, process: SimDaemonProcessId, vm: VmId, reason: String) {
         self.end_halt(process, vm);
         let Some(id) = self.actor(process, vm).and_then(|actor| actor.session.take()) else { return };
-        self.send(id, SessionEnd::Target, STREAMS, LinkMessage::HandOff(reason));
+        self.send(id, SimSessionSide::Target, STREAMS, SimLinkMessage::HandOff(reason));
         self.sever_later(id, process);
     }
 
     /// The secondary stops accepting epochs and loads the last complete one into its standby.
-    pub(super) fn close_copy(&mut self, process: ProcessId, vm: VmId) {
+    pub(super) fn close_copy(&mut self, process: SimDaemonProcessId, vm: VmId) {
         let Some(actor) = self.actor(process, vm) else { return };
         actor.lockstep.peer_lost = true;
         if let (Some(machine), Some(copy)) = (&mut actor.machine, &actor.lockstep.copy) {
-            machine.guest = GuestSnapshot { device: 0, ..copy.clone() };
+            machine.guest = SimGuestSnapshot { device: 0, ..copy.clone() };
             actor.device = Some(copy.device);
         }
     }
@@ -394,13 +395,13 @@ impl SimWorld {
     /// The leader picks a secondary for a VM that needs one.
     pub(super) fn assign_secondaries(&mut self) {
         let pause = self.random_delay(20, 80);
-        self.schedule(pause, SimEvent::CheckPairs);
+        self.schedule(pause, ProtocolSimEvent::CheckPairs);
         let (node, candidate) = (self.rng.index(NODES), self.rng.index(NODES));
         // Now and then a secondary is to be replaced.
         let replaces = self.profile.regroups && !self.faults_over && self.rng.chance(150);
         let state = &self.log.state;
         let unpaired = |vm: &&Vm| {
-            let runs = matches!(vm.phase, Phase::Running { owner } if state.is_current(owner) && owner.node != self.nodes[candidate].id);
+            let runs = matches!(vm.phase, VmOwnershipPhase::Running { owner } if state.is_current(owner) && owner.node != self.nodes[candidate].id);
             let wants_one = vm.pair.is_none() || (replaces && vm.has_synced_secondary());
             runs && vm.protection == Protection::Lockstep
                 && wants_one
@@ -422,8 +423,8 @@ impl SimWorld {
     }
 }
 
-impl HeldOutput {
-    pub(super) fn push(&mut self, frame: GuestFrame) {
+impl SimHeldGuestOutput {
+    pub(super) fn push(&mut self, frame: SimGuestAckFrame) {
         self.frames.push_back((self.epoch, frame));
     }
 

@@ -5,12 +5,12 @@ use pollux_state::{ClusterState, Command, VmCommand, id::VmId};
 
 use super::{
     guest::SimMachineState,
-    world::{SimActor, SimWorld},
+    world::{ProtocolSimWorld, SimVmActor},
 };
 
 /// A situation that at least one of many runs must reach.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
-pub enum Milestone {
+pub enum ProtocolSimMilestone {
     /// A secondary lost its owner while there was no leader, and took over.
     TookOverWithoutLeader,
     /// A secondary took over while the owner's daemon was frozen.
@@ -31,7 +31,7 @@ pub enum Milestone {
     TookOverFromSuccessor,
 }
 
-impl SimWorld {
+impl ProtocolSimWorld {
     /// An entry of the log was applied to the state `before`.
     pub(super) fn note_milestones(&mut self, before: &ClusterState, command: &Command) {
         let Command::Vm(
@@ -48,11 +48,14 @@ impl SimWorld {
         let restarted = matches!(command, Command::Vm(VmCommand::Restart { .. }));
         let switched_over = matches!(command, Command::Vm(VmCommand::Switchover { .. }));
         for (reached, milestone) in [
-            (taken_over && self.oracle.leaderless.contains(vm), Milestone::TookOverWithoutLeader),
-            (taken_over && before.vms[vm].successor.is_some_and(|it| it.to == owner), Milestone::TookOverFromSuccessor),
-            (taken_over && frozen, Milestone::TookOverFromSleeper),
-            (restarted && cut_off, Milestone::RestartedBehindPartition),
-            (switched_over && cut_off, Milestone::SwitchedOverBehindPartition),
+            (taken_over && self.oracle.leaderless.contains(vm), ProtocolSimMilestone::TookOverWithoutLeader),
+            (
+                taken_over && before.vms[vm].successor.is_some_and(|it| it.to == owner),
+                ProtocolSimMilestone::TookOverFromSuccessor,
+            ),
+            (taken_over && frozen, ProtocolSimMilestone::TookOverFromSleeper),
+            (restarted && cut_off, ProtocolSimMilestone::RestartedBehindPartition),
+            (switched_over && cut_off, ProtocolSimMilestone::SwitchedOverBehindPartition),
         ] {
             if reached {
                 self.milestones.reach(milestone);
@@ -63,13 +66,13 @@ impl SimWorld {
     /// Called when a stopped daemon resumes.
     pub(super) fn note_wake_milestones(&mut self, node: usize) {
         let Some(daemon) = &self.nodes[node].daemon else { return };
-        let owned_elsewhere = |(vm, actor): (&VmId, &SimActor)| {
+        let owned_elsewhere = |(vm, actor): (&VmId, &SimVmActor)| {
             let owner = self.log.state.vms.get(vm).and_then(|vm| vm.phase.owner());
             let runs = actor.machine.as_ref().is_some_and(|machine| machine.state == SimMachineState::Running);
             runs && owner.is_some_and(|owner| Some(owner) != daemon.identity)
         };
         if daemon.actors.iter().any(owned_elsewhere) {
-            self.milestones.reach(Milestone::WokeToAnotherOwner);
+            self.milestones.reach(ProtocolSimMilestone::WokeToAnotherOwner);
         }
     }
 }

@@ -4,7 +4,7 @@ use clap::ValueEnum;
 
 /// A deliberate defect. "No generation check" is a state machine rule instead; see [`super::SimSettings::rules`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub enum NegativeControl {
+pub enum ProtocolNegativeControl {
     /// A source resumes its guest when it times out waiting for the target.
     ResumeOnTimeout,
     /// Each scan misses one dirty page.
@@ -79,7 +79,7 @@ pub enum NegativeControl {
     NewOwnerHoldsNothing,
 }
 
-impl NegativeControl {
+impl ProtocolNegativeControl {
     /// Each defect is found by one of so many seeds.
     pub const SEEDS: u64 = 3_000;
 

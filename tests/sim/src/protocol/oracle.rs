@@ -6,28 +6,28 @@ use std::collections::{BTreeMap, BTreeSet};
 use pollux_state::{
     ClusterState,
     id::{Generation, NodeId, OpId, Owner, VmId},
-    vm::{DesiredState, Phase, StopCause},
+    vm::{DesiredState, StopCause, VmOwnershipPhase},
 };
 
 use super::{
     Time,
-    events::ProcessId,
-    guest::{GuestFrame, GuestSnapshot, SimMachine, SimMachineState},
-    milestone::Milestone,
-    world::SimWorld,
+    events::SimDaemonProcessId,
+    guest::{SimGuestAckFrame, SimGuestSnapshot, SimMachine, SimMachineState},
+    milestone::ProtocolSimMilestone,
+    world::ProtocolSimWorld,
 };
 
 /// The oracle's history and counters.
 #[derive(Default)]
 pub(super) struct SafetyOracle {
     /// Per VM the last acknowledged count.
-    pub(super) ledger: BTreeMap<VmId, GuestFrame>,
+    pub(super) ledger: BTreeMap<VmId, SimGuestAckFrame>,
     /// Per VM when it was last acknowledged.
     pub(super) served: BTreeMap<VmId, Time>,
     /// Per VM, the guest as of its last pause for a migration.
-    paused: BTreeMap<VmId, GuestSnapshot>,
+    paused: BTreeMap<VmId, SimGuestSnapshot>,
     /// Per VM the copy of the owner from whom its secondary took it over last.
-    pub(super) kept: BTreeMap<VmId, GuestSnapshot>,
+    pub(super) kept: BTreeMap<VmId, SimGuestSnapshot>,
     /// Boots that have run; never two under one claim.
     booted: BTreeSet<(VmId, u64)>,
     /// Generations under which a frame reached the client.
@@ -69,7 +69,7 @@ pub(super) struct SafetyOracle {
 }
 
 impl SafetyOracle {
-    pub(super) fn paused(&mut self, vm: VmId, guest: GuestSnapshot) {
+    pub(super) fn paused(&mut self, vm: VmId, guest: SimGuestSnapshot) {
         self.paused.insert(vm, guest);
     }
 
@@ -90,7 +90,7 @@ impl SafetyOracle {
     }
 }
 
-impl SimWorld {
+impl ProtocolSimWorld {
     /// Checks the invariants that hold at every step.
     pub(super) fn check(&mut self) {
         let mut broken = None;
@@ -116,7 +116,7 @@ impl SimWorld {
                     emitters.push((*vm, node.id));
                 }
                 let arriving = truth.is_some_and(
-                    |vm| matches!(vm.phase, Phase::Arriving { from, .. } if Some(from) == daemon.identity),
+                    |vm| matches!(vm.phase, VmOwnershipPhase::Arriving { from, .. } if Some(from) == daemon.identity),
                 );
                 if arriving && machine.state == SimMachineState::Running {
                     broken = Some(format!("the source of {vm} runs although its target won (rule 17)"));
@@ -130,7 +130,7 @@ impl SimWorld {
     }
 
     /// Checks a core's decision to resume its guest.
-    pub(super) fn check_resume(&mut self, process: ProcessId, vm: VmId, generation: Generation) {
+    pub(super) fn check_resume(&mut self, process: SimDaemonProcessId, vm: VmId, generation: Generation) {
         let node = self.nodes[process.node].id;
         let truth = self.log.state.vms.get(&vm).map(|vm| (vm.phase.owner(), vm.generation));
         let taken = self.log.state.vms.get(&vm).and_then(|vm| vm.taken);
@@ -175,7 +175,7 @@ impl SimWorld {
     }
 
     /// Checks a core's decision to discard a machine.
-    pub(super) fn check_discard(&mut self, process: ProcessId, vm: VmId) {
+    pub(super) fn check_discard(&mut self, process: SimDaemonProcessId, vm: VmId) {
         self.check_last_copy(process, vm);
         let phase = self.log.state.vms.get(&vm).map(|vm| vm.phase.clone());
         let Some(daemon) = self.daemon(process) else { return };
@@ -187,7 +187,7 @@ impl SimWorld {
         if phase.owner() == identity {
             self.violate(format!("{vm} is killed on its owner {identity:?} (off: {off}) before the commit (rule 1)"));
         }
-        if matches!(phase, Phase::Arriving { from, .. } if Some(from) == identity) {
+        if matches!(phase, VmOwnershipPhase::Arriving { from, .. } if Some(from) == identity) {
             self.violate(format!("the source of {vm} gives up its copy before the target runs it (rule 17)"));
         }
     }
@@ -219,7 +219,7 @@ impl SimWorld {
         let before = before.vms.get(&vm);
         if before.is_some_and(|vm| vm.taken.is_some()) {
             self.oracle.failed_takeovers += 1;
-            self.milestones.reach(Milestone::TookOverInVain);
+            self.milestones.reach(ProtocolSimMilestone::TookOverInVain);
         } else {
             self.oracle.handed_back += 1;
         }
@@ -230,7 +230,7 @@ impl SimWorld {
     }
 
     /// An announcement leaves a gate.
-    pub(super) fn check_announcement(&mut self, process: ProcessId, vm: VmId) {
+    pub(super) fn check_announcement(&mut self, process: SimDaemonProcessId, vm: VmId) {
         let owner = self.log.state.vms.get(&vm).and_then(|vm| vm.phase.owner());
         let clocks = self.clocks(process.node);
         let Some(daemon) = self.daemon(process) else { return };
@@ -242,7 +242,7 @@ impl SimWorld {
     }
 
     /// A frame passed a gate and reaches the client.
-    pub(super) fn check_frame(&mut self, vm: VmId, by: Owner, generation: Generation, frame: GuestFrame) {
+    pub(super) fn check_frame(&mut self, vm: VmId, by: Owner, generation: Generation, frame: SimGuestAckFrame) {
         let truth = self.log.state.vms.get(&vm).map(|vm| (vm.phase.owner(), vm.generation));
         let since = |now: Generation| (generation.0 + 1..=now.0).map(|it| (vm, Generation(it)));
         let by_itself = truth.is_some_and(|(owner, now)| {

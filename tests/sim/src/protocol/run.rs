@@ -3,21 +3,21 @@
 use std::{collections::BTreeMap, net::SocketAddr};
 
 use pollux_state::{
-    ApplyRules, Command, Proposal,
+    ApplySafetyChecks, Command, Proposal,
     id::{ClusterId, OpId},
-    vm::{DesiredState, Phase, Protection},
+    vm::{DesiredState, Protection, VmOwnershipPhase},
 };
 
 use super::{
-    NegativeControl, Time,
-    events::SimEvent,
-    fault::ProtocolFaultKind,
+    ProtocolNegativeControl, Time,
+    events::ProtocolSimEvent,
+    fault_injection::ProtocolFaultKind,
     guest::SimMachineState,
     lockstep::is_secondary,
-    milestone::Milestone,
-    world::{NODES, SimWorld, VMS},
+    milestone::ProtocolSimMilestone,
+    world::{NODES, ProtocolSimWorld, VMS},
 };
-use crate::{FaultCounts, MilestoneCounts, SimFailure, panics};
+use crate::{CoverageMilestoneCounts, FaultCounts, SimFailure, panic_capture};
 
 /// Steps of the liveness phase, at most.
 const CONVERGE_STEPS_MAX: u64 = 30_000;
@@ -30,13 +30,13 @@ const SERVED_MS: Time = 300;
 
 /// The settings of a simulation.
 #[derive(Debug, Clone)]
-pub struct SimSettings {
+pub struct ProtocolSimSettings {
     /// Steps of the safety phase.
     pub steps: u64,
     /// A deliberate defect.
-    pub control: Option<NegativeControl>,
+    pub control: Option<ProtocolNegativeControl>,
     /// The rules of the state machine.
-    pub rules: ApplyRules,
+    pub rules: ApplySafetyChecks,
     /// Check the state machine's own invariants too. Off for a negative control in the state machine, so that it is seen
     /// what the defect does, not only that it is there.
     pub check_state: bool,
@@ -44,15 +44,15 @@ pub struct SimSettings {
     pub print: bool,
 }
 
-impl Default for SimSettings {
+impl Default for ProtocolSimSettings {
     fn default() -> Self {
-        Self { steps: 2_000, control: None, rules: ApplyRules::default(), check_state: true, print: false }
+        Self { steps: 2_000, control: None, rules: ApplySafetyChecks::default(), check_state: true, print: false }
     }
 }
 
 /// The outcome of a run that broke no rule.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Outcome {
+pub struct ProtocolSimOutcome {
     /// Hash of the trace; identical for the same seed and settings.
     pub trace_hash: u64,
     /// Events.
@@ -98,10 +98,10 @@ pub struct Outcome {
     /// Faults that took hold.
     pub faults: FaultCounts<ProtocolFaultKind>,
     /// The milestones that were reached.
-    pub milestones: MilestoneCounts<Milestone>,
+    pub milestones: CoverageMilestoneCounts<ProtocolSimMilestone>,
 }
 
-impl Outcome {
+impl ProtocolSimOutcome {
     /// Adds the counts of another run.
     pub fn add(&mut self, other: &Self) {
         self.steps += other.steps;
@@ -135,10 +135,10 @@ impl Outcome {
 ///
 /// # Errors
 /// The first rule that was broken, be it seen by the oracle or by an assertion of a core.
-pub fn run(seed: u64, settings: &SimSettings) -> Result<Outcome, Box<SimFailure>> {
-    let mut world = SimWorld::new(seed, settings.clone());
+pub fn run(seed: u64, settings: &ProtocolSimSettings) -> Result<ProtocolSimOutcome, Box<SimFailure>> {
+    let mut world = ProtocolSimWorld::new(seed, settings.clone());
     let mut steps = 0;
-    let result = panics::catch(|| run_phases(&mut world, &mut steps));
+    let result = panic_capture::catch(|| run_phases(&mut world, &mut steps));
     match result {
         Err(what) => Err(Box::new(SimFailure {
             simulation: "protocol",
@@ -148,7 +148,7 @@ pub fn run(seed: u64, settings: &SimSettings) -> Result<Outcome, Box<SimFailure>
             tail: world.trace.tail(),
             options: options(settings),
         })),
-        Ok(()) => Ok(Outcome {
+        Ok(()) => Ok(ProtocolSimOutcome {
             trace_hash: world.trace.hash(),
             steps,
             entries: world.log.index(),
@@ -177,9 +177,9 @@ pub fn run(seed: u64, settings: &SimSettings) -> Result<Outcome, Box<SimFailure>
 }
 
 /// Settings as options of the command line. Other rules of the state machine have none: tests alone can make them.
-fn options(settings: &SimSettings) -> String {
+fn options(settings: &ProtocolSimSettings) -> String {
     let mut options = String::new();
-    if settings.steps != SimSettings::default().steps {
+    if settings.steps != ProtocolSimSettings::default().steps {
         options += &format!(" --steps {}", settings.steps);
     }
     if let Some(control) = settings.control {
@@ -188,7 +188,7 @@ fn options(settings: &SimSettings) -> String {
     options
 }
 
-fn run_phases(world: &mut SimWorld, steps: &mut u64) -> Result<(), String> {
+fn run_phases(world: &mut ProtocolSimWorld, steps: &mut u64) -> Result<(), String> {
     world.set_up();
     // Epochs take most of the steps of such a run.
     while *steps < world.settings.steps * if world.profile.regroups { 3 } else { 1 } {
@@ -213,13 +213,13 @@ fn run_phases(world: &mut SimWorld, steps: &mut u64) -> Result<(), String> {
     }
 }
 
-fn step(world: &mut SimWorld, steps: &mut u64) -> Result<(), String> {
+fn step(world: &mut ProtocolSimWorld, steps: &mut u64) -> Result<(), String> {
     *steps += 1;
     world.step();
     world.violation.clone().map_or(Ok(()), Err)
 }
 
-impl SimWorld {
+impl ProtocolSimWorld {
     /// A cluster of three nodes whose daemons start, and two VMs that are wanted.
     fn set_up(&mut self) {
         let founder = self.nodes[0].id;
@@ -241,11 +241,11 @@ impl SimWorld {
             let home = self.pick_node();
             self.create_vm(0, home);
         }
-        self.schedule(150, SimEvent::User);
-        self.schedule(100, SimEvent::Fault);
+        self.schedule(150, ProtocolSimEvent::User);
+        self.schedule(100, ProtocolSimEvent::Fault);
         if self.profile.protect > 0 {
-            self.schedule(100, SimEvent::CheckPairs);
-            self.schedule(100, SimEvent::CheckLostHosts);
+            self.schedule(100, ProtocolSimEvent::CheckPairs);
+            self.schedule(100, ProtocolSimEvent::CheckLostHosts);
         }
     }
 
@@ -254,7 +254,7 @@ impl SimWorld {
         for vm in self.log.state.vms.values() {
             let served = self.oracle.served.get(&vm.id).is_some_and(|at| self.now - at <= SERVED_MS);
             match (&vm.phase, vm.desired) {
-                (Phase::Running { .. }, DesiredState::Running) if served => {
+                (VmOwnershipPhase::Running { .. }, DesiredState::Running) if served => {
                     let protects = vm.pair.as_ref().is_some_and(|pair| pair.protects);
                     if protects != (vm.protection == Protection::Lockstep) {
                         return Some(format!("{} should be {:?}, and its pair is {:?}", vm.id, vm.protection, vm.pair));
@@ -266,7 +266,7 @@ impl SimWorld {
                         return Some(format!("the owner of {} has not committed to a lease", vm.id));
                     }
                 }
-                (Phase::Stopped { .. }, DesiredState::Stopped { .. }) => {}
+                (VmOwnershipPhase::Stopped { .. }, DesiredState::Stopped { .. }) => {}
                 (phase, desired) => {
                     return Some(format!("{} is {phase}, wanted {desired:?}, served: {served}", vm.id));
                 }

@@ -6,27 +6,27 @@
 //! ```
 
 use pollux_state::id::VmId;
-use pollux_vm::{KeepStatus, VmActivity, VmEvent};
+use pollux_vm::{GuestPreservationStatus, VmActivity, VmEvent};
 
 use super::{
-    NegativeControl, Time,
-    events::{DaemonTask, ProcessId},
+    ProtocolNegativeControl, Time,
+    events::{SimDaemonProcessId, SimDaemonTask},
     kept_guests::KEEP_MS,
-    world::{SimActor, SimDaemon, SimWorld},
+    world::{ProtocolSimWorld, SimDaemon, SimVmActor},
 };
 
 /// How long an exiting daemon waits for its final reports to commit, and before that for a takeover. Some takeovers
 /// take longer.
 const SHUTDOWN_MS: Time = 200;
 
-impl SimWorld {
+impl ProtocolSimWorld {
     /// The daemon dies, and its QEMUs with it. What it sent before may still arrive, or not.
     pub(super) fn crash(&mut self, node: usize) {
         let Some(daemon) = self.nodes[node].daemon.take() else { return };
         self.resume_host(node);
         let id = self.nodes[node].id;
         self.trace_line(format_args!("{id} loses its daemon (process {})", daemon.serial));
-        let process = ProcessId { node, serial: daemon.serial };
+        let process = SimDaemonProcessId { node, serial: daemon.serial };
         let ids: Vec<u64> =
             self.sessions.iter().filter(|(_, session)| session.has(process)).map(|(id, _)| *id).collect();
         for id in ids {
@@ -37,11 +37,11 @@ impl SimWorld {
     /// Requests a shutdown, with a grace period for a takeover in progress. `keeps`: keep the guests for the next
     /// daemon.
     pub(super) fn request_shutdown(&mut self, node: usize, keeps: bool) {
-        let takes_over = |actor: &SimActor| actor.core.activity() == VmActivity::TakingOver;
+        let takes_over = |actor: &SimVmActor| actor.core.activity() == VmActivity::TakingOver;
         match &self.nodes[node].daemon {
             Some(daemon) if daemon.actors.values().any(takes_over) => {
-                let process = ProcessId { node, serial: daemon.serial };
-                self.schedule_task(process, SHUTDOWN_MS, DaemonTask::Shutdown { keeps });
+                let process = SimDaemonProcessId { node, serial: daemon.serial };
+                self.schedule_task(process, SHUTDOWN_MS, SimDaemonTask::Shutdown { keeps });
             }
             Some(_) | None => self.begin_shutdown(node, keeps),
         }
@@ -56,7 +56,7 @@ impl SimWorld {
         let ready = |daemon: &&mut SimDaemon| daemon.stopped.is_none() && !daemon.leaving && daemon.identity.is_some();
         let Some(daemon) = self.nodes[node].daemon.as_mut().filter(ready) else { return };
         daemon.leaving = true;
-        let process = ProcessId { node, serial: daemon.serial };
+        let process = SimDaemonProcessId { node, serial: daemon.serial };
         let vms: Vec<VmId> = daemon.actors.keys().copied().collect();
         self.trace_line(format_args!("process {} is asked to exit", process.serial));
         for vm in vms {
@@ -65,11 +65,11 @@ impl SimWorld {
                 self.notify(process, vm, VmEvent::DaemonExiting);
             }
         }
-        self.schedule_task(process, SHUTDOWN_MS, DaemonTask::ShutdownTimeout);
+        self.schedule_task(process, SHUTDOWN_MS, SimDaemonTask::ShutdownTimeout);
     }
 
     /// The final reports were not committed in time. Guests that a secondary should have taken over are kept too.
-    pub(super) fn on_shutdown_timeout(&mut self, process: ProcessId) {
+    pub(super) fn on_shutdown_timeout(&mut self, process: SimDaemonProcessId) {
         let Some(daemon) = self.daemon(process) else { return };
         if daemon.keeping && !daemon.stranded {
             daemon.stranded = true;
@@ -79,7 +79,7 @@ impl SimWorld {
                     self.notify(process, vm, VmEvent::HandOffTimedOut);
                 }
             }
-            return self.schedule_task(process, KEEP_MS, DaemonTask::ShutdownTimeout);
+            return self.schedule_task(process, KEEP_MS, SimDaemonTask::ShutdownTimeout);
         }
         self.crash(process.node);
         self.restart_after_shutdown(process.node);
@@ -103,21 +103,23 @@ impl SimWorld {
         }
     }
 
-    fn has_pending_report(&mut self, process: ProcessId, vm: VmId) -> bool {
-        let silent = self.settings.control == Some(NegativeControl::SilentLeaving);
+    fn has_pending_report(&mut self, process: SimDaemonProcessId, vm: VmId) -> bool {
+        let silent = self.settings.control == Some(ProtocolNegativeControl::SilentLeaving);
         !silent && self.actor(process, vm).is_some_and(|actor| actor.core.blocks_exit())
     }
 
     /// True if a guest that its secondary did not take over in time is being kept for the next daemon.
-    fn is_keeping_guest(&mut self, process: ProcessId, vm: VmId) -> bool {
+    fn is_keeping_guest(&mut self, process: SimDaemonProcessId, vm: VmId) -> bool {
         let keeping = self.daemon(process).is_some_and(|daemon| daemon.keeping);
-        let leaves = |actor: &mut SimActor| {
-            actor.report_pending && actor.machine.is_some() && actor.core.keep_status() == KeepStatus::InProgress
+        let leaves = |actor: &mut SimVmActor| {
+            actor.report_pending
+                && actor.machine.is_some()
+                && actor.core.keep_status() == GuestPreservationStatus::InProgress
         };
         keeping && self.actor(process, vm).is_some_and(leaves)
     }
 
-    fn drop_actor(&mut self, process: ProcessId, vm: VmId) {
+    fn drop_actor(&mut self, process: SimDaemonProcessId, vm: VmId) {
         let Some(daemon) = self.daemon(process) else { return };
         let session = daemon.actors.remove(&vm).and_then(|actor| actor.session);
         daemon.proposals.retain(|_, open| open.about.is_none_or(|(about, _)| about != vm));
@@ -128,7 +130,7 @@ impl SimWorld {
     }
 
     /// All reports are committed.
-    fn finish_shutdown(&mut self, process: ProcessId) {
+    fn finish_shutdown(&mut self, process: SimDaemonProcessId) {
         self.oracle.shutdowns += 1;
         let records = self.nodes[process.node].records.values_mut();
         records.filter(|record| record.by == process.serial).for_each(|record| record.clean_exit = true);
@@ -144,7 +146,7 @@ impl SimWorld {
         self.restart_later(node);
     }
 
-    fn hang_up(&mut self, session: u64, process: ProcessId) {
+    fn hang_up(&mut self, session: u64, process: SimDaemonProcessId) {
         if self.rng.chance(500) {
             self.sever_later(session, process);
         } else {

@@ -4,16 +4,16 @@ use pollux_state::{
     Command, Proposal, VmCommand,
     id::{NodeId, OpId, VmId},
     operation::MigrationOptions,
-    vm::{DesiredState, LockstepPolicy, Phase, Protection, Vm, VmSpec},
+    vm::{DesiredState, LockstepPolicy, Protection, Vm, VmOwnershipPhase, VmSpec},
 };
 
 use crate::small_vm;
 
 use super::{
-    NegativeControl,
-    events::SimEvent,
-    fence::{FENCE_MS, LOST_AFTER_MS},
-    world::{NODES, SimHost, SimWorld, VMS},
+    ProtocolNegativeControl,
+    events::ProtocolSimEvent,
+    nic_fence_model::{FENCE_MS, LOST_AFTER_MS},
+    world::{NODES, ProtocolSimWorld, SimHost, VMS},
 };
 
 /// Share of the users who are operators that look for VMs of dead hosts, out of a thousand.
@@ -21,14 +21,14 @@ const RELEASE_PERMILLE: u64 = 80;
 /// Share of users who deal with a long-unresponsive host, if there is one.
 const DECLARE_LOST_PERMILLE: u64 = 300;
 
-impl SimWorld {
+impl ProtocolSimWorld {
     /// Performs one action and schedules the next.
     pub(super) fn user_action(&mut self) {
         if self.faults_over {
             return;
         }
         let pause = self.random_delay(10, self.profile.user_ms);
-        self.schedule(pause, SimEvent::User);
+        self.schedule(pause, ProtocolSimEvent::User);
         let node = self.rng.index(NODES);
         if self.nodes[node].daemon.is_none() {
             return;
@@ -41,7 +41,7 @@ impl SimWorld {
         if let Some(vm) = self.vm_on_frozen_host()
             && self.rng.chance(DECLARE_LOST_PERMILLE)
         {
-            return if matches!(vm.phase, Phase::Arriving { .. }) {
+            return if matches!(vm.phase, VmOwnershipPhase::Arriving { .. }) {
                 self.take_back(&vm)
             } else {
                 self.release_lost(vm.id)
@@ -76,7 +76,7 @@ impl SimWorld {
     fn pick_command(&mut self, vm: &Vm) -> Option<Command> {
         let set_desired = |desired, home| Some(Command::Vm(VmCommand::SetDesired { vm: vm.id, desired, home }));
         match (&vm.display_phase(), self.rng.below(100)) {
-            (Phase::Running { .. }, 0..75) => {
+            (VmOwnershipPhase::Running { .. }, 0..75) => {
                 let blackout_ms_max = u32::try_from(self.random_delay(50, 400)).unwrap_or(u32::MAX);
                 let (throttle, warm) = (self.rng.chance(300), self.rng.chance(150));
                 let options = MigrationOptions { blackout_ms_max, bandwidth: None, throttle, warm };
@@ -89,19 +89,21 @@ impl SimWorld {
                     along: Vec::new(),
                 }))
             }
-            (Phase::Moving { op, .. } | Phase::Arriving { op, .. }, 0..20) => Some(Command::Cancel { op: *op }),
-            (Phase::Arriving { .. }, 20..70) => {
+            (VmOwnershipPhase::Moving { op, .. } | VmOwnershipPhase::Arriving { op, .. }, 0..20) => {
+                Some(Command::Cancel { op: *op })
+            }
+            (VmOwnershipPhase::Arriving { .. }, 20..70) => {
                 self.take_back(vm);
                 None
             }
-            (Phase::Stopped { .. }, 0..60) => {
+            (VmOwnershipPhase::Stopped { .. }, 0..60) => {
                 let home = self.pick_node();
                 set_desired(DesiredState::Running, Some(home).filter(|_| self.rng.chance(500)))
             }
-            (Phase::Stopped { .. }, 60..65) => Some(Command::Vm(VmCommand::DeleteVm { vm: vm.id })),
+            (VmOwnershipPhase::Stopped { .. }, 60..65) => Some(Command::Vm(VmCommand::DeleteVm { vm: vm.id })),
             (_, 75..85) => set_desired(DesiredState::Stopped { force: self.rng.chance(500) }, None),
             (_, 85..95) => set_desired(DesiredState::Running, None),
-            (Phase::Running { .. }, 95..) => {
+            (VmOwnershipPhase::Running { .. }, 95..) => {
                 let force = self.rng.chance(500);
                 Some(VmCommand::Reboot { vm: vm.id, force }.into())
             }
@@ -121,8 +123,9 @@ impl SimWorld {
     fn is_lost(&mut self, node: usize) -> bool {
         let control = self.settings.control;
         let host = &self.nodes[node];
-        let out_of_reach = !host.has_quorum && control == Some(NegativeControl::CarelessOperator);
-        let timeout = if control == Some(NegativeControl::HastyOperator) { FENCE_MS / 2 } else { LOST_AFTER_MS };
+        let out_of_reach = !host.has_quorum && control == Some(ProtocolNegativeControl::CarelessOperator);
+        let timeout =
+            if control == Some(ProtocolNegativeControl::HastyOperator) { FENCE_MS / 2 } else { LOST_AFTER_MS };
         let Some(daemon) = &host.daemon else { return true };
         let frozen = daemon.stopped.is_some_and(|since| self.now - since >= timeout);
         self.oracle.lost_frozen += u64::from(frozen && !self.log.down);
@@ -142,7 +145,8 @@ impl SimWorld {
 
     /// An operator takes a migration back if its target is lost.
     fn take_back(&mut self, vm: &Vm) {
-        let Some(Phase::Arriving { to, .. }) = self.log.state.vms.get(&vm.id).map(|vm| vm.phase.clone()) else {
+        let Some(VmOwnershipPhase::Arriving { to, .. }) = self.log.state.vms.get(&vm.id).map(|vm| vm.phase.clone())
+        else {
             return;
         };
         if !self.is_lost(self.node_index(to.node)) || self.log.down {
@@ -169,7 +173,7 @@ impl SimWorld {
     pub(super) fn send_as_user(&mut self, node: usize, command: Command) {
         let proposal = self.user_proposal(node, command);
         let delay = self.leader_delay();
-        self.schedule(delay, SimEvent::Append { proposal, sender: node, from: None });
+        self.schedule(delay, ProtocolSimEvent::Append { proposal, sender: node, from: None });
     }
 
     pub(super) fn user_proposal(&mut self, node: usize, command: Command) -> Proposal {

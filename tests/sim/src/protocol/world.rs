@@ -9,21 +9,21 @@ use pollux_state::{
     ClusterState, Command,
     id::{Generation, NodeId, OpId, Owner, VmId},
 };
-use pollux_vm::{RequestTicket, VmCore};
+use pollux_vm::{VmCore, VmEffectTicket};
 
 use super::{
-    SimSettings, Time,
-    events::{DaemonTask, ProcessId, SimEvent, SimEventQueue, SimInstant},
-    fault::{FaultProfile, ProtocolFaultKind},
+    ProtocolSimSettings, Time,
+    events::{ProtocolSimEvent, SimDaemonProcessId, SimDaemonTask, SimEventQueue, SimInstant},
+    fault_injection::{ProtocolFaultKind, SimFaultProfile},
     guest::SimMachine,
     kept_guests::SimKeptGuest,
-    link::SimSession,
-    lockstep::SimPairState,
-    log::SimLog,
-    milestone::Milestone,
+    link::SimReplicationSession,
+    lockstep::SimLockstepPairState,
+    milestone::ProtocolSimMilestone,
     oracle::SafetyOracle,
+    raft_log_model::SimReplicatedLog,
 };
-use crate::{FaultCounts, MilestoneCounts, Rng, trace::RunTrace};
+use crate::{CoverageMilestoneCounts, FaultCounts, SeededSimRng, trace::SimRunTrace};
 
 /// Nodes of the cluster.
 pub(super) const NODES: usize = 3;
@@ -31,21 +31,21 @@ pub(super) const NODES: usize = 3;
 pub(super) const VMS: usize = 4;
 
 /// All simulated state.
-pub(super) struct SimWorld {
-    pub(super) settings: SimSettings,
+pub(super) struct ProtocolSimWorld {
+    pub(super) settings: ProtocolSimSettings,
     pub(super) now: Time,
-    pub(super) rng: Rng,
+    pub(super) rng: SeededSimRng,
     pub(super) queue: SimEventQueue,
-    pub(super) trace: RunTrace,
-    pub(super) profile: FaultProfile,
-    pub(super) log: SimLog,
+    pub(super) trace: SimRunTrace,
+    pub(super) profile: SimFaultProfile,
+    pub(super) log: SimReplicatedLog,
     pub(super) nodes: Vec<SimHost>,
-    pub(super) sessions: BTreeMap<u64, SimSession>,
+    pub(super) sessions: BTreeMap<u64, SimReplicationSession>,
     /// `cut[a][b]`: nothing gets from node a to node b.
     pub(super) cut: [[bool; NODES]; NODES],
     pub(super) oracle: SafetyOracle,
     pub(super) faults: FaultCounts<ProtocolFaultKind>,
-    pub(super) milestones: MilestoneCounts<Milestone>,
+    pub(super) milestones: CoverageMilestoneCounts<ProtocolSimMilestone>,
     /// Faults are over.
     pub(super) faults_over: bool,
     /// The first rule that was seen broken.
@@ -74,14 +74,14 @@ pub(super) struct SimHost {
     /// Rises with each start of the host.
     pub(super) boot: u64,
     /// On disk: the last migration it was the target of.
-    pub(super) records: BTreeMap<VmId, RunRecord>,
+    pub(super) records: BTreeMap<VmId, SimMigrationTargetRecord>,
     /// In memory and on disk: guests kept for the next daemon.
     pub(super) kept: BTreeMap<VmId, SimKeptGuest>,
 }
 
 /// A target's on-disk record of a migration.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct RunRecord {
+pub(super) struct SimMigrationTargetRecord {
     pub(super) op: OpId,
     /// The guest may have acted.
     pub(super) committed_to_run: bool,
@@ -105,35 +105,35 @@ pub(super) struct SimDaemon {
     /// Those were not committed in time, so its lockstep guests are kept too.
     pub(super) stranded: bool,
     /// Tasks deferred until it resumes.
-    pub(super) backlog: VecDeque<DaemonTask>,
+    pub(super) backlog: VecDeque<SimDaemonTask>,
     /// Its node and incarnation, once committed.
     pub(super) identity: Option<Owner>,
     pub(super) applying: bool,
-    pub(super) actors: BTreeMap<VmId, SimActor>,
+    pub(super) actors: BTreeMap<VmId, SimVmActor>,
     /// Proposals without an answer.
     pub(super) proposals: BTreeMap<OpId, PendingProposal>,
-    pub(super) reads: Vec<PendingRead>,
+    pub(super) reads: Vec<PendingRaftRead>,
     /// Incoming sessions not yet admitted or refused.
     pub(super) greetings: Vec<u64>,
 }
 
 /// A proposal that is repeated until it is answered or withdrawn.
 pub(super) struct PendingProposal {
-    pub(super) about: Option<(VmId, RequestTicket)>,
+    pub(super) about: Option<(VmId, VmEffectTicket)>,
     pub(super) at: Time,
     pub(super) command: Command,
 }
 
 /// A read of the log that is repeated until it succeeds.
-pub(super) struct PendingRead {
+pub(super) struct PendingRaftRead {
     pub(super) vm: VmId,
-    pub(super) ticket: RequestTicket,
+    pub(super) ticket: VmEffectTicket,
     /// The beginning of the attempt that succeeded, the time that it took, and how far the log must be applied.
     pub(super) reached: Option<(SimInstant, Time, u64)>,
 }
 
 /// A VM on a node: the core, and what the shell keeps for it.
-pub(super) struct SimActor {
+pub(super) struct SimVmActor {
     pub(super) core: VmCore,
     pub(super) machine: Option<SimMachine>,
     pub(super) session: Option<u64>,
@@ -149,18 +149,18 @@ pub(super) struct SimActor {
     pub(super) tick: Option<Time>,
     /// The current fence renewal loop.
     pub(super) renewal: Option<u64>,
-    pub(super) lockstep: SimPairState,
-    pub(super) regroup: super::succession::SimSuccession,
+    pub(super) lockstep: SimLockstepPairState,
+    pub(super) regroup: super::lockstep_succession::SimLockstepSuccession,
     /// Its machine was restored from a kept guest.
     pub(super) restored: bool,
     /// Its exiting daemon had to wait for a commit about it.
     pub(super) report_pending: bool,
 }
 
-impl SimWorld {
-    pub(super) fn new(seed: u64, settings: SimSettings) -> Self {
-        let mut rng = Rng::new(seed);
-        let profile = FaultProfile::draw(&mut rng, seed, settings.control);
+impl ProtocolSimWorld {
+    pub(super) fn new(seed: u64, settings: ProtocolSimSettings) -> Self {
+        let mut rng = SeededSimRng::new(seed);
+        let profile = SimFaultProfile::draw(&mut rng, seed, settings.control);
         let node = |number: usize| SimHost {
             id: NodeId(number as u64 + 1),
             daemon: None,
@@ -177,14 +177,14 @@ impl SimWorld {
         Self {
             now: 1,
             queue: SimEventQueue::new(),
-            trace: RunTrace::new(settings.print),
-            log: SimLog::default(),
+            trace: SimRunTrace::new(settings.print),
+            log: SimReplicatedLog::default(),
             nodes: (0..NODES).map(node).collect(),
             sessions: BTreeMap::new(),
             cut: [[false; NODES]; NODES],
             oracle: SafetyOracle::default(),
             faults: FaultCounts::default(),
-            milestones: MilestoneCounts::default(),
+            milestones: CoverageMilestoneCounts::default(),
             faults_over: false,
             violation: None,
             created: 0,
@@ -201,33 +201,33 @@ impl SimWorld {
         let (at, what) = self.queue.pop().expect("guest traffic keeps the queue non-empty");
         self.now = self.now.max(at);
         match what {
-            SimEvent::Append { proposal, sender, from } => self.append_arrives(proposal, sender, from),
-            SimEvent::ReadAtLeader { from, vm, ticket, began } => self.read_at_leader(from, vm, ticket, began),
-            SimEvent::To(process, task) => self.dispatch(process, task),
-            SimEvent::Traffic(vm) => self.traffic(vm),
-            SimEvent::User => self.user_action(),
-            SimEvent::CheckPairs => self.assign_secondaries(),
-            SimEvent::LeaseAtLeader { from, vm, generation, ticket } => {
+            ProtocolSimEvent::Append { proposal, sender, from } => self.append_arrives(proposal, sender, from),
+            ProtocolSimEvent::ReadAtLeader { from, vm, ticket, began } => self.read_at_leader(from, vm, ticket, began),
+            ProtocolSimEvent::To(process, task) => self.dispatch(process, task),
+            ProtocolSimEvent::Traffic(vm) => self.traffic(vm),
+            ProtocolSimEvent::User => self.user_action(),
+            ProtocolSimEvent::CheckPairs => self.assign_secondaries(),
+            ProtocolSimEvent::LeaseAtLeader { from, vm, generation, ticket } => {
                 self.lease_at_leader(from, vm, generation, ticket);
             }
-            SimEvent::CheckLostHosts => self.check_lost_hosts(),
-            SimEvent::Restart(restart) => self.restart(restart),
-            SimEvent::Fault => self.fault(),
-            SimEvent::TargetedFault(vm, node) => self.inject_targeted(vm, node),
-            SimEvent::Heal(recovery) => self.heal(recovery),
+            ProtocolSimEvent::CheckLostHosts => self.check_lost_hosts(),
+            ProtocolSimEvent::Restart(restart) => self.restart(restart),
+            ProtocolSimEvent::Fault => self.fault(),
+            ProtocolSimEvent::TargetedFault(vm, node) => self.inject_targeted(vm, node),
+            ProtocolSimEvent::Heal(recovery) => self.heal(recovery),
         }
         self.end_daemons_with_kept_guests();
         self.advance_shutdowns();
         self.check();
     }
 
-    pub(super) fn schedule(&mut self, delay: Time, what: SimEvent) {
+    pub(super) fn schedule(&mut self, delay: Time, what: ProtocolSimEvent) {
         let tie = self.rng.bits();
         self.queue.push(self.now + delay, tie, what);
     }
 
-    pub(super) fn schedule_task(&mut self, process: ProcessId, delay: Time, task: DaemonTask) {
-        self.schedule(delay, SimEvent::To(process, task));
+    pub(super) fn schedule_task(&mut self, process: SimDaemonProcessId, delay: Time, task: SimDaemonTask) {
+        self.schedule(delay, ProtocolSimEvent::To(process, task));
     }
 
     /// A delay between these, in milliseconds.
@@ -254,21 +254,22 @@ impl SimWorld {
         self.violation.get_or_insert(what);
     }
 
-    pub(super) fn daemon(&mut self, process: ProcessId) -> Option<&mut SimDaemon> {
+    pub(super) fn daemon(&mut self, process: SimDaemonProcessId) -> Option<&mut SimDaemon> {
         self.nodes[process.node].daemon.as_mut().filter(|daemon| daemon.serial == process.serial)
     }
 
-    pub(super) fn actor(&mut self, process: ProcessId, vm: VmId) -> Option<&mut SimActor> {
+    pub(super) fn actor(&mut self, process: SimDaemonProcessId, vm: VmId) -> Option<&mut SimVmActor> {
         self.daemon(process)?.actors.get_mut(&vm)
     }
 
-    pub(super) fn machine(&mut self, process: ProcessId, vm: VmId) -> Option<&mut SimMachine> {
+    pub(super) fn machine(&mut self, process: SimDaemonProcessId, vm: VmId) -> Option<&mut SimMachine> {
         self.actor(process, vm)?.machine.as_mut()
     }
 
     /// The live processes.
-    pub(super) fn processes(&self) -> Vec<ProcessId> {
-        let process = |(node, host): (usize, &SimHost)| Some(ProcessId { node, serial: host.daemon.as_ref()?.serial });
+    pub(super) fn processes(&self) -> Vec<SimDaemonProcessId> {
+        let process =
+            |(node, host): (usize, &SimHost)| Some(SimDaemonProcessId { node, serial: host.daemon.as_ref()?.serial });
         self.nodes.iter().enumerate().filter_map(process).collect()
     }
 

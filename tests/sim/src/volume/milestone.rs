@@ -4,7 +4,7 @@ use clap::ValueEnum;
 
 /// A situation that at least one of many runs must reach.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
-pub enum Milestone {
+pub enum VolumeSimMilestone {
     /// A replica joined the set during a migration.
     JoinedDuringMove,
     /// A replica ran out of space during a resync.
@@ -17,7 +17,7 @@ pub enum Milestone {
 
 /// The kinds of faults.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
-pub enum FaultKind {
+pub enum VolumeSimFaultKind {
     /// The daemon of a replica dies.
     Crash,
     /// The host of a replica loses power.

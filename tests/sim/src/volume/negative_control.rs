@@ -4,7 +4,7 @@ use clap::ValueEnum;
 
 /// A deliberate defect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub enum NegativeControl {
+pub enum VolumeNegativeControl {
     /// A replica write is acknowledged as soon as it is sent.
     AcknowledgeEarly,
     /// The mirror drops a replica from the in-sync set without a log entry.
@@ -29,7 +29,7 @@ pub enum NegativeControl {
     HoldForEver,
 }
 
-impl NegativeControl {
+impl VolumeNegativeControl {
     /// Each defect is found by one of so many seeds.
     pub const SEEDS: u64 = 2_000;
 

@@ -7,13 +7,13 @@ pub(super) type WriteStamp = u64;
 
 /// Tracks the legal values of every unit.
 #[derive(Debug, Default)]
-pub(super) struct DiskOracle {
-    units: BTreeMap<u64, UnitHistory>,
+pub(super) struct DiskContentOracle {
+    units: BTreeMap<u64, DiskUnitWriteHistory>,
     clock: u64,
 }
 
 #[derive(Debug)]
-struct UnitHistory {
+struct DiskUnitWriteHistory {
     /// Values that a read may return, besides pending ones: a single one, or after a crash all that may have survived.
     legal: BTreeSet<WriteStamp>,
     /// Values that were acknowledged, or seen, since the last flush that covers them, and the newest before: each after its time.
@@ -22,13 +22,13 @@ struct UnitHistory {
     pending: BTreeSet<WriteStamp>,
 }
 
-impl Default for UnitHistory {
+impl Default for DiskUnitWriteHistory {
     fn default() -> Self {
         Self { legal: [0].into(), history: vec![(0, 0)], pending: BTreeSet::new() }
     }
 }
 
-impl DiskOracle {
+impl DiskContentOracle {
     /// A moment: what was acknowledged before it has a smaller number.
     pub(super) fn now(&self) -> u64 {
         self.clock

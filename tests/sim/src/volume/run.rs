@@ -1,11 +1,11 @@
 //! One run: the safety phase, the liveness phase, the verdict.
 
 use super::{
-    NegativeControl, Time, UNIT_BYTES,
-    milestone::{FaultKind, Milestone},
-    world::{SimWorld, replica, store_index},
+    Time, UNIT_BYTES, VolumeNegativeControl,
+    milestone::{VolumeSimFaultKind, VolumeSimMilestone},
+    world::{VolumeSimWorld, replica, store_index},
 };
-use crate::{FaultCounts, MilestoneCounts, SimFailure, panics};
+use crate::{CoverageMilestoneCounts, FaultCounts, SimFailure, panic_capture};
 
 /// Steps between checks of the dirty bitmaps.
 const BITMAP_CHECK_EVERY: u64 = 64;
@@ -18,16 +18,16 @@ const CONVERGE_MS_MAX: Time = 120_000;
 
 /// The settings of a simulation.
 #[derive(Debug, Clone)]
-pub struct SimSettings {
+pub struct VolumeSimSettings {
     /// Steps of the safety phase.
     pub steps: u64,
     /// A deliberate defect.
-    pub control: Option<NegativeControl>,
+    pub control: Option<VolumeNegativeControl>,
     /// Print every line of the trace.
     pub print: bool,
 }
 
-impl Default for SimSettings {
+impl Default for VolumeSimSettings {
     fn default() -> Self {
         Self { steps: 6_000, control: None, print: false }
     }
@@ -35,7 +35,7 @@ impl Default for SimSettings {
 
 /// The outcome of a run that broke no rule.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Outcome {
+pub struct VolumeSimOutcome {
     /// Hash of the trace; identical for the same seed and settings.
     pub trace_hash: u64,
     /// Events.
@@ -65,12 +65,12 @@ pub struct Outcome {
     /// Pieces that were compared.
     pub compared: u64,
     /// Faults that took hold.
-    pub faults: FaultCounts<FaultKind>,
+    pub faults: FaultCounts<VolumeSimFaultKind>,
     /// The milestones that were reached.
-    pub milestones: MilestoneCounts<Milestone>,
+    pub milestones: CoverageMilestoneCounts<VolumeSimMilestone>,
 }
 
-impl Outcome {
+impl VolumeSimOutcome {
     /// Adds the counts of another run.
     pub fn add(&mut self, other: &Self) {
         self.steps += other.steps;
@@ -95,10 +95,10 @@ impl Outcome {
 ///
 /// # Errors
 /// The first rule that was broken, be it seen by the oracle or by an assertion of the code under test.
-pub fn run(seed: u64, settings: &SimSettings) -> Result<Outcome, Box<SimFailure>> {
-    let mut world = SimWorld::new(seed, settings.clone());
+pub fn run(seed: u64, settings: &VolumeSimSettings) -> Result<VolumeSimOutcome, Box<SimFailure>> {
+    let mut world = VolumeSimWorld::new(seed, settings.clone());
     let mut steps = 0;
-    let result = panics::catch(|| run_phases(&mut world, &mut steps));
+    let result = panic_capture::catch(|| run_phases(&mut world, &mut steps));
     match result {
         Err(what) => Err(Box::new(SimFailure {
             simulation: "volume",
@@ -108,7 +108,7 @@ pub fn run(seed: u64, settings: &SimSettings) -> Result<Outcome, Box<SimFailure>
             tail: world.trace.tail(),
             options: options(settings),
         })),
-        Ok(()) => Ok(Outcome {
+        Ok(()) => Ok(VolumeSimOutcome {
             trace_hash: world.trace.hash(),
             steps,
             acknowledged: world.guest.acknowledged,
@@ -129,9 +129,9 @@ pub fn run(seed: u64, settings: &SimSettings) -> Result<Outcome, Box<SimFailure>
     }
 }
 
-fn options(settings: &SimSettings) -> String {
+fn options(settings: &VolumeSimSettings) -> String {
     let mut options = String::new();
-    if settings.steps != SimSettings::default().steps {
+    if settings.steps != VolumeSimSettings::default().steps {
         options += &format!(" --steps {}", settings.steps);
     }
     if let Some(control) = settings.control {
@@ -140,18 +140,18 @@ fn options(settings: &SimSettings) -> String {
     options
 }
 
-fn run_phases(world: &mut SimWorld, steps: &mut u64) -> Result<(), String> {
+fn run_phases(world: &mut VolumeSimWorld, steps: &mut u64) -> Result<(), String> {
     while *steps < world.settings.steps {
         step(world, steps)?;
     }
     world.end_faults();
     // A guest that stops or migrates ends its mirror, and any pending comparison with it.
     let unsettled =
-        |world: &SimWorld| world.unconverged().or_else(|| world.is_paused().then(|| "the guest leaves".into()));
+        |world: &VolumeSimWorld| world.unconverged().or_else(|| world.is_paused().then(|| "the guest leaves".into()));
     run_until(world, steps, unsettled)?;
     if world.rng.chance(HOT_PERMILLE) {
         world.start_hot_writes();
-        run_until(world, steps, SimWorld::pending_comparison)?;
+        run_until(world, steps, VolumeSimWorld::pending_comparison)?;
         world.stop_hot_writes();
         run_until(world, steps, unsettled)?;
     }
@@ -165,9 +165,9 @@ fn run_phases(world: &mut SimWorld, steps: &mut u64) -> Result<(), String> {
 
 /// Steps until nothing is pending.
 fn run_until(
-    world: &mut SimWorld,
+    world: &mut VolumeSimWorld,
     steps: &mut u64,
-    pending: impl Fn(&SimWorld) -> Option<String>,
+    pending: impl Fn(&VolumeSimWorld) -> Option<String>,
 ) -> Result<(), String> {
     let (until, steps_max) = (world.now + CONVERGE_MS_MAX, *steps + CONVERGE_STEPS_MAX);
     loop {
@@ -179,7 +179,7 @@ fn run_until(
     }
 }
 
-fn step(world: &mut SimWorld, steps: &mut u64) -> Result<(), String> {
+fn step(world: &mut VolumeSimWorld, steps: &mut u64) -> Result<(), String> {
     *steps += 1;
     world.step();
     if steps.is_multiple_of(BITMAP_CHECK_EVERY) {
@@ -188,7 +188,7 @@ fn step(world: &mut SimWorld, steps: &mut u64) -> Result<(), String> {
     world.violation.clone().map_or(Ok(()), Err)
 }
 
-impl SimWorld {
+impl VolumeSimWorld {
     /// Why the volume is not fully synced and idle, if it is not.
     fn unconverged(&self) -> Option<String> {
         let Some(host) = &self.host else { return Some("no guest runs".into()) };

@@ -2,18 +2,18 @@
 
 use std::collections::BTreeSet;
 
-use pollux_mirror::{CompareError, Digest, EXTENT_BYTES, MirrorEvent};
+use pollux_mirror::{Digest, EXTENT_BYTES, MirrorInput, ReplicaCompareError};
 use pollux_wire::id::ReplicaId;
 
 use super::{
     EXTENTS, UNIT_BYTES,
     oracle::WriteStamp,
-    world::{SimWorld, store_index},
+    world::{VolumeSimWorld, store_index},
 };
 
 /// A silently corrupted unit.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct CorruptUnit {
+pub(super) struct CorruptReplicaUnit {
     replica: ReplicaId,
     unit: u64,
     /// The corruption was reported.
@@ -38,7 +38,7 @@ pub(super) fn digest_units(data: &[(u64, WriteStamp)]) -> Digest {
     Digest(digest)
 }
 
-impl SimWorld {
+impl VolumeSimWorld {
     /// Occasionally starts a comparison.
     pub(super) fn scrub(&mut self) {
         if self.faults_over || !self.rng.chance(20) {
@@ -47,11 +47,11 @@ impl SimWorld {
         let members: Vec<ReplicaId> = self.log.members.iter().copied().collect();
         let authority = self.rng.pick(&members);
         let start = self.rng.below(self.size);
-        self.apply(MirrorEvent::Compare { range: start..self.size, authority, repair: true });
+        self.apply(MirrorInput::Compare { range: start..self.size, authority, repair: true });
     }
 
     /// Checks a comparison result: uncorrupted members must always match.
-    pub(super) fn on_compared(&mut self, end: u64, outcome: &Result<BTreeSet<ReplicaId>, CompareError>) {
+    pub(super) fn on_compared(&mut self, end: u64, outcome: &Result<BTreeSet<ReplicaId>, ReplicaCompareError>) {
         self.reached = end;
         let differs = match outcome {
             Ok(differs) => differs,
@@ -81,7 +81,7 @@ impl SimWorld {
         self.reached = start;
         let authority = *self.log.members.first().expect("the set is never empty");
         let range = start..(start + EXTENT_BYTES).min(self.size);
-        self.apply(MirrorEvent::Compare { range, authority, repair: true });
+        self.apply(MirrorInput::Compare { range, authority, repair: true });
     }
 
     /// Describes what remains to be compared during those writes.
@@ -109,13 +109,13 @@ impl SimWorld {
         let unit = self.rng.below(self.size / UNIT_BYTES);
         self.trace.line(self.now, format_args!("unit {unit} of {replica} is corrupted"));
         self.stores[store_index(replica)].corrupt(unit, WriteStamp::MAX);
-        self.corrupt = Some(CorruptUnit { replica, unit, found: false, scan_done: false });
-        self.apply(MirrorEvent::Compare { range: 0..self.size, authority, repair: true });
+        self.corrupt = Some(CorruptReplicaUnit { replica, unit, found: false, scan_done: false });
+        self.apply(MirrorInput::Compare { range: 0..self.size, authority, repair: true });
     }
 
     /// The reason why it is not repaired yet.
     pub(super) fn pending_repair(&self) -> Option<String> {
-        let CorruptUnit { replica, unit, found, scan_done } = self.corrupt?;
+        let CorruptReplicaUnit { replica, unit, found, scan_done } = self.corrupt?;
         let repaired = self.stores[store_index(replica)].get(unit) != WriteStamp::MAX;
         (!found || !scan_done || !repaired).then(|| {
             format!("unit {unit} of {replica} is corrupt; found: {found}, scan done: {scan_done}, repaired: {repaired}")

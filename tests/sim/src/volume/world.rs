@@ -2,20 +2,20 @@
 
 use std::{collections::BTreeSet, ops::Range};
 
-use pollux_mirror::{DIRTY_CHUNK_BYTES, EXTENT_BYTES, MirrorEvent, OpTag, ReplicaFailure, ReplicaOp, RequestId};
+use pollux_mirror::{DIRTY_CHUNK_BYTES, EXTENT_BYTES, GuestIoId, MirrorInput, ReplicaFailure, ReplicaOp, ReplicaOpTag};
 use pollux_wire::id::ReplicaId;
 
 use super::{
-    EXTENTS, NegativeControl, REPLICAS, SHORT_BY, SimSettings, Time, UNIT_BYTES,
-    guest::SimGuest,
-    host::WriterHost,
-    migration::SimMigration,
-    milestone::{FaultKind, Milestone},
-    oracle::{DiskOracle, WriteStamp},
-    scrub::CorruptUnit,
-    store::{SimReplicaStore, units},
+    EXTENTS, REPLICAS, SHORT_BY, Time, UNIT_BYTES, VolumeNegativeControl, VolumeSimSettings,
+    guest_io_model::SimGuestDiskWorkload,
+    guest_migration::SimMigration,
+    milestone::{VolumeSimFaultKind, VolumeSimMilestone},
+    mirror_host::SimMirrorHost,
+    oracle::{DiskContentOracle, WriteStamp},
+    replica_store_model::{SimReplicaStore, units},
+    scrub::CorruptReplicaUnit,
 };
-use crate::{FaultCounts, MilestoneCounts, Rng, event_queue::EventQueue, trace::RunTrace};
+use crate::{CoverageMilestoneCounts, FaultCounts, SeededSimRng, event_queue::EventQueue, trace::SimRunTrace};
 
 /// Interval between mirror ticks, each of which grants copy credit.
 const TICK_MS: Time = 40;
@@ -24,12 +24,12 @@ const RECONNECT_MS: Time = 150;
 
 /// A request in flight to a replica.
 #[derive(Debug, Clone)]
-pub(super) struct ReplicaIo {
+pub(super) struct SimInFlightReplicaIo {
     pub(super) host: u64,
     pub(super) generation: u64,
     pub(super) session: u64,
     pub(super) store: usize,
-    pub(super) tag: OpTag,
+    pub(super) tag: ReplicaOpTag,
     pub(super) part: ReplicaOp,
     pub(super) range: Range<u64>,
     /// Data to write, by unit.
@@ -38,18 +38,18 @@ pub(super) struct ReplicaIo {
 
 /// A scheduled event.
 #[derive(Debug, Clone)]
-pub(super) enum SimEvent {
+pub(super) enum VolumeSimEvent {
     /// A request reaches its replica.
-    Arrive(ReplicaIo),
+    Arrive(SimInFlightReplicaIo),
     /// The record before a change is on stable storage there.
     Marked {
         incarnation: u64,
-        io: ReplicaIo,
+        io: SimInFlightReplicaIo,
     },
     /// So many of its units are written.
     Write {
         incarnation: u64,
-        io: ReplicaIo,
+        io: SimInFlightReplicaIo,
         done: usize,
     },
     /// An answer reaches the mirror.
@@ -57,7 +57,7 @@ pub(super) enum SimEvent {
         host: u64,
         session: u64,
         store: usize,
-        tag: OpTag,
+        tag: ReplicaOpTag,
         outcome: Result<(), ReplicaFailure>,
         data: Vec<(u64, WriteStamp)>,
     },
@@ -88,7 +88,7 @@ pub(super) enum SimEvent {
     /// A parked request is made again.
     Retry {
         host: u64,
-        request: RequestId,
+        request: GuestIoId,
     },
     /// Seals the mirror of a guest paused for migration.
     Seal {
@@ -110,11 +110,11 @@ pub(super) enum SimEvent {
     /// The mirror learns which replicas there are.
     Replicas,
     Fault,
-    Heal(FaultRecovery),
+    Heal(VolumeFaultRecovery),
 }
 
 #[derive(Debug, Clone, Copy)]
-pub(super) enum FaultRecovery {
+pub(super) enum VolumeFaultRecovery {
     Store(usize),
     Link(usize),
     Space(usize),
@@ -125,7 +125,7 @@ pub(super) enum FaultRecovery {
 
 /// The log: who is in the set.
 #[derive(Debug)]
-pub(super) struct SimLog {
+pub(super) struct SimReplicaSetLog {
     pub(super) generation: u64,
     pub(super) version: u64,
     pub(super) members: BTreeSet<ReplicaId>,
@@ -133,8 +133,8 @@ pub(super) struct SimLog {
     pub(super) has_quorum: bool,
 }
 
-pub(super) struct SimWorld {
-    pub(super) settings: SimSettings,
+pub(super) struct VolumeSimWorld {
+    pub(super) settings: VolumeSimSettings,
     /// Of the volume, in bytes.
     pub(super) size: u64,
     /// Bytes that may be copied in each tick.
@@ -143,21 +143,21 @@ pub(super) struct SimWorld {
     pub(super) copy_bytes: u64,
     /// Longest time between two faults.
     fault_interval_ms: Time,
-    pub(super) rng: Rng,
+    pub(super) rng: SeededSimRng,
     pub(super) now: Time,
-    pub(super) queue: EventQueue<SimEvent>,
-    pub(super) trace: RunTrace,
+    pub(super) queue: EventQueue<VolumeSimEvent>,
+    pub(super) trace: SimRunTrace,
     pub(super) stores: Vec<SimReplicaStore>,
     pub(super) links: Vec<bool>,
-    pub(super) log: SimLog,
-    pub(super) host: Option<WriterHost>,
+    pub(super) log: SimReplicaSetLog,
+    pub(super) host: Option<SimMirrorHost>,
     pub(super) migration: Option<SimMigration>,
     pub(super) hosts: u64,
     /// Counts hosts, and how often one got its guest back.
     pub(super) incarnations: u64,
     pub(super) sessions: u64,
-    pub(super) guest: SimGuest,
-    pub(super) oracle: DiskOracle,
+    pub(super) guest: SimGuestDiskWorkload,
+    pub(super) oracle: DiskContentOracle,
     pub(super) faults_over: bool,
     pub(super) violation: Option<String>,
     pub(super) left: u64,
@@ -169,9 +169,9 @@ pub(super) struct SimWorld {
     pub(super) added: u64,
     pub(super) removed: u64,
     pub(super) compared: u64,
-    pub(super) faults: FaultCounts<FaultKind>,
-    pub(super) milestones: MilestoneCounts<Milestone>,
-    pub(super) corrupt: Option<CorruptUnit>,
+    pub(super) faults: FaultCounts<VolumeSimFaultKind>,
+    pub(super) milestones: CoverageMilestoneCounts<VolumeSimMilestone>,
+    pub(super) corrupt: Option<CorruptReplicaUnit>,
     /// The range to which the guest writes all the time, and how far all is compared meanwhile.
     pub(super) hot: Option<Range<u64>>,
     pub(super) reached: u64,
@@ -185,9 +185,9 @@ pub(super) fn store_index(replica: ReplicaId) -> usize {
     usize::try_from(replica.0 - 1).expect("a replica of this volume")
 }
 
-impl SimWorld {
-    pub(super) fn new(seed: u64, settings: SimSettings) -> Self {
-        let mut rng = Rng::new(seed);
+impl VolumeSimWorld {
+    pub(super) fn new(seed: u64, settings: VolumeSimSettings) -> Self {
+        let mut rng = SeededSimRng::new(seed);
         let size = EXTENTS * EXTENT_BYTES - rng.pick(&SHORT_BY) * UNIT_BYTES;
         // Some runs resync between two faults, others never do.
         let credit = rng.pick(&[6, 40, 200]) * DIRTY_CHUNK_BYTES;
@@ -198,14 +198,14 @@ impl SimWorld {
             credit,
             copy_bytes,
             fault_interval_ms,
-            trace: RunTrace::new(settings.print),
+            trace: SimRunTrace::new(settings.print),
             settings,
             rng,
             now: 0,
             queue: EventQueue::new(),
             stores: (0..REPLICAS).map(|_| SimReplicaStore::new()).collect(),
             links: vec![true; REPLICAS],
-            log: SimLog {
+            log: SimReplicaSetLog {
                 generation: 0,
                 version: 1,
                 members: (0..REPLICAS).map(replica).collect(),
@@ -217,8 +217,8 @@ impl SimWorld {
             hosts: 0,
             incarnations: 0,
             sessions: 0,
-            guest: SimGuest::default(),
-            oracle: DiskOracle::default(),
+            guest: SimGuestDiskWorkload::default(),
+            oracle: DiskContentOracle::default(),
             faults_over: false,
             violation: None,
             left: 0,
@@ -231,17 +231,17 @@ impl SimWorld {
             removed: 0,
             compared: 0,
             faults: FaultCounts::default(),
-            milestones: MilestoneCounts::default(),
+            milestones: CoverageMilestoneCounts::default(),
             corrupt: None,
             hot: None,
             reached: 0,
         };
-        world.schedule(1, SimEvent::Start);
-        world.schedule(100, SimEvent::Fault);
+        world.schedule(1, VolumeSimEvent::Start);
+        world.schedule(100, VolumeSimEvent::Fault);
         world
     }
 
-    pub(super) fn schedule(&mut self, after: Time, what: SimEvent) {
+    pub(super) fn schedule(&mut self, after: Time, what: VolumeSimEvent) {
         let tie = self.rng.bits();
         self.queue.push(self.now + after, tie, what);
     }
@@ -257,39 +257,39 @@ impl SimWorld {
         };
         self.now = at;
         match what {
-            SimEvent::Arrive(io) => self.on_request(io),
-            SimEvent::Marked { incarnation, io } => self.on_marked(incarnation, io),
-            SimEvent::Write { incarnation, io, done } => self.write(incarnation, io, done),
-            SimEvent::Reply { host, session, store, tag, outcome, data } => {
+            VolumeSimEvent::Arrive(io) => self.on_request(io),
+            VolumeSimEvent::Marked { incarnation, io } => self.on_marked(incarnation, io),
+            VolumeSimEvent::Write { incarnation, io, done } => self.write(incarnation, io, done),
+            VolumeSimEvent::Reply { host, session, store, tag, outcome, data } => {
                 self.reply(host, session, store, tag, outcome, data);
             }
-            SimEvent::Detect { host, store, session } => self.detect(host, store, session),
-            SimEvent::Append { generation, version, replica, join } => {
+            VolumeSimEvent::Detect { host, store, session } => self.detect(host, store, session),
+            VolumeSimEvent::Append { generation, version, replica, join } => {
                 self.append(generation, version, replica, join);
             }
-            SimEvent::Decided { version, members } => self.apply(MirrorEvent::SetCommitted { version, members }),
-            SimEvent::Tick(host) if self.is_host(host) => {
+            VolumeSimEvent::Decided { version, members } => self.apply(MirrorInput::SetCommitted { version, members }),
+            VolumeSimEvent::Tick(host) if self.is_host(host) => {
                 self.tick();
-                self.schedule(TICK_MS, SimEvent::Tick(host));
+                self.schedule(TICK_MS, VolumeSimEvent::Tick(host));
             }
-            SimEvent::Reconnect(host) if self.is_host(host) => {
+            VolumeSimEvent::Reconnect(host) if self.is_host(host) => {
                 self.reconnect();
-                self.schedule(RECONNECT_MS, SimEvent::Reconnect(host));
+                self.schedule(RECONNECT_MS, VolumeSimEvent::Reconnect(host));
             }
-            SimEvent::Tick(_) | SimEvent::Reconnect(_) => {}
-            SimEvent::Start => self.start(),
-            SimEvent::GuestIo(host) => self.issue_request(host),
-            SimEvent::Retry { host, request } => self.retry(host, request),
-            SimEvent::Seal { host, until } => self.seal(host, until),
-            SimEvent::Stop(host) => self.stop(host),
-            SimEvent::TakeOver(source) => self.take_over(source),
-            SimEvent::StartOnTarget(source) => self.start_on_target(source),
-            SimEvent::HandBack(host) => self.hand_back(host),
-            SimEvent::ResumeOnSource(source) => self.resume_on_source(source),
-            SimEvent::Remove { replica, polls } => self.remove_replica(replica, polls),
-            SimEvent::Replicas => self.report_replicas(),
-            SimEvent::Fault => self.fault(),
-            SimEvent::Heal(recovery) => self.heal(recovery),
+            VolumeSimEvent::Tick(_) | VolumeSimEvent::Reconnect(_) => {}
+            VolumeSimEvent::Start => self.start(),
+            VolumeSimEvent::GuestIo(host) => self.issue_request(host),
+            VolumeSimEvent::Retry { host, request } => self.retry(host, request),
+            VolumeSimEvent::Seal { host, until } => self.seal(host, until),
+            VolumeSimEvent::Stop(host) => self.stop(host),
+            VolumeSimEvent::TakeOver(source) => self.take_over(source),
+            VolumeSimEvent::StartOnTarget(source) => self.start_on_target(source),
+            VolumeSimEvent::HandBack(host) => self.hand_back(host),
+            VolumeSimEvent::ResumeOnSource(source) => self.resume_on_source(source),
+            VolumeSimEvent::Remove { replica, polls } => self.remove_replica(replica, polls),
+            VolumeSimEvent::Replicas => self.report_replicas(),
+            VolumeSimEvent::Fault => self.fault(),
+            VolumeSimEvent::Heal(recovery) => self.heal(recovery),
         }
     }
 
@@ -301,9 +301,9 @@ impl SimWorld {
     }
 
     /// A request reaches its replica.
-    fn on_request(&mut self, io: ReplicaIo) {
+    fn on_request(&mut self, io: SimInFlightReplicaIo) {
         let store = io.store;
-        let old = self.settings.control == Some(NegativeControl::AcceptOlder);
+        let old = self.settings.control == Some(VolumeNegativeControl::AcceptOlder);
         let it = &mut self.stores[store];
         if !it.up {
             return;
@@ -330,7 +330,7 @@ impl SimWorld {
         }
         let it = &mut self.stores[store];
         if matches!(io.part, ReplicaOp::Modify { .. } | ReplicaOp::Copy { .. })
-            && control != Some(NegativeControl::UsedMarkTakenBack)
+            && control != Some(VolumeNegativeControl::UsedMarkTakenBack)
         {
             it.mark_ahead(&io.range, self.size, control);
         }
@@ -342,15 +342,15 @@ impl SimWorld {
             ReplicaOp::Modify { .. } | ReplicaOp::Copy { .. } => match it.before_change(&io.range) {
                 Some(record) => {
                     let incarnation = it.incarnation;
-                    if control == Some(NegativeControl::NoActivityLog) {
+                    if control == Some(VolumeNegativeControl::NoActivityLog) {
                         it.record(record, control);
                     }
-                    self.schedule(delay, SimEvent::Marked { incarnation, io });
+                    self.schedule(delay, VolumeSimEvent::Marked { incarnation, io });
                 }
                 None => self.begin_write(io),
             },
             ReplicaOp::Flush => {
-                if control != Some(NegativeControl::FlushInVain) {
+                if control != Some(VolumeNegativeControl::FlushInVain) {
                     it.flush();
                 }
                 self.send_reply(&io, Ok(()), Vec::new());
@@ -365,11 +365,11 @@ impl SimWorld {
                 self.send_reply(&io, noted, Vec::new());
             }
             ReplicaOp::Resynced(id) => {
-                it.record(pollux_mirror::DirtyRecord::Regained(*id, io.range.clone()), control);
+                it.record(pollux_mirror::DirtyMapRecord::Regained(*id, io.range.clone()), control);
                 self.send_reply(&io, Ok(()), Vec::new());
             }
             ReplicaOp::RemoveBitmap(id) => {
-                it.record(pollux_mirror::DirtyRecord::Returned(*id), control);
+                it.record(pollux_mirror::DirtyMapRecord::Returned(*id), control);
                 self.send_reply(&io, Ok(()), Vec::new());
             }
             ReplicaOp::Joined(hot) => {
@@ -387,13 +387,13 @@ impl SimWorld {
     }
 
     /// A request continues only while the process lives and no newer session is open.
-    fn is_live(&self, incarnation: u64, io: &ReplicaIo) -> bool {
+    fn is_live(&self, incarnation: u64, io: &SimInFlightReplicaIo) -> bool {
         let it = &self.stores[io.store];
-        let old = self.settings.control == Some(NegativeControl::AcceptOlder);
+        let old = self.settings.control == Some(VolumeNegativeControl::AcceptOlder);
         it.up && it.incarnation == incarnation && (it.session == io.session || old)
     }
 
-    fn on_marked(&mut self, incarnation: u64, io: ReplicaIo) {
+    fn on_marked(&mut self, incarnation: u64, io: SimInFlightReplicaIo) {
         if !self.is_live(incarnation, &io) {
             return;
         }
@@ -407,17 +407,17 @@ impl SimWorld {
         self.begin_write(io);
     }
 
-    fn begin_write(&mut self, io: ReplicaIo) {
+    fn begin_write(&mut self, io: SimInFlightReplicaIo) {
         let control = self.settings.control;
         let it = &mut self.stores[io.store];
         it.begin_change(&io.range, control);
         let incarnation = it.incarnation;
         let delay = self.delay(io.store);
-        self.schedule(delay, SimEvent::Write { incarnation, io, done: 0 });
+        self.schedule(delay, VolumeSimEvent::Write { incarnation, io, done: 0 });
     }
 
     /// Writes one unit at a time, so that a crash can tear the write.
-    fn write(&mut self, incarnation: u64, io: ReplicaIo, done: usize) {
+    fn write(&mut self, incarnation: u64, io: SimInFlightReplicaIo, done: usize) {
         if !self.is_live(incarnation, &io) {
             return;
         }
@@ -426,7 +426,7 @@ impl SimWorld {
         if let Some((unit, stamp)) = io.data.get(done) {
             if full && it.get(*unit) == 0 {
                 if matches!(io.part, ReplicaOp::Copy { .. }) {
-                    self.milestones.reach(Milestone::FullWhileCatchingUp);
+                    self.milestones.reach(VolumeSimMilestone::FullWhileCatchingUp);
                 }
                 return self.send_reply(&io, Err(ReplicaFailure::NoSpace), Vec::new());
             }
@@ -435,29 +435,34 @@ impl SimWorld {
             }
             self.stores[io.store].put(*unit, *stamp);
             let delay = self.rng.below(2);
-            return self.schedule(delay, SimEvent::Write { incarnation, io, done: done + 1 });
+            return self.schedule(delay, VolumeSimEvent::Write { incarnation, io, done: done + 1 });
         }
         if matches!(io.part, ReplicaOp::Modify { durable: true, .. })
-            && self.settings.control != Some(NegativeControl::FlushInVain)
+            && self.settings.control != Some(VolumeNegativeControl::FlushInVain)
         {
             it.sync_units(units(&io.range));
         }
         self.send_reply(&io, Ok(()), Vec::new());
     }
 
-    fn send_reply(&mut self, io: &ReplicaIo, outcome: Result<(), ReplicaFailure>, data: Vec<(u64, WriteStamp)>) {
+    fn send_reply(
+        &mut self,
+        io: &SimInFlightReplicaIo,
+        outcome: Result<(), ReplicaFailure>,
+        data: Vec<(u64, WriteStamp)>,
+    ) {
         let (host, session, store, tag) = (io.host, io.session, io.store, io.tag);
         if !self.links[store] {
             return;
         }
         let delay = self.delay(store);
-        self.schedule(delay, SimEvent::Reply { host, session, store, tag, outcome, data });
+        self.schedule(delay, VolumeSimEvent::Reply { host, session, store, tag, outcome, data });
     }
 
     fn append(&mut self, generation: u64, version: u64, replica: ReplicaId, join: bool) {
         if !self.log.has_quorum {
             // The proposer retries.
-            return self.schedule(30, SimEvent::Append { generation, version, replica, join });
+            return self.schedule(30, VolumeSimEvent::Append { generation, version, replica, join });
         }
         if generation != self.log.generation || version != self.log.version || !self.log.replicas.contains(&replica) {
             return self.report_decision();
@@ -467,14 +472,14 @@ impl SimWorld {
             self.log.members.insert(replica);
             self.joined += u64::from(!self.faults_over);
             if self.migration.is_some() {
-                self.milestones.reach(Milestone::JoinedDuringMove);
+                self.milestones.reach(VolumeSimMilestone::JoinedDuringMove);
             }
         } else if self.log.members.len() > 1 || !self.log.members.contains(&replica) {
             self.left += u64::from(self.log.members.remove(&replica));
         } else {
             self.violation = Some(format!("{replica}, the last of the set, was to leave it"));
         }
-        let SimLog { version, members, .. } = &self.log;
+        let SimReplicaSetLog { version, members, .. } = &self.log;
         self.trace.line(self.now, format_args!("log: version {version}: {members:?}"));
         self.report_decision();
     }
@@ -482,7 +487,7 @@ impl SimWorld {
     pub(super) fn report_decision(&mut self) {
         let (version, members) = (self.log.version, self.log.members.clone());
         let delay = self.rng.between(1, 20);
-        self.schedule(delay, SimEvent::Decided { version, members });
+        self.schedule(delay, VolumeSimEvent::Decided { version, members });
     }
 
     fn fault(&mut self) {
@@ -490,7 +495,7 @@ impl SimWorld {
             return;
         }
         let next = self.rng.between(20, self.fault_interval_ms);
-        self.schedule(next, SimEvent::Fault);
+        self.schedule(next, VolumeSimEvent::Fault);
         let there: Vec<ReplicaId> = self.log.replicas.iter().copied().collect();
         let store = store_index(self.rng.pick(&there));
         let duration_ms = self.rng.between(20, 2_000);
@@ -498,64 +503,64 @@ impl SimWorld {
         self.trace.line(self.now, format_args!("fault {kind} of store {store} for {duration_ms} ms"));
         match kind {
             0 | 1 if self.stores[store].up => {
-                self.counts(FaultKind::Crash);
+                self.counts(VolumeSimFaultKind::Crash);
                 self.stores[store].crash();
                 self.schedule_detect(store);
-                self.schedule(duration_ms, SimEvent::Heal(FaultRecovery::Store(store)));
+                self.schedule(duration_ms, VolumeSimEvent::Heal(VolumeFaultRecovery::Store(store)));
             }
             2 | 3 if self.stores[store].up => {
-                self.counts(FaultKind::PowerLoss);
+                self.counts(VolumeSimFaultKind::PowerLoss);
                 let rng = &mut self.rng;
                 self.stores[store].lose_power(rng);
                 self.schedule_detect(store);
-                self.schedule(duration_ms, SimEvent::Heal(FaultRecovery::Store(store)));
+                self.schedule(duration_ms, VolumeSimEvent::Heal(VolumeFaultRecovery::Store(store)));
             }
             4 | 5 if self.links[store] => {
-                self.counts(FaultKind::Cut);
+                self.counts(VolumeSimFaultKind::Cut);
                 self.links[store] = false;
                 self.schedule_detect(store);
-                self.schedule(duration_ms, SimEvent::Heal(FaultRecovery::Link(store)));
+                self.schedule(duration_ms, VolumeSimEvent::Heal(VolumeFaultRecovery::Link(store)));
             }
             6 => {
                 if self.host.is_some() || self.migration.is_some() {
-                    self.counts(FaultKind::WriterCrash);
+                    self.counts(VolumeSimFaultKind::WriterCrash);
                 }
                 self.crash_host();
             }
             7 => {
-                self.counts(FaultKind::Full);
+                self.counts(VolumeSimFaultKind::Full);
                 self.stores[store].full = true;
-                self.schedule(duration_ms, SimEvent::Heal(FaultRecovery::Space(store)));
+                self.schedule(duration_ms, VolumeSimEvent::Heal(VolumeFaultRecovery::Space(store)));
             }
             8 => {
-                self.counts(FaultKind::Slow);
+                self.counts(VolumeSimFaultKind::Slow);
                 self.stores[store].slow = true;
-                self.schedule(duration_ms, SimEvent::Heal(FaultRecovery::Speed(store)));
+                self.schedule(duration_ms, VolumeSimEvent::Heal(VolumeFaultRecovery::Speed(store)));
             }
             9 if self.rng.chance(300) => {
                 // Everything at once.
-                self.counts(FaultKind::AllPowerLoss);
-                self.milestones.reach(Milestone::AllLostPower);
+                self.counts(VolumeSimFaultKind::AllPowerLoss);
+                self.milestones.reach(VolumeSimMilestone::AllLostPower);
                 self.crash_host();
                 for store in 0..self.stores.len() {
                     if self.stores[store].up {
                         let rng = &mut self.rng;
                         self.stores[store].lose_power(rng);
-                        self.schedule(duration_ms, SimEvent::Heal(FaultRecovery::Store(store)));
+                        self.schedule(duration_ms, VolumeSimEvent::Heal(VolumeFaultRecovery::Store(store)));
                     }
                 }
             }
             9 => {
-                self.counts(FaultKind::QuorumLost);
+                self.counts(VolumeSimFaultKind::QuorumLost);
                 self.log.has_quorum = false;
-                self.schedule(duration_ms, SimEvent::Heal(FaultRecovery::Quorum));
+                self.schedule(duration_ms, VolumeSimEvent::Heal(VolumeFaultRecovery::Quorum));
             }
             10 | 11 => self.pause(false),
             12 if self.rng.chance(300) => self.pause(true),
             13 => {
-                self.counts(FaultKind::DiskError);
+                self.counts(VolumeSimFaultKind::DiskError);
                 self.stores[store].broken = true;
-                self.schedule(duration_ms, SimEvent::Heal(FaultRecovery::Disk(store)));
+                self.schedule(duration_ms, VolumeSimEvent::Heal(VolumeFaultRecovery::Disk(store)));
             }
             14 => self.add_replica(),
             15 => self.release_replica(store),
@@ -564,21 +569,21 @@ impl SimWorld {
     }
 
     /// Counts a fault. Volumes have no protection mode.
-    fn counts(&mut self, kind: FaultKind) {
+    fn counts(&mut self, kind: VolumeSimFaultKind) {
         self.faults.count(kind, []);
     }
 
-    fn heal(&mut self, recovery: FaultRecovery) {
+    fn heal(&mut self, recovery: VolumeFaultRecovery) {
         match recovery {
-            FaultRecovery::Store(store) if !self.stores[store].up && !self.stores[store].removed => {
+            VolumeFaultRecovery::Store(store) if !self.stores[store].up && !self.stores[store].removed => {
                 self.stores[store].start()
             }
-            FaultRecovery::Store(_) => {}
-            FaultRecovery::Link(store) => self.links[store] = true,
-            FaultRecovery::Space(store) => self.stores[store].full = false,
-            FaultRecovery::Disk(store) => self.stores[store].broken = false,
-            FaultRecovery::Speed(store) => self.stores[store].slow = false,
-            FaultRecovery::Quorum => self.log.has_quorum = true,
+            VolumeFaultRecovery::Store(_) => {}
+            VolumeFaultRecovery::Link(store) => self.links[store] = true,
+            VolumeFaultRecovery::Space(store) => self.stores[store].full = false,
+            VolumeFaultRecovery::Disk(store) => self.stores[store].broken = false,
+            VolumeFaultRecovery::Speed(store) => self.stores[store].slow = false,
+            VolumeFaultRecovery::Quorum => self.log.has_quorum = true,
         }
     }
 
@@ -613,15 +618,15 @@ impl SimWorld {
         self.faults_over = true;
         for store in 0..self.stores.len() {
             for recovery in [
-                FaultRecovery::Store,
-                FaultRecovery::Link,
-                FaultRecovery::Space,
-                FaultRecovery::Disk,
-                FaultRecovery::Speed,
+                VolumeFaultRecovery::Store,
+                VolumeFaultRecovery::Link,
+                VolumeFaultRecovery::Space,
+                VolumeFaultRecovery::Disk,
+                VolumeFaultRecovery::Speed,
             ] {
                 self.heal(recovery(store));
             }
         }
-        self.heal(FaultRecovery::Quorum);
+        self.heal(VolumeFaultRecovery::Quorum);
     }
 }

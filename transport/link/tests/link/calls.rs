@@ -1,8 +1,11 @@
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use pollux_link::{CallError, DialError, EndpointOptions, NotSent, PeerAddress, PeerRole, TrafficClass, Unknown};
-use pollux_wire::{fault, id::NodeId, limits};
+use pollux_link::{
+    DialError, NotSentReason, PeerAddress, PeerRole, QuicEndpointOptions, RpcCallError, TrafficClass,
+    UnknownOutcomeReason,
+};
+use pollux_wire::{id::NodeId, limits, rpc_error_codes};
 
 use crate::harness::*;
 
@@ -48,8 +51,8 @@ async fn concurrent_calls_share_a_connection() {
 async fn service_fault_is_a_known_outcome() {
     let (a, b) = pair();
     let error = a.endpoint.call(&b.peer_address(), TrafficClass::Bulk, FAIL, Bytes::new(), TIMEOUT).await.unwrap_err();
-    let CallError::Fault { fault, .. } = &error else { panic!("{error}") };
-    assert_eq!((fault.code, fault.text.as_str()), (fault::SERVICE_FIRST, "the roof is on fire"));
+    let RpcCallError::Fault { fault, .. } = &error else { panic!("{error}") };
+    assert_eq!((fault.code, fault.text.as_str()), (rpc_error_codes::SERVICE_FIRST, "the roof is on fire"));
     assert!(!error.is_unknown() && !error.is_definitely_not_executed());
 }
 
@@ -59,7 +62,7 @@ async fn timeout_is_unknown_and_callee_aborts() {
     a.endpoint.call(&b.peer_address(), TrafficClass::Bulk, ECHO, Bytes::new(), TIMEOUT).await.unwrap();
     let timeout = Duration::from_millis(500);
     let error = a.endpoint.call(&b.peer_address(), TrafficClass::Bulk, HANG, Bytes::new(), timeout).await.unwrap_err();
-    assert!(matches!(error, CallError::Unknown { reason: Unknown::Deadline(_), .. }), "{error}");
+    assert!(matches!(error, RpcCallError::Unknown { reason: UnknownOutcomeReason::Deadline(_), .. }), "{error}");
     assert!(error.is_unknown() && !error.is_definitely_not_executed());
     eventually("the callee gives up", || b.endpoint.counters().overdue == 1).await;
 }
@@ -72,7 +75,7 @@ async fn call_to_unreachable_peer_is_not_sent() {
         a.endpoint.call(&b.peer_address(), TrafficClass::Consensus, ECHO, Bytes::new(), TIMEOUT).await.unwrap_err();
     assert!(error.is_definitely_not_executed(), "{error}");
     assert!(
-        matches!(&error, CallError::NotSent { reason: NotSent::Dial(DialError::Unreachable { .. }), .. }),
+        matches!(&error, RpcCallError::NotSent { reason: NotSentReason::Dial(DialError::Unreachable { .. }), .. }),
         "{error:?}"
     );
     // During the backoff, callers whose deadline comes first fail immediately.
@@ -81,7 +84,7 @@ async fn call_to_unreachable_peer_is_not_sent() {
     let error =
         a.endpoint.call(&b.peer_address(), TrafficClass::Consensus, ECHO, Bytes::new(), brief).await.unwrap_err();
     assert!(
-        matches!(&error, CallError::NotSent { reason: NotSent::Dial(DialError::BackingOff { .. }), .. }),
+        matches!(&error, RpcCallError::NotSent { reason: NotSentReason::Dial(DialError::BackingOff { .. }), .. }),
         "{error:?}"
     );
     assert!(begun.elapsed() < Duration::from_millis(500));
@@ -98,7 +101,7 @@ async fn a_lost_callee_leaves_the_outcome_unknown() {
     };
     let (answer, ()) = tokio::join!(call, close);
     let error = answer.unwrap_err();
-    assert!(matches!(error, CallError::Unknown { reason: Unknown::Lost(_), .. }), "{error:?}");
+    assert!(matches!(error, RpcCallError::Unknown { reason: UnknownOutcomeReason::Lost(_), .. }), "{error:?}");
 }
 
 #[tokio::test]
@@ -106,7 +109,7 @@ async fn oversized_requests_and_responses_are_refused() {
     let (a, b) = pair();
     let body = Bytes::from(vec![0; limits::CONTROL_BYTES_MAX + 1]);
     let error = a.endpoint.call(&b.peer_address(), TrafficClass::Bulk, ECHO, body.clone(), TIMEOUT).await.unwrap_err();
-    assert!(matches!(error, CallError::TooLarge { limit_bytes: limits::CONTROL_BYTES_MAX, .. }), "{error}");
+    assert!(matches!(error, RpcCallError::TooLarge { limit_bytes: limits::CONTROL_BYTES_MAX, .. }), "{error}");
     assert!(error.is_definitely_not_executed());
 
     let fits = body.slice(1..);
@@ -116,7 +119,10 @@ async fn oversized_requests_and_responses_are_refused() {
     );
 
     let error = a.endpoint.call(&b.peer_address(), TrafficClass::Bulk, FLOOD, Bytes::new(), TIMEOUT).await.unwrap_err();
-    assert!(matches!(&error, CallError::Fault { fault, .. } if fault.code == fault::ANSWER_TOO_LARGE), "{error}");
+    assert!(
+        matches!(&error, RpcCallError::Fault { fault, .. } if fault.code == rpc_error_codes::ANSWER_TOO_LARGE),
+        "{error}"
+    );
     assert_eq!(b.endpoint.counters().oversize, 1);
 }
 
@@ -124,7 +130,7 @@ async fn oversized_requests_and_responses_are_refused() {
 async fn callee_limits_concurrent_calls() {
     let authority = authority(1);
     let a = start(&authority, 1, PeerRole::Member);
-    let mut options = EndpointOptions::new(loopback(), identity(&authority, 2, PeerRole::Member));
+    let mut options = QuicEndpointOptions::new(loopback(), identity(&authority, 2, PeerRole::Member));
     options.limits.calls_per_connection = 1;
     let b = start_with(options);
 
@@ -136,7 +142,7 @@ async fn callee_limits_concurrent_calls() {
     };
     let (_, second) = tokio::join!(first, second);
     let error = second.unwrap_err();
-    assert!(matches!(&error, CallError::Refused { fault, .. } if fault.code == fault::BUSY), "{error}");
+    assert!(matches!(&error, RpcCallError::Refused { fault, .. } if fault.code == rpc_error_codes::BUSY), "{error}");
     assert!(error.is_definitely_not_executed());
     assert_eq!(b.endpoint.counters().busy, 1);
 }
@@ -150,13 +156,16 @@ async fn closed_endpoint_returns_an_error() {
     a.endpoint.close().await;
     assert!(begun.elapsed() < Duration::from_secs(2), "closing is quick when nothing hangs: {:?}", begun.elapsed());
     let error = a.endpoint.call(&b.peer_address(), TrafficClass::Bulk, ECHO, Bytes::new(), TIMEOUT).await.unwrap_err();
-    assert!(matches!(error, CallError::NotSent { reason: NotSent::Dial(DialError::Closing), .. }), "{error:?}");
+    assert!(
+        matches!(error, RpcCallError::NotSent { reason: NotSentReason::Dial(DialError::Closing), .. }),
+        "{error:?}"
+    );
 }
 
 #[tokio::test]
 async fn forgetting_a_peer_frees_its_slot() {
     let authority = authority(1);
-    let mut options = EndpointOptions::new(loopback(), identity(&authority, 1, PeerRole::Member));
+    let mut options = QuicEndpointOptions::new(loopback(), identity(&authority, 1, PeerRole::Member));
     options.limits.peers = 1;
     let a = start_with(options);
     let b = start(&authority, 2, PeerRole::Member);
@@ -166,7 +175,10 @@ async fn forgetting_a_peer_frees_its_slot() {
     call(b.peer_address(), TrafficClass::Bulk).await.unwrap();
     call(b.peer_address(), TrafficClass::Consensus).await.unwrap();
     let error = call(c.peer_address(), TrafficClass::Bulk).await.unwrap_err();
-    assert!(matches!(error, CallError::NotSent { reason: NotSent::Dial(DialError::TooManyPeers { max: 1 }), .. }));
+    assert!(matches!(
+        error,
+        RpcCallError::NotSent { reason: NotSentReason::Dial(DialError::TooManyPeers { max: 1 }), .. }
+    ));
 
     a.endpoint.forget(NodeId(2));
     assert_eq!(a.endpoint.path_stats(NodeId(2), TrafficClass::Bulk), None);

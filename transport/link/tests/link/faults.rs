@@ -1,7 +1,7 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use bytes::Bytes;
-use pollux_link::{LinkFault, LinkFaultKind, TrafficClass, TrafficDirection};
+use pollux_link::{LinkFault, LinkFaultDirection, LinkFaultKind, TrafficClass};
 use pollux_wire::id::NodeId;
 use tokio::time::Instant;
 
@@ -11,14 +11,14 @@ use crate::harness::*;
 const FAULT_DURATION: Duration = Duration::from_millis(600);
 
 /// Injects a fault at `a` into its traffic with `b`.
-fn inject_fault(a: &TestNode, b: &TestNode, kind: LinkFaultKind, direction: TrafficDirection) -> Instant {
+fn inject_fault(a: &LinkTestNode, b: &LinkTestNode, kind: LinkFaultKind, direction: LinkFaultDirection) -> Instant {
     let until = Instant::now() + FAULT_DURATION;
     a.endpoint.inject_fault(LinkFault { kind, peers: BTreeSet::from([b.peer_address().address]), direction, until });
     until
 }
 
 /// Returns the time that a call from `a` to `b` takes.
-async fn call(a: &TestNode, b: &TestNode) -> Duration {
+async fn call(a: &LinkTestNode, b: &LinkTestNode) -> Duration {
     let begun = Instant::now();
     a.endpoint.call(&b.peer_address(), TrafficClass::Bulk, ECHO, Bytes::from_static(b"hello"), TIMEOUT).await.unwrap();
     begun.elapsed()
@@ -26,7 +26,7 @@ async fn call(a: &TestNode, b: &TestNode) -> Duration {
 
 #[tokio::test]
 async fn cut_link_drops_everything_until_the_deadline() {
-    for direction in [TrafficDirection::Both, TrafficDirection::In, TrafficDirection::Out] {
+    for direction in [LinkFaultDirection::Both, LinkFaultDirection::In, LinkFaultDirection::Out] {
         let (a, b) = pair();
         call(&a, &b).await;
 
@@ -42,7 +42,7 @@ async fn cut_affects_only_named_peers_and_can_end_early() {
     let authority = authority(1);
     let [a, b, c] = [1, 2, 3].map(|node| start(&authority, node, pollux_link::PeerRole::Member));
     call(&a, &b).await;
-    let until = inject_fault(&a, &b, LinkFaultKind::Cut, TrafficDirection::Both);
+    let until = inject_fault(&a, &b, LinkFaultKind::Cut, LinkFaultDirection::Both);
     call(&a, &c).await;
     assert!(Instant::now() < until, "the link to another peer works");
 
@@ -58,7 +58,7 @@ async fn slow_link_delays_responses_until_the_deadline() {
     call(&a, &b).await;
     let delay = Duration::from_millis(100);
 
-    let until = inject_fault(&a, &b, LinkFaultKind::Slow(delay), TrafficDirection::Both);
+    let until = inject_fault(&a, &b, LinkFaultKind::Slow(delay), LinkFaultDirection::Both);
     assert!(call(&a, &b).await >= delay);
 
     tokio::time::sleep_until(until + delay).await;
@@ -66,7 +66,7 @@ async fn slow_link_delays_responses_until_the_deadline() {
 }
 
 /// Waits until calls are fast again: delayed packets may still await acknowledgement.
-async fn eventually_fast(a: &TestNode, b: &TestNode, delay: Duration) {
+async fn eventually_fast(a: &LinkTestNode, b: &LinkTestNode, delay: Duration) {
     let deadline = Instant::now() + TIMEOUT;
     while call(a, b).await >= delay {
         assert!(Instant::now() < deadline, "it stays slow");
@@ -80,7 +80,7 @@ async fn calls_succeed_on_a_lossy_link() {
     let lost = || a.endpoint.path_stats(NodeId(2), TrafficClass::Bulk).map_or(0, |path| path.lost_packets);
     let before = lost();
 
-    let until = inject_fault(&a, &b, LinkFaultKind::Lose(30), TrafficDirection::Both);
+    let until = inject_fault(&a, &b, LinkFaultKind::Lose(30), LinkFaultDirection::Both);
     while Instant::now() < until {
         call(&a, &b).await;
     }

@@ -12,12 +12,12 @@ use std::{
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use pollux_link::{
-    AllowedRoles, ClusterCa, Endpoint, EndpointOptions, JoinReply, JoinRequest, JoinToken, LinkService, NodeIdentity,
-    PeerAddress, PeerRole, RecvStream, RpcFault, SendStream, TrafficClass, VerifiedPeer,
+    AllowedPeerRoles, ClusterCa, JoinReply, JoinRequest, JoinToken, LinkService, NodeTlsIdentity, PeerAddress,
+    PeerRole, QuicEndpoint, QuicEndpointOptions, RecvStream, RpcFault, SendStream, TrafficClass, VerifiedPeer,
 };
 use pollux_wire::{
-    fault,
     id::{ClusterId, NodeId},
+    rpc_error_codes,
 };
 use tokio::time::{Instant, sleep};
 
@@ -40,27 +40,27 @@ pub(crate) const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Records the calls that the service received.
 #[derive(Default)]
-pub(crate) struct RecordingService {
+pub(crate) struct CallRecordingStubService {
     pub(crate) calls: Mutex<Vec<(VerifiedPeer, TrafficClass, u16)>>,
     pub(crate) joins: AtomicU64,
     pub(crate) evicts: AtomicBool,
     pub(crate) admits_with: OnceLock<(ClusterCa, JoinToken)>,
 }
 
-impl LinkService for RecordingService {
-    fn allowed(&self, method: u16) -> AllowedRoles {
+impl LinkService for CallRecordingStubService {
+    fn allowed(&self, method: u16) -> AllowedPeerRoles {
         match method {
-            ECHO | FAIL | HANG | FLOOD | 1..=31 => AllowedRoles::All,
-            MEMBERS => AllowedRoles::Members,
-            _ => AllowedRoles::None,
+            ECHO | FAIL | HANG | FLOOD | 1..=31 => AllowedPeerRoles::All,
+            MEMBERS => AllowedPeerRoles::Members,
+            _ => AllowedPeerRoles::None,
         }
     }
 
-    fn allowed_session(&self, kind: u16) -> AllowedRoles {
+    fn allowed_session(&self, kind: u16) -> AllowedPeerRoles {
         match kind {
-            MIRROR => AllowedRoles::All,
-            MEMBERS_MIRROR => AllowedRoles::Members,
-            _ => AllowedRoles::None,
+            MIRROR => AllowedPeerRoles::All,
+            MEMBERS_MIRROR => AllowedPeerRoles::Members,
+            _ => AllowedPeerRoles::None,
         }
     }
 
@@ -78,7 +78,7 @@ impl LinkService for RecordingService {
         Box::pin(async move {
             self.calls.lock().unwrap().push((peer, class, method));
             match method {
-                FAIL => Err(RpcFault::new(fault::SERVICE_FIRST, "the roof is on fire")),
+                FAIL => Err(RpcFault::new(rpc_error_codes::SERVICE_FIRST, "the roof is on fire")),
                 HANG => std::future::pending().await,
                 FLOOD => Ok(Bytes::from(vec![0; pollux_wire::limits::CONTROL_BYTES_MAX + 1])),
                 _ => Ok(body),
@@ -118,17 +118,17 @@ impl LinkService for RecordingService {
         Box::pin(async move {
             let earlier = self.joins.fetch_add(1, Ordering::SeqCst);
             let Some((authority, token)) = self.admits_with.get() else {
-                return Err(RpcFault::new(fault::TOKEN_UNKNOWN, "no such token"));
+                return Err(RpcFault::new(rpc_error_codes::TOKEN_UNKNOWN, "no such token"));
             };
             if JoinToken::hash(&request.secret) != token.secret_hash() {
-                return Err(RpcFault::new(fault::TOKEN_UNKNOWN, "no such token"));
+                return Err(RpcFault::new(rpc_error_codes::TOKEN_UNKNOWN, "no such token"));
             }
             if earlier > 0 {
-                return Err(RpcFault::new(fault::TOKEN_USED, "used"));
+                return Err(RpcFault::new(rpc_error_codes::TOKEN_USED, "used"));
             }
             let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap().as_secs();
             if token.expires_unix_s <= now {
-                return Err(RpcFault::new(fault::TOKEN_EXPIRED, "expired"));
+                return Err(RpcFault::new(rpc_error_codes::TOKEN_EXPIRED, "expired"));
             }
             let node = NodeId(9);
             let certificate = authority
@@ -140,12 +140,12 @@ impl LinkService for RecordingService {
     }
 }
 
-pub(crate) struct TestNode {
-    pub(crate) endpoint: Endpoint,
-    pub(crate) service: Arc<RecordingService>,
+pub(crate) struct LinkTestNode {
+    pub(crate) endpoint: QuicEndpoint,
+    pub(crate) service: Arc<CallRecordingStubService>,
 }
 
-impl TestNode {
+impl LinkTestNode {
     pub(crate) fn peer_address(&self) -> PeerAddress {
         PeerAddress { node: self.endpoint.identity().node(), address: self.endpoint.local_address() }
     }
@@ -159,25 +159,25 @@ pub(crate) fn authority(number: u8) -> ClusterCa {
     ClusterCa::create(ClusterId([number; 16])).unwrap()
 }
 
-pub(crate) fn identity(authority: &ClusterCa, node: u64, role: PeerRole) -> NodeIdentity {
+pub(crate) fn identity(authority: &ClusterCa, node: u64, role: PeerRole) -> NodeTlsIdentity {
     authority.identity(NodeId(node), &format!("n{node}"), role).unwrap()
 }
 
-pub(crate) fn start_with(options: EndpointOptions) -> TestNode {
+pub(crate) fn start_with(options: QuicEndpointOptions) -> LinkTestNode {
     // Set `RUST_LOG` to debug a failing test. Repeated initialization is ignored.
     let filter = tracing_subscriber::EnvFilter::from_default_env();
     let _ = tracing_subscriber::fmt().with_env_filter(filter).with_test_writer().try_init();
-    let service = Arc::new(RecordingService::default());
-    let endpoint = Endpoint::bind(options, service.clone()).unwrap();
-    TestNode { endpoint, service }
+    let service = Arc::new(CallRecordingStubService::default());
+    let endpoint = QuicEndpoint::bind(options, service.clone()).unwrap();
+    LinkTestNode { endpoint, service }
 }
 
-pub(crate) fn start(authority: &ClusterCa, node: u64, role: PeerRole) -> TestNode {
-    start_with(EndpointOptions::new(loopback(), identity(authority, node, role)))
+pub(crate) fn start(authority: &ClusterCa, node: u64, role: PeerRole) -> LinkTestNode {
+    start_with(QuicEndpointOptions::new(loopback(), identity(authority, node, role)))
 }
 
 /// Two members of one cluster.
-pub(crate) fn pair() -> (TestNode, TestNode) {
+pub(crate) fn pair() -> (LinkTestNode, LinkTestNode) {
     let authority = authority(1);
     (start(&authority, 1, PeerRole::Member), start(&authority, 2, PeerRole::Member))
 }

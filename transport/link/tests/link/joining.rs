@@ -6,7 +6,8 @@ use std::{
 
 use bytes::Bytes;
 use pollux_link::{
-    ClusterCa, EndpointOptions, JoinError, JoinToken, NodeIdentity, NodeKey, PeerRole, TrafficClass, join,
+    ClusterCa, ClusterJoinError, JoinToken, NodeKeyPair, NodeTlsIdentity, PeerRole, QuicEndpointOptions, TrafficClass,
+    join,
 };
 use pollux_wire::{VERSION, id::NodeId};
 
@@ -18,7 +19,7 @@ fn token(authority: &ClusterCa, addresses: Vec<SocketAddr>, valid: Duration) -> 
 }
 
 /// A member that admits whoever holds this token.
-fn admitting_node(number: u8, valid: Duration) -> (TestNode, JoinToken) {
+fn admitting_node(number: u8, valid: Duration) -> (LinkTestNode, JoinToken) {
     let authority = authority(number);
     let node = start(&authority, 1, PeerRole::Member);
     let token = token(&authority, vec![node.endpoint.local_address()], valid);
@@ -32,7 +33,7 @@ const HOUR: Duration = Duration::from_secs(3600);
 async fn node_joins_with_token_and_becomes_member() {
     let (member, token) = admitting_node(1, HOUR);
     let pasted: JoinToken = token.to_string().parse().unwrap();
-    let key = NodeKey::generate().unwrap();
+    let key = NodeKeyPair::generate().unwrap();
     let listen: SocketAddr = "127.0.0.1:7321".parse().unwrap();
 
     let joined = join(&pasted, "leda", listen, &key, TIMEOUT).await.unwrap();
@@ -43,34 +44,34 @@ async fn node_joins_with_token_and_becomes_member() {
     // The identity can be saved, reloaded and used to authenticate.
     let directory = tempfile::tempdir().unwrap();
     joined.identity.save(directory.path()).unwrap();
-    let leda = start_with(EndpointOptions::new(loopback(), NodeIdentity::load(directory.path()).unwrap()));
+    let leda = start_with(QuicEndpointOptions::new(loopback(), NodeTlsIdentity::load(directory.path()).unwrap()));
     leda.endpoint.call(&member.peer_address(), TrafficClass::Bulk, MEMBERS, Bytes::new(), TIMEOUT).await.unwrap();
     assert_eq!(member.service.calls.lock().unwrap()[0].0.node, NodeId(9));
 
     // The token cannot be reused.
     let again = join(&pasted, "leda", listen, &key, TIMEOUT).await.unwrap_err();
-    assert!(matches!(again, JoinError::TokenUsed), "{again}");
+    assert!(matches!(again, ClusterJoinError::TokenUsed), "{again}");
     assert_eq!(member.endpoint.counters().bad_token, 1);
 }
 
 #[tokio::test]
 async fn an_expired_or_foreign_token_is_refused_and_counted() {
     let (member, token) = admitting_node(1, Duration::ZERO);
-    let key = NodeKey::generate().unwrap();
+    let key = NodeKeyPair::generate().unwrap();
 
     let mut forged = token.clone();
     forged.0.secret[0] ^= 1;
     let error = join(&forged, "leda", loopback(), &key, TIMEOUT).await.unwrap_err();
-    assert!(matches!(error, JoinError::TokenUnknown), "{error}");
+    assert!(matches!(error, ClusterJoinError::TokenUnknown), "{error}");
 
     member.service.joins.store(0, Ordering::SeqCst);
     let error = join(&token, "leda", loopback(), &key, TIMEOUT).await.unwrap_err();
-    assert!(matches!(error, JoinError::TokenExpired), "{error}");
+    assert!(matches!(error, ClusterJoinError::TokenExpired), "{error}");
     let counters = member.endpoint.counters();
     assert_eq!((counters.bad_token, counters.joins_refused, counters.joins_served), (2, 2, 0));
 
     let error = join(&token, "castor", loopback(), &key, TIMEOUT).await.unwrap_err();
-    assert!(matches!(error, JoinError::WrongName { .. }), "{error}");
+    assert!(matches!(error, ClusterJoinError::WrongName { .. }), "{error}");
 }
 
 #[tokio::test]
@@ -79,8 +80,8 @@ async fn secret_is_not_sent_to_another_ca() {
     let ours = authority(1);
     let token = token(&ours, vec![impostor.endpoint.local_address()], HOUR);
 
-    let error = join(&token, "leda", loopback(), &NodeKey::generate().unwrap(), TIMEOUT).await.unwrap_err();
-    assert!(matches!(error, JoinError::WrongCa { .. }), "{error}");
+    let error = join(&token, "leda", loopback(), &NodeKeyPair::generate().unwrap(), TIMEOUT).await.unwrap_err();
+    assert!(matches!(error, ClusterJoinError::WrongCa { .. }), "{error}");
     eventually("it is counted", || impostor.endpoint.counters().wrong_cluster == 1).await;
     // No connection was established over which the secret could have been sent.
     assert_eq!(impostor.service.joins.load(Ordering::SeqCst), 0);
@@ -110,11 +111,14 @@ async fn impostor_without_ca_signature_learns_nothing() {
         quinn::Endpoint::server(quinn::ServerConfig::with_crypto(std::sync::Arc::new(crypto)), loopback()).unwrap();
     let token = token(&ours, vec![impostor.local_addr().unwrap()], HOUR);
 
-    let key = NodeKey::generate().unwrap();
+    let key = NodeKeyPair::generate().unwrap();
     let (joined, met) = tokio::join!(join(&token, "leda", loopback(), &key, TIMEOUT), async {
         impostor.accept().await.unwrap().await.map(drop)
     });
-    assert!(matches!(joined, Err(JoinError::Unreachable { .. } | JoinError::WrongCa { .. })), "{joined:?}");
+    assert!(
+        matches!(joined, Err(ClusterJoinError::Unreachable { .. } | ClusterJoinError::WrongCa { .. })),
+        "{joined:?}"
+    );
     assert!(met.is_err(), "the handshake must not complete");
 }
 
@@ -123,7 +127,8 @@ async fn next_address_is_tried_when_one_is_unreachable() {
     let (member, mut token) = admitting_node(1, HOUR);
     let silent = std::net::UdpSocket::bind(loopback()).unwrap();
     token.0.addresses.insert(0, silent.local_addr().unwrap());
-    let joined = join(&token, "leda", loopback(), &NodeKey::generate().unwrap(), Duration::from_secs(4)).await.unwrap();
+    let joined =
+        join(&token, "leda", loopback(), &NodeKeyPair::generate().unwrap(), Duration::from_secs(4)).await.unwrap();
     assert_eq!(joined.identity.node(), NodeId(9));
     assert_eq!(member.endpoint.counters().joins_served, 1);
 }
@@ -131,11 +136,11 @@ async fn next_address_is_tried_when_one_is_unreachable() {
 #[tokio::test]
 async fn version_mismatch_is_reported_before_secret_is_sent() {
     let authority = authority(1);
-    let mut options = EndpointOptions::new(loopback(), identity(&authority, 1, PeerRole::Member));
+    let mut options = QuicEndpointOptions::new(loopback(), identity(&authority, 1, PeerRole::Member));
     options.version = VERSION + 1;
     let member = start_with(options);
     let token = token(&authority, vec![member.endpoint.local_address()], HOUR);
-    let error = join(&token, "leda", loopback(), &NodeKey::generate().unwrap(), TIMEOUT).await.unwrap_err();
-    assert!(matches!(error, JoinError::Version { ours: VERSION, theirs } if theirs == VERSION + 1), "{error}");
+    let error = join(&token, "leda", loopback(), &NodeKeyPair::generate().unwrap(), TIMEOUT).await.unwrap_err();
+    assert!(matches!(error, ClusterJoinError::Version { ours: VERSION, theirs } if theirs == VERSION + 1), "{error}");
     assert_eq!(member.service.joins.load(Ordering::SeqCst), 0);
 }

@@ -1,18 +1,19 @@
 use std::sync::{Arc, atomic::Ordering};
 
 use bytes::Bytes;
-use pollux_link::{CallError, DialError, EndpointOptions, NotSent, PeerAddress, PeerRole, TrafficClass};
+use pollux_link::{DialError, NotSentReason, PeerAddress, PeerRole, QuicEndpointOptions, RpcCallError, TrafficClass};
 use pollux_wire::{
-    VERSION, fault,
+    VERSION,
     id::{ClusterId, NodeId},
+    rpc_error_codes,
 };
 
 use crate::harness::*;
 
 /// The reason why a call was not sent.
-async fn dial_error(from: &TestNode, to: PeerAddress) -> DialError {
+async fn dial_error(from: &LinkTestNode, to: PeerAddress) -> DialError {
     match from.endpoint.call(&to, TrafficClass::Bulk, ECHO, Bytes::new(), TIMEOUT).await {
-        Err(CallError::NotSent { reason: NotSent::Dial(error), .. }) => error,
+        Err(RpcCallError::NotSent { reason: NotSentReason::Dial(error), .. }) => error,
         other => panic!("{other:?}"),
     }
 }
@@ -58,14 +59,14 @@ async fn unauthorized_role_is_refused_and_counted() {
     };
 
     let error = call(MEMBERS).await.unwrap_err();
-    assert!(matches!(&error, CallError::Refused { fault, .. } if fault.code == fault::ROLE), "{error}");
+    assert!(matches!(&error, RpcCallError::Refused { fault, .. } if fault.code == rpc_error_codes::ROLE), "{error}");
     assert!(error.is_definitely_not_executed());
     assert_eq!(member.endpoint.counters().wrong_role, 1);
     assert!(member.service.calls.lock().unwrap().is_empty());
 
     call(ECHO).await.unwrap();
     let error = call(99).await.unwrap_err();
-    assert!(matches!(&error, CallError::Refused { fault, .. } if fault.code == fault::METHOD), "{error}");
+    assert!(matches!(&error, RpcCallError::Refused { fault, .. } if fault.code == rpc_error_codes::METHOD), "{error}");
 
     // Negative control: the same call is served if the certificate says that a member makes it.
     let other = start(&authority, 3, PeerRole::Member);
@@ -79,10 +80,16 @@ async fn a_removed_node_is_refused_on_its_open_connection_and_on_a_new_one() {
 
     b.service.evicts.store(true, Ordering::SeqCst);
     let error = a.endpoint.call(&b.peer_address(), TrafficClass::Bulk, ECHO, Bytes::new(), TIMEOUT).await.unwrap_err();
-    assert!(matches!(&error, CallError::Refused { fault, .. } if fault.code == fault::NOT_ADMITTED), "{error}");
+    assert!(
+        matches!(&error, RpcCallError::Refused { fault, .. } if fault.code == rpc_error_codes::NOT_ADMITTED),
+        "{error}"
+    );
     let error =
         a.endpoint.call(&b.peer_address(), TrafficClass::Consensus, ECHO, Bytes::new(), TIMEOUT).await.unwrap_err();
-    assert!(matches!(&error, CallError::NotSent { reason: NotSent::Dial(DialError::Refused { .. }), .. }), "{error}");
+    assert!(
+        matches!(&error, RpcCallError::NotSent { reason: NotSentReason::Dial(DialError::Refused { .. }), .. }),
+        "{error}"
+    );
     assert_eq!(b.endpoint.counters().not_admitted, 2);
 }
 
@@ -90,7 +97,7 @@ async fn a_removed_node_is_refused_on_its_open_connection_and_on_a_new_one() {
 async fn version_mismatch_reports_both_versions() {
     let authority = authority(1);
     let old = start(&authority, 1, PeerRole::Member);
-    let mut options = EndpointOptions::new(loopback(), identity(&authority, 2, PeerRole::Member));
+    let mut options = QuicEndpointOptions::new(loopback(), identity(&authority, 2, PeerRole::Member));
     options.version = 7;
     let new = start_with(options);
 

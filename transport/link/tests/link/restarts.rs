@@ -1,7 +1,7 @@
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use pollux_link::{CONSENSUS_IDLE, EndpointOptions, PeerRole, TrafficClass};
+use pollux_link::{CONSENSUS_IDLE, PeerRole, QuicEndpointOptions, TrafficClass};
 
 use crate::harness::*;
 
@@ -15,7 +15,7 @@ async fn a_peer_that_was_closed_and_bound_again_is_reached_again() {
 
     b.endpoint.close().await;
     // The address is free again although `b` still exists.
-    let again = start_with(EndpointOptions::new(to.address, identity));
+    let again = start_with(QuicEndpointOptions::new(to.address, identity));
     let mut attempts = 0;
     while a.endpoint.call(&to, TrafficClass::Bulk, ECHO, Bytes::new(), TIMEOUT).await.is_err() {
         attempts += 1;
@@ -38,7 +38,7 @@ fn a_peer_that_crashed_and_came_back_is_reached_before_the_idle_timeout() {
     // Simulates a crash: all tasks are dropped, and no close reaches the peer.
     there.shutdown_timeout(Duration::from_secs(1));
     drop(b);
-    let again = here.block_on(async { start_with(EndpointOptions::new(to.address, identity)) });
+    let again = here.block_on(async { start_with(QuicEndpointOptions::new(to.address, identity)) });
 
     let begun = Instant::now();
     while let Err(error) = call() {

@@ -1,8 +1,8 @@
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use pollux_link::{OpenError, PeerRole, StreamError, TrafficClass};
-use pollux_wire::{fault, limits};
+use pollux_link::{PeerRole, PeerSessionOpenError, SessionStreamError, TrafficClass};
+use pollux_wire::{limits, rpc_error_codes};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use crate::harness::*;
@@ -76,7 +76,7 @@ async fn dropped_stream_is_not_a_clean_end() {
     drop(send);
     // The mirror sees an error, not an end, and drops its own half in turn.
     let end = tokio::time::timeout(TIMEOUT, recv.read_chunk(100)).await.unwrap();
-    assert!(matches!(end, Err(StreamError::Abandoned(_))), "{end:?}");
+    assert!(matches!(end, Err(SessionStreamError::Abandoned(_))), "{end:?}");
 }
 
 #[tokio::test]
@@ -86,9 +86,15 @@ async fn sessions_of_other_roles_or_kinds_are_refused_with_a_reason() {
     let open =
         async |kind| a.endpoint.open(&b.peer_address(), kind, Bytes::new(), 0, TIMEOUT).await.map(drop).unwrap_err();
     let error = open(MEMBERS_MIRROR).await;
-    assert!(matches!(&error, OpenError::Refused { fault, .. } if fault.code == fault::ROLE), "{error}");
+    assert!(
+        matches!(&error, PeerSessionOpenError::Refused { fault, .. } if fault.code == rpc_error_codes::ROLE),
+        "{error}"
+    );
     let error = open(63).await;
-    assert!(matches!(&error, OpenError::Refused { fault, .. } if fault.code == fault::METHOD), "{error}");
+    assert!(
+        matches!(&error, PeerSessionOpenError::Refused { fault, .. } if fault.code == rpc_error_codes::METHOD),
+        "{error}"
+    );
     let counters = b.endpoint.counters();
     assert_eq!((counters.wrong_role, counters.unknown_method, counters.sessions_served), (1, 1, 0));
 }
@@ -104,7 +110,7 @@ async fn a_header_has_a_limit() {
 
     let over = Bytes::from(vec![7; limits::SESSION_HEADER_BYTES_MAX + 1]);
     let refused = a.endpoint.open(&b.peer_address(), MIRROR, over, 0, TIMEOUT).await.map(drop);
-    assert!(matches!(refused, Err(OpenError::TooLarge { .. })), "{refused:?}");
+    assert!(matches!(refused, Err(PeerSessionOpenError::TooLarge { .. })), "{refused:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

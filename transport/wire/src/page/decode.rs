@@ -5,16 +5,16 @@ use alloc::vec::Vec;
 use zerocopy::FromBytes;
 
 use super::{
-    FrameStamp, HEADER_BYTES, KIND_DELTA, KIND_SENT, KIND_ZERO, PageError, PageFrameHeader, RUN_BYTES, RawHeader,
-    RawRun, checksum,
+    HEADER_BYTES, KIND_DELTA, KIND_SENT, KIND_ZERO, PageFrameError, PageFrameHeader, PageFrameStamp, RUN_BYTES,
+    RawPageFrameHeader, RawPageRun, checksum,
 };
 use crate::limits::PAGE_BYTES;
 
 /// The pages of one frame, checked.
 #[derive(Debug)]
-pub struct PageBatch<'a> {
-    stamp: FrameStamp,
-    runs: &'a [RawRun],
+pub struct DecodedPageBatch<'a> {
+    stamp: PageFrameStamp,
+    runs: &'a [RawPageRun],
     content: &'a [u8],
 }
 
@@ -53,54 +53,54 @@ pub fn decode<'a>(
     body: &'a [u8],
     guest_pages: u64,
     scratch: &'a mut Vec<u8>,
-) -> Result<PageBatch<'a>, PageError> {
+) -> Result<DecodedPageBatch<'a>, PageFrameError> {
     let checked = PageFrameHeader::parse(header)?;
     if body.len() != checked.body_bytes() {
-        return Err(PageError::Length { announced_bytes: checked.body_bytes(), found_bytes: body.len() });
+        return Err(PageFrameError::Length { announced_bytes: checked.body_bytes(), found_bytes: body.len() });
     }
-    let raw: RawHeader = zerocopy::transmute!(*header);
+    let raw: RawPageFrameHeader = zerocopy::transmute!(*header);
     if checksum(raw, body) != raw.crc.get() {
-        return Err(PageError::Checksum);
+        return Err(PageFrameError::Checksum);
     }
     let (runs, payload) = body.split_at(checked.runs * RUN_BYTES);
-    let runs = <[RawRun]>::ref_from_bytes(runs).map_err(|_| PageError::Runs)?;
+    let runs = <[RawPageRun]>::ref_from_bytes(runs).map_err(|_| PageFrameError::Runs)?;
     check_runs(runs, checked.pages, guest_pages)?;
     let content = if checked.compressed {
         scratch.resize(checked.pages * PAGE_BYTES, 0);
         match lz4_flex::block::decompress_into(payload, scratch) {
             Ok(size) if size == scratch.len() => scratch,
-            Ok(_) | Err(_) => return Err(PageError::Payload),
+            Ok(_) | Err(_) => return Err(PageFrameError::Payload),
         }
     } else {
         payload
     };
-    Ok(PageBatch { stamp: checked.stamp, runs, content })
+    Ok(DecodedPageBatch { stamp: checked.stamp, runs, content })
 }
 
-fn check_runs(runs: &[RawRun], pages_sent: usize, guest_pages: u64) -> Result<(), PageError> {
+fn check_runs(runs: &[RawPageRun], pages_sent: usize, guest_pages: u64) -> Result<(), PageFrameError> {
     let (mut next, mut sent) = (0_u64, 0_u64);
     for run in runs {
         let (first, pages) = (run.first.get(), u64::from(run.pages.get()));
         if pages == 0 || first < next || run.zero != [0; 3] {
-            return Err(PageError::Runs);
+            return Err(PageFrameError::Runs);
         }
         match run.kind {
             KIND_ZERO => {}
             KIND_SENT | KIND_DELTA => sent += pages,
-            _ => return Err(PageError::Runs),
+            _ => return Err(PageFrameError::Runs),
         }
-        next = first.checked_add(pages).ok_or(PageError::Runs)?;
+        next = first.checked_add(pages).ok_or(PageFrameError::Runs)?;
         if next > guest_pages {
-            return Err(PageError::OutOfRange { page: next - 1, guest_pages });
+            return Err(PageFrameError::OutOfRange { page: next - 1, guest_pages });
         }
     }
-    if u64::try_from(pages_sent) == Ok(sent) { Ok(()) } else { Err(PageError::Runs) }
+    if u64::try_from(pages_sent) == Ok(sent) { Ok(()) } else { Err(PageFrameError::Runs) }
 }
 
-impl<'a> PageBatch<'a> {
+impl<'a> DecodedPageBatch<'a> {
     /// The replication to which it belongs, and its position there.
     #[must_use]
-    pub fn stamp(&self) -> &FrameStamp {
+    pub fn stamp(&self) -> &PageFrameStamp {
         &self.stamp
     }
 

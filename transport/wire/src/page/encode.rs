@@ -12,8 +12,8 @@ use zerocopy::{
 };
 
 use super::{
-    FLAG_LZ4, FORMAT, FrameStamp, HEADER_BYTES, KIND_DELTA, KIND_SENT, KIND_ZERO, MAGIC, RUN_BYTES, RawHeader, RawRun,
-    checksum,
+    FLAG_LZ4, FORMAT, HEADER_BYTES, KIND_DELTA, KIND_SENT, KIND_ZERO, MAGIC, PageFrameStamp, RUN_BYTES,
+    RawPageFrameHeader, RawPageRun, checksum,
 };
 use crate::limits::{PAGE_BYTES, PAGES_PER_FRAME_MAX, RUNS_PER_FRAME_MAX};
 
@@ -32,7 +32,7 @@ const CONTENT_BYTES_MAX: usize = PAGES_PER_FRAME_MAX * PAGE_BYTES;
 /// another.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the page does not fit into the frame")]
-pub struct FrameFull;
+pub struct PageFrameFull;
 
 /// A finished frame, which is part of a larger buffer.
 #[derive(Debug)]
@@ -60,7 +60,7 @@ impl Deref for PageFrame {
 /// Gathers pages and encodes them as frames. Belongs to one stream.
 #[derive(Debug)]
 pub struct PageEncoder {
-    runs: Vec<PendingRun>,
+    runs: Vec<PendingPageRun>,
     /// The space for the header, then the content.
     gathered: Vec<u8>,
     /// Bytes of content so far.
@@ -72,7 +72,7 @@ pub struct PageEncoder {
 }
 
 #[derive(Debug, Clone, Copy)]
-struct PendingRun {
+struct PendingPageRun {
     first: u64,
     pages: u32,
     kind: u8,
@@ -114,16 +114,16 @@ impl PageEncoder {
     /// Adds consecutive zero pages.
     ///
     /// # Errors
-    /// [`FrameFull`], with nothing added.
-    pub fn zero(&mut self, first: u64, pages: u32) -> Result<(), FrameFull> {
+    /// [`PageFrameFull`], with nothing added.
+    pub fn zero(&mut self, first: u64, pages: u32) -> Result<(), PageFrameFull> {
         self.extend(KIND_ZERO, first, pages)
     }
 
     /// Adds one page with its content.
     ///
     /// # Errors
-    /// [`FrameFull`], with nothing added.
-    pub fn page(&mut self, number: u64, content: &[u8; PAGE_BYTES]) -> Result<(), FrameFull> {
+    /// [`PageFrameFull`], with nothing added.
+    pub fn page(&mut self, number: u64, content: &[u8; PAGE_BYTES]) -> Result<(), PageFrameFull> {
         self.next_slot()?.copy_from_slice(content);
         self.extend(KIND_SENT, number, 1)?;
         self.filled += PAGE_BYTES;
@@ -133,24 +133,28 @@ impl PageEncoder {
     /// Adds one page whose content `read` writes in place; a page of zeros is added without content. Returns the kind.
     ///
     /// # Errors
-    /// [`FrameFull`], with nothing added.
-    pub fn gather(&mut self, number: u64, read: impl FnOnce(&mut [u8; PAGE_BYTES])) -> Result<GatheredPage, FrameFull> {
+    /// [`PageFrameFull`], with nothing added.
+    pub fn gather(
+        &mut self,
+        number: u64,
+        read: impl FnOnce(&mut [u8; PAGE_BYTES]),
+    ) -> Result<EncodedPageKind, PageFrameFull> {
         let slot = self.next_slot()?;
         read(slot);
         if is_zero(slot) {
             self.zero(number, 1)?;
-            return Ok(GatheredPage::Zero);
+            return Ok(EncodedPageKind::Zero);
         }
         self.extend(KIND_SENT, number, 1)?;
         self.filled += PAGE_BYTES;
-        Ok(GatheredPage::Content)
+        Ok(EncodedPageKind::Content)
     }
 
     /// Adds one page as a difference to the receiver's copy, which `read` writes in place.
     ///
     /// # Errors
-    /// [`FrameFull`], with nothing added.
-    pub fn add_delta(&mut self, number: u64, read: impl FnOnce(&mut [u8; PAGE_BYTES])) -> Result<(), FrameFull> {
+    /// [`PageFrameFull`], with nothing added.
+    pub fn add_delta(&mut self, number: u64, read: impl FnOnce(&mut [u8; PAGE_BYTES])) -> Result<(), PageFrameFull> {
         read(self.next_slot()?);
         self.extend(KIND_DELTA, number, 1)?;
         self.filled += PAGE_BYTES;
@@ -158,46 +162,46 @@ impl PageEncoder {
     }
 
     /// The slot for the next page's content.
-    fn next_slot(&mut self) -> Result<&mut [u8; PAGE_BYTES], FrameFull> {
+    fn next_slot(&mut self) -> Result<&mut [u8; PAGE_BYTES], PageFrameFull> {
         if self.filled == CONTENT_BYTES_MAX {
-            return Err(FrameFull);
+            return Err(PageFrameFull);
         }
-        self.gathered[HEADROOM_BYTES + self.filled..].first_chunk_mut().ok_or(FrameFull)
+        self.gathered[HEADROOM_BYTES + self.filled..].first_chunk_mut().ok_or(PageFrameFull)
     }
 
-    fn extend(&mut self, kind: u8, first: u64, pages: u32) -> Result<(), FrameFull> {
+    fn extend(&mut self, kind: u8, first: u64, pages: u32) -> Result<(), PageFrameFull> {
         if pages == 0 {
             return Ok(());
         }
         if first.checked_add(u64::from(pages)).is_none() {
-            return Err(FrameFull);
+            return Err(PageFrameFull);
         }
         if let Some(last) = self.runs.last_mut() {
             let end = last.first + u64::from(last.pages);
             if first < end {
-                return Err(FrameFull);
+                return Err(PageFrameFull);
             }
             if first == end && kind == last.kind {
-                last.pages = last.pages.checked_add(pages).ok_or(FrameFull)?;
+                last.pages = last.pages.checked_add(pages).ok_or(PageFrameFull)?;
                 return Ok(());
             }
         }
         if self.runs.len() == RUNS_PER_FRAME_MAX {
-            return Err(FrameFull);
+            return Err(PageFrameFull);
         }
-        self.runs.push(PendingRun { first, pages, kind });
+        self.runs.push(PendingPageRun { first, pages, kind });
         Ok(())
     }
 
     /// The frame with everything added since the last one. With `compress`, LZ4 is used if it helps.
-    pub fn finish(&mut self, stamp: &FrameStamp, compress: bool) -> PageFrame {
+    pub fn finish(&mut self, stamp: &PageFrameStamp, compress: bool) -> PageFrame {
         let spare = self.spare.take().unwrap_or_else(buffer);
         let pages = self.filled / PAGE_BYTES;
         let (flags, payload_bytes, mut buffer) = match self.try_compress(compress, spare) {
             Ok((bytes, packed)) => (FLAG_LZ4, bytes, packed),
             Err(spare) => (0, self.filled, core::mem::replace(&mut self.gathered, spare)),
         };
-        let mut header = RawHeader {
+        let mut header = RawPageFrameHeader {
             magic: MAGIC,
             format: FORMAT,
             flags,
@@ -215,7 +219,8 @@ impl PageEncoder {
         let range = start..HEADROOM_BYTES + payload_bytes;
         let (raw_header, body) = buffer[range.clone()].split_at_mut(HEADER_BYTES);
         for (slot, run) in body.chunks_exact_mut(RUN_BYTES).zip(&self.runs) {
-            let raw = RawRun { first: U64::new(run.first), pages: U32::new(run.pages), kind: run.kind, zero: [0; 3] };
+            let raw =
+                RawPageRun { first: U64::new(run.first), pages: U32::new(run.pages), kind: run.kind, zero: [0; 3] };
             slot.copy_from_slice(raw.as_bytes());
         }
         header.crc = U32::new(checksum(header, body));
@@ -251,7 +256,7 @@ impl PageEncoder {
 
 /// The kind of an added page.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum GatheredPage {
+pub enum EncodedPageKind {
     /// Only zeros.
     Zero,
     /// Any other content.

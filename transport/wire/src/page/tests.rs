@@ -7,8 +7,8 @@ use super::*;
 
 const GUEST_PAGES: u64 = 100_000;
 
-fn stamp() -> FrameStamp {
-    FrameStamp {
+fn stamp() -> PageFrameStamp {
+    PageFrameStamp {
         vm: VmId(7),
         operation: OpId([0xaa; 16]),
         generation: Generation(3),
@@ -25,7 +25,7 @@ fn split(frame: &[u8]) -> (&[u8; HEADER_BYTES], &[u8]) {
 type Page = (u64, Option<Vec<u8>>);
 
 /// The content of each page in a frame; `None`: zeros.
-fn pages_of(frame: &[u8]) -> Result<Vec<Page>, PageError> {
+fn pages_of(frame: &[u8]) -> Result<Vec<Page>, PageFrameError> {
     let (header, body) = split(frame);
     let mut scratch = Vec::new();
     let batch = decode(header, body, GUEST_PAGES, &mut scratch)?;
@@ -91,7 +91,7 @@ fn neighbours_share_a_run_and_order_is_kept() {
     }
     encoder.zero(4, 2).unwrap();
     encoder.zero(6, 2).unwrap();
-    assert_eq!(encoder.page(5, &[1; PAGE_BYTES]), Err(FrameFull), "a page behind the last");
+    assert_eq!(encoder.page(5, &[1; PAGE_BYTES]), Err(PageFrameFull), "a page behind the last");
     assert_eq!(encoder.pages(), 8);
     let frame = encoder.finish(&stamp(), true).to_vec();
     assert!(encoder.is_empty());
@@ -106,14 +106,14 @@ fn a_frame_is_full_at_its_limits() {
     for number in 0..PAGES_PER_FRAME_MAX as u64 {
         encoder.page(number, &[1; PAGE_BYTES]).unwrap();
     }
-    assert_eq!(encoder.page(1000, &[1; PAGE_BYTES]), Err(FrameFull));
+    assert_eq!(encoder.page(1000, &[1; PAGE_BYTES]), Err(PageFrameFull));
     encoder.zero(1000, u32::MAX).unwrap();
     encoder.finish(&stamp(), false);
 
     for number in 0..RUNS_PER_FRAME_MAX as u64 {
         encoder.zero(number * 2, 1).unwrap();
     }
-    assert_eq!(encoder.zero(5000, 1), Err(FrameFull));
+    assert_eq!(encoder.zero(5000, 1), Err(PageFrameFull));
     assert_eq!(pages_of(&encoder.finish(&stamp(), true)).unwrap().len(), RUNS_PER_FRAME_MAX);
 }
 
@@ -171,10 +171,10 @@ fn gather_detects_zero_pages_exactly() {
             page[at] = 1;
         }
     };
-    assert_eq!(encoder.gather(1, fill(0)), Ok(GatheredPage::Content));
-    assert_eq!(encoder.gather(2, |page| page.fill(0)), Ok(GatheredPage::Zero));
-    assert_eq!(encoder.gather(3, fill(PAGE_BYTES - 1)), Ok(GatheredPage::Content));
-    assert_eq!(encoder.gather(3, fill(0)), Err(FrameFull), "not behind the last");
+    assert_eq!(encoder.gather(1, fill(0)), Ok(EncodedPageKind::Content));
+    assert_eq!(encoder.gather(2, |page| page.fill(0)), Ok(EncodedPageKind::Zero));
+    assert_eq!(encoder.gather(3, fill(PAGE_BYTES - 1)), Ok(EncodedPageKind::Content));
+    assert_eq!(encoder.gather(3, fill(0)), Err(PageFrameFull), "not behind the last");
     let pages = pages_of(&encoder.finish(&stamp(), true)).unwrap();
     assert_eq!(
         pages.iter().map(|(number, content)| (*number, content.is_some())).collect::<Vec<_>>(),
@@ -209,22 +209,22 @@ fn corruption_yields_specific_errors() {
         fix_checksum(&mut frame);
         pages_of(&frame).unwrap_err()
     };
-    assert_eq!(refused(&|frame| frame[0] = 0), PageError::NotAFrame);
-    assert_eq!(refused(&|frame| frame[4] = 9), PageError::Format { theirs: 9 });
-    assert_eq!(refused(&|frame| frame[5] = 2), PageError::Flags(2));
-    assert_eq!(refused(&|frame| frame[5] = 1), PageError::Payload);
-    assert_eq!(refused(&|frame| frame[9] = 0xff), PageError::TooLarge);
-    assert!(matches!(refused(&|frame| frame.truncate(frame.len() - 1)), PageError::Length { .. }));
-    assert_eq!(refused(&|frame| frame[64] = 5), PageError::Runs, "runs that overlap");
-    assert_eq!(refused(&|frame| frame[72] = 0), PageError::Runs, "an empty run");
-    assert_eq!(refused(&|frame| frame[76] = 4), PageError::Runs, "a run of no kind");
-    assert_eq!(refused(&|frame| frame[76] = 2), PageError::Runs, "more pages than content");
-    let beyond = PageError::OutOfRange { page: 0xff00_0009, guest_pages: GUEST_PAGES };
+    assert_eq!(refused(&|frame| frame[0] = 0), PageFrameError::NotAFrame);
+    assert_eq!(refused(&|frame| frame[4] = 9), PageFrameError::Format { theirs: 9 });
+    assert_eq!(refused(&|frame| frame[5] = 2), PageFrameError::Flags(2));
+    assert_eq!(refused(&|frame| frame[5] = 1), PageFrameError::Payload);
+    assert_eq!(refused(&|frame| frame[9] = 0xff), PageFrameError::TooLarge);
+    assert!(matches!(refused(&|frame| frame.truncate(frame.len() - 1)), PageFrameError::Length { .. }));
+    assert_eq!(refused(&|frame| frame[64] = 5), PageFrameError::Runs, "runs that overlap");
+    assert_eq!(refused(&|frame| frame[72] = 0), PageFrameError::Runs, "an empty run");
+    assert_eq!(refused(&|frame| frame[76] = 4), PageFrameError::Runs, "a run of no kind");
+    assert_eq!(refused(&|frame| frame[76] = 2), PageFrameError::Runs, "more pages than content");
+    let beyond = PageFrameError::OutOfRange { page: 0xff00_0009, guest_pages: GUEST_PAGES };
     assert_eq!(refused(&|frame| frame[83] = 0xff), beyond);
 
     let mut flipped = intact.clone();
     flipped[2000] ^= 1;
-    assert_eq!(pages_of(&flipped), Err(PageError::Checksum));
+    assert_eq!(pages_of(&flipped), Err(PageFrameError::Checksum));
 }
 
 fn guest() -> impl Strategy<Value = BTreeMap<u64, Option<u8>>> {

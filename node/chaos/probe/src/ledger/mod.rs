@@ -13,12 +13,12 @@ use std::{
     time::{Duration, Instant},
 };
 
-pub use state::LedgerReport;
+pub use state::AckLedgerReport;
 
-use self::state::LedgerState;
+use self::state::AckLedgerState;
 use crate::{
-    guest::{GuestClient, RETRY_PAUSE, unexpected_response},
-    instrument::Instrument,
+    guest_connection::{GuestProbeConnection, RETRY_PAUSE, unexpected_response},
+    instrument::ProbeInstrument,
     threads::{ProbeShared, ProbeThreads},
 };
 
@@ -29,7 +29,7 @@ const HELLO_EVERY: u64 = 32;
 
 /// The load: its target and its rate.
 #[derive(Clone, Copy, Debug)]
-pub struct LedgerOptions {
+pub struct AckLedgerOptions {
     /// The guest's TCP port.
     pub target: SocketAddr,
     /// Connections at the same time.
@@ -42,18 +42,19 @@ pub struct LedgerOptions {
 
 /// The running instrument. Dropping it stops its threads, too.
 #[derive(Debug)]
-pub struct Ledger {
-    connections: ProbeThreads<LedgerState>,
+pub struct AckLedgerProbe {
+    connections: ProbeThreads<AckLedgerState>,
     target: SocketAddr,
 }
 
-impl Ledger {
+impl AckLedgerProbe {
     /// Starts the connections. They try until the guest answers.
-    pub fn start(options: LedgerOptions) -> Self {
-        let mut connections = ProbeThreads::new(LedgerState::new(options.connections));
+    pub fn start(options: AckLedgerOptions) -> Self {
+        let mut connections = ProbeThreads::new(AckLedgerState::new(options.connections));
         for number in 0..options.connections {
-            connections
-                .spawn(move |state| Connection { options, number, reconnects: 0, state, keys: Vec::new() }.run());
+            connections.spawn(move |state| {
+                AckLedgerConnection { options, number, reconnects: 0, state, keys: Vec::new() }.run()
+            });
         }
         Self { connections, target: options.target }
     }
@@ -64,7 +65,7 @@ impl Ledger {
     /// # Errors
     /// The guest does not respond within `timeout`.
     pub fn audit(&self, timeout: Duration) -> io::Result<()> {
-        let mut guest = GuestClient::connect_retrying(self.target, timeout)?;
+        let mut guest = GuestProbeConnection::connect_retrying(self.target, timeout)?;
         let boot = guest.hello()?.boot;
         let (baseline, keys) = {
             let mut state = self.connections.lock();
@@ -82,15 +83,15 @@ impl Ledger {
     }
 }
 
-impl Instrument for Ledger {
-    type Report = LedgerReport;
+impl ProbeInstrument for AckLedgerProbe {
+    type Report = AckLedgerReport;
 
-    fn mark(&self, name: &str) -> LedgerReport {
+    fn mark(&self, name: &str) -> AckLedgerReport {
         self.connections.lock().close_window(name, Instant::now())
     }
 
     /// Reads everything back first, which takes at most twice the timeout if the guest is down.
-    fn finish(mut self) -> LedgerReport {
+    fn finish(mut self) -> AckLedgerReport {
         self.connections.stop();
         let mut state = self.connections.lock();
         state.close_window("rest", Instant::now());
@@ -104,17 +105,17 @@ fn value_in(response: &str) -> Option<&str> {
 }
 
 /// One thread's connection, across reconnects.
-struct Connection<'a> {
-    options: LedgerOptions,
+struct AckLedgerConnection<'a> {
+    options: AckLedgerOptions,
     number: usize,
     /// Number of earlier connections. Keys include it, so that a late request from a dead connection is harmless.
     reconnects: u64,
-    state: &'a ProbeShared<LedgerState>,
+    state: &'a ProbeShared<AckLedgerState>,
     /// Every key written and acknowledged, including on earlier connections.
     keys: Vec<String>,
 }
 
-impl Connection<'_> {
+impl AckLedgerConnection<'_> {
     fn run(&mut self) {
         let mut live = None;
         while !self.state.is_stopped() {
@@ -133,9 +134,9 @@ impl Connection<'_> {
         self.read_all_back(live);
     }
 
-    fn connect(&mut self) -> Option<GuestClient> {
+    fn connect(&mut self) -> Option<GuestProbeConnection> {
         self.state.lock().start_wait(self.number, Instant::now());
-        let mut guest = GuestClient::connect(self.options.target, self.options.timeout).ok()?;
+        let mut guest = GuestProbeConnection::connect(self.options.target, self.options.timeout).ok()?;
         let hello = guest.hello().ok()?;
         self.state.lock().connected(self.reconnects > 0, hello.boot);
         Some(guest)
@@ -147,7 +148,7 @@ impl Connection<'_> {
     }
 
     /// Sends requests until told to stop or until the connection breaks.
-    fn work(&mut self, guest: &mut GuestClient) -> io::Result<()> {
+    fn work(&mut self, guest: &mut GuestProbeConnection) -> io::Result<()> {
         let pause = Duration::from_secs(1) / self.options.requests_per_second.max(1);
         let mut due = Instant::now();
         for round in 0_u64.. {
@@ -169,14 +170,14 @@ impl Connection<'_> {
     }
 
     /// Sends one request and records its latency.
-    fn request(&self, guest: &mut GuestClient, request: &str) -> io::Result<String> {
+    fn request(&self, guest: &mut GuestProbeConnection, request: &str) -> io::Result<String> {
         self.state.lock().start_wait(self.number, Instant::now());
         let response = guest.request(request)?;
         self.state.lock().end_wait(self.number, Instant::now());
         Ok(response)
     }
 
-    fn hello(&self, guest: &mut GuestClient) -> io::Result<()> {
+    fn hello(&self, guest: &mut GuestProbeConnection) -> io::Result<()> {
         self.state.lock().start_wait(self.number, Instant::now());
         let hello = guest.hello()?;
         let mut state = self.state.lock();
@@ -185,7 +186,7 @@ impl Connection<'_> {
         Ok(())
     }
 
-    fn increment(&self, guest: &mut GuestClient) -> io::Result<()> {
+    fn increment(&self, guest: &mut GuestProbeConnection) -> io::Result<()> {
         let baseline = self.state.lock().counter_baseline();
         let response = self.request(guest, "INC")?;
         let number = response.parse().map_err(|_| unexpected_response("INC", &response))?;
@@ -193,7 +194,7 @@ impl Connection<'_> {
         Ok(())
     }
 
-    fn put(&mut self, guest: &mut GuestClient, round: u64) -> io::Result<()> {
+    fn put(&mut self, guest: &mut GuestProbeConnection, round: u64) -> io::Result<()> {
         let key = format!("c{}.{}.{}", self.number, self.reconnects, round % KEYS_PER_CONNECTION);
         let value = format!("v{}.{round}", self.reconnects);
         let baseline = self.state.lock().put_baseline();
@@ -223,7 +224,7 @@ impl Connection<'_> {
     }
 
     /// Reads the key that was written longest ago, just before it is written again.
-    fn read_one_back(&self, guest: &mut GuestClient, round: u64) -> io::Result<()> {
+    fn read_one_back(&self, guest: &mut GuestProbeConnection, round: u64) -> io::Result<()> {
         let count = self.keys.len() as u64;
         if count == 0 {
             return Ok(());
@@ -233,14 +234,14 @@ impl Connection<'_> {
         self.read_back(guest, &self.keys[index])
     }
 
-    fn read_back(&self, guest: &mut GuestClient, key: &str) -> io::Result<()> {
+    fn read_back(&self, guest: &mut GuestProbeConnection, key: &str) -> io::Result<()> {
         let response = self.request(guest, &format!("GET {key}"))?;
         self.state.lock().value_read(key, value_in(&response));
         Ok(())
     }
 
     /// The last reading: every key, and the counter.
-    fn read_all_back(&mut self, live: Option<GuestClient>) {
+    fn read_all_back(&mut self, live: Option<GuestProbeConnection>) {
         let deadline = Instant::now() + self.options.timeout;
         let mut live = live;
         let mut verified = 0;
@@ -267,7 +268,7 @@ impl Connection<'_> {
         }
     }
 
-    fn read_from(&self, guest: &mut GuestClient, verified: &mut usize) -> io::Result<()> {
+    fn read_from(&self, guest: &mut GuestProbeConnection, verified: &mut usize) -> io::Result<()> {
         let baseline = self.state.lock().counter_baseline();
         let response = self.request(guest, "GET")?;
         let number = response.parse().map_err(|_| unexpected_response("GET", &response))?;

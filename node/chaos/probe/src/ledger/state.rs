@@ -12,11 +12,11 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 
-use crate::{gaps::milliseconds, instrument::TOTAL};
+use crate::{instrument::TOTAL, longest_gap::milliseconds};
 
 /// The figures of one window, or of all.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct LedgerReport {
+pub struct AckLedgerReport {
     /// The window's name.
     pub window: String,
     /// Requests acknowledged.
@@ -43,7 +43,7 @@ pub struct LedgerReport {
     pub longest_stall_ms: f64,
 }
 
-impl LedgerReport {
+impl AckLedgerReport {
     fn add(&mut self, other: &Self) {
         self.acked += other.acked;
         self.lost_acks += other.lost_acks;
@@ -61,7 +61,7 @@ impl LedgerReport {
 
 /// A guest counter that must never decrease.
 #[derive(Debug, Default)]
-struct MonotonicCounter {
+struct CounterRegressionCheck {
     highest: u64,
     /// Number of regressions, so that a loss is reported once and not by every request in flight.
     regressions: u64,
@@ -69,18 +69,18 @@ struct MonotonicCounter {
 
 /// The state of a number when a request was sent.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct CounterBaseline {
+pub(super) struct CounterAtRequestStart {
     floor: u64,
     regressions: u64,
 }
 
-impl MonotonicCounter {
-    fn baseline(&self) -> CounterBaseline {
-        CounterBaseline { floor: self.highest, regressions: self.regressions }
+impl CounterRegressionCheck {
+    fn baseline(&self) -> CounterAtRequestStart {
+        CounterAtRequestStart { floor: self.highest, regressions: self.regressions }
     }
 
     /// Returns how far the number is below what it must be.
-    fn observe(&mut self, baseline: CounterBaseline, number: u64, least: u64) -> u64 {
+    fn observe(&mut self, baseline: CounterAtRequestStart, number: u64, least: u64) -> u64 {
         let missing = if baseline.regressions == self.regressions { least.saturating_sub(number) } else { 0 };
         if missing > 0 {
             self.regressions += 1;
@@ -94,11 +94,11 @@ impl MonotonicCounter {
 
 /// The state shared by all connections.
 #[derive(Debug)]
-pub(super) struct LedgerState {
-    window: LedgerReport,
-    total: LedgerReport,
-    counter: MonotonicCounter,
-    version: MonotonicCounter,
+pub(super) struct AckLedgerState {
+    window: AckLedgerReport,
+    total: AckLedgerReport,
+    counter: CounterRegressionCheck,
+    version: CounterRegressionCheck,
     /// The acknowledged value of each key.
     values: BTreeMap<String, String>,
     /// The key that each connection has written last.
@@ -108,13 +108,13 @@ pub(super) struct LedgerState {
     open: u64,
 }
 
-impl LedgerState {
+impl AckLedgerState {
     pub(super) fn new(connections: usize) -> Self {
         Self {
-            window: LedgerReport::default(),
-            total: LedgerReport { window: TOTAL.to_owned(), ..LedgerReport::default() },
-            counter: MonotonicCounter::default(),
-            version: MonotonicCounter::default(),
+            window: AckLedgerReport::default(),
+            total: AckLedgerReport { window: TOTAL.to_owned(), ..AckLedgerReport::default() },
+            counter: CounterRegressionCheck::default(),
+            version: CounterRegressionCheck::default(),
             values: BTreeMap::new(),
             last: BTreeMap::new(),
             waiting: vec![None; connections],
@@ -158,33 +158,33 @@ impl LedgerState {
         self.window.refused += 1;
     }
 
-    pub(super) fn counter_baseline(&self) -> CounterBaseline {
+    pub(super) fn counter_baseline(&self) -> CounterAtRequestStart {
         self.counter.baseline()
     }
 
     /// `INC` was acknowledged with this number.
-    pub(super) fn incremented(&mut self, baseline: CounterBaseline, number: u64) {
+    pub(super) fn incremented(&mut self, baseline: CounterAtRequestStart, number: u64) {
         self.window.acked += 1;
         self.check_counter(baseline, number, baseline.floor + 1);
     }
 
     /// `GET` returned the counter.
-    pub(super) fn counter_read(&mut self, baseline: CounterBaseline, number: u64) {
+    pub(super) fn counter_read(&mut self, baseline: CounterAtRequestStart, number: u64) {
         self.check_counter(baseline, number, baseline.floor);
     }
 
-    fn check_counter(&mut self, baseline: CounterBaseline, number: u64, least: u64) {
+    fn check_counter(&mut self, baseline: CounterAtRequestStart, number: u64, least: u64) {
         let lost = self.counter.observe(baseline, number, least);
         self.window.lost_acks += lost;
         self.window.regressions += u64::from(lost > 0);
     }
 
-    pub(super) fn put_baseline(&self) -> CounterBaseline {
+    pub(super) fn put_baseline(&self) -> CounterAtRequestStart {
         self.version.baseline()
     }
 
     /// `PUT` was acknowledged with this version.
-    pub(super) fn put(&mut self, baseline: CounterBaseline, version: u64, key: &str, value: String) {
+    pub(super) fn put(&mut self, baseline: CounterAtRequestStart, version: u64, key: &str, value: String) {
         self.window.acked += 1;
         // The lost values themselves are found when they are read back.
         let missing = self.version.observe(baseline, version, baseline.floor + 1);
@@ -235,7 +235,7 @@ impl LedgerState {
         self.window.unverified += keys;
     }
 
-    pub(super) fn close_window(&mut self, name: &str, now: Instant) -> LedgerReport {
+    pub(super) fn close_window(&mut self, name: &str, now: Instant) -> AckLedgerReport {
         for since in self.waiting.clone().into_iter().flatten() {
             self.record_stall(since, now);
         }
@@ -246,7 +246,7 @@ impl LedgerState {
         report
     }
 
-    pub(super) fn total(&self) -> LedgerReport {
+    pub(super) fn total(&self) -> AckLedgerReport {
         self.total.clone()
     }
 }
@@ -259,7 +259,7 @@ mod tests {
 
     #[test]
     fn reordered_responses_lose_nothing() {
-        let mut state = LedgerState::new(2);
+        let mut state = AckLedgerState::new(2);
         let (first, second) = (state.counter_baseline(), state.counter_baseline());
         state.incremented(second, 2);
         state.incremented(first, 1);
@@ -272,7 +272,7 @@ mod tests {
 
     #[test]
     fn counter_regression_is_counted_once() {
-        let mut state = LedgerState::new(2);
+        let mut state = AckLedgerState::new(2);
         let baseline = state.counter_baseline();
         state.incremented(baseline, 10);
         let (one, other) = (state.counter_baseline(), state.counter_baseline());
@@ -288,7 +288,7 @@ mod tests {
     #[test]
     fn audit_checks_last_value_unless_writer_advanced() {
         for (advances, lost) in [(false, 1), (true, 0)] {
-            let mut state = LedgerState::new(1);
+            let mut state = AckLedgerState::new(1);
             state.put(state.put_baseline(), 1, "a", "v1".into());
             state.set_last_key(0, "a".into());
             assert_eq!(state.last_keys(), [("a".into(), "v1".into())]);
@@ -303,7 +303,7 @@ mod tests {
 
     #[test]
     fn the_same_number_twice_is_a_lost_acknowledgement() {
-        let mut state = LedgerState::new(1);
+        let mut state = AckLedgerState::new(1);
         let baseline = state.counter_baseline();
         state.incremented(baseline, 5);
         let baseline = state.counter_baseline();
@@ -313,7 +313,7 @@ mod tests {
 
     #[test]
     fn stale_or_missing_value_counts_as_lost() {
-        let mut state = LedgerState::new(1);
+        let mut state = AckLedgerState::new(1);
         for (version, value) in [(1, "old"), (2, "new")] {
             let baseline = state.put_baseline();
             state.put(baseline, version, "k", value.to_owned());
@@ -334,7 +334,7 @@ mod tests {
 
     #[test]
     fn an_unknown_put_proves_nothing_either_way() {
-        let mut state = LedgerState::new(1);
+        let mut state = AckLedgerState::new(1);
         let baseline = state.put_baseline();
         state.put(baseline, 1, "k", "old".to_owned());
         state.put_unknown("k");
@@ -347,7 +347,7 @@ mod tests {
     fn stall_is_reported_while_open_and_when_ended() {
         let start = Instant::now();
         let at = |ms| start + Duration::from_millis(ms);
-        let mut state = LedgerState::new(2);
+        let mut state = AckLedgerState::new(2);
         state.start_wait(0, at(0));
         state.start_wait(1, at(0));
         state.end_wait(1, at(5));

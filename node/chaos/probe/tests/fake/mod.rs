@@ -11,7 +11,7 @@ use std::{
 
 /// The guest's memory: everything a restored older copy would turn back.
 #[derive(Clone, Default)]
-pub(crate) struct Memory {
+pub(crate) struct FakeGuestState {
     pub(crate) boot: String,
     pub(crate) counter: u64,
     pub(crate) version: u64,
@@ -23,7 +23,7 @@ pub(crate) struct Memory {
 pub(crate) struct FakeGuest {
     pub(crate) tcp: SocketAddr,
     pub(crate) udp: SocketAddr,
-    pub(crate) memory: Arc<Mutex<Memory>>,
+    pub(crate) memory: Arc<Mutex<FakeGuestState>>,
     streams: Arc<Mutex<Vec<TcpStream>>>,
 }
 
@@ -34,7 +34,7 @@ impl FakeGuest {
         let guest = Self {
             tcp: listener.local_addr().unwrap(),
             udp: socket.local_addr().unwrap(),
-            memory: Arc::new(Mutex::new(Memory { boot: "b0".to_owned(), ..Memory::default() })),
+            memory: Arc::new(Mutex::new(FakeGuestState { boot: "b0".to_owned(), ..FakeGuestState::default() })),
             streams: Arc::default(),
         };
         let (memory, streams) = (Arc::clone(&guest.memory), Arc::clone(&guest.streams));
@@ -66,7 +66,7 @@ impl FakeGuest {
     }
 }
 
-fn serve(mut stream: TcpStream, memory: &Mutex<Memory>) {
+fn serve(mut stream: TcpStream, memory: &Mutex<FakeGuestState>) {
     let reader = BufReader::new(stream.try_clone().unwrap());
     for line in reader.lines().map_while(Result::ok) {
         let answer = respond(&mut memory.lock().unwrap(), &line);
@@ -76,7 +76,7 @@ fn serve(mut stream: TcpStream, memory: &Mutex<Memory>) {
     }
 }
 
-fn respond(memory: &mut Memory, line: &str) -> String {
+fn respond(memory: &mut FakeGuestState, line: &str) -> String {
     match line.split(' ').collect::<Vec<_>>().as_slice() {
         ["HELLO"] => format!("boot {} counter {}", memory.boot, memory.counter),
         ["INC"] => {
@@ -94,7 +94,7 @@ fn respond(memory: &mut Memory, line: &str) -> String {
     }
 }
 
-fn echo(socket: &UdpSocket, memory: &Mutex<Memory>) {
+fn echo(socket: &UdpSocket, memory: &Mutex<FakeGuestState>) {
     let mut buffer = [0; 256];
     while let Ok((length, client)) = socket.recv_from(&mut buffer) {
         let mut memory = memory.lock().unwrap();

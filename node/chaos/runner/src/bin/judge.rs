@@ -8,7 +8,7 @@ use std::{
 
 use anyhow::{Context as _, Result};
 use clap::Parser;
-use pollux_chaos::judge::{probe_verdict::ProbeReports, verdict::Verdict};
+use pollux_chaos::judge::{probe_verdict::ProbeReports, verdict::ChaosVerdict};
 use serde::de::DeserializeOwned;
 
 /// Judges a guest by its probe reports and prints the verdict.
@@ -16,7 +16,7 @@ use serde::de::DeserializeOwned;
 /// Exit code: 0 PASS, 11 FAIL, 12 INCONCLUSIVE.
 #[derive(Debug, Parser)]
 #[command(name = "pollux-judge", version)]
-struct Cli {
+struct JudgeCliArgs {
     /// Name of the VM.
     vm: String,
     /// Reports of `pollux-probe ledger`. Only the last line of each file is used.
@@ -34,17 +34,18 @@ struct Cli {
 }
 
 fn main() -> ExitCode {
-    let (verdict, line) = judge(&Cli::parse())
-        .unwrap_or_else(|error| (Verdict::Inconclusive, format!("{}  {error:#}", Verdict::Inconclusive.as_str())));
+    let (verdict, line) = judge(&JudgeCliArgs::parse()).unwrap_or_else(|error| {
+        (ChaosVerdict::Inconclusive, format!("{}  {error:#}", ChaosVerdict::Inconclusive.as_str()))
+    });
     println!("{line}");
     ExitCode::from(verdict.exit_code())
 }
 
-fn judge(Cli { vm, ledger, blackout, owners, boot }: &Cli) -> Result<(Verdict, String)> {
+fn judge(JudgeCliArgs { vm, ledger, blackout, owners, boot }: &JudgeCliArgs) -> Result<(ChaosVerdict, String)> {
     let (ledger, datagrams, owners) =
         (last_report(ledger.as_deref())?, last_report(blackout.as_deref())?, last_report(owners.as_deref())?);
     let observed = ProbeReports { ledger: ledger.as_ref(), datagrams: datagrams.as_ref(), owners: owners.as_ref() };
-    let passed = || (Verdict::Pass, format!("{}  {vm} broke no rule", Verdict::Pass.as_str()));
+    let passed = || (ChaosVerdict::Pass, format!("{}  {vm} broke no rule", ChaosVerdict::Pass.as_str()));
     Ok(observed.judge(vm, boot.as_deref()).err().unwrap_or_else(passed))
 }
 

@@ -60,7 +60,7 @@ impl ClusterInventory {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{cluster::views::Problem, fixtures::healthy_cluster};
+    use crate::{cluster::cli_json::Problem, fixtures::healthy_cluster};
 
     #[test]
     fn low_pool_space_is_ignored() {

@@ -3,8 +3,8 @@
 use pollux_api::SnapshotView;
 
 use crate::{
-    cluster::views::{Cluster, Node, Operation, Vm, Volume, secondary_on},
-    lab::guests::{LabGuest, Protection, node},
+    cluster::cli_json::{ClusterStatusJson, Node, Operation, Vm, Volume, secondary_on},
+    lab::guests::{LabGuest, LabGuestProtection, node},
 };
 
 /// The default pool of each node, and a second for storage migrations within a node.
@@ -18,7 +18,7 @@ pub struct ClusterInventory {
     /// The guests that have to be there.
     pub guests: &'static [LabGuest],
     /// `cluster status` from each node.
-    pub clusters: Vec<Cluster>,
+    pub clusters: Vec<ClusterStatusJson>,
     /// `vm list`.
     pub vms: Vec<Vm>,
     /// `volume list`.
@@ -38,10 +38,10 @@ impl ClusterInventory {
         let vm = |guest: &LabGuest| Vm {
             name: guest.name.to_owned(),
             node: Some(node(1)),
-            secondary: (guest.protection == Protection::Lockstep).then(|| secondary_on(node(2))),
+            secondary: (guest.protection == LabGuestProtection::Lockstep).then(|| secondary_on(node(2))),
             ..Vm::default()
         };
-        let cluster = Cluster { leader: Some(node(1)), nodes, ..Cluster::default() };
+        let cluster = ClusterStatusJson { leader: Some(node(1)), nodes, ..ClusterStatusJson::default() };
         Self { guests, clusters: vec![cluster], vms: guests.iter().map(vm).collect(), ..Self::default() }
     }
 

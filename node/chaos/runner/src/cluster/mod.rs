@@ -1,6 +1,6 @@
 //! The cluster state as the CLI reports it, and its health.
 
-pub mod cleanup;
+pub mod cli_json;
 pub mod health;
+pub mod interrupted_job_cleanup;
 pub mod inventory;
-pub mod views;

@@ -7,13 +7,13 @@ use pollux_api::{
     AbortFaults, AllowFaults, ApiError, ChaosView, FaultKind, FaultWay, FaultyStorage, InjectFault, PermissionView,
 };
 use pollux_http::client::Client;
-use pollux_lab::{Cable, DaemonState, LabHost};
+use pollux_lab::{LabDaemonState, LabHost, LabLinkSelector};
 use pollux_state::chaos::{self, ALLOWED_MS_MAX, FAULTS_MAX};
 use tokio::{runtime, time};
 
 use crate::{
-    cluster::{inventory::EXTRA_VOLUME, views::Vm},
-    inject::injector::{InjectError, Injector, LabInjector},
+    cluster::{cli_json::Vm, inventory::EXTRA_VOLUME},
+    inject::injector::{ChaosFaultInjector, FaultInjectionError, LabInjector},
     lab::guests::{GUESTS, node},
     observe::fdb_monitor::now_ms,
     scenario::fault::Fault,
@@ -32,13 +32,13 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Requests faults through an unaffected daemon.
 #[derive(Clone, Copy, Debug)]
-pub struct DaemonInjector<'a> {
+pub struct DaemonFaultInjector<'a> {
     /// The fallback injector.
     pub lab: LabInjector<'a>,
 }
 
-impl Injector for DaemonInjector<'_> {
-    fn begin(&self, fault: &Fault) -> Result<(), InjectError> {
+impl ChaosFaultInjector for DaemonFaultInjector<'_> {
+    fn begin(&self, fault: &Fault) -> Result<(), FaultInjectionError> {
         let Some(request) = to_request(fault, self.lab.vms) else { return self.lab.begin(fault) };
         let sent = self.send(fault, &InjectFault { accept: self.accepted_names(), ..request });
         sent.and_then(|()| self.wait_for_effect(fault)).inspect_err(|_| {
@@ -49,7 +49,7 @@ impl Injector for DaemonInjector<'_> {
         })
     }
 
-    fn end(&self, fault: &Fault) -> Result<(), InjectError> {
+    fn end(&self, fault: &Fault) -> Result<(), FaultInjectionError> {
         match *fault {
             // These end by themselves, and the next one waits until the log knows of that.
             Fault::Pause { with_guests: false, .. }
@@ -61,7 +61,7 @@ impl Injector for DaemonInjector<'_> {
     }
 }
 
-impl DaemonInjector<'_> {
+impl DaemonFaultInjector<'_> {
     /// Names that match every problem in the lab. It was just healthy, and concurrent operator jobs are intended.
     fn accepted_names(&self) -> Vec<String> {
         let nodes = self.lab.testbed.nodes.hosts().iter().map(|host| host.name().to_owned());
@@ -69,20 +69,21 @@ impl DaemonInjector<'_> {
         nodes.chain(guests).chain([EXTRA_VOLUME.to_owned()]).collect()
     }
 
-    fn send(&self, fault: &Fault, request: &InjectFault) -> Result<(), InjectError> {
+    fn send(&self, fault: &Fault, request: &InjectFault) -> Result<(), FaultInjectionError> {
         let spared = self.lab.testbed.nodes.hosts().iter().find(|host| !fault.touches(host.name()));
-        let socket = spared.and_then(LabHost::socket).ok_or(InjectError::NoRelay)?;
-        let runtime = runtime::Builder::new_current_thread().enable_all().build().map_err(InjectError::Runtime)?;
+        let socket = spared.and_then(LabHost::socket).ok_or(FaultInjectionError::NoRelay)?;
+        let runtime =
+            runtime::Builder::new_current_thread().enable_all().build().map_err(FaultInjectionError::Runtime)?;
         let client = Client::new(socket);
         let begun = runtime.block_on(async { time::timeout(START_TIMEOUT, inject(&client, request)).await });
-        Ok(begun.map_err(|_| InjectError::Timeout(START_TIMEOUT))??)
+        Ok(begun.map_err(|_| FaultInjectionError::Timeout(START_TIMEOUT))??)
     }
 
     /// Waits until the target daemon shows the fault. Most kinds cannot be verified from outside.
-    fn wait_for_effect(&self, fault: &Fault) -> Result<(), InjectError> {
-        let shows = |daemon: DaemonState| match fault {
-            Fault::Kill { .. } => daemon == DaemonState::Stopped,
-            Fault::Pause { .. } => matches!(daemon, DaemonState::Paused { .. }),
+    fn wait_for_effect(&self, fault: &Fault) -> Result<(), FaultInjectionError> {
+        let shows = |daemon: LabDaemonState| match fault {
+            Fault::Kill { .. } => daemon == LabDaemonState::Stopped,
+            Fault::Pause { .. } => matches!(daemon, LabDaemonState::Paused { .. }),
             Fault::Cut { .. } | Fault::KillVm { .. } | Fault::Restart { .. } | Fault::Internal { .. } => true,
         };
         let started = Instant::now();
@@ -93,7 +94,7 @@ impl DaemonInjector<'_> {
             }
             std::thread::sleep(POLL_INTERVAL);
         }
-        Err(InjectError::NoEffect)
+        Err(FaultInjectionError::NoEffect)
     }
 }
 
@@ -103,9 +104,9 @@ fn to_request(fault: &Fault, vms: &[Vm]) -> Option<InjectFault> {
         Fault::Kill { node, .. } => (node, FaultKind::Kill, None, FaultWay::Both),
         Fault::Pause { node, with_guests: false, .. } => (node, FaultKind::Pause, None, FaultWay::Both),
         Fault::Cut { cable, .. } => match cable {
-            Cable::All(node) => (node, FaultKind::Cut, None, FaultWay::Both),
-            Cable::Between(node, other) => (node, FaultKind::Cut, Some(other), FaultWay::Both),
-            Cable::OneWay { from, to } => (from, FaultKind::Cut, Some(to), FaultWay::Out),
+            LabLinkSelector::All(node) => (node, FaultKind::Cut, None, FaultWay::Both),
+            LabLinkSelector::Between(node, other) => (node, FaultKind::Cut, Some(other), FaultWay::Both),
+            LabLinkSelector::OneWay { from, to } => (from, FaultKind::Cut, Some(to), FaultWay::Out),
         },
         Fault::Internal { node, kind, .. } => (node, to_api_kind(kind), None, FaultWay::Both),
         Fault::KillVm { guest, copy } => {
@@ -179,9 +180,12 @@ mod tests {
         let cut = |cable| {
             to_request(&Fault::Cut { cable, duration: DURATION }, &[]).map(|it| (it.node, it.peers, it.way, it.for_ms))
         };
-        assert_eq!(cut(Cable::All(2)), Some((Some(node(2)), vec![], FaultWay::Both, 4_000)));
-        assert_eq!(cut(Cable::Between(1, 3)), Some((Some(node(1)), vec![node(3)], FaultWay::Both, 4_000)));
-        assert_eq!(cut(Cable::OneWay { from: 3, to: 1 }), Some((Some(node(3)), vec![node(1)], FaultWay::Out, 4_000)));
+        assert_eq!(cut(LabLinkSelector::All(2)), Some((Some(node(2)), vec![], FaultWay::Both, 4_000)));
+        assert_eq!(cut(LabLinkSelector::Between(1, 3)), Some((Some(node(1)), vec![node(3)], FaultWay::Both, 4_000)));
+        assert_eq!(
+            cut(LabLinkSelector::OneWay { from: 3, to: 1 }),
+            Some((Some(node(3)), vec![node(1)], FaultWay::Out, 4_000))
+        );
     }
 
     #[test]

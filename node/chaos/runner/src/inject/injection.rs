@@ -3,16 +3,16 @@
 use std::time::{Duration, Instant};
 
 use crate::{
+    cancellation_flag::CancellationFlag,
     cluster::inventory::ClusterInventory,
     inject::{
-        daemon_injector::DaemonInjector,
-        injector::{Injector, LabInjector},
+        daemon_injector::DaemonFaultInjector,
+        injector::{ChaosFaultInjector, LabInjector},
     },
-    interrupt::Interrupt,
     judge::pre_fault::PreFaultState,
     lab::testbed::ChaosTestbed,
-    observe::workload::STEP_INTERVAL,
-    output::journal::Journal,
+    observe::durability_workload::STEP_INTERVAL,
+    output::journal::ChaosActionJournal,
     scenario::fault::Fault,
 };
 
@@ -25,7 +25,7 @@ const TAKEOVER_WINDOW: Duration = Duration::from_secs(5);
 
 /// The outcome of a fault.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum InjectionOutcome {
+pub enum FaultInjectionOutcome {
     /// It took effect and has ended.
     Completed,
     /// It did not take effect.
@@ -36,9 +36,9 @@ pub enum InjectionOutcome {
 
 /// An injected fault.
 #[derive(Clone, Debug)]
-pub struct Injection {
+pub struct ActiveLabFault {
     /// Its outcome.
-    pub outcome: InjectionOutcome,
+    pub outcome: FaultInjectionOutcome,
     /// Each guest right before it, in their order.
     pub pre_fault: Vec<PreFaultState>,
     /// The window in which other actions may have changed its effect on a guest, relative to the start of the run.
@@ -51,9 +51,9 @@ pub fn inject(
     testbed: &ChaosTestbed,
     fault: &Fault,
     before: &ClusterInventory,
-    journal: &Journal,
-    interrupt: &Interrupt,
-) -> Injection {
+    journal: &ChaosActionJournal,
+    interrupt: &CancellationFlag,
+) -> ActiveLabFault {
     burst_writes(testbed, fault, before, interrupt);
     let started = Instant::now();
     loop {
@@ -61,24 +61,28 @@ pub fn inject(
         let vms = testbed.nodes.vms().unwrap_or_else(|| before.vms.clone());
         journal.note(&format!("{} begins", fault.text()));
         let lab = LabInjector { testbed, vms: &vms };
-        let daemons = DaemonInjector { lab };
+        let daemons = DaemonFaultInjector { lab };
         // Daemons take a moment to agree on a fault. One from outside comes in the middle of an operator's work.
         let from_outside = testbed.is_busy && !matches!(fault, Fault::Internal { .. });
-        let injector: &dyn Injector = if from_outside { &lab } else { &daemons };
+        let injector: &dyn ChaosFaultInjector = if from_outside { &lab } else { &daemons };
         let outcome = apply_fault(injector, fault, interrupt);
         journal.note(&format!("{} ended: {outcome:?}", fault.text()));
-        let retry = matches!((fault, &outcome), (Fault::KillVm { .. }, InjectionOutcome::Missed(_)));
+        let retry = matches!((fault, &outcome), (Fault::KillVm { .. }, FaultInjectionOutcome::Missed(_)));
         if !retry || started.elapsed() > FIND_QEMU_TIMEOUT || interrupt.is_set() {
             // A dead host affects only the guests that it had; an unresponsive one may still receive a migration.
             let until = if fault.isolates_node() { journal.now() } else { from + TAKEOVER_WINDOW };
-            return Injection { outcome, pre_fault: PreFaultState::all(testbed.guests, &vms), window: (from, until) };
+            return ActiveLabFault {
+                outcome,
+                pre_fault: PreFaultState::all(testbed.guests, &vms),
+                window: (from, until),
+            };
         }
         interrupt.sleep(RETRY_INTERVAL);
     }
 }
 
 /// Starts a write burst in the targeted guests. Only writes in flight can be torn or lost, and normally there are few.
-fn burst_writes(testbed: &ChaosTestbed, fault: &Fault, before: &ClusterInventory, interrupt: &Interrupt) {
+fn burst_writes(testbed: &ChaosTestbed, fault: &Fault, before: &ClusterInventory, interrupt: &CancellationFlag) {
     let states = PreFaultState::all(testbed.guests, &before.vms);
     for (guest, (state, monitor)) in states.iter().zip(&testbed.monitors).enumerate() {
         if fault.hits(guest, &state.node) {
@@ -89,14 +93,18 @@ fn burst_writes(testbed: &ChaosTestbed, fault: &Fault, before: &ClusterInventory
 }
 
 /// Starts a fault, and ends it after its duration or on interrupt.
-fn apply_fault(injector: &dyn Injector, fault: &Fault, interrupt: &Interrupt) -> InjectionOutcome {
+fn apply_fault(
+    injector: &dyn ChaosFaultInjector,
+    fault: &Fault,
+    interrupt: &CancellationFlag,
+) -> FaultInjectionOutcome {
     if let Err(error) = injector.begin(fault) {
-        return InjectionOutcome::Missed(error.to_string());
+        return FaultInjectionOutcome::Missed(error.to_string());
     }
     interrupt.sleep(fault.duration());
     injector
         .end(fault)
-        .map_or_else(|error| InjectionOutcome::Stuck(error.to_string()), |()| InjectionOutcome::Completed)
+        .map_or_else(|error| FaultInjectionOutcome::Stuck(error.to_string()), |()| FaultInjectionOutcome::Completed)
 }
 
 #[cfg(test)]
@@ -104,7 +112,7 @@ mod tests {
     use std::cell::RefCell;
 
     use super::*;
-    use crate::inject::injector::InjectError;
+    use crate::inject::injector::FaultInjectionError;
 
     /// Records its calls.
     #[derive(Default)]
@@ -115,18 +123,18 @@ mod tests {
     }
 
     impl MockInjector {
-        fn note(&self, what: &'static str, fails: bool) -> Result<(), InjectError> {
+        fn note(&self, what: &'static str, fails: bool) -> Result<(), FaultInjectionError> {
             self.calls.borrow_mut().push(what);
             if fails { Err(std::io::Error::other(format!("it does not {what}")).into()) } else { Ok(()) }
         }
     }
 
-    impl Injector for MockInjector {
-        fn begin(&self, _: &Fault) -> Result<(), InjectError> {
+    impl ChaosFaultInjector for MockInjector {
+        fn begin(&self, _: &Fault) -> Result<(), FaultInjectionError> {
             self.note("begin", self.does_not_begin)
         }
 
-        fn end(&self, _: &Fault) -> Result<(), InjectError> {
+        fn end(&self, _: &Fault) -> Result<(), FaultInjectionError> {
             self.note("end", self.does_not_end)
         }
     }
@@ -135,16 +143,16 @@ mod tests {
     fn only_a_started_fault_is_ended() {
         let fault = Fault::Kill { node: 1, duration: Duration::ZERO };
         let inflicted = |injector: MockInjector| {
-            let outcome = apply_fault(&injector, &fault, &Interrupt::default());
+            let outcome = apply_fault(&injector, &fault, &CancellationFlag::default());
             (outcome, injector.calls.into_inner())
         };
-        assert_eq!(inflicted(MockInjector::default()), (InjectionOutcome::Completed, vec!["begin", "end"]));
-        let missed = InjectionOutcome::Missed("it does not begin".into());
+        assert_eq!(inflicted(MockInjector::default()), (FaultInjectionOutcome::Completed, vec!["begin", "end"]));
+        let missed = FaultInjectionOutcome::Missed("it does not begin".into());
         assert_eq!(
             inflicted(MockInjector { does_not_begin: true, ..MockInjector::default() }),
             (missed, vec!["begin"])
         );
-        let stuck = InjectionOutcome::Stuck("it does not end".into());
+        let stuck = FaultInjectionOutcome::Stuck("it does not end".into());
         assert_eq!(
             inflicted(MockInjector { does_not_end: true, ..MockInjector::default() }),
             (stuck, vec!["begin", "end"])

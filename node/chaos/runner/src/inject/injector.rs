@@ -7,24 +7,24 @@ use nix::{
     unistd::Pid,
 };
 use pollux_api::ApiError;
-use pollux_lab::{DaemonState, LabError};
+use pollux_lab::{LabDaemonState, LabError};
 use pollux_state::chaos::FaultKind;
-use pollux_wire::fault::error_chain;
+use pollux_wire::rpc_error_codes::error_chain;
 
 use crate::{
-    cluster::views::Vm,
+    cluster::cli_json::Vm,
     lab::{
         guests::{GUESTS, node},
         testbed::ChaosTestbed,
     },
-    observe::processes,
+    observe::qemu_processes,
     scenario::fault::Fault,
 };
 
 /// A fault did not begin, or did not end.
 #[derive(Debug, thiserror::Error)]
 #[expect(missing_docs, reason = "the messages document the variants")]
-pub enum InjectError {
+pub enum FaultInjectionError {
     #[error("{}", error_chain(.0))]
     Lab(#[from] LabError),
     #[error(transparent)]
@@ -56,18 +56,18 @@ pub enum InjectError {
 }
 
 /// Injects faults into a cluster.
-pub trait Injector {
+pub trait ChaosFaultInjector {
     /// Starts a fault. It is in effect when this returns.
     ///
     /// # Errors
     /// It did not take effect.
-    fn begin(&self, fault: &Fault) -> Result<(), InjectError>;
+    fn begin(&self, fault: &Fault) -> Result<(), FaultInjectionError>;
 
     /// Ends a fault that has begun, unless it has ended by itself.
     ///
     /// # Errors
     /// The victim does not come back, for this reason.
-    fn end(&self, fault: &Fault) -> Result<(), InjectError>;
+    fn end(&self, fault: &Fault) -> Result<(), FaultInjectionError>;
 }
 
 /// Injects faults into a lab from outside.
@@ -79,8 +79,8 @@ pub struct LabInjector<'a> {
     pub vms: &'a [Vm],
 }
 
-impl Injector for LabInjector<'_> {
-    fn begin(&self, fault: &Fault) -> Result<(), InjectError> {
+impl ChaosFaultInjector for LabInjector<'_> {
+    fn begin(&self, fault: &Fault) -> Result<(), FaultInjectionError> {
         let lab = &self.testbed.lab;
         match *fault {
             // It returns when the daemon is gone.
@@ -94,11 +94,11 @@ impl Injector for LabInjector<'_> {
             Fault::KillVm { guest, copy } => self.kill_qemu(GUESTS[guest].name, copy),
             // The restart happens when the fault is ended.
             Fault::Restart { .. } => Ok(()),
-            Fault::Internal { kind, .. } => Err(InjectError::NeedsDaemon(kind)),
+            Fault::Internal { kind, .. } => Err(FaultInjectionError::NeedsDaemon(kind)),
         }
     }
 
-    fn end(&self, fault: &Fault) -> Result<(), InjectError> {
+    fn end(&self, fault: &Fault) -> Result<(), FaultInjectionError> {
         let lab = &self.testbed.lab;
         let ended = match *fault {
             Fault::Kill { node: number, .. } => lab.start(&node(number)),
@@ -116,29 +116,29 @@ impl Injector for LabInjector<'_> {
 }
 
 impl LabInjector<'_> {
-    fn check_paused(&self, name: &str) -> Result<(), InjectError> {
+    fn check_paused(&self, name: &str) -> Result<(), FaultInjectionError> {
         let nodes = self.testbed.lab.status()?.nodes;
-        let is_paused = |daemon| matches!(daemon, DaemonState::Paused { .. });
+        let is_paused = |daemon| matches!(daemon, LabDaemonState::Paused { .. });
         let paused = nodes.iter().any(|node| node.name == name && is_paused(node.daemon));
-        if paused { Ok(()) } else { Err(InjectError::NotPaused(name.to_owned())) }
+        if paused { Ok(()) } else { Err(FaultInjectionError::NotPaused(name.to_owned())) }
     }
 
     /// Kills a VM's primary QEMU, or its standby.
-    fn kill_qemu(&self, name: &'static str, copy: bool) -> Result<(), InjectError> {
+    fn kill_qemu(&self, name: &'static str, copy: bool) -> Result<(), FaultInjectionError> {
         let vm = self.vms.iter().find(|vm| vm.name == name && vm.runtime == "running");
-        let vm = vm.ok_or(InjectError::VmNotRunning(name))?;
+        let vm = vm.ok_or(FaultInjectionError::VmNotRunning(name))?;
         let secondary = vm.secondary.as_ref().map(|secondary| secondary.node.as_str());
         let on = if copy { secondary } else { vm.node.as_deref() };
-        let on = on.ok_or(InjectError::NoInstance(name))?;
+        let on = on.ok_or(FaultInjectionError::NoInstance(name))?;
         let host = self.testbed.nodes.hosts().iter().find(|host| host.name() == on);
-        let host = host.ok_or_else(|| InjectError::UnknownNode(on.to_owned()))?;
+        let host = host.ok_or_else(|| FaultInjectionError::UnknownNode(on.to_owned()))?;
         let wanted = format!("guest={name}");
         let is_target = |process: &i32| {
             let line = fs::read(format!("/proc/{process}/cmdline")).unwrap_or_default();
             line.split(|byte| *byte == 0).any(|word| word == wanted.as_bytes())
         };
-        let found = processes::qemu_pids(host)?.into_iter().find(is_target);
-        let process = found.ok_or_else(|| InjectError::NoQemu { node: on.to_owned(), vm: name })?;
+        let found = qemu_processes::qemu_pids(host)?.into_iter().find(is_target);
+        let process = found.ok_or_else(|| FaultInjectionError::NoQemu { node: on.to_owned(), vm: name })?;
         Ok(kill(Pid::from_raw(process), Signal::SIGKILL)?)
     }
 }

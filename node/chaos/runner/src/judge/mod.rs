@@ -1,8 +1,8 @@
 //! Turns observations into a record, and the record into a verdict.
 
-pub mod effects;
+pub mod fault_effects;
 pub mod operator_actions;
-pub mod outage;
+pub mod outage_phases;
 pub mod pre_fault;
 pub mod probe_verdict;
 pub mod record;

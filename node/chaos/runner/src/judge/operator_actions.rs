@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
-use crate::{inject::outcome::CommandOutcome, scenario::job::JobKind};
+use crate::{inject::cli_outcome::CliRunOutcome, scenario::operator_job::OperatorJobKind};
 
 /// One command of a job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct OperatorAction {
     /// The kind of its job.
-    pub kind: JobKind,
+    pub kind: OperatorJobKind,
     /// The number of its guest.
     pub guest: usize,
     /// Start time, relative to the start of the run.
@@ -16,12 +16,12 @@ pub struct OperatorAction {
     /// Its end.
     pub until: Duration,
     /// Its outcome.
-    pub outcome: CommandOutcome,
+    pub outcome: CliRunOutcome,
 }
 
 /// The combined possible effect of a round's operator actions on one guest.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct OperatorImpact {
+pub struct OperatorImpactOnGuest {
     /// An operator restarted it.
     pub restarts: bool,
     /// The number of those restarts, if none of them coincided with the fault. Then each explains one reboot, and no more.
@@ -34,27 +34,33 @@ pub struct OperatorImpact {
     pub reprotects: bool,
 }
 
-impl OperatorImpact {
+impl OperatorImpactOnGuest {
     /// Computes the impact of a round's actions within this time window.
     #[must_use]
     pub fn from_actions(guest: usize, actions: &[OperatorAction], (from, until): (Duration, Duration)) -> Self {
         let mut impact = Self::default();
         let mut restarts = Vec::new();
-        for action in actions.iter().filter(|action| action.outcome != CommandOutcome::Refused) {
+        for action in actions.iter().filter(|action| action.outcome != CliRunOutcome::Refused) {
             // An action with an unknown outcome may still be running.
-            let ongoing = action.outcome == CommandOutcome::Unknown || action.until >= from;
+            let ongoing = action.outcome == CliRunOutcome::Unknown || action.until >= from;
             let overlaps = ongoing && action.from <= until;
             let is_target = action.guest == guest;
             match action.kind {
                 // The guest may take any time to shut down.
-                JobKind::Restart => {
-                    restarts.extend(is_target.then_some(!overlaps && action.outcome == CommandOutcome::Done))
+                OperatorJobKind::Restart => {
+                    restarts.extend(is_target.then_some(!overlaps && action.outcome == CliRunOutcome::Done))
                 }
-                JobKind::Migrate | JobKind::Failover => impact.migrates |= is_target && overlaps,
-                JobKind::Drain => impact.migrates |= overlaps,
-                JobKind::MoveVolume | JobKind::RemoveReplica => impact.moves_replica |= is_target && overlaps,
-                JobKind::Protect => impact.reprotects |= is_target && overlaps,
-                JobKind::Snapshot | JobKind::Attach | JobKind::Nic | JobKind::Grow | JobKind::AddReplica => {}
+                OperatorJobKind::Migrate | OperatorJobKind::Failover => impact.migrates |= is_target && overlaps,
+                OperatorJobKind::Drain => impact.migrates |= overlaps,
+                OperatorJobKind::MoveVolume | OperatorJobKind::RemoveReplica => {
+                    impact.moves_replica |= is_target && overlaps
+                }
+                OperatorJobKind::Protect => impact.reprotects |= is_target && overlaps,
+                OperatorJobKind::Snapshot
+                | OperatorJobKind::Attach
+                | OperatorJobKind::Nic
+                | OperatorJobKind::Grow
+                | OperatorJobKind::AddReplica => {}
             }
         }
         impact.restarts = !restarts.is_empty();
@@ -67,9 +73,14 @@ impl OperatorImpact {
 mod tests {
     use super::*;
 
-    fn impact_of(kind: JobKind, guest: usize, (from, until): (u64, u64), outcome: CommandOutcome) -> OperatorImpact {
+    fn impact_of(
+        kind: OperatorJobKind,
+        guest: usize,
+        (from, until): (u64, u64),
+        outcome: CliRunOutcome,
+    ) -> OperatorImpactOnGuest {
         let at = Duration::from_secs;
-        OperatorImpact::from_actions(
+        OperatorImpactOnGuest::from_actions(
             1,
             &[OperatorAction { kind, guest, from: at(from), until: at(until), outcome }],
             (at(10), at(20)),
@@ -78,19 +89,23 @@ mod tests {
 
     #[test]
     fn finished_or_refused_actions_have_no_impact() {
-        let moves = OperatorImpact { migrates: true, ..OperatorImpact::default() };
-        assert_eq!(impact_of(JobKind::Migrate, 1, (8, 11), CommandOutcome::Done), moves);
-        assert_eq!(impact_of(JobKind::Drain, 4, (8, 11), CommandOutcome::Failed), moves);
-        assert_eq!(impact_of(JobKind::Migrate, 1, (8, 9), CommandOutcome::Unknown), moves, "it may still be running");
+        let moves = OperatorImpactOnGuest { migrates: true, ..OperatorImpactOnGuest::default() };
+        assert_eq!(impact_of(OperatorJobKind::Migrate, 1, (8, 11), CliRunOutcome::Done), moves);
+        assert_eq!(impact_of(OperatorJobKind::Drain, 4, (8, 11), CliRunOutcome::Failed), moves);
+        assert_eq!(
+            impact_of(OperatorJobKind::Migrate, 1, (8, 9), CliRunOutcome::Unknown),
+            moves,
+            "it may still be running"
+        );
         for (guest, time, outcome) in [
-            (1, (8, 9), CommandOutcome::Done),
-            (1, (21, 22), CommandOutcome::Done),
-            (1, (8, 11), CommandOutcome::Refused),
-            (2, (8, 11), CommandOutcome::Done),
+            (1, (8, 9), CliRunOutcome::Done),
+            (1, (21, 22), CliRunOutcome::Done),
+            (1, (8, 11), CliRunOutcome::Refused),
+            (2, (8, 11), CliRunOutcome::Done),
         ] {
             assert_eq!(
-                impact_of(JobKind::Migrate, guest, time, outcome),
-                OperatorImpact::default(),
+                impact_of(OperatorJobKind::Migrate, guest, time, outcome),
+                OperatorImpactOnGuest::default(),
                 "{guest} {time:?} {outcome:?}"
             );
         }
@@ -98,11 +113,11 @@ mod tests {
 
     #[test]
     fn requested_restart_counts_at_any_time() {
-        assert!(impact_of(JobKind::Restart, 1, (1, 2), CommandOutcome::Done).restarts);
-        assert!(!impact_of(JobKind::Restart, 2, (1, 2), CommandOutcome::Done).restarts);
-        let undisturbed = |time| impact_of(JobKind::Restart, 1, time, CommandOutcome::Done).undisturbed_restarts;
+        assert!(impact_of(OperatorJobKind::Restart, 1, (1, 2), CliRunOutcome::Done).restarts);
+        assert!(!impact_of(OperatorJobKind::Restart, 2, (1, 2), CliRunOutcome::Done).restarts);
+        let undisturbed = |time| impact_of(OperatorJobKind::Restart, 1, time, CliRunOutcome::Done).undisturbed_restarts;
         assert_eq!([(1, 2), (9, 11)].map(undisturbed), [Some(1), None]);
-        assert!(!impact_of(JobKind::RemoveReplica, 1, (12, 13), CommandOutcome::Done).reprotects);
-        assert!(impact_of(JobKind::Protect, 1, (12, 13), CommandOutcome::Done).reprotects);
+        assert!(!impact_of(OperatorJobKind::RemoveReplica, 1, (12, 13), CliRunOutcome::Done).reprotects);
+        assert!(impact_of(OperatorJobKind::Protect, 1, (12, 13), CliRunOutcome::Done).reprotects);
     }
 }

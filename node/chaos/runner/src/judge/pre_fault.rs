@@ -3,9 +3,9 @@
 use pollux_state::chaos::FaultKind;
 
 use crate::{
-    cluster::views::{Secondary, Vm},
-    judge::operator_actions::OperatorImpact,
-    lab::guests::{LabGuest, Protection},
+    cluster::cli_json::{Secondary, Vm},
+    judge::operator_actions::OperatorImpactOnGuest,
+    lab::guests::{LabGuest, LabGuestProtection},
 };
 
 /// The state of one guest just before a fault.
@@ -14,7 +14,7 @@ pub struct PreFaultState {
     /// The node that ran it; empty: none did.
     pub node: String,
     /// The wanted protection, which an operator may have changed for a while.
-    pub protection: Protection,
+    pub protection: LabGuestProtection,
     /// Its lockstep secondary was fully synced and could take over.
     pub paired: bool,
 }
@@ -31,9 +31,9 @@ impl PreFaultState {
     #[must_use]
     pub fn from_vm(vm: &Vm) -> Self {
         let protection = match vm.protection.as_str() {
-            "lockstep" => Protection::Lockstep,
-            "restart" => Protection::Restart,
-            _ => Protection::None,
+            "lockstep" => LabGuestProtection::Lockstep,
+            "restart" => LabGuestProtection::Restart,
+            _ => LabGuestProtection::None,
         };
         // A secondary that is leaving without a successor may go at any moment.
         let stays = |secondary: &Secondary| secondary.protects && (!secondary.leaves || secondary.successor.is_some());
@@ -42,30 +42,34 @@ impl PreFaultState {
 
     /// The protection that it had all the time, and the reason why that was less than wanted.
     #[must_use]
-    pub fn effective_protection(&self, impact: OperatorImpact) -> (Protection, Option<&'static str>) {
-        let OperatorImpact { restarts, migrates, moves_replica, reprotects, .. } = impact;
+    pub fn effective_protection(&self, impact: OperatorImpactOnGuest) -> (LabGuestProtection, Option<&'static str>) {
+        let OperatorImpactOnGuest { restarts, migrates, moves_replica, reprotects, .. } = impact;
         let reprotects = reprotects || moves_replica;
         match self.protection {
-            _ if restarts => (Protection::None, Some("an operator restarted it")),
-            Protection::Lockstep if self.can_fail_over(impact) => (Protection::Lockstep, None),
-            Protection::Lockstep if migrates && reprotects => {
-                (Protection::Restart, Some("its protection was changing"))
+            _ if restarts => (LabGuestProtection::None, Some("an operator restarted it")),
+            LabGuestProtection::Lockstep if self.can_fail_over(impact) => (LabGuestProtection::Lockstep, None),
+            LabGuestProtection::Lockstep if migrates && reprotects => {
+                (LabGuestProtection::Restart, Some("its protection was changing"))
             }
-            Protection::Lockstep if migrates => (Protection::Restart, Some("it was migrating")),
-            Protection::Lockstep if reprotects => (Protection::None, Some("its protection was changing")),
-            Protection::Lockstep => (Protection::Restart, Some("it was not protected yet")),
-            Protection::Restart if reprotects => (Protection::None, Some("its protection was changing")),
-            Protection::Restart | Protection::None => (self.protection, None),
+            LabGuestProtection::Lockstep if migrates => (LabGuestProtection::Restart, Some("it was migrating")),
+            LabGuestProtection::Lockstep if reprotects => {
+                (LabGuestProtection::None, Some("its protection was changing"))
+            }
+            LabGuestProtection::Lockstep => (LabGuestProtection::Restart, Some("it was not protected yet")),
+            LabGuestProtection::Restart if reprotects => {
+                (LabGuestProtection::None, Some("its protection was changing"))
+            }
+            LabGuestProtection::Restart | LabGuestProtection::None => (self.protection, None),
         }
     }
 
     /// True if this fault kind or an operator justifies a reboot. `is_hit`: the fault targeted the VM or its node.
     #[must_use]
-    pub fn may_boot(&self, kind: FaultKind, is_hit: bool, impact: OperatorImpact) -> bool {
-        let OperatorImpact { restarts, migrates, moves_replica, reprotects, .. } = impact;
+    pub fn may_boot(&self, kind: FaultKind, is_hit: bool, impact: OperatorImpactOnGuest) -> bool {
+        let OperatorImpactOnGuest { restarts, migrates, moves_replica, reprotects, .. } = impact;
         let was_there = is_hit || migrates;
         // Only these are started elsewhere while their host may live.
-        let is_started_elsewhere = self.protection != Protection::None || reprotects || moves_replica;
+        let is_started_elsewhere = self.protection != LabGuestProtection::None || reprotects || moves_replica;
         let boots = match kind {
             FaultKind::Kill | FaultKind::Reset => was_there,
             // The fault was done to the VM itself.
@@ -85,7 +89,7 @@ impl PreFaultState {
 
     /// True if its secondary would take over.
     #[must_use]
-    pub fn can_fail_over(&self, impact: OperatorImpact) -> bool {
+    pub fn can_fail_over(&self, impact: OperatorImpactOnGuest) -> bool {
         self.paired && !impact.reprotects
     }
 }
@@ -104,10 +108,13 @@ mod tests {
         };
         assert!(paired(|_| ()));
         assert!(!paired(|vm| vm.secondary = None));
-        assert!(!paired(|vm| vm.secondary = Some(crate::cluster::views::secondary_on("n2".into()))));
+        assert!(!paired(|vm| vm.secondary = Some(crate::cluster::cli_json::secondary_on("n2".into()))));
         assert!(paired(|vm| vm.operation = Some("a move".into())));
         assert!(!paired(|vm| vm.secondary.iter_mut().for_each(|secondary| secondary.leaves = true)));
         let all = PreFaultState::all(&GUESTS, &healthy_cluster().vms);
-        assert_eq!((all[1].node.as_str(), all[1].protection, all[1].paired), ("n2", Protection::Restart, false));
+        assert_eq!(
+            (all[1].node.as_str(), all[1].protection, all[1].paired),
+            ("n2", LabGuestProtection::Restart, false)
+        );
     }
 }

@@ -2,25 +2,25 @@
 //!
 //! System tests, benchmarks and demo chapters inject their own faults, and are judged here by the same rules as a run.
 
-use pollux_probe::{blackout::BlackoutReport, ledger::LedgerReport, owners::OwnersReport};
+use pollux_probe::{blackout::BlackoutReport, ledger::AckLedgerReport, split_brain::SplitBrainReport};
 
 use crate::{
     judge::{
-        record::{OrderCheck, OwnerCheck, RoundRecord, RunRecord, VmEffect},
-        verdict::{Verdict, VerdictRule, judge_by},
+        record::{ChaosRunRecord, FaultEffectOnVm, FaultRoundRecord, LinearizabilityResult, SplitBrainCheck},
+        verdict::{ChaosVerdict, VerdictRule, judge_by},
     },
-    lab::guests::Protection,
+    lab::guests::LabGuestProtection,
 };
 
 /// The reports of those instruments that ran.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ProbeReports<'a> {
     /// Requests over TCP.
-    pub ledger: Option<&'a LedgerReport>,
+    pub ledger: Option<&'a AckLedgerReport>,
     /// Datagrams.
     pub datagrams: Option<&'a BlackoutReport>,
     /// The nodes that emitted its frames.
-    pub owners: Option<&'a OwnersReport>,
+    pub owners: Option<&'a SplitBrainReport>,
 }
 
 impl ProbeReports<'_> {
@@ -28,16 +28,19 @@ impl ProbeReports<'_> {
     ///
     /// # Errors
     /// The verdict is not PASS. The text has the verdict and its reasons.
-    pub fn judge(&self, vm: &str, boot: Option<&str>) -> Result<(), (Verdict, String)> {
-        let round =
-            RoundRecord { effects: vec![self.effect(vm, boot)], open: self.idle_probes(), ..RoundRecord::default() };
+    pub fn judge(&self, vm: &str, boot: Option<&str>) -> Result<(), (ChaosVerdict, String)> {
+        let round = FaultRoundRecord {
+            effects: vec![self.effect(vm, boot)],
+            open: self.idle_probes(),
+            ..FaultRoundRecord::default()
+        };
         let rules =
             [VerdictRule::OneOwner, VerdictRule::NothingLost, VerdictRule::NoUnexpectedReboot, VerdictRule::ChecksMade];
-        let judgement = judge_by(&rules, &RunRecord { rounds: vec![round], ..RunRecord::default() });
+        let judgement = judge_by(&rules, &ChaosRunRecord { rounds: vec![round], ..ChaosRunRecord::default() });
         let reasons: Vec<String> = judgement.findings.into_iter().map(|finding| finding.what).collect();
         match judgement.verdict {
-            Verdict::Pass => Ok(()),
-            verdict @ (Verdict::Inconclusive | Verdict::Fail) => {
+            ChaosVerdict::Pass => Ok(()),
+            verdict @ (ChaosVerdict::Inconclusive | ChaosVerdict::Fail) => {
                 Err((verdict, format!("{}  {}", verdict.as_str(), reasons.join("; "))))
             }
         }
@@ -56,23 +59,23 @@ impl ProbeReports<'_> {
         evidence.into_iter().flatten().next()
     }
 
-    fn effect(&self, vm: &str, boot: Option<&str>) -> VmEffect {
+    fn effect(&self, vm: &str, boot: Option<&str>) -> FaultEffectOnVm {
         let of_ledger = self.ledger.into_iter().flat_map(|it| &it.boot_ids);
         let mut others: Vec<&String> =
             of_ledger.chain(self.datagrams.into_iter().flat_map(|it| &it.boot_ids)).collect();
         others.retain(|seen| Some(seen.as_str()) != boot);
         others.sort_unstable();
         others.dedup();
-        VmEffect {
+        FaultEffectOnVm {
             vm: vm.to_owned(),
-            protection: Protection::None,
+            protection: LabGuestProtection::None,
             excuse: None,
             hit: true,
-            owners: self.split_brain().map_or(OwnerCheck::One, OwnerCheck::Two),
+            owners: self.split_brain().map_or(SplitBrainCheck::One, SplitBrainCheck::Two),
             stays: Vec::new(),
             answers: self.ledger.map(|it| it.acked),
             lost: self.ledger.filter(|_| boot.is_some()).map(describe_losses).unwrap_or_default(),
-            order: OrderCheck::default(),
+            order: LinearizabilityResult::default(),
             boots: u32::try_from(others.len()).unwrap_or(u32::MAX),
             may_boot: boot.is_none(),
             silence: None,
@@ -94,7 +97,7 @@ impl ProbeReports<'_> {
 
 /// A message for each kind of loss within one boot of a guest.
 #[must_use]
-pub fn describe_losses(ledger: &LedgerReport) -> Vec<String> {
+pub fn describe_losses(ledger: &AckLedgerReport) -> Vec<String> {
     let kinds = [
         (ledger.lost_acks.max(ledger.regressions), "acknowledged requests were lost"),
         (ledger.unverified, "acknowledged requests could not be read back"),
@@ -107,14 +110,14 @@ pub fn describe_losses(ledger: &LedgerReport) -> Vec<String> {
 mod tests {
     use super::*;
 
-    type Reports = (LedgerReport, BlackoutReport, OwnersReport);
+    type Reports = (AckLedgerReport, BlackoutReport, SplitBrainReport);
 
     /// The verdict on healthy reports with one change applied.
     fn judge_with(boot: Option<&str>, mutate: fn(&mut Reports)) -> String {
         let mut reports = (
-            LedgerReport { acked: 9, boot_ids: ["b1".to_owned()].into(), ..LedgerReport::default() },
+            AckLedgerReport { acked: 9, boot_ids: ["b1".to_owned()].into(), ..AckLedgerReport::default() },
             BlackoutReport { answered: 9, boot_ids: ["b1".to_owned()].into(), ..BlackoutReport::default() },
-            OwnersReport { owners_max: 1, ..OwnersReport::default() },
+            SplitBrainReport { owners_max: 1, ..SplitBrainReport::default() },
         );
         mutate(&mut reports);
         let observed = ProbeReports { ledger: Some(&reports.0), datagrams: Some(&reports.1), owners: Some(&reports.2) };
@@ -148,7 +151,7 @@ mod tests {
         assert_eq!(judge_with(None, |it| it.2.owners_max = 0), "INCONCLUSIVE  no node emitted a frame");
         assert_eq!(
             ProbeReports::default().judge("web", None).map_err(|(verdict, _)| verdict),
-            Err(Verdict::Inconclusive)
+            Err(ChaosVerdict::Inconclusive)
         );
     }
 }

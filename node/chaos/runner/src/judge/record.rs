@@ -5,12 +5,12 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::lab::guests::Protection;
+use crate::lab::guests::LabGuestProtection;
 
 /// All observations of a run.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct RunRecord {
+pub struct ChaosRunRecord {
     /// Version of the program.
     pub version: String,
     /// Place of the run, such as `a lab of 3 nodes`.
@@ -28,11 +28,11 @@ pub struct RunRecord {
     /// Names of the nodes.
     pub nodes: Vec<String>,
     /// VMs that were watched.
-    pub vms: Vec<RecordedVm>,
+    pub vms: Vec<WatchedVmRecord>,
     /// The VMs are the user's own: only their availability is probed, and only canaries can reveal lost requests.
     pub users_own: bool,
     /// Faults in their order, each with its effects.
-    pub rounds: Vec<RoundRecord>,
+    pub rounds: Vec<FaultRoundRecord>,
     /// Reason for an early end.
     #[serde(with = "stable_reason")]
     pub stopped: Option<String>,
@@ -65,28 +65,28 @@ impl Default for OutageLimits {
 impl OutageLimits {
     /// The outage limit for this protection mode, in milliseconds. An unprotected VM waits for its host indefinitely.
     #[must_use]
-    pub const fn outage_ms(&self, protection: Protection) -> Option<u64> {
+    pub const fn outage_ms(&self, protection: LabGuestProtection) -> Option<u64> {
         match protection {
-            Protection::Lockstep => Some(self.lockstep_ms),
-            Protection::Restart => Some(self.restart_ms),
-            Protection::None => None,
+            LabGuestProtection::Lockstep => Some(self.lockstep_ms),
+            LabGuestProtection::Restart => Some(self.restart_ms),
+            LabGuestProtection::None => None,
         }
     }
 }
 
 /// A VM that was watched.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RecordedVm {
+pub struct WatchedVmRecord {
     /// Its name.
     pub name: String,
     /// Its configured protection.
-    pub protection: Protection,
+    pub protection: LabGuestProtection,
 }
 
 /// One fault and the recovery from it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct RoundRecord {
+pub struct FaultRoundRecord {
     /// Number, from 1.
     pub number: u32,
     /// The fault as the scenario has it, such as `kill leader 12s`.
@@ -104,11 +104,11 @@ pub struct RoundRecord {
     /// Why it did not take effect.
     pub missed: Option<String>,
     /// Recovery of the cluster.
-    pub again: RecoveryResult,
+    pub again: PostFaultRecoveryResult,
     /// Linearizability of the labels that clients write and read through all nodes.
-    pub labels: OrderCheck,
+    pub labels: LinearizabilityResult,
     /// Effects on the VMs.
-    pub effects: Vec<VmEffect>,
+    pub effects: Vec<FaultEffectOnVm>,
     /// Violations of other guarantees, one message each.
     pub broken: Vec<String>,
     /// Checks that could not be made, a sentence each.
@@ -118,7 +118,7 @@ pub struct RoundRecord {
 /// Recovery of the cluster after a fault.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum RecoveryResult {
+pub enum PostFaultRecoveryResult {
     /// Every VM was protected again so many milliseconds after the end of the fault.
     After(u64),
     /// Something was still wrong when the wait ended.
@@ -130,11 +130,11 @@ pub enum RecoveryResult {
 
 /// Effects of a fault on one VM.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct VmEffect {
+pub struct FaultEffectOnVm {
     /// Name of the VM.
     pub vm: String,
     /// Its effective protection. A migrating VM, for example, is not in lockstep at that moment.
-    pub protection: Protection,
+    pub protection: LabGuestProtection,
     /// Why it had less protection than configured.
     #[serde(default, with = "stable_reason")]
     pub excuse: Option<String>,
@@ -142,7 +142,7 @@ pub struct VmEffect {
     pub hit: bool,
     /// Owners, as seen from outside.
     #[serde(default)]
-    pub owners: OwnerCheck,
+    pub owners: SplitBrainCheck,
     /// Nodes that emitted its frames, in order. The first may predate the fault.
     #[serde(default)]
     pub stays: Vec<VmSighting>,
@@ -154,7 +154,7 @@ pub struct VmEffect {
     pub lost: Vec<String>,
     /// Linearizability of values that several clients write and read concurrently.
     #[serde(default)]
-    pub order: OrderCheck,
+    pub order: LinearizabilityResult,
     /// Number of reboots.
     #[serde(default)]
     pub boots: u32,
@@ -169,7 +169,7 @@ pub struct VmEffect {
 /// The result of a linearizability check.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct OrderCheck {
+pub struct LinearizabilityResult {
     /// Number of responses checked; 0 if there were no requests.
     pub answers: u64,
     /// Violations, one message per register.
@@ -179,7 +179,7 @@ pub struct OrderCheck {
 /// Owners of a VM, as seen from outside.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum OwnerCheck {
+pub enum SplitBrainCheck {
     /// There was never more than one.
     One,
     /// There were two at once, with the times and nodes.
@@ -249,12 +249,12 @@ mod tests {
 
     #[test]
     fn fixed_reasons_keep_their_json_values() {
-        let mut record: RunRecord = serde_json::from_str(include_str!("../../examples/fail.json")).unwrap();
+        let mut record: ChaosRunRecord = serde_json::from_str(include_str!("../../examples/fail.json")).unwrap();
         record.stopped = Some("interrupted".into());
         record.rounds[0].effects[0].excuse = Some("it was migrating".into());
         let json = serde_json::to_value(&record).unwrap();
         assert_eq!(json["stopped"], "somebody wanted an end");
         assert_eq!(json["rounds"][0]["effects"][0]["excuse"], "it was moving");
-        assert_eq!(serde_json::from_value::<RunRecord>(json).unwrap(), record);
+        assert_eq!(serde_json::from_value::<ChaosRunRecord>(json).unwrap(), record);
     }
 }

@@ -6,10 +6,10 @@ use std::{
 };
 
 use crate::{
-    interrupt::Interrupt,
-    judge::record::{RoundRecord, RunRecord},
+    cancellation_flag::CancellationFlag,
+    judge::record::{ChaosRunRecord, FaultRoundRecord},
     observe::fdb_monitor,
-    output::{formatting::whole_ms, journal::format_elapsed, outputs, report},
+    output::{formatting::whole_ms, journal::format_elapsed, report, run_files},
     scenario::schedule::FaultScript,
 };
 
@@ -17,19 +17,19 @@ use crate::{
 const MISSED_PAUSE: Duration = Duration::from_secs(1);
 
 /// The record under construction, and the sink for progress lines.
-pub(crate) struct RunRecorder<'a> {
-    pub(crate) record: RunRecord,
+pub(crate) struct ChaosRunRecorder<'a> {
+    pub(crate) record: ChaosRunRecord,
     /// The start of the run.
     pub(crate) started: Instant,
     /// Prints a line.
     pub(crate) print: &'a dyn Fn(&str),
 }
 
-impl<'a> RunRecorder<'a> {
+impl<'a> ChaosRunRecorder<'a> {
     /// Starts the clock, and stamps the record with the version and the start time.
-    pub(crate) fn start(record: RunRecord, print: &'a dyn Fn(&str)) -> Self {
+    pub(crate) fn start(record: ChaosRunRecord, print: &'a dyn Fn(&str)) -> Self {
         let (version, began_ms) = (env!("CARGO_PKG_VERSION").to_owned(), fdb_monitor::now_ms());
-        Self { record: RunRecord { version, began_ms, ..record }, started: Instant::now(), print }
+        Self { record: ChaosRunRecord { version, began_ms, ..record }, started: Instant::now(), print }
     }
 
     pub(crate) fn now_ms(&self) -> u64 {
@@ -42,20 +42,20 @@ impl<'a> RunRecorder<'a> {
     }
 
     /// Prints and records a round.
-    pub(crate) fn add(&mut self, round: RoundRecord) {
+    pub(crate) fn add(&mut self, round: FaultRoundRecord) {
         (self.print)(&report::line(&round, &self.record.limits));
         self.record.rounds.push(round);
     }
 
     /// Records a fault without a target, and pauses before the next one.
-    pub(crate) fn skip_round(&mut self, round: RoundRecord, interrupt: &Interrupt) {
-        self.add(RoundRecord { at_ms: self.now_ms(), ..round });
+    pub(crate) fn skip_round(&mut self, round: FaultRoundRecord, interrupt: &CancellationFlag) {
+        self.add(FaultRoundRecord { at_ms: self.now_ms(), ..round });
         interrupt.sleep(MISSED_PAUSE);
     }
 
     /// Saves the scenario as resolved so far, so that it outlives this process.
     pub(crate) fn save(&self, out: &Path, script: Option<&FaultScript>) {
-        if let Err(error) = outputs::write_scenario(out, script) {
+        if let Err(error) = run_files::write_scenario(out, script) {
             self.progress(&format!("cannot save the scenario: {error:#}"));
         }
     }
@@ -65,14 +65,16 @@ impl<'a> RunRecorder<'a> {
         match self.record.rounds.last_mut() {
             Some(last) => last.broken.extend(broken),
             None if broken.is_empty() => {}
-            None => {
-                self.record.rounds.push(RoundRecord { fault: "no fault".to_owned(), broken, ..RoundRecord::default() })
-            }
+            None => self.record.rounds.push(FaultRoundRecord {
+                fault: "no fault".to_owned(),
+                broken,
+                ..FaultRoundRecord::default()
+            }),
         }
     }
 
     /// The record of a run that is over, with so many faults of its scenario left.
-    pub(crate) fn close(mut self, left: usize) -> RunRecord {
+    pub(crate) fn close(mut self, left: usize) -> ChaosRunRecord {
         if self.record.stopped.is_none() && left > 0 {
             self.record.open.push(format!("{left} faults of the scenario were not run"));
         }

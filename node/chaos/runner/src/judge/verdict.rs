@@ -14,7 +14,7 @@ mod rules;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    judge::record::{RoundRecord, RunRecord},
+    judge::record::{ChaosRunRecord, FaultRoundRecord},
     output::formatting::format_count,
 };
 
@@ -23,7 +23,7 @@ pub use rules::VerdictRule;
 /// The verdict on a run. The worst of several is the greatest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Verdict {
+pub enum ChaosVerdict {
     /// Every rule was checked, and none was violated.
     Pass,
     /// The cluster violated no rule, but too little was checked.
@@ -32,7 +32,7 @@ pub enum Verdict {
     Fail,
 }
 
-impl Verdict {
+impl ChaosVerdict {
     /// In one word.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
@@ -56,7 +56,7 @@ impl Verdict {
 
 /// A broken rule.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Finding {
+pub struct ChaosRuleViolation {
     /// The rule.
     pub rule: VerdictRule,
     /// Number of the round; `None`: it is about the whole run.
@@ -71,30 +71,30 @@ pub struct Finding {
 
 /// The verdict with its reasons.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Judgement {
+pub struct ChaosVerdictWithReasons {
     /// The verdict.
-    pub verdict: Verdict,
+    pub verdict: ChaosVerdict,
     /// Broken rules: those about the cluster first, each kind in the order of the run.
-    pub findings: Vec<Finding>,
+    pub findings: Vec<ChaosRuleViolation>,
     /// Each rule, with the number of times that it was checked.
     pub checks: Vec<(VerdictRule, u64)>,
 }
 
 /// Judges a run by all rules.
 #[must_use]
-pub fn judge(record: &RunRecord) -> Judgement {
+pub fn judge(record: &ChaosRunRecord) -> ChaosVerdictWithReasons {
     judge_by(&VerdictRule::ALL, record)
 }
 
 /// Judges one round, as if the run had no other.
 #[must_use]
-pub fn judge_round(record: &RunRecord, round: &RoundRecord) -> Judgement {
-    let RunRecord { limits, users_own, .. } = *record;
-    judge(&RunRecord { limits, users_own, rounds: vec![round.clone()], ..RunRecord::default() })
+pub fn judge_round(record: &ChaosRunRecord, round: &FaultRoundRecord) -> ChaosVerdictWithReasons {
+    let ChaosRunRecord { limits, users_own, .. } = *record;
+    judge(&ChaosRunRecord { limits, users_own, rounds: vec![round.clone()], ..ChaosRunRecord::default() })
 }
 
 /// Judges a run by some rules.
-pub(crate) fn judge_by(rules: &[VerdictRule], record: &RunRecord) -> Judgement {
+pub(crate) fn judge_by(rules: &[VerdictRule], record: &ChaosRunRecord) -> ChaosVerdictWithReasons {
     let (mut findings, mut checks) = (Vec::new(), Vec::new());
     for rule in rules {
         let checked = rule.check(record);
@@ -102,19 +102,19 @@ pub(crate) fn judge_by(rules: &[VerdictRule], record: &RunRecord) -> Judgement {
         findings.extend(checked.findings);
     }
     let verdict = if findings.iter().any(|finding| finding.rule.is_about_cluster()) {
-        Verdict::Fail
+        ChaosVerdict::Fail
     } else if findings.is_empty() {
-        Verdict::Pass
+        ChaosVerdict::Pass
     } else {
-        Verdict::Inconclusive
+        ChaosVerdict::Inconclusive
     };
-    Judgement { verdict, findings, checks }
+    ChaosVerdictWithReasons { verdict, findings, checks }
 }
 
-impl Judgement {
+impl ChaosVerdictWithReasons {
     /// The reason in one line: the first broken rule, or the figures of a run that passed.
     #[must_use]
-    pub fn reason(&self, record: &RunRecord) -> String {
+    pub fn reason(&self, record: &ChaosRunRecord) -> String {
         if let Some(first) = self.findings.first() {
             let more = match self.findings.len() - 1 {
                 0 => String::new(),

@@ -12,7 +12,7 @@ pub const KERNEL_OPTIONS: &str = "console=ttyS0 quiet cryptomgr.notests";
 /// A VM's protection against host failure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Protection {
+pub enum LabGuestProtection {
     /// A secondary takes over.
     Lockstep,
     /// Another node starts it.
@@ -21,7 +21,7 @@ pub enum Protection {
     None,
 }
 
-impl Protection {
+impl LabGuestProtection {
     /// As `pollux vm protect` takes it.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
@@ -39,18 +39,18 @@ pub struct LabGuest {
     /// Its name.
     pub name: &'static str,
     /// Its protection, which an operator may change for a while.
-    pub protection: Protection,
+    pub protection: LabGuestProtection,
     /// Nodes with a replica of its volume at first; it is created on the first of them.
     pub nodes: &'static [u8],
 }
 
 /// All of them.
 pub const GUESTS: [LabGuest; 5] = [
-    LabGuest { name: "c-lockstep", protection: Protection::Lockstep, nodes: &[1, 2, 3] },
-    LabGuest { name: "c-restart1", protection: Protection::Restart, nodes: &[2, 3] },
-    LabGuest { name: "c-restart2", protection: Protection::Restart, nodes: &[3, 1, 2] },
-    LabGuest { name: "c-none1", protection: Protection::None, nodes: &[3, 1] },
-    LabGuest { name: "c-none2", protection: Protection::None, nodes: &[1, 2] },
+    LabGuest { name: "c-lockstep", protection: LabGuestProtection::Lockstep, nodes: &[1, 2, 3] },
+    LabGuest { name: "c-restart1", protection: LabGuestProtection::Restart, nodes: &[2, 3] },
+    LabGuest { name: "c-restart2", protection: LabGuestProtection::Restart, nodes: &[3, 1, 2] },
+    LabGuest { name: "c-none1", protection: LabGuestProtection::None, nodes: &[3, 1] },
+    LabGuest { name: "c-none2", protection: LabGuestProtection::None, nodes: &[1, 2] },
 ];
 
 /// Number of guests in a lab without an operator: one per protection mode.

@@ -1,9 +1,9 @@
 //! A temporary lab with its pools and guests.
 
-pub mod disks;
+pub mod guest_hardware_variants;
 pub mod guests;
-pub mod hardware;
-pub mod nodes;
-pub(crate) mod sweeper;
+pub mod node_cli;
+pub mod pool_directories;
+pub(crate) mod teardown_watchdog;
 pub mod temp_lab;
 pub mod testbed;

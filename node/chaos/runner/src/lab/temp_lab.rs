@@ -8,15 +8,15 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, ensure};
-use pollux_lab::{Lab, LabConfig, LabDaemon, LabError, LabName, leftovers};
+use pollux_lab::{Lab, LabConfig, LabDaemonProgram, LabError, LabName, leftovers};
 
-use crate::lab::sweeper::Sweeper;
+use crate::lab::teardown_watchdog::LabTeardownWatchdog;
 
 /// A lab that is torn down on drop, or when this process is killed.
 #[derive(Debug)]
 pub struct TempLab {
     lab: Lab,
-    sweeper: Sweeper,
+    sweeper: LabTeardownWatchdog,
     is_down: bool,
 }
 
@@ -43,8 +43,9 @@ impl TempLab {
         // Unique among the labs of this machine.
         let name = format!("c{}x{}", process::id(), COUNT.fetch_add(1, Ordering::Relaxed));
         let name: LabName = name.parse()?;
-        let sweeper = Sweeper::spawn(program, &name).context("cannot start `setsid`; install util-linux")?;
-        let daemon = LabDaemon::Pollux(program.to_owned());
+        let sweeper =
+            LabTeardownWatchdog::spawn(program, &name).context("cannot start `setsid`; install util-linux")?;
+        let daemon = LabDaemonProgram::Pollux(program.to_owned());
         let lab = make(&LabConfig { name, nodes, daemon, dir })?;
         Ok(Self { lab, sweeper, is_down: false })
     }

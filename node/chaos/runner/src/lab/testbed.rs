@@ -7,28 +7,28 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, anyhow, ensure};
-use pollux_lab::{DaemonState, formation_timeout};
+use pollux_lab::{LabDaemonState, formation_timeout};
 
 use crate::{
+    cancellation_flag::CancellationFlag,
+    child_process::run_checked,
     cluster::{
+        cli_json::Vm,
         inventory::{EXTRA_VOLUME, POOLS, to_args},
-        views::Vm,
     },
-    command::run_checked,
-    inject::outcome::{self, CommandOutcome},
-    interrupt::Interrupt,
+    inject::cli_outcome::{self, CliRunOutcome},
     lab::{
-        disks::PoolDisks,
+        guest_hardware_variants::{GuestHardwareVariant, Hardware},
         guests::{GUESTS, KERNEL_OPTIONS, LabGuest, MEMORY, address, guests, node},
-        hardware::{GuestFeature, Hardware},
-        nodes::LabNodes,
+        node_cli::LabNodes,
+        pool_directories::LabPoolDirectories,
         temp_lab::TempLab,
     },
     observe::{
         fdb_monitor::FdbMonitor,
-        guest_monitor::{GuestMonitor, wait_for_guest},
-        labels::LabelClients,
-        viewer::Viewer,
+        guest_monitor::{GuestProbeSet, wait_for_guest},
+        label_linearizability::LabelLinearizabilityProbe,
+        vnc_viewer::ReconnectingVncViewer,
     },
 };
 
@@ -62,7 +62,7 @@ pub struct TestbedConfig {
 }
 
 impl TestbedConfig {
-    fn has(&self, guest: usize, feature: GuestFeature) -> bool {
+    fn has(&self, guest: usize, feature: GuestHardwareVariant) -> bool {
         self.hardware.get(guest).is_some_and(|hardware| hardware.contains(&feature))
     }
 }
@@ -73,12 +73,12 @@ pub struct ChaosTestbed {
     /// Its guests.
     pub guests: &'static [LabGuest],
     /// One monitor per guest.
-    pub monitors: Vec<GuestMonitor>,
-    viewers: Vec<Viewer>,
+    pub monitors: Vec<GuestProbeSet>,
+    viewers: Vec<ReconnectingVncViewer>,
     /// Monitors the switch between the guests and their clients.
     pub fdb: FdbMonitor,
     /// Label clients on all nodes.
-    pub users: LabelClients,
+    pub users: LabelLinearizabilityProbe,
     /// The nodes.
     pub nodes: LabNodes,
     /// The size of each guest's volume, in bytes, as far as an operator was told that it has grown.
@@ -87,7 +87,7 @@ pub struct ChaosTestbed {
     pub is_busy: bool,
     /// The lab. Dropped before the disks, which its daemons use.
     pub lab: TempLab,
-    pub(crate) disks: PoolDisks,
+    pub(crate) disks: LabPoolDirectories,
 }
 
 impl ChaosTestbed {
@@ -95,14 +95,15 @@ impl ChaosTestbed {
     ///
     /// # Errors
     /// Something cannot be created or does not come up, or the run is interrupted.
-    pub fn set_up(config: &TestbedConfig, started: Instant, interrupt: &Interrupt) -> Result<Self> {
+    pub fn set_up(config: &TestbedConfig, started: Instant, interrupt: &CancellationFlag) -> Result<Self> {
         let guests = guests(config.vms);
-        let disks = PoolDisks::create(&config.pools_dir, config.nodes, config.snapshots)?;
+        let disks = LabPoolDirectories::create(&config.pools_dir, config.nodes, config.snapshots)?;
         let lab = TempLab::up(&config.program, config.nodes)?;
         let fdb = FdbMonitor::start(&lab.switch_namespace()).context("cannot start `bridge`; install iproute2")?;
         let hosts: Result<Vec<_>, _> = (1..=config.nodes).map(|number| lab.host(&node(number))).collect();
         let nodes = LabNodes::new(hosts?, guests, interrupt);
-        let users = LabelClients::start(nodes.hosts(), started).context("cannot start the label clients")?;
+        let users =
+            LabelLinearizabilityProbe::start(nodes.hosts(), started).context("cannot start the label clients")?;
         let (monitors, sizes, is_busy) = (Vec::new(), [0; GUESTS.len()], config.busy);
         let mut testbed = Self { guests, monitors, viewers: Vec::new(), fdb, users, nodes, sizes, is_busy, lab, disks };
         testbed.wait_formed(interrupt)?;
@@ -117,16 +118,18 @@ impl ChaosTestbed {
             ensure!(!interrupt.is_set(), "the run was interrupted");
             let monitor = testbed.start_guest(config, number, guest, started, interrupt);
             testbed.monitors.push(monitor.with_context(|| format!("VM {} does not come up", guest.name))?);
-            if config.has(number, GuestFeature::Viewer) {
+            if config.has(number, GuestHardwareVariant::Viewer) {
                 let sockets = testbed.nodes.hosts().iter().filter_map(pollux_lab::LabHost::socket).collect();
-                testbed.viewers.push(Viewer::attach(guest.name, sockets).context("a viewer gets no picture")?);
+                testbed
+                    .viewers
+                    .push(ReconnectingVncViewer::attach(guest.name, sockets).context("a viewer gets no picture")?);
             }
         }
         Ok(testbed)
     }
 
     /// Waits until every node sees the others, and no problem.
-    fn wait_formed(&self, interrupt: &Interrupt) -> Result<()> {
+    fn wait_formed(&self, interrupt: &CancellationFlag) -> Result<()> {
         let (started, within) = (Instant::now(), formation_timeout(self.nodes.hosts().len()));
         loop {
             let reason = match self.nodes.inventory() {
@@ -144,11 +147,11 @@ impl ChaosTestbed {
     /// Creates a guest's volumes and its VM.
     fn create(&self, config: &TestbedConfig, number: usize, guest: &LabGuest) -> Result<()> {
         let (name, home, has) = (guest.name, guest.nodes[0], |feature| config.has(number, feature));
-        let agent = if has(GuestFeature::NoAgent) { " pollux.agent=off" } else { "" };
+        let agent = if has(GuestHardwareVariant::NoAgent) { " pollux.agent=off" } else { "" };
         let append = format!("{KERNEL_OPTIONS} pollux.ip={}/24 pollux.hostname={name}{agent}", address(number));
-        let memory = if has(GuestFeature::Uefi) { UEFI_MEMORY } else { MEMORY };
+        let memory = if has(GuestHardwareVariant::Uefi) { UEFI_MEMORY } else { MEMORY };
         let mut create = to_args(&["vm", "create", name, "--node", &node(home), "--memory", memory, "--nic", "br0"]);
-        if has(GuestFeature::Uefi) {
+        if has(GuestHardwareVariant::Uefi) {
             let (volume, dir) = (format!("{name}-boot"), tempfile::tempdir_in(&config.pools_dir)?);
             let image = dir.path().join("boot.img");
             run_checked(Command::new(config.guest.with_file_name("esp")).arg(&image).args(["--append", &append]))?;
@@ -160,13 +163,16 @@ impl ChaosTestbed {
                 ["vmlinuz", "initrd.img"].map(|file| config.guest.join(file).to_string_lossy().into_owned());
             create.extend(to_args(&["--kernel", &kernel, "--initrd", &initrd, "--append", &append]));
         }
-        let extra = has(GuestFeature::ExtraDisk).then(|| (format!("{name}-more"), EXTRA_SIZE, &[1, 2, 3][..]));
+        let extra = has(GuestHardwareVariant::ExtraDisk).then(|| (format!("{name}-more"), EXTRA_SIZE, &[1, 2, 3][..]));
         for (volume, size, nodes) in [(guest.volume(), SIZE, guest.nodes)].into_iter().chain(extra) {
             self.run_checked(0, &create_volume(&volume, size, nodes))?;
             create.extend(to_args(&["--volume", &volume]));
         }
-        let flags =
-            [(GuestFeature::TwoVcpus, "--vcpus=2"), (GuestFeature::Screen, "--screen"), (GuestFeature::Tpm, "--tpm")];
+        let flags = [
+            (GuestHardwareVariant::TwoVcpus, "--vcpus=2"),
+            (GuestHardwareVariant::Screen, "--screen"),
+            (GuestHardwareVariant::Tpm, "--tpm"),
+        ];
         create.extend(flags.into_iter().filter(|(feature, _)| has(*feature)).map(|(_, flag)| flag.to_owned()));
         self.run_checked(usize::from(home) - 1, &create)
     }
@@ -177,17 +183,18 @@ impl ChaosTestbed {
         number: usize,
         guest: &LabGuest,
         started: Instant,
-        interrupt: &Interrupt,
-    ) -> Result<GuestMonitor> {
+        interrupt: &CancellationFlag,
+    ) -> Result<GuestProbeSet> {
         self.create(config, number, guest)?;
-        let (address, disk) = (address(number), if config.has(number, GuestFeature::Uefi) { "vdb" } else { "vda" });
+        let (address, disk) =
+            (address(number), if config.has(number, GuestHardwareVariant::Uefi) { "vdb" } else { "vda" });
         let lan = self.lab.host("lan")?;
         wait_for_guest(&lan, address, interrupt, |_| true)?;
         // The wait for a healthy cluster covers this.
         self.run_checked(0, &to_args(&["vm", "protect", guest.name, guest.protection.as_str(), "--detach"]))?;
         let vm: Vm = self.nodes.query(0, &["vm", "show", guest.name])?;
         let mac = vm.nics.first().map(|nic| nic.mac.clone()).context("it has no NIC")?;
-        let mut monitor = GuestMonitor::start(&lan, address, &mac, disk, started)?;
+        let mut monitor = GuestProbeSet::start(&lan, address, &mac, disk, started)?;
         let errors = monitor.check_integrity(0, interrupt);
         ensure!(errors.is_empty(), "{}", errors.join("; "));
         // The first boot is not a reboot.
@@ -199,8 +206,8 @@ impl ChaosTestbed {
         let line = args.join(" ");
         let output = self.nodes.run(via, args)?;
         let (outcome, reason) =
-            outcome::classify(args, &output).map_err(|reason| anyhow!("`pollux {line}`: {reason}"))?;
-        ensure!(outcome == CommandOutcome::Done, "`pollux {line}`: {reason}");
+            cli_outcome::classify(args, &output).map_err(|reason| anyhow!("`pollux {line}`: {reason}"))?;
+        ensure!(outcome == CliRunOutcome::Done, "`pollux {line}`: {reason}");
         Ok(())
     }
 
@@ -208,7 +215,7 @@ impl ChaosTestbed {
     #[must_use]
     pub fn stopped_node(&self) -> Option<String> {
         let nodes = self.lab.status().ok()?.nodes;
-        nodes.into_iter().find(|node| node.daemon == DaemonState::Stopped).map(|node| node.name)
+        nodes.into_iter().find(|node| node.daemon == LabDaemonState::Stopped).map(|node| node.name)
     }
 
     /// Tears everything down.

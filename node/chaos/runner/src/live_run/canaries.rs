@@ -16,19 +16,19 @@ use std::{
 
 use pollux_api::{ApiError, CreateVm, ErrorCode, Phase, VmView};
 use pollux_http::client::Client;
-use pollux_probe::guest::{GuestClient, TCP_PORT, UDP_PORT};
+use pollux_probe::guest_connection::{GuestProbeConnection, TCP_PORT, UDP_PORT};
 use serde_json::json;
 
 use super::{
-    endpoints::DaemonEndpoints,
-    error::RunStopReason,
-    observer::{CanaryObserver, CanaryReport, is_watched},
+    canary_observer::{CanaryObserver, CanaryReport, is_watched},
+    daemon_endpoints::DaemonEndpoints,
+    error::ChaosRunStopReason,
 };
 use crate::{
-    interrupt::Interrupt,
+    cancellation_flag::CancellationFlag,
     lab::guests::KERNEL_OPTIONS,
-    observe::{guest_monitor::BOOT_TIMEOUT, prober},
-    scenario::scenario_file::Canary,
+    observe::{guest_monitor::BOOT_TIMEOUT, reachability_prober},
+    scenario::scenario_file::CanaryVmSpec,
 };
 
 /// The kernel option that identifies a canary. The run ID follows it.
@@ -53,7 +53,7 @@ const FREE_ADDRESS_HINT: &str = "choose a free address for `[[canary]]`";
     if self.left.is_empty() { "canaries".to_owned() } else { self.left.join(" and ") },
     self.cause.as_ref().map(ToString::to_string).unwrap_or_default()
 )]
-pub(super) struct CleanupError {
+pub(super) struct CanaryCleanupError {
     left: Vec<String>,
     #[source]
     cause: Option<ApiError>,
@@ -61,7 +61,7 @@ pub(super) struct CleanupError {
 
 /// The canaries of a run.
 #[derive(Debug)]
-pub(super) struct Canaries {
+pub(super) struct CanaryVms {
     /// The run ID.
     run: String,
     /// Some may have been created.
@@ -69,13 +69,13 @@ pub(super) struct Canaries {
     observers: Vec<CanaryObserver>,
 }
 
-impl Default for Canaries {
+impl Default for CanaryVms {
     fn default() -> Self {
         Self { run: format!("{:016x}", rand::random::<u64>()), may_exist: false, observers: Vec::new() }
     }
 }
 
-impl Canaries {
+impl CanaryVms {
     /// Creates the canaries from the small guest in directory `guest` on every host. Removes them again if one fails.
     ///
     /// # Errors
@@ -83,9 +83,9 @@ impl Canaries {
     pub(super) fn create(
         &mut self,
         endpoints: &mut DaemonEndpoints,
-        wanted: &[Canary],
+        wanted: &[CanaryVmSpec],
         guest: &Path,
-        interrupt: &Interrupt,
+        interrupt: &CancellationFlag,
     ) -> Result<(), ApiError> {
         remove_stale(endpoints, wanted)?;
         let created = wanted.iter().try_for_each(|canary| self.add(endpoints, canary, guest, interrupt));
@@ -98,13 +98,13 @@ impl Canaries {
     fn add(
         &mut self,
         endpoints: &DaemonEndpoints,
-        canary: &Canary,
+        canary: &CanaryVmSpec,
         guest: &Path,
-        interrupt: &Interrupt,
+        interrupt: &CancellationFlag,
     ) -> Result<(), ApiError> {
         let (name, ip) = (canary.name(), canary.address.ip);
         find_conflict(canary, &endpoints.vms()?).map_or(Ok(()), Err)?;
-        if prober::is_address_in_use((ip, TCP_PORT).into()) {
+        if reachability_prober::is_address_in_use((ip, TCP_PORT).into()) {
             return Err(ApiError::new(ErrorCode::AlreadyExists, format!("the address {ip} is already in use"))
                 .todo(FREE_ADDRESS_HINT));
         }
@@ -122,7 +122,8 @@ impl Canaries {
             let todo = "is `address` in the network of `bridge`, and reachable from here? From another network it needs a `gateway`";
             ApiError::new(ErrorCode::FailedPrecondition, format!("VM {name} does not respond at {ip}: {reason}")).todo(todo)
         })?;
-        let shell = GuestClient::connect(target, RESPONSE_TIMEOUT).and_then(|mut guest| guest.request("RUN true"));
+        let shell =
+            GuestProbeConnection::connect(target, RESPONSE_TIMEOUT).and_then(|mut guest| guest.request("RUN true"));
         if !shell.is_ok_and(|answer| answer.starts_with("ERR ")) {
             let reason = format!(
                 "the small guest on {} is older than this program, and would expose a shell to its network",
@@ -154,14 +155,14 @@ impl Canaries {
     ///
     /// # Errors
     /// Some remain. The error has their names and the cause.
-    pub(super) fn remove_all(&mut self, endpoints: &mut DaemonEndpoints) -> Result<(), CleanupError> {
+    pub(super) fn remove_all(&mut self, endpoints: &mut DaemonEndpoints) -> Result<(), CanaryCleanupError> {
         self.observers.clear();
         if self.may_exist { remove(endpoints, |vm| run_id(vm) == Some(self.run.as_str())) } else { Ok(()) }
     }
 }
 
 /// Removes the canaries of earlier runs, where they can be distinguished from those of an active run.
-fn remove_stale(endpoints: &mut DaemonEndpoints, wanted: &[Canary]) -> Result<(), ApiError> {
+fn remove_stale(endpoints: &mut DaemonEndpoints, wanted: &[CanaryVmSpec]) -> Result<(), ApiError> {
     let mut created: Vec<VmView> = endpoints.vms()?;
     created.retain(|vm| run_id(vm).is_some());
     if created.is_empty() {
@@ -188,18 +189,18 @@ fn remove_stale(endpoints: &mut DaemonEndpoints, wanted: &[Canary]) -> Result<()
 }
 
 /// True if nobody watches a canary any more.
-fn is_orphaned(vm: &VmView, wanted: &[Canary]) -> bool {
+fn is_orphaned(vm: &VmView, wanted: &[CanaryVmSpec]) -> bool {
     address_in(wanted, vm).is_some_and(|ip| !is_watched((ip, UDP_PORT).into()))
 }
 
 /// A canary's address, if this scenario also lists it. An address named only by a VM is never probed.
-fn address_in(wanted: &[Canary], vm: &VmView) -> Option<Ipv4Addr> {
+fn address_in(wanted: &[CanaryVmSpec], vm: &VmView) -> Option<Ipv4Addr> {
     let address = kernel_option(vm, "pollux.ip=")?;
     wanted.iter().find(|canary| canary.address.to_string() == address).map(|canary| canary.address.ip)
 }
 
 /// Switches VMs off and deletes them, until none is left.
-fn remove(endpoints: &mut DaemonEndpoints, is_target: impl Fn(&VmView) -> bool) -> Result<(), CleanupError> {
+fn remove(endpoints: &mut DaemonEndpoints, is_target: impl Fn(&VmView) -> bool) -> Result<(), CanaryCleanupError> {
     let since = Instant::now();
     loop {
         let (left, mut cause): (Vec<String>, _) = match endpoints.vms() {
@@ -215,10 +216,10 @@ fn remove(endpoints: &mut DaemonEndpoints, is_target: impl Fn(&VmView) -> bool) 
             }
         }
         if since.elapsed() > REMOVE_TIMEOUT {
-            return Err(CleanupError { left, cause });
+            return Err(CanaryCleanupError { left, cause });
         }
         // The run may have ended because of lost connections or an interrupt.
-        endpoints.reconnect(&Interrupt::default());
+        endpoints.reconnect(&CancellationFlag::default());
         thread::sleep(POLL_INTERVAL);
     }
 }
@@ -233,7 +234,7 @@ fn kernel_option<'a>(vm: &'a VmView, name: &str) -> Option<&'a str> {
 }
 
 /// The reason why a canary cannot have its name or its address among these VMs.
-fn find_conflict(canary: &Canary, vms: &[VmView]) -> Option<ApiError> {
+fn find_conflict(canary: &CanaryVmSpec, vms: &[VmView]) -> Option<ApiError> {
     let (name, ip) = (canary.name(), canary.address.ip);
     if vms.iter().any(|vm| vm.name == name) {
         let todo = format!("rename it with `pollux vm rename {name} NEW`, or remove that `[[canary]]`");
@@ -253,7 +254,7 @@ fn find_conflict(canary: &Canary, vms: &[VmView]) -> Option<ApiError> {
 }
 
 /// Builds the create request. Omitted fields take their defaults.
-fn request(canary: &Canary, guest: &Path, run: &str) -> Result<CreateVm, ApiError> {
+fn request(canary: &CanaryVmSpec, guest: &Path, run: &str) -> Result<CreateVm, ApiError> {
     let (name, address) = (canary.name(), canary.address);
     let gateway = canary.gateway.map(|gateway| format!(" pollux.gw={gateway}")).unwrap_or_default();
     let append = format!(
@@ -274,15 +275,15 @@ fn request(canary: &Canary, guest: &Path, run: &str) -> Result<CreateVm, ApiErro
 }
 
 /// Waits until the guest answers.
-fn wait_for_guest(target: SocketAddr, interrupt: &Interrupt) -> Result<(), RunStopReason> {
+fn wait_for_guest(target: SocketAddr, interrupt: &CancellationFlag) -> Result<(), ChaosRunStopReason> {
     let started = Instant::now();
     loop {
-        let Err(error) = GuestClient::wait(target, POLL_INTERVAL) else { return Ok(()) };
+        let Err(error) = GuestProbeConnection::wait(target, POLL_INTERVAL) else { return Ok(()) };
         if interrupt.is_set() {
-            return Err(RunStopReason::Interrupted);
+            return Err(ChaosRunStopReason::Interrupted);
         }
         if started.elapsed() > BOOT_TIMEOUT {
-            return Err(RunStopReason::BootTimeout(error, BOOT_TIMEOUT.as_secs()));
+            return Err(ChaosRunStopReason::BootTimeout(error, BOOT_TIMEOUT.as_secs()));
         }
     }
 }
@@ -290,11 +291,11 @@ fn wait_for_guest(target: SocketAddr, interrupt: &Interrupt) -> Result<(), RunSt
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::lab::guests::Protection;
+    use crate::lab::guests::LabGuestProtection;
 
-    fn canary() -> Canary {
+    fn canary() -> CanaryVmSpec {
         let address = "192.0.2.30/24".parse().unwrap();
-        Canary { protection: Protection::Lockstep, bridge: "br0".into(), address, gateway: None }
+        CanaryVmSpec { protection: LabGuestProtection::Lockstep, bridge: "br0".into(), address, gateway: None }
     }
 
     /// The cluster's view of a VM created with these options.

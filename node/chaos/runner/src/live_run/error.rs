@@ -2,7 +2,7 @@
 
 use pollux_api::{ApiError, Problem};
 
-use crate::{output::formatting::format_ms, scenario::victims::TargetError};
+use crate::{output::formatting::format_ms, scenario::victims::FaultTargetError};
 
 /// The reason why a fault cannot begin now.
 #[derive(Debug, thiserror::Error)]
@@ -10,7 +10,7 @@ pub(super) enum FaultBlocker {
     #[error(transparent)]
     Api(#[from] ApiError),
     #[error(transparent)]
-    Target(#[from] TargetError),
+    Target(#[from] FaultTargetError),
     #[error("{node} is {fault}")]
     FaultActive { node: String, fault: String },
     #[error("VM {0} does not respond")]
@@ -21,7 +21,7 @@ pub(super) enum FaultBlocker {
 
 /// The reason to end the run.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum RunStopReason {
+pub(super) enum ChaosRunStopReason {
     #[error("interrupted")]
     Interrupted,
     #[error("the permission for faults was withdrawn, or has expired")]

@@ -3,32 +3,32 @@
 use std::{path::Path, process::Command, thread};
 
 use crate::{
+    cancellation_flag::CancellationFlag,
+    child_process,
     cluster::inventory::to_args,
-    command,
-    inject::outcome::{self, CommandError, CommandOutcome},
-    interrupt::Interrupt,
-    scenario::job::JobKind,
+    inject::cli_outcome::{self, CliRunError, CliRunOutcome},
+    scenario::operator_job::OperatorJobKind,
 };
 
 /// A command that has ended.
 #[derive(Debug)]
-pub(super) struct OperatorResult {
+pub(super) struct OperatorCommandResult {
     /// Its kind.
-    pub(super) kind: JobKind,
+    pub(super) kind: OperatorJobKind,
     /// Its `pollux` arguments.
     pub(super) command: String,
     /// Its outcome and the reason. An error means that it violated the CLI contract.
-    pub(super) outcome: Result<(CommandOutcome, String), CommandError>,
+    pub(super) outcome: Result<(CliRunOutcome, String), CliRunError>,
 }
 
 /// Runs a command against the daemon on `socket` concurrently with `task`. If that fails, the command is killed.
 pub(super) fn run_concurrently<T, E>(
     program: &Path,
     socket: &Path,
-    (kind, line): &(JobKind, String),
+    (kind, line): &(OperatorJobKind, String),
     task: impl FnOnce() -> Result<T, E>,
-) -> (Result<T, E>, OperatorResult) {
-    let stop = Interrupt::default();
+) -> (Result<T, E>, OperatorCommandResult) {
+    let stop = CancellationFlag::default();
     thread::scope(|scope| {
         let work = scope.spawn(|| run_command(program, socket, line, &stop));
         let other = task();
@@ -36,7 +36,7 @@ pub(super) fn run_concurrently<T, E>(
             stop.set();
         }
         let outcome = work.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
-        (other, OperatorResult { kind: *kind, command: line.clone(), outcome })
+        (other, OperatorCommandResult { kind: *kind, command: line.clone(), outcome })
     })
 }
 
@@ -44,12 +44,12 @@ fn run_command(
     program: &Path,
     socket: &Path,
     line: &str,
-    stop: &Interrupt,
-) -> Result<(CommandOutcome, String), CommandError> {
+    stop: &CancellationFlag,
+) -> Result<(CliRunOutcome, String), CliRunError> {
     let words = to_args(&line.split_whitespace().collect::<Vec<_>>());
     let mut pollux = Command::new(program);
     pollux.arg("--socket").arg(socket).args(&words).args(["-o", "json"]);
-    outcome::classify(&words, &command::run(&mut pollux, outcome::timeout(&words), stop)?)
+    cli_outcome::classify(&words, &child_process::run(&mut pollux, cli_outcome::timeout(&words), stop)?)
 }
 
 #[cfg(test)]
@@ -63,8 +63,8 @@ mod tests {
     use super::*;
 
     /// `sleep` in place of `pollux` rejects the arguments and exits with 1.
-    fn run_program(program: &str, task: Result<(), ()>) -> OperatorResult {
-        let work = (JobKind::Migrate, "vm migrate web --to n2".to_owned());
+    fn run_program(program: &str, task: Result<(), ()>) -> OperatorCommandResult {
+        let work = (OperatorJobKind::Migrate, "vm migrate web --to n2".to_owned());
         let (other, result) = run_concurrently(Path::new(program), Path::new("/nonexistent/api.sock"), &work, || task);
         assert_eq!(other, task);
         result
@@ -88,7 +88,7 @@ mod tests {
         fs::set_permissions(&program, Permissions::from_mode(0o700)).expect("its own");
         let began = Instant::now();
         let outcome = run_program(&program.to_string_lossy(), Err(())).outcome;
-        assert_eq!(outcome.map(|(outcome, _)| outcome).ok(), Some(CommandOutcome::Unknown));
+        assert_eq!(outcome.map(|(outcome, _)| outcome).ok(), Some(CliRunOutcome::Unknown));
         assert!(began.elapsed() < Duration::from_secs(30));
     }
 }

@@ -10,27 +10,27 @@ use pollux_api::{AbortFaults, ApiError, ErrorKind, EventView, InjectFault};
 use pollux_http::client::Client;
 
 use super::{
-    LiveRun,
-    canaries::Canaries,
-    effects::VmRound,
-    error::{FaultBlocker, RunStopReason},
-    history::{FaultHistory, reason_to_stop},
-    operator_command::{OperatorResult, run_concurrently},
-    snapshot::LiveSnapshot,
+    RealHostChaosRun,
+    canaries::CanaryVms,
+    cluster_snapshot::ObservedClusterState,
+    error::{ChaosRunStopReason, FaultBlocker},
+    fault_effects::VmInFaultRound,
+    operator_command::{OperatorCommandResult, run_concurrently},
+    post_fault_observations::{PostFaultObservations, reason_to_stop},
     targeting::{ResolvedFault, resolve_fault},
-    vm_monitor::VmMonitor,
+    vm_outage_monitor::VmOutageMonitor,
 };
 use crate::{
-    inject::{daemon_injector::OPERATOR, outcome::CommandOutcome},
-    interrupt::Interrupt,
+    cancellation_flag::CancellationFlag,
+    inject::{cli_outcome::CliRunOutcome, daemon_injector::OPERATOR},
     judge::{
-        operator_actions::{OperatorAction, OperatorImpact},
+        operator_actions::{OperatorAction, OperatorImpactOnGuest},
         pre_fault::PreFaultState,
-        record::{RecordedVm, RecoveryResult, RoundRecord, RunRecord, VmEffect},
-        recorder::RunRecorder,
+        record::{ChaosRunRecord, FaultEffectOnVm, FaultRoundRecord, PostFaultRecoveryResult, WatchedVmRecord},
+        recorder::ChaosRunRecorder,
     },
     output::formatting::whole_ms,
-    scenario::schedule::{FaultScript, NextRound},
+    scenario::schedule::{FaultScript, NextFaultRound},
 };
 
 /// Interval between polls of the cluster.
@@ -49,24 +49,28 @@ const DETECTABLE_MS_MIN: u64 = 10_000;
 const RESPONSIVE_MS: u64 = 1_000;
 
 /// The result of a fault. The inner error means that it did not take effect.
-type InjectResult = Result<Result<(), ApiError>, RunStopReason>;
+type InjectResult = Result<Result<(), ApiError>, ChaosRunStopReason>;
 
 /// A run under way.
-pub(super) struct LiveRunner<'a> {
-    run: LiveRun,
-    canaries: Canaries,
-    monitor: VmMonitor,
-    log: RunRecorder<'a>,
-    interrupt: &'a Interrupt,
+pub(super) struct RealHostChaosRunner<'a> {
+    run: RealHostChaosRun,
+    canaries: CanaryVms,
+    monitor: VmOutageMonitor,
+    log: ChaosRunRecorder<'a>,
+    interrupt: &'a CancellationFlag,
 }
 
-impl<'a> LiveRunner<'a> {
+impl<'a> RealHostChaosRunner<'a> {
     /// Watches the VMs from now on.
     ///
     /// # Errors
     /// The watcher cannot be started.
-    pub(super) fn start(run: LiveRun, print: &'a dyn Fn(&str), interrupt: &'a Interrupt) -> io::Result<Self> {
-        let record = RunRecord {
+    pub(super) fn start(
+        run: RealHostChaosRun,
+        print: &'a dyn Fn(&str),
+        interrupt: &'a CancellationFlag,
+    ) -> io::Result<Self> {
+        let record = ChaosRunRecord {
             place: format!("the cluster of {}", run.nodes.join(", ")),
             seed: run.script.resolved().seed.unwrap_or_default(),
             limits: run.file.within,
@@ -74,11 +78,11 @@ impl<'a> LiveRunner<'a> {
             vms: run.vms.clone(),
             users_own: true,
             unseen: run.skipped_checks(),
-            ..RunRecord::default()
+            ..ChaosRunRecord::default()
         };
-        let log = RunRecorder::start(record, print);
-        let monitor = VmMonitor::start(&run.file, run.vms.clone(), log.started)?;
-        Ok(Self { run, canaries: Canaries::default(), monitor, log, interrupt })
+        let log = ChaosRunRecorder::start(record, print);
+        let monitor = VmOutageMonitor::start(&run.file, run.vms.clone(), log.started)?;
+        Ok(Self { run, canaries: CanaryVms::default(), monitor, log, interrupt })
     }
 
     /// Creates the scenario's canaries and removes those of earlier runs.
@@ -86,7 +90,7 @@ impl<'a> LiveRunner<'a> {
     /// # Errors
     /// One cannot be created. None is left behind.
     pub(super) fn create_canaries(&mut self) -> Result<(), ApiError> {
-        let LiveRun { endpoints, file, guest, .. } = &mut self.run;
+        let RealHostChaosRun { endpoints, file, guest, .. } = &mut self.run;
         if !file.canaries.is_empty() {
             (self.log.print)("creating the canaries");
         }
@@ -94,7 +98,7 @@ impl<'a> LiveRunner<'a> {
     }
 
     /// Runs until the scenario ends, time is up or a stop condition occurs.
-    pub(super) fn run_scenario(mut self, out: &Path, time: Option<Duration>) -> (RunRecord, FaultScript) {
+    pub(super) fn run_scenario(mut self, out: &Path, time: Option<Duration>) -> (ChaosRunRecord, FaultScript) {
         while time.is_none_or(|time| self.log.started.elapsed() < time) {
             match self.run_next(out) {
                 Ok(true) => {}
@@ -120,7 +124,7 @@ impl<'a> LiveRunner<'a> {
     }
 
     /// Plays the next fault; false: there is none.
-    fn run_next(&mut self, out: &Path) -> Result<bool, RunStopReason> {
+    fn run_next(&mut self, out: &Path) -> Result<bool, ChaosRunStopReason> {
         self.check_interrupt()?;
         self.run.endpoints.reconnect(self.interrupt);
         let snapshot = self.snapshot(None)?;
@@ -131,15 +135,15 @@ impl<'a> LiveRunner<'a> {
         let next = self.run.script.next(|number, entry| resolve_fault(number, entry, &snapshot, constraints));
         self.log.save(out, Some(&self.run.script));
         match next {
-            NextRound::Finished => return Ok(false),
-            NextRound::Missed(round) => self.log.skip_round(*round, self.interrupt),
-            NextRound::Play(resolved) => self.run_round(&resolved)?,
+            NextFaultRound::Finished => return Ok(false),
+            NextFaultRound::Missed(round) => self.log.skip_round(*round, self.interrupt),
+            NextFaultRound::Play(resolved) => self.run_round(&resolved)?,
         }
         Ok(true)
     }
 
     /// Injects one fault, waits for recovery and records both.
-    fn run_round(&mut self, wanted: &ResolvedFault) -> Result<(), RunStopReason> {
+    fn run_round(&mut self, wanted: &ResolvedFault) -> Result<(), ChaosRunStopReason> {
         let (number, fault, kind) = (wanted.number, wanted.entry.text(), wanted.entry.fault.name().to_owned());
         let after = wanted.entry.after.unwrap_or_default();
         let ready = self.wait_ready(wanted).and_then(|_| {
@@ -151,8 +155,8 @@ impl<'a> LiveRunner<'a> {
             Err(reason) => {
                 self.check_interrupt()?;
                 let (at_ms, missed) = (self.log.now_ms(), Some(reason.to_string()));
-                self.log.add(RoundRecord { number, fault, kind, at_ms, missed, ..RoundRecord::default() });
-                return Err(RunStopReason::NotReady(reason));
+                self.log.add(FaultRoundRecord { number, fault, kind, at_ms, missed, ..FaultRoundRecord::default() });
+                return Err(ChaosRunStopReason::NotReady(reason));
             }
         };
 
@@ -162,8 +166,8 @@ impl<'a> LiveRunner<'a> {
         self.monitor.clear_finished();
         let (from, at_ms) = (self.log.started.elapsed(), self.log.now_ms());
         let (victims, leader) = (resolved.victims.clone(), before.cluster.leader.clone());
-        let mut round = RoundRecord { number, fault, kind, victims, leader, at_ms, ..RoundRecord::default() };
-        let mut history = FaultHistory::new(at_ms, &before);
+        let mut round = FaultRoundRecord { number, fault, kind, victims, leader, at_ms, ..FaultRoundRecord::default() };
+        let mut history = PostFaultObservations::new(at_ms, &before);
         let node = resolved.unreliable_node();
         let (injected, result) = match &resolved.work {
             None => (self.inject(&resolved, &mut history), None),
@@ -186,7 +190,7 @@ impl<'a> LiveRunner<'a> {
         if events.is_none() {
             round.open.push("no node reported all events, so it is unknown which VMs rebooted".to_owned());
         }
-        let impact = |vm| OperatorImpact::from_actions(vm, &actions, (from, until));
+        let impact = |vm| OperatorImpactOnGuest::from_actions(vm, &actions, (from, until));
         round.effects = self.effects(&resolved, &before, &history, &events.unwrap_or_default(), impact);
         self.log.add(round);
         stop.map_or(Ok(()), Err)
@@ -198,9 +202,9 @@ impl<'a> LiveRunner<'a> {
         &self,
         injected: InjectResult,
         resolved: &ResolvedFault,
-        history: &mut FaultHistory,
-        round: &mut RoundRecord,
-    ) -> Option<RunStopReason> {
+        history: &mut PostFaultObservations,
+        round: &mut FaultRoundRecord,
+    ) -> Option<ChaosRunStopReason> {
         if !matches!(injected, Ok(Err(_))) {
             round.lasted_ms = self.log.now_ms() - round.at_ms;
         }
@@ -222,8 +226,10 @@ impl<'a> LiveRunner<'a> {
         let is_long = resolved.isolates_node() && resolved.request.for_ms >= DETECTABLE_MS_MIN;
         round.missed = (is_long && !history.is_detected).then(|| "no other node noticed it".to_owned());
         match &round.again {
-            RecoveryResult::Never(reason) => Some(RunStopReason::NotRecovered { finding: reason.clone() }),
-            RecoveryResult::After(_) | RecoveryResult::Unseen => None,
+            PostFaultRecoveryResult::Never(reason) => {
+                Some(ChaosRunStopReason::NotRecovered { finding: reason.clone() })
+            }
+            PostFaultRecoveryResult::After(_) | PostFaultRecoveryResult::Unseen => None,
         }
     }
 
@@ -231,7 +237,7 @@ impl<'a> LiveRunner<'a> {
     ///
     /// # Errors
     /// It is still blocked after [`READY_TIMEOUT`], or the run is interrupted.
-    fn wait_ready(&self, wanted: &ResolvedFault) -> Result<(ResolvedFault, LiveSnapshot), FaultBlocker> {
+    fn wait_ready(&self, wanted: &ResolvedFault) -> Result<(ResolvedFault, ObservedClusterState), FaultBlocker> {
         let (since, mut reported) = (Instant::now(), false);
         loop {
             let reason = match self.check_ready(wanted) {
@@ -249,14 +255,14 @@ impl<'a> LiveRunner<'a> {
         }
     }
 
-    fn check_ready(&self, wanted: &ResolvedFault) -> Result<(ResolvedFault, LiveSnapshot), FaultBlocker> {
+    fn check_ready(&self, wanted: &ResolvedFault) -> Result<(ResolvedFault, ObservedClusterState), FaultBlocker> {
         let snapshot = self.run.endpoints.snapshot(None)?;
         let resolved = resolve_fault(wanted.number, &wanted.entry, &snapshot, &self.run.constraints)?;
         self.find_blocker(&resolved.request, &snapshot).map_or(Ok((resolved, snapshot)), Err)
     }
 
     /// The first condition that currently blocks this fault.
-    fn find_blocker(&self, request: &InjectFault, snapshot: &LiveSnapshot) -> Option<FaultBlocker> {
+    fn find_blocker(&self, request: &InjectFault, snapshot: &ObservedClusterState) -> Option<FaultBlocker> {
         if let Some(fault) = &snapshot.chaos.fault {
             return Some(FaultBlocker::FaultActive { node: fault.node.clone(), fault: fault.text.clone() });
         }
@@ -272,7 +278,7 @@ impl<'a> LiveRunner<'a> {
     }
 
     /// Requests the fault, and polls until its node reports that it has ended.
-    fn inject(&self, resolved: &ResolvedFault, history: &mut FaultHistory) -> InjectResult {
+    fn inject(&self, resolved: &ResolvedFault, history: &mut PostFaultObservations) -> InjectResult {
         let node = resolved.unreliable_node();
         let begun =
             self.run.endpoints.send_once(node, async |client: &Client| client.inject_fault(&resolved.request).await);
@@ -299,13 +305,17 @@ impl<'a> LiveRunner<'a> {
                 return Ok(Ok(()));
             }
             if since.elapsed() > limit {
-                return Err(RunStopReason::NodeTimeout(resolved.node.clone(), FAULT_END_TIMEOUT.as_secs()));
+                return Err(ChaosRunStopReason::NodeTimeout(resolved.node.clone(), FAULT_END_TIMEOUT.as_secs()));
             }
         }
     }
 
     /// Waits until the same fault could begin again.
-    fn recover(&self, resolved: &ResolvedFault, history: &mut FaultHistory) -> Result<RecoveryResult, RunStopReason> {
+    fn recover(
+        &self,
+        resolved: &ResolvedFault,
+        history: &mut PostFaultObservations,
+    ) -> Result<PostFaultRecoveryResult, ChaosRunStopReason> {
         let since = Instant::now();
         loop {
             self.check_interrupt()?;
@@ -318,9 +328,9 @@ impl<'a> LiveRunner<'a> {
             }
             let took_ms = whole_ms(since.elapsed());
             match self.find_blocker(&resolved.request, &snapshot) {
-                None => return Ok(RecoveryResult::After(took_ms)),
+                None => return Ok(PostFaultRecoveryResult::After(took_ms)),
                 Some(reason) if took_ms > self.log.record.limits.again_ms => {
-                    return Ok(RecoveryResult::Never(reason.to_string()));
+                    return Ok(PostFaultRecoveryResult::Never(reason.to_string()));
                 }
                 Some(_) => self.interrupt.sleep(POLL_INTERVAL),
             }
@@ -347,17 +357,17 @@ impl<'a> LiveRunner<'a> {
     fn effects(
         &mut self,
         resolved: &ResolvedFault,
-        before: &LiveSnapshot,
-        history: &FaultHistory,
+        before: &ObservedClusterState,
+        history: &PostFaultObservations,
         events: &[EventView],
-        impact: impl Fn(usize) -> OperatorImpact,
-    ) -> Vec<VmEffect> {
-        let Self { canaries, log: RunRecorder { record, .. }, monitor, .. } = self;
-        let of = |(number, vm): (usize, &RecordedVm)| {
+        impact: impl Fn(usize) -> OperatorImpactOnGuest,
+    ) -> Vec<FaultEffectOnVm> {
+        let Self { canaries, log: ChaosRunRecorder { record, .. }, monitor, .. } = self;
+        let of = |(number, vm): (usize, &WatchedVmRecord)| {
             let (pre_fault, impact) = (PreFaultState::from_vm(before.vm(&vm.name)?), impact(number));
             let limit_ms = record.limits.outage_ms(pre_fault.effective_protection(impact).0);
             let silence = monitor.worst_outage(&vm.name, limit_ms);
-            let case = VmRound { vm: &vm.name, pre_fault, impact, history, events, silence };
+            let case = VmInFaultRound { vm: &vm.name, pre_fault, impact, history, events, silence };
             Some(case.effect(resolved, canaries.take_report(&vm.name)))
         };
         record.vms.iter().enumerate().filter_map(of).collect()
@@ -366,14 +376,14 @@ impl<'a> LiveRunner<'a> {
     /// Converts an operator command to actions that may explain effects on a VM, and records its violations.
     fn operator_actions(
         &self,
-        result: OperatorResult,
+        result: OperatorCommandResult,
         (from, until): (Duration, Duration),
-        round: &mut RoundRecord,
+        round: &mut FaultRoundRecord,
     ) -> Vec<OperatorAction> {
-        let OperatorResult { kind, command, outcome } = result;
+        let OperatorCommandResult { kind, command, outcome } = result;
         let outcome = match outcome {
             Ok((outcome, reason)) => {
-                let failed = outcome != CommandOutcome::Done;
+                let failed = outcome != CliRunOutcome::Done;
                 round.open.extend(failed.then(|| format!("`pollux {command}` ended as {}: {reason}", outcome.name())));
                 outcome
             }
@@ -391,12 +401,14 @@ impl<'a> LiveRunner<'a> {
     }
 
     /// The cluster state, from any node other than `except`.
-    fn snapshot(&self, except: Option<&str>) -> Result<LiveSnapshot, RunStopReason> {
+    fn snapshot(&self, except: Option<&str>) -> Result<ObservedClusterState, ChaosRunStopReason> {
         let since = Instant::now();
         loop {
             match self.run.endpoints.snapshot(except) {
                 Ok(snapshot) => return Ok(snapshot),
-                Err(error) if since.elapsed() > UNREACHABLE_TIMEOUT => return Err(RunStopReason::Unreachable(error)),
+                Err(error) if since.elapsed() > UNREACHABLE_TIMEOUT => {
+                    return Err(ChaosRunStopReason::Unreachable(error));
+                }
                 Err(_) => {
                     self.check_interrupt()?;
                     self.interrupt.sleep(POLL_INTERVAL);
@@ -405,8 +417,8 @@ impl<'a> LiveRunner<'a> {
         }
     }
 
-    fn check_interrupt(&self) -> Result<(), RunStopReason> {
-        if self.interrupt.is_set() { Err(RunStopReason::Interrupted) } else { Ok(()) }
+    fn check_interrupt(&self) -> Result<(), ChaosRunStopReason> {
+        if self.interrupt.is_set() { Err(ChaosRunStopReason::Interrupted) } else { Ok(()) }
     }
 }
 
@@ -414,8 +426,8 @@ impl<'a> LiveRunner<'a> {
 ///
 /// # Errors
 /// The permission was revoked or has expired.
-fn remaining_faults(snapshot: &LiveSnapshot) -> Result<u32, RunStopReason> {
+fn remaining_faults(snapshot: &ObservedClusterState) -> Result<u32, ChaosRunStopReason> {
     let is_aborted = snapshot.chaos.fault.as_ref().is_some_and(|fault| fault.aborted);
     let permission = snapshot.chaos.permission.as_ref().filter(|_| !is_aborted);
-    permission.map(|permission| permission.left).ok_or(RunStopReason::NotPermitted)
+    permission.map(|permission| permission.left).ok_or(ChaosRunStopReason::NotPermitted)
 }

@@ -3,15 +3,15 @@
 use pollux_api::{FaultWay, InjectFault};
 use pollux_state::chaos::{FAULT_MS, FaultKind};
 
-use super::snapshot::LiveSnapshot;
+use super::cluster_snapshot::ObservedClusterState;
 use crate::{
     inject::daemon_injector::{storage, to_api_kind},
     output::formatting::whole_ms,
     scenario::{
-        job::JobKind,
-        scenario_file::{FaultEntry, FaultTarget},
+        operator_job::OperatorJobKind,
+        scenario_file::{FaultTarget, ScenarioFaultEntry},
         targeting::kind_of,
-        victims::{TargetError, Victim},
+        victims::{FaultTargetError, FaultVictim},
     },
 };
 
@@ -32,7 +32,7 @@ pub(super) struct ResolvedFault {
     /// Its number, from 1.
     pub(super) number: u32,
     /// The fault as the scenario has it.
-    pub(super) entry: FaultEntry,
+    pub(super) entry: ScenarioFaultEntry,
     /// The API request.
     pub(super) request: InjectFault,
     /// The node that has the fault.
@@ -40,7 +40,7 @@ pub(super) struct ResolvedFault {
     /// Nodes that it concerns.
     pub(super) victims: Vec<String>,
     /// An operator's command at the same time.
-    pub(super) work: Option<(JobKind, String)>,
+    pub(super) work: Option<(OperatorJobKind, String)>,
 }
 
 impl ResolvedFault {
@@ -71,36 +71,36 @@ impl ResolvedFault {
 /// The target does not currently exist, or is excluded.
 pub(super) fn resolve_fault(
     number: u32,
-    entry: &FaultEntry,
-    snapshot: &LiveSnapshot,
+    entry: &ScenarioFaultEntry,
+    snapshot: &ObservedClusterState,
     constraints: &FaultConstraints,
-) -> Result<ResolvedFault, TargetError> {
+) -> Result<ResolvedFault, FaultTargetError> {
     if entry.with_vms {
-        return Err(TargetError::WithVmsOnHosts);
+        return Err(FaultTargetError::WithVmsOnHosts);
     }
-    let (fault, target) = (entry.fault, entry.on.as_ref().ok_or(TargetError::NoTarget)?);
+    let (fault, target) = (entry.fault, entry.on.as_ref().ok_or(FaultTargetError::NoTarget)?);
     let victim = snapshot.resolver().find(target, number)?;
     let endpoint = constraints.endpoint.as_deref();
     let (node, peers, way) = match victim.clone() {
-        Victim::Node(node) => (node, Vec::new(), FaultWay::Both),
-        Victim::Between(one, other) if endpoint == Some(one.as_str()) => (other, vec![one], FaultWay::Both),
-        Victim::Between(one, other) => (one, vec![other], FaultWay::Both),
-        Victim::Towards { from, to } if endpoint == Some(from.as_str()) => (to, vec![from], FaultWay::In),
-        Victim::Towards { from, to } => (from, vec![to], FaultWay::Out),
+        FaultVictim::Node(node) => (node, Vec::new(), FaultWay::Both),
+        FaultVictim::Between(one, other) if endpoint == Some(one.as_str()) => (other, vec![one], FaultWay::Both),
+        FaultVictim::Between(one, other) => (one, vec![other], FaultWay::Both),
+        FaultVictim::Towards { from, to } if endpoint == Some(from.as_str()) => (to, vec![from], FaultWay::In),
+        FaultVictim::Towards { from, to } => (from, vec![to], FaultWay::Out),
     };
     let vm = target.vm().filter(|_| fault == FaultKind::KillVm).map(str::to_owned);
     // A daemon outlives the VMs on its node.
     if endpoint == Some(node.as_str()) && vm.is_none() {
-        return Err(TargetError::OnlyEndpoint(node));
+        return Err(FaultTargetError::OnlyEndpoint(node));
     }
     let victims: Vec<String> = victim.nodes().into_iter().map(str::to_owned).collect();
     check_excluded(&victims, snapshot, &constraints.without)?;
     if let Some(permission) = &snapshot.chaos.permission {
         if !permission.nodes.contains(&node) {
-            return Err(TargetError::NodeNotAllowed(node));
+            return Err(FaultTargetError::NodeNotAllowed(node));
         }
         if !permission.faults.contains(&to_api_kind(fault)) {
-            return Err(TargetError::FaultNotAllowed(fault));
+            return Err(FaultTargetError::FaultNotAllowed(fault));
         }
     }
     let lasts_ms = entry.duration.map(whole_ms);
@@ -113,11 +113,15 @@ pub(super) fn resolve_fault(
 }
 
 /// Rejects targets that are the primary or secondary of one of these VMs.
-fn check_excluded(victims: &[String], snapshot: &LiveSnapshot, without: &[String]) -> Result<(), TargetError> {
+fn check_excluded(
+    victims: &[String],
+    snapshot: &ObservedClusterState,
+    without: &[String],
+) -> Result<(), FaultTargetError> {
     for vm in without.iter().filter_map(|name| snapshot.vm(name)) {
         let secondary = vm.secondary.as_ref().map(|secondary| &secondary.node);
         if let Some(node) = vm.node.iter().chain(secondary).find(|node| victims.contains(node)) {
-            return Err(TargetError::Excluded { node: node.clone(), vm: vm.name.clone() });
+            return Err(FaultTargetError::Excluded { node: node.clone(), vm: vm.name.clone() });
         }
     }
     Ok(())
@@ -133,16 +137,20 @@ mod tests {
     use crate::fixtures::healthy_cluster;
 
     /// Three nodes. c-lockstep is on n1 and n2, c-restart1 on n2, c-restart2 on n3.
-    fn healthy_snapshot() -> LiveSnapshot {
+    fn healthy_snapshot() -> ObservedClusterState {
         let inventory = healthy_cluster();
-        LiveSnapshot { cluster: inventory.clusters[0].clone(), vms: inventory.vms, ..LiveSnapshot::default() }
+        ObservedClusterState {
+            cluster: inventory.clusters[0].clone(),
+            vms: inventory.vms,
+            ..ObservedClusterState::default()
+        }
     }
 
-    fn resolve(fault: FaultKind, on: &str, constraints: &FaultConstraints) -> Result<ResolvedFault, TargetError> {
-        let entry = FaultEntry {
+    fn resolve(fault: FaultKind, on: &str, constraints: &FaultConstraints) -> Result<ResolvedFault, FaultTargetError> {
+        let entry = ScenarioFaultEntry {
             on: Some(on.parse().unwrap()),
             duration: Some(Duration::from_secs(4)),
-            ..FaultEntry::new(fault)
+            ..ScenarioFaultEntry::new(fault)
         };
         resolve_fault(1, &entry, &healthy_snapshot(), constraints)
     }
@@ -151,7 +159,7 @@ mod tests {
         fault: FaultKind,
         on: &str,
         constraints: &FaultConstraints,
-    ) -> Result<(String, Vec<String>, FaultWay), TargetError> {
+    ) -> Result<(String, Vec<String>, FaultWay), FaultTargetError> {
         resolve(fault, on, constraints).map(|it| (it.node, it.request.peers, it.request.way))
     }
 
@@ -196,7 +204,7 @@ mod tests {
             left: 1,
         });
         let aimed = |fault: FaultKind, on: &str| {
-            let entry = FaultEntry { on: Some(on.parse().unwrap()), ..FaultEntry::new(fault) };
+            let entry = ScenarioFaultEntry { on: Some(on.parse().unwrap()), ..ScenarioFaultEntry::new(fault) };
             resolve_fault(1, &entry, &snapshot, &FaultConstraints::default()).map(|aimed| aimed.node)
         };
         assert_eq!(aimed(FaultKind::Kill, "n2"), Ok("n2".to_owned()));
@@ -228,7 +236,11 @@ mod tests {
 
     #[test]
     fn lab_only_faults_are_refused() {
-        let pause = FaultEntry { on: Some(FaultTarget::Leader), with_vms: true, ..FaultEntry::new(FaultKind::Pause) };
+        let pause = ScenarioFaultEntry {
+            on: Some(FaultTarget::Leader),
+            with_vms: true,
+            ..ScenarioFaultEntry::new(FaultKind::Pause)
+        };
         assert!(
             resolve_fault(1, &pause, &healthy_snapshot(), &FaultConstraints::default())
                 .is_err_and(|error| error.to_string().contains("with-vms"))

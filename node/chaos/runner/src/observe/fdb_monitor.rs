@@ -13,7 +13,7 @@ use std::{
 
 use parking_lot::{Mutex, MutexGuard};
 
-use crate::{command, output::formatting::whole_ms};
+use crate::{child_process, output::formatting::whole_ms};
 
 /// No guest migrates twice within this time.
 const DWELL_MIN: Duration = Duration::from_millis(300);
@@ -83,7 +83,7 @@ impl FdbMonitor {
 
 impl Drop for FdbMonitor {
     fn drop(&mut self) {
-        command::kill(&mut self.monitor);
+        child_process::kill(&mut self.monitor);
     }
 }
 

@@ -11,17 +11,17 @@ use std::{
 use pollux_lab::LabHost;
 use pollux_probe::{
     blackout::{BlackoutProbe, BlackoutReport},
-    guest::{GuestClient, Hello, TCP_PORT, UDP_PORT},
-    instrument::Instrument as _,
-    ledger::{Ledger, LedgerOptions, LedgerReport},
-    registers::{RegisterProbe, RegistersOptions, RegistersReport},
+    guest_connection::{GuestHelloReply, GuestProbeConnection, TCP_PORT, UDP_PORT},
+    instrument::ProbeInstrument as _,
+    ledger::{AckLedgerOptions, AckLedgerProbe, AckLedgerReport},
+    linearizability_clients::{RegisterProbe, RegisterProbeOptions, RegisterProbeReport},
 };
 
 use crate::{
-    interrupt::Interrupt,
+    cancellation_flag::CancellationFlag,
     observe::{
+        durability_workload::{DurabilityFindings, DurabilityWorkload},
         fdb_monitor::{FdbMonitor, MacSighting, now_ms},
-        workload::{Workload, WorkloadFindings},
     },
 };
 
@@ -49,16 +49,16 @@ const WRITE_BURST: Duration = Duration::from_millis(800);
 
 /// The instruments of one guest, running.
 #[derive(Debug)]
-pub struct GuestMonitor {
+pub struct GuestProbeSet {
     lan: LabHost,
     address: Ipv4Addr,
     /// Its Ethernet address.
     mac: String,
     /// The guest's name for the disk that it works on.
     disk: &'static str,
-    workload: Workload,
+    workload: DurabilityWorkload,
     /// `None` only while this is dropped.
-    ledger: Option<Ledger>,
+    ledger: Option<AckLedgerProbe>,
     /// Likewise.
     registers: Option<RegisterProbe>,
     blackout: BlackoutProbe,
@@ -70,11 +70,11 @@ pub struct GuestMonitor {
 #[derive(Clone, Debug, Default)]
 pub struct GuestObservations {
     /// Reboots and disk errors.
-    pub workload: WorkloadFindings,
+    pub workload: DurabilityFindings,
     /// Acknowledged and lost requests.
-    pub ledger: LedgerReport,
+    pub ledger: AckLedgerReport,
     /// The linearizability check.
-    pub registers: RegistersReport,
+    pub registers: RegisterProbeReport,
     /// Outages.
     pub blackout: BlackoutReport,
     /// When probing started, in Unix milliseconds.
@@ -87,7 +87,7 @@ pub struct GuestObservations {
     pub earlier_boot_ms: Option<u64>,
 }
 
-impl GuestMonitor {
+impl GuestProbeSet {
     /// Starts monitoring the guest with these addresses. `started` is the start of the run.
     ///
     /// # Errors
@@ -101,7 +101,7 @@ impl GuestMonitor {
     ) -> io::Result<Self> {
         let outside = || {
             let blackout = BlackoutProbe::start((address, UDP_PORT).into(), PROBE_INTERVAL)?;
-            let workload = Workload::start((address, TCP_PORT).into(), disk);
+            let workload = DurabilityWorkload::start((address, TCP_PORT).into(), disk);
             Ok::<_, io::Error>((workload, start_ledger(address, LEDGER_TIMEOUT), registers(address, started), blackout))
         };
         let began_ms = now_ms();
@@ -147,9 +147,9 @@ impl GuestMonitor {
     /// Has the guest write to its disk as fast as it can, for a moment. One that does not answer now writes as before.
     pub fn burst_writes(&self) {
         let request = format!("DISKHURRY {}", WRITE_BURST.as_millis());
-        let _ = self
-            .lan
-            .in_netns(|| GuestClient::connect((self.address, TCP_PORT).into(), POLL_TIMEOUT)?.request(&request));
+        let _ = self.lan.in_netns(|| {
+            GuestProbeConnection::connect((self.address, TCP_PORT).into(), POLL_TIMEOUT)?.request(&request)
+        });
     }
 
     /// Reads back everything that was acknowledged since the last boot; how much of it is lost, or cannot be read.
@@ -161,8 +161,8 @@ impl GuestMonitor {
     /// Waits until the workload runs in the current boot, audits the ledger, and has the guest verify its disk and
     /// memory. Returns the errors.
     #[must_use]
-    pub fn check_integrity(&self, size_bytes_min: u64, interrupt: &Interrupt) -> Vec<String> {
-        let has_workload = |hello: &Hello| self.workload.boots().last() == Some(&hello.boot);
+    pub fn check_integrity(&self, size_bytes_min: u64, interrupt: &CancellationFlag) -> Vec<String> {
+        let has_workload = |hello: &GuestHelloReply| self.workload.boots().last() == Some(&hello.boot);
         if let Err(failure) = wait_for_guest(&self.lan, self.address, interrupt, has_workload) {
             return vec![failure.to_string()];
         }
@@ -177,7 +177,7 @@ impl GuestMonitor {
     }
 }
 
-impl Drop for GuestMonitor {
+impl Drop for GuestProbeSet {
     fn drop(&mut self) {
         drop_in_background(self.ledger.take());
         drop_in_background(self.registers.take());
@@ -195,7 +195,7 @@ pub(crate) fn drop_in_background(instrument: Option<impl Send + 'static>) {
 /// A guest was not ready in time. Causes are in the message and not a `source`, or `anyhow` would print them twice.
 #[derive(Debug, thiserror::Error)]
 #[expect(missing_docs, reason = "the messages document the variants")]
-pub enum GuestTimeout {
+pub enum GuestReadyTimeout {
     #[error("its boot {0} responds, but has no workload after {1} s")]
     NoWorkload(String, u64),
     #[error("it does not respond: {0}, after {1} s")]
@@ -209,19 +209,19 @@ pub enum GuestTimeout {
 pub fn wait_for_guest(
     lan: &LabHost,
     address: Ipv4Addr,
-    interrupt: &Interrupt,
-    is_ready: impl Fn(&Hello) -> bool,
-) -> Result<(), GuestTimeout> {
+    interrupt: &CancellationFlag,
+    is_ready: impl Fn(&GuestHelloReply) -> bool,
+) -> Result<(), GuestReadyTimeout> {
     let started = Instant::now();
     loop {
         let hello = lan
-            .in_netns(|| GuestClient::wait((address, TCP_PORT).into(), POLL_TIMEOUT))
+            .in_netns(|| GuestProbeConnection::wait((address, TCP_PORT).into(), POLL_TIMEOUT))
             .map_err(io::Error::other)
             .flatten();
         let failure = match hello {
             Ok(hello) if is_ready(&hello) => return Ok(()),
-            Ok(hello) => GuestTimeout::NoWorkload(hello.boot, started.elapsed().as_secs()),
-            Err(error) => GuestTimeout::NoAnswer(error, started.elapsed().as_secs()),
+            Ok(hello) => GuestReadyTimeout::NoWorkload(hello.boot, started.elapsed().as_secs()),
+            Err(error) => GuestReadyTimeout::NoAnswer(error, started.elapsed().as_secs()),
         };
         if interrupt.is_set() || started.elapsed() > BOOT_TIMEOUT {
             return Err(failure);
@@ -231,25 +231,25 @@ pub fn wait_for_guest(
 }
 
 /// Starts a ledger for a guest that may be down for up to `timeout`.
-pub(crate) fn start_ledger(address: Ipv4Addr, timeout: Duration) -> Ledger {
+pub(crate) fn start_ledger(address: Ipv4Addr, timeout: Duration) -> AckLedgerProbe {
     let target = (address, TCP_PORT).into();
-    Ledger::start(LedgerOptions { target, connections: CONNECTIONS, requests_per_second: REQUESTS, timeout })
+    AckLedgerProbe::start(AckLedgerOptions { target, connections: CONNECTIONS, requests_per_second: REQUESTS, timeout })
 }
 
 /// Ends a ledger. The number of acknowledged answers since the last boot that are lost, or cannot be read.
-pub(crate) fn read_back(ledger: Option<Ledger>) -> u64 {
-    let report = ledger.map(Ledger::finish).unwrap_or_default();
+pub(crate) fn read_back(ledger: Option<AckLedgerProbe>) -> u64 {
+    let report = ledger.map(AckLedgerProbe::finish).unwrap_or_default();
     report.lost_acks + report.unverified
 }
 
 fn registers(address: Ipv4Addr, since: Instant) -> RegisterProbe {
     let (target, timeout) = ((address, TCP_PORT).into(), CLIENT_TIMEOUT);
     let (clients, requests_per_second) = (CLIENTS, CLIENT_REQUESTS);
-    RegisterProbe::start(RegistersOptions { target, clients, requests_per_second, timeout, since })
+    RegisterProbe::start(RegisterProbeOptions { target, clients, requests_per_second, timeout, since })
 }
 
 fn check_integrity(address: SocketAddr, disk: &str, size_bytes_min: u64) -> io::Result<Vec<String>> {
-    let mut guest = GuestClient::connect_retrying(address, CHECK_TIMEOUT)?;
+    let mut guest = GuestProbeConnection::connect_retrying(address, CHECK_TIMEOUT)?;
     let mut errors = Vec::new();
     for (request, what) in [("DISKCHECK", "its disk"), ("DISK", "its disk"), ("CHECK", "its memory")] {
         let answer = guest.request(request)?;

@@ -1,10 +1,10 @@
 //! Monitors guests and nodes from outside.
 
+pub mod durability_workload;
 pub mod fdb_monitor;
 pub mod guest_monitor;
-pub mod labels;
+pub mod label_linearizability;
 pub mod outage_tracker;
-pub mod prober;
-pub mod processes;
-pub(crate) mod viewer;
-pub mod workload;
+pub mod qemu_processes;
+pub mod reachability_prober;
+pub(crate) mod vnc_viewer;

@@ -22,25 +22,25 @@ const KEPT_MAX: usize = 1_000;
 /// The response history of all addresses.
 #[derive(Clone, Debug)]
 pub struct OutageTracker {
-    addresses: Vec<AddressHistory>,
+    addresses: Vec<ProbeResponseHistory>,
     /// Number of the address that answers whatever happens to the cluster.
     reference: Option<usize>,
     /// Time of the last probe.
     probed_ms: u64,
     /// Periods without probes.
-    unprobed: Vec<Span>,
+    unprobed: Vec<TimeInterval>,
 }
 
 /// The response history of one address.
 #[derive(Clone, Debug)]
-struct AddressHistory {
+struct ProbeResponseHistory {
     last_ms: u64,
-    outages: Vec<Span>,
+    outages: Vec<TimeInterval>,
 }
 
 /// A time from one moment to another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Span {
+struct TimeInterval {
     from_ms: u64,
     to_ms: u64,
 }
@@ -49,7 +49,7 @@ impl OutageTracker {
     /// For so many addresses, by their numbers from 0. Each counts as having answered now.
     #[must_use]
     pub fn new(addresses: usize, reference: Option<usize>, now_ms: u64) -> Self {
-        let answers = AddressHistory { last_ms: now_ms, outages: Vec::new() };
+        let answers = ProbeResponseHistory { last_ms: now_ms, outages: Vec::new() };
         Self { addresses: vec![answers; addresses], reference, probed_ms: now_ms, unprobed: Vec::new() }
     }
 
@@ -105,16 +105,16 @@ impl OutageTracker {
     }
 
     /// The time since the last probe, if it is too long.
-    fn probe_gap(&self, now_ms: u64) -> Option<Span> {
-        let since = Span { from_ms: self.probed_ms, to_ms: now_ms };
+    fn probe_gap(&self, now_ms: u64) -> Option<TimeInterval> {
+        let since = TimeInterval { from_ms: self.probed_ms, to_ms: now_ms };
         (since.ms() > PROBE_INTERVAL_MS + LATE_MS).then_some(since)
     }
 
     /// Time within `span` in which the watcher was blind.
-    fn blind_ms(&self, span: Span, now_ms: u64) -> u64 {
+    fn blind_ms(&self, span: TimeInterval, now_ms: u64) -> u64 {
         let reference = self.reference.and_then(|number| self.addresses.get(number));
         let reference_down = reference.into_iter().flat_map(|it| it.outages.iter().copied().chain(it.ongoing(now_ms)));
-        let mut blind: Vec<Span> =
+        let mut blind: Vec<TimeInterval> =
             self.unprobed.iter().copied().chain(self.probe_gap(now_ms)).chain(reference_down).collect();
         blind.sort_unstable_by_key(|it| it.from_ms);
         let (mut ms, mut counted_ms) = (0, span.from_ms);
@@ -129,22 +129,22 @@ impl OutageTracker {
     }
 }
 
-impl AddressHistory {
+impl ProbeResponseHistory {
     /// The ongoing outage.
-    fn ongoing(&self, now_ms: u64) -> Option<Span> {
-        let since = Span { from_ms: self.last_ms, to_ms: now_ms };
+    fn ongoing(&self, now_ms: u64) -> Option<TimeInterval> {
+        let since = TimeInterval { from_ms: self.last_ms, to_ms: now_ms };
         (since.ms() >= OUTAGE_MS_MIN).then_some(since)
     }
 }
 
-impl Span {
+impl TimeInterval {
     const fn ms(self) -> u64 {
         self.to_ms.saturating_sub(self.from_ms)
     }
 }
 
 /// Forgets the shortest.
-fn evict_shortest(spans: &mut Vec<Span>) {
+fn evict_shortest(spans: &mut Vec<TimeInterval>) {
     let shortest = spans.iter().enumerate().min_by_key(|(_, span)| span.ms());
     if let Some((number, _)) = shortest {
         spans.swap_remove(number);

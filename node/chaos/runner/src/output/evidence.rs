@@ -10,10 +10,10 @@ use anyhow::{Context as _, Result};
 use pollux_lab::LabHost;
 
 use crate::{
+    child_process::run_checked,
     cluster::inventory::to_args,
-    command::run_checked,
-    judge::record::{RoundRecord, VmEffect},
-    lab::{guests::Protection, testbed::ChaosTestbed},
+    judge::record::{FaultEffectOnVm, FaultRoundRecord},
+    lab::{guests::LabGuestProtection, testbed::ChaosTestbed},
 };
 
 /// Lockstep outage that triggers a trace, in milliseconds: longer than a failover with an election.
@@ -25,12 +25,12 @@ const TRACE_LINES: usize = 400;
 ///
 /// # Errors
 /// The file cannot be written.
-pub fn trace(testbed: &ChaosTestbed, round: &RoundRecord, journal: &[String], dir: &Path) -> std::io::Result<()> {
+pub fn trace(testbed: &ChaosTestbed, round: &FaultRoundRecord, journal: &[String], dir: &Path) -> std::io::Result<()> {
     let notable =
-        round.effects.iter().filter_map(|VmEffect { vm, boots, excuse, hit, protection, silence, .. }| {
+        round.effects.iter().filter_map(|FaultEffectOnVm { vm, boots, excuse, hit, protection, silence, .. }| {
             let outage_ms = silence.as_ref().map_or(0, |silence| silence.ms);
             let excuse = excuse.as_deref().unwrap_or("none");
-            (*boots > 0 || (*protection == Protection::Lockstep && outage_ms > LONG_OUTAGE_MS))
+            (*boots > 0 || (*protection == LabGuestProtection::Lockstep && outage_ms > LONG_OUTAGE_MS))
                 .then(|| format!("{vm}: reboots {boots}, down for {outage_ms} ms, hit {hit}, excuse: {excuse}"))
         });
     let mut lines: Vec<String> = notable.collect();

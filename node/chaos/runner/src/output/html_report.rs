@@ -23,8 +23,8 @@ use maud::{DOCTYPE, Markup, PreEscaped, html};
 
 use crate::{
     judge::{
-        record::RunRecord,
-        verdict::{Judgement, Verdict, VerdictRule, judge},
+        record::ChaosRunRecord,
+        verdict::{ChaosVerdict, ChaosVerdictWithReasons, VerdictRule, judge},
     },
     output::formatting::{format_count, format_ms},
 };
@@ -34,7 +34,7 @@ const FINDINGS_SHOWN: usize = 50;
 
 /// Renders the complete report.
 #[must_use]
-pub fn render_html(record: &RunRecord) -> String {
+pub fn render_html(record: &ChaosRunRecord) -> String {
     let judgement = judge(record);
     let title = html! { (judgement.verdict.as_str()) ": " (judgement.reason(record)) };
     let content = html! {
@@ -79,11 +79,11 @@ fn sanitize(markup: &Markup) -> Markup {
     PreEscaped(markup.0.replace(is_control, "\u{fffd}").replace('\'', "&#39;"))
 }
 
-fn headline(record: &RunRecord, judgement: &Judgement) -> Markup {
+fn headline(record: &ChaosRunRecord, judgement: &ChaosVerdictWithReasons) -> Markup {
     let class = match judgement.verdict {
-        Verdict::Pass => "pass",
-        Verdict::Fail => "fail",
-        Verdict::Inconclusive => "open",
+        ChaosVerdict::Pass => "pass",
+        ChaosVerdict::Fail => "fail",
+        ChaosVerdict::Inconclusive => "open",
     };
     let began = humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_millis(record.began_ms));
     html! {
@@ -103,7 +103,7 @@ fn headline(record: &RunRecord, judgement: &Judgement) -> Markup {
     }
 }
 
-fn findings(judgement: &Judgement) -> Markup {
+fn findings(judgement: &ChaosVerdictWithReasons) -> Markup {
     let count = judgement.findings.len();
     html! {
         @if count > 1 {
@@ -125,7 +125,7 @@ fn findings(judgement: &Judgement) -> Markup {
     }
 }
 
-fn coverage(record: &RunRecord, judgement: &Judgement) -> Markup {
+fn coverage(record: &ChaosRunRecord, judgement: &ChaosVerdictWithReasons) -> Markup {
     let checked = judgement.checks.iter().filter(|(rule, times)| *times > 0 && rule.is_about_cluster());
     let skipped = judgement.checks.iter().filter(|(rule, times)| *times == 0 && *rule != VerdictRule::ProtectedHit);
     let open = record.rounds.iter().flat_map(|round| &round.open).chain(&record.open);

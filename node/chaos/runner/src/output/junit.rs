@@ -11,8 +11,8 @@ use quick_junit::{NonSuccessKind, Report, SerializeError, TestCase, TestCaseStat
 
 use crate::{
     judge::{
-        record::{RoundRecord, RunRecord},
-        verdict::{Finding, Judgement, Verdict, VerdictRule, judge, judge_round},
+        record::{ChaosRunRecord, FaultRoundRecord},
+        verdict::{ChaosRuleViolation, ChaosVerdict, ChaosVerdictWithReasons, VerdictRule, judge, judge_round},
     },
     output::formatting::format_ms,
 };
@@ -37,17 +37,17 @@ const RUN_RULES: [(VerdictRule, &str); 3] = [
 ///
 /// # Errors
 /// Something cannot be written as XML.
-pub fn junit(record: &RunRecord) -> Result<String, SerializeError> {
+pub fn junit(record: &ChaosRunRecord) -> Result<String, SerializeError> {
     report(record).to_string()
 }
 
-fn report(record: &RunRecord) -> Report {
+fn report(record: &ChaosRunRecord) -> Report {
     let mut suite = TestSuite::new("pollux chaos");
     suite.set_time(Duration::from_millis(record.took_ms));
     suite.add_test_cases(record.rounds.iter().flat_map(|round| round_cases(record, round)));
     let overall = judge(record);
     suite.add_test_cases(RUN_RULES.map(|(rule, name)| {
-        let broken: Vec<&Finding> = overall.findings.iter().filter(|finding| finding.rule == rule).collect();
+        let broken: Vec<&ChaosRuleViolation> = overall.findings.iter().filter(|finding| finding.rule == rule).collect();
         TestCase::new(format!("run: {name}"), status(&broken))
     }));
     let mut report = Report::new("pollux chaos");
@@ -56,7 +56,7 @@ fn report(record: &RunRecord) -> Report {
     report
 }
 
-fn round_cases(record: &RunRecord, round: &RoundRecord) -> Vec<TestCase> {
+fn round_cases(record: &ChaosRunRecord, round: &FaultRoundRecord) -> Vec<TestCase> {
     let judgement = judge_round(record, round);
     let mut cases = Vec::new();
     for effect in &round.effects {
@@ -79,9 +79,10 @@ fn round_cases(record: &RunRecord, round: &RoundRecord) -> Vec<TestCase> {
 }
 
 /// The status under these rules, for one VM or all. Inconclusive if the fault missed or nothing was checked.
-fn outcome(judgement: &Judgement, rules: &[VerdictRule], vm: Option<&str>) -> TestCaseStatus {
-    let applies = |finding: &&Finding| rules.contains(&finding.rule) && (vm.is_none() || finding.vm.as_deref() == vm);
-    let broken: Vec<&Finding> = judgement.findings.iter().filter(applies).collect();
+fn outcome(judgement: &ChaosVerdictWithReasons, rules: &[VerdictRule], vm: Option<&str>) -> TestCaseStatus {
+    let applies =
+        |finding: &&ChaosRuleViolation| rules.contains(&finding.rule) && (vm.is_none() || finding.vm.as_deref() == vm);
+    let broken: Vec<&ChaosRuleViolation> = judgement.findings.iter().filter(applies).collect();
     let missed = judgement.findings.iter().find(|finding| finding.rule == VerdictRule::FaultsApplied);
     match missed {
         _ if !broken.is_empty() => status(&broken),
@@ -91,7 +92,7 @@ fn outcome(judgement: &Judgement, rules: &[VerdictRule], vm: Option<&str>) -> Te
     }
 }
 
-fn status(findings: &[&Finding]) -> TestCaseStatus {
+fn status(findings: &[&ChaosRuleViolation]) -> TestCaseStatus {
     let Some(first) = findings.first() else { return TestCaseStatus::success() };
     let what = findings.iter().map(|finding| finding.what.as_str()).collect::<Vec<_>>().join("; ");
     if !first.rule.is_about_cluster() {
@@ -104,7 +105,7 @@ fn status(findings: &[&Finding]) -> TestCaseStatus {
 
 fn inconclusive(why: &str) -> TestCaseStatus {
     let mut status = TestCaseStatus::non_success(NonSuccessKind::Error);
-    status.set_message(format!("{}: {why}", Verdict::Inconclusive.as_str()));
+    status.set_message(format!("{}: {why}", ChaosVerdict::Inconclusive.as_str()));
     status
 }
 
@@ -112,7 +113,7 @@ fn inconclusive(why: &str) -> TestCaseStatus {
 mod tests {
     use super::*;
 
-    fn example() -> RunRecord {
+    fn example() -> ChaosRunRecord {
         serde_json::from_str(include_str!("../../examples/fail.json")).unwrap()
     }
 

@@ -5,6 +5,6 @@ pub mod formatting;
 pub mod html_report;
 pub mod journal;
 pub mod junit;
-pub mod outputs;
 pub mod report;
+pub mod run_files;
 pub mod stats;

@@ -5,12 +5,12 @@ use std::{fmt::Write as _, time::Duration};
 use pollux_state::chaos::FaultKind;
 
 use crate::{
-    inject::outcome::CommandOutcome,
+    inject::cli_outcome::CliRunOutcome,
     judge::{
-        record::{OutageLimits, RecoveryResult, RoundRecord, RunRecord, VmEffect},
+        record::{ChaosRunRecord, FaultEffectOnVm, FaultRoundRecord, OutageLimits, PostFaultRecoveryResult},
         verdict::judge,
     },
-    lab::guests::Protection,
+    lab::guests::LabGuestProtection,
     output::{formatting::format_ms, journal::format_elapsed, stats::ChaosStats},
 };
 
@@ -21,21 +21,21 @@ const FINDINGS_SHOWN: usize = 10;
 
 /// `0:41  12  kill leader 12s (n2, runs c-lockstep)  c-lockstep down 1.3 s of 2.0 s; protected again after 9 s`
 #[must_use]
-pub fn line(round: &RoundRecord, limits: &OutageLimits) -> String {
+pub fn line(round: &FaultRoundRecord, limits: &OutageLimits) -> String {
     let at = format_elapsed(Duration::from_millis(round.at_ms));
     let fault = format!("{}{}", round.fault, victims(round));
     let mut effects: Vec<String> = round.missed.iter().map(|reason| format!("did not take effect: {reason}")).collect();
     effects.extend(round.effects.iter().filter_map(|effect| notable_effect(effect, limits)));
     effects.extend(match &round.again {
-        RecoveryResult::After(ms) => Some(format!("protected again after {}", format_ms(*ms))),
-        RecoveryResult::Never(reason) => Some(format!("not protected again: {reason}")),
-        RecoveryResult::Unseen => None,
+        PostFaultRecoveryResult::After(ms) => Some(format!("protected again after {}", format_ms(*ms))),
+        PostFaultRecoveryResult::Never(reason) => Some(format!("not protected again: {reason}")),
+        PostFaultRecoveryResult::Unseen => None,
     });
     format!("{at:>7}  {:>3}  {fault:<50}  {}", round.number, effects.join("; "))
 }
 
 /// The victims, as far as the fault does not name them itself, and their VMs.
-fn victims(round: &RoundRecord) -> String {
+fn victims(round: &FaultRoundRecord) -> String {
     let nodes = round.victims.iter().filter(|node| !round.fault.contains(node.as_str())).cloned();
     let leads = round.leader.as_ref().is_some_and(|leader| round.victims.contains(leader));
     let leads = (leads && !round.fault.contains("leader")).then(|| "leader".to_owned());
@@ -46,7 +46,7 @@ fn victims(round: &RoundRecord) -> String {
 }
 
 /// Effects that somebody would notice.
-fn notable_effect(effect: &VmEffect, limits: &OutageLimits) -> Option<String> {
+fn notable_effect(effect: &FaultEffectOnVm, limits: &OutageLimits) -> Option<String> {
     let outage_ms = effect.silence.as_ref().map_or(0, |outage| outage.ms);
     let limit = limits.outage_ms(effect.protection).map(|ms| format!(" of {}", format_ms(ms))).unwrap_or_default();
     let excuse = effect.excuse.as_ref().map(|reason| format!(", because {reason}")).unwrap_or_default();
@@ -57,7 +57,7 @@ fn notable_effect(effect: &VmEffect, limits: &OutageLimits) -> Option<String> {
 
 /// The whole run; its last line is the verdict.
 #[must_use]
-pub fn summary(record: &RunRecord, stats: &ChaosStats) -> String {
+pub fn summary(record: &ChaosRunRecord, stats: &ChaosStats) -> String {
     let at = format_elapsed(Duration::from_millis(record.took_ms));
     let mut text = format!("\n{} rounds in {} labs, {at}\n\n", record.rounds.len(), stats.labs);
     // Writing to a string cannot fail.
@@ -69,7 +69,7 @@ pub fn summary(record: &RunRecord, stats: &ChaosStats) -> String {
         text.push_str(&jobs(stats));
     }
     let _ = writeln!(text, "\n{:<16}{:>16}", "protection", "longest silence");
-    for protection in [Protection::Lockstep, Protection::Restart, Protection::None] {
+    for protection in [LabGuestProtection::Lockstep, LabGuestProtection::Restart, LabGuestProtection::None] {
         let effects = record.rounds.iter().flat_map(|round| &round.effects);
         let matching = effects.filter(|effect| effect.protection == protection && effect.excuse.is_none());
         let longest_ms = matching.filter_map(|effect| Some(effect.silence.as_ref()?.ms)).max();
@@ -86,12 +86,12 @@ pub fn summary(record: &RunRecord, stats: &ChaosStats) -> String {
 }
 
 /// Outage statistics for the case that lockstep exists for: a VM's host or process died while it had a secondary.
-fn failover_stats(record: &RunRecord) -> Option<String> {
+fn failover_stats(record: &ChaosRunRecord) -> Option<String> {
     let is_death =
-        |round: &&RoundRecord| [FaultKind::Kill.name(), FaultKind::KillVm.name()].contains(&round.kind.as_str());
+        |round: &&FaultRoundRecord| [FaultKind::Kill.name(), FaultKind::KillVm.name()].contains(&round.kind.as_str());
     let rounds = record.rounds.iter().filter(|round| round.missed.is_none()).filter(is_death);
-    let is_paired = |effect: &&VmEffect| effect.hit && effect.protection == Protection::Lockstep;
-    let paired: Vec<&VmEffect> = rounds.flat_map(|round| &round.effects).filter(is_paired).collect();
+    let is_paired = |effect: &&FaultEffectOnVm| effect.hit && effect.protection == LabGuestProtection::Lockstep;
+    let paired: Vec<&FaultEffectOnVm> = rounds.flat_map(|round| &round.effects).filter(is_paired).collect();
     let mut outage_ms: Vec<u64> = paired.iter().filter_map(|effect| Some(effect.silence.as_ref()?.ms)).collect();
     outage_ms.sort_unstable();
     let (median, most) = (format_ms(*outage_ms.get(outage_ms.len() / 2)?), format_ms(*outage_ms.last()?));
@@ -104,13 +104,13 @@ fn failover_stats(record: &RunRecord) -> Option<String> {
 /// The commands of an operator.
 fn jobs(stats: &ChaosStats) -> String {
     let mut text = format!("\n{:<16}", "job, commands");
-    for outcome in CommandOutcome::ALL {
+    for outcome in CliRunOutcome::ALL {
         let _ = write!(text, "{:>8}", outcome.name());
     }
     text.push('\n');
     for (kind, outcomes) in &stats.jobs {
         let _ = write!(text, "{:<16}", kind.name());
-        for outcome in CommandOutcome::ALL {
+        for outcome in CliRunOutcome::ALL {
             let _ = write!(text, "{:>8}", outcomes.get(&outcome).copied().unwrap_or_default());
         }
         text.push('\n');
@@ -121,9 +121,9 @@ fn jobs(stats: &ChaosStats) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::scenario::job::JobKind;
+    use crate::scenario::operator_job::OperatorJobKind;
 
-    fn example() -> RunRecord {
+    fn example() -> ChaosRunRecord {
         serde_json::from_str(include_str!("../../examples/fail.json")).unwrap()
     }
 
@@ -144,7 +144,7 @@ mod tests {
     fn lockstep_reboot_shows_its_excuse() {
         let mut record = example();
         let web = &mut record.rounds[0].effects[0];
-        (web.boots, web.protection, web.excuse) = (1, Protection::Restart, Some("it was migrating".into()));
+        (web.boots, web.protection, web.excuse) = (1, LabGuestProtection::Restart, Some("it was migrating".into()));
         let text = line(&record.rounds[0], &record.limits);
         assert!(text.contains("web down 1.3 s of 60 s, rebooted, because it was migrating;"), "{text}");
     }
@@ -153,7 +153,7 @@ mod tests {
     fn a_summary_ends_with_the_verdict() {
         let mut stats = ChaosStats { labs: 1, ..ChaosStats::default() };
         stats.faults.insert("kill", [8, 0]);
-        stats.jobs.entry(JobKind::Migrate).or_default().insert(CommandOutcome::Refused, 1);
+        stats.jobs.entry(OperatorJobKind::Migrate).or_default().insert(CliRunOutcome::Refused, 1);
         let text = summary(&example(), &stats);
         assert!(text.contains("kill                   8       0\n"), "{text}");
         assert!(text.contains("migrate                0       1       0       0\n"), "{text}");

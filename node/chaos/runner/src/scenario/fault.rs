@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use pollux_lab::Cable;
+use pollux_lab::LabLinkSelector;
 use pollux_state::chaos::FaultKind;
 
 use crate::lab::guests::{GUESTS, node};
@@ -29,7 +29,7 @@ pub enum Fault {
     /// A temporary network partition.
     Cut {
         /// The cable, and the direction.
-        cable: Cable,
+        cable: LabLinkSelector,
         /// For how long.
         duration: Duration,
     },
@@ -118,11 +118,13 @@ impl Fault {
             Self::Pause { with_guests, duration, .. } => Self::Pause { node: number, with_guests, duration },
             Self::Cut { cable, duration } => {
                 let cable = match cable {
-                    Cable::All(_) => Cable::All(number),
-                    Cable::Between(one, other) if other == number => Cable::Between(number, one),
-                    Cable::Between(_, other) => Cable::Between(number, other),
-                    Cable::OneWay { from, to } if to == number => Cable::OneWay { from: number, to: from },
-                    Cable::OneWay { to, .. } => Cable::OneWay { from: number, to },
+                    LabLinkSelector::All(_) => LabLinkSelector::All(number),
+                    LabLinkSelector::Between(one, other) if other == number => LabLinkSelector::Between(number, one),
+                    LabLinkSelector::Between(_, other) => LabLinkSelector::Between(number, other),
+                    LabLinkSelector::OneWay { from, to } if to == number => {
+                        LabLinkSelector::OneWay { from: number, to: from }
+                    }
+                    LabLinkSelector::OneWay { to, .. } => LabLinkSelector::OneWay { from: number, to },
                 };
                 Self::Cut { cable, duration }
             }
@@ -165,9 +167,9 @@ impl Fault {
             | Self::Restart { node }
             | Self::Internal { node, .. } => is(node),
             Self::Cut { cable, .. } => match cable {
-                Cable::All(of) => is(of),
-                Cable::Between(one, other) => is(one) || is(other),
-                Cable::OneWay { from, to } => is(from) || is(to),
+                LabLinkSelector::All(of) => is(of),
+                LabLinkSelector::Between(one, other) => is(one) || is(other),
+                LabLinkSelector::OneWay { from, to } => is(from) || is(to),
             },
             Self::KillVm { .. } => false,
         }
@@ -181,7 +183,7 @@ mod tests {
     #[test]
     fn fault_text_matches_scenario_syntax() {
         let duration = Duration::from_secs(4);
-        assert_eq!(Fault::Cut { cable: Cable::OneWay { from: 1, to: 2 }, duration }.text(), "cut n1>n2 4s");
+        assert_eq!(Fault::Cut { cable: LabLinkSelector::OneWay { from: 1, to: 2 }, duration }.text(), "cut n1>n2 4s");
         assert_eq!(Fault::Pause { node: 3, with_guests: true, duration }.text(), "freeze n3 4s");
         assert_eq!(Fault::KillVm { guest: 0, copy: false }.text(), "kill-vm c-lockstep");
     }
@@ -191,13 +193,17 @@ mod tests {
         let duration = Duration::from_secs(4);
         let cut = |cable| Fault::Cut { cable, duration }.with_node(7).text();
         assert_eq!(Fault::Kill { node: 1, duration }.with_node(7).text(), "kill n7 4s");
-        assert_eq!(cut(Cable::Between(1, 2)), "cut n7:n2 4s");
-        assert_eq!(cut(Cable::OneWay { from: 1, to: 7 }), "cut n7>n1 4s", "no cable leads from a node to itself");
+        assert_eq!(cut(LabLinkSelector::Between(1, 2)), "cut n7:n2 4s");
+        assert_eq!(
+            cut(LabLinkSelector::OneWay { from: 1, to: 7 }),
+            "cut n7>n1 4s",
+            "no cable leads from a node to itself"
+        );
     }
 
     #[test]
     fn cut_affects_both_link_ends() {
-        let cut = Fault::Cut { cable: Cable::OneWay { from: 1, to: 2 }, duration: Duration::ZERO };
+        let cut = Fault::Cut { cable: LabLinkSelector::OneWay { from: 1, to: 2 }, duration: Duration::ZERO };
         assert_eq!(["n1", "n2", "n3"].map(|node| cut.touches(node)), [true, true, false]);
     }
 }

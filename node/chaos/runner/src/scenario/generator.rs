@@ -3,15 +3,15 @@
 
 use std::time::Duration;
 
-use pollux_lab::Cable;
+use pollux_lab::LabLinkSelector;
 use pollux_state::chaos::FaultKind;
 use rand::{Rng, seq::SliceRandom as _};
 
 use crate::{
-    lab::guests::{GUESTS, Protection},
+    lab::guests::{GUESTS, LabGuestProtection},
     scenario::{
         fault::Fault,
-        job::{JobKind, OperatorJob},
+        operator_job::{OperatorJob, OperatorJobKind},
     },
 };
 
@@ -30,7 +30,7 @@ const START_DELAY_MS_MAX: u64 = 3_000;
 
 /// One fault and its concurrent jobs.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct PlannedRound {
+pub struct PlannedFaultRound {
     /// Counts from 1.
     pub number: u32,
     /// The fault.
@@ -47,14 +47,14 @@ pub struct PlannedRound {
 
 /// An endless iterator of rounds.
 #[derive(Debug)]
-pub struct RoundGenerator<R> {
+pub struct FaultRoundGenerator<R> {
     random: R,
     nodes: u8,
     vms: usize,
     rounds: u32,
 }
 
-impl<R: Rng> RoundGenerator<R> {
+impl<R: Rng> FaultRoundGenerator<R> {
     /// For a lab of so many nodes, at least two, with the first `vms` of all guests.
     #[must_use]
     pub fn new(random: R, nodes: u8, vms: usize) -> Self {
@@ -78,7 +78,10 @@ impl<R: Rng> RoundGenerator<R> {
             2 | 3 => Fault::Cut { cable: self.cable(node), duration: self.seconds(CUT_S_MAX) },
             4 => {
                 let guest = self.random.gen_range(0..self.vms);
-                Fault::KillVm { guest, copy: GUESTS[guest].protection == Protection::Lockstep && self.random.r#gen() }
+                Fault::KillVm {
+                    guest,
+                    copy: GUESTS[guest].protection == LabGuestProtection::Lockstep && self.random.r#gen(),
+                }
             }
             5 => Fault::Restart { node },
             internal => {
@@ -89,13 +92,13 @@ impl<R: Rng> RoundGenerator<R> {
         }
     }
 
-    fn cable(&mut self, node: u8) -> Cable {
+    fn cable(&mut self, node: u8) -> LabLinkSelector {
         // Any other node, wrapping around.
         let other = (node - 1 + self.random.gen_range(1..self.nodes)) % self.nodes + 1;
         match self.random.gen_range(0..3) {
-            0 => Cable::All(node),
-            1 => Cable::Between(node, other),
-            _ => Cable::OneWay { from: node, to: other },
+            0 => LabLinkSelector::All(node),
+            1 => LabLinkSelector::Between(node, other),
+            _ => LabLinkSelector::OneWay { from: node, to: other },
         }
     }
 
@@ -111,25 +114,27 @@ impl<R: Rng> RoundGenerator<R> {
         Duration::from_millis(self.random.gen_range(0..START_DELAY_MS_MAX))
     }
 
-    fn job(&mut self, kind: JobKind) -> OperatorJob {
+    fn job(&mut self, kind: OperatorJobKind) -> OperatorJob {
         let any = self.random.gen_range(0..self.vms);
         // Favour lockstep, where the most can go wrong.
-        let in_lockstep = GUESTS.iter().position(|guest| guest.protection == Protection::Lockstep);
-        let guest = in_lockstep.filter(|_| kind == JobKind::Failover || self.random.gen_bool(0.25)).unwrap_or(any);
+        let in_lockstep = GUESTS.iter().position(|guest| guest.protection == LabGuestProtection::Lockstep);
+        let guest =
+            in_lockstep.filter(|_| kind == OperatorJobKind::Failover || self.random.gen_bool(0.25)).unwrap_or(any);
         OperatorJob { kind, guest, after: self.start_delay(), seed: self.random.r#gen() }
     }
 }
 
-impl<R: Rng> Iterator for RoundGenerator<R> {
-    type Item = PlannedRound;
+impl<R: Rng> Iterator for FaultRoundGenerator<R> {
+    type Item = PlannedFaultRound;
 
-    fn next(&mut self) -> Option<PlannedRound> {
+    fn next(&mut self) -> Option<PlannedFaultRound> {
         self.rounds += 1;
         let (fault, after) = (self.fault(), self.start_delay());
         let count = self.random.gen_range(2..=3);
-        let kinds: Vec<JobKind> = JobKind::ALL.choose_multiple(&mut self.random, count).copied().collect();
+        let kinds: Vec<OperatorJobKind> =
+            OperatorJobKind::ALL.choose_multiple(&mut self.random, count).copied().collect();
         let jobs = kinds.into_iter().map(|kind| self.job(kind)).collect();
-        Some(PlannedRound { number: self.rounds, text: fault.text(), fault, after, jobs, command: None })
+        Some(PlannedFaultRound { number: self.rounds, text: fault.text(), fault, after, jobs, command: None })
     }
 }
 
@@ -141,8 +146,8 @@ mod tests {
 
     use super::*;
 
-    fn rounds(seed: u64) -> Vec<PlannedRound> {
-        RoundGenerator::new(StdRng::seed_from_u64(seed), 3, GUESTS.len()).take(300).collect()
+    fn rounds(seed: u64) -> Vec<PlannedFaultRound> {
+        FaultRoundGenerator::new(StdRng::seed_from_u64(seed), 3, GUESTS.len()).take(300).collect()
     }
 
     #[test]
@@ -153,8 +158,8 @@ mod tests {
 
     #[test]
     fn a_later_round_is_the_same_without_those_before() {
-        let later: Vec<PlannedRound> =
-            RoundGenerator::new(StdRng::seed_from_u64(7), 3, GUESTS.len()).starting_at(41).take(2).collect();
+        let later: Vec<PlannedFaultRound> =
+            FaultRoundGenerator::new(StdRng::seed_from_u64(7), 3, GUESTS.len()).starting_at(41).take(2).collect();
         assert_eq!(later, rounds(7)[40..42]);
         assert_eq!(later[0].number, 41);
     }
@@ -165,13 +170,13 @@ mod tests {
         let faults: BTreeSet<&str> = rounds.iter().map(|round| round.fault.kind()).collect();
         let of_log = FaultKind::ALL.into_iter().filter(|kind| *kind != FaultKind::Reset).map(FaultKind::name);
         assert_eq!(faults, of_log.chain(["freeze", "log-error", "log-full", "log-slow"]).collect());
-        let jobs: BTreeSet<JobKind> = rounds.iter().flat_map(|round| &round.jobs).map(|job| job.kind).collect();
-        assert_eq!(jobs.len(), JobKind::ALL.len());
+        let jobs: BTreeSet<OperatorJobKind> = rounds.iter().flat_map(|round| &round.jobs).map(|job| job.kind).collect();
+        assert_eq!(jobs.len(), OperatorJobKind::ALL.len());
     }
 
     #[test]
     fn only_existing_guests_are_targeted() {
-        for round in RoundGenerator::new(StdRng::seed_from_u64(1), 3, 2).take(300) {
+        for round in FaultRoundGenerator::new(StdRng::seed_from_u64(1), 3, 2).take(300) {
             let is_lacking = matches!(round.fault, Fault::KillVm { guest: 2.., .. });
             assert!(!is_lacking && round.jobs.iter().all(|job| job.guest < 2), "{round:?}");
         }
@@ -187,8 +192,10 @@ mod tests {
     #[test]
     fn cut_links_join_two_existing_nodes() {
         for round in rounds(2) {
-            if let Fault::Cut { cable: Cable::Between(one, other) | Cable::OneWay { from: one, to: other }, .. } =
-                round.fault
+            if let Fault::Cut {
+                cable: LabLinkSelector::Between(one, other) | LabLinkSelector::OneWay { from: one, to: other },
+                ..
+            } = round.fault
             {
                 assert!(one != other && (1..=3).contains(&one) && (1..=3).contains(&other), "{round:?}");
             }

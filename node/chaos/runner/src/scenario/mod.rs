@@ -2,7 +2,7 @@
 
 pub mod fault;
 pub mod generator;
-pub mod job;
+pub mod operator_job;
 pub mod scenario_file;
 pub mod schedule;
 pub mod targeting;

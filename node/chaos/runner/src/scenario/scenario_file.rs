@@ -4,9 +4,9 @@
 //!
 //! Parsing and writing round-trip. [`FaultRandomizer`] fills in omitted values, and the completed file repeats the run.
 
-mod address;
 mod canary;
 mod parse;
+mod probe_address;
 mod randomizer;
 mod target;
 #[cfg(test)]
@@ -18,12 +18,12 @@ use std::time::Duration;
 
 use pollux_state::chaos::FaultKind;
 
-pub use address::{ProbeAddress, ProbeUrl};
-pub use canary::{Canary, CanaryAddress};
+pub use canary::{CanaryAddress, CanaryVmSpec};
 pub use parse::ScenarioParseError;
+pub use probe_address::{ProbeAddress, ProbeUrl};
 pub use randomizer::FaultRandomizer;
 pub use target::FaultTarget;
-pub use value_error::ValueError;
+pub use value_error::ScenarioValueError;
 
 use crate::judge::record::OutageLimits;
 
@@ -37,11 +37,11 @@ pub struct ScenarioFile {
     /// An address that responds regardless of the cluster. While it is down, outages cannot be observed.
     pub reference: Option<ProbeAddress>,
     /// Addresses of users' VMs that are watched.
-    pub watches: Vec<WatchedVm>,
+    pub watches: Vec<ScenarioWatchedVm>,
     /// VMs that the run creates on the user's hosts.
-    pub canaries: Vec<Canary>,
+    pub canaries: Vec<CanaryVmSpec>,
     /// Faults in their order. None: the seed chooses, until the time is over.
-    pub faults: Vec<FaultEntry>,
+    pub faults: Vec<ScenarioFaultEntry>,
 }
 
 impl ScenarioFile {
@@ -54,14 +54,14 @@ impl ScenarioFile {
     /// The same file, in which canaries are watched like users' VMs.
     #[must_use]
     pub fn with_canaries_watched(&self) -> Self {
-        let watches = self.watches.iter().cloned().chain(self.canaries.iter().map(Canary::watch)).collect();
+        let watches = self.watches.iter().cloned().chain(self.canaries.iter().map(CanaryVmSpec::watch)).collect();
         Self { watches, ..self.clone() }
     }
 }
 
 /// A VM that is watched.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct WatchedVm {
+pub struct ScenarioWatchedVm {
     /// Name of the VM behind it.
     pub vm: String,
     /// Its address.
@@ -72,7 +72,7 @@ pub struct WatchedVm {
 
 /// One fault of a scenario.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct FaultEntry {
+pub struct ScenarioFaultEntry {
     /// The fault.
     pub fault: FaultKind,
     /// Its victim. `None`: the seed chooses.
@@ -105,7 +105,7 @@ pub const fn lasts(fault: FaultKind) -> bool {
     fault.one_shot_ms_max().is_none()
 }
 
-impl FaultEntry {
+impl ScenarioFaultEntry {
     /// An entry with only the kind specified.
     #[must_use]
     pub const fn new(fault: FaultKind) -> Self {

@@ -4,12 +4,12 @@ use rand::rngs::StdRng;
 
 use crate::{
     cluster::inventory::ClusterInventory,
-    judge::record::{self, RecordedVm},
+    judge::record::{self, WatchedVmRecord},
     scenario::{
-        generator::{PlannedRound, RoundGenerator},
-        scenario_file::{FaultEntry, FaultRandomizer, ScenarioFile},
+        generator::{FaultRoundGenerator, PlannedFaultRound},
+        scenario_file::{FaultRandomizer, ScenarioFaultEntry, ScenarioFile},
         targeting,
-        victims::TargetError,
+        victims::FaultTargetError,
     },
 };
 
@@ -20,18 +20,18 @@ const TARGET_ATTEMPTS: usize = 50;
 #[derive(Debug)]
 pub enum FaultSchedule {
     /// Endless random faults with concurrent operator jobs.
-    Random(Box<RoundGenerator<StdRng>>),
+    Random(Box<FaultRoundGenerator<StdRng>>),
     /// A scenario file.
     FaultScript(Box<FaultScript>),
 }
 
 /// The next step of a run, whose rounds are of type `T`.
 #[derive(Debug)]
-pub enum NextRound<T = PlannedRound> {
+pub enum NextFaultRound<T = PlannedFaultRound> {
     /// A round to play.
     Play(T),
     /// A fault without a victim at this moment, for the record.
-    Missed(Box<record::RoundRecord>),
+    Missed(Box<record::FaultRoundRecord>),
     /// Nothing is left.
     Finished,
 }
@@ -42,7 +42,7 @@ pub struct FaultScript {
     file: ScenarioFile,
     randomizer: FaultRandomizer,
     /// Faults so far, with all random choices resolved.
-    resolved: Vec<FaultEntry>,
+    resolved: Vec<ScenarioFaultEntry>,
     /// Options of `pollux chaos run` that repeat it, besides the file.
     options: String,
 }
@@ -50,7 +50,7 @@ pub struct FaultScript {
 impl FaultScript {
     /// Plays `file` in a cluster of these nodes and VMs. `seed` fills in what the file omits.
     #[must_use]
-    pub fn new(file: ScenarioFile, seed: u64, nodes: &[String], vms: &[RecordedVm]) -> Self {
+    pub fn new(file: ScenarioFile, seed: u64, nodes: &[String], vms: &[WatchedVmRecord]) -> Self {
         let randomizer = FaultRandomizer::new(seed, nodes, vms);
         let file = ScenarioFile { seed: Some(seed), ..file };
         Self { file, randomizer, resolved: Vec::new(), options: "--lab".to_owned() }
@@ -94,9 +94,12 @@ impl FaultScript {
 
     /// The next fault, which the closure resolves from its number and entry. A random target that does not exist is
     /// redrawn.
-    pub fn next<T>(&mut self, resolve: impl Fn(u32, &FaultEntry) -> Result<T, TargetError>) -> NextRound<T> {
+    pub fn next<T>(
+        &mut self,
+        resolve: impl Fn(u32, &ScenarioFaultEntry) -> Result<T, FaultTargetError>,
+    ) -> NextFaultRound<T> {
         if self.is_finished() {
-            return NextRound::Finished;
+            return NextFaultRound::Finished;
         }
         let written = self.file.faults.get(self.resolved.len()).cloned();
         let number = u32::try_from(self.resolved.len() + 1).unwrap_or(u32::MAX);
@@ -116,10 +119,16 @@ impl FaultScript {
         let (fault, kind) = (entry.text(), entry.fault.name().to_owned());
         self.resolved.push(entry);
         match result {
-            Ok(round) => NextRound::Play(round),
+            Ok(round) => NextFaultRound::Play(round),
             Err(reason) => {
                 let missed = Some(reason.to_string());
-                NextRound::Missed(Box::new(record::RoundRecord { number, fault, kind, missed, ..Default::default() }))
+                NextFaultRound::Missed(Box::new(record::FaultRoundRecord {
+                    number,
+                    fault,
+                    kind,
+                    missed,
+                    ..Default::default()
+                }))
             }
         }
     }
@@ -130,7 +139,7 @@ impl FaultScript {
 pub fn find_incompatibility(
     file: &ScenarioFile,
     nodes: &[String],
-    vms: &[RecordedVm],
+    vms: &[WatchedVmRecord],
     inventory: &ClusterInventory,
 ) -> Option<String> {
     let mut randomizer = FaultRandomizer::new(0, nodes, vms);
@@ -141,7 +150,11 @@ pub fn find_incompatibility(
     })
 }
 
-fn round(number: u32, entry: &FaultEntry, inventory: &ClusterInventory) -> Result<PlannedRound, TargetError> {
+fn round(
+    number: u32,
+    entry: &ScenarioFaultEntry,
+    inventory: &ClusterInventory,
+) -> Result<PlannedFaultRound, FaultTargetError> {
     let fault = targeting::fault(number, entry, inventory)?;
     // The operator uses a node whose daemon the fault does not affect.
     let is_spared =
@@ -152,16 +165,16 @@ fn round(number: u32, entry: &FaultEntry, inventory: &ClusterInventory) -> Resul
         None => None,
     };
     let after = entry.after.unwrap_or_default();
-    Ok(PlannedRound { number, fault, text: entry.text(), after, jobs: Vec::new(), command })
+    Ok(PlannedFaultRound { number, fault, text: entry.text(), after, jobs: Vec::new(), command })
 }
 
 impl FaultSchedule {
     /// The next step. The cluster must be healthy.
-    pub fn next(&mut self, inventory: &ClusterInventory) -> NextRound {
+    pub fn next(&mut self, inventory: &ClusterInventory) -> NextFaultRound {
         match self {
             Self::Random(scenario) => scenario
                 .next()
-                .map_or(NextRound::Finished, |round| NextRound::Play(targeting::retarget(round, inventory))),
+                .map_or(NextFaultRound::Finished, |round| NextFaultRound::Play(targeting::retarget(round, inventory))),
             Self::FaultScript(script) => script.next(|number, entry| round(number, entry, inventory)),
         }
     }
@@ -181,16 +194,16 @@ mod tests {
     use super::*;
     use crate::{
         fixtures::healthy_cluster,
-        lab::guests::{PROTECTED_GUESTS, Protection, guests},
+        lab::guests::{LabGuestProtection, PROTECTED_GUESTS, guests},
     };
 
     fn script(text: &str) -> FaultScript {
-        let vm = |name: &str, protection| RecordedVm { name: name.into(), protection };
-        let vms = [vm("c-lockstep", Protection::Lockstep), vm("c-restart1", Protection::Restart)];
+        let vm = |name: &str, protection| WatchedVmRecord { name: name.into(), protection };
+        let vms = [vm("c-lockstep", LabGuestProtection::Lockstep), vm("c-restart1", LabGuestProtection::Restart)];
         FaultScript::new(text.parse().unwrap(), 7, &["n1", "n2", "n3"].map(String::from), &vms)
     }
 
-    fn next(script: &mut FaultScript) -> NextRound {
+    fn next(script: &mut FaultScript) -> NextFaultRound {
         script.next(|number, entry| round(number, entry, &healthy_cluster()))
     }
 
@@ -198,9 +211,9 @@ mod tests {
         let mut texts = Vec::new();
         while texts.len() < most {
             match next(script) {
-                NextRound::Play(round) => texts.push(round.fault.text()),
-                NextRound::Missed(round) => texts.push(format!("missed: {}", round.missed.unwrap())),
-                NextRound::Finished => break,
+                NextFaultRound::Play(round) => texts.push(round.fault.text()),
+                NextFaultRound::Missed(round) => texts.push(format!("missed: {}", round.missed.unwrap())),
+                NextFaultRound::Finished => break,
             }
         }
         texts
@@ -229,7 +242,7 @@ mod tests {
     #[test]
     fn operator_uses_an_unaffected_node() {
         let mut script = script("[[fault]]\ndo = \"kill\"\non = \"n1\"\nwhile = \"vm migrate c-restart1 --to n3\"\n");
-        let NextRound::Play(round) = next(&mut script) else { panic!("it has a victim") };
+        let NextFaultRound::Play(round) = next(&mut script) else { panic!("it has a victim") };
         assert_eq!(round.command.map(|(job, _)| job.via(3)), Some(1));
     }
 

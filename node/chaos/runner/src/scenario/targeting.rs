@@ -2,18 +2,18 @@
 
 use std::time::Duration;
 
-use pollux_lab::Cable;
+use pollux_lab::LabLinkSelector;
 use pollux_state::chaos::FaultKind;
 
 use crate::{
     cluster::inventory::ClusterInventory,
-    lab::guests::{GUESTS, LabGuest, Protection},
+    lab::guests::{GUESTS, LabGuest, LabGuestProtection},
     scenario::{
         fault::Fault,
-        generator::PlannedRound,
-        job::{JobKind, OperatorJob},
-        scenario_file::{FaultEntry, FaultTarget},
-        victims::{TargetError, Victim, VictimResolver},
+        generator::PlannedFaultRound,
+        operator_job::{OperatorJob, OperatorJobKind},
+        scenario_file::{FaultTarget, ScenarioFaultEntry},
+        victims::{FaultTargetError, FaultVictim, VictimResolver},
     },
 };
 
@@ -25,30 +25,30 @@ const KILL_PRIMARY_EVERY: u32 = 4;
 const KILL_DURATION: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(5));
 
 /// Commands that a scenario may have an operator carry out, by their first words.
-const COMMANDS: [(&str, JobKind); 13] = [
-    ("vm migrate", JobKind::Migrate),
-    ("vm restart", JobKind::Restart),
-    ("vm protect", JobKind::Protect),
-    ("vm nic add", JobKind::Nic),
-    ("vm nic remove", JobKind::Nic),
-    ("snapshot create", JobKind::Snapshot),
-    ("volume attach", JobKind::Attach),
-    ("volume detach", JobKind::Attach),
-    ("volume grow", JobKind::Grow),
-    ("volume move", JobKind::MoveVolume),
-    ("volume replica add", JobKind::AddReplica),
-    ("volume replica remove", JobKind::RemoveReplica),
-    ("node drain", JobKind::Drain),
+const COMMANDS: [(&str, OperatorJobKind); 13] = [
+    ("vm migrate", OperatorJobKind::Migrate),
+    ("vm restart", OperatorJobKind::Restart),
+    ("vm protect", OperatorJobKind::Protect),
+    ("vm nic add", OperatorJobKind::Nic),
+    ("vm nic remove", OperatorJobKind::Nic),
+    ("snapshot create", OperatorJobKind::Snapshot),
+    ("volume attach", OperatorJobKind::Attach),
+    ("volume detach", OperatorJobKind::Attach),
+    ("volume grow", OperatorJobKind::Grow),
+    ("volume move", OperatorJobKind::MoveVolume),
+    ("volume replica add", OperatorJobKind::AddReplica),
+    ("volume replica remove", OperatorJobKind::RemoveReplica),
+    ("node drain", OperatorJobKind::Drain),
 ];
 
 /// Resolves the fully specified entry `number` (from 1) to a fault in this cluster.
 ///
 /// # Errors
 /// The target does not currently exist.
-pub fn fault(number: u32, entry: &FaultEntry, inventory: &ClusterInventory) -> Result<Fault, TargetError> {
-    let target = entry.on.as_ref().ok_or(TargetError::NoTarget)?;
+pub fn fault(number: u32, entry: &ScenarioFaultEntry, inventory: &ClusterInventory) -> Result<Fault, FaultTargetError> {
+    let target = entry.on.as_ref().ok_or(FaultTargetError::NoTarget)?;
     let duration = entry.duration.unwrap_or_default();
-    let cluster = inventory.clusters.first().ok_or(TargetError::NoAnswer)?;
+    let cluster = inventory.clusters.first().ok_or(FaultTargetError::NoAnswer)?;
     let victim = VictimResolver { cluster, vms: &inventory.vms }.find(target, number)?;
     Ok(match entry.fault {
         FaultKind::Kill => Fault::Kill { node: node(&victim)?, duration },
@@ -56,7 +56,7 @@ pub fn fault(number: u32, entry: &FaultEntry, inventory: &ClusterInventory) -> R
         FaultKind::Cut => Fault::Cut { cable: cable(&victim)?, duration },
         FaultKind::Restart => Fault::Restart { node: node(&victim)? },
         FaultKind::KillVm => {
-            let vm = target.vm().ok_or(TargetError::NotAVm)?;
+            let vm = target.vm().ok_or(FaultTargetError::NotAVm)?;
             let guest = inventory.guests.iter().position(|guest| vm == guest.name);
             let copy = matches!(target, FaultTarget::Secondary(_));
             Fault::KillVm { guest: guest.ok_or_else(|| unknown_vm(inventory))?, copy }
@@ -67,17 +67,17 @@ pub fn fault(number: u32, entry: &FaultEntry, inventory: &ClusterInventory) -> R
         | FaultKind::IoError
         | FaultKind::IoSlow
         | FaultKind::Clock) => Fault::Internal { node: node(&victim)?, kind, of_log: entry.of_log, duration },
-        FaultKind::Reset => return Err(TargetError::ResetInLab),
+        FaultKind::Reset => return Err(FaultTargetError::ResetInLab),
     })
 }
 
 /// Retargets a random round. By chance alone the lockstep VM's host would die once in forty rounds, so some rounds
 /// force that. In a large lab every other fault targets a node that runs a guest, each guest in turn.
 #[must_use]
-pub fn retarget(round: PlannedRound, inventory: &ClusterInventory) -> PlannedRound {
+pub fn retarget(round: PlannedFaultRound, inventory: &ClusterInventory) -> PlannedFaultRound {
     let home = |guest: &LabGuest| inventory.vm(guest).and_then(|vm| number(vm.node.as_deref()?).ok());
     let fault = if round.number % KILL_PRIMARY_EVERY == KILL_PRIMARY_EVERY - 1 {
-        let in_lockstep = GUESTS.iter().find(|guest| guest.protection == Protection::Lockstep);
+        let in_lockstep = GUESTS.iter().find(|guest| guest.protection == LabGuestProtection::Lockstep);
         in_lockstep
             .and_then(home)
             .map(|node| Fault::Kill { node, duration: round.fault.duration().clamp(KILL_DURATION.0, KILL_DURATION.1) })
@@ -88,7 +88,7 @@ pub fn retarget(round: PlannedRound, inventory: &ClusterInventory) -> PlannedRou
         None
     };
     match fault {
-        Some(fault) => PlannedRound { text: fault.text(), fault, ..round },
+        Some(fault) => PlannedFaultRound { text: fault.text(), fault, ..round },
         None => round,
     }
 }
@@ -97,10 +97,10 @@ pub fn retarget(round: PlannedRound, inventory: &ClusterInventory) -> PlannedRou
 ///
 /// # Errors
 /// The command is not allowed in a scenario. The error lists those that are.
-pub fn kind_of(command: &str) -> Result<JobKind, TargetError> {
+pub fn kind_of(command: &str) -> Result<OperatorJobKind, FaultTargetError> {
     let words = command.split_whitespace().collect::<Vec<_>>().join(" ");
     let known = COMMANDS.into_iter().find(|(known, _)| words.starts_with(&format!("{known} ")));
-    known.map(|(_, kind)| kind).ok_or_else(|| TargetError::UnknownCommand {
+    known.map(|(_, kind)| kind).ok_or_else(|| FaultTargetError::UnknownCommand {
         command: command.to_owned(),
         known: COMMANDS.map(|(known, _)| known).to_vec(),
     })
@@ -111,38 +111,38 @@ pub fn kind_of(command: &str) -> Result<JobKind, TargetError> {
 ///
 /// # Errors
 /// The command is not allowed in a scenario, or names a VM that the lab lacks.
-pub fn job(command: &str, inventory: &ClusterInventory, via: u8) -> Result<OperatorJob, TargetError> {
+pub fn job(command: &str, inventory: &ClusterInventory, via: u8) -> Result<OperatorJob, FaultTargetError> {
     let kind = kind_of(command)?;
     let is_named = |name: &str| command.split_whitespace().any(|word| word == name);
     let guest = inventory.guests.iter().position(|guest| is_named(guest.name) || is_named(&guest.volume()));
-    let guest = if kind == JobKind::Drain { Some(0) } else { guest };
+    let guest = if kind == OperatorJobKind::Drain { Some(0) } else { guest };
     let guest = guest.ok_or_else(|| unknown_vm(inventory))?;
     Ok(OperatorJob { kind, guest, after: Duration::ZERO, seed: OperatorJob::seed_for(via) })
 }
 
-fn node(victim: &Victim) -> Result<u8, TargetError> {
+fn node(victim: &FaultVictim) -> Result<u8, FaultTargetError> {
     match victim {
-        Victim::Node(name) => number(name),
-        Victim::Between(..) | Victim::Towards { .. } => Err(TargetError::NotANode),
+        FaultVictim::Node(name) => number(name),
+        FaultVictim::Between(..) | FaultVictim::Towards { .. } => Err(FaultTargetError::NotANode),
     }
 }
 
-fn cable(victim: &Victim) -> Result<Cable, TargetError> {
+fn cable(victim: &FaultVictim) -> Result<LabLinkSelector, FaultTargetError> {
     Ok(match victim {
-        Victim::Node(name) => Cable::All(number(name)?),
-        Victim::Between(one, other) => Cable::Between(number(one)?, number(other)?),
-        Victim::Towards { from, to } => Cable::OneWay { from: number(from)?, to: number(to)? },
+        FaultVictim::Node(name) => LabLinkSelector::All(number(name)?),
+        FaultVictim::Between(one, other) => LabLinkSelector::Between(number(one)?, number(other)?),
+        FaultVictim::Towards { from, to } => LabLinkSelector::OneWay { from: number(from)?, to: number(to)? },
     })
 }
 
 /// The number of a lab's node.
-fn number(name: &str) -> Result<u8, TargetError> {
+fn number(name: &str) -> Result<u8, FaultTargetError> {
     let number = name.strip_prefix('n').and_then(|number| number.parse().ok());
-    number.ok_or_else(|| TargetError::UnknownLabNode(name.to_owned()))
+    number.ok_or_else(|| FaultTargetError::UnknownLabNode(name.to_owned()))
 }
 
-fn unknown_vm(inventory: &ClusterInventory) -> TargetError {
-    TargetError::UnknownLabVm { known: inventory.guests.iter().map(|guest| guest.name).collect() }
+fn unknown_vm(inventory: &ClusterInventory) -> FaultTargetError {
+    FaultTargetError::UnknownLabVm { known: inventory.guests.iter().map(|guest| guest.name).collect() }
 }
 
 #[cfg(test)]
@@ -150,11 +150,11 @@ mod tests {
     use super::*;
     use crate::{fixtures::healthy_cluster, lab::guests::guests};
 
-    fn resolve(fault: FaultKind, on: &str) -> Result<String, TargetError> {
-        let entry = FaultEntry {
+    fn resolve(fault: FaultKind, on: &str) -> Result<String, FaultTargetError> {
+        let entry = ScenarioFaultEntry {
             on: Some(on.parse().unwrap()),
             duration: Some(Duration::from_secs(4)),
-            ..FaultEntry::new(fault)
+            ..ScenarioFaultEntry::new(fault)
         };
         super::fault(1, &entry, &healthy_cluster()).map(|fault| fault.text())
     }
@@ -196,7 +196,7 @@ mod tests {
             };
             let fault = Fault::Kill { node: 9, duration };
             let (text, after) = (fault.text(), Duration::ZERO);
-            retarget(PlannedRound { number, fault, text, after, jobs: Vec::new(), command: None }, &inventory).text
+            retarget(PlannedFaultRound { number, fault, text, after, jobs: Vec::new(), command: None }, &inventory).text
         };
         // c-lockstep is on n1, c-restart1 on n2, and c-restart2 on n3.
         assert_eq!(
@@ -209,8 +209,8 @@ mod tests {
     #[test]
     fn operator_command_maps_to_job_kind() {
         let job = |command: &str| job(command, &healthy_cluster(), 1).map(|job| (job.kind, job.guest, job.via(3)));
-        assert_eq!(job("vm migrate c-restart1 --to n3"), Ok((JobKind::Migrate, 1, 1)));
-        assert_eq!(job("volume grow c-lockstep-disk --size 1G"), Ok((JobKind::Grow, 0, 1)));
+        assert_eq!(job("vm migrate c-restart1 --to n3"), Ok((OperatorJobKind::Migrate, 1, 1)));
+        assert_eq!(job("volume grow c-lockstep-disk --size 1G"), Ok((OperatorJobKind::Grow, 0, 1)));
         assert!(job("vm delete c-lockstep").is_err_and(|why| why.to_string().contains("vm migrate, vm restart")));
         assert!(job("vm migrate web --to n3").is_err_and(|why| why.to_string().contains("it has c-lockstep")));
     }

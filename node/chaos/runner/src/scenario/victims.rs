@@ -3,14 +3,14 @@
 use pollux_state::chaos::FaultKind;
 
 use crate::{
-    cluster::views::{Cluster, Node, Vm},
+    cluster::cli_json::{ClusterStatusJson, Node, Vm},
     scenario::scenario_file::FaultTarget,
 };
 
 /// A fault of a scenario cannot be applied to this cluster now.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[expect(missing_docs, reason = "the messages document the variants")]
-pub enum TargetError {
+pub enum FaultTargetError {
     #[error("it has no target")]
     NoTarget,
     #[error("no node responds")]
@@ -55,14 +55,14 @@ pub enum TargetError {
 #[derive(Clone, Copy, Debug)]
 pub struct VictimResolver<'a> {
     /// The cluster itself.
-    pub cluster: &'a Cluster,
+    pub cluster: &'a ClusterStatusJson,
     /// Its VMs.
     pub vms: &'a [Vm],
 }
 
 /// The victim of a fault.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Victim {
+pub enum FaultVictim {
     /// A node.
     Node(String),
     /// The link between two nodes.
@@ -81,44 +81,46 @@ impl VictimResolver<'_> {
     ///
     /// # Errors
     /// There is none now, for this reason.
-    pub fn find(&self, target: &FaultTarget, number: u32) -> Result<Victim, TargetError> {
+    pub fn find(&self, target: &FaultTarget, number: u32) -> Result<FaultVictim, FaultTargetError> {
         Ok(match target {
-            FaultTarget::Leader => Victim::Node(self.cluster.leader.clone().ok_or(TargetError::NoLeader)?),
-            FaultTarget::Node(name) => Victim::Node(self.node(name)?),
-            FaultTarget::Label(label) => Victim::Node(self.node_with_label(label, number)?),
-            FaultTarget::Owner(vm) => Victim::Node(self.vm(vm)?.node.clone().ok_or(TargetError::NoOwner(vm.clone()))?),
+            FaultTarget::Leader => FaultVictim::Node(self.cluster.leader.clone().ok_or(FaultTargetError::NoLeader)?),
+            FaultTarget::Node(name) => FaultVictim::Node(self.node(name)?),
+            FaultTarget::Label(label) => FaultVictim::Node(self.node_with_label(label, number)?),
+            FaultTarget::Owner(vm) => {
+                FaultVictim::Node(self.vm(vm)?.node.clone().ok_or(FaultTargetError::NoOwner(vm.clone()))?)
+            }
             FaultTarget::Secondary(vm) => {
                 let secondary = self.vm(vm)?.secondary.as_ref().map(|secondary| secondary.node.clone());
-                Victim::Node(secondary.ok_or(TargetError::NoSecondary(vm.clone()))?)
+                FaultVictim::Node(secondary.ok_or(FaultTargetError::NoSecondary(vm.clone()))?)
             }
-            FaultTarget::Between(one, other) => Victim::Between(self.node(one)?, self.node(other)?),
-            FaultTarget::Towards { from, to } => Victim::Towards { from: self.node(from)?, to: self.node(to)? },
+            FaultTarget::Between(one, other) => FaultVictim::Between(self.node(one)?, self.node(other)?),
+            FaultTarget::Towards { from, to } => FaultVictim::Towards { from: self.node(from)?, to: self.node(to)? },
         })
     }
 
-    fn node(&self, name: &str) -> Result<String, TargetError> {
+    fn node(&self, name: &str) -> Result<String, FaultTargetError> {
         let names = || self.cluster.nodes.iter().map(|node| node.name.as_str());
         if names().any(|known| known == name) {
             return Ok(name.to_owned());
         }
-        Err(TargetError::UnknownNode { name: name.to_owned(), known: names().map(str::to_owned).collect() })
+        Err(FaultTargetError::UnknownNode { name: name.to_owned(), known: names().map(str::to_owned).collect() })
     }
 
-    fn node_with_label(&self, label: &str, number: u32) -> Result<String, TargetError> {
+    fn node_with_label(&self, label: &str, number: u32) -> Result<String, FaultTargetError> {
         let has_label = |node: &&Node| node.labels.iter().any(|known| known == label);
         let nodes: Vec<&String> = self.cluster.nodes.iter().filter(has_label).map(|node| &node.name).collect();
         let turn = usize::try_from(number.saturating_sub(1)).unwrap_or_default().checked_rem(nodes.len());
         let node = turn.and_then(|turn| nodes.get(turn));
-        node.map(|name| (*name).clone()).ok_or_else(|| TargetError::UnknownLabel(label.to_owned()))
+        node.map(|name| (*name).clone()).ok_or_else(|| FaultTargetError::UnknownLabel(label.to_owned()))
     }
 
-    fn vm(&self, name: &str) -> Result<&Vm, TargetError> {
-        let unknown = || TargetError::UnknownVm { known: self.vms.iter().map(|vm| vm.name.clone()).collect() };
+    fn vm(&self, name: &str) -> Result<&Vm, FaultTargetError> {
+        let unknown = || FaultTargetError::UnknownVm { known: self.vms.iter().map(|vm| vm.name.clone()).collect() };
         self.vms.iter().find(|vm| vm.name == name).ok_or_else(unknown)
     }
 }
 
-impl Victim {
+impl FaultVictim {
     /// The nodes that it concerns.
     #[must_use]
     pub fn nodes(&self) -> Vec<&str> {
@@ -132,9 +134,9 @@ impl Victim {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::views::secondary_on;
+    use crate::cluster::cli_json::secondary_on;
 
-    fn resolve(target: &str, number: u32) -> Result<String, TargetError> {
+    fn resolve(target: &str, number: u32) -> Result<String, FaultTargetError> {
         let node =
             |name: &str, label: &str| Node { name: name.to_owned(), labels: vec![label.to_owned()], ..Node::default() };
         let vm = |name: &str, node: &str, secondary: Option<&str>| Vm {
@@ -143,10 +145,10 @@ mod tests {
             secondary: secondary.map(|node| secondary_on(node.to_owned())),
             ..Vm::default()
         };
-        let cluster = Cluster {
+        let cluster = ClusterStatusJson {
             leader: Some("n1".to_owned()),
             nodes: vec![node("n1", "rack1"), node("n2", "rack2"), node("n3", "rack1")],
-            ..Cluster::default()
+            ..ClusterStatusJson::default()
         };
         let vms = [vm("web", "n2", Some("n3")), vm("db", "n3", None)];
         VictimResolver { cluster: &cluster, vms: &vms }

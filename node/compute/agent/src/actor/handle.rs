@@ -4,21 +4,21 @@ use std::sync::Arc;
 
 use pollux_link::{RecvStream, SendStream, VerifiedPeer};
 use pollux_replication::ConsoleLog;
-use pollux_state::{UnixMs, id::Generation, vm::Device};
+use pollux_state::{UnixMs, id::Generation, vm::HotpluggableDevice};
 use pollux_vm::{
-    KeepStatus, VmActivity, VmEvent,
-    event::MigrationProgress,
-    message::{ControlStreamHeader, PageStreamHeader},
+    GuestPreservationStatus, VmActivity, VmEvent,
+    events_and_effects::MigrationProgress,
+    migration_messages::{ControlStreamHeader, PageStreamHeader},
 };
 use tokio::{
     sync::{Mutex, mpsc, oneshot, watch},
     time::Instant,
 };
 
-use super::super::{error::VmError, host::Guest};
+use super::super::{error::VmRequestError, hypervisor_traits::Guest};
 
 /// A message to an actor.
-pub(crate) enum ActorMessage {
+pub(crate) enum VmActorMessage {
     /// An event for the core.
     Event(VmEvent),
     /// An event for the core about one machine: dropped if that is no longer the current one.
@@ -32,11 +32,11 @@ pub(crate) enum ActorMessage {
     /// A stream from a migration source.
     IncomingStream(IncomingStream),
     /// A user asks for a failover to the secondary: orderly, or, if `hard`, by killing the guest's process.
-    FailOver { hard: bool, reply: oneshot::Sender<Result<(), VmError>> },
+    FailOver { hard: bool, reply: oneshot::Sender<Result<(), VmRequestError>> },
     /// A user asks for a comparison of the secondary's copy.
-    Compare { reply: oneshot::Sender<Result<(), VmError>> },
+    Compare { reply: oneshot::Sender<Result<(), VmRequestError>> },
     /// Rebuilds the secondary's standby with the committed devices, except this one. Replies when done.
-    RebuildStandby { without: Option<Device>, reply: oneshot::Sender<Result<(), VmError>> },
+    RebuildStandby { without: Option<HotpluggableDevice>, reply: oneshot::Sender<Result<(), VmRequestError>> },
 }
 
 /// A stream opened by a migration source or a lockstep primary.
@@ -49,22 +49,22 @@ pub(crate) enum IncomingStream {
 
 /// The status of an actor, for the API.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct ActorStatus {
+pub struct VmActorStatus {
     /// The current activity.
     pub activity: VmActivity,
     /// The generation whose frames may leave this node now.
     pub gate: Option<Generation>,
     /// Progress of keeping the guest for the next incarnation.
-    pub keep: KeepStatus,
+    pub keep: GuestPreservationStatus,
     /// Progress of the outgoing migration, if any, and its start time by this host's clock.
     pub progress: Option<(MigrationProgress, UnixMs)>,
 }
 
 /// The channels through which the rest of the daemon uses an actor.
 #[derive(Clone)]
-pub(crate) struct ActorHandle {
-    pub(crate) sender: mpsc::Sender<ActorMessage>,
-    pub(crate) status: watch::Receiver<ActorStatus>,
+pub(crate) struct VmActorHandle {
+    pub(crate) sender: mpsc::Sender<VmActorMessage>,
+    pub(crate) status: watch::Receiver<VmActorStatus>,
     pub(crate) guest: watch::Receiver<Option<Arc<dyn Guest>>>,
     pub(crate) log: watch::Receiver<ConsoleLog>,
     /// The number of viewers of its screen.
@@ -77,7 +77,7 @@ pub(crate) struct ActorHandle {
     pub(crate) quiesce_lock: Arc<Mutex<()>>,
 }
 
-impl ActorHandle {
+impl VmActorHandle {
     /// The guest's console output, even if it does not run now.
     pub(crate) fn log(&self) -> ConsoleLog {
         let guest = self.guest.borrow().clone();

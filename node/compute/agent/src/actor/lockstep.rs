@@ -8,10 +8,10 @@ use pollux_state::{
     limits::{FENCE_MS, PAIR_FENCE_MS},
     vm::Vm,
 };
-use pollux_vm::{RequestTicket, VmEvent};
+use pollux_vm::{VmEffectTicket, VmEvent};
 
-use super::{ActorMessage, VmActor};
-use crate::{error::VmError, host::Guest, replicated_log::ReplicatedLog};
+use super::{VmActor, VmActorMessage};
+use crate::{error::VmRequestError, hypervisor_traits::Guest, replicated_log::ReplicatedLog};
 
 /// Timeout of one read that confirms the guest may send again, and the retry delay, in milliseconds.
 const READ_TIMEOUT_MS: u64 = 2_000;
@@ -33,13 +33,13 @@ impl VmActor {
     }
 
     /// The session with a secondary that could take over the guest now.
-    fn live_secondary(&self) -> Result<&LockstepPrimary, VmError> {
+    fn live_secondary(&self) -> Result<&LockstepPrimary, VmRequestError> {
         let primary = self.primary.as_ref().filter(|primary| self.core.is_protected() && primary.is_connected());
-        primary.ok_or(VmError::NoSecondary)
+        primary.ok_or(VmRequestError::NoSecondary)
     }
 
     /// A user asks for a comparison of the secondary's copy with the guest.
-    pub(super) fn compare(&self) -> Result<(), VmError> {
+    pub(super) fn compare(&self) -> Result<(), VmRequestError> {
         let primary = self.live_secondary()?;
         let progress = self.guest.borrow().as_ref().and_then(|guest| guest.comparison());
         primary.verify();
@@ -59,9 +59,9 @@ impl VmActor {
     }
 
     /// A user asks for a failover to the secondary.
-    pub(super) fn fail_over(&self, hard: bool) -> Result<(), VmError> {
+    pub(super) fn fail_over(&self, hard: bool) -> Result<(), VmRequestError> {
         let primary = self.live_secondary()?;
-        let guest = self.guest.borrow().clone().ok_or(VmError::Gone)?;
+        let guest = self.guest.borrow().clone().ok_or(VmRequestError::Gone)?;
         tracing::warn!(hard, "a user asked for a failover to the secondary");
         if hard {
             guest.kill()
@@ -90,7 +90,7 @@ impl VmActor {
         self.shared.spawn(cancel.run_until_cancelled_owned(async move {
             confirm_and_release(&*log, &*guest, (vm, me, generation), number).await;
             // If the actor is gone, the machine has ended, too.
-            let _ = sender.send(ActorMessage::Machine { number: machine, event: VmEvent::Unpaired }).await;
+            let _ = sender.send(VmActorMessage::Machine { number: machine, event: VmEvent::Unpaired }).await;
         }));
     }
 }
@@ -104,14 +104,14 @@ async fn confirm_and_release(
     number: u64,
 ) {
     for ticket in FIRST_TICKET.. {
-        guest.stamp_request(RequestTicket(ticket));
+        guest.stamp_request(VmEffectTicket(ticket));
         if log.catch_up(Duration::from_millis(READ_TIMEOUT_MS)).await.is_ok() {
             let owns = |vm: &Vm| (vm.phase.owner(), vm.generation) == (Some(me), generation);
             if !log.watch().borrow().state.vms.get(&vm).is_some_and(owns) {
                 // Another node has the right to run it now. The core learns that from the log as well, perhaps later.
                 return;
             }
-            if guest.unlock_fence(RequestTicket(ticket)) {
+            if guest.unlock_fence(VmEffectTicket(ticket)) {
                 return guest.stop_holding(number).await;
             }
         }

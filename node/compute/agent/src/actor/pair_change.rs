@@ -1,13 +1,15 @@
 //! Changes the members of a pair (safety rule 25): passes the guest, or its copy, from one pair's sessions to the next.
 
 use bytes::Bytes;
-use pollux_replication::{LockstepPrimary, PairChangeRequest, ReplicationSink, ReusedCopy, SuccessorSession};
+use pollux_replication::{
+    LockstepPrimary, PairChangeRequest, PairSuccessorSession, ReplicationSink, ReusedSecondaryCopy,
+};
 use pollux_state::id::{Generation, NodeId, OpId, Owner};
 use pollux_vm::VmEvent;
 use tokio::time::Instant;
 
-use super::{ActorMessage, VmActor};
-use crate::host::GuestOrigin;
+use super::{VmActor, VmActorMessage};
+use crate::hypervisor_traits::GuestInitialState;
 
 impl VmActor {
     /// Begins to copy the guest to a successor.
@@ -15,7 +17,8 @@ impl VmActor {
         // If it cannot even begin, the pair ends.
         let Some((guest, greeting, to)) = self.greet(op, to, generation) else { return };
         let (services, limits) = (self.shared.services(), (self.terms, bandwidth));
-        self.successor = Some(SuccessorSession::start(services, guest, (greeting, to), self.reporter.clone(), limits));
+        self.successor =
+            Some(PairSuccessorSession::start(services, guest, (greeting, to), self.reporter.clone(), limits));
     }
 
     pub(super) fn pause_for_regroup(&self, op: OpId, owner: NodeId, secondary: NodeId) {
@@ -63,10 +66,13 @@ impl VmActor {
     /// This node has been the owner, and is the secondary now.
     pub(super) async fn step_down(&mut self, op: OpId, from: Owner, generation: Generation) {
         let memory = self.guest.borrow().as_ref().map(|guest| guest.memory());
-        let kept =
-            memory.zip(self.end_old_pair()).map(|(memory, state)| ReusedCopy { memory, state, since: Instant::now() });
+        let kept = memory.zip(self.end_old_pair()).map(|(memory, state)| ReusedSecondaryCopy {
+            memory,
+            state,
+            since: Instant::now(),
+        });
         if self.admit_kept(op, from, generation, kept) {
-            self.launch(GuestOrigin::SameMemory, generation).await;
+            self.launch(GuestInitialState::SameMemory, generation).await;
         }
     }
 
@@ -86,7 +92,7 @@ impl VmActor {
     }
 
     /// `false`: nothing was kept, and the core is told.
-    fn admit_kept(&mut self, op: OpId, from: Owner, generation: Generation, kept: Option<ReusedCopy>) -> bool {
+    fn admit_kept(&mut self, op: OpId, from: Owner, generation: Generation, kept: Option<ReusedSecondaryCopy>) -> bool {
         let reporter = self.begin_session();
         let Some(kept) = kept else {
             self.fail_later(VmEvent::MachineFailed("its copy is incomplete".into()));
@@ -109,7 +115,7 @@ impl VmActor {
         // Otherwise there is nothing to load, which fails.
         if let Some((base, received)) = sink.promote().await {
             self.base = Some(base);
-            self.send_to_self(ActorMessage::Event(received));
+            self.send_to_self(VmActorMessage::Event(received));
         }
     }
 

@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use pollux_failpoints::failpoints::{self, Failpoint};
 use pollux_state::{
-    Command, Outcome, Proposal, VmCommand, id::OpId, level::FAILOVERS_SINCE, limits::CONFIRMATION_AGE_MS,
+    Command, Outcome, Proposal, VmCommand, feature_level::FAILOVERS_SINCE, id::OpId, limits::CONFIRMATION_AGE_MS,
 };
-use pollux_vm::{RequestTicket, VmEvent, VmTimeouts, VmView};
+use pollux_vm::{VmEffectTicket, VmEvent, VmReplicatedStateView, VmTimeouts};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::{super::outage::PendingOutage, ActorMessage, VmActor};
+use super::{super::outage_timer::PendingOutage, VmActor, VmActorMessage};
 
 /// Maximum time for one attempt to propose or to read, in milliseconds. The next follows with the same id.
 const ATTEMPT_MS: u64 = 1_000;
@@ -26,7 +26,7 @@ const FIRST_FRAME_TIMEOUT_MS: u64 = 60_000;
 const FAILOVER_REPORT_TIMEOUT_MS: u64 = 60_000;
 
 impl VmActor {
-    pub(super) fn propose(&mut self, ticket: RequestTicket, mut command: Command) {
+    pub(super) fn propose(&mut self, ticket: VmEffectTicket, mut command: Command) {
         if let Command::Vm(VmCommand::Arrived { op, report, .. }) = &mut command {
             report.parts = self.stopwatch.parts();
             self.arrival = Some((ticket, *op));
@@ -51,7 +51,7 @@ impl VmActor {
             }
             let answer = VmEvent::ProposalApplied { ticket, index: applied.index, outcome: applied.outcome };
             // If the actor is gone, it needs no answer.
-            let _ = sender.send(ActorMessage::Event(answer)).await;
+            let _ = sender.send(VmActorMessage::Event(answer)).await;
         }));
     }
 
@@ -117,7 +117,7 @@ impl VmActor {
         }));
     }
 
-    pub(super) fn confirm(&mut self, ticket: RequestTicket) {
+    pub(super) fn confirm(&mut self, ticket: VmEffectTicket) {
         self.pending_read.cancel();
         self.pending_read = CancellationToken::new();
         let reading = self.pending_read.clone();
@@ -136,12 +136,12 @@ impl VmActor {
                         let took_ms = u32::try_from(asked.elapsed().as_millis()).unwrap_or(u32::MAX);
                         let view = {
                             let applied = applied.borrow();
-                            VmView::from_state(&applied.state, applied.applied, vm)
+                            VmReplicatedStateView::from_state(&applied.state, applied.applied, vm)
                         };
                         // The core must see the state that was read before it learns that this is current.
-                        if sender.send(ActorMessage::Event(VmEvent::ViewUpdated(view))).await.is_ok() {
+                        if sender.send(VmActorMessage::Event(VmEvent::ViewUpdated(view))).await.is_ok() {
                             let _ =
-                                sender.send(ActorMessage::Event(VmEvent::Confirmed { ticket, began, took_ms })).await;
+                                sender.send(VmActorMessage::Event(VmEvent::Confirmed { ticket, began, took_ms })).await;
                         }
                         return;
                     }
@@ -153,7 +153,7 @@ impl VmActor {
     }
 
     /// Has the kernel timestamp a log request before it is sent. The response's age counts from here.
-    fn stamp_request(&self, ticket: RequestTicket) {
+    fn stamp_request(&self, ticket: VmEffectTicket) {
         let guest = self.guest.borrow().clone();
         if let Some(guest) = guest {
             guest.stamp_request(ticket);

@@ -1,15 +1,19 @@
 //! Hotplug in lockstep (safety rule 27): the owner has the secondary replace its standby.
 
-use pollux_state::{level::LOCKSTEP_HOTPLUG_SINCE, vm::Device};
-use pollux_vm::message::StandbyDevices;
+use pollux_state::{feature_level::LOCKSTEP_HOTPLUG_SINCE, vm::HotpluggableDevice};
+use pollux_vm::migration_messages::StandbyDevices;
 use tokio::sync::oneshot;
 
 use super::VmActor;
-use crate::{error::VmError, host::GuestOrigin};
+use crate::{error::VmRequestError, hypervisor_traits::GuestInitialState};
 
 impl VmActor {
     /// Owner: replies once the protecting secondary has a standby with the committed devices, `without` one.
-    pub(super) fn request_standby_rebuild(&self, without: Option<Device>, reply: oneshot::Sender<Result<(), VmError>>) {
+    pub(super) fn request_standby_rebuild(
+        &self,
+        without: Option<HotpluggableDevice>,
+        reply: oneshot::Sender<Result<(), VmRequestError>>,
+    ) {
         let view = self.core.view();
         let protects = view.vm.as_ref().is_some_and(|seen| seen.protecting_pair().is_some());
         let is_supported = self.applied.borrow().state.level >= LOCKSTEP_HOTPLUG_SINCE;
@@ -19,8 +23,8 @@ impl VmActor {
             let rebuilt = match rebuilt {
                 // A pair that starts now builds its standby from the committed state.
                 _ if !protects || !is_supported => Ok(()),
-                Some(rebuilt) => rebuilt.await.map_err(VmError::from),
-                None => Err(VmError::ConnectionLost),
+                Some(rebuilt) => rebuilt.await.map_err(VmRequestError::from),
+                None => Err(VmRequestError::ConnectionLost),
             };
             // The caller may have stopped waiting.
             let _ = reply.send(rebuilt);
@@ -30,6 +34,6 @@ impl VmActor {
     /// Secondary: replaces the standby.
     pub(super) async fn rebuild_standby(&mut self, devices: StandbyDevices) {
         let generation = self.core.view().vm.as_ref().map(|seen| seen.generation).unwrap_or_default();
-        self.launch_with(GuestOrigin::SameMemory, generation, devices).await;
+        self.launch_with(GuestInitialState::SameMemory, generation, devices).await;
     }
 }

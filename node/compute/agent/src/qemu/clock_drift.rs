@@ -25,13 +25,13 @@ const UNTOUCHED_MAX: Duration = Duration::from_secs(30);
 
 /// The time that a guest's clock has lost in pauses.
 #[derive(Debug, Default)]
-pub(super) struct ClockDrift {
+pub(super) struct GuestClockDrift {
     /// The start of the current pause.
     since: Option<Instant>,
     /// The pause began in another machine.
     migrated: bool,
     /// The sum of all earlier pauses.
-    paused: PauseTotal,
+    paused: TotalGuestPauseTime,
     /// The part of it that began in another machine, and that no reading accounts for.
     missed: Duration,
     /// The time since which a guest from another machine runs here.
@@ -43,12 +43,12 @@ pub(super) struct ClockDrift {
 /// A sum of pauses. Each lasted at least from one QEMU event to the next, and at most as long as the commands took,
 /// which is longer on a busy host. In lockstep the difference would add up to minutes a day.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-struct PauseTotal {
+struct TotalGuestPauseTime {
     min: Duration,
     max: Duration,
 }
 
-impl PauseTotal {
+impl TotalGuestPauseTime {
     const fn exactly(time: Duration) -> Self {
         Self { min: time, max: time }
     }
@@ -68,7 +68,7 @@ pub(super) struct GuestClockReading {
     guest_time: Duration,
     at: Instant,
     /// The sum of all pauses until then.
-    paused: PauseTotal,
+    paused: TotalGuestPauseTime,
 }
 
 impl GuestClockReading {
@@ -78,7 +78,7 @@ impl GuestClockReading {
     }
 }
 
-impl ClockDrift {
+impl GuestClockDrift {
     /// The guest is about to pause, unless already paused.
     pub(super) fn on_pause(&mut self) {
         self.since.get_or_insert_with(Instant::now);
@@ -96,12 +96,12 @@ impl ClockDrift {
         if std::mem::take(&mut self.migrated) {
             self.missed += took;
             self.arrived = Some(Instant::now());
-            self.paused = self.paused.plus(PauseTotal::exactly(took));
+            self.paused = self.paused.plus(TotalGuestPauseTime::exactly(took));
             return;
         }
         // Otherwise the host's time of day was set meanwhile.
         let reported = reported.filter(|reported| reported.abs_diff(took) < UNEXPLAINED_MAX).unwrap_or(took);
-        self.paused = self.paused.plus(PauseTotal { min: reported, max: took.max(reported) });
+        self.paused = self.paused.plus(TotalGuestPauseTime { min: reported, max: took.max(reported) });
     }
 
     /// The start of the current pause, by the [`monotonic`] clock.
@@ -119,11 +119,11 @@ impl ClockDrift {
             self.baseline = Some(GuestClockReading {
                 guest_time: guest_time + missed,
                 at,
-                paused: self.paused.since(PauseTotal::exactly(missed)),
+                paused: self.paused.since(TotalGuestPauseTime::exactly(missed)),
             });
         }
         let baseline = *self.baseline.get_or_insert(now);
-        let PauseTotal { min, max } = self.paused.since(baseline.paused);
+        let TotalGuestPauseTime { min, max } = self.paused.since(baseline.paused);
         let age = at.saturating_duration_since(baseline.at);
         if min < MIN_CORRECTION {
             if max.is_zero() || age > READING_MAX_AGE {
@@ -165,7 +165,7 @@ mod tests {
 
     /// A guest and its clock, which need not show the time of day.
     struct Guest {
-        lost: ClockDrift,
+        lost: GuestClockDrift,
         guest_time: Duration,
     }
 
@@ -175,7 +175,7 @@ mod tests {
 
     impl Guest {
         fn new() -> Self {
-            Self { lost: ClockDrift::default(), guest_time: ms(1_000_000) }
+            Self { lost: GuestClockDrift::default(), guest_time: ms(1_000_000) }
         }
 
         async fn run_for(&mut self, time: Duration) {
@@ -302,7 +302,7 @@ mod tests {
 
     #[test]
     fn pause_start_survives_daemon_restart() {
-        let mut lost = ClockDrift::default();
+        let mut lost = GuestClockDrift::default();
         assert_eq!(lost.since(), None);
         let before = Instant::now();
         lost.on_pause();

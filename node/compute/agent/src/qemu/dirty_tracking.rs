@@ -1,27 +1,27 @@
 //! Tracks a guest's dirty pages, for any number of readers.
 
 use pollux_memory::{DirtyTracker, GuestMemory, PageSet};
-use pollux_qemu::{TrackingHandles, TrackingUnavailable};
+use pollux_qemu::{DirtyTrackingHandles, TrackingUnavailable};
 use pollux_replication::{
-    GuestError,
-    dirty_readers::{DirtyPageReader, DirtyPageReaders},
+    GuestOperationError,
+    dirty_page_readers::{DirtyPageReader, DirtyPageReaders},
 };
 
-use super::{error_context, video::VideoCopy};
+use super::{error_context, video_memory_copy::VideoMemoryCopy};
 
 /// The tracker and its readers.
 pub(super) struct DirtyTracking {
     tracker: DirtyTrackerState,
     readers: DirtyPageReaders,
-    video: Option<VideoCopy>,
+    video: Option<VideoMemoryCopy>,
 }
 
 /// The state of the tracker.
 enum DirtyTrackerState {
     /// Tracking is impossible, for this reason.
-    Refused(GuestError),
+    Refused(GuestOperationError),
     /// Tracking was not needed yet.
-    Unused(TrackingHandles),
+    Unused(DirtyTrackingHandles),
     /// In use since the first outgoing migration. It stays attached, because its descriptor cannot be obtained again;
     /// the guest pays a microsecond for the first write to each page after a scan.
     Attached(DirtyTracker),
@@ -29,19 +29,24 @@ enum DirtyTrackerState {
 
 impl DirtyTracking {
     /// For a machine whose writes can be tracked, or the reason why not.
-    pub(super) fn new(tracking: Result<TrackingHandles, TrackingUnavailable>, video: Option<VideoCopy>) -> Self {
-        let tracker = tracking
-            .map_or_else(|why| DirtyTrackerState::Refused(GuestError(why.to_string())), DirtyTrackerState::Unused);
+    pub(super) fn new(
+        tracking: Result<DirtyTrackingHandles, TrackingUnavailable>,
+        video: Option<VideoMemoryCopy>,
+    ) -> Self {
+        let tracker = tracking.map_or_else(
+            |why| DirtyTrackerState::Refused(GuestOperationError(why.to_string())),
+            DirtyTrackerState::Unused,
+        );
         Self { tracker, readers: DirtyPageReaders::default(), video }
     }
 
     /// A standby has loaded its guest: from now on each scan updates the video memory copy.
-    pub(super) fn set_video(&mut self, video: VideoCopy) {
+    pub(super) fn set_video(&mut self, video: VideoMemoryCopy) {
         self.video = Some(video);
     }
 
     /// Makes that copy exact for a paused guest, also if its writes are not tracked.
-    pub(super) fn sync_video(&mut self, pages: u64) -> Result<(), GuestError> {
+    pub(super) fn sync_video(&mut self, pages: u64) -> Result<(), GuestOperationError> {
         match (&self.video, &self.tracker) {
             (None, _) => Ok(()),
             (Some(_), DirtyTrackerState::Attached(_)) => self.scan(pages).map(drop),
@@ -50,12 +55,12 @@ impl DirtyTracking {
     }
 
     /// Begins to track. `false`: that has begun before, or is impossible.
-    pub(super) fn attach(&mut self, memory: &GuestMemory) -> Result<bool, GuestError> {
+    pub(super) fn attach(&mut self, memory: &GuestMemory) -> Result<bool, GuestOperationError> {
         match std::mem::replace(
             &mut self.tracker,
-            DirtyTrackerState::Refused(GuestError("dirty page tracking could not be started".into())),
+            DirtyTrackerState::Refused(GuestOperationError("dirty page tracking could not be started".into())),
         ) {
-            DirtyTrackerState::Unused(TrackingHandles { pid, pidfd, uffd }) => {
+            DirtyTrackerState::Unused(DirtyTrackingHandles { pid, pidfd, uffd }) => {
                 let attached = DirtyTracker::attach(pid, pidfd, uffd, memory).map_err(error_context("tracking"))?;
                 self.tracker = DirtyTrackerState::Attached(attached);
                 Ok(true)
@@ -68,7 +73,7 @@ impl DirtyTracking {
     }
 
     /// Begins to track, unless that has begun, and adds a reader.
-    pub(super) fn add_reader(&mut self, memory: &GuestMemory) -> Result<DirtyPageReader, GuestError> {
+    pub(super) fn add_reader(&mut self, memory: &GuestMemory) -> Result<DirtyPageReader, GuestOperationError> {
         if !self.attach(memory)? {
             // Writes until now are covered by the list of existing pages; only later ones count for this reader.
             self.scan(memory.pages())?;
@@ -77,11 +82,13 @@ impl DirtyTracking {
     }
 
     /// Gives every reader the pages that were written since the last scan, of all `pages`. Returns their number.
-    pub(super) fn scan(&mut self, pages: u64) -> Result<u64, GuestError> {
+    pub(super) fn scan(&mut self, pages: u64) -> Result<u64, GuestOperationError> {
         let tracker = match &mut self.tracker {
             DirtyTrackerState::Attached(tracker) => tracker,
             DirtyTrackerState::Refused(why) => return Err(why.clone()),
-            DirtyTrackerState::Unused(_) => return Err(GuestError("dirty page tracking has not started".into())),
+            DirtyTrackerState::Unused(_) => {
+                return Err(GuestOperationError("dirty page tracking has not started".into()));
+            }
         };
         let mut found = PageSet::empty(pages);
         self.video.iter_mut().try_for_each(|video| video.track(tracker, &mut found))?;

@@ -14,14 +14,16 @@ use std::{collections::HashMap, os::fd::OwnedFd, sync::Arc, time::Duration};
 use bytes::{BufMut, Bytes, BytesMut};
 use parking_lot::{Mutex as SyncMutex, MutexGuard};
 use pollux_disk::BLOCK_BYTES;
-use pollux_qemu::{CdromFd, DiskFd, FirmwareFd};
-use pollux_replication::GuestError;
+use pollux_qemu::{CdromNbdSocket, DiskNbdSocket, FirmwareFd};
+use pollux_replication::GuestOperationError;
 use pollux_state::{
     id::{Generation, NodeId, VmId, VolumeId},
     vm::{Disk, DiskRole},
 };
-use pollux_volume::{Drive, DriveHandle, DriveStats, FlashHandle, TpmSaver, VolumeHandle, VolumeHandover};
-use pollux_wire::{limits::SizeLimit, record};
+use pollux_volume::{
+    DriveHandle, DriveStats, FirmwareFlashHandle, QemuFacingDrive, TpmSaver, VolumeHandle, VolumeHandover,
+};
+use pollux_wire::{cbor_record, limits::EncodedSizeLimit};
 use serde::Serialize;
 use tokio::{
     net,
@@ -31,13 +33,13 @@ use tokio::{
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use super::{
-    super::host::{GuestOrigin, LaunchRequest, VolumeProvider},
+    super::hypervisor_traits::{GuestInitialState, GuestLaunchRequest, VolumeProvider},
     error_context,
     firmware::UefiImages,
     tpm::TpmVolume,
 };
 use secondary_replicas::{SecondaryReplicas, VolumeReplicas};
-use server::{DriveServer, FINISH_TIMEOUT, ServeError, socket_pair};
+use server::{DriveServer, FINISH_TIMEOUT, FirmwareOrTpmVolumeError, socket_pair};
 
 /// Timeout for growing a volume's replicas.
 const GROW_TIMEOUT: Duration = Duration::from_secs(5);
@@ -57,9 +59,9 @@ type DiskFailures = (Instant, Vec<(usize, &'static str)>);
 pub(super) struct GuestDrives {
     vm: VmId,
     disks: Option<Arc<dyn VolumeProvider>>,
-    state: SyncMutex<DrivesState>,
+    state: SyncMutex<GuestDrivesState>,
     /// The volumes for which the guest does not wait: those of its firmware's variables, and of its TPM.
-    flash_volumes: Vec<(VolumeId, FlashHandle)>,
+    flash_volumes: Vec<(VolumeId, FirmwareFlashHandle)>,
     /// The reason why its TPM has failed.
     tpm_failure: watch::Sender<Option<String>>,
     /// See [`TpmVolume::busy`].
@@ -74,7 +76,7 @@ pub(super) struct GuestDrives {
 }
 
 #[derive(Default)]
-struct DrivesState {
+struct GuestDrivesState {
     /// Changes only while `under` is locked.
     drives: Vec<AttachedDrive>,
     /// Handover records from the previous writer, if the guest is live.
@@ -111,7 +113,7 @@ struct AttachedDrive {
     stopped: CancellationToken,
 }
 
-impl DrivesState {
+impl GuestDrivesState {
     /// The guest is about to write here, so its replicas may diverge and earlier seals are void.
     fn mark_taken_back(&mut self) {
         self.handed_over = false;
@@ -146,13 +148,13 @@ impl GuestDrives {
 
     /// Creates a machine's drives, and QEMU's sockets for them.
     pub(super) async fn create(
-        request: &LaunchRequest,
+        request: &GuestLaunchRequest,
         disks: Option<Arc<dyn VolumeProvider>>,
         uefi: &UefiImages,
-    ) -> Result<(Self, DriveSockets), GuestError> {
+    ) -> Result<(Self, DriveSockets), GuestOperationError> {
         let mut drives = Self::empty(request.vm, disks);
         let mut theirs = DriveSockets::default();
-        let (mut variables, mut tpm, standby) = (None, None, request.from != GuestOrigin::Boot);
+        let (mut variables, mut tpm, standby) = (None, None, request.from != GuestInitialState::Boot);
         let slots: HashMap<VolumeId, usize> = request.spec.disk_slots().collect();
         for disk in &request.spec.disks {
             let (attached, drive, server, socket) = drives.prepare(disk, request.spec.name.clone())?;
@@ -160,17 +162,17 @@ impl GuestDrives {
                 DiskRole::Data => {
                     let slot = slots.get(&disk.volume).copied().unwrap_or_default();
                     drives.tasks.spawn(server.serve_disk(drive));
-                    theirs.disks.push(DiskFd { slot, serial: drives.serial(disk.volume), socket });
+                    theirs.disks.push(DiskNbdSocket { slot, serial: drives.serial(disk.volume), socket });
                     drives.state().drives.push(AttachedDrive { slot: Some(slot), ..attached });
                 }
                 DiskRole::Disc(number) => {
                     drives.tasks.spawn(server.serve_disk(drive));
-                    theirs.cdroms.push(CdromFd { drive: number, socket });
+                    theirs.cdroms.push(CdromNbdSocket { drive: number, socket });
                     drives.state().drives.push(attached);
                 }
                 DiskRole::Firmware => {
                     let secure = request.spec.secure_boot;
-                    let uefi = uefi.get(secure).map_err(|why| GuestError(why.to_string()))?;
+                    let uefi = uefi.get(secure).map_err(|why| GuestOperationError(why.to_string()))?;
                     let code = uefi.code().map_err(error_context("its firmware"))?;
                     theirs.firmware = Some(FirmwareFd { code, variables: socket, secure });
                     let (told, ready) = oneshot::channel();
@@ -221,8 +223,8 @@ impl GuestDrives {
         &self,
         &Disk { volume, role }: &Disk,
         vm: String,
-    ) -> Result<(AttachedDrive, Drive, DriveServer, OwnedFd), GuestError> {
-        let (drive, handle) = Drive::empty(self.disks()?.size(volume)?);
+    ) -> Result<(AttachedDrive, QemuFacingDrive, DriveServer, OwnedFd), GuestOperationError> {
+        let (drive, handle) = QemuFacingDrive::empty(self.disks()?.size(volume)?);
         let (ours, socket) = socket_pair()?;
         let (reconnect, reconnects) = mpsc::channel(1);
         let (stop, stopped) = (self.stop.child_token(), CancellationToken::new());
@@ -258,10 +260,10 @@ impl GuestDrives {
     async fn wait_ready<T>(
         &self,
         volume: VolumeId,
-        ready: oneshot::Receiver<Result<T, ServeError>>,
-    ) -> Result<T, GuestError> {
-        let ready = ready.await.unwrap_or(Err(ServeError::Stopped));
-        ready.map_err(|why| GuestError(format!("{}: {why}", self.name_of(volume))))
+        ready: oneshot::Receiver<Result<T, FirmwareOrTpmVolumeError>>,
+    ) -> Result<T, GuestOperationError> {
+        let ready = ready.await.unwrap_or(Err(FirmwareOrTpmVolumeError::Stopped));
+        ready.map_err(|why| GuestOperationError(format!("{}: {why}", self.name_of(volume))))
     }
 
     /// Waits until the guest's TPM fails, and returns the reason.
@@ -280,11 +282,11 @@ impl GuestDrives {
         named.map_or_else(|| volume.to_string(), |name| format!("volume {name}"))
     }
 
-    fn disks(&self) -> Result<&Arc<dyn VolumeProvider>, GuestError> {
-        self.disks.as_ref().ok_or_else(|| GuestError("this node has no volumes".into()))
+    fn disks(&self) -> Result<&Arc<dyn VolumeProvider>, GuestOperationError> {
+        self.disks.as_ref().ok_or_else(|| GuestOperationError("this node has no volumes".into()))
     }
 
-    fn state(&self) -> MutexGuard<'_, DrivesState> {
+    fn state(&self) -> MutexGuard<'_, GuestDrivesState> {
         self.state.lock()
     }
 
@@ -298,11 +300,11 @@ impl GuestDrives {
     }
 
     /// Opens the volumes at `generation`, unless already open.
-    pub(super) async fn open(&self, generation: Generation) -> Result<(), GuestError> {
+    pub(super) async fn open(&self, generation: Generation) -> Result<(), GuestOperationError> {
         let mut under = self.open_generation.lock().await;
         let handed_over = self.state().handed_over;
         if !handed_over && let Some(why) = self.unusable_reason() {
-            return Err(GuestError(why));
+            return Err(GuestOperationError(why));
         }
         // A guest that was not handed over has stayed here: only its pair has changed, and not the right to write.
         let stayed = !handed_over && under.is_some() && self.all().iter().all(AttachedDrive::is_usable);
@@ -312,7 +314,7 @@ impl GuestDrives {
                 let volumes = self.open_volumes();
                 let taken = futures::future::join_all(volumes.iter().map(VolumeHandle::take_back)).await;
                 if !taken.into_iter().all(|taken| taken) {
-                    return Err(GuestError("a disk is no longer open".into()));
+                    return Err(GuestOperationError("a disk is no longer open".into()));
                 }
                 self.state().mark_taken_back();
             }
@@ -372,10 +374,10 @@ impl GuestDrives {
         generation: Generation,
         attached: &AttachedDrive,
         handover: Option<VolumeHandover>,
-    ) -> Result<VolumeHandle, GuestError> {
+    ) -> Result<VolumeHandle, GuestOperationError> {
         let (opened, handle) = self.disks()?.open(self.vm, generation, attached.volume, handover).await?;
         if !attached.drive.insert(opened).await {
-            return Err(GuestError(format!("{}: QEMU has disconnected from it", attached.volume)));
+            return Err(GuestOperationError(format!("{}: QEMU has disconnected from it", attached.volume)));
         }
         Ok(handle)
     }
@@ -387,10 +389,10 @@ impl GuestDrives {
         generation: Generation,
         disk: &Disk,
         slot: Option<usize>,
-    ) -> Result<Option<OwnedFd>, GuestError> {
+    ) -> Result<Option<OwnedFd>, GuestOperationError> {
         let _under = self.open_generation.lock().await;
         if self.state().handed_over {
-            return Err(GuestError("it is migrating".into()));
+            return Err(GuestOperationError("it is migrating".into()));
         }
         if self.all().iter().any(|attached| attached.volume == disk.volume) {
             return Ok(None);
@@ -436,16 +438,19 @@ impl GuestDrives {
 
     /// Grows all replicas if the volume has grown since it was opened. Returns the disk's slot and new size; `None` if
     /// the guest already has that size, or does not use the volume as a disk.
-    pub(super) async fn grow(&self, volume: VolumeId) -> Result<Option<(usize, u64)>, GuestError> {
+    pub(super) async fn grow(&self, volume: VolumeId) -> Result<Option<(usize, u64)>, GuestOperationError> {
         let attached = self.all().into_iter().find(|attached| attached.volume == volume);
         let Some(AttachedDrive { slot, drive, handle: used, .. }) = attached else { return Ok(None) };
         let size = self.disks()?.size(volume)?;
         if size <= drive.size() {
             return Ok(None);
         }
-        let handle = used.ok_or_else(|| GuestError(format!("{} is not in use now", self.name_of(volume))))?;
+        let handle = used.ok_or_else(|| GuestOperationError(format!("{} is not in use now", self.name_of(volume))))?;
         if !handle.grow(size.next_multiple_of(u64::from(BLOCK_BYTES)), GROW_TIMEOUT).await {
-            return Err(GuestError(format!("not every replica of {} has grown in time", self.name_of(volume))));
+            return Err(GuestOperationError(format!(
+                "not every replica of {} has grown in time",
+                self.name_of(volume)
+            )));
         }
         drive.grow(size);
         Ok(slot.map(|slot| (slot, size)))
@@ -453,10 +458,10 @@ impl GuestDrives {
 
     /// Returns a new socket for QEMU to reconnect to this slot's disk. The guest must be paused, as the old connection
     /// closes.
-    pub(super) async fn reconnect(&self, at: usize) -> Result<OwnedFd, GuestError> {
+    pub(super) async fn reconnect(&self, at: usize) -> Result<OwnedFd, GuestOperationError> {
         let reconnect =
             self.all().into_iter().find(|attached| attached.slot == Some(at)).map(|attached| attached.reconnect);
-        let reconnect = reconnect.ok_or_else(|| GuestError("there is no such disk".into()))?;
+        let reconnect = reconnect.ok_or_else(|| GuestOperationError("there is no such disk".into()))?;
         let (ours, theirs) = socket_pair()?;
         reconnect.send(ours).await.map_err(error_context("a disk's socket"))?;
         Ok(theirs)
@@ -519,12 +524,12 @@ impl GuestDrives {
 
     /// Returns the device state of a paused guest that may resume elsewhere, prefixed with its volumes' handover
     /// records.
-    pub(super) async fn hand_over(&self, state: Bytes) -> Result<Bytes, GuestError> {
+    pub(super) async fn hand_over(&self, state: Bytes) -> Result<Bytes, GuestOperationError> {
         pack(&self.handovers().await?, &state)
     }
 
     /// Hands the volumes over, and returns their handover records.
-    async fn handovers(&self) -> Result<Vec<VolumeHandover>, GuestError> {
+    async fn handovers(&self) -> Result<Vec<VolumeHandover>, GuestOperationError> {
         let used: Vec<(AttachedDrive, VolumeHandle)> =
             self.all().into_iter().filter_map(|attached| Some((attached.clone(), attached.handle?))).collect();
         let before = {
@@ -547,18 +552,18 @@ impl GuestDrives {
                 handovers.into_iter().collect::<Option<Vec<_>>>().map(|all| all.into_iter().flatten().collect())
             }
         };
-        let handovers = handovers.ok_or_else(|| GuestError("a disk is no longer open".into()))?;
+        let handovers = handovers.ok_or_else(|| GuestOperationError("a disk is no longer open".into()))?;
         self.state().handovers = Some(handovers.clone());
         // If they were never in use here, this owner wrote nothing either.
         Ok(if used.is_empty() { advance_handovers(handovers, |_, then| then.next()) } else { handovers })
     }
 
     /// Strips the handover records from a device state and stores them.
-    pub(super) fn receive(&self, packed: Bytes) -> Result<Bytes, GuestError> {
+    pub(super) fn receive(&self, packed: Bytes) -> Result<Bytes, GuestOperationError> {
         let (head, state) = unpack(&packed).ok_or_else(truncated_state)?;
         let (head, state) = (packed.slice_ref(head), packed.slice_ref(state));
         let handovers: Vec<VolumeHandover> =
-            record::decode(&head, SizeLimit::State).map_err(error_context("its disk handover records"))?;
+            cbor_record::decode(&head, EncodedSizeLimit::State).map_err(error_context("its disk handover records"))?;
         let mut own = self.state();
         if let Some(paired) = &mut own.paired {
             // This node is a successor: the copy of its secondary names these, whatever the log says by now.
@@ -631,8 +636,9 @@ fn find_handover(volume: VolumeId, number: usize, all: &[VolumeHandover]) -> Opt
 }
 
 /// Prefixes a device state with a header.
-pub(super) fn pack<T: Serialize + ?Sized>(handovers: &T, state: &Bytes) -> Result<Bytes, GuestError> {
-    let head = record::encode(handovers, SizeLimit::State).map_err(error_context("its device state header"))?;
+pub(super) fn pack<T: Serialize + ?Sized>(handovers: &T, state: &Bytes) -> Result<Bytes, GuestOperationError> {
+    let head =
+        cbor_record::encode(handovers, EncodedSizeLimit::State).map_err(error_context("its device state header"))?;
     let mut packed = BytesMut::with_capacity(4 + head.len() + state.len());
     packed.put_u32(u32::try_from(head.len()).map_err(error_context("its device state header"))?);
     packed.extend_from_slice(&head);
@@ -647,7 +653,7 @@ pub(super) fn unpack(packed: &[u8]) -> Option<(&[u8], &[u8])> {
 }
 
 /// The device state alone.
-pub(super) fn device_state(packed: &Bytes) -> Result<Bytes, GuestError> {
+pub(super) fn device_state(packed: &Bytes) -> Result<Bytes, GuestOperationError> {
     unpack(packed).map(|(_, state)| packed.slice_ref(state)).ok_or_else(truncated_state)
 }
 
@@ -656,10 +662,10 @@ pub(super) fn device_state(packed: &Bytes) -> Result<Bytes, GuestError> {
 pub(super) fn reseal_state(
     packed: &Bytes,
     current: impl Fn(VolumeId) -> Option<Generation>,
-) -> Result<Bytes, GuestError> {
+) -> Result<Bytes, GuestOperationError> {
     let (head, state) = unpack(packed).ok_or_else(truncated_state)?;
     let handovers: Vec<VolumeHandover> =
-        record::decode(head, SizeLimit::State).map_err(error_context("its disk handover records"))?;
+        cbor_record::decode(head, EncodedSizeLimit::State).map_err(error_context("its disk handover records"))?;
     let current = |volume: Option<VolumeId>, then| volume.and_then(&current).unwrap_or(then);
     pack(&advance_handovers(handovers, current), &packed.slice_ref(state))
 }
@@ -679,15 +685,15 @@ fn advance_handovers(
     handovers
 }
 
-pub(super) fn truncated_state() -> GuestError {
-    GuestError("the device state is truncated".into())
+pub(super) fn truncated_state() -> GuestOperationError {
+    GuestOperationError("the device state is truncated".into())
 }
 
 /// QEMU's ends of a machine's drives.
 #[derive(Default)]
 pub(super) struct DriveSockets {
-    pub(super) disks: Vec<DiskFd>,
-    pub(super) cdroms: Vec<CdromFd>,
+    pub(super) disks: Vec<DiskNbdSocket>,
+    pub(super) cdroms: Vec<CdromNbdSocket>,
     pub(super) firmware: Option<FirmwareFd>,
     pub(super) tpm: Option<TpmVolume>,
 }
@@ -697,13 +703,13 @@ mod tests {
     use std::sync::atomic::{AtomicU64, Ordering};
 
     use futures::future::BoxFuture;
-    use pollux_disk::{EngineKind, Pool};
+    use pollux_disk::{IoEngineKind, Pool};
     use pollux_state::id::{Incarnation, Owner, ReplicaId};
     use pollux_volume::{
-        ConnectedReplica, InSyncSet, OpenedSession, ReplicaClaim, ReplicaConnector, ReplicaPath, ReplicaRegistry,
-        SetChange, Volume, VolumeStartParams,
+        ConnectedReplica, InSyncSet, InSyncSetChange, OpenedReplicaSession, ReplicaClaim, ReplicaConnector,
+        ReplicaPath, ReplicaRegistry, Volume, VolumeStartParams,
     };
-    use pollux_wire::fault::BoxError;
+    use pollux_wire::rpc_error_codes::BoxError;
     use tokio::sync::watch;
 
     use super::*;
@@ -731,12 +737,12 @@ mod tests {
                 let me = Owner { node: NodeId(1), incarnation: Incarnation(1) };
                 let claim = ReplicaClaim::new(VolumeId(1), replica, Generation(1), me, SIZE);
                 let opened = registry.open(&claim, &place).await?;
-                let OpenedSession { client, dirty_map, boot_id, written } = opened;
+                let OpenedReplicaSession { client, dirty_map, boot_id, written } = opened;
                 Ok(ConnectedReplica { client: Box::new(client), dirty_map, boot_id, written })
             })
         }
 
-        fn propose_change(&self, _: SetChange) -> BoxFuture<'static, ()> {
+        fn propose_change(&self, _: InSyncSetChange) -> BoxFuture<'static, ()> {
             Box::pin(std::future::ready(()))
         }
 
@@ -757,7 +763,7 @@ mod tests {
             None
         }
 
-        fn size(&self, _: VolumeId) -> Result<u64, GuestError> {
+        fn size(&self, _: VolumeId) -> Result<u64, GuestOperationError> {
             Ok(SIZE)
         }
 
@@ -771,7 +777,7 @@ mod tests {
             _: Generation,
             _: VolumeId,
             handover: Option<VolumeHandover>,
-        ) -> Result<(Volume, VolumeHandle), GuestError> {
+        ) -> Result<(Volume, VolumeHandle), GuestOperationError> {
             self.opened.fetch_add(1, Ordering::Relaxed);
             let plan = VolumeStartParams {
                 name: "data".into(),
@@ -783,7 +789,7 @@ mod tests {
                 limits: Default::default(),
             };
             let started = Volume::start(plan, self.to.clone(), self.set.subscribe()).await;
-            started.map_err(|error| GuestError(error.to_string()))
+            started.map_err(|error| GuestOperationError(error.to_string()))
         }
     }
 
@@ -791,7 +797,7 @@ mod tests {
     fn one_disk() -> (GuestDrives, Arc<TestNode>, (tempfile::TempDir, OwnedFd)) {
         let directory = tempfile::tempdir().unwrap();
         let pool = Pool::open(directory.path()).unwrap();
-        let place = ReplicaPath { pool, name: "v".into(), engine: EngineKind::Threads, rewind: None };
+        let place = ReplicaPath { pool, name: "v".into(), engine: IoEngineKind::Threads, rewind: None };
         place.create(SIZE).unwrap();
         let to = Arc::new(TestConnector { registry: ReplicaRegistry::new("a boot".into()), place });
         let set = InSyncSet { version: 1, members: [REPLICA].into(), replicas: [REPLICA].into(), retiring: [].into() };
@@ -811,7 +817,8 @@ mod tests {
         leaving.stop.cancel();
         leaving.stopped.cancelled().await;
         let packed = drives.hand_over(Bytes::new()).await.unwrap();
-        let handovers: Vec<VolumeHandover> = record::decode(unpack(&packed).unwrap().0, SizeLimit::State).unwrap();
+        let handovers: Vec<VolumeHandover> =
+            cbor_record::decode(unpack(&packed).unwrap().0, EncodedSizeLimit::State).unwrap();
         assert!(handovers.is_empty());
         drives.shutdown().await;
         assert!(drives.hand_over(Bytes::new()).await.is_err(), "the machine has ended");
@@ -820,7 +827,8 @@ mod tests {
     /// The volumes that an epoch names.
     async fn named(drives: &GuestDrives, epoch: u64) -> Vec<VolumeId> {
         let state = drives.end_epoch(epoch, Bytes::new()).await.unwrap();
-        let handovers: Vec<VolumeHandover> = record::decode(unpack(&state).unwrap().0, SizeLimit::State).unwrap();
+        let handovers: Vec<VolumeHandover> =
+            cbor_record::decode(unpack(&state).unwrap().0, EncodedSizeLimit::State).unwrap();
         handovers.into_iter().filter_map(|handover| handover.volume).collect()
     }
 
@@ -865,7 +873,8 @@ mod tests {
             assert_eq!(told.await.is_ok(), is_notified);
 
             let state = drives.end_epoch(1, Bytes::new()).await.unwrap();
-            let handovers: Vec<VolumeHandover> = record::decode(unpack(&state).unwrap().0, SizeLimit::State).unwrap();
+            let handovers: Vec<VolumeHandover> =
+                cbor_record::decode(unpack(&state).unwrap().0, EncodedSizeLimit::State).unwrap();
             assert_eq!(handovers[0].epoch, Some(after + 1), "its volumes count on");
             drives.shutdown().await;
         }
@@ -923,7 +932,8 @@ mod tests {
     #[tokio::test]
     async fn unresumed_kept_guest_follows_volume_generation() {
         let under = |left: &Bytes| {
-            let handovers: Vec<VolumeHandover> = record::decode(unpack(left).unwrap().0, SizeLimit::State).unwrap();
+            let handovers: Vec<VolumeHandover> =
+                cbor_record::decode(unpack(left).unwrap().0, EncodedSizeLimit::State).unwrap();
             handovers[0].under
         };
         let handovers =

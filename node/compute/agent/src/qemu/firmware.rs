@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use pollux_qemu::{UefiError, UefiFirmware};
-use pollux_wire::fault::error_chain;
+use pollux_wire::rpc_error_codes::error_chain;
 
 /// A UEFI firmware is missing or unusable.
 #[derive(Debug, thiserror::Error)]

@@ -4,7 +4,7 @@ mod dirty_traces;
 mod events;
 mod hotplug;
 mod replication;
-mod safe_point;
+mod safe_save_point;
 
 use std::{
     net::IpAddr,
@@ -21,15 +21,18 @@ use nix::{time::ClockId, unistd::Pid};
 use parking_lot::{Mutex as SyncMutex, MutexGuard};
 use pollux_cgroup::{Cgroup, CpuBoost};
 use pollux_memory::GuestMemory;
-use pollux_net::PortHandle;
-use pollux_qemu::{GuestAgent, MachineStatus, QemuMachine, QmpError, VcpuStats, VncConnection};
-use pollux_replication::{EpochHistory, EpochStats, GuestError, GuestState, VerifyProgress, dirty_readers::PairTraces};
+use pollux_net::NicPortHandle;
+use pollux_qemu::{GuestAgent, QemuMachine, QemuMachineStatus, QmpError, VcpuStats, VncConnection};
+use pollux_replication::{
+    EpochHistory, EpochStats, GuestOperationError, MemoryVerifyProgress, ReplicableGuest,
+    dirty_page_readers::FormerPairDirtyPages,
+};
 use pollux_state::{
     id::{Generation, MacAddr, VmId, VolumeId},
-    vm::{Device, VmSpec},
+    vm::{HotpluggableDevice, VmSpec},
 };
-use pollux_vm::RequestTicket;
-use pollux_wire::{OUTPUT_COMMIT_EVENTS, fault::error_chain};
+use pollux_vm::VmEffectTicket;
+use pollux_wire::{OUTPUT_COMMIT_EVENTS, rpc_error_codes::error_chain};
 use tokio::{
     sync::{Mutex, watch},
     time::Instant,
@@ -37,18 +40,19 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    super::host::{ConsoleWrite, Guest, GuestOrigin, GuestUsage, HotplugError, KeptGuestInfo, ResumeError},
-    LaunchRequest, MachineFactory,
-    agent_monitor::GuestAgentMonitor,
-    blocking, destroy_cgroup,
-    device_init::DeviceInitTracker,
+    super::hypervisor_traits::{
+        ConsoleWriteResult, Guest, GuestInitialState, GuestResourceUsage, GuestResumeError, HotplugError, KeptGuestInfo,
+    },
+    GuestLaunchRequest, MachineFactory, blocking, destroy_cgroup,
     dirty_tracking::DirtyTracking,
+    driver_init_wait::DeviceInitTracker,
     drives::GuestDrives,
     error_context,
+    guest_agent_monitor::GuestAgentMonitor,
     nics::{GuestNics, NicPort},
-    run_control::RunControl,
-    trial_load::TrialLoader,
-    video::{self, VideoCopy},
+    pause_resume::GuestPauseControl,
+    trial_state_load::DeviceStateTrialLoader,
+    video_memory_copy::{self, VideoMemoryCopy},
     zero_memory,
 };
 
@@ -68,7 +72,7 @@ const BOOST_DURATION: Duration = Duration::from_millis(500);
 /// A guest in QEMU.
 pub(super) struct QemuGuest {
     vm: VmId,
-    /// See [`LaunchRequest::offloads`].
+    /// See [`GuestLaunchRequest::offloads`].
     offloads: bool,
     has_screen: bool,
     factory: Arc<MachineFactory>,
@@ -81,14 +85,14 @@ pub(super) struct QemuGuest {
     pub(super) nics: GuestNics,
     drives: GuestDrives,
     tracker: Arc<Mutex<DirtyTracking>>,
-    pub(super) run: RunControl,
+    pub(super) run: GuestPauseControl,
     /// Lock order: this, then its `compared` channel or the dirty bitmap of a reader in its `traces`.
     lockstep: SyncMutex<GuestLockstepState>,
     /// Devices that a driver is setting up.
     setups: SyncMutex<DeviceInitTracker>,
     /// The guest agent, and its answers.
     agent: GuestAgentMonitor,
-    trial: TrialLoader,
+    trial: DeviceStateTrialLoader,
     /// True if its memory belongs to the next incarnation or the next machine, or is retained.
     pub(super) memory_handed_off: AtomicBool,
     /// True until a guest is loaded into it: QEMU has not written its memory.
@@ -112,45 +116,46 @@ struct GuestLockstepState {
     /// Delay of the frames that were released last.
     waited: Option<Duration>,
     /// The progress of comparing its secondary's copy.
-    compared: watch::Sender<Option<VerifyProgress>>,
-    traces: PairTraces,
+    compared: watch::Sender<Option<MemoryVerifyProgress>>,
+    traces: FormerPairDirtyPages,
 }
 
 /// A request's key in the kernel fence. Unique among those outstanding within the fence's time limit.
-fn fence_key(ticket: RequestTicket) -> u32 {
+fn fence_key(ticket: VmEffectTicket) -> u32 {
     u32::try_from(ticket.0 & u64::from(u32::MAX)).unwrap_or_default()
 }
 
 impl QemuGuest {
     pub(super) fn new(
         factory: Arc<MachineFactory>,
-        request: &LaunchRequest,
+        request: &GuestLaunchRequest,
         (mut machine, agent): (QemuMachine, Option<GuestAgent>),
         memory: Arc<GuestMemory>,
         cgroup: Option<Arc<Cgroup>>,
         ports: Vec<NicPort>,
         drives: GuestDrives,
     ) -> Arc<Self> {
-        let video = machine.video().filter(|_| request.from == GuestOrigin::Boot);
-        let video = video.map(|video| VideoCopy::new(video.clone(), memory.clone()));
+        let video = machine.video().filter(|_| request.from == GuestInitialState::Boot);
+        let video = video.map(|video| VideoMemoryCopy::new(video.clone(), memory.clone()));
         let tracked = DirtyTracking::new(machine.take_tracking(), video);
         let boost = match request.from {
-            GuestOrigin::Boot => None,
-            GuestOrigin::Standby | GuestOrigin::RetainedMemory | GuestOrigin::Kept | GuestOrigin::SameMemory => {
-                CpuBoost::apply(cgroup.as_deref(), machine.child().pid())
-                    .inspect_err(
-                        |error| tracing::debug!(vm = machine.name(), %error, "cannot raise its machine's CPU priority"),
-                    )
-                    .ok()
-            }
+            GuestInitialState::Boot => None,
+            GuestInitialState::Standby
+            | GuestInitialState::RetainedMemory
+            | GuestInitialState::Kept
+            | GuestInitialState::SameMemory => CpuBoost::apply(cgroup.as_deref(), machine.child().pid())
+                .inspect_err(
+                    |error| tracing::debug!(vm = machine.name(), %error, "cannot raise its machine's CPU priority"),
+                )
+                .ok(),
         };
-        let run = RunControl::default();
+        let run = GuestPauseControl::default();
         let inside = GuestAgentMonitor::new(agent.map(|agent| agent.with_halt_lock(run.halt_lock())));
         Arc::new(Self {
             vm: request.vm,
             offloads: request.offloads,
             has_screen: request.spec.screen,
-            trial: TrialLoader::new(factory.clone(), request),
+            trial: DeviceStateTrialLoader::new(factory.clone(), request),
             factory,
             nics: GuestNics::new(machine.name(), ports),
             machine,
@@ -164,7 +169,7 @@ impl QemuGuest {
             setups: SyncMutex::default(),
             agent: inside,
             memory_handed_off: AtomicBool::new(false),
-            is_standby: AtomicBool::new(request.from != GuestOrigin::Boot),
+            is_standby: AtomicBool::new(request.from != GuestInitialState::Boot),
             saved: SyncMutex::default(),
             stopped: CancellationToken::new(),
         })
@@ -203,19 +208,19 @@ impl QemuGuest {
     }
 
     /// Scans for all readers. Returns the number of pages that were written since anybody's last scan.
-    async fn scan_dirty_pages(&self) -> Result<u64, GuestError> {
+    async fn scan_dirty_pages(&self) -> Result<u64, GuestOperationError> {
         let (mut tracked, pages) = (self.tracker.clone().lock_owned().await, self.memory.pages());
         blocking(move || tracked.scan(pages)).await
     }
 
     /// Resizes the disk in this slot of a paused guest.
-    async fn resize_disk(&self, disk: usize, size: u64) -> Result<(), GuestError> {
+    async fn resize_disk(&self, disk: usize, size: u64) -> Result<(), GuestOperationError> {
         let socket = self.drives.reconnect(disk).await?;
         self.machine.grow_disk(disk, socket, size).await.map_err(error_context("resizing a disk"))
     }
 
     /// Volumes may have grown since a standby was made, and its guest may know that: it must not find a smaller disk (safety rule 13).
-    async fn resize_grown_disks(&self) -> Result<(), GuestError> {
+    async fn resize_grown_disks(&self) -> Result<(), GuestOperationError> {
         for volume in self.drives.grown_volumes() {
             if let Some((disk, size)) = self.drives.grow(volume).await? {
                 self.resize_disk(disk, size).await?;
@@ -225,7 +230,7 @@ impl QemuGuest {
     }
 
     /// Halts the guest briefly.
-    async fn halt_with(&self, stop: impl Future<Output = Result<(), QmpError>>) -> Result<(), GuestError> {
+    async fn halt_with(&self, stop: impl Future<Output = Result<(), QmpError>>) -> Result<(), GuestOperationError> {
         self.run.begin_halt().await;
         let stopped = stop.await.map_err(error_context("stop"));
         if stopped.is_err() {
@@ -241,7 +246,7 @@ impl QemuGuest {
     }
 
     /// Ends a machine that did not resume its guest. `before`: the totals of its output until then.
-    async fn abort_resume(&self, why: GuestError, before: (u64, u64, u64)) -> ResumeError {
+    async fn abort_resume(&self, why: GuestOperationError, before: (u64, u64, u64)) -> GuestResumeError {
         self.shut_down().await;
         // Its end is reported here.
         self.stopped.cancel();
@@ -249,9 +254,9 @@ impl QemuGuest {
         // be in its console's socket.
         let console = tokio::time::timeout(Duration::from_millis(CONSOLE_END_MS), self.machine.console().wait_closed());
         if console.await.is_ok() && self.output_totals().await == before {
-            return ResumeError::Ended(why);
+            return GuestResumeError::Ended(why);
         }
-        ResumeError::Unknown(why)
+        GuestResumeError::Unknown(why)
     }
 
     /// Ends the CPU boost shortly after the guest has resumed.
@@ -264,15 +269,15 @@ impl QemuGuest {
     }
 
     /// The guest was not resumed, and will not send anything.
-    async fn stay_paused(&self, why: GuestError) -> ResumeError {
+    async fn stay_paused(&self, why: GuestOperationError) -> GuestResumeError {
         self.nics.close().await;
-        ResumeError::StillPaused(why)
+        GuestResumeError::StillPaused(why)
     }
 }
 
 #[async_trait]
 impl Guest for QemuGuest {
-    async fn resume(&self, generation: Generation) -> Result<(), ResumeError> {
+    async fn resume(&self, generation: Generation) -> Result<(), GuestResumeError> {
         let _guard = self.run.begin_resume().await;
         let before = self.output_totals().await;
         let opened = async {
@@ -290,10 +295,10 @@ impl Guest for QemuGuest {
         };
         // KVM reports only now whether it can execute this guest at all.
         if result.is_ok()
-            && let Ok(MachineStatus::Failed(status)) = self.machine.status().await
+            && let Ok(QemuMachineStatus::Failed(status)) = self.machine.status().await
         {
             let why = format!("this host cannot execute the guest (QEMU: {status})");
-            return Err(self.abort_resume(GuestError(why), before).await);
+            return Err(self.abort_resume(GuestOperationError(why), before).await);
         }
         match result {
             Ok(paused_for) => {
@@ -323,7 +328,7 @@ impl Guest for QemuGuest {
         self.drives.finish_writes().await;
     }
 
-    async fn pause(&self) -> Result<(), GuestError> {
+    async fn pause(&self) -> Result<(), GuestOperationError> {
         let ran = self.run.may_run();
         self.run.begin_pause().await;
         self.stop_at_safe_point(ran).await?;
@@ -333,15 +338,15 @@ impl Guest for QemuGuest {
         Ok(())
     }
 
-    fn stamp_request(&self, ticket: RequestTicket) {
+    fn stamp_request(&self, ticket: VmEffectTicket) {
         self.nics.stamp_request(fence_key(ticket));
     }
 
-    fn unlock_fence(&self, ticket: RequestTicket) -> bool {
+    fn unlock_fence(&self, ticket: VmEffectTicket) -> bool {
         self.nics.try_each_fence("unlock", |port| port.unlock(fence_key(ticket)))
     }
 
-    async fn advance(&self, generation: Generation, time: Duration) -> Result<(), GuestError> {
+    async fn advance(&self, generation: Generation, time: Duration) -> Result<(), GuestOperationError> {
         self.nics.advance(generation, time).await
     }
 
@@ -363,7 +368,7 @@ impl Guest for QemuGuest {
     }
 
     fn renew_fence(&self) -> bool {
-        self.nics.try_each_fence("renew the fence", PortHandle::renew)
+        self.nics.try_each_fence("renew the fence", NicPortHandle::renew)
     }
 
     async fn close_gate(&self) {
@@ -375,7 +380,7 @@ impl Guest for QemuGuest {
         self.nics.announce().await;
     }
 
-    async fn throttle(&self, percent: u8) -> Result<(), GuestError> {
+    async fn throttle(&self, percent: u8) -> Result<(), GuestOperationError> {
         self.machine.throttle(percent).await.map_err(error_context("its CPU throttle"))
     }
 
@@ -383,7 +388,7 @@ impl Guest for QemuGuest {
         self.nics.first_frame().await
     }
 
-    async fn power_button(&self) -> Result<(), GuestError> {
+    async fn power_button(&self) -> Result<(), GuestOperationError> {
         self.machine.powerdown().await.map_err(error_context("system_powerdown"))
     }
 
@@ -391,19 +396,20 @@ impl Guest for QemuGuest {
         self.run.with_clock(|clock| clock.on_arrival(since));
     }
 
-    async fn load(&self, state: Bytes) -> Result<(), GuestError> {
+    async fn load(&self, state: Bytes) -> Result<(), GuestOperationError> {
         let state = self.drives.receive(state)?;
         self.before_loading().await;
-        let state = if self.has_screen { video::append_to_state(state, &self.memory) } else { state };
-        self.machine.load_state(state).await.map_err(|error| GuestError(error_chain(&error)))?;
+        let state = if self.has_screen { video_memory_copy::append_to_state(state, &self.memory) } else { state };
+        self.machine.load_state(state).await.map_err(|error| GuestOperationError(error_chain(&error)))?;
         if let Some(video) = self.machine.video() {
-            self.tracker.lock().await.set_video(VideoCopy::new(video.clone(), self.memory.clone()));
+            self.tracker.lock().await.set_video(VideoMemoryCopy::new(video.clone(), self.memory.clone()));
         }
         Ok(())
     }
 
-    async fn keep(&self, generation: Generation) -> Result<(), GuestError> {
-        let kept = self.factory.kept_guests.get().ok_or_else(|| GuestError("this node keeps no guests".into()))?;
+    async fn keep(&self, generation: Generation) -> Result<(), GuestOperationError> {
+        let kept =
+            self.factory.kept_guests.get().ok_or_else(|| GuestOperationError("this node keeps no guests".into()))?;
         self.factory.discard_retained_memory(self.vm);
         self.drives.prepare_keep();
         let saved = self.saved.lock().clone();
@@ -429,7 +435,7 @@ impl Guest for QemuGuest {
         left
     }
 
-    async fn step_down(&self, request: LaunchRequest) -> Result<Arc<dyn Guest>, GuestError> {
+    async fn step_down(&self, request: GuestLaunchRequest) -> Result<Arc<dyn Guest>, GuestOperationError> {
         let written = if self.is_standby.load(Ordering::Acquire) { Ok(0) } else { self.scan_dirty_pages().await };
         // The sink of the next pair has the memory.
         self.memory_handed_off.store(true, Ordering::Release);
@@ -439,7 +445,7 @@ impl Guest for QemuGuest {
                 self.factory.take_retained_memory(&request);
                 self.factory.launch(request, self.memory.clone(), None).await
             }
-            pages => Err(GuestError(format!("{pages} pages of its memory changed after its last epoch"))),
+            pages => Err(GuestOperationError(format!("{pages} pages of its memory changed after its last epoch"))),
         }
     }
 
@@ -473,7 +479,7 @@ impl Guest for QemuGuest {
         }
     }
 
-    async fn measure_pause(&self) -> Result<Duration, GuestError> {
+    async fn measure_pause(&self) -> Result<Duration, GuestOperationError> {
         let mut halted = Duration::ZERO;
         // The first halt takes longer than later ones.
         for _ in 0..2 {
@@ -483,7 +489,7 @@ impl Guest for QemuGuest {
             let saved = self.machine.checkpoint().await;
             self.unpause().await?;
             halted = began.elapsed();
-            saved.map_err(|error| GuestError(error_chain(&error)))?;
+            saved.map_err(|error| GuestOperationError(error_chain(&error)))?;
         }
         Ok(halted)
     }
@@ -506,11 +512,11 @@ impl Guest for QemuGuest {
         self.lockstep().costs.stats().map(|cost| EpochStats { held_bytes, ..cost })
     }
 
-    fn comparison(&self) -> Option<watch::Receiver<Option<VerifyProgress>>> {
+    fn comparison(&self) -> Option<watch::Receiver<Option<MemoryVerifyProgress>>> {
         Some(self.lockstep().compared.subscribe())
     }
 
-    async fn grow(&self, volume: VolumeId) -> Result<(), GuestError> {
+    async fn grow(&self, volume: VolumeId) -> Result<(), GuestOperationError> {
         let Some((disk, size)) = self.drives.grow(volume).await? else { return Ok(()) };
         self.prepare_pause().await;
         self.pause_briefly().await?;
@@ -519,11 +525,16 @@ impl Guest for QemuGuest {
         replaced
     }
 
-    async fn plug(&self, generation: Generation, spec: &VmSpec, device: &Device) -> Result<(), HotplugError> {
+    async fn plug(
+        &self,
+        generation: Generation,
+        spec: &VmSpec,
+        device: &HotpluggableDevice,
+    ) -> Result<(), HotplugError> {
         self.hotplug(generation, spec, device).await
     }
 
-    async fn unplug(&self, spec: &VmSpec, device: &Device, force: bool) -> Result<(), GuestError> {
+    async fn unplug(&self, spec: &VmSpec, device: &HotpluggableDevice, force: bool) -> Result<(), GuestOperationError> {
         self.hot_unplug(spec, device, force).await
     }
 
@@ -551,11 +562,11 @@ impl Guest for QemuGuest {
         self.nics.problems()
     }
 
-    async fn usage(&self) -> Option<GuestUsage> {
+    async fn usage(&self) -> Option<GuestResourceUsage> {
         let (process, frames) = (self.machine.child().pid(), self.nics.counters().await);
         let cpu_time = ClockId::pid_cpu_clock_id(Pid::from_raw(process)).and_then(ClockId::now).ok()?.into();
         let sectors = u64::try_from(rustix::fs::fstat(self.memory.fd()).ok()?.st_blocks).ok()?;
-        Some(GuestUsage {
+        Some(GuestResourceUsage {
             process,
             cpu_time,
             memory_bytes: sectors * 512,
@@ -569,30 +580,30 @@ impl Guest for QemuGuest {
         self.machine.console().written()
     }
 
-    async fn screen(&self) -> Result<VncConnection, GuestError> {
+    async fn screen(&self) -> Result<VncConnection, GuestOperationError> {
         if !self.has_screen {
-            return Err(GuestError("it has no screen".into()));
+            return Err(GuestOperationError("it has no screen".into()));
         }
         self.machine.screen().await.map_err(error_context("its screen"))
     }
 
-    async fn send_input(&self, screen: &VncConnection, input: &[u8]) -> Result<bool, GuestError> {
+    async fn send_input(&self, screen: &VncConnection, input: &[u8]) -> Result<bool, GuestOperationError> {
         let Some(_running) = self.run.lock_running().await else { return Ok(false) };
         // QEMU stops a guest whose disk has failed by itself.
         if !self.drives.stalled_volumes().is_empty()
-            && !matches!(self.machine.status().await, Ok(MachineStatus::Running))
+            && !matches!(self.machine.status().await, Ok(QemuMachineStatus::Running))
         {
             return Ok(false);
         }
         screen.send_input(input).await.map(|()| true).map_err(error_context("its screen"))
     }
 
-    fn write_console(&self, bytes: &[u8]) -> ConsoleWrite {
+    fn write_console(&self, bytes: &[u8]) -> ConsoleWriteResult {
         match self.run.unless_paused(|| self.machine.console().write_input(bytes)) {
-            Some(Ok(0)) => ConsoleWrite::Full,
-            Some(Ok(taken)) => ConsoleWrite::Accepted(taken),
+            Some(Ok(0)) => ConsoleWriteResult::Full,
+            Some(Ok(taken)) => ConsoleWriteResult::Accepted(taken),
             // A console that QEMU has closed accepts nothing; the end of its machine is reported elsewhere.
-            Some(Err(_)) | None => ConsoleWrite::Paused,
+            Some(Err(_)) | None => ConsoleWriteResult::Paused,
         }
     }
 }

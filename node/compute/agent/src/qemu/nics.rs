@@ -6,12 +6,13 @@ use std::time::Duration;
 
 use futures::stream::{FuturesUnordered, StreamExt};
 use parking_lot::Mutex as SyncMutex;
-use pollux_failpoints::safeguards::{self, Safeguard};
+use pollux_failpoints::safeguard_switches::{self, DisableableSafeguard};
 use pollux_net::{
-    Fence, FenceExpired, FrameCounters, GateError, Port, PortConfig, PortHandle, Tap, Wire, rtnl, tap_name,
+    FrameCounters, KernelNicFence, NicPortConfig, NicPortHandle, NicPortTask, PortGateOpenError, QemuTapWire,
+    SendPermitExpired, Tap, rtnl_lock_offload, tap_name,
 };
-use pollux_qemu::NicFd;
-use pollux_replication::GuestError;
+use pollux_qemu::NicTapFd;
+use pollux_replication::GuestOperationError;
 use pollux_state::{
     id::{Generation, MacAddr, VmId},
     limits::FENCE_MS,
@@ -25,7 +26,7 @@ use tokio::{
 use super::{MachineFactory, error_context};
 
 /// A NIC's MAC address and port.
-pub(super) type NicPort = (MacAddr, PortHandle);
+pub(super) type NicPort = (MacAddr, NicPortHandle);
 
 /// The NIC ports of one guest.
 pub(super) struct GuestNics {
@@ -35,12 +36,12 @@ pub(super) struct GuestNics {
     ports: RwLock<Vec<NicPort>>,
     /// Changes only while `ports` is locked for reading.
     /// Lock order: `ports`, then this.
-    settings: SyncMutex<NicSettings>,
+    settings: SyncMutex<AppliedNicSettings>,
 }
 
 /// The settings applied to all NICs so far, to replay on a hotplugged one.
 #[derive(Clone, Copy, Default)]
-struct NicSettings {
+struct AppliedNicSettings {
     /// The generation, and the time for which a renewal of the fence lasts, if they have changed.
     advanced: Option<(Generation, Duration)>,
     /// The number of the secondary for which frames are held, and the current epoch.
@@ -60,7 +61,11 @@ impl GuestNics {
 
     /// Applies an operation to the fence of every NIC; `false`: one has expired. While
     /// the guest is being ended there are none.
-    pub(super) fn try_each_fence(&self, what: &str, action: impl Fn(&PortHandle) -> Result<(), FenceExpired>) -> bool {
+    pub(super) fn try_each_fence(
+        &self,
+        what: &str,
+        action: impl Fn(&NicPortHandle) -> Result<(), SendPermitExpired>,
+    ) -> bool {
         self.ports.try_read().map_or(true, |ports| self.apply_to_fences(&ports, what, action))
     }
 
@@ -68,7 +73,7 @@ impl GuestNics {
     pub(super) async fn for_each_fence(
         &self,
         what: &str,
-        action: impl Fn(&PortHandle) -> Result<(), FenceExpired>,
+        action: impl Fn(&NicPortHandle) -> Result<(), SendPermitExpired>,
     ) -> bool {
         self.apply_to_fences(&self.ports.read().await, what, action)
     }
@@ -77,7 +82,7 @@ impl GuestNics {
         &self,
         ports: &[NicPort],
         what: &str,
-        action: impl Fn(&PortHandle) -> Result<(), FenceExpired>,
+        action: impl Fn(&NicPortHandle) -> Result<(), SendPermitExpired>,
     ) -> bool {
         let mut all = true;
         for (mac, port) in ports {
@@ -89,7 +94,7 @@ impl GuestNics {
     }
 
     /// Opens the gates for a guest that is about to run under `generation`.
-    pub(super) async fn open(&self, generation: Generation) -> Result<(), GuestError> {
+    pub(super) async fn open(&self, generation: Generation) -> Result<(), GuestOperationError> {
         let ports = self.ports.read().await;
         for (_, port) in &*ports {
             match port.set_generation(generation).await {
@@ -102,12 +107,12 @@ impl GuestNics {
     }
 
     /// Advances to `generation`; from now on each fence renewal lasts for `time`.
-    pub(super) async fn advance(&self, generation: Generation, time: Duration) -> Result<(), GuestError> {
+    pub(super) async fn advance(&self, generation: Generation, time: Duration) -> Result<(), GuestOperationError> {
         let ports = self.ports.read().await;
         self.settings.lock().advanced = Some((generation, time));
         for (_, port) in &*ports {
             match port.advance(generation).await {
-                Ok(()) | Err(GateError::Ended(_)) => {}
+                Ok(()) | Err(PortGateOpenError::Ended(_)) => {}
                 Err(error) => return Err(error_context("a NIC's gate")(error)),
             }
             port.reset_fence(fence_time(time));
@@ -144,7 +149,7 @@ impl GuestNics {
 
     /// Holds all frames from here on, until the `number`th secondary has the guest's state from after them.
     pub(super) async fn hold(&self, number: u64) {
-        if safeguards::is_off(Safeguard::HeldOutput) {
+        if safeguard_switches::is_off(DisableableSafeguard::HeldOutput) {
             return;
         }
         let ports = self.ports.read().await;
@@ -246,7 +251,7 @@ impl GuestNics {
     /// Adds a NIC with a closed gate. From now on it is closed and held along with the others.
     pub(super) async fn add(&self, (mac, port): NicPort) {
         let mut ports = self.ports.write().await;
-        let NicSettings { advanced, held } = *self.settings.lock();
+        let AppliedNicSettings { advanced, held } = *self.settings.lock();
         if let Some((_, time)) = advanced {
             port.reset_fence(fence_time(time));
         }
@@ -258,7 +263,7 @@ impl GuestNics {
     }
 
     /// Opens the gate of a NIC hotplugged while the guest runs at `generation`.
-    pub(super) async fn open_one(&self, mac: MacAddr, generation: Generation) -> Result<(), GuestError> {
+    pub(super) async fn open_one(&self, mac: MacAddr, generation: Generation) -> Result<(), GuestOperationError> {
         let ports = self.ports.read().await;
         // Its pair may have changed since.
         let generation = self.settings.lock().advanced.map_or(generation, |(now, _)| now.max(generation));
@@ -294,31 +299,35 @@ impl MachineFactory {
         generation: Generation,
         (nic, at): (&Nic, usize),
         offloads: bool,
-    ) -> Result<(NicPort, NicFd), GuestError> {
+    ) -> Result<(NicPort, NicTapFd), GuestOperationError> {
         let number = u8::try_from(at).map_err(error_context("a NIC's index"))?;
         let (wire, nic_fd) = create_nic((nic, at), offloads).await?;
         let name = tap_name(vm, number).map_err(error_context("a NIC"))?;
-        let (bridge, mtu, vlans) = (nic.bridge.clone(), nic.mtu, crate::host_check::vlans(nic));
-        let tap = rtnl::run(move || Tap::open_with_vlans(&name, &bridge, mtu, vlans))
+        let (bridge, mtu, vlans) = (nic.bridge.clone(), nic.mtu, crate::vm_admission_check::vlans(nic));
+        let tap = rtnl_lock_offload::run(move || Tap::open_with_vlans(&name, &bridge, mtu, vlans))
             .await
             .map_err(error_context("a NIC"))?;
-        let fence =
-            Fence::install(&tap, fence_time(Duration::from_millis(FENCE_MS))).await.map_err(error_context("a NIC"))?;
-        let config = PortConfig { vm, nic: number, generation };
-        Ok(((nic.mac, Port::start(config, wire, tap, Some(fence), &self.tasks)), nic_fd))
+        let fence = KernelNicFence::install(&tap, fence_time(Duration::from_millis(FENCE_MS)))
+            .await
+            .map_err(error_context("a NIC"))?;
+        let config = NicPortConfig { vm, nic: number, generation };
+        Ok(((nic.mac, NicPortTask::start(config, wire, tap, Some(fence), &self.tasks)), nic_fd))
     }
 }
 
 /// How long the kernel passes frames after an unlock.
 fn fence_time(time: Duration) -> Duration {
-    if safeguards::is_off(Safeguard::Fence) { Duration::from_secs(86_400) } else { time }
+    if safeguard_switches::is_off(DisableableSafeguard::Fence) { Duration::from_secs(86_400) } else { time }
 }
 
 /// Creates QEMU's side of a NIC, and its wire.
-pub(super) async fn create_nic((nic, slot): (&Nic, usize), offloads: bool) -> Result<(Wire, NicFd), GuestError> {
+pub(super) async fn create_nic(
+    (nic, slot): (&Nic, usize),
+    offloads: bool,
+) -> Result<(QemuTapWire, NicTapFd), GuestOperationError> {
     let mtu = nic.advertised_mtu().map(u16::try_from).transpose().map_err(error_context("a NIC's MTU"))?;
-    let (wire, tap) = Wire::open(offloads).await.map_err(error_context("a NIC"))?;
-    Ok((wire, NicFd { slot, mac: nic.mac.to_string(), tap, mtu }))
+    let (wire, tap) = QemuTapWire::open(offloads).await.map_err(error_context("a NIC"))?;
+    Ok((wire, NicTapFd { slot, mac: nic.mac.to_string(), tap, mtu }))
 }
 
 /// Stops NIC ports; their TAPs are gone when this returns.

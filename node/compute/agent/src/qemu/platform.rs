@@ -8,22 +8,25 @@ use std::{
 
 use async_trait::async_trait;
 use pollux_api::Obstacle;
-use pollux_cgroup::HolderCommand;
+use pollux_cgroup::MemoryHolderCommand;
 use pollux_net::FrameCounters;
-use pollux_qemu::{Accelerator, HostCpuInfo, SpawnError, UefiFirmware, kvm_usable, qemu_version, tsc, x86_64_level};
-use pollux_replication::GuestError;
+use pollux_qemu::{
+    Accelerator, HostCpuInfo, QemuSpawnError, UefiFirmware, kvm_usable, qemu_version, tsc, x86_64_level,
+};
+use pollux_replication::GuestOperationError;
 use pollux_state::{
     id::VmId,
-    node::{HostInfo, Tsc},
+    node::{HostInfo, HostTscInfo},
     vm::VmSpec,
 };
-use pollux_wire::fault::error_chain;
+use pollux_wire::rpc_error_codes::error_chain;
 
 use super::{
-    QemuHost, blocking, firmware::FirmwareError, kept_guests::KeptGuests, retained_memory::RetainedMemoryStore,
+    QemuHost, blocking, firmware::FirmwareError, kept_across_restart::GuestsKeptAcrossRestart,
+    retained_memory::RetainedMemoryStore,
 };
 use crate::{
-    host::VolumeProvider,
+    hypervisor_traits::VolumeProvider,
     platform::{KeptGuestConfig, VmPlatform},
 };
 
@@ -66,12 +69,12 @@ impl QemuHost {
 
     /// Tests whether the writes of guests can be tracked: the kernel may not support it, or may not permit it to this
     /// daemon or its QEMU. The error is the reason, with the remedy.
-    async fn try_tracking(&self) -> Result<(), GuestError> {
-        pollux_memory::preflight().map_err(|refused| GuestError(refused.to_string()))?;
+    async fn try_tracking(&self) -> Result<(), GuestOperationError> {
+        pollux_memory::preflight().map_err(|refused| GuestOperationError(refused.to_string()))?;
         let factory = &self.factory;
         match factory.spawner.probe_tracking(factory.binary.clone(), factory.users.for_vm(VmId(0))).await {
-            Err(SpawnError::Untracked { source, .. }) => Err(GuestError(source.to_string())),
-            Err(error) => Err(GuestError(error_chain(&error))),
+            Err(QemuSpawnError::Untracked { source, .. }) => Err(GuestOperationError(source.to_string())),
+            Err(error) => Err(GuestOperationError(error_chain(&error))),
             Ok(()) => Ok(()),
         }
     }
@@ -113,7 +116,7 @@ impl VmPlatform for QemuHost {
             info = info.with_cpu(&vendor, &model, &mitigations);
         }
         match tsc() {
-            Some((khz, scales)) => info.with_tsc(Tsc { khz, scales }),
+            Some((khz, scales)) => info.with_tsc(HostTscInfo { khz, scales }),
             None => info,
         }
     }
@@ -139,8 +142,8 @@ impl VmPlatform for QemuHost {
         };
         // The simplest program that keeps a file open.
         let arguments = vec![wait.as_secs_f64().ceil().to_string().into()];
-        let holder = HolderCommand { program: "sleep".into(), arguments };
-        let kept = KeptGuests::open(dir, boot, groups.clone(), holder)?;
+        let holder = MemoryHolderCommand { program: "sleep".into(), arguments };
+        let kept = GuestsKeptAcrossRestart::open(dir, boot, groups.clone(), holder)?;
         let adopter = kept.clone();
         blocking(move || adopter.adopt_all(resume_generation, volume_generation)).await.map_err(io::Error::other)?;
         // Set once, when the daemon starts.

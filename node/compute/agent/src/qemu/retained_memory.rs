@@ -2,7 +2,7 @@
 //! stopped. The VM's next standby starts from it and receives only the changes (safety rule 26).
 //!
 //! Retained memory confers no ownership, and no guest resumes from it. Its metadata is in a memory file, like the
-//! pages, so both vanish together with the host. A [`MemoryWatcher`] keeps both open.
+//! pages, so both vanish together with the host. A [`RetainedMemoryHolder`] keeps both open.
 
 use std::{
     collections::HashMap,
@@ -15,11 +15,11 @@ use std::{
 };
 
 use parking_lot::Mutex as SyncMutex;
-use pollux_cgroup::{MemoryWatcher, NodeCgroups};
+use pollux_cgroup::{NodeCgroups, RetainedMemoryHolder};
 use pollux_memory::{GuestMemory, PageSet};
-use pollux_replication::{GuestError, RetainedMemoryInfo};
+use pollux_replication::{GuestOperationError, RetainedMemoryInfo};
 use pollux_state::id::{OpId, VmId};
-use pollux_wire::{limits::SizeLimit, record};
+use pollux_wire::{cbor_record, limits::EncodedSizeLimit};
 use rustix::fs::MemfdFlags;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
@@ -34,19 +34,19 @@ const PREFIX: &str = "remnant-vm-";
 
 /// The retained memory of one node. Cheap to clone.
 #[derive(Clone)]
-pub(super) struct RetainedMemoryStore(Arc<Inner>);
+pub(super) struct RetainedMemoryStore(Arc<RetainedMemoryStoreInner>);
 
-struct Inner {
+struct RetainedMemoryStoreInner {
     groups: NodeCgroups,
     tasks: TaskTracker,
-    entries: SyncMutex<HashMap<VmId, RetainedEntry>>,
+    entries: SyncMutex<HashMap<VmId, RetainedMemoryEntry>>,
     /// Each with the metadata file it keeps open. Held while one is started or stopped.
     /// Lock order: this, then `entries`.
-    watchers: SyncMutex<HashMap<VmId, (Arc<File>, MemoryWatcher)>>,
+    watchers: SyncMutex<HashMap<VmId, (Arc<File>, RetainedMemoryHolder)>>,
 }
 
 #[derive(Clone)]
-struct RetainedEntry {
+struct RetainedMemoryEntry {
     memory: Arc<GuestMemory>,
     metadata: Arc<File>,
     /// The end of the last machine with this memory. `None`: it has one.
@@ -55,24 +55,24 @@ struct RetainedEntry {
 
 /// The stored form of [`RetainedMemoryInfo::get`]. An empty or truncated file means unknown.
 #[derive(Serialize, Deserialize)]
-struct TraceMetadata {
+struct RetainedMemoryMetadata {
     pair: OpId,
     written: Vec<Range<u64>>,
 }
 
-impl RetainedEntry {
+impl RetainedMemoryEntry {
     fn read(&self) -> Option<(OpId, PageSet)> {
         let mut bytes = vec![0; usize::try_from(self.metadata.metadata().ok()?.len()).ok()?];
         self.metadata.read_exact_at(&mut bytes, 0).ok()?;
-        let TraceMetadata { pair, written } = record::decode(&bytes, SizeLimit::State).ok()?;
+        let RetainedMemoryMetadata { pair, written } = cbor_record::decode(&bytes, EncodedSizeLimit::State).ok()?;
         let mut pages = PageSet::empty(self.memory.pages());
         pages.insert_runs(written).then_some((pair, pages))
     }
 
-    fn write(&self, metadata: Option<TraceMetadata>) -> io::Result<()> {
+    fn write(&self, metadata: Option<RetainedMemoryMetadata>) -> io::Result<()> {
         self.metadata.set_len(0)?;
         let bytes = metadata
-            .map(|metadata| record::encode(&metadata, SizeLimit::State))
+            .map(|metadata| cbor_record::encode(&metadata, EncodedSizeLimit::State))
             .transpose()
             .map_err(io::Error::other)?;
         self.metadata.write_all_at(&bytes.unwrap_or_default(), 0)
@@ -87,8 +87,12 @@ impl RetainedEntry {
 impl RetainedMemoryStore {
     /// Takes over those of an earlier daemon. Blocks.
     pub(super) fn open(groups: NodeCgroups, tasks: TaskTracker) -> Self {
-        let store =
-            Self(Arc::new(Inner { groups, tasks, entries: SyncMutex::default(), watchers: SyncMutex::default() }));
+        let store = Self(Arc::new(RetainedMemoryStoreInner {
+            groups,
+            tasks,
+            entries: SyncMutex::default(),
+            watchers: SyncMutex::default(),
+        }));
         let groups = &store.0.groups;
         for name in groups.held_names() {
             let Some(vm) = name.strip_prefix(PREFIX).and_then(|number| number.parse().ok()).map(VmId) else { continue };
@@ -106,8 +110,10 @@ impl RetainedMemoryStore {
 
     /// The machine of `vm` has this memory, which is to outlive it. `of`: see [`RetainedMemoryInfo::get`]; without pages, none were written.
     pub(super) fn keep(&self, vm: VmId, memory: &Arc<GuestMemory>, of: Option<(OpId, Option<&PageSet>)>) {
-        let metadata = of
-            .map(|(pair, pages)| TraceMetadata { pair, written: pages.into_iter().flat_map(PageSet::runs).collect() });
+        let metadata = of.map(|(pair, pages)| RetainedMemoryMetadata {
+            pair,
+            written: pages.into_iter().flat_map(PageSet::runs).collect(),
+        });
         let mut entries = self.0.entries.lock();
         let known = entries.remove(&vm).filter(|entry| Arc::ptr_eq(&entry.memory, memory));
         // A session may be so late that the machine has ended.
@@ -115,7 +121,7 @@ impl RetainedMemoryStore {
         let write_entry = || {
             let create = || rustix::fs::memfd_create("note", MemfdFlags::CLOEXEC).map(|file| Arc::new(file.into()));
             let file = known.map_or_else(create, |known| Ok(known.metadata))?;
-            let entry = RetainedEntry { memory: memory.clone(), metadata: file, since };
+            let entry = RetainedMemoryEntry { memory: memory.clone(), metadata: file, since };
             entry.write(metadata).map(|()| entry)
         };
         match write_entry() {
@@ -163,7 +169,7 @@ impl RetainedMemoryStore {
 
     /// Bytes of retained memory that no machine uses, and that can be reclaimed.
     pub(super) fn reclaimable_bytes(&self) -> u64 {
-        self.0.entries.lock().values().filter(|entry| entry.since.is_some()).map(RetainedEntry::bytes).sum()
+        self.0.entries.lock().values().filter(|entry| entry.since.is_some()).map(RetainedMemoryEntry::bytes).sum()
     }
 
     /// Drops all entries, and waits until no process holds one. Blocks.
@@ -173,7 +179,7 @@ impl RetainedMemoryStore {
         watched.into_iter().for_each(|vm| self.sync_watcher(vm));
     }
 
-    fn retain(&self, stays: impl Fn(VmId, &RetainedEntry) -> bool) {
+    fn retain(&self, stays: impl Fn(VmId, &RetainedMemoryEntry) -> bool) {
         let gone: Vec<_> = self.0.entries.lock().extract_if(|vm, entry| !stays(*vm, entry)).collect();
         for (vm, entry) in gone {
             let store = self.clone();
@@ -206,12 +212,12 @@ impl RetainedMemoryStore {
                 .remove(&vm)
                 .map_or(Ok(()), |(_, old)| old.stop())
                 .map_err(error_context("the previous watcher"))?;
-            let Some(RetainedEntry { memory, metadata, .. }) = entry else { return Ok(()) };
+            let Some(RetainedMemoryEntry { memory, metadata, .. }) = entry else { return Ok(()) };
             let files = memory.fd().try_clone_to_owned().and_then(|memory| Ok((memory, metadata.try_clone()?)));
             let (memory, file) = files.map_err(error_context("its files"))?;
             let watcher = self.0.groups.watch(&format!("{PREFIX}{}", vm.0), memory, file.into(), RETENTION);
             watchers.insert(vm, (metadata, watcher.map_err(error_context("its process"))?));
-            Ok::<_, GuestError>(())
+            Ok::<_, GuestOperationError>(())
         };
         if let Err(error) = { watched }() {
             tracing::warn!(%vm, %error, "its memory would not outlive this daemon");
@@ -220,11 +226,11 @@ impl RetainedMemoryStore {
 }
 
 /// The memory that an earlier daemon's watcher holds under this name.
-fn adopt(groups: &NodeCgroups, name: &str) -> Result<RetainedEntry, GuestError> {
+fn adopt(groups: &NodeCgroups, name: &str) -> Result<RetainedMemoryEntry, GuestOperationError> {
     let (memory, metadata) = groups.open_watched(name).map_err(error_context("its files"))?;
     let bytes = memory.metadata().map_err(error_context("its memory"))?.len();
     let memory = GuestMemory::from_fd(name, bytes, OwnedFd::from(memory)).map_err(error_context("its memory"))?;
-    Ok(RetainedEntry { memory: Arc::new(memory), metadata: Arc::new(metadata), since: Some(Instant::now()) })
+    Ok(RetainedMemoryEntry { memory: Arc::new(memory), metadata: Arc::new(metadata), since: Some(Instant::now()) })
 }
 
 #[cfg(test)]

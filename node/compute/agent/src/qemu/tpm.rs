@@ -5,13 +5,13 @@ use std::{os::fd::OwnedFd, path::PathBuf, sync::Arc};
 use bytes::Bytes;
 use pollux_cgroup::Cgroup;
 use pollux_qemu::{SWTPM, Tpm, TpmError, TpmLaunch, TpmStateSource, find_swtpm};
-use pollux_replication::GuestError;
+use pollux_replication::GuestOperationError;
 use pollux_volume::TpmSaver;
-use pollux_wire::{fault::error_chain, id::VmId};
+use pollux_wire::{id::VmId, rpc_error_codes::error_chain};
 use tokio::sync::{Mutex, watch};
 use tokio_util::sync::CancellationToken;
 
-use super::{LaunchRequest, MachineFactory, QemuHost, error_context};
+use super::{GuestLaunchRequest, MachineFactory, QemuHost, error_context};
 
 /// A TPM's end of its volume.
 pub(super) struct TpmVolume {
@@ -53,14 +53,14 @@ impl MachineFactory {
     /// Starts the TPM of a machine, and returns QEMU's end of it.
     pub(super) async fn start_tpm(
         &self,
-        request: &LaunchRequest,
+        request: &GuestLaunchRequest,
         volume: TpmVolume,
         group: Option<&Cgroup>,
-    ) -> Result<OwnedFd, GuestError> {
+    ) -> Result<OwnedFd, GuestOperationError> {
         let TpmVolume { state, saver, busy, failure, stop } = volume;
         let launch = TpmLaunch {
             name: request.spec.name.clone(),
-            binary: swtpm_path().map_err(|error| GuestError(error.to_string()))?,
+            binary: swtpm_path().map_err(|error| GuestOperationError(error.to_string()))?,
             state,
             identity: self.users.for_vm(request.vm),
             cgroup: group.map(Cgroup::procs),

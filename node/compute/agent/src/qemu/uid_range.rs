@@ -5,14 +5,14 @@ use pollux_state::id::VmId;
 
 /// A range of users for QEMUs: one for each VM, each in a group of the same number. They need no names.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct UidRange {
+pub struct QemuUidRange {
     /// The lowest user id.
     pub first: u32,
     /// The number of users: VMs whose ids differ by this much share one.
     pub count: u32,
 }
 
-impl Default for UidRange {
+impl Default for QemuUidRange {
     /// A range in which nobody else assigns ids: above those of containers, and below the half that programs with
     /// signed numbers cannot use.
     fn default() -> Self {
@@ -20,7 +20,7 @@ impl Default for UidRange {
     }
 }
 
-impl UidRange {
+impl QemuUidRange {
     /// The user for the QEMU of `vm`. `None`: the daemon is not root and cannot change users.
     pub(super) fn for_vm(self, vm: VmId) -> Option<ProcessUser> {
         let offset = u32::try_from(vm.0 % u64::from(self.count)).unwrap_or_default();
@@ -42,7 +42,7 @@ mod tests {
 
     #[test]
     fn each_vm_has_a_user_of_its_own() {
-        let users = UidRange::default();
+        let users = QemuUidRange::default();
         let last = users.first + (users.count - 1);
         assert!(i32::try_from(last).is_ok());
         assert_eq!((users.first, last), (1_879_048_192, 1_880_096_767), "as the help of `node run` has it");

@@ -7,7 +7,7 @@
 //! QEMU reads commands byte by byte, and needs some microseconds for each. A command that must take effect at once is
 //! therefore sent ahead, all but its end ([`Qmp::send_ahead`]).
 
-mod events;
+mod event_queue;
 mod outbox;
 #[cfg(test)]
 mod tests;
@@ -28,8 +28,8 @@ use serde_json::{Value, json};
 use tokio::sync::{oneshot, watch};
 use tokio_util::task::TaskTracker;
 
-pub(crate) use events::{EventQueue, MigrationRun};
-pub use events::{MigrationError, QmpEvent};
+pub use event_queue::{QmpEvent, QmpMigrationError};
+pub(crate) use event_queue::{QmpEventQueue, QmpMigrationStatus};
 use outbox::QmpOutbox;
 
 /// Maximum number of commands without a reply.
@@ -83,7 +83,7 @@ pub enum QmpError {
 type QmpResult = Result<Value, (String, String)>;
 
 #[derive(Debug)]
-struct ReplyWaiter {
+struct QmpReplyWaiter {
     command: &'static str,
     /// `None`: it was withdrawn.
     reply: Option<oneshot::Sender<QmpResult>>,
@@ -91,14 +91,14 @@ struct ReplyWaiter {
 
 #[derive(Debug)]
 struct QmpShared {
-    waiting: Mutex<HashMap<u64, ReplyWaiter>>,
-    events: EventQueue,
+    waiting: Mutex<HashMap<u64, QmpReplyWaiter>>,
+    events: QmpEventQueue,
     late: AtomicU64,
 }
 
 /// A command that lacks only its end.
 #[derive(Debug)]
-struct PartialCommand {
+struct PartlySentQmpCommand {
     id: u64,
     command: &'static str,
     arguments: Value,
@@ -106,10 +106,10 @@ struct PartialCommand {
 
 /// The sending side. Locked before the table of outstanding commands.
 #[derive(Debug)]
-struct SendState {
+struct QmpSendState {
     outbox: QmpOutbox,
     last_id: u64,
-    ahead: Option<PartialCommand>,
+    ahead: Option<PartlySentQmpCommand>,
 }
 
 /// A connection to a QEMU whose capabilities are negotiated.
@@ -117,19 +117,19 @@ struct SendState {
 pub struct Qmp {
     shared: Arc<QmpShared>,
     /// Lock order: this, `QmpShared::waiting`, `closed`.
-    sending: Mutex<SendState>,
+    sending: Mutex<QmpSendState>,
     closed: watch::Receiver<Option<String>>,
 }
 
 /// An outstanding command. Dropping it does not cancel the command.
 #[derive(Debug)]
-pub struct PendingReply {
+pub struct PendingQmpReply {
     command: &'static str,
     reply: oneshot::Receiver<QmpResult>,
     closed: watch::Receiver<Option<String>>,
 }
 
-impl PendingReply {
+impl PendingQmpReply {
     /// Waits for the reply. After [`QmpError::Slow`] the caller may call it again, because the reply may still come;
     /// after any other result it must not.
     ///
@@ -164,15 +164,18 @@ impl Qmp {
         let socket = Arc::new(tokio::net::UnixStream::from_std(socket).map_err(broken)?);
         let (closing, closed_why) = watch::channel(None);
         let (greeted, greeting) = oneshot::channel();
-        let shared =
-            Arc::new(QmpShared { waiting: Mutex::default(), events: EventQueue::default(), late: AtomicU64::new(0) });
+        let shared = Arc::new(QmpShared {
+            waiting: Mutex::default(),
+            events: QmpEventQueue::default(),
+            late: AtomicU64::new(0),
+        });
 
         let reader = wire::QmpReader::new(Arc::clone(&socket));
         tasks.spawn(read(reader, Arc::clone(&shared), greeted, closing));
         // A command is sent in two parts at most, and one more may be ahead.
         let outbox = QmpOutbox::start(socket, 2 * (OUTSTANDING_MAX + 1), closed_why.clone(), tasks);
         let qmp =
-            Self { shared, sending: Mutex::new(SendState { outbox, last_id: 0, ahead: None }), closed: closed_why };
+            Self { shared, sending: Mutex::new(QmpSendState { outbox, last_id: 0, ahead: None }), closed: closed_why };
         match tokio::time::timeout(GREETING_TIMEOUT, greeting).await {
             Ok(Ok(())) => {}
             Ok(Err(_)) => return Err(closed(GREETING.to_owned(), &qmp.closed)),
@@ -205,7 +208,7 @@ impl Qmp {
         command: &'static str,
         arguments: Value,
         descriptor: Option<OwnedFd>,
-    ) -> Result<PendingReply, QmpError> {
+    ) -> Result<PendingQmpReply, QmpError> {
         let mut sending = self.sending.lock().expect("no holder panics");
         if self.is_busy() {
             return Err(QmpError::Busy { command: command.to_owned() });
@@ -220,11 +223,11 @@ impl Qmp {
         };
         rest.extend(END);
         let (reply, receiver) = oneshot::channel();
-        self.register_waiter(id, ReplyWaiter { command, reply: Some(reply) });
+        self.register_waiter(id, QmpReplyWaiter { command, reply: Some(reply) });
         if !sending.outbox.send(rest, descriptor) {
             return Err(closed(command.to_owned(), &self.closed));
         }
-        Ok(PendingReply { command, reply: receiver, closed: self.closed.clone() })
+        Ok(PendingQmpReply { command, reply: receiver, closed: self.closed.clone() })
     }
 
     /// Sends all but the end of a command that is likely to be the next one. It has no effect until [`Self::begin`] is
@@ -236,7 +239,7 @@ impl Qmp {
         }
         self.withdraw(&mut sending);
         let (id, prefix) = sending.encode_prefix(command, &arguments);
-        sending.ahead = sending.outbox.send(prefix, None).then_some(PartialCommand { id, command, arguments });
+        sending.ahead = sending.outbox.send(prefix, None).then_some(PartlySentQmpCommand { id, command, arguments });
     }
 
     fn is_busy(&self) -> bool {
@@ -244,15 +247,15 @@ impl Qmp {
     }
 
     /// Has QEMU refuse the command that was sent ahead, if there is one.
-    fn withdraw(&self, sending: &mut SendState) {
-        let Some(PartialCommand { id, command, .. }) = sending.ahead.take() else { return };
-        self.register_waiter(id, ReplyWaiter { command, reply: None });
+    fn withdraw(&self, sending: &mut QmpSendState) {
+        let Some(PartlySentQmpCommand { id, command, .. }) = sending.ahead.take() else { return };
+        self.register_waiter(id, QmpReplyWaiter { command, reply: None });
         // If the connection has ended, the next command finds that out.
         let _ = sending.outbox.send(WITHDRAWN.to_vec(), None);
     }
 
     /// Call this before the end of a command is sent, so that the reader finds the entry.
-    fn register_waiter(&self, id: u64, entry: ReplyWaiter) {
+    fn register_waiter(&self, id: u64, entry: QmpReplyWaiter) {
         let mut waiting = self.shared.waiting.lock().expect("no holder panics");
         // The reader clears the table once, when it ends. A later entry would wait for ever.
         if self.closed.borrow().is_none() {
@@ -289,18 +292,18 @@ impl Qmp {
     ///
     /// # Errors
     /// QEMU's last status of a migration that did not complete.
-    pub async fn migration_ended(&self) -> Result<(), MigrationError> {
+    pub async fn migration_ended(&self) -> Result<(), QmpMigrationError> {
         let mut migration = self.migration();
         let ended = migration.wait_for(|now| now.outcome().is_some()).await.ok().and_then(|run| run.outcome());
-        ended.unwrap_or(Err(MigrationError::ConnectionLost))
+        ended.unwrap_or(Err(QmpMigrationError::ConnectionLost))
     }
 
-    pub(crate) fn migration(&self) -> watch::Receiver<MigrationRun> {
+    pub(crate) fn migration(&self) -> watch::Receiver<QmpMigrationStatus> {
         self.shared.events.migration()
     }
 }
 
-impl SendState {
+impl QmpSendState {
     fn has_ahead(&self, command: &str, arguments: &Value) -> bool {
         self.ahead.as_ref().is_some_and(|ahead| ahead.command == command && ahead.arguments == *arguments)
     }
@@ -339,8 +342,8 @@ async fn read(
             wire::QmpMessage::Event(event) => shared.events.push(event),
             wire::QmpMessage::Reply { id, outcome } => {
                 let waiting = shared.waiting.lock().expect("no holder panics").remove(&id);
-                let Some(ReplyWaiter { command, reply }) = waiting else {
-                    break wire::ReadError::UnexpectedReply(id);
+                let Some(QmpReplyWaiter { command, reply }) = waiting else {
+                    break wire::QmpReadError::UnexpectedReply(id);
                 };
                 if let Some(Err(outcome)) = reply.map(|reply| reply.send(outcome)) {
                     shared.late.fetch_add(1, Ordering::Relaxed);

@@ -21,12 +21,12 @@ use super::wire;
 #[derive(Debug)]
 pub(super) struct QmpOutbox {
     socket: Arc<UnixStream>,
-    queue: mpsc::Sender<QueuedWrite>,
+    queue: mpsc::Sender<QueuedQmpWrite>,
     /// Number of texts that the task has not written to their end.
     queued: Arc<AtomicUsize>,
 }
 
-struct QueuedWrite {
+struct QueuedQmpWrite {
     text: Vec<u8>,
     descriptor: Option<OwnedFd>,
 }
@@ -58,13 +58,13 @@ impl QmpOutbox {
             return true;
         }
         self.queued.fetch_add(1, Ordering::AcqRel);
-        self.queue.try_send(QueuedWrite { text, descriptor }).is_ok()
+        self.queue.try_send(QueuedQmpWrite { text, descriptor }).is_ok()
     }
 }
 
 async fn write(
     socket: Arc<UnixStream>,
-    mut outgoing: mpsc::Receiver<QueuedWrite>,
+    mut outgoing: mpsc::Receiver<QueuedQmpWrite>,
     queued: Arc<AtomicUsize>,
     mut closed: watch::Receiver<Option<String>>,
 ) {
@@ -73,7 +73,7 @@ async fn write(
             next = outgoing.recv() => next,
             _ = closed.wait_for(Option::is_some) => None,
         };
-        let Some(QueuedWrite { text, descriptor }) = next else { break };
+        let Some(QueuedQmpWrite { text, descriptor }) = next else { break };
         if let Err(error) = wire::send(&socket, &text, descriptor).await {
             tracing::debug!(%error, "QMP: cannot send a command");
             break;

@@ -24,7 +24,7 @@ const READ_BYTES: usize = 16 * 1024;
 
 /// The reason why the connection ended.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum ReadError {
+pub(super) enum QmpReadError {
     #[error("QEMU closed it")]
     Closed,
     #[error("QEMU sent a line longer than {LINE_BYTES_MAX} bytes")]
@@ -57,7 +57,7 @@ struct RawQmpMessage {
     event: Option<String>,
     #[serde(default)]
     data: Value,
-    timestamp: Option<Timestamp>,
+    timestamp: Option<QmpEventTimestamp>,
     id: Option<u64>,
     #[serde(rename = "return")]
     result: Option<Value>,
@@ -67,12 +67,12 @@ struct RawQmpMessage {
 /// The host's time of day; both are negative if QEMU could not read it.
 #[derive(Default, Deserialize)]
 #[serde(default)]
-struct Timestamp {
+struct QmpEventTimestamp {
     seconds: i64,
     microseconds: i64,
 }
 
-impl Timestamp {
+impl QmpEventTimestamp {
     fn unix_time(&self) -> Option<Duration> {
         let (seconds, micros) = (u64::try_from(self.seconds).ok()?, u64::try_from(self.microseconds).ok()?);
         Some(Duration::from_secs(seconds) + Duration::from_micros(micros))
@@ -99,7 +99,7 @@ impl QmpReader {
     }
 
     /// Returns the next message; the error is the reason why no more will come.
-    pub(super) async fn next(&mut self) -> Result<QmpMessage, ReadError> {
+    pub(super) async fn next(&mut self) -> Result<QmpMessage, QmpReadError> {
         loop {
             if let Some(at) = self.buffer[self.searched..].iter().position(|byte| *byte == b'\n') {
                 let line = self.buffer.split_to(self.searched + at);
@@ -109,12 +109,12 @@ impl QmpReader {
             }
             self.searched = self.buffer.len();
             if self.searched > LINE_BYTES_MAX {
-                return Err(ReadError::LineTooLong);
+                return Err(QmpReadError::LineTooLong);
             }
             self.buffer.reserve(READ_BYTES);
             self.socket.readable().await?;
             match self.socket.try_read_buf(&mut self.buffer) {
-                Ok(0) => return Err(ReadError::Closed),
+                Ok(0) => return Err(QmpReadError::Closed),
                 Ok(_) => {}
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
                 Err(error) => return Err(error.into()),
@@ -123,9 +123,10 @@ impl QmpReader {
     }
 }
 
-pub(super) fn parse(line: &[u8]) -> Result<QmpMessage, ReadError> {
+pub(super) fn parse(line: &[u8]) -> Result<QmpMessage, QmpReadError> {
     let shown = || String::from_utf8_lossy(&line[..line.len().min(120)]).into_owned();
-    let parsed: RawQmpMessage = serde_json::from_slice(line).map_err(|error| ReadError::Malformed(shown(), error))?;
+    let parsed: RawQmpMessage =
+        serde_json::from_slice(line).map_err(|error| QmpReadError::Malformed(shown(), error))?;
     Ok(match parsed {
         RawQmpMessage { greeting: Some(_), .. } => QmpMessage::Greeting,
         RawQmpMessage { event: Some(name), data, timestamp, .. } => {

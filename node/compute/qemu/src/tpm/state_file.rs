@@ -34,13 +34,13 @@ const HEADER_BYTES: u32 = 192;
 const STATE_BYTES_MAX: u32 = 256 << 10;
 
 #[derive(Debug)]
-pub(super) struct StateFile {
+pub(super) struct SwtpmStateFile {
     file: File,
     /// The permanent state when it was read last.
     last_state: Bytes,
 }
 
-impl StateFile {
+impl SwtpmStateFile {
     /// Creates the file with this permanent state, which may be empty. Returns its tmpfs too, which is mounted nowhere yet.
     pub(super) fn create(state: Bytes, owner: Option<ProcessUser>) -> io::Result<(Self, OwnedFd)> {
         let tmpfs = fsopen("tmpfs", FsOpenFlags::FSOPEN_CLOEXEC)?;

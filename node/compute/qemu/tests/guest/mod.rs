@@ -8,10 +8,10 @@ use std::{
 };
 
 use pollux_memory::GuestMemory;
-use pollux_net::{OFFLOAD_BYTES, Wire};
+use pollux_net::{OFFLOAD_BYTES, QemuTapWire};
 use pollux_qemu::{
-    Accelerator, BootSource, MachineConfig, MachineRole, NicFd, ProcessUser, QemuMachine, QemuSpawner, TrackingMode,
-    VirtioOptions,
+    Accelerator, BootSource, DirtyTrackingMode, MachineConfig, NicTapFd, ProcessUser, QemuLaunchPurpose, QemuMachine,
+    QemuSpawner, VirtioOptions,
 };
 
 pub const MIB: u64 = 1 << 20;
@@ -77,7 +77,13 @@ impl QemuFixture {
     }
 
     /// The configuration for running the guest on `memory`.
-    pub fn config(&self, name: &str, memory: &GuestMemory, format: BootFormat, role: MachineRole) -> MachineConfig {
+    pub fn config(
+        &self,
+        name: &str,
+        memory: &GuestMemory,
+        format: BootFormat,
+        role: QemuLaunchPurpose,
+    ) -> MachineConfig {
         MachineConfig {
             name: name.to_owned(),
             binary: qemu(),
@@ -103,13 +109,13 @@ impl QemuFixture {
             role,
             identity: rustix::process::geteuid().is_root().then_some(NOBODY),
             cgroup: None,
-            tracking: TrackingMode::Required,
+            tracking: DirtyTrackingMode::Required,
         }
     }
 
     /// The same under KVM. A real-mode guest runs wherever `/dev/kvm` opens, even if the CPU shows no virtualisation
     /// flag.
-    pub fn kvm_config(&self, name: &str, memory: &GuestMemory, role: MachineRole) -> MachineConfig {
+    pub fn kvm_config(&self, name: &str, memory: &GuestMemory, role: QemuLaunchPurpose) -> MachineConfig {
         MachineConfig {
             accelerator: Accelerator::Kvm,
             machine: "pc-i440fx-7.2".to_owned(),
@@ -120,7 +126,13 @@ impl QemuFixture {
         }
     }
 
-    pub async fn start(&self, name: &str, memory: &GuestMemory, format: BootFormat, role: MachineRole) -> QemuMachine {
+    pub async fn start(
+        &self,
+        name: &str,
+        memory: &GuestMemory,
+        format: BootFormat,
+        role: QemuLaunchPurpose,
+    ) -> QemuMachine {
         QemuMachine::start(&self.spawner, self.config(name, memory, format, role)).await.unwrap()
     }
 }
@@ -239,13 +251,13 @@ pub fn exists(pid: i32) -> bool {
 }
 
 /// A NIC and the other end of its wire.
-pub async fn nic(number: u8, offloads: bool) -> (NicFd, Wire) {
-    let (wire, tap) = Wire::open(offloads).await.unwrap();
+pub async fn nic(number: u8, offloads: bool) -> (NicTapFd, QemuTapWire) {
+    let (wire, tap) = QemuTapWire::open(offloads).await.unwrap();
     let slot = usize::from(number) - 1;
-    (NicFd { slot, mac: format!("52:54:00:00:00:{number:02x}"), tap, mtu: None }, wire)
+    (NicTapFd { slot, mac: format!("52:54:00:00:00:{number:02x}"), tap, mtu: None }, wire)
 }
 
 /// The next frame on a wire, if one comes within this time.
-pub async fn frame(wire: &mut Wire, within: Duration) -> Option<Vec<u8>> {
+pub async fn frame(wire: &mut QemuTapWire, within: Duration) -> Option<Vec<u8>> {
     Some(tokio::time::timeout(within, wire.recv()).await.ok()?.unwrap()[OFFLOAD_BYTES..].to_vec())
 }

@@ -17,7 +17,7 @@ use bytes::Bytes;
 use pollux_failpoints::failpoints::{self, Failpoint};
 use pollux_memory::PageSet;
 use pollux_state::limits::PAIR_FENCE_MS;
-use pollux_vm::message::{PageChecksums, ToTarget};
+use pollux_vm::migration_messages::{MessageToTarget, PageChecksums};
 use pollux_wire::{OUTPUT_COMMIT_EVENTS, limits::PAGE_BYTES};
 use tokio::{
     sync::watch,
@@ -26,16 +26,16 @@ use tokio::{
 };
 use tracing::Instrument as _;
 
-use super::{EpochLimiter, PrimarySession, initial_copy::ROUND_TRIP_MS_MAX, page_buffer::PageBuffer};
+use super::{PrimarySession, UnlimitedEpochSend, initial_copy::ROUND_TRIP_MS_MAX, page_buffer::DirtyPageCopyBuffer};
 use crate::{
     ConsoleLog, ReplicationError, Result,
     control_stream::{send_console, send_message},
-    delta_cache::DeltaCache,
-    dirty_readers::DirtyPageReader,
+    delta_cache::PageDeltaCache,
+    dirty_page_readers::DirtyPageReader,
+    epoch_staging::STAGED_BYTES_MAX,
     epoch_stats::EpochSample,
-    flow_control::LinkEstimate,
+    lockstep_flow_control::LinkSpeedEstimate,
     page_stream::{BUSY_BYTES, with_stall_timeout},
-    staging::STAGED_BYTES_MAX,
 };
 
 /// The test that skips a page applies to epochs of more pages than this.
@@ -69,10 +69,10 @@ pub(super) struct EpochOutcome {
 
 /// State that the secondary has, kept to send only differences.
 #[derive(Default)]
-pub(super) struct SecondaryState {
+pub(super) struct SecondaryDeltaBase {
     /// The device state of the last epoch.
     state: Bytes,
-    cache: DeltaCache,
+    cache: PageDeltaCache,
     /// Consecutive acknowledgements that were too late for the kernel fence.
     late_acks: u32,
 }
@@ -87,31 +87,31 @@ struct EpochSnapshot {
 /// The pages that were written in an epoch.
 struct EpochPages {
     set: PageSet,
-    transfer: PageTransfer,
+    transfer: EpochPageTransfer,
     /// A part of the memory to compare.
     slice: Option<PageChecksums>,
     /// The time from which the guest waits for nothing but them.
     begun: Instant,
 }
 
-enum PageTransfer {
+enum EpochPageTransfer {
     /// They are few, and this task sends copies of them. It returns the number of bytes.
     Sending(JoinHandle<Result<u64>>),
     /// They have been copied.
-    Buffered(PageBuffer),
+    Buffered(DirtyPageCopyBuffer),
     /// They were too many for that, and have been sent.
     Transferred,
 }
 
 /// A device state in wire form.
-struct CompressedState {
+struct CompressedDeviceState {
     bytes: Vec<u8>,
     state_bytes: u64,
     /// It is the difference to the last one.
     difference: bool,
 }
 
-impl CompressedState {
+impl CompressedDeviceState {
     fn new(state: &[u8], last: &[u8]) -> Self {
         let difference = state.len() == last.len();
         let bytes = if difference {
@@ -130,10 +130,10 @@ impl PrimarySession {
         self: &Arc<Self>,
         epoch: u64,
         ran: Duration,
-        link: &LinkEstimate,
+        link: &LinkSpeedEstimate,
         reader: &DirtyPageReader,
         dirty: &mut PageSet,
-        sent: &mut SecondaryState,
+        sent: &mut SecondaryDeltaBase,
     ) -> Result<EpochOutcome> {
         let began = Instant::now();
         self.guest.pause_to_save().await?;
@@ -154,7 +154,7 @@ impl PrimarySession {
         };
         // A guest that has sent too much is resumed when that output has left.
         let pause = if self.guest.output_is_full() { Duration::MAX } else { link.pause_time(ran, pages) };
-        let (begun, are_few) = (snapshot.pages.begun, matches!(snapshot.pages.transfer, PageTransfer::Sending(_)));
+        let (begun, are_few) = (snapshot.pages.begun, matches!(snapshot.pages.transfer, EpochPageTransfer::Sending(_)));
         // A lost secondary will never receive it, and the guest must not stay paused for that.
         let mut sending = pin!(self.unless_lost(self.send_epoch(epoch, snapshot, sent, (reader, dirty))));
         let sent = if pause.is_zero() { None } else { timeout(pause, &mut sending).await.ok() };
@@ -185,7 +185,7 @@ impl PrimarySession {
         epoch: u64,
         reader: &DirtyPageReader,
         dirty: &mut PageSet,
-        remote: &mut SecondaryState,
+        remote: &mut SecondaryDeltaBase,
     ) -> Result<Option<Bytes>> {
         let snapshot = self.snapshot(epoch, reader, dirty, &mut remote.cache).await?;
         let sent = self.unless_lost(self.send_epoch(epoch, snapshot, remote, (reader, dirty))).await?;
@@ -199,25 +199,25 @@ impl PrimarySession {
         self: &Arc<Self>,
         epoch: u64,
         EpochSnapshot { pages: EpochPages { mut set, transfer, slice, .. }, console, state }: EpochSnapshot,
-        remote: &mut SecondaryState,
+        remote: &mut SecondaryDeltaBase,
         (reader, dirty): (&DirtyPageReader, &mut PageSet),
     ) -> Result<Option<u64>> {
         let resumable = self.guest.can_resume_from(&state);
-        let packed = CompressedState::new(&state, &remote.state);
+        let packed = CompressedDeviceState::new(&state, &remote.state);
         let mut wire_bytes = match transfer {
             // Also of an epoch that is merged: later copies of these pages must not overtake them.
-            PageTransfer::Sending(task) => self.with_ack_timeout(task).await???,
-            PageTransfer::Buffered(mut buffer) if resumable => {
+            EpochPageTransfer::Sending(task) => self.with_ack_timeout(task).await???,
+            EpochPageTransfer::Buffered(mut buffer) if resumable => {
                 buffer.delta_encode(&mut set, &mut remote.cache);
                 self.with_ack_timeout(Box::pin(self.send(
                     epoch,
                     set.clone(),
                     Arc::new(buffer),
-                    Arc::new(EpochLimiter(self.clone())),
+                    Arc::new(UnlimitedEpochSend(self.clone())),
                 )))
                 .await??
             }
-            PageTransfer::Buffered(_) | PageTransfer::Transferred => 0,
+            EpochPageTransfer::Buffered(_) | EpochPageTransfer::Transferred => 0,
         };
         if !resumable {
             tracing::trace!(epoch, "a driver was setting up a device");
@@ -271,7 +271,7 @@ impl PrimarySession {
         epoch: u64,
         reader: &DirtyPageReader,
         dirty: &mut PageSet,
-        cache: &mut DeltaCache,
+        cache: &mut PageDeltaCache,
     ) -> Result<EpochSnapshot> {
         let state = async {
             let state = self.guest.checkpoint(epoch).await;
@@ -280,7 +280,7 @@ impl PrimarySession {
         };
         let (pages, state) = tokio::join!(biased; self.collect_pages(epoch, reader, dirty, cache), state);
         let (state, mut pages) = (state?, pages?);
-        if !matches!(pages.transfer, PageTransfer::Transferred) {
+        if !matches!(pages.transfer, EpochPageTransfer::Transferred) {
             // The link is not to blame for the save.
             pages.begun = Instant::now();
         }
@@ -293,7 +293,7 @@ impl PrimarySession {
         epoch: u64,
         reader: &DirtyPageReader,
         dirty: &mut PageSet,
-        cache: &mut DeltaCache,
+        cache: &mut PageDeltaCache,
     ) -> Result<EpochPages> {
         self.guest.scan(reader, dirty).await?;
         tracing::trace!(epoch, "memory scanned");
@@ -312,7 +312,7 @@ impl PrimarySession {
         if set.len() * PAGE_BYTES as u64 > STAGED_BYTES_MAX as u64 {
             return Err(ReplicationError::EpochTooLarge(set.len()));
         }
-        let limiter = Arc::new(EpochLimiter(self.clone()));
+        let limiter = Arc::new(UnlimitedEpochSend(self.clone()));
         if set.len() > BUFFER_PAGES_MAX {
             set.iter().for_each(|page| cache.invalidate(page));
             let begun = Instant::now();
@@ -320,19 +320,19 @@ impl PrimarySession {
                 self.with_ack_timeout(Box::pin(self.send(0, set.clone(), memory, limiter))).await?
             })
             .await?;
-            return Ok(EpochPages { set, transfer: PageTransfer::Transferred, slice, begun });
+            return Ok(EpochPages { set, transfer: EpochPageTransfer::Transferred, slice, begun });
         }
-        let mut buffer = PageBuffer::copy(&set, &*memory);
+        let mut buffer = DirtyPageCopyBuffer::copy(&set, &*memory);
         let begun = Instant::now();
         if set.len() > EAGER_PAGES_MAX {
-            return Ok(EpochPages { set, transfer: PageTransfer::Buffered(buffer), slice, begun });
+            return Ok(EpochPages { set, transfer: EpochPageTransfer::Buffered(buffer), slice, begun });
         }
         let (session, mut changed) = (self.clone(), set.clone());
         buffer.delta_encode(&mut changed, cache);
         let sending = async move { session.send(epoch, changed, Arc::new(buffer), limiter).await };
         Ok(EpochPages {
             set,
-            transfer: PageTransfer::Sending(self.services.tasks.spawn(sending.in_current_span())),
+            transfer: EpochPageTransfer::Sending(self.services.tasks.spawn(sending.in_current_span())),
             slice,
             begun,
         })
@@ -343,7 +343,7 @@ impl PrimarySession {
         self: &Arc<Self>,
         epoch: u64,
         said: &ConsoleLog,
-        CompressedState { bytes: packed, state_bytes, difference }: CompressedState,
+        CompressedDeviceState { bytes: packed, state_bytes, difference }: CompressedDeviceState,
         slice: Option<PageChecksums>,
     ) -> Result<u64> {
         let connection = self.connected()?;
@@ -352,11 +352,11 @@ impl PrimarySession {
         let said = async {
             let mut control = connection.control.lock().await;
             self.console_sent.store(send_console(&mut control, said).await?, Ordering::Relaxed);
-            let epoch = ToTarget::Epoch { epoch, frames, state_bytes, packed_bytes, difference, slice };
+            let epoch = MessageToTarget::Epoch { epoch, frames, state_bytes, packed_bytes, difference, slice };
             send_message(&mut control, &epoch).await?;
             control.write_all(&packed).await.map_err(ReplicationError::Stream)
         };
-        with_stall_timeout(&EpochLimiter(self.clone()), said).await?;
+        with_stall_timeout(&UnlimitedEpochSend(self.clone()), said).await?;
         Ok(packed_bytes)
     }
 

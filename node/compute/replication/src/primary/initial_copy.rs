@@ -13,23 +13,23 @@ use bytes::Bytes;
 use pollux_failpoints::failpoints::{self, Failpoint};
 use pollux_memory::PageSet;
 use pollux_state::limits::PAIR_FENCE_MS;
-use pollux_vm::message::ToTarget;
-use pollux_wire::{fault::RemoteError, limits::PAGE_BYTES};
+use pollux_vm::migration_messages::MessageToTarget;
+use pollux_wire::{limits::PAGE_BYTES, rpc_error_codes::RemoteError};
 use tokio::time::{Instant, timeout};
 
 use super::{
     PrimarySession,
     epoch::BUFFER_PAGES_MAX,
-    page_buffer::PageBuffer,
-    resync::{MissingPages, ResyncVerification},
-    throttle::CopyThrottle,
+    initial_copy_throttle::InitialCopyGuestThrottle,
+    page_buffer::DirtyPageCopyBuffer,
+    resync::{ResyncMissingPages, ResyncVerification},
 };
 use crate::{
     ReplicationError, Result,
     control_stream::send_message,
-    dirty_readers::DirtyPageReader,
-    flow_control::LinkEstimate,
-    page_stream::{SendLimiter, with_stall_timeout},
+    dirty_page_readers::DirtyPageReader,
+    lockstep_flow_control::LinkSpeedEstimate,
+    page_stream::{PageSendLimiter, with_stall_timeout},
     source::DELIVERY_TIMEOUT_MS,
 };
 
@@ -50,7 +50,7 @@ const ROUND_TRIPS: u32 = 5;
 struct InitialCopyLimiter(Arc<PrimarySession>);
 
 #[async_trait]
-impl SendLimiter for InitialCopyLimiter {
+impl PageSendLimiter for InitialCopyLimiter {
     async fn acquire(&self, bytes: u64) {
         self.0.budget.acquire(bytes).await;
         self.0.services.bulk.acquire(bytes).await;
@@ -66,24 +66,24 @@ impl SendLimiter for InitialCopyLimiter {
 }
 
 /// The first copy, without the latest writes.
-pub(super) struct InitialCopy {
+pub(super) struct LockstepInitialCopy {
     pub(super) reader: DirtyPageReader,
     pub(super) pending: PageSet,
-    pub(super) link: LinkEstimate,
+    pub(super) link: LinkSpeedEstimate,
     /// Released when the first epoch begins.
-    pub(super) throttle: Option<CopyThrottle>,
-    /// See [`MissingPages::is_unverified`].
+    pub(super) throttle: Option<InitialCopyGuestThrottle>,
+    /// See [`ResyncMissingPages::is_unverified`].
     pub(super) is_unverified: bool,
     /// The time of the last scan.
     scanned: Instant,
 }
 
-impl InitialCopy {
+impl LockstepInitialCopy {
     pub(super) fn new(reader: DirtyPageReader, pending: PageSet) -> Self {
         Self {
             reader,
             pending,
-            link: LinkEstimate::default(),
+            link: LinkSpeedEstimate::default(),
             throttle: None,
             is_unverified: false,
             scanned: Instant::now(),
@@ -92,9 +92,9 @@ impl InitialCopy {
 }
 
 /// The changes of a paused guest, and its device state.
-struct TrialSnapshot {
+struct TrialLoadCheckpoint {
     set: PageSet,
-    buffer: PageBuffer,
+    buffer: DirtyPageCopyBuffer,
     state: Bytes,
     /// Pages written since the previous scan.
     written: u64,
@@ -104,14 +104,14 @@ struct TrialSnapshot {
 impl PrimarySession {
     /// Copies the guest's memory. Returns the pages written since. The secondary has shown by a trial that it can run
     /// the guest.
-    pub(super) async fn copy(self: &Arc<Self>, verify: ResyncVerification) -> Result<InitialCopy> {
+    pub(super) async fn copy(self: &Arc<Self>, verify: ResyncVerification) -> Result<LockstepInitialCopy> {
         let reader = self.guest.track().await.map_err(ReplicationError::Tracking)?;
         self.connect().await?;
         // A standby takes time to start; the core gives up on one that never does.
         let _ = self.ready.subscribe().wait_for(|ready| *ready).await;
         self.check_latency().await?;
-        let MissingPages { pages, is_unverified } = self.missing_pages(&reader, verify).await?;
-        let mut copied = InitialCopy { is_unverified, ..InitialCopy::new(reader, pages) };
+        let ResyncMissingPages { pages, is_unverified } = self.missing_pages(&reader, verify).await?;
+        let mut copied = LockstepInitialCopy { is_unverified, ..LockstepInitialCopy::new(reader, pages) };
         self.converge(&mut copied, false).await?;
         self.run_trial(&mut copied).await?;
         self.converge(&mut copied, true).await?;
@@ -123,7 +123,7 @@ impl PrimarySession {
         let mut shortest = Duration::MAX;
         for _ in 0..ROUND_TRIPS {
             let (mut delivered, sent_at) = (self.delivered.subscribe(), Instant::now());
-            self.send_control(&ToTarget::RoundEnd { frames: 0 }).await?;
+            self.send_control(&MessageToTarget::RoundEnd { frames: 0 }).await?;
             let _ = delivered.changed().await;
             shortest = shortest.min(sent_at.elapsed());
             if shortest <= Duration::from_millis(ROUND_TRIP_MS_MAX) {
@@ -135,7 +135,7 @@ impl PrimarySession {
 
     /// Sends pending and newly dirtied pages until few are left or more rounds do not help. With `may_throttle`, a
     /// guest that writes too fast is increasingly throttled.
-    async fn converge(self: &Arc<Self>, copied: &mut InitialCopy, may_throttle: bool) -> Result<()> {
+    async fn converge(self: &Arc<Self>, copied: &mut LockstepInitialCopy, may_throttle: bool) -> Result<()> {
         for round in 1..=ROUNDS_MAX {
             let (set, began) = (mem::replace(&mut copied.pending, PageSet::empty(self.header.pages)), Instant::now());
             let pages = set.len();
@@ -160,29 +160,29 @@ impl PrimarySession {
                 if !may_throttle && left <= BUFFER_PAGES_MAX / 2 {
                     return Ok(());
                 }
-                let percent = copied.throttle.as_ref().map_or(0, CopyThrottle::percent);
-                copied.throttle = Some(self.throttle(CopyThrottle::next_step(percent))?);
+                let percent = copied.throttle.as_ref().map_or(0, InitialCopyGuestThrottle::percent);
+                copied.throttle = Some(self.throttle(InitialCopyGuestThrottle::next_step(percent))?);
             }
         }
         Ok(())
     }
 
-    fn throttle(&self, percent: u8) -> Result<CopyThrottle> {
+    fn throttle(&self, percent: u8) -> Result<InitialCopyGuestThrottle> {
         let limit = self.limits.borrow().max_held_back_percent;
         if let Some(limit) = limit.filter(|limit| percent > *limit) {
             return Err(ReplicationError::CopyThrottleLimit(limit));
         }
         tracing::info!(percent, "the guest writes faster than its memory can be copied; throttling it");
-        Ok(CopyThrottle::start(&self.services, &self.guest, percent))
+        Ok(InitialCopyGuestThrottle::start(&self.services, &self.guest, percent))
     }
 
     /// The secondary loads the guest's current state into a machine that is then discarded (safety rule 8).
-    async fn run_trial(self: &Arc<Self>, copied: &mut InitialCopy) -> Result<()> {
+    async fn run_trial(self: &Arc<Self>, copied: &mut LockstepInitialCopy) -> Result<()> {
         let pending = mem::replace(&mut copied.pending, PageSet::empty(self.header.pages));
         let (session, reader) = (self.clone(), copied.reader.clone());
         // A separate task, so that dropping this future cannot leave the guest paused.
         let taken = self.services.tasks.spawn(async move { session.trial_snapshot(&reader, pending).await });
-        let TrialSnapshot { set, buffer, mut state, written, paused_at } = taken.await??;
+        let TrialLoadCheckpoint { set, buffer, mut state, written, paused_at } = taken.await??;
         let percent = copied.link.throttle_percent(paused_at - copied.scanned, written);
         if percent > 0 {
             copied.throttle = Some(self.throttle(percent)?);
@@ -210,7 +210,7 @@ impl PrimarySession {
     }
 
     /// Pauses the guest briefly to copy its state.
-    async fn trial_snapshot(&self, reader: &DirtyPageReader, mut pending: PageSet) -> Result<TrialSnapshot> {
+    async fn trial_snapshot(&self, reader: &DirtyPageReader, mut pending: PageSet) -> Result<TrialLoadCheckpoint> {
         self.guest.prepare_pause().await;
         self.guest.pause_to_save().await?;
         let (paused_at, mut written) = (Instant::now(), PageSet::empty(self.header.pages));
@@ -222,8 +222,8 @@ impl PrimarySession {
                 let left_mib = (pending.len() * PAGE_BYTES as u64) >> 20;
                 return Err(ReplicationError::NotConverging { left_mib });
             }
-            let buffer = PageBuffer::copy(&pending, &*self.guest.memory());
-            Ok(TrialSnapshot { set: pending, buffer, state, written: written.len(), paused_at })
+            let buffer = DirtyPageCopyBuffer::copy(&pending, &*self.guest.memory());
+            Ok(TrialLoadCheckpoint { set: pending, buffer, state, written: written.len(), paused_at })
         };
         let snapshot = snapshot.await;
         self.guest.unpause().await?;
@@ -236,7 +236,7 @@ impl PrimarySession {
         let (state_bytes, packed_bytes) = (state.len() as u64, packed.len() as u64);
         let sending = async {
             let mut control = connection.control.lock().await;
-            send_message(&mut control, &ToTarget::Trial { frames, state_bytes, packed_bytes }).await?;
+            send_message(&mut control, &MessageToTarget::Trial { frames, state_bytes, packed_bytes }).await?;
             control.write_all(&packed).await.map_err(ReplicationError::Stream)
         };
         with_stall_timeout(&InitialCopyLimiter(self.clone()), sending).await

@@ -4,11 +4,11 @@ use pollux_memory::PageSet;
 use pollux_wire::limits::PAGE_BYTES;
 
 use crate::{
-    GuestError, PagedMemory,
-    delta_cache::{DeltaCache, PageEncoding},
+    GuestOperationError, PagedMemory,
+    delta_cache::{PageDeltaCache, PageEncoding},
 };
 
-pub(super) struct PageBuffer {
+pub(super) struct DirtyPageCopyBuffer {
     pages: u64,
     numbers: Vec<u64>,
     content: Vec<u8>,
@@ -16,7 +16,7 @@ pub(super) struct PageBuffer {
     deltas: Vec<bool>,
 }
 
-impl PageBuffer {
+impl DirtyPageCopyBuffer {
     pub(super) fn copy(set: &PageSet, memory: &dyn PagedMemory) -> Self {
         let numbers: Vec<u64> = set.iter().collect();
         let mut content = vec![0; numbers.len() * PAGE_BYTES];
@@ -28,7 +28,7 @@ impl PageBuffer {
     }
 
     /// Reduces each page to what its receiver lacks, and removes the pages from `set` that the receiver has.
-    pub(super) fn delta_encode(&mut self, set: &mut PageSet, cache: &mut DeltaCache) {
+    pub(super) fn delta_encode(&mut self, set: &mut PageSet, cache: &mut PageDeltaCache) {
         let contents = self.content.as_chunks_mut::<PAGE_BYTES>().0;
         for ((number, content), is_delta) in self.numbers.iter().zip(contents).zip(&mut self.deltas) {
             match cache.encode(*number, content) {
@@ -44,7 +44,7 @@ impl PageBuffer {
     }
 }
 
-impl PagedMemory for PageBuffer {
+impl PagedMemory for DirtyPageCopyBuffer {
     fn pages(&self) -> u64 {
         self.pages
     }
@@ -57,11 +57,11 @@ impl PagedMemory for PageBuffer {
         self.deltas[self.index_of(page)]
     }
 
-    fn write(&self, _: u64, _: &[u8]) -> Result<(), GuestError> {
-        Err(GuestError("the page buffer is read-only".into()))
+    fn write(&self, _: u64, _: &[u8]) -> Result<(), GuestOperationError> {
+        Err(GuestOperationError("the page buffer is read-only".into()))
     }
 
-    fn zero(&self, _: std::ops::Range<u64>) -> Result<(), GuestError> {
-        Err(GuestError("the page buffer is read-only".into()))
+    fn zero(&self, _: std::ops::Range<u64>) -> Result<(), GuestOperationError> {
+        Err(GuestOperationError("the page buffer is read-only".into()))
     }
 }

@@ -23,19 +23,20 @@ use pollux_state::{
     id::{NodeId, OpId},
     operation::MigrationReport,
 };
-use pollux_vm::{VmEvent, message::ToTarget};
+use pollux_vm::{VmEvent, migration_messages::MessageToTarget};
 use tokio::{
     sync::{MutexGuard, watch},
     time::{Instant, timeout},
 };
 
 use super::{
-    EpochLimiter, LockstepPrimary, PrimarySession, SuccessorSession, epoch::SecondaryState, initial_copy::InitialCopy,
+    LockstepPrimary, PairSuccessorSession, PrimarySession, UnlimitedEpochSend, epoch::SecondaryDeltaBase,
+    initial_copy::LockstepInitialCopy,
 };
 use crate::{
     NextPairRole, ReplicationError, Result,
     control_stream::{send_console, send_message},
-    dirty_readers::DirtyPageReader,
+    dirty_page_readers::DirtyPageReader,
     millis,
     page_stream::with_stall_timeout,
 };
@@ -56,12 +57,12 @@ pub struct PairChangeRequest {
     /// Its secondary.
     pub secondary: NodeId,
     /// The node that received a copy; `None`: primary and secondary swap roles.
-    pub successor: Option<SuccessorSession>,
+    pub successor: Option<PairSuccessorSession>,
 }
 
 /// The previous pair's final epoch, from which the next pair continues.
 #[derive(Debug, Clone)]
-pub struct BaseEpoch {
+pub struct PreviousPairFinalEpoch {
     /// The number by which the guest's volumes know its last epoch.
     pub epoch: u64,
     /// Set if the guest is paused here until the new session resumes it. The reader has every write since that epoch.
@@ -125,10 +126,10 @@ impl LockstepPrimary {
     /// This node stays the primary in a new pair. The guest remains paused for the next session. `None` if it was not
     /// paused.
     #[must_use]
-    pub fn into_base_epoch(self) -> Option<BaseEpoch> {
+    pub fn into_base_epoch(self) -> Option<PreviousPairFinalEpoch> {
         let paused = self.session.pair_change.take_paused();
-        self.session.close(ToTarget::Regrouped);
-        paused.map(|PausedGuest { epoch, reader, .. }| BaseEpoch { epoch, paused: Some(reader) })
+        self.session.close(MessageToTarget::Regrouped);
+        paused.map(|PausedGuest { epoch, reader, .. }| PreviousPairFinalEpoch { epoch, paused: Some(reader) })
     }
 
     /// A new pair has another primary. Returns the state that this node needs as its secondary. Close the gate first.
@@ -137,7 +138,7 @@ impl LockstepPrimary {
         let paused = self.session.pair_change.paused_guest.lock();
         let own_state = paused.as_ref().and_then(|paused| paused.own_state.clone());
         drop(paused);
-        self.session.close(ToTarget::Regrouped);
+        self.session.close(MessageToTarget::Regrouped);
         own_state
     }
 }
@@ -165,7 +166,7 @@ impl PrimarySession {
         epoch: u64,
         reader: &DirtyPageReader,
         dirty: &mut PageSet,
-        remote: &mut SecondaryState,
+        remote: &mut SecondaryDeltaBase,
     ) -> Result<()> {
         let paused_at = Instant::now();
         self.guest.pause_to_save().await?;
@@ -244,7 +245,7 @@ impl PrimarySession {
         }
         let pause_ms = u32::try_from(millis(paused_at.elapsed())).unwrap_or(u32::MAX);
         let report = (role == NextPairRole::Primary).then_some(MigrationReport { pause_ms, ..report });
-        let to = successor.as_ref().map_or(self, SuccessorSession::session);
+        let to = successor.as_ref().map_or(self, PairSuccessorSession::session);
         to.unless_lost(to.send_final_state(epoch, &state, report)).await?;
         Ok(PausedGuest { epoch, reader: reader.clone(), own_state })
     }
@@ -265,16 +266,17 @@ impl PrimarySession {
                 send_console(&mut control, &self.guest.console_since(self.console_sent.load(Ordering::Relaxed)))
                     .await?;
             }
-            send_message(&mut control, &ToTarget::Last { epoch, frames, state_bytes, packed_bytes, report }).await?;
+            send_message(&mut control, &MessageToTarget::Last { epoch, frames, state_bytes, packed_bytes, report })
+                .await?;
             control.write_all(&packed).await.map_err(ReplicationError::Stream)
         };
-        with_stall_timeout(&EpochLimiter(self.clone()), sending).await?;
+        with_stall_timeout(&UnlimitedEpochSend(self.clone()), sending).await?;
         self.wait_for_ack(final_ack, number).await
     }
 
     /// Starts with a secondary that has the paused guest's state. Returns when the guest runs and the secondary accepts
     /// epochs.
-    pub(super) async fn begin_after(self: &Arc<Self>, base: BaseEpoch) -> Result<InitialCopy> {
+    pub(super) async fn begin_after(self: &Arc<Self>, base: PreviousPairFinalEpoch) -> Result<LockstepInitialCopy> {
         // Connect immediately and concurrently: the secondary takes over from a primary that sends nothing.
         let connecting = self.clone();
         self.services.spawn(self.lost.clone().run_until_cancelled_owned(async move {
@@ -315,6 +317,6 @@ impl PrimarySession {
             Ok(())
         };
         self.unless_lost(runs).await?;
-        Ok(InitialCopy::new(reader, PageSet::empty(self.header.pages)))
+        Ok(LockstepInitialCopy::new(reader, PageSet::empty(self.header.pages)))
     }
 }

@@ -12,14 +12,14 @@ use std::{sync::Arc, time::Duration};
 use pollux_failpoints::failpoints::{self, Failpoint};
 use pollux_memory::PageSet;
 use pollux_state::id::OpId;
-use pollux_vm::message::ToTarget;
+use pollux_vm::migration_messages::MessageToTarget;
 use tokio::{sync::watch, time::Instant};
 
 use super::PrimarySession;
 use crate::{
     ReplicationError, Result,
-    dirty_readers::DirtyPageReader,
-    verify::{self, SLICE_PAGES, VerifyProgress},
+    dirty_page_readers::DirtyPageReader,
+    memory_verification::{self, MemoryVerifyProgress, SLICE_PAGES},
 };
 
 /// Time spent spot-checking retained memory whose differences are known.
@@ -30,10 +30,10 @@ const SAMPLE_SLICES_MIN: usize = 64;
 const IN_FLIGHT_MAX: u64 = 4;
 
 /// The secondary's report of its retained memory, if it has any.
-pub(super) type RetainedOfferWatch = watch::Sender<Option<RetainedOffer>>;
+pub(super) type RetainedOfferWatch = watch::Sender<Option<RetainedMemoryOffer>>;
 
 /// What is known so far about the secondary's retained memory.
-pub(super) struct RetainedOffer {
+pub(super) struct RetainedMemoryOffer {
     pair: Option<OpId>,
     /// Pages that were written there.
     written: PageSet,
@@ -53,7 +53,7 @@ pub(super) enum ResyncVerification {
 }
 
 /// The pages that a first copy begins with.
-pub(super) struct MissingPages {
+pub(super) struct ResyncMissingPages {
     pub(super) pages: PageSet,
     /// The secondary has other pages that were not compared.
     pub(super) is_unverified: bool,
@@ -77,7 +77,7 @@ impl PrimarySession {
         let (none, mut fit) = (|| PageSet::empty(self.header.pages), false);
         self.retained.send_modify(|offer| {
             let offer =
-                offer.get_or_insert_with(|| RetainedOffer { pair, written: none(), differ: none(), replies: 0 });
+                offer.get_or_insert_with(|| RetainedMemoryOffer { pair, written: none(), differ: none(), replies: 0 });
             fit = offer.written.insert_runs(runs);
         });
         if fit { Ok(()) } else { Err(ReplicationError::ResyncOutOfRange) }
@@ -97,10 +97,10 @@ impl PrimarySession {
         self: &Arc<Self>,
         reader: &DirtyPageReader,
         verify: ResyncVerification,
-    ) -> Result<MissingPages> {
+    ) -> Result<ResyncMissingPages> {
         let offer = self.retained.borrow().as_ref().map(|offer| (offer.pair, offer.written.clone()));
         let Some((offered_pair, mut pages)) = offer else {
-            return Ok(MissingPages { pages: self.guest.populated().await?, is_unverified: false });
+            return Ok(ResyncMissingPages { pages: self.guest.populated().await?, is_unverified: false });
         };
         let traces = self.guest.traces();
         let trace = traces.iter().find(|(pair, _)| Some(*pair) == offered_pair).map(|(_, trace)| trace);
@@ -119,7 +119,7 @@ impl PrimarySession {
             if !is_traced {
                 // This copy may fail after repairing exactly the pages that the next one would sample.
                 trace.invalidate();
-                self.guest.record_verify(VerifyProgress { pages: 0, total: 0, differed: untracked });
+                self.guest.record_verify(MemoryVerifyProgress { pages: 0, total: 0, differed: untracked });
                 tracing::error!(
                     pages = untracked,
                     "retained memory differs in pages with no tracked write; comparing all of it"
@@ -131,21 +131,26 @@ impl PrimarySession {
         }
         let is_unproven = slices.peek().is_some();
         tracing::info!(lacks = pages.len(), is_traced, is_unproven, "the secondary resyncs from its retained memory");
-        Ok(MissingPages { pages, is_unverified: is_unproven })
+        Ok(ResyncMissingPages { pages, is_unverified: is_unproven })
     }
 
     /// Has the slices with these first pages compared. Returns all pages that have differed so far.
     async fn compare_digests(self: &Arc<Self>, slices: impl Iterator<Item = u64>) -> Result<PageSet> {
         let mut offers = self.retained.subscribe();
-        let replies = |offer: &Option<RetainedOffer>| offer.as_ref().map_or(0, |offer| offer.replies);
+        let replies = |offer: &Option<RetainedMemoryOffer>| offer.as_ref().map_or(0, |offer| offer.replies);
         let mut sent = replies(&offers.borrow());
         for first in slices {
             let pages = SLICE_PAGES.min(self.header.pages - first);
-            let digests = verify::page_checksums(&*self.guest.memory(), first, pages, verify::digest(self.header.op));
+            let digests = memory_verification::page_checksums(
+                &*self.guest.memory(),
+                first,
+                pages,
+                memory_verification::digest(self.header.op),
+            );
             tokio::task::yield_now().await;
             // The sender lives as long as this.
             let _ = offers.wait_for(|offer| replies(offer) + IN_FLIGHT_MAX > sent).await;
-            self.send_control(&ToTarget::Digests { first, digests }).await?;
+            self.send_control(&MessageToTarget::Digests { first, digests }).await?;
             sent += 1;
         }
         let all = offers.wait_for(|offer| replies(offer) >= sent).await?;

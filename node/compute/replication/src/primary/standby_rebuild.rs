@@ -1,7 +1,7 @@
 //! Rebuilds the secondary's standby with different devices while epochs continue (safety rule 27).
 
 use pollux_failpoints::failpoints::{self, Failpoint};
-use pollux_vm::message::{StandbyDevices, ToTarget};
+use pollux_vm::migration_messages::{MessageToTarget, StandbyDevices};
 
 use super::LockstepPrimary;
 use crate::ReplicationError;
@@ -25,7 +25,7 @@ impl LockstepPrimary {
                 let _guard = session.change_lock.lock().await;
                 session.wait_for_trial().await;
                 let mut rebuilt = session.rebuilt.subscribe();
-                session.send_control(&ToTarget::Refit(devices)).await?;
+                session.send_control(&MessageToTarget::Refit(devices)).await?;
                 // The sender lives as long as the session.
                 let _ = rebuilt.changed().await;
                 failpoints::at(Failpoint::Refitted).await;

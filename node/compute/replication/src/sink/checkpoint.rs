@@ -13,21 +13,21 @@ use pollux_link::SendStream;
 use pollux_state::operation::MigrationReport;
 use pollux_vm::{
     Millis, VmEvent,
-    message::{PageChecksums, StandbyDevices, ToSource},
+    migration_messages::{MessageToSource, PageChecksums, StandbyDevices},
 };
 use pollux_wire::OUTPUT_COMMIT_EVENTS;
 use tokio::{sync::MutexGuard, task::JoinHandle, time::Instant};
 
-use super::SinkSession;
+use super::ReplicationSinkSession;
 use crate::{
-    ConsoleLog, GuestError, PagedMemory, ReplicationError, Result,
+    ConsoleLog, GuestOperationError, PagedMemory, ReplicationError, Result,
     control_stream::send_message,
-    staging::{STAGED_BYTES_MAX, StagedEpoch, StagedMemory},
-    verify,
+    epoch_staging::{EpochStagedMemory, STAGED_BYTES_MAX, StagedEpoch},
+    memory_verification,
 };
 
 /// The copy of a pair that has ended, with which the next one begins.
-pub struct ReusedCopy {
+pub struct ReusedSecondaryCopy {
     /// The guest's memory.
     pub memory: Arc<dyn PagedMemory>,
     /// Its device state, as that of an epoch.
@@ -50,7 +50,7 @@ pub(super) struct ReceivedEpoch {
 }
 
 /// The state with which this node is to become the owner.
-pub(super) struct FinalState {
+pub(super) struct HandoverGuestState {
     pub(super) epoch: u64,
     pub(super) state: Bytes,
     pub(super) report: MigrationReport,
@@ -61,7 +61,7 @@ pub(super) struct FinalState {
 }
 
 /// A trial load running alongside the epochs.
-pub(super) type TrialTask = JoinHandle<Result<(), GuestError>>;
+pub(super) type TrialTask = JoinHandle<Result<(), GuestOperationError>>;
 
 /// The last complete epoch.
 #[derive(Default)]
@@ -81,13 +81,15 @@ pub(super) struct SecondaryCheckpoint {
     marked_synced: Option<bool>,
     /// Console output that no standby has got yet.
     console: Vec<ConsoleLog>,
-    final_state: Option<FinalState>,
+    final_state: Option<HandoverGuestState>,
     /// No further epoch is accepted or acknowledged.
     closed: bool,
 }
 
 impl SecondaryCheckpoint {
-    pub(super) fn from_reused(ReusedCopy { memory, state, since }: ReusedCopy) -> (Arc<dyn PagedMemory>, Self) {
+    pub(super) fn from_reused(
+        ReusedSecondaryCopy { memory, state, since }: ReusedSecondaryCopy,
+    ) -> (Arc<dyn PagedMemory>, Self) {
         (memory, Self { state, at: Some(since), needs_trial: true, ..Self::default() })
     }
 
@@ -100,12 +102,12 @@ impl SecondaryCheckpoint {
         Some((self.state.clone(), self.at?))
     }
 
-    pub(super) fn take_final_state(&mut self) -> Option<FinalState> {
+    pub(super) fn take_final_state(&mut self) -> Option<HandoverGuestState> {
         self.final_state.take()
     }
 
     /// Writes these epochs to memory. An error leaves the copy incomplete.
-    fn apply(&mut self, staging: &StagedMemory, epochs: impl IntoIterator<Item = StagedEpoch>) -> Result<()> {
+    fn apply(&mut self, staging: &EpochStagedMemory, epochs: impl IntoIterator<Item = StagedEpoch>) -> Result<()> {
         let at = self.at.take();
         epochs.into_iter().try_for_each(|epoch| staging.apply(epoch))?;
         self.at = at;
@@ -114,15 +116,15 @@ impl SecondaryCheckpoint {
 }
 
 /// Waits for the result of a trial; for ever if there is none.
-pub(super) async fn wait_for_trial(trial: &mut Option<TrialTask>) -> Result<(), GuestError> {
+pub(super) async fn wait_for_trial(trial: &mut Option<TrialTask>) -> Result<(), GuestOperationError> {
     let Some(running) = trial else { return std::future::pending().await };
-    let result = running.await.unwrap_or_else(|error| Err(GuestError(error.to_string())));
+    let result = running.await.unwrap_or_else(|error| Err(GuestOperationError(error.to_string())));
     *trial = None;
     result
 }
 
-impl SinkSession {
-    async fn lock_checkpoint(&self) -> Result<(MutexGuard<'_, SecondaryCheckpoint>, &StagedMemory)> {
+impl ReplicationSinkSession {
+    async fn lock_checkpoint(&self) -> Result<(MutexGuard<'_, SecondaryCheckpoint>, &EpochStagedMemory)> {
         let (Some(copy), Some(staging)) = (&self.copy, self.staging.get()) else {
             return Err(ReplicationError::UnexpectedEpoch);
         };
@@ -205,7 +207,7 @@ impl SinkSession {
                 return Err(ReplicationError::InvalidState(epoch, error));
             }
             copy.needs_trial = true;
-            send_message(send, &ToSource::Trying).await?;
+            send_message(send, &MessageToSource::Trying).await?;
         }
         tracing::trace!(epoch, "taken");
         failpoints::at(Failpoint::EpochTaken).await;
@@ -225,7 +227,7 @@ impl SinkSession {
         tracing::trace!(target: OUTPUT_COMMIT_EVENTS, event = "epoch_applied", pair = %self.op, number = epoch);
         failpoints::at(Failpoint::EpochApplied).await;
         self.acknowledged_at.store((self.services.now)(), Ordering::Release);
-        send_message(send, &ToSource::Acknowledged { epoch }).await?;
+        send_message(send, &MessageToSource::Acknowledged { epoch }).await?;
         let is_applied = copy.deferred.is_none();
         if let (true, true, Ok(standby)) = (copy.needs_trial, is_applied, self.standby()) {
             let state = copy.state.clone();
@@ -238,21 +240,25 @@ impl SinkSession {
         // Nothing changes before the next epoch is announced, which comes after this. A reply of zero pages gets the
         // slice resent.
         let (pages, differ) = match is_applied {
-            true => (slice.sums.len() as u64, verify::check_slice(&slice, staging)?),
+            true => (slice.sums.len() as u64, memory_verification::check_slice(&slice, staging)?),
             false => (0, Vec::new()),
         };
-        send_message(send, &ToSource::Compared { pages, differ }).await
+        send_message(send, &MessageToSource::Compared { pages, differ }).await
     }
 
     /// The reason, if a trial has failed.
-    pub(super) fn trial_error(&self, result: Result<(), GuestError>) -> Option<GuestError> {
+    pub(super) fn trial_error(&self, result: Result<(), GuestOperationError>) -> Option<GuestOperationError> {
         let why = result.err()?;
         tracing::error!(pair = %self.op, %why, "the guest cannot be loaded here, and would be lost with its owner");
         Some(why)
     }
 
     /// Handles the result of the background trial load.
-    pub(super) async fn finish_trial(&self, send: &mut SendStream, result: Result<(), GuestError>) -> Result<()> {
+    pub(super) async fn finish_trial(
+        &self,
+        send: &mut SendStream,
+        result: Result<(), GuestOperationError>,
+    ) -> Result<()> {
         let (mut copy, staging) = self.lock_checkpoint().await?;
         // The memory has changed under it if the copy was closed.
         let Some(deferred) = copy.deferred.take() else { return Ok(()) };
@@ -263,9 +269,9 @@ impl SinkSession {
         copy.needs_trial = false;
         self.mark_synced(&mut copy);
         if std::mem::take(&mut copy.is_rebuilding) {
-            send_message(send, &ToSource::Refitted).await?;
+            send_message(send, &MessageToSource::Refitted).await?;
         }
-        send_message(send, &ToSource::Tried { refused: None }).await
+        send_message(send, &MessageToSource::Tried { refused: None }).await
     }
 
     /// Stores the state for this node's role in the next pair: primary if there is a `report`. All pages have arrived.
@@ -285,10 +291,10 @@ impl SinkSession {
         match report {
             Some(report) => {
                 let since = now.checked_sub(std::time::Duration::from_millis(report.pause_ms.into())).unwrap_or(now);
-                copy.final_state = Some(FinalState { epoch, state, report, at, since });
+                copy.final_state = Some(HandoverGuestState { epoch, state, report, at, since });
             }
             None => (copy.state, copy.at) = (state, Some(now)),
         }
-        send_message(send, &ToSource::HasLast).await
+        send_message(send, &MessageToSource::HasLast).await
     }
 }

@@ -2,19 +2,19 @@
 
 use pollux_link::SendStream;
 use pollux_state::id::OpId;
-use pollux_vm::message::ToSource;
+use pollux_vm::migration_messages::MessageToSource;
 
-use super::SinkSession;
+use super::ReplicationSinkSession;
 use crate::{
     Result, RetainedMemoryInfo,
     control_stream::send_message,
-    verify::{self, SLICE_PAGES},
+    memory_verification::{self, SLICE_PAGES},
 };
 
 /// Runs of pages in one message.
 const RUNS_MAX: usize = 8_192;
 
-impl SinkSession {
+impl ReplicationSinkSession {
     /// Offers any retained memory to a primary with these `traces`. Zeroes it if the primary cannot use it.
     pub(super) async fn offer_retained_memory(&self, send: &mut SendStream, traces: Option<&[OpId]>) -> Result<()> {
         let standby = self.standby()?;
@@ -35,15 +35,20 @@ impl SinkSession {
         let (trace, written) = trace.unzip();
         let runs: Vec<_> = written.iter().flat_map(|written| written.runs()).collect();
         for runs in runs.chunks(RUNS_MAX).chain(runs.is_empty().then_some(&runs[..])) {
-            send_message(send, &ToSource::Remnant { of: trace, written: runs.to_vec() }).await?;
+            send_message(send, &MessageToSource::Remnant { of: trace, written: runs.to_vec() }).await?;
         }
         Ok(())
     }
 
     /// Tells the owner which pages from `first` on have other digests here.
     pub(super) async fn compare_digests(&self, send: &mut SendStream, first: u64, digests: Vec<u64>) -> Result<()> {
-        let pages = verify::mismatched_pages(&*self.standby()?.memory(), first, &digests, verify::digest(self.op))?;
+        let pages = memory_verification::mismatched_pages(
+            &*self.standby()?.memory(),
+            first,
+            &digests,
+            memory_verification::digest(self.op),
+        )?;
         tokio::task::yield_now().await;
-        send_message(send, &ToSource::Differ { pages }).await
+        send_message(send, &MessageToSource::Differ { pages }).await
     }
 }

@@ -6,17 +6,18 @@ use core::mem;
 use pollux_state::{
     Command, VmCommand,
     id::{Incarnation, OpId, Owner},
-    vm::{DesiredState, LockstepPair, PendingTakeover, Phase, StopCause, Successor},
+    vm::{DesiredState, LockstepPair, PairReplacementNode, PendingTakeover, StopCause, VmOwnershipPhase},
 };
 
 use crate::{
     Millis,
     core::VmCore,
-    event::{Effects, VmEffect},
+    events_and_effects::{Effects, VmEffect},
+    replicated_state_view::VmRecord,
     role::{
-        RoleTransition, SecondaryRole, StartingRole, TargetRole, VmRole, migration_target::TARGET_EXITING, pairing,
+        MigrationTargetRole, SecondaryRole, StartingRole, VmRole, VmRoleTransition, migration_target::TARGET_EXITING,
+        pairing,
     },
-    view::VmRecord,
 };
 
 /// Why a migration to an earlier incarnation cannot continue.
@@ -53,8 +54,8 @@ impl IdleRole {
         }
     }
 
-    pub(crate) fn step(mut self, core: &mut VmCore, fx: &mut Effects) -> RoleTransition {
-        let Some(record) = core.view.vm.clone() else { return RoleTransition::Stay(VmRole::Idle(self)) };
+    pub(crate) fn step(mut self, core: &mut VmCore, fx: &mut Effects) -> VmRoleTransition {
+        let Some(record) = core.view.vm.clone() else { return VmRoleTransition::Stay(VmRole::Idle(self)) };
         let me = core.me;
         if let Some(pair) = record.pair.clone().filter(|pair| pair.secondary.node == me.node) {
             return self.become_secondary(core, fx, &record, &pair);
@@ -71,15 +72,15 @@ impl IdleRole {
                 let why = core.failure_reason(op).unwrap_or_else(|| "its copy was lost during the migration".into());
                 release(core, fx, &record, StopCause::QemuEnded(why));
             }
-            return RoleTransition::Stay(VmRole::Idle(self));
+            return VmRoleTransition::Stay(VmRole::Idle(self));
         }
         if let Some(taken) = record.takeover
             && self.awaits_takeover(core, fx, &record, taken)
         {
-            return RoleTransition::Stay(VmRole::Idle(self));
+            return VmRoleTransition::Stay(VmRole::Idle(self));
         }
         match record.phase {
-            Phase::Stopped { .. } => {
+            VmOwnershipPhase::Stopped { .. } => {
                 let wanted = record.desired == DesiredState::Running && record.home == me.node;
                 let due = core.now >= self.not_before(core, &record);
                 if wanted
@@ -92,7 +93,7 @@ impl IdleRole {
                     claim(core, fx, &record);
                 }
             }
-            Phase::Running { owner } | Phase::Moving { from: owner, .. } if owner == me => {
+            VmOwnershipPhase::Running { owner } | VmOwnershipPhase::Moving { from: owner, .. } if owner == me => {
                 // If guests are being kept, the next incarnation handles it.
                 let due = core.now >= self.since + backoff_ms(core, core.restore_attempts);
                 if due && !core.keeping && core.confirmed(fx) {
@@ -101,20 +102,26 @@ impl IdleRole {
                         true => VmEffect::RestoreKept { generation },
                         false => VmEffect::Launch { standby: false, generation },
                     });
-                    return RoleTransition::Switch(VmRole::Starting(StartingRole::new(generation, restoring)));
+                    return VmRoleTransition::Switch(VmRole::Starting(StartingRole::new(generation, restoring)));
                 }
             }
-            Phase::Running { owner } | Phase::Moving { from: owner, .. } if owner.node == me.node => {
+            VmOwnershipPhase::Running { owner } | VmOwnershipPhase::Moving { from: owner, .. }
+                if owner.node == me.node =>
+            {
                 self.after_restart(core, fx, &record);
             }
-            Phase::Moving { op, from, to } if to == me => return self.become_target(core, fx, &record, op, from),
-            Phase::Moving { op, to, .. } if to.node == me.node => abort(core, fx, &record, op, RESTARTED.into()),
-            Phase::Arriving { op, to, .. } if to == me => {
+            VmOwnershipPhase::Moving { op, from, to } if to == me => {
+                return self.become_target(core, fx, &record, op, from);
+            }
+            VmOwnershipPhase::Moving { op, to, .. } if to.node == me.node => {
+                abort(core, fx, &record, op, RESTARTED.into())
+            }
+            VmOwnershipPhase::Arriving { op, to, .. } if to == me => {
                 // The switchover was won, but the copy was lost before it ran: only a target that failed gets here.
                 let reason = core.failure_reason(op).expect("a target that resumed its guest stays in its role");
                 hand_back(core, fx, &record, op, reason);
             }
-            Phase::Arriving { op, to, .. } if to.node == me.node => {
+            VmOwnershipPhase::Arriving { op, to, .. } if to.node == me.node => {
                 if core.unused_standby == Some(op) {
                     hand_back(core, fx, &record, op, RESTARTED.into());
                 } else {
@@ -122,9 +129,9 @@ impl IdleRole {
                     release(core, fx, &record, StopCause::DaemonEnded);
                 }
             }
-            Phase::Running { .. } | Phase::Moving { .. } | Phase::Arriving { .. } => {}
+            VmOwnershipPhase::Running { .. } | VmOwnershipPhase::Moving { .. } | VmOwnershipPhase::Arriving { .. } => {}
         }
-        RoleTransition::Stay(VmRole::Idle(self))
+        VmRoleTransition::Stay(VmRole::Idle(self))
     }
 
     /// An earlier incarnation owns the VM. Its guest was kept, continues elsewhere, or died with it.
@@ -137,7 +144,7 @@ impl IdleRole {
             // No target can have a copy: a guest is kept only after its migration has ended.
             return propose_continue(core, fx, record);
         }
-        let migrating = matches!(record.phase, Phase::Moving { .. });
+        let migrating = matches!(record.phase, VmOwnershipPhase::Moving { .. });
         if migrating && !self.target_timed_out(core, fx) {
             // The target may have everything by now and be about to report it; if not, it gives up by itself. Without a
             // leader it cannot report anything, so there must be one when the time is up.
@@ -172,7 +179,7 @@ impl IdleRole {
         fx: &mut Effects,
         record: &VmRecord,
         pair: &LockstepPair,
-    ) -> RoleTransition {
+    ) -> VmRoleTransition {
         let Some(owner) = record.phase.owner().filter(|_| !pair.protects) else {
             // The copy of an earlier incarnation, or of this one, is lost: the owner notices, and continues alone. If it
             // does not, the VM can only be started elsewhere, once the log knows that nobody takes it over. By then, nothing
@@ -185,18 +192,18 @@ impl IdleRole {
             if record.may_resign && core.now >= self.owner_deadline(core) {
                 core.end_pair(fx, pair.op, record.generation, "the copy was lost, and its owner is unresponsive");
             }
-            return RoleTransition::Stay(VmRole::Idle(self));
+            return VmRoleTransition::Stay(VmRole::Idle(self));
         };
         let restarted = (pair.secondary != core.me).then(|| "the daemon of the secondary was restarted".into());
         let reason =
             core.failure_reason(pair.op).or(restarted).or(core.is_shutting_down().then(|| TARGET_EXITING.into()));
         if let Some(reason) = reason {
             core.end_pair(fx, pair.op, record.generation, reason);
-            return RoleTransition::Stay(VmRole::Idle(self));
+            return VmRoleTransition::Stay(VmRole::Idle(self));
         }
         fx.push(VmEffect::AdmitPair { op: pair.op, from: owner, generation: record.generation });
         fx.push(VmEffect::Launch { standby: true, generation: record.generation });
-        RoleTransition::Switch(VmRole::Secondary(SecondaryRole::new(pair.op, core.now)))
+        VmRoleTransition::Switch(VmRole::Secondary(SecondaryRole::new(pair.op, core.now)))
     }
 
     /// This node is to get a copy beside the secondary's, and then take a place in the pair.
@@ -205,20 +212,20 @@ impl IdleRole {
         core: &mut VmCore,
         fx: &mut Effects,
         record: &VmRecord,
-        successor: Successor,
-    ) -> RoleTransition {
+        successor: PairReplacementNode,
+    ) -> VmRoleTransition {
         let (op, generation) = (successor.op, record.generation);
         // The log ends the succession of an earlier incarnation by itself.
         let Some(from) = record.phase.owner().filter(|_| successor.to == core.me) else {
-            return RoleTransition::Stay(VmRole::Idle(self));
+            return VmRoleTransition::Stay(VmRole::Idle(self));
         };
         if let Some(reason) = core.failure_reason(op).or(core.is_shutting_down().then(|| TARGET_EXITING.into())) {
             core.cancel_succession(fx, op, generation, reason);
-            return RoleTransition::Stay(VmRole::Idle(self));
+            return VmRoleTransition::Stay(VmRole::Idle(self));
         }
         fx.push(VmEffect::AdmitPair { op, from, generation });
         fx.push(VmEffect::Launch { standby: true, generation });
-        RoleTransition::Switch(VmRole::Secondary(SecondaryRole::new(op, core.now)))
+        VmRoleTransition::Switch(VmRole::Secondary(SecondaryRole::new(op, core.now)))
     }
 
     /// Handles an unfinished takeover. Returns `false` if normal handling applies.
@@ -291,14 +298,14 @@ impl IdleRole {
         record: &VmRecord,
         op: OpId,
         from: Owner,
-    ) -> RoleTransition {
+    ) -> VmRoleTransition {
         if let Some(reason) = core.failure_reason(op).or(core.is_shutting_down().then(|| TARGET_EXITING.into())) {
             abort(core, fx, record, op, reason);
-            return RoleTransition::Stay(VmRole::Idle(self));
+            return VmRoleTransition::Stay(VmRole::Idle(self));
         }
         fx.push(VmEffect::Admit { op, from, generation: record.generation });
         fx.push(VmEffect::Launch { standby: true, generation: record.generation });
-        RoleTransition::Switch(VmRole::Sink(TargetRole::new(op, from, record.generation, core.now)))
+        VmRoleTransition::Switch(VmRole::Sink(MigrationTargetRole::new(op, from, record.generation, core.now)))
     }
 
     /// The earliest time for the next start. Always from the newest record: a user's start ends the delay.
@@ -314,19 +321,21 @@ impl IdleRole {
             return returned;
         }
         match record.phase {
-            Phase::Stopped { .. } => self.yield_deadline(core).max(Some(self.not_before(core, record))),
-            Phase::Running { owner } if record.pair.is_some() => {
+            VmOwnershipPhase::Stopped { .. } => self.yield_deadline(core).max(Some(self.not_before(core, record))),
+            VmOwnershipPhase::Running { owner } if record.pair.is_some() => {
                 let is_local = owner.node == core.me.node;
                 let until = if is_local { self.takeover_deadline(core) } else { self.owner_deadline(core) };
                 Some(until).filter(|at| core.now < *at)
             }
-            Phase::Moving { from, .. } if from.node == core.me.node && from != core.me => {
+            VmOwnershipPhase::Moving { from, .. } if from.node == core.me.node && from != core.me => {
                 Some(self.target_deadline(core)).filter(|at| core.now < *at)
             }
-            Phase::Running { owner } | Phase::Moving { from: owner, .. } if owner == core.me => {
+            VmOwnershipPhase::Running { owner } | VmOwnershipPhase::Moving { from: owner, .. } if owner == core.me => {
                 Some(self.since + backoff_ms(core, core.restore_attempts)).filter(|at| core.now < *at)
             }
-            Phase::Running { .. } | Phase::Moving { .. } | Phase::Arriving { .. } => self.yield_deadline(core),
+            VmOwnershipPhase::Running { .. } | VmOwnershipPhase::Moving { .. } | VmOwnershipPhase::Arriving { .. } => {
+                self.yield_deadline(core)
+            }
         }
     }
 

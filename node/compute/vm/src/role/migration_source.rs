@@ -9,7 +9,7 @@
 //! round.
 //!
 //! From `Pausing` on, the guest resumes here only after a committed abort or hand-back. This copy never runs elsewhere.
-//! The migration may end in any stage; `SourceRole::roll_back` is the only way back.
+//! The migration may end in any stage; `MigrationSourceRole::roll_back` is the only way back.
 
 use alloc::{format, string::String};
 
@@ -17,17 +17,17 @@ use pollux_state::{
     Command, VmCommand,
     id::{Generation, OpId, Owner},
     operation::MigrationReport,
-    vm::{DesiredState, Phase, StopCause},
+    vm::{DesiredState, StopCause, VmOwnershipPhase},
 };
 use pollux_wire::limits::PAGE_BYTES;
 
 use crate::{
     Millis, VmActivity,
-    convergence::{self, ConvergenceTracker, RoundVerdict},
+    convergence::{self, ConvergenceTracker, PrecopyRoundVerdict},
     core::VmCore,
-    event::{Effects, MigrationProgress, MigrationStage, RoundReport, VmEffect, VmEvent},
-    role::{ReleasingRole, RoleTransition, RunningRole, VmRole},
-    view::VmRecord,
+    events_and_effects::{Effects, MigrationProgress, MigrationStage, PrecopyRoundReport, VmEffect, VmEvent},
+    replicated_state_view::VmRecord,
+    role::{ReleasingRole, RunningRole, VmRole, VmRoleTransition},
 };
 
 /// The commit may take this fraction of the blackout budget.
@@ -36,7 +36,7 @@ const QUORUM_SHARE: u64 = 4;
 const SLOW_QUORUM_ROUNDS_MAX: u32 = 10;
 
 #[derive(Debug)]
-pub(crate) struct SourceRole {
+pub(crate) struct MigrationSourceRole {
     op: OpId,
     to: Owner,
     generation: Generation,
@@ -48,14 +48,14 @@ pub(crate) struct SourceRole {
     may_throttle: bool,
     throttle: u8,
     throttle_refused: Option<String>,
-    stage: SourceStage,
+    stage: MigrationSourceStage,
     convergence: ConvergenceTracker,
     progress: MigrationProgress,
     report: MigrationReport,
     slow_quorum_rounds: u32,
     /// Progress of the current round that has not been reported yet: the part that was sent, and the number of pages
     /// left.
-    round_progress: Option<(RoundReport, u64)>,
+    round_progress: Option<(PrecopyRoundReport, u64)>,
     /// True once a pause was requested: the guest may be paused from here on.
     pausing: bool,
     paused: bool,
@@ -69,17 +69,17 @@ pub(crate) struct SourceRole {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum SourceStage {
+enum MigrationSourceStage {
     Connecting {
         connected: bool,
     },
     Sending {
         round: u32,
-        delivered: Option<RoundReport>,
+        delivered: Option<PrecopyRoundReport>,
     },
     Scanning {
         round: u32,
-        sent: RoundReport,
+        sent: PrecopyRoundReport,
         pending: Option<u64>,
     },
     /// Measures the current duration of a commit.
@@ -97,7 +97,7 @@ enum SourceStage {
     },
 }
 
-impl SourceRole {
+impl MigrationSourceRole {
     pub(crate) fn new(op: OpId, to: Owner, generation: Generation, record: &VmRecord, now: Millis) -> Self {
         Self {
             op,
@@ -109,7 +109,7 @@ impl SourceRole {
             may_throttle: record.migration_options.is_some_and(|options| options.throttle),
             throttle: 0,
             throttle_refused: None,
-            stage: SourceStage::Connecting { connected: false },
+            stage: MigrationSourceStage::Connecting { connected: false },
             convergence: ConvergenceTracker::default(),
             progress: MigrationProgress::default(),
             report: MigrationReport::default(),
@@ -127,30 +127,34 @@ impl SourceRole {
 
     pub(crate) fn activity(&self) -> VmActivity {
         match self.stage {
-            SourceStage::Sending { .. } | SourceStage::Scanning { .. } if self.warm => VmActivity::Suspended,
-            SourceStage::Connecting { .. }
-            | SourceStage::Sending { .. }
-            | SourceStage::Scanning { .. }
-            | SourceStage::Probing { .. } => VmActivity::Running,
-            SourceStage::Pausing | SourceStage::HandingOver { .. } => VmActivity::HandingOver,
-            SourceStage::Deciding { .. } => VmActivity::HandedOver,
+            MigrationSourceStage::Sending { .. } | MigrationSourceStage::Scanning { .. } if self.warm => {
+                VmActivity::Suspended
+            }
+            MigrationSourceStage::Connecting { .. }
+            | MigrationSourceStage::Sending { .. }
+            | MigrationSourceStage::Scanning { .. }
+            | MigrationSourceStage::Probing { .. } => VmActivity::Running,
+            MigrationSourceStage::Pausing | MigrationSourceStage::HandingOver { .. } => VmActivity::HandingOver,
+            MigrationSourceStage::Deciding { .. } => VmActivity::HandedOver,
         }
     }
 
     pub(crate) fn handle(&mut self, now: Millis, event: VmEvent) {
         match (event, &mut self.stage) {
-            (VmEvent::PeerReady, SourceStage::Connecting { connected }) => *connected = true,
-            (VmEvent::RoundDelivered(report), SourceStage::Sending { delivered, .. }) => *delivered = Some(report),
-            (VmEvent::RoundProgress { sent, left_pages }, SourceStage::Sending { delivered: None, .. }) => {
+            (VmEvent::PeerReady, MigrationSourceStage::Connecting { connected }) => *connected = true,
+            (VmEvent::RoundDelivered(report), MigrationSourceStage::Sending { delivered, .. }) => {
+                *delivered = Some(report)
+            }
+            (VmEvent::RoundProgress { sent, left_pages }, MigrationSourceStage::Sending { delivered: None, .. }) => {
                 self.round_progress = Some((sent, left_pages));
             }
-            (VmEvent::Scanned { pending_pages }, SourceStage::Scanning { pending, .. }) => {
+            (VmEvent::Scanned { pending_pages }, MigrationSourceStage::Scanning { pending, .. }) => {
                 *pending = Some(pending_pages)
             }
             (VmEvent::Paused, _) => self.paused = true,
             (VmEvent::HandedOver, stage) => {
                 self.handing_over = false;
-                *stage = SourceStage::Deciding { since: now };
+                *stage = MigrationSourceStage::Deciding { since: now };
             }
             (VmEvent::HandOverFailed(why), _) => {
                 self.handing_over = false;
@@ -169,7 +173,7 @@ impl SourceRole {
     }
 
     pub(crate) fn on_confirmed(&mut self, now_took_ms: u32) {
-        if let SourceStage::Probing { took_ms, .. } = &mut self.stage {
+        if let MigrationSourceStage::Probing { took_ms, .. } = &mut self.stage {
             *took_ms = Some(now_took_ms);
         }
     }
@@ -178,40 +182,41 @@ impl SourceRole {
         self.abort.get_or_insert(why);
     }
 
-    pub(crate) fn step(self, core: &mut VmCore, fx: &mut Effects) -> RoleTransition {
+    pub(crate) fn step(self, core: &mut VmCore, fx: &mut Effects) -> VmRoleTransition {
         if self.pausing && self.paused {
             core.mark_gate_closed();
         }
         let me = core.me;
         let Some(record) = core.view.vm.clone() else { return self.on_ownership_lost(core, fx) };
         match &record.phase {
-            Phase::Moving { op, .. } if *op == self.op && record.generation == self.generation => {
+            VmOwnershipPhase::Moving { op, .. } if *op == self.op && record.generation == self.generation => {
                 self.drive(core, fx, &record)
             }
-            Phase::Arriving { op, from, .. } if *op == self.op && *from == me => {
+            VmOwnershipPhase::Arriving { op, from, .. } if *op == self.op && *from == me => {
                 // The switchover is committed. This copy stays paused and intact until the guest runs on the target or
                 // is handed back (rule 17).
                 assert!(self.paused, "{} switched over to {} while its source was running", core.vm, self.to);
-                RoleTransition::Stay(VmRole::Source(self))
+                VmRoleTransition::Stay(VmRole::Source(self))
             }
             // Even if the next migration has begun, this one ends first.
-            Phase::Running { owner } | Phase::Moving { from: owner, .. } if *owner == me => {
+            VmOwnershipPhase::Running { owner } | VmOwnershipPhase::Moving { from: owner, .. } if *owner == me => {
                 self.roll_back(core, fx, record.generation)
             }
-            Phase::Stopped { .. } | Phase::Running { .. } | Phase::Moving { .. } | Phase::Arriving { .. } => {
-                self.on_ownership_lost(core, fx)
-            }
+            VmOwnershipPhase::Stopped { .. }
+            | VmOwnershipPhase::Running { .. }
+            | VmOwnershipPhase::Moving { .. }
+            | VmOwnershipPhase::Arriving { .. } => self.on_ownership_lost(core, fx),
         }
     }
 
     /// Another node owns the VM: discards this copy.
-    fn on_ownership_lost(mut self, core: &mut VmCore, fx: &mut Effects) -> RoleTransition {
+    fn on_ownership_lost(mut self, core: &mut VmCore, fx: &mut Effects) -> VmRoleTransition {
         self.disconnect(fx, "the migration is over");
         core.discard(fx)
     }
 
     /// The migration is over and this node owns the VM: aborted (same generation) or handed back (a higher one).
-    fn roll_back(mut self, core: &mut VmCore, fx: &mut Effects, generation: Generation) -> RoleTransition {
+    fn roll_back(mut self, core: &mut VmCore, fx: &mut Effects, generation: Generation) -> VmRoleTransition {
         self.disconnect(fx, "the migration was aborted");
         if let Some(transition) = self.release_if_stopped(core, generation) {
             return transition;
@@ -222,17 +227,17 @@ impl SourceRole {
                 "{} was handed back to a source that was still running it",
                 core.vm
             );
-            return RoleTransition::Switch(VmRole::Running(RunningRole::retry(generation, true)));
+            return VmRoleTransition::Switch(VmRole::Running(RunningRole::retry(generation, true)));
         }
         // Operations in progress must end first: QEMU can resume only when it is paused and has finished saving.
         if self.paused && !self.handing_over && core.confirmed(fx) {
             core.resume(fx, generation);
-            return RoleTransition::Switch(VmRole::Running(RunningRole::retry(generation, false)));
+            return VmRoleTransition::Switch(VmRole::Running(RunningRole::retry(generation, false)));
         }
-        RoleTransition::Stay(VmRole::Source(self))
+        VmRoleTransition::Stay(VmRole::Source(self))
     }
 
-    fn release_if_stopped(&mut self, core: &VmCore, generation: Generation) -> Option<RoleTransition> {
+    fn release_if_stopped(&mut self, core: &VmCore, generation: Generation) -> Option<VmRoleTransition> {
         let releasing = if let Some(why) = self.exit_reason.take() {
             ReleasingRole::new(generation, StopCause::QemuEnded(why))
         } else if self.powered_off {
@@ -243,16 +248,16 @@ impl SourceRole {
         } else {
             return None;
         };
-        Some(RoleTransition::Switch(VmRole::Releasing(releasing)))
+        Some(VmRoleTransition::Switch(VmRole::Releasing(releasing)))
     }
 
     /// Drives a migration in progress.
-    fn drive(mut self, core: &mut VmCore, fx: &mut Effects, record: &VmRecord) -> RoleTransition {
-        let handed_over = matches!(self.stage, SourceStage::Deciding { .. });
+    fn drive(mut self, core: &mut VmCore, fx: &mut Effects, record: &VmRecord) -> VmRoleTransition {
+        let handed_over = matches!(self.stage, MigrationSourceStage::Deciding { .. });
         // Once the target has everything, the guest is alive there whatever happens to this machine. If the machine
         // ends at that moment, the result of handing over is still to come.
         let result_pending =
-            self.handing_over && matches!(self.stage, SourceStage::HandingOver { .. }) && !self.powered_off;
+            self.handing_over && matches!(self.stage, MigrationSourceStage::HandingOver { .. }) && !self.powered_off;
         if !handed_over
             && !result_pending
             && let Some(transition) = self.release_if_stopped(core, self.generation)
@@ -274,13 +279,13 @@ impl SourceRole {
         }
         if self.is_overdue(core) {
             let what = match self.stage {
-                SourceStage::Deciding { .. } => "take over",
-                SourceStage::HandingOver { .. } => "receive the last pages",
-                SourceStage::Connecting { .. }
-                | SourceStage::Sending { .. }
-                | SourceStage::Scanning { .. }
-                | SourceStage::Probing { .. }
-                | SourceStage::Pausing => "get ready",
+                MigrationSourceStage::Deciding { .. } => "take over",
+                MigrationSourceStage::HandingOver { .. } => "receive the last pages",
+                MigrationSourceStage::Connecting { .. }
+                | MigrationSourceStage::Sending { .. }
+                | MigrationSourceStage::Scanning { .. }
+                | MigrationSourceStage::Probing { .. }
+                | MigrationSourceStage::Pausing => "get ready",
             };
             self.fail(format!("the target did not {what} in time"));
         }
@@ -288,7 +293,7 @@ impl SourceRole {
         let alive_there = self.exit_reason.is_some() && (handed_over || result_pending);
         if alive_there && !(self.is_overdue(core) && core.confirmed(fx)) {
             core.withdraw(fx, |command| matches!(command, Command::Vm(VmCommand::AbortMove { .. })));
-            return RoleTransition::Stay(VmRole::Source(self));
+            return VmRoleTransition::Stay(VmRole::Source(self));
         }
         if let Some(reason) = self.abort.clone() {
             self.disconnect(fx, &reason);
@@ -296,57 +301,59 @@ impl SourceRole {
                 fx,
                 Command::Vm(VmCommand::AbortMove { vm: core.vm, op: self.op, expect: self.generation, reason }),
             );
-            return RoleTransition::Stay(VmRole::Source(self));
+            return VmRoleTransition::Stay(VmRole::Source(self));
         }
         self.advance(core, fx);
         if self.abort.is_some() {
             // `advance` gave up on the migration: report it immediately.
-            return RoleTransition::Switch(VmRole::Source(self));
+            return VmRoleTransition::Switch(VmRole::Source(self));
         }
-        RoleTransition::Stay(VmRole::Source(self))
+        VmRoleTransition::Stay(VmRole::Source(self))
     }
 
     /// Continues with the next stage, if this one has ended.
     fn advance(&mut self, core: &mut VmCore, fx: &mut Effects) {
         match self.stage {
-            SourceStage::Connecting { connected: true } if self.warm => {
+            MigrationSourceStage::Connecting { connected: true } if self.warm => {
                 // Do not pause the guest without a quorum.
-                self.stage = SourceStage::Probing { round: 0, took_ms: None };
+                self.stage = MigrationSourceStage::Probing { round: 0, took_ms: None };
                 core.start_read(fx);
             }
-            SourceStage::Connecting { connected: true } => {
+            MigrationSourceStage::Connecting { connected: true } => {
                 core.start_read(fx);
                 self.send(fx, 1);
             }
-            SourceStage::Sending { round, delivered: Some(report) } => {
+            MigrationSourceStage::Sending { round, delivered: Some(report) } => {
                 self.account(report);
                 fx.push(VmEffect::Scan);
-                self.stage = SourceStage::Scanning { round, sent: report, pending: None };
+                self.stage = MigrationSourceStage::Scanning { round, sent: report, pending: None };
             }
             // Nothing was written by the guest: the few pages that its devices may have written go with the rest.
-            SourceStage::Scanning { pending: Some(_), .. } if self.warm => {
+            MigrationSourceStage::Scanning { pending: Some(_), .. } if self.warm => {
                 self.report_progress(fx, MigrationStage::SwitchingOver);
                 self.hand_over(core, fx);
             }
-            SourceStage::Scanning { round, sent, pending: Some(pending) } => {
+            MigrationSourceStage::Scanning { round, sent, pending: Some(pending) } => {
                 self.evaluate_round(core, fx, round, sent, pending)
             }
-            SourceStage::Probing { round, took_ms: Some(took_ms) } => self.on_quorum_probed(core, fx, round, took_ms),
-            SourceStage::Pausing if self.paused && self.warm => self.send(fx, 1),
-            SourceStage::Pausing if self.paused => self.hand_over(core, fx),
-            SourceStage::Sending { delivered: None, .. } => self.report_round(fx),
-            SourceStage::Connecting { .. }
-            | SourceStage::Scanning { .. }
-            | SourceStage::Pausing
-            | SourceStage::HandingOver { .. } => {}
+            MigrationSourceStage::Probing { round, took_ms: Some(took_ms) } => {
+                self.on_quorum_probed(core, fx, round, took_ms)
+            }
+            MigrationSourceStage::Pausing if self.paused && self.warm => self.send(fx, 1),
+            MigrationSourceStage::Pausing if self.paused => self.hand_over(core, fx),
+            MigrationSourceStage::Sending { delivered: None, .. } => self.report_round(fx),
+            MigrationSourceStage::Connecting { .. }
+            | MigrationSourceStage::Scanning { .. }
+            | MigrationSourceStage::Pausing
+            | MigrationSourceStage::HandingOver { .. } => {}
             // Nothing to do, unless the read was abandoned when the leader was lost.
-            SourceStage::Probing { took_ms: None, .. } => core.start_read(fx),
-            SourceStage::Deciding { .. } => self.report_progress(fx, MigrationStage::Deciding),
+            MigrationSourceStage::Probing { took_ms: None, .. } => core.start_read(fx),
+            MigrationSourceStage::Deciding { .. } => self.report_progress(fx, MigrationStage::Deciding),
         }
     }
 
     fn pause(&mut self, core: &mut VmCore, fx: &mut Effects, phase: MigrationStage) {
-        self.stage = SourceStage::Pausing;
+        self.stage = MigrationSourceStage::Pausing;
         self.pausing = true;
         self.report_progress(fx, phase);
         // A slow guest would take longer to stop; and if it comes back, it needs its full speed.
@@ -356,12 +363,12 @@ impl SourceRole {
 
     fn hand_over(&mut self, core: &VmCore, fx: &mut Effects) {
         self.handing_over = true;
-        self.stage = SourceStage::HandingOver { since: core.now };
+        self.stage = MigrationSourceStage::HandingOver { since: core.now };
         fx.push(VmEffect::HandOver { report: self.report.clone() });
     }
 
     fn send(&mut self, fx: &mut Effects, round: u32) {
-        self.stage = SourceStage::Sending { round, delivered: None };
+        self.stage = MigrationSourceStage::Sending { round, delivered: None };
         self.round_progress = None;
         self.report.rounds = round;
         self.progress.round = round;
@@ -380,7 +387,7 @@ impl SourceRole {
         self.report_progress(fx, MigrationStage::Copying);
     }
 
-    fn account(&mut self, sent: RoundReport) {
+    fn account(&mut self, sent: PrecopyRoundReport) {
         self.report.pages += sent.pages;
         self.report.zero_pages += sent.zero_pages;
         self.report.wire_bytes += sent.wire_bytes;
@@ -388,7 +395,14 @@ impl SourceRole {
         self.progress.wire_bytes = self.report.wire_bytes;
     }
 
-    fn evaluate_round(&mut self, core: &mut VmCore, fx: &mut Effects, round: u32, sent: RoundReport, pending: u64) {
+    fn evaluate_round(
+        &mut self,
+        core: &mut VmCore,
+        fx: &mut Effects,
+        round: u32,
+        sent: PrecopyRoundReport,
+        pending: u64,
+    ) {
         let commit_ms = u64::from(core.quorum_ms);
         let stall_limit = convergence::stall_limit(self.may_throttle, self.throttle);
         let verdict = self.convergence.after_round(round, sent, pending, commit_ms, self.budget_ms, stall_limit);
@@ -397,13 +411,13 @@ impl SourceRole {
         self.progress.bytes_per_s = self.convergence.bytes_per_s();
         self.progress.predicted_blackout_ms = self.convergence.blackout_ms(pending, commit_ms);
         match verdict {
-            RoundVerdict::SwitchOver => {
-                self.stage = SourceStage::Probing { round, took_ms: None };
+            PrecopyRoundVerdict::SwitchOver => {
+                self.stage = MigrationSourceStage::Probing { round, took_ms: None };
                 self.report_progress(fx, MigrationStage::Copying);
                 core.start_read(fx);
             }
-            RoundVerdict::AnotherRound => self.send(fx, round + 1),
-            RoundVerdict::Stalled(why) => {
+            PrecopyRoundVerdict::AnotherRound => self.send(fx, round + 1),
+            PrecopyRoundVerdict::Stalled(why) => {
                 match convergence::next_throttle_step(self.throttle).filter(|_| self.may_throttle) {
                     Some(percent) => {
                         self.throttle = percent;
@@ -471,18 +485,18 @@ impl SourceRole {
 
     fn stage_deadline(&self, core: &VmCore) -> Option<Millis> {
         match self.stage {
-            SourceStage::Connecting { connected: false } => Some(self.began + core.limits.connect_ms),
+            MigrationSourceStage::Connecting { connected: false } => Some(self.began + core.limits.connect_ms),
             // Here nothing is urgent, and a target without a leader cannot report anything.
-            SourceStage::Deciding { since } if self.exit_reason.is_some() => {
+            MigrationSourceStage::Deciding { since } if self.exit_reason.is_some() => {
                 Some(since.max(core.leader_changed_at) + core.limits.switchover_ms)
             }
-            SourceStage::Deciding { since } => Some(since + core.limits.switchover_ms),
-            SourceStage::HandingOver { since } => Some(since + core.limits.switchover_ms + self.budget_ms),
-            SourceStage::Connecting { .. }
-            | SourceStage::Sending { .. }
-            | SourceStage::Scanning { .. }
-            | SourceStage::Probing { .. }
-            | SourceStage::Pausing => None,
+            MigrationSourceStage::Deciding { since } => Some(since + core.limits.switchover_ms),
+            MigrationSourceStage::HandingOver { since } => Some(since + core.limits.switchover_ms + self.budget_ms),
+            MigrationSourceStage::Connecting { .. }
+            | MigrationSourceStage::Sending { .. }
+            | MigrationSourceStage::Scanning { .. }
+            | MigrationSourceStage::Probing { .. }
+            | MigrationSourceStage::Pausing => None,
         }
     }
 

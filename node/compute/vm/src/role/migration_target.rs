@@ -6,21 +6,21 @@ use pollux_state::{
     Command, VmCommand,
     id::{Generation, OpId, Owner},
     operation::MigrationReport,
-    vm::Phase,
+    vm::VmOwnershipPhase,
 };
 
 use crate::{
     Millis, VmActivity,
     core::VmCore,
-    event::{Effects, VmEffect, VmEvent},
-    role::{RoleTransition, RunningRole, VmRole},
+    events_and_effects::{Effects, VmEffect, VmEvent},
+    role::{RunningRole, VmRole, VmRoleTransition},
 };
 
 /// Why an exiting daemon refuses a migration.
 pub(super) const TARGET_EXITING: &str = "the daemon of the target node is shutting down";
 
 #[derive(Debug)]
-pub(crate) struct TargetRole {
+pub(crate) struct MigrationTargetRole {
     op: OpId,
     from: Owner,
     /// The generation at which the source owns the VM.
@@ -37,7 +37,7 @@ pub(crate) struct TargetRole {
     failed: Option<String>,
 }
 
-impl TargetRole {
+impl MigrationTargetRole {
     pub(crate) fn new(op: OpId, from: Owner, generation: Generation, since: Millis) -> Self {
         Self {
             op,
@@ -90,7 +90,7 @@ impl TargetRole {
         }
     }
 
-    pub(crate) fn step(mut self, core: &mut VmCore, fx: &mut Effects) -> RoleTransition {
+    pub(crate) fn step(mut self, core: &mut VmCore, fx: &mut Effects) -> VmRoleTransition {
         let me = core.me;
         let Some(record) = core.view.vm.clone() else { return self.leave(core, fx, "the VM was deleted") };
         if self.setup_deadline(core).is_some_and(|due| core.now >= due) {
@@ -101,7 +101,7 @@ impl TargetRole {
             self.failed.get_or_insert_with(|| TARGET_EXITING.into());
         }
         match record.phase {
-            Phase::Moving { op, from, to } if op == self.op && to == me => {
+            VmOwnershipPhase::Moving { op, from, to } if op == self.op && to == me => {
                 assert_eq!((from, record.generation), (self.from, self.generation), "a migration keeps its source");
                 // The source may no longer be there to do it.
                 if record.cancel && self.received.is_none() {
@@ -118,9 +118,9 @@ impl TargetRole {
                     let (expect, incarnation) = (self.generation, me.incarnation);
                     core.propose(fx, Command::Vm(VmCommand::Switchover { vm: core.vm, op, expect, incarnation }));
                 }
-                RoleTransition::Stay(VmRole::Sink(self))
+                VmRoleTransition::Stay(VmRole::Sink(self))
             }
-            Phase::Arriving { op, to, .. } if op == self.op && to == me => {
+            VmOwnershipPhase::Arriving { op, to, .. } if op == self.op && to == me => {
                 assert_eq!(record.generation, self.generation.next(), "a switchover raises the generation by one");
                 if let Some(reason) = self.failed.take() {
                     return self.fail(core, fx, reason);
@@ -132,29 +132,30 @@ impl TargetRole {
                         fx.push(VmEffect::CommitToRun { op });
                     }
                     if !self.committed {
-                        return RoleTransition::Stay(VmRole::Sink(self));
+                        return VmRoleTransition::Stay(VmRole::Sink(self));
                     }
                     core.resume(fx, record.generation);
                     fx.push(VmEffect::Disconnect { reason: "the guest is running on the target".into() });
                     let running = RunningRole::arrived(record.generation, op, report, received, self.since);
-                    return RoleTransition::Switch(VmRole::Running(running));
+                    return VmRoleTransition::Switch(VmRole::Running(running));
                 }
-                RoleTransition::Stay(VmRole::Sink(self))
+                VmRoleTransition::Stay(VmRole::Sink(self))
             }
-            Phase::Stopped { .. } | Phase::Running { .. } | Phase::Moving { .. } | Phase::Arriving { .. } => {
-                self.leave(core, fx, "the migration is over")
-            }
+            VmOwnershipPhase::Stopped { .. }
+            | VmOwnershipPhase::Running { .. }
+            | VmOwnershipPhase::Moving { .. }
+            | VmOwnershipPhase::Arriving { .. } => self.leave(core, fx, "the migration is over"),
         }
     }
 
     /// The target failed before its guest could run. Depending on the log, the idle role then aborts the migration or
     /// hands the VM back.
-    fn fail(self, core: &mut VmCore, fx: &mut Effects, reason: String) -> RoleTransition {
+    fn fail(self, core: &mut VmCore, fx: &mut Effects, reason: String) -> VmRoleTransition {
         core.failed_op = Some((self.op, reason.clone()));
         self.leave(core, fx, &reason)
     }
 
-    fn leave(self, core: &mut VmCore, fx: &mut Effects, reason: &str) -> RoleTransition {
+    fn leave(self, core: &mut VmCore, fx: &mut Effects, reason: &str) -> VmRoleTransition {
         fx.push(VmEffect::Disconnect { reason: reason.into() });
         core.discard(fx)
     }

@@ -12,22 +12,22 @@ use alloc::string::String;
 use pollux_state::{
     Command, VmCommand,
     id::{Generation, OpId, Owner},
-    vm::{PairRole, Successor},
+    vm::{PairReplacementNode, PairRole},
 };
 
 use crate::{
     Millis, VmActivity,
     core::VmCore,
-    event::{Effects, MigrationProgress, VmEffect, VmEvent},
-    view::VmRecord,
+    events_and_effects::{Effects, MigrationProgress, VmEffect, VmEvent},
+    replicated_state_view::VmRecord,
 };
 
 /// How long a complete copy waits for a quorum, in milliseconds. Pages dirtied meanwhile are sent during the pause.
 const QUORUM_TIMEOUT_MS: u64 = 3_000;
 
 #[derive(Debug)]
-pub(super) struct PairChange {
-    successor: Successor,
+pub(super) struct LockstepPairChange {
+    successor: PairReplacementNode,
     stage: PairChangeStage,
     /// Progress not yet reported.
     progress: Option<MigrationProgress>,
@@ -45,9 +45,9 @@ enum PairChangeStage {
     Failed(String),
 }
 
-impl PairChange {
-    pub(super) fn begin(fx: &mut Effects, record: &VmRecord, successor: Successor, secondary: Owner) -> Self {
-        let Successor { op, to, .. } = successor;
+impl LockstepPairChange {
+    pub(super) fn begin(fx: &mut Effects, record: &VmRecord, successor: PairReplacementNode, secondary: Owner) -> Self {
+        let PairReplacementNode { op, to, .. } = successor;
         let stage = if to == secondary { PairChangeStage::Copied } else { PairChangeStage::Copying };
         if stage == PairChangeStage::Copying {
             let bandwidth = record.migration_options.and_then(|options| options.bandwidth);

@@ -11,24 +11,24 @@ use pollux_state::{
 use crate::{
     Millis, VmActivity,
     core::VmCore,
-    event::{Effects, VmEffect, VmEvent},
-    role::pair_change::PairChange,
-    view::VmRecord,
+    events_and_effects::{Effects, VmEffect, VmEvent},
+    replicated_state_view::VmRecord,
+    role::pair_change::LockstepPairChange,
 };
 
 /// The owner's sessions with secondaries.
 #[derive(Debug, Default)]
 pub(crate) struct PrimaryPairing {
-    session: Option<PairSession>,
+    session: Option<LockstepPairSession>,
     /// Only with a session.
-    succession: Option<PairChange>,
+    succession: Option<LockstepPairChange>,
     /// Ended sessions whose output has not been released yet.
     draining: u32,
 }
 
 /// One session with a secondary, from the entry that begins the pair to the one that ends it.
 #[derive(Debug)]
-struct PairSession {
+struct LockstepPairSession {
     op: OpId,
     /// The secondary has a complete epoch, and later output is held.
     copied: bool,
@@ -46,18 +46,18 @@ impl PrimaryPairing {
     /// For a successor that has become the primary: output is held for the secondary of the pair `op`. `lost` is the
     /// reason if that secondary is lost.
     pub(super) fn after_promotion(op: OpId, lost: Option<String>) -> Self {
-        Self { session: Some(PairSession { op, copied: true, protects: false, lost }), ..Self::default() }
+        Self { session: Some(LockstepPairSession { op, copied: true, protects: false, lost }), ..Self::default() }
     }
 
     /// True if the guest is paused and a new pair may have been committed.
     pub(super) fn may_be_regrouped(&self) -> bool {
-        self.succession.as_ref().is_some_and(PairChange::is_proposed)
+        self.succession.as_ref().is_some_and(LockstepPairChange::is_proposed)
     }
 
     /// The activity of a primary that is paused for a migration or has lost its secondary.
     pub(super) fn activity(&self) -> Option<VmActivity> {
         let is_held = self.session.as_ref().is_some_and(|session| session.protects && session.lost.is_some());
-        self.succession.as_ref().and_then(PairChange::activity).or(is_held.then_some(VmActivity::OutputHeld))
+        self.succession.as_ref().and_then(LockstepPairChange::activity).or(is_held.then_some(VmActivity::OutputHeld))
     }
 
     pub(crate) fn handle(&mut self, event: &VmEvent) {
@@ -111,7 +111,7 @@ impl PrimaryPairing {
             if pair.protects && self.may_be_regrouped() {
                 fx.push(VmEffect::ContinuePair { op, to: pair.secondary, generation });
                 self.succession = None;
-                self.session = Some(PairSession { op, copied: false, protects: false, lost: None });
+                self.session = Some(LockstepPairSession { op, copied: false, protects: false, lost: None });
                 return;
             }
             if pair.protects {
@@ -120,7 +120,7 @@ impl PrimaryPairing {
             // A previous pair may have ended before this node saw either entry.
             self.unpair(fx, generation);
             fx.push(VmEffect::Pair { op, to: pair.secondary, generation });
-            self.session = Some(PairSession { op, copied: false, protects: false, lost: None });
+            self.session = Some(LockstepPairSession { op, copied: false, protects: false, lost: None });
             return;
         }
         let Some(current) = &mut self.session else { return };
@@ -143,7 +143,7 @@ impl PrimaryPairing {
         } else if copied && !pair.protects {
             core.propose(fx, VmCommand::Paired { vm: core.vm, op, expect: generation }.into());
         } else if let Some(successor) = successor.filter(|_| protects) {
-            let begin = || PairChange::begin(fx, record, successor, pair.secondary);
+            let begin = || LockstepPairChange::begin(fx, record, successor, pair.secondary);
             self.succession.get_or_insert_with(begin).advance(core, fx, pair.secondary, generation);
         }
     }

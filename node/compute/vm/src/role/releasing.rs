@@ -4,13 +4,13 @@
 use pollux_state::{
     Command, VmCommand,
     id::Generation,
-    vm::{DesiredState, Phase, StopCause},
+    vm::{DesiredState, StopCause, VmOwnershipPhase},
 };
 
 use crate::{
     core::VmCore,
-    event::{Effects, VmEffect, VmEvent},
-    role::{RoleTransition, VmRole},
+    events_and_effects::{Effects, VmEffect, VmEvent},
+    role::{VmRole, VmRoleTransition},
 };
 
 #[derive(Debug)]
@@ -46,21 +46,26 @@ impl ReleasingRole {
         }
     }
 
-    pub(crate) fn step(mut self, core: &mut VmCore, fx: &mut Effects) -> RoleTransition {
+    pub(crate) fn step(mut self, core: &mut VmCore, fx: &mut Effects) -> VmRoleTransition {
         core.close_gate(fx);
         let me = core.me;
         let Some(record) = core.view.vm.as_ref() else { return core.discard(fx) };
         let generation = record.generation;
         match &record.phase {
             // A switchover was committed meanwhile: the target owns the VM, unless it hands it back.
-            Phase::Arriving { from, .. } if *from == me => return RoleTransition::Stay(VmRole::Releasing(self)),
+            VmOwnershipPhase::Arriving { from, .. } if *from == me => {
+                return VmRoleTransition::Stay(VmRole::Releasing(self));
+            }
             // Handed back, but the local guest has stopped.
-            Phase::Running { owner } | Phase::Moving { from: owner, .. }
+            VmOwnershipPhase::Running { owner } | VmOwnershipPhase::Moving { from: owner, .. }
                 if *owner == me && generation > self.generation =>
             {
                 self.generation = generation;
             }
-            Phase::Stopped { .. } | Phase::Running { .. } | Phase::Moving { .. } | Phase::Arriving { .. } => {}
+            VmOwnershipPhase::Stopped { .. }
+            | VmOwnershipPhase::Running { .. }
+            | VmOwnershipPhase::Moving { .. }
+            | VmOwnershipPhase::Arriving { .. } => {}
         }
         if core.owned(self.generation).is_none() {
             return core.discard(fx);
@@ -73,13 +78,13 @@ impl ReleasingRole {
             DiskFlushState::Dirty => {
                 self.disks = DiskFlushState::Flushing;
                 fx.push(VmEffect::FlushDisks);
-                return RoleTransition::Stay(VmRole::Releasing(self));
+                return VmRoleTransition::Stay(VmRole::Releasing(self));
             }
-            DiskFlushState::Flushing => return RoleTransition::Stay(VmRole::Releasing(self)),
+            DiskFlushState::Flushing => return VmRoleTransition::Stay(VmRole::Releasing(self)),
             DiskFlushState::Flushed => {}
         }
         let (incarnation, cause) = (me.incarnation, self.cause.clone());
         core.propose(fx, Command::Vm(VmCommand::Release { vm: core.vm, expect: self.generation, incarnation, cause }));
-        RoleTransition::Stay(VmRole::Releasing(self))
+        VmRoleTransition::Stay(VmRole::Releasing(self))
     }
 }

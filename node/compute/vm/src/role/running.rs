@@ -6,18 +6,18 @@ use pollux_state::{
     Command, VmCommand,
     id::{Generation, OpId},
     operation::MigrationReport,
-    vm::{DesiredState, Phase, StopCause},
+    vm::{DesiredState, StopCause, VmOwnershipPhase},
 };
 
 use crate::{
     Millis, VmActivity,
     core::VmCore,
-    event::{Effects, VmEffect, VmEvent},
+    events_and_effects::{Effects, VmEffect, VmEvent},
+    replicated_state_view::VmRecord,
     role::{
-        KeepingRole, ReleasingRole, RoleTransition, SecondaryRole, SourceRole, VmRole,
+        GuestPreservationRole, MigrationSourceRole, ReleasingRole, SecondaryRole, VmRole, VmRoleTransition,
         pairing::{self, PrimaryPairing},
     },
-    view::VmRecord,
 };
 
 /// Delay before the power button is pressed again, in milliseconds: a guest that is still booting may miss it.
@@ -47,7 +47,7 @@ pub(crate) struct RunningRole {
     /// The time at which it was handed to its secondary.
     handed_off: Option<Millis>,
     /// Its lease has expired.
-    pause: Option<LeasePause>,
+    pause: Option<ExpiredLeasePause>,
     /// The deadline for retrying the resume. Set if there is no other copy and the guest has not run here yet.
     resume_deadline: Option<Millis>,
     /// The earliest time for the next attempt.
@@ -61,7 +61,7 @@ pub(crate) struct RunningRole {
 
 /// A guest without a lease.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum LeasePause {
+enum ExpiredLeasePause {
     /// It is being paused.
     Pausing,
     /// It is paused until the log confirms that it still belongs to this node.
@@ -121,7 +121,7 @@ impl RunningRole {
 
     /// Paused here; it is resumed once the log confirms that it may run.
     pub(crate) fn paused(generation: Generation) -> Self {
-        Self { resumed: true, pause: Some(LeasePause::Paused), retry: Some(0), ..Self::retry(generation, false) }
+        Self { resumed: true, pause: Some(ExpiredLeasePause::Paused), retry: Some(0), ..Self::retry(generation, false) }
     }
 
     /// Kept by the previous incarnation. Its resources may be unavailable until `resume_deadline`, as other hosts may
@@ -167,7 +167,7 @@ impl RunningRole {
             }
             VmEvent::ResumeUnknown(reason) => (self.exit_reason, self.resume_done) = (Some(reason), true),
             VmEvent::GuestOff => self.powered_off = true,
-            VmEvent::Paused if self.pause.is_some() => self.pause = Some(LeasePause::Paused),
+            VmEvent::Paused if self.pause.is_some() => self.pause = Some(ExpiredLeasePause::Paused),
             VmEvent::MachineExited(reason) | VmEvent::GuestFailed(reason) => self.exit_reason = Some(reason),
             _ => {}
         }
@@ -178,7 +178,7 @@ impl RunningRole {
         press.or_else(|| self.handed_off.map(|at| pairing::takeover_deadline(core, at)))
     }
 
-    pub(crate) fn step(mut self, core: &mut VmCore, fx: &mut Effects) -> RoleTransition {
+    pub(crate) fn step(mut self, core: &mut VmCore, fx: &mut Effects) -> VmRoleTransition {
         self.follow_generation(core);
         let Some(record) = core.owned(self.generation).cloned() else { return self.on_ownership_lost(core, fx) };
         let protects = record.pair.as_ref().is_some_and(|pair| pair.protects);
@@ -190,19 +190,19 @@ impl RunningRole {
         // Its secondary cannot take it over, or was lost while it was to do that.
         let stays = core.handoff_timed_out || (core.exiting && self.handed_off.is_some() && !protects);
         if stays && core.keeping && self.resumed && self.exit_reason.is_none() && !self.powered_off {
-            return RoleTransition::Switch(VmRole::Keeping(KeepingRole::running(self.generation)));
+            return VmRoleTransition::Switch(VmRole::Keeping(GuestPreservationRole::running(self.generation)));
         }
         // The result of the resume is not known yet; if the guest did not run, its source has a complete copy.
         let awaited = !self.resume_done
             && !self.has_run
             && self.arrival.is_some()
-            && matches!(record.phase, Phase::Arriving { .. });
+            && matches!(record.phase, VmOwnershipPhase::Arriving { .. });
         let gone =
             self.exit_reason.clone().or_else(|| core.exiting.then(|| "the daemon of its node is shutting down".into()));
         if let Some(reason) = gone.filter(|_| protects && !self.powered_off)
             && self.hand_off(core, fx, reason)
         {
-            return RoleTransition::Stay(VmRole::Running(self));
+            return VmRoleTransition::Stay(VmRole::Running(self));
         }
         if self.exit_reason.is_some() && protects && core.keeping && core.exiting && !core.hung {
             // Its secondary has the last copy. This daemon exits, and the next one waits for the takeover.
@@ -211,21 +211,26 @@ impl RunningRole {
         if self.exit_reason.is_some() && !protects && core.has_pending(pairing::is_paired_command) {
             // The log is deciding whether a secondary may continue with it.
             core.close_gate(fx);
-            return RoleTransition::Stay(VmRole::Running(self));
+            return VmRoleTransition::Stay(VmRole::Running(self));
         }
         if let Some(reason) = self.exit_reason.take_if(|_| !awaited) {
-            return RoleTransition::Switch(VmRole::Releasing(ReleasingRole::new(
+            return VmRoleTransition::Switch(VmRole::Releasing(ReleasingRole::new(
                 self.generation,
                 StopCause::QemuEnded(reason),
             )));
         }
-        let at_rest = matches!(record.phase, Phase::Running { .. }) && record.pair.is_none();
+        let at_rest = matches!(record.phase, VmOwnershipPhase::Running { .. }) && record.pair.is_none();
         let can_keep = self.has_run || !self.as_of_epoch;
-        if core.keeping && at_rest && can_keep && self.pause == Some(LeasePause::Paused) && self.pairing.is_unpaired() {
-            return RoleTransition::Switch(VmRole::Keeping(KeepingRole::paused(self.generation)));
+        if core.keeping
+            && at_rest
+            && can_keep
+            && self.pause == Some(ExpiredLeasePause::Paused)
+            && self.pairing.is_unpaired()
+        {
+            return VmRoleTransition::Switch(VmRole::Keeping(GuestPreservationRole::paused(self.generation)));
         }
         if !self.powered_off && self.pause_without_lease(core, fx) {
-            return RoleTransition::Stay(VmRole::Running(self));
+            return VmRoleTransition::Stay(VmRole::Running(self));
         }
         if self.resumed && self.announce {
             self.announce = false;
@@ -237,10 +242,10 @@ impl RunningRole {
             core.commit_to_lease(fx, &record, self.generation);
         }
         if core.keeping && self.resumed && at_rest && self.pairing.is_unpaired() && !self.powered_off {
-            return RoleTransition::Switch(VmRole::Keeping(KeepingRole::running(self.generation)));
+            return VmRoleTransition::Switch(VmRole::Keeping(GuestPreservationRole::running(self.generation)));
         }
         if self.powered_off {
-            return RoleTransition::Switch(VmRole::Releasing(ReleasingRole::powered_off(
+            return VmRoleTransition::Switch(VmRole::Releasing(ReleasingRole::powered_off(
                 self.generation,
                 core.power_off_cause(&record),
             )));
@@ -249,7 +254,7 @@ impl RunningRole {
             // If a secondary takes over when this daemon exits, the guest need not stop.
             DesiredState::Running if !core.powering_off || protects => self.button_pressed_at = None,
             DesiredState::Stopped { force: true } => {
-                return RoleTransition::Switch(VmRole::Releasing(ReleasingRole::new(
+                return VmRoleTransition::Switch(VmRole::Releasing(ReleasingRole::new(
                     self.generation,
                     StopCause::Operator,
                 )));
@@ -261,16 +266,22 @@ impl RunningRole {
                 }
             }
         }
-        if let Phase::Moving { op, to, .. } = record.phase
+        if let VmOwnershipPhase::Moving { op, to, .. } = record.phase
             && self.resumed
             // Output held for a secondary is released before the migration.
             && self.pairing.is_unpaired()
         {
             let bandwidth = record.migration_options.and_then(|wishes| wishes.bandwidth);
             fx.push(VmEffect::Connect { op, to, generation: self.generation, bandwidth });
-            return RoleTransition::Switch(VmRole::Source(SourceRole::new(op, to, self.generation, &record, core.now)));
+            return VmRoleTransition::Switch(VmRole::Source(MigrationSourceRole::new(
+                op,
+                to,
+                self.generation,
+                &record,
+                core.now,
+            )));
         }
-        RoleTransition::Stay(VmRole::Running(self))
+        VmRoleTransition::Stay(VmRole::Running(self))
     }
 
     /// Handles a failed resume: hands the guest back to its source, retries later, or treats it as stopped.
@@ -280,15 +291,15 @@ impl RunningRole {
         fx: &mut Effects,
         record: &VmRecord,
         reason: String,
-    ) -> Option<RoleTransition> {
-        if let (Phase::Arriving { op, .. }, Some(_), false) = (&record.phase, &self.arrival, self.has_run) {
+    ) -> Option<VmRoleTransition> {
+        if let (VmOwnershipPhase::Arriving { op, .. }, Some(_), false) = (&record.phase, &self.arrival, self.has_run) {
             // The source still has its copy, and nothing newer has run: the VM is handed back after local cleanup.
             core.failed_op = Some((*op, format!("the target could not resume the guest: {reason}")));
             return Some(core.discard(fx));
         }
         let has_secondary = self.promoted && record.protecting_pair().is_some();
         if !self.has_run && !has_secondary && self.resume_deadline.is_some_and(|until| core.now < until) {
-            (self.pause, self.retry) = (Some(LeasePause::Paused), Some(core.now + core.limits.restart_ms));
+            (self.pause, self.retry) = (Some(ExpiredLeasePause::Paused), Some(core.now + core.limits.restart_ms));
         } else {
             self.exit_reason.get_or_insert(reason);
         }
@@ -327,8 +338,11 @@ impl RunningRole {
             arrival.report.pause_ms = arrival.report.pause_ms.saturating_add(loading);
             arrival.report.total_ms = core.now - arrival.began;
         }
-        let arriving =
-            if let Phase::Arriving { op, .. } = record.phase { Some(op) } else { record.promotion_of(core.me) };
+        let arriving = if let VmOwnershipPhase::Arriving { op, .. } = record.phase {
+            Some(op)
+        } else {
+            record.promotion_of(core.me)
+        };
         match (arriving, &self.arrival) {
             (Some(op), Some(arrival)) => {
                 assert_eq!(op, arrival.op, "{} arrived by another migration", core.vm);
@@ -347,7 +361,7 @@ impl RunningRole {
 
     /// Another incarnation owns the VM. If it is the secondary, this copy is kept until the guest runs there (safety
     /// rule 17).
-    fn on_ownership_lost(self, core: &mut VmCore, fx: &mut Effects) -> RoleTransition {
+    fn on_ownership_lost(self, core: &mut VmCore, fx: &mut Effects) -> VmRoleTransition {
         if let Some(transition) = self.on_pair_changed(core, fx) {
             return transition;
         }
@@ -360,21 +374,21 @@ impl RunningRole {
         let Some(generation) = before.filter(|_| is_intact) else { return core.discard(fx) };
         core.close_gate(fx);
         fx.push(VmEffect::Disconnect { reason: "the secondary has taken over".into() });
-        RoleTransition::Switch(VmRole::Keeping(match self.pause {
-            Some(LeasePause::Paused) => KeepingRole::paused(generation),
-            Some(LeasePause::Pausing) | None => KeepingRole::running(generation),
+        VmRoleTransition::Switch(VmRole::Keeping(match self.pause {
+            Some(ExpiredLeasePause::Paused) => GuestPreservationRole::paused(generation),
+            Some(ExpiredLeasePause::Pausing) | None => GuestPreservationRole::running(generation),
         }))
     }
 
     /// The successor that this node proposed has become the owner, with a secondary: this node, if its copy is still of use.
-    fn on_pair_changed(&self, core: &mut VmCore, fx: &mut Effects) -> Option<RoleTransition> {
+    fn on_pair_changed(&self, core: &mut VmCore, fx: &mut Effects) -> Option<VmRoleTransition> {
         let record = core.view.vm.as_ref().filter(|_| self.pairing.may_be_regrouped())?;
         let (from, pair, generation) = (record.phase.owner()?, record.protecting_pair()?.clone(), record.generation);
         let is_intact = self.exit_reason.is_none() && !self.powered_off && self.handed_off.is_none() && !core.exiting;
         core.close_gate(fx);
         if pair.secondary == core.me && is_intact {
             fx.push(VmEffect::Demote { op: pair.op, from, generation });
-            return Some(RoleTransition::Switch(VmRole::Secondary(SecondaryRole::demoted(pair.op, core.now))));
+            return Some(VmRoleTransition::Switch(VmRole::Secondary(SecondaryRole::demoted(pair.op, core.now))));
         }
         fx.push(VmEffect::LeavePair);
         Some(core.discard(fx))
@@ -390,12 +404,12 @@ impl RunningRole {
             {
                 self.pairing.interrupt(fx);
                 fx.push(VmEffect::Pause);
-                self.pause = Some(LeasePause::Pausing);
+                self.pause = Some(ExpiredLeasePause::Pausing);
                 true
             }
             None => false,
-            Some(LeasePause::Pausing) => true,
-            Some(LeasePause::Paused) => {
+            Some(ExpiredLeasePause::Pausing) => true,
+            Some(ExpiredLeasePause::Paused) => {
                 core.mark_gate_closed();
                 if core.has_pending(pairing::is_paired_command) {
                     // The log is deciding whether a secondary protects it, and under which generation it runs.

@@ -20,10 +20,10 @@ use pollux_state::{VmCommand, id::OpId};
 use crate::{
     Millis, VmActivity,
     core::VmCore,
-    event::{Effects, VmEffect, VmEvent},
-    message::StandbyDevices,
-    role::{RoleTransition, RunningRole, SuccessorRole, VmRole},
-    view::VmRecord,
+    events_and_effects::{Effects, VmEffect, VmEvent},
+    migration_messages::StandbyDevices,
+    replicated_state_view::VmRecord,
+    role::{PromotedSuccessorRole, RunningRole, VmRole, VmRoleTransition},
 };
 
 #[derive(Debug)]
@@ -109,7 +109,7 @@ impl SecondaryRole {
         }
     }
 
-    pub(crate) fn step(mut self, core: &mut VmCore, fx: &mut Effects) -> RoleTransition {
+    pub(crate) fn step(mut self, core: &mut VmCore, fx: &mut Effects) -> VmRoleTransition {
         let me = core.me;
         let Some(record) = core.view.vm.clone() else { return self.leave(core, fx, "the VM was deleted") };
         if let Some(op) = record.promotion_of(me) {
@@ -121,7 +121,7 @@ impl SecondaryRole {
             if self.loading {
                 fx.push(VmEffect::Disconnect { reason: "the secondary has become the owner".into() });
             }
-            return RoleTransition::Switch(VmRole::Successor(SuccessorRole::new(
+            return VmRoleTransition::Switch(VmRole::Successor(PromotedSuccessorRole::new(
                 op,
                 self.migration_since.unwrap_or(core.now),
                 from_epoch,
@@ -136,7 +136,7 @@ impl SecondaryRole {
                 return self.leave(core, fx, &why);
             }
             if !core.confirmed(fx) {
-                return RoleTransition::Stay(VmRole::Secondary(self));
+                return VmRoleTransition::Stay(VmRole::Secondary(self));
             }
             if owner_waits && self.marker != TakeoverMarker::Written {
                 match self.marker {
@@ -149,13 +149,13 @@ impl SecondaryRole {
                     TakeoverMarker::Unwritable => core.commit_to_lease(fx, &record, record.generation),
                     TakeoverMarker::Requested | TakeoverMarker::Written => {}
                 }
-                return RoleTransition::Stay(VmRole::Secondary(self));
+                return VmRoleTransition::Stay(VmRole::Secondary(self));
             }
             core.resume(fx, record.generation);
             fx.push(VmEffect::Disconnect { reason: "the secondary has taken over".into() });
             // From here on no other copy can resume.
             let deadline = core.now + 2 * core.limits.take_over_ms;
-            return RoleTransition::Switch(VmRole::Running(RunningRole::taken_over(record.generation, deadline)));
+            return VmRoleTransition::Switch(VmRole::Running(RunningRole::taken_over(record.generation, deadline)));
         }
         self.follow_pair(core, fx, &record);
         let pair = record.pair.as_ref().filter(|pair| pair.op == self.op && pair.secondary == me);
@@ -181,7 +181,7 @@ impl SecondaryRole {
                     false => core.end_pair(fx, self.op, record.generation, reason),
                 }
             }
-            return RoleTransition::Stay(VmRole::Secondary(self));
+            return VmRoleTransition::Stay(VmRole::Secondary(self));
         }
         let Some((why, since)) = self.suspicion.clone() else {
             // Not once the owner is suspected: the standby that is there fits the last epoch, and may be loaded already.
@@ -189,7 +189,7 @@ impl SecondaryRole {
                 (self.ready, self.reused) = (false, true);
                 fx.push(VmEffect::RebuildStandby(devices));
             }
-            return RoleTransition::Stay(VmRole::Secondary(self));
+            return VmRoleTransition::Stay(VmRole::Secondary(self));
         };
         if !self.loading && self.ready {
             self.loading = true;
@@ -200,7 +200,7 @@ impl SecondaryRole {
             let (vm, op, expect, incarnation) = (core.vm, self.op, record.generation, me.incarnation);
             core.propose(fx, VmCommand::TakeOver { vm, op, expect, incarnation, reason: why }.into());
         }
-        RoleTransition::Stay(VmRole::Secondary(self))
+        VmRoleTransition::Stay(VmRole::Secondary(self))
     }
 
     /// Reuses the copy if a new pair has this node as its secondary. No other pair protects without a session of this
@@ -229,7 +229,7 @@ impl SecondaryRole {
         }
     }
 
-    fn leave(self, core: &mut VmCore, fx: &mut Effects, why: &str) -> RoleTransition {
+    fn leave(self, core: &mut VmCore, fx: &mut Effects, why: &str) -> VmRoleTransition {
         // The log may still accept a takeover that was proposed before.
         core.failed_takeover = Some(self.op);
         fx.push(VmEffect::Disconnect { reason: why.into() });

@@ -9,8 +9,8 @@ use pollux_state::{
 
 use crate::{
     core::VmCore,
-    event::{Effects, VmEvent},
-    role::{ReleasingRole, RoleTransition, RunningRole, VmRole},
+    events_and_effects::{Effects, VmEvent},
+    role::{ReleasingRole, RunningRole, VmRole, VmRoleTransition},
 };
 
 /// Maximum attempts to restore a kept guest before it is rebooted: about a minute, including backoff.
@@ -42,7 +42,7 @@ impl StartingRole {
         }
     }
 
-    pub(crate) fn step(self, core: &mut VmCore, fx: &mut Effects) -> RoleTransition {
+    pub(crate) fn step(self, core: &mut VmCore, fx: &mut Effects) -> VmRoleTransition {
         let Some(record) = core.owned(self.generation) else { return core.discard(fx) };
         if self.can_retry && core.restore_attempts < RESTORE_ATTEMPTS_MAX {
             // Some resource may not be available yet, if more than this daemon has restarted.
@@ -50,7 +50,7 @@ impl StartingRole {
             return core.discard(fx);
         }
         if let Some(reason) = self.failed {
-            return RoleTransition::Switch(VmRole::Releasing(ReleasingRole::new(
+            return VmRoleTransition::Switch(VmRole::Releasing(ReleasingRole::new(
                 self.generation,
                 StopCause::StartFailed(reason),
             )));
@@ -59,16 +59,19 @@ impl StartingRole {
         if record.desired == (DesiredState::Stopped { force: true })
             || record.desired == (DesiredState::Stopped { force: false }) && !self.restoring
         {
-            return RoleTransition::Switch(VmRole::Releasing(ReleasingRole::new(self.generation, StopCause::Operator)));
+            return VmRoleTransition::Switch(VmRole::Releasing(ReleasingRole::new(
+                self.generation,
+                StopCause::Operator,
+            )));
         }
         if self.ready && core.confirmed(fx) {
             core.resume(fx, self.generation);
             let deadline = core.now + core.limits.kept_guest_ms;
-            return RoleTransition::Switch(VmRole::Running(match self.restoring {
+            return VmRoleTransition::Switch(VmRole::Running(match self.restoring {
                 true => RunningRole::restored(self.generation, deadline),
                 false => RunningRole::started(self.generation),
             }));
         }
-        RoleTransition::Stay(VmRole::Starting(self))
+        VmRoleTransition::Stay(VmRole::Starting(self))
     }
 }

@@ -14,7 +14,7 @@ pub fn session_lost() -> VmEvent {
     VmEvent::SessionLost(LOSS_REASON.into())
 }
 
-pub fn owner_lost(rig: &TestRig) -> VmEvent {
+pub fn owner_lost(rig: &VmCoreTestRig) -> VmEvent {
     VmEvent::OwnerLost { reason: LOSS_REASON.into(), last: rig.now }
 }
 
@@ -27,8 +27,8 @@ pub fn takes_over(fx: &Effects) -> bool {
 }
 
 /// A guest that runs here at generation 5 and is being copied to the other node.
-pub fn copying() -> TestRig {
-    let mut rig = TestRig::with_running_guest();
+pub fn copying() -> VmCoreTestRig {
+    let mut rig = VmCoreTestRig::with_running_guest();
     (rig.record.protection, rig.record.leased) = (Protection::Lockstep, true);
     rig.record.pair = pair(OTHER, false);
     let fx = rig.publish();
@@ -37,7 +37,7 @@ pub fn copying() -> TestRig {
 }
 
 /// The same, protected at generation 6.
-pub fn protected() -> TestRig {
+pub fn protected() -> VmCoreTestRig {
     let mut rig = copying();
     let fx = rig.send(VmEvent::PairCopied);
     let fx = rig.reply(&fx, owned(6));
@@ -49,8 +49,8 @@ pub fn protected() -> TestRig {
 }
 
 /// This node holds the copy of a guest that runs on the other one, at generation 6.
-pub fn secondary_with_copy() -> TestRig {
-    let mut rig = TestRig::new();
+pub fn secondary_with_copy() -> VmCoreTestRig {
+    let mut rig = VmCoreTestRig::new();
     (rig.record.protection, rig.record.pair, rig.record.home) = (Protection::Lockstep, pair(ME, false), OTHER.node);
     let fx = rig.commit(5, running(OTHER));
     let admit = VmEffect::AdmitPair { op: OP, from: OTHER, generation: Generation(5) };

@@ -12,12 +12,12 @@ use pollux_state::{
     Command, Outcome, Refusal, VmCommand,
     id::{Generation, Incarnation, NodeId, OpId, Owner, VmId},
     operation::{MigrationOptions, MigrationReport},
-    vm::{DesiredState, Phase, Protection, StopCause},
+    vm::{DesiredState, Protection, StopCause, VmOwnershipPhase},
 };
 pub use pollux_vm::VmActivity;
 use pollux_vm::{
-    Effects, InheritedState, RequestTicket, VmCore, VmEffect, VmEvent, VmTimeouts, VmView, event::RoundReport,
-    view::VmRecord,
+    Effects, PreviousDaemonLeftovers, VmCore, VmEffect, VmEffectTicket, VmEvent, VmReplicatedStateView, VmTimeouts,
+    events_and_effects::PrecopyRoundReport, replicated_state_view::VmRecord,
 };
 
 /// The daemon whose core is tested.
@@ -29,24 +29,24 @@ pub const OTHER: Owner = Owner { node: NodeId(2), incarnation: Incarnation(5) };
 pub const VM: VmId = VmId(7);
 pub const OP: OpId = OpId([9; 16]);
 pub const NEXT_OP: OpId = OpId([10; 16]);
-pub const STOPPED: Phase = Phase::Stopped { cause: StopCause::Operator };
+pub const STOPPED: VmOwnershipPhase = VmOwnershipPhase::Stopped { cause: StopCause::Operator };
 pub const LIMITS: VmTimeouts = VmTimeouts { confirmation_ttl_ms: 2_000, ..VmTimeouts::DEFAULT };
 /// Longer than the pause after a refusal.
 pub const A_SECOND: u64 = 1_000;
 
-pub fn migrating_out(op: OpId) -> Phase {
-    Phase::Moving { op, from: ME, to: OTHER }
+pub fn migrating_out(op: OpId) -> VmOwnershipPhase {
+    VmOwnershipPhase::Moving { op, from: ME, to: OTHER }
 }
 
-pub fn migrating_in(op: OpId) -> Phase {
-    Phase::Moving { op, from: OTHER, to: ME }
+pub fn migrating_in(op: OpId) -> VmOwnershipPhase {
+    VmOwnershipPhase::Moving { op, from: OTHER, to: ME }
 }
 
-pub fn running(owner: Owner) -> Phase {
-    Phase::Running { owner }
+pub fn running(owner: Owner) -> VmOwnershipPhase {
+    VmOwnershipPhase::Running { owner }
 }
 
-pub struct TestRig {
+pub struct VmCoreTestRig {
     pub core: VmCore,
     /// The committed state; `decided` delivers it to the core.
     pub record: VmRecord,
@@ -54,17 +54,17 @@ pub struct TestRig {
     index: u64,
 }
 
-impl TestRig {
+impl VmCoreTestRig {
     pub fn new() -> Self {
-        Self::with_inherited(InheritedState::default())
+        Self::with_inherited(PreviousDaemonLeftovers::default())
     }
 
     pub fn after_restart(unused_standby: Option<OpId>) -> Self {
-        Self::with_inherited(InheritedState { unused_standby, ..InheritedState::default() })
+        Self::with_inherited(PreviousDaemonLeftovers { unused_standby, ..PreviousDaemonLeftovers::default() })
     }
 
     /// Starts with this state from an earlier incarnation.
-    pub fn with_inherited(inherited: InheritedState) -> Self {
+    pub fn with_inherited(inherited: PreviousDaemonLeftovers) -> Self {
         let record = VmRecord {
             generation: Generation(4),
             phase: STOPPED,
@@ -116,7 +116,7 @@ impl TestRig {
     }
 
     /// Commits a new generation and phase.
-    pub fn commit(&mut self, generation: u64, phase: Phase) -> Effects {
+    pub fn commit(&mut self, generation: u64, phase: VmOwnershipPhase) -> Effects {
         (self.record.generation, self.record.phase) = (Generation(generation), phase);
         self.publish()
     }
@@ -124,7 +124,7 @@ impl TestRig {
     /// Delivers `seen` at the next log index.
     pub fn publish(&mut self) -> Effects {
         self.index += 1;
-        let view = VmView { index: self.index, vm: Some(self.record.clone()) };
+        let view = VmReplicatedStateView { index: self.index, vm: Some(self.record.clone()) };
         self.send(VmEvent::ViewUpdated(view))
     }
 
@@ -134,7 +134,7 @@ impl TestRig {
         self.reply_to(ticket, outcome)
     }
 
-    pub fn reply_to(&mut self, ticket: RequestTicket, outcome: Outcome) -> Effects {
+    pub fn reply_to(&mut self, ticket: VmEffectTicket, outcome: Outcome) -> Effects {
         self.index += 1;
         self.send(VmEvent::ProposalApplied { ticket, index: self.index, outcome })
     }
@@ -154,7 +154,7 @@ impl TestRig {
     }
 }
 
-pub fn proposal(fx: &Effects) -> Option<(RequestTicket, &Command)> {
+pub fn proposal(fx: &Effects) -> Option<(VmEffectTicket, &Command)> {
     fx.iter().find_map(
         |effect| {
             if let VmEffect::Propose { ticket, command } = effect { Some((*ticket, command)) } else { None }
@@ -178,8 +178,8 @@ pub fn aborts_because(fx: &Effects, text: &str) -> bool {
     matches!(proposed(fx), Some(Command::Vm(VmCommand::AbortMove { op, reason, .. })) if *op == OP && reason.contains(text))
 }
 
-pub fn round(pages: u64, took_ms: u64) -> RoundReport {
-    RoundReport { pages, zero_pages: 0, wire_bytes: pages * 4096, took_ms }
+pub fn round(pages: u64, took_ms: u64) -> PrecopyRoundReport {
+    PrecopyRoundReport { pages, zero_pages: 0, wire_bytes: pages * 4096, took_ms }
 }
 
 pub fn received(at: u64) -> VmEvent {

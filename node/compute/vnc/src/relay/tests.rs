@@ -1,7 +1,7 @@
 use proptest::prelude::*;
 
 use super::*;
-use crate::requests::{Key, Pointer};
+use crate::viewer_messages::{Key, Pointer};
 
 const SHIFT: u32 = 0xffe1;
 
@@ -33,7 +33,7 @@ fn handshake(ScreenSize(width, height): ScreenSize) -> Vec<u8> {
 
 /// A picture of four by four pixels in the Tight encoding, with the first byte of its rectangle.
 fn picture(first: u8) -> Vec<u8> {
-    [updates::update_header(ScreenSize(4, 4), TIGHT), vec![first, 3, 7, 7, 7]].concat()
+    [server_message_parser::update_header(ScreenSize(4, 4), TIGHT), vec![first, 3, 7, 7, 7]].concat()
 }
 
 impl VncRelay {
@@ -65,7 +65,7 @@ impl VncRelay {
     fn delivered(&mut self) -> Vec<Vec<u8>> {
         let mut all = Vec::new();
         while let Some(message) = self.for_machine() {
-            if let ToMachine::Key(input) | ToMachine::Pointer(input) = message {
+            if let VncMessageToQemu::Key(input) | VncMessageToQemu::Pointer(input) = message {
                 all.push(input);
                 self.ack_input();
             }
@@ -87,7 +87,7 @@ fn reconnect_replays_settings_and_drops_partial_update() {
 
     assert_eq!(
         relay.shown(),
-        [updates::update_header(ScreenSize(8, 4), SIZE), picture(0x0f)].concat(),
+        [server_message_parser::update_header(ScreenSize(8, 4), SIZE), picture(0x0f)].concat(),
         "its zlib streams are new"
     );
     let requested = [
@@ -96,7 +96,7 @@ fn reconnect_replays_settings_and_drops_partial_update() {
         ViewerMessage::full_update(ScreenSize(8, 4)),
     ];
     let requested = [HELLO.to_vec()].into_iter().chain(requested.map(|request| bytes_of(&[request])));
-    assert!(requested.map(ToMachine::Control).eq(std::iter::from_fn(|| relay.for_machine())));
+    assert!(requested.map(VncMessageToQemu::Control).eq(std::iter::from_fn(|| relay.for_machine())));
 }
 
 #[test]
@@ -107,7 +107,7 @@ fn keys_during_migration_arrive_once_with_modifiers() {
     relay
         .on_viewer_data(&[bytes_of(&[key('A', false)]), stroke('B'), bytes_of(&[key(SHIFT, false)])].concat())
         .unwrap();
-    assert_eq!((relay.for_machine(), relay.for_machine()), (Some(ToMachine::Key(stroke('B'))), None));
+    assert_eq!((relay.for_machine(), relay.for_machine()), (Some(VncMessageToQemu::Key(stroke('B'))), None));
 
     relay.disconnected(false);
     relay.connect_machine(ScreenSize(4, 4));
@@ -157,8 +157,11 @@ fn a_vm_that_is_off_has_a_black_screen_and_keeps_no_keys_for_its_next_boot() {
     relay.blank("off");
     relay.on_viewer_data(&stroke('b')).unwrap();
 
-    let title = [updates::update_header(ScreenSize(0, 0), NAME), b"\0\0\0\x03off".to_vec()].concat();
-    assert_eq!(relay.shown(), [title, updates::update_header(ScreenSize(4, 4), RRE), vec![0; 8]].concat());
+    let title = [server_message_parser::update_header(ScreenSize(0, 0), NAME), b"\0\0\0\x03off".to_vec()].concat();
+    assert_eq!(
+        relay.shown(),
+        [title, server_message_parser::update_header(ScreenSize(4, 4), RRE), vec![0; 8]].concat()
+    );
     relay.connect_machine(ScreenSize(4, 4));
     assert!(relay.delivered().is_empty());
 }
@@ -201,7 +204,7 @@ fn every_tight_rectangle_kind_is_delimited() {
     ];
     let mut relay = VncRelay::watching();
     for (size, content) in kinds {
-        let message = [&updates::update_header(size, TIGHT), content].concat();
+        let message = [&server_message_parser::update_header(size, TIGHT), content].concat();
         let (last, before) = message.split_last().unwrap();
         relay.on_machine_data(before).unwrap();
         assert!(relay.shown().is_empty(), "{size:?}");

@@ -9,16 +9,16 @@ use std::{
 };
 
 use pollux_api::ApiError;
-use pollux_auth::{HttpsCredential, TrustError};
+use pollux_auth::{HttpsCertificateError, HttpsCredential};
 use pollux_http::https::{self, ServerConfig};
 use pollux_state_dir::dir;
-use pollux_wire::fault::{BoxError, RemoteError};
+use pollux_wire::rpc_error_codes::{BoxError, RemoteError};
 use tokio::{net::TcpListener, sync::watch, time::sleep};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
     access::https_ca::{self, NAMES_MAX},
-    api::Api,
+    api_helpers::Api,
     daemon::Daemon,
 };
 
@@ -40,9 +40,9 @@ pub(crate) enum HttpsError {
     #[error("cannot read {0}: {1}")]
     Read(PathBuf, #[source] io::Error),
     #[error("{0} and {1} cannot be used: {2}")]
-    InvalidPem(PathBuf, PathBuf, #[source] TrustError),
+    InvalidPem(PathBuf, PathBuf, #[source] HttpsCertificateError),
     #[error("{0} cannot be used: {1}")]
-    InvalidCredential(PathBuf, #[source] TrustError),
+    InvalidCredential(PathBuf, #[source] HttpsCertificateError),
     #[error("it has no certificate yet: {0}")]
     NoCertificate(#[source] BoxError),
     #[error(transparent)]
@@ -184,7 +184,7 @@ async fn subject_names(daemon: &Daemon) -> Vec<String> {
                 .all(|part| !part.is_empty() && part.bytes().all(|it| it.is_ascii_alphanumeric() || it == b'-'))
         })
     };
-    let addresses = pollux_net::rtnl::run(interface_addresses).await;
+    let addresses = pollux_net::rtnl_lock_offload::run(interface_addresses).await;
     let own = daemon.applied().nodes.get(&daemon.identity.node()).map(|node| node.address.ip());
     let words =
         [node, "localhost"].into_iter().chain(listed.split_whitespace().filter(is_long_name)).map(str::to_owned);

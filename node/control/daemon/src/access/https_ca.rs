@@ -3,14 +3,14 @@
 use std::{net::IpAddr, time::Duration};
 
 use pollux_api::{ApiError, ErrorCode};
-use pollux_auth::{HttpsCa, HttpsSigningRequest, Revocations};
+use pollux_auth::{HttpsCa, HttpsSigningRequest, RevokedNodeCertificates};
 use pollux_state::AccessCommand;
-use pollux_wire::fault::{BoxError, RemoteError};
+use pollux_wire::rpc_error_codes::{BoxError, RemoteError};
 
 use crate::{
-    api::{propose, wait_applied},
+    api_helpers::{propose, wait_applied},
     daemon::Daemon,
-    nodes::ca_key::CaError,
+    nodes::ca_key_replication::ClusterCaKeyError,
     peers::{
         rpc::{Rpc, ask},
         rpc_client,
@@ -38,8 +38,8 @@ pub(crate) async fn certificate(daemon: &Daemon) -> Result<Vec<u8>, ApiError> {
 }
 
 /// The certificates of removed nodes.
-pub(crate) fn revocations(daemon: &Daemon) -> Revocations {
-    let mut list = Revocations::default();
+pub(crate) fn revocations(daemon: &Daemon) -> RevokedNodeCertificates {
+    let mut list = RevokedNodeCertificates::default();
     daemon.applied().removed.values().for_each(|node| list.add(node.name.clone(), node.at / 1_000));
     list
 }
@@ -52,35 +52,35 @@ pub(crate) async fn sign(daemon: &Daemon, request: HttpsSigningRequest) -> Resul
 async fn query_key_holders<Q: Rpc<Response = Result<Vec<u8>, RemoteError>>>(
     daemon: &Daemon,
     request: impl Fn() -> Q,
-) -> Result<Vec<u8>, CaError> {
-    let (state, mut error) = (daemon.applied(), CaError::Unreachable);
+) -> Result<Vec<u8>, ClusterCaKeyError> {
+    let (state, mut error) = (daemon.applied(), ClusterCaKeyError::Unreachable);
     for holder in state.nodes.values().filter(|node| node.authority) {
         match rpc_client::query(daemon, holder.id, request()).await {
             Some(Ok(response)) => return Ok(response),
-            Some(Err(source)) => error = CaError::Refused { node: holder.name.clone(), source },
+            Some(Err(source)) => error = ClusterCaKeyError::Refused { node: holder.name.clone(), source },
             None => {}
         }
     }
     Err(error)
 }
 
-fn local_authority(daemon: &Daemon) -> Result<HttpsCa, CaError> {
-    let ca = daemon.authority.as_ref().ok_or(CaError::NoKey)?;
+fn local_authority(daemon: &Daemon) -> Result<HttpsCa, ClusterCaKeyError> {
+    let ca = daemon.authority.as_ref().ok_or(ClusterCaKeyError::NoKey)?;
     let secret = ca.derive_secret("the ports for users")?;
-    HttpsCa::derive(&ca.cluster().to_string(), secret).map_err(CaError::Trust)
+    HttpsCa::derive(&ca.cluster().to_string(), secret).map_err(ClusterCaKeyError::Trust)
 }
 
-pub(crate) fn local_certificate(daemon: &Daemon) -> Result<Vec<u8>, CaError> {
-    local_authority(daemon)?.certificate().map_err(CaError::Trust)
+pub(crate) fn local_certificate(daemon: &Daemon) -> Result<Vec<u8>, ClusterCaKeyError> {
+    local_authority(daemon)?.certificate().map_err(ClusterCaKeyError::Trust)
 }
 
-pub(crate) fn sign_local(daemon: &Daemon, request: &HttpsSigningRequest) -> Result<Vec<u8>, CaError> {
+pub(crate) fn sign_local(daemon: &Daemon, request: &HttpsSigningRequest) -> Result<Vec<u8>, ClusterCaKeyError> {
     let state = daemon.applied();
     let nodes: Vec<&str> = state.hosts().map(|node| node.name.as_str()).collect();
     if request.names.len() > NAMES_MAX || !request.names.iter().all(|name| is_allowed_name(&nodes, name)) {
-        return Err(CaError::InvalidNames);
+        return Err(ClusterCaKeyError::InvalidNames);
     }
-    local_authority(daemon)?.sign(request, Duration::from_millis(daemon.wall.now())).map_err(CaError::Trust)
+    local_authority(daemon)?.sign(request, Duration::from_millis(daemon.wall.now())).map_err(ClusterCaKeyError::Trust)
 }
 
 /// Browsers trust the CA for any site, so it must not sign arbitrary names.

@@ -2,18 +2,18 @@
 
 use futures::future::join_all;
 use pollux_api::{AccessView, AddUser, ApiError, KeyView, PortView, SetUser, UserRole, UserView};
-use pollux_auth::{ApiKey, Secret};
+use pollux_auth::{ApiKey, ApiKeySecret};
 use pollux_http::{Users, caller};
 use pollux_state::{
     AccessCommand, ClusterState, Refusal,
     access::{AccessRole, User},
-    level::USERS_SINCE,
+    feature_level::USERS_SINCE,
     node::Node,
 };
 
 use crate::{
     access::https_ca,
-    api::{Api, dry_run_commands, refusal_error},
+    api_helpers::{Api, dry_run_commands, refusal_error},
     peers::{rpc::ask, rpc_client},
 };
 
@@ -79,7 +79,8 @@ impl Api {
         name: &str,
         command: impl FnOnce([u8; 32]) -> AccessCommand,
     ) -> Result<KeyView, ApiError> {
-        let secret = Secret::random().ok_or_else(|| ApiError::internal("this host cannot generate random numbers"))?;
+        let secret =
+            ApiKeySecret::random().ok_or_else(|| ApiError::internal("this host cannot generate random numbers"))?;
         let command = command(secret.hash()).into();
         dry_run_commands(&self.0, &*self.state().await, [&command])?;
         let authority = https_ca::certificate(&self.0).await?;

@@ -9,7 +9,7 @@ use pollux_state::{
 };
 
 use super::target::FaultTarget;
-use crate::api::DownNodes;
+use crate::api_helpers::DownNodes;
 
 /// The highest packet loss and delay that stopped no VM in a lab. Beyond them the forecast is that of a total failure.
 const TOLERATED_LOSS_PERCENT: u8 = 25;
@@ -19,7 +19,7 @@ const LOCKSTEP_DELAY_MS: u32 = 50;
 
 /// The worst that a fault does to its node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Impact {
+enum NodeFaultImpact {
     Dead,
     /// It reaches no other node. The traffic of its guests still flows.
     Isolated,
@@ -27,14 +27,14 @@ enum Impact {
     NoStorage,
 }
 
-fn impact(request: &InjectFault) -> Option<Impact> {
-    let storage = (request.storage == FaultyStorage::Pools).then_some(Impact::NoStorage);
+fn impact(request: &InjectFault) -> Option<NodeFaultImpact> {
+    let storage = (request.storage == FaultyStorage::Pools).then_some(NodeFaultImpact::NoStorage);
     match request.fault {
-        FaultKind::Kill | FaultKind::Pause | FaultKind::Reset => Some(Impact::Dead),
-        FaultKind::Cut => Some(Impact::Isolated),
-        FaultKind::Lose => (request.loss_percent > TOLERATED_LOSS_PERCENT).then_some(Impact::Isolated),
-        FaultKind::Slow if request.delay_ms > TOLERATED_DELAY_MS => Some(Impact::Isolated),
-        FaultKind::Slow => (request.delay_ms > LOCKSTEP_DELAY_MS).then_some(Impact::TooSlowForLockstep),
+        FaultKind::Kill | FaultKind::Pause | FaultKind::Reset => Some(NodeFaultImpact::Dead),
+        FaultKind::Cut => Some(NodeFaultImpact::Isolated),
+        FaultKind::Lose => (request.loss_percent > TOLERATED_LOSS_PERCENT).then_some(NodeFaultImpact::Isolated),
+        FaultKind::Slow if request.delay_ms > TOLERATED_DELAY_MS => Some(NodeFaultImpact::Isolated),
+        FaultKind::Slow => (request.delay_ms > LOCKSTEP_DELAY_MS).then_some(NodeFaultImpact::TooSlowForLockstep),
         FaultKind::Full | FaultKind::IoError => storage,
         FaultKind::IoSlow => storage.filter(|_| request.delay_ms > TOLERATED_DELAY_MS),
         FaultKind::KillVm | FaultKind::Restart | FaultKind::Clock => None,
@@ -53,7 +53,7 @@ pub(super) fn vms(
         return vec![kill_vm_forecast(state, target, vm)];
     }
     let Some(impact) = impact(request) else { return Vec::new() };
-    let breaks_disks = impact == Impact::NoStorage;
+    let breaks_disks = impact == NodeFaultImpact::NoStorage;
     let node = target.node.id;
     let loss = Scheduler::new(state, down).plan_failover(node);
     let predict = |vm: &Vm| {
@@ -63,7 +63,7 @@ pub(super) fn vms(
         let to = loss.moved.iter().find(|step| step.vm == vm.id).and_then(|step| state.name_of(step.to));
         let waits = owner.is_some() && (breaks_disks || !runs_there) && needs_disks_of(state, vm, node);
         let fate = match (runs_there, to) {
-            _ if impact == Impact::TooSlowForLockstep => {
+            _ if impact == NodeFaultImpact::TooSlowForLockstep => {
                 (is_secondary || (runs_there && vm.has_synced_secondary())).then_some(VmFate::Unprotected)?
             }
             _ if waits => VmFate::Down,
@@ -72,7 +72,7 @@ pub(super) fn vms(
             (true, Some(_)) => VmFate::Restarts,
             (true, None)
                 if vm.protection == Protection::None
-                    && impact == Impact::Isolated
+                    && impact == NodeFaultImpact::Isolated
                     && !writes_elsewhere(state, vm, node) =>
             {
                 return None;

@@ -8,7 +8,7 @@
 
 use std::time::Duration;
 
-use pollux_agent::UptimeClock;
+use pollux_agent::DaemonUptimeClock;
 use pollux_api::{ApiError, ErrorCode, FaultView};
 use pollux_state::{
     AppliedState, ChaosCommand,
@@ -17,11 +17,11 @@ use pollux_state::{
 };
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::{effects, fault_view};
+use super::{apply_fault, fault_view};
 use crate::{
-    api::{propose, wait_applied},
+    api_helpers::{propose, wait_applied},
     daemon::Daemon,
-    jobs::LocalFault,
+    jobs::LocalInjectedFault,
     peers::rpc::FaultRequest,
 };
 
@@ -32,8 +32,8 @@ const RETRY_MS: u64 = 1_000;
 
 /// Begins a fault of this node once the log has accepted it.
 pub(crate) async fn inject_local(daemon: &Daemon, order: FaultRequest) -> Result<FaultView, ApiError> {
-    effects::check_injectable(daemon, &order).await?;
-    let (id, clock) = (daemon.minter().next_id(), UptimeClock::start());
+    apply_fault::check_injectable(daemon, &order).await?;
+    let (id, clock) = (daemon.minter().next_id(), DaemonUptimeClock::start());
     let FaultRequest { permission, kind, ms, vm, .. } = order;
     let reserved = daemon.faults.reserve(id, order).ok_or_else(|| {
         ApiError::new(ErrorCode::FaultRejected, format!("{} already has an injected fault", daemon.identity.name()))
@@ -100,14 +100,18 @@ pub(crate) async fn run_injector(daemon: &Daemon) {
 ///
 /// # Errors
 /// It could not be applied.
-async fn run_fault(daemon: &Daemon, fault: &LocalFault, until: Instant) -> Result<(), effects::InjectError> {
+async fn run_fault(
+    daemon: &Daemon,
+    fault: &LocalInjectedFault,
+    until: Instant,
+) -> Result<(), apply_fault::FaultApplyError> {
     tokio::select! {
         () = sleep(Duration::from_millis(RESPONSE_GRACE_MS)) => {}
         () = wait_aborted(daemon, fault.id) => return Ok(()),
     }
     let kind = fault.order.kind.name();
     tracing::warn!(kind, left = ?until.saturating_duration_since(Instant::now()), "this node has an injected fault");
-    effects::begin(daemon, &fault.order, until).await?;
+    apply_fault::begin(daemon, &fault.order, until).await?;
     if fault.order.kind == FaultKind::KillVm {
         return Ok(());
     }
@@ -115,7 +119,7 @@ async fn run_fault(daemon: &Daemon, fault: &LocalFault, until: Instant) -> Resul
         () = sleep_until(until) => {}
         () = wait_aborted(daemon, fault.id) => {}
     }
-    effects::end(daemon);
+    apply_fault::end(daemon);
     tracing::info!(kind, "the injected fault has ended");
     Ok(())
 }
@@ -124,7 +128,7 @@ async fn run_fault(daemon: &Daemon, fault: &LocalFault, until: Instant) -> Resul
 async fn wait_aborted(daemon: &Daemon, id: OpId) {
     let is_active =
         |view: &AppliedState| view.state.chaos.fault.as_ref().is_some_and(|fault| fault.id == id && !fault.aborted);
-    let has_time = |local: &Option<LocalFault>| {
+    let has_time = |local: &Option<LocalInjectedFault>| {
         local.as_ref().is_some_and(|local| local.id == id && local.until.is_some_and(|until| until > Instant::now()))
     };
     let (mut applied, mut local) = (daemon.consensus.watch(), daemon.faults.watch());

@@ -5,7 +5,7 @@ use std::{path::Path, time::Duration};
 use pollux_api::{ApiError, ErrorCode};
 use pollux_http::server;
 use pollux_state::chaos::FAULT_MS;
-use pollux_state_dir::dir::{self, DirError, StateDir};
+use pollux_state_dir::dir::{self, StateDir, StateDirError};
 use rustix::time::{ClockId, clock_gettime};
 use serde::{Deserialize, Serialize};
 use tokio_util::sync::CancellationToken;
@@ -32,7 +32,7 @@ impl RestartDelayMarker {
 }
 
 /// Delays this node's next daemon by `time`.
-pub(super) fn write_marker(dir: &StateDir, time: Duration, state: String) -> Result<(), DirError> {
+pub(super) fn write_marker(dir: &StateDir, time: Duration, state: String) -> Result<(), StateDirError> {
     let path = dir.restart_delay_file();
     let boot = boot_id().map_err(|source| dir::io_error(&path, source))?;
     // Rounds up to a full millisecond.

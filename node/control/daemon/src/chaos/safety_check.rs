@@ -9,7 +9,7 @@ use pollux_state::{
 };
 
 use super::{forecast, target::FaultTarget};
-use crate::api::{Api, down_from_views};
+use crate::api_helpers::{Api, down_from_views};
 
 impl Api {
     /// Refuses a fault for the first problem that the request does not accept.

@@ -3,7 +3,7 @@
 use pollux_api::{ApiError, ErrorCode, FaultKind, InjectFault};
 use pollux_state::{ClusterState, node::Node, vm::Vm};
 
-use crate::lookup::{find_node, find_vm};
+use crate::name_lookup::{find_node, find_vm};
 
 /// A node, and the VM whose process is killed there.
 #[derive(Debug, Clone, Copy)]

@@ -15,10 +15,10 @@ const RETAINED_MAX: usize = 64;
 /// The imports and exports of this daemon.
 /// Lock order: the list, then the watch channel of one transfer.
 #[derive(Debug, Default)]
-pub(crate) struct Transfers(Mutex<TransferTable>);
+pub(crate) struct ImportExportJobs(Mutex<ImportExportJobTable>);
 
 #[derive(Debug, Default)]
-struct TransferTable {
+struct ImportExportJobTable {
     last: u64,
     transfers: BTreeMap<u64, watch::Receiver<TransferView>>,
 }
@@ -26,7 +26,7 @@ struct TransferTable {
 /// Publishes the progress of a transfer.
 pub(crate) type TransferProgress = watch::Sender<TransferView>;
 
-impl Transfers {
+impl ImportExportJobs {
     /// Adds one that begins `now`, unless too many are running.
     pub(crate) fn begin(
         &self,

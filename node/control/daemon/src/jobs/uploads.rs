@@ -37,7 +37,7 @@ const NAME_MAX: usize = 200;
 
 /// A file, which is deleted when this is dropped.
 #[derive(Debug)]
-pub(crate) struct Upload {
+pub(crate) struct UploadedImageFile {
     dir: TempDir,
     name: String,
     size_bytes: u64,
@@ -47,15 +47,15 @@ pub(crate) struct Upload {
 
 /// The uploads of a node, by id. One that is being filled or imported is not among them.
 #[derive(Debug)]
-pub(crate) struct Uploads {
+pub(crate) struct UploadedImageStore {
     dir: PathBuf,
-    waiting: Mutex<HashMap<String, Upload>>,
+    waiting: Mutex<HashMap<String, UploadedImageFile>>,
     /// Held from the free space check until the allocation.
     /// Lock order: this, then `waiting`.
     allocating: Mutex<()>,
 }
 
-impl Upload {
+impl UploadedImageFile {
     fn file(&self) -> PathBuf {
         self.dir.path().join(&self.name)
     }
@@ -70,7 +70,7 @@ impl Upload {
 }
 
 /// Deletes on a blocking thread, since large files are slow to remove.
-async fn delete(uploads: Vec<Upload>) {
+async fn delete(uploads: Vec<UploadedImageFile>) {
     if !uploads.is_empty() {
         // Nothing could be done about a failure.
         let _ = tokio::task::spawn_blocking(move || drop(uploads)).await;
@@ -99,7 +99,7 @@ fn store_error(error: &io::Error) -> ApiError {
     ApiError::internal(format!("this node cannot store the file: {error}"))
 }
 
-impl Uploads {
+impl UploadedImageStore {
     /// Deletes what an earlier daemon has left in `dir`.
     pub(crate) fn new(dir: PathBuf) -> Self {
         if let Err(error) = pollux_state_dir::dir::ignore_not_found(fs::remove_dir_all(&dir)) {
@@ -147,7 +147,7 @@ impl Uploads {
             return Err(ApiError::new(ErrorCode::InsufficientSpace, reason)
                 .todo("use another node, or copy the file to a host and import it there"));
         }
-        let upload = Upload { dir, name, size_bytes, is_complete: false, since: Instant::now() };
+        let upload = UploadedImageFile { dir, name, size_bytes, is_complete: false, since: Instant::now() };
         let file = File::create_new(upload.file()).map_err(|error| store_error(&error))?;
         fallocate(&file, FallocateFlags::empty(), 0, size_bytes).map_err(|errno| store_error(&errno.into()))?;
         let view = upload.view(&id);
@@ -188,18 +188,27 @@ impl Uploads {
             return Err(wrong("it is smaller than announced"));
         }
         let view = upload.view(id);
-        self.waiting.lock().insert(id.to_owned(), Upload { is_complete: true, since: Instant::now(), ..upload });
+        self.waiting
+            .lock()
+            .insert(id.to_owned(), UploadedImageFile { is_complete: true, since: Instant::now(), ..upload });
         Ok(view)
     }
 
     /// The file of the upload that `path` names. `None`: it is the path of a host's file.
     pub(crate) fn file_of(&self, path: &str) -> Option<Result<PathBuf, ApiError>> {
         let id = upload_id(path)?;
-        Some(self.waiting.lock().get(id).filter(|upload| upload.is_complete).map(Upload::file).ok_or_else(not_found))
+        Some(
+            self.waiting
+                .lock()
+                .get(id)
+                .filter(|upload| upload.is_complete)
+                .map(UploadedImageFile::file)
+                .ok_or_else(not_found),
+        )
     }
 
     /// Takes those of these paths that are uploads, for an import that begins.
-    pub(crate) fn take(&self, paths: &[String]) -> Vec<Upload> {
+    pub(crate) fn take(&self, paths: &[String]) -> Vec<UploadedImageFile> {
         paths.iter().filter_map(|path| self.waiting.lock().remove(upload_id(path)?)).collect()
     }
 
@@ -242,7 +251,7 @@ mod tests {
     #[tokio::test]
     async fn upload_needs_full_content_and_a_plain_name() {
         let dir = tempfile::tempdir().unwrap();
-        let uploads = Uploads::new(dir.path().join("uploads"));
+        let uploads = UploadedImageStore::new(dir.path().join("uploads"));
         let begin = |name: &str, size_bytes| uploads.begin("7".into(), BeginUpload { name: name.into(), size_bytes });
         let fill = |content: &'static [u8]| uploads.fill("7", stream::iter([Ok(content.into())]).boxed());
         for (name, size) in [("../node.json", 4), ("..", 4), ("", 4), ("a\n", 4), ("empty", 0), ("huge", u64::MAX)] {

@@ -15,16 +15,16 @@ const RETAINED_MAX: usize = 64;
 /// The comparisons that this daemon runs or ran for users.
 /// Lock order: the list, then the watch channel of one comparison.
 #[derive(Debug, Default)]
-pub(crate) struct Verifications(Mutex<VerificationTable>);
+pub(crate) struct ReplicaVerifyJobs(Mutex<ReplicaVerifyJobTable>);
 
 #[derive(Debug, Default)]
-struct VerificationTable {
+struct ReplicaVerifyJobTable {
     /// In the order of their start.
     order: Vec<OpId>,
     progress: BTreeMap<OpId, watch::Receiver<VerificationView>>,
 }
 
-impl Verifications {
+impl ReplicaVerifyJobs {
     /// Its progress.
     pub(crate) fn find(&self, op: OpId) -> Option<VerificationView> {
         let table = self.0.lock();

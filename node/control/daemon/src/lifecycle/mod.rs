@@ -2,5 +2,5 @@
 
 pub(crate) mod run;
 pub(crate) mod shutdown;
-pub(crate) mod startup;
-pub(crate) mod systemd;
+pub(crate) mod startup_entries;
+pub(crate) mod systemd_restart_query;

@@ -9,43 +9,43 @@ use std::{
 
 use futures::future::LocalBoxFuture;
 use pollux_agent::{
-    AgentContext, DECISION_TIMEOUT_MS, GuestLeases, IdGenerator, KEEP_GUEST_TIMEOUT_MS, RunMarkers, UptimeClock,
-    VmRegistry, WallClock, WitnessPlatform,
+    DECISION_TIMEOUT_MS, DaemonUptimeClock, GuestLeases, GuestNeverRanMarkers, IdGenerator, KEEP_GUEST_TIMEOUT_MS,
+    VmActorRegistry, VmActorSharedContext, WallClock, WitnessPlatform,
     platform::{KeptGuestConfig, VmPlatform},
-    qemu::{QemuHost, UidRange},
+    qemu::{QemuHost, QemuUidRange},
 };
-use pollux_failpoints::{failpoints, safeguards};
+use pollux_failpoints::{failpoints, safeguard_switches};
 use pollux_http::server;
 use pollux_image::{QemuImg, QemuImgLimits};
-use pollux_link::{ClusterCa, Endpoint, EndpointOptions, NodeIdentity, PeerRole};
+use pollux_link::{ClusterCa, NodeTlsIdentity, PeerRole, QuicEndpoint, QuicEndpointOptions};
 use pollux_pools::{NodeStorage, ScrubSettings};
-use pollux_raft::{Config, Consensus, StoreLocation};
+use pollux_raft::{Consensus, ConsensusConfig, RaftStoreLocation};
 use pollux_replication::BandwidthBudget;
 use pollux_state::{Proposal, id::Owner};
 use pollux_state_dir::{
     cluster_switch,
-    dir::{self, NodeFile, StateDir},
+    dir::{self, NodeConfigFile, StateDir},
 };
-use pollux_vm::{VmTimeouts, VmView};
-use pollux_wire::fault::RemoteError;
+use pollux_vm::{VmReplicatedStateView, VmTimeouts};
+use pollux_wire::rpc_error_codes::RemoteError;
 use tokio::{net::TcpListener, sync::watch};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use crate::{
     access::https::{self, HttpsSettings},
-    api::Api,
+    api_helpers::Api,
     chaos,
     cluster_log::ClusterLog,
     daemon::Daemon,
-    error::RunError,
-    jobs::{FaultSlot, Transfers, Uploads, Verifications},
+    error::DaemonRunError,
+    jobs::{ActiveFaultSlot, ImportExportJobs, ReplicaVerifyJobs, UploadedImageStore},
     lifecycle::{
         shutdown::{self, ShutdownSignal},
-        startup,
+        startup_entries,
     },
     metrics::{self, MetricsError},
-    monitoring::collector,
-    nodes::{address, host_info, node_removal},
+    monitoring::metrics_collector,
+    nodes::{bind_address, host_info, node_removal},
     peers::{peer_service::PeerService, rpc_handlers},
     storage,
     vms::retained_memory,
@@ -61,7 +61,7 @@ const VM_SHUTDOWN_MS_MAX: u64 = SHUTDOWN_MS_MAX + DECISION_TIMEOUT_MS + KEEP_GUE
 
 /// Settings of a daemon.
 #[derive(Debug, Clone)]
-pub struct RunConfig {
+pub struct DaemonRunConfig {
     /// The node's state directory.
     pub dir: PathBuf,
     /// Path of the API's socket.
@@ -77,7 +77,7 @@ pub struct RunConfig {
     /// The HTTPS API, which listens while there are users. `None`: disabled.
     pub port: Option<HttpsSettings>,
     /// The users that VMs run as.
-    pub users: UidRange,
+    pub users: QemuUidRange,
     /// Whether virtio devices use ioeventfd; `None`: chosen for the host.
     pub ioeventfd: Option<bool>,
     /// The control group that contains those of the VMs; each daemon needs its own. `None`: one named after the cluster
@@ -97,13 +97,13 @@ pub struct RunConfig {
 /// Runs the daemon with QEMU guests until SIGTERM, SIGINT or SIGUSR2.
 ///
 /// # Errors
-/// [`RunError`]: the daemon could not start, or a part that it depends on failed.
-pub fn run(config: RunConfig) -> LocalBoxFuture<'static, Result<(), RunError>> {
+/// [`DaemonRunError`]: the daemon could not start, or a part that it depends on failed.
+pub fn run(config: DaemonRunConfig) -> LocalBoxFuture<'static, Result<(), DaemonRunError>> {
     // Boxed, or an optimised build would compile the whole daemon again in the caller's crate.
     Box::pin(run_on_this_host(config))
 }
 
-async fn run_on_this_host(config: RunConfig) -> Result<(), RunError> {
+async fn run_on_this_host(config: DaemonRunConfig) -> Result<(), DaemonRunError> {
     abort_on_panic();
     let shutdown = ShutdownSignal::listen()?;
     let (qemu, firmware, users) = (config.qemu.clone(), config.firmware.clone(), config.users);
@@ -120,13 +120,13 @@ async fn run_on_this_host(config: RunConfig) -> Result<(), RunError> {
 /// # Errors
 /// As [`run`].
 pub async fn run_with(
-    config: RunConfig,
+    config: DaemonRunConfig,
     shutdown: ShutdownSignal,
     machines: impl FnOnce(&str) -> std::io::Result<Arc<dyn VmPlatform>> + Send,
-) -> Result<(), RunError> {
+) -> Result<(), DaemonRunError> {
     let dir = StateDir::open(&config.dir);
     if !dir.is_initialized() {
-        return Err(RunError::NoNode(config.dir));
+        return Err(DaemonRunError::NoNode(config.dir));
     }
     let _lock = dir.lock()?;
     let metrics_listener = match config.metrics {
@@ -155,9 +155,9 @@ pub async fn run_with(
 
 /// A daemon from the time it serves peers until it exits.
 struct RunningDaemon {
-    config: RunConfig,
+    config: DaemonRunConfig,
     dir: StateDir,
-    node: NodeFile,
+    node: NodeConfigFile,
     daemon: Arc<Daemon>,
     shutdown: ShutdownSignal,
     /// Cancelled once this node's own guests are off. Services for other nodes continue until then.
@@ -168,11 +168,11 @@ struct RunningDaemon {
 
 impl RunningDaemon {
     /// Serves the API. Without it the daemon cannot be controlled, so it exits.
-    async fn serve(&self) -> Result<(), RunError> {
+    async fn serve(&self) -> Result<(), DaemonRunError> {
         let api = Arc::new(Api(self.daemon.clone()));
         let served = server::serve(api, &self.config.socket, self.api_stop.clone()).await;
         self.shutdown.requested.cancel();
-        served.map_err(|error| RunError::Api(error.to_string()))
+        served.map_err(|error| DaemonRunError::Api(error.to_string()))
     }
 
     /// Serves the HTTPS API.
@@ -188,7 +188,7 @@ impl RunningDaemon {
     }
 
     /// Manages this node's guests until shutdown, then keeps or stops them.
-    async fn run_until_shutdown(&self) -> Result<(), RunError> {
+    async fn run_until_shutdown(&self) -> Result<(), DaemonRunError> {
         let Self { config, dir, node, daemon, shutdown, .. } = self;
         let result = tokio::select! {
             () = shutdown.requested.cancelled() => Ok(()),
@@ -205,7 +205,7 @@ impl RunningDaemon {
         self.guests_off.cancel();
         // Meanwhile the API can still report on them.
         close(daemon, shutdown.restarting.is_cancelled()).await;
-        if matches!(result, Err(RunError::Removed { .. })) {
+        if matches!(result, Err(DaemonRunError::Removed { .. })) {
             node_removal::leave(daemon).await;
         }
         self.api_stop.cancel();
@@ -215,12 +215,12 @@ impl RunningDaemon {
     /// Counts events for the metrics.
     async fn count_events(&self) {
         let counted = futures::future::join(
-            collector::count_events(self.daemon.clone()),
+            metrics_collector::count_events(self.daemon.clone()),
             crate::monitoring::usage::watch(&self.daemon),
         );
         // A task of its own, so that it runs on the workers that it watches.
-        let stalls =
-            TaskTracker::new().spawn(self.api_stop.clone().run_until_cancelled_owned(metrics::stalls::watch()));
+        let stalls = TaskTracker::new()
+            .spawn(self.api_stop.clone().run_until_cancelled_owned(metrics::async_runtime_stalls::watch()));
         let _ = tokio::join!(stalls, self.api_stop.run_until_cancelled(Box::pin(counted)));
     }
 
@@ -243,29 +243,29 @@ impl RunningDaemon {
     }
 
     /// Starts managing volumes and VMs, and cleans up after the previous daemon. Returns at shutdown.
-    async fn manage(&self) -> Result<(), RunError> {
+    async fn manage(&self) -> Result<(), DaemonRunError> {
         // Records written from here on belong to this daemon.
-        let left = storage::journal::load_leftovers(&self.dir);
+        let left = storage::vm_creation_journal::load_leftovers(&self.dir);
         self.start().await?;
         let settling = async {
             if !self.node.moved.is_empty() {
-                address::prune_old_addresses(&self.daemon, self.node.clone()).await;
+                bind_address::prune_old_addresses(&self.daemon, self.node.clone()).await;
             }
         };
-        let clearing = Box::pin(storage::journal::clean_up(&self.daemon, left));
+        let clearing = Box::pin(storage::vm_creation_journal::clean_up(&self.daemon, left));
         let sweeping = retained_memory::sweep(&self.daemon);
         self.shutdown.requested.run_until_cancelled(futures::future::join3(settling, clearing, sweeping)).await;
         Ok(())
     }
 
     /// Commits this incarnation of the daemon, then starts to manage the node's volumes and VMs.
-    async fn start(&self) -> Result<(), RunError> {
+    async fn start(&self) -> Result<(), DaemonRunError> {
         let Self { dir, daemon, .. } = self;
         if !daemon.is_witness() {
             pollux_qemu::sweep_throttles();
         }
         if dir.bootstrap_file().exists() {
-            startup::bootstrap_cluster(&daemon.consensus, &dir::read_json(&dir.bootstrap_file())?).await?;
+            startup_entries::bootstrap_cluster(&daemon.consensus, &dir::read_json(&dir.bootstrap_file())?).await?;
         }
         let facts = if daemon.is_witness() {
             host_info::for_witness()
@@ -275,13 +275,14 @@ impl RunningDaemon {
         let (consensus, node) = (&daemon.consensus, daemon.identity.node());
         let proposal =
             |command| Proposal { user: None, id: daemon.minter.next_id(), by: node, at: daemon.wall.now(), command };
-        let incarnation = startup::begin_incarnation(consensus, node, (self.node.listen, facts), proposal).await?;
+        let incarnation =
+            startup_entries::begin_incarnation(consensus, node, (self.node.listen, facts), proposal).await?;
         dir.remove_bootstrap_file()?;
         consensus.announce_incarnation(incarnation);
         // No work starts from a state that may be outdated (safety rule 3).
-        startup::confirm_current(consensus).await;
+        startup_entries::confirm_current(consensus).await;
         let me = Owner { node, incarnation };
-        let boot = host_info::boot_id().map_err(|source| RunError::Io { what: "the host's boot id", source })?;
+        let boot = host_info::boot_id().map_err(|source| DaemonRunError::Io { what: "the host's boot id", source })?;
         let bulk = Arc::new(BandwidthBudget::new(self.config.bulk_bandwidth));
         self.start_volumes(me, boot.clone(), bulk.clone());
         self.keep_guests(boot.clone()).await?;
@@ -307,7 +308,7 @@ impl RunningDaemon {
     }
 
     /// Adopts the guests kept by the previous daemon, and prepares to keep them for the next.
-    async fn keep_guests(&self, boot: String) -> Result<(), RunError> {
+    async fn keep_guests(&self, boot: String) -> Result<(), DaemonRunError> {
         let (applied, node) = (self.daemon.consensus.watch().borrow().clone(), self.daemon.identity.node());
         let state = applied.state.clone();
         let kept_guests = KeptGuestConfig {
@@ -315,20 +316,20 @@ impl RunningDaemon {
             boot,
             wait: shutdown::keep_timeout(self.config.keep_guests),
             resume_generation: Box::new(move |vm, left| {
-                VmView::from_state(&applied.state, applied.applied, vm).vm?.kept_generation(left, node)
+                VmReplicatedStateView::from_state(&applied.state, applied.applied, vm).vm?.kept_generation(left, node)
             }),
             volume_generation: Box::new(move |volume| Some(state.volumes.get(&volume)?.generation)),
         };
         let kept = self.daemon.host.enable_kept_guests(kept_guests).await;
-        kept.map_err(|source| RunError::Io { what: "the guests kept by the previous daemon", source })
+        kept.map_err(|source| DaemonRunError::Io { what: "the guests kept by the previous daemon", source })
     }
 
-    fn start_vms(&self, me: Owner, boot: String, bulk: Arc<BandwidthBudget>) -> Result<(), RunError> {
+    fn start_vms(&self, me: Owner, boot: String, bulk: Arc<BandwidthBudget>) -> Result<(), DaemonRunError> {
         let daemon = &self.daemon;
-        let markers = RunMarkers::open(self.dir.standby(), boot)
-            .map_err(|source| RunError::Io { what: "the standby markers", source })?;
+        let markers = GuestNeverRanMarkers::open(self.dir.standby(), boot)
+            .map_err(|source| DaemonRunError::Io { what: "the standby markers", source })?;
         tracing::info!(%me, "managing VMs");
-        let vms = VmRegistry::start(AgentContext {
+        let vms = VmActorRegistry::start(VmActorSharedContext {
             me,
             host: daemon.host.clone(),
             log: Arc::new(ClusterLog(daemon.consensus.clone())),
@@ -337,7 +338,7 @@ impl RunningDaemon {
             markers,
             limits: VmTimeouts::default(),
             tasks: TaskTracker::new(),
-            clock: UptimeClock::start(),
+            clock: DaemonUptimeClock::start(),
             wall: daemon.wall.clone(),
             changes: daemon.changes.clone(),
             ids: IdGenerator::random(),
@@ -382,32 +383,32 @@ async fn close(daemon: &Daemon, restarting: bool) {
 
 /// Opens the node's state and starts serving peers. `None`: shutdown was requested.
 async fn open_daemon(
-    config: &RunConfig,
+    config: &DaemonRunConfig,
     dir: &StateDir,
     stop: &CancellationToken,
     machines: impl FnOnce(&str) -> std::io::Result<Arc<dyn VmPlatform>>,
-) -> Result<Option<(Arc<Daemon>, NodeFile)>, RunError> {
+) -> Result<Option<(Arc<Daemon>, NodeConfigFile)>, DaemonRunError> {
     cluster_switch::finish(dir)?;
     failpoints::look_in(&config.dir);
-    let mut node: NodeFile = dir::read_json(&dir.node_file())?;
-    let identity = NodeIdentity::load(&dir.identity())?;
+    let mut node: NodeConfigFile = dir::read_json(&dir.node_file())?;
+    let identity = NodeTlsIdentity::load(&dir.identity())?;
     if let Some(what) = node.forgot {
-        return Err(RunError::LogEntriesLost { name: identity.name().to_owned(), what });
+        return Err(DaemonRunError::LogEntriesLost { name: identity.name().to_owned(), what });
     }
     let authority = load_ca_key(dir, &identity)?;
     let host: Arc<dyn VmPlatform> = if identity.role() == PeerRole::Witness {
         Arc::new(WitnessPlatform)
     } else {
-        machines(&cgroup_name(config, &node, &identity)).map_err(|error| RunError::Host(error.to_string()))?
+        machines(&cgroup_name(config, &node, &identity)).map_err(|error| DaemonRunError::Host(error.to_string()))?
     };
     if !chaos::delay_startup(dir, stop, &config.socket).await {
         return Ok(None);
     }
     let metrics = metrics::install().map_err(MetricsError::from)?;
     let service = Arc::new(PeerService::default());
-    let mut binding = EndpointOptions::new(node.listen, identity.clone());
+    let mut binding = QuicEndpointOptions::new(node.listen, identity.clone());
     binding.moved.clone_from(&node.moved);
-    let Some(endpoint) = address::bind(binding, service.clone(), stop, &config.socket).await? else {
+    let Some(endpoint) = bind_address::bind(binding, service.clone(), stop, &config.socket).await? else {
         return Ok(None);
     };
     let consensus = open_log(dir, &mut node, &identity, endpoint.clone()).await?;
@@ -427,11 +428,11 @@ async fn open_daemon(
             identity: config.users.for_image_tool(),
             limits: QemuImgLimits::default(),
         },
-        transfers: Transfers::default(),
-        uploads: Uploads::new(dir.uploads()),
+        transfers: ImportExportJobs::default(),
+        uploads: UploadedImageStore::new(dir.uploads()),
         port: Err(RemoteError::new(https::HttpsError::NoUsers)).into(),
-        verifications: Verifications::default(),
-        faults: FaultSlot::default(),
+        verifications: ReplicaVerifyJobs::default(),
+        faults: ActiveFaultSlot::default(),
         reset_by: config.reset_by.clone(),
         rpc_handler: rpc_handlers::handle_rpc,
         minter: IdGenerator::random(),
@@ -445,7 +446,7 @@ async fn open_daemon(
 }
 
 /// The cluster's CA key, if this node has it and may use it.
-fn load_ca_key(dir: &StateDir, identity: &NodeIdentity) -> Result<Option<ClusterCa>, RunError> {
+fn load_ca_key(dir: &StateDir, identity: &NodeTlsIdentity) -> Result<Option<ClusterCa>, DaemonRunError> {
     let path = dir.authority();
     if !path.exists() {
         return Ok(None);
@@ -458,7 +459,7 @@ fn load_ca_key(dir: &StateDir, identity: &NodeIdentity) -> Result<Option<Cluster
 }
 
 /// The name of the control group for the node's VMs.
-fn cgroup_name(config: &RunConfig, node: &NodeFile, identity: &NodeIdentity) -> String {
+fn cgroup_name(config: &DaemonRunConfig, node: &NodeConfigFile, identity: &NodeTlsIdentity) -> String {
     config.cgroup.clone().unwrap_or_else(|| {
         let cluster = node.origin.clone().unwrap_or_else(|| identity.cluster().to_string());
         format!("pollux-{}-{}", cluster.get(..8).unwrap_or(&cluster), identity.node())
@@ -468,13 +469,14 @@ fn cgroup_name(config: &RunConfig, node: &NodeFile, identity: &NodeIdentity) -> 
 /// Starts the consensus layer with the node's log. From its first start on the node accepts that log and no other.
 async fn open_log(
     dir: &StateDir,
-    node: &mut NodeFile,
-    identity: &NodeIdentity,
-    endpoint: Endpoint,
-) -> Result<Consensus, RunError> {
-    let known = node.log.as_deref().map(str::parse).transpose().map_err(|_| RunError::LogName(dir.node_file()))?;
-    let store = StoreLocation::Dir { path: dir.log(), known };
-    let config = Config { rules: safeguards::rules(), ..Config::new(identity.node(), store) };
+    node: &mut NodeConfigFile,
+    identity: &NodeTlsIdentity,
+    endpoint: QuicEndpoint,
+) -> Result<Consensus, DaemonRunError> {
+    let known =
+        node.log.as_deref().map(str::parse).transpose().map_err(|_| DaemonRunError::LogName(dir.node_file()))?;
+    let store = RaftStoreLocation::Dir { path: dir.log(), known };
+    let config = ConsensusConfig { rules: safeguard_switches::rules(), ..ConsensusConfig::new(identity.node(), store) };
     let consensus = Consensus::start(config, endpoint).await?;
     if known.is_none() {
         node.log = Some(consensus.store().to_string());

@@ -10,7 +10,7 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use crate::{api::Api, daemon::Daemon, error::RunError, lifecycle::systemd};
+use crate::{api_helpers::Api, daemon::Daemon, error::DaemonRunError, lifecycle::systemd_restart_query};
 
 /// Time for guests that cannot wait for the next daemon to shut down, in milliseconds. It is short, because the others
 /// are paused meanwhile.
@@ -32,8 +32,8 @@ pub struct ShutdownSignal {
 
 impl ShutdownSignal {
     /// Listens for the signals from here on.
-    pub(crate) fn listen() -> Result<Self, RunError> {
-        let handler = |kind| signal(kind).map_err(|source| RunError::Io { what: "a signal handler", source });
+    pub(crate) fn listen() -> Result<Self, DaemonRunError> {
+        let handler = |kind| signal(kind).map_err(|source| DaemonRunError::Io { what: "a signal handler", source });
         let (mut terminate, mut interrupt) = (handler(SignalKind::terminate())?, handler(SignalKind::interrupt())?);
         let mut restart = handler(SignalKind::user_defined2())?;
         let shutdown = Self::default();
@@ -77,7 +77,7 @@ pub(crate) async fn keep_or_stop_guests(daemon: &Arc<Daemon>, patience: Shutdown
     let Some(vms) = daemon.vms().filter(|_| !daemon.is_witness()) else { return };
     // They run here afterwards, and are treated like the others.
     vms.finish_takeovers().await;
-    if !patience.restarting && (patience.keep.is_zero() || !systemd::restart_pending().await) {
+    if !patience.restarting && (patience.keep.is_zero() || !systemd_restart_query::restart_pending().await) {
         return shut_down_guests(daemon, patience.stop).await;
     }
     if !daemon.host.can_keep_guests() {

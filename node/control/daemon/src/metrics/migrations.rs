@@ -23,17 +23,17 @@ pub(super) fn register() {
 
 /// The migrations counted so far; `None` before the first poll.
 #[derive(Debug, Default)]
-pub(crate) struct CountedMigrations(Option<BTreeMap<OpId, CountedState>>);
+pub(crate) struct CountedMigrations(Option<BTreeMap<OpId, MigrationMetricState>>);
 
 /// What has been counted of a migration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct CountedState {
+struct MigrationMetricState {
     ended: bool,
     /// Downtime; known only once the guest sends a frame, after the migration has ended.
     silence_ms: Option<u32>,
 }
 
-impl CountedState {
+impl MigrationMetricState {
     fn new(ended: Option<&OperationResult>) -> Self {
         let silence_ms = match ended {
             Some(OperationResult::Succeeded(report)) => report.silence_ms,
@@ -67,11 +67,11 @@ pub(crate) fn count_migrations<'a>(
     migrations: impl Iterator<Item = MigrationEntry<'a>>,
 ) {
     let Some(before) = known.0.take() else {
-        known.0 = Some(migrations.map(|(id, ended)| (id, CountedState::new(ended))).collect());
+        known.0 = Some(migrations.map(|(id, ended)| (id, MigrationMetricState::new(ended))).collect());
         return;
     };
     let now = migrations.map(|(id, ended)| {
-        let (previous, current) = (before.get(&id), CountedState::new(ended));
+        let (previous, current) = (before.get(&id), MigrationMetricState::new(ended));
         if previous.is_none() {
             ::metrics::counter!(MOVES_STARTED).increment(1);
         }

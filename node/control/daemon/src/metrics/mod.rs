@@ -9,18 +9,18 @@
 //! per-volume series, which exist while the object is in use here, and those of this node's pools. Other labels are
 //! bounded by the number of nodes, API values or refusal reasons. A test checks `docs/metrics.md` against this table.
 
+pub(crate) mod async_runtime_stalls;
 mod migrations;
 mod per_object;
 mod sample;
-pub(crate) mod stalls;
 
 use std::{net::SocketAddr, time::Duration};
 
 use metrics_exporter_prometheus::{BuildError, Matcher, PrometheusBuilder, PrometheusHandle, PrometheusRecorder};
 
 pub(crate) use migrations::{CountedMigrations, count_migrations, migrations_from};
-pub(crate) use per_object::{HEALTHS, PoolSample, VolumeSample};
-pub(crate) use sample::{FailoverSample, MetricsSample, PHASES, RUNTIMES, RaftSample, float};
+pub(crate) use per_object::{HEALTHS, PoolMetricsSample, VolumeMetricsSample};
+pub(crate) use sample::{FailoverMetricsSample, MetricsSample, PHASES, RUNTIMES, RaftMetricsSample, float};
 
 /// Type of a metric.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -6,7 +6,7 @@ use std::{
     fmt::{Display, Write as _},
 };
 
-use pollux_agent::host::GuestUsage;
+use pollux_agent::hypervisor_traits::GuestResourceUsage;
 use pollux_pools::PoolCapacity;
 
 use super::{
@@ -20,7 +20,7 @@ pub(crate) const HEALTHS: [&str; 4] = ["making", "ready", "degraded", "failed"];
 
 /// A volume that this node uses.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct VolumeSample {
+pub(crate) struct VolumeMetricsSample {
     pub(crate) name: String,
     pub(crate) size: u64,
     pub(crate) replicas: u64,
@@ -36,7 +36,7 @@ pub(crate) struct VolumeSample {
 
 /// A pool of this node.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct PoolSample {
+pub(crate) struct PoolMetricsSample {
     pub(crate) name: String,
     /// Its space; `None`: it cannot be used.
     pub(crate) space: Option<PoolCapacity>,
@@ -46,7 +46,7 @@ pub(crate) struct PoolSample {
 type MetricGetter<T> = (&'static str, fn(&T) -> Option<u64>);
 
 /// A value for a VM.
-type VmMetricGetter = fn(&GuestUsage) -> f64;
+type VmMetricGetter = fn(&GuestResourceUsage) -> f64;
 
 /// Volumes of the cluster, by health.
 pub(super) fn set_healths(found: &BTreeMap<&'static str, u64>) {
@@ -57,7 +57,11 @@ pub(super) fn set_healths(found: &BTreeMap<&'static str, u64>) {
 }
 
 /// Renders the Prometheus text format. Object names never need escaping.
-pub(super) fn text(vms: &[(String, GuestUsage)], volumes: &[VolumeSample], pools: &[PoolSample]) -> String {
+pub(super) fn text(
+    vms: &[(String, GuestResourceUsage)],
+    volumes: &[VolumeMetricsSample],
+    pools: &[PoolMetricsSample],
+) -> String {
     let mut text = String::new();
     let of_vm: [(_, VmMetricGetter); 8] = [
         (VM_CPU, |used| used.cpu_time.as_secs_f64()),
@@ -72,7 +76,7 @@ pub(super) fn text(vms: &[(String, GuestUsage)], volumes: &[VolumeSample], pools
     for (name, value) in of_vm {
         family(&mut text, name, "vm", vms.iter().map(|(vm, used)| (vm, value(used))));
     }
-    let of_volume: [MetricGetter<VolumeSample>; 8] = [
+    let of_volume: [MetricGetter<VolumeMetricsSample>; 8] = [
         (VOLUME_SIZE, |volume| Some(volume.size)),
         (VOLUME_IN_SYNC, |volume| Some(volume.in_sync)),
         (VOLUME_REPLICAS, |volume| Some(volume.replicas)),
@@ -85,7 +89,7 @@ pub(super) fn text(vms: &[(String, GuestUsage)], volumes: &[VolumeSample], pools
     for (name, value) in of_volume {
         family(&mut text, name, "volume", volumes.iter().filter_map(|volume| Some((&volume.name, value(volume)?))));
     }
-    let of_pool: [MetricGetter<PoolSample>; 4] = [
+    let of_pool: [MetricGetter<PoolMetricsSample>; 4] = [
         (POOL_SIZE, |pool| Some(pool.space.as_ref()?.size)),
         (POOL_FREE, |pool| Some(pool.space.as_ref()?.free)),
         (POOL_USED, |pool| Some(pool.space.as_ref()?.used)),

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use pollux_net::FrameCounters;
-use pollux_vm::event::MigrationProgress;
+use pollux_vm::events_and_effects::MigrationProgress;
 use pollux_wire::limits::PAGE_BYTES;
 
 use super::{
@@ -11,7 +11,7 @@ use super::{
     HAS_LEADER, INCARNATION, IS_LEADER, LOG_FREE, LOG_INDEX, LOG_WRITABLE, MOVE_DIRTY, MOVE_PENDING, MOVE_RATE,
     MOVES_UNDER_WAY, PEERS, QEMU_PROCESSES, REFUSALS, SERVED, SPURIOUS_ELECTIONS, TERM, TERMS, TOUCHED, VMS,
     VMS_AT_RISK, VMS_FAILING, VMS_HERE, VMS_PROTECTED, VMS_UNPROTECTED, VOTERS,
-    per_object::{self, PoolSample, VolumeSample},
+    per_object::{self, PoolMetricsSample, VolumeMetricsSample},
 };
 
 /// VM phases, as in the API.
@@ -42,7 +42,7 @@ pub(crate) struct MetricsSample {
     /// VMs that are to survive the loss of their host, by kind.
     pub(crate) protected: BTreeMap<&'static str, u64>,
     /// The last failover of each kind.
-    pub(crate) last_failovers: BTreeMap<&'static str, FailoverSample>,
+    pub(crate) last_failovers: BTreeMap<&'static str, FailoverMetricsSample>,
     /// Whether each node has an injected fault, by name.
     pub(crate) injected_faults: BTreeMap<String, bool>,
     pub(crate) machines: u64,
@@ -51,23 +51,23 @@ pub(crate) struct MetricsSample {
     /// The progress of those that have begun.
     pub(crate) progress: Vec<MigrationProgress>,
     pub(crate) frames: FrameCounters,
-    pub(crate) raft: RaftSample,
+    pub(crate) raft: RaftMetricsSample,
     pub(crate) link: pollux_link::Counters,
     /// Other nodes with a connection, by its class.
     pub(crate) peers: BTreeMap<&'static str, u64>,
     /// Volumes of the cluster, by health.
     pub(crate) healths: BTreeMap<&'static str, u64>,
     /// VMs that this node runs, by name.
-    pub(crate) guests: Vec<(String, pollux_agent::host::GuestUsage)>,
+    pub(crate) guests: Vec<(String, pollux_agent::hypervisor_traits::GuestResourceUsage)>,
     /// Volumes that this node uses.
-    pub(crate) volumes: Vec<VolumeSample>,
+    pub(crate) volumes: Vec<VolumeMetricsSample>,
     /// Pools of this node.
-    pub(crate) pools: Vec<PoolSample>,
+    pub(crate) pools: Vec<PoolMetricsSample>,
 }
 
 /// A successful failover.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct FailoverSample {
+pub(crate) struct FailoverMetricsSample {
     /// In milliseconds since 1970.
     pub(crate) at: u64,
     pub(crate) outage_ms: u64,
@@ -75,7 +75,7 @@ pub(crate) struct FailoverSample {
 
 /// The consensus, as this node sees it.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct RaftSample {
+pub(crate) struct RaftMetricsSample {
     pub(crate) term: u64,
     pub(crate) is_leader: bool,
     pub(crate) has_leader: bool,
@@ -135,7 +135,7 @@ impl MetricsSample {
         for kind in KINDS {
             let protected = self.protected.get(kind).copied().unwrap_or_default();
             ::metrics::gauge!(VMS_PROTECTED, "kind" => kind).set(float(protected));
-            let FailoverSample { at, outage_ms } = self.last_failovers.get(kind).copied().unwrap_or_default();
+            let FailoverMetricsSample { at, outage_ms } = self.last_failovers.get(kind).copied().unwrap_or_default();
             ::metrics::gauge!(FAILOVER_PROVEN, "kind" => kind).set(float(at) / 1000.0);
             ::metrics::gauge!(FAILOVER_OUTAGE, "kind" => kind).set(float(outage_ms) / 1000.0);
         }
@@ -238,7 +238,7 @@ pub(super) mod tests {
             phases: [("running", 1), ("moving", 1)].into(),
             runtimes: [("running", 1), ("sending", 1)].into(),
             protected: [("lockstep", 1)].into(),
-            last_failovers: [("lockstep", FailoverSample { at: 1_700_000_000_000, outage_ms: 1_250 })].into(),
+            last_failovers: [("lockstep", FailoverMetricsSample { at: 1_700_000_000_000, outage_ms: 1_250 })].into(),
             injected_faults: [("n1".into(), false), ("n2".into(), true)].into(),
             machines: 2,
             active_migrations: 1,
@@ -249,7 +249,7 @@ pub(super) mod tests {
                 ..MigrationProgress::default()
             }],
             frames: FrameCounters { frames_out: 10, bytes_out: 1000, refused_stale: 1, ..FrameCounters::default() },
-            raft: RaftSample {
+            raft: RaftMetricsSample {
                 term: 3,
                 is_leader: true,
                 has_leader: true,
@@ -273,8 +273,8 @@ pub(super) mod tests {
             },
             peers: [("consensus", 2)].into(),
             healths: [("degraded", 1)].into(),
-            guests: vec![("web".into(), pollux_agent::host::GuestUsage::default())],
-            volumes: vec![VolumeSample {
+            guests: vec![("web".into(), pollux_agent::hypervisor_traits::GuestResourceUsage::default())],
+            volumes: vec![VolumeMetricsSample {
                 name: "data".into(),
                 size: 1 << 30,
                 replicas: 2,
@@ -286,8 +286,8 @@ pub(super) mod tests {
                 compared_at: 1_700_000_000_000,
             }],
             pools: vec![
-                PoolSample { name: "fast".into(), space: Some(space) },
-                PoolSample { name: "slow".into(), space: None },
+                PoolMetricsSample { name: "fast".into(), space: Some(space) },
+                PoolMetricsSample { name: "slow".into(), space: None },
             ],
             ..MetricsSample::default()
         }

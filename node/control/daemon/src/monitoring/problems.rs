@@ -11,16 +11,16 @@ use pollux_leader::ha_restart::suspension;
 use pollux_raft::ConsensusStatus;
 use pollux_state::{
     ClusterState, UnixMs,
-    ha::HaSuspension,
+    ha_settings::HaSuspension,
     id::{NodeId, VmId},
     placement::{Scheduler, candidate_has_replicas},
-    vm::{DesiredState, Phase, Protection, StopCause, Vm},
+    vm::{DesiredState, Protection, StopCause, Vm, VmOwnershipPhase},
 };
 
 use crate::{
-    api::{DownNodes, down_from_views},
-    name_list::format_names,
-    nodes::dead_hosts,
+    api_helpers::{DownNodes, down_from_views},
+    name_list_format::format_names,
+    nodes::dead_host_problems,
     peers::rpc::GuestProblems,
 };
 
@@ -86,7 +86,7 @@ fn node_problems(state: &ClusterState, nodes: &[NodeView], down: &DownNodes) -> 
             Problem::new(
                 ProblemCode::FaultInjected,
                 format!("node {name} is {}", fault.describe()),
-                dead_hosts::END_FAULT_ADVICE,
+                dead_host_problems::END_FAULT_ADVICE,
             )
             .nodes([name])
         }));
@@ -110,7 +110,7 @@ fn node_problems(state: &ClusterState, nodes: &[NodeView], down: &DownNodes) -> 
                 format!("start it with `systemctl start pollux` on that host, or remove the node: `pollux node remove {name}`"),
             ).nodes([name])),
             Health::Down => {
-                problems.push(dead_hosts::node_down_problem(state, node, down, &scheduler));
+                problems.push(dead_host_problems::node_down_problem(state, node, down, &scheduler));
                 // What else is wrong with it does not matter now.
                 continue;
             }
@@ -144,7 +144,9 @@ fn node_problems(state: &ClusterState, nodes: &[NodeView], down: &DownNodes) -> 
 /// VMs that do not start, wait for their target, or would not survive the loss of their host.
 fn vm_problems(state: &ClusterState, down: &DownNodes) -> Vec<Problem> {
     let secondary_down = |vm: &Vm| vm.pair.as_ref().is_some_and(|pair| down.contains(&pair.secondary.node));
-    let on = |vm: &Vm| down.iter().any(|node| dead_hosts::runs_on(vm, *node) || dead_hosts::starts_on(vm, *node));
+    let on = |vm: &Vm| {
+        down.iter().any(|node| dead_host_problems::runs_on(vm, *node) || dead_host_problems::starts_on(vm, *node))
+    };
     // The others are listed in the problem of their down host.
     let vms: Vec<&Vm> = state.vms.values().filter(|vm| !secondary_down(vm) && !on(vm)).collect();
     vms.iter().filter_map(|vm| not_running(vm)).chain(at_risk(state, &vms)).collect()
@@ -154,19 +156,19 @@ fn vm_problems(state: &ClusterState, down: &DownNodes) -> Vec<Problem> {
 fn not_running(vm: &Vm) -> Option<Problem> {
     let name = &vm.spec.name;
     match (&vm.phase, vm.desired) {
-        (Phase::Stopped { cause: StopCause::StartFailed(detail) }, DesiredState::Running) => Some(Problem::new(
+        (VmOwnershipPhase::Stopped { cause: StopCause::StartFailed(detail) }, DesiredState::Running) => Some(Problem::new(
             ProblemCode::VmStartFailed,
             format!("VM {name} does not start ({} attempts): {detail}", vm.failed_starts),
             "fix the cause; the next attempt follows automatically",
         ).vms([name])),
-        (Phase::Arriving { .. }, _) => Some(Problem::new(
+        (VmOwnershipPhase::Arriving { .. }, _) => Some(Problem::new(
             ProblemCode::VmSwitchoverUnconfirmed,
             format!("VM {name} was handed over, and its target has not reported yet that it runs"),
             format!(
                 "if this persists, bring the target back; if the target is permanently lost, see `pollux vm takeback {name} --help`"
             ),
         ).vms([name])),
-        (Phase::Stopped { .. } | Phase::Running { .. } | Phase::Moving { .. }, _) => None,
+        (VmOwnershipPhase::Stopped { .. } | VmOwnershipPhase::Running { .. } | VmOwnershipPhase::Moving { .. }, _) => None,
     }
 }
 
@@ -175,7 +177,7 @@ pub(crate) fn at_risk(state: &ClusterState, vms: &[&Vm]) -> Vec<Problem> {
     let mut by_reason: BTreeMap<(String, &str), Vec<&str>> = BTreeMap::new();
     for vm in vms.iter().filter(|vm| vm.is_at_risk() && vm.protection == Protection::Lockstep) {
         let copied = vm.pair.as_ref().and_then(|pair| state.name_of(pair.secondary.node));
-        let is_migrating = !matches!(vm.phase, Phase::Running { .. });
+        let is_migrating = !matches!(vm.phase, VmOwnershipPhase::Running { .. });
         let reason = match copied {
             _ if is_migrating => ("it is migrating".to_owned(), "wait: it gets a new secondary after the migration"),
             Some(node) => {
@@ -224,7 +226,7 @@ fn ca_key_problem(state: &ClusterState) -> Option<Problem> {
 pub(crate) fn lost_host(state: &ClusterState, vm: &Vm, down: &DownNodes) -> Option<Problem> {
     let host = vm.phase.owner().filter(|owner| down.contains(&owner.node))?.node;
     let (name, host_name) = (&vm.spec.name, state.name_of(host).unwrap_or_default());
-    let what = format!("VM {name} was on node {host_name}, which is {}", dead_hosts::down_state(state, host));
+    let what = format!("VM {name} was on node {host_name}, which is {}", dead_host_problems::down_state(state, host));
     if vm.leased && vm.needs_lease() {
         let scheduler = Scheduler::new(state, down.clone());
         return Some(match scheduler.best_node(vm.into(), Some(host)) {
@@ -265,7 +267,7 @@ pub(crate) fn on_faulty_host(state: &ClusterState, vm: &Vm, down: &DownNodes) ->
         Problem::new(
             ProblemCode::FaultInjected,
             format!("VM {name} runs on node {host}, which is {}", fault.describe()),
-            dead_hosts::END_FAULT_ADVICE,
+            dead_host_problems::END_FAULT_ADVICE,
         )
         .vms([name])
         .nodes([host]),
@@ -359,7 +361,7 @@ fn memory_problems(state: &ClusterState) -> impl Iterator<Item = Problem> {
 pub(crate) fn guest_problems(state: &ClusterState, report: GuestProblems) -> Vec<Problem> {
     let named = |(vm, detail): (VmId, String)| Some((state.vms.get(&vm)?.spec.name.as_str(), detail));
     let waits = |(name, detail): (&str, String)| {
-        let todo = if pollux_state::frozen::is_pool_full(&detail) {
+        let todo = if pollux_state::frozen_reason_texts::is_pool_full(&detail) {
             "free space in the pool, or migrate the volume to one that has some (`pollux pool list`, `pollux volume \
              move --help`)"
         } else {
@@ -483,7 +485,7 @@ mod tests {
         let node = |(at, health): (usize, &Health)| NodeView {
             name: format!("n{}", at + 1),
             health: *health,
-            ..pollux_fixtures::views::node()
+            ..pollux_fixtures::api_views::node()
         };
         health.iter().enumerate().map(node).collect()
     }

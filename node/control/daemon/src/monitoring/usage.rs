@@ -3,17 +3,17 @@
 use std::{collections::BTreeMap, fs};
 
 use futures::future::join_all;
-use pollux_agent::host::GuestUsage;
+use pollux_agent::hypervisor_traits::GuestResourceUsage;
 use pollux_api::{ApiError, ErrorCode, Usage, UsageView};
 use pollux_http::ResourceUsage;
 use pollux_state::{ClusterState, id::VmId, node::Node};
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
 use crate::{
-    api::Api,
+    api_helpers::Api,
     daemon::Daemon,
-    lookup::{find_host, find_vm},
     monitoring::usage_history::{SAMPLE_INTERVAL, UsageReading},
+    name_lookup::{find_host, find_vm},
     peers::{rpc::ask, rpc_client},
 };
 
@@ -33,7 +33,7 @@ pub(crate) async fn watch(daemon: &Daemon) {
 }
 
 /// The guests that this node runs, each with its vCPU count. Standbys are excluded.
-async fn guests(daemon: &Daemon, state: &ClusterState) -> BTreeMap<VmId, (GuestUsage, u32)> {
+async fn guests(daemon: &Daemon, state: &ClusterState) -> BTreeMap<VmId, (GuestResourceUsage, u32)> {
     let mut guests = BTreeMap::new();
     let Some(vms) = daemon.vms() else { return guests };
     for vm in state.vms.values().filter(|vm| vm.phase.owner().is_some_and(|it| it.node == daemon.identity.node())) {

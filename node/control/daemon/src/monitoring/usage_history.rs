@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use pollux_agent::host::GuestUsage;
+use pollux_agent::hypervisor_traits::GuestResourceUsage;
 use pollux_api::Usage;
 use pollux_state::{UnixMs, id::VmId};
 
@@ -28,7 +28,7 @@ pub(crate) struct UsageReading {
     /// The host's memory that is not available.
     pub(crate) memory_bytes: u64,
     /// The local guests, each with its vCPU count.
-    pub(crate) vms: BTreeMap<VmId, (GuestUsage, u32)>,
+    pub(crate) vms: BTreeMap<VmId, (GuestResourceUsage, u32)>,
 }
 
 /// The usage between two readings.
@@ -68,7 +68,7 @@ impl UsageHistory {
 
 fn interval_between(then: &UsageReading, now: &UsageReading) -> UsageInterval {
     let time = now.elapsed.saturating_sub(then.elapsed);
-    let (mut vms, mut all) = (BTreeMap::new(), GuestUsage::default());
+    let (mut vms, mut all) = (BTreeMap::new(), GuestResourceUsage::default());
     for (vm, (used, vcpus)) in &now.vms {
         let Some((before, _)) = then.vms.get(vm).filter(|(before, _)| before.process == used.process) else { continue };
         let delta = counter_delta(before, used);
@@ -84,8 +84,8 @@ fn interval_between(then: &UsageReading, now: &UsageReading) -> UsageInterval {
 }
 
 /// The increase of the counters, which drop when a device is unplugged.
-fn counter_delta(then: &GuestUsage, now: &GuestUsage) -> GuestUsage {
-    GuestUsage {
+fn counter_delta(then: &GuestResourceUsage, now: &GuestResourceUsage) -> GuestResourceUsage {
+    GuestResourceUsage {
         cpu_time: now.cpu_time.saturating_sub(then.cpu_time),
         disks: pollux_volume::DriveStats {
             read_bytes: now.disks.read_bytes.saturating_sub(then.disks.read_bytes),
@@ -100,7 +100,7 @@ fn counter_delta(then: &GuestUsage, now: &GuestUsage) -> GuestUsage {
 }
 
 /// Disk and network rates.
-fn rates(delta: &GuestUsage, time: Duration) -> Usage {
+fn rates(delta: &GuestResourceUsage, time: Duration) -> Usage {
     let per_s = |bytes: u64| u64::try_from(u128::from(bytes) * 1_000 / time.as_millis().max(1)).unwrap_or(u64::MAX);
     let wait_us = delta.disks.total_latency.as_micros().checked_div(delta.disks.requests.into());
     Usage {
@@ -133,7 +133,8 @@ mod tests {
         let (count, total_latency) = (u64::from(units), Duration::from_millis(30) * units);
         let disks = DriveStats { read_bytes: 500 * count, written_bytes: 0, requests: 10 * count, total_latency };
         let cpu_time = Duration::from_secs(1) * units;
-        let used = GuestUsage { process, cpu_time, memory_bytes: 7, disks, received_bytes: 50 * count, sent_bytes: 0 };
+        let used =
+            GuestResourceUsage { process, cpu_time, memory_bytes: 7, disks, received_bytes: 50 * count, sent_bytes: 0 };
         let (at, vms) = (u64::from(number), [(VmId(1), (used, 2)), (VmId(2), (used, 2))].into());
         UsageReading { at, elapsed: SAMPLE_INTERVAL * number, ticks: (250 * at, 1_000 * at), memory_bytes: 9, vms }
     }

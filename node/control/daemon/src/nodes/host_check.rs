@@ -4,7 +4,7 @@ use std::{env, fmt::Display, path::Path};
 
 use pollux_agent::{
     platform::VmPlatform,
-    qemu::{QemuHost, UidRange},
+    qemu::{QemuHost, QemuUidRange},
 };
 use pollux_api::{CheckState, CheckView};
 use pollux_state::node::HostInfo;
@@ -31,7 +31,7 @@ const PROGRAMS: [(&str, &str, CheckState, &str); 5] = [
 /// If the host cannot be checked at all.
 pub async fn check(qemu: &Path, firmware: &Path) -> std::io::Result<Vec<CheckView>> {
     let group = format!("pollux-check-{}", std::process::id());
-    let host = QemuHost::start(qemu.to_owned(), firmware, UidRange::default(), &group, None)?;
+    let host = QemuHost::start(qemu.to_owned(), firmware, QemuUidRange::default(), &group, None)?;
     let facts = host_info::gather(&host, false).await;
     let uefi = host.uefi(false);
     let swtpm = host.test_swtpm().await;
@@ -41,7 +41,7 @@ pub async fn check(qemu: &Path, firmware: &Path) -> std::io::Result<Vec<CheckVie
     all.extend(swtpm.err().map(|error| CheckView {
         what: TPM.into(),
         state: CheckState::Optional,
-        found: pollux_wire::fault::error_chain(&error),
+        found: pollux_wire::rpc_error_codes::error_chain(&error),
         todo: "run this check as root; look for AppArmor or SELinux denials in `journalctl --dmesg`".into(),
     }));
     for bridge in &facts.bridges {

@@ -1,24 +1,24 @@
 //! Detects this host's capabilities once, at daemon startup.
 
 use pollux_agent::platform::VmPlatform;
-use pollux_net::rtnl;
-use pollux_state::{level::LEVEL, node::HostInfo};
+use pollux_net::rtnl_lock_offload;
+use pollux_state::{feature_level::LEVEL, node::HostInfo};
 
 /// Key of the missing feature on a host that cannot fence a guest's frames.
 pub(crate) const FENCE: &str = "fence";
 
 /// The reason why this host cannot run VMs with NICs.
 #[derive(Debug, thiserror::Error)]
-enum NicError {
+enum HostNicSupportError {
     #[error(transparent)]
-    Fence(#[from] pollux_net::FenceError),
-    #[error("{}", pollux_wire::fault::error_chain(.0))]
-    Wire(#[from] pollux_net::WireError),
+    Fence(#[from] pollux_net::NicFenceAttachError),
+    #[error("{}", pollux_wire::rpc_error_codes::error_chain(.0))]
+    Wire(#[from] pollux_net::TapWireSetupError),
 }
 
 /// Probes the host. Values that cannot be determined stay empty, with a log message.
 pub(crate) async fn gather(host: &dyn VmPlatform, authority: bool) -> HostInfo {
-    let bridges = rtnl::run(pollux_net::bridges).await.unwrap_or_else(|error| {
+    let bridges = rtnl_lock_offload::run(pollux_net::bridges).await.unwrap_or_else(|error| {
         tracing::warn!(%error, "cannot list the bridges of this host");
         Vec::new()
     });
@@ -29,16 +29,16 @@ pub(crate) async fn gather(host: &dyn VmPlatform, authority: bool) -> HostInfo {
     }
     let carried = |bridge: &String| Some((bridge.clone(), pollux_net::bridge_mtu(bridge).ok()??.mtu));
     let bridges = facts.bridges.clone();
-    let mtus: Vec<(String, u32)> = rtnl::run(move || bridges.iter().filter_map(carried).collect()).await;
+    let mtus: Vec<(String, u32)> = rtnl_lock_offload::run(move || bridges.iter().filter_map(carried).collect()).await;
     let facts = facts.with_mtus(mtus.iter().map(|(bridge, mtu)| (bridge.as_str(), *mtu)));
     host.probe_host(facts.with_ca_key(authority).with_level(LEVEL)).await
 }
 
 /// Tests the kernel fence and a wire, leaving nothing behind.
-async fn probe_nic_support() -> Result<(), NicError> {
-    pollux_net::Fence::preflight().await?;
-    let wire = pollux_net::Wire::open(true).await?;
-    rtnl::run(move || drop(wire)).await;
+async fn probe_nic_support() -> Result<(), HostNicSupportError> {
+    pollux_net::KernelNicFence::preflight().await?;
+    let wire = pollux_net::QemuTapWire::open(true).await?;
+    rtnl_lock_offload::run(move || drop(wire)).await;
     Ok(())
 }
 
@@ -63,7 +63,7 @@ fn memory_mib() -> u64 {
     u64::from(info.mem_unit).saturating_mul(info.totalram) >> 20
 }
 
-/// The kernel's random ID of the current boot (see [`pollux_agent::RunMarkers`]).
+/// The kernel's random ID of the current boot (see [`pollux_agent::GuestNeverRanMarkers`]).
 pub(crate) fn boot_id() -> std::io::Result<String> {
     Ok(std::fs::read_to_string("/proc/sys/kernel/random/boot_id")?.trim().to_owned())
 }

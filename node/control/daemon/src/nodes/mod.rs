@@ -1,12 +1,12 @@
 //! Cluster membership, and what is known about each host.
 
-pub(crate) mod address;
-pub(crate) mod admission;
-pub(crate) mod ca_key;
+pub(crate) mod bind_address;
+pub(crate) mod ca_key_replication;
 pub(crate) mod clock_skew;
-pub(crate) mod dead_hosts;
+pub(crate) mod dead_host_problems;
 pub(crate) mod host_check;
 pub(crate) mod host_info;
+pub(crate) mod join_admission;
 pub(crate) mod node_removal;
-pub(crate) mod recovery;
-pub(crate) mod witness_check;
+pub(crate) mod quorum_loss_recovery;
+pub(crate) mod witness_disk_check;

@@ -6,24 +6,24 @@
 use std::{sync::Arc, time::Duration};
 
 use pollux_api::{ApiError, ErrorCode, Lost, ReleaseVm, RemoveNode, RemovedView, VmView};
-use pollux_raft::{LivenessVerdict, LostEntries, RemovalNotice};
+use pollux_raft::{LivenessVerdict, LostLogEntries, NodeRemovalNotice};
 use pollux_state::{
     ClusterState, Command, VmCommand,
     id::{Generation, Incarnation, NodeId, ReplicaId},
     limits::LOST_AFTER_MS,
     node::Node,
-    vm::{Phase, Vm},
+    vm::{Vm, VmOwnershipPhase},
     volume::Volume,
 };
-use pollux_state_dir::dir::{self, NodeFile, StateDir};
+use pollux_state_dir::dir::{self, NodeConfigFile, StateDir};
 
 use crate::{
-    api::{Api, dry_run_commands, proposal, submit_while_lost},
+    api_helpers::{Api, dry_run_commands, proposal, submit_while_lost},
     daemon::Daemon,
-    error::RunError,
-    lookup::{find_node, find_vm},
-    name_list::format_names,
-    nodes::dead_hosts,
+    error::DaemonRunError,
+    name_list_format::format_names,
+    name_lookup::{find_node, find_vm},
+    nodes::dead_host_problems,
     storage::{self, DataLossPlan, DataLossStep},
 };
 
@@ -108,7 +108,7 @@ impl Api {
                 let (id, expect, operator, name) = (vm.id, vm.generation, operator.clone(), vm.spec.name.as_str());
                 // The migration source has a complete copy, which resumes where it was paused.
                 let back =
-                    matches!(vm.phase, Phase::Arriving { from, .. } if from.node != node && state.is_current(from));
+                    matches!(vm.phase, VmOwnershipPhase::Arriving { from, .. } if from.node != node && state.is_current(from));
                 let command = if back {
                     VmCommand::TakeBack { vm: id, expect, operator }
                 } else {
@@ -200,7 +200,7 @@ fn check_no_data_loss(state: &ClusterState, node: NodeId) -> Result<(), ApiError
     let name = state.name_of(node).unwrap_or_default();
     let error = ApiError::new(ErrorCode::DataLossRisk, format!("only {name} has all of {only}; nothing was done"))
         .node(name)
-        .todo(format!("bring {name} back. {}", dead_hosts::removal_advice(state, node, name)));
+        .todo(format!("bring {name} back. {}", dead_host_problems::removal_advice(state, node, name)));
     Err(storage::only_on(state, node).fold(error, |error, volume| error.volume(&volume.name)))
 }
 
@@ -231,28 +231,28 @@ fn with_step_count(mut error: ApiError, done: usize, steps: usize) -> ApiError {
 }
 
 /// Waits until this node is removed. Returns the daemon's exit reason.
-pub(crate) async fn wait_removed(daemon: &Arc<Daemon>) -> RunError {
+pub(crate) async fn wait_removed(daemon: &Arc<Daemon>) -> DaemonRunError {
     let name = daemon.identity.name().to_owned();
     let how = match daemon.consensus.wait_for_removal().await {
-        RemovalNotice::Committed => "the cluster decided it".to_owned(),
-        RemovalNotice::RejectedByPeer(by) => format!("another node refuses it ({by})"),
+        NodeRemovalNotice::Committed => "the cluster decided it".to_owned(),
+        NodeRemovalNotice::RejectedByPeer(by) => format!("another node refuses it ({by})"),
     };
     tracing::error!(node = name, how, "this node was removed from the cluster; stopping its VMs and this daemon");
-    RunError::Removed { name, how }
+    DaemonRunError::Removed { name, how }
 }
 
 /// Waits until the leader shows that this node's log lacks entries that the node had acknowledged. Returns the reason
 /// for the daemon to end and not to start again.
-pub(crate) async fn wait_log_loss(daemon: &Daemon, dir: &StateDir, node: &NodeFile) -> RunError {
-    let LostEntries { last, acknowledged } = daemon.consensus.wait_for_lost_entries().await;
+pub(crate) async fn wait_log_loss(daemon: &Daemon, dir: &StateDir, node: &NodeConfigFile) -> DaemonRunError {
+    let LostLogEntries { last, acknowledged } = daemon.consensus.wait_for_lost_entries().await;
     let name = daemon.identity.name().to_owned();
     let what = format!("its log ends at entry {last}, but it had acknowledged entry {acknowledged}");
     tracing::error!(node = name, what, "this node's log has lost entries; this daemon is exiting");
-    let marked = NodeFile { forgot: Some(what.clone()), ..node.clone() };
+    let marked = NodeConfigFile { forgot: Some(what.clone()), ..node.clone() };
     if let Err(error) = dir::write_json(&dir.node_file(), &marked) {
         tracing::warn!(%error, "the loss of log entries could not be recorded; the leader reports it again at the next start");
     }
-    RunError::LogEntriesLost { name, what }
+    DaemonRunError::LogEntriesLost { name, what }
 }
 
 /// Keeps a removed node up until its removal no longer needs its vote.

@@ -7,21 +7,21 @@ use std::{
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use pollux_link::{AllowedRoles, LinkService, RecvStream, RpcFault, SendStream, TrafficClass, VerifiedPeer};
-use pollux_replication::sample;
+use pollux_link::{AllowedPeerRoles, LinkService, RecvStream, RpcFault, SendStream, TrafficClass, VerifiedPeer};
+use pollux_replication::migration_forecast_sample;
 use pollux_state::id::NodeId;
-use pollux_vm::message::{ControlStreamHeader, PageStreamHeader, ProbeStreamHeader};
+use pollux_vm::migration_messages::{BandwidthProbeHeader, ControlStreamHeader, PageStreamHeader};
 use pollux_wire::{
-    fault,
+    cbor_record,
     join::{JoinReply, JoinRequest},
-    limits::SizeLimit,
-    method::{CONSENSUS, CONSOLE, FORWARD, FORWARD_FOR, REPLICA, SCREEN, VM_CONTROL, VM_PAGES, VM_PROBE},
-    record,
+    limits::EncodedSizeLimit,
+    rpc_error_codes,
+    rpc_method_numbers::{CONSENSUS, CONSOLE, FORWARD, FORWARD_FOR, REPLICA, SCREEN, VM_CONTROL, VM_PAGES, VM_PROBE},
 };
 
 use crate::{
     daemon::Daemon,
-    nodes::{admission, clock_skew},
+    nodes::{clock_skew, join_admission},
     peers::rpc_handlers,
     vms::{console, screen},
 };
@@ -40,25 +40,25 @@ impl PeerService {
     }
 
     fn daemon(&self) -> Result<&Arc<Daemon>, RpcFault> {
-        self.daemon.get().ok_or_else(|| RpcFault::new(fault::BUSY, "the daemon is starting; try again"))
+        self.daemon.get().ok_or_else(|| RpcFault::new(rpc_error_codes::BUSY, "the daemon is starting; try again"))
     }
 }
 
 impl LinkService for PeerService {
-    fn allowed(&self, method: u16) -> AllowedRoles {
+    fn allowed(&self, method: u16) -> AllowedPeerRoles {
         match method {
-            FORWARD => AllowedRoles::All,
-            FORWARD_FOR => AllowedRoles::Members,
-            method if CONSENSUS.contains(&method) => AllowedRoles::All,
-            _ => AllowedRoles::None,
+            FORWARD => AllowedPeerRoles::All,
+            FORWARD_FOR => AllowedPeerRoles::Members,
+            method if CONSENSUS.contains(&method) => AllowedPeerRoles::All,
+            _ => AllowedPeerRoles::None,
         }
     }
 
-    fn allowed_session(&self, kind: u16) -> AllowedRoles {
+    fn allowed_session(&self, kind: u16) -> AllowedPeerRoles {
         match kind {
             // A witness runs no VMs.
-            VM_CONTROL | VM_PAGES | VM_PROBE | CONSOLE | SCREEN | REPLICA => AllowedRoles::Members,
-            _ => AllowedRoles::None,
+            VM_CONTROL | VM_PAGES | VM_PROBE | CONSOLE | SCREEN | REPLICA => AllowedPeerRoles::Members,
+            _ => AllowedPeerRoles::None,
         }
     }
 
@@ -97,13 +97,13 @@ impl LinkService for PeerService {
                 REPLICA => volumes.session(peer, &header, send, recv).await,
                 CONSOLE => console::serve_peer(daemon.clone(), &header, recv, send).await,
                 SCREEN => screen::serve_peer(daemon.clone(), &header, recv, send).await,
-                VM_CONTROL => match record::decode::<ControlStreamHeader>(&header, SizeLimit::Control) {
+                VM_CONTROL => match cbor_record::decode::<ControlStreamHeader>(&header, EncodedSizeLimit::Control) {
                     Ok(greeting) => vms.accept_control_stream(peer, greeting, send, recv).await,
                     Err(error) => {
                         tracing::warn!(peer = %peer.node, %error, "another daemon sent a malformed migration request")
                     }
                 },
-                VM_PAGES => match record::decode::<PageStreamHeader>(&header, SizeLimit::Control) {
+                VM_PAGES => match cbor_record::decode::<PageStreamHeader>(&header, EncodedSizeLimit::Control) {
                     Ok(greeting) => {
                         // A page stream carries no replies. It ends in an orderly way, because a reset would also discard
                         // the acceptance.
@@ -114,8 +114,8 @@ impl LinkService for PeerService {
                         tracing::warn!(peer = %peer.node, %error, "another daemon sent a malformed header of a memory stream")
                     }
                 },
-                VM_PROBE => match record::decode::<ProbeStreamHeader>(&header, SizeLimit::Control) {
-                    Ok(greeting) => sample::serve_probe(greeting, send, recv).await,
+                VM_PROBE => match cbor_record::decode::<BandwidthProbeHeader>(&header, EncodedSizeLimit::Control) {
+                    Ok(greeting) => migration_forecast_sample::serve_probe(greeting, send, recv).await,
                     Err(error) => {
                         tracing::warn!(peer = %peer.node, %error, "another daemon sent a malformed request for a bandwidth probe")
                     }
@@ -130,7 +130,7 @@ impl LinkService for PeerService {
             let daemon = self.daemon()?;
             tracing::info!(%from, name = request.name, "a node asks to join");
             let at = clock_skew::token_issuer_time(daemon, &request.secret).await;
-            admission::admit(daemon, at, request).await
+            join_admission::admit(daemon, at, request).await
         })
     }
 }

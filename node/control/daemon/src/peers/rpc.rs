@@ -6,17 +6,17 @@ use std::{
     fmt,
 };
 
-use pollux_agent::NetworkReachability;
+use pollux_agent::VmNetworkWarnings;
 use pollux_api::{ApiError, FaultView, FaultWay, FaultyStorage, Obstacle, RejectionCounts, VerificationView};
-use pollux_pools::{ComparisonSummary, PoolUsage};
-use pollux_replication::forecast::EpochForecast;
+use pollux_pools::{PoolUsage, ReplicaComparisonSummary};
+use pollux_replication::lockstep_forecast::EpochForecast;
 use pollux_state::{
     chaos::FaultKind,
     id::{NodeId, OpId, PoolId, ReplicaId, VmId, VolumeId},
-    vm::{Device, VmSpec},
+    vm::{HotpluggableDevice, VmSpec},
 };
-use pollux_vm::convergence::MigrationSample;
-use pollux_wire::fault::RemoteError;
+use pollux_vm::convergence::MigrationForecastSample;
+use pollux_wire::rpc_error_codes::RemoteError;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 /// Default RPC timeout in milliseconds. A user is waiting.
@@ -42,7 +42,7 @@ const INJECT_MS_MAX: u64 = 9_000;
 
 /// Whether an RPC may be retried if its outcome is unknown.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum RetryPolicy {
+pub(crate) enum RpcRetryPolicy {
     /// It is idempotent.
     Again,
     /// A retry could execute it twice.
@@ -63,8 +63,8 @@ macro_rules! rpcs {
 
         impl RpcRequest {
             /// Its timeout in milliseconds, and its retry policy.
-            pub(crate) fn policy(&self) -> (u64, RetryPolicy) {
-                match self { $(Self::$name { .. } => ($ms_max, RetryPolicy::$repeat),)* }
+            pub(crate) fn policy(&self) -> (u64, RpcRetryPolicy) {
+                match self { $(Self::$name { .. } => ($ms_max, RpcRetryPolicy::$repeat),)* }
             }
         }
 
@@ -96,7 +96,7 @@ rpcs! {
     /// Blockers for running such a VM now.
     CanRun(spec: VmSpec) -> Vec<Obstacle>, CHECK_MS_MAX, Again;
     /// Samples a VM and the link to `to`, for a migration forecast.
-    Sample(vm: VmId, to: NodeId) -> Result<MigrationSample, RemoteError>, SAMPLE_MS_MAX, Again;
+    Sample(vm: VmId, to: NodeId) -> Result<MigrationForecastSample, RemoteError>, SAMPLE_MS_MAX, Again;
     /// Capacity and usage of the node's pools.
     Pools -> Vec<PoolUsage>, RPC_MS_MAX, Again;
     /// The state of a volume that the node uses.
@@ -108,7 +108,7 @@ rpcs! {
     /// The progress of a verification.
     Verification(op: OpId) -> Option<VerificationView>, RPC_MS_MAX, Again;
     /// The results of the node's replica comparisons.
-    Compared -> Vec<(VolumeId, ComparisonSummary)>, RPC_MS_MAX, Again;
+    Compared -> Vec<(VolumeId, ReplicaComparisonSummary)>, RPC_MS_MAX, Again;
     /// The node's guests that are stalled, or have unsaved firmware variables or disconnected NICs, with the reasons.
     Troubles -> GuestProblems, RPC_MS_MAX, Again;
     /// Estimates a VM's lockstep overhead with the given secondary.
@@ -118,7 +118,7 @@ rpcs! {
     /// Starts comparing the secondary's copy with the guest.
     Compare(vm: VmId) -> Result<(), RemoteError>, RPC_MS_MAX, Again;
     /// Whether such a VM could reach the external network.
-    Reach(spec: VmSpec) -> NetworkReachability, RPC_MS_MAX, Again;
+    Reach(spec: VmSpec) -> VmNetworkWarnings, RPC_MS_MAX, Again;
     /// Sends the cluster's CA key to the given node.
     GiveKey(to: NodeId) -> Result<(), RemoteError>, CHECK_MS_MAX, Again;
     /// Stores the CA key.
@@ -140,9 +140,9 @@ rpcs! {
     /// Preserve the current content of this replica for the snapshot of that moment.
     Pin(volume: VolumeId, replica: ReplicaId, moment: u64) -> Result<(), RemoteError>, PIN_MS_MAX, Again;
     /// Hotplugs a device or, if `false`, unplugs it. Returns the log index of the change.
-    Plug(vm: VmId, device: Device, comes: bool) -> Result<u64, ApiError>, PLUG_MS_MAX, Never;
+    Plug(vm: VmId, device: HotpluggableDevice, comes: bool) -> Result<u64, ApiError>, PLUG_MS_MAX, Never;
     /// Ejects an ISO even if the guest has locked the tray. Returns the log index of the change.
-    Eject(vm: VmId, disc: Device) -> Result<u64, ApiError>, PLUG_MS_MAX, Never;
+    Eject(vm: VmId, disc: HotpluggableDevice) -> Result<u64, ApiError>, PLUG_MS_MAX, Never;
     /// Whether the node has retained memory of this VM and, if so, can reach its owner.
     Remnant(vm: VmId) -> Option<bool>, RPC_MS_MAX, Again;
     /// Injects a fault if it commits. Responds just before it takes effect.
@@ -264,7 +264,7 @@ pub(crate) struct SnapshotOutcome {
 #[serde(default)]
 pub(crate) struct LiveVolume {
     /// Its replicas.
-    pub(crate) replicas: Vec<LiveReplica>,
+    pub(crate) replicas: Vec<LiveReplicaStatus>,
     /// Number of in-flight requests.
     pub(crate) open: u64,
     /// The reason why the last request failed, until one succeeds.
@@ -274,7 +274,7 @@ pub(crate) struct LiveVolume {
 /// The state of a replica, as seen by the node that uses the volume.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct LiveReplica {
+pub(crate) struct LiveReplicaStatus {
     pub(crate) id: u64,
     pub(crate) sound: bool,
     pub(crate) reached: bool,

@@ -4,27 +4,27 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use pollux_agent::NetworkReachability;
+use pollux_agent::VmNetworkWarnings;
 use pollux_api::{ApiError, ErrorCode, FaultView, VerificationView};
 use pollux_http::caller;
-use pollux_link::{CallError, PeerAddress, TrafficClass};
+use pollux_link::{PeerAddress, RpcCallError, TrafficClass};
 use pollux_replication::ConsoleLog;
 use pollux_state::{
+    feature_level::UPLINK_CHECK_SINCE,
     id::{NodeId, PoolId, VmId, VolumeId},
-    level::UPLINK_CHECK_SINCE,
-    vm::{Device, VmSpec},
+    vm::{HotpluggableDevice, VmSpec},
 };
 use pollux_wire::{
-    fault::RemoteError,
-    limits::SizeLimit,
-    method::{FORWARD, FORWARD_FOR},
-    record,
+    cbor_record,
+    limits::EncodedSizeLimit,
+    rpc_error_codes::RemoteError,
+    rpc_method_numbers::{FORWARD, FORWARD_FOR},
 };
 use tokio::time::Instant;
 
 use crate::{
     daemon::Daemon,
-    peers::rpc::{FaultRequest, HotplugAction, RetryPolicy, Rpc, RpcRequest, SnapshotOutcome, SnapshotRequest, ask},
+    peers::rpc::{FaultRequest, HotplugAction, Rpc, RpcRequest, RpcRetryPolicy, SnapshotOutcome, SnapshotRequest, ask},
 };
 
 /// The failure of an RPC to the node that runs a VM.
@@ -57,16 +57,16 @@ pub(crate) async fn query_owner<T, Q: Rpc<Response = Result<T, RemoteError>>>(
 /// Fetches a guest's console output from `node`, starting at offset `from`.
 pub(crate) async fn console_log(daemon: &Daemon, node: NodeId, vm: VmId, from: u64) -> Option<ConsoleLog> {
     let body = try_send(daemon, node, ask::Log(vm, from).into_request()).await?;
-    let (start, bytes): <ask::Log as Rpc>::Response = record::decode(&body, SizeLimit::Control).ok()?;
+    let (start, bytes): <ask::Log as Rpc>::Response = cbor_record::decode(&body, EncodedSizeLimit::Control).ok()?;
     // Reject a response whose end offset overflows.
     start.checked_add(bytes.len() as u64)?;
     Some(ConsoleLog { start, bytes })
 }
 
 /// Asks `node` whether such a VM could reach the external network. A node that cannot tell reports no problems.
-pub(crate) async fn check_uplinks(daemon: &Daemon, node: NodeId, spec: &VmSpec) -> NetworkReachability {
+pub(crate) async fn check_uplinks(daemon: &Daemon, node: NodeId, spec: &VmSpec) -> VmNetworkWarnings {
     if spec.nics.is_empty() || daemon.applied().level < UPLINK_CHECK_SINCE {
-        return NetworkReachability::default();
+        return VmNetworkWarnings::default();
     }
     query(daemon, node, ask::Reach(spec.clone())).await.unwrap_or_default()
 }
@@ -180,7 +180,7 @@ pub(crate) async fn hotplug(
     daemon: &Daemon,
     node: NodeId,
     vm: VmId,
-    device: Device,
+    device: HotpluggableDevice,
     action: HotplugAction,
 ) -> Result<u64, ApiError> {
     let hints = RpcErrorHints {
@@ -252,8 +252,8 @@ async fn send(daemon: &Daemon, node: NodeId, request: RpcRequest) -> Result<Byte
         let to = PeerAddress { node, address };
         // Users exist only if all daemons support `FORWARD_FOR`.
         let (method, body) = match caller::current() {
-            None => (FORWARD, record::encode(&request, SizeLimit::Control)),
-            Some(user) => (FORWARD_FOR, record::encode(&(user, request), SizeLimit::Control)),
+            None => (FORWARD, cbor_record::encode(&request, EncodedSizeLimit::Control)),
+            Some(user) => (FORWARD_FOR, cbor_record::encode(&(user, request), EncodedSizeLimit::Control)),
         };
         let body = body.map_err(|error| RpcTransportError::NotSent(error.to_string()))?;
         let (body, until) = (Bytes::from(body), Instant::now() + deadline);
@@ -263,8 +263,10 @@ async fn send(daemon: &Daemon, node: NodeId, request: RpcRequest) -> Result<Byte
         };
         // The first attempt may use a stale connection to a daemon that has restarted.
         let result = match call().await {
-            Err(CallError::NotSent { .. }) if Instant::now() < until => call().await,
-            Err(CallError::Unknown { .. }) if Instant::now() < until && repeat == RetryPolicy::Again => call().await,
+            Err(RpcCallError::NotSent { .. }) if Instant::now() < until => call().await,
+            Err(RpcCallError::Unknown { .. }) if Instant::now() < until && repeat == RpcRetryPolicy::Again => {
+                call().await
+            }
             result => result,
         };
         result.map_err(|error| {

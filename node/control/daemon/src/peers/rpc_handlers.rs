@@ -4,27 +4,27 @@ use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use pollux_agent::{NetworkReachability, VmError};
+use pollux_agent::{VmNetworkWarnings, VmRequestError};
 use pollux_api::UserView;
 use pollux_http::caller;
 use pollux_link::{PeerAddress, PeerRole, RpcFault};
 use pollux_pools::NodeStorage;
-use pollux_raft::ReadError;
-use pollux_replication::{ConsoleLog, forecast::EpochForecast};
+use pollux_raft::LinearizableReadError;
+use pollux_replication::{ConsoleLog, lockstep_forecast::EpochForecast};
 use pollux_state::id::{NodeId, VmId, VolumeId};
-use pollux_vm::convergence::MigrationSample;
+use pollux_vm::convergence::MigrationForecastSample;
 use pollux_wire::{
-    fault::{self, RemoteError},
-    limits::SizeLimit,
-    method::FORWARD_FOR,
-    record,
+    cbor_record,
+    limits::EncodedSizeLimit,
+    rpc_error_codes::{self, RemoteError},
+    rpc_method_numbers::FORWARD_FOR,
 };
 
 use crate::{
     access::https_ca,
     chaos,
     daemon::Daemon,
-    nodes::ca_key,
+    nodes::ca_key_replication,
     peers::rpc::{GuestProblems, HotplugAction, Rpc, RpcRequest, VmRuntimeStatus, ask},
     snapshots, storage, views,
     vms::{hotplug, retained_memory},
@@ -40,15 +40,15 @@ const OUTPUT_HELD: &str = "it has lost its secondary, and its output is held unt
 
 /// The failure of an RPC on the node that handles it.
 #[derive(Debug, thiserror::Error)]
-enum HandlerError {
+enum RpcHandlerError {
     #[error("the daemon is starting")]
     Starting,
     #[error("{0} is not in the cluster")]
     UnknownNode(NodeId),
     #[error("its node cannot confirm the new size: {0}")]
-    SizeUnconfirmed(#[source] ReadError),
+    SizeUnconfirmed(#[source] LinearizableReadError),
     #[error(transparent)]
-    Vm(#[from] VmError),
+    Vm(#[from] VmRequestError),
 }
 
 /// Handles an RPC from a peer whose certificate has `role`.
@@ -59,21 +59,20 @@ pub(crate) async fn handle_peer_rpc(
     body: &[u8],
 ) -> Result<Bytes, RpcFault> {
     let read = match method {
-        FORWARD_FOR => {
-            record::decode::<(UserView, RpcRequest)>(body, SizeLimit::Control).map(|(user, it)| (Some(user), it))
-        }
-        _ => record::decode(body, SizeLimit::Control).map(|rpc| (None, rpc)),
+        FORWARD_FOR => cbor_record::decode::<(UserView, RpcRequest)>(body, EncodedSizeLimit::Control)
+            .map(|(user, it)| (Some(user), it)),
+        _ => cbor_record::decode(body, EncodedSizeLimit::Control).map(|rpc| (None, rpc)),
     };
-    let (user, rpc) = read.map_err(|error| RpcFault { code: fault::MALFORMED, text: error.to_string() })?;
+    let (user, rpc) = read.map_err(|error| RpcFault { code: rpc_error_codes::MALFORMED, text: error.to_string() })?;
     // A witness that is the leader queries hosts about VMs, but must not access the CA key.
     if role != PeerRole::Member
         && matches!(rpc, RpcRequest::GiveKey(_) | RpcRequest::TakeKey(_) | RpcRequest::SignPort(_))
     {
-        return Err(RpcFault::new(fault::ROLE, "only members may ask for the cluster's CA key"));
+        return Err(RpcFault::new(rpc_error_codes::ROLE, "only members may ask for the cluster's CA key"));
     }
     caller::run_as(user, handle_rpc(daemon, rpc))
         .await
-        .map_err(|RemoteError(text)| RpcFault { code: fault::INTERNAL, text })
+        .map_err(|RemoteError(text)| RpcFault { code: rpc_error_codes::INTERNAL, text })
 }
 
 /// Handles an RPC without checking the caller.
@@ -86,7 +85,7 @@ async fn dispatch(daemon: &Daemon, rpc: RpcRequest) -> Result<Bytes, RemoteError
         RpcRequest::Doing(vm) => json::<ask::Doing>(&local_vm_status(daemon, vm)),
         RpcRequest::Log(vm, from) => {
             let ConsoleLog { start, bytes } = daemon.vms().and_then(|vms| vms.log(vm)).unwrap_or_default().since(from);
-            for_peer(record::encode(&(start, bytes), SizeLimit::Control))
+            for_peer(cbor_record::encode(&(start, bytes), EncodedSizeLimit::Control))
         }
         RpcRequest::Refused => {
             let refused = daemon.endpoint.counters().refusals();
@@ -111,9 +110,11 @@ async fn dispatch(daemon: &Daemon, rpc: RpcRequest) -> Result<Bytes, RemoteError
             json::<ask::Rehearse>(&for_peer(handle_lockstep_forecast(daemon, vm, to).await))
         }
         RpcRequest::FailOver(vm, hard) => json::<ask::FailOver>(&for_peer(handle_failover(daemon, vm, hard).await)),
-        RpcRequest::Reach(spec) => json::<ask::Reach>(&NetworkReachability::check(&spec).await),
+        RpcRequest::Reach(spec) => json::<ask::Reach>(&VmNetworkWarnings::check(&spec).await),
         RpcRequest::Compare(vm) => json::<ask::Compare>(&for_peer(handle_compare(daemon, vm).await)),
-        RpcRequest::GiveKey(to) => json::<ask::GiveKey>(&for_peer(Box::pin(ca_key::send_key(daemon, to)).await)),
+        RpcRequest::GiveKey(to) => {
+            json::<ask::GiveKey>(&for_peer(Box::pin(ca_key_replication::send_key(daemon, to)).await))
+        }
         RpcRequest::Grow(vm, volume) => json::<ask::Grow>(&for_peer(handle_grow(daemon, vm, volume).await)),
         RpcRequest::Plug(vm, device, add) => {
             let action = if add { HotplugAction::Add } else { HotplugAction::Remove };
@@ -123,7 +124,8 @@ async fn dispatch(daemon: &Daemon, rpc: RpcRequest) -> Result<Bytes, RemoteError
             json::<ask::Eject>(&hotplug::hotplug_local(daemon, vm, iso, HotplugAction::ForceEject).await)
         }
         RpcRequest::Pin(volume, replica, moment) => {
-            let pinned = for_peer(daemon.volumes().ok_or(HandlerError::Starting))?.pin(volume, replica, moment).await;
+            let pinned =
+                for_peer(daemon.volumes().ok_or(RpcHandlerError::Starting))?.pin(volume, replica, moment).await;
             json::<ask::Pin>(&for_peer(pinned))
         }
         RpcRequest::Snapshot(taking) => json::<ask::Snapshot>(&snapshots::take(daemon, taking).await),
@@ -135,7 +137,7 @@ async fn dispatch(daemon: &Daemon, rpc: RpcRequest) -> Result<Bytes, RemoteError
         RpcRequest::Port => json::<ask::Port>(&daemon.port.lock()),
         RpcRequest::Usage => json::<ask::Usage>(&daemon.usage_history.lock().latest()),
         RpcRequest::Past(vm) => json::<ask::Past>(&daemon.usage_history.lock().series(vm)),
-        RpcRequest::TakeKey(key) => json::<ask::TakeKey>(&for_peer(ca_key::store_key(daemon, &key))),
+        RpcRequest::TakeKey(key) => json::<ask::TakeKey>(&for_peer(ca_key_replication::store_key(daemon, &key))),
     };
     response.map(Bytes::from)
 }
@@ -221,33 +223,33 @@ pub(crate) fn disk_errors(daemon: &Daemon, vm: VmId) -> Option<String> {
 }
 
 /// Samples a local guest's writes and the link to `to`, for a migration forecast.
-async fn handle_sample(daemon: &Daemon, vm: VmId, to: NodeId) -> Result<MigrationSample, HandlerError> {
-    Ok(daemon.vms().ok_or(HandlerError::Starting)?.sample(vm, &peer_address(daemon, to)?).await?)
+async fn handle_sample(daemon: &Daemon, vm: VmId, to: NodeId) -> Result<MigrationForecastSample, RpcHandlerError> {
+    Ok(daemon.vms().ok_or(RpcHandlerError::Starting)?.sample(vm, &peer_address(daemon, to)?).await?)
 }
 
 /// Estimates the lockstep overhead of a local VM with `to` as its secondary.
-async fn handle_lockstep_forecast(daemon: &Daemon, vm: VmId, to: NodeId) -> Result<EpochForecast, HandlerError> {
-    Ok(daemon.vms().ok_or(HandlerError::Starting)?.forecast_lockstep(vm, &peer_address(daemon, to)?).await?)
+async fn handle_lockstep_forecast(daemon: &Daemon, vm: VmId, to: NodeId) -> Result<EpochForecast, RpcHandlerError> {
+    Ok(daemon.vms().ok_or(RpcHandlerError::Starting)?.forecast_lockstep(vm, &peer_address(daemon, to)?).await?)
 }
 
-async fn handle_failover(daemon: &Daemon, vm: VmId, hard: bool) -> Result<(), HandlerError> {
-    Ok(daemon.vms().ok_or(HandlerError::Starting)?.fail_over(vm, hard).await?)
+async fn handle_failover(daemon: &Daemon, vm: VmId, hard: bool) -> Result<(), RpcHandlerError> {
+    Ok(daemon.vms().ok_or(RpcHandlerError::Starting)?.fail_over(vm, hard).await?)
 }
 
-async fn handle_grow(daemon: &Daemon, vm: VmId, volume: VolumeId) -> Result<(), HandlerError> {
+async fn handle_grow(daemon: &Daemon, vm: VmId, volume: VolumeId) -> Result<(), RpcHandlerError> {
     // The caller has seen the new size committed, but this node may lag.
     let current = daemon.consensus.linearizable(Duration::from_millis(READ_TIMEOUT_MS)).await;
-    current.map_err(HandlerError::SizeUnconfirmed)?;
-    Ok(daemon.vms().ok_or(HandlerError::Starting)?.grow_disk(vm, volume).await?)
+    current.map_err(RpcHandlerError::SizeUnconfirmed)?;
+    Ok(daemon.vms().ok_or(RpcHandlerError::Starting)?.grow_disk(vm, volume).await?)
 }
 
-async fn handle_compare(daemon: &Daemon, vm: VmId) -> Result<(), HandlerError> {
-    Ok(daemon.vms().ok_or(HandlerError::Starting)?.compare(vm).await?)
+async fn handle_compare(daemon: &Daemon, vm: VmId) -> Result<(), RpcHandlerError> {
+    Ok(daemon.vms().ok_or(RpcHandlerError::Starting)?.compare(vm).await?)
 }
 
-fn peer_address(daemon: &Daemon, node: NodeId) -> Result<PeerAddress, HandlerError> {
+fn peer_address(daemon: &Daemon, node: NodeId) -> Result<PeerAddress, RpcHandlerError> {
     let address = daemon.applied().nodes.get(&node).map(|node| node.address);
-    Ok(PeerAddress { node, address: address.ok_or(HandlerError::UnknownNode(node))? })
+    Ok(PeerAddress { node, address: address.ok_or(RpcHandlerError::UnknownNode(node))? })
 }
 
 fn json<Q: Rpc>(response: &Q::Response) -> Result<Vec<u8>, RemoteError> {

@@ -19,15 +19,15 @@ use pollux_http::caller::with_caller;
 use pollux_pools::{HeldVolume, NodeStorage};
 use pollux_state::{
     ClusterState, Outcome, VolumeCommand,
-    frozen::is_pool_full,
+    feature_level::BACKGROUND_CLONES_SINCE,
+    frozen_reason_texts::is_pool_full,
     id::{Generation, ReplicaId, VolumeId},
-    level::BACKGROUND_CLONES_SINCE,
-    volume::{HoldPurpose, Volume},
+    volume::{Volume, VolumeHoldPurpose},
 };
 use tokio::time::Instant;
 
 use crate::{
-    api::{hold_error, propose, starting_error},
+    api_helpers::{hold_error, propose, starting_error},
     daemon::Daemon,
     peers::{
         rpc::{SnapshotOutcome, SnapshotRequest, ask},
@@ -113,7 +113,7 @@ async fn resume(pause: Option<QuiesceGuard>, taken: &mut SnapshotOutcome) -> Res
 async fn hold(volumes: &NodeStorage, ids: &[VolumeId]) -> Result<Vec<HeldVolume>, ApiError> {
     let mut held = Vec::new();
     for id in ids {
-        match volumes.hold(*id, HoldPurpose::Snapshot).await {
+        match volumes.hold(*id, VolumeHoldPurpose::Snapshot).await {
             Ok(volume) => held.push(volume),
             Err(reason) => {
                 release(held).await;

@@ -7,7 +7,7 @@ use pollux_volume::VolumeStatus;
 
 use crate::{
     daemon::Daemon,
-    peers::rpc::{LiveReplica, LiveVolume},
+    peers::rpc::{LiveReplicaStatus, LiveVolume},
 };
 
 /// The state of a volume that this node uses.
@@ -23,7 +23,7 @@ pub(super) fn copy_progress<'a>(reports: impl Iterator<Item = &'a LiveVolume>, r
 
 impl From<VolumeStatus> for LiveVolume {
     fn from(status: VolumeStatus) -> Self {
-        let replicas = status.replicas.into_iter().map(|it| LiveReplica {
+        let replicas = status.replicas.into_iter().map(|it| LiveReplicaStatus {
             id: it.id.0,
             sound: it.healthy,
             reached: it.reachable,

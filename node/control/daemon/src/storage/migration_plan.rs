@@ -7,7 +7,7 @@ use pollux_pools::PoolUsage;
 use pollux_state::{
     ClusterState,
     id::{NodeId, PoolId, ReplicaId},
-    operation::AccompanyingVolume,
+    operation::VolumeMigratingWithVm,
     vm::Vm,
     volume::Volume,
 };
@@ -28,7 +28,7 @@ enum TargetPoolError {
 
 /// The user's options for the volumes of a migrating VM.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct StorageOptions {
+pub(crate) struct StorageMigrationOptions {
     pub(crate) storage: Storage,
     /// The pool at the target.
     pub(crate) pool: Option<String>,
@@ -36,15 +36,15 @@ pub(crate) struct StorageOptions {
 
 /// The effects of a migration on a VM's volumes.
 #[derive(Debug, Default)]
-pub(crate) struct StoragePlan {
-    pub(crate) migrations: Vec<AccompanyingVolume>,
+pub(crate) struct StorageMigrationPlan {
+    pub(crate) migrations: Vec<VolumeMigratingWithVm>,
     pub(crate) disks: Vec<DiskMoveView>,
     pub(crate) blockers: Vec<Obstacle>,
 }
 
 /// The effect on one volume.
 #[derive(Debug, PartialEq, Eq)]
-enum VolumeAction {
+enum VolumeMigrationAction {
     /// It is in sync at the target, in this pool.
     AlreadyAtTarget(PoolId),
     /// The target uses it over the network.
@@ -59,8 +59,8 @@ pub(crate) async fn plan(
     state: &ClusterState,
     vm: &Vm,
     to: NodeId,
-    options: &StorageOptions,
-) -> StoragePlan {
+    options: &StorageMigrationOptions,
+) -> StorageMigrationPlan {
     let source = vm.phase.owner().map_or(vm.home, |owner| owner.node);
     plan_volumes(daemon, state, volumes(state, vm).collect(), (source, to), options).await
 }
@@ -73,10 +73,16 @@ pub(crate) async fn plan_for_secondary(
     vm: &Vm,
     from: NodeId,
     to: NodeId,
-) -> StoragePlan {
+) -> StorageMigrationPlan {
     let lacks = |it: &&Volume| it.replicas.keys().all(|id| state.node_of_replica(it, *id) != Some(to));
-    plan_volumes(daemon, state, volumes(state, vm).filter(lacks).collect(), (from, to), &StorageOptions::default())
-        .await
+    plan_volumes(
+        daemon,
+        state,
+        volumes(state, vm).filter(lacks).collect(),
+        (from, to),
+        &StorageMigrationOptions::default(),
+    )
+    .await
 }
 
 fn volumes<'a>(state: &'a ClusterState, vm: &'a Vm) -> impl Iterator<Item = &'a Volume> {
@@ -88,18 +94,18 @@ async fn plan_volumes(
     state: &ClusterState,
     volumes: Vec<&Volume>,
     (source, to): (NodeId, NodeId),
-    options: &StorageOptions,
-) -> StoragePlan {
-    let mut plan = StoragePlan::default();
+    options: &StorageMigrationOptions,
+) -> StorageMigrationPlan {
+    let mut plan = StorageMigrationPlan::default();
     for it in volumes {
         let place = |pool: PoolId| Some(state.pool_location(pool));
         let mut view = DiskMoveView { volume: it.name.clone(), from: None, to: None, copy_bytes: None };
         match choose_action(state, it, source, to, options) {
-            Ok(VolumeAction::AlreadyAtTarget(pool)) => view.to = place(pool),
-            Ok(VolumeAction::Remote) => {}
-            Ok(VolumeAction::Migrate(from, pool)) => {
+            Ok(VolumeMigrationAction::AlreadyAtTarget(pool)) => view.to = place(pool),
+            Ok(VolumeMigrationAction::Remote) => {}
+            Ok(VolumeMigrationAction::Migrate(from, pool)) => {
                 (view.from, view.to) = (Some(state.replica_location(it, from)), place(pool));
-                plan.migrations.push(AccompanyingVolume { volume: it.id, from, pool, version: it.version });
+                plan.migrations.push(VolumeMigratingWithVm { volume: it.id, from, pool, version: it.version });
             }
             Err(blocker) => plan.blockers.push(blocker),
         }
@@ -112,13 +118,13 @@ async fn plan_volumes(
 }
 
 /// The space of the pools on the target, and on the nodes with the replicas that would be read.
-async fn usage(daemon: &Daemon, state: &ClusterState, to: NodeId, along: &[AccompanyingVolume]) -> Vec<PoolUsage> {
+async fn usage(daemon: &Daemon, state: &ClusterState, to: NodeId, along: &[VolumeMigratingWithVm]) -> Vec<PoolUsage> {
     let copied = along.iter().filter_map(|it| state.volumes.get(&it.volume));
     let nodes = copied.filter_map(|it| state.node_of_replica(it, it.authority)).chain([to]).collect();
     usage_on(daemon, &nodes).await
 }
 
-impl StoragePlan {
+impl StorageMigrationPlan {
     /// Determines the amount of data to copy, and checks the free space for it.
     fn check_space(&mut self, state: &ClusterState, usage: &[PoolUsage]) {
         let spaces = || usage.iter().filter_map(|usage| Some((usage.pool, usage.space.as_ref().ok()?)));
@@ -162,14 +168,14 @@ fn choose_action(
     it: &Volume,
     from: NodeId,
     to: NodeId,
-    options: &StorageOptions,
-) -> Result<VolumeAction, Obstacle> {
+    options: &StorageMigrationOptions,
+) -> Result<VolumeMigrationAction, Obstacle> {
     let (name, on) =
         (&it.name, |node: NodeId| it.replicas.keys().find(|id| state.node_of_replica(it, **id) == Some(node)));
     let (target, source) = (state.name_of(to).unwrap_or("the target"), state.name_of(from).unwrap_or("the source"));
     let blocker = |reason: String| Obstacle::new("storage", reason);
     if options.storage == Storage::FromAfar {
-        return Ok(VolumeAction::Remote);
+        return Ok(VolumeMigrationAction::Remote);
     }
     let there: Vec<ReplicaId> =
         it.replicas.keys().copied().filter(|id| state.node_of_replica(it, *id) == Some(to)).collect();
@@ -185,7 +191,7 @@ fn choose_action(
         return it
             .replicas
             .get(in_sync)
-            .map(|it| VolumeAction::AlreadyAtTarget(it.pool))
+            .map(|it| VolumeMigrationAction::AlreadyAtTarget(it.pool))
             .ok_or_else(|| blocker(format!("{in_sync} is gone")));
     }
     if let Some(behind) = there.first().map(|id| state.replica_location(it, *id)) {
@@ -208,7 +214,7 @@ fn choose_action(
     }
     let replaced = on(from).copied().unwrap_or(it.authority);
     let like = it.replicas.get(&replaced).and_then(|it| state.pools.get(&it.pool)).map(|pool| pool.name.as_str());
-    pool(state, to, options.pool.as_deref(), like).map(|pool| VolumeAction::Migrate(replaced, pool)).map_err(|reason| {
+    pool(state, to, options.pool.as_deref(), like).map(|pool| VolumeMigrationAction::Migrate(replaced, pool)).map_err(|reason| {
         blocker(format!("volume {name} has no replica on {target}, and none can be created there: {reason}; or use it over the network with --from-afar"))
     })
 }
@@ -270,38 +276,41 @@ mod tests {
         state
     }
 
-    fn options_with(storage: Storage) -> StorageOptions {
-        StorageOptions { storage, pool: None }
+    fn options_with(storage: Storage) -> StorageMigrationOptions {
+        StorageMigrationOptions { storage, pool: None }
     }
 
     /// From n1 to n3.
-    fn action_for(it: &Volume, options: &StorageOptions) -> Result<VolumeAction, Obstacle> {
+    fn action_for(it: &Volume, options: &StorageMigrationOptions) -> Result<VolumeMigrationAction, Obstacle> {
         choose_action(&cluster(), it, N1, N3, options)
     }
 
     #[test]
     fn only_volumes_missing_at_the_target_migrate() {
         let auto = options_with(Storage::Auto);
-        assert_eq!(action_for(&volume(&[1, 3], &[1, 3]), &auto), Ok(VolumeAction::AlreadyAtTarget(PoolId(3))));
+        assert_eq!(action_for(&volume(&[1, 3], &[1, 3]), &auto), Ok(VolumeMigrationAction::AlreadyAtTarget(PoolId(3))));
         let fast = PoolId(3);
         assert_eq!(
             action_for(&volume(&[1, 2], &[2, 1]), &auto),
-            Ok(VolumeAction::Migrate(ReplicaId(1), fast)),
+            Ok(VolumeMigrationAction::Migrate(ReplicaId(1), fast)),
             "the source's replica migrates"
         );
         assert_eq!(
             action_for(&volume(&[2], &[2]), &auto),
-            Ok(VolumeAction::Migrate(ReplicaId(2), fast)),
+            Ok(VolumeMigrationAction::Migrate(ReplicaId(2), fast)),
             "or else the authority"
         );
-        let slow = StorageOptions { pool: Some("slow".into()), ..auto };
-        assert_eq!(action_for(&volume(&[1], &[1]), &slow), Ok(VolumeAction::Migrate(ReplicaId(1), PoolId(4))));
-        assert_eq!(action_for(&volume(&[1], &[1]), &options_with(Storage::FromAfar)), Ok(VolumeAction::Remote));
+        let slow = StorageMigrationOptions { pool: Some("slow".into()), ..auto };
+        assert_eq!(action_for(&volume(&[1], &[1]), &slow), Ok(VolumeMigrationAction::Migrate(ReplicaId(1), PoolId(4))));
+        assert_eq!(
+            action_for(&volume(&[1], &[1]), &options_with(Storage::FromAfar)),
+            Ok(VolumeMigrationAction::Remote)
+        );
     }
 
     #[test]
     fn blockers_come_with_advice() {
-        let assert_blocked = |it: &Volume, options: &StorageOptions, words: &[&str]| {
+        let assert_blocked = |it: &Volume, options: &StorageMigrationOptions, words: &[&str]| {
             let reason = action_for(it, options).expect_err("it is blocked").what;
             assert!(words.iter().all(|word| reason.contains(word)), "{reason} says {words:?}");
         };
@@ -320,24 +329,26 @@ mod tests {
             &options_with(Storage::With),
             &["n1:fast would stay on n1", "--with-storage"],
         );
-        let other = StorageOptions { pool: Some("huge".into()), ..StorageOptions::default() };
+        let other = StorageMigrationOptions { pool: Some("huge".into()), ..StorageMigrationOptions::default() };
         assert_blocked(&volume(&[1], &[1]), &other, &["no pool huge", "fast, slow"]);
         let moving = StorageMigration { op: OpId([7; 16]), from: ReplicaId(1), to: ReplicaId(2), kept: None };
         assert_blocked(
             &Volume { moving: Some(moving), ..volume(&[1, 2], &[1]) },
-            &StorageOptions::default(),
+            &StorageMigrationOptions::default(),
             &["cancel it"],
         );
 
         let mut state = cluster();
         state.pools.retain(|_, pool| pool.node != N3);
-        let reason =
-            choose_action(&state, &volume(&[1], &[1]), N1, N3, &StorageOptions::default()).expect_err("no pool").what;
+        let reason = choose_action(&state, &volume(&[1], &[1]), N1, N3, &StorageMigrationOptions::default())
+            .expect_err("no pool")
+            .what;
         assert!(reason.contains("pollux pool add n3:NAME"), "{reason}");
         let mut state = cluster();
         state.pools.get_mut(&PoolId(3)).expect("there").name = "quick".into();
-        let reason =
-            choose_action(&state, &volume(&[1], &[1]), N1, N3, &StorageOptions::default()).expect_err("two pools").what;
+        let reason = choose_action(&state, &volume(&[1], &[1]), N1, N3, &StorageMigrationOptions::default())
+            .expect_err("two pools")
+            .what;
         assert!(reason.contains("quick, slow; choose one with --pool"), "{reason}");
     }
 
@@ -362,9 +373,9 @@ mod tests {
         };
         let planned = |usage: &[PoolUsage]| {
             let migrations =
-                vec![AccompanyingVolume { volume: VolumeId(1), from: ReplicaId(1), pool: PoolId(3), version: 1 }];
+                vec![VolumeMigratingWithVm { volume: VolumeId(1), from: ReplicaId(1), pool: PoolId(3), version: 1 }];
             let view = DiskMoveView { volume: "data".into(), from: None, to: None, copy_bytes: None };
-            let mut plan = StoragePlan { migrations, disks: vec![view], blockers: Vec::new() };
+            let mut plan = StorageMigrationPlan { migrations, disks: vec![view], blockers: Vec::new() };
             plan.check_space(&state, usage);
             plan
         };

@@ -3,16 +3,16 @@
 //! Decisions are in the applied state. Node-local information is fetched on demand: free space from the pool's node
 //! ([`pools`]), and replica status from the node that uses the volume.
 
-mod capacity;
-mod collector;
-mod data_loss;
+mod abandon_lost_data;
+mod guest_resize_notification;
 mod live_status;
+mod low_space_warnings;
+mod metrics_collector;
 mod migration_plan;
 pub(crate) mod nvram;
 mod pools;
 mod problems;
 mod provisioning;
-mod resize;
 mod scrub_results;
 mod transfers;
 mod verify;
@@ -32,13 +32,13 @@ use pollux_http::{Cluster as _, Storage};
 use pollux_state::{
     ClusterState, Command, VolumeCommand,
     id::{Generation, NodeId, OpId, PoolId, ReplicaId},
-    vm::Device,
+    vm::HotpluggableDevice,
     volume::{Pool, StorageMigrationStage, Volume},
 };
 
 use crate::{
-    api::{Api, DownNodes, down_nodes},
-    lookup::{find_node, find_vm, not_found},
+    api_helpers::{Api, DownNodes, down_nodes},
+    name_lookup::{find_node, find_vm, not_found},
     peers::{
         rpc::{HotplugAction, ask},
         rpc_client,
@@ -46,16 +46,16 @@ use crate::{
     vms::hotplug,
 };
 
-pub(crate) use capacity::{SpaceByPool, capacity_problems};
-pub(crate) use collector::collect_metrics;
-pub(crate) use data_loss::{DataLossPlan, DataLossStep, only_on, plan_data_loss};
+pub(crate) use abandon_lost_data::{DataLossPlan, DataLossStep, only_on, plan_data_loss};
 pub(crate) use live_status::local_volume_status;
-pub(crate) use migration_plan::{StorageOptions, plan, plan_for_secondary};
+pub(crate) use low_space_warnings::{SpaceByPool, capacity_problems};
+pub(crate) use metrics_collector::collect_metrics;
+pub(crate) use migration_plan::{StorageMigrationOptions, plan, plan_for_secondary};
 pub(crate) use pools::{add_local_pool, local_usage, usage_on};
 pub(crate) use problems::{volume_problem, volume_problems};
 pub(crate) use provisioning::{discard_volumes, wait_created};
 pub(crate) use scrub_results::scrub_problems;
-pub(crate) use transfers::journal;
+pub(crate) use transfers::vm_creation_journal;
 pub(crate) use verify::{local_verification, start_local_verification};
 
 impl Storage for Api {
@@ -133,10 +133,10 @@ impl Storage for Api {
         pools::check_size(&self.0, &pools, size).await?;
         let id = volume.id;
         self.propose(Command::Volume(VolumeCommand::GrowVolume { volume: id, size })).await?;
-        let is_seen = resize::notify_guest(&self.0, id).await;
+        let is_seen = guest_resize_notification::notify_guest(&self.0, id).await;
         let mut view = self.volume(name).await?;
         if !is_seen {
-            view.trouble.get_or_insert_with(|| resize::PENDING_MESSAGE.to_owned());
+            view.trouble.get_or_insert_with(|| guest_resize_notification::PENDING_MESSAGE.to_owned());
         }
         Ok(view)
     }
@@ -153,7 +153,7 @@ impl Storage for Api {
         }
         let (volume, expect) = (volume.id, volume.generation);
         if hotplug::uses_hotplug(&state, vm) && !request.boot {
-            self.change_device(vm, Device::Disk(volume), HotplugAction::Add).await?;
+            self.change_device(vm, HotpluggableDevice::Disk(volume), HotplugAction::Add).await?;
             return self.volume(name).await;
         }
         self.propose(Command::Volume(VolumeCommand::AttachVolume { vm: vm.id, volume, expect, boot: request.boot }))
@@ -169,7 +169,7 @@ impl Storage for Api {
         })?;
         let (volume, expect) = (volume.id, volume.generation);
         if let Some(vm) = state.vms.get(&vm).filter(|vm| hotplug::uses_hotplug(&state, vm)) {
-            let device = vm.spec.device_of(volume).unwrap_or(Device::Disk(volume));
+            let device = vm.spec.device_of(volume).unwrap_or(HotpluggableDevice::Disk(volume));
             self.change_device(vm, device, HotplugAction::Remove).await?;
             return self.volume(name).await;
         }
@@ -229,7 +229,7 @@ impl Storage for Api {
     }
 
     async fn begin_upload(&self, request: BeginUpload) -> Result<UploadView, ApiError> {
-        crate::api::reject_on_witness(&self.0, "import a file")?;
+        crate::api_helpers::reject_on_witness(&self.0, "import a file")?;
         let daemon = self.0.clone();
         transfers::blocking(move || daemon.uploads.begin(daemon.minter().next_id().to_string(), request)).await?
     }

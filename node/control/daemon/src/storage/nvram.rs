@@ -11,7 +11,7 @@ use pollux_state::{
 };
 
 use super::discard_volumes;
-use crate::api::{Api, DownNodes, dry_run_commands};
+use crate::api_helpers::{Api, DownNodes, dry_run_commands};
 
 /// Size of such a volume, in bytes: the smallest that a volume can have, and twice the size of the variables.
 const NVRAM_VOLUME_BYTES: u64 = 1 << 20;

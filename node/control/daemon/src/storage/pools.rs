@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, path::Path, time::Duration};
 
 use pollux_api::{ApiError, ErrorCode};
-use pollux_disk::PoolError;
+use pollux_disk::PoolDirectoryError;
 use pollux_state::{
     ClusterState, Command, Outcome,
     id::{NodeId, OpId, PoolId},
@@ -12,13 +12,13 @@ use pollux_state::{
 };
 
 use pollux_pools::{PoolDeviceError, PoolOpenError, PoolUsage};
-use pollux_wire::fault::error_chain;
+use pollux_wire::rpc_error_codes::error_chain;
 use tokio::sync::oneshot;
 
 use crate::{
-    api::{propose, refusal_error, starting_error},
+    api_helpers::{propose, refusal_error, starting_error},
     daemon::Daemon,
-    lookup::find_host,
+    name_lookup::find_host,
     peers::{rpc::ask, rpc_client},
 };
 
@@ -145,10 +145,10 @@ fn pool_error(state: &ClusterState, fault: &PoolOpenError) -> ApiError {
     let is_foreign = matches!(fault, PoolOpenError::Taken { cluster, .. } if !is_ours(cluster));
     let message = if is_foreign { message } else { state.resolve_ids(&message) };
     match fault {
-        PoolOpenError::Pool(PoolError::NoDirectory { .. }) => ApiError::new(ErrorCode::InvalidPath, message)
+        PoolOpenError::Pool(PoolDirectoryError::NoDirectory { .. }) => ApiError::new(ErrorCode::InvalidPath, message)
             .todo("create the directory on that node; if it has a file system of its own, mount that first"),
         PoolOpenError::InsideMountDir { .. } => ApiError::new(ErrorCode::InvalidPath, message).todo("use another directory, or give the device itself"),
-        PoolOpenError::Pool(PoolError::NoHoles { .. }) => ApiError::new(ErrorCode::HostIncompatible, message),
+        PoolOpenError::Pool(PoolDirectoryError::NoHoles { .. }) => ApiError::new(ErrorCode::HostIncompatible, message),
         PoolOpenError::Taken { name, .. } => ApiError::new(ErrorCode::PoolInUse, message).todo(format!(
             "to take over the pool of a host that is down, with everything in it, add it under its own name, {name}. If that node was removed \
              from the cluster, its replicas were given up: delete `.pollux-pool` and the directories `volume-*` in it, then add it"
@@ -165,6 +165,6 @@ fn pool_error(state: &ClusterState, fault: &PoolOpenError) -> ApiError {
             "check that node's kernel log; `mkfs.xfs` and `blkid` come with the packages xfsprogs and util-linux",
         ),
         PoolOpenError::Opening { .. } => ApiError::new(ErrorCode::PoolUnavailable, message).todo("check that host's disks and its kernel log"),
-        PoolOpenError::Pool(PoolError::Io { .. }) | PoolOpenError::Io { .. } => ApiError::internal(message),
+        PoolOpenError::Pool(PoolDirectoryError::Io { .. }) | PoolOpenError::Io { .. } => ApiError::internal(message),
     }
 }

@@ -5,11 +5,11 @@ use pollux_pools::PoolCapacity;
 use pollux_state::{
     ClusterState,
     id::ReplicaId,
-    volume::{HoldPurpose, Replica, Volume},
+    volume::{Replica, Volume, VolumeHoldPurpose},
 };
 
 use super::{SpaceByPool, views};
-use crate::api::DownNodes;
+use crate::api_helpers::DownNodes;
 
 /// Why a replica is not usable.
 enum ReplicaFault {
@@ -94,7 +94,7 @@ fn faults(state: &ClusterState, volume: &Volume, down: &DownNodes, space: &Space
 /// The problem of an import that ended before the volume was complete.
 fn interrupted_import(state: &ClusterState, volume: &Volume) -> Option<Problem> {
     let is_active =
-        volume.holder.is_some_and(|hold| hold.purpose == HoldPurpose::Import && state.is_current(hold.owner));
+        volume.holder.is_some_and(|hold| hold.purpose == VolumeHoldPurpose::Import && state.is_current(hold.owner));
     if !volume.incomplete || is_active {
         return None;
     }
@@ -221,7 +221,7 @@ pub(super) mod tests {
     fn interrupted_import_is_reported() {
         let (state, volume) = mirrored_volume();
         let owner = Owner { node: NodeId(1), incarnation: Incarnation(4) };
-        let holder = Some(VolumeHold { owner, purpose: HoldPurpose::Import, since: 0 });
+        let holder = Some(VolumeHold { owner, purpose: VolumeHoldPurpose::Import, since: 0 });
         let half = Volume { incomplete: true, holder, ..volume };
         let problem =
             volume_problem(&state, &half, &DownNodes::new(), &SpaceByPool::new()).expect("that incarnation has ended");

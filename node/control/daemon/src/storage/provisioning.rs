@@ -6,7 +6,7 @@ use std::{sync::Arc, time::Duration};
 use pollux_api::ErrorKind;
 use pollux_state::{ClusterState, Command, VolumeCommand, id::VolumeId};
 
-use crate::{api::propose, daemon::Daemon};
+use crate::{api_helpers::propose, daemon::Daemon};
 
 /// Attempts to delete such a volume.
 const DELETE_ATTEMPTS: u32 = 10;

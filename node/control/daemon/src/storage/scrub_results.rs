@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use pollux_api::{ComparedView, DifferingReplica, Problem, ProblemCode};
-use pollux_pools::ComparisonSummary;
+use pollux_pools::ReplicaComparisonSummary;
 use pollux_state::{
     ClusterState,
     id::{ReplicaId, VolumeId},
@@ -11,12 +11,12 @@ use pollux_state::{
 };
 
 use crate::{
-    api::{Api, DownNodes},
+    api_helpers::{Api, DownNodes},
     peers::{rpc::ask, rpc_client},
 };
 
 /// The newest result for each volume.
-pub(crate) type LatestComparisons = BTreeMap<VolumeId, ComparisonSummary>;
+pub(crate) type LatestComparisons = BTreeMap<VolumeId, ReplicaComparisonSummary>;
 
 impl Api {
     /// Asks every node that is not down.
@@ -30,7 +30,7 @@ impl Api {
     }
 }
 
-fn newest(reports: impl Iterator<Item = Vec<(VolumeId, ComparisonSummary)>>) -> LatestComparisons {
+fn newest(reports: impl Iterator<Item = Vec<(VolumeId, ReplicaComparisonSummary)>>) -> LatestComparisons {
     let mut newest = LatestComparisons::new();
     for (volume, compared) in reports.flatten() {
         match newest.get(&volume) {
@@ -42,7 +42,7 @@ fn newest(reports: impl Iterator<Item = Vec<(VolumeId, ComparisonSummary)>>) -> 
 }
 
 /// The API's view of a result, without replicas that no longer exist.
-pub(super) fn view(state: &ClusterState, volume: &Volume, compared: &ComparisonSummary) -> ComparedView {
+pub(super) fn view(state: &ClusterState, volume: &Volume, compared: &ReplicaComparisonSummary) -> ComparedView {
     let there = compared.differs.iter().filter(|it| volume.replicas.contains_key(&ReplicaId(it.replica)));
     ComparedView {
         at: compared.at,
@@ -90,21 +90,23 @@ pub(crate) fn scrub_problems(state: &ClusterState, newest: &LatestComparisons) -
 
 #[cfg(test)]
 mod tests {
-    use pollux_pools::MismatchSummary;
+    use pollux_pools::ReplicaMismatchSummary;
 
     use super::{super::problems::tests::mirrored_volume, *};
 
-    fn compared(at: u64, differs: &[u64]) -> ComparisonSummary {
-        let differs = differs.iter().map(|replica| MismatchSummary { replica: *replica, bytes: 65_536, first: 4_096 });
-        ComparisonSummary { at, by: "scrub".into(), whole: true, left_out: 0, differs: differs.collect() }
+    fn compared(at: u64, differs: &[u64]) -> ReplicaComparisonSummary {
+        let differs =
+            differs.iter().map(|replica| ReplicaMismatchSummary { replica: *replica, bytes: 65_536, first: 4_096 });
+        ReplicaComparisonSummary { at, by: "scrub".into(), whole: true, left_out: 0, differs: differs.collect() }
     }
 
     #[test]
     fn latest_result_per_volume_wins() {
         let (mut state, volume) = mirrored_volume();
         state.volumes.insert(volume.id, volume.clone());
-        let reports =
-            |results: &[ComparisonSummary]| newest(results.iter().map(|result| vec![(volume.id, result.clone())]));
+        let reports = |results: &[ReplicaComparisonSummary]| {
+            newest(results.iter().map(|result| vec![(volume.id, result.clone())]))
+        };
         let problems = scrub_problems(&state, &reports(&[compared(2, &[2]), compared(1, &[])]));
         assert_eq!(problems.len(), 1);
         assert!(problems[0].what.starts_with("volume data: ") && problems[0].todo.contains("--repair"), "{problems:?}");

@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 
 use pollux_api::{ApiError, ByteRange, ErrorCode, VerificationResult, VerificationView, VerifiedReplica};
 use pollux_http::Backend as _;
-use pollux_pools::{VerifyResult, VerifyStep, VolumeVerifyError};
+use pollux_pools::{VolumeVerifyError, VolumeVerifyResult, VolumeVerifyStep};
 use pollux_state::{
     ClusterState,
     id::{OpId, ReplicaId, VolumeId},
@@ -20,9 +20,9 @@ use pollux_volume::{ReplicaComparison, ReplicaMismatch};
 
 use super::find_volume;
 use crate::{
-    api::{Api, reject_on_witness, starting_error},
+    api_helpers::{Api, reject_on_witness, starting_error},
     daemon::Daemon,
-    lookup::find_node,
+    name_lookup::find_node,
     peers::{rpc::ask, rpc_client},
 };
 
@@ -138,16 +138,16 @@ fn initial_view(state: &ClusterState, it: &Volume, op: OpId, daemon: &Daemon, re
 }
 
 /// Updates the progress.
-fn update_progress(view: &mut VerificationView, step: VerifyStep, now: &ReplicaComparison) {
+fn update_progress(view: &mut VerificationView, step: VolumeVerifyStep, now: &ReplicaComparison) {
     match step {
-        VerifyStep::Comparing => "comparing",
-        VerifyStep::ComparingAgain => "comparing-again",
+        VolumeVerifyStep::Comparing => "comparing",
+        VolumeVerifyStep::ComparingAgain => "comparing-again",
     }
     .clone_into(&mut view.phase);
     view.compared_bytes = now.reached;
     view.left_out_bytes = now.skipped_bytes();
     // Differences that the second comparison finds are reported at the end.
-    if step == VerifyStep::Comparing {
+    if step == VolumeVerifyStep::Comparing {
         for replica in &mut view.replicas {
             let found = now.mismatches.get(&ReplicaId(replica.id));
             (replica.differs_bytes, replica.places) = found.map(difference_view).unwrap_or_default();
@@ -161,8 +161,8 @@ fn difference_view(difference: &ReplicaMismatch) -> (u64, Vec<ByteRange>) {
 }
 
 /// Records the result.
-fn conclude(view: &mut VerificationView, verified: &VerifyResult) {
-    let VerifyResult { authority, compared, found, after_repair } = verified;
+fn conclude(view: &mut VerificationView, verified: &VolumeVerifyResult) {
+    let VolumeVerifyResult { authority, compared, found, after_repair } = verified;
     let last = after_repair.as_ref().unwrap_or(found);
     let compared: BTreeSet<u64> = compared.iter().map(|id| id.0).collect();
     for replica in &mut view.replicas {
@@ -220,7 +220,7 @@ mod tests {
     use std::collections::BTreeMap;
 
     use super::*;
-    use crate::jobs::Verifications;
+    use crate::jobs::ReplicaVerifyJobs;
 
     const R1: ReplicaId = ReplicaId(1);
     const R2: ReplicaId = ReplicaId(2);
@@ -269,8 +269,8 @@ mod tests {
 
     fn concluded(found: ReplicaComparison, after_repair: Option<ReplicaComparison>) -> VerificationView {
         let mut view = view(after_repair.is_some());
-        update_progress(&mut view, VerifyStep::Comparing, &found);
-        let verified = VerifyResult { authority: R1, compared: [R1, R2].into(), found, after_repair };
+        update_progress(&mut view, VolumeVerifyStep::Comparing, &found);
+        let verified = VolumeVerifyResult { authority: R1, compared: [R1, R2].into(), found, after_repair };
         conclude(&mut view, &verified);
         view
     }
@@ -307,7 +307,7 @@ mod tests {
 
     #[test]
     fn running_and_retained_verifications_are_bounded() {
-        let kept = Verifications::default();
+        let kept = ReplicaVerifyJobs::default();
         let op = |number: u8| OpId([number; 16]);
         let running: Vec<_> = (0..4).map(|number| kept.register(op(number), view(false)).unwrap()).collect();
         assert!(kept.register(op(9), view(false)).is_err());

@@ -6,16 +6,16 @@ use pollux_api::{
 use pollux_pools::PoolUsage;
 use pollux_state::{
     ClusterState,
-    event::Event,
-    frozen,
+    event::ClusterEvent,
+    frozen_reason_texts,
     id::{NodeId, ReplicaId},
     operation::OperationKind,
     volume::{Pool, Replica, StorageMigrationStage, Volume},
 };
 
 use crate::{
-    api::DownNodes,
-    peers::rpc::{LiveReplica, LiveVolume},
+    api_helpers::DownNodes,
+    peers::rpc::{LiveReplicaStatus, LiveVolume},
 };
 
 /// Shows a pool. `report`: the report of its node; `None`: there is none.
@@ -136,8 +136,8 @@ fn replica(
 
 /// Time at which the replica on that node last left the in-sync set, as far as the cluster's events go back.
 pub(super) fn left_sync_at(state: &ClusterState, volume: &Volume, node: Option<NodeId>) -> Option<u64> {
-    let of_it = |event: &&Event| {
-        event.volume == Some(volume.id) && event.node == node && frozen::is_replica_dropped(&event.text)
+    let of_it = |event: &&ClusterEvent| {
+        event.volume == Some(volume.id) && event.node == node && frozen_reason_texts::is_replica_dropped(&event.text)
     };
     state.events.iter().rev().find(of_it).map(|event| event.at)
 }
@@ -147,7 +147,7 @@ pub(super) fn left_sync_at(state: &ClusterState, volume: &Volume, node: Option<N
 fn replica_state(
     replica: &Replica,
     in_sync: bool,
-    reported: Option<&LiveReplica>,
+    reported: Option<&LiveReplicaStatus>,
     down: Option<String>,
 ) -> (ReplicaState, Option<String>) {
     if let Some(why) = &replica.failed {
@@ -159,7 +159,7 @@ fn replica_state(
     if let Some(reported) = reported {
         let why = reported.why.clone();
         // A replica in a full pool refuses sessions until there is space.
-        let full = why.as_deref().is_some_and(frozen::is_pool_full);
+        let full = why.as_deref().is_some_and(frozen_reason_texts::is_pool_full);
         return match (reported.reached, in_sync && reported.sound) {
             (true, true) => (ReplicaState::Insync, None),
             (true, false) => (ReplicaState::Behind, why),
@@ -200,15 +200,15 @@ mod tests {
         Replica { made: true, ..Replica::pending(pollux_state::id::PoolId(1)) }
     }
 
-    fn live_replica(sound: bool, reached: bool) -> LiveReplica {
-        LiveReplica { id: 1, sound, reached, lacks: 4096, copied: 0, why: Some("it was slow".into()) }
+    fn live_replica(sound: bool, reached: bool) -> LiveReplicaStatus {
+        LiveReplicaStatus { id: 1, sound, reached, lacks: 4096, copied: 0, why: Some("it was slow".into()) }
     }
 
     #[test]
     fn replica_state_prefers_node_then_writer_then_leader() {
         let down = || Some("n2 is down".to_owned());
         let failed = Replica { failed: Some("its log is torn".into()), ..created_replica() };
-        let state = |replica: &Replica, in_sync, reported: Option<&LiveReplica>, down| {
+        let state = |replica: &Replica, in_sync, reported: Option<&LiveReplicaStatus>, down| {
             replica_state(replica, in_sync, reported, down)
         };
 
@@ -235,7 +235,7 @@ mod tests {
             ReplicaState::Unreachable
         );
         let full =
-            LiveReplica { why: Some("the pool is full; the replica waits".into()), ..live_replica(false, false) };
+            LiveReplicaStatus { why: Some("the pool is full; the replica waits".into()), ..live_replica(false, false) };
         assert_eq!(state(&created_replica(), false, Some(&full), None).0, ReplicaState::Behind, "its node answers");
         assert_eq!(state(&created_replica(), true, None, down()).0, ReplicaState::Unreachable, "nobody uses it");
         assert_eq!(state(&created_replica(), true, None, None).0, ReplicaState::Insync);

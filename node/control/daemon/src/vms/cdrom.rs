@@ -1,9 +1,9 @@
 //! API handlers that insert and eject ISOs, through the same hotplug path as disks.
 
 use pollux_api::{ApiError, EjectDisc, ErrorCode, InsertDisc};
-use pollux_state::{ClusterState, limits::CDROM_DRIVES, vm::Device};
+use pollux_state::{ClusterState, limits::CDROM_DRIVES, vm::HotpluggableDevice};
 
-use crate::{api::Api, lookup::find_vm, peers::rpc::HotplugAction, storage::find_volume};
+use crate::{api_helpers::Api, name_lookup::find_vm, peers::rpc::HotplugAction, storage::find_volume};
 
 impl Api {
     pub(crate) async fn insert_cdrom(
@@ -30,7 +30,7 @@ impl Api {
             .vm(name)
             .todo(format!("eject an ISO first: `pollux vm eject {name} VOLUME`")));
         };
-        self.change_device(vm, Device::Disc(volume.id, drive), HotplugAction::Add).await
+        self.change_device(vm, HotpluggableDevice::Disc(volume.id, drive), HotplugAction::Add).await
     }
 
     pub(crate) async fn eject_cdrom(
@@ -40,7 +40,7 @@ impl Api {
         request: EjectDisc,
     ) -> Result<(), ApiError> {
         let (vm, volume) = (find_vm(state, name)?, find_volume(state, &request.volume)?);
-        let Some(iso @ Device::Disc(..)) = vm.spec.device_of(volume.id) else {
+        let Some(iso @ HotpluggableDevice::Disc(..)) = vm.spec.device_of(volume.id) else {
             return Err(ApiError::new(ErrorCode::DeviceNotFound, format!("VM {name} has no ISO {}", volume.name))
                 .vm(name)
                 .volume(&volume.name)

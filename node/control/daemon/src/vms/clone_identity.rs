@@ -9,13 +9,13 @@ use pollux_cloud_init::{
     cidata::{self, DISK_BYTES},
     network_config, user_data,
 };
-use pollux_disk::{DiskError, DiskOp, DiskOutput, ReadSegment, perform};
-use pollux_pools::{HoldError, NodeStorage};
+use pollux_disk::{DiskError, DiskOp, DiskOpOutput, ReadSegment, perform};
+use pollux_pools::{NodeStorage, VolumeHoldError};
 use pollux_state::{
     ClusterState, UnixMs,
     id::{MacAddr, VolumeId},
-    vm::{Phase, StopCause, VmSpec},
-    volume::{HoldPurpose, Volume},
+    vm::{StopCause, VmOwnershipPhase, VmSpec},
+    volume::{Volume, VolumeHoldPurpose},
 };
 use serde_json::{Map, Value, json};
 
@@ -26,7 +26,7 @@ const GENERATIONS_PER_SNAPSHOT: u64 = 2;
 
 /// A failure to rewrite the cloud-init disk of a clone.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum SeedError {
+pub(crate) enum CloudInitRewriteError {
     #[error("the daemon is stopping")]
     Stopping,
     #[error("unexpected result of a read")]
@@ -36,7 +36,7 @@ pub(crate) enum SeedError {
     #[error(transparent)]
     Size(#[from] std::num::TryFromIntError),
     #[error(transparent)]
-    Hold(#[from] HoldError),
+    Hold(#[from] VolumeHoldError),
     #[error(transparent)]
     Disk(#[from] DiskError),
 }
@@ -73,17 +73,21 @@ impl CloneIdentity {
         state: &ClusterState,
         spec: &VmSpec,
         volumes: &NodeStorage,
-    ) -> Result<Option<Vec<String>>, SeedError> {
+    ) -> Result<Option<Vec<String>>, CloudInitRewriteError> {
         let disks = seed_candidates(state, spec);
         let here = volumes.clone();
         let written = volumes.run_detached(Box::pin(async move { self.write(&disks, &here).await })).await;
-        written.unwrap_or(Err(SeedError::Stopping))
+        written.unwrap_or(Err(CloudInitRewriteError::Stopping))
     }
 
-    async fn write(&self, disks: &[VolumeId], volumes: &NodeStorage) -> Result<Option<Vec<String>>, SeedError> {
+    async fn write(
+        &self,
+        disks: &[VolumeId],
+        volumes: &NodeStorage,
+    ) -> Result<Option<Vec<String>>, CloudInitRewriteError> {
         let mut given = None;
         for disk in disks {
-            let mut held = volumes.hold(*disk, HoldPurpose::Import).await?;
+            let mut held = volumes.hold(*disk, VolumeHoldPurpose::Import).await?;
             let written = self.write_to(held.disk()).await;
             let released = held.release(written.is_ok()).await;
             if let Some(left_out) = written? {
@@ -94,11 +98,11 @@ impl CloneIdentity {
         Ok(given)
     }
 
-    async fn write_to(&self, disk: &mut pollux_volume::Volume) -> Result<Option<Vec<String>>, SeedError> {
+    async fn write_to(&self, disk: &mut pollux_volume::Volume) -> Result<Option<Vec<String>>, CloudInitRewriteError> {
         let bytes = u32::try_from(DISK_BYTES)?;
         let read = perform(disk, DiskOp::Read { offset: 0, bytes }).await;
-        let DiskOutput::Read(pieces) = read? else {
-            return Err(SeedError::UnexpectedOutcome);
+        let DiskOpOutput::Read(pieces) = read? else {
+            return Err(CloudInitRewriteError::UnexpectedOutcome);
         };
         let mut content = Vec::with_capacity(DISK_BYTES);
         for piece in pieces {
@@ -110,7 +114,7 @@ impl CloneIdentity {
         let written = self.rewrite_seed(&content)?;
         let Some((content, left_out)) = written else { return Ok(None) };
         let write = DiskOp::Write { offset: 0, data: Bytes::from(content), durable: true };
-        perform(disk, write).await.map(|_| Some(left_out)).map_err(SeedError::Disk)
+        perform(disk, write).await.map(|_| Some(left_out)).map_err(CloudInitRewriteError::Disk)
     }
 
     /// Returns the seed disk with this identity, and the omitted keys. `None`: `vm create --image` did not create this
@@ -152,7 +156,7 @@ pub(crate) fn seed_candidates(state: &ClusterState, spec: &VmSpec) -> Vec<Volume
 /// True if certainly no guest had run the cloud-init configuration when these snapshots were taken: the VM never
 /// started, and an earlier VM booting with the same seed disk would have raised its generation. `phase` is the VM's
 /// current phase.
-pub(crate) fn never_booted(state: &ClusterState, phase: &Phase, snapshots: &[&Volume]) -> bool {
+pub(crate) fn never_booted(state: &ClusterState, phase: &VmOwnershipPhase, snapshots: &[&Volume]) -> bool {
     let is_unused = |part: &&Volume| {
         let Some(taken) = &part.snapshot else { return false };
         let all = state.volumes.values().filter_map(|volume| volume.snapshot.as_ref());
@@ -160,7 +164,7 @@ pub(crate) fn never_booted(state: &ClusterState, phase: &Phase, snapshots: &[&Vo
         taken.generation.0 <= UNUSED_GENERATION + earlier * GENERATIONS_PER_SNAPSHOT
     };
     let mut for_cloud_init = snapshots.iter().filter(|part| part.size == DISK_BYTES as u64);
-    matches!(phase, Phase::Stopped { cause: StopCause::New }) && for_cloud_init.all(is_unused)
+    matches!(phase, VmOwnershipPhase::Stopped { cause: StopCause::New }) && for_cloud_init.all(is_unused)
 }
 
 #[cfg(test)]
@@ -246,7 +250,7 @@ mod tests {
             let taken = Snapshot { of, label: "x".into(), whole: true, generation: Generation(generation), moment: 0 };
             Volume { id: VolumeId(id), size: DISK_BYTES as u64, snapshot: Some(taken), ..volume(&[1], &[1]) }
         };
-        let new = Phase::Stopped { cause: StopCause::New };
+        let new = VmOwnershipPhase::Stopped { cause: StopCause::New };
         let state = |snapshots: &[&Volume]| {
             let volumes = snapshots.iter().map(|it| (it.id, (*it).clone())).collect();
             ClusterState { volumes, ..ClusterState::default() }
@@ -259,7 +263,7 @@ mod tests {
         assert!(never_booted(&state(&[&first, &second]), &new, &[&second]));
         assert!(!never_booted(&state(&[&second]), &new, &[&second]), "the extra generations are unexplained");
 
-        let off = Phase::Stopped { cause: StopCause::GuestPowerOff };
+        let off = VmOwnershipPhase::Stopped { cause: StopCause::GuestPowerOff };
         assert!(!never_booted(&state(&[&first]), &off, &[&first]), "it ran since, or before");
         // An earlier VM got it, started, stopped and lost it.
         let used = snapshot(2, 8);

@@ -18,15 +18,15 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures::SinkExt;
-use pollux_agent::{CONSOLES_MAX, ConsoleHandle, host::ConsoleWrite};
+use pollux_agent::{CONSOLES_MAX, ConsoleHandle, hypervisor_traits::ConsoleWriteResult};
 use pollux_api::{
     ApiError, ErrorCode,
-    console::{ConsoleEvent, ConsoleFrame, ConsoleStart, OUTPUT_BYTES_MAX},
+    console::{ConsoleEvent, ConsoleFrame, ConsoleStartPosition, OUTPUT_BYTES_MAX},
 };
 use pollux_http::console::{self, Duplex};
-use pollux_link::{OpenError, PeerAddress, RecvStream, SendStream};
+use pollux_link::{PeerAddress, PeerSessionOpenError, RecvStream, SendStream};
 use pollux_state::{ClusterState, id::VmId, vm::Vm};
-use pollux_wire::{limits::SizeLimit, method, record};
+use pollux_wire::{cbor_record, limits::EncodedSizeLimit, rpc_method_numbers};
 use serde::{Deserialize, Serialize};
 use tokio::{
     io::{AsyncRead, AsyncReadExt, AsyncWrite},
@@ -35,7 +35,7 @@ use tokio::{
 use tokio_util::codec::FramedWrite;
 
 use crate::{
-    api::{reject_on_witness, starting_error},
+    api_helpers::{reject_on_witness, starting_error},
     daemon::Daemon,
 };
 
@@ -58,7 +58,7 @@ const PRIORITY: i32 = 5;
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(crate) struct ConsoleRequest {
     vm: VmId,
-    start: ConsoleStart,
+    start: ConsoleStartPosition,
 }
 
 /// Attaches to the console of a VM, on any node.
@@ -66,7 +66,7 @@ pub(crate) async fn open(
     daemon: &Arc<Daemon>,
     state: &ClusterState,
     vm: &Vm,
-    start: ConsoleStart,
+    start: ConsoleStartPosition,
 ) -> Result<Box<dyn Duplex>, ApiError> {
     reject_on_witness(daemon, "open the console of a VM")?;
     let request = ConsoleRequest { vm: vm.id, start };
@@ -90,17 +90,18 @@ pub(crate) async fn open(
         .todo(format!("for the remedy see `pollux vm why {}`", vm.spec.name))
     };
     let address = state.nodes.get(&node).ok_or_else(|| unreachable("the node is not in the cluster".into()))?.address;
-    let header = record::encode(&request, SizeLimit::Control).map_err(|error| ApiError::internal(error.to_string()))?;
+    let header = cbor_record::encode(&request, EncodedSizeLimit::Control)
+        .map_err(|error| ApiError::internal(error.to_string()))?;
     let to = PeerAddress { node, address };
     let deadline = Duration::from_millis(OPEN_MS_MAX);
-    let opened = daemon.endpoint.open(&to, method::CONSOLE, Bytes::from(header), PRIORITY, deadline).await;
-    let (send, recv) = opened.map_err(|error: OpenError| unreachable(error.to_string()))?;
+    let opened = daemon.endpoint.open(&to, rpc_method_numbers::CONSOLE, Bytes::from(header), PRIORITY, deadline).await;
+    let (send, recv) = opened.map_err(|error: PeerSessionOpenError| unreachable(error.to_string()))?;
     Ok(Box::new(tokio::io::join(recv, send)))
 }
 
 /// Serves a console that another daemon asks for.
 pub(crate) async fn serve_peer(daemon: Arc<Daemon>, header: &[u8], recv: RecvStream, send: SendStream) {
-    match record::decode::<ConsoleRequest>(header, SizeLimit::Control) {
+    match cbor_record::decode::<ConsoleRequest>(header, EncodedSizeLimit::Control) {
         Ok(request) => serve(daemon, request, recv, send).await,
         Err(error) => tracing::warn!(%error, "another daemon sent a malformed request for a console"),
     }
@@ -117,7 +118,7 @@ async fn serve(
     input: impl AsyncRead + Unpin + Send,
     output: impl AsyncWrite + Unpin + Send,
 ) {
-    let mut output = FrameWriter { frames: FramedWrite::new(output, console::codec()) };
+    let mut output = ConsoleFrameWriter { frames: FramedWrite::new(output, console::codec()) };
     let ended = match daemon.vms().and_then(|vms| vms.console(request.vm)) {
         Some(port) => ConsoleSession::new(&daemon, request, port).serve(input, &mut output).await,
         None => Err(ConsoleClosed::reattach("the VM is not on this node")),
@@ -150,11 +151,11 @@ impl ConsoleClosed {
 
 enum Never {}
 
-struct FrameWriter<W> {
+struct ConsoleFrameWriter<W> {
     frames: FramedWrite<W, tokio_util::codec::LengthDelimitedCodec>,
 }
 
-impl<W: AsyncWrite + Unpin> FrameWriter<W> {
+impl<W: AsyncWrite + Unpin> ConsoleFrameWriter<W> {
     async fn send_event(&mut self, event: ConsoleEvent) -> Result<(), ConsoleClosed> {
         self.send(&ConsoleFrame::Event(event)).await
     }
@@ -186,8 +187,8 @@ struct ConsoleSession<'a> {
 impl<'a> ConsoleSession<'a> {
     fn new(daemon: &'a Daemon, request: ConsoleRequest, port: ConsoleHandle) -> Self {
         let next = match request.start {
-            ConsoleStart::At(offset) => offset,
-            ConsoleStart::Last(bytes) => port.log().end().saturating_sub(bytes),
+            ConsoleStartPosition::At(offset) => offset,
+            ConsoleStartPosition::Last(bytes) => port.log().end().saturating_sub(bytes),
         };
         Self {
             daemon,
@@ -204,7 +205,7 @@ impl<'a> ConsoleSession<'a> {
     async fn serve(
         mut self,
         mut input: impl AsyncRead + Unpin,
-        output: &mut FrameWriter<impl AsyncWrite + Unpin>,
+        output: &mut ConsoleFrameWriter<impl AsyncWrite + Unpin>,
     ) -> Result<Never, ConsoleClosed> {
         let Some(_attached) = self.port.attach() else {
             return Err(ConsoleClosed::permanent(format!("{CONSOLES_MAX} users are attached to this console already")));
@@ -246,7 +247,10 @@ impl<'a> ConsoleSession<'a> {
     }
 
     /// Sends the guest's new output.
-    async fn send_output(&mut self, output: &mut FrameWriter<impl AsyncWrite + Unpin>) -> Result<(), ConsoleClosed> {
+    async fn send_output(
+        &mut self,
+        output: &mut ConsoleFrameWriter<impl AsyncWrite + Unpin>,
+    ) -> Result<(), ConsoleClosed> {
         let log = self.port.log().since(self.next);
         let mut at = log.start;
         for bytes in log.bytes.chunks(OUTPUT_BYTES_MAX) {
@@ -268,7 +272,10 @@ impl<'a> ConsoleSession<'a> {
     }
 
     /// Passes input to the guest, as much as it accepts.
-    async fn forward_input(&mut self, output: &mut FrameWriter<impl AsyncWrite + Unpin>) -> Result<(), ConsoleClosed> {
+    async fn forward_input(
+        &mut self,
+        output: &mut ConsoleFrameWriter<impl AsyncWrite + Unpin>,
+    ) -> Result<(), ConsoleClosed> {
         if self.pending_input.is_empty() {
             return Ok(());
         }
@@ -281,23 +288,23 @@ impl<'a> ConsoleSession<'a> {
             return self.input_blocked("the VM is not running: input is lost", output).await;
         };
         let typed = guest.write_console(&self.pending_input);
-        self.full = typed == ConsoleWrite::Full;
+        self.full = typed == ConsoleWriteResult::Full;
         match typed {
-            ConsoleWrite::Accepted(count) => {
+            ConsoleWriteResult::Accepted(count) => {
                 self.input_blocked = None;
                 self.pending_input.drain(..count);
                 self.full = !self.pending_input.is_empty();
                 output.send_event(ConsoleEvent::Taken { bytes: count as u64 }).await
             }
-            ConsoleWrite::Full => Ok(()),
-            ConsoleWrite::Paused => self.input_blocked("the guest is paused: input waits", output).await,
+            ConsoleWriteResult::Full => Ok(()),
+            ConsoleWriteResult::Paused => self.input_blocked("the guest is paused: input waits", output).await,
         }
     }
 
     async fn input_blocked(
         &mut self,
         why: &'static str,
-        output: &mut FrameWriter<impl AsyncWrite + Unpin>,
+        output: &mut ConsoleFrameWriter<impl AsyncWrite + Unpin>,
     ) -> Result<(), ConsoleClosed> {
         if self.input_blocked.replace(why) == Some(why) {
             return Ok(());

@@ -7,7 +7,7 @@
 
 use std::collections::BTreeSet;
 
-use pollux_state::{ClusterState, level::LONG_CPUS_SINCE, node::HostInfo};
+use pollux_state::{ClusterState, feature_level::LONG_CPUS_SINCE, node::HostInfo};
 
 /// The newest machine type that Pollux was tested with, as the version of the QEMU that introduced it. QEMU drops a
 /// machine type six years after its introduction.

@@ -5,15 +5,15 @@ use pollux_http::Cluster as _;
 use pollux_leader::LeaderContext as _;
 use pollux_state::{
     ClusterState, Command, VmCommand,
+    feature_level::HOTPLUG_SINCE,
     id::NodeId,
-    level::HOTPLUG_SINCE,
     placement::{Scheduler, VmToPlace},
     vm::{AffinityRules, DesiredState, Disk, VmSpec},
 };
 
 use crate::{
-    api::{Api, DownNodes, check_host_paths, down_nodes, refusal_error},
-    lookup::{find_schedulable_host, find_vm},
+    api_helpers::{Api, DownNodes, check_host_paths, down_nodes, refusal_error},
+    name_lookup::{find_schedulable_host, find_vm},
     peers::{rpc::ask, rpc_client},
     storage::{
         find_volume,
@@ -21,8 +21,8 @@ use crate::{
     },
     vms::{
         cpu_baseline,
-        preflight::{self, TARGETS_MAX},
-        scheduling, vm_policy,
+        migration_preflight::{self, TARGETS_MAX},
+        policy_conversions, scheduling,
     },
 };
 
@@ -30,7 +30,7 @@ use crate::{
 const GUEST_AGENT_LEVEL: u32 = 2;
 
 /// A new VM that the cluster would accept.
-pub(crate) struct NewVm {
+pub(crate) struct ValidatedNewVm {
     spec: VmSpec,
     /// The volumes that have to be created for its firmware and its TPM.
     pub(crate) nvram: Vec<NvramVolume>,
@@ -42,7 +42,7 @@ pub(crate) struct NewVm {
     pub(crate) result: Box<ClusterState>,
 }
 
-impl NewVm {
+impl ValidatedNewVm {
     /// The complete spec, if the VM should start now.
     fn spec_if_starting(&self) -> Option<VmSpec> {
         (self.desired == DesiredState::Running).then(|| with_nvram(&self.spec, &self.nvram))
@@ -51,7 +51,11 @@ impl NewVm {
 
 impl Api {
     /// Validates a request for a new VM against the cluster state.
-    pub(crate) async fn validate_new_vm(&self, state: &ClusterState, request: CreateVm) -> Result<NewVm, ApiError> {
+    pub(crate) async fn validate_new_vm(
+        &self,
+        state: &ClusterState,
+        request: CreateVm,
+    ) -> Result<ValidatedNewVm, ApiError> {
         check_host_paths([&request.kernel, &request.initrd])?;
         if request.kernel.is_empty() && request.volumes.is_empty() {
             return Err(ApiError::invalid("the VM has nothing to boot from: no kernel and no volume").vm(&request.name).todo(
@@ -76,7 +80,7 @@ impl Api {
         let full_spec = with_nvram(&spec, &nvram);
         full_spec.validate().map_err(|refusal| refusal_error(&refusal))?;
         state
-            .check_protection(&full_spec, vm_policy::protection_from_api(protection))
+            .check_protection(&full_spec, policy_conversions::protection_from_api(protection))
             .map_err(|refusal| refusal_error(&refusal))?;
         let here = self.0.identity.node();
         let home = match wanted {
@@ -92,28 +96,28 @@ impl Api {
         };
         let mut result = Box::new(self.simulate_with(state, &nvram, create).map_err(|error| error.vm(&name))?);
         if let Some(vm) = result.vms.get_mut(&result.last_vm) {
-            (vm.placement, vm.protection) = (placement, vm_policy::protection_from_api(protection));
+            (vm.placement, vm.protection) = (placement, policy_conversions::protection_from_api(protection));
         }
-        Ok(NewVm { spec, nvram, home, desired, affinity, protection, result })
+        Ok(ValidatedNewVm { spec, nvram, home, desired, affinity, protection, result })
     }
 
     /// Prerequisites that the VM's node lacks now but may gain; the VM waits for them. `None`: it should not start, and
     /// may be meant for a future host. Rejects a VM that could never start there.
-    pub(crate) async fn missing_prerequisites(&self, new: &NewVm) -> Result<Option<Vec<Obstacle>>, ApiError> {
+    pub(crate) async fn missing_prerequisites(&self, new: &ValidatedNewVm) -> Result<Option<Vec<Obstacle>>, ApiError> {
         let Some(spec) = new.spec_if_starting() else { return Ok(None) };
-        preflight::missing_prerequisites(&self.0, &spec, new.home).await.map(Some)
+        migration_preflight::missing_prerequisites(&self.0, &spec, new.home).await.map(Some)
     }
 
     /// Rejects a VM that could not start on its node now, before the slow image copy. A VM created stopped may be meant
     /// for a future host.
-    pub(crate) async fn check_new_vm_startable(&self, new: &NewVm) -> Result<(), ApiError> {
+    pub(crate) async fn check_new_vm_startable(&self, new: &ValidatedNewVm) -> Result<(), ApiError> {
         let Some(spec) = new.spec_if_starting() else { return Ok(()) };
-        preflight::check_creatable(&self.0, &spec, new.home).await
+        migration_preflight::check_creatable(&self.0, &spec, new.home).await
     }
 
     /// Creates a VM that was checked.
-    pub(crate) async fn commit_new_vm(&self, new: NewVm) -> Result<VmView, ApiError> {
-        let NewVm { spec, nvram, home, desired, affinity, protection, .. } = new;
+    pub(crate) async fn commit_new_vm(&self, new: ValidatedNewVm) -> Result<VmView, ApiError> {
+        let ValidatedNewVm { spec, nvram, home, desired, affinity, protection, .. } = new;
         let name = spec.name.clone();
         self.propose_with_nvram(&nvram, |created| {
             let mut spec = spec;
@@ -209,8 +213,8 @@ impl Api {
             // If hotplug is unsupported, an explicit request for it is rejected, while the default is dropped.
             ports: (request.hotplug == Some(true)).then(Box::default),
             uuid: None,
-            watchdog: vm_policy::watchdog_from_api(request.watchdog),
-            priority: vm_policy::priority_from_api(request.priority),
+            watchdog: policy_conversions::watchdog_from_api(request.watchdog),
+            priority: policy_conversions::priority_from_api(request.priority),
             screen,
             secure_boot,
             windows: request.windows,

@@ -5,14 +5,16 @@ use std::collections::BTreeSet;
 use pollux_api::{
     ApiError, ApplyVm, CreateNic, CreateVm, Firmware, PlanVm, SetVm, SettingChange, VmDefinition, VmPlan,
 };
-use pollux_state::{ClusterState, Refusal, id::VolumeId, level::REVISIONS_SINCE, limits::NIC_MTU_DEFAULT, vm::Vm};
+use pollux_state::{
+    ClusterState, Refusal, feature_level::REVISIONS_SINCE, id::VolumeId, limits::NIC_MTU_DEFAULT, vm::Vm,
+};
 use serde_json::json;
 
 use crate::{
-    api::{Api, dry_run_commands, refusal_error},
-    lookup::find_vm,
+    api_helpers::{Api, dry_run_commands, refusal_error},
+    name_lookup::find_vm,
     views,
-    vms::vm_policy,
+    vms::policy_conversions,
 };
 
 impl Api {
@@ -81,11 +83,11 @@ pub(crate) fn definition(state: &ClusterState, vm: &Vm) -> VmDefinition {
         machine: next.machine.clone(),
         cpu: next.cpu.clone(),
         hotplug: Some(next.ports.is_some()),
-        watchdog: vm_policy::watchdog_to_api(next.watchdog),
-        priority: vm_policy::priority_to_api(next.priority),
+        watchdog: policy_conversions::watchdog_to_api(next.watchdog),
+        priority: policy_conversions::priority_to_api(next.priority),
         autostart: next.autostart,
         start: true,
-        protection: vm_policy::protection_to_api(vm.protection),
+        protection: policy_conversions::protection_to_api(vm.protection),
         node: None,
         placement: views::affinity_rules(state, &vm.placement),
     };

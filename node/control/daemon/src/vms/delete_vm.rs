@@ -7,8 +7,8 @@ use pollux_http::caller::with_caller;
 use pollux_state::{Command, VmCommand, VolumeCommand, id::VolumeId, volume::Volume};
 
 use crate::{
-    api::{Api, dry_run_commands},
-    lookup::find_vm,
+    api_helpers::{Api, dry_run_commands},
+    name_lookup::find_vm,
     storage,
 };
 

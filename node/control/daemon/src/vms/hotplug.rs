@@ -4,18 +4,18 @@
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use pollux_agent::{MTU, NETWORK, VLAN, host::HotplugError};
+use pollux_agent::{MTU, NETWORK, VLAN, hypervisor_traits::HotplugError};
 use pollux_api::{ApiError, ErrorCode, ErrorKind};
 use pollux_http::caller::with_caller;
 use pollux_state::{
     ClusterState, Command, VmCommand,
+    feature_level::HOTPLUG_SINCE,
     id::{NodeId, VmId},
-    level::HOTPLUG_SINCE,
-    vm::{Device, Nic, Vm, VmSpec},
+    vm::{HotpluggableDevice, Nic, Vm, VmSpec},
 };
 
 use crate::{
-    api::{Api, dry_run_commands, propose, starting_error, wait_applied},
+    api_helpers::{Api, dry_run_commands, propose, starting_error, wait_applied},
     daemon::Daemon,
     peers::{
         rpc::{HotplugAction, ask},
@@ -30,7 +30,12 @@ const PAIRS_MAX: u32 = 3;
 
 impl Api {
     /// Adds a device to a VM, or removes one.
-    pub(crate) async fn change_device(&self, vm: &Vm, device: Device, action: HotplugAction) -> Result<(), ApiError> {
+    pub(crate) async fn change_device(
+        &self,
+        vm: &Vm,
+        device: HotpluggableDevice,
+        action: HotplugAction,
+    ) -> Result<(), ApiError> {
         if let Some(owner) = vm.phase.owner() {
             let index = rpc_client::hotplug(&self.0, owner.node, vm.id, device, action)
                 .await
@@ -54,7 +59,7 @@ pub(crate) fn uses_hotplug(state: &ClusterState, vm: &Vm) -> bool {
 pub(crate) async fn hotplug_local(
     daemon: &Daemon,
     vm: VmId,
-    device: Device,
+    device: HotpluggableDevice,
     action: HotplugAction,
 ) -> Result<u64, ApiError> {
     let (volumes, here) =
@@ -73,9 +78,9 @@ pub(crate) async fn hotplug_local(
     changed.unwrap_or_else(|| Err(ApiError::new(ErrorCode::DaemonNotReady, "the daemon is stopping")))
 }
 
-async fn plug(daemon: &Daemon, id: VmId, device: Device) -> Result<u64, ApiError> {
+async fn plug(daemon: &Daemon, id: VmId, device: HotpluggableDevice) -> Result<u64, ApiError> {
     let vms = daemon.vms().ok_or_else(starting_error)?;
-    if let Device::Nic(nic) = &device {
+    if let HotpluggableDevice::Nic(nic) = &device {
         check_nic_on_hosts(daemon, id, nic).await?;
     }
     let index = commit_device(daemon, id, device.clone(), true).await?;
@@ -133,7 +138,7 @@ async fn check_nic_on_hosts(daemon: &Daemon, id: VmId, nic: &Nic) -> Result<(), 
     Ok(())
 }
 
-async fn unplug(daemon: &Daemon, id: VmId, device: Device, action: HotplugAction) -> Result<u64, ApiError> {
+async fn unplug(daemon: &Daemon, id: VmId, device: HotpluggableDevice, action: HotplugAction) -> Result<u64, ApiError> {
     let state = daemon.applied();
     let vm = state.vms.get(&id).ok_or_else(vm_deleted_error)?;
     // Do not unplug anything whose removal would then be rejected.
@@ -156,7 +161,12 @@ async fn unplug(daemon: &Daemon, id: VmId, device: Device, action: HotplugAction
 }
 
 /// Has the guest release a device, and commits the removal.
-async fn release_device(daemon: &Daemon, id: VmId, device: Device, action: HotplugAction) -> Result<u64, ApiError> {
+async fn release_device(
+    daemon: &Daemon,
+    id: VmId,
+    device: HotpluggableDevice,
+    action: HotplugAction,
+) -> Result<u64, ApiError> {
     let state = daemon.applied();
     let vm = state.vms.get(&id).ok_or_else(vm_deleted_error)?;
     let vms = daemon.vms().ok_or_else(starting_error)?;
@@ -164,7 +174,7 @@ async fn release_device(daemon: &Daemon, id: VmId, device: Device, action: Hotpl
         let name = &vm.spec.name;
         ApiError::new(ErrorCode::HotplugFailed, format!("VM {name} still has the device: {reason}")).vm(name).todo(
             match (&device, action) {
-                (Device::Disc(..), HotplugAction::Remove) => {
+                (HotpluggableDevice::Disc(..), HotplugAction::Remove) => {
                     format!("unmount it in the guest, or eject it anyway: `pollux vm eject {name} --force`")
                 }
                 _ => format!("try again when the guest is ready, or stop VM {name} first"),
@@ -175,7 +185,7 @@ async fn release_device(daemon: &Daemon, id: VmId, device: Device, action: Hotpl
 }
 
 /// Commits a device's removal once the secondary's standby has dropped it too (safety rule 27).
-async fn commit_unplug(daemon: &Daemon, id: VmId, device: Device) -> Result<u64, ApiError> {
+async fn commit_unplug(daemon: &Daemon, id: VmId, device: HotpluggableDevice) -> Result<u64, ApiError> {
     let vms = daemon.vms().ok_or_else(starting_error)?;
     let mut attempts = 1..PAIRS_MAX;
     loop {
@@ -233,14 +243,14 @@ fn unplug_remote(
     daemon: &Daemon,
     owner: NodeId,
     vm: VmId,
-    device: Device,
+    device: HotpluggableDevice,
     action: HotplugAction,
 ) -> BoxFuture<'_, Result<u64, ApiError>> {
     Box::pin(async move { rpc_client::hotplug(daemon, owner, vm, device, action).await })
 }
 
 /// Commits the addition or removal of a device.
-async fn commit_device(daemon: &Daemon, vm: VmId, device: Device, add: bool) -> Result<u64, ApiError> {
+async fn commit_device(daemon: &Daemon, vm: VmId, device: HotpluggableDevice, add: bool) -> Result<u64, ApiError> {
     let state = daemon.applied();
     commit(daemon, command(daemon, state.vms.get(&vm).ok_or_else(vm_deleted_error)?, device, add)).await
 }
@@ -251,7 +261,7 @@ async fn commit(daemon: &Daemon, command: Command) -> Result<u64, ApiError> {
     Ok(index)
 }
 
-fn command(daemon: &Daemon, vm: &Vm, device: Device, add: bool) -> Command {
+fn command(daemon: &Daemon, vm: &Vm, device: HotpluggableDevice, add: bool) -> Command {
     let own = daemon.applied().nodes.get(&daemon.identity.node()).map(|node| node.incarnation);
     let (vm, expect, incarnation) = (vm.id, vm.generation, own.unwrap_or_default());
     if add {

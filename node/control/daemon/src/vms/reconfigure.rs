@@ -9,19 +9,19 @@ use pollux_state::{
     ClusterState, Command, VmCommand, VolumeCommand,
     id::{Generation, MacAddr, VmId},
     limits::NIC_MTU_DEFAULT,
-    vm::{Device, Disk, DiskRole, Nic, Phase, Vm, VmSpec, VmSpecChange},
+    vm::{Disk, DiskRole, HotpluggableDevice, Nic, Vm, VmOwnershipPhase, VmSpec, VmSpecChange},
 };
 
 use crate::{
-    api::{Api, check_host_paths, refusal_error},
-    lookup::find_vm,
+    api_helpers::{Api, check_host_paths, refusal_error},
     monitoring::problems::lost_host,
+    name_lookup::find_vm,
     peers::rpc::HotplugAction,
     storage::{
         find_replica, find_volume,
         nvram::{FIRMWARE, NvramVolume, TPM, check_nvram_options, with_nvram},
     },
-    vms::{cpu_baseline, definition::definition, preflight, scheduling, vm_policy},
+    vms::{cpu_baseline, definition::definition, migration_preflight, policy_conversions, scheduling},
 };
 
 impl Changes for Api {
@@ -50,7 +50,7 @@ impl Changes for Api {
         let state = self.state().await;
         let vm = find_vm(&state, name)?;
         let nic = self.build_nic(request, None)?;
-        self.change_device(vm, Device::Nic(nic), HotplugAction::Add).await?;
+        self.change_device(vm, HotpluggableDevice::Nic(nic), HotplugAction::Add).await?;
         self.vm_view_by_name(name).await
     }
 
@@ -63,7 +63,7 @@ impl Changes for Api {
                 .vm(name)
                 .todo(format!("list its NICs with `pollux vm show {name}`")));
         };
-        self.change_device(vm, Device::Nic(nic), HotplugAction::Remove).await?;
+        self.change_device(vm, HotpluggableDevice::Nic(nic), HotplugAction::Remove).await?;
         self.vm_view_by_name(name).await
     }
 
@@ -186,10 +186,10 @@ impl Api {
     /// Rejects a spec with which a running VM could not restart on its host. A stopped VM may be meant for a future
     /// host.
     async fn check_restartable(&self, vm: &Vm, next: &VmSpec) -> Result<(), ApiError> {
-        let Phase::Running { owner } = vm.phase else { return Ok(()) };
+        let VmOwnershipPhase::Running { owner } = vm.phase else { return Ok(()) };
         // The VM frees its current memory before it restarts.
         let more = VmSpec { memory_mib: next.memory_mib.saturating_sub(vm.spec.memory_mib), ..next.clone() };
-        preflight::check_startable(&self.0, &more, owner.node).await
+        migration_preflight::check_startable(&self.0, &more, owner.node).await
     }
 
     fn build_change(&self, state: &ClusterState, current: &VmSpec, request: SetVm) -> Result<VmSpecChange, ApiError> {
@@ -233,13 +233,13 @@ impl Api {
             machine,
             cpu,
             ports,
-            watchdog: request.watchdog.map(vm_policy::watchdog_from_api),
-            priority: request.priority.map(vm_policy::priority_from_api),
+            watchdog: request.watchdog.map(policy_conversions::watchdog_from_api),
+            priority: request.priority.map(policy_conversions::priority_from_api),
             screen: request.screen,
             secure_boot: request.secure_boot,
             windows: request.windows,
             placement: request.placement.map(|rules| scheduling::placement(state, rules)).transpose()?.map(Box::new),
-            protection: request.protection.map(vm_policy::protection_from_api),
+            protection: request.protection.map(policy_conversions::protection_from_api),
             expect: None,
         })
     }

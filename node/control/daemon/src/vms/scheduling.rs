@@ -9,24 +9,24 @@ use pollux_api::{
 use pollux_http::{Cluster as _, Hosts};
 use pollux_state::{
     ClusterState, Command, VmCommand,
-    ha::HaSettings,
+    feature_level::SUCCESSORS_SINCE,
+    ha_settings::HaSettings,
     id::{NodeId, VmId},
-    level::SUCCESSORS_SINCE,
     node::{DrainSpec, Node},
-    operation::AccompanyingVolume,
+    operation::VolumeMigratingWithVm,
     placement::{PlacementBlocker, PlacementBlockerKind, Scheduler, VmToPlace, by_priority, candidate_has_replicas},
     vm::{AffinityRules, Vm},
 };
 
 use crate::{
-    api::{Api, down_nodes},
-    lookup::{find_host, find_node, find_vm},
-    name_list::format_names,
-    nodes::dead_hosts,
+    api_helpers::{Api, down_nodes},
+    name_list_format::format_names,
+    name_lookup::{find_host, find_node, find_vm},
+    nodes::dead_host_problems,
     storage,
     vms::{
-        preflight::{PreflightChecker, TARGETS_MAX},
-        secondaries,
+        migration_preflight::{MigrationPreflightChecker, TARGETS_MAX},
+        secondary_candidates,
     },
 };
 
@@ -83,7 +83,7 @@ pub(crate) fn placement(state: &ClusterState, request: PlaceVm) -> Result<Affini
     })
 }
 
-impl PreflightChecker<'_> {
+impl MigrationPreflightChecker<'_> {
     /// The node to which `vm` would migrate, or the blocker.
     pub(crate) async fn choose_target(
         self,
@@ -100,7 +100,7 @@ impl PreflightChecker<'_> {
         let nodes = scheduler.ranked_live(vm, from).into_iter().filter_map(|to| self.state.nodes.get(&to));
         for node in nodes.take(TARGETS_MAX) {
             let to = node.id;
-            let checked = self.check_target(vm, node, &storage::StorageOptions::default(), None).await;
+            let checked = self.check_target(vm, node, &storage::StorageMigrationOptions::default(), None).await;
             match checked.obstacles.into_iter().next() {
                 None => return Ok(to),
                 Some(blocker) => reason = reason.or(Some(blocker.what)),
@@ -111,11 +111,12 @@ impl PreflightChecker<'_> {
 
     /// How draining `node` affects `vm`, whose secondary it is or becomes by a role swap, and the storage migrations
     /// needed.
-    async fn drain_effect_on_pair(self, vm: &Vm, node: &Node) -> (String, Vec<AccompanyingVolume>) {
+    async fn drain_effect_on_pair(self, vm: &Vm, node: &Node) -> (String, Vec<VolumeMigratingWithVm>) {
         let (state, name) = (self.state, &vm.spec.name);
         let stays = state.level >= SUCCESSORS_SINCE;
         let has_one = candidate_has_replicas(state, vm);
-        let other = if stays && !has_one { secondaries::plan_replacement(self, vm, node.id).await } else { None };
+        let other =
+            if stays && !has_one { secondary_candidates::plan_replacement(self, vm, node.id).await } else { None };
         let then = match &other {
             Some((other, _)) => {
                 format!("its replicas migrate to {}, and it stays until that node has a complete copy", other.name)
@@ -187,7 +188,7 @@ impl Hosts for Api {
         let fits = steps.iter().all(|step| step.why_not.is_none());
         let dead = !fits && down_nodes(health.as_ref()).contains(&node.id);
         let todo = if dead {
-            let lost = dead_hosts::removal_advice(&state, node.id, &node.name);
+            let lost = dead_host_problems::removal_advice(&state, node.id, &node.name);
             format!("nothing was started; bring {name} back, and drain it then. {lost}")
         } else {
             String::new()
@@ -264,8 +265,8 @@ impl Hosts for Api {
 }
 
 /// Warnings about the cluster while a node is offline, besides those for its VMs.
-fn drain_warnings(state: &ClusterState, node: &Node, pairs: Vec<(String, Vec<AccompanyingVolume>)>) -> Vec<String> {
-    let (pairs, moves): (Vec<String>, Vec<Vec<AccompanyingVolume>>) = pairs.into_iter().unzip();
+fn drain_warnings(state: &ClusterState, node: &Node, pairs: Vec<(String, Vec<VolumeMigratingWithVm>)>) -> Vec<String> {
+    let (pairs, moves): (Vec<String>, Vec<Vec<VolumeMigratingWithVm>>) = pairs.into_iter().unzip();
     let only_there = |volume: &&pollux_state::volume::Volume| {
         let mut nodes = volume.set.iter().filter_map(|id| state.node_of_replica(volume, *id));
         nodes.all(|it| it == node.id)

@@ -17,10 +17,10 @@ use pollux_api::{ApiError, ErrorCode};
 use pollux_http::console::Duplex;
 use pollux_link::{RecvStream, SendStream};
 use pollux_state::vm::Vm;
-use pollux_wire::{limits::SizeLimit, record};
+use pollux_wire::{cbor_record, limits::EncodedSizeLimit};
 
 use crate::{
-    api::{reject_on_witness, starting_error},
+    api_helpers::{reject_on_witness, starting_error},
     daemon::Daemon,
 };
 use frames::{PIPE_BYTES, ScreenRequest};
@@ -42,7 +42,7 @@ pub(crate) fn open(daemon: &Arc<Daemon>, vm: &Vm) -> Result<Box<dyn Duplex>, Api
 
 /// Serves a screen that another daemon asks for.
 pub(crate) async fn serve_peer(daemon: Arc<Daemon>, header: &[u8], recv: RecvStream, send: SendStream) {
-    match record::decode::<ScreenRequest>(header, SizeLimit::Control) {
+    match cbor_record::decode::<ScreenRequest>(header, EncodedSizeLimit::Control) {
         Ok(ScreenRequest { vm }) => server::serve(daemon, vm, Box::new(tokio::io::join(recv, send))).await,
         Err(error) => tracing::warn!(%error, "another daemon sent a malformed request for a screen"),
     }

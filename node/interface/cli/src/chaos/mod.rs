@@ -22,10 +22,10 @@ pub(crate) enum ChaosCommand {
     Run(run::ChaosRunArgs),
     /// Allow fault injection for a limited time. Without this permission no fault can be injected.
     #[command(after_help = ALLOW_HELP)]
-    Allow(AllowArgs),
+    Allow(ChaosAllowArgs),
     /// Inject a time-limited fault into a node. Requires a permission and a healthy cluster.
     #[command(after_help = INJECT_HELP)]
-    Inject(InjectArgs),
+    Inject(ChaosInjectArgs),
     /// End the injected fault and revoke the permission.
     #[command(after_help = ABORT_HELP)]
     Abort {
@@ -55,7 +55,7 @@ const ABORT_HELP: &str = "An unreachable node, such as a partitioned one, ends i
 
 /// Arguments of `chaos allow`.
 #[derive(Debug, Args)]
-pub(crate) struct AllowArgs {
+pub(crate) struct ChaosAllowArgs {
     /// Duration of the permission, such as `2h`; at most one day.
     #[arg(value_name = "TIME", value_parser = humantime::parse_duration)]
     time: Duration,
@@ -78,7 +78,7 @@ pub(crate) struct AllowArgs {
 
 /// Arguments of `chaos inject`.
 #[derive(Debug, Args)]
-pub(crate) struct InjectArgs {
+pub(crate) struct ChaosInjectArgs {
     /// The node; for `kill-vm`, the VM.
     #[arg(value_name = "NODE|VM")]
     victim: String,
@@ -149,12 +149,12 @@ pub(crate) async fn run(context: &CliContext, verb: ChaosCommand) -> Result<(), 
     let CliContext { client, format, .. } = context;
     let view = match verb {
         ChaosCommand::Run(verb) => return Box::pin(run::run(context, verb)).await,
-        ChaosCommand::Allow(AllowArgs { time, operator, nodes, labels, faults, at_most }) => {
+        ChaosCommand::Allow(ChaosAllowArgs { time, operator, nodes, labels, faults, at_most }) => {
             let faults = faults.into_iter().map(FaultKind::from).collect();
             let request = AllowFaults { for_s: time.as_secs(), operator, at_most, nodes, labels, faults };
             client.allow_faults(&request).await?
         }
-        ChaosCommand::Inject(InjectArgs { victim, fault, time, accept, dry_run }) => {
+        ChaosCommand::Inject(ChaosInjectArgs { victim, fault, time, accept, dry_run }) => {
             let for_ms = u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
             let request = if fault == FaultKindArg::KillVm {
                 InjectFault::kill_vm(victim)

@@ -1,21 +1,21 @@
 //! `pollux chaos run`: prints a line per fault, then the verdict. Runs in a dedicated lab or on real hosts.
 
-mod hosts;
 mod lab;
+mod on_real_hosts;
 
 use std::path::Path;
 
 use clap::Args;
 use pollux_chaos::{
     judge::{
-        record::RunRecord,
-        verdict::{Judgement, Verdict, judge},
+        record::ChaosRunRecord,
+        verdict::{ChaosVerdict, ChaosVerdictWithReasons, judge},
     },
-    options::{ChaosRunOptions, RunSetupError},
-    output::outputs,
+    options::{ChaosRunOptions, ChaosRunSetupError},
+    output::run_files,
     scenario::schedule::FaultScript,
 };
-use pollux_wire::fault::error_chain;
+use pollux_wire::rpc_error_codes::error_chain;
 use serde_json::json;
 
 use super::super::{
@@ -46,12 +46,12 @@ pub(crate) struct ChaosRunArgs {
 
 pub(super) async fn run(context: &CliContext, verb: ChaosRunArgs) -> Result<(), CliError> {
     let ChaosRunArgs { options } = verb;
-    if options.lab { lab::run(context, options).await } else { hosts::run(context, options).await }
+    if options.lab { lab::run(context, options).await } else { on_real_hosts::run(context, options).await }
 }
 
 /// Checks up front that the run's output files can be written.
 fn prepare_outputs(out: &Path, options: &ChaosRunOptions) -> Result<(), CliError> {
-    outputs::prepare(out, options.junit.as_deref()).map_err(|error| {
+    run_files::prepare(out, options.junit.as_deref()).map_err(|error| {
         CliError::new(CliExit::Conflict, format!("{error:#}")).todo("name a directory for the report: --out DIR")
     })
 }
@@ -61,12 +61,12 @@ fn finish_run(
     format: OutputFormat,
     out: &Path,
     options: &ChaosRunOptions,
-    mut record: RunRecord,
+    mut record: ChaosRunRecord,
     script: Option<&FaultScript>,
 ) -> Result<(), CliError> {
     let judgement = judge(&record);
     let (verdict, reason) = (judgement.verdict.as_str(), judgement.reason(&record));
-    let report = outputs::write_all(out, options.junit.as_deref(), &mut record, script).map_err(|error| {
+    let report = run_files::write_all(out, options.junit.as_deref(), &mut record, script).map_err(|error| {
         CliError::new(CliExit::Internal, format!("{verdict}  {reason}; without a report: {error:#}"))
     })?;
     // A path may contain bytes that JSON cannot represent.
@@ -86,24 +86,26 @@ fn print_progress(format: OutputFormat, line: &str) {
 }
 
 /// The exit code for the verdict.
-fn verdict_result(judgement: &Judgement) -> Result<(), CliError> {
+fn verdict_result(judgement: &ChaosVerdictWithReasons) -> Result<(), CliError> {
     let (exit, what) = match judgement.verdict {
-        Verdict::Pass => return Ok(()),
-        Verdict::Fail => (CliExit::Broken, "the cluster failed the test"),
-        Verdict::Inconclusive => (CliExit::Inconclusive, "the test was inconclusive"),
+        ChaosVerdict::Pass => return Ok(()),
+        ChaosVerdict::Fail => (CliExit::Broken, "the cluster failed the test"),
+        ChaosVerdict::Inconclusive => (CliExit::Inconclusive, "the test was inconclusive"),
     };
     let todo = judgement.findings.first().map(|finding| finding.todo.clone()).unwrap_or_default();
     Err(CliError::new(exit, what).todo(todo))
 }
 
-impl From<RunSetupError> for CliError {
-    fn from(error: RunSetupError) -> Self {
+impl From<ChaosRunSetupError> for CliError {
+    fn from(error: ChaosRunSetupError) -> Self {
         match &error {
-            RunSetupError::Unreadable { .. } => Self::from_error(CliExit::Usage, &error),
-            RunSetupError::InvalidScenario { error: inner, .. } => {
+            ChaosRunSetupError::Unreadable { .. } => Self::from_error(CliExit::Usage, &error),
+            ChaosRunSetupError::InvalidScenario { error: inner, .. } => {
                 Self::usage(error_chain(&error)).todo(inner.todo.clone())
             }
-            RunSetupError::Incompatible(_) => Self::from_error(CliExit::Conflict, &error).todo("change the scenario"),
+            ChaosRunSetupError::Incompatible(_) => {
+                Self::from_error(CliExit::Conflict, &error).todo("change the scenario")
+            }
         }
     }
 }
@@ -116,8 +118,8 @@ mod tests {
 
     #[test]
     fn verdicts_map_to_documented_exit_codes() {
-        for verdict in [Verdict::Pass, Verdict::Fail, Verdict::Inconclusive] {
-            let judgement = Judgement { verdict, findings: Vec::new(), checks: Vec::new() };
+        for verdict in [ChaosVerdict::Pass, ChaosVerdict::Fail, ChaosVerdict::Inconclusive] {
+            let judgement = ChaosVerdictWithReasons { verdict, findings: Vec::new(), checks: Vec::new() };
             let code = verdict_result(&judgement).map_or_else(|failure| failure.exit.code(), |()| 0);
             assert_eq!(code, verdict.exit_code());
         }
@@ -126,7 +128,7 @@ mod tests {
     #[test]
     fn scenario_error_gives_location_and_hint() {
         let error = "\n[[fault]]\ndo = \"kil\"".parse::<ScenarioFile>().unwrap_err();
-        let failure = CliError::from(RunSetupError::InvalidScenario { path: "failover.toml".into(), error });
+        let failure = CliError::from(ChaosRunSetupError::InvalidScenario { path: "failover.toml".into(), error });
         assert_eq!(failure.message, "failover.toml, line 3: `do = \"kil\"` is invalid");
         assert_eq!((failure.exit, failure.todo.starts_with("use one of kill")), (CliExit::Usage, true));
     }

@@ -5,7 +5,9 @@ use std::path::PathBuf;
 use clap::Args;
 use pollux_state_dir::{
     DEFAULT_DIR,
-    recovery::{RecoveryPlan, RecoveryReport, RecoveryRole, RejoinReport},
+    disaster_recovery_plan::{
+        DisasterRecoveryPlan, DisasterRecoveryReport, DisasterRecoveryRole, SurvivorRejoinReport,
+    },
 };
 
 use super::super::{
@@ -30,7 +32,7 @@ DANGER: with --lost you confirm that these hosts are OFF. If they run, they are 
 
 /// Arguments of `cluster recover`.
 #[derive(Debug, Args)]
-pub(crate) struct RecoverArgs {
+pub(crate) struct ClusterRecoverArgs {
     /// Nodes whose hosts are lost and powered off, separated by commas. Default: those that do not respond.
     #[arg(long, value_name = "NODE", value_delimiter = ',', conflicts_with = "take")]
     lost: Option<Vec<String>>,
@@ -49,7 +51,7 @@ pub(crate) struct RecoverArgs {
     dir: PathBuf,
 }
 
-pub(crate) async fn run(context: &CliContext, verb: RecoverArgs) -> Result<(), CliError> {
+pub(crate) async fn run(context: &CliContext, verb: ClusterRecoverArgs) -> Result<(), CliError> {
     if let Some(file) = verb.take {
         let report = context.daemon.join_recovered(&verb.dir, &file).await?;
         return show(context.format, &report, take_text);
@@ -65,11 +67,11 @@ pub(crate) async fn run(context: &CliContext, verb: RecoverArgs) -> Result<(), C
     show(context.format, &report, |report| recovery_text(report, &operator))
 }
 
-fn names(plan: &RecoveryPlan, fate: RecoveryRole) -> String {
+fn names(plan: &DisasterRecoveryPlan, fate: DisasterRecoveryRole) -> String {
     plan.nodes_with(fate).collect::<Vec<_>>().join(", ")
 }
 
-fn plan_text(plan: &RecoveryPlan) -> String {
+fn plan_text(plan: &DisasterRecoveryPlan) -> String {
     let mut text = format!(
         "{} has the cluster state up to {} ({} ago): entry {} of term {}\n\n",
         plan.node,
@@ -80,16 +82,16 @@ fn plan_text(plan: &RecoveryPlan) -> String {
     );
     let rows = plan.nodes.iter().map(|node| {
         let seen = match node {
-            _ if node.fate == RecoveryRole::Founder => "this host",
+            _ if node.fate == DisasterRecoveryRole::Founder => "this host",
             _ if node.knows_more => "has newer state, or a leader",
             _ if node.agrees => "has no newer state",
             _ if node.answers => "responds, but does not report its state",
             _ => "unresponsive",
         };
         let fate = match node.fate {
-            RecoveryRole::Founder => "forms the new cluster",
-            RecoveryRole::Survivor => "joins it",
-            RecoveryRole::Lost => "lost: must be OFF",
+            DisasterRecoveryRole::Founder => "forms the new cluster",
+            DisasterRecoveryRole::Survivor => "joins it",
+            DisasterRecoveryRole::Lost => "lost: must be OFF",
         };
         let votes = if node.votes { "yes" } else { "no" };
         [node.name.clone(), node.address.to_string(), votes.into(), seen.into(), fate.into()]
@@ -113,7 +115,7 @@ fn plan_text(plan: &RecoveryPlan) -> String {
             "next: start the daemons of the surviving nodes: they are a majority, so there is nothing to recover\n",
         );
     } else {
-        let lost = names(plan, RecoveryRole::Lost);
+        let lost = names(plan, DisasterRecoveryRole::Lost);
         text.push_str(&format!(
             "next: bring {lost} back. If that is impossible: power them OFF, then `pollux cluster recover --lost {} \
              --operator YOU`\n",
@@ -123,17 +125,17 @@ fn plan_text(plan: &RecoveryPlan) -> String {
     text
 }
 
-fn warning(plan: &RecoveryPlan) -> String {
+fn warning(plan: &DisasterRecoveryPlan) -> String {
     format!(
         "{} will form a new cluster from its state as of {}. You confirm that the hosts of {} are permanently \
          OFF.\nIf they are not, they continue as the old cluster, and its VMs run TWICE.",
         plan.node,
         format_time(plan.until),
-        names(plan, RecoveryRole::Lost)
+        names(plan, DisasterRecoveryRole::Lost)
     )
 }
 
-fn recovery_text(report: &RecoveryReport, operator: &str) -> String {
+fn recovery_text(report: &DisasterRecoveryReport, operator: &str) -> String {
     let mut text = list([
         ("cluster", report.cluster.clone()),
         ("recovered by", report.node.clone()),
@@ -156,7 +158,7 @@ fn recovery_text(report: &RecoveryReport, operator: &str) -> String {
     text
 }
 
-fn take_text(report: &RejoinReport) -> String {
+fn take_text(report: &SurvivorRejoinReport) -> String {
     format!(
         "{} belongs to the cluster recovered by {}{}; its old log is in {}\nnext: `systemctl {} pollux`\n",
         report.node,

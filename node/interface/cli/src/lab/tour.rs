@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use pollux_lab::LabStatus;
 
-use super::shell::quote;
+use super::shell_env::quote;
 
 /// Directory of the small test guest in the package.
 pub(crate) const PACKAGED_GUEST_DIR: &str = "/usr/share/pollux/guest";
@@ -64,17 +64,17 @@ pub(super) fn text(status: &LabStatus, program: &str, guest: Option<&Path>) -> S
 
 #[cfg(test)]
 mod tests {
-    use pollux_lab::{DaemonState, NodeStatus};
+    use pollux_lab::{LabDaemonState, LabNodeStatus};
 
     use super::*;
 
     fn lab(name: &str, nodes: u8) -> LabStatus {
-        let node = |number: u8| NodeStatus {
+        let node = |number: u8| LabNodeStatus {
             name: format!("n{number}"),
             address: format!("10.77.0.{number}:7700").parse().unwrap(),
             namespace: format!("plx-{name}-n{number}"),
             dir: format!("/run/pollux-lab/{name}/n{number}").into(),
-            daemon: DaemonState::Running { pid: 4711 },
+            daemon: LabDaemonState::Running { pid: 4711 },
         };
         let dir = format!("/run/pollux-lab/{name}").into();
         LabStatus { name: name.parse().unwrap(), dir, nodes: (1..=nodes).map(node).collect(), cuts: Vec::new() }

@@ -21,7 +21,7 @@ missing. A node works without the optional parts. --witness checks a machine tha
 
 /// Arguments of `node check`.
 #[derive(Debug, Args)]
-pub(crate) struct CheckArgs {
+pub(crate) struct NodeCheckArgs {
     /// Absolute path of the QEMU binary for the guests.
     #[arg(long, env = "POLLUX_QEMU", default_value = DEFAULT_QEMU, value_name = "PATH")]
     qemu: PathBuf,
@@ -36,7 +36,7 @@ pub(crate) struct CheckArgs {
     dir: PathBuf,
 }
 
-pub(crate) async fn run(context: &CliContext, verb: CheckArgs) -> Result<(), CliError> {
+pub(crate) async fn run(context: &CliContext, verb: NodeCheckArgs) -> Result<(), CliError> {
     let found = if verb.witness {
         context.daemon.check_witness(&verb.dir)
     } else {

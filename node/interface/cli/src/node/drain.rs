@@ -10,7 +10,7 @@ use super::super::{
     exit::CliError,
     follow::{follow, report_result, success_text},
     output::{OutputFormat, note, show, table},
-    protection_loss::ProtectedVms,
+    protection_loss::LockstepVmsBeforeCommand,
     suggest,
 };
 
@@ -71,7 +71,7 @@ pub(crate) async fn run(context: &CliContext, verb: DrainArgs) -> Result<(), Cli
     // For interactive use: why the wait may be long, and why powering off afterwards may be unsafe.
     let is_watched = !verb.detach && context.format == OutputFormat::Table;
     let plan = if is_watched { client.drain_plan(name).await.ok() } else { None };
-    let paired = if is_watched { Some(ProtectedVms::capture(context).await) } else { None };
+    let paired = if is_watched { Some(LockstepVmsBeforeCommand::capture(context).await) } else { None };
     let node = match client.drain_node(name, &request).await {
         Ok(node) => node,
         Err(error) => return Err(suggest::for_node(client, name, error).await),

@@ -12,7 +12,7 @@ use super::super::{
     output::{list, show},
     suggest,
 };
-use crate::volume::redundancy::{VolumeChange, warn_of_each};
+use crate::volume::redundancy_warnings::{VolumeReplicaChange, warn_of_each};
 
 pub(crate) const LONG_HELP: &str = "Remove a node from the cluster permanently.
 
@@ -37,7 +37,7 @@ old host is lost.";
 
 /// Arguments of `node remove`.
 #[derive(Debug, Args)]
-pub(crate) struct RemoveArgs {
+pub(crate) struct NodeRemoveArgs {
     /// Name of the node.
     name: String,
     /// Its host is permanently off: release the VMs that it owned. Read `pollux node remove --help` first.
@@ -54,7 +54,7 @@ pub(crate) struct RemoveArgs {
     yes: bool,
 }
 
-pub(crate) async fn run(context: &CliContext, verb: RemoveArgs) -> Result<(), CliError> {
+pub(crate) async fn run(context: &CliContext, verb: NodeRemoveArgs) -> Result<(), CliError> {
     let client = &context.client;
     let node = match client.node(&verb.name).await {
         Ok(node) => node,
@@ -73,7 +73,7 @@ pub(crate) async fn run(context: &CliContext, verb: RemoveArgs) -> Result<(), Cl
         return Err(refusal);
     }
     let is_there = |volume: &VolumeView| volume.replicas.iter().any(|replica| replica.node == node.name);
-    warn_of_each(client, is_there, VolumeChange::Remove(&node.name)).await;
+    warn_of_each(client, is_there, VolumeReplicaChange::Remove(&node.name)).await;
     if !verb.yes {
         let once = if lost.is_some() { "once the host is off" } else { "if you are sure" };
         let mut text = warning(&node, &vms, lost.is_some());

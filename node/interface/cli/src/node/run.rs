@@ -6,7 +6,7 @@ use clap::Args;
 use pollux_state_dir::DEFAULT_DIR;
 
 use super::{
-    super::{exit::CliError, rate::rate},
+    super::{bandwidth_arg::rate, exit::CliError},
     check::{DEFAULT_FIRMWARE, DEFAULT_QEMU},
 };
 
@@ -42,7 +42,7 @@ pub struct NodeRunArgs {
     /// TCP address of the HTTPS API and web UI, or `off`. The port is only open while the cluster has users (`pollux
     /// user add`).
     #[arg(long, value_name = "ADDRESS:PORT", env = "POLLUX_WEB", default_value = "[::]:7443", value_parser = web)]
-    pub web: WebAddress,
+    pub web: HttpsListenAddress,
     /// PEM file with your own certificate for that port, followed by its chain; reloaded every minute [default: issued
     /// by the cluster].
     #[arg(long, value_name = "FILE", env = "POLLUX_WEB_CERTIFICATE", requires = "web_key")]
@@ -88,15 +88,15 @@ pub struct NodeRunArgs {
 
 /// The address of the HTTPS API, if enabled.
 #[derive(Debug, Clone, Copy)]
-pub struct WebAddress(pub Option<SocketAddr>);
+pub struct HttpsListenAddress(pub Option<SocketAddr>);
 
-fn web(text: &str) -> Result<WebAddress, CliError> {
+fn web(text: &str) -> Result<HttpsListenAddress, CliError> {
     match text {
-        "off" | "no" | "" => Ok(WebAddress(None)),
+        "off" | "no" | "" => Ok(HttpsListenAddress(None)),
         _ => text
             .parse()
             .map(Some)
-            .map(WebAddress)
+            .map(HttpsListenAddress)
             .map_err(|_| CliError::usage("give an address such as 192.0.2.11:7443, or off")),
     }
 }

@@ -43,16 +43,16 @@ impl From<AffinityArgs> for PlaceVm {
 
 /// Arguments of `vm place`.
 #[derive(Debug, Args)]
-pub(crate) struct PlaceArgs {
+pub(crate) struct VmPlacementArgs {
     /// Name of the VM.
     name: String,
     #[command(flatten)]
     wishes: AffinityArgs,
     #[command(flatten)]
-    options: super::plan::ApplyOptions,
+    options: super::dry_run::VmChangeApplyOptions,
 }
 
-pub(crate) async fn run(context: &CliContext, verb: PlaceArgs) -> Result<(), CliError> {
+pub(crate) async fn run(context: &CliContext, verb: VmPlacementArgs) -> Result<(), CliError> {
     let rules = PlaceVm::from(verb.wishes);
     let nodes = context.client.nodes().await.unwrap_or_default();
     if !allows_two_nodes(&rules, &nodes)

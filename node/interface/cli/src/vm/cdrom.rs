@@ -30,7 +30,7 @@ A VM with a screen has two CD-ROM drives. It boots from an ISO while its first d
 
 /// Arguments of `vm insert`.
 #[derive(Debug, Args)]
-pub(crate) struct InsertArgs {
+pub(crate) struct InsertIsoArgs {
     /// Name of the VM.
     name: String,
     /// ISO image on this node, or an ISO volume that no VM uses.
@@ -64,7 +64,10 @@ pub(super) fn iso_source(disc: &str) -> Result<String, CliError> {
     if path.is_file() || disc.contains(['.', '/']) { absolute(path) } else { Ok(disc.to_owned()) }
 }
 
-pub(super) async fn insert(context: &CliContext, InsertArgs { name, disc, pools }: InsertArgs) -> Result<(), CliError> {
+pub(super) async fn insert(
+    context: &CliContext,
+    InsertIsoArgs { name, disc, pools }: InsertIsoArgs,
+) -> Result<(), CliError> {
     let client = &context.client;
     let (vm, disc) = (suggest::find_vm(client, &name).await?, iso_source(&disc)?);
     let is_file = disc.starts_with('/');

@@ -14,7 +14,7 @@ use std::{collections::VecDeque, io::IsTerminal, time::Duration};
 use clap::Args;
 use pollux_api::{
     ErrorKind,
-    console::{ConsoleEvent, ConsoleFrame, ConsoleStart},
+    console::{ConsoleEvent, ConsoleFrame, ConsoleStartPosition},
 };
 use pollux_http::client::{Client, ConsoleConnection};
 use tokio::{
@@ -26,7 +26,7 @@ use tokio::{
 use super::super::{
     CliContext,
     exit::{CliError, CliExit},
-    fullscreen::FullscreenDetector,
+    fullscreen_detection::FullscreenDetector,
     output::{OutputFormat, note, write},
     suggest,
     terminal::{DetachKey, RawModeGuard, read_keys},
@@ -64,7 +64,7 @@ pub(crate) async fn run(context: &CliContext, verb: &ConsoleArgs) -> Result<(), 
         return Err(CliError::usage("a console has no JSON or YAML output; use `pollux vm log` for that"));
     }
     let fault = |what: &str, error: std::io::Error| CliError::new(CliExit::Internal, format!("cannot {what}: {error}"));
-    let first = match context.client.console(&verb.name, ConsoleStart::Last(verb.last)).await {
+    let first = match context.client.console(&verb.name, ConsoleStartPosition::Last(verb.last)).await {
         Ok(attachment) => attachment,
         Err(error) => return Err(suggest::for_vm(&context.client, &verb.name, error).await),
     };
@@ -94,16 +94,16 @@ pub(crate) async fn run(context: &CliContext, verb: &ConsoleArgs) -> Result<(), 
         session.held.iter().for_each(|text| notify(text));
     }
     match ended {
-        SessionEnd::Detached => note("detached"),
-        SessionEnd::Closed(why) => note(&format!("the console of {} has ended: {why}", verb.name)),
-        SessionEnd::Failed(failure) => return Err(failure),
-        SessionEnd::Idle | SessionEnd::OutputClosed => {}
+        ConsoleSessionEnd::Detached => note("detached"),
+        ConsoleSessionEnd::Closed(why) => note(&format!("the console of {} has ended: {why}", verb.name)),
+        ConsoleSessionEnd::Failed(failure) => return Err(failure),
+        ConsoleSessionEnd::Idle | ConsoleSessionEnd::OutputClosed => {}
     }
     Ok(())
 }
 
 /// Reason for the end of a console session.
-enum SessionEnd {
+enum ConsoleSessionEnd {
     Detached,
     /// Standard input has ended, and so has the guest's output.
     Idle,
@@ -116,7 +116,7 @@ enum SessionEnd {
 const INPUT_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// One event of a console session.
-enum SessionEvent {
+enum ConsoleSessionEvent {
     Received(Option<ConsoleFrame>),
     Input(Option<Vec<u8>>),
     Signal,
@@ -147,7 +147,7 @@ struct ConsoleSession<'a> {
 }
 
 impl ConsoleSession<'_> {
-    async fn run(&mut self, first: ConsoleConnection, terminal: bool) -> SessionEnd {
+    async fn run(&mut self, first: ConsoleConnection, terminal: bool) -> ConsoleSessionEnd {
         if terminal {
             let key = self.escape.name().unwrap_or_else(|| "only a signal".to_owned());
             self.notify(&format!("console of {}: {key} detaches", self.name));
@@ -171,7 +171,7 @@ impl ConsoleSession<'_> {
     }
 
     /// Relays one attachment until it ends. Returns `true` if it continues elsewhere, `false` if the connection broke.
-    async fn relay(&mut self, attachment: &mut ConsoleConnection) -> Result<bool, SessionEnd> {
+    async fn relay(&mut self, attachment: &mut ConsoleConnection) -> Result<bool, ConsoleSessionEnd> {
         // Resend input that had not reached the guest before a migration.
         let before: Vec<u8> = self.unacked.iter().copied().collect();
         if attachment.send_input(&before).await.is_err() {
@@ -179,52 +179,52 @@ impl ConsoleSession<'_> {
         }
         loop {
             match self.next(attachment).await {
-                SessionEvent::Received(Some(ConsoleFrame::Output { at, bytes })) => self.show(at, &bytes)?,
-                SessionEvent::Received(Some(ConsoleFrame::Event(notice))) => {
+                ConsoleSessionEvent::Received(Some(ConsoleFrame::Output { at, bytes })) => self.show(at, &bytes)?,
+                ConsoleSessionEvent::Received(Some(ConsoleFrame::Event(notice))) => {
                     if let Some(again) = self.handle_notice(notice)? {
                         return Ok(again);
                     }
                 }
-                SessionEvent::Received(None) => return Ok(false),
-                SessionEvent::Input(typed) => {
+                ConsoleSessionEvent::Received(None) => return Ok(false),
+                ConsoleSessionEvent::Input(typed) => {
                     let typed = self.handle_input(typed)?;
                     self.unacked.extend(&typed);
                     if attachment.send_input(&typed).await.is_err() {
                         return Ok(false);
                     }
                 }
-                SessionEvent::Signal => return Err(SessionEnd::Detached),
-                SessionEvent::Idle => return Err(SessionEnd::Idle),
-                SessionEvent::InputTimeout => {
+                ConsoleSessionEvent::Signal => return Err(ConsoleSessionEnd::Detached),
+                ConsoleSessionEvent::Idle => return Err(ConsoleSessionEnd::Idle),
+                ConsoleSessionEvent::InputTimeout => {
                     let why = format!(
                         "VM {} has not read {} bytes of the input for {} s; its guest may have stopped",
                         self.name,
                         self.unacked.len(),
                         INPUT_TIMEOUT.as_secs()
                     );
-                    return Err(SessionEnd::Failed(CliError::new(CliExit::TimedOut, why)));
+                    return Err(ConsoleSessionEnd::Failed(CliError::new(CliExit::TimedOut, why)));
                 }
             }
         }
     }
 
-    async fn next(&mut self, attachment: &mut ConsoleConnection) -> SessionEvent {
+    async fn next(&mut self, attachment: &mut ConsoleConnection) -> ConsoleSessionEvent {
         let quiet = self.idle_since + self.linger;
         let [terminate, hangup, interrupt] = &mut self.signals;
         tokio::select! {
             biased;
-            _ = terminate.recv() => SessionEvent::Signal,
-            _ = hangup.recv() => SessionEvent::Signal,
-            _ = interrupt.recv() => SessionEvent::Signal,
-            received = attachment.recv() => SessionEvent::Received(received),
-            typed = self.keys.recv(), if self.input_open => SessionEvent::Input(typed),
-            () = time::sleep_until(quiet), if !self.input_open && self.unacked.is_empty() => SessionEvent::Idle,
-            () = time::sleep_until(self.idle_since + INPUT_TIMEOUT), if !self.input_open && !self.unacked.is_empty() => SessionEvent::InputTimeout,
+            _ = terminate.recv() => ConsoleSessionEvent::Signal,
+            _ = hangup.recv() => ConsoleSessionEvent::Signal,
+            _ = interrupt.recv() => ConsoleSessionEvent::Signal,
+            received = attachment.recv() => ConsoleSessionEvent::Received(received),
+            typed = self.keys.recv(), if self.input_open => ConsoleSessionEvent::Input(typed),
+            () = time::sleep_until(quiet), if !self.input_open && self.unacked.is_empty() => ConsoleSessionEvent::Idle,
+            () = time::sleep_until(self.idle_since + INPUT_TIMEOUT), if !self.input_open && !self.unacked.is_empty() => ConsoleSessionEvent::InputTimeout,
         }
     }
 
     /// Shows what the guest wrote.
-    fn show(&mut self, at: u64, bytes: &[u8]) -> Result<(), SessionEnd> {
+    fn show(&mut self, at: u64, bytes: &[u8]) -> Result<(), ConsoleSessionEnd> {
         if let Some(offset) = self.offset.filter(|offset| *offset < at) {
             self.notify(&format!("{} bytes of output are missing", at - offset));
         }
@@ -236,13 +236,13 @@ impl ConsoleSession<'_> {
                 self.flush_held();
                 Ok(())
             }
-            Ok(false) => Err(SessionEnd::OutputClosed),
-            Err(failure) => Err(SessionEnd::Failed(failure)),
+            Ok(false) => Err(ConsoleSessionEnd::OutputClosed),
+            Err(failure) => Err(ConsoleSessionEnd::Failed(failure)),
         }
     }
 
     /// Returns `Some` if the attachment has ended.
-    fn handle_notice(&mut self, notice: ConsoleEvent) -> Result<Option<bool>, SessionEnd> {
+    fn handle_notice(&mut self, notice: ConsoleEvent) -> Result<Option<bool>, ConsoleSessionEnd> {
         match notice {
             ConsoleEvent::Attached { node, others } => {
                 let suffix = if others == 0 { String::new() } else { format!("; {}", other_users_text(others)) };
@@ -259,14 +259,14 @@ impl ConsoleSession<'_> {
                 self.notify(&why);
                 return Ok(Some(true));
             }
-            ConsoleEvent::Over { again: false, why } => return Err(SessionEnd::Closed(why)),
+            ConsoleEvent::Over { again: false, why } => return Err(ConsoleSessionEnd::Closed(why)),
             ConsoleEvent::Unknown => {}
         }
         Ok(None)
     }
 
     /// The part of the input that is for the guest.
-    fn handle_input(&mut self, typed: Option<Vec<u8>>) -> Result<Vec<u8>, SessionEnd> {
+    fn handle_input(&mut self, typed: Option<Vec<u8>>) -> Result<Vec<u8>, ConsoleSessionEnd> {
         let Some(typed) = typed else {
             self.input_open = false;
             self.idle_since = Instant::now();
@@ -275,15 +275,15 @@ impl ConsoleSession<'_> {
         match self.escape.split(&typed) {
             (for_guest, false) => Ok(for_guest.to_vec()),
             // Detach immediately.
-            (_, true) => Err(SessionEnd::Detached),
+            (_, true) => Err(ConsoleSessionEnd::Detached),
         }
     }
 
     /// Reattaches at the last offset as soon as possible. Input other than the detach key is buffered.
-    async fn reattach(&mut self) -> Result<ConsoleConnection, SessionEnd> {
+    async fn reattach(&mut self) -> Result<ConsoleConnection, ConsoleSessionEnd> {
         let mut warned = false;
         loop {
-            let start = self.offset.map_or(ConsoleStart::Last(0), ConsoleStart::At);
+            let start = self.offset.map_or(ConsoleStartPosition::Last(0), ConsoleStartPosition::At);
             match self.client.console(self.name, start).await {
                 Ok(attachment) => return Ok(attachment),
                 Err(error) if error.kind == ErrorKind::Unavailable => {
@@ -291,14 +291,14 @@ impl ConsoleSession<'_> {
                         self.notify(&format!("{error}; trying again"));
                     }
                 }
-                Err(error) => return Err(SessionEnd::Failed(error.into())),
+                Err(error) => return Err(ConsoleSessionEnd::Failed(error.into())),
             }
             let [terminate, hangup, interrupt] = &mut self.signals;
             tokio::select! {
                 biased;
-                _ = terminate.recv() => return Err(SessionEnd::Detached),
-                _ = hangup.recv() => return Err(SessionEnd::Detached),
-                _ = interrupt.recv() => return Err(SessionEnd::Detached),
+                _ = terminate.recv() => return Err(ConsoleSessionEnd::Detached),
+                _ = hangup.recv() => return Err(ConsoleSessionEnd::Detached),
+                _ = interrupt.recv() => return Err(ConsoleSessionEnd::Detached),
                 typed = self.keys.recv(), if self.input_open => {
                     let typed = self.handle_input(typed)?;
                     self.unacked.extend(&typed);

@@ -19,8 +19,8 @@ use super::{
         pool_selection, suggest,
     },
     affinity::AffinityArgs,
-    from_image::ImageArgs,
-    installer::InstallPlan,
+    from_image::VmFromImageArgs,
+    installer::IsoInstallPlan,
     nic_arg::{mtu, nic},
     protect::ProtectionKind,
     spec, view, wait,
@@ -133,15 +133,15 @@ pub(crate) struct CreateVmArgs {
     #[command(flatten)]
     place: AffinityArgs,
     #[command(flatten)]
-    first: ImageArgs,
+    first: VmFromImageArgs,
     /// Restart the VM if its guest hangs. The guest must feed the watchdog, for example with systemd's
     /// RuntimeWatchdogSec [default: none].
     #[arg(long, value_enum, value_name = "REACTION")]
-    watchdog: Option<WatchdogKind>,
+    watchdog: Option<WatchdogActionArg>,
     /// VMs with a higher priority are placed first when hosts fail or are drained, and start first on a node [default:
     /// normal].
     #[arg(long, value_enum, value_name = "RANK")]
-    priority: Option<PriorityKind>,
+    priority: Option<VmPriorityArg>,
     /// Add a screen, a pointing device and two CD-ROM drives.
     #[arg(long)]
     screen: bool,
@@ -185,25 +185,25 @@ impl From<FirmwareKind> for Firmware {
 
 /// The reaction to a guest that hangs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-pub(super) enum WatchdogKind {
+pub(super) enum WatchdogActionArg {
     /// The cluster takes no action.
     None,
     /// The VM restarts.
     Restart,
 }
 
-impl From<WatchdogKind> for Watchdog {
-    fn from(kind: WatchdogKind) -> Self {
+impl From<WatchdogActionArg> for Watchdog {
+    fn from(kind: WatchdogActionArg) -> Self {
         match kind {
-            WatchdogKind::None => Self::None,
-            WatchdogKind::Restart => Self::Restart,
+            WatchdogActionArg::None => Self::None,
+            WatchdogActionArg::Restart => Self::Restart,
         }
     }
 }
 
 /// The priority of a VM.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-pub(super) enum PriorityKind {
+pub(super) enum VmPriorityArg {
     /// Before all others.
     High,
     /// Before those with a low priority.
@@ -212,12 +212,12 @@ pub(super) enum PriorityKind {
     Low,
 }
 
-impl From<PriorityKind> for Priority {
-    fn from(kind: PriorityKind) -> Self {
+impl From<VmPriorityArg> for Priority {
+    fn from(kind: VmPriorityArg) -> Self {
         match kind {
-            PriorityKind::High => Self::High,
-            PriorityKind::Normal => Self::Normal,
-            PriorityKind::Low => Self::Low,
+            VmPriorityArg::High => Self::High,
+            VmPriorityArg::Normal => Self::Normal,
+            VmPriorityArg::Low => Self::Low,
         }
     }
 }
@@ -232,8 +232,8 @@ pub(crate) async fn run(context: &CliContext, verb: CreateVmArgs) -> Result<(), 
         .map_err(|error| CliError::new(CliExit::Internal, format!("cannot find the current directory: {error}")))?;
     let name = verb.name.clone().or(file.name.clone()).unwrap_or_default();
     let disks = verb.first.plan(&name)?;
-    let ImageArgs { isos, disk_size, pools, .. } = &verb.first;
-    let installer = InstallPlan { isos: isos.clone(), disk_bytes: *disk_size, pools: pools.clone() };
+    let VmFromImageArgs { isos, disk_size, pools, .. } = &verb.first;
+    let installer = IsoInstallPlan { isos: isos.clone(), disk_bytes: *disk_size, pools: pools.clone() };
     let mut request = request(verb, file.clone(), &here)?;
     if disks.is_some() {
         // The image replaces the volumes of the file.
@@ -247,7 +247,7 @@ pub(crate) async fn run(context: &CliContext, verb: CreateVmArgs) -> Result<(), 
         let vm = CreateVm { screen: request.screen || !installer.isos.is_empty(), ..request.clone() };
         let planned = PlanVm { vm, new_disk: has_images && request.volumes.is_empty(), pools };
         match context.client.plan_vm(&planned).await {
-            Ok(plan) if dry_run => return show(context.format, &plan, super::plan::describe),
+            Ok(plan) if dry_run => return show(context.format, &plan, super::dry_run::describe),
             // An older daemon lacks the route, and validates only after the upload.
             Err(error) if dry_run || !matches!(error.code, ErrorCode::Unknown | ErrorCode::RouteNotFound) => {
                 return Err(super::from_image::suggest_name(&context.client, &request, &planned.pools, error).await);
@@ -260,7 +260,7 @@ pub(crate) async fn run(context: &CliContext, verb: CreateVmArgs) -> Result<(), 
     } else if !installer.isos.is_empty() {
         installer.execute(context, request.clone()).await?
     } else {
-        match super::serials::create(&context.client, &file, &request).await {
+        match super::restore_disk_serials::create(&context.client, &file, &request).await {
             Ok(vm) => vm,
             Err(error) => {
                 return Err(match &request.node {

@@ -14,22 +14,22 @@ use pollux_http::client::Client;
 
 use super::{
     super::{
-        CliContext, encoding,
+        CliContext,
         exit::{CliError, CliExit},
         output::note,
         pool_selection,
         remote::upload_if_remote,
-        suggest,
+        suggest, text_file_encoding,
         volume::{absolute, follow, image_format},
     },
+    cloud_init_seed::{self, CloudInitSeed},
     keys::{SshKeys, parse_keys},
     login_check,
-    seed::{self, CloudInitSeed},
 };
 
 /// Options for a VM from an image.
 #[derive(Debug, Default, Args)]
-pub(crate) struct ImageArgs {
+pub(crate) struct VmFromImageArgs {
     /// Disk image on this node (raw, qcow2, VMDK, VHD, OVA), such as a distribution's cloud image. It becomes the first volume, with the VM's name.
     #[arg(long, value_name = "FILE", group = "medium", conflicts_with_all = ["kernel", "volumes"])]
     image: Option<PathBuf>,
@@ -53,7 +53,7 @@ pub(crate) struct ImageArgs {
     #[arg(long = "ssh-key", value_name = "FILE", requires = "image")]
     ssh_keys: Vec<PathBuf>,
     /// Host name of the guest [default: the VM's name].
-    #[arg(long, value_name = "NAME", value_parser = seed::hostname, requires = "image")]
+    #[arg(long, value_name = "NAME", value_parser = cloud_init_seed::hostname, requires = "image")]
     hostname: Option<String>,
     /// Omit the cloud-init disk, for an image of an installed machine.
     #[arg(long, requires = "image", conflicts_with_all = ["cloud_init", "ssh_keys", "hostname"])]
@@ -61,14 +61,14 @@ pub(crate) struct ImageArgs {
 }
 
 /// The image and the cloud-init disk of a new VM, checked as far as this program can.
-pub(crate) struct ImagePlan {
+pub(crate) struct VmFromImagePlan {
     image: VmImage,
     seed: Option<Vec<u8>>,
 }
 
-impl ImageArgs {
+impl VmFromImageArgs {
     /// The plan for the VM `name`, if an image was given.
-    pub(crate) fn plan(&self, name: &str) -> Result<Option<ImagePlan>, CliError> {
+    pub(crate) fn plan(&self, name: &str) -> Result<Option<VmFromImagePlan>, CliError> {
         let Some(image) = &self.image else { return Ok(None) };
         let seed = if self.no_cloud_init { None } else { Some(self.seed(name, image)?) };
         let image = VmImage {
@@ -78,7 +78,7 @@ impl ImageArgs {
             size_bytes: self.disk_size,
             bytes_max: IMPORT_BYTES_MAX_DEFAULT,
         };
-        Ok(Some(ImagePlan { image, seed }))
+        Ok(Some(VmFromImagePlan { image, seed }))
     }
 
     /// The disk for cloud-init.
@@ -88,12 +88,12 @@ impl ImageArgs {
             fs::read(path).map_err(|error| refused(path, CliError::invalid(error).context("cannot be read")))
         };
         let user_data = match &self.cloud_init {
-            Some(path) => seed::user_data(&read(path)?).map_err(|why| refused(path, why))?,
+            Some(path) => cloud_init_seed::user_data(&read(path)?).map_err(|why| refused(path, why))?,
             None => String::new(),
         };
         let mut all = Vec::new();
         for path in &self.ssh_keys {
-            let text = encoding::decode(&read(path)?).map_err(|why| refused(path, why))?;
+            let text = text_file_encoding::decode(&read(path)?).map_err(|why| refused(path, why))?;
             let SshKeys { usable, skipped } = parse_keys(&text).map_err(|why| refused(path, why))?;
             for (number, why) in skipped {
                 note(&format!("{}: line {number} is skipped: {why}", path.display()));
@@ -117,7 +117,7 @@ fn write_temp_file(bytes: &[u8]) -> std::io::Result<tempfile::NamedTempFile> {
     file.write_all(bytes).map(|()| file)
 }
 
-impl ImagePlan {
+impl VmFromImagePlan {
     /// Asks the daemon to create the volumes and the VM, and waits for the result.
     pub(crate) async fn execute(mut self, context: &CliContext, vm: CreateVm) -> Result<VmView, CliError> {
         let (client, name) = (&context.client, vm.name.clone());

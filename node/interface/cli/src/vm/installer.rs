@@ -10,13 +10,13 @@ use super::{
 use crate::exit::CliError;
 
 /// The ISOs and the disk of a new VM.
-pub(super) struct InstallPlan {
+pub(super) struct IsoInstallPlan {
     pub(super) isos: Vec<String>,
     pub(super) disk_bytes: Option<u64>,
     pub(super) pools: Vec<String>,
 }
 
-impl InstallPlan {
+impl IsoInstallPlan {
     /// Asks the daemon to create the volumes and the VM, and waits for the result.
     pub(super) async fn execute(self, context: &CliContext, vm: CreateVm) -> Result<VmView, CliError> {
         let client = &context.client;

@@ -6,14 +6,14 @@ use clap::Args;
 use pollux_api::{
     ApiError, DiskMoveView, ErrorCode, ForecastView, MigrateVm, Preflight, PreflightView, Storage, TargetView,
 };
-use pollux_state::frozen::is_not_converging;
+use pollux_state::frozen_reason_texts::is_not_converging;
 
 use super::super::{
     CliContext,
+    bandwidth_arg::{rate, rate_text},
     exit::{CliError, CliExit},
     follow::{follow, report_result, short, summary},
     output::{bytes, format_ms, list, show, table},
-    rate::{rate, rate_text},
 };
 
 pub(crate) const EXAMPLES: &str = "Examples:
@@ -94,7 +94,7 @@ pub(crate) async fn run(context: &CliContext, verb: MigrateArgs) -> Result<(), C
     let storage = verb.storage();
     let MigrateArgs { name, to, max_blackout, bandwidth, allow_throttle, detach, warm, pool, .. } = verb;
     let to = to.ok_or_else(|| CliError::usage("the target is missing: give --to NODE"))?;
-    crate::volume::redundancy::warn_of_migration(&context.client, &name, &to).await;
+    crate::volume::redundancy_warnings::warn_of_migration(&context.client, &name, &to).await;
     let help = convergence_hint(bandwidth.is_some(), allow_throttle);
     let request =
         MigrateVm { to: to.clone(), blackout_ms_max: max_blackout, bandwidth, allow_throttle, warm, storage, pool };

@@ -1,10 +1,13 @@
 //! `pollux vm`: virtual machines.
 
+mod add_replicas;
 pub(crate) mod affinity;
 mod cdrom;
+mod cloud_init_seed;
 mod console;
 mod create;
 mod delete;
+mod dry_run;
 mod export;
 mod failover;
 mod from_image;
@@ -13,19 +16,16 @@ mod keys;
 mod log;
 mod login_check;
 mod migrate;
+mod migration_takeback;
 mod nic;
 mod nic_arg;
-mod plan;
 mod protect;
-mod release;
-mod replicas;
+mod release_from_lost_host;
+mod restore_disk_serials;
 mod screen;
-mod seed;
-mod serials;
 mod set;
 mod spec;
-mod takeback;
-mod verify;
+mod verify_lockstep;
 pub(super) mod view;
 pub(super) mod wait;
 mod why;
@@ -49,13 +49,13 @@ pub(crate) enum VmCommand {
     #[command(after_help = create::EXAMPLES)]
     Create(Box<create::CreateVmArgs>),
     /// Start a VM.
-    Start(StartArgs),
+    Start(StartVmArgs),
     /// Stop a VM, and wait until it is off.
     #[command(after_help = "Without --force the guest is asked to shut down via the ACPI power button.")]
-    Stop(StopArgs),
+    Stop(StopVmArgs),
     /// Restart a VM, and apply the pending changes of `pollux vm set`.
     #[command(after_help = set::RESTART_HELP)]
-    Restart(set::RestartArgs),
+    Restart(set::RestartVmArgs),
     /// Change a VM's memory, vCPUs, NICs, volumes, kernel or firmware.
     #[command(after_help = set::EXAMPLES)]
     Set(Box<set::SetVmArgs>),
@@ -63,7 +63,7 @@ pub(crate) enum VmCommand {
     #[command(subcommand, arg_required_else_help = true)]
     Nic(nic::NicCommand),
     /// Rename a VM, running or stopped.
-    Rename(set::RenameArgs),
+    Rename(set::RenameVmArgs),
     /// Print the definition of a VM as a file for `vm create --file`.
     #[command(after_help = export::EXAMPLES)]
     Export {
@@ -93,7 +93,7 @@ pub(crate) enum VmCommand {
     Screen(screen::ScreenArgs),
     /// Insert an ISO image into a VM's CD-ROM drive, even while it runs.
     #[command(after_help = cdrom::EXAMPLES)]
-    Insert(cdrom::InsertArgs),
+    Insert(cdrom::InsertIsoArgs),
     /// Eject ISO images from a VM, even while it runs.
     #[command(after_help = cdrom::EXAMPLES)]
     Eject(cdrom::EjectArgs),
@@ -108,7 +108,7 @@ pub(crate) enum VmCommand {
     Migrate(migrate::MigrateArgs),
     /// Set a VM's affinity rules: allowed nodes, and VMs to keep apart or together.
     #[command(after_help = affinity::EXAMPLES)]
-    Place(affinity::PlaceArgs),
+    Place(affinity::VmPlacementArgs),
     /// Protect a VM against the loss of its host, or end its protection.
     #[command(after_help = protect::EXAMPLES)]
     Protect(protect::ProtectArgs),
@@ -116,22 +116,22 @@ pub(crate) enum VmCommand {
     #[command(after_help = failover::EXAMPLES)]
     Failover(failover::FailoverArgs),
     /// Compare a lockstep VM with the copy on its secondary.
-    #[command(after_help = verify::AFTER_HELP)]
-    Verify(verify::VerifyVmArgs),
+    #[command(after_help = verify_lockstep::AFTER_HELP)]
+    Verify(verify_lockstep::VerifyLockstepArgs),
     /// Delete a stopped VM. Its volumes stay, unless you add --volumes.
     Delete(delete::DeleteVmArgs),
     /// Override: return a VM to its migration source when the target died after the switchover. Read the full help
     /// first.
-    #[command(long_about = takeback::LONG_HELP)]
-    Takeback(takeback::TakebackArgs),
+    #[command(long_about = migration_takeback::LONG_HELP)]
+    Takeback(migration_takeback::MigrationTakebackArgs),
     /// Override: release a VM whose host is permanently lost, so that it can start elsewhere. Read the full help first.
-    #[command(long_about = release::LONG_HELP)]
-    Release(release::ReleaseArgs),
+    #[command(long_about = release_from_lost_host::LONG_HELP)]
+    Release(release_from_lost_host::ReleaseLostVmArgs),
 }
 
 /// Arguments of `vm start`.
 #[derive(Debug, Args)]
-pub(crate) struct StartArgs {
+pub(crate) struct StartVmArgs {
     /// Name of the VM.
     name: String,
     /// Node that runs it from now on [default: the node that ran it last].
@@ -147,7 +147,7 @@ pub(crate) struct StartArgs {
 
 /// Arguments of `vm stop`.
 #[derive(Debug, Args)]
-pub(crate) struct StopArgs {
+pub(crate) struct StopVmArgs {
     /// Name of the VM.
     name: String,
     /// Cut its power: the guest cannot shut down, and unwritten data is lost.
@@ -184,13 +184,13 @@ pub(crate) async fn run(context: &CliContext, verb: VmCommand) -> Result<(), Cli
         VmCommand::Place(verb) => affinity::run(context, verb).await,
         VmCommand::Protect(verb) => Box::pin(protect::run(context, verb)).await,
         VmCommand::Failover(verb) => Box::pin(failover::run(context, verb)).await,
-        VmCommand::Verify(verb) => Box::pin(verify::run(context, verb)).await,
-        VmCommand::Takeback(verb) => takeback::run(context, verb).await,
-        VmCommand::Release(verb) => release::run(context, verb).await,
+        VmCommand::Verify(verb) => Box::pin(verify_lockstep::run(context, verb)).await,
+        VmCommand::Takeback(verb) => migration_takeback::run(context, verb).await,
+        VmCommand::Release(verb) => release_from_lost_host::run(context, verb).await,
     }
 }
 
-async fn start(context: &CliContext, verb: StartArgs) -> Result<(), CliError> {
+async fn start(context: &CliContext, verb: StartVmArgs) -> Result<(), CliError> {
     let client = &context.client;
     let request = StartVm { node: verb.node.clone() };
     let accepted = match client.start_vm(&verb.name, &request).await {
@@ -212,7 +212,7 @@ async fn start(context: &CliContext, verb: StartArgs) -> Result<(), CliError> {
     })
 }
 
-async fn stop(context: &CliContext, verb: StopArgs) -> Result<(), CliError> {
+async fn stop(context: &CliContext, verb: StopVmArgs) -> Result<(), CliError> {
     let client = &context.client;
     let accepted = match client.stop_vm(&verb.name, &StopVm { force: verb.force }).await {
         Ok(vm) => vm,

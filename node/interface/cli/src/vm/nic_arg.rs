@@ -5,7 +5,7 @@ use std::str::FromStr;
 use pollux_api::CreateNic;
 use pollux_state::{
     limits::NIC_MTU,
-    vlan::{self, Trunk},
+    vlan::{self, VlanTrunk},
 };
 use pollux_wire::id::MacAddr;
 
@@ -38,7 +38,7 @@ pub(super) fn nic(text: &str) -> Result<CreateNic, CliError> {
                 // Its ranges are separated by commas, too.
                 let more = std::iter::from_fn(|| parts.next_if(|part| !part.contains('=')));
                 let ranges: Vec<&str> = std::iter::once(first).chain(more).collect();
-                nic.trunk = Some(Trunk::from_str(&ranges.join(",")).map_err(CliError::invalid)?.to_string());
+                nic.trunk = Some(VlanTrunk::from_str(&ranges.join(",")).map_err(CliError::invalid)?.to_string());
             }
             Some((word @ ("mac" | "mtu" | "vlan" | "trunk"), _)) => {
                 return Err(CliError::usage(format!("{word} is given twice")));

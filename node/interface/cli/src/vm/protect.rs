@@ -9,13 +9,14 @@ use pollux_state::limits::THROTTLE_PERCENT;
 use super::{
     super::{
         CliContext,
+        bandwidth_arg::rate_text,
         exit::{CliError, CliExit},
         output::{format_ms, list, now_ms, show, table},
-        rate::rate_text,
         suggest,
     },
+    add_replicas,
     migrate::milliseconds,
-    replicas, view, wait,
+    view, wait,
 };
 
 pub(crate) const EXAMPLES: &str = "Examples:
@@ -103,7 +104,7 @@ pub(crate) async fn run(context: &CliContext, verb: ProtectArgs) -> Result<(), C
         return Err(CliError::usage("--max-latency, --max-held-back and --second-node only apply to lockstep"));
     }
     if verb.add_replicas && verb.kind != ProtectionKind::None {
-        replicas::add_missing(client, &verb.name).await?;
+        add_replicas::add_missing(client, &verb.name).await?;
     }
     let accepted = match client.protect_vm(&verb.name, &request).await {
         Ok(vm) => vm,

@@ -7,12 +7,12 @@ use pollux_api::{CreateNic, Firmware, Priority, RestartVm, SetVm, VmView, Watchd
 
 use super::{
     super::{CliContext, exit::CliError, output::show, suggest},
-    create::{FirmwareKind, PriorityKind, WatchdogKind},
+    create::{FirmwareKind, VmPriorityArg, WatchdogActionArg},
+    dry_run::VmChangeApplyOptions,
     nic_arg::{mtu, nic},
-    plan::ApplyOptions,
     spec, view, wait,
 };
-use crate::volume::redundancy::{VolumeChange, warn_of_each};
+use crate::volume::redundancy_warnings::{VolumeReplicaChange, warn_of_each};
 
 pub(crate) const EXAMPLES: &str = "Examples:
   pollux vm set web --memory 4G --vcpus 4
@@ -34,7 +34,7 @@ pub(crate) struct SetVmArgs {
     #[command(flatten)]
     wishes: VmChanges,
     #[command(flatten)]
-    options: ApplyOptions,
+    options: VmChangeApplyOptions,
 }
 
 /// Possible changes; at least one is needed.
@@ -104,11 +104,11 @@ struct VmChanges {
     /// Restart the VM if its guest hangs; applies from the next start. The guest must feed the watchdog, for example
     /// with systemd's RuntimeWatchdogSec.
     #[arg(long, value_enum, value_name = "REACTION")]
-    watchdog: Option<WatchdogKind>,
+    watchdog: Option<WatchdogActionArg>,
     /// VMs with a higher priority are placed first when hosts fail or are drained, and start first on a node. Takes
     /// effect immediately.
     #[arg(long, value_enum, value_name = "RANK")]
-    priority: Option<PriorityKind>,
+    priority: Option<VmPriorityArg>,
     /// Start it again automatically if it was running when its node's daemon stopped.
     #[arg(long, value_name = "yes|no", value_parser = yes_or_no)]
     autostart: Option<bool>,
@@ -116,7 +116,7 @@ struct VmChanges {
 
 /// Arguments of `vm restart`.
 #[derive(Debug, Args)]
-pub(crate) struct RestartArgs {
+pub(crate) struct RestartVmArgs {
     /// Name of the VM.
     name: String,
     /// Cut its power: the guest cannot shut down, and unwritten data is lost.
@@ -129,13 +129,13 @@ pub(crate) struct RestartArgs {
 
 /// Arguments of `vm rename`.
 #[derive(Debug, Args)]
-pub(crate) struct RenameArgs {
+pub(crate) struct RenameVmArgs {
     /// Current name.
     name: String,
     /// New name.
     new: String,
     #[command(flatten)]
-    options: ApplyOptions,
+    options: VmChangeApplyOptions,
 }
 
 pub(crate) async fn set(context: &CliContext, verb: SetVmArgs) -> Result<(), CliError> {
@@ -154,7 +154,7 @@ pub(crate) async fn set(context: &CliContext, verb: SetVmArgs) -> Result<(), Cli
     .await
 }
 
-pub(crate) async fn rename(context: &CliContext, verb: RenameArgs) -> Result<(), CliError> {
+pub(crate) async fn rename(context: &CliContext, verb: RenameVmArgs) -> Result<(), CliError> {
     let request = SetVm { name: Some(verb.new), ..SetVm::default() };
     change(context, &verb.name, &request, verb.options, |vm| format!("VM {} is renamed to {}\n", verb.name, vm.name))
         .await
@@ -164,17 +164,17 @@ async fn change(
     context: &CliContext,
     name: &str,
     request: &SetVm,
-    options: ApplyOptions,
+    options: VmChangeApplyOptions,
     describe: impl FnOnce(&VmView) -> String,
 ) -> Result<(), CliError> {
     if let Some(volumes) = &request.volumes {
-        warn_of_each(&context.client, |volume| volumes.contains(&volume.name), VolumeChange::Attach(name)).await;
+        warn_of_each(&context.client, |volume| volumes.contains(&volume.name), VolumeReplicaChange::Attach(name)).await;
     }
     let changed = options.apply(context, name, request, context.client.set_vm(name, request)).await?;
     changed.map_or(Ok(()), |vm| show(context.format, &vm, describe))
 }
 
-pub(crate) async fn restart(context: &CliContext, verb: RestartArgs) -> Result<(), CliError> {
+pub(crate) async fn restart(context: &CliContext, verb: RestartVmArgs) -> Result<(), CliError> {
     let client = &context.client;
     let accepted = match client.restart_vm(&verb.name, &RestartVm { force: verb.force }).await {
         Ok(vm) => vm,

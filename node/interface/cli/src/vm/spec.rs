@@ -9,7 +9,7 @@ use std::{
 
 use pollux_api::vm_file::{FILE_BYTES_MAX, VmFile};
 
-use super::super::{encoding, exit::CliError};
+use super::super::{exit::CliError, text_file_encoding};
 
 /// Reads a VM file. Paths in it are relative to its directory.
 pub(crate) fn load(path: &Path) -> Result<VmFile, CliError> {
@@ -21,7 +21,7 @@ pub(crate) fn load(path: &Path) -> Result<VmFile, CliError> {
     if bytes.len() as u64 > FILE_BYTES_MAX {
         return Err(cannot(&format_args!("it is too large for a VM definition (over {FILE_BYTES_MAX} bytes)")));
     }
-    let text = encoding::decode(&bytes).map_err(|why| cannot(&why))?;
+    let text = text_file_encoding::decode(&bytes).map_err(|why| cannot(&why))?;
     let base = std::path::absolute(path).map_err(|error| cannot(&error))?;
     parse(&text, path, base.parent().unwrap_or(Path::new("/")))
 }

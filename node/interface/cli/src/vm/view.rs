@@ -148,7 +148,7 @@ fn lockstep_rows(vm: &VmView) -> impl Iterator<Item = (&'static str, String)> {
     let part = cost.map(|cost| cost.held_back_percent).filter(|part| *part > 0);
     let rows = [
         ("max latency", vm.max_latency_ms.map(|ms| format!("{ms} ms"))),
-        ("unprotected", vm.max_held_back_percent.map(alone)),
+        ("lockstep ends", vm.max_held_back_percent.map(alone)),
         ("secondary", vm.second_node.as_ref().map(|node| format!("{node} preferred"))),
         ("cost", cost.as_ref().map(lockstep_overhead)),
         ("held back", part.map(held)),
@@ -173,7 +173,7 @@ pub(crate) fn running_text(vm: &VmView) -> String {
 #[cfg(test)]
 pub(crate) mod tests {
     use pollux_api::{Runtime, SetVm};
-    pub(crate) use pollux_fixtures::views::web;
+    pub(crate) use pollux_fixtures::api_views::web;
 
     use super::*;
 
@@ -212,7 +212,7 @@ pub(crate) mod tests {
         insta::assert_snapshot!(vm_table(&[web(), moving, off, broken], NOW), @r"
         NAME      STATE                NODE  PROTECTION         CPUS   MEMORY  DISKS  SINCE  WHY
         web       running              n1    -                     1  256 MiB      0  1m30s  -
-        mail      moving to n2         n1    lockstep, NOT NOW     1  2.0 GiB      0  1m30s  -
+        mail      migrating to n2      n1    lockstep, NOT NOW     1  2.0 GiB      0  1m30s  -
         database  stopped              (n1)  restart               1  256 MiB      0  1m30s  the guest switched itself off
         old       fails to start (3x)  (n1)  -                     1  256 MiB      0  1m30s  no kernel at /boot/none
         ");

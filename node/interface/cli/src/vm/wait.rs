@@ -9,11 +9,11 @@ use tokio::time::Instant;
 use super::super::{
     exit::{CliError, CliExit},
     output::{format_duration, note},
-    polling::{self, WaitError, WaitLimit, record_view, unless_interrupted},
+    polling::{self, PollingError, PollingTimeLimit, record_view, unless_interrupted},
 };
 
 /// Result of one poll.
-enum WaitStatus {
+enum VmStatePollResult {
     Done,
     Pending,
     Failed(CliError),
@@ -29,8 +29,8 @@ pub(crate) async fn until_stopped(
     let name = vm.name.clone();
     let (mut reported, mut warned_unresponsive) = (None, false);
     let check = |vm: &VmView| match (vm.phase, vm.desired) {
-        (Phase::Stopped, Desired::Stopped) => WaitStatus::Done,
-        (_, Desired::Running) => WaitStatus::Failed(CliError::new(
+        (Phase::Stopped, Desired::Stopped) => VmStatePollResult::Done,
+        (_, Desired::Running) => VmStatePollResult::Failed(CliError::new(
             CliExit::Conflict,
             format!("VM {} will not stop: another user has started it again", vm.name),
         )),
@@ -47,7 +47,7 @@ pub(crate) async fn until_stopped(
                     vm.name
                 ));
             }
-            WaitStatus::Pending
+            VmStatePollResult::Pending
         }
     };
     let vm = match poll_vm(client, vm, limit, check).await? {
@@ -110,9 +110,11 @@ pub(crate) async fn until_restarted(
 ) -> Result<VmView, CliError> {
     let (name, failed_before) = (vm.name.clone(), vm.failed_starts);
     let check = |vm: &VmView| match (vm.phase, vm.runtime) {
-        (Phase::Running | Phase::Moving, Runtime::Running | Runtime::Sending) if !vm.restarting => WaitStatus::Done,
+        (Phase::Running | Phase::Moving, Runtime::Running | Runtime::Sending) if !vm.restarting => {
+            VmStatePollResult::Done
+        }
         (Phase::Stopped, _) if vm.desired == Desired::Stopped || vm.failed_starts > failed_before => start_failed(vm),
-        _ => WaitStatus::Pending,
+        _ => VmStatePollResult::Pending,
     };
     poll_vm(client, vm, limit, check).await?.map_err(|vm| {
         let what = if vm.restarting { "has not stopped" } else { "is not running again" };
@@ -129,9 +131,9 @@ pub(crate) async fn until_restarted(
     })
 }
 
-fn start_failed(vm: &VmView) -> WaitStatus {
+fn start_failed(vm: &VmView) -> VmStatePollResult {
     let why = vm.stop_cause.as_deref().unwrap_or("it was stopped again");
-    WaitStatus::Failed(
+    VmStatePollResult::Failed(
         CliError::new(CliExit::Failed, format!("VM {} does not run: {why}", vm.name))
             .todo(format!("`pollux vm log {}` shows its console output", vm.name)),
     )
@@ -142,9 +144,9 @@ pub(crate) async fn until_running(client: &Client, vm: VmView, limit: Duration) 
     let name = vm.name.clone();
     let failed_before = vm.failed_starts;
     let check = |vm: &VmView| match (vm.phase, vm.runtime) {
-        (Phase::Running | Phase::Moving, Runtime::Running | Runtime::Sending) => WaitStatus::Done,
+        (Phase::Running | Phase::Moving, Runtime::Running | Runtime::Sending) => VmStatePollResult::Done,
         (Phase::Stopped, _) if vm.desired == Desired::Stopped || vm.failed_starts > failed_before => start_failed(vm),
-        _ => WaitStatus::Pending,
+        _ => VmStatePollResult::Pending,
     };
     poll_vm(client, vm, limit, check).await?.map_err(|vm| {
         CliError::new(
@@ -161,13 +163,13 @@ pub(crate) async fn until_protected(client: &Client, vm: VmView, limit: Duration
     let check = |vm: &VmView| {
         let has_secondary = vm.secondary.as_ref().is_some_and(|secondary| secondary.protects && !secondary.leaves);
         if has_secondary || (vm.protection == Protection::Restart && !vm.at_risk) {
-            return WaitStatus::Done;
+            return VmStatePollResult::Done;
         }
         if vm.protection == Protection::None {
             let why = format!("another user has ended the protection of VM {}", vm.name);
-            return WaitStatus::Failed(CliError::new(CliExit::Conflict, why));
+            return VmStatePollResult::Failed(CliError::new(CliExit::Conflict, why));
         }
-        WaitStatus::Pending
+        VmStatePollResult::Pending
     };
     poll_vm(client, vm, limit, check).await?.map_err(|_| {
         CliError::new(CliExit::TimedOut, format!("VM {name} is not protected after {}", format_duration(limit))).todo(format!(
@@ -192,10 +194,12 @@ pub(crate) async fn until_taken_over(
 }
 
 /// `migrates`: primary and secondary swap roles through a migration.
-fn takeover_status(before: &VmView, killed: bool, migrates: bool, vm: &VmView) -> WaitStatus {
-    let Some(node) = vm.node.as_deref().filter(|_| vm.runtime == Runtime::Running) else { return WaitStatus::Pending };
+fn takeover_status(before: &VmView, killed: bool, migrates: bool, vm: &VmView) -> VmStatePollResult {
+    let Some(node) = vm.node.as_deref().filter(|_| vm.runtime == Runtime::Running) else {
+        return VmStatePollResult::Pending;
+    };
     if Some(node) != before.node.as_deref() {
-        return if vm.phase == Phase::Arriving { WaitStatus::Pending } else { WaitStatus::Done };
+        return if vm.phase == Phase::Arriving { VmStatePollResult::Pending } else { VmStatePollResult::Done };
     }
     // The same node regained ownership: after a stop, or because the secondary handed it back.
     let again = vm.since != before.since;
@@ -205,10 +209,10 @@ fn takeover_status(before: &VmView, killed: bool, migrates: bool, vm: &VmView) -
         (true, _) => "runs again on",
         // A killed guest is about to end.
         (false, true) if !killed => "still runs on",
-        (false, _) => return WaitStatus::Pending,
+        (false, _) => return VmStatePollResult::Pending,
     };
     let why = format!("VM {} {what} {node}: its secondary did not take over", vm.name);
-    WaitStatus::Failed(
+    VmStatePollResult::Failed(
         CliError::new(CliExit::Failed, why)
             .todo("see `pollux events` for the cause; the cluster looks for a new secondary"),
     )
@@ -218,11 +222,11 @@ fn takeover_status(before: &VmView, killed: bool, migrates: bool, vm: &VmView) -
 pub(crate) async fn until_compared(client: &Client, vm: VmView, limit: Duration) -> Result<VmView, CliError> {
     let name = vm.name.clone();
     let check = |vm: &VmView| match vm.secondary.as_ref().map(|secondary| secondary.comparison) {
-        Some(Some(compared)) if compared.bytes == compared.of_bytes => WaitStatus::Done,
-        Some(Some(_)) => WaitStatus::Pending,
+        Some(Some(compared)) if compared.bytes == compared.of_bytes => VmStatePollResult::Done,
+        Some(Some(_)) => VmStatePollResult::Pending,
         // Its node did not answer in time.
-        Some(None) if vm.runtime == Runtime::Unknown => WaitStatus::Pending,
-        Some(None) | None => WaitStatus::Failed(
+        Some(None) if vm.runtime == Runtime::Unknown => VmStatePollResult::Pending,
+        Some(None) | None => VmStatePollResult::Failed(
             CliError::new(
                 CliExit::Failed,
                 format!("the copy of VM {} was lost before all of it was compared", vm.name),
@@ -244,7 +248,7 @@ async fn poll_vm(
     client: &Client,
     first: VmView,
     limit: Duration,
-    mut check: impl FnMut(&VmView) -> WaitStatus,
+    mut check: impl FnMut(&VmView) -> VmStatePollResult,
 ) -> Result<Result<VmView, VmView>, CliError> {
     let (name, mut seen) = (first.name.clone(), None);
     let poll = async |wait| {
@@ -252,15 +256,15 @@ async fn poll_vm(
         tagged.map(|tagged| record_view(&mut seen, tagged))
     };
     let check = |now: &VmView| match check(now) {
-        WaitStatus::Done => Some(Ok(now.clone())),
-        WaitStatus::Failed(failure) => Some(Err(failure)),
-        WaitStatus::Pending => None,
+        VmStatePollResult::Done => Some(Ok(now.clone())),
+        VmStatePollResult::Failed(failure) => Some(Err(failure)),
+        VmStatePollResult::Pending => None,
     };
     let waiting = async {
-        match polling::poll_until(first, WaitLimit::Until(Instant::now() + limit), poll, check).await {
+        match polling::poll_until(first, PollingTimeLimit::Until(Instant::now() + limit), poll, check).await {
             Ok(end) => end.map(Ok),
-            Err(WaitError::TimedOut(last)) => Ok(Err(last)),
-            Err(WaitError::Failed(_, error)) => Err(error.into()),
+            Err(PollingError::TimedOut(last)) => Ok(Err(last)),
+            Err(PollingError::Failed(_, error)) => Err(error.into()),
         }
     };
     let interrupted = || {
@@ -272,7 +276,7 @@ async fn poll_vm(
 
 #[cfg(test)]
 mod tests {
-    use pollux_fixtures::views::node;
+    use pollux_fixtures::api_views::node;
 
     use super::*;
 
@@ -282,9 +286,9 @@ mod tests {
     fn failed_takeover_distinguishes_reboot_from_resume() {
         let before = web();
         let outcome = |killed, vm: VmView| match takeover_status(&before, killed, false, &vm) {
-            WaitStatus::Done => "done".to_owned(),
-            WaitStatus::Pending => "wait".to_owned(),
-            WaitStatus::Failed(failure) => failure.message,
+            VmStatePollResult::Done => "done".to_owned(),
+            VmStatePollResult::Pending => "wait".to_owned(),
+            VmStatePollResult::Failed(failure) => failure.message,
         };
         let booted = || VmView { since: before.since + 1, ..web() };
         assert!(outcome(true, booted()).contains("VM web was lost, and has rebooted on n1"));

@@ -6,14 +6,14 @@ use clap::Args;
 use pollux_api::{ApiError, CopyView, ErrorKind, MoveVolume, OperationResult, OperationView, VolumeView};
 use pollux_http::client::Client;
 
-use super::redundancy::{self, VolumeChange};
+use super::redundancy_warnings::{self, VolumeReplicaChange};
 use crate::{
     CliContext,
+    bandwidth_arg::rate,
     exit::{CliError, CliExit},
     follow::short,
     output::{bytes, format_ms, note, show},
-    polling::{WaitLimit, poll_until, unless_interrupted},
-    rate::rate,
+    polling::{PollingTimeLimit, poll_until, unless_interrupted},
     suggest,
 };
 
@@ -55,7 +55,7 @@ pub(super) async fn run(context: &CliContext, verb: MoveVolumeArgs) -> Result<()
     let client = &context.client;
     let keep_ms = u64::try_from(verb.keep.as_millis()).unwrap_or(u64::MAX);
     if let Some(from) = &verb.from {
-        redundancy::warn(client, &verb.name, VolumeChange::Move(from, &verb.to)).await;
+        redundancy_warnings::warn(client, &verb.name, VolumeReplicaChange::Move(from, &verb.to)).await;
     }
     let request = MoveVolume { to: verb.to, from: verb.from, keep_ms, bandwidth: verb.bandwidth };
     let started = match client.move_volume(&verb.name, &request).await {
@@ -139,7 +139,7 @@ async fn follow(client: &Client, name: &str, started: OperationView) -> Result<O
         let kept = volume.moving.as_ref().is_some_and(|moving| moving.phase == "kept");
         (kept && keeps_old_replica(volume)).then(|| operation.clone())
     };
-    poll_until((started, None), WaitLimit::Unlimited, poll, check).await.map_err(|error| {
+    poll_until((started, None), PollingTimeLimit::Unlimited, poll, check).await.map_err(|error| {
         let ((last, _), why) = error.into_parts();
         // Whatever the error claims, the migration was accepted.
         let what = format!("can no longer follow the migration of volume {}; it continues", last.vm);

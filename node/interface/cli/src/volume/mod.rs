@@ -1,11 +1,11 @@
 //! `pollux volume`: virtual disks that belong to the cluster.
 
-mod accept;
+mod accept_stale_replica;
+mod import_export;
 mod migrate;
 mod progress;
-pub(crate) mod redundancy;
+pub(crate) mod redundancy_warnings;
 mod replace_secondary;
-mod transfer;
 mod verify;
 mod view;
 mod wait;
@@ -19,7 +19,7 @@ use pollux_api::{
 };
 use pollux_state::limits::INITIAL_REPLICAS_MAX;
 
-pub(crate) use transfer::{absolute, follow, image_format};
+pub(crate) use import_export::{absolute, follow, image_format};
 pub(crate) use view::serial;
 
 use super::{
@@ -28,7 +28,7 @@ use super::{
     exit::CliError,
     output::{bytes, note, now_ms, show},
     pool_selection,
-    protection_loss::ProtectedVms,
+    protection_loss::LockstepVmsBeforeCommand,
     suggest,
 };
 
@@ -54,11 +54,11 @@ pub(crate) enum VolumeCommand {
     #[command(after_help = EXAMPLES)]
     Create(Create),
     /// Import a disk image on this node as a new volume: raw, qcow2, VMDK, VHD or OVA.
-    #[command(after_help = transfer::EXAMPLES)]
-    Import(transfer::ImportArgs),
+    #[command(after_help = import_export::EXAMPLES)]
+    Import(import_export::ImportVolumeArgs),
     /// Export a volume or a snapshot to an image on this node. No VM may be running with it.
-    #[command(after_help = transfer::EXPORT_EXAMPLES)]
-    Export(transfer::ExportArgs),
+    #[command(after_help = import_export::EXPORT_EXAMPLES)]
+    Export(import_export::ExportVolumeArgs),
     /// List all volumes.
     List,
     /// Show one volume: its VM, and the state of each replica.
@@ -67,8 +67,8 @@ pub(crate) enum VolumeCommand {
         name: String,
     },
     /// Continue with a stale replica of a volume whose current replicas are permanently lost.
-    #[command(long_about = accept::LONG_HELP)]
-    Accept(accept::AcceptArgs),
+    #[command(long_about = accept_stale_replica::LONG_HELP)]
+    Accept(accept_stale_replica::AcceptStaleReplicaArgs),
     /// Rename a volume. Its VM may be running.
     Rename {
         /// Current name.
@@ -180,8 +180,8 @@ pub(crate) async fn run(context: &CliContext, verb: VolumeCommand) -> Result<(),
     let client = &context.client;
     match verb {
         VolumeCommand::Create(verb) => create(context, verb).await,
-        VolumeCommand::Import(verb) => transfer::import(context, verb).await,
-        VolumeCommand::Export(verb) => transfer::export(context, verb).await,
+        VolumeCommand::Import(verb) => import_export::import(context, verb).await,
+        VolumeCommand::Export(verb) => import_export::export(context, verb).await,
         VolumeCommand::List => context.show_read(&client.volumes().await?, |volumes| view::volume_table(volumes)),
         VolumeCommand::Show { name } => match client.volume(&name).await {
             Ok(volume) => context.show_read(&volume, |volume| view::volume_details(volume, now_ms())),
@@ -195,7 +195,7 @@ pub(crate) async fn run(context: &CliContext, verb: VolumeCommand) -> Result<(),
             })
             .await
         }
-        VolumeCommand::Accept(verb) => accept::run(context, verb).await,
+        VolumeCommand::Accept(verb) => accept_stale_replica::run(context, verb).await,
         VolumeCommand::Rename { name, new } => {
             let renamed = client.rename_volume(&name, &RenameVolume { name: new }).await;
             show_volume(context, &name, renamed, |volume| format!("volume {name} is renamed to {}\n", volume.name))
@@ -210,7 +210,7 @@ pub(crate) async fn run(context: &CliContext, verb: VolumeCommand) -> Result<(),
         }
         VolumeCommand::Delete { name, yes } => delete(context, &name, yes).await,
         VolumeCommand::Attach(Attach { name, vm, boot }) => {
-            redundancy::warn(client, &name, redundancy::VolumeChange::Attach(&vm)).await;
+            redundancy_warnings::warn(client, &name, redundancy_warnings::VolumeReplicaChange::Attach(&vm)).await;
             let request = AttachVolume { vm, boot };
             match client.attach_volume(&name, &request).await {
                 // Either name may be the one that does not exist.
@@ -248,8 +248,8 @@ pub(crate) async fn run(context: &CliContext, verb: VolumeCommand) -> Result<(),
             .await
         }
         VolumeCommand::Replica(Replica::Remove(ReplicaArgs { name, pool })) => {
-            redundancy::warn(client, &name, redundancy::VolumeChange::Remove(&pool)).await;
-            let paired = ProtectedVms::capture(context).await;
+            redundancy_warnings::warn(client, &name, redundancy_warnings::VolumeReplicaChange::Remove(&pool)).await;
+            let paired = LockstepVmsBeforeCommand::capture(context).await;
             replace_secondary::before_replica_removal(client, &name, &pool).await?;
             let removed = client.remove_replica(&name, &pool).await;
             paired.warn_of_losses(context).await;

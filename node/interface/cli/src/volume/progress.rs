@@ -10,7 +10,7 @@ use pollux_http::client::{Client, ETagged};
 use super::super::{
     exit::CliError,
     output::note,
-    polling::{WaitLimit, poll_until, record_view},
+    polling::{PollingTimeLimit, poll_until, record_view},
 };
 
 /// The API view of such a job.
@@ -56,7 +56,7 @@ pub(super) async fn wait_for_job<W: VolumeJob>(client: &Client, first: W) -> Res
         now.phase().clone_into(&mut phase);
         now.is_finished().then(|| now.clone())
     };
-    let end = poll_until(first, WaitLimit::Unlimited, poll, check).await;
+    let end = poll_until(first, PollingTimeLimit::Unlimited, poll, check).await;
     if let Some(bar) = &bar {
         bar.finish_and_clear();
     }

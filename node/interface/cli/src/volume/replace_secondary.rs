@@ -9,7 +9,7 @@ use tokio::time::Instant;
 use crate::{
     exit::{CliError, CliExit},
     output::note,
-    polling::{self, WaitError, WaitLimit, record_view, unless_interrupted},
+    polling::{self, PollingError, PollingTimeLimit, record_view, unless_interrupted},
 };
 
 /// Number of attempts, and the timeout for each. The replica is removed afterwards in any case.
@@ -51,9 +51,9 @@ async fn until_replaced(client: &Client, vm: VmView, node: &str) -> Result<(), C
             vm.secondary.as_ref().is_some_and(|secondary| secondary.node == node && secondary.successor.is_some());
         (!waits).then_some(())
     };
-    match polling::poll_until(vm, WaitLimit::Until(Instant::now() + COPY_TIMEOUT), poll, is_over).await {
-        Ok(()) | Err(WaitError::TimedOut(_)) => Ok(()),
-        Err(WaitError::Failed(_, error)) => Err(error.into()),
+    match polling::poll_until(vm, PollingTimeLimit::Until(Instant::now() + COPY_TIMEOUT), poll, is_over).await {
+        Ok(()) | Err(PollingError::TimedOut(_)) => Ok(()),
+        Err(PollingError::Failed(_, error)) => Err(error.into()),
     }
 }
 

@@ -207,7 +207,7 @@ impl VolumeJob for VerificationView {
 #[cfg(test)]
 mod tests {
     use pollux_api::ByteRange;
-    use pollux_fixtures::views::{verification, volume};
+    use pollux_fixtures::api_views::{verification, volume};
 
     use super::*;
 

@@ -148,7 +148,7 @@ pub(crate) fn serial(volume: &VolumeView) -> String {
 mod tests {
     use super::*;
     use pollux_api::{DifferingReplica, VolumeMoveView, WriterView};
-    use pollux_fixtures::views::{replica, volume};
+    use pollux_fixtures::api_views::{replica, volume};
 
     const NOW: u64 = 1_700_000_090_000;
 

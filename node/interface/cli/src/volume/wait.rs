@@ -9,7 +9,7 @@ use tokio::time::Instant;
 use super::super::{
     exit::{CliError, CliExit},
     output::{format_duration, note},
-    polling::{WaitError, WaitLimit, poll_until, record_view, unless_interrupted},
+    polling::{PollingError, PollingTimeLimit, poll_until, record_view, unless_interrupted},
 };
 
 /// Waits until every replica exists. One that cannot be created is a failure; the others stay.
@@ -24,9 +24,9 @@ pub(super) async fn until_created(client: &Client, first: VolumeView, limit: Dur
         failed(now).map(Err).or_else(|| pending_pools(now).is_empty().then(|| Ok(now.clone())))
     };
     let waiting = async {
-        match poll_until(first, WaitLimit::Until(Instant::now() + limit), poll, check).await {
+        match poll_until(first, PollingTimeLimit::Until(Instant::now() + limit), poll, check).await {
             Ok(end) => end,
-            Err(WaitError::TimedOut(last)) => {
+            Err(PollingError::TimedOut(last)) => {
                 let waits = pending_pools(&last).join(", ");
                 let why = format!(
                     "volume {name} is created, but after {} it is not ready in {waits}",
@@ -37,7 +37,7 @@ pub(super) async fn until_created(client: &Client, first: VolumeView, limit: Dur
                 );
                 Err(CliError::new(CliExit::TimedOut, why).todo(todo))
             }
-            Err(WaitError::Failed(_, error)) => Err(error.into()),
+            Err(PollingError::Failed(_, error)) => Err(error.into()),
         }
     };
     let interrupted = || {

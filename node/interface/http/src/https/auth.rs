@@ -11,17 +11,17 @@ use axum::{
     routing::post,
 };
 use pollux_api::{ApiError, ErrorCode, UserRole, UserView};
-use pollux_auth::{ApiKey, Secret};
+use pollux_auth::{ApiKey, ApiKeySecret};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::{
     audit::AuditRecord,
-    limits::{AuthFailures, RateLimiter},
-    sessions::{SESSION_TTL, SecretHash, Sessions},
+    limits::{AuthFailures, UserRequestRateLimiter},
+    sessions::{BrowserSessions, SESSION_TTL, SecretHash},
 };
 use crate::{
     Backend,
-    caller::{self, RevocationCheck},
+    caller::{self, UserRevocationCheck},
     dispatch::{ErrorResponse, HandlerResult, json, read},
     routes,
 };
@@ -68,22 +68,22 @@ pub struct WebUi {
     pub public_file: fn(&str) -> Option<Response>,
 }
 
-struct Authenticator {
+struct HttpsAuthenticator {
     web_ui: WebUi,
     backend: Arc<dyn Backend>,
-    sessions: Sessions,
+    sessions: BrowserSessions,
     failures: AuthFailures,
-    rate_limiter: RateLimiter,
+    rate_limiter: UserRequestRateLimiter,
 }
 
 /// Puts the routes behind authentication, and adds the session route.
 pub(super) fn with_auth(routes: Router, backend: Arc<dyn Backend>, web_ui: WebUi) -> Router {
-    let auth = Arc::new(Authenticator {
+    let auth = Arc::new(HttpsAuthenticator {
         web_ui,
         backend,
-        sessions: Sessions::default(),
+        sessions: BrowserSessions::default(),
         failures: AuthFailures::default(),
-        rate_limiter: RateLimiter::default(),
+        rate_limiter: UserRequestRateLimiter::default(),
     });
     routes
         .route(SESSION, post(sign_in).delete(sign_out).with_state(auth.clone()))
@@ -91,7 +91,7 @@ pub(super) fn with_auth(routes: Router, backend: Arc<dyn Backend>, web_ui: WebUi
 }
 
 async fn admit(
-    State(auth): State<Arc<Authenticator>>,
+    State(auth): State<Arc<HttpsAuthenticator>>,
     Extension(ClientAddress(from)): Extension<ClientAddress>,
     request: Request,
     next: Next,
@@ -108,7 +108,7 @@ async fn admit(
     response
 }
 
-impl Authenticator {
+impl HttpsAuthenticator {
     fn user(&self, credential: RequestCredential) -> Option<UserView> {
         match credential {
             RequestCredential::Key(key) => self.backend.user_by_key(&key),
@@ -130,7 +130,7 @@ impl Authenticator {
 
     async fn handle(self: Arc<Self>, from: IpAddr, mut request: Request, next: Next) -> Response {
         // A client needs this before it can decide to send its key.
-        if request.method() == Method::GET && request.uri().path() == crate::remote::REVOKED {
+        if request.method() == Method::GET && request.uri().path() == crate::remote_cluster::REVOKED {
             return ([(header::CONNECTION, "close")], json(StatusCode::OK, &self.backend.revocations()))
                 .into_response();
         }
@@ -166,7 +166,7 @@ impl Authenticator {
                     self.check_leader_contact(min_role).is_err()
                         || self.user(credential).is_none_or(|user| user.role < min_role)
                 };
-                request.extensions_mut().insert(RevocationCheck(Some(Arc::new(is_revoked))));
+                request.extensions_mut().insert(UserRevocationCheck(Some(Arc::new(is_revoked))));
                 request.extensions_mut().insert(credential);
                 caller::run_as(Some(user), next.run(request)).await
             }
@@ -218,7 +218,7 @@ fn extract_credential(headers: &HeaderMap) -> Option<RequestCredential> {
     let ours = cookies
         .filter_map(|cookie| str::from_utf8(cookie).ok()?.trim().strip_prefix(COOKIE)?.strip_prefix('='))
         .next()?;
-    Some(RequestCredential::Cookie(ours.parse::<Secret>().ok()?.hash()))
+    Some(RequestCredential::Cookie(ours.parse::<ApiKeySecret>().ok()?.hash()))
 }
 
 /// Rejects cross-origin requests: browsers also send the cookie from other ports of this host, and from sibling
@@ -237,7 +237,7 @@ fn check_origin(headers: &HeaderMap, credential: RequestCredential, has_effects:
 }
 
 async fn sign_in(
-    State(auth): State<Arc<Authenticator>>,
+    State(auth): State<Arc<HttpsAuthenticator>>,
     Extension(credential): Extension<RequestCredential>,
 ) -> HandlerResult {
     let RequestCredential::Key(key) = credential else {
@@ -245,13 +245,14 @@ async fn sign_in(
             ApiError::new(ErrorCode::Unauthenticated, "a session starts with a key, and cannot renew itself").into()
         );
     };
-    let secret = Secret::random().ok_or_else(|| ApiError::internal("this host cannot generate random numbers"))?;
+    let secret =
+        ApiKeySecret::random().ok_or_else(|| ApiError::internal("this host cannot generate random numbers"))?;
     auth.sessions.begin(&secret, key);
     with_cookie(&secret.to_string(), SESSION_TTL, json(StatusCode::CREATED, &caller::current()))
 }
 
 async fn sign_out(
-    State(auth): State<Arc<Authenticator>>,
+    State(auth): State<Arc<HttpsAuthenticator>>,
     Extension(credential): Extension<RequestCredential>,
 ) -> HandlerResult {
     if let RequestCredential::Cookie(cookie) = credential {

@@ -78,9 +78,9 @@ impl AuthFailures {
 
 /// The last reserved time slot of each user who is above the rate.
 #[derive(Debug, Default)]
-pub(super) struct RateLimiter(Mutex<HashMap<String, Instant>>);
+pub(super) struct UserRequestRateLimiter(Mutex<HashMap<String, Instant>>);
 
-impl RateLimiter {
+impl UserRequestRateLimiter {
     /// The time at which a user's next request may be served.
     pub(super) fn next(&self, user: &str, now: Instant) -> Instant {
         let mut all = self.0.lock();
@@ -113,7 +113,7 @@ mod tests {
 
     #[test]
     fn a_user_who_floods_waits_and_no_other_does() {
-        let (limiter, now) = (RateLimiter::default(), Instant::now());
+        let (limiter, now) = (UserRequestRateLimiter::default(), Instant::now());
         assert_eq!((0..149).filter(|_| limiter.next("script", now) == now).count(), 100);
         assert_eq!((limiter.next("script", now), limiter.next("root", now)), (now + Duration::from_secs(1), now));
     }

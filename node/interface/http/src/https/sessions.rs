@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
-use pollux_auth::Secret;
+use pollux_auth::ApiKeySecret;
 use tokio::time::Instant;
 
 /// Time for which a session lasts, whether or not it is used.
@@ -16,7 +16,7 @@ const SESSIONS_MAX: usize = 4096;
 pub(super) type SecretHash = [u8; 32];
 
 #[derive(Debug)]
-struct Session {
+struct BrowserSession {
     cookie: SecretHash,
     key: SecretHash,
     until: Instant,
@@ -24,22 +24,22 @@ struct Session {
 
 /// Oldest first.
 #[derive(Debug, Default)]
-pub(super) struct Sessions(Mutex<Vec<Session>>);
+pub(super) struct BrowserSessions(Mutex<Vec<BrowserSession>>);
 
-impl Sessions {
-    fn active(&self) -> MutexGuard<'_, Vec<Session>> {
+impl BrowserSessions {
+    fn active(&self) -> MutexGuard<'_, Vec<BrowserSession>> {
         let (mut all, now) = (self.0.lock(), Instant::now());
         all.retain(|session| now < session.until);
         all
     }
 
-    pub(super) fn begin(&self, cookie: &Secret, key: SecretHash) {
+    pub(super) fn begin(&self, cookie: &ApiKeySecret, key: SecretHash) {
         let mut all = self.active();
         let own: Vec<usize> = (0..all.len()).filter(|at| all[*at].key == key).collect();
         if own.len() >= SESSIONS_PER_KEY_MAX || all.len() >= SESSIONS_MAX {
             all.remove(own.first().copied().unwrap_or_default());
         }
-        all.push(Session { cookie: cookie.hash(), key, until: Instant::now() + SESSION_TTL });
+        all.push(BrowserSession { cookie: cookie.hash(), key, until: Instant::now() + SESSION_TTL });
     }
 
     /// The key for which a cookie stands.
@@ -58,10 +58,11 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn sessions_last_twelve_hours_and_evict_per_key() {
-        let (sessions, cookie, first) = (Sessions::default(), Secret::random().unwrap(), Secret::random().unwrap());
+        let (sessions, cookie, first) =
+            (BrowserSessions::default(), ApiKeySecret::random().unwrap(), ApiKeySecret::random().unwrap());
         sessions.begin(&cookie, [1; 32]);
         sessions.begin(&first, [2; 32]);
-        (0..SESSIONS_PER_KEY_MAX).for_each(|_| sessions.begin(&Secret::random().unwrap(), [2; 32]));
+        (0..SESSIONS_PER_KEY_MAX).for_each(|_| sessions.begin(&ApiKeySecret::random().unwrap(), [2; 32]));
         assert_eq!(sessions.key_of(&first.hash()), None);
 
         tokio::time::advance(SESSION_TTL - Duration::from_secs(1)).await;

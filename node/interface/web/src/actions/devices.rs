@@ -6,8 +6,8 @@ use pollux_api::{DiscView, DiskView, NicView, VmView, VolumeHealth};
 use serde_json::json;
 
 use crate::{
-    action::{Action, FormInput},
-    overview::ClusterOverview,
+    action_dialog::{FormInput, WebUiAction},
+    cluster_overview::ClusterOverview,
 };
 
 /// The drives of a VM with a screen.
@@ -25,8 +25,8 @@ pub(super) fn free_volumes(overview: &ClusterOverview) -> Vec<&String> {
     usable.filter(|it| it.vm.is_none() && !it.incomplete).map(|it| &it.name).collect()
 }
 
-pub(crate) fn grow(DiskView { volume, size_bytes, .. }: &DiskView) -> Action {
-    Action::new(
+pub(crate) fn grow(DiskView { volume, size_bytes, .. }: &DiskView) -> WebUiAction {
+    WebUiAction::new(
         "Grow",
         format!("Grow {volume}"),
         format!("POST /v1/volumes/{volume}/grow"),
@@ -37,9 +37,9 @@ pub(crate) fn grow(DiskView { volume, size_bytes, .. }: &DiskView) -> Action {
 }
 
 /// `None`: its drives are full.
-pub(crate) fn insert(overview: &ClusterOverview, vm: &VmView) -> Option<Action> {
+pub(crate) fn insert(overview: &ClusterOverview, vm: &VmView) -> Option<WebUiAction> {
     let (name, free) = (&vm.name, free_volumes(overview));
-    let mut action = Action::new(
+    let mut action = WebUiAction::new(
         "Insert",
         format!("Insert an ISO into {name}"),
         format!("POST /v1/vms/{name}/insert"),
@@ -53,8 +53,8 @@ pub(crate) fn insert(overview: &ClusterOverview, vm: &VmView) -> Option<Action> 
     (vm.discs.len() < DRIVES).then_some(action)
 }
 
-pub(crate) fn eject(VmView { name, .. }: &VmView, DiscView { volume, .. }: &DiscView) -> Action {
-    Action::new(
+pub(crate) fn eject(VmView { name, .. }: &VmView, DiscView { volume, .. }: &DiscView) -> WebUiAction {
+    WebUiAction::new(
         "Eject",
         format!("Eject {volume}"),
         format!("POST /v1/vms/{name}/eject"),
@@ -65,8 +65,8 @@ pub(crate) fn eject(VmView { name, .. }: &VmView, DiscView { volume, .. }: &Disc
     .field("Even if the guest has locked the tray", "force", " --force", FormInput::Check)
 }
 
-pub(crate) fn add_nic(overview: &ClusterOverview, VmView { name, .. }: &VmView) -> Action {
-    Action::new(
+pub(crate) fn add_nic(overview: &ClusterOverview, VmView { name, .. }: &VmView) -> WebUiAction {
+    WebUiAction::new(
         "Add",
         format!("Add a NIC to {name}"),
         format!("POST /v1/vms/{name}/nics"),
@@ -76,7 +76,8 @@ pub(crate) fn add_nic(overview: &ClusterOverview, VmView { name, .. }: &VmView) 
     .field(VLAN, "vlan", ",vlan=", FormInput::Count(None))
 }
 
-pub(crate) fn remove_nic(VmView { name, .. }: &VmView, NicView { mac, .. }: &NicView) -> Action {
+pub(crate) fn remove_nic(VmView { name, .. }: &VmView, NicView { mac, .. }: &NicView) -> WebUiAction {
     let (request, command) = (format!("DELETE /v1/vms/{name}/nics/{mac}"), format!("vm nic remove {name} {mac}"));
-    Action::new("Remove", format!("Remove NIC {mac}"), request, command).about("A running guest loses it immediately.")
+    WebUiAction::new("Remove", format!("Remove NIC {mac}"), request, command)
+        .about("A running guest loses it immediately.")
 }

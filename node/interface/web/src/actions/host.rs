@@ -2,13 +2,13 @@
 
 use pollux_api::NodeView;
 
-use crate::action::{Action, FormInput};
+use crate::action_dialog::{FormInput, WebUiAction};
 
 /// Drain or undrain.
-pub(crate) fn drain(NodeView { name, drain, .. }: &NodeView) -> Action {
+pub(crate) fn drain(NodeView { name, drain, .. }: &NodeView) -> WebUiAction {
     let verb = |label, verb| {
         let request = format!("POST /v1/nodes/{name}/{verb}");
-        Action::new(label, format!("{label} {name}"), request, format!("node {verb} {name}")).for_admins()
+        WebUiAction::new(label, format!("{label} {name}"), request, format!("node {verb} {name}")).for_admins()
     };
     if drain.is_some() {
         return verb("Undrain", "undrain").about("It accepts VMs again. None migrates back automatically.");
@@ -19,9 +19,9 @@ pub(crate) fn drain(NodeView { name, drain, .. }: &NodeView) -> Action {
 }
 
 /// On one of these hosts.
-pub(crate) fn add_pool(hosts: &[&NodeView]) -> Action {
+pub(crate) fn add_pool(hosts: &[&NodeView]) -> WebUiAction {
     let path = "An existing empty directory, or a whole block device. On XFS and btrfs snapshots are instant.";
-    Action::new("Add pool", "Add a pool".into(), "POST /v1/pools".into(), "pool add".into())
+    WebUiAction::new("Add pool", "Add a pool".into(), "POST /v1/pools".into(), "pool add".into())
         .about("A pool stores VM disks. With pools on two or more hosts, each new disk gets two replicas.")
         .field("Host", "node", " ", FormInput::names(None, hosts.iter().map(|node| &node.name)))
         .field("Name", "name", ":", FormInput::Name("main".into()))

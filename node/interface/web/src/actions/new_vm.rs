@@ -8,22 +8,26 @@ use super::{
     vm::PROTECTIONS,
 };
 use crate::{
-    action::{Action, FormInput, Preset},
-    overview::ClusterOverview,
+    action_dialog::{FormInput, Preset, WebUiAction},
+    cluster_overview::ClusterOverview,
 };
 
 const IMAGE: &str = "An installer (.iso), or the disk of a machine (.qcow2, .vmdk, .ova, .vhd, .raw). A cloud image has no password: it needs \
                      `pollux vm create --image` with `--ssh-key`.";
 const DRIVERS: &str = "Windows finds its disk only after Load driver from virtio-win.iso.";
 
-pub(crate) fn new_vm(overview: &ClusterOverview) -> Action {
-    let mut action =
-        Action::new("New VM", "New VM".into(), "POST /v1/installations".into(), "vm create --cpu graphical".into())
-            .body(json!({ "vm": { "cpu": "graphical" } }))
-            .submit("Create and start")
-            .flow("newVm")
-            .field("Name", "vm.name", " ", FormInput::Name(String::new()))
-            .field_with_hint("Image", IMAGE, "", " --iso ", FormInput::File(".iso,.qcow2,.vmdk,.ova,.vhd,.raw,.img"));
+pub(crate) fn new_vm(overview: &ClusterOverview) -> WebUiAction {
+    let mut action = WebUiAction::new(
+        "New VM",
+        "New VM".into(),
+        "POST /v1/installations".into(),
+        "vm create --cpu graphical".into(),
+    )
+    .body(json!({ "vm": { "cpu": "graphical" } }))
+    .submit("Create and start")
+    .flow("newVm")
+    .field("Name", "vm.name", " ", FormInput::Name(String::new()))
+    .field_with_hint("Image", IMAGE, "", " --iso ", FormInput::File(".iso,.qcow2,.vmdk,.ova,.vhd,.raw,.img"));
     let free = free_volumes(overview);
     if !free.is_empty() {
         action = action.field("Or an existing ISO volume", "volume", " --iso ", FormInput::names(Some("—"), free));

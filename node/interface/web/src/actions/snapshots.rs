@@ -4,10 +4,10 @@ use pollux_api::{Phase, SnapshotView, VmView};
 use pollux_display::units::default_snapshot_name;
 use serde_json::json;
 
-use crate::action::{Action, FormInput};
+use crate::action_dialog::{FormInput, WebUiAction};
 
-pub(crate) fn take(VmView { name, .. }: &VmView, now: u64) -> Action {
-    Action::new(
+pub(crate) fn take(VmView { name, .. }: &VmView, now: u64) -> WebUiAction {
+    WebUiAction::new(
         "Take snapshot",
         format!("Take a snapshot of {name}"),
         "POST /v1/snapshots".into(),
@@ -19,11 +19,11 @@ pub(crate) fn take(VmView { name, .. }: &VmView, now: u64) -> Action {
 }
 
 /// The actions on one snapshot.
-pub(crate) fn for_snapshot(vm: &VmView, snapshot: &SnapshotView) -> Vec<Action> {
+pub(crate) fn for_snapshot(vm: &VmView, snapshot: &SnapshotView) -> Vec<WebUiAction> {
     let (owner, name) = (&vm.name, &snapshot.name);
     let which = json!({ "vm": owner, "name": name });
     let verb = |label, verb: &str, title| {
-        Action::new(label, title, format!("POST /v1/snapshots/{verb}"), format!("snapshot {verb} {owner} {name}"))
+        WebUiAction::new(label, title, format!("POST /v1/snapshots/{verb}"), format!("snapshot {verb} {owner} {name}"))
     };
     let clone = verb("Clone", "clone", format!("Create a VM from {name}"))
         .about("The new VM is not started.")

@@ -4,8 +4,8 @@ use pollux_api::{Desired, Phase, Protection, VmView};
 use serde_json::json;
 
 use crate::{
-    action::{Action, FormInput, Preset},
-    overview::ClusterOverview,
+    action_dialog::{FormInput, Preset, WebUiAction},
+    cluster_overview::ClusterOverview,
 };
 
 const FORCE: &str = "Cut the power. Data that the guest has not written yet is lost";
@@ -17,13 +17,18 @@ pub(super) const PROTECTIONS: [(Protection, &str, &str); 3] = [
 ];
 
 /// A verb that has the same name in the API and on the command line.
-fn verb(vm: &VmView, label: &'static str, verb: &str) -> Action {
+fn verb(vm: &VmView, label: &'static str, verb: &str) -> WebUiAction {
     let name = &vm.name;
-    Action::new(label, format!("{label} {name}"), format!("POST /v1/vms/{name}/{verb}"), format!("vm {verb} {name}"))
+    WebUiAction::new(
+        label,
+        format!("{label} {name}"),
+        format!("POST /v1/vms/{name}/{verb}"),
+        format!("vm {verb} {name}"),
+    )
 }
 
 /// The actions that apply in the VM's current state.
-pub(crate) fn all(overview: &ClusterOverview, vm: &VmView) -> Vec<Action> {
+pub(crate) fn all(overview: &ClusterOverview, vm: &VmView) -> Vec<WebUiAction> {
     let (is_wanted, is_off) = (vm.desired == Desired::Running, vm.phase == Phase::Stopped);
     let others: Vec<&String> = overview
         .schedulable_hosts()
@@ -57,7 +62,7 @@ pub(crate) fn all(overview: &ClusterOverview, vm: &VmView) -> Vec<Action> {
     actions.into_iter().flatten().collect()
 }
 
-fn migrate(vm: &VmView, others: &[&String]) -> Action {
+fn migrate(vm: &VmView, others: &[&String]) -> WebUiAction {
     let about = if vm.phase == Phase::Stopped { "It starts there from now on." } else { "The guest keeps running." };
     verb(vm, "Migrate", "migrate")
         .about(format!("{about} Disks that the target lacks are copied first."))
@@ -72,7 +77,7 @@ fn migrate(vm: &VmView, others: &[&String]) -> Action {
 }
 
 /// Only the other kinds are offered: asking for the same again would reset its limits.
-fn protect(vm: &VmView) -> Action {
+fn protect(vm: &VmView) -> WebUiAction {
     let others = PROTECTIONS
         .iter()
         .filter(|(kind, ..)| *kind != vm.protection && (*kind != Protection::Lockstep || vm.tpm.is_none()));
@@ -83,14 +88,14 @@ fn protect(vm: &VmView) -> Action {
         .submit("Apply").field("If its host dies", "", "", FormInput::Preset(presets.collect()))
 }
 
-fn fail_over(vm: &VmView) -> Action {
+fn fail_over(vm: &VmView) -> WebUiAction {
     let name = &vm.name;
     let (request, command) = (format!("POST /v1/vms/{name}/failover"), format!("vm failover {name}"));
-    Action::new("Test failover", format!("Test the failover of {name}"), request, command)
+    WebUiAction::new("Test failover", format!("Test the failover of {name}"), request, command)
         .about("Its secondary takes over in a planned handover, and the guest keeps running. The command with `--hard` tests a crash of the primary.")
 }
 
-fn change(vm: &VmView) -> Action {
+fn change(vm: &VmView) -> WebUiAction {
     let next = vm.next.as_deref().cloned().unwrap_or_default();
     let (vcpus, memory) = (next.vcpus.unwrap_or(vm.vcpus), next.memory_mib.unwrap_or(vm.memory_mib));
     let action = verb(vm, "Change", "set")
@@ -103,7 +108,7 @@ fn change(vm: &VmView) -> Action {
     action.field("Add a screen and CD-ROM drives", "screen", " --screen yes", FormInput::Check)
 }
 
-fn delete(vm: &VmView) -> Action {
+fn delete(vm: &VmView) -> WebUiAction {
     let (name, volumes) = (&vm.name, pollux_display::vm::volumes(vm));
     let request = format!("DELETE /v1/vms/{name}?volumes={}", volumes.join(","));
     let with = if volumes.is_empty() {
@@ -111,23 +116,28 @@ fn delete(vm: &VmView) -> Action {
     } else {
         format!("All data on {} is lost", volumes.join(", "))
     };
-    Action::new("Delete", format!("Delete {name}"), request, format!("vm delete {name} --volumes"))
+    WebUiAction::new("Delete", format!("Delete {name}"), request, format!("vm delete {name} --volumes"))
         .about(format!("{with}. This cannot be undone. To keep the volumes, use `pollux vm delete {name}`."))
         .destructive(name)
         .flow("leave")
 }
 
-pub(crate) fn ctrl_alt_del(VmView { name, .. }: &VmView) -> Action {
+pub(crate) fn ctrl_alt_del(VmView { name, .. }: &VmView) -> WebUiAction {
     let (request, command) = (format!("GET /v1/vms/{name}/screen"), format!("vm screen {name} --keys ctrl-alt-del"));
-    Action::new("Ctrl-Alt-Del", format!("Press Ctrl-Alt-Del on {name}"), request, command)
+    WebUiAction::new("Ctrl-Alt-Del", format!("Press Ctrl-Alt-Del on {name}"), request, command)
         .about("Windows asks for a password; most other guests reboot.")
         .flow("ctrlAltDel")
 }
 
-pub(crate) fn type_text(VmView { name, .. }: &VmView) -> Action {
-    Action::new("Type", format!("Type on {name}"), format!("GET /v1/vms/{name}/screen"), format!("vm screen {name}"))
-        .about("For pasting, and for phones. The keys are those of a US keyboard.")
-        .field("Text", "text", " --type ", FormInput::Text { required: false })
-        .field("Press Enter after it", "enter", " --keys enter", FormInput::Check)
-        .flow("type")
+pub(crate) fn type_text(VmView { name, .. }: &VmView) -> WebUiAction {
+    WebUiAction::new(
+        "Type",
+        format!("Type on {name}"),
+        format!("GET /v1/vms/{name}/screen"),
+        format!("vm screen {name}"),
+    )
+    .about("For pasting, and for phones. The keys are those of a US keyboard.")
+    .field("Text", "text", " --type ", FormInput::Text { required: false })
+    .field("Press Enter after it", "enter", " --keys enter", FormInput::Check)
+    .flow("type")
 }

@@ -7,24 +7,24 @@ use rustix::{
     io::{Errno, pread, pwritev},
 };
 
-use super::{FileOp, IoJob, JobResult, PUNCH, ZERO};
+use super::{FileOp, IoJob, IoJobResult, PUNCH, ZERO};
 
 /// Performs a job.
-pub(crate) fn perform(file: &File, job: IoJob) -> JobResult {
+pub(crate) fn perform(file: &File, job: IoJob) -> IoJobResult {
     let IoJob { id, op } = job;
     match op {
         FileOp::Read { offset, mut buffer } => {
-            JobResult { id, result: read(file, offset, &mut buffer), buffer: Some(buffer) }
+            IoJobResult { id, result: read(file, offset, &mut buffer), buffer: Some(buffer) }
         }
-        FileOp::Write { offset, data } => JobResult { id, result: write(file, offset, &data), buffer: None },
+        FileOp::Write { offset, data } => IoJobResult { id, result: write(file, offset, &data), buffer: None },
         FileOp::Punch { offset, bytes } => {
-            JobResult { id, result: retry_eintr(|| fallocate(file, PUNCH, offset, bytes)), buffer: None }
+            IoJobResult { id, result: retry_eintr(|| fallocate(file, PUNCH, offset, bytes)), buffer: None }
         }
         FileOp::Zero { offset, bytes } => {
-            JobResult { id, result: retry_eintr(|| fallocate(file, ZERO, offset, bytes)), buffer: None }
+            IoJobResult { id, result: retry_eintr(|| fallocate(file, ZERO, offset, bytes)), buffer: None }
         }
         // Not repeated after an interruption: a second sync may succeed without reporting the errors of the first.
-        FileOp::Sync => JobResult { id, result: fdatasync(file), buffer: None },
+        FileOp::Sync => IoJobResult { id, result: fdatasync(file), buffer: None },
     }
 }
 

@@ -12,30 +12,34 @@ use std::{
     task::{Context, Poll},
 };
 
-use super::{DataFile, FileOp, IoEngine, IoJob, JobResult, ThreadEngine, UringEngine};
+use super::{FileOp, IoEngine, IoJob, IoJobResult, ReplicaDataFile, ThreadPoolIoEngine, UringEngine};
 
 /// Minimum number of simultaneous writes for which a thread is better.
 const WRITE_BATCH_MIN: usize = 2;
 
 /// Sends batches of writes to a thread, and everything else to the ring.
-pub(crate) struct HybridEngine {
+pub(crate) struct HybridIoEngine {
     ring: UringEngine,
-    thread: ThreadEngine,
+    thread: ThreadPoolIoEngine,
     /// Writes since the last poll.
     writes: Vec<IoJob>,
 }
 
-impl HybridEngine {
+impl HybridIoEngine {
     /// An engine for `file`.
     ///
     /// # Errors
     /// If there is no io_uring.
-    pub(crate) fn new(file: Arc<DataFile>) -> io::Result<Self> {
-        Ok(Self { ring: UringEngine::new(Arc::clone(&file))?, thread: ThreadEngine::new(file), writes: Vec::new() })
+    pub(crate) fn new(file: Arc<ReplicaDataFile>) -> io::Result<Self> {
+        Ok(Self {
+            ring: UringEngine::new(Arc::clone(&file))?,
+            thread: ThreadPoolIoEngine::new(file),
+            writes: Vec::new(),
+        })
     }
 }
 
-impl IoEngine for HybridEngine {
+impl IoEngine for HybridIoEngine {
     fn push(&mut self, job: IoJob) {
         match job.op {
             FileOp::Write { .. } => self.writes.push(job),
@@ -43,7 +47,7 @@ impl IoEngine for HybridEngine {
         }
     }
 
-    fn poll(&mut self, cx: &mut Context<'_>, finished: &mut Vec<JobResult>) -> Poll<()> {
+    fn poll(&mut self, cx: &mut Context<'_>, finished: &mut Vec<IoJobResult>) -> Poll<()> {
         let engine: &mut dyn IoEngine =
             if self.writes.len() < WRITE_BATCH_MIN { &mut self.ring } else { &mut self.thread };
         self.writes.drain(..).for_each(|job| engine.push(job));

@@ -1,6 +1,6 @@
 //! Asynchronous file I/O engines behind a common interface.
 //!
-//! [`Ring`] submits jobs through `io_uring`; [`Threads`] uses a small thread pool; [`HybridEngine`] combines them. Each
+//! [`Ring`] submits jobs through `io_uring`; [`Threads`] uses a small thread pool; [`HybridIoEngine`] combines them. Each
 //! engine belongs to one replica, which pushes jobs and polls for completions. The caller executes non-blocking
 //! operations inline ([`read_nowait`], [`write_nowait`]); the kernel guarantees that they do not block, so this is safe
 //! on the runtime's threads.
@@ -23,19 +23,19 @@ use rustix::{
     io::{Errno, IoSlice, IoSliceMut, ReadWriteFlags, preadv2, pwritev2},
 };
 
-use self::{hybrid::HybridEngine, threads::ThreadEngine, uring::UringEngine};
-use crate::buffers::IoBuffer;
+use self::{hybrid::HybridIoEngine, threads::ThreadPoolIoEngine, uring::UringEngine};
+use crate::buffer_pool::IoBuffer;
 
 /// The file of a replica, and its lock. Every job on the file holds this, so the lock is released only after the last
 /// one.
 #[derive(Debug)]
-pub(crate) struct DataFile {
+pub(crate) struct ReplicaDataFile {
     pub(crate) data: File,
     /// The lock is not on the file itself, because a ring closes that only some time after its end.
     pub(crate) lock: OwnedFd,
 }
 
-impl Drop for DataFile {
+impl Drop for ReplicaDataFile {
     fn drop(&mut self) {
         // Closing is not enough: a child process between its fork and its exec would hold the lock, too.
         if let Err(error) = flock(&self.lock, FlockOperation::Unlock) {
@@ -46,12 +46,12 @@ impl Drop for DataFile {
 
 /// Identifies a job among those in flight.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct JobId(pub(crate) usize);
+pub(crate) struct IoJobId(pub(crate) usize);
 
 /// One operation on the file.
 #[derive(Debug)]
 pub(crate) struct IoJob {
-    pub(crate) id: JobId,
+    pub(crate) id: IoJobId,
     pub(crate) op: FileOp,
 }
 
@@ -72,8 +72,8 @@ pub(crate) enum FileOp {
 
 /// The result of a job. Jobs are never half done: a write has written everything, or failed.
 #[derive(Debug)]
-pub(crate) struct JobResult {
-    pub(crate) id: JobId,
+pub(crate) struct IoJobResult {
+    pub(crate) id: IoJobId,
     pub(crate) result: Result<(), Errno>,
     /// The buffer of a read.
     pub(crate) buffer: Option<IoBuffer>,
@@ -86,12 +86,12 @@ pub(crate) trait IoEngine: Send {
 
     /// Begins pushed jobs and appends results: `Ready` if there were any. `Pending`: wakes the task when there may be
     /// more, if anything is in flight.
-    fn poll(&mut self, cx: &mut Context<'_>, finished: &mut Vec<JobResult>) -> Poll<()>;
+    fn poll(&mut self, cx: &mut Context<'_>, finished: &mut Vec<IoJobResult>) -> Poll<()>;
 }
 
 /// The kind of engine to use.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum EngineKind {
+pub enum IoEngineKind {
     /// The ring, combined with a thread for groups of writes, if the kernel has io_uring and permits this process to
     /// use it; otherwise threads.
     #[default]
@@ -103,15 +103,15 @@ pub enum EngineKind {
 }
 
 /// Starts an engine for `file`. Requires a tokio runtime with I/O.
-pub(crate) fn start(kind: EngineKind, file: Arc<DataFile>) -> std::io::Result<Box<dyn IoEngine>> {
+pub(crate) fn start(kind: IoEngineKind, file: Arc<ReplicaDataFile>) -> std::io::Result<Box<dyn IoEngine>> {
     match kind {
-        EngineKind::Threads => Ok(Box::new(ThreadEngine::new(file))),
-        EngineKind::Ring => Ok(Box::new(UringEngine::new(file)?)),
-        EngineKind::Best => match HybridEngine::new(Arc::clone(&file)) {
+        IoEngineKind::Threads => Ok(Box::new(ThreadPoolIoEngine::new(file))),
+        IoEngineKind::Ring => Ok(Box::new(UringEngine::new(file)?)),
+        IoEngineKind::Best => match HybridIoEngine::new(Arc::clone(&file)) {
             Ok(mixed) => Ok(Box::new(mixed)),
             Err(error) => {
                 tracing::info!(%error, "io_uring is unavailable; using threads for storage I/O");
-                Ok(Box::new(ThreadEngine::new(file)))
+                Ok(Box::new(ThreadPoolIoEngine::new(file)))
             }
         },
     }
@@ -119,7 +119,7 @@ pub(crate) fn start(kind: EngineKind, file: Arc<DataFile>) -> std::io::Result<Bo
 
 /// The result of an attempt without waiting.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum NowaitResult {
+pub(crate) enum NowaitIoResult {
     /// It is done.
     Done,
     /// It would have to wait, or failed, or only a part was done: an engine has to do all of it.
@@ -129,21 +129,21 @@ pub(crate) enum NowaitResult {
 }
 
 /// Fills `buffer` from `offset` if that needs no waiting, because the data is in the page cache.
-pub(crate) fn read_nowait(file: &File, offset: u64, buffer: &mut [u8]) -> NowaitResult {
+pub(crate) fn read_nowait(file: &File, offset: u64, buffer: &mut [u8]) -> NowaitIoResult {
     let wanted = buffer.len();
     classify(preadv2(file, &mut [IoSliceMut::new(buffer)], offset, ReadWriteFlags::NOWAIT), wanted)
 }
 
 /// Writes `data` at `offset` into the page cache if that needs no waiting.
-pub(crate) fn write_nowait(file: &File, offset: u64, data: &[u8]) -> NowaitResult {
+pub(crate) fn write_nowait(file: &File, offset: u64, data: &[u8]) -> NowaitIoResult {
     classify(pwritev2(file, &[IoSlice::new(data)], offset, ReadWriteFlags::NOWAIT), data.len())
 }
 
-fn classify(result: Result<usize, Errno>, wanted: usize) -> NowaitResult {
+fn classify(result: Result<usize, Errno>, wanted: usize) -> NowaitIoResult {
     match result {
-        Ok(bytes) if bytes == wanted => NowaitResult::Done,
-        Err(Errno::OPNOTSUPP | Errno::INVAL | Errno::NOSYS) => NowaitResult::Unsupported,
-        Ok(_) | Err(_) => NowaitResult::WouldBlock,
+        Ok(bytes) if bytes == wanted => NowaitIoResult::Done,
+        Err(Errno::OPNOTSUPP | Errno::INVAL | Errno::NOSYS) => NowaitIoResult::Unsupported,
+        Ok(_) | Err(_) => NowaitIoResult::WouldBlock,
     }
 }
 

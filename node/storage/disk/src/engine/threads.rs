@@ -14,7 +14,7 @@ use std::{
 
 use parking_lot::{Condvar, Mutex};
 
-use super::{DataFile, FileOp, IoEngine, IoJob, JobResult, blocking};
+use super::{FileOp, IoEngine, IoJob, IoJobResult, ReplicaDataFile, blocking};
 
 /// Number of concurrent reads.
 const READERS: usize = 4;
@@ -25,58 +25,58 @@ const WRITE_WAKE_BATCH: usize = 8;
 const WAKE_DELAY_MAX: Duration = Duration::from_micros(100);
 
 /// Executes jobs on separate threads for writes, reads and syncs.
-pub(crate) struct ThreadEngine {
-    file: Arc<DataFile>,
+pub(crate) struct ThreadPoolIoEngine {
+    file: Arc<ReplicaDataFile>,
     completed: Arc<Mutex<CompletionQueue>>,
-    writes: WorkerLane,
-    reads: WorkerLane,
-    syncs: WorkerLane,
+    writes: IoWorkerLane,
+    reads: IoWorkerLane,
+    syncs: IoWorkerLane,
 }
 
 /// Jobs that have ended since the last poll. Limited by the number of pushed jobs.
 #[derive(Default)]
 struct CompletionQueue {
-    finished: Vec<JobResult>,
+    finished: Vec<IoJobResult>,
     waker: Option<Waker>,
 }
 
-struct WorkerLane {
+struct IoWorkerLane {
     name: &'static str,
     pushed: Vec<IoJob>,
-    queue: Arc<JobQueue>,
+    queue: Arc<IoJobQueue>,
     threads: usize,
     threads_max: usize,
     wake_batch: usize,
 }
 
 #[derive(Default)]
-struct JobQueue {
-    /// Lock order: this, then `ThreadEngine::completed`.
-    state: Mutex<QueueState>,
+struct IoJobQueue {
+    /// Lock order: this, then `ThreadPoolIoEngine::completed`.
+    state: Mutex<IoJobQueueState>,
     changed: Condvar,
 }
 
 #[derive(Default)]
-struct QueueState {
+struct IoJobQueueState {
     /// Each with its file, so that an idle thread does not keep the replica locked.
-    jobs: VecDeque<(Arc<DataFile>, IoJob)>,
+    jobs: VecDeque<(Arc<ReplicaDataFile>, IoJob)>,
     idle: usize,
     closed: bool,
 }
 
-impl ThreadEngine {
-    pub(crate) fn new(file: Arc<DataFile>) -> Self {
+impl ThreadPoolIoEngine {
+    pub(crate) fn new(file: Arc<ReplicaDataFile>) -> Self {
         Self {
             file,
             completed: Arc::default(),
-            writes: WorkerLane::new("disk-write", 1, WRITE_WAKE_BATCH),
-            reads: WorkerLane::new("disk-read", READERS, 1),
-            syncs: WorkerLane::new("disk-sync", 1, 1),
+            writes: IoWorkerLane::new("disk-write", 1, WRITE_WAKE_BATCH),
+            reads: IoWorkerLane::new("disk-read", READERS, 1),
+            syncs: IoWorkerLane::new("disk-sync", 1, 1),
         }
     }
 }
 
-impl IoEngine for ThreadEngine {
+impl IoEngine for ThreadPoolIoEngine {
     fn push(&mut self, job: IoJob) {
         let lane = match job.op {
             FileOp::Read { .. } => &mut self.reads,
@@ -86,7 +86,7 @@ impl IoEngine for ThreadEngine {
         lane.pushed.push(job);
     }
 
-    fn poll(&mut self, cx: &mut Context<'_>, finished: &mut Vec<JobResult>) -> Poll<()> {
+    fn poll(&mut self, cx: &mut Context<'_>, finished: &mut Vec<IoJobResult>) -> Poll<()> {
         for lane in [&mut self.reads, &mut self.writes, &mut self.syncs] {
             lane.start(&self.file, &self.completed, finished);
         }
@@ -103,13 +103,18 @@ impl IoEngine for ThreadEngine {
     }
 }
 
-impl WorkerLane {
+impl IoWorkerLane {
     fn new(name: &'static str, threads_max: usize, wake_batch: usize) -> Self {
         Self { name, pushed: Vec::new(), queue: Arc::default(), threads: 0, threads_max, wake_batch }
     }
 
     /// Passes pushed jobs to the lane's threads.
-    fn start(&mut self, file: &Arc<DataFile>, completed: &Arc<Mutex<CompletionQueue>>, finished: &mut Vec<JobResult>) {
+    fn start(
+        &mut self,
+        file: &Arc<ReplicaDataFile>,
+        completed: &Arc<Mutex<CompletionQueue>>,
+        finished: &mut Vec<IoJobResult>,
+    ) {
         if self.pushed.is_empty() {
             return;
         }
@@ -143,16 +148,16 @@ impl WorkerLane {
     }
 }
 
-fn fail_job(job: IoJob, errno: rustix::io::Errno) -> JobResult {
+fn fail_job(job: IoJob, errno: rustix::io::Errno) -> IoJobResult {
     let buffer = match job.op {
         FileOp::Read { buffer, .. } => Some(buffer),
         FileOp::Write { .. } | FileOp::Punch { .. } | FileOp::Zero { .. } | FileOp::Sync => None,
     };
-    JobResult { id: job.id, result: Err(errno), buffer }
+    IoJobResult { id: job.id, result: Err(errno), buffer }
 }
 
 /// The main loop of a lane's thread.
-fn run_worker(completed: &Mutex<CompletionQueue>, queue: &JobQueue, batch: usize) {
+fn run_worker(completed: &Mutex<CompletionQueue>, queue: &IoJobQueue, batch: usize) {
     // The number of unreported completions, and the time of the first.
     let (mut unreported, mut since) = (0, Instant::now());
     let mut state = queue.state.lock();
@@ -191,7 +196,7 @@ fn run_worker(completed: &Mutex<CompletionQueue>, queue: &JobQueue, batch: usize
     }
 }
 
-impl Drop for WorkerLane {
+impl Drop for IoWorkerLane {
     fn drop(&mut self) {
         self.queue.state.lock().closed = true;
         self.queue.changed.notify_all();

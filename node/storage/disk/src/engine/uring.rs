@@ -21,7 +21,7 @@ use rustix::{
 use slab::Slab;
 use tokio::io::{Interest, unix::AsyncFd};
 
-use super::{DataFile, FileOp, IoEngine, IoJob, JobResult, PUNCH, ZERO};
+use super::{FileOp, IoEngine, IoJob, IoJobResult, PUNCH, ReplicaDataFile, ZERO};
 
 /// Maximum number of jobs in the kernel; more wait here. The ring has room for twice as many completions, so none is
 /// ever lost.
@@ -33,18 +33,18 @@ const FILE: types::Fixed = types::Fixed(0);
 pub(crate) struct UringEngine {
     /// The kernel writes to it at each completion.
     event_fd: AsyncFd<OwnedFd>,
-    kernel: Option<RingState>,
-    waiting: VecDeque<JobSlot>,
+    kernel: Option<UringState>,
+    waiting: VecDeque<UringJobSlot>,
 }
 
 /// The ring, and everything that the kernel uses while jobs are in flight.
-struct RingState {
+struct UringState {
     ring: IoUring,
-    slots: Slab<JobSlot>,
-    file: Arc<DataFile>,
+    slots: Slab<UringJobSlot>,
+    file: Arc<ReplicaDataFile>,
 }
 
-struct JobSlot {
+struct UringJobSlot {
     job: IoJob,
     /// Number of bytes done so far: the kernel may do only a part.
     done: usize,
@@ -55,7 +55,7 @@ impl UringEngine {
     ///
     /// # Errors
     /// If the kernel lacks io_uring or a required part of it, or does not permit this process to use it.
-    pub(crate) fn new(file: Arc<DataFile>) -> io::Result<Self> {
+    pub(crate) fn new(file: Arc<ReplicaDataFile>) -> io::Result<Self> {
         let ring = IoUring::builder().dontfork().setup_submit_all().build(ENTRIES)?;
         let submitter = ring.submitter();
         let mut probe = Probe::new();
@@ -70,17 +70,17 @@ impl UringEngine {
         // SAFETY: an `OwnedFd` is an open descriptor and always returns the same number. The `AsyncFd` owns it from
         // here on, and hands out only shared references, through which it can be neither closed nor replaced.
         let event_fd = unsafe { AsyncFd::register_with_interest(event_fd, Interest::READABLE) }?;
-        let kernel = RingState { ring, slots: Slab::with_capacity(ENTRIES as usize), file };
+        let kernel = UringState { ring, slots: Slab::with_capacity(ENTRIES as usize), file };
         Ok(Self { event_fd, kernel: Some(kernel), waiting: VecDeque::new() })
     }
 }
 
 impl IoEngine for UringEngine {
     fn push(&mut self, job: IoJob) {
-        self.waiting.push_back(JobSlot { job, done: 0 });
+        self.waiting.push_back(UringJobSlot { job, done: 0 });
     }
 
-    fn poll(&mut self, cx: &mut Context<'_>, finished: &mut Vec<JobResult>) -> Poll<()> {
+    fn poll(&mut self, cx: &mut Context<'_>, finished: &mut Vec<IoJobResult>) -> Poll<()> {
         let kernel = self.kernel.as_mut().expect("only taken on drop");
         loop {
             let submitted = kernel.submit(&mut self.waiting);
@@ -108,9 +108,9 @@ impl IoEngine for UringEngine {
     }
 }
 
-impl RingState {
+impl UringState {
     /// Passes as many jobs to the kernel as it has room for. `false` if it accepts none at the moment.
-    fn submit(&mut self, waiting: &mut VecDeque<JobSlot>) -> bool {
+    fn submit(&mut self, waiting: &mut VecDeque<UringJobSlot>) -> bool {
         while self.slots.len() < ENTRIES as usize {
             let Some(slot) = waiting.pop_front() else { break };
             let key = self.slots.insert(slot);
@@ -136,25 +136,25 @@ impl RingState {
     }
 
     /// Collects completions.
-    fn reap(&mut self, waiting: &mut VecDeque<JobSlot>, finished: &mut Vec<JobResult>) {
+    fn reap(&mut self, waiting: &mut VecDeque<UringJobSlot>, finished: &mut Vec<IoJobResult>) {
         for completion in self.ring.completion() {
             let key = usize::try_from(completion.user_data()).expect("user data is a slot index");
             let slot = self.slots.remove(key);
             match handle_result(slot, completion.result()) {
-                JobProgress::Finished(done) => finished.push(done),
-                JobProgress::Retry(slot) => waiting.push_front(slot),
+                UringJobProgress::Finished(done) => finished.push(done),
+                UringJobProgress::Retry(slot) => waiting.push_front(slot),
             }
         }
     }
 }
 
-enum JobProgress {
-    Finished(JobResult),
+enum UringJobProgress {
+    Finished(IoJobResult),
     /// Only a part was done, or the operation was interrupted.
-    Retry(JobSlot),
+    Retry(UringJobSlot),
 }
 
-fn handle_result(mut slot: JobSlot, result: i32) -> JobProgress {
+fn handle_result(mut slot: UringJobSlot, result: i32) -> UringJobProgress {
     let result = match usize::try_from(result) {
         Ok(bytes) => Ok(bytes),
         Err(_) => Err(Errno::from_raw_os_error(-result)),
@@ -166,7 +166,9 @@ fn handle_result(mut slot: JobSlot, result: i32) -> JobProgress {
     };
     let result = match result {
         // A sync is not repeated: a second one may succeed without reporting the errors of the first.
-        Err(Errno::INTR | Errno::AGAIN) if !matches!(slot.job.op, FileOp::Sync) => return JobProgress::Retry(slot),
+        Err(Errno::INTR | Errno::AGAIN) if !matches!(slot.job.op, FileOp::Sync) => {
+            return UringJobProgress::Retry(slot);
+        }
         Err(errno) => Err(errno),
         Ok(bytes) => {
             slot.done += bytes;
@@ -174,7 +176,7 @@ fn handle_result(mut slot: JobSlot, result: i32) -> JobProgress {
                 0 => Ok(()),
                 // The file has shrunk, which only outside interference can cause.
                 _ if bytes == 0 => Err(Errno::IO),
-                _ => return JobProgress::Retry(slot),
+                _ => return UringJobProgress::Retry(slot),
             }
         }
     };
@@ -182,11 +184,11 @@ fn handle_result(mut slot: JobSlot, result: i32) -> JobProgress {
         FileOp::Read { buffer, .. } => Some(buffer),
         FileOp::Write { .. } | FileOp::Punch { .. } | FileOp::Zero { .. } | FileOp::Sync => None,
     };
-    JobProgress::Finished(JobResult { id: slot.job.id, result, buffer })
+    UringJobProgress::Finished(IoJobResult { id: slot.job.id, result, buffer })
 }
 
 /// The kernel's request for a slot.
-fn entry(slot: &mut JobSlot) -> squeue::Entry {
+fn entry(slot: &mut UringJobSlot) -> squeue::Entry {
     let done = slot.done;
     let length = |rest: usize| u32::try_from(rest).expect("no transfer is longer than its limit");
     match &mut slot.job.op {
@@ -228,7 +230,7 @@ impl Drop for UringEngine {
     }
 }
 
-impl RingState {
+impl UringState {
     /// Returns when nothing is in flight. A partly done operation is not continued.
     fn wait_for_all(&mut self) {
         while !self.slots.is_empty() {

@@ -5,12 +5,12 @@ use bytes::Bytes;
 
 use super::{
     NbdExport, NbdProtocolError,
-    handshake::{Handshake, HandshakeStep, NegotiatedOptions},
-    proto::NbdError,
-    request::{HEADER_BYTES, RequestAction, RequestHeader, validate},
+    handshake::{NbdHandshake, NbdHandshakeStep, NbdNegotiatedOptions},
+    proto::NbdErrorCode,
+    request::{HEADER_BYTES, NbdRequestAction, NbdRequestHeader, validate},
 };
 use crate::{
-    buffers::{BufferPool, IoBuffer},
+    buffer_pool::{BufferPool, IoBuffer},
     disk::DiskOp,
 };
 
@@ -20,13 +20,13 @@ pub(crate) const INBOX_BYTES: usize = 64 << 10;
 
 /// An event from the client.
 #[derive(Debug)]
-pub(crate) enum ClientEvent {
+pub(crate) enum NbdClientEvent {
     /// The handshake is complete; requests begin.
-    Negotiated(NegotiatedOptions),
+    Negotiated(NbdNegotiatedOptions),
     /// Perform this operation.
     Request { cookie: u64, operation: DiskOp, unfragmented: bool },
     /// Refuse this request.
-    Refused { cookie: u64, error: NbdError, reason: &'static str },
+    Refused { cookie: u64, error: NbdErrorCode, reason: &'static str },
     /// Answer requests in progress, and end.
     Disconnect,
     /// End: the client has given up before its first request.
@@ -39,17 +39,17 @@ pub(crate) struct NbdDecoder {
     inbox: Box<[u8]>,
     start: usize,
     end: usize,
-    stage: DecoderState,
+    stage: NbdDecoderState,
     buffers: BufferPool,
 }
 
 #[derive(Debug)]
-enum DecoderState {
-    Handshake(Handshake),
-    Requests(NegotiatedOptions),
+enum NbdDecoderState {
+    Handshake(NbdHandshake),
+    Requests(NbdNegotiatedOptions),
     /// Receiving the data of a write.
     Data {
-        negotiated: NegotiatedOptions,
+        negotiated: NbdNegotiatedOptions,
         cookie: u64,
         offset: u64,
         durable: bool,
@@ -58,10 +58,10 @@ enum DecoderState {
     },
     /// Skipping the data of a refused write.
     Skipping {
-        negotiated: NegotiatedOptions,
+        negotiated: NbdNegotiatedOptions,
         cookie: u64,
         left: u32,
-        error: NbdError,
+        error: NbdErrorCode,
         reason: &'static str,
     },
     Closed,
@@ -74,14 +74,14 @@ impl NbdDecoder {
             inbox: vec![0; INBOX_BYTES].into_boxed_slice(),
             start: 0,
             end: 0,
-            stage: DecoderState::Handshake(Handshake::begin(out)),
+            stage: NbdDecoderState::Handshake(NbdHandshake::begin(out)),
             buffers,
         }
     }
 
     /// The space for the next bytes; never empty after `next` has returned `None`.
     pub(crate) fn space(&mut self) -> &mut [u8] {
-        if let DecoderState::Data { buffer, filled, .. } = &mut self.stage
+        if let NbdDecoderState::Data { buffer, filled, .. } = &mut self.stage
             && self.start == self.end
             && *filled < buffer.len()
         {
@@ -97,7 +97,7 @@ impl NbdDecoder {
 
     /// `count` bytes have been written to the space.
     pub(crate) fn filled(&mut self, count: usize) {
-        if let DecoderState::Data { buffer, filled, .. } = &mut self.stage
+        if let NbdDecoderState::Data { buffer, filled, .. } = &mut self.stage
             && self.start == self.end
             && *filled < buffer.len()
         {
@@ -114,36 +114,36 @@ impl NbdDecoder {
         &mut self,
         export: &NbdExport,
         out: &mut Vec<u8>,
-    ) -> Result<Option<ClientEvent>, NbdProtocolError> {
+    ) -> Result<Option<NbdClientEvent>, NbdProtocolError> {
         loop {
             let waiting = &self.inbox[self.start..self.end];
             match &mut self.stage {
-                DecoderState::Handshake(handshake) => {
+                NbdDecoderState::Handshake(handshake) => {
                     let (taken, step) = handshake.on(waiting, export, out)?;
                     self.start += taken;
                     match step {
-                        HandshakeStep::More if taken == 0 => return Ok(None),
-                        HandshakeStep::More => {}
-                        HandshakeStep::Ready(negotiated) => {
-                            self.stage = DecoderState::Requests(negotiated);
-                            return Ok(Some(ClientEvent::Negotiated(negotiated)));
+                        NbdHandshakeStep::More if taken == 0 => return Ok(None),
+                        NbdHandshakeStep::More => {}
+                        NbdHandshakeStep::Ready(negotiated) => {
+                            self.stage = NbdDecoderState::Requests(negotiated);
+                            return Ok(Some(NbdClientEvent::Negotiated(negotiated)));
                         }
-                        HandshakeStep::Aborted => {
-                            self.stage = DecoderState::Closed;
-                            return Ok(Some(ClientEvent::Aborted));
+                        NbdHandshakeStep::Aborted => {
+                            self.stage = NbdDecoderState::Closed;
+                            return Ok(Some(NbdClientEvent::Aborted));
                         }
                     }
                 }
-                DecoderState::Requests(negotiated) => {
+                NbdDecoderState::Requests(negotiated) => {
                     let Some((header, _)) = waiting.split_first_chunk::<HEADER_BYTES>() else { return Ok(None) };
-                    let header = RequestHeader::parse(header)?;
+                    let header = NbdRequestHeader::parse(header)?;
                     let negotiated = *negotiated;
                     self.start += HEADER_BYTES;
                     if let Some(event) = self.request(&header, export, negotiated) {
                         return Ok(Some(event));
                     }
                 }
-                DecoderState::Data { cookie, offset, durable, negotiated, buffer, filled } => {
+                NbdDecoderState::Data { cookie, offset, durable, negotiated, buffer, filled } => {
                     let count = waiting.len().min(buffer.len() - *filled);
                     buffer[*filled..*filled + count].copy_from_slice(&waiting[..count]);
                     *filled += count;
@@ -152,25 +152,25 @@ impl NbdDecoder {
                         return Ok(None);
                     }
                     let (cookie, offset, durable, negotiated) = (*cookie, *offset, *durable, *negotiated);
-                    let stage = std::mem::replace(&mut self.stage, DecoderState::Requests(negotiated));
+                    let stage = std::mem::replace(&mut self.stage, NbdDecoderState::Requests(negotiated));
                     let data =
-                        if let DecoderState::Data { buffer, .. } = stage { buffer.freeze() } else { Bytes::new() };
+                        if let NbdDecoderState::Data { buffer, .. } = stage { buffer.freeze() } else { Bytes::new() };
                     let operation = DiskOp::Write { offset, data, durable };
-                    return Ok(Some(ClientEvent::Request { cookie, operation, unfragmented: false }));
+                    return Ok(Some(NbdClientEvent::Request { cookie, operation, unfragmented: false }));
                 }
-                DecoderState::Skipping { negotiated, cookie, left, error, reason } => {
+                NbdDecoderState::Skipping { negotiated, cookie, left, error, reason } => {
                     let skipped = u32::try_from(waiting.len()).unwrap_or(u32::MAX).min(*left);
                     self.start += skipped as usize;
                     *left -= skipped;
                     if *left > 0 {
                         return Ok(None);
                     }
-                    let event = ClientEvent::Refused { cookie: *cookie, error: *error, reason };
-                    self.stage = DecoderState::Requests(*negotiated);
+                    let event = NbdClientEvent::Refused { cookie: *cookie, error: *error, reason };
+                    self.stage = NbdDecoderState::Requests(*negotiated);
                     return Ok(Some(event));
                 }
                 // Nothing may follow.
-                DecoderState::Closed => {
+                NbdDecoderState::Closed => {
                     self.start = self.end;
                     return Ok(None);
                 }
@@ -181,28 +181,29 @@ impl NbdDecoder {
     /// Evaluates a header; `None`: data follows.
     fn request(
         &mut self,
-        header: &RequestHeader,
+        header: &NbdRequestHeader,
         export: &NbdExport,
-        negotiated: NegotiatedOptions,
-    ) -> Option<ClientEvent> {
+        negotiated: NbdNegotiatedOptions,
+    ) -> Option<NbdClientEvent> {
         let cookie = header.cookie;
         match validate(header, export, negotiated) {
-            RequestAction::Execute { operation, unfragmented } => {
-                Some(ClientEvent::Request { cookie, operation, unfragmented })
+            NbdRequestAction::Execute { operation, unfragmented } => {
+                Some(NbdClientEvent::Request { cookie, operation, unfragmented })
             }
-            RequestAction::Write { offset, bytes, durable } => {
+            NbdRequestAction::Write { offset, bytes, durable } => {
                 let buffer = self.buffers.take(bytes as usize);
-                self.stage = DecoderState::Data { negotiated, cookie, offset, durable, buffer, filled: 0 };
+                self.stage = NbdDecoderState::Data { negotiated, cookie, offset, durable, buffer, filled: 0 };
                 None
             }
-            RequestAction::Refuse(error, reason) if header.payload_bytes() > 0 => {
-                self.stage = DecoderState::Skipping { negotiated, cookie, left: header.payload_bytes(), error, reason };
+            NbdRequestAction::Refuse(error, reason) if header.payload_bytes() > 0 => {
+                self.stage =
+                    NbdDecoderState::Skipping { negotiated, cookie, left: header.payload_bytes(), error, reason };
                 None
             }
-            RequestAction::Refuse(error, reason) => Some(ClientEvent::Refused { cookie, error, reason }),
-            RequestAction::Disconnect => {
-                self.stage = DecoderState::Closed;
-                Some(ClientEvent::Disconnect)
+            NbdRequestAction::Refuse(error, reason) => Some(NbdClientEvent::Refused { cookie, error, reason }),
+            NbdRequestAction::Disconnect => {
+                self.stage = NbdDecoderState::Closed;
+                Some(NbdClientEvent::Disconnect)
             }
         }
     }

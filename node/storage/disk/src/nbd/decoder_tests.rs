@@ -71,14 +71,15 @@ fn large_write_and_next_request_are_decoded() {
         }
     }
 
-    assert!(matches!(&events[0], ClientEvent::Negotiated(handshake::NegotiatedOptions { structured: true, .. })));
-    let ClientEvent::Request { cookie: 5, operation: DiskOp::Write { offset: 512, data: got, durable: true }, .. } =
-        &events[1]
+    assert!(matches!(&events[0], NbdClientEvent::Negotiated(handshake::NbdNegotiatedOptions { structured: true, .. })));
+    let NbdClientEvent::Request {
+        cookie: 5, operation: DiskOp::Write { offset: 512, data: got, durable: true }, ..
+    } = &events[1]
     else {
         panic!("{:?}", events[1])
     };
     assert_eq!(got[..], data);
-    assert!(matches!(&events[2], ClientEvent::Request { cookie: 6, operation: DiskOp::Flush, .. }));
+    assert!(matches!(&events[2], NbdClientEvent::Request { cookie: 6, operation: DiskOp::Flush, .. }));
     assert_eq!(events.len(), 3);
 }
 

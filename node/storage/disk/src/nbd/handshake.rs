@@ -28,7 +28,7 @@ const _: () = assert!(OPTION_BYTES_MAX > 2 * STRING_BYTES_MAX, "a name and a que
 
 /// The negotiated options.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(crate) struct NegotiatedOptions {
+pub(crate) struct NbdNegotiatedOptions {
     /// Replies are structured.
     pub(crate) structured: bool,
     /// The client may ask for allocated ranges.
@@ -37,15 +37,15 @@ pub(crate) struct NegotiatedOptions {
 
 /// The state of the handshake.
 #[derive(Debug)]
-pub(crate) struct Handshake {
-    stage: HandshakeState,
-    negotiated: NegotiatedOptions,
+pub(crate) struct NbdHandshake {
+    stage: NbdHandshakeState,
+    negotiated: NbdNegotiatedOptions,
     no_zeroes: bool,
     options: usize,
 }
 
 #[derive(Debug)]
-enum HandshakeState {
+enum NbdHandshakeState {
     Flags,
     Options,
     /// Skipping the rest of an option that is too long.
@@ -57,22 +57,27 @@ enum HandshakeState {
 
 /// The result of processing some bytes.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum HandshakeStep {
+pub(crate) enum NbdHandshakeStep {
     /// More bytes are needed.
     More,
     /// Requests begin with the next byte.
-    Ready(NegotiatedOptions),
+    Ready(NbdNegotiatedOptions),
     /// The client has given up.
     Aborted,
 }
 
-impl Handshake {
+impl NbdHandshake {
     /// Writes the greeting.
     pub(crate) fn begin(out: &mut Vec<u8>) -> Self {
         out.extend(GREETING_MAGIC.to_be_bytes());
         out.extend(OPTION_MAGIC.to_be_bytes());
         out.extend((FLAG_FIXED_NEWSTYLE | FLAG_NO_ZEROES).to_be_bytes());
-        Self { stage: HandshakeState::Flags, negotiated: NegotiatedOptions::default(), no_zeroes: false, options: 0 }
+        Self {
+            stage: NbdHandshakeState::Flags,
+            negotiated: NbdNegotiatedOptions::default(),
+            no_zeroes: false,
+            options: 0,
+        }
     }
 
     /// Processes one element at the front of `bytes`. Returns its length, 0 if it is incomplete, and the result.
@@ -81,48 +86,51 @@ impl Handshake {
         bytes: &[u8],
         export: &NbdExport,
         out: &mut Vec<u8>,
-    ) -> Result<(usize, HandshakeStep), NbdProtocolError> {
+    ) -> Result<(usize, NbdHandshakeStep), NbdProtocolError> {
         match self.stage {
-            HandshakeState::Flags => {
-                let Some((flags, _)) = bytes.split_first_chunk::<4>() else { return Ok((0, HandshakeStep::More)) };
+            NbdHandshakeState::Flags => {
+                let Some((flags, _)) = bytes.split_first_chunk::<4>() else { return Ok((0, NbdHandshakeStep::More)) };
                 let flags = u32::from_be_bytes(*flags);
                 if flags & !u32::from(FLAG_FIXED_NEWSTYLE | FLAG_NO_ZEROES) != 0 {
                     return Err(NbdProtocolError::ClientFlags { flags });
                 }
                 self.no_zeroes = flags & u32::from(FLAG_NO_ZEROES) != 0;
-                self.stage = HandshakeState::Options;
-                Ok((4, HandshakeStep::More))
+                self.stage = NbdHandshakeState::Options;
+                Ok((4, NbdHandshakeStep::More))
             }
-            HandshakeState::Skipping { option, bytes: left } => {
+            NbdHandshakeState::Skipping { option, bytes: left } => {
                 let skipped = u32::try_from(bytes.len()).unwrap_or(u32::MAX).min(left);
                 let left = left - skipped;
-                self.stage =
-                    if left > 0 { HandshakeState::Skipping { option, bytes: left } } else { HandshakeState::Options };
+                self.stage = if left > 0 {
+                    NbdHandshakeState::Skipping { option, bytes: left }
+                } else {
+                    NbdHandshakeState::Options
+                };
                 if left == 0 {
                     reply(out, option, answer::ERR_TOO_BIG, b"option too long");
                 }
-                Ok((skipped as usize, HandshakeStep::More))
+                Ok((skipped as usize, NbdHandshakeStep::More))
             }
-            HandshakeState::Options => {
+            NbdHandshakeState::Options => {
                 let Some((header, rest)) = bytes.split_first_chunk::<OPTION_HEADER_BYTES>() else {
-                    return Ok((0, HandshakeStep::More));
+                    return Ok((0, NbdHandshakeStep::More));
                 };
-                let mut fields = FieldReader(header);
+                let mut fields = NbdOptionFieldReader(header);
                 let (magic, option, length) = (fields.u64(), fields.u32(), fields.u32());
                 if magic != Some(OPTION_MAGIC) {
                     return Err(NbdProtocolError::OptionMagic);
                 }
-                let (Some(option), Some(length)) = (option, length) else { return Ok((0, HandshakeStep::More)) };
+                let (Some(option), Some(length)) = (option, length) else { return Ok((0, NbdHandshakeStep::More)) };
                 if length as usize > OPTION_BYTES_MAX {
                     self.count()?;
                     if option == option::EXPORT_NAME {
                         return Err(NbdProtocolError::LongName { bytes: length });
                     }
                     self.unselect(option);
-                    self.stage = HandshakeState::Skipping { option, bytes: length };
-                    return Ok((OPTION_HEADER_BYTES, HandshakeStep::More));
+                    self.stage = NbdHandshakeState::Skipping { option, bytes: length };
+                    return Ok((OPTION_HEADER_BYTES, NbdHandshakeStep::More));
                 }
-                let Some(data) = rest.get(..length as usize) else { return Ok((0, HandshakeStep::More)) };
+                let Some(data) = rest.get(..length as usize) else { return Ok((0, NbdHandshakeStep::More)) };
                 self.count()?;
                 Ok((OPTION_HEADER_BYTES + data.len(), self.option(option, data, export, out)?))
             }
@@ -140,7 +148,7 @@ impl Handshake {
         data: &[u8],
         export: &NbdExport,
         out: &mut Vec<u8>,
-    ) -> Result<HandshakeStep, NbdProtocolError> {
+    ) -> Result<NbdHandshakeStep, NbdProtocolError> {
         match option {
             option::EXPORT_NAME => {
                 // This option is the only one whose refusal has no message.
@@ -152,11 +160,11 @@ impl Handshake {
                 if !self.no_zeroes {
                     out.extend([0; 124]);
                 }
-                return Ok(HandshakeStep::Ready(self.negotiated));
+                return Ok(NbdHandshakeStep::Ready(self.negotiated));
             }
             option::ABORT => {
                 reply(out, option, answer::ACK, &[]);
-                return Ok(HandshakeStep::Aborted);
+                return Ok(NbdHandshakeStep::Aborted);
             }
             option::INFO | option::GO => return Ok(self.info(option, data, export, out)),
             option::LIST if data.is_empty() => {
@@ -178,22 +186,22 @@ impl Handshake {
             }
             _ => reply(out, option, answer::ERR_UNSUPPORTED, b"unknown option"),
         }
-        Ok(HandshakeStep::More)
+        Ok(NbdHandshakeStep::More)
     }
 
-    fn info(&self, option: u32, data: &[u8], export: &NbdExport, out: &mut Vec<u8>) -> HandshakeStep {
-        let mut fields = FieldReader(data);
+    fn info(&self, option: u32, data: &[u8], export: &NbdExport, out: &mut Vec<u8>) -> NbdHandshakeStep {
+        let mut fields = NbdOptionFieldReader(data);
         let requests = fields.string().zip(fields.u16()).and_then(|(name, count)| {
             let requests: Option<Vec<u16>> = (0..count).map(|_| fields.u16()).collect();
             requests.filter(|_| fields.0.is_empty()).map(|requests| (name, requests))
         });
         let Some((name, requests)) = requests else {
             reply(out, option, answer::ERR_INVALID, b"expected an export name and a list of info requests");
-            return HandshakeStep::More;
+            return NbdHandshakeStep::More;
         };
         if !export.matches_name(name) {
             reply(out, option, answer::ERR_UNKNOWN, b"there is no such export");
-            return HandshakeStep::More;
+            return NbdHandshakeStep::More;
         }
         let mut payload = Vec::from(info::EXPORT.to_be_bytes());
         payload.extend(export.size.to_be_bytes());
@@ -210,7 +218,7 @@ impl Handshake {
         }
         reply(out, option, answer::INFO, &payload);
         reply(out, option, answer::ACK, &[]);
-        if option == option::GO { HandshakeStep::Ready(self.negotiated) } else { HandshakeStep::More }
+        if option == option::GO { NbdHandshakeStep::Ready(self.negotiated) } else { NbdHandshakeStep::More }
     }
 
     /// Every new selection of contexts replaces the previous one, even if it is refused.
@@ -225,7 +233,7 @@ impl Handshake {
         if !self.negotiated.structured {
             return reply(out, option, answer::ERR_INVALID, b"structured replies come first");
         }
-        let mut fields = FieldReader(data);
+        let mut fields = NbdOptionFieldReader(data);
         let parsed = fields.string().zip(fields.u32()).and_then(|(name, count)| {
             if count as usize > QUERIES_MAX {
                 return None;
@@ -288,9 +296,9 @@ fn reply(out: &mut Vec<u8>, option: u32, kind: u32, data: &[u8]) {
 }
 
 /// Reads fields from the front of an option's data.
-struct FieldReader<'a>(&'a [u8]);
+struct NbdOptionFieldReader<'a>(&'a [u8]);
 
-impl<'a> FieldReader<'a> {
+impl<'a> NbdOptionFieldReader<'a> {
     fn array<const N: usize>(&mut self) -> Option<[u8; N]> {
         let (array, rest) = self.0.split_first_chunk()?;
         self.0 = rest;

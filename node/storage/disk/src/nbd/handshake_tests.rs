@@ -22,7 +22,7 @@ fn queries(name: &str, queries: &[&str]) -> Vec<u8> {
 fn replies(mut out: &[u8]) -> Vec<(u32, u32, Vec<u8>)> {
     let mut answers = Vec::new();
     while !out.is_empty() {
-        let mut fields = FieldReader(out);
+        let mut fields = NbdOptionFieldReader(out);
         assert_eq!(fields.u64(), Some(OPTION_REPLY_MAGIC));
         let (option, kind, bytes) = (fields.u32().unwrap(), fields.u32().unwrap(), fields.u32().unwrap() as usize);
         answers.push((option, kind, fields.0[..bytes].to_vec()));
@@ -31,22 +31,22 @@ fn replies(mut out: &[u8]) -> Vec<(u32, u32, Vec<u8>)> {
     answers
 }
 
-struct TestClient {
-    handshake: Handshake,
+struct NbdHandshakeTestClient {
+    handshake: NbdHandshake,
     out: Vec<u8>,
 }
 
-impl TestClient {
+impl NbdHandshakeTestClient {
     fn connect(flags: u32) -> Self {
         let mut out = Vec::new();
-        let mut handshake = Handshake::begin(&mut out);
+        let mut handshake = NbdHandshake::begin(&mut out);
         assert_eq!(out, b"NBDMAGICIHAVEOPT\0\x03");
-        assert_eq!(handshake.on(&flags.to_be_bytes(), &export(), &mut out), Ok((4, HandshakeStep::More)));
+        assert_eq!(handshake.on(&flags.to_be_bytes(), &export(), &mut out), Ok((4, NbdHandshakeStep::More)));
         out.clear();
         Self { handshake, out }
     }
 
-    fn send(&mut self, number: u32, data: &[u8]) -> HandshakeStep {
+    fn send(&mut self, number: u32, data: &[u8]) -> NbdHandshakeStep {
         self.out.clear();
         let bytes = option(number, data);
         let (taken, step) = self.handshake.on(&bytes, &export(), &mut self.out).unwrap();
@@ -62,9 +62,9 @@ impl TestClient {
 
 #[test]
 fn qemu_negotiates_structured_replies_and_contexts() {
-    let mut client = TestClient::connect(3);
+    let mut client = NbdHandshakeTestClient::connect(3);
 
-    assert_eq!(client.send(11, &[]), HandshakeStep::More, "extended headers are not known");
+    assert_eq!(client.send(11, &[]), NbdHandshakeStep::More, "extended headers are not known");
     assert_eq!(client.kinds(), [answer::ERR_UNSUPPORTED]);
     client.send(option::STRUCTURED_REPLY, &[]);
     assert_eq!(client.kinds(), [answer::ACK]);
@@ -74,7 +74,7 @@ fn qemu_negotiates_structured_replies_and_contexts() {
     assert_eq!(received[1].1, answer::ACK);
     let step = client.send(option::GO, &named("web-0", &[0, 1, 0, 3]));
 
-    assert_eq!(step, HandshakeStep::Ready(NegotiatedOptions { structured: true, allocation: true }));
+    assert_eq!(step, NbdHandshakeStep::Ready(NbdNegotiatedOptions { structured: true, allocation: true }));
     let received = replies(&client.out);
     // Flags: has flags, flush, FUA, trim, write zeroes, DF, fast zero.
     assert_eq!(received[0].2, [&[0, 0][..], &(1u64 << 20).to_be_bytes(), &0x08ed_u16.to_be_bytes()].concat());
@@ -84,17 +84,17 @@ fn qemu_negotiates_structured_replies_and_contexts() {
 
 #[test]
 fn an_old_client_gets_the_export_by_its_name_and_124_zeros_unless_it_wants_none() {
-    let mut client = TestClient::connect(1);
-    assert_eq!(client.send(option::EXPORT_NAME, b"web-0"), HandshakeStep::Ready(NegotiatedOptions::default()));
+    let mut client = NbdHandshakeTestClient::connect(1);
+    assert_eq!(client.send(option::EXPORT_NAME, b"web-0"), NbdHandshakeStep::Ready(NbdNegotiatedOptions::default()));
     assert_eq!(client.out.len(), 10 + 124);
     // DF is not offered without structured replies.
     assert_eq!(client.out[8..10], 0x086d_u16.to_be_bytes());
 
-    let mut client = TestClient::connect(3);
-    assert_eq!(client.send(option::EXPORT_NAME, b""), HandshakeStep::Ready(NegotiatedOptions::default()));
+    let mut client = NbdHandshakeTestClient::connect(3);
+    assert_eq!(client.send(option::EXPORT_NAME, b""), NbdHandshakeStep::Ready(NbdNegotiatedOptions::default()));
     assert_eq!(client.out.len(), 10);
 
-    let mut client = TestClient::connect(3);
+    let mut client = NbdHandshakeTestClient::connect(3);
     let refused = client.handshake.on(&option(option::EXPORT_NAME, b"other"), &export(), &mut client.out);
     assert_eq!(refused, Err(NbdProtocolError::UnknownExport { name: "other".to_owned() }));
 }
@@ -117,17 +117,17 @@ fn unknown_or_malformed_options_are_not_fatal() {
         (option::SET_META_CONTEXT, queries("web-0", &[]), answer::ERR_INVALID), // no structured replies yet
         (option::LIST_META_CONTEXT, vec![9; 7], answer::ERR_INVALID),
     ];
-    let mut client = TestClient::connect(3);
+    let mut client = NbdHandshakeTestClient::connect(3);
     for (number, data, expected) in cases {
-        assert_eq!(client.send(number, &data), HandshakeStep::More);
+        assert_eq!(client.send(number, &data), NbdHandshakeStep::More);
         assert_eq!(client.kinds(), [expected], "option {number} with {data:?}");
     }
-    assert!(matches!(client.send(option::GO, &named("", &[0, 0])), HandshakeStep::Ready(_)));
+    assert!(matches!(client.send(option::GO, &named("", &[0, 0])), NbdHandshakeStep::Ready(_)));
 }
 
 #[test]
 fn contexts_are_listed_by_namespace_and_selected_by_name_alone() {
-    let mut client = TestClient::connect(3);
+    let mut client = NbdHandshakeTestClient::connect(3);
     client.send(option::STRUCTURED_REPLY, &[]);
     let cases: [(u32, &[&str], bool); 6] = [
         (option::LIST_META_CONTEXT, &[], true),
@@ -145,7 +145,7 @@ fn contexts_are_listed_by_namespace_and_selected_by_name_alone() {
     let step = client.send(option::GO, &named("", &[0, 0]));
     assert_eq!(
         step,
-        HandshakeStep::Ready(NegotiatedOptions { structured: true, allocation: false }),
+        NbdHandshakeStep::Ready(NbdNegotiatedOptions { structured: true, allocation: false }),
         "the last choice counts"
     );
 
@@ -162,7 +162,7 @@ fn rejected_context_selection_clears_the_previous_one() {
         (vec![0; OPTION_BYTES_MAX + 1], answer::ERR_TOO_BIG),
     ];
     for (data, kind) in refusals {
-        let mut client = TestClient::connect(3);
+        let mut client = NbdHandshakeTestClient::connect(3);
         client.send(option::STRUCTURED_REPLY, &[]);
         client.send(option::SET_META_CONTEXT, &queries("", &[BASE_ALLOCATION]));
 
@@ -178,7 +178,7 @@ fn rejected_context_selection_clears_the_previous_one() {
         let step = client.send(option::GO, &named("", &[0, 0]));
         assert_eq!(
             step,
-            HandshakeStep::Ready(NegotiatedOptions { structured: true, allocation: false }),
+            NbdHandshakeStep::Ready(NbdNegotiatedOptions { structured: true, allocation: false }),
             "refused with {kind:#x}"
         );
     }
@@ -187,7 +187,7 @@ fn rejected_context_selection_clears_the_previous_one() {
 /// An answer to it would be taken for the export's size.
 #[test]
 fn oversized_name_disconnects_without_reply() {
-    let mut client = TestClient::connect(3);
+    let mut client = NbdHandshakeTestClient::connect(3);
     client.out.clear();
     let long = option(option::EXPORT_NAME, &vec![b'a'; OPTION_BYTES_MAX + 1]);
     let refused = client.handshake.on(&long, &export(), &mut client.out);
@@ -197,23 +197,23 @@ fn oversized_name_disconnects_without_reply() {
 
 #[test]
 fn list_names_the_export_and_abort_is_acknowledged() {
-    let mut client = TestClient::connect(3);
+    let mut client = NbdHandshakeTestClient::connect(3);
     client.send(option::LIST, &[]);
     assert_eq!(replies(&client.out)[0], (option::LIST, answer::SERVER, named("web-0", &[])));
-    assert_eq!(client.send(option::ABORT, &[]), HandshakeStep::Aborted);
+    assert_eq!(client.send(option::ABORT, &[]), NbdHandshakeStep::Aborted);
     assert_eq!(client.kinds(), [answer::ACK]);
 }
 
 #[test]
 fn oversized_option_is_skipped_even_if_fragmented() {
-    let mut client = TestClient::connect(3);
+    let mut client = NbdHandshakeTestClient::connect(3);
     client.out.clear();
     let long = option(option::GO, &vec![7; OPTION_BYTES_MAX + 1]);
     let mut at = 0;
     for end in [16, 1000, 1001, long.len()] {
         while at < end {
             let (taken, step) = client.handshake.on(&long[at..end], &export(), &mut client.out).unwrap();
-            assert_eq!(step, HandshakeStep::More);
+            assert_eq!(step, NbdHandshakeStep::More);
             at += taken;
             if taken == 0 {
                 break;
@@ -221,19 +221,19 @@ fn oversized_option_is_skipped_even_if_fragmented() {
         }
     }
     assert_eq!(client.kinds(), [answer::ERR_TOO_BIG]);
-    assert!(matches!(client.send(option::GO, &named("", &[0, 0])), HandshakeStep::Ready(_)));
+    assert!(matches!(client.send(option::GO, &named("", &[0, 0])), NbdHandshakeStep::Ready(_)));
 }
 
 #[test]
 fn protocol_violation_ends_the_handshake() {
     let mut out = Vec::new();
-    let mut handshake = Handshake::begin(&mut out);
+    let mut handshake = NbdHandshake::begin(&mut out);
     assert_eq!(handshake.on(&[0, 0, 0, 4], &export(), &mut out), Err(NbdProtocolError::ClientFlags { flags: 4 }));
 
-    let mut client = TestClient::connect(3);
+    let mut client = NbdHandshakeTestClient::connect(3);
     assert_eq!(client.handshake.on(&[7; 16], &export(), &mut client.out), Err(NbdProtocolError::OptionMagic));
 
-    let mut client = TestClient::connect(3);
+    let mut client = NbdHandshakeTestClient::connect(3);
     for _ in 0..OPTIONS_MAX {
         client.send(option::LIST, &[]);
     }

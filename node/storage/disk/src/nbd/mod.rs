@@ -26,8 +26,8 @@ mod request;
 mod server;
 
 #[cfg(feature = "fuzzing")]
-pub(crate) use self::decoder::{ClientEvent, INBOX_BYTES, NbdDecoder};
-pub use self::server::{BYTES_IN_FLIGHT_MAX, NbdExit, REQUESTS_IN_FLIGHT_MAX, ServeOptions, serve};
+pub(crate) use self::decoder::{INBOX_BYTES, NbdClientEvent, NbdDecoder};
+pub use self::server::{BYTES_IN_FLIGHT_MAX, NbdExit, NbdServeOptions, REQUESTS_IN_FLIGHT_MAX, serve};
 
 /// The export that the client is offered.
 #[derive(Debug, Clone)]

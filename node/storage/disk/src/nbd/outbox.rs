@@ -4,8 +4,8 @@ use std::{collections::VecDeque, io::IoSlice};
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 
-use super::proto::{BASE_ALLOCATION_ID, CHUNK_MAGIC, NbdError, SIMPLE_REPLY_MAGIC, STATE_HOLE_AND_ZERO, chunk};
-use crate::disk::{Extent, ReadSegment};
+use super::proto::{BASE_ALLOCATION_ID, CHUNK_MAGIC, NbdErrorCode, SIMPLE_REPLY_MAGIC, STATE_HOLE_AND_ZERO, chunk};
+use crate::disk::{DataOrHoleExtent, ReadSegment};
 
 /// Maximum number of parts written in one call.
 pub(crate) const SLICES_MAX: usize = 64;
@@ -17,14 +17,14 @@ const HEADERS_BYTES: usize = 4096;
 
 /// Encoded NBD replies that wait to be written to the socket.
 #[derive(Debug, Default)]
-pub(crate) struct ReplyQueue {
+pub(crate) struct NbdReplyQueue {
     ready: VecDeque<Bytes>,
     /// Headers at the end of the queue, to which further headers are appended.
     headers: BytesMut,
     bytes: usize,
 }
 
-impl ReplyQueue {
+impl NbdReplyQueue {
     /// Number of waiting bytes.
     pub(crate) fn bytes(&self) -> usize {
         self.bytes
@@ -41,7 +41,7 @@ impl ReplyQueue {
     }
 
     /// Appends an error reply, with a message if the protocol permits that.
-    pub(crate) fn push_error(&mut self, structured: bool, cookie: u64, error: NbdError, reason: &str) {
+    pub(crate) fn push_error(&mut self, structured: bool, cookie: u64, error: NbdErrorCode, reason: &str) {
         if !structured {
             return self.simple(cookie, error.code());
         }
@@ -89,7 +89,7 @@ impl ReplyQueue {
     }
 
     /// Appends data and holes.
-    pub(crate) fn extents(&mut self, cookie: u64, extents: &[Extent]) {
+    pub(crate) fn extents(&mut self, cookie: u64, extents: &[DataOrHoleExtent]) {
         let bytes = 4 + 8 * extents.len();
         self.chunk(chunk::FLAG_DONE, chunk::BLOCK_STATUS, cookie, bytes);
         let payload = self.header(bytes);

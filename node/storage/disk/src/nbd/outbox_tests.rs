@@ -3,7 +3,7 @@ use proptest::prelude::*;
 use super::*;
 
 /// Everything, written in steps of `step` bytes.
-fn drain(outbox: &mut ReplyQueue, step: usize) -> Vec<u8> {
+fn drain(outbox: &mut NbdReplyQueue, step: usize) -> Vec<u8> {
     let mut wire = Vec::new();
     while outbox.bytes() > 0 {
         let mut slices = [IoSlice::new(&[]); SLICES_MAX];
@@ -23,12 +23,12 @@ fn hex(bytes: &[u8]) -> String {
 
 #[test]
 fn replies_without_data() {
-    let mut outbox = ReplyQueue::default();
+    let mut outbox = NbdReplyQueue::default();
     outbox.push_ok(0x0102_0304_0506_0708);
-    outbox.push_error(false, 9, NbdError::NoSpace, "not said");
+    outbox.push_error(false, 9, NbdErrorCode::NoSpace, "not said");
     assert_eq!(hex(&drain(&mut outbox, 7)), "67446698000000000102030405060708674466980000001c0000000000000009");
 
-    outbox.push_error(true, 9, NbdError::Io, "why");
+    outbox.push_error(true, 9, NbdErrorCode::Io, "why");
     assert_eq!(
         hex(&drain(&mut outbox, 99)),
         "668e33ef0001800100000000000000090000000900000005000377\
@@ -45,7 +45,7 @@ fn sparse_read_has_three_encodings() {
             ReadSegment::Data(Bytes::from_static(b"c")),
         ]
     };
-    let mut outbox = ReplyQueue::default();
+    let mut outbox = NbdReplyQueue::default();
 
     outbox.read_simple(1, pieces());
     assert_eq!(hex(&drain(&mut outbox, 99)), "67446698000000000000000000000001616200000063");
@@ -65,8 +65,8 @@ fn sparse_read_has_three_encodings() {
 
 #[test]
 fn extents() {
-    let mut outbox = ReplyQueue::default();
-    outbox.extents(1, &[Extent { bytes: 4096, data: true }, Extent { bytes: 512, data: false }]);
+    let mut outbox = NbdReplyQueue::default();
+    outbox.extents(1, &[DataOrHoleExtent { bytes: 4096, data: true }, DataOrHoleExtent { bytes: 512, data: false }]);
     let expected = "668e33ef00010005000000000000000100000014000000010000100000000000\
          0000020000000003";
     assert_eq!(hex(&drain(&mut outbox, 99)), expected);
@@ -80,7 +80,7 @@ proptest! {
         replies in prop::collection::vec((any::<bool>(), 1usize..20_000), 1..40),
         step in 500usize..100_000,
     ) {
-        let fill = |outbox: &mut ReplyQueue| for (index, (data, bytes)) in replies.iter().enumerate() {
+        let fill = |outbox: &mut NbdReplyQueue| for (index, (data, bytes)) in replies.iter().enumerate() {
             let byte = u8::try_from(index).unwrap();
             if *data {
                 let pieces = vec![ReadSegment::Data(vec![byte; *bytes / 10 + 1].into()), ReadSegment::Zeroes(u32::try_from(*bytes).unwrap())];
@@ -89,7 +89,7 @@ proptest! {
                 outbox.push_ok(index as u64);
             }
         };
-        let (mut a, mut b) = (ReplyQueue::default(), ReplyQueue::default());
+        let (mut a, mut b) = (NbdReplyQueue::default(), NbdReplyQueue::default());
         fill(&mut a);
         fill(&mut b);
         prop_assert_eq!(a.bytes(), b.bytes());

@@ -106,7 +106,7 @@ pub(crate) const STRING_BYTES_MAX: usize = 4096;
 
 /// The error codes of the protocol.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum NbdError {
+pub(crate) enum NbdErrorCode {
     NotPermitted,
     Io,
     Invalid,
@@ -115,7 +115,7 @@ pub(crate) enum NbdError {
     Shutdown,
 }
 
-impl NbdError {
+impl NbdErrorCode {
     pub(crate) fn code(self) -> u32 {
         match self {
             Self::NotPermitted => 1,

@@ -2,8 +2,8 @@
 
 use super::{
     NbdExport, NbdProtocolError,
-    handshake::NegotiatedOptions,
-    proto::{NbdError, REQUEST_MAGIC, command, flag},
+    handshake::NbdNegotiatedOptions,
+    proto::{NbdErrorCode, REQUEST_MAGIC, command, flag},
 };
 use crate::disk::{DiskOp, TRANSFER_BYTES_MAX, check_range};
 
@@ -14,7 +14,7 @@ const EXTENTS_MAX: usize = 1024;
 
 /// A parsed header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct RequestHeader {
+pub(crate) struct NbdRequestHeader {
     pub(crate) flags: u16,
     pub(crate) command: u16,
     /// Chosen by the client, and returned with the reply.
@@ -23,7 +23,7 @@ pub(crate) struct RequestHeader {
     pub(crate) bytes: u32,
 }
 
-impl RequestHeader {
+impl NbdRequestHeader {
     /// Parses a header.
     ///
     /// # Errors
@@ -57,103 +57,109 @@ impl RequestHeader {
 
 /// The action for a request.
 #[derive(Debug)]
-pub(crate) enum RequestAction {
+pub(crate) enum NbdRequestAction {
     /// Perform the operation; the data of a read stays in one piece if `unfragmented`.
     Execute { operation: DiskOp, unfragmented: bool },
     /// Write the data that follows.
     Write { offset: u64, bytes: u32, durable: bool },
     /// Refuse the request.
-    Refuse(NbdError, &'static str),
+    Refuse(NbdErrorCode, &'static str),
     /// The client leaves when everything is answered.
     Disconnect,
 }
 
 /// Validates a request.
-pub(crate) fn validate(header: &RequestHeader, export: &NbdExport, negotiated: NegotiatedOptions) -> RequestAction {
+pub(crate) fn validate(
+    header: &NbdRequestHeader,
+    export: &NbdExport,
+    negotiated: NbdNegotiatedOptions,
+) -> NbdRequestAction {
     let allowed = match header.command {
         command::READ => flag::FUA | if negotiated.structured { flag::DF } else { 0 },
         command::WRITE_ZEROES => flag::FUA | flag::NO_HOLE | if export.fast_zeroes { flag::FAST_ZERO } else { 0 },
         command::BLOCK_STATUS => flag::FUA | flag::REQ_ONE,
         // Accept a disconnect whatever its flags.
-        command::DISCONNECT => return RequestAction::Disconnect,
+        command::DISCONNECT => return NbdRequestAction::Disconnect,
         // The protocol permits this flag on all other requests, where it is ignored.
         _ => flag::FUA,
     };
     if header.flags & !allowed != 0 {
-        return RequestAction::Refuse(NbdError::Invalid, "the request has an invalid flag");
+        return NbdRequestAction::Refuse(NbdErrorCode::Invalid, "the request has an invalid flag");
     }
-    let RequestHeader { offset, bytes, .. } = *header;
+    let NbdRequestHeader { offset, bytes, .. } = *header;
     let durable = header.has(flag::FUA);
     let wide = u64::from(bytes);
     match header.command {
-        command::READ => match check_transfer(header, export, NbdError::Invalid) {
-            Ok(()) => {
-                RequestAction::Execute { operation: DiskOp::Read { offset, bytes }, unfragmented: header.has(flag::DF) }
-            }
-            Err((error, reason)) => RequestAction::Refuse(error, reason),
+        command::READ => match check_transfer(header, export, NbdErrorCode::Invalid) {
+            Ok(()) => NbdRequestAction::Execute {
+                operation: DiskOp::Read { offset, bytes },
+                unfragmented: header.has(flag::DF),
+            },
+            Err((error, reason)) => NbdRequestAction::Refuse(error, reason),
         },
-        command::WRITE => match check_writable(header, export, NbdError::NoSpace).and_then(|()| check_size(header)) {
-            Ok(()) => RequestAction::Write { offset, bytes, durable },
-            Err((error, reason)) => RequestAction::Refuse(error, reason),
+        command::WRITE => match check_writable(header, export, NbdErrorCode::NoSpace).and_then(|()| check_size(header))
+        {
+            Ok(()) => NbdRequestAction::Write { offset, bytes, durable },
+            Err((error, reason)) => NbdRequestAction::Refuse(error, reason),
         },
-        command::WRITE_ZEROES => match check_writable(header, export, NbdError::NoSpace) {
+        command::WRITE_ZEROES => match check_writable(header, export, NbdErrorCode::NoSpace) {
             Ok(()) => {
                 let (may_punch, fast_only) = (!header.has(flag::NO_HOLE), header.has(flag::FAST_ZERO));
                 plain(DiskOp::WriteZeroes { offset, bytes: wide, may_punch, fast_only, durable })
             }
-            Err((error, reason)) => RequestAction::Refuse(error, reason),
+            Err((error, reason)) => NbdRequestAction::Refuse(error, reason),
         },
-        command::TRIM => match check_writable(header, export, NbdError::Invalid) {
+        command::TRIM => match check_writable(header, export, NbdErrorCode::Invalid) {
             Ok(()) => plain(DiskOp::Trim { offset, bytes: wide, durable }),
-            Err((error, reason)) => RequestAction::Refuse(error, reason),
+            Err((error, reason)) => NbdRequestAction::Refuse(error, reason),
         },
         command::FLUSH if offset == 0 && bytes == 0 => plain(DiskOp::Flush),
-        command::FLUSH => RequestAction::Refuse(NbdError::Invalid, "a flush must have zero offset and length"),
-        command::BLOCK_STATUS if negotiated.allocation => match check_bounds(header, export, NbdError::Invalid) {
+        command::FLUSH => NbdRequestAction::Refuse(NbdErrorCode::Invalid, "a flush must have zero offset and length"),
+        command::BLOCK_STATUS if negotiated.allocation => match check_bounds(header, export, NbdErrorCode::Invalid) {
             Ok(()) => {
                 let extents_max = if header.has(flag::REQ_ONE) { 1 } else { EXTENTS_MAX };
                 plain(DiskOp::BlockStatus { offset, bytes: wide, extents_max })
             }
-            Err((error, reason)) => RequestAction::Refuse(error, reason),
+            Err((error, reason)) => NbdRequestAction::Refuse(error, reason),
         },
-        command::BLOCK_STATUS => RequestAction::Refuse(NbdError::Invalid, "no metadata context was negotiated"),
-        _ => RequestAction::Refuse(NbdError::Invalid, "unknown request"),
+        command::BLOCK_STATUS => NbdRequestAction::Refuse(NbdErrorCode::Invalid, "no metadata context was negotiated"),
+        _ => NbdRequestAction::Refuse(NbdErrorCode::Invalid, "unknown request"),
     }
 }
 
-type CheckResult = Result<(), (NbdError, &'static str)>;
+type CheckResult = Result<(), (NbdErrorCode, &'static str)>;
 
-fn plain(operation: DiskOp) -> RequestAction {
-    RequestAction::Execute { operation, unfragmented: false }
+fn plain(operation: DiskOp) -> NbdRequestAction {
+    NbdRequestAction::Execute { operation, unfragmented: false }
 }
 
-fn check_transfer(header: &RequestHeader, export: &NbdExport, outside: NbdError) -> CheckResult {
+fn check_transfer(header: &NbdRequestHeader, export: &NbdExport, outside: NbdErrorCode) -> CheckResult {
     check_size(header)?;
     check_bounds(header, export, outside)
 }
 
-fn check_size(header: &RequestHeader) -> CheckResult {
+fn check_size(header: &NbdRequestHeader) -> CheckResult {
     if header.bytes > TRANSFER_BYTES_MAX {
-        return Err((NbdError::Invalid, "the request exceeds the maximum block size"));
+        return Err((NbdErrorCode::Invalid, "the request exceeds the maximum block size"));
     }
     Ok(())
 }
 
-fn check_writable(header: &RequestHeader, export: &NbdExport, outside: NbdError) -> CheckResult {
+fn check_writable(header: &NbdRequestHeader, export: &NbdExport, outside: NbdErrorCode) -> CheckResult {
     if export.read_only {
-        return Err((NbdError::NotPermitted, "the export is read-only"));
+        return Err((NbdErrorCode::NotPermitted, "the export is read-only"));
     }
     check_bounds(header, export, outside)
 }
 
-fn check_bounds(header: &RequestHeader, export: &NbdExport, outside: NbdError) -> CheckResult {
+fn check_bounds(header: &NbdRequestHeader, export: &NbdExport, outside: NbdErrorCode) -> CheckResult {
     let (offset, bytes) = (header.offset, u64::from(header.bytes));
     if check_range(export.size, offset, bytes).is_ok() {
         return Ok(());
     }
     let inside = offset.checked_add(bytes).is_some_and(|end| end <= export.size);
     if inside {
-        return Err((NbdError::Invalid, "the request is empty or not sector-aligned"));
+        return Err((NbdErrorCode::Invalid, "the request is empty or not sector-aligned"));
     }
     Err((outside, "the request extends past the end of the export"))
 }

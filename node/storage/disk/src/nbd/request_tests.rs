@@ -1,37 +1,40 @@
 use super::*;
 
 const SIZE: u64 = 64 << 20;
-const ALL: NegotiatedOptions = NegotiatedOptions { structured: true, allocation: true };
+const ALL: NbdNegotiatedOptions = NbdNegotiatedOptions { structured: true, allocation: true };
 
 fn export() -> NbdExport {
     NbdExport { name: String::new(), size: SIZE, read_only: false, fast_zeroes: true }
 }
 
-fn header(command: u16, flags: u16, offset: u64, bytes: u32) -> RequestHeader {
-    RequestHeader { flags, command, cookie: 7, offset, bytes }
+fn header(command: u16, flags: u16, offset: u64, bytes: u32) -> NbdRequestHeader {
+    NbdRequestHeader { flags, command, cookie: 7, offset, bytes }
 }
 
-fn refusal(action: &RequestAction) -> Option<NbdError> {
+fn refusal(action: &NbdRequestAction) -> Option<NbdErrorCode> {
     match action {
-        RequestAction::Refuse(error, _) => Some(*error),
-        RequestAction::Execute { .. } | RequestAction::Write { .. } | RequestAction::Disconnect => None,
+        NbdRequestAction::Refuse(error, _) => Some(*error),
+        NbdRequestAction::Execute { .. } | NbdRequestAction::Write { .. } | NbdRequestAction::Disconnect => None,
     }
 }
 
 #[test]
 fn a_header_is_read_field_by_field() {
     let bytes = [0x25, 0x60, 0x95, 0x13, 0, 1, 0, 6, 1, 2, 3, 4, 5, 6, 7, 8, 0, 0, 0, 0, 0, 0, 16, 0, 0, 0, 2, 0];
-    let parsed = RequestHeader::parse(&bytes).unwrap();
-    assert_eq!(parsed, RequestHeader { flags: 1, command: 6, cookie: 0x0102_0304_0506_0708, offset: 4096, bytes: 512 });
+    let parsed = NbdRequestHeader::parse(&bytes).unwrap();
+    assert_eq!(
+        parsed,
+        NbdRequestHeader { flags: 1, command: 6, cookie: 0x0102_0304_0506_0708, offset: 4096, bytes: 512 }
+    );
 
     let mut bad = bytes;
     bad[3] = 0x14;
-    assert_eq!(RequestHeader::parse(&bad), Err(NbdProtocolError::RequestMagic));
+    assert_eq!(NbdRequestHeader::parse(&bad), Err(NbdProtocolError::RequestMagic));
 }
 
 #[test]
 fn valid_requests_are_accepted() {
-    let assert_accepted = |action: RequestAction| assert_eq!(refusal(&action), None, "{action:?}");
+    let assert_accepted = |action: NbdRequestAction| assert_eq!(refusal(&action), None, "{action:?}");
     assert_accepted(validate(&header(command::READ, flag::DF, 0, TRANSFER_BYTES_MAX), &export(), ALL));
     assert_accepted(validate(&header(command::WRITE, flag::FUA, SIZE - 512, 512), &export(), ALL));
     assert_accepted(validate(&header(command::FLUSH, 0, 0, 0), &export(), ALL));
@@ -39,18 +42,22 @@ fn valid_requests_are_accepted() {
     assert_accepted(validate(&header(command::BLOCK_STATUS, flag::REQ_ONE, 0, 64 << 20), &export(), ALL));
     let zeroes = flag::NO_HOLE | flag::FAST_ZERO | flag::FUA;
     let action = validate(&header(command::WRITE_ZEROES, zeroes, 0, 64 << 20), &export(), ALL);
-    let RequestAction::Execute { operation: DiskOp::WriteZeroes { bytes, may_punch, fast_only, durable, .. }, .. } =
-        action
+    let NbdRequestAction::Execute {
+        operation: DiskOp::WriteZeroes { bytes, may_punch, fast_only, durable, .. }, ..
+    } = action
     else {
         panic!("{action:?}")
     };
     assert_eq!((bytes, may_punch, fast_only, durable), (64 << 20, false, true, true));
-    assert!(matches!(validate(&header(command::DISCONNECT, 0xffff, 9, 9), &export(), ALL), RequestAction::Disconnect));
+    assert!(matches!(
+        validate(&header(command::DISCONNECT, 0xffff, 9, 9), &export(), ALL),
+        NbdRequestAction::Disconnect
+    ));
 }
 
 #[test]
 fn invalid_requests_get_the_right_error() {
-    use NbdError::{Invalid, NoSpace};
+    use NbdErrorCode::{Invalid, NoSpace};
     let end = SIZE - 512;
     let cases = [
         // Past the end: writes get `ENOSPC`, the others `EINVAL`.
@@ -88,8 +95,8 @@ fn invalid_requests_get_the_right_error() {
 
 #[test]
 fn unnegotiated_features_are_rejected() {
-    let invalid = Some(NbdError::Invalid);
-    let plain = NegotiatedOptions::default();
+    let invalid = Some(NbdErrorCode::Invalid);
+    let plain = NbdNegotiatedOptions::default();
     assert_eq!(refusal(&validate(&header(command::READ, flag::DF, 0, 512), &export(), plain)), invalid);
     assert_eq!(refusal(&validate(&header(command::BLOCK_STATUS, 0, 0, 512), &export(), plain)), invalid);
     let slow = NbdExport { fast_zeroes: false, ..export() };
@@ -100,7 +107,7 @@ fn unnegotiated_features_are_rejected() {
 fn read_only_export_rejects_writes() {
     let export = NbdExport { read_only: true, ..export() };
     for command in [command::WRITE, command::TRIM, command::WRITE_ZEROES] {
-        assert_eq!(refusal(&validate(&header(command, 0, 0, 512), &export, ALL)), Some(NbdError::NotPermitted));
+        assert_eq!(refusal(&validate(&header(command, 0, 0, 512), &export, ALL)), Some(NbdErrorCode::NotPermitted));
     }
     assert_eq!(refusal(&validate(&header(command::READ, 0, 0, 512), &export, ALL)), None);
     assert_eq!(refusal(&validate(&header(command::FLUSH, 0, 0, 0), &export, ALL)), None);

@@ -17,14 +17,14 @@ use tokio_util::sync::CancellationToken;
 
 use super::{
     NbdExport, NbdProtocolError,
-    decoder::{ClientEvent, NbdDecoder},
-    handshake::NegotiatedOptions,
-    outbox::{ReplyQueue, SLICES_MAX},
-    proto::NbdError,
+    decoder::{NbdClientEvent, NbdDecoder},
+    handshake::NbdNegotiatedOptions,
+    outbox::{NbdReplyQueue, SLICES_MAX},
+    proto::NbdErrorCode,
 };
 use crate::{
-    buffers::BufferPool,
-    disk::{Disk, DiskError, DiskOp, DiskOutput, IoCompletion, IoTag, ReadSegment, TRANSFER_BYTES_MAX},
+    buffer_pool::BufferPool,
+    disk::{Disk, DiskError, DiskOp, DiskOpOutput, IoCompletion, IoTag, ReadSegment, TRANSFER_BYTES_MAX},
 };
 
 /// Maximum number of requests in flight; QEMU has 16.
@@ -36,7 +36,7 @@ const _: () = assert!(BYTES_IN_FLIGHT_MAX >= TRANSFER_BYTES_MAX as usize, "the l
 
 /// The options for serving a disk.
 #[derive(Debug, Clone)]
-pub struct ServeOptions {
+pub struct NbdServeOptions {
     /// The export's name, at most 4096 bytes; clients also find it by an empty name.
     pub name: String,
     /// Refuse writes.
@@ -68,7 +68,7 @@ pub enum NbdExit {
 pub async fn serve<D: Disk + ?Sized>(
     stream: UnixStream,
     disk: &mut D,
-    options: &ServeOptions,
+    options: &NbdServeOptions,
     stop: &CancellationToken,
 ) -> NbdExit {
     let export = NbdExport {
@@ -77,7 +77,7 @@ pub async fn serve<D: Disk + ?Sized>(
         read_only: options.read_only,
         fast_zeroes: disk.fast_zeroes(),
     };
-    let mut connection = Connection::new(stream, disk, export);
+    let mut connection = NbdServerConnection::new(stream, disk, export);
     let mut stopped = pin!(stop.cancelled());
     poll_fn(|cx| {
         if connection.end.is_none() && stopped.as_mut().poll(cx).is_ready() {
@@ -88,16 +88,16 @@ pub async fn serve<D: Disk + ?Sized>(
     .await
 }
 
-struct Connection<'a, D: ?Sized> {
+struct NbdServerConnection<'a, D: ?Sized> {
     stream: UnixStream,
     disk: &'a mut D,
     export: NbdExport,
     decoder: NbdDecoder,
-    negotiated: NegotiatedOptions,
-    in_flight: Slab<PendingRequest>,
+    negotiated: NbdNegotiatedOptions,
+    in_flight: Slab<PendingNbdRequest>,
     bytes_in_flight: usize,
     done: Vec<IoCompletion>,
-    outbox: ReplyQueue,
+    outbox: NbdReplyQueue,
     /// Nothing more is read; serving ends when everything is answered.
     end: Option<NbdExit>,
     /// Nothing more can be written.
@@ -105,7 +105,7 @@ struct Connection<'a, D: ?Sized> {
 }
 
 /// The part of a request that its reply needs.
-struct PendingRequest {
+struct PendingNbdRequest {
     cookie: u64,
     offset: u64,
     /// Number of data bytes, in or out.
@@ -114,18 +114,18 @@ struct PendingRequest {
     read: bool,
 }
 
-impl<'a, D: Disk + ?Sized> Connection<'a, D> {
+impl<'a, D: Disk + ?Sized> NbdServerConnection<'a, D> {
     fn new(stream: UnixStream, disk: &'a mut D, export: NbdExport) -> Self {
         let mut greeting = Vec::new();
         let decoder = NbdDecoder::new(BufferPool::default(), &mut greeting);
-        let mut outbox = ReplyQueue::default();
+        let mut outbox = NbdReplyQueue::default();
         outbox.push_raw(&greeting);
         Self {
             stream,
             disk,
             export,
             decoder,
-            negotiated: NegotiatedOptions::default(),
+            negotiated: NbdNegotiatedOptions::default(),
             in_flight: Slab::with_capacity(REQUESTS_IN_FLIGHT_MAX),
             bytes_in_flight: 0,
             done: Vec::new(),
@@ -198,14 +198,14 @@ impl<'a, D: Disk + ?Sized> Connection<'a, D> {
         progress
     }
 
-    fn on(&mut self, event: ClientEvent) {
+    fn on(&mut self, event: NbdClientEvent) {
         match event {
-            ClientEvent::Negotiated(negotiated) => self.negotiated = negotiated,
-            ClientEvent::Request { cookie, operation, unfragmented } => self.submit(cookie, operation, unfragmented),
-            ClientEvent::Refused { cookie, error, reason } => {
+            NbdClientEvent::Negotiated(negotiated) => self.negotiated = negotiated,
+            NbdClientEvent::Request { cookie, operation, unfragmented } => self.submit(cookie, operation, unfragmented),
+            NbdClientEvent::Refused { cookie, error, reason } => {
                 self.outbox.push_error(self.negotiated.structured, cookie, error, reason)
             }
-            ClientEvent::Disconnect | ClientEvent::Aborted => self.end = Some(NbdExit::Disconnected),
+            NbdClientEvent::Disconnect | NbdClientEvent::Aborted => self.end = Some(NbdExit::Disconnected),
         }
     }
 
@@ -219,7 +219,7 @@ impl<'a, D: Disk + ?Sized> Connection<'a, D> {
             DiskOp::Flush => (0, 0, false),
         };
         self.bytes_in_flight += bytes as usize;
-        let key = self.in_flight.insert(PendingRequest { cookie, offset, bytes, unfragmented, read });
+        let key = self.in_flight.insert(PendingNbdRequest { cookie, offset, bytes, unfragmented, read });
         self.disk.submit(IoTag(key as u64), operation);
     }
 
@@ -240,14 +240,14 @@ impl<'a, D: Disk + ?Sized> Connection<'a, D> {
         true
     }
 
-    fn reply(&mut self, request: &PendingRequest, result: Result<DiskOutput, DiskError>) {
+    fn reply(&mut self, request: &PendingNbdRequest, result: Result<DiskOpOutput, DiskError>) {
         let (cookie, structured) = (request.cookie, self.negotiated.structured);
         match result {
-            Ok(DiskOutput::Done) => {
+            Ok(DiskOpOutput::Done) => {
                 assert!(!request.read, "a read returns data");
                 self.outbox.push_ok(cookie);
             }
-            Ok(DiskOutput::Read(pieces)) => {
+            Ok(DiskOpOutput::Read(pieces)) => {
                 let bytes: u64 = pieces.iter().map(|piece| u64::from(piece.bytes())).sum();
                 assert_eq!(bytes, u64::from(request.bytes), "a read returns the requested length");
                 if structured {
@@ -256,7 +256,7 @@ impl<'a, D: Disk + ?Sized> Connection<'a, D> {
                     self.outbox.read_simple(cookie, pieces);
                 }
             }
-            Ok(DiskOutput::Extents(extents)) => self.outbox.extents(cookie, &extents),
+            Ok(DiskOpOutput::Extents(extents)) => self.outbox.extents(cookie, &extents),
             Err(error) => {
                 tracing::debug!(%error, export = self.export.name, "a request failed");
                 self.outbox.push_error(structured, cookie, error_code(&error), &error.to_string());
@@ -293,13 +293,13 @@ fn socket_failed(error: io::Error) -> NbdExit {
 }
 
 /// The protocol's code for an error.
-fn error_code(error: &DiskError) -> NbdError {
+fn error_code(error: &DiskError) -> NbdErrorCode {
     match error {
-        DiskError::NoSpace { .. } => NbdError::NoSpace,
-        DiskError::Io { .. } | DiskError::Failed { .. } => NbdError::Io,
-        DiskError::Fenced => NbdError::NotPermitted,
-        DiskError::NotFast => NbdError::NotSupported,
-        DiskError::OutOfRange { .. } => NbdError::Invalid,
-        DiskError::Closed => NbdError::Shutdown,
+        DiskError::NoSpace { .. } => NbdErrorCode::NoSpace,
+        DiskError::Io { .. } | DiskError::Failed { .. } => NbdErrorCode::Io,
+        DiskError::Fenced => NbdErrorCode::NotPermitted,
+        DiskError::NotFast => NbdErrorCode::NotSupported,
+        DiskError::OutOfRange { .. } => NbdErrorCode::Invalid,
+        DiskError::Closed => NbdErrorCode::Shutdown,
     }
 }

@@ -23,11 +23,11 @@ use slab::Slab;
 
 use crate::{
     allocation_map::{AllocationMap, whole_blocks},
-    buffers::BufferPool,
-    disk::{BLOCK_BYTES, DiskError, DiskOp, DiskOutput, Extent, IoCompletion, IoTag, ReadSegment},
-    engine::{FileOp, IoJob, JobId, JobResult},
-    replica::sync_batch::{SyncBatcher, SyncCoverage},
-    zeroes,
+    buffer_pool::BufferPool,
+    disk::{BLOCK_BYTES, DataOrHoleExtent, DiskError, DiskOp, DiskOpOutput, IoCompletion, IoTag, ReadSegment},
+    engine::{FileOp, IoJob, IoJobId, IoJobResult},
+    replica::sync_batch::{FsyncBatcher, FsyncCoverage},
+    zero_detection,
 };
 
 /// Minimum length of zeros that replace data by a hole, in bytes, if the same write has other data: a shorter hole
@@ -42,15 +42,15 @@ const ZEROES_BYTES: usize = 1 << 20;
 
 /// A replica's I/O state machine: operations in, jobs and completions out.
 #[derive(Debug)]
-pub(crate) struct ReplicaCore {
+pub(crate) struct ReplicaIoStateMachine {
     size: u64,
     map: AllocationMap,
     buffers: BufferPool,
-    requests: Slab<PendingRequest>,
-    jobs: Slab<PendingJob>,
+    requests: Slab<PendingDiskOp>,
+    jobs: Slab<PendingIoJob>,
     /// Number of hole punches in flight. While there are none, writes need not check for overlaps.
     punching: usize,
-    syncs: SyncBatcher,
+    syncs: FsyncBatcher,
     /// True if the file system can reserve space for zeros without writing them.
     zero_range: bool,
     failed: Option<Errno>,
@@ -62,7 +62,7 @@ pub(crate) struct ReplicaCore {
 
 /// An operation in progress.
 #[derive(Debug)]
-struct PendingRequest {
+struct PendingDiskOp {
     tag: IoTag,
     jobs: usize,
     durable: bool,
@@ -73,7 +73,7 @@ struct PendingRequest {
 
 /// A job in progress.
 #[derive(Debug)]
-enum PendingJob {
+enum PendingIoJob {
     Read { request: usize, piece: usize, offset: u64, bytes: u64 },
     Write { request: usize, offset: u64, bytes: u64 },
     Punch { request: usize, offset: u64, bytes: u64, overwritten: bool },
@@ -81,7 +81,7 @@ enum PendingJob {
     Sync,
 }
 
-impl ReplicaCore {
+impl ReplicaIoStateMachine {
     pub(crate) fn new(map: AllocationMap, size: u64, buffers: BufferPool) -> Self {
         Self {
             size,
@@ -90,7 +90,7 @@ impl ReplicaCore {
             requests: Slab::new(),
             jobs: Slab::new(),
             punching: 0,
-            syncs: SyncBatcher::new(),
+            syncs: FsyncBatcher::new(),
             zero_range: true,
             failed: None,
             todo: VecDeque::new(),
@@ -145,12 +145,12 @@ impl ReplicaCore {
     }
 
     fn begin(&mut self, tag: IoTag, durable: bool) -> usize {
-        self.requests.insert(PendingRequest { tag, jobs: 0, durable, error: None, pieces: None })
+        self.requests.insert(PendingDiskOp { tag, jobs: 0, durable, error: None, pieces: None })
     }
 
-    fn push_job(&mut self, request: usize, job: PendingJob, op: FileOp) {
+    fn push_job(&mut self, request: usize, job: PendingIoJob, op: FileOp) {
         self.requests[request].jobs += 1;
-        let id = JobId(self.jobs.insert(job));
+        let id = IoJobId(self.jobs.insert(job));
         self.todo.push_back(IoJob { id, op });
     }
 
@@ -174,7 +174,7 @@ impl ReplicaCore {
                 run += next;
             }
             let buffer = self.buffers.take(usize::try_from(run).expect("no longer than a transfer"));
-            let job = PendingJob::Read { request, piece: pieces.len(), offset: at, bytes: run };
+            let job = PendingIoJob::Read { request, piece: pieces.len(), offset: at, bytes: run };
             self.push_job(request, job, FileOp::Read { offset: at, buffer });
             pieces.push(ReadSegment::Data(Bytes::new()));
             at += run;
@@ -185,7 +185,7 @@ impl ReplicaCore {
 
     fn write(&mut self, tag: IoTag, offset: u64, data: &Bytes, durable: bool) {
         let request = self.begin(tag, durable);
-        let mut runs = zeroes::runs(offset, data).peekable();
+        let mut runs = zero_detection::runs(offset, data).peekable();
         let whole = runs.next_if(|run| run.range.len() == data.len());
         match whole {
             Some(run) if run.zero => self.punch_data(request, offset..offset + data.len() as u64),
@@ -197,7 +197,13 @@ impl ReplicaCore {
 
     /// Writes data that contains zeros: holes stay holes, long runs of zeros become holes, and the rest is written in
     /// as few parts as possible.
-    fn write_mixed(&mut self, request: usize, offset: u64, data: &Bytes, runs: impl Iterator<Item = zeroes::BlockRun>) {
+    fn write_mixed(
+        &mut self,
+        request: usize,
+        offset: u64,
+        data: &Bytes,
+        runs: impl Iterator<Item = zero_detection::ZeroOrDataRun>,
+    ) {
         let at = |index: usize| offset + index as u64;
         let mut unwritten = 0..0;
         for run in runs {
@@ -233,7 +239,7 @@ impl ReplicaCore {
     fn write_run(&mut self, request: usize, offset: u64, data: Bytes) {
         let bytes = data.len() as u64;
         self.will_write(offset, bytes);
-        self.push_job(request, PendingJob::Write { request, offset, bytes }, FileOp::Write { offset, data });
+        self.push_job(request, PendingIoJob::Write { request, offset, bytes }, FileOp::Write { offset, data });
     }
 
     /// Ensures that an overlapping hole in progress does not count as a hole later.
@@ -243,7 +249,7 @@ impl ReplicaCore {
             return;
         }
         for (_, job) in &mut self.jobs {
-            if let PendingJob::Punch { offset: from, bytes: length, overwritten, .. } = job {
+            if let PendingIoJob::Punch { offset: from, bytes: length, overwritten, .. } = job {
                 *overwritten |= overlap(offset, bytes, *from, *length);
             }
         }
@@ -264,14 +270,14 @@ impl ReplicaCore {
 
     fn punch(&mut self, request: usize, offset: u64, bytes: u64) {
         let overwritten = self.jobs.iter().any(|(_, job)| match job {
-            PendingJob::Write { offset: from, bytes: length, .. }
-            | PendingJob::Zero { offset: from, bytes: length, .. } => overlap(offset, bytes, *from, *length),
-            PendingJob::Read { .. } | PendingJob::Punch { .. } | PendingJob::Sync => false,
+            PendingIoJob::Write { offset: from, bytes: length, .. }
+            | PendingIoJob::Zero { offset: from, bytes: length, .. } => overlap(offset, bytes, *from, *length),
+            PendingIoJob::Read { .. } | PendingIoJob::Punch { .. } | PendingIoJob::Sync => false,
         });
         self.punching += 1;
         self.push_job(
             request,
-            PendingJob::Punch { request, offset, bytes, overwritten },
+            PendingIoJob::Punch { request, offset, bytes, overwritten },
             FileOp::Punch { offset, bytes },
         );
     }
@@ -282,7 +288,7 @@ impl ReplicaCore {
             self.will_write(offset, bytes);
             self.push_job(
                 request,
-                PendingJob::Zero { request, offset, bytes, fast_only },
+                PendingIoJob::Zero { request, offset, bytes, fast_only },
                 FileOp::Zero { offset, bytes },
             );
         } else if fast_only {
@@ -302,28 +308,28 @@ impl ReplicaCore {
         let mut extents = Vec::new();
         while at < end && extents.len() < extents_max.max(1) {
             let (bytes, data) = self.map.run(at, end);
-            extents.push(Extent { bytes, data });
+            extents.push(DataOrHoleExtent { bytes, data });
             at += bytes;
         }
-        self.done.push(IoCompletion { tag, result: Ok(DiskOutput::Extents(extents)) });
+        self.done.push(IoCompletion { tag, result: Ok(DiskOpOutput::Extents(extents)) });
     }
 
     /// Handles the result of a job.
-    pub(crate) fn on_job_done(&mut self, finished: JobResult) {
-        let JobResult { id: JobId(id), result, buffer } = finished;
+    pub(crate) fn on_job_done(&mut self, finished: IoJobResult) {
+        let IoJobResult { id: IoJobId(id), result, buffer } = finished;
         let (request, error) = match self.jobs.remove(id) {
-            PendingJob::Sync => return self.on_sync_done(result),
-            PendingJob::Read { request, piece, offset, bytes } => {
+            PendingIoJob::Sync => return self.on_sync_done(result),
+            PendingIoJob::Read { request, piece, offset, bytes } => {
                 if let (Ok(()), Some(buffer), Some(pieces)) = (result, buffer, &mut self.requests[request].pieces) {
                     pieces[piece] = ReadSegment::Data(buffer.freeze());
                 }
                 (request, result.err().map(|errno| io_error("reading", offset, bytes, errno)))
             }
-            PendingJob::Write { request, offset, bytes } => {
+            PendingIoJob::Write { request, offset, bytes } => {
                 self.syncs.changed();
                 (request, result.err().map(|errno| io_error("writing", offset, bytes, errno)))
             }
-            PendingJob::Punch { request, offset, bytes, overwritten } => {
+            PendingIoJob::Punch { request, offset, bytes, overwritten } => {
                 self.punching -= 1;
                 self.syncs.changed();
                 if result.is_ok() && !overwritten {
@@ -331,7 +337,7 @@ impl ReplicaCore {
                 }
                 (request, result.err().map(|errno| io_error("punching a hole of", offset, bytes, errno)))
             }
-            PendingJob::Zero { request, offset, bytes, fast_only } => {
+            PendingIoJob::Zero { request, offset, bytes, fast_only } => {
                 self.syncs.changed();
                 if result == Err(Errno::OPNOTSUPP) {
                     self.zero_range = false;
@@ -352,22 +358,22 @@ impl ReplicaCore {
 
     /// Completes a request without further jobs, or lets it wait for a sync.
     fn try_complete(&mut self, request: usize) {
-        let PendingRequest { jobs, durable, error, .. } = &self.requests[request];
+        let PendingDiskOp { jobs, durable, error, .. } = &self.requests[request];
         if *jobs > 0 {
             return;
         }
-        if *durable && error.is_none() && self.failed.is_none() && self.syncs.cover(request) == SyncCoverage::Later {
+        if *durable && error.is_none() && self.failed.is_none() && self.syncs.cover(request) == FsyncCoverage::Later {
             return;
         }
         self.complete(request);
     }
 
     fn complete(&mut self, request: usize) {
-        let PendingRequest { tag, error, pieces, .. } = self.requests.remove(request);
+        let PendingDiskOp { tag, error, pieces, .. } = self.requests.remove(request);
         let result = match (self.failed, error) {
             (Some(source), _) => Err(DiskError::Failed { source }),
             (None, Some(error)) => Err(error),
-            (None, None) => Ok(pieces.map_or(DiskOutput::Done, DiskOutput::Read)),
+            (None, None) => Ok(pieces.map_or(DiskOpOutput::Done, DiskOpOutput::Read)),
         };
         self.done.push(IoCompletion { tag, result });
     }
@@ -376,7 +382,7 @@ impl ReplicaCore {
     /// been submitted, so that they share it.
     pub(crate) fn sync(&mut self) {
         if self.syncs.begin() {
-            let id = JobId(self.jobs.insert(PendingJob::Sync));
+            let id = IoJobId(self.jobs.insert(PendingIoJob::Sync));
             self.todo.push_back(IoJob { id, op: FileOp::Sync });
         }
     }

@@ -4,14 +4,14 @@
 use proptest::{prelude::*, strategy::ValueTree as _};
 
 use super::*;
-use crate::replica::sync_batch::SyncDefect;
+use crate::replica::sync_batch::InjectedFsyncDefect;
 
 const BLOCK: u64 = BLOCK_BYTES as u64;
 const BLOCKS: usize = 24;
 const SIZE: u64 = BLOCKS as u64 * BLOCK;
 
 /// Storage in which each block holds one number. What is written lies in a cache until it is synced.
-struct SimStorage {
+struct SimPageCacheStorage {
     cache: Vec<u8>,
     stable: Vec<u8>,
     /// The cache contents when the running sync began.
@@ -20,14 +20,14 @@ struct SimStorage {
 }
 
 /// The core, its storage and its client.
-struct CoreHarness {
-    core: ReplicaCore,
-    storage: SimStorage,
+struct ReplicaIoHarness {
+    core: ReplicaIoStateMachine,
+    storage: SimPageCacheStorage,
     in_flight: Vec<IoJob>,
-    sync: Option<JobId>,
+    sync: Option<IoJobId>,
     next: u64,
     /// Unanswered requests, by tag.
-    pending: Vec<(IoTag, ClientRequest)>,
+    pending: Vec<(IoTag, TrackedTestIoRequest)>,
     /// Per block: what it must hold in every read, if that is certain.
     acked: Vec<Option<u8>>,
     /// Per block: what it must hold after a power failure, if that is certain.
@@ -37,7 +37,7 @@ struct CoreHarness {
 }
 
 #[derive(Debug, Clone)]
-enum ClientRequest {
+enum TrackedTestIoRequest {
     Write {
         blocks: Range<usize>,
         value: u8,
@@ -53,11 +53,16 @@ enum ClientRequest {
     },
 }
 
-impl CoreHarness {
+impl ReplicaIoHarness {
     fn new() -> Self {
         Self {
-            core: ReplicaCore::new(AllocationMap::new(SIZE), SIZE, BufferPool::default()),
-            storage: SimStorage { cache: vec![0; BLOCKS], stable: vec![0; BLOCKS], syncing: None, sync_fails: false },
+            core: ReplicaIoStateMachine::new(AllocationMap::new(SIZE), SIZE, BufferPool::default()),
+            storage: SimPageCacheStorage {
+                cache: vec![0; BLOCKS],
+                stable: vec![0; BLOCKS],
+                syncing: None,
+                sync_fails: false,
+            },
             in_flight: Vec::new(),
             sync: None,
             next: 0,
@@ -71,14 +76,14 @@ impl CoreHarness {
 
     fn busy(&self, blocks: &Range<usize>) -> bool {
         self.pending.iter().any(|(_, request)| match request {
-            ClientRequest::Write { blocks: other, .. } | ClientRequest::Read { blocks: other } => {
+            TrackedTestIoRequest::Write { blocks: other, .. } | TrackedTestIoRequest::Read { blocks: other } => {
                 other.start < blocks.end && blocks.start < other.end
             }
-            ClientRequest::Flush { .. } => false,
+            TrackedTestIoRequest::Flush { .. } => false,
         })
     }
 
-    fn submit(&mut self, request: ClientRequest, operation: DiskOp) {
+    fn submit(&mut self, request: TrackedTestIoRequest, operation: DiskOp) {
         let tag = IoTag(self.next);
         self.next += 1;
         self.pending.push((tag, request));
@@ -107,17 +112,20 @@ impl CoreHarness {
             self.persisted[block] = None;
             self.writes[block] += 1;
         }
-        self.submit(ClientRequest::Write { blocks, value, durable }, operation);
+        self.submit(TrackedTestIoRequest::Write { blocks, value, durable }, operation);
     }
 
     fn flush(&mut self) {
-        self.submit(ClientRequest::Flush { acked: self.acked.clone(), writes: self.writes.clone() }, DiskOp::Flush);
+        self.submit(
+            TrackedTestIoRequest::Flush { acked: self.acked.clone(), writes: self.writes.clone() },
+            DiskOp::Flush,
+        );
     }
 
     fn read(&mut self, blocks: Range<usize>) {
         if !blocks.is_empty() && !self.busy(&blocks) {
             let (offset, bytes) = (blocks.start as u64 * BLOCK, u32::try_from(blocks.len()).unwrap() * BLOCK_BYTES);
-            self.submit(ClientRequest::Read { blocks }, DiskOp::Read { offset, bytes });
+            self.submit(TrackedTestIoRequest::Read { blocks }, DiskOp::Read { offset, bytes });
         }
     }
 
@@ -151,7 +159,7 @@ impl CoreHarness {
                 if result.is_ok() {
                     self.storage.stable = synced;
                 }
-                JobResult { id: self.sync.take().expect("a sync is running"), result, buffer: None }
+                IoJobResult { id: self.sync.take().expect("a sync is running"), result, buffer: None }
             }
         };
         self.core.on_job_done(finished);
@@ -169,7 +177,7 @@ impl CoreHarness {
                 continue;
             };
             match request {
-                ClientRequest::Write { blocks, value, durable } => {
+                TrackedTestIoRequest::Write { blocks, value, durable } => {
                     for block in blocks {
                         self.acked[block] = Some(value);
                         if durable {
@@ -177,7 +185,7 @@ impl CoreHarness {
                         }
                     }
                 }
-                ClientRequest::Flush { acked, writes } => {
+                TrackedTestIoRequest::Flush { acked, writes } => {
                     for (block, acked) in acked.into_iter().enumerate() {
                         // Unless it was written again since, in which case either is right.
                         if acked.is_some() && self.writes[block] == writes[block] {
@@ -185,8 +193,8 @@ impl CoreHarness {
                         }
                     }
                 }
-                ClientRequest::Read { blocks } => {
-                    let DiskOutput::Read(pieces) = outcome else { panic!("a read returns data") };
+                TrackedTestIoRequest::Read { blocks } => {
+                    let DiskOpOutput::Read(pieces) = outcome else { panic!("a read returns data") };
                     let mut bytes = Vec::new();
                     for piece in pieces {
                         match piece {
@@ -229,8 +237,8 @@ impl CoreHarness {
     }
 }
 
-impl SimStorage {
-    fn perform(&mut self, job: IoJob) -> JobResult {
+impl SimPageCacheStorage {
+    fn perform(&mut self, job: IoJob) -> IoJobResult {
         let IoJob { id, op } = job;
         let block = |offset: u64| usize::try_from(offset / BLOCK).unwrap();
         let mut buffer = None;
@@ -251,40 +259,40 @@ impl SimStorage {
             }
             FileOp::Sync => unreachable!("ended elsewhere"),
         }
-        JobResult { id, result: Ok(()), buffer }
+        IoJobResult { id, result: Ok(()), buffer }
     }
 }
 
 #[derive(Debug, Clone)]
-enum Action {
+enum ReplicaIoTestAction {
     Write { start: usize, blocks: usize, value: u8, durable: bool, how: u8 },
     Read { start: usize, blocks: usize },
     Flush,
     Step(usize),
 }
 
-fn any_actions() -> impl Strategy<Value = Vec<Action>> {
+fn any_actions() -> impl Strategy<Value = Vec<ReplicaIoTestAction>> {
     let start = 0..BLOCKS;
     let one = prop_oneof![
         3 => (start.clone(), 1..6usize, 0u8..4, prop::bool::weighted(0.2), any::<u8>())
-            .prop_map(|(start, blocks, value, durable, how)| Action::Write { start, blocks, value, durable, how }),
-        1 => (start, 1..20usize).prop_map(|(start, blocks)| Action::Read { start, blocks }),
-        1 => Just(Action::Flush),
-        5 => any::<usize>().prop_map(Action::Step),
+            .prop_map(|(start, blocks, value, durable, how)| ReplicaIoTestAction::Write { start, blocks, value, durable, how }),
+        1 => (start, 1..20usize).prop_map(|(start, blocks)| ReplicaIoTestAction::Read { start, blocks }),
+        1 => Just(ReplicaIoTestAction::Flush),
+        5 => any::<usize>().prop_map(ReplicaIoTestAction::Step),
     ];
     prop::collection::vec(one, 1..120)
 }
 
-fn play(harness: &mut CoreHarness, actions: &[Action], mut each: impl FnMut(&CoreHarness)) {
+fn play(harness: &mut ReplicaIoHarness, actions: &[ReplicaIoTestAction], mut each: impl FnMut(&ReplicaIoHarness)) {
     let range = |start: usize, blocks: usize| start..(start + blocks).min(BLOCKS);
     for step in actions {
         match step {
-            Action::Write { start, blocks, value, durable, how } => {
+            ReplicaIoTestAction::Write { start, blocks, value, durable, how } => {
                 harness.write(range(*start, *blocks), *value, *durable, *how);
             }
-            Action::Read { start, blocks } => harness.read(range(*start, *blocks)),
-            Action::Flush => harness.flush(),
-            Action::Step(which) => harness.step(*which),
+            ReplicaIoTestAction::Read { start, blocks } => harness.read(range(*start, *blocks)),
+            ReplicaIoTestAction::Flush => harness.flush(),
+            ReplicaIoTestAction::Step(which) => harness.step(*which),
         }
         harness.collect_completions();
         each(harness);
@@ -296,7 +304,7 @@ proptest! {
 
     #[test]
     fn durable_writes_survive_power_loss_at_any_time(moves in any_actions()) {
-        let mut world = CoreHarness::new();
+        let mut world = ReplicaIoHarness::new();
         play(&mut world, &moves, |world| {
             assert_eq!(world.lost_blocks(), [], "a power failure now would lose durable writes");
             world.check_holes();
@@ -311,11 +319,11 @@ proptest! {
 }
 
 /// Number of scenarios, out of 200, that detect the fault.
-fn count_detections(fault: Option<SyncDefect>) -> usize {
+fn count_detections(fault: Option<InjectedFsyncDefect>) -> usize {
     let mut runner = proptest::test_runner::TestRunner::deterministic();
     let scenarios: Vec<_> = (0..200).map(|_| any_actions().new_tree(&mut runner).unwrap().current()).collect();
-    let noticed = |scenario: &&Vec<Action>| {
-        let mut harness = CoreHarness::new();
+    let noticed = |scenario: &&Vec<ReplicaIoTestAction>| {
+        let mut harness = ReplicaIoHarness::new();
         harness.core.syncs.fault = fault;
         let mut broken = false;
         play(&mut harness, scenario, |harness| broken |= !harness.lost_blocks().is_empty());
@@ -327,13 +335,13 @@ fn count_detections(fault: Option<SyncDefect>) -> usize {
 #[test]
 fn premature_flush_completion_is_detected() {
     assert_eq!(count_detections(None), 0);
-    assert!(count_detections(Some(SyncDefect::JoinRunningSync)) > 0, "a premature sync went undetected");
-    assert!(count_detections(Some(SyncDefect::SkipSync)) > 0, "a missing sync went undetected");
+    assert!(count_detections(Some(InjectedFsyncDefect::JoinRunningSync)) > 0, "a premature sync went undetected");
+    assert!(count_detections(Some(InjectedFsyncDefect::SkipSync)) > 0, "a missing sync went undetected");
 }
 
 #[test]
 fn failed_sync_fails_pending_and_later_requests() {
-    let mut harness = CoreHarness::new();
+    let mut harness = ReplicaIoHarness::new();
     harness.write(0..1, 1, false, 3);
     harness.step(0);
     harness.storage.sync_fails = true;
@@ -356,7 +364,7 @@ fn failed_sync_fails_pending_and_later_requests() {
 
 #[test]
 fn concurrent_flushes_share_one_sync() {
-    let mut harness = CoreHarness::new();
+    let mut harness = ReplicaIoHarness::new();
     harness.write(0..1, 1, false, 3);
     harness.step(0);
     for tag in 0..10 {
@@ -370,10 +378,10 @@ fn concurrent_flushes_share_one_sync() {
 #[test]
 fn write_during_hole_punch_stays_allocated() {
     for write_ends_first in [true, false] {
-        let mut harness = CoreHarness::new();
+        let mut harness = ReplicaIoHarness::new();
         harness.write(0..4, 7, false, 3);
         harness.drain();
-        let submit = |harness: &mut CoreHarness, tag, operation| {
+        let submit = |harness: &mut ReplicaIoHarness, tag, operation| {
             harness.core.submit(IoTag(tag), operation);
             harness.take_jobs();
         };
@@ -391,7 +399,7 @@ fn write_during_hole_punch_stays_allocated() {
 
 #[test]
 fn zeros_over_a_hole_are_no_work_and_stay_a_hole() {
-    let mut harness = CoreHarness::new();
+    let mut harness = ReplicaIoHarness::new();
     for operation in [
         DiskOp::Write { offset: 0, data: vec![0; 8192].into(), durable: false },
         DiskOp::WriteZeroes { offset: 0, bytes: SIZE, may_punch: true, fast_only: true, durable: false },
@@ -412,19 +420,19 @@ fn zeros_over_a_hole_are_no_work_and_stay_a_hole() {
 
 #[test]
 fn without_zero_range_zeros_are_written_or_rejected() {
-    let mut harness = CoreHarness::new();
+    let mut harness = ReplicaIoHarness::new();
     let zeroes =
         |fast_only| DiskOp::WriteZeroes { offset: 0, bytes: SIZE, may_punch: false, fast_only, durable: false };
     harness.core.submit(IoTag(1), zeroes(false));
     let job = harness.core.todo.pop_front().unwrap();
     assert!(matches!(job.op, FileOp::Zero { .. }));
 
-    harness.core.on_job_done(JobResult { id: job.id, result: Err(Errno::OPNOTSUPP), buffer: None });
+    harness.core.on_job_done(IoJobResult { id: job.id, result: Err(Errno::OPNOTSUPP), buffer: None });
 
     let job = harness.core.todo.pop_front().unwrap();
     assert!(matches!(&job.op, FileOp::Write { data, .. } if data.len() as u64 == SIZE));
-    harness.core.on_job_done(JobResult { id: job.id, result: Ok(()), buffer: None });
-    assert!(matches!(harness.core.done.pop(), Some(IoCompletion { result: Ok(DiskOutput::Done), .. })));
+    harness.core.on_job_done(IoJobResult { id: job.id, result: Ok(()), buffer: None });
+    assert!(matches!(harness.core.done.pop(), Some(IoCompletion { result: Ok(DiskOpOutput::Done), .. })));
 
     harness.core.submit(IoTag(2), zeroes(true));
     assert!(matches!(harness.core.done.pop(), Some(IoCompletion { result: Err(DiskError::NotFast), .. })));
@@ -432,10 +440,10 @@ fn without_zero_range_zeros_are_written_or_rejected() {
 
 #[test]
 fn full_pool_does_not_fail_the_replica() {
-    let mut harness = CoreHarness::new();
+    let mut harness = ReplicaIoHarness::new();
     harness.core.submit(IoTag(1), DiskOp::Write { offset: 0, data: vec![1; 4096].into(), durable: true });
     let job = harness.core.todo.pop_front().unwrap();
-    harness.core.on_job_done(JobResult { id: job.id, result: Err(Errno::NOSPC), buffer: None });
+    harness.core.on_job_done(IoJobResult { id: job.id, result: Err(Errno::NOSPC), buffer: None });
     assert!(matches!(harness.core.done.pop(), Some(IoCompletion { result: Err(DiskError::NoSpace { .. }), .. })));
     harness.core.sync();
     assert!(harness.core.todo.is_empty(), "nothing to make durable");
@@ -444,7 +452,7 @@ fn full_pool_does_not_fail_the_replica() {
 
 #[test]
 fn out_of_range_operations_are_rejected() {
-    let mut core = ReplicaCore::new(AllocationMap::new(SIZE), SIZE, BufferPool::default());
+    let mut core = ReplicaIoStateMachine::new(AllocationMap::new(SIZE), SIZE, BufferPool::default());
     for operation in [
         DiskOp::Read { offset: SIZE, bytes: 512 },
         DiskOp::Read { offset: 1, bytes: 512 },

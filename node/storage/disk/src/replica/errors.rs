@@ -12,7 +12,7 @@ use crate::disk::BLOCK_BYTES;
 
 /// The directory cannot be a pool.
 #[derive(Debug, thiserror::Error)]
-pub enum PoolError {
+pub enum PoolDirectoryError {
     /// It does not exist, is not a directory, or is a symbolic link.
     #[error("'{}' cannot be used as a pool: it must be a directory, and not a symbolic link", .path.display())]
     NoDirectory {
@@ -43,7 +43,7 @@ pub enum PoolError {
 
 /// The replica was not created; nothing relevant of it is left.
 #[derive(Debug, thiserror::Error)]
-pub enum CreateError {
+pub enum ReplicaCreateError {
     /// The name is not valid for a file.
     #[error("invalid replica name '{name}': use 1 to {max} letters, digits, '-', '_' or '.', and no leading '.'", max = NAME_BYTES_MAX)]
     BadName {
@@ -101,7 +101,7 @@ pub enum CreateError {
 
 /// The replica was not opened, and is unchanged.
 #[derive(Debug, thiserror::Error)]
-pub enum OpenError {
+pub enum ReplicaOpenError {
     /// It does not exist.
     #[error("the pool '{}' has no replica '{name}'", .pool.display())]
     NotFound {
@@ -167,10 +167,10 @@ pub enum OpenError {
 
 /// The replica still has its old size.
 #[derive(Debug, thiserror::Error)]
-pub enum GrowError {
+pub enum ReplicaGrowError {
     /// It cannot be opened.
     #[error(transparent)]
-    Open(#[from] OpenError),
+    Open(#[from] ReplicaOpenError),
     /// The size is not valid for a volume, or smaller than the current one.
     #[error("cannot resize the replica '{name}' from {from} to {to} bytes: it can only grow, by multiples of {block}, \
         to at most {max}", block = BLOCK_BYTES, max = VOLUME_BYTES_MAX)]
@@ -204,10 +204,10 @@ pub enum GrowError {
 
 /// The replica still exists, unless it was removed and that is not on stable storage.
 #[derive(Debug, thiserror::Error)]
-pub enum DeleteError {
+pub enum ReplicaDeleteError {
     /// It cannot be opened.
     #[error(transparent)]
-    Open(#[from] OpenError),
+    Open(#[from] ReplicaOpenError),
     /// Any other error.
     #[error("removing the replica '{name}' failed")]
     Io {

@@ -8,10 +8,10 @@ use rustix::{
 };
 
 use super::{
-    errors::OpenError,
+    errors::ReplicaOpenError,
     pool::{NAME_BYTES_MAX, Pool, VOLUME_BYTES_MAX},
 };
-use crate::{disk::BLOCK_BYTES, engine::DataFile};
+use crate::{disk::BLOCK_BYTES, engine::ReplicaDataFile};
 
 /// Name of the file with its data.
 pub(super) const DATA: &str = "data";
@@ -33,34 +33,34 @@ impl ReplicaLocation {
         (self.pool.path().to_path_buf(), self.name.to_string())
     }
 
-    pub(super) fn io_error(&self, what: &'static str) -> impl Fn(io::Error) -> OpenError + use<'_> {
+    pub(super) fn io_error(&self, what: &'static str) -> impl Fn(io::Error) -> ReplicaOpenError + use<'_> {
         move |source| {
             let (pool, name) = self.names();
-            OpenError::Io { pool, name, what, source }
+            ReplicaOpenError::Io { pool, name, what, source }
         }
     }
 
-    fn not_a_replica(&self, what: &'static str) -> OpenError {
+    fn not_a_replica(&self, what: &'static str) -> ReplicaOpenError {
         let (pool, name) = self.names();
-        OpenError::NotAReplica { pool, name, what }
+        ReplicaOpenError::NotAReplica { pool, name, what }
     }
 
     /// Opens its directory.
-    pub(super) fn open_directory(&self) -> Result<OwnedFd, OpenError> {
+    pub(super) fn open_directory(&self) -> Result<OwnedFd, ReplicaOpenError> {
         let (pool, name) = self.names();
         if !is_valid_name(&self.name) {
-            return Err(OpenError::NotFound { pool, name });
+            return Err(ReplicaOpenError::NotFound { pool, name });
         }
         let flags = OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         openat(&*self.pool.directory, &*self.name, flags, Mode::empty()).map_err(|errno| match errno {
-            Errno::NOENT => OpenError::NotFound { pool, name },
+            Errno::NOENT => ReplicaOpenError::NotFound { pool, name },
             Errno::NOTDIR | Errno::LOOP => self.not_a_replica("it is not a directory"),
             errno => self.io_error("opening its directory")(errno.into()),
         })
     }
 
     /// Opens its data file, with its metadata.
-    pub(super) fn open_data(&self, directory: &OwnedFd) -> Result<(OwnedFd, Stat), OpenError> {
+    pub(super) fn open_data(&self, directory: &OwnedFd) -> Result<(OwnedFd, Stat), ReplicaOpenError> {
         // Without blocking: it may be a pipe, which is refused below.
         let flags = OFlags::RDWR | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
         let data = openat(directory, DATA, flags, Mode::empty()).map_err(|errno| match errno {
@@ -80,12 +80,12 @@ impl ReplicaLocation {
     }
 
     /// Opens and locks its directory.
-    pub(super) fn lock(&self) -> Result<OwnedFd, OpenError> {
+    pub(super) fn lock(&self) -> Result<OwnedFd, ReplicaOpenError> {
         let directory = self.open_directory()?;
         flock(&directory, FlockOperation::NonBlockingLockExclusive).map_err(|errno| match errno {
             Errno::WOULDBLOCK => {
                 let (pool, name) = self.names();
-                OpenError::Busy { pool, name }
+                ReplicaOpenError::Busy { pool, name }
             }
             errno => self.io_error("locking it")(errno.into()),
         })?;
@@ -93,22 +93,22 @@ impl ReplicaLocation {
     }
 
     /// Opens and locks its data. Returns its size, too.
-    pub(super) fn open_file(&self) -> Result<(DataFile, u64), OpenError> {
+    pub(super) fn open_file(&self) -> Result<(ReplicaDataFile, u64), ReplicaOpenError> {
         let lock = self.lock()?;
         if let Some(reason) = failure_reason(&lock) {
             let (pool, name) = self.names();
-            return Err(OpenError::Failed { pool, name, reason });
+            return Err(ReplicaOpenError::Failed { pool, name, reason });
         }
         let (data, stat) = self.open_data(&lock)?;
         let size = u64::try_from(stat.st_size).map_err(|_| self.not_a_replica("its data has no size"))?;
         if !is_valid_size(size) {
             return Err(self.not_a_replica("its data file has an invalid size for a volume"));
         }
-        Ok((DataFile { data: File::from(data), lock }, size))
+        Ok((ReplicaDataFile { data: File::from(data), lock }, size))
     }
 
     /// Marks the replica as failed.
-    pub(crate) fn mark_failed(&self, file: &DataFile, reason: &str) -> Result<(), Errno> {
+    pub(crate) fn mark_failed(&self, file: &ReplicaDataFile, reason: &str) -> Result<(), Errno> {
         let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let marker = openat(&file.lock, FAILED, flags, Mode::RUSR | Mode::WUSR)?;
         // The existence of the file is enough; its content may be lost.

@@ -9,13 +9,13 @@
 //! and asynchronous writes are combined. Direct I/O is faster if syncs follow every few writes, and slower otherwise
 //! (`docs/performance.md`); it would be an alternative for pools that need it.
 
+mod allocation_scan;
 mod core;
 mod errors;
 mod file_extents;
 mod location;
 mod pool;
 mod reflink;
-mod scan;
 mod shared_extents;
 mod sidecar;
 mod sync_batch;
@@ -27,19 +27,22 @@ use std::{
 
 use rustix::io::Errno;
 
-use self::{core::ReplicaCore, location::ReplicaLocation, reflink::CloneBeforeWrite};
+use self::{core::ReplicaIoStateMachine, location::ReplicaLocation, reflink::CloneBeforeWrite};
 pub use self::{
-    errors::{CreateError, DeleteError, GrowError, OpenError, PoolError},
+    errors::{PoolDirectoryError, ReplicaCreateError, ReplicaDeleteError, ReplicaGrowError, ReplicaOpenError},
     pool::{MEMORY_FS_TYPES, Pool, PoolSpace, ReplicaFileInfo, VOLUME_BYTES_MAX, is_full},
     reflink::PointInTimeClone,
     sidecar::SidecarFiles,
 };
 use crate::{
     allocation_map::AllocationMap,
-    buffers::BufferPool,
+    buffer_pool::BufferPool,
     disk::{Disk, DiskOp, IoCompletion, IoTag},
-    engine::{self, DataFile, EngineKind, FileOp, IoEngine, IoJob, JobResult, NowaitResult, read_nowait, write_nowait},
-    faults::FaultyEngine,
+    engine::{
+        self, FileOp, IoEngine, IoEngineKind, IoJob, IoJobResult, NowaitIoResult, ReplicaDataFile, read_nowait,
+        write_nowait,
+    },
+    faults::FaultInjectingIoEngine,
 };
 
 /// Maximum size of reads and writes that are first tried on the calling thread, in bytes: copying them from or to
@@ -48,10 +51,10 @@ const NOWAIT_BYTES_MAX: usize = 128 << 10;
 
 /// An open, exclusively locked replica file.
 pub struct Replica {
-    core: ReplicaCore,
-    engine: FaultyEngine,
+    core: ReplicaIoStateMachine,
+    engine: FaultInjectingIoEngine,
     clones: CloneBeforeWrite,
-    file: Arc<DataFile>,
+    file: Arc<ReplicaDataFile>,
     location: ReplicaLocation,
     size: u64,
     /// True unless the file system has refused to read without waiting.
@@ -59,22 +62,23 @@ pub struct Replica {
     /// The same for writes: XFS and btrfs support it, ext4 does not.
     nowait_writes: bool,
     failure_recorded: bool,
-    finished: Vec<JobResult>,
+    finished: Vec<IoJobResult>,
 }
 
 impl Replica {
     /// Takes over an opened file. Requires a tokio runtime with I/O.
     fn start(
         location: ReplicaLocation,
-        file: DataFile,
+        file: ReplicaDataFile,
         size: u64,
         map: AllocationMap,
-        kind: EngineKind,
+        kind: IoEngineKind,
     ) -> std::io::Result<Self> {
         let file = Arc::new(file);
-        let engine = FaultyEngine::new(engine::start(kind, Arc::clone(&file))?, Arc::clone(location.pool.faults()));
+        let engine =
+            FaultInjectingIoEngine::new(engine::start(kind, Arc::clone(&file))?, Arc::clone(location.pool.faults()));
         Ok(Self {
-            core: ReplicaCore::new(map, size, BufferPool::default()),
+            core: ReplicaIoStateMachine::new(map, size, BufferPool::default()),
             engine,
             clones: CloneBeforeWrite::new(&file.data)?,
             file,
@@ -107,7 +111,7 @@ impl Replica {
     }
 
     /// Performs a job if that needs no waiting; otherwise returns it.
-    fn try_nowait(&mut self, job: IoJob) -> Result<JobResult, IoJob> {
+    fn try_nowait(&mut self, job: IoJob) -> Result<IoJobResult, IoJob> {
         if self.engine.is_active() {
             return Err(job);
         }
@@ -124,12 +128,12 @@ impl Replica {
             }
         };
         match tried {
-            NowaitResult::Done => {
+            NowaitIoResult::Done => {
                 let buffer = if let FileOp::Read { buffer, .. } = op { Some(buffer) } else { None };
-                return Ok(JobResult { id, result: Ok(()), buffer });
+                return Ok(IoJobResult { id, result: Ok(()), buffer });
             }
-            NowaitResult::Unsupported => *supported = false,
-            NowaitResult::WouldBlock => {}
+            NowaitIoResult::Unsupported => *supported = false,
+            NowaitIoResult::WouldBlock => {}
         }
         Err(IoJob { id, op })
     }
@@ -226,11 +230,11 @@ mod tests {
             self.0.push_back(job);
         }
 
-        fn poll(&mut self, _: &mut Context<'_>, finished: &mut Vec<JobResult>) -> Poll<()> {
+        fn poll(&mut self, _: &mut Context<'_>, finished: &mut Vec<IoJobResult>) -> Poll<()> {
             for IoJob { id, op } in self.0.drain(..) {
                 let result = if matches!(op, FileOp::Sync) { Err(Errno::IO) } else { Ok(()) };
                 let buffer = if let FileOp::Read { buffer, .. } = op { Some(buffer) } else { None };
-                finished.push(JobResult { id, result, buffer });
+                finished.push(IoJobResult { id, result, buffer });
             }
             if finished.is_empty() { Poll::Pending } else { Poll::Ready(()) }
         }
@@ -241,8 +245,8 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let pool = Pool::open(directory.path()).unwrap();
         pool.create("v", SIZE).unwrap();
-        let mut replica = pool.open_replica("v", SIZE, EngineKind::Threads).await.unwrap();
-        replica.engine = FaultyEngine::new(Box::new(FailingSyncEngine::default()), Arc::default());
+        let mut replica = pool.open_replica("v", SIZE, IoEngineKind::Threads).await.unwrap();
+        replica.engine = FaultInjectingIoEngine::new(Box::new(FailingSyncEngine::default()), Arc::default());
 
         let write = |durable| DiskOp::Write { offset: 0, data: vec![1; 4096].into(), durable };
         perform(&mut replica, write(false)).await.unwrap();
@@ -256,12 +260,12 @@ mod tests {
         drop(replica);
 
         let again = loop {
-            match pool.open_replica("v", SIZE, EngineKind::Threads).await {
+            match pool.open_replica("v", SIZE, IoEngineKind::Threads).await {
                 // The thread that records the failure still holds the file.
-                Err(OpenError::Busy { .. }) => tokio::task::yield_now().await,
+                Err(ReplicaOpenError::Busy { .. }) => tokio::task::yield_now().await,
                 other => break other.map(drop).unwrap_err(),
             }
         };
-        assert!(matches!(again, OpenError::Failed { .. }), "{again}");
+        assert!(matches!(again, ReplicaOpenError::Failed { .. }), "{again}");
     }
 }

@@ -29,12 +29,12 @@ use rustix::{
 
 use super::{
     PointInTimeClone, Replica,
-    errors::{CreateError, DeleteError, GrowError, OpenError, PoolError},
+    allocation_scan::scan,
+    errors::{PoolDirectoryError, ReplicaCreateError, ReplicaDeleteError, ReplicaGrowError, ReplicaOpenError},
     location::{DATA, ReplicaLocation, failure_reason, is_valid_name, is_valid_size},
-    scan::scan,
     sidecar::write_new,
 };
-use crate::{disk::BLOCK_BYTES, engine::EngineKind, faults::PoolFaultInjector};
+use crate::{disk::BLOCK_BYTES, engine::IoEngineKind, faults::PoolFaultInjector};
 
 /// Size of the largest volume, in bytes. A file system may have a smaller limit for one file: for ext4 it is one block
 /// less, see [`PoolSpace::file_max`].
@@ -107,7 +107,7 @@ pub struct ReplicaFileInfo {
 
 /// A step in creating a replica, after which a crash may happen.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum CreateStep {
+pub(crate) enum ReplicaCreateStep {
     Directory,
     File,
     Sized,
@@ -121,10 +121,10 @@ impl Pool {
     /// A pool at `path`, which must be a directory.
     ///
     /// # Errors
-    /// See [`PoolError`].
-    pub fn open(path: &Path) -> Result<Self, PoolError> {
+    /// See [`PoolDirectoryError`].
+    pub fn open(path: &Path) -> Result<Self, PoolDirectoryError> {
         let directory = open(path, OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty())
-            .map_err(|source| PoolError::NoDirectory { path: path.to_owned(), source })?;
+            .map_err(|source| PoolDirectoryError::NoDirectory { path: path.to_owned(), source })?;
         let mut pool = Self {
             path: path.into(),
             directory: Arc::new(directory),
@@ -156,7 +156,7 @@ impl Pool {
     ///
     /// # Errors
     /// If the kernel does not report them.
-    pub fn usage(&self) -> Result<PoolSpace, PoolError> {
+    pub fn usage(&self) -> Result<PoolSpace, PoolDirectoryError> {
         let stats = fstatvfs(&*self.directory).map_err(self.io_error("querying free space"))?;
         let (capacity, free) = (stats.f_blocks * stats.f_frsize, stats.f_bavail * stats.f_frsize);
         let kind = fstatfs(&*self.directory).map_err(self.io_error("querying the file system type"))?.f_type;
@@ -168,7 +168,7 @@ impl Pool {
     ///
     /// # Errors
     /// If the directory cannot be read. Entries that are not replicas are omitted.
-    pub fn list(&self) -> Result<Vec<ReplicaFileInfo>, PoolError> {
+    pub fn list(&self) -> Result<Vec<ReplicaFileInfo>, PoolDirectoryError> {
         let mut found: Vec<ReplicaFileInfo> = self.names()?.iter().filter_map(|name| self.inspect(name)).collect();
         found.sort_unstable_by(|a, b| a.name.cmp(&b.name));
         Ok(found)
@@ -185,7 +185,7 @@ impl Pool {
     ///
     /// # Errors
     /// If something cannot be removed.
-    pub fn sweep(&self) -> Result<usize, PoolError> {
+    pub fn sweep(&self) -> Result<usize, PoolDirectoryError> {
         let _guard = self.lock_exclusive().map_err(self.io_error("locking"))?;
         let left: Vec<_> = self
             .names()?
@@ -202,8 +202,8 @@ impl Pool {
     /// Creates the replica `name` of a volume of `size` bytes, without data. It is durable when this returns.
     ///
     /// # Errors
-    /// See [`CreateError`].
-    pub fn create(&self, name: &str, size: u64) -> Result<(), CreateError> {
+    /// See [`ReplicaCreateError`].
+    pub fn create(&self, name: &str, size: u64) -> Result<(), ReplicaCreateError> {
         self.create_with(name, size, &[])
     }
 
@@ -211,8 +211,8 @@ impl Pool {
     /// replica does.
     ///
     /// # Errors
-    /// See [`CreateError`].
-    pub fn create_with(&self, name: &str, size: u64, sidecars: &[(&str, &[u8])]) -> Result<(), CreateError> {
+    /// See [`ReplicaCreateError`].
+    pub fn create_with(&self, name: &str, size: u64, sidecars: &[(&str, &[u8])]) -> Result<(), ReplicaCreateError> {
         self.create_by_steps(name, (None, size), sidecars, |_| {})
     }
 
@@ -220,8 +220,8 @@ impl Pool {
     /// flight.
     ///
     /// # Errors
-    /// See [`CreateError`].
-    pub fn point_in_time(&self, origin: &str) -> Result<Arc<PointInTimeClone>, CreateError> {
+    /// See [`ReplicaCreateError`].
+    pub fn point_in_time(&self, origin: &str) -> Result<Arc<PointInTimeClone>, ReplicaCreateError> {
         let begin = || {
             let flags = OFlags::NOFOLLOW | OFlags::CLOEXEC;
             let directory = openat(&*self.directory, origin, flags | OFlags::DIRECTORY, Mode::empty())?;
@@ -239,14 +239,14 @@ impl Pool {
     /// differences. It needs [`PoolSpace::reflinks`], and gives up once `is_wanted` is false.
     ///
     /// # Errors
-    /// See [`CreateError`].
+    /// See [`ReplicaCreateError`].
     pub fn create_from(
         &self,
         name: &str,
         (point, size): (&PointInTimeClone, u64),
         sidecars: &[(&str, &[u8])],
         is_wanted: &dyn Fn() -> bool,
-    ) -> Result<(), CreateError> {
+    ) -> Result<(), ReplicaCreateError> {
         point.complete(is_wanted).map_err(self.create_error(
             name,
             size,
@@ -255,12 +255,17 @@ impl Pool {
         self.create_by_steps(name, (Some(point), size), sidecars, |_| {})
     }
 
-    fn create_error(&self, name: &str, size: u64, what: &'static str) -> impl FnOnce(Errno) -> CreateError + use<> {
+    fn create_error(
+        &self,
+        name: &str,
+        size: u64,
+        what: &'static str,
+    ) -> impl FnOnce(Errno) -> ReplicaCreateError + use<> {
         let (pool, name) = (self.path.to_path_buf(), name.to_owned());
         move |errno| match errno {
-            Errno::NOSPC | Errno::DQUOT => CreateError::NoSpace { pool, name, size },
-            Errno::EXIST => CreateError::Exists { pool, name },
-            source => CreateError::Io { pool, name, what, source },
+            Errno::NOSPC | Errno::DQUOT => ReplicaCreateError::NoSpace { pool, name, size },
+            Errno::EXIST => ReplicaCreateError::Exists { pool, name },
+            source => ReplicaCreateError::Io { pool, name, what, source },
         }
     }
 
@@ -269,23 +274,23 @@ impl Pool {
         name: &str,
         (origin, size): (Option<&PointInTimeClone>, u64),
         sidecars: &[(&str, &[u8])],
-        mut on_step: impl FnMut(CreateStep),
-    ) -> Result<(), CreateError> {
+        mut on_step: impl FnMut(ReplicaCreateStep),
+    ) -> Result<(), ReplicaCreateError> {
         if !is_valid_name(name) {
-            return Err(CreateError::BadName { name: name.to_owned() });
+            return Err(ReplicaCreateError::BadName { name: name.to_owned() });
         }
         if !is_valid_size(size) {
-            return Err(CreateError::BadSize { size });
+            return Err(ReplicaCreateError::BadSize { size });
         }
         if size > self.file_max {
-            return Err(CreateError::TooLarge { pool: self.path.to_path_buf(), size, max: self.file_max });
+            return Err(ReplicaCreateError::TooLarge { pool: self.path.to_path_buf(), size, max: self.file_max });
         }
         let failed = |what| self.create_error(name, size, what);
         let _guard = self.lock_exclusive().map_err(failed("locking the pool"))?;
         let new = format!("{CREATING_PREFIX}{name}");
         remove(&self.directory, &new).map_err(failed("removing crash leftovers"))?;
         mkdirat(&*self.directory, &new, Mode::RWXU).map_err(failed("creating the directory"))?;
-        on_step(CreateStep::Directory);
+        on_step(ReplicaCreateStep::Directory);
         let created = self.fill_new(&new, (origin, size), sidecars, &mut on_step).and_then(|()| {
             renameat_with(&*self.directory, &new, &*self.directory, name, RenameFlags::NOREPLACE)
                 .map_err(|errno| ("renaming the directory", errno))
@@ -295,7 +300,7 @@ impl Pool {
             let _ = remove(&self.directory, &new);
             return Err(failed(what)(errno));
         }
-        on_step(CreateStep::Named);
+        on_step(ReplicaCreateStep::Named);
         fsync(&*self.directory).map_err(failed("syncing the pool"))
     }
 
@@ -304,7 +309,7 @@ impl Pool {
         new: &str,
         (origin, size): (Option<&PointInTimeClone>, u64),
         sidecars: &[(&str, &[u8])],
-        on_step: &mut impl FnMut(CreateStep),
+        on_step: &mut impl FnMut(ReplicaCreateStep),
     ) -> Result<(), (&'static str, Errno)> {
         let flags = OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let directory =
@@ -317,18 +322,18 @@ impl Pool {
         let flags = OFlags::RDWR | OFlags::CREATE | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let data =
             openat(&directory, DATA, flags, Mode::RUSR | Mode::WUSR).map_err(|errno| ("creating the file", errno))?;
-        on_step(CreateStep::File);
+        on_step(ReplicaCreateStep::File);
         ftruncate(&data, size).map_err(|errno| ("sizing the file", errno))?;
-        on_step(CreateStep::Sized);
+        on_step(ReplicaCreateStep::Sized);
         fsync(&data).map_err(|errno| ("syncing the file", errno))?;
-        on_step(CreateStep::FileSynced);
+        on_step(ReplicaCreateStep::FileSynced);
         for (name, bytes) in sidecars {
             let errno = |error| Errno::from_io_error(&error).unwrap_or(Errno::IO);
             write_new(&directory, name, bytes).map_err(|error| ("writing metadata files", errno(error)))?;
         }
-        on_step(CreateStep::Sidecars);
+        on_step(ReplicaCreateStep::Sidecars);
         fsync(&directory).map_err(|errno| ("syncing the directory", errno))?;
-        on_step(CreateStep::DirectorySynced);
+        on_step(ReplicaCreateStep::DirectorySynced);
         Ok(())
     }
 
@@ -336,15 +341,15 @@ impl Pool {
     /// which takes time in proportion to the number of its file's extents. Requires a tokio runtime.
     ///
     /// # Errors
-    /// See [`OpenError`].
-    pub async fn open_replica(&self, name: &str, size: u64, kind: EngineKind) -> Result<Replica, OpenError> {
+    /// See [`ReplicaOpenError`].
+    pub async fn open_replica(&self, name: &str, size: u64, kind: IoEngineKind) -> Result<Replica, ReplicaOpenError> {
         let location = ReplicaLocation { pool: self.clone(), name: name.into() };
         let opening = location.clone();
         let opened = tokio::task::spawn_blocking(move || {
             let (file, found) = opening.open_file()?;
             if found != size {
                 let (pool, name) = opening.names();
-                return Err(OpenError::WrongSize { pool, name, size, found });
+                return Err(ReplicaOpenError::WrongSize { pool, name, size, found });
             }
             let map = scan(&file.data, size).map_err(opening.io_error("scanning holes"))?;
             Ok((file, map))
@@ -357,26 +362,28 @@ impl Pool {
     /// [`Disk::refresh_size`](crate::Disk::refresh_size). A replica that has this size already is left unchanged.
     ///
     /// # Errors
-    /// See [`GrowError`].
-    pub fn grow(&self, name: &str, size: u64) -> Result<(), GrowError> {
+    /// See [`ReplicaGrowError`].
+    pub fn grow(&self, name: &str, size: u64) -> Result<(), ReplicaGrowError> {
         let location = ReplicaLocation { pool: self.clone(), name: name.into() };
         let directory = location.open_directory()?;
         if let Some(reason) = failure_reason(&directory) {
-            return Err(OpenError::Failed { pool: self.path.to_path_buf(), name: name.to_owned(), reason }.into());
+            return Err(
+                ReplicaOpenError::Failed { pool: self.path.to_path_buf(), name: name.to_owned(), reason }.into()
+            );
         }
         let (data, stat) = location.open_data(&directory)?;
         let from = u64::try_from(stat.st_size).unwrap_or_default();
         if size < from || !is_valid_size(size) {
-            return Err(GrowError::BadSize { name: name.to_owned(), from, to: size });
+            return Err(ReplicaGrowError::BadSize { name: name.to_owned(), from, to: size });
         }
         if size > self.file_max {
-            return Err(GrowError::TooLarge { pool: self.path.to_path_buf(), size, max: self.file_max });
+            return Err(ReplicaGrowError::TooLarge { pool: self.path.to_path_buf(), size, max: self.file_max });
         }
         if size == from {
             return Ok(());
         }
         ftruncate(&data, size).map_err(|errno| match errno {
-            Errno::NOSPC | Errno::DQUOT => GrowError::NoSpace { name: name.to_owned(), to: size },
+            Errno::NOSPC | Errno::DQUOT => ReplicaGrowError::NoSpace { name: name.to_owned(), to: size },
             errno => location.io_error("growing")(errno.into()).into(),
         })?;
         fsync(&data).map_err(|errno| location.io_error("syncing")(errno.into()).into())
@@ -386,11 +393,11 @@ impl Pool {
     /// returns.
     ///
     /// # Errors
-    /// See [`DeleteError`].
-    pub fn delete(&self, name: &str) -> Result<(), DeleteError> {
+    /// See [`ReplicaDeleteError`].
+    pub fn delete(&self, name: &str) -> Result<(), ReplicaDeleteError> {
         let location = ReplicaLocation { pool: self.clone(), name: name.into() };
         let _lock = location.lock()?;
-        let failed = |errno: Errno| DeleteError::Io { name: name.to_owned(), source: errno.into() };
+        let failed = |errno: Errno| ReplicaDeleteError::Io { name: name.to_owned(), source: errno.into() };
         let _guard = self.lock_exclusive().map_err(failed)?;
         let gone = format!("{DELETING_PREFIX}{name}");
         remove(&self.directory, &gone).map_err(failed)?;
@@ -409,7 +416,7 @@ impl Pool {
         Ok(lock)
     }
 
-    fn names(&self) -> Result<Vec<String>, PoolError> {
+    fn names(&self) -> Result<Vec<String>, PoolDirectoryError> {
         let entries = rustix::fs::Dir::read_from(&*self.directory).map_err(self.io_error("reading the directory"))?;
         let mut names = Vec::new();
         for entry in entries {
@@ -436,29 +443,29 @@ impl Pool {
     }
 
     /// An anonymous file for probing the file system; `None` if there is no space for one.
-    fn probe(&self) -> Result<Option<OwnedFd>, PoolError> {
+    fn probe(&self) -> Result<Option<OwnedFd>, PoolDirectoryError> {
         match openat(&*self.directory, ".", OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC, Mode::RUSR) {
             Ok(probe) => Ok(Some(probe)),
             // A full pool is valid all the same; without support for holes there could be no replicas in it.
             Err(Errno::NOSPC | Errno::DQUOT) => Ok(None),
-            Err(Errno::OPNOTSUPP | Errno::ISDIR) => Err(PoolError::NoHoles { path: self.path.to_path_buf() }),
+            Err(Errno::OPNOTSUPP | Errno::ISDIR) => Err(PoolDirectoryError::NoHoles { path: self.path.to_path_buf() }),
             Err(errno) => Err(self.io_error("creating a file")(errno)),
         }
     }
 
     /// Checks that holes can be made, by making one in `probe`.
-    fn check_holes(&self, probe: &OwnedFd) -> Result<(), PoolError> {
+    fn check_holes(&self, probe: &OwnedFd) -> Result<(), PoolDirectoryError> {
         let punched = ftruncate(probe, u64::from(BLOCK_BYTES)).and_then(|()| {
             fallocate(probe, FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, 0, u64::from(BLOCK_BYTES))
         });
         match punched {
-            Err(Errno::OPNOTSUPP | Errno::NOSYS) => Err(PoolError::NoHoles { path: self.path.to_path_buf() }),
+            Err(Errno::OPNOTSUPP | Errno::NOSYS) => Err(PoolDirectoryError::NoHoles { path: self.path.to_path_buf() }),
             other => other.map_err(self.io_error("punching a hole")),
         }
     }
 
-    fn io_error(&self, what: &'static str) -> impl Fn(Errno) -> PoolError + use<'_> {
-        move |source| PoolError::Io { path: self.path.to_path_buf(), what, source }
+    fn io_error(&self, what: &'static str) -> impl Fn(Errno) -> PoolDirectoryError + use<'_> {
+        move |source| PoolDirectoryError::Io { path: self.path.to_path_buf(), what, source }
     }
 }
 

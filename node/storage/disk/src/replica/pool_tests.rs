@@ -6,19 +6,19 @@ use std::{
 use super::*;
 
 const SIZE: u64 = 1 << 20;
-const STEPS: [CreateStep; 7] = [
-    CreateStep::Directory,
-    CreateStep::File,
-    CreateStep::Sized,
-    CreateStep::FileSynced,
-    CreateStep::Sidecars,
-    CreateStep::DirectorySynced,
-    CreateStep::Named,
+const STEPS: [ReplicaCreateStep; 7] = [
+    ReplicaCreateStep::Directory,
+    ReplicaCreateStep::File,
+    ReplicaCreateStep::Sized,
+    ReplicaCreateStep::FileSynced,
+    ReplicaCreateStep::Sidecars,
+    ReplicaCreateStep::DirectorySynced,
+    ReplicaCreateStep::Named,
 ];
 const SIDECARS: &[(&str, &[u8])] = &[("log", b"what belongs to it")];
 
 /// Creates a replica, and simulates a crash after `last`.
-fn crash_after(pool: &Pool, last: CreateStep) {
+fn crash_after(pool: &Pool, last: ReplicaCreateStep) {
     let crashed = catch_unwind(AssertUnwindSafe(|| {
         pool.create_by_steps("v", (None, SIZE), SIDECARS, |step| {
             if step == last {
@@ -41,9 +41,9 @@ fn replica_creation_is_crash_atomic() {
         crash_after(&pool, last);
 
         let there = names(&pool);
-        let expected: &[&str] = if last == CreateStep::Named { &["v"] } else { &[] };
+        let expected: &[&str] = if last == ReplicaCreateStep::Named { &["v"] } else { &[] };
         assert_eq!(there, expected, "after {last:?}");
-        assert_eq!(pool.sweep().unwrap(), usize::from(last != CreateStep::Named));
+        assert_eq!(pool.sweep().unwrap(), usize::from(last != ReplicaCreateStep::Named));
         assert_eq!(fs::read_dir(directory.path()).unwrap().count(), there.len(), "the rest is swept away");
         if let [name] = &there[..] {
             assert_eq!(fs::read(directory.path().join(name).join("log")).unwrap(), SIDECARS[0].1);
@@ -56,7 +56,7 @@ fn replica_creation_is_crash_atomic() {
 fn early_rename_exposes_a_partial_replica() {
     let directory = tempfile::tempdir().unwrap();
     let pool = Pool::open(directory.path()).unwrap();
-    crash_after(&pool, CreateStep::FileSynced);
+    crash_after(&pool, ReplicaCreateStep::FileSynced);
     fs::rename(directory.path().join(format!("{CREATING_PREFIX}v")), directory.path().join("v")).unwrap();
 
     assert_eq!((names(&pool), pool.sweep().unwrap()), (vec!["v".to_owned()], 0));
@@ -65,7 +65,7 @@ fn early_rename_exposes_a_partial_replica() {
 
 #[test]
 fn name_is_reusable_after_crashed_creation() {
-    for last in STEPS.into_iter().filter(|step| *step != CreateStep::Named) {
+    for last in STEPS.into_iter().filter(|step| *step != ReplicaCreateStep::Named) {
         let directory = tempfile::tempdir().unwrap();
         let pool = Pool::open(directory.path()).unwrap();
         crash_after(&pool, last);
@@ -83,7 +83,7 @@ fn rename_happens_after_all_syncs() {
     let pool = Pool::open(directory.path()).unwrap();
     let mut steps = Vec::new();
     pool.create_by_steps("v", (None, SIZE), SIDECARS, |step| {
-        assert_eq!(directory.path().join("v").exists(), step == CreateStep::Named);
+        assert_eq!(directory.path().join("v").exists(), step == ReplicaCreateStep::Named);
         steps.push(step);
     })
     .unwrap();

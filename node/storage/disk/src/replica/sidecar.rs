@@ -13,14 +13,14 @@ use rustix::{
 };
 
 use super::location::{DATA, FAILED, ReplicaLocation, is_valid_name};
-use crate::engine::DataFile;
+use crate::engine::ReplicaDataFile;
 
 /// Suffix of a file's name while it is being written.
 const TEMP_SUFFIX: &str = ".unfinished";
 
 /// The reason why a file is not read.
 #[derive(Debug, thiserror::Error)]
-enum InvalidFile {
+enum InvalidSidecarFile {
     #[error("it is not a regular file with a single link")]
     NotRegular,
     #[error("it has more than {0} bytes")]
@@ -31,11 +31,11 @@ enum InvalidFile {
 #[derive(Debug, Clone)]
 pub struct SidecarFiles {
     location: ReplicaLocation,
-    file: Arc<DataFile>,
+    file: Arc<ReplicaDataFile>,
 }
 
 impl SidecarFiles {
-    pub(super) fn new(location: ReplicaLocation, file: Arc<DataFile>) -> Self {
+    pub(super) fn new(location: ReplicaLocation, file: Arc<ReplicaDataFile>) -> Self {
         Self { location, file }
     }
 
@@ -55,10 +55,10 @@ impl SidecarFiles {
         };
         let stat = fstat(&file)?;
         if FileType::from_raw_mode(stat.st_mode) != FileType::RegularFile || stat.st_nlink != 1 {
-            return Err(io::Error::other(InvalidFile::NotRegular));
+            return Err(io::Error::other(InvalidSidecarFile::NotRegular));
         }
         if u64::try_from(stat.st_size).is_ok_and(|size| size > bytes_max) {
-            return Err(io::Error::other(InvalidFile::TooLarge(bytes_max)));
+            return Err(io::Error::other(InvalidSidecarFile::TooLarge(bytes_max)));
         }
         let (mut file, mut bytes) = (File::from(file), Vec::new());
         file.read_to_end(&mut bytes)?;

@@ -6,7 +6,7 @@
 
 /// Coalesces flush requests into syncs. A waiting request is a number that the owner interprets.
 #[derive(Debug)]
-pub(crate) struct SyncBatcher {
+pub(crate) struct FsyncBatcher {
     /// Requests that the current sync covers.
     running: Option<Vec<usize>>,
     /// Requests that the next sync will cover.
@@ -14,13 +14,13 @@ pub(crate) struct SyncBatcher {
     /// True if something was written since the current sync, or the last one, began.
     changed: bool,
     #[cfg(test)]
-    pub(crate) fault: Option<SyncDefect>,
+    pub(crate) fault: Option<InjectedFsyncDefect>,
 }
 
 /// Deliberate defects of the coalescing, for tests that must notice them.
 #[cfg(test)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum SyncDefect {
+pub(crate) enum InjectedFsyncDefect {
     /// A new request is covered by the current sync.
     JoinRunningSync,
     /// No request waits at all.
@@ -29,14 +29,14 @@ pub(crate) enum SyncDefect {
 
 /// The answer to a request for stable storage.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum SyncCoverage {
+pub(crate) enum FsyncCoverage {
     /// Everything is on stable storage.
     Already,
     /// It will be after a sync.
     Later,
 }
 
-impl SyncBatcher {
+impl FsyncBatcher {
     pub(crate) fn new() -> Self {
         // An earlier owner of the file may have left unsynced data.
         Self {
@@ -54,22 +54,22 @@ impl SyncBatcher {
     }
 
     /// `request` needs all writes so far on stable storage.
-    pub(crate) fn cover(&mut self, request: usize) -> SyncCoverage {
+    pub(crate) fn cover(&mut self, request: usize) -> FsyncCoverage {
         #[cfg(test)]
         match (self.fault, &mut self.running) {
-            (Some(SyncDefect::SkipSync), _) => return SyncCoverage::Already,
-            (Some(SyncDefect::JoinRunningSync), Some(running)) => {
+            (Some(InjectedFsyncDefect::SkipSync), _) => return FsyncCoverage::Already,
+            (Some(InjectedFsyncDefect::JoinRunningSync), Some(running)) => {
                 running.push(request);
-                return SyncCoverage::Later;
+                return FsyncCoverage::Later;
             }
-            (Some(SyncDefect::JoinRunningSync) | None, _) => {}
+            (Some(InjectedFsyncDefect::JoinRunningSync) | None, _) => {}
         }
         match &mut self.running {
             _ if self.changed => self.waiting.push(request),
             Some(running) => running.push(request),
-            None => return SyncCoverage::Already,
+            None => return FsyncCoverage::Already,
         }
-        SyncCoverage::Later
+        FsyncCoverage::Later
     }
 
     /// True if a sync has to begin now; it then counts as begun.
@@ -99,13 +99,13 @@ mod tests {
 
     #[test]
     fn requests_during_a_sync_share_the_next() {
-        let mut syncs = SyncBatcher::new();
-        assert_eq!(syncs.cover(1), SyncCoverage::Later);
+        let mut syncs = FsyncBatcher::new();
+        assert_eq!(syncs.cover(1), FsyncCoverage::Later);
         assert!(syncs.begin());
         assert!(!syncs.begin(), "one at a time");
         syncs.changed();
-        assert_eq!(syncs.cover(2), SyncCoverage::Later);
-        assert_eq!(syncs.cover(3), SyncCoverage::Later);
+        assert_eq!(syncs.cover(2), FsyncCoverage::Later);
+        assert_eq!(syncs.cover(3), FsyncCoverage::Later);
 
         assert_eq!(syncs.finish(), [1]);
         assert!(syncs.begin());
@@ -115,15 +115,15 @@ mod tests {
 
     #[test]
     fn no_new_sync_without_a_new_write() {
-        let mut syncs = SyncBatcher::new();
+        let mut syncs = FsyncBatcher::new();
         syncs.cover(1);
         syncs.begin();
-        assert_eq!(syncs.cover(2), SyncCoverage::Later);
+        assert_eq!(syncs.cover(2), FsyncCoverage::Later);
         assert_eq!(syncs.finish(), [1, 2]);
-        assert_eq!(syncs.cover(3), SyncCoverage::Already);
+        assert_eq!(syncs.cover(3), FsyncCoverage::Already);
 
         syncs.changed();
 
-        assert_eq!(syncs.cover(4), SyncCoverage::Later);
+        assert_eq!(syncs.cover(4), FsyncCoverage::Later);
     }
 }

@@ -5,15 +5,15 @@ use pollux_disk::{Disk, DiskOp, perform};
 use tokio::sync::watch;
 
 use super::{
+    disk_digest::{CHUNK, DiskHasher, cluster, is_zero, read_chunk, read_data},
     metadata::Digest,
     read::IncrementalImage,
-    scan::{CHUNK, DiskHasher, cluster, is_zero, read_chunk, read_data},
 };
 use crate::{
-    convert::{ConvertError, ConvertProgress},
+    convert::{ImageConvertError, ImageConvertProgress},
     header::ImageRefusal,
     qcow2::CLUSTER,
-    writeback::Writeback,
+    writeback_limit::WritebackLimiter,
 };
 
 /// Maximum number of bytes zeroed in one operation.
@@ -23,19 +23,19 @@ const ZEROS_MAX: u64 = 1 << 30;
 /// most `data_max` bytes are newly allocated.
 ///
 /// # Errors
-/// See [`ConvertError`].
+/// See [`ImageConvertError`].
 pub async fn apply<D: Disk + ?Sized>(
     changes: &IncrementalImage,
     volume: &mut D,
     data_max: u64,
-    progress: &watch::Sender<ConvertProgress>,
-) -> Result<(), ConvertError> {
+    progress: &watch::Sender<ImageConvertProgress>,
+) -> Result<(), ImageConvertError> {
     let volume_size = volume.size();
     if changes.size() > volume_size {
-        return Err(ConvertError::TooSmall { volume: volume_size, image: changes.size() });
+        return Err(ImageConvertError::TooSmall { volume: volume_size, image: changes.size() });
     }
     let (mut left, mut zeros) = (data_max, (0, 0));
-    let mut writeback = Writeback::default();
+    let mut writeback = WritebackLimiter::default();
     let mut clusters = changes.clusters();
     while let Some((offset, content)) = clusters.next().await? {
         let bytes = CLUSTER.min(volume_size - offset);
@@ -48,7 +48,7 @@ pub async fn apply<D: Disk + ?Sized>(
             continue;
         };
         if read_data(volume, offset, bytes).await?.is_none() {
-            left = left.checked_sub(bytes).ok_or(ConvertError::TooMuchData { max: data_max })?;
+            left = left.checked_sub(bytes).ok_or(ImageConvertError::TooMuchData { max: data_max })?;
         }
         let durable = writeback.needs_sync(&content);
         perform(volume, DiskOp::Write { offset, data: content, durable }).await?;
@@ -63,7 +63,7 @@ pub async fn apply<D: Disk + ?Sized>(
 }
 
 /// Makes a range read as zeros.
-async fn zero_range<D: Disk + ?Sized>(volume: &mut D, (offset, bytes): (u64, u64)) -> Result<(), ConvertError> {
+async fn zero_range<D: Disk + ?Sized>(volume: &mut D, (offset, bytes): (u64, u64)) -> Result<(), ImageConvertError> {
     if bytes > 0 {
         let zeros = DiskOp::WriteZeroes { offset, bytes, may_punch: true, fast_only: false, durable: false };
         perform(volume, zeros).await?;
@@ -82,8 +82,8 @@ fn truncate(content: Bytes, bytes: u64) -> Bytes {
 pub async fn verify_restore<D: Disk + ?Sized>(
     volume: &mut D,
     all: &[IncrementalImage],
-    progress: &watch::Sender<ConvertProgress>,
-) -> Result<(), ConvertError> {
+    progress: &watch::Sender<ImageConvertProgress>,
+) -> Result<(), ImageConvertError> {
     let (Some(first), Some(last)) = (all.first(), all.last()) else { return Ok(()) };
     progress.send_modify(|now| (now.comparing, now.read_bytes) = (true, 0));
     if digest(volume, progress).await? == *last.after() {
@@ -95,8 +95,8 @@ pub async fn verify_restore<D: Disk + ?Sized>(
 
 async fn digest<D: Disk + ?Sized>(
     disk: &mut D,
-    progress: &watch::Sender<ConvertProgress>,
-) -> Result<Digest, ConvertError> {
+    progress: &watch::Sender<ImageConvertProgress>,
+) -> Result<Digest, ImageConvertError> {
     let size = disk.size();
     let (mut digester, mut at) = (DiskHasher::new(), 0);
     while at < size {
@@ -109,8 +109,9 @@ async fn digest<D: Disk + ?Sized>(
                 }
                 digester
             });
-            digester =
-                added.await.map_err(|error| ConvertError::Io { what: "computing the digest", source: error.into() })?;
+            digester = added
+                .await
+                .map_err(|error| ImageConvertError::Io { what: "computing the digest", source: error.into() })?;
         }
         at += CHUNK;
         progress.send_modify(|now| now.read_bytes = at.min(size));

@@ -14,12 +14,12 @@ const DIGEST_BYTES: usize = 32;
 /// Maximum length of a backing file's name in qcow2.
 const NAME_BYTES_MAX: usize = 1023;
 
-/// Digest of a disk's content, see [`super::scan::DiskHasher`].
+/// Digest of a disk's content, see [`super::disk_digest::DiskHasher`].
 pub(super) type Digest = [u8; DIGEST_BYTES];
 
 /// Identifies the base and the result of an incremental image.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct IncrementalHeader {
+pub(super) struct IncrementalImageHeader {
     /// Size of the disk, in bytes.
     pub(super) size: u64,
     /// Name of the base.
@@ -58,7 +58,7 @@ fn extension(head: &[u8]) -> Option<&[u8]> {
     }
 }
 
-impl IncrementalHeader {
+impl IncrementalImageHeader {
     /// The first cluster of the file. `refcounts`: offset of the table of reference counts, and its length in clusters.
     pub(super) fn encode(&self, refcounts: (u64, u32)) -> Vec<u8> {
         let mut extensions = Vec::new();
@@ -103,8 +103,8 @@ impl IncrementalHeader {
 mod tests {
     use super::*;
 
-    fn label() -> IncrementalHeader {
-        IncrementalHeader {
+    fn label() -> IncrementalImageHeader {
+        IncrementalImageHeader {
             size: 10 << 20,
             since: "data@mon".to_owned(),
             before: [1; 32],
@@ -117,9 +117,9 @@ mod tests {
     fn header_survives_a_round_trip() {
         let head = label().encode((CLUSTER, 1));
         assert_eq!(head.len() as u64, CLUSTER);
-        assert_eq!(IncrementalHeader::read(&head, 4 * CLUSTER), Ok(label()));
+        assert_eq!(IncrementalImageHeader::read(&head, 4 * CLUSTER), Ok(label()));
         assert_eq!(
-            IncrementalHeader::read(&head, 3 * CLUSTER),
+            IncrementalImageHeader::read(&head, 3 * CLUSTER),
             Err(ImageRefusal::Truncated { bytes: 3 * CLUSTER }),
             "it is cut off"
         );
@@ -129,14 +129,14 @@ mod tests {
     #[test]
     fn foreign_images_are_rejected() {
         assert_eq!(
-            IncrementalHeader::read(&crate::empty_qcow2::qcow2(10 << 20), 4 * CLUSTER),
+            IncrementalImageHeader::read(&crate::empty_qcow2::qcow2(10 << 20), 4 * CLUSTER),
             Err(ImageRefusal::NotIncremental)
         );
-        assert_eq!(IncrementalHeader::read(b"", 0), Err(ImageRefusal::NotIncremental));
+        assert_eq!(IncrementalImageHeader::read(b"", 0), Err(ImageRefusal::NotIncremental));
         let changed = |at: usize, to: u8| {
             let mut head = label().encode((CLUSTER, 1));
             head[at] = to;
-            IncrementalHeader::read(&head, 4 * CLUSTER)
+            IncrementalImageHeader::read(&head, 4 * CLUSTER)
         };
         assert_eq!(changed(23, 17), Err(ImageRefusal::Rewritten), "larger clusters");
         assert_eq!(changed(79, 4), Err(ImageRefusal::Rewritten), "data in another file");
@@ -150,8 +150,8 @@ mod tests {
             for byte in [0, 1, 0x7f, 0xff] {
                 let mut head = head.clone();
                 head[at] = byte;
-                let _ = IncrementalHeader::read(&head, 4 * CLUSTER);
-                let _ = IncrementalHeader::read(&head[..at], 4 * CLUSTER);
+                let _ = IncrementalImageHeader::read(&head, 4 * CLUSTER);
+                let _ = IncrementalImageHeader::read(&head[..at], 4 * CLUSTER);
             }
         }
     }

@@ -10,9 +10,9 @@
 //! The header is written last. A truncated file lacks its L1 table, and is rejected when opened.
 
 mod apply;
+mod disk_digest;
 mod metadata;
 mod read;
-mod scan;
 mod write;
 
 pub use apply::{apply, verify_restore};

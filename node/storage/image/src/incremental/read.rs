@@ -5,39 +5,39 @@ use std::path::Path;
 use bytes::Bytes;
 
 use super::{
-    metadata::{Digest, IncrementalHeader},
-    scan::read_data,
+    disk_digest::read_data,
+    metadata::{Digest, IncrementalImageHeader},
 };
 use crate::{
-    convert::ConvertError,
-    file::FileDisk,
+    convert::ImageConvertError,
+    file_backed_disk::FileDisk,
     file_slice::{FileSlice, ImageReadError},
     header::{HEAD_BYTES, ImageRefusal, be64},
+    import_source::{ImportSourceError, ImportSourceFile},
     qcow2::{CLUSTER, COMPRESSED, L2_ENTRIES, OFFSET, ZERO, l1_entries},
-    source::{SourceError, SourceFile},
 };
 
 /// An incremental backup image.
 #[derive(Debug, Clone)]
 pub struct IncrementalImage {
     image: FileSlice,
-    header: IncrementalHeader,
-    opened: Option<SourceFile>,
+    header: IncrementalImageHeader,
+    opened: Option<ImportSourceFile>,
 }
 
 impl IncrementalImage {
     /// Opens a file that [`super::export_changes`] wrote. Blocks.
     ///
     /// # Errors
-    /// See [`SourceError`].
-    pub fn open(path: &Path) -> Result<Self, SourceError> {
-        let opened = SourceFile::open(path)?;
+    /// See [`ImportSourceError`].
+    pub fn open(path: &Path) -> Result<Self, ImportSourceError> {
+        let opened = ImportSourceFile::open(path)?;
         let found = Self::from_slice(opened.full_slice()).map_err(|error| opened.source_error(error))?;
         Ok(Self { opened: Some(opened), ..found })
     }
 
     pub(crate) fn from_slice(image: FileSlice) -> Result<Self, ImageReadError> {
-        let header = IncrementalHeader::read(&image.head(HEAD_BYTES)?, image.bytes)?;
+        let header = IncrementalImageHeader::read(&image.head(HEAD_BYTES)?, image.bytes)?;
         Ok(Self { image, header, opened: None })
     }
 
@@ -70,20 +70,20 @@ impl IncrementalImage {
     }
 
     /// An error about this file.
-    pub(super) fn refuse(&self, refused: ImageRefusal) -> ConvertError {
+    pub(super) fn refuse(&self, refused: ImageRefusal) -> ImageConvertError {
         match &self.opened {
             Some(opened) => opened.source_error(refused.into()).into(),
-            None => ConvertError::Mismatch,
+            None => ImageConvertError::Mismatch,
         }
     }
 
     /// Checks that nobody has written to it since it was opened.
-    pub(super) fn check_unchanged(&self) -> Result<(), SourceError> {
-        self.opened.as_ref().map_or(Ok(()), SourceFile::check_unchanged)
+    pub(super) fn check_unchanged(&self) -> Result<(), ImportSourceError> {
+        self.opened.as_ref().map_or(Ok(()), ImportSourceFile::check_unchanged)
     }
 
-    pub(super) fn clusters(&self) -> ClusterReader<'_> {
-        ClusterReader {
+    pub(super) fn clusters(&self) -> Qcow2ClusterReader<'_> {
+        Qcow2ClusterReader {
             changes: self,
             disk: FileDisk::new(self.image.clone()),
             l1_index: 0,
@@ -94,7 +94,7 @@ impl IncrementalImage {
 }
 
 /// Iterates over the clusters of an incremental image.
-pub(super) struct ClusterReader<'a> {
+pub(super) struct Qcow2ClusterReader<'a> {
     changes: &'a IncrementalImage,
     disk: FileDisk,
     /// Index into the L1 table.
@@ -104,9 +104,9 @@ pub(super) struct ClusterReader<'a> {
     l2_table: Option<Vec<u8>>,
 }
 
-impl ClusterReader<'_> {
+impl Qcow2ClusterReader<'_> {
     /// The next one: its offset on the disk, and its content, unless that is zeros.
-    pub(super) async fn next(&mut self) -> Result<Option<(u64, Option<Bytes>)>, ConvertError> {
+    pub(super) async fn next(&mut self) -> Result<Option<(u64, Option<Bytes>)>, ImageConvertError> {
         let size = self.changes.header.size;
         loop {
             let Some(l2_table) = &self.l2_table else {
@@ -140,7 +140,7 @@ impl ClusterReader<'_> {
         }
     }
 
-    async fn cluster(&mut self, offset: u64) -> Result<Vec<u8>, ConvertError> {
+    async fn cluster(&mut self, offset: u64) -> Result<Vec<u8>, ImageConvertError> {
         let bytes = self.changes.image.bytes;
         if offset.checked_add(CLUSTER).is_none_or(|end| end > bytes) {
             return Err(self.changes.refuse(ImageRefusal::Truncated { bytes }));

@@ -7,17 +7,17 @@ use pollux_disk::{Disk, DiskOp, perform};
 use tokio::sync::watch;
 
 use super::{
-    metadata::IncrementalHeader,
+    disk_digest::{CHUNK, DiskHasher, cluster, is_zero, read_chunk, read_data},
+    metadata::IncrementalImageHeader,
     read::IncrementalImage,
-    scan::{CHUNK, DiskHasher, cluster, is_zero, read_chunk, read_data},
 };
 use crate::{
-    convert::{ConvertError, ConvertProgress, ConvertReport},
+    convert::{ImageConvertError, ImageConvertProgress, ImageConvertReport},
     empty_qcow2,
-    file::FileDisk,
+    file_backed_disk::FileDisk,
     file_slice::FileSlice,
     qcow2::{CLUSTER, L2_ENTRIES, ZERO, l1_entries},
-    writeback::Writeback,
+    writeback_limit::WritebackLimiter,
 };
 
 /// Bit of an entry whose cluster is used once.
@@ -32,15 +32,15 @@ type SizedDisk<'a, D> = (&'a mut D, u64);
 /// compares it. `since` names the earlier state.
 ///
 /// # Errors
-/// See [`ConvertError`].
+/// See [`ImageConvertError`].
 pub async fn export_changes<D: Disk + ?Sized>(
     (now, size): SizedDisk<'_, D>,
     (before, size_before): SizedDisk<'_, D>,
     since: &str,
     file: Arc<File>,
-    progress: &watch::Sender<ConvertProgress>,
-) -> Result<ConvertReport, ConvertError> {
-    let mut writer = IncrementalWriter::new(Arc::clone(&file), size);
+    progress: &watch::Sender<ImageConvertProgress>,
+) -> Result<ImageConvertReport, ImageConvertError> {
+    let mut writer = IncrementalImageWriter::new(Arc::clone(&file), size);
     let mut digests = (DiskHasher::new(), DiskHasher::new());
     let mut at = 0;
     while at < size.max(size_before) {
@@ -52,7 +52,7 @@ pub async fn export_changes<D: Disk + ?Sized>(
                 (digests, differing)
             });
             let (back, differing) =
-                task.await.map_err(|error| ConvertError::Io { what: "comparing", source: error.into() })?;
+                task.await.map_err(|error| ImageConvertError::Io { what: "comparing", source: error.into() })?;
             digests = back;
             for (offset, content) in differing.into_iter().filter(|(offset, _)| *offset < size) {
                 progress.send_modify(|now| now.written_bytes += content.as_ref().map_or(0, |data| data.len() as u64));
@@ -63,13 +63,14 @@ pub async fn export_changes<D: Disk + ?Sized>(
         progress.send_modify(|now| now.read_bytes = at.min(size));
     }
     let (after, before) = (digests.0.finish(), digests.1.finish());
-    writer.finish(IncrementalHeader { size, since: since.to_owned(), before, after, l1_offset: 0 }).await?;
+    writer.finish(IncrementalImageHeader { size, since: since.to_owned(), before, after, l1_offset: 0 }).await?;
     let written_bytes = progress.borrow().written_bytes;
 
     progress.send_modify(|now| (now.comparing, now.read_bytes) = (true, 0));
-    let bytes = file.metadata().map_err(|source| ConvertError::Io { what: "querying the file size", source })?.len();
+    let bytes =
+        file.metadata().map_err(|source| ImageConvertError::Io { what: "querying the file size", source })?.len();
     let written =
-        IncrementalImage::from_slice(FileSlice { file, start: 0, bytes }).map_err(|_| ConvertError::Mismatch)?;
+        IncrementalImage::from_slice(FileSlice { file, start: 0, bytes }).map_err(|_| ImageConvertError::Mismatch)?;
     let mut clusters = written.clusters();
     while let Some((offset, content)) = clusters.next().await? {
         let bytes = CLUSTER.min(size - offset);
@@ -79,11 +80,11 @@ pub async fn export_changes<D: Disk + ?Sized>(
             (written, None) => written.is_none(),
         };
         if !equal {
-            return Err(ConvertError::Mismatch);
+            return Err(ImageConvertError::Mismatch);
         }
         progress.send_modify(|now| now.read_bytes = offset + bytes);
     }
-    Ok(ConvertReport { size, written_bytes })
+    Ok(ImageConvertReport { size, written_bytes })
 }
 
 /// A cluster that differs: its offset, and its content unless that is zeros.
@@ -109,9 +110,9 @@ fn diff_chunk(
     found
 }
 
-struct IncrementalWriter {
+struct IncrementalImageWriter {
     disk: FileDisk,
-    writeback: Writeback,
+    writeback: WritebackLimiter,
     /// Offset of the next cluster in the file.
     next: u64,
     l1_table: Vec<u64>,
@@ -119,15 +120,15 @@ struct IncrementalWriter {
     l2_table: Option<(u64, Vec<u64>)>,
 }
 
-impl IncrementalWriter {
+impl IncrementalImageWriter {
     fn new(file: Arc<File>, size: u64) -> Self {
         let disk = FileDisk::new(FileSlice { file, start: 0, bytes: empty_qcow2::bytes_max(size) });
         let entries = usize::try_from(l1_entries(size)).unwrap_or_default();
-        Self { disk, writeback: Writeback::default(), next: CLUSTER, l1_table: vec![0; entries], l2_table: None }
+        Self { disk, writeback: WritebackLimiter::default(), next: CLUSTER, l1_table: vec![0; entries], l2_table: None }
     }
 
     /// Adds a cluster; `offset` only grows.
-    async fn add(&mut self, offset: u64, content: Option<Bytes>) -> Result<(), ConvertError> {
+    async fn add(&mut self, offset: u64, content: Option<Bytes>) -> Result<(), ImageConvertError> {
         let cluster = offset / CLUSTER;
         let (table, entry) = (cluster / L2_ENTRIES, usize::try_from(cluster % L2_ENTRIES).unwrap_or_default());
         if self.l2_table.as_ref().is_some_and(|(open, _)| *open != table) {
@@ -144,7 +145,7 @@ impl IncrementalWriter {
     }
 
     /// Writes the current L2 table.
-    async fn flush_l2(&mut self) -> Result<(), ConvertError> {
+    async fn flush_l2(&mut self) -> Result<(), ImageConvertError> {
         if let Some((table, entries)) = self.l2_table.take() {
             let position = self.append(encode_table(&entries)).await?;
             self.l1_table[usize::try_from(table).unwrap_or_default()] = COPIED | position;
@@ -152,7 +153,7 @@ impl IncrementalWriter {
         Ok(())
     }
 
-    async fn append(&mut self, data: Bytes) -> Result<u64, ConvertError> {
+    async fn append(&mut self, data: Bytes) -> Result<u64, ImageConvertError> {
         let offset = self.next;
         self.next += (data.len() as u64).next_multiple_of(CLUSTER);
         let durable = self.writeback.needs_sync(&data);
@@ -161,7 +162,7 @@ impl IncrementalWriter {
     }
 
     /// Writes all tables, and the header last.
-    async fn finish(mut self, header: IncrementalHeader) -> Result<(), ConvertError> {
+    async fn finish(mut self, header: IncrementalImageHeader) -> Result<(), ImageConvertError> {
         self.flush_l2().await?;
         let l1_clusters = (self.l1_table.len() as u64 * 8).div_ceil(CLUSTER);
         let (blocks, tables) = refcount_clusters(self.next / CLUSTER + l1_clusters);
@@ -176,7 +177,8 @@ impl IncrementalWriter {
         let table = self.append(encode_table(&offsets)).await?;
         let l1_offset = self.append(pad_to_cluster(encode_table(&self.l1_table).into())).await?;
         perform(&mut self.disk, DiskOp::Flush).await?;
-        let head = IncrementalHeader { l1_offset, ..header }.encode((table, u32::try_from(tables).unwrap_or(u32::MAX)));
+        let head =
+            IncrementalImageHeader { l1_offset, ..header }.encode((table, u32::try_from(tables).unwrap_or(u32::MAX)));
         perform(&mut self.disk, DiskOp::Write { offset: 0, data: head.into(), durable: true }).await?;
         Ok(())
     }

@@ -28,7 +28,7 @@ const DIRECTORY_BYTES_MAX: u64 = 32 << 20;
 /// Follows the tables of an image, and gives up at `stop`. Blocks.
 pub(crate) fn check(image: &FileSlice, header: ImageHeader, stop: &CancellationToken) -> Result<(), ImageReadError> {
     let bytes = image.bytes;
-    let mut tables = TableReader { image, bytes, format: header.format, budget: bytes, stop };
+    let mut tables = ImageTableReader { image, bytes, format: header.format, budget: bytes, stop };
     let end = match header.format {
         // A raw disk may have any length.
         DiskImageFormat::Raw => return Ok(()),
@@ -39,7 +39,7 @@ pub(crate) fn check(image: &FileSlice, header: ImageHeader, stop: &CancellationT
 }
 
 /// Reads an image's tables in place.
-struct TableReader<'a> {
+struct ImageTableReader<'a> {
     image: &'a FileSlice,
     bytes: u64,
     format: DiskImageFormat,
@@ -48,7 +48,7 @@ struct TableReader<'a> {
     stop: &'a CancellationToken,
 }
 
-impl TableReader<'_> {
+impl ImageTableReader<'_> {
     /// The `bytes` bytes at `offset`.
     fn read(&mut self, offset: u64, bytes: u64) -> Result<Vec<u8>, ImageReadError> {
         if offset.checked_add(bytes).is_none_or(|end| end > self.bytes) {

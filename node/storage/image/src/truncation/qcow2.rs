@@ -2,7 +2,7 @@
 //!
 //! docs/interop/qcow2.txt of QEMU, "Cluster mapping".
 
-use super::{ImageReadError, TableReader, compressed::CompressionMethod};
+use super::{ImageReadError, ImageTableReader, compressed::CompressionMethod};
 use crate::{
     header::{SUBCLUSTERS, be32, be64, qcow2_features},
     qcow2::{COMPRESSED, OFFSET, ZERO},
@@ -18,13 +18,13 @@ const COMPRESSION_TYPE_AT: u64 = 104;
 const SECTOR: u64 = 512;
 
 /// The minimum file length that holds the entire disk of `size` bytes.
-pub(super) fn required_len(tables: &mut TableReader<'_>, size: u64) -> Result<u64, ImageReadError> {
+pub(super) fn required_len(tables: &mut ImageTableReader<'_>, size: u64) -> Result<u64, ImageReadError> {
     let head = tables.read(0, HEADER_BYTES)?;
     let features = qcow2_features(&head).unwrap_or_default();
     let method = if features & COMPRESSION_TYPE == 0 { vec![0] } else { tables.read(COMPRESSION_TYPE_AT, 1)? };
     let method = if method == [0] { CompressionMethod::Deflate } else { CompressionMethod::Zstandard };
-    let clusters =
-        ClusterLayout::from_header(&head, method).ok_or_else(|| tables.malformed("its cluster size is invalid"))?;
+    let clusters = Qcow2ClusterLayout::from_header(&head, method)
+        .ok_or_else(|| tables.malformed("its cluster size is invalid"))?;
     let (has, offset) = be32(&head, 36).zip(be64(&head, 40)).ok_or_else(|| tables.truncated())?;
     let covered = clusters.bytes * (clusters.bytes / clusters.entry_bytes);
     let needed = size.div_ceil(covered);
@@ -45,7 +45,7 @@ pub(super) fn required_len(tables: &mut TableReader<'_>, size: u64) -> Result<u6
 }
 
 /// The cluster geometry of an image.
-struct ClusterLayout {
+struct Qcow2ClusterLayout {
     bits: u32,
     bytes: u64,
     /// Length of an L2 entry; an extended one of 16 bytes describes 32 subclusters.
@@ -53,7 +53,7 @@ struct ClusterLayout {
     method: CompressionMethod,
 }
 
-impl ClusterLayout {
+impl Qcow2ClusterLayout {
     fn from_header(head: &[u8], method: CompressionMethod) -> Option<Self> {
         let bits = be32(head, 20).filter(|bits| (9..=21).contains(bits))?;
         let entry_bytes = if qcow2_features(head)? & SUBCLUSTERS == 0 { 8 } else { 16 };
@@ -61,7 +61,7 @@ impl ClusterLayout {
     }
 
     /// The end of the last data that the L2 table at `offset` references for `size` bytes of the disk.
-    fn required_len(&self, tables: &mut TableReader<'_>, offset: u64, size: u64) -> Result<u64, ImageReadError> {
+    fn required_len(&self, tables: &mut ImageTableReader<'_>, offset: u64, size: u64) -> Result<u64, ImageReadError> {
         let l2_table = tables.read(offset, size.div_ceil(self.bytes) * self.entry_bytes)?;
         let (mut left, mut end) = (size, 0);
         for entry in l2_table.chunks_exact(if self.entry_bytes == 8 { 8 } else { 16 }) {
@@ -79,7 +79,7 @@ impl ClusterLayout {
 
     /// The end of a compressed cluster. If the file ends within its last sector and the cluster is complete, the end of
     /// the file.
-    fn compressed_end(&self, tables: &TableReader<'_>, entry: u64) -> Result<u64, ImageReadError> {
+    fn compressed_end(&self, tables: &ImageTableReader<'_>, entry: u64) -> Result<u64, ImageReadError> {
         // Larger clusters use more bits for the length, and fewer for the offset.
         let offset_bits = 70 - self.bits;
         let (offset, more) = (entry & ((1 << offset_bits) - 1), (entry & (COMPRESSED - 1)) >> offset_bits);

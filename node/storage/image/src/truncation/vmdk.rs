@@ -3,7 +3,7 @@
 //!
 //! VMware's "Virtual Disk Format 5.0", "Hosted Sparse Extent" and "Stream-Optimized Compressed Sparse Extents".
 
-use super::{ImageReadError, TableReader};
+use super::{ImageReadError, ImageTableReader};
 use crate::header::{SECTOR, le32, le64};
 
 /// Bytes of the header that are read here.
@@ -20,7 +20,7 @@ const FIRST_GRAIN: u32 = 2;
 const MARKER_BYTES: u64 = 12;
 
 /// The minimum file length that holds the entire disk of `size` bytes.
-pub(super) fn required_len(tables: &mut TableReader<'_>, size: u64) -> Result<u64, ImageReadError> {
+pub(super) fn required_len(tables: &mut ImageTableReader<'_>, size: u64) -> Result<u64, ImageReadError> {
     let mut head = tables.read(0, HEADER_BYTES)?;
     if le64(&head, 56) == Some(AT_END) {
         let footer = tables.bytes.checked_sub(FOOTER_BYTES).ok_or_else(|| tables.truncated())?;
@@ -36,7 +36,7 @@ pub(super) fn required_len(tables: &mut TableReader<'_>, size: u64) -> Result<u6
     let (grain, covered) = grain.zip(covered).ok_or_else(|| tables.malformed("its grain size is invalid"))?;
 
     let directory = tables.directory(directory.saturating_mul(SECTOR), size.div_ceil(covered), 4)?;
-    let (mut at, mut last) = (0, Grain::default());
+    let (mut at, mut last) = (0, VmdkGrain::default());
     for table in directory.chunks_exact(4) {
         let table = u64::from(le32(table, 0).unwrap_or_default()) * SECTOR;
         if table != 0 {
@@ -53,20 +53,25 @@ pub(super) fn required_len(tables: &mut TableReader<'_>, size: u64) -> Result<u6
 
 /// A grain, ordered by its offset in the file.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-struct Grain {
+struct VmdkGrain {
     offset: u64,
     /// Bytes of it that belong to the disk.
     bytes: u64,
 }
 
 /// The last grain in the file that the table at `offset` names for `size` bytes of the disk.
-fn last_grain(tables: &mut TableReader<'_>, offset: u64, grain: u64, size: u64) -> Result<Grain, ImageReadError> {
+fn last_grain(
+    tables: &mut ImageTableReader<'_>,
+    offset: u64,
+    grain: u64,
+    size: u64,
+) -> Result<VmdkGrain, ImageReadError> {
     let table = tables.read(offset, size.div_ceil(grain) * 4)?;
-    let (mut left, mut last) = (size, Grain::default());
+    let (mut left, mut last) = (size, VmdkGrain::default());
     for entry in table.chunks_exact(4) {
         let sector = le32(entry, 0).unwrap_or_default();
         if sector >= FIRST_GRAIN {
-            last = last.max(Grain { offset: u64::from(sector) * SECTOR, bytes: left.min(grain) });
+            last = last.max(VmdkGrain { offset: u64::from(sector) * SECTOR, bytes: left.min(grain) });
         }
         left = left.saturating_sub(grain);
     }

@@ -13,13 +13,13 @@ use core::ops::Range;
 
 use pollux_wire::id::ReplicaId;
 
-use super::{Mirror, OpPurpose, PendingOp};
+use super::{Mirror, PendingReplicaOp, ReplicaOpPurpose};
 use crate::{
     Millis,
     bitmap::{DIRTY_CHUNK_BYTES, ExtentSet},
-    event::{CompareError, MirrorEffect},
+    inputs_and_effects::{MirrorEffect, ReplicaCompareError},
     range_locks::overlap,
-    request::{Digest, HashAlgorithm, OpTag, ReplicaOp},
+    request::{Digest, HashAlgorithm, ReplicaOp, ReplicaOpTag},
 };
 
 /// Time without progress after which writes to a busy chunk are blocked, in milliseconds.
@@ -36,7 +36,7 @@ const WRITE_BLOCK_ATTEMPTS: u32 = 8;
 
 /// A comparison in progress.
 #[derive(Debug)]
-pub(super) struct CompareState {
+pub(super) struct ReplicaCompareState {
     /// The remaining range.
     remaining: Range<u64>,
     authority: ReplicaId,
@@ -47,17 +47,17 @@ pub(super) struct CompareState {
     piece_bytes: u64,
     /// True if its first chunk can only be compared by blocking writes.
     must_block: bool,
-    blocked: Option<BlockedRange>,
+    blocked: Option<WriteBlockedRange>,
     /// Maximum time for which changes are held back once the digests are requested, and the number of failed attempts.
     block_ms: Millis,
     block_attempts: u32,
     /// The pieces with which `rest` begins, as far as their digests were requested.
-    rounds: VecDeque<DigestRound>,
+    rounds: VecDeque<ReplicaDigestRound>,
 }
 
 /// The range in which changes are held back.
 #[derive(Debug, Clone)]
-struct BlockedRange {
+struct WriteBlockedRange {
     piece: Range<u64>,
     since: Millis,
     /// The time at which earlier requests there had ended and the digests were requested.
@@ -66,10 +66,10 @@ struct BlockedRange {
 
 /// A piece, and the answers for it.
 #[derive(Debug)]
-struct DigestRound {
+struct ReplicaDigestRound {
     range: Range<u64>,
     /// Once this is empty, the piece may be written again.
-    pending: BTreeSet<OpTag>,
+    pending: BTreeSet<ReplicaOpTag>,
     digests: BTreeMap<ReplicaId, Digest>,
 }
 
@@ -81,7 +81,7 @@ impl Mirror {
         let end = range.end.min(self.size).next_multiple_of(DIRTY_CHUNK_BYTES).min(self.size);
         let remaining = range.start - range.start % DIRTY_CHUNK_BYTES..end;
         if !remaining.is_empty() {
-            self.comparison = Some(CompareState {
+            self.comparison = Some(ReplicaCompareState {
                 remaining,
                 authority,
                 repair,
@@ -126,7 +126,7 @@ impl Mirror {
     pub(super) fn yield_to_guest(&mut self, range: &Range<u64>, fx: &mut Vec<MirrorEffect>) -> bool {
         let now = self.now;
         let Some(comparison) = &mut self.comparison else { return false };
-        if let Some(BlockedRange { piece, since, requested_at }) = comparison.blocked.clone() {
+        if let Some(WriteBlockedRange { piece, since, requested_at }) = comparison.blocked.clone() {
             let late = |since: Millis, ms| now.saturating_sub(since) >= ms;
             let too_long = late(since, WRITE_BLOCK_MS_MAX)
                 || requested_at.is_some_and(|requested_at| late(requested_at, comparison.block_ms));
@@ -143,14 +143,14 @@ impl Mirror {
             self.abandon_rounds(0);
             if exhausted {
                 let reason = match requested_at {
-                    Some(_) => CompareError::DigestTimeout,
-                    None => CompareError::GuestBusy,
+                    Some(_) => ReplicaCompareError::DigestTimeout,
+                    None => ReplicaCompareError::GuestBusy,
                 };
                 self.finish_piece(piece, Err(reason), None, fx);
             }
             return true;
         }
-        let conflicts = |round: &DigestRound| !round.pending.is_empty() && overlap(&round.range, range);
+        let conflicts = |round: &ReplicaDigestRound| !round.pending.is_empty() && overlap(&round.range, range);
         let Some(first) = comparison.rounds.iter().position(conflicts) else { return false };
         if first == 0 {
             let bytes = comparison.rounds[0].range.end - comparison.rounds[0].range.start;
@@ -169,7 +169,7 @@ impl Mirror {
             self.ranges.unlock(&round.range, false);
             for tag in &round.pending {
                 if let Some(asked) = self.pending.get_mut(tag) {
-                    asked.purpose = OpPurpose::Detached;
+                    asked.purpose = ReplicaOpPurpose::Detached;
                 }
             }
         }
@@ -218,7 +218,7 @@ impl Mirror {
         // time.
         let may = comparison.blocked.is_none() && self.now.saturating_sub(comparison.since) >= comparison.block_ms;
         if comparison.must_block && may {
-            comparison.blocked = Some(BlockedRange { piece: first.clone(), since: self.now, requested_at: None });
+            comparison.blocked = Some(WriteBlockedRange { piece: first.clone(), since: self.now, requested_at: None });
         }
         let (rest, bytes) = if comparison.must_block {
             (first, DIRTY_CHUNK_BYTES)
@@ -244,13 +244,13 @@ impl Mirror {
     fn begin_round(&mut self, range: Range<u64>, fx: &mut Vec<MirrorEffect>) {
         self.charge(range.end - range.start);
         let (members, part) = (self.healthy_replicas(), ReplicaOp::Digest(self.hash));
-        let ask = |id| self.submit(id, OpPurpose::Digest, None, part.clone(), range.clone(), fx);
-        let pending: BTreeSet<OpTag> = members.into_iter().map(ask).collect();
+        let ask = |id| self.submit(id, ReplicaOpPurpose::Digest, None, part.clone(), range.clone(), fx);
+        let pending: BTreeSet<ReplicaOpTag> = members.into_iter().map(ask).collect();
         if !pending.is_empty() {
             self.ranges.lock(&range, false);
         }
         if let Some(comparison) = &mut self.comparison {
-            comparison.rounds.push_back(DigestRound { range, pending, digests: BTreeMap::new() });
+            comparison.rounds.push_back(ReplicaDigestRound { range, pending, digests: BTreeMap::new() });
             if let Some(blocked) = &mut comparison.blocked {
                 blocked.requested_at = Some(self.now);
             }
@@ -272,8 +272,8 @@ impl Mirror {
     }
 
     /// A replica has sent a digest.
-    pub(super) fn on_digest(&mut self, tag: OpTag, digest: Digest, fx: &mut Vec<MirrorEffect>) {
-        let Some(PendingOp { replica, purpose: OpPurpose::Digest | OpPurpose::Detached, .. }) =
+    pub(super) fn on_digest(&mut self, tag: ReplicaOpTag, digest: Digest, fx: &mut Vec<MirrorEffect>) {
+        let Some(PendingReplicaOp { replica, purpose: ReplicaOpPurpose::Digest | ReplicaOpPurpose::Detached, .. }) =
             self.pending.get(&tag).copied()
         else {
             return;
@@ -286,7 +286,7 @@ impl Mirror {
     pub(super) fn finish_digest(
         &mut self,
         replica: ReplicaId,
-        tag: OpTag,
+        tag: ReplicaOpTag,
         digest: Option<Digest>,
         fx: &mut Vec<MirrorEffect>,
     ) {
@@ -298,20 +298,24 @@ impl Mirror {
             self.freed = true;
             self.ranges.unlock(&round.range, false);
         }
-        let is_done = |round: &mut DigestRound| round.pending.is_empty();
+        let is_done = |round: &mut ReplicaDigestRound| round.pending.is_empty();
         while let Some(round) = self.comparison.as_mut().and_then(|comparison| comparison.rounds.pop_front_if(is_done))
         {
             self.evaluate_round(round, fx);
         }
     }
 
-    fn evaluate_round(&mut self, DigestRound { range, mut digests, .. }: DigestRound, fx: &mut Vec<MirrorEffect>) {
+    fn evaluate_round(
+        &mut self,
+        ReplicaDigestRound { range, mut digests, .. }: ReplicaDigestRound,
+        fx: &mut Vec<MirrorEffect>,
+    ) {
         // Ignore replicas that have left meanwhile.
         digests.retain(|id, _| self.is_healthy(*id));
         let Some((authority, repair)) = self.comparison.as_ref().map(|it| (it.authority, it.repair)) else { return };
         let reference = digests.get(&authority).or(digests.values().next()).copied();
         let Some(reference) = reference else {
-            return self.finish_piece(range, Err(CompareError::NoDigest), None, fx);
+            return self.finish_piece(range, Err(ReplicaCompareError::NoDigest), None, fx);
         };
         let differs = digests.iter().filter(|(_, digest)| **digest != reference).map(|(id, _)| *id);
         let differs: BTreeSet<ReplicaId> = differs.collect();
@@ -336,7 +340,7 @@ impl Mirror {
     fn finish_piece(
         &mut self,
         range: Range<u64>,
-        outcome: Result<BTreeSet<ReplicaId>, CompareError>,
+        outcome: Result<BTreeSet<ReplicaId>, ReplicaCompareError>,
         digest: Option<Digest>,
         fx: &mut Vec<MirrorEffect>,
     ) {
@@ -355,7 +359,7 @@ impl Mirror {
     }
 
     /// True if another member has answered and this one has not.
-    pub(super) fn is_digest_late(&self, tag: OpTag) -> bool {
+    pub(super) fn is_digest_late(&self, tag: ReplicaOpTag) -> bool {
         let mut rounds = self.comparison.iter().flat_map(|comparison| &comparison.rounds);
         rounds.any(|round| round.pending.contains(&tag) && !round.digests.is_empty())
     }

@@ -8,12 +8,12 @@ use core::ops::Range;
 
 use pollux_wire::id::ReplicaId;
 
-use super::{Mirror, OpPurpose, membership::SyncState};
+use super::{Mirror, ReplicaOpPurpose, in_sync_set::ReplicaSyncState};
 use crate::{
     bitmap::ExtentSet,
-    event::MirrorEffect,
+    inputs_and_effects::MirrorEffect,
     range_locks::overlap,
-    request::{OpTag, ReplicaOp},
+    request::{ReplicaOp, ReplicaOpTag},
 };
 
 /// Number of runs to examine before the search for one that can be copied is postponed to the next event.
@@ -24,16 +24,16 @@ const SCAN_RUNS_MAX: usize = 16;
 pub(super) struct ResyncCopy {
     pub(super) to: ReplicaId,
     range: Range<u64>,
-    step: CopyStep,
+    step: ResyncCopyStep,
     /// The target is gone; the range is unlocked once the members have replied to their bitmap updates.
     cancelled: bool,
 }
 
 #[derive(Debug)]
-enum CopyStep {
-    Reading(OpTag),
-    Writing(OpTag),
-    Recording(BTreeSet<OpTag>),
+enum ResyncCopyStep {
+    Reading(ReplicaOpTag),
+    Writing(ReplicaOpTag),
+    Recording(BTreeSet<ReplicaOpTag>),
 }
 
 impl ResyncCopy {
@@ -103,42 +103,52 @@ impl Mirror {
         self.ranges.lock(range, false);
         self.last_copy += 1;
         let number = self.last_copy;
-        let tag = self.submit(source, OpPurpose::Copy(number), None, ReplicaOp::Read, range.clone(), fx);
-        self.copies
-            .insert(number, ResyncCopy { to, range: range.clone(), step: CopyStep::Reading(tag), cancelled: false });
+        let tag = self.submit(source, ReplicaOpPurpose::Copy(number), None, ReplicaOp::Read, range.clone(), fx);
+        self.copies.insert(
+            number,
+            ResyncCopy { to, range: range.clone(), step: ResyncCopyStep::Reading(tag), cancelled: false },
+        );
         true
     }
 
     /// A step of a copy has ended.
-    pub(super) fn advance_copy(&mut self, number: u64, tag: OpTag, ok: bool, fx: &mut Vec<MirrorEffect>) {
+    pub(super) fn advance_copy(&mut self, number: u64, tag: ReplicaOpTag, ok: bool, fx: &mut Vec<MirrorEffect>) {
         let Some(copy) = self.copies.get_mut(&number) else { return };
         let (to, range) = (copy.to, copy.range.clone());
         let next = match &mut copy.step {
-            CopyStep::Reading(read) if *read == tag && ok => {
+            ResyncCopyStep::Reading(read) if *read == tag && ok => {
                 let read = *read;
-                CopyStep::Writing(self.submit(to, OpPurpose::Copy(number), None, ReplicaOp::Copy { read }, range, fx))
+                ResyncCopyStep::Writing(self.submit(
+                    to,
+                    ReplicaOpPurpose::Copy(number),
+                    None,
+                    ReplicaOp::Copy { read },
+                    range,
+                    fx,
+                ))
             }
-            CopyStep::Writing(written) if *written == tag && ok => {
+            ResyncCopyStep::Writing(written) if *written == tag && ok => {
                 let recorders = match self.peers.get(&to).map(|peer| &peer.state) {
                     // No bitmap tracks a member's missing data: its extents are active.
-                    Some(SyncState::Member) | None => Vec::new(),
+                    Some(ReplicaSyncState::Member) | None => Vec::new(),
                     Some(_) => self.healthy_replicas(),
                 };
-                let ask =
-                    |id| self.submit(id, OpPurpose::Copy(number), None, ReplicaOp::Resynced(to), range.clone(), fx);
-                CopyStep::Recording(recorders.into_iter().map(ask).collect())
+                let ask = |id| {
+                    self.submit(id, ReplicaOpPurpose::Copy(number), None, ReplicaOp::Resynced(to), range.clone(), fx)
+                };
+                ResyncCopyStep::Recording(recorders.into_iter().map(ask).collect())
             }
             // A member that could not record it fails, and leaves the set.
-            CopyStep::Recording(tags) => {
+            ResyncCopyStep::Recording(tags) => {
                 tags.remove(&tag);
-                CopyStep::Recording(core::mem::take(tags))
+                ResyncCopyStep::Recording(core::mem::take(tags))
             }
-            CopyStep::Reading(_) | CopyStep::Writing(_) => {
+            ResyncCopyStep::Reading(_) | ResyncCopyStep::Writing(_) => {
                 self.end_copy(number);
                 return;
             }
         };
-        let recorded = matches!(&next, CopyStep::Recording(tags) if tags.is_empty());
+        let recorded = matches!(&next, ResyncCopyStep::Recording(tags) if tags.is_empty());
         if let Some(copy) = self.copies.get_mut(&number) {
             copy.step = next;
         }
@@ -150,7 +160,7 @@ impl Mirror {
                 peer.copied.union(&ExtentSet::covering(&range));
                 peer.unflushed.union(&ExtentSet::covering(&range));
                 // Copies within the set must be on stable storage before the extent settles.
-                if peer.state != SyncState::Resyncing {
+                if peer.state != ReplicaSyncState::Resyncing {
                     self.hot_extents.mark_unflushed(&range);
                 }
             }
@@ -170,7 +180,7 @@ impl Mirror {
         let numbers: Vec<u64> = its.map(|(number, _)| *number).collect();
         for number in numbers {
             match self.copies.get_mut(&number) {
-                Some(copy) if matches!(&copy.step, CopyStep::Recording(tags) if !tags.is_empty()) => {
+                Some(copy) if matches!(&copy.step, ResyncCopyStep::Recording(tags) if !tags.is_empty()) => {
                     copy.cancelled = true
                 }
                 Some(_) | None => {
@@ -181,6 +191,6 @@ impl Mirror {
     }
 }
 
-fn accepts_copies(state: &SyncState) -> bool {
-    matches!(state, SyncState::Resyncing | SyncState::Member | SyncState::Joining(_))
+fn accepts_copies(state: &ReplicaSyncState) -> bool {
+    matches!(state, ReplicaSyncState::Resyncing | ReplicaSyncState::Member | ReplicaSyncState::Joining(_))
 }

@@ -7,13 +7,13 @@ use pollux_wire::id::{Generation, ReplicaId};
 
 use super::{
     Mirror,
-    io::FLUSH_INTERVAL_MS,
-    membership::{JoinStep, MirrorPeer, SyncState},
+    guest_io::FLUSH_INTERVAL_MS,
+    in_sync_set::{InSyncJoinStep, MirrorPeer, ReplicaSyncState},
 };
 use crate::{
-    event::{MirrorEffect, MirrorEvent},
+    handover_seal::MirrorHandoverSeal,
+    inputs_and_effects::{MirrorEffect, MirrorInput},
     request::ReplicaFailure,
-    seal::Seal,
 };
 
 impl Mirror {
@@ -31,7 +31,7 @@ impl Mirror {
         self.finishing = None;
         self.sealed = true;
         let (version, members, active) = (self.version, self.members.clone(), self.hot_extents.extents());
-        fx.push(MirrorEffect::Sealed(Seal { generation, version, members, active }));
+        fx.push(MirrorEffect::Sealed(MirrorHandoverSeal { generation, version, members, active }));
     }
 
     /// The reason why two members may differ, or come to differ.
@@ -47,14 +47,15 @@ impl Mirror {
         if self.in_flight.values().any(|open| open.is_pending_on(&needed)) {
             return Some("an abandoned write may still reach a replica");
         }
-        let in_transition =
-            |peer: &SyncState| matches!(peer, SyncState::Failing { .. } | SyncState::Joining(JoinStep::Proposed));
+        let in_transition = |peer: &ReplicaSyncState| {
+            matches!(peer, ReplicaSyncState::Failing { .. } | ReplicaSyncState::Joining(InSyncJoinStep::Proposed))
+        };
         let recording = !self.leave_records.is_empty() || !self.leave_record_retries.is_empty();
         if self.proposed.is_some() || recording || self.peers.values().any(|peer| in_transition(&peer.state)) {
             return Some("the in-sync set is changing");
         }
         let complete = |id: &ReplicaId| {
-            self.peers.get(id).is_some_and(|peer| peer.state == SyncState::Member && peer.missing.is_empty())
+            self.peers.get(id).is_some_and(|peer| peer.state == ReplicaSyncState::Member && peer.missing.is_empty())
         };
         (!self.members.iter().all(complete)).then_some("a replica in the in-sync set is missing data")
     }
@@ -62,18 +63,18 @@ impl Mirror {
     /// Stops writes and resync to replicas outside the set. The next mirror learns what they lack from the members'
     /// bitmaps.
     fn drop_non_members(&mut self, fx: &mut Vec<MirrorEffect>) {
-        let outside = |state: &SyncState| {
+        let outside = |state: &ReplicaSyncState| {
             matches!(
                 state,
-                SyncState::Recording { .. }
-                    | SyncState::Resyncing
-                    | SyncState::Joining(JoinStep::Draining(_) | JoinStep::Flushing(_))
+                ReplicaSyncState::Recording { .. }
+                    | ReplicaSyncState::Resyncing
+                    | ReplicaSyncState::Joining(InSyncJoinStep::Draining(_) | InSyncJoinStep::Flushing(_))
             )
         };
         let going = self.peers.iter().filter(|(_, peer)| outside(&peer.state)).map(|(id, _)| *id);
         for replica in going.collect::<Vec<_>>() {
             if let Some(peer) = self.peers.get_mut(&replica) {
-                peer.state = SyncState::Out;
+                peer.state = ReplicaSyncState::Out;
             }
             fx.push(MirrorEffect::Disconnect { replica });
             self.abort_ops(replica, &ReplicaFailure::Io("the guest is stopping on this node".to_string()), fx);
@@ -95,7 +96,7 @@ impl Mirror {
         self.stop_comparing();
         self.drop_non_members(fx);
         let joining =
-            |(id, peer): (&ReplicaId, &MirrorPeer)| matches!(peer.state, SyncState::Joining(_)).then_some(*id);
+            |(id, peer): (&ReplicaId, &MirrorPeer)| matches!(peer.state, ReplicaSyncState::Joining(_)).then_some(*id);
         for replica in self.peers.iter().filter_map(joining).collect::<Vec<_>>() {
             self.fail_replica(
                 replica,
@@ -107,33 +108,33 @@ impl Mirror {
     }
 
     /// The guest is elsewhere, or will be. Only decisions of the log and the guest's return matter.
-    pub(super) fn on_while_sealed(&mut self, event: MirrorEvent, fx: &mut Vec<MirrorEffect>) {
+    pub(super) fn on_while_sealed(&mut self, event: MirrorInput, fx: &mut Vec<MirrorEffect>) {
         match event {
-            MirrorEvent::Seal { generation } => self.seal(generation, fx),
-            MirrorEvent::Unseal => {
+            MirrorInput::Seal { generation } => self.seal(generation, fx),
+            MirrorInput::Unseal => {
                 self.sealed = false;
                 self.unseal(fx);
                 self.advance(fx);
             }
-            MirrorEvent::Request(request) => self.request(request, fx),
-            MirrorEvent::SetCommitted { version, members } => self.on_set_committed(version, members, fx),
+            MirrorInput::Request(request) => self.request(request, fx),
+            MirrorInput::SetCommitted { version, members } => self.on_set_committed(version, members, fx),
             // From sessions that have ended, or from another mirror.
-            MirrorEvent::Done { .. }
-            | MirrorEvent::Digest { .. }
-            | MirrorEvent::Disconnected { .. }
-            | MirrorEvent::Rebooted { .. }
-            | MirrorEvent::Active(_)
-            | MirrorEvent::StartResync { .. } => {}
-            MirrorEvent::Compare { .. } | MirrorEvent::Fenced => {}
-            MirrorEvent::Credit(_)
-            | MirrorEvent::Holes { .. }
-            | MirrorEvent::Tick
-            | MirrorEvent::Finish
-            | MirrorEvent::Release { .. } => {}
-            MirrorEvent::Added { replica } => self.add_replica(replica),
-            MirrorEvent::Removed { replica } => self.remove_replica(replica, fx),
-            MirrorEvent::Prefer(prefer) => self.prefer = prefer,
-            MirrorEvent::Grown(size) => self.size = self.size.max(size),
+            MirrorInput::Done { .. }
+            | MirrorInput::Digest { .. }
+            | MirrorInput::Disconnected { .. }
+            | MirrorInput::Rebooted { .. }
+            | MirrorInput::Active(_)
+            | MirrorInput::StartResync { .. } => {}
+            MirrorInput::Compare { .. } | MirrorInput::Fenced => {}
+            MirrorInput::Credit(_)
+            | MirrorInput::Holes { .. }
+            | MirrorInput::Tick
+            | MirrorInput::Finish
+            | MirrorInput::Release { .. } => {}
+            MirrorInput::Added { replica } => self.add_replica(replica),
+            MirrorInput::Removed { replica } => self.remove_replica(replica, fx),
+            MirrorInput::Prefer(prefer) => self.prefer = prefer,
+            MirrorInput::Grown(size) => self.size = self.size.max(size),
         }
     }
 

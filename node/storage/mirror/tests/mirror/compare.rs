@@ -6,8 +6,8 @@ use std::{
 };
 
 use pollux_mirror::{
-    ChunkSet, CompareError, DIRTY_CHUNK_BYTES, Digest, EXTENT_BYTES, HashAlgorithm, MirrorEffect, MirrorEvent,
-    MirrorLimits, OpTag, ReplicaOp, RequestId, RequestKind,
+    DIRTY_CHUNK_BYTES, Digest, EXTENT_BYTES, GuestIoId, GuestIoKind, HashAlgorithm, MirrorEffect, MirrorInput,
+    MirrorLimits, ReplicaCompareError, ReplicaOp, ReplicaOpTag, VolumeChunkSet,
 };
 use pollux_wire::id::ReplicaId;
 
@@ -16,19 +16,19 @@ use crate::harness::{MirrorHarness, R1, R2, R3, SIZE, io_failure};
 const COPY: u64 = 512 * 1024;
 const DIGEST: ReplicaOp = ReplicaOp::Digest(HashAlgorithm::Blake3);
 
-type CompareResult = Result<BTreeSet<ReplicaId>, CompareError>;
+type CompareResult = Result<BTreeSet<ReplicaId>, ReplicaCompareError>;
 
 impl MirrorHarness {
     fn compare(&mut self, range: Range<u64>, authority: ReplicaId, repair: bool) {
-        self.send(MirrorEvent::Compare { range, authority, repair });
-        self.send(MirrorEvent::Credit(u64::MAX));
+        self.send(MirrorInput::Compare { range, authority, repair });
+        self.send(MirrorInput::Credit(u64::MAX));
     }
 
     /// Replies to a replica's pending digest request, and returns its range.
     fn send_digest(&mut self, replica: ReplicaId, what: u8) -> Range<u64> {
         let asked = self.pending.iter().position(|(target, _, op, _)| *target == replica && *op == DIGEST);
         let (_, tag, _, range) = self.pending.remove(asked.expect("it is asked for a digest"));
-        self.send(MirrorEvent::Digest { tag, digest: Digest([what; 32]) });
+        self.send(MirrorInput::Digest { tag, digest: Digest([what; 32]) });
         range
     }
 
@@ -57,7 +57,7 @@ fn all_members_are_compared_piece_by_piece() {
         harness.send_digest(id, what);
     }
     assert_eq!(harness.take_results(), [(COPY..COPY + DIRTY_CHUNK_BYTES, Ok([R2].into()))]);
-    harness.send(MirrorEvent::Credit(u64::MAX));
+    harness.send(MirrorInput::Credit(u64::MAX));
     assert!(harness.pending.is_empty(), "finished without repair: {:?}", harness.pending);
 }
 
@@ -93,7 +93,7 @@ fn later_piece_yields_to_guest_and_earlier_ones_complete() {
     harness.write(2 * COPY..2 * COPY + 4_096);
     assert!(!harness.has_pending(R1, |op| matches!(op, ReplicaOp::Modify { .. })));
     harness.now += 50;
-    harness.send(MirrorEvent::Tick);
+    harness.send(MirrorInput::Tick);
     assert!(harness.has_pending(R1, |op| matches!(op, ReplicaOp::Modify { .. })));
 
     for _ in 0..4 {
@@ -105,12 +105,12 @@ fn later_piece_yields_to_guest_and_earlier_ones_complete() {
 #[test]
 fn pieces_grow_in_a_hole_and_cost_little_there() {
     let mut harness = MirrorHarness::with_hot_max(&[R1], 8);
-    harness.send(MirrorEvent::Compare { range: 0..64 * EXTENT_BYTES, authority: R1, repair: false });
-    harness.send(MirrorEvent::Credit(4 * COPY));
+    harness.send(MirrorInput::Compare { range: 0..64 * EXTENT_BYTES, authority: R1, repair: false });
+    harness.send(MirrorInput::Credit(4 * COPY));
     let mut next = |is_hole| {
         let piece = harness.send_digest(R1, 0);
         let total_bytes = piece.end - piece.start;
-        harness.send(MirrorEvent::Holes { total_bytes, bytes: if is_hole { total_bytes } else { 0 } });
+        harness.send(MirrorInput::Holes { total_bytes, bytes: if is_hole { total_bytes } else { 0 } });
         total_bytes / COPY
     };
     let lengths: Vec<u64> = (0..10).map(|_| next(true)).collect();
@@ -118,7 +118,7 @@ fn pieces_grow_in_a_hole_and_cost_little_there() {
     assert!(lengths.iter().sum::<u64>() > 8 * 4, "on credit for four: {lengths:?}");
 
     next(false);
-    harness.send(MirrorEvent::Credit(u64::MAX));
+    harness.send(MirrorInput::Credit(u64::MAX));
     let last = harness.pending.last().map(|asked| asked.3.end - asked.3.start);
     assert_eq!(last, Some(COPY), "data comes in small pieces again");
 }
@@ -126,13 +126,13 @@ fn pieces_grow_in_a_hole_and_cost_little_there() {
 #[test]
 fn comparison_is_rate_limited_by_credit() {
     let mut harness = MirrorHarness::new(&[R1], &[]);
-    harness.send(MirrorEvent::Compare { range: 0..SIZE, authority: R1, repair: false });
+    harness.send(MirrorInput::Compare { range: 0..SIZE, authority: R1, repair: false });
     assert!(harness.pending.is_empty());
-    harness.send(MirrorEvent::Credit(1));
+    harness.send(MirrorInput::Credit(1));
     assert_eq!(harness.send_digest(R1, 7), 0..COPY);
     // A tick of 20 ms at 1 MB/s, again and again.
     for ticks in 1..=60 {
-        harness.send(MirrorEvent::Credit(20_000));
+        harness.send(MirrorInput::Credit(20_000));
         let paid_for = 1 + ticks * 20_000;
         if harness.has_pending(R1, |op| *op == DIGEST) {
             let compared = harness.send_digest(R1, 7).start;
@@ -149,11 +149,11 @@ fn comparison_blocks_writes_only_briefly() {
     let mut harness = MirrorHarness::new(&[R1, R2], &[]);
     harness.compare(0..COPY, R1, false);
     harness.write(0..4_096);
-    let read = harness.request(RequestKind::Read, 4_096..8_192);
+    let read = harness.request(GuestIoKind::Read, 4_096..8_192);
     assert!(harness.has_pending(R1, |op| *op == ReplicaOp::Read), "reads are not blocked");
     assert!(!harness.has_pending(R1, |op| matches!(op, ReplicaOp::Modify { .. })));
     harness.now += 50;
-    harness.send(MirrorEvent::Tick);
+    harness.send(MirrorInput::Tick);
     assert!(harness.has_pending(R1, |op| matches!(op, ReplicaOp::Modify { .. })), "{:?}", harness.pending);
     for id in [R1, R2] {
         harness.send_digest(id, 7);
@@ -171,19 +171,19 @@ fn comparison_blocks_writes_only_briefly() {
 }
 
 /// A guest that always has writes to one range outstanding.
-struct BusyGuest {
+struct AlwaysWritingGuest {
     world: MirrorHarness,
-    outstanding: Vec<RequestId>,
+    outstanding: Vec<GuestIoId>,
     waited_ms_max: u64,
     /// Submission time of each request.
-    submitted_at: BTreeMap<RequestId, u64>,
+    submitted_at: BTreeMap<GuestIoId, u64>,
     /// Write latency on any replica; effectively at least ten milliseconds.
     write_ms: u64,
     /// Start time of each replica operation.
-    parts: BTreeMap<OpTag, u64>,
+    parts: BTreeMap<ReplicaOpTag, u64>,
 }
 
-impl BusyGuest {
+impl AlwaysWritingGuest {
     const RANGE: Range<u64> = 4_096..8_192;
 
     fn new() -> Self {
@@ -193,15 +193,15 @@ impl BusyGuest {
     }
 
     /// Advances ten milliseconds. Digests arrive after `digest_ms`, or never.
-    fn step(&mut self, digest_ms: Option<u64>, digests: &mut BTreeMap<OpTag, u64>) {
+    fn step(&mut self, digest_ms: Option<u64>, digests: &mut BTreeMap<ReplicaOpTag, u64>) {
         while self.outstanding.len() < 2 {
             let id = self.world.write(Self::RANGE);
             self.submitted_at.insert(id, self.world.now);
             self.outstanding.push(id);
         }
         self.world.now += 10;
-        self.world.send(MirrorEvent::Tick);
-        self.world.send(MirrorEvent::Credit(u64::MAX));
+        self.world.send(MirrorInput::Tick);
+        self.world.send(MirrorInput::Credit(u64::MAX));
         let changes =
             |op: &ReplicaOp| matches!(op, ReplicaOp::Modify { .. } | ReplicaOp::Flush | ReplicaOp::Settled(_));
         let now = self.world.now;
@@ -211,14 +211,15 @@ impl BusyGuest {
             })
         {
             let (_, tag, ..) = self.world.pending.remove(at);
-            self.world.send(MirrorEvent::Done { tag, outcome: Ok(()) });
+            self.world.send(MirrorInput::Done { tag, outcome: Ok(()) });
         }
-        let tags: Vec<OpTag> = self.world.pending.iter().filter(|asked| asked.2 == DIGEST).map(|it| it.1).collect();
+        let tags: Vec<ReplicaOpTag> =
+            self.world.pending.iter().filter(|asked| asked.2 == DIGEST).map(|it| it.1).collect();
         for tag in tags {
             let since = *digests.entry(tag).or_insert(self.world.now);
             if digest_ms.is_some_and(|takes| self.world.now - since >= takes) {
                 self.world.pending.retain(|asked| asked.1 != tag);
-                self.world.send(MirrorEvent::Digest { tag, digest: Digest([7; 32]) });
+                self.world.send(MirrorInput::Digest { tag, digest: Digest([7; 32]) });
             }
         }
         for id in self.outstanding.extract_if(.., |id| self.world.replies.contains_key(&*id)) {
@@ -231,7 +232,7 @@ impl BusyGuest {
     fn compare(&mut self, digest_ms: Option<u64>) -> (Vec<(Range<u64>, CompareResult)>, u64) {
         let (mut found, mut digests, since) = (Vec::new(), BTreeMap::new(), self.world.now);
         self.step(digest_ms, &mut digests);
-        self.world.send(MirrorEvent::Compare { range: 0..COPY, authority: R1, repair: false });
+        self.world.send(MirrorInput::Compare { range: 0..COPY, authority: R1, repair: false });
         while found.last().is_none_or(|(range, _): &(Range<u64>, CompareResult)| range.end < COPY) {
             assert!(self.world.now - since < 60_000, "it does not end: {found:?}");
             self.step(digest_ms, &mut digests);
@@ -244,7 +245,7 @@ impl BusyGuest {
     fn compare_without_digests(&mut self) -> Vec<(Range<u64>, CompareResult)> {
         let (mut found, mut digests) = (Vec::new(), BTreeMap::new());
         self.step(None, &mut digests);
-        self.world.send(MirrorEvent::Compare { range: 0..COPY, authority: R1, repair: false });
+        self.world.send(MirrorInput::Compare { range: 0..COPY, authority: R1, repair: false });
         while found.is_empty() {
             assert!(self.world.now < 10_000, "it does not end");
             self.step(None, &mut digests);
@@ -256,7 +257,7 @@ impl BusyGuest {
 
 #[test]
 fn comparison_finishes_under_constant_writes() {
-    let mut guest = BusyGuest::new();
+    let mut guest = AlwaysWritingGuest::new();
     // Longer than a write normally waits, so every attempt is interrupted.
     let (found, took_ms) = guest.compare(Some(60));
     assert!(found.iter().all(|(_, outcome)| *outcome == Ok(BTreeSet::new())), "{found:?}");
@@ -270,7 +271,7 @@ fn comparison_finishes_under_constant_writes() {
 
 #[test]
 fn slow_digests_extend_the_write_block() {
-    let mut guest = BusyGuest::new();
+    let mut guest = AlwaysWritingGuest::new();
     let (found, _) = guest.compare(Some(130));
     assert!(found.iter().all(|(_, outcome)| *outcome == Ok(BTreeSet::new())), "{found:?}");
     assert!((130..250).contains(&guest.waited_ms_max), "the guest waited for {} ms", guest.waited_ms_max);
@@ -278,16 +279,16 @@ fn slow_digests_extend_the_write_block() {
 
 #[test]
 fn slow_guest_io_does_not_extend_the_write_block() {
-    let mut guest = BusyGuest::new();
+    let mut guest = AlwaysWritingGuest::new();
     guest.write_ms = 100;
     let (found, _) = guest.compare(Some(10));
     assert!(found.iter().all(|(_, outcome)| *outcome == Ok(BTreeSet::new())), "{found:?}");
 
     // Writes outlast any block, so several attempts request no digest.
-    let (mut guest, mut digests) = (BusyGuest::new(), BTreeMap::new());
+    let (mut guest, mut digests) = (AlwaysWritingGuest::new(), BTreeMap::new());
     guest.write_ms = 20_000;
     guest.step(None, &mut digests);
-    guest.world.send(MirrorEvent::Compare { range: 0..COPY, authority: R1, repair: false });
+    guest.world.send(MirrorInput::Compare { range: 0..COPY, authority: R1, repair: false });
     while guest.world.now < 2_000 {
         guest.step(None, &mut digests);
         assert!(digests.is_empty() && guest.world.take_results().is_empty());
@@ -306,9 +307,9 @@ fn slow_guest_io_does_not_extend_the_write_block() {
     assert!(guest.world.now - asked <= 60, "the guest was blocked for {} ms", guest.world.now - asked);
 
     // The comparison ends even if no digest is ever requested.
-    let mut guest = BusyGuest::new();
+    let mut guest = AlwaysWritingGuest::new();
     guest.write_ms = 20_000;
-    assert_eq!(guest.compare_without_digests(), [(0..DIRTY_CHUNK_BYTES, Err(CompareError::GuestBusy))]);
+    assert_eq!(guest.compare_without_digests(), [(0..DIRTY_CHUNK_BYTES, Err(ReplicaCompareError::GuestBusy))]);
 }
 
 #[test]
@@ -318,7 +319,7 @@ fn pieces_are_chunk_aligned() {
     harness.write(2 * DIRTY_CHUNK_BYTES..2 * DIRTY_CHUNK_BYTES + 4_096);
     harness.now += 50;
     // Half of five chunks is unaligned. Three would overlap the write, and half of that is unaligned too.
-    harness.send(MirrorEvent::Tick);
+    harness.send(MirrorInput::Tick);
     harness.pending.retain(|(_, _, op, range)| *op != DIGEST || range.end < 5 * DIRTY_CHUNK_BYTES);
     assert_eq!(harness.send_digest(R1, 7), 0..2 * DIRTY_CHUNK_BYTES);
     assert_eq!(harness.take_results(), [(0..2 * DIRTY_CHUNK_BYTES, Ok(BTreeSet::new()))]);
@@ -326,23 +327,23 @@ fn pieces_are_chunk_aligned() {
 
 #[test]
 fn digest_timeout_skips_the_chunk() {
-    let mut guest = BusyGuest::new();
-    assert_eq!(guest.compare_without_digests(), [(0..DIRTY_CHUNK_BYTES, Err(CompareError::DigestTimeout))]);
+    let mut guest = AlwaysWritingGuest::new();
+    assert_eq!(guest.compare_without_digests(), [(0..DIRTY_CHUNK_BYTES, Err(ReplicaCompareError::DigestTimeout))]);
     assert!(guest.waited_ms_max < 250, "the guest waited for {} ms", guest.waited_ms_max);
 }
 
 #[test]
 fn cancelled_comparison_unblocks_writes() {
-    let mut guest = BusyGuest::new();
+    let mut guest = AlwaysWritingGuest::new();
     let mut digests = BTreeMap::new();
     guest.step(None, &mut digests);
-    guest.world.send(MirrorEvent::Compare { range: 0..COPY, authority: R1, repair: false });
+    guest.world.send(MirrorInput::Compare { range: 0..COPY, authority: R1, repair: false });
     while !guest.world.has_pending(R1, |op| *op == DIGEST) {
         assert!(guest.world.now < 3_000, "it is never asked for a digest");
         guest.step(None, &mut digests);
     }
     // Cancelling releases blocked writes immediately.
-    guest.world.send(MirrorEvent::Compare { range: 0..0, authority: R1, repair: false });
+    guest.world.send(MirrorInput::Compare { range: 0..0, authority: R1, repair: false });
     guest.step(None, &mut digests);
     guest.step(None, &mut digests);
     assert!(
@@ -361,7 +362,7 @@ fn mismatch_is_repaired_from_the_authority() {
     harness.send_digest(R2, 2);
     assert_eq!(harness.take_results(), [(0..COPY, Ok([R1].into()))]);
     assert_eq!(harness.mirror.status().hot, 1, "it differs on stable storage until it was flushed");
-    let read = harness.request(RequestKind::Read, 0..4_096);
+    let read = harness.request(GuestIoKind::Read, 0..4_096);
     assert!(!harness.has_pending(R1, |op| *op == ReplicaOp::Read), "it is not read before the repair");
     harness.complete_all(R2, &Ok(()));
     assert!(harness.has_pending(R1, |op| matches!(op, ReplicaOp::Copy { .. })));
@@ -408,7 +409,7 @@ fn failed_digest_evicts_only_that_replica() {
     let mut harness = MirrorHarness::new(&[R1], &[]);
     harness.compare(0..COPY, R1, false);
     harness.complete_all(R1, &io_failure());
-    assert_eq!(harness.take_results(), [(0..COPY, Err(CompareError::NoDigest))]);
+    assert_eq!(harness.take_results(), [(0..COPY, Err(ReplicaCompareError::NoDigest))]);
 }
 
 #[test]
@@ -418,7 +419,7 @@ fn replica_with_late_digest_is_evicted() {
     harness.send_digest(R1, 7);
     for _ in 0..MirrorLimits::default().lag_ms / 1_000 {
         harness.now += 1_000;
-        harness.send(MirrorEvent::Tick);
+        harness.send(MirrorInput::Tick);
     }
     assert!(!harness.mirror.is_healthy(R2));
 }
@@ -429,7 +430,7 @@ fn missing_data_is_copied_before_comparing() {
     let write = harness.write(0..4_096);
     harness.complete_all(R1, &Ok(()));
     // It stays in the set, since its session was only replaced; whether it has the write is unknown.
-    harness.send(MirrorEvent::Unseal);
+    harness.send(MirrorInput::Unseal);
     assert!(harness.replies[&write].is_err());
     harness.pending.clear();
     harness.compare(0..EXTENT_BYTES, R1, true);
@@ -438,12 +439,12 @@ fn missing_data_is_copied_before_comparing() {
 
 #[test]
 fn comparison_does_not_delay_a_seal() {
-    let mut harness = MirrorHarness::new(&[R1, R2], &[(R3, ChunkSet::default())]);
+    let mut harness = MirrorHarness::new(&[R1, R2], &[(R3, VolumeChunkSet::default())]);
     harness.compare(0..SIZE, R1, true);
-    harness.send(MirrorEvent::Seal { generation: pollux_wire::id::Generation(1) });
+    harness.send(MirrorInput::Seal { generation: pollux_wire::id::Generation(1) });
     assert!(harness.effects.iter().any(|effect| matches!(effect, MirrorEffect::Sealed(_))), "{:?}", harness.effects);
-    harness.send(MirrorEvent::Unseal);
+    harness.send(MirrorInput::Unseal);
     harness.pending.clear();
-    harness.send(MirrorEvent::Credit(u64::MAX));
+    harness.send(MirrorInput::Credit(u64::MAX));
     assert!(harness.pending.is_empty());
 }

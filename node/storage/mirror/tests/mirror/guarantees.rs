@@ -1,8 +1,8 @@
 //! One test for each guarantee of the mirror.
 
 use pollux_mirror::{
-    ChunkSet, DIRTY_CHUNK_BYTES, EXTENT_BYTES, MirrorEffect, MirrorEvent, MirrorLimits, ReplicaFailure, ReplicaOp,
-    RequestKind,
+    DIRTY_CHUNK_BYTES, EXTENT_BYTES, GuestIoKind, MirrorEffect, MirrorInput, MirrorLimits, ReplicaFailure, ReplicaOp,
+    VolumeChunkSet,
 };
 
 use crate::harness::{MirrorHarness, R1, R2, R3, io_failure};
@@ -60,8 +60,8 @@ fn overlapping_requests_are_serialized() {
     let mut harness = MirrorHarness::new(&[R1, R2], &[]);
     harness.write(0..8_192);
     let second = harness.write(4_096..12_288);
-    let read = harness.request(RequestKind::Read, 8_192..16_384);
-    let elsewhere = harness.request(RequestKind::Read, 0x10_0000..0x10_1000);
+    let read = harness.request(GuestIoKind::Read, 8_192..16_384);
+    let elsewhere = harness.request(GuestIoKind::Read, 0x10_0000..0x10_1000);
     let begun = harness.pending.iter().filter(|(target, ..)| *target == R1).count();
     assert_eq!(begun, 2, "the first write and the read elsewhere: {:?}", harness.pending);
     harness.complete_all(R1, &Ok(()));
@@ -75,15 +75,16 @@ fn overlapping_requests_are_serialized() {
 
 #[test]
 fn returning_replica_resyncs_then_joins() {
-    let mut harness = MirrorHarness::new(&[R1], &[(R2, ChunkSet::default())]);
-    harness.send(MirrorEvent::StartResync { replica: R2, missing: ChunkSet::covering(&(0..3 * DIRTY_CHUNK_BYTES)) });
+    let mut harness = MirrorHarness::new(&[R1], &[(R2, VolumeChunkSet::default())]);
+    harness
+        .send(MirrorInput::StartResync { replica: R2, missing: VolumeChunkSet::covering(&(0..3 * DIRTY_CHUNK_BYTES)) });
     assert!(
         harness.has_pending(R1, |op| matches!(op, ReplicaOp::RecordMissing(id, _) if *id == R2)),
         "{:?}",
         harness.pending
     );
     harness.complete_all(R1, &Ok(()));
-    harness.send(MirrorEvent::Credit(u64::MAX));
+    harness.send(MirrorInput::Credit(u64::MAX));
     let meanwhile = harness.write(EXTENT_BYTES..EXTENT_BYTES + 4_096);
     assert!(
         harness.has_pending(R2, |op| matches!(op, ReplicaOp::Modify { .. })),
@@ -110,14 +111,14 @@ fn returning_replica_resyncs_then_joins() {
 /// Later writes may be lost with its host, and must be copied again.
 #[test]
 fn resyncing_replica_settles_only_flushed_extents() {
-    let mut harness = MirrorHarness::new(&[R1], &[(R2, ChunkSet::default())]);
-    let mut missing = ChunkSet::covering(&(0..1));
+    let mut harness = MirrorHarness::new(&[R1], &[(R2, VolumeChunkSet::default())]);
+    let mut missing = VolumeChunkSet::covering(&(0..1));
     missing.insert(&(32 * DIRTY_CHUNK_BYTES..32 * DIRTY_CHUNK_BYTES + 1));
     missing.insert(&(EXTENT_BYTES..EXTENT_BYTES + 1));
-    harness.send(MirrorEvent::StartResync { replica: R2, missing });
+    harness.send(MirrorInput::StartResync { replica: R2, missing });
     harness.complete_all(R1, &Ok(()));
     let copies_one = |harness: &mut MirrorHarness| {
-        harness.send(MirrorEvent::Credit(DIRTY_CHUNK_BYTES));
+        harness.send(MirrorInput::Credit(DIRTY_CHUNK_BYTES));
         harness.complete_all(R1, &Ok(()));
         let at = harness
             .pending
@@ -125,23 +126,23 @@ fn resyncing_replica_settles_only_flushed_extents() {
             .position(|(_, _, op, _)| matches!(op, ReplicaOp::Copy { .. }))
             .expect("it is copied");
         let (_, tag, ..) = harness.pending.remove(at);
-        harness.send(MirrorEvent::Done { tag, outcome: Ok(()) });
+        harness.send(MirrorInput::Done { tag, outcome: Ok(()) });
         harness.complete_all(R1, &Ok(()));
     };
     copies_one(&mut harness);
-    harness.send(MirrorEvent::Tick);
+    harness.send(MirrorInput::Tick);
     assert!(harness.has_pending(R2, |op| *op == ReplicaOp::Flush));
     let flush = harness.pending.pop().expect("the flush alone");
     copies_one(&mut harness);
     harness.pending.retain(|(_, _, op, _)| *op != ReplicaOp::Flush);
-    harness.send(MirrorEvent::Done { tag: flush.1, outcome: Ok(()) });
+    harness.send(MirrorInput::Done { tag: flush.1, outcome: Ok(()) });
     assert!(!harness.has_pending(R2, |op| matches!(op, ReplicaOp::Settled(_))), "{:?}", harness.pending);
 }
 
 #[test]
 fn members_that_may_differ_leave_before_anything_is_acknowledged() {
-    let mut harness = MirrorHarness::new(&[R1, R2], &[(R2, ChunkSet::covering(&(0..1)))]);
-    let flush = harness.request(RequestKind::Flush, 0..0);
+    let mut harness = MirrorHarness::new(&[R1, R2], &[(R2, VolumeChunkSet::covering(&(0..1)))]);
+    let flush = harness.request(GuestIoKind::Flush, 0..0);
     harness.complete_all(R1, &Ok(()));
     assert!(harness.replies.is_empty());
     assert!(
@@ -156,15 +157,15 @@ fn rebooted_host_loses_unflushed_writes() {
     let mut harness = MirrorHarness::new(&[R1], &[]);
     harness.write(0..4_096);
     harness.complete_all(R1, &Ok(()));
-    let flush = harness.request(RequestKind::Flush, 0..0);
+    let flush = harness.request(GuestIoKind::Flush, 0..0);
     harness.complete_all(R1, &Ok(()));
     assert_eq!(harness.replies[&flush], Ok(()));
-    harness.send(MirrorEvent::Rebooted { replica: R1 });
+    harness.send(MirrorInput::Rebooted { replica: R1 });
     assert!(harness.effects.is_empty(), "nothing is lost");
 
     harness.write(0..4_096);
     harness.complete_all(R1, &Ok(()));
-    harness.send(MirrorEvent::Rebooted { replica: R1 });
+    harness.send(MirrorInput::Rebooted { replica: R1 });
     assert!(matches!(harness.effects[..], [MirrorEffect::Stopped { .. }]), "{:?}", harness.effects);
     let late = harness.write(0..4_096);
     assert_eq!(harness.replies[&late], Err(ReplicaFailure::Fenced));
@@ -176,7 +177,7 @@ fn redundant_flush_skips_the_replicas() {
     let asks = |harness: &MirrorHarness| {
         harness.has_pending(R1, |op| *op == ReplicaOp::Flush) || harness.has_pending(R2, |op| *op == ReplicaOp::Flush)
     };
-    let flush = |harness: &mut MirrorHarness| harness.request(RequestKind::Flush, 0..0);
+    let flush = |harness: &mut MirrorHarness| harness.request(GuestIoKind::Flush, 0..0);
     let first = flush(&mut harness);
     assert!(asks(&harness) && !harness.replies.contains_key(&first), "the earlier state is unknown");
     harness.complete_all(R1, &Ok(()));
@@ -221,7 +222,7 @@ fn newer_generation_fences_the_mirror() {
     // The log reports the new generation before a replica does.
     let mut harness = MirrorHarness::new(&[R1, R2], &[]);
     let write = harness.write(0..4_096);
-    harness.send(MirrorEvent::Fenced);
+    harness.send(MirrorInput::Fenced);
     assert_eq!(harness.replies[&write], Err(ReplicaFailure::Fenced));
     assert!(matches!(harness.effects[..], [MirrorEffect::Stopped { .. }]));
 }
@@ -232,11 +233,11 @@ fn stalled_requests_time_out() {
     let (write, behind) = (harness.write(0..4_096), harness.write(0..4_096));
     // Time during which the process slept does not count.
     harness.now += MirrorLimits::default().io_timeout_ms;
-    harness.send(MirrorEvent::Tick);
+    harness.send(MirrorInput::Tick);
     assert!(harness.replies.is_empty(), "{:?}", harness.replies);
     for _ in 0..MirrorLimits::default().io_timeout_ms / 1_000 {
         harness.now += 1_000;
-        harness.send(MirrorEvent::Tick);
+        harness.send(MirrorInput::Tick);
     }
     for request in [write, behind] {
         assert!(matches!(harness.replies[&request], Err(ReplicaFailure::Timeout(_))), "{:?}", harness.replies);
@@ -256,7 +257,7 @@ fn a_guest_in_lockstep_waits_less_for_a_replica_that_lags() {
         while !harness.effects.iter().any(|effect| matches!(effect, MirrorEffect::Leave { replica: R2, .. })) {
             assert!(harness.now < began + 2 * lag_ms, "nobody left");
             harness.now += 100;
-            harness.send(MirrorEvent::Tick);
+            harness.send(MirrorInput::Tick);
             harness.complete_all(R1, &Ok(()));
         }
         harness.now - began

@@ -6,8 +6,8 @@ use std::{
 };
 
 use pollux_mirror::{
-    ChunkSet, EXTENT_BYTES, ExtentSet, GuestRequest, Mirror, MirrorEffect, MirrorEvent, MirrorLimits, OpTag,
-    ReplicaFailure, ReplicaOp, RequestId, RequestKind, RequestResult, WriteKind,
+    EXTENT_BYTES, ExtentSet, GuestIoId, GuestIoKind, GuestIoRequest, Mirror, MirrorEffect, MirrorInput, MirrorLimits,
+    ReplicaFailure, ReplicaOp, ReplicaOpTag, RequestResult, VolumeChunkSet, WriteKind,
 };
 use pollux_wire::id::ReplicaId;
 
@@ -21,13 +21,13 @@ pub(crate) struct MirrorHarness {
     pub(crate) mirror: Mirror,
     pub(crate) now: u64,
     requests: u64,
-    pub(crate) pending: Vec<(ReplicaId, OpTag, ReplicaOp, Range<u64>)>,
-    pub(crate) replies: BTreeMap<RequestId, RequestResult>,
+    pub(crate) pending: Vec<(ReplicaId, ReplicaOpTag, ReplicaOp, Range<u64>)>,
+    pub(crate) replies: BTreeMap<GuestIoId, RequestResult>,
     pub(crate) effects: Vec<MirrorEffect>,
 }
 
 impl MirrorHarness {
-    pub(crate) fn new(members: &[ReplicaId], missing: &[(ReplicaId, ChunkSet)]) -> Self {
+    pub(crate) fn new(members: &[ReplicaId], missing: &[(ReplicaId, VolumeChunkSet)]) -> Self {
         Self::build(SIZE, MirrorLimits::default(), members, missing, &ExtentSet::default())
     }
 
@@ -46,10 +46,11 @@ impl MirrorHarness {
         size: u64,
         limits: MirrorLimits,
         members: &[ReplicaId],
-        missing: &[(ReplicaId, ChunkSet)],
+        missing: &[(ReplicaId, VolumeChunkSet)],
         active: &ExtentSet,
     ) -> Self {
-        let mut all: BTreeMap<ReplicaId, ChunkSet> = members.iter().map(|id| (*id, ChunkSet::default())).collect();
+        let mut all: BTreeMap<ReplicaId, VolumeChunkSet> =
+            members.iter().map(|id| (*id, VolumeChunkSet::default())).collect();
         all.extend(missing.iter().cloned());
         let set = (1, members.iter().copied().collect());
         let mirror = Mirror::new(size, limits, set, all, active, Vec::new());
@@ -57,7 +58,7 @@ impl MirrorHarness {
         Self { mirror, now: 0, requests: 0, pending, replies, effects }
     }
 
-    pub(crate) fn send(&mut self, event: MirrorEvent) {
+    pub(crate) fn send(&mut self, event: MirrorInput) {
         for effect in self.mirror.on(self.now, event) {
             match effect {
                 MirrorEffect::Submit { replica, tag, op, range, .. } => self.pending.push((replica, tag, op, range)),
@@ -77,22 +78,22 @@ impl MirrorHarness {
         }
     }
 
-    pub(crate) fn request(&mut self, kind: RequestKind, range: Range<u64>) -> RequestId {
+    pub(crate) fn request(&mut self, kind: GuestIoKind, range: Range<u64>) -> GuestIoId {
         self.requests += 1;
-        let id = RequestId(self.requests);
-        self.send(MirrorEvent::Request(GuestRequest { id, kind, range }));
+        let id = GuestIoId(self.requests);
+        self.send(MirrorInput::Request(GuestIoRequest { id, kind, range }));
         id
     }
 
-    pub(crate) fn write(&mut self, range: Range<u64>) -> RequestId {
-        self.request(RequestKind::Modify { change: WriteKind::Write, durable: false }, range)
+    pub(crate) fn write(&mut self, range: Range<u64>) -> GuestIoId {
+        self.request(GuestIoKind::Modify { change: WriteKind::Write, durable: false }, range)
     }
 
     /// Completes all requests to `replica` with this outcome, including follow-up requests.
     pub(crate) fn complete_all(&mut self, replica: ReplicaId, outcome: &Result<(), ReplicaFailure>) {
         while let Some(at) = self.pending.iter().position(|(target, ..)| *target == replica) {
             let (_, tag, ..) = self.pending.remove(at);
-            self.send(MirrorEvent::Done { tag, outcome: outcome.clone() });
+            self.send(MirrorInput::Done { tag, outcome: outcome.clone() });
         }
     }
 
@@ -100,7 +101,7 @@ impl MirrorHarness {
     pub(crate) fn complete(&mut self, replica: ReplicaId, filter: impl Fn(&ReplicaOp) -> bool) {
         while let Some(at) = self.pending.iter().position(|(target, _, op, _)| *target == replica && filter(op)) {
             let (_, tag, ..) = self.pending.remove(at);
-            self.send(MirrorEvent::Done { tag, outcome: Ok(()) });
+            self.send(MirrorInput::Done { tag, outcome: Ok(()) });
         }
     }
 
@@ -109,7 +110,7 @@ impl MirrorHarness {
     }
 
     pub(crate) fn commit_set(&mut self, version: u64, members: &[ReplicaId]) {
-        self.send(MirrorEvent::SetCommitted { version, members: members.iter().copied().collect::<BTreeSet<_>>() });
+        self.send(MirrorInput::SetCommitted { version, members: members.iter().copied().collect::<BTreeSet<_>>() });
     }
 }
 

@@ -1,9 +1,9 @@
 //! Tests of the mirror in isolation. For faults with its peers, see `tests/sim` and `volume`.
 #![allow(missing_docs)]
 
+mod add_remove_replicas;
 mod compare;
 mod guarantees;
 mod harness;
 mod hot_extents;
-mod replicas;
 mod shutdown;

@@ -1,7 +1,8 @@
 //! Clean shutdown: sealing for another mirror, or settling all extents.
 
 use pollux_mirror::{
-    ChunkSet, EXTENT_BYTES, ExtentSet, MirrorEffect, MirrorEvent, MirrorLimits, ReplicaOp, RequestKind, Seal, WriteKind,
+    EXTENT_BYTES, ExtentSet, GuestIoKind, MirrorEffect, MirrorHandoverSeal, MirrorInput, MirrorLimits, ReplicaOp,
+    VolumeChunkSet, WriteKind,
 };
 use pollux_wire::id::Generation;
 
@@ -11,8 +12,8 @@ const G7: Generation = Generation(7);
 
 impl MirrorHarness {
     /// Requests a seal and returns the result.
-    fn seal(&mut self) -> Result<Seal, &'static str> {
-        self.send(MirrorEvent::Seal { generation: G7 });
+    fn seal(&mut self) -> Result<MirrorHandoverSeal, &'static str> {
+        self.send(MirrorInput::Seal { generation: G7 });
         match self.effects.pop() {
             Some(MirrorEffect::Sealed(seal)) => Ok(seal),
             Some(MirrorEffect::NotSealed { reason }) => Err(reason),
@@ -45,7 +46,7 @@ fn abandoned_write_in_flight_blocks_seal() {
     let write = harness.write(0..4_096);
     for _ in 0..MirrorLimits::default().io_timeout_ms / 1_000 {
         harness.now += 1_000;
-        harness.send(MirrorEvent::Tick);
+        harness.send(MirrorInput::Tick);
     }
     assert!(harness.replies[&write].is_err());
     assert_eq!(harness.seal(), Err("a failed request is still in flight"));
@@ -67,18 +68,18 @@ fn diverged_members_block_the_seal() {
     assert_eq!(harness.seal().unwrap().members, [R1].into());
 
     let mut harness = MirrorHarness::new(&[R1, R2], &[]);
-    harness.request(RequestKind::Read, 0..4_096);
-    harness.send(MirrorEvent::Disconnected { replica: R2, reason: "gone".into() });
+    harness.request(GuestIoKind::Read, 0..4_096);
+    harness.send(MirrorInput::Disconnected { replica: R2, reason: "gone".into() });
     harness.complete_all(R1, &Ok(()));
     assert_eq!(harness.seal(), Err("the in-sync set is changing"));
 }
 
 #[test]
 fn seal_drops_non_members_without_waiting() {
-    let mut harness = MirrorHarness::new(&[R1], &[(R2, ChunkSet::default())]);
-    harness.send(MirrorEvent::StartResync { replica: R2, missing: ChunkSet::covering(&(0..EXTENT_BYTES)) });
+    let mut harness = MirrorHarness::new(&[R1], &[(R2, VolumeChunkSet::default())]);
+    harness.send(MirrorInput::StartResync { replica: R2, missing: VolumeChunkSet::covering(&(0..EXTENT_BYTES)) });
     harness.complete_all(R1, &Ok(()));
-    harness.send(MirrorEvent::Credit(u64::MAX));
+    harness.send(MirrorInput::Credit(u64::MAX));
     let write = harness.write(EXTENT_BYTES..EXTENT_BYTES + 4_096);
     harness.complete_all(R1, &Ok(()));
     assert_eq!(harness.replies[&write], Ok(()));
@@ -93,13 +94,13 @@ fn sealed_mirror_is_idle_until_unsealed() {
     [R1, R2, R3].iter().for_each(|id| harness.complete_all(*id, &Ok(())));
     harness.seal().unwrap();
     harness.now += 60_000;
-    let lost = |replica| MirrorEvent::Disconnected { replica, reason: "the other mirror has its session".into() };
+    let lost = |replica| MirrorInput::Disconnected { replica, reason: "the other mirror has its session".into() };
     for event in [
-        MirrorEvent::Tick,
+        MirrorInput::Tick,
         lost(R1),
-        MirrorEvent::Rebooted { replica: R1 },
-        MirrorEvent::Credit(1),
-        MirrorEvent::Finish,
+        MirrorInput::Rebooted { replica: R1 },
+        MirrorInput::Credit(1),
+        MirrorInput::Finish,
     ] {
         harness.send(event);
     }
@@ -109,7 +110,7 @@ fn sealed_mirror_is_idle_until_unsealed() {
 
     let write = harness.write(4_096..8_192);
     assert!(harness.pending.is_empty());
-    harness.send(MirrorEvent::Unseal);
+    harness.send(MirrorInput::Unseal);
     harness.complete_all(R1, &Ok(()));
     harness.complete_all(R2, &Ok(()));
     assert_eq!(harness.replies[&write], Ok(()));
@@ -118,8 +119,8 @@ fn sealed_mirror_is_idle_until_unsealed() {
 /// A proposal from a stale generation is never committed.
 #[test]
 fn unseal_without_seal_proposes_again() {
-    let mut harness = MirrorHarness::new(&[R1], &[(R2, ChunkSet::default())]);
-    harness.send(MirrorEvent::StartResync { replica: R2, missing: ChunkSet::default() });
+    let mut harness = MirrorHarness::new(&[R1], &[(R2, VolumeChunkSet::default())]);
+    harness.send(MirrorInput::StartResync { replica: R2, missing: VolumeChunkSet::default() });
     for _ in 0..4 {
         harness.complete_all(R1, &Ok(()));
         harness.complete_all(R2, &Ok(()));
@@ -127,7 +128,7 @@ fn unseal_without_seal_proposes_again() {
     assert_eq!(harness.effects, [MirrorEffect::Join { replica: R2, version: 1 }]);
     let write = harness.write(0..4_096);
     assert_eq!(harness.seal(), Err("requests are outstanding"));
-    harness.send(MirrorEvent::Unseal);
+    harness.send(MirrorInput::Unseal);
     assert!(harness.replies[&write].is_err(), "nobody knows whether it arrived");
     harness.pending.clear();
     assert!(matches!(
@@ -144,8 +145,8 @@ fn unseal_without_seal_proposes_again() {
 fn replica_unreachable_after_unseal_is_evicted() {
     let mut harness = MirrorHarness::new(&[R1, R2], &[]);
     harness.seal().unwrap();
-    harness.send(MirrorEvent::Unseal);
-    harness.send(MirrorEvent::Disconnected { replica: R2, reason: "its host has rebooted".into() });
+    harness.send(MirrorInput::Unseal);
+    harness.send(MirrorInput::Disconnected { replica: R2, reason: "its host has rebooted".into() });
     harness.complete_all(R1, &Ok(()));
     assert!(
         harness.effects.iter().any(|effect| matches!(effect, MirrorEffect::Leave { replica, .. } if *replica == R2))
@@ -156,16 +157,16 @@ fn replica_unreachable_after_unseal_is_evicted() {
 fn last_replica_reboot_while_sealed_stops_unflushed_mirror() {
     for flushed in [true, false] {
         let mut harness = MirrorHarness::new(&[R1], &[]);
-        harness.request(RequestKind::Modify { change: WriteKind::Write, durable: false }, 0..4_096);
+        harness.request(GuestIoKind::Modify { change: WriteKind::Write, durable: false }, 0..4_096);
         harness.complete_all(R1, &Ok(()));
         if flushed {
-            harness.request(RequestKind::Flush, 0..0);
+            harness.request(GuestIoKind::Flush, 0..0);
             harness.complete_all(R1, &Ok(()));
         }
         harness.seal().unwrap();
-        harness.send(MirrorEvent::Unseal);
-        harness.send(MirrorEvent::Disconnected { replica: R1, reason: "its host has rebooted".into() });
-        harness.send(MirrorEvent::Rebooted { replica: R1 });
+        harness.send(MirrorInput::Unseal);
+        harness.send(MirrorInput::Disconnected { replica: R1, reason: "its host has rebooted".into() });
+        harness.send(MirrorInput::Rebooted { replica: R1 });
         assert_eq!(harness.effects.iter().any(|effect| matches!(effect, MirrorEffect::Stopped { .. })), !flushed);
     }
 }
@@ -174,9 +175,9 @@ fn last_replica_reboot_while_sealed_stops_unflushed_mirror() {
 #[test]
 fn inherited_unflushed_writes_can_be_lost() {
     let mut harness = MirrorHarness::with_active(&[R1], &ExtentSet::covering(&(0..1)));
-    harness.request(RequestKind::Read, 0..4_096);
+    harness.request(GuestIoKind::Read, 0..4_096);
     harness.complete_all(R1, &Ok(()));
-    harness.send(MirrorEvent::Rebooted { replica: R1 });
+    harness.send(MirrorInput::Rebooted { replica: R1 });
     assert!(matches!(harness.effects[..], [MirrorEffect::Stopped { .. }]), "{:?}", harness.effects);
 }
 
@@ -185,7 +186,7 @@ fn clean_shutdown_leaves_nothing_to_resync() {
     let mut harness = MirrorHarness::new(&[R1, R2], &[]);
     harness.write(0..4_096);
     harness.complete_all(R1, &Ok(()));
-    harness.send(MirrorEvent::Finish);
+    harness.send(MirrorInput::Finish);
     assert!(!harness.has_pending(R1, |op| *op == ReplicaOp::Flush), "a write is in flight");
     harness.complete_all(R2, &Ok(()));
     harness.complete_all(R1, &Ok(()));
@@ -199,13 +200,13 @@ fn finish_times_out_when_flushes_fail() {
     let mut harness = MirrorHarness::new(&[R1], &[]);
     harness.write(0..4_096);
     harness.complete_all(R1, &Ok(()));
-    harness.send(MirrorEvent::Finish);
+    harness.send(MirrorInput::Finish);
     for _ in 0..MirrorLimits::default().io_timeout_ms / 1_000 {
         assert_eq!(harness.is_finished(), None);
         // At most one failed flush per tick.
         harness.complete_all(R1, &io_failure());
         harness.now += 1_000;
-        harness.send(MirrorEvent::Tick);
+        harness.send(MirrorInput::Tick);
     }
     assert_eq!(harness.is_finished(), Some(false));
 }

@@ -4,13 +4,13 @@
 use std::{fs::File, io, os::unix::fs::FileExt as _, sync::Arc};
 
 use pollux_disk::SidecarFiles;
-use pollux_mirror::DirtyMap;
+use pollux_mirror::ReplicaDirtyBitmaps;
 use pollux_wire::id::Generation;
 use rustix::io::Errno;
 
 use super::{
-    frames::{self, FILE_BYTES_MAX, LogCorruption, ReplayedLog},
-    ledger::{LogJob, LogJobStatus},
+    frames::{self, ActivityLogCorruption, FILE_BYTES_MAX, ReplayedActivityLog},
+    ledger::{ActivityLogJob, ActivityLogJobStatus},
 };
 
 /// The name of the file.
@@ -18,7 +18,7 @@ pub(crate) const NAME: &str = "log";
 
 /// An open log. Clones share it.
 #[derive(Debug, Clone)]
-pub(crate) struct LogFile {
+pub(crate) struct ActivityLogFile {
     pub(crate) sidecars: SidecarFiles,
     file: Arc<File>,
 }
@@ -29,29 +29,29 @@ pub(crate) enum ActivityLogError {
     #[error("it has no log")]
     Missing,
     #[error(transparent)]
-    Damaged(#[from] LogCorruption),
+    Damaged(#[from] ActivityLogCorruption),
     #[error("reading its log failed")]
     Io(#[from] io::Error),
 }
 
 /// The result of a job.
 #[derive(Debug)]
-pub(crate) struct LogJobResult {
-    pub(crate) status: LogJobStatus,
+pub(crate) struct ActivityLogJobResult {
+    pub(crate) status: ActivityLogJobStatus,
     /// The kernel's error, if there was one.
     pub(crate) error: Option<io::Error>,
     /// The file that is the log from here on.
-    pub(crate) file: LogFile,
+    pub(crate) file: ActivityLogFile,
 }
 
 /// The log of a replica that has never held anything.
 pub(crate) fn initial_contents() -> Vec<u8> {
-    frames::new_file(Generation(0), &DirtyMap::default()).expect("an empty dirty map fits").bytes
+    frames::new_file(Generation(0), &ReplicaDirtyBitmaps::default()).expect("an empty dirty map fits").bytes
 }
 
-impl LogFile {
+impl ActivityLogFile {
     /// Reads the log, and overwrites everything after its end with zeros.
-    pub(crate) fn open(sidecars: SidecarFiles) -> Result<(Self, ReplayedLog, usize), ActivityLogError> {
+    pub(crate) fn open(sidecars: SidecarFiles) -> Result<(Self, ReplayedActivityLog, usize), ActivityLogError> {
         let Some((file, bytes)) = sidecars.read(NAME, FILE_BYTES_MAX)? else { return Err(ActivityLogError::Missing) };
         let replayed = frames::replay(&bytes)?;
         if replayed.torn {
@@ -63,24 +63,24 @@ impl LogFile {
     }
 
     /// Carries out a job.
-    pub(crate) fn run_job(mut self, job: &LogJob) -> LogJobResult {
+    pub(crate) fn run_job(mut self, job: &ActivityLogJob) -> ActivityLogJobResult {
         let result = match job {
-            LogJob::Append { at, bytes, sync } => self.append(*at as u64, bytes, *sync),
-            LogJob::Rewrite { bytes } => {
+            ActivityLogJob::Append { at, bytes, sync } => self.append(*at as u64, bytes, *sync),
+            ActivityLogJob::Rewrite { bytes } => {
                 self.sidecars.replace(NAME, bytes).map(|file| self.file = Arc::new(file)).map_err(classify_error)
             }
         };
         match result {
-            Ok(()) => LogJobResult { status: LogJobStatus::Done, error: None, file: self },
-            Err((status, error)) => LogJobResult { status, error: Some(error), file: self },
+            Ok(()) => ActivityLogJobResult { status: ActivityLogJobStatus::Done, error: None, file: self },
+            Err((status, error)) => ActivityLogJobResult { status, error: Some(error), file: self },
         }
     }
 
-    fn append(&self, at: u64, bytes: &[u8], sync: bool) -> Result<(), (LogJobStatus, io::Error)> {
+    fn append(&self, at: u64, bytes: &[u8], sync: bool) -> Result<(), (ActivityLogJobStatus, io::Error)> {
         self.file.write_all_at(bytes, at).map_err(classify_error)?;
         // After a failed sync the content of the storage is unknown, and a second sync would not report the failure
         // again.
-        if sync { self.file.sync_data().map_err(|error| (LogJobStatus::Failed, error)) } else { Ok(()) }
+        if sync { self.file.sync_data().map_err(|error| (ActivityLogJobStatus::Failed, error)) } else { Ok(()) }
     }
 
     /// The same log, written to another file.
@@ -95,9 +95,9 @@ impl LogFile {
     }
 }
 
-fn classify_error(error: io::Error) -> (LogJobStatus, io::Error) {
+fn classify_error(error: io::Error) -> (ActivityLogJobStatus, io::Error) {
     match Errno::from_io_error(&error) {
-        Some(Errno::NOSPC | Errno::DQUOT | Errno::FBIG) => (LogJobStatus::Full, error),
-        _ => (LogJobStatus::Failed, error),
+        Some(Errno::NOSPC | Errno::DQUOT | Errno::FBIG) => (ActivityLogJobStatus::Full, error),
+        _ => (ActivityLogJobStatus::Failed, error),
     }
 }

@@ -9,7 +9,7 @@
 //!                                              24  CRC-32 of the rest of the header, and of the body
 //!                                              28  zero; then the body, and zeros
 //! ```
-//! Integers are little-endian. A body is a [`RecordBody`] in the encoding of [`pollux_wire::codec`]. A file begins with
+//! Integers are little-endian. A body is a [`ActivityLogRecordBody`] in the encoding of [`pollux_wire::codec`]. A file begins with
 //! a fence and the full dirty map, and is preallocated with zeros: records overwrite them, so that a sync changes only
 //! their own sectors and needs no new space, even in a full pool.
 //!
@@ -17,11 +17,11 @@
 //! earlier one is missing: the log ends before the first incomplete record. A *synced* record is never missing. Later
 //! records verify this: if one says that more was stable than is found complete, the storage has lost synced data.
 
-use pollux_mirror::{DirtyMap, DirtyRecord};
+use pollux_mirror::{DirtyMapRecord, ReplicaDirtyBitmaps};
 use pollux_wire::{
-    codec::{self, EncodeError},
+    codec::{self, WireEncodeError},
     id::Generation,
-    limits::SizeLimit,
+    limits::EncodedSizeLimit,
 };
 use serde::{Deserialize, Serialize};
 use zerocopy::{
@@ -46,18 +46,18 @@ const GROWTH_FACTOR: usize = 2;
 
 /// The content of a record.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub(crate) enum RecordBody {
+pub(crate) enum ActivityLogRecordBody {
     /// The highest generation seen.
     Fence(Generation),
     /// An update to the dirty map.
-    Marks(DirtyRecord),
+    Marks(DirtyMapRecord),
 }
 
 /// The state at the end of a log.
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) struct ReplayedLog {
+pub(crate) struct ReplayedActivityLog {
     pub(crate) fence: Generation,
-    pub(crate) dirty_map: DirtyMap,
+    pub(crate) dirty_map: ReplicaDirtyBitmaps,
     /// The offset at which it ends, in bytes.
     pub(crate) end: usize,
     /// Number of records before the end.
@@ -69,7 +69,7 @@ pub(crate) struct ReplayedLog {
 /// The reason why a log cannot be trusted. The replica is then unusable: what it lacks and where it may differ is
 /// unknown.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum LogCorruption {
+pub(crate) enum ActivityLogCorruption {
     #[error("its log has {found} bytes, fewer than the minimum of {FILE_HEADER_BYTES}")]
     TooShort { found: usize },
     #[error("its log has an invalid header")]
@@ -88,7 +88,7 @@ pub(crate) enum LogCorruption {
 
 #[derive(Debug, Clone, Copy, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
 #[repr(C)]
-struct FileHeader {
+struct ActivityLogFileHeader {
     magic: [u8; 8],
     version: U32,
     crc: U32,
@@ -97,7 +97,7 @@ struct FileHeader {
 
 #[derive(Debug, Clone, Copy, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
 #[repr(C)]
-struct RecordHeader {
+struct ActivityLogRecordHeader {
     magic: U32,
     bytes: U32,
     number: U64,
@@ -106,25 +106,36 @@ struct RecordHeader {
     zero: U32,
 }
 
-const _: () = assert!(size_of::<FileHeader>() == FILE_HEADER_BYTES && size_of::<RecordHeader>() == HEADER_BYTES);
+const _: () = assert!(
+    size_of::<ActivityLogFileHeader>() == FILE_HEADER_BYTES && size_of::<ActivityLogRecordHeader>() == HEADER_BYTES
+);
 
 /// The content of a new file.
 ///
 /// # Errors
 /// If the dirty map is too large to encode.
-pub(crate) fn new_file(fence: Generation, dirty_map: &DirtyMap) -> Result<NewLogFile, EncodeError> {
+pub(crate) fn new_file(
+    fence: Generation,
+    dirty_map: &ReplicaDirtyBitmaps,
+) -> Result<NewActivityLogFile, WireEncodeError> {
     let mut bytes = vec![0; FILE_HEADER_BYTES];
     // A file replaces the old one only after all of it is on stable storage.
-    append(&RecordBody::Fence(fence), 1, 0, SizeLimit::Small, &mut bytes)?;
-    append(&RecordBody::Marks(DirtyRecord::Whole(dirty_map.clone())), 2, 0, SizeLimit::State, &mut bytes)?;
+    append(&ActivityLogRecordBody::Fence(fence), 1, 0, EncodedSizeLimit::Small, &mut bytes)?;
+    append(
+        &ActivityLogRecordBody::Marks(DirtyMapRecord::Whole(dirty_map.clone())),
+        2,
+        0,
+        EncodedSizeLimit::State,
+        &mut bytes,
+    )?;
     let end = bytes.len();
     bytes.resize((end * GROWTH_FACTOR).next_multiple_of(4096).max(FILE_BYTES_MIN), 0);
     write_file_header(&mut bytes);
-    Ok(NewLogFile { bytes, end, records: 2 })
+    Ok(NewActivityLogFile { bytes, end, records: 2 })
 }
 
 fn write_file_header(file: &mut [u8]) {
-    let mut head = FileHeader {
+    let mut head = ActivityLogFileHeader {
         magic: FILE_MAGIC,
         version: U32::new(VERSION),
         crc: U32::ZERO,
@@ -142,7 +153,8 @@ pub(crate) fn fix_checksums(file: &mut [u8]) {
     }
     write_file_header(file);
     let mut at = FILE_HEADER_BYTES;
-    while let Some((header, rest)) = file.get_mut(at..).and_then(|rest| RecordHeader::mut_from_prefix(rest).ok())
+    while let Some((header, rest)) =
+        file.get_mut(at..).and_then(|rest| ActivityLogRecordHeader::mut_from_prefix(rest).ok())
         && header.magic.get() == RECORD_MAGIC
         && let Some(body) = rest.get(..header.bytes.get() as usize)
     {
@@ -153,7 +165,7 @@ pub(crate) fn fix_checksums(file: &mut [u8]) {
 
 /// The bytes of a new file.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct NewLogFile {
+pub(crate) struct NewActivityLogFile {
     pub(crate) bytes: Vec<u8>,
     pub(crate) end: usize,
     pub(crate) records: u64,
@@ -164,15 +176,15 @@ pub(crate) struct NewLogFile {
 /// # Errors
 /// If it is larger than `limit`; then nothing is appended.
 pub(crate) fn append(
-    body: &RecordBody,
+    body: &ActivityLogRecordBody,
     number: u64,
     stable: u64,
-    limit: SizeLimit,
+    limit: EncodedSizeLimit,
     out: &mut Vec<u8>,
-) -> Result<(), EncodeError> {
+) -> Result<(), WireEncodeError> {
     let body = codec::encode(body, limit)?;
-    let bytes = u32::try_from(body.len()).map_err(|_| EncodeError::TooLarge { limit_bytes: limit.bytes() })?;
-    let mut header = RecordHeader {
+    let bytes = u32::try_from(body.len()).map_err(|_| WireEncodeError::TooLarge { limit_bytes: limit.bytes() })?;
+    let mut header = ActivityLogRecordHeader {
         magic: U32::new(RECORD_MAGIC),
         bytes: U32::new(bytes),
         number: U64::new(number),
@@ -190,35 +202,42 @@ pub(crate) fn append(
 /// Reads a log.
 ///
 /// # Errors
-/// See [`LogCorruption`].
-pub(crate) fn replay(file: &[u8]) -> Result<ReplayedLog, LogCorruption> {
-    let (head, _) = FileHeader::read_from_prefix(file).map_err(|_| LogCorruption::TooShort { found: file.len() })?;
-    let crc = FileHeader { crc: U32::ZERO, ..head };
+/// See [`ActivityLogCorruption`].
+pub(crate) fn replay(file: &[u8]) -> Result<ReplayedActivityLog, ActivityLogCorruption> {
+    let (head, _) = ActivityLogFileHeader::read_from_prefix(file)
+        .map_err(|_| ActivityLogCorruption::TooShort { found: file.len() })?;
+    let crc = ActivityLogFileHeader { crc: U32::ZERO, ..head };
     if head.magic != FILE_MAGIC || head.crc.get() != crc32fast::hash(crc.as_bytes()) {
-        return Err(LogCorruption::BadHeader);
+        return Err(ActivityLogCorruption::BadHeader);
     }
     if head.version.get() != VERSION {
-        return Err(LogCorruption::Version { found: head.version.get() });
+        return Err(ActivityLogCorruption::Version { found: head.version.get() });
     }
     if head.bytes.get() != file.len() as u64 {
-        return Err(LogCorruption::Length { found: file.len(), expected: head.bytes.get() });
+        return Err(ActivityLogCorruption::Length { found: file.len(), expected: head.bytes.get() });
     }
     let (mut at, mut records, mut fence) = (FILE_HEADER_BYTES, 0, Generation(0));
-    let mut changes: Vec<DirtyRecord> = Vec::new();
+    let mut changes: Vec<DirtyMapRecord> = Vec::new();
     while let Some((header, body, next)) = record(file, at).filter(|(header, ..)| header.number.get() == records + 1) {
         // The encoding of a body does not depend on the limit, and none was written beyond its limit.
-        let limit = if body.len() > SizeLimit::Control.bytes() { SizeLimit::State } else { SizeLimit::Control };
-        match codec::decode::<RecordBody>(body, limit).map_err(|_| LogCorruption::UnknownRecord { at })? {
-            RecordBody::Fence(generation) => fence = fence.max(generation),
-            RecordBody::Marks(record) => changes.push(record),
+        let limit = if body.len() > EncodedSizeLimit::Control.bytes() {
+            EncodedSizeLimit::State
+        } else {
+            EncodedSizeLimit::Control
+        };
+        match codec::decode::<ActivityLogRecordBody>(body, limit)
+            .map_err(|_| ActivityLogCorruption::UnknownRecord { at })?
+        {
+            ActivityLogRecordBody::Fence(generation) => fence = fence.max(generation),
+            ActivityLogRecordBody::Marks(record) => changes.push(record),
         }
         if header.stable.get() > at as u64 {
-            return Err(LogCorruption::UnknownRecord { at });
+            return Err(ActivityLogCorruption::UnknownRecord { at });
         }
         (at, records) = (next, records + 1);
     }
-    if !matches!(changes.first(), Some(DirtyRecord::Whole(_))) || records < 2 {
-        return Err(LogCorruption::BadSnapshot);
+    if !matches!(changes.first(), Some(DirtyMapRecord::Whole(_))) || records < 2 {
+        return Err(ActivityLogCorruption::BadSnapshot);
     }
     // Skip the many zero blocks, which cannot hold a record.
     let blocks = (at..).step_by(ZEROS.len()).zip(file[at..].chunks(ZEROS.len()));
@@ -227,15 +246,15 @@ pub(crate) fn replay(file: &[u8]) -> Result<ReplayedLog, LogCorruption> {
         torn = true;
         let mut later = (start..start + block.len()).step_by(ALIGN).filter_map(|offset| record(file, offset));
         if later.any(|(header, ..)| header.number.get() > records + 1 && header.stable.get() > at as u64) {
-            return Err(LogCorruption::LostRecord { at });
+            return Err(ActivityLogCorruption::LostRecord { at });
         }
     }
-    Ok(ReplayedLog { fence, dirty_map: DirtyMap::replay(&changes), end: at, records, torn })
+    Ok(ReplayedActivityLog { fence, dirty_map: ReplicaDirtyBitmaps::replay(&changes), end: at, records, torn })
 }
 
 /// The record at `at`, and the offset of the next one; `None`: there is no complete one.
-fn record(file: &[u8], at: usize) -> Option<(RecordHeader, &[u8], usize)> {
-    let (header, rest) = RecordHeader::read_from_prefix(file.get(at..)?).ok()?;
+fn record(file: &[u8], at: usize) -> Option<(ActivityLogRecordHeader, &[u8], usize)> {
+    let (header, rest) = ActivityLogRecordHeader::read_from_prefix(file.get(at..)?).ok()?;
     if header.magic.get() != RECORD_MAGIC || header.zero.get() != 0 {
         return None;
     }
@@ -245,9 +264,9 @@ fn record(file: &[u8], at: usize) -> Option<(RecordHeader, &[u8], usize)> {
     (header.crc.get() == checksum(&header, body) && next <= file.len()).then_some((header, body, next))
 }
 
-fn checksum(header: &RecordHeader, body: &[u8]) -> u32 {
+fn checksum(header: &ActivityLogRecordHeader, body: &[u8]) -> u32 {
     let mut crc = crc32fast::Hasher::new();
-    crc.update(RecordHeader { crc: U32::ZERO, ..*header }.as_bytes());
+    crc.update(ActivityLogRecordHeader { crc: U32::ZERO, ..*header }.as_bytes());
     crc.update(body);
     crc.finalize()
 }

@@ -1,4 +1,4 @@
-use pollux_mirror::{ChunkSet, EXTENT_BYTES, ExtentSet};
+use pollux_mirror::{EXTENT_BYTES, ExtentSet, VolumeChunkSet};
 use pollux_wire::id::ReplicaId;
 
 use super::*;
@@ -7,30 +7,31 @@ fn extent(number: u64) -> ExtentSet {
     ExtentSet::covering(&(number * EXTENT_BYTES..number * EXTENT_BYTES + 1))
 }
 
-fn bodies() -> Vec<RecordBody> {
-    let lacks = ChunkSet::covering(&(0..70_000));
+fn bodies() -> Vec<ActivityLogRecordBody> {
+    let lacks = VolumeChunkSet::covering(&(0..70_000));
     vec![
-        RecordBody::Marks(DirtyRecord::Active(extent(1))),
-        RecordBody::Marks(DirtyRecord::Missing(ReplicaId(2), lacks.clone())),
-        RecordBody::Fence(Generation(9)),
-        RecordBody::Marks(DirtyRecord::Regained(ReplicaId(2), 0..65_536)),
-        RecordBody::Marks(DirtyRecord::Settled(extent(1), vec![(ReplicaId(2), lacks)])),
-        RecordBody::Marks(DirtyRecord::Returned(ReplicaId(2))),
-        RecordBody::Marks(DirtyRecord::Welcome(extent(3))),
+        ActivityLogRecordBody::Marks(DirtyMapRecord::Active(extent(1))),
+        ActivityLogRecordBody::Marks(DirtyMapRecord::Missing(ReplicaId(2), lacks.clone())),
+        ActivityLogRecordBody::Fence(Generation(9)),
+        ActivityLogRecordBody::Marks(DirtyMapRecord::Regained(ReplicaId(2), 0..65_536)),
+        ActivityLogRecordBody::Marks(DirtyMapRecord::Settled(extent(1), vec![(ReplicaId(2), lacks)])),
+        ActivityLogRecordBody::Marks(DirtyMapRecord::Returned(ReplicaId(2))),
+        ActivityLogRecordBody::Marks(DirtyMapRecord::Welcome(extent(3))),
     ]
 }
 
 /// A log with `bodies`, and the end of each record. Each record says that those up to `stable` were on stable storage
 /// before it was written.
-fn log(bodies: &[RecordBody], stable: usize) -> (Vec<u8>, Vec<usize>) {
-    let NewLogFile { mut bytes, end, mut records } = new_file(Generation(4), &DirtyMap::default()).unwrap();
+fn log(bodies: &[ActivityLogRecordBody], stable: usize) -> (Vec<u8>, Vec<usize>) {
+    let NewActivityLogFile { mut bytes, end, mut records } =
+        new_file(Generation(4), &ReplicaDirtyBitmaps::default()).unwrap();
     let mut ends = vec![end];
     for (number, body) in bodies.iter().enumerate() {
         records += 1;
         let mut record = Vec::new();
         let at = *ends.last().unwrap();
         let synced = ends[number.min(stable)];
-        append(body, records, synced as u64, SizeLimit::Control, &mut record).unwrap();
+        append(body, records, synced as u64, EncodedSizeLimit::Control, &mut record).unwrap();
         bytes[at..at + record.len()].copy_from_slice(&record);
         ends.push(at + record.len());
     }
@@ -38,18 +39,18 @@ fn log(bodies: &[RecordBody], stable: usize) -> (Vec<u8>, Vec<usize>) {
 }
 
 /// The state after these records.
-fn expected(bodies: &[RecordBody]) -> (Generation, DirtyMap) {
-    let (mut fence, mut changes) = (Generation(4), vec![DirtyRecord::Whole(DirtyMap::default())]);
+fn expected(bodies: &[ActivityLogRecordBody]) -> (Generation, ReplicaDirtyBitmaps) {
+    let (mut fence, mut changes) = (Generation(4), vec![DirtyMapRecord::Whole(ReplicaDirtyBitmaps::default())]);
     for body in bodies {
         match body {
-            RecordBody::Fence(generation) => fence = *generation,
-            RecordBody::Marks(record) => changes.push(record.clone()),
+            ActivityLogRecordBody::Fence(generation) => fence = *generation,
+            ActivityLogRecordBody::Marks(record) => changes.push(record.clone()),
         }
     }
-    (fence, DirtyMap::replay(&changes))
+    (fence, ReplicaDirtyBitmaps::replay(&changes))
 }
 
-fn replay_state(file: &[u8]) -> Result<(Generation, DirtyMap), LogCorruption> {
+fn replay_state(file: &[u8]) -> Result<(Generation, ReplicaDirtyBitmaps), ActivityLogCorruption> {
     replay(file).map(|replayed| (replayed.fence, replayed.dirty_map))
 }
 
@@ -144,11 +145,11 @@ fn corruption_of_synced_records_is_detected() {
             Ok(replayed) if at >= last => assert!(replayed.end == last || replayed.end == end, "{at}"),
             // The padding between two records carries no information.
             Ok(replayed) => assert!(replayed.end == end && bytes[at] == 0 && is_padding(&ends, at), "{at}"),
-            Err(LogCorruption::LostRecord { at: found }) => {
+            Err(ActivityLogCorruption::LostRecord { at: found }) => {
                 assert!(found <= at && ends.contains(&found), "{at}: {found}")
             }
-            Err(LogCorruption::BadSnapshot) => assert!(at < ends[0], "{at}"),
-            Err(LogCorruption::BadHeader) => assert!(at < FILE_HEADER_BYTES, "{at}"),
+            Err(ActivityLogCorruption::BadSnapshot) => assert!(at < ends[0], "{at}"),
+            Err(ActivityLogCorruption::BadHeader) => assert!(at < FILE_HEADER_BYTES, "{at}"),
             Err(damage) => panic!("{at}: {damage}"),
         }
     }
@@ -162,24 +163,27 @@ fn is_padding(ends: &[usize], at: usize) -> bool {
 #[test]
 fn invalid_logs_yield_specific_errors() {
     let (bytes, _) = log(&bodies(), 0);
-    assert_eq!(replay(&[]), Err(LogCorruption::TooShort { found: 0 }));
-    assert_eq!(replay(&[7; 4096]), Err(LogCorruption::BadHeader));
-    assert_eq!(replay(&bytes[..4096]), Err(LogCorruption::Length { found: 4096, expected: bytes.len() as u64 }));
+    assert_eq!(replay(&[]), Err(ActivityLogCorruption::TooShort { found: 0 }));
+    assert_eq!(replay(&[7; 4096]), Err(ActivityLogCorruption::BadHeader));
+    assert_eq!(
+        replay(&bytes[..4096]),
+        Err(ActivityLogCorruption::Length { found: 4096, expected: bytes.len() as u64 })
+    );
     let mut later = bytes.clone();
-    let mut head = FileHeader::read_from_prefix(&later).unwrap().0;
+    let mut head = ActivityLogFileHeader::read_from_prefix(&later).unwrap().0;
     (head.version, head.crc) = (U32::new(2), U32::ZERO);
     head.crc = U32::new(crc32fast::hash(head.as_bytes()));
     later[..FILE_HEADER_BYTES].copy_from_slice(head.as_bytes());
-    assert_eq!(replay(&later), Err(LogCorruption::Version { found: 2 }));
+    assert_eq!(replay(&later), Err(ActivityLogCorruption::Version { found: 2 }));
 
-    let NewLogFile { mut bytes, end, .. } = new_file(Generation(1), &DirtyMap::default()).unwrap();
+    let NewActivityLogFile { mut bytes, end, .. } = new_file(Generation(1), &ReplicaDirtyBitmaps::default()).unwrap();
     let mut record = Vec::new();
-    append(&RecordBody::Fence(Generation(2)), 3, 0, SizeLimit::Small, &mut record).unwrap();
+    append(&ActivityLogRecordBody::Fence(Generation(2)), 3, 0, EncodedSizeLimit::Small, &mut record).unwrap();
     // An unknown third kind of body.
     record[HEADER_BYTES] = 2;
-    let mut header = RecordHeader::read_from_prefix(&record).unwrap().0;
+    let mut header = ActivityLogRecordHeader::read_from_prefix(&record).unwrap().0;
     header.crc = U32::new(checksum(&header, &record[HEADER_BYTES..HEADER_BYTES + 12]));
     record[..HEADER_BYTES].copy_from_slice(header.as_bytes());
     bytes[end..end + record.len()].copy_from_slice(&record);
-    assert_eq!(replay(&bytes), Err(LogCorruption::UnknownRecord { at: end }));
+    assert_eq!(replay(&bytes), Err(ActivityLogCorruption::UnknownRecord { at: end }));
 }

@@ -1,5 +1,5 @@
 //! Group commit for the activity log: decides when records must be on stable storage, and which requests wait for them.
-//! Pure: the owner executes the [`LogJob`]s on the file, one at a time.
+//! Pure: the owner executes the [`ActivityLogJob`]s on the file, one at a time.
 //!
 //! ```text
 //!   write or synced record --> proceeds | waits --> batch --job--> file --job done--> waiters resume
@@ -15,16 +15,16 @@
 
 use std::ops::Range;
 
-use pollux_mirror::{ChunkSet, DirtyMap, DirtyRecord, EXTENT_BYTES, ExtentPremarker, ExtentSet};
-use pollux_wire::{codec::EncodeError, id::Generation, limits::SizeLimit};
+use pollux_mirror::{DirtyMapRecord, EXTENT_BYTES, ExtentPremarker, ExtentSet, ReplicaDirtyBitmaps, VolumeChunkSet};
+use pollux_wire::{codec::WireEncodeError, id::Generation, limits::EncodedSizeLimit};
 
 use super::{
     extent_bitmap::ExtentBitmap,
-    frames::{self, NewLogFile, RecordBody, ReplayedLog},
+    frames::{self, ActivityLogRecordBody, NewActivityLogFile, ReplayedActivityLog},
 };
 
 /// A larger record is not appended; the log is rewritten instead.
-const RECORD_LIMIT: SizeLimit = SizeLimit::Control;
+const RECORD_LIMIT: EncodedSizeLimit = EncodedSizeLimit::Control;
 /// A larger dirty map is coarsened when the log is rewritten: missing data is then recorded per extent.
 const FINE_BYTES_MAX: usize = 4 << 20;
 /// While this many records are to be written, further ones have to wait.
@@ -37,27 +37,27 @@ pub(crate) type Waiter = usize;
 #[derive(Debug)]
 pub(crate) struct ActivityLog {
     size: u64,
-    dirty_map: DirtyMap,
+    dirty_map: ReplicaDirtyBitmaps,
     premarker: ExtentPremarker,
     fence: Generation,
     durable_extents: ExtentBitmap,
-    file: LogPosition,
+    file: ActivityLogPosition,
     /// The next batch to write.
-    next: RecordBatch,
+    next: ActivityLogBatch,
     /// The batch that is being written, and the state of the file afterwards.
-    writing: Option<(RecordBatch, LogPosition)>,
+    writing: Option<(ActivityLogBatch, ActivityLogPosition)>,
     /// The last job ran out of space.
     full: bool,
     /// The log cannot be written any more.
     dead: bool,
     #[cfg(test)]
-    pub(crate) fault: Option<LogDefect>,
+    pub(crate) fault: Option<InjectedActivityLogDefect>,
 }
 
 /// Deliberate defects, for negative controls.
 #[cfg(test)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum LogDefect {
+pub(crate) enum InjectedActivityLogDefect {
     /// A change begins once its mark is written, without waiting for the sync.
     SkipSync,
     /// A record that arrives during a job counts as covered by it.
@@ -66,7 +66,7 @@ pub(crate) enum LogDefect {
 
 /// The state of the file, in bytes.
 #[derive(Debug, Clone, Copy)]
-struct LogPosition {
+struct ActivityLogPosition {
     end: usize,
     capacity: usize,
     /// The part that is known to be on stable storage.
@@ -75,8 +75,8 @@ struct LogPosition {
 }
 
 #[derive(Debug, Default)]
-struct RecordBatch {
-    records: Vec<RecordBody>,
+struct ActivityLogBatch {
+    records: Vec<ActivityLogRecordBody>,
     /// Extents that changes may rely on once this batch is on stable storage.
     active: ExtentSet,
     waiters: Vec<Waiter>,
@@ -85,7 +85,7 @@ struct RecordBatch {
 
 /// A job for the owner of the file.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum LogJob {
+pub(crate) enum ActivityLogJob {
     /// Write `bytes` at `at`; with `sync`, then put the whole file on stable storage.
     Append { at: usize, bytes: Vec<u8>, sync: bool },
     /// Replace the log by a new file, on stable storage.
@@ -94,7 +94,7 @@ pub(crate) enum LogJob {
 
 /// The result of a job.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum LogJobStatus {
+pub(crate) enum ActivityLogJobStatus {
     Done,
     /// Out of space; the old content is intact.
     Full,
@@ -104,17 +104,17 @@ pub(crate) enum LogJobStatus {
 
 impl ActivityLog {
     /// Continues the log of a replica of `size` bytes, in a file of `capacity` bytes that has only zeros after its end.
-    pub(crate) fn new(replayed: ReplayedLog, size: u64, capacity: usize) -> Self {
-        let ReplayedLog { fence, dirty_map, end, records, .. } = replayed;
+    pub(crate) fn new(replayed: ReplayedActivityLog, size: u64, capacity: usize) -> Self {
+        let ReplayedActivityLog { fence, dirty_map, end, records, .. } = replayed;
         Self {
             size,
             // It was read from the disk, but perhaps from a cache: only the next sync makes it certain.
             durable_extents: ExtentBitmap::new(size),
-            file: LogPosition { end, capacity, stable: 0, records },
+            file: ActivityLogPosition { end, capacity, stable: 0, records },
             dirty_map,
             premarker: ExtentPremarker::default(),
             fence,
-            next: RecordBatch::default(),
+            next: ActivityLogBatch::default(),
             writing: None,
             full: false,
             dead: false,
@@ -129,7 +129,7 @@ impl ActivityLog {
         self.size = self.size.max(size);
     }
 
-    pub(crate) fn dirty_map(&self) -> &DirtyMap {
+    pub(crate) fn dirty_map(&self) -> &ReplicaDirtyBitmaps {
         &self.dirty_map
     }
 
@@ -144,7 +144,7 @@ impl ActivityLog {
         if let Some(ahead) = self.premarker.before_write(range, &self.dirty_map, self.size) {
             self.next.active.union(&ahead);
             self.next.sync = true;
-            self.record(DirtyRecord::Active(ahead));
+            self.record(DirtyMapRecord::Active(ahead));
         }
         if self.durable_extents.contains_range(range) {
             // Without missing data it would not change anything else.
@@ -157,7 +157,7 @@ impl ActivityLog {
             self.record(record);
         }
         #[cfg(test)]
-        if self.fault == Some(LogDefect::SkipSync) {
+        if self.fault == Some(InjectedActivityLogDefect::SkipSync) {
             self.dirty_map.begin_write(range);
             return true;
         }
@@ -168,7 +168,7 @@ impl ActivityLog {
                 writing.waiters.push(waiter);
             }
             #[cfg(test)]
-            Some((writing, _)) if self.fault == Some(LogDefect::JoinRunningSync) => {
+            Some((writing, _)) if self.fault == Some(InjectedActivityLogDefect::JoinRunningSync) => {
                 writing.active.union(&uncovered);
                 writing.waiters.push(waiter);
             }
@@ -181,17 +181,17 @@ impl ActivityLog {
     }
 
     /// The record for settled extents; append it immediately.
-    pub(crate) fn settle(&mut self, extents: &ExtentSet) -> DirtyRecord {
+    pub(crate) fn settle(&mut self, extents: &ExtentSet) -> DirtyMapRecord {
         self.premarker.settle(extents, &self.dirty_map)
     }
 
     /// The record with which the replica joins the set; append it immediately.
-    pub(crate) fn on_join(&mut self, hot: ExtentSet) -> DirtyRecord {
+    pub(crate) fn on_join(&mut self, hot: ExtentSet) -> DirtyMapRecord {
         self.premarker.on_join(hot)
     }
 
     /// Appends a record; `waiter` waits until it is on stable storage.
-    pub(crate) fn append_sync(&mut self, record: DirtyRecord, waiter: Waiter) {
+    pub(crate) fn append_sync(&mut self, record: DirtyMapRecord, waiter: Waiter) {
         self.record(record);
         self.wait(waiter);
     }
@@ -199,12 +199,12 @@ impl ActivityLog {
     /// Records a generation; `waiter` waits until it is on stable storage.
     pub(crate) fn raise_fence(&mut self, fence: Generation, waiter: Waiter) {
         self.fence = self.fence.max(fence);
-        self.next.records.push(RecordBody::Fence(fence));
+        self.next.records.push(ActivityLogRecordBody::Fence(fence));
         self.wait(waiter);
     }
 
     /// Appends a record that nobody depends on. `false`: the queue is full, and `waiter` waits.
-    pub(crate) fn append_lazy(&mut self, record: DirtyRecord, waiter: Waiter) -> bool {
+    pub(crate) fn append_lazy(&mut self, record: DirtyMapRecord, waiter: Waiter) -> bool {
         self.record(record);
         let has_capacity = self.next.records.len() < LAZY_RECORDS_MAX;
         if !has_capacity {
@@ -218,25 +218,25 @@ impl ActivityLog {
         self.next.waiters.push(waiter);
     }
 
-    fn record(&mut self, record: DirtyRecord) {
+    fn record(&mut self, record: DirtyMapRecord) {
         self.dirty_map.apply(&record);
         match &record {
-            DirtyRecord::Settled(extents, _) => {
+            DirtyMapRecord::Settled(extents, _) => {
                 self.durable_extents.remove(extents);
                 self.update_batches(|active| active.subtract(extents));
             }
-            DirtyRecord::Whole(_) | DirtyRecord::Welcome(_) => {
+            DirtyMapRecord::Whole(_) | DirtyMapRecord::Welcome(_) => {
                 let gone = self.durable_extents.without(self.dirty_map.active());
                 self.durable_extents.remove(&gone);
                 let active = self.dirty_map.active().clone();
                 self.update_batches(|extents| extents.subtract(&extents.without(&active)));
             }
-            DirtyRecord::Active(_)
-            | DirtyRecord::Missing(..)
-            | DirtyRecord::Regained(..)
-            | DirtyRecord::Returned(_) => {}
+            DirtyMapRecord::Active(_)
+            | DirtyMapRecord::Missing(..)
+            | DirtyMapRecord::Regained(..)
+            | DirtyMapRecord::Returned(_) => {}
         }
-        self.next.records.push(RecordBody::Marks(record));
+        self.next.records.push(ActivityLogRecordBody::Marks(record));
     }
 
     /// Changes the sets of extents that unfinished batches will make active.
@@ -251,7 +251,7 @@ impl ActivityLog {
     ///
     /// # Errors
     /// If the dirty map cannot be encoded at all.
-    pub(crate) fn next_job(&mut self) -> Result<Option<LogJob>, EncodeError> {
+    pub(crate) fn next_job(&mut self) -> Result<Option<ActivityLogJob>, WireEncodeError> {
         let no_waiters = self.next.waiters.is_empty();
         let idle = no_waiters && (self.next.records.is_empty() || self.full);
         if self.writing.is_some() || self.dead || idle {
@@ -270,19 +270,19 @@ impl ActivityLog {
             if self.next.sync {
                 position.stable = position.end;
             }
-            LogJob::Append { at, bytes, sync: self.next.sync }
+            ActivityLogJob::Append { at, bytes, sync: self.next.sync }
         } else {
-            let NewLogFile { bytes, end, records } = self.rewrite()?;
-            position = LogPosition { end, capacity: bytes.len(), stable: end, records };
+            let NewActivityLogFile { bytes, end, records } = self.rewrite()?;
+            position = ActivityLogPosition { end, capacity: bytes.len(), stable: end, records };
             self.next.sync = true;
-            LogJob::Rewrite { bytes }
+            ActivityLogJob::Rewrite { bytes }
         };
         self.writing = Some((std::mem::take(&mut self.next), position));
         Ok(Some(job))
     }
 
     /// The content of a new log, coarser if it would be too large.
-    fn rewrite(&mut self) -> Result<NewLogFile, EncodeError> {
+    fn rewrite(&mut self) -> Result<NewActivityLogFile, WireEncodeError> {
         let fine = frames::new_file(self.fence, &self.dirty_map);
         if let Ok(file) = fine
             && file.end <= FINE_BYTES_MAX
@@ -293,32 +293,32 @@ impl ActivityLog {
         if let Ok(file) = frames::new_file(self.fence, &self.dirty_map) {
             return Ok(file);
         }
-        let all = ChunkSet::covering(&(0..self.size));
+        let all = VolumeChunkSet::covering(&(0..self.size));
         self.coarsen(|_| all.clone());
         frames::new_file(self.fence, &self.dirty_map)
     }
 
     /// Records more missing data than there is, which only costs copying.
-    fn coarsen(&mut self, coarser: impl Fn(&ChunkSet) -> ChunkSet) {
+    fn coarsen(&mut self, coarser: impl Fn(&VolumeChunkSet) -> VolumeChunkSet) {
         let missing: Vec<_> = self.dirty_map.missing().iter().map(|(id, chunks)| (*id, coarser(chunks))).collect();
         for (id, chunks) in missing {
-            self.dirty_map.apply(&DirtyRecord::Missing(id, chunks));
+            self.dirty_map.apply(&DirtyMapRecord::Missing(id, chunks));
         }
     }
 
     /// The job has ended. Returns the requests that waited for it: they may continue, or, after `Full` and `Failed`,
     /// have to give up.
-    pub(crate) fn finish_job(&mut self, end: LogJobStatus) -> Vec<Waiter> {
+    pub(crate) fn finish_job(&mut self, end: ActivityLogJobStatus) -> Vec<Waiter> {
         let (mut batch, position) = self.writing.take().expect("a job is running");
         let mut waiters = std::mem::take(&mut batch.waiters);
         match end {
-            LogJobStatus::Done => {
+            ActivityLogJobStatus::Done => {
                 self.file = position;
                 if batch.sync {
                     self.durable_extents.insert(&batch.active);
                 }
             }
-            LogJobStatus::Full => {
+            ActivityLogJobStatus::Full => {
                 self.full = true;
                 let after = std::mem::replace(&mut self.next, batch);
                 self.next.records.extend(after.records);
@@ -326,7 +326,7 @@ impl ActivityLog {
                 self.next.waiters = after.waiters;
                 self.next.sync |= after.sync;
             }
-            LogJobStatus::Failed => {
+            ActivityLogJobStatus::Failed => {
                 self.dead = true;
                 waiters.append(&mut self.next.waiters);
             }
@@ -340,14 +340,14 @@ impl ActivityLog {
     }
 }
 
-fn round_to_extents(chunks: &ChunkSet) -> ChunkSet {
+fn round_to_extents(chunks: &VolumeChunkSet) -> VolumeChunkSet {
     let (mut extents, mut from) = (ExtentSet::default(), 0);
     while let Some(run) = chunks.next_run(from, EXTENT_BYTES) {
         let (first, end) = (run.start / EXTENT_BYTES, run.end.div_ceil(EXTENT_BYTES));
         (first..end).filter_map(|extent| u32::try_from(extent).ok()).for_each(|extent| extents.insert(extent));
         from = end * EXTENT_BYTES;
     }
-    ChunkSet::from(&extents)
+    VolumeChunkSet::from(&extents)
 }
 
 #[cfg(test)]

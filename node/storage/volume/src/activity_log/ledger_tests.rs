@@ -14,7 +14,7 @@ const SIZE: u64 = EXTENTS * EXTENT_BYTES;
 const SECTOR: usize = 512;
 
 #[derive(Debug, Clone)]
-enum Action {
+enum ActivityLogTestAction {
     Write {
         chunk: u64,
     },
@@ -31,7 +31,7 @@ enum Action {
         extent: u64,
     },
     /// Begins the next job for the file, or ends the current one.
-    Work(JobOutcome),
+    Work(ActivityLogTestJobOutcome),
     /// The power fails: each sector that was not stable keeps its old or its new content. Then the daemon starts.
     Crash(u64),
     /// Only the daemon restarts.
@@ -39,44 +39,44 @@ enum Action {
 }
 
 #[derive(Debug, Clone, Copy)]
-enum JobOutcome {
+enum ActivityLogTestJobOutcome {
     Done,
     Full,
 }
 
-fn any_actions() -> impl Strategy<Value = Vec<Action>> {
+fn any_actions() -> impl Strategy<Value = Vec<ActivityLogTestAction>> {
     let chunk = 0..SIZE / DIRTY_CHUNK_BYTES;
     let action = prop_oneof![
-        8 => chunk.clone().prop_map(|chunk| Action::Write { chunk }),
-        2 => (2..4_u64).prop_map(Action::Leave),
-        2 => (2..4_u64, chunk).prop_map(|(replica, chunk)| Action::Resync { replica, chunk }),
-        1 => (2..4_u64).prop_map(Action::Return),
-        3 => (0..EXTENTS).prop_map(|extent| Action::Settle { extent }),
-        1 => (0..EXTENTS).prop_map(|extent| Action::Join { extent }),
-        12 => prop_oneof![9 => Just(JobOutcome::Done), 1 => Just(JobOutcome::Full)].prop_map(Action::Work),
-        1 => any::<u64>().prop_map(Action::Crash),
-        1 => Just(Action::Restart),
+        8 => chunk.clone().prop_map(|chunk| ActivityLogTestAction::Write { chunk }),
+        2 => (2..4_u64).prop_map(ActivityLogTestAction::Leave),
+        2 => (2..4_u64, chunk).prop_map(|(replica, chunk)| ActivityLogTestAction::Resync { replica, chunk }),
+        1 => (2..4_u64).prop_map(ActivityLogTestAction::Return),
+        3 => (0..EXTENTS).prop_map(|extent| ActivityLogTestAction::Settle { extent }),
+        1 => (0..EXTENTS).prop_map(|extent| ActivityLogTestAction::Join { extent }),
+        12 => prop_oneof![9 => Just(ActivityLogTestJobOutcome::Done), 1 => Just(ActivityLogTestJobOutcome::Full)].prop_map(ActivityLogTestAction::Work),
+        1 => any::<u64>().prop_map(ActivityLogTestAction::Crash),
+        1 => Just(ActivityLogTestAction::Restart),
     ];
     prop::collection::vec(action, 0..150)
 }
 
 /// A replica without data: its activity log, the log's file, and the expected state.
-struct LogHarness {
+struct ActivityLogHarness {
     log: ActivityLog,
     cache: Vec<u8>,
     stable: Vec<u8>,
-    job: Option<LogJob>,
-    fault: Option<LogDefect>,
-    waiting: BTreeMap<Waiter, Action>,
+    job: Option<ActivityLogJob>,
+    fault: Option<InjectedActivityLogDefect>,
+    waiting: BTreeMap<Waiter, ActivityLogTestAction>,
     last: Waiter,
     /// Extents written since they last settled, and the chunks that each missing replica lacks.
     written: ExtentSet,
-    missing: BTreeMap<ReplicaId, ChunkSet>,
+    missing: BTreeMap<ReplicaId, VolumeChunkSet>,
 }
 
-impl LogHarness {
-    fn new(fault: Option<LogDefect>) -> Self {
-        let file = frames::new_file(Generation(0), &DirtyMap::default()).unwrap().bytes;
+impl ActivityLogHarness {
+    fn new(fault: Option<InjectedActivityLogDefect>) -> Self {
+        let file = frames::new_file(Generation(0), &ReplicaDirtyBitmaps::default()).unwrap().bytes;
         let mut harness = Self {
             log: open_log(&file),
             cache: file.clone(),
@@ -92,11 +92,11 @@ impl LogHarness {
         harness
     }
 
-    fn play(&mut self, action: &Action) -> Result<(), String> {
+    fn play(&mut self, action: &ActivityLogTestAction) -> Result<(), String> {
         self.last += 1;
         let waiter = self.last;
         match action {
-            Action::Write { chunk } => {
+            ActivityLogTestAction::Write { chunk } => {
                 let range = *chunk * DIRTY_CHUNK_BYTES..(*chunk + 1) * DIRTY_CHUNK_BYTES;
                 if self.log.begin_write(&range, waiter) {
                     self.changed(&range);
@@ -104,28 +104,28 @@ impl LogHarness {
                     self.waiting.insert(waiter, action.clone());
                 }
             }
-            Action::Leave(replica) => {
+            ActivityLogTestAction::Leave(replica) => {
                 let record = self.log.dirty_map().record_leave(ReplicaId(*replica)).unwrap();
                 self.log.append_sync(record, waiter);
                 self.waiting.insert(waiter, action.clone());
             }
-            Action::Resync { replica, chunk } => {
+            ActivityLogTestAction::Resync { replica, chunk } => {
                 let range = *chunk * DIRTY_CHUNK_BYTES..(*chunk + 1) * DIRTY_CHUNK_BYTES;
                 // As the mirror does: never during a write to that range.
                 if self.is_quiet(&ExtentSet::covering(&range)) && self.is_recorded(*replica) {
-                    assert!(self.log.append_lazy(DirtyRecord::Regained(ReplicaId(*replica), range.clone()), waiter));
+                    assert!(self.log.append_lazy(DirtyMapRecord::Regained(ReplicaId(*replica), range.clone()), waiter));
                     if let Some(lacks) = self.missing.get_mut(&ReplicaId(*replica)) {
                         lacks.remove(&range);
                     }
                 }
             }
             // As the mirror does: not while the record that it is missing is pending.
-            Action::Return(replica) if !self.is_recorded(*replica) => {}
-            Action::Return(replica) => {
-                assert!(self.log.append_lazy(DirtyRecord::Returned(ReplicaId(*replica)), waiter));
+            ActivityLogTestAction::Return(replica) if !self.is_recorded(*replica) => {}
+            ActivityLogTestAction::Return(replica) => {
+                assert!(self.log.append_lazy(DirtyMapRecord::Returned(ReplicaId(*replica)), waiter));
                 self.missing.remove(&ReplicaId(*replica));
             }
-            Action::Settle { extent } => {
+            ActivityLogTestAction::Settle { extent } => {
                 let extents = ExtentSet::covering(&(extent * EXTENT_BYTES..extent * EXTENT_BYTES + 1));
                 if self.is_quiet(&extents) {
                     let record = self.log.settle(&extents);
@@ -133,24 +133,24 @@ impl LogHarness {
                     self.written.subtract(&extents);
                 }
             }
-            Action::Join { extent } => {
+            ActivityLogTestAction::Join { extent } => {
                 let hot = ExtentSet::covering(&(extent * EXTENT_BYTES..extent * EXTENT_BYTES + 1));
                 if self.waiting.is_empty() {
-                    assert!(self.log.append_lazy(DirtyRecord::Welcome(hot.clone()), waiter));
+                    assert!(self.log.append_lazy(DirtyMapRecord::Welcome(hot.clone()), waiter));
                     let gone = self.written.without(&hot);
                     self.written.subtract(&gone);
                     self.missing.clear();
                 }
             }
-            Action::Work(end) => self.work(*end),
-            Action::Crash(choices) => {
+            ActivityLogTestAction::Work(end) => self.work(*end),
+            ActivityLogTestAction::Crash(choices) => {
                 self.crash(*choices);
                 self.reopen()?;
             }
-            Action::Restart => {
+            ActivityLogTestAction::Restart => {
                 // The kernel completes the job that it was given.
                 if self.job.is_some() {
-                    self.work(JobOutcome::Done);
+                    self.work(ActivityLogTestJobOutcome::Done);
                 }
                 self.reopen()?;
             }
@@ -165,46 +165,51 @@ impl LogHarness {
 
     /// True if no write to these extents is waiting.
     fn is_quiet(&self, extents: &ExtentSet) -> bool {
-        let there = |action: &Action| match action {
-            Action::Write { chunk } => {
+        let there = |action: &ActivityLogTestAction| match action {
+            ActivityLogTestAction::Write { chunk } => {
                 extents.contains(u32::try_from(chunk * DIRTY_CHUNK_BYTES / EXTENT_BYTES).unwrap())
             }
-            Action::Leave(_)
-            | Action::Resync { .. }
-            | Action::Return(_)
-            | Action::Settle { .. }
-            | Action::Join { .. }
-            | Action::Work(_)
-            | Action::Crash(_)
-            | Action::Restart => false,
+            ActivityLogTestAction::Leave(_)
+            | ActivityLogTestAction::Resync { .. }
+            | ActivityLogTestAction::Return(_)
+            | ActivityLogTestAction::Settle { .. }
+            | ActivityLogTestAction::Join { .. }
+            | ActivityLogTestAction::Work(_)
+            | ActivityLogTestAction::Crash(_)
+            | ActivityLogTestAction::Restart => false,
         };
         !self.waiting.values().any(there)
     }
 
     fn is_recorded(&self, replica: u64) -> bool {
-        !self.waiting.values().any(|action| matches!(action, Action::Leave(missing) if *missing == replica))
+        !self
+            .waiting
+            .values()
+            .any(|action| matches!(action, ActivityLogTestAction::Leave(missing) if *missing == replica))
     }
 
-    fn work(&mut self, end: JobOutcome) {
+    fn work(&mut self, end: ActivityLogTestJobOutcome) {
         let Some(job) = self.job.take() else {
             self.job = self.log.next_job().unwrap();
             return;
         };
         let (end, done) = match (end, &job) {
-            (JobOutcome::Done, _) => (LogJobStatus::Done, true),
+            (ActivityLogTestJobOutcome::Done, _) => (ActivityLogJobStatus::Done, true),
             // Without space no bytes are written. A job without bytes only syncs, which needs no space.
-            (JobOutcome::Full, LogJob::Append { bytes, .. }) => (LogJobStatus::Full, bytes.is_empty()),
-            (JobOutcome::Full, LogJob::Rewrite { .. }) => (LogJobStatus::Full, false),
+            (ActivityLogTestJobOutcome::Full, ActivityLogJob::Append { bytes, .. }) => {
+                (ActivityLogJobStatus::Full, bytes.is_empty())
+            }
+            (ActivityLogTestJobOutcome::Full, ActivityLogJob::Rewrite { .. }) => (ActivityLogJobStatus::Full, false),
         };
         if done {
             match job {
-                LogJob::Append { at, bytes, sync } => {
+                ActivityLogJob::Append { at, bytes, sync } => {
                     self.cache[at..at + bytes.len()].copy_from_slice(&bytes);
                     if sync {
                         self.stable = self.cache.clone();
                     }
                 }
-                LogJob::Rewrite { bytes } => {
+                ActivityLogJob::Rewrite { bytes } => {
                     self.cache = bytes.clone();
                     self.stable = bytes;
                 }
@@ -213,8 +218,8 @@ impl LogHarness {
         for waiter in self.log.finish_job(end) {
             let action = self.waiting.remove(&waiter).expect("a resumed request was waiting");
             match action {
-                _ if end == LogJobStatus::Full => {}
-                Action::Write { chunk } => {
+                _ if end == ActivityLogJobStatus::Full => {}
+                ActivityLogTestAction::Write { chunk } => {
                     let range = chunk * DIRTY_CHUNK_BYTES..(chunk + 1) * DIRTY_CHUNK_BYTES;
                     if self.log.begin_write(&range, waiter) {
                         self.changed(&range);
@@ -223,17 +228,17 @@ impl LogHarness {
                     }
                 }
                 // From here on the guest may get acknowledgements of writes that the replica lacks.
-                Action::Leave(replica) => {
-                    let begun = ChunkSet::from(&self.written);
+                ActivityLogTestAction::Leave(replica) => {
+                    let begun = VolumeChunkSet::from(&self.written);
                     self.missing.entry(ReplicaId(replica)).or_default().union(&begun);
                 }
-                Action::Resync { .. }
-                | Action::Return(_)
-                | Action::Settle { .. }
-                | Action::Join { .. }
-                | Action::Work(_)
-                | Action::Crash(_)
-                | Action::Restart => panic!("{action:?} waits for nothing"),
+                ActivityLogTestAction::Resync { .. }
+                | ActivityLogTestAction::Return(_)
+                | ActivityLogTestAction::Settle { .. }
+                | ActivityLogTestAction::Join { .. }
+                | ActivityLogTestAction::Work(_)
+                | ActivityLogTestAction::Crash(_)
+                | ActivityLogTestAction::Restart => panic!("{action:?} waits for nothing"),
             }
         }
     }
@@ -241,12 +246,12 @@ impl LogHarness {
     fn crash(&mut self, choices: u64) {
         let mut after = self.cache.clone();
         match self.job.take() {
-            Some(LogJob::Append { at, bytes, .. }) => after[at..at + bytes.len()].copy_from_slice(&bytes),
-            Some(LogJob::Rewrite { bytes }) if choices & 1 == 1 => {
+            Some(ActivityLogJob::Append { at, bytes, .. }) => after[at..at + bytes.len()].copy_from_slice(&bytes),
+            Some(ActivityLogJob::Rewrite { bytes }) if choices & 1 == 1 => {
                 self.stable = bytes.clone();
                 after = bytes;
             }
-            Some(LogJob::Rewrite { .. }) | None => {}
+            Some(ActivityLogJob::Rewrite { .. }) | None => {}
         }
         let mut choice = choices;
         for (sector, kept) in self.stable.chunks_mut(SECTOR).zip(after.chunks(SECTOR)) {
@@ -276,12 +281,12 @@ impl LogHarness {
     }
 
     /// Checks that every write that began is marked active, and that the gaps of each missed replica are known.
-    fn check(&self, dirty_map: &DirtyMap) -> Result<(), String> {
+    fn check(&self, dirty_map: &ReplicaDirtyBitmaps) -> Result<(), String> {
         let unknown = self.written.without(dirty_map.active());
         if !unknown.is_empty() {
             return Err(format!("{unknown:?} may differ, and is not active"));
         }
-        let active = ChunkSet::from(dirty_map.active());
+        let active = VolumeChunkSet::from(dirty_map.active());
         for (replica, lacks) in &self.missing {
             let mut from = 0;
             while let Some(run) = lacks.next_run(from, DIRTY_CHUNK_BYTES) {
@@ -301,8 +306,8 @@ fn open_log(file: &[u8]) -> ActivityLog {
     ActivityLog::new(frames::replay(file).unwrap(), SIZE, file.len())
 }
 
-fn play(actions: &[Action], fault: Option<LogDefect>) -> Result<(), String> {
-    let mut harness = LogHarness::new(fault);
+fn play(actions: &[ActivityLogTestAction], fault: Option<InjectedActivityLogDefect>) -> Result<(), String> {
+    let mut harness = ActivityLogHarness::new(fault);
     actions.iter().try_for_each(|action| harness.play(action))
 }
 
@@ -318,7 +323,7 @@ proptest! {
 /// The test above detects a log that lets a write begin too early.
 #[test]
 fn write_before_sync_is_detected() {
-    for fault in [LogDefect::SkipSync, LogDefect::JoinRunningSync] {
+    for fault in [InjectedActivityLogDefect::SkipSync, InjectedActivityLogDefect::JoinRunningSync] {
         let mut runner = TestRunner::deterministic();
         let strategy = any_actions();
         let found = (0..4_000).any(|_| {
@@ -331,47 +336,47 @@ fn write_before_sync_is_detected() {
 
 #[test]
 fn concurrent_waiters_share_a_sync() {
-    let mut log = LogHarness::new(None).log;
+    let mut log = ActivityLogHarness::new(None).log;
     assert!(!log.begin_write(&(0..512), 1));
     assert!(!log.begin_write(&(EXTENT_BYTES..EXTENT_BYTES + 512), 2));
-    assert!(matches!(log.next_job(), Ok(Some(LogJob::Append { sync: true, .. }))));
+    assert!(matches!(log.next_job(), Ok(Some(ActivityLogJob::Append { sync: true, .. }))));
     // The next change is in the same extents; the one after it needs another record.
     assert!(!log.begin_write(&(4096..8192), 3));
     assert!(!log.begin_write(&(2 * EXTENT_BYTES..2 * EXTENT_BYTES + 512), 4));
     assert_eq!(log.next_job(), Ok(None), "one at a time");
-    assert_eq!(log.finish_job(LogJobStatus::Done), [1, 2, 3]);
+    assert_eq!(log.finish_job(ActivityLogJobStatus::Done), [1, 2, 3]);
     assert!(log.begin_write(&(0..512), 1) && log.begin_write(&(4096..8192), 3));
-    assert!(matches!(log.next_job(), Ok(Some(LogJob::Append { .. }))));
-    assert_eq!(log.finish_job(LogJobStatus::Done), [4]);
+    assert!(matches!(log.next_job(), Ok(Some(ActivityLogJob::Append { .. }))));
+    assert_eq!(log.finish_job(ActivityLogJobStatus::Done), [4]);
 }
 
 #[test]
 fn lazy_records_are_written_without_waiting() {
-    let mut log = LogHarness::new(None).log;
-    assert!(log.append_lazy(DirtyRecord::Returned(ReplicaId(2)), 1));
-    assert!(matches!(log.next_job(), Ok(Some(LogJob::Append { sync: false, .. }))));
-    assert_eq!(log.finish_job(LogJobStatus::Done), [0; 0]);
+    let mut log = ActivityLogHarness::new(None).log;
+    assert!(log.append_lazy(DirtyMapRecord::Returned(ReplicaId(2)), 1));
+    assert!(matches!(log.next_job(), Ok(Some(ActivityLogJob::Append { sync: false, .. }))));
+    assert_eq!(log.finish_job(ActivityLogJobStatus::Done), [0; 0]);
     assert_eq!(log.next_job(), Ok(None));
     for _ in 1..LAZY_RECORDS_MAX {
-        assert!(log.append_lazy(DirtyRecord::Returned(ReplicaId(2)), 1));
+        assert!(log.append_lazy(DirtyMapRecord::Returned(ReplicaId(2)), 1));
     }
-    assert!(!log.append_lazy(DirtyRecord::Returned(ReplicaId(2)), 2), "an unwritten log applies backpressure");
-    assert!(matches!(log.next_job(), Ok(Some(LogJob::Append { sync: true, .. }))));
-    assert_eq!(log.finish_job(LogJobStatus::Done), [2]);
+    assert!(!log.append_lazy(DirtyMapRecord::Returned(ReplicaId(2)), 2), "an unwritten log applies backpressure");
+    assert!(matches!(log.next_job(), Ok(Some(ActivityLogJob::Append { sync: true, .. }))));
+    assert_eq!(log.finish_job(ActivityLogJobStatus::Done), [2]);
 }
 
 #[test]
 fn full_log_is_rewritten() {
-    let mut harness = LogHarness::new(None);
+    let mut harness = ActivityLogHarness::new(None);
     let mut begun = 0;
     for number in 0..20_000 {
         let range = number % EXTENTS * EXTENT_BYTES..number % EXTENTS * EXTENT_BYTES + 512;
         if !harness.log.begin_write(&range, 1) {
             let job = harness.log.next_job().unwrap().unwrap();
-            begun += u32::from(matches!(job, LogJob::Rewrite { .. }));
+            begun += u32::from(matches!(job, ActivityLogJob::Rewrite { .. }));
             harness.job = Some(job);
-            harness.waiting.insert(1, Action::Write { chunk: range.start / DIRTY_CHUNK_BYTES });
-            harness.work(JobOutcome::Done);
+            harness.waiting.insert(1, ActivityLogTestAction::Write { chunk: range.start / DIRTY_CHUNK_BYTES });
+            harness.work(ActivityLogTestJobOutcome::Done);
         }
         let record = harness.log.settle(&ExtentSet::covering(&range));
         harness.log.append_lazy(record, 2);
@@ -384,34 +389,34 @@ fn full_log_is_rewritten() {
 
 #[test]
 fn no_space_fails_waiters_and_retries_on_demand() {
-    let mut log = LogHarness::new(None).log;
+    let mut log = ActivityLogHarness::new(None).log;
     assert!(!log.begin_write(&(0..512), 1));
-    let Ok(Some(LogJob::Append { at, bytes: first, .. })) = log.next_job() else { panic!() };
+    let Ok(Some(ActivityLogJob::Append { at, bytes: first, .. })) = log.next_job() else { panic!() };
     assert!(!log.begin_write(&(EXTENT_BYTES..EXTENT_BYTES + 512), 2));
-    assert_eq!(log.finish_job(LogJobStatus::Full), [1]);
-    let Ok(Some(LogJob::Append { at: again, bytes, sync: true })) = log.next_job() else { panic!() };
+    assert_eq!(log.finish_job(ActivityLogJobStatus::Full), [1]);
+    let Ok(Some(ActivityLogJob::Append { at: again, bytes, sync: true })) = log.next_job() else { panic!() };
     assert!(again == at && bytes.starts_with(&first) && bytes.len() > first.len(), "both, in order");
-    assert_eq!(log.finish_job(LogJobStatus::Full), [2]);
+    assert_eq!(log.finish_job(ActivityLogJobStatus::Full), [2]);
     assert_eq!(log.next_job(), Ok(None), "nobody waits");
     assert!(!log.begin_write(&(0..512), 3));
     assert!(matches!(log.next_job(), Ok(Some(_))));
-    assert_eq!(log.finish_job(LogJobStatus::Done), [3]);
+    assert_eq!(log.finish_job(ActivityLogJobStatus::Done), [3]);
     assert!(log.begin_write(&(0..512), 3) && log.begin_write(&(EXTENT_BYTES..EXTENT_BYTES + 512), 2));
 }
 
 #[test]
 fn large_dirty_map_is_coarsened() {
     let size = 1 << 44;
-    let file = frames::new_file(Generation(0), &DirtyMap::default()).unwrap().bytes;
+    let file = frames::new_file(Generation(0), &ReplicaDirtyBitmaps::default()).unwrap().bytes;
     let mut log = ActivityLog::new(frames::replay(&file).unwrap(), size, file.len());
-    let mut lacks = ChunkSet::default();
+    let mut lacks = VolumeChunkSet::default();
     for extent in 0..530_000 {
         lacks.insert(&(extent * EXTENT_BYTES..extent * EXTENT_BYTES + 1));
     }
     let replica = ReplicaId(2);
-    log.append_sync(DirtyRecord::Missing(replica, lacks.clone()), 1);
-    let Ok(Some(LogJob::Rewrite { bytes })) = log.next_job() else { panic!("it does not fit a record") };
-    assert_eq!(log.finish_job(LogJobStatus::Done), [1]);
+    log.append_sync(DirtyMapRecord::Missing(replica, lacks.clone()), 1);
+    let Ok(Some(ActivityLogJob::Rewrite { bytes })) = log.next_job() else { panic!("it does not fit a record") };
+    assert_eq!(log.finish_job(ActivityLogJobStatus::Done), [1]);
     let replayed = frames::replay(&bytes).unwrap();
     assert!(replayed.end < FINE_BYTES_MAX);
     let recorded = &replayed.dirty_map.missing()[&replica];

@@ -1,7 +1,7 @@
 //! Initialises a volume for the variables of a VM's firmware.
 
 use bytes::Bytes;
-use pollux_disk::{BLOCK_BYTES, Disk, DiskError, DiskOp, DiskOutput, ReadSegment, perform};
+use pollux_disk::{BLOCK_BYTES, Disk, DiskError, DiskOp, DiskOpOutput, ReadSegment, perform};
 
 /// A write of this size in bytes is atomic.
 const BLOCK: usize = BLOCK_BYTES as usize;
@@ -59,7 +59,7 @@ pub async fn prepare(
 
 /// The first `bytes` of a disk.
 pub(super) async fn read(disk: &mut impl Disk, bytes: u32) -> Result<Vec<u8>, DiskError> {
-    let DiskOutput::Read(pieces) = perform(disk, DiskOp::Read { offset: 0, bytes }).await? else {
+    let DiskOpOutput::Read(pieces) = perform(disk, DiskOp::Read { offset: 0, bytes }).await? else {
         unreachable!("a read returns data");
     };
     let mut content = Vec::with_capacity(bytes as usize);

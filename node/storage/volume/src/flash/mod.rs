@@ -3,7 +3,7 @@
 //! QEMU stalls the whole guest while it writes through to flash; it neither retries a failed write nor reports it to
 //! the guest. So no write is held for long (safety rule 16): if the backing disk rejects it or has not completed it
 //! within [`ACK_MS_MAX`], it is acknowledged anyway. The newest content is then only in memory, which
-//! [`FlashHandle::unsaved`] reports, and is written as soon as the disk accepts it. Writes go to the disk one at a time
+//! [`FirmwareFlashHandle::unsaved`] reports, and is written as soon as the disk accepts it. Writes go to the disk one at a time
 //! and in guest order, because firmware relies on that: the disk always holds a state that the guest had written at
 //! some point. One exception: when the queue outgrows the variables themselves, the whole content goes in a single
 //! write.
@@ -16,13 +16,13 @@
 //! A standby is not shown the volume, which its node may not use yet; loading the state discards whatever it has read.
 //! Once it runs, it writes the whole content, which is part of that state; nothing waits for that write.
 //!
-//! The serving task polls the device, which ends with the machine. The backing [`Drive`] knows the generation: after
+//! The serving task polls the device, which ends with the machine. The backing [`QemuFacingDrive`] knows the generation: after
 //! another writer has taken over, the replicas reject its writes as usual.
 
 mod init;
-mod queue;
-mod slots;
 mod tpm;
+mod tpm_state_slots;
+mod write_queue;
 
 use std::{
     pin::Pin,
@@ -31,18 +31,20 @@ use std::{
 };
 
 use bytes::Bytes;
-use pollux_disk::{Disk, DiskError, DiskOp, DiskOutput, Extent, IoCompletion, IoTag, ReadSegment, check_range};
+use pollux_disk::{
+    DataOrHoleExtent, Disk, DiskError, DiskOp, DiskOpOutput, IoCompletion, IoTag, ReadSegment, check_range,
+};
 use tokio::{
     sync::watch,
     time::{Instant, Sleep},
 };
 
-use self::queue::{FlashOp, FlashQueue};
-use crate::drive::Drive;
+use self::write_queue::{FlashOp, FlashQueue};
+use crate::qemu_drive::QemuFacingDrive;
 
 pub use init::{FlashInitError, prepare};
-pub use slots::{TpmStateError, load};
 pub use tpm::{TpmSaveTask, TpmSaver};
+pub use tpm_state_slots::{TpmStateError, load};
 
 /// A guest's write is acknowledged within this time, in milliseconds. The whole guest is stalled until then.
 const ACK_MS_MAX: u64 = 100;
@@ -55,7 +57,7 @@ const IDLE_FLUSH_MS: u64 = 200;
 const REPORT_AFTER_MS: u64 = 1_000;
 
 /// In-memory firmware variables, written through to a disk with a bounded wait.
-pub struct FirmwareFlash<D = Drive> {
+pub struct FirmwareFlash<D = QemuFacingDrive> {
     disk: D,
     /// The content that the guest sees.
     content: Vec<u8>,
@@ -65,14 +67,14 @@ pub struct FirmwareFlash<D = Drive> {
     last_tag: u64,
     retry_at: Option<Instant>,
     flush_at: Option<Instant>,
-    unsaved: watch::Sender<Option<UnsavedWrites>>,
+    unsaved: watch::Sender<Option<UnsavedFlashWrites>>,
     done: Vec<IoCompletion>,
     timer: Pin<Box<Sleep>>,
 }
 
 /// Acknowledged writes that are only in memory.
 #[derive(Debug, Clone)]
-struct UnsavedWrites {
+struct UnsavedFlashWrites {
     since: Instant,
     /// The disk's error.
     reason: Option<String>,
@@ -80,9 +82,9 @@ struct UnsavedWrites {
 
 /// Observes a [`FirmwareFlash`] or a [`TpmSaver`].
 #[derive(Debug, Clone)]
-pub struct FlashHandle(watch::Receiver<Option<UnsavedWrites>>);
+pub struct FirmwareFlashHandle(watch::Receiver<Option<UnsavedFlashWrites>>);
 
-impl FlashHandle {
+impl FirmwareFlashHandle {
     /// The time for which acknowledged writes have been only in memory, and the reason; `None`: there are none, or only
     /// recent ones.
     #[must_use]
@@ -102,7 +104,7 @@ impl FlashHandle {
 
 impl<D: Disk> FirmwareFlash<D> {
     /// The flash of a machine that sees `content`: that of `disk`, or anything for a machine that will load its state.
-    pub fn new(disk: D, content: Vec<u8>) -> (Self, FlashHandle) {
+    pub fn new(disk: D, content: Vec<u8>) -> (Self, FirmwareFlashHandle) {
         let (unsaved, receiver) = watch::channel(None);
         let flash = Self {
             disk,
@@ -116,10 +118,10 @@ impl<D: Disk> FirmwareFlash<D> {
             done: Vec::new(),
             timer: Box::pin(tokio::time::sleep(Duration::ZERO)),
         };
-        (flash, FlashHandle(receiver))
+        (flash, FirmwareFlashHandle(receiver))
     }
 
-    fn complete(&mut self, tag: IoTag, result: Result<DiskOutput, DiskError>) {
+    fn complete(&mut self, tag: IoTag, result: Result<DiskOpOutput, DiskError>) {
         self.done.push(IoCompletion { tag, result });
     }
 
@@ -145,7 +147,7 @@ impl<D: Disk> FirmwareFlash<D> {
         let late = self.unsaved.borrow().is_some();
         if now || late {
             self.mark_unsaved(None);
-            self.complete(tag, Ok(DiskOutput::Done));
+            self.complete(tag, Ok(DiskOpOutput::Done));
         } else {
             self.queue.wait(tag, Instant::now() + Duration::from_millis(ACK_MS_MAX));
         }
@@ -154,7 +156,7 @@ impl<D: Disk> FirmwareFlash<D> {
     /// An acknowledged write is not on the disk; `reason` is the reason, if known.
     fn mark_unsaved(&mut self, reason: Option<String>) {
         self.unsaved.send_modify(|unsaved| {
-            let unsaved = unsaved.get_or_insert_with(|| UnsavedWrites { since: Instant::now(), reason: None });
+            let unsaved = unsaved.get_or_insert_with(|| UnsavedFlashWrites { since: Instant::now(), reason: None });
             unsaved.reason = reason.or(unsaved.reason.take());
         });
     }
@@ -164,7 +166,7 @@ impl<D: Disk> FirmwareFlash<D> {
         let waiting = self.queue.take_waiting();
         if !waiting.is_empty() {
             self.mark_unsaved(reason);
-            self.done.extend(waiting.into_iter().map(|tag| IoCompletion { tag, result: Ok(DiskOutput::Done) }));
+            self.done.extend(waiting.into_iter().map(|tag| IoCompletion { tag, result: Ok(DiskOpOutput::Done) }));
         }
     }
 
@@ -199,7 +201,8 @@ impl<D: Disk> FirmwareFlash<D> {
             match result {
                 Ok(_) => {
                     let (op, waiting) = self.queue.finish();
-                    self.done.extend(waiting.into_iter().map(|tag| IoCompletion { tag, result: Ok(DiskOutput::Done) }));
+                    self.done
+                        .extend(waiting.into_iter().map(|tag| IoCompletion { tag, result: Ok(DiskOpOutput::Done) }));
                     self.flush_at = match op {
                         FlashOp::Write { .. } => Some(Instant::now() + Duration::from_millis(IDLE_FLUSH_MS)),
                         FlashOp::Flush if self.queue.is_empty() => None,
@@ -245,11 +248,11 @@ impl<D: Disk> FirmwareFlash<D> {
         true
     }
 
-    fn read(&self, offset: u64, bytes: u32) -> Result<DiskOutput, DiskError> {
+    fn read(&self, offset: u64, bytes: u32) -> Result<DiskOpOutput, DiskError> {
         check_range(self.content.len() as u64, offset, bytes.into())?;
         let at = usize::try_from(offset).expect("within the content");
         let data = Bytes::copy_from_slice(&self.content[at..at + bytes as usize]);
-        Ok(DiskOutput::Read(vec![ReadSegment::Data(data)]))
+        Ok(DiskOpOutput::Read(vec![ReadSegment::Data(data)]))
     }
 }
 
@@ -292,13 +295,13 @@ impl<D: Disk> Disk for FirmwareFlash<D> {
                 Err(error) => self.complete(tag, Err(error)),
             },
             // Flash has no holes.
-            DiskOp::Trim { .. } => self.complete(tag, Ok(DiskOutput::Done)),
+            DiskOp::Trim { .. } => self.complete(tag, Ok(DiskOpOutput::Done)),
             DiskOp::Flush => {
                 self.queue.flush();
                 self.acknowledge(tag, false);
             }
             DiskOp::BlockStatus { bytes, .. } => {
-                self.complete(tag, Ok(DiskOutput::Extents(vec![Extent { bytes, data: true }])));
+                self.complete(tag, Ok(DiskOpOutput::Extents(vec![DataOrHoleExtent { bytes, data: true }])));
             }
         }
     }

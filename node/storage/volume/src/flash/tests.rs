@@ -15,15 +15,15 @@ const BYTES: usize = 64 * 512;
 const SECTOR: usize = 512;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum DiskMode {
+enum FlashMockDiskMode {
     Accept,
     Stall,
     Reject,
 }
 
 #[derive(Debug)]
-struct MockState {
-    mode: DiskMode,
+struct FlashMockDiskState {
+    mode: FlashMockDiskMode,
     content: Vec<u8>,
     /// The requests that it received: offset and first byte of each write; `None`: a flush.
     log: Vec<Option<(u64, u8)>>,
@@ -32,19 +32,19 @@ struct MockState {
 
 /// The backing disk.
 struct MockDisk {
-    state: Arc<Mutex<MockState>>,
+    state: Arc<Mutex<FlashMockDiskState>>,
     open: Vec<(IoTag, DiskOp)>,
 }
 
 #[derive(Clone)]
-struct MockHandle(Arc<Mutex<MockState>>);
+struct FlashMockDiskHandle(Arc<Mutex<FlashMockDiskState>>);
 
-impl MockHandle {
-    fn lock(&self) -> MutexGuard<'_, MockState> {
+impl FlashMockDiskHandle {
+    fn lock(&self) -> MutexGuard<'_, FlashMockDiskState> {
         self.0.lock().expect("no holder panics")
     }
 
-    fn set_mode(&self, mode: DiskMode) {
+    fn set_mode(&self, mode: FlashMockDiskMode) {
         let mut state = self.lock();
         state.mode = mode;
         if let Some(waker) = state.waker.take() {
@@ -58,9 +58,14 @@ impl MockHandle {
     }
 }
 
-fn disk(content: Vec<u8>) -> (MockDisk, MockHandle) {
-    let state = Arc::new(Mutex::new(MockState { mode: DiskMode::Accept, content, log: Vec::new(), waker: None }));
-    (MockDisk { state: Arc::clone(&state), open: Vec::new() }, MockHandle(state))
+fn disk(content: Vec<u8>) -> (MockDisk, FlashMockDiskHandle) {
+    let state = Arc::new(Mutex::new(FlashMockDiskState {
+        mode: FlashMockDiskMode::Accept,
+        content,
+        log: Vec::new(),
+        waker: None,
+    }));
+    (MockDisk { state: Arc::clone(&state), open: Vec::new() }, FlashMockDiskHandle(state))
 }
 
 impl Disk for MockDisk {
@@ -80,12 +85,12 @@ impl Disk for MockDisk {
     fn poll(&mut self, cx: &mut Context<'_>, done: &mut Vec<IoCompletion>) -> Poll<()> {
         let mut state = self.state.lock().expect("no holder panics");
         state.waker = Some(cx.waker().clone());
-        if state.mode == DiskMode::Stall {
+        if state.mode == FlashMockDiskMode::Stall {
             return Poll::Pending;
         }
         let before = done.len();
         for (tag, operation) in self.open.drain(..) {
-            if state.mode == DiskMode::Reject {
+            if state.mode == FlashMockDiskMode::Reject {
                 done.push(IoCompletion { tag, result: Err(DiskError::Fenced) });
                 continue;
             }
@@ -94,15 +99,15 @@ impl Disk for MockDisk {
                     let at = usize::try_from(offset).unwrap();
                     state.content[at..at + data.len()].copy_from_slice(&data);
                     state.log.push(Some((offset, data[0])));
-                    DiskOutput::Done
+                    DiskOpOutput::Done
                 }
                 DiskOp::Flush => {
                     state.log.push(None);
-                    DiskOutput::Done
+                    DiskOpOutput::Done
                 }
                 DiskOp::Read { offset, bytes } => {
                     let at = usize::try_from(offset).unwrap();
-                    DiskOutput::Read(vec![ReadSegment::Data(Bytes::copy_from_slice(
+                    DiskOpOutput::Read(vec![ReadSegment::Data(Bytes::copy_from_slice(
                         &state.content[at..at + bytes as usize],
                     ))])
                 }
@@ -116,7 +121,7 @@ impl Disk for MockDisk {
     }
 }
 
-fn flash() -> (FirmwareFlash<MockDisk>, FlashHandle, MockHandle) {
+fn flash() -> (FirmwareFlash<MockDisk>, FirmwareFlashHandle, FlashMockDiskHandle) {
     let (disk, mock) = disk(vec![0; BYTES]);
     let (flash, handle) = FirmwareFlash::new(disk, vec![0; BYTES]);
     (flash, handle, mock)
@@ -163,7 +168,7 @@ async fn a_write_is_answered_when_the_disk_has_it() {
 #[tokio::test(start_paused = true)]
 async fn stalled_disk_delays_the_guest_once_and_briefly() {
     let (mut flash, handle, mock) = flash();
-    mock.set_mode(DiskMode::Stall);
+    mock.set_mode(FlashMockDiskMode::Stall);
     let first = timed_write(&mut flash, 0, 1).await;
     assert!((LATE..2 * LATE).contains(&first), "{first:?}");
     assert_eq!(timed_write(&mut flash, 1, 2).await, Duration::ZERO, "it is late already");
@@ -175,24 +180,24 @@ async fn stalled_disk_delays_the_guest_once_and_briefly() {
     assert!(elapsed >= LONG && error.contains("is not responding"), "{elapsed:?} {error}");
     assert_eq!(mock.writes(), []);
 
-    mock.set_mode(DiskMode::Accept);
+    mock.set_mode(FlashMockDiskMode::Accept);
     run_for(&mut flash, LONG).await;
     assert_eq!(mock.writes(), [(0, 1), (512, 2)]);
     assert!(handle.unsaved().is_none() && handle.clone().wait_saved(LATE).await, "it is over");
-    mock.set_mode(DiskMode::Stall);
+    mock.set_mode(FlashMockDiskMode::Stall);
     assert!(timed_write(&mut flash, 0, 1).await >= LATE, "the next one is waited for again");
 }
 
 #[tokio::test(start_paused = true)]
 async fn rejected_write_is_acknowledged_and_retried() {
     let (mut flash, handle, mock) = flash();
-    mock.set_mode(DiskMode::Reject);
+    mock.set_mode(FlashMockDiskMode::Reject);
     assert_eq!(timed_write(&mut flash, 0, 1).await, Duration::ZERO);
     run_for(&mut flash, LONG).await;
     assert!(handle.unsaved().expect("it is reported").1.contains("runs on another node"));
     assert_eq!(mock.writes(), []);
 
-    mock.set_mode(DiskMode::Accept);
+    mock.set_mode(FlashMockDiskMode::Accept);
     run_for(&mut flash, Duration::from_millis(RETRY_MS)).await;
     assert_eq!(mock.writes(), [(0, 1)]);
     assert!(handle.unsaved().is_none());
@@ -201,7 +206,7 @@ async fn rejected_write_is_acknowledged_and_retried() {
 #[tokio::test(start_paused = true)]
 async fn disk_always_holds_a_past_guest_state() {
     let (mut flash, _, mock) = flash();
-    mock.set_mode(DiskMode::Stall);
+    mock.set_mode(FlashMockDiskMode::Stall);
     let writes = [(0, 1), (0, 2), (0, 3), (1, 4), (1, 5), (0, 6), (2, 7), (2, 8), (0, 9)];
     let mut states = vec![vec![0; BYTES]];
     for (sector, byte) in writes {
@@ -210,7 +215,7 @@ async fn disk_always_holds_a_past_guest_state() {
         next[sector * SECTOR..(sector + 1) * SECTOR].fill(byte);
         states.push(next);
     }
-    mock.set_mode(DiskMode::Accept);
+    mock.set_mode(FlashMockDiskMode::Accept);
     run_for(&mut flash, LONG).await;
     // Of successive writes to one sector the disk gets only the last, and the first, which was in flight.
     let written = mock.writes();
@@ -227,14 +232,14 @@ async fn disk_always_holds_a_past_guest_state() {
 #[tokio::test(start_paused = true)]
 async fn queue_is_bounded_by_the_flash_size() {
     let (mut flash, _, mock) = flash();
-    mock.set_mode(DiskMode::Stall);
+    mock.set_mode(FlashMockDiskMode::Stall);
     for round in 0..100 {
         for sector in 0..4 {
             timed_write(&mut flash, sector, round).await;
             assert!(flash.queue.bytes() <= BYTES + SECTOR, "{} bytes wait", flash.queue.bytes());
         }
     }
-    mock.set_mode(DiskMode::Accept);
+    mock.set_mode(FlashMockDiskMode::Accept);
     run_for(&mut flash, LONG).await;
     assert_eq!(mock.lock().content, flash.content);
     assert_eq!(flash.content[..4 * SECTOR], [99; 4 * SECTOR]);
@@ -243,12 +248,12 @@ async fn queue_is_bounded_by_the_flash_size() {
 #[tokio::test(start_paused = true)]
 async fn writing_loaded_state_does_not_block() {
     let (mut flash, handle, mock) = flash();
-    mock.set_mode(DiskMode::Stall);
+    mock.set_mode(FlashMockDiskMode::Stall);
     let whole = DiskOp::Write { offset: 0, data: vec![5; BYTES].into(), durable: false };
     let began = Instant::now();
     perform(&mut flash, whole).await.expect("taken");
     assert_eq!(began.elapsed(), Duration::ZERO);
-    mock.set_mode(DiskMode::Accept);
+    mock.set_mode(FlashMockDiskMode::Accept);
     run_for(&mut flash, LONG).await;
     assert_eq!(mock.lock().content, vec![5; BYTES]);
     assert!(handle.unsaved().is_none());
@@ -261,7 +266,7 @@ async fn flush_is_ordered_and_time_bounded() {
     perform(&mut flash, DiskOp::Flush).await.expect("flushed");
     assert_eq!(mock.lock().log, [Some((0, 1)), None]);
 
-    mock.set_mode(DiskMode::Stall);
+    mock.set_mode(FlashMockDiskMode::Stall);
     let began = Instant::now();
     perform(&mut flash, DiskOp::Flush).await.expect("not held");
     assert!((LATE..2 * LATE).contains(&began.elapsed()));
@@ -270,10 +275,10 @@ async fn flush_is_ordered_and_time_bounded() {
 #[tokio::test(start_paused = true)]
 async fn reads_see_unsaved_writes() {
     let (mut flash, _, mock) = flash();
-    mock.set_mode(DiskMode::Stall);
+    mock.set_mode(FlashMockDiskMode::Stall);
     timed_write(&mut flash, 2, 9).await;
     let read = perform(&mut flash, DiskOp::Read { offset: 1024, bytes: 512 }).await.expect("read");
-    assert_eq!(read, DiskOutput::Read(vec![ReadSegment::Data(vec![9; 512].into())]));
+    assert_eq!(read, DiskOpOutput::Read(vec![ReadSegment::Data(vec![9; 512].into())]));
     let outside = perform(&mut flash, DiskOp::Read { offset: BYTES as u64, bytes: 512 }).await;
     assert!(matches!(outside, Err(DiskError::OutOfRange { .. })));
 }

@@ -14,8 +14,8 @@ use pollux_disk::Disk as _;
 use tokio::{sync::watch, time::Instant};
 use tokio_util::sync::CancellationToken;
 
-use super::{FlashHandle, RETRY_MS, UnsavedWrites, slots::store};
-use crate::drive::Drive;
+use super::{FirmwareFlashHandle, RETRY_MS, UnsavedFlashWrites, tpm_state_slots::store};
+use crate::qemu_drive::QemuFacingDrive;
 
 /// A guest gets its TPM response within this time. Its vCPUs run meanwhile; Linux allows 750 ms for the fastest
 /// commands that change the state.
@@ -26,22 +26,26 @@ const SAVE_TIMEOUT: Duration = Duration::from_millis(400);
 pub struct TpmSaver {
     newest: watch::Sender<Bytes>,
     /// Lock order: this, then `newest`.
-    unsaved: watch::Sender<Option<UnsavedWrites>>,
+    unsaved: watch::Sender<Option<UnsavedFlashWrites>>,
 }
 
 /// Writes the newest TPM state to the volume.
 #[derive(Debug)]
 pub struct TpmSaveTask {
     newest: watch::Receiver<Bytes>,
-    unsaved: watch::Sender<Option<UnsavedWrites>>,
+    unsaved: watch::Sender<Option<UnsavedFlashWrites>>,
 }
 
 impl TpmSaver {
     /// Both ends, and an observer.
     #[must_use]
-    pub fn start() -> (Self, TpmSaveTask, FlashHandle) {
+    pub fn start() -> (Self, TpmSaveTask, FirmwareFlashHandle) {
         let ((newest, receiver), (unsaved, observed)) = (watch::channel(Bytes::new()), watch::channel(None));
-        (Self { newest, unsaved: unsaved.clone() }, TpmSaveTask { newest: receiver, unsaved }, FlashHandle(observed))
+        (
+            Self { newest, unsaved: unsaved.clone() },
+            TpmSaveTask { newest: receiver, unsaved },
+            FirmwareFlashHandle(observed),
+        )
     }
 
     /// Queues a state that did not come from the guest, such as a migrated one. It is written once this node may write.
@@ -58,14 +62,14 @@ impl TpmSaver {
             self.offer(state);
         });
         if !is_late {
-            FlashHandle(self.unsaved.subscribe()).wait_saved(SAVE_TIMEOUT).await;
+            FirmwareFlashHandle(self.unsaved.subscribe()).wait_saved(SAVE_TIMEOUT).await;
         }
     }
 }
 
 impl TpmSaveTask {
     /// Runs until `stop`, then allows `within` to save the last state. `false`: it may not be on stable storage.
-    pub async fn run(mut self, mut drive: Drive, stop: &CancellationToken, within: Duration) -> bool {
+    pub async fn run(mut self, mut drive: QemuFacingDrive, stop: &CancellationToken, within: Duration) -> bool {
         if stop.run_until_cancelled(drive.wait_for_volume()).await != Some(true) {
             return true;
         }
@@ -80,7 +84,7 @@ impl TpmSaveTask {
         saved & drive.finish(within).await
     }
 
-    async fn write_updates(&mut self, drive: &mut Drive, stop: &CancellationToken) -> bool {
+    async fn write_updates(&mut self, drive: &mut QemuFacingDrive, stop: &CancellationToken) -> bool {
         loop {
             tokio::select! {
                 biased;
@@ -105,12 +109,12 @@ impl TpmSaveTask {
     }
 }
 
-fn mark_unsaved(unsaved: &mut Option<UnsavedWrites>) -> &mut UnsavedWrites {
-    unsaved.get_or_insert_with(|| UnsavedWrites { since: Instant::now(), reason: None })
+fn mark_unsaved(unsaved: &mut Option<UnsavedFlashWrites>) -> &mut UnsavedFlashWrites {
+    unsaved.get_or_insert_with(|| UnsavedFlashWrites { since: Instant::now(), reason: None })
 }
 
 /// Polls an idle drive, so that it accepts a new volume and that volume maintains its replicas. Never returns.
-async fn poll_idle(drive: &mut Drive) {
+async fn poll_idle(drive: &mut QemuFacingDrive) {
     loop {
         std::future::poll_fn(|cx| drive.poll(cx, &mut Vec::new())).await;
     }

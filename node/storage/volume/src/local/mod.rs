@@ -6,13 +6,13 @@
 //! ```
 //!
 //! [`crate::ReplicaRegistry`] creates a [`LocalReplica`]. Its user's task drives it directly. It uses a
-//! [`server::ReplicaServer`], held in a [`SessionSlot`] that the registry knows, behind a lock that is taken once per
+//! [`replica_server::ReplicaServer`], held in a [`ReplicaSessionSlot`] that the registry knows, behind a lock that is taken once per
 //! poll. A newer session can therefore take the server immediately, whatever the other task does, and waits for the
 //! requests in flight. From then on nothing from the older session reaches the disk (safety rule 4).
 
-pub(crate) mod server;
+pub(crate) mod replica_server;
+pub(crate) mod session_slot;
 pub(crate) mod shared_state;
-pub(crate) mod slot;
 mod space_backoff;
 mod undo_log;
 
@@ -21,18 +21,18 @@ use std::{
     task::{Context, Poll},
 };
 
-use self::slot::{SessionRevoked, SessionSlot};
-use crate::client::{ReplicaClient, ReplicaReply, ReplicaRequest, SessionLost};
+use self::session_slot::{ReplicaSessionRevoked, ReplicaSessionSlot};
+use crate::replica_client::{ReplicaClient, ReplicaReply, ReplicaRequest, ReplicaSessionLost};
 
 /// One session's client for a replica on this node.
 #[derive(Debug)]
 pub struct LocalReplica {
-    slot: Arc<SessionSlot>,
+    slot: Arc<ReplicaSessionSlot>,
     inbox: Vec<ReplicaRequest>,
 }
 
 impl LocalReplica {
-    pub(crate) fn new(slot: Arc<SessionSlot>) -> Self {
+    pub(crate) fn new(slot: Arc<ReplicaSessionSlot>) -> Self {
         Self { slot, inbox: Vec::new() }
     }
 }
@@ -42,11 +42,11 @@ impl ReplicaClient for LocalReplica {
         self.inbox.push(request);
     }
 
-    fn poll(&mut self, cx: &mut Context<'_>, done: &mut Vec<ReplicaReply>) -> Poll<Result<(), SessionLost>> {
+    fn poll(&mut self, cx: &mut Context<'_>, done: &mut Vec<ReplicaReply>) -> Poll<Result<(), ReplicaSessionLost>> {
         match self.slot.poll(cx, &mut self.inbox, done) {
             Ok(true) => Poll::Ready(Ok(())),
             Ok(false) => Poll::Pending,
-            Err(SessionRevoked { reason }) => Poll::Ready(Err(SessionLost { reason })),
+            Err(ReplicaSessionRevoked { reason }) => Poll::Ready(Err(ReplicaSessionLost { reason })),
         }
     }
 }

@@ -23,9 +23,9 @@ use std::{collections::VecDeque, ops::Range};
 use bytes::{Bytes, BytesMut};
 use pollux_disk::{BufferPool, IoBuffer, ReadSegment, SECTOR_BYTES, TRANSFER_BYTES_MAX};
 use pollux_mirror::{
-    ChunkSet, Digest, EpochBoundary, ExtentSet, HashAlgorithm, OpTag, ReplicaFailure, ReplicaOp, WriteKind,
+    Digest, EpochBoundary, ExtentSet, HashAlgorithm, ReplicaFailure, ReplicaOp, ReplicaOpTag, VolumeChunkSet, WriteKind,
 };
-use pollux_wire::{id::ReplicaId, limits::SizeLimit, record};
+use pollux_wire::{cbor_record, id::ReplicaId, limits::EncodedSizeLimit};
 use serde::{Deserialize, Serialize};
 use zerocopy::{
     FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned,
@@ -33,8 +33,8 @@ use zerocopy::{
 };
 
 use crate::{
-    client::{ReplicaReply, ReplicaRequest},
-    digest::{self, DIGEST_BYTES},
+    range_digest::{self, DIGEST_BYTES},
+    replica_client::{ReplicaReply, ReplicaRequest},
 };
 
 /// Maximum number of pieces in one frame: more than the largest transfer can have, given the shortest hole that is
@@ -43,7 +43,7 @@ pub(crate) const PIECES_MAX: usize = 4096;
 /// Maximum length of a text, in bytes; longer ones are cut.
 const TEXT_BYTES_MAX: usize = 1024;
 /// Maximum length of a metadata update.
-const METADATA_LIMIT: SizeLimit = SizeLimit::Control;
+const METADATA_LIMIT: EncodedSizeLimit = EncodedSizeLimit::Control;
 const ZEROES: u32 = 1 << 31;
 /// Number of chunks that are passed to a stream at a time.
 const SEND_BATCH_CHUNKS: usize = 64;
@@ -51,23 +51,23 @@ const SEND_BATCH_CHUNKS: usize = 64;
 /// The bytes violate the protocol.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the peer violated the protocol: {0}")]
-pub(crate) struct MalformedFrame(&'static str);
+pub(crate) struct MalformedReplicaFrame(&'static str);
 
 /// An update to a replica's dirty map or epoch.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-enum MetadataUpdate {
+enum ReplicaMetadataUpdate {
     Miss(ReplicaId),
     Regained(ReplicaId),
     Returned(ReplicaId),
     Welcome(ExtentSet),
     Settled(ExtentSet),
-    Lacks(ReplicaId, ChunkSet),
+    Lacks(ReplicaId, VolumeChunkSet),
     Epoch(Option<EpochBoundary>),
 }
 
 #[derive(Debug, Clone, Copy, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
 #[repr(C)]
-pub(crate) struct RequestHeader {
+pub(crate) struct ReplicaRequestHeader {
     kind: u8,
     durable: u8,
     pieces: U16,
@@ -79,7 +79,7 @@ pub(crate) struct RequestHeader {
 
 #[derive(Debug, Clone, Copy, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
 #[repr(C)]
-pub(crate) struct ReplyHeader {
+pub(crate) struct ReplicaReplyHeader {
     outcome: u8,
     zero: u8,
     pieces: U16,
@@ -117,18 +117,18 @@ pub(crate) trait FrameHeader: Copy + FromBytes + IntoBytes + Immutable + KnownLa
     fn body_max(&self) -> usize;
 
     /// Builds the frame from its parts.
-    fn read(self, pieces: Vec<ReadSegment>, body: &[u8]) -> Result<Self::Frame, MalformedFrame>;
+    fn read(self, pieces: Vec<ReadSegment>, body: &[u8]) -> Result<Self::Frame, MalformedReplicaFrame>;
 }
 
 /// A message from the replica's side.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum ReplyFrame {
+pub(crate) enum ReplicaReplyFrame {
     Reply(ReplicaReply),
     /// The session is over, for this reason.
     Closed(String),
 }
 
-impl FrameHeader for RequestHeader {
+impl FrameHeader for ReplicaRequestHeader {
     type Frame = ReplicaRequest;
 
     fn sizes(&self) -> (usize, usize) {
@@ -139,13 +139,13 @@ impl FrameHeader for RequestHeader {
         if self.kind == METADATA { METADATA_LIMIT.bytes() } else { 0 }
     }
 
-    fn read(self, data: Vec<ReadSegment>, body: &[u8]) -> Result<ReplicaRequest, MalformedFrame> {
+    fn read(self, data: Vec<ReadSegment>, body: &[u8]) -> Result<ReplicaRequest, MalformedReplicaFrame> {
         let (start, bytes) = (self.offset.get(), self.bytes.get());
-        let end = start.checked_add(bytes).ok_or(MalformedFrame("a range that overflows"))?;
+        let end = start.checked_add(bytes).ok_or(MalformedReplicaFrame("a range that overflows"))?;
         let durable = match self.durable {
             0 => false,
             1 if matches!(self.kind, WRITE | ZERO | PUNCH | TRIM) => true,
-            _ => return Err(MalformedFrame("an invalid durable flag")),
+            _ => return Err(MalformedReplicaFrame("an invalid durable flag")),
         };
         let change = |change| ReplicaOp::Modify { change, durable };
         let op = match self.kind {
@@ -154,36 +154,38 @@ impl FrameHeader for RequestHeader {
             ZERO => change(WriteKind::Zero { punch: false }),
             PUNCH => change(WriteKind::Zero { punch: true }),
             TRIM => change(WriteKind::Trim),
-            COPY => ReplicaOp::Copy { read: OpTag(0) },
+            COPY => ReplicaOp::Copy { read: ReplicaOpTag(0) },
             FLUSH => ReplicaOp::Flush,
             SHA256 => ReplicaOp::Digest(HashAlgorithm::Sha256),
             BLAKE3 => ReplicaOp::Digest(HashAlgorithm::Blake3),
             METADATA => {
-                match record::decode(body, METADATA_LIMIT).map_err(|_| MalformedFrame("a malformed metadata update"))? {
-                    MetadataUpdate::Miss(replica) => ReplicaOp::RecordLeave(replica),
-                    MetadataUpdate::Regained(replica) => ReplicaOp::Resynced(replica),
-                    MetadataUpdate::Returned(replica) => ReplicaOp::RemoveBitmap(replica),
-                    MetadataUpdate::Welcome(extents) => ReplicaOp::Joined(extents),
-                    MetadataUpdate::Settled(extents) => ReplicaOp::Settled(extents),
-                    MetadataUpdate::Lacks(replica, missing) => ReplicaOp::RecordMissing(replica, missing),
-                    MetadataUpdate::Epoch(epoch) => ReplicaOp::Epoch(epoch),
+                match cbor_record::decode(body, METADATA_LIMIT)
+                    .map_err(|_| MalformedReplicaFrame("a malformed metadata update"))?
+                {
+                    ReplicaMetadataUpdate::Miss(replica) => ReplicaOp::RecordLeave(replica),
+                    ReplicaMetadataUpdate::Regained(replica) => ReplicaOp::Resynced(replica),
+                    ReplicaMetadataUpdate::Returned(replica) => ReplicaOp::RemoveBitmap(replica),
+                    ReplicaMetadataUpdate::Welcome(extents) => ReplicaOp::Joined(extents),
+                    ReplicaMetadataUpdate::Settled(extents) => ReplicaOp::Settled(extents),
+                    ReplicaMetadataUpdate::Lacks(replica, missing) => ReplicaOp::RecordMissing(replica, missing),
+                    ReplicaMetadataUpdate::Epoch(epoch) => ReplicaOp::Epoch(epoch),
                 }
             }
-            _ => return Err(MalformedFrame("an unknown request type")),
+            _ => return Err(MalformedReplicaFrame("an unknown request type")),
         };
         let written = if matches!(self.kind, WRITE | COPY) { bytes } else { 0 };
         if length(&data) != written {
-            return Err(MalformedFrame("data length does not match the range"));
+            return Err(MalformedReplicaFrame("data length does not match the range"));
         }
         if matches!(self.kind, READ | SHA256 | BLAKE3) && bytes > u64::from(TRANSFER_BYTES_MAX) {
-            return Err(MalformedFrame("a read above the maximum length"));
+            return Err(MalformedReplicaFrame("a read above the maximum length"));
         }
-        Ok(ReplicaRequest { tag: OpTag(self.tag.get()), op, range: start..end, data })
+        Ok(ReplicaRequest { tag: ReplicaOpTag(self.tag.get()), op, range: start..end, data })
     }
 }
 
-impl FrameHeader for ReplyHeader {
-    type Frame = ReplyFrame;
+impl FrameHeader for ReplicaReplyHeader {
+    type Frame = ReplicaReplyFrame;
 
     fn sizes(&self) -> (usize, usize) {
         (self.pieces.get().into(), self.payload_len.get() as usize)
@@ -197,12 +199,12 @@ impl FrameHeader for ReplyHeader {
         }
     }
 
-    fn read(self, pieces: Vec<ReadSegment>, body: &[u8]) -> Result<ReplyFrame, MalformedFrame> {
+    fn read(self, pieces: Vec<ReadSegment>, body: &[u8]) -> Result<ReplicaReplyFrame, MalformedReplicaFrame> {
         if self.zero != 0 {
-            return Err(MalformedFrame("a reply with reserved fields set"));
+            return Err(MalformedReplicaFrame("a reply with reserved fields set"));
         }
         if self.outcome != DONE && !pieces.is_empty() {
-            return Err(MalformedFrame("a reply with both a failure and data"));
+            return Err(MalformedReplicaFrame("a reply with both a failure and data"));
         }
         let text = || String::from_utf8_lossy(body).into_owned();
         let outcome = match self.outcome {
@@ -211,10 +213,10 @@ impl FrameHeader for ReplyHeader {
             NO_SPACE => Err(ReplicaFailure::NoSpace),
             FAILED => Err(ReplicaFailure::Io(text())),
             FENCED => Err(ReplicaFailure::Fenced),
-            CLOSED => return Ok(ReplyFrame::Closed(text())),
-            _ => return Err(MalformedFrame("an unknown reply type")),
+            CLOSED => return Ok(ReplicaReplyFrame::Closed(text())),
+            _ => return Err(MalformedReplicaFrame("an unknown reply type")),
         };
-        Ok(ReplyFrame::Reply(ReplicaReply { tag: OpTag(self.tag.get()), outcome }))
+        Ok(ReplicaReplyFrame::Reply(ReplicaReply { tag: ReplicaOpTag(self.tag.get()), outcome }))
     }
 }
 
@@ -224,12 +226,12 @@ pub(crate) fn length(pieces: &[ReadSegment]) -> u64 {
 
 /// The queue of data to send, in order.
 #[derive(Debug, Default)]
-pub(crate) struct SendQueue {
+pub(crate) struct ReplicaSendQueue {
     chunks: VecDeque<Bytes>,
     bytes: usize,
 }
 
-impl SendQueue {
+impl ReplicaSendQueue {
     fn push(&mut self, chunk: Bytes) {
         self.bytes += chunk.len();
         self.chunks.push_back(chunk);
@@ -260,17 +262,21 @@ impl SendQueue {
 
 /// Encodes frames as chunks, to be sent in order.
 #[derive(Debug, Default)]
-pub(crate) struct FrameEncoder {
+pub(crate) struct ReplicaFrameEncoder {
     /// Buffer for everything but data.
     scratch: BytesMut,
 }
 
-impl FrameEncoder {
+impl ReplicaFrameEncoder {
     /// Appends a request.
     ///
     /// # Errors
     /// If it does not fit into a frame.
-    pub(crate) fn request(&mut self, request: ReplicaRequest, out: &mut SendQueue) -> Result<(), ReplicaFailure> {
+    pub(crate) fn request(
+        &mut self,
+        request: ReplicaRequest,
+        out: &mut ReplicaSendQueue,
+    ) -> Result<(), ReplicaFailure> {
         let ReplicaRequest { tag, op, range: Range { start, end }, data } = request;
         let mut durably = false;
         let mut update = None;
@@ -293,18 +299,18 @@ impl FrameEncoder {
             ReplicaOp::Flush => FLUSH,
             ReplicaOp::Digest(HashAlgorithm::Sha256) => SHA256,
             ReplicaOp::Digest(HashAlgorithm::Blake3) => BLAKE3,
-            ReplicaOp::RecordLeave(replica) => metadata(MetadataUpdate::Miss(replica)),
-            ReplicaOp::Resynced(replica) => metadata(MetadataUpdate::Regained(replica)),
-            ReplicaOp::RemoveBitmap(replica) => metadata(MetadataUpdate::Returned(replica)),
-            ReplicaOp::Joined(extents) => metadata(MetadataUpdate::Welcome(extents)),
-            ReplicaOp::Settled(extents) => metadata(MetadataUpdate::Settled(extents)),
-            ReplicaOp::RecordMissing(replica, missing) => metadata(MetadataUpdate::Lacks(replica, missing)),
-            ReplicaOp::Epoch(epoch) => metadata(MetadataUpdate::Epoch(epoch)),
+            ReplicaOp::RecordLeave(replica) => metadata(ReplicaMetadataUpdate::Miss(replica)),
+            ReplicaOp::Resynced(replica) => metadata(ReplicaMetadataUpdate::Regained(replica)),
+            ReplicaOp::RemoveBitmap(replica) => metadata(ReplicaMetadataUpdate::Returned(replica)),
+            ReplicaOp::Joined(extents) => metadata(ReplicaMetadataUpdate::Welcome(extents)),
+            ReplicaOp::Settled(extents) => metadata(ReplicaMetadataUpdate::Settled(extents)),
+            ReplicaOp::RecordMissing(replica, missing) => metadata(ReplicaMetadataUpdate::Lacks(replica, missing)),
+            ReplicaOp::Epoch(epoch) => metadata(ReplicaMetadataUpdate::Epoch(epoch)),
         };
-        let body = update.map(|update| record::encode(&update, METADATA_LIMIT)).transpose();
+        let body = update.map(|update| cbor_record::encode(&update, METADATA_LIMIT)).transpose();
         let body = body.map_err(|error| ReplicaFailure::Io(error.to_string()))?.unwrap_or_default();
         let (pieces, payload_len) = sizes(&data, &body)?;
-        let header = RequestHeader {
+        let header = ReplicaRequestHeader {
             kind,
             durable: durably.into(),
             pieces,
@@ -318,10 +324,10 @@ impl FrameEncoder {
     }
 
     /// Appends a reply.
-    pub(crate) fn reply(&mut self, done: ReplicaReply, out: &mut SendQueue) {
+    pub(crate) fn reply(&mut self, done: ReplicaReply, out: &mut ReplicaSendQueue) {
         let tag = done.tag;
         if let Ok(pieces) = &done.outcome
-            && let Some(Digest(bytes)) = digest::decode(pieces)
+            && let Some(Digest(bytes)) = range_digest::decode(pieces)
         {
             let payload_len = U32::new(u32::try_from(bytes.len()).expect("a digest is short"));
             return self.reply_frame(DIGEST, tag, (U16::ZERO, payload_len), Vec::new(), &bytes, out);
@@ -340,11 +346,11 @@ impl FrameEncoder {
     }
 
     /// Appends the end of the session.
-    pub(crate) fn close(&mut self, reason: &str, out: &mut SendQueue) {
-        self.text(CLOSED, OpTag(0), reason, out);
+    pub(crate) fn close(&mut self, reason: &str, out: &mut ReplicaSendQueue) {
+        self.text(CLOSED, ReplicaOpTag(0), reason, out);
     }
 
-    fn text(&mut self, outcome: u8, tag: OpTag, text: &str, out: &mut SendQueue) {
+    fn text(&mut self, outcome: u8, tag: ReplicaOpTag, text: &str, out: &mut ReplicaSendQueue) {
         let mut end = text.len().min(TEXT_BYTES_MAX);
         while !text.is_char_boundary(end) {
             end -= 1;
@@ -357,17 +363,17 @@ impl FrameEncoder {
     fn reply_frame(
         &mut self,
         outcome: u8,
-        tag: OpTag,
+        tag: ReplicaOpTag,
         (pieces, payload_len): (U16, U32),
         data: Vec<ReadSegment>,
         body: &[u8],
-        out: &mut SendQueue,
+        out: &mut ReplicaSendQueue,
     ) {
-        let header = ReplyHeader { outcome, zero: 0, pieces, payload_len, tag: U64::new(tag.0) };
+        let header = ReplicaReplyHeader { outcome, zero: 0, pieces, payload_len, tag: U64::new(tag.0) };
         self.frame(header.as_bytes(), data, body, out);
     }
 
-    fn frame(&mut self, header: &[u8], data: Vec<ReadSegment>, body: &[u8], out: &mut SendQueue) {
+    fn frame(&mut self, header: &[u8], data: Vec<ReadSegment>, body: &[u8], out: &mut ReplicaSendQueue) {
         self.scratch.extend_from_slice(header);
         for piece in &data {
             let zeroes = if matches!(piece, ReadSegment::Zeroes(_)) { ZEROES } else { 0 };
@@ -404,13 +410,13 @@ fn data_bytes(pieces: &[ReadSegment]) -> u64 {
 }
 
 /// Decodes frames from chunks.
-pub(crate) struct FrameDecoder<H> {
-    chunks: RecvBuffer,
+pub(crate) struct ReplicaFrameDecoder<H> {
+    chunks: ReplicaRecvBuffer,
     buffers: BufferPool,
-    stage: DecodeStage<H>,
+    stage: ReplicaFrameDecodeStage<H>,
 }
 
-enum DecodeStage<H> {
+enum ReplicaFrameDecodeStage<H> {
     FrameHeader,
     Table(H),
     /// The lengths of the pieces are known, and their data is being read; `filling` is a partly filled buffer.
@@ -423,9 +429,9 @@ enum DecodeStage<H> {
     Body(H),
 }
 
-impl<H: FrameHeader> FrameDecoder<H> {
+impl<H: FrameHeader> ReplicaFrameDecoder<H> {
     pub(crate) fn new(buffers: BufferPool) -> Self {
-        Self { chunks: RecvBuffer::default(), buffers, stage: DecodeStage::FrameHeader }
+        Self { chunks: ReplicaRecvBuffer::default(), buffers, stage: ReplicaFrameDecodeStage::FrameHeader }
     }
 
     /// Adds a chunk.
@@ -437,10 +443,10 @@ impl<H: FrameHeader> FrameDecoder<H> {
     }
 
     /// The next frame, if it is complete.
-    pub(crate) fn next(&mut self) -> Result<Option<H::Frame>, MalformedFrame> {
+    pub(crate) fn next(&mut self) -> Result<Option<H::Frame>, MalformedReplicaFrame> {
         loop {
-            match std::mem::replace(&mut self.stage, DecodeStage::FrameHeader) {
-                DecodeStage::FrameHeader => {
+            match std::mem::replace(&mut self.stage, ReplicaFrameDecodeStage::FrameHeader) {
+                ReplicaFrameDecodeStage::FrameHeader => {
                     let mut header = H::new_zeroed();
                     if !self.chunks.read(header.as_mut_bytes()) {
                         return Ok(None);
@@ -448,15 +454,19 @@ impl<H: FrameHeader> FrameDecoder<H> {
                     let (pieces, payload_len) = header.sizes();
                     let max = if pieces > 0 { TRANSFER_BYTES_MAX as usize } else { header.body_max() };
                     if pieces > PIECES_MAX || payload_len > max {
-                        return Err(MalformedFrame("a message above the maximum length"));
+                        return Err(MalformedReplicaFrame("a message above the maximum length"));
                     }
-                    self.stage = if pieces > 0 { DecodeStage::Table(header) } else { DecodeStage::Body(header) };
+                    self.stage = if pieces > 0 {
+                        ReplicaFrameDecodeStage::Table(header)
+                    } else {
+                        ReplicaFrameDecodeStage::Body(header)
+                    };
                 }
-                DecodeStage::Table(header) => {
+                ReplicaFrameDecodeStage::Table(header) => {
                     let (count, payload_len) = header.sizes();
                     let mut bytes = vec![0; count * 4];
                     if !self.chunks.read(&mut bytes) {
-                        self.stage = DecodeStage::Table(header);
+                        self.stage = ReplicaFrameDecodeStage::Table(header);
                         return Ok(None);
                     }
                     // Reversed, so that the next one can be popped.
@@ -464,9 +474,9 @@ impl<H: FrameHeader> FrameDecoder<H> {
                     let table: Vec<u32> = entries.iter().rev().map(|entry| u32::from_le_bytes(*entry)).collect();
                     check_table(&table, payload_len)?;
                     let pieces = Vec::with_capacity(count);
-                    self.stage = DecodeStage::Data { header, table, pieces, filling: None };
+                    self.stage = ReplicaFrameDecodeStage::Data { header, table, pieces, filling: None };
                 }
-                DecodeStage::Data { header, mut table, mut pieces, mut filling } => {
+                ReplicaFrameDecodeStage::Data { header, mut table, mut pieces, mut filling } => {
                     while let Some(entry) = table.last() {
                         let piece = if entry & ZEROES != 0 {
                             Some(ReadSegment::Zeroes(entry & !ZEROES))
@@ -474,7 +484,7 @@ impl<H: FrameHeader> FrameDecoder<H> {
                             self.chunks.piece(*entry as usize, &self.buffers, &mut filling).map(ReadSegment::Data)
                         };
                         let Some(piece) = piece else {
-                            self.stage = DecodeStage::Data { header, table, pieces, filling };
+                            self.stage = ReplicaFrameDecodeStage::Data { header, table, pieces, filling };
                             return Ok(None);
                         };
                         pieces.push(piece);
@@ -482,10 +492,10 @@ impl<H: FrameHeader> FrameDecoder<H> {
                     }
                     return header.read(pieces, &[]).map(Some);
                 }
-                DecodeStage::Body(header) => {
+                ReplicaFrameDecodeStage::Body(header) => {
                     let (_, payload_len) = header.sizes();
                     if self.chunks.bytes < payload_len {
-                        self.stage = DecodeStage::Body(header);
+                        self.stage = ReplicaFrameDecodeStage::Body(header);
                         return Ok(None);
                     }
                     let mut body = vec![0; payload_len];
@@ -498,26 +508,30 @@ impl<H: FrameHeader> FrameDecoder<H> {
 }
 
 /// Checks that the pieces are whole sectors, not too many, and as long as the data.
-fn check_table(table: &[u32], payload_len: usize) -> Result<(), MalformedFrame> {
+fn check_table(table: &[u32], payload_len: usize) -> Result<(), MalformedReplicaFrame> {
     let bytes = |entry: &u32| u64::from(entry & !ZEROES);
     if table.iter().any(|entry| bytes(entry) == 0 || !bytes(entry).is_multiple_of(u64::from(SECTOR_BYTES))) {
-        return Err(MalformedFrame("a segment that is not sector-aligned"));
+        return Err(MalformedReplicaFrame("a segment that is not sector-aligned"));
     }
     if table.iter().map(bytes).sum::<u64>() > u64::from(TRANSFER_BYTES_MAX) {
-        return Err(MalformedFrame("more bytes than one transfer may have"));
+        return Err(MalformedReplicaFrame("more bytes than one transfer may have"));
     }
     let data: u64 = table.iter().filter(|entry| *entry & ZEROES == 0).map(bytes).sum();
-    if data == payload_len as u64 { Ok(()) } else { Err(MalformedFrame("data length does not match the segments")) }
+    if data == payload_len as u64 {
+        Ok(())
+    } else {
+        Err(MalformedReplicaFrame("data length does not match the segments"))
+    }
 }
 
 /// Received bytes, in order.
 #[derive(Debug, Default)]
-struct RecvBuffer {
+struct ReplicaRecvBuffer {
     queue: VecDeque<Bytes>,
     bytes: usize,
 }
 
-impl RecvBuffer {
+impl ReplicaRecvBuffer {
     /// Fills `out`, if there are enough bytes.
     fn read(&mut self, out: &mut [u8]) -> bool {
         if self.bytes < out.len() {

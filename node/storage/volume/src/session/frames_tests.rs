@@ -30,15 +30,17 @@ fn any_op() -> impl Strategy<Value = ReplicaOp> {
     prop_oneof![
         Just(ReplicaOp::Read),
         (change, any::<bool>()).prop_map(|(change, durable)| ReplicaOp::Modify { change, durable }),
-        Just(ReplicaOp::Copy { read: OpTag(0) }),
+        Just(ReplicaOp::Copy { read: ReplicaOpTag(0) }),
         Just(ReplicaOp::Flush),
         any::<u64>().prop_map(|id| ReplicaOp::RecordLeave(ReplicaId(id))),
         any::<u64>().prop_map(|id| ReplicaOp::Resynced(ReplicaId(id))),
         any::<u64>().prop_map(|id| ReplicaOp::RemoveBitmap(ReplicaId(id))),
         extents.clone().prop_map(ReplicaOp::Joined),
         extents.prop_map(ReplicaOp::Settled),
-        (any::<u64>(), 0..1_u64 << 30)
-            .prop_map(|(id, from)| ReplicaOp::RecordMissing(ReplicaId(id), ChunkSet::covering(&(from..2 * from)))),
+        (any::<u64>(), 0..1_u64 << 30).prop_map(|(id, from)| ReplicaOp::RecordMissing(
+            ReplicaId(id),
+            VolumeChunkSet::covering(&(from..2 * from))
+        )),
         prop::option::of(any::<(u64, u64, u64)>())
             .prop_map(|epoch| ReplicaOp::Epoch(epoch.map(|(pair, ended, safe)| EpochBoundary { pair, ended, safe }))),
     ]
@@ -49,7 +51,7 @@ fn any_request() -> impl Strategy<Value = ReplicaRequest> {
         let bytes = length(&data);
         let written = matches!(op, ReplicaOp::Modify { change: WriteKind::Write, .. } | ReplicaOp::Copy { .. });
         ReplicaRequest {
-            tag: OpTag(tag),
+            tag: ReplicaOpTag(tag),
             op,
             range: start..start + bytes,
             data: if written { data } else { Vec::new() },
@@ -64,18 +66,18 @@ fn any_reply() -> impl Strategy<Value = ReplicaReply> {
         Just(Err(ReplicaFailure::Fenced)),
         ".{0,80}".prop_map(|reason| Err(ReplicaFailure::Io(reason))),
     ];
-    (any::<u64>(), outcome).prop_map(|(tag, outcome)| ReplicaReply { tag: OpTag(tag), outcome })
+    (any::<u64>(), outcome).prop_map(|(tag, outcome)| ReplicaReply { tag: ReplicaOpTag(tag), outcome })
 }
 
-fn bytes(out: &SendQueue) -> Vec<u8> {
+fn bytes(out: &ReplicaSendQueue) -> Vec<u8> {
     let bytes = out.chunks.iter().flatten().copied().collect::<Vec<u8>>();
     assert_eq!(bytes.len(), out.bytes());
     bytes
 }
 
 /// Decodes bytes that arrive in chunks of this size.
-fn decode<H: FrameHeader>(bytes: &[u8], chunk: usize) -> Result<Vec<H::Frame>, MalformedFrame> {
-    let mut decoder = FrameDecoder::<H>::new(BufferPool::default());
+fn decode<H: FrameHeader>(bytes: &[u8], chunk: usize) -> Result<Vec<H::Frame>, MalformedReplicaFrame> {
+    let mut decoder = ReplicaFrameDecoder::<H>::new(BufferPool::default());
     let mut frames = Vec::new();
     for chunk in bytes.chunks(chunk.max(1)) {
         decoder.feed(Bytes::copy_from_slice(chunk));
@@ -96,33 +98,33 @@ proptest! {
 
     #[test]
     fn requests_survive_a_round_trip(asks in prop::collection::vec(any_request(), 1..8), chunk in 1_usize..3000) {
-        let (mut encoder, mut out) = (FrameEncoder::default(), SendQueue::default());
+        let (mut encoder, mut out) = (ReplicaFrameEncoder::default(), ReplicaSendQueue::default());
         for ask in &asks {
             encoder.request(ask.clone(), &mut out).unwrap();
         }
-        let heard = decode::<RequestHeader>(&bytes(&out), chunk).unwrap();
+        let heard = decode::<ReplicaRequestHeader>(&bytes(&out), chunk).unwrap();
         prop_assert!(heard.iter().map(debug_text).eq(asks.iter().map(debug_text)));
     }
 
     #[test]
     fn replies_survive_a_round_trip(ends in prop::collection::vec(any_reply(), 1..8), why in ".{0,40}", chunk in 1_usize..3000) {
-        let (mut encoder, mut out) = (FrameEncoder::default(), SendQueue::default());
+        let (mut encoder, mut out) = (ReplicaFrameEncoder::default(), ReplicaSendQueue::default());
         ends.iter().for_each(|done| encoder.reply(done.clone(), &mut out));
         encoder.close(&why, &mut out);
-        let heard = decode::<ReplyHeader>(&bytes(&out), chunk).unwrap();
-        let said = ends.into_iter().map(ReplyFrame::Reply).chain([ReplyFrame::Closed(why)]);
+        let heard = decode::<ReplicaReplyHeader>(&bytes(&out), chunk).unwrap();
+        let said = ends.into_iter().map(ReplicaReplyFrame::Reply).chain([ReplicaReplyFrame::Closed(why)]);
         prop_assert!(heard.into_iter().eq(said));
     }
 
     #[test]
     fn garbage_input_does_not_panic(bytes in prop::collection::vec(0..12_u8, 0..200), chunk in 1_usize..50) {
-        let _ = decode::<RequestHeader>(&bytes, chunk);
-        let _ = decode::<ReplyHeader>(&bytes, chunk);
+        let _ = decode::<ReplicaRequestHeader>(&bytes, chunk);
+        let _ = decode::<ReplicaReplyHeader>(&bytes, chunk);
     }
 
     #[test]
     fn partial_sends_preserve_the_stream(takes in prop::collection::vec(1_usize..5000, 1..50)) {
-        let mut out = SendQueue::default();
+        let mut out = ReplicaSendQueue::default();
         let sent: Vec<u8> = (0..20_000_u32).map(|at| at.to_le_bytes()[0]).collect();
         sent.chunks(777).for_each(|chunk| out.push(Bytes::copy_from_slice(chunk)));
         let mut taken = Vec::new();
@@ -150,10 +152,10 @@ proptest! {
 
 #[test]
 fn frames_match_golden_bytes() {
-    let (mut encoder, mut out) = (FrameEncoder::default(), SendQueue::default());
+    let (mut encoder, mut out) = (ReplicaFrameEncoder::default(), ReplicaSendQueue::default());
     let data = vec![ReadSegment::Data(vec![7; 512].into()), ReadSegment::Zeroes(1024)];
     let op = ReplicaOp::Modify { change: WriteKind::Write, durable: true };
-    encoder.request(ReplicaRequest { tag: OpTag(0x0102), op, range: 4096..5632, data }, &mut out).unwrap();
+    encoder.request(ReplicaRequest { tag: ReplicaOpTag(0x0102), op, range: 4096..5632, data }, &mut out).unwrap();
     let golden = [
         &[2, 1, 2, 0][..],
         &512_u32.to_le_bytes(),
@@ -166,10 +168,10 @@ fn frames_match_golden_bytes() {
     .concat();
     assert_eq!(bytes(&out), golden);
 
-    let mut out = SendQueue::default();
+    let mut out = ReplicaSendQueue::default();
     let op = ReplicaOp::Resynced(ReplicaId(9));
     encoder
-        .request(ReplicaRequest { tag: OpTag(1), op, range: 0..DIRTY_CHUNK_BYTES, data: Vec::new() }, &mut out)
+        .request(ReplicaRequest { tag: ReplicaOpTag(1), op, range: 0..DIRTY_CHUNK_BYTES, data: Vec::new() }, &mut out)
         .unwrap();
     let golden = [
         &[8, 0, 0, 0, 11, 0, 0, 0][..],
@@ -181,14 +183,14 @@ fn frames_match_golden_bytes() {
     .concat();
     assert_eq!(bytes(&out), golden);
 
-    let mut out = SendQueue::default();
-    encoder.reply(ReplicaReply { tag: OpTag(3), outcome: Err(ReplicaFailure::Io("no".into())) }, &mut out);
+    let mut out = ReplicaSendQueue::default();
+    encoder.reply(ReplicaReply { tag: ReplicaOpTag(3), outcome: Err(ReplicaFailure::Io("no".into())) }, &mut out);
     assert_eq!(bytes(&out), [&[3, 0, 0, 0, 2, 0, 0, 0][..], &3_u64.to_le_bytes(), b"no"].concat());
 }
 
 #[test]
 fn malformed_frames_are_rejected() {
-    let header = |kind, durable, pieces, rest, bytes| RequestHeader {
+    let header = |kind, durable, pieces, rest, bytes| ReplicaRequestHeader {
         kind,
         durable,
         pieces: U16::new(pieces),
@@ -197,14 +199,16 @@ fn malformed_frames_are_rejected() {
         offset: U64::new(512),
         bytes: U64::new(bytes),
     };
-    let refused = |header: RequestHeader, rest: &[u8]| {
+    let refused = |header: ReplicaRequestHeader, rest: &[u8]| {
         let bytes = [header.as_bytes(), rest].concat();
-        assert!(decode::<RequestHeader>(&bytes, 4096).is_err(), "{header:?}");
+        assert!(decode::<ReplicaRequestHeader>(&bytes, 4096).is_err(), "{header:?}");
     };
     let whole = 512_u32.to_le_bytes();
     let data = [&whole[..], &[1; 512]].concat();
     assert_eq!(
-        decode::<RequestHeader>(&[header(WRITE, 0, 1, 512, 512).as_bytes(), &data].concat(), 4096).unwrap().len(),
+        decode::<ReplicaRequestHeader>(&[header(WRITE, 0, 1, 512, 512).as_bytes(), &data].concat(), 4096)
+            .unwrap()
+            .len(),
         1
     );
     refused(header(0, 0, 0, 0, 0), &[]);
@@ -227,11 +231,14 @@ fn malformed_frames_are_rejected() {
 
 #[test]
 fn oversized_request_is_not_encoded() {
-    let (mut encoder, mut out) = (FrameEncoder::default(), SendQueue::default());
+    let (mut encoder, mut out) = (ReplicaFrameEncoder::default(), ReplicaSendQueue::default());
     let data: Vec<ReadSegment> = (0..=PIECES_MAX).map(|_| ReadSegment::Zeroes(512)).collect();
     let range = 0..length(&data);
     encoder
-        .request(ReplicaRequest { tag: OpTag(1), op: ReplicaOp::Copy { read: OpTag(0) }, range, data }, &mut out)
+        .request(
+            ReplicaRequest { tag: ReplicaOpTag(1), op: ReplicaOp::Copy { read: ReplicaOpTag(0) }, range, data },
+            &mut out,
+        )
         .unwrap_err();
     assert_eq!(out.bytes(), 0);
 }

@@ -12,22 +12,22 @@
 //! [`REQUESTS_IN_FLIGHT_MAX`] or [`BYTES_IN_FLIGHT_MAX`], so that the stream's window fills. The session ends with its
 //! stream, however that ends. Started requests are completed, and the next session waits for them.
 
+mod frame_writer;
 pub(crate) mod frames;
-mod outbox;
-mod remote;
+mod remote_replica_client;
 mod serve;
 
 use std::time::Duration;
 
-use pollux_mirror::DirtyMap;
+use pollux_mirror::ReplicaDirtyBitmaps;
 use pollux_wire::id::{Generation, Incarnation, ReplicaId, VolumeId};
 use serde::{Deserialize, Serialize};
 
 pub use self::{
-    remote::{RemoteReplica, RemoteReplicaError},
-    serve::{SessionEnd, serve},
+    remote_replica_client::{RemoteReplica, RemoteReplicaError},
+    serve::{ReplicaSessionEndReason, serve},
 };
-use crate::{claim::SessionId, refusal::Refusal};
+use crate::{session_claim::ReplicaSessionId, session_refusal::Refusal};
 
 /// Maximum number of requests that one session may have in flight at the replica.
 pub const REQUESTS_IN_FLIGHT_MAX: usize = 256;
@@ -44,20 +44,20 @@ const INBOX_BYTES: usize = 1 << 20;
 
 /// The first message of a session. The link authenticates the sender.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-struct OpenRequest {
+struct ReplicaOpenRequest {
     volume: VolumeId,
     replica: ReplicaId,
     generation: Generation,
     incarnation: Incarnation,
-    session: SessionId,
+    session: ReplicaSessionId,
     size: u64,
 }
 
 /// The response to it.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-enum OpenResponse {
+enum ReplicaOpenResponse {
     Opened {
-        report: DirtyMap,
+        report: ReplicaDirtyBitmaps,
         boot: String,
         #[serde(default)]
         written: Option<Generation>,

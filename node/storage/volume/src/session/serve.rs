@@ -8,27 +8,29 @@ use std::{
 
 use bytes::Bytes;
 use pollux_disk::BufferPool;
-use pollux_link::{RecvStream, SendStream, StreamError, VerifiedPeer};
-use pollux_mirror::{OpTag, ReplicaOp};
-use pollux_wire::{codec, id::Owner, limits::SizeLimit, record};
+use pollux_link::{RecvStream, SendStream, SessionStreamError, VerifiedPeer};
+use pollux_mirror::{ReplicaOp, ReplicaOpTag};
+use pollux_wire::{cbor_record, codec, id::Owner, limits::EncodedSizeLimit};
 use tokio::time::timeout;
 
 use super::{
-    BYTES_IN_FLIGHT_MAX, INBOX_BYTES, OPEN_TIMEOUT, OpenRequest, OpenResponse, REQUESTS_IN_FLIGHT_MAX,
-    frames::{FrameDecoder, FrameEncoder, MalformedFrame, RequestHeader, SendQueue, length},
-    outbox,
+    BYTES_IN_FLIGHT_MAX, INBOX_BYTES, OPEN_TIMEOUT, REQUESTS_IN_FLIGHT_MAX, ReplicaOpenRequest, ReplicaOpenResponse,
+    frame_writer,
+    frames::{
+        MalformedReplicaFrame, ReplicaFrameDecoder, ReplicaFrameEncoder, ReplicaRequestHeader, ReplicaSendQueue, length,
+    },
 };
 use crate::{
-    claim::{OpenedSession, ReplicaClaim, SessionAuthorizer},
-    client::{ReplicaClient, ReplicaReply, ReplicaRequest, SessionLost},
     local::LocalReplica,
-    refusal::Refusal,
     registry::ReplicaRegistry,
+    replica_client::{ReplicaClient, ReplicaReply, ReplicaRequest, ReplicaSessionLost},
+    session_claim::{OpenedReplicaSession, ReplicaClaim, ReplicaSessionAuthorizer},
+    session_refusal::Refusal,
 };
 
 /// The reason why a session has ended.
 #[derive(Debug, thiserror::Error)]
-pub enum SessionEnd {
+pub enum ReplicaSessionEndReason {
     /// The other side left.
     #[error("the peer disconnected")]
     Disconnected,
@@ -37,48 +39,48 @@ pub enum SessionEnd {
     Refused(Refusal),
     /// Its first message cannot be decoded.
     #[error("cannot decode the session header")]
-    Handshake(#[source] codec::DecodeError),
+    Handshake(#[source] codec::WireDecodeError),
     /// A later message violates the protocol.
     #[error("{0}")]
     Malformed(String),
     /// The connection broke.
     #[error("lost the connection")]
-    Stream(#[from] StreamError),
+    Stream(#[from] SessionStreamError),
     /// A newer session took the replica.
     #[error("{0}")]
-    Revoked(SessionLost),
+    Revoked(ReplicaSessionLost),
 }
 
 /// Serves a session that `peer` has opened with this `header`, until it ends. Runs on the stream's task.
 pub async fn serve(
     registry: &ReplicaRegistry,
-    authorizer: &dyn SessionAuthorizer,
+    authorizer: &dyn ReplicaSessionAuthorizer,
     peer: &VerifiedPeer,
     header: &Bytes,
     mut send: SendStream,
     recv: RecvStream,
-) -> SessionEnd {
-    let claim = match record::decode::<OpenRequest>(header, SizeLimit::Small) {
-        Ok(OpenRequest { volume, replica, generation, incarnation, session, size }) => {
+) -> ReplicaSessionEndReason {
+    let claim = match cbor_record::decode::<ReplicaOpenRequest>(header, EncodedSizeLimit::Small) {
+        Ok(ReplicaOpenRequest { volume, replica, generation, incarnation, session, size }) => {
             ReplicaClaim { volume, replica, generation, owner: Owner { node: peer.node, incarnation }, session, size }
         }
-        Err(error) => return SessionEnd::Handshake(error),
+        Err(error) => return ReplicaSessionEndReason::Handshake(error),
     };
     let opened = timeout(OPEN_TIMEOUT, open(registry, authorizer, peer, &claim)).await.unwrap_or_else(|_| {
         let why = format!("requests of the previous session are still in flight after {} s", OPEN_TIMEOUT.as_secs());
         Err(Refusal::Unavailable { replica: claim.replica, why })
     });
     match opened {
-        Ok(OpenedSession { client, dirty_map, boot_id, written }) => {
+        Ok(OpenedReplicaSession { client, dirty_map, boot_id, written }) => {
             if let Err(error) = send_response(
                 &mut send,
-                &OpenResponse::Opened { report: dirty_map, boot: boot_id, written, blake3: true },
+                &ReplicaOpenResponse::Opened { report: dirty_map, boot: boot_id, written, blake3: true },
             )
             .await
             {
-                return SessionEnd::Stream(error);
+                return ReplicaSessionEndReason::Stream(error);
             }
-            let mut session = ServerSession::new(client, send, recv);
+            let mut session = ReplicaServerSession::new(client, send, recv);
             let end = poll_fn(|cx| session.poll_io(cx)).await;
             session.send_close(&end).await;
             end
@@ -86,58 +88,58 @@ pub async fn serve(
         Err(refusal) => {
             tracing::info!(peer = %peer.node, replica = %claim.replica, %refusal, "refused a session with a replica");
             let sending = async {
-                send_response(&mut send, &OpenResponse::Refused(refusal.clone())).await?;
+                send_response(&mut send, &ReplicaOpenResponse::Refused(refusal.clone())).await?;
                 send.finish()?;
                 // Dropping the stream would discard the answer.
                 send.wait_delivered().await
             };
             // A peer that does not listen notices when the stream closes.
             let _ = timeout(OPEN_TIMEOUT, sending).await;
-            SessionEnd::Refused(refusal)
+            ReplicaSessionEndReason::Refused(refusal)
         }
     }
 }
 
 async fn open(
     registry: &ReplicaRegistry,
-    authorizer: &dyn SessionAuthorizer,
+    authorizer: &dyn ReplicaSessionAuthorizer,
     peer: &VerifiedPeer,
     claim: &ReplicaClaim,
-) -> Result<OpenedSession<LocalReplica>, Refusal> {
+) -> Result<OpenedReplicaSession<LocalReplica>, Refusal> {
     let location =
         authorizer.admit(peer.node, claim).await.map_err(|why| Refusal::NotAdmitted { why: why.to_string() })?;
     registry.open(claim, &location).await
 }
 
-async fn send_response(send: &mut SendStream, response: &OpenResponse) -> Result<(), StreamError> {
-    let body = record::encode(response, SizeLimit::State).map_err(|_| StreamError::Closed)?;
-    let bytes = u32::try_from(body.len()).map_err(|_| StreamError::Closed)?;
+async fn send_response(send: &mut SendStream, response: &ReplicaOpenResponse) -> Result<(), SessionStreamError> {
+    let body = cbor_record::encode(response, EncodedSizeLimit::State).map_err(|_| SessionStreamError::Closed)?;
+    let bytes = u32::try_from(body.len()).map_err(|_| SessionStreamError::Closed)?;
     send.send(Bytes::copy_from_slice(&bytes.to_le_bytes())).await?;
     send.send(Bytes::from(body)).await
 }
 
-struct ServerSession {
+struct ReplicaServerSession {
     replica: LocalReplica,
     send: SendStream,
     recv: RecvStream,
-    decoder: FrameDecoder<RequestHeader>,
-    encoder: FrameEncoder,
-    out: SendQueue,
+    decoder: ReplicaFrameDecoder<ReplicaRequestHeader>,
+    encoder: ReplicaFrameEncoder,
+    out: ReplicaSendQueue,
     /// Bytes of data of each request in flight.
-    in_flight: HashMap<OpTag, usize>,
+    in_flight: HashMap<ReplicaOpTag, usize>,
     bytes: usize,
     done: Vec<ReplicaReply>,
 }
 
-impl ServerSession {
+impl ReplicaServerSession {
     fn new(replica: LocalReplica, send: SendStream, recv: RecvStream) -> Self {
         Self {
             replica,
             send,
             recv,
-            decoder: FrameDecoder::new(BufferPool::default()),
-            encoder: FrameEncoder::default(),
-            out: SendQueue::default(),
+            decoder: ReplicaFrameDecoder::new(BufferPool::default()),
+            encoder: ReplicaFrameEncoder::default(),
+            out: ReplicaSendQueue::default(),
             in_flight: HashMap::new(),
             bytes: 0,
             done: Vec::new(),
@@ -145,11 +147,11 @@ impl ServerSession {
     }
 
     /// Does everything that can be done now.
-    fn poll_io(&mut self, cx: &mut Context<'_>) -> Poll<SessionEnd> {
+    fn poll_io(&mut self, cx: &mut Context<'_>) -> Poll<ReplicaSessionEndReason> {
         loop {
-            let progress = self
-                .read_requests(cx)
-                .and_then(|taken| Ok(taken | self.complete(cx)? | outbox::send(&mut self.out, cx, &mut self.send)?));
+            let progress = self.read_requests(cx).and_then(|taken| {
+                Ok(taken | self.complete(cx)? | frame_writer::send(&mut self.out, cx, &mut self.send)?)
+            });
             match progress {
                 Ok(true) => {}
                 Ok(false) => return Poll::Pending,
@@ -163,7 +165,7 @@ impl ServerSession {
     }
 
     /// Reads received bytes and submits complete requests. `true` if there were any.
-    fn read_requests(&mut self, cx: &mut Context<'_>) -> Result<bool, SessionEnd> {
+    fn read_requests(&mut self, cx: &mut Context<'_>) -> Result<bool, ReplicaSessionEndReason> {
         let mut progress = false;
         while self.has_capacity() {
             if let Some(request) = self.decoder.next().map_err(malformed)? {
@@ -174,14 +176,14 @@ impl ServerSession {
             match self.recv.poll_read_chunk(cx, INBOX_BYTES) {
                 Poll::Pending => break,
                 Poll::Ready(Ok(Some(chunk))) => self.decoder.feed(chunk),
-                Poll::Ready(Ok(None)) => return Err(SessionEnd::Disconnected),
+                Poll::Ready(Ok(None)) => return Err(ReplicaSessionEndReason::Disconnected),
                 Poll::Ready(Err(error)) => return Err(error.into()),
             }
         }
         Ok(progress)
     }
 
-    fn submit(&mut self, request: ReplicaRequest) -> Result<(), SessionEnd> {
+    fn submit(&mut self, request: ReplicaRequest) -> Result<(), ReplicaSessionEndReason> {
         let read = if matches!(request.op, ReplicaOp::Read | ReplicaOp::Digest(_)) {
             request.range.end - request.range.start
         } else {
@@ -189,7 +191,7 @@ impl ServerSession {
         };
         let bytes = usize::try_from(length(&request.data) + read).unwrap_or(BYTES_IN_FLIGHT_MAX);
         if self.in_flight.insert(request.tag, bytes).is_some() {
-            return Err(SessionEnd::Malformed(format!("duplicate request tag {}", request.tag.0)));
+            return Err(ReplicaSessionEndReason::Malformed(format!("duplicate request tag {}", request.tag.0)));
         }
         self.bytes += bytes;
         self.replica.submit(request);
@@ -197,11 +199,11 @@ impl ServerSession {
     }
 
     /// Polls the replica and queues its replies. `true` if there were any.
-    fn complete(&mut self, cx: &mut Context<'_>) -> Result<bool, SessionEnd> {
+    fn complete(&mut self, cx: &mut Context<'_>) -> Result<bool, ReplicaSessionEndReason> {
         match self.replica.poll(cx, &mut self.done) {
             Poll::Pending => return Ok(false),
             Poll::Ready(Ok(())) => {}
-            Poll::Ready(Err(broken)) => return Err(SessionEnd::Revoked(broken)),
+            Poll::Ready(Err(broken)) => return Err(ReplicaSessionEndReason::Revoked(broken)),
         }
         for done in self.done.drain(..) {
             self.bytes -= self.in_flight.remove(&done.tag).unwrap_or(0);
@@ -211,16 +213,20 @@ impl ServerSession {
     }
 
     /// Tells the other side the reason, unless it knows.
-    async fn send_close(&mut self, end: &SessionEnd) {
+    async fn send_close(&mut self, end: &ReplicaSessionEndReason) {
         let reason = match end {
-            SessionEnd::Revoked(SessionLost { reason }) | SessionEnd::Malformed(reason) => reason,
-            SessionEnd::Disconnected | SessionEnd::Refused(_) | SessionEnd::Handshake(_) | SessionEnd::Stream(_) => {
+            ReplicaSessionEndReason::Revoked(ReplicaSessionLost { reason })
+            | ReplicaSessionEndReason::Malformed(reason) => reason,
+            ReplicaSessionEndReason::Disconnected
+            | ReplicaSessionEndReason::Refused(_)
+            | ReplicaSessionEndReason::Handshake(_)
+            | ReplicaSessionEndReason::Stream(_) => {
                 return;
             }
         };
         self.encoder.close(reason, &mut self.out);
         let closing = async {
-            let sent = poll_fn(|cx| match outbox::send(&mut self.out, cx, &mut self.send) {
+            let sent = poll_fn(|cx| match frame_writer::send(&mut self.out, cx, &mut self.send) {
                 Ok(_) if self.out.bytes() == 0 => Poll::Ready(Ok(())),
                 Ok(_) => Poll::Pending,
                 Err(error) => Poll::Ready(Err(error)),
@@ -234,6 +240,6 @@ impl ServerSession {
     }
 }
 
-fn malformed(error: MalformedFrame) -> SessionEnd {
-    SessionEnd::Malformed(error.to_string())
+fn malformed(error: MalformedReplicaFrame) -> ReplicaSessionEndReason {
+    ReplicaSessionEndReason::Malformed(error.to_string())
 }

@@ -5,12 +5,12 @@ use std::{
     ops::Range,
 };
 
-use pollux_mirror::{CompareError, Digest, MirrorEvent};
+use pollux_mirror::{Digest, MirrorInput, ReplicaCompareError};
 use pollux_wire::id::ReplicaId;
 use tokio::sync::watch;
 
-use super::{Volume, VolumeHandle, handle::VolumeControl};
-use crate::digest;
+use super::{Volume, VolumeHandle, handle::VolumeControlRequest};
+use crate::range_digest;
 
 /// Maximum number of recorded differences of one replica.
 const MISMATCH_RANGES_MAX: usize = 32;
@@ -49,7 +49,7 @@ impl ReplicaComparison {
     }
 
     /// Records the result for one piece.
-    fn record(&mut self, range: &Range<u64>, outcome: Result<BTreeSet<ReplicaId>, CompareError>) {
+    fn record(&mut self, range: &Range<u64>, outcome: Result<BTreeSet<ReplicaId>, ReplicaCompareError>) {
         let Ok(differs) = outcome else { return append(&mut self.skipped, range, SKIPPED_RANGES_MAX, true) };
         for replica in differs {
             let difference = self.mismatches.entry(replica).or_default();
@@ -94,7 +94,7 @@ impl VolumeHandle {
     ) -> Option<watch::Receiver<ReplicaComparison>> {
         let (found, progress) =
             watch::channel(ReplicaComparison { reached: range.start, ..ReplicaComparison::default() });
-        self.control.send(VolumeControl::Compare { range, authority, repair, found }).await.ok()?;
+        self.control.send(VolumeControlRequest::Compare { range, authority, repair, found }).await.ok()?;
         Some(progress)
     }
 
@@ -165,7 +165,7 @@ impl Volume {
             return;
         }
         self.comparison = Some((end, found));
-        self.apply(MirrorEvent::Compare { range, authority, repair });
+        self.apply(MirrorInput::Compare { range, authority, repair });
         self.tick_soon();
     }
 
@@ -173,7 +173,7 @@ impl Volume {
     pub(super) fn stop_unwatched_comparison(&mut self) {
         if self.comparison.take_if(|(_, found)| found.is_closed()).is_some() {
             tracing::debug!(volume = self.name, "stopped a comparison: nobody waits for its result");
-            self.apply(MirrorEvent::Compare { range: 0..0, authority: ReplicaId::default(), repair: false });
+            self.apply(MirrorInput::Compare { range: 0..0, authority: ReplicaId::default(), repair: false });
         }
     }
 
@@ -181,15 +181,15 @@ impl Volume {
     pub(super) fn on_compared(
         &mut self,
         range: &Range<u64>,
-        outcome: Result<BTreeSet<ReplicaId>, CompareError>,
+        outcome: Result<BTreeSet<ReplicaId>, ReplicaCompareError>,
         digest: Option<Digest>,
     ) {
         let Some((end, found)) = &self.comparison else { return };
         let finished = range.end >= *end;
         let bytes = range.end - range.start;
-        let zeroes = u32::try_from(bytes).ok().map(|length| digest::zero_digest(self.peers.hash(), length));
+        let zeroes = u32::try_from(bytes).ok().map(|length| range_digest::zero_digest(self.peers.hash(), length));
         let is_hole = outcome.as_ref().is_ok_and(BTreeSet::is_empty) && digest == zeroes;
-        self.events.push_back(MirrorEvent::Holes { total_bytes: bytes, bytes: if is_hole { bytes } else { 0 } });
+        self.events.push_back(MirrorInput::Holes { total_bytes: bytes, bytes: if is_hole { bytes } else { 0 } });
         if let Err(why) = &outcome {
             tracing::debug!(volume = self.name, ?range, %why, "a piece was not compared");
         }
@@ -214,7 +214,7 @@ mod tests {
         let mut found = ReplicaComparison::default();
         for range in [0..10, 10..20, 30..40] {
             found.record(&range, Ok([R1].into()));
-            found.record(&range, Err(CompareError::DigestTimeout));
+            found.record(&range, Err(ReplicaCompareError::DigestTimeout));
         }
         assert_eq!(found.mismatches[&R1], ReplicaMismatch { bytes: 30, ranges: vec![0..20, 30..40] });
         assert_eq!((found.skipped.clone(), found.skipped_bytes()), (vec![0..20, 30..40], 30));
@@ -222,7 +222,7 @@ mod tests {
         for number in 0..2_000_u64 {
             let range = 100 + number * 20..110 + number * 20;
             found.record(&range, Ok([R1].into()));
-            found.record(&range, Err(CompareError::DigestTimeout));
+            found.record(&range, Err(ReplicaCompareError::DigestTimeout));
         }
         assert_eq!(
             (found.mismatches[&R1].bytes, found.mismatches[&R1].ranges.len()),
@@ -238,7 +238,7 @@ mod tests {
         found.record(&(0..10), Ok([R1].into()));
         let mut later = ReplicaComparison::default();
         later.record(&(50..60), Ok([R1].into()));
-        later.record(&(60..70), Err(CompareError::NoDigest));
+        later.record(&(60..70), Err(ReplicaCompareError::NoDigest));
         found.merge(later);
         assert_eq!(found.mismatches[&R1], ReplicaMismatch { bytes: 20, ranges: vec![0..10, 50..60] });
         assert_eq!((found.skipped.len(), found.skipped_bytes(), found.skipped[0].start), (1, 10, 60));

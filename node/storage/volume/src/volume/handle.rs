@@ -9,7 +9,9 @@ use std::{
 
 use futures::StreamExt as _;
 use pollux_disk::Disk as _;
-use pollux_mirror::{EpochBoundary, GuestRequest, MirrorEvent, MirrorStopReason, RequestId, RequestKind, Seal};
+use pollux_mirror::{
+    EpochBoundary, GuestIoId, GuestIoKind, GuestIoRequest, MirrorHandoverSeal, MirrorInput, MirrorStopReason,
+};
 use pollux_wire::id::{Generation, ReplicaId, VolumeId};
 use serde::{Deserialize, Serialize};
 use tokio::{
@@ -31,7 +33,7 @@ const SEAL_TIMEOUT: Duration = Duration::from_millis(200);
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VolumeHandover {
     /// All in-sync replicas are equal; `None`: that could not be confirmed.
-    pub seal: Option<Seal>,
+    pub seal: Option<MirrorHandoverSeal>,
     /// The boot IDs of the hosts of all healthy replicas, as last seen.
     pub boots: BTreeMap<ReplicaId, String>,
     /// The guest was in lockstep and continues from the end of this epoch, on its secondary: only replicas there can
@@ -55,7 +57,7 @@ pub struct VolumeHandover {
 
 /// A request of the owner.
 #[derive(Debug)]
-pub(super) enum VolumeControl {
+pub(super) enum VolumeControlRequest {
     /// The guest is paused: return the information for the next user.
     HandOver { until: Instant, reply: oneshot::Sender<VolumeHandover> },
     /// The guest continues here after all.
@@ -82,7 +84,7 @@ pub(super) enum VolumeControl {
 #[derive(Debug, Clone)]
 pub struct VolumeHandle {
     pub(super) generation: Generation,
-    pub(super) control: mpsc::Sender<VolumeControl>,
+    pub(super) control: mpsc::Sender<VolumeControlRequest>,
     pub(super) status: watch::Receiver<VolumeStatus>,
 }
 
@@ -141,7 +143,7 @@ impl VolumeHandle {
     /// get no more requests. `None`: the volume is no longer in use.
     pub async fn hand_over(&self) -> Option<VolumeHandover> {
         let (reply, handover) = oneshot::channel();
-        self.control.send(VolumeControl::HandOver { until: Instant::now() + SEAL_TIMEOUT, reply }).await.ok()?;
+        self.control.send(VolumeControlRequest::HandOver { until: Instant::now() + SEAL_TIMEOUT, reply }).await.ok()?;
         handover.await.ok()
     }
 
@@ -149,7 +151,7 @@ impl VolumeHandle {
     /// longer in use.
     pub async fn take_back(&self) -> bool {
         let (done, taken) = oneshot::channel();
-        self.control.send(VolumeControl::TakeBack { done }).await.is_ok() && taken.await.is_ok()
+        self.control.send(VolumeControlRequest::TakeBack { done }).await.is_ok() && taken.await.is_ok()
     }
 
     /// Another generation has become the writer, though it may be lost before it writes. Requests in flight fail, and
@@ -157,7 +159,7 @@ impl VolumeHandle {
     /// the set.
     pub async fn relinquish(&self) {
         // A stopped volume has nothing in flight.
-        let _ = self.control.send(VolumeControl::Relinquish).await;
+        let _ = self.control.send(VolumeControlRequest::Relinquish).await;
     }
 
     /// For a paused lockstep guest without outstanding I/O: later writes belong to the next epoch. `None`: lockstep has
@@ -165,7 +167,7 @@ impl VolumeHandle {
     /// volume may no longer be in use.
     pub async fn end_epoch(&self, replicas: Vec<ReplicaId>, epoch: Option<EpochBoundary>) -> Vec<ReplicaId> {
         let (done, notified) = oneshot::channel();
-        if self.control.send(VolumeControl::Epoch { replicas, epoch, done }).await.is_err() {
+        if self.control.send(VolumeControlRequest::Epoch { replicas, epoch, done }).await.is_err() {
             return Vec::new();
         }
         notified.await.unwrap_or_default()
@@ -174,7 +176,7 @@ impl VolumeHandle {
     /// Limits copying to replicas that lack data, in bytes per second.
     pub async fn set_resync_limit(&self, limit: Option<u64>) {
         // A volume that has ended copies nothing.
-        let _ = self.control.send(VolumeControl::CopyRate(limit)).await;
+        let _ = self.control.send(VolumeControlRequest::CopyRate(limit)).await;
     }
 }
 
@@ -183,14 +185,14 @@ impl VolumeHandle {
     /// no longer in use.
     pub async fn flush(&self) -> bool {
         let (done, flushed) = oneshot::channel();
-        self.control.send(VolumeControl::Flush { done }).await.is_ok() && flushed.await.unwrap_or(false)
+        self.control.send(VolumeControlRequest::Flush { done }).await.is_ok() && flushed.await.unwrap_or(false)
     }
 
     /// Like [`Volume::finish`], for callers that only have the handle.
     pub async fn finish(&self, within: Duration) -> bool {
         let (done, finished) = oneshot::channel();
         let finish = async {
-            self.control.send(VolumeControl::Finish { done }).await.is_ok() && finished.await.unwrap_or(false)
+            self.control.send(VolumeControlRequest::Finish { done }).await.is_ok() && finished.await.unwrap_or(false)
         };
         tokio::time::timeout(within, finish).await.unwrap_or(false)
     }
@@ -198,27 +200,31 @@ impl VolumeHandle {
     /// Reads from these replicas first, the nearest in front.
     pub async fn prefer(&self, replicas: Vec<ReplicaId>) {
         // A volume that has ended reads nothing.
-        let _ = self.control.send(VolumeControl::Prefer(replicas)).await;
+        let _ = self.control.send(VolumeControlRequest::Prefer(replicas)).await;
     }
 }
 
 impl Volume {
-    pub(super) fn on_control(&mut self, command: VolumeControl) {
+    pub(super) fn on_control(&mut self, command: VolumeControlRequest) {
         match command {
-            VolumeControl::CopyRate(limit) => self.throttle.limit = limit,
-            VolumeControl::Prefer(prefer) => self.apply(MirrorEvent::Prefer(prefer)),
-            VolumeControl::Grow { size, done } => self.grow(size, done),
-            VolumeControl::Flush { done } => {
+            VolumeControlRequest::CopyRate(limit) => self.throttle.limit = limit,
+            VolumeControlRequest::Prefer(prefer) => self.apply(MirrorInput::Prefer(prefer)),
+            VolumeControlRequest::Grow { size, done } => self.grow(size, done),
+            VolumeControlRequest::Flush { done } => {
                 self.last_request += 1;
-                let id = RequestId(self.last_request);
+                let id = GuestIoId(self.last_request);
                 self.flushes.insert(id, done);
-                self.events.push_back(MirrorEvent::Request(GuestRequest { id, kind: RequestKind::Flush, range: 0..0 }));
+                self.events.push_back(MirrorInput::Request(GuestIoRequest {
+                    id,
+                    kind: GuestIoKind::Flush,
+                    range: 0..0,
+                }));
             }
-            VolumeControl::HandOver { until, reply } => {
+            VolumeControlRequest::HandOver { until, reply } => {
                 self.handing_over = Some((until, reply));
                 self.try_seal();
             }
-            VolumeControl::Finish { done } => {
+            VolumeControlRequest::Finish { done } => {
                 if self.start_finish() {
                     self.finishing = Some(done);
                 } else {
@@ -226,15 +232,17 @@ impl Volume {
                     let _ = done.send(true);
                 }
             }
-            VolumeControl::Compare { range, authority, repair, found } => self.compare(range, authority, repair, found),
-            VolumeControl::TakeBack { done } => self.take_back(done),
-            // After a handover nothing is in flight. A volume that had already stopped may lack acknowledged writes.
-            VolumeControl::Relinquish if self.peers.suspended || self.stopped.is_some() => {}
-            VolumeControl::Relinquish => {
-                self.relinquished = true;
-                self.apply(MirrorEvent::Fenced);
+            VolumeControlRequest::Compare { range, authority, repair, found } => {
+                self.compare(range, authority, repair, found)
             }
-            VolumeControl::Epoch { replicas, epoch, done } => {
+            VolumeControlRequest::TakeBack { done } => self.take_back(done),
+            // After a handover nothing is in flight. A volume that had already stopped may lack acknowledged writes.
+            VolumeControlRequest::Relinquish if self.peers.suspended || self.stopped.is_some() => {}
+            VolumeControlRequest::Relinquish => {
+                self.relinquished = true;
+                self.apply(MirrorInput::Fenced);
+            }
+            VolumeControlRequest::Epoch { replicas, epoch, done } => {
                 self.mirror.set_lockstep(epoch.is_some());
                 let notified = self.peers.end_epoch(&replicas, epoch);
                 // The guest continues in any case.
@@ -273,7 +281,7 @@ impl Volume {
         }
         self.settled = None;
         self.comparison = None;
-        self.apply(MirrorEvent::Finish);
+        self.apply(MirrorInput::Finish);
         true
     }
 
@@ -286,13 +294,13 @@ impl Volume {
             // Dropping the sender tells the caller.
             self.handing_over = None;
         } else if self.handing_over.is_some() {
-            self.apply(MirrorEvent::Seal { generation: self.generation });
+            self.apply(MirrorInput::Seal { generation: self.generation });
             // Schedules the next attempt.
             self.tick.as_mut().reset(Instant::now() + Duration::from_millis(SEAL_RETRY_MS));
         }
     }
 
-    pub(super) fn on_sealed(&mut self, seal: Option<Seal>) {
+    pub(super) fn on_sealed(&mut self, seal: Option<MirrorHandoverSeal>) {
         if let Some((_, reply)) = self.handing_over.take() {
             self.comparison = None;
             let boots = self.peers.boot_ids(&self.mirror);
@@ -351,23 +359,23 @@ impl Volume {
     pub(super) fn apply_set(&mut self, set: InSyncSet) {
         self.latest_set = Some(set.clone());
         let InSyncSet { version, members, replicas, retiring } = set;
-        self.apply(MirrorEvent::SetCommitted { version, members });
+        self.apply(MirrorInput::SetCommitted { version, members });
         let known: BTreeSet<ReplicaId> = self.mirror.status().replicas.iter().map(|it| it.replica).collect();
         for replica in known.difference(&replicas).copied() {
-            self.apply(MirrorEvent::Removed { replica });
+            self.apply(MirrorInput::Removed { replica });
             self.peers.remove(replica);
         }
         for replica in replicas.difference(&known).copied() {
-            self.apply(MirrorEvent::Added { replica });
+            self.apply(MirrorInput::Added { replica });
             self.peers.add(replica);
         }
         for replica in retiring.difference(&self.released).copied().collect::<Vec<_>>() {
-            self.apply(MirrorEvent::Release { replica });
+            self.apply(MirrorInput::Release { replica });
         }
         // A replica that stays after all.
         for replica in self.released.difference(&retiring).copied().collect::<Vec<_>>() {
             if replicas.contains(&replica) {
-                self.apply(MirrorEvent::Added { replica });
+                self.apply(MirrorInput::Added { replica });
             }
         }
         self.released = retiring;

@@ -12,8 +12,8 @@
 //! ```
 
 mod compare;
-mod connections;
 mod handle;
+mod replica_connections;
 mod resize;
 mod resync_rate;
 mod start;
@@ -25,10 +25,10 @@ use std::{
     time::Duration,
 };
 
-use pollux_disk::{Disk, DiskError, DiskOp, DiskOutput, Extent, IoCompletion, ReadSegment};
+use pollux_disk::{DataOrHoleExtent, Disk, DiskError, DiskOp, DiskOpOutput, IoCompletion, ReadSegment};
 use pollux_mirror::{
-    GuestRequest, Millis, Mirror, MirrorEffect, MirrorEvent, MirrorStopReason, OpTag, ReplicaFailure, ReplicaOp,
-    RequestId, RequestKind, RequestResult, WriteKind,
+    GuestIoId, GuestIoKind, GuestIoRequest, Millis, Mirror, MirrorEffect, MirrorInput, MirrorStopReason,
+    ReplicaFailure, ReplicaOp, ReplicaOpTag, RequestResult, WriteKind,
 };
 use pollux_wire::id::{Generation, ReplicaId};
 use rustix::io::Errno;
@@ -39,19 +39,19 @@ use tokio::{
 use tokio_stream::wrappers::WatchStream;
 
 use self::{
-    connections::{PendingTakeBack, ReplicaConnections},
-    handle::VolumeControl,
-    resize::PendingResize,
+    handle::VolumeControlRequest,
+    replica_connections::{PendingVolumeTakeback, ReplicaConnections},
+    resize::PendingVolumeResize,
     resync_rate::ResyncThrottle,
 };
 use crate::{
-    client::{ReplicaReply, ReplicaRequest},
-    digest,
+    range_digest,
+    replica_client::{ReplicaReply, ReplicaRequest},
 };
 
 pub use compare::{ReplicaComparison, ReplicaMismatch};
 pub use handle::{ReplicaState, VolumeHandle, VolumeHandover, VolumeStatus};
-pub use start::{ConnectedReplica, InSyncSet, ReplicaConnector, SetChange, VolumeStartError, VolumeStartParams};
+pub use start::{ConnectedReplica, InSyncSet, InSyncSetChange, ReplicaConnector, VolumeStartError, VolumeStartParams};
 
 /// Tick interval while something is pending, in milliseconds; and while idle.
 const TICK_MS: Millis = 20;
@@ -65,25 +65,25 @@ pub struct Volume {
     mirror: Mirror,
     peers: ReplicaConnections,
     set: WatchStream<InSyncSet>,
-    control: mpsc::Receiver<VolumeControl>,
+    control: mpsc::Receiver<VolumeControlRequest>,
     status: watch::Sender<VolumeStatus>,
     throttle: ResyncThrottle,
     /// The end of the range to compare, and the receiver of the results.
     comparison: Option<(u64, watch::Sender<ReplicaComparison>)>,
     /// A new size that not all replicas have yet.
-    resize: Option<PendingResize>,
+    resize: Option<PendingVolumeResize>,
 
-    pending: BTreeMap<RequestId, PendingRequest>,
+    pending: BTreeMap<GuestIoId, PendingGuestIo>,
     /// Flushes that its owner asked for.
-    flushes: BTreeMap<RequestId, oneshot::Sender<bool>>,
+    flushes: BTreeMap<GuestIoId, oneshot::Sender<bool>>,
     last_request: u64,
     /// Reads in flight, with the guest's request for which they are, if any.
-    reads: BTreeMap<OpTag, Option<RequestId>>,
+    reads: BTreeMap<ReplicaOpTag, Option<GuestIoId>>,
     /// Data that was read for copying, until the mirror asks for the copy.
-    copy_data: BTreeMap<OpTag, Vec<ReadSegment>>,
+    copy_data: BTreeMap<ReplicaOpTag, Vec<ReadSegment>>,
     /// Buffer for the answers of replicas.
     replies: Vec<ReplicaReply>,
-    events: VecDeque<MirrorEvent>,
+    events: VecDeque<MirrorInput>,
     done: Vec<IoCompletion>,
 
     started_at: Instant,
@@ -96,7 +96,7 @@ pub struct Volume {
     /// The time by which the replicas have to be equal, and the receiver of the handover.
     handing_over: Option<(Instant, oneshot::Sender<VolumeHandover>)>,
     /// The guest continues here after all, once the sessions are open again.
-    taking_back: Option<PendingTakeBack>,
+    taking_back: Option<PendingVolumeTakeback>,
     /// True if everything was put on stable storage at the end, false if that failed. Reset by the next request.
     settled: Option<bool>,
     /// The caller that waits for it.
@@ -110,7 +110,7 @@ pub struct Volume {
 }
 
 /// A request of the guest.
-struct PendingRequest {
+struct PendingGuestIo {
     tag: pollux_disk::IoTag,
     operation: DiskOp,
     read: Vec<ReadSegment>,
@@ -128,7 +128,7 @@ impl Volume {
         u64::try_from(self.started_at.elapsed().as_millis()).unwrap_or(Millis::MAX)
     }
 
-    fn apply(&mut self, event: MirrorEvent) {
+    fn apply(&mut self, event: MirrorInput) {
         if self.comparison.is_some() {
             self.mirror.set_hash(self.peers.hash());
         }
@@ -164,7 +164,7 @@ impl Volume {
                     | ReplicaOp::Settled(_) => Vec::new(),
                 };
                 if let Err(failure) = self.peers.submit(replica, ReplicaRequest { tag, op, range, data }) {
-                    self.events.push_back(MirrorEvent::Done { tag, outcome: Err(failure) });
+                    self.events.push_back(MirrorInput::Done { tag, outcome: Err(failure) });
                 }
             }
             MirrorEffect::Reply { request, result } => self.complete(request, result),
@@ -201,7 +201,7 @@ impl Volume {
     }
 
     /// The data of a write, or of a part of it.
-    fn write_data(&self, of: Option<RequestId>, range: &std::ops::Range<u64>) -> Vec<ReadSegment> {
+    fn write_data(&self, of: Option<GuestIoId>, range: &std::ops::Range<u64>) -> Vec<ReadSegment> {
         let Some(DiskOp::Write { offset, data, .. }) =
             of.and_then(|of| self.pending.get(&of)).map(|open| &open.operation)
         else {
@@ -211,19 +211,19 @@ impl Volume {
         vec![ReadSegment::Data(data.slice(index(range.start)..index(range.end)))]
     }
 
-    fn complete(&mut self, request: RequestId, answer: RequestResult) {
+    fn complete(&mut self, request: GuestIoId, answer: RequestResult) {
         if let Some(done) = self.flushes.remove(&request) {
             // The caller may have stopped waiting.
             let _ = done.send(answer.is_ok());
             return;
         }
-        let Some(PendingRequest { tag, operation, read, since }) = self.pending.remove(&request) else { return };
+        let Some(PendingGuestIo { tag, operation, read, since }) = self.pending.remove(&request) else { return };
         if let Some(since) = since {
             self.throttle.record_latency(since.elapsed());
         }
         let result = match answer {
-            Ok(()) if matches!(operation, DiskOp::Read { .. }) => Ok(DiskOutput::Read(read)),
-            Ok(()) => Ok(DiskOutput::Done),
+            Ok(()) if matches!(operation, DiskOp::Read { .. }) => Ok(DiskOpOutput::Read(read)),
+            Ok(()) => Ok(DiskOpOutput::Done),
             Err(failure) => {
                 tracing::warn!(volume = self.name, %failure, "a guest I/O request failed");
                 self.last_error = Some(failure.to_string());
@@ -237,8 +237,8 @@ impl Volume {
     }
 
     fn on_reply(&mut self, ReplicaReply { tag, outcome }: ReplicaReply) {
-        if let Some(digest) = outcome.as_ref().ok().and_then(|pieces| digest::decode(pieces)) {
-            return self.apply(MirrorEvent::Digest { tag, digest });
+        if let Some(digest) = outcome.as_ref().ok().and_then(|pieces| range_digest::decode(pieces)) {
+            return self.apply(MirrorInput::Digest { tag, digest });
         }
         let of = self.reads.remove(&tag);
         let outcome = match (outcome, of) {
@@ -250,7 +250,7 @@ impl Volume {
             }
             (Ok(pieces), Some(None)) => {
                 let total_bytes = pieces.iter().map(|piece| u64::from(piece.bytes())).sum();
-                self.events.push_back(MirrorEvent::Holes {
+                self.events.push_back(MirrorInput::Holes {
                     total_bytes,
                     bytes: pieces.iter().map(ReadSegment::hole_bytes).sum(),
                 });
@@ -260,7 +260,7 @@ impl Volume {
             (Ok(_), None) => Ok(()),
             (Err(failure), _) => Err(failure),
         };
-        self.apply(MirrorEvent::Done { tag, outcome });
+        self.apply(MirrorInput::Done { tag, outcome });
         // The mirror requests the copy immediately or never.
         self.copy_data.remove(&tag);
     }
@@ -296,7 +296,7 @@ impl Volume {
         let Poll::Ready(bytes) = grant.as_mut().poll(cx) else { return false };
         self.throttle.grant = None;
         self.throttle.owed = self.throttle.owed.saturating_sub(bytes);
-        self.apply(MirrorEvent::Credit(bytes));
+        self.apply(MirrorInput::Credit(bytes));
         true
     }
 
@@ -320,14 +320,14 @@ impl Volume {
         self.last_tick = now;
         self.stop_unwatched_comparison();
         self.retry_resize();
-        self.apply(MirrorEvent::Tick);
+        self.apply(MirrorInput::Tick);
         // Credit that was not granted in its time expires: others are using the links.
         if self.peers.has_remote_resync(&self.mirror) {
             self.throttle.owed = credit;
         } else {
             (self.throttle.grant, self.throttle.owed) = (None, 0);
             if credit > 0 {
-                self.apply(MirrorEvent::Credit(credit));
+                self.apply(MirrorInput::Credit(credit));
             }
         }
         self.peers.tick(&self.mirror, now);
@@ -356,21 +356,21 @@ impl Disk for Volume {
     fn submit(&mut self, tag: pollux_disk::IoTag, operation: DiskOp) {
         let span = |offset: u64, bytes: u64| offset..offset.saturating_add(bytes);
         let (kind, range) = match &operation {
-            DiskOp::Read { offset, bytes } => (RequestKind::Read, span(*offset, u64::from(*bytes))),
+            DiskOp::Read { offset, bytes } => (GuestIoKind::Read, span(*offset, u64::from(*bytes))),
             DiskOp::Write { offset, data, durable } => {
-                (RequestKind::Modify { change: WriteKind::Write, durable: *durable }, span(*offset, data.len() as u64))
+                (GuestIoKind::Modify { change: WriteKind::Write, durable: *durable }, span(*offset, data.len() as u64))
             }
             DiskOp::WriteZeroes { offset, bytes, may_punch, durable, .. } => {
                 let change = WriteKind::Zero { punch: *may_punch };
-                (RequestKind::Modify { change, durable: *durable }, span(*offset, *bytes))
+                (GuestIoKind::Modify { change, durable: *durable }, span(*offset, *bytes))
             }
             DiskOp::Trim { offset, bytes, durable } => {
-                (RequestKind::Modify { change: WriteKind::Trim, durable: *durable }, span(*offset, *bytes))
+                (GuestIoKind::Modify { change: WriteKind::Trim, durable: *durable }, span(*offset, *bytes))
             }
-            DiskOp::Flush => (RequestKind::Flush, 0..0),
+            DiskOp::Flush => (GuestIoKind::Flush, 0..0),
             // "No data" would have to hold for all later reads; "maybe data" is always true.
             DiskOp::BlockStatus { bytes, .. } => {
-                let result = Ok(DiskOutput::Extents(vec![Extent { bytes: *bytes, data: true }]));
+                let result = Ok(DiskOpOutput::Extents(vec![DataOrHoleExtent { bytes: *bytes, data: true }]));
                 return self.done.push(IoCompletion { tag, result });
             }
         };
@@ -378,10 +378,10 @@ impl Disk for Volume {
         self.tick_soon();
         self.settled = None;
         self.last_request += 1;
-        let id = RequestId(self.last_request);
-        let since = matches!(kind, RequestKind::Read | RequestKind::Modify { durable: false, .. }).then(Instant::now);
-        self.pending.insert(id, PendingRequest { tag, operation, read: Vec::new(), since });
-        self.events.push_back(MirrorEvent::Request(GuestRequest { id, kind, range }));
+        let id = GuestIoId(self.last_request);
+        let since = matches!(kind, GuestIoKind::Read | GuestIoKind::Modify { durable: false, .. }).then(Instant::now);
+        self.pending.insert(id, PendingGuestIo { tag, operation, read: Vec::new(), since });
+        self.events.push_back(MirrorInput::Request(GuestIoRequest { id, kind, range }));
     }
 
     fn poll(&mut self, cx: &mut Context<'_>, done: &mut Vec<IoCompletion>) -> Poll<()> {

@@ -5,21 +5,21 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use pollux_mirror::{MirrorEvent, OpTag};
+use pollux_mirror::{MirrorInput, ReplicaOpTag};
 use pollux_wire::id::ReplicaId;
 use tokio::sync::oneshot;
 
-use super::{Volume, VolumeHandle, handle::VolumeControl};
-use crate::client::ReplicaReply;
+use super::{Volume, VolumeHandle, handle::VolumeControlRequest};
+use crate::replica_client::ReplicaReply;
 
 /// Bytes read at the new end.
 const PROBE_BYTES: u64 = 512;
 
 /// A new size that some replicas may not have yet.
-pub(super) struct PendingResize {
+pub(super) struct PendingVolumeResize {
     size: u64,
     /// Unanswered reads at the new end of replicas.
-    probes: BTreeMap<OpTag, ReplicaId>,
+    probes: BTreeMap<ReplicaOpTag, ReplicaId>,
     /// A replica has answered that it is still too short.
     too_short: bool,
     done: oneshot::Sender<()>,
@@ -30,14 +30,15 @@ impl VolumeHandle {
     /// the volume is no longer in use.
     pub async fn grow(&self, size: u64, within: Duration) -> bool {
         let (done, grown) = oneshot::channel();
-        let grow = async { self.control.send(VolumeControl::Grow { size, done }).await.is_ok() && grown.await.is_ok() };
+        let grow =
+            async { self.control.send(VolumeControlRequest::Grow { size, done }).await.is_ok() && grown.await.is_ok() };
         tokio::time::timeout(within, grow).await.unwrap_or(false)
     }
 }
 
 impl Volume {
     pub(super) fn grow(&mut self, size: u64, done: oneshot::Sender<()>) {
-        self.resize = Some(PendingResize { size, probes: BTreeMap::new(), too_short: false, done });
+        self.resize = Some(PendingVolumeResize { size, probes: BTreeMap::new(), too_short: false, done });
         self.probe_sizes();
     }
 
@@ -74,10 +75,10 @@ impl Volume {
     }
 
     fn try_finish_resize(&mut self) {
-        let is_done = |resize: &mut PendingResize| resize.probes.is_empty() && !resize.too_short;
-        let Some(PendingResize { size, done, .. }) = self.resize.take_if(is_done) else { return };
+        let is_done = |resize: &mut PendingVolumeResize| resize.probes.is_empty() && !resize.too_short;
+        let Some(PendingVolumeResize { size, done, .. }) = self.resize.take_if(is_done) else { return };
         self.size = self.size.max(size);
-        self.apply(MirrorEvent::Grown(size));
+        self.apply(MirrorInput::Grown(size));
         tracing::info!(volume = self.name, size, "the volume was grown online");
         // If the caller has stopped waiting, the guest sees the new size at its next start.
         let _ = done.send(());

@@ -11,11 +11,12 @@ use futures::{
     stream::{FuturesUnordered, StreamExt as _},
 };
 use pollux_mirror::{
-    ChunkSet, DirtyMap, Mirror, MirrorEvent, MirrorLimits, ReplicaDirtyMap, VolumeTakeoverError, plan_resync, take_over,
+    Mirror, MirrorInput, MirrorLimits, ReplicaDirtyBitmaps, ReplicaDirtyMap, VolumeChunkSet, VolumeTakeoverError,
+    plan_resync, take_over,
 };
 use pollux_wire::{
-    fault::BoxError,
     id::{Generation, ReplicaId},
+    rpc_error_codes::BoxError,
 };
 use tokio::{
     sync::{mpsc, watch},
@@ -25,11 +26,11 @@ use tokio_stream::wrappers::WatchStream;
 
 use super::{
     IDLE_TICK_MS, TICK_MS, Volume,
-    connections::ReplicaConnections,
     handle::{CONTROL_QUEUE_MAX, VolumeHandle, VolumeHandover, VolumeStatus},
+    replica_connections::ReplicaConnections,
     resync_rate::ResyncThrottle,
 };
-use crate::client::ReplicaClient;
+use crate::replica_client::ReplicaClient;
 
 /// Time to wait for further in-sync replicas once one has answered: those left out have to leave the set.
 const OTHER_REPLICAS_TIMEOUT: Duration = Duration::from_secs(2);
@@ -53,7 +54,7 @@ pub struct InSyncSet {
 
 /// A change of the set.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum SetChange {
+pub enum InSyncSetChange {
     /// Take a replica out of the set.
     Leave {
         /// The replica.
@@ -77,7 +78,7 @@ pub struct ConnectedReplica {
     /// The session.
     pub client: Box<dyn ReplicaClient>,
     /// The dirty map from its activity log.
-    pub dirty_map: DirtyMap,
+    pub dirty_map: ReplicaDirtyBitmaps,
     /// The boot id of its host.
     pub boot_id: String,
     /// The highest generation under which a guest may have written to it, if its node says so.
@@ -90,7 +91,7 @@ pub trait ReplicaConnector: Send + Sync + 'static {
     fn open(&self, replica: ReplicaId) -> BoxFuture<'static, Result<ConnectedReplica, BoxError>>;
 
     /// Proposes a change of the set until the log answers. The set shows the result.
-    fn propose_change(&self, change: SetChange) -> BoxFuture<'static, ()>;
+    fn propose_change(&self, change: InSyncSetChange) -> BoxFuture<'static, ()>;
 
     /// Waits until some of `bytes` may be copied to replicas on other nodes. Returns their number.
     fn acquire_bandwidth(&self, bytes: u64) -> BoxFuture<'static, u64>;
@@ -232,7 +233,7 @@ impl Volume {
             volume.peers.set_error(*id, reason);
         }
         for id in &replicas {
-            let complete = resync.missing.get(id).is_some_and(ChunkSet::is_empty);
+            let complete = resync.missing.get(id).is_some_and(VolumeChunkSet::is_empty);
             match connected.remove(id) {
                 Some(ConnectedReplica { client, boot_id, .. }) if members.contains(id) && complete => {
                     volume.peers.attach(*id, client, boot_id);
@@ -241,13 +242,13 @@ impl Volume {
                 Some(_) => {}
                 None if members.contains(id) => {
                     let reason = failed.get(id).cloned().unwrap_or_else(|| "it cannot be reached".to_owned());
-                    volume.events.push_back(MirrorEvent::Disconnected { replica: *id, reason });
+                    volume.events.push_back(MirrorInput::Disconnected { replica: *id, reason });
                 }
                 None => {}
             }
         }
-        volume.events.extend(resync.removed.iter().map(|gone| MirrorEvent::Removed { replica: *gone }));
-        volume.events.extend(retiring.into_iter().map(|replica| MirrorEvent::Release { replica }));
+        volume.events.extend(resync.removed.iter().map(|gone| MirrorInput::Removed { replica: *gone }));
+        volume.events.extend(retiring.into_iter().map(|replica| MirrorInput::Release { replica }));
         volume.publish();
         Ok((volume, VolumeHandle { generation: plan.generation, control: send, status: status_rx }))
     }

@@ -47,21 +47,21 @@ impl FioCase {
     }
 
     /// The metrics to report.
-    pub(crate) fn metrics(self) -> [Metric; 2] {
-        [if self.small { Metric::Iops } else { Metric::MbPerS }, Metric::P99]
+    pub(crate) fn metrics(self) -> [FioMetric; 2] {
+        [if self.small { FioMetric::Iops } else { FioMetric::MbPerS }, FioMetric::P99]
     }
 }
 
 /// A metric of a run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Metric {
+pub(crate) enum FioMetric {
     Iops,
     MbPerS,
     /// 99th percentile latency, in microseconds.
     P99,
 }
 
-impl Metric {
+impl FioMetric {
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Iops => "iops",
@@ -80,11 +80,11 @@ pub(crate) struct FioResult {
 }
 
 impl FioResult {
-    pub(crate) fn value(&self, metric: Metric) -> f64 {
+    pub(crate) fn value(&self, metric: FioMetric) -> f64 {
         match metric {
-            Metric::Iops => self.iops,
-            Metric::MbPerS => self.mb_per_s,
-            Metric::P99 => self.p99_us,
+            FioMetric::Iops => self.iops,
+            FioMetric::MbPerS => self.mb_per_s,
+            FioMetric::P99 => self.p99_us,
         }
     }
 }

@@ -28,26 +28,26 @@ use tokio::{
 
 use crate::{
     case::{CASES, FioCase},
-    place::{ReplicaFile, VolumeWorkspace},
-    server::Server,
+    place::{BenchReplicaFile, VolumeBenchWorkspace},
+    server::BenchedBlockServer,
 };
 
 /// Compares our block path with others.
 #[derive(Parser)]
 #[command(name = "pollux-bench-volume", version, args_conflicts_with_subcommands = true)]
-struct Cli {
+struct VolumeBenchCli {
     #[command(subcommand)]
-    role: Option<Role>,
+    role: Option<VolumeBenchServerRole>,
     #[command(flatten)]
-    bench: BenchOptions,
+    bench: VolumeBenchOptions,
 }
 
 #[derive(Subcommand)]
-enum Role {
+enum VolumeBenchServerRole {
     /// Serves a pool's replica over NBD, one client at a time.
-    Serve(serve::BareArgs),
+    Serve(serve::ServeBareReplicaArgs),
     /// Serves a volume with a local replica and optional remote ones, one client at a time.
-    Volume(serve::VolumeArgs),
+    Volume(serve::ServeBenchVolumeArgs),
     /// Hosts a replica for another node's volume.
     Beyond(serve::RemoteReplicaArgs),
     /// Takes a lab down that was left behind.
@@ -59,7 +59,7 @@ enum Role {
 }
 
 #[derive(Args)]
-struct BenchOptions {
+struct VolumeBenchOptions {
     /// Runs with each server, per case.
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=100))]
     runs: u32,
@@ -71,7 +71,7 @@ struct BenchOptions {
     cases: Vec<String>,
     /// Only this server; may be given several times [default: all but pollux-ring, pollux-threads and qemu-nbd-io-uring].
     #[arg(long = "server", value_enum)]
-    servers: Vec<Server>,
+    servers: Vec<BenchedBlockServer>,
     #[command(flatten)]
     cables: LinkShaping,
     /// A directory for the files, on the file system to be measured; up to 10 GiB.
@@ -83,7 +83,7 @@ struct BenchOptions {
 }
 
 fn main() -> ExitCode {
-    match dispatch(Cli::parse()) {
+    match dispatch(VolumeBenchCli::parse()) {
         Ok(code) => code,
         Err(error) => {
             eprintln!("pollux-bench-volume: {error:#}");
@@ -92,13 +92,13 @@ fn main() -> ExitCode {
     }
 }
 
-fn dispatch(cli: Cli) -> Result<ExitCode> {
+fn dispatch(cli: VolumeBenchCli) -> Result<ExitCode> {
     if let Some(role) = cli.role {
         return run_role(role).map(|()| ExitCode::SUCCESS);
     }
     let runtime =
         tokio::runtime::Builder::new_current_thread().enable_all().build().context("cannot start the runtime")?;
-    let workspace = Arc::new(VolumeWorkspace::create(&cli.bench.at)?);
+    let workspace = Arc::new(VolumeBenchWorkspace::create(&cli.bench.at)?);
     let (ended, end) = oneshot::channel();
     let worker = {
         let (workspace, options, handle) = (Arc::clone(&workspace), cli.bench, runtime.handle().clone());
@@ -121,26 +121,27 @@ fn dispatch(cli: Cli) -> Result<ExitCode> {
 }
 
 /// Runs one of our servers on a runtime like a daemon's.
-fn run_role(role: Role) -> Result<()> {
+fn run_role(role: VolumeBenchServerRole) -> Result<()> {
     let runtime = Runtime::new().context("cannot start the runtime")?;
     let tasks = tokio_util::task::TaskTracker::new();
     let handle = runtime.handle();
     let task = match role {
-        Role::Serve(options) => tasks.spawn_on(serve::bare(options), handle),
-        Role::Volume(options) => tasks.spawn_on(serve::mirrored(options), handle),
-        Role::Beyond(options) => tasks.spawn_on(serve::remote_replica(options), handle),
-        Role::Sweep { lab } => return Ok(Lab::down(&lab)?),
+        VolumeBenchServerRole::Serve(options) => tasks.spawn_on(serve::bare(options), handle),
+        VolumeBenchServerRole::Volume(options) => tasks.spawn_on(serve::mirrored(options), handle),
+        VolumeBenchServerRole::Beyond(options) => tasks.spawn_on(serve::remote_replica(options), handle),
+        VolumeBenchServerRole::Sweep { lab } => return Ok(Lab::down(&lab)?),
     };
     runtime.block_on(task).context("the server panicked")?
 }
 
-fn run(workspace: &VolumeWorkspace, options: &BenchOptions, runtime: &Handle) -> Result<()> {
-    let servers = if options.servers.is_empty() { Server::DEFAULTS.to_vec() } else { options.servers.clone() };
+fn run(workspace: &VolumeBenchWorkspace, options: &VolumeBenchOptions, runtime: &Handle) -> Result<()> {
+    let servers =
+        if options.servers.is_empty() { BenchedBlockServer::DEFAULTS.to_vec() } else { options.servers.clone() };
     let wanted = |case: &&FioCase| options.cases.is_empty() || options.cases.iter().any(|name| name == case.name);
     let cases: Vec<FioCase> = CASES.iter().filter(wanted).copied().collect();
     let pairs = || cases.iter().flat_map(|case| servers.iter().map(move |server| (*server, *case)));
     let measured = || pairs().filter(|(server, case)| server.applies_to(*case));
-    let mut files: Vec<ReplicaFile> = measured().flat_map(|(server, case)| server.files(case)).copied().collect();
+    let mut files: Vec<BenchReplicaFile> = measured().flat_map(|(server, case)| server.files(case)).copied().collect();
     files.sort_unstable();
     files.dedup();
     let bytes: u64 = files.iter().map(|file| file.size()).sum();

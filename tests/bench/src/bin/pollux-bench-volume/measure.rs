@@ -15,8 +15,8 @@ use tokio::runtime::Handle;
 
 use crate::{
     case::{FioCase, FioResult, WARM_UP_PATTERN},
-    place::{SIZE_BYTES, VolumeWorkspace, WIDE_BYTES},
-    server::{Server, ServerKind},
+    place::{SIZE_BYTES, VolumeBenchWorkspace, WIDE_BYTES},
+    server::{BenchedBlockServer, BenchedBlockServerKind},
     start::{address, start},
 };
 
@@ -30,20 +30,23 @@ const EXTENT_BYTES: u64 = 4 << 20;
 const ACK_BYTES: usize = 16;
 
 pub(crate) fn measure(
-    workspace: &VolumeWorkspace,
-    server: Server,
+    workspace: &VolumeBenchWorkspace,
+    server: BenchedBlockServer,
     case: FioCase,
     seconds: u64,
     runtime: &Handle,
 ) -> Result<FioResult> {
     workspace.sync_and_cache(server, case)?;
     let result = match server.kind() {
-        ServerKind::RawLink => measure_link(workspace, case, Duration::from_secs(seconds)),
-        ServerKind::RawDisk => {
+        BenchedBlockServerKind::RawLink => measure_link(workspace, case, Duration::from_secs(seconds)),
+        BenchedBlockServerKind::RawDisk => {
             let file = server.files(case).first().map(|file| workspace.data(*file)).context("a file")?;
             fio(case, seconds, "io_uring", &format!("--filename={}", file.display()))
         }
-        ServerKind::Bare | ServerKind::Volume(_) | ServerKind::Peer | ServerKind::QemuMirror => {
+        BenchedBlockServerKind::Bare
+        | BenchedBlockServerKind::Volume(_)
+        | BenchedBlockServerKind::Peer
+        | BenchedBlockServerKind::QemuMirror => {
             start(workspace, server, case, runtime).and_then(|()| measure_nbd(workspace, case, seconds))
         }
     };
@@ -54,7 +57,7 @@ pub(crate) fn measure(
     Ok(result)
 }
 
-fn measure_nbd(workspace: &VolumeWorkspace, case: FioCase, seconds: u64) -> Result<FioResult> {
+fn measure_nbd(workspace: &VolumeBenchWorkspace, case: FioCase, seconds: u64) -> Result<FioResult> {
     let uri = format!("--uri=nbd+unix:///?socket={}", workspace.socket().display());
     if case.warms_up() {
         let each = FioCase { pattern: WARM_UP_PATTERN, block_bytes: 4 << 10, depth: 16, cold: true, ..case };
@@ -98,7 +101,7 @@ fn fio(case: FioCase, seconds: u64, engine: &str, on: &str) -> Result<FioResult>
 }
 
 /// Sends blocks to another node over plain TCP at fio's queue depth. Each is acknowledged once fully received.
-fn measure_link(workspace: &VolumeWorkspace, case: FioCase, seconds: Duration) -> Result<FioResult> {
+fn measure_link(workspace: &VolumeBenchWorkspace, case: FioCase, seconds: Duration) -> Result<FioResult> {
     let listener = workspace.node(2)?.in_netns(|| TcpListener::bind(address(2, PORT)))?.context("listening")?;
     let block = case.block_bytes as usize;
     let responder = thread::spawn(move || -> std::io::Result<()> {

@@ -14,13 +14,13 @@ use nix::{
     unistd::Pid,
 };
 use parking_lot::Mutex;
-use pollux_disk::{EngineKind, Pool};
-use pollux_lab::{Lab, LabConfig, LabDaemon, LabHost, LabName};
+use pollux_disk::{IoEngineKind, Pool};
+use pollux_lab::{Lab, LabConfig, LabDaemonProgram, LabHost, LabName};
 use pollux_link::{ClusterCa, PeerRole};
 use pollux_volume::ReplicaPath as ReplicaPlace;
 use pollux_wire::id::{ClusterId, NodeId};
 
-use crate::{case::FioCase, server::Server};
+use crate::{case::FioCase, server::BenchedBlockServer};
 
 /// The name of each replica in its pool.
 pub(crate) const NAME: &str = "bench";
@@ -38,7 +38,7 @@ const SWEEP: &str = r#"cat > /dev/null; "$0" sweep --lab "$1"; rm -rf "$2""#;
 
 /// A replica in a pool of its own.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum ReplicaFile {
+pub(crate) enum BenchReplicaFile {
     Single,
     PairLocal,
     PairRemote,
@@ -48,7 +48,7 @@ pub(crate) enum ReplicaFile {
     Wide,
 }
 
-impl ReplicaFile {
+impl BenchReplicaFile {
     fn name(self) -> &'static str {
         match self {
             Self::Single => "alone",
@@ -67,24 +67,24 @@ impl ReplicaFile {
 }
 
 /// Owns the temporary directory, the lab and the servers.
-pub(crate) struct VolumeWorkspace {
+pub(crate) struct VolumeBenchWorkspace {
     directory: Mutex<Option<tempfile::TempDir>>,
     path: PathBuf,
     lab: LabName,
     /// There while there may be a lab.
     sweeper: Mutex<Option<Child>>,
-    servers: Mutex<Vec<ServerProcess>>,
+    servers: Mutex<Vec<BenchNbdServerProcess>>,
 }
 
 /// A running server.
-struct ServerProcess {
+struct BenchNbdServerProcess {
     child: Child,
     name: String,
     /// It shuts down gracefully on SIGTERM, and its exit code reports its self-checks.
     ours: bool,
 }
 
-impl VolumeWorkspace {
+impl VolumeBenchWorkspace {
     /// Creates an empty workspace.
     pub(crate) fn create(at: &Path) -> Result<Self> {
         let directory = tempfile::Builder::new()
@@ -97,11 +97,11 @@ impl VolumeWorkspace {
         Ok(Self { directory, path, lab, sweeper, servers })
     }
 
-    pub(crate) fn pool(&self, file: ReplicaFile) -> PathBuf {
+    pub(crate) fn pool(&self, file: BenchReplicaFile) -> PathBuf {
         self.path.join(file.name())
     }
 
-    pub(crate) fn data(&self, file: ReplicaFile) -> PathBuf {
+    pub(crate) fn data(&self, file: BenchReplicaFile) -> PathBuf {
         self.pool(file).join(NAME).join("data")
     }
 
@@ -119,12 +119,13 @@ impl VolumeWorkspace {
     }
 
     /// Creates replicas with identical non-zero data.
-    pub(crate) fn fill(&self, files: &[ReplicaFile]) -> Result<()> {
+    pub(crate) fn fill(&self, files: &[BenchReplicaFile]) -> Result<()> {
         let mut outs = Vec::new();
         for file in files {
             fs::create_dir(self.pool(*file))?;
             let pool = Pool::open(&self.pool(*file))?;
-            ReplicaPlace { pool, name: NAME.to_owned(), engine: EngineKind::Best, rewind: None }.create(file.size())?;
+            ReplicaPlace { pool, name: NAME.to_owned(), engine: IoEngineKind::Best, rewind: None }
+                .create(file.size())?;
             outs.push((fs::File::options().write(true).open(self.data(*file))?, file.size()));
         }
         let (mut number, mut chunk) = (0x9e37_79b9_7f4a_7c15_u64, vec![0; CHUNK_BYTES]);
@@ -153,7 +154,7 @@ impl VolumeWorkspace {
         command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null());
         let sweeper = command.spawn().context("cannot start `setsid`; install util-linux")?;
         *self.sweeper.lock() = Some(sweeper);
-        let daemon = LabDaemon::Command(vec!["sleep".into(), "infinity".into()]);
+        let daemon = LabDaemonProgram::Command(vec!["sleep".into(), "infinity".into()]);
         let lab = Lab::up(&LabConfig { name: self.lab.clone(), nodes: NODES, daemon, dir: None })?;
         let authority = ClusterCa::create(ClusterId([7; 16]))?;
         for node in 1..=NODES {
@@ -181,7 +182,7 @@ impl VolumeWorkspace {
         let stderr = fs::File::create(&stderr_path)?;
         let child = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(stderr).spawn();
         let child = child.with_context(|| format!("cannot start {name}; run deploy/packages"))?;
-        self.servers.lock().push(ServerProcess { child, name: name.to_owned(), ours });
+        self.servers.lock().push(BenchNbdServerProcess { child, name: name.to_owned(), ours });
         let deadline = Instant::now() + TIMEOUT;
         while !ready()? {
             let ended = self.servers.lock().last_mut().map_or(Ok(None), |server| server.child.try_wait())?;
@@ -228,7 +229,7 @@ impl VolumeWorkspace {
     }
 
     /// Puts everything that the run before has written on the disk, and everything that the case reads or writes over into memory.
-    pub(crate) fn sync_and_cache(&self, server: Server, case: FioCase) -> Result<()> {
+    pub(crate) fn sync_and_cache(&self, server: BenchedBlockServer, case: FioCase) -> Result<()> {
         for file in server.files(case) {
             let mut data = fs::File::open(self.data(*file))?;
             data.sync_all()?;
@@ -238,7 +239,7 @@ impl VolumeWorkspace {
     }
 
     /// Checks that a replicating server left all replicas identical.
-    pub(crate) fn compare(&self, server: Server, case: FioCase) -> Result<()> {
+    pub(crate) fn compare(&self, server: BenchedBlockServer, case: FioCase) -> Result<()> {
         let [first, others @ ..] = server.files(case) else { return Ok(()) };
         for other in others {
             let (mut one, mut two) = (fs::File::open(self.data(*first))?, fs::File::open(self.data(*other))?);
@@ -253,7 +254,7 @@ impl VolumeWorkspace {
     }
 }
 
-impl ServerProcess {
+impl BenchNbdServerProcess {
     fn stop(&mut self) -> Result<()> {
         if !self.ours {
             let _ = self.child.kill();

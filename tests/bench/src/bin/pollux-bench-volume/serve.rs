@@ -22,23 +22,24 @@ use bytes::Bytes;
 use clap::{Args, ValueEnum};
 use futures::future::BoxFuture;
 use pollux_disk::{
-    Disk, EngineKind, Pool,
-    nbd::{ServeOptions, serve},
+    Disk, IoEngineKind, Pool,
+    nbd::{NbdServeOptions, serve},
 };
 use pollux_link::{
-    AllowedRoles, Endpoint, EndpointOptions, JoinReply, JoinRequest, LinkService, NodeIdentity, PeerAddress,
-    RecvStream, RpcFault, SendStream, TrafficClass, VerifiedPeer,
+    AllowedPeerRoles, JoinReply, JoinRequest, LinkService, NodeTlsIdentity, PeerAddress, QuicEndpoint,
+    QuicEndpointOptions, RecvStream, RpcFault, SendStream, TrafficClass, VerifiedPeer,
 };
 use pollux_mirror::MirrorLimits;
 use pollux_volume::{
-    ConnectedReplica, Drive, InSyncSet, OpenedSession, RemoteReplica, ReplicaClaim, ReplicaClient, ReplicaConnector,
-    ReplicaPath, ReplicaRegistry, SessionAuthorizer, SetChange, Volume, VolumeHandle, VolumeStartParams, boot_id,
+    ConnectedReplica, InSyncSet, InSyncSetChange, OpenedReplicaSession, QemuFacingDrive, RemoteReplica, ReplicaClaim,
+    ReplicaClient, ReplicaConnector, ReplicaPath, ReplicaRegistry, ReplicaSessionAuthorizer, Volume, VolumeHandle,
+    VolumeStartParams, boot_id,
 };
-use pollux_wire::fault::BoxError;
+use pollux_wire::rpc_error_codes::BoxError;
 use pollux_wire::{
-    fault,
     id::{Generation, Incarnation, NodeId, Owner, ReplicaId, VolumeId},
-    method::REPLICA,
+    rpc_error_codes,
+    rpc_method_numbers::REPLICA,
 };
 use tokio::{
     net::UnixListener,
@@ -57,7 +58,7 @@ const LOCAL_NODE: NodeId = NodeId(1);
 const ME: Owner = Owner { node: LOCAL_NODE, incarnation: Incarnation(1) };
 
 #[derive(Args)]
-pub(crate) struct BareArgs {
+pub(crate) struct ServeBareReplicaArgs {
     /// The pool's directory.
     #[arg(long)]
     pool: PathBuf,
@@ -68,19 +69,19 @@ pub(crate) struct BareArgs {
     #[arg(long)]
     size: u64,
     /// The I/O engine.
-    #[arg(long, value_enum, default_value_t = Engine::Best)]
-    engine: Engine,
+    #[arg(long, value_enum, default_value_t = IoEngineArg::Best)]
+    engine: IoEngineArg,
 }
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
-pub(crate) enum Engine {
+pub(crate) enum IoEngineArg {
     Best,
     Ring,
     Threads,
 }
 
 #[derive(Args)]
-pub(crate) struct VolumeArgs {
+pub(crate) struct ServeBenchVolumeArgs {
     /// The pool directory of the local replica.
     #[arg(long)]
     pool: PathBuf,
@@ -118,28 +119,29 @@ pub(crate) struct RemoteReplicaArgs {
 }
 
 /// Serves a bare replica to one client after the other.
-pub(crate) async fn bare(options: BareArgs) -> Result<()> {
+pub(crate) async fn bare(options: ServeBareReplicaArgs) -> Result<()> {
     let kind = match options.engine {
-        Engine::Best => EngineKind::Best,
-        Engine::Ring => EngineKind::Ring,
-        Engine::Threads => EngineKind::Threads,
+        IoEngineArg::Best => IoEngineKind::Best,
+        IoEngineArg::Ring => IoEngineKind::Ring,
+        IoEngineArg::Threads => IoEngineKind::Threads,
     };
     let mut replica = Pool::open(&options.pool)?.open_replica(NAME, options.size, kind).await?;
     serve_clients(&mut replica, &options.socket).await
 }
 
 /// Serves a volume to one client after the other.
-pub(crate) async fn mirrored(options: VolumeArgs) -> Result<()> {
+pub(crate) async fn mirrored(options: ServeBenchVolumeArgs) -> Result<()> {
     let registry = ReplicaRegistry::new(boot_id()?);
     let endpoint = match (&options.identity, options.nodes.first()) {
-        (Some(identity), Some(address)) => {
-            Some(Endpoint::bind(EndpointOptions::new(*address, NodeIdentity::load(identity)?), Arc::new(NullService))?)
-        }
+        (Some(identity), Some(address)) => Some(QuicEndpoint::bind(
+            QuicEndpointOptions::new(*address, NodeTlsIdentity::load(identity)?),
+            Arc::new(NullService),
+        )?),
         (None, _) | (_, None) => None,
     };
     let replicas: BTreeSet<ReplicaId> = (1..=options.nodes.len().max(1) as u64).map(ReplicaId).collect();
     let (size, generation) = (options.size, Generation(options.generation));
-    let connector = Arc::new(BenchConnector {
+    let connector = Arc::new(BenchReplicaConnector {
         registry: registry.clone(),
         endpoint: endpoint.clone(),
         local: replica_location(&options.pool)?,
@@ -157,7 +159,7 @@ pub(crate) async fn mirrored(options: VolumeArgs) -> Result<()> {
     let (volume, handle) = Volume::start(plan, connector.clone(), set.subscribe()).await?;
     check_in_sync(&handle, replicas.len())?;
 
-    let (mut drive, put) = Drive::empty(size);
+    let (mut drive, put) = QemuFacingDrive::empty(size);
     let (mut putting, mut completions) = (pin!(put.insert(volume)), Vec::new());
     let attached = poll_fn(|cx| {
         let _ = drive.poll(cx, &mut completions);
@@ -182,9 +184,10 @@ pub(crate) async fn remote_replica(options: RemoteReplicaArgs) -> Result<()> {
     let registry = ReplicaRegistry::new(boot_id()?);
     let service = Arc::new(ReplicaHostService {
         registry: registry.clone(),
-        admission: AdmitAll(replica_location(&options.pool)?),
+        admission: AdmitAllAuthorizer(replica_location(&options.pool)?),
     });
-    let endpoint = Endpoint::bind(EndpointOptions::new(options.node, NodeIdentity::load(&options.identity)?), service)?;
+    let endpoint =
+        QuicEndpoint::bind(QuicEndpointOptions::new(options.node, NodeTlsIdentity::load(&options.identity)?), service)?;
     let mut sigterm = signal(SignalKind::terminate())?;
     fs::write(&options.ready, "")?;
     sigterm.recv().await;
@@ -194,14 +197,14 @@ pub(crate) async fn remote_replica(options: RemoteReplicaArgs) -> Result<()> {
 }
 
 fn replica_location(pool: &Path) -> Result<ReplicaPath> {
-    Ok(ReplicaPath { pool: Pool::open(pool)?, name: NAME.to_owned(), engine: EngineKind::default(), rewind: None })
+    Ok(ReplicaPath { pool: Pool::open(pool)?, name: NAME.to_owned(), engine: IoEngineKind::default(), rewind: None })
 }
 
 /// Serves clients until SIGTERM.
 async fn serve_clients(disk: &mut impl Disk, socket: &Path) -> Result<()> {
     let listener = UnixListener::bind(socket).context("cannot create the socket")?;
     let mut sigterm = signal(SignalKind::terminate())?;
-    let (serve_options, stop) = (ServeOptions { name: String::new(), read_only: false }, CancellationToken::new());
+    let (serve_options, stop) = (NbdServeOptions { name: String::new(), read_only: false }, CancellationToken::new());
     loop {
         let (stream, _) = tokio::select! {
             accepted = listener.accept() => accepted.context("cannot accept")?,
@@ -232,9 +235,9 @@ fn check_in_sync(handle: &VolumeHandle, count: usize) -> Result<()> {
 }
 
 /// Connects to replicas as a daemon does, but without a Raft log, since the set must not change.
-struct BenchConnector {
+struct BenchReplicaConnector {
     registry: ReplicaRegistry,
-    endpoint: Option<Endpoint>,
+    endpoint: Option<QuicEndpoint>,
     local: ReplicaPath,
     nodes: Vec<SocketAddr>,
     size: u64,
@@ -242,7 +245,7 @@ struct BenchConnector {
     set_changed: AtomicBool,
 }
 
-impl ReplicaConnector for BenchConnector {
+impl ReplicaConnector for BenchReplicaConnector {
     fn open(&self, replica: ReplicaId) -> BoxFuture<'static, Result<ConnectedReplica, BoxError>> {
         let claim = ReplicaClaim::new(VOLUME, replica, self.generation, ME, self.size);
         if replica == ReplicaId(1) {
@@ -258,7 +261,7 @@ impl ReplicaConnector for BenchConnector {
         })
     }
 
-    fn propose_change(&self, change: SetChange) -> BoxFuture<'static, ()> {
+    fn propose_change(&self, change: InSyncSetChange) -> BoxFuture<'static, ()> {
         self.set_changed.store(true, Ordering::Release);
         eprintln!("pollux-bench-volume: {change:?}");
         // There is no log that could decide; the run is void.
@@ -270,7 +273,7 @@ impl ReplicaConnector for BenchConnector {
     }
 }
 
-fn reached<S: ReplicaClient + 'static>(opened: OpenedSession<S>) -> ConnectedReplica {
+fn reached<S: ReplicaClient + 'static>(opened: OpenedReplicaSession<S>) -> ConnectedReplica {
     ConnectedReplica {
         client: Box::new(opened.client),
         dirty_map: opened.dirty_map,
@@ -285,30 +288,30 @@ struct NullService;
 /// The service of a node that has a replica.
 struct ReplicaHostService {
     registry: ReplicaRegistry,
-    admission: AdmitAll,
+    admission: AdmitAllAuthorizer,
 }
 
 /// Admits any cluster member; the replica's log still fences.
-struct AdmitAll(ReplicaPath);
+struct AdmitAllAuthorizer(ReplicaPath);
 
 #[async_trait]
-impl SessionAuthorizer for AdmitAll {
+impl ReplicaSessionAuthorizer for AdmitAllAuthorizer {
     async fn admit(&self, _: NodeId, _: &ReplicaClaim) -> Result<ReplicaPath, BoxError> {
         Ok(self.0.clone())
     }
 }
 
 impl LinkService for NullService {
-    fn allowed(&self, _: u16) -> AllowedRoles {
-        AllowedRoles::None
+    fn allowed(&self, _: u16) -> AllowedPeerRoles {
+        AllowedPeerRoles::None
     }
 
-    fn allowed_session(&self, _: u16) -> AllowedRoles {
-        AllowedRoles::None
+    fn allowed_session(&self, _: u16) -> AllowedPeerRoles {
+        AllowedPeerRoles::None
     }
 
     fn call(&self, _: VerifiedPeer, _: TrafficClass, _: u16, _: Bytes) -> BoxFuture<'_, Result<Bytes, RpcFault>> {
-        Box::pin(async move { Err(RpcFault::new(fault::METHOD, "RPCs are not supported")) })
+        Box::pin(async move { Err(RpcFault::new(rpc_error_codes::METHOD, "RPCs are not supported")) })
     }
 
     fn session(&self, _: VerifiedPeer, _: u16, _: Bytes, _: SendStream, _: RecvStream) -> BoxFuture<'_, ()> {
@@ -316,21 +319,21 @@ impl LinkService for NullService {
     }
 
     fn join(&self, _: SocketAddr, _: JoinRequest) -> BoxFuture<'_, Result<JoinReply, RpcFault>> {
-        Box::pin(async move { Err(RpcFault::new(fault::TOKEN_UNKNOWN, "joining is not supported")) })
+        Box::pin(async move { Err(RpcFault::new(rpc_error_codes::TOKEN_UNKNOWN, "joining is not supported")) })
     }
 }
 
 impl LinkService for ReplicaHostService {
-    fn allowed(&self, _: u16) -> AllowedRoles {
-        AllowedRoles::None
+    fn allowed(&self, _: u16) -> AllowedPeerRoles {
+        AllowedPeerRoles::None
     }
 
-    fn allowed_session(&self, kind: u16) -> AllowedRoles {
-        if kind == REPLICA { AllowedRoles::Members } else { AllowedRoles::None }
+    fn allowed_session(&self, kind: u16) -> AllowedPeerRoles {
+        if kind == REPLICA { AllowedPeerRoles::Members } else { AllowedPeerRoles::None }
     }
 
     fn call(&self, _: VerifiedPeer, _: TrafficClass, _: u16, _: Bytes) -> BoxFuture<'_, Result<Bytes, RpcFault>> {
-        Box::pin(async move { Err(RpcFault::new(fault::METHOD, "RPCs are not supported")) })
+        Box::pin(async move { Err(RpcFault::new(rpc_error_codes::METHOD, "RPCs are not supported")) })
     }
 
     fn session(
@@ -348,6 +351,6 @@ impl LinkService for ReplicaHostService {
     }
 
     fn join(&self, _: SocketAddr, _: JoinRequest) -> BoxFuture<'_, Result<JoinReply, RpcFault>> {
-        Box::pin(async move { Err(RpcFault::new(fault::TOKEN_UNKNOWN, "joining is not supported")) })
+        Box::pin(async move { Err(RpcFault::new(rpc_error_codes::TOKEN_UNKNOWN, "joining is not supported")) })
     }
 }

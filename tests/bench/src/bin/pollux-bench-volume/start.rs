@@ -15,8 +15,8 @@ use tokio_util::task::TaskTracker;
 
 use crate::{
     case::FioCase,
-    place::{ReplicaFile, VolumeWorkspace},
-    server::{Server, ServerKind},
+    place::{BenchReplicaFile, VolumeBenchWorkspace},
+    server::{BenchedBlockServer, BenchedBlockServerKind},
 };
 
 /// Port on which ours listen, on the network between the nodes.
@@ -30,14 +30,19 @@ const SYNC_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(120);
 const POLL_INTERVAL: std::time::Duration = std::time::Duration::from_millis(20);
 
 /// Starts `server`, ready to be measured.
-pub(crate) fn start(workspace: &VolumeWorkspace, server: Server, case: FioCase, runtime: &Handle) -> Result<()> {
+pub(crate) fn start(
+    workspace: &VolumeBenchWorkspace,
+    server: BenchedBlockServer,
+    case: FioCase,
+    runtime: &Handle,
+) -> Result<()> {
     let Some(first) = server.files(case).first().copied() else { return Ok(()) };
     let is_ready = || Ok(UnixStream::connect(workspace.socket()).is_ok());
     match server.kind() {
-        ServerKind::Bare => {
-            let engine = if server == Server::PolluxRing {
+        BenchedBlockServerKind::Bare => {
+            let engine = if server == BenchedBlockServer::PolluxRing {
                 "ring"
-            } else if server == Server::PolluxThreads {
+            } else if server == BenchedBlockServer::PolluxThreads {
                 "threads"
             } else {
                 "best"
@@ -47,27 +52,27 @@ pub(crate) fn start(workspace: &VolumeWorkspace, server: Server, case: FioCase, 
             command.arg("--pool").arg(workspace.pool(first)).arg("--socket").arg(workspace.socket());
             workspace.start(server.name(), true, command, is_ready)
         }
-        ServerKind::Peer => workspace.start(server.name(), false, peer(server, workspace, first), is_ready),
-        ServerKind::Volume(replicas) => volume(workspace, server, case, replicas),
-        ServerKind::QemuMirror => qemu_mirror(workspace, server.files(case), runtime),
-        ServerKind::RawDisk | ServerKind::RawLink => Ok(()),
+        BenchedBlockServerKind::Peer => workspace.start(server.name(), false, peer(server, workspace, first), is_ready),
+        BenchedBlockServerKind::Volume(replicas) => volume(workspace, server, case, replicas),
+        BenchedBlockServerKind::QemuMirror => qemu_mirror(workspace, server.files(case), runtime),
+        BenchedBlockServerKind::RawDisk | BenchedBlockServerKind::RawLink => Ok(()),
     }
 }
 
-fn peer(server: Server, workspace: &VolumeWorkspace, file: ReplicaFile) -> Command {
-    if server == Server::NbdkitFile {
+fn peer(server: BenchedBlockServer, workspace: &VolumeBenchWorkspace, file: BenchReplicaFile) -> Command {
+    if server == BenchedBlockServer::NbdkitFile {
         let mut command = Command::new("nbdkit");
         command.args(["--foreground", "--unix"]).arg(workspace.socket()).arg("file").arg(workspace.data(file));
         return command;
     }
-    let aio = if server == Server::QemuNbd { "threads" } else { "io_uring" };
+    let aio = if server == BenchedBlockServer::QemuNbd { "threads" } else { "io_uring" };
     let mut command = Command::new("qemu-nbd");
     command.args(["--persistent", "--format=raw", "--cache=writeback", "--aio", aio]);
     command.arg("--socket").arg(workspace.socket()).arg(workspace.data(file));
     command
 }
 
-fn volume(workspace: &VolumeWorkspace, server: Server, case: FioCase, replicas: u64) -> Result<()> {
+fn volume(workspace: &VolumeBenchWorkspace, server: BenchedBlockServer, case: FioCase, replicas: u64) -> Result<()> {
     // Higher than any before it, as the replicas' logs demand.
     static GENERATION: AtomicU64 = AtomicU64::new(0);
     let generation = GENERATION.fetch_add(1, Ordering::Relaxed) + 1;
@@ -108,7 +113,7 @@ fn volume(workspace: &VolumeWorkspace, server: Server, case: FioCase, replicas: 
 
 /// Sets up QEMU's mirror as documented: the files are synced before measuring, and then each write reaches both before
 /// it completes.
-fn qemu_mirror(workspace: &VolumeWorkspace, files: &[ReplicaFile], runtime: &Handle) -> Result<()> {
+fn qemu_mirror(workspace: &VolumeBenchWorkspace, files: &[BenchReplicaFile], runtime: &Handle) -> Result<()> {
     let [local, remote] = files else { unreachable!("it has two") };
     let at = address(2, NBD_PORT);
     let (remote, ip, port) = (workspace.data(*remote).into_os_string(), at.ip().to_string(), at.port().to_string());

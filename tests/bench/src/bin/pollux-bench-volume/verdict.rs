@@ -1,40 +1,46 @@
 //! The report at the end: rows, and which targets are met.
 
-use pollux_bench::{BenchRow, Spread};
+use pollux_bench::{BenchRow, MedianAndRange};
 
 use crate::{
-    case::{FioCase, FioResult, Metric},
-    server::{Server, ServerKind},
+    case::{FioCase, FioMetric, FioResult},
+    server::{BenchedBlockServer, BenchedBlockServerKind},
 };
 
 /// One measurement.
-pub(crate) type Measurement = (Server, FioCase, FioResult);
+pub(crate) type Measurement = (BenchedBlockServer, FioCase, FioResult);
 
-fn median(results: &[Measurement], server: Server, case: FioCase, metric: Metric) -> Option<f64> {
+fn median(results: &[Measurement], server: BenchedBlockServer, case: FioCase, metric: FioMetric) -> Option<f64> {
     let of = results.iter().filter(|it| it.0 == server && it.1 == case);
-    Spread::from_samples(of.map(|it| it.2.value(metric))).map(|spread| spread.median)
+    MedianAndRange::from_samples(of.map(|it| it.2.value(metric))).map(|spread| spread.median)
 }
 
 /// Each of our servers with its baseline, and the suffix for the row's case name.
-fn comparisons(servers: &[Server]) -> Vec<(Server, Server, &'static str)> {
-    let bare = servers.iter().find(|it| it.kind() == ServerKind::Bare).copied();
+fn comparisons(servers: &[BenchedBlockServer]) -> Vec<(BenchedBlockServer, BenchedBlockServer, &'static str)> {
+    let bare = servers.iter().find(|it| it.kind() == BenchedBlockServerKind::Bare).copied();
     let mut all = Vec::new();
     if let Some(bare) = bare {
-        let others =
-            servers.iter().filter(|it| **it != bare && matches!(it.kind(), ServerKind::Peer | ServerKind::Bare));
+        let others = servers.iter().filter(|it| {
+            **it != bare && matches!(it.kind(), BenchedBlockServerKind::Peer | BenchedBlockServerKind::Bare)
+        });
         all.extend(others.map(|other| (bare, *other, "")));
-        all.push((Server::Replicas1, bare, "-replicas1"));
+        all.push((BenchedBlockServer::Replicas1, bare, "-replicas1"));
     }
-    let versus = |ours, suffix, peers: &[Server]| peers.iter().map(|peer| (ours, *peer, suffix)).collect::<Vec<_>>();
-    let raw = [Server::RawDisk, Server::RawLink];
-    all.extend(versus(Server::Replicas2, "-replicas2", &[Server::Replicas1, Server::QemuMirror]));
-    all.extend(versus(Server::Replicas2, "-replicas2", &raw));
-    all.extend(versus(Server::Replicas3, "-replicas3", &[Server::Replicas2]));
+    let versus =
+        |ours, suffix, peers: &[BenchedBlockServer]| peers.iter().map(|peer| (ours, *peer, suffix)).collect::<Vec<_>>();
+    let raw = [BenchedBlockServer::RawDisk, BenchedBlockServer::RawLink];
+    all.extend(versus(
+        BenchedBlockServer::Replicas2,
+        "-replicas2",
+        &[BenchedBlockServer::Replicas1, BenchedBlockServer::QemuMirror],
+    ));
+    all.extend(versus(BenchedBlockServer::Replicas2, "-replicas2", &raw));
+    all.extend(versus(BenchedBlockServer::Replicas3, "-replicas3", &[BenchedBlockServer::Replicas2]));
     all
 }
 
 /// The medians of our servers and their baselines.
-pub(crate) fn rows(results: &[Measurement], cases: &[FioCase], servers: &[Server]) -> Vec<BenchRow> {
+pub(crate) fn rows(results: &[Measurement], cases: &[FioCase], servers: &[BenchedBlockServer]) -> Vec<BenchRow> {
     let mut rows = Vec::new();
     for case in cases {
         for (ours, peer, suffix) in comparisons(servers) {
@@ -57,17 +63,27 @@ pub(crate) fn verdicts(results: &[Measurement], cases: &[FioCase]) -> Vec<String
     for case in cases {
         let metric = case.metrics()[0];
         let of = |server| median(results, server, *case, metric);
-        let slower = of(Server::RawDisk).zip(of(Server::RawLink)).filter(|_| !case.small).map(|(disk, link)| {
-            if disk <= link {
-                (disk, "the disk, slower than the link")
-            } else {
-                (link, "the link, slower than the disk")
-            }
-        });
+        let slower = of(BenchedBlockServer::RawDisk).zip(of(BenchedBlockServer::RawLink)).filter(|_| !case.small).map(
+            |(disk, link)| {
+                if disk <= link {
+                    (disk, "the disk, slower than the link")
+                } else {
+                    (link, "the link, slower than the disk")
+                }
+            },
+        );
         let targets = [
-            (Server::Pollux, of(Server::QemuNbd).map(|it| (it, Server::QemuNbd.name())), 1.0),
-            (Server::Replicas2, slower, 0.8),
-            (Server::Replicas2, of(Server::QemuMirror).map(|it| (it, Server::QemuMirror.name())), 1.2),
+            (
+                BenchedBlockServer::Pollux,
+                of(BenchedBlockServer::QemuNbd).map(|it| (it, BenchedBlockServer::QemuNbd.name())),
+                1.0,
+            ),
+            (BenchedBlockServer::Replicas2, slower, 0.8),
+            (
+                BenchedBlockServer::Replicas2,
+                of(BenchedBlockServer::QemuMirror).map(|it| (it, BenchedBlockServer::QemuMirror.name())),
+                1.2,
+            ),
         ];
         for (ours, peer, least) in targets {
             let Some((value, (peer, name))) = of(ours).zip(peer) else { continue };
@@ -88,7 +104,7 @@ mod tests {
     use super::*;
     use crate::case::CASES;
 
-    fn measurement(server: Server, case: FioCase, figure: f64) -> Measurement {
+    fn measurement(server: BenchedBlockServer, case: FioCase, figure: f64) -> Measurement {
         (server, case, FioResult { iops: figure, mb_per_s: figure, p99_us: 100.0 })
     }
 
@@ -97,10 +113,10 @@ mod tests {
         let case = CASES[5];
         let all = |disk, link, mirror| {
             [
-                measurement(Server::Replicas2, case, 800.0),
-                measurement(Server::RawDisk, case, disk),
-                measurement(Server::RawLink, case, link),
-                measurement(Server::QemuMirror, case, mirror),
+                measurement(BenchedBlockServer::Replicas2, case, 800.0),
+                measurement(BenchedBlockServer::RawDisk, case, disk),
+                measurement(BenchedBlockServer::RawLink, case, link),
+                measurement(BenchedBlockServer::QemuMirror, case, mirror),
             ]
         };
         let verdicts = |disk, link, mirror| verdicts(&all(disk, link, mirror), &[case]);
@@ -115,9 +131,12 @@ mod tests {
     #[test]
     fn unmeasured_server_has_no_verdict_or_row() {
         let case = CASES[1];
-        let one = [measurement(Server::Pollux, case, 10.0), measurement(Server::Replicas1, case, 9.0)];
+        let one = [
+            measurement(BenchedBlockServer::Pollux, case, 10.0),
+            measurement(BenchedBlockServer::Replicas1, case, 9.0),
+        ];
         assert!(verdicts(&one, &[case]).is_empty());
-        let rows = rows(&one, &[case], &[Server::Pollux, Server::Replicas1]);
+        let rows = rows(&one, &[case], &[BenchedBlockServer::Pollux, BenchedBlockServer::Replicas1]);
         assert_eq!(rows.len(), 2, "{rows:?}");
         assert_eq!((&*rows[0].case, rows[0].ratio, rows[0].peer_name), ("rand-write-4k-qd16-replicas1", 0.9, "pollux"));
     }

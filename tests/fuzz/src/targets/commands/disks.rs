@@ -3,18 +3,18 @@
 use arbitrary::{Result, Unstructured};
 use pollux_state::{
     Command, VolumeCommand,
-    command::DigestComparison,
+    command::ReplicaDigestComparison,
     id::{Generation, Incarnation, NodeId, OpId, PoolId, ReplicaId, VmId, VolumeId},
-    operation::CopyReport,
-    volume::HoldPurpose,
+    operation::ReplicaCopyReport,
+    volume::VolumeHoldPurpose,
 };
 
-use super::{FuzzLog, NODES, START_TIME, VMS, off_by, text};
+use super::{FuzzedProposalLog, NODES, START_TIME, VMS, off_by, text};
 
 const VOLUMES: u64 = 3;
 const MIB: u64 = 1 << 20;
 
-impl FuzzLog {
+impl FuzzedProposalLog {
     /// Each of three nodes has a pool, and two of them a replica of the first volume.
     pub(super) fn with_disks(mut self) -> Self {
         for node in 1..=3 {
@@ -83,10 +83,10 @@ impl FuzzLog {
             13 => Command::Volume(VolumeCommand::DetachVolume { vm, volume, expect }),
             14 => {
                 let purpose = *input.choose(&[
-                    HoldPurpose::Import,
-                    HoldPurpose::Export,
-                    HoldPurpose::Copy,
-                    HoldPurpose::Verify,
+                    VolumeHoldPurpose::Import,
+                    VolumeHoldPurpose::Export,
+                    VolumeHoldPurpose::Copy,
+                    VolumeHoldPurpose::Verify,
                 ])?;
                 Command::Volume(VolumeCommand::HoldVolume { volume, expect, incarnation, purpose })
             }
@@ -94,9 +94,9 @@ impl FuzzLog {
             16 => {
                 let equal = input.ratio(3, 4)?;
                 let comparison = if equal {
-                    DigestComparison::Equal(CopyReport::default())
+                    ReplicaDigestComparison::Equal(ReplicaCopyReport::default())
                 } else {
-                    DigestComparison::Different(text(input)?)
+                    ReplicaDigestComparison::Different(text(input)?)
                 };
                 Command::Volume(VolumeCommand::Compared { volume, op, generation: expect, version, comparison })
             }

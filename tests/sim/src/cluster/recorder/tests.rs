@@ -5,14 +5,14 @@ use std::{net::SocketAddr, sync::Arc};
 use pollux_raft::AppliedState;
 use pollux_state::{
     ClusterState, Command, Proposal, VmCommand,
+    feature_level::LEVEL,
     id::{ClusterId, Generation, Incarnation, NodeId, OpId, Owner, VmId},
-    level::LEVEL,
     node::HostInfo,
 };
 
 use super::{
-    super::{disruptions::Disruption, leader::migrate_command, user::create},
-    ObservedFrame, SimRecorder,
+    super::{disruption_history::SimNodeDisruption, leader_task_adapter::migrate_command, migrating_user::create},
+    ObservedGuestFrame, SimSafetyRecorder,
 };
 
 const ONE: Owner = Owner { node: NodeId(1), incarnation: Incarnation(1) };
@@ -20,16 +20,17 @@ const TWO: Owner = Owner { node: NodeId(2), incarnation: Incarnation(1) };
 const VM: VmId = VmId(1);
 
 /// Two nodes, and a recorder that sees their log and the VM's frames.
-struct RecorderFixture {
-    recorder: SimRecorder,
+struct SafetyRecorderFixture {
+    recorder: SimSafetyRecorder,
     state: ClusterState,
     entries: u8,
 }
 
-impl RecorderFixture {
+impl SafetyRecorderFixture {
     /// The first node runs the VM.
     fn new() -> Self {
-        let mut history = Self { recorder: SimRecorder::new(false, None), state: ClusterState::default(), entries: 0 };
+        let mut history =
+            Self { recorder: SimSafetyRecorder::new(false, None), state: ClusterState::default(), entries: 0 };
         let address = |node: Owner| SocketAddr::from(([127, 0, 0, 1], u16::try_from(node.node.0).unwrap()));
         let start = |node| {
             let (after, facts) = (Incarnation(0), HostInfo::default().with_level(LEVEL));
@@ -70,14 +71,14 @@ impl RecorderFixture {
 
     /// Records a frame of the VM. Returns the first violation so far.
     fn send_frame(&self, owner: Owner, generation: Generation, (boot, counter): (u64, u64)) -> Option<String> {
-        self.recorder.frame(ObservedFrame { vm: VM, owner, generation, boot, counter });
+        self.recorder.frame(ObservedGuestFrame { vm: VM, owner, generation, boot, counter });
         self.recorder.first_violation()
     }
 }
 
 #[test]
 fn former_owner_frame_is_detected_before_new_owner_sends() {
-    let mut history = RecorderFixture::new();
+    let mut history = SafetyRecorderFixture::new();
     let first = history.generation();
     assert_eq!(history.send_frame(ONE, first, (1, 1)), None);
 
@@ -90,10 +91,10 @@ fn former_owner_frame_is_detected_before_new_owner_sends() {
 #[test]
 fn reboot_without_cause_is_a_violation() {
     for (dies, breaks) in [(None, true), (Some(NodeId(3)), true), (Some(ONE.node), false)] {
-        let mut history = RecorderFixture::new();
+        let mut history = SafetyRecorderFixture::new();
         assert_eq!(history.send_frame(ONE, history.generation(), (1, 1)), None);
         if let Some(node) = dies {
-            let number = history.recorder.begin_disruption(Disruption::Crash { was_leader: false }, vec![node]);
+            let number = history.recorder.begin_disruption(SimNodeDisruption::Crash { was_leader: false }, vec![node]);
             history.recorder.end_disruption(number);
         }
 

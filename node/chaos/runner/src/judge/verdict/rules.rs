@@ -1,11 +1,12 @@
 //! The rules: seven about the cluster, six about the run itself.
 
-use super::Finding;
+use super::ChaosRuleViolation;
 use crate::{
     judge::record::{
-        ObservedOutage, OrderCheck, OutageLimits, OwnerCheck, RecoveryResult, RoundRecord, RunRecord, VmEffect,
+        ChaosRunRecord, FaultEffectOnVm, FaultRoundRecord, LinearizabilityResult, ObservedOutage, OutageLimits,
+        PostFaultRecoveryResult, SplitBrainCheck,
     },
-    lab::guests::Protection,
+    lab::guests::LabGuestProtection,
     output::formatting::format_ms,
 };
 
@@ -47,11 +48,11 @@ pub enum VerdictRule {
 
 /// The result of checking a record against one rule.
 #[derive(Debug, Default)]
-pub(super) struct RuleResult {
+pub(super) struct VerdictRuleResult {
     /// Number of times that the rule could have been broken.
     pub(super) times: u64,
     /// The violations.
-    pub(super) findings: Vec<Finding>,
+    pub(super) findings: Vec<ChaosRuleViolation>,
 }
 
 /// One check: the number of chances to violate the rule, and each violation with advice.
@@ -97,7 +98,7 @@ impl VerdictRule {
 
     /// True if this kind of run checks the rule.
     #[must_use]
-    pub fn applies_to(self, record: &RunRecord) -> bool {
+    pub fn applies_to(self, record: &ChaosRunRecord) -> bool {
         let mut effects = record.rounds.iter().flat_map(|round| &round.effects);
         let has_ledger = !record.users_own || effects.any(|effect| effect.answers.is_some());
         // On the user's hosts only canaries have a ledger, and nothing checks linearizability.
@@ -124,7 +125,7 @@ impl VerdictRule {
         }
     }
 
-    pub(super) fn check(self, record: &RunRecord) -> RuleResult {
+    pub(super) fn check(self, record: &ChaosRunRecord) -> VerdictRuleResult {
         match self {
             Self::OneOwner => self.check_effects(record, one_owner),
             Self::NothingLost => self.check_effects(record, nothing_lost),
@@ -152,8 +153,12 @@ impl VerdictRule {
     }
 
     /// Checks each VM in each round.
-    fn check_effects(self, record: &RunRecord, check: fn(&OutageLimits, &VmEffect) -> CheckResult) -> RuleResult {
-        let mut result = RuleResult::default();
+    fn check_effects(
+        self,
+        record: &ChaosRunRecord,
+        check: fn(&OutageLimits, &FaultEffectOnVm) -> CheckResult,
+    ) -> VerdictRuleResult {
+        let mut result = VerdictRuleResult::default();
         for round in &record.rounds {
             for effect in &round.effects {
                 result.add(check(&record.limits, effect), self, Some(round), Some(effect));
@@ -162,31 +167,35 @@ impl VerdictRule {
         result
     }
 
-    fn check_rounds(self, record: &RunRecord, check: fn(&OutageLimits, &RoundRecord) -> CheckResult) -> RuleResult {
-        let mut result = RuleResult::default();
+    fn check_rounds(
+        self,
+        record: &ChaosRunRecord,
+        check: fn(&OutageLimits, &FaultRoundRecord) -> CheckResult,
+    ) -> VerdictRuleResult {
+        let mut result = VerdictRuleResult::default();
         for round in &record.rounds {
             result.add(check(&record.limits, round), self, Some(round), None);
         }
         result
     }
 
-    fn once(self, check: CheckResult) -> RuleResult {
-        let mut result = RuleResult::default();
+    fn once(self, check: CheckResult) -> VerdictRuleResult {
+        let mut result = VerdictRuleResult::default();
         result.add(check, self, None, None);
         result
     }
 }
 
-impl RuleResult {
+impl VerdictRuleResult {
     fn add(
         &mut self,
         (times, broken): CheckResult,
         rule: VerdictRule,
-        round: Option<&RoundRecord>,
-        effect: Option<&VmEffect>,
+        round: Option<&FaultRoundRecord>,
+        effect: Option<&FaultEffectOnVm>,
     ) {
         self.times += times;
-        self.findings.extend(broken.into_iter().map(|(what, todo)| Finding {
+        self.findings.extend(broken.into_iter().map(|(what, todo)| ChaosRuleViolation {
             rule,
             round: round.map(|round| round.number),
             vm: effect.map(|effect| effect.vm.clone()),
@@ -211,39 +220,39 @@ impl RuleResult {
     }
 }
 
-fn one_owner(_: &OutageLimits, effect: &VmEffect) -> CheckResult {
+fn one_owner(_: &OutageLimits, effect: &FaultEffectOnVm) -> CheckResult {
     match &effect.owners {
-        OwnerCheck::Unseen => (0, Vec::new()),
-        OwnerCheck::One => (1, Vec::new()),
-        OwnerCheck::Two(evidence) => (1, vec![(format!("{} had a split brain: {evidence}", effect.vm), REPORT)]),
+        SplitBrainCheck::Unseen => (0, Vec::new()),
+        SplitBrainCheck::One => (1, Vec::new()),
+        SplitBrainCheck::Two(evidence) => (1, vec![(format!("{} had a split brain: {evidence}", effect.vm), REPORT)]),
     }
 }
 
-fn nothing_lost(_: &OutageLimits, effect: &VmEffect) -> CheckResult {
+fn nothing_lost(_: &OutageLimits, effect: &FaultEffectOnVm) -> CheckResult {
     let lost = effect.lost.iter().map(|what| (format!("{}: {what}", effect.vm), REPORT));
     (effect.answers.unwrap_or_default(), lost.collect())
 }
 
-fn linearizable(whose: &str, order: &OrderCheck) -> CheckResult {
+fn linearizable(whose: &str, order: &LinearizabilityResult) -> CheckResult {
     let violations =
         order.misfits.iter().map(|what| (format!("responses of {whose} are not linearizable: {what}"), REPORT));
     (order.answers, violations.collect())
 }
 
-fn no_unexpected_reboot(_: &OutageLimits, effect: &VmEffect) -> CheckResult {
+fn no_unexpected_reboot(_: &OutageLimits, effect: &FaultEffectOnVm) -> CheckResult {
     if effect.boots == 0 || effect.may_boot {
         return (1, Vec::new());
     }
     let times = if effect.boots == 1 { String::new() } else { format!(" {} times", effect.boots) };
     let how = match effect.protection {
-        Protection::Lockstep => ", although its secondary could have taken over",
-        Protection::Restart | Protection::None => "",
+        LabGuestProtection::Lockstep => ", although its secondary could have taken over",
+        LabGuestProtection::Restart | LabGuestProtection::None => "",
     };
     (1, vec![(format!("{} rebooted{times} unexpectedly{how}", effect.vm), REPORT)])
 }
 
 /// `db was down for 94 s, allowed 60 s: noticed 2.0 s, decided 4.0 s, booted 88 s`
-fn within_limits(limits: &OutageLimits, effect: &VmEffect) -> CheckResult {
+fn within_limits(limits: &OutageLimits, effect: &FaultEffectOnVm) -> CheckResult {
     let Some((outage, limit_ms)) = outage_and_limit(limits, effect) else { return (0, Vec::new()) };
     if outage.ms.saturating_sub(outage.blind_ms) <= limit_ms {
         return (1, Vec::new());
@@ -252,15 +261,15 @@ fn within_limits(limits: &OutageLimits, effect: &VmEffect) -> CheckResult {
     let parts = if parts.is_empty() { String::new() } else { format!(": {}", parts.join(", ")) };
     let what = format!("{} was down for {}, allowed {}{parts}", effect.vm, format_ms(outage.ms), format_ms(limit_ms));
     let todo = match effect.protection {
-        Protection::Lockstep => "find out what delayed its secondary, or raise the limit",
-        Protection::Restart | Protection::None => "protect it with lockstep, or raise the limit",
+        LabGuestProtection::Lockstep => "find out what delayed its secondary, or raise the limit",
+        LabGuestProtection::Restart | LabGuestProtection::None => "protect it with lockstep, or raise the limit",
     };
     (1, vec![(what, todo)])
 }
 
 /// An outage within the limit passes however long the prober stalled. A longer one is uncertain if the VM may have been
 /// up during the stall.
-fn watcher_awake(limits: &OutageLimits, effect: &VmEffect) -> CheckResult {
+fn watcher_awake(limits: &OutageLimits, effect: &FaultEffectOnVm) -> CheckResult {
     let Some((outage, limit_ms)) = outage_and_limit(limits, effect) else { return (0, Vec::new()) };
     if outage.ms <= limit_ms || outage.ms.saturating_sub(outage.blind_ms) > limit_ms {
         return (1, Vec::new());
@@ -271,32 +280,32 @@ fn watcher_awake(limits: &OutageLimits, effect: &VmEffect) -> CheckResult {
 }
 
 /// The longest outage of a VM that has a limit, and the limit in milliseconds.
-fn outage_and_limit<'a>(limits: &OutageLimits, effect: &'a VmEffect) -> Option<(&'a ObservedOutage, u64)> {
+fn outage_and_limit<'a>(limits: &OutageLimits, effect: &'a FaultEffectOnVm) -> Option<(&'a ObservedOutage, u64)> {
     Some((effect.silence.as_ref()?, limits.outage_ms(effect.protection)?))
 }
 
-fn protected_again(limits: &OutageLimits, round: &RoundRecord) -> CheckResult {
+fn protected_again(limits: &OutageLimits, round: &FaultRoundRecord) -> CheckResult {
     let fault = &round.fault;
     let what = match &round.again {
-        RecoveryResult::Unseen => return (0, Vec::new()),
-        RecoveryResult::After(ms) if *ms <= limits.again_ms => return (1, Vec::new()),
-        RecoveryResult::After(ms) => {
+        PostFaultRecoveryResult::Unseen => return (0, Vec::new()),
+        PostFaultRecoveryResult::After(ms) if *ms <= limits.again_ms => return (1, Vec::new()),
+        PostFaultRecoveryResult::After(ms) => {
             let (took, allowed) = (format_ms(*ms), format_ms(limits.again_ms));
             format!("it took {took} after `{fault}` until every VM was protected again, allowed {allowed}")
         }
-        RecoveryResult::Never(reason) => format!("not every VM was protected again after `{fault}`: {reason}"),
+        PostFaultRecoveryResult::Never(reason) => format!("not every VM was protected again after `{fault}`: {reason}"),
     };
     (1, vec![(what, "`pollux cluster status` shows what is missing")])
 }
 
-fn fault_applied(_: &OutageLimits, round: &RoundRecord) -> CheckResult {
+fn fault_applied(_: &OutageLimits, round: &FaultRoundRecord) -> CheckResult {
     let missed = round.missed.iter().map(|reason| format!("`{}` did not take effect: {reason}", round.fault));
     (1, missed.map(|what| (what, REPEAT)).collect())
 }
 
-fn protected_hit(record: &RunRecord) -> CheckResult {
+fn protected_hit(record: &ChaosRunRecord) -> CheckResult {
     let held = record.rounds.iter().filter(|round| round.missed.is_none());
-    let is_hit = |effect: &&VmEffect| effect.hit && effect.protection != Protection::None;
+    let is_hit = |effect: &&FaultEffectOnVm| effect.hit && effect.protection != LabGuestProtection::None;
     let times: u64 = held.map(|round| round.effects.iter().filter(is_hit).count() as u64).sum();
     let todo = "run for longer, or name a target: `on = \"owner:VM\"`";
     let missing = (times == 0).then(|| ("no protected VM was hit".to_owned(), todo));
@@ -304,25 +313,26 @@ fn protected_hit(record: &RunRecord) -> CheckResult {
 }
 
 /// Such a VM is allowed to reboot, so a PASS would say nothing about its lockstep.
-fn hit_without_secondary(record: &RunRecord) -> impl Iterator<Item = (String, &'static str)> {
+fn hit_without_secondary(record: &ChaosRunRecord) -> impl Iterator<Item = (String, &'static str)> {
     let wants_lockstep =
-        |name: &str| record.vms.iter().any(|vm| vm.name == name && vm.protection == Protection::Lockstep);
+        |name: &str| record.vms.iter().any(|vm| vm.name == name && vm.protection == LabGuestProtection::Lockstep);
     let effects = record
         .rounds
         .iter()
         .filter(|round| record.users_own && round.missed.is_none())
         .flat_map(|round| &round.effects);
-    let alone = effects.filter(move |it| it.hit && it.protection == Protection::Restart && wants_lockstep(&it.vm));
+    let alone =
+        effects.filter(move |it| it.hit && it.protection == LabGuestProtection::Restart && wants_lockstep(&it.vm));
     let todo = "see `pollux vm why`, and repeat the run without accepting that VM's problems";
     alone.map(move |effect| (format!("{} had no secondary when it was hit", effect.vm), todo))
 }
 
-fn finished(record: &RunRecord) -> CheckResult {
+fn finished(record: &ChaosRunRecord) -> CheckResult {
     let stopped = record.stopped.iter().map(|reason| (format!("the run was stopped: {reason}"), REPEAT));
     (1, stopped.collect())
 }
 
-fn all_checked(record: &RunRecord) -> CheckResult {
+fn all_checked(record: &ChaosRunRecord) -> CheckResult {
     let about_cluster = VerdictRule::ALL.into_iter().filter(|rule| rule.is_about_cluster() && rule.applies_to(record));
     let unchecked: Vec<&str> =
         about_cluster.filter(|rule| rule.check(record).times == 0).map(VerdictRule::text).collect();

@@ -1,54 +1,57 @@
 use super::*;
 use crate::{
-    judge::record::{ObservedOutage, OrderCheck, OutagePhase, OwnerCheck, RecordedVm, RecoveryResult, VmEffect},
-    lab::guests::Protection,
+    judge::record::{
+        FaultEffectOnVm, LinearizabilityResult, ObservedOutage, OutagePhase, PostFaultRecoveryResult, SplitBrainCheck,
+        WatchedVmRecord,
+    },
+    lab::guests::LabGuestProtection,
 };
 
 /// A VM in a round that did it no harm.
-fn effect(vm: &str, protection: Protection) -> VmEffect {
-    VmEffect {
+fn effect(vm: &str, protection: LabGuestProtection) -> FaultEffectOnVm {
+    FaultEffectOnVm {
         vm: vm.into(),
         protection,
         excuse: None,
         hit: true,
-        owners: OwnerCheck::One,
+        owners: SplitBrainCheck::One,
         stays: Vec::new(),
         answers: Some(500),
         lost: Vec::new(),
-        order: OrderCheck { answers: 90, misfits: Vec::new() },
+        order: LinearizabilityResult { answers: 90, misfits: Vec::new() },
         boots: 0,
-        may_boot: protection == Protection::Restart,
+        may_boot: protection == LabGuestProtection::Restart,
         silence: Some(ObservedOutage { at_ms: 41_000, ms: 1_300, ..ObservedOutage::default() }),
     }
 }
 
 /// Two rounds after which nothing is wrong.
-fn passing_record() -> RunRecord {
-    let effects = vec![effect("web", Protection::Lockstep), effect("db", Protection::Restart)];
-    let round = |number| RoundRecord {
+fn passing_record() -> ChaosRunRecord {
+    let effects = vec![effect("web", LabGuestProtection::Lockstep), effect("db", LabGuestProtection::Restart)];
+    let round = |number| FaultRoundRecord {
         number,
         fault: "kill leader 12s".into(),
-        again: RecoveryResult::After(9_000),
+        again: PostFaultRecoveryResult::After(9_000),
         effects: effects.clone(),
-        ..RoundRecord::default()
+        ..FaultRoundRecord::default()
     };
-    let vm = |name: &str, protection| RecordedVm { name: name.into(), protection };
-    let vms = vec![vm("web", Protection::Lockstep), vm("db", Protection::Restart)];
-    RunRecord { vms, rounds: vec![round(1), round(2)], ..RunRecord::default() }
+    let vm = |name: &str, protection| WatchedVmRecord { name: name.into(), protection };
+    let vms = vec![vm("web", LabGuestProtection::Lockstep), vm("db", LabGuestProtection::Restart)];
+    ChaosRunRecord { vms, rounds: vec![round(1), round(2)], ..ChaosRunRecord::default() }
 }
 
 /// A record that breaks this rule, and no other.
-fn record_violating(rule: VerdictRule) -> RunRecord {
+fn record_violating(rule: VerdictRule) -> ChaosRunRecord {
     let mut record = passing_record();
     let round = &mut record.rounds[0];
     let web = &mut round.effects[0];
     match rule {
-        VerdictRule::OneOwner => web.owners = OwnerCheck::Two("n1 at 9.000 s, n2 at 9.030 s".into()),
+        VerdictRule::OneOwner => web.owners = SplitBrainCheck::Two("n1 at 9.000 s, n2 at 9.030 s".into()),
         VerdictRule::NothingLost => web.lost.push("3 acknowledged answers are forgotten".into()),
         VerdictRule::Linearizable => web.order.misfits.push("value 7 was there, and 9".into()),
         VerdictRule::NoUnexpectedReboot => web.boots = 1,
         VerdictRule::WithinLimits => web.silence = Some(ObservedOutage { ms: 2_001, ..ObservedOutage::default() }),
-        VerdictRule::ProtectedAgain => round.again = RecoveryResult::After(300_001),
+        VerdictRule::ProtectedAgain => round.again = PostFaultRecoveryResult::After(300_001),
         VerdictRule::OtherGuarantees => round.broken.push("`pollux vm list` hangs".into()),
         VerdictRule::FaultsApplied => round.missed = Some("n2 did not confirm it".into()),
         VerdictRule::ChecksMade => round.open.push("the replicas of volume web were not compared".into()),
@@ -60,7 +63,11 @@ fn record_violating(rule: VerdictRule) -> RunRecord {
         }
         VerdictRule::Finished => record.stopped = Some("Ctrl-C".into()),
         VerdictRule::AllChecked => {
-            record.rounds.iter_mut().flat_map(|round| &mut round.effects).for_each(|it| it.owners = OwnerCheck::Unseen);
+            record
+                .rounds
+                .iter_mut()
+                .flat_map(|round| &mut round.effects)
+                .for_each(|it| it.owners = SplitBrainCheck::Unseen);
         }
     }
     record
@@ -70,22 +77,22 @@ fn record_violating(rule: VerdictRule) -> RunRecord {
 fn fully_checked_clean_run_passes() {
     let record = passing_record();
     let judgement = judge(&record);
-    assert_eq!((judgement.verdict, &judgement.findings), (Verdict::Pass, &Vec::new()));
+    assert_eq!((judgement.verdict, &judgement.findings), (ChaosVerdict::Pass, &Vec::new()));
     assert_eq!(
         judgement.reason(&record),
         "2 of 2 faults took effect; 2,000 acknowledged requests, none lost; one owner; protected again each time"
     );
-    assert_eq!(judge(&RunRecord::default()).verdict, Verdict::Inconclusive, "nothing was checked");
+    assert_eq!(judge(&ChaosRunRecord::default()).verdict, ChaosVerdict::Inconclusive, "nothing was checked");
 }
 
 #[test]
 fn user_vms_need_no_ledger() {
     let mut record = passing_record();
     record.rounds.iter_mut().flat_map(|round| &mut round.effects).for_each(|it| it.answers = None);
-    assert_eq!(judge(&record).verdict, Verdict::Inconclusive);
+    assert_eq!(judge(&record).verdict, ChaosVerdict::Inconclusive);
     record.users_own = true;
     let judgement = judge(&record);
-    assert_eq!(judgement.verdict, Verdict::Pass);
+    assert_eq!(judgement.verdict, ChaosVerdict::Pass);
     assert!(judgement.reason(&record).contains("; each VM responded in time; one owner"), "{judgement:?}");
 }
 
@@ -105,7 +112,7 @@ fn cluster_responses_must_be_linearizable() {
 fn each_rule_detects_its_violation() {
     for rule in VerdictRule::ALL {
         let judgement = judge(&record_violating(rule));
-        let verdict = if rule.is_about_cluster() { Verdict::Fail } else { Verdict::Inconclusive };
+        let verdict = if rule.is_about_cluster() { ChaosVerdict::Fail } else { ChaosVerdict::Inconclusive };
         assert_eq!(judgement.verdict, verdict, "{rule:?}");
         assert!(judgement.findings.iter().all(|finding| finding.rule == rule), "{rule:?}: {judgement:?}");
     }
@@ -115,15 +122,15 @@ fn each_rule_detects_its_violation() {
 fn no_rule_is_redundant() {
     for rule in VerdictRule::ALL {
         let others: Vec<VerdictRule> = VerdictRule::ALL.into_iter().filter(|other| *other != rule).collect();
-        assert_eq!(judge_by(&others, &record_violating(rule)).verdict, Verdict::Pass, "{rule:?}");
+        assert_eq!(judge_by(&others, &record_violating(rule)).verdict, ChaosVerdict::Pass, "{rule:?}");
     }
 }
 
 #[test]
 fn a_broken_cluster_outweighs_a_run_that_was_stopped() {
-    let stopped = RunRecord { stopped: Some("Ctrl-C".into()), ..record_violating(VerdictRule::OneOwner) };
+    let stopped = ChaosRunRecord { stopped: Some("Ctrl-C".into()), ..record_violating(VerdictRule::OneOwner) };
     let judgement = judge(&stopped);
-    assert_eq!(judgement.verdict, Verdict::Fail);
+    assert_eq!(judgement.verdict, ChaosVerdict::Fail);
     assert!(judgement.reason(&stopped).starts_with("web had a split brain: n1"), "{judgement:?}");
 }
 
@@ -144,45 +151,48 @@ fn outage_finding_has_phases_and_advice() {
 fn a_vm_without_protection_may_wait_for_its_host() {
     let mut record = passing_record();
     let silence = Some(ObservedOutage { ms: 600_000, ..ObservedOutage::default() });
-    record.rounds[0].effects.push(VmEffect { silence, ..effect("cron", Protection::None) });
-    assert_eq!(judge(&record).verdict, Verdict::Pass);
+    record.rounds[0].effects.push(FaultEffectOnVm { silence, ..effect("cron", LabGuestProtection::None) });
+    assert_eq!(judge(&record).verdict, ChaosVerdict::Pass);
 }
 
 #[test]
 fn a_cluster_that_never_recovers_fails() {
     let mut record = passing_record();
-    record.rounds[1].again = RecoveryResult::Never("volume db is not in sync in n2:fast".into());
+    record.rounds[1].again = PostFaultRecoveryResult::Never("volume db is not in sync in n2:fast".into());
     let judgement = judge(&record);
-    assert_eq!(judgement.verdict, Verdict::Fail);
+    assert_eq!(judgement.verdict, ChaosVerdict::Fail);
     assert!(judgement.reason(&record).ends_with("volume db is not in sync in n2:fast"), "{judgement:?}");
 }
 
 #[test]
 fn a_vm_in_lockstep_that_is_hit_without_a_secondary_proves_nothing() {
-    let mut record = RunRecord { users_own: true, ..passing_record() };
-    record.rounds[1].effects[0] = VmEffect { hit: false, ..effect("web", Protection::Restart) };
-    assert_eq!(judge(&record).verdict, Verdict::Pass);
-    record.rounds[1].effects[0] = VmEffect { boots: 1, ..effect("web", Protection::Restart) };
-    assert_eq!(judge(&record).verdict, Verdict::Inconclusive);
+    let mut record = ChaosRunRecord { users_own: true, ..passing_record() };
+    record.rounds[1].effects[0] = FaultEffectOnVm { hit: false, ..effect("web", LabGuestProtection::Restart) };
+    assert_eq!(judge(&record).verdict, ChaosVerdict::Pass);
+    record.rounds[1].effects[0] = FaultEffectOnVm { boots: 1, ..effect("web", LabGuestProtection::Restart) };
+    assert_eq!(judge(&record).verdict, ChaosVerdict::Inconclusive);
 }
 
 #[test]
 fn a_long_run_may_miss_a_fault_now_and_then() {
     let mut record = record_violating(VerdictRule::FaultsApplied);
     record.limits.rounds_per_miss = 2;
-    assert_eq!(judge(&record).verdict, Verdict::Pass);
+    assert_eq!(judge(&record).verdict, ChaosVerdict::Pass);
     record.rounds[1].missed = record.rounds[0].missed.clone();
-    assert_eq!(judge(&record).verdict, Verdict::Inconclusive);
+    assert_eq!(judge(&record).verdict, ChaosVerdict::Inconclusive);
 }
 
 #[test]
 fn a_round_is_judged_without_the_others() {
     let record = record_violating(VerdictRule::NothingLost);
     let verdicts = record.rounds.iter().map(|round| judge_round(&record, round).verdict);
-    assert_eq!(verdicts.collect::<Vec<_>>(), [Verdict::Fail, Verdict::Pass]);
+    assert_eq!(verdicts.collect::<Vec<_>>(), [ChaosVerdict::Fail, ChaosVerdict::Pass]);
 }
 
 #[test]
 fn verdicts_have_distinct_exit_codes() {
-    assert_eq!([Verdict::Pass, Verdict::Fail, Verdict::Inconclusive].map(Verdict::exit_code), [0, 11, 12]);
+    assert_eq!(
+        [ChaosVerdict::Pass, ChaosVerdict::Fail, ChaosVerdict::Inconclusive].map(ChaosVerdict::exit_code),
+        [0, 11, 12]
+    );
 }

@@ -6,8 +6,8 @@ use maud::{Markup, html};
 
 use super::tables::table;
 use crate::{
-    judge::record::{ObservedOutage, RunRecord, VmEffect},
-    lab::guests::Protection,
+    judge::record::{ChaosRunRecord, FaultEffectOnVm, ObservedOutage},
+    lab::guests::LabGuestProtection,
     output::formatting::format_ms,
 };
 
@@ -16,12 +16,12 @@ pub(super) const OUTAGE_MS_MIN: u64 = 300;
 /// Number of longest outages shown with their phases.
 const SHOWN: usize = 100;
 
-pub(super) fn is_outage(effect: &VmEffect) -> bool {
+pub(super) fn is_outage(effect: &FaultEffectOnVm) -> bool {
     effect.silence.as_ref().is_some_and(|outage| outage.ms >= OUTAGE_MS_MIN)
 }
 
 /// The longest outages, each with its phases.
-pub(super) fn longest(record: &RunRecord) -> Markup {
+pub(super) fn longest(record: &ChaosRunRecord) -> Markup {
     let outages = record.rounds.iter().flat_map(|round| round.effects.iter().map(move |effect| (round, effect)));
     let mut outages: Vec<_> = outages
         .filter(|(_, effect)| is_outage(effect))
@@ -59,15 +59,16 @@ fn bar(outage: &ObservedOutage) -> Markup {
 }
 
 /// Outages by protection mode: median, 90th percentile and maximum.
-pub(super) fn distribution(record: &RunRecord) -> Markup {
-    let rows = [Protection::Lockstep, Protection::Restart, Protection::None].map(|protection| {
-        let effects = record.rounds.iter().flat_map(|round| &round.effects);
-        let matching = effects.filter(|effect| effect.protection == protection && is_outage(effect));
-        let mut lengths_ms: Vec<u64> = matching.filter_map(|effect| Some(effect.silence.as_ref()?.ms)).collect();
-        lengths_ms.sort_unstable();
-        let at = |tenths| percentile(&lengths_ms, tenths).map_or_else(|| "-".to_owned(), format_ms);
-        (None, [protection.as_str().to_owned(), lengths_ms.len().to_string(), at(5), at(9), at(10)])
-    });
+pub(super) fn distribution(record: &ChaosRunRecord) -> Markup {
+    let rows =
+        [LabGuestProtection::Lockstep, LabGuestProtection::Restart, LabGuestProtection::None].map(|protection| {
+            let effects = record.rounds.iter().flat_map(|round| &round.effects);
+            let matching = effects.filter(|effect| effect.protection == protection && is_outage(effect));
+            let mut lengths_ms: Vec<u64> = matching.filter_map(|effect| Some(effect.silence.as_ref()?.ms)).collect();
+            lengths_ms.sort_unstable();
+            let at = |tenths| percentile(&lengths_ms, tenths).map_or_else(|| "-".to_owned(), format_ms);
+            (None, [protection.as_str().to_owned(), lengths_ms.len().to_string(), at(5), at(9), at(10)])
+        });
     let columns = ["Protection", "Outages", "Half are at most", "9 of 10 are at most", "Longest"];
     html! { section { h2 { "Outage durations" } (table(columns, rows)) } }
 }

@@ -6,7 +6,7 @@ use maud::{Markup, html};
 
 use super::outages::{OUTAGE_MS_MIN, is_outage};
 use crate::{
-    judge::record::{RecoveryResult, RoundRecord, RunRecord, VmEffect},
+    judge::record::{ChaosRunRecord, FaultEffectOnVm, FaultRoundRecord, PostFaultRecoveryResult},
     output::{
         formatting::{format_count, format_ms},
         journal::format_elapsed,
@@ -30,10 +30,10 @@ pub(super) fn table<const N: usize>(
     }
 }
 
-pub(super) fn vms(record: &RunRecord) -> Markup {
+pub(super) fn vms(record: &ChaosRunRecord) -> Markup {
     let rows = record.vms.iter().map(|vm| {
         let effects = record.rounds.iter().flat_map(|round| &round.effects).filter(|effect| effect.vm == vm.name);
-        let effects: Vec<&VmEffect> = effects.collect();
+        let effects: Vec<&FaultEffectOnVm> = effects.collect();
         let longest_ms = effects.iter().filter_map(|effect| Some(effect.silence.as_ref()?.ms)).max();
         let limit_ms = record.limits.outage_ms(vm.protection);
         let answers = effects.iter().filter_map(|effect| effect.answers).reduce(|sum, more| sum + more);
@@ -60,13 +60,13 @@ pub(super) fn vms(record: &RunRecord) -> Markup {
     }
 }
 
-pub(super) fn faults(record: &RunRecord) -> Markup {
+pub(super) fn faults(record: &ChaosRunRecord) -> Markup {
     let rows = record.rounds.iter().map(|round| {
         let time = format_elapsed(Duration::from_millis(round.at_ms));
         let recovery = match &round.again {
-            RecoveryResult::After(ms) => format!("after {}", format_ms(*ms)),
-            RecoveryResult::Never(reason) => format!("no: {reason}"),
-            RecoveryResult::Unseen => "not known".to_owned(),
+            PostFaultRecoveryResult::After(ms) => format!("after {}", format_ms(*ms)),
+            PostFaultRecoveryResult::Never(reason) => format!("no: {reason}"),
+            PostFaultRecoveryResult::Unseen => "not known".to_owned(),
         };
         (Some(format!("fault-{}", round.number)), [time, fault(round), effects(round), recovery])
     });
@@ -74,20 +74,20 @@ pub(super) fn faults(record: &RunRecord) -> Markup {
 }
 
 /// `kill leader 12s (n2)`
-fn fault(round: &RoundRecord) -> String {
+fn fault(round: &FaultRoundRecord) -> String {
     let missed = round.missed.iter().map(|reason| format!("; did not take effect: {reason}"));
     let victims = if round.victims.is_empty() { String::new() } else { format!(" ({})", round.victims.join(", ")) };
     format!("{}{victims}{}", round.fault, missed.collect::<String>())
 }
 
 /// `web down 1.3 s; db down 5.1 s, rebooted`
-fn effects(round: &RoundRecord) -> String {
+fn effects(round: &FaultRoundRecord) -> String {
     let noticed = round.effects.iter().filter(|effect| effect.boots > 0 || is_outage(effect));
     let effects: Vec<String> = noticed.map(effect).collect();
     if effects.is_empty() { "none".to_owned() } else { effects.join("; ") }
 }
 
-fn effect(effect: &VmEffect) -> String {
+fn effect(effect: &FaultEffectOnVm) -> String {
     let outage_ms = effect.silence.as_ref().map_or(0, |silence| silence.ms);
     let boot = if effect.boots > 0 { ", rebooted" } else { "" };
     let excuse = effect.excuse.as_ref().map(|reason| format!(" ({reason})")).unwrap_or_default();

@@ -1,8 +1,8 @@
 use super::*;
-use crate::{judge::record::RecoveryResult, lab::guests::Protection};
+use crate::{judge::record::PostFaultRecoveryResult, lab::guests::LabGuestProtection};
 
 /// The made-up run of `examples/report.rs`.
-fn example() -> RunRecord {
+fn example() -> ChaosRunRecord {
     serde_json::from_str(include_str!("../../../examples/fail.json")).unwrap()
 }
 
@@ -69,7 +69,7 @@ fn hostile_names_are_escaped() {
             round.fault = name.into();
             round.victims = vec![name.into()];
             round.leader = Some(name.into());
-            round.again = RecoveryResult::Never(name.into());
+            round.again = PostFaultRecoveryResult::Never(name.into());
             round.missed = Some(name.into());
             round.broken = vec![name.into()];
             round.open = vec![name.into()];
@@ -91,7 +91,7 @@ fn hostile_names_are_escaped() {
 
 #[test]
 fn empty_record_has_a_report() {
-    let empty = render_html(&RunRecord::default());
+    let empty = render_html(&ChaosRunRecord::default());
     check(&empty);
     assert!(empty.contains("<title>INCONCLUSIVE: "), "{empty}");
 }
@@ -100,7 +100,7 @@ fn empty_record_has_a_report() {
 fn passing_run_shows_its_totals() {
     let mut record = example();
     record.rounds.truncate(2);
-    assert!(record.vms.iter().any(|vm| vm.protection == Protection::Lockstep));
+    assert!(record.vms.iter().any(|vm| vm.protection == LabGuestProtection::Lockstep));
     let page = render_html(&record);
     check(&page);
     assert!(page.contains("<h1>2 of 2 faults took effect; 11,400 acknowledged requests, none lost"), "{page}");

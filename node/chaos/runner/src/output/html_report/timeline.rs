@@ -6,14 +6,14 @@ use maud::{Markup, html};
 
 use super::outages::OUTAGE_MS_MIN;
 use crate::{
-    judge::record::{RecordedVm, RunRecord, VmSighting},
+    judge::record::{ChaosRunRecord, VmSighting, WatchedVmRecord},
     output::{formatting::format_ms, journal::format_elapsed},
 };
 
 /// Number of node colours in the style sheet. Beyond these, colours repeat; the names stand beside them.
 const COLOURS: usize = 6;
 
-pub(super) fn draw(record: &RunRecord) -> Markup {
+pub(super) fn draw(record: &ChaosRunRecord) -> Markup {
     let ticks = (0..=4).map(|quarter| format_elapsed(Duration::from_millis(record.took_ms / 4 * quarter)));
     html! {
         section {
@@ -34,7 +34,7 @@ pub(super) fn draw(record: &RunRecord) -> Markup {
 }
 
 /// Draws a node's leadership and faults.
-fn node_boxes(record: &RunRecord, number: usize, name: &str) -> Markup {
+fn node_boxes(record: &ChaosRunRecord, number: usize, name: &str) -> Markup {
     html! {
         @for (from_ms, to_ms) in leader_spans(record, name) {
             span class={ "box c" (number % COLOURS) } style=(position(from_ms, to_ms, record.took_ms))
@@ -48,7 +48,7 @@ fn node_boxes(record: &RunRecord, number: usize, name: &str) -> Markup {
 }
 
 /// Draws a VM's placements and outages.
-fn vm_boxes(record: &RunRecord, vm: &RecordedVm) -> Markup {
+fn vm_boxes(record: &ChaosRunRecord, vm: &WatchedVmRecord) -> Markup {
     let stays = placements(record, &vm.name);
     let ends = stays.iter().skip(1).map(|next| next.at_ms).chain([record.took_ms]);
     let effects = record.rounds.iter().flat_map(|round| &round.effects).filter(|effect| effect.vm == vm.name);
@@ -75,7 +75,7 @@ fn position(from_ms: u64, to_ms: u64, total_ms: u64) -> String {
 }
 
 /// The intervals in which a node was leader, as sampled at the start of each round.
-fn leader_spans(record: &RunRecord, node: &str) -> Vec<(u64, u64)> {
+fn leader_spans(record: &ChaosRunRecord, node: &str) -> Vec<(u64, u64)> {
     let ends = record.rounds.iter().skip(1).map(|round| round.at_ms).chain([record.took_ms]);
     let begins = [0].into_iter().chain(record.rounds.iter().skip(1).map(|round| round.at_ms));
     let mut spans: Vec<(u64, u64)> = Vec::new();
@@ -92,7 +92,7 @@ fn leader_spans(record: &RunRecord, node: &str) -> Vec<(u64, u64)> {
 }
 
 /// A VM's placements in order, deduplicated: each round repeats the last of the previous one.
-fn placements(record: &RunRecord, vm: &str) -> Vec<VmSighting> {
+fn placements(record: &ChaosRunRecord, vm: &str) -> Vec<VmSighting> {
     let effects = record.rounds.iter().flat_map(|round| &round.effects).filter(|effect| effect.vm == vm);
     let mut placements: Vec<VmSighting> = effects.flat_map(|effect| effect.stays.iter().cloned()).collect();
     placements.dedup_by(|later, earlier| later.node == earlier.node);
@@ -102,7 +102,7 @@ fn placements(record: &RunRecord, vm: &str) -> Vec<VmSighting> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::judge::record::RoundRecord;
+    use crate::judge::record::FaultRoundRecord;
 
     #[test]
     fn a_box_stays_on_its_line() {
@@ -113,9 +113,13 @@ mod tests {
 
     #[test]
     fn leader_span_ends_at_the_next_leader() {
-        let round = |at_ms, leader: &str| RoundRecord { at_ms, leader: Some(leader.into()), ..RoundRecord::default() };
+        let round = |at_ms, leader: &str| FaultRoundRecord {
+            at_ms,
+            leader: Some(leader.into()),
+            ..FaultRoundRecord::default()
+        };
         let rounds = vec![round(5, "n1"), round(20, "n1"), round(40, "n2"), round(60, "n1")];
-        let record = RunRecord { took_ms: 100, rounds, ..RunRecord::default() };
+        let record = ChaosRunRecord { took_ms: 100, rounds, ..ChaosRunRecord::default() };
         assert_eq!(leader_spans(&record, "n1"), [(0, 40), (60, 100)]);
         assert_eq!(leader_spans(&record, "n2"), [(40, 60)]);
         assert!(leader_spans(&record, "n3").is_empty());

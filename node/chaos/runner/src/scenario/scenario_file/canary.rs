@@ -2,19 +2,19 @@
 
 use std::{net::Ipv4Addr, str::FromStr};
 
-use pollux_probe::guest::TCP_PORT;
+use pollux_probe::guest_connection::TCP_PORT;
 
-use super::{ProbeAddress, WatchedVm, value_error::ValueError};
-use crate::lab::guests::Protection;
+use super::{ProbeAddress, ScenarioWatchedVm, value_error::ScenarioValueError};
+use crate::lab::guests::LabGuestProtection;
 
 /// Longest name of a bridge, as the kernel has it.
 const BRIDGE_MAX: usize = 15;
 
 /// A canary.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Canary {
+pub struct CanaryVmSpec {
     /// Its protection. There is one canary of each at most.
-    pub protection: Protection,
+    pub protection: LabGuestProtection,
     /// The bridge to which it is connected, on every node.
     pub bridge: String,
     /// Its address, which is free.
@@ -32,7 +32,7 @@ pub struct CanaryAddress {
     pub prefix: u8,
 }
 
-impl Canary {
+impl CanaryVmSpec {
     /// The name of its VM.
     #[must_use]
     pub fn name(&self) -> String {
@@ -41,8 +41,8 @@ impl Canary {
 
     /// The probe that monitors it, in addition to its ledger.
     #[must_use]
-    pub fn watch(&self) -> WatchedVm {
-        WatchedVm { vm: self.name(), at: ProbeAddress::Tcp((self.address.ip, TCP_PORT).into()), stop: None }
+    pub fn watch(&self) -> ScenarioWatchedVm {
+        ScenarioWatchedVm { vm: self.name(), at: ProbeAddress::Tcp((self.address.ip, TCP_PORT).into()), stop: None }
     }
 }
 
@@ -61,9 +61,9 @@ impl std::fmt::Display for CanaryAddress {
 }
 
 impl FromStr for CanaryAddress {
-    type Err = ValueError;
+    type Err = ScenarioValueError;
 
-    fn from_str(text: &str) -> Result<Self, ValueError> {
+    fn from_str(text: &str) -> Result<Self, ScenarioValueError> {
         let address = text.split_once('/').and_then(|(ip, prefix)| {
             let (ip, prefix) = (ip.parse::<Ipv4Addr>().ok()?, prefix.parse::<u8>().ok()?);
             let host_bits = u32::MAX.checked_shr(prefix.into())?;
@@ -71,22 +71,23 @@ impl FromStr for CanaryAddress {
             // Exclude the network and broadcast addresses.
             ((8..=30).contains(&prefix) && host != 0 && host != host_bits).then_some(Self { ip, prefix })
         });
-        address.ok_or(ValueError::Cidr)
+        address.ok_or(ScenarioValueError::Cidr)
     }
 }
 
 /// A protection that canaries can have.
-pub(super) fn protection(text: &str) -> Result<Protection, ValueError> {
-    let known =
-        [Protection::Lockstep, Protection::Restart].into_iter().find(|known| known.as_str().eq_ignore_ascii_case(text));
-    known.ok_or(ValueError::Protection)
+pub(super) fn protection(text: &str) -> Result<LabGuestProtection, ScenarioValueError> {
+    let known = [LabGuestProtection::Lockstep, LabGuestProtection::Restart]
+        .into_iter()
+        .find(|known| known.as_str().eq_ignore_ascii_case(text));
+    known.ok_or(ScenarioValueError::Protection)
 }
 
 /// The name of a bridge.
-pub(super) fn bridge(text: &str) -> Result<String, ValueError> {
+pub(super) fn bridge(text: &str) -> Result<String, ScenarioValueError> {
     let is_name = |letter: char| letter.is_ascii_graphic() && letter != '/' && letter != ',';
     let is_bridge = (1..=BRIDGE_MAX).contains(&text.len()) && text.chars().all(is_name);
-    is_bridge.then(|| text.to_owned()).ok_or(ValueError::Bridge)
+    is_bridge.then(|| text.to_owned()).ok_or(ScenarioValueError::Bridge)
 }
 
 #[cfg(test)]

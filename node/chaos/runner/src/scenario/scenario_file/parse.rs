@@ -13,11 +13,12 @@ use toml::{
 };
 
 use super::{
-    Canary, CanaryAddress, FaultEntry, FaultTarget, ProbeAddress, ProbeUrl, ScenarioFile, WatchedVm,
+    CanaryAddress, CanaryVmSpec, FaultTarget, ProbeAddress, ProbeUrl, ScenarioFaultEntry, ScenarioFile,
+    ScenarioWatchedVm,
     canary::{bridge, protection},
     is_valid_target, lasts,
     target::name,
-    value_error::{ValueError, kinds},
+    value_error::{ScenarioValueError, kinds},
 };
 use crate::{judge::record::OutageLimits, output::formatting::whole_ms};
 
@@ -58,7 +59,7 @@ impl FromStr for ScenarioFile {
             what: error.message().to_owned(),
             todo: "write it as TOML, such as `do = \"kill\"`".to_owned(),
         })?;
-        let file = Section { name: "a scenario", table: table.get_ref(), text, at: 0 };
+        let file = ScenarioFileTable { name: "a scenario", table: table.get_ref(), text, at: 0 };
         file.allow_keys(&["seed", "within", "reference", "watch", "canary", "fault"])?;
         let watches = file.sections("watch", "a watch")?;
         if let Some(first) = watches.get(WATCHES_MAX) {
@@ -77,7 +78,7 @@ impl FromStr for ScenarioFile {
     }
 }
 
-fn limits(section: &Section<'_, '_>) -> Result<OutageLimits, ScenarioParseError> {
+fn limits(section: &ScenarioFileTable<'_, '_>) -> Result<OutageLimits, ScenarioParseError> {
     section.allow_keys(&["lockstep", "restart", "again"])?;
     let limit = |key, default_ms| {
         let time = section.parse_value(key, |text| time(text, TIME_MIN, LIMIT_MAX))?;
@@ -92,15 +93,15 @@ fn limits(section: &Section<'_, '_>) -> Result<OutageLimits, ScenarioParseError>
     })
 }
 
-fn watch(section: &Section<'_, '_>) -> Result<WatchedVm, ScenarioParseError> {
+fn watch(section: &ScenarioFileTable<'_, '_>) -> Result<ScenarioWatchedVm, ScenarioParseError> {
     section.allow_keys(&["vm", "http", "tcp", "ping", "stop"])?;
     let vm = section.parse_value("vm", vm_name)?.ok_or_else(|| section.missing_key("vm", "the name of the VM"))?;
     let at = address(section)?;
-    Ok(WatchedVm { vm, at, stop: section.parse_value("stop", |text| time(text, TIME_MIN, LIMIT_MAX))? })
+    Ok(ScenarioWatchedVm { vm, at, stop: section.parse_value("stop", |text| time(text, TIME_MIN, LIMIT_MAX))? })
 }
 
-fn canaries(sections: &[Section<'_, '_>]) -> Result<Vec<Canary>, ScenarioParseError> {
-    let mut canaries: Vec<Canary> = Vec::new();
+fn canaries(sections: &[ScenarioFileTable<'_, '_>]) -> Result<Vec<CanaryVmSpec>, ScenarioParseError> {
+    let mut canaries: Vec<CanaryVmSpec> = Vec::new();
     for section in sections {
         let canary = canary(section)?;
         if canaries.iter().any(|other| other.protection == canary.protection) {
@@ -116,28 +117,28 @@ fn canaries(sections: &[Section<'_, '_>]) -> Result<Vec<Canary>, ScenarioParseEr
     Ok(canaries)
 }
 
-fn canary(section: &Section<'_, '_>) -> Result<Canary, ScenarioParseError> {
+fn canary(section: &ScenarioFileTable<'_, '_>) -> Result<CanaryVmSpec, ScenarioParseError> {
     section.allow_keys(&["protect", "bridge", "address", "gateway"])?;
     let lacks = |key: &'static str, wanted: &'static str| move || section.missing_key(key, wanted);
     let address = section.parse_value("address", str::parse::<CanaryAddress>)?;
     let address = address.ok_or_else(lacks("address", "a free one, such as 192.0.2.30/24"))?;
-    Ok(Canary {
+    Ok(CanaryVmSpec {
         protection: section.parse_value("protect", protection)?.ok_or_else(lacks("protect", "lockstep or restart"))?,
         bridge: section.parse_value("bridge", bridge)?.ok_or_else(lacks("bridge", "its name, such as br0"))?,
         address,
         gateway: section.parse_value("gateway", |text| {
             let gateway = text.parse().ok().filter(|gateway| address.is_neighbour(*gateway));
-            gateway.ok_or(ValueError::Gateway(address.ip, address.prefix))
+            gateway.ok_or(ScenarioValueError::Gateway(address.ip, address.prefix))
         })?,
     })
 }
 
-fn reference(section: &Section<'_, '_>) -> Result<ProbeAddress, ScenarioParseError> {
+fn reference(section: &ScenarioFileTable<'_, '_>) -> Result<ProbeAddress, ScenarioParseError> {
     section.allow_keys(&["http", "tcp", "ping"])?;
     address(section)
 }
 
-fn address(section: &Section<'_, '_>) -> Result<ProbeAddress, ScenarioParseError> {
+fn address(section: &ScenarioFileTable<'_, '_>) -> Result<ProbeAddress, ScenarioParseError> {
     let addresses = [
         section.parse_value("http", str::parse::<ProbeUrl>)?.map(ProbeAddress::Http),
         section.parse_value("tcp", socket)?.map(ProbeAddress::Tcp),
@@ -151,7 +152,7 @@ fn address(section: &Section<'_, '_>) -> Result<ProbeAddress, ScenarioParseError
     Err(section.error(section.at, format!("{} needs exactly one address", section.name), todo))
 }
 
-fn entry(section: &Section<'_, '_>) -> Result<FaultEntry, ScenarioParseError> {
+fn entry(section: &ScenarioFileTable<'_, '_>) -> Result<ScenarioFaultEntry, ScenarioParseError> {
     section.allow_keys(&["do", "on", "for", "after", "with-vms", "of", "while"])?;
     let fault = section.parse_value("do", kind)?.ok_or_else(|| section.missing_key("do", &kinds()))?;
     let word = fault.name();
@@ -161,13 +162,13 @@ fn entry(section: &Section<'_, '_>) -> Result<FaultEntry, ScenarioParseError> {
             // A bare VM name means its primary.
             target = FaultTarget::Owner(vm.clone());
         }
-        if is_valid_target(fault, &target) { Ok(target) } else { Err(ValueError::TargetMismatch(fault)) }
+        if is_valid_target(fault, &target) { Ok(target) } else { Err(ScenarioValueError::TargetMismatch(fault)) }
     })?;
     if on.is_none() && fault == FaultKind::KillVm {
         return Err(section.missing_key("on", "the name of the VM"));
     }
     let duration = section.parse_value("for", |text| {
-        if lasts(fault) { time(text, FAULT_MIN, FAULT_MAX) } else { Err(ValueError::UnexpectedDuration(fault)) }
+        if lasts(fault) { time(text, FAULT_MIN, FAULT_MAX) } else { Err(ScenarioValueError::UnexpectedDuration(fault)) }
     })?;
     let with_vms = section.flag("with-vms")?;
     if with_vms && fault != FaultKind::Pause {
@@ -175,11 +176,11 @@ fn entry(section: &Section<'_, '_>) -> Result<FaultEntry, ScenarioParseError> {
         return Err(section.error(section.offset("with-vms"), what, "remove it; only `pause` supports it"));
     }
     let of_log = section.parse_value("of", |text| match text.to_ascii_lowercase().as_str() {
-        _ if !fault.is_storage_fault() => Err(ValueError::UnexpectedStorage(fault)),
+        _ if !fault.is_storage_fault() => Err(ScenarioValueError::UnexpectedStorage(fault)),
         word @ ("log" | "pools") => Ok(word == "log"),
-        _ => Err(ValueError::Storage),
+        _ => Err(ScenarioValueError::Storage),
     })?;
-    Ok(FaultEntry {
+    Ok(ScenarioFaultEntry {
         fault,
         on,
         duration,
@@ -188,34 +189,34 @@ fn entry(section: &Section<'_, '_>) -> Result<FaultEntry, ScenarioParseError> {
         of_log: of_log.unwrap_or_default(),
         command: section.parse_value("while", |text| {
             let is_command = !text.trim().is_empty() && !text.chars().any(char::is_control);
-            is_command.then(|| text.to_owned()).ok_or(ValueError::Command)
+            is_command.then(|| text.to_owned()).ok_or(ScenarioValueError::Command)
         })?,
     })
 }
 
-fn kind(text: &str) -> Result<FaultKind, ValueError> {
-    FaultKind::ALL.into_iter().find(|kind| kind.name().eq_ignore_ascii_case(text)).ok_or(ValueError::Kind)
+fn kind(text: &str) -> Result<FaultKind, ScenarioValueError> {
+    FaultKind::ALL.into_iter().find(|kind| kind.name().eq_ignore_ascii_case(text)).ok_or(ScenarioValueError::Kind)
 }
 
-fn time(text: &str, min: Duration, max: Duration) -> Result<Duration, ValueError> {
+fn time(text: &str, min: Duration, max: Duration) -> Result<Duration, ScenarioValueError> {
     let time = humantime::parse_duration(text).ok().filter(|time| (min..=max).contains(time));
-    time.ok_or(ValueError::Time { min, max })
+    time.ok_or(ScenarioValueError::Time { min, max })
 }
 
-fn vm_name(text: &str) -> Result<String, ValueError> {
-    name(text).ok_or(ValueError::VmName)
+fn vm_name(text: &str) -> Result<String, ScenarioValueError> {
+    name(text).ok_or(ScenarioValueError::VmName)
 }
 
-fn socket(text: &str) -> Result<SocketAddr, ValueError> {
-    text.parse().map_err(|_| ValueError::Socket)
+fn socket(text: &str) -> Result<SocketAddr, ScenarioValueError> {
+    text.parse().map_err(|_| ScenarioValueError::Socket)
 }
 
-fn host(text: &str) -> Result<IpAddr, ValueError> {
-    text.parse().map_err(|_| ValueError::Ip)
+fn host(text: &str) -> Result<IpAddr, ScenarioValueError> {
+    text.parse().map_err(|_| ScenarioValueError::Ip)
 }
 
 /// A table of the file.
-struct Section<'a, 'i> {
+struct ScenarioFileTable<'a, 'i> {
     /// Its name in errors.
     name: &'static str,
     table: &'a DeTable<'i>,
@@ -225,7 +226,7 @@ struct Section<'a, 'i> {
     at: usize,
 }
 
-impl<'a, 'i> Section<'a, 'i> {
+impl<'a, 'i> ScenarioFileTable<'a, 'i> {
     /// Refuses every other key.
     fn allow_keys(&self, keys: &[&str]) -> Result<(), ScenarioParseError> {
         let is_unknown = |key: &str| !keys.contains(&key);
@@ -239,7 +240,7 @@ impl<'a, 'i> Section<'a, 'i> {
     fn parse_value<T>(
         &self,
         key: &str,
-        parse: impl FnOnce(&str) -> Result<T, ValueError>,
+        parse: impl FnOnce(&str) -> Result<T, ScenarioValueError>,
     ) -> Result<Option<T>, ScenarioParseError> {
         let Some(value) = self.value(key) else { return Ok(None) };
         let text = value.get_ref().as_str().ok_or_else(|| self.type_error(key, value, "a quoted string"))?;
@@ -258,18 +259,18 @@ impl<'a, 'i> Section<'a, 'i> {
         value.get_ref().as_bool().ok_or_else(|| self.type_error(key, value, "true or false"))
     }
 
-    fn section(&self, key: &str, name: &'static str) -> Result<Option<Section<'a, 'i>>, ScenarioParseError> {
+    fn section(&self, key: &str, name: &'static str) -> Result<Option<ScenarioFileTable<'a, 'i>>, ScenarioParseError> {
         let Some(value) = self.value(key) else { return Ok(None) };
         let table = value.get_ref().as_table().ok_or_else(|| self.type_error(key, value, "{ KEY = VALUE }"))?;
-        Ok(Some(Section { name, table, text: self.text, at: value.span().start }))
+        Ok(Some(ScenarioFileTable { name, table, text: self.text, at: value.span().start }))
     }
 
-    fn sections(&self, key: &str, name: &'static str) -> Result<Vec<Section<'a, 'i>>, ScenarioParseError> {
+    fn sections(&self, key: &str, name: &'static str) -> Result<Vec<ScenarioFileTable<'a, 'i>>, ScenarioParseError> {
         let Some(value) = self.value(key) else { return Ok(Vec::new()) };
         let wrong = || self.type_error(key, value, &format!("[[{key}]] above each"));
         let all = value.get_ref().as_array().ok_or_else(wrong)?.iter().map(|one| {
             let table = one.get_ref().as_table().ok_or_else(wrong)?;
-            Ok::<_, ScenarioParseError>(Section { name, table, text: self.text, at: one.span().start })
+            Ok::<_, ScenarioParseError>(ScenarioFileTable { name, table, text: self.text, at: one.span().start })
         });
         all.collect()
     }

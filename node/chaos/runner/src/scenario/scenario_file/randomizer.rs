@@ -5,8 +5,8 @@ use std::time::Duration;
 use pollux_state::chaos::FaultKind;
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng, seq::SliceRandom as _};
 
-use super::{FaultEntry, FaultTarget, lasts};
-use crate::{judge::record::RecordedVm, lab::guests::Protection};
+use super::{FaultTarget, ScenarioFaultEntry, lasts};
+use crate::{judge::record::WatchedVmRecord, lab::guests::LabGuestProtection};
 
 /// The default kinds: those that can take a VM's host away.
 const KINDS: [FaultKind; 3] = [FaultKind::Kill, FaultKind::Pause, FaultKind::Cut];
@@ -24,13 +24,13 @@ pub struct FaultRandomizer {
     /// Those of them whose turn has not come yet: all are used up before any is dealt again.
     left: Vec<FaultKind>,
     nodes: Vec<String>,
-    vms: Vec<RecordedVm>,
+    vms: Vec<WatchedVmRecord>,
 }
 
 impl FaultRandomizer {
     /// For a cluster of these nodes and VMs.
     #[must_use]
-    pub fn new(seed: u64, nodes: &[String], vms: &[RecordedVm]) -> Self {
+    pub fn new(seed: u64, nodes: &[String], vms: &[WatchedVmRecord]) -> Self {
         let random = StdRng::seed_from_u64(seed);
         Self { random, kinds: KINDS.to_vec(), left: Vec::new(), nodes: nodes.to_vec(), vms: vms.to_vec() }
     }
@@ -43,22 +43,22 @@ impl FaultRandomizer {
     }
 
     /// A fully random fault.
-    pub fn fault(&mut self) -> FaultEntry {
+    pub fn fault(&mut self) -> ScenarioFaultEntry {
         if self.left.is_empty() {
             self.left.clone_from(&self.kinds);
         }
         let fault = self.left.swap_remove(self.random.gen_range(0..self.left.len()));
         let with_vms = fault == FaultKind::Pause && self.random.gen_bool(0.5);
         let of_log = fault.is_storage_fault() && self.random.gen_ratio(1, 3);
-        self.complete(&FaultEntry { with_vms, of_log, ..FaultEntry::new(fault) })
+        self.complete(&ScenarioFaultEntry { with_vms, of_log, ..ScenarioFaultEntry::new(fault) })
     }
 
     /// Fills in the omitted fields of an entry. Specified fields consume no randomness.
-    pub fn complete(&mut self, entry: &FaultEntry) -> FaultEntry {
+    pub fn complete(&mut self, entry: &ScenarioFaultEntry) -> ScenarioFaultEntry {
         let on = entry.on.clone().unwrap_or_else(|| self.target(entry.fault));
         let duration = entry.duration.or_else(|| lasts(entry.fault).then(|| self.seconds()));
         let after = entry.after.unwrap_or_else(|| Duration::from_millis(self.random.gen_range(0..AFTER_MS_MAX)));
-        FaultEntry { on: Some(on), duration, after: Some(after), ..entry.clone() }
+        ScenarioFaultEntry { on: Some(on), duration, after: Some(after), ..entry.clone() }
     }
 
     fn seconds(&mut self) -> Duration {
@@ -69,8 +69,8 @@ impl FaultRandomizer {
     fn target(&mut self, fault: FaultKind) -> FaultTarget {
         // `kill-vm` needs a target that names a VM.
         let chosen = match self.random.gen_range(0..if fault == FaultKind::KillVm { 4 } else { 6 }) {
-            0..=2 => self.vm(|it| it != Protection::None).map(FaultTarget::Owner),
-            3 => self.vm(|it| it == Protection::Lockstep).map(FaultTarget::Secondary),
+            0..=2 => self.vm(|it| it != LabGuestProtection::None).map(FaultTarget::Owner),
+            3 => self.vm(|it| it == LabGuestProtection::Lockstep).map(FaultTarget::Secondary),
             4 if fault == FaultKind::Cut => self.cable(),
             4 => self.node().map(FaultTarget::Node),
             _ => None,
@@ -78,8 +78,8 @@ impl FaultRandomizer {
         chosen.unwrap_or(FaultTarget::Leader)
     }
 
-    fn vm(&mut self, fits: impl Fn(Protection) -> bool) -> Option<String> {
-        let fitting: Vec<&RecordedVm> = self.vms.iter().filter(|vm| fits(vm.protection)).collect();
+    fn vm(&mut self, fits: impl Fn(LabGuestProtection) -> bool) -> Option<String> {
+        let fitting: Vec<&WatchedVmRecord> = self.vms.iter().filter(|vm| fits(vm.protection)).collect();
         fitting.choose(&mut self.random).map(|vm| vm.name.clone())
     }
 

@@ -2,7 +2,7 @@
 
 use std::{fmt, str::FromStr};
 
-use super::value_error::ValueError;
+use super::value_error::ScenarioValueError;
 
 /// Longest name of a node, VM or label.
 const NAME_MAX: usize = 40;
@@ -56,9 +56,9 @@ impl fmt::Display for FaultTarget {
 }
 
 impl FromStr for FaultTarget {
-    type Err = ValueError;
+    type Err = ScenarioValueError;
 
-    fn from_str(text: &str) -> Result<Self, ValueError> {
+    fn from_str(text: &str) -> Result<Self, ScenarioValueError> {
         // Only a label can have capital letters.
         let lower = text.to_ascii_lowercase();
         let text = &if lower.starts_with("label:") { format!("label{}", &text["label".len()..]) } else { lower };
@@ -75,7 +75,7 @@ impl FromStr for FaultTarget {
             Self::Between(one, other) | Self::Towards { from: one, to: other } => one == other,
             Self::Leader | Self::Node(_) | Self::Label(_) | Self::Owner(_) | Self::Secondary(_) => false,
         };
-        target.filter(|target| !is_loop(target)).ok_or(ValueError::Target)
+        target.filter(|target| !is_loop(target)).ok_or(ScenarioValueError::Target)
     }
 }
 

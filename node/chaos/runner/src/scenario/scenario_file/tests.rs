@@ -3,7 +3,7 @@ use std::collections::BTreeSet;
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
 
 use super::*;
-use crate::{judge::record::RecordedVm, lab::guests::Protection};
+use crate::{judge::record::WatchedVmRecord, lab::guests::LabGuestProtection};
 
 const EXAMPLE: &str = r#"
 seed = 7
@@ -25,9 +25,9 @@ for = "60s"
 while = "vm migrate web --to n2"
 "#;
 
-fn canary(protection: Protection, gateway: Option<std::net::Ipv4Addr>) -> Canary {
-    let address = if protection == Protection::Lockstep { "192.0.2.30/24" } else { "192.0.2.31/24" };
-    Canary { protection, bridge: "br0".into(), address: address.parse().unwrap(), gateway }
+fn canary(protection: LabGuestProtection, gateway: Option<std::net::Ipv4Addr>) -> CanaryVmSpec {
+    let address = if protection == LabGuestProtection::Lockstep { "192.0.2.30/24" } else { "192.0.2.31/24" };
+    CanaryVmSpec { protection, bridge: "br0".into(), address: address.parse().unwrap(), gateway }
 }
 
 fn read(text: &str) -> Result<ScenarioFile, ScenarioParseError> {
@@ -37,19 +37,19 @@ fn read(text: &str) -> Result<ScenarioFile, ScenarioParseError> {
 #[test]
 fn parses_the_example_file() {
     let file = read(EXAMPLE).unwrap();
-    let kill = FaultEntry {
+    let kill = ScenarioFaultEntry {
         on: Some(FaultTarget::Leader),
         duration: Some(Duration::from_secs(60)),
         command: Some("vm migrate web --to n2".into()),
-        ..FaultEntry::new(FaultKind::Kill)
+        ..ScenarioFaultEntry::new(FaultKind::Kill)
     };
     let at = ProbeAddress::Http("http://192.0.2.20/health".parse().unwrap());
     let wanted = ScenarioFile {
         seed: Some(7),
         within: OutageLimits::default(),
         reference: Some(ProbeAddress::Ping([192, 0, 2, 1].into())),
-        watches: vec![WatchedVm { vm: "web".into(), at, stop: Some(Duration::from_secs(30)) }],
-        canaries: vec![canary(Protection::Restart, Some([192, 0, 2, 1].into()))],
+        watches: vec![ScenarioWatchedVm { vm: "web".into(), at, stop: Some(Duration::from_secs(30)) }],
+        canaries: vec![canary(LabGuestProtection::Restart, Some([192, 0, 2, 1].into()))],
         faults: vec![kill],
     };
     assert_eq!(file, wanted);
@@ -63,13 +63,13 @@ fn parses_the_example_file() {
 #[test]
 fn canary_protections_and_addresses_are_unique() {
     let file =
-        |canaries: [Canary; 2]| ScenarioFile { canaries: canaries.into(), ..ScenarioFile::default() }.to_string();
-    let (one, other) = (canary(Protection::Lockstep, None), canary(Protection::Restart, None));
+        |canaries: [CanaryVmSpec; 2]| ScenarioFile { canaries: canaries.into(), ..ScenarioFile::default() }.to_string();
+    let (one, other) = (canary(LabGuestProtection::Lockstep, None), canary(LabGuestProtection::Restart, None));
     let names: Vec<String> =
-        read(&file([one.clone(), other.clone()])).unwrap().canaries.iter().map(Canary::name).collect();
+        read(&file([one.clone(), other.clone()])).unwrap().canaries.iter().map(CanaryVmSpec::name).collect();
     assert_eq!(names, ["canary-lockstep", "canary-restart"]);
     assert!(read(&file([one.clone(), one.clone()])).is_err_and(|error| error.what.contains("two canaries with")));
-    let same = Canary { address: one.address, ..other };
+    let same = CanaryVmSpec { address: one.address, ..other };
     assert!(read(&file([one, same])).is_err_and(|error| error.what.contains("the address 192.0.2.30")));
 }
 
@@ -162,7 +162,7 @@ fn random_file(random: &mut StdRng) -> ScenarioFile {
         let fault = choose(random, &FaultKind::ALL);
         let on = target(random, fault);
         let words = choose(random, &["vm migrate web --to n2", "vm set web --append 'a \"b\" \\ c'", "ä # no comment"]);
-        FaultEntry {
+        ScenarioFaultEntry {
             fault,
             on: if fault == FaultKind::KillVm { Some(on) } else { maybe(random, on) },
             duration: Some(time(random)).filter(|_| lasts(fault)),
@@ -179,7 +179,7 @@ fn random_file(random: &mut StdRng) -> ScenarioFile {
     ];
     let watch = |random: &mut StdRng| {
         let stop = time(random);
-        WatchedVm { vm: "web".into(), at: choose(random, &addresses), stop: maybe(random, stop) }
+        ScenarioWatchedVm { vm: "web".into(), at: choose(random, &addresses), stop: maybe(random, stop) }
     };
     let (seed, again_ms) = (random.r#gen(), random.gen_range(1..=3_600_000));
     ScenarioFile {
@@ -192,7 +192,9 @@ fn random_file(random: &mut StdRng) -> ScenarioFile {
         watches: (0..random.gen_range(0..3)).map(|_| watch(random)).collect(),
         canaries: {
             let gateway = maybe(random, [192, 0, 2, 1].into());
-            [Protection::Lockstep, Protection::Restart].map(|it| canary(it, gateway))[..random.gen_range(0..3)].to_vec()
+            [LabGuestProtection::Lockstep, LabGuestProtection::Restart].map(|it| canary(it, gateway))
+                [..random.gen_range(0..3)]
+                .to_vec()
         },
         faults: (0..random.gen_range(0..5)).map(|_| entry(random)).collect(),
     }
@@ -230,8 +232,12 @@ fn corrupt_file_errors_have_valid_line_numbers() {
 }
 
 fn randomizer(seed: u64) -> FaultRandomizer {
-    let vm = |name: &str, protection| RecordedVm { name: name.into(), protection };
-    let vms = [vm("web", Protection::Lockstep), vm("db", Protection::Restart), vm("cron", Protection::None)];
+    let vm = |name: &str, protection| WatchedVmRecord { name: name.into(), protection };
+    let vms = [
+        vm("web", LabGuestProtection::Lockstep),
+        vm("db", LabGuestProtection::Restart),
+        vm("cron", LabGuestProtection::None),
+    ];
     FaultRandomizer::new(seed, &["n1", "n2", "n3"].map(String::from), &vms)
 }
 
@@ -249,7 +255,7 @@ fn seeded_choices_repeat_and_round_trip() {
     let replay = read(&file.to_string()).unwrap();
     assert_eq!(replay, file);
     let mut other = randomizer(8);
-    let decided: Vec<FaultEntry> = replay.faults.iter().map(|entry| other.complete(entry)).collect();
+    let decided: Vec<ScenarioFaultEntry> = replay.faults.iter().map(|entry| other.complete(entry)).collect();
     assert_eq!(decided, file.faults, "nothing is left to chance");
 }
 

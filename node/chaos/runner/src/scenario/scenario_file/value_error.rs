@@ -8,7 +8,7 @@ use pollux_state::chaos::FaultKind;
 /// An invalid value. The message says what to write instead.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[expect(missing_docs, reason = "the messages document the variants")]
-pub enum ValueError {
+pub enum ScenarioValueError {
     #[error("use http:// and an IP address, such as http://192.0.2.20/health")]
     Url,
     #[error("use an IP address and a port, such as 192.0.2.20:5432")]

@@ -5,7 +5,7 @@ use std::{fmt, time::Duration};
 use humantime::format_duration;
 use toml::Value;
 
-use super::{Canary, FaultEntry, ScenarioFile, WatchedVm};
+use super::{CanaryVmSpec, ScenarioFaultEntry, ScenarioFile, ScenarioWatchedVm};
 use crate::judge::record::OutageLimits;
 
 impl fmt::Display for ScenarioFile {
@@ -26,7 +26,7 @@ impl fmt::Display for ScenarioFile {
     }
 }
 
-impl fmt::Display for WatchedVm {
+impl fmt::Display for ScenarioWatchedVm {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(f, "\n[[watch]]")?;
         text(f, "vm", Some(&self.vm))?;
@@ -35,7 +35,7 @@ impl fmt::Display for WatchedVm {
     }
 }
 
-impl fmt::Display for Canary {
+impl fmt::Display for CanaryVmSpec {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(f, "\n[[canary]]")?;
         text(f, "protect", Some(self.protection.as_str()))?;
@@ -45,7 +45,7 @@ impl fmt::Display for Canary {
     }
 }
 
-impl fmt::Display for FaultEntry {
+impl fmt::Display for ScenarioFaultEntry {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(f, "\n[[fault]]")?;
         text(f, "do", Some(self.fault.name()))?;

@@ -5,14 +5,14 @@
 //! replicas can roll back to.
 
 use bytes::Bytes;
-use pollux_replication::GuestError;
+use pollux_replication::GuestOperationError;
 use pollux_state::id::{NodeId, ReplicaId, VolumeId};
 use pollux_volume::{EpochBoundary, VolumeHandover};
 
 use super::{AttachedDrive, GuestDrives, SecondaryReplicas, pack, secondary_replicas::VolumeReplicas};
 
-fn not_in_lockstep() -> GuestError {
-    GuestError("it is not in lockstep".into())
+fn not_in_lockstep() -> GuestOperationError {
+    GuestOperationError("it is not in lockstep".into())
 }
 
 /// The handover records with which a secondary resumes from the end of `epoch`.
@@ -40,7 +40,7 @@ impl GuestDrives {
         number: u64,
         secondary: NodeId,
         after: u64,
-    ) -> Result<(), GuestError> {
+    ) -> Result<(), GuestOperationError> {
         {
             let mut state = self.state();
             let pinned = state
@@ -65,7 +65,7 @@ impl GuestDrives {
     }
 
     /// The replicas that the next pair's secondary may resume with. Every caller gets the same until the guest resumes.
-    fn pin_next_replicas(&self, secondary: NodeId) -> Result<(u64, VolumeReplicas), GuestError> {
+    fn pin_next_replicas(&self, secondary: NodeId) -> Result<(u64, VolumeReplicas), GuestOperationError> {
         let mut state = self.state();
         let paired = state.paired.as_ref().ok_or_else(not_in_lockstep)?;
         let ended = paired.ended;
@@ -84,7 +84,7 @@ impl GuestDrives {
         &self,
         secondary: NodeId,
         devices: &Bytes,
-    ) -> Result<Bytes, GuestError> {
+    ) -> Result<Bytes, GuestOperationError> {
         let (epoch, pinned) = self.pin_next_replicas(secondary)?;
         pack(&epoch_handovers(epoch, pinned), devices)
     }
@@ -94,7 +94,7 @@ impl GuestDrives {
         &self,
         secondary: NodeId,
         devices: &Bytes,
-    ) -> Result<Bytes, GuestError> {
+    ) -> Result<Bytes, GuestOperationError> {
         let (_, pinned) = self.pin_next_replicas(secondary)?;
         let mut handovers = self.handovers().await?;
         let volumes = epoch_volumes(&self.state().drives);
@@ -104,7 +104,7 @@ impl GuestDrives {
                 pinned.iter().find(|(volume, _)| Some(*volume) == handover.volume).filter(|_| handover.seal.is_some());
             let Some((_, replicas)) = entry else {
                 let name = handover.volume.map(|volume| self.name_of(volume)).unwrap_or_default();
-                return Err(GuestError(format!(
+                return Err(GuestOperationError(format!(
                     "the replicas of {name} are not currently known to be identical; try again"
                 )));
             };
@@ -114,7 +114,7 @@ impl GuestDrives {
     }
 
     /// The pair stays as it is: takes back the volumes if they were handed over.
-    pub(in super::super) async fn cancel_regroup(&self) -> Result<(), GuestError> {
+    pub(in super::super) async fn cancel_regroup(&self) -> Result<(), GuestOperationError> {
         let handed_over = {
             let mut state = self.state();
             state.next_replicas = None;
@@ -128,7 +128,7 @@ impl GuestDrives {
         }
     }
 
-    fn all_replicas_on(&self, drives: &[AttachedDrive], node: NodeId) -> Result<VolumeReplicas, GuestError> {
+    fn all_replicas_on(&self, drives: &[AttachedDrive], node: NodeId) -> Result<VolumeReplicas, GuestOperationError> {
         epoch_volumes(drives).into_iter().map(|volume| Ok((volume, self.replicas_on(volume, node)?))).collect()
     }
 
@@ -148,17 +148,20 @@ impl GuestDrives {
         }
     }
 
-    fn replicas_on(&self, volume: VolumeId, node: NodeId) -> Result<Vec<ReplicaId>, GuestError> {
+    fn replicas_on(&self, volume: VolumeId, node: NodeId) -> Result<Vec<ReplicaId>, GuestOperationError> {
         let replicas = self.disks()?.replicas_on(volume, node);
         if replicas.is_empty() {
-            return Err(GuestError(format!("{} has no in-sync replica on its secondary", self.name_of(volume))));
+            return Err(GuestOperationError(format!(
+                "{} has no in-sync replica on its secondary",
+                self.name_of(volume)
+            )));
         }
         Ok(replicas)
     }
 
     /// The guest is paused at the end of an epoch: its later writes belong to the next one. Returns the device state,
     /// preceded by the information about its volumes that the secondary needs to continue from here.
-    pub(in super::super) async fn end_epoch(&self, epoch: u64, state: Bytes) -> Result<Bytes, GuestError> {
+    pub(in super::super) async fn end_epoch(&self, epoch: u64, state: Bytes) -> Result<Bytes, GuestOperationError> {
         let paired = {
             let mut state = self.state();
             let volumes = epoch_volumes(&state.drives);
@@ -197,7 +200,7 @@ impl GuestDrives {
         &self,
         paired: &SecondaryReplicas,
         epoch: Option<EpochBoundary>,
-    ) -> Result<VolumeReplicas, GuestError> {
+    ) -> Result<VolumeReplicas, GuestOperationError> {
         let drives = self.all();
         let notified = paired.replicas.iter().map(|(volume, _)| {
             let handle = drives.iter().find(|attached| attached.volume == *volume).and_then(|it| it.handle.as_ref());
@@ -214,6 +217,10 @@ impl GuestDrives {
         });
         let known: Vec<_> = known.collect();
         let all = known.iter().all(|(_, replicas)| !replicas.is_empty());
-        if all { Ok(known) } else { Err(GuestError("a disk, or its replica on the secondary, is gone".into())) }
+        if all {
+            Ok(known)
+        } else {
+            Err(GuestOperationError("a disk, or its replica on the secondary, is gone".into()))
+        }
     }
 }

@@ -8,14 +8,15 @@ use std::{
 use bytes::Bytes;
 use pollux_disk::{
     Disk,
-    nbd::{NbdExit, ServeOptions, serve},
+    nbd::{NbdExit, NbdServeOptions, serve},
 };
 use pollux_qemu::{has_keys, is_variable_store};
-use pollux_replication::GuestError;
+use pollux_replication::GuestOperationError;
 use pollux_volume::{
-    Drive, FirmwareFlash, FlashHandle, FlashInitError, TpmSaveTask, TpmStateError, load_state, prepare,
+    FirmwareFlash, FirmwareFlashHandle, FlashInitError, QemuFacingDrive, TpmSaveTask, TpmStateError, load_state,
+    prepare,
 };
-use pollux_wire::fault::error_chain;
+use pollux_wire::rpc_error_codes::error_chain;
 use tokio::{
     net,
     sync::{mpsc, oneshot},
@@ -29,7 +30,7 @@ pub(super) const FINISH_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The volume of a firmware's variables or of a TPM's state is unusable.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum ServeError {
+pub(super) enum FirmwareOrTpmVolumeError {
     /// Secure Boot would be off without a warning.
     #[error(
         "its variables have no keys for Secure Boot; give the VM an empty volume for them (`pollux vm set --firmware-vars`)"
@@ -44,7 +45,7 @@ pub(super) enum ServeError {
 }
 
 /// Both ends of a connection between QEMU and a drive.
-pub(super) fn socket_pair() -> Result<(net::UnixStream, OwnedFd), GuestError> {
+pub(super) fn socket_pair() -> Result<(net::UnixStream, OwnedFd), GuestOperationError> {
     let (ours, theirs) = UnixStream::pair().map_err(error_context("a disk's socket"))?;
     ours.set_nonblocking(true).map_err(error_context("a disk's socket"))?;
     let ours = net::UnixStream::from_std(ours).map_err(error_context("a disk's socket"))?;
@@ -65,7 +66,7 @@ pub(super) struct DriveServer {
 }
 
 impl DriveServer {
-    pub(super) async fn serve_disk(self, mut drive: Drive) {
+    pub(super) async fn serve_disk(self, mut drive: QemuFacingDrive) {
         let _stopped = self.stopped.clone().drop_guard();
         let (vm, volume) = (self.vm.clone(), self.volume.clone());
         self.serve(&mut drive).await;
@@ -77,11 +78,11 @@ impl DriveServer {
     /// Serves the variables of a firmware, which begin as `template`. A machine that boots waits until they are ready.
     pub(super) async fn serve_firmware(
         self,
-        mut drive: Drive,
+        mut drive: QemuFacingDrive,
         template: Bytes,
         secure_boot: bool,
         standby: bool,
-        ready: oneshot::Sender<Result<FlashHandle, ServeError>>,
+        ready: oneshot::Sender<Result<FirmwareFlashHandle, FirmwareOrTpmVolumeError>>,
     ) {
         let content = if standby {
             // The machine forgets them when it loads its state.
@@ -91,7 +92,9 @@ impl DriveServer {
                 return;
             }
             match prepare(&mut drive, &template, is_variable_store).await {
-                Ok(content) if secure_boot && !has_keys(&content) => return drop(ready.send(Err(ServeError::NoKeys))),
+                Ok(content) if secure_boot && !has_keys(&content) => {
+                    return drop(ready.send(Err(FirmwareOrTpmVolumeError::NoKeys)));
+                }
                 Ok(content) => content,
                 // Machine creation fails.
                 Err(error) => return drop(ready.send(Err(error.into()))),
@@ -110,17 +113,17 @@ impl DriveServer {
     /// Keeps the state of a TPM. A machine that boots waits for the last one; any other gets it with its device state.
     pub(super) async fn serve_tpm(
         self,
-        mut drive: Drive,
+        mut drive: QemuFacingDrive,
         saving: TpmSaveTask,
         standby: bool,
-        ready: oneshot::Sender<Result<Bytes, ServeError>>,
+        ready: oneshot::Sender<Result<Bytes, FirmwareOrTpmVolumeError>>,
     ) {
         let Self { stop, vm, volume, .. } = self;
         let state = async {
             if standby || !drive.wait_for_volume().await {
                 return standby.then(|| Ok(Bytes::new()));
             }
-            Some(load_state(&mut drive).await.map_err(ServeError::Tpm))
+            Some(load_state(&mut drive).await.map_err(FirmwareOrTpmVolumeError::Tpm))
         };
         let Some(Some(state)) = stop.run_until_cancelled(state).await else { return };
         // A caller that stopped waiting also stops the drives.
@@ -132,7 +135,7 @@ impl DriveServer {
 
     async fn serve(self, disk: &mut impl Disk) {
         let Self { mut ours, mut reconnects, stop, vm, volume, read_only, .. } = self;
-        let options = ServeOptions { name: String::new(), read_only };
+        let options = NbdServeOptions { name: String::new(), read_only };
         let end = loop {
             let replaced = stop.child_token();
             let mut next = None;

@@ -2,17 +2,17 @@
 
 use std::{sync::Arc, time::Duration};
 
-use pollux_qemu::{MachineEvent, MachineStatus};
+use pollux_qemu::{QemuMachineEvent, QemuMachineStatus};
 use tokio::{
     sync::mpsc,
     time::{Instant, sleep_until},
 };
 
 use super::{
-    super::{clock_drift::ClockDrift, drives::IO_RETRY_MS},
+    super::{clock_drift::GuestClockDrift, drives::IO_RETRY_MS},
     QemuGuest,
 };
-use crate::host::GuestEvent;
+use crate::hypervisor_traits::GuestEvent;
 
 /// Maximum time for the volumes of a guest whose watchdog has expired to answer. A guest with slower ones may be waiting for them.
 const DISK_PROBE_TIMEOUT: Duration = Duration::from_millis(1_000);
@@ -41,9 +41,9 @@ impl QemuGuest {
                 }
             };
             let event = match machine_event {
-                MachineEvent::Stopped if self.run.is_halted() => continue,
-                MachineEvent::Stopped => match self.unexpected_stop_status().await {
-                    Some(MachineStatus::DiskFailed) => {
+                QemuMachineEvent::Stopped if self.run.is_halted() => continue,
+                QemuMachineEvent::Stopped => match self.unexpected_stop_status().await {
+                    Some(QemuMachineStatus::DiskFailed) => {
                         self.record_disk_failures().await;
                         let Some(why) = self.drives.lost_writes() else {
                             if events.send(GuestEvent::DiskStalled).await.is_err() {
@@ -55,19 +55,20 @@ impl QemuGuest {
                         // Its requests would be refused for ever (safety rule 12).
                         GuestEvent::Failed(why)
                     }
-                    Some(MachineStatus::Failed(status)) => {
+                    Some(QemuMachineStatus::Failed(status)) => {
                         GuestEvent::Failed(format!("this host cannot execute the guest any further (QEMU: {status})"))
                     }
-                    Some(MachineStatus::Running | MachineStatus::Paused(_) | MachineStatus::Incoming) | None => {
+                    Some(QemuMachineStatus::Running | QemuMachineStatus::Paused(_) | QemuMachineStatus::Incoming)
+                    | None => {
                         continue;
                     }
                 },
-                MachineEvent::GuestShutdown { guest: true, .. } => GuestEvent::Off,
-                MachineEvent::GuestShutdown { guest: false, reason } => {
+                QemuMachineEvent::GuestShutdown { guest: true, .. } => GuestEvent::Off,
+                QemuMachineEvent::GuestShutdown { guest: false, reason } => {
                     GuestEvent::Ended(format!("QEMU shut down: {reason}"))
                 }
-                MachineEvent::Panicked => GuestEvent::Failed("the guest's kernel panicked".into()),
-                MachineEvent::WatchdogExpired => {
+                QemuMachineEvent::Panicked => GuestEvent::Failed("the guest's kernel panicked".into()),
+                QemuMachineEvent::WatchdogExpired => {
                     let responsive = self.drives.try_flush(DISK_PROBE_TIMEOUT).await;
                     tracing::warn!(
                         vm = self.machine.name(),
@@ -79,13 +80,15 @@ impl QemuGuest {
                     }
                     GuestEvent::Hung
                 }
-                MachineEvent::ControlLost { reason } => GuestEvent::Ended(format!("lost control of QEMU: {reason}")),
-                MachineEvent::Exited(exit) => {
+                QemuMachineEvent::ControlLost { reason } => {
+                    GuestEvent::Ended(format!("lost control of QEMU: {reason}"))
+                }
+                QemuMachineEvent::Exited(exit) => {
                     self.run.wait_for_resume().await;
                     let _ = events.send(GuestEvent::Ended(exit.to_string())).await;
                     return;
                 }
-                MachineEvent::Reset { .. } | MachineEvent::Resumed => continue,
+                QemuMachineEvent::Reset { .. } | QemuMachineEvent::Resumed => continue,
             };
             // The result of a resume in progress is reported by that.
             self.run.wait_for_resume().await;
@@ -97,7 +100,7 @@ impl QemuGuest {
     }
 
     /// The state of its machine, if that has stopped and this node has not paused it.
-    async fn unexpected_stop_status(&self) -> Option<MachineStatus> {
+    async fn unexpected_stop_status(&self) -> Option<QemuMachineStatus> {
         // Whether it may run is known only after a resume in progress.
         self.run.wait_for_resume().await;
         // The end of a machine that does not answer is reported by itself.
@@ -106,7 +109,7 @@ impl QemuGuest {
 
     /// Records which disks stall the guest, for display.
     async fn record_disk_failures(&self) {
-        self.run.with_clock(ClockDrift::on_pause);
+        self.run.with_clock(GuestClockDrift::on_pause);
         let disks = self.machine.failed_disks().await.unwrap_or_default();
         for (disk, reason) in &disks {
             tracing::warn!(vm = self.machine.name(), disk, reason, "a disk failed, and the guest waits for it");

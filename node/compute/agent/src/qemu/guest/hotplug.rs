@@ -6,11 +6,11 @@
 
 use std::{os::fd::OwnedFd, time::Duration};
 
-use pollux_qemu::{CdromFd, DeviceSlot, DiskFd, QmpError};
-use pollux_replication::GuestError;
+use pollux_qemu::{CdromNbdSocket, DeviceSlot, DiskNbdSocket, QmpError};
+use pollux_replication::GuestOperationError;
 use pollux_state::{
     id::Generation,
-    vm::{Device, Disk, Nic, VmSpec},
+    vm::{Disk, HotpluggableDevice, Nic, VmSpec},
 };
 use tokio::{
     sync::MutexGuard,
@@ -18,7 +18,7 @@ use tokio::{
 };
 
 use super::{super::error_context, QemuGuest};
-use crate::host::HotplugError;
+use crate::hypervisor_traits::HotplugError;
 
 /// Timeout for a guest to release a device. Linux needs a fraction of a second; a guest without a hotplug driver never
 /// does.
@@ -37,21 +37,23 @@ impl QemuGuest {
         &self,
         generation: Generation,
         spec: &VmSpec,
-        device: &Device,
+        device: &HotpluggableDevice,
     ) -> Result<(), HotplugError> {
-        let not_in_spec = || HotplugError::NotAttached(GuestError("it is not in the VM's specification".into()));
+        let not_in_spec =
+            || HotplugError::NotAttached(GuestOperationError("it is not in the VM's specification".into()));
         match device {
-            Device::Disk(volume) => {
+            HotpluggableDevice::Disk(volume) => {
                 let slot = spec.disk_slots().find(|(of, _)| of == volume).ok_or_else(not_in_spec)?.1;
-                let plug =
-                    |socket| self.machine.plug_disk(DiskFd { slot, serial: self.drives.serial(*volume), socket });
+                let plug = |socket| {
+                    self.machine.plug_disk(DiskNbdSocket { slot, serial: self.drives.serial(*volume), socket })
+                };
                 self.plug_volume(generation, Disk::data(*volume), Some(slot), plug).await
             }
-            Device::Disc(volume, drive) => {
-                let insert = |socket| self.machine.insert_iso(CdromFd { drive: *drive, socket });
+            HotpluggableDevice::Disc(volume, drive) => {
+                let insert = |socket| self.machine.insert_iso(CdromNbdSocket { drive: *drive, socket });
                 self.plug_volume(generation, Disk::iso(*volume, *drive), None, insert).await
             }
-            Device::Nic(nic) => {
+            HotpluggableDevice::Nic(nic) => {
                 let (nic, slot) = spec.nic_slots().find(|(of, _)| of.mac == nic.mac).ok_or_else(not_in_spec)?;
                 self.plug_nic(generation, (nic, slot)).await
             }
@@ -104,16 +106,21 @@ impl QemuGuest {
     }
 
     /// Hot-unplugs a device. Does nothing if it is not attached.
-    pub(super) async fn hot_unplug(&self, spec: &VmSpec, device: &Device, force: bool) -> Result<(), GuestError> {
+    pub(super) async fn hot_unplug(
+        &self,
+        spec: &VmSpec,
+        device: &HotpluggableDevice,
+        force: bool,
+    ) -> Result<(), GuestOperationError> {
         match device {
-            Device::Disc(volume, drive) => {
+            HotpluggableDevice::Disc(volume, drive) => {
                 self.eject(*drive, force).await?;
                 self.drives.mark_unplugged(*volume);
                 self.wait_next_epoch_acked().await?;
                 self.machine.drop_iso(*drive).await;
                 self.drives.remove(*volume).await;
             }
-            Device::Disk(volume) => {
+            HotpluggableDevice::Disk(volume) => {
                 let Some(slot) = self.drives.slot_of(*volume) else { return Ok(()) };
                 self.request_unplug(DeviceSlot::Disk(slot)).await?;
                 self.drives.mark_unplugged(*volume);
@@ -121,7 +128,7 @@ impl QemuGuest {
                 self.machine.drop_disk(slot).await.map_err(error_context("a disk"))?;
                 self.drives.remove(*volume).await;
             }
-            Device::Nic(nic) => {
+            HotpluggableDevice::Nic(nic) => {
                 let slot = spec.nic_slots().find(|(of, _)| of.mac == nic.mac).map(|(_, slot)| slot);
                 let Some(slot) = slot else { return Ok(()) };
                 self.request_unplug(DeviceSlot::Nic(slot)).await?;
@@ -134,10 +141,10 @@ impl QemuGuest {
     }
 
     /// Empties a drive.
-    async fn eject(&self, drive: u8, force: bool) -> Result<(), GuestError> {
+    async fn eject(&self, drive: u8, force: bool) -> Result<(), GuestOperationError> {
         let (until, mut was_asked) = (Instant::now() + TRAY_TIMEOUT, false);
         while Instant::now() < until {
-            let running = self.lock_running().await.map_err(|error| GuestError(error.to_string()))?;
+            let running = self.lock_running().await.map_err(|error| GuestOperationError(error.to_string()))?;
             if !std::mem::replace(&mut was_asked, true) {
                 self.machine.open_tray(drive, force).await.map_err(error_context("its drive"))?;
             }
@@ -147,10 +154,10 @@ impl QemuGuest {
             drop(running);
             sleep(TRAY_POLL_INTERVAL).await;
         }
-        Err(GuestError("the guest is using the CD-ROM and has locked the tray".into()))
+        Err(GuestOperationError("the guest is using the CD-ROM and has locked the tray".into()))
     }
 
-    async fn request_unplug(&self, device: DeviceSlot) -> Result<(), GuestError> {
+    async fn request_unplug(&self, device: DeviceSlot) -> Result<(), GuestOperationError> {
         let mut was_asked = false;
         for _ in 0..UNPLUG_ATTEMPTS {
             // QEMU refuses while it saves the devices.
@@ -167,23 +174,24 @@ impl QemuGuest {
             }
         }
         if !was_asked {
-            return Err(GuestError("the guest is paused and cannot be asked to release it".into()));
+            return Err(GuestOperationError("the guest is paused and cannot be asked to release it".into()));
         }
-        Err(GuestError(format!(
+        Err(GuestOperationError(format!(
             "the guest did not release it within {} s, but may do so later; it may still be booting, or lack a hotplug driver",
             UNPLUG_TIMEOUT.as_secs()
         )))
     }
 
     /// Waits until the secondary, if any, would resume with the current devices.
-    async fn wait_next_epoch_acked(&self) -> Result<(), GuestError> {
-        let late = |_| GuestError("its secondary is not accepting checkpoints; try again in a moment".into());
+    async fn wait_next_epoch_acked(&self) -> Result<(), GuestOperationError> {
+        let late = |_| GuestOperationError("its secondary is not accepting checkpoints; try again in a moment".into());
         tokio::time::timeout(EPOCH_TIMEOUT, self.drives.wait_next_epoch_acked()).await.map_err(late)
     }
 
     /// Waits until nobody halts the guest, and keeps others from doing so.
     async fn lock_running(&self) -> Result<MutexGuard<'_, ()>, HotplugError> {
-        let paused = || HotplugError::NotAttached(GuestError("it is paused now; try again in a moment".into()));
+        let paused =
+            || HotplugError::NotAttached(GuestOperationError("it is paused now; try again in a moment".into()));
         self.run.lock_running().await.ok_or_else(paused)
     }
 }

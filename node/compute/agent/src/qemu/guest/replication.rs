@@ -10,28 +10,28 @@ use bytes::Bytes;
 use futures::stream::{FuturesUnordered, StreamExt};
 use pollux_failpoints::{
     failpoints::{self, Failpoint},
-    safeguards::{self, Safeguard},
+    safeguard_switches::{self, DisableableSafeguard},
 };
 use pollux_memory::PageSet;
-use pollux_qemu::StateLayout;
+use pollux_qemu::DeviceStateLayout;
 use pollux_replication::{
-    ConsoleLog, EpochHistory, EpochSample, GuestError, GuestState, NextPairRole, PagedMemory, RetainedMemoryInfo,
-    VerifyProgress,
-    dirty_readers::{DirtyPageReader, PairTraces},
+    ConsoleLog, EpochHistory, EpochSample, GuestOperationError, MemoryVerifyProgress, NextPairRole, PagedMemory,
+    ReplicableGuest, RetainedMemoryInfo,
+    dirty_page_readers::{DirtyPageReader, FormerPairDirtyPages},
 };
 use pollux_state::{
     id::{NodeId, OpId},
     limits::PAIR_FENCE_MS,
 };
-use pollux_vm::RequestTicket;
-use pollux_wire::fault::error_chain;
+use pollux_vm::VmEffectTicket;
+use pollux_wire::rpc_error_codes::error_chain;
 use tokio::time::Instant;
 
 use super::{
     super::{blocking, drives, error_context},
     PRE_PAUSE_FLUSH_TIMEOUT, QemuGuest, fence_key,
 };
-use crate::host::Guest;
+use crate::hypervisor_traits::Guest;
 
 /// Maximum time for which a copy waits until its host's bridges pass its frames: the spanning tree protocol takes 30 s
 /// by default. Less than a source waits for the copy.
@@ -46,16 +46,16 @@ const HELD_CONSOLE_BYTES_MAX: u64 = 32 << 10;
 
 /// An epoch's fence key, distinct from those of log requests.
 fn epoch_key(epoch: u64) -> u32 {
-    fence_key(RequestTicket(epoch)) | 1 << 31
+    fence_key(VmEffectTicket(epoch)) | 1 << 31
 }
 
 #[async_trait]
-impl GuestState for QemuGuest {
+impl ReplicableGuest for QemuGuest {
     fn memory(&self) -> Arc<dyn PagedMemory> {
         self.memory.clone()
     }
 
-    async fn populated(&self) -> Result<PageSet, GuestError> {
+    async fn populated(&self) -> Result<PageSet, GuestOperationError> {
         let memory = self.memory.clone();
         blocking(move || {
             let mut set = PageSet::empty(memory.pages());
@@ -66,18 +66,18 @@ impl GuestState for QemuGuest {
         .await
     }
 
-    async fn track(&self) -> Result<DirtyPageReader, GuestError> {
+    async fn track(&self) -> Result<DirtyPageReader, GuestOperationError> {
         let (mut tracked, memory) = (self.tracker.clone().lock_owned().await, self.memory.clone());
         blocking(move || tracked.add_reader(&memory)).await
     }
 
-    async fn scan(&self, reader: &DirtyPageReader, dirty: &mut PageSet) -> Result<(), GuestError> {
+    async fn scan(&self, reader: &DirtyPageReader, dirty: &mut PageSet) -> Result<(), GuestOperationError> {
         let scanned = self.scan_dirty_pages().await;
         reader.take(dirty);
         scanned.map(drop)
     }
 
-    fn traces(&self) -> PairTraces {
+    fn traces(&self) -> FormerPairDirtyPages {
         self.lockstep().traces.clone()
     }
 
@@ -99,9 +99,9 @@ impl GuestState for QemuGuest {
         }
     }
 
-    async fn save(&self) -> Result<Bytes, GuestError> {
+    async fn save(&self) -> Result<Bytes, GuestOperationError> {
         // QEMU flushes its disks for that; they get no requests afterwards.
-        let state = self.machine.save_state().await.map_err(|error| GuestError(error_chain(&error)))?;
+        let state = self.machine.save_state().await.map_err(|error| GuestOperationError(error_chain(&error)))?;
         self.drives.hand_over(state).await
     }
 
@@ -111,7 +111,7 @@ impl GuestState for QemuGuest {
         lockstep.secondaries
     }
 
-    async fn hold_output(&self, number: u64, secondary: NodeId, after: u64) -> Result<(), GuestError> {
+    async fn hold_output(&self, number: u64, secondary: NodeId, after: u64) -> Result<(), GuestOperationError> {
         self.drives.begin_pair(number, secondary, after).await?;
         match self.machine.vcpu_stats().await {
             Ok(vcpus) => self.lockstep().vcpus = Some(Arc::new(vcpus)),
@@ -128,12 +128,17 @@ impl GuestState for QemuGuest {
         // The pair may have ended meanwhile, before there was anything to release.
         if self.lockstep().last_released >= number {
             self.stop_holding(number).await;
-            return Err(GuestError("its secondary is gone".into()));
+            return Err(GuestOperationError("its secondary is gone".into()));
         }
         Ok(())
     }
 
-    async fn state_for(&self, role: NextPairRole, secondary: NodeId, state: Bytes) -> Result<Bytes, GuestError> {
+    async fn state_for(
+        &self,
+        role: NextPairRole,
+        secondary: NodeId,
+        state: Bytes,
+    ) -> Result<Bytes, GuestOperationError> {
         let devices = drives::device_state(&state)?;
         match role {
             NextPairRole::Primary => self.drives.state_for_next_owner(secondary, &devices).await,
@@ -179,15 +184,15 @@ impl GuestState for QemuGuest {
         self.drives.flush(PRE_PAUSE_FLUSH_TIMEOUT).await;
     }
 
-    async fn pause_briefly(&self) -> Result<(), GuestError> {
+    async fn pause_briefly(&self) -> Result<(), GuestOperationError> {
         self.halt_with(self.machine.stop()).await
     }
 
-    async fn pause_to_save(&self) -> Result<(), GuestError> {
+    async fn pause_to_save(&self) -> Result<(), GuestOperationError> {
         self.halt_with(self.machine.stop_to_save()).await
     }
 
-    async fn checkpoint(&self, epoch: u64) -> Result<Bytes, GuestError> {
+    async fn checkpoint(&self, epoch: u64) -> Result<Bytes, GuestOperationError> {
         // The guest is halted: its output until now belongs to this epoch, and only an epoch ends one.
         let sealing = async {
             self.nics.seal().await;
@@ -195,39 +200,39 @@ impl GuestState for QemuGuest {
             self.machine.screen_gate().seal();
         };
         let (state, ()) = tokio::join!(self.machine.checkpoint(), sealing);
-        self.drives.end_epoch(epoch, state.map_err(|error| GuestError(error_chain(&error)))?).await
+        self.drives.end_epoch(epoch, state.map_err(|error| GuestOperationError(error_chain(&error)))?).await
     }
 
     fn can_resume_from(&self, state: &[u8]) -> bool {
         drives::unpack(state).is_none_or(|(_, devices)| !self.is_mid_setup(devices))
     }
 
-    async fn sample_state(&self) -> Result<Bytes, GuestError> {
-        self.machine.checkpoint().await.map_err(|error| GuestError(error_chain(&error)))
+    async fn sample_state(&self) -> Result<Bytes, GuestOperationError> {
+        self.machine.checkpoint().await.map_err(|error| GuestOperationError(error_chain(&error)))
     }
 
-    async fn try_state(&self, state: Bytes) -> Result<(), GuestError> {
+    async fn try_state(&self, state: Bytes) -> Result<(), GuestOperationError> {
         self.trial.load(self.memory.clone(), state).await
     }
 
-    async fn try_epoch(&self, state: Bytes) -> Result<(), GuestError> {
+    async fn try_epoch(&self, state: Bytes) -> Result<(), GuestOperationError> {
         self.try_state(drives::device_state(&state)?).await
     }
 
-    fn check_state(&self, state: &[u8]) -> Result<(), GuestError> {
+    fn check_state(&self, state: &[u8]) -> Result<(), GuestOperationError> {
         let (_, devices) = drives::unpack(state).ok_or_else(drives::truncated_state)?;
         self.trial.check(devices)
     }
 
     fn is_complete_state(&self, state: &[u8]) -> bool {
-        drives::unpack(state).is_some_and(|(_, devices)| StateLayout::parse(devices).is_ok())
+        drives::unpack(state).is_some_and(|(_, devices)| DeviceStateLayout::parse(devices).is_ok())
     }
 
     async fn is_responsive(&self) -> bool {
         self.machine.status().await.is_ok()
     }
 
-    async fn unpause(&self) -> Result<(), GuestError> {
+    async fn unpause(&self) -> Result<(), GuestOperationError> {
         self.run.end_halt(self.machine.cont()).await.map_err(error_context("cont"))
     }
 
@@ -260,7 +265,7 @@ impl GuestState for QemuGuest {
         lockstep.costs.add(now, EpochSample { output_delay, ..epoch });
     }
 
-    fn record_verify(&self, compared: VerifyProgress) {
+    fn record_verify(&self, compared: MemoryVerifyProgress) {
         self.lockstep().compared.send_replace(Some(compared));
     }
 
@@ -270,7 +275,7 @@ impl GuestState for QemuGuest {
     }
 
     async fn wait_for_output(&self) {
-        if safeguards::is_off(Safeguard::HeldOutput) {
+        if safeguard_switches::is_off(DisableableSafeguard::HeldOutput) {
             // Without epochs the kernel's fence would close, and hide most of the harm.
             return tokio::time::sleep(Duration::from_millis(PAIR_FENCE_MS / 4)).await;
         }

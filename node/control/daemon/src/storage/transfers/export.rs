@@ -9,11 +9,11 @@ use std::{fs::File, path::Path, sync::Arc};
 use pollux_api::{ApiError, ErrorCode, ExportVolume, ImageFormat, TransferKind, TransferView};
 use pollux_http::Backend as _;
 use pollux_http::caller::with_caller;
-use pollux_image::{ConvertProgress, OutputFormat};
+use pollux_image::{ImageConvertProgress, ImageExportFormat};
 use pollux_state::{
     ClusterState,
     id::VolumeId,
-    volume::{HoldPurpose, Volume},
+    volume::{Volume, VolumeHoldPurpose},
 };
 use tokio::sync::watch;
 
@@ -22,7 +22,7 @@ use super::{
     with_progress,
 };
 use crate::{
-    api::{Api, hold_error, reject_on_witness},
+    api_helpers::{Api, hold_error, reject_on_witness},
     daemon::Daemon,
     jobs::TransferProgress,
 };
@@ -42,7 +42,7 @@ impl Api {
         let path = absolute(&request.path)?.to_owned();
         let kind = output_format(&path, request.format)?;
         let since = request.since.as_deref().map(|since| find_base(&state, volume, since)).transpose()?;
-        if since.is_some() && kind != OutputFormat::Qcow2 {
+        if since.is_some() && kind != ImageExportFormat::Qcow2 {
             return Err(ApiError::invalid("changes since a snapshot are written as qcow2 only")
                 .todo("choose a name that ends in .qcow2"));
         }
@@ -58,11 +58,11 @@ impl Api {
 }
 
 /// The format in which a volume is written to `path`.
-fn output_format(path: &str, requested: Option<ImageFormat>) -> Result<OutputFormat, ApiError> {
+fn output_format(path: &str, requested: Option<ImageFormat>) -> Result<ImageExportFormat, ApiError> {
     let name = path.rsplit('/').next().unwrap_or_default().to_ascii_lowercase();
     let end = name.rsplit_once('.').map_or("", |(_, end)| end);
     match (requested, end) {
-        (Some(ImageFormat::Qcow2), _) | (None, "qcow2" | "qcow") => Ok(OutputFormat::Qcow2),
+        (Some(ImageFormat::Qcow2), _) | (None, "qcow2" | "qcow") => Ok(ImageExportFormat::Qcow2),
         (Some(ImageFormat::Vmdk), _) | (None, "vmdk" | "vhd" | "vhdx" | "vdi" | "ova") => {
             let reason = format!("{path} cannot be written: volumes are exported as raw and qcow2 images only");
             Err(ApiError::invalid(reason)
@@ -72,7 +72,7 @@ fn output_format(path: &str, requested: Option<ImageFormat>) -> Result<OutputFor
             let reason = format!("{path} cannot be written: exported images are not compressed");
             Err(ApiError::invalid(reason).todo("omit the last extension, and compress the file afterwards"))
         }
-        (Some(ImageFormat::Raw | ImageFormat::Iso), _) | (None, _) => Ok(OutputFormat::Raw),
+        (Some(ImageFormat::Raw | ImageFormat::Iso), _) | (None, _) => Ok(ImageExportFormat::Raw),
     }
 }
 
@@ -81,13 +81,13 @@ struct ExportJob {
     volume: VolumeId,
     /// Size of the volume, in bytes.
     size: u64,
-    since: Option<BaseSnapshot>,
+    since: Option<IncrementalExportBase>,
     path: String,
-    kind: OutputFormat,
+    kind: ImageExportFormat,
 }
 
 /// The base of an incremental export.
-struct BaseSnapshot {
+struct IncrementalExportBase {
     id: VolumeId,
     /// Its size, in bytes.
     size: u64,
@@ -95,7 +95,7 @@ struct BaseSnapshot {
 }
 
 /// Finds a snapshot of `volume` or, if `volume` is a snapshot itself, of its original.
-fn find_base(state: &ClusterState, volume: &Volume, since: &str) -> Result<BaseSnapshot, ApiError> {
+fn find_base(state: &ClusterState, volume: &Volume, since: &str) -> Result<IncrementalExportBase, ApiError> {
     let of = volume.snapshot.as_ref().map_or(volume.id, |snapshot| snapshot.of);
     let label = since.rsplit('@').next().unwrap_or(since);
     let mut snapshots = state.volumes.values().filter(|it| it.snapshot.as_ref().is_some_and(|it| it.of == of));
@@ -121,7 +121,7 @@ fn find_base(state: &ClusterState, volume: &Volume, since: &str) -> Result<BaseS
             .volume(&volume.name)
             .todo("give a snapshot from before that, or export the whole volume"));
     }
-    Ok(BaseSnapshot { id: found.id, size: found.size, name: found.name.clone() })
+    Ok(IncrementalExportBase { id: found.id, size: found.size, name: found.name.clone() })
 }
 
 async fn run_export(daemon: &Daemon, export: &ExportJob, reporter: &TransferProgress) -> Result<(), ApiError> {
@@ -157,15 +157,15 @@ async fn copy_out(
     reporter: &TransferProgress,
 ) -> Result<(), ApiError> {
     let volumes = daemon.volumes().ok_or_else(|| ApiError::internal("the daemon has no volumes"))?;
-    let mut held = volumes.hold(export.volume, HoldPurpose::Export).await.map_err(hold_error)?;
-    let progress = watch::Sender::new(ConvertProgress::default());
+    let mut held = volumes.hold(export.volume, VolumeHoldPurpose::Export).await.map_err(hold_error)?;
+    let progress = watch::Sender::new(ImageConvertProgress::default());
     let copied = match &export.since {
         None => {
             let file = (file, export.kind);
             let copying = pollux_image::export(&daemon.image_tool, held.disk(), export.size, file, &progress);
             with_progress(reporter, &progress, COPYING, copying).await.map_err(|error| convert_error(&error))
         }
-        Some(earlier) => match volumes.hold(earlier.id, HoldPurpose::Export).await {
+        Some(earlier) => match volumes.hold(earlier.id, VolumeHoldPurpose::Export).await {
             Ok(mut before) => {
                 let (now, then) = ((held.disk(), export.size), (before.disk(), earlier.size));
                 let copying = pollux_image::export_changes(now, then, &earlier.name, file, &progress);
@@ -187,12 +187,12 @@ mod tests {
     #[test]
     fn format_follows_the_file_extension() {
         let raw = ["/srv/data", "/srv/data.raw", "/srv/v1.2/data", "/srv/disk.IMG"];
-        assert!(raw.iter().all(|path| output_format(path, None).unwrap() == OutputFormat::Raw));
-        assert_eq!(output_format("/srv/data.QCOW2", None).unwrap(), OutputFormat::Qcow2);
-        assert_eq!(output_format("/srv/data", Some(ImageFormat::Qcow2)).unwrap(), OutputFormat::Qcow2);
+        assert!(raw.iter().all(|path| output_format(path, None).unwrap() == ImageExportFormat::Raw));
+        assert_eq!(output_format("/srv/data.QCOW2", None).unwrap(), ImageExportFormat::Qcow2);
+        assert_eq!(output_format("/srv/data", Some(ImageFormat::Qcow2)).unwrap(), ImageExportFormat::Qcow2);
         assert_eq!(
             output_format("/srv/data.qcow2", Some(ImageFormat::Raw)).unwrap(),
-            OutputFormat::Raw,
+            ImageExportFormat::Raw,
             "as requested"
         );
         for path in ["/srv/data.vmdk", "/srv/data.vhdx", "/srv/data.raw.gz"] {

@@ -10,24 +10,26 @@ use std::{path::PathBuf, sync::Arc};
 use pollux_api::{ApiError, ErrorCode, ImageFormat, ImportVolume, PoolState, TransferKind, TransferView};
 use pollux_http::Storage as _;
 use pollux_http::caller::with_caller;
-use pollux_image::{CompleteImage, ConvertProgress, DiskImageFormat, IncrementalImage, InspectedImage, SourceImage};
+use pollux_image::{
+    DiskImageFormat, ImageConvertProgress, IncrementalImage, InspectedImage, SourceImage, UntruncatedImage,
+};
 use pollux_state::{
     ClusterState, Command, Outcome,
     id::{PoolId, VolumeId},
     limits::{SECTOR_BYTES, VOLUME_BYTES},
     validation::{check_name, check_size},
-    volume::HoldPurpose,
+    volume::VolumeHoldPurpose,
 };
 use tokio::sync::watch;
 
 use super::{
     super::{discard_volumes, find_pool, pools, wait_created},
     APPLYING, COPYING, absolute, blocking, convert_error, finish_transfer,
-    journal::CreationJournal,
+    vm_creation_journal::VmCreationJournal,
     with_progress,
 };
 use crate::{
-    api::{Api, check_host_paths, hold_error, proposal, refusal_error, reject_on_witness, submit},
+    api_helpers::{Api, check_host_paths, hold_error, proposal, refusal_error, reject_on_witness, submit},
     daemon::Daemon,
     jobs::TransferProgress,
 };
@@ -114,7 +116,7 @@ impl Api {
     pub(super) async fn run_import(
         &self,
         prepared: PreparedImport,
-        journal: Option<&mut CreationJournal>,
+        journal: Option<&mut VmCreationJournal>,
         reporter: &TransferProgress,
     ) -> Result<(), ApiError> {
         let create = prepared.create();
@@ -133,7 +135,7 @@ impl Api {
     pub(super) async fn new_volume(
         &self,
         create: Command,
-        journal: Option<&mut CreationJournal>,
+        journal: Option<&mut VmCreationJournal>,
     ) -> Result<VolumeId, ApiError> {
         let proposal = proposal(&self.0, self.0.minter().next_id(), create);
         if let (Some(journal), Command::CreateVolume { name, .. }) = (journal, &proposal.command) {
@@ -150,14 +152,14 @@ impl Api {
     async fn fill(
         &self,
         volume: VolumeId,
-        image: &CompleteImage,
+        image: &UntruncatedImage,
         changes: &[IncrementalImage],
         pool_names: &[String],
         reporter: &TransferProgress,
     ) -> Result<(), ApiError> {
         wait_for_replicas(&self.0, volume).await?;
         let volumes = self.0.volumes().ok_or_else(|| ApiError::internal("the daemon has no volumes"))?;
-        let mut held = volumes.hold(volume, HoldPurpose::Import).await.map_err(hold_error)?;
+        let mut held = volumes.hold(volume, VolumeHoldPurpose::Import).await.map_err(hold_error)?;
         let filled = self.copy_in(held.disk(), image, changes, pool_names, reporter).await;
         let released = held.release(filled.is_ok()).await.map_err(hold_error);
         filled.and(released)
@@ -166,12 +168,12 @@ impl Api {
     async fn copy_in(
         &self,
         disk: &mut pollux_volume::Volume,
-        image: &CompleteImage,
+        image: &UntruncatedImage,
         changes: &[IncrementalImage],
         pool_names: &[String],
         reporter: &TransferProgress,
     ) -> Result<(), ApiError> {
-        let progress = watch::Sender::new(ConvertProgress::default());
+        let progress = watch::Sender::new(ImageConvertProgress::default());
         let limit = self.writable_bytes(pool_names).await?;
         let importing = pollux_image::import(&self.0.image_tool, image, disk, limit, &progress);
         with_progress(reporter, &progress, COPYING, importing).await.map_err(|error| convert_error(&error))?;

@@ -5,20 +5,20 @@
 mod export;
 mod export_file;
 mod import;
-mod install;
-pub(crate) mod journal;
-mod vm;
+pub(crate) mod vm_creation_journal;
+mod vm_from_image;
+mod vm_from_iso;
 
 use std::time::Duration;
 
 use pollux_api::{ApiError, ErrorCode};
-use pollux_image::{ConvertError, ConvertProgress, SourceError};
+use pollux_image::{ImageConvertError, ImageConvertProgress, ImportSourceError};
 use pollux_pools::NodeStorage;
-use pollux_wire::fault::error_chain;
+use pollux_wire::rpc_error_codes::error_chain;
 use tokio::sync::watch;
 
 use crate::{
-    api::{Api, starting_error},
+    api_helpers::{Api, starting_error},
     jobs::TransferProgress,
 };
 
@@ -52,10 +52,10 @@ pub(super) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send 
 /// Runs `work`, and reports its progress. `writes`: the name of its phase before it compares.
 async fn with_progress<T>(
     reporter: &TransferProgress,
-    progress: &watch::Sender<ConvertProgress>,
+    progress: &watch::Sender<ImageConvertProgress>,
     writes: &'static str,
-    work: impl Future<Output = Result<T, ConvertError>>,
-) -> Result<(), ConvertError> {
+    work: impl Future<Output = Result<T, ImageConvertError>>,
+) -> Result<(), ImageConvertError> {
     let report = || {
         let now = *progress.borrow();
         reporter.send_modify(|view| {
@@ -98,17 +98,18 @@ fn finish_transfer(reporter: &TransferProgress, result: Result<(), ApiError>) {
     }
 }
 
-fn convert_error(error: &ConvertError) -> ApiError {
+fn convert_error(error: &ImageConvertError) -> ApiError {
     let code = match error {
-        ConvertError::Source(SourceError::Changed { .. }) => ErrorCode::ConcurrentModification,
-        ConvertError::TooMuchData { .. } => ErrorCode::InsufficientSpace,
-        ConvertError::Source(SourceError::Open { .. } | SourceError::Link { .. } | SourceError::Special { .. }) => {
-            ErrorCode::InvalidPath
-        }
-        ConvertError::Source(_) | ConvertError::TooSmall { .. } => ErrorCode::InvalidImage,
-        ConvertError::Tool(_) | ConvertError::Disk(_) | ConvertError::Mismatch | ConvertError::Io { .. } => {
-            ErrorCode::Internal
-        }
+        ImageConvertError::Source(ImportSourceError::Changed { .. }) => ErrorCode::ConcurrentModification,
+        ImageConvertError::TooMuchData { .. } => ErrorCode::InsufficientSpace,
+        ImageConvertError::Source(
+            ImportSourceError::Open { .. } | ImportSourceError::Link { .. } | ImportSourceError::Special { .. },
+        ) => ErrorCode::InvalidPath,
+        ImageConvertError::Source(_) | ImageConvertError::TooSmall { .. } => ErrorCode::InvalidImage,
+        ImageConvertError::Tool(_)
+        | ImageConvertError::Disk(_)
+        | ImageConvertError::Mismatch
+        | ImageConvertError::Io { .. } => ErrorCode::Internal,
     };
     ApiError::new(code, error_chain(error))
 }

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use pollux_state::id::VmId;
-use pollux_vnc::ToMachine;
+use pollux_vnc::VncMessageToQemu;
 use serde::{Deserialize, Serialize};
 
 /// Bytes buffered between two tasks of one daemon.
@@ -18,21 +18,21 @@ pub(super) struct ScreenRequest {
     pub(super) vm: VmId,
 }
 
-pub(super) fn encode(message: ToMachine) -> Bytes {
+pub(super) fn encode(message: VncMessageToQemu) -> Bytes {
     let (kind, mut bytes) = match message {
-        ToMachine::Control(bytes) => (CONTROL, bytes),
-        ToMachine::Pointer(bytes) => (POINTER, bytes),
-        ToMachine::Key(bytes) => (KEY, bytes),
+        VncMessageToQemu::Control(bytes) => (CONTROL, bytes),
+        VncMessageToQemu::Pointer(bytes) => (POINTER, bytes),
+        VncMessageToQemu::Key(bytes) => (KEY, bytes),
     };
     bytes.insert(0, kind);
     bytes.into()
 }
 
-pub(super) fn decode(frame: &[u8]) -> Option<ToMachine> {
+pub(super) fn decode(frame: &[u8]) -> Option<VncMessageToQemu> {
     match frame.split_first()? {
-        (&CONTROL, bytes) => Some(ToMachine::Control(bytes.to_vec())),
-        (&POINTER, bytes) => Some(ToMachine::Pointer(bytes.to_vec())),
-        (&KEY, bytes) => Some(ToMachine::Key(bytes.to_vec())),
+        (&CONTROL, bytes) => Some(VncMessageToQemu::Control(bytes.to_vec())),
+        (&POINTER, bytes) => Some(VncMessageToQemu::Pointer(bytes.to_vec())),
+        (&KEY, bytes) => Some(VncMessageToQemu::Key(bytes.to_vec())),
         _ => None,
     }
 }

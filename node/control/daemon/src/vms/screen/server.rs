@@ -7,11 +7,11 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures::{Sink, SinkExt, Stream, StreamExt};
-use pollux_agent::{CONSOLES_MAX, ConsoleHandle, VncConnection, host::Guest};
+use pollux_agent::{CONSOLES_MAX, ConsoleHandle, VncConnection, hypervisor_traits::Guest};
 use pollux_api::console::{ConsoleEvent, ConsoleFrame, OUTPUT_BYTES_MAX};
 use pollux_http::console::{self, Duplex};
 use pollux_state::id::VmId;
-use pollux_vnc::ToMachine;
+use pollux_vnc::VncMessageToQemu;
 use tokio::{sync::Mutex, time::sleep};
 use tokio_util::codec::Framed;
 
@@ -101,17 +101,17 @@ async fn forward_input<E>(
     loop {
         let frame = heard.next().await?.ok()?;
         let (input, is_key) = match frames::decode(&frame)? {
-            ToMachine::Control(message) => {
+            VncMessageToQemu::Control(message) => {
                 screen.send(&message).await.ok()?;
                 continue;
             }
-            ToMachine::Pointer(input) => (input, false),
-            ToMachine::Key(input) => (input, true),
+            VncMessageToQemu::Pointer(input) => (input, false),
+            VncMessageToQemu::Key(input) => (input, true),
         };
         while !guest.send_input(screen, &input).await.ok()? {
             // Meanwhile the peer may disconnect and resend this to the next machine, or request screen updates.
             if let Ok(frame) = tokio::time::timeout(RETRY_DELAY, heard.next()).await {
-                let ToMachine::Control(message) = frames::decode(&frame?.ok()?)? else { return None };
+                let VncMessageToQemu::Control(message) = frames::decode(&frame?.ok()?)? else { return None };
                 screen.send(&message).await.ok()?;
             }
         }

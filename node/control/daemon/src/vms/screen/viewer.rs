@@ -13,7 +13,7 @@ use pollux_state::{
     vm::{DesiredState, Vm},
 };
 use pollux_vnc::VncRelay;
-use pollux_wire::{fault::RemoteError, limits::SizeLimit, method, record};
+use pollux_wire::{cbor_record, limits::EncodedSizeLimit, rpc_error_codes::RemoteError, rpc_method_numbers};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt, DuplexStream},
     time::{Instant, sleep, sleep_until, timeout},
@@ -41,7 +41,7 @@ type Session = Framed<Box<dyn Duplex>, LengthDelimitedCodec>;
 
 /// The reason why a viewer was disconnected.
 #[derive(Debug, thiserror::Error)]
-enum ViewerError {
+enum VncViewerSessionError {
     #[error("the screen is gone")]
     NoScreen,
     #[error(transparent)]
@@ -55,13 +55,13 @@ enum ViewerError {
 }
 
 /// The connection to the VM's owner.
-enum OwnerLink {
+enum ScreenOwnerLink {
     Off,
-    Opening(BoxFuture<'static, OwnerLinkEvent>),
+    Opening(BoxFuture<'static, ScreenOwnerLinkEvent>),
     Open(Box<Session>),
 }
 
-enum OwnerLinkEvent {
+enum ScreenOwnerLinkEvent {
     Opened(Session),
     Refused(String),
     Frame(Option<ConsoleFrame>),
@@ -79,7 +79,7 @@ struct ViewerSession {
     relay: VncRelay,
     /// The owner to which `link` leads.
     owner: Option<Owner>,
-    link: OwnerLink,
+    link: ScreenOwnerLink,
     /// The time at which the screen goes black without a machine.
     blank_at: Option<Instant>,
     /// The time since which the machine has not confirmed some input.
@@ -88,15 +88,23 @@ struct ViewerSession {
 
 pub(super) async fn follow(daemon: Arc<Daemon>, vm: VmId, viewer: DuplexStream) {
     let (relay, name) = (VncRelay::default(), String::new());
-    let mut session =
-        ViewerSession { daemon, vm, name, relay, owner: None, link: OwnerLink::Off, blank_at: None, unconfirmed: None };
+    let mut session = ViewerSession {
+        daemon,
+        vm,
+        name,
+        relay,
+        owner: None,
+        link: ScreenOwnerLink::Off,
+        blank_at: None,
+        unconfirmed: None,
+    };
     if let Err(why) = session.run(viewer).await {
         tracing::debug!(vm = session.name, %why, "a screen viewer disconnected");
     }
 }
 
 impl ViewerSession {
-    async fn run(&mut self, viewer: DuplexStream) -> Result<(), ViewerError> {
+    async fn run(&mut self, viewer: DuplexStream) -> Result<(), VncViewerSessionError> {
         let ((mut viewer, mut writer), mut unsent) = (tokio::io::split(viewer), Bytes::new());
         let mut applied = self.daemon.consensus.watch();
         applied.mark_changed();
@@ -108,7 +116,7 @@ impl ViewerSession {
                 changed = applied.changed() => {
                     changed?;
                     let state = applied.borrow_and_update().state.clone();
-                    self.track_owner(state.vms.get(&self.vm).filter(|vm| has_screen(vm)).ok_or(ViewerError::NoScreen)?).await;
+                    self.track_owner(state.vms.get(&self.vm).filter(|vm| has_screen(vm)).ok_or(VncViewerSessionError::NoScreen)?).await;
                 }
                 read = viewer.read(&mut typed), if !has_left && self.relay.accepts_input() => {
                     let read = read?;
@@ -123,11 +131,11 @@ impl ViewerSession {
                     unsent.clear();
                 },
                 event = self.link.next() => match event {
-                    OwnerLinkEvent::Refused(why) => {
+                    ScreenOwnerLinkEvent::Refused(why) => {
                         tracing::warn!(vm = self.name, why, "a screen viewer was refused");
                         return Err(RemoteError(why).into());
                     }
-                    OwnerLinkEvent::Opened(_) | OwnerLinkEvent::Frame(_) => self.handle_event(event),
+                    ScreenOwnerLinkEvent::Opened(_) | ScreenOwnerLinkEvent::Frame(_) => self.handle_event(event),
                 },
                 () = sleep_until(self.blank_at.unwrap_or_else(Instant::now)), if self.blank_at.is_some() => {
                     self.blank_at = None;
@@ -175,40 +183,40 @@ impl ViewerSession {
         }
     }
 
-    fn handle_event(&mut self, event: OwnerLinkEvent) {
+    fn handle_event(&mut self, event: ScreenOwnerLinkEvent) {
         match event {
-            OwnerLinkEvent::Opened(session) => {
-                (self.link, self.blank_at) = (OwnerLink::Open(Box::new(session)), None);
+            ScreenOwnerLinkEvent::Opened(session) => {
+                (self.link, self.blank_at) = (ScreenOwnerLink::Open(Box::new(session)), None);
                 self.relay.connected(&self.name);
             }
-            OwnerLinkEvent::Frame(Some(ConsoleFrame::Output { bytes, .. })) => {
+            ScreenOwnerLinkEvent::Frame(Some(ConsoleFrame::Output { bytes, .. })) => {
                 if let Err(error) = self.relay.on_machine_data(&bytes) {
                     tracing::warn!(vm = self.name, %error, "reconnecting the screen");
                     self.reconnect(true, OWNER_TIMEOUT);
                 }
             }
-            OwnerLinkEvent::Frame(Some(ConsoleFrame::Event(ConsoleEvent::Taken { .. }))) => {
+            ScreenOwnerLinkEvent::Frame(Some(ConsoleFrame::Event(ConsoleEvent::Taken { .. }))) => {
                 self.unconfirmed = None;
                 self.relay.ack_input();
             }
-            OwnerLinkEvent::Refused(_)
-            | OwnerLinkEvent::Frame(Some(ConsoleFrame::Event(ConsoleEvent::Over { .. }))) => {
+            ScreenOwnerLinkEvent::Refused(_)
+            | ScreenOwnerLinkEvent::Frame(Some(ConsoleFrame::Event(ConsoleEvent::Over { .. }))) => {
                 self.reconnect(false, RETRY_DELAY)
             }
-            OwnerLinkEvent::Frame(Some(ConsoleFrame::Event(_))) => {}
-            OwnerLinkEvent::Frame(None) => self.reconnect(true, RETRY_DELAY),
+            ScreenOwnerLinkEvent::Frame(Some(ConsoleFrame::Event(_))) => {}
+            ScreenOwnerLinkEvent::Frame(None) => self.reconnect(true, RETRY_DELAY),
         }
     }
 
     fn reconnect(&mut self, may_have_arrived: bool, after: Duration) {
         self.relay.disconnected(may_have_arrived);
         self.blank_at = self.blank_at.or(Some(Instant::now() + BLANK_AFTER));
-        let opening = |owner| OwnerLink::Opening(open(self.daemon.clone(), self.vm, owner, after).boxed());
-        self.link = self.owner.map_or(OwnerLink::Off, opening);
+        let opening = |owner| ScreenOwnerLink::Opening(open(self.daemon.clone(), self.vm, owner, after).boxed());
+        self.link = self.owner.map_or(ScreenOwnerLink::Off, opening);
     }
 
     async fn flush_input(&mut self) {
-        while let OwnerLink::Open(session) = &mut self.link
+        while let ScreenOwnerLink::Open(session) = &mut self.link
             && let Some(message) = self.relay.for_machine()
         {
             if !matches!(timeout(OWNER_TIMEOUT, session.send(frames::encode(message))).await, Ok(Ok(()))) {
@@ -218,13 +226,13 @@ impl ViewerSession {
     }
 }
 
-impl OwnerLink {
+impl ScreenOwnerLink {
     /// Cancel-safe.
-    async fn next(&mut self) -> OwnerLinkEvent {
+    async fn next(&mut self) -> ScreenOwnerLinkEvent {
         match self {
             Self::Off => std::future::pending().await,
             Self::Opening(opening) => opening.await,
-            Self::Open(session) => OwnerLinkEvent::Frame(receive(session).await),
+            Self::Open(session) => ScreenOwnerLinkEvent::Frame(receive(session).await),
         }
     }
 }
@@ -234,14 +242,16 @@ async fn receive(session: &mut Session) -> Option<ConsoleFrame> {
 }
 
 /// Retries until the owner has a screen to show.
-async fn open(daemon: Arc<Daemon>, vm: VmId, owner: Owner, mut after: Duration) -> OwnerLinkEvent {
+async fn open(daemon: Arc<Daemon>, vm: VmId, owner: Owner, mut after: Duration) -> ScreenOwnerLinkEvent {
     loop {
         sleep(std::mem::replace(&mut after, RETRY_DELAY)).await;
         let Some(stream) = connect(&daemon, vm, owner).await else { continue };
         let mut session = Framed::new(stream, console::codec());
         match receive(&mut session).await {
-            Some(ConsoleFrame::Event(ConsoleEvent::Attached { .. })) => return OwnerLinkEvent::Opened(session),
-            Some(ConsoleFrame::Event(ConsoleEvent::Over { again: false, why })) => return OwnerLinkEvent::Refused(why),
+            Some(ConsoleFrame::Event(ConsoleEvent::Attached { .. })) => return ScreenOwnerLinkEvent::Opened(session),
+            Some(ConsoleFrame::Event(ConsoleEvent::Over { again: false, why })) => {
+                return ScreenOwnerLinkEvent::Refused(why);
+            }
             Some(_) | None => {}
         }
     }
@@ -254,7 +264,8 @@ async fn connect(daemon: &Arc<Daemon>, vm: VmId, Owner { node, .. }: Owner) -> O
         return Some(Box::new(ours));
     }
     let to = PeerAddress { node, address: daemon.applied().nodes.get(&node)?.address };
-    let header = Bytes::from(record::encode(&ScreenRequest { vm }, SizeLimit::Control).ok()?);
-    let (send, recv) = daemon.endpoint.open(&to, method::SCREEN, header, PRIORITY, OWNER_TIMEOUT).await.ok()?;
+    let header = Bytes::from(cbor_record::encode(&ScreenRequest { vm }, EncodedSizeLimit::Control).ok()?);
+    let (send, recv) =
+        daemon.endpoint.open(&to, rpc_method_numbers::SCREEN, header, PRIORITY, OWNER_TIMEOUT).await.ok()?;
     Some(Box::new(tokio::io::join(recv, send)))
 }

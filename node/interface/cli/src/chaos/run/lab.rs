@@ -6,7 +6,7 @@ use std::{
 };
 
 use pollux_api::CheckState;
-use pollux_chaos::{options::ChaosRunOptions, run::run as play, signals::run_gracefully};
+use pollux_chaos::{lab_run::run as play, options::ChaosRunOptions, signals::run_gracefully};
 
 use super::{
     super::super::{

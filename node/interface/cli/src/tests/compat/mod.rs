@@ -9,18 +9,18 @@
 //! ```
 //!
 //! The current side of the comparison comes from the CLI definition ([`commands`]), the router's table ([`routes`]) and
-//! the serialized types ([`objects`], by their [`shape`]).
+//! the serialized types ([`json_objects`], by their [`json_shape`]).
 
 mod commands;
-mod objects;
+mod json_objects;
+mod json_shape;
 mod routes;
-mod shape;
 
 use std::{collections::BTreeSet, fs, path::PathBuf};
 
 use clap::{Arg, Command};
 
-use self::shape::JsonShape;
+use self::json_shape::JsonShape;
 
 /// If this environment variable is set, the tests add new entries to the record.
 const RECORD: &str = "POLLUX_RECORD_PROMISES";
@@ -116,7 +116,7 @@ fn every_route_is_still_there() {
 
 #[test]
 fn every_field_is_still_there() {
-    assert_compatible("json.txt", &objects::current());
+    assert_compatible("json.txt", &json_objects::current());
 }
 
 #[test]

@@ -9,7 +9,7 @@ use super::ApiContract;
 
 use crate::exit::CliExit;
 
-/// Each route with its request (body or query) and response, named as in [`super::objects`].
+/// Each route with its request (body or query) and response, named as in [`super::json_objects`].
 pub(super) const ROUTES: &[(&str, &str, &str)] = &[
     ("DELETE /v1/pools/{place}", "", "pool"),
     ("DELETE /v1/vms/{name}", "delete-vm", "vm"),

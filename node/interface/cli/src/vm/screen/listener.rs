@@ -29,7 +29,7 @@ use crate::{
 const VIEWERS: [&str; 2] = ["xtigervncviewer", "vncviewer"];
 
 #[derive(Debug, thiserror::Error)]
-enum ViewerError {
+enum VncViewerProcessError {
     #[error("POLLUX_VIEWER: {0}")]
     Spawn(#[source] io::Error),
     #[error("the viewer exited with {0}; use `--port 5900` for another viewer")]
@@ -73,7 +73,7 @@ async fn serve(
     name: &str,
     port: Option<u16>,
     password: Option<VncPassword>,
-) -> Result<(), ViewerError> {
+) -> Result<(), VncViewerProcessError> {
     let private = tempfile::Builder::new().prefix("pollux-").permissions(PermissionsExt::from_mode(0o700)).tempdir()?;
     let path = private.path().join("screen");
     let (endpoint, mut child) = match port {
@@ -112,7 +112,7 @@ async fn serve(
             Some(_) = viewers.join_next() => {}
             status = closed => return match status? {
                 status if status.success() => Ok(()),
-                status => Err(ViewerError::Exited(status)),
+                status => Err(VncViewerProcessError::Exited(status)),
             },
             _ = tokio::signal::ctrl_c() => return Ok(()),
             _ = hung_up.recv() => return Ok(()),
@@ -133,10 +133,10 @@ fn bind(path: &Path) -> io::Result<UnixListener> {
 }
 
 /// Starts a viewer, if there is one and a desktop for it.
-fn start_viewer(path: &Path) -> Result<Option<Child>, ViewerError> {
+fn start_viewer(path: &Path) -> Result<Option<Child>, VncViewerProcessError> {
     let start = |program: OsString| Command::new(program).arg(path).stdin(Stdio::null()).kill_on_drop(true).spawn();
     if let Some(chosen) = env::var_os("POLLUX_VIEWER") {
-        return start(chosen).map(Some).map_err(ViewerError::Spawn);
+        return start(chosen).map(Some).map_err(VncViewerProcessError::Spawn);
     }
     let has_desktop = ["DISPLAY", "WAYLAND_DISPLAY"].into_iter().any(|name| env::var_os(name).is_some());
     Ok(VIEWERS.into_iter().filter(|_| has_desktop).find_map(|program| start(program.into()).ok()))

@@ -1,0 +1,149 @@
+//! Detects an unwritable log and recovers from it.
+//!
+//! openraft stops at the first failed write, after which the store rejects all writes. Guests do not depend on it, so
+//! the node keeps running, reports the failure in each heartbeat ([`liveness`](crate::liveness)), and retries opening
+//! the store. It then rejoins as after a restart, but keeps its incarnation and its guests.
+//!
+//! A hung disk counts as failed until it responds.
+//!
+//! One task per node, from start to shutdown. It also publishes the leadership of the current openraft instance.
+
+use std::time::Duration;
+
+use openraft::ServerState;
+use pollux_state::failure_detector::RaftLogHealth;
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
+
+use crate::{
+    consensus::Consensus,
+    openraft_instance::RaftEngine,
+    openraft_types::Leadership,
+    store::{RaftStoreOpenMode, database::RaftStoreLocation, space_reserve::RaftLogSpaceReserve},
+};
+
+/// Interval between checks of the disk.
+const DISK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// Interval between checks of the free space.
+const SPACE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
+/// A write pending this long counts as failed until it completes. Busy disks respond sooner; a node with a hung disk is
+/// replaced as a voter before users notice.
+const STUCK_AFTER: Duration = Duration::from_secs(5);
+/// Delays between attempts to reopen the store.
+const REOPEN_DELAY_MIN: Duration = Duration::from_millis(500);
+const REOPEN_DELAY_MAX: Duration = Duration::from_secs(5);
+
+/// Monitors the log until the consensus layer stops.
+pub(crate) async fn run(consensus: Consensus) {
+    loop {
+        let engine = consensus.engine();
+        let failure = tokio::select! {
+            () = consensus.stopping() => return,
+            failure = engine.wait_for_failure() => failure,
+            never = publish_leadership(&consensus, &engine) => match never {},
+            never = monitor_disk(&consensus, &engine) => match never {},
+        };
+        if consensus.is_stopping() {
+            return;
+        }
+        tokio::select! {
+            () = consensus.stopping() => return,
+            () = reopen(&consensus, &engine, failure) => {}
+        }
+    }
+}
+
+/// Publishes the leadership according to the running engine.
+async fn publish_leadership(consensus: &Consensus, engine: &RaftEngine) -> std::convert::Infallible {
+    let mut metrics = engine.raft.server_metrics();
+    loop {
+        let leadership = metrics.borrow_and_update().clone();
+        consensus.set_leadership(leadership);
+        if metrics.changed().await.is_err() {
+            // A stopped engine is detected elsewhere.
+            std::future::pending::<()>().await;
+        }
+    }
+}
+
+/// Keeps [`Consensus::log_health`] up to date.
+async fn monitor_disk(consensus: &Consensus, engine: &RaftEngine) -> std::convert::Infallible {
+    let reserve = match &consensus.shared().config.store {
+        RaftStoreLocation::Dir { path, .. } => Some(RaftLogSpaceReserve::new(path)),
+        RaftStoreLocation::Memory(_) => None,
+    };
+    let mut ticks = interval(DISK_CHECK_INTERVAL);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let (mut space, mut checked) = (RaftLogHealth::Well, None::<Instant>);
+    loop {
+        ticks.tick().await;
+        let stuck = engine.writer.stuck_for();
+        if stuck >= STUCK_AFTER {
+            report_hung_disk(consensus, stuck);
+            continue;
+        }
+        if let Some(reserve) = &reserve
+            && checked.is_none_or(|at| at.elapsed() >= SPACE_CHECK_INTERVAL)
+        {
+            space = check_free_space(consensus, reserve).await;
+            checked = Some(Instant::now());
+        }
+        consensus.set_log_health(space.clone());
+    }
+}
+
+fn report_hung_disk(consensus: &Consensus, since: Duration) {
+    consensus
+        .set_log_health(RaftLogHealth::Failed { why: format!("its disk has not responded for {} s", since.as_secs()) });
+}
+
+async fn check_free_space(consensus: &Consensus, reserve: &RaftLogSpaceReserve) -> RaftLogHealth {
+    let (reserve, since) = (reserve.clone(), Instant::now());
+    let mut check = tokio::task::spawn_blocking(move || reserve.refresh());
+    let checked = loop {
+        match timeout(STUCK_AFTER, &mut check).await {
+            Ok(checked) => break checked,
+            Err(_) => report_hung_disk(consensus, since.elapsed()),
+        }
+    };
+    match checked.map_err(std::io::Error::other).flatten() {
+        Ok(space) => {
+            consensus.set_log_free_bytes(space.free_bytes);
+            if space.is_low() { RaftLogHealth::Low { free_bytes: space.free_bytes } } else { RaftLogHealth::Well }
+        }
+        Err(error) => {
+            tracing::warn!(%error, "cannot determine the free space for the log");
+            RaftLogHealth::Well
+        }
+    }
+}
+
+/// Reopens the store until that succeeds, and continues with it.
+async fn reopen(consensus: &Consensus, failed: &RaftEngine, why: String) {
+    tracing::error!(
+        why,
+        "the log cannot be written: this node is out of consensus until it can; its guests keep running"
+    );
+    consensus.set_log_health(RaftLogHealth::Failed { why });
+    let last = consensus.leadership().borrow().clone();
+    consensus.set_leadership(Leadership { state: ServerState::Shutdown, current_leader: None, ..last });
+    failed.abandon().await;
+    let mut delay = REOPEN_DELAY_MIN;
+    loop {
+        sleep(delay).await;
+        match RaftEngine::start(consensus.shared(), RaftStoreOpenMode::AfterFailure).await {
+            Ok(engine) => {
+                tracing::info!("the log can be written again: this node rejoins consensus");
+                consensus.replace_engine(engine);
+                consensus.set_log_health(RaftLogHealth::Well);
+                return;
+            }
+            Err(error) => {
+                let why = error.to_string();
+                if consensus.set_log_health(RaftLogHealth::Failed { why: why.clone() }) {
+                    tracing::warn!(why, "the log still cannot be written");
+                }
+            }
+        }
+        delay = (delay * 2).min(REOPEN_DELAY_MAX);
+    }
+}

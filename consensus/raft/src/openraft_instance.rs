@@ -1,0 +1,134 @@
+//! One openraft instance with its open store.
+//!
+//! A node has one instance at a time. It starts with the node or when the log becomes writable again, and stops with
+//! the node or when the log fails. Its decisions are in the store; the watched values ([`AppliedState`], the leader)
+//! belong to the [`Consensus`](crate::Consensus) and outlive it.
+
+use std::{sync::Arc, time::Duration};
+
+use futures::future::BoxFuture;
+use openraft::storage::RaftLogStorage as _;
+use pollux_state::{AppliedState, id::NodeId};
+use tokio::{sync::watch, time::timeout};
+
+use crate::{
+    consensus::{ConsensusConfig, ConsensusStartError, openraft_config},
+    openraft_types::{Raft, StorageError, Vote},
+    peers::RaftPeers,
+    propose::InFlightProposals,
+    seeded_runtime::with_seed,
+    store::{
+        self, OpenedRaftStore, RaftStoreOpenMode,
+        database::{RaftLogDatabase, StoreId},
+        fault_injection::LogFaultInjector,
+        log::LogStore,
+        writer::RaftStoreWriter,
+    },
+};
+
+/// Timeout for stopping a failed instance, whose tasks may hang on the disk.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// State shared by a node's successive instances.
+pub(crate) struct RaftEngineShared {
+    pub(crate) config: ConsensusConfig,
+    pub(crate) peers: RaftPeers,
+    pub(crate) in_flight: Arc<InFlightProposals>,
+    pub(crate) view: Arc<watch::Sender<AppliedState>>,
+    pub(crate) log_faults: Arc<LogFaultInjector>,
+}
+
+/// A running openraft with its store.
+#[derive(Clone)]
+pub(crate) struct RaftEngine {
+    pub(crate) raft: Raft,
+    pub(crate) log: LogStore,
+    pub(crate) writer: RaftStoreWriter,
+    pub(crate) store: StoreId,
+    disk: Arc<RaftLogDatabase>,
+}
+
+impl RaftEngine {
+    /// Boxed, or an optimised build would compile openraft again in each crate that starts a node.
+    pub(crate) fn start(
+        shared: &RaftEngineShared,
+        mode: RaftStoreOpenMode,
+    ) -> BoxFuture<'_, Result<Self, ConsensusStartError>> {
+        Box::pin(Self::open(shared, mode))
+    }
+
+    async fn open(shared: &RaftEngineShared, mode: RaftStoreOpenMode) -> Result<Self, ConsensusStartError> {
+        let RaftEngineShared { config, peers, in_flight, view, log_faults } = shared;
+        // An injected disk fault lasts until its deadline.
+        log_faults.check()?;
+        let raft_config = Arc::new(openraft_config(config)?);
+        let (rules, in_flight, view) = (config.rules.clone(), Arc::clone(in_flight), Arc::clone(view));
+        let OpenedRaftStore { log, machine, writer, disk } =
+            store::open(&config.store, mode, rules, in_flight, view).await?;
+        disk.set_faults(Arc::clone(log_faults));
+        let started = async {
+            step_down(&mut log.clone(), config.node).await?;
+            let starting = Raft::new(config.node.0, raft_config, peers.clone(), log.clone(), machine);
+            with_seed(config.seed, starting).await
+        };
+        match started.await {
+            Ok(raft) => {
+                let store = disk.id();
+                Ok(Self { raft, log, writer, store, disk })
+            }
+            Err(reason) => {
+                // Release the file for the next attempt.
+                let _ = writer.close().await;
+                disk.abandon();
+                Err(ConsensusStartError::Load(reason.to_string()))
+            }
+        }
+    }
+
+    /// Waits until the instance stops, and returns the reason.
+    pub(crate) async fn wait_for_failure(&self) -> String {
+        let mut metrics = self.raft.metrics();
+        let ended = metrics.wait_for(|now| now.running_state.is_err()).await;
+        let reason = ended.ok().and_then(|now| now.running_state.as_ref().err().map(ToString::to_string));
+        reason.unwrap_or_else(|| "the consensus core has stopped".to_owned())
+    }
+
+    /// Shuts down gracefully, flushing pending data.
+    pub(crate) async fn shutdown(&self) {
+        if let Err(error) = self.raft.shutdown().await {
+            tracing::warn!(%error, "the consensus core did not shut down cleanly");
+        }
+        if let Err(error) = self.writer.close().await {
+            tracing::debug!(%error, "the log was already closed");
+        }
+    }
+
+    /// Stops a failed instance and releases the store as it is.
+    pub(crate) async fn abandon(&self) {
+        let hangs = || tracing::warn!("timed out stopping the failed consensus core");
+        if timeout(SHUTDOWN_TIMEOUT, self.raft.shutdown()).await.is_err() {
+            hangs();
+        }
+        match &self.writer {
+            RaftStoreWriter::Inline { disk, .. } => disk.abandon(),
+            // A reader may hang on the disk at this moment.
+            RaftStoreWriter::Threaded { .. } => {
+                let disk = Arc::clone(&self.disk);
+                if timeout(SHUTDOWN_TIMEOUT, tokio::task::spawn_blocking(move || disk.abandon())).await.is_err() {
+                    hangs();
+                }
+            }
+        }
+    }
+}
+
+/// Gives up leadership held by an earlier instance on this node. openraft would otherwise keep leading in that term,
+/// and a node that lost its log tail would reuse the indexes of entries that a majority has. A new term requires the
+/// votes of that majority.
+async fn step_down(log: &mut LogStore, node: NodeId) -> Result<(), StorageError> {
+    let led = log.read_vote().await?.filter(|vote| vote.is_committed() && vote.leader_id.node_id == node.0);
+    match led {
+        Some(vote) => log.save_vote(&Vote::new(vote.leader_id.term, node.0)).await,
+        None => Ok(()),
+    }
+}

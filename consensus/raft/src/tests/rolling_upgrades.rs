@@ -1,0 +1,30 @@
+//! Rolling upgrades.
+
+use pollux_state::ApplySafetyChecks;
+
+use super::*;
+use crate::ProposeError;
+
+#[tokio::test(start_paused = true)]
+async fn new_command_is_refused_until_all_nodes_support_it() {
+    let mut cluster = InMemoryRaftCluster::with_nodes(3).await;
+    // Node 2 is of a newer version, which has pools.
+    cluster.kill(2).await;
+    let rules = ApplySafetyChecks::with_pools_since(1);
+    let newer = cluster.start_with(2, crate::ConsensusConfig { rules, ..cluster.config(2) }).await;
+    let pool = || Command::AddPool { name: "fast".into(), path: "/srv/fast".into() };
+    newer.linearizable(SOON).await.unwrap();
+
+    let last = cluster.node(1).status().last_log;
+    let refused = newer.propose(proposal(900, NodeId(2), pool()), SOON).await;
+    assert!(matches!(&refused, Err(ProposeError::Refused { why, .. }) if why.contains("upgraded")), "{refused:?}");
+    assert_eq!(cluster.node(1).status().last_log, last);
+
+    for node in 1..=3 {
+        let (after, facts) = (Incarnation(u64::from(node != 1)), HostInfo::default().with_level(1));
+        cluster.propose(node, Command::StartIncarnation { after, address: address(node), facts }).await;
+    }
+    newer.linearizable(SOON).await.unwrap();
+    let added = newer.propose(proposal(901, NodeId(2), pool()), SOON).await.unwrap();
+    assert!(matches!(added.outcome, Outcome::PoolAdded(_)), "{added:?}");
+}

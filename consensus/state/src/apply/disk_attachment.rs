@@ -1,0 +1,168 @@
+//! Attaches and detaches the volumes of stopped VMs. The writer of a VM's volumes changes together with the VM's owner
+//! (safety rules 1 and 4).
+
+use alloc::{format, vec::Vec};
+
+use super::{EventSubject, LogEntryApplier, volume_holds::check_complete, volume_snapshots::check_writable};
+use crate::{
+    command::{Outcome, Refusal},
+    feature_level::QUEUED_ATTACH_CHECK_SINCE,
+    id::{Generation, VmId, VolumeId},
+    limits::DISKS_MAX,
+    operation::{Operation, OperationKind},
+    vm::{DesiredState, Disk, HotpluggableDevice, Vm, VmOwnershipPhase},
+    volume::Volume,
+};
+
+impl LogEntryApplier<'_> {
+    pub(super) fn attach_volume(
+        &mut self,
+        vm_id: VmId,
+        id: VolumeId,
+        expect: Generation,
+        boot: bool,
+    ) -> Result<Outcome, Refusal> {
+        let volume = self.volume_at(id, expect)?;
+        let vm = self.stopped_vm(vm_id)?;
+        self.check_attachable_to(vm_id, volume)?;
+        self.check_serial_free(&vm.spec, volume, &volume.serial())?;
+        if vm.spec.disks.len() >= DISKS_MAX {
+            return Err(Refusal::wrong_phase(vm, format!("it already has the maximum of {DISKS_MAX} volumes")));
+        }
+        let text = format!("VM {} now has volume {}", vm.spec.name, volume.name);
+
+        let spec = &mut self.vm_mut(vm_id)?.spec;
+        spec.disks.insert(if boot { 0 } else { spec.disks.len() }, Disk::data(id));
+        if let Some(ports) = spec.ports.as_mut().filter(|_| boot) {
+            // The guest sees it first.
+            ports.disks.clear();
+        }
+        *spec = spec.clone().assign_ports();
+        let volume = self.volume_mut(id)?;
+        volume.user = Some(vm_id);
+        let generation = volume.bump_generation();
+        self.event(EventSubject { vm: Some(vm_id), volume: Some(id), ..EventSubject::default() }, text);
+        Ok(Outcome::Owned(generation))
+    }
+
+    pub(super) fn detach_volume(&mut self, vm_id: VmId, id: VolumeId, expect: Generation) -> Result<Outcome, Refusal> {
+        let volume = self.volume_at(id, expect)?;
+        let vm = self.stopped_vm(vm_id)?;
+        self.check_detachable(vm, volume)?;
+        if vm.spec.kernel.is_empty() && vm.spec.data_disks().all(|disk| disk.volume == id) {
+            let reason =
+                format!("VM {0} boots from it; attach another volume to {0} first, or delete {0}", vm.spec.name);
+            return Err(Refusal::volume(volume, reason));
+        }
+        let text = format!("VM {} no longer has volume {}", vm.spec.name, volume.name);
+
+        let vm = self.vm_mut(vm_id)?;
+        vm.spec = vm.spec.without_device(&HotpluggableDevice::Disk(id));
+        let volume = self.volume_mut(id)?;
+        volume.user = None;
+        let generation = volume.bump_generation();
+        self.event(EventSubject { vm: Some(vm_id), volume: Some(id), ..EventSubject::default() }, text);
+        Ok(Outcome::Owned(generation))
+    }
+
+    /// Checks that the volume is attached to the VM, is not migrating with it, and holds neither firmware nor TPM
+    /// state.
+    pub(super) fn check_detachable(&self, vm: &Vm, volume: &Volume) -> Result<(), Refusal> {
+        let name = &vm.spec.name;
+        if volume.user != Some(vm.id) {
+            return Err(Refusal::volume(volume, format!("it is not attached to VM {name}")));
+        }
+        self.check_not_migrating_with(vm.id, volume.id)?;
+        if vm.spec.firmware() == Some(volume.id) {
+            let reason =
+                format!("it stores the firmware variables of VM {name}; it is released when {name} is deleted");
+            return Err(Refusal::volume(volume, reason));
+        }
+        if vm.spec.tpm() == Some(volume.id) {
+            let reason = format!("it stores the TPM state of VM {name}; `pollux vm set {name} --tpm no` releases it");
+            return Err(Refusal::volume(volume, reason));
+        }
+        Ok(())
+    }
+
+    /// Refuses while the volume is migrating with its VM.
+    pub(super) fn check_not_migrating_with(&self, vm: VmId, id: VolumeId) -> Result<(), Refusal> {
+        let (vm, volume) = (self.vm(vm)?, self.volume(id)?);
+        match volume.moving.filter(|moving| self.is_vm_migration(moving.op)) {
+            Some(moving) => {
+                let name = &vm.spec.name;
+                let reason =
+                    format!("operation {} is migrating it with VM {name}; cancel that, or wait for it", moving.op);
+                Err(Refusal::volume(volume, reason))
+            }
+            None => Ok(()),
+        }
+    }
+
+    /// The VM, if it is stopped and not about to start.
+    pub(super) fn stopped_vm(&self, id: VmId) -> Result<&Vm, Refusal> {
+        let vm = self.vm(id)?;
+        if vm.desired == DesiredState::Running || !matches!(vm.phase, VmOwnershipPhase::Stopped { .. }) {
+            let reason = format!(
+                "its volumes can only be changed while it is stopped; run `pollux vm stop {}` first",
+                vm.spec.name
+            );
+            return Err(Refusal::wrong_phase(vm, reason));
+        }
+        Ok(vm)
+    }
+
+    /// Checks that `vm` can use the volume, including on the target of a queued migration. That includes only the
+    /// volumes attached when it was accepted.
+    pub(super) fn check_attachable_to(&self, vm: VmId, volume: &Volume) -> Result<(), Refusal> {
+        self.check_attachable(volume)?;
+        if self.state.level < QUEUED_ATTACH_CHECK_SINCE {
+            return Ok(());
+        }
+        let waiting = self.state.queued_migration(vm).and_then(|op| self.state.operations.get(&op));
+        let Some(Operation { id, kind: OperationKind::Migrate { vm_name, from, to, .. }, .. }) = waiting else {
+            return Ok(());
+        };
+        let stays = |replica| self.state.node_of_replica(volume, replica) == Some(*from);
+        if !volume.set.iter().copied().all(stays) {
+            return Ok(());
+        }
+        let (source, target) = (self.node_name(*from), self.node_name(*to));
+        let reason = format!(
+            "VM {vm_name} is queued to migrate to {target}, and the volume would stay behind on {source}; attach it \
+             afterwards, or cancel the migration: `pollux op cancel {id}`"
+        );
+        Err(Refusal::volume(volume, reason))
+    }
+
+    pub(super) fn check_attachable(&self, volume: &Volume) -> Result<(), Refusal> {
+        self.check_unattached(volume)?;
+        self.check_not_held(volume)?;
+        check_writable(volume)?;
+        check_complete(volume)
+    }
+
+    /// Sets the user of all volumes in the specification of `vm`: the new VM, or nobody.
+    pub(super) fn assign_disks(&mut self, vm: VmId, user: Option<VmId>) {
+        for id in self.disks_of(vm) {
+            if let Some(volume) = self.state.volumes.get_mut(&id) {
+                volume.user = user;
+                volume.bump_generation();
+            }
+        }
+    }
+
+    /// Raises the generations of the volumes of `vm` after its owner changed.
+    pub(super) fn bump_disk_generations(&mut self, vm: VmId) {
+        for id in self.disks_of(vm) {
+            if let Some(volume) = self.state.volumes.get_mut(&id) {
+                volume.bump_generation();
+            }
+        }
+    }
+
+    pub(super) fn disks_of(&self, vm: VmId) -> Vec<VolumeId> {
+        let vm = self.state.vms.get(&vm);
+        vm.map(|vm| vm.spec.disks.iter().map(|disk| disk.volume).collect()).unwrap_or_default()
+    }
+}

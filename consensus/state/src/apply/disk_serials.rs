@@ -1,0 +1,51 @@
+//! Disk serial numbers, by which guests identify their disks.
+
+use alloc::format;
+
+use super::{EventSubject, LogEntryApplier, volume_snapshots::check_writable};
+use crate::{
+    command::{Outcome, Refusal},
+    id::VolumeId,
+    vm::VmSpec,
+    volume::Volume,
+};
+
+/// The limit of virtio-blk, in bytes.
+const SERIAL_MAX: usize = 20;
+
+impl LogEntryApplier<'_> {
+    pub(super) fn set_serial(&mut self, id: VolumeId, serial: &str) -> Result<Outcome, Refusal> {
+        let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
+        if !(1..=SERIAL_MAX).contains(&serial.len()) || !serial.bytes().all(is_allowed) {
+            return Err(Refusal::invalid("serial", format!("use 1 to {SERIAL_MAX} letters, digits, `-`, `_` and `.`")));
+        }
+        let volume = self.volume(id)?;
+        check_writable(volume)?;
+        self.check_vm_stopped(volume)?;
+        if let Some(vm) = volume.user {
+            self.check_serial_free(&self.vm(vm)?.spec, volume, serial)?;
+        }
+        let text = format!("volume {} now has the serial number {serial}", volume.name);
+        self.volume_mut(id)?.serial = Some(serial.into());
+        self.event(EventSubject { volume: Some(id), ..EventSubject::default() }, text);
+        Ok(Outcome::Done)
+    }
+
+    /// Checks that no two disks of this VM share a serial number.
+    pub(super) fn check_serials_unique(&self, spec: &VmSpec) -> Result<(), Refusal> {
+        let mut disks = spec.data_disks().filter_map(|disk| self.state.volumes.get(&disk.volume));
+        disks.try_for_each(|volume| self.check_serial_free(spec, volume, &volume.serial()))
+    }
+
+    /// Checks that no disk of this VM has `serial`, apart from `volume`.
+    pub(super) fn check_serial_free(&self, spec: &VmSpec, volume: &Volume, serial: &str) -> Result<(), Refusal> {
+        let mut disks = spec.data_disks().filter_map(|disk| self.state.volumes.get(&disk.volume));
+        let Some(other) = disks.find(|other| other.id != volume.id && other.serial() == serial) else { return Ok(()) };
+        let reason = format!(
+            "it would share the serial number {serial} with volume {} in VM {}; change one of them: `pollux volume \
+             set NAME --serial SERIAL`",
+            other.name, spec.name
+        );
+        Err(Refusal::volume(volume, reason))
+    }
+}

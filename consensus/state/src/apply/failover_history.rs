@@ -1,0 +1,112 @@
+//! Tracks outages, from the entry that fails a VM over until its guest sends traffic on the new node.
+//!
+//! ```text
+//!   TakeOver, Restart ---> outage ---> Survived          the last failover of its kind, unless the old owner handed the VM over
+//!                            '-------> (anything else)   the guest exited, a user stopped it, its new owner was lost: discarded
+//! ```
+
+use alloc::{format, vec::Vec};
+
+use super::{EventSubject, LogEntryApplier};
+use crate::{
+    ClusterState,
+    command::{Outcome, Refusal},
+    failover_history::{CompletedFailover, FailoverKind, OutageBreakdown, PendingFailover},
+    feature_level::{EXPOSURE_SINCE, FAILOVERS_SINCE, STORAGE_EXPOSURE_SINCE},
+    id::VmId,
+    vm::{DesiredState, Protection, StopCause, Vm, VmOwnershipPhase},
+    volume::Volume,
+};
+
+impl ClusterState {
+    /// True if the VM runs without the protection that its user wants.
+    #[must_use]
+    pub fn is_unprotected(&self, vm: &Vm) -> bool {
+        vm.is_at_risk() || self.restart_blocker(vm).is_some()
+    }
+
+    /// A volume of a running VM with restart protection that is on one node only, or in sync only on the VM's own.
+    #[must_use]
+    pub fn restart_blocker(&self, vm: &Vm) -> Option<&Volume> {
+        let host =
+            vm.phase.owner().filter(|_| vm.protection == Protection::Restart && vm.desired == DesiredState::Running)?;
+        vm.spec.disks.iter().filter_map(|disk| self.volumes.get(&disk.volume)).find(|volume| {
+            let node = |replica: &_| self.node_of_replica(volume, *replica);
+            volume.replicas.keys().all(|replica| node(replica) == node(&volume.authority))
+                || volume.set.iter().all(|replica| node(replica) == Some(host.node))
+        })
+    }
+
+    /// True while the failover can still complete.
+    fn is_outage_open(&self, id: VmId, outage: &PendingFailover) -> bool {
+        let Some(vm) = self.vms.get(&id).filter(|vm| vm.desired == DesiredState::Running) else { return false };
+        let ongoing = match &vm.phase {
+            // It has not started yet, or the first start failed.
+            VmOwnershipPhase::Stopped { cause: StopCause::HostLost(_) | StopCause::StartFailed(_) } => {
+                outage.kind == FailoverKind::Restart && vm.home == outage.to.node
+            }
+            VmOwnershipPhase::Stopped { .. } => false,
+            VmOwnershipPhase::Running { .. } | VmOwnershipPhase::Moving { .. } | VmOwnershipPhase::Arriving { .. } => {
+                vm.phase.owner() == Some(outage.to)
+            }
+        };
+        ongoing && self.is_current(outage.to)
+    }
+}
+
+impl LogEntryApplier<'_> {
+    /// Records that another node now owns the VM, or will start it.
+    pub(super) fn begin_outage(&mut self, id: VmId, outage: PendingFailover) {
+        if self.state.level >= FAILOVERS_SINCE {
+            self.state.failovers.outages.insert(id, outage);
+        }
+    }
+
+    /// The new owner has seen output from its guest.
+    pub(super) fn end_outage(&mut self, id: VmId, parts: OutageBreakdown) -> Result<Outcome, Refusal> {
+        let (by, at) = (self.proposal.by, self.proposal.at);
+        let vm = self.vm(id)?;
+        let owns = vm.phase.owner().is_some_and(|owner| owner.node == by);
+        let Some(outage) = self.state.failovers.outages.get(&id).copied().filter(|_| owns) else {
+            return Err(Refusal::wrong_phase(vm, "it has no pending failover to that node"));
+        };
+        let name = vm.spec.name.clone();
+        self.state.failovers.outages.remove(&id);
+        self.event(
+            EventSubject { node: Some(by), vm: Some(id), ..EventSubject::default() },
+            format!("VM {name} was unavailable for {} ms: {parts}", parts.total_ms()),
+        );
+        // A graceful handover proves nothing about a real failure.
+        if parts.noticed_ms.is_some() {
+            let failover = Some(CompletedFailover { vm: name, from: outage.from, to: by, at, parts });
+            match outage.kind {
+                FailoverKind::Lockstep => self.state.failovers.lockstep = failover,
+                FailoverKind::Restart => self.state.failovers.restart = failover,
+            }
+        }
+        Ok(Outcome::Done)
+    }
+
+    /// Updates the time that each VM has spent unprotected.
+    pub(super) fn update_exposure(&mut self) {
+        if self.state.level >= EXPOSURE_SINCE {
+            let state = &*self.state;
+            let judge = |vm: &Vm| {
+                if state.level >= STORAGE_EXPOSURE_SINCE { state.is_unprotected(vm) } else { vm.is_at_risk() }
+            };
+            let at_risk: Vec<bool> = state.vms.values().map(judge).collect();
+            for (vm, at_risk) in self.state.vms.values_mut().zip(at_risk) {
+                vm.exposure.update(at_risk, self.proposal.at);
+            }
+        }
+    }
+
+    /// Discards outages whose failover can no longer complete.
+    pub(super) fn prune_outages(&mut self) {
+        let outages = &self.state.failovers.outages;
+        let over = outages.iter().filter(|(id, outage)| !self.state.is_outage_open(**id, outage)).map(|(id, _)| *id);
+        for id in over.collect::<Vec<_>>() {
+            self.state.failovers.outages.remove(&id);
+        }
+    }
+}

@@ -1,0 +1,407 @@
+//! Lockstep pairs: the owner of a VM, and the secondary that holds a copy of it as of its last output (safety rules 8
+//! and 10).
+//!
+//! ```text
+//!             BeginPair                   Paired, generation + 1
+//!   alone ---------------> copying ------------------------------> protected --- TakeOver, generation + 1 ---> alone, elsewhere
+//!     ^                       |                                        |
+//!     '------ EndPair --------'<----------- EndPair, generation + 1 ---'
+//! ```
+//! An established pair changes nodes through [successors](super::pair_member_replacement). If that is impossible, the owner ends the
+//! pair before the VM migrates, and a new one forms on the target. The secondary may take over only while the VM is
+//! protected. An owner must commit `EndPair` before it continues alone; if that races with `TakeOver`, the first to
+//! commit wins. A secondary that has lost its copy also proposes `EndPair` if the owner does not: otherwise the VM
+//! would never restart if the owner's host is dead. The secondary has an in-sync replica of each of the VM's volumes:
+//! an entry that removes one from the set also ends the pair (rule 12).
+//!
+//! A takeover is complete when the new owner has committed to a lease. Until then the previous owner keeps its paused
+//! guest, and no pair or migration starts:
+//!
+//! ```text
+//!   TakeOver, + 1 ---> taken ---> Leased                                              the guest runs at the secondary
+//!                        '------> GiveBack ---> Continue by the previous owner, + 1   it never ran there
+//! ```
+
+use alloc::{format, string::String, vec::Vec};
+
+use super::{EventSubject, LogEntryApplier};
+use crate::{
+    ClusterState,
+    command::{Outcome, Refusal},
+    failover_history::{FailoverKind, HaRestartTiming, PendingFailover},
+    feature_level::{FAILED_TAKEOVERS_SINCE, SUCCESSORS_SINCE},
+    id::{Generation, Incarnation, NodeId, OpId, Owner, ReplicaId, VmId},
+    limits::{LATENCY_MS, THROTTLE_PERCENT},
+    operation::OperationKind,
+    text_sanitizing::sanitize,
+    vm::{
+        DesiredState, LockstepPair, LockstepPolicy, PairReplacementNode, PairRole, PendingTakeover, Protection, Vm,
+        VmOwnershipPhase, VmSpec,
+    },
+    volume::Volume,
+};
+
+impl ClusterState {
+    /// Checks that this cluster can give such a VM this protection.
+    ///
+    /// # Errors
+    /// What the cluster or the VM lacks.
+    pub fn check_protection(&self, spec: &VmSpec, protection: Protection) -> Result<(), Refusal> {
+        match protection {
+            Protection::None => Ok(()),
+            Protection::Lockstep => self.check_lockstep(spec),
+            Protection::Restart => self.check_restartable(spec),
+        }
+    }
+
+    /// Checks that a secondary could hold the complete state of such a VM.
+    ///
+    /// # Errors
+    /// The reason why none could.
+    pub fn check_lockstep(&self, spec: &VmSpec) -> Result<(), Refusal> {
+        if spec.tpm().is_some() {
+            let why = "lockstep cannot protect a VM with a TPM, whose state is outside of QEMU; use restart protection";
+            return Err(Refusal::invalid("protection", why));
+        }
+        self.check_failover_possible("lockstep")?;
+        let with_all = |node: &&NodeId| self.has_replicas_on(spec, **node);
+        if !spec.disks.is_empty() && self.nodes.keys().filter(with_all).count() < 2 {
+            let of = |volume: &Volume| {
+                let locations = volume.replicas.values().map(|replica| self.pool_location(replica.pool));
+                format!("{} in {}", volume.name, locations.collect::<Vec<_>>().join(" and "))
+            };
+            let volumes = spec.disks.iter().filter_map(|disk| self.volumes.get(&disk.volume));
+            let why = format!(
+                "lockstep needs two nodes that have a replica of each volume of the VM, but found {}; `pollux volume \
+                 replica add VOLUME NODE:POOL` adds one",
+                volumes.map(of).collect::<Vec<_>>().join(", ")
+            );
+            return Err(Refusal::invalid("protection", why));
+        }
+        Ok(())
+    }
+
+    /// The first volume of such a VM without an in-sync replica on that node; the node then cannot be its secondary.
+    #[must_use]
+    pub fn unsynced_volume_on(&self, spec: &VmSpec, node: NodeId) -> Option<&Volume> {
+        self.volume_missing_on(spec, node, |volume, replica| volume.set.contains(&replica))
+    }
+
+    /// True if that node has a replica of each volume of such a VM, in sync or not.
+    #[must_use]
+    pub fn has_replicas_on(&self, spec: &VmSpec, node: NodeId) -> bool {
+        self.volume_missing_on(spec, node, |_, _| true).is_none()
+    }
+
+    fn volume_missing_on(
+        &self,
+        spec: &VmSpec,
+        node: NodeId,
+        qualifies: impl Fn(&Volume, ReplicaId) -> bool,
+    ) -> Option<&Volume> {
+        let there = |volume: &Volume, id| self.node_of_replica(volume, id) == Some(node) && qualifies(volume, id);
+        let volumes = spec.disks.iter().filter_map(|disk| self.volumes.get(&disk.volume));
+        volumes.into_iter().find(|volume| !volume.replicas.keys().any(|id| there(volume, *id)))
+    }
+}
+
+impl LogEntryApplier<'_> {
+    /// Records the requested protection. The leader sets it up, and the owner tears it down.
+    pub(super) fn protect(
+        &mut self,
+        id: VmId,
+        protection: Protection,
+        terms: LockstepPolicy,
+    ) -> Result<Outcome, Refusal> {
+        let vm = self.vm(id)?;
+        self.state.check_protection(&vm.spec, protection)?;
+        if let Some(requested) = terms.max_latency_ms.filter(|ms| !LATENCY_MS.contains(ms)) {
+            let (min, max) = (LATENCY_MS.start(), LATENCY_MS.end());
+            let why = format!("the output latency limit of a lockstep VM must be {min} to {max} ms, not {requested}");
+            return Err(Refusal::invalid("max_latency_ms", why));
+        }
+        if let Some(requested) = terms.max_held_back_percent.filter(|part| !THROTTLE_PERCENT.contains(part)) {
+            let (min, max) = (THROTTLE_PERCENT.start(), THROTTLE_PERCENT.end());
+            let why = format!(
+                "the throttling limit of a lockstep VM must be {min} to {max} % of its time, not {requested} %"
+            );
+            return Err(Refusal::invalid("max_held_back_percent", why));
+        }
+        if let Some(node) = terms.second_node {
+            let there = self.host(node)?;
+            if vm.phase.owner().is_some_and(|owner| owner.node == node) {
+                let why = format!("VM {} runs on {}; choose another node", vm.spec.name, there.name);
+                return Err(Refusal::invalid("second_node", why));
+            }
+            if let Some(Volume { name, .. }) = self.state.unsynced_volume_on(&vm.spec, node) {
+                let there = &there.name;
+                return Err(Refusal::invalid(
+                    "second_node",
+                    format!(
+                        "{there} has no in-sync replica of volume {name}; `pollux volume replica add {name} {there}:POOL` adds one"
+                    ),
+                ));
+            }
+        }
+        self.store_protection(id, protection, terms)
+    }
+
+    /// Sets a protection that has been validated.
+    pub(super) fn store_protection(
+        &mut self,
+        id: VmId,
+        protection: Protection,
+        terms: LockstepPolicy,
+    ) -> Result<Outcome, Refusal> {
+        let vm = self.vm(id)?;
+        let (name, home, changes) = (vm.spec.name.clone(), vm.home, vm.protection != protection);
+        let (at, gets_successor) =
+            (self.proposal.at, vm.has_synced_secondary() && self.state.level >= SUCCESSORS_SINCE);
+        let vm = self.vm_mut(id)?;
+        (vm.protection, vm.terms, vm.protection_asked) = (protection, terms, at);
+        vm.leased &= protection != Protection::None;
+        let elsewhere = |pair: &&LockstepPair| terms.second_node.is_some_and(|node| node != pair.secondary.node);
+        vm.unwanted_pair = vm.pair.as_ref().filter(elsewhere).filter(|_| !gets_successor).map(|pair| pair.op);
+        if changes {
+            let text = match protection {
+                Protection::None => format!("VM {name} will run without protection"),
+                Protection::Lockstep => format!("VM {name} will be protected by lockstep"),
+                Protection::Restart => format!("VM {name} will be restarted elsewhere if its host fails"),
+            };
+            self.event(EventSubject { node: Some(home), vm: Some(id), ..EventSubject::default() }, text);
+        }
+        Ok(Outcome::Done)
+    }
+
+    /// `to` begins to copy the VM. The owner still has the right to run it alone.
+    pub(super) fn begin_pair(&mut self, id: VmId, expect: Generation, to: NodeId) -> Result<Outcome, Refusal> {
+        let (op, at) = (self.proposal.id, self.proposal.at);
+        let vm = self.vm_at(id, expect)?;
+        let VmOwnershipPhase::Running { owner } = vm.phase else {
+            return Err(Refusal::wrong_phase(vm, "only a running VM that is not migrating can be protected"));
+        };
+        if vm.protection != Protection::Lockstep || vm.effective_desired() != DesiredState::Running {
+            return Err(Refusal::wrong_phase(vm, "it is not configured for lockstep, or is being stopped"));
+        }
+        let replaced = vm.owner_and_secondary().1.filter(|it| it.node != to && self.state.level >= SUCCESSORS_SINCE);
+        if vm.pair.is_some() && replaced.is_none() {
+            return Err(Refusal::wrong_phase(vm, "it has a secondary already"));
+        }
+        if vm.successor.is_some() {
+            return Err(Refusal::wrong_phase(vm, "it is migrating, or its secondary is being replaced"));
+        }
+        if vm.taken.is_some() {
+            let why = "its secondary has taken over but not yet confirmed that it runs; it will be protected again after \
+                 that";
+            return Err(Refusal::wrong_phase(vm, why));
+        }
+        if self.state.awaits_unpairing(id) {
+            return Err(Refusal::wrong_phase(vm, "it is about to migrate; it will be protected afterwards"));
+        }
+        self.state.check_lockstep(&vm.spec)?;
+        self.check_incarnation(vm, owner)?;
+        let secondary = self.host(to)?;
+        if to == owner.node {
+            return Err(Refusal::invalid("to", format!("{} runs it; choose another node", secondary.name)));
+        }
+        if secondary.incarnation == Incarnation::default() {
+            return Err(Refusal::invalid("to", format!("the daemon of {} never started; start it", secondary.name)));
+        }
+        if let Some(volume) = self.state.unsynced_volume_on(&vm.spec, to) {
+            let why = format!("{} has no in-sync replica of volume {}", secondary.name, volume.name);
+            return Err(Refusal::invalid("to", why));
+        }
+        let secondary = Owner { node: to, incarnation: secondary.incarnation };
+        if let Some(from) = replaced {
+            return self.begin_succession(id, PairReplacementNode { op, of: PairRole::Secondary, from, to: secondary });
+        }
+        let name = vm.spec.name.clone();
+        let generation = self.set_pair(id, Some(LockstepPair { op, secondary, protects: false, since: at }))?;
+        let text = format!("{} started copying VM {name} for lockstep", self.node_name(to));
+        self.event(EventSubject { node: Some(to), vm: Some(id), op: Some(op), ..EventSubject::default() }, text);
+        Ok(Outcome::Owned(generation))
+    }
+
+    /// The secondary has a complete epoch, and all output since then is held.
+    pub(super) fn activate_pair(&mut self, id: VmId, op: OpId, expect: Generation) -> Result<Outcome, Refusal> {
+        let (by, at) = (self.proposal.by, self.proposal.at);
+        let vm = self.vm_at(id, expect)?;
+        let pair = find_pair(vm, op)?.clone();
+        if pair.protects {
+            return Err(Refusal::wrong_phase(vm, "it is protected already"));
+        }
+        self.check_owner(vm, by)?;
+        if !self.state.is_current(pair.secondary) {
+            return Err(Refusal::wrong_phase(vm, "the daemon of its secondary was restarted, and the copy is gone"));
+        }
+        let name = vm.spec.name.clone();
+        let secondary = pair.secondary.node;
+        let generation = self.set_pair(id, Some(LockstepPair { protects: true, since: at, ..pair }))?;
+        // From here on the secondary's acknowledgements replace the lease.
+        self.vm_mut(id)?.leased = false;
+        let text = format!("VM {name} is protected by lockstep: {} can take it over", self.node_name(secondary));
+        self.event(EventSubject { node: Some(secondary), vm: Some(id), op: Some(op), ..EventSubject::default() }, text);
+        Ok(Outcome::Owned(generation))
+    }
+
+    /// The secondary takes over: the owner is unresponsive, or hands the VM over.
+    pub(super) fn take_over(
+        &mut self,
+        id: VmId,
+        op: OpId,
+        expect: Generation,
+        incarnation: Incarnation,
+        reason: &str,
+    ) -> Result<Outcome, Refusal> {
+        let by = self.proposal.by;
+        let vm = self.vm_at(id, expect)?;
+        let pair = find_pair(vm, op)?.clone();
+        if !pair.protects {
+            return Err(Refusal::wrong_phase(vm, "its secondary has no complete copy yet"));
+        }
+        let claimed = Owner { node: by, incarnation };
+        if by != pair.secondary.node {
+            return Err(Refusal::not_owner(
+                vm,
+                by,
+                format!("its secondary is {}", self.node_name(pair.secondary.node)),
+            ));
+        }
+        if claimed != pair.secondary {
+            return Err(Refusal::stale(vm, claimed, pair.secondary.incarnation));
+        }
+        self.check_incarnation(vm, claimed)?;
+        let name = vm.spec.name.clone();
+        let before = vm.phase.owner().unwrap_or(claimed);
+        let vm = self.vm_mut(id)?;
+        vm.home = by;
+        vm.failed_starts = 0;
+        let generation = self.enter_phase(id, VmOwnershipPhase::Running { owner: claimed })?;
+        if self.state.level >= FAILED_TAKEOVERS_SINCE {
+            let vm = self.vm_mut(id)?;
+            vm.taken = Some(PendingTakeover { op, from: before, in_vain: false });
+            // The new owner is bound by a lease from this entry on, since it may fail before it can propose `Leased`.
+            vm.leased = vm.needs_lease();
+        }
+        let (kind, silence) = (FailoverKind::Lockstep, HaRestartTiming::default());
+        self.begin_outage(id, PendingFailover { kind, from: before.node, to: claimed, silence });
+        let text = format!(
+            "{} takes VM {name} over from {}: {}",
+            self.node_name(by),
+            self.node_name(before.node),
+            sanitize(reason)
+        );
+        self.event(EventSubject { node: Some(by), vm: Some(id), op: Some(op), ..EventSubject::default() }, text);
+        Ok(Outcome::Owned(generation))
+    }
+
+    /// The secondary took over, but the guest never ran there. Any of its incarnations may report this. It remains the
+    /// owner: if the previous owner no longer has a copy, the guest boots on the secondary.
+    pub(super) fn fail_takeover(&mut self, id: VmId, taken: PendingTakeover, reason: &str) -> Result<Outcome, Refusal> {
+        let by = self.proposal.by;
+        let vm = self.vm(id)?;
+        if vm.phase.owner().is_none_or(|owner| owner.node != by) {
+            return Err(Refusal::not_owner(vm, by, "another node has taken it over"));
+        }
+        let vm = self.vm_mut(id)?;
+        vm.taken = Some(PendingTakeover { in_vain: true, ..taken });
+        let (name, generation) = (vm.spec.name.clone(), vm.generation);
+        let (here, there) = (self.node_name(by), self.node_name(taken.from.node));
+        let text = format!("{here} failed to take over VM {name}, and {there} may resume it: {}", sanitize(reason));
+        self.event(EventSubject { node: Some(by), vm: Some(id), op: Some(taken.op), ..EventSubject::default() }, text);
+        Ok(Outcome::Owned(generation))
+    }
+
+    /// The owner continues alone, either side aborts the initial copy, or the secondary has lost its copy.
+    pub(super) fn end_pair(
+        &mut self,
+        id: VmId,
+        op: OpId,
+        expect: Generation,
+        reason: &str,
+    ) -> Result<Outcome, Refusal> {
+        let by = self.proposal.by;
+        let vm = self.vm_at(id, expect)?;
+        let pair = find_pair(vm, op)?.clone();
+        let resigns = pair.protects && by == pair.secondary.node && self.state.level >= FAILED_TAKEOVERS_SINCE;
+        // Even if the owner's daemon was restarted: it may have died again before reporting the guest's state.
+        if !resigns && (pair.protects || by != pair.secondary.node) {
+            self.check_owner(vm, by)?;
+        }
+        // A successor that has become the owner may die long before it has resumed the guest and reported that.
+        let (name, is_arriving) = (vm.spec.name.clone(), vm.successor != vm.pending_successor());
+        let generation = self.set_pair(id, None)?;
+        if resigns || is_arriving {
+            // The owner releases no output without the secondary's acknowledgement, and after this entry none without
+            // the log's confirmation. So it is bound by a lease, whether or not it has seen this entry.
+            let vm = self.vm_mut(id)?;
+            vm.leased = vm.needs_lease();
+        }
+        let what = match (resigns, pair.protects) {
+            (true, _) => "no longer has a secondary",
+            (false, true) => "continues without protection",
+            (false, false) => "could not be protected",
+        };
+        let text = format!("VM {name} {what}: {}", sanitize(reason));
+        self.event(EventSubject { node: Some(by), vm: Some(id), op: Some(op), ..EventSubject::default() }, text);
+        Ok(Outcome::Owned(generation))
+    }
+
+    /// Ends the pairs whose secondary no longer has every volume in sync: it could not run the VM.
+    pub(super) fn end_pairs_without_disks(&mut self) {
+        let lacking = |vm: &Vm| {
+            let pair = vm.pair.as_ref().filter(|_| !vm.spec.disks.is_empty())?;
+            let volume = self.state.unsynced_volume_on(&vm.spec, pair.secondary.node)?;
+            Some((vm.id, pair.clone(), vm.spec.name.clone(), volume.name.clone()))
+        };
+        let lacking: Vec<_> = self.state.vms.values().filter_map(lacking).collect();
+        for (id, pair, name, volume) in lacking {
+            let what = if pair.protects { "continues without protection" } else { "could not be protected" };
+            let node = pair.secondary.node;
+            let text = format!("VM {name} {what}: volume {volume} is no longer in sync on {}", self.node_name(node));
+            // The VM was found a moment ago.
+            let _ = self.drop_pair(id, &pair, text);
+        }
+    }
+
+    /// Ends a VM's `pair` without a request from either node, and records the reason as an event.
+    pub(super) fn drop_pair(&mut self, id: VmId, pair: &LockstepPair, text: String) -> Result<(), Refusal> {
+        self.set_pair(id, None)?;
+        self.event(
+            EventSubject {
+                node: Some(pair.secondary.node),
+                vm: Some(id),
+                op: Some(pair.op),
+                ..EventSubject::default()
+            },
+            text,
+        );
+        Ok(())
+    }
+
+    /// Sets, changes or removes a VM's pair. A queued migration stays valid, since it is still the same guest.
+    pub(super) fn set_pair(&mut self, id: VmId, pair: Option<LockstepPair>) -> Result<Generation, Refusal> {
+        let vm = self.vm_mut(id)?;
+        let before = vm.generation;
+        let now = vm.set_pair(pair);
+        for operation in self.state.operations.values_mut().filter(|operation| operation.is_queued()) {
+            if let OperationKind::Migrate { vm, generation, .. } = &mut operation.kind
+                && (*vm, *generation) == (id, before)
+            {
+                *generation = now;
+            }
+        }
+        Ok(now)
+    }
+
+    pub(super) fn check_owner(&self, vm: &Vm, by: NodeId) -> Result<(), Refusal> {
+        let owner = vm.phase.owner().filter(|owner| owner.node == by);
+        let owner = owner.ok_or_else(|| Refusal::not_owner(vm, by, "another node runs it"))?;
+        self.check_incarnation(vm, owner)
+    }
+}
+
+/// The pair that `op` began.
+fn find_pair(vm: &Vm, op: OpId) -> Result<&LockstepPair, Refusal> {
+    vm.pair.as_ref().filter(|pair| pair.op == op).ok_or_else(|| Refusal::wrong_phase(vm, "that pair has ended"))
+}

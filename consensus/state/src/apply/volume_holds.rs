@@ -1,0 +1,133 @@
+//! Holds: work on a volume that no running VM uses. The working node is the volume's writer meanwhile, and is fenced
+//! like an owner.
+
+use alloc::format;
+
+use super::{
+    EventSubject, LogEntryApplier,
+    volume_snapshots::{check_finished, check_writable},
+};
+use crate::{
+    command::{Outcome, Refusal},
+    id::{Generation, Incarnation, Owner, VolumeId},
+    vm::{DesiredState, VmOwnershipPhase},
+    volume::{Volume, VolumeHold, VolumeHoldPurpose},
+};
+
+/// Refuses a volume whose import was interrupted.
+pub(super) fn check_complete(volume: &Volume) -> Result<(), Refusal> {
+    if volume.incomplete {
+        let reason = "an import into it was never finished, so its content is incomplete; import the image again, or delete the volume";
+        return Err(Refusal::volume(volume, reason));
+    }
+    Ok(())
+}
+
+impl LogEntryApplier<'_> {
+    pub(super) fn hold_volume(
+        &mut self,
+        id: VolumeId,
+        expect: Generation,
+        incarnation: Incarnation,
+        purpose: VolumeHoldPurpose,
+    ) -> Result<Outcome, Refusal> {
+        let owner = Owner { node: self.proposal.by, incarnation };
+        let since = self.proposal.at;
+        let volume = self.volume_at(id, expect)?;
+        if incarnation == Incarnation::default() || !self.state.is_current(owner) {
+            return Err(Refusal::not_the_writer(
+                volume,
+                owner.node,
+                format!("{owner} is not the current incarnation of that daemon"),
+            ));
+        }
+        self.host(owner.node)?;
+        self.check_vm_stopped(volume)?;
+        match purpose {
+            // A VM could otherwise be started with half an import.
+            VolumeHoldPurpose::Import => {
+                check_writable(volume)?;
+                self.check_unattached(volume)?;
+            }
+            VolumeHoldPurpose::Export | VolumeHoldPurpose::Snapshot => {
+                check_complete(volume)?;
+                check_finished(volume)?;
+            }
+            VolumeHoldPurpose::Copy | VolumeHoldPurpose::Verify => {}
+        }
+        if let Some((_, replica)) = volume.pending_replicas().next() {
+            let location = self.state.pool_location(replica.pool);
+            return Err(Refusal::volume(
+                volume,
+                format!("its replica in {location} does not exist yet; try again in a moment"),
+            ));
+        }
+        if let Some(hold) =
+            self.active_hold(volume).filter(|hold| purpose.is_preemptible() || !hold.purpose.is_preemptible())
+        {
+            return Err(self.hold_refusal(volume, hold));
+        }
+
+        let volume = self.volume_mut(id)?;
+        let generation = volume.bump_generation();
+        volume.holder = Some(VolumeHold { owner, purpose, since });
+        volume.incomplete |= purpose == VolumeHoldPurpose::Import;
+        let name = volume.name.clone();
+        if !purpose.is_preemptible() {
+            let text = format!("{} holds volume {name}: it is {}", self.node_name(owner.node), purpose.activity());
+            self.event(EventSubject { node: Some(owner.node), volume: Some(id), ..EventSubject::default() }, text);
+        }
+        Ok(Outcome::Owned(generation))
+    }
+
+    /// Any incarnation of the holder's node may release it: the work of an earlier one ended with that.
+    pub(super) fn release_hold(&mut self, id: VolumeId, expect: Generation, done: bool) -> Result<Outcome, Refusal> {
+        let by = self.proposal.by;
+        let volume = self.volume_at(id, expect)?;
+        let Some(hold) = volume.holder.filter(|hold| hold.owner.node == by) else {
+            return Err(Refusal::not_the_writer(volume, by, "it does not hold it"));
+        };
+        let volume = self.volume_mut(id)?;
+        let generation = volume.bump_generation();
+        if done && hold.purpose == VolumeHoldPurpose::Import {
+            volume.incomplete = false;
+        }
+        let name = volume.name.clone();
+        if !hold.purpose.is_preemptible() {
+            let how = if done { "has finished with" } else { "aborted its work on" };
+            let text = format!("{} {how} volume {name}: it was {}", self.node_name(by), hold.purpose.activity());
+            self.event(EventSubject { node: Some(by), volume: Some(id), ..EventSubject::default() }, text);
+        }
+        Ok(Outcome::Owned(generation))
+    }
+
+    /// Checks that the VM that uses the volume, if any, is stopped and is to stay so.
+    pub(super) fn check_vm_stopped(&self, volume: &Volume) -> Result<(), Refusal> {
+        let Some(vm) = volume.user.and_then(|vm| self.state.vms.get(&vm)) else { return Ok(()) };
+        if vm.desired == DesiredState::Running || !matches!(vm.phase, VmOwnershipPhase::Stopped { .. }) {
+            let name = &vm.spec.name;
+            let reason = format!("VM {name} is using it, or is about to start; run `pollux vm stop {name}` first");
+            return Err(Refusal::volume(volume, reason));
+        }
+        Ok(())
+    }
+
+    /// The hold, if its incarnation is still current.
+    pub(super) fn active_hold(&self, volume: &Volume) -> Option<VolumeHold> {
+        volume.holder.filter(|hold| self.state.is_current(hold.owner))
+    }
+
+    /// The current hold, if it must not be interrupted.
+    pub(super) fn blocking_hold(&self, volume: &Volume) -> Option<VolumeHold> {
+        self.active_hold(volume).filter(|hold| !hold.purpose.is_preemptible())
+    }
+
+    pub(super) fn check_not_held(&self, volume: &Volume) -> Result<(), Refusal> {
+        self.blocking_hold(volume).map_or(Ok(()), |hold| Err(self.hold_refusal(volume, hold)))
+    }
+
+    pub(super) fn hold_refusal(&self, volume: &Volume, hold: VolumeHold) -> Refusal {
+        let (node, activity) = (self.node_name(hold.owner.node), hold.purpose.activity());
+        Refusal::volume(volume, format!("{node} is {activity}; wait for that to finish"))
+    }
+}

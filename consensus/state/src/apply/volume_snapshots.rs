@@ -1,0 +1,240 @@
+//! Snapshots: a volume's content at one point in time, kept as a read-only volume (docs/adr/0028).
+//!
+//! ```text
+//!   writer pauses --> Snapshot --> nodes create the copies --> KeepSnapshot --> writer resumes
+//! ```
+//! A copy created after that may contain later writes. So the node that took the snapshot lists the copies that it saw
+//! created in time, and only those are kept.
+
+use alloc::{
+    collections::{BTreeMap, BTreeSet},
+    format,
+    string::{String, ToString},
+    vec::Vec,
+};
+
+use super::{EventSubject, LogEntryApplier};
+use crate::{
+    UnixMs,
+    command::{Outcome, Refusal, VolumeRollback},
+    id::{Generation, PoolId, ReplicaId, VolumeId},
+    limits::{REPLICAS_MAX, VOLUMES_MAX},
+    validation::check_name,
+    volume::{Replica, Snapshot, Volume},
+};
+
+/// Refuses a read-only volume.
+pub(super) fn check_writable(volume: &Volume) -> Result<(), Refusal> {
+    match &volume.snapshot {
+        Some(snapshot) => {
+            let name = &volume.name;
+            let reason =
+                format!("{name} is a snapshot ({}) and read-only; clone it, and use the clone", snapshot.label);
+            Err(Refusal::volume(volume, reason))
+        }
+        None => Ok(()),
+    }
+}
+
+/// Refuses a snapshot that was begun and never finished.
+pub(super) fn check_finished(volume: &Volume) -> Result<(), Refusal> {
+    if is_unfinished(volume) {
+        let reason = format!(
+            "it is a snapshot that was never finished; delete it with `{}`, and take another",
+            delete_command(volume)
+        );
+        return Err(Refusal::volume(volume, reason));
+    }
+    Ok(())
+}
+
+fn is_unfinished(volume: &Volume) -> bool {
+    volume.snapshot.as_ref().is_some_and(|snapshot| !snapshot.whole)
+}
+
+/// The command that deletes a snapshot, whose name is that of its volume and its label.
+pub(super) fn delete_command(snapshot: &Volume) -> String {
+    let (of, label) = snapshot.name.split_once('@').unwrap_or((&snapshot.name, "NAME"));
+    format!("pollux snapshot delete --volume {of} {label}")
+}
+
+impl LogEntryApplier<'_> {
+    /// `sources`: the replicas that are up to date now, which only the writer knows.
+    pub(super) fn snapshot(
+        &mut self,
+        id: VolumeId,
+        expect: Generation,
+        label: &str,
+        moment: UnixMs,
+        sources: &BTreeSet<ReplicaId>,
+    ) -> Result<Outcome, Refusal> {
+        check_name("snapshot", label)?;
+        let volume = self.volume_at(id, expect)?;
+        check_writable(volume)?;
+        self.check_writer(volume)?;
+        let name = format!("{}@{label}", volume.name);
+        if self.state.volumes.values().any(|volume| volume.name == name) {
+            return Err(Refusal::NameTaken(name));
+        }
+        let of: Option<Vec<_>> = sources
+            .iter()
+            .map(|source| {
+                volume.replicas.get(source).filter(|_| volume.set.contains(source)).map(|it| (*source, it.pool))
+            })
+            .collect();
+        let Some(of) = of.filter(|of| !of.is_empty()) else {
+            return Err(Refusal::volume(volume, "its replicas have changed since; take the snapshot again"));
+        };
+        let snapshot = Snapshot { of: id, label: label.to_string(), whole: false, generation: expect, moment };
+        let (size, full_name) = (volume.size, name.clone());
+        let created = self.create_copy(&of, &name, size, Some(snapshot))?;
+        self.event(
+            EventSubject { volume: Some(created), ..EventSubject::default() },
+            format!("snapshot {full_name} is being taken"),
+        );
+        Ok(Outcome::VolumeCreated(created))
+    }
+
+    /// Keeps only the copies that were created while writes were paused.
+    pub(super) fn finish_snapshot(&mut self, id: VolumeId, created: &BTreeSet<ReplicaId>) -> Result<Outcome, Refusal> {
+        let volume = self.volume(id)?;
+        let Some(snapshot) = volume.snapshot.as_ref().filter(|snapshot| !snapshot.whole) else {
+            return Err(Refusal::volume(volume, "it is not a pending snapshot"));
+        };
+        self.check_idle(volume)?;
+        // Somebody else may have written before the last copy was made.
+        self.check_writer(self.volume_at(snapshot.of, snapshot.generation)?)?;
+        let sound =
+            |id: &ReplicaId| volume.set.contains(id) && volume.replicas.get(id).is_some_and(Replica::is_healthy);
+        if created.is_empty() || !created.iter().all(sound) {
+            return Err(Refusal::volume(volume, "none of its copies was created in time; take the snapshot again"));
+        }
+        let (finished, name) = (Snapshot { whole: true, ..snapshot.clone() }, volume.name.clone());
+        let volume = self.volume_mut(id)?;
+        volume.snapshot = Some(finished);
+        let version = volume.remove_replicas(|id| !created.contains(&id));
+        self.event(EventSubject { volume: Some(id), ..EventSubject::default() }, format!("snapshot {name} was taken"));
+        Ok(Outcome::Set(version))
+    }
+
+    /// A new volume with a snapshot's content, in the same pools.
+    pub(super) fn clone_volume(
+        &mut self,
+        id: VolumeId,
+        name: &str,
+        chosen: &BTreeSet<ReplicaId>,
+    ) -> Result<Outcome, Refusal> {
+        check_name("volume", name)?;
+        let snapshot = self.volume(id)?;
+        if snapshot.snapshot.is_none() {
+            let reason = format!(
+                "only a snapshot can be cloned; take one first: `pollux snapshot create --volume {}`",
+                snapshot.name
+            );
+            return Err(Refusal::volume(snapshot, reason));
+        }
+        check_finished(snapshot)?;
+        if self.state.volumes.values().any(|volume| volume.name == name) {
+            return Err(Refusal::NameTaken(name.to_string()));
+        }
+        let (of, size, what) = (usable_sources(snapshot, chosen)?, snapshot.size, snapshot.name.clone());
+        let created = self.create_copy(&of, name, size, None)?;
+        self.event(
+            EventSubject { volume: Some(created), ..EventSubject::default() },
+            format!("volume {name} was created as a clone of {what}"),
+        );
+        Ok(Outcome::VolumeCreated(created))
+    }
+
+    /// Rolls back all volumes or none, since those of one VM belong together. Each keeps its number of replicas.
+    pub(super) fn roll_back(&mut self, volumes: &[VolumeRollback]) -> Result<Outcome, Refusal> {
+        let mut plan = BTreeMap::new();
+        for VolumeRollback { volume: id, expect, version, to, sources: chosen } in volumes {
+            self.volume_at(*id, *expect)?;
+            let (volume, snapshot) = (self.volume_at_version(*id, *version)?, self.volume(*to)?);
+            if snapshot.snapshot.as_ref().is_none_or(|snapshot| snapshot.of != *id) {
+                return Err(Refusal::volume(snapshot, format!("it is not a snapshot of {}", volume.name)));
+            }
+            check_finished(snapshot)?;
+            self.check_vm_stopped(volume)?;
+            self.check_idle(volume)?;
+            let of = usable_sources(snapshot, chosen)?;
+            let elsewhere = |pool: &PoolId| of.iter().all(|(_, copied)| copied != pool);
+            let pools = volume.replicas.values().map(|replica| replica.pool).filter(elsewhere);
+            let empty: Vec<PoolId> = pools.take(REPLICAS_MAX.saturating_sub(of.len())).collect();
+            if plan.insert(*id, (of, empty, snapshot.size, snapshot.name.clone())).is_some() {
+                return Err(Refusal::volume(volume, "it cannot be rolled back to two snapshots"));
+            }
+        }
+        for (id, (of, empty, size, to)) in plan {
+            let mut replicas = self.allocate_copies(&of);
+            let set: BTreeSet<ReplicaId> = replicas.keys().copied().collect();
+            for pool in empty {
+                self.state.last_replica = self.state.last_replica.next();
+                let replica = Replica { filling: true, ..Replica::pending(pool) };
+                replicas.insert(self.state.last_replica, replica);
+            }
+            let volume = self.volume_mut(id)?;
+            (volume.replicas, volume.size, volume.incomplete) = (replicas, size, false);
+            volume.change_set(|of| *of = set);
+            volume.bump_generation();
+            let text = format!("volume {} was rolled back to {to}", volume.name);
+            self.event(EventSubject { volume: Some(id), ..EventSubject::default() }, text);
+        }
+        Ok(Outcome::Done)
+    }
+
+    /// Checks that no replica is still waiting to be copied from this volume.
+    pub(super) fn check_no_pending_copies(&self, volume: &Volume) -> Result<(), Refusal> {
+        let waits =
+            |replica: &Replica| !replica.made && replica.copies.is_some_and(|of| volume.replicas.contains_key(&of));
+        match self.state.volumes.values().find(|other| other.replicas.values().any(waits)) {
+            Some(other) if is_unfinished(other) => {
+                let reason = format!(
+                    "snapshot {} is being taken of it, or was never finished; try again in a moment, or delete that snapshot: `{}`",
+                    other.name,
+                    delete_command(other)
+                );
+                Err(Refusal::volume(volume, reason))
+            }
+            Some(other) => {
+                Err(Refusal::volume(volume, format!("{} is being copied from it; try again in a moment", other.name)))
+            }
+            None => Ok(()),
+        }
+    }
+
+    fn create_copy(
+        &mut self,
+        of: &[(ReplicaId, PoolId)],
+        name: &str,
+        size: u64,
+        snapshot: Option<Snapshot>,
+    ) -> Result<VolumeId, Refusal> {
+        if self.state.volumes.len() >= VOLUMES_MAX {
+            return Err(Refusal::full("volumes, snapshots included", VOLUMES_MAX));
+        }
+        let replicas = self.allocate_copies(of);
+        Ok(self.new_volume(name, size, replicas, snapshot))
+    }
+
+    fn allocate_copies(&mut self, of: &[(ReplicaId, PoolId)]) -> BTreeMap<ReplicaId, Replica> {
+        let copy = |(of, pool): &(ReplicaId, PoolId)| {
+            self.state.last_replica = self.state.last_replica.next();
+            (self.state.last_replica, Replica { copies: Some(*of), ..Replica::pending(*pool) })
+        };
+        of.iter().map(copy).collect()
+    }
+}
+
+/// Those of its `chosen` replicas of which copies can be made, with their pools.
+fn usable_sources(snapshot: &Volume, chosen: &BTreeSet<ReplicaId>) -> Result<Vec<(ReplicaId, PoolId)>, Refusal> {
+    let usable = |(id, replica): &(&ReplicaId, &Replica)| {
+        chosen.contains(id) && snapshot.set.contains(id) && replica.is_healthy()
+    };
+    let of: Vec<_> = snapshot.replicas.iter().filter(usable).map(|(id, replica)| (*id, replica.pool)).collect();
+    if of.is_empty() {
+        return Err(Refusal::volume(snapshot, "none of its replicas can be copied now"));
+    }
+    Ok(of)
+}

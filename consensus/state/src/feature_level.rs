@@ -1,0 +1,194 @@
+//! The level of the cluster: the kinds of entries and messages that all of its nodes understand.
+//!
+//! Hosts are upgraded one after the other, so nodes of two successive releases form one cluster. With each incarnation
+//! a daemon reports the highest level that it understands ([`HostInfo::level`](crate::node::HostInfo::level)). The cluster's
+//! level is the lowest of those, and rises with the entry after which all nodes understand more. It never falls: a
+//! daemon that is too old for it is refused when it starts. New features wait for their level; until they are used they
+//! have their default, which older versions skip ([`pollux_wire::cbor_record`]).
+//!
+//! To make a change that needs a level: raise [`LEVEL`], and name the new command in [`Command::level`]. Check
+//! [`ClusterState::level`] before sending a new message between daemons.
+
+use alloc::format;
+
+use crate::{
+    ApplySafetyChecks, ClusterState, Command, Refusal, VolumeCommand,
+    apply::{EventSubject, LogEntryApplier},
+    id::{Incarnation, NodeId},
+    limits::{CPU_MAX_LEGACY, SECTOR_BYTES, VOLUME_BLOCK_BYTES},
+    vm::Nic,
+    volume::VolumeHoldPurpose,
+};
+
+/// The highest level that this build understands. 0 stands for all versions from before there were levels.
+pub const LEVEL: u32 = 7;
+/// The level from which owners honour leases.
+pub const LEASES_SINCE: u32 = 3;
+/// The level from which an owner can commit to a lease during a migration.
+pub const MIGRATION_LEASES_SINCE: u32 = 5;
+/// The level from which a daemon can be asked whether its bridges would carry a guest's frames out of the host.
+pub const UPLINK_CHECK_SINCE: u32 = 4;
+/// The level from which a join token names the node by whose clock it expires.
+pub const TOKEN_CLOCKS_SINCE: u32 = 4;
+
+/// The level from which a volume may grow while its VM runs.
+pub const ONLINE_GROW_SINCE: u32 = 4;
+/// The level from which there are snapshots.
+pub const SNAPSHOTS_SINCE: u32 = 4;
+/// The level from which disks and NICs can be hotplugged.
+pub const HOTPLUG_SINCE: u32 = 4;
+/// The level from which a CPU model may have more than [`CPU_MAX_LEGACY`] bytes.
+pub const LONG_CPUS_SINCE: u32 = 5;
+
+/// The level from which VMs get a UUID at their next start: an older daemon would start them without it.
+pub const UUIDS_SINCE: u32 = 5;
+/// The level from which a VM restarts if its guest hangs.
+pub const WATCHDOGS_SINCE: u32 = 5;
+/// The level from which VMs have priorities.
+pub const PRIORITIES_SINCE: u32 = 5;
+/// The level from which a VM with a queued migration cannot attach a volume that would stay behind.
+pub const QUEUED_ATTACH_CHECK_SINCE: u32 = 5;
+/// The level from which a node may be a witness.
+pub const WITNESS_SINCE: u32 = 5;
+/// The level from which faults can be injected.
+pub const CHAOS_SINCE: u32 = 5;
+/// The level from which a secondary can report a failed takeover, or the loss of its copy.
+pub const FAILED_TAKEOVERS_SINCE: u32 = 5;
+/// The level from which the log knows how long failovers took.
+pub const FAILOVERS_SINCE: u32 = 5;
+/// The level from which NICs offload checksums and segmentation: an older daemon could not load such a guest.
+pub const OFFLOADS_SINCE: u32 = 5;
+
+/// The level from which a lockstep VM stays protected while it migrates or its secondary is replaced.
+pub const SUCCESSORS_SINCE: u32 = 6;
+/// The level from which a volume may grow while its VM is in lockstep.
+pub const LOCKSTEP_GROW_SINCE: u32 = 6;
+/// The level from which disks and NICs can be hotplugged in lockstep.
+pub const LOCKSTEP_HOTPLUG_SINCE: u32 = 6;
+/// The level from which a daemon can be asked whether it has retained memory of a guest.
+pub const RETAINED_MEMORY_SINCE: u32 = 6;
+/// The level from which the log counts the time for which VMs lack their protection.
+pub const EXPOSURE_SINCE: u32 = 6;
+/// The level from which VMs have screens and CD-ROM drives.
+pub const SCREENS_SINCE: u32 = 6;
+/// The level from which there are users.
+pub const USERS_SINCE: u32 = 6;
+/// The level from which NICs have VLANs: an older daemon would put them into the bridge's default one.
+pub const VLANS_SINCE: u32 = 6;
+/// The level from which VMs have a TPM, Secure Boot, and a machine for Windows.
+pub const WINDOWS_SINCE: u32 = 6;
+
+/// The level from which a snapshot's replicas are cloned while the guest runs.
+pub const BACKGROUND_CLONES_SINCE: u32 = 7;
+/// The level from which users set the serial numbers of volumes.
+pub const SERIALS_SINCE: u32 = 7;
+/// The level from which all volumes of a VM roll back to its last epoch together.
+pub const REWINDS_SINCE: u32 = 7;
+/// The level from which events record failed hosts and a lost quorum.
+pub const AVAILABILITY_SINCE: u32 = 7;
+/// The level from which a VM's time without protection includes that in which its volumes prevent a restart.
+pub const STORAGE_EXPOSURE_SINCE: u32 = 7;
+/// The level from which one conditional entry can change all settings of a VM.
+pub const REVISIONS_SINCE: u32 = 7;
+
+impl Command {
+    /// The cluster level that this entry needs.
+    #[must_use]
+    pub fn level(&self) -> u32 {
+        match self {
+            Self::Vm(command) => command.level(),
+            Self::Chaos(_) => CHAOS_SINCE,
+            Self::Access(_) => USERS_SINCE,
+            Self::Volume(VolumeCommand::SetSerial { .. }) => SERIALS_SINCE,
+            Self::RewindVolumes { .. } => REWINDS_SINCE,
+            Self::Observed { .. } => AVAILABILITY_SINCE,
+            // Below level 4, sizes are whole blocks.
+            Self::CreateVolume { size, .. } | Self::Volume(VolumeCommand::GrowVolume { size, .. })
+                if size.is_multiple_of(SECTOR_BYTES) && !size.is_multiple_of(VOLUME_BLOCK_BYTES) =>
+            {
+                4
+            }
+            Self::Volume(
+                VolumeCommand::RenameVolume { .. }
+                | VolumeCommand::AcceptReplica { .. }
+                | VolumeCommand::Snapshot { .. }
+                | VolumeCommand::KeepSnapshot { .. }
+                | VolumeCommand::CloneVolume { .. }
+                | VolumeCommand::HoldVolume { purpose: VolumeHoldPurpose::Snapshot, .. },
+            )
+            | Self::RollBack { .. }
+            | Self::AdoptPool { .. } => 4,
+            Self::CreateVm { spec, .. } if spec.screen => SCREENS_SINCE,
+            Self::CreateVm { spec, .. } if spec.nics.iter().any(Nic::has_vlans) => VLANS_SINCE,
+            Self::CreateVm { spec, .. } if spec.tpm().is_some() || spec.secure_boot || spec.windows => WINDOWS_SINCE,
+            Self::CreateVm { spec, .. } if spec.cpu.len() > CPU_MAX_LEGACY => LONG_CPUS_SINCE,
+            Self::CreateVm { spec, .. } if !spec.watchdog.is_none() => WATCHDOGS_SINCE,
+            Self::CreateVm { spec, .. } if !spec.priority.is_normal() => PRIORITIES_SINCE,
+            Self::CreateVm { spec, .. } if spec.ports.is_some() => HOTPLUG_SINCE,
+            Self::AddToken { witness: true, .. } => WITNESS_SINCE,
+            Self::SetHealing { .. } | Self::LabelNode { .. } | Self::DrainNode { .. } => 3,
+            Self::Volume(_)
+            | Self::Found { .. }
+            | Self::AddToken { .. }
+            | Self::Join { .. }
+            | Self::StartIncarnation { .. }
+            | Self::CreateVm { .. }
+            | Self::Cancel { .. }
+            | Self::HeardAgain { .. }
+            | Self::RemoveNode { .. }
+            | Self::AddPool { .. }
+            | Self::RemovePool { .. }
+            | Self::CreateVolume { .. } => 0,
+        }
+    }
+}
+
+impl ApplySafetyChecks {
+    /// The cluster level that `command` needs.
+    #[must_use]
+    pub fn required_level(&self, command: &Command) -> u32 {
+        let as_if_new = if matches!(command, Command::AddPool { .. }) { self.pools_level } else { 0 };
+        command.level().max(as_if_new)
+    }
+}
+
+impl ClusterState {
+    /// Checks that all nodes understand `command`.
+    ///
+    /// # Errors
+    /// [`Refusal::NotYet`].
+    pub fn check_level(&self, rules: &ApplySafetyChecks, command: &Command) -> Result<(), Refusal> {
+        let (needed, cluster) = (rules.required_level(command), self.level);
+        if needed > cluster { Err(Refusal::NotYet { needed, cluster }) } else { Ok(()) }
+    }
+
+    /// The nodes that keep the cluster from the next level, each with its own level.
+    pub fn outdated_nodes(&self) -> impl Iterator<Item = (NodeId, u32)> {
+        let started = self.nodes.values().filter(|node| node.incarnation != Incarnation::default());
+        let levels = started.map(|node| (node.id, node.facts.level()));
+        let highest = self.nodes.values().map(|node| node.facts.level()).max().unwrap_or_default();
+        levels.filter(move |(_, level)| *level < highest && *level <= self.level)
+    }
+}
+
+impl LogEntryApplier<'_> {
+    /// Refuses a daemon that does not understand messages already in use.
+    pub(super) fn check_daemon_level(&self, node: &str, level: u32) -> Result<(), Refusal> {
+        let cluster = self.state.level;
+        if level < cluster {
+            return Err(Refusal::TooOld { node: node.into(), level, cluster });
+        }
+        Ok(())
+    }
+
+    /// Raises the level to the highest that all nodes that ever started understand.
+    pub(super) fn raise_level(&mut self) {
+        let started = self.state.nodes.values().filter(|node| node.incarnation != Incarnation::default());
+        let common = started.map(|node| node.facts.level()).min().unwrap_or_default();
+        if common > self.state.level {
+            self.state.level = common;
+            let text = format!("all nodes support level {common}; older versions of pollux can no longer participate");
+            self.event(EventSubject::default(), text);
+        }
+    }
+}

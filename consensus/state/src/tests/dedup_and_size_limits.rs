@@ -1,0 +1,219 @@
+//! Deduplication of proposals, and size limits.
+
+use alloc::{format, string::ToString, vec};
+
+use super::fixture::*;
+use crate::{
+    Command, Outcome, Refusal, VmCommand,
+    id::{Generation, NodeId},
+    limits::{
+        BRIDGES_MAX, EVENTS_MAX, EXTRA_HOST_INFO_MAX, HOST_INFO_MAX, NODES_MAX, OPERATIONS_MAX, OUTCOMES_MAX, TEXT_MAX,
+        TOKENS_MAX, VMS_MAX,
+    },
+    node::HostInfo,
+    operation::OperationResult,
+    vm::{DesiredState, StopCause, VmSpec},
+};
+
+#[test]
+fn repeated_proposal_is_applied_once() {
+    let mut cluster = ClusterStateFixture::with_web();
+    let proposal = cluster.proposal(N1, claim(0, FIRST_RUN));
+    let first = cluster.apply(&proposal);
+    let state = cluster.state.clone();
+
+    let second = cluster.apply(&proposal);
+    assert_eq!(second.outcome, Outcome::Owned(Generation(1)));
+    assert_eq!(second.outcome, first.outcome);
+    assert_eq!(second.index, first.index, "it reports the original index");
+    assert_eq!(cluster.state, state);
+}
+
+#[test]
+fn refused_proposal_stays_refused_on_retry() {
+    let mut cluster = ClusterStateFixture::with_web();
+    let early = cluster.proposal(N1, begin_migration(1, N2));
+    let no = cluster.apply(&early).outcome;
+    assert!(matches!(no, Outcome::Refused(Refusal::Generation { .. })));
+
+    cluster.accept(N1, claim(0, FIRST_RUN));
+    assert_eq!(cluster.apply(&early).outcome, no, "the same proposal would be in order now");
+    assert!(matches!(cluster.propose(N1, begin_migration(1, N2)), Outcome::Accepted(_)), "a new one is");
+}
+
+#[test]
+fn outcomes_are_forgotten_oldest_first_and_the_generation_still_protects() {
+    let mut cluster = ClusterStateFixture::with_web();
+    let proposal = cluster.proposal(N1, claim(0, FIRST_RUN));
+    cluster.apply(&proposal);
+    let first = cluster.state.outcome_order.front().copied().expect("the first of all");
+    for number in 0..OUTCOMES_MAX {
+        // Applied directly: checking the invariants at each step would be too slow.
+        let id = op_id(1_000_000 + number as u64);
+        let chatter = crate::Proposal { user: None, id, by: N2, at: NOON, command: set_desired(DesiredState::Running) };
+        cluster.state.apply(1, &chatter);
+    }
+    assert_eq!(cluster.state.outcomes.len(), OUTCOMES_MAX);
+    assert!(!cluster.state.outcomes.contains_key(&first));
+    cluster.state.check().expect("sound");
+
+    let again = cluster.apply(&proposal).outcome;
+    assert!(matches!(again, Outcome::Refused(Refusal::Generation { .. })), "{again:?}");
+}
+
+#[test]
+fn migration_is_deduplicated_after_its_outcome_is_evicted() {
+    let mut cluster = ClusterStateFixture::with_web_running();
+    let proposal = cluster.proposal(N3, begin_migration(1, N2));
+    cluster.apply(&proposal);
+    cluster.state.outcomes.remove(&proposal.id);
+    cluster.state.outcome_order.retain(|id| *id != proposal.id);
+    let operations = cluster.state.operations.clone();
+
+    assert_eq!(cluster.apply(&proposal).outcome, Outcome::Accepted(proposal.id));
+    assert_eq!(cluster.state.operations, operations);
+}
+
+#[test]
+fn event_numbers_continue_after_eviction() {
+    let mut cluster = ClusterStateFixture::with_web();
+    for number in 0..EVENTS_MAX + 10 {
+        let force = number % 2 == 0;
+        cluster.accept(N1, set_desired(DesiredState::Stopped { force }));
+    }
+    assert_eq!(cluster.state.events.len(), EVENTS_MAX);
+    let (oldest, newest) = (&cluster.state.events[0], cluster.state.events.back().expect("many"));
+    assert_eq!(newest.number - oldest.number + 1, EVENTS_MAX as u64);
+    assert_eq!(newest.number, cluster.state.last_event);
+}
+
+#[test]
+fn only_expired_tokens_are_evicted() {
+    let mut cluster = ClusterStateFixture::three_nodes();
+    cluster.now = NOON + 2_000;
+    let nodes = 10..10 + TOKENS_MAX as u64;
+    for node in nodes.clone() {
+        cluster.accept(N1, token(NodeId(node), NOON + 9_000));
+    }
+    assert_eq!(cluster.state.tokens.len(), TOKENS_MAX, "those of n2 and n3 expired");
+    let late = NodeId(nodes.end);
+    assert!(matches!(cluster.refuse(N1, token(late, NOON + 20_000)), Refusal::Full { .. }));
+    cluster.now = NOON + 9_000;
+    cluster.accept(N1, token(late, NOON + 20_000));
+    assert_eq!(cluster.state.tokens.len(), 1);
+}
+
+#[test]
+fn node_limit_is_enforced() {
+    let mut cluster = ClusterStateFixture::empty();
+    cluster.accept(N1, bootstrap());
+    for node in 2..=NODES_MAX as u64 + 1 {
+        cluster.now += 10;
+        let expires = cluster.now + 5;
+        cluster.accept(N1, token(NodeId(node), expires));
+        let outcome = cluster.propose(N1, join(NodeId(node)));
+        let expected = node <= NODES_MAX as u64;
+        assert_eq!(matches!(outcome, Outcome::Joined(_)), expected, "{node}: {outcome:?}");
+    }
+}
+
+#[test]
+#[ignore = "slow: deploy/test --all"]
+fn vm_limit_is_enforced() {
+    let mut cluster = ClusterStateFixture::three_nodes();
+    for number in 0..VMS_MAX {
+        // Without a NIC, whose address would be compared with those of all other VMs.
+        let spec = VmSpec { nics: vec![], ..spec(&format!("v{number}")) };
+        let proposal = cluster.proposal(N1, Command::CreateVm { spec, home: N1, desired: DesiredState::Running });
+        let applied = cluster.state.apply(1, &proposal);
+        assert!(matches!(applied.outcome, Outcome::Created(_)), "{:?}", applied.outcome);
+    }
+    assert!(matches!(cluster.refuse(N1, create("late", N1, DesiredState::Running)), Refusal::Full { .. }));
+    cluster.state.check().expect("sound");
+}
+
+#[test]
+fn finished_operations_are_evicted_oldest_first() {
+    let mut cluster = ClusterStateFixture::with_web_running();
+    let mut ops = alloc::vec::Vec::new();
+    for _ in 0..=OPERATIONS_MAX {
+        // Clocks of nodes may run backwards; the log does not.
+        cluster.now -= 1;
+        let Outcome::Accepted(op) = cluster.accept(N1, begin_migration(1, N2)) else { panic!("accepted") };
+        cluster.accept(N1, abort_migration(op, 1));
+        ops.push(op);
+    }
+    assert_eq!(cluster.state.operations.len(), OPERATIONS_MAX);
+    assert!(!cluster.state.operations.contains_key(&ops[0]));
+    assert!(cluster.state.operations.contains_key(&ops[1]));
+}
+
+#[test]
+#[ignore = "slow: deploy/test --all"]
+fn running_operations_are_never_evicted() {
+    let mut cluster = ClusterStateFixture::three_nodes();
+    let begin = |cluster: &mut ClusterStateFixture, number: usize| {
+        let Outcome::Created(vm) = cluster.propose(N1, create(&format!("v{number}"), N1, DesiredState::Running)) else {
+            panic!("created")
+        };
+        cluster.accept(N1, Command::Vm(VmCommand::Claim { vm, expect: Generation(0), incarnation: FIRST_RUN }));
+        cluster.propose(
+            N1,
+            Command::Vm(VmCommand::BeginMove {
+                vm,
+                expect: Generation(1),
+                to: N2,
+                wishes: migration_options(100),
+                along: vec![],
+            }),
+        )
+    };
+    for number in 0..OPERATIONS_MAX {
+        assert!(matches!(begin(&mut cluster, number), Outcome::Accepted(_)));
+    }
+    assert!(matches!(begin(&mut cluster, OPERATIONS_MAX), Outcome::Refused(Refusal::Full { .. })));
+}
+
+#[test]
+fn text_from_peers_is_truncated() {
+    let (mut cluster, op) = ClusterStateFixture::with_web_migrating();
+    let reason = "é\n".repeat(10_000);
+    cluster.accept(N1, Command::Vm(VmCommand::AbortMove { vm: WEB, op, expect: Generation(1), reason }));
+    let Some(OperationResult::Failed { reason }) = cluster.result(op) else { panic!("failed") };
+    assert!(reason.len() <= TEXT_MAX && !reason.contains('\n'));
+
+    cluster.accept(N1, release(1, FIRST_RUN, StopCause::QemuEnded("x".repeat(10_000))));
+    assert_eq!(cluster.web_state().1, stopped(StopCause::QemuEnded("x".repeat(TEXT_MAX))));
+    assert!(cluster.state.events.iter().all(|event| event.text.len() <= TEXT_MAX));
+
+    let facts = HostInfo {
+        qemu: "q".repeat(10_000),
+        bridges: (0..1_000).map(|number| format!("br{number}")).collect(),
+        extra: (0..1_000).map(|number| (number.to_string(), "v".repeat(10_000))).collect(),
+        ..HostInfo::default()
+    };
+    cluster.accept(N1, Command::StartIncarnation { after: FIRST_RUN, address: address(N1), facts });
+    let kept = &cluster.state.nodes[&N1].facts;
+    assert_eq!(
+        (kept.qemu.len(), kept.bridges.len(), kept.extra.len()),
+        (HOST_INFO_MAX, BRIDGES_MAX, EXTRA_HOST_INFO_MAX)
+    );
+    assert!(kept.extra.values().all(|value| value.len() == HOST_INFO_MAX));
+}
+
+#[test]
+fn refusals_truncate_overlong_input() {
+    let mut cluster = ClusterStateFixture::three_nodes();
+    let long = "a".repeat(100_000);
+    let refusals = [
+        cluster.refuse(N1, create(&long, N1, DesiredState::Running)),
+        cluster.refuse(
+            N1,
+            Command::AddToken { secret_hash: [9; 32], node_name: long.clone(), expires: NOON + 9, witness: false },
+        ),
+        cluster.refuse(N1, Command::Join { secret_hash: bytes(N2), name: long, address: address(N2), key: [9; 32] }),
+    ];
+    for refusal in refusals {
+        assert!(refusal.to_string().len() < 2 * TEXT_MAX, "{refusal:?}");
+    }
+}

@@ -1,0 +1,151 @@
+//! Cleanup of jobs that a fault interrupted, done by the operator before the next fault. Pure.
+
+use std::collections::BTreeSet;
+
+use pollux_api::SnapshotView;
+
+use crate::{
+    cluster::{
+        cli_json::Vm,
+        inventory::{ClusterInventory, POOLS, to_args},
+    },
+    lab::guests::LabGuest,
+};
+
+/// Snapshots of a VM that an operator keeps.
+const SNAPSHOTS_KEPT: usize = 2;
+/// Replicas of a volume that an operator keeps.
+const REPLICAS_KEPT: usize = 3;
+
+impl ClusterInventory {
+    /// The cleanup commands, as `pollux` arguments. Each VM gets one step at a time; the next poll yields the next.
+    #[must_use]
+    pub fn cleanup_commands(&self) -> Vec<Vec<String>> {
+        let drained = self.nodes().iter().filter(|node| node.drain.is_some());
+        let undrain = drained.map(|node| to_args(&["node", "undrain", &node.name]));
+        let unwanted = self.snapshots.iter().filter(|it| is_unwanted(it)).map(delete);
+        undrain.chain(unwanted).chain(self.guests.iter().filter_map(|guest| self.vm_cleanup(guest))).collect()
+    }
+
+    fn vm_cleanup(&self, guest: &LabGuest) -> Option<Vec<String>> {
+        let vm = self.vm(guest).filter(|vm| vm.operation.is_none() && vm.phase == "running")?;
+        let extra_disk = vm.disks.iter().find(|disk| !disk.volume.starts_with(guest.name));
+        let extra_nic = vm.nics.get(1);
+        if let Some(disk) = extra_disk {
+            return Some(to_args(&["volume", "detach", &disk.volume]));
+        }
+        if let Some(nic) = extra_nic {
+            return Some(to_args(&["vm", "nic", "remove", guest.name, &nic.mac]));
+        }
+        if let Some(command) = self.replica_cleanup(guest, vm) {
+            return Some(command);
+        }
+        if vm.protection != guest.protection.as_str() {
+            return Some(to_args(&["vm", "protect", guest.name, guest.protection.as_str(), "--detach"]));
+        }
+        let snapshots = self.snapshots(guest);
+        snapshots.first().filter(|_| snapshots.len() > SNAPSHOTS_KEPT).map(|oldest| delete(oldest))
+    }
+
+    /// Ensures one replica on the VM's node, one on another, and not too many.
+    fn replica_cleanup(&self, guest: &LabGuest, vm: &Vm) -> Option<Vec<String>> {
+        let volume = self.volume(guest).filter(|volume| volume.moving.is_none())?;
+        let home = vm.node.as_deref()?;
+        let on: BTreeSet<&str> = volume.replicas.iter().map(|replica| replica.node.as_str()).collect();
+        // Remove first: the volume may not accept another replica.
+        if volume.replicas.len() > REPLICAS_KEPT {
+            let surplus = volume.replicas.iter().rev().find(|replica| replica.node != home)?;
+            return Some(to_args(&["volume", "replica", "remove", &volume.name, &surplus.place]));
+        }
+        let mut nodes = self.nodes().iter().map(|node| node.name.as_str());
+        let lacks = if on.contains(home) { nodes.find(|node| on.len() < 2 && !on.contains(node)) } else { Some(home) };
+        let place = format!("{}:{}", lacks?, POOLS[0]);
+        Some(to_args(&["volume", "replica", "add", &volume.name, &place]))
+    }
+}
+
+/// True if a fault left it unfinished, or it belongs to the hotplugged volume.
+fn is_unwanted(snapshot: &SnapshotView) -> bool {
+    !snapshot.usable || snapshot.vm.is_none()
+}
+
+fn delete(snapshot: &SnapshotView) -> Vec<String> {
+    let volume = snapshot.volumes.first().map(|volume| volume.of.as_str()).unwrap_or_default();
+    match &snapshot.vm {
+        Some(vm) => to_args(&["snapshot", "delete", vm, &snapshot.name, "--yes"]),
+        None => to_args(&["snapshot", "delete", volume, &snapshot.name, "--volume", "--yes"]),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use pollux_api::SnapshotVolume;
+
+    use super::*;
+    use crate::{
+        cluster::inventory::EXTRA_VOLUME,
+        fixtures::{disk, healthy_cluster, replica},
+    };
+
+    fn lines(inventory: &ClusterInventory) -> Vec<String> {
+        inventory.cleanup_commands().iter().map(|words| words.join(" ")).collect()
+    }
+
+    fn cleanup_after(mutate: impl FnOnce(&mut ClusterInventory)) -> Vec<String> {
+        let mut inventory = healthy_cluster();
+        mutate(&mut inventory);
+        lines(&inventory)
+    }
+
+    #[test]
+    fn healthy_cluster_needs_no_cleanup() {
+        assert_eq!(lines(&healthy_cluster()), Vec::<String>::new());
+    }
+
+    #[test]
+    fn detaches_devices_and_restores_protection() {
+        let mut inventory = healthy_cluster();
+        inventory.vms[0].disks.push(disk(EXTRA_VOLUME.into()));
+        inventory.vms[0].protection = "none".into();
+        assert_eq!(lines(&inventory), ["volume detach extra"]);
+        inventory.vms[0].disks.pop();
+        assert_eq!(lines(&inventory), ["vm protect c-lockstep lockstep --detach"]);
+    }
+
+    #[test]
+    fn keeps_local_and_remote_replicas() {
+        let elsewhere = ["volume replica add c-restart1-disk n1:fast"];
+        assert_eq!(cleanup_after(|it| it.vms[1].node = Some("n1".into())), elsewhere);
+        assert_eq!(cleanup_after(|it| drop(it.volumes[1].replicas.pop())), elsewhere);
+        let four = |it: &mut ClusterInventory| {
+            let more = replica(2, "spare");
+            it.volumes[0].replicas.push(more);
+        };
+        assert_eq!(cleanup_after(four), ["volume replica remove c-lockstep-disk n2:spare"]);
+    }
+
+    #[test]
+    fn deletes_unfinished_and_oldest_snapshots() {
+        let snapshot = |name: &str, vm: Option<&str>, taken, usable| SnapshotView {
+            name: name.into(),
+            vm: vm.map(Into::into),
+            taken,
+            usable,
+            volumes: vec![SnapshotVolume {
+                of: EXTRA_VOLUME.into(),
+                name: name.into(),
+                size_bytes: 0,
+                places: Vec::new(),
+            }],
+            frozen: None,
+            pause_ms: None,
+        };
+        let none1 = Some("c-none1");
+        let found =
+            cleanup_after(|it| it.snapshots = vec![snapshot("s1", none1, 1, false), snapshot("s2", None, 2, true)]);
+        assert_eq!(found, ["snapshot delete c-none1 s1 --yes", "snapshot delete extra s2 --volume --yes"]);
+        let found =
+            cleanup_after(|it| it.snapshots = (1..=3).map(|at| snapshot(&format!("s{at}"), none1, at, true)).collect());
+        assert_eq!(found, ["snapshot delete c-none1 s1 --yes"]);
+    }
+}

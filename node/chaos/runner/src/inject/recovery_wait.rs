@@ -1,0 +1,66 @@
+//! Waits for the cluster to recover before the next fault.
+//!
+//! Meanwhile the operator cleans up after its jobs; the cluster repairs everything else itself.
+
+use std::time::{Duration, Instant};
+
+use crate::{
+    cancellation_flag::CancellationFlag, cluster::inventory::ClusterInventory, inject::operator_jobs,
+    lab::testbed::ChaosTestbed, output::journal::ChaosActionJournal,
+};
+
+/// Time allowed until all VMs run and are protected, all replicas are in sync, no operation is pending and no node
+/// reports a problem. On two busy CPUs without hardware virtualisation, a guest boot alone takes a minute.
+pub const RECOVERY_TIMEOUT: Duration = Duration::from_secs(600);
+/// Interval between polls.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The cluster did not recover.
+#[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages document the variants")]
+pub enum PostFaultRecoveryError {
+    #[error("the daemon of {0} exited unexpectedly")]
+    DaemonExited(String),
+    #[error(transparent)]
+    Cleanup(#[from] operator_jobs::OperatorCommandError),
+    #[error("the cluster is still unhealthy after {waited_s} s: {finding}")]
+    Timeout { waited_s: u64, finding: String },
+}
+
+/// Waits until the cluster is healthy and returns its state; `None` if interrupted.
+///
+/// # Errors
+/// A problem remains after [`RECOVERY_TIMEOUT`], a daemon exited unexpectedly, or a cleanup command violated the CLI
+/// contract.
+pub fn wait_healthy(
+    testbed: &ChaosTestbed,
+    journal: &ChaosActionJournal,
+    interrupt: &CancellationFlag,
+) -> Result<Option<ClusterInventory>, PostFaultRecoveryError> {
+    let started = Instant::now();
+    while !interrupt.is_set() {
+        if let Some(node) = testbed.stopped_node() {
+            return Err(PostFaultRecoveryError::DaemonExited(node));
+        }
+        let reason = match testbed.nodes.inventory() {
+            Err(reason) => reason.to_string(),
+            Ok(inventory) => {
+                let (cleanup, problem) = (inventory.cleanup_commands(), inventory.first_problem());
+                for command in &cleanup {
+                    // A refused command is retried after the next poll.
+                    let _ = operator_jobs::run_command(&testbed.nodes, 0, command, journal)?;
+                }
+                match (problem, cleanup.first()) {
+                    (None, None) => return Ok(Some(inventory)),
+                    (Some(reason), _) => reason,
+                    (None, Some(command)) => format!("it does not accept `pollux {}`", command.join(" ")),
+                }
+            }
+        };
+        if started.elapsed() > RECOVERY_TIMEOUT {
+            return Err(PostFaultRecoveryError::Timeout { waited_s: started.elapsed().as_secs(), finding: reason });
+        }
+        interrupt.sleep(POLL_INTERVAL);
+    }
+    Ok(None)
+}

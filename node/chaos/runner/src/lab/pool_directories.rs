@@ -1,0 +1,102 @@
+//! Pool directories. They are created before the lab, so that every daemon sees them, even after a restart. If
+//! snapshots are needed, each is an XFS file system in an image file.
+
+use std::{
+    fs,
+    path::{Path, PathBuf},
+    process::{Child, Command, Stdio},
+    time::Duration,
+};
+
+use anyhow::{Context as _, Result};
+use tempfile::TempDir;
+
+use crate::{
+    child_process::{run_checked, wait_timeout},
+    cluster::inventory::POOLS,
+    lab::guests::node,
+};
+
+/// Size of each sparse image, in bytes.
+const SIZE_BYTES: u64 = 2 << 30;
+/// Longest time for sweeping.
+const SWEEP_TIMEOUT: Duration = Duration::from_secs(60);
+/// Cleans up when its standard input closes, which also happens if this process is killed.
+const SWEEP: &str = r#"cat > /dev/null
+for at in "$0"/mounted/*; do ! mountpoint --quiet "$at" || umount --lazy "$at"; done
+rm -rf --one-file-system "$0""#;
+
+/// The directories of all pools, removed on drop.
+#[derive(Debug)]
+pub struct LabPoolDirectories {
+    dir: PathBuf,
+    /// Each pool has a file system of its own.
+    is_mounted: bool,
+    sweeper: Child,
+}
+
+impl LabPoolDirectories {
+    /// Creates the pools of `nodes` nodes in a new subdirectory, optionally as separate file systems.
+    ///
+    /// # Errors
+    /// A directory, file system or mount cannot be created.
+    pub fn create(at: &Path, nodes: u8, is_mounted: bool) -> Result<Self> {
+        // Daemons have other working directories, so the path must be absolute.
+        let dir = std::path::absolute(at)
+            .and_then(|at| tempfile::Builder::new().prefix("pollux-chaos.").tempdir_in(at).map(TempDir::keep));
+        let dir = dir.with_context(|| format!("cannot create a directory in {}", at.display()))?;
+        // In its own session, so that it survives signals to our process group.
+        let mut sweeper = Command::new("setsid");
+        sweeper.args(["sh", "-c", SWEEP]).arg(&dir).stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null());
+        let disks =
+            Self { sweeper: sweeper.spawn().context("cannot start `setsid`; install util-linux")?, dir, is_mounted };
+        fs::create_dir(disks.dir.join("images")).context("cannot create a directory")?;
+        for place in (1..=nodes).flat_map(|number| POOLS.map(|pool| (node(number), pool))) {
+            disks.add(&place.0, place.1)?;
+        }
+        Ok(disks)
+    }
+
+    fn add(&self, node: &str, pool: &str) -> Result<()> {
+        let (image, at) = (self.dir.join("images").join(format!("{node}-{pool}")), self.pool_dir(node, pool));
+        fs::create_dir_all(&at).with_context(|| format!("cannot create {}", at.display()))?;
+        if !self.is_mounted {
+            return Ok(());
+        }
+        let file = fs::File::create(&image).and_then(|file| file.set_len(SIZE_BYTES));
+        file.with_context(|| format!("cannot create {}", image.display()))?;
+        run_checked(Command::new("mkfs.xfs").arg("-q").arg(&image))?;
+        // The last unmount releases the loop device.
+        run_checked(Command::new("mount").args(["-o", "loop"]).arg(&image).arg(&at))
+    }
+
+    /// The directory of a node's pool.
+    #[must_use]
+    pub fn pool_dir(&self, node: &str, pool: &str) -> PathBuf {
+        self.dir.join("mounted").join(format!("{node}-{pool}"))
+    }
+
+    /// Moves the pools to a directory, once no daemon uses them: as images, if they have file systems of their own.
+    ///
+    /// # Errors
+    /// A file system is still in use, or an image does not fit there.
+    pub fn preserve(&self, to: &Path) -> Result<()> {
+        if !self.is_mounted {
+            return run_checked(Command::new("mv").arg(self.dir.join("mounted")).arg(to.join("pools")));
+        }
+        for entry in fs::read_dir(self.dir.join("mounted")).context("cannot list the pools")?.flatten() {
+            run_checked(Command::new("umount").arg(entry.path()))?;
+        }
+        run_checked(Command::new("mv").arg(self.dir.join("images")).arg(to.join("pools")))
+    }
+}
+
+impl Drop for LabPoolDirectories {
+    fn drop(&mut self) {
+        drop(self.sweeper.stdin.take());
+        // Judge success by what is left on disk.
+        if !wait_timeout(&mut self.sweeper, SWEEP_TIMEOUT) || self.dir.exists() {
+            eprintln!("chaos: {} could not be removed", self.dir.display());
+        }
+    }
+}

@@ -1,0 +1,272 @@
+//! A lab run: executes rounds until the schedule or the time runs out. Any violation beyond a time limit starts a new
+//! lab.
+
+use std::{path::PathBuf, time::Duration};
+
+use anyhow::{Result, anyhow};
+
+use crate::{
+    cancellation_flag::CancellationFlag,
+    cluster::inventory::ClusterInventory,
+    inject::recovery_wait,
+    judge::{
+        record::{ChaosRunRecord, FaultRoundRecord, OutageLimits, WatchedVmRecord},
+        recorder::ChaosRunRecorder,
+        verdict::{ChaosRuleViolation, VerdictRule, judge_round},
+    },
+    lab::{
+        guests::{LabGuest, guests, node},
+        testbed::{ChaosTestbed, TestbedConfig},
+    },
+    observe::guest_monitor::GuestProbeSet,
+    output::{evidence, journal::ChaosActionJournal, stats::ChaosStats},
+    round,
+    scenario::schedule::{FaultSchedule, FaultScript, NextFaultRound},
+};
+
+/// Labs in a row that did not come up; then the run ends. One is enough if none ever did.
+const FAILED_LABS_MAX: u32 = 3;
+
+/// Plan of a run.
+#[derive(Clone, Debug)]
+pub struct LabChaosRunPlan {
+    /// Configuration of each lab.
+    pub config: TestbedConfig,
+    /// How long new faults may start; `None`: until the schedule ends.
+    pub time: Option<Duration>,
+    /// Seed, for the record.
+    pub seed: u64,
+    /// Limits that the verdict applies.
+    pub limits: OutageLimits,
+    /// Directory for the files of the run, and for labs in which a rule was broken.
+    pub out: PathBuf,
+    /// The first broken rule ends it.
+    pub stop: bool,
+    /// Also print every operator command.
+    pub verbose: bool,
+}
+
+/// A run that is over.
+#[derive(Debug)]
+pub struct FinishedChaosRun {
+    /// All that was seen.
+    pub record: ChaosRunRecord,
+    /// Counts for a summary.
+    pub stats: ChaosStats,
+    /// The schedule, as far as it ran.
+    pub schedule: FaultSchedule,
+}
+
+struct LabChaosRun<'a> {
+    plan: &'a LabChaosRunPlan,
+    log: ChaosRunRecorder<'a>,
+    interrupt: &'a CancellationFlag,
+    schedule: FaultSchedule,
+    stats: ChaosStats,
+}
+
+/// Names of the nodes of a lab, and its VMs.
+#[must_use]
+pub fn nodes_and_vms(config: &TestbedConfig) -> (Vec<String>, Vec<WatchedVmRecord>) {
+    let vm = |guest: &LabGuest| WatchedVmRecord { name: guest.name.to_owned(), protection: guest.protection };
+    ((1..=config.nodes).map(node).collect(), guests(config.vms).iter().map(vm).collect())
+}
+
+/// Runs until the schedule ends, time is up or it is interrupted, printing progress.
+#[must_use]
+pub fn run(
+    plan: &LabChaosRunPlan,
+    schedule: FaultSchedule,
+    print: &dyn Fn(&str),
+    interrupt: &CancellationFlag,
+) -> FinishedChaosRun {
+    let (nodes, vms) = nodes_and_vms(&plan.config);
+    let record = ChaosRunRecord {
+        place: format!("a lab of {} nodes on one machine", plan.config.nodes),
+        seed: plan.seed,
+        limits: plan.limits,
+        nodes,
+        vms,
+        unseen: vec![
+            "whether the other nodes detect each fault: only the target node confirms that it took effect".to_owned(),
+        ],
+        ..ChaosRunRecord::default()
+    };
+    let log = ChaosRunRecorder::start(record, print);
+    let mut run = LabChaosRun { plan, log, interrupt, schedule, stats: ChaosStats::default() };
+    let mut failed = 0;
+    while !run.is_over() && failed < FAILED_LABS_MAX {
+        match run.run_lab() {
+            Ok(()) => failed = 0,
+            // It was interrupted while starting.
+            Err(_) if interrupt.is_set() => {}
+            Err(error) => {
+                failed = if run.stats.labs == 0 { FAILED_LABS_MAX } else { failed + 1 };
+                run.log.progress(&format!("the lab did not come up: {error:#}"));
+                run.log.record.open.push(format!("a lab did not come up: {error:#}"));
+            }
+        }
+    }
+    run.close()
+}
+
+impl LabChaosRun<'_> {
+    fn is_over(&self) -> bool {
+        let is_late = self.plan.time.is_some_and(|time| self.log.started.elapsed() >= time);
+        let is_broken = || self.log.record.rounds.iter().any(|round| !self.violations_in(round).is_empty());
+        let is_finished = self.schedule.script().is_some_and(FaultScript::is_finished);
+        is_finished || is_late || self.interrupt.is_set() || self.plan.stop && is_broken()
+    }
+
+    fn close(mut self) -> FinishedChaosRun {
+        self.log.record.open.extend(self.stats.never_succeeded());
+        if self.interrupt.is_set() {
+            self.log.record.stopped = Some("interrupted".to_owned());
+        }
+        let record = self.log.close(self.schedule.script().map_or(0, FaultScript::remaining));
+        FinishedChaosRun { record, stats: self.stats, schedule: self.schedule }
+    }
+
+    /// Prints journal lines.
+    fn print_journal(&self, lines: &[String]) {
+        lines.iter().for_each(|line| (self.log.print)(&format!("           {line}")));
+    }
+
+    /// Rules about the cluster that were broken in a round.
+    fn violations_in(&self, round: &FaultRoundRecord) -> Vec<ChaosRuleViolation> {
+        let findings = judge_round(&self.log.record, round).findings.into_iter();
+        findings.filter(|finding| finding.rule.is_about_cluster()).collect()
+    }
+
+    /// Creates a lab and runs rounds in it until the run ends or the lab is damaged.
+    ///
+    /// # Errors
+    /// It does not come up.
+    fn run_lab(&mut self) -> Result<()> {
+        self.log.progress(&format!(
+            "a new lab: {} nodes, {} VMs",
+            self.log.record.nodes.len(),
+            self.log.record.vms.len()
+        ));
+        let journal = ChaosActionJournal::new(self.log.started);
+        let (mut testbed, mut inventory) = self.set_up(&journal)?;
+        self.stats.labs += 1;
+        while !self.is_over() {
+            let round = match self.schedule.next(&inventory) {
+                NextFaultRound::Play(round) => round,
+                NextFaultRound::Missed(missed) => {
+                    self.log.skip_round(*missed, self.interrupt);
+                    continue;
+                }
+                NextFaultRound::Finished => break,
+            };
+            self.log.save(&self.plan.out, self.schedule.script());
+            let known = journal.len();
+            journal.note(&format!("round {} of --seed {}: {}", round.number, self.plan.seed, round.text));
+            let played =
+                round::play(&mut testbed, &round, &inventory, self.log.record.began_ms, &journal, self.interrupt);
+            if let Err(error) = evidence::trace(&testbed, &played.recorded, &journal.since(known), &self.plan.out) {
+                self.log.progress(&format!("cannot save the trace of round {}: {error}", round.number));
+            }
+            let violations = self.violations_in(&played.recorded);
+            // An interrupted round counts only if it violated a rule.
+            if !self.interrupt.is_set() || !violations.is_empty() {
+                self.stats.add(round.fault.kind(), &played);
+                self.log.add(played.recorded);
+                if self.plan.verbose && violations.is_empty() {
+                    self.print_journal(&journal.since(known));
+                }
+            }
+            if is_damaged(&violations, played.after.is_some()) {
+                self.preserve_lab(&format!("round-{}", round.number), &violations, (&journal, known), testbed);
+                return Ok(());
+            }
+            // Only an interrupted round leaves it neither healthy nor damaged.
+            let Some(after) = played.after else { break };
+            inventory = after;
+        }
+        self.finish_lab(&journal, testbed);
+        Ok(())
+    }
+
+    fn set_up(&self, journal: &ChaosActionJournal) -> Result<(ChaosTestbed, ClusterInventory)> {
+        let testbed = ChaosTestbed::set_up(&self.plan.config, self.log.started, self.interrupt)?;
+        let inventory = recovery_wait::wait_healthy(&testbed, journal, self.interrupt)?;
+        testbed.monitors.iter().for_each(GuestProbeSet::reset_blackout);
+        Ok((testbed, inventory.ok_or_else(|| anyhow!("the run was interrupted"))?))
+    }
+
+    /// Reads back everything acknowledged, and checks that the lab leaves nothing behind.
+    fn finish_lab(&mut self, journal: &ChaosActionJournal, mut testbed: ChaosTestbed) {
+        if !self.interrupt.is_set() {
+            let monitors = std::mem::take(&mut testbed.monitors);
+            let lost = testbed.guests.iter().zip(monitors).filter_map(|(guest, monitor)| {
+                let lost = monitor.finish();
+                (lost > 0).then(|| format!("{}: {lost} acknowledged requests could not be read back", guest.name))
+            });
+            let lost: Vec<String> = lost.collect();
+            if !lost.is_empty() {
+                let violations = self.add_violations(lost);
+                return self.preserve_lab("end", &violations, (journal, journal.len()), testbed);
+            }
+        }
+        if let Err(error) = testbed.destroy() {
+            let what = format!("{error:#}");
+            self.log.progress(&format!("BROKEN  {what}"));
+            self.add_violations(vec![what]);
+        }
+    }
+
+    /// Records violations found at the end, and returns them as findings.
+    fn add_violations(&mut self, what: Vec<String>) -> Vec<ChaosRuleViolation> {
+        let last = FaultRoundRecord { broken: what, ..FaultRoundRecord::default() };
+        let findings = self.violations_in(&last);
+        self.log.add_violations(last.broken);
+        findings
+    }
+
+    /// Prints the violations and the journal, and saves the lab under this name.
+    fn preserve_lab(
+        &mut self,
+        name: &str,
+        violations: &[ChaosRuleViolation],
+        (journal, known): (&ChaosActionJournal, usize),
+        testbed: ChaosTestbed,
+    ) {
+        let violations: Vec<String> = violations.iter().map(|finding| finding.what.clone()).collect();
+        self.log.progress(&format!("BROKEN  in {name} of --seed {}:", self.plan.seed));
+        violations.iter().for_each(|what| (self.log.print)(&format!("         - {what}")));
+        (self.log.print)("         What was done:");
+        self.print_journal(&journal.since(known));
+        let to = evidence::unused_dir(&self.plan.out.join(name));
+        let lines = [violations, journal.since(0)].concat();
+        let at = to.display();
+        match evidence::preserve(testbed, &to, &lines) {
+            Ok(()) => (self.log.print)(&format!(
+                "         The lab is kept in {at}: journal.txt, *.console, n*/daemon.log, n*.tar.gz, pools"
+            )),
+            Err(error) => (self.log.print)(&format!("         Not all of the lab could be kept in {at}: {error:#}")),
+        }
+    }
+}
+
+/// A lab that is healthy after a long outage or slow recovery is reused. Any other violation needs it preserved.
+fn is_damaged(violations: &[ChaosRuleViolation], is_healthy: bool) -> bool {
+    let is_late = |rule| rule == VerdictRule::WithinLimits || rule == VerdictRule::ProtectedAgain;
+    violations.iter().any(|finding| !is_healthy || !is_late(finding.rule))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn slow_recovery_does_not_damage_the_lab() {
+        let finding =
+            |rule| ChaosRuleViolation { rule, round: None, vm: None, what: String::new(), todo: String::new() };
+        assert!(!is_damaged(&[], true));
+        assert!(!is_damaged(&[finding(VerdictRule::WithinLimits), finding(VerdictRule::ProtectedAgain)], true));
+        assert!(is_damaged(&[finding(VerdictRule::ProtectedAgain)], false));
+        assert!(is_damaged(&[finding(VerdictRule::WithinLimits), finding(VerdictRule::NothingLost)], true));
+    }
+}

@@ -1,0 +1,53 @@
+//! A snapshot of a cluster on real hosts, as one daemon reports it. Pure.
+
+use pollux_api::ChaosView;
+
+use crate::{
+    cluster::cli_json::{ClusterStatusJson, Vm, secondary_on},
+    lab::guests::LabGuestProtection,
+    scenario::{scenario_file::CanaryVmSpec, victims::VictimResolver},
+};
+
+/// The cluster state at one moment.
+#[derive(Clone, Debug, Default)]
+pub(super) struct ObservedClusterState {
+    /// `cluster status`.
+    pub(super) cluster: ClusterStatusJson,
+    /// `vm list`.
+    pub(super) vms: Vec<Vm>,
+    /// `chaos list`.
+    pub(super) chaos: ChaosView,
+}
+
+impl ObservedClusterState {
+    /// Adds placeholders on the first nodes for canaries that do not exist yet.
+    pub(super) fn with_canaries(mut self, canaries: &[CanaryVmSpec]) -> Self {
+        let mut nodes = self.cluster.nodes.iter().map(|node| node.name.clone());
+        let (node, second) = (nodes.next(), nodes.next());
+        let vm = |canary: &CanaryVmSpec| {
+            let second = second.clone().filter(|_| canary.protection == LabGuestProtection::Lockstep);
+            let secondary = second.map(secondary_on);
+            Vm { name: canary.name(), node: node.clone(), secondary, ..Vm::default() }
+        };
+        let planned = canaries.iter().filter(|canary| self.vm(&canary.name()).is_none()).map(vm);
+        let planned: Vec<Vm> = planned.collect();
+        self.vms.extend(planned);
+        self
+    }
+
+    /// A resolver for the targets of a scenario.
+    pub(super) fn resolver(&self) -> VictimResolver<'_> {
+        VictimResolver { cluster: &self.cluster, vms: &self.vms }
+    }
+
+    /// The VM of this name.
+    pub(super) fn vm(&self, name: &str) -> Option<&Vm> {
+        self.vms.iter().find(|vm| vm.name == name)
+    }
+
+    /// The first node that is down and not among these.
+    pub(super) fn first_down_except(&self, victims: &[String]) -> Option<&str> {
+        let mut down = self.cluster.nodes.iter().filter(|node| node.health == "down").map(|node| node.name.as_str());
+        down.find(|name| !victims.iter().any(|victim| victim == name))
+    }
+}

@@ -1,0 +1,227 @@
+//! Connections to a cluster's daemons: the local one, or remote ones over `ssh`.
+
+use std::{
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+use pollux_api::{
+    ApiError, ChaosView, ClusterView, ErrorCode, ErrorKind, EventsView, FaultForecast, InjectFault, StopVm, VmView,
+};
+use pollux_http::client::Client;
+use serde::{Serialize, de::DeserializeOwned};
+use tempfile::TempDir;
+use tokio::{
+    runtime::{self, Runtime},
+    time,
+};
+
+use super::cluster_snapshot::ObservedClusterState;
+use crate::{cancellation_flag::CancellationFlag, ssh_tunnel::SshTunnel};
+
+/// Timeout for a query, after which the next daemon is tried.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The daemons that a run can reach.
+#[derive(Debug)]
+pub(super) struct DaemonEndpoints {
+    endpoints: Vec<DaemonEndpoint>,
+    runtime: Runtime,
+    /// Id of their cluster.
+    cluster: Option<String>,
+    /// Path of a daemon's socket on its own host.
+    remote_socket: PathBuf,
+    /// Directory of the forwarded sockets. Dropped last.
+    dir: TempDir,
+}
+
+/// One daemon.
+#[derive(Debug)]
+struct DaemonEndpoint {
+    /// Name of its node.
+    node: String,
+    client: Client,
+    /// Its host, as `ssh` knows it; `None`: this one.
+    host: Option<String>,
+    tunnel: Option<SshTunnel>,
+}
+
+impl DaemonEndpoints {
+    /// Connects to the hosts in `via`, or else to the local daemon. The calling thread must outlive the result.
+    ///
+    /// # Errors
+    /// A login fails, or a daemon does not respond or belongs to another cluster.
+    pub(super) fn open(via: &[String], socket: &Path, interrupt: &CancellationFlag) -> Result<Self, ApiError> {
+        let failed =
+            |error: std::io::Error| ApiError::internal(format!("cannot set up the daemon connections: {error}"));
+        let runtime = runtime::Builder::new_current_thread().enable_all().build().map_err(failed)?;
+        let dir = tempfile::Builder::new().prefix("pollux-chaos.").tempdir().map_err(failed)?;
+        let mut endpoints =
+            Self { endpoints: Vec::new(), runtime, cluster: None, remote_socket: socket.to_owned(), dir };
+        if via.is_empty() {
+            endpoints.add(Client::new(socket), None, None)?;
+        }
+        for (number, host) in via.iter().enumerate() {
+            let local = endpoints.dir.path().join(format!("{number}.sock"));
+            let tunnel = SshTunnel::open(host, socket, local, interrupt).map_err(|error| {
+                let todo = format!("`ssh {host}` must work without a prompt: log in once manually, or use ssh-agent");
+                ApiError::new(ErrorCode::DaemonUnreachable, format!("{:#}", anyhow::Error::from(error))).todo(todo)
+            })?;
+            endpoints.add(Client::new(tunnel.socket()), Some(host), Some(tunnel))?;
+        }
+        Ok(endpoints)
+    }
+
+    fn add(&mut self, client: Client, host: Option<&String>, tunnel: Option<SshTunnel>) -> Result<(), ApiError> {
+        let result = self.runtime.block_on(client.cluster());
+        let response = result.map_err(|error| unreachable_error(host, &error))?;
+        if *self.cluster.get_or_insert_with(|| response.id.clone()) != response.id {
+            let reason = format!("{} is a node of another cluster", response.answered_by);
+            return Err(ApiError::invalid(reason).todo("pass only nodes of the same cluster to --via"));
+        }
+        self.endpoints.push(DaemonEndpoint { node: response.answered_by, client, host: host.cloned(), tunnel });
+        Ok(())
+    }
+
+    /// The only node through which the run reaches the cluster, if there is just one.
+    pub(super) fn sole_node(&self) -> Option<&str> {
+        let first = self.endpoints.first()?.node.as_str();
+        self.endpoints.iter().all(|endpoint| endpoint.node == first).then_some(first)
+    }
+
+    /// Reopens closed tunnels. A failed one is retried on the next call; the others serve meanwhile.
+    pub(super) fn reconnect(&mut self, interrupt: &CancellationFlag) {
+        for endpoint in &mut self.endpoints {
+            let Some(host) = &endpoint.host else { continue };
+            if endpoint.tunnel.as_mut().is_some_and(SshTunnel::is_open) {
+                continue;
+            }
+            // Dropping it removes its socket, so the path can be reused.
+            endpoint.tunnel = None;
+            endpoint.tunnel =
+                SshTunnel::open(host, &self.remote_socket, endpoint.client.socket().to_owned(), interrupt).ok();
+        }
+    }
+
+    /// Returns the first response from any daemon other than that of node `except`.
+    ///
+    /// # Errors
+    /// None responds, or one rejects the request, as the others would.
+    fn query<T>(
+        &self,
+        except: Option<&str>,
+        request: impl AsyncFn(&Client) -> Result<T, ApiError>,
+    ) -> Result<T, ApiError> {
+        let mut last = ApiError::new(ErrorCode::DaemonUnreachable, "no other daemon is available");
+        for endpoint in self.endpoints.iter().filter(|endpoint| except != Some(endpoint.node.as_str())) {
+            let result = self.runtime.block_on(async { time::timeout(QUERY_TIMEOUT, request(&endpoint.client)).await });
+            last = match result {
+                Ok(Ok(answer)) => return Ok(answer),
+                Ok(Err(error)) if !matches!(error.kind, ErrorKind::Unavailable | ErrorKind::Unknown) => {
+                    return Err(error);
+                }
+                Ok(Err(error)) => error,
+                Err(_) => ApiError::new(
+                    ErrorCode::DaemonUnreachable,
+                    format!("the daemon of {} does not respond", endpoint.node),
+                ),
+            };
+        }
+        Err(last)
+    }
+
+    /// Sends a request to the daemon of `node`. `None` if it is dead, fails, or is not an endpoint.
+    pub(super) fn send_to<T>(&self, node: &str, request: impl AsyncFn(&Client) -> Result<T, ApiError>) -> Option<T> {
+        let endpoint = self.endpoints.iter().find(|endpoint| endpoint.node == node)?;
+        self.runtime.block_on(async { time::timeout(QUERY_TIMEOUT, request(&endpoint.client)).await }).ok()?.ok()
+    }
+
+    /// Sends a request to a responsive daemon other than that of node `except`. Never retries, since an unanswered
+    /// request may have started.
+    ///
+    /// # Errors
+    /// The request fails.
+    pub(super) fn send_once<T>(
+        &self,
+        except: Option<&str>,
+        request: impl AsyncFn(&Client) -> Result<T, ApiError>,
+    ) -> Result<T, ApiError> {
+        let client = self.responsive_client(except)?;
+        self.runtime.block_on(request(&client))
+    }
+
+    /// A client of a daemon that answers now, except that of node `except`.
+    ///
+    /// # Errors
+    /// There is none.
+    pub(super) fn responsive_client(&self, except: Option<&str>) -> Result<Client, ApiError> {
+        self.query(except, async |client: &Client| client.chaos().await.map(|_| client.clone()))
+    }
+
+    /// The current cluster state, from any node other than `except`.
+    ///
+    /// # Errors
+    /// No daemon responds, or there is no quorum.
+    pub(super) fn snapshot(&self, except: Option<&str>) -> Result<ObservedClusterState, ApiError> {
+        let (cluster, vms, chaos) = self.query(except, fetch_state)?;
+        Ok(ObservedClusterState { cluster: view(&cluster)?, vms: view(&vms)?, chaos })
+    }
+
+    /// All VMs, in full detail.
+    ///
+    /// # Errors
+    /// No daemon responds.
+    pub(super) fn vms(&self) -> Result<Vec<VmView>, ApiError> {
+        self.query(None, Client::vms)
+    }
+
+    /// Powers a VM off and deletes it.
+    ///
+    /// # Errors
+    /// No daemon responds, or the VM is still stopping.
+    pub(super) fn delete(&self, name: &str) -> Result<(), ApiError> {
+        let force = StopVm { force: true };
+        self.send_once(None, async |client: &Client| {
+            // If the stop fails, so does the delete.
+            let _ = client.stop_vm(name, &force).await;
+            client.delete_vm(name).await.map(drop)
+        })
+    }
+
+    /// The forecast for a fault.
+    ///
+    /// # Errors
+    /// No daemon responds, or there is no such node.
+    pub(super) fn forecast(&self, fault: &InjectFault) -> Result<FaultForecast, ApiError> {
+        self.query(None, async |client: &Client| client.forecast_fault(fault).await)
+    }
+
+    /// Events after number `after`, or all retained ones.
+    ///
+    /// # Errors
+    /// No daemon responds.
+    pub(super) fn events(&self, after: Option<u64>) -> Result<EventsView, ApiError> {
+        self.query(None, async |client: &Client| client.events(after, Duration::ZERO).await)
+    }
+}
+
+async fn fetch_state(client: &Client) -> Result<(ClusterView, Vec<VmView>, ChaosView), ApiError> {
+    Ok((client.cluster().await?, client.vms().await?, client.chaos().await?))
+}
+
+/// The error for an unresponsive daemon, either local or on a host where login succeeded.
+fn unreachable_error(host: Option<&String>, error: &ApiError) -> ApiError {
+    let Some(host) = host else {
+        let todo = "run this on a node, or specify nodes with `--via n1,n2,n3`; `--lab` creates a cluster for the run";
+        return error.clone().todo(todo);
+    };
+    let todo =
+        format!("see `systemctl status pollux` on {host}; only root and the group `pollux` can access its daemon");
+    ApiError { message: format!("the daemon of {host} does not respond: {error}"), todo, ..error.clone() }
+}
+
+/// The parts of an answer that matter here.
+fn view<T: DeserializeOwned>(response: &impl Serialize) -> Result<T, ApiError> {
+    let read = serde_json::to_value(response).and_then(serde_json::from_value);
+    read.map_err(|error| ApiError::internal(format!("cannot parse a daemon's response: {error}")))
+}

@@ -1,0 +1,58 @@
+//! Derives the recorded effect of a fault on a user's VM. Pure.
+
+use pollux_api::EventView;
+use pollux_state::frozen_reason_texts;
+
+use super::{canary_observer::CanaryReport, post_fault_observations::PostFaultObservations, targeting::ResolvedFault};
+use crate::judge::{
+    operator_actions::OperatorImpactOnGuest,
+    pre_fault::PreFaultState,
+    record::{FaultEffectOnVm, LinearizabilityResult, ObservedOutage, SplitBrainCheck},
+};
+
+/// One VM in one round.
+#[derive(Debug)]
+pub(super) struct VmInFaultRound<'a> {
+    /// Its name.
+    pub(super) vm: &'a str,
+    /// Its node and protection just before the fault.
+    pub(super) pre_fault: PreFaultState,
+    /// An operator's effects on it.
+    pub(super) impact: OperatorImpactOnGuest,
+    /// What the cluster reported about it.
+    pub(super) history: &'a PostFaultObservations,
+    /// Events since the fault.
+    pub(super) events: &'a [EventView],
+    /// Its worst outage.
+    pub(super) silence: ObservedOutage,
+}
+
+impl VmInFaultRound<'_> {
+    /// The effect of this fault. For a canary, `report` adds its client's observations.
+    pub(super) fn effect(self, resolved: &ResolvedFault, report: Option<CanaryReport>) -> FaultEffectOnVm {
+        let Self { vm, pre_fault, impact, history, events, silence } = self;
+        let (protection, excuse) = pre_fault.effective_protection(impact);
+        let hit = resolved.hits(vm, &pre_fault.node);
+        let starts = events.iter().filter(|event| frozen_reason_texts::is_vm_start(&event.text, vm)).count();
+        let boots = starts.max(report.as_ref().map_or(0, |report| report.boots));
+        FaultEffectOnVm {
+            vm: vm.to_owned(),
+            protection,
+            excuse: excuse.map(str::to_owned),
+            hit,
+            // Relies on the cluster state, which assigns a VM to one node at a time. The report notes that this was not
+            // verified.
+            owners: report
+                .as_ref()
+                .and_then(|report| report.split_brain.clone())
+                .map_or(SplitBrainCheck::One, SplitBrainCheck::Two),
+            stays: history.stays(vm),
+            answers: report.as_ref().map(|report| report.acked),
+            lost: report.map(|report| report.lost).unwrap_or_default(),
+            order: LinearizabilityResult::default(),
+            boots: u32::try_from(boots).unwrap_or(u32::MAX),
+            may_boot: pre_fault.may_boot(resolved.entry.fault, hit, impact),
+            silence: Some(ObservedOutage { parts: history.outage_phases(vm), ..silence }),
+        }
+    }
+}

@@ -1,0 +1,249 @@
+//! Keeps one guest's disk and memory busy, and checks that no flushed block is lost.
+//!
+//! Every second a thread fetches the sequence number of each block on stable storage; these never decrease. After a
+//! reboot the guest must find at least those numbers on the disk, and the workload restarts.
+
+use std::{
+    io,
+    net::SocketAddr,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    thread,
+    time::Duration,
+};
+
+use parking_lot::{Mutex, MutexGuard};
+use pollux_probe::guest_connection::GuestProbeConnection;
+
+/// Blocks that a guest writes, checks and flushes, and how often in a second. Each write is flushed on every replica.
+const BLOCKS: u32 = 512;
+const RATE: u32 = 8;
+/// Time between two of these steps.
+pub(crate) const STEP_INTERVAL: Duration = Duration::from_millis(1_000 / RATE as u64);
+/// MiB of memory that are rewritten all the time, and how many of them in a second.
+const MEMORY_MIB: u32 = 8;
+const MEMORY_RATE: u32 = 1;
+/// Interval between polls.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Response timeout, after which it reconnects.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// What happened to the guest since the last check.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct DurabilityFindings {
+    /// New boots, in order.
+    pub boots: Vec<String>,
+    /// Defects of its disk or of its boots.
+    pub errors: Vec<String>,
+}
+
+#[derive(Debug, Default)]
+struct DurabilityWorkloadState {
+    /// All boot IDs seen, in order. The last is current.
+    boots: Vec<String>,
+    /// The highest number of each block that the guest said is on stable storage.
+    flushed: Vec<u64>,
+    findings: DurabilityFindings,
+}
+
+impl DurabilityWorkloadState {
+    /// Adds an error unless it is a duplicate.
+    fn add_error(&mut self, what: String) {
+        if !self.findings.errors.contains(&what) {
+            self.findings.errors.push(what);
+        }
+    }
+}
+
+/// The workload thread. After a drop it exits at its next response or timeout.
+#[derive(Debug)]
+pub struct DurabilityWorkload {
+    state: Arc<Mutex<DurabilityWorkloadState>>,
+    stop: Arc<AtomicBool>,
+}
+
+impl DurabilityWorkload {
+    /// Starts it for the guest at this address, in the network of the calling thread.
+    #[must_use]
+    pub fn start(guest: SocketAddr, disk: &'static str) -> Self {
+        let workload = Self { state: Arc::default(), stop: Arc::default() };
+        let (state, stop) = (Arc::clone(&workload.state), Arc::clone(&workload.stop));
+        thread::spawn(move || {
+            while !stop.load(Ordering::Relaxed) {
+                // Retry an unresponsive guest; outages are judged elsewhere.
+                let _ = run_session(guest, disk, &state, &stop);
+                thread::sleep(POLL_INTERVAL);
+            }
+        });
+        workload
+    }
+
+    /// All boot IDs seen, in order. The last is current.
+    #[must_use]
+    pub fn boots(&self) -> Vec<String> {
+        lock(&self.state).boots.clone()
+    }
+
+    /// The findings since the last call.
+    #[must_use]
+    pub fn take(&self) -> DurabilityFindings {
+        std::mem::take(&mut lock(&self.state).findings)
+    }
+}
+
+impl Drop for DurabilityWorkload {
+    fn drop(&mut self) {
+        self.stop.store(true, Ordering::Relaxed);
+    }
+}
+
+fn lock(state: &Mutex<DurabilityWorkloadState>) -> MutexGuard<'_, DurabilityWorkloadState> {
+    state.lock()
+}
+
+/// One connection, for as long as it lasts.
+fn run_session(
+    address: SocketAddr,
+    disk: &str,
+    state: &Mutex<DurabilityWorkloadState>,
+    stop: &AtomicBool,
+) -> io::Result<()> {
+    let mut guest = GuestProbeConnection::connect(address, RESPONSE_TIMEOUT)?;
+    let boot = guest.hello()?.boot;
+    let boots = lock(state).boots.clone();
+    if boots.last() != Some(&boot) {
+        if boots.contains(&boot) {
+            // This is not a reboot, and a later boot owns the disk by now.
+            lock(state).add_error(format!("its earlier boot {boot} responds again"));
+            return Ok(());
+        }
+        let flushed = lock(state).flushed.clone();
+        let (found, error) = start_in_guest(&mut guest, disk, &flushed)?;
+        let mut state = lock(state);
+        error.into_iter().for_each(|error| state.add_error(error));
+        state.flushed = found;
+        state.findings.boots.push(boot.clone());
+        state.boots.push(boot);
+    }
+    while !stop.load(Ordering::Relaxed) {
+        let response = guest.request("DISKFLUSH each")?;
+        let Some(flushed) = numbers(&response) else {
+            lock(state).add_error(format!("it could not flush its disk: {response}"));
+            return Ok(());
+        };
+        lock(state).flushed = flushed;
+        thread::sleep(POLL_INTERVAL);
+    }
+    Ok(())
+}
+
+/// Has the guest scan its disk and start the workload. Returns the block numbers found, and any error.
+fn start_in_guest(
+    guest: &mut GuestProbeConnection,
+    disk: &str,
+    flushed: &[u64],
+) -> io::Result<(Vec<u64>, Option<String>)> {
+    let adopted = guest.request(&format!("DISKADOPT /dev/{disk} {BLOCKS}"))?;
+    let response = if adopted.starts_with("OK ") { guest.request("DISKFLUSH each")? } else { adopted };
+    let (found, error) = match numbers(&response) {
+        Some(found) => {
+            let error = find_lost_blocks(flushed, &found);
+            (found, error)
+        }
+        None => (Vec::new(), Some(format!("its disk is damaged after a boot: {response}"))),
+    };
+    let work = [
+        format!("DISK /dev/{disk} {BLOCKS} {RATE}"),
+        format!("FILL {MEMORY_MIB} random"),
+        format!("DIRTY {MEMORY_MIB} {MEMORY_RATE}"),
+    ];
+    for request in work {
+        let response = guest.request(&request)?;
+        if !response.starts_with("OK ") {
+            return Err(io::ErrorKind::InvalidData.into());
+        }
+    }
+    Ok((found, error))
+}
+
+/// The numbers in `OK 4 7 ...`.
+fn numbers(response: &str) -> Option<Vec<u64>> {
+    response.strip_prefix("OK ")?.split(' ').map(|number| number.parse().ok()).collect()
+}
+
+/// The blocks that hold less than what was flushed to them.
+fn find_lost_blocks(flushed: &[u64], found: &[u64]) -> Option<String> {
+    let holds = |block: usize| found.get(block).copied().unwrap_or_default();
+    let lost: Vec<usize> = (0..flushed.len()).filter(|block| holds(*block) < flushed[*block]).collect();
+    let first = *lost.first()?;
+    let (was, is) = (flushed[first], holds(first));
+    Some(format!(
+        "{} flushed blocks are lost: number {was} was flushed to block {first}, which holds {is} now",
+        lost.len()
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{
+        io::{BufRead as _, BufReader, Write as _},
+        net::TcpListener,
+    };
+
+    use super::*;
+
+    /// A guest that answers one connection: its boot, and what is on its disk.
+    fn guest(boot: &'static str, disk: &'static str) -> SocketAddr {
+        let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
+        let address = listener.local_addr().expect("an address");
+        thread::spawn(move || {
+            let (mut stream, _) = listener.accept().expect("a client");
+            let lines = BufReader::new(stream.try_clone().expect("a handle")).lines();
+            let mut flushes = 0;
+            for line in lines.map_while(Result::ok) {
+                let response = match line.as_str() {
+                    "HELLO" => format!("boot {boot} counter 0"),
+                    "DISKFLUSH each" => format!("OK {disk}"),
+                    _ => "OK 1".to_owned(),
+                };
+                flushes += u32::from(line == "DISKFLUSH each");
+                if flushes > 1 {
+                    // The connection ends here.
+                    return;
+                }
+                stream.write_all(format!("{response}\n").as_bytes()).expect("a client that reads");
+            }
+        });
+        address
+    }
+
+    #[test]
+    fn lost_block_is_reported_despite_newer_blocks() {
+        let state = Mutex::new(DurabilityWorkloadState { flushed: vec![5, 5], ..DurabilityWorkloadState::default() });
+        let stop = AtomicBool::new(false);
+        assert!(run_session(guest("b1", "5 6"), "vda", &state, &stop).is_err(), "the connection ended");
+        assert_eq!(lock(&state).findings, DurabilityFindings { boots: vec!["b1".into()], errors: Vec::new() });
+
+        lock(&state).flushed = vec![5, 6];
+        assert!(run_session(guest("b2", "99 5"), "vda", &state, &stop).is_err(), "the connection ended");
+        let findings = lock(&state).findings.clone();
+        assert_eq!(findings.boots, ["b1", "b2"]);
+        assert!(
+            findings.errors.len() == 1 && findings.errors[0].contains("flushed to block 1, which holds 5"),
+            "{findings:?}"
+        );
+    }
+
+    #[test]
+    fn earlier_boot_is_not_a_reboot() {
+        let state = Mutex::new(DurabilityWorkloadState {
+            boots: vec!["b1".into(), "b2".into()],
+            ..DurabilityWorkloadState::default()
+        });
+        assert!(run_session(guest("b1", "1"), "vda", &state, &AtomicBool::new(false)).is_ok());
+        let findings = lock(&state).findings.clone();
+        assert!(findings.boots.is_empty() && findings.errors[0].contains("earlier boot b1"), "{findings:?}");
+    }
+}

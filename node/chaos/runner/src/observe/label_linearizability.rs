@@ -1,0 +1,143 @@
+//! Checks that the cluster state is linearizable: clients on all lab nodes write and read the same labels while nodes
+//! fail.
+//!
+//! Each node has a client that uses its daemon. A refused change must not take effect; one with an unknown outcome may.
+
+use std::{
+    io,
+    path::PathBuf,
+    sync::Arc,
+    thread,
+    time::{Duration, Instant},
+};
+
+use parking_lot::Mutex;
+use pollux_api::{ErrorKind, LabelNode};
+use pollux_http::client::Client;
+use pollux_lab::LabHost;
+use pollux_probe::linearizability::RegisterHistories;
+use tokio::{runtime, task::JoinSet, time};
+
+use crate::{cancellation_flag::CancellationFlag, judge::record::LinearizabilityResult};
+
+/// Nodes whose labels they write.
+const LABELLED: [&str; 2] = ["n1", "n2"];
+/// Time between two requests of all of them together. Each change is an entry of the log.
+const REQUEST_INTERVAL: Duration = Duration::from_millis(300);
+/// One in this many requests is a write.
+const WRITES_EVERY: usize = 3;
+/// Each value is a label of its own.
+const PREFIX: &str = "order-";
+
+/// The clients of all nodes, stopped on drop.
+#[derive(Debug)]
+pub struct LabelLinearizabilityProbe {
+    histories: Arc<Mutex<RegisterHistories>>,
+    stop: CancellationFlag,
+}
+
+/// One of them.
+struct LabelLinearizabilityClient {
+    number: usize,
+    client: Client,
+    pause: Duration,
+    histories: Arc<Mutex<RegisterHistories>>,
+    /// Times count from here.
+    started: Instant,
+}
+
+impl LabelLinearizabilityProbe {
+    /// Starts a client on each node. `started` is the start of the run.
+    ///
+    /// # Errors
+    /// The runtime cannot be created.
+    pub fn start(hosts: &[LabHost], started: Instant) -> io::Result<Self> {
+        let runtime = runtime::Builder::new_current_thread().enable_all().build()?;
+        let users = Self { histories: Arc::default(), stop: CancellationFlag::default() };
+        let sockets: Vec<PathBuf> = hosts.iter().filter_map(LabHost::socket).collect();
+        let pause = REQUEST_INTERVAL * u32::try_from(sockets.len()).unwrap_or(u32::MAX);
+        let user = |(number, socket): (usize, PathBuf)| LabelLinearizabilityClient {
+            number,
+            client: Client::new(socket),
+            pause,
+            histories: Arc::clone(&users.histories),
+            started,
+        };
+        let all: Vec<LabelLinearizabilityClient> = sockets.into_iter().enumerate().map(user).collect();
+        let stop = users.stop.clone();
+        thread::spawn(move || {
+            runtime.block_on(async {
+                let mut tasks = JoinSet::new();
+                for user in all {
+                    tasks.spawn(user.run());
+                }
+                while !stop.is_set() {
+                    time::sleep(REQUEST_INTERVAL).await;
+                }
+                // Dropping the set cancels the requests in flight.
+            });
+        });
+        Ok(users)
+    }
+
+    /// The response count and linearizability violations since the last check.
+    #[must_use]
+    pub fn check(&self) -> LinearizabilityResult {
+        let (answers, misfits) = self.histories.lock().check();
+        LinearizabilityResult { answers, misfits }
+    }
+}
+
+impl Drop for LabelLinearizabilityProbe {
+    fn drop(&mut self) {
+        self.stop.set();
+    }
+}
+
+impl LabelLinearizabilityClient {
+    async fn run(self) {
+        for round in self.number.. {
+            let node = LABELLED[round / WRITES_EVERY % LABELLED.len()];
+            if round.is_multiple_of(WRITES_EVERY) {
+                self.write(node).await;
+            } else {
+                self.read(node).await;
+            }
+            time::sleep(self.pause).await;
+        }
+    }
+
+    async fn write(&self, node: &str) {
+        let register = format!("the labels of {node}");
+        let value = self.histories.lock().register(&register).write(self.started.elapsed());
+        let labels = LabelNode { labels: vec![format!("{PREFIX}{value}")] };
+        let outcome = self.client.label_node(node, &labels).await;
+        let (now, mut histories) = (self.started.elapsed(), self.histories.lock());
+        match outcome.map_err(|error| error.kind) {
+            Ok(_) => histories.register(&register).ack_write(value, now),
+            Err(
+                ErrorKind::Invalid
+                | ErrorKind::NotFound
+                | ErrorKind::Conflict
+                | ErrorKind::Unavailable
+                | ErrorKind::Unauthorized
+                | ErrorKind::Forbidden,
+            ) => {
+                histories.register(&register).refuse_write(value);
+            }
+            Err(ErrorKind::Unknown | ErrorKind::Internal) => {}
+        }
+    }
+
+    async fn read(&self, node: &str) {
+        let sent = self.started.elapsed();
+        // A node that cannot confirm that it is up to date returns an error.
+        let Ok(nodes) = self.client.nodes().await else { return };
+        let now = self.started.elapsed();
+        let labels = nodes.into_iter().find(|view| view.name == node).map(|view| view.labels).unwrap_or_default();
+        let value = labels.first().map_or(Some(0), |label| label.strip_prefix(PREFIX)?.parse().ok());
+        if let Some(value) = value {
+            self.histories.lock().register(&format!("the labels of {node}")).read(value, sent, now);
+        }
+    }
+}

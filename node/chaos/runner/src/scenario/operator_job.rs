@@ -1,0 +1,243 @@
+//! Operator jobs. Pure: a job becomes commands based on the current cluster state.
+//!
+//! A job's second command undoes its first. [`crate::cluster::inventory::ClusterInventory::cleanup_commands`] cleans up whatever
+//! remains.
+
+use std::time::Duration;
+
+use crate::{
+    cluster::{
+        cli_json::Volume,
+        inventory::{ClusterInventory, EXTRA_VOLUME, POOLS, to_args},
+    },
+    lab::guests::{GUESTS, LabGuestProtection},
+};
+
+/// A volume grows by so many bytes each time, up to [`SIZE_BYTES_MAX`].
+const GROWTH_BYTES: u64 = 4 << 20;
+/// Volumes are copied again and again: beyond this that would take too long.
+const SIZE_BYTES_MAX: u64 = 256 << 20;
+
+/// The kinds of an operator's work.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum OperatorJobKind {
+    /// A VM migrates, one time in four while paused.
+    Migrate,
+    /// A snapshot is taken, and the oldest one deleted.
+    Snapshot,
+    /// A volume is attached and detached.
+    Attach,
+    /// A NIC is hotplugged and removed.
+    Nic,
+    /// A VM's volume grows.
+    Grow,
+    /// A replica moves to another pool, of its node or of another.
+    MoveVolume,
+    /// A volume gets one replica more.
+    AddReplica,
+    /// A volume has one replica less.
+    RemoveReplica,
+    /// A VM's protection is disabled and re-enabled, or the reverse for an unprotected VM.
+    Protect,
+    /// A node is drained and undrained.
+    Drain,
+    /// A VM is restarted.
+    Restart,
+    /// The lockstep VM's primary and secondary swap roles.
+    Failover,
+}
+
+impl OperatorJobKind {
+    /// All of them.
+    pub const ALL: [Self; 12] = [
+        Self::Migrate,
+        Self::Snapshot,
+        Self::Attach,
+        Self::Nic,
+        Self::Grow,
+        Self::MoveVolume,
+        Self::AddReplica,
+        Self::RemoveReplica,
+        Self::Protect,
+        Self::Drain,
+        Self::Restart,
+        Self::Failover,
+    ];
+
+    /// In one or two words.
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Migrate => "migrate",
+            Self::Snapshot => "snapshot",
+            Self::Attach => "attach, detach",
+            Self::Nic => "nic add, remove",
+            Self::Grow => "grow",
+            Self::MoveVolume => "volume move",
+            Self::AddReplica => "replica add",
+            Self::RemoveReplica => "replica remove",
+            Self::Protect => "protect",
+            Self::Drain => "drain, undrain",
+            Self::Restart => "vm restart",
+            Self::Failover => "failover",
+        }
+    }
+}
+
+/// One job of an operator.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct OperatorJob {
+    /// Its kind.
+    pub kind: OperatorJobKind,
+    /// For which guest, by its number from 0.
+    pub guest: usize,
+    /// Delay from the start of the round.
+    pub after: Duration,
+    /// Random bits for the remaining choices.
+    pub seed: u64,
+}
+
+impl OperatorJob {
+    /// The node on which the commands run.
+    #[must_use]
+    pub fn via(&self, nodes: usize) -> usize {
+        self.pick(3, nodes)
+    }
+
+    /// A seed that runs the commands on node `via` (from 0).
+    #[must_use]
+    pub fn seed_for(via: u8) -> u64 {
+        u64::from(via) << 24
+    }
+
+    /// The job's `pollux` commands, in order. Empty if there is nothing to do.
+    #[must_use]
+    pub fn commands(&self, inventory: &ClusterInventory) -> Vec<Vec<String>> {
+        let guest = &GUESTS[self.guest];
+        let (Some(vm), Some(volume)) = (inventory.vm(guest), inventory.volume(guest)) else { return Vec::new() };
+        let name = guest.name;
+        let home = vm.node.as_deref().unwrap_or_default();
+        let nodes: Vec<&str> = inventory.nodes().iter().map(|node| node.name.as_str()).collect();
+        match self.kind {
+            OperatorJobKind::Migrate => {
+                let others: Vec<&str> = nodes.iter().copied().filter(|node| *node != home).collect();
+                let Some(to) = self.choose(0, &others) else { return Vec::new() };
+                let mut migrate = to_args(&["vm", "migrate", name, "--to", to]);
+                migrate.extend((self.pick(1, 4) == 0).then(|| "--warm".to_owned()));
+                vec![migrate]
+            }
+            OperatorJobKind::Snapshot => {
+                let new = to_args(&["snapshot", "create", name, &format!("s{:08x}", self.seed >> 32)]);
+                let oldest = inventory.snapshots(guest).first().map(|it| it.name.clone());
+                let delete = oldest.map(|it| to_args(&["snapshot", "delete", name, &it, "--yes"]));
+                [Some(new), delete].into_iter().flatten().collect()
+            }
+            OperatorJobKind::Attach => {
+                vec![
+                    to_args(&["volume", "attach", EXTRA_VOLUME, "--vm", name]),
+                    to_args(&["volume", "detach", EXTRA_VOLUME]),
+                ]
+            }
+            OperatorJobKind::Nic => {
+                let mac = format!("52:54:00:c4:a0:{:02x}", self.guest);
+                let nic = format!("br0,mac={mac}");
+                vec![to_args(&["vm", "nic", "add", name, &nic]), to_args(&["vm", "nic", "remove", name, &mac])]
+            }
+            OperatorJobKind::Grow => {
+                let size = volume.size_bytes + GROWTH_BYTES;
+                let kib = format!("{}K", size / 1024);
+                let grow = (size <= SIZE_BYTES_MAX).then(|| to_args(&["volume", "grow", &volume.name, "--size", &kib]));
+                grow.into_iter().collect()
+            }
+            OperatorJobKind::MoveVolume => self.move_command(volume, home, &nodes).into_iter().collect(),
+            OperatorJobKind::AddReplica => {
+                let free: Vec<&str> = nodes.into_iter().filter(|node| !has_replica(volume, node)).collect();
+                let place = self.choose(0, &free).map(|node| format!("{node}:{}", POOLS[self.pick(1, POOLS.len())]));
+                place.iter().map(|place| to_args(&["volume", "replica", "add", &volume.name, place])).collect()
+            }
+            OperatorJobKind::RemoveReplica => {
+                // Keep one remote replica.
+                let remote = volume.replicas.iter().filter(|it| it.node != home).map(|it| it.place.as_str());
+                let remote: Vec<&str> = remote.collect();
+                let place = self.choose(0, &remote).filter(|_| remote.len() > 1);
+                place.iter().map(|place| to_args(&["volume", "replica", "remove", &volume.name, place])).collect()
+            }
+            OperatorJobKind::Protect => {
+                let [first, then] = match guest.protection {
+                    LabGuestProtection::None => [LabGuestProtection::Restart, LabGuestProtection::None],
+                    protection @ (LabGuestProtection::Lockstep | LabGuestProtection::Restart) => {
+                        [LabGuestProtection::None, protection]
+                    }
+                };
+                [first, then].iter().map(|kind| to_args(&["vm", "protect", name, kind.as_str()])).collect()
+            }
+            OperatorJobKind::Drain => {
+                let Some(node) = self.choose(0, &nodes) else { return Vec::new() };
+                vec![to_args(&["node", "drain", node, "--deadline", "90s"]), to_args(&["node", "undrain", node])]
+            }
+            OperatorJobKind::Restart => {
+                let mut restart = to_args(&["vm", "restart", name]);
+                restart.extend((self.pick(0, 2) == 0).then(|| "--force".to_owned()));
+                vec![restart]
+            }
+            OperatorJobKind::Failover => vec![to_args(&["vm", "failover", name])],
+        }
+    }
+
+    /// A replica where the VM is stays on that node; another one may go to a node that has none.
+    fn move_command(&self, volume: &Volume, home: &str, nodes: &[&str]) -> Option<Vec<String>> {
+        let places: Vec<(&str, &str)> =
+            volume.replicas.iter().map(|it| (it.node.as_str(), it.place.as_str())).collect();
+        let (node, from) = self.choose(0, &places)?;
+        let free: Vec<&str> = nodes.iter().copied().filter(|node| !has_replica(volume, node)).collect();
+        let to = match self.choose(1, &free).filter(|_| node != home && self.pick(2, 2) == 0) {
+            Some(other) => format!("{other}:{}", POOLS[0]),
+            None => POOLS.iter().map(|pool| format!("{node}:{pool}")).find(|place| place != from)?,
+        };
+        Some(to_args(&["volume", "move", &volume.name, "--from", from, "--to", &to]))
+    }
+
+    /// Random draw number `draw`, in `0..of`.
+    fn pick(&self, draw: u32, of: usize) -> usize {
+        // Below `of`, which is a usize.
+        usize::try_from((self.seed >> (8 * draw)) % 251 % of.max(1) as u64).unwrap_or_default()
+    }
+
+    fn choose<T: Copy>(&self, draw: u32, of: &[T]) -> Option<T> {
+        of.get(self.pick(draw, of.len())).copied()
+    }
+}
+
+fn has_replica(volume: &Volume, node: &str) -> bool {
+    volume.replicas.iter().any(|replica| replica.node == node)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fixtures::healthy_cluster;
+
+    fn lines(kind: OperatorJobKind, guest: usize, seed: u64) -> Vec<String> {
+        let job = OperatorJob { kind, guest, after: Duration::ZERO, seed };
+        job.commands(&healthy_cluster()).iter().map(|words| words.join(" ")).collect()
+    }
+
+    #[test]
+    fn job_commands_name_existing_objects() {
+        // c-restart1 is on n2, and has replicas there and on n3.
+        assert_eq!(lines(OperatorJobKind::Migrate, 1, 0x0100), ["vm migrate c-restart1 --to n3"]);
+        assert_eq!(lines(OperatorJobKind::AddReplica, 1, 0), ["volume replica add c-restart1-disk n1:fast"]);
+        assert_eq!(lines(OperatorJobKind::Grow, 1, 0), ["volume grow c-restart1-disk --size 69632K"]);
+        assert_eq!(lines(OperatorJobKind::Protect, 3, 0), ["vm protect c-none1 restart", "vm protect c-none1 none"]);
+        assert_eq!(lines(OperatorJobKind::RemoveReplica, 1, 0), Vec::<String>::new(), "it is the only one elsewhere");
+    }
+
+    #[test]
+    fn local_replica_stays_on_its_node() {
+        for seed in (0..0x0100_0000).step_by(9_973) {
+            let line = lines(OperatorJobKind::MoveVolume, 1, seed).concat();
+            let (from, to) = line.split_once(" --to ").expect("a volume has replicas");
+            assert!(!from.ends_with("--from n2:fast") || to == "n2:spare", "{line}");
+        }
+    }
+}

@@ -1,0 +1,410 @@
+//! Keeps an actor for each VM that involves this node.
+
+use std::{collections::HashMap, net::IpAddr, sync::Arc, time::Duration};
+
+use parking_lot::{Mutex, MutexGuard};
+use pollux_link::{PeerAddress, RecvStream, SendStream, VerifiedPeer};
+use pollux_replication::{
+    ConsoleLog, EpochStats, MemoryVerifyProgress,
+    lockstep_forecast::{self, EpochForecast},
+    migration_forecast_sample, millis, refuse,
+};
+use pollux_state::{
+    ClusterState,
+    id::{MacAddr, NodeId, VmId, VolumeId},
+    vm::Vm,
+};
+use pollux_vm::{
+    GuestPreservationStatus, VmActivity,
+    convergence::MigrationForecastSample,
+    migration_messages::{ControlStreamHeader, PageStreamHeader},
+};
+use tokio::{sync::oneshot, time::Instant};
+use tokio_util::sync::CancellationToken;
+
+use super::{
+    DECISION_TIMEOUT_MS, VmActorSharedContext,
+    actor::{IncomingStream, VmActor, VmActorHandle, VmActorMessage, VmActorStatus},
+    console::ConsoleHandle,
+    error::VmRequestError,
+    hotplug_tracker::HotplugTracker,
+    hypervisor_traits::Guest,
+};
+
+/// How long a migration's first stream waits for this node to apply the decision, in milliseconds.
+const CATCH_UP_TIMEOUT_MS: u64 = 5_000;
+
+/// Timeout for committing that the guests have powered off, in milliseconds.
+const STOP_REPORT_TIMEOUT_MS: u64 = 3_000;
+
+/// Maximum time for reading the log before a sample, in milliseconds.
+const READ_TIMEOUT_MS: u64 = 2_000;
+
+/// The actors of this node.
+#[derive(Clone)]
+pub struct VmActorRegistry {
+    pub(super) shared: Arc<VmActorSharedContext>,
+    /// Lock order: this, then one watch channel at a time (a handle's, or the applied state).
+    actors: Arc<Mutex<HashMap<VmId, VmActorHandle>>>,
+    pub(super) hotplugs: HotplugTracker,
+    cancel: CancellationToken,
+}
+
+/// True if `vm` is to start on `node`, runs there, migrates from or to it, is copied to it, or was just taken over from
+/// it.
+pub(super) fn involves(state: &ClusterState, vm: VmId, node: NodeId) -> bool {
+    state.vms.get(&vm).is_some_and(|vm| {
+        let migrating = vm.phase.migration().is_some_and(|(_, from, to)| from.node == node || to.node == node);
+        let has_copy = vm.has_copy_on(node);
+        let taken = vm.taken.is_some_and(|taken| taken.from.node == node);
+        migrating || has_copy || taken || vm.home == node || vm.phase.owner().is_some_and(|owner| owner.node == node)
+    })
+}
+
+impl VmActorRegistry {
+    /// Starts to watch. The state that this node has applied must be current.
+    #[must_use]
+    pub fn start(shared: VmActorSharedContext) -> Self {
+        let shared = Arc::new(shared);
+        let vms = Self {
+            shared,
+            actors: Arc::default(),
+            hotplugs: HotplugTracker::default(),
+            cancel: CancellationToken::new(),
+        };
+        let watcher = vms.clone();
+        let mut applied = vms.shared.log.watch();
+        let shared = vms.shared.clone();
+        vms.shared.tasks.spawn(vms.cancel.clone().run_until_cancelled_owned(async move {
+            shared.leases.run(&*shared.log).await;
+        }));
+        vms.shared.tasks.spawn(vms.cancel.clone().run_until_cancelled_owned(async move {
+            // A secondary may have resumed a guest since this daemon adopted its kept guests. Nothing else would
+            // discard that one before it expires.
+            let first = applied.borrow().state.clone();
+            let kept = first.vms.keys().filter(|vm| watcher.shared.host.kept_guest(**vm).is_some());
+            kept.for_each(|vm| drop(watcher.ensure_actor(*vm)));
+            loop {
+                let state = applied.borrow_and_update().state.clone();
+                let me = watcher.shared.me.node;
+                state.vms.keys().filter(|vm| involves(&state, **vm, me)).for_each(|vm| drop(watcher.ensure_actor(*vm)));
+                watcher.shared.notify_changed();
+                if applied.changed().await.is_err() {
+                    return;
+                }
+            }
+        }));
+        vms
+    }
+
+    /// The status of `vm`'s actor, if there is one.
+    #[must_use]
+    pub fn status(&self, vm: VmId) -> Option<VmActorStatus> {
+        self.actors().get(&vm).map(|handle| handle.status.borrow().clone())
+    }
+
+    /// The same, as it changes.
+    pub(super) fn watch(&self, vm: VmId) -> Option<tokio::sync::watch::Receiver<VmActorStatus>> {
+        self.actors().get(&vm).map(|handle| handle.status.clone())
+    }
+
+    /// The volumes for which the guest of `vm` is waiting here although it may run, each with the reason.
+    #[must_use]
+    pub fn stalled_volumes(&self, vm: VmId) -> Vec<(VolumeId, String)> {
+        self.guest(vm).map(|guest| guest.stalled_volumes()).unwrap_or_default()
+    }
+
+    /// A write of the firmware of `vm` that no volume has accepted for a while: the volume, and the reason.
+    #[must_use]
+    pub fn unsaved_firmware(&self, vm: VmId) -> Option<(VolumeId, String)> {
+        self.guest(vm).and_then(|guest| guest.unsaved_firmware())
+    }
+
+    /// The NICs of `vm` that pass no frames here, each with the reason.
+    #[must_use]
+    pub fn disconnected_nics(&self, vm: VmId) -> Vec<(MacAddr, String)> {
+        self.guest(vm).map(|guest| guest.disconnected_nics()).unwrap_or_default()
+    }
+
+    /// The cumulative resource usage of `vm` in its local machine.
+    pub async fn usage(&self, vm: VmId) -> Option<crate::hypervisor_traits::GuestResourceUsage> {
+        self.guest(vm)?.usage().await
+    }
+
+    /// The addresses of the guest of `vm`, if it runs here and its agent answers.
+    #[must_use]
+    pub fn addresses(&self, vm: VmId) -> Option<Vec<IpAddr>> {
+        self.guest(vm).and_then(|guest| guest.addresses())
+    }
+
+    /// When the guest agent of `vm` stopped responding, in Unix milliseconds.
+    #[must_use]
+    pub fn agent_unresponsive_since(&self, vm: VmId) -> Option<u64> {
+        self.guest(vm).and_then(|guest| guest.agent_unresponsive_since())
+    }
+
+    /// The cost of lockstep for the guest of `vm` here.
+    #[must_use]
+    pub fn cost(&self, vm: VmId) -> Option<EpochStats> {
+        self.guest(vm).and_then(|guest| guest.cost())
+    }
+
+    /// The console output of the guest of `vm`.
+    #[must_use]
+    pub fn log(&self, vm: VmId) -> Option<ConsoleLog> {
+        let handle = self.actors().get(&vm).cloned();
+        handle.as_ref().map(VmActorHandle::log)
+    }
+
+    /// Samples the guest and the link, to forecast a migration of `vm`.
+    ///
+    /// # Errors
+    /// If no sample could be taken.
+    pub async fn sample(&self, vm: VmId, to: &PeerAddress) -> Result<MigrationForecastSample, VmRequestError> {
+        let guest = self.guest(vm).ok_or(VmRequestError::Gone)?;
+        let asked = Instant::now();
+        self.shared.log.catch_up(Duration::from_millis(READ_TIMEOUT_MS)).await.map_err(VmRequestError::Log)?;
+        Ok(migration_forecast_sample::take(
+            &self.shared.services(),
+            guest,
+            vm,
+            self.shared.me,
+            to,
+            millis(asked.elapsed()),
+        )
+        .await?)
+    }
+
+    /// Starts a failover of `vm` to its secondary: orderly, or, if `hard`, by killing the guest's process.
+    ///
+    /// # Errors
+    /// If it cannot start. Nothing was changed.
+    pub async fn fail_over(&self, vm: VmId, hard: bool) -> Result<(), VmRequestError> {
+        self.request(vm, |reply| VmActorMessage::FailOver { hard, reply }).await
+    }
+
+    /// True if `vm` has a process on this node: that of the guest, or of its copy.
+    #[must_use]
+    pub fn has_machine(&self, vm: VmId) -> bool {
+        self.guest(vm).is_some()
+    }
+
+    /// Kills that process, as a failure of QEMU would.
+    ///
+    /// # Errors
+    /// There is none.
+    pub fn kill(&self, vm: VmId) -> Result<(), VmRequestError> {
+        self.guest(vm).ok_or(VmRequestError::NoProcess)?.kill();
+        Ok(())
+    }
+
+    /// Compares the secondary's copy of `vm` with the guest; [`Self::comparison`] returns the progress.
+    ///
+    /// # Errors
+    /// If the comparison cannot start.
+    pub async fn compare(&self, vm: VmId) -> Result<(), VmRequestError> {
+        self.request(vm, |reply| VmActorMessage::Compare { reply }).await
+    }
+
+    /// The progress of comparing the copy of `vm`, if it runs here and a user asked for it.
+    #[must_use]
+    pub fn comparison(&self, vm: VmId) -> Option<MemoryVerifyProgress> {
+        self.guest(vm).and_then(|guest| *guest.comparison()?.borrow())
+    }
+
+    pub(super) async fn request(
+        &self,
+        vm: VmId,
+        message: impl FnOnce(oneshot::Sender<Result<(), VmRequestError>>) -> VmActorMessage,
+    ) -> Result<(), VmRequestError> {
+        let sender = self.actors().get(&vm).map(|handle| handle.sender.clone()).ok_or(VmRequestError::Gone)?;
+        let (reply, done) = oneshot::channel();
+        sender.send(message(reply)).await.map_err(|_| VmRequestError::Gone)?;
+        done.await.map_err(|_| VmRequestError::Gone)?
+    }
+
+    /// Forecasts the cost of lockstep for `vm` with a node. Briefly pauses the guest, as for a checkpoint.
+    ///
+    /// # Errors
+    /// If a measurement fails.
+    pub async fn forecast_lockstep(&self, vm: VmId, to: &PeerAddress) -> Result<EpochForecast, VmRequestError> {
+        let sample = self.sample(vm, to).await?;
+        let guest = self.guest(vm).ok_or(VmRequestError::Gone)?;
+        // A separate task, because the caller may stop waiting and the guest must be resumed all the same.
+        let halt = self.shared.tasks.spawn(async move { guest.measure_pause().await }).await??;
+        Ok(lockstep_forecast::simulate_epochs(&sample, halt))
+    }
+
+    /// The console of `vm`, if this node has an actor for it.
+    #[must_use]
+    pub fn console(&self, vm: VmId) -> Option<ConsoleHandle> {
+        self.actors().get(&vm).cloned().map(ConsoleHandle::new)
+    }
+
+    /// Runs a task for users of its VMs, which ends with them.
+    pub fn spawn(&self, work: impl Future<Output = ()> + Send + 'static) {
+        self.shared.tasks.spawn(self.cancel.clone().run_until_cancelled_owned(work));
+    }
+
+    /// A source opened its control stream.
+    pub async fn accept_control_stream(
+        &self,
+        peer: VerifiedPeer,
+        greeting: ControlStreamHeader,
+        send: SendStream,
+        recv: RecvStream,
+    ) {
+        match self.wait_for_actor(greeting.vm, greeting.index).await {
+            // An actor that ends refuses the stream by ending.
+            Some(handle) => drop(
+                handle
+                    .sender
+                    .send(VmActorMessage::IncomingStream(IncomingStream::Control { peer, greeting, send, recv }))
+                    .await,
+            ),
+            None => {
+                let ControlStreamHeader { vm, generation, op, .. } = greeting;
+                let span = tracing::error_span!("vm", %vm, generation = generation.0, operation = %op);
+                span.in_scope(|| refuse(send, "this node knows of no migration of this VM"));
+            }
+        }
+    }
+
+    /// A source opened a page stream.
+    pub async fn accept_page_stream(&self, peer: VerifiedPeer, greeting: PageStreamHeader, recv: RecvStream) {
+        if let Some(handle) = self.wait_for_actor(greeting.vm, greeting.index).await {
+            drop(
+                handle
+                    .sender
+                    .send(VmActorMessage::IncomingStream(IncomingStream::Pages { peer, greeting, recv }))
+                    .await,
+            );
+        }
+    }
+
+    /// The actor of a VM that involves this node, once the node has applied the decision that the source saw. The actor
+    /// handles decisions before messages, so it knows of the migration when it gets the stream.
+    async fn wait_for_actor(&self, vm: VmId, index: u64) -> Option<VmActorHandle> {
+        let mut applied = self.shared.log.watch();
+        let caught_up = applied.wait_for(|view| view.applied >= index);
+        let view = tokio::time::timeout(Duration::from_millis(CATCH_UP_TIMEOUT_MS), caught_up).await;
+        let state = view.ok()?.ok()?.state.clone();
+        involves(&state, vm, self.shared.me.node).then(|| self.ensure_actor(vm))
+    }
+
+    /// Waits a limited time for pending takeovers, since the local copy may be the last. Once decided, the guest runs
+    /// here or the copy is gone.
+    pub async fn finish_takeovers(&self) {
+        let mut changes = self.shared.changes.subscribe();
+        let under_way = async {
+            loop {
+                changes.mark_unchanged();
+                let takes_over = |handle: &VmActorHandle| handle.status.borrow().activity == VmActivity::TakingOver;
+                let any = self.actors().values().any(takes_over);
+                if !any || changes.changed().await.is_err() {
+                    return;
+                }
+            }
+        };
+        if tokio::time::timeout(Duration::from_millis(DECISION_TIMEOUT_MS), under_way).await.is_err() {
+            tracing::warn!("timed out waiting for the cluster to decide this node's pending takeovers");
+        }
+    }
+
+    /// Lets every guest of this node power itself off, and waits for that; no guest is started. A guest with a
+    /// secondary is left alone: the secondary takes over at the end.
+    pub async fn stop_guests(&self) {
+        self.shared.closing.cancel();
+        self.until_none(|handle| handle.status.borrow().gate.is_some()).await;
+        // Without a majority the log cannot learn that they are off; the next incarnation of this daemon reports it.
+        let done = self.until_none(|handle| {
+            handle.guest.borrow().is_some() && handle.status.borrow().keep != GuestPreservationStatus::Done
+        });
+        if tokio::time::timeout(Duration::from_millis(STOP_REPORT_TIMEOUT_MS), done).await.is_err() {
+            tracing::warn!("timed out recording that the guests have powered off");
+        }
+    }
+
+    /// Pauses and keeps every guest for the next incarnation, and waits for that; none is started or migrated. A guest
+    /// with a secondary is skipped: the secondary takes over at the end. `false`: some could not be kept, and still
+    /// run.
+    pub async fn keep_guests(&self) -> bool {
+        self.shared.keeping.cancel();
+        let waits = |handle: &VmActorHandle| {
+            let VmActorStatus { keep, activity, .. } = *handle.status.borrow();
+            match keep {
+                GuestPreservationStatus::InProgress => true,
+                GuestPreservationStatus::Done | GuestPreservationStatus::Refused => false,
+                // Its actor does not know of it yet.
+                GuestPreservationStatus::NotRequested => {
+                    handle.guest.borrow().is_some() || activity == VmActivity::Starting
+                }
+            }
+        };
+        self.until_none(waits).await;
+        !self.actors().values().any(|handle| handle.status.borrow().keep == GuestPreservationStatus::Refused)
+    }
+
+    /// Waits until `predicate` is false for every VM that only this node runs.
+    async fn until_none(&self, predicate: impl Fn(&VmActorHandle) -> bool) {
+        let (mut applied, mut changes) = (self.shared.log.watch(), self.shared.changes.subscribe());
+        loop {
+            let state = applied.borrow_and_update().state.clone();
+            changes.mark_unchanged();
+            let alone = |vm: &Vm| vm.phase.owner() == Some(self.shared.me) && !vm.has_synced_secondary();
+            let counts = |id: &VmId, handle: &VmActorHandle| state.vms.get(id).is_some_and(alone) && predicate(handle);
+            if !self.actors().iter().any(|(id, handle)| counts(id, handle)) {
+                return;
+            }
+            tokio::select! {
+                Ok(()) = applied.changed() => {}
+                Ok(()) = changes.changed() => {}
+                else => return,
+            }
+        }
+    }
+
+    /// Ends every machine of this node, and waits for that.
+    pub async fn shutdown(&self) {
+        self.cancel.cancel();
+        self.actors().clear();
+        self.shared.tasks.close();
+        self.shared.tasks.wait().await;
+    }
+
+    /// The guest of `vm`, if it has a machine here.
+    pub(super) fn guest(&self, vm: VmId) -> Option<Arc<dyn Guest>> {
+        self.actors().get(&vm).and_then(|handle| handle.guest.borrow().clone())
+    }
+
+    fn ensure_actor(&self, vm: VmId) -> VmActorHandle {
+        let mut actors = self.actors();
+        if let Some(handle) = actors.get(&vm)
+            && !handle.sender.is_closed()
+        {
+            return handle.clone();
+        }
+        let (actor, handle) = VmActor::new(self.shared.clone(), vm);
+        actors.insert(vm, handle.clone());
+        drop(actors);
+        let (vms, cancel) = (self.clone(), self.cancel.clone());
+        self.shared.tasks.spawn(async move {
+            actor.run(cancel).await;
+            vms.on_actor_exit(vm);
+        });
+        handle
+    }
+
+    /// Handles the end of an actor. Decisions made meanwhile may require another one.
+    fn on_actor_exit(&self, vm: VmId) {
+        self.actors().retain(|known, handle| *known != vm || !handle.sender.is_closed());
+        let state = self.shared.log.watch().borrow().state.clone();
+        if !self.cancel.is_cancelled() && involves(&state, vm, self.shared.me.node) {
+            drop(self.ensure_actor(vm));
+        }
+    }
+
+    pub(super) fn actors(&self) -> MutexGuard<'_, HashMap<VmId, VmActorHandle>> {
+        self.actors.lock()
+    }
+}

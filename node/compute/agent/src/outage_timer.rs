@@ -1,0 +1,149 @@
+//! Times the phases of an outage that ends on this node: the VM's owner was lost, and the guest resumes or boots here.
+//! Informational; no decision depends on it.
+//!
+//! ```text
+//!   owner lost -- noticed, decided --> owned here -- started --> running -- heard --> first frame sent
+//!                 (by the leader, if the VM is restarted)
+//! ```
+
+use std::time::Duration;
+
+use pollux_state::failover_history::{HaRestartTiming, OutageBreakdown};
+use tokio::time::{Instant, timeout};
+
+use super::hypervisor_traits::Guest;
+
+/// How long to wait for a lockstep guest's first frame. Connected clients retransmit sooner, so a guest that is quiet
+/// for longer had nothing to send.
+const FIRST_FRAME_TIMEOUT: Duration = Duration::from_secs(2);
+/// The same for a guest that boots, on a host that may start many at once.
+const BOOT_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// Measures the outages of one VM.
+#[derive(Debug, Default)]
+pub(super) struct OutageTimer {
+    /// When this secondary lost the owner, and how long that had been unresponsive.
+    lost: Option<(Instant, Option<u32>)>,
+    decided: Option<FailoverDecision>,
+}
+
+/// The VM was assigned to this node.
+#[derive(Debug, Clone, Copy)]
+struct FailoverDecision {
+    at: Instant,
+    boots: bool,
+    parts: OutageBreakdown,
+}
+
+impl OutageTimer {
+    /// The secondary has lost its owner, after this silence; `None`: the owner hands the guest over.
+    pub(super) fn on_owner_lost(&mut self, silence: Option<Duration>) {
+        (self.lost, self.decided) = (Some((Instant::now(), silence.map(ms))), None);
+    }
+
+    /// Called after each event. `takes_over`: this node is still about to; `owns`: it has the VM.
+    pub(super) fn update(&mut self, takes_over: bool, owns: bool) {
+        if let Some((at, noticed_ms)) = self.lost.take_if(|_| owns || !takes_over)
+            && owns
+        {
+            let parts = OutageBreakdown { noticed_ms, decided_ms: ms(at.elapsed()), ..OutageBreakdown::default() };
+            self.decided = Some(FailoverDecision { at: Instant::now(), boots: false, parts });
+        }
+    }
+
+    /// The VM has no owner. `silence` is the leader's measurement, if this node is to restart the VM of an unresponsive
+    /// host.
+    pub(super) fn on_unowned(&mut self, silence: Option<HaRestartTiming>) {
+        let decided = |HaRestartTiming { noticed_ms, decided_ms }| {
+            let parts = OutageBreakdown { noticed_ms: Some(noticed_ms), decided_ms, ..OutageBreakdown::default() };
+            FailoverDecision { at: Instant::now(), boots: true, parts }
+        };
+        // A first attempt to start it belongs to the outage.
+        self.decided = self.decided.filter(|it| it.boots && silence.is_some()).or_else(|| silence.map(decided));
+    }
+
+    /// The guest is running. `None` if that ends no outage.
+    pub(super) fn on_resumed(&mut self) -> Option<PendingOutage> {
+        let FailoverDecision { at, boots, mut parts } = self.decided.take()?;
+        parts.started_ms = ms(at.elapsed());
+        Some(PendingOutage { since: Instant::now(), boots, parts })
+    }
+}
+
+/// An outage whose guest runs again, but has not sent a frame yet.
+#[derive(Debug)]
+pub(super) struct PendingOutage {
+    since: Instant,
+    boots: bool,
+    parts: OutageBreakdown,
+}
+
+impl PendingOutage {
+    /// Waits until the outage is over. `None` if an expected first frame never came.
+    pub(super) async fn wait_for_end(self, guest: &dyn Guest, has_nic: bool) -> Option<OutageBreakdown> {
+        let Self { since, boots, parts } = self;
+        if !has_nic {
+            return Some(parts);
+        }
+        let first_frame =
+            timeout(if boots { BOOT_TIMEOUT } else { FIRST_FRAME_TIMEOUT }, guest.first_frame()).await.ok();
+        let heard_ms = first_frame.map(|at| ms(at.saturating_duration_since(since)));
+        (heard_ms.is_some() || !boots).then_some(OutageBreakdown { heard_ms, ..parts })
+    }
+}
+
+fn ms(time: Duration) -> u32 {
+    u32::try_from(time.as_millis()).unwrap_or(u32::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::advance;
+
+    use super::*;
+
+    const MS: Duration = Duration::from_millis(1);
+
+    #[tokio::test(start_paused = true)]
+    async fn a_takeover_is_measured_from_the_owners_last_sign_of_life() {
+        let mut timer = OutageTimer::default();
+        timer.on_owner_lost(Some(400 * MS));
+        timer.update(true, false);
+        advance(19 * MS).await;
+        timer.update(true, true);
+        advance(4 * MS).await;
+        timer.update(false, true);
+
+        let parts = timer.on_resumed().expect("an outage ends").parts;
+        assert_eq!(parts, OutageBreakdown { noticed_ms: Some(400), decided_ms: 19, started_ms: 4, heard_ms: None });
+        assert!(timer.on_resumed().is_none(), "a later pause is no outage");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn no_outage_if_owner_continues_unprotected() {
+        let mut timer = OutageTimer::default();
+        timer.on_owner_lost(Some(400 * MS));
+        timer.update(false, false);
+        // Much later the VM migrates here.
+        timer.update(false, true);
+        assert!(timer.on_resumed().is_none());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_restart_is_measured_from_its_first_attempt() {
+        let silence = Some(HaRestartTiming { noticed_ms: 3_100, decided_ms: 700 });
+        let mut timer = OutageTimer::default();
+        timer.on_unowned(None);
+        timer.on_unowned(silence);
+        advance(1_000 * MS).await;
+        // It could not be started, and is tried again.
+        timer.on_unowned(silence);
+        advance(200 * MS).await;
+        let parts = timer.on_resumed().expect("an outage ends").parts;
+        assert_eq!((parts.noticed_ms, parts.decided_ms, parts.started_ms), (Some(3_100), 700, 1_200));
+
+        timer.on_unowned(silence);
+        timer.on_unowned(None);
+        assert!(timer.on_resumed().is_none(), "a user has started it since");
+    }
+}

@@ -1,0 +1,205 @@
+//! Guests that a daemon keeps for its next incarnation (safety rule 22). Each has a file with everything except its
+//! memory, which a separate process holds.
+//!
+//! They are valid only during this host boot, and at the generation at which they were kept. Every new owner raises the
+//! generation, so a guest resumes at most once. The files need no sync, since they have to outlive a process, not the
+//! host.
+
+use std::{
+    collections::BTreeSet,
+    fs,
+    io::{self, Write},
+    os::{fd::OwnedFd, unix::fs::OpenOptionsExt},
+    path::PathBuf,
+    sync::Arc,
+    time::Duration,
+};
+
+use bytes::Bytes;
+use pollux_cgroup::{MemoryHolderCommand, NodeCgroups};
+use pollux_memory::GuestMemory;
+use pollux_replication::{ConsoleLog, GuestOperationError};
+use pollux_state::id::{Generation, VmId, VolumeId};
+use pollux_wire::{cbor_record, limits::EncodedSizeLimit};
+use serde::{Deserialize, Serialize};
+
+use super::{
+    super::hypervisor_traits::{GuestLaunchRequest, KeptGuestInfo},
+    blocking,
+    drives::{pack, reseal_state, truncated_state, unpack},
+    error_context,
+};
+
+/// The guests that are kept for the next incarnation. Cheap to clone.
+#[derive(Clone)]
+pub(super) struct GuestsKeptAcrossRestart(Arc<KeptGuestsInner>);
+
+struct KeptGuestsInner {
+    dir: PathBuf,
+    boot: String,
+    cgroups: NodeCgroups,
+    holder: MemoryHolderCommand,
+}
+
+/// The header of a guest's file.
+#[derive(Serialize, Deserialize)]
+struct KeptGuestHeader {
+    /// The host's boot ID when the guest was kept.
+    boot: String,
+    generation: Generation,
+    /// Position of the first kept byte of its console output.
+    console_start: u64,
+    console: Vec<u8>,
+    /// Console output after that which waited for a secondary.
+    #[serde(default)]
+    held: Vec<u8>,
+    /// When it was paused, by the host's monotonic clock.
+    #[serde(default)]
+    since: Option<Duration>,
+}
+
+impl GuestsKeptAcrossRestart {
+    /// Guests in `dir` (made if missing), on a host with the current boot id `boot`.
+    pub(super) fn open(
+        dir: PathBuf,
+        boot: String,
+        cgroups: NodeCgroups,
+        holder: MemoryHolderCommand,
+    ) -> io::Result<Self> {
+        fs::create_dir_all(&dir)?;
+        Ok(Self(Arc::new(KeptGuestsInner { dir, boot, cgroups, holder })))
+    }
+
+    /// The guest that an earlier incarnation kept, if its next owner can resume it.
+    pub(super) fn info(&self, vm: VmId) -> Option<KeptGuestInfo> {
+        self.read(vm).ok().map(|(info, _)| info)
+    }
+
+    /// At daemon start, adopts the kept guests for which `resume_generation` returns a generation to count them at, and
+    /// discards the rest. `written` gives the current volume generations.
+    pub(super) fn adopt_all(
+        &self,
+        resume_generation: impl Fn(VmId, Generation) -> Option<Generation>,
+        written: impl Fn(VolumeId) -> Option<Generation>,
+    ) -> Result<(), GuestOperationError> {
+        let KeptGuestsInner { dir, cgroups, .. } = &*self.0;
+        let files = fs::read_dir(dir).map_err(error_context("the guests kept by an earlier daemon"))?;
+        let names = files.flatten().filter_map(|file| file.file_name().into_string().ok());
+        let names: BTreeSet<String> = names.chain(cgroups.held_names()).collect();
+        for name in names {
+            let Some(vm) = name.strip_prefix("vm-").and_then(|number| number.parse().ok()).map(VmId) else {
+                // An incomplete file from an incarnation that was killed.
+                let _ = fs::remove_file(dir.join(name));
+                continue;
+            };
+            if let Err(why) = self.adopt(vm, &resume_generation, &written) {
+                tracing::warn!(%vm, %why, "discarding a guest kept by an earlier daemon");
+                self.discard(vm)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn adopt(
+        &self,
+        vm: VmId,
+        resume_generation: impl Fn(VmId, Generation) -> Option<Generation>,
+        written: impl Fn(VolumeId) -> Option<Generation>,
+    ) -> Result<(), GuestOperationError> {
+        let (info, state) = self.read(vm)?;
+        let stale = || GuestOperationError("it has stopped, or resumed elsewhere".into());
+        let generation = resume_generation(vm, info.generation).ok_or_else(stale)?;
+        self.0
+            .cgroups
+            .open_held(&vm.to_string())
+            .map_err(error_context("its memory, which is kept for a limited time"))?;
+        if generation == info.generation {
+            return Ok(());
+        }
+        // Its pair has ended, or an incarnation could have resumed it and did not, perhaps after a failed takeover:
+        // nothing was written since.
+        self.write(vm, KeptGuestInfo { generation, ..info }, &reseal_state(&state, written)?)
+    }
+
+    /// Keeps a paused guest. The next incarnation finds nothing until this has returned.
+    pub(super) async fn keep(
+        &self,
+        vm: VmId,
+        info: KeptGuestInfo,
+        memory: OwnedFd,
+        state: Bytes,
+    ) -> Result<(), GuestOperationError> {
+        let kept = self.clone();
+        blocking(move || {
+            kept.0.cgroups.hold(&vm.to_string(), memory, &kept.0.holder).map_err(error_context("its memory"))?;
+            let written = kept.write(vm, info, &state);
+            if written.is_err() {
+                kept.discard(vm)?;
+            }
+            written
+        })
+        .await
+    }
+
+    fn write(&self, vm: VmId, info: KeptGuestInfo, state: &Bytes) -> Result<(), GuestOperationError> {
+        let KeptGuestInfo { generation, log, held, since } = info;
+        let (boot, console_start, console) = (self.0.boot.clone(), log.start, log.bytes);
+        let record = KeptGuestHeader { boot, generation, console_start, console, held, since };
+        let (path, unfinished) = (self.path(vm), self.0.dir.join("unfinished").with_extension(vm.to_string()));
+        let bytes = pack(&record, state)?;
+        let written = || {
+            let mut file =
+                fs::OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&unfinished)?;
+            file.write_all(&bytes)?;
+            fs::rename(&unfinished, &path)
+        };
+        written().map_err(error_context("the state for the next daemon"))
+    }
+
+    /// Takes a guest that this incarnation may resume: its memory, device state and pause time.
+    pub(super) async fn take(
+        &self,
+        request: &GuestLaunchRequest,
+    ) -> Result<(GuestMemory, Bytes, Option<Duration>), GuestOperationError> {
+        let (kept, vm) = (self.clone(), request.vm);
+        let (name, bytes) = (request.spec.name.clone(), super::video_memory_copy::memory_file_bytes(&request.spec));
+        blocking(move || {
+            let (info, state) = kept.read(vm)?;
+            let file = kept.0.cgroups.open_held(&vm.to_string()).map_err(error_context("its memory"))?;
+            let memory = GuestMemory::from_fd(&name, bytes, file.into()).map_err(error_context("its memory"))?;
+            Ok((memory, state, info.since))
+        })
+        .await
+    }
+
+    fn read(&self, vm: VmId) -> Result<(KeptGuestInfo, Bytes), GuestOperationError> {
+        let packed =
+            Bytes::from(fs::read(self.path(vm)).map_err(error_context("the state saved by the previous daemon"))?);
+        let (head, state) = unpack(&packed).ok_or_else(truncated_state)?;
+        let KeptGuestHeader { boot, generation, console_start: start, console: bytes, held, since } =
+            cbor_record::decode(head, EncodedSizeLimit::State)
+                .map_err(error_context("the state saved by the previous daemon"))?;
+        if boot != self.0.boot {
+            return Err(GuestOperationError("the host has rebooted since the guest was kept".into()));
+        }
+        Ok((KeptGuestInfo { generation, log: ConsoleLog { start, bytes }, held, since }, packed.slice_ref(state)))
+    }
+
+    /// Frees the memory of a guest with which nobody will continue. Blocks. After an error somebody still could.
+    pub(super) fn discard(&self, vm: VmId) -> Result<(), GuestOperationError> {
+        match fs::remove_file(self.path(vm)) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => {
+                return Err(error_context("the guest kept by an earlier daemon")(error));
+            }
+            _ => {}
+        }
+        if let Err(error) = self.0.cgroups.release(&vm.to_string()) {
+            tracing::error!(%vm, %error, "cannot free the memory of a guest kept by an earlier daemon");
+        }
+        Ok(())
+    }
+
+    fn path(&self, vm: VmId) -> PathBuf {
+        self.0.dir.join(vm.to_string())
+    }
+}

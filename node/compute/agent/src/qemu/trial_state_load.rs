@@ -1,0 +1,102 @@
+//! Tests whether a guest's state can be loaded, in a throwaway machine (safety rule 8).
+//!
+//! The machine is created like a standby, from the same specification. It sees a private copy of the standby's memory;
+//! its disks are never served, and its NICs are not connected.
+
+use std::sync::{Arc, atomic::Ordering};
+
+use bytes::Bytes;
+use parking_lot::Mutex as SyncMutex;
+use pollux_cgroup::Cgroup;
+use pollux_memory::GuestMemory;
+use pollux_qemu::{DeviceStateLayout, QemuLaunchPurpose};
+use pollux_replication::GuestOperationError;
+use pollux_wire::rpc_error_codes::error_chain;
+use tokio::sync::mpsc;
+
+use super::{
+    super::hypervisor_traits::GuestInitialState, GuestLaunchRequest, MachineFactory, destroy_cgroup,
+    drives::GuestDrives, nics::create_nic, video_memory_copy,
+};
+
+/// Trial-loads the states of one VM.
+pub(super) struct DeviceStateTrialLoader {
+    factory: Arc<MachineFactory>,
+    request: GuestLaunchRequest,
+    /// The layout of the last state that loaded.
+    loaded: SyncMutex<Option<DeviceStateLayout>>,
+}
+
+impl DeviceStateTrialLoader {
+    pub(super) fn new(factory: Arc<MachineFactory>, request: &GuestLaunchRequest) -> Self {
+        // Nobody needs its events.
+        let request =
+            GuestLaunchRequest { from: GuestInitialState::Standby, events: mpsc::channel(1).0, ..request.clone() };
+        Self { factory, request, loaded: SyncMutex::default() }
+    }
+
+    /// Loads `state` with a copy of `memory`, which nobody may write meanwhile. Once begun it cleans up after itself,
+    /// even if nobody waits for the answer.
+    pub(super) async fn load(&self, memory: Arc<GuestMemory>, state: Bytes) -> Result<(), GuestOperationError> {
+        let layout = DeviceStateLayout::parse(&state).map_err(|error| GuestOperationError(error.to_string()))?;
+        let (factory, request) = (self.factory.clone(), self.request.clone());
+        let loading = self.factory.tasks.spawn(async move { factory.trial_load(&request, &memory, state).await });
+        loading.await.unwrap_or_else(|error| Err(GuestOperationError(error.to_string())))?;
+        *self.loaded.lock() = Some(layout);
+        Ok(())
+    }
+
+    /// Checks that a state has the same layout as the last one that loaded, if any did.
+    pub(super) fn check(&self, state: &[u8]) -> Result<(), GuestOperationError> {
+        let now = DeviceStateLayout::parse(state).map_err(|error| GuestOperationError(error.to_string()))?;
+        let loaded = self.loaded.lock();
+        loaded
+            .as_ref()
+            .map_or(Ok(()), |loaded| loaded.check_compatible(&now))
+            .map_err(|error| GuestOperationError(error.to_string()))
+    }
+}
+
+impl MachineFactory {
+    async fn trial_load(
+        &self,
+        request: &GuestLaunchRequest,
+        memory: &GuestMemory,
+        state: Bytes,
+    ) -> Result<(), GuestOperationError> {
+        // Each trial has a group of its own: an abandoned one may still be running.
+        let number = self.trials.fetch_add(1, Ordering::Relaxed);
+        let group = self.create_cgroup(&format!("trial-{number}"), request).await?;
+        let loaded = self.load_and_drop(request, memory, group.as_deref(), state).await;
+        destroy_cgroup(group).await;
+        loaded
+    }
+
+    async fn load_and_drop(
+        &self,
+        request: &GuestLaunchRequest,
+        memory: &GuestMemory,
+        group: Option<&Cgroup>,
+        state: Bytes,
+    ) -> Result<(), GuestOperationError> {
+        let (mut nics, mut wires) = (Vec::new(), Vec::new());
+        for nic in request.spec.nic_slots() {
+            let (wire, nic_fd) = create_nic(nic, request.offloads).await?;
+            wires.push(wire);
+            nics.push(nic_fd);
+        }
+        let state = if request.spec.screen { video_memory_copy::append_to_state(state, memory) } else { state };
+        let (drives, sockets) = GuestDrives::create(request, self.disks.get().cloned(), &self.uefi).await?;
+        let loaded = match self.start(request, memory, QemuLaunchPurpose::Trial, nics, sockets, group).await {
+            Ok((machine, _agent)) => {
+                let loaded = machine.load_state(state).await.map_err(|error| GuestOperationError(error_chain(&error)));
+                machine.kill();
+                machine.child().exited().await;
+                loaded
+            }
+            Err(error) => Err(error),
+        };
+        drives.shutdown().await;
+        loaded
+    }
+}

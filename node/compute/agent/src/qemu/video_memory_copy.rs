@@ -1,0 +1,96 @@
+//! The copy of a guest's video memory in the last pages of its memory file (docs/adr/0039).
+//!
+//! ```text
+//!   QEMU's video memory --- each scan: the pages that differ ---> the copy --- as any page ---> another node
+//!                       <-- as part of a device state ----------- the copy
+//! ```
+//! So the copy is as old as the last scan, and that of a paused guest is exact after one.
+
+use std::{iter::successors, ops::Range, sync::Arc};
+
+use bytes::Bytes;
+use pollux_memory::{DirtyTracker, GuestMemory, PageSet};
+use pollux_qemu::{VIDEO_BYTES, VideoMemory};
+use pollux_replication::GuestOperationError;
+use pollux_state::vm::VmSpec;
+use pollux_wire::limits::PAGE_BYTES;
+
+use super::error_context;
+
+const PAGES: u64 = VIDEO_BYTES / PAGE_BYTES as u64;
+
+/// The size of a VM's memory file.
+pub(super) fn memory_file_bytes(spec: &VmSpec) -> u64 {
+    (spec.memory_mib << 20) + if spec.screen { VIDEO_BYTES } else { 0 }
+}
+
+fn video_pages(memory: &GuestMemory) -> Range<u64> {
+    memory.pages() - PAGES..memory.pages()
+}
+
+/// The device state of a guest with a screen as QEMU loads it: with the video memory whose copy is in `memory`.
+pub(super) fn append_to_state(state: Bytes, memory: &GuestMemory) -> Bytes {
+    let Range { start, end } = video_pages(memory);
+    // A hole would be filled by reading it, and the guest waits.
+    let first = |from: u64| Some(memory.next_data(from)).filter(|page| *page < end);
+    let pages: Vec<u64> = successors(first(start), |page| first(page + 1)).map(|page| page - start).collect();
+    pollux_qemu::with_video(state, &pages, |page, into| memory.read_page(start + page, into))
+}
+
+/// Maintains the copy. Only for a machine with a loaded guest: a standby's video memory is empty.
+pub(super) struct VideoMemoryCopy {
+    video: Arc<VideoMemory>,
+    memory: Arc<GuestMemory>,
+    is_tracked: bool,
+}
+
+impl VideoMemoryCopy {
+    pub(super) fn new(video: Arc<VideoMemory>, memory: Arc<GuestMemory>) -> Self {
+        Self { video, memory, is_tracked: false }
+    }
+
+    /// Has the tracker report writes to the video memory. The first time, any page of it may differ, and is added to `written`.
+    pub(super) fn track(
+        &mut self,
+        tracker: &mut DirtyTracker,
+        written: &mut PageSet,
+    ) -> Result<(), GuestOperationError> {
+        if !self.is_tracked {
+            tracker
+                .also_track(self.video.address(), video_pages(&self.memory))
+                .map_err(error_context("its video memory"))?;
+            written.insert_range(video_pages(&self.memory));
+            self.is_tracked = true;
+        }
+        Ok(())
+    }
+
+    /// Copies the `written` pages of the video memory, and takes those out of the set that the copy had already.
+    pub(super) fn copy_dirty(&self, written: &mut PageSet) -> Result<(), GuestOperationError> {
+        let (pages, mut now, mut copy) = (video_pages(&self.memory), [0; PAGE_BYTES], [0; PAGE_BYTES]);
+        for page in pages.clone() {
+            if !written.contains(page) {
+                continue;
+            }
+            self.video
+                .read((page - pages.start) * PAGE_BYTES as u64, &mut now)
+                .map_err(error_context("its video memory"))?;
+            if self.memory.next_data(page) == page {
+                self.memory.read_page(page, &mut copy);
+            } else {
+                copy.fill(0);
+            }
+            if now == copy {
+                written.remove(page);
+            } else {
+                self.memory.write_page(page, &now);
+            }
+        }
+        Ok(())
+    }
+
+    /// Copies all of it.
+    pub(super) fn copy_all(&self) -> Result<(), GuestOperationError> {
+        self.copy_dirty(&mut PageSet::full(self.memory.pages()))
+    }
+}

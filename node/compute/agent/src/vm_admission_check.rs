@@ -1,0 +1,200 @@
+//! Checks whether this host could run a VM now, before it is sent here. Reports all blockers together.
+
+use std::{
+    collections::{BTreeMap, HashMap},
+    time::{Duration, Instant, SystemTime},
+};
+
+use pollux_api::Obstacle;
+use pollux_net::{BridgeMtu, UplinkProblem, UplinkStatus, VlanConfig, rtnl_lock_offload};
+use pollux_qemu::{MissingQemuCapability, QemuProbeError, missing_capabilities};
+use pollux_state::vm::{Nic, VmSpec};
+use serde::{Deserialize, Serialize};
+use tokio::sync::Mutex;
+
+use super::qemu::{QemuHost, tpm};
+
+/// Memory that a VM needs besides its guest's, in MiB: for QEMU, and for the daemon's own data.
+const OVERHEAD_MIB: u64 = 128;
+/// Blocker keyword: missing bridge.
+pub const NETWORK: &str = "network";
+/// Blocker keyword: bridge MTU too small.
+pub const MTU: &str = "mtu";
+/// Blocker keyword: missing UEFI firmware.
+pub const FIRMWARE: &str = "firmware";
+/// Blocker keyword: the bridge cannot carry a NIC's VLANs.
+pub const VLAN: &str = "vlan";
+/// Blocker keyword: missing swtpm.
+pub const TPM: &str = "tpm";
+/// Maximum number of cached QEMU probe results.
+const PROBE_CACHE_MAX: usize = 64;
+
+impl QemuHost {
+    /// What currently prevents a VM with this specification from running here.
+    pub(super) async fn find_blockers(&self, spec: &VmSpec) -> Vec<Obstacle> {
+        let mut found = Vec::new();
+        for file in [&spec.kernel, &spec.initrd].into_iter().filter(|file| !file.is_empty()) {
+            if let Err(error) = tokio::fs::File::open(file).await {
+                found.push(Obstacle::new("files", format!("{file} cannot be read there: {error}")));
+            }
+        }
+        if let (Some(_), Err(why)) = (spec.firmware(), self.uefi(spec.secure_boot)) {
+            found.push(Obstacle::new(FIRMWARE, why.to_string()));
+        }
+        found.extend(spec.tpm().and_then(|_| tpm::swtpm_path().err()).map(|why| Obstacle::new(TPM, why.to_string())));
+        let nics = spec.nics.clone();
+        found.extend(
+            rtnl_lock_offload::run(move || {
+                [bridge_blockers(&nics), nics.iter().filter_map(vlan_blocker).collect()].concat()
+            })
+            .await,
+        );
+        found.extend(memory_blocker(spec, self.reclaimable_mib()));
+        match self.qemu_blockers(spec).await {
+            Ok(missing) => found.extend(missing),
+            Err(error) => found.push(Obstacle::new("qemu", error.to_string())),
+        }
+        found
+    }
+
+    /// The capabilities that this QEMU lacks. It is asked once for each build and each kind of machine.
+    async fn qemu_blockers(&self, spec: &VmSpec) -> Result<Vec<Obstacle>, QemuProbeError> {
+        let changed = tokio::fs::metadata(self.binary()).await.and_then(|file| file.modified()).ok();
+        let key = (changed, spec.machine.clone(), spec.cpu.clone());
+        let mut cache = self.probe_cache.lock().await;
+        if let Some(known) = cache.get(&key) {
+            return Ok(known.clone());
+        }
+        let missing = missing_capabilities(self.binary(), self.accelerator(), &spec.machine, &spec.cpu).await?;
+        let missing: Vec<Obstacle> = missing
+            .into_iter()
+            .map(|lack| match lack {
+                MissingQemuCapability::Machine(text) => Obstacle::new("machine", text),
+                MissingQemuCapability::Cpu(text) => Obstacle::new("cpu", text),
+            })
+            .collect();
+        if cache.len() >= PROBE_CACHE_MAX {
+            cache.clear();
+        }
+        cache.insert(key, missing.clone());
+        Ok(missing)
+    }
+}
+
+/// Network problems that do not prevent a VM's start, but block or delay its frames.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct VmNetworkWarnings {
+    /// Reasons why frames do not leave the host, by bridge.
+    pub cut_off: BTreeMap<String, String>,
+    /// Initial forwarding delay of the VM's bridges, in milliseconds.
+    pub held_back_ms: u64,
+}
+
+impl VmNetworkWarnings {
+    /// Checks the connectivity that such a VM would have on this host, as far as the kernel can tell.
+    pub async fn check(spec: &VmSpec) -> Self {
+        let mut reach = Self::default();
+        for nic @ Nic { bridge, .. } in &spec.nics {
+            let (name, vlans) = (bridge.clone(), vlans(nic));
+            match rtnl_lock_offload::run(move || pollux_net::check_uplink(&name, &vlans)).await {
+                Ok(UplinkStatus { problem, forward_delay_ms }) => {
+                    reach.cut_off.extend(problem.map(|why| (bridge.clone(), why.to_string())));
+                    reach.held_back_ms = reach.held_back_ms.max(forward_delay_ms);
+                }
+                Err(error) => tracing::debug!(bridge, %error, "cannot determine the uplinks of a bridge"),
+            }
+            reach.cut_off.extend(check_firewall(bridge).await.map(|why| (bridge.clone(), why.to_string())));
+        }
+        reach
+    }
+}
+
+/// Tests whether the host's firewall drops the traffic of guests on `bridge`.
+pub async fn check_firewall(bridge: &str) -> Option<UplinkProblem> {
+    /// The VMs of a failed host all ask at once, and share one test.
+    const CACHE_TTL: Duration = Duration::from_secs(1);
+    static RESULTS: Mutex<BTreeMap<String, (Instant, bool)>> = Mutex::const_new(BTreeMap::new());
+    let mut results = RESULTS.lock().await;
+    results.retain(|_, (at, _)| at.elapsed() < CACHE_TTL);
+    if !results.contains_key(bridge) {
+        let blocked = pollux_net::firewall_blocks(bridge).await.unwrap_or_else(|error| {
+            tracing::debug!(bridge, %error, "cannot test the firewall on a bridge");
+            false
+        });
+        results.insert(bridge.to_owned(), (Instant::now(), blocked));
+    }
+    results.get(bridge)?.1.then(|| UplinkProblem::Firewall { bridge: bridge.to_owned() })
+}
+
+/// QEMU probe results, keyed by the binary's modification time, machine type and CPU model.
+pub(super) type ProbeCache = Mutex<HashMap<(Option<SystemTime>, String, String), Vec<Obstacle>>>;
+
+fn bridge_blockers(nics: &[Nic]) -> Vec<Obstacle> {
+    let known = match pollux_net::bridges() {
+        Ok(known) => known,
+        Err(error) => return vec![Obstacle::new(NETWORK, format!("its bridges cannot be listed: {error}"))],
+    };
+    let blocker = |nic: &Nic| {
+        if !known.contains(&nic.bridge) {
+            return Some(Obstacle::new(NETWORK, format!("it has no bridge {}", nic.bridge)));
+        }
+        match (nic.advertised_mtu()?, pollux_net::bridge_mtu(&nic.bridge)) {
+            (_, Err(error)) => {
+                let text = format!("the ports of its bridge {} cannot be listed: {error}", nic.bridge);
+                Some(Obstacle::new(NETWORK, text))
+            }
+            (advertised, Ok(Some(carried))) if carried.mtu < advertised => Some(mtu_blocker(nic, &carried)),
+            (_, Ok(_)) => None,
+        }
+    };
+    nics.iter().filter_map(blocker).collect()
+}
+
+/// The VLANs of a NIC's port.
+pub(crate) fn vlans(nic: &Nic) -> VlanConfig {
+    VlanConfig { untagged: nic.vlan, tagged: nic.trunk.ranges().collect() }
+}
+
+fn vlan_blocker(nic: &Nic) -> Option<Obstacle> {
+    match pollux_net::check_vlans(&nic.bridge, &vlans(nic)) {
+        Ok(lack) => lack.map(|why| Obstacle::new(VLAN, why.to_string())),
+        Err(error) => {
+            Some(Obstacle::new(NETWORK, format!("the VLANs of its bridge {} cannot be listed: {error}", nic.bridge)))
+        }
+    }
+}
+
+fn mtu_blocker(nic: &Nic, carried: &BridgeMtu) -> Obstacle {
+    let (Nic { bridge, mtu, .. }, BridgeMtu { mtu: has, limited_by }) = (nic, carried);
+    let place = if limited_by == bridge { String::new() } else { format!(" (its port {limited_by})") };
+    Obstacle::new(MTU, format!("its bridge {bridge}{place} has an MTU of {has} bytes, but a NIC of the VM needs {mtu}"))
+}
+
+/// A blocker if the VM needs more than the available memory plus `spare_mib`.
+pub(super) fn memory_blocker(spec: &VmSpec, spare_mib: u64) -> Option<Obstacle> {
+    let has = std::fs::read_to_string("/proc/meminfo").ok().and_then(|text| available_mib(&text))? + spare_mib;
+    let needs = spec.memory_mib.saturating_add(OVERHEAD_MIB);
+    (needs > has).then(|| {
+        let text = format!(
+            "it has {has} MiB of memory available, but the VM needs {needs} MiB (including {OVERHEAD_MIB} for QEMU)"
+        );
+        Obstacle::new("memory", text)
+    })
+}
+
+/// `MemAvailable`: memory that is available without swapping.
+fn available_mib(meminfo: &str) -> Option<u64> {
+    let line = meminfo.lines().find_map(|line| line.strip_prefix("MemAvailable:"))?;
+    line.split_whitespace().next()?.parse::<u64>().ok().map(|kib| kib >> 10)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn available_memory_is_read_in_mib() {
+        assert_eq!(available_mib("MemTotal: 8000000 kB\nMemAvailable:    2097152 kB\n"), Some(2048));
+        assert_eq!(available_mib("MemTotal: 8000000 kB\n"), None);
+    }
+}

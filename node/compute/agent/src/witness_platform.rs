@@ -1,0 +1,59 @@
+//! The platform of a witness, which runs no VMs and so needs no QEMU, bridges, control groups or privileges for them.
+
+use std::{io, sync::Arc};
+
+use async_trait::async_trait;
+use pollux_api::Obstacle;
+use pollux_net::FrameCounters;
+use pollux_replication::GuestOperationError;
+use pollux_state::{node::HostInfo, vm::VmSpec};
+
+use super::{
+    hypervisor_traits::{Guest, GuestLaunchRequest, GuestLauncher, VolumeProvider},
+    platform::{KeptGuestConfig, VmPlatform},
+};
+
+/// The reason given for rejecting a VM.
+const NO_VMS: &str = "it is a witness: it votes, and runs no VMs";
+
+/// The host of a witness.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct WitnessPlatform;
+
+#[async_trait]
+impl GuestLauncher for WitnessPlatform {
+    async fn launch(&self, _: GuestLaunchRequest) -> Result<Arc<dyn Guest>, GuestOperationError> {
+        Err(GuestOperationError(NO_VMS.to_owned()))
+    }
+}
+
+#[async_trait]
+impl VmPlatform for WitnessPlatform {
+    async fn probe_host(&self, info: HostInfo) -> HostInfo {
+        info
+    }
+
+    async fn blockers(&self, _: &VmSpec) -> Vec<Obstacle> {
+        vec![Obstacle::new("witness", NO_VMS)]
+    }
+
+    fn set_volume_provider(&self, _: Arc<dyn VolumeProvider>) {}
+
+    async fn enable_kept_guests(&self, _: KeptGuestConfig) -> io::Result<()> {
+        Ok(())
+    }
+
+    fn can_keep_guests(&self) -> bool {
+        false
+    }
+
+    fn machine_count(&self) -> usize {
+        0
+    }
+
+    async fn frame_counters(&self) -> FrameCounters {
+        FrameCounters::default()
+    }
+
+    fn close(&self) {}
+}

@@ -1,0 +1,266 @@
+//! One QEMU process, from its start to its exit.
+//!
+//! A task of the spawner's tracker watches its pidfd, reaps it and publishes its exit status; a second task keeps the
+//! end of its standard error. Dropping the [`ChildProcess`] kills the process; it is reaped either way.
+
+use std::{
+    collections::VecDeque,
+    fmt,
+    os::fd::{AsFd, BorrowedFd, OwnedFd},
+    os::unix::net::UnixStream,
+    process::ChildStderr,
+    sync::Arc,
+    time::Duration,
+};
+
+use rustix::{
+    io::Errno,
+    process::{Signal, WaitId, WaitIdOptions, WaitIdStatus, pidfd_send_signal, waitid},
+};
+use tokio::{io::AsyncReadExt, sync::watch};
+use tokio_util::task::TaskTracker;
+
+use crate::{TrackingUnavailable, sys};
+
+/// Length of the end of QEMU's standard error that is kept, in bytes: it usually gives the reason of an exit.
+pub const STDERR_TAIL_BYTES: usize = 4096;
+
+/// Time to wait for the end of standard error after QEMU has exited. It ends at once, unless another process holds it
+/// open.
+const STDERR_GRACE: Duration = Duration::from_secs(1);
+
+/// The status with which a process ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ExitStatus {
+    /// It returned this code.
+    Code(i32),
+    /// It was killed by this signal.
+    Signal(i32),
+    /// Another process reaped it, so the status is lost.
+    Unknown,
+}
+
+impl fmt::Display for ExitStatus {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Code(code) => write!(f, "exit code {code}"),
+            Self::Signal(signal) => write!(f, "signal {signal}"),
+            Self::Unknown => f.write_str("an unknown status"),
+        }
+    }
+}
+
+/// How a QEMU exited.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct QemuProcessExit {
+    /// The status with which it ended.
+    pub status: ExitStatus,
+    /// The last of its standard error, at most [`STDERR_TAIL_BYTES`].
+    pub stderr_tail: String,
+}
+
+impl fmt::Display for QemuProcessExit {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}", self.status)?;
+        match self.stderr_tail.trim() {
+            "" => Ok(()),
+            tail => write!(f, ": {tail}"),
+        }
+    }
+}
+
+/// Handles that dirty tracking needs.
+#[derive(Debug)]
+pub struct DirtyTrackingHandles {
+    /// The process ID.
+    pub pid: i32,
+    /// A pidfd of the process.
+    pub pidfd: OwnedFd,
+    /// An unused userfaultfd that was opened inside the process.
+    pub uffd: OwnedFd,
+}
+
+/// A child process that is not reaped yet. Dropping it kills and reaps it.
+#[derive(Debug)]
+pub(crate) struct UnreapedProcess {
+    pub(crate) pid: i32,
+    pidfd: Arc<OwnedFd>,
+    reaped: bool,
+}
+
+impl UnreapedProcess {
+    /// Takes charge of a child that nobody else waits for.
+    pub(crate) fn new(pid: i32, pidfd: OwnedFd) -> Self {
+        Self { pid, pidfd: Arc::new(pidfd), reaped: false }
+    }
+
+    pub(crate) fn pidfd(&self) -> BorrowedFd<'_> {
+        self.pidfd.as_fd()
+    }
+
+    /// Reaps it, waiting for its end unless `options` say otherwise.
+    fn reap(&mut self, options: WaitIdOptions) -> Option<ExitStatus> {
+        loop {
+            return match waitid(WaitId::PidFd(self.pidfd.as_fd()), WaitIdOptions::EXITED | options) {
+                Ok(Some(status)) => {
+                    self.reaped = true;
+                    Some(describe(&status))
+                }
+                Ok(None) => None,
+                Err(Errno::INTR) => continue,
+                Err(_) => {
+                    self.reaped = true;
+                    Some(ExitStatus::Unknown)
+                }
+            };
+        }
+    }
+}
+
+impl Drop for UnreapedProcess {
+    fn drop(&mut self) {
+        if !self.reaped {
+            kill(self.pidfd.as_fd());
+            self.reap(WaitIdOptions::empty());
+        }
+    }
+}
+
+fn describe(status: &WaitIdStatus) -> ExitStatus {
+    match (status.exit_status(), status.terminating_signal()) {
+        (Some(code), _) => ExitStatus::Code(code),
+        (None, Some(signal)) => ExitStatus::Signal(signal),
+        (None, None) => ExitStatus::Unknown,
+    }
+}
+
+fn kill(pidfd: BorrowedFd<'_>) {
+    // The only possible refusal: it has exited.
+    let _ = pidfd_send_signal(pidfd, Signal::KILL);
+}
+
+/// The new process, as the spawner's thread hands it over.
+#[derive(Debug)]
+pub(crate) struct SpawnedProcess {
+    pub(crate) name: String,
+    pub(crate) process: UnreapedProcess,
+    pub(crate) stderr: ChildStderr,
+    /// `None` for a helper process rather than a QEMU.
+    pub(crate) sockets: Option<QemuControlSockets>,
+    pub(crate) uffd: Result<OwnedFd, TrackingUnavailable>,
+}
+
+/// Our ends of its two monitors and of its serial port.
+#[derive(Debug)]
+pub(crate) struct QemuControlSockets {
+    pub(crate) qmp: UnixStream,
+    pub(crate) save_qmp: UnixStream,
+    pub(crate) serial: UnixStream,
+}
+
+/// A running QEMU, or its TPM. Dropping it kills the process.
+#[derive(Debug)]
+pub struct ChildProcess {
+    name: String,
+    pid: i32,
+    pidfd: Arc<OwnedFd>,
+    exit: watch::Receiver<Option<QemuProcessExit>>,
+    pub(crate) sockets: Option<QemuControlSockets>,
+    tracking: Option<Result<DirtyTrackingHandles, TrackingUnavailable>>,
+}
+
+impl ChildProcess {
+    /// Begins to watch a new process; its tasks belong to `tasks` and end with it.
+    pub(crate) fn watch(spawned: SpawnedProcess, tasks: &TaskTracker) -> std::io::Result<Self> {
+        let SpawnedProcess { name, process, stderr, sockets, uffd } = spawned;
+        let (pid, pidfd) = (process.pid, Arc::clone(&process.pidfd));
+        let stderr = tokio::process::ChildStderr::from_std(stderr)?;
+        let watched = sys::watch(pidfd.as_fd().try_clone_to_owned()?)?;
+        let tracked = pidfd.as_fd().try_clone_to_owned()?;
+        let tracking = uffd.map(|uffd| DirtyTrackingHandles { pid, pidfd: tracked, uffd });
+        let (publish, exit) = watch::channel(None);
+
+        let stderr_task = tasks.spawn(tail(name.clone(), stderr));
+        tasks.spawn(async move {
+            let mut process = process;
+            let status = loop {
+                // Readable means that the process has exited. An error means that the runtime is ending.
+                let Ok(mut guard) = watched.readable().await else { break ExitStatus::Unknown };
+                match process.reap(WaitIdOptions::NOHANG) {
+                    Some(status) => break status,
+                    None => guard.clear_ready(),
+                }
+            };
+            let stderr_tail = match tokio::time::timeout(STDERR_GRACE, stderr_task).await {
+                Ok(Ok(tail)) => tail,
+                Ok(Err(_)) | Err(_) => String::new(),
+            };
+            publish.send_replace(Some(QemuProcessExit { status, stderr_tail }));
+        });
+        Ok(Self { name, pid, pidfd, exit, sockets, tracking: Some(tracking) })
+    }
+
+    /// The VM's name.
+    #[must_use]
+    pub fn name(&self) -> &str {
+        &self.name
+    }
+
+    /// The process ID.
+    #[must_use]
+    pub fn pid(&self) -> i32 {
+        self.pid
+    }
+
+    /// The pidfd.
+    #[must_use]
+    pub fn pidfd(&self) -> BorrowedFd<'_> {
+        self.pidfd.as_fd()
+    }
+
+    /// Kills it; [`exited`](Self::exited) then returns.
+    pub fn kill(&self) {
+        kill(self.pidfd.as_fd());
+    }
+
+    /// Waits until it has exited and is reaped. May be called any number of times, also after the exit.
+    pub async fn exited(&self) -> QemuProcessExit {
+        let mut exit = self.exit.clone();
+        let seen = exit.wait_for(Option::is_some).await.ok().and_then(|exit| exit.clone());
+        seen.unwrap_or(QemuProcessExit { status: ExitStatus::Unknown, stderr_tail: String::new() })
+    }
+
+    /// The exit status and the tail of stderr; `None` while it runs.
+    #[must_use]
+    pub fn exit(&self) -> Option<QemuProcessExit> {
+        self.exit.borrow().clone()
+    }
+
+    /// Gives away the handles for dirty tracking, once.
+    ///
+    /// # Errors
+    /// The reason why there are none; [`TrackingUnavailable::NotRequested`] also on a second call.
+    pub fn take_tracking(&mut self) -> Result<DirtyTrackingHandles, TrackingUnavailable> {
+        self.tracking.take().unwrap_or(Err(TrackingUnavailable::NotRequested))
+    }
+}
+
+impl Drop for ChildProcess {
+    fn drop(&mut self) {
+        if self.exit.borrow().is_none() {
+            kill(self.pidfd.as_fd());
+        }
+    }
+}
+
+/// Reads standard error to its end and returns the last of it.
+async fn tail(name: String, mut stderr: tokio::process::ChildStderr) -> String {
+    let mut kept = VecDeque::with_capacity(2 * STDERR_TAIL_BYTES);
+    let mut buffer = [0; 1024];
+    while let Ok(count @ 1..) = stderr.read(&mut buffer).await {
+        tracing::debug!(vm = name, "QEMU stderr: {}", String::from_utf8_lossy(&buffer[..count]).trim_end());
+        kept.extend(&buffer[..count]);
+        kept.drain(..kept.len().saturating_sub(STDERR_TAIL_BYTES));
+    }
+    String::from_utf8_lossy(kept.make_contiguous()).into_owned()
+}

@@ -1,0 +1,346 @@
+//! Saves device state many times a second, for lockstep checkpoints.
+//!
+//! `migrate` writes everything but the guest's shared memory, and spends over half its time preparing a memory
+//! migration. `xen-save-devices-state` writes only the devices, in the same format and for any guest, but omits QEMU's
+//! own RAM blocks: firmware, ACPI tables, flash. In a full state these precede the devices, and they rarely change. So
+//! the first checkpoint is a full state, and later ones combine its prefix with the current devices as long as the
+//! blocks are unchanged. Both omit [video memory](crate::video).
+//!
+//! If QEMU does not report the block addresses (before 8.0), or its memory cannot be read, every checkpoint is a full
+//! state.
+//!
+//! To keep command parsing out of the pause, all three commands are sent ahead ([`crate::Qmp::send_ahead`]): `stop` and
+//! the save while the guest runs, `cont` during the save. A monitor reads one command at a time, so the save has its
+//! own.
+
+use std::{
+    fs::File,
+    io::{self, Seek, SeekFrom},
+    os::{fd::AsRawFd, unix::fs::FileExt},
+    sync::atomic::Ordering,
+};
+
+use bytes::{BufMut, Bytes, BytesMut};
+use pollux_wire::limits::DEVICE_STATE_BYTES_MAX;
+use rustix::fs::{MemfdFlags, memfd_create};
+use serde_json::{Value, json};
+
+use crate::{
+    DeviceStateSaveError, QemuMachine, QmpError, RamBlockError, device_state::STATE_TIMEOUT, machine_config::MEMORY_ID,
+    qmp::PendingQmpReply, ram_blocks, ram_section::RamSection, virtio_init_detection,
+};
+
+/// QEMU's command for the devices alone.
+const SAVE_DEVICES: &str = "xen-save-devices-state";
+/// Length of the magic and the version at the beginning of every state.
+const HEADER_BYTES: usize = 8;
+/// Maximum number of bytes in which two saves of a paused guest differ: the time of day, and the reason for the pause.
+const DIFFERENT_BYTES_MAX: usize = 64;
+/// Maximum size of QEMU's own blocks of memory, all together. Beyond it each checkpoint is a whole state.
+const BLOCKS_BYTES_MAX: u64 = 64 << 20;
+
+/// A devices-only save failed.
+#[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages document the variants")]
+pub enum DeviceCheckpointError {
+    #[error("the device state is larger than {DEVICE_STATE_BYTES_MAX} bytes")]
+    DevicesTooLarge,
+    #[error("QEMU's own RAM blocks exceed {BLOCKS_BYTES_MAX} bytes")]
+    BlocksTooLarge,
+    #[error("QEMU uses a different format for a devices-only save")]
+    Format,
+    #[error("QEMU did not accept a file descriptor")]
+    FileRejected,
+    #[error(transparent)]
+    RamBlock(#[from] RamBlockError),
+    #[error(transparent)]
+    Qmp(#[from] QmpError),
+    #[error(transparent)]
+    Io(#[from] io::Error),
+}
+
+/// One machine's state for devices-only saves.
+#[derive(Debug, Default)]
+pub(crate) struct DeviceCheckpointState {
+    /// QEMU writes the devices there. `None`: it did not have to yet.
+    file: Option<DeviceStateFile>,
+    mode: CheckpointSaveMode,
+    /// The guest was stopped for a checkpoint, so its next stop will probably be for another.
+    expects_next: bool,
+}
+
+/// The way in which a machine saves its next checkpoint.
+#[derive(Debug, Default)]
+enum CheckpointSaveMode {
+    /// A full state, to find out whether devices-only saves will work.
+    #[default]
+    Probe,
+    /// A full state every time: no prefix is known.
+    Full,
+    /// The devices alone.
+    DevicesOnly(CachedDeviceStatePrefix),
+}
+
+/// The part of a full state that precedes the devices.
+#[derive(Debug)]
+struct CachedDeviceStatePrefix {
+    /// QEMU's memory.
+    memory: File,
+    blocks: Vec<RamBlockCopy>,
+    /// The whole state up to its devices.
+    prefix: Bytes,
+}
+
+/// A block of QEMU's own memory, as the last whole state had it.
+#[derive(Debug, PartialEq, Eq)]
+struct RamBlockCopy {
+    address: u64,
+    content: Vec<u8>,
+}
+
+/// A file that QEMU writes; both sides share its position.
+#[derive(Debug)]
+struct DeviceStateFile {
+    file: File,
+    /// QEMU has a duplicate, which shares the position.
+    cursor: File,
+    /// Its name in QEMU.
+    name: String,
+    /// A command to write to the file whose reply nobody has awaited.
+    pending: Option<PendingQmpReply>,
+}
+
+impl QemuMachine {
+    /// Pauses the guest like [`stop`](Self::stop), and has QEMU begin with a [`checkpoint`](Self::checkpoint) that
+    /// follows.
+    ///
+    /// # Errors
+    /// See [`stop`](Self::stop).
+    pub async fn stop_to_save(&self) -> Result<(), QmpError> {
+        let mut checkpoints = self.checkpoints.lock().await;
+        let DeviceCheckpointState { file: Some(file), mode: CheckpointSaveMode::DevicesOnly(_), expects_next } =
+            &mut *checkpoints
+        else {
+            return self.stop().await;
+        };
+        if file.reset().await.is_err() {
+            // QEMU may still write to it.
+            checkpoints.file = None;
+            return self.stop().await;
+        }
+        // Monitors are not ordered, and QEMU resumes the guest after a save that overtook the stop.
+        self.stop().await?;
+        if !self.save_pending.load(Ordering::Relaxed) {
+            // If this fails, `checkpoint` sends the command.
+            file.pending = self.save_qmp.begin(SAVE_DEVICES, file.save_arguments(), None).ok();
+            self.qmp().send_ahead("cont", json!({}));
+            *expects_next = true;
+        }
+        Ok(())
+    }
+
+    /// Sends the next checkpoint's commands ahead, if the guest is resuming from one.
+    pub(crate) fn presend_checkpoint(&self) {
+        let Ok(mut checkpoints) = self.checkpoints.try_lock() else { return };
+        if std::mem::take(&mut checkpoints.expects_next)
+            && let Some(file) = &checkpoints.file
+        {
+            self.qmp().send_ahead("stop", json!({}));
+            self.save_qmp.send_ahead(SAVE_DEVICES, file.save_arguments());
+        }
+    }
+
+    /// Saves the device state of a stopped machine like [`save_state`](Self::save_state); repeated saves take half the
+    /// time.
+    ///
+    /// # Errors
+    /// See [`DeviceStateSaveError`]; the machine remains as it was.
+    pub async fn checkpoint(&self) -> Result<Bytes, DeviceStateSaveError> {
+        let mut checkpoints = self.checkpoints.lock().await;
+        let DeviceCheckpointState { file, mode, .. } = &mut *checkpoints;
+        // Take it out: after a cancelled save the next one starts from [`CheckpointSaveMode::Probe`].
+        match std::mem::take(mode) {
+            CheckpointSaveMode::Probe => {}
+            CheckpointSaveMode::Full => {
+                *mode = CheckpointSaveMode::Full;
+                return self.save_state().await;
+            }
+            CheckpointSaveMode::DevicesOnly(cached) => match self.save_with_prefix(file, &cached).await {
+                Ok(Some(state)) => {
+                    *mode = CheckpointSaveMode::DevicesOnly(cached);
+                    return Ok(state);
+                }
+                // QEMU's own memory has changed.
+                Ok(None) => {}
+                Err(error) => {
+                    tracing::warn!(vm = self.name(), %error, "each checkpoint now saves the whole device state");
+                    *mode = CheckpointSaveMode::Full;
+                    return self.save_state().await;
+                }
+            },
+        }
+        let full = self.save_state().await?;
+        *mode = match self.cache_prefix(&full, file).await {
+            Ok(cached) => CheckpointSaveMode::DevicesOnly(cached),
+            Err(why) => {
+                tracing::info!(vm = self.name(), %why, "each checkpoint saves the whole device state");
+                CheckpointSaveMode::Full
+            }
+        };
+        Ok(full)
+    }
+
+    /// Names the devices of a stopped machine that a driver is setting up ([`virtio_init_detection::initializing_devices`]).
+    ///
+    /// # Errors
+    /// QEMU cannot save its devices alone.
+    pub async fn initializing_devices(&self) -> Result<Vec<String>, DeviceCheckpointError> {
+        let mut checkpoints = self.checkpoints.lock().await;
+        let _guard = self.state_lock.lock().await;
+        Ok(virtio_init_detection::initializing_devices(&self.save_devices_fresh(&mut checkpoints.file).await?))
+    }
+
+    /// Joins the beginning of the last whole state and the current devices. `None`: QEMU's own memory has changed too.
+    async fn save_with_prefix(
+        &self,
+        file: &mut Option<DeviceStateFile>,
+        cached: &CachedDeviceStatePrefix,
+    ) -> Result<Option<Bytes>, DeviceCheckpointError> {
+        let _guard = self.state_lock.lock().await;
+        let saving = self.save_devices(file);
+        // Compare while QEMU saves.
+        let same = async { cached.blocks.iter().all(|block| block.is_unchanged(&cached.memory)) };
+        let (saved, same) = tokio::join!(saving, same);
+        let saved = saved?;
+        Ok(same.then(|| {
+            let mut state = BytesMut::with_capacity(cached.prefix.len() + saved.len());
+            state.put_slice(&cached.prefix);
+            state.put_slice(&saved[HEADER_BYTES.min(saved.len())..]);
+            state.freeze()
+        }))
+    }
+
+    /// Lets QEMU save the state of its devices, even if it was asked to in an earlier pause.
+    async fn save_devices_fresh(&self, file: &mut Option<DeviceStateFile>) -> Result<Vec<u8>, DeviceCheckpointError> {
+        if let Some(file) = file {
+            file.reset().await?;
+        }
+        self.save_devices(file).await
+    }
+
+    /// Lets QEMU save the state of its devices, unless [`Self::stop_to_save`] has asked for that.
+    async fn save_devices(&self, file: &mut Option<DeviceStateFile>) -> Result<Vec<u8>, DeviceCheckpointError> {
+        let into = match file {
+            Some(file) => file,
+            None => file.insert(self.share_file().await?),
+        };
+        if into.pending.is_none() {
+            self.wait_for_aborted_save().await?;
+            into.cursor.seek(SeekFrom::Start(0))?;
+            into.pending = Some(self.save_qmp.begin(SAVE_DEVICES, into.save_arguments(), None)?);
+        }
+        into.wait_pending().await?;
+        let length = usize::try_from(into.cursor.stream_position()?).unwrap_or(usize::MAX);
+        if length > DEVICE_STATE_BYTES_MAX {
+            return Err(DeviceCheckpointError::DevicesTooLarge);
+        }
+        let mut saved = vec![0; length];
+        into.file.read_exact_at(&mut saved, 0)?;
+        Ok(saved)
+    }
+
+    /// Compares a whole state that was just saved with a save of the devices alone, to learn whether the next
+    /// checkpoint needs only those.
+    async fn cache_prefix(
+        &self,
+        full: &Bytes,
+        file: &mut Option<DeviceStateFile>,
+    ) -> Result<CachedDeviceStatePrefix, DeviceCheckpointError> {
+        let _guard = self.state_lock.lock().await;
+        let (memory, mut ram_blocks) = ram_blocks::query(self.qmp(), self.child().pid()).await?;
+        // A state in an unknown format still contains its video memory.
+        let video = self.video().filter(|_| RamSection::parse(full).is_some());
+        ram_blocks.retain(|place| place.name != MEMORY_ID && video.is_none_or(|it| it.address() != place.address));
+        if ram_blocks.iter().map(|place| place.bytes as u64).fold(0, u64::saturating_add) > BLOCKS_BYTES_MAX {
+            return Err(DeviceCheckpointError::BlocksTooLarge);
+        }
+        let blocks = ram_blocks.into_iter().map(|place| RamBlockCopy::read(&memory, place.address, place.bytes));
+        let blocks = blocks.collect::<Result<_, _>>().map_err(RamBlockError::Read)?;
+        let devices = self.save_devices_fresh(file).await?;
+        let beginning = beginning(full, &devices).ok_or(DeviceCheckpointError::Format)?;
+        Ok(CachedDeviceStatePrefix { memory, blocks, prefix: full.slice(..beginning) })
+    }
+
+    /// Gives QEMU a permanent file to write to.
+    async fn share_file(&self) -> Result<DeviceStateFile, DeviceCheckpointError> {
+        let file = File::from(memfd_create("pollux-checkpoint", MemfdFlags::CLOEXEC).map_err(io::Error::from)?);
+        // QEMU accepts only a descriptor with exactly the access it needs.
+        let own = format!("/proc/self/fd/{}", file.as_raw_fd());
+        let cursor = File::options().write(true).open(own)?;
+        let fd = cursor.try_clone()?.into();
+        let mut pending = self.qmp().begin("add-fd", json!({}), Some(fd))?;
+        let set = pending.wait(STATE_TIMEOUT).await?;
+        let set = set["fdset-id"].as_u64().ok_or(DeviceCheckpointError::FileRejected)?;
+        Ok(DeviceStateFile { file, cursor, name: format!("/dev/fdset/{set}"), pending: None })
+    }
+}
+
+impl DeviceStateFile {
+    /// Waits for an outstanding write, and makes QEMU write from the beginning.
+    async fn reset(&mut self) -> Result<(), DeviceCheckpointError> {
+        self.wait_pending().await?;
+        Ok(self.cursor.rewind()?)
+    }
+
+    /// Waits until QEMU has written what it was asked for. A write whose caller has gone stays outstanding.
+    async fn wait_pending(&mut self) -> Result<(), DeviceCheckpointError> {
+        let Some(pending) = &mut self.pending else { return Ok(()) };
+        let reply = pending.wait(STATE_TIMEOUT).await;
+        if !matches!(reply, Err(QmpError::Slow { .. })) {
+            self.pending = None;
+        }
+        Ok(reply.map(drop)?)
+    }
+
+    /// The arguments of the command to write to it.
+    fn save_arguments(&self) -> Value {
+        // `live` would also give up the disks.
+        json!({ "filename": self.name, "live": false })
+    }
+}
+
+impl RamBlockCopy {
+    fn read(memory: &File, address: u64, bytes: usize) -> io::Result<Self> {
+        let mut content = vec![0; bytes];
+        memory.read_exact_at(&mut content, address)?;
+        Ok(Self { address, content })
+    }
+
+    fn is_unchanged(&self, memory: &File) -> bool {
+        Self::read(memory, self.address, self.content.len()).is_ok_and(|now| now == *self)
+    }
+}
+
+/// Length of the part of a whole state before its devices. `None` unless the rest equals `devices`, which was saved in
+/// the same pause.
+fn beginning(full: &[u8], devices: &[u8]) -> Option<usize> {
+    let (header, devices) = devices.split_at_checked(HEADER_BYTES)?;
+    let beginning = full.len().checked_sub(devices.len())?;
+    let different = full[beginning..].iter().zip(devices).filter(|(one, other)| one != other).count();
+    (full.starts_with(header) && beginning >= HEADER_BYTES && different <= DIFFERENT_BYTES_MAX).then_some(beginning)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn prefix_length_follows_from_device_section() {
+        let full = b"QEVM\0\0\0\x03memory and more|devices 1\0".to_vec();
+        assert_eq!(beginning(&full, b"QEVM\0\0\0\x03|devices 2\0"), Some(23));
+        assert_eq!(beginning(&full, b"QEVM"), None);
+        assert_eq!(beginning(b"QEVM\0\0\0\x03", b"QEVM\0\0\0\x03a device"), None);
+        let long = |fill: u8| [b"QEVM\0\0\0\x03".as_slice(), &[fill; 100]].concat();
+        assert_eq!(beginning(&long(1), &long(2)), None, "these are other devices");
+    }
+}

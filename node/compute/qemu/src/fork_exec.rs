@@ -1,0 +1,347 @@
+//! Starts a process from a command line: the steps between fork and QEMU's first instruction.
+//!
+//! Runs on the spawner's thread, which is the parent and the tracer of every QEMU.
+
+use std::{
+    ffi::OsString,
+    io::{self, Read},
+    os::fd::{OwnedFd, RawFd},
+    os::unix::process::CommandExt,
+    path::Path,
+    process::{ChildStderr, Command, Stdio},
+};
+
+use nix::unistd::{Gid, Pid};
+use rustix::{
+    fs::{CWD, Mode, OFlags},
+    mount::{MountPropagationFlags, MoveMountFlags, mount_change, move_mount},
+    pipe::PipeFlags,
+    process::{PidfdFlags, Resource, Rlimit, Signal},
+};
+
+use crate::{
+    DirtyTrackingMode, ProcessUser, QemuSpawnError, TrackingUnavailable, child_process::UnreapedProcess, sys,
+    syscall_injection,
+};
+
+/// A program to start in the way in which QEMU is started.
+pub(crate) struct ForkExecRequest<'a> {
+    pub(crate) name: &'a str,
+    pub(crate) binary: &'a Path,
+    /// Its `argv[0]`.
+    pub(crate) title: &'static str,
+    pub(crate) arguments: Vec<OsString>,
+    pub(crate) descriptors: Vec<RawFd>,
+    pub(crate) groups: Vec<Gid>,
+    pub(crate) cgroup: Option<OwnedFd>,
+    /// A detached mount that becomes its `/tmp`, in a mount namespace of its own.
+    pub(crate) tmp: Option<OwnedFd>,
+    pub(crate) identity: Option<ProcessUser>,
+    /// Maximum number of threads of its user.
+    pub(crate) threads: u64,
+    pub(crate) tracking: DirtyTrackingMode,
+}
+
+/// A program that has been started.
+pub(crate) struct StartedProcess {
+    pub(crate) process: UnreapedProcess,
+    pub(crate) stderr: ChildStderr,
+    pub(crate) uffd: Result<OwnedFd, TrackingUnavailable>,
+}
+
+/// Starts the program and, if requested, takes a userfaultfd out of it.
+///
+/// # Errors
+/// The step that failed; no process is left.
+pub(crate) fn execute(request: ForkExecRequest<'_>) -> Result<StartedProcess, QemuSpawnError> {
+    let ForkExecRequest {
+        name,
+        binary,
+        title,
+        arguments,
+        descriptors,
+        groups,
+        cgroup,
+        tmp,
+        identity,
+        threads,
+        tracking,
+    } = request;
+    let name = name.to_owned();
+    let failed = |step| {
+        let name = name.clone();
+        move |source: io::Error| QemuSpawnError::Step { name, step, source }
+    };
+    let (progress, progress_theirs) =
+        rustix::pipe::pipe_with(PipeFlags::CLOEXEC).map_err(|errno| failed("create a pipe")(errno.into()))?;
+    let mut command = Command::new(binary);
+    command.args(&arguments).arg0(title).env_clear().current_dir("/");
+    command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped());
+    let parent = rustix::process::getpid();
+    let oom_score = child_oom_score().map_err(failed("read the daemon's oom_score_adj"))?;
+    let setup = PreExecSetup { oom_score, groups, cgroup, tmp, identity, threads, parent, progress: progress_theirs };
+    let required = tracking == DirtyTrackingMode::Required;
+    let tracking = if cfg!(target_arch = "x86_64") { tracking } else { DirtyTrackingMode::Off };
+    sys::before_exec(&mut command, descriptors, move || setup.run(tracking));
+
+    let started = command.spawn();
+    // Drop the last copies of the writing end, so that reading ends when the child has written.
+    drop(command);
+    let mut failed_step = [0; 1];
+    let failed_step = matches!(std::fs::File::from(progress).read(&mut failed_step), Ok(1))
+        .then(|| PreExecStep::explain(failed_step[0]))
+        .flatten();
+    let mut child = match (started, failed_step) {
+        (Ok(child), _) => child,
+        (Err(source), Some((PreExecStep::Trace, _))) => {
+            let errno = nix::errno::Errno::from_raw(source.raw_os_error().unwrap_or(0));
+            return Err(QemuSpawnError::Untracked { name, source: TrackingUnavailable::Trace(errno) });
+        }
+        (Err(source), Some((_, step))) => return Err(QemuSpawnError::Step { name, step, source }),
+        (Err(source), None) => return Err(QemuSpawnError::Exec { name, binary: binary.to_owned(), source }),
+    };
+    let stderr = child.stderr.take().expect("standard error was asked for");
+    let number = i32::try_from(child.id()).expect("process numbers are positive and small");
+    let pid = rustix::process::Pid::from_child(&child);
+    let pidfd = match rustix::process::pidfd_open(pid, PidfdFlags::empty()) {
+        Ok(pidfd) => pidfd,
+        Err(errno) => {
+            // It is not reaped yet, so its PID cannot have been reused.
+            let _ = child.kill();
+            let _ = child.wait();
+            return Err(failed("watch the process")(errno.into()));
+        }
+    };
+    let process = UnreapedProcess::new(number, pidfd);
+
+    let uffd = match (tracking, failed_step) {
+        (DirtyTrackingMode::Off, _) => Err(if cfg!(target_arch = "x86_64") {
+            TrackingUnavailable::NotRequested
+        } else {
+            TrackingUnavailable::Architecture
+        }),
+        (DirtyTrackingMode::Optional, Some((PreExecStep::Trace, _))) => {
+            Err(TrackingUnavailable::Trace(nix::errno::Errno::EPERM))
+        }
+        (DirtyTrackingMode::Optional | DirtyTrackingMode::Required, _) => {
+            syscall_injection::take_userfaultfd(Pid::from_raw(number), process.pidfd())
+        }
+    };
+    match uffd {
+        Err(source) if required || !source.left_it_running() && failed_step.is_none() => {
+            Err(QemuSpawnError::Untracked { name, source })
+        }
+        uffd => Ok(StartedProcess { process, stderr, uffd }),
+    }
+}
+
+/// The steps of the new process before it becomes QEMU, in this order.
+#[derive(Debug, Clone, Copy)]
+#[repr(u8)]
+enum PreExecStep {
+    Session,
+    Cgroup,
+    OomScore,
+    Tmp,
+    Core,
+    Limits,
+    Groups,
+    Group,
+    User,
+    DeathSignal,
+    Orphan,
+    Privileges,
+    Inherit,
+    Trace,
+}
+
+impl PreExecStep {
+    const ALL: [(Self, &'static str); 14] = [
+        (Self::Session, "leave the daemon's session"),
+        (Self::Cgroup, "join the VM's control group"),
+        (Self::OomScore, "raise its oom_score_adj"),
+        (Self::Tmp, "mount its private /tmp"),
+        (Self::Core, "forbid core dumps"),
+        (Self::Limits, "limit its open files and threads"),
+        (Self::Groups, "drop supplementary groups; run the daemon as root or omit `identity`"),
+        (Self::Group, "become the unprivileged group"),
+        (Self::User, "become the unprivileged user"),
+        (Self::DeathSignal, "set its parent-death signal"),
+        (Self::Orphan, "find its parent, which has just died"),
+        (Self::Privileges, "set no_new_privs"),
+        (Self::Inherit, "inherit its descriptors"),
+        (Self::Trace, "be traced"),
+    ];
+
+    fn explain(byte: u8) -> Option<(Self, &'static str)> {
+        Self::ALL.into_iter().find(|(step, _)| *step as u8 == byte)
+    }
+}
+
+/// Maximum number of files that QEMU may have open; it has a few dozen.
+const FILES_MAX: u64 = 1024;
+
+/// The daemon has the memory of all guests mapped, so the OOM killer would pick it, and every guest would end. Children get an
+/// `oom_score_adj` that is higher by this much, and so do not inherit the exemption that the systemd unit gives the daemon.
+const OOM_SCORE_ABOVE_DAEMON: i32 = 500;
+
+fn child_oom_score() -> io::Result<String> {
+    let own: i32 = std::fs::read_to_string("/proc/self/oom_score_adj")?.trim().parse().map_err(io::Error::other)?;
+    Ok((own + OOM_SCORE_ABOVE_DAEMON).min(1000).to_string())
+}
+
+fn mount_private_tmp(tmp: &OwnedFd) -> io::Result<()> {
+    nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNS)?;
+    // The host does not see this mount, and its own unmounts still arrive here.
+    mount_change(c"/", MountPropagationFlags::DOWNSTREAM | MountPropagationFlags::REC)?;
+    let flags = MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH | MoveMountFlags::MOVE_MOUNT_T_SYMLINKS;
+    Ok(move_mount(tmp, c"", CWD, c"/tmp", flags)?)
+}
+
+/// The data that the new process needs between fork and exec; allocated before the fork.
+struct PreExecSetup {
+    oom_score: String,
+    tmp: Option<OwnedFd>,
+    groups: Vec<Gid>,
+    cgroup: Option<OwnedFd>,
+    identity: Option<ProcessUser>,
+    threads: u64,
+    parent: rustix::process::Pid,
+    progress: OwnedFd,
+}
+
+impl PreExecSetup {
+    /// Makes system calls only: see [`sys::before_exec`].
+    fn run(&self, tracking: DirtyTrackingMode) -> io::Result<()> {
+        let at = |step: PreExecStep| move |error: io::Error| self.report_failure(step, error);
+        rustix::process::setsid().map_err(io::Error::from).map_err(at(PreExecStep::Session))?;
+        if let Some(procs) = &self.cgroup {
+            rustix::io::write(procs, b"0").map_err(io::Error::from).map_err(at(PreExecStep::Cgroup))?;
+        }
+        rustix::fs::open(c"/proc/self/oom_score_adj", OFlags::WRONLY, Mode::empty())
+            .and_then(|file| rustix::io::write(file, self.oom_score.as_bytes()))
+            .map_err(io::Error::from)
+            .map_err(at(PreExecStep::OomScore))?;
+        if let Some(tmp) = &self.tmp {
+            mount_private_tmp(tmp).map_err(at(PreExecStep::Tmp))?;
+        }
+        let none = Rlimit { current: Some(0), maximum: Some(0) };
+        rustix::process::setrlimit(Resource::Core, none).map_err(io::Error::from).map_err(at(PreExecStep::Core))?;
+        let limit = |count| Rlimit { current: Some(count), maximum: Some(count) };
+        rustix::process::setrlimit(Resource::Nofile, limit(FILES_MAX))
+            .map_err(io::Error::from)
+            .map_err(at(PreExecStep::Limits))?;
+        if let Some(ProcessUser { uid, gid }) = self.identity {
+            // The kernel counts threads per user, and each VM may have its own.
+            rustix::process::setrlimit(Resource::Nproc, limit(self.threads))
+                .map_err(io::Error::from)
+                .map_err(at(PreExecStep::Limits))?;
+            let (uid, gid) = (nix::unistd::Uid::from_raw(uid), Gid::from_raw(gid));
+            nix::unistd::setgroups(&self.groups).map_err(io::Error::from).map_err(at(PreExecStep::Groups))?;
+            nix::unistd::setresgid(gid, gid, gid).map_err(io::Error::from).map_err(at(PreExecStep::Group))?;
+            nix::unistd::setresuid(uid, uid, uid).map_err(io::Error::from).map_err(at(PreExecStep::User))?;
+        }
+        // Set this after the change of user, which clears it, and check the parent afterwards: it may have died before.
+        // An exec may clear it again: see `inject`.
+        rustix::process::set_parent_process_death_signal(Some(Signal::KILL))
+            .map_err(io::Error::from)
+            .map_err(at(PreExecStep::DeathSignal))?;
+        if rustix::process::getppid() != Some(self.parent) {
+            return Err(self.report_failure(PreExecStep::Orphan, io::Error::from(rustix::io::Errno::SRCH)));
+        }
+        rustix::thread::set_no_new_privs(true).map_err(io::Error::from).map_err(at(PreExecStep::Privileges))?;
+        match tracking {
+            DirtyTrackingMode::Off => Ok(()),
+            DirtyTrackingMode::Required => {
+                syscall_injection::trace_me().map_err(io::Error::from).map_err(at(PreExecStep::Trace))
+            }
+            DirtyTrackingMode::Optional => {
+                // The parent is told; the process starts without tracking.
+                syscall_injection::trace_me().map_err(io::Error::from).map_err(at(PreExecStep::Trace)).or(Ok(()))
+            }
+        }
+    }
+
+    /// Tells the parent which step failed, and returns the error.
+    fn report_failure(&self, step: PreExecStep, error: io::Error) -> io::Error {
+        let _ = rustix::io::write(&self.progress, &[step as u8]);
+        error
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{
+        fs,
+        os::{fd::AsFd, unix::fs::PermissionsExt},
+        path::PathBuf,
+        thread,
+        time::Duration,
+    };
+
+    use rustix::{
+        fs::XattrFlags,
+        process::{WaitId, WaitIdOptions, pidfd_send_signal, waitid},
+    };
+
+    use super::*;
+
+    /// A `security.capability` attribute with an empty but effective set.
+    const NO_CAPABILITIES: [u8; 20] = [1, 0, 0, 2, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0];
+    const NOBODY: ProcessUser = ProcessUser { uid: 65534, gid: 65534 };
+
+    /// A program with (empty) file capabilities. Executing it clears the parent-death signal, as does a security module
+    /// that switches QEMU's profile.
+    fn sleep(directory: &Path) -> PathBuf {
+        let program = directory.join("sleep");
+        fs::copy("/bin/sleep", &program).unwrap();
+        fs::set_permissions(directory, fs::Permissions::from_mode(0o755)).unwrap();
+        rustix::fs::setxattr(&program, "security.capability", &NO_CAPABILITIES, XattrFlags::empty()).unwrap();
+        program
+    }
+
+    /// Executes it on a thread that ends, then terminates it: by which signal does it end?
+    fn exit_signal(tracking: DirtyTrackingMode) -> Option<i32> {
+        let directory = tempfile::tempdir().unwrap();
+        let program = sleep(directory.path());
+        let (child, parent) = thread::spawn(move || {
+            let request = ForkExecRequest {
+                name: "test",
+                binary: &program,
+                title: "sleep",
+                arguments: vec!["1000".into()],
+                descriptors: Vec::new(),
+                groups: Vec::new(),
+                cgroup: None,
+                tmp: None,
+                identity: Some(NOBODY),
+                threads: 1,
+                tracking,
+            };
+            (execute(request).unwrap().process, rustix::thread::gettid())
+        })
+        .join()
+        .unwrap();
+        // Its children are signalled only once the kernel has removed the thread.
+        let parent = format!("/proc/self/task/{}", parent.as_raw_nonzero());
+        while Path::new(&parent).exists() {
+            thread::sleep(Duration::from_millis(1));
+        }
+        pidfd_send_signal(child.pidfd(), Signal::TERM).unwrap();
+        let ended = waitid(WaitId::PidFd(child.pidfd().as_fd()), WaitIdOptions::EXITED).unwrap().unwrap();
+        ended.terminating_signal()
+    }
+
+    #[test]
+    fn parent_death_signal_survives_exec() {
+        if !rustix::process::geteuid().is_root() {
+            return eprintln!("skipped: only root can give a program capabilities");
+        }
+        assert_eq!(exit_signal(DirtyTrackingMode::Required), Some(Signal::KILL.as_raw()));
+        assert_eq!(
+            exit_signal(DirtyTrackingMode::Off),
+            Some(Signal::TERM.as_raw()),
+            "the control: nothing set the signal again"
+        );
+    }
+}

@@ -1,0 +1,646 @@
+//! A machine's configuration, and its QEMU command line.
+//!
+//! Source and target of a migration build their command lines from the same configuration, so they have the same
+//! devices at the same addresses. Only descriptor numbers differ, and QEMU does not send those.
+
+use std::{ffi::OsString, os::fd::OwnedFd, os::fd::RawFd, path::PathBuf};
+
+use crate::{
+    boot_files::{BootFiles, BootSource},
+    guest_agent::CHANNEL,
+    pci_devices::{self, CDROM_DRIVES, CdromNbdSocket, DISKS_MAX, DiskNbdSocket, NICS_MAX, NicTapFd, VirtioOptions},
+    video_memory::VIDEO_BYTES,
+};
+
+/// PCI slot of the watchdog that every machine type can have.
+const WATCHDOG_SLOT: usize = 0x5;
+
+/// Maximum length of a disk's serial number in bytes: virtio-blk has no room for more.
+const SERIAL_MAX: usize = 20;
+
+/// PCI slot of the disk that a [`BootSource::Sector`] is on.
+const SECTOR_SLOT: usize = 0x7;
+
+/// Time for which the firmware of a machine with a screen waits for Esc, which opens its boot menu, in milliseconds.
+const BOOT_MENU_MS: u32 = 2_000;
+
+/// Hyper-V enlightenments that spare Windows its costly timers and watchdog blue screens. None depends on the host CPU,
+/// so they never block a migration. See QEMU, "Hyper-V Enlightenments".
+const HYPER_V: &str =
+    ",hv-relaxed=on,hv-vapic=on,hv-spinlocks=0x1fff,hv-time=on,hv-vpindex=on,hv-runtime=on,hv-synic=on,hv-stimer=on";
+
+/// QEMU's name for the guest's memory.
+pub(crate) const MEMORY_ID: &str = "ram";
+
+/// Guest memory is given in whole MiB.
+const MEMORY_UNIT: u64 = 1 << 20;
+
+/// The executor of the guest's instructions.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Accelerator {
+    /// QEMU itself, by translation.
+    Tcg,
+    /// The processor, through `/dev/kvm`.
+    Kvm,
+}
+
+/// The purpose of the machine.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum QemuLaunchPurpose {
+    /// It boots.
+    Fresh,
+    /// It waits for the device state of another ([`crate::Machine::load_state`]).
+    Incoming,
+    /// Like `Incoming`, but only to test whether the state loads: its writes to the memory stay private, and it is
+    /// discarded.
+    Trial,
+}
+
+/// The unprivileged user QEMU runs as.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ProcessUser {
+    /// User ID.
+    pub uid: u32,
+    /// Group ID.
+    pub gid: u32,
+}
+
+/// Requirement for dirty tracking of the new process.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum DirtyTrackingMode {
+    /// Start it only if its writes can be tracked.
+    Required,
+    /// Start it anyway and report the reason; such a VM cannot be live-migrated.
+    Optional,
+    /// Do not track.
+    Off,
+}
+
+/// UEFI firmware, in two flash devices.
+///
+/// QEMU reads the variables once, when it starts. It keeps the guest's changes in memory, as part of the device state,
+/// and writes them through. QEMU stops everything else during such a write, and can neither park a failed one nor
+/// report it to the guest. So the server at the other end must answer almost at once. After loading a device state QEMU
+/// writes all of the variables when the machine first runs.
+#[derive(Debug)]
+pub struct FirmwareFd {
+    /// The code; read only.
+    pub code: OwnedFd,
+    /// QEMU's end of the connection to an NBD server that has the variables and nothing else.
+    pub variables: OwnedFd,
+    /// The code has Secure Boot: only it may write the variables, in system management mode.
+    pub secure: bool,
+}
+
+/// The definition of a machine to start.
+#[derive(Debug)]
+pub struct MachineConfig {
+    /// The VM's name, for messages and the process title.
+    pub name: String,
+    /// The QEMU to start, an absolute path.
+    pub binary: PathBuf,
+    /// The executor of the guest's instructions.
+    pub accelerator: Accelerator,
+    /// A machine type with its version, `pc-q35-7.2`, so that it means the same to every QEMU that runs the VM.
+    pub machine: String,
+    /// A CPU model with its flags, as QEMU spells it.
+    pub cpu: String,
+    /// Virtual CPUs.
+    pub vcpus: u32,
+    /// Size of the guest's memory, whole MiB.
+    pub memory_bytes: u64,
+    /// The guest's memory: a shared memory file of that size, which QEMU's user may reopen. With a screen it is
+    /// longer by [`VIDEO_BYTES`], which QEMU does not use.
+    pub memory: OwnedFd,
+    /// The source from which it boots. An incoming machine needs it too: the firmware must find it after a reset.
+    pub boot: BootSource,
+    /// The machine has root ports for hotplugging NICs and disks. Must match across a migration.
+    pub ports: bool,
+    /// The UUID that the guest reads from the firmware tables at each boot. Must match across a migration, or it
+    /// changes at the next reboot. `None` means all zeros.
+    pub uuid: Option<String>,
+    /// Reports a guest that no longer resets its watchdog ([`crate::QemuMachineEvent::WatchdogExpired`]). Must match across
+    /// a migration.
+    pub watchdog: bool,
+    /// Options of its virtio devices, as far as its QEMU knows them ([`crate::known_virtio_options`]).
+    pub virtio: VirtioOptions,
+    /// NICs, in order.
+    pub nics: Vec<NicTapFd>,
+    /// Disks, in order. [`BootSource::Disk`] boots from the first.
+    pub disks: Vec<DiskNbdSocket>,
+    /// The machine has a screen, a pointer and CD-ROM drives. Must match across a migration.
+    pub screen: bool,
+    /// The ISOs in those drives.
+    pub cdroms: Vec<CdromNbdSocket>,
+    /// QEMU's end of the guest agent channel; `None` omits the device. Must match across a migration.
+    pub agent: Option<OwnedFd>,
+    /// The firmware; `None`: QEMU's BIOS.
+    pub firmware: Option<FirmwareFd>,
+    /// QEMU's end of the connection to a [`crate::Tpm`], if any. Must match across a migration.
+    pub tpm: Option<OwnedFd>,
+    /// The RTC uses the host's local time, and under KVM Hyper-V enlightenments are on. Must match across a migration.
+    pub windows: bool,
+    /// The purpose: to boot, or to wait for device state.
+    pub role: QemuLaunchPurpose,
+    /// The user to run as; `None` keeps the daemon's user, for a daemon that is not root. With [`Accelerator::Kvm`] the
+    /// process also gets the group that may use `/dev/kvm`, and no other.
+    pub identity: Option<ProcessUser>,
+    /// The `cgroup.procs` file of the control group to join before anything of QEMU runs.
+    pub cgroup: Option<PathBuf>,
+    /// Requirement for dirty tracking.
+    pub tracking: DirtyTrackingMode,
+}
+
+/// The descriptors a new process inherits, by number.
+pub(crate) struct InheritedFds<'a> {
+    pub(crate) memory: RawFd,
+    pub(crate) qmp: RawFd,
+    /// A second monitor, for [checkpoints](crate::checkpoint).
+    pub(crate) save_qmp: RawFd,
+    pub(crate) serial: RawFd,
+    pub(crate) boot: &'a BootFiles,
+}
+
+/// A [`MachineConfig`] is invalid.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages document the variants")]
+pub enum MachineConfigError {
+    #[error("{what} `{value}` must consist of letters, digits and `{extra}`")]
+    Characters { what: &'static str, value: String, extra: &'static str },
+    #[error("the QEMU binary `{}` must be an absolute path", .0.display())]
+    RelativeBinary(PathBuf),
+    #[error("`{0}` is not a UUID like 7d444840-9dc0-41d1-b245-5ffdce74fad2")]
+    Uuid(String),
+    #[error("it needs at least one virtual CPU")]
+    NoVcpus,
+    #[error("{0} bytes of memory is not a whole number of MiB")]
+    MemorySize(u64),
+    #[error("its memory file does not have {bytes} bytes: {file_bytes:?}")]
+    MemoryFile { bytes: u64, file_bytes: rustix::io::Result<i64> },
+    #[error("{0} NICs exceed the limit of {NICS_MAX}")]
+    TooManyNics(usize),
+    #[error("`{0}` is not a MAC address like 52:54:00:12:34:56")]
+    Mac(String),
+    #[error("{0} disks exceed the limit of {DISKS_MAX}")]
+    TooManyDisks(usize),
+    #[error("the serial number `{0}` is longer than {SERIAL_MAX} bytes")]
+    SerialTooLong(String),
+    #[error("device slots {places:?} must be unique and below {max}")]
+    Slots { places: Vec<usize>, max: usize },
+    #[error("it has no disk to boot from")]
+    NoBootDisk,
+}
+
+impl MachineConfig {
+    /// Checks the definition before anything is started.
+    pub(crate) fn check(&self) -> Result<(), MachineConfigError> {
+        let plain = |what: &'static str, value: &str, extra: &'static str| {
+            let fine = |c: char| c.is_ascii_alphanumeric() || extra.contains(c);
+            if value.is_empty() || !value.chars().all(fine) {
+                return Err(MachineConfigError::Characters { what, value: value.to_owned(), extra });
+            }
+            Ok(())
+        };
+        plain("the machine type", &self.machine, "-._")?;
+        plain("the CPU model", &self.cpu, "-._,+=")?;
+        if !self.binary.is_absolute() {
+            return Err(MachineConfigError::RelativeBinary(self.binary.clone()));
+        }
+        if let Some(uuid) = self.uuid.as_ref().filter(|uuid| !is_uuid(uuid)) {
+            return Err(MachineConfigError::Uuid(uuid.clone()));
+        }
+        if self.vcpus == 0 {
+            return Err(MachineConfigError::NoVcpus);
+        }
+        if self.memory_bytes == 0 || !self.memory_bytes.is_multiple_of(MEMORY_UNIT) {
+            return Err(MachineConfigError::MemorySize(self.memory_bytes));
+        }
+        let file_bytes = rustix::fs::fstat(&self.memory).map(|file| file.st_size);
+        let bytes = self.memory_bytes + if self.screen { VIDEO_BYTES } else { 0 };
+        if file_bytes != Ok(bytes.cast_signed()) {
+            return Err(MachineConfigError::MemoryFile { bytes, file_bytes });
+        }
+        if self.nics.len() > NICS_MAX {
+            return Err(MachineConfigError::TooManyNics(self.nics.len()));
+        }
+        if let Some(nic) = self.nics.iter().find(|nic| !is_mac(&nic.mac)) {
+            return Err(MachineConfigError::Mac(nic.mac.clone()));
+        }
+        if self.disks.len() > DISKS_MAX {
+            return Err(MachineConfigError::TooManyDisks(self.disks.len()));
+        }
+        for disk in &self.disks {
+            plain("the serial number", &disk.serial, "-_.")?;
+            if disk.serial.len() > SERIAL_MAX {
+                return Err(MachineConfigError::SerialTooLong(disk.serial.clone()));
+            }
+        }
+        let places = [
+            (NICS_MAX, self.nics.iter().map(|nic| nic.slot).collect::<Vec<_>>()),
+            (DISKS_MAX, self.disks.iter().map(|disk| disk.slot).collect()),
+            (
+                if self.screen { CDROM_DRIVES.into() } else { 0 },
+                self.cdroms.iter().map(|cdrom| cdrom.drive.into()).collect(),
+            ),
+        ];
+        for (max, places) in places {
+            if places.iter().enumerate().any(|(number, at)| *at >= max || places[..number].contains(at)) {
+                return Err(MachineConfigError::Slots { places, max });
+            }
+        }
+        if self.boot == BootSource::Disk && self.disks.is_empty() {
+            return Err(MachineConfigError::NoBootDisk);
+        }
+        Ok(())
+    }
+
+    /// The arguments after the program's name.
+    pub(crate) fn arguments(&self, inherited: &InheritedFds<'_>) -> Vec<OsString> {
+        let InheritedFds { memory, qmp, save_qmp, serial, boot } = inherited;
+        let mut line = QemuCommandBuilder::default();
+        line.flag("-nodefaults").flag("-no-user-config").flag("-no-shutdown").flag("-S");
+        line.with("-name", format!("guest={}", self.name.replace(',', ",,")));
+        if let Some(uuid) = &self.uuid {
+            line.with("-uuid", uuid);
+        }
+        line.with("-display", "none").with("-nic", "none");
+        line.with("-sandbox", "on,obsolete=deny,elevateprivileges=deny,spawn=deny,resourcecontrol=deny");
+        // `suppress-vmdesc`: the description of the device state helps only people who debug it, and is a good part of
+        // its size. `dump-guest-core`: the limit on core dumps does not apply to one that is piped to a program, so
+        // keep the guest's memory out of it.
+        let flash = if self.firmware.is_some() { ",pflash0=uefi-code,pflash1=uefi-variables" } else { "" };
+        // `graphics=off` makes the BIOS use the serial console. A Linux kernel given directly needs no such option.
+        let is_serial = matches!(boot, BootFiles::Disk) && self.firmware.is_none() && !self.screen;
+        let graphics = if is_serial { ",graphics=off" } else { "" };
+        let is_secure = self.firmware.as_ref().is_some_and(|firmware| firmware.secure);
+        let (machine, smm) = (&self.machine, if is_secure { ",smm=on" } else { "" });
+        line.with(
+            "-machine",
+            format!(
+                "{machine},memory-backend={MEMORY_ID},suppress-vmdesc=on,dump-guest-core=off{flash}{graphics}{smm}"
+            ),
+        );
+        let accelerator = match self.accelerator {
+            Accelerator::Kvm => "kvm",
+            // With a thread each, a vCPU that remaps a device misdirects the MMIO of the others (ADR 0045).
+            Accelerator::Tcg if self.vcpus > 1 => "tcg,thread=single",
+            Accelerator::Tcg => "tcg",
+        };
+        line.with("-accel", accelerator);
+        let hyper_v = if self.windows && self.accelerator == Accelerator::Kvm { HYPER_V } else { "" };
+        line.with("-cpu", format!("{}{hyper_v}", self.cpu)).with("-smp", self.vcpus.to_string());
+        line.with("-m", format!("{}M", self.memory_bytes / MEMORY_UNIT));
+        let (size, share) = (self.memory_bytes, if self.role == QemuLaunchPurpose::Trial { "off" } else { "on" });
+        line.with(
+            "-object",
+            format!("memory-backend-file,id={MEMORY_ID},share={share},size={size},mem-path=/proc/self/fd/{memory}"),
+        );
+        // A guest that suspends itself would enter states that migration does not handle.
+        let chip = if self.machine.contains("q35") { "ICH9-LPC" } else { "PIIX4_PM" };
+        line.with("-global", format!("{chip}.disable_s3=1")).with("-global", format!("{chip}.disable_s4=1"));
+        line.with("-rtc", if self.windows { "base=localtime" } else { "base=utc" });
+        if is_secure {
+            line.with("-global", "driver=cfi.pflash01,property=secure,value=on");
+        }
+        if let Some(tpm) = &self.tpm {
+            use std::os::fd::AsRawFd;
+            line.with("-chardev", format!("socket,id=tpm,fd={}", tpm.as_raw_fd()));
+            line.with("-tpmdev", "emulator,id=tpm,chardev=tpm").with("-device", "tpm-tis,tpmdev=tpm");
+        }
+        line.with("-device", "pvpanic").with("-action", "panic=pause");
+        if self.watchdog {
+            // A guest drives the first watchdog that it finds. So both count: this one, for which kernels for virtual
+            // machines have a driver, and that of the chipset, which older machine types have without effect.
+            line.with("-device", format!("i6300esb,addr={WATCHDOG_SLOT:#x}")).with("-action", "watchdog=none");
+            if self.machine.contains("q35") {
+                line.with("-global", "ICH9-LPC.noreboot=off");
+            }
+        }
+        line.with("-chardev", format!("socket,id=qmp,fd={qmp}")).with("-qmp", "chardev:qmp");
+        line.with("-chardev", format!("socket,id=saves,fd={save_qmp}")).with("-qmp", "chardev:saves");
+        line.with("-chardev", format!("socket,id=console,fd={serial}")).with("-serial", "chardev:console");
+        if let Some(agent) = &self.agent {
+            use std::os::fd::AsRawFd;
+            line.with("-chardev", format!("socket,id=agent,fd={}", agent.as_raw_fd()));
+            line.with("-device", pci_devices::virtio_serial(self.virtio).to_cli_arg());
+            line.with("-device", format!("virtserialport,bus=channels.0,nr=1,chardev=agent,name={CHANNEL}"));
+        }
+        if self.screen {
+            self.add_screen(&mut line, matches!(boot, BootFiles::Disk));
+        }
+        if self.ports {
+            for port in pci_devices::root_ports() {
+                line.with("-device", port.to_cli_arg());
+            }
+        }
+        for nic in &self.nics {
+            use std::os::fd::AsRawFd;
+            line.with("-netdev", format!("tap,id=net{},fd={}", nic.slot, nic.tap.as_raw_fd()));
+            line.with("-device", pci_devices::nic(nic, self.ports, self.virtio).to_cli_arg());
+        }
+        for (number, disk) in self.disks.iter().enumerate() {
+            use std::os::fd::AsRawFd;
+            let (at, socket) = (disk.slot, disk.socket.as_raw_fd());
+            line.with(
+                "-blockdev",
+                format!("driver=nbd,node-name=disk{at},server.type=fd,server.str={socket},discard=unmap"),
+            );
+            let boots = if number == 0 && matches!(boot, BootFiles::Disk) { ",bootindex=0" } else { "" };
+            line.with("-device", format!("{}{boots}", pci_devices::disk(disk, self.ports, self.virtio).to_cli_arg()));
+        }
+        if let Some(FirmwareFd { code, variables, .. }) = &self.firmware {
+            use std::os::fd::AsRawFd;
+            let (code, variables) = (code.as_raw_fd(), variables.as_raw_fd());
+            let code =
+                format!("driver=file,node-name=uefi-code,read-only=on,locking=off,filename=/proc/self/fd/{code}");
+            line.with("-blockdev", code);
+            line.with(
+                "-blockdev",
+                format!("driver=nbd,node-name=uefi-variables,server.type=fd,server.str={variables}"),
+            );
+        }
+        match boot {
+            BootFiles::Disk => {}
+            BootFiles::Kernel { kernel, initrd, append } => {
+                line.with("-kernel", kernel.path());
+                if let Some(initrd) = initrd {
+                    line.with("-initrd", initrd.path());
+                }
+                line.with("-append", append);
+            }
+            BootFiles::Sector(sector) => {
+                let file = sector.path();
+                line.with("-drive", format!("if=none,id=sector,format=raw,readonly=on,file={file},file.locking=off"));
+                line.with("-device", format!("virtio-blk-pci,drive=sector,addr={SECTOR_SLOT:#x},bootindex=0"));
+            }
+        }
+        if self.role != QemuLaunchPurpose::Fresh {
+            line.with("-incoming", "defer");
+        }
+        line.0
+    }
+
+    fn add_screen(&self, line: &mut QemuCommandBuilder, boots_by_firmware: bool) {
+        use std::os::fd::AsRawFd;
+        // Keys queued in QEMU are not in the device state, so it must not delay them. Nor is its Caps Lock state, so it
+        // must not sync that.
+        line.with("-vnc", "none,share=ignore,key-delay-ms=0,lock-key-sync=off");
+        if boots_by_firmware {
+            line.with("-boot", format!("menu=on,splash-time={BOOT_MENU_MS}"));
+        }
+        for device in pci_devices::screen() {
+            line.with("-device", device.to_cli_arg());
+        }
+        for CdromNbdSocket { drive, socket } in &self.cdroms {
+            let (node, socket) = (pci_devices::cdrom_node(*drive), socket.as_raw_fd());
+            line.with(
+                "-blockdev",
+                format!("driver=nbd,node-name={node},server.type=fd,server.str={socket},read-only=on"),
+            );
+        }
+        for drive in 0..CDROM_DRIVES {
+            let has_medium = self.cdroms.iter().any(|cdrom| cdrom.drive == drive);
+            line.with("-device", pci_devices::cdrom(drive, has_medium).to_cli_arg());
+        }
+    }
+}
+
+/// A command line builder.
+#[derive(Default)]
+struct QemuCommandBuilder(Vec<OsString>);
+
+impl QemuCommandBuilder {
+    fn flag(&mut self, flag: &str) -> &mut Self {
+        self.0.push(flag.into());
+        self
+    }
+
+    fn with(&mut self, flag: &str, value: impl AsRef<str>) -> &mut Self {
+        self.0.push(flag.into());
+        self.0.push(value.as_ref().into());
+        self
+    }
+}
+
+fn is_mac(text: &str) -> bool {
+    let bytes: Vec<&str> = text.split(':').collect();
+    bytes.len() == 6 && bytes.iter().all(|byte| byte.len() == 2 && byte.bytes().all(|digit| digit.is_ascii_hexdigit()))
+}
+
+fn is_uuid(text: &str) -> bool {
+    let parts: Vec<&str> = text.split('-').collect();
+    parts.iter().map(|part| part.len()).eq([8, 4, 4, 4, 12])
+        && parts.iter().all(|part| part.bytes().all(|digit| digit.is_ascii_hexdigit()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::os::fd::AsRawFd;
+
+    fn launch(role: QemuLaunchPurpose) -> MachineConfig {
+        let memory = rustix::fs::memfd_create("test", rustix::fs::MemfdFlags::CLOEXEC).unwrap();
+        rustix::fs::ftruncate(&memory, 64 << 20).unwrap();
+        let null = || std::fs::File::open("/dev/null").unwrap().into();
+        MachineConfig {
+            name: "a,b".to_owned(),
+            binary: "/usr/bin/qemu".into(),
+            accelerator: Accelerator::Tcg,
+            machine: "pc-q35-7.2".to_owned(),
+            cpu: "qemu64,+ssse3".to_owned(),
+            vcpus: 2,
+            memory_bytes: 64 << 20,
+            memory,
+            boot: BootSource::Kernel { kernel: "/dev/null".into(), initrd: None, append: "a b,c".to_owned() },
+            ports: false,
+            uuid: None,
+            watchdog: false,
+            screen: false,
+            cdroms: Vec::new(),
+            virtio: VirtioOptions::default(),
+            nics: vec![NicTapFd { slot: 0, mac: "52:54:00:00:00:01".to_owned(), tap: null(), mtu: None }],
+            disks: vec![DiskNbdSocket { slot: 0, serial: "volume-7".to_owned(), socket: null() }],
+            agent: Some(null()),
+            firmware: None,
+            tpm: None,
+            windows: false,
+            role,
+            identity: None,
+            cgroup: None,
+            tracking: DirtyTrackingMode::Off,
+        }
+    }
+
+    /// The command line without descriptor numbers: everything that determines the guest's hardware.
+    fn line(launch: &MachineConfig) -> Vec<String> {
+        let file = tempfile::tempfile().unwrap();
+        let path = format!("/proc/self/fd/{}", file.as_raw_fd());
+        let boot = BootSource::Kernel { kernel: path.into(), initrd: None, append: "a b,c".to_owned() };
+        let boot = BootFiles::open(&boot, None).unwrap();
+        let arguments =
+            launch.arguments(&InheritedFds { memory: 901, qmp: 902, save_qmp: 904, serial: 903, boot: &boot });
+        let own = |number: RawFd| (format!("/proc/self/fd/{number}"), "/proc/self/fd/N");
+        let arguments = arguments.into_iter().map(|argument| argument.into_string().unwrap());
+        let own: Vec<_> = boot.descriptors().into_iter().map(own).collect();
+        arguments
+            .map(|text| own.iter().find(|(path, _)| *path == text).map_or(text, |(_, blurred)| (*blurred).to_owned()))
+            .collect()
+    }
+
+    #[test]
+    fn migration_source_and_target_match() {
+        let (source, mut target) =
+            (line(&launch(QemuLaunchPurpose::Fresh)), line(&launch(QemuLaunchPurpose::Incoming)));
+        assert_eq!(target.split_off(target.len() - 2), ["-incoming", "defer"]);
+        let socketless = |arguments: Vec<String>| {
+            let own = |argument: &String| {
+                ["tap,", "driver=nbd,", "socket,id=agent,"].iter().any(|start| argument.starts_with(start))
+            };
+            arguments.into_iter().filter(|argument| !own(argument)).collect::<Vec<_>>()
+        };
+        assert_eq!(socketless(source), socketless(target));
+    }
+
+    #[test]
+    fn hardening_options_are_always_present() {
+        let line = line(&launch(QemuLaunchPurpose::Fresh)).join(" ");
+        for part in [
+            "-nodefaults",
+            "-no-user-config",
+            "-no-shutdown -S",
+            "-sandbox on,obsolete=deny,elevateprivileges=deny,spawn=deny,resourcecontrol=deny",
+            "guest=a,,b",
+            ",dump-guest-core=off",
+            "share=on,size=67108864,mem-path=/proc/self/fd/901",
+            "-chardev socket,id=qmp,fd=902",
+            "virtio-net-pci,id=nic0,netdev=net0,mac=52:54:00:00:00:01,addr=0x8,host_ufo=false,guest_ufo=false,romfile=",
+            "virtserialport,bus=channels.0,nr=1,chardev=agent,name=org.qemu.guest_agent.0",
+            "-append a b,c",
+            "virtio-blk-pci,id=vd0,drive=disk0,addr=0x10,serial=volume-7,werror=stop,rerror=stop",
+        ] {
+            assert!(line.contains(part), "`{part}` is missing in `{line}`");
+        }
+    }
+
+    #[test]
+    fn only_uefi_machines_have_pflash() {
+        let null = || std::fs::File::open("/dev/null").unwrap().into();
+        let mut launch = launch(QemuLaunchPurpose::Fresh);
+        let plain = line(&launch).join(" ");
+        assert!(!plain.contains("pflash"), "{plain}");
+        launch.firmware = Some(FirmwareFd { code: null(), variables: null(), secure: false });
+        let uefi = line(&launch).join(" ");
+        for part in [
+            ",pflash0=uefi-code,pflash1=uefi-variables -accel",
+            "driver=file,node-name=uefi-code,read-only=on,locking=off,filename=/proc/self/fd/",
+            "driver=nbd,node-name=uefi-variables,server.type=fd,server.str=",
+            "virtio-blk-pci,id=vd0,drive=disk0,addr=0x10",
+        ] {
+            assert!(uefi.contains(part), "`{part}` is missing in `{uefi}`");
+        }
+    }
+
+    #[test]
+    fn a_machine_has_the_uuid_that_it_is_given() {
+        const UUID: &str = "7d444840-9dc0-41d1-b245-5ffdce74fad2";
+        let with = |uuid: Option<&str>, role| MachineConfig { uuid: uuid.map(str::to_owned), ..launch(role) };
+        for role in [QemuLaunchPurpose::Fresh, QemuLaunchPurpose::Incoming, QemuLaunchPurpose::Trial] {
+            assert!(line(&with(Some(UUID), role)).join(" ").contains(&format!(" -uuid {UUID} ")), "{role:?}");
+            assert!(!line(&with(None, role)).join(" ").contains("-uuid"), "the machine that VMs had before: {role:?}");
+        }
+        assert_eq!(with(Some(UUID), QemuLaunchPurpose::Fresh).check(), Ok(()));
+        for wrong in ["", "7d444840", "7d444840-9dc0-41d1-b245-5ffdce74fadg", "7d4448409dc041d1b2455ffdce74fad2"] {
+            assert!(with(Some(wrong), QemuLaunchPurpose::Fresh).check().is_err(), "{wrong}");
+        }
+    }
+
+    #[test]
+    fn nic_advertises_mtu_only_if_set() {
+        let device = |mtu| {
+            let mut launch = launch(QemuLaunchPurpose::Fresh);
+            launch.nics[0].mtu = mtu;
+            line(&launch).into_iter().find(|argument| argument.starts_with("virtio-net-pci")).unwrap()
+        };
+        assert!(device(None).ends_with(",romfile="), "the device that every VM has had");
+        assert!(device(Some(9000)).ends_with(",romfile=,host_mtu=9000"));
+    }
+
+    #[test]
+    fn each_device_has_its_own_root_port() {
+        let mut launch = launch(QemuLaunchPurpose::Fresh);
+        (launch.ports, launch.disks[0].slot) = (true, 5);
+        let line = line(&launch).join(" ");
+        assert_eq!(line.matches("-device pcie-root-port,").count(), DISKS_MAX + NICS_MAX);
+        for part in [
+            "pcie-root-port,id=disk-port0,bus=pcie.0,addr=0x18.0,chassis=1,io-reserve=0,multifunction=on",
+            "pcie-root-port,id=nic-port7,bus=pcie.0,addr=0x19.7,chassis=16,io-reserve=0",
+            "virtio-net-pci,id=nic0,netdev=net0,mac=52:54:00:00:00:01,bus=nic-port0,host_ufo=false,guest_ufo=false,romfile=",
+            "virtio-blk-pci,id=vd5,drive=disk5,bus=disk-port5,serial=volume-7",
+        ] {
+            assert!(line.contains(part), "`{part}` is missing in `{line}`");
+        }
+    }
+
+    #[test]
+    fn emulated_vcpus_share_one_thread() {
+        let of =
+            |accelerator| line(&MachineConfig { accelerator, vcpus: 2, ..launch(QemuLaunchPurpose::Fresh) }).join(" ");
+        assert!(of(Accelerator::Tcg).contains("-accel tcg,thread=single "));
+        assert!(of(Accelerator::Kvm).contains("-accel kvm "));
+    }
+
+    #[test]
+    fn every_virtio_device_has_the_options_that_its_qemu_knows() {
+        let with = |short_states| {
+            let virtio = VirtioOptions { short_states, without_ioeventfd: short_states, ..VirtioOptions::default() };
+            let line = line(&MachineConfig { virtio, ..launch(QemuLaunchPurpose::Fresh) });
+            line.into_iter().filter(|argument| argument.starts_with("virtio-")).collect::<Vec<_>>()
+        };
+        let devices = with(true);
+        assert_eq!(devices.len(), 3);
+        assert!(devices.iter().all(|device| device.ends_with(",ioeventfd=false,migrate-extra=false")), "{devices:?}");
+        assert!(!with(false).join(" ").contains("migrate-extra"), "QEMU would not start");
+    }
+
+    #[test]
+    fn a_guest_may_drive_either_watchdog() {
+        let line = |watchdog, machine: &str| {
+            line(&MachineConfig { watchdog, machine: machine.to_owned(), ..launch(QemuLaunchPurpose::Fresh) }).join(" ")
+        };
+        let without = line(false, "pc-q35-7.2");
+        assert!(!without.contains("watchdog") && !without.contains("noreboot"), "the machine that every VM has had");
+        let with = line(true, "pc-q35-7.2");
+        let device = "-device i6300esb,addr=0x5 -action watchdog=none";
+        assert!(with.contains(device) && with.contains("-global ICH9-LPC.noreboot=off"), "{with}");
+        let older = line(true, "pc-i440fx-7.2");
+        assert!(older.contains(device) && !older.contains("ICH9"), "it has another chipset: {older}");
+    }
+
+    #[test]
+    fn a_contradictory_launch_is_refused() {
+        assert_eq!(launch(QemuLaunchPurpose::Fresh).check(), Ok(()));
+        let mut outside = launch(QemuLaunchPurpose::Fresh);
+        outside.nics[0].slot = NICS_MAX;
+        assert!(outside.check().is_err());
+        for mac in ["", "52:54:00:00:00", "52:54:00:00:00:0g", "52:54:00:00:00:01,x=y", "5254:00:00:00:01:1"] {
+            let mut launch = launch(QemuLaunchPurpose::Fresh);
+            launch.nics[0].mac = mac.to_owned();
+            assert!(launch.check().is_err(), "{mac}");
+        }
+        for serial in ["", "a b", "a,readonly=on", "012345678901234567890"] {
+            let mut launch = launch(QemuLaunchPurpose::Fresh);
+            launch.disks[0].serial = serial.to_owned();
+            assert!(launch.check().is_err(), "{serial}");
+        }
+        assert!(
+            MachineConfig { boot: BootSource::Disk, disks: Vec::new(), ..launch(QemuLaunchPurpose::Fresh) }
+                .check()
+                .is_err(),
+            "boots nothing"
+        );
+        assert!(
+            MachineConfig { memory_bytes: 32 << 20, ..launch(QemuLaunchPurpose::Fresh) }.check().is_err(),
+            "not the file's size"
+        );
+    }
+}

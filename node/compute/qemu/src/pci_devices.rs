@@ -1,0 +1,239 @@
+//! A guest's NICs and disks, and their PCI addresses: one definition for both the command line and hotplug.
+//!
+//! Without root ports they sit on the root bus for the machine's lifetime. With them, each has its own PCI Express port
+//! and can be hotplugged. The ports exist whether or not a device is behind them.
+
+use std::{fmt::Write as _, os::fd::OwnedFd};
+
+use serde_json::{Map, Value, json};
+
+use crate::video_memory::VIDEO_BYTES;
+
+/// Maximum number of NICs per machine.
+pub const NICS_MAX: usize = 8;
+/// Maximum number of disks per machine.
+pub const DISKS_MAX: usize = 8;
+
+/// Number of CD-ROM drives in a machine with a screen.
+pub const CDROM_DRIVES: u8 = 2;
+
+/// PCI slots of the video card and of the controller for the pointer.
+const VIDEO_SLOT: usize = 0x1;
+const USB_SLOT: usize = 0x2;
+/// PCI slot of the virtio-serial controller.
+const CHANNELS_SLOT: usize = 0x6;
+/// PCI slot of the first NIC on the root bus; the others follow. Lower slots belong to the chipset and to Pollux's own
+/// devices.
+const FIRST_NIC_SLOT: usize = 0x8;
+/// PCI slot of the first disk.
+const FIRST_DISK_SLOT: usize = FIRST_NIC_SLOT + NICS_MAX;
+/// PCI slots of the root ports: eight for disks, then eight for NICs. Higher slots belong to the chipset.
+const PORT_SLOTS: [(&str, usize); 2] =
+    [("disk", FIRST_DISK_SLOT + DISKS_MAX), ("nic", FIRST_DISK_SLOT + DISKS_MAX + 1)];
+/// A PCI slot has this many functions.
+const FUNCTIONS: usize = 8;
+const _: () = assert!(NICS_MAX <= FUNCTIONS && DISKS_MAX <= FUNCTIONS);
+
+/// A NIC's MAC address and TAP. If the TAP has offload headers, the NIC offers checksum and segmentation offload, and
+/// its state loads only into a NIC that does too.
+#[derive(Debug)]
+pub struct NicTapFd {
+    /// Its slot, below [`NICS_MAX`]. Must match across a migration.
+    pub slot: usize,
+    /// Address, six hexadecimal bytes with colons.
+    pub mac: String,
+    /// The TAP.
+    pub tap: OwnedFd,
+    /// The MTU advertised to the guest, in bytes. `None` advertises none, which makes it a different device. Must match
+    /// across a migration.
+    pub mtu: Option<u16>,
+}
+
+/// A disk: the serial number that the guest sees, and the socket for its requests, a connected `AF_UNIX` stream.
+///
+/// An NBD server must be at the other end when QEMU starts: QEMU asks it for the size before it answers a command. A
+/// failed request is parked in the device and the guest is paused ([`crate::Status::DiskFailed`]); `cont` issues the
+/// request again, also on another node (safety rule 16).
+#[derive(Debug)]
+pub struct DiskNbdSocket {
+    /// Its slot, below [`DISKS_MAX`]. Must match across a migration.
+    pub slot: usize,
+    /// Its serial number in the guest: 1 to 20 letters, digits and `-_.`. Must match across a migration.
+    pub serial: String,
+    /// QEMU's end of the connection.
+    pub socket: OwnedFd,
+}
+
+/// An ISO: its CD-ROM drive, and a socket as for a [disk](DiskNbdSocket), but read-only.
+#[derive(Debug)]
+pub struct CdromNbdSocket {
+    /// Its drive, below [`CDROM_DRIVES`].
+    pub drive: u8,
+    /// QEMU's end of the connection.
+    pub socket: OwnedFd,
+}
+
+/// Virtio options that are invisible to the guest. They may differ across a migration.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct VirtioOptions {
+    /// Leaves the registers of 1,024 possible queues out of each device's state, which would be most of the work of a save.
+    /// They only matter while a driver sets the device up ([`crate::initializing_devices`]). QEMU 10.1 and later always saves them.
+    pub short_states: bool,
+    /// A vCPU that notifies a device does the device's work itself, instead of waking QEMU's main thread by an eventfd. QEMU
+    /// removes these eventfds at each stop and adds them again, which is a fifth of a pause in lockstep.
+    pub without_ioeventfd: bool,
+    /// QEMU has UDP tunnel offloads (10.2 and later), which are to stay off: packet sockets do not carry them.
+    pub without_tunnel_offloads: bool,
+}
+
+/// A device as QEMU takes it.
+pub(crate) struct QemuDevice {
+    driver: &'static str,
+    properties: Vec<(&'static str, Value)>,
+}
+
+impl QemuDevice {
+    fn new(driver: &'static str, properties: impl IntoIterator<Item = (&'static str, Value)>) -> Self {
+        Self { driver, properties: properties.into_iter().collect() }
+    }
+
+    /// A virtio device with these options.
+    fn virtio(
+        driver: &'static str,
+        VirtioOptions { short_states, without_ioeventfd, .. }: VirtioOptions,
+        properties: impl IntoIterator<Item = (&'static str, Value)>,
+    ) -> Self {
+        let off = [without_ioeventfd.then_some("ioeventfd"), short_states.then_some(MIGRATE_EXTRA)];
+        Self::new(driver, properties.into_iter().chain(off.into_iter().flatten().map(|name| (name, json!(false)))))
+    }
+
+    /// For `-device`.
+    pub(crate) fn to_cli_arg(&self) -> String {
+        let mut arg = self.driver.to_owned();
+        for (name, value) in &self.properties {
+            let written = match value {
+                Value::String(text) => write!(arg, ",{name}={text}"),
+                Value::Null | Value::Bool(_) | Value::Number(_) | Value::Array(_) | Value::Object(_) => {
+                    write!(arg, ",{name}={value}")
+                }
+            };
+            let Ok(()) = written else { unreachable!("writing to a string cannot fail") };
+        }
+        arg
+    }
+
+    /// For `device_add`.
+    pub(crate) fn to_qmp_args(&self) -> Value {
+        let driver = [("driver".to_owned(), json!(self.driver))];
+        let properties = self.properties.iter().map(|(name, value)| ((*name).to_owned(), value.clone()));
+        Value::Object(driver.into_iter().chain(properties).collect::<Map<_, _>>())
+    }
+}
+
+/// The property behind [`VirtioOptions::short_states`].
+pub(crate) const MIGRATE_EXTRA: &str = "migrate-extra";
+/// The properties behind [`VirtioOptions::without_tunnel_offloads`].
+pub(crate) const TUNNEL_OFFLOADS: [&str; 4] = ["host_tunnel", "host_tunnel_csum", "guest_tunnel", "guest_tunnel_csum"];
+
+/// The controller for channels to programs in the guest.
+pub(crate) fn virtio_serial(virtio: VirtioOptions) -> QemuDevice {
+    let properties =
+        [("id", json!("channels")), ("max_ports", json!(2)), ("addr", json!(format!("{CHANNELS_SLOT:#x}")))];
+    QemuDevice::virtio("virtio-serial-pci", virtio, properties)
+}
+
+/// The video card, and a pointer that reports its position instead of movements. Every installer has drivers for them.
+pub(crate) fn screen() -> [QemuDevice; 3] {
+    let at = |slot: usize| ("addr", json!(format!("{slot:#x}")));
+    [
+        QemuDevice::new("VGA", [at(VIDEO_SLOT), ("vgamem_mb", json!(VIDEO_BYTES >> 20))]),
+        QemuDevice::new("qemu-xhci", [("id", json!("usb")), at(USB_SLOT)]),
+        QemuDevice::new("usb-tablet", [("bus", json!("usb.0"))]),
+    ]
+}
+
+/// A drive on the chipset's SATA controller. The firmware tries it after the first disk.
+pub(crate) fn cdrom(drive: u8, has_medium: bool) -> QemuDevice {
+    let properties = [
+        ("id", json!(cdrom_id(drive))),
+        ("bus", json!(format!("ide.{drive}"))),
+        ("bootindex", json!(drive + 1)),
+        ("rerror", json!("stop")),
+    ];
+    QemuDevice::new("ide-cd", properties.into_iter().chain(has_medium.then(|| ("drive", json!(cdrom_node(drive))))))
+}
+
+pub(crate) fn cdrom_id(drive: u8) -> String {
+    format!("cd{drive}")
+}
+
+pub(crate) fn cdrom_node(drive: u8) -> String {
+    format!("disc{drive}")
+}
+
+/// The PCI Express root ports for hotplug.
+pub(crate) fn root_ports() -> Vec<QemuDevice> {
+    let port = |(chassis, (what, slot, function)): (usize, (&str, usize, usize))| {
+        let mut properties = vec![
+            ("id", json!(format!("{what}-port{function}"))),
+            ("bus", json!("pcie.0")),
+            ("addr", json!(format!("{slot:#x}.{function}"))),
+            ("chassis", json!(chassis + 1)),
+            // Nothing behind it needs any, and there is not enough for all.
+            ("io-reserve", json!(0)),
+        ];
+        if function == 0 {
+            properties.push(("multifunction", json!("on")));
+        }
+        QemuDevice::new("pcie-root-port", properties)
+    };
+    let all = PORT_SLOTS.into_iter().flat_map(|(what, slot)| (0..FUNCTIONS).map(move |at| (what, slot, at)));
+    all.enumerate().map(port).collect()
+}
+
+pub(crate) fn nic(nic: &NicTapFd, ports: bool, virtio: VirtioOptions) -> QemuDevice {
+    let NicTapFd { slot, mac, mtu, .. } = nic;
+    let mut properties = vec![
+        ("id", json!(nic_id(*slot))),
+        ("netdev", json!(format!("net{slot}"))),
+        ("mac", json!(mac)),
+        bus_address("nic", *slot, FIRST_NIC_SLOT, ports),
+        // Packet sockets do not carry UDP that is still to be cut into fragments.
+        ("host_ufo", json!(false)),
+        ("guest_ufo", json!(false)),
+        ("romfile", json!("")),
+    ];
+    if virtio.without_tunnel_offloads {
+        properties.extend(TUNNEL_OFFLOADS.map(|name| (name, json!(false))));
+    }
+    properties.extend(mtu.map(|mtu| ("host_mtu", json!(mtu))));
+    QemuDevice::virtio("virtio-net-pci", virtio, properties)
+}
+
+pub(crate) fn disk(disk: &DiskNbdSocket, ports: bool, virtio: VirtioOptions) -> QemuDevice {
+    let DiskNbdSocket { slot, serial, .. } = disk;
+    QemuDevice::virtio(
+        "virtio-blk-pci",
+        virtio,
+        [
+            ("id", json!(disk_id(*slot))),
+            ("drive", json!(format!("disk{slot}"))),
+            bus_address("disk", *slot, FIRST_DISK_SLOT, ports),
+            ("serial", json!(serial)),
+            ("werror", json!("stop")),
+            ("rerror", json!("stop")),
+        ],
+    )
+}
+
+pub(crate) fn nic_id(at: usize) -> String {
+    format!("nic{at}")
+}
+
+pub(crate) fn disk_id(at: usize) -> String {
+    format!("vd{at}")
+}
+
+fn bus_address(what: &str, at: usize, first: usize, ports: bool) -> (&'static str, Value) {
+    if ports { ("bus", json!(format!("{what}-port{at}"))) } else { ("addr", json!(format!("{:#x}", first + at))) }
+}

@@ -1,0 +1,219 @@
+//! Queues events for the machine's owner: bounded, and the reader of the socket never waits.
+//!
+//! A full queue first drops an event that does not concern the machine's state; if there is none, the oldest that a
+//! later one of the same name supersedes. So the last of each name in [`STATE_EVENTS`] is never lost.
+//! MIGRATION does not pass through the queue: its latest status is watched.
+
+use std::{
+    collections::VecDeque,
+    sync::{Mutex, MutexGuard},
+    time::Duration,
+};
+
+use serde_json::Value;
+use tokio::sync::{Notify, watch};
+
+/// Maximum number of queued events.
+const EVENTS_MAX: usize = 256;
+
+/// Events that report the machine's state.
+const STATE_EVENTS: [&str; 6] = ["STOP", "RESUME", "SHUTDOWN", "RESET", "GUEST_PANICKED", "WATCHDOG"];
+
+/// An event that QEMU sent.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct QmpEvent {
+    /// QEMU's name for it.
+    pub name: String,
+    /// Its arguments; null if it has none.
+    pub data: Value,
+    /// The host's time of day at which it happened, since 1970.
+    pub at: Option<Duration>,
+}
+
+/// The guest's pause, from the STOP and RESUME timestamps. They are more precise than timing `stop` and `cont`, which
+/// includes the replies.
+#[derive(Debug, Default)]
+struct GuestPauseTimestamps {
+    since: Option<Duration>,
+    duration: Option<Duration>,
+}
+
+/// A migration did not complete.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages document the variants")]
+pub enum QmpMigrationError {
+    /// QEMU's last status.
+    #[error("{0}")]
+    Status(String),
+    #[error("the connection ended")]
+    ConnectionLost,
+}
+
+/// The status of the latest migration; `run` counts those that began.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub(crate) struct QmpMigrationStatus {
+    pub(crate) run: u64,
+    pub(crate) status: String,
+}
+
+impl QmpMigrationStatus {
+    /// The outcome: `Ok` if it completed, or else its last status; `None` while it runs.
+    pub(crate) fn outcome(&self) -> Option<Result<(), QmpMigrationError>> {
+        match self.status.as_str() {
+            "completed" => Some(Ok(())),
+            "failed" | "cancelled" | "cancelling" => Some(Err(QmpMigrationError::Status(self.status.clone()))),
+            _ => None,
+        }
+    }
+}
+
+#[derive(Debug)]
+pub(crate) struct QmpEventQueue {
+    queue: Mutex<(VecDeque<QmpEvent>, bool)>,
+    arrived: Notify,
+    migration: watch::Sender<QmpMigrationStatus>,
+    pause: Mutex<GuestPauseTimestamps>,
+}
+
+impl Default for QmpEventQueue {
+    fn default() -> Self {
+        let migration = watch::Sender::new(QmpMigrationStatus::default());
+        Self { queue: Mutex::default(), arrived: Notify::new(), migration, pause: Mutex::default() }
+    }
+}
+
+impl QmpEventQueue {
+    pub(crate) fn push(&self, event: QmpEvent) {
+        if event.name == "MIGRATION" {
+            let status = event.data["status"].as_str().unwrap_or_default().to_owned();
+            self.migration.send_modify(|migration| {
+                migration.run += u64::from(status == "setup");
+                migration.status = status;
+            });
+            return;
+        }
+        match event.name.as_str() {
+            "STOP" => *self.pause() = GuestPauseTimestamps { since: event.at, duration: None },
+            "RESUME" => {
+                let mut pause = self.pause();
+                let lasted = event.at.zip(pause.since.take());
+                pause.duration = lasted.and_then(|(now, since)| now.checked_sub(since));
+            }
+            _ => {}
+        }
+        let mut queue = self.queue.lock().expect("no holder panics");
+        queue.0.push_back(event);
+        if queue.0.len() > EVENTS_MAX {
+            let victim = victim(&queue.0);
+            queue.0.remove(victim);
+        }
+        self.arrived.notify_one();
+    }
+
+    /// Marks the end of the connection: no more events will come.
+    pub(crate) fn close(&self) {
+        self.queue.lock().expect("no holder panics").1 = true;
+        self.arrived.notify_one();
+    }
+
+    pub(crate) async fn next(&self) -> Option<QmpEvent> {
+        loop {
+            {
+                let mut queue = self.queue.lock().expect("no holder panics");
+                match (queue.0.pop_front(), queue.1) {
+                    (Some(event), _) => return Some(event),
+                    (None, true) => {
+                        // Pass the only permit on to the next caller.
+                        self.arrived.notify_one();
+                        return None;
+                    }
+                    (None, false) => {}
+                }
+            }
+            self.arrived.notified().await;
+        }
+    }
+
+    pub(crate) fn migration(&self) -> watch::Receiver<QmpMigrationStatus> {
+        self.migration.subscribe()
+    }
+
+    fn pause(&self) -> MutexGuard<'_, GuestPauseTimestamps> {
+        self.pause.lock().expect("no holder panics")
+    }
+
+    /// The duration of the last pause. `None` if the guest is paused now, never was, or the host's wall clock was set
+    /// back meanwhile.
+    pub(crate) fn pause_duration(&self) -> Option<Duration> {
+        self.pause().duration
+    }
+}
+
+/// The position of the event that a full queue drops.
+fn victim(queue: &VecDeque<QmpEvent>) -> usize {
+    let idle = queue.iter().position(|event| !STATE_EVENTS.contains(&event.name.as_str()));
+    let superseded =
+        || (0..queue.len()).find(|&at| queue.iter().skip(at + 1).any(|later| later.name == queue[at].name));
+    idle.or_else(superseded).expect("more events than names of states")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn event(name: &str) -> QmpEvent {
+        QmpEvent { name: name.to_owned(), data: Value::Null, at: None }
+    }
+
+    #[tokio::test]
+    async fn a_flood_loses_no_last_state() {
+        let queue = QmpEventQueue::default();
+        queue.push(event("SHUTDOWN"));
+        for _ in 0..2000 {
+            queue.push(event("STOP"));
+            queue.push(event("RTC_CHANGE"));
+            queue.push(event("RESUME"));
+        }
+        queue.push(event("GUEST_PANICKED"));
+        queue.close();
+
+        let mut names = Vec::new();
+        while let Some(event) = queue.next().await {
+            names.push(event.name);
+        }
+        assert_eq!(names.len(), EVENTS_MAX);
+        assert_eq!(names.first().unwrap(), "SHUTDOWN");
+        assert_eq!(names[names.len() - 3..], ["STOP", "RESUME", "GUEST_PANICKED"]);
+        assert_eq!(queue.next().await, None, "the end is seen by every later call");
+    }
+
+    #[test]
+    fn pause_lasts_from_stop_to_resume() {
+        let queue = QmpEventQueue::default();
+        let emit = |name: &str, at: u64| queue.push(QmpEvent { at: Some(Duration::from_millis(at)), ..event(name) });
+        emit("RESUME", 1_000);
+        assert_eq!(queue.pause_duration(), None, "it never ran before");
+        for set_back in [false, true] {
+            emit("STOP", 5_000);
+            assert_eq!(queue.pause_duration(), None);
+            emit("RESUME", if set_back { 4_000 } else { 5_007 });
+            assert_eq!(queue.pause_duration(), (!set_back).then_some(Duration::from_millis(7)));
+        }
+    }
+
+    #[test]
+    fn a_migration_is_counted_when_it_begins() {
+        let queue = QmpEventQueue::default();
+        let emit = |status: &str| {
+            let data = serde_json::json!({ "status": status });
+            queue.push(QmpEvent { name: "MIGRATION".to_owned(), data, at: None });
+            queue.migration().borrow().clone()
+        };
+        assert_eq!(emit("setup").outcome(), None);
+        assert_eq!((emit("completed").run, emit("completed").outcome()), (1, Some(Ok(()))));
+        assert_eq!(
+            (emit("setup").run, emit("failed").outcome()),
+            (2, Some(Err(QmpMigrationError::Status("failed".into()))))
+        );
+    }
+}

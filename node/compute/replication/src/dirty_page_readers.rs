@@ -1,0 +1,254 @@
+//! Distributes a guest's dirty pages to several readers.
+//!
+//! A scan clears the kernel's dirty bits, so its result is added to every reader's set. Lockstep epochs, a copy to
+//! another node and a forecast can then run concurrently.
+//!
+//! A pair's reader outlives it as its [trace](FormerPairDirtyPages): the pages that the other node may lack if it returns with
+//! retained memory (safety rule 26).
+
+use std::sync::{Arc, Weak};
+
+use parking_lot::{Mutex, MutexGuard};
+use pollux_memory::PageSet;
+use pollux_state::id::OpId;
+
+/// Number of pairs whose traces are kept: the last with a complete copy, and the attempts since.
+const TRACES_MAX: usize = 3;
+
+/// The pages of one reader; `None`: there are none.
+#[derive(Debug, Default)]
+struct DirtyReaderBitmaps {
+    /// Those that others have found since its last scan.
+    unseen: Option<PageSet>,
+    /// Those that it has taken, and not confirmed.
+    unconfirmed: Option<PageSet>,
+    /// A page in neither set was found to differ.
+    is_invalid: bool,
+}
+
+/// The readers of one guest.
+#[derive(Debug, Default)]
+pub struct DirtyPageReaders(Vec<Weak<Mutex<DirtyReaderBitmaps>>>);
+
+/// Receives every page dirtied from its creation until it is dropped.
+#[derive(Debug, Clone)]
+pub struct DirtyPageReader(Arc<Mutex<DirtyReaderBitmaps>>);
+
+/// For each of a machine's last pairs, the reader with the pages in which its memory may differ from the other node's.
+#[derive(Debug, Clone, Default)]
+pub struct FormerPairDirtyPages(Vec<(OpId, DirtyPageReader)>);
+
+fn locked(bitmaps: &Mutex<DirtyReaderBitmaps>) -> MutexGuard<'_, DirtyReaderBitmaps> {
+    bitmaps.lock()
+}
+
+fn add(set: &mut Option<PageSet>, pages: PageSet) {
+    match set {
+        Some(set) => set.union_with(&pages),
+        None => *set = Some(pages),
+    }
+}
+
+impl DirtyPageReaders {
+    /// Adds a reader. Publish earlier dirty pages first, or it receives those too.
+    pub fn subscribe(&mut self) -> DirtyPageReader {
+        let reader = DirtyPageReader(Arc::default());
+        self.0.push(Arc::downgrade(&reader.0));
+        reader
+    }
+
+    /// A scan has `found` these pages: every reader gets them. Call this before the next scan, and also if nobody waits for this one.
+    pub fn publish(&mut self, found: PageSet) {
+        self.0.retain(|reader| reader.strong_count() > 0);
+        let live: Vec<_> = self.0.iter().filter_map(Weak::upgrade).collect();
+        let Some((last, others)) = live.split_last() else { return };
+        for reader in others {
+            locked(reader).unseen.get_or_insert_with(|| PageSet::empty(found.pages())).union_with(&found);
+        }
+        // The usual single reader needs no copy.
+        add(&mut locked(last).unseen, found);
+    }
+}
+
+impl DirtyPageReader {
+    /// Adds the pages that were shared since the last call to `dirty`.
+    pub fn take(&self, dirty: &mut PageSet) {
+        let mut bitmaps = locked(&self.0);
+        if let Some(unseen) = bitmaps.unseen.take() {
+            dirty.union_with(&unseen);
+            add(&mut bitmaps.unconfirmed, unseen);
+        }
+    }
+
+    /// The other node has all pages that were taken.
+    pub fn confirm(&self) {
+        locked(&self.0).unconfirmed = None;
+    }
+
+    /// These pages count as written, too.
+    pub fn mark(&self, pages: PageSet) {
+        add(&mut locked(&self.0).unseen, pages);
+    }
+
+    /// It missed a page, and can no longer serve as a trace.
+    pub(crate) fn invalidate(&self) {
+        locked(&self.0).is_invalid = true;
+    }
+
+    /// Adds the pages that were shared and not confirmed to `out`.
+    pub fn unconfirmed(&self, out: &mut PageSet) {
+        let bitmaps = locked(&self.0);
+        bitmaps.unseen.iter().chain(&bitmaps.unconfirmed).for_each(|pages| out.union_with(pages));
+    }
+}
+
+impl FormerPairDirtyPages {
+    /// The machine's memory is that of the other node of `pair`, except for the pages of this reader.
+    pub fn begin(&mut self, pair: OpId, reader: &DirtyPageReader) {
+        // The previous secondary lacks the pages that the next one confirms.
+        self.0.retain(|(_, other)| !Arc::ptr_eq(&other.0, &reader.0));
+        self.0.push((pair, reader.clone()));
+        self.0.drain(..self.0.len().saturating_sub(TRACES_MAX));
+    }
+
+    /// The latest pair protects the guest: drops the older traces.
+    pub fn keep_last(&mut self) {
+        self.0.drain(..self.0.len().saturating_sub(1));
+    }
+
+    /// The pairs with valid readers, oldest first.
+    pub fn iter(&self) -> impl DoubleEndedIterator<Item = (OpId, &DirtyPageReader)> {
+        self.0.iter().filter(|(_, reader)| !locked(&reader.0).is_invalid).map(|(pair, reader)| (*pair, reader))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::{BTreeMap, BTreeSet};
+
+    use proptest::prelude::*;
+
+    use super::*;
+
+    const PAGES: u64 = 200;
+
+    /// Each step writes pages, and then one of three readers scans, or is replaced by a new one. True if every scan returned exactly the
+    /// pages written since that reader's last one. With `skip_publish`, a reader keeps what it finds to itself.
+    fn readers_see_all_writes(steps: &[(Vec<u64>, usize, bool)], skip_publish: bool) -> bool {
+        let mut readers = DirtyPageReaders::default();
+        let mut all: Vec<_> = (0..3).map(|_| (readers.subscribe(), BTreeSet::new())).collect();
+        steps.iter().all(|(written, who, is_new)| {
+            let (mut found, mut dirty) = (PageSet::empty(PAGES), PageSet::empty(PAGES));
+            written.iter().for_each(|page| found.insert(*page));
+            all.iter_mut().for_each(|(_, due)| due.extend(written.iter().copied()));
+            if skip_publish {
+                dirty = found
+            } else {
+                readers.publish(found)
+            }
+            if *is_new {
+                all[*who] = (readers.subscribe(), BTreeSet::new());
+                return true;
+            }
+            all[*who].0.take(&mut dirty);
+            dirty.iter().eq(std::mem::take(&mut all[*who].1))
+        })
+    }
+
+    proptest! {
+        #[test]
+        fn every_reader_sees_every_write_once(
+            steps in prop::collection::vec((prop::collection::vec(0..PAGES, 0..6), 0..3_usize, prop::bool::weighted(0.1)), 0..40)
+        ) {
+            prop_assert!(readers_see_all_writes(&steps, false));
+        }
+    }
+
+    /// How an epoch ended.
+    #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+    enum EpochResult {
+        Merged,
+        /// This many of its pages were applied.
+        Partial(usize),
+        Acknowledged,
+    }
+
+    /// Each epoch writes pages. True if the trace has every page in which the two memories differ in the end.
+    fn trace_is_complete(epochs: &[(Vec<u64>, EpochResult)], confirms_when_sent: bool) -> bool {
+        let (mut readers, mut dirty) = (DirtyPageReaders::default(), PageSet::empty(PAGES));
+        let (reader, mut here, mut there) = (readers.subscribe(), BTreeMap::new(), BTreeMap::new());
+        let mut is_lost = false;
+        for (number, (written, result)) in epochs.iter().enumerate() {
+            let mut found = PageSet::empty(PAGES);
+            for page in written {
+                found.insert(*page);
+                here.insert(*page, number);
+            }
+            readers.publish(found);
+            if is_lost {
+                continue;
+            }
+            reader.take(&mut dirty);
+            let applied = match result {
+                EpochResult::Merged => continue,
+                EpochResult::Partial(pages) => *pages,
+                EpochResult::Acknowledged => usize::MAX,
+            };
+            there.extend(dirty.iter().take(applied).map(|page| (page, here[&page])));
+            dirty.clear();
+            is_lost = *result != EpochResult::Acknowledged;
+            if !is_lost || confirms_when_sent {
+                reader.confirm();
+            }
+        }
+        let mut out = PageSet::empty(PAGES);
+        reader.unconfirmed(&mut out);
+        (0..PAGES).all(|page| here.get(&page) == there.get(&page) || out.contains(page))
+    }
+
+    fn epoch_results() -> impl Strategy<Value = EpochResult> {
+        prop_oneof![2 => Just(EpochResult::Merged), 1 => (0..6_usize).prop_map(EpochResult::Partial), 8 => Just(EpochResult::Acknowledged)]
+    }
+
+    proptest! {
+        #[test]
+        fn a_trace_has_every_page_that_the_other_node_lacks(
+            epochs in prop::collection::vec((prop::collection::vec(0..PAGES, 0..6), epoch_results()), 0..30)
+        ) {
+            prop_assert!(trace_is_complete(&epochs, false));
+        }
+    }
+
+    #[test]
+    fn confirming_on_send_misses_pages_of_a_partial_epoch() {
+        let epochs = [(vec![7, 9], EpochResult::Partial(1))];
+        assert!(trace_is_complete(&epochs, false));
+        assert!(!trace_is_complete(&epochs, true));
+    }
+
+    #[test]
+    fn reused_reader_drops_its_previous_trace() {
+        let (mut readers, mut traces) = (DirtyPageReaders::default(), FormerPairDirtyPages::default());
+        let (first, kept) = (readers.subscribe(), readers.subscribe());
+        [(1, &first), (2, &kept), (3, &kept)].into_iter().for_each(|(op, reader)| traces.begin(OpId([op; 16]), reader));
+        let pairs = |traces: &FormerPairDirtyPages| traces.iter().map(|(pair, _)| pair.0[0]).collect::<Vec<_>>();
+        assert_eq!(pairs(&traces), [1, 3]);
+        traces.keep_last();
+        assert_eq!(pairs(&traces), [3]);
+    }
+
+    #[test]
+    fn a_trace_that_has_missed_a_page_is_not_used_again() {
+        let (reader, mut traces) = (DirtyPageReaders::default().subscribe(), FormerPairDirtyPages::default());
+        traces.begin(OpId([1; 16]), &reader);
+        traces.clone().iter().for_each(|(_, trace)| trace.invalidate());
+        assert_eq!(traces.iter().count(), 0);
+    }
+
+    #[test]
+    fn a_reader_that_misses_a_scan_misses_pages() {
+        let steps = [(vec![7], 0, false), (vec![], 1, false)];
+        assert!(readers_see_all_writes(&steps, false));
+        assert!(!readers_see_all_writes(&steps, true));
+    }
+}

@@ -1,0 +1,182 @@
+//! A copy of guest memory that changes only by complete epochs.
+//!
+//! Until epochs begin, pages are written directly. From then on they are staged, and applied together once the epoch is
+//! complete: a takeover in mid-epoch finds the memory of the previous one.
+
+use std::{mem, ops::Range, sync::Arc};
+
+use parking_lot::{Mutex, RwLock};
+use pollux_wire::limits::PAGE_BYTES;
+
+use super::{GuestOperationError, PagedMemory};
+
+/// Maximum size of the staged pages of one epoch, in bytes. An owner sends less, and waits for the acknowledgement
+/// before the next epoch; of epochs that it merges it sends few pages.
+pub(crate) const STAGED_BYTES_MAX: usize = 1 << 30;
+
+/// Wraps the standby's memory and buffers writes until their epoch is complete.
+pub(crate) struct EpochStagedMemory {
+    memory: Arc<dyn PagedMemory>,
+    /// `None`: pages are written directly.
+    staged: Mutex<Option<StagedEpoch>>,
+    /// True once the memory may belong to another session. Locked for reading while that is written.
+    is_closed: RwLock<bool>,
+}
+
+/// Changes of memory, in the order in which they arrived.
+#[derive(Default)]
+pub(crate) struct StagedEpoch {
+    changes: Vec<StagedPageChange>,
+    bytes: usize,
+}
+
+enum StagedPageChange {
+    Write(u64, Vec<u8>),
+    Delta(u64, Vec<u8>),
+    Zero(Range<u64>),
+}
+
+impl StagedEpoch {
+    /// Size of its pages, in bytes.
+    pub(crate) fn bytes(&self) -> usize {
+        self.bytes
+    }
+}
+
+impl EpochStagedMemory {
+    pub(crate) fn new(memory: Arc<dyn PagedMemory>) -> Self {
+        Self { memory, staged: Mutex::new(None), is_closed: RwLock::new(false) }
+    }
+
+    /// Stages pages from here on.
+    pub(crate) fn begin_epochs(&self) {
+        self.staged.lock().get_or_insert_default();
+    }
+
+    /// Takes the staged pages; later ones belong to the next epoch.
+    pub(crate) fn take(&self) -> StagedEpoch {
+        self.staged.lock().as_mut().map(mem::take).unwrap_or_default()
+    }
+
+    /// Applies an epoch to the memory.
+    pub(crate) fn apply(&self, epoch: StagedEpoch) -> Result<(), GuestOperationError> {
+        epoch.changes.into_iter().try_for_each(|change| {
+            self.unless_closed(|memory| match change {
+                StagedPageChange::Write(page, content) => memory.write(page, &content),
+                StagedPageChange::Delta(page, delta) => memory.apply_delta(page, &delta),
+                StagedPageChange::Zero(pages) => memory.zero(pages),
+            })
+        })
+    }
+
+    /// When this returns, nothing is written to the memory any more.
+    pub(crate) fn close(&self) {
+        *self.is_closed.write() = true;
+    }
+
+    fn unless_closed(
+        &self,
+        write: impl FnOnce(&dyn PagedMemory) -> Result<(), GuestOperationError>,
+    ) -> Result<(), GuestOperationError> {
+        let is_closed = self.is_closed.read();
+        if *is_closed { Err(GuestOperationError("the session has ended".into())) } else { write(&*self.memory) }
+    }
+
+    fn stage(&self, bytes: usize, change: impl FnOnce() -> StagedPageChange) -> Result<bool, GuestOperationError> {
+        let mut staged = self.staged.lock();
+        let Some(epoch) = staged.as_mut() else { return Ok(false) };
+        epoch.bytes += bytes;
+        if epoch.bytes > STAGED_BYTES_MAX {
+            return Err(GuestOperationError(format!("an epoch has more than {STAGED_BYTES_MAX} bytes of pages")));
+        }
+        epoch.changes.push(change());
+        Ok(true)
+    }
+}
+
+impl PagedMemory for EpochStagedMemory {
+    fn pages(&self) -> u64 {
+        self.memory.pages()
+    }
+
+    fn read(&self, page: u64, into: &mut [u8; PAGE_BYTES]) {
+        self.memory.read(page, into);
+    }
+
+    fn next_data(&self, page: u64) -> u64 {
+        self.memory.next_data(page)
+    }
+
+    fn write(&self, page: u64, content: &[u8]) -> Result<(), GuestOperationError> {
+        let staged = self.stage(content.len(), || StagedPageChange::Write(page, content.to_vec()))?;
+        if staged { Ok(()) } else { self.unless_closed(|memory| memory.write(page, content)) }
+    }
+
+    fn apply_delta(&self, page: u64, delta: &[u8]) -> Result<(), GuestOperationError> {
+        let staged = self.stage(delta.len(), || StagedPageChange::Delta(page, delta.to_vec()))?;
+        if staged { Ok(()) } else { self.unless_closed(|memory| memory.apply_delta(page, delta)) }
+    }
+
+    fn zero(&self, pages: Range<u64>) -> Result<(), GuestOperationError> {
+        let staged = self.stage(0, || StagedPageChange::Zero(pages.clone()))?;
+        if staged { Ok(()) } else { self.unless_closed(|memory| memory.zero(pages)) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Eight pages of one value each.
+    #[derive(Default)]
+    struct FakeMemory(Mutex<[u8; 8]>);
+
+    impl PagedMemory for FakeMemory {
+        fn pages(&self) -> u64 {
+            8
+        }
+
+        fn read(&self, page: u64, into: &mut [u8; PAGE_BYTES]) {
+            into.fill(self.0.lock()[usize::try_from(page).unwrap()]);
+        }
+
+        fn write(&self, page: u64, content: &[u8]) -> Result<(), GuestOperationError> {
+            let first = usize::try_from(page).unwrap();
+            let values = content.chunks(PAGE_BYTES).map(|page| page[0]);
+            self.0.lock()[first..].iter_mut().zip(values).for_each(|(here, value)| *here = value);
+            Ok(())
+        }
+
+        fn zero(&self, pages: Range<u64>) -> Result<(), GuestOperationError> {
+            pages.into_iter().for_each(|page| self.0.lock()[usize::try_from(page).unwrap()] = 0);
+            Ok(())
+        }
+    }
+
+    #[test]
+    fn memory_changes_only_by_complete_epochs() {
+        let fake = Arc::new(FakeMemory::default());
+        let staging = EpochStagedMemory::new(fake.clone());
+        let now = || *fake.0.lock();
+        staging.write(0, &[1; 2 * PAGE_BYTES]).unwrap();
+        assert_eq!(now(), [1, 1, 0, 0, 0, 0, 0, 0], "the initial copy is written directly");
+
+        staging.begin_epochs();
+        staging.write(1, &[2; PAGE_BYTES]).unwrap();
+        staging.write(5, &[2; PAGE_BYTES]).unwrap();
+        staging.zero(5..6).unwrap();
+        let first = staging.take();
+        staging.apply_delta(0, &[2; PAGE_BYTES]).unwrap();
+        assert_eq!(now(), [1, 1, 0, 0, 0, 0, 0, 0]);
+
+        staging.apply(first).unwrap();
+        assert_eq!(now(), [1, 2, 0, 0, 0, 0, 0, 0], "in order, and nothing of the next");
+        staging.apply(staging.take()).unwrap();
+        assert_eq!(now(), [3, 2, 0, 0, 0, 0, 0, 0], "applied as a delta");
+
+        staging.write(7, &[4; PAGE_BYTES]).unwrap();
+        staging.close();
+        assert!(staging.apply(staging.take()).is_err());
+        assert_eq!(now()[7], 0, "the next session may have the memory");
+    }
+}

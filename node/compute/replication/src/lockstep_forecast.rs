@@ -1,0 +1,108 @@
+//! Forecasts the cost of lockstep: simulates epochs from a short sample of the guest.
+
+use std::time::Duration;
+
+use pollux_vm::convergence::{MigrationEstimate, MigrationForecastSample, estimate_migration};
+use pollux_wire::limits::PAGE_BYTES;
+use serde::{Deserialize, Serialize};
+
+use super::{
+    checkpoint_pacing::interval, epoch_staging::STAGED_BYTES_MAX, lockstep_flow_control::LinkSpeedEstimate,
+    migration_forecast_sample::distinct_pages,
+};
+
+/// Minimum speed of copying pages to the epoch buffer, in bytes per second.
+const BUFFER_BYTES_PER_S: f64 = 2e9;
+/// Number of simulated epochs. Each depends on the duration of the previous one; after this many they are stable, or
+/// grow without end.
+const EPOCHS: usize = 30;
+/// The first copy is complete when the rest takes no longer than this, in milliseconds.
+const COPIED_MS: u64 = 100;
+
+/// The expected epochs of a guest.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EpochForecast {
+    /// Pause per epoch.
+    pub halted: Duration,
+    /// Maximum output delay: the wait for the next pause, and then until the secondary has that epoch.
+    pub delay: Duration,
+    /// Part of the time in which the guest would run, in percent.
+    pub speed_percent: u32,
+    /// Bytes sent per second.
+    pub wire_bytes_per_s: u64,
+    /// Duration of the first copy, in milliseconds.
+    pub copy_ms: u64,
+    /// The reason why lockstep would fail.
+    pub stalls: Option<String>,
+}
+
+/// Simulates the epochs of a guest that is paused for `base_pause` per epoch even if it has written nothing.
+#[must_use]
+#[expect(
+    clippy::cast_precision_loss,
+    clippy::cast_possible_truncation,
+    clippy::cast_sign_loss,
+    reason = "numbers of pages and bytes are far below 2^52, and never negative"
+)]
+pub fn simulate_epochs(sample: &MigrationForecastSample, base_pause: Duration) -> EpochForecast {
+    let (rate, set) = (sample.dirty_pages_per_s as f64, sample.dirty_pages_max.max(1) as f64);
+    let page = PAGE_BYTES as f64;
+    let nonzero = 1.0 - (sample.zero_permille.min(1000) as f64) / 1000.0;
+    let link = LinkSpeedEstimate::with_rate(sample.bytes_per_s.max(1) as f64 / (nonzero.max(0.001) * page));
+    let (mut halted, mut sent, mut run, mut dirty) = (base_pause, Duration::ZERO, Duration::ZERO, 0.0);
+    let (mut throttled, mut max_run) = (Duration::ZERO, Duration::MAX);
+    for _ in 0..EPOCHS {
+        run = interval(halted).max(sent.saturating_sub(throttled)).min(max_run.max(halted));
+        dirty = distinct_pages(rate, set, run.as_secs_f64());
+        halted = base_pause + Duration::from_secs_f64(dirty * page / BUFFER_BYTES_PER_S);
+        sent = Duration::from_secs_f64(dirty * nonzero * page / sample.bytes_per_s.max(1) as f64);
+        (throttled, max_run) = (link.pause_time(run, dirty as u64), link.max_run_time(run, dirty as u64));
+    }
+    // A guest that writes too fast is throttled during the initial copy, too.
+    let MigrationEstimate { total_ms, .. } = estimate_migration(sample, COPIED_MS, true);
+    let too_much = dirty * page > STAGED_BYTES_MAX as f64;
+    let period = halted + throttled + run;
+    EpochForecast {
+        halted,
+        delay: period,
+        speed_percent: (100.0 * run.as_secs_f64() / period.as_secs_f64()).round() as u32,
+        wire_bytes_per_s: (dirty * nonzero * page * sample.wire_permille as f64 / 1000.0 / period.as_secs_f64()) as u64,
+        copy_ms: total_ms,
+        stalls: too_much.then(|| format!("it writes {} MiB within an epoch", (dirty * page) as u64 >> 20)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const PAUSE: Duration = Duration::from_millis(10);
+
+    fn guest(dirty_pages_per_s: u64, dirty_pages_max: u64) -> MigrationForecastSample {
+        MigrationForecastSample {
+            pages: 262_144,
+            zero_permille: 0,
+            wire_permille: 500,
+            dirty_pages_per_s,
+            dirty_pages_max,
+            bytes_per_s: 1_000_000_000,
+            commit_ms: 1,
+        }
+    }
+
+    #[test]
+    fn idle_guest_pays_only_for_pauses() {
+        let idle = simulate_epochs(&guest(0, 1), PAUSE);
+        assert_eq!((idle.halted, idle.speed_percent, idle.wire_bytes_per_s), (PAUSE, 83, 0));
+        assert_eq!((idle.delay, idle.stalls), (PAUSE * 6, None));
+    }
+
+    #[test]
+    fn busy_guest_costs_more_and_is_throttled_beyond_link_speed() {
+        let (idle, busy) = (simulate_epochs(&guest(0, 1), PAUSE), simulate_epochs(&guest(20_000, 50_000), PAUSE));
+        assert!(busy.delay > idle.delay && busy.wire_bytes_per_s > 10_000_000, "{busy:?}");
+        assert_eq!(busy.stalls, None);
+        let wild = simulate_epochs(&guest(2_000_000, 260_000), PAUSE);
+        assert!(wild.speed_percent < 30 && wild.stalls.is_none(), "{wild:?}");
+    }
+}

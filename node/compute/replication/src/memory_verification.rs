@@ -1,0 +1,203 @@
+//! Verifies the lockstep secondary's memory against the primary's, one slice per epoch.
+//!
+//! A missed dirty page would go unnoticed until a failover. So on request, epochs carry checksums, and mismatched pages
+//! are resent.
+
+use parking_lot::{Mutex, MutexGuard};
+use pollux_state::id::OpId;
+use pollux_vm::migration_messages::PageChecksums;
+use pollux_wire::limits::PAGE_BYTES;
+use twox_hash::XxHash3_64;
+
+use super::PagedMemory;
+
+/// Pages compared with one epoch: 4 MiB, read in about a millisecond.
+pub(crate) const SLICE_PAGES: u64 = 1024;
+
+/// Progress of a comparison.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct MemoryVerifyProgress {
+    /// Pages that were compared.
+    pub pages: u64,
+    /// Pages of the guest.
+    pub total: u64,
+    /// Pages that differed.
+    pub differed: u64,
+}
+
+/// The peer sent checksums of pages beyond the guest's memory.
+#[derive(Debug, thiserror::Error)]
+#[error("{pages} pages starting at {first} are outside guest memory")]
+pub struct PagesOutOfRange {
+    first: u64,
+    pages: u64,
+}
+
+/// Verification state for one guest and its copy.
+#[derive(Debug, Default)]
+pub(crate) struct MemoryVerifier(Mutex<MemoryVerifierState>);
+
+#[derive(Debug, Default, PartialEq, Eq)]
+struct MemoryVerifierState {
+    progress: MemoryVerifyProgress,
+    /// A slice has been sent and not answered yet.
+    awaiting_reply: bool,
+}
+
+impl MemoryVerifierState {
+    fn is_running(&self) -> bool {
+        self.progress.pages < self.progress.total
+    }
+}
+
+impl MemoryVerifier {
+    fn state(&self) -> MutexGuard<'_, MemoryVerifierState> {
+        self.0.lock()
+    }
+
+    /// Begins a comparison, unless one is in progress. Returns the progress.
+    pub(crate) fn begin(&self, pages: u64) -> MemoryVerifyProgress {
+        let mut state = self.state();
+        if !state.is_running() {
+            state.progress = MemoryVerifyProgress { total: pages, ..MemoryVerifyProgress::default() };
+        }
+        state.progress
+    }
+
+    pub(crate) fn is_running(&self) -> bool {
+        self.state().is_running()
+    }
+
+    /// Checksums of the next slice of a paused guest. One slice at a time, since the answer does not name it.
+    pub(crate) fn next_slice(&self, memory: &dyn PagedMemory) -> Option<PageChecksums> {
+        let mut state = self.state();
+        if state.awaiting_reply || !state.is_running() {
+            return None;
+        }
+        state.awaiting_reply = true;
+        let MemoryVerifyProgress { pages: first, total, .. } = state.progress;
+        drop(state);
+        Some(PageChecksums {
+            first,
+            sums: page_checksums(memory, first, SLICE_PAGES.min(total - first), crc32fast::hash),
+        })
+    }
+
+    /// Records the result for a slice.
+    pub(crate) fn record_result(&self, pages: u64, differed: u64) -> Option<MemoryVerifyProgress> {
+        let mut state = self.state();
+        if !std::mem::take(&mut state.awaiting_reply) {
+            return None;
+        }
+        let progress = &mut state.progress;
+        progress.pages = (progress.pages + pages).min(progress.total);
+        progress.differed += differed;
+        Some(*progress)
+    }
+}
+
+/// Does not read holes, because that would fill them.
+pub(crate) fn page_checksums<T: Copy>(
+    memory: &dyn PagedMemory,
+    first: u64,
+    pages: u64,
+    of: impl Fn(&[u8]) -> T,
+) -> Vec<T> {
+    let mut page = [0; PAGE_BYTES];
+    let zero = of(&page);
+    let mut data = memory.next_data(first);
+    let sum = |number| {
+        if number < data {
+            return zero;
+        }
+        memory.read(number, &mut page);
+        data = memory.next_data(number + 1);
+        of(&page)
+    };
+    (first..first + pages).map(sum).collect()
+}
+
+/// The page hash for `pair`. It alone decides that a page is skipped, so 32 bits would be too few; guests do not know
+/// the seed.
+pub(crate) fn digest(pair: OpId) -> impl Fn(&[u8]) -> u64 {
+    let seed = XxHash3_64::oneshot(&pair.0);
+    move |page| XxHash3_64::oneshot_with_seed(seed, page)
+}
+
+/// The pages from `first` on whose sums in `memory` are not `theirs`.
+pub(crate) fn mismatched_pages<T: Copy + Eq>(
+    memory: &dyn PagedMemory,
+    first: u64,
+    theirs: &[T],
+    of: impl Fn(&[u8]) -> T,
+) -> Result<Vec<u64>, PagesOutOfRange> {
+    let pages = theirs.len() as u64;
+    if first.checked_add(pages).is_none_or(|end| end > memory.pages()) {
+        return Err(PagesOutOfRange { first, pages });
+    }
+    let pairs = (first..).zip(theirs.iter().zip(page_checksums(memory, first, pages, of)));
+    Ok(pairs.filter(|(_, (theirs, ours))| *theirs != ours).map(|(page, _)| page).collect())
+}
+
+/// The pages of the slice that differ in `memory`.
+pub(crate) fn check_slice(slice: &PageChecksums, memory: &dyn PagedMemory) -> Result<Vec<u64>, PagesOutOfRange> {
+    mismatched_pages(memory, slice.first, &slice.sums, crc32fast::hash)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::ops::Range;
+
+    use super::*;
+    use crate::GuestOperationError;
+
+    /// Each page is full of one byte.
+    struct FakeMemory(Vec<u8>);
+
+    impl PagedMemory for FakeMemory {
+        fn pages(&self) -> u64 {
+            self.0.len() as u64
+        }
+
+        fn read(&self, page: u64, into: &mut [u8; PAGE_BYTES]) {
+            into.fill(self.0[usize::try_from(page).unwrap()]);
+        }
+
+        fn write(&self, _: u64, _: &[u8]) -> Result<(), GuestOperationError> {
+            unreachable!("nothing is written")
+        }
+
+        fn zero(&self, _: Range<u64>) -> Result<(), GuestOperationError> {
+            unreachable!("nothing is written")
+        }
+    }
+
+    #[test]
+    fn verification_covers_each_page_once_and_finds_mismatches() {
+        let ours = FakeMemory((0..2_500_u32).map(|page| u8::try_from(page % 251).unwrap()).collect());
+        let mut theirs = FakeMemory(ours.0.clone());
+        theirs.0[2_100] ^= 1;
+        let verifier = MemoryVerifier::default();
+        assert!(verifier.next_slice(&ours).is_none(), "no verification was requested");
+        verifier.begin(2_500);
+        let mut found = Vec::new();
+        while let Some(slice) = verifier.next_slice(&ours) {
+            let differ = check_slice(&slice, &theirs).unwrap();
+            verifier.record_result(slice.sums.len() as u64, differ.len() as u64);
+            found.extend(differ);
+        }
+        assert_eq!(found, [2_100]);
+        let all = MemoryVerifyProgress { pages: 2_500, total: 2_500, differed: 1 };
+        assert_eq!(*verifier.state(), MemoryVerifierState { progress: all, awaiting_reply: false });
+        assert_eq!(
+            verifier.begin(2_500),
+            MemoryVerifyProgress { total: 2_500, ..MemoryVerifyProgress::default() },
+            "from the beginning again"
+        );
+        assert!(
+            verifier.next_slice(&ours).is_some() && verifier.next_slice(&ours).is_none(),
+            "the first has no answer yet"
+        );
+        assert!(check_slice(&PageChecksums { first: u64::MAX, sums: vec![1, 2] }, &ours).is_err());
+    }
+}

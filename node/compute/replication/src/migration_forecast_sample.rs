@@ -1,0 +1,288 @@
+//! Takes a short sample for a migration forecast: the guest's dirty rate, its page contents, and the speed of link and
+//! target.
+//!
+//! The guest is tracked for half a second with a reader of its own, so a concurrent migration is not disturbed. Some of
+//! its pages are compressed, sent on the same kind of streams as in a migration, decompressed on the target and
+//! dropped.
+
+use std::{
+    collections::BTreeSet,
+    sync::{Arc, LazyLock},
+    time::Duration,
+};
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use pollux_link::{PeerAddress, RecvStream, SendStream};
+use pollux_memory::PageSet;
+use pollux_state::id::{Generation, OpId, Owner, VmId};
+use pollux_vm::{
+    Millis,
+    convergence::MigrationForecastSample,
+    events_and_effects::PrecopyRoundReport,
+    migration_messages::{BandwidthProbeHeader, ControlStreamHeader},
+};
+use pollux_wire::{
+    cbor_record,
+    limits::{EncodedSizeLimit, PAGE_BYTES},
+    page::{self, HEADER_BYTES, PageFrameHeader},
+    rpc_method_numbers::VM_PROBE,
+};
+use tokio::{
+    sync::{Mutex, Semaphore},
+    time::Instant,
+};
+use tokio_util::sync::CancellationToken;
+
+use super::{
+    ReplicableGuest, ReplicationError, ReplicationServices, Result, STREAMS, millis,
+    page_stream::{self, CHUNK_PAGES, PageSendLimiter, PageStream, PrecopyRoundCounters},
+};
+
+/// Times of the two scans for written pages, in milliseconds after the beginning.
+const SCAN_TIMES_MS: [u64; 2] = [100, 500];
+/// Number of memory chunks sent to measure the speed: 16 MiB.
+const SAMPLE_CHUNKS: usize = 16;
+/// Maximum time to open a stream, in milliseconds.
+const OPEN_TIMEOUT_MS: u64 = 2_000;
+/// Timeout for sending the chunks, in milliseconds: links below 40 Mbit/s exceed it.
+const SEND_TIMEOUT_MS: u64 = 4_000;
+/// Maximum number of frames on one stream.
+const FRAMES_MAX: u32 = 64;
+/// Maximum number of probe streams that a node serves at once. Further ones wait, and time out.
+const PROBES_MAX: usize = 8;
+/// The lowest priority of all bulk traffic.
+const PRIORITY: i32 = -20;
+
+/// Limits the probe streams on this node.
+static PROBE_SLOTS: LazyLock<Semaphore> = LazyLock::new(|| Semaphore::new(PROBES_MAX));
+
+/// Samples the guest of the VM `vm`, owned by `me`, and the link to another node. `commit_ms` is the commit latency.
+///
+/// # Errors
+/// A readable reason why sampling failed.
+pub async fn take(
+    services: &ReplicationServices,
+    guest: Arc<dyn ReplicableGuest>,
+    vm: VmId,
+    me: Owner,
+    to: &PeerAddress,
+    commit_ms: Millis,
+) -> Result<MigrationForecastSample, ReplicationError> {
+    let populated = guest.populated().await?;
+    let (dirty_pages_per_s, dirty_pages_max) = measure_writes(&*guest, populated.len()).await?;
+    let sent = send(services, &*guest, vm, me, to, &populated).await?;
+
+    let real = sent.pages.saturating_sub(sent.zero_pages);
+    let real_bytes = real * PAGE_BYTES as u64;
+    let per = |part: u64, whole: u64| part.saturating_mul(1000).checked_div(whole);
+    Ok(MigrationForecastSample {
+        pages: populated.len(),
+        zero_permille: per(sent.zero_pages, sent.pages).unwrap_or(0),
+        wire_permille: per(sent.wire_bytes, real_bytes).unwrap_or(1000),
+        dirty_pages_per_s,
+        dirty_pages_max,
+        // A guest that is all zeros reveals nothing about the speed, and does not need any.
+        bytes_per_s: per(real_bytes.max(PAGE_BYTES as u64), sent.took_ms.max(1)).unwrap_or(0),
+        commit_ms,
+    })
+}
+
+/// The number of pages that the guest writes per second, each counted once, and the size of its working set.
+async fn measure_writes(guest: &dyn ReplicableGuest, populated: u64) -> Result<(u64, u64)> {
+    let reader = guest.track().await.map_err(ReplicationError::Tracking)?;
+    let mut dirty = PageSet::empty(guest.memory().pages());
+    let began = Instant::now();
+    let mut scans = [(0.0, 0); SCAN_TIMES_MS.len()];
+    for (scan, at_ms) in scans.iter_mut().zip(SCAN_TIMES_MS) {
+        tokio::time::sleep_until(began + Duration::from_millis(at_ms)).await;
+        let at = began.elapsed();
+        guest.scan(&reader, &mut dirty).await?;
+        *scan = (at.as_secs_f64(), dirty.len());
+    }
+    let [first, second] = scans;
+    Ok(fit_working_set(first, second, populated))
+}
+
+/// Estimates the initial write rate, in pages per second, and the size of the working set from the number of distinct
+/// pages written at two moments (seconds, pages).
+///
+/// A guest that writes at random in a working set of `w` pages has touched `w * (1 - exp(-r t / w))` of them after a
+/// time `t` (coupon collecting). `w` is found by bisection; if the second scan shows no saturation, it is the whole
+/// memory.
+fn fit_working_set(first: (f64, u64), second: (f64, u64), populated: u64) -> (u64, u64) {
+    #[expect(clippy::cast_precision_loss, reason = "pages of a guest are far below 2^52")]
+    let float = |pages: u64| pages as f64;
+    #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "saturates, and is never negative")]
+    let whole = |pages: f64| pages as u64;
+    let ((t1, u1), (t2, u2)) = ((first.0, float(first.1)), (second.0, float(second.1)));
+    if u1 < 1.0 || u2 <= u1 {
+        // No writes, or no new pages: the working set is what was seen.
+        let seen = u2.max(u1);
+        return (whole(seen / t1.max(f64::EPSILON)), whole(seen).max(1));
+    }
+    let straight = (whole(u2 / t2.max(f64::EPSILON)), populated.max(whole(u2)));
+    if u2 >= 0.9 * u1 * t2 / t1 {
+        return straight;
+    }
+    // The rate that the first scan implies for a working set, and the pages that the second scan would then have shown.
+    let rate = |set: f64| -set * (-u1 / set).ln_1p() / t1;
+    let shown = |set: f64| distinct_pages(rate(set), set, t2);
+    let (mut least, mut most) = (u2, float(populated).max(u2 * 2.0));
+    for _ in 0..60 {
+        let middle = f64::midpoint(least, most);
+        if shown(middle) < u2 { least = middle } else { most = middle }
+    }
+    (whole(rate(most)), whole(most))
+}
+
+/// Distinct pages written after `seconds`, at random in a working set of `set` pages, at `rate` writes per second.
+pub(crate) fn distinct_pages(rate: f64, set: f64, seconds: f64) -> f64 {
+    set * -(-rate * seconds / set).exp_m1()
+}
+
+/// No rate limit; the whole sample is shorter than any stall.
+struct UnlimitedSampleSend;
+
+#[async_trait]
+impl PageSendLimiter for UnlimitedSampleSend {
+    async fn acquire(&self, _: u64) {}
+
+    fn sent_bytes(&self) -> u64 {
+        0
+    }
+
+    fn starved_ms_max(&self) -> u64 {
+        0
+    }
+}
+
+/// Sends some of the guest's pages to `to`, which drops them.
+async fn send(
+    services: &ReplicationServices,
+    guest: &dyn ReplicableGuest,
+    vm: VmId,
+    me: Owner,
+    to: &PeerAddress,
+    populated: &PageSet,
+) -> Result<PrecopyRoundReport> {
+    let chunks: BTreeSet<u64> = populated.iter().map(|page| page / CHUNK_PAGES).collect();
+    let step = chunks.len().div_ceil(SAMPLE_CHUNKS).max(1);
+    let mut set = PageSet::empty(populated.pages());
+    for chunk in chunks.into_iter().step_by(step) {
+        let range = chunk * CHUNK_PAGES..((chunk + 1) * CHUNK_PAGES).min(populated.pages());
+        range.filter(|page| populated.contains(*page)).for_each(|page| set.insert(page));
+    }
+    let session = ControlStreamHeader {
+        vm,
+        op: OpId([0; 16]),
+        generation: Generation::default(),
+        from: me,
+        index: 0,
+        pages: populated.pages(),
+        streams: STREAMS,
+        traces: None,
+    };
+    let header = cbor_record::encode(&BandwidthProbeHeader { pages: populated.pages() }, EncodedSizeLimit::Control);
+    let header = Bytes::from(header?);
+    let (mut streams, mut replies) = (Vec::new(), Vec::new());
+    for _ in 0..STREAMS {
+        let open = services
+            .endpoint
+            .open(to, VM_PROBE, header.clone(), PRIORITY, Duration::from_millis(OPEN_TIMEOUT_MS))
+            .await;
+        let (send, recv) = open.map_err(ReplicationError::TargetUnreachable)?;
+        streams.push(Arc::new(Mutex::new(PageStream::new(send, &session))));
+        replies.push(recv);
+    }
+    let (counters, began, cancel) =
+        (Arc::new(PrecopyRoundCounters::default()), Instant::now(), CancellationToken::new());
+    let _ends = cancel.clone().drop_guard();
+    let all = async {
+        page_stream::send(
+            &services.tasks,
+            &cancel,
+            &streams,
+            1,
+            set,
+            guest.memory(),
+            &counters,
+            Arc::new(UnlimitedSampleSend),
+        )
+        .await?;
+        for stream in &streams {
+            stream.lock().await.finish();
+        }
+        for reply in &mut replies {
+            let mut done = [0];
+            reply.read_exact(&mut done).await.map_err(ReplicationError::SampleRefused)?;
+        }
+        Ok::<_, ReplicationError>(millis(began.elapsed()))
+    };
+    let took_ms = tokio::time::timeout(Duration::from_millis(SEND_TIMEOUT_MS), all).await;
+    let took_ms = took_ms.map_err(|_| ReplicationError::SampleTimeout { ms: SEND_TIMEOUT_MS })??;
+    Ok(PrecopyRoundReport { took_ms, ..counters.sent() })
+}
+
+/// The target's side of a probe stream: decompresses as in a migration, discards the data, and acknowledges the end.
+pub async fn serve_probe(session: BandwidthProbeHeader, mut send: SendStream, mut recv: RecvStream) {
+    let Ok(_permit) = PROBE_SLOTS.acquire().await else { return };
+    let taking = async {
+        let mut header = [0; HEADER_BYTES];
+        let (mut body, mut scratch) = (Vec::new(), Vec::new());
+        let mut frames = 0;
+        while page_stream::read_or_end(&mut recv, &mut header).await? {
+            frames += 1;
+            if frames > FRAMES_MAX {
+                return Err(ReplicationError::SampleTooLarge(FRAMES_MAX));
+            }
+            let length = PageFrameHeader::parse(&header)?.body_bytes();
+            body.resize(length, 0);
+            recv.read_exact(&mut body).await?;
+            page::decode(&header, &body, session.pages, &mut scratch)?;
+        }
+        send.write_all(&[1]).await?;
+        let _ = send.finish();
+        Ok(())
+    };
+    match tokio::time::timeout(Duration::from_millis(SEND_TIMEOUT_MS), taking).await {
+        Ok(Ok(())) => {}
+        Ok(Err(why)) => tracing::debug!(%why, "dropped a probe stream"),
+        Err(_) => tracing::debug!("a probe stream took too long"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The sample of a guest with that working set after so many seconds of random writes.
+    #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "a test's own numbers")]
+    fn sample_at(rate: f64, set: f64, seconds: f64) -> (f64, u64) {
+        (seconds, distinct_pages(rate, set, seconds) as u64)
+    }
+
+    #[test]
+    fn steady_writer_shows_no_saturation() {
+        let (rate, most) = fit_working_set((0.1, 1_000), (0.5, 5_000), 100_000);
+        assert_eq!((rate, most), (10_000, 100_000));
+    }
+
+    #[test]
+    fn saturation_reveals_the_working_set() {
+        let (rate, set) = (40_000.0, 8_000.0);
+        let (found_rate, found_set) = fit_working_set(sample_at(rate, set, 0.1), sample_at(rate, set, 0.5), 100_000);
+        assert!((39_000..41_000).contains(&found_rate), "{found_rate}");
+        assert!((7_800..8_200).contains(&found_set), "{found_set}");
+    }
+
+    #[test]
+    fn small_working_set_is_found_by_the_first_scan() {
+        assert_eq!(fit_working_set((0.1, 200), (0.5, 200), 100_000), (2_000, 200));
+    }
+
+    #[test]
+    fn an_idle_guest_is_idle() {
+        assert_eq!(fit_working_set((0.1, 0), (0.5, 0), 100_000), (0, 1));
+    }
+}

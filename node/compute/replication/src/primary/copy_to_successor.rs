@@ -1,0 +1,147 @@
+//! The copy to a successor: an [initial copy](super::copy) alongside the epochs, then the remainder while the guest is
+//! paused.
+
+use std::{sync::Arc, time::Duration};
+
+use parking_lot::{Mutex, MutexGuard};
+use pollux_link::PeerAddress;
+use pollux_state::{operation::MigrationReport, vm::LockstepPolicy};
+use pollux_vm::{
+    VmEvent,
+    events_and_effects::{MigrationProgress, MigrationStage, PrecopyRoundReport},
+    migration_messages::{ControlStreamHeader, MessageToTarget},
+};
+use pollux_wire::limits::PAGE_BYTES;
+use tokio::{sync::mpsc, time::sleep};
+
+use super::{
+    InitialCopyPageCounts, PrimarySession, UnlimitedEpochSend, initial_copy::LockstepInitialCopy,
+    pair_change::PairChangeState,
+};
+use crate::{
+    BandwidthBudget, ReplicableGuest, ReplicationError, ReplicationServices, Result, page_stream::PrecopyRoundCounters,
+};
+
+/// Interval at which the progress is reported.
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
+
+/// The session with a node that is to take a place in the pair. Cheap to clone.
+#[derive(Clone)]
+pub struct PairSuccessorSession {
+    session: Arc<PrimarySession>,
+    copied: Arc<Mutex<Option<LockstepInitialCopy>>>,
+}
+
+impl PairSuccessorSession {
+    /// Starts copying, at `bandwidth` bytes per second at most. Reports `Preparing`, then `Prepared` or `SuccessorLost`.
+    #[must_use]
+    pub fn start(
+        services: ReplicationServices,
+        guest: Arc<dyn ReplicableGuest>,
+        (header, to): (ControlStreamHeader, PeerAddress),
+        events: mpsc::Sender<VmEvent>,
+        (limits, bandwidth): (LockstepPolicy, Option<u64>),
+    ) -> Self {
+        let mut pair_change = PairChangeState::default();
+        pair_change.to_successor = true;
+        let session = PrimarySession::new(services, guest, header, to, events);
+        let session = Arc::new(PrimarySession { budget: BandwidthBudget::new(bandwidth), pair_change, ..session });
+        session.limits.send_replace(limits);
+        let successor = Self { session, copied: Arc::default() };
+        successor.session.services.spawn(successor.clone().copy());
+        successor
+    }
+
+    async fn copy(self) {
+        let session = &self.session;
+        let reporting = async {
+            loop {
+                sleep(PROGRESS_INTERVAL).await;
+                // A dropped report is replaced by the next.
+                let _ = session.events.try_send(VmEvent::Preparing(session.progress()));
+            }
+        };
+        let copied = tokio::select! {
+            biased;
+            copied = session.unless_lost(session.copy(super::resync::ResyncVerification::Upfront)) => copied,
+            never = reporting => never,
+        };
+        match copied {
+            Ok(copied) => {
+                *self.copied.lock() = Some(copied);
+                let _ = session.events.send(VmEvent::Prepared { op: session.header.op }).await;
+            }
+            Err(error) => session.report_loss(VmEvent::SessionLost(error.to_string())),
+        }
+    }
+
+    pub(super) fn session(&self) -> &Arc<PrimarySession> {
+        &self.session
+    }
+
+    /// Sends the paused guest's remaining pages. Returns the totals.
+    pub(super) async fn send_rest(&self) -> Result<MigrationReport> {
+        let session = &self.session;
+        let copied = self.copied.lock().take();
+        let LockstepInitialCopy { reader, mut pending, throttle, .. } = copied.ok_or(ReplicationError::CopyEnded)?;
+        let throttle_percent = throttle.map_or(0, |throttle| throttle.percent());
+        session.guest.scan(&reader, &mut pending).await.map_err(ReplicationError::Tracking)?;
+        let (memory, limiter) = (session.guest.memory(), Arc::new(UnlimitedEpochSend(session.clone())));
+        session.unless_lost(session.send_counted(0, pending, memory, limiter, session.next_round())).await?;
+        let (rounds, PrecopyRoundReport { pages, zero_pages, wire_bytes, .. }) = session.rounds().totals();
+        Ok(MigrationReport { rounds, wire_bytes, pages, zero_pages, throttle_percent, ..MigrationReport::default() })
+    }
+
+    /// Ends the session. `reason` is set if the succession failed.
+    pub fn end(self, reason: Option<&str>) {
+        // This lifts the throttle.
+        self.copied.lock().take();
+        self.session.close(
+            reason.map_or(MessageToTarget::Regrouped, |reason| MessageToTarget::Abandon { reason: reason.into() }),
+        );
+    }
+}
+
+impl InitialCopyPageCounts {
+    /// The number of rounds, and their pages so far.
+    fn totals(&self) -> (u32, PrecopyRoundReport) {
+        let (before, now) = (self.completed, self.current.sent());
+        let (pages, zero_pages) = (before.pages + now.pages, before.zero_pages + now.zero_pages);
+        (
+            self.count,
+            PrecopyRoundReport { pages, zero_pages, wire_bytes: before.wire_bytes + now.wire_bytes, took_ms: 0 },
+        )
+    }
+}
+
+impl PrimarySession {
+    fn rounds(&self) -> MutexGuard<'_, InitialCopyPageCounts> {
+        self.rounds.lock()
+    }
+
+    /// Number of pages that its first copy has sent so far.
+    pub(super) fn copied_pages(&self) -> u64 {
+        self.rounds().totals().1.pages
+    }
+
+    /// The counters for the next round of the initial copy.
+    pub(super) fn next_round(&self) -> Arc<PrecopyRoundCounters> {
+        let mut rounds = self.rounds();
+        let (count, completed) = rounds.totals();
+        *rounds = InitialCopyPageCounts { count: count + 1, completed, current: Arc::default() };
+        rounds.current.clone()
+    }
+
+    fn progress(&self) -> MigrationProgress {
+        let rounds = self.rounds();
+        let (round, sent) = rounds.totals();
+        MigrationProgress {
+            phase: if round == 0 { MigrationStage::Preparing } else { MigrationStage::Copying },
+            round,
+            memory_bytes: sent.pages * PAGE_BYTES as u64,
+            wire_bytes: sent.wire_bytes,
+            pending_pages: rounds.current.left_pages(),
+            ..MigrationProgress::default()
+        }
+    }
+}

@@ -1,0 +1,215 @@
+//! The part of the replicated state that concerns one VM's core.
+
+use pollux_state::{
+    ClusterState,
+    feature_level::{FAILED_TAKEOVERS_SINCE, LEASES_SINCE, MIGRATION_LEASES_SINCE},
+    id::{Generation, Incarnation, NodeId, OpId, Owner, VmId},
+    operation::{MigrationOptions, OperationKind},
+    vm::{DesiredState, LockstepPair, PairReplacementNode, PendingTakeover, Protection, Vm, VmOwnershipPhase},
+};
+
+/// The newest known state of one VM.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct VmReplicatedStateView {
+    /// The position in the log.
+    pub index: u64,
+    /// The VM; `None` if unknown or deleted.
+    pub vm: Option<VmRecord>,
+}
+
+/// The parts of a VM's record that decide what its nodes do.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct VmRecord {
+    /// The fencing token.
+    pub generation: Generation,
+    /// The phase of the VM.
+    pub phase: VmOwnershipPhase,
+    /// The state that the user wants.
+    pub desired: DesiredState,
+    /// The node on which it is to be started.
+    pub home: NodeId,
+    /// Start it again after a daemon restart.
+    pub autostart: bool,
+    /// Number of consecutive failed starts.
+    pub failed_starts: u32,
+    /// True if its volumes have been created. Until then a start is refused.
+    pub ready: bool,
+    /// True if the current migration is to be cancelled.
+    pub cancel: bool,
+    /// The user's options for the current migration.
+    pub migration_options: Option<MigrationOptions>,
+    /// The failure that the user wants it to survive.
+    pub protection: Protection,
+    /// Its lockstep pair.
+    pub pair: Option<LockstepPair>,
+    /// The node that is to join that pair, or has become the primary and not yet reported the guest running.
+    pub successor: Option<PairReplacementNode>,
+    /// The pair whose secondary must be replaced.
+    pub unwanted_pair: Option<OpId>,
+    /// True if it will migrate once its pair has ended.
+    pub migration_pending: bool,
+    /// True if all nodes understand leases.
+    pub leases: bool,
+    /// True if its owner can also commit to a lease during an outgoing migration.
+    pub leases_in_migrations: bool,
+    /// True if its owner has committed to a lease.
+    pub leased: bool,
+    /// True if it is to start, and VMs of higher priority on the same node have yet to.
+    pub yields_to_priority: bool,
+    /// The takeover that is not over yet: its previous owner keeps its copy.
+    pub takeover: Option<PendingTakeover>,
+    /// True if the secondary may end a pair that protects, because it has lost its copy.
+    pub may_resign: bool,
+    /// The newest incarnation of the daemon of its owner's node.
+    pub owner_incarnation: Option<Incarnation>,
+}
+
+impl VmReplicatedStateView {
+    /// Nothing known.
+    pub const EMPTY: Self = Self { index: 0, vm: None };
+
+    /// The view of `vm` in `state`, applied up to `index`.
+    #[must_use]
+    pub fn from_state(state: &ClusterState, index: u64, vm: VmId) -> Self {
+        let record = state.vms.get(&vm).map(|vm| {
+            let operation = vm.display_phase().migration().and_then(|(op, _, _)| state.operations.get(&op));
+            let migration_options = operation.and_then(|operation| match &operation.kind {
+                OperationKind::Migrate { wishes: migration_options, .. } => Some(*migration_options),
+                OperationKind::MoveVolume { .. } | OperationKind::Drain { .. } => None,
+            });
+            VmRecord {
+                generation: vm.generation,
+                phase: vm.phase.clone(),
+                desired: vm.effective_desired(),
+                home: vm.home,
+                autostart: vm.restarts_with_daemon(),
+                failed_starts: vm.failed_starts,
+                ready: vm.spec.disks.iter().all(|disk| state.not_ready_reason(disk.volume).is_none()),
+                cancel: operation.is_some_and(|operation| operation.cancel),
+                migration_options,
+                protection: vm.protection,
+                pair: vm.pair.clone(),
+                successor: vm.successor,
+                unwanted_pair: state.unwanted_pair(vm),
+                migration_pending: vm.pair.is_some() && state.awaits_unpairing(vm.id),
+                leases: state.level >= LEASES_SINCE,
+                leases_in_migrations: state.level >= MIGRATION_LEASES_SINCE,
+                leased: vm.leased,
+                yields_to_priority: yields_to_priority(state, vm),
+                takeover: vm.taken,
+                may_resign: state.level >= FAILED_TAKEOVERS_SINCE,
+                owner_incarnation: vm
+                    .phase
+                    .owner()
+                    .and_then(|it| state.nodes.get(&it.node))
+                    .map(|node| node.incarnation),
+            }
+        });
+        Self { index, vm: record }
+    }
+}
+
+/// True if `vm` is due to start and so are VMs of higher priority on its node. Those waiting for something else do not
+/// count: volumes, backoff after a failed start, a secondary or a migration target.
+fn yields_to_priority(state: &ClusterState, vm: &Vm) -> bool {
+    let nobody_runs = |vm: &Vm| match vm.phase {
+        VmOwnershipPhase::Stopped { .. } => true,
+        // Its guest died with an earlier incarnation.
+        VmOwnershipPhase::Running { owner } => {
+            !state.is_current(owner) && vm.pair.is_none() && vm.restarts_with_daemon()
+        }
+        VmOwnershipPhase::Moving { .. } | VmOwnershipPhase::Arriving { .. } => false,
+    };
+    let starts = |vm: &Vm| vm.effective_desired() == DesiredState::Running && nobody_runs(vm);
+    let ready = |vm: &Vm| vm.spec.disks.iter().all(|disk| state.not_ready_reason(disk.volume).is_none());
+    let comes_first = |other: &Vm| {
+        other.spec.priority < vm.spec.priority && other.home == vm.home && other.failed_starts == 0 && starts(other)
+    };
+    starts(vm) && state.vms.values().any(|other| comes_first(other) && ready(other))
+}
+
+impl VmRecord {
+    /// True if its owner may run it only while it has a lease from the leader.
+    #[must_use]
+    pub fn needs_lease(&self) -> bool {
+        let protected = self.pair.as_ref().is_some_and(|pair| pair.protects);
+        // An answer may be ahead of the rest of the view: the owner's recorded commitment counts.
+        self.leases && (self.protection != Protection::None || self.leased) && !protected
+    }
+
+    /// True if its owner must and can propose `Leased`. After a takeover that also reports that the guest is running.
+    #[must_use]
+    pub fn lacks_lease(&self) -> bool {
+        let can_propose = match self.phase {
+            VmOwnershipPhase::Running { .. } => true,
+            VmOwnershipPhase::Moving { .. } => self.leases_in_migrations,
+            VmOwnershipPhase::Stopped { .. } | VmOwnershipPhase::Arriving { .. } => false,
+        };
+        can_propose && ((self.needs_lease() && !self.leased) || self.takeover.is_some())
+    }
+
+    /// The effective generation of a guest that a daemon on `node` kept at `kept`, or `None` if it must not be
+    /// restored.
+    ///
+    /// The next incarnation may have won ownership and exited before restoring it; the kept state is removed before the
+    /// VM runs there. So the incarnation after that may restore it instead, and treats it as kept by that one: a third
+    /// would no longer recognize it.
+    #[must_use]
+    pub fn kept_generation(&self, kept: Generation, node: NodeId) -> Option<Generation> {
+        let (VmOwnershipPhase::Running { owner } | VmOwnershipPhase::Moving { from: owner, .. }) = &self.phase else {
+            return None;
+        };
+        if owner.node != node {
+            // Its secondary may have resumed it, and written: it still counts as kept before the takeover.
+            return (self.takeover_from(node).is_some() && self.follows(kept)).then_some(kept);
+        }
+        (self.generation == kept || self.follows(kept)).then_some(self.generation)
+    }
+
+    /// True if nobody can have let the guest run between the generation `kept` and the current one.
+    pub(crate) fn follows(&self, kept: Generation) -> bool {
+        // The takeover used one generation, and the next owner another.
+        let returned =
+            self.takeover.is_some_and(|takeover| takeover.in_vain && self.takeover_from(takeover.from.node).is_none());
+        self.generation == kept.next() || (returned && self.generation == kept.next().next())
+    }
+
+    /// The takeover by which the VM left `node`, as long as the copy there may be needed.
+    #[must_use]
+    pub fn takeover_from(&self, node: NodeId) -> Option<PendingTakeover> {
+        let elsewhere = self.phase.owner().is_some_and(|owner| owner.node != node);
+        self.takeover.filter(|takeover| elsewhere && takeover.from.node == node)
+    }
+
+    /// True if `owner` owns the VM in this view.
+    #[must_use]
+    pub fn owned_by(&self, owner: Owner) -> bool {
+        self.phase.owner() == Some(owner)
+    }
+
+    /// The successor that has yet to take its place.
+    #[must_use]
+    pub fn waiting_successor(&self) -> Option<PairReplacementNode> {
+        self.successor.filter(|successor| !self.owned_by(successor.to))
+    }
+
+    /// The migration that promoted the successor `owner` to owner, until it reports the guest running.
+    #[must_use]
+    pub fn promotion_of(&self, owner: Owner) -> Option<OpId> {
+        self.successor.filter(|successor| successor.to == owner && self.owned_by(owner)).map(|successor| successor.op)
+    }
+
+    /// The pair whose secondary may take over.
+    #[must_use]
+    pub fn protecting_pair(&self) -> Option<&LockstepPair> {
+        self.pair.as_ref().filter(|pair| pair.protects)
+    }
+
+    /// True if `op` copies the VM: a migration before its switchover, a pair, or a succession.
+    #[must_use]
+    pub fn copied_by(&self, op: OpId) -> bool {
+        let moving = matches!(&self.phase, VmOwnershipPhase::Moving { op: current, .. } if *current == op);
+        let succeeds = self.waiting_successor().is_some_and(|successor| successor.op == op);
+        moving || succeeds || self.pair.as_ref().is_some_and(|pair| pair.op == op)
+    }
+}

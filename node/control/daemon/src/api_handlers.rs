@@ -1,0 +1,577 @@
+//! API handlers for the cluster, nodes, VMs and operations.
+
+use std::{
+    sync::Arc,
+    time::{Duration, SystemTime},
+};
+
+use futures::future::BoxFuture;
+use pollux_api::{
+    ApiError, ClusterView, CreateVm, DeleteVm, DeleteVolume, ErrorCode, EventView, EventsView, FailOverVm,
+    LockstepPreflight, MigrateVm, NodeView, OperationView, Preflight, PreflightView, Problem, ProtectVm,
+    RECENT_EVENTS_MAX, ReleaseVm, RemoveNode, RemovedView, Runtime, StartVm, StopVm, TakeBack, TokenRequest, TokenView,
+    VmLog, VmView, VolumeView, WhyView, console::ConsoleStartPosition,
+};
+use pollux_failpoints::failpoints::{self, Failpoint};
+use pollux_http::{Backend, Cluster, console::Duplex};
+use pollux_link::JoinToken;
+use pollux_state::{
+    ClusterState, Command, VmCommand,
+    feature_level::WITNESS_SINCE,
+    id::Owner,
+    node::Node,
+    operation::{MigrationOptions, Operation, OperationKind},
+    placement::Scheduler,
+    vm::{DesiredState, LockstepPolicy, Protection, Vm, VmOwnershipPhase},
+};
+use tokio::sync::watch;
+
+use crate::{
+    api_helpers::{Api, DownNodes, PROPOSE_MS_MAX, READ_MS_MAX, down_nodes, refusal_error},
+    monitoring::problems::{at_risk, cannot_restart, lost_host, on_faulty_host},
+    name_lookup::{find_host, find_node, find_schedulable_host, find_vm},
+    peers::{
+        rpc::{VmRuntimeStatus, ask},
+        rpc_client,
+    },
+    storage,
+    views::ApiViewBuilder,
+    vms::{explain_placement, policy_conversions},
+};
+
+/// Longest time to confirm that a read is current, in milliseconds: longer than an election.
+const READ_TIMEOUT_MS: u64 = 5_000;
+/// Maximum lifetime of a join token in seconds: a week.
+const TOKEN_TTL_S_MAX: u64 = 7 * 24 * 3600;
+
+impl Api {
+    async fn runtime_status(&self, vm: &Vm) -> VmRuntimeStatus {
+        match vm.phase.owner() {
+            Some(owner) => rpc_client::query(&self.0, owner.node, ask::Doing(vm.id)).await.unwrap_or_default(),
+            None => VmRuntimeStatus { runtime: Some(Runtime::None), ..VmRuntimeStatus::default() },
+        }
+    }
+
+    /// Problems that the nodes report: stalled VMs, unsaved firmware variables, disconnected NICs and clock skew.
+    async fn reported_problems(&self, state: &ClusterState, down: &DownNodes) -> Vec<Problem> {
+        let nodes: Vec<&Node> = state.nodes.values().filter(|node| !down.contains(&node.id)).collect();
+        let requests = nodes.iter().map(|node| crate::nodes::clock_skew::query_node(&self.0, node.id));
+        let (reports, clocks): (Vec<_>, Vec<_>) = futures::future::join_all(requests).await.into_iter().unzip();
+        let clocks = nodes.iter().zip(clocks).filter_map(|(node, ahead)| Some((node.name.clone(), ahead?))).collect();
+        let mut problems: Vec<Problem> = reports
+            .into_iter()
+            .flat_map(|reports| crate::monitoring::problems::guest_problems(state, reports))
+            .collect();
+        problems.extend(crate::nodes::clock_skew::problems(clocks));
+        problems
+    }
+
+    async fn vm_view(&self, state: &ClusterState, vm: &Vm) -> VmView {
+        let runtime = self.runtime_status(vm).await;
+        let status = self.consensus().status();
+        ApiViewBuilder { state, consensus: &status, health: None }.vm(vm, runtime)
+    }
+
+    pub(crate) async fn vm_view_by_name(&self, name: &str) -> Result<VmView, ApiError> {
+        let state = self.applied();
+        Ok(self.vm_view(&state, find_vm(&state, name)?).await)
+    }
+
+    async fn operation_view(&self, state: &Arc<ClusterState>, operation: &Operation) -> OperationView {
+        let progress = match operation.kind {
+            OperationKind::Migrate { .. } if operation.is_queued() => {
+                self.mirroring_progress(state, operation.id).await
+            }
+            // The source still has the progress while the VM is arriving.
+            OperationKind::Migrate { vm, from, .. } if operation.ended.is_none() => {
+                rpc_client::query(&self.0, from, ask::Doing(vm)).await.unwrap_or_default().progress
+            }
+            OperationKind::Migrate { .. } | OperationKind::MoveVolume { .. } | OperationKind::Drain { .. } => None,
+        };
+        let status = self.consensus().status();
+        ApiViewBuilder { state, consensus: &status, health: None }.operation(operation, progress)
+    }
+}
+
+impl Backend for Api {
+    fn changes(&self) -> watch::Receiver<u64> {
+        self.0.changes.subscribe()
+    }
+
+    fn ensure_current(&self) -> BoxFuture<'_, Result<(), ApiError>> {
+        Box::pin(async move {
+            let read = self.consensus().linearizable(Duration::from_millis(READ_TIMEOUT_MS)).await;
+            read.map(drop).map_err(|error| {
+                let (name, error) = (self.0.identity.name(), self.applied().resolve_ids(&error.to_string()));
+                let touched = self.age_ms().map_or_else(
+                    || "it has had no contact with a leader since its daemon started".to_owned(),
+                    |ms| format!("its last contact with a leader was {} s ago", ms / 1000),
+                );
+                ApiError::new(
+                    ErrorCode::NoQuorum,
+                    format!("no quorum: {name} cannot confirm the current state; {touched} ({error})"),
+                )
+                .node(name)
+                .todo(
+                    "add --stale to see the state at that time; see the unreachable nodes with `pollux cluster status`",
+                )
+            })
+        })
+    }
+
+    fn age_ms(&self) -> Option<u64> {
+        self.consensus().since_leader_contact().map(|ago| u64::try_from(ago.as_millis()).unwrap_or(u64::MAX))
+    }
+
+    fn events(&self, after: Option<u64>) -> BoxFuture<'_, Result<EventsView, ApiError>> {
+        Box::pin(async move {
+            let mut state = self.applied();
+            // This node may briefly lag the one that issued the cursor. One linearizable read distinguishes that from
+            // another cluster's cursor, which would block until this cluster had as many events. Ordinary long polls
+            // skip the read.
+            if let Some(after) = after.filter(|after| *after > state.last_event)
+                && self.consensus().linearizable(Duration::from_millis(READ_MS_MAX)).await.is_ok()
+            {
+                state = self.applied();
+                if after > state.last_event {
+                    let message = format!("event {after} does not exist: the newest event is {}", state.last_event);
+                    return Err(ApiError::new(ErrorCode::FailedPrecondition, message)
+                        .todo("the cursor belongs to another cluster; start without one"));
+                }
+            }
+            let status = self.consensus().status();
+            let builder = ApiViewBuilder { state: &state, consensus: &status, health: None };
+            Ok(EventsView::after(state.events.iter().map(|event| builder.event(event)), after))
+        })
+    }
+
+    fn delete_vm<'a>(&'a self, name: &'a str, request: DeleteVm) -> BoxFuture<'a, Result<VmView, ApiError>> {
+        Box::pin(async move { self.delete(name, request).await })
+    }
+
+    fn delete_volume<'a>(
+        &'a self,
+        name: &'a str,
+        request: DeleteVolume,
+    ) -> BoxFuture<'a, Result<VolumeView, ApiError>> {
+        Box::pin(async move { self.delete_unused(name, request).await })
+    }
+
+    fn vm_log<'a>(&'a self, name: &'a str, from: u64) -> BoxFuture<'a, Result<VmLog, ApiError>> {
+        Box::pin(async move {
+            let state = self.applied();
+            let vm = find_vm(&state, name)?;
+            let node = vm.phase.owner().map_or(vm.home, |owner| owner.node);
+            let log = rpc_client::console_log(&self.0, node, vm.id, from).await.ok_or_else(|| {
+                ApiError::new(ErrorCode::NodeUnreachable, format!("the node that runs VM {name} does not respond"))
+                    .vm(name)
+                    .node(state.node_name(node))
+                    .todo(format!("for the remedy see `pollux vm why {name}`"))
+            })?;
+            Ok(VmLog { next: log.end(), bytes: log.bytes })
+        })
+    }
+
+    fn console<'a>(
+        &'a self,
+        name: &'a str,
+        start: ConsoleStartPosition,
+    ) -> BoxFuture<'a, Result<Box<dyn Duplex>, ApiError>> {
+        Box::pin(async move {
+            let state = self.applied();
+            crate::vms::console::open(&self.0, &state, find_vm(&state, name)?, start).await
+        })
+    }
+
+    fn screen<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<Box<dyn Duplex>, ApiError>> {
+        Box::pin(async move { crate::vms::screen::open(&self.0, find_vm(&self.applied(), name)?) })
+    }
+
+    fn fill_upload<'a>(
+        &'a self,
+        id: &'a str,
+        content: futures::stream::BoxStream<'static, std::io::Result<bytes::Bytes>>,
+    ) -> BoxFuture<'a, Result<pollux_api::UploadView, ApiError>> {
+        Box::pin(async move { self.0.uploads.fill(id, content).await })
+    }
+
+    fn revocations(&self) -> pollux_auth::RevokedNodeCertificates {
+        crate::access::https_ca::revocations(&self.0)
+    }
+
+    fn user_by_key(&self, key: &[u8; 32]) -> Option<pollux_api::UserView> {
+        self.applied().access.users.iter().find(|(_, user)| user.key == *key).map(crate::access::users::view)
+    }
+
+    fn metrics(&self) -> BoxFuture<'_, Result<String, ApiError>> {
+        Box::pin(async move { Ok(crate::monitoring::metrics_collector::render(&self.0).await) })
+    }
+}
+
+impl Cluster for Api {
+    async fn cluster(&self) -> Result<ClusterView, ApiError> {
+        let quorum = self.consensus().linearizable(Duration::from_millis(READ_MS_MAX)).await.is_ok();
+        let health = if quorum { self.health().await } else { None };
+        let (state, status) = (self.applied(), self.consensus().status());
+        let builder = ApiViewBuilder { state: &state, consensus: &status, health: health.as_ref() };
+        let mut nodes: Vec<NodeView> = state.nodes.values().map(|node| builder.node(node)).collect();
+        nodes.sort_by(|a, b| a.name.cmp(&b.name));
+        let mut problems = crate::monitoring::problems::collect(&state, &status, &nodes, quorum);
+        let down = down_nodes(health.as_ref());
+        let (space, compared, troubles) = tokio::join!(
+            self.pool_space(&state, &down),
+            self.comparisons(&state, &down),
+            self.reported_problems(&state, &down)
+        );
+        problems.extend(storage::volume_problems(&state, &down, &space));
+        problems.extend(storage::capacity_problems(&state, &space));
+        problems.extend(storage::scrub_problems(&state, &compared));
+        problems.extend(troubles);
+        let (gaps, cannot_restart) = crate::monitoring::problems::ha_problems(&state, &down, self.0.wall.now());
+        problems.extend(gaps);
+        let applied = self.consensus().watch().borrow().applied;
+        Ok(ClusterView {
+            id: self.0.identity.cluster().to_string(),
+            healthy: problems.is_empty(),
+            answered_by: self.0.identity.name().to_owned(),
+            // Without a quorum, a node keeps reporting the last leader it knew.
+            leader: status.leader.filter(|_| quorum).map(|leader| builder.node_name(leader)),
+            term: status.term,
+            quorum,
+            voters: status.voters.iter().map(|voter| builder.node_name(*voter)).collect(),
+            may_lose: quorum.then(|| crate::monitoring::problems::failure_tolerance(&nodes)).flatten(),
+            touched_ms: status.touched_ms,
+            level: state.level,
+            applied,
+            vms: state.vms.len() as u64,
+            vms_running: state
+                .vms
+                .values()
+                .filter_map(|vm| vm.phase.owner())
+                // Without a quorum, this node can only vouch for itself.
+                .filter(|owner| !down.contains(&owner.node) && (quorum || owner.node == self.0.identity.node()))
+                .count() as u64,
+            nodes,
+            problems,
+            cannot_restart,
+            failovers: builder.failovers(),
+            unprotected: crate::views::unprotected(state.vms.values(), pollux_agent::host_ms()),
+        })
+    }
+
+    async fn create_token(&self, request: TokenRequest) -> Result<TokenView, ApiError> {
+        pollux_state::validation::check_name("node", &request.node).map_err(|refusal| refusal_error(&refusal))?;
+        // A freshly bootstrapped cluster may still be initializing.
+        if !self.wait_initialized(PROPOSE_MS_MAX).await {
+            return Err(ApiError::new(ErrorCode::NoQuorum, "this node has no contact with its cluster yet")
+                .todo("see `pollux cluster status` for the cause"));
+        }
+        let state = self.state().await;
+        if request.witness && state.level < WITNESS_SINCE {
+            return Err(ApiError::new(
+                ErrorCode::UpgradeRequired,
+                "some nodes run a version that does not support witnesses",
+            )
+            .todo("upgrade all nodes to this version; see their versions with `pollux cluster status`"));
+        }
+        let addresses: Vec<_> = state.nodes.values().filter(|node| node.authority).map(|node| node.address).collect();
+        if addresses.is_empty() {
+            return Err(ApiError::new(ErrorCode::NoCaKey, "no node has the cluster's CA key, so no host can join"));
+        }
+        let identity = &self.0.identity;
+        if request.ttl_s == 0 || request.ttl_s > TOKEN_TTL_S_MAX {
+            let message =
+                format!("the validity of a token must be between one second and {} days", TOKEN_TTL_S_MAX / 86_400);
+            return Err(ApiError::invalid(message).todo("create the token shortly before the host joins"));
+        }
+        let expires = Duration::from_millis(self.0.wall.now()) + Duration::from_secs(request.ttl_s);
+        let expires = SystemTime::UNIX_EPOCH + expires;
+        let (cluster, ca) = (identity.cluster(), identity.ca_fingerprint());
+        let token = JoinToken::create(cluster, ca, &request.node, addresses, expires)
+            .map_err(|error| ApiError::invalid(error.to_string()))?;
+        let (secret_hash, expires) = (token.secret_hash(), token.expires_unix_s.saturating_mul(1000));
+        let TokenRequest { node, witness, .. } = request;
+        self.propose(Command::AddToken { secret_hash, node_name: node.clone(), expires, witness }).await?;
+        Ok(TokenView { token: token.to_string(), node, expires, witness })
+    }
+
+    async fn nodes(&self) -> Result<Vec<NodeView>, ApiError> {
+        let (state, health, status) = (self.applied(), self.health().await, self.consensus().status());
+        let builder = ApiViewBuilder { state: &state, consensus: &status, health: health.as_ref() };
+        let mut nodes: Vec<NodeView> = state.nodes.values().map(|node| builder.node(node)).collect();
+        nodes.sort_by(|a, b| a.name.cmp(&b.name));
+        Ok(nodes)
+    }
+
+    async fn node(&self, name: &str) -> Result<NodeView, ApiError> {
+        let (state, health, status) = (self.applied(), self.health().await, self.consensus().status());
+        let builder = ApiViewBuilder { state: &state, consensus: &status, health: health.as_ref() };
+        let node = find_node(&state, name)?;
+        let mut view = builder.node(node);
+        view.refused = rpc_client::query(&self.0, node.id, ask::Refused).await;
+        Ok(view)
+    }
+
+    async fn vms(&self) -> Result<Vec<VmView>, ApiError> {
+        let state = self.applied();
+        let views = state.vms.values().map(|vm| self.vm_view(&state, vm));
+        let mut views: Vec<VmView> = futures::future::join_all(views).await;
+        views.sort_by(|a, b| a.name.cmp(&b.name));
+        Ok(views)
+    }
+
+    async fn vm(&self, name: &str) -> Result<VmView, ApiError> {
+        self.vm_view_by_name(name).await
+    }
+
+    async fn create_vm(&self, request: CreateVm) -> Result<VmView, ApiError> {
+        let state = self.state().await;
+        let new = Box::pin(self.validate_new_vm(&state, request)).await?;
+        let waits_for = self.missing_prerequisites(&new).await?;
+        let created = Box::pin(self.commit_new_vm(new)).await?;
+        Ok(VmView { waits_for, ..created })
+    }
+
+    async fn start_vm(&self, name: &str, request: StartVm) -> Result<VmView, ApiError> {
+        let state = self.state().await;
+        let Vm { id: vm, spec, phase, home: at, .. } = find_vm(&state, name)?;
+        let wanted = request.node.as_deref().map(|name| find_schedulable_host(&state, name)).transpose()?;
+        if wanted.is_some_and(|home| home != *at)
+            && let Some(problem) = lost_host(&state, find_vm(&state, name)?, &down_nodes(self.health().await.as_ref()))
+        {
+            return Err(ApiError::new(ErrorCode::NodeDown, problem.what).about(problem.subjects).todo(problem.todo));
+        }
+        let vm_there = find_vm(&state, name)?;
+        if wanted.is_none() && phase.owner().is_none() && vm_there.protection == Protection::None {
+            let down = down_nodes(self.health().await.as_ref());
+            if down.contains(at) {
+                let home = state.name_of(*at).unwrap_or_default();
+                let best =
+                    Scheduler::new(&state, down).best_node(vm_there.into(), None).and_then(|node| state.name_of(node));
+                let message = format!("VM {name} would start on {home}, which is down");
+                return Err(ApiError::new(ErrorCode::NodeDown, message).vm(name).node(home).todo(format!(
+                    "start it on another node: `pollux vm start {name} --node {}`",
+                    best.unwrap_or("NODE")
+                )));
+            }
+        }
+        let drained = state.nodes.get(at).is_some_and(|node| node.drain.is_some());
+        let home = if wanted.is_none() && drained && phase.owner().is_none() {
+            // Its home is being drained.
+            Scheduler::new(&state, down_nodes(self.health().await.as_ref()))
+                .best_node(find_vm(&state, name)?.into(), None)
+        } else {
+            wanted
+        };
+        if matches!(phase, VmOwnershipPhase::Stopped { .. }) {
+            crate::vms::migration_preflight::check_startable(&self.0, spec, home.unwrap_or(*at)).await?;
+        }
+        self.propose(Command::Vm(VmCommand::SetDesired { vm: *vm, desired: DesiredState::Running, home })).await?;
+        self.vm_view_by_name(name).await
+    }
+
+    async fn stop_vm(&self, name: &str, request: StopVm) -> Result<VmView, ApiError> {
+        let vm = find_vm(&*self.state().await, name)?.id;
+        let desired = DesiredState::Stopped { force: request.force };
+        self.propose(Command::Vm(VmCommand::SetDesired { vm, desired, home: None })).await?;
+        self.vm_view_by_name(name).await
+    }
+
+    async fn migrate_vm(&self, name: &str, request: MigrateVm) -> Result<OperationView, ApiError> {
+        let state = self.state().await;
+        let vm = find_vm(&state, name)?;
+        let MigrateVm { to, blackout_ms_max, bandwidth, allow_throttle: throttle, warm, storage, pool } = request;
+        let (to, storage_options) = (find_host(&state, &to)?, storage::StorageMigrationOptions { storage, pool });
+        let along = self.checker(&state, &self.health().await).check_migration(vm, to, &storage_options).await?;
+        let wishes = MigrationOptions { blackout_ms_max, bandwidth, throttle, warm };
+        let command = Command::Vm(VmCommand::BeginMove { vm: vm.id, expect: vm.generation, to: to.id, wishes, along });
+        let (id, _) = self.propose(command).await?;
+        let state = self.applied();
+        let operation = state.operations.get(&id).ok_or_else(|| {
+            ApiError::unknown(format!("operation {id} was accepted, but is not known on this node yet"))
+                .vm(name)
+                .todo(format!("see its state with `pollux op show {id}`"))
+        })?;
+        Ok(self.operation_view(&state, operation).await)
+    }
+
+    async fn preflight_vm(&self, name: &str, request: Preflight) -> Result<PreflightView, ApiError> {
+        let (state, health) = (self.state().await, self.health().await);
+        let (vm, checker) = (find_vm(&state, name)?, self.checker(&state, &health));
+        let owner = Some(vm.phase.owner().map_or(vm.home, |owner| owner.node));
+        let Preflight { to, blackout_ms_max, bandwidth, allow_throttle: throttle, warm, storage, pool } = request;
+        let wishes = MigrationOptions { blackout_ms_max, bandwidth, throttle, warm };
+        let storage_options = storage::StorageMigrationOptions { storage, pool };
+        let targets = match &to {
+            Some(to) => {
+                let to = find_host(&state, to)?;
+                vec![checker.check_target(vm, to, &storage_options, Some(&wishes)).await]
+            }
+            None => {
+                let others = state.hosts().filter(|node| Some(node.id) != owner);
+                let checks = others.map(|node| checker.check_target(vm, node, &storage_options, None));
+                let mut targets = futures::future::join_all(checks).await;
+                targets.sort_by(|a, b| a.node.cmp(&b.node));
+                targets
+            }
+        };
+        let status = self.consensus().status();
+        let builder = ApiViewBuilder { state: &state, consensus: &status, health: health.as_ref() };
+        Ok(PreflightView { vm: vm.spec.name.clone(), from: owner.map(|node| builder.node_name(node)), targets })
+    }
+
+    async fn why_vm(&self, name: &str) -> Result<WhyView, ApiError> {
+        let (state, health) = (self.state().await, self.health().await);
+        let vm = find_vm(&state, name)?;
+        let (nodes, held) = explain_placement::candidates(self.checker(&state, &health), vm).await;
+        let last_move = match state.last_migration(vm.id) {
+            Some(operation) => Some(self.operation_view(&state, operation).await),
+            None => None,
+        };
+        let status = self.consensus().status();
+        let builder = ApiViewBuilder { state: &state, consensus: &status, health: None };
+        let because = explain_placement::placement_event(&state, vm).map(|event| builder.event(event));
+        let mut lately: Vec<EventView> = explain_placement::events(&state, vm)
+            .rev()
+            .take(RECENT_EVENTS_MAX)
+            .map(|event| builder.event(event))
+            .collect();
+        lately.reverse();
+        let down = down_nodes(health.as_ref());
+        let space = self.pool_space(&state, &down).await;
+        let disks = vm.spec.disks.iter().filter_map(|disk| state.volumes.get(&disk.volume));
+        let mut troubles: Vec<Problem> =
+            disks.filter_map(|volume| storage::volume_problem(&state, volume, &down, &space)).collect();
+        match lost_host(&state, vm, &down).or_else(|| on_faulty_host(&state, vm, &down)) {
+            Some(of_host) => troubles.push(of_host),
+            None => troubles.extend(at_risk(&state, &[vm]).into_iter().chain(cannot_restart(&state, vm))),
+        }
+        if let Some(owner) = vm.phase.owner().filter(|_| !vm.spec.disks.is_empty()) {
+            let output = rpc_client::console_log(&self.0, owner.node, vm.id, 0).await;
+            troubles.extend(output.and_then(|log| explain_placement::boot_failure(&vm.spec.name, &log.bytes)));
+        }
+        Ok(WhyView { vm: self.vm_view(&state, vm).await, because, last_move, held, nodes, troubles, lately })
+    }
+
+    async fn take_back_vm(&self, name: &str, request: TakeBack) -> Result<VmView, ApiError> {
+        let vm = find_vm(&*self.state().await, name)?.id;
+        let expect = pollux_state::id::Generation(request.generation);
+        self.propose(Command::Vm(VmCommand::TakeBack { vm, expect, operator: request.operator })).await?;
+        self.vm_view_by_name(name).await
+    }
+
+    async fn protect_vm(&self, name: &str, request: ProtectVm) -> Result<VmView, ApiError> {
+        let state = self.state().await;
+        let vm = find_vm(&state, name)?.id;
+        let second_node = request.second_node.as_deref().map(|name| find_host(&state, name).map(|node| node.id));
+        let second_node = second_node.transpose()?;
+        let protection = policy_conversions::protection_from_api(request.protection);
+        let ProtectVm { max_latency_ms, max_held_back_percent, .. } = request;
+        let terms = LockstepPolicy { max_latency_ms, max_held_back_percent, second_node };
+        self.propose(VmCommand::Protect { vm, protection, terms }.into()).await?;
+        if protection != Protection::Lockstep {
+            self.wait_unpaired(vm).await;
+        }
+        self.vm_view_by_name(name).await
+    }
+
+    async fn protection(&self, name: &str) -> Result<LockstepPreflight, ApiError> {
+        self.lockstep_dry_run(name).await
+    }
+
+    async fn fail_over_vm(&self, name: &str, request: FailOverVm) -> Result<VmView, ApiError> {
+        let state = self.state().await;
+        let vm = find_vm(&state, name)?;
+        let owner = lockstep_primary(vm)?;
+        let offers = request.hard || failpoints::once(Failpoint::Offer);
+        if let Some(secondary) =
+            vm.owner_and_secondary().1.filter(|secondary| !offers && state.swaps_roles(vm, secondary.node))
+        {
+            // Skips the checks of a user's migration: the secondary may take the VM regardless of affinity rules.
+            let MigrateVm { blackout_ms_max, bandwidth, allow_throttle: throttle, warm, .. } = MigrateVm::to("");
+            let (wishes, along) = (MigrationOptions { blackout_ms_max, bandwidth, throttle, warm }, Vec::new());
+            let swap = VmCommand::BeginMove { vm: vm.id, expect: vm.generation, to: secondary.node, wishes, along };
+            self.propose(swap.into()).await?;
+            return self.vm_view_by_name(name).await;
+        }
+        rpc_client::command(&self.0, owner.node, ask::FailOver(vm.id, request.hard), "hand the VM over")
+            .await
+            .map_err(|error| error.vm(name))?;
+        self.vm_view_by_name(name).await
+    }
+
+    async fn replace_secondary(&self, name: &str) -> Result<VmView, ApiError> {
+        let state = self.state().await;
+        let vm = find_vm(&state, name)?;
+        lockstep_primary(vm)?;
+        self.begin_successor(&state, vm).await?;
+        self.vm_view_by_name(name).await
+    }
+
+    async fn verify_vm(&self, name: &str) -> Result<VmView, ApiError> {
+        let state = self.state().await;
+        let vm = find_vm(&state, name)?;
+        let owner = lockstep_primary(vm)?;
+        rpc_client::command(&self.0, owner.node, ask::Compare(vm.id), "compare the copy of the VM")
+            .await
+            .map_err(|error| error.vm(name))?;
+        self.vm_view_by_name(name).await
+    }
+
+    async fn release_vm(&self, name: &str, request: ReleaseVm) -> Result<VmView, ApiError> {
+        self.release_lost_vm(name, request).await
+    }
+
+    async fn remove_node(&self, name: &str, request: RemoveNode) -> Result<RemovedView, ApiError> {
+        self.remove_member(name, request).await
+    }
+
+    async fn operations(&self) -> Result<Vec<OperationView>, ApiError> {
+        let state = self.applied();
+        let views = state.operations.values().map(|operation| self.operation_view(&state, operation));
+        let mut views: Vec<OperationView> = futures::future::join_all(views).await;
+        views.sort_by(|a, b| b.started.cmp(&a.started).then_with(|| a.id.cmp(&b.id)));
+        Ok(views)
+    }
+
+    async fn operation(&self, id: &str) -> Result<OperationView, ApiError> {
+        let state = self.applied();
+        let operation = find_operation(&state, id)?;
+        Ok(self.operation_view(&state, operation).await)
+    }
+
+    async fn cancel_operation(&self, id: &str) -> Result<OperationView, ApiError> {
+        let state = self.state().await;
+        let operation = find_operation(&state, id)?;
+        if matches!(operation.kind, pollux_state::operation::OperationKind::Drain { .. }) {
+            pollux_http::caller::require_role(pollux_api::UserRole::Admin, "cancel a drain")?;
+        }
+        let op = operation.id;
+        self.propose(Command::Cancel { op }).await?;
+        let state = self.applied();
+        let operation = find_operation(&state, id)?;
+        Ok(self.operation_view(&state, operation).await)
+    }
+}
+
+/// The owner of a VM whose secondary can take over.
+fn lockstep_primary(vm: &Vm) -> Result<Owner, ApiError> {
+    let name = &vm.spec.name;
+    let owner = vm.phase.owner().filter(|_| vm.pair.as_ref().is_some_and(|pair| pair.protects));
+    owner.ok_or_else(|| {
+        ApiError::new(ErrorCode::VmUnprotected, format!("VM {name} has no secondary that could take over"))
+            .vm(name)
+            .todo(format!("nothing was done; `pollux vm protect {name} lockstep` gives it a secondary"))
+    })
+}
+
+fn find_operation<'a>(state: &'a ClusterState, id: &str) -> Result<&'a Operation, ApiError> {
+    let mut found = state.operations.values().filter(|operation| operation.id.to_string().starts_with(id));
+    match (found.next(), found.next()) {
+        (Some(operation), None) => Ok(operation),
+        (Some(_), Some(_)) => Err(ApiError::invalid(format!("several operations begin with {id}"))
+            .todo("give more digits of the id; see `pollux op list`")),
+        (None, _) => Err(ApiError::new(ErrorCode::OperationNotFound, format!("there is no operation {id}"))
+            .todo("see `pollux op list` for the running and recent operations")),
+    }
+}

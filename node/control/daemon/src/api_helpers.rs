@@ -1,0 +1,239 @@
+//! Helpers shared by all API handlers: reading the applied state, proposing commands and mapping errors.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
+
+use pollux_agent::host_ms;
+use pollux_api::{ApiError, ErrorCode, Health, NodeView, UserRole};
+use pollux_http::caller;
+use pollux_pools::VolumeHoldError;
+use pollux_raft::{AppliedState, Consensus, NodeHealth, ProposeError};
+use pollux_state::{
+    ClusterState, Command, Outcome, Proposal, Refusal,
+    id::{Incarnation, NodeId, OpId},
+};
+
+use crate::{
+    daemon::Daemon,
+    metrics::{self, ProposalOutcome},
+};
+
+/// Timeout for committing a change, in milliseconds.
+pub(crate) const PROPOSE_MS_MAX: u64 = 8_000;
+/// How long a read waits for a quorum before it falls back to local state, in milliseconds.
+pub(crate) const READ_MS_MAX: u64 = 2_000;
+/// Timeout for fetching node health from the leader, in milliseconds.
+const HEALTH_MS_MAX: u64 = 1_000;
+
+/// The daemon's implementation of the API.
+pub(crate) struct Api(pub(crate) Arc<Daemon>);
+
+impl Api {
+    pub(crate) fn consensus(&self) -> &Consensus {
+        &self.0.consensus
+    }
+
+    /// The cluster state, current if there is a quorum. In a new cluster, waits until its nodes are known.
+    pub(crate) async fn state(&self) -> Arc<ClusterState> {
+        if let Err(error) = self.consensus().linearizable(Duration::from_millis(READ_MS_MAX)).await {
+            tracing::debug!(%error, "responding from local state");
+        }
+        if !self.wait_initialized(READ_MS_MAX).await {
+            tracing::debug!("no daemon of this cluster has started yet");
+        }
+        self.applied()
+    }
+
+    /// Waits up to `ms_max` for the cluster's first daemon to start; node capabilities are unknown until then. Returns
+    /// false on timeout.
+    pub(crate) async fn wait_initialized(&self, ms_max: u64) -> bool {
+        let initialized =
+            |view: &AppliedState| view.state.nodes.values().any(|node| node.incarnation != Incarnation::default());
+        let mut applied = self.consensus().watch();
+        tokio::time::timeout(Duration::from_millis(ms_max), applied.wait_for(initialized))
+            .await
+            .is_ok_and(|it| it.is_ok())
+    }
+
+    pub(crate) fn applied(&self) -> Arc<ClusterState> {
+        self.0.applied()
+    }
+
+    pub(crate) async fn health(&self) -> Option<BTreeMap<NodeId, NodeHealth>> {
+        let health = self.consensus().liveness(Duration::from_millis(HEALTH_MS_MAX)).await.ok()?;
+        Some(health.into_iter().map(|health| (health.node, health)).collect())
+    }
+
+    pub(crate) async fn propose(&self, command: Command) -> Result<(OpId, Outcome), ApiError> {
+        let id = self.0.minter().next_id();
+        let (outcome, index) = propose(&self.0, id, command).await?;
+        self.wait_applied(index).await;
+        Ok((id, outcome))
+    }
+
+    /// Provides read-your-writes: the leader may respond before this node has applied the change.
+    pub(crate) async fn wait_applied(&self, index: u64) {
+        wait_applied(&self.0, index).await;
+    }
+}
+
+/// Waits, with a timeout, until this node has applied the log up to `index`.
+pub(crate) async fn wait_applied(daemon: &Daemon, index: u64) {
+    let mut applied = daemon.consensus.watch();
+    let reached = applied.wait_for(|view| view.applied >= index);
+    if tokio::time::timeout(Duration::from_millis(READ_MS_MAX), reached).await.is_err() {
+        tracing::warn!(index, "this node is slow to apply the cluster's log");
+    }
+}
+
+/// A command as a proposal of this node.
+pub(crate) fn proposal(daemon: &Daemon, id: OpId, command: Command) -> Proposal {
+    // Fault injection uses the host clock, which injected faults do not skew.
+    let at = if matches!(command, Command::Chaos(_)) { host_ms() } else { daemon.wall.now() };
+    Proposal { id, by: daemon.identity.node(), at, user: caller::current().map(|user| user.name), command }
+}
+
+/// Applies the commands to a copy of the state without proposing them. Fails with the first refusal.
+pub(crate) fn dry_run_commands<'a>(
+    daemon: &Daemon,
+    state: &ClusterState,
+    commands: impl IntoIterator<Item = &'a Command>,
+) -> Result<ClusterState, ApiError> {
+    let mut tried = state.clone();
+    for command in commands {
+        let applied = tried.apply(0, &proposal(daemon, daemon.minter().next_id(), command.clone()));
+        applied.outcome.into_result().map_err(|refusal| resolve_ids(state, refusal_error(&refusal)))?;
+    }
+    Ok(tried)
+}
+
+/// Proposes a command; returns its outcome and log index.
+pub(crate) async fn propose(daemon: &Daemon, id: OpId, command: Command) -> Result<(Outcome, u64), ApiError> {
+    submit(daemon, proposal(daemon, id, command)).await
+}
+
+/// Submits a [`proposal`]; returns its outcome and log index.
+pub(crate) fn submit(daemon: &Daemon, proposal: Proposal) -> impl Future<Output = Result<(Outcome, u64), ApiError>> {
+    submit_while_lost(daemon, proposal, None)
+}
+
+/// Like [`submit`], but only while the leader finds the node `lost` unresponsive.
+pub(crate) async fn submit_while_lost(
+    daemon: &Daemon,
+    proposal: Proposal,
+    lost: Option<NodeId>,
+) -> Result<(Outcome, u64), ApiError> {
+    let started = tokio::time::Instant::now();
+    let deadline = Duration::from_millis(PROPOSE_MS_MAX);
+    let result = daemon.consensus.propose_while_lost(proposal, lost, deadline).await;
+    metrics::record_proposal(
+        started.elapsed(),
+        match &result {
+            Ok(applied) if matches!(applied.outcome, Outcome::Refused(_)) => ProposalOutcome::Refused,
+            Ok(_) => ProposalOutcome::Applied,
+            Err(_) => ProposalOutcome::Unknown,
+        },
+    );
+    let named = |error| resolve_ids(&daemon.consensus.watch().borrow().state, error);
+    let applied = result.map_err(|error| named(propose_error(&error)))?;
+    let outcome = applied.outcome.into_result().map_err(|refusal| named(refusal_error(&refusal)))?;
+    Ok((outcome, applied.index))
+}
+
+/// Refuses work that needs a connection to the guests or replicas of other nodes, which a witness does not get.
+pub(crate) fn reject_on_witness(daemon: &Daemon, what: &str) -> Result<(), ApiError> {
+    if !daemon.is_witness() {
+        return Ok(());
+    }
+    let name = daemon.identity.name();
+    Err(ApiError::new(ErrorCode::NodeIsWitness, format!("{name} is a witness, and cannot {what}"))
+        .node(name)
+        .todo("nothing was done; run the command on a node that runs VMs (`pollux node list`)"))
+}
+
+/// Requires remote users to be admins if any of these paths is set, since the daemon can read any file.
+pub(crate) fn check_host_paths<'a>(paths: impl IntoIterator<Item = &'a String>) -> Result<(), ApiError> {
+    if paths.into_iter().all(String::is_empty) {
+        return Ok(());
+    }
+    caller::require_role(UserRole::Admin, "use a path on a host")
+}
+
+/// The nodes that the leader counts as down; none when it cannot be asked.
+pub(crate) type DownNodes = BTreeSet<NodeId>;
+
+/// The nodes that the leader counts as down, as users see them.
+pub(crate) fn down_from_views(nodes: &[NodeView]) -> DownNodes {
+    nodes.iter().filter(|node| node.health == Health::Down).map(|node| NodeId(node.id)).collect()
+}
+
+/// The nodes among these that cannot be expected to answer.
+pub(crate) fn down_nodes(health: Option<&BTreeMap<NodeId, NodeHealth>>) -> DownNodes {
+    pollux_leader::ha_restart::down_nodes(health.into_iter().flat_map(BTreeMap::values))
+}
+
+/// The error of a daemon that does not manage its VMs yet.
+pub(crate) fn starting_error() -> ApiError {
+    ApiError::new(ErrorCode::DaemonNotReady, "the daemon is starting").todo("try again in a moment")
+}
+
+pub(crate) fn refusal_error(refusal: &Refusal) -> ApiError {
+    let error = |code| ApiError::new(code, refusal.to_string());
+    match refusal {
+        // These four carry only the id of an object that was deleted after its name was resolved.
+        Refusal::NoSuchNode(_) => error(ErrorCode::NodeNotFound),
+        Refusal::NoSuchVm(_) => error(ErrorCode::VmNotFound),
+        Refusal::NoSuchPool(_) => error(ErrorCode::PoolNotFound),
+        Refusal::NoSuchVolume(_) => error(ErrorCode::VolumeNotFound),
+        Refusal::NoSuchOperation(_) => error(ErrorCode::OperationNotFound),
+        Refusal::NoSuchUser(_) => error(ErrorCode::UserNotFound),
+        Refusal::NoSuchReplica { volume, .. } => error(ErrorCode::ReplicaNotFound).volume(volume),
+        Refusal::Invalid { .. } => error(ErrorCode::InvalidArgument),
+        Refusal::Founding(_) => error(ErrorCode::FailedPrecondition),
+        Refusal::NameTaken(_) => error(ErrorCode::AlreadyExists),
+        Refusal::Token(_) => error(ErrorCode::JoinTokenRejected),
+        Refusal::Generation { vm, .. } | Refusal::StaleIncarnation { vm, .. } | Refusal::VmModified(vm) => {
+            error(ErrorCode::ConcurrentModification).vm(vm)
+        }
+        Refusal::AnotherLife { node, .. } => error(ErrorCode::ConcurrentModification).node(node),
+        Refusal::VolumeGeneration { volume, .. } | Refusal::VolumeVersion { volume, .. } => {
+            error(ErrorCode::ConcurrentModification).volume(volume)
+        }
+        Refusal::NotYours { vm, .. } | Refusal::WrongPhase { vm, .. } => error(ErrorCode::InvalidVmState).vm(vm),
+        Refusal::Full { .. } => error(ErrorCode::LimitExceeded),
+        Refusal::Ended(_) => error(ErrorCode::OperationFinished),
+        Refusal::Removed(node) => error(ErrorCode::InvalidNodeState).node(node),
+        Refusal::NodeInUse { node, .. } => error(ErrorCode::NodeInUse).node(node),
+        Refusal::PoolInUse { pool, .. } => error(ErrorCode::PoolInUse).pool(pool),
+        Refusal::NotTheWriter { volume, .. } | Refusal::Volume { volume, .. } => {
+            error(ErrorCode::InvalidVolumeState).volume(volume)
+        }
+        Refusal::TooOld { node, .. } => error(ErrorCode::UpgradeRequired).node(node),
+        Refusal::NotYet { .. } => error(ErrorCode::UpgradeRequired),
+        Refusal::Fault(_) => error(ErrorCode::FaultRejected),
+    }
+}
+
+pub(crate) fn hold_error(error: VolumeHoldError) -> ApiError {
+    ApiError::new(ErrorCode::InvalidVolumeState, error.to_string())
+}
+
+/// Replaces the IDs in an error's text with names.
+fn resolve_ids(state: &ClusterState, error: ApiError) -> ApiError {
+    ApiError { message: state.resolve_ids(&error.message), todo: state.resolve_ids(&error.todo), ..error }
+}
+
+fn propose_error(error: &ProposeError) -> ApiError {
+    if let ProposeError::Refused { why, .. } = error {
+        ApiError::new(ErrorCode::FailedPrecondition, why)
+    } else if error.is_unknown() {
+        ApiError::unknown(format!("it is unknown whether the change was made: {error}"))
+            .todo("check the state before you try again: `pollux vm show`, `pollux volume show`, `pollux op list`")
+    } else {
+        ApiError::new(ErrorCode::NoQuorum, format!("the change was not made: {error}"))
+            .todo("see `pollux cluster status` for the cause")
+    }
+}

@@ -1,0 +1,158 @@
+//! Applies a fault to this node. Each effect expires at its deadline, or when the process exits.
+
+use std::{collections::BTreeSet, io, net::SocketAddr, time::Duration};
+
+use pollux_api::{ApiError, ErrorCode, FaultWay, FaultyStorage};
+use pollux_disk::InjectedIoFault;
+use pollux_link::{LinkFault, LinkFaultDirection, LinkFaultKind};
+use pollux_raft::InjectedRaftLogFault;
+use pollux_state::{
+    chaos::{FaultKind, InjectedFault},
+    node::Node,
+};
+use tokio::time::Instant;
+
+use super::{daemon_process_faults, restart_delay, sysrq_host_reset};
+use crate::{daemon::Daemon, lifecycle::systemd_restart_query, peers::rpc::FaultRequest};
+
+/// Longest delay of a datagram or of a disk operation, in milliseconds: anything slower counts as dead.
+const DELAY_MS_MAX: u32 = 10_000;
+/// Greatest difference between the daemon's clock and that of the host, in milliseconds: one day.
+const SKEW_MS_MAX: u64 = 86_400_000;
+
+/// The reason why an accepted fault did not take effect.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum FaultApplyError {
+    #[error("no VM was named")]
+    NoVm,
+    #[error(transparent)]
+    Vm(#[from] pollux_agent::VmRequestError),
+    #[error(transparent)]
+    Reset(#[from] sysrq_host_reset::HostResetError),
+    #[error(transparent)]
+    Io(#[from] io::Error),
+}
+
+/// Rejects a fault that cannot be injected on this node, before it is proposed.
+pub(crate) async fn check_injectable(daemon: &Daemon, order: &FaultRequest) -> Result<(), ApiError> {
+    let name = daemon.identity.name();
+    let invalid = |message: String| Err(ApiError::invalid(message).todo("nothing was done; correct the request"));
+    let is_slow = matches!(order.kind, FaultKind::Slow | FaultKind::IoSlow);
+    if is_slow && !(1..=DELAY_MS_MAX).contains(&order.delay_ms) {
+        return invalid(format!("the delay has to be between 1 and {DELAY_MS_MAX} ms"));
+    }
+    if order.kind == FaultKind::Lose && !(1..=100).contains(&order.loss_percent) {
+        return invalid("the packet loss must be between 1 and 100 percent".to_owned());
+    }
+    if order.kind == FaultKind::Clock && !(1..=SKEW_MS_MAX).contains(&order.ahead_ms.unsigned_abs()) {
+        return invalid("the clock offset must be between a millisecond and a day".to_owned());
+    }
+    if let Some(vm) = order.vm
+        && !daemon.vms().is_some_and(|vms| vms.has_machine(vm))
+    {
+        let todo = "nothing was done; see `pollux vm list` for where it is now";
+        return Err(ApiError::new(ErrorCode::FaultRejected, format!("the VM has no process on {name}"))
+            .node(name)
+            .todo(todo));
+    }
+    if order.kind == FaultKind::Reset {
+        return sysrq_host_reset::check(name, daemon.reset_by.as_deref()).await;
+    }
+    if order.kind.is_storage_fault() && order.storage == FaultyStorage::Pools && !has_pools(daemon) {
+        let todo = "nothing was done; choose another node, or this node's log";
+        return Err(ApiError::new(ErrorCode::FaultRejected, format!("{name} has no pools")).node(name).todo(todo));
+    }
+    let exits = matches!(order.kind, FaultKind::Kill | FaultKind::Restart);
+    if exits && !order.restarted_by_caller && systemd_restart_query::auto_restart_unit().await.is_none() {
+        let message = format!("nothing would restart the daemon of {name}: it is not a service that systemd restarts");
+        let todo = "nothing was done; run it as the package's `pollux.service`, which has `Restart=on-failure`";
+        return Err(ApiError::new(ErrorCode::FaultRejected, message).node(name).todo(todo));
+    }
+    Ok(())
+}
+
+fn has_pools(daemon: &Daemon) -> bool {
+    daemon.applied().pools.values().any(|pool| pool.node == daemon.identity.node())
+}
+
+/// Applies the fault until a deadline.
+pub(super) async fn begin(daemon: &Daemon, order: &FaultRequest, until: Instant) -> Result<(), FaultApplyError> {
+    let left = until.saturating_duration_since(Instant::now());
+    let delay = Duration::from_millis(order.delay_ms.into());
+    match order.kind {
+        FaultKind::Kill => {
+            let state = daemon.applied().chaos.fault.as_ref().map_or_else(String::new, InjectedFault::describe);
+            // Without the marker, the daemon would restart immediately.
+            restart_delay::write_marker(&daemon.dir, left, state).map_err(io::Error::other)?;
+            daemon_process_faults::kill()?;
+        }
+        FaultKind::KillVm => {
+            let (vm, vms) = order.vm.zip(daemon.vms()).ok_or(FaultApplyError::NoVm)?;
+            vms.kill(vm)?;
+        }
+        FaultKind::Pause => {
+            tokio::task::spawn_blocking(move || daemon_process_faults::pause(left)).await.map_err(io::Error::from)??
+        }
+        FaultKind::Restart => daemon_process_faults::restart().await?,
+        FaultKind::Cut => inject_network_fault(daemon, order, LinkFaultKind::Cut, until),
+        FaultKind::Slow => inject_network_fault(daemon, order, LinkFaultKind::Slow(delay), until),
+        FaultKind::Lose => inject_network_fault(daemon, order, LinkFaultKind::Lose(order.loss_percent), until),
+        FaultKind::Full => {
+            inject_storage_fault(daemon, order.storage, InjectedIoFault::Full, InjectedRaftLogFault::Full, until)
+        }
+        FaultKind::IoError => {
+            inject_storage_fault(daemon, order.storage, InjectedIoFault::IoError, InjectedRaftLogFault::Fails, until)
+        }
+        FaultKind::IoSlow => {
+            inject_storage_fault(
+                daemon,
+                order.storage,
+                InjectedIoFault::Slow(delay),
+                InjectedRaftLogFault::Slow(delay),
+                until,
+            );
+        }
+        FaultKind::Clock => daemon.wall.inject_skew(order.ahead_ms, until),
+        FaultKind::Reset => return Err(sysrq_host_reset::reset(daemon.reset_by.as_deref()).await.into()),
+    }
+    Ok(())
+}
+
+fn inject_network_fault(daemon: &Daemon, order: &FaultRequest, kind: LinkFaultKind, until: Instant) {
+    let state = daemon.applied();
+    let is_affected =
+        |node: &&Node| node.id != daemon.identity.node() && (order.peers.is_empty() || order.peers.contains(&node.id));
+    let peers: BTreeSet<SocketAddr> = state.nodes.values().filter(is_affected).map(|node| node.address).collect();
+    let direction = match order.way {
+        FaultWay::Both => LinkFaultDirection::Both,
+        FaultWay::In => LinkFaultDirection::In,
+        FaultWay::Out => LinkFaultDirection::Out,
+    };
+    daemon.endpoint.inject_fault(LinkFault { kind, peers, direction, until });
+}
+
+fn inject_storage_fault(
+    daemon: &Daemon,
+    storage: FaultyStorage,
+    pool_fault: InjectedIoFault,
+    log_fault: InjectedRaftLogFault,
+    until: Instant,
+) {
+    match storage {
+        FaultyStorage::Log => daemon.consensus.inject_log_fault(log_fault, until),
+        FaultyStorage::Pools => {
+            let pools = daemon.volumes().map_or(0, |volumes| volumes.inject_fault(pool_fault, until));
+            tracing::info!(pools, "injected a fault into this node's pools");
+        }
+    }
+}
+
+/// Ends all active effects early.
+pub(super) fn end(daemon: &Daemon) {
+    daemon.endpoint.clear_fault();
+    daemon.consensus.clear_log_fault();
+    daemon.wall.clear_skew();
+    if let Some(volumes) = daemon.volumes() {
+        volumes.clear_fault();
+    }
+}

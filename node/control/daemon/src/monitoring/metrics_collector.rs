@@ -1,0 +1,152 @@
+//! Collects the daemon's Prometheus metrics: some are sampled per scrape, others counted as events happen.
+
+use std::{sync::Arc, time::Duration};
+
+use pollux_agent::host_ms;
+use pollux_api::Runtime;
+use pollux_link::TrafficClass;
+use pollux_raft::RaftRole;
+use pollux_state::{
+    failover_history::CompletedFailover,
+    node::Node,
+    vm::{DesiredState, Protection, StopCause, Vm, VmOwnershipPhase},
+};
+
+use crate::{
+    daemon::Daemon,
+    metrics::{self, CountedMigrations, FailoverMetricsSample, MetricsSample, PHASES, RUNTIMES, RaftMetricsSample},
+    peers::rpc_handlers,
+    storage, views,
+};
+
+/// Interval at which recorded values are aggregated even without a request, in milliseconds.
+const UPKEEP_MS: u64 = 10_000;
+
+/// Counts this node's migrations and leader changes for the daemon's lifetime.
+pub(crate) async fn count_events(daemon: Arc<Daemon>) {
+    let mut known = CountedMigrations::default();
+    let (mut applied, mut leader) = (daemon.consensus.watch(), daemon.consensus.leader());
+    let mut last_leader = None;
+    let me = daemon.identity.node();
+    let mut upkeep = tokio::time::interval(Duration::from_millis(UPKEEP_MS));
+    loop {
+        let view = applied.borrow_and_update().clone();
+        // There are no migrations before the bootstrap entry is applied.
+        if view.state.cluster.is_some() {
+            metrics::count_migrations(&mut known, metrics::migrations_from(&view.state, me));
+        }
+        let leads = *leader.borrow_and_update();
+        if leads.is_some() && leads != last_leader {
+            last_leader = leads;
+            metrics::leader_changed();
+        }
+        tokio::select! {
+            Ok(()) = applied.changed() => {}
+            Ok(()) = leader.changed() => {}
+            // Recorded values pile up until a request or this aggregates them.
+            _ = upkeep.tick() => daemon.metrics.run_upkeep(),
+        }
+    }
+}
+
+/// All current metrics, as text.
+pub(crate) async fn render(daemon: &Daemon) -> String {
+    let sample = collect(daemon).await;
+    sample.publish();
+    metrics::sort_output(&format!("{}\n\n{}", daemon.metrics.render(), sample.objects()))
+}
+
+async fn collect(daemon: &Daemon) -> MetricsSample {
+    let (state, status) = (daemon.applied(), daemon.consensus.status());
+    let me = daemon.identity.node();
+    let mut sample = MetricsSample {
+        version: env!("CARGO_PKG_VERSION").into(),
+        frames: daemon.host.frame_counters().await,
+        machines: daemon.host.machine_count() as u64,
+        link: daemon.endpoint.counters(),
+        active_migrations: metrics::migrations_from(&state, me).filter(|(_, ended)| ended.is_none()).count() as u64,
+        raft: RaftMetricsSample {
+            term: status.term,
+            is_leader: status.role == RaftRole::Leader,
+            has_leader: status.leader.is_some(),
+            voters: status.voters.len() as u64,
+            last: status.last_log.unwrap_or_default(),
+            applied: status.applied.unwrap_or_default(),
+            snapshot: status.snapshot.unwrap_or_default(),
+            log_writable: status.failure.is_none(),
+            log_free_bytes: status.log_free_bytes,
+            leader_contact_ms: status.touched_ms,
+            counts: status.counts,
+        },
+        ..MetricsSample::default()
+    };
+    if let Some(node) = state.nodes.get(&me) {
+        sample.qemu.clone_from(&node.facts.qemu);
+        sample.accelerator.clone_from(&node.facts.accelerator);
+        sample.incarnation = node.incarnation.0;
+    }
+    let last = [("lockstep", &state.failovers.lockstep), ("restart", &state.failovers.restart)];
+    let proven =
+        |last: &CompletedFailover| FailoverMetricsSample { at: last.at, outage_ms: last.parts.total_ms().into() };
+    sample.last_failovers.extend(last.into_iter().filter_map(|(kind, last)| Some((kind, proven(last.as_ref()?)))));
+    let has_fault = |node: &Node| state.chaos.fault_of(node.id, host_ms()).is_some();
+    sample.injected_faults.extend(state.nodes.values().map(|node| (node.name.clone(), has_fault(node))));
+    sample.unprotected = views::unprotected(state.vms.values(), host_ms()).unwrap_or_default();
+    for vm in state.vms.values() {
+        *sample.phases.entry(phase_label(vm)).or_default() += 1;
+        let start_failed = matches!(vm.phase, VmOwnershipPhase::Stopped { cause: StopCause::StartFailed(_) });
+        sample.at_risk += u64::from(state.is_unprotected(vm));
+        match vm.protection {
+            Protection::None => {}
+            Protection::Lockstep => *sample.protected.entry("lockstep").or_default() += 1,
+            Protection::Restart => *sample.protected.entry("restart").or_default() += 1,
+        }
+        sample.failing += u64::from(start_failed && vm.desired == DesiredState::Running);
+        if vm.phase.owner().is_some_and(|owner| owner.node == me) {
+            let status = daemon.vms().and_then(|vms| vms.status(vm.id));
+            let waits = rpc_handlers::disk_errors(daemon, vm.id).is_some();
+            if let Some(label) = runtime_label(views::runtime(status.as_ref(), waits)) {
+                *sample.runtimes.entry(label).or_default() += 1;
+            }
+            if let Some(vms) = daemon.vms() {
+                sample.guests.extend(vms.usage(vm.id).await.map(|used| (vm.spec.name.clone(), used)));
+            }
+            sample.progress.extend(status.and_then(|status| status.progress).map(|(progress, _)| progress));
+        }
+    }
+    storage::collect_metrics(daemon, &state, &mut sample).await;
+    for (class, label) in [(TrafficClass::Consensus, "consensus"), (TrafficClass::Bulk, "bulk")] {
+        let others = state.nodes.keys().filter(|node| **node != me);
+        let connected = others.filter(|node| daemon.endpoint.path_stats(**node, class).is_some()).count() as u64;
+        sample.peers.insert(label, connected);
+    }
+    sample
+}
+
+fn phase_label(vm: &Vm) -> &'static str {
+    let at = match vm.display_phase() {
+        VmOwnershipPhase::Stopped { .. } => 0,
+        VmOwnershipPhase::Running { .. } => 1,
+        VmOwnershipPhase::Moving { .. } => 2,
+        VmOwnershipPhase::Arriving { .. } => 3,
+    };
+    PHASES[at]
+}
+
+/// The metric's label for a runtime state. `None`: the state is unknown.
+fn runtime_label(runtime: Runtime) -> Option<&'static str> {
+    let at = match runtime {
+        Runtime::None => 0,
+        Runtime::Starting => 1,
+        Runtime::Running => 2,
+        Runtime::Paused => 3,
+        Runtime::Sending => 4,
+        Runtime::Saving => 5,
+        Runtime::Receiving => 6,
+        Runtime::Stopping => 7,
+        Runtime::Fenced => 8,
+        Runtime::Waiting => 9,
+        Runtime::Unknown => return None,
+    };
+    Some(RUNTIMES[at])
+}

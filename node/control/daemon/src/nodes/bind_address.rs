@@ -1,0 +1,85 @@
+//! Binds the node's address at startup. The address may appear late, or differ from the one in the cluster state.
+
+use std::{io, net::SocketAddr, path::Path, sync::Arc, time::Duration};
+
+use pollux_api::{ApiError, ErrorCode};
+use pollux_http::server;
+use pollux_link::{EndpointBindError, LinkService, QuicEndpoint, QuicEndpointOptions};
+use pollux_state_dir::dir::{self, NodeConfigFile};
+use tokio_util::sync::CancellationToken;
+
+use crate::daemon::Daemon;
+
+/// Interval between checks for an address that this host does not have yet, in milliseconds.
+const POLL_MS: u64 = 500;
+
+/// Binds the node's address once the host has it: the network may come up late after a boot. Until then, requests on
+/// `socket` fail with an explanation. Returns `None` if `stop` comes first.
+pub(crate) async fn bind(
+    binding: QuicEndpointOptions,
+    service: Arc<dyn LinkService>,
+    stop: &CancellationToken,
+    socket: &Path,
+) -> Result<Option<QuicEndpoint>, EndpointBindError> {
+    let address = match QuicEndpoint::bind(binding.clone(), service.clone()) {
+        Err(EndpointBindError::Socket { address, source }) if is_missing(&source) => address,
+        bound => return bound.map(Some),
+    };
+    let why = missing_address_error(address);
+    tracing::warn!("{}; {}", why.message, why.todo);
+    let done = CancellationToken::new();
+    let rejecting = async {
+        if let Err(error) = server::serve_error(why, socket, done.clone()).await {
+            tracing::warn!(%error, "cannot report the startup status on the API socket");
+        }
+    };
+    let binding = async {
+        let bound = loop {
+            if stop.run_until_cancelled(tokio::time::sleep(Duration::from_millis(POLL_MS))).await.is_none() {
+                break Ok(None);
+            }
+            match QuicEndpoint::bind(binding.clone(), service.clone()) {
+                Err(EndpointBindError::Socket { source, .. }) if is_missing(&source) => {}
+                bound => break bound.map(Some),
+            }
+        };
+        done.cancel();
+        bound
+    };
+    // Waits for both, so that the socket is free for the real API.
+    let ((), bound) = tokio::join!(rejecting, binding);
+    bound
+}
+
+fn is_missing(error: &io::Error) -> bool {
+    error.kind() == io::ErrorKind::AddrNotAvailable
+}
+
+/// The API error while the host lacks the node's address.
+fn missing_address_error(address: SocketAddr) -> ApiError {
+    let ip = address.ip();
+    ApiError::new(
+        ErrorCode::DaemonNotReady,
+        format!("the daemon is waiting for its address: no network interface of this host has {ip}"),
+    )
+    .todo(
+        "list the host's addresses with `ip address`; the daemon continues once this one appears. To give the node \
+         another address: `systemctl stop pollux`, `pollux node readdress --listen ADDRESS:PORT`, `systemctl start \
+         pollux`",
+    )
+}
+
+/// Deletes the recorded addresses of other nodes as soon as the log has all of them.
+pub(crate) async fn prune_old_addresses(daemon: &Daemon, mut node: NodeConfigFile) {
+    let mut applied = daemon.consensus.watch();
+    let known =
+        applied.wait_for(|view| !view.state.nodes.values().any(|other| node.moved.contains_key(&other.address)));
+    if known.await.is_err() {
+        return;
+    }
+    node.moved.clear();
+    match pollux_qemu::in_place(|| dir::write_json(&daemon.dir.node_file(), &node)) {
+        Ok(()) => daemon.endpoint.forget_moved(),
+        Err(error) => tracing::warn!(%error, "the old addresses of moved nodes could not be removed from node.json"),
+    }
+}

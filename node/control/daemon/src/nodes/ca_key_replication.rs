@@ -1,0 +1,104 @@
+//! Copies the cluster's CA key to a second node, so that hosts can still join after the loss of the first.
+
+use pollux_api::{ApiError, ErrorCode, NodeView};
+use pollux_auth::HttpsCertificateError;
+use pollux_link::{ClusterCa, ClusterCaError};
+use pollux_state::{feature_level::TOKEN_CLOCKS_SINCE, id::NodeId};
+use pollux_wire::rpc_error_codes::RemoteError;
+
+use crate::{
+    api_helpers::Api,
+    daemon::Daemon,
+    name_lookup::find_node,
+    peers::{
+        rpc::{CaKey, ask},
+        rpc_client,
+    },
+};
+
+/// A failure to use or copy the cluster's CA key.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ClusterCaKeyError {
+    #[error("this node does not have the cluster's CA key")]
+    NoKey,
+    #[error("{0} is not a member: only members may have the cluster's CA key")]
+    NotMember(NodeId),
+    #[error("this node is a witness: only members may have the cluster's CA key")]
+    Witness,
+    #[error("the key belongs to the CA of another cluster")]
+    OtherCluster,
+    #[error("a certificate may only cover addresses, and names that start with a node's name")]
+    InvalidNames,
+    #[error("no node with the cluster's CA key responds")]
+    Unreachable,
+    #[error("{node}: {source}")]
+    Refused { node: String, source: RemoteError },
+    #[error(transparent)]
+    Transfer(ApiError),
+    #[error(transparent)]
+    Authority(#[from] ClusterCaError),
+    #[error(transparent)]
+    Trust(#[from] HttpsCertificateError),
+}
+
+impl Api {
+    /// Gives the key to the node `name`, from this node or from another that has it.
+    pub(crate) async fn copy_ca_key_to(&self, name: &str) -> Result<NodeView, ApiError> {
+        let state = self.state().await;
+        let node = find_node(&state, name)?;
+        if node.witness {
+            return Err(ApiError::new(
+                ErrorCode::NodeIsWitness,
+                format!("{name} is a witness, and only members may have the cluster's CA key"),
+            )
+            .node(name)
+            .todo("nothing was done; give the key to a node that runs VMs"));
+        }
+        if self.0.is_witness() {
+            let message = format!("{} is a witness, and a witness may not ask for the CA key", self.0.identity.name());
+            return Err(ApiError::new(ErrorCode::NodeIsWitness, message)
+                .node(self.0.identity.name())
+                .todo("nothing was done; run this on a node that runs VMs"));
+        }
+        if !node.authority {
+            if state.level < TOKEN_CLOCKS_SINCE {
+                return Err(ApiError::new(
+                    ErrorCode::UpgradeRequired,
+                    "some nodes run a version that does not support this",
+                )
+                .todo("upgrade all nodes to this version; see their versions with `pollux cluster status`"));
+            }
+            let holder = state.nodes.values().find(|node| node.authority).map(|node| node.id).ok_or_else(|| {
+                ApiError::new(ErrorCode::NoCaKey, "no node holds the cluster's CA key").todo(
+                    "restore the backup of the first node's `authority/` directory on a node (docs/hosts.md, \"The CA's key\")",
+                )
+            })?;
+            rpc_client::ca_key_command(&self.0, holder, ask::GiveKey(node.id), "copy the CA key").await?;
+        }
+        pollux_http::Cluster::node(self, name).await
+    }
+}
+
+/// Sends this node's key to another node.
+pub(crate) async fn send_key(daemon: &Daemon, to: NodeId) -> Result<(), ClusterCaKeyError> {
+    if daemon.applied().nodes.get(&to).is_none_or(|node| node.witness) {
+        return Err(ClusterCaKeyError::NotMember(to));
+    }
+    let authority = daemon.authority.as_ref().ok_or(ClusterCaKeyError::NoKey)?;
+    let key = ask::TakeKey(CaKey(authority.to_pem()));
+    rpc_client::ca_key_command(daemon, to, key, "store the CA key").await.map_err(ClusterCaKeyError::Transfer)
+}
+
+/// Stores the key that another node sent, if it belongs to this cluster.
+pub(crate) fn store_key(daemon: &Daemon, key: &CaKey) -> Result<(), ClusterCaKeyError> {
+    if daemon.is_witness() {
+        return Err(ClusterCaKeyError::Witness);
+    }
+    let authority = ClusterCa::from_pem(key.0.as_bytes())?;
+    if authority.fingerprint() != daemon.identity.ca_fingerprint() {
+        return Err(ClusterCaKeyError::OtherCluster);
+    }
+    authority.save(&daemon.dir.authority())?;
+    tracing::info!("this node has received the cluster's CA key, and uses it after the next restart of its daemon");
+    Ok(())
+}

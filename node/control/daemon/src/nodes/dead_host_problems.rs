@@ -1,0 +1,196 @@
+//! Reports a down host and everything that depends on it as one problem with one remedy.
+
+use pollux_agent::host_ms;
+use pollux_api::{NodeView, Problem, ProblemCode};
+use pollux_state::{
+    ClusterState,
+    chaos::InjectedFault,
+    id::NodeId,
+    placement::Scheduler,
+    vm::{DesiredState, Vm, VmOwnershipPhase},
+};
+
+use crate::{api_helpers::DownNodes, name_list_format::format_names, storage};
+
+/// The remedy for a node with an injected fault.
+pub(crate) const END_FAULT_ADVICE: &str = "none, the fault expires automatically. To end it now: `pollux chaos abort`, also \
+    on that host if it is partitioned, or `systemctl restart pollux` there if it is down";
+
+/// Describes a down node, mentioning any injected fault.
+pub(crate) fn down_state(state: &ClusterState, node: NodeId) -> String {
+    state.chaos.fault_of(node, host_ms()).map_or_else(|| "down".to_owned(), InjectedFault::describe)
+}
+
+/// The problem of a node that is down. `down` has all such nodes.
+pub(crate) fn node_down_problem(
+    state: &ClusterState,
+    node: &NodeView,
+    down: &DownNodes,
+    scheduler: &Scheduler<'_>,
+) -> Problem {
+    let (id, silent) = (NodeId(node.id), node.silent_ms.unwrap_or_default() / 1000);
+    let mut what = format!("node {} is {}: no heartbeat for {silent} s", node.name, down_state(state, id));
+    let (vms, volumes) = (affected_vms(state, id, down, scheduler), affected_volumes(state, id, down));
+    for (kind, effects) in [("VM", &vms), ("volume", &volumes)] {
+        for (effect, names) in effects.iter().filter(|(_, names)| !names.is_empty()) {
+            what += &format!("; {effect}: {}", format_names(kind, names.iter().copied()));
+        }
+    }
+    let todo = match state.chaos.fault_of(id, host_ms()) {
+        Some(_) => END_FAULT_ADVICE.to_owned(),
+        None => format!(
+            "start its daemon, or check the network to {}; everything else then recovers automatically. {}",
+            node.address,
+            removal_advice(state, id, &node.name)
+        ),
+    };
+    let [vms, volumes] = [vms, volumes].map(|effects| effects.into_iter().flat_map(|(_, names)| names));
+    Problem::new(ProblemCode::NodeDown, what, todo).nodes([&node.name]).vms(vms).volumes(volumes)
+}
+
+/// Effects of a node's failure, each with the names of the affected objects.
+type FailureEffects<'a> = Vec<(String, Vec<&'a str>)>;
+
+/// Advice with the exact command that removes a node permanently.
+pub(crate) fn removal_advice(state: &ClusterState, node: NodeId, name: &str) -> String {
+    let only = storage::only_on(state, node).filter(|volume| volume.snapshot.is_none());
+    let only = format_names("volume", only.map(|volume| volume.name.as_str()));
+    let remove = format!("pollux node remove {name} --lost --operator YOU");
+    if storage::only_on(state, node).next().is_none() {
+        return format!("If the host is permanently lost, power it off, then: `{remove}`");
+    }
+    let what = if only.is_empty() { "snapshots".to_owned() } else { only };
+    format!(
+        "If the host and its disks are permanently lost, power it off, then: `{remove} --give-up-data`; only {name} \
+         has all of {what}"
+    )
+}
+
+/// The effects on VMs that depend on the node.
+fn affected_vms<'a>(
+    state: &'a ClusterState,
+    node: NodeId,
+    down: &DownNodes,
+    scheduler: &Scheduler<'_>,
+) -> FailureEffects<'a> {
+    let (mut off, mut restart, mut wait) = (Vec::new(), Vec::new(), Vec::new());
+    let (mut failing_over, mut unprotected, mut reason) = (Vec::new(), Vec::new(), String::new());
+    let secondary_of = |vm: &Vm| vm.pair.as_ref().map(|pair| pair.secondary.node);
+    for vm in state.vms.values() {
+        let name = vm.spec.name.as_str();
+        if runs_on(vm, node) {
+            if vm.has_synced_secondary() && secondary_of(vm).is_some_and(|secondary| !down.contains(&secondary)) {
+                failing_over.push(name);
+            } else if !(vm.leased && vm.needs_lease()) {
+                off.push(name);
+            } else if scheduler.best_node(vm.into(), Some(node)).is_some() {
+                restart.push(name);
+            } else {
+                reason = scheduler.explain_no_fit(vm.into(), Some(node));
+                wait.push(name);
+            }
+        } else if starts_on(vm, node) {
+            off.push(name);
+        } else if secondary_of(vm) == Some(node) {
+            unprotected.push(name);
+        }
+    }
+    vec![
+        ("down with it".to_owned(), off),
+        ("continuing on the secondary".to_owned(), failing_over),
+        ("restarting on another node".to_owned(), restart),
+        (format!("unable to restart elsewhere ({reason})"), wait),
+        ("without a secondary".to_owned(), unprotected),
+    ]
+}
+
+/// The effects on volumes with replicas on the node.
+fn affected_volumes<'a>(state: &'a ClusterState, node: NodeId, down: &DownNodes) -> FailureEffects<'a> {
+    let (mut unusable, mut degraded) = (Vec::new(), Vec::new());
+    for volume in state.volumes.values().filter(|volume| volume.snapshot.is_none()) {
+        let at = |replica| state.node_of_replica(volume, replica);
+        if !volume.replicas.keys().any(|replica| at(*replica) == Some(node)) {
+            continue;
+        }
+        let dead = volume.set.iter().all(|replica| at(*replica).is_none_or(|node| down.contains(&node)));
+        let report = if dead { &mut unusable } else { &mut degraded };
+        report.push(volume.name.as_str());
+    }
+    vec![("unreachable".to_owned(), unusable), ("missing a replica".to_owned(), degraded)]
+}
+
+/// True if the node has the right to run the VM.
+pub(crate) fn runs_on(vm: &Vm, node: NodeId) -> bool {
+    matches!(vm.phase, VmOwnershipPhase::Running { owner } | VmOwnershipPhase::Moving { from: owner, .. } if owner.node == node)
+}
+
+/// True if the VM is to be started on the node.
+pub(crate) fn starts_on(vm: &Vm, node: NodeId) -> bool {
+    matches!(vm.phase, VmOwnershipPhase::Stopped { .. }) && vm.desired == DesiredState::Running && vm.home == node
+}
+
+#[cfg(test)]
+mod tests {
+    use pollux_fixtures::{api_views, state::volume};
+    use pollux_state::{
+        id::{PoolId, ReplicaId},
+        volume::{Pool, Volume},
+    };
+
+    use super::*;
+
+    /// A healthy pair needs no leader, so it may run on behind a broken network: nobody else starts the VM.
+    #[test]
+    fn vm_does_not_fail_over_to_a_down_secondary() {
+        let incarnation = |node: u64| serde_json::json!({ "node": node, "incarnation": 1 });
+        let vm = serde_json::json!({
+            "id": 1, "home": 1, "generation": 2, "desired": "running", "failed_starts": 0, "since": 0, "created": 0,
+            "phase": { "running": { "owner": incarnation(1) } },
+            "protection": "lockstep",
+            "pair": { "op": vec![0; 16], "secondary": incarnation(2), "protects": true, "since": 0 },
+            "spec": {
+                "name": "web", "memory_mib": 64, "vcpus": 1, "kernel": "", "initrd": "", "append": "", "nics": [],
+                "machine": "", "cpu": "", "autostart": true, "disks": [],
+            },
+        });
+        let vm: Vm = serde_json::from_value(vm).unwrap();
+        let mut state = ClusterState::default();
+        state.vms.insert(vm.id, vm);
+        let report = |down: &[u64]| {
+            let down: DownNodes = down.iter().map(|id| NodeId(*id)).collect();
+            let node = NodeView { id: 1, ..api_views::node() };
+            node_down_problem(&state, &node, &down, &Scheduler::new(&state, down.clone()))
+        };
+        assert!(report(&[1]).what.ends_with(" s; continuing on the secondary: VM web"));
+        assert!(report(&[1, 2]).what.ends_with(" s; down with it: VM web"));
+        assert_eq!(report(&[1]).subjects.vms, ["web"]);
+    }
+
+    #[test]
+    fn down_host_is_one_problem_with_a_remedy() {
+        let (mut state, healthy) = (ClusterState::default(), volume(&[1, 2], &[1, 2]));
+        for id in [1, 2] {
+            let (name, path) = ("fast".to_owned(), "/srv/fast".to_owned());
+            state.pools.insert(PoolId(id), Pool { id: PoolId(id), node: NodeId(id), name, path, since: 0 });
+        }
+        state.volumes.insert(healthy.id, healthy.clone());
+        let report = |state: &ClusterState, down: &[u64]| {
+            let down: DownNodes = down.iter().map(|id| NodeId(*id)).collect();
+            let n1 = NodeView { silent_ms: Some(95_000), ..api_views::node() };
+            node_down_problem(state, &n1, &down, &Scheduler::new(state, down.clone()))
+        };
+        let one = report(&state, &[1]);
+        assert_eq!(one.what, "node n1 is down: no heartbeat for 95 s; missing a replica: volume data");
+        assert!(one.todo.ends_with("`pollux node remove n1 --lost --operator YOU`"), "{one:?}");
+        assert!(report(&state, &[1, 2]).what.ends_with("unreachable: volume data"));
+
+        // The other replica is stale, so the advice must mention the data loss.
+        let last = Volume { set: [ReplicaId(1)].into(), ..healthy };
+        state.volumes.insert(last.id, last);
+        let last = report(&state, &[1]);
+        assert!(
+            last.todo.contains("--lost --operator YOU --give-up-data`; only n1 has all of volume data"),
+            "{last:?}"
+        );
+    }
+}

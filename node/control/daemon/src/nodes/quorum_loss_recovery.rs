@@ -1,0 +1,474 @@
+//! Disaster recovery after the permanent loss of a majority of the voters: the survivors form a new cluster
+//! (docs/adr/0027).
+//!
+//! ```text
+//!   plan      reads one survivor's log, queries the other nodes, and changes nothing
+//!   recover   bootstraps a new cluster from that log, and issues the other survivors' identities
+//!   rejoin    another survivor switches to the new cluster
+//! ```
+//! All three work without a daemon. Members of the old cluster have no certificate from the new CA, so the new cluster
+//! never admits them.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs, io,
+    net::SocketAddr,
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
+
+use pollux_agent::{IdGenerator, host_ms};
+use pollux_link::{
+    ClusterCa, ClusterCaError, EndpointBindError, NodeIdentityError, NodeTlsIdentity, PeerAddress, PeerRole,
+    QuicEndpoint, QuicEndpointOptions,
+};
+use pollux_raft::{
+    RaftStoreError,
+    quorum_loss_recovery::{self, PeerLogStatus, ReplayedSurvivorLog},
+};
+use pollux_state::{
+    ClusterState, LogEntryPosition, QuorumRecovery, Refusal,
+    id::{ClusterId, NodeId},
+    node::Node,
+    volume::Volume,
+};
+use pollux_state_dir::{
+    bootstrap::key_hash,
+    cluster_switch,
+    dir::{self, NodeConfigFile, StateDir, StateDirError},
+    disaster_recovery_plan::{
+        DisasterRecoveryPlan, DisasterRecoveryReport, DisasterRecoveryRole, RecoveryLoss, RecoveryPlanNode,
+        SurvivorRejoinReport,
+    },
+};
+use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
+
+use crate::{nodes::join_admission::role_of, peers::peer_service::PeerService};
+
+/// Time limit for another node's answer, in milliseconds: long enough to make up for a lost datagram.
+const RESPONSE_TIMEOUT_MS: u64 = 3_000;
+/// Pause before another attempt, in milliseconds.
+const RETRY_MS: u64 = 250;
+/// How long to keep querying a node that claims to be ahead, in milliseconds: longer than its leader timeout.
+const LEADER_WAIT_MS: u64 = 4_000;
+/// Format of a survivor's file.
+const SURVIVOR_VERSION: u8 = 1;
+
+/// Nothing was recovered, and nothing has changed.
+#[derive(Debug, thiserror::Error)]
+pub enum ClusterRecoveryError {
+    /// The directory belongs to no node.
+    #[error("{0} is not the state directory of a node")]
+    NoNode(PathBuf),
+    /// The node's daemon never ran.
+    #[error("the daemon in {0} never ran: it has no cluster state")]
+    NoLog(PathBuf),
+    /// The directory cannot be used, or its daemon runs.
+    #[error(transparent)]
+    Dir(#[from] StateDirError),
+    /// The node's identity cannot be read, or a new one cannot be created.
+    #[error(transparent)]
+    Identity(#[from] NodeIdentityError),
+    /// The new cluster's CA cannot be created.
+    #[error("the new cluster's CA could not be created: {0}")]
+    Authority(#[from] ClusterCaError),
+    /// A log cannot be read or written.
+    #[error(transparent)]
+    Log(#[from] RaftStoreError),
+    /// The node's address cannot be used to ask the others.
+    #[error(transparent)]
+    Bind(#[from] EndpointBindError),
+    /// There is no node of this name.
+    #[error("there is no node {name}; nodes are {nodes}")]
+    NoSuchNode {
+        /// The name as typed.
+        name: String,
+        /// The names of the nodes that exist.
+        nodes: String,
+    },
+    /// This host is listed as lost, but the recovery would use its log.
+    #[error("{0} is this host: run the command on a survivor")]
+    SelfListedAsLost(String),
+    /// A node that is named as lost answers.
+    #[error("{name} is not lost: something responds at {address}")]
+    Alive {
+        /// The node.
+        name: String,
+        /// Its address.
+        address: SocketAddr,
+    },
+    /// Another survivor's log is newer, or that survivor has a leader.
+    #[error("{name} has a newer log than {node}, or has a leader: recover the cluster there, or bring the others back")]
+    NewerLog {
+        /// The survivor.
+        name: String,
+        /// The node whose log would be used.
+        node: String,
+    },
+    /// A survivor did not answer, so its log was not compared.
+    #[error(
+        "{name} could not be checked: its daemon does not respond at {address}, so it may have a newer log than {node}"
+    )]
+    SurvivorUnreachable {
+        /// The node.
+        name: String,
+        /// Its address.
+        address: SocketAddr,
+        /// The node whose log would be used.
+        node: String,
+    },
+    /// This node's log has lost entries that the node had acknowledged.
+    #[error("{0} has lost entries of its log that it had acknowledged ({1}): recover the cluster on another survivor")]
+    LogEntriesLost(String, String),
+    /// The survivors still have a quorum.
+    #[error("{survivors} are a majority of the voters: start their daemons, and the cluster resumes automatically")]
+    QuorumIntact {
+        /// The nodes that are not lost.
+        survivors: String,
+    },
+    /// The state refuses the recovery.
+    #[error(transparent)]
+    Refused(#[from] Refusal),
+    /// A survivor's file cannot be used on this host.
+    #[error("{path} is not for this host: {why}")]
+    WrongHost {
+        /// The file.
+        path: PathBuf,
+        /// The reason.
+        why: String,
+    },
+}
+
+/// The content of the file for another survivor.
+#[derive(Debug, Serialize, Deserialize)]
+struct SurvivorRejoinFile {
+    version: u8,
+    /// The cluster that the survivor leaves.
+    leaves: String,
+    founder: String,
+    /// The last entry of the founder's log.
+    index: u64,
+    term: u64,
+    identity: String,
+}
+
+/// A node whose daemon does not run.
+struct OfflineRecoveryNode {
+    dir: StateDir,
+    node: NodeConfigFile,
+    identity: NodeTlsIdentity,
+    record: ReplayedSurvivorLog,
+    /// Keeps a daemon from starting.
+    lock: fs::File,
+}
+
+impl OfflineRecoveryNode {
+    async fn open(path: &Path) -> Result<Self, ClusterRecoveryError> {
+        let dir = StateDir::open(path);
+        if !dir.is_initialized() {
+            return Err(ClusterRecoveryError::NoNode(path.to_owned()));
+        }
+        let lock = dir.lock()?;
+        cluster_switch::finish(&dir)?;
+        let node: NodeConfigFile = dir::read_json(&dir.node_file())?;
+        let identity = NodeTlsIdentity::load(&dir.identity())?;
+        let known = node.log.as_deref().and_then(|log| log.parse().ok());
+        let record =
+            quorum_loss_recovery::read(&dir.log(), known.ok_or_else(|| ClusterRecoveryError::NoLog(path.to_owned()))?)
+                .await?;
+        Ok(Self { dir, node, identity, record, lock })
+    }
+
+    fn state(&self) -> &ClusterState {
+        &self.record.state
+    }
+
+    /// Queries all other nodes concurrently.
+    async fn query_peers(&self) -> Result<BTreeMap<NodeId, PeerLogStatus>, ClusterRecoveryError> {
+        let mut binding = QuicEndpointOptions::new(self.node.listen, self.identity.clone());
+        binding.moved.clone_from(&self.node.moved);
+        let until = Instant::now() + Duration::from_millis(RESPONSE_TIMEOUT_MS);
+        let endpoint = loop {
+            match QuicEndpoint::bind(binding.clone(), Arc::new(PeerService::default())) {
+                // The stopped daemon, or an earlier command, may not have released the address yet.
+                Err(EndpointBindError::Socket { source, .. })
+                    if source.kind() == io::ErrorKind::AddrInUse && Instant::now() < until =>
+                {
+                    tokio::time::sleep(Duration::from_millis(RETRY_MS)).await;
+                }
+                bound => break bound?,
+            }
+        };
+        let others = self.state().nodes.values().filter(|node| node.id != self.identity.node());
+        let queries = others.map(|node| async {
+            let to = PeerAddress { node: node.id, address: node.address };
+            let until = Instant::now() + Duration::from_millis(LEADER_WAIT_MS);
+            loop {
+                match quorum_loss_recovery::probe_peer(
+                    &endpoint,
+                    &self.record,
+                    to,
+                    Duration::from_millis(RESPONSE_TIMEOUT_MS),
+                )
+                .await
+                {
+                    // The node may have heard from this host's daemon a moment ago, if that was the leader.
+                    PeerLogStatus::Ahead if Instant::now() < until => {
+                        tokio::time::sleep(Duration::from_millis(RETRY_MS)).await;
+                    }
+                    reply @ (PeerLogStatus::Unreachable
+                    | PeerLogStatus::NotAhead
+                    | PeerLogStatus::Ahead
+                    | PeerLogStatus::Unknown) => break (node.id, reply),
+                }
+            }
+        });
+        let reply = futures::future::join_all(queries).await.into_iter().collect();
+        endpoint.close().await;
+        Ok(reply)
+    }
+
+    /// Plans a recovery without the nodes `lost`. `None`: without those that do not answer.
+    async fn plan(&self, lost: Option<&[String]>) -> Result<DisasterRecoveryPlan, ClusterRecoveryError> {
+        let (state, me) = (self.state(), self.identity.node());
+        let named = lost.map(|names| self.resolve_names(names)).transpose()?;
+        let reply = self.query_peers().await?;
+        let is_unresponsive = |id: &NodeId| reply.get(id).is_some_and(|reply| *reply == PeerLogStatus::Unreachable);
+        let gone: BTreeSet<NodeId> =
+            named.unwrap_or_else(|| state.nodes.keys().filter(|id| is_unresponsive(id)).copied().collect());
+        let nodes = state.nodes.values().map(|node| RecoveryPlanNode {
+            name: node.name.clone(),
+            address: node.address,
+            votes: self.record.voters.contains(&node.id),
+            answers: node.id != me && !is_unresponsive(&node.id),
+            knows_more: reply.get(&node.id) == Some(&PeerLogStatus::Ahead),
+            agrees: node.id == me || reply.get(&node.id) == Some(&PeerLogStatus::NotAhead),
+            fate: match node.id {
+                id if id == me => DisasterRecoveryRole::Founder,
+                id if gone.contains(&id) => DisasterRecoveryRole::Lost,
+                _ => DisasterRecoveryRole::Survivor,
+            },
+        });
+        let name = |id| state.name_of(id).unwrap_or_default().to_owned();
+        let vms = state.vms.values().filter_map(|vm| {
+            let owner = vm.phase.owner().filter(|owner| gone.contains(&owner.node))?;
+            Some(RecoveryLoss { name: vm.spec.name.clone(), was: vec![name(owner.node)], older: Vec::new() })
+        });
+        Ok(DisasterRecoveryPlan {
+            cluster: self.identity.cluster().to_string(),
+            node: self.identity.name().to_owned(),
+            index: self.record.end.index,
+            term: self.record.end.term,
+            until: state.events.back().map_or(0, |event| event.at),
+            nodes: nodes.collect(),
+            vms: vms.collect(),
+            volumes: state.volumes.values().filter_map(|volume| volume_loss(state, volume, &gone)).collect(),
+            needless: self
+                .record
+                .voter_sets
+                .iter()
+                .all(|set| 2 * set.iter().filter(|id| !gone.contains(id)).count() > set.len()),
+        })
+    }
+
+    fn resolve_names(&self, names: &[String]) -> Result<BTreeSet<NodeId>, ClusterRecoveryError> {
+        let nodes = &self.state().nodes;
+        let named = names.iter().map(|name| {
+            if name == self.identity.name() {
+                return Err(ClusterRecoveryError::SelfListedAsLost(name.clone()));
+            }
+            let node = nodes.values().find(|node| node.name == *name);
+            node.map(|node| node.id).ok_or_else(|| ClusterRecoveryError::NoSuchNode {
+                name: name.clone(),
+                nodes: nodes.values().map(|node| node.name.as_str()).collect::<Vec<_>>().join(", "),
+            })
+        });
+        named.collect()
+    }
+}
+
+/// The loss of a volume, if all of its sound in-sync replicas are gone.
+fn volume_loss(state: &ClusterState, volume: &Volume, gone: &BTreeSet<NodeId>) -> Option<RecoveryLoss> {
+    let there =
+        volume.replicas.iter().filter(|(_, replica)| replica.is_healthy() && !replica.filling).map(|(id, replica)| {
+            let lost = state.node_of_replica(volume, *id).is_none_or(|node| gone.contains(&node));
+            (volume.set.contains(id), lost, state.pool_location(replica.pool))
+        });
+    let there: Vec<_> = there.collect();
+    if there.iter().any(|(in_sync, lost, _)| *in_sync && !lost) || there.is_empty() {
+        return None;
+    }
+    let of = |wanted: bool| {
+        let them = there.iter().filter(move |(in_sync, lost, _)| *in_sync == wanted && *lost == wanted);
+        them.map(|(.., place)| place.clone()).collect()
+    };
+    Some(RecoveryLoss { name: volume.name.clone(), was: of(true), older: of(false) })
+}
+
+/// Plans a recovery: this host's log position, the losses, and the hosts that must be off. Changes nothing.
+///
+/// # Errors
+/// [`ClusterRecoveryError`].
+pub async fn plan(path: &Path, lost: Option<&[String]>) -> Result<DisasterRecoveryPlan, ClusterRecoveryError> {
+    OfflineRecoveryNode::open(path).await?.plan(lost).await
+}
+
+/// Bootstraps a new cluster of this host and all nodes that are not `lost`. `operator` vouches for the losses.
+///
+/// # Errors
+/// [`ClusterRecoveryError`]; then nothing has changed.
+pub async fn recover(
+    path: &Path,
+    lost: &[String],
+    operator: &str,
+) -> Result<DisasterRecoveryReport, ClusterRecoveryError> {
+    let here = OfflineRecoveryNode::open(path).await?;
+    let plan = here.plan(Some(lost)).await?;
+    if let Some(node) = plan.nodes.iter().find(|node| node.fate == DisasterRecoveryRole::Lost && node.answers) {
+        return Err(ClusterRecoveryError::Alive { name: node.name.clone(), address: node.address });
+    }
+    if let Some(node) = plan.nodes.iter().find(|node| node.knows_more) {
+        return Err(ClusterRecoveryError::NewerLog { name: node.name.clone(), node: plan.node });
+    }
+    if plan.needless {
+        let survivors: Vec<&str> = plan
+            .nodes_with(DisasterRecoveryRole::Founder)
+            .chain(plan.nodes_with(DisasterRecoveryRole::Survivor))
+            .collect();
+        return Err(ClusterRecoveryError::QuorumIntact { survivors: survivors.join(" and ") });
+    }
+    if let Some(what) = &here.node.forgot {
+        return Err(ClusterRecoveryError::LogEntriesLost(plan.node, what.clone()));
+    }
+    if let Some(node) = plan.nodes.iter().find(|node| node.fate == DisasterRecoveryRole::Survivor && !node.agrees) {
+        return Err(ClusterRecoveryError::SurvivorUnreachable {
+            name: node.name.clone(),
+            address: node.address,
+            node: plan.node,
+        });
+    }
+    let (me, place) = (here.identity.node(), here.record.next_position());
+    let cluster = ClusterId(IdGenerator::random().next_id().0);
+    let authority = ClusterCa::create(cluster)?;
+    let survive = here.state().nodes.values().filter(|node| !lost.contains(&node.name));
+    // The founder holds the new CA's key, which only members may: a witness becomes one.
+    let role = |node: &Node| if node.id == me { PeerRole::Member } else { role_of(node) };
+    let identities = survive.map(|node| authority.identity(node.id, &node.name, role(node)));
+    let identities: Vec<NodeTlsIdentity> = identities.collect::<Result<_, _>>()?;
+    let keys = identities.iter().map(|identity| (identity.node(), key_hash(identity.public_key()))).collect();
+    let recovery = QuorumRecovery { cluster, founder: me, keys, operator: operator.to_owned(), at: host_ms() };
+    let state = here.state().recover(place, &recovery)?;
+
+    let staged = cluster_switch::begin(&here.dir)?;
+    authority.save(&staged.authority())?;
+    let survivors = StateDir::create(&here.dir.survivors())?;
+    let mut files = BTreeMap::new();
+    for identity in &identities {
+        if identity.node() == me {
+            identity.save(&staged.identity())?;
+            continue;
+        }
+        let file = survivors.join(&format!("{}.json", identity.name()));
+        let LogEntryPosition { index, term } = here.record.end;
+        let survivor = SurvivorRejoinFile {
+            version: SURVIVOR_VERSION,
+            leaves: here.identity.cluster().to_string(),
+            founder: plan.node.clone(),
+            index,
+            term,
+            identity: identity.to_pem(),
+        };
+        dir::write_json(&file, &survivor)?;
+        files.insert(identity.name().to_owned(), file);
+    }
+    let log = quorum_loss_recovery::write(&staged.log(), &state, place, (me, here.node.listen))?;
+    let node = NodeConfigFile { log: Some(log.to_string()), ..new_node_file(&here.node, &here.identity) };
+    let former = cluster_switch::commit(&here.dir, &here.identity, node)?;
+    cluster_switch::finish(&here.dir)?;
+    Ok(DisasterRecoveryReport {
+        cluster: cluster.to_string(),
+        node: plan.node.clone(),
+        survivors: files,
+        lost: removal_order(&plan),
+        gives_up_data: !plan.volumes.is_empty(),
+        former,
+    })
+}
+
+/// The lost nodes, starting with those that hold the fewest volumes without a surviving in-sync replica. A stale
+/// replica cannot be used until its node is back or removed.
+fn removal_order(plan: &DisasterRecoveryPlan) -> Vec<String> {
+    let newest = |node: &str| {
+        let there = |place: &String| place.split_once(':').is_some_and(|(at, _)| at == node);
+        plan.volumes.iter().filter(|volume| volume.was.iter().any(there)).count()
+    };
+    let mut lost: Vec<&str> = plan.nodes_with(DisasterRecoveryRole::Lost).collect();
+    lost.sort_by_key(|node| newest(node));
+    lost.into_iter().map(str::to_owned).collect()
+}
+
+/// The file of a node that has no log in its new cluster yet.
+fn new_node_file(node: &NodeConfigFile, identity: &NodeTlsIdentity) -> NodeConfigFile {
+    let origin = node.origin.clone().unwrap_or_else(|| identity.cluster().to_string());
+    NodeConfigFile { origin: Some(origin), moved: node.moved.clone(), ..NodeConfigFile::new(node.listen) }
+}
+
+/// Moves this host to the cluster whose founder made `file` for it: now or, if its daemon runs, at the daemon's next
+/// restart. The guests are then only paused.
+///
+/// # Errors
+/// [`ClusterRecoveryError`]; then nothing has changed.
+pub async fn rejoin(path: &Path, file: &Path) -> Result<SurvivorRejoinReport, ClusterRecoveryError> {
+    let dir = StateDir::open(path);
+    if !dir.is_initialized() {
+        return Err(ClusterRecoveryError::NoNode(path.to_owned()));
+    }
+    let survivor: SurvivorRejoinFile = dir::read_json(file)?;
+    let identity = NodeTlsIdentity::from_pem(survivor.identity.as_bytes())?;
+    let own = NodeTlsIdentity::load(&dir.identity())?;
+    let foreign = |why: String| ClusterRecoveryError::WrongHost { path: file.to_owned(), why };
+    if survivor.version != SURVIVOR_VERSION {
+        return Err(foreign(format!("it has version {}, which this pollux does not know", survivor.version)));
+    }
+    if (identity.node(), identity.name()) != (own.node(), own.name()) {
+        return Err(foreign(format!("it was created for {}, and this is {}", identity.name(), own.name())));
+    }
+    if survivor.leaves != own.cluster().to_string() {
+        let why = "it is for members of another cluster, or this host has already switched";
+        return Err(foreign(why.to_owned()));
+    }
+    let (node, lock) = match OfflineRecoveryNode::open(path).await {
+        Ok(here) => {
+            let end = here.record.end;
+            if (end.term, end.index) > (survivor.term, survivor.index) {
+                return Err(ClusterRecoveryError::NewerLog { name: own.name().to_owned(), node: survivor.founder });
+            }
+            (here.node, Some(here.lock))
+        }
+        // The founder has compared its log with this one, and without a majority nothing was committed since.
+        Err(ClusterRecoveryError::Dir(StateDirError::InUse(_))) => (dir::read_json(&dir.node_file())?, None),
+        Err(error) => return Err(error),
+    };
+    let staged = cluster_switch::begin(&dir)?;
+    identity.save(&staged.identity())?;
+    let former = cluster_switch::commit(&dir, &own, new_node_file(&node, &own))?;
+    if lock.is_some() {
+        cluster_switch::finish(&dir)?;
+    }
+    // The file holds a private key, and is no longer needed.
+    match fs::remove_file(file) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => {
+            tracing::warn!(%error, file = %file.display(), "remove it yourself: it holds this node's private key");
+        }
+        _ => {}
+    }
+    Ok(SurvivorRejoinReport {
+        cluster: identity.cluster().to_string(),
+        node: identity.name().to_owned(),
+        founder: survivor.founder,
+        former,
+        running: lock.is_none(),
+    })
+}

@@ -1,0 +1,303 @@
+//! Abandons the data that only a lost host has, at an operator's request.
+//!
+//! A volume continues with its most recent stale replica. Without one it is deleted, along with its snapshots on that
+//! host. A VM that boots from it is deleted too; any other just loses the disk. A firmware variable volume is replaced
+//! by an empty one. A currently unusable replica on another host is abandoned only if the operator names it.
+
+use pollux_api::{ApiError, ErrorCode};
+use pollux_state::{
+    ClusterState, Command, VmCommand, VolumeCommand,
+    id::{NodeId, ReplicaId, VmId, VolumeId},
+    vm::{DesiredState, Disk, Vm, VmSpecChange},
+    volume::Volume,
+};
+
+use super::{
+    nvram::{FIRMWARE, NvramKind, NvramVolume, TPM},
+    views,
+};
+use crate::{
+    api_helpers::{DownNodes, dry_run_commands},
+    daemon::Daemon,
+};
+
+/// The steps that abandon a node's data, and their effects.
+#[derive(Debug, Default)]
+pub(crate) struct DataLossPlan {
+    /// In order.
+    pub(crate) steps: Vec<DataLossStep>,
+    /// The state after them.
+    pub(crate) final_state: ClusterState,
+    /// VMs that were to run, and are stopped.
+    pub(crate) stopped: Vec<String>,
+    /// Volumes that continue with a stale replica, each with its location.
+    pub(crate) stale_copy: Vec<String>,
+    /// Volumes that are deleted.
+    pub(crate) volumes: Vec<String>,
+    /// VMs that are deleted.
+    pub(crate) vms: Vec<String>,
+    /// VMs whose firmware variables are reset.
+    pub(crate) new_firmware: Vec<String>,
+    /// VMs that get a new TPM.
+    pub(crate) new_tpm: Vec<String>,
+}
+
+/// One step.
+#[derive(Debug)]
+pub(crate) enum DataLossStep {
+    /// An entry for the log.
+    Propose(Box<Command>),
+    /// A VM gets an empty volume for its firmware or its TPM. The old one stays until a later step.
+    ReplaceNvram(NvramReplacement),
+}
+
+/// See [`DataLossStep::ReplaceNvram`].
+#[derive(Debug)]
+pub(crate) struct NvramReplacement {
+    /// The volume that has to be created.
+    pub(crate) volume: NvramVolume,
+    vm: VmId,
+    /// Its other volumes.
+    disks: Vec<Disk>,
+}
+
+impl NvramReplacement {
+    /// Attaches the `created` volume to the VM.
+    pub(crate) fn command(&self, created: Vec<Disk>) -> Command {
+        let disks = Some(self.disks.iter().cloned().chain(created).collect());
+        VmCommand::ChangeVm { vm: self.vm, change: VmSpecChange { disks, ..VmSpecChange::default() } }.into()
+    }
+}
+
+/// Volumes and snapshots whose only complete replica is on this node.
+pub(crate) fn only_on(state: &ClusterState, node: NodeId) -> impl Iterator<Item = &Volume> {
+    let there = move |volume: &Volume, replica| state.node_of_replica(volume, replica) == Some(node);
+    state.volumes.values().filter(move |volume| !volume.can_spare(|replica| there(volume, replica)))
+}
+
+/// Plans to continue without the data that only `node` has, from a `state` in which it runs no VM.
+///
+/// # Errors
+/// A step would be rejected, or another replica may be recoverable.
+pub(crate) fn plan_data_loss(
+    daemon: &Daemon,
+    state: ClusterState,
+    node: NodeId,
+    operator: &str,
+    down: &DownNodes,
+) -> Result<DataLossPlan, ApiError> {
+    let is_nvram = |volume: &Volume| {
+        let user = volume.user.and_then(|vm| state.vms.get(&vm));
+        user.is_some_and(|vm| [vm.spec.firmware(), vm.spec.tpm()].contains(&Some(volume.id)))
+    };
+    // A volume is deleted after its snapshots, and a snapshot after its pending clones. Firmware and TPM volumes come
+    // last: a deleted VM needs no replacement.
+    let order = |volume: &Volume| {
+        (is_nvram(volume), volume.pending_replicas().next().is_none(), volume.snapshot.is_none(), volume.id)
+    };
+    let mut lost: Vec<(bool, bool, bool, VolumeId)> = only_on(&state, node).map(order).collect();
+    lost.sort_unstable();
+    let mut planner = DataLossPlanner { daemon, node, operator, down, state, plan: DataLossPlan::default() };
+    for (.., id) in lost {
+        planner.abandon_volume(id)?;
+    }
+    Ok(DataLossPlan { final_state: planner.state, ..planner.plan })
+}
+
+/// The steps so far.
+struct DataLossPlanner<'a> {
+    daemon: &'a Daemon,
+    /// The lost node.
+    node: NodeId,
+    operator: &'a str,
+    down: &'a DownNodes,
+    /// The state after these steps.
+    state: ClusterState,
+    plan: DataLossPlan,
+}
+
+impl DataLossPlanner<'_> {
+    fn step(&mut self, command: impl Into<Command>) -> Result<(), ApiError> {
+        let command = command.into();
+        self.state = dry_run_commands(self.daemon, &self.state, [&command])?;
+        self.plan.steps.push(DataLossStep::Propose(Box::new(command)));
+        Ok(())
+    }
+
+    /// Gives the VM an empty volume in place of `lost`.
+    fn replace_nvram(&mut self, vm: &Vm, kind: NvramKind, lost: VolumeId) -> Result<(), ApiError> {
+        let volume = NvramVolume::replacement(kind, &self.state, &vm.spec, self.down)?;
+        let tried = dry_run_commands(self.daemon, &self.state, [&volume.create()])?;
+        let created = volume.disk_in(&tried).into_iter().collect();
+        let disks = vm.spec.disks.iter().filter(|disk| disk.volume != lost).cloned().collect();
+        let replacement = NvramReplacement { volume, vm: vm.id, disks };
+        self.state = dry_run_commands(self.daemon, &tried, [&replacement.command(created)])?;
+        self.plan.steps.push(DataLossStep::ReplaceNvram(replacement));
+        let renewed = if kind == FIRMWARE { &mut self.plan.new_firmware } else { &mut self.plan.new_tpm };
+        renewed.push(vm.spec.name.clone());
+        Ok(())
+    }
+
+    fn abandon_volume(&mut self, id: VolumeId) -> Result<(), ApiError> {
+        let Some(volume) = self.state.volumes.get(&id).cloned() else { return Ok(()) };
+        let user = volume.user.and_then(|vm| self.state.vms.get(&vm)).cloned();
+        if let Some(vm) = user.as_ref().filter(|vm| vm.phase.owner().is_none() && vm.desired == DesiredState::Running) {
+            self.step(VmCommand::SetDesired {
+                vm: vm.id,
+                desired: DesiredState::Stopped { force: false },
+                home: None,
+            })?;
+            self.plan.stopped.push(vm.spec.name.clone());
+        }
+        let (expect, version) = (volume.generation, volume.version);
+        if let Some(replica) = stale_copy(&self.state, &volume, self.node, self.down)? {
+            let place = self.state.replica_location(&volume, replica);
+            let operator = self.operator.to_owned();
+            self.step(VolumeCommand::AcceptReplica { volume: id, replica, expect, version, operator })?;
+            self.plan.stale_copy.push(format!("{} ({place})", volume.name));
+            return Ok(());
+        }
+        if let Some(snapshot) = self.snapshot_of(id) {
+            let reason =
+                format!("only the lost host has volume {}, but not its snapshot {}", volume.name, snapshot.name);
+            return Err(ApiError::new(ErrorCode::DataLossRisk, reason).volume(&volume.name).todo(
+                "nothing was done; roll back to that snapshot (`pollux snapshot rollback --help`), or delete it if \
+                 you do not need it",
+            ));
+        }
+        if let Some(vm) = user {
+            if boots_from(&vm, id) {
+                self.step(VmCommand::DeleteVm { vm: vm.id })?;
+                self.plan.vms.push(vm.spec.name);
+            } else if vm.spec.firmware() == Some(id) {
+                self.replace_nvram(&vm, FIRMWARE, id)?;
+            } else if vm.spec.tpm() == Some(id) && vm.spec.data_disks().next().is_none() {
+                // No pool is left for a new one.
+                let disks = Some(vm.spec.disks.iter().filter(|disk| disk.volume != id).cloned().collect());
+                self.step(VmCommand::ChangeVm {
+                    vm: vm.id,
+                    change: VmSpecChange { disks, ..VmSpecChange::default() },
+                })?;
+            } else if vm.spec.tpm() == Some(id) {
+                self.replace_nvram(&vm, TPM, id)?;
+            } else {
+                self.step(VolumeCommand::DetachVolume { vm: vm.id, volume: id, expect })?;
+            }
+        }
+        let expect = self.state.volumes.get(&id).map_or(expect, |volume| volume.generation);
+        self.step(VolumeCommand::DeleteVolume { volume: id, expect })?;
+        self.plan.volumes.push(volume.name);
+        Ok(())
+    }
+
+    /// A snapshot of the volume that is not given up.
+    fn snapshot_of(&self, id: VolumeId) -> Option<&Volume> {
+        self.state.volumes.values().find(|it| it.snapshot.as_ref().is_some_and(|snapshot| snapshot.of == id))
+    }
+}
+
+/// True if the VM cannot start without this volume.
+fn boots_from(vm: &Vm, volume: VolumeId) -> bool {
+    vm.spec.kernel.is_empty() && vm.spec.data_disks().next().is_some_and(|disk| disk.volume == volume)
+}
+
+/// The most recent replica outside `node`, if any.
+///
+/// # Errors
+/// It is unusable now, or the most recent one is unknown: continuing would delete recoverable data.
+fn stale_copy(
+    state: &ClusterState,
+    volume: &Volume,
+    node: NodeId,
+    down: &DownNodes,
+) -> Result<Option<ReplicaId>, ApiError> {
+    let at = |replica: ReplicaId| state.node_of_replica(volume, replica).filter(|at| *at != node);
+    // An in-sync replica is complete; another has the writes until it left the set. One that was never in sync does not
+    // count.
+    let age = |id: ReplicaId| (volume.set.contains(&id), views::left_sync_at(state, volume, at(id)));
+    let copies = volume.replicas.iter().filter(|(id, it)| {
+        let in_set = volume.set.contains(id);
+        at(**id).is_some() && (in_set || (it.made && !it.filling))
+    });
+    let mut copies: Vec<_> = copies.map(|(id, it)| (age(*id), *id, it)).collect();
+    copies.sort_by_key(|(age, id, _)| (*age, *id));
+    let Some((newest, id, replica)) = copies.pop() else { return Ok(None) };
+    let (name, place) = (&volume.name, state.pool_location(replica.pool));
+    let host = at(id).filter(|at| down.contains(at));
+    let host = host.map(|at| state.node_name(at));
+    let reason = match (&replica.failed, host) {
+        (Some(reason), _) => format!("cannot be used ({})", state.resolve_ids(reason)),
+        (None, Some(host)) => format!("cannot be reached, because {host} is down"),
+        (None, None) if !replica.made => "is still being created".to_owned(),
+        (None, None) if copies.last().is_some_and(|(next, ..)| *next == newest) => {
+            let reason =
+                format!("volume {name} has several older copies, and it is unknown which one is the most recent");
+            return Err(ApiError::new(ErrorCode::DataLossRisk, reason).volume(name).todo(format!(
+                "nothing was done; choose one yourself: `pollux volume accept {name} --from NODE:POOL --operator YOU`"
+            )));
+        }
+        (None, None) => return Ok(Some(id)),
+    };
+    Err(ApiError::new(
+        ErrorCode::DataLossRisk,
+        format!("there is another copy of volume {name}: the one in {place} {reason}"),
+    )
+    .volume(name)
+    .pool(&place)
+    .todo(format!(
+        "nothing was done; fix that first, or give up that copy as well: `pollux volume replica remove {name} {place}`"
+    )))
+}
+
+#[cfg(test)]
+mod tests {
+    use pollux_fixtures::state::volume;
+    use pollux_state::{id::PoolId, volume::Pool};
+
+    use super::{super::problems::tests::mirrored_volume, *};
+
+    #[test]
+    fn the_last_complete_copy_and_the_older_one_are_found() {
+        let (mut state, healthy) = mirrored_volume();
+        state.volumes.insert(healthy.id, healthy.clone());
+        assert_eq!(only_on(&state, NodeId(1)).count(), 0, "n2 has everything, too");
+        let last = Volume { set: [ReplicaId(1)].into(), ..healthy };
+        state.volumes.insert(last.id, last.clone());
+        let only = |node| only_on(&state, NodeId(node)).map(|volume| volume.name.as_str()).collect::<Vec<_>>();
+        assert_eq!((only(1), only(2)), (vec!["data"], Vec::new()));
+
+        let found = stale_copy(&state, &last, NodeId(1), &DownNodes::from([NodeId(1)])).expect("n2 is up");
+        assert_eq!(found, Some(ReplicaId(2)));
+        let mut filling = last;
+        filling.replicas.get_mut(&ReplicaId(2)).expect("it").filling = true;
+        assert_eq!(
+            stale_copy(&state, &filling, NodeId(1), &DownNodes::new()).expect("nobody is asked"),
+            None,
+            "half of it"
+        );
+    }
+
+    #[test]
+    fn recoverable_replica_is_not_abandoned_silently() {
+        let (state, healthy) = mirrored_volume();
+        let refused = |volume: &Volume, down: &DownNodes| {
+            stale_copy(&state, volume, NodeId(1), down).expect_err("it may come back")
+        };
+        let last = Volume { set: [ReplicaId(1)].into(), ..healthy.clone() };
+        let away = refused(&last, &DownNodes::from([NodeId(1), NodeId(2)]));
+        let command = format!("`pollux volume replica remove data {}`", state.pool_location(PoolId(2)));
+        assert!(away.todo.contains(&command), "{away:?}");
+        for mut volume in [last, healthy] {
+            volume.replicas.get_mut(&ReplicaId(2)).expect("it").failed = Some("it is not mounted".into());
+            let failed = refused(&volume, &DownNodes::from([NodeId(1)]));
+            assert!(failed.message.contains("it is not mounted"), "{failed:?}");
+        }
+
+        let three = volume(&[1, 2, 3], &[1]);
+        let mut state = state.clone();
+        let pool = Pool { id: PoolId(3), node: NodeId(3), name: "fast".into(), path: "/srv/fast".into(), since: 0 };
+        state.pools.insert(pool.id, pool);
+        let either = stale_copy(&state, &three, NodeId(1), &DownNodes::new()).expect_err("nobody knows which");
+        assert!(either.todo.contains("pollux volume accept data"), "{either:?}");
+    }
+}

@@ -1,0 +1,172 @@
+//! Reports pools that are running out of space, the VMs that will pause, and the remedy.
+
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet},
+};
+
+use bytesize::ByteSize;
+use pollux_api::{Problem, ProblemCode};
+use pollux_pools::PoolCapacity;
+use pollux_state::{
+    ClusterState,
+    id::{NodeId, PoolId, ReplicaId, VmId},
+    volume::{Pool, Volume},
+};
+
+use super::usage_on;
+use crate::{
+    api_helpers::{Api, DownNodes},
+    name_list_format::format_names,
+};
+
+/// The space of all pools whose nodes answer.
+pub(crate) type SpaceByPool = BTreeMap<PoolId, PoolCapacity>;
+
+impl Api {
+    /// Asks the nodes that are up for the space in their pools.
+    pub(crate) async fn pool_space(&self, state: &ClusterState, down: &DownNodes) -> SpaceByPool {
+        let nodes = state.pools.values().map(|pool| pool.node);
+        let nodes: BTreeSet<NodeId> = nodes.filter(|node| !down.contains(node)).collect();
+        let reports = usage_on(&self.0, &nodes).await.into_iter();
+        reports.filter_map(|usage| Some((usage.pool, usage.space.ok()?))).collect()
+    }
+}
+
+/// Problems of all pools that hold replicas and have a tenth of their space left, or less.
+pub(crate) fn capacity_problems(state: &ClusterState, spaces: &SpaceByPool) -> Vec<Problem> {
+    let pools = |short: fn(&PoolCapacity) -> bool| -> BTreeSet<PoolId> {
+        spaces.iter().filter(|(_, space)| short(space)).map(|(pool, _)| *pool).collect()
+    };
+    let (full, low) = (pools(PoolCapacity::is_full), pools(PoolCapacity::is_low));
+    let short = low.iter().filter_map(|pool| state.pools.get(pool));
+    short
+        .filter_map(|pool| {
+            if full.contains(&pool.id) {
+                pool_problem(state, spaces, pool, &full)
+            } else {
+                pool_problem(state, spaces, pool, &low)
+            }
+        })
+        .collect()
+}
+
+/// The problem of `pool`, if there are replicas in it. `short` has all pools that are as full.
+fn pool_problem(state: &ClusterState, spaces: &SpaceByPool, pool: &Pool, short: &BTreeSet<PoolId>) -> Option<Problem> {
+    let space = spaces.get(&pool.id)?;
+    let within = state.volumes.values().filter(|volume| volume.replicas.values().any(|it| it.pool == pool.id));
+    let within: Vec<&Volume> = within.collect();
+    if within.is_empty() {
+        return None;
+    }
+    // Other volumes continue on a replica that has space.
+    let stops = |volume: &&&Volume| {
+        volume.set.iter().all(|id| volume.replicas.get(id).is_some_and(|it| short.contains(&it.pool)))
+    };
+    let users: BTreeSet<VmId> = within.iter().filter(stops).filter_map(|volume| volume.user).collect();
+    let vms = users.iter().filter_map(|vm| state.vms.get(vm)).filter(|vm| vm.phase.owner().is_some());
+    let names = vms.map(|vm| vm.spec.name.as_str());
+    let vms = format_names("VM", names.clone());
+    let (free, size) = (ByteSize(space.free).display().iec(), ByteSize(space.size).display().iec());
+    let place = state.pool_location(pool.id);
+    let what = match (space.is_full(), vms.is_empty()) {
+        (true, false) => {
+            format!("pool {place} is full ({free} of {size} free): at the next write that needs space, it stops {vms}")
+        }
+        (true, true) => format!("pool {place} is full ({free} of {size} free): replicas in it fall behind"),
+        (false, false) => {
+            format!("pool {place} is nearly full ({free} of {size} free): once it is full, it stops {vms}")
+        }
+        (false, true) => {
+            format!("pool {place} is nearly full ({free} of {size} free): once it is full, replicas in it fall behind")
+        }
+    };
+    let snapshots = within.iter().any(|volume| volume.snapshot.is_some());
+    let delete = if snapshots { "delete snapshots that are not needed (`pollux snapshot list`), " } else { "" };
+    let migrate = suggest_migration(state, spaces, pool, &within).map_or_else(
+        || "add a pool with more space (`pollux pool add --help`) and migrate a volume there".to_owned(),
+        |command| format!("migrate a volume to another pool: `{command}`"),
+    );
+    let then = if space.is_full() { ". Everything then resumes automatically" } else { "" };
+    let code = if space.is_full() { ProblemCode::PoolFull } else { ProblemCode::PoolSpaceLow };
+    Some(
+        Problem::new(code, what, format!("{delete}enlarge its file system, or {migrate}{then}"))
+            .pools([place])
+            .vms(names),
+    )
+}
+
+/// The command that migrates the largest replica in `pool` that fits elsewhere, without putting two replicas on one
+/// node.
+fn suggest_migration(state: &ClusterState, spaces: &SpaceByPool, pool: &Pool, within: &[&Volume]) -> Option<String> {
+    let sizes: BTreeMap<ReplicaId, u64> = spaces.get(&pool.id)?.replicas.iter().copied().collect();
+    let size = |volume: &Volume| {
+        let (replica, _) = volume.replicas.iter().find(|(_, it)| it.pool == pool.id)?;
+        sizes.get(replica).copied()
+    };
+    let movable = within.iter().filter(|it| it.snapshot.is_none() && it.moving.is_none() && !it.incomplete);
+    let mut movable: Vec<(u64, &Volume)> = movable.filter_map(|it| Some((size(it)?, *it))).collect();
+    movable.sort_by_key(|(bytes, _)| Reverse(*bytes));
+    movable.into_iter().find_map(|(bytes, volume)| {
+        let others = volume.replicas.values().filter(|it| it.pool != pool.id);
+        let taken: BTreeSet<NodeId> = others.filter_map(|it| Some(state.pools.get(&it.pool)?.node)).collect();
+        let takes = |(to, space): &(&PoolId, &PoolCapacity)| {
+            let free = state.pools.get(to).is_some_and(|to| to.id != pool.id && !taken.contains(&to.node));
+            free && !space.in_memory && space.free.saturating_sub(bytes) > space.size / 10
+        };
+        let (to, _) = spaces.iter().filter(takes).max_by_key(|(_, space)| space.free)?;
+        let (from, to) = (state.pool_location(pool.id), state.pool_location(*to));
+        Some(format!("pollux volume move {} --from {from} --to {to}", volume.name))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{super::problems::tests::mirrored_volume, *};
+
+    fn space(free: u64, replicas: &[(u64, u64)]) -> PoolCapacity {
+        let replicas = replicas.iter().map(|(id, bytes)| (ReplicaId(*id), *bytes)).collect();
+        PoolCapacity { size: 100 << 30, free, used: 0, file_max: None, in_memory: false, shares: false, replicas }
+    }
+
+    /// Volume `data`, used by nobody, with replicas in n1:fast and n2:fast; n3:fast has none.
+    fn fixture() -> ClusterState {
+        let (mut state, volume) = mirrored_volume();
+        state.volumes.insert(volume.id, volume);
+        let pool = Pool { id: PoolId(3), node: NodeId(3), name: "fast".into(), path: "/srv/fast".into(), since: 0 };
+        state.pools.insert(pool.id, pool);
+        state
+    }
+
+    #[test]
+    fn low_pool_warns_and_suggests_a_target() {
+        let state = fixture();
+        let reports = |free| {
+            let of = |id, free, replicas: &[(u64, u64)]| (PoolId(id), space(free, replicas));
+            capacity_problems(
+                &state,
+                &[of(1, free, &[(1, 5 << 30)]), of(2, 50 << 30, &[]), of(3, 60 << 30, &[])].into(),
+            )
+        };
+        assert!(reports(11 << 30).is_empty());
+        let low = reports(9 << 30);
+        assert!(low.len() == 1 && low[0].what.contains("is nearly full (9.0 GiB of 100.0 GiB free)"), "{low:?}");
+        let full = reports(1 << 20);
+        assert!(
+            full.len() == 1 && full[0].what.contains("is full") && full[0].what.contains("fall behind"),
+            "{full:?}"
+        );
+        let places = [PoolId(1), PoolId(3)].map(|pool| state.pool_location(pool));
+        let command = format!("`pollux volume move data --from {} --to {}`", places[0], places[1]);
+        assert!(full[0].todo.contains(&command), "{full:?}");
+    }
+
+    #[test]
+    fn pool_without_replicas_is_not_reported() {
+        let mut state = fixture();
+        assert!(capacity_problems(&state, &[(PoolId(3), space(0, &[]))].into()).is_empty());
+        let nowhere = Volume { set: BTreeSet::new(), replicas: BTreeMap::new(), ..mirrored_volume().1 };
+        state.volumes.insert(nowhere.id, nowhere);
+        assert!(capacity_problems(&state, &[(PoolId(1), space(0, &[]))].into()).is_empty());
+    }
+}

@@ -1,0 +1,62 @@
+//! Metrics of pools and volumes.
+
+use std::collections::BTreeMap;
+
+use pollux_api::{ReplicaState, VolumeHealth, VolumeView};
+use pollux_pools::{NodeStorage, ReplicaComparisonSummary};
+use pollux_state::ClusterState;
+
+use super::{local_usage, local_volume_status, views};
+use crate::{
+    api_helpers::DownNodes,
+    daemon::Daemon,
+    metrics::{HEALTHS, MetricsSample, PoolMetricsSample, VolumeMetricsSample},
+};
+
+/// Adds the space of this node's pools, the state of the volumes that it uses, and the health of all volumes in the
+/// cluster.
+pub(crate) async fn collect_metrics(daemon: &Daemon, state: &ClusterState, sample: &mut MetricsSample) {
+    let compared: BTreeMap<_, _> =
+        daemon.volumes().map(NodeStorage::comparison_results).unwrap_or_default().into_iter().collect();
+    for volume in state.volumes.values() {
+        let live = local_volume_status(daemon, volume.id);
+        let view = views::volume(state, volume, &DownNodes::new(), live.as_ref());
+        if let Some(label) = health_label(view.health) {
+            *sample.healths.entry(label).or_default() += 1;
+        }
+        if live.is_some() {
+            sample.volumes.push(volume_sample(view, compared.get(&volume.id)));
+        }
+    }
+    for usage in local_usage(daemon).await {
+        let name = state.pools.get(&usage.pool).map(|pool| pool.name.clone());
+        sample.pools.extend(name.map(|name| PoolMetricsSample { name, space: usage.space.ok() }));
+    }
+}
+
+fn volume_sample(view: VolumeView, compared: Option<&ReplicaComparisonSummary>) -> VolumeMetricsSample {
+    let in_sync = view.replicas.iter().filter(|replica| replica.state == ReplicaState::Insync);
+    VolumeMetricsSample {
+        in_sync: in_sync.count() as u64,
+        replicas: view.replicas.len() as u64,
+        out_of_sync_bytes: view.replicas.iter().filter_map(|replica| replica.lacks_bytes).fold(0, u64::saturating_add),
+        open: view.open_requests.unwrap_or_default(),
+        has_error: view.trouble.is_some(),
+        differing_bytes: compared.map_or(0, |it| it.differs.iter().map(|it| it.bytes).sum()),
+        compared_at: compared.map_or(0, |it| it.at),
+        size: view.size_bytes,
+        name: view.name,
+    }
+}
+
+/// The metric's label for a volume's health. `None`: the health is unknown.
+fn health_label(health: VolumeHealth) -> Option<&'static str> {
+    let at = match health {
+        VolumeHealth::Making => 0,
+        VolumeHealth::Ready => 1,
+        VolumeHealth::Degraded => 2,
+        VolumeHealth::Failed => 3,
+        VolumeHealth::Unknown => return None,
+    };
+    Some(HEALTHS[at])
+}

@@ -1,0 +1,173 @@
+//! An on-disk journal of the volumes created for new VMs, so that the next daemon can clean up unfinished work.
+//!
+//! A volume is recorded before it is proposed, with the proposal's timestamp; name and timestamp identify it uniquely.
+//! It may have been used since, so the next daemon deletes only volumes that no VM can have written to.
+
+use std::{
+    collections::BTreeMap,
+    fs, io,
+    path::{Path, PathBuf},
+};
+
+use pollux_api::ApiError;
+use pollux_state::{
+    UnixMs,
+    id::{Generation, OpId, VolumeId},
+    volume::Volume,
+};
+use pollux_state_dir::dir::{self, StateDir, StateDirError};
+use serde::{Deserialize, Serialize};
+
+use super::{super::discard_volumes, blocking};
+use crate::daemon::Daemon;
+
+/// File extension of journals.
+const EXTENSION: &str = "json";
+/// Generation of a new volume after its import: it was held, and released. A VM that runs with a volume raises it further, whether or not there
+/// was an import.
+const IMPORTED: Generation = Generation(2);
+
+/// A VM that is being created.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+struct UnfinishedVmCreation {
+    vm: String,
+    /// Its new volumes, each with the time in the proposal that creates it.
+    volumes: BTreeMap<String, UnixMs>,
+}
+
+/// The journal of one new VM.
+#[derive(Debug)]
+pub(crate) struct VmCreationJournal {
+    path: PathBuf,
+    pending: UnfinishedVmCreation,
+}
+
+impl VmCreationJournal {
+    /// Starts a journal. Nothing is written until a volume is [added](Self::add).
+    pub(super) fn new(dir: &StateDir, id: OpId, vm: &str) -> Self {
+        let path = dir.creation_journals().join(id.to_string()).with_extension(EXTENSION);
+        Self { path, pending: UnfinishedVmCreation { vm: vm.to_owned(), volumes: BTreeMap::new() } }
+    }
+
+    /// Records a volume that is about to be proposed.
+    pub(super) async fn add(&mut self, volume: &str, proposed: UnixMs) -> Result<(), ApiError> {
+        self.pending.volumes.insert(volume.to_owned(), proposed);
+        let (path, pending) = (self.path.clone(), self.pending.clone());
+        blocking(move || write(&path, &pending)).await?.map_err(|error| {
+            ApiError::internal(format!("the node's state directory cannot be written: {error}"))
+                .todo("free space there, and repeat the command")
+        })
+    }
+
+    /// Deletes the created volumes, unless attached to a VM. `false`: some remain.
+    pub(super) async fn undo(&self, daemon: &Daemon) -> bool {
+        self.delete(daemon, |_| true).await
+    }
+
+    /// Deletes the unattached volumes that match `filter`. `false`: some remain.
+    async fn delete(&self, daemon: &Daemon, filter: fn(&Volume) -> bool) -> bool {
+        let state = daemon.applied();
+        let made = state.volumes.values().filter(|it| self.covers(it) && filter(it));
+        let made: Vec<VolumeId> = made.map(|it| it.id).collect();
+        discard_volumes(daemon, &made).await.is_empty()
+    }
+
+    /// Deletes the journal once nothing is left to do.
+    pub(super) fn remove(self) {
+        if let Err(error) = dir::ignore_not_found(pollux_qemu::in_place(|| fs::remove_file(&self.path))) {
+            tracing::warn!(path = %self.path.display(), %error, "cannot delete a VM creation journal");
+        }
+    }
+
+    fn covers(&self, volume: &Volume) -> bool {
+        self.pending.volumes.get(&volume.name) == Some(&volume.created)
+    }
+}
+
+/// True if no VM can have written to a volume that was made for a new VM.
+fn is_untouched(volume: &Volume) -> bool {
+    volume.incomplete || volume.generation <= IMPORTED
+}
+
+fn write(path: &Path, pending: &UnfinishedVmCreation) -> Result<(), StateDirError> {
+    if let Some(dir) = path.parent() {
+        fs::create_dir_all(dir).map_err(|source| dir::io_error(dir, source))?;
+    }
+    dir::write_json(path, pending)
+}
+
+/// Reads the journals of earlier daemons. Must run before this one creates anything.
+pub(crate) fn load_leftovers(dir: &StateDir) -> Vec<VmCreationJournal> {
+    let found = match fs::read_dir(dir.creation_journals()) {
+        Ok(found) => found,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Vec::new(),
+        Err(error) => {
+            tracing::warn!(%error, "cannot list the VM creation journals of an earlier daemon");
+            return Vec::new();
+        }
+    };
+    let journals =
+        found.flatten().map(|file| file.path()).filter(|path| path.extension().is_some_and(|it| it == EXTENSION));
+    let read = |path: PathBuf| match dir::read_json(&path) {
+        Ok(pending) => Some(VmCreationJournal { path, pending }),
+        Err(error) => {
+            tracing::warn!(%error, "cannot read a VM creation journal, so its volumes may be left behind");
+            None
+        }
+    };
+    journals.filter_map(read).collect()
+}
+
+/// Deletes the volumes of VMs that earlier daemons did not finish creating. The applied state must be current.
+pub(crate) async fn clean_up(daemon: &Daemon, journals: Vec<VmCreationJournal>) {
+    for journal in journals {
+        let vm = &journal.pending.vm;
+        if journal.delete(daemon, is_untouched).await {
+            tracing::info!(vm, "the previous daemon exited while creating a VM; its unused volumes are deleted");
+            journal.remove();
+        } else {
+            tracing::warn!(vm, "volumes remain from a VM that was never created; retrying at the next start");
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use pollux_fixtures::state::volume;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn journal_covers_only_its_own_volumes() {
+        let temporary = tempfile::tempdir().unwrap();
+        let dir = StateDir::create(&temporary.path().join("state")).unwrap();
+        assert!(load_leftovers(&dir).is_empty(), "nothing was ever made");
+
+        let mut journal = VmCreationJournal::new(&dir, OpId([7; 16]), "web");
+        assert!(load_leftovers(&dir).is_empty(), "nothing is being made");
+        journal.add("web", 1000).await.unwrap();
+        journal.add("web-seed", 1001).await.unwrap();
+        fs::write(dir.creation_journals().join("half.new"), "{").unwrap();
+
+        let found = load_leftovers(&dir);
+        let [found] = &found[..] else { panic!("{found:?}") };
+        let made = |name: &str, created| found.covers(&Volume { name: name.into(), created, ..volume(&[1], &[1]) });
+        assert!(made("web", 1000) && made("web-seed", 1001));
+        assert!(!made("web", 1001), "somebody else's, of the same name");
+        assert!(!made("data", 1000));
+
+        journal.remove();
+        assert!(load_leftovers(&dir).is_empty());
+    }
+
+    #[test]
+    fn used_volume_is_never_a_leftover() {
+        let at =
+            |generation, incomplete| Volume { generation: Generation(generation), incomplete, ..volume(&[1], &[1]) };
+        assert!(is_untouched(&at(0, false)), "created");
+        assert!(is_untouched(&at(1, true)), "half an import");
+        assert!(is_untouched(&at(2, false)), "imported");
+        // The VM was created after all, ran, and was deleted without its volumes.
+        assert!(!is_untouched(&at(3, false)));
+    }
+}

@@ -1,0 +1,265 @@
+//! Creates a VM from an image as one background job: first its volumes, then the VM.
+//!
+//! ```text
+//!   validate -> cloud-init volume -> image volume -> firmware and TPM volumes -> the VM
+//! ```
+//!
+//! If a step fails, the volumes created so far are deleted. If the daemon exits, the next one deletes them, using a
+//! [`VmCreationJournal`].
+
+use std::{cmp::Reverse, collections::BTreeSet, sync::Arc};
+
+use pollux_api::{
+    ApiError, CreateVm, ErrorCode, ErrorKind, IMPORT_BYTES_MAX_DEFAULT, ImageFormat, ImportVm, ImportVolume, PoolState,
+    PoolView, TransferKind, TransferView,
+};
+use pollux_http::Storage as _;
+use pollux_http::caller::with_caller;
+use pollux_state::{
+    ClusterState, Command,
+    limits::{NAME_MAX, VOLUMES_MAX},
+    validation::check_name,
+};
+
+use super::{
+    super::{
+        find_pool,
+        nvram::{FIRMWARE, NvramVolume},
+    },
+    finish_transfer,
+    import::PreparedImport,
+    vm_creation_journal::VmCreationJournal,
+};
+use crate::{
+    api_helpers::{Api, dry_run_commands, refusal_error},
+    jobs::TransferProgress,
+};
+
+/// Nodes on which the disk is kept unless the user names pools.
+const REPLICAS: usize = 2;
+
+/// The validated volumes to create for a VM.
+#[derive(Default)]
+pub(super) struct NewVmVolumePlan {
+    pub(super) empty: Option<Command>,
+    /// Imported quickly, and not counted in the progress.
+    pub(super) seed: Option<PreparedImport>,
+    pub(super) images: Vec<PreparedImport>,
+}
+
+impl Api {
+    /// The pools for the volumes of a new VM whose user names none.
+    pub(super) async fn default_pools(&self, vm: &CreateVm) -> Result<Vec<String>, ApiError> {
+        choose_pools(self.pools().await?, vm.node.as_deref().unwrap_or(self.0.identity.name()))
+    }
+
+    /// The command that creates a stand-in for the boot disk in a dry run.
+    pub(crate) async fn placeholder_disk(
+        &self,
+        state: &ClusterState,
+        vm: &CreateVm,
+        pools: Vec<String>,
+    ) -> Result<Command, ApiError> {
+        check_name_free(state, &vm.name)?;
+        let pools = if pools.is_empty() { self.default_pools(vm).await? } else { pools };
+        let pools = pools.iter().map(|pool| Ok(find_pool(state, pool)?.id)).collect::<Result<_, ApiError>>()?;
+        Ok(Command::CreateVolume { name: vm.name.clone(), size: 1 << 20, pools })
+    }
+
+    pub(in crate::storage) async fn create_from_image(&self, request: ImportVm) -> Result<TransferView, ApiError> {
+        let ImportVm { mut vm, image, seed } = request;
+        let (state, name, path) = (self.state().await, vm.name.clone(), image.path.clone());
+        check_name_free(&state, &name)?;
+        let seed_name = seed.as_ref().map(|_| seed_name(&state, &name)).transpose()?;
+        let pools = if image.pools.is_empty() { self.default_pools(&vm).await? } else { image.pools };
+        let of = |path, format, size_bytes, bytes_max| ImportVolume {
+            path,
+            format,
+            changes: Vec::new(),
+            pools: pools.clone(),
+            size_bytes,
+            bytes_max,
+        };
+        let disk = of(image.path, image.format, image.size_bytes, image.bytes_max);
+        let disk = self.prepare_import(&state, &name, &disk).await?;
+        let seed = match seed.zip(seed_name.as_deref()) {
+            Some((path, name)) => {
+                let seed = of(path, Some(ImageFormat::Raw), None, IMPORT_BYTES_MAX_DEFAULT);
+                Some(self.prepare_import(&state, name, &seed).await?)
+            }
+            None => None,
+        };
+        let further = std::mem::take(&mut vm.volumes);
+        vm.volumes = [name].into_iter().chain(seed_name).chain(further).collect();
+        Box::pin(self.start_vm_creation(&state, vm, NewVmVolumePlan { empty: None, seed, images: vec![disk] }, &path))
+            .await
+    }
+
+    /// Validates a VM as if its volumes existed, and starts creating everything. `path` names its images for display.
+    pub(super) async fn start_vm_creation(
+        &self,
+        state: &ClusterState,
+        vm: CreateVm,
+        parts: NewVmVolumePlan,
+        path: &str,
+    ) -> Result<TransferView, ApiError> {
+        let imported = parts.images.iter().chain(&parts.seed).map(PreparedImport::create);
+        let volumes: Vec<Command> = parts.empty.clone().into_iter().chain(imported).collect();
+        let then = dry_run_commands(&self.0, state, &volumes)?;
+        let new = Box::pin(self.validate_new_vm(&then, vm.clone())).await?;
+        self.check_new_vm_startable(&new).await?;
+
+        let (now, bytes) =
+            (self.0.wall.now(), parts.images.first().map(PreparedImport::file_bytes).unwrap_or_default());
+        let reporter = self.0.transfers.begin(TransferKind::Import, &vm.name, path, bytes, now)?;
+        reporter.send_modify(|view| view.vm = Some(vm.name.clone()));
+        let view = reporter.borrow().clone();
+        let api = Self(Arc::clone(&self.0));
+        self.worker()?.spawn_task(with_caller(async move {
+            finish_transfer(&reporter, Box::pin(api.create_or_roll_back(vm, parts, &new.nvram, &reporter)).await)
+        }));
+        Ok(view)
+    }
+
+    /// Creates the volumes and the VM, or nothing.
+    async fn create_or_roll_back(
+        &self,
+        vm: CreateVm,
+        parts: NewVmVolumePlan,
+        nvram: &[NvramVolume],
+        reporter: &TransferProgress,
+    ) -> Result<(), ApiError> {
+        let mut journal = VmCreationJournal::new(&self.0.dir, self.0.minter().next_id(), &vm.name);
+        let Err(error) = self.create_all(vm, parts, nvram, &mut journal, reporter).await else {
+            journal.remove();
+            return Ok(());
+        };
+        // After an unknown outcome a volume may still appear, so the next daemon checks again.
+        if journal.undo(&self.0).await && error.kind != ErrorKind::Unknown {
+            journal.remove();
+        }
+        Err(error)
+    }
+
+    async fn create_all(
+        &self,
+        mut vm: CreateVm,
+        parts: NewVmVolumePlan,
+        nvram: &[NvramVolume],
+        journal: &mut VmCreationJournal,
+        reporter: &TransferProgress,
+    ) -> Result<(), ApiError> {
+        let NewVmVolumePlan { empty, seed, images } = parts;
+        if let Some(seed) = seed {
+            let quiet = TransferProgress::new(reporter.borrow().clone());
+            Box::pin(self.run_import(seed, Some(&mut *journal), &quiet)).await?;
+        }
+        for image in images {
+            reporter.send_modify(|view| (view.read_bytes, view.total_bytes) = (0, image.file_bytes()));
+            Box::pin(self.run_import(image, Some(&mut *journal), reporter)).await?;
+        }
+        reporter.send_modify(|view| "creating".clone_into(&mut view.phase));
+        if let Some(create) = empty {
+            self.new_volume(create, Some(&mut *journal)).await?;
+        }
+        for volume in nvram {
+            self.new_volume(volume.create(), Some(&mut *journal)).await?;
+            let named = if volume.kind == FIRMWARE { &mut vm.firmware_vars } else { &mut vm.tpm_state };
+            *named = Some(volume.name.clone());
+        }
+        // The node was checked before the copy. Anything missing since then may return, and the start waits for it.
+        let new = Box::pin(self.validate_new_vm(&*self.state().await, vm)).await?;
+        Box::pin(self.commit_new_vm(new)).await.map(drop)
+    }
+}
+
+/// Refuses the name of a VM if a VM or a volume has it.
+pub(super) fn check_name_free(state: &ClusterState, name: &str) -> Result<(), ApiError> {
+    check_name("name", name).map_err(|refusal| refusal_error(&refusal))?;
+    if state.vms.values().any(|vm| vm.spec.name == name) {
+        return Err(ApiError::new(ErrorCode::AlreadyExists, format!("VM {name} already exists"))
+            .vm(name)
+            .todo("choose another name, or delete it first"));
+    }
+    let Some(volume) = state.volumes.values().find(|volume| volume.name == name) else { return Ok(()) };
+    let message = format!("volume {name} already exists, and the disk of VM {name} would have the same name");
+    Err(ApiError::new(ErrorCode::AlreadyExists, message).volume(name).todo(match volume.user.and_then(|vm| state.vms.get(&vm)) {
+        Some(vm) => format!("choose another name: the volume belongs to VM {}", vm.spec.name),
+        None => format!(
+            "choose another name, or delete it: `pollux volume delete {name}`; or boot from it: `--volume {name}`, without --image"
+        ),
+    }))
+}
+
+/// A name for the cloud-init volume that avoids those left by earlier VMs.
+fn seed_name(state: &ClusterState, vm: &str) -> Result<String, ApiError> {
+    let later = (2..=VOLUMES_MAX + 1).map(|number| format!("{vm}-seed-{number}"));
+    let mut names = std::iter::once(format!("{vm}-seed")).chain(later);
+    let free = names.find(|name| state.volumes.values().all(|volume| volume.name != *name));
+    let name = free.ok_or_else(|| {
+        ApiError::new(ErrorCode::AlreadyExists, format!("all names for the second volume of VM {vm} are taken")).vm(vm)
+    })?;
+    if name.len() <= NAME_MAX {
+        return Ok(name);
+    }
+    let most = NAME_MAX - (name.len() - vm.len());
+    let message =
+        format!("the name of VM {vm} is too long: the name of its volume {name} would exceed {NAME_MAX} characters");
+    Err(ApiError::invalid(message).vm(vm).todo(format!("choose a name of at most {most} characters")))
+}
+
+/// The pools with the most free space, on different nodes. To keep reads local, they include the VM's `home` unless it
+/// has less than half as much as another.
+fn choose_pools(mut pools: Vec<PoolView>, home: &str) -> Result<Vec<String>, ApiError> {
+    pools.retain(|pool| pool.state == PoolState::Ready);
+    let half = pools.iter().filter_map(|pool| pool.free_bytes).max().map(|most| most / 2);
+    pools.sort_by_key(|pool| {
+        (pool.node != home || pool.free_bytes < half, Reverse(pool.free_bytes), pool.place.clone())
+    });
+    let mut nodes = BTreeSet::new();
+    let apart = pools.into_iter().filter(|pool| nodes.insert(pool.node.clone()));
+    let chosen: Vec<String> = apart.map(|pool| pool.place).take(REPLICAS).collect();
+    if chosen.is_empty() {
+        return Err(ApiError::new(ErrorCode::FailedPrecondition, "there is no pool for the VM's disk")
+            .todo("create one with `pollux pool add NODE:NAME DIRECTORY`"));
+    }
+    Ok(chosen)
+}
+
+#[cfg(test)]
+mod tests {
+    use pollux_fixtures::{api_views::pool, state::volume};
+    use pollux_state::id::VolumeId;
+
+    use super::*;
+
+    fn with(names: &[&str]) -> ClusterState {
+        let volumes = (1..).map(VolumeId).zip(names);
+        let volumes = volumes.map(|(id, name)| {
+            (id, pollux_state::volume::Volume { id, name: (*name).to_owned(), ..volume(&[1], &[1]) })
+        });
+        ClusterState { volumes: volumes.collect(), ..ClusterState::default() }
+    }
+
+    #[test]
+    fn taken_or_long_names_are_rejected_early() {
+        let disk = check_name_free(&with(&["web"]), "web").unwrap_err();
+        assert!(disk.message.contains("volume web") && disk.todo.contains("pollux volume delete web"), "{disk:?}");
+        assert!(check_name_free(&with(&["web-seed"]), "web").is_ok());
+
+        assert_eq!(seed_name(&with(&[]), "web").unwrap(), "web-seed");
+        assert_eq!(seed_name(&with(&["web-seed", "web-seed-2"]), "web").unwrap(), "web-seed-3");
+        assert!(seed_name(&with(&[]), &"a".repeat(35)).is_ok());
+        let long = seed_name(&with(&[]), &"a".repeat(36)).unwrap_err();
+        assert!(long.todo.contains("at most 35 characters"), "{long:?}");
+    }
+
+    #[test]
+    fn default_pools_prefer_home_and_free_space() {
+        let free = |node, name, bytes| PoolView { free_bytes: Some(bytes), ..pool(node, name) };
+        let pools = vec![free("n1", "a", 5), free("n1", "b", 9), free("n2", "a", 1), free("n3", "a", 7)];
+        let of = |home| choose_pools(pools.clone(), home).unwrap();
+        assert_eq!(["n1", "n2", "n3"].map(of), [["n1:b", "n3:a"], ["n1:b", "n3:a"], ["n3:a", "n1:b"]]);
+        assert!(choose_pools(Vec::new(), "n1").unwrap_err().todo.contains("pollux pool add"));
+    }
+}

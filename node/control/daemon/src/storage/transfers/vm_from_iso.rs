@@ -1,0 +1,86 @@
+//! Creates a VM from installer ISOs: the ISOs, an empty disk, then the VM, like [one from an image](super::vm).
+
+use pollux_api::{
+    ApiError, IMPORT_BYTES_MAX_DEFAULT, INSTALL_DISK_BYTES_DEFAULT, ImageFormat, ImportVolume, InstallVm, TransferView,
+    WINDOWS_DISK_BYTES_DEFAULT, iso_volume_name,
+};
+use pollux_state::{
+    ClusterState, Command,
+    limits::{CDROM_DRIVES, REPLICAS_MAX, SECTOR_BYTES},
+};
+
+use super::{
+    super::{find_pool, find_volume, pools},
+    vm_from_image::{NewVmVolumePlan, check_name_free},
+};
+use crate::api_helpers::{Api, refusal_error};
+
+fn is_file(iso: &str) -> bool {
+    iso.contains('/')
+}
+
+impl Api {
+    pub(in crate::storage) async fn create_with_installer(&self, request: InstallVm) -> Result<TransferView, ApiError> {
+        let InstallVm { mut vm, discs: isos, disk_bytes, pools } = request;
+        if isos.is_empty() || isos.len() + vm.discs.len() > CDROM_DRIVES.into() {
+            let message =
+                format!("a VM has {CDROM_DRIVES} drives, and an installer needs one: give 1 to {CDROM_DRIVES} ISOs");
+            return Err(ApiError::invalid(message).vm(&vm.name));
+        }
+        let state = self.state().await;
+        let first = vm.volumes.iter().chain(isos.iter().filter(|iso| !is_file(iso))).next();
+        let pool_names = match first {
+            _ if !pools.is_empty() => pools,
+            Some(volume) => in_sync_pools(&state, volume)?,
+            None => self.default_pools(&vm).await?,
+        };
+        let mut parts = NewVmVolumePlan::default();
+        if vm.volumes.is_empty() {
+            check_name_free(&state, &vm.name)?;
+            let size =
+                disk_bytes.unwrap_or(if vm.windows { WINDOWS_DISK_BYTES_DEFAULT } else { INSTALL_DISK_BYTES_DEFAULT });
+            let size = size.checked_next_multiple_of(SECTOR_BYTES).unwrap_or(size);
+            pollux_state::validation::check_size(size).map_err(|refusal| refusal_error(&refusal))?;
+            let pools = pool_names.iter().map(|place| Ok(find_pool(&state, place)?.id));
+            let pools = pools.collect::<Result<Vec<_>, ApiError>>()?;
+            pools::check_size(&self.0, &pools, size).await?;
+            parts.empty = Some(Command::CreateVolume { name: vm.name.clone(), size, pools });
+            vm.volumes.push(vm.name.clone());
+        } else if disk_bytes.is_some() {
+            return Err(ApiError::invalid("the VM already has a volume, so no empty one is created")
+                .vm(&vm.name)
+                .todo("omit either the volume or the disk size"));
+        }
+        let mut names = Vec::new();
+        for iso in &isos {
+            if !is_file(iso) {
+                names.push(iso.clone());
+                continue;
+            }
+            let is_own = |name: &str| {
+                names.iter().chain([&vm.name]).any(|it| it == name)
+                    || matches!(name.strip_prefix(vm.name.as_str()), Some("-firmware" | "-tpm"))
+            };
+            let name = iso_volume_name(iso, |name| is_own(name) || state.volumes.values().any(|it| it.name == name));
+            let import = ImportVolume {
+                path: iso.clone(),
+                format: Some(ImageFormat::Iso),
+                changes: Vec::new(),
+                pools: pool_names.clone(),
+                size_bytes: None,
+                bytes_max: IMPORT_BYTES_MAX_DEFAULT,
+            };
+            parts.images.push(self.prepare_import(&state, &name, &import).await?);
+            names.push(name);
+        }
+        vm.discs.splice(..0, names);
+        Box::pin(self.start_vm_creation(&state, vm, parts, &isos.join(", "))).await
+    }
+}
+
+/// The pools in which a volume is in sync.
+fn in_sync_pools(state: &ClusterState, volume: &str) -> Result<Vec<String>, ApiError> {
+    let volume = find_volume(state, volume)?;
+    // One of the replicas may be about to replace another.
+    Ok(volume.set.iter().take(REPLICAS_MAX - 1).map(|replica| state.replica_location(volume, *replica)).collect())
+}

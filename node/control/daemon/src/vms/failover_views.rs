@@ -1,0 +1,27 @@
+//! API views of the most recent failovers.
+
+use pollux_api::{FailoverView, FailoversView};
+use pollux_state::failover_history::{CompletedFailover, FailoverHistory};
+
+use crate::views::ApiViewBuilder;
+
+impl ApiViewBuilder<'_> {
+    pub(crate) fn failovers(&self) -> FailoversView {
+        let FailoverHistory { lockstep, restart, outages: _ } = &self.state.failovers;
+        let view = |failover: &CompletedFailover| {
+            let CompletedFailover { vm, from, to, at, parts } = failover;
+            FailoverView {
+                vm: vm.clone(),
+                from: self.node_name(*from),
+                to: self.node_name(*to),
+                at: *at,
+                outage_ms: parts.total_ms(),
+                noticed_ms: parts.noticed_ms.unwrap_or_default(),
+                decided_ms: parts.decided_ms,
+                started_ms: parts.started_ms,
+                heard_ms: parts.heard_ms,
+            }
+        };
+        FailoversView { lockstep: lockstep.as_ref().map(view), restart: restart.as_ref().map(view) }
+    }
+}

@@ -1,0 +1,412 @@
+//! Pre-migration checks. They find all blockers before anything starts, and estimate the cost where possible.
+//!
+//! Some checks use the cluster state. Those that depend on the target host query its daemon.
+
+use pollux_agent::{FIRMWARE, MTU, TPM, VLAN};
+use pollux_api::{ApiError, BLACKOUT_MS_DEFAULT, ErrorCode, ForecastView, Obstacle, TargetView};
+use pollux_leader::NodeHealthMap;
+use pollux_raft::{LivenessVerdict, RaftLogHealth};
+use pollux_state::{
+    ClusterState,
+    id::NodeId,
+    node::Node,
+    operation::{MigrationOptions, VolumeMigratingWithVm},
+    placement::{PlacementBlocker, PlacementBlockerKind, Scheduler, live_blockers},
+    vm::{DesiredState, Vm, VmOwnershipPhase, VmSpec},
+};
+use pollux_vm::convergence::{MigrationForecastSample, estimate_migration};
+use pollux_wire::limits::PAGE_BYTES;
+
+use crate::{
+    api_helpers::{Api, DownNodes, down_nodes},
+    daemon::Daemon,
+    monitoring::problems::lost_host,
+    peers::{rpc::ask, rpc_client},
+    storage::{self, StorageMigrationOptions},
+};
+
+/// Most targets that are checked for one VM.
+pub(crate) const TARGETS_MAX: usize = 8;
+/// Additions to the pause of a migration, in milliseconds, as measured on two cores.
+const SCREEN_MS: u64 = 18;
+const TPM_MS: u64 = 15;
+
+/// Checks VMs against nodes, using one snapshot of cluster state and node health.
+#[derive(Clone, Copy)]
+pub(crate) struct MigrationPreflightChecker<'a> {
+    pub(crate) daemon: &'a Daemon,
+    pub(crate) state: &'a ClusterState,
+    pub(crate) health: &'a NodeHealthMap,
+}
+
+impl Api {
+    pub(crate) fn checker<'a>(
+        &'a self,
+        state: &'a ClusterState,
+        health: &'a NodeHealthMap,
+    ) -> MigrationPreflightChecker<'a> {
+        MigrationPreflightChecker { daemon: &self.0, state, health }
+    }
+}
+
+impl MigrationPreflightChecker<'_> {
+    /// Rejects a migration that cannot work. Otherwise returns the volumes that migrate with the VM.
+    pub(crate) async fn check_migration(
+        self,
+        vm: &Vm,
+        to: &Node,
+        wish: &StorageMigrationOptions,
+    ) -> Result<Vec<VolumeMigratingWithVm>, ApiError> {
+        let planning = storage::plan(self.daemon, self.state, vm, to.id, wish);
+        let (mut obstacles, plan) = futures::future::join(self.migration_blockers(vm, to), planning).await;
+        obstacles.extend(plan.blockers);
+        if obstacles.is_empty() {
+            return Ok(plan.migrations);
+        }
+        let reasons: Vec<String> = obstacles.into_iter().map(|blocker| blocker.what).collect();
+        let message = format!("VM {} cannot migrate to {}: {}", vm.spec.name, to.name, reasons.join("; "));
+        let name = &vm.spec.name;
+        let lost = lost_host(self.state, vm, &down_nodes(self.health.as_ref()));
+        Err(ApiError::new(ErrorCode::MigrationBlocked, message).vm(name).node(&to.name).todo(match lost {
+            Some(lost) => lost.todo,
+            None => format!("nothing was started; list the possible targets with `pollux vm migrate {name} --dry-run`"),
+        }))
+    }
+
+    /// All current blockers for migrating `vm` to `to`.
+    async fn migration_blockers(self, vm: &Vm, to: &Node) -> Vec<Obstacle> {
+        let mut found: Vec<Obstacle> = phase_blocker(self.state, vm, to).into_iter().collect();
+        let host_blockers = self.host_blockers(vm, to).await;
+        // A VM that stays stopped needs no memory now, and its secondary has it already.
+        let needs_none = vm.phase.owner().is_none() || self.state.swaps_roles(vm, to.id);
+        found.extend(host_blockers.into_iter().filter(|it| !needs_none || it.about != "memory"));
+        found
+    }
+
+    /// Blockers on either host for running `vm` on `to`.
+    pub(crate) async fn host_blockers(self, vm: &Vm, to: &Node) -> Vec<Obstacle> {
+        let Self { daemon, state, health } = self;
+        let mut found = Vec::new();
+        let peer_blocker = target_blocker(to, health);
+        let unresponsive = peer_blocker.is_some();
+        found.extend(peer_blocker);
+        let owner = vm.phase.owner().and_then(|owner| state.nodes.get(&owner.node));
+        if owner.is_none_or(|from| from.id != to.id) {
+            found.extend(affinity_blockers(state, vm, to));
+        }
+        if let Some(from) = owner.filter(|from| from.id != to.id) {
+            found.extend(source_blocker(from, health));
+            let live = live_blockers(&vm.spec, from, to).into_iter();
+            found.extend(live.map(|blocker| Obstacle::new(blocker.kind.into(), blocker.message)));
+        }
+        // The VM already fits on its owner's host.
+        if !unresponsive && owner.is_none_or(|from| from.id != to.id) {
+            match rpc_client::query(daemon, to.id, ask::CanRun(vm.spec.clone())).await {
+                Some(there) => found.extend(there),
+                None => found.push(Obstacle::new("peer", format!("the daemon of {} does not respond", to.name))),
+            }
+            if let Some(from) = owner {
+                found.extend(uplink_blockers(daemon, &vm.spec, from, to).await);
+            }
+        }
+        found
+    }
+
+    /// Checks one migration target. The forecast needs the migration's `options`.
+    pub(crate) async fn check_target(
+        self,
+        vm: &Vm,
+        to: &Node,
+        wish: &StorageMigrationOptions,
+        options: Option<&MigrationOptions>,
+    ) -> TargetView {
+        let planning = storage::plan(self.daemon, self.state, vm, to.id, wish);
+        let (mut obstacles, plan) = futures::future::join(self.migration_blockers(vm, to), planning).await;
+        obstacles.extend(plan.blockers);
+        let (node, fits, disks) = (to.name.clone(), obstacles.is_empty(), plan.disks);
+        let mut view =
+            TargetView { node, fits, obstacles, notes: Vec::new(), forecast: None, no_forecast: None, disks };
+        if fits && vm.has_synced_secondary() && !self.state.stays_protected(vm, to.id) {
+            view.notes.push(Obstacle::new(
+                "protection",
+                "it leaves lockstep for this migration, and is unprotected until it has a new secondary".to_owned(),
+            ));
+        }
+        let (Some(options), VmOwnershipPhase::Running { owner }) = (options, &vm.phase) else { return view };
+        if !view.fits {
+            return view;
+        }
+        if self.state.swaps_roles(vm, to.id) {
+            view.no_forecast = Some("it is the secondary and already has the guest, so nothing is copied".into());
+            return view;
+        }
+        let held_back_ms = rpc_client::check_uplinks(self.daemon, to.id, &vm.spec).await.held_back_ms;
+        if held_back_ms > 0 {
+            let what = format!(
+                "its bridge blocks new ports for {} s (spanning tree protocol); the migration waits for that, and the \
+                 guest keeps running meanwhile",
+                held_back_ms.div_ceil(1000)
+            );
+            view.notes.push(Obstacle::new("network", what));
+        }
+        let mut options = *options;
+        if self.state.stays_protected(vm, to.id) {
+            let blackout_ms_max = options.blackout_ms_max.max(BLACKOUT_MS_DEFAULT);
+            options = MigrationOptions { blackout_ms_max, throttle: true, warm: false, ..options };
+            let what = "it stays protected; it is throttled if necessary, and paused as briefly as lockstep allows, regardless of the options";
+            view.notes.push(Obstacle::new("lockstep", what.to_owned()));
+        }
+        match rpc_client::query_owner(self.daemon, owner.node, ask::Sample(vm.id, to.id)).await {
+            Ok(sample) => {
+                let mut forecast = forecast(sample, &options);
+                let devices_ms = u64::from(vm.spec.screen) * SCREEN_MS + vm.spec.tpm().map_or(0, |_| TPM_MS);
+                forecast.blackout_ms += devices_ms;
+                forecast.total_ms += held_back_ms + devices_ms;
+                view.forecast = Some(forecast);
+            }
+            Err(reason) => view.no_forecast = Some(reason.to_string()),
+        }
+        view
+    }
+}
+
+/// Categories of start blockers, each with its remedy.
+type Remedies = [(&'static str, &'static str)];
+
+/// Blockers that retries cannot overcome: the VM would be retried forever, or would run and drop large frames. Other
+/// prerequisites, such as a bridge, may appear later, and the start waits for them.
+const PERMANENT_BLOCKERS: &Remedies = &[
+    ("cpu", "choose another CPU model (`--cpu x86-64-v2` works on every host), or another node"),
+    ("machine", "choose a machine type that its QEMU supports (`qemu-system-x86_64 -machine help`), or omit it"),
+    ("memory", "stop another VM there, or choose a node with more memory (`pollux node list`)"),
+    (FIRMWARE, "choose a node with UEFI firmware (`pollux node show NODE`), or install Debian's package ovmf there"),
+    (TPM, "install Debian's package swtpm there, or choose another node"),
+    (
+        VLAN,
+        "set the bridge and its uplink up for these VLANs (docs/hosts.md, \"VLANs\"), or use one bridge for each VLAN",
+    ),
+    (MTU, "raise the MTU there, or create the VM with a smaller --mtu"),
+];
+
+/// Blockers that may be transient. Before a slow image copy they are treated as mistakes.
+const TRANSIENT_BLOCKERS: &Remedies = &[
+    ("files", "copy the file to the same path there, or choose another path or node; --no-start creates the VM anyway"),
+    (
+        "network",
+        "create the bridge there, or choose an existing one (`pollux node show NODE`) or another node; --no-start creates the VM anyway",
+    ),
+];
+
+/// Refuses a start on a node that can never run such a VM.
+pub(crate) async fn check_startable(daemon: &Daemon, spec: &VmSpec, on: NodeId) -> Result<(), ApiError> {
+    missing_prerequisites(daemon, spec, on).await.map(drop)
+}
+
+/// Prerequisites for starting a VM that a node currently lacks. Rejects a VM that it can never run.
+pub(crate) async fn missing_prerequisites(
+    daemon: &Daemon,
+    spec: &VmSpec,
+    on: NodeId,
+) -> Result<Vec<Obstacle>, ApiError> {
+    let found = rpc_client::query(daemon, on, ask::CanRun(spec.clone())).await.unwrap_or_default();
+    reject_if_blocked(daemon, spec, on, &found, &[PERMANENT_BLOCKERS])?;
+    Ok(found)
+}
+
+/// Refuses a new VM that is to start on a node that lacks something for it now.
+pub(crate) async fn check_creatable(daemon: &Daemon, spec: &VmSpec, on: NodeId) -> Result<(), ApiError> {
+    let found = rpc_client::query(daemon, on, ask::CanRun(spec.clone())).await.unwrap_or_default();
+    reject_if_blocked(daemon, spec, on, &found, &[PERMANENT_BLOCKERS, TRANSIENT_BLOCKERS])
+}
+
+/// Rejects a VM if any of the blockers `found` on the node is in a category listed in `count`.
+fn reject_if_blocked(
+    daemon: &Daemon,
+    spec: &VmSpec,
+    on: NodeId,
+    found: &[Obstacle],
+    count: &[&Remedies],
+) -> Result<(), ApiError> {
+    let todo = |blocker: &Obstacle| {
+        count.iter().copied().flatten().find(|(about, _)| *about == blocker.about).map(|(_, todo)| *todo)
+    };
+    let fatal: Vec<(&str, &str)> =
+        found.iter().filter_map(|blocker| Some((blocker.what.as_str(), todo(blocker)?))).collect();
+    let Some((_, todo)) = fatal.first() else { return Ok(()) };
+    let reason = fatal.iter().map(|(what, _)| *what).collect::<Vec<_>>().join("; ");
+    let (name, node) = (&spec.name, daemon.name_of(on));
+    Err(ApiError::new(ErrorCode::HostIncompatible, format!("VM {name} cannot run on {node}: {reason}"))
+        .vm(name)
+        .node(node)
+        .todo(format!("nothing was changed; {todo}")))
+}
+
+/// The affinity rules that migrating `vm` to `to` would violate. Allocated but unused memory does not block a manual
+/// migration. Nor does a keep-together rule, because one of the VMs has to go first.
+fn affinity_blockers(state: &ClusterState, vm: &Vm, to: &Node) -> Vec<Obstacle> {
+    let about = [
+        PlacementBlockerKind::Witness,
+        PlacementBlockerKind::Drain,
+        PlacementBlockerKind::Wish,
+        PlacementBlockerKind::Label,
+        PlacementBlockerKind::Apart,
+    ];
+    scheduler_blockers(state, &DownNodes::new(), vm, to, &about)
+}
+
+/// The scheduler's blockers of the kinds `about` for `vm` on `to`, given the unresponsive nodes in `down`.
+pub(crate) fn scheduler_blockers(
+    state: &ClusterState,
+    down: &DownNodes,
+    vm: &Vm,
+    to: &Node,
+    about: &[PlacementBlockerKind],
+) -> Vec<Obstacle> {
+    let wish = |blocker: &PlacementBlocker| about.contains(&blocker.kind);
+    let blockers = Scheduler::new(state, down.clone()).blockers(vm.into(), to);
+    blockers.into_iter().filter(wish).map(|blocker| Obstacle::new(blocker.kind.into(), blocker.message)).collect()
+}
+
+/// Bridges of `to` that would cut the guest off from the network outside of the host, although it is connected on
+/// `from`. A guest that is connected on neither is so by intent.
+async fn uplink_blockers(daemon: &Daemon, spec: &VmSpec, from: &Node, to: &Node) -> Vec<Obstacle> {
+    let there = rpc_client::check_uplinks(daemon, to.id, spec).await.cut_off;
+    if there.is_empty() {
+        return Vec::new();
+    }
+    let here = rpc_client::check_uplinks(daemon, from.id, spec).await.cut_off;
+    let lost = there.into_iter().filter(|(bridge, _)| !here.contains_key(bridge));
+    lost.map(|(_, reason)| Obstacle::new("network", reason)).collect()
+}
+
+pub(crate) fn phase_blocker(state: &ClusterState, vm: &Vm, to: &Node) -> Option<Obstacle> {
+    let what = match (&vm.display_phase(), state.queued_migration(vm.id)) {
+        (_, Some(waiting)) => format!("operation {waiting} is waiting to migrate it"),
+        (VmOwnershipPhase::Stopped { .. }, None) if vm.desired == DesiredState::Running => "it is starting".into(),
+        (VmOwnershipPhase::Stopped { .. }, None) if vm.home == to.id => "it is there already, stopped".into(),
+        (VmOwnershipPhase::Stopped { .. }, None) => return None,
+        (VmOwnershipPhase::Moving { op, .. } | VmOwnershipPhase::Arriving { op, .. }, None) => {
+            format!("operation {op} is already migrating it")
+        }
+        (VmOwnershipPhase::Running { owner }, None) if owner.node == to.id => "it is there already".into(),
+        (VmOwnershipPhase::Running { owner }, None) => {
+            if !state.is_current(*owner) {
+                "its node's daemon has restarted, and has not started it yet".into()
+            } else if vm.desired != DesiredState::Running {
+                "it is stopping".into()
+            } else {
+                return None;
+            }
+        }
+    };
+    Some(Obstacle::new("phase", what))
+}
+
+fn target_blocker(to: &Node, health: &NodeHealthMap) -> Option<Obstacle> {
+    if to.incarnation.0 == 0 {
+        return Some(Obstacle::new("peer", format!("the daemon of {} has never been started", to.name)));
+    }
+    let health = health.as_ref()?.get(&to.id)?;
+    if let RaftLogHealth::Failed { why: reason } = &health.log {
+        return Some(Obstacle::new("peer", format!("{} cannot write its log: {reason}", to.name)));
+    }
+    (health.verdict == LivenessVerdict::Down)
+        .then(|| Obstacle::new("peer", format!("{} is down: no heartbeat for {} s", to.name, health.silent_ms / 1000)))
+}
+
+/// A blocker on the source, which must learn of the migration and commit its own steps.
+fn source_blocker(from: &Node, health: &NodeHealthMap) -> Option<Obstacle> {
+    let health = health.as_ref()?.get(&from.id)?;
+    let reason = match (&health.log, health.verdict) {
+        (RaftLogHealth::Failed { .. }, _) => "cannot write its log".to_owned(),
+        (_, LivenessVerdict::Down) => format!("is down: no heartbeat for {} s", health.silent_ms / 1000),
+        (RaftLogHealth::Well | RaftLogHealth::Low { .. }, LivenessVerdict::Alive | LivenessVerdict::Suspect) => {
+            return None;
+        }
+    };
+    Some(Obstacle::new("source", format!("{}, which runs the VM, {reason}", from.name)))
+}
+
+fn forecast(mut sample: MigrationForecastSample, options: &MigrationOptions) -> ForecastView {
+    if let Some(bandwidth) = options.bandwidth {
+        let copied = bandwidth.saturating_mul(1000) / sample.wire_permille.max(1);
+        sample.bytes_per_s = sample.bytes_per_s.min(copied);
+    }
+    if options.warm {
+        // The guest is paused: it writes nothing, and the entire copy is downtime.
+        sample.dirty_pages_per_s = 0;
+    }
+    let mut plan = estimate_migration(&sample, u64::from(options.blackout_ms_max), options.throttle);
+    if options.warm {
+        plan.blackout_ms = plan.total_ms;
+    }
+    let page = PAGE_BYTES as u64;
+    ForecastView {
+        converges: plan.stall_reason.is_none(),
+        why_not: plan.stall_reason,
+        rounds: plan.rounds,
+        total_ms: plan.total_ms,
+        wire_bytes: plan.wire_bytes,
+        blackout_ms: plan.blackout_ms,
+        throttle_percent: plan.throttle_percent,
+        memory_bytes: sample.pages * page,
+        dirty_bytes_per_s: sample.dirty_pages_per_s * page,
+        working_set_bytes: if sample.dirty_pages_per_s == 0 { 0 } else { sample.dirty_pages_max * page },
+        copy_bytes_per_s: sample.bytes_per_s,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use pollux_raft::NodeHealth;
+    use pollux_state::{UnixMs, id::Incarnation, node::HostInfo};
+
+    use super::*;
+
+    fn node(id: u64) -> Node {
+        Node {
+            id: NodeId(id),
+            name: format!("n{id}"),
+            address: "192.0.2.1:7700".parse().unwrap(),
+            key: [0; 32],
+            incarnation: Incarnation(1),
+            facts: HostInfo::default(),
+            joined: UnixMs::default(),
+            authority: false,
+            labels: Default::default(),
+            drain: None,
+            witness: false,
+        }
+    }
+
+    #[test]
+    fn unhealthy_node_blocks_a_migration() {
+        let health = |verdict, log| {
+            let seen = NodeHealth { node: NodeId(1), verdict, silent_ms: 9000, incarnation: Some(Incarnation(1)), log };
+            Some(BTreeMap::from([(NodeId(1), seen)]))
+        };
+        let failed = || RaftLogHealth::Failed { why: "no space left".into() };
+        assert!(source_blocker(&node(1), &health(LivenessVerdict::Alive, RaftLogHealth::Well)).is_none());
+        assert!(
+            source_blocker(&node(1), &health(LivenessVerdict::Alive, failed()))
+                .unwrap()
+                .what
+                .contains("cannot write its log")
+        );
+        assert!(
+            source_blocker(&node(1), &health(LivenessVerdict::Down, RaftLogHealth::Well))
+                .unwrap()
+                .what
+                .contains("is down")
+        );
+        assert!(
+            target_blocker(&node(1), &health(LivenessVerdict::Alive, failed())).unwrap().what.contains("no space left")
+        );
+        assert!(
+            source_blocker(&node(2), &health(LivenessVerdict::Down, RaftLogHealth::Well)).is_none(),
+            "nothing is known of it"
+        );
+    }
+}

@@ -1,0 +1,147 @@
+//! Evaluates candidate secondaries for a lockstep VM: blockers and expected overhead.
+
+use std::time::Duration;
+
+use pollux_api::{ApiError, BesideView, ErrorCode, LockstepForecast, LockstepPreflight, Obstacle};
+use pollux_replication::{lockstep_forecast::EpochForecast, micros};
+use pollux_state::{
+    ClusterState, VmCommand,
+    id::{NodeId, VmId},
+    node::Node,
+    operation::VolumeMigratingWithVm,
+    placement,
+    vm::{PairRole, Vm},
+};
+
+use crate::{
+    api_helpers::Api,
+    name_lookup::find_vm,
+    peers::{rpc::ask, rpc_client},
+    storage,
+    vms::migration_preflight::{MigrationPreflightChecker, TARGETS_MAX},
+};
+
+/// How long to wait for a pair to end after lockstep is disabled, in milliseconds.
+const UNPAIR_TIMEOUT_MS: u64 = 2_000;
+
+/// Everything that prevents `on` from being the secondary of `vm`.
+pub(crate) async fn secondary_blockers(checker: MigrationPreflightChecker<'_>, vm: &Vm, on: &Node) -> Vec<Obstacle> {
+    if vm.pair.as_ref().is_some_and(|pair| pair.secondary.node == on.id) {
+        // It already holds one.
+        return Vec::new();
+    }
+    let mut found = checker.host_blockers(vm, on).await;
+    if let Some(volume) = checker.state.unsynced_volume_on(&vm.spec, on.id) {
+        found.push(Obstacle::new("volume", format!("{} has no in-sync replica of volume {}", on.name, volume.name)));
+    }
+    found
+}
+
+/// The best node, if any, to replace `from` as the secondary of `vm`, with the storage migrations that this needs.
+pub(crate) async fn plan_replacement<'a>(
+    checker: MigrationPreflightChecker<'a>,
+    vm: &Vm,
+    from: NodeId,
+) -> Option<(&'a Node, Vec<VolumeMigratingWithVm>)> {
+    let MigrationPreflightChecker { daemon, state, .. } = checker;
+    let lacking =
+        placement::secondary_candidates(state, vm).into_iter().filter(|node| !state.has_replicas_on(&vm.spec, node.id));
+    for node in lacking.take(TARGETS_MAX).collect::<Vec<_>>() {
+        if checker.host_blockers(vm, node).await.is_empty() {
+            let plan = storage::plan_for_secondary(daemon, state, vm, from, node.id).await;
+            if plan.blockers.is_empty() {
+                return Some((node, plan.migrations));
+            }
+        }
+    }
+    None
+}
+
+impl Api {
+    /// Starts copying `vm` to the best other node, to replace its secondary. Does nothing if that is already under way.
+    pub(crate) async fn begin_successor(&self, state: &ClusterState, vm: &Vm) -> Result<(), ApiError> {
+        if vm.successor.is_some_and(|successor| successor.of == PairRole::Secondary) {
+            return Ok(());
+        }
+        let (health, mut reason) = (self.health().await, None);
+        for node in placement::secondary_candidates(state, vm).into_iter().take(TARGETS_MAX) {
+            let Some(blocker) = secondary_blockers(self.checker(state, &health), vm, node).await.into_iter().next()
+            else {
+                let begin = VmCommand::BeginPair { vm: vm.id, expect: vm.generation, to: node.id };
+                return self.propose(begin.into()).await.map(drop);
+            };
+            reason = reason.or(Some(blocker.what));
+        }
+        let (name, reason) = (&vm.spec.name, reason.unwrap_or_else(|| "no third node accepts VMs".into()));
+        Err(ApiError::new(
+            ErrorCode::NoEligibleNode,
+            format!("no other secondary is available for VM {name}: {reason}"),
+        )
+        .vm(name)
+        .todo(format!("nothing was done; `pollux vm protect {name} lockstep --dry-run` has the reasons for each node")))
+    }
+
+    /// Waits until `vm` has no secondary, so that the next request does not race with the end of the pair. If the owner
+    /// is gone, the pair remains: the secondary takes over first.
+    pub(crate) async fn wait_unpaired(&self, vm: VmId) {
+        let mut applied = self.0.consensus.watch();
+        let alone = applied.wait_for(|view| view.state.vms.get(&vm).is_none_or(|vm| vm.pair.is_none()));
+        // The requested protection is committed either way.
+        let _ = tokio::time::timeout(Duration::from_millis(UNPAIR_TIMEOUT_MS), alone).await;
+    }
+
+    /// Performs a lockstep dry run.
+    pub(crate) async fn lockstep_dry_run(&self, name: &str) -> Result<LockstepPreflight, ApiError> {
+        let (state, health) = (self.state().await, self.health().await);
+        let vm = find_vm(&state, name)?;
+        let refused = state.check_lockstep(&vm.spec).err();
+        let obstacles: Vec<Obstacle> =
+            refused.map(|refusal| Obstacle::new("cluster", refusal.to_string())).into_iter().collect();
+        let (candidates, checker) = (placement::secondary_candidates(&state, vm), self.checker(&state, &health));
+        let checks = candidates.iter().map(|node| self::secondary_blockers(checker, vm, node));
+        let found = futures::future::join_all(checks).await;
+        let first = candidates.iter().zip(&found).find(|(_, found)| found.is_empty()).map(|(node, _)| *node);
+        let first = first.filter(|_| obstacles.is_empty());
+        let nodes = candidates.iter().zip(found);
+        let nodes = nodes.map(|(node, obstacles)| BesideView {
+            node: node.name.clone(),
+            fits: obstacles.is_empty(),
+            obstacles,
+        });
+        let mut nodes: Vec<BesideView> = nodes.collect();
+        nodes.sort_by(|a, b| a.node.cmp(&b.node));
+
+        let owner = vm.phase.owner().map(|owner| owner.node);
+        let (forecast, no_forecast) = match (owner, first) {
+            // The overhead is already measured, and a forecast would consume the dirty bitmap that the secondary
+            // depends on.
+            _ if vm.pair.is_some() => (None, Some(already_paired_note(&state, vm))),
+            (Some(owner), Some(node)) => {
+                let response = rpc_client::query_owner(&self.0, owner, ask::Rehearse(vm.id, node.id)).await;
+                response
+                    .map_or_else(|error| (None, Some(error.to_string())), |epochs| (Some(forecast(node, epochs)), None))
+            }
+            (None, Some(_)) => (None, Some("the VM is not running".to_owned())),
+            (_, None) => (None, None),
+        };
+        let node = owner.and_then(|owner| state.name_of(owner)).map(str::to_owned);
+        Ok(LockstepPreflight { vm: name.into(), node, fits: first.is_some(), obstacles, nodes, forecast, no_forecast })
+    }
+}
+
+fn already_paired_note(state: &ClusterState, vm: &Vm) -> String {
+    let secondary = vm.pair.as_ref().and_then(|pair| state.name_of(pair.secondary.node)).unwrap_or("another node");
+    format!("{secondary} is already its secondary; `pollux vm show {}` shows the measured cost", vm.spec.name)
+}
+
+fn forecast(node: &Node, epochs: EpochForecast) -> LockstepForecast {
+    LockstepForecast {
+        node: node.name.clone(),
+        pause_us: micros(epochs.halted).into(),
+        delay_us: micros(epochs.delay).into(),
+        speed_percent: epochs.speed_percent,
+        wire_bytes_per_s: epochs.wire_bytes_per_s,
+        copy_ms: epochs.copy_ms,
+        why_not: epochs.stalls,
+    }
+}

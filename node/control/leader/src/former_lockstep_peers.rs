@@ -1,0 +1,68 @@
+//! Tracks the nodes that recently dropped out of lockstep pairs. One that returns with retained memory restores
+//! protection faster than any other.
+//!
+//! Every daemon keeps this record, because the lost node may be the leader.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use pollux_state::{
+    ClusterState,
+    feature_level::RETAINED_MEMORY_SINCE,
+    id::{NodeId, VmId},
+    vm::{Protection, Vm},
+};
+use tokio::time::{Instant, timeout};
+
+use crate::LeaderContext;
+
+/// How long to wait for a node to return. A partitioned host retains its memory from the moment it learns of the
+/// partition.
+const RETURN_TIMEOUT: Duration = Duration::from_secs(300);
+/// Timeout for its response.
+const RPC_TIMEOUT: Duration = Duration::from_millis(300);
+
+/// A node with retained memory of a guest.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct FormerLockstepPeer {
+    pub(crate) node: NodeId,
+    pub(crate) reaches_owner: bool,
+}
+
+/// For each VM, the two nodes of the last pair that protected it, and the time at which that was seen last.
+#[derive(Debug, Default)]
+pub(crate) struct FormerLockstepPeers(BTreeMap<VmId, ([NodeId; 2], Instant)>);
+
+impl FormerLockstepPeers {
+    pub(crate) fn update(&mut self, state: &ClusterState, now: Instant) {
+        for vm in state.vms.values() {
+            if let (Some(owner), Some(secondary)) = vm.owner_and_secondary() {
+                self.0.insert(vm.id, ([owner.node, secondary.node], now));
+            }
+        }
+        let in_lockstep = |vm: &Vm| vm.protection == Protection::Lockstep && vm.phase.owner().is_some();
+        self.0.retain(|vm, (_, seen)| state.vms.get(vm).is_some_and(in_lockstep) && now - *seen <= RETURN_TIMEOUT);
+    }
+
+    /// The node that `vm` has lost, unless it is protected, or being copied there.
+    fn lost_peer(&self, state: &ClusterState, vm: VmId) -> Option<NodeId> {
+        let (its, (nodes, _)) = (state.vms.get(&vm)?, self.0.get(&vm)?);
+        let owner = its.phase.owner()?.node;
+        let lost = nodes.iter().copied().find(|node| *node != owner).filter(|_| nodes.contains(&owner))?;
+        let is_needed = its.pair.as_ref().is_none_or(|pair| !pair.protects && pair.secondary.node != lost);
+        (is_needed && state.level >= RETAINED_MEMORY_SINCE).then_some(lost)
+    }
+
+    /// Queries all lost nodes concurrently.
+    pub(crate) async fn query(
+        &self,
+        daemon: &dyn LeaderContext,
+        state: &ClusterState,
+    ) -> BTreeMap<VmId, FormerLockstepPeer> {
+        let queries = self.0.keys().map(|vm| async move {
+            let node = self.lost_peer(state, *vm)?;
+            let reaches_owner = timeout(RPC_TIMEOUT, daemon.retained_memory(*vm, node)).await.ok()??;
+            Some((*vm, FormerLockstepPeer { node, reaches_owner }))
+        });
+        futures::future::join_all(queries).await.into_iter().flatten().collect()
+    }
+}

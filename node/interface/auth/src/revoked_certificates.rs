@@ -1,0 +1,45 @@
+//! The revoked certificates of removed nodes.
+//!
+//! A removal revokes every certificate that was issued for that name until then, so a new node can have the same name.
+
+use std::collections::BTreeMap;
+
+use rustls::pki_types::CertificateDer;
+use serde::{Deserialize, Serialize};
+
+use crate::{ApiKey, HttpsCredential, https_ca::BACKDATED};
+
+/// Names of removed nodes, each with the time of its last removal in seconds since 1970.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RevokedNodeCertificates(BTreeMap<String, u64>);
+
+impl RevokedNodeCertificates {
+    /// Records a removal.
+    pub fn add(&mut self, node: String, at: u64) {
+        let last = self.0.entry(node).or_default();
+        *last = at.max(*last);
+    }
+
+    /// Merges another list. Revocations are never undone.
+    pub fn merge(&mut self, other: Self) {
+        other.0.into_iter().for_each(|(node, at)| self.add(node, at));
+    }
+
+    /// True if a server with this verified chain is a removed node of the key's cluster.
+    #[must_use]
+    pub fn rejects(&self, key: &ApiKey, chain: &[CertificateDer<'_>]) -> bool {
+        chain.iter().any(|certificate| key.pins(certificate)) && chain.first().is_some_and(|own| self.covers(own))
+    }
+
+    /// True if clients would refuse this credential.
+    #[must_use]
+    pub fn contains(&self, credential: &HttpsCredential) -> bool {
+        self.covers(&credential.certificate)
+    }
+
+    fn covers(&self, certificate: &[u8]) -> bool {
+        let Ok((_, parsed)) = x509_parser::parse_x509_certificate(certificate) else { return true };
+        let issued = u64::try_from(parsed.validity().not_before.timestamp()).unwrap_or(0) + BACKDATED.as_secs();
+        parsed.subject().iter_common_name().filter_map(|name| self.0.get(name.as_str().ok()?)).any(|at| issued <= *at)
+    }
+}

@@ -1,0 +1,73 @@
+//! A chaos run on real hosts: first the forecast for each VM, then the faults.
+
+use pollux_api::FaultForecast;
+use pollux_chaos::{
+    cancellation_flag::CancellationFlag, judge::record::ChaosRunRecord, live_run::RealHostChaosRun,
+    options::ChaosRunOptions, scenario::schedule::FaultScript, signals::run_gracefully,
+};
+
+use super::{
+    super::{
+        super::{
+            CliContext,
+            exit::{CliError, CliExit},
+            lab,
+            output::{note, show},
+        },
+        forecast,
+    },
+    finish_run, prepare_outputs, print_progress,
+};
+
+/// The result of a run.
+enum ChaosRunOutcome {
+    /// A dry run.
+    Planned(Vec<FaultForecast>),
+    /// The faults were injected.
+    Executed(Box<(ChaosRunRecord, FaultScript)>),
+}
+
+pub(super) async fn run(context: &CliContext, options: ChaosRunOptions) -> Result<(), CliError> {
+    let format = context.format;
+    let program = lab::program()?;
+    // Remote hosts use the packaged guest.
+    let guest = if options.via.is_empty() { lab::find_guest(&program) } else { None };
+    let guest = guest.unwrap_or_else(|| lab::PACKAGED_GUEST_DIR.into());
+    let (setting, file, seed) = options.live_config(program, context.client.socket().to_owned(), guest)?;
+    let (out, time) = (options.out_for(seed), options.time_for(&file));
+
+    let (wanted, to) = (options.clone(), out.clone());
+    let work = move |interrupt: &CancellationFlag| -> Result<ChaosRunOutcome, CliError> {
+        let exercise = RealHostChaosRun::prepare(setting, file, seed, interrupt)?;
+        let plan = exercise.plan()?;
+        if wanted.dry_run {
+            return Ok(ChaosRunOutcome::Planned(plan));
+        }
+        let report = |line: &str| print_progress(format, line);
+        plan.iter().for_each(|fault| report(forecast::text(fault).trim_end()));
+        // Other problems may clear up in time; each fault waits for that.
+        forecast::check_problems(plan.iter().flat_map(forecast::losses))?;
+        exercise.check_permission()?;
+        prepare_outputs(&to, &wanted)?;
+        report(&format!("seed {seed}; the report will be in {}", to.display()));
+        Ok(ChaosRunOutcome::Executed(Box::new(exercise.play(&to, time, &report, interrupt)?)))
+    };
+    let on_interrupt = || note("interrupted; ending the fault. Press Ctrl-C again to exit and let it expire");
+    let done = run_gracefully(work, on_interrupt)
+        .await
+        .map_err(|error| CliError::new(CliExit::Internal, format!("{error:#}")))?;
+    match done {
+        None => {
+            Err(CliError::new(CliExit::Interrupted, "ended without a verdict; an active fault ends when it expires"))
+        }
+        Some(Err(failure)) => Err(failure),
+        Some(Ok(ChaosRunOutcome::Planned(plan))) => {
+            show(format, &plan, |plan| plan.iter().map(forecast::text).collect())?;
+            forecast::check_plan(&plan)
+        }
+        Some(Ok(ChaosRunOutcome::Executed(played))) => {
+            let (record, script) = *played;
+            finish_run(format, &out, &options, record, Some(&script))
+        }
+    }
+}

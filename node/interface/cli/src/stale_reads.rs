@@ -1,0 +1,92 @@
+//! `--stale`: a node's last known state, and its age.
+
+use pollux_http::client::ResponseStaleness;
+use serde::Serialize;
+use serde_json::Value;
+
+use super::{
+    CliCommand, cluster,
+    exit::{CliError, CliExit},
+    node, op,
+    output::format_ms,
+    pool, snapshot, vm, volume,
+};
+
+/// Only read-only commands accept stale state.
+pub(super) fn check(noun: &CliCommand) -> Result<(), CliError> {
+    let reads = matches!(
+        noun,
+        CliCommand::Cluster(cluster::ClusterCommand::Status)
+            | CliCommand::Node(node::NodeCommand::List | node::NodeCommand::Show { .. })
+            | CliCommand::Vm(vm::VmCommand::List | vm::VmCommand::Show { .. } | vm::VmCommand::Why { .. })
+            | CliCommand::Pool(pool::PoolCommand::List)
+            | CliCommand::Volume(volume::VolumeCommand::List | volume::VolumeCommand::Show { .. })
+            | CliCommand::Snapshot(snapshot::SnapshotCommand::List { .. })
+            | CliCommand::Op(op::OpCommand::List | op::OpCommand::Show { .. })
+    );
+    if reads {
+        return Ok(());
+    }
+    Err(CliError::usage(
+        "--stale only works with `cluster status`, `vm why`, and with `list` and `show` of nodes, VMs, pools, volumes, snapshots and operations",
+    )
+    .todo("run the command without --stale; changes and waits need the current state"))
+}
+
+/// Line above a table.
+pub(super) fn headline(age: ResponseStaleness) -> String {
+    match age {
+        ResponseStaleness::Ms(ms) => {
+            format!("as of {} ago (--stale): the state when this node last had contact with a leader", format_ms(ms))
+        }
+        ResponseStaleness::Unknown => {
+            "of unknown age (--stale): this node has had no contact with a leader since its daemon started".into()
+        }
+    }
+}
+
+/// The same value with `age_ms` in each of its objects; `null`: not known.
+pub(super) fn with_age<T: Serialize>(value: &T, age: ResponseStaleness) -> Result<Value, CliError> {
+    let mut value = serde_json::to_value(value)
+        .map_err(|error| CliError::new(CliExit::Internal, format!("cannot encode the result: {error}")))?;
+    let age = number(age);
+    match value.as_array_mut() {
+        Some(objects) => objects.iter_mut().for_each(|object| insert(object, &age)),
+        None => insert(&mut value, &age),
+    }
+    Ok(value)
+}
+
+/// The age as a separate object, for an empty list.
+pub(super) fn age_json(age: ResponseStaleness) -> String {
+    serde_json::json!({ "age_ms": number(age) }).to_string()
+}
+
+fn number(age: ResponseStaleness) -> Value {
+    match age {
+        ResponseStaleness::Ms(ms) => Value::from(ms),
+        ResponseStaleness::Unknown => Value::Null,
+    }
+}
+
+fn insert(object: &mut Value, age: &Value) {
+    if let Some(fields) = object.as_object_mut() {
+        fields.insert("age_ms".into(), age.clone());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_object_says_how_old_it_may_be() {
+        let list = serde_json::json!([{ "name": "n1" }, { "name": "n2" }]);
+        let aged = with_age(&list, ResponseStaleness::Ms(14_000)).unwrap();
+        assert_eq!(aged, serde_json::json!([{ "name": "n1", "age_ms": 14_000 }, { "name": "n2", "age_ms": 14_000 }]));
+        let one = with_age(&serde_json::json!({ "name": "n1" }), ResponseStaleness::Unknown).unwrap();
+        assert_eq!(one, serde_json::json!({ "name": "n1", "age_ms": null }));
+        assert_eq!(age_json(ResponseStaleness::Ms(14_000)), r#"{"age_ms":14000}"#);
+        assert!(headline(ResponseStaleness::Ms(14_000)).starts_with("as of 14s ago"));
+    }
+}

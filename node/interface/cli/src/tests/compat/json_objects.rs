@@ -1,0 +1,321 @@
+//! The JSON objects that the daemon and CLI accept and return, and the fields of a VM file.
+
+use std::{net::SocketAddr, path::PathBuf};
+
+use pollux_api::{
+    AbortFaults, AcceptReplica, AccessView, AddPool, AddReplica, AddUser, AllowFaults, ApiError, ApplyVm, AttachVolume,
+    Balance, BalanceView, BeginUpload, ChaosView, CheckView, CloneSnapshot, ClonedView, ClusterView, CreateNic,
+    CreateVm, CreateVolume, DeleteVm, DeleteVolume, DrainNode, DrainPlan, EjectDisc, EventView, EventsView,
+    ExportVolume, FailOverVm, FaultForecast, FaultView, GrowVolume, HealingView, ImportVm, ImportVolume, InjectFault,
+    InsertDisc, InstallVm, KeyView, LabelNode, LockstepPreflight, MigrateVm, MoveVolume, NodeView, OperationView,
+    PlaceVm, PlanVm, PoolView, Preflight, PreflightView, ProtectVm, ReleaseVm, RemoveNode, RemovedView, RenameVolume,
+    ReportView, RestartVm, SetHealing, SetUser, SetVm, SetVolume, SnapshotRef, SnapshotView, StartVm, StopVm, TakeBack,
+    TokenRequest, TokenView, TransferView, UploadView, Usage, UsageView, UserView, VerificationView, VerifyVolume,
+    VmDefinition, VmPlan, VmView, VolumeView, WhyView,
+    request_codec::{ConsoleQuery, ReadQuery},
+    vm_file::VmFile,
+};
+use pollux_lab::{LabDaemonState, LabNodeStatus, LabStatus};
+use pollux_state_dir::{
+    bootstrap::{ClusterInitReport, JoinReport},
+    disaster_recovery_plan::{
+        DisasterRecoveryPlan, DisasterRecoveryReport, DisasterRecoveryRole, RecoveryLoss, RecoveryPlanNode,
+        SurvivorRejoinReport,
+    },
+    readdress::ReaddressReport,
+};
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+
+use super::{ApiContract, NULLABLE, REQUIRED, json_shape::JsonShape};
+
+use crate::{exit::CliError, follow, output, top::ClusterOverview};
+
+/// An object accepted as input.
+pub(super) struct ApiInputObject {
+    pub(super) name: &'static str,
+    pub(super) shape: JsonShape,
+    /// Paths of its required fields.
+    required: Vec<String>,
+}
+
+fn input<T: DeserializeOwned>(name: &'static str) -> ApiInputObject {
+    let shape = JsonShape::of::<T>();
+    let example = shape.example();
+    let mut required = Vec::new();
+    each_field(&example, "", &mut |pointer| {
+        let (whole, field) = pointer.rsplit_once('/').expect("a pointer begins with a slash");
+        let mut less = example.clone();
+        less.pointer_mut(whole).and_then(Value::as_object_mut).expect("it has the field").remove(field);
+        if T::deserialize(less).is_err() {
+            required.push(pointer.replace("/0", "[]").replace('/', "."));
+        }
+    });
+    ApiInputObject { name, shape, required }
+}
+
+/// Calls `each` with the JSON pointer of every field in `value`, however deep.
+fn each_field(value: &Value, at: &str, each: &mut impl FnMut(&str)) {
+    match value {
+        Value::Object(fields) => {
+            for (name, value) in fields {
+                let at = format!("{at}/{name}");
+                each(&at);
+                each_field(value, &at, each);
+            }
+        }
+        Value::Array(items) => each_field(&items[0], &format!("{at}/0"), each),
+        Value::Null | Value::Bool(_) | Value::Number(_) | Value::String(_) => {}
+    }
+}
+
+/// All input objects.
+pub(super) fn all_inputs() -> Vec<ApiInputObject> {
+    vec![
+        input::<AbortFaults>("abort-faults"),
+        input::<AcceptReplica>("accept-replica"),
+        input::<AddPool>("add-pool"),
+        input::<AddReplica>("add-replica"),
+        input::<AddUser>("add-user"),
+        input::<SetUser>("set-user"),
+        input::<BeginUpload>("begin-upload"),
+        input::<AllowFaults>("allow-faults"),
+        input::<AttachVolume>("attach-volume"),
+        input::<ConsoleQuery>("console-query"),
+        input::<Balance>("balance"),
+        input::<CloneSnapshot>("clone-snapshot"),
+        input::<CreateNic>("create-nic"),
+        input::<CreateVm>("create-vm"),
+        input::<CreateVolume>("create-volume"),
+        input::<DeleteVm>("delete-vm"),
+        input::<DeleteVolume>("delete-volume"),
+        input::<DrainNode>("drain-node"),
+        input::<ExportVolume>("export-volume"),
+        input::<FailOverVm>("fail-over-vm"),
+        input::<GrowVolume>("grow-volume"),
+        input::<ImportVm>("import-vm"),
+        input::<InstallVm>("install-vm"),
+        input::<InsertDisc>("insert-disc"),
+        input::<EjectDisc>("eject-disc"),
+        input::<ImportVolume>("import-volume"),
+        input::<InjectFault>("inject-fault"),
+        input::<LabelNode>("label-node"),
+        input::<MigrateVm>("migrate-vm"),
+        input::<MoveVolume>("move-volume"),
+        input::<PlaceVm>("place-vm"),
+        input::<Preflight>("preflight-vm"),
+        input::<ProtectVm>("protect-vm"),
+        input::<ReadQuery>("read-query"),
+        input::<ReleaseVm>("release-vm"),
+        input::<SetHealing>("set-healing"),
+        input::<RemoveNode>("remove-node"),
+        input::<SnapshotRef>("snapshot-ref"),
+        input::<StartVm>("start-vm"),
+        input::<StopVm>("stop-vm"),
+        input::<ApplyVm>("apply-vm"),
+        input::<PlanVm>("plan-vm"),
+        input::<SetVm>("set-vm"),
+        input::<RestartVm>("restart-vm"),
+        input::<RenameVolume>("rename-volume"),
+        input::<SetVolume>("set-volume"),
+        input::<TakeBack>("take-back-vm"),
+        input::<TokenRequest>("token-request"),
+        input::<VerifyVolume>("verify-volume"),
+        input::<VmFile>("vm-file"),
+    ]
+}
+
+/// All output objects, in API responses or with `-o json`.
+pub(super) fn all_outputs() -> Vec<(&'static str, JsonShape)> {
+    vec![
+        ("bundle", JsonShape::from_example(&json!({ "path": "x", "files": ["x"], "missing": ["x"] }))),
+        ("chaos", JsonShape::of::<ChaosView>()),
+        ("chaos-run", JsonShape::from_example(&json!({ "verdict": "x", "reason": "x", "seed": 7, "report": "x" }))),
+        ("check", JsonShape::of::<CheckView>()),
+        ("cluster", JsonShape::of::<ClusterView>()),
+        ("ended-operation", ended_operation()),
+        ("error", JsonShape::of::<ApiError>()),
+        ("event", JsonShape::of::<EventView>()),
+        ("events", JsonShape::of::<EventsView>()),
+        (
+            "failure",
+            JsonShape::from_example(&output::error_json(&CliError::from(
+                ApiError::invalid("x").node("x").vm("x").volume("x").pool("x"),
+            ))),
+        ),
+        ("fault", JsonShape::of::<FaultView>()),
+        ("fault-forecast", JsonShape::of::<FaultForecast>()),
+        ("founded-cluster", founded_cluster()),
+        ("gap", JsonShape::from_example(&json!({ "gap": { "after": 5, "first": 8, "missed": 2 } }))),
+        ("joined-node", joined_node()),
+        ("lab", lab()),
+        ("lab-down", JsonShape::from_example(&json!({ "name": "x", "was_up": true }))),
+        ("lab-env", JsonShape::from_example(&json!({ "POLLUX_DIR": "x", "POLLUX_SOCKET": "x" }))),
+        ("lab-web", JsonShape::from_example(&json!({ "url": "x", "key": "x" }))),
+        ("balanced", JsonShape::of::<BalanceView>()),
+        ("cloned", JsonShape::of::<ClonedView>()),
+        ("drain-plan", JsonShape::of::<DrainPlan>()),
+        ("healing", JsonShape::of::<HealingView>()),
+        ("lockstep-preflight", JsonShape::of::<LockstepPreflight>()),
+        ("manual", JsonShape::from_example(&json!({ "dir": "x", "pages": ["x"] }))),
+        ("moved-node", moved_node()),
+        ("node", JsonShape::of::<NodeView>()),
+        ("operation", JsonShape::of::<OperationView>()),
+        ("pool", JsonShape::of::<PoolView>()),
+        ("vm-definition", JsonShape::of::<VmDefinition>()),
+        ("vm-plan", JsonShape::of::<VmPlan>()),
+        ("preflight", JsonShape::of::<PreflightView>()),
+        ("recovered-cluster", recovered_cluster()),
+        ("recovery-plan", recovery_plan()),
+        ("removed-node", JsonShape::of::<RemovedView>()),
+        ("snapshot", JsonShape::of::<SnapshotView>()),
+        ("taken-cluster", taken_cluster()),
+        ("token", JsonShape::of::<TokenView>()),
+        ("access", JsonShape::of::<AccessView>()),
+        ("key", JsonShape::of::<KeyView>()),
+        ("upload", JsonShape::of::<UploadView>()),
+        ("usage", JsonShape::of::<UsageView>()),
+        ("used", JsonShape::of::<Usage>()),
+        ("user", JsonShape::of::<UserView>()),
+        ("top", JsonShape::of::<ClusterOverview>()),
+        ("transfer", JsonShape::of::<TransferView>()),
+        ("verification", JsonShape::of::<VerificationView>()),
+        ("vm", JsonShape::of::<VmView>()),
+        ("vm-log", JsonShape::from_example(&json!({ "name": "x", "next": 1, "text": "x" }))),
+        ("volume", JsonShape::of::<VolumeView>()),
+        ("why", JsonShape::of::<WhyView>()),
+    ]
+}
+
+/// The result of a migration with all fields set; the reason and the report are optional.
+fn ended_operation() -> JsonShape {
+    let whole = JsonShape::of::<OperationView>().example();
+    let summary =
+        JsonShape::from_example(&follow::summary(&serde_json::from_value(whole).expect("an example can be read")));
+    let JsonShape::Object(fields) = summary else { panic!("{summary:?}") };
+    let optional = |(name, shape): (String, JsonShape)| match name.as_str() {
+        "operation" => (name, shape),
+        // An example does not reveal which fields are optional.
+        "report" => (name, JsonShape::Nullable(Box::new(JsonShape::of::<ReportView>()))),
+        _ => (name, JsonShape::Nullable(Box::new(shape))),
+    };
+    JsonShape::Object(fields.into_iter().map(optional).collect())
+}
+
+fn moved_node() -> JsonShape {
+    let at = SocketAddr::from(([192, 0, 2, 11], 7700));
+    JsonShape::from_example(&json!(ReaddressReport {
+        listen: at,
+        before: at,
+        moved: [(at, at)].into(),
+        dir: PathBuf::new()
+    }))
+}
+
+fn recovery_plan() -> JsonShape {
+    let (address, name, names) =
+        (SocketAddr::from(([192, 0, 2, 11], 7700)), || "x".to_owned(), || vec!["x".to_owned()]);
+    let node = RecoveryPlanNode {
+        name: name(),
+        address,
+        votes: true,
+        answers: true,
+        knows_more: true,
+        agrees: true,
+        fate: DisasterRecoveryRole::Lost,
+    };
+    let loss = RecoveryLoss { name: name(), was: names(), older: names() };
+    JsonShape::from_example(&json!(DisasterRecoveryPlan {
+        cluster: name(),
+        node: name(),
+        index: 1,
+        term: 1,
+        until: 1,
+        nodes: vec![node],
+        vms: vec![loss.clone()],
+        volumes: vec![loss],
+        needless: true,
+    }))
+}
+
+fn recovered_cluster() -> JsonShape {
+    let (name, dir) = (|| "x".to_owned(), PathBuf::new);
+    let survivors = [(name(), dir())].into();
+    let (cluster, node, lost, former) = (name(), name(), vec![name()], dir());
+    JsonShape::from_example(&json!(DisasterRecoveryReport {
+        cluster,
+        node,
+        survivors,
+        lost,
+        gives_up_data: true,
+        former
+    }))
+}
+
+fn taken_cluster() -> JsonShape {
+    let name = || "x".to_owned();
+    JsonShape::from_example(&json!(SurvivorRejoinReport {
+        cluster: name(),
+        node: name(),
+        founder: name(),
+        former: PathBuf::new(),
+        running: true
+    }))
+}
+
+fn founded_cluster() -> JsonShape {
+    let (listen, text) = (SocketAddr::from(([192, 0, 2, 11], 7700)), String::new);
+    JsonShape::from_example(&json!(ClusterInitReport {
+        cluster: text(),
+        node: text(),
+        listen,
+        ca: text(),
+        dir: PathBuf::new()
+    }))
+}
+
+fn joined_node() -> JsonShape {
+    let (listen, text) = (SocketAddr::from(([192, 0, 2, 12], 7700)), String::new);
+    JsonShape::from_example(&json!(JoinReport {
+        cluster: text(),
+        node: text(),
+        id: 2,
+        listen,
+        dir: PathBuf::new(),
+        witness: true
+    }))
+}
+
+fn lab() -> JsonShape {
+    let node = LabNodeStatus {
+        name: "n1".into(),
+        address: "10.77.0.1:7700".parse().expect("an address"),
+        namespace: "plx-lab-n1".into(),
+        dir: PathBuf::new(),
+        daemon: LabDaemonState::Running { pid: 1 },
+    };
+    let name = "lab".parse().expect("a name");
+    JsonShape::from_example(&json!(LabStatus {
+        name,
+        dir: PathBuf::new(),
+        nodes: vec![node],
+        cuts: vec!["n1>n2".into()]
+    }))
+}
+
+pub(super) fn current() -> ApiContract {
+    let mut contract = ApiContract::default();
+    for (name, shape) in all_outputs() {
+        shape.describe(name, &mut |part, fact| contract.add(part, fact));
+    }
+    for ApiInputObject { name, shape, required } in all_inputs() {
+        // For inputs, the list of required fields covers this.
+        shape.describe(name, &mut |part, fact| {
+            if fact != NULLABLE {
+                contract.add(part, fact)
+            }
+        });
+        required.iter().for_each(|part| contract.add(format_args!("{name}{part}"), REQUIRED));
+    }
+    contract
+}

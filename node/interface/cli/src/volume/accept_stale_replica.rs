@@ -1,0 +1,95 @@
+//! `pollux volume accept`: an operator promotes a stale replica to the volume's only copy (safety rule 17).
+
+use clap::Args;
+use pollux_api::{AcceptReplica, ApiError, ErrorCode, ReplicaView, VolumeView};
+
+use super::super::{
+    CliContext,
+    confirm::confirm,
+    exit::CliError,
+    output::{age, format_time, now_ms, show},
+    suggest,
+};
+
+pub(crate) const LONG_HELP: &str = "Override: continue with a stale replica of a volume whose current replicas are permanently lost.
+
+A replica that was offline lacks the writes made meanwhile. When the others die before it has caught up, only a person can know that they will not come back, so the cluster waits for them. This command makes the stale replica the volume's only copy; a VM can be started with it, or it can be exported.
+The cluster accepts this only while the nodes with in-sync replicas are unreachable or cannot use them.
+
+DANGER: all writes since the stale replica fell out of sync are lost, even if a lost host comes back: that host deletes its replica. If there is any hope for that host, repair it instead, or copy its disk first.";
+
+/// Arguments of `volume accept`.
+#[derive(Debug, Args)]
+pub(crate) struct AcceptStaleReplicaArgs {
+    /// The volume's name.
+    name: String,
+    /// The replica to continue with.
+    #[arg(long, value_name = "NODE:POOL")]
+    from: String,
+    /// Your name, as the person who asserts that the other replicas are lost; the cluster records it.
+    #[arg(long, value_name = "WHO")]
+    operator: String,
+    /// Skip the confirmation.
+    #[arg(long)]
+    yes: bool,
+}
+
+pub(crate) async fn run(context: &CliContext, verb: AcceptStaleReplicaArgs) -> Result<(), CliError> {
+    let client = &context.client;
+    let volume = match client.volume(&verb.name).await {
+        Ok(volume) => volume,
+        Err(error) => return Err(suggest::for_volume(client, &verb.name, error).await),
+    };
+    let Some(copy) = volume.replicas.iter().find(|replica| replica.place == verb.from) else {
+        return Err(ApiError::new(
+            ErrorCode::ReplicaNotFound,
+            format!("volume {} has no replica in {}", volume.name, verb.from),
+        )
+        .volume(&volume.name)
+        .pool(&verb.from)
+        .todo(format!("`pollux volume show {}` lists its replicas", volume.name))
+        .into());
+    };
+    let later = volume.replicas.iter().filter(|other| !other.in_sync && other.lacks_since > copy.lacks_since);
+    if let Some(later) = later.max_by_key(|other| other.lacks_since) {
+        let why = format!("{} was in sync for longer than {}, and would be deleted", later.place, copy.place);
+        return Err(ApiError::new(ErrorCode::DataLossRisk, why).volume(&volume.name).todo(format!(
+            "use that one: `--from {}`. If it cannot be used, remove it first: `pollux volume replica remove {} {0}`",
+            later.place, volume.name
+        )).into());
+    }
+    if !verb.yes {
+        confirm(&warning(&volume, copy, now_ms()), "volume", &volume.name, "once the others are permanently lost")?;
+    }
+    let request = AcceptReplica {
+        from: verb.from,
+        operator: verb.operator,
+        generation: volume.generation,
+        version: volume.version,
+    };
+    let volume = client.accept_replica(&verb.name, &request).await?;
+    show(context.format, &volume, |volume| {
+        format!(
+            "the replica in {} is now the only copy of volume {}; give it a second replica: `pollux volume replica \
+             add {1} NODE:POOL`\n",
+            request.from, volume.name
+        )
+    })
+}
+
+fn warning(volume: &VolumeView, copy: &ReplicaView, now: u64) -> String {
+    let since = copy.lacks_since.map_or_else(
+        || "since it was last in sync".to_owned(),
+        |at| format!("since {} ({} ago)", format_time(at), age(now, at)),
+    );
+    let others = volume.replicas.iter().filter(|replica| replica.place != copy.place);
+    let others: Vec<&str> = others.map(|replica| replica.place.as_str()).collect();
+    format!(
+        "Writes to volume {} {since} are not in {}. You assert that {} is permanently lost.\nIf it does come back, \
+         its data is deleted. A replica that was resyncing when the others were lost mixes new and old data: check \
+         its file systems.",
+        volume.name,
+        copy.place,
+        others.join(" and ")
+    )
+}

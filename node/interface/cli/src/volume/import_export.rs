@@ -1,0 +1,264 @@
+//! `pollux volume import` and `export`, with progress display.
+
+use std::{
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+use clap::Args;
+use pollux_api::{
+    ApiError, ErrorCode, ErrorKind, ExportVolume, IMPORT_BYTES_MAX_DEFAULT, ImageFormat, ImportVolume, TransferKind,
+    TransferView, size::size,
+};
+use pollux_http::client::{Client, ETagged};
+
+use super::{
+    super::{
+        CliContext,
+        exit::{CliError, CliExit},
+        output::{bytes, show},
+        polling::unless_interrupted,
+        pool_selection,
+        remote::upload_if_remote,
+        suggest,
+    },
+    progress::{VolumeJob, wait_for_job},
+};
+
+pub(super) const EXAMPLES: &str = "Examples:
+  pollux volume import root --from debian.qcow2 --pool n1:fast --pool n2:fast
+  pollux vm create web --volume root --nic br0
+
+The file is on this node; with --cluster it is uploaded from your machine. Formats: raw disk, qcow2, VMDK in one file, VHD of fixed size, and OVA (or another tar archive) with one disk.
+A raw disk is recognised by its partition table, boot sector or file system; `--format raw` accepts any content.
+Files are refused if they have backing files, parts in other files or encryption, are reached by symbolic links, are incomplete, or hold a disk
+larger than --max-size. qemu-img converts the image in a sandbox, as an unprivileged user without network. The result is compared with the
+image before the volume can be used.
+
+Incremental backups (see `pollux volume export --help`), oldest first:
+  pollux volume import data --pool n1:fast \\
+      --from mon.qcow2 --changes tue.qcow2 --changes wed.qcow2";
+
+pub(super) const EXPORT_EXAMPLES: &str = "Examples:
+  pollux volume export data --to /backup/data.qcow2   # its VM must be stopped
+
+Backups while the VM runs, incremental after the first:
+  pollux snapshot create web mon
+  pollux volume export data@mon --to /backup/mon.qcow2
+  pollux snapshot create web tue
+  pollux volume export data@tue --since mon --to /backup/tue.qcow2
+  pollux snapshot delete web mon
+
+Restore:
+  pollux volume import data-back --pool n1:fast \\
+      --from /backup/mon.qcow2 --changes /backup/tue.qcow2";
+
+/// Arguments of `volume import`.
+#[derive(Debug, Args)]
+pub(crate) struct ImportVolumeArgs {
+    /// Name of the new volume.
+    name: String,
+    /// Image, a regular file on this node.
+    #[arg(long, value_name = "FILE")]
+    from: PathBuf,
+    /// Format of the image: raw, qcow2, vmdk or iso [default: detected from its content].
+    #[arg(long, value_name = "FORMAT", value_parser = image_format)]
+    format: Option<ImageFormat>,
+    /// File with changes since that image, written by `volume export --since`; repeatable, oldest first.
+    #[arg(long, value_name = "FILE")]
+    changes: Vec<PathBuf>,
+    /// Pool for a replica; repeatable, one to three. A name without its node means the pools of that name on two nodes.
+    #[arg(long = "pool", value_name = "NODE:POOL", required = true)]
+    pools: Vec<String>,
+    /// Size of the volume, if larger than the disk in the image.
+    #[arg(long, value_name = "SIZE", value_parser = size)]
+    size: Option<u64>,
+    /// Largest disk in an image that is accepted [default: 1T].
+    #[arg(long, value_name = "SIZE", value_parser = size)]
+    max_size: Option<u64>,
+    /// Do not wait for it to finish.
+    #[arg(long)]
+    detach: bool,
+}
+
+/// Arguments of `volume export`.
+#[derive(Debug, Args)]
+pub(crate) struct ExportVolumeArgs {
+    /// Name of the volume. Its VM, if it has one, must be stopped.
+    name: String,
+    /// New file on this node. A name ending in .qcow2 gives a qcow2 image, any other a raw, sparse one. Existing files are not overwritten.
+    #[arg(long, value_name = "FILE")]
+    to: PathBuf,
+    /// Format of the file: raw or qcow2 [default: by its name].
+    #[arg(long, value_name = "FORMAT", value_parser = image_format)]
+    format: Option<ImageFormat>,
+    /// Write only what changed since this snapshot of the volume, as qcow2. `volume import --changes` applies it.
+    #[arg(long, value_name = "SNAPSHOT")]
+    since: Option<String>,
+    /// Do not wait for it to finish.
+    #[arg(long)]
+    detach: bool,
+}
+
+/// Parses the name of an image format.
+pub(crate) fn image_format(text: &str) -> Result<ImageFormat, CliError> {
+    match text.to_ascii_lowercase().as_str() {
+        "raw" => Ok(ImageFormat::Raw),
+        "qcow2" => Ok(ImageFormat::Qcow2),
+        "vmdk" => Ok(ImageFormat::Vmdk),
+        "iso" => Ok(ImageFormat::Iso),
+        _ => Err(CliError::usage(format!("{text} is not a supported format; give raw, qcow2, vmdk or iso"))),
+    }
+}
+
+pub(super) async fn import(context: &CliContext, verb: ImportVolumeArgs) -> Result<(), CliError> {
+    let client = &context.client;
+    let pools = pool_selection::select_pools(client, &verb.pools).await?;
+    let (path, mut changes) = (upload_if_remote(client, absolute(&verb.from)?).await?, Vec::new());
+    for file in &verb.changes {
+        changes.push(upload_if_remote(client, absolute(file)?).await?);
+    }
+    let request = ImportVolume {
+        path,
+        format: verb.format,
+        changes,
+        pools,
+        size_bytes: verb.size,
+        bytes_max: verb.max_size.unwrap_or(IMPORT_BYTES_MAX_DEFAULT),
+    };
+    let started = match client.import_volume(&verb.name, &request).await {
+        Ok(transfer) => transfer,
+        Err(error) => return Err(suggest::for_pools(client, &request.pools, error).await),
+    };
+    finish(context, started, verb.detach, result_text).await
+}
+
+pub(super) async fn export(context: &CliContext, verb: ExportVolumeArgs) -> Result<(), CliError> {
+    let client = &context.client;
+    if client.is_remote() && verb.to.is_relative() {
+        return Err(CliError::usage("the file is written on the node that answers, and not on this machine")
+            .todo("give an absolute path there"));
+    }
+    let request = ExportVolume { path: absolute(&verb.to)?, format: verb.format, since: verb.since.clone() };
+    let started = match client.export_volume(&verb.name, &request).await {
+        Ok(transfer) => transfer,
+        Err(error) => return Err(suggest::for_volume(client, &verb.name, error).await),
+    };
+    finish(context, started, verb.detach, |end| match &verb.since {
+        Some(since) if end.ended() => format!(
+            "{} holds what changed on volume {} since {since}, and is compared: {}\n",
+            end.path,
+            end.volume,
+            bytes(end.written_bytes)
+        ),
+        Some(_) | None => result_text(end),
+    })
+    .await
+}
+
+pub(crate) fn absolute(path: &Path) -> Result<String, CliError> {
+    let absolute = std::path::absolute(path)
+        .map_err(|error| CliError::usage(format!("{} is not a path: {error}", path.display())))?;
+    let text = absolute.to_str().map(str::to_owned);
+    text.ok_or_else(|| CliError::usage(format!("{} is not UTF-8; choose another path", absolute.display())))
+}
+
+async fn finish(
+    context: &CliContext,
+    started: TransferView,
+    detach: bool,
+    text: impl FnOnce(&TransferView) -> String,
+) -> Result<(), CliError> {
+    let end = if detach { started } else { follow(&context.client, started).await? };
+    if let Some(error) = end.error.clone() {
+        if error.kind == ErrorKind::Unknown {
+            return Err(error.into());
+        }
+        let what = match end.kind {
+            TransferKind::Import => format!("volume {} was not imported and does not exist", end.volume),
+            TransferKind::Export => format!("volume {} was not exported to {}", end.volume, end.path),
+        };
+        return Err(CliError::wrap(CliExit::Failed, what, error));
+    }
+    show(context.format, &end, text)
+}
+
+fn result_text(end: &TransferView) -> String {
+    match (end.kind, end.ended()) {
+        (TransferKind::Import, true) => format!(
+            "volume {} is imported from {} and compared; {} of data, the rest is holes\n",
+            end.volume,
+            end.path,
+            bytes(end.written_bytes)
+        ),
+        (TransferKind::Export, true) => format!(
+            "{} is exported from volume {} and compared; {} of data, the rest is holes\n",
+            end.path,
+            end.volume,
+            bytes(end.written_bytes)
+        ),
+        (_, false) => format!("it continues in the background; see `pollux volume show {}`\n", end.volume),
+    }
+}
+
+/// Follows a transfer to its end. Ctrl-C detaches.
+pub(crate) async fn follow(client: &Client, first: TransferView) -> Result<TransferView, CliError> {
+    let (volume, vm) = (first.volume.clone(), first.vm.clone());
+    let interrupted = || match vm {
+        Some(vm) => CliError::new(CliExit::Interrupted, format!("detached; the creation of VM {vm} continues"))
+            .todo("see `pollux vm list`; if it fails, nothing is left of the VM"),
+        None => CliError::new(CliExit::Interrupted, format!("detached; the work on volume {volume} continues"))
+            .todo(format!("see `pollux volume show {volume}`")),
+    };
+    unless_interrupted(wait_for_job(client, first), interrupted).await
+}
+
+impl VolumeJob for TransferView {
+    fn is_finished(&self) -> bool {
+        self.ended()
+    }
+
+    fn phase(&self) -> &str {
+        &self.phase
+    }
+
+    fn progress(&self) -> (u64, u64) {
+        (self.read_bytes, self.total_bytes.max(self.read_bytes))
+    }
+
+    fn status_line(&self) -> String {
+        let (from, to) = match self.kind {
+            TransferKind::Import => (&self.path, &self.volume),
+            TransferKind::Export => (&self.volume, &self.path),
+        };
+        let done = match self.read_bytes {
+            0 => String::new(),
+            read => format!("  {} of about {} read", bytes(read), bytes(self.total_bytes)),
+        };
+        format!("{from} -> {to}: {}{done}", self.phase)
+    }
+
+    async fn poll_status(
+        &self,
+        client: &Client,
+        seen: Option<&ETagged<Self>>,
+        wait: Duration,
+    ) -> Result<ETagged<Self>, ApiError> {
+        let now = client.transfer_after(&self.id.to_string(), seen, wait).await?;
+        // Each daemon counts from 1, and another one may have answered.
+        let is_same = (now.view.started, &now.view.volume) == (self.started, &self.volume);
+        is_same
+            .then_some(now)
+            .ok_or_else(|| ApiError::new(ErrorCode::OperationNotFound, "the daemon that ran it no longer responds"))
+    }
+
+    /// A daemon restart aborts and forgets the transfer.
+    fn lost_error(&self, error: ApiError) -> CliError {
+        let (of, see) = match &self.vm {
+            Some(vm) => (format!("the creation of VM {vm}"), "`pollux vm list`".to_owned()),
+            None => (format!("the work on volume {}", self.volume), format!("`pollux volume show {}`", self.volume)),
+        };
+        CliError::wrap(CliExit::Unknown, format!("can no longer follow {of}"), error)
+            .todo(format!("a restart of the daemon ends this work; see {see}"))
+    }
+}

@@ -1,0 +1,125 @@
+//! Warns before a change of replicas lowers the protection of a VM or of its data.
+
+use std::collections::BTreeSet;
+
+use pollux_api::{Protection, VmView, VolumeView};
+use pollux_http::client::Client;
+
+use crate::output::note;
+
+type Nodes<'a> = BTreeSet<&'a str>;
+
+/// A change of one volume.
+#[derive(Clone, Copy)]
+pub(crate) enum VolumeReplicaChange<'a> {
+    /// The replica in this pool moves to that one.
+    Move(&'a str, &'a str),
+    /// The replicas in this pool, or on this node, are removed.
+    Remove(&'a str),
+    /// This VM gets the volume.
+    Attach(&'a str),
+}
+
+/// Prints the warning, if there is one. Errors are left to the command itself.
+pub(crate) async fn warn(client: &Client, name: &str, change: VolumeReplicaChange<'_>) {
+    warn_of_each(client, |volume| volume.name == name, change).await;
+}
+
+/// The same for all volumes that `is_changed` selects.
+pub(crate) async fn warn_of_each(
+    client: &Client,
+    is_changed: impl Fn(&VolumeView) -> bool,
+    change: VolumeReplicaChange<'_>,
+) {
+    let volumes = client.volumes().await.unwrap_or_default();
+    for volume in volumes.iter().filter(|volume| is_changed(volume)) {
+        if let Some(text) = warning(client, &volumes, volume, change).await {
+            note(&format!("warning: {text}"));
+        }
+    }
+}
+
+/// Warns if a VM is to migrate to its secondary, and its host lacks a replica with which it could become the next one.
+pub(crate) async fn warn_of_migration(client: &Client, name: &str, to: &str) {
+    let Ok(VmView { node: Some(host), secondary: Some(secondary), .. }) = client.vm(name).await else { return };
+    if secondary.node != to || !secondary.protects {
+        return;
+    }
+    let mut own = client.volumes().await.into_iter().flatten().filter(|volume| volume.vm.as_deref() == Some(name));
+    if let Some(volume) = own.find(|volume| !volume.replicas.iter().any(|it| it.node == host && it.in_sync)) {
+        note(&format!(
+            "warning: VM {name} leaves lockstep for this migration: {host} does not have volume {} in sync",
+            volume.name
+        ));
+    }
+}
+
+async fn warning(
+    client: &Client,
+    volumes: &[VolumeView],
+    volume: &VolumeView,
+    change: VolumeReplicaChange<'_>,
+) -> Option<String> {
+    let name = volume.name.as_str();
+    let (vm, after) = match change {
+        VolumeReplicaChange::Move(from, to) => {
+            (volume.vm.as_deref(), &nodes(volume, Some(from)) | &[to.split_once(':')?.0].into())
+        }
+        VolumeReplicaChange::Remove(from) => (volume.vm.as_deref(), nodes(volume, Some(from))),
+        VolumeReplicaChange::Attach(vm) => (Some(vm), nodes(volume, None)),
+    };
+    let only = after.first()?;
+    let remedy = format!("`pollux volume replica add {name} NODE:POOL` adds a replica");
+    if let Some(vm) = vm {
+        let protection = client.vm(vm).await.ok()?.protection;
+        let own = || volumes.iter().filter(|volume| volume.vm.as_deref() == Some(vm));
+        let now: Vec<Nodes<'_>> = own().map(|volume| nodes(volume, None)).collect();
+        let then: Vec<Nodes<'_>> =
+            own().filter(|it| it.name != name).map(|it| nodes(it, None)).chain([after.clone()]).collect();
+        if let (None, Some(need)) = (unmet_need(protection, &now), unmet_need(protection, &then)) {
+            return Some(format!("this ends the protection of VM {vm}: {need}; {remedy}"));
+        }
+    }
+    (after.len() == 1 && nodes(volume, None).len() > 1)
+        .then(|| format!("volume {name} will be on {only} only, and is lost with that host; {remedy}"))
+}
+
+fn nodes<'a>(volume: &'a VolumeView, without: Option<&str>) -> Nodes<'a> {
+    volume
+        .replicas
+        .iter()
+        .filter(|it| without.is_none_or(|gone| gone != it.place && gone != it.node))
+        .map(|it| it.node.as_str())
+        .collect()
+}
+
+/// The need of this protection that volumes on these nodes do not meet.
+fn unmet_need(protection: Protection, volumes: &[Nodes<'_>]) -> Option<&'static str> {
+    match protection {
+        Protection::None => None,
+        Protection::Restart => {
+            volumes.iter().any(|nodes| nodes.len() < 2).then_some("a restart needs each volume on two nodes")
+        }
+        Protection::Lockstep => {
+            let common = volumes.iter().cloned().reduce(|all, next| &all & &next)?;
+            (common.len() < 2).then_some("lockstep needs two nodes that have all of its volumes")
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lockstep_needs_the_same_two_nodes_for_all_volumes() {
+        let holds = |second: [&str; 2]| {
+            [Protection::Restart, Protection::Lockstep]
+                .map(|kind| unmet_need(kind, &[["n1", "n2"].into(), second.into()]).is_none())
+        };
+        assert_eq!(
+            [["n1", "n2"], ["n2", "n3"], ["n2", "n2"]].map(holds),
+            [[true, true], [true, false], [false, false]]
+        );
+    }
+}

@@ -1,0 +1,123 @@
+//! Upgrades a request's connection to a console or screen: raw for programs, a WebSocket for browsers.
+
+use std::{io, sync::Arc};
+
+use axum::{
+    body::Bytes,
+    extract::{
+        FromRequestParts, Request,
+        ws::{Message, WebSocket, WebSocketUpgrade},
+    },
+    http::{HeaderValue, StatusCode, header},
+    response::IntoResponse,
+};
+use futures::{SinkExt, StreamExt};
+use hyper_util::rt::TokioIo;
+use pollux_api::{ApiError, CONSOLES_MAX, ErrorCode};
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt},
+    sync::OwnedSemaphorePermit,
+};
+
+use crate::{
+    caller::UserRevocationCheck,
+    console::Duplex,
+    dispatch::{ApiServerContext, HandlerResult, read},
+};
+
+/// Largest message of a WebSocket in either direction, in bytes.
+const MESSAGE_BYTES_MAX: usize = 256 * 1024;
+
+/// A console that is open, with the reasons for which it may end.
+struct ConsoleAttachment {
+    context: ApiServerContext,
+    revoked: UserRevocationCheck,
+    _permit: OwnedSemaphorePermit,
+}
+
+/// Handles a request for `what`, which uses `protocol`.
+pub(crate) async fn attach(
+    context: ApiServerContext,
+    request: Request,
+    (what, protocol): (&str, &'static str),
+    opening: impl Future<Output = Result<Box<dyn Duplex>, ApiError>>,
+) -> HandlerResult {
+    let (mut head, body) = request.into_parts();
+    let web_socket = WebSocketUpgrade::from_request_parts(&mut head, &()).await.ok();
+    if web_socket.is_none() && head.headers.get(header::UPGRADE).is_none_or(|requested| requested != protocol) {
+        let message =
+            format!("a request for a {what} needs the header `Upgrade: {protocol}`, or must be a WebSocket request");
+        return Err(ApiError::invalid(message).into());
+    }
+    let permit = Arc::clone(&context.consoles).try_acquire_owned().map_err(|_| {
+        ApiError::new(
+            ErrorCode::TooManyRequests,
+            format!("{CONSOLES_MAX} consoles are already attached through this daemon"),
+        )
+        .todo("detach one of them, or use another node")
+    })?;
+    let mut console = read(opening).await?;
+    let tasks = context.tasks.clone();
+    let attachment =
+        ConsoleAttachment { context, revoked: head.extensions.remove().unwrap_or_default(), _permit: permit };
+    if let Some(web_socket) = web_socket {
+        let bounded = web_socket.max_message_size(MESSAGE_BYTES_MAX).max_frame_size(MESSAGE_BYTES_MAX);
+        return Ok(
+            bounded.on_upgrade(move |client| tasks.track_future(attachment.run(relay_websocket(client, console))))
+        );
+    }
+    let upgraded = hyper::upgrade::on(Request::from_parts(head, body));
+    tasks.spawn(attachment.run(async move {
+        // The client may have disconnected before the upgrade.
+        if let Ok(client) = upgraded.await {
+            let _ = tokio::io::copy_bidirectional(&mut TokioIo::new(client), &mut console).await;
+        }
+    }));
+    let headers = [(header::CONNECTION, "upgrade"), (header::UPGRADE, protocol)];
+    Ok((StatusCode::SWITCHING_PROTOCOLS, headers.map(|(name, value)| (name, HeaderValue::from_static(value))))
+        .into_response())
+}
+
+impl ConsoleAttachment {
+    /// Runs until either side closes, access is revoked or the server stops.
+    async fn run(self, copying: impl Future<Output = ()>) {
+        let Self { context, revoked, _permit } = self;
+        tokio::select! {
+            () = copying => {}
+            () = revoked.wait() => {}
+            () = context.stop.cancelled() => {}
+        }
+    }
+}
+
+/// Relays the raw byte stream in binary messages with arbitrary boundaries. The two directions are independent.
+async fn relay_websocket(client: WebSocket, console: Box<dyn Duplex>) {
+    let ((mut to_client, mut from_client), (mut output, mut input)) = (client.split(), tokio::io::split(console));
+    let inbound = async {
+        while let Some(Ok(message)) = from_client.next().await {
+            match message {
+                Message::Binary(bytes) => input.write_all(&bytes).await?,
+                Message::Ping(_) | Message::Pong(_) => {}
+                Message::Text(_) | Message::Close(_) => break,
+            }
+        }
+        io::Result::Ok(())
+    };
+    let outbound = async {
+        let mut chunk = vec![0; MESSAGE_BYTES_MAX];
+        while let Ok(count @ 1..) = output.read(&mut chunk).await {
+            to_client.send(Message::Binary(Bytes::copy_from_slice(&chunk[..count]))).await?;
+        }
+        to_client.close().await
+    };
+    // A closed console takes no input, but may still have output.
+    let disconnected = async {
+        if inbound.await.is_err() {
+            std::future::pending().await
+        }
+    };
+    tokio::select! {
+        () = disconnected => {}
+        _ = outbound => {}
+    }
+}

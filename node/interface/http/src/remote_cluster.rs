@@ -1,0 +1,265 @@
+//! Remote access to a cluster: connections to one of its nodes, over TLS, with a user's key.
+
+use std::{
+    collections::VecDeque,
+    fmt, io,
+    net::Ipv6Addr,
+    str::FromStr,
+    sync::Arc,
+    sync::atomic::{AtomicBool, AtomicUsize, Ordering},
+    time::Duration,
+};
+
+use futures::{StreamExt as _, stream::FuturesUnordered};
+use hyper::{
+    Uri,
+    header::{AUTHORIZATION, HOST, HeaderValue},
+    http::request::Builder,
+};
+use pollux_api::{ApiError, ErrorCode, WEB_PORT};
+use pollux_auth::{ApiKey, RevokedNodeCertificates};
+use tokio::{net::TcpStream, time::timeout};
+use tokio_rustls::{
+    TlsConnector,
+    rustls::{self, CertificateError, ClientConfig, pki_types::ServerName},
+};
+
+use super::console::Duplex;
+
+/// Time for one node to take a connection.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
+/// Time for one node to confirm that it has a quorum.
+const PROBE_TIMEOUT: Duration = Duration::from_millis(1_500);
+/// Time for the other nodes to send their revocation lists, once one has answered.
+const STRAGGLER_TIMEOUT: Duration = Duration::from_millis(300);
+/// The route of a node's revocation list, which needs no key.
+pub(crate) const REVOKED: &str = "/v1/revoked";
+
+/// A node's HTTPS endpoint.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct NodeUrl {
+    /// An IPv6 address includes its brackets.
+    host: String,
+    port: u16,
+}
+
+/// A text that is not the address of a node.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages document the variants")]
+pub enum NodeUrlParseError {
+    #[error("{0:?} is not an address such as https://n1.example.org:{port}", port = WEB_PORT)]
+    Malformed(String),
+    #[error("{0} does not begin with https://: keys are only sent over TLS")]
+    NotHttps(String),
+}
+
+impl FromStr for NodeUrl {
+    type Err = NodeUrlParseError;
+
+    /// Parses `https://HOST:PORT`; scheme and port are optional.
+    fn from_str(text: &str) -> Result<Self, NodeUrlParseError> {
+        let text = text.trim();
+        if let Ok(address) = text.parse::<Ipv6Addr>() {
+            return Ok(Self { host: format!("[{address}]"), port: WEB_PORT });
+        }
+        let malformed = || NodeUrlParseError::Malformed(text.to_owned());
+        let url = if text.contains("://") { text.to_owned() } else { format!("https://{text}") };
+        let uri: Uri = url.parse().map_err(|_| malformed())?;
+        let authority =
+            uri.authority().filter(|it| !it.host().is_empty() && !it.as_str().contains('@')).ok_or_else(malformed)?;
+        let port = match authority.as_str().strip_prefix(authority.host()) {
+            Some("") => WEB_PORT,
+            Some(_) | None => authority.port_u16().ok_or_else(malformed)?,
+        };
+        match uri.scheme_str() {
+            Some("https") => Ok(Self { host: authority.host().to_owned(), port }),
+            Some(_) | None => Err(NodeUrlParseError::NotHttps(text.to_owned())),
+        }
+    }
+}
+
+impl fmt::Display for NodeUrl {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "https://{}:{}", self.host, self.port)
+    }
+}
+
+/// A remote cluster's addresses and credentials.
+#[derive(Debug)]
+pub struct RemoteCluster {
+    addresses: Vec<NodeUrl>,
+    /// The node that responded last. It is tried first, since uploads and transfers are local to it.
+    last: AtomicUsize,
+    /// The nodes are to be probed for a quorum before the next request.
+    needs_probe: AtomicBool,
+    tls: Arc<ClientConfig>,
+    key: ApiKey,
+    revoked: RevokedNodeCertificates,
+    authorization: HeaderValue,
+}
+
+impl RemoteCluster {
+    /// Connects with each call, not now.
+    ///
+    /// # Errors
+    /// There is no address.
+    pub fn new(addresses: Vec<NodeUrl>, key: ApiKey, revoked: RevokedNodeCertificates) -> Result<Self, ApiError> {
+        if addresses.is_empty() {
+            return Err(ApiError::invalid("give the address of a node"));
+        }
+        let mut authorization =
+            HeaderValue::try_from(format!("Bearer {key}")).map_err(|error| ApiError::internal(error.to_string()))?;
+        authorization.set_sensitive(true);
+        let tls = pollux_auth::client_config(key.clone()).map_err(|error| ApiError::internal(error.to_string()))?;
+        Ok(Self {
+            addresses,
+            last: AtomicUsize::new(0),
+            needs_probe: AtomicBool::new(true),
+            tls,
+            key,
+            revoked,
+            authorization,
+        })
+    }
+
+    /// Merges the revocation lists that `fetch` gets from all nodes, without the key, and returns the result.
+    pub(crate) async fn merge_revocations<F: Future<Output = Option<RevokedNodeCertificates>>>(
+        &mut self,
+        fetch: impl Fn(Box<dyn Duplex>, Builder) -> F,
+    ) -> &RevokedNodeCertificates {
+        let query = async |address: &NodeUrl| {
+            let request = Builder::new().uri(REVOKED).header(HOST, format!("{}:{}", address.host, address.port));
+            // Older versions have no list.
+            Some(fetch(self.connect_to(address).await.ok()?, request).await.unwrap_or_default())
+        };
+        let mut responses: FuturesUnordered<_> = self.addresses.iter().map(&query).collect();
+        let (mut all, mut limit) = (self.revoked.clone(), CONNECT_TIMEOUT);
+        while let Ok(Some(response)) = timeout(limit, responses.next()).await {
+            if let Some(list) = response {
+                all.merge(list);
+                limit = STRAGGLER_TIMEOUT;
+            }
+        }
+        drop(responses);
+        self.revoked = all;
+        &self.revoked
+    }
+
+    pub(crate) fn address(&self) -> &NodeUrl {
+        &self.addresses[self.last.load(Ordering::Relaxed)]
+    }
+
+    /// The head of a request to the node that was connected last.
+    pub(crate) fn request(&self) -> Builder {
+        self.request_to(self.address())
+    }
+
+    fn request_to(&self, NodeUrl { host, port }: &NodeUrl) -> Builder {
+        Builder::new().header(HOST, format!("{host}:{port}")).header(AUTHORIZATION, &self.authorization)
+    }
+
+    /// The current node may have lost its quorum.
+    pub(crate) fn probe_again(&self) {
+        self.needs_probe.store(true, Ordering::Relaxed);
+    }
+
+    /// Connects to the first node that passes `has_quorum`, or else to the first that answers. The node is chosen before the
+    /// request, so that no change is ever sent twice.
+    pub(crate) async fn connect<F: Future<Output = bool>>(
+        &self,
+        has_quorum: impl Fn(Box<dyn Duplex>, Builder) -> F,
+    ) -> Result<Box<dyn Duplex>, ApiError> {
+        let (first, count) = (self.last.load(Ordering::Relaxed), self.addresses.len());
+        let probes = count > 1 && self.needs_probe.load(Ordering::Relaxed);
+        let mut candidates: VecDeque<_> =
+            (first..count).chain(0..first).map(|at| (at, probes || at != first)).collect();
+        let mut failures = Vec::new();
+        while let Some((at, probe)) = candidates.pop_front() {
+            let address = &self.addresses[at];
+            let connected = timeout(CONNECT_TIMEOUT, Box::pin(self.connect_to(address))).await;
+            match connected.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
+                Ok(stream) if probe && !candidates.is_empty() => {
+                    match timeout(PROBE_TIMEOUT, Box::pin(has_quorum(stream, self.request_to(address)))).await {
+                        Ok(true) => candidates.push_front((at, false)),
+                        Ok(false) | Err(_) => candidates.push_back((at, false)),
+                    }
+                }
+                Ok(stream) => {
+                    self.last.store(at, Ordering::Relaxed);
+                    self.needs_probe.store(false, Ordering::Relaxed);
+                    return Ok(stream);
+                }
+                Err(error) => failures.push((address, error)),
+            }
+        }
+        Err(unreachable(&failures))
+    }
+
+    async fn connect_to(&self, NodeUrl { host, port }: &NodeUrl) -> io::Result<Box<dyn Duplex>> {
+        let host = host.trim_matches(['[', ']']);
+        let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
+        let stream = TcpStream::connect((host, *port)).await?;
+        stream.set_nodelay(true)?;
+        let stream = TlsConnector::from(self.tls.clone()).connect(name, stream).await?;
+        // Not in the verifier, which a resumed session skips.
+        if self.revoked.rejects(&self.key, stream.get_ref().1.peer_certificates().unwrap_or_default()) {
+            return Err(io::Error::other(rustls::Error::from(CertificateError::Revoked)));
+        }
+        Ok(Box::new(stream))
+    }
+}
+
+/// The error after every node has failed.
+fn unreachable(failures: &[(&NodeUrl, io::Error)]) -> ApiError {
+    let reasons = failures.iter().map(|(address, error)| format!("{address}: {error}")).collect::<Vec<_>>().join("; ");
+    let invalid = failures.iter().find_map(|(_, error)| {
+        let rustls::Error::InvalidCertificate(why) = error.get_ref()?.downcast_ref()? else { return None };
+        Some(why)
+    });
+    let todo = match invalid {
+        None => {
+            return ApiError::new(ErrorCode::DaemonUnreachable, format!("no node responds: {reasons}"))
+                .todo("give several nodes, as in --cluster n1,n2; on a host, `pollux user ports` says which are open");
+        }
+        Some(CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. }) => {
+            "use a name that the certificate lists as a subjectAltName; its common name does not count (`openssl req -addext \
+             subjectAltName=DNS:NAME`)"
+        }
+        Some(CertificateError::UnknownIssuer) if std::env::var_os("SSL_CERT_FILE").is_some() => {
+            "SSL_CERT_FILE contains neither this certificate nor its CA: check that file and the address. After `cluster recover` \
+             each user needs a new key"
+        }
+        Some(CertificateError::UnknownIssuer | CertificateError::BadSignature) => {
+            "check the address. After `cluster recover` each user needs a new key; for your own certificate, name it or its CA in \
+             SSL_CERT_FILE"
+        }
+        Some(CertificateError::Revoked) => {
+            "that node was removed from the cluster; use another (docs/users.md, \"Removed nodes\")"
+        }
+        Some(_) => "check this machine's clock, and the certificate (`openssl s_client -connect HOST:PORT`)",
+    };
+    let message =
+        format!("the key was not sent, because the node cannot be verified as a member of its cluster: {reasons}");
+    ApiError::new(ErrorCode::CertificateUntrusted, message).todo(todo)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn common_address_spellings_are_parsed() {
+        for (typed, expected) in [
+            ("::1", "https://[::1]:7443"),
+            ("n1", "https://n1:7443"),
+            (" https://n1.example.org/ ", "https://n1.example.org:7443"),
+            ("192.0.2.1:443", "https://192.0.2.1:443"),
+            ("HTTPS://[2001:db8::1]:8443/vms/web", "https://[2001:db8::1]:8443"),
+        ] {
+            assert_eq!(typed.parse::<NodeUrl>().map(|it| it.to_string()).as_deref(), Ok(expected));
+        }
+        for malformed in ["", "http://n1", "n1:port", "n1:70000", "me:key@n1", "n 1", "https://"] {
+            assert!(malformed.parse::<NodeUrl>().is_err(), "{malformed}");
+        }
+    }
+}

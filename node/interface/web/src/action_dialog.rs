@@ -1,0 +1,213 @@
+//! A button with its dialog. The dialog shows a command and sends a request; each field adds to both, in `assets/form.js`.
+
+use maud::{Markup, html};
+use pollux_api::UserRole;
+use serde_json::{Value, json};
+
+use crate::{cluster_overview::PageRenderContext, widgets::prose};
+
+/// The name rule for VMs, volumes, pools and snapshots, as a pattern and as text.
+const NAME_PATTERN: &str = r"[a-z][a-z0-9\-]{0,39}";
+const NAME_RULE: &str = "Up to 40 of a-z, 0-9 and -, beginning with a letter.";
+
+/// A change that a user can ask for.
+#[derive(Debug, Clone)]
+pub(crate) struct WebUiAction {
+    label: &'static str,
+    /// The label of the dialog's own button.
+    submit: &'static str,
+    title: String,
+    about: String,
+    /// The method and the path.
+    pub(crate) request: String,
+    body: Value,
+    /// Without `pollux` and the fields' arguments.
+    command: String,
+    fields: Vec<FormField>,
+    pub(crate) min_role: UserRole,
+    style: &'static str,
+    /// The function in `assets/` that runs it, if it takes more than one request.
+    flow: Option<&'static str>,
+}
+
+/// One input of a dialog.
+#[derive(Debug, Clone)]
+pub(crate) struct FormField {
+    label: String,
+    /// Its dotted path in the request body; empty: it is not sent.
+    name: &'static str,
+    /// The text before its value in the command.
+    flag: &'static str,
+    hint: &'static str,
+    input: FormInput,
+}
+
+/// The kinds of input. An empty one adds nothing to the command and to the request.
+#[derive(Debug, Clone)]
+pub(crate) enum FormInput {
+    /// The name of a new object, with a default.
+    Name(String),
+    Text {
+        required: bool,
+    },
+    /// A positive integer, with a default.
+    Count(Option<u64>),
+    /// A size entered in GiB. The API and the default use units of `unit` bytes.
+    Size {
+        unit: u64,
+        value: Option<u64>,
+    },
+    Check,
+    /// Values with their labels. The first is preselected.
+    Choice(Vec<(String, String)>),
+    /// The first is preselected.
+    Preset(Vec<Preset>),
+    /// A local file, with its allowed extensions.
+    File(&'static str),
+    /// This name has to be typed.
+    Confirm(String),
+}
+
+/// A choice that sets several values.
+#[derive(Debug, Clone)]
+pub(crate) struct Preset {
+    label: &'static str,
+    /// Its part of the command, and of the request.
+    args: String,
+    body: Value,
+    /// Values for other fields, by their names, unless the user has typed some.
+    defaults: Value,
+}
+
+impl Preset {
+    pub(crate) fn new(label: &'static str, args: impl Into<String>, body: Value) -> Self {
+        Self { label, args: args.into(), body, defaults: json!({}) }
+    }
+
+    pub(crate) fn with_defaults(self, defaults: Value) -> Self {
+        Self { defaults, ..self }
+    }
+}
+
+impl WebUiAction {
+    /// An operator action with an empty body and no fields.
+    pub(crate) fn new(label: &'static str, title: String, request: String, command: String) -> Self {
+        let (about, body, fields) = (String::new(), json!({}), Vec::new());
+        Self {
+            label,
+            submit: label,
+            title,
+            about,
+            request,
+            body,
+            command,
+            fields,
+            min_role: UserRole::Operator,
+            style: "",
+            flow: None,
+        }
+    }
+
+    pub(crate) fn about(self, about: impl Into<String>) -> Self {
+        Self { about: about.into(), ..self }
+    }
+
+    pub(crate) fn submit(self, submit: &'static str) -> Self {
+        Self { submit, ..self }
+    }
+
+    pub(crate) fn body(self, body: Value) -> Self {
+        Self { body, ..self }
+    }
+
+    pub(crate) fn field(self, label: &str, name: &'static str, flag: &'static str, input: FormInput) -> Self {
+        self.field_with_hint(label, "", name, flag, input)
+    }
+
+    pub(crate) fn field_with_hint(
+        mut self,
+        label: &str,
+        hint: &'static str,
+        name: &'static str,
+        flag: &'static str,
+        input: FormInput,
+    ) -> Self {
+        self.fields.push(FormField { label: label.to_owned(), name, flag, hint, input });
+        self
+    }
+
+    pub(crate) fn flow(self, flow: &'static str) -> Self {
+        Self { flow: Some(flow), ..self }
+    }
+
+    pub(crate) fn primary(self) -> Self {
+        Self { style: "primary", ..self }
+    }
+
+    pub(crate) fn for_admins(self) -> Self {
+        Self { min_role: UserRole::Admin, ..self }
+    }
+
+    /// Marks an action that loses data: only admins may run it, after typing the object's name.
+    pub(crate) fn destructive(self, name: &str) -> Self {
+        let typed =
+            self.for_admins().field(&format!("Type {name} to confirm"), "", "", FormInput::Confirm(name.to_owned()));
+        Self { style: "danger", ..typed }
+    }
+
+    /// Nothing for a user without the role.
+    pub(crate) fn button(&self, ctx: PageRenderContext<'_>) -> Markup {
+        let id = format!("do-{}", self.command.replace(|letter: char| !letter.is_ascii_alphanumeric(), "-"));
+        html! { @if ctx.has_role(self.min_role) { span.action id=(id) {
+            button.(self.style) type="button" aria-haspopup="dialog" title={ "pollux " (self.command) } disabled[!ctx.cluster.quorum] { (self.label) }
+            template { (self.form()) }
+        } } }
+    }
+
+    fn form(&self) -> Markup {
+        let style = if self.style.is_empty() { "primary" } else { self.style };
+        html! {
+            form data-request=(self.request) data-body=(self.body) data-command={ "pollux " (self.command) } data-flow=[self.flow] {
+                h2 { (self.title) }
+                @if !self.about.is_empty() { p { (prose(&self.about)) } }
+                fieldset { @for field in &self.fields { (field.html()) } }
+                .outlook role="status" {}
+                .command { code aria-label="Equivalent command" {} button.quiet type="button" data-copy { "Copy" } }
+                p.failure role="alert" {}
+                .buttons { button type="button" data-close { "Close" } button.(style) { (self.submit) } }
+            }
+        }
+    }
+}
+
+impl FormField {
+    fn html(&self) -> Markup {
+        let (name, flag) = (Some(self.name).filter(|name| !name.is_empty()), self.flag);
+        let hint = if matches!(self.input, FormInput::Name(_)) { NAME_RULE } else { self.hint };
+        let input = html! { @match &self.input {
+            FormInput::Name(value) => input name=[name] data-flag=(flag) value=(value) required pattern=(NAME_PATTERN) title=(NAME_RULE) autocapitalize="none" autocomplete="off";,
+            FormInput::Text { required } => input name=[name] data-flag=(flag) required[*required] autocapitalize="none" autocomplete="off" spellcheck="false";,
+            FormInput::Count(value) => input type="number" name=[name] data-flag=(flag) value=[value] min="1" required[value.is_some()];,
+            FormInput::Size { unit, value } => {
+                @let scale = (1_u64 << 30) / unit;
+                input type="number" name=[name] data-flag=(flag) data-scale=(scale) value=[value.map(|it| it as f64 / scale as f64)] min="0" step="any" required[value.is_some()];
+            },
+            FormInput::Check => input type="checkbox" name=[name] data-flag=(flag);,
+            FormInput::Choice(all) => select name=[name] data-flag=(flag) { @for (value, label) in all { option value=(value) { (label) } } },
+            FormInput::Preset(all) => select data-preset { @for it in all { option data-flag=(it.args) data-body=(it.body) data-proposes=(it.defaults) { (it.label) } } },
+            FormInput::File(extensions) => input type="file" data-flag=(flag) accept=(extensions);,
+            FormInput::Confirm(name) => input required pattern=(name) title=(name) autocapitalize="none" autocomplete="off";,
+        } };
+        let is_short =
+            matches!(self.input, FormInput::Count(_) | FormInput::Size { .. }) || self.name.ends_with("bridge");
+        html! { label.short[is_short] { span { (self.label) } (input) @if !hint.is_empty() { small { (prose(hint)) } } } }
+    }
+}
+
+impl FormInput {
+    /// A choice of names, preceded by an empty option if `none` labels one.
+    pub(crate) fn names<'a>(none: Option<&str>, names: impl IntoIterator<Item = &'a String>) -> Self {
+        let none = none.map(|label| (String::new(), label.to_owned()));
+        Self::Choice(none.into_iter().chain(names.into_iter().map(|name| (name.clone(), name.clone()))).collect())
+    }
+}

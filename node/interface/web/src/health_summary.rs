@@ -1,0 +1,83 @@
+//! The health of the cluster in one sentence, and in four numbers.
+
+use maud::{Markup, html};
+use pollux_api::{Desired, Health, Phase, Runtime, VmView};
+use pollux_display::units::{format_ms, format_outage};
+
+use crate::{
+    cluster_overview::{ClusterOverview, PageRenderContext},
+    widgets::{StatusTone, ago, badge, count},
+};
+
+/// True if its node says that its guest runs.
+fn is_running(vm: &VmView) -> bool {
+    matches!(vm.runtime, Runtime::Running | Runtime::Sending | Runtime::Saving)
+}
+
+/// Must not overstate: a cluster may survive a host failure that its VMs do not.
+pub(crate) fn summary(overview: &ClusterOverview) -> (StatusTone, String) {
+    let cluster = &overview.cluster;
+    if !cluster.quorum {
+        return (StatusTone::Bad, "No quorum: nothing can be changed.".into());
+    }
+    if !cluster.problems.is_empty() {
+        let verb = if cluster.problems.len() == 1 { "needs" } else { "need" };
+        return (StatusTone::Warning, format!("{} {verb} attention.", count(cluster.problems.len(), "problem")));
+    }
+    if !overview.is_health_known() {
+        return (StatusTone::Warning, "The leader has not reported which hosts are up.".into());
+    }
+    let exposed = overview.vms.iter().filter(|vm| vm.phase != Phase::Stopped && !overview.is_protected(vm)).count();
+    let text = match (cluster.may_lose.unwrap_or(0), exposed) {
+        (0, _) => "Healthy, but it takes three nodes to survive the loss of one.".into(),
+        (_, 0) => "Healthy: survives the loss of any one host.".into(),
+        (_, 1) => "Healthy, but 1 VM would stop if its host died.".into(),
+        (_, many) => format!("Healthy, but {many} VMs would stop if their hosts died."),
+    };
+    (StatusTone::Good, text)
+}
+
+/// For the top of each page.
+pub(crate) fn status_badge(ctx: PageRenderContext<'_>) -> Markup {
+    let (tone, _) = summary(&ctx);
+    let text = match (ctx.cluster.quorum, ctx.cluster.problems.len()) {
+        (false, _) => "no quorum".to_owned(),
+        (true, 0) if !ctx.is_health_known() => "unknown".to_owned(),
+        (true, 0) => "healthy".to_owned(),
+        (true, some) => count(some, "problem"),
+    };
+    html! { #health role="status" { a href="/" { (badge(tone, &text)) } } }
+}
+
+/// The age of a page whose node has no quorum.
+pub(crate) fn stale_banner(ctx: PageRenderContext<'_>) -> Markup {
+    let cluster = &ctx.cluster;
+    let age =
+        cluster.touched_ms.map_or_else(|| "is of unknown age".to_owned(), |ms| format!("is {} old", format_ms(ms)));
+    html! { @if !cluster.quorum { p #stale.banner.bad {
+        "This page " (age) ": " (cluster.answered_by) " has no contact with a majority of the nodes. If only "
+        (cluster.answered_by) " is cut off, another host has newer cluster state."
+    } } }
+}
+
+pub(crate) fn key_figures(overview: &ClusterOverview) -> Markup {
+    let (cluster, vms) = (&overview.cluster, &overview.vms);
+    let up = cluster.nodes.iter().filter(|node| node.health == Health::Alive).count();
+    let wanted = || vms.iter().filter(|vm| vm.desired == Desired::Running);
+    let protected = wanted().filter(|vm| overview.is_protected(vm)).count();
+    let last = [&cluster.failovers.lockstep, &cluster.failovers.restart].into_iter().flatten().max_by_key(|it| it.at);
+    // Without a leader, host health is unknown.
+    let of = |part: usize, total: usize| {
+        if overview.is_health_known() { format!("{part} of {total}") } else { format!("? of {total}") }
+    };
+    html! { dl.numbers {
+        div { dt { "Hosts up" } dd { (of(up, cluster.nodes.len())) } }
+        div { dt { "VMs running" } dd { (of(wanted().filter(|vm| is_running(vm)).count(), wanted().count())) } }
+        div { dt { "VMs protected" } dd { (of(protected, wanted().count())) } }
+        div { dt { "Last failover" } dd {
+            @if let Some(last) = last {
+                (format_outage(last.outage_ms)) small { " outage of " (last.vm) ", " (ago(overview.now, last.at)) }
+            } @else { "none yet" }
+        } }
+    } }
+}

@@ -1,0 +1,126 @@
+//! The host table and the host page.
+
+use maud::{Markup, html};
+use pollux_api::{Health, LogState, NodeView, PoolState, PoolView, Usage};
+use pollux_display::units::{bytes, format_ms, mib};
+
+use crate::{
+    actions,
+    cluster_overview::{ClusterOverview, PageRenderContext},
+    tables,
+    usage_charts::{self, CPU},
+    widgets::{self, StatusTone, badge, host_link, meter, property_list, prose, section},
+};
+
+fn state(node: &NodeView) -> Markup {
+    match (node.health, &node.drain) {
+        (Health::Down, _) => {
+            badge(StatusTone::Bad, &node.silent_ms.map_or("down".into(), |ms| format!("down for {}", format_ms(ms))))
+        }
+        _ if node.log == LogState::Failed => badge(StatusTone::Bad, "cannot write its log"),
+        (Health::Suspect, _) => badge(StatusTone::Warning, "not responding"),
+        (Health::Unknown, _) => badge(StatusTone::Warning, "unknown"),
+        (Health::Alive, Some(drain)) if drain.left.is_empty() => badge(StatusTone::Off, "drained"),
+        (Health::Alive, Some(_)) => badge(StatusTone::Busy, "draining"),
+        (Health::Alive, None) => badge(StatusTone::Good, "up"),
+    }
+}
+
+fn roles(node: &NodeView) -> String {
+    [(node.leader && node.health != Health::Unknown, "leader"), (node.witness, "witness")]
+        .iter()
+        .filter(|it| it.0)
+        .map(|it| it.1)
+        .collect::<Vec<_>>()
+        .join(", ")
+}
+
+/// The memory of its VMs, including those for which it is the secondary.
+fn allocated_mib(overview: &ClusterOverview, node: &NodeView) -> u64 {
+    let standbys =
+        overview.vms.iter().filter(|vm| vm.secondary.as_ref().is_some_and(|secondary| secondary.node == node.name));
+    overview.vms_on(node).chain(standbys).map(|vm| vm.memory_mib).sum()
+}
+
+fn pools_of<'a>(overview: &'a ClusterOverview, node: &'a NodeView) -> impl Iterator<Item = &'a PoolView> {
+    overview.pools.iter().filter(|pool| pool.node == node.name)
+}
+
+pub(crate) fn table(overview: &ClusterOverview) -> Markup {
+    let row = |node: &NodeView| {
+        let usage = overview.usage.nodes.get(&node.name);
+        let free: Option<u64> = pools_of(overview, node).map(|pool| pool.free_bytes).sum();
+        let cells = [
+            html! { (host_link(&node.name)) " " span.role { (roles(node)) } },
+            state(node),
+            html! { (overview.vms_on(node).count()) },
+            html! { @if let Some(usage) = usage {
+                (meter((CPU.value)(usage), 100, &format!("{} of {}", CPU.display(usage), node.processors)))
+            } },
+            html! { @if let Some(usage) = usage {
+                (meter(usage.memory_bytes >> 20, node.memory_mib, &format!("{} of {}", bytes(usage.memory_bytes), mib(node.memory_mib))))
+            } },
+            html! { (mib(allocated_mib(overview, node))) },
+            html! { @if pools_of(overview, node).next().is_none() { "no pool" } @else if let Some(free) = free { (bytes(free)) " free" } },
+        ];
+        (format!("host-{}", node.id), cells)
+    };
+    let headings = ["Name", "State", "VMs", "CPU", "Memory used", "Allocated to VMs", "Pools"];
+    widgets::table(headings, overview.cluster.nodes.iter().map(row), "")
+}
+
+pub(crate) fn page(ctx: PageRenderContext<'_>, node: &NodeView, history: &[Usage]) -> Markup {
+    let about = property_list(
+        [
+            ("Role", roles(node)),
+            ("Drained", node.drain.as_ref().map(|drain| drain.reason.clone()).unwrap_or_default()),
+            ("Address", node.address.clone()),
+            ("CPUs", format!("{} ({})", node.processors, node.accelerator)),
+            ("Memory", format!("{}, {} allocated to VMs", mib(node.memory_mib), mib(allocated_mib(&ctx, node)))),
+            ("Bridges", node.bridges.join(", ")),
+            ("Labels", node.labels.join(", ")),
+            ("Log", node.log_trouble.clone()),
+            ("Pollux", node.version.clone()),
+            ("QEMU", node.qemu.clone()),
+            ("Linux", node.kernel.clone()),
+        ]
+        .into_iter()
+        .chain(node.lacks.iter().map(|lack| ("Note", lack.clone()))),
+    );
+    let vms = ctx.vms.iter().filter(|vm| *vm.node.as_ref().unwrap_or(&vm.home) == node.name);
+    html! {
+        header.title {
+            h1 { small { "Host " } (node.name) } (state(node))
+            .buttons { @if !node.witness { (actions::host::drain(node).button(ctx)) } }
+        }
+        (tables::active_operations(ctx, |it| [&it.from, &it.to].into_iter().any(|end| end.split(':').next() == Some(&node.name))))
+        (usage_charts::usage(history, node.memory_mib))
+        @if !node.witness {
+            (section("vms", "Virtual machines", &html! {}, &tables::vms(&ctx, vms, "No VMs on this host.")))
+            (section("pools", "Pools", &actions::host::add_pool(&[node]).button(ctx), &pools(&ctx, node)))
+        }
+        (section("about", "About", &html! {}, &about))
+        (tables::last_events(&ctx, |event| event.node.as_ref() == Some(&node.name)))
+    }
+}
+
+fn pools(overview: &ClusterOverview, node: &NodeView) -> Markup {
+    let row = |pool: &PoolView| {
+        let state = match pool.state {
+            PoolState::Ready => badge(StatusTone::Good, "ready"),
+            PoolState::Failed => badge(StatusTone::Bad, "failed"),
+            PoolState::Unknown => badge(StatusTone::Warning, "unknown"),
+        };
+        let cells = [
+            html! { (pool.name) small { (pool.path) } },
+            html! { (state) @if let Some(why) = &pool.why { small { (prose(why)) } } },
+            html! { @if let Some((size, free)) = pool.size_bytes.zip(pool.free_bytes) {
+                (meter(size.saturating_sub(free), size, &format!("{} free of {}", bytes(free), bytes(size))))
+            } },
+            html! { (bytes(pool.promised_bytes)) },
+        ];
+        (format!("pool-{}", pool.name), cells)
+    };
+    let none = "None: this host stores no VM disks.";
+    widgets::table(["Name", "State", "Space", "Provisioned"], pools_of(overview, node).map(row), none)
+}

@@ -1,0 +1,100 @@
+//! The layout shared by all pages, and the sign-in form.
+
+use maud::{DOCTYPE, Markup, html};
+use pollux_api::UserRole;
+use pollux_display::units::format_ms;
+
+use crate::{assets::url, cluster_overview::PageRenderContext, health_summary};
+
+/// The libraries, each with the file that has its licence.
+const LICENCES: [(&str, &str); 4] = [
+    ("noVNC", "lib/@novnc/novnc/LICENSE.txt"),
+    ("pako", "lib/@novnc/novnc/vendor/pako/LICENSE"),
+    ("xterm.js", "lib/@xterm/xterm/LICENSE"),
+    ("Idiomorph", "lib/idiomorph/LICENSE"),
+];
+
+fn document(title: &str, script: &str, body: &Markup) -> String {
+    let page = html! {
+        (DOCTYPE)
+        html lang="en" {
+            head {
+                meta charset="utf-8";
+                meta name="viewport" content="width=device-width, initial-scale=1";
+                meta name="color-scheme" content="light dark";
+                title { (title) " · Pollux" }
+                link rel="icon" href=(url("icon.svg"));
+                link rel="stylesheet" href=(url("page.css"));
+                script type="module" src=(url(script)) {}
+            }
+            body { noscript { p.banner.bad { "This page needs JavaScript." } } (body) }
+        }
+    };
+    page.into_string()
+}
+
+fn brand() -> Markup {
+    html! { a.brand href="/" { img src=(url("icon.svg")) alt="" width="28" height="28"; "Pollux" } }
+}
+
+/// The script replaces what is in `#live`, and owns the rest.
+pub(crate) fn wrap(ctx: PageRenderContext<'_>, title: &str, main: &Markup) -> String {
+    let here = &ctx.cluster.answered_by;
+    let others = ctx.ports.iter().filter(|port| port.node != *here);
+    let own = ctx.ports.iter().find(|port| port.node == *here).and_then(|port| port.url.as_deref());
+    // A partitioned node cannot query the others, and assumes that they use the same port.
+    let guess = |node: &str| {
+        let (host, _) = ctx.node(node).filter(|_| !ctx.cluster.quorum)?.address.rsplit_once(':')?;
+        Some(format!("https://{host}:{}", own?.rsplit_once(':')?.1))
+    };
+    let others = others.filter_map(|port| Some((&port.node, port.url.clone().or_else(|| guess(&port.node))?)));
+    let body = html! {
+        #silence.banner.bad role="alert" hidden {}
+        #live data-node=(here) {
+            header.top {
+                nav aria-label="Pages" { (brand()) a href="/" { "Cluster" } a href="/events" { "Events" } }
+                (health_summary::status_badge(ctx))
+                .user { span { (ctx.user.name) " (" (ctx.user.role) ")" } button #sign-out.quiet type="button" { "Sign out" } }
+            }
+            main { (health_summary::stale_banner(ctx)) (main) }
+            footer {
+                @if !ctx.has_role(UserRole::Operator) { p { "As a viewer you cannot make changes, or see screens and consoles." } }
+                p { "Served by " (here) ", and refreshed every " (format_ms(ctx.ttl_ms)) ". "
+                    span #others { @for (node, url) in others { a.other-node href=(url) { "Use " (node) } " " } }
+                }
+                p { "Libraries: " @for (name, licence) in LICENCES { a href=(url(licence)) { (name) } " " } }
+            }
+        }
+        #notice role="status" {}
+    };
+    document(title, "page.js", &body)
+}
+
+pub(crate) fn missing(kind: &str, name: &str) -> Markup {
+    html! {
+        h1 { "There is no " (kind) " named " (name) }
+        p { "It may have been renamed or removed: see the " a href="/events" { "events" } ", or " a href="/" { "the cluster" } "." }
+    }
+}
+
+/// The page for unauthenticated clients, served at any page's address. It reveals nothing about the cluster.
+///
+/// Browsers omit the cookie when following a cross-site link, so with `by_link` the page retries once.
+#[must_use]
+pub fn sign_in(by_link: bool) -> String {
+    let body = html! {
+        main.door {
+            (brand())
+            form #sign-in method="post" data-again[by_link] {
+                h1 { "Sign in" }
+                label { "Your key" input name="key" type="password" autocomplete="current-password" placeholder="plx_…" required autofocus; }
+                p.failure role="alert" {}
+                button.primary { "Sign in" }
+            }
+            p { "No key yet? On any host of the cluster, as root:" }
+            pre { code { "pollux user add NAME --role admin" } }
+            p { "Sessions are per host. They expire after 12 hours, or when its daemon restarts." }
+        }
+    };
+    document("Sign in", "sign-in.js", &body)
+}

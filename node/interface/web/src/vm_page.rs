@@ -1,0 +1,164 @@
+//! The page of one VM.
+
+use maud::{Markup, html};
+use pollux_api::{
+    Desired, DiscView, DiskView, NicView, Phase, Protection, SnapshotView, Usage, UserRole, VmView, VolumeHealth,
+};
+use pollux_display::{
+    units::{bytes, mib},
+    vm::{lockstep_overhead, protection, status_reason, time_in_state, unprotected},
+};
+
+use crate::{
+    actions::{devices, snapshots, vm as power},
+    cluster_overview::{ClusterOverview, PageRenderContext},
+    tables, usage_charts,
+    widgets::{StatusTone, ago, badge, host_link, property_list, prose, section, table},
+};
+
+pub(crate) fn page(ctx: PageRenderContext<'_>, vm: &VmView, history: &[Usage]) -> Markup {
+    let why = status_reason(vm);
+    html! {
+        header.title {
+            h1 { small { "VM " } (vm.name) }
+            (tables::vm_state(&ctx, vm))
+            span #place { "on " (host_link(vm.node.as_ref().unwrap_or(&vm.home))) @if let Some(time) = time_in_state(vm, ctx.now) { ", for " (time) } }
+            (tables::vm_protection(&ctx, vm))
+            .buttons { @for action in power::all(&ctx, vm) { (action.button(ctx)) } }
+        }
+        @if ctx.is_host_down(vm) {
+            p #stranded.banner.bad { "Its host is not responding. " a href="/" { "The cluster's problems" } " say what to do; so does " code { "pollux vm why " (vm.name) } "." }
+        } @else if !why.is_empty() {
+            p #why.banner.warning[vm.desired == Desired::Running] { "Why: " (prose(&why)) }
+        }
+        @if ctx.has_role(UserRole::Operator) { (console_panel(ctx, vm)) }
+        // Below the screen, which must not move under the pointer.
+        (tables::active_operations(ctx, |it| vm.operation.as_ref() == Some(&it.id)))
+        (usage_charts::usage(history, vm.memory_mib))
+        .pair {
+            (section("about", "About", &html! {}, &about(vm, ctx.now)))
+            (section("disks", "Disks", &html! {}, &disks(ctx, vm)))
+            (section("cards", "Network adapters", &devices::add_nic(&ctx, vm).button(ctx), &nics(ctx, vm)))
+            @if vm.screen { (cdroms(ctx, vm)) }
+        }
+        @if !vm.disks.is_empty() { (snapshot_section(ctx, vm)) }
+        (tables::last_events(&ctx, |event| event.vm.as_ref() == Some(&vm.name)))
+    }
+}
+
+/// The screen and the serial console. The script owns what is in them; another VM of the same name gets new ones.
+fn console_panel(ctx: PageRenderContext<'_>, vm: &VmView) -> Markup {
+    let tab = |kind: &str, label: &str| html! { button type="button" data-show=(kind) title={ "pollux vm " (kind) " " (vm.name) } { (label) } };
+    html! {
+        section #stage aria-label="Screen and console" {
+            header {
+                .tabs id={ "tabs-" (vm.id) "-" (vm.screen) } data-keep { @if vm.screen { (tab("screen", "Screen")) } (tab("console", "Serial console")) }
+                .buttons {
+                    @if vm.screen && vm.phase != Phase::Stopped { (power::type_text(vm).button(ctx)) (power::ctrl_alt_del(vm).button(ctx)) }
+                    button #full-screen type="button" { "Full screen" }
+                }
+            }
+            .stage id={ "stage-" (vm.id) "-" (vm.screen) } data-keep data-vm=(vm.name) data-first=(if vm.screen { "screen" } else { "console" }) {
+                .glass tabindex="0" role="group" aria-label={ "The guest of " (vm.name) ". Enter gives it the keyboard, Ctrl+Alt+G takes it back." } {}
+                p { span role="status" { strong.said {} " " span.keys {} } code {} }
+            }
+        }
+    }
+}
+
+fn about(vm: &VmView, now: u64) -> Markup {
+    let is_protected = vm.protection != Protection::None;
+    let boots = match (vm.kernel.as_str(), &vm.firmware) {
+        ("", Some(_)) if vm.secure_boot => "UEFI with Secure Boot",
+        ("", Some(_)) => "UEFI",
+        ("", None) => "BIOS",
+        (kernel, _) => kernel,
+    };
+    property_list([
+        ("vCPUs", vm.vcpus.to_string()),
+        ("Memory", mib(vm.memory_mib)),
+        (
+            "Next start",
+            vm.next
+                .as_ref()
+                .map(|next| format!("with {}", pollux_display::vm::pending_changes(next)))
+                .unwrap_or_default(),
+        ),
+        ("Boot", boots.to_owned()),
+        ("TPM", vm.tpm.as_ref().map(|volume| format!("2.0, with its keys in volume {volume}")).unwrap_or_default()),
+        ("Addresses", vm.addresses.as_deref().unwrap_or_default().join(", ")),
+        ("Protection", if is_protected { protection(vm, now) } else { "none: it stops if its host dies".into() }),
+        ("Overhead", vm.secondary.as_ref().and_then(|it| it.cost.as_ref()).map(lockstep_overhead).unwrap_or_default()),
+        ("Unprotected", vm.unprotected.filter(|_| is_protected).map(unprotected).unwrap_or_default()),
+    ])
+}
+
+/// The health of a volume, and its pools.
+fn replicas(overview: &ClusterOverview, name: &str) -> Markup {
+    let Some(volume) = overview.volumes.iter().find(|volume| volume.name == name) else { return html! {} };
+    let (tone, text) = match volume.health {
+        VolumeHealth::Making => (StatusTone::Busy, "being created"),
+        VolumeHealth::Ready => (StatusTone::Good, "ready"),
+        VolumeHealth::Degraded => (StatusTone::Warning, "degraded"),
+        VolumeHealth::Failed => (StatusTone::Bad, "failed"),
+        VolumeHealth::Unknown => (StatusTone::Warning, "unknown"),
+    };
+    html! { (badge(tone, text)) small { (volume.replicas.iter().map(|it| it.place.as_str()).collect::<Vec<_>>().join(", ")) } }
+}
+
+fn disks(ctx: PageRenderContext<'_>, vm: &VmView) -> Markup {
+    let row = |disk: &DiskView| {
+        let cells = [
+            html! { (disk.volume) },
+            html! { (bytes(disk.size_bytes)) },
+            replicas(&ctx, &disk.volume),
+            devices::grow(disk).button(ctx),
+        ];
+        (format!("disk-{}", disk.volume), cells)
+    };
+    table(["Volume", "Size", "Replicas", ""], vm.disks.iter().map(row), "None. `pollux volume attach` gives it one.")
+}
+
+fn cdroms(ctx: PageRenderContext<'_>, vm: &VmView) -> Markup {
+    let row = |iso: &DiscView| {
+        let cells = [
+            html! { (iso.volume) },
+            html! { (bytes(iso.size_bytes)) },
+            replicas(&ctx, &iso.volume),
+            devices::eject(vm, iso).button(ctx),
+        ];
+        (format!("disc-{}", iso.volume), cells)
+    };
+    let insert = html! { @if let Some(insert) = devices::insert(&ctx, vm) { (insert.button(ctx)) } };
+    let content = html! {
+        (table(["Volume", "Size", "Replicas", ""], vm.discs.iter().map(row), "Both are empty."))
+        @if !vm.discs.is_empty() { small { "The VM boots from an ISO while its disk is empty. To do so later, restart \
+            it and immediately press Esc on its screen." } }
+    };
+    section("discs", "CD drives", &insert, &content)
+}
+
+fn nics(ctx: PageRenderContext<'_>, vm: &VmView) -> Markup {
+    let row = |nic: &NicView| {
+        (
+            format!("card-{}", nic.mac),
+            [html! { (pollux_display::vm::describe_nic(nic)) }, devices::remove_nic(vm, nic).button(ctx)],
+        )
+    };
+    table(["NIC", ""], vm.nics.iter().map(row), "None: the guest has no network.")
+}
+
+fn snapshot_section(ctx: PageRenderContext<'_>, vm: &VmView) -> Markup {
+    let row = |it: &SnapshotView| {
+        let name = html! { (it.name) @if !it.usable { " " (badge(StatusTone::Bad, "unfinished")) } };
+        let buttons = html! { .buttons { @for action in snapshots::for_snapshot(vm, it) { (action.button(ctx)) } } };
+        (format!("snapshot-{}", it.name), [name, ago(ctx.now, it.taken), buttons])
+    };
+    let own = ctx.snapshots.iter().filter(|it| it.vm.as_ref() == Some(&vm.name));
+    section(
+        "snapshots",
+        "Snapshots",
+        &snapshots::take(vm, ctx.now).button(ctx),
+        &table(["Name", "Taken", ""], own.map(row), "None."),
+    )
+}

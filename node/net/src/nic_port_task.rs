@@ -1,0 +1,507 @@
+//! A port: the task that forwards the frames of one NIC of one QEMU process.
+//!
+//! The VM's actor starts it, holds its [`NicPortHandle`] and stops it. The task owns the wire, the TAP and the gate.
+//! Commands arrive in one bounded mailbox, which it checks before any frame; each is answered once it has taken effect.
+//!
+//! ```text
+//!   start --> frames flow, as far as the gate lets them --+--> stop(), or the last handle is dropped
+//!                                                         '--> QEMU closed its end
+//! ```
+//!
+//! Either way, the TAP is gone before [`NicPortHandle::wait_stopped`] returns. A TAP that someone else deletes is
+//! recreated ([`crate::monitor`]), and the port continues.
+//!
+//! Do not confuse two generations (see [`crate::NicGenerationGate`]): the one *at which QEMU runs* ([`NicPortConfig::generation`],
+//! [`NicPortHandle::set_generation`]), and the *committed* one ([`NicPortHandle::open_gate`]).
+
+use std::{io, sync::Arc, time::Duration};
+
+use parking_lot::Mutex;
+use pollux_wire::id::{Generation, MacAddr, VmId};
+use tokio::{
+    sync::{mpsc, oneshot, watch},
+    time::{Instant, sleep_until},
+};
+use tokio_util::task::TaskTracker;
+use tracing::Instrument as _;
+
+use crate::{
+    fence::{KernelNicFence, SendPermitExpired},
+    frame_counters::FrameCounters,
+    frame_forwarder::FrameForwarder,
+    gate::{FrameGateRefusal, GateOpenError},
+    qemu_tap_wire::QemuTapWire,
+    rtnl_lock_offload,
+    tap::Tap,
+    tap_monitor::{TapCheck, TapMonitor},
+};
+
+/// Commands that wait for the port's task. One actor sends them, nearly always one at a time.
+const COMMANDS_MAX: usize = 16;
+
+/// Identifies a NIC.
+#[derive(Debug, Clone, Copy)]
+pub struct NicPortConfig {
+    /// The VM.
+    pub vm: VmId,
+    /// Its number in the VM, from 0.
+    pub nic: u8,
+    /// The generation under which its QEMU runs, or will run once it is continued.
+    pub generation: Generation,
+}
+
+/// The reason why a port ended.
+#[derive(Debug, Clone, thiserror::Error)]
+pub enum NicPortExitReason {
+    /// It was asked to, or nobody holds its handle any more.
+    #[error("the port was stopped")]
+    Stopped,
+    /// QEMU closed its end, most likely by exiting.
+    #[error("QEMU closed the NIC's wire")]
+    QemuClosed,
+    /// The wire failed otherwise.
+    #[error("the NIC's wire failed")]
+    Socket {
+        /// The cause.
+        #[source]
+        source: Arc<io::Error>,
+    },
+    /// The task was dropped with its runtime, or panicked.
+    #[error("the port's task ended unexpectedly")]
+    Lost,
+}
+
+/// The gate was not opened.
+#[derive(Debug, thiserror::Error)]
+pub enum PortGateOpenError {
+    /// The gate refused.
+    #[error(transparent)]
+    Refused(#[from] GateOpenError),
+    /// There is no port any more.
+    #[error("the port has stopped")]
+    Ended(#[source] NicPortExitReason),
+}
+
+/// Nothing was announced.
+#[derive(Debug, thiserror::Error)]
+pub enum RarpAnnounceError {
+    /// Only the owner may announce the guest.
+    #[error("the announcement was refused; open the gate first")]
+    Refused(#[source] FrameGateRefusal),
+    /// There is no port any more.
+    #[error("the port has stopped")]
+    Ended(#[source] NicPortExitReason),
+}
+
+/// The result of [`NicPortHandle::drain`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct NicPortDrainResult {
+    /// Frames that were still on the wire. Each went through the gate.
+    pub frames: u64,
+    /// The wire is empty. False only when QEMU emitted faster than it was read, which one that is stopped does not do.
+    pub complete: bool,
+}
+
+enum NicPortCommand {
+    Open(Generation, oneshot::Sender<Result<(), GateOpenError>>),
+    Close(oneshot::Sender<()>),
+    Fence(Generation, oneshot::Sender<()>),
+    SetGeneration(Generation, oneshot::Sender<()>),
+    Drain(oneshot::Sender<NicPortDrainResult>),
+    Announce(MacAddr, oneshot::Sender<Result<(), FrameGateRefusal>>),
+    Advance(Generation, oneshot::Sender<Result<(), GateOpenError>>),
+    Hold(u64, u64, oneshot::Sender<()>),
+    Seal(oneshot::Sender<u64>),
+    Release(u64, oneshot::Sender<Option<Duration>>),
+    StopHolding(u64, oneshot::Sender<()>),
+    Stop,
+}
+
+/// The task that forwards one NIC's frames.
+pub struct NicPortTask {
+    pump: FrameForwarder,
+    monitor: TapMonitor,
+    commands: mpsc::Receiver<NicPortCommand>,
+    published: Arc<Mutex<FrameCounters>>,
+    first_frame: watch::Sender<Option<Instant>>,
+    held: watch::Sender<u64>,
+}
+
+/// Controls a port, for the VM's actor. Dropping it ends the port.
+#[derive(Debug)]
+pub struct NicPortHandle {
+    commands: mpsc::Sender<NicPortCommand>,
+    published: Arc<Mutex<FrameCounters>>,
+    first_frame: watch::Receiver<Option<Instant>>,
+    held: watch::Receiver<u64>,
+    /// The TAP's name.
+    tap: String,
+    fence: Option<KernelNicFence>,
+    problem: watch::Receiver<Option<String>>,
+    end: watch::Receiver<Option<NicPortExitReason>>,
+}
+
+impl NicPortTask {
+    /// Starts the task of one NIC on `tasks`, with its gate closed. Without a `fence` a daemon that slept sends frames
+    /// when it wakes: only tests omit it, to show why it is necessary.
+    pub fn start(
+        config: NicPortConfig,
+        wire: QemuTapWire,
+        tap: Tap,
+        fence: Option<KernelNicFence>,
+        tasks: &TaskTracker,
+    ) -> NicPortHandle {
+        let span = tracing::info_span!("port", vm = %config.vm, nic = config.nic, tap = tap.name());
+        let published = Arc::new(Mutex::new(FrameCounters::default()));
+        let (sender, commands) = mpsc::channel(COMMANDS_MAX);
+        let (ended, end) = watch::channel(None);
+        let (first_frame_tx, first_frame) = watch::channel(None);
+        let (holds, held) = watch::channel(0);
+        let name = tap.name().to_owned();
+        let pump = FrameForwarder::new(wire, tap, config.generation);
+        let (monitor, problem) = TapMonitor::new(fence.clone());
+        let port = Self {
+            pump,
+            monitor,
+            commands,
+            published: Arc::clone(&published),
+            first_frame: first_frame_tx,
+            held: holds,
+        };
+        tasks.spawn(
+            async move {
+                let end = port.run().await; // which drops the port, and with it the TAP
+                tracing::debug!(%end, "ended");
+                ended.send_replace(Some(end));
+            }
+            .instrument(span),
+        );
+        NicPortHandle { commands: sender, published, first_frame, held, tap: name, fence, problem, end }
+    }
+
+    async fn run(mut self) -> NicPortExitReason {
+        loop {
+            let end = match self.next().await {
+                Ok(Some(NicPortCommand::Stop) | None) => Err(NicPortExitReason::Stopped),
+                Ok(Some(command)) => self.apply(command),
+                Err(NicPortWakeup::Frames) => self.pump.forward(),
+                Err(NicPortWakeup::Checked(check)) => {
+                    self.pump.counters.lost_out += self.pump.wire.take_dropped();
+                    self.monitor.apply(*check, &mut self.pump).await;
+                    Ok(())
+                }
+            };
+            if let Err(end) = end {
+                self.close().await;
+                return end;
+            }
+            self.publish();
+        }
+    }
+
+    /// Publishes the last counters, and deletes the TAP.
+    async fn close(mut self) {
+        let check = self.monitor.finish().await;
+        rtnl_lock_offload::run(move || {
+            self.pump.update(Tap::status(self.pump.tap.name()));
+            self.publish();
+            drop((check, self));
+        })
+        .await;
+    }
+
+    /// Waits for a command, or for anything else there is to do, which is then done by a turn of the pump.
+    async fn next(&mut self) -> Result<Option<NicPortCommand>, NicPortWakeup> {
+        let (due, stuck) = (self.pump.announcement_due(), self.pump.retry_at());
+        tokio::select! {
+            biased;
+            command = self.commands.recv() => return Ok(command),
+            () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {
+                if let Err(reason) = self.pump.announce_due() {
+                    tracing::debug!(%reason, "the rest of the announcement is not sent");
+                }
+                // Its next frames depend on whether the bridge blocks the port.
+                self.monitor.check_now();
+            }
+            check = self.monitor.next_check(&self.pump) => return Err(NicPortWakeup::Checked(Box::new(check))),
+            // The read or write that follows will hit and classify any error.
+            _ = self.pump.wire.readable() => {}
+            _ = self.pump.tap.readable(), if self.pump.accepts_inbound() => {}
+            () = sleep_until(stuck.unwrap_or_else(Instant::now)), if stuck.is_some() => {}
+        }
+        Err(NicPortWakeup::Frames)
+    }
+
+    /// Executes a command, even if its sender has stopped waiting.
+    fn apply(&mut self, command: NicPortCommand) -> Result<(), NicPortExitReason> {
+        match command {
+            NicPortCommand::Open(generation, reply) => {
+                let opened = self.pump.gate.open(generation);
+                self.reply(reply, opened);
+            }
+            NicPortCommand::Close(reply) => {
+                self.pump.gate.close();
+                self.reply(reply, ());
+            }
+            NicPortCommand::Fence(generation, reply) => {
+                self.pump.gate.fence(generation);
+                self.reply(reply, ());
+            }
+            NicPortCommand::SetGeneration(generation, reply) => {
+                self.pump.restamp(generation)?;
+                self.reply(reply, ());
+            }
+            NicPortCommand::Drain(reply) => {
+                let drained = self.pump.drain()?;
+                self.reply(reply, drained);
+            }
+            NicPortCommand::Announce(mac, reply) => {
+                let announced = self.pump.announce(mac, Instant::now());
+                self.reply(reply, announced);
+            }
+            NicPortCommand::Advance(generation, reply) => {
+                let advanced = self.pump.advance(generation);
+                self.reply(reply, advanced);
+            }
+            NicPortCommand::Hold(number, epoch, reply) => {
+                self.pump.hold(number, epoch);
+                self.reply(reply, ());
+            }
+            NicPortCommand::Seal(reply) => {
+                let sealed = self.pump.seal()?;
+                self.reply(reply, sealed);
+            }
+            NicPortCommand::Release(epoch, reply) => {
+                let waited = self.pump.release(epoch);
+                self.reply(reply, waited);
+            }
+            NicPortCommand::StopHolding(number, reply) => {
+                self.pump.stop_holding(number);
+                self.reply(reply, ());
+            }
+            NicPortCommand::Stop => return Err(NicPortExitReason::Stopped),
+        }
+        Ok(())
+    }
+
+    /// Publishes the counters before replying, so that the caller can rely on them.
+    fn reply<T>(&self, to: oneshot::Sender<T>, reply: T) {
+        self.publish();
+        drop(to.send(reply));
+    }
+
+    fn publish(&self) {
+        *self.published.lock() = self.pump.counters;
+        let held = self.pump.held_bytes();
+        self.held.send_if_modified(|known| std::mem::replace(known, held) != held);
+        if self.pump.counters.frames_out > 0 {
+            self.first_frame.send_if_modified(|first_frame| {
+                let first = first_frame.is_none();
+                first_frame.get_or_insert_with(Instant::now);
+                first
+            });
+        }
+    }
+}
+
+/// A wakeup other than a command.
+enum NicPortWakeup {
+    /// There may be frames to move.
+    Frames,
+    /// The TAP has been checked.
+    Checked(Box<TapCheck>),
+}
+
+impl NicPortHandle {
+    /// Lets frames pass whose QEMU runs under `generation`, which the caller knows to be committed.
+    ///
+    /// # Errors
+    /// A higher generation was seen, or the port has ended.
+    pub async fn open_gate(&self, generation: Generation) -> Result<(), PortGateOpenError> {
+        let opened =
+            self.request(|reply| NicPortCommand::Open(generation, reply)).await.map_err(PortGateOpenError::Ended)?;
+        Ok(opened?)
+    }
+
+    /// Closes the gate, and returns once no frame is in flight: nothing leaves until it is reopened. A stopped port
+    /// counts as closed.
+    ///
+    /// The gate may close even if this is cancelled.
+    pub async fn close_gate(&self) {
+        // Either outcome is fine: a stopped port has no TAP.
+        drop(self.request(NicPortCommand::Close).await);
+        self.lock();
+    }
+
+    /// Records that `generation` was committed, for any owner: the gate closes if open at a lower one, and never opens
+    /// at one again. A barrier like [`NicPortHandle::close_gate`].
+    pub async fn fence(&self, generation: Generation) {
+        drop(self.request(|reply| NicPortCommand::Fence(generation, reply)).await);
+        // A gate that is still open is the owner's; its next `renew` then fails, and ownership is confirmed again.
+        self.lock();
+    }
+
+    /// Call before sending a log request; see [`KernelNicFence::stamp_request`].
+    pub fn stamp_request(&self, request: u32) {
+        self.fence.iter().for_each(|fence| fence.stamp_request(request));
+    }
+
+    /// The log has answered the request: the kernel may pass the frames that the gate passes; see [`KernelNicFence::unlock`].
+    ///
+    /// # Errors
+    /// The response came too late.
+    pub fn unlock(&self, request: u32) -> Result<(), SendPermitExpired> {
+        self.fence.iter().try_for_each(|fence| fence.unlock(request))
+    }
+
+    /// Call within every fence period, as long as the gate may be open; see [`KernelNicFence::renew`].
+    ///
+    /// # Errors
+    /// The fence has expired: nothing leaves until [`NicPortHandle::unlock`].
+    pub fn renew(&self) -> Result<(), SendPermitExpired> {
+        self.fence.iter().try_for_each(KernelNicFence::renew)
+    }
+
+    /// Tells whether the bridge still blocks all traffic of this port.
+    pub fn is_blocked(&self) -> impl Future<Output = bool> + use<> {
+        let tap = self.tap.clone();
+        rtnl_lock_offload::run(move || Tap::status(&tap).blocked)
+    }
+
+    fn lock(&self) {
+        self.fence.iter().for_each(KernelNicFence::lock);
+    }
+
+    /// Sets the generation at which QEMU runs. Call after the commit and before resuming. Earlier frames are drained
+    /// first, and checked with the old generation.
+    ///
+    /// # Errors
+    /// The port has stopped.
+    pub async fn set_generation(&self, generation: Generation) -> Result<(), NicPortExitReason> {
+        self.request(|reply| NicPortCommand::SetGeneration(generation, reply)).await
+    }
+
+    /// Reads the wire until it is empty. After QEMU has answered `stop` this makes everything it emitted so far count
+    /// as emitted before.
+    ///
+    /// # Errors
+    /// The port has ended.
+    pub async fn drain(&self) -> Result<NicPortDrainResult, NicPortExitReason> {
+        self.request(NicPortCommand::Drain).await
+    }
+
+    /// Tells the network that the guest with address `mac` is here now: three frames within 200 ms, as far as the gate
+    /// stays open. Returns when the first is out.
+    ///
+    /// # Errors
+    /// The gate is not open for this port's QEMU, or the port has ended.
+    pub async fn announce(&self, mac: MacAddr) -> Result<(), RarpAnnounceError> {
+        let announced =
+            self.request(|reply| NicPortCommand::Announce(mac, reply)).await.map_err(RarpAnnounceError::Ended)?;
+        announced.map_err(RarpAnnounceError::Refused)
+    }
+
+    /// Advances a running guest to the committed `generation`, without losing a frame.
+    ///
+    /// # Errors
+    /// A higher generation was seen, or the port has stopped.
+    pub async fn advance(&self, generation: Generation) -> Result<(), PortGateOpenError> {
+        let advanced =
+            self.request(|reply| NicPortCommand::Advance(generation, reply)).await.map_err(PortGateOpenError::Ended)?;
+        Ok(advanced?)
+    }
+
+    /// Starts holding the guest's frames by epoch, for the `number`th secondary; `epoch` is the current one.
+    ///
+    /// # Errors
+    /// The port has stopped.
+    pub async fn hold(&self, number: u64, epoch: u64) -> Result<(), NicPortExitReason> {
+        self.request(|reply| NicPortCommand::Hold(number, epoch, reply)).await
+    }
+
+    /// Ends an epoch, while QEMU is stopped: everything it has sent belongs to it. Its number, from 1.
+    ///
+    /// # Errors
+    /// The port has ended.
+    pub async fn seal(&self) -> Result<u64, NicPortExitReason> {
+        self.request(NicPortCommand::Seal).await
+    }
+
+    /// Releases the frames of all epochs up to `epoch`, and returns how long the oldest was held. A stopped port holds
+    /// nothing.
+    pub async fn release(&self, epoch: u64) -> Option<Duration> {
+        self.request(|reply| NicPortCommand::Release(epoch, reply)).await.ok().flatten()
+    }
+
+    /// Releases all frames and stops holding, unless they are now held for a later secondary than the `number`th.
+    pub async fn stop_holding(&self, number: u64) {
+        drop(self.request(|reply| NicPortCommand::StopHolding(number, reply)).await);
+    }
+
+    /// Size of all that is held, in bytes.
+    #[must_use]
+    pub fn held(&self) -> watch::Receiver<u64> {
+        self.held.clone()
+    }
+
+    /// Revokes the kernel's current permission. Later ones last for `time`.
+    pub fn reset_fence(&self, time: Duration) {
+        self.fence.iter().for_each(|fence| fence.reset(time));
+    }
+
+    /// The counters as of the last frames moved. Drops in the kernel are added once a second.
+    #[must_use]
+    pub fn counters(&self) -> FrameCounters {
+        *self.published.lock()
+    }
+
+    /// Frames of the guest that were written to the TAP, as of the last ones moved.
+    #[must_use]
+    pub fn frames_out(&self) -> u64 {
+        self.counters().frames_out
+    }
+
+    /// Why this port passes nothing even with an open gate: it has stopped, or its TAP is on no bridge and cannot be
+    /// attached.
+    #[must_use]
+    pub fn problem(&self) -> Option<String> {
+        let end = self.end.borrow().as_ref().map(NicPortExitReason::to_string);
+        end.or_else(|| self.problem.borrow().clone())
+    }
+
+    /// Waits until the guest's first frame has left, and returns when that was. `None` if the port stopped first.
+    pub fn first_frame(&self) -> impl Future<Output = Option<Instant>> + Send + use<> {
+        let mut first_frame = self.first_frame.clone();
+        async move { first_frame.wait_for(Option::is_some).await.ok().and_then(|first| *first) }
+    }
+
+    /// Waits until the port has ended and its TAP is gone, and says why.
+    pub async fn wait_stopped(&self) -> NicPortExitReason {
+        let mut end = self.end.clone();
+        match end.wait_for(Option::is_some).await {
+            Ok(end) => end.clone().unwrap_or(NicPortExitReason::Lost),
+            Err(_) => NicPortExitReason::Lost,
+        }
+    }
+
+    /// Stops the port, and returns the final counters once its TAP is gone.
+    pub async fn stop(self) -> FrameCounters {
+        // A port that no longer takes commands has ended already.
+        drop(self.commands.send(NicPortCommand::Stop).await);
+        self.wait_stopped().await;
+        self.counters()
+    }
+
+    async fn request<T>(
+        &self,
+        command: impl FnOnce(oneshot::Sender<T>) -> NicPortCommand,
+    ) -> Result<T, NicPortExitReason> {
+        let (reply, response) = oneshot::channel();
+        if self.commands.send(command(reply)).await.is_ok()
+            && let Ok(reply) = response.await
+        {
+            return Ok(reply);
+        }
+        Err(self.wait_stopped().await)
+    }
+}

@@ -1,0 +1,165 @@
+//! Reusable buffers for data in flight: page-aligned, not cleared between uses, and with a limit on the unused ones.
+
+use std::{
+    ops::{Deref, DerefMut},
+    sync::Arc,
+};
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use zerocopy::{FromBytes, FromZeros as _, Immutable, IntoBytes, KnownLayout};
+
+use crate::disk::TRANSFER_BYTES_MAX;
+
+/// Maximum size of unused buffers that are kept, in bytes: sixteen requests of 1 MiB, as many as QEMU has in flight.
+const CACHED_BYTES_MAX: usize = 16 << 20;
+/// Number of size classes: powers of two, from one page up to the largest transfer.
+const CLASSES: usize = (TRANSFER_BYTES_MAX / PAGE_BYTES_U32).ilog2() as usize + 1;
+const PAGE_BYTES: usize = 4096;
+const PAGE_BYTES_U32: u32 = 4096;
+const _: () = assert!(TRANSFER_BYTES_MAX.is_power_of_two(), "the largest class holds the largest transfer");
+
+#[derive(Clone, FromBytes, IntoBytes, Immutable, KnownLayout)]
+#[repr(C, align(4096))]
+struct AlignedBufferPage([u8; PAGE_BYTES]);
+
+/// A pool of buffers. Clones share it.
+#[derive(Clone, Default)]
+pub struct BufferPool(Arc<Mutex<BufferFreeLists>>);
+
+#[derive(Default)]
+struct BufferFreeLists {
+    classes: [Vec<Vec<AlignedBufferPage>>; CLASSES],
+    bytes: usize,
+}
+
+/// Memory with a single owner. It initially has the content of its last use.
+pub struct IoBuffer {
+    pages: Vec<AlignedBufferPage>,
+    bytes: usize,
+    pool: BufferPool,
+}
+
+impl BufferPool {
+    /// A buffer of exactly `bytes` bytes.
+    ///
+    /// # Panics
+    /// If `bytes` exceeds [`TRANSFER_BYTES_MAX`].
+    #[must_use]
+    pub fn take(&self, bytes: usize) -> IoBuffer {
+        let pages = bytes.div_ceil(PAGE_BYTES).next_power_of_two();
+        let class = pages.ilog2() as usize;
+        assert!(class < CLASSES, "{bytes} bytes exceed the maximum transfer size");
+        let cached = {
+            let mut cached = self.0.lock();
+            let pages = cached.classes[class].pop();
+            if let Some(pages) = &pages {
+                cached.bytes -= pages.len() * PAGE_BYTES;
+            }
+            pages
+        };
+        let pages = cached.unwrap_or_else(|| AlignedBufferPage::new_vec_zeroed(pages).expect("memory for a transfer"));
+        IoBuffer { pages, bytes, pool: self.clone() }
+    }
+
+    fn recycle(&self, pages: Vec<AlignedBufferPage>) {
+        let bytes = pages.len() * PAGE_BYTES;
+        let mut cached = self.0.lock();
+        if bytes > 0 && cached.bytes + bytes <= CACHED_BYTES_MAX {
+            cached.bytes += bytes;
+            cached.classes[pages.len().ilog2() as usize].push(pages);
+        }
+    }
+}
+
+impl IoBuffer {
+    /// Makes the buffer read-only, for any number of owners. It returns to the pool when the last one drops it.
+    #[must_use]
+    pub fn freeze(self) -> Bytes {
+        Bytes::from_owner(self)
+    }
+}
+
+impl Deref for IoBuffer {
+    type Target = [u8];
+
+    fn deref(&self) -> &[u8] {
+        &self.pages.as_bytes()[..self.bytes]
+    }
+}
+
+impl DerefMut for IoBuffer {
+    fn deref_mut(&mut self) -> &mut [u8] {
+        &mut self.pages.as_mut_bytes()[..self.bytes]
+    }
+}
+
+impl AsRef<[u8]> for IoBuffer {
+    fn as_ref(&self) -> &[u8] {
+        self
+    }
+}
+
+impl Drop for IoBuffer {
+    fn drop(&mut self) {
+        self.pool.recycle(std::mem::take(&mut self.pages));
+    }
+}
+
+impl std::fmt::Debug for IoBuffer {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "IoBuffer({} bytes)", self.bytes)
+    }
+}
+
+impl std::fmt::Debug for BufferPool {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("BufferPool")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn cached_bytes(buffers: &BufferPool) -> usize {
+        buffers.0.lock().bytes
+    }
+
+    #[test]
+    fn buffers_are_sized_aligned_and_reused() {
+        let buffers = BufferPool::default();
+        for bytes in [512, 4096, 4097, 1 << 20, TRANSFER_BYTES_MAX as usize] {
+            let buffer = buffers.take(bytes);
+            assert_eq!(buffer.len(), bytes);
+            assert_eq!(buffer.as_ptr().addr() % PAGE_BYTES, 0);
+        }
+
+        let first = buffers.take(4096).as_ptr();
+        assert_eq!(buffers.take(512).as_ptr(), first, "the same memory");
+    }
+
+    #[test]
+    fn frozen_buffer_is_recycled_after_last_reader() {
+        let buffers = BufferPool::default();
+        let mut buffer = buffers.take(8192);
+        buffer.fill(7);
+        let data = buffer.freeze();
+        let part = data.slice(10..20);
+        drop(data);
+        assert_eq!(cached_bytes(&buffers), 0);
+        assert_eq!(part[..], [7; 10]);
+
+        drop(part);
+
+        assert_eq!(cached_bytes(&buffers), 8192);
+    }
+
+    #[test]
+    fn no_more_is_kept_than_the_limit() {
+        let buffers = BufferPool::default();
+        let many: Vec<_> = (0..40).map(|_| buffers.take(1 << 20)).collect();
+        drop(many);
+        assert_eq!(cached_bytes(&buffers), CACHED_BYTES_MAX);
+    }
+}

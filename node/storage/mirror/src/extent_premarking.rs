@@ -1,0 +1,163 @@
+//! Marks extents active ahead of a sequential writer, so that it does not wait for each mark (safety rule 14).
+//!
+//! A surplus mark only costs resync after a crash. The mirror does not know these marks and would never settle them, so
+//! the replica clears the unused ones whenever any extents settle. Only those ahead of the last sequential writer stay,
+//! until its own extent settles.
+
+use core::ops::Range;
+
+use crate::{
+    bitmap::{EXTENT_BYTES, ExtentSet},
+    dirty_map::{DirtyMapRecord, ReplicaDirtyBitmaps},
+};
+
+/// A writer is sequential if it enters a new extent after this many written ones.
+const SEQUENTIAL_EXTENTS: u32 = 2;
+/// Number of extents that are marked in front of it: 64 MiB. The next ones are marked when half of them are left.
+const PREMARK_EXTENTS: u32 = 16;
+/// Maximum number of marks that nobody has used yet, for all writers together.
+const UNUSED_MAX: u64 = 2 * PREMARK_EXTENTS as u64;
+
+/// Tracks the extents of one replica that are marked but not yet written.
+#[derive(Debug, Default)]
+pub struct ExtentPremarker {
+    unused: ExtentSet,
+    /// The extent that a sequential writer reached last.
+    front: Option<u32>,
+}
+
+impl ExtentPremarker {
+    /// A change of `range` is about to begin in a replica of `size` bytes. Call this before its own extents are marked.
+    /// Returns further extents to mark, for which the change need not wait.
+    pub fn before_write(&mut self, range: &Range<u64>, marks: &ReplicaDirtyBitmaps, size: u64) -> Option<ExtentSet> {
+        let is_written = |unused: &ExtentSet, extent| marks.active().contains(extent) && !unused.contains(extent);
+        if ExtentSet::indices(range).all(|extent| is_written(&self.unused, extent)) {
+            return None;
+        }
+        let own = ExtentSet::covering(range);
+        self.unused.subtract(&own);
+        let last = own.iter().last()?;
+        let is_behind = |extent| own.contains(extent) || is_written(&self.unused, extent);
+        let is_sequential = (last.checked_sub(SEQUENTIAL_EXTENTS)?..last).all(is_behind);
+        let end = u32::try_from(size.div_ceil(EXTENT_BYTES)).unwrap_or(u32::MAX);
+        let cold = |max| (last + 1..end).take(max as usize).filter(|extent| !marks.active().contains(*extent));
+        if is_sequential {
+            self.front = Some(last);
+        }
+        if !is_sequential || cold(PREMARK_EXTENTS / 2).next().is_none() {
+            return None;
+        }
+        let mut ahead = ExtentSet::default();
+        for extent in cold(PREMARK_EXTENTS) {
+            if self.unused.len() < UNUSED_MAX {
+                self.unused.insert(extent);
+                ahead.insert(extent);
+            }
+        }
+        (!ahead.is_empty()).then_some(ahead)
+    }
+
+    /// The record for settled extents. It also clears unused marks.
+    pub fn settle(&mut self, extents: &ExtentSet, marks: &ReplicaDirtyBitmaps) -> DirtyMapRecord {
+        let mut all = core::mem::take(&mut self.unused);
+        self.front = self.front.filter(|front| !extents.contains(*front));
+        let in_front = self.front.into_iter().flat_map(|front| front + 1..=front + PREMARK_EXTENTS);
+        in_front
+            .filter(|extent| all.contains(*extent) && !extents.contains(*extent))
+            .for_each(|extent| self.unused.insert(extent));
+        all.subtract(&self.unused);
+        all.union(extents);
+        marks.settle(&all)
+    }
+
+    /// The record for a replica that joins the set, where only `hot` may differ. All these marks count as used.
+    pub fn on_join(&mut self, hot: ExtentSet) -> DirtyMapRecord {
+        *self = Self::default();
+        DirtyMapRecord::Welcome(hot)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use alloc::vec::Vec;
+
+    use super::*;
+
+    /// The marks of a replica with 100 extents.
+    #[derive(Default)]
+    struct Store {
+        marks: ReplicaDirtyBitmaps,
+        ahead: ExtentPremarker,
+    }
+
+    fn extent_range(extent: u64) -> Range<u64> {
+        extent * EXTENT_BYTES..extent * EXTENT_BYTES + 512
+    }
+
+    impl Store {
+        /// Writes to these extents. Returns those for whose marks it had to wait.
+        fn write(&mut self, extents: impl IntoIterator<Item = u64>) -> Vec<u64> {
+            let waits = |extent: &u64| {
+                let ahead = self.ahead.before_write(&extent_range(*extent), &self.marks, 100 * EXTENT_BYTES);
+                let own = self.marks.before_write(&extent_range(*extent));
+                own.iter().chain(&ahead.map(DirtyMapRecord::Active)).for_each(|record| self.marks.apply(record));
+                own.is_some()
+            };
+            extents.into_iter().filter(waits).collect()
+        }
+
+        fn active(&self) -> Vec<u32> {
+            self.marks.active().iter().collect()
+        }
+    }
+
+    #[test]
+    fn sequential_writer_waits_only_at_first() {
+        let mut store = Store::default();
+        assert_eq!(store.write(0..100), [0, 1, 2]);
+        assert_eq!(store.active().len(), 100, "nothing is marked past the end");
+    }
+
+    #[test]
+    fn random_writes_are_not_premarked() {
+        let mut store = Store::default();
+        store.write([50, 7, 8, 30, 49, 90, 7, 8]);
+        assert_eq!(store.active(), [7, 8, 30, 49, 50, 90]);
+    }
+
+    #[test]
+    fn unused_marks_are_bounded_and_cleared_on_settle() {
+        let mut store = Store::default();
+        let written = [0, 1, 2, 3, 25, 26, 27, 50, 51, 52, 75, 76, 77];
+        store.write(written);
+        assert_eq!(store.active().len() as u64, written.len() as u64 + UNUSED_MAX);
+
+        let record = store.ahead.settle(&ExtentSet::covering(&extent_range(77)), &store.marks);
+        store.marks.apply(&record);
+        assert!(
+            store.active().into_iter().map(u64::from).eq(written.into_iter().filter(|it| *it != 77)),
+            "{:?}",
+            store.active()
+        );
+    }
+
+    #[test]
+    fn a_writer_keeps_its_marks_while_extents_settle_behind_it() {
+        let mut store = Store::default();
+        store.write(0..5);
+        store.marks.apply(&store.ahead.settle(&ExtentSet::covering(&(0..3 * EXTENT_BYTES)), &store.marks));
+        assert!(store.write(5..30).is_empty());
+
+        store.marks.apply(&store.ahead.settle(&ExtentSet::covering(&(0..30 * EXTENT_BYTES)), &store.marks));
+        assert!(store.active().is_empty(), "the next start has nothing to copy");
+    }
+
+    #[test]
+    fn marks_the_mirror_needs_are_not_cleared() {
+        let mut store = Store::default();
+        store.write(0..3);
+        store.marks.apply(&store.ahead.on_join(ExtentSet::covering(&extent_range(5))));
+        store.marks.apply(&store.ahead.settle(&ExtentSet::default(), &store.marks));
+        assert_eq!(store.active(), [5]);
+    }
+}

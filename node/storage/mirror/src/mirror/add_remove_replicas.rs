@@ -1,0 +1,160 @@
+//! Adds and removes replicas of a running mirror, and maintains the members' bitmaps for out-of-sync replicas.
+//!
+//! A bitmap is either complete or absent: a replica for which no member has one lacks everything. So a member receives
+//! all missing chunks in one message; writes until then are in extents that are active on it. Afterwards it maintains
+//! the bitmap itself.
+
+use alloc::{string::ToString as _, vec::Vec};
+
+use pollux_wire::id::ReplicaId;
+
+use super::{
+    Mirror, ReplicaOpPurpose,
+    in_sync_set::{MirrorPeer, ReplicaSyncState},
+};
+use crate::{
+    bitmap::VolumeChunkSet,
+    inputs_and_effects::{MirrorEffect, MirrorStopReason},
+    request::{ReplicaFailure, ReplicaOp, ReplicaOpTag},
+};
+
+/// Maximum number of runs in a bitmap. A run takes at most ten bytes, and a control message at most one megabyte.
+const BITMAP_RUNS_MAX: usize = 65_536;
+
+impl Mirror {
+    /// Adds an empty replica, or keeps a known one that was about to be removed.
+    pub(super) fn add_replica(&mut self, replica: ReplicaId) {
+        self.released.remove(&replica);
+        let everything = VolumeChunkSet::covering(&(0..self.size));
+        self.peers.entry(replica).or_insert_with(|| MirrorPeer::new(ReplicaSyncState::Out, everything));
+    }
+
+    /// Treats the replica like a failed one, except that it does not catch up again.
+    pub(super) fn release(&mut self, replica: ReplicaId, fx: &mut Vec<MirrorEffect>) {
+        if self.peers.contains_key(&replica) {
+            self.fail_replica(replica, &ReplicaFailure::Io("it is being removed".to_string()), fx);
+            // The last healthy replica stays.
+            if !self.is_healthy(replica) {
+                self.released.insert(replica);
+            }
+        }
+    }
+
+    pub(super) fn remove_replica(&mut self, replica: ReplicaId, fx: &mut Vec<MirrorEffect>) {
+        if self.members.len() == 1 && self.members.contains(&replica) {
+            // The log never removes the last one; an event about the set will follow.
+            return;
+        }
+        let was_in = self.members.remove(&replica);
+        if let Some(peer) = self.peers.get_mut(&replica) {
+            if core::mem::replace(&mut peer.state, ReplicaSyncState::Out) != ReplicaSyncState::Out {
+                fx.push(MirrorEffect::Disconnect { replica });
+            }
+            self.abort_ops(replica, &ReplicaFailure::Io("it was removed from the volume".to_string()), fx);
+            self.peers.remove(&replica);
+        }
+        self.released.remove(&replica);
+        self.prefer.retain(|id| *id != replica);
+        self.leave_records.retain(|_, (_, missing)| *missing != replica);
+        self.leave_record_retries.retain(|(_, missing)| *missing != replica);
+        self.bitmap_updates.retain(|_, (_, outside)| *outside != replica);
+        // The proposal is refused, or void.
+        self.proposed = self.proposed.filter(|id| *id != replica);
+        self.review_all = true;
+        self.freed = true;
+        if !self.sealed {
+            for member in self.healthy_replicas() {
+                let tag = self.submit(
+                    member,
+                    ReplicaOpPurpose::RemoveBitmap,
+                    None,
+                    ReplicaOp::RemoveBitmap(replica),
+                    0..0,
+                    fx,
+                );
+                self.bitmap_removals.insert(tag);
+            }
+        }
+        if was_in {
+            self.check_data_loss(fx);
+        }
+    }
+
+    /// If another node removed the last replica with every acknowledged write, acknowledged data is lost.
+    pub(super) fn check_data_loss(&mut self, fx: &mut Vec<MirrorEffect>) {
+        let mut sound = self.peers.values().filter(|peer| peer.state == ReplicaSyncState::Member);
+        let everywhere = sound.next().map(|first| {
+            let mut missing = first.missing.clone();
+            sound.for_each(|peer| missing.intersect(&peer.missing));
+            missing
+        });
+        if !everywhere.is_some_and(|missing| missing.is_empty()) {
+            self.stop(MirrorStopReason::Evicted, fx);
+        }
+    }
+
+    /// Sends the members the bitmaps of replicas that await resync, once they have a free slot.
+    pub(super) fn send_bitmaps(&mut self, fx: &mut Vec<MirrorEffect>) {
+        if !self.bitmap_removals.is_empty() {
+            return;
+        }
+        let waits = |peer: &MirrorPeer| peer.state == ReplicaSyncState::Recording { sent: false };
+        let waiting = self.peers.iter().filter(|(_, peer)| waits(peer)).map(|(id, _)| *id);
+        for outside in waiting.collect::<Vec<_>>() {
+            if let Some(peer) = self.peers.get_mut(&outside) {
+                peer.state = ReplicaSyncState::Recording { sent: true };
+            }
+            for member in self.healthy_replicas() {
+                self.send_bitmap(member, outside, fx);
+            }
+        }
+    }
+
+    fn send_bitmap(&mut self, member: ReplicaId, outside: ReplicaId, fx: &mut Vec<MirrorEffect>) {
+        let Some(missing) = self.peers.get(&outside).map(|peer| peer.missing.coarsen(BITMAP_RUNS_MAX)) else { return };
+        let tag = self.submit(
+            member,
+            ReplicaOpPurpose::UpdateBitmap,
+            None,
+            ReplicaOp::RecordMissing(outside, missing),
+            0..0,
+            fx,
+        );
+        self.bitmap_updates.insert(tag, (member, outside));
+    }
+
+    /// A member has replied to a bitmap update. If it failed, it leaves the set and does not matter.
+    pub(super) fn on_bitmap_stored(
+        &mut self,
+        tag: ReplicaOpTag,
+        failure: Option<&ReplicaFailure>,
+        fx: &mut Vec<MirrorEffect>,
+    ) {
+        let Some((member, outside)) = self.bitmap_updates.remove(&tag) else { return };
+        let recording = |peer: &MirrorPeer| peer.state == ReplicaSyncState::Recording { sent: true };
+        if !self.peers.get(&outside).is_some_and(recording) {
+            return;
+        }
+        if let Some(failure) = failure
+            && self.is_healthy(member)
+        {
+            self.fail_replica(outside, failure, fx);
+        } else if !self.bitmap_updates.values().any(|(_, other)| *other == outside)
+            && let Some(peer) = self.peers.get_mut(&outside)
+        {
+            peer.state = ReplicaSyncState::Resyncing;
+        }
+    }
+
+    /// A new member has acknowledged its join. It now gets the bitmaps of out-of-sync replicas, like the other members.
+    pub(super) fn on_join_notice_done(&mut self, replica: ReplicaId, tag: ReplicaOpTag, fx: &mut Vec<MirrorEffect>) {
+        self.join_notices.remove(&tag);
+        self.freed = true;
+        let missing =
+            |peer: &MirrorPeer| !matches!(peer.state, ReplicaSyncState::Member | ReplicaSyncState::Joining(_));
+        let outside = self.peers.iter().filter(|(_, peer)| missing(peer)).map(|(id, _)| *id);
+        for outside in outside.collect::<Vec<_>>() {
+            self.send_bitmap(replica, outside, fx);
+        }
+    }
+}

@@ -1,0 +1,401 @@
+//! Membership of the in-sync set: how replicas fail, leave, resync and join.
+
+use alloc::{
+    collections::BTreeSet,
+    string::{String, ToString as _},
+    vec::Vec,
+};
+
+use pollux_wire::id::ReplicaId;
+
+use super::{Mirror, ReplicaOpPurpose};
+use crate::{
+    bitmap::{ExtentSet, VolumeChunkSet},
+    inputs_and_effects::{MirrorEffect, MirrorStopReason},
+    request::{ReplicaFailure, ReplicaOp, ReplicaOpTag},
+};
+
+/// The mirror's view of a replica.
+#[derive(Debug)]
+pub(super) struct MirrorPeer {
+    pub(super) state: ReplicaSyncState,
+    /// Its missing data. For a member: copied before anybody reads or writes it.
+    pub(super) missing: VolumeChunkSet,
+    /// Extents with data that was copied to it since the last request for a flush.
+    pub(super) copied: ExtentSet,
+    /// Extents that were written or copied since then, which a flush in flight may not cover.
+    pub(super) unflushed: ExtentSet,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum ReplicaSyncState {
+    /// In the set.
+    Member,
+    /// Possibly still in the set; it gets no more requests, and awaits removal through the log.
+    Failing {
+        /// Human-readable reason.
+        reason: String,
+    },
+    /// Outside the set, without requests.
+    Out,
+    /// Outside the set; the members are recording its missing data, or will be asked to.
+    Recording { sent: bool },
+    /// Outside the set; it receives new writes, and its missing data is being copied.
+    Resyncing,
+    /// Fully synced, and its replies are required; it awaits admission through the log.
+    Joining(InSyncJoinStep),
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum InSyncJoinStep {
+    /// Requests from before its answers were needed have to end first, so that a flush covers them.
+    Draining(BTreeSet<ReplicaOpTag>),
+    /// All of its data is being put on stable storage.
+    Flushing(ReplicaOpTag),
+    /// The change is proposed to the log, or about to be.
+    Proposed,
+}
+
+impl MirrorPeer {
+    pub(super) fn new(state: ReplicaSyncState, missing: VolumeChunkSet) -> Self {
+        Self { state, missing, copied: ExtentSet::default(), unflushed: ExtentSet::default() }
+    }
+
+    /// True if changes are sent to it.
+    pub(super) fn receives_writes(&self) -> bool {
+        matches!(self.state, ReplicaSyncState::Member | ReplicaSyncState::Resyncing | ReplicaSyncState::Joining(_))
+    }
+}
+
+impl Mirror {
+    pub(super) fn on_disconnect(&mut self, replica: ReplicaId, reason: &str, fx: &mut Vec<MirrorEffect>) {
+        let failure = ReplicaFailure::Io(reason.to_string());
+        self.fail_replica(replica, &failure, fx);
+        // Also for the last one, which stays in the set.
+        self.abort_ops(replica, &failure, fx);
+    }
+
+    /// Evicts members that may differ from the authority: they would miss data flushed from now on, yet could become
+    /// authoritative if the authority were lost.
+    pub(super) fn evict_diverged(&mut self, fx: &mut Vec<MirrorEffect>) {
+        let differs = |peer: &MirrorPeer| peer.state == ReplicaSyncState::Member && !peer.missing.is_empty();
+        let differing = self.peers.iter().filter(|(_, peer)| differs(peer));
+        let differing: Vec<ReplicaId> = differing.map(|(id, _)| *id).collect();
+        for replica in differing {
+            self.fail_replica(
+                replica,
+                &ReplicaFailure::Io("requests were in flight when the volume was last in use".into()),
+                fx,
+            );
+        }
+    }
+
+    /// A replica's host has rebooted. If the replica is still healthy it was the last one; otherwise it left the set
+    /// when its session broke.
+    pub(super) fn on_reboot(&mut self, replica: ReplicaId, fx: &mut Vec<MirrorEffect>) {
+        let healthy = self.peers.get(&replica).is_some_and(|peer| peer.state == ReplicaSyncState::Member);
+        if healthy && (self.stable < self.hot_extents.now() || !self.retract_acknowledgements(replica)) {
+            self.stop(MirrorStopReason::Rebooted, fx);
+        }
+    }
+
+    /// A replica has failed to carry out a request.
+    pub(super) fn fail_replica(&mut self, replica: ReplicaId, failure: &ReplicaFailure, fx: &mut Vec<MirrorEffect>) {
+        let survivors: Vec<ReplicaId> = self.healthy_replicas().into_iter().filter(|id| *id != replica).collect();
+        let complete = |id: &ReplicaId| self.peers.get(id).is_some_and(|peer| peer.missing.is_empty());
+        let survived = survivors.iter().any(complete);
+        let hot = self.hot_chunks();
+        let Some(peer) = self.peers.get_mut(&replica) else { return };
+        let reason = failure.to_string();
+        match peer.state {
+            // The last healthy replica stays, since there is no other. The request fails and is retried later.
+            ReplicaSyncState::Member if !survived => return,
+            ReplicaSyncState::Member => {
+                peer.missing.union(&hot);
+                peer.state = ReplicaSyncState::Failing { reason };
+                fx.push(MirrorEffect::Disconnect { replica });
+                for survivor in survivors {
+                    let tag = self.submit(
+                        survivor,
+                        ReplicaOpPurpose::RecordLeave,
+                        None,
+                        ReplicaOp::RecordLeave(replica),
+                        0..0,
+                        fx,
+                    );
+                    self.leave_records.insert(tag, (survivor, replica));
+                }
+            }
+            // Its join may have been committed, or still may be, so another entry must remove it. The members keep
+            // their bitmaps until notified of its return.
+            ReplicaSyncState::Joining(InSyncJoinStep::Proposed) => {
+                peer.state = ReplicaSyncState::Failing { reason };
+                fx.push(MirrorEffect::Disconnect { replica });
+            }
+            ReplicaSyncState::Recording { .. } | ReplicaSyncState::Resyncing | ReplicaSyncState::Joining(_) => {
+                peer.state = ReplicaSyncState::Out;
+                fx.push(MirrorEffect::Disconnect { replica });
+                fx.push(MirrorEffect::ResyncFailed { replica, reason });
+            }
+            ReplicaSyncState::Failing { .. } | ReplicaSyncState::Out => return,
+        }
+        self.abort_ops(replica, failure, fx);
+    }
+
+    /// Fails all requests to a replica, and records the data that it lacks as a result.
+    pub(super) fn abort_ops(&mut self, replica: ReplicaId, failure: &ReplicaFailure, fx: &mut Vec<MirrorEffect>) {
+        let of_it = self.pending.iter().filter(|(_, asked)| asked.replica == replica);
+        let tags: Vec<(ReplicaOpTag, ReplicaOpPurpose)> = of_it.map(|(tag, asked)| (*tag, asked.purpose)).collect();
+        for (tag, purpose) in tags {
+            self.pending.remove(&tag);
+            self.stragglers.remove(&tag);
+            match purpose {
+                ReplicaOpPurpose::Request(request) => self.on_op_done(request, replica, Err(failure.clone())),
+                ReplicaOpPurpose::RecordLeave => self.on_record_failed(tag),
+                ReplicaOpPurpose::Copy(copy) => self.advance_copy(copy, tag, false, fx),
+                ReplicaOpPurpose::InternalFlush => self.on_flush_done(tag, false, fx),
+                ReplicaOpPurpose::Settling => self.settling_failed(replica, tag),
+                ReplicaOpPurpose::JoinNotice => self.on_join_notice_failed(replica, tag),
+                ReplicaOpPurpose::Checkpoint => drop(self.checkpoints.remove(&tag)),
+                ReplicaOpPurpose::UpdateBitmap => self.on_bitmap_stored(tag, Some(failure), fx),
+                ReplicaOpPurpose::RemoveBitmap => drop(self.bitmap_removals.remove(&tag)),
+                ReplicaOpPurpose::Digest => self.finish_digest(replica, tag, None, fx),
+                ReplicaOpPurpose::JoinFlush | ReplicaOpPurpose::Detached => {}
+            }
+        }
+        self.freed = true;
+        self.end_copies(replica);
+    }
+
+    /// A member failed to record a missing replica. This is retried unless the member leaves.
+    pub(super) fn on_record_failed(&mut self, tag: ReplicaOpTag) {
+        if let Some((recorder, missing)) = self.leave_records.remove(&tag)
+            && self.is_healthy(recorder)
+        {
+            self.leave_record_retries.insert((recorder, missing));
+        }
+    }
+
+    /// Retries failed records of missing replicas. Called periodically.
+    pub(super) fn retry_records(&mut self, fx: &mut Vec<MirrorEffect>) {
+        for (recorder, missing) in core::mem::take(&mut self.leave_record_retries) {
+            if self.is_healthy(recorder) {
+                let tag = self.submit(
+                    recorder,
+                    ReplicaOpPurpose::RecordLeave,
+                    None,
+                    ReplicaOp::RecordLeave(missing),
+                    0..0,
+                    fx,
+                );
+                self.leave_records.insert(tag, (recorder, missing));
+            }
+        }
+    }
+
+    /// The replica may not know that these extents have settled; they stay hot until it does.
+    pub(super) fn settling_failed(&mut self, replica: ReplicaId, tag: ReplicaOpTag) {
+        if let Some(extents) = self.settling.remove(&tag)
+            && self.is_healthy(replica)
+        {
+            self.hot_extents.inherit(&extents);
+            self.flush_covered = None;
+        }
+    }
+
+    pub(super) fn on_set_committed(&mut self, version: u64, members: BTreeSet<ReplicaId>, fx: &mut Vec<MirrorEffect>) {
+        if version <= self.version || members.is_empty() {
+            return;
+        }
+        (self.version, self.members) = (version, members);
+        self.proposed = None;
+        let unknown = |id: &ReplicaId| !self.peers.contains_key(id);
+        for member in self.members.iter().copied().filter(unknown).collect::<Vec<_>>() {
+            self.add_replica(member);
+        }
+        self.review_all = true;
+        self.freed = true;
+        let hot = self.hot_chunks();
+        let mut evicted = false;
+        let all: Vec<ReplicaId> = self.peers.keys().copied().collect();
+        for replica in all {
+            let inside = self.members.contains(&replica);
+            let Some(peer) = self.peers.get_mut(&replica) else { continue };
+            match (&peer.state, inside) {
+                (ReplicaSyncState::Joining(InSyncJoinStep::Proposed), true) => {
+                    peer.state = ReplicaSyncState::Member;
+                    self.send_join_notice(replica, fx);
+                }
+                (ReplicaSyncState::Failing { .. }, false) => peer.state = ReplicaSyncState::Out,
+                // Another node took it out of the set.
+                (ReplicaSyncState::Member, false) => {
+                    evicted = true;
+                    peer.state = ReplicaSyncState::Out;
+                    peer.missing.union(&hot);
+                    fx.push(MirrorEffect::Disconnect { replica });
+                    self.abort_ops(replica, &ReplicaFailure::Io("it was removed from the in-sync set".into()), fx);
+                }
+                // Another node took it into the set before it was complete.
+                (
+                    ReplicaSyncState::Out
+                    | ReplicaSyncState::Recording { .. }
+                    | ReplicaSyncState::Resyncing
+                    | ReplicaSyncState::Joining(_),
+                    true,
+                ) => {
+                    let reason = "it joined the in-sync set before it had all data";
+                    peer.state = ReplicaSyncState::Failing { reason: reason.into() };
+                    fx.push(MirrorEffect::Disconnect { replica });
+                    self.abort_ops(replica, &ReplicaFailure::Io(reason.into()), fx);
+                }
+                (ReplicaSyncState::Member | ReplicaSyncState::Failing { .. }, true)
+                | (
+                    ReplicaSyncState::Out
+                    | ReplicaSyncState::Recording { .. }
+                    | ReplicaSyncState::Resyncing
+                    | ReplicaSyncState::Joining(_),
+                    false,
+                ) => {}
+            }
+        }
+        if evicted {
+            self.check_data_loss(fx);
+        }
+    }
+
+    /// If the replica stays, the notice must be resent, or everything copied to it would stay active there forever.
+    pub(super) fn on_join_notice_failed(&mut self, replica: ReplicaId, tag: ReplicaOpTag) {
+        self.join_notices.remove(&tag);
+        if self.is_healthy(replica) {
+            self.join_notice_retries.insert(replica);
+        }
+    }
+
+    pub(super) fn retry_join_notices(&mut self, fx: &mut Vec<MirrorEffect>) {
+        for replica in core::mem::take(&mut self.join_notice_retries) {
+            if self.is_healthy(replica) {
+                self.send_join_notice(replica, fx);
+            }
+        }
+    }
+
+    fn send_join_notice(&mut self, replica: ReplicaId, fx: &mut Vec<MirrorEffect>) {
+        let hot = self.hot_extents.extents();
+        let tag = self.submit(replica, ReplicaOpPurpose::JoinNotice, None, ReplicaOp::Joined(hot.clone()), 0..0, fx);
+        self.join_notices.insert(tag, hot);
+        for member in self.healthy_replicas().into_iter().filter(|id| *id != replica) {
+            self.submit(member, ReplicaOpPurpose::Detached, None, ReplicaOp::RemoveBitmap(replica), 0..0, fx);
+        }
+    }
+
+    pub(super) fn start_resync(&mut self, replica: ReplicaId, missing: &VolumeChunkSet) {
+        if let Some(peer) = self.peers.get_mut(&replica)
+            && peer.state == ReplicaSyncState::Out
+            && self.finishing.is_none()
+            && !self.released.contains(&replica)
+        {
+            // Writes since this mirror began, or since the replica left, are counted already.
+            peer.missing.union(missing);
+            peer.missing.clip(self.size);
+            peer.state = ReplicaSyncState::Recording { sent: false };
+        }
+    }
+
+    /// From time to time, puts copied data on stable storage on replicas that are catching up, and records it as
+    /// settled there. If the connection breaks after that, the data is not copied again.
+    pub(super) fn checkpoint(&mut self, fx: &mut Vec<MirrorEffect>) {
+        let busy = |id: &ReplicaId| {
+            self.pending.values().any(|asked| asked.replica == *id && asked.purpose == ReplicaOpPurpose::Checkpoint)
+        };
+        let ready = |(id, peer): (&ReplicaId, &MirrorPeer)| {
+            (peer.state == ReplicaSyncState::Resyncing && !peer.copied.is_empty() && !busy(id)).then_some(*id)
+        };
+        let ready: Vec<ReplicaId> = self.peers.iter().filter_map(ready).collect();
+        for id in ready {
+            let Some(peer) = self.peers.get_mut(&id) else { continue };
+            let copied = core::mem::take(&mut peer.copied);
+            peer.unflushed = ExtentSet::default();
+            let tag = self.submit(id, ReplicaOpPurpose::Checkpoint, None, ReplicaOp::Flush, 0..0, fx);
+            self.checkpoints.insert(tag, copied);
+        }
+    }
+
+    /// Extents do not settle if they are hot, have missing data, or have received data since the flush began.
+    pub(super) fn on_checkpoint_done(&mut self, id: ReplicaId, tag: ReplicaOpTag, fx: &mut Vec<MirrorEffect>) {
+        let Some(copied) = self.checkpoints.remove(&tag) else { return };
+        let Some(peer) = self.peers.get(&id).filter(|peer| peer.state == ReplicaSyncState::Resyncing) else { return };
+        let hot = self.hot_extents.extents();
+        let mut settled = ExtentSet::default();
+        for extent in copied.without(&hot).without(&peer.unflushed).iter() {
+            let range = ExtentSet::range_of(extent);
+            let copying = self.copies.values().any(|copy| copy.overlaps(id, &range));
+            if !copying && !peer.missing.overlaps(&range) {
+                settled.insert(extent);
+            }
+        }
+        if !settled.is_empty() {
+            let tag = self.submit(id, ReplicaOpPurpose::Settling, None, ReplicaOp::Settled(settled.clone()), 0..0, fx);
+            self.settling.insert(tag, settled);
+        }
+    }
+
+    /// Replicas that are catching up and lack nothing more join the set, step by step.
+    pub(super) fn advance_joins(&mut self, fx: &mut Vec<MirrorEffect>) {
+        let all: Vec<ReplicaId> = self.peers.keys().copied().collect();
+        for replica in all {
+            let Some(peer) = self.peers.get_mut(&replica) else { continue };
+            let copying = self.copies.values().any(|copy| copy.to == replica);
+            if peer.state == ReplicaSyncState::Resyncing && peer.missing.is_empty() && !copying {
+                let mine = self.pending.iter().filter(|(_, asked)| asked.replica == replica);
+                peer.state = ReplicaSyncState::Joining(InSyncJoinStep::Draining(mine.map(|(tag, _)| *tag).collect()));
+            }
+            if let ReplicaSyncState::Joining(InSyncJoinStep::Draining(before)) = &peer.state
+                && !before.iter().any(|tag| self.pending.contains_key(tag))
+            {
+                let tag = self.submit(replica, ReplicaOpPurpose::JoinFlush, None, ReplicaOp::Flush, 0..0, fx);
+                if let Some(peer) = self.peers.get_mut(&replica) {
+                    peer.state = ReplicaSyncState::Joining(InSyncJoinStep::Flushing(tag));
+                }
+            }
+        }
+    }
+
+    pub(super) fn join_flushed(&mut self, replica: ReplicaId, tag: ReplicaOpTag) {
+        if let Some(peer) = self.peers.get_mut(&replica)
+            && peer.state == ReplicaSyncState::Joining(InSyncJoinStep::Flushing(tag))
+        {
+            peer.state = ReplicaSyncState::Joining(InSyncJoinStep::Proposed);
+        }
+    }
+
+    /// Proposes one change of the set at a time: each compares the version that the previous one made.
+    pub(super) fn propose(&mut self, fx: &mut Vec<MirrorEffect>) {
+        if self.proposed.is_some() {
+            return;
+        }
+        let recording = self.leave_records.values().chain(&self.leave_record_retries).map(|(_, missing)| missing);
+        let recorded = |id: &ReplicaId| !recording.clone().any(|missing| missing == id);
+        let leaving = self.peers.iter().find_map(|(id, peer)| match &peer.state {
+            // Only after the others have its missing data on stable storage.
+            ReplicaSyncState::Failing { reason } if recorded(id) => Some((*id, reason.clone())),
+            ReplicaSyncState::Failing { .. }
+            | ReplicaSyncState::Member
+            | ReplicaSyncState::Out
+            | ReplicaSyncState::Recording { .. }
+            | ReplicaSyncState::Resyncing
+            | ReplicaSyncState::Joining(_) => None,
+        });
+        if let Some((replica, reason)) = leaving {
+            self.proposed = Some(replica);
+            fx.push(MirrorEffect::Leave { replica, version: self.version, reason });
+            return;
+        }
+        let joins = |(id, peer): (&ReplicaId, &MirrorPeer)| {
+            (peer.state == ReplicaSyncState::Joining(InSyncJoinStep::Proposed)).then_some(*id)
+        };
+        if let Some(replica) = self.peers.iter().find_map(joins) {
+            self.proposed = Some(replica);
+            fx.push(MirrorEffect::Join { replica, version: self.version });
+        }
+    }
+}

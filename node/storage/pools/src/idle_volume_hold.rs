@@ -1,0 +1,160 @@
+//! Work on a volume that no VM uses: this node holds it meanwhile, fenced like a guest's owner.
+
+use std::{fmt, sync::Arc, time::Duration};
+
+use pollux_mirror::MirrorLimits;
+use pollux_state::{
+    ClusterState, Command, Outcome, Refusal, VolumeCommand,
+    id::{Generation, VolumeId},
+    volume::VolumeHoldPurpose,
+};
+use pollux_volume::{Volume, VolumeHandle, VolumeStartError};
+use tokio::sync::oneshot;
+
+use super::NodeStorage;
+
+/// Maximum time to bring the replicas to a clean end, in milliseconds. Otherwise their logs have to show where they may
+/// differ.
+const FINISH_MS_MAX: u64 = 2_000;
+
+/// The reason why a volume was not held or released. The state turns the ids in a cause into names; such a cause is
+/// not a `source`, or it would be reported again with ids.
+#[derive(thiserror::Error)]
+#[expect(missing_docs, reason = "the messages document the variants")]
+pub enum VolumeHoldError {
+    #[error("{}", .1.resolve_ids(&ToString::to_string(.0)))]
+    Refused(Box<Refusal>, Arc<ClusterState>),
+    #[error("{}", .1.resolve_ids(&ToString::to_string(.0)))]
+    Start(VolumeStartError, Arc<ClusterState>),
+    #[error("unexpected response to the request for a volume: {0:?}")]
+    Unexpected(Box<Outcome>),
+    #[error("{0} is no longer in the cluster")]
+    NotFound(VolumeId),
+    #[error("the daemon is stopping")]
+    Stopping,
+}
+
+// A derived one would print the whole cluster state.
+impl fmt::Debug for VolumeHoldError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(self, f)
+    }
+}
+
+/// A volume that this node holds. If this is dropped, this incarnation of the daemon keeps holding the volume;
+/// [`HeldVolume::release`] gives it up.
+pub struct HeldVolume {
+    volumes: NodeStorage,
+    id: VolumeId,
+    generation: Generation,
+    disk: Volume,
+    handle: VolumeHandle,
+}
+
+impl HeldVolume {
+    /// The disk, to read and write.
+    pub fn disk(&mut self) -> &mut Volume {
+        &mut self.disk
+    }
+
+    /// The handle, for all other requests while the disk is polled.
+    #[must_use]
+    pub fn handle(&self) -> VolumeHandle {
+        self.handle.clone()
+    }
+
+    /// The generation under which it is held.
+    #[must_use]
+    pub fn generation(&self) -> Generation {
+        self.generation
+    }
+
+    /// Releases the hold. `done`: the work is complete. An unfinished import leaves a partial disk, which no VM gets.
+    ///
+    /// # Errors
+    /// The log's refusal, with names instead of IDs: another node now has the volume.
+    pub async fn release(self, done: bool) -> Result<(), VolumeHoldError> {
+        let Self { volumes, id, generation, mut disk, handle: _ } = self;
+        // Records that all replicas are equal, if they are, so that the next user has nothing to copy.
+        disk.finish(Duration::from_millis(FINISH_MS_MAX)).await;
+        // The writer ends before its right to write.
+        drop(disk);
+        let dropped =
+            volumes.propose(Command::Volume(VolumeCommand::DropVolume { volume: id, expect: generation, done })).await;
+        dropped.into_result().map(drop).map_err(|refusal| VolumeHoldError::Refused(Box::new(refusal), volumes.state()))
+    }
+}
+
+impl NodeStorage {
+    /// Holds a volume, and brings it into use.
+    ///
+    /// # Errors
+    /// The log refuses, or too few replicas can be reached.
+    pub async fn hold(&self, id: VolumeId, purpose: VolumeHoldPurpose) -> Result<HeldVolume, VolumeHoldError> {
+        let outcome = self.acquire_hold(id, purpose).await?.into_result();
+        let outcome = outcome.map_err(|refusal| VolumeHoldError::Refused(Box::new(refusal), self.state()))?;
+        let Outcome::Owned(generation) = outcome else {
+            return Err(VolumeHoldError::Unexpected(Box::new(outcome)));
+        };
+        // The leader applies the entry first.
+        let state = self.wait_for_generation(id, generation).await?;
+        let it =
+            state.volumes.get(&id).filter(|it| it.generation == generation).ok_or(VolumeHoldError::NotFound(id))?;
+        match self.start_volume(&state, it, None, MirrorLimits::default()).await {
+            Ok((disk, handle)) => Ok(HeldVolume { volumes: self.clone(), id, generation, disk, handle }),
+            Err(error) => {
+                self.propose(Command::Volume(VolumeCommand::DropVolume {
+                    volume: id,
+                    expect: generation,
+                    done: false,
+                }))
+                .await;
+                Err(VolumeHoldError::Start(error, Arc::clone(&state)))
+            }
+        }
+    }
+
+    /// Proposes the hold. If the generation has advanced since this node last saw it, for example to fill a new
+    /// replica, retries with the current one.
+    async fn acquire_hold(&self, id: VolumeId, purpose: VolumeHoldPurpose) -> Result<Outcome, VolumeHoldError> {
+        let incarnation = self.0.me.incarnation;
+        let mut known = Generation::default();
+        loop {
+            let state = self.wait_for_generation(id, known).await?;
+            let expect = state.volumes.get(&id).map(|it| it.generation).ok_or(VolumeHoldError::NotFound(id))?;
+            let command = Command::Volume(VolumeCommand::HoldVolume { volume: id, expect, incarnation, purpose });
+            let outcome = self.propose(command).await;
+            let Outcome::Refused(Refusal::VolumeGeneration { current, .. }) = &outcome else { return Ok(outcome) };
+            if *current <= expect {
+                return Ok(outcome);
+            }
+            known = *current;
+        }
+    }
+
+    /// The state in which this node knows of this generation of a volume, or of a later one, or that the volume is gone.
+    async fn wait_for_generation(
+        &self,
+        id: VolumeId,
+        generation: Generation,
+    ) -> Result<Arc<ClusterState>, VolumeHoldError> {
+        let mut applied = self.0.consensus.watch();
+        let known = applied.wait_for(|view| view.state.volumes.get(&id).is_none_or(|it| it.generation >= generation));
+        Ok(known.await.map_err(|_| VolumeHoldError::Stopping)?.state.clone())
+    }
+
+    /// Runs `work`, which ends with the daemon at the latest.
+    pub fn spawn_task(&self, work: impl Future<Output = ()> + Send + 'static) {
+        self.spawn(work);
+    }
+
+    /// The same, but returns the result; the work continues if the caller goes away. `None`: the daemon is stopping.
+    pub async fn run_detached<T: Send + 'static>(&self, work: impl Future<Output = T> + Send + 'static) -> Option<T> {
+        let (sender, receiver) = oneshot::channel();
+        self.spawn_task(async move {
+            // The caller may be gone.
+            let _ = sender.send(work.await);
+        });
+        receiver.await.ok()
+    }
+}

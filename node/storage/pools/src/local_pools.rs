@@ -1,0 +1,594 @@
+//! This node's pools: directories that got a marker file when they were added, or block devices with such a directory
+//! ([`super::device`]).
+//!
+//! The marker distinguishes a pool from another node's, and from the empty directory that remains when its file system
+//! is not mounted.
+//!
+//! Each pool is opened on its own thread, because `mount` never returns if storage hangs. Callers choose their timeout,
+//! and other pools are not held up.
+
+use std::{
+    collections::HashMap,
+    fs, io,
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::{Duration, SystemTime},
+};
+
+use parking_lot::{Mutex, MutexGuard};
+use pollux_disk::{Pool, PoolDirectoryError};
+use pollux_state::id::{NodeId, PoolId};
+use serde::{Deserialize, Serialize};
+use tokio::{sync::watch, time::Instant};
+
+use super::{
+    block_device_pools::{PoolDeviceError, PoolDevices},
+    device_owner::PoolDeviceOwner,
+    incarnations::{PoolIncarnation, PoolIncarnations},
+    pool_name_locks::PoolNameLockGuard,
+};
+
+/// Delay before another attempt to open a pool after a failure, in milliseconds.
+const RETRY_MS: u64 = 2_000;
+
+/// The marker file in the pool's directory.
+pub(super) const MARKER: &str = ".pollux-pool";
+/// The marker that replaces it once the pool's transfer to another node is committed.
+const PENDING_MARKER: &str = ".pollux-pool-expected";
+
+/// The content of the marker.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+struct PoolMarker {
+    cluster: String,
+    node: NodeId,
+    name: String,
+}
+
+/// The reason why a directory cannot be used as a pool.
+#[derive(Debug, thiserror::Error)]
+pub enum PoolOpenError {
+    /// It cannot hold replicas.
+    #[error(transparent)]
+    Pool(#[from] PoolDirectoryError),
+    /// The block device cannot be a pool.
+    #[error(transparent)]
+    Device(#[from] PoolDeviceError),
+    /// The directory has no marker.
+    #[error("{path} is not marked as pool {name}; is its file system mounted?")]
+    Unmarked {
+        /// The directory.
+        path: PathBuf,
+        /// The name of the expected pool.
+        name: String,
+    },
+    /// The directory has another pool's marker.
+    #[error("{path} is already pool {name} of {node} in cluster {cluster}; use an empty directory")]
+    Taken {
+        /// The directory.
+        path: PathBuf,
+        /// The name in the marker.
+        name: String,
+        /// The node in the marker.
+        node: NodeId,
+        /// The cluster in the marker.
+        cluster: String,
+    },
+    /// The directory is among the mount points of this node's devices.
+    #[error("{path} is in {base}, where this node mounts the devices of its pools")]
+    InsideMountDir {
+        /// The directory.
+        path: PathBuf,
+        /// The directory of the mount points.
+        base: PathBuf,
+    },
+    /// The pool is still being opened.
+    #[error("{path} is still being mounted (since {})", format_time(.since))]
+    Opening {
+        /// Its directory or device.
+        path: PathBuf,
+        /// The time at which that began.
+        since: SystemTime,
+    },
+    /// The marker cannot be read or written.
+    #[error("{path}: {source}")]
+    Io {
+        /// The file or directory.
+        path: PathBuf,
+        /// The cause.
+        source: io::Error,
+    },
+}
+
+fn format_time(at: &SystemTime) -> impl std::fmt::Display + use<> {
+    humantime::format_rfc3339_seconds(*at)
+}
+
+impl PoolOpenError {
+    /// True if the pool is being opened, and that began less than `within` ago.
+    pub(super) fn is_recently_opening(&self, within: Duration) -> bool {
+        // If the clock was set back, the age is unknown, and the pool counts as unusable until it is open.
+        matches!(self, Self::Opening { since, .. } if since.elapsed().is_ok_and(|elapsed| elapsed < within))
+    }
+}
+
+/// Marks `path`, a directory of `node`, as its pool `name`. Marking it again changes nothing.
+pub(crate) fn init_pool(cluster: &str, node: NodeId, name: &str, path: &Path) -> Result<Pool, PoolOpenError> {
+    let pool = Pool::open(path)?;
+    let mark = PoolMarker { cluster: cluster.to_owned(), node, name: name.to_owned() };
+    match read_marker(path, MARKER)? {
+        Some(found) if found == mark => {}
+        Some(found) => return Err(taken_error(path, found)),
+        None => write_marker(path, MARKER, &mark)?,
+    }
+    Ok(pool)
+}
+
+/// Writes a second marker next to that of another node's pool: `path` becomes pool `name` of `node` once that is
+/// committed.
+pub(super) fn write_pending_marker(cluster: &str, node: NodeId, name: &str, path: &Path) -> Result<(), PoolOpenError> {
+    write_marker(path, PENDING_MARKER, &PoolMarker { cluster: cluster.to_owned(), node, name: name.to_owned() })
+}
+
+/// Writes a marker atomically. It is on stable storage before the log has the pool.
+fn write_marker(path: &Path, name: &str, mark: &PoolMarker) -> Result<(), PoolOpenError> {
+    let failed = |source| PoolOpenError::Io { path: path.join(name), source };
+    let text = serde_json::to_vec(mark).map_err(|error| failed(error.into()))?;
+    let new = path.join(format!("{name}.new"));
+    let written = fs::write(&new, text)
+        .and_then(|()| fs::File::open(&new)?.sync_all())
+        .and_then(|()| fs::rename(&new, path.join(name)))
+        .and_then(|()| fs::File::open(path)?.sync_all());
+    written.map_err(failed)
+}
+
+fn read_marker(path: &Path, name: &str) -> Result<Option<PoolMarker>, PoolOpenError> {
+    let failed = |source| PoolOpenError::Io { path: path.join(name), source };
+    match fs::read(path.join(name)) {
+        Ok(text) => serde_json::from_slice(&text).map(Some).map_err(|error| failed(error.into())),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(failed(error)),
+    }
+}
+
+fn taken_error(path: &Path, PoolMarker { cluster, node, name }: PoolMarker) -> PoolOpenError {
+    PoolOpenError::Taken { path: path.to_owned(), name, node, cluster }
+}
+
+/// The function that opens a pool.
+type PoolOpener =
+    Box<dyn Fn(&PoolDevices, &PoolNameLockGuard<'_>, &PoolMarker, &Path) -> Result<Pool, PoolOpenError> + Send + Sync>;
+
+/// The known pools of this node: open, being opened, or failed.
+pub(super) struct LocalPools {
+    cluster: String,
+    node: NodeId,
+    devices: PoolDevices,
+    open: PoolOpener,
+    all: Mutex<HashMap<PoolId, PoolEntry>>,
+    incarnations: PoolIncarnations,
+    /// Rises whenever an attempt to open a pool ends.
+    opened: watch::Sender<u64>,
+}
+
+struct PoolEntry {
+    name: String,
+    state: PoolEntryState,
+}
+
+enum PoolEntryState {
+    Ready { pool: Pool, incarnation: PoolIncarnation },
+    Opening { since: SystemTime },
+    Failed { error: Arc<PoolOpenError>, at: Instant },
+}
+
+impl LocalPools {
+    /// The pools of `node`. Block devices are mounted in directories of `mounts`.
+    pub(super) fn new(cluster: String, node: NodeId, mounts: PathBuf) -> Self {
+        Self::with_opener(cluster, node, mounts, Box::new(open))
+    }
+
+    fn with_opener(cluster: String, node: NodeId, mounts: PathBuf, open: PoolOpener) -> Self {
+        let (devices, opened) = (PoolDevices::new(mounts, PoolDeviceOwner::new(&cluster, node)), watch::Sender::new(0));
+        Self { cluster, node, devices, open, all: Mutex::default(), incarnations: PoolIncarnations::default(), opened }
+    }
+
+    fn all(&self) -> MutexGuard<'_, HashMap<PoolId, PoolEntry>> {
+        self.all.lock()
+    }
+
+    /// Changes whenever an attempt to open a pool ends.
+    pub(super) fn watch(&self) -> watch::Receiver<u64> {
+        self.opened.subscribe()
+    }
+
+    /// Prepares `path` to become the pool `name`, and calls `mark` for its directory. A directory is ready; a device
+    /// may have to be formatted. Another node's pool is not touched.
+    pub(super) fn prepare(
+        &self,
+        name: &str,
+        path: &Path,
+        mark: impl FnOnce(&Path) -> Result<(), PoolOpenError>,
+    ) -> Result<(), PoolOpenError> {
+        if path.starts_with(self.devices.base()) {
+            return Err(PoolOpenError::InsideMountDir { path: path.to_owned(), base: self.devices.base().to_owned() });
+        }
+        // An earlier pool of this name that hangs is not waited for.
+        let guard = self.devices.try_lock(name);
+        let guard = guard.map_err(|since| PoolOpenError::Opening { path: self.devices.mount_point(name), since })?;
+        self.devices.prepare(&guard, path)?;
+        self.devices.begin_add(name);
+        let directory = self.devices.ensure_mounted(&guard, path).map_err(PoolOpenError::from);
+        let marked = directory.and_then(|directory| self.incarnations.begin(&directory, mark));
+        drop(guard);
+        if marked.is_err() {
+            self.abort_add(name);
+        }
+        marked
+    }
+
+    /// Gives up a pool that could not be added, or will not be. Waits for the storage.
+    pub(super) fn abort_add(&self, name: &str) {
+        self.devices.end_add(name);
+        self.unmount_unknown();
+    }
+
+    /// Unmounts the devices of all pools that are not known.
+    fn unmount_unknown(&self) {
+        // The pools are locked only for each look-up: storage that hangs must not block callers that look for another
+        // pool.
+        self.devices.retain(|name| self.all().values().any(|known| known.name == name));
+    }
+
+    /// Returns a pool of this node. Opens it if necessary, and waits for that for at most `timeout`.
+    pub(super) async fn get(
+        self: &Arc<Self>,
+        pool: &pollux_state::volume::Pool,
+        timeout: Duration,
+    ) -> Result<Pool, Arc<PoolOpenError>> {
+        let (mut opened, until) = (self.watch(), Instant::now() + timeout);
+        loop {
+            match self.try_get(pool) {
+                Err(error) if matches!(*error, PoolOpenError::Opening { .. }) => {
+                    // The sender is part of `self`, so the channel does not close.
+                    if tokio::time::timeout_at(until, opened.changed()).await.is_err() {
+                        return Err(error);
+                    }
+                }
+                got => return got,
+            }
+        }
+    }
+
+    /// Like [`Self::get`], but without waiting.
+    pub(super) fn try_get(self: &Arc<Self>, pool: &pollux_state::volume::Pool) -> Result<Pool, Arc<PoolOpenError>> {
+        let path = PathBuf::from(&pool.path);
+        let mut all = self.all();
+        match all.get(&pool.id).map(|known| &known.state) {
+            Some(PoolEntryState::Ready { pool, .. }) => return Ok(pool.clone()),
+            Some(PoolEntryState::Opening { since }) => {
+                return Err(Arc::new(PoolOpenError::Opening { path, since: *since }));
+            }
+            Some(PoolEntryState::Failed { error, at }) if at.elapsed() < Duration::from_millis(RETRY_MS) => {
+                return Err(Arc::clone(error));
+            }
+            Some(PoolEntryState::Failed { .. }) | None => {}
+        }
+        let since = SystemTime::now();
+        let (this, id, at) = (Arc::clone(self), pool.id, path.clone());
+        let wanted = PoolMarker { cluster: self.cluster.clone(), node: self.node, name: pool.name.clone() };
+        // Not a thread of the runtime: the daemon waits for those when it ends.
+        let spawned = std::thread::Builder::new().name("pool".into()).spawn(move || {
+            let opened = {
+                let guard = this.devices.lock(&wanted.name);
+                let opened = (this.open)(&this.devices, &guard, &wanted, &at);
+                // Once the name is free, the directory may become the next pool.
+                opened.map(|pool| (this.incarnations.current(pool.path()), pool))
+            };
+            this.finish_open(id, since, opened);
+        });
+        let (state, error) = match spawned {
+            Ok(_) => (PoolEntryState::Opening { since }, Arc::new(PoolOpenError::Opening { path, since })),
+            Err(source) => {
+                let error = Arc::new(PoolOpenError::Io { path, source });
+                (PoolEntryState::Failed { error: Arc::clone(&error), at: Instant::now() }, error)
+            }
+        };
+        all.insert(pool.id, PoolEntry { name: pool.name.clone(), state });
+        Err(error)
+    }
+
+    /// The pools that are open.
+    pub(super) fn open_pools(&self) -> Vec<Pool> {
+        let open = |known: &PoolEntry| match &known.state {
+            PoolEntryState::Ready { pool, .. } => Some(pool.clone()),
+            PoolEntryState::Opening { .. } | PoolEntryState::Failed { .. } => None,
+        };
+        self.all().values().filter_map(open).collect()
+    }
+
+    /// Records the result of an attempt to open a pool that began at `began`.
+    fn finish_open(&self, id: PoolId, began: SystemTime, opened: Result<(PoolIncarnation, Pool), PoolOpenError>) {
+        let state = match opened {
+            Ok((incarnation, pool)) => PoolEntryState::Ready { pool, incarnation },
+            Err(error) => PoolEntryState::Failed { error: Arc::new(error), at: Instant::now() },
+        };
+        let awaited = {
+            let mut all = self.all();
+            let known = all.get_mut(&id);
+            let known =
+                known.filter(|known| matches!(known.state, PoolEntryState::Opening { since } if since == began));
+            let awaited = known.is_some();
+            if let Some(known) = known {
+                known.state = state;
+            }
+            awaited
+        };
+        if !awaited {
+            // The pool was removed meanwhile.
+            self.unmount_unknown();
+        }
+        self.opened.send_modify(|times| *times += 1);
+    }
+
+    /// Forgets pools that are no longer this node's, and unmounts their devices. `removed` pools lose their marker: a
+    /// directory that is empty because nothing is mounted there must not pass for a pool.
+    pub(super) fn retain(self: &Arc<Self>, known: impl Fn(PoolId) -> bool, removed: impl Fn(PoolId) -> bool) {
+        let Some(ended) = self.forget(known, removed) else { return };
+        // Closing the last handle of a pool that hangs may block, so a separate thread unmounts it.
+        let this = Arc::clone(self);
+        let spawned = std::thread::Builder::new().name("pool".into()).spawn(move || this.clean_up(&ended));
+        if let Err(error) = spawned {
+            tracing::error!(%error, "cannot unmount the device of a removed pool");
+        }
+    }
+
+    /// Returns the incarnations of the forgotten pools that were `removed`; `None`: all pools are known.
+    fn forget(&self, known: impl Fn(PoolId) -> bool, removed: impl Fn(PoolId) -> bool) -> Option<Vec<PoolIncarnation>> {
+        // Dropped after the lock is released: closing a pool that hangs may block.
+        let forgotten: Vec<(PoolId, PoolEntry)> = self.all().extract_if(|id, _| !known(*id)).collect();
+        let ended = forgotten.iter().filter(|(id, _)| removed(*id)).filter_map(|(_, pool)| match &pool.state {
+            PoolEntryState::Ready { incarnation, .. } => Some(incarnation.clone()),
+            PoolEntryState::Opening { .. } | PoolEntryState::Failed { .. } => None,
+        });
+        let ended: Vec<PoolIncarnation> = ended.collect();
+        (!forgotten.is_empty()).then_some(ended)
+    }
+
+    /// Removes what is left of forgotten pools. Their directories and names may belong to new pools by now.
+    fn clean_up(&self, ended: &[PoolIncarnation]) {
+        for incarnation in ended {
+            self.incarnations.end(incarnation, |directory| {
+                let mark = directory.join(MARKER);
+                if let Err(error) = fs::remove_file(&mark) {
+                    tracing::warn!(%error, mark = %mark.display(), "cannot delete the marker of a removed pool");
+                }
+            });
+        }
+        self.unmount_unknown();
+    }
+
+    /// Forgets all pools, and unmounts their devices. A mount in progress is left to the kernel.
+    pub(super) fn close(&self) {
+        let closed: Vec<_> =
+            self.all().extract_if(|_, known| !matches!(known.state, PoolEntryState::Opening { .. })).collect();
+        // After the lock is released: closing a pool that hangs may block.
+        drop(closed);
+        self.devices.cancel_adds();
+        self.unmount_unknown();
+    }
+}
+
+/// Opens a pool at its path. If that is a device and it fails, tries the other devices: a disk may have another name
+/// after each boot.
+fn open(
+    devices: &PoolDevices,
+    guard: &PoolNameLockGuard<'_>,
+    wanted: &PoolMarker,
+    path: &Path,
+) -> Result<Pool, PoolOpenError> {
+    let error = match open_at(devices, guard, wanted, path) {
+        Err(error) if path.starts_with("/dev") => error,
+        opened => return opened,
+    };
+    for device in devices.other_devices(path) {
+        if let Ok(pool) = open_at(devices, guard, wanted, &device) {
+            tracing::info!(pool = wanted.name, was = %path.display(), is = %device.display(), "the device of a pool has a new name");
+            return Ok(pool);
+        }
+    }
+    Err(error)
+}
+
+/// Opens a directory, or the file system on a device, if it is the pool `wanted`.
+fn open_at(
+    devices: &PoolDevices,
+    guard: &PoolNameLockGuard<'_>,
+    wanted: &PoolMarker,
+    path: &Path,
+) -> Result<Pool, PoolOpenError> {
+    let at = devices.ensure_mounted(guard, path)?;
+    let checked = match read_marker(&at, MARKER) {
+        Ok(Some(mark)) if mark == *wanted => Ok(()),
+        // The committed state now assigns the pool to this node; otherwise it would not be requested.
+        Ok(Some(_)) if read_marker(&at, PENDING_MARKER)?.is_some_and(|mark| mark == *wanted) => {
+            fs::rename(at.join(PENDING_MARKER), at.join(MARKER))
+                .map_err(|source| PoolOpenError::Io { path: at.join(MARKER), source })
+        }
+        Ok(Some(mark)) => Err(taken_error(path, mark)),
+        Ok(None) => Err(PoolOpenError::Unmarked { path: path.to_owned(), name: wanted.name.clone() }),
+        Err(error) => Err(error),
+    };
+    if at != path && checked.is_err() {
+        // This is another device than before.
+        devices.unmount(guard);
+    }
+    checked?;
+    devices.end_add(&wanted.name);
+    Ok(Pool::open(&at)?)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::mpsc;
+
+    use super::{super::block_device_pools::tests::LoopDevice, *};
+
+    /// Longer than any working storage takes.
+    const TEST_TIMEOUT: Duration = Duration::from_secs(30);
+
+    fn pool(id: u64, name: &str, path: &Path) -> pollux_state::volume::Pool {
+        let path = path.to_string_lossy().into_owned();
+        pollux_state::volume::Pool { id: PoolId(id), node: NodeId(1), name: name.into(), path, since: 0 }
+    }
+
+    #[tokio::test]
+    async fn hanging_pool_does_not_block_others() {
+        let dir = tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).expect("a directory");
+        let (fast, slow) = (dir.path().join("fast"), dir.path().join("slow"));
+        for (name, path) in [("fast", &fast), ("slow", &slow)] {
+            fs::create_dir(path)
+                .and_then(|()| init_pool("c1", NodeId(1), name, path).map(drop).map_err(io::Error::other))
+                .expect(name);
+        }
+        let (release, hangs) = mpsc::sync_channel::<()>(1);
+        let hangs = Mutex::new(hangs);
+        let opens = move |devices: &PoolDevices, guard: &PoolNameLockGuard<'_>, wanted: &PoolMarker, path: &Path| {
+            if wanted.name == "slow" {
+                // Waits until the other end sends something, or is gone.
+                let _ = hangs.lock().recv();
+            }
+            open(devices, guard, wanted, path)
+        };
+        let pools = LocalPools::with_opener("c1".into(), NodeId(1), dir.path().join("none"), Box::new(opens));
+        let pools = Arc::new(pools);
+        let error_text = |result: Result<Pool, Arc<PoolOpenError>>| result.err().map(|error| error.to_string());
+        let hanging = error_text(pools.get(&pool(2, "slow", &slow), Duration::from_millis(10)).await);
+        assert!(hanging.as_ref().is_some_and(|why| why.contains("still being mounted (since 2")), "{hanging:?}");
+        pools.get(&pool(1, "fast", &fast), TEST_TIMEOUT).await.expect("another one is opened meanwhile");
+        assert_eq!(error_text(pools.try_get(&pool(2, "slow", &slow))), hanging, "it is not begun a second time");
+
+        release.send(()).expect("it hangs");
+        pools.get(&pool(2, "slow", &slow), TEST_TIMEOUT).await.expect("it is there in the end");
+
+        // A pool that hangs does not keep the daemon from ending, and its late result does no harm.
+        pools.retain(|_| false, |_| false);
+        assert!(pools.try_get(&pool(3, "slow", &slow)).is_err());
+        pools.close();
+        pools.retain(|_| false, |_| false);
+        let mut ended = pools.watch();
+        drop(release);
+        ended.changed().await.expect("the thread ends");
+        assert!(pools.all().is_empty());
+    }
+
+    #[tokio::test]
+    async fn pools_with_the_same_name_open_in_turn() {
+        let dir = tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).expect("a directory");
+        let (first, second) = (dir.path().join("first"), dir.path().join("second"));
+        for path in [&first, &second] {
+            fs::create_dir(path)
+                .and_then(|()| init_pool("c1", NodeId(1), "fast", path).map(drop).map_err(io::Error::other))
+                .expect("it can be made");
+        }
+        let (release, hangs) = mpsc::sync_channel::<()>(1);
+        let hangs = Mutex::new(hangs);
+        let hanging = first.clone();
+        let opens = move |devices: &PoolDevices, guard: &PoolNameLockGuard<'_>, wanted: &PoolMarker, path: &Path| {
+            if *path == hanging {
+                let _ = hangs.lock().recv();
+            }
+            open(devices, guard, wanted, path)
+        };
+        let pools = Arc::new(LocalPools::with_opener("c1".into(), NodeId(1), dir.path().join("none"), Box::new(opens)));
+        let is_opening = |result: Result<Pool, Arc<PoolOpenError>>| {
+            matches!(result.as_ref().map_err(|it| &**it), Err(PoolOpenError::Opening { .. }))
+        };
+        assert!(is_opening(pools.try_get(&pool(1, "fast", &first))));
+        while pools.devices.try_lock("fast").is_ok() {
+            tokio::task::yield_now().await;
+        }
+        // The pool hangs and is removed; another one gets its name.
+        pools.retain(|_| false, |_| false);
+        let refused = pools.prepare("fast", &second, |_| Ok(())).expect_err("the first is still there");
+        assert!(matches!(refused, PoolOpenError::Opening { .. }), "{refused}");
+        assert!(is_opening(pools.get(&pool(2, "fast", &second), Duration::from_millis(50)).await));
+        release.send(()).expect("it hangs");
+        pools.get(&pool(2, "fast", &second), TEST_TIMEOUT).await.expect("it has its turn");
+        assert!(pools.devices.try_lock("fast").is_ok());
+    }
+
+    #[tokio::test]
+    async fn a_late_clean_up_leaves_a_pool_alone_that_was_added_again() {
+        let dir = tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).expect("a directory");
+        let path = dir.path().join("fast");
+        fs::create_dir(&path).expect("it can be made");
+        let daemon = || Arc::new(LocalPools::new("c1".into(), NodeId(1), dir.path().join("none")));
+        let pools = daemon();
+        let add = || {
+            let marked = pools.prepare("fast", &path, |path| init_pool("c1", NodeId(1), "fast", path).map(drop));
+            marked.expect("it is free");
+        };
+        add();
+        pools.get(&pool(1, "fast", &path), TEST_TIMEOUT).await.expect("it is the pool");
+
+        let removed = pools.forget(|_| false, |_| true).expect("it was known");
+        add();
+        pools.clean_up(&removed);
+
+        pools.get(&pool(2, "fast", &path), TEST_TIMEOUT).await.expect("it is the pool again");
+        daemon().get(&pool(2, "fast", &path), TEST_TIMEOUT).await.expect("also after the next start");
+
+        // An attempt to make another pool of it changes nothing.
+        let refused = pools.prepare("slow", &path, |path| init_pool("c1", NodeId(1), "slow", path).map(drop));
+        assert!(matches!(refused, Err(PoolOpenError::Taken { .. })), "{refused:?}");
+
+        let removed = pools.forget(|_| false, |_| true).expect("it was known");
+        pools.clean_up(&removed);
+        let refused = daemon().get(&pool(2, "fast", &path), TEST_TIMEOUT).await.expect_err("it is no pool any more");
+        assert!(matches!(*refused, PoolOpenError::Unmarked { .. }), "{refused}");
+    }
+
+    #[tokio::test]
+    async fn swapped_device_names_are_resolved() {
+        let dir = tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).expect("a directory");
+        let pools = || Arc::new(LocalPools::new("swapped".into(), NodeId(1), dir.path().join("pools")));
+        let (first, second) = (LoopDevice::new(), LoopDevice::new());
+        let before = pools();
+        for (name, device) in [("fast", &first), ("slow", &second)] {
+            let mark = |path: &Path| init_pool("swapped", NodeId(1), name, path).map(drop);
+            before.prepare(name, &device.device, mark).expect("it is empty");
+        }
+        before.close();
+
+        // After the next boot.
+        let after = pools();
+        for (id, name, device) in [(1, "fast", &second), (2, "slow", &first)] {
+            after.get(&pool(id, name, &device.device), TEST_TIMEOUT).await.expect("it is found");
+            let mark = read_marker(&dir.path().join("pools").join(name), MARKER)
+                .expect("it can be read")
+                .expect("it is there");
+            assert_eq!(mark.name, name);
+        }
+        let gone = after.get(&pool(3, "gone", &first.device), TEST_TIMEOUT).await.expect_err("nothing is marked so");
+        assert!(matches!(*gone, PoolOpenError::Taken { .. }), "{gone}");
+        after.close();
+    }
+
+    #[tokio::test]
+    async fn unmounted_and_foreign_pools_are_rejected() {
+        let dir = tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).expect("a directory");
+        let pools = |node| Arc::new(LocalPools::new("c1".into(), node, dir.path().join("none")));
+        let pool = |name: &str| pool(1, name, dir.path());
+        let refused = pools(NodeId(1)).get(&pool("fast"), TEST_TIMEOUT).await.expect_err("nobody marked it");
+        assert!(matches!(*refused, PoolOpenError::Unmarked { .. }), "{refused}");
+        init_pool("c1", NodeId(1), "fast", dir.path()).expect("it can be marked");
+        init_pool("c1", NodeId(1), "fast", dir.path()).expect("and again");
+        pools(NodeId(1)).get(&pool("fast"), TEST_TIMEOUT).await.expect("it is the pool");
+        for (cluster, node, name) in [("c2", NodeId(1), "fast"), ("c1", NodeId(2), "fast"), ("c1", NodeId(1), "slow")] {
+            let refused = init_pool(cluster, node, name, dir.path());
+            assert!(matches!(refused, Err(PoolOpenError::Taken { .. })), "{cluster} {node} {name}");
+        }
+        let refused = pools(NodeId(2)).get(&pool("fast"), TEST_TIMEOUT).await.expect_err("it is another node's");
+        assert!(matches!(*refused, PoolOpenError::Taken { .. }), "{refused}");
+    }
+}

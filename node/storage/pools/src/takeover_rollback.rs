@@ -1,0 +1,59 @@
+//! Rolls all of a VM's volumes back to its last epoch atomically, after a takeover (safety rule 13).
+//!
+//! ```text
+//!   each replica stores an undo journal --> one entry commits them all --> each is replayed when its replica is opened
+//! ```
+
+use pollux_failpoints::{
+    failpoints,
+    safeguard_switches::{self, DisableableSafeguard},
+};
+use pollux_state::{ClusterState, Command, feature_level::REWINDS_SINCE, id::VolumeId, volume::Volume};
+use pollux_volume::{ReplicaClaim, VolumeHandover};
+
+use super::{NodeStorage, session_admission::ReplicaConnectError, storage_migration::rollback_candidates};
+
+impl NodeStorage {
+    /// If this fails, the volumes are rewound one by one from memory: a full pool must not cost the guest its takeover.
+    pub(super) async fn commit_rewind(&self, state: &ClusterState, volumes: &[(VolumeId, VolumeHandover)]) {
+        let claims: Vec<(ReplicaClaim, u64)> = volumes
+            .iter()
+            .filter_map(|(id, handover)| self.claim_for_epoch(state, state.volumes.get(id)?, handover))
+            .collect();
+        // A single volume is consistent at every step.
+        if claims.len() < 2 || state.level < REWINDS_SINCE || safeguard_switches::is_off(DisableableSafeguard::Undoing)
+        {
+            return;
+        }
+        let prepared = claims.iter().map(|(claim, epoch)| async {
+            let location = self.authorize(state, claim).await?;
+            self.0.registry.prepare_rewind(claim, &location, *epoch).await.map_err(ReplicaConnectError::Refused)
+        });
+        match futures::future::join_all(prepared).await.into_iter().collect::<Result<Vec<bool>, _>>() {
+            Ok(has_writes) if has_writes.contains(&true) => {}
+            Ok(_) => return,
+            Err(why) => return tracing::warn!(%why, "cannot store undo journals; rolling the volumes back one by one"),
+        }
+        let replicas = claims.iter().map(|(claim, _)| (claim.volume, claim.generation, claim.replica)).collect();
+        let entry = self.commit(Command::RewindVolumes { replicas }).await;
+        if let Err(why) = entry.outcome.into_result() {
+            return tracing::warn!(%why, "the cluster refused to roll the volumes back together");
+        }
+        // A replica that was opened by an older state would discard its journal. The wait fails only if the daemon ends.
+        let _ = self.0.consensus.watch().wait_for(|view| view.applied >= entry.index).await;
+        failpoints::at(failpoints::Failpoint::Rewind).await;
+    }
+
+    /// The local replica on which a guest resumes from an epoch, and that epoch.
+    fn claim_for_epoch(
+        &self,
+        state: &ClusterState,
+        it: &Volume,
+        handover: &VolumeHandover,
+    ) -> Option<(ReplicaClaim, u64)> {
+        let is_here = |replica: &_| state.node_of_replica(it, *replica) == Some(self.0.me.node);
+        let here: Vec<_> = it.replicas.keys().copied().filter(is_here).collect();
+        let replica = rollback_candidates(it, &here, handover).first().copied().filter(is_here)?;
+        Some((ReplicaClaim::new(it.id, replica, it.generation, self.0.me, it.stored_bytes()), handover.epoch?))
+    }
+}

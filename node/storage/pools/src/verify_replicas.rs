@@ -1,0 +1,240 @@
+//! Compares a volume's replicas on request, and optionally repairs differences.
+//!
+//! The volume's writer does it while the guest runs. Without a writer, the node that got the request holds the volume
+//! meanwhile. That blocks nothing: a VM that starts takes the volume over, and the comparison continues if that VM runs
+//! here.
+//!
+//! A result applies to the replicas that were in the set throughout. If the writer changes meanwhile, the comparison
+//! restarts.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use pollux_disk::Disk as _;
+use pollux_state::{
+    ClusterState,
+    id::{Generation, ReplicaId, VolumeId},
+    volume::{StorageMigrationStage, Volume, VolumeHoldPurpose},
+};
+use pollux_volume::{ReplicaComparison, VolumeHandle};
+
+use super::{NodeStorage, VolumeHoldError, compare_locks::ReplicaComparePurpose, wait_for_change};
+
+/// Maximum number of rounds in a comparison: pieces that could not be read, or not in time, are compared again.
+pub(super) const ROUNDS_MAX: u32 = 10;
+/// Maximum number of attempts at a comparison that is interrupted.
+const ATTEMPTS_MAX: u32 = 5;
+/// Delay between two attempts, in milliseconds, unless the log decides something earlier.
+const RETRY_MS: u64 = 2_000;
+
+/// A step of a verification.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum VolumeVerifyStep {
+    /// Compares everything, and copies differing pieces if `repair` is set.
+    Comparing,
+    /// Compares everything again, after differing pieces were copied.
+    ComparingAgain,
+}
+
+/// The result of a verification.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct VolumeVerifyResult {
+    /// The authoritative replica.
+    pub authority: ReplicaId,
+    /// The replicas that were in the set from the beginning to the end.
+    pub compared: BTreeSet<ReplicaId>,
+    /// The findings.
+    pub found: ReplicaComparison,
+    /// The findings after differing pieces were copied, if there were any.
+    pub after_repair: Option<ReplicaComparison>,
+}
+
+/// The reason why replicas were not compared.
+#[derive(Debug, thiserror::Error)]
+pub enum VolumeVerifyError {
+    /// The volume does not exist any more.
+    #[error("{0} is no longer in the cluster")]
+    NotFound(VolumeId),
+    /// The volume has only one in-sync replica.
+    #[error("volume {volume} has only one replica in sync, in {location}: there is nothing to compare it with")]
+    SingleReplica {
+        /// The volume.
+        volume: String,
+        /// The location of that replica.
+        location: String,
+    },
+    /// Another node has the right to write.
+    #[error("{node} is now the writer of volume {volume}")]
+    OtherWriter {
+        /// The volume.
+        volume: String,
+        /// The name of that node.
+        node: String,
+    },
+    /// A storage migration is comparing the replicas, and is not interrupted.
+    #[error("volume {volume} is being migrated, and the migration compares the replicas itself")]
+    Migrating {
+        /// The volume.
+        volume: String,
+    },
+    /// Another verification is running, and there is only one at a time.
+    #[error("the replicas of volume {volume} are already being compared")]
+    InProgress {
+        /// The volume.
+        volume: String,
+    },
+    /// The volume cannot be held, for this reason.
+    #[error(transparent)]
+    NotHeld(#[from] VolumeHoldError),
+    /// The VM migrated, stopped or started too often.
+    #[error(
+        "the comparison of volume {volume} was interrupted {ATTEMPTS_MAX} times, because its VM migrated, stopped or \
+         started"
+    )]
+    Interrupted {
+        /// The volume.
+        volume: String,
+    },
+}
+
+/// Returns an error if the volume has only one in-sync replica.
+fn verify_blocker(state: &ClusterState, it: &Volume) -> Option<VolumeVerifyError> {
+    let alone = it.set.iter().next().filter(|_| it.set.len() < 2);
+    alone.map(|id| VolumeVerifyError::SingleReplica {
+        volume: it.name.clone(),
+        location: state.replica_location(it, *id),
+    })
+}
+
+impl NodeStorage {
+    /// Checks that the volume can be verified here now. That may have changed by the time of the attempt.
+    ///
+    /// # Errors
+    /// [`VolumeVerifyError`]: the reason why not.
+    pub fn check_verifiable(&self, id: VolumeId) -> Result<(), VolumeVerifyError> {
+        let state = self.state();
+        let it = state.volumes.get(&id).ok_or(VolumeVerifyError::NotFound(id))?;
+        let volume = || it.name.clone();
+        if let Some(blocker) = verify_blocker(&state, it) {
+            return Err(blocker);
+        }
+        if it.migration_stage() == Some(StorageMigrationStage::Comparing) {
+            return Err(VolumeVerifyError::Migrating { volume: volume() });
+        }
+        match self.0.compare_locks.try_lock(id, ReplicaComparePurpose::Verify).map(drop) {
+            Err(ReplicaComparePurpose::Migration) => Err(VolumeVerifyError::Migrating { volume: volume() }),
+            Err(ReplicaComparePurpose::Verify) => Err(VolumeVerifyError::InProgress { volume: volume() }),
+            // A scrub stops after each small part.
+            Ok(()) | Err(ReplicaComparePurpose::Scrub) => Ok(()),
+        }
+    }
+
+    /// Compares the replicas of a volume, and calls `on_progress` at each step.
+    ///
+    /// # Errors
+    /// [`VolumeVerifyError`]: there is no result for the whole volume.
+    pub async fn verify(
+        &self,
+        id: VolumeId,
+        repair: bool,
+        on_progress: impl Fn(VolumeVerifyStep, &ReplicaComparison),
+    ) -> Result<VolumeVerifyResult, VolumeVerifyError> {
+        let _guard = self.0.compare_locks.lock(id, ReplicaComparePurpose::Verify).await;
+        let mut applied = self.0.consensus.watch();
+        for _ in 0..ATTEMPTS_MAX {
+            let state = applied.borrow_and_update().state.clone();
+            let it = state.volumes.get(&id).ok_or(VolumeVerifyError::NotFound(id))?;
+            if let Some(blocker) = verify_blocker(&state, it) {
+                return Err(blocker);
+            }
+            let writer = state.writer(it).filter(|writer| state.is_current(*writer));
+            let verified = match writer {
+                Some(writer) if writer == self.0.me => match self.handle(id) {
+                    Some(handle) => self.verify_with(it, &handle, repair, &on_progress).await?,
+                    // The volume is about to come into use.
+                    None => None,
+                },
+                Some(writer) => {
+                    let node = state.node_name(writer.node);
+                    return Err(VolumeVerifyError::OtherWriter { volume: it.name.clone(), node });
+                }
+                None => self.verify_held(id, repair, &on_progress).await?,
+            };
+            if let Some(verified) = verified {
+                self.0.scrubs.record_verify(id, verified.after_repair.as_ref().unwrap_or(&verified.found));
+                return Ok(verified);
+            }
+            if !wait_for_change(&mut applied, Some(Duration::from_millis(RETRY_MS))).await {
+                break;
+            }
+        }
+        let volume = self.state().volumes.get(&id).map(|it| it.name.clone()).ok_or(VolumeVerifyError::NotFound(id))?;
+        Err(VolumeVerifyError::Interrupted { volume })
+    }
+
+    /// Makes one attempt while nobody else writes. `None`: another writer has taken over.
+    async fn verify_held(
+        &self,
+        id: VolumeId,
+        repair: bool,
+        on_progress: &impl Fn(VolumeVerifyStep, &ReplicaComparison),
+    ) -> Result<Option<VolumeVerifyResult>, VolumeVerifyError> {
+        let mut held = self.hold(id, VolumeHoldPurpose::Verify).await?;
+        let (handle, generation) = (held.handle(), held.generation());
+        let state = self.state();
+        let mut nothing = Vec::new();
+        let verified = match state.volumes.get(&id).filter(|it| it.generation == generation) {
+            Some(it) => tokio::select! {
+                verified = self.verify_with(it, &handle, repair, on_progress) => verified,
+                () = async { loop { std::future::poll_fn(|cx| held.disk().poll(cx, &mut nothing)).await } } => Ok(None),
+            },
+            None => Ok(None),
+        };
+        if let Err(why) = held.release(true).await {
+            tracing::debug!(volume = %id, %why, "another node took over a volume during its comparison");
+        }
+        verified
+    }
+
+    /// Makes one attempt with a volume that is in use here, in the state `it`. `None`: the comparison was interrupted.
+    async fn verify_with(
+        &self,
+        it: &Volume,
+        handle: &VolumeHandle,
+        repair: bool,
+        on_progress: &impl Fn(VolumeVerifyStep, &ReplicaComparison),
+    ) -> Result<Option<VolumeVerifyResult>, VolumeVerifyError> {
+        let (range, authority) = (0..it.stored_bytes(), it.authority);
+        let comparing = async {
+            let report = |now: &ReplicaComparison| on_progress(VolumeVerifyStep::Comparing, now);
+            let found = handle.compare_fully(range.clone(), (authority, repair), ROUNDS_MAX, report).await?;
+            let mut after_repair = None;
+            if repair && !found.mismatches.is_empty() {
+                let report = |now: &ReplicaComparison| on_progress(VolumeVerifyStep::ComparingAgain, now);
+                after_repair = Some(handle.compare_fully(range, (authority, false), ROUNDS_MAX, report).await?);
+            }
+            Some((found, after_repair))
+        };
+        let compared = tokio::select! {
+            compared = comparing => compared,
+            () = self.wait_until_superseded(it.id, it.generation) => None,
+        };
+        let Some((found, after_repair)) = compared else { return Ok(None) };
+        let state = self.state();
+        let now = state.volumes.get(&it.id).ok_or(VolumeVerifyError::NotFound(it.id))?;
+        let compared: BTreeSet<ReplicaId> = it.set.intersection(&now.set).copied().collect();
+        if compared.len() < 2
+            && let Some(blocker) = verify_blocker(&state, now)
+        {
+            return Err(blocker);
+        }
+        Ok(Some(VolumeVerifyResult { authority, compared, found, after_repair }))
+    }
+
+    /// Returns when the right to write to a volume under `generation` has ended.
+    async fn wait_until_superseded(&self, id: VolumeId, generation: Generation) {
+        let mut applied = self.0.consensus.watch();
+        let gone = applied.wait_for(|view| view.state.volumes.get(&id).is_none_or(|it| it.generation != generation));
+        // The channel closes only when the daemon stops.
+        let _ = gone.await;
+    }
+}

@@ -1,0 +1,529 @@
+//! Executes requests on an open replica and its activity log. The server belongs to one session at a time
+//! ([`super::LocalReplica`]), and passes to the next once the first has drained.
+//!
+//! ```text
+//!   write --> mark its extents --> in lockstep: read and save the old data --> write the data
+//! ```
+
+use std::{
+    ops::Range,
+    pin::Pin,
+    task::{Context, Poll},
+};
+
+use pollux_disk::{
+    Disk, DiskError, DiskOp, DiskOpOutput, IoCompletion, IoTag as DiskTag, ReadSegment, TRANSFER_BYTES_MAX,
+};
+use pollux_mirror::{
+    DirtyMapError, DirtyMapRecord, HashAlgorithm, ReplicaDirtyBitmaps, ReplicaFailure, ReplicaOp, ReplicaOpTag,
+    UndoLogError, UndoStep, WriteKind,
+};
+use pollux_wire::id::Generation;
+use slab::Slab;
+use tokio::task::JoinHandle;
+
+use super::shared_state::SharedReplicaState;
+use crate::{
+    activity_log::{
+        file::{ActivityLogFile, ActivityLogJobResult},
+        ledger::{ActivityLog, ActivityLogJobStatus},
+    },
+    range_digest,
+    replica_client::{ReplicaReply, ReplicaRequest},
+};
+
+/// An open replica with its activity log and its requests in flight.
+pub(crate) struct ReplicaServer {
+    replica: Box<dyn Disk>,
+    size: u64,
+    activity: ActivityLog,
+    log: ActivityLogFile,
+    /// The part that outlives the sessions with it.
+    shared: SharedReplicaState,
+    /// The log's job in progress.
+    job: Option<JoinHandle<ActivityLogJobResult>>,
+    pending: Slab<PendingReplicaRequest>,
+    completions: Vec<IoCompletion>,
+    /// The reason why all requests are refused.
+    failed: Option<String>,
+}
+
+/// A request in progress.
+struct PendingReplicaRequest {
+    tag: ReplicaOpTag,
+    /// Disk operations in flight for it.
+    in_flight: u32,
+    failure: Option<ReplicaFailure>,
+    pieces: Vec<ReadSegment>,
+    stage: ReplicaRequestStage,
+}
+
+enum ReplicaRequestStage {
+    /// Waits for its disk operations.
+    Disk,
+    /// Waits for the data of which it will return the digest.
+    Digest(HashAlgorithm),
+    /// Waits for its disk operations, after which everything that had completed before is on stable storage.
+    Stable,
+    /// Not begun: waits for its extents to be marked.
+    Mark(ReplicaRequest),
+    /// Not begun: waits for the old data from this offset on.
+    OldData(ReplicaRequest, u64),
+    /// Waits for its record to be on stable storage.
+    LogSync,
+}
+
+impl ReplicaServer {
+    pub(crate) fn new(
+        replica: Box<dyn Disk>,
+        activity: ActivityLog,
+        log: ActivityLogFile,
+        shared: SharedReplicaState,
+    ) -> Self {
+        let size = replica.size();
+        let (pending, completions) = (Slab::new(), Vec::new());
+        Self { replica, size, activity, log, shared, job: None, pending, completions, failed: None }
+    }
+
+    pub(crate) fn sidecars(&self) -> pollux_disk::SidecarFiles {
+        self.log.sidecars.clone()
+    }
+
+    pub(crate) fn size(&self) -> u64 {
+        self.size
+    }
+
+    pub(crate) fn dirty_map(&self) -> &ReplicaDirtyBitmaps {
+        self.activity.dirty_map()
+    }
+
+    pub(crate) fn fence(&self) -> Generation {
+        self.activity.fence()
+    }
+
+    /// The reason why all requests are refused, if they are.
+    pub(crate) fn failed(&self) -> Option<&str> {
+        self.failed.as_deref()
+    }
+
+    /// True if nothing is in flight.
+    pub(crate) fn is_idle(&self) -> bool {
+        self.pending.is_empty() && self.job.is_none() && self.activity.is_idle()
+    }
+
+    /// The requests in flight.
+    pub(crate) fn tags(&self) -> Vec<ReplicaOpTag> {
+        self.pending.iter().map(|(_, pending)| pending.tag).collect()
+    }
+
+    /// Records a generation. [`Done`] for `tag` follows when it is on stable storage.
+    pub(crate) fn raise_fence(&mut self, generation: Generation, tag: ReplicaOpTag) {
+        let key = self.insert(tag, ReplicaRequestStage::LogSync);
+        self.activity.raise_fence(generation, key);
+    }
+
+    fn insert(&mut self, tag: ReplicaOpTag, stage: ReplicaRequestStage) -> usize {
+        self.pending.insert(PendingReplicaRequest { tag, in_flight: 0, failure: None, pieces: Vec::new(), stage })
+    }
+
+    /// Begins a request.
+    pub(crate) fn begin(&mut self, request: ReplicaRequest, done: &mut Vec<ReplicaReply>) {
+        let tag = request.tag;
+        let reply = |outcome| ReplicaReply { tag, outcome };
+        if let Some(reason) = &self.failed {
+            return done.push(reply(Err(ReplicaFailure::Io(reason.clone()))));
+        }
+        if request.range.end > self.size {
+            // It may have grown since it was opened.
+            self.size = self.replica.refresh_size();
+            self.activity.grow(self.size);
+        }
+        match &request.op {
+            ReplicaOp::Read | ReplicaOp::Digest(_) => {
+                if let Err(failure) = self.check(&request.range) {
+                    return done.push(reply(Err(failure)));
+                }
+                let bytes = u32::try_from(request.range.end - request.range.start).unwrap_or(u32::MAX);
+                let key = self.insert(
+                    tag,
+                    if let ReplicaOp::Digest(hash) = request.op {
+                        ReplicaRequestStage::Digest(hash)
+                    } else {
+                        ReplicaRequestStage::Disk
+                    },
+                );
+                self.submit_op(key, DiskOp::Read { offset: request.range.start, bytes });
+            }
+            ReplicaOp::Modify { .. } | ReplicaOp::Copy { .. } => {
+                if matches!(request.op, ReplicaOp::Modify { .. }) {
+                    self.shared.record_write(self.activity.fence());
+                }
+                if let Err(failure) = self.check(&request.range).and_then(|()| check_data(&request)) {
+                    return done.push(reply(Err(failure)));
+                }
+                let key = self.insert(tag, ReplicaRequestStage::Disk);
+                self.begin_write(key, request);
+            }
+            ReplicaOp::Flush => {
+                let key = self.insert(tag, ReplicaRequestStage::Stable);
+                self.submit_op(key, DiskOp::Flush);
+            }
+            ReplicaOp::Epoch(epoch) => {
+                self.shared.undo_log.lock().end_epoch(*epoch);
+                done.push(reply(Ok(Vec::new())));
+            }
+            ReplicaOp::RecordLeave(replica) => {
+                self.append_sync(self.activity.dirty_map().record_leave(*replica), tag, done)
+            }
+            ReplicaOp::RecordMissing(replica, missing) => {
+                self.append_sync(self.activity.dirty_map().record_missing(*replica, missing), tag, done)
+            }
+            ReplicaOp::Resynced(replica) => match self.check(&request.range) {
+                Ok(()) => self.append_lazy(DirtyMapRecord::Regained(*replica, request.range), tag, done),
+                Err(failure) => done.push(reply(Err(failure))),
+            },
+            ReplicaOp::RemoveBitmap(replica) => self.append_lazy(DirtyMapRecord::Returned(*replica), tag, done),
+            ReplicaOp::Joined(hot) => {
+                let record = self.activity.on_join(hot.clone());
+                self.append_lazy(record, tag, done);
+            }
+            ReplicaOp::Settled(extents) => {
+                let record = self.activity.settle(extents);
+                self.append_lazy(record, tag, done);
+            }
+        }
+    }
+
+    /// Checks that the range is within the volume.
+    fn check(&self, range: &Range<u64>) -> Result<(), ReplicaFailure> {
+        if range.start < range.end && range.end <= self.size {
+            return Ok(());
+        }
+        let Range { start, end } = range;
+        Err(ReplicaFailure::Io(format!("{start}..{end} is outside a replica of {} bytes", self.size)))
+    }
+
+    fn append_sync(
+        &mut self,
+        record: Result<DirtyMapRecord, DirtyMapError>,
+        tag: ReplicaOpTag,
+        done: &mut Vec<ReplicaReply>,
+    ) {
+        match record {
+            Ok(record) => {
+                let key = self.insert(tag, ReplicaRequestStage::LogSync);
+                self.activity.append_sync(record, key);
+            }
+            Err(error) => done.push(ReplicaReply { tag, outcome: Err(ReplicaFailure::Io(error.to_string())) }),
+        }
+    }
+
+    fn append_lazy(&mut self, record: DirtyMapRecord, tag: ReplicaOpTag, done: &mut Vec<ReplicaReply>) {
+        let key = self.insert(tag, ReplicaRequestStage::LogSync);
+        if self.activity.append_lazy(record, key) {
+            self.pending.remove(key);
+            done.push(ReplicaReply { tag, outcome: Ok(Vec::new()) });
+        }
+    }
+
+    /// Changes a range once it is marked: now, or when the mark is on stable storage.
+    fn begin_write(&mut self, key: usize, request: ReplicaRequest) {
+        if !self.activity.begin_write(&request.range, key) {
+            self.pending[key].stage = ReplicaRequestStage::Mark(request);
+        } else if matches!(request.op, ReplicaOp::Modify { .. }) && self.shared.undo_log.lock().is_enabled() {
+            // A copy of another replica's data is correct at whichever epoch the guest continues.
+            let start = request.range.start;
+            self.read_old_data(key, request, start);
+        } else {
+            self.submit_write(key, request);
+        }
+    }
+
+    /// Reads the data that a change replaces, from `at` on, as much as one read returns.
+    fn read_old_data(&mut self, key: usize, request: ReplicaRequest, at: u64) {
+        let bytes = u32::try_from(request.range.end - at).unwrap_or(u32::MAX).min(TRANSFER_BYTES_MAX);
+        self.pending[key].stage = ReplicaRequestStage::OldData(request, at);
+        self.submit_op(key, DiskOp::Read { offset: at, bytes });
+    }
+
+    /// Keeps the data that was read, and continues.
+    fn save_old_data(&mut self, key: usize, request: ReplicaRequest, at: u64, done: &mut Vec<ReplicaReply>) {
+        let old_data = std::mem::take(&mut self.pending[key].pieces);
+        let end = at + old_data.iter().map(|piece| u64::from(piece.bytes())).sum::<u64>();
+        let data = old_data.iter().map(|piece| u64::from(piece.bytes()) - piece.hole_bytes()).sum();
+        let kept = self.shared.undo_log.lock().record(at..end, old_data, data);
+        if let Err(full) = kept {
+            let PendingReplicaRequest { tag, .. } = self.pending.remove(key);
+            done.push(ReplicaReply { tag, outcome: Err(ReplicaFailure::Io(full.to_string())) });
+        } else if end < request.range.end {
+            self.read_old_data(key, request, end);
+        } else {
+            self.submit_write(key, request);
+        }
+    }
+
+    /// Changes a range that is marked and whose old data is kept if necessary.
+    fn submit_write(&mut self, key: usize, request: ReplicaRequest) {
+        let ReplicaRequest { op, range, data, .. } = request;
+        let (offset, bytes) = (range.start, range.end - range.start);
+        let durably = matches!(op, ReplicaOp::Modify { durable: true, .. });
+        self.pending[key].stage = if durably { ReplicaRequestStage::Stable } else { ReplicaRequestStage::Disk };
+        match op {
+            ReplicaOp::Modify { change: WriteKind::Write, durable } => self.write(key, offset, data, durable),
+            ReplicaOp::Copy { .. } => self.write(key, offset, data, false),
+            ReplicaOp::Modify { change: WriteKind::Zero { punch }, durable } => {
+                let zeroes = DiskOp::WriteZeroes { offset, bytes, may_punch: punch, fast_only: false, durable };
+                self.submit_op(key, zeroes);
+            }
+            ReplicaOp::Modify { change: WriteKind::Trim, durable } => {
+                self.submit_op(key, DiskOp::Trim { offset, bytes, durable });
+            }
+            ReplicaOp::Read
+            | ReplicaOp::Flush
+            | ReplicaOp::RecordLeave(_)
+            | ReplicaOp::Resynced(_)
+            | ReplicaOp::RemoveBitmap(_)
+            | ReplicaOp::Joined(_)
+            | ReplicaOp::Settled(_)
+            | ReplicaOp::RecordMissing(..)
+            | ReplicaOp::Epoch(_)
+            | ReplicaOp::Digest(_) => unreachable!("not a write"),
+        }
+    }
+
+    fn write(&mut self, key: usize, mut offset: u64, data: Vec<ReadSegment>, durable: bool) {
+        for piece in data {
+            let bytes = u64::from(piece.bytes());
+            let operation = match piece {
+                ReadSegment::Data(data) => DiskOp::Write { offset, data, durable },
+                ReadSegment::Zeroes(_) => {
+                    DiskOp::WriteZeroes { offset, bytes, may_punch: true, fast_only: false, durable }
+                }
+            };
+            self.submit_op(key, operation);
+            offset += bytes;
+        }
+    }
+
+    fn submit_op(&mut self, key: usize, operation: DiskOp) {
+        let pending = &mut self.pending[key];
+        // The number distinguishes the operations of one request; nobody interprets it.
+        let tag = DiskTag(key as u64 | u64::from(pending.in_flight) << 32);
+        pending.in_flight += 1;
+        self.replica.submit(tag, operation);
+    }
+
+    /// Drives the log and the disk, and appends replies.
+    pub(crate) fn poll(&mut self, cx: &mut Context<'_>, done: &mut Vec<ReplicaReply>) {
+        while self.poll_log(cx, done) {}
+        // A completion may be the first part of a request whose next part only begins when polled.
+        while self.replica.poll(cx, &mut self.completions).is_ready() {
+            let mut completions = std::mem::take(&mut self.completions);
+            for completion in completions.drain(..) {
+                self.on_completion(completion, done);
+            }
+            self.completions = completions;
+        }
+    }
+
+    fn on_completion(&mut self, completion: IoCompletion, done: &mut Vec<ReplicaReply>) {
+        let key = usize::try_from(completion.tag.0 & u64::from(u32::MAX)).expect("a slot index");
+        let pending = &mut self.pending[key];
+        pending.in_flight -= 1;
+        match completion.result {
+            Ok(DiskOpOutput::Read(pieces)) => pending.pieces = pieces,
+            Ok(DiskOpOutput::Done | DiskOpOutput::Extents(_)) => {}
+            Err(error) => {
+                let failure = failure(&error);
+                if failure == ReplicaFailure::NoSpace {
+                    self.shared.space_backoff.start();
+                }
+                pending.failure.get_or_insert(failure);
+            }
+        }
+        if pending.in_flight > 0 {
+            return;
+        }
+        match std::mem::replace(&mut pending.stage, ReplicaRequestStage::Disk) {
+            ReplicaRequestStage::OldData(request, at) if pending.failure.is_none() => {
+                return self.save_old_data(key, request, at, done);
+            }
+            ReplicaRequestStage::Digest(hash) => pending.pieces = range_digest::encode(hash, &pending.pieces),
+            ReplicaRequestStage::Stable if pending.failure.is_none() => self.shared.undo_log.lock().record_flush(),
+            ReplicaRequestStage::Disk
+            | ReplicaRequestStage::Stable
+            | ReplicaRequestStage::Mark(_)
+            | ReplicaRequestStage::OldData(..)
+            | ReplicaRequestStage::LogSync => {}
+        }
+        let PendingReplicaRequest { tag, failure, pieces, .. } = self.pending.remove(key);
+        done.push(ReplicaReply { tag, outcome: failure.map_or(Ok(pieces), Err) });
+    }
+
+    /// Begins the next step of undoing writes back to the end of an epoch, when nothing is in flight. [`Done`] for
+    /// `tag` follows when it is done. `false`: nothing is left to undo.
+    ///
+    /// # Errors
+    /// The reason why that is impossible.
+    pub(crate) fn undo(
+        &mut self,
+        to: u64,
+        tag: ReplicaOpTag,
+        done: &mut Vec<ReplicaReply>,
+    ) -> Result<bool, UndoLogError> {
+        let mut undo_log = self.shared.undo_log.lock();
+        let request = match undo_log.undo(to)? {
+            None => return Ok(false),
+            Some(UndoStep::Flush) => ReplicaRequest { tag, op: ReplicaOp::Flush, range: 0..0, data: Vec::new() },
+            Some(UndoStep::Restore(range, old_data)) => {
+                ReplicaRequest { tag, op: ReplicaOp::Copy { read: tag }, range: range.clone(), data: old_data.clone() }
+            }
+        };
+        drop(undo_log);
+        self.begin(request, done);
+        Ok(true)
+    }
+
+    /// Takes the result of the log's job. `true` if it has ended.
+    fn poll_log(&mut self, cx: &mut Context<'_>, done: &mut Vec<ReplicaReply>) -> bool {
+        if self.job.is_none() && self.failed.is_none() {
+            match self.activity.next_job() {
+                Ok(Some(job)) => {
+                    let log = self.log.clone();
+                    self.job = Some(tokio::task::spawn_blocking(move || log.run_job(&job)));
+                }
+                Ok(None) => {}
+                Err(error) => self.fail(format!("its dirty bitmaps cannot be written to its log: {error}"), done),
+            }
+        }
+        let Some(job) = &mut self.job else { return false };
+        let Poll::Ready(result) = Pin::new(job).poll(cx) else { return false };
+        self.job = None;
+        match result {
+            Ok(ActivityLogJobResult { status, error, file }) => {
+                self.log = file;
+                self.on_log_done(status, error, done);
+            }
+            // The job did not run, or its effect is unknown, because the runtime ends or the job panicked. The log
+            // itself may be sound.
+            Err(error) => {
+                let reason = format!("it is unknown whether its log was written: {error}");
+                self.failed = Some(reason.clone());
+                self.resume_waiters(ActivityLogJobStatus::Failed, Some(&ReplicaFailure::Io(reason)), done);
+            }
+        }
+        true
+    }
+
+    fn on_log_done(&mut self, end: ActivityLogJobStatus, error: Option<std::io::Error>, done: &mut Vec<ReplicaReply>) {
+        let failure = match end {
+            ActivityLogJobStatus::Done => None,
+            ActivityLogJobStatus::Full => {
+                self.shared.space_backoff.start();
+                Some(ReplicaFailure::NoSpace)
+            }
+            ActivityLogJobStatus::Failed => {
+                let cause = error.map(|error| format!(": {error}")).unwrap_or_default();
+                let reason = format!("writing its log failed{cause}");
+                self.mark_failed(&reason);
+                Some(ReplicaFailure::Io(reason))
+            }
+        };
+        self.resume_waiters(end, failure.as_ref(), done);
+    }
+
+    /// Requests that waited for the job continue, or fail.
+    fn resume_waiters(
+        &mut self,
+        end: ActivityLogJobStatus,
+        failure: Option<&ReplicaFailure>,
+        done: &mut Vec<ReplicaReply>,
+    ) {
+        for key in self.activity.finish_job(end) {
+            match (failure, std::mem::replace(&mut self.pending[key].stage, ReplicaRequestStage::Disk)) {
+                (None, ReplicaRequestStage::Mark(request)) => self.begin_write(key, request),
+                (
+                    _,
+                    ReplicaRequestStage::Disk
+                    | ReplicaRequestStage::Digest(_)
+                    | ReplicaRequestStage::Stable
+                    | ReplicaRequestStage::LogSync
+                    | ReplicaRequestStage::Mark(_)
+                    | ReplicaRequestStage::OldData(..),
+                ) => {
+                    let PendingReplicaRequest { tag, .. } = self.pending.remove(key);
+                    done.push(ReplicaReply {
+                        tag,
+                        outcome: failure.map_or(Ok(Vec::new()), |failure| Err(failure.clone())),
+                    });
+                }
+            }
+        }
+    }
+
+    /// No more extents can be marked: requests that wait for that fail.
+    fn fail(&mut self, reason: String, done: &mut Vec<ReplicaReply>) {
+        self.mark_failed(&reason);
+        let waiting = self.pending.iter().filter(|(_, pending)| pending.in_flight == 0).map(|(key, _)| key);
+        for key in waiting.collect::<Vec<_>>() {
+            let PendingReplicaRequest { tag, .. } = self.pending.remove(key);
+            done.push(ReplicaReply { tag, outcome: Err(ReplicaFailure::Io(reason.clone())) });
+        }
+    }
+
+    fn mark_failed(&mut self, why: &str) {
+        tracing::error!(log = ?self.log, why, "the replica has failed");
+        self.failed = Some(format!("the replica has failed: {why}; delete it, and copy another replica"));
+        let (log, why) = (self.log.clone(), why.to_owned());
+        // The owner of the log owns the replica: it is not opened again before the failure is recorded.
+        tokio::task::spawn_blocking(move || {
+            if let Err(error) = log.mark_failed(&why) {
+                tracing::error!(%error, "cannot record the failure; it is remembered only until the replica is closed");
+            }
+        });
+    }
+}
+
+impl std::fmt::Debug for ReplicaServer {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("ReplicaServer")
+            .field("log", &self.log)
+            .field("open", &self.pending.len())
+            .finish_non_exhaustive()
+    }
+}
+
+/// Checks that there is data where it is needed, of the length of the range.
+fn check_data(request: &ReplicaRequest) -> Result<(), ReplicaFailure> {
+    let wanted = match request.op {
+        ReplicaOp::Modify { change: WriteKind::Write, .. } | ReplicaOp::Copy { .. } => {
+            request.range.end - request.range.start
+        }
+        ReplicaOp::Modify { change: WriteKind::Zero { .. } | WriteKind::Trim, .. }
+        | ReplicaOp::Read
+        | ReplicaOp::Flush
+        | ReplicaOp::RecordLeave(_)
+        | ReplicaOp::Resynced(_)
+        | ReplicaOp::RemoveBitmap(_)
+        | ReplicaOp::Joined(_)
+        | ReplicaOp::Settled(_)
+        | ReplicaOp::RecordMissing(..)
+        | ReplicaOp::Epoch(_)
+        | ReplicaOp::Digest(_) => 0,
+    };
+    let bytes: u64 = request.data.iter().map(|piece| u64::from(piece.bytes())).sum();
+    if bytes == wanted {
+        Ok(())
+    } else {
+        Err(ReplicaFailure::Io(format!("{bytes} bytes of data for a range of {wanted}")))
+    }
+}
+
+fn failure(error: &DiskError) -> ReplicaFailure {
+    match error {
+        DiskError::NoSpace { .. } => ReplicaFailure::NoSpace,
+        DiskError::Fenced => ReplicaFailure::Fenced,
+        DiskError::Io { source, .. } | DiskError::Failed { source } => ReplicaFailure::Io(format!("{error}: {source}")),
+        DiskError::NotFast | DiskError::OutOfRange { .. } | DiskError::Closed => ReplicaFailure::Io(error.to_string()),
+    }
+}

@@ -1,0 +1,248 @@
+//! The disk that is served to QEMU. It holds a volume only while this node is the writer.
+//!
+//! A standby's QEMU connects at startup, long before its node becomes the writer. Its requests fail until then, which
+//! is harmless because the guest does not run. The volume is inserted when the node becomes the writer, and replaced if
+//! it does so again under another generation.
+//!
+//! Only flushes succeed without a volume. QEMU flushes all disks before it saves a paused guest, and saves nothing if
+//! that fails.
+
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicU64, Ordering},
+    },
+    task::{Context, Poll},
+    time::Duration,
+};
+
+use parking_lot::{Mutex, MutexGuard};
+use pollux_disk::{Disk, DiskError, DiskOp, DiskOpOutput, IoCompletion, IoTag};
+use tokio::{
+    sync::{mpsc, oneshot},
+    time::Instant,
+};
+
+use crate::volume::Volume;
+
+/// A QEMU-facing disk into which a volume can be inserted.
+pub struct QemuFacingDrive {
+    /// Rises with the size of the volume. New connections see it.
+    size: Arc<AtomicU64>,
+    volume: Option<Box<Volume>>,
+    /// Requests in flight on the volume, with their submission times.
+    in_flight: Vec<(IoTag, Instant)>,
+    stats: Arc<Mutex<DriveStats>>,
+    /// Completed without the volume.
+    completed: Vec<IoCompletion>,
+    inserts: mpsc::Receiver<DriveInsertVolumeRequest>,
+    write_count: Arc<AtomicU64>,
+    /// The guest is paused, and is being saved.
+    saving: Arc<AtomicBool>,
+}
+
+/// Cumulative I/O statistics of a drive.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct DriveStats {
+    /// Bytes requested by reads.
+    pub read_bytes: u64,
+    /// Bytes written, excluding zeroing and trims.
+    pub written_bytes: u64,
+    /// Requests that were answered, ...
+    pub requests: u64,
+    /// ... and the time that they took.
+    pub total_latency: Duration,
+}
+
+impl std::ops::Add for DriveStats {
+    type Output = Self;
+
+    fn add(self, other: Self) -> Self {
+        Self {
+            read_bytes: self.read_bytes + other.read_bytes,
+            written_bytes: self.written_bytes + other.written_bytes,
+            requests: self.requests + other.requests,
+            total_latency: self.total_latency + other.total_latency,
+        }
+    }
+}
+
+fn locked(stats: &Mutex<DriveStats>) -> MutexGuard<'_, DriveStats> {
+    stats.lock()
+}
+
+struct DriveInsertVolumeRequest {
+    volume: Box<Volume>,
+    done: oneshot::Sender<()>,
+}
+
+/// Controls a [`QemuFacingDrive`].
+#[derive(Debug, Clone)]
+pub struct DriveHandle {
+    inserts: mpsc::Sender<DriveInsertVolumeRequest>,
+    stats: Arc<Mutex<DriveStats>>,
+    size: Arc<AtomicU64>,
+    write_count: Arc<AtomicU64>,
+    saving_guest: Arc<AtomicBool>,
+}
+
+impl std::fmt::Debug for DriveInsertVolumeRequest {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("InsertVolume").finish_non_exhaustive()
+    }
+}
+
+impl QemuFacingDrive {
+    /// A drive of `size` bytes without a volume.
+    #[must_use]
+    pub fn empty(size: u64) -> (Self, DriveHandle) {
+        let (send, inserts) = mpsc::channel(1);
+        let write_count = Arc::<AtomicU64>::default();
+        let size = Arc::new(AtomicU64::new(size));
+        let saving_guest = Arc::<AtomicBool>::default();
+        let stats = Arc::default();
+        let drive = Self {
+            stats: Arc::clone(&stats),
+            size: Arc::clone(&size),
+            volume: None,
+            in_flight: Vec::new(),
+            completed: Vec::new(),
+            inserts,
+            write_count: Arc::clone(&write_count),
+            saving: Arc::clone(&saving_guest),
+        };
+        (drive, DriveHandle { inserts: send, stats, size, write_count, saving_guest })
+    }
+
+    /// Waits until it has a volume. `false`: it never will.
+    pub async fn wait_for_volume(&mut self) -> bool {
+        std::future::poll_fn(|cx| {
+            while self.volume.is_none() {
+                match self.inserts.poll_recv(cx) {
+                    Poll::Ready(Some(insert)) => self.install(insert),
+                    Poll::Ready(None) => return Poll::Ready(false),
+                    Poll::Pending => return Poll::Pending,
+                }
+            }
+            Poll::Ready(true)
+        })
+        .await
+    }
+
+    /// Call this once the client is gone and all requests have completed. Flushes everything, so that the next start
+    /// needs no resync. `true` if that finished in time, or was unnecessary.
+    pub async fn finish(&mut self, within: Duration) -> bool {
+        match &mut self.volume {
+            Some(volume) => volume.finish(within).await,
+            None => true,
+        }
+    }
+
+    fn install(&mut self, DriveInsertVolumeRequest { volume, done }: DriveInsertVolumeRequest) {
+        // Requests in flight went to a volume under an earlier generation, which is gone: the device keeps them and
+        // repeats them.
+        let fenced = |(tag, _)| IoCompletion { tag, result: Err(DiskError::Fenced) };
+        self.completed.extend(self.in_flight.drain(..).map(fenced));
+        self.volume = Some(volume);
+        self.saving.store(false, Ordering::Release);
+        // The caller may have stopped waiting.
+        let _ = done.send(());
+    }
+
+    /// True if a flush now needs no volume. A guest's own flush does: the guest would assume that its writes are
+    /// stable.
+    fn has_nothing_to_flush(&self) -> bool {
+        let given_up = |volume: &Volume| volume.is_relinquished() && self.saving.load(Ordering::Acquire);
+        self.volume.as_deref().is_none_or(given_up)
+    }
+}
+
+impl DriveHandle {
+    /// Serves `volume` from here on. `false`: the drive is gone.
+    pub async fn insert(&self, volume: Volume) -> bool {
+        let (done, insert) = oneshot::channel();
+        self.inserts.send(DriveInsertVolumeRequest { volume: Box::new(volume), done }).await.is_ok()
+            && insert.await.is_ok()
+    }
+
+    /// The guest is paused and about to be saved. Saving must succeed even if another node has become the writer.
+    pub fn saving_guest(&self) {
+        self.saving_guest.store(true, Ordering::Release);
+    }
+
+    /// The volume has grown: the next connection is offered `size` bytes.
+    pub fn grow(&self, size: u64) {
+        self.size.fetch_max(size, Ordering::AcqRel);
+    }
+
+    /// Its size, in bytes.
+    #[must_use]
+    pub fn size(&self) -> u64 {
+        self.size.load(Ordering::Acquire)
+    }
+
+    /// Its traffic so far.
+    #[must_use]
+    pub fn stats(&self) -> DriveStats {
+        *locked(&self.stats)
+    }
+
+    /// The number of write requests that have ever been passed to a volume.
+    #[must_use]
+    pub fn write_count(&self) -> u64 {
+        self.write_count.load(Ordering::Acquire)
+    }
+}
+
+impl Disk for QemuFacingDrive {
+    fn size(&self) -> u64 {
+        self.size.load(Ordering::Acquire)
+    }
+
+    fn fast_zeroes(&self) -> bool {
+        true
+    }
+
+    fn submit(&mut self, tag: IoTag, operation: DiskOp) {
+        if matches!(operation, DiskOp::Flush) && self.has_nothing_to_flush() {
+            return self.completed.push(IoCompletion { tag, result: Ok(DiskOpOutput::Done) });
+        }
+        match &mut self.volume {
+            Some(volume) => {
+                let write_count = match operation {
+                    DiskOp::Write { .. } | DiskOp::WriteZeroes { .. } | DiskOp::Trim { .. } => 1,
+                    DiskOp::Read { .. } | DiskOp::Flush | DiskOp::BlockStatus { .. } => 0,
+                };
+                self.write_count.fetch_add(write_count, Ordering::AcqRel);
+                match &operation {
+                    DiskOp::Read { bytes, .. } => locked(&self.stats).read_bytes += u64::from(*bytes),
+                    DiskOp::Write { data, .. } => locked(&self.stats).written_bytes += data.len() as u64,
+                    DiskOp::WriteZeroes { .. } | DiskOp::Trim { .. } | DiskOp::Flush | DiskOp::BlockStatus { .. } => {}
+                }
+                self.in_flight.push((tag, Instant::now()));
+                volume.submit(tag, operation);
+            }
+            None => self.completed.push(IoCompletion { tag, result: Err(DiskError::Fenced) }),
+        }
+    }
+
+    fn poll(&mut self, cx: &mut Context<'_>, done: &mut Vec<IoCompletion>) -> Poll<()> {
+        while let Poll::Ready(Some(insert)) = self.inserts.poll_recv(cx) {
+            self.install(insert);
+        }
+        let before = done.len();
+        done.append(&mut self.completed);
+        if let Some(volume) = &mut self.volume
+            && volume.poll(cx, done).is_ready()
+        {
+            let (now, mut stats) = (Instant::now(), locked(&self.stats));
+            for (_, since) in
+                self.in_flight.extract_if(.., |(tag, _)| done[before..].iter().any(|ended| ended.tag == *tag))
+            {
+                stats.requests += 1;
+                stats.total_latency += now - since;
+            }
+        }
+        if done.len() > before { Poll::Ready(()) } else { Poll::Pending }
+    }
+}

@@ -1,0 +1,29 @@
+//! Writes queued frames to a stream without blocking.
+
+use std::task::{Context, Poll};
+
+use pollux_link::{SendStream, SessionStreamError};
+
+use super::frames::ReplicaSendQueue;
+
+/// Sends as much as the stream accepts now. `true` if that was anything.
+pub(super) fn send(
+    out: &mut ReplicaSendQueue,
+    cx: &mut Context<'_>,
+    stream: &mut SendStream,
+) -> Result<bool, SessionStreamError> {
+    let (mut progress, mut pending) = (false, false);
+    while out.bytes() > 0 && !pending {
+        out.send(|chunks| match stream.poll_send(cx, chunks) {
+            Poll::Pending => {
+                pending = true;
+                Ok(0)
+            }
+            Poll::Ready(sent) => {
+                progress = true;
+                sent
+            }
+        })?;
+    }
+    Ok(progress)
+}

@@ -1,0 +1,267 @@
+//! The client side of a replica session.
+
+use std::{
+    collections::HashMap,
+    task::{Context, Poll},
+};
+
+use bytes::Bytes;
+use pollux_disk::BufferPool;
+use pollux_link::{PeerAddress, PeerSessionOpenError, QuicEndpoint, RecvStream, SendStream, SessionStreamError};
+use pollux_mirror::{ReplicaOp, ReplicaOpTag};
+use pollux_wire::{
+    cbor_record,
+    codec::WireDecodeError,
+    id::{NodeId, ReplicaId},
+    limits::EncodedSizeLimit,
+    rpc_error_codes::{self, error_chain},
+    rpc_method_numbers::REPLICA,
+};
+use tokio::time::{Instant, timeout_at};
+
+use super::{
+    INBOX_BYTES, OPEN_TIMEOUT, PRIORITY, ReplicaOpenRequest, ReplicaOpenResponse, frame_writer,
+    frames::{
+        MalformedReplicaFrame, ReplicaFrameDecoder, ReplicaFrameEncoder, ReplicaReplyFrame, ReplicaReplyHeader,
+        ReplicaSendQueue, length,
+    },
+};
+use crate::{
+    range_digest::DIGEST_BYTES,
+    replica_client::{ReplicaClient, ReplicaReply, ReplicaRequest, ReplicaSessionLost},
+    session_claim::{OpenedReplicaSession, ReplicaClaim},
+    session_refusal::Refusal,
+};
+
+/// The session with a replica on another node was not opened.
+#[derive(Debug, thiserror::Error)]
+pub enum RemoteReplicaError {
+    /// The node refuses it.
+    #[error("{node}: {refusal}")]
+    Refused {
+        /// The node.
+        node: NodeId,
+        /// The refusal.
+        refusal: Refusal,
+    },
+    /// The node cannot be reached, or does not serve replicas.
+    #[error("cannot open a session with {replica} on {node}")]
+    Open {
+        /// The replica.
+        replica: ReplicaId,
+        /// The node that has it.
+        node: NodeId,
+        /// The cause.
+        #[source]
+        source: PeerSessionOpenError,
+    },
+    /// The connection broke before the answer.
+    #[error("lost the connection to {node} while opening a session with {replica}")]
+    ConnectionLost {
+        /// The replica.
+        replica: ReplicaId,
+        /// The node that has it.
+        node: NodeId,
+        /// The cause.
+        #[source]
+        source: SessionStreamError,
+    },
+    /// The node did not answer in time.
+    #[error("{node} did not open a session with {replica} within {} s", OPEN_TIMEOUT.as_secs())]
+    Timeout {
+        /// The replica.
+        replica: ReplicaId,
+        /// The node that has it.
+        node: NodeId,
+    },
+    /// The answer cannot be decoded.
+    #[error("{node} sent an invalid response to the request for {replica}")]
+    Malformed {
+        /// The replica.
+        replica: ReplicaId,
+        /// The node that has it.
+        node: NodeId,
+        /// The cause.
+        #[source]
+        source: WireDecodeError,
+    },
+}
+
+/// The reason why an open session has ended.
+#[derive(Debug, thiserror::Error)]
+enum ReplicaSessionError {
+    #[error("{}", error_chain(.0))]
+    Stream(#[from] SessionStreamError),
+    #[error(transparent)]
+    Malformed(#[from] MalformedReplicaFrame),
+    #[error(transparent)]
+    Peer(rpc_error_codes::RemoteError),
+    #[error("the session was closed")]
+    Closed,
+    #[error("it replied to an unknown request")]
+    UnknownTag,
+    #[error("it read {0} bytes of {1}")]
+    WrongLength(u64, u64),
+}
+
+/// A replica on another node. It makes progress only while it is polled, on the task that polls it.
+pub struct RemoteReplica {
+    node: NodeId,
+    replica: ReplicaId,
+    send: SendStream,
+    recv: RecvStream,
+    decoder: ReplicaFrameDecoder<ReplicaReplyHeader>,
+    encoder: ReplicaFrameEncoder,
+    out: ReplicaSendQueue,
+    /// Requests in flight, with the number of bytes that each will read.
+    open: HashMap<ReplicaOpTag, u64>,
+    /// Requests that could not be sent.
+    failed: Vec<ReplicaReply>,
+    /// The reason why the session has ended, until it is reported.
+    error: Option<ReplicaSessionError>,
+    closed: bool,
+    blake3: bool,
+}
+
+impl RemoteReplica {
+    /// Begins a session with the claim's replica, on the node at `to`. Takes at most [`OPEN_TIMEOUT`].
+    ///
+    /// # Errors
+    /// See [`RemoteReplicaError`].
+    pub async fn open(
+        endpoint: &QuicEndpoint,
+        to: &PeerAddress,
+        claim: &ReplicaClaim,
+    ) -> Result<OpenedReplicaSession<Self>, RemoteReplicaError> {
+        let (node, replica) = (to.node, claim.replica);
+        let ReplicaClaim { volume, generation, session, size, .. } = *claim;
+        let open =
+            ReplicaOpenRequest { volume, replica, generation, incarnation: claim.owner.incarnation, session, size };
+        let header = cbor_record::encode(&open, EncodedSizeLimit::Small).expect("numbers fit");
+        let until = Instant::now() + OPEN_TIMEOUT;
+        let streams = endpoint.open(to, REPLICA, Bytes::from(header), PRIORITY, OPEN_TIMEOUT).await;
+        let (send, mut recv) = streams.map_err(|source| RemoteReplicaError::Open { replica, node, source })?;
+        let response = timeout_at(until, read_response(&mut recv))
+            .await
+            .map_err(|_| RemoteReplicaError::Timeout { replica, node })?;
+        let response = response.map_err(|source| RemoteReplicaError::ConnectionLost { replica, node, source })?;
+        let response = cbor_record::decode::<ReplicaOpenResponse>(&response, EncodedSizeLimit::State);
+        match response.map_err(|source| RemoteReplicaError::Malformed { replica, node, source })? {
+            ReplicaOpenResponse::Refused(refusal) => Err(RemoteReplicaError::Refused { node, refusal }),
+            ReplicaOpenResponse::Opened { report: dirty_map, boot: boot_id, written, blake3 } => {
+                let client = Self {
+                    node,
+                    replica,
+                    send,
+                    recv,
+                    decoder: ReplicaFrameDecoder::new(BufferPool::default()),
+                    encoder: ReplicaFrameEncoder::default(),
+                    out: ReplicaSendQueue::default(),
+                    open: HashMap::new(),
+                    failed: Vec::new(),
+                    error: None,
+                    closed: false,
+                    blake3,
+                };
+                Ok(OpenedReplicaSession { client, dirty_map, boot_id, written })
+            }
+        }
+    }
+
+    /// Reads received frames.
+    fn receive(&mut self, cx: &mut Context<'_>, done: &mut Vec<ReplicaReply>) -> Result<(), ReplicaSessionError> {
+        loop {
+            match self.decoder.next()? {
+                Some(ReplicaReplyFrame::Reply(reply)) => done.push(self.check_reply(reply)?),
+                Some(ReplicaReplyFrame::Closed(reason)) => {
+                    return Err(ReplicaSessionError::Peer(rpc_error_codes::RemoteError(reason)));
+                }
+                None => match self.recv.poll_read_chunk(cx, INBOX_BYTES) {
+                    Poll::Pending => return Ok(()),
+                    Poll::Ready(Ok(Some(chunk))) => self.decoder.feed(chunk),
+                    Poll::Ready(Ok(None)) => return Err(ReplicaSessionError::Closed),
+                    Poll::Ready(Err(error)) => return Err(error.into()),
+                },
+            }
+        }
+    }
+
+    fn check_reply(&mut self, reply: ReplicaReply) -> Result<ReplicaReply, ReplicaSessionError> {
+        let Some(bytes) = self.open.remove(&reply.tag) else { return Err(ReplicaSessionError::UnknownTag) };
+        match &reply.outcome {
+            Ok(pieces) if length(pieces) != bytes => Err(ReplicaSessionError::WrongLength(length(pieces), bytes)),
+            Ok(_) | Err(_) => Ok(reply),
+        }
+    }
+}
+
+impl ReplicaClient for RemoteReplica {
+    fn is_remote(&self) -> bool {
+        true
+    }
+
+    fn supports_blake3(&self) -> bool {
+        self.blake3
+    }
+
+    fn submit(&mut self, request: ReplicaRequest) {
+        let (tag, range) = (request.tag, request.range.clone());
+        let bytes = match request.op {
+            ReplicaOp::Read => range.end.saturating_sub(range.start),
+            ReplicaOp::Digest(_) => DIGEST_BYTES as u64,
+            ReplicaOp::Modify { .. } | ReplicaOp::Copy { .. } | ReplicaOp::Flush => 0,
+            ReplicaOp::RecordLeave(_) | ReplicaOp::Resynced(_) | ReplicaOp::RemoveBitmap(_) => 0,
+            ReplicaOp::Joined(_) | ReplicaOp::Settled(_) | ReplicaOp::RecordMissing(..) | ReplicaOp::Epoch(_) => 0,
+        };
+        match self.encoder.request(request, &mut self.out) {
+            Ok(()) => drop(self.open.insert(tag, bytes)),
+            Err(failure) => self.failed.push(ReplicaReply { tag, outcome: Err(failure) }),
+        }
+    }
+
+    fn poll(&mut self, cx: &mut Context<'_>, done: &mut Vec<ReplicaReply>) -> Poll<Result<(), ReplicaSessionLost>> {
+        if self.closed {
+            self.out.clear();
+            return Poll::Pending;
+        }
+        let before = done.len();
+        done.append(&mut self.failed);
+        if self.error.is_none() {
+            let sent = frame_writer::send(&mut self.out, cx, &mut self.send).map_err(ReplicaSessionError::Stream);
+            // Answers that have arrived still count, even if the stream accepts nothing more.
+            self.error = self.receive(cx, done).and(sent.map(drop)).err();
+        }
+        if done.len() > before {
+            if self.error.is_some() {
+                cx.waker().wake_by_ref();
+            }
+            return Poll::Ready(Ok(()));
+        }
+        let Some(reason) = self.error.take() else { return Poll::Pending };
+        self.closed = true;
+        self.out.clear();
+        Poll::Ready(Err(ReplicaSessionLost { reason: format!("{} on {}: {reason}", self.replica, self.node) }))
+    }
+}
+
+async fn read_response(recv: &mut RecvStream) -> Result<Vec<u8>, SessionStreamError> {
+    let mut bytes = [0; 4];
+    recv.read_exact(&mut bytes).await?;
+    let bytes = u32::from_le_bytes(bytes) as usize;
+    // Read as it arrives: the announced length reserves no memory.
+    let mut body = Vec::new();
+    while body.len() < bytes.min(EncodedSizeLimit::State.bytes()) {
+        let chunk = recv.read_chunk(bytes - body.len()).await?.ok_or(SessionStreamError::Ended)?;
+        body.extend_from_slice(&chunk);
+    }
+    Ok(body)
+}
+
+impl std::fmt::Debug for RemoteReplica {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("RemoteReplica")
+            .field("node", &self.node)
+            .field("replica", &self.replica)
+            .finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,150 @@
+//! `resync`: a large lockstep VM repeatedly loses its secondary for a moment. Compares the time from its return until
+//! the VM is protected with the initial sync.
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use clap::{Args, ValueEnum};
+use pollux_bench::MedianAndRange;
+use serde::Serialize;
+use serde_json::Value;
+
+use crate::{
+    lockstep::LockstepBenchVm,
+    testbed::{BenchTestbed, BenchWorkspaceHandle},
+    vm_with_volume::NAME,
+};
+
+/// Timeout for filling the guest's memory, and for pairing.
+const TIMEOUT: Duration = Duration::from_secs(900);
+/// Interval at which the cluster is asked.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// Time for which the node is away.
+const DOWNTIME: Duration = Duration::from_secs(5);
+
+/// The guest, and the length of the run.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct LockstepResyncBenchOptions {
+    /// Memory of the guest, in MiB.
+    #[arg(long, default_value_t = 8192, value_parser = clap::value_parser!(u32).range(256..))]
+    memory: u32,
+    /// The part of it that is filled with random bytes, in MiB.
+    #[arg(long, default_value_t = 4096)]
+    filled: u32,
+    /// The guest's memory write rate, in MB/s.
+    #[arg(long, default_value_t = 20)]
+    rate: u32,
+    /// Losses of each kind.
+    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=100))]
+    runs: u32,
+    /// Only this kind; may be given several times.
+    #[arg(long = "case")]
+    cases: Vec<NodeLossKind>,
+}
+
+/// The way in which a node is lost.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, Serialize)]
+#[serde(rename_all = "kebab-case")]
+enum NodeLossKind {
+    /// The link between the two nodes is cut.
+    Link,
+    /// The secondary's daemon is killed.
+    SecondKilled,
+    /// The owner's daemon is killed.
+    OwnerKilled,
+}
+
+/// The times of one kind of loss, in milliseconds.
+#[derive(Debug, Serialize)]
+pub(crate) struct LockstepResyncStat {
+    case: NodeLossKind,
+    median: f64,
+    least: f64,
+    most: f64,
+    first_copy: f64,
+}
+
+/// Runs the benchmark. The caller tears the lab down.
+pub(crate) fn run(
+    workspace: &BenchWorkspaceHandle,
+    options: &LockstepResyncBenchOptions,
+) -> Result<Vec<LockstepResyncStat>> {
+    eprintln!("bench: bringing up three nodes");
+    let testbed = BenchTestbed::set_up(workspace)?;
+    let _vm = LockstepBenchVm::with_memory(&testbed, options.memory)?;
+    let mut guest = testbed.connect(TIMEOUT)?;
+    for request in [format!("FILL {} random", options.filled), format!("DIRTY {} {}", options.filled, options.rate)] {
+        eprintln!("bench: {request}");
+        let response = guest.request(&request).context("the guest does not respond")?;
+        ensure!(response.starts_with("OK"), "unexpected guest response {response:?}");
+    }
+    let first_copy =
+        time_to_protect(&testbed, || testbed.pollux(&["vm", "protect", NAME, "lockstep", "--detach"]).map(drop))?;
+    eprintln!("bench: initial sync {first_copy:.0} ms");
+    let mut stats = Vec::new();
+    for case in NodeLossKind::value_variants()
+        .iter()
+        .copied()
+        .filter(|case| options.cases.is_empty() || options.cases.contains(case))
+    {
+        let times = (0..options.runs).map(|_| measure_loss(&testbed, case)).collect::<Result<Vec<_>>>()?;
+        let MedianAndRange { median, least, most } =
+            MedianAndRange::from_samples(times).context("nothing was measured")?;
+        stats.push(LockstepResyncStat { case, median, least, most, first_copy });
+    }
+    ensure!(guest.request("INC").is_ok(), "the connection with the guest was lost");
+    Ok(stats)
+}
+
+/// Loses a node of the pair for a while. Returns the time from its return until the VM is protected.
+fn measure_loss(testbed: &BenchTestbed, loss: NodeLossKind) -> Result<f64> {
+    // This waits for the comparison of the last copy, too.
+    let compared: Value = serde_json::from_str(&testbed.pollux(&["vm", "verify", NAME])?)?;
+    ensure!(compared["secondary"]["comparison"]["differed_bytes"] == 0, "the copy was wrong: {compared}");
+    // Requesting protection again clears the node's earlier failures.
+    testbed.pollux(&["vm", "protect", NAME, "lockstep"])?;
+    let (owner, secondary) = pair(testbed)?.context("the VM is not protected")?;
+    let lab = &testbed.lab;
+    let killed = if loss == NodeLossKind::OwnerKilled { &owner } else { &secondary };
+    match loss {
+        NodeLossKind::Link => drop(lab.cut(format!("{owner}:{secondary}").parse()?)?),
+        NodeLossKind::SecondKilled | NodeLossKind::OwnerKilled => lab.kill(killed)?,
+    }
+    std::thread::sleep(DOWNTIME);
+    let took = time_to_protect(testbed, || match loss {
+        NodeLossKind::Link => Ok(lab.heal(None).map(drop)?),
+        NodeLossKind::SecondKilled | NodeLossKind::OwnerKilled => Ok(lab.start(killed)?),
+    })?;
+    eprintln!("bench: {loss:?} of {owner} and {secondary}: {took:.0} ms, then {:?}", pair(testbed)?);
+    Ok(took)
+}
+
+/// Runs `action`, and returns the milliseconds from its end until the VM is protected.
+fn time_to_protect(testbed: &BenchTestbed, action: impl FnOnce() -> Result<()>) -> Result<f64> {
+    action()?;
+    let since = Instant::now();
+    while pair(testbed)?.is_none() {
+        ensure!(since.elapsed() < TIMEOUT, "the VM was not protected within {} s", TIMEOUT.as_secs());
+        std::thread::sleep(POLL_INTERVAL);
+    }
+    Ok(since.elapsed().as_secs_f64() * 1e3)
+}
+
+/// The owner, and the secondary that protects the VM.
+fn pair(testbed: &BenchTestbed) -> Result<Option<(String, String)>> {
+    let vms: Value = serde_json::from_str(&testbed.pollux(&["vm", "list"])?)?;
+    let (owner, secondary) = (vms[0]["node"].as_str(), &vms[0]["secondary"]);
+    let secondary = secondary["node"].as_str().filter(|_| secondary["protects"] == true);
+    Ok(owner.zip(secondary).map(|(owner, secondary)| (owner.to_owned(), secondary.to_owned())))
+}
+
+/// One line per case.
+pub(crate) fn table(stats: &[LockstepResyncStat]) -> String {
+    let line = |LockstepResyncStat { case, median, least, most, first_copy }: &LockstepResyncStat| {
+        let (case, ratio) = (format!("{case:?}"), median / first_copy);
+        format!(
+            "{case:13} {median:7.0} ms ({least:.0} - {most:.0}), {ratio:.2} x its initial sync of {first_copy:.0} ms"
+        )
+    };
+    stats.iter().map(line).collect::<Vec<_>>().join("\n")
+}

@@ -1,0 +1,187 @@
+//! `machine`: measures checkpoint cost and disk speed in QEMU alone, with Pollux's devices and with variants. No daemon
+//! is involved: this is the floor for lockstep, and shows whether other devices would lower it.
+
+use std::{
+    fs::{self, File},
+    path::Path,
+    time::{Duration, Instant},
+};
+
+use anyhow::{Context, Result, ensure};
+use clap::{Args, ValueEnum};
+use pollux_bench::{BenchRow, MedianAndRange};
+use serde_json::json;
+use tokio::runtime::Handle;
+use tokio_util::task::TaskTracker;
+
+use crate::{
+    disk_server::BenchDiskServerProcess,
+    migrator::{
+        qemu_command_line::{BenchQemuConfig, Disk, QemuMigrationRole},
+        qemu_process::{StandaloneQemuProcess, create_tap},
+    },
+    testbed::{BenchTestbed, BenchWorkspaceHandle},
+};
+
+const MEMORY_MIB: u32 = 256;
+const DISK_BYTES: u64 = 64 << 20;
+/// Pauses per measurement, and how long the guest runs between them.
+const PAUSES: usize = 200;
+const RUN_BETWEEN_PAUSES: Duration = Duration::from_millis(5);
+/// Number of writes in one attempt, of 4 KiB and one at a time, and of attempts. The best counts: the first waits for QEMU's
+/// translator, and others for whatever else the machine does.
+const WRITES: u32 = 1_500;
+const ATTEMPTS: usize = 8;
+/// Longest wait for the guest.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
+const METRICS: [&str; 2] = ["halt_ms", "writes_per_s"];
+
+/// The machines to measure.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct CheckpointBenchOptions {
+    /// Boots per variant.
+    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=100))]
+    runs: u32,
+    /// Compare only this variant; repeatable [default: all of them].
+    #[arg(long = "case", value_enum)]
+    cases: Vec<BenchQemuDeviceVariant>,
+}
+
+/// A machine that differs from Pollux's in one way.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum BenchQemuDeviceVariant {
+    /// Virtio devices save the registers of all their possible queues, as by default.
+    AllQueues,
+    /// Virtio devices are notified through eventfds, as by default.
+    Ioeventfd,
+    /// The chipset lacks what no guest of Pollux needs: SATA, SMBus, HPET and VMware's port.
+    Slim,
+    /// The disk's server reads the guest's queue itself.
+    VhostUserBlk,
+}
+
+impl BenchQemuDeviceVariant {
+    fn name(self) -> &'static str {
+        match self {
+            Self::AllQueues => "all-queues",
+            Self::Ioeventfd => "ioeventfd",
+            Self::Slim => "slim",
+            Self::VhostUserBlk => "vhost-user-blk",
+        }
+    }
+}
+
+/// Runs the benchmark. The caller tears the lab down.
+pub(crate) fn run(
+    workspace: &BenchWorkspaceHandle,
+    runtime: &Handle,
+    options: &CheckpointBenchOptions,
+) -> Result<Vec<BenchRow>> {
+    let testbed = BenchTestbed::set_up(workspace)?;
+    create_tap(&testbed.source)?;
+    let variants = if options.cases.is_empty() { BenchQemuDeviceVariant::value_variants() } else { &options.cases };
+    let mut samples = Vec::new();
+    for run in 1..=options.runs {
+        for variant in [None].into_iter().chain(variants.iter().copied().map(Some)) {
+            let what = format!("{run}/{} {:14}", options.runs, variant.map_or("pollux", BenchQemuDeviceVariant::name));
+            let values @ [pause, writes] =
+                measure(&testbed, runtime, variant).with_context(|| format!("{what} failed"))?;
+            eprintln!("bench: {what} a pause takes {pause:.2} ms; {writes:.0} writes a second");
+            samples.push((variant, values));
+        }
+    }
+    let median = |of, at: usize| {
+        MedianAndRange::from_samples(samples.iter().filter(|it| it.0 == of).map(|it| it.1[at])).map(|it| it.median)
+    };
+    let row = |at, variant: BenchQemuDeviceVariant| {
+        Some(BenchRow::new("idle", METRICS[at], median(None, at)?, median(Some(variant), at)?, variant.name()))
+    };
+    Ok((0..METRICS.len()).flat_map(|at| variants.iter().filter_map(move |variant| row(at, *variant))).collect())
+}
+
+/// One line per row.
+pub(crate) fn table(rows: &[BenchRow]) -> String {
+    let line = |BenchRow { metric, pollux, peer, peer_name, ratio, .. }: &BenchRow| {
+        format!("\n{metric:13} {pollux:8.2} {peer:8.2} {ratio:6.2}  {peer_name}")
+    };
+    format!("{:13} {:>8} {:>8} {:>6}  OTHER'S NAME", "METRIC", "POLLUX", "OTHER", "RATIO")
+        + &rows.iter().map(line).collect::<String>()
+}
+
+/// Boots one machine, and takes its [`METRICS`].
+fn measure(testbed: &BenchTestbed, runtime: &Handle, variant: Option<BenchQemuDeviceVariant>) -> Result<[f64; 2]> {
+    let socket = testbed.files.join("disk.socket");
+    let by_vhost = variant == Some(BenchQemuDeviceVariant::VhostUserBlk);
+    let _server = serve(testbed, &socket, by_vhost)?;
+    let can_shorten = runtime.block_on(pollux_qemu::known_virtio_options(&testbed.programs.qemu))?.short_states;
+    let machine = BenchQemuConfig {
+        disk: Some(if by_vhost { Disk::VhostUser(&socket) } else { Disk::Nbd(&socket) }),
+        chipset: if variant == Some(BenchQemuDeviceVariant::Slim) {
+            ",sata=off,smbus=off,hpet=off,vmport=off"
+        } else {
+            ""
+        },
+        virtio: match variant {
+            Some(BenchQemuDeviceVariant::AllQueues) => ",ioeventfd=off",
+            Some(BenchQemuDeviceVariant::Ioeventfd) if !can_shorten => "",
+            _ if !can_shorten => ",ioeventfd=off",
+            Some(BenchQemuDeviceVariant::Ioeventfd) => ",migrate-extra=off",
+            Some(BenchQemuDeviceVariant::Slim | BenchQemuDeviceVariant::VhostUserBlk) | None => {
+                ",migrate-extra=off,ioeventfd=off"
+            }
+        },
+        ..BenchQemuConfig::plain(MEMORY_MIB, QemuMigrationRole::Source)
+    };
+    let qemu = StandaloneQemuProcess::start(testbed, runtime, &TaskTracker::new(), &machine, Vec::new())?;
+    testbed.wait_booted()?;
+    let fastest = (0..ATTEMPTS).try_fold(Duration::MAX, |fastest, _| write(testbed).map(|took| took.min(fastest)))?;
+    let writes_per_s = f64::from(WRITES) / fastest.as_secs_f64();
+    Ok([runtime.block_on(pause_ms(&qemu, &testbed.files.join("state")))?, writes_per_s])
+}
+
+/// Time for the writes of one attempt.
+fn write(testbed: &BenchTestbed) -> Result<Duration> {
+    let (mut guest, started) = (testbed.connect(RESPONSE_TIMEOUT)?, Instant::now());
+    let ran = guest.run(&format!("dd if=/dev/zero of=/dev/vda bs=4k count={WRITES} oflag=direct"))?;
+    ensure!(ran.code == 0, "the guest could not write: {ran:?}");
+    Ok(started.elapsed())
+}
+
+/// Median time to stop the guest, save its devices and continue it. Each command is sent ahead, as in an epoch.
+async fn pause_ms(qemu: &StandaloneQemuProcess, state: &Path) -> Result<f64> {
+    let save = json!({ "filename": state, "live": false });
+    let mut pauses = Vec::new();
+    for _ in 0..PAUSES {
+        let mut pause = Duration::ZERO;
+        for (command, arguments) in [("stop", json!({})), ("xen-save-devices-state", save.clone()), ("cont", json!({}))]
+        {
+            qemu.qmp.send_ahead(command, arguments.clone());
+            tokio::time::sleep(if command == "stop" { RUN_BETWEEN_PAUSES } else { RUN_BETWEEN_PAUSES / 2 }).await;
+            let started = Instant::now();
+            qemu.execute(command, arguments).await?;
+            pause += started.elapsed();
+        }
+        pauses.push(pause.as_secs_f64() * 1e3);
+    }
+    Ok(MedianAndRange::from_samples(pauses).context("no pause was measured")?.median)
+}
+
+/// Starts the `qemu-storage-daemon` that serves the guest's disk either way.
+fn serve(testbed: &BenchTestbed, socket: &Path, by_vhost: bool) -> Result<BenchDiskServerProcess> {
+    let file = testbed.files.join("disk");
+    File::create(&file)?.set_len(DISK_BYTES)?;
+    let ready = socket.with_extension("pid");
+    for stale in [socket, &ready] {
+        let _ = fs::remove_file(stale);
+    }
+    let address = format!("addr.type=unix,addr.path={}", socket.display());
+    let mut command = testbed.source.command(&["qemu-storage-daemon"]);
+    command.args(["--blockdev", &format!("driver=file,node-name=disk,filename={}", file.display())]);
+    if by_vhost {
+        command.args(["--export", &format!("type=vhost-user-blk,id=disk,node-name=disk,writable=on,{address}")]);
+    } else {
+        command.args(["--nbd-server", &address, "--export", "type=nbd,id=disk,node-name=disk,name=,writable=on"]);
+    }
+    command.arg("--pidfile").arg(&ready);
+    BenchDiskServerProcess::start("qemu-storage-daemon", command, || Ok(ready.exists()))
+}

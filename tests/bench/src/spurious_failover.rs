@@ -1,0 +1,181 @@
+//! `steady`: a protected VM on busy hosts without failures. Any change of its owner or secondary is spurious.
+
+use std::{
+    thread,
+    time::{Duration, Instant},
+};
+
+use anyhow::{Context, Result};
+use clap::{Args, ValueEnum};
+use serde::{Deserialize, Serialize};
+
+use crate::{
+    cpu_load,
+    daemon_footprint::DaemonResourceFootprint,
+    lockstep::{GuestLoad, LockstepBenchVm},
+    testbed::{BenchTestbed, BenchWorkspaceHandle},
+    vm_with_volume::NAME,
+};
+
+/// Interval between client requests.
+const REQUEST_INTERVAL: Duration = Duration::from_millis(50);
+/// Longest wait for an answer.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
+/// Interval between polls of the VM.
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
+/// Results are also reported per window of this length, to reveal growth over time.
+const WINDOW: Duration = Duration::from_mins(10);
+
+/// Length of the run, and what keeps the hosts busy.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct SteadyStateBenchOptions {
+    /// Minutes to watch.
+    #[arg(long, default_value_t = 60, value_parser = clap::value_parser!(u64).range(1..=10_000))]
+    minutes: u64,
+    /// The VM's protection.
+    #[arg(long, value_enum, default_value_t = ProtectionMode::Lockstep)]
+    protect: ProtectionMode,
+    /// Number of threads that keep a CPU busy [default: one per CPU].
+    #[arg(long)]
+    busy: Option<usize>,
+    /// The guest has no guest agent.
+    #[arg(long)]
+    no_agent: bool,
+    /// The guest only answers its client.
+    #[arg(long)]
+    idle: bool,
+}
+
+/// The protection of a VM.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum ProtectionMode {
+    /// A secondary takes over.
+    Lockstep,
+    /// Another node restarts it.
+    Restart,
+}
+
+/// The findings.
+#[derive(Debug, Serialize)]
+pub(crate) struct SteadyStateBenchResult {
+    minutes: f64,
+    /// Log entries that changed the VM's owner or secondary.
+    changes: u64,
+    /// Polls at which the VM would not have survived a host failure.
+    unprotected: u64,
+    answers: u64,
+    longest_wait_ms: f64,
+    windows: Vec<SteadyStateBenchWindow>,
+}
+
+/// The longest wait in a [`WINDOW`], and the daemons at its end.
+#[derive(Debug, Serialize)]
+struct SteadyStateBenchWindow {
+    until_minute: u64,
+    longest_wait_ms: u128,
+    daemons: Vec<DaemonResourceFootprint>,
+}
+
+impl SteadyStateBenchWindow {
+    fn text(&self) -> String {
+        let daemon = |DaemonResourceFootprint { node, memory_kib, descriptors, mappings, files, file_bytes }: &DaemonResourceFootprint| {
+            format!(
+                "\n  {node}: {memory_kib} KiB, {descriptors} descriptors, {mappings} mappings, {files} files of {file_bytes} bytes"
+            )
+        };
+        let daemons: String = self.daemons.iter().map(daemon).collect();
+        format!("until minute {}: longest wait {} ms{daemons}", self.until_minute, self.longest_wait_ms)
+    }
+}
+
+/// The part of `vm show` that must not change.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+struct VmOwnerAndSecondary {
+    node: String,
+    generation: u64,
+    secondary: Option<VmShowSecondary>,
+    #[serde(default)]
+    at_risk: bool,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+struct VmShowSecondary {
+    node: String,
+}
+
+/// Runs the benchmark. The caller tears the lab down.
+pub(crate) fn run(
+    workspace: &BenchWorkspaceHandle,
+    options: &SteadyStateBenchOptions,
+) -> Result<SteadyStateBenchResult> {
+    eprintln!("bench: bringing up three nodes");
+    let testbed = BenchTestbed { with_agent: !options.no_agent, ..BenchTestbed::set_up(workspace)? };
+    let vm = LockstepBenchVm::start(&testbed)?;
+    match options.protect {
+        ProtectionMode::Lockstep => vm.protect(true)?,
+        ProtectionMode::Restart => testbed.pollux(&["vm", "protect", NAME, "restart"]).map(drop)?,
+    }
+    [GuestLoad::Disk, GuestLoad::Dirty20].iter().filter(|_| !options.idle).try_for_each(|load| load.start(&testbed))?;
+    let time = Duration::from_secs(60 * options.minutes);
+    let result = cpu_load::with_load(options.busy.unwrap_or_else(cpu_load::cpu_count), || {
+        watch(&testbed, Instant::now(), time)
+    })?;
+    vm.destroy()?;
+    Ok(result)
+}
+
+fn watch(testbed: &BenchTestbed, started: Instant, time: Duration) -> Result<SteadyStateBenchResult> {
+    let (mut guest, first) = (testbed.connect(RESPONSE_TIMEOUT)?, current_pair(testbed)?);
+    let (mut pair, mut polled) = (first.clone(), Instant::now());
+    let (mut unprotected, mut answers, mut longest) = (0, 0, Duration::ZERO);
+    let (mut windows, mut longest_in_window, mut window_end) = (Vec::new(), Duration::ZERO, WINDOW.min(time));
+    loop {
+        let sent = Instant::now();
+        guest.request("INC").context("the guest does not respond")?;
+        (answers, longest) = (answers + 1, longest.max(sent.elapsed()));
+        longest_in_window = longest_in_window.max(sent.elapsed());
+        if started.elapsed() >= window_end {
+            let daemons =
+                testbed.lab.status()?.nodes.iter().map(DaemonResourceFootprint::measure).collect::<Result<_, _>>()?;
+            let longest_wait_ms = std::mem::take(&mut longest_in_window).as_millis();
+            let window = SteadyStateBenchWindow { until_minute: window_end.as_secs() / 60, longest_wait_ms, daemons };
+            eprintln!("bench: {}", window.text());
+            windows.push(window);
+            if window_end == time {
+                break;
+            }
+            window_end = time.min(window_end + WINDOW);
+        }
+        if polled.elapsed() >= POLL_INTERVAL {
+            let now = current_pair(testbed)?;
+            unprotected += u64::from(now.at_risk);
+            if now != pair {
+                eprintln!("bench: after {:.0} s: {pair:?} became {now:?}", started.elapsed().as_secs_f64());
+            }
+            (pair, polled) = (now, Instant::now());
+        }
+        thread::sleep(REQUEST_INTERVAL);
+    }
+    Ok(SteadyStateBenchResult {
+        minutes: started.elapsed().as_secs_f64() / 60.0,
+        changes: pair.generation - first.generation,
+        unprotected,
+        answers,
+        longest_wait_ms: longest.as_secs_f64() * 1e3,
+        windows,
+    })
+}
+
+fn current_pair(testbed: &BenchTestbed) -> Result<VmOwnerAndSecondary> {
+    let output = testbed.pollux(&["vm", "show", NAME])?;
+    serde_json::from_str(&output).with_context(|| format!("unexpected output of `vm show`: {output}"))
+}
+
+/// One line per metric.
+pub(crate) fn table(result: &SteadyStateBenchResult) -> String {
+    let SteadyStateBenchResult { minutes, changes, unprotected, answers, longest_wait_ms, .. } = result;
+    format!(
+        "watched for             {minutes:.0} min\nchanges of its nodes    {changes}\nseen without protection {unprotected}\n\
+         answers to a client     {answers}\nlongest wait for one    {longest_wait_ms:.0} ms"
+    )
+}

@@ -1,0 +1,60 @@
+//! Storage migration with Pollux: the image is imported into a pool of the source and migrated to one of the target.
+
+use std::{path::Path, time::Duration};
+
+use anyhow::{Context, Result, ensure};
+use serde::Deserialize;
+
+use super::BenchDiskMigrator;
+use crate::{
+    testbed::BenchTestbed,
+    vm_with_volume::{self, DISK, pool_on},
+};
+
+pub(super) struct PolluxStorageBenchVm<'a> {
+    testbed: &'a BenchTestbed,
+    /// Limit of the copy, in 10^6 bytes per second.
+    mb_per_s: Option<u64>,
+}
+
+/// The result in the output of `volume move -o json`, as far as it is of interest.
+#[derive(Debug, Deserialize)]
+struct VolumeMoveOutput {
+    result: Option<String>,
+    copy: Option<VolumeMoveCopyStats>,
+}
+
+#[derive(Debug, Deserialize)]
+struct VolumeMoveCopyStats {
+    copy_ms: u64,
+}
+
+impl<'a> PolluxStorageBenchVm<'a> {
+    pub(super) fn start(testbed: &'a BenchTestbed, image: &Path, mb_per_s: Option<u64>) -> Result<Self> {
+        let vm = Self { testbed, mb_per_s };
+        let from = pool_on(testbed.source.name());
+        let args = ["volume", "import", DISK, "--format", "raw", "--pool", &from, "--from", &image.to_string_lossy()];
+        testbed.pollux(&args)?;
+        vm_with_volume::start(testbed, vm_with_volume::MEMORY_MIB)?;
+        Ok(vm)
+    }
+}
+
+impl BenchDiskMigrator for PolluxStorageBenchVm<'_> {
+    fn migrate_disk(&mut self) -> Result<Duration> {
+        let (from, to) = (pool_on(self.testbed.source.name()), pool_on(self.testbed.target.name()));
+        let limit = self.mb_per_s.map(|rate| format!("--bandwidth={rate}MB"));
+        let args = ["volume", "move", DISK, "--from", &from, "--to", &to].into_iter().chain(limit.as_deref());
+        let json = self.testbed.pollux(&args.collect::<Vec<_>>())?;
+        let output: VolumeMoveOutput =
+            serde_json::from_str(&json).with_context(|| format!("unexpected output from pollux: {json:?}"))?;
+        ensure!(output.result.as_deref() == Some("succeeded"), "the storage migration ended as {json}");
+        let copied =
+            output.copy.with_context(|| format!("a successful storage migration has no statistics: {json}"))?;
+        Ok(Duration::from_millis(copied.copy_ms))
+    }
+
+    fn destroy(self: Box<Self>) -> Result<()> {
+        vm_with_volume::destroy(self.testbed)
+    }
+}

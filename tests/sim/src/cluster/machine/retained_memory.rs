@@ -1,0 +1,43 @@
+//! A model machine's traces and retained memory.
+
+use parking_lot::MutexGuard;
+use pollux_memory::PageSet;
+use pollux_replication::{PagedMemory, ReplicableGuest, RetainedMemoryInfo, dirty_page_readers::FormerPairDirtyPages};
+use pollux_state::id::OpId;
+
+use super::{super::ClusterSimNegativeControl, SimMachine};
+
+impl SimMachine {
+    pub(super) fn lock_traces(&self) -> MutexGuard<'_, FormerPairDirtyPages> {
+        self.traces.lock()
+    }
+
+    /// Registers the memory for retention, unless the machine has exited.
+    pub(super) fn retain_memory(&self, trace: Option<(OpId, PageSet)>) {
+        if !self.exited.is_cancelled() {
+            self.recorder.retained.insert(self.me.node, self.vm, (self.memory.clone(), RetainedMemoryInfo { trace }));
+        }
+    }
+
+    /// The guest may write the memory of this standby from here on.
+    pub(super) async fn before_loading(&self) {
+        let Some(RetainedMemoryInfo { trace: Some((pair, written)) }) = self.retained_memory() else { return };
+        self.retain_memory(None);
+        if let Ok(reader) = self.track().await {
+            reader.mark(written);
+            self.lock_traces().begin(pair, &reader);
+        }
+    }
+
+    /// Notes the pages in which its memory may differ from that of the other node of its last pair.
+    pub(super) fn save_trace(&self) {
+        let traces = self.traces();
+        let Some((pair, reader)) = traces.iter().next_back() else { return };
+        let mut written = PageSet::empty(self.memory.pages());
+        self.distribute_dirty();
+        if self.recorder.control != Some(ClusterSimNegativeControl::StaleRemnant) {
+            reader.unconfirmed(&mut written);
+        }
+        self.retain_memory(Some((pair, written)));
+    }
+}

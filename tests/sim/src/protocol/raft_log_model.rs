@@ -1,0 +1,368 @@
+//! The replicated log model: one sequence that nodes apply in order but late. Proposals and reads need quorum.
+
+use std::fmt;
+
+use pollux_state::{
+    ClusterState, Command, Outcome, Proposal, VmCommand, VolumeCommand,
+    id::{OpId, VmId},
+    invariant,
+    vm::{DesiredState, VmOwnershipPhase},
+};
+use pollux_vm::{VmEffectTicket, VmEvent};
+
+use super::{
+    Time,
+    events::{ProtocolSimEvent, SimDaemonProcessId, SimDaemonTask, SimInstant},
+    lease::SimLeaderLeaseTable,
+    world::{PendingProposal, PendingRaftRead, ProtocolSimWorld},
+};
+
+/// Shortest and longest time that a daemon waits for an answer before it repeats its proposal or read.
+const RETRY_MS: (Time, Time) = (40, 90);
+
+/// The sequence, and the state as of its end: the truth, which no node knows.
+#[derive(Default)]
+pub(super) struct SimReplicatedLog {
+    pub(super) entries: Vec<Proposal>,
+    pub(super) state: ClusterState,
+    /// There is no leader.
+    pub(super) down: bool,
+    /// Total length of past leaderless periods, and the start of the current one.
+    down_ms: Time,
+    down_since: Option<Time>,
+    /// The leader's lease state.
+    pub(super) leases: SimLeaderLeaseTable,
+}
+
+/// Formats an outcome for the trace.
+pub(super) struct CommandOutcomeDisplay<'a>(pub(super) &'a Outcome);
+
+impl fmt::Display for CommandOutcomeDisplay<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if let Outcome::Refused(refusal) = self.0 { write!(f, "refused: {refusal}") } else { write!(f, "{:?}", self.0) }
+    }
+}
+
+impl SimReplicatedLog {
+    pub(super) fn index(&self) -> u64 {
+        self.entries.len() as u64
+    }
+
+    pub(super) fn lose_leader(&mut self, now: Time) {
+        self.down = true;
+        self.down_since.get_or_insert(now);
+    }
+
+    pub(super) fn find_leader(&mut self, now: Time) {
+        self.down = false;
+        self.leases.new_leader(now);
+        self.down_ms += self.down_since.take().map_or(0, |since| now - since);
+    }
+
+    /// For how long there was a leader until `now`, in all.
+    pub(super) fn up_ms(&self, now: Time) -> Time {
+        now - self.down_ms - self.down_since.map_or(0, |since| now - since)
+    }
+}
+
+impl ProtocolSimWorld {
+    /// Submits a proposal of a core or the daemon, and retries until it gets a reply.
+    pub(super) fn propose(
+        &mut self,
+        process: SimDaemonProcessId,
+        about: Option<(VmId, VmEffectTicket)>,
+        command: Command,
+    ) {
+        let id = OpId(self.rng.bytes());
+        let at = self.now;
+        if let Some((vm, ticket)) = about {
+            self.note_request(process, vm, ticket);
+        }
+        self.note_abort(process, &command);
+        if let Some(daemon) = self.daemon(process) {
+            daemon.proposals.insert(id, PendingProposal { about, at, command });
+            self.send_proposal(process, id);
+        }
+    }
+
+    pub(super) fn send_proposal(&mut self, process: SimDaemonProcessId, id: OpId) {
+        let by = self.nodes[process.node].id;
+        let Some(open) = self.daemon(process).and_then(|daemon| daemon.proposals.get(&id)) else { return };
+        let proposal = Proposal { user: None, id, by, at: open.at, command: open.command.clone() };
+        let timeout = self.random_delay(RETRY_MS.0, RETRY_MS.1);
+        self.schedule_task(process, timeout, SimDaemonTask::Retry { id });
+        if self.should_fail(self.profile.lose) {
+            self.trace_line(format_args!("a proposal of {by} is lost"));
+            return;
+        }
+        let delay = self.leader_delay();
+        self.schedule(delay, ProtocolSimEvent::Append { proposal, sender: process.node, from: Some(process) });
+    }
+
+    /// Usually short, occasionally very long.
+    pub(super) fn leader_delay(&mut self) -> Time {
+        if self.should_fail(self.profile.delay) { self.random_delay(50, 1_500) } else { self.random_delay(1, 5) }
+    }
+
+    pub(super) fn append_arrives(&mut self, proposal: Proposal, sender: usize, from: Option<SimDaemonProcessId>) {
+        if self.log.down || !self.nodes[sender].has_quorum {
+            return;
+        }
+        let id = proposal.id;
+        if from.is_some() {
+            self.note_proposal(sender);
+        }
+        let applied = self.append(proposal);
+        let Some(process) = from.filter(|process| self.try_reply(process.node)) else { return };
+        let about = self.daemon(process).and_then(|daemon| daemon.proposals.get(&id)).and_then(|open| open.about);
+        if self.should_fail(self.profile.lose) {
+            self.trace_line(format_args!("the reply is lost"));
+        } else {
+            let delay = self.random_delay(1, 5);
+            self.schedule_task(process, delay, SimDaemonTask::ProposalReply { id, about, applied });
+        }
+    }
+
+    /// Adds an entry to the sequence: the moment at which things are decided.
+    pub(super) fn append(&mut self, proposal: Proposal) -> pollux_state::AppliedEntry {
+        let index = self.log.index() + 1;
+        let before = self.log.state.clone();
+        let applied = self.log.state.apply_with(&self.settings.rules, index, &proposal);
+        let outcome = CommandOutcomeDisplay(&applied.outcome);
+        self.trace_line(format_args!("log {index}: {} {:?} => {outcome}", proposal.by, proposal.command));
+        if self.settings.check_state {
+            let step = invariant::check(&before, &self.log.state, &proposal, &applied.outcome);
+            if let Err(violation) = step.and_then(|()| self.log.state.check()) {
+                self.violate(format!("the state machine: {violation}"));
+            }
+        }
+        let repeated = before.outcomes.contains_key(&proposal.id);
+        if !repeated && !matches!(applied.outcome, Outcome::Refused(_)) {
+            self.on_committed(&before, &proposal);
+            self.note_milestones(&before, &proposal.command);
+            self.check_survival(&before, &proposal.command);
+        }
+        self.log.entries.push(proposal);
+        for process in self.processes() {
+            self.schedule_apply(process);
+        }
+        applied
+    }
+
+    /// An entry that changed something.
+    fn on_committed(&mut self, before: &ClusterState, proposal: &Proposal) {
+        let pair_changes = self.log.state.vms.values().filter(|vm| {
+            let was = before.vms.get(&vm.id);
+            was.is_some_and(|was| was.generation != vm.generation && was.phase.owner() == vm.phase.owner())
+        });
+        self.oracle.pair_generations.extend(pair_changes.map(|vm| (vm.id, vm.generation)));
+        match &proposal.command {
+            Command::Vm(VmCommand::Release { vm, cause, .. }) => self.check_release(before, *vm, proposal.by, cause),
+            Command::Vm(VmCommand::SetDesired { vm, desired, .. }) => self.oracle.note_desired(*vm, *desired),
+            Command::Vm(VmCommand::Reboot { vm, force }) => {
+                self.oracle.note_desired(*vm, DesiredState::Stopped { force: *force });
+            }
+            Command::Vm(VmCommand::Hung { vm, .. }) => {
+                self.oracle.note_desired(*vm, DesiredState::Stopped { force: true })
+            }
+            Command::Vm(VmCommand::Arrived { .. }) => self.oracle.migrations += 1,
+            Command::Vm(VmCommand::GiveBack { vm, .. }) => self.check_hand_back(before, *vm),
+            Command::Vm(VmCommand::Paired { vm, op, .. }) => self.check_copy(*vm, *op),
+            Command::Vm(VmCommand::BeginMove { vm, .. }) | Command::Vm(VmCommand::Switchover { vm, .. }) => {
+                self.target_migration(*vm)
+            }
+            Command::Vm(VmCommand::Regroup { vm, .. }) => self.check_regrouped(*vm),
+            Command::Vm(VmCommand::AbortMove { .. } | VmCommand::CallOff { .. }) => self.oracle.aborted += 1,
+            Command::Vm(VmCommand::TakeBack { vm, .. }) => {
+                self.oracle.taken_back += 1;
+                self.oracle.accept_loss(*vm);
+            }
+            Command::Vm(VmCommand::ReleaseLost { vm, .. }) => {
+                self.oracle.released_lost += 1;
+                self.oracle.note_desired(*vm, DesiredState::Stopped { force: false });
+            }
+            Command::Vm(VmCommand::Claim { vm, .. }) => {
+                let restarted =
+                    before.vms.get(vm).is_some_and(|vm| !matches!(vm.phase, VmOwnershipPhase::Stopped { .. }));
+                self.oracle.note_claim(*vm, restarted);
+            }
+            Command::CreateVm { .. } => {
+                let vm = self.log.state.last_vm;
+                self.schedule(1, ProtocolSimEvent::Traffic(vm));
+            }
+            Command::Vm(VmCommand::TakeOver { vm, .. }) => {
+                self.oracle.taken_over += 1;
+                self.target_node(*vm, self.node_index(proposal.by));
+            }
+            Command::Vm(VmCommand::Restart { .. }) => self.oracle.restarted += 1,
+            Command::Vm(VmCommand::Continue { .. }) => self.oracle.kept_resumed += 1,
+            Command::Vm(
+                VmCommand::BeginPair { .. }
+                | VmCommand::EndPair { .. }
+                | VmCommand::DismissSecondary { .. }
+                | VmCommand::Leased { .. }
+                | VmCommand::Place { .. }
+                | VmCommand::ChangeVm { .. }
+                | VmCommand::Survived { .. },
+            )
+            | Command::Chaos(_)
+            | Command::Access(_)
+            | Command::SetHealing { .. }
+            | Command::RewindVolumes { .. }
+            | Command::Observed { .. }
+            | Command::Volume(VolumeCommand::SetSerial { .. })
+            | Command::LabelNode { .. }
+            | Command::DrainNode { .. }
+            | Command::Found { .. }
+            | Command::HeardAgain { .. }
+            | Command::AddToken { .. }
+            | Command::Join { .. }
+            | Command::StartIncarnation { .. }
+            | Command::Vm(VmCommand::DeleteVm { .. })
+            | Command::Cancel { .. }
+            | Command::RemoveNode { .. }
+            | Command::AddPool { .. }
+            | Command::RemovePool { .. }
+            | Command::CreateVolume { .. }
+            | Command::Volume(VolumeCommand::DeleteVolume { .. })
+            | Command::Volume(VolumeCommand::GrowVolume { .. })
+            | Command::Volume(VolumeCommand::RenameVolume { .. })
+            | Command::Volume(VolumeCommand::ReplicaMade { .. })
+            | Command::Volume(VolumeCommand::ReplicaFailed { .. })
+            | Command::Volume(VolumeCommand::AcceptReplica { .. })
+            | Command::Volume(VolumeCommand::Snapshot { .. })
+            | Command::Volume(VolumeCommand::KeepSnapshot { .. })
+            | Command::Volume(VolumeCommand::CloneVolume { .. })
+            | Command::RollBack { .. }
+            | Command::AdoptPool { .. }
+            | Command::Volume(VolumeCommand::AddReplica { .. })
+            | Command::Volume(VolumeCommand::RemoveReplica { .. })
+            | Command::Volume(VolumeCommand::LeaveSet { .. })
+            | Command::Volume(VolumeCommand::JoinSet { .. })
+            | Command::Volume(VolumeCommand::AttachVolume { .. })
+            | Command::Volume(VolumeCommand::DetachVolume { .. })
+            | Command::Volume(VolumeCommand::HoldVolume { .. })
+            | Command::Volume(VolumeCommand::DropVolume { .. })
+            | Command::Volume(VolumeCommand::BeginVolumeMove { .. })
+            | Command::Volume(VolumeCommand::Compared { .. })
+            | Command::Volume(VolumeCommand::EndVolumeMove { .. })
+            | Command::Vm(VmCommand::Protect { .. })
+            | Command::Vm(VmCommand::Plug { .. })
+            | Command::Vm(VmCommand::Unplug { .. }) => {}
+        }
+    }
+
+    pub(super) fn on_proposal_reply(
+        &mut self,
+        process: SimDaemonProcessId,
+        id: OpId,
+        about: Option<(VmId, VmEffectTicket)>,
+        applied: pollux_state::AppliedEntry,
+    ) {
+        if !self.nodes[process.node].has_quorum {
+            return;
+        }
+        let now = self.now;
+        let Some(daemon) = self.daemon(process) else { return };
+        let open = daemon.proposals.remove(&id);
+        match about {
+            Some((vm, ticket)) => {
+                if let Some(actor) = self.actor(process, vm) {
+                    actor.confirmed_at = Some(now);
+                }
+                self.notify(
+                    process,
+                    vm,
+                    VmEvent::ProposalApplied { ticket, index: applied.index, outcome: applied.outcome },
+                );
+            }
+            None if open.is_some() => {
+                match applied.outcome.into_result() {
+                    Ok(Outcome::Incarnation(incarnation)) => self.begin_incarnation(process, incarnation),
+                    // A late proposal from an earlier process landed between the read and this one.
+                    Err(pollux_state::Refusal::AnotherLife { .. }) => self.request_incarnation(process),
+                    other => self.violate(format!("a daemon could not start its incarnation: {other:?}")),
+                }
+            }
+            None => {}
+        }
+    }
+
+    pub(super) fn send_read(&mut self, process: SimDaemonProcessId, vm: VmId, ticket: VmEffectTicket) {
+        let waits = |read: &PendingRaftRead| (read.vm, read.ticket, read.reached) == (vm, ticket, None);
+        if !self.daemon(process).is_some_and(|daemon| daemon.reads.iter().any(waits)) {
+            return;
+        }
+        let timeout = self.random_delay(RETRY_MS.0, RETRY_MS.1);
+        self.schedule_task(process, timeout, SimDaemonTask::ReadRetry { vm, ticket });
+        self.note_request(process, vm, ticket);
+        if self.should_fail(self.profile.lose) {
+            return;
+        }
+        let began = SimInstant { real: self.now, core: self.core_time(process.node) };
+        let delay = self.random_delay(1, 5);
+        self.schedule(delay, ProtocolSimEvent::ReadAtLeader { from: process, vm, ticket, began });
+    }
+
+    pub(super) fn read_at_leader(
+        &mut self,
+        from: SimDaemonProcessId,
+        vm: VmId,
+        ticket: VmEffectTicket,
+        began: SimInstant,
+    ) {
+        if self.log.down || !self.nodes[from.node].has_quorum || !self.try_reply(from.node) {
+            return;
+        }
+        let (delay, index) = (self.random_delay(1, 5), self.log.index());
+        self.schedule_task(from, delay, SimDaemonTask::ReadReply { vm, ticket, began, index });
+    }
+
+    pub(super) fn on_read_reply(
+        &mut self,
+        process: SimDaemonProcessId,
+        vm: VmId,
+        ticket: VmEffectTicket,
+        began: SimInstant,
+        index: u64,
+    ) {
+        let (linked, now) = (self.nodes[process.node].has_quorum, self.now);
+        let Some(daemon) = self.daemon(process).filter(|_| linked) else { return };
+        let waiting = daemon.reads.iter_mut().find(|read| (read.vm, read.ticket, read.reached) == (vm, ticket, None));
+        if let Some(read) = waiting {
+            read.reached = Some((began, now - began.real, index));
+            self.finish_reads(process);
+        }
+    }
+
+    /// Notifies cores of completed reads whose index has been applied.
+    pub(super) fn finish_reads(&mut self, process: SimDaemonProcessId) {
+        loop {
+            let applied = self.nodes[process.node].applied;
+            let Some(daemon) = self.daemon(process) else { return };
+            let done = |read: &PendingRaftRead| read.reached.is_some_and(|(_, _, index)| index <= applied);
+            let Some(at) = daemon.reads.iter().position(done) else { return };
+            let PendingRaftRead { vm, ticket, reached } = daemon.reads.remove(at);
+            if self.on_unpaired_reply(process, vm, ticket) {
+                continue;
+            }
+            let (began, took, _) = reached.expect("it is done");
+            if let Some(actor) = self.actor(process, vm) {
+                actor.confirmed_at = actor.confirmed_at.max(Some(began.real));
+            }
+            let took_ms = u32::try_from(took).unwrap_or(u32::MAX);
+            self.notify(process, vm, VmEvent::Confirmed { ticket, began: began.core, took_ms });
+        }
+    }
+
+    /// Schedules an apply if the node is behind.
+    pub(super) fn schedule_apply(&mut self, process: SimDaemonProcessId) {
+        let node = &self.nodes[process.node];
+        let behind = node.applied < self.log.index();
+        let lazy = node.lazy && !self.faults_over;
+        let Some(daemon) = self.daemon(process).filter(|daemon| behind && !daemon.applying) else { return };
+        daemon.applying = true;
+        let delay = if lazy { self.random_delay(20, 400) } else { self.random_delay(1, 6) };
+        self.schedule_task(process, delay, SimDaemonTask::Apply);
+    }
+}

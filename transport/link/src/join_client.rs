@@ -1,0 +1,301 @@
+//! Client side of a join. The order matters: first the server proves that it belongs to the cluster, with a chain that
+//! ends in the token's CA; then the secret is sent; then the reply is verified before use.
+
+use std::{
+    net::{Ipv4Addr, Ipv6Addr, SocketAddr},
+    sync::Arc,
+    time::Duration,
+};
+
+use bytes::Bytes;
+use pollux_wire::{
+    VERSION, cbor_record,
+    handshake::{ConnectionPurpose, PeerHandshakeHello},
+    id::NodeId,
+    join::{JoinReply, JoinRequest},
+    limits::{EncodedSizeLimit, JOIN_BYTES_MAX},
+    rpc_error_codes,
+    rpc_headers::{RpcRequestHeader, RpcStreamKind},
+};
+use tokio::time::{Instant, timeout_at};
+use tokio_util::task::TaskTracker;
+
+use crate::{
+    certificate::CertificateFingerprint,
+    congestion_close_bypass::EndpointClosingFlag,
+    dial::verified_claims,
+    dial_errors::{DialTarget, check_handshake, classify_error},
+    endpoint::TaskTrackingQuinnRuntime,
+    error::DialError,
+    framing::{self, RpcResponse, RpcResponseReadError},
+    hello,
+    identity::{NodeIdentityError, NodeTlsIdentity},
+    join_token::JoinToken,
+    node_key_pair::{NodeKeyPair, NodeKeyPairError},
+    peer_role::PeerRole,
+    quic_config,
+    service_trait::{RpcFault, TrafficClass},
+    stream::{RecvStream, SendStream},
+    tls::{self, RejectionSlot},
+};
+
+/// Minimum time for an address of the token before the next one is tried.
+const ATTEMPT_MIN: Duration = Duration::from_secs(2);
+
+/// A new member of the cluster.
+#[derive(Debug, Clone)]
+pub struct JoinedNode {
+    /// The identity of this node. Not yet on disk.
+    pub identity: NodeTlsIdentity,
+    /// The existing members.
+    pub members: Vec<(NodeId, SocketAddr)>,
+}
+
+/// The node was not admitted.
+#[derive(Debug, thiserror::Error)]
+pub enum ClusterJoinError {
+    /// The token is for another name.
+    #[error("the token was issued for a node named {expected:?}, not {found:?}: ask for one with the right name")]
+    WrongName {
+        /// The token's name.
+        expected: String,
+        /// The name this node wants.
+        found: String,
+    },
+    /// No address of the token led to the cluster. The secret was not sent.
+    #[error("cannot reach the cluster at any address in the token; last error: {last}")]
+    Unreachable {
+        /// The error of the address that was tried last.
+        #[source]
+        last: DialError,
+    },
+    /// The service at the address is not the cluster that the token names. The secret was not sent.
+    #[error(
+        "the service at {address} is not the cluster that issued the token (it has a different CA); the secret was not sent"
+    )]
+    WrongCa {
+        /// The address.
+        address: SocketAddr,
+    },
+    /// The cluster speaks another version of the protocol. The secret was not sent.
+    #[error("the cluster speaks protocol version {theirs}, this node speaks {ours}: upgrade the older one")]
+    Version {
+        /// The version of this node.
+        ours: u8,
+        /// The version of the cluster.
+        theirs: u8,
+    },
+    /// The cluster never issued the token, or withdrew it.
+    #[error("the cluster does not know this token: ask for a new one")]
+    TokenUnknown,
+    /// The token has expired.
+    #[error("the token has expired: ask for a new one")]
+    TokenExpired,
+    /// The token has been used.
+    #[error("the token has been used: each admits one node once, so ask for a new one")]
+    TokenUsed,
+    /// The cluster refused for another reason.
+    #[error("the cluster refused: {0}")]
+    Refused(RpcFault),
+    /// The request got no response, so the node may have been admitted. Retrying with the same token and key resolves
+    /// that, and returns the lost response.
+    #[error(
+        "no response to the join request, so this node may or may not have been admitted: run the same command again"
+    )]
+    Unknown,
+    /// The cluster's answer is inconsistent.
+    #[error("the cluster's response is invalid: {0}")]
+    BadReply(&'static str),
+    /// The issued certificate is not a valid identity.
+    #[error("the issued certificate is unusable")]
+    Identity(#[from] NodeIdentityError),
+    /// The key cannot be used.
+    #[error(transparent)]
+    Key(#[from] NodeKeyPairError),
+}
+
+/// Joins the cluster that issued the token, as the node named `name`, which will listen on `listen` and authenticate
+/// with `key`. Tries the token's addresses in order until one of them decides, for at most `deadline` in total.
+///
+/// # Errors
+/// Each error shows whether the token may have been used: only [`ClusterJoinError::Unknown`] leaves that open.
+pub async fn join(
+    token: &JoinToken,
+    name: &str,
+    listen: SocketAddr,
+    key: &NodeKeyPair,
+    deadline: Duration,
+) -> Result<JoinedNode, ClusterJoinError> {
+    if token.node_name != name {
+        return Err(ClusterJoinError::WrongName { expected: token.node_name.clone(), found: name.to_owned() });
+    }
+    let until = Instant::now() + deadline;
+    let request = JoinRequest {
+        secret: token.secret,
+        name: name.to_owned(),
+        address: listen,
+        signing_request: key.signing_request(name)?,
+    };
+    let mut last = None;
+    for (tried, address) in token.addresses.iter().enumerate() {
+        let share =
+            until.saturating_duration_since(Instant::now()) / u32::try_from(token.addresses.len() - tried).unwrap_or(1);
+        let dial_until = (Instant::now() + share.max(ATTEMPT_MIN)).min(until);
+        let error = match attempt(token, *address, &request, dial_until, until).await {
+            Ok(reply) => return verify_reply(token, name, key, reply),
+            Err(error) => error,
+        };
+        tracing::warn!(%address, %error, "could not join through this address");
+        // Other addresses are worth trying only if nothing was decided.
+        let undecided = match &error {
+            ClusterJoinError::Unreachable { .. } | ClusterJoinError::WrongCa { .. } => true,
+            ClusterJoinError::Refused(fault) => matches!(
+                fault.code,
+                rpc_error_codes::TRY_ANOTHER_NODE | rpc_error_codes::BUSY | rpc_error_codes::CLOSING
+            ),
+            ClusterJoinError::WrongName { .. }
+            | ClusterJoinError::Version { .. }
+            | ClusterJoinError::TokenUnknown
+            | ClusterJoinError::TokenExpired
+            | ClusterJoinError::TokenUsed
+            | ClusterJoinError::Unknown
+            | ClusterJoinError::BadReply(_)
+            | ClusterJoinError::Identity(_)
+            | ClusterJoinError::Key(_) => false,
+        };
+        if !undecided {
+            return Err(error);
+        }
+        // A CA mismatch is more important than an unreachable address.
+        if !matches!(last, Some(ClusterJoinError::WrongCa { .. })) {
+            last = Some(error);
+        }
+    }
+    Err(last.unwrap_or(ClusterJoinError::BadReply("the token contains no address")))
+}
+
+async fn attempt(
+    token: &JoinToken,
+    address: SocketAddr,
+    request: &JoinRequest,
+    dial_until: Instant,
+    until: Instant,
+) -> Result<JoinReply, ClusterJoinError> {
+    let tasks = TaskTracker::new();
+    let result = exchange(token, address, request, dial_until, until, &tasks).await;
+    // The endpoint is gone by now; its tasks end once the server knows of that.
+    tasks.close();
+    let _ = timeout_at(Instant::now() + ATTEMPT_MIN, tasks.wait()).await;
+    result
+}
+
+async fn exchange(
+    token: &JoinToken,
+    address: SocketAddr,
+    request: &JoinRequest,
+    dial_until: Instant,
+    until: Instant,
+    tasks: &TaskTracker,
+) -> Result<JoinReply, ClusterJoinError> {
+    let unreachable = |last| ClusterJoinError::Unreachable { last };
+    let dialled = timeout_at(dial_until, dial(token, address, tasks)).await;
+    let connection = match dialled.unwrap_or(Err(DialError::Deadline { address })) {
+        Ok(connection) => connection,
+        Err(DialError::WrongCluster { address, .. }) => return Err(ClusterJoinError::WrongCa { address }),
+        Err(DialError::Version { ours, theirs, .. }) => return Err(ClusterJoinError::Version { ours, theirs }),
+        Err(error) => return Err(unreachable(error)),
+    };
+    let broken = |detail: String| unreachable(DialError::Broken { address, detail });
+
+    let body = cbor_record::encode(request, EncodedSizeLimit::Small).map_err(|error| broken(error.to_string()))?;
+    let left = until.saturating_duration_since(Instant::now());
+    let header = RpcRequestHeader {
+        kind: RpcStreamKind::Join,
+        method: 0,
+        body_bytes: u32::try_from(body.len()).unwrap_or(u32::MAX),
+        timeout_ms: u32::try_from(left.as_millis()).unwrap_or(u32::MAX),
+    };
+    let (send, recv) = connection.open_bi().await.map_err(|error| broken(error.to_string()))?;
+    let (mut send, mut recv) = (SendStream::new(send), RecvStream::new(recv));
+    match timeout_at(until, framing::write_request(&mut send, header, Bytes::from(body))).await {
+        Ok(Ok(())) => {}
+        Ok(Err(error)) => return Err(broken(error.to_string())),
+        Err(_) => return Err(unreachable(DialError::Deadline { address })),
+    }
+    let _ = send.finish();
+    let response = timeout_at(until, framing::read_response(&mut recv, JOIN_BYTES_MAX)).await;
+    connection.close(0_u32.into(), b"done");
+    match response {
+        Ok(Ok(RpcResponse::Done(bytes))) => cbor_record::decode(&bytes, EncodedSizeLimit::Small)
+            .map_err(|_| ClusterJoinError::BadReply("not a join reply")),
+        Ok(Ok(RpcResponse::Fault(fault) | RpcResponse::Refused(fault))) => Err(match fault.code {
+            rpc_error_codes::TOKEN_UNKNOWN => ClusterJoinError::TokenUnknown,
+            rpc_error_codes::TOKEN_EXPIRED => ClusterJoinError::TokenExpired,
+            rpc_error_codes::TOKEN_USED => ClusterJoinError::TokenUsed,
+            rpc_error_codes::JOIN_UNDECIDED => ClusterJoinError::Unknown,
+            _ => ClusterJoinError::Refused(fault),
+        }),
+        Ok(Err(RpcResponseReadError::Malformed | RpcResponseReadError::TooLarge { .. })) => {
+            Err(ClusterJoinError::BadReply("not a join reply"))
+        }
+        Ok(Err(RpcResponseReadError::Stream(_))) | Err(_) => Err(ClusterJoinError::Unknown),
+    }
+}
+
+/// Connects to a node of the token's cluster and completes TLS and the handshake, without revealing the secret.
+async fn dial(token: &JoinToken, address: SocketAddr, tasks: &TaskTracker) -> Result<quinn::Connection, DialError> {
+    let broken = |detail: String| DialError::Broken { address, detail };
+    let record = RejectionSlot::default();
+    let destination = DialTarget { address, cluster: token.cluster, node: None, record: record.clone() };
+    let any = match address {
+        SocketAddr::V4(_) => SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0)),
+        SocketAddr::V6(_) => SocketAddr::from((Ipv6Addr::UNSPECIFIED, 0)),
+    };
+    let socket = std::net::UdpSocket::bind(any).map_err(|error| broken(error.to_string()))?;
+    let runtime = Arc::new(TaskTrackingQuinnRuntime { tasks: tasks.clone() });
+    let endpoint = quinn::Endpoint::new(quic_config::plain_endpoint(&rand::random(), None), None, socket, runtime)
+        .map_err(|error| broken(error.to_string()))?;
+    let crypto = tls::join_config(token.pinned_ca(), record).map_err(|error| broken(error.to_string()))?;
+    let mut config = quinn::ClientConfig::new(Arc::new(crypto));
+    config.transport_config(quic_config::client(EndpointClosingFlag::default(), TrafficClass::Bulk));
+    let connection = endpoint
+        .connect_with(config, address, &format!("join.{}.pollux", token.cluster))
+        .map_err(|error| broken(error.to_string()))?
+        .await
+        .map_err(|error| classify_error(&error, &destination))?;
+
+    // The certificate must be issued by the right authority, for a node that may admit others.
+    let claims = verified_claims(&connection).filter(|claims| claims.cluster == token.cluster);
+    if claims.is_none_or(|claims| claims.role != PeerRole::Member) {
+        connection.close(1_u32.into(), b"not a member");
+        return Err(DialError::NotPollux { address, detail: "its certificate is not a member's".to_owned() });
+    }
+    let hello = PeerHandshakeHello {
+        version: VERSION,
+        purpose: ConnectionPurpose::Join,
+        cluster: token.cluster,
+        node: NodeId(0),
+    };
+    let response = hello::send_hello(&connection, hello).await;
+    check_handshake(response, &connection, &destination)?;
+    Ok(connection)
+}
+
+fn verify_reply(
+    token: &JoinToken,
+    name: &str,
+    key: &NodeKeyPair,
+    reply: JoinReply,
+) -> Result<JoinedNode, ClusterJoinError> {
+    if CertificateFingerprint::compute(&reply.ca) != token.pinned_ca() {
+        return Err(ClusterJoinError::BadReply("its CA does not match the token"));
+    }
+    let identity = NodeTlsIdentity::new(reply.certificate, reply.ca, key.clone())?;
+    if identity.cluster() != token.cluster || identity.cluster() != reply.cluster {
+        return Err(ClusterJoinError::BadReply("the certificate is for another cluster"));
+    }
+    if identity.node() != reply.node || identity.name() != name {
+        return Err(ClusterJoinError::BadReply("the certificate is for another node"));
+    }
+    Ok(JoinedNode { identity, members: reply.members })
+}

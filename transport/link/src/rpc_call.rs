@@ -1,0 +1,126 @@
+//! RPC calls: one request and one response on a dedicated stream. Without a response, the caller has to know whether
+//! the call may have run. A receiver executes only complete requests, so a failure before the last byte is handed to
+//! the transport means *definitely not executed*; after that the outcome is *unknown* (safety rule 2).
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use pollux_wire::{
+    limits,
+    rpc_headers::{RpcRequestHeader, RpcStreamKind},
+    rpc_method_numbers as methods,
+};
+use tokio::time::{Instant, timeout_at};
+
+use crate::{
+    dial::{self, PeerAddress},
+    endpoint::QuicEndpoint,
+    error::{NotSentReason, RpcCallError, UnknownOutcomeReason},
+    framing::{self, RpcResponse, RpcResponseReadError},
+    service_trait::TrafficClass,
+    stream::{DEADLINE, RecvStream, SendStream, SessionStreamError},
+};
+
+impl QuicEndpoint {
+    /// Calls a peer and waits for the answer, for at most `deadline` (and never longer than [`limits::DEADLINE_MAX`]),
+    /// including the time to open a connection. The peer stops serving the call at the deadline. Dropping the future
+    /// abandons the call, whose outcome is then unknown.
+    ///
+    /// # Errors
+    /// The error shows whether the call may have been executed: [`RpcCallError::is_unknown`].
+    pub async fn call(
+        &self,
+        to: &PeerAddress,
+        class: TrafficClass,
+        method: u16,
+        body: Bytes,
+        deadline: Duration,
+    ) -> Result<Bytes, RpcCallError> {
+        let deadline = deadline.min(limits::DEADLINE_MAX);
+        let until = Instant::now() + deadline;
+        let limit_bytes = methods::limit(method).bytes();
+        if body.len() > limit_bytes {
+            return Err(RpcCallError::TooLarge { method, size_bytes: body.len(), limit_bytes });
+        }
+        let (mut send, recv) = self
+            .send(to, class, method, body, deadline, until)
+            .await
+            .map_err(|reason| RpcCallError::NotSent { node: to.node, method, reason })?;
+        let answer = await_response(&mut send, recv, deadline, until, limit_bytes).await;
+        let node = to.node;
+        match answer.map_err(|reason| RpcCallError::Unknown { node, method, reason })? {
+            RpcResponse::Done(body) => Ok(body),
+            RpcResponse::Fault(fault) => Err(RpcCallError::Fault { node, method, fault }),
+            RpcResponse::Refused(fault) => Err(RpcCallError::Refused { node, method, fault }),
+        }
+    }
+
+    /// Sends the whole request. If the connection turns out to be dead it is replaced once; nothing was executed, so
+    /// sending again is safe.
+    async fn send(
+        &self,
+        to: &PeerAddress,
+        class: TrafficClass,
+        method: u16,
+        body: Bytes,
+        deadline: Duration,
+        until: Instant,
+    ) -> Result<(SendStream, RecvStream), NotSentReason> {
+        let mut lost = None;
+        for _ in 0..2 {
+            let connection = dial::connection(self.shared(), to, class, until).await?;
+            let left = until.saturating_duration_since(Instant::now());
+            let opening = RpcRequestHeader {
+                kind: RpcStreamKind::Call,
+                method,
+                body_bytes: u32::try_from(body.len()).unwrap_or(u32::MAX),
+                timeout_ms: u32::try_from(left.as_millis()).unwrap_or(u32::MAX),
+            };
+            match timeout_at(until, request(&connection, opening, body.clone())).await {
+                Ok(Ok(streams)) => return Ok(streams),
+                Ok(Err(error)) => lost = Some(error),
+                Err(_) => return Err(NotSentReason::Deadline(deadline)),
+            }
+        }
+        Err(NotSentReason::Lost(lost.unwrap_or(SessionStreamError::Closed)))
+    }
+}
+
+async fn request(
+    connection: &quinn::Connection,
+    opening: RpcRequestHeader,
+    body: Bytes,
+) -> Result<(SendStream, RecvStream), SessionStreamError> {
+    let (send, recv) = connection.open_bi().await.map_err(|error| SessionStreamError::Lost(error.to_string()))?;
+    let (mut send, recv) = (SendStream::new(send), RecvStream::new(recv));
+    match framing::write_request(&mut send, opening, body).await {
+        // The receiver does not want the rest; its answer has the reason.
+        Ok(()) | Err(SessionStreamError::Abandoned(_)) => {}
+        Err(error) => return Err(error),
+    }
+    // Fails only if the receiver has stopped the stream, as above.
+    let _ = send.finish();
+    Ok((send, recv))
+}
+
+async fn await_response(
+    send: &mut SendStream,
+    mut recv: RecvStream,
+    deadline: Duration,
+    until: Instant,
+    limit_bytes: usize,
+) -> Result<RpcResponse, UnknownOutcomeReason> {
+    match timeout_at(until, framing::read_response(&mut recv, limit_bytes)).await {
+        Ok(Ok(answer)) => Ok(answer),
+        Ok(Err(RpcResponseReadError::Stream(error))) => Err(UnknownOutcomeReason::Lost(error)),
+        Ok(Err(RpcResponseReadError::Malformed)) => Err(UnknownOutcomeReason::Malformed),
+        Ok(Err(RpcResponseReadError::TooLarge { size_bytes })) => {
+            Err(UnknownOutcomeReason::TooLarge { size_bytes, limit_bytes })
+        }
+        Err(_) => {
+            send.reset(DEADLINE);
+            recv.stop(DEADLINE);
+            Err(UnknownOutcomeReason::Deadline(deadline))
+        }
+    }
+}

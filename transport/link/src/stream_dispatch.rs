@@ -1,0 +1,205 @@
+//! Dispatches the streams of an incoming connection. Each is one exchange on its own task: the header is read, role,
+//! membership and size are checked, and only then is the service called.
+
+use std::{sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use pollux_wire::{
+    limits, rpc_error_codes,
+    rpc_headers::{RpcRequestHeader, RpcStreamKind},
+    rpc_method_numbers as methods,
+};
+use tokio::{
+    sync::{Semaphore, SemaphorePermit},
+    time::{Instant, timeout, timeout_at},
+};
+
+use crate::{
+    endpoint::QuicEndpointState,
+    framing::{self, RpcResponse},
+    peer_role::AllowedPeerRoles,
+    service_trait::{RpcFault, TrafficClass, VerifiedPeer},
+    stream::{DEADLINE, RecvStream, SendStream, SessionStreamError},
+};
+
+/// Timeout for a stream's header, which should arrive immediately.
+const HEADER_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time for which a call continues after its caller's deadline, so that the caller's own deadline expires first and is
+/// reported.
+const GRACE: Duration = Duration::from_millis(100);
+/// Timeout for writing a response, which the peer may no longer want.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// One connection of a peer.
+struct InboundConnection {
+    shared: Arc<QuicEndpointState>,
+    peer: VerifiedPeer,
+    class: TrafficClass,
+    calls: Semaphore,
+    sessions: Semaphore,
+}
+
+/// Serves a connection until it ends.
+pub(crate) async fn serve(
+    shared: Arc<QuicEndpointState>,
+    connection: quinn::Connection,
+    peer: VerifiedPeer,
+    class: TrafficClass,
+) {
+    let calls = Semaphore::new(shared.limits.calls_per_connection);
+    let sessions = Semaphore::new(shared.limits.sessions_per_connection);
+    let served = Arc::new(InboundConnection { shared, peer, class, calls, sessions });
+    tracing::debug!(node = %peer.node, address = %peer.address, ?class, "a peer connected");
+    // The transport limits the number of these tasks, since a peer has a limited number of streams.
+    while let Ok((send, recv)) = connection.accept_bi().await {
+        let (this, stop) = (served.clone(), served.shared.stop.clone());
+        served.shared.tasks.spawn(async move {
+            let stream = this.stream(SendStream::new(send), RecvStream::new(recv));
+            stop.run_until_cancelled(stream).await;
+        });
+    }
+}
+
+impl InboundConnection {
+    async fn stream(&self, mut send: SendStream, mut recv: RecvStream) {
+        let opening = match timeout(HEADER_TIMEOUT, framing::read_request_header(&mut recv)).await {
+            Ok(Ok(Some(opening))) => opening,
+            Ok(Err(SessionStreamError::Lost(_) | SessionStreamError::Abandoned(_))) => return,
+            Ok(Ok(None) | Err(SessionStreamError::Ended | SessionStreamError::Closed)) | Err(_) => {
+                self.shared.counters.malformed.increment();
+                tracing::warn!(node = %self.peer.node, "a stream does not begin with a header");
+                return;
+            }
+        };
+        if let Err(fault) = self.check(opening) {
+            tracing::warn!(node = %self.peer.node, ?opening, %fault, "refused");
+            self.respond(&mut send, RpcResponse::Refused(fault)).await;
+            return;
+        }
+        match opening.kind {
+            RpcStreamKind::Call => self.call(opening, send, recv).await,
+            RpcStreamKind::Session => self.session(opening, send, recv).await,
+            RpcStreamKind::Join => unreachable!("a join was refused by the check"),
+        }
+    }
+
+    /// Checks whether the service may get the exchange.
+    fn check(&self, opening: RpcRequestHeader) -> Result<(), RpcFault> {
+        let VerifiedPeer { node, role, .. } = self.peer;
+        let counters = &self.shared.counters;
+        let method = opening.method;
+        if !self.shared.service.admits(node) {
+            counters.not_admitted.increment();
+            return Err(RpcFault::new(
+                rpc_error_codes::NOT_ADMITTED,
+                format!("{node} is no longer part of the cluster"),
+            ));
+        }
+        let (what, roles, limit_bytes) = match opening.kind {
+            RpcStreamKind::Call => ("call", self.shared.service.allowed(method), methods::limit(method).bytes()),
+            RpcStreamKind::Session if self.class == TrafficClass::Bulk => {
+                ("session", self.shared.service.allowed_session(method), limits::SESSION_HEADER_BYTES_MAX)
+            }
+            RpcStreamKind::Session | RpcStreamKind::Join => ("exchange on this connection", AllowedPeerRoles::None, 0),
+        };
+        if roles == AllowedPeerRoles::None {
+            counters.unknown_method.increment();
+            return Err(RpcFault::new(rpc_error_codes::METHOD, format!("there is no {what} {method}")));
+        }
+        if !roles.allows(role) {
+            counters.wrong_role.increment();
+            return Err(RpcFault::new(
+                rpc_error_codes::ROLE,
+                format!("{what} {method} is not allowed for {node}, which is a {role}"),
+            ));
+        }
+        if usize::try_from(opening.body_bytes).map_or(true, |size_bytes| size_bytes > limit_bytes) {
+            counters.oversize.increment();
+            let size_bytes = opening.body_bytes;
+            let text = format!("{what} {method} has {size_bytes} bytes, the limit is {limit_bytes}");
+            return Err(RpcFault::new(rpc_error_codes::TOO_LARGE, text));
+        }
+        Ok(())
+    }
+
+    async fn call(&self, opening: RpcRequestHeader, mut send: SendStream, mut recv: RecvStream) {
+        let until = Instant::now() + caller_timeout(opening);
+        let Some((body, permit)) = self.begin(opening, &self.calls, &mut send, &mut recv, until).await else { return };
+        self.shared.counters.calls_served.increment();
+        let served = self.shared.service.call(self.peer, self.class, opening.method, body);
+        let response = match timeout_at(until + GRACE, served).await {
+            Ok(Ok(body)) => self.check_response_size(opening.method, body),
+            Ok(Err(fault)) => RpcResponse::Fault(fault),
+            Err(_) => {
+                self.shared.counters.overdue.increment();
+                tracing::warn!(node = %self.peer.node, method = opening.method, "aborted a call: deadline exceeded");
+                send.reset(DEADLINE);
+                return;
+            }
+        };
+        drop(permit);
+        self.respond(&mut send, response).await;
+    }
+
+    async fn session(&self, opening: RpcRequestHeader, mut send: SendStream, mut recv: RecvStream) {
+        let until = Instant::now() + caller_timeout(opening);
+        let Some((header, _permit)) = self.begin(opening, &self.sessions, &mut send, &mut recv, until).await else {
+            return;
+        };
+        if framing::write_response(&mut send, RpcResponse::Done(Bytes::new())).await.is_err() {
+            return; // The peer has given up already.
+        }
+        self.shared.counters.sessions_served.increment();
+        self.shared.service.session(self.peer, opening.method, header, send, recv).await;
+    }
+
+    /// Reads the body and waits for a free slot. `None`: refused or abandoned.
+    async fn begin<'a>(
+        &self,
+        opening: RpcRequestHeader,
+        slots: &'a Semaphore,
+        send: &mut SendStream,
+        recv: &mut RecvStream,
+        until: Instant,
+    ) -> Option<(Bytes, SemaphorePermit<'a>)> {
+        let size_bytes = usize::try_from(opening.body_bytes).ok()?;
+        // Abandoned, lost, or too slow: nobody waits for an answer.
+        let body = timeout_at(until, framing::read_body(recv, size_bytes)).await.ok()?.ok()?;
+        // Half of the time that is left: a refusal that arrives before the deadline tells the caller that nothing was
+        // done.
+        let left = until.saturating_duration_since(Instant::now());
+        match timeout(left / 2, slots.acquire()).await {
+            Ok(permit) => Some((body, permit.ok()?)),
+            Err(_) => {
+                self.shared.counters.busy.increment();
+                let text = format!("{} has reached its limit of concurrent requests here", self.peer.node);
+                self.respond(send, RpcResponse::Refused(RpcFault::new(rpc_error_codes::BUSY, text))).await;
+                None
+            }
+        }
+    }
+
+    fn check_response_size(&self, method: u16, body: Bytes) -> RpcResponse {
+        let limit_bytes = methods::limit(method).bytes();
+        if body.len() <= limit_bytes {
+            return RpcResponse::Done(body);
+        }
+        self.shared.counters.oversize.increment();
+        let size_bytes = body.len();
+        let text =
+            format!("call {method} was executed, but its response has {size_bytes} bytes, the limit is {limit_bytes}");
+        RpcResponse::Fault(RpcFault::new(rpc_error_codes::ANSWER_TOO_LARGE, text))
+    }
+
+    async fn respond(&self, send: &mut SendStream, response: RpcResponse) {
+        let written = timeout(RESPONSE_TIMEOUT, framing::write_response(send, response)).await;
+        if matches!(written, Ok(Ok(()))) {
+            // Fails only if the caller has stopped the stream, and then it does not want the answer.
+            let _ = send.finish();
+        }
+    }
+}
+
+fn caller_timeout(opening: RpcRequestHeader) -> Duration {
+    Duration::from_millis(opening.timeout_ms.into()).min(limits::DEADLINE_MAX)
+}
