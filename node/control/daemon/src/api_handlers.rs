@@ -36,7 +36,7 @@ use crate::{
     },
     storage,
     views::ApiViewBuilder,
-    vms::{explain_placement, policy_conversions},
+    vms::{explain_placement, spec_conversions},
 };
 
 /// Longest time to confirm that a read is current, in milliseconds: longer than an election.
@@ -465,7 +465,7 @@ impl Cluster for Api {
         let vm = find_vm(&state, name)?.id;
         let second_node = request.second_node.as_deref().map(|name| find_host(&state, name).map(|node| node.id));
         let second_node = second_node.transpose()?;
-        let protection = policy_conversions::protection_from_api(request.protection);
+        let protection = spec_conversions::protection_from_api(request.protection);
         let ProtectVm { max_latency_ms, max_held_back_percent, .. } = request;
         let terms = LockstepPolicy { max_latency_ms, max_held_back_percent, second_node };
         self.propose(VmCommand::Protect { vm, protection, terms }.into()).await?;

@@ -4,12 +4,13 @@ use std::collections::BTreeMap;
 
 use bytesize::ByteSize;
 use pollux_agent::{VmActorStatus, host_ms};
+use pollux_api as api;
 use pollux_raft::{ConsensusStatus, LivenessVerdict, NodeHealth, RaftLogHealth};
 use pollux_replication::{EpochStats, MemoryVerifyProgress};
 use pollux_state::{
     ClusterState, ReplaceSecondaryReason, UnixMs,
     event::ClusterEvent,
-    id::{NodeId, VmId},
+    id::NodeId,
     node::Node,
     operation::{MigrationReport, Operation, OperationKind, OperationResult, ReplicaCopyReport},
     vm::{self, Vm},
@@ -21,7 +22,10 @@ use pollux_vm::{
 };
 use pollux_wire::limits::PAGE_BYTES;
 
-use crate::{peers::rpc::VmRuntimeStatus, vms::policy_conversions};
+use crate::{
+    peers::rpc::VmRuntimeStatus,
+    vms::spec_conversions::{self, affinity_rules, nic_view, spec_to_api, vm_name},
+};
 
 /// The sources of a view.
 pub(crate) struct ApiViewBuilder<'a> {
@@ -31,88 +35,47 @@ pub(crate) struct ApiViewBuilder<'a> {
     pub(crate) health: Option<&'a BTreeMap<NodeId, NodeHealth>>,
 }
 
-/// The request for an identical NIC.
-pub(crate) fn nic_request(existing: &vm::Nic) -> pollux_api::CreateNic {
-    let pollux_api::NicView { mac, bridge, mtu, vlan, trunk } = nic(existing);
-    pollux_api::CreateNic { bridge, mac: Some(mac), mtu: Some(mtu), vlan, trunk }
-}
-
-/// Affinity rules with names instead of ids.
-pub(crate) fn affinity_rules(state: &ClusterState, placement: &vm::AffinityRules) -> pollux_api::PlaceVm {
-    let vm_name = |id: &VmId| state.vms.get(id).map_or_else(|| id.to_string(), |vm| vm.spec.name.clone());
-    pollux_api::PlaceVm {
-        nodes: placement.nodes.iter().map(|node| state.node_name(*node)).collect(),
-        labels: placement.labels.iter().cloned().collect(),
-        apart_from: placement.apart_from.iter().map(vm_name).collect(),
-        together_with: placement.together_with.iter().map(vm_name).collect(),
-    }
-}
-
-/// The settings that change at a VM's next start.
-fn pending_changes(now: &vm::VmSpec, next: &vm::VmSpec) -> pollux_api::SetVm {
-    fn new<T: PartialEq + Clone>(now: &T, next: &T) -> Option<T> {
-        (now != next).then(|| next.clone())
-    }
-    pollux_api::SetVm {
-        memory_mib: new(&now.memory_mib, &next.memory_mib),
-        vcpus: new(&now.vcpus, &next.vcpus),
-        cpu: new(&now.cpu, &next.cpu),
-        machine: new(&now.machine, &next.machine),
-        kernel: new(&now.kernel, &next.kernel),
-        initrd: new(&now.initrd, &next.initrd),
-        append: new(&now.append, &next.append),
-        nics: new(&now.nics, &next.nics).map(|nics| nics.iter().map(nic_request).collect()),
-        hotplug: new(&now.ports.is_some(), &next.ports.is_some()),
-        watchdog: new(&now.watchdog, &next.watchdog).map(policy_conversions::watchdog_to_api),
-        screen: new(&now.screen, &next.screen),
-        secure_boot: new(&now.secure_boot, &next.secure_boot),
-        windows: new(&now.windows, &next.windows),
-        // Other settings are never pending.
-        ..pollux_api::SetVm::default()
-    }
-}
-
 /// The state of a node's log, and what is wrong with it.
-fn log(health: Option<&NodeHealth>) -> (pollux_api::LogState, String) {
+fn log(health: Option<&NodeHealth>) -> (api::LogState, String) {
     match health.map(|health| &health.log) {
-        None => (pollux_api::LogState::Unknown, String::new()),
-        Some(RaftLogHealth::Well) => (pollux_api::LogState::Ok, String::new()),
+        None => (api::LogState::Unknown, String::new()),
+        Some(RaftLogHealth::Well) => (api::LogState::Ok, String::new()),
         Some(RaftLogHealth::Low { free_bytes }) => {
-            (pollux_api::LogState::Low, format!("{} free on its file system", ByteSize(*free_bytes).display().iec()))
+            (api::LogState::Low, format!("{} free on its file system", ByteSize(*free_bytes).display().iec()))
         }
-        Some(RaftLogHealth::Failed { why }) => (pollux_api::LogState::Failed, why.clone()),
+        Some(RaftLogHealth::Failed { why }) => (api::LogState::Failed, why.clone()),
     }
 }
 
 /// The time for which these VMs have lacked their protection until `now`, together; `None`: never.
-pub(crate) fn unprotected<'a>(vms: impl IntoIterator<Item = &'a Vm>, now: UnixMs) -> Option<pollux_api::Unprotected> {
+pub(crate) fn unprotected<'a>(vms: impl IntoIterator<Item = &'a Vm>, now: UnixMs) -> Option<api::Unprotected> {
     let exposed = vms.into_iter().map(|vm| vm.exposure).filter(|exposure| !exposure.is_none());
     let times = exposed.map(|exposure| (exposure.today_ms(now), exposure.total_ms(now)));
     let (today_ms, total_ms) = times.reduce(|sum, it| (sum.0.saturating_add(it.0), sum.1.saturating_add(it.1)))?;
-    Some(pollux_api::Unprotected { today_ms, total_ms })
+    Some(api::Unprotected { today_ms, total_ms })
 }
 
 impl ApiViewBuilder<'_> {
-    pub(crate) fn node(&self, node: &Node) -> pollux_api::NodeView {
+    pub(crate) fn node(&self, node: &Node) -> api::NodeView {
         let info = &node.facts;
         let health = self.health.and_then(|health| health.get(&node.id));
         let voter = self.consensus.voters.contains(&node.id);
         let (log, log_trouble) = log(health);
-        pollux_api::NodeView {
+        api::NodeView {
             id: node.id.0,
             name: node.name.clone(),
             address: node.address.to_string(),
             incarnation: node.incarnation.0,
-            role: if voter { pollux_api::NodeRole::Voter } else { pollux_api::NodeRole::Learner },
+            role: if voter { api::NodeRole::Voter } else { api::NodeRole::Learner },
             leader: self.consensus.leader == Some(node.id),
             witness: node.witness,
             health: match health.map(|health| health.verdict) {
                 // It is alive, but unreliable.
-                Some(LivenessVerdict::Alive) if log == pollux_api::LogState::Failed => pollux_api::Health::Suspect,
-                Some(LivenessVerdict::Alive) => pollux_api::Health::Alive,
-                Some(LivenessVerdict::Suspect) => pollux_api::Health::Suspect,
-                Some(LivenessVerdict::Down) => pollux_api::Health::Down,
-                None => pollux_api::Health::Unknown,
+                Some(LivenessVerdict::Alive) if log == api::LogState::Failed => api::Health::Suspect,
+                Some(LivenessVerdict::Alive) => api::Health::Alive,
+                Some(LivenessVerdict::Suspect) => api::Health::Suspect,
+                Some(LivenessVerdict::Down) => api::Health::Down,
+                None => api::Health::Unknown,
             },
             ca_key: node.authority,
             silent_ms: health.map(|health| health.silent_ms),
@@ -132,7 +95,7 @@ impl ApiViewBuilder<'_> {
             tracking: if info.tracking_refused.is_empty() { "ok".into() } else { info.tracking_refused.clone() },
             lacks: info.missing_reasons().map(str::to_owned).collect(),
             labels: node.labels.iter().cloned().collect(),
-            drain: node.drain.as_ref().map(|drain| pollux_api::DrainView {
+            drain: node.drain.as_ref().map(|drain| api::DrainView {
                 operation: drain.op.to_string(),
                 since: drain.since,
                 reason: drain.wish.reason.clone(),
@@ -152,42 +115,39 @@ impl ApiViewBuilder<'_> {
         self.state.node_name(node)
     }
 
-    fn vm_name(&self, vm: VmId) -> String {
-        self.state.vms.get(&vm).map_or_else(|| vm.to_string(), |vm| vm.spec.name.clone())
-    }
-
-    pub(crate) fn vm(&self, vm: &Vm, doing: VmRuntimeStatus) -> pollux_api::VmView {
+    pub(crate) fn vm(&self, vm: &Vm, status: VmRuntimeStatus) -> api::VmView {
         let spec = &vm.spec;
         let shown = vm.display_phase();
         let (phase, peer, cause) = match &shown {
-            vm::VmOwnershipPhase::Stopped { cause } => (pollux_api::Phase::Stopped, None, Some(cause)),
-            vm::VmOwnershipPhase::Running { .. } => (pollux_api::Phase::Running, None, None),
-            vm::VmOwnershipPhase::Moving { to, .. } => (pollux_api::Phase::Moving, Some(to.node), None),
-            vm::VmOwnershipPhase::Arriving { from, .. } => (pollux_api::Phase::Arriving, Some(from.node), None),
+            vm::VmOwnershipPhase::Stopped { cause } => (api::Phase::Stopped, None, Some(cause)),
+            vm::VmOwnershipPhase::Running { .. } => (api::Phase::Running, None, None),
+            vm::VmOwnershipPhase::Moving { to, .. } => (api::Phase::Moving, Some(to.node), None),
+            vm::VmOwnershipPhase::Arriving { from, .. } => (api::Phase::Arriving, Some(from.node), None),
         };
         let operation = shown.migration().map(|(op, _, _)| op).or_else(|| self.state.queued_migration(vm.id));
-        pollux_api::VmView {
+        let definition = |spec: &vm::VmSpec| spec_to_api(self.state, vm, spec);
+        api::VmView {
             id: vm.id.0,
             name: spec.name.clone(),
             desired: match vm.desired {
-                vm::DesiredState::Running => pollux_api::Desired::Running,
-                vm::DesiredState::Stopped { .. } => pollux_api::Desired::Stopped,
+                vm::DesiredState::Running => api::Desired::Running,
+                vm::DesiredState::Stopped { .. } => api::Desired::Stopped,
             },
             phase,
             node: vm.phase.owner().map(|owner| self.node_name(owner.node)),
             peer: peer.map(|node| self.node_name(node)),
             home: self.node_name(vm.home),
             generation: vm.generation.0,
-            runtime: doing.runtime.unwrap_or(pollux_api::Runtime::Unknown),
-            trouble: doing.trouble,
-            unsaved: doing.unsaved,
-            cut_off: doing.cut_off,
-            addresses: doing.addresses,
-            agent_silent_since: doing.agent_silent_since,
-            more_addresses: doing.more_addresses,
+            runtime: status.runtime.unwrap_or(api::Runtime::Unknown),
+            trouble: status.trouble,
+            unsaved: status.unsaved,
+            cut_off: status.cut_off,
+            addresses: status.addresses,
+            agent_silent_since: status.agent_silent_since,
+            more_addresses: status.more_addresses,
             memory_mib: spec.memory_mib,
             vcpus: spec.vcpus,
-            nics: spec.nics.iter().map(nic).collect(),
+            nics: spec.nics.iter().map(nic_view).collect(),
             disks: spec.data_disks().enumerate().map(|(at, disk)| self.disk(spec, at, disk)).collect(),
             screen: spec.screen,
             secure_boot: spec.secure_boot,
@@ -202,8 +162,8 @@ impl ApiViewBuilder<'_> {
             cpu: spec.cpu.clone(),
             uuid: spec.uuid.map(|uuid| uuid.to_string()),
             hotplug: spec.ports.is_some(),
-            watchdog: policy_conversions::watchdog_to_api(spec.watchdog),
-            priority: policy_conversions::priority_to_api(spec.priority),
+            watchdog: spec_conversions::watchdog_to_api(spec.watchdog),
+            priority: spec_conversions::priority_to_api(spec.priority),
             autostart: spec.autostart,
             since: vm.since,
             created: vm.created,
@@ -211,16 +171,16 @@ impl ApiViewBuilder<'_> {
             failed_starts: vm.failed_starts,
             waits_for: None,
             operation: operation.map(|op| op.to_string()),
-            protection: policy_conversions::protection_to_api(vm.protection),
-            at_risk: self.state.is_unprotected(vm) || doing.output_held,
+            protection: spec_conversions::protection_to_api(vm.protection),
+            at_risk: self.state.is_unprotected(vm) || status.output_held,
             unprotected: unprotected([vm], host_ms()),
             placement: affinity_rules(self.state, &vm.placement),
             max_latency_ms: vm.terms.max_latency_ms,
             max_held_back_percent: vm.terms.max_held_back_percent,
             second_node: vm.terms.second_node.map(|node| self.node_name(node)),
-            secondary: vm.pair.as_ref().map(|pair| self.secondary(vm, pair, doing.cost, doing.comparison)),
+            secondary: vm.pair.as_ref().map(|pair| self.secondary(vm, pair, status.cost, status.comparison)),
             restarting: vm.reboot.is_some(),
-            next: vm.next.as_deref().map(|next| pending_changes(spec, next).into()),
+            next: vm.next.as_deref().map(|next| definition(spec).changes_to(&definition(next)).into()),
         }
     }
 
@@ -228,9 +188,9 @@ impl ApiViewBuilder<'_> {
         &self,
         vm: &Vm,
         pair: &vm::LockstepPair,
-        cost: Option<pollux_api::LockstepCost>,
-        comparison: Option<pollux_api::ComparisonView>,
-    ) -> pollux_api::SecondaryView {
+        cost: Option<api::LockstepCost>,
+        comparison: Option<api::ComparisonView>,
+    ) -> api::SecondaryView {
         let successor = vm.successor.filter(|successor| successor.of == vm::PairRole::Secondary);
         let is_unresponsive =
             |node| self.health.and_then(|all| all.get(&node)).is_some_and(|it| it.verdict != LivenessVerdict::Alive);
@@ -240,7 +200,7 @@ impl ApiViewBuilder<'_> {
             Some(ReplaceSecondaryReason::Drained | ReplaceSecondaryReason::LosesReplica) => true,
             None => false,
         };
-        pollux_api::SecondaryView {
+        api::SecondaryView {
             node: self.node_name(pair.secondary.node),
             protects: pair.protects,
             since: pair.since,
@@ -252,9 +212,9 @@ impl ApiViewBuilder<'_> {
         }
     }
 
-    fn disk(&self, spec: &vm::VmSpec, at: usize, disk: &vm::Disk) -> pollux_api::DiskView {
+    fn disk(&self, spec: &vm::VmSpec, at: usize, disk: &vm::Disk) -> api::DiskView {
         let volume = self.state.volumes.get(&disk.volume);
-        pollux_api::DiskView {
+        api::DiskView {
             volume: volume.map_or_else(|| disk.volume.to_string(), |volume| volume.name.clone()),
             size_bytes: volume.map(|volume| volume.size).unwrap_or_default(),
             boot: at == 0 && spec.kernel.is_empty(),
@@ -262,10 +222,10 @@ impl ApiViewBuilder<'_> {
         }
     }
 
-    fn isos(&self, spec: &vm::VmSpec) -> Vec<pollux_api::DiscView> {
+    fn isos(&self, spec: &vm::VmSpec) -> Vec<api::DiscView> {
         let view = |(volume, drive): (_, u8)| {
             let volume = self.state.volumes.get(&volume)?;
-            Some(pollux_api::DiscView { volume: volume.name.clone(), size_bytes: volume.size, drive: drive + 1 })
+            Some(api::DiscView { volume: volume.name.clone(), size_bytes: volume.size, drive: drive + 1 })
         };
         let mut isos: Vec<_> = spec.isos().filter_map(view).collect();
         isos.sort_by_key(|iso| iso.drive);
@@ -302,36 +262,32 @@ impl ApiViewBuilder<'_> {
             .any(|it| !matches!(it.migration_stage(), Some(StorageMigrationStage::VerifiedCopy { .. })))
     }
 
-    pub(crate) fn operation(
-        &self,
-        operation: &Operation,
-        progress: Option<pollux_api::ProgressView>,
-    ) -> pollux_api::OperationView {
+    pub(crate) fn operation(&self, operation: &Operation, progress: Option<api::ProgressView>) -> api::OperationView {
         let (kind, from, to, options) = match &operation.kind {
             OperationKind::Migrate { from, to, wishes: options, .. } => {
-                (pollux_api::OperationKind::Migrate, self.node_name(*from), self.node_name(*to), Some(options))
+                (api::OperationKind::Migrate, self.node_name(*from), self.node_name(*to), Some(options))
             }
             OperationKind::MoveVolume { from_place, to_place, .. } => {
-                (pollux_api::OperationKind::MoveVolume, from_place.clone(), to_place.clone(), None)
+                (api::OperationKind::MoveVolume, from_place.clone(), to_place.clone(), None)
             }
             OperationKind::Drain { node_name, .. } => {
-                (pollux_api::OperationKind::Drain, node_name.clone(), String::new(), None)
+                (api::OperationKind::Drain, node_name.clone(), String::new(), None)
             }
         };
         let (result, reason, report) = match operation.ended.as_ref().map(|(_, result)| result) {
             None => (None, None, None),
             Some(OperationResult::Succeeded(report)) => {
-                (Some(pollux_api::OperationResult::Succeeded), None, Some(report_view(report)))
+                (Some(api::OperationResult::Succeeded), None, Some(report_view(report)))
             }
             Some(OperationResult::Failed { reason }) => {
-                (Some(pollux_api::OperationResult::Failed), Some(self.state.resolve_ids(reason)), None)
+                (Some(api::OperationResult::Failed), Some(self.state.resolve_ids(reason)), None)
             }
-            Some(OperationResult::Cancelled) => (Some(pollux_api::OperationResult::Cancelled), None, None),
+            Some(OperationResult::Cancelled) => (Some(api::OperationResult::Cancelled), None, None),
             Some(OperationResult::VolumeMoved(_) | OperationResult::Relocated | OperationResult::Emptied) => {
-                (Some(pollux_api::OperationResult::Succeeded), None, None)
+                (Some(api::OperationResult::Succeeded), None, None)
             }
         };
-        pollux_api::OperationView {
+        api::OperationView {
             id: operation.id.to_string(),
             kind,
             vm: operation.subject().to_owned(),
@@ -355,19 +311,17 @@ impl ApiViewBuilder<'_> {
                     let there = self.state.vms.values().filter(|vm| vm.is_on(node));
                     there.map(|vm| vm.spec.name.clone()).collect()
                 }
-                OperationKind::Migrate { .. } | OperationKind::MoveVolume { .. } => {
-                    vec![]
-                }
+                OperationKind::Migrate { .. } | OperationKind::MoveVolume { .. } => Vec::new(),
             },
         }
     }
 
-    pub(crate) fn event(&self, event: &ClusterEvent) -> pollux_api::EventView {
-        pollux_api::EventView {
+    pub(crate) fn event(&self, event: &ClusterEvent) -> api::EventView {
+        api::EventView {
             number: event.number,
             at: event.at,
             node: event.node.map(|node| self.node_name(node)),
-            vm: event.vm.map(|vm| self.vm_name(vm)),
+            vm: event.vm.map(|vm| vm_name(self.state, vm)),
             operation: event.op.map(|op| op.to_string()),
             text: self.state.resolve_ids(&event.text),
             user: event.user.clone(),
@@ -376,39 +330,36 @@ impl ApiViewBuilder<'_> {
 }
 
 /// Maps the owner's actor activity to the API. `waits`: the guest is paused by a disk error.
-pub(crate) fn runtime(status: Option<&VmActorStatus>, waits: bool) -> pollux_api::Runtime {
-    let Some(status) = status else { return pollux_api::Runtime::None };
+pub(crate) fn runtime(status: Option<&VmActorStatus>, waits: bool) -> api::Runtime {
+    let Some(status) = status else { return api::Runtime::None };
     match status.activity {
-        VmActivity::Idle => pollux_api::Runtime::None,
-        VmActivity::Starting => pollux_api::Runtime::Starting,
-        VmActivity::Running if status.progress.is_some() => pollux_api::Runtime::Sending,
-        VmActivity::Running if waits => pollux_api::Runtime::Paused,
-        VmActivity::Running => pollux_api::Runtime::Running,
-        VmActivity::Fenced | VmActivity::OutputHeld => pollux_api::Runtime::Fenced,
-        VmActivity::WaitingForLease => pollux_api::Runtime::Waiting,
-        VmActivity::HandingOver => pollux_api::Runtime::Saving,
+        VmActivity::Idle => api::Runtime::None,
+        VmActivity::Starting => api::Runtime::Starting,
+        VmActivity::Running if status.progress.is_some() => api::Runtime::Sending,
+        VmActivity::Running if waits => api::Runtime::Paused,
+        VmActivity::Running => api::Runtime::Running,
+        VmActivity::Fenced | VmActivity::OutputHeld => api::Runtime::Fenced,
+        VmActivity::WaitingForLease => api::Runtime::Waiting,
+        VmActivity::HandingOver => api::Runtime::Saving,
         VmActivity::Suspended | VmActivity::HandedOver | VmActivity::Resuming | VmActivity::WaitingForDaemon => {
-            pollux_api::Runtime::Paused
+            api::Runtime::Paused
         }
         // A secondary owns the VM just before its copy resumes.
-        VmActivity::Preparing | VmActivity::Secondary | VmActivity::TakingOver => pollux_api::Runtime::Receiving,
-        VmActivity::Receiving | VmActivity::Loading | VmActivity::Deciding => pollux_api::Runtime::Receiving,
-        VmActivity::Stopping | VmActivity::Ending => pollux_api::Runtime::Stopping,
+        VmActivity::Preparing | VmActivity::Secondary | VmActivity::TakingOver => api::Runtime::Receiving,
+        VmActivity::Receiving | VmActivity::Loading | VmActivity::Deciding => api::Runtime::Receiving,
+        VmActivity::Stopping | VmActivity::Ending => api::Runtime::Stopping,
     }
 }
 
 /// Converts a comparison's page counts to bytes.
-pub(crate) fn comparison_view(compared: &MemoryVerifyProgress) -> pollux_api::ComparisonView {
-    let bytes = |pages: u64| pages * PAGE_BYTES as u64;
-    pollux_api::ComparisonView {
-        bytes: bytes(compared.pages),
-        of_bytes: bytes(compared.total),
-        differed_bytes: bytes(compared.differed),
-    }
+pub(crate) fn comparison_view(compared: &MemoryVerifyProgress) -> api::ComparisonView {
+    let pages = [compared.pages, compared.total, compared.differed];
+    let [bytes, of_bytes, differed_bytes] = pages.map(|pages| pages * PAGE_BYTES as u64);
+    api::ComparisonView { bytes, of_bytes, differed_bytes }
 }
 
-pub(crate) fn cost_view(cost: &EpochStats) -> pollux_api::LockstepCost {
-    pollux_api::LockstepCost {
+pub(crate) fn cost_view(cost: &EpochStats) -> api::LockstepCost {
+    api::LockstepCost {
         epochs_per_10_s: cost.epochs_per_10_s,
         pause_us_p50: cost.pause_us_p50,
         pause_us_p99: cost.pause_us_p99,
@@ -424,10 +375,10 @@ pub(crate) fn cost_view(cost: &EpochStats) -> pollux_api::LockstepCost {
 }
 
 /// `since` is the time of the change, not of the read, or every long poll would return immediately.
-pub(crate) fn progress_view(progress: &MigrationProgress, since: UnixMs) -> pollux_api::ProgressView {
+pub(crate) fn progress_view(progress: &MigrationProgress, since: UnixMs) -> api::ProgressView {
     #[expect(clippy::cast_precision_loss, reason = "the rate is only displayed")]
     let mib_per_s = progress.bytes_per_s as f64 / f64::from(1 << 20);
-    pollux_api::ProgressView {
+    api::ProgressView {
         phase: match progress.phase {
             MigrationStage::Preparing => "preparing",
             MigrationStage::Copying => "copying",
@@ -450,26 +401,26 @@ pub(crate) fn progress_view(progress: &MigrationProgress, since: UnixMs) -> poll
 
 /// Seconds until what is left has been copied, what the guest writes meanwhile included; `None`: it writes faster.
 fn eta_s(progress: &MigrationProgress) -> Option<u64> {
-    let page = pollux_wire::limits::PAGE_BYTES as u64;
+    let page = PAGE_BYTES as u64;
     let gains = progress.bytes_per_s.checked_sub(progress.dirty_pages_per_s.saturating_mul(page))?;
     progress.pending_pages.saturating_mul(page).checked_div(gains)
 }
 
-fn copy_view(operation: &Operation) -> Option<pollux_api::CopyView> {
+fn copy_view(operation: &Operation) -> Option<api::CopyView> {
     let Some((_, OperationResult::VolumeMoved(report))) = operation.ended else { return None };
     let ReplicaCopyReport { copied_bytes, copy_ms, compare_ms } = report;
-    Some(pollux_api::CopyView { copied_bytes, copy_ms, compare_ms })
+    Some(api::CopyView { copied_bytes, copy_ms, compare_ms })
 }
 
-fn report_view(report: &MigrationReport) -> pollux_api::ReportView {
-    pollux_api::ReportView {
+fn report_view(report: &MigrationReport) -> api::ReportView {
+    api::ReportView {
         rounds: report.rounds,
         wire_bytes: report.wire_bytes,
         pages: report.pages,
         zero_pages: report.zero_pages,
         pause_ms: report.pause_ms,
         total_ms: report.total_ms,
-        parts: pollux_api::PauseView {
+        parts: api::PauseView {
             stop_us: report.parts.stop_us,
             pages_us: report.parts.pages_us,
             save_us: report.parts.save_us,
@@ -480,11 +431,6 @@ fn report_view(report: &MigrationReport) -> pollux_api::ReportView {
         throttle_percent: report.throttle_percent,
         silence_ms: report.silence_ms,
     }
-}
-
-fn nic(nic: &vm::Nic) -> pollux_api::NicView {
-    let trunk = (!nic.trunk.is_empty()).then(|| nic.trunk.to_string());
-    pollux_api::NicView { mac: nic.mac.to_string(), bridge: nic.bridge.clone(), mtu: nic.mtu, vlan: nic.vlan, trunk }
 }
 
 fn stop_cause(cause: &vm::StopCause) -> String {
@@ -506,9 +452,9 @@ mod tests {
     #[test]
     fn waiting_for_lease_has_its_own_runtime_state() {
         let of = |activity| runtime(Some(&VmActorStatus { activity, ..VmActorStatus::default() }), false);
-        assert_eq!(of(VmActivity::WaitingForLease), pollux_api::Runtime::Waiting);
-        assert_eq!(of(VmActivity::WaitingForDaemon), pollux_api::Runtime::Paused);
-        assert_eq!(of(VmActivity::TakingOver), pollux_api::Runtime::Receiving);
-        assert_eq!(runtime(None, false), pollux_api::Runtime::None);
+        assert_eq!(of(VmActivity::WaitingForLease), api::Runtime::Waiting);
+        assert_eq!(of(VmActivity::WaitingForDaemon), api::Runtime::Paused);
+        assert_eq!(of(VmActivity::TakingOver), api::Runtime::Receiving);
+        assert_eq!(runtime(None, false), api::Runtime::None);
     }
 }

@@ -6,9 +6,7 @@ use crate::CreateVm;
 
 /// `Upgrade` header value of a screen request. The connection then switches to RFB (RFC 6143).
 pub const SCREEN_PROTOCOL: &str = "rfb";
-/// Default guest memory of a VM installed from an ISO, in MiB.
-pub const INSTALL_MEMORY_MIB_DEFAULT: u64 = 2048;
-/// Default size of its thin-provisioned disk, in bytes.
+/// Default size of the thin-provisioned disk of a VM installed from an ISO, in bytes.
 pub const INSTALL_DISK_BYTES_DEFAULT: u64 = 32 << 30;
 /// Default disk size for Windows: the minimum for Windows 11.
 pub const WINDOWS_DISK_BYTES_DEFAULT: u64 = 64 << 30;

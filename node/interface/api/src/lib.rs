@@ -21,7 +21,6 @@ mod access;
 mod chaos;
 mod cluster;
 pub mod console;
-mod create_vm;
 mod error;
 mod event;
 mod failover;
@@ -45,6 +44,7 @@ mod usage;
 mod vm;
 mod vm_definition;
 pub mod vm_file;
+mod vm_spec;
 mod volume;
 
 pub use access::{
@@ -56,10 +56,6 @@ pub use chaos::{
     PermissionView, VmFate, VmForecast,
 };
 pub use cluster::{ClusterView, TokenRequest, TokenView};
-pub use create_vm::{
-    CreateNic, CreateVm, Firmware, MEMORY_MIB_DEFAULT, Priority, VCPUS_DEFAULT, WINDOWS_MEMORY_MIB_DEFAULT,
-    WINDOWS_VCPUS_DEFAULT, Watchdog,
-};
 pub use error::{ApiError, ErrorCode, ErrorKind};
 pub use event::{EventView, EventsView};
 pub use failover::{FailoverView, FailoversView};
@@ -68,8 +64,8 @@ pub use import_export::{
     ExportVolume, IMPORT_BYTES_MAX_DEFAULT, ImageFormat, ImportVm, ImportVolume, TransferKind, TransferView, VmImage,
 };
 pub use iso::{
-    DiscView, EjectDisc, INSTALL_DISK_BYTES_DEFAULT, INSTALL_MEMORY_MIB_DEFAULT, InsertDisc, InstallVm,
-    SCREEN_PROTOCOL, WINDOWS_DISK_BYTES_DEFAULT, iso_volume_name,
+    DiscView, EjectDisc, INSTALL_DISK_BYTES_DEFAULT, InsertDisc, InstallVm, SCREEN_PROTOCOL,
+    WINDOWS_DISK_BYTES_DEFAULT, iso_volume_name,
 };
 pub use migration::{
     BLACKOUT_MS_DEFAULT, DiskMoveView, ForecastView, MigrateVm, Obstacle, Preflight, PreflightView, Storage, TargetView,
@@ -89,10 +85,14 @@ pub use scheduling::{
     SetHealing,
 };
 pub use snapshot::{CloneSnapshot, ClonedView, SnapshotRef, SnapshotView, SnapshotVolume};
-pub use update_requests::{AcceptReplica, RenameVolume, RestartVm, SetVm, SetVolume};
+pub use update_requests::{AcceptReplica, RenameVolume, RestartVm, SetVolume};
 pub use usage::{Usage, UsageView};
 pub use vm::{DeleteVm, Desired, NicView, Phase, ReleaseVm, Runtime, StartVm, StopVm, TakeBack, VmLog, VmView};
-pub use vm_definition::{ApplyVm, PlanVm, SettingChange, VmDefinition, VmPlan};
+pub use vm_definition::{ApplyVm, PlanDevices, PlanVm, SettingChange, VmDefinition, VmPlan};
+pub use vm_spec::{
+    CreateNic, CreateVm, Firmware, INSTALL_MEMORY_MIB_DEFAULT, MEMORY_MIB_DEFAULT, Priority, SetVm, VCPUS_DEFAULT,
+    WINDOWS_MEMORY_MIB_DEFAULT, WINDOWS_VCPUS_DEFAULT, Watchdog,
+};
 pub use volume::{
     AddReplica, AttachVolume, ComparedView, CreateVolume, DeleteVolume, DifferingReplica, DiskView, GrowVolume,
     MoveVolume, ReplicaState, ReplicaView, VolumeHealth, VolumeMoveView, VolumeView, WriterView,

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::{DiskView, Obstacle, PlaceVm, Priority, Protection, SecondaryView, SetVm, Watchdog};
+use crate::{CreateNic, DiskView, Obstacle, PlaceVm, Priority, Protection, SecondaryView, SetVm, Watchdog};
 
 /// Desired state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
@@ -72,6 +72,12 @@ pub struct NicView {
     /// VLANs that the guest tags itself, such as `10-30,40`. Without `vlan`, frames without a tag are then dropped.
     #[serde(default)]
     pub trunk: Option<String>,
+}
+
+impl From<NicView> for CreateNic {
+    fn from(NicView { mac, bridge, mtu, vlan, trunk }: NicView) -> Self {
+        Self { bridge, mac: Some(mac), mtu: Some(mtu), vlan, trunk }
+    }
 }
 
 /// A VM.

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::{CreateVm, Obstacle, SetVm};
+use crate::{CreateNic, CreateVm, Obstacle, SetVm};
 
 /// All settings of a VM, including those that are pending until its next start.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
@@ -40,6 +40,31 @@ pub struct PlanVm {
     /// Pools for that disk, as `NODE:POOL`; by default the cluster chooses.
     #[serde(default)]
     pub pools: Vec<String>,
+    /// Use the defaults for a VM that boots an installer: a screen, and more memory.
+    #[serde(default)]
+    pub installer: bool,
+}
+
+/// A dry run of adding or removing devices. It cannot predict whether the guest releases a device.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+#[serde(deny_unknown_fields, default)]
+pub struct PlanDevices {
+    /// MAC address of a NIC to remove.
+    pub remove_nic: Option<String>,
+    /// NIC to add.
+    pub add_nic: Option<CreateNic>,
+    /// Volume to detach.
+    pub detach: Option<String>,
+    /// Volume to attach.
+    pub attach: Option<String>,
+    /// Attach it as the first disk.
+    pub boot: bool,
+    /// ISO volumes to eject.
+    pub eject: Vec<String>,
+    /// ISO volume to insert.
+    pub insert: Option<String>,
+    /// Name of an ISO volume to insert that is not imported yet. Only the VM and its drives are checked.
+    pub insert_new: Option<String>,
 }
 
 /// The effect of creating or changing a VM. In a dry run, generated values such as MAC addresses are only examples.

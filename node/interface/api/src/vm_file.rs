@@ -8,7 +8,9 @@ use serde::{
 };
 use toml::de::{DeTable, DeValue};
 
-use crate::{CreateNic, Firmware, PlaceVm, Priority, Protection, Watchdog, size::memory_mib};
+use crate::{
+    CreateNic, CreateVm, Firmware, PlaceVm, Priority, Protection, Watchdog, size::memory_mib, vm_spec::is_default,
+};
 
 /// Largest file read, in bytes.
 pub const FILE_BYTES_MAX: u64 = 64 * 1024;
@@ -78,7 +80,7 @@ pub struct VmFile {
     /// Node that runs it.
     pub node: Option<String>,
     /// Affinity rules.
-    #[serde(default, skip_serializing_if = "VmFileAffinity::is_open")]
+    #[serde(default, skip_serializing_if = "is_default")]
     pub place: VmFileAffinity,
 }
 
@@ -100,16 +102,76 @@ pub struct VmFileAffinity {
     pub together_with: Vec<String>,
 }
 
-impl VmFileAffinity {
-    fn is_open(&self) -> bool {
-        *self == Self::default()
+impl From<VmFile> for CreateVm {
+    fn from(file: VmFile) -> Self {
+        let VmFileAffinity { nodes, labels, apart_from, together_with } = file.place;
+        Self {
+            name: file.name.unwrap_or_default(),
+            memory_mib: file.memory,
+            vcpus: file.vcpus,
+            kernel: file.kernel.unwrap_or_default(),
+            initrd: file.initrd.unwrap_or_default(),
+            append: file.append.unwrap_or_default(),
+            nics: file.nic,
+            volumes: file.volumes,
+            screen: file.screen.unwrap_or_default(),
+            discs: file.discs,
+            firmware: file.firmware.unwrap_or_default(),
+            firmware_vars: file.firmware_vars,
+            secure_boot: file.secure_boot,
+            tpm: file.tpm,
+            tpm_state: file.tpm_state,
+            windows: file.windows.unwrap_or_default(),
+            machine: file.machine.unwrap_or_default(),
+            cpu: file.cpu.unwrap_or_default(),
+            hotplug: file.hotplug,
+            watchdog: file.watchdog.unwrap_or_default(),
+            priority: file.priority.unwrap_or_default(),
+            autostart: file.autostart.unwrap_or(true),
+            start: file.start.unwrap_or(true),
+            protection: file.protect.unwrap_or_default(),
+            node: file.node,
+            placement: PlaceVm { nodes, labels, apart_from, together_with },
+        }
     }
 }
 
-impl From<VmFileAffinity> for PlaceVm {
-    fn from(place: VmFileAffinity) -> Self {
-        let VmFileAffinity { nodes, labels, apart_from, together_with } = place;
-        Self { nodes, labels, apart_from, together_with }
+impl From<CreateVm> for VmFile {
+    fn from(vm: CreateVm) -> Self {
+        fn unless_default<T: Default + PartialEq>(value: T) -> Option<T> {
+            (!is_default(&value)).then_some(value)
+        }
+        let PlaceVm { nodes, labels, apart_from, together_with } = vm.placement;
+        Self {
+            name: Some(vm.name),
+            memory: vm.memory_mib,
+            vcpus: vm.vcpus,
+            kernel: unless_default(vm.kernel),
+            initrd: unless_default(vm.initrd),
+            append: unless_default(vm.append),
+            nic: vm.nics,
+            volumes: vm.volumes,
+            serials: BTreeMap::new(),
+            screen: unless_default(vm.screen),
+            discs: vm.discs,
+            firmware: unless_default(vm.firmware),
+            firmware_vars: vm.firmware_vars,
+            // With `windows` both are on unless the file says otherwise.
+            secure_boot: vm.secure_boot.filter(|on| *on || vm.windows),
+            tpm: vm.tpm.filter(|on| *on || vm.windows),
+            tpm_state: vm.tpm_state,
+            windows: unless_default(vm.windows),
+            machine: Some(vm.machine),
+            cpu: Some(vm.cpu),
+            hotplug: vm.hotplug,
+            watchdog: unless_default(vm.watchdog),
+            priority: unless_default(vm.priority),
+            autostart: Some(vm.autostart),
+            start: (!vm.start).then_some(false),
+            protect: unless_default(vm.protection),
+            node: vm.node,
+            place: VmFileAffinity { nodes, labels, apart_from, together_with },
+        }
     }
 }
 
@@ -207,6 +269,11 @@ mod tests {
         assert_eq!(file.initrd.as_deref(), Some("web.cpio.gz"), "a path stays as it is written");
         assert_eq!(file.volumes, ["root", "data"]);
         assert_eq!(file.nic.iter().map(|nic| nic.mtu).collect::<Vec<_>>(), [None, Some(9000)]);
+
+        let (spec, empty) = (CreateVm::from(file), CreateVm::from(VmFile::default()));
+        assert_eq!(empty, serde_json::from_str::<CreateVm>(r#"{"name": ""}"#).unwrap(), "the API's defaults");
+        assert_eq!(CreateVm::from(VmFile::from(spec.clone())), spec);
+        assert_eq!(empty.clone().with_changes(empty.changes_to(&spec)), spec);
     }
 
     #[test]

@@ -48,6 +48,8 @@ macro_rules! verbs {
                 Viewer Read GET "/v1/vms/{name}/definition" vm_definition(name) -> VmDefinition, "All settings of a VM, with their revision";
                 Operator Write POST "/v1/vms/{name}/apply" apply_vm(name): ApplyVm -> VmPlan, "Change a VM conditionally, or as a dry run";
                 Operator Query POST "/v1/vm-plans" plan_vm(): PlanVm -> VmPlan, "Dry run of creating a VM";
+                // Not a parameter of the real requests: an older daemon would ignore it on some, and make the change.
+                Operator Query POST "/v1/vms/{name}/device-plans" plan_devices(name): PlanDevices -> VmPlan, "Dry run of adding or removing disks, NICs and ISOs";
                 Operator Start POST "/v1/vms/{name}/restart" restart_vm(name): RestartVm -> VmView, "Restart a VM, with its pending changes";
                 Operator Write POST "/v1/vms/{name}/nics" add_nic(name): CreateNic -> VmView, "Add a NIC to a VM, even while it runs";
                 Operator Write DELETE "/v1/vms/{name}/nics/{mac}" remove_nic(name, mac) -> VmView, "Remove a NIC from a VM, even while it runs";
@@ -142,9 +144,10 @@ pub(crate) mod types {
         Balance, BalanceView, BeginUpload, ChaosView, CloneSnapshot, ClonedView, ClusterView, CreateNic, CreateVm,
         CreateVolume, DrainNode, DrainPlan, EjectDisc, ExportVolume, FailOverVm, FaultForecast, FaultView, GrowVolume,
         HealingView, ImportVm, ImportVolume, InjectFault, InsertDisc, InstallVm, KeyView, LabelNode, LockstepPreflight,
-        MigrateVm, MoveVolume, NodeView, OperationView, PlaceVm, PlanVm, PoolView, Preflight, PreflightView, ProtectVm,
-        ReleaseVm, RemoveNode, RemovedView, RenameVolume, RestartVm, SetHealing, SetUser, SetVm, SetVolume,
-        SnapshotRef, SnapshotView, StartVm, StopVm, TakeBack, TokenRequest, TokenView, TransferView, UploadView, Usage,
-        UsageView, UserView, VerificationView, VerifyVolume, VmDefinition, VmPlan, VmView, VolumeView, WhyView,
+        MigrateVm, MoveVolume, NodeView, OperationView, PlaceVm, PlanDevices, PlanVm, PoolView, Preflight,
+        PreflightView, ProtectVm, ReleaseVm, RemoveNode, RemovedView, RenameVolume, RestartVm, SetHealing, SetUser,
+        SetVm, SetVolume, SnapshotRef, SnapshotView, StartVm, StopVm, TakeBack, TokenRequest, TokenView, TransferView,
+        UploadView, Usage, UsageView, UserView, VerificationView, VerifyVolume, VmDefinition, VmPlan, VmView,
+        VolumeView, WhyView,
     };
 }

@@ -92,20 +92,8 @@ impl Preset {
 impl WebUiAction {
     /// An operator action with an empty body and no fields.
     pub(crate) fn new(label: &'static str, title: String, request: String, command: String) -> Self {
-        let (about, body, fields) = (String::new(), json!({}), Vec::new());
-        Self {
-            label,
-            submit: label,
-            title,
-            about,
-            request,
-            body,
-            command,
-            fields,
-            min_role: UserRole::Operator,
-            style: "",
-            flow: None,
-        }
+        let (about, body, fields, min_role) = (String::new(), json!({}), Vec::new(), UserRole::Operator);
+        Self { label, submit: label, title, about, request, body, command, fields, min_role, style: "", flow: None }
     }
 
     pub(crate) fn about(self, about: impl Into<String>) -> Self {

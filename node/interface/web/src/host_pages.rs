@@ -27,12 +27,8 @@ fn state(node: &NodeView) -> Markup {
 }
 
 fn roles(node: &NodeView) -> String {
-    [(node.leader && node.health != Health::Unknown, "leader"), (node.witness, "witness")]
-        .iter()
-        .filter(|it| it.0)
-        .map(|it| it.1)
-        .collect::<Vec<_>>()
-        .join(", ")
+    let roles = [(node.leader && node.health != Health::Unknown, "leader"), (node.witness, "witness")];
+    roles.iter().filter(|it| it.0).map(|it| it.1).collect::<Vec<_>>().join(", ")
 }
 
 /// The memory of its VMs, including those for which it is the secondary.
@@ -70,23 +66,20 @@ pub(crate) fn table(overview: &ClusterOverview) -> Markup {
 }
 
 pub(crate) fn page(ctx: PageRenderContext<'_>, node: &NodeView, history: &[Usage]) -> Markup {
-    let about = property_list(
-        [
-            ("Role", roles(node)),
-            ("Drained", node.drain.as_ref().map(|drain| drain.reason.clone()).unwrap_or_default()),
-            ("Address", node.address.clone()),
-            ("CPUs", format!("{} ({})", node.processors, node.accelerator)),
-            ("Memory", format!("{}, {} allocated to VMs", mib(node.memory_mib), mib(allocated_mib(&ctx, node)))),
-            ("Bridges", node.bridges.join(", ")),
-            ("Labels", node.labels.join(", ")),
-            ("Log", node.log_trouble.clone()),
-            ("Pollux", node.version.clone()),
-            ("QEMU", node.qemu.clone()),
-            ("Linux", node.kernel.clone()),
-        ]
-        .into_iter()
-        .chain(node.lacks.iter().map(|lack| ("Note", lack.clone()))),
-    );
+    let properties = [
+        ("Role", roles(node)),
+        ("Drained", node.drain.as_ref().map(|drain| drain.reason.clone()).unwrap_or_default()),
+        ("Address", node.address.clone()),
+        ("CPUs", format!("{} ({})", node.processors, node.accelerator)),
+        ("Memory", format!("{}, {} allocated to VMs", mib(node.memory_mib), mib(allocated_mib(&ctx, node)))),
+        ("Bridges", node.bridges.join(", ")),
+        ("Labels", node.labels.join(", ")),
+        ("Log", node.log_trouble.clone()),
+        ("Pollux", node.version.clone()),
+        ("QEMU", node.qemu.clone()),
+        ("Linux", node.kernel.clone()),
+    ];
+    let about = property_list(properties.into_iter().chain(node.lacks.iter().map(|lack| ("Note", lack.clone()))));
     let vms = ctx.vms.iter().filter(|vm| *vm.node.as_ref().unwrap_or(&vm.home) == node.name);
     html! {
         header.title {

@@ -65,22 +65,15 @@ struct OverviewCache {
     histories: Mutex<HashMap<String, (Instant, History)>>,
 }
 
+type SharedCache = State<Arc<OverviewCache>>;
+
 fn routes(backend: Arc<dyn Backend>) -> Router {
     Router::new()
-        .route(
-            HOME,
-            get(async |State(cache): State<Arc<OverviewCache>>, headers| cache.show(WebUiPage::Home, &headers).await),
-        )
-        .route(
-            EVENTS,
-            get(async |State(cache): State<Arc<OverviewCache>>, headers| cache.show(WebUiPage::Events, &headers).await),
-        )
+        .route(HOME, get(async |State(cache): SharedCache, headers| cache.show(WebUiPage::Home, &headers).await))
+        .route(EVENTS, get(async |State(cache): SharedCache, headers| cache.show(WebUiPage::Events, &headers).await))
         .route(VM, get(vm))
         .route(HOST, get(host))
-        .route(
-            FILES,
-            get(async |uri: Uri| assets::lookup(uri.path()).map_or(StatusCode::NOT_FOUND.into_response(), file)),
-        )
+        .route(FILES, get(async |uri: Uri| assets::lookup(uri.path()).map(file).ok_or(StatusCode::NOT_FOUND)))
         .with_state(Arc::new(OverviewCache { backend, last: Mutex::default(), histories: Mutex::default() }))
 }
 
@@ -111,13 +104,13 @@ fn html(status: StatusCode, text: String) -> Response {
     (status, headers, text).into_response()
 }
 
-async fn vm(State(cache): State<Arc<OverviewCache>>, Path(name): Path<String>, headers: HeaderMap) -> HandlerResult {
+async fn vm(State(cache): SharedCache, Path(name): Path<String>, headers: HeaderMap) -> HandlerResult {
     let history = cache.history(format!("vms/{name}"), cache.backend.vm_usage(&name));
     let (overview, hour) = tokio::join!(cache.overview(&headers), history);
     render(WebUiPage::Vm(&name, &hour), &*overview?)
 }
 
-async fn host(State(cache): State<Arc<OverviewCache>>, Path(name): Path<String>, headers: HeaderMap) -> HandlerResult {
+async fn host(State(cache): SharedCache, Path(name): Path<String>, headers: HeaderMap) -> HandlerResult {
     let history = cache.history(format!("hosts/{name}"), cache.backend.node_usage(&name));
     let (overview, hour) = tokio::join!(cache.overview(&headers), history);
     render(WebUiPage::Host(&name, &hour), &*overview?)

@@ -14,11 +14,7 @@ pub(crate) struct UsageMetric {
     pub(crate) format: fn(u64) -> String,
 }
 
-#[expect(
-    clippy::cast_possible_truncation,
-    clippy::cast_sign_loss,
-    reason = "a share in percent, and the cast saturates"
-)]
+#[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "a saturating cast of a percentage")]
 pub(crate) const CPU: UsageMetric =
     UsageMetric { title: "CPU", value: |it| it.cpu_percent.round() as u64, format: |percent| format!("{percent} %") };
 pub(crate) const MEMORY: UsageMetric = UsageMetric { title: "Memory", value: |it| it.memory_bytes, format: bytes };

@@ -6,7 +6,7 @@ use pollux_api::{
 };
 use pollux_display::{
     units::{bytes, mib},
-    vm::{lockstep_overhead, protection, status_reason, time_in_state, unprotected},
+    vm::{describe_nic, lockstep_overhead, pending_changes, protection, status_reason, time_in_state, unprotected},
 };
 
 use crate::{
@@ -77,13 +77,7 @@ fn about(vm: &VmView, now: u64) -> Markup {
     property_list([
         ("vCPUs", vm.vcpus.to_string()),
         ("Memory", mib(vm.memory_mib)),
-        (
-            "Next start",
-            vm.next
-                .as_ref()
-                .map(|next| format!("with {}", pollux_display::vm::pending_changes(next)))
-                .unwrap_or_default(),
-        ),
+        ("Next start", vm.next.as_ref().map(|next| format!("with {}", pending_changes(next))).unwrap_or_default()),
         ("Boot", boots.to_owned()),
         ("TPM", vm.tpm.as_ref().map(|volume| format!("2.0, with its keys in volume {volume}")).unwrap_or_default()),
         ("Addresses", vm.addresses.as_deref().unwrap_or_default().join(", ")),
@@ -91,6 +85,10 @@ fn about(vm: &VmView, now: u64) -> Markup {
         ("Overhead", vm.secondary.as_ref().and_then(|it| it.cost.as_ref()).map(lockstep_overhead).unwrap_or_default()),
         ("Unprotected", vm.unprotected.filter(|_| is_protected).map(unprotected).unwrap_or_default()),
     ])
+}
+
+fn volume_cells(overview: &ClusterOverview, name: &str, size_bytes: u64, button: Markup) -> [Markup; 4] {
+    [html! { (name) }, html! { (bytes(size_bytes)) }, replicas(overview, name), button]
 }
 
 /// The health of a volume, and its pools.
@@ -108,12 +106,7 @@ fn replicas(overview: &ClusterOverview, name: &str) -> Markup {
 
 fn disks(ctx: PageRenderContext<'_>, vm: &VmView) -> Markup {
     let row = |disk: &DiskView| {
-        let cells = [
-            html! { (disk.volume) },
-            html! { (bytes(disk.size_bytes)) },
-            replicas(&ctx, &disk.volume),
-            devices::grow(disk).button(ctx),
-        ];
+        let cells = volume_cells(&ctx, &disk.volume, disk.size_bytes, devices::grow(disk).button(ctx));
         (format!("disk-{}", disk.volume), cells)
     };
     table(["Volume", "Size", "Replicas", ""], vm.disks.iter().map(row), "None. `pollux volume attach` gives it one.")
@@ -121,12 +114,7 @@ fn disks(ctx: PageRenderContext<'_>, vm: &VmView) -> Markup {
 
 fn cdroms(ctx: PageRenderContext<'_>, vm: &VmView) -> Markup {
     let row = |iso: &DiscView| {
-        let cells = [
-            html! { (iso.volume) },
-            html! { (bytes(iso.size_bytes)) },
-            replicas(&ctx, &iso.volume),
-            devices::eject(vm, iso).button(ctx),
-        ];
+        let cells = volume_cells(&ctx, &iso.volume, iso.size_bytes, devices::eject(vm, iso).button(ctx));
         (format!("disc-{}", iso.volume), cells)
     };
     let insert = html! { @if let Some(insert) = devices::insert(&ctx, vm) { (insert.button(ctx)) } };
@@ -140,10 +128,7 @@ fn cdroms(ctx: PageRenderContext<'_>, vm: &VmView) -> Markup {
 
 fn nics(ctx: PageRenderContext<'_>, vm: &VmView) -> Markup {
     let row = |nic: &NicView| {
-        (
-            format!("card-{}", nic.mac),
-            [html! { (pollux_display::vm::describe_nic(nic)) }, devices::remove_nic(vm, nic).button(ctx)],
-        )
+        (format!("card-{}", nic.mac), [html! { (describe_nic(nic)) }, devices::remove_nic(vm, nic).button(ctx)])
     };
     table(["NIC", ""], vm.nics.iter().map(row), "None: the guest has no network.")
 }
@@ -155,10 +140,6 @@ fn snapshot_section(ctx: PageRenderContext<'_>, vm: &VmView) -> Markup {
         (format!("snapshot-{}", it.name), [name, ago(ctx.now, it.taken), buttons])
     };
     let own = ctx.snapshots.iter().filter(|it| it.vm.as_ref() == Some(&vm.name));
-    section(
-        "snapshots",
-        "Snapshots",
-        &snapshots::take(vm, ctx.now).button(ctx),
-        &table(["Name", "Taken", ""], own.map(row), "None."),
-    )
+    let take = snapshots::take(vm, ctx.now).button(ctx);
+    section("snapshots", "Snapshots", &take, &table(["Name", "Taken", ""], own.map(row), "None."))
 }

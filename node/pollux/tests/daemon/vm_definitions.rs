@@ -32,6 +32,10 @@ fn dry_runs_report_effects_and_errors_but_change_nothing() {
         assert_eq!(cluster.json(list).as_array().unwrap().len(), 1, "{list}");
     }
 
+    assert_eq!(cluster.json("vm create db --iso root --dry-run")["spec"]["memory_mib"], 2048);
+    assert!(cluster.run("vm rename web shop --dry-run").success().out.starts_with("VM web "));
+    cluster.run("vm protect web restart --dry-run").failed(2, &["needs 3"]);
+
     let plan = cluster.json("vm set web --vcpus 2 --dry-run");
     assert_eq!(plan["changes"], json!([{ "setting": "vcpus", "from": "1", "to": "2" }]));
     assert_eq!(plan["restart_required"], true);
@@ -43,15 +47,46 @@ fn dry_runs_report_effects_and_errors_but_change_nothing() {
 }
 
 #[test]
+fn dry_runs_predict_device_and_protection_changes_on_another_node() {
+    let cluster = TestCluster::new(3);
+    cluster.pool("n2", "fast");
+    cluster.run("volume create data --size 1M --pool n2:fast").success();
+    cluster.run("vm create web --kernel /k --screen --node n2 --wait").success();
+    let client = cluster.client("n1");
+    let read = || cluster.block_on(client.vm_definition("web")).unwrap();
+    for command in [
+        "vm nic add web br0,mac=52:54:00:00:00:0a",
+        "vm nic remove web br0",
+        "volume attach data --vm web",
+        "volume detach data",
+        "vm insert web data",
+        "vm eject web",
+        "vm protect web restart",
+        "vm protect web none",
+    ] {
+        let before = read();
+        let plan = cluster.json(&format!("{command} --dry-run"));
+        assert_eq!(read(), before, "{command}");
+        cluster.run(command).success();
+        assert_eq!(plan["spec"], json!(read().spec), "{command}");
+    }
+
+    assert_eq!(cluster.json("vm insert web tools.iso --dry-run")["new_volumes"], json!(["tools"]));
+    cluster.run("vm eject web data --dry-run").failed(3, &["no ISO"]);
+    cluster.run("vm create db --kernel /k --no-start").success();
+    // The daemon refuses before the file is opened.
+    cluster.run("vm insert db tools.iso").failed(4, &["no CD-ROM drive"]);
+}
+
+#[test]
 fn definition_is_applied_idempotently_and_only_one_concurrent_writer_wins() {
     let cluster = TestCluster::new(3);
     cluster.run("vm create web --kernel /k --nic br0 --priority high --no-start").success();
     let clients = ["n1", "n2"].map(|node| cluster.client(node));
     let read = || cluster.block_on(clients[0].vm_definition("web")).unwrap();
     let apply = |spec: &CreateVm| {
-        cluster
-            .block_on(clients[0].apply_vm("web", &ApplyVm { spec: Some(spec.clone()), ..ApplyVm::default() }))
-            .unwrap()
+        let request = ApplyVm { spec: Some(spec.clone()), ..ApplyVm::default() };
+        cluster.block_on(clients[0].apply_vm("web", &request)).unwrap()
     };
     let created = read();
     cluster.run("vm start web").success();

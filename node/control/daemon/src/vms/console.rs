@@ -14,7 +14,7 @@
 //! Each console is one task. On the owner it belongs to the VM registry and ends with it; if the console came over the
 //! link, it belongs to the endpoint.
 
-use std::{sync::Arc, time::Duration};
+use std::{convert::Infallible, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures::SinkExt;
@@ -79,15 +79,13 @@ pub(crate) async fn open(
         vms.spawn(serving);
         return Ok(Box::new(ours));
     }
-    let name = state.nodes.get(&node).map_or_else(|| node.to_string(), |node| node.name.clone());
+    let name = state.node_name(node);
     let unreachable = |why: String| {
-        ApiError::new(
-            ErrorCode::NodeUnreachable,
-            format!("the console of VM {} is on {name}, which does not respond: {why}", vm.spec.name),
-        )
-        .vm(&vm.spec.name)
-        .node(&name)
-        .todo(format!("for the remedy see `pollux vm why {}`", vm.spec.name))
+        let message = format!("the console of VM {} is on {name}, which does not respond: {why}", vm.spec.name);
+        ApiError::new(ErrorCode::NodeUnreachable, message)
+            .vm(&vm.spec.name)
+            .node(&name)
+            .todo(format!("for the remedy see `pollux vm why {}`", vm.spec.name))
     };
     let address = state.nodes.get(&node).ok_or_else(|| unreachable("the node is not in the cluster".into()))?.address;
     let header = cbor_record::encode(&request, EncodedSizeLimit::Control)
@@ -118,7 +116,7 @@ async fn serve(
     input: impl AsyncRead + Unpin + Send,
     output: impl AsyncWrite + Unpin + Send,
 ) {
-    let mut output = ConsoleFrameWriter { frames: FramedWrite::new(output, console::codec()) };
+    let mut output = FrameWriter { frames: FramedWrite::new(output, console::codec()) };
     let ended = match daemon.vms().and_then(|vms| vms.console(request.vm)) {
         Some(port) => ConsoleSession::new(&daemon, request, port).serve(input, &mut output).await,
         None => Err(ConsoleClosed::reattach("the VM is not on this node")),
@@ -149,23 +147,19 @@ impl ConsoleClosed {
     }
 }
 
-enum Never {}
-
-struct ConsoleFrameWriter<W> {
+struct FrameWriter<W> {
     frames: FramedWrite<W, tokio_util::codec::LengthDelimitedCodec>,
 }
 
-impl<W: AsyncWrite + Unpin> ConsoleFrameWriter<W> {
+impl<W: AsyncWrite + Unpin> FrameWriter<W> {
     async fn send_event(&mut self, event: ConsoleEvent) -> Result<(), ConsoleClosed> {
         self.send(&ConsoleFrame::Event(event)).await
     }
 
     async fn send(&mut self, message: &ConsoleFrame) -> Result<(), ConsoleClosed> {
         let frame = message.encode().map_err(|_| ConsoleClosed::GONE)?;
-        match time::timeout(Duration::from_millis(SEND_MS_MAX), self.frames.send(frame)).await {
-            Ok(Ok(())) => Ok(()),
-            Ok(Err(_)) | Err(_) => Err(ConsoleClosed::GONE),
-        }
+        let sent = time::timeout(Duration::from_millis(SEND_MS_MAX), self.frames.send(frame)).await;
+        sent.ok().and_then(Result::ok).ok_or(ConsoleClosed::GONE)
     }
 }
 
@@ -185,28 +179,19 @@ struct ConsoleSession<'a> {
 }
 
 impl<'a> ConsoleSession<'a> {
-    fn new(daemon: &'a Daemon, request: ConsoleRequest, port: ConsoleHandle) -> Self {
-        let next = match request.start {
+    fn new(daemon: &'a Daemon, ConsoleRequest { vm, start }: ConsoleRequest, port: ConsoleHandle) -> Self {
+        let next = match start {
             ConsoleStartPosition::At(offset) => offset,
             ConsoleStartPosition::Last(bytes) => port.log().end().saturating_sub(bytes),
         };
-        Self {
-            daemon,
-            vm: request.vm,
-            port,
-            next,
-            pending_input: Vec::new(),
-            full: false,
-            input_blocked: None,
-            others: 0,
-        }
+        Self { daemon, vm, port, next, pending_input: Vec::new(), full: false, input_blocked: None, others: 0 }
     }
 
     async fn serve(
         mut self,
         mut input: impl AsyncRead + Unpin,
-        output: &mut ConsoleFrameWriter<impl AsyncWrite + Unpin>,
-    ) -> Result<Never, ConsoleClosed> {
+        output: &mut FrameWriter<impl AsyncWrite + Unpin>,
+    ) -> Result<Infallible, ConsoleClosed> {
         let Some(_attached) = self.port.attach() else {
             return Err(ConsoleClosed::permanent(format!("{CONSOLES_MAX} users are attached to this console already")));
         };
@@ -247,10 +232,7 @@ impl<'a> ConsoleSession<'a> {
     }
 
     /// Sends the guest's new output.
-    async fn send_output(
-        &mut self,
-        output: &mut ConsoleFrameWriter<impl AsyncWrite + Unpin>,
-    ) -> Result<(), ConsoleClosed> {
+    async fn send_output(&mut self, output: &mut FrameWriter<impl AsyncWrite + Unpin>) -> Result<(), ConsoleClosed> {
         let log = self.port.log().since(self.next);
         let mut at = log.start;
         for bytes in log.bytes.chunks(OUTPUT_BYTES_MAX) {
@@ -267,15 +249,12 @@ impl<'a> ConsoleSession<'a> {
         if node == self.daemon.identity.node() {
             return Ok(());
         }
-        let name = state.nodes.get(&node).map_or_else(|| node.to_string(), |node| node.name.clone());
+        let name = state.node_name(node);
         Err(ConsoleClosed::reattach(format!("the VM is on {name} now")))
     }
 
     /// Passes input to the guest, as much as it accepts.
-    async fn forward_input(
-        &mut self,
-        output: &mut ConsoleFrameWriter<impl AsyncWrite + Unpin>,
-    ) -> Result<(), ConsoleClosed> {
+    async fn forward_input(&mut self, output: &mut FrameWriter<impl AsyncWrite + Unpin>) -> Result<(), ConsoleClosed> {
         if self.pending_input.is_empty() {
             return Ok(());
         }
@@ -304,7 +283,7 @@ impl<'a> ConsoleSession<'a> {
     async fn input_blocked(
         &mut self,
         why: &'static str,
-        output: &mut ConsoleFrameWriter<impl AsyncWrite + Unpin>,
+        output: &mut FrameWriter<impl AsyncWrite + Unpin>,
     ) -> Result<(), ConsoleClosed> {
         if self.input_blocked.replace(why) == Some(why) {
             return Ok(());

@@ -22,7 +22,8 @@ use crate::{
     vms::{
         cpu_baseline,
         migration_preflight::{self, TARGETS_MAX},
-        policy_conversions, scheduling,
+        scheduling,
+        spec_conversions::{protection_from_api, spec_from_api},
     },
 };
 
@@ -80,15 +81,12 @@ impl Api {
         let full_spec = with_nvram(&spec, &nvram);
         full_spec.validate().map_err(|refusal| refusal_error(&refusal))?;
         state
-            .check_protection(&full_spec, policy_conversions::protection_from_api(protection))
+            .check_protection(&full_spec, protection_from_api(protection))
             .map_err(|refusal| refusal_error(&refusal))?;
-        let here = self.0.identity.node();
+        let guest = VmToPlace { id: None, spec: &full_spec, placement: &placement };
         let home = match wanted {
             Some(home) => home,
-            None => {
-                self.choose_home(state, down, VmToPlace { id: None, spec: &full_spec, placement: &placement }, here)
-                    .await?
-            }
+            None => self.choose_home(state, down, guest).await?,
         };
         let create = |created| {
             let spec = VmSpec { disks: [spec.disks.clone(), created].concat(), ..spec.clone() };
@@ -96,7 +94,7 @@ impl Api {
         };
         let mut result = Box::new(self.simulate_with(state, &nvram, create).map_err(|error| error.vm(&name))?);
         if let Some(vm) = result.vms.get_mut(&result.last_vm) {
-            (vm.placement, vm.protection) = (placement, policy_conversions::protection_from_api(protection));
+            (vm.placement, vm.protection) = (placement, protection_from_api(protection));
         }
         Ok(ValidatedNewVm { spec, nvram, home, desired, affinity, protection, result })
     }
@@ -163,8 +161,8 @@ impl Api {
         state: &ClusterState,
         down: DownNodes,
         guest: VmToPlace<'_>,
-        local: NodeId,
     ) -> Result<NodeId, ApiError> {
+        let local = self.0.identity.node();
         let home = scheduling::initial_home(state, down.clone(), guest, local)?;
         if self.is_isolated(home, guest.spec).await {
             for other in Scheduler::new(state, down).ranked(guest, Some(home)).into_iter().take(TARGETS_MAX) {
@@ -177,9 +175,8 @@ impl Api {
             return Ok(home);
         }
         let drained = state.nodes.get(&local).is_some_and(|node| node.drain.is_some() || node.witness);
-        let can_run = rpc_client::query(&self.0, home, ask::CanRun(guest.spec.clone()))
-            .await
-            .is_some_and(|found| found.is_empty());
+        let blockers = rpc_client::query(&self.0, home, ask::CanRun(guest.spec.clone())).await;
+        let can_run = blockers.is_some_and(|found| found.is_empty());
         Ok(if can_run || drained { home } else { local })
     }
 
@@ -187,39 +184,15 @@ impl Api {
         let disks = request.volumes.iter().map(|name| Ok(Disk::data(find_volume(state, name)?.id)));
         let firmware = request.firmware_vars.iter().map(|name| Ok(Disk::firmware(find_volume(state, name)?.id)));
         let tpm = request.tpm_state.iter().map(|name| Ok(Disk::tpm(find_volume(state, name)?.id)));
-        let (memory_mib, vcpus, secure_boot) = (request.memory_mib(), request.vcpus(), request.has_secure_boot());
-        let screen = request.has_screen();
-        let isos = request
-            .discs
-            .iter()
-            .zip(0..=u8::MAX)
-            .map(|(name, drive)| Ok(Disk::iso(find_volume(state, name)?.id, drive)));
-        let nics = request.nics.into_iter().map(|nic| self.build_nic(nic, None));
-        let (machine, cpu) = cpu_baseline::machine_and_cpu(state, request.machine, request.cpu);
-        let spec = VmSpec {
-            name: request.name,
-            memory_mib,
-            vcpus,
-            kernel: request.kernel,
-            initrd: request.initrd,
-            append: request.append,
-            nics: nics.collect::<Result<_, ApiError>>()?,
-            machine,
-            cpu,
-            autostart: request.autostart,
-            disks: disks.chain(firmware).chain(tpm).chain(isos).collect::<Result<_, ApiError>>()?,
-            // An older daemon would create a machine without the channel, to which such a guest cannot migrate.
-            guest_agent: state.level >= GUEST_AGENT_LEVEL,
-            // If hotplug is unsupported, an explicit request for it is rejected, while the default is dropped.
-            ports: (request.hotplug == Some(true)).then(Box::default),
-            uuid: None,
-            watchdog: policy_conversions::watchdog_from_api(request.watchdog),
-            priority: policy_conversions::priority_from_api(request.priority),
-            screen,
-            secure_boot,
-            windows: request.windows,
-        };
-        let default_hotplug = request.hotplug.is_none() && state.level >= HOTPLUG_SINCE && spec.supports_hotplug();
-        Ok(if default_hotplug { spec.with_ports() } else { spec.assign_ports() })
+        let drives = request.discs.iter().zip(0..=u8::MAX);
+        let isos = drives.map(|(name, drive)| Ok(Disk::iso(find_volume(state, name)?.id, drive)));
+        let nics = request.nics.iter().map(|nic| self.build_nic(nic.clone(), None)).collect::<Result<_, _>>()?;
+        let disks = disks.chain(firmware).chain(tpm).chain(isos).collect::<Result<_, ApiError>>()?;
+        let (machine, cpu) = cpu_baseline::machine_and_cpu(state, request.machine.clone(), request.cpu.clone());
+        // An older daemon would create a machine without the channel, to which such a guest cannot migrate.
+        let guest_agent = state.level >= GUEST_AGENT_LEVEL;
+        let default_hotplug = request.hotplug.is_none() && state.level >= HOTPLUG_SINCE;
+        let spec = VmSpec { nics, disks, machine, cpu, guest_agent, ..spec_from_api(request) };
+        Ok(if default_hotplug && spec.supports_hotplug() { spec.with_ports() } else { spec.assign_ports() })
     }
 }

@@ -2,19 +2,14 @@
 
 use std::collections::BTreeSet;
 
-use pollux_api::{
-    ApiError, ApplyVm, CreateNic, CreateVm, Firmware, PlanVm, SetVm, SettingChange, VmDefinition, VmPlan,
-};
-use pollux_state::{
-    ClusterState, Refusal, feature_level::REVISIONS_SINCE, id::VolumeId, limits::NIC_MTU_DEFAULT, vm::Vm,
-};
+use pollux_api::{ApiError, ApplyVm, CreateNic, CreateVm, PlanVm, SetVm, SettingChange, VmDefinition, VmPlan};
+use pollux_state::{ClusterState, Refusal, feature_level::REVISIONS_SINCE, limits::NIC_MTU_DEFAULT, vm::Vm};
 use serde_json::json;
 
 use crate::{
     api_helpers::{Api, dry_run_commands, refusal_error},
     name_lookup::find_vm,
-    views,
-    vms::policy_conversions,
+    vms::spec_conversions::spec_to_api,
 };
 
 impl Api {
@@ -35,16 +30,19 @@ impl Api {
         // A complete definition was reduced to its changes against this state, so it needs the same comparison.
         let conditional = request.revision.is_some() || (is_complete && state.level >= REVISIONS_SINCE);
         let update = self.check_update(&state, vm, settings, conditional).await?;
-        let plan = plan(&state, &update.result, &update.name)?;
+        let plan = plan(&state, &self.simulate_update(&state, &update)?, &update.name)?;
         if request.dry_run {
             return Ok(VmPlan { revision: Some(before.revision), ..plan });
         }
-        self.commit_update(update).await?;
+        self.commit_update(&update).await?;
         Ok(plan)
     }
 
     pub(crate) async fn plan_new_vm(&self, request: PlanVm) -> Result<VmPlan, ApiError> {
-        let PlanVm { mut vm, new_disk, pools } = request;
+        let PlanVm { mut vm, new_disk, pools, installer } = request;
+        if installer {
+            vm.apply_installer_defaults();
+        }
         let (state, name) = (self.state().await, vm.name.clone());
         let mut boot_disk = None;
         if new_disk {
@@ -59,58 +57,22 @@ impl Api {
 
 /// The definition that creates a VM like this one.
 pub(crate) fn definition(state: &ClusterState, vm: &Vm) -> VmDefinition {
-    let next = vm.next.as_deref().unwrap_or(&vm.spec);
-    let volume_name = |id: VolumeId| state.volumes.get(&id).map_or_else(|| id.to_string(), |it| it.name.clone());
-    let mut isos: Vec<_> = next.isos().collect();
-    isos.sort_by_key(|(_, drive)| *drive);
-    let spec = CreateVm {
-        name: next.name.clone(),
-        memory_mib: Some(next.memory_mib),
-        vcpus: Some(next.vcpus),
-        kernel: next.kernel.clone(),
-        initrd: next.initrd.clone(),
-        append: next.append.clone(),
-        nics: next.nics.iter().map(views::nic_request).collect(),
-        volumes: next.data_disks().map(|disk| volume_name(disk.volume)).collect(),
-        screen: next.screen,
-        discs: isos.into_iter().map(|(volume, _)| volume_name(volume)).collect(),
-        firmware: if next.firmware().is_some() { Firmware::Uefi } else { Firmware::Bios },
-        firmware_vars: next.firmware().map(volume_name),
-        secure_boot: Some(next.secure_boot),
-        tpm: Some(next.tpm().is_some()),
-        tpm_state: next.tpm().map(volume_name),
-        windows: next.windows,
-        machine: next.machine.clone(),
-        cpu: next.cpu.clone(),
-        hotplug: Some(next.ports.is_some()),
-        watchdog: policy_conversions::watchdog_to_api(next.watchdog),
-        priority: policy_conversions::priority_to_api(next.priority),
-        autostart: next.autostart,
-        start: true,
-        protection: policy_conversions::protection_to_api(vm.protection),
-        node: None,
-        placement: views::affinity_rules(state, &vm.placement),
-    };
+    let spec = spec_to_api(state, vm, vm.next.as_deref().unwrap_or(&vm.spec));
     // The id distinguishes a VM from a deleted one with the same settings.
     let digest = blake3::hash(json!([vm.id.0, spec]).to_string().as_bytes());
     VmDefinition { revision: digest.to_hex().chars().take(16).collect(), spec }
 }
 
 /// Describes how the VM `name` of the state `after` differs from the same VM `before`.
-fn plan(before: &ClusterState, after: &ClusterState, name: &str) -> Result<VmPlan, ApiError> {
+pub(crate) fn plan(before: &ClusterState, after: &ClusterState, name: &str) -> Result<VmPlan, ApiError> {
     let vm = find_vm(after, name)?;
     let VmDefinition { revision, spec } = definition(after, vm);
-    let versions = [json!(before.vms.get(&vm.id).map(|vm| definition(before, vm).spec)), json!(spec)];
-    let settings: BTreeSet<_> = versions.iter().filter_map(|it| it.as_object()).flat_map(|it| it.keys()).collect();
-    let changes = settings.into_iter().filter(|setting| *setting != "start").filter_map(|setting| {
-        let [from, to] = versions.each_ref().map(|version| version.get(setting).map(ToString::to_string));
-        (from != to).then(|| SettingChange { setting: setting.clone(), from, to })
-    });
+    let old = before.vms.get(&vm.id).map(|vm| definition(before, vm).spec);
     let new_volumes = after.volumes.values().filter(|volume| !before.volumes.contains_key(&volume.id));
     Ok(VmPlan {
         revision: Some(revision),
+        changes: setting_changes(old.as_ref(), &spec),
         spec,
-        changes: changes.collect(),
         new_volumes: new_volumes.map(|volume| volume.name.clone()).collect(),
         node: after.node_name(vm.home),
         restart_required: vm.next.is_some(),
@@ -118,18 +80,25 @@ fn plan(before: &ClusterState, after: &ClusterState, name: &str) -> Result<VmPla
     })
 }
 
+pub(crate) fn setting_changes(old: Option<&CreateVm>, new: &CreateVm) -> Vec<SettingChange> {
+    let versions = [json!(old), json!(new)];
+    let settings: BTreeSet<_> = versions.iter().filter_map(|it| it.as_object()).flat_map(|it| it.keys()).collect();
+    let changes = settings.into_iter().filter(|setting| *setting != "start").filter_map(|setting| {
+        let [from, to] = versions.each_ref().map(|version| version.get(setting).map(ToString::to_string));
+        (from != to).then(|| SettingChange { setting: setting.clone(), from, to })
+    });
+    changes.collect()
+}
+
 /// Reduces a complete definition to its changes, so that unchanged settings need no permission or cluster level.
 fn changed_settings(old: &CreateVm, mut new: CreateVm) -> Result<SetVm, ApiError> {
-    fn changed<T: PartialEq>(old: &T, new: T) -> Option<T> {
-        (*old != new).then_some(new)
-    }
     let name = &old.name;
     if new.discs != old.discs {
         return Err(ApiError::invalid(format!("`discs` differs from the ISOs that are inserted in VM {name}"))
             .vm(name)
             .todo("change ISOs with `pollux vm insert` and `pollux vm eject`"));
     }
-    let secure_boot = changed(&old.has_secure_boot(), new.has_secure_boot());
+    let secure_boot = Some(new.has_secure_boot()).filter(|on| *on != old.has_secure_boot());
     if secure_boot.is_some() && new.firmware_vars.is_some() && new.firmware_vars == old.firmware_vars {
         return Err(ApiError::invalid(format!("changing Secure Boot needs new UEFI variables for VM {name}"))
             .vm(name)
@@ -138,32 +107,19 @@ fn changed_settings(old: &CreateVm, mut new: CreateVm) -> Result<SetVm, ApiError
     for CreateNic { mtu, .. } in &mut new.nics {
         mtu.get_or_insert(NIC_MTU_DEFAULT);
     }
-    // `windows` implies UEFI and a screen, but `vm set` can create a Windows VM without them. That must round-trip.
-    let windows = changed(&old.windows, new.windows);
+    let changes = old.changes_to(&new);
     Ok(SetVm {
-        firmware: (windows.is_some() || old.firmware != new.firmware).then(|| new.firmware()),
-        screen: (windows.is_some() || old.screen != new.screen).then(|| new.has_screen()),
-        windows,
+        // `windows` implies UEFI and a screen, but `vm set` can leave a Windows VM without them. That must round-trip.
+        firmware: (changes.windows.is_some() || changes.firmware.is_some()).then(|| new.firmware()),
+        screen: (changes.windows.is_some() || changes.screen.is_some()).then(|| new.has_screen()),
         secure_boot,
         tpm: Some(new.has_tpm()),
         memory_mib: Some(new.memory_mib()),
         vcpus: Some(new.vcpus()),
-        name: Some(new.name),
-        autostart: Some(new.autostart),
-        cpu: changed(&old.cpu, new.cpu).filter(|cpu| !cpu.is_empty()),
-        machine: changed(&old.machine, new.machine).filter(|machine| !machine.is_empty()),
-        kernel: changed(&old.kernel, new.kernel),
-        initrd: changed(&old.initrd, new.initrd),
-        append: Some(new.append),
-        nics: changed(&old.nics, new.nics),
-        mtu: None,
-        volumes: Some(new.volumes),
+        cpu: changes.cpu.filter(|cpu| !cpu.is_empty()),
+        machine: changes.machine.filter(|machine| !machine.is_empty()),
         firmware_vars: new.firmware_vars,
         tpm_state: new.tpm_state,
-        hotplug: changed(&old.hotplug, new.hotplug).flatten(),
-        watchdog: changed(&old.watchdog, new.watchdog),
-        priority: changed(&old.priority, new.priority),
-        placement: changed(&old.placement, new.placement),
-        protection: changed(&old.protection, new.protection),
+        ..changes
     })
 }

@@ -52,10 +52,8 @@ impl Api {
             return Ok(());
         }
         let message = format!("the VM is deleted, but these volumes are not: {}", left.join(", "));
-        Err(left
-            .into_iter()
-            .fold(ApiError::new(ErrorCode::InvalidVolumeState, message), ApiError::volume)
-            .todo("run `pollux volume delete` on each to see why"))
+        let error = left.into_iter().fold(ApiError::new(ErrorCode::InvalidVolumeState, message), ApiError::volume);
+        Err(error.todo("run `pollux volume delete` on each to see why"))
     }
 }
 

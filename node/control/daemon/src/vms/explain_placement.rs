@@ -6,7 +6,7 @@ use pollux_state::{
     event::ClusterEvent,
     node::Node,
     operation::OperationResult,
-    placement::PlacementBlockerKind,
+    placement::PlacementBlockerKind::{Memory, Together, Volume},
     vm::{Vm, VmOwnershipPhase},
 };
 
@@ -22,11 +22,7 @@ const PHASE: &str = "phase";
 pub(crate) async fn candidates(checker: MigrationPreflightChecker<'_>, vm: &Vm) -> (Vec<PlaceView>, Option<String>) {
     let (state, down) = (checker.state, &down_nodes(checker.health.as_ref()));
     // A running VM's volumes are in use, and matter only where they are migrated to.
-    let about: &[PlacementBlockerKind] = if vm.phase.owner().is_some() {
-        &[PlacementBlockerKind::Together, PlacementBlockerKind::Memory]
-    } else {
-        &[PlacementBlockerKind::Together, PlacementBlockerKind::Memory, PlacementBlockerKind::Volume]
-    };
+    let about: &[_] = if vm.phase.owner().is_some() { &[Together, Memory] } else { &[Together, Memory, Volume] };
     let checks = state.hosts().map(|node| async move {
         let mut found: Vec<Obstacle> = migration_preflight::phase_blocker(state, vm, node).into_iter().collect();
         found.extend(checker.host_blockers(vm, node).await);
@@ -44,13 +40,8 @@ pub(crate) async fn candidates(checker: MigrationPreflightChecker<'_>, vm: &Vm) 
 }
 
 fn candidate_view(vm: &Vm, node: &Node, obstacles: Vec<Obstacle>) -> PlaceView {
-    PlaceView {
-        node: node.name.clone(),
-        here: vm.phase.owner().is_some_and(|owner| owner.node == node.id),
-        home: vm.home == node.id,
-        fits: obstacles.is_empty(),
-        obstacles,
-    }
+    let here = vm.phase.owner().is_some_and(|owner| owner.node == node.id);
+    PlaceView { node: node.name.clone(), here, home: vm.home == node.id, fits: obstacles.is_empty(), obstacles }
 }
 
 /// The events about a VM, oldest first.

@@ -10,7 +10,7 @@ use pollux_http::caller::with_caller;
 use pollux_state::{
     ClusterState, Command, VmCommand,
     feature_level::HOTPLUG_SINCE,
-    id::{NodeId, VmId},
+    id::{Incarnation, NodeId, VmId},
     vm::{HotpluggableDevice, Nic, Vm, VmSpec},
 };
 
@@ -36,15 +36,12 @@ impl Api {
         device: HotpluggableDevice,
         action: HotplugAction,
     ) -> Result<(), ApiError> {
+        let about_vm = |error: ApiError| error.vm(&vm.spec.name);
         if let Some(owner) = vm.phase.owner() {
-            let index = rpc_client::hotplug(&self.0, owner.node, vm.id, device, action)
-                .await
-                .map_err(|error| error.vm(&vm.spec.name))?;
+            let index = rpc_client::hotplug(&self.0, owner.node, vm.id, device, action).await.map_err(about_vm)?;
             self.wait_applied(index).await;
         } else {
-            commit_device(&self.0, vm.id, device, action == HotplugAction::Add)
-                .await
-                .map_err(|error| error.vm(&vm.spec.name))?;
+            commit_device(&self.0, vm.id, device, action == HotplugAction::Add).await.map_err(about_vm)?;
         }
         Ok(())
     }
@@ -81,7 +78,11 @@ pub(crate) async fn hotplug_local(
 async fn plug(daemon: &Daemon, id: VmId, device: HotpluggableDevice) -> Result<u64, ApiError> {
     let vms = daemon.vms().ok_or_else(starting_error)?;
     if let HotpluggableDevice::Nic(nic) = &device {
-        check_nic_on_hosts(daemon, id, nic).await?;
+        let state = daemon.applied();
+        let vm = state.vms.get(&id).ok_or_else(vm_deleted_error)?;
+        if vm.owner_and_secondary().1.is_some() || nic.has_vlans() {
+            check_nic_on_hosts(daemon, &state, vm, nic).await?;
+        }
     }
     let index = commit_device(daemon, id, device.clone(), true).await?;
     let state = daemon.applied();
@@ -109,13 +110,13 @@ async fn plug(daemon: &Daemon, id: VmId, device: HotpluggableDevice) -> Result<u
 
 /// Rejects a NIC that either node of a pair cannot create: the secondary would find out only after discarding its
 /// standby. Without a pair, this prevents a NIC whose VLANs do not leave the owner's host.
-async fn check_nic_on_hosts(daemon: &Daemon, id: VmId, nic: &Nic) -> Result<(), ApiError> {
-    let state = daemon.applied();
-    let vm = state.vms.get(&id).ok_or_else(vm_deleted_error)?;
+pub(crate) async fn check_nic_on_hosts(
+    daemon: &Daemon,
+    state: &ClusterState,
+    vm: &Vm,
+    nic: &Nic,
+) -> Result<(), ApiError> {
     let (owner, secondary) = vm.owner_and_secondary();
-    if secondary.is_none() && !nic.has_vlans() {
-        return Ok(());
-    }
     let with = VmSpec { nics: vec![nic.clone()], ..vm.spec.clone() }.assign_ports();
     for node in owner.into_iter().chain(secondary).map(|it| it.node) {
         let blocker = match rpc_client::query(daemon, node, ask::CanRun(with.clone())).await {
@@ -126,13 +127,11 @@ async fn check_nic_on_hosts(daemon: &Daemon, id: VmId, nic: &Nic) -> Result<(), 
         };
         if let Some(reason) = blocker {
             let (name, node) = (&vm.spec.name, state.name_of(node).unwrap_or_default());
-            return Err(ApiError::new(
-                ErrorCode::HotplugFailed,
-                format!("the device was not added to VM {name}, because of {node}: {reason}"),
-            )
-            .vm(name)
-            .node(node)
-            .todo("nothing was changed"));
+            let message = format!("the device was not added to VM {name}, because of {node}: {reason}");
+            return Err(ApiError::new(ErrorCode::HotplugFailed, message)
+                .vm(name)
+                .node(node)
+                .todo("nothing was changed"));
         }
     }
     Ok(())
@@ -172,14 +171,12 @@ async fn release_device(
     let vms = daemon.vms().ok_or_else(starting_error)?;
     vms.unplug(id, vm.spec.clone(), device.clone(), action == HotplugAction::ForceEject).await.map_err(|reason| {
         let name = &vm.spec.name;
-        ApiError::new(ErrorCode::HotplugFailed, format!("VM {name} still has the device: {reason}")).vm(name).todo(
-            match (&device, action) {
-                (HotpluggableDevice::Disc(..), HotplugAction::Remove) => {
-                    format!("unmount it in the guest, or eject it anyway: `pollux vm eject {name} --force`")
-                }
-                _ => format!("try again when the guest is ready, or stop VM {name} first"),
-            },
-        )
+        let todo = if matches!((&device, action), (HotpluggableDevice::Disc(..), HotplugAction::Remove)) {
+            format!("unmount it in the guest, or eject it anyway: `pollux vm eject {name} --force`")
+        } else {
+            format!("try again when the guest is ready, or stop VM {name} first")
+        };
+        ApiError::new(ErrorCode::HotplugFailed, format!("VM {name} still has the device: {reason}")).vm(name).todo(todo)
     })?;
     commit_unplug(daemon, id, device).await
 }
@@ -193,16 +190,14 @@ async fn commit_unplug(daemon: &Daemon, id: VmId, device: HotpluggableDevice) ->
         let vm = state.vms.get(&id).ok_or_else(vm_deleted_error)?;
         // Uses the earlier generation: a later pair's standby would have the device.
         let unplug = command(daemon, vm, device.clone(), false);
-        let refitted = vms.rebuild_standby(id, Some(device.clone())).await;
-        let lacks_it = refitted.is_ok();
-        let result = match refitted {
+        let rebuilt = vms.rebuild_standby(id, Some(device.clone())).await;
+        let lacks_it = rebuilt.is_ok();
+        let result = match rebuilt {
             Ok(()) => commit(daemon, unplug).await,
-            Err(reason) => Err(ApiError::new(
-                ErrorCode::HotplugFailed,
-                format!("the guest of VM {} has released the device, but {reason}", vm.spec.name),
-            )
-            .vm(&vm.spec.name)
-            .todo("run the command again")),
+            Err(reason) => {
+                let message = format!("the guest of VM {} has released the device, but {reason}", vm.spec.name);
+                Err(ApiError::new(ErrorCode::HotplugFailed, message).vm(&vm.spec.name).todo("run the command again"))
+            }
         };
         if result.is_ok() || attempts.next().is_none() || !pair_changed(daemon, vm).await {
             if lacks_it && result.as_ref().is_err_and(|error| error.kind == ErrorKind::Conflict) {
@@ -263,7 +258,12 @@ async fn commit(daemon: &Daemon, command: Command) -> Result<u64, ApiError> {
 
 fn command(daemon: &Daemon, vm: &Vm, device: HotpluggableDevice, add: bool) -> Command {
     let own = daemon.applied().nodes.get(&daemon.identity.node()).map(|node| node.incarnation);
-    let (vm, expect, incarnation) = (vm.id, vm.generation, own.unwrap_or_default());
+    device_command(vm, own.unwrap_or_default(), device, add)
+}
+
+/// The command by which a daemon of this `incarnation` adds or removes a device.
+pub(crate) fn device_command(vm: &Vm, incarnation: Incarnation, device: HotpluggableDevice, add: bool) -> Command {
+    let (vm, expect) = (vm.id, vm.generation);
     if add {
         VmCommand::Plug { vm, expect, incarnation, device }.into()
     } else {

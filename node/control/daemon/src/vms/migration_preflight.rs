@@ -55,9 +55,9 @@ impl MigrationPreflightChecker<'_> {
         self,
         vm: &Vm,
         to: &Node,
-        wish: &StorageMigrationOptions,
+        storage_options: &StorageMigrationOptions,
     ) -> Result<Vec<VolumeMigratingWithVm>, ApiError> {
-        let planning = storage::plan(self.daemon, self.state, vm, to.id, wish);
+        let planning = storage::plan(self.daemon, self.state, vm, to.id, storage_options);
         let (mut obstacles, plan) = futures::future::join(self.migration_blockers(vm, to), planning).await;
         obstacles.extend(plan.blockers);
         if obstacles.is_empty() {
@@ -117,20 +117,18 @@ impl MigrationPreflightChecker<'_> {
         self,
         vm: &Vm,
         to: &Node,
-        wish: &StorageMigrationOptions,
+        storage_options: &StorageMigrationOptions,
         options: Option<&MigrationOptions>,
     ) -> TargetView {
-        let planning = storage::plan(self.daemon, self.state, vm, to.id, wish);
+        let planning = storage::plan(self.daemon, self.state, vm, to.id, storage_options);
         let (mut obstacles, plan) = futures::future::join(self.migration_blockers(vm, to), planning).await;
         obstacles.extend(plan.blockers);
         let (node, fits, disks) = (to.name.clone(), obstacles.is_empty(), plan.disks);
         let mut view =
             TargetView { node, fits, obstacles, notes: Vec::new(), forecast: None, no_forecast: None, disks };
         if fits && vm.has_synced_secondary() && !self.state.stays_protected(vm, to.id) {
-            view.notes.push(Obstacle::new(
-                "protection",
-                "it leaves lockstep for this migration, and is unprotected until it has a new secondary".to_owned(),
-            ));
+            let what = "it leaves lockstep for this migration, and is unprotected until it has a new secondary";
+            view.notes.push(Obstacle::new("protection", what));
         }
         let (Some(options), VmOwnershipPhase::Running { owner }) = (options, &vm.phase) else { return view };
         if !view.fits {
@@ -244,14 +242,8 @@ fn reject_if_blocked(
 /// The affinity rules that migrating `vm` to `to` would violate. Allocated but unused memory does not block a manual
 /// migration. Nor does a keep-together rule, because one of the VMs has to go first.
 fn affinity_blockers(state: &ClusterState, vm: &Vm, to: &Node) -> Vec<Obstacle> {
-    let about = [
-        PlacementBlockerKind::Witness,
-        PlacementBlockerKind::Drain,
-        PlacementBlockerKind::Wish,
-        PlacementBlockerKind::Label,
-        PlacementBlockerKind::Apart,
-    ];
-    scheduler_blockers(state, &DownNodes::new(), vm, to, &about)
+    use PlacementBlockerKind::{Apart, Drain, Label, Wish, Witness};
+    scheduler_blockers(state, &DownNodes::new(), vm, to, &[Witness, Drain, Wish, Label, Apart])
 }
 
 /// The scheduler's blockers of the kinds `about` for `vm` on `to`, given the unresponsive nodes in `down`.
@@ -262,9 +254,9 @@ pub(crate) fn scheduler_blockers(
     to: &Node,
     about: &[PlacementBlockerKind],
 ) -> Vec<Obstacle> {
-    let wish = |blocker: &PlacementBlocker| about.contains(&blocker.kind);
+    let applies = |blocker: &PlacementBlocker| about.contains(&blocker.kind);
     let blockers = Scheduler::new(state, down.clone()).blockers(vm.into(), to);
-    blockers.into_iter().filter(wish).map(|blocker| Obstacle::new(blocker.kind.into(), blocker.message)).collect()
+    blockers.into_iter().filter(applies).map(|blocker| Obstacle::new(blocker.kind.into(), blocker.message)).collect()
 }
 
 /// Bridges of `to` that would cut the guest off from the network outside of the host, although it is connected on
@@ -289,15 +281,11 @@ pub(crate) fn phase_blocker(state: &ClusterState, vm: &Vm, to: &Node) -> Option<
             format!("operation {op} is already migrating it")
         }
         (VmOwnershipPhase::Running { owner }, None) if owner.node == to.id => "it is there already".into(),
-        (VmOwnershipPhase::Running { owner }, None) => {
-            if !state.is_current(*owner) {
-                "its node's daemon has restarted, and has not started it yet".into()
-            } else if vm.desired != DesiredState::Running {
-                "it is stopping".into()
-            } else {
-                return None;
-            }
+        (VmOwnershipPhase::Running { owner }, None) if !state.is_current(*owner) => {
+            "its node's daemon has restarted, and has not started it yet".into()
         }
+        (VmOwnershipPhase::Running { .. }, None) if vm.desired != DesiredState::Running => "it is stopping".into(),
+        (VmOwnershipPhase::Running { .. }, None) => return None,
     };
     Some(Obstacle::new("phase", what))
 }
@@ -387,26 +375,12 @@ mod tests {
             let seen = NodeHealth { node: NodeId(1), verdict, silent_ms: 9000, incarnation: Some(Incarnation(1)), log };
             Some(BTreeMap::from([(NodeId(1), seen)]))
         };
-        let failed = || RaftLogHealth::Failed { why: "no space left".into() };
+        let log_failed = health(LivenessVerdict::Alive, RaftLogHealth::Failed { why: "no space left".into() });
+        let down = health(LivenessVerdict::Down, RaftLogHealth::Well);
         assert!(source_blocker(&node(1), &health(LivenessVerdict::Alive, RaftLogHealth::Well)).is_none());
-        assert!(
-            source_blocker(&node(1), &health(LivenessVerdict::Alive, failed()))
-                .unwrap()
-                .what
-                .contains("cannot write its log")
-        );
-        assert!(
-            source_blocker(&node(1), &health(LivenessVerdict::Down, RaftLogHealth::Well))
-                .unwrap()
-                .what
-                .contains("is down")
-        );
-        assert!(
-            target_blocker(&node(1), &health(LivenessVerdict::Alive, failed())).unwrap().what.contains("no space left")
-        );
-        assert!(
-            source_blocker(&node(2), &health(LivenessVerdict::Down, RaftLogHealth::Well)).is_none(),
-            "nothing is known of it"
-        );
+        assert!(source_blocker(&node(1), &log_failed).unwrap().what.contains("cannot write its log"));
+        assert!(source_blocker(&node(1), &down).unwrap().what.contains("is down"));
+        assert!(target_blocker(&node(1), &log_failed).unwrap().what.contains("no space left"));
+        assert!(source_blocker(&node(2), &down).is_none(), "nothing is known of it");
     }
 }

@@ -1,19 +1,19 @@
 //! API handlers and checks for VMs.
 
-pub(crate) mod cdrom;
 pub(crate) mod clone_identity;
 pub(crate) mod console;
 pub(crate) mod cpu_baseline;
 pub(crate) mod create_vm;
 pub(crate) mod definition;
 pub(crate) mod delete_vm;
+pub(crate) mod devices;
 pub(crate) mod explain_placement;
 pub(crate) mod failover_views;
 pub(crate) mod hotplug;
 pub(crate) mod migration_preflight;
-pub(crate) mod policy_conversions;
 pub(crate) mod reconfigure;
 pub(crate) mod retained_memory;
 pub(crate) mod scheduling;
 pub(crate) mod screen;
 pub(crate) mod secondary_candidates;
+pub(crate) mod spec_conversions;

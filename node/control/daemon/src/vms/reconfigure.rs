@@ -1,8 +1,8 @@
 //! API handlers that modify existing VMs and volumes.
 
 use pollux_api::{
-    AcceptReplica, ApiError, ApplyVm, CreateNic, EjectDisc, ErrorCode, Firmware, InsertDisc, NodeView, PlanVm,
-    RenameVolume, RestartVm, SetVm, SetVolume, VmDefinition, VmPlan, VmView, VolumeView,
+    AcceptReplica, ApiError, ApplyVm, CreateNic, EjectDisc, ErrorCode, Firmware, InsertDisc, NodeView, PlanDevices,
+    PlanVm, RenameVolume, RestartVm, SetVm, SetVolume, VmDefinition, VmPlan, VmView, VolumeView,
 };
 use pollux_http::{Changes, Storage as _};
 use pollux_state::{
@@ -21,16 +21,25 @@ use crate::{
         find_replica, find_volume,
         nvram::{FIRMWARE, NvramVolume, TPM, check_nvram_options, with_nvram},
     },
-    vms::{cpu_baseline, definition::definition, migration_preflight, policy_conversions, scheduling},
+    vms::{
+        cpu_baseline,
+        definition::definition,
+        devices::{self, parse_mac},
+        migration_preflight, scheduling,
+        spec_conversions::{change_from_api, nic_view},
+    },
 };
 
 impl Changes for Api {
     async fn set_vm(&self, name: &str, request: SetVm) -> Result<VmView, ApiError> {
         let state = self.state().await;
         let update = self.check_update(&state, find_vm(&state, name)?, request, false).await?;
-        let name = update.name.clone();
-        self.commit_update(update).await?;
-        self.vm_view_by_name(&name).await
+        if !update.new_nvram.is_empty() {
+            // Do not create volumes for a change that would then be rejected.
+            self.simulate_update(&state, &update)?;
+        }
+        self.commit_update(&update).await?;
+        self.vm_view_by_name(&update.name).await
     }
 
     async fn vm_definition(&self, name: &str) -> Result<VmDefinition, ApiError> {
@@ -46,6 +55,10 @@ impl Changes for Api {
         Box::pin(self.plan_new_vm(request)).await
     }
 
+    async fn plan_devices(&self, name: &str, request: PlanDevices) -> Result<VmPlan, ApiError> {
+        Box::pin(self.plan_device_changes(name, request)).await
+    }
+
     async fn add_nic(&self, name: &str, request: CreateNic) -> Result<VmView, ApiError> {
         let state = self.state().await;
         let vm = find_vm(&state, name)?;
@@ -57,23 +70,22 @@ impl Changes for Api {
     async fn remove_nic(&self, name: &str, mac: &str) -> Result<VmView, ApiError> {
         let state = self.state().await;
         let vm = find_vm(&state, name)?;
-        let address = parse_mac(mac)?;
-        let Some(nic) = vm.spec.nics.iter().find(|nic| nic.mac == address).cloned() else {
-            return Err(ApiError::new(ErrorCode::DeviceNotFound, format!("VM {name} has no NIC {address}"))
-                .vm(name)
-                .todo(format!("list its NICs with `pollux vm show {name}`")));
-        };
-        self.change_device(vm, HotpluggableDevice::Nic(nic), HotplugAction::Remove).await?;
+        self.change_device(vm, devices::find_nic(vm, mac)?, HotplugAction::Remove).await?;
         self.vm_view_by_name(name).await
     }
 
     async fn insert_disc(&self, name: &str, request: InsertDisc) -> Result<VmView, ApiError> {
-        self.insert_cdrom(&*self.state().await, name, request).await?;
+        let state = self.state().await;
+        let vm = find_vm(&state, name)?;
+        self.change_device(vm, devices::iso_to_insert(&state, vm, &request.volume)?, HotplugAction::Add).await?;
         self.vm_view_by_name(name).await
     }
 
     async fn eject_disc(&self, name: &str, request: EjectDisc) -> Result<VmView, ApiError> {
-        self.eject_cdrom(&*self.state().await, name, request).await?;
+        let state = self.state().await;
+        let vm = find_vm(&state, name)?;
+        let action = if request.force { HotplugAction::ForceEject } else { HotplugAction::Remove };
+        self.change_device(vm, devices::find_iso(&state, vm, &request.volume)?, action).await?;
         self.vm_view_by_name(name).await
     }
 
@@ -123,17 +135,21 @@ pub(crate) struct VmUpdate {
     /// The VM's name afterwards.
     pub(crate) name: String,
     change: VmSpecChange,
-    small: Vec<NvramVolume>,
-    /// The cluster state that the change would produce.
-    pub(crate) result: Box<ClusterState>,
+    /// The VM's disks afterwards, without `new_nvram`.
+    disks: Vec<Disk>,
+    /// The firmware and TPM volumes to create first.
+    new_nvram: Vec<NvramVolume>,
 }
 
-/// The command for a change, once the VM's firmware and TPM volumes have been `created`.
-fn update_command(vm: VmId, mut change: VmSpecChange, created: Vec<Disk>) -> Command {
-    if let Some(disks) = &mut change.disks {
-        disks.extend(created);
+impl VmUpdate {
+    /// The command for the change, once the firmware and TPM volumes have been `created`.
+    fn command(&self, created: Vec<Disk>) -> Command {
+        let mut change = self.change.clone();
+        if !created.is_empty() {
+            change.disks = Some([self.disks.clone(), created].concat());
+        }
+        VmCommand::ChangeVm { vm: self.vm, change }.into()
     }
-    VmCommand::ChangeVm { vm, change }.into()
 }
 
 impl Api {
@@ -148,11 +164,8 @@ impl Api {
         check_host_paths(request.kernel.iter().chain(&request.initrd))?;
         let current = vm.next.as_deref().unwrap_or(&vm.spec);
         let (uefi, tpm) = (is_uefi(current, &request), has_tpm(current, &request));
-        check_nvram_options(
-            &current.name,
-            (uefi, request.firmware_vars.as_deref()),
-            (tpm, request.tpm_state.as_deref()),
-        )?;
+        let (firmware_vars, tpm_state) = (request.firmware_vars.as_deref(), request.tpm_state.as_deref());
+        check_nvram_options(&current.name, (uefi, firmware_vars), (tpm, tpm_state))?;
         let expect = conditional.then(|| Box::new(vm.into()));
         let change = VmSpecChange { expect, ..self.build_change(state, current, request)? };
         let next = current.with_change(change.clone());
@@ -168,16 +181,17 @@ impl Api {
         // Validate before creating any volume.
         full_spec.validate().map_err(|refusal| refusal_error(&refusal))?;
         self.check_restartable(vm, &full_spec).await?;
-        let change = if nvram.is_empty() { change } else { VmSpecChange { disks: Some(next.disks), ..change } };
-        let result =
-            Box::new(self.simulate_with(state, &nvram, |created| update_command(vm.id, change.clone(), created))?);
-        Ok(VmUpdate { vm: vm.id, name: next.name, change, small: nvram, result })
+        Ok(VmUpdate { vm: vm.id, name: next.name, change, disks: next.disks, new_nvram: nvram })
     }
 
-    pub(crate) async fn commit_update(&self, update: VmUpdate) -> Result<(), ApiError> {
-        let protection = update.change.protection;
-        self.propose_with_nvram(&update.small, |created| update_command(update.vm, update.change, created)).await?;
-        if protection.is_some_and(|protection| protection != pollux_state::vm::Protection::Lockstep) {
+    /// The cluster state that the change would produce.
+    pub(crate) fn simulate_update(&self, state: &ClusterState, update: &VmUpdate) -> Result<ClusterState, ApiError> {
+        self.simulate_with(state, &update.new_nvram, |created| update.command(created))
+    }
+
+    pub(crate) async fn commit_update(&self, update: &VmUpdate) -> Result<(), ApiError> {
+        self.propose_with_nvram(&update.new_nvram, |created| update.command(created)).await?;
+        if update.change.protection.is_some_and(|protection| protection != pollux_state::vm::Protection::Lockstep) {
             self.wait_unpaired(update.vm).await;
         }
         Ok(())
@@ -194,24 +208,15 @@ impl Api {
 
     fn build_change(&self, state: &ClusterState, current: &VmSpec, request: SetVm) -> Result<VmSpecChange, ApiError> {
         let disks = disks(state, current, &request)?;
-        let SetVm { name, autostart, memory_mib, vcpus, cpu, machine, kernel, mut initrd, mut append, .. } = request;
-        if kernel.as_deref() == Some("") {
-            // These only apply with a kernel.
-            initrd = initrd.or(Some(String::new()));
-            append = append.or(Some(String::new()));
-        }
-        let nics = match (request.nics, request.mtu) {
+        let SetVm { nics, mtu, machine, cpu, placement, .. } = request.clone();
+        let nics = match (nics, mtu) {
             (None, None) => None,
             (configs, mtu) => {
-                let same = |nic: &Nic| CreateNic { mac: None, mtu, ..crate::views::nic_request(nic) };
+                let same = |nic: &Nic| CreateNic { mac: None, mtu, ..CreateNic::from(nic_view(nic)) };
                 let configs = configs.unwrap_or_else(|| current.nics.iter().map(same).collect());
                 let configs = configs.into_iter().map(|config| CreateNic { mtu: config.mtu.or(mtu), ..config });
-                Some(
-                    configs
-                        .enumerate()
-                        .map(|(at, config)| self.build_nic(config, current.nics.get(at)))
-                        .collect::<Result<_, _>>()?,
-                )
+                let nics = configs.enumerate().map(|(at, config)| self.build_nic(config, current.nics.get(at)));
+                Some(nics.collect::<Result<_, _>>()?)
             }
         };
         let chosen =
@@ -220,28 +225,8 @@ impl Api {
         // Only q35 has hotplug ports.
         let loses = machine.as_ref().is_some_and(|machine| !machine.contains("q35") && current.ports.is_some());
         let ports = request.hotplug.or(loses.then_some(false));
-        Ok(VmSpecChange {
-            name,
-            autostart,
-            disks,
-            memory_mib,
-            vcpus,
-            kernel,
-            initrd,
-            append,
-            nics,
-            machine,
-            cpu,
-            ports,
-            watchdog: request.watchdog.map(policy_conversions::watchdog_from_api),
-            priority: request.priority.map(policy_conversions::priority_from_api),
-            screen: request.screen,
-            secure_boot: request.secure_boot,
-            windows: request.windows,
-            placement: request.placement.map(|rules| scheduling::placement(state, rules)).transpose()?.map(Box::new),
-            protection: request.protection.map(policy_conversions::protection_from_api),
-            expect: None,
-        })
+        let placement = placement.map(|rules| scheduling::placement(state, rules)).transpose()?.map(Box::new);
+        Ok(VmSpecChange { disks, nics, machine, cpu, ports, placement, ..change_from_api(request) })
     }
 
     /// Builds a NIC from a request. The address and MTU default to those of the current NIC at its position.
@@ -262,11 +247,6 @@ impl Api {
         self.0.minter().fill(&mut tail);
         MacAddr([0x52, 0x54, 0x00, tail[0], tail[1], tail[2]])
     }
-}
-
-fn parse_mac(text: &str) -> Result<MacAddr, ApiError> {
-    let wrong = |_| ApiError::invalid(format!("{text} is not an Ethernet address, such as 52:54:00:12:34:56"));
-    text.parse().map_err(wrong)
 }
 
 /// True if the VM is to boot by UEFI.

@@ -40,9 +40,6 @@ pub(crate) async fn sweep(daemon: &Daemon) {
 /// `None` without retained memory of `vm`; otherwise whether its owner responds to this node.
 pub(crate) async fn local_status(daemon: &Daemon, vm: VmId) -> Option<bool> {
     let owner = daemon.applied().vms.get(&vm)?.phase.owner().filter(|_| daemon.host.has_retained_memory(vm))?;
-    Some(
-        timeout(OWNER_TIMEOUT, rpc_client::query(daemon, owner.node, ask::Refused))
-            .await
-            .is_ok_and(|response| response.is_some()),
-    )
+    let response = timeout(OWNER_TIMEOUT, rpc_client::query(daemon, owner.node, ask::Refused)).await;
+    Some(matches!(response, Ok(Some(_))))
 }

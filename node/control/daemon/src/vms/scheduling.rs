@@ -16,6 +16,7 @@ use pollux_state::{
     operation::VolumeMigratingWithVm,
     placement::{PlacementBlocker, PlacementBlockerKind, Scheduler, VmToPlace, by_priority, candidate_has_replicas},
     vm::{AffinityRules, Vm},
+    volume::Volume,
 };
 
 use crate::{
@@ -55,11 +56,9 @@ pub(crate) fn initial_home(
             let takes = |node: &&Node| !scheduler.blockers(guest, node).iter().any(unfit);
             let home = here.or_else(|| state.hosts().filter(takes).max_by_key(|node| scheduler.free_mib(node)));
             home.map(|node| node.id).ok_or_else(|| {
-                ApiError::new(
-                    ErrorCode::NoEligibleNode,
-                    "no node can take the VM: all that run VMs are down, drained or without QEMU",
-                )
-                .todo("see `pollux node list`, and start a node or undrain one: `pollux node undrain NODE`")
+                let message = "no node can take the VM: all that run VMs are down, drained or without QEMU";
+                ApiError::new(ErrorCode::NoEligibleNode, message)
+                    .todo("see `pollux node list`, and start a node or undrain one: `pollux node undrain NODE`")
             })
         }
         None => Err(ApiError::new(
@@ -126,10 +125,8 @@ impl MigrationPreflightChecker<'_> {
             None => "the VM gets another one, and is unprotected until then".into(),
         };
         let is = if vm.is_on(node.id) { "becomes" } else { "is" };
-        (
-            format!("{} {is} the secondary of VM {name}: {then}", node.name),
-            other.map(|(_, moves)| moves).unwrap_or_default(),
-        )
+        let migrations = other.map(|(_, migrations)| migrations).unwrap_or_default();
+        (format!("{} {is} the secondary of VM {name}: {then}", node.name), migrations)
     }
 }
 
@@ -167,11 +164,8 @@ impl Hosts for Api {
         let node = find_node(&state, name)?;
         let mut scheduler = Scheduler::new(&state, down_nodes(health.as_ref()));
         let mut steps = Vec::new();
-        let mut paired: Vec<&Vm> = state
-            .vms
-            .values()
-            .filter(|vm| vm.pair.as_ref().is_some_and(|pair| pair.secondary.node == node.id))
-            .collect();
+        let is_secondary = |vm: &&Vm| vm.pair.as_ref().is_some_and(|pair| pair.secondary.node == node.id);
+        let mut paired: Vec<&Vm> = state.vms.values().filter(is_secondary).collect();
         for vm in by_priority(state.vms.values().filter(|vm| vm.is_on(node.id))) {
             let to = match scheduler.destination(vm.id) {
                 Some(to) => Ok(to),
@@ -267,7 +261,7 @@ impl Hosts for Api {
 /// Warnings about the cluster while a node is offline, besides those for its VMs.
 fn drain_warnings(state: &ClusterState, node: &Node, pairs: Vec<(String, Vec<VolumeMigratingWithVm>)>) -> Vec<String> {
     let (pairs, moves): (Vec<String>, Vec<Vec<VolumeMigratingWithVm>>) = pairs.into_iter().unzip();
-    let only_there = |volume: &&pollux_state::volume::Volume| {
+    let only_there = |volume: &&Volume| {
         let mut nodes = volume.set.iter().filter_map(|id| state.node_of_replica(volume, *id));
         nodes.all(|it| it == node.id)
     };
@@ -281,18 +275,15 @@ fn drain_warnings(state: &ClusterState, node: &Node, pairs: Vec<(String, Vec<Vol
     let others = state.nodes.values().filter(|it| it.id != node.id && it.drain.is_none() && it.incarnation.0 > 0);
     let few = (others.count() < 3)
         .then(|| format!("while {} is away, the loss of one more node makes changes impossible", node.name));
-    let here = |volume: &&pollux_state::volume::Volume| {
+    let here = |volume: &&Volume| {
         volume.set.len() > 1 && volume.set.iter().any(|id| state.node_of_replica(volume, *id) == Some(node.id))
     };
-    let stays = |volume: &&pollux_state::volume::Volume| moves.iter().flatten().all(|it| it.volume != volume.id);
+    let stays = |volume: &&Volume| moves.iter().flatten().all(|it| it.volume != volume.id);
     let fewer: Vec<&str> =
         state.volumes.values().filter(here).filter(stays).map(|volume| volume.name.as_str()).collect();
     let fewer = (!fewer.is_empty()).then(|| {
-        format!(
-            "while {} is away, these volumes have one replica less; it catches up afterwards: {}",
-            node.name,
-            fewer.join(", ")
-        )
+        let (node, volumes) = (&node.name, fewer.join(", "));
+        format!("while {node} is away, these volumes have one replica less; it catches up afterwards: {volumes}")
     });
     alone.chain(pairs).chain(fewer).chain(few).collect()
 }

@@ -73,12 +73,10 @@ impl Api {
             reason = reason.or(Some(blocker.what));
         }
         let (name, reason) = (&vm.spec.name, reason.unwrap_or_else(|| "no third node accepts VMs".into()));
-        Err(ApiError::new(
-            ErrorCode::NoEligibleNode,
-            format!("no other secondary is available for VM {name}: {reason}"),
-        )
-        .vm(name)
-        .todo(format!("nothing was done; `pollux vm protect {name} lockstep --dry-run` has the reasons for each node")))
+        let message = format!("no other secondary is available for VM {name}: {reason}");
+        Err(ApiError::new(ErrorCode::NoEligibleNode, message).vm(name).todo(format!(
+            "nothing was done; `pollux vm protect {name} lockstep --dry-run` has the reasons for each node"
+        )))
     }
 
     /// Waits until `vm` has no secondary, so that the next request does not race with the end of the pair. If the owner

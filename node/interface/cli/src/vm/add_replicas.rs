@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use pollux_api::{AddReplica, ApiError, ErrorCode, VolumeView};
 use pollux_http::client::Client;
 
-use super::super::{exit::CliError, output::note, pool_selection::most_free_pool};
+use crate::{exit::CliError, output::note, pool_selection::most_free_pool};
 
 /// Adds a replica on another node to each single-node volume of a VM.
 pub(super) async fn add_missing(client: &Client, vm: &str) -> Result<(), CliError> {

@@ -1,9 +1,9 @@
 //! `pollux vm place`: a VM's affinity rules.
 
 use clap::Args;
-use pollux_api::{NodeView, PlaceVm, SetVm, VmView};
+use pollux_api::{NodeView, PlaceVm, Protection, SetVm, VmView};
 
-use super::super::{
+use crate::{
     CliContext,
     exit::CliError,
     output::{note, show},
@@ -47,16 +47,16 @@ pub(crate) struct VmPlacementArgs {
     /// Name of the VM.
     name: String,
     #[command(flatten)]
-    wishes: AffinityArgs,
+    rules: AffinityArgs,
     #[command(flatten)]
     options: super::dry_run::VmChangeApplyOptions,
 }
 
 pub(crate) async fn run(context: &CliContext, verb: VmPlacementArgs) -> Result<(), CliError> {
-    let rules = PlaceVm::from(verb.wishes);
+    let rules = PlaceVm::from(verb.rules);
     let nodes = context.client.nodes().await.unwrap_or_default();
     if !allows_two_nodes(&rules, &nodes)
-        && context.client.vm(&verb.name).await.is_ok_and(|vm| vm.protection != pollux_api::Protection::None)
+        && context.client.vm(&verb.name).await.is_ok_and(|vm| vm.protection != Protection::None)
     {
         note(&format!("warning: the protection of VM {} needs two nodes, and these rules allow fewer", verb.name));
     }
@@ -91,14 +91,10 @@ pub(crate) async fn warn_of_labels(context: &CliContext, node: &str, labels: &[S
         return;
     }
     for vm in context.client.vms().await.unwrap_or_default() {
-        if vm.protection != pollux_api::Protection::None
-            && allows_two_nodes(&vm.placement, &now)
-            && !allows_two_nodes(&vm.placement, &then)
-        {
-            note(&format!(
-                "warning: this ends the protection of VM {}: its affinity rules then allow fewer than two nodes",
-                vm.name
-            ));
+        let (name, rules) = (&vm.name, &vm.placement);
+        if vm.protection != Protection::None && allows_two_nodes(rules, &now) && !allows_two_nodes(rules, &then) {
+            let reason = "its affinity rules then allow fewer than two nodes";
+            note(&format!("warning: this ends the protection of VM {name}: {reason}"));
         }
     }
 }

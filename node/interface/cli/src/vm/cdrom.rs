@@ -4,13 +4,14 @@ use std::path::Path;
 
 use clap::Args;
 use pollux_api::{
-    ApiError, DeleteVolume, EjectDisc, ErrorCode, ErrorKind, IMPORT_BYTES_MAX_DEFAULT, ImageFormat, ImportVolume,
-    InsertDisc, VmView, iso_volume_name,
+    DeleteVolume, EjectDisc, ErrorKind, IMPORT_BYTES_MAX_DEFAULT, ImageFormat, ImportVolume, InsertDisc, PlanDevices,
+    VmView, VolumeView, iso_volume_name,
 };
 use pollux_http::client::Client;
-use pollux_state::limits::{CDROM_DRIVES, REPLICAS_MAX};
+use pollux_state::limits::REPLICAS_MAX;
 
-use super::super::{
+use super::dry_run::{is_unsupported, preview_devices};
+use crate::{
     CliContext,
     exit::{CliError, CliExit},
     output::{note, show},
@@ -39,6 +40,9 @@ pub(crate) struct InsertIsoArgs {
     /// Pool for a replica of the file's volume; up to three [default: those of the VM's first disk].
     #[arg(long = "pool", value_name = "NODE:POOL")]
     pools: Vec<String>,
+    /// Validate the change and show its effect, but change nothing. A file and its pools are not checked.
+    #[arg(long)]
+    dry_run: bool,
 }
 
 /// Arguments of `vm eject`.
@@ -55,6 +59,9 @@ pub(crate) struct EjectArgs {
     /// Delete its volume as well.
     #[arg(long)]
     delete: bool,
+    /// Validate the change and show its effect, but change nothing.
+    #[arg(long, conflicts_with = "delete")]
+    dry_run: bool,
 }
 
 /// Resolves an ISO argument to a volume name or an absolute path. An existing file wins, and volume names contain no
@@ -64,14 +71,26 @@ pub(super) fn iso_source(disc: &str) -> Result<String, CliError> {
     if path.is_file() || disc.contains(['.', '/']) { absolute(path) } else { Ok(disc.to_owned()) }
 }
 
-pub(super) async fn insert(
-    context: &CliContext,
-    InsertIsoArgs { name, disc, pools }: InsertIsoArgs,
-) -> Result<(), CliError> {
+pub(super) async fn insert(context: &CliContext, verb: InsertIsoArgs) -> Result<(), CliError> {
+    let InsertIsoArgs { name, disc, pools, dry_run } = verb;
     let client = &context.client;
     let (vm, disc) = (suggest::find_vm(client, &name).await?, iso_source(&disc)?);
     let is_file = disc.starts_with('/');
-    let volume = if is_file { import(client, &vm, disc, &pools).await? } else { disc };
+    let volumes = if is_file { client.volumes().await? } else { Vec::new() };
+    let is_taken = |name: &str| volumes.iter().any(|volume| volume.name == name);
+    let volume = if is_file { iso_volume_name(&disc, is_taken) } else { disc.clone() };
+    let (insert, insert_new) = if is_file { (None, Some(volume.clone())) } else { (Some(volume.clone()), None) };
+    let planned = PlanDevices { insert, insert_new, ..PlanDevices::default() };
+    if dry_run {
+        return preview_devices(context, &name, planned).await;
+    }
+    if is_file {
+        // Check before the slow copy. An older daemon can only refuse afterwards.
+        if let Some(error) = client.plan_devices(&name, &planned).await.err().filter(|error| !is_unsupported(error)) {
+            return Err(error.into());
+        }
+        import(client, &name, &volume, disc, iso_pools(client, &vm, &volumes, &pools).await?).await?;
+    }
     match client.insert_disc(&name, &InsertDisc { volume: volume.clone() }).await {
         Ok(vm) => show(context.format, &vm, |_| format!("inserted ISO {volume} into VM {name}\n")),
         Err(error) => {
@@ -83,60 +102,42 @@ pub(super) async fn insert(
     }
 }
 
-/// Imports an ISO image into a volume next to the VM's disk, and returns its name.
-async fn import(client: &Client, vm: &VmView, path: String, pools: &[String]) -> Result<String, CliError> {
-    let name = &vm.name;
-    // Check before the slow copy.
-    if !vm.screen {
-        return Err(ApiError::new(
-            ErrorCode::InvalidVmState,
-            format!("VM {name} has no CD-ROM drive; only VMs with a screen do"),
-        )
-        .vm(&vm.name)
-        .todo(format!("run `pollux vm set {name} --screen yes`, and restart it if it runs"))
-        .into());
+/// The pools for a new ISO volume: the `named` ones, or those of the VM's first disk.
+async fn iso_pools(
+    client: &Client,
+    vm: &VmView,
+    volumes: &[VolumeView],
+    named: &[String],
+) -> Result<Vec<String>, CliError> {
+    if !named.is_empty() {
+        return pool_selection::select_pools(client, named).await;
     }
-    if vm.discs.len() >= CDROM_DRIVES.into() {
-        return Err(ApiError::new(
-            ErrorCode::LimitExceeded,
-            format!("all {CDROM_DRIVES} CD-ROM drives of VM {name} are in use"),
-        )
-        .vm(&vm.name)
-        .todo(format!("eject one first: `pollux vm eject {name} VOLUME`"))
-        .into());
-    }
-    let volumes = client.volumes().await?;
     let first = volumes.iter().find(|volume| vm.disks.first().is_some_and(|disk| disk.volume == volume.name));
-    let pools = match first {
-        _ if !pools.is_empty() => pool_selection::select_pools(client, pools).await?,
-        Some(first) => {
-            let in_sync = first.replicas.iter().filter(|replica| replica.in_sync);
-            in_sync.take(REPLICAS_MAX - 1).map(|replica| replica.place.clone()).collect()
-        }
-        None => {
-            return Err(CliError::usage(format!("VM {name} has no disk whose pools could hold the ISO"))
-                .todo("add --pool NODE:POOL"));
-        }
-    };
-    let volume = iso_volume_name(&path, |name| volumes.iter().any(|volume| volume.name == name));
+    let no_disk = || CliError::usage(format!("VM {} has no disk whose pools could hold the ISO", vm.name));
+    let replicas = first.ok_or_else(|| no_disk().todo("add --pool NODE:POOL"))?.replicas.iter();
+    Ok(replicas.filter(|replica| replica.in_sync).take(REPLICAS_MAX - 1).map(|replica| replica.place.clone()).collect())
+}
+
+async fn import(client: &Client, vm: &str, volume: &str, path: String, pools: Vec<String>) -> Result<(), CliError> {
     let path = upload_if_remote(client, path).await?;
     let (format, bytes_max) = (Some(ImageFormat::Iso), IMPORT_BYTES_MAX_DEFAULT);
     let request = ImportVolume { path, format, changes: Vec::new(), pools, size_bytes: None, bytes_max };
-    match follow(client, client.import_volume(&volume, &request).await?).await?.error {
-        None => Ok(volume),
+    match follow(client, client.import_volume(volume, &request).await?).await?.error {
+        None => Ok(()),
         Some(error) if error.kind == ErrorKind::Unknown => Err(error.into()),
-        Some(error) => Err(CliError::wrap(CliExit::Failed, format!("cannot insert the ISO into VM {name}"), error)),
+        Some(error) => Err(CliError::wrap(CliExit::Failed, format!("cannot insert the ISO into VM {vm}"), error)),
     }
 }
 
-pub(super) async fn eject(
-    context: &CliContext,
-    EjectArgs { name, disc, force, delete }: EjectArgs,
-) -> Result<(), CliError> {
+pub(super) async fn eject(context: &CliContext, verb: EjectArgs) -> Result<(), CliError> {
+    let EjectArgs { name, disc, force, delete, dry_run } = verb;
     let client = &context.client;
     let mut vm = suggest::find_vm(client, &name).await?;
     let all = || vm.discs.iter().map(|disc| disc.volume.clone()).collect();
     let isos: Vec<String> = disc.map_or_else(all, |disc| vec![disc]);
+    if dry_run {
+        return preview_devices(context, &name, PlanDevices { eject: isos, ..PlanDevices::default() }).await;
+    }
     let mut message = if isos.is_empty() { format!("VM {name} has no ISO\n") } else { String::new() };
     for volume in isos {
         vm = client.eject_disc(&name, &EjectDisc { volume: volume.clone(), force }).await?;

@@ -110,19 +110,15 @@ mod tests {
         let disk = seed.disk().unwrap();
         let read = |name: &str| cidata::read_file(&disk, name).unwrap();
         let meta_data: serde_json::Value = serde_json::from_str(&read("meta-data")).unwrap();
-        assert_eq!(
-            (&meta_data["local-hostname"], &meta_data["public-keys"][0]),
-            (&json!(seed.hostname), &json!(seed.keys[0]))
-        );
+        assert_eq!(meta_data["local-hostname"], seed.hostname);
+        assert_eq!(meta_data["public-keys"][0], seed.keys[0]);
         assert_eq!(read("user-data"), seed.user_data);
     }
 
     #[test]
     fn user_data_is_normalized_and_validated() {
-        assert_eq!(
-            user_data("\u{feff}#cloud-config\r\nusers: []\r\n".as_bytes()).unwrap(),
-            "#cloud-config\nusers: []\n"
-        );
+        let from_windows = "\u{feff}#cloud-config\r\nusers: []\r\n";
+        assert_eq!(user_data(from_windows.as_bytes()).unwrap(), "#cloud-config\nusers: []\n");
         assert!(user_data(b"users: []\n").unwrap_err().message.contains("#cloud-config"));
         assert!(user_data(b"#\xf6").unwrap_err().message.contains("UTF-8"));
         assert!(user_data(&vec![b'#'; USER_DATA_BYTES_MAX + 1]).unwrap_err().message.contains("512 KiB"));

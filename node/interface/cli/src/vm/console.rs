@@ -9,7 +9,7 @@
 //! reached the guest is resent after a migration. After a broken connection it is discarded, since the guest may be a
 //! different one.
 
-use std::{collections::VecDeque, io::IsTerminal, time::Duration};
+use std::{collections::VecDeque, convert::Infallible, io::IsTerminal, time::Duration};
 
 use clap::Args;
 use pollux_api::{
@@ -23,12 +23,11 @@ use tokio::{
     time::{self, Instant},
 };
 
-use super::super::{
+use crate::{
     CliContext,
     exit::{CliError, CliExit},
     fullscreen_detection::FullscreenDetector,
     output::{OutputFormat, note, write},
-    suggest,
     terminal::{DetachKey, RawModeGuard, read_keys},
 };
 
@@ -64,10 +63,8 @@ pub(crate) async fn run(context: &CliContext, verb: &ConsoleArgs) -> Result<(), 
         return Err(CliError::usage("a console has no JSON or YAML output; use `pollux vm log` for that"));
     }
     let fault = |what: &str, error: std::io::Error| CliError::new(CliExit::Internal, format!("cannot {what}: {error}"));
-    let first = match context.client.console(&verb.name, ConsoleStartPosition::Last(verb.last)).await {
-        Ok(attachment) => attachment,
-        Err(error) => return Err(suggest::for_vm(&context.client, &verb.name, error).await),
-    };
+    let response = context.client.console(&verb.name, ConsoleStartPosition::Last(verb.last)).await;
+    let first = context.or_suggest_vm(&verb.name, response).await?;
     let watch = |kind| signal(kind).map_err(|error| fault("watch for signals", error));
     let signals = [SignalKind::terminate(), SignalKind::hangup(), SignalKind::interrupt()];
     let [terminate, hangup, interrupt] = signals.map(watch);
@@ -87,12 +84,9 @@ pub(crate) async fn run(context: &CliContext, verb: &ConsoleArgs) -> Result<(), 
         screen: FullscreenDetector::default(),
         held: Vec::new(),
     };
-    let ended = session.run(first, raw.is_some()).await;
+    let Err(ended) = session.run(first, raw.is_some()).await;
     drop(raw);
-    if !session.held.is_empty() {
-        session.restore_title();
-        session.held.iter().for_each(|text| notify(text));
-    }
+    session.flush_held();
     match ended {
         ConsoleSessionEnd::Detached => note("detached"),
         ConsoleSessionEnd::Closed(why) => note(&format!("the console of {} has ended: {why}", verb.name)),
@@ -147,26 +141,20 @@ struct ConsoleSession<'a> {
 }
 
 impl ConsoleSession<'_> {
-    async fn run(&mut self, first: ConsoleConnection, terminal: bool) -> ConsoleSessionEnd {
+    async fn run(&mut self, first: ConsoleConnection, terminal: bool) -> Result<Infallible, ConsoleSessionEnd> {
         if terminal {
             let key = self.escape.name().unwrap_or_else(|| "only a signal".to_owned());
             self.notify(&format!("console of {}: {key} detaches", self.name));
         }
         let mut attachment = first;
         loop {
-            let again = match self.relay(&mut attachment).await {
-                Ok(again) => again,
-                Err(end) => return end,
-            };
+            let again = self.relay(&mut attachment).await?;
             drop(attachment);
             if !again && !self.unacked.is_empty() {
                 self.notify(&format!("the connection broke; up to {} bytes of input may be lost", self.unacked.len()));
                 self.unacked.clear();
             }
-            attachment = match self.reattach().await {
-                Ok(attachment) => attachment,
-                Err(end) => return end,
-            };
+            attachment = self.reattach().await?;
         }
     }
 
@@ -181,8 +169,8 @@ impl ConsoleSession<'_> {
             match self.next(attachment).await {
                 ConsoleSessionEvent::Received(Some(ConsoleFrame::Output { at, bytes })) => self.show(at, &bytes)?,
                 ConsoleSessionEvent::Received(Some(ConsoleFrame::Event(notice))) => {
-                    if let Some(again) = self.handle_notice(notice)? {
-                        return Ok(again);
+                    if self.handle_notice(notice)? {
+                        return Ok(true);
                     }
                 }
                 ConsoleSessionEvent::Received(None) => return Ok(false),
@@ -231,18 +219,17 @@ impl ConsoleSession<'_> {
         self.offset = Some(at + bytes.len() as u64);
         self.idle_since = Instant::now();
         self.screen.feed(bytes);
-        match write(bytes) {
-            Ok(true) => {
-                self.flush_held();
-                Ok(())
-            }
-            Ok(false) => Err(ConsoleSessionEnd::OutputClosed),
-            Err(failure) => Err(ConsoleSessionEnd::Failed(failure)),
+        if !write(bytes).map_err(ConsoleSessionEnd::Failed)? {
+            return Err(ConsoleSessionEnd::OutputClosed);
         }
+        if !self.screen.is_fullscreen() {
+            self.flush_held();
+        }
+        Ok(())
     }
 
-    /// Returns `Some` if the attachment has ended.
-    fn handle_notice(&mut self, notice: ConsoleEvent) -> Result<Option<bool>, ConsoleSessionEnd> {
+    /// Returns true if the attachment has ended.
+    fn handle_notice(&mut self, notice: ConsoleEvent) -> Result<bool, ConsoleSessionEnd> {
         match notice {
             ConsoleEvent::Attached { node, others } => {
                 let suffix = if others == 0 { String::new() } else { format!("; {}", other_users_text(others)) };
@@ -257,12 +244,12 @@ impl ConsoleSession<'_> {
             ConsoleEvent::Deaf { why } => self.notify(&why),
             ConsoleEvent::Over { again: true, why } => {
                 self.notify(&why);
-                return Ok(Some(true));
+                return Ok(true);
             }
             ConsoleEvent::Over { again: false, why } => return Err(ConsoleSessionEnd::Closed(why)),
             ConsoleEvent::Unknown => {}
         }
-        Ok(None)
+        Ok(false)
     }
 
     /// The part of the input that is for the guest.
@@ -319,15 +306,11 @@ impl ConsoleSession<'_> {
     }
 
     fn flush_held(&mut self) {
-        if !self.held.is_empty() && !self.screen.is_fullscreen() {
-            self.restore_title();
+        if !self.held.is_empty() {
+            // Pop the saved title.
+            let _ = write(b"\x1b[23;2t");
             self.held.drain(..).for_each(|text| notify(&text));
         }
-    }
-
-    fn restore_title(&self) {
-        // Pop the saved title.
-        let _ = write(b"\x1b[23;2t");
     }
 }
 
@@ -341,11 +324,8 @@ fn other_users_text(others: u64) -> String {
 
 /// Prints a message amid guest output, even in raw mode.
 fn notify(text: &str) {
-    if std::io::stderr().is_terminal() {
-        note(&format!("\r\n[pollux: {text}]\r"));
-    } else {
-        note(&format!("[pollux: {text}]"));
-    }
+    let (before, after) = if std::io::stderr().is_terminal() { ("\r\n", "\r") } else { ("", "") };
+    note(&format!("{before}[pollux: {text}]{after}"));
 }
 
 /// Shows a message in the window title; the `first` one saves the original title.

@@ -7,23 +7,24 @@ use std::{
 
 use clap::Args;
 use pollux_api::{
-    CreateNic, CreateVm, ErrorCode, Firmware, INSTALL_MEMORY_MIB_DEFAULT, PlaceVm, PlanVm, Priority, Protection,
-    VmView, Watchdog, size::memory_mib, vm_file::VmFile,
+    CreateNic, CreateVm, Firmware, PlaceVm, PlanVm, Priority, Protection, SetVm, VmView, Watchdog, size::memory_mib,
+    vm_file::VmFile,
 };
 
 use super::{
-    super::{
-        CliContext,
-        exit::{CliError, CliExit},
-        output::{note, show},
-        pool_selection, suggest,
-    },
     affinity::AffinityArgs,
-    from_image::VmFromImageArgs,
+    dry_run::{describe, is_unsupported},
+    from_image::{VmFromImageArgs, suggest_name},
     installer::IsoInstallPlan,
     nic_arg::{mtu, nic},
     protect::ProtectionKind,
     spec, view, wait,
+};
+use crate::{
+    CliContext,
+    exit::{CliError, CliExit},
+    output::{note, show},
+    pool_selection,
 };
 
 pub(crate) const EXAMPLES: &str = "Examples:
@@ -67,7 +68,7 @@ Kernel and initrd must have the same path on every node that may run the VM. UEF
 variables have a volume of their own, which stays when the VM is deleted without --volumes, like its disks.";
 
 /// Definition of the new VM. Flags override the file, and the file overrides the defaults.
-#[derive(Debug, Default, Args)]
+#[derive(Debug, Args)]
 pub(crate) struct CreateVmArgs {
     /// Name of the VM: 1 to 40 characters of `a-z 0-9 -`, starting with a letter.
     #[arg(required_unless_present = "file")]
@@ -239,42 +240,38 @@ pub(crate) async fn run(context: &CliContext, verb: CreateVmArgs) -> Result<(), 
         // The image replaces the volumes of the file.
         request.volumes.clear();
     }
-    let has_images = disks.is_some() || !installer.isos.is_empty();
-    if dry_run || (has_images && context.client.is_remote()) {
+    let installs = !installer.isos.is_empty();
+    let has_images = disks.is_some() || installs;
+    if dry_run || installs || (has_images && context.client.is_remote()) {
         let pools = &installer.pools;
         let pools =
             if pools.is_empty() { Vec::new() } else { pool_selection::select_pools(&context.client, pools).await? };
-        let vm = CreateVm { screen: request.screen || !installer.isos.is_empty(), ..request.clone() };
-        let planned = PlanVm { vm, new_disk: has_images && request.volumes.is_empty(), pools };
+        let new_disk = has_images && request.volumes.is_empty();
+        let planned = PlanVm { vm: request.clone(), new_disk, pools, installer: installs };
         match context.client.plan_vm(&planned).await {
-            Ok(plan) if dry_run => return show(context.format, &plan, super::dry_run::describe),
-            // An older daemon lacks the route, and validates only after the upload.
-            Err(error) if dry_run || !matches!(error.code, ErrorCode::Unknown | ErrorCode::RouteNotFound) => {
-                return Err(super::from_image::suggest_name(&context.client, &request, &planned.pools, error).await);
+            Ok(plan) if dry_run => return show(context.format, &plan, |plan| describe(&name, plan)),
+            Ok(plan) => request.memory_mib = plan.spec.memory_mib,
+            Err(error) if dry_run || !is_unsupported(&error) => {
+                return Err(suggest_name(&context.client, &request, &planned.pools, error).await);
             }
-            Ok(_) | Err(_) => {}
+            // An older daemon has no defaults for installers, and validates only after the upload.
+            Err(_) if installs => request.apply_installer_defaults(),
+            Err(_) => {}
         }
     }
     let created = if let Some(disks) = disks {
         disks.execute(context, request.clone()).await?
-    } else if !installer.isos.is_empty() {
+    } else if installs {
         installer.execute(context, request.clone()).await?
     } else {
         match super::restore_disk_serials::create(&context.client, &file, &request).await {
             Ok(vm) => vm,
-            Err(error) => {
-                return Err(match &request.node {
-                    Some(node) => suggest::for_node(&context.client, node, error).await,
-                    None => error.into(),
-                });
-            }
+            Err(error) => return Err(suggest_name(&context.client, &request, &[], error).await),
         }
     };
     for blocker in created.waits_for.iter().flatten() {
-        note(&format!(
-            "VM {} is waiting on {}, and starts automatically once this is fixed: {}",
-            created.name, created.home, blocker.what
-        ));
+        let (home, what) = (&created.home, &blocker.what);
+        note(&format!("VM {name} is waiting on {home}, and starts automatically once this is fixed: {what}"));
     }
     if must_run && request.start {
         let vm = wait::until_running(&context.client, created, timeout).await?;
@@ -303,62 +300,46 @@ async fn warn_of_blockers(context: &CliContext, vm: &VmView) {
 
 /// Builds the request: flags override the file, which overrides the defaults. Paths in flags are relative to `here`.
 fn request(flags: CreateVmArgs, file: VmFile, here: &Path) -> Result<CreateVm, CliError> {
-    let path = |flag: Option<PathBuf>, file: Option<String>, what: &str| match flag {
-        Some(path) => spec::absolute(&here.join(path), what).map(Some),
-        None => Ok(file),
-    };
-    // `--mtu` overrides the MTU of a NIC from the file, but not one set in `--nic`.
-    let nics: Vec<_> = if flags.nics.is_empty() {
-        file.nic.into_iter().map(|nic| CreateNic { mtu: flags.mtu.or(nic.mtu), ..nic }).collect()
-    } else {
-        flags.nics.into_iter().map(|nic| CreateNic { mtu: nic.mtu.or(flags.mtu), ..nic }).collect()
-    };
-    if let (Some(mtu), []) = (flags.mtu, &nics[..]) {
-        return Err(
-            CliError::usage(format!("--mtu {mtu} needs a NIC, but the VM has none")).todo("add one with --nic BRIDGE")
-        );
+    if flags.name.is_none() && file.name.is_none() {
+        return Err(CliError::usage("the file gives the VM no name")
+            .todo("add `name = \"...\"` to it, or put the name after `create`"));
     }
-    let volumes = if flags.volumes.is_empty() { file.volumes } else { flags.volumes };
-    let kernel = path(flags.kernel, file.kernel, "--kernel")?.filter(|kernel| !kernel.is_empty());
-    let installs = !flags.first.isos.is_empty();
-    let windows = flags.windows || file.windows.unwrap_or_default();
-    let secure_boot = flags.secure_boot.then_some(true).or(file.secure_boot);
-    let needs_uefi = if windows { Some("--windows") } else { secure_boot.filter(|on| *on).map(|_| "Secure Boot") };
-    let firmware = firmware(flags.firmware.map(Firmware::from).or(file.firmware), needs_uefi)?;
-    Ok(CreateVm {
-        name: flags.name.or(file.name).ok_or_else(|| {
-            CliError::usage("the file gives the VM no name")
-                .todo("add `name = \"...\"` to it, or put the name after `create`")
-        })?,
-        memory_mib: flags.memory.or(file.memory).or((installs && !windows).then_some(INSTALL_MEMORY_MIB_DEFAULT)),
-        vcpus: flags.vcpus.or(file.vcpus),
-        kernel: kernel.unwrap_or_default(),
-        initrd: path(flags.initrd, file.initrd, "--initrd")?.unwrap_or_default(),
-        append: flags.append.or(file.append).unwrap_or_default(),
-        nics,
-        volumes,
-        screen: flags.screen || file.screen.unwrap_or_default(),
-        discs: if installs { Vec::new() } else { file.discs },
-        firmware,
-        firmware_vars: flags.firmware_vars.or(file.firmware_vars),
-        secure_boot,
-        tpm: flags.tpm.then_some(true).or(file.tpm),
-        tpm_state: flags.tpm_state.or(file.tpm_state),
-        windows,
-        machine: flags.machine.or(file.machine).unwrap_or_default(),
-        cpu: flags.cpu.or(file.cpu).unwrap_or_default(),
-        hotplug: if flags.no_hotplug { Some(false) } else { file.hotplug },
-        watchdog: flags.watchdog.map(Watchdog::from).or(file.watchdog).unwrap_or_default(),
-        priority: flags.priority.map(Priority::from).or(file.priority).unwrap_or_default(),
-        autostart: !flags.no_autostart && file.autostart.unwrap_or(true),
-        start: !flags.no_start && file.start.unwrap_or(true),
-        protection: flags.protect.map(Protection::from).or(file.protect).unwrap_or_default(),
-        node: flags.node.or(file.node),
-        // The flags replace the whole placement of the file.
-        placement: Some(flags.place.into())
-            .filter(|place| *place != PlaceVm::default())
-            .unwrap_or_else(|| file.place.into()),
-    })
+    let path = |flag: Option<PathBuf>, what| flag.map(|path| spec::absolute(&here.join(path), what)).transpose();
+    let given_firmware = flags.firmware.map(Firmware::from).or(file.firmware);
+    let vm = CreateVm::from(file).with_changes(SetVm {
+        name: flags.name,
+        memory_mib: flags.memory,
+        vcpus: flags.vcpus,
+        kernel: path(flags.kernel, "--kernel")?,
+        initrd: path(flags.initrd, "--initrd")?,
+        append: flags.append,
+        nics: Some(flags.nics).filter(|nics| !nics.is_empty()),
+        mtu: flags.mtu,
+        volumes: Some(flags.volumes).filter(|volumes| !volumes.is_empty()),
+        screen: flags.screen.then_some(true),
+        firmware: given_firmware,
+        firmware_vars: flags.firmware_vars,
+        secure_boot: flags.secure_boot.then_some(true),
+        tpm: flags.tpm.then_some(true),
+        tpm_state: flags.tpm_state,
+        windows: flags.windows.then_some(true),
+        machine: flags.machine,
+        cpu: flags.cpu,
+        hotplug: flags.no_hotplug.then_some(false),
+        watchdog: flags.watchdog.map(Watchdog::from),
+        priority: flags.priority.map(Priority::from),
+        autostart: flags.no_autostart.then_some(false),
+        protection: flags.protect.map(Protection::from),
+        placement: Some(PlaceVm::from(flags.place)).filter(|rules| *rules != PlaceVm::default()),
+    });
+    if let (Some(mtu), []) = (flags.mtu, &vm.nics[..]) {
+        let error = CliError::usage(format!("--mtu {mtu} needs a NIC, but the VM has none"));
+        return Err(error.todo("add one with --nic BRIDGE"));
+    }
+    let needs_uefi = if vm.windows { Some("--windows") } else { vm.has_secure_boot().then_some("Secure Boot") };
+    let firmware = firmware(given_firmware, needs_uefi)?;
+    let discs = if flags.first.isos.is_empty() { vm.discs } else { Vec::new() };
+    Ok(CreateVm { firmware, discs, start: vm.start && !flags.no_start, node: flags.node.or(vm.node), ..vm })
 }
 
 /// The firmware that was `given`, or UEFI for the setting that `needs` it.
@@ -376,104 +357,62 @@ fn firmware(given: Option<Firmware>, needs: Option<&str>) -> Result<Firmware, Cl
 mod tests {
     use super::*;
 
-    fn here() -> &'static Path {
-        Path::new("/home/me")
+    /// The request of `vm create web FLAGS` with this VM file.
+    fn create(flags: &str, file: &str) -> Result<CreateVm, CliError> {
+        let words = ["create", "web"].into_iter().chain(flags.split_whitespace());
+        let matches = CreateVmArgs::augment_args(clap::Command::new("create")).get_matches_from(words);
+        let flags = clap::FromArgMatches::from_arg_matches(&matches).unwrap();
+        request(flags, VmFile::parse(file).unwrap(), Path::new("/home/me"))
+    }
+
+    fn mtus(vm: &CreateVm) -> Vec<Option<u32>> {
+        vm.nics.iter().map(|nic| nic.mtu).collect()
     }
 
     #[test]
     fn flags_override_file_and_file_overrides_defaults() {
-        let file = VmFile {
-            name: Some("template".into()),
-            memory: Some(1024),
-            kernel: Some("/srv/vmlinuz".into()),
-            nic: vec![CreateNic { bridge: "br0".into(), mtu: Some(1500), ..CreateNic::default() }],
-            autostart: Some(false),
-            ..VmFile::default()
-        };
-        let flags = CreateVmArgs {
-            name: Some("web".into()),
-            initrd: Some("web.cpio".into()),
-            vcpus: Some(2),
-            mtu: Some(9000),
-            no_start: true,
-            ..CreateVmArgs::default()
-        };
-
-        let vm = request(flags, file, here()).unwrap();
+        let file = "name = 'template'\nmemory = 1024\nkernel = '/srv/vmlinuz'\nautostart = false\n\
+                    nic = [{ bridge = 'br0', mtu = 1500 }]";
+        let vm = create("--initrd web.cpio --vcpus 2 --mtu 9000 --no-start", file).unwrap();
 
         assert_eq!((vm.name.as_str(), vm.vcpus(), vm.start), ("web", 2, false), "from the flags");
         assert_eq!((vm.memory_mib(), vm.kernel.as_str(), vm.autostart), (1024, "/srv/vmlinuz", false), "from the file");
         assert_eq!((vm.machine.as_str(), vm.cpu.as_str()), ("", ""), "the cluster chooses");
         assert_eq!(vm.initrd, "/home/me/web.cpio", "relative to the working directory");
-        assert_eq!(
-            vm.nics.iter().map(|nic| nic.mtu).collect::<Vec<_>>(),
-            [Some(9000)],
-            "the flag applies to a NIC from the file"
-        );
+        assert_eq!(mtus(&vm), [Some(9000)], "the flag applies to a NIC from the file");
     }
 
     #[test]
     fn protection_comes_from_flag_or_file() {
-        let flags = |protect| CreateVmArgs {
-            name: Some("web".into()),
-            kernel: Some("/k".into()),
-            protect,
-            ..CreateVmArgs::default()
-        };
-        let file = || VmFile::parse("protect = \"lockstep\"").unwrap();
-        let asked = |protect, file| request(flags(protect), file, here()).unwrap().protection;
-        assert_eq!(asked(None, VmFile::default()), Protection::None);
-        assert_eq!(asked(None, file()), Protection::Lockstep);
-        assert_eq!(asked(Some(ProtectionKind::None), file()), Protection::None);
+        assert_eq!(create("", "").unwrap().protection, Protection::None);
+        assert_eq!(create("", "protect = 'lockstep'").unwrap().protection, Protection::Lockstep);
+        assert_eq!(create("--protect none", "protect = 'lockstep'").unwrap().protection, Protection::None);
     }
 
     #[test]
     fn affinity_flags_replace_rules_from_file() {
-        let file = || VmFile::parse("[place]\nlabels = [\"ssd\"]\napart-from = [\"db1\"]").unwrap();
-        let asked = |place: &str| {
-            let words = ["create", "web", "--kernel", "/k"].into_iter().chain(place.split_whitespace());
-            let flags = <CreateVmArgs as clap::FromArgMatches>::from_arg_matches(
-                &CreateVmArgs::augment_args(clap::Command::new("create")).get_matches_from(words),
-            );
-            request(flags.unwrap(), file(), here()).unwrap().placement
-        };
-        let from_file = asked("");
-        assert_eq!((from_file.labels, from_file.apart_from), (vec!["ssd".to_owned()], vec!["db1".to_owned()]));
-        let from_flags = asked("--only-on n2");
-        assert_eq!((from_flags.nodes, from_flags.labels.len()), (vec!["n2".to_owned()], 0), "one without the other");
+        let rules = |flags| create(flags, "[place]\nlabels = ['ssd']\napart-from = ['db1']").unwrap().placement;
+        assert_eq!([rules("").labels, rules("").apart_from], [["ssd"], ["db1"]]);
+        assert_eq!(rules("--only-on n2"), PlaceVm { nodes: vec!["n2".into()], ..PlaceVm::default() });
     }
 
     #[test]
     fn a_vm_with_a_volume_needs_no_kernel() {
-        let flags = |volumes: &[&str]| CreateVmArgs {
-            name: Some("web".into()),
-            volumes: volumes.iter().map(|name| (*name).to_owned()).collect(),
-            ..CreateVmArgs::default()
-        };
-        let file = || VmFile { volumes: vec!["old".into()], ..VmFile::default() };
-        let vm = request(flags(&["root", "data"]), file(), here()).unwrap();
-        assert_eq!(
-            (vm.kernel.as_str(), vm.volumes),
-            ("", vec!["root".to_owned(), "data".to_owned()]),
-            "from the flags"
-        );
-        assert_eq!(request(flags(&[]), file(), here()).unwrap().volumes, ["old"], "from the file");
+        let vm = create("--volume root --volume data", "volumes = ['old']").unwrap();
+        assert_eq!(vm.kernel, "");
+        assert_eq!(vm.volumes, ["root", "data"], "from the flags");
+        assert_eq!(create("", "volumes = ['old']").unwrap().volumes, ["old"], "from the file");
     }
 
     #[test]
     fn uefi_from_flag_or_file_needs_a_volume() {
-        let flags =
-            || CreateVmArgs { name: Some("web".into()), volumes: vec!["root".into()], ..CreateVmArgs::default() };
-        let plain = request(flags(), VmFile::default(), here()).unwrap();
+        let plain = create("--volume root", "").unwrap();
         assert_eq!((plain.firmware, plain.firmware_vars), (Firmware::Bios, None));
-
-        let uefi = || CreateVmArgs { firmware: Some(FirmwareKind::Uefi), ..flags() };
-        assert_eq!(request(uefi(), VmFile::default(), here()).unwrap().firmware, Firmware::Uefi);
-        let file = VmFile { firmware: Some(Firmware::Uefi), firmware_vars: Some("old".into()), ..VmFile::default() };
-        let vm = request(flags(), file.clone(), here()).unwrap();
+        assert_eq!(create("--volume root --firmware uefi", "").unwrap().firmware, Firmware::Uefi);
+        let file = "firmware = 'uefi'\nfirmware-vars = 'old'";
+        let vm = create("--volume root", file).unwrap();
         assert_eq!((vm.firmware, vm.firmware_vars.as_deref()), (Firmware::Uefi, Some("old")), "from the file");
-        let bios = CreateVmArgs { firmware: Some(FirmwareKind::Bios), secure_boot: true, ..flags() };
-        assert_eq!(request(bios, file, here()).unwrap_err().exit, CliExit::Usage);
+        assert_eq!(create("--volume root --firmware bios --secure-boot", file).unwrap_err().exit, CliExit::Usage);
     }
 
     #[test]
@@ -495,17 +434,8 @@ mod tests {
         }
         assert!(nic("br0,mtu=1500,mtu=9000").unwrap_err().message.contains("twice"));
 
-        let flags = |nics| CreateVmArgs {
-            name: Some("web".into()),
-            kernel: Some("/vmlinuz".into()),
-            nics,
-            mtu: Some(9000),
-            ..CreateVmArgs::default()
-        };
-        let parsed_nics = vec![nic("br0").unwrap(), nic("br1,mtu=1400").unwrap()];
-        let vm = request(flags(parsed_nics), VmFile::default(), here()).unwrap();
-        assert_eq!(vm.nics.iter().map(|nic| nic.mtu).collect::<Vec<_>>(), [Some(9000), Some(1400)]);
-        let failure = request(flags(Vec::new()), VmFile::default(), here()).unwrap_err();
+        assert_eq!(mtus(&create("--nic br0 --nic br1,mtu=1400 --mtu 9000", "").unwrap()), [Some(9000), Some(1400)]);
+        let failure = create("--mtu 9000", "").unwrap_err();
         assert_eq!(failure.exit, CliExit::Usage);
         assert!(failure.todo.contains("--nic"), "{failure:?}");
     }

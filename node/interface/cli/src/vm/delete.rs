@@ -4,7 +4,7 @@ use clap::Args;
 use pollux_api::{ApiError, Desired, ErrorCode, Phase, VmView};
 use pollux_display::vm::volumes;
 
-use super::super::{CliContext, confirm::confirm, exit::CliError, output::show, suggest};
+use crate::{CliContext, confirm::confirm, exit::CliError, output::show, suggest};
 
 /// Arguments of `vm delete`.
 #[derive(Debug, Args)]
@@ -22,17 +22,15 @@ pub(crate) struct DeleteVmArgs {
 pub(super) async fn run(context: &CliContext, verb: DeleteVmArgs) -> Result<(), CliError> {
     let (client, name) = (&context.client, verb.name.as_str());
     if !verb.volumes {
-        return match client.delete_vm(name).await {
-            Ok(vm) => show(context.format, &vm, deleted_text),
-            Err(error) => Err(suggest::for_vm(client, name, error).await),
-        };
+        return show(context.format, &context.or_suggest_vm(name, client.delete_vm(name).await).await?, deleted_text);
     }
     let vm = suggest::find_vm(client, name).await?;
     if (vm.phase, vm.desired) != (Phase::Stopped, Desired::Stopped) {
         // A request that must fail is refused before the confirmation.
+        let todo = format!("stop it first: `pollux vm stop {name}`");
         return Err(ApiError::new(ErrorCode::InvalidVmState, format!("VM {name} is not stopped"))
             .vm(&vm.name)
-            .todo(format!("stop it first: `pollux vm stop {name}`"))
+            .todo(todo)
             .into());
     }
     let volumes = volumes(&vm);
@@ -41,10 +39,8 @@ pub(super) async fn run(context: &CliContext, verb: DeleteVmArgs) -> Result<(), 
         let what = format!("VM {name} and all data on its volumes will be deleted ({with}). This cannot be undone.");
         confirm(&what, "VM", name, "if you are sure")?;
     }
-    match client.delete_vm_and_volumes(name, &volumes).await {
-        Ok(vm) => show(context.format, &vm, |vm| format!("VM {} is deleted with its volumes ({with})\n", vm.name)),
-        Err(error) => Err(suggest::for_vm(client, name, error).await),
-    }
+    let vm = context.or_suggest_vm(name, client.delete_vm_and_volumes(name, &volumes).await).await?;
+    show(context.format, &vm, |vm| format!("VM {} is deleted with its volumes ({with})\n", vm.name))
 }
 
 /// The message about a deleted VM whose volumes stay.

@@ -3,9 +3,9 @@
 use std::fmt::Write as _;
 
 use clap::Args;
-use pollux_api::{ApplyVm, SetVm, VmPlan, VmView};
+use pollux_api::{ApiError, ApplyVm, ErrorCode, PlanDevices, SetVm, VmPlan, VmView};
 
-use crate::{CliContext, exit::CliError, output::show, suggest};
+use crate::{CliContext, exit::CliError, output::show};
 
 /// How a change is applied.
 #[derive(Debug, Default, Args)]
@@ -26,33 +26,49 @@ impl VmChangeApplyOptions {
         context: &CliContext,
         name: &str,
         settings: &SetVm,
-        unconditional: impl Future<Output = Result<VmView, pollux_api::ApiError>>,
+        unconditional: impl Future<Output = Result<VmView, ApiError>>,
     ) -> Result<Option<VmView>, CliError> {
         let (client, Self { dry_run, if_revision: revision }) = (&context.client, self);
-        let changed = if dry_run || revision.is_some() {
-            match client.apply_vm(name, &ApplyVm { spec: None, set: Some(settings.clone()), revision, dry_run }).await {
-                Ok(plan) if dry_run => return show(context.format, &plan, describe).map(|()| None),
-                Ok(plan) => client.vm(&plan.spec.name).await,
-                Err(error) => Err(error),
-            }
-        } else {
-            unconditional.await
-        };
-        match changed {
-            Ok(vm) => Ok(Some(vm)),
-            Err(error) => Err(suggest::for_vm(client, name, error).await),
+        if dry_run {
+            return preview_settings(context, name, settings.clone(), revision).await.map(|()| None);
         }
+        if revision.is_none() {
+            return context.or_suggest_vm(name, unconditional.await).await.map(Some);
+        }
+        let request = ApplyVm { set: Some(settings.clone()), revision, ..ApplyVm::default() };
+        let plan = context.or_suggest_vm(name, client.apply_vm(name, &request).await).await?;
+        Ok(Some(client.vm(&plan.spec.name).await?))
     }
 }
 
-pub(super) fn describe(plan: &VmPlan) -> String {
-    let VmPlan { spec, node, .. } = plan;
+pub(super) async fn preview_settings(
+    context: &CliContext,
+    name: &str,
+    settings: SetVm,
+    revision: Option<String>,
+) -> Result<(), CliError> {
+    let request = ApplyVm { spec: None, set: Some(settings), revision, dry_run: true };
+    let plan = context.or_suggest_vm(name, context.client.apply_vm(name, &request).await).await?;
+    show(context.format, &plan, |plan| describe(name, plan))
+}
+
+pub(crate) async fn preview_devices(context: &CliContext, name: &str, request: PlanDevices) -> Result<(), CliError> {
+    let plan = context.or_suggest_vm(name, context.client.plan_devices(name, &request).await).await?;
+    show(context.format, &plan, |plan| describe(name, plan))
+}
+
+/// True if the daemon is too old for the request. Released daemons send no error codes.
+pub(super) fn is_unsupported(error: &ApiError) -> bool {
+    matches!(error.code, ErrorCode::Unknown | ErrorCode::RouteNotFound)
+}
+
+/// Describes a plan for the VM that is called `name` now.
+pub(super) fn describe(name: &str, plan: &VmPlan) -> String {
+    let node = &plan.node;
     let mut text = match &plan.revision {
-        Some(revision) if plan.changes.is_empty() => {
-            format!("VM {} (revision {revision}) would not change\n", spec.name)
-        }
-        Some(revision) => format!("VM {} (revision {revision}) would change:\n", spec.name),
-        None => format!("VM {} would be created on {node}:\n", spec.name),
+        Some(revision) if plan.changes.is_empty() => format!("VM {name} (revision {revision}) would not change\n"),
+        Some(revision) => format!("VM {name} (revision {revision}) would change:\n"),
+        None => format!("VM {name} would be created on {node}:\n"),
     };
     for change in &plan.changes {
         let [from, to] = [&change.from, &change.to].map(|value| value.as_deref().unwrap_or("(default)"));

@@ -5,15 +5,13 @@ use std::time::Duration;
 use clap::Args;
 use pollux_api::{ApiError, ErrorCode, FailOverVm, Protection, VmView};
 
-use super::{
-    super::{
-        CliContext,
-        confirm::confirm,
-        exit::CliError,
-        output::{note, now_ms, show},
-        suggest,
-    },
-    view, wait,
+use super::{view, wait};
+use crate::{
+    CliContext,
+    confirm::confirm,
+    exit::CliError,
+    output::{note, now_ms, show},
+    suggest,
 };
 
 pub(crate) const EXAMPLES: &str = "Examples:
@@ -47,26 +45,19 @@ pub(crate) struct FailoverArgs {
 }
 
 pub(crate) async fn run(context: &CliContext, verb: FailoverArgs) -> Result<(), CliError> {
-    let client = &context.client;
-    let before = suggest::find_vm(client, &verb.name).await?;
+    let (client, name) = (&context.client, &verb.name);
+    let before = suggest::find_vm(client, name).await?;
     if before.protection == Protection::None {
-        let why = format!("VM {} is not protected: no other node can take it over", before.name);
-        return Err(ApiError::new(ErrorCode::VmUnprotected, why)
-            .vm(&before.name)
-            .todo(format!("protect it first: `pollux vm protect {} lockstep`", before.name))
-            .into());
+        let why = format!("VM {name} is not protected: no other node can take it over");
+        let todo = format!("protect it first: `pollux vm protect {name} lockstep`");
+        return Err(ApiError::new(ErrorCode::VmUnprotected, why).vm(name).todo(todo).into());
     }
     if verb.hard && !verb.yes {
         let from = before.node.as_deref().unwrap_or("its node");
-        confirm(
-            &format!("The QEMU of VM {} on {from} will be killed.", before.name),
-            "VM",
-            &before.name,
-            "if you are sure",
-        )?;
+        confirm(&format!("The QEMU of VM {name} on {from} will be killed."), "VM", name, "if you are sure")?;
     }
     let from = before.node.clone().unwrap_or_default();
-    let accepted = client.fail_over_vm(&verb.name, &FailOverVm { hard: verb.hard }).await?;
+    let accepted = client.fail_over_vm(name, &FailOverVm { hard: verb.hard }).await?;
     let vm = wait::until_taken_over(client, accepted, &before, verb.hard, verb.timeout).await?;
     let now = vm.node.clone().unwrap_or_default();
     if verb.detach {

@@ -13,18 +13,18 @@ use pollux_api::{
 use pollux_http::client::Client;
 
 use super::{
-    super::{
-        CliContext,
-        exit::{CliError, CliExit},
-        output::note,
-        pool_selection,
-        remote::upload_if_remote,
-        suggest, text_file_encoding,
-        volume::{absolute, follow, image_format},
-    },
     cloud_init_seed::{self, CloudInitSeed},
     keys::{SshKeys, parse_keys},
     login_check,
+};
+use crate::{
+    CliContext,
+    exit::{CliError, CliExit},
+    output::note,
+    pool_selection,
+    remote::upload_if_remote,
+    suggest, text_file_encoding,
+    volume::{absolute, follow, image_format},
 };
 
 /// Options for a VM from an image.

@@ -3,11 +3,10 @@
 use pollux_api::{CreateVm, InstallVm, VmView};
 
 use super::{
-    super::{CliContext, output::note, pool_selection, remote::upload_if_remote},
     cdrom,
     from_image::{suggest_name, wait_for_creation},
 };
-use crate::exit::CliError;
+use crate::{CliContext, exit::CliError, output::note, pool_selection, remote::upload_if_remote};
 
 /// The ISOs and the disk of a new VM.
 pub(super) struct IsoInstallPlan {

@@ -94,10 +94,8 @@ fn check(line: &str) -> Result<(), CliError> {
                 "OpenSSH refuses keys of type ssh-dss; create another with `ssh-keygen -t ed25519`",
             ));
         }
-        return Err(CliError::usage(format!(
-            "{:?} is not a public key; one begins with its type, such as ssh-ed25519",
-            excerpt(line)
-        )));
+        let why = format!("{:?} is not a public key; one begins with its type, such as ssh-ed25519", excerpt(line));
+        return Err(CliError::usage(why));
     }
     if let Some(unknown) = unknown_option(options) {
         return Err(CliError::usage(format!(
@@ -217,10 +215,8 @@ mod tests {
     fn bad_lines_do_not_affect_other_keys() {
         let key = ed25519();
         let blob = key.split(' ').nth(1).unwrap();
-        let text = format!(
-            "ssh-dss {blob}\n{key}\n# at work\nweb.example.com {key}\n{}",
-            include_str!("keys/certificate.pub")
-        );
+        let certificate = include_str!("keys/certificate.pub");
+        let text = format!("ssh-dss {blob}\n{key}\n# at work\nweb.example.com {key}\n{certificate}");
         let SshKeys { usable, skipped } = parse_keys(&text).unwrap();
         assert_eq!(usable, [key]);
         let reported: Vec<(usize, bool)> = skipped

@@ -4,11 +4,10 @@ use std::time::Duration;
 
 use pollux_api::ErrorKind;
 
-use super::super::{
+use crate::{
     CliContext,
     exit::CliError,
     output::{OutputFormat, note, show, until_interrupted, write},
-    suggest,
 };
 
 /// Duration of one long poll.
@@ -18,10 +17,7 @@ const RETRY_MS: u64 = 500;
 
 pub(crate) async fn run(context: &CliContext, name: &str, follow: bool) -> Result<(), CliError> {
     let client = &context.client;
-    let first = match client.vm_log(name, 0, Duration::ZERO).await {
-        Ok(log) => log,
-        Err(error) => return Err(suggest::for_vm(client, name, error).await),
-    };
+    let first = context.or_suggest_vm(name, client.vm_log(name, 0, Duration::ZERO).await).await?;
     if context.format != OutputFormat::Table {
         if follow {
             return Err(CliError::usage(

@@ -8,7 +8,8 @@ use pollux_api::{
 };
 use pollux_state::frozen_reason_texts::is_not_converging;
 
-use super::super::{
+use super::view::{blocker_rows, yes_no};
+use crate::{
     CliContext,
     bandwidth_arg::{rate, rate_text},
     exit::{CliError, CliExit},
@@ -104,11 +105,8 @@ pub(crate) async fn run(context: &CliContext, verb: MigrateArgs) -> Result<(), C
     };
     if detach {
         return show(context.format, &summary(&started), |_| {
-            let id = short(&started.id);
-            format!(
-                "migrating {} from {} to {}; follow it with `pollux op watch {id}`\n",
-                started.vm, started.from, started.to
-            )
+            let (id, from) = (short(&started.id), &started.from);
+            format!("migrating {name} from {from} to {to}; follow it with `pollux op watch {id}`\n")
         });
     }
     let end = follow(&context.client, started).await?;
@@ -139,35 +137,18 @@ async fn preflight(context: &CliContext, verb: MigrateArgs) -> Result<(), CliErr
         (Some(_), [target]) => target_details(view, target, (!warm).then_some(max_blackout)),
         _ => target_table(view),
     })?;
-    let hint = "nothing was started";
     if !view.targets.iter().any(|target| target.fits) {
-        let what = match &to {
-            Some(to) => format!("VM {name} cannot migrate to {to}"),
-            None => format!("VM {name} cannot migrate to any node"),
-        };
-        return Err(ApiError::new(ErrorCode::MigrationBlocked, what).vm(&name).todo(hint).into());
+        let what = format!("VM {name} cannot migrate to {}", to.as_deref().unwrap_or("any node"));
+        return Err(ApiError::new(ErrorCode::MigrationBlocked, what).vm(&name).todo("nothing was started").into());
     }
-    match view.targets.iter().find_map(|target| target.forecast.as_ref()?.why_not.as_ref()) {
-        Some(why) => {
-            let help = convergence_hint(bandwidth.is_some(), allow_throttle);
-            Err(CliError::new(CliExit::Failed, format!("the migration of VM {name} would not converge: {why}"))
-                .todo(help))
-        }
-        None => Ok(()),
-    }
+    let Some(why) = view.targets.iter().find_map(|to| to.forecast.as_ref()?.why_not.as_ref()) else { return Ok(()) };
+    let message = format!("the migration of VM {name} would not converge: {why}");
+    Err(CliError::new(CliExit::Failed, message).todo(convergence_hint(bandwidth.is_some(), allow_throttle)))
 }
 
 /// Table of all nodes with their blockers.
 fn target_table(view: &PreflightView) -> String {
-    let rows = view.targets.iter().flat_map(|target| {
-        let fits = if target.fits { "yes" } else { "no" };
-        let first = target.obstacles.first().map(|blocker| blocker.what.clone()).unwrap_or_default();
-        let rest = target.obstacles.iter().skip(1).map(|blocker| {
-            // The same column, without the node again.
-            [" ".to_owned(), " ".to_owned(), blocker.what.clone()]
-        });
-        std::iter::once([target.node.clone(), fits.to_owned(), first]).chain(rest).collect::<Vec<_>>()
-    });
+    let rows = view.targets.iter().flat_map(|to| blocker_rows([to.node.as_str(), yes_no(to.fits), ""], &to.obstacles));
     let heading = view.from.as_deref().map_or_else(String::new, |from| format!("VM {} runs on {from}\n\n", view.vm));
     heading + &table(["NODE", "FITS", "WHY NOT"], &[], rows)
 }
@@ -214,27 +195,23 @@ fn volume_table(disks: &[DiskMoveView]) -> String {
 }
 
 fn forecast_text(forecast: &ForecastView, budget_ms: Option<u32>, volume_bytes: u64) -> String {
+    let writes = match forecast.working_set_bytes {
+        0 => rate_text(forecast.dirty_bytes_per_s),
+        set => format!("{} or more, within {}", rate_text(forecast.dirty_bytes_per_s), bytes(set)),
+    };
+    let blackout = match budget_ms {
+        Some(budget_ms) => format!("about {} ms, {budget_ms} ms allowed", forecast.blackout_ms),
+        None => format!("about {}, for the whole copy", format_ms(forecast.blackout_ms)),
+    };
     let mut rows = vec![
         ("memory in use", bytes(forecast.memory_bytes)),
-        (
-            "guest writes",
-            match forecast.working_set_bytes {
-                0 => rate_text(forecast.dirty_bytes_per_s),
-                set => format!("{} or more, within {}", rate_text(forecast.dirty_bytes_per_s), bytes(set)),
-            },
-        ),
+        ("guest writes", writes),
         ("copied at", rate_text(forecast.copy_bytes_per_s)),
-        ("converges", if forecast.converges { "yes".to_owned() } else { "no".to_owned() }),
+        ("converges", yes_no(forecast.converges).to_owned()),
         ("rounds", forecast.rounds.to_string()),
         ("on the wire", bytes(forecast.wire_bytes)),
         ("takes", format_ms(forecast.total_ms)),
-        (
-            "blackout",
-            match budget_ms {
-                Some(budget_ms) => format!("about {} ms, {budget_ms} ms allowed", forecast.blackout_ms),
-                None => format!("about {}, for the whole copy", format_ms(forecast.blackout_ms)),
-            },
-        ),
+        ("blackout", blackout),
     ];
     if volume_bytes > 0 {
         // Volumes travel no faster than memory, and leave room for the guest's own writes.
@@ -342,10 +319,7 @@ mod tests {
         assert_eq!(milliseconds("1s 500ms"), Ok(1500));
         assert!(milliseconds("0s").is_err());
         assert!(milliseconds("100us").is_err());
-        assert!(
-            milliseconds("300").unwrap_err().message.contains("300ms"),
-            "a number without a unit says how to write it"
-        );
+        assert!(milliseconds("300").unwrap_err().message.contains("300ms"), "the error shows a unit");
         assert!(milliseconds("50days").is_err());
     }
 }

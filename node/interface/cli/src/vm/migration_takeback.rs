@@ -4,7 +4,7 @@
 use clap::Args;
 use pollux_api::{ApiError, ErrorCode, Phase, TakeBack, VmView};
 
-use super::super::{CliContext, confirm::confirm, exit::CliError, output::show, suggest};
+use crate::{CliContext, confirm::confirm, exit::CliError, output::show, suggest};
 
 pub(crate) const LONG_HELP: &str = "Override: return a VM to the source of its migration.
 
@@ -35,13 +35,9 @@ pub(crate) async fn run(context: &CliContext, verb: MigrationTakebackArgs) -> Re
     let client = &context.client;
     let vm = suggest::find_vm(client, &verb.name).await?;
     if vm.phase != Phase::Arriving {
-        return Err(ApiError::new(
-            ErrorCode::InvalidVmState,
-            format!("VM {} is not arriving from a migration: there is nothing to take back", vm.name),
-        )
-        .vm(&vm.name)
-        .todo(format!("`pollux vm show {}` shows its state", vm.name))
-        .into());
+        let message = format!("VM {} is not arriving from a migration: there is nothing to take back", vm.name);
+        let todo = format!("`pollux vm show {}` shows its state", vm.name);
+        return Err(ApiError::new(ErrorCode::InvalidVmState, message).vm(&vm.name).todo(todo).into());
     }
     if !verb.yes {
         confirm(&warning(&vm), "VM", &vm.name, "once the target is off")?;

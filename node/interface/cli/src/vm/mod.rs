@@ -7,7 +7,7 @@ mod cloud_init_seed;
 mod console;
 mod create;
 mod delete;
-mod dry_run;
+pub(crate) mod dry_run;
 mod export;
 mod failover;
 mod from_image;
@@ -33,7 +33,7 @@ mod why;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use pollux_api::{ApiError, ErrorKind, Runtime, StartVm, StopVm};
+use pollux_api::{ApiError, ErrorKind, Runtime, StartVm, StopVm, VmView};
 
 use super::{
     CliContext,
@@ -165,14 +165,13 @@ pub(crate) async fn run(context: &CliContext, verb: VmCommand) -> Result<(), Cli
         VmCommand::Stop(verb) => Box::pin(stop(context, verb)).await,
         VmCommand::Restart(verb) => Box::pin(set::restart(context, verb)).await,
         VmCommand::Set(verb) => Box::pin(set::set(context, *verb)).await,
-        VmCommand::Nic(verb) => nic::run(context, verb).await,
+        VmCommand::Nic(verb) => Box::pin(nic::run(context, verb)).await,
         VmCommand::Rename(verb) => set::rename(context, verb).await,
         VmCommand::Export { name } => export::run(context, &name).await,
         VmCommand::List => context.show_read(&context.client.vms().await?, |vms| view::vm_table(vms, now_ms())),
-        VmCommand::Show { name } => match context.client.vm(&name).await {
-            Ok(vm) => context.show_read(&vm, |vm| view::vm_details(vm, now_ms())),
-            Err(error) => Err(suggest::for_vm(&context.client, &name, error).await),
-        },
+        VmCommand::Show { name } => {
+            context.show_read(&suggest::find_vm(&context.client, &name).await?, |vm| view::vm_details(vm, now_ms()))
+        }
         VmCommand::Log { name, follow } => log::run(context, &name, follow).await,
         VmCommand::Why { name } => why::run(context, &name).await,
         VmCommand::Console(verb) => console::run(context, &verb).await,
@@ -201,25 +200,32 @@ async fn start(context: &CliContext, verb: StartVmArgs) -> Result<(), CliError> 
         let vm = wait::until_running(client, accepted, verb.timeout).await?;
         return show(context.format, &vm, view::running_text);
     }
-    show(context.format, &accepted, |vm| match (&vm.node, vm.runtime) {
+    show(context.format, &accepted, |VmView { name, node, runtime, home, .. }| match (node, runtime) {
         (Some(node), Runtime::Unknown) => {
             format!(
-                "VM {0} should run on {node}, which does not respond; for the remedy see `pollux vm why {0}`\n",
-                vm.name
+                "VM {name} should run on {node}, which does not respond; for the remedy see `pollux vm why {name}`\n"
             )
         }
-        _ => format!("VM {} will run on {}\n", vm.name, vm.home),
+        _ => format!("VM {name} will run on {home}\n"),
     })
 }
 
 async fn stop(context: &CliContext, verb: StopVmArgs) -> Result<(), CliError> {
     let client = &context.client;
-    let accepted = match client.stop_vm(&verb.name, &StopVm { force: verb.force }).await {
-        Ok(vm) => vm,
-        Err(error) => return Err(suggest::for_vm(client, &verb.name, error).await),
-    };
+    let response = client.stop_vm(&verb.name, &StopVm { force: verb.force }).await;
+    let accepted = context.or_suggest_vm(&verb.name, response).await?;
     let vm = wait::until_stopped(client, accepted, verb.force, verb.timeout).await?;
     show(context.format, &vm, |vm| format!("VM {} is stopped\n", vm.name))
+}
+
+impl CliContext {
+    /// Converts the result of a request about VM `name`, suggesting a similar name if it does not exist.
+    async fn or_suggest_vm<T>(&self, name: &str, result: Result<T, ApiError>) -> Result<T, CliError> {
+        match result {
+            Ok(value) => Ok(value),
+            Err(error) => Err(suggest::for_vm(&self.client, name, error).await),
+        }
+    }
 }
 
 /// Suggests a name for the VM or the node that does not exist. The lists of names tell which of the two it is; the error's text may not.

@@ -1,13 +1,11 @@
 //! `pollux vm nic`: NIC hotplug.
 
 use clap::{Args, Subcommand};
-use pollux_api::{ApiError, CreateNic, ErrorCode, VmView};
+use pollux_api::{ApiError, CreateNic, ErrorCode, NicView, PlanDevices, VmView};
 use pollux_display::vm::bridge_and_vlans;
 
-use super::{
-    super::{CliContext, exit::CliError, output::show, suggest},
-    nic_arg::nic,
-};
+use super::{dry_run::preview_devices, nic_arg};
+use crate::{CliContext, exit::CliError, output::show, suggest};
 
 /// NIC commands.
 #[derive(Debug, Subcommand)]
@@ -24,8 +22,11 @@ pub(crate) struct AddNicArgs {
     /// Name of the VM.
     vm: String,
     /// Bridge of the NIC, with options such as vlan=20, as for `pollux vm create --nic`.
-    #[arg(value_name = "BRIDGE", value_parser = nic)]
-    card: CreateNic,
+    #[arg(value_name = "BRIDGE", value_parser = nic_arg::nic)]
+    nic: CreateNic,
+    /// Validate the change and show its effect, but change nothing.
+    #[arg(long)]
+    dry_run: bool,
 }
 
 /// Arguments of `vm nic remove`.
@@ -35,44 +36,53 @@ pub(crate) struct RemoveNicArgs {
     vm: String,
     /// MAC address or bridge of the NIC.
     #[arg(value_name = "MAC|BRIDGE")]
-    card: String,
+    nic: String,
+    /// Validate the change and show its effect, but change nothing.
+    #[arg(long)]
+    dry_run: bool,
 }
 
 pub(crate) async fn run(context: &CliContext, verb: NicCommand) -> Result<(), CliError> {
     let client = &context.client;
     let (name, changed, what) = match verb {
-        NicCommand::Add(AddNicArgs { vm, card }) => {
-            let what = format!("now has a NIC on {}", bridge_and_vlans(&card.bridge, card.vlan, card.trunk.as_deref()));
-            let changed = client.add_nic(&vm, &card).await;
+        NicCommand::Add(AddNicArgs { vm, nic, dry_run }) => {
+            if dry_run {
+                return preview_devices(context, &vm, PlanDevices { add_nic: Some(nic), ..Default::default() }).await;
+            }
+            let what = format!("now has a NIC on {}", bridge_and_vlans(&nic.bridge, nic.vlan, nic.trunk.as_deref()));
+            let changed = client.add_nic(&vm, &nic).await;
             (vm, changed, what)
         }
-        NicCommand::Remove(RemoveNicArgs { vm, card }) => {
+        NicCommand::Remove(RemoveNicArgs { vm, nic, dry_run }) => {
             let now = suggest::find_vm(client, &vm).await?;
-            let mac = resolve_mac(&now, &card)?;
+            let mac = resolve_mac(&now, &nic)?;
+            if dry_run {
+                let request = PlanDevices { remove_nic: Some(mac), ..Default::default() };
+                return preview_devices(context, &vm, request).await;
+            }
             let changed = client.remove_nic(&vm, &mac).await;
             (vm, changed, format!("no longer has NIC {mac}"))
         }
     };
-    match changed {
-        Ok(vm) => show(context.format, &vm, |vm| format!("VM {} {what}\n", vm.name)),
-        Err(error) => Err(suggest::for_vm(client, &name, error).await),
-    }
+    let vm = context.or_suggest_vm(&name, changed).await?;
+    show(context.format, &vm, |vm| format!("VM {} {what}\n", vm.name))
 }
 
 /// The MAC address of the NIC given by address or bridge.
-fn resolve_mac(vm: &VmView, card: &str) -> Result<String, CliError> {
-    let is_match = |nic: &&pollux_api::NicView| nic.mac.eq_ignore_ascii_case(card) || nic.bridge == card;
+fn resolve_mac(vm: &VmView, wanted: &str) -> Result<String, CliError> {
+    let is_match = |nic: &&NicView| nic.mac.eq_ignore_ascii_case(wanted) || nic.bridge == wanted;
     let matching: Vec<&str> = vm.nics.iter().filter(is_match).map(|nic| nic.mac.as_str()).collect();
     match matching[..] {
         [mac] => Ok(mac.to_owned()),
         [] => {
             let nics: Vec<String> = vm.nics.iter().map(|nic| format!("{} on {}", nic.mac, nic.bridge)).collect();
             let has = if nics.is_empty() { "none".to_owned() } else { nics.join(", ") };
-            let why = format!("VM {} has no NIC {card}; its NICs are: {has}", vm.name);
+            let why = format!("VM {} has no NIC {wanted}; its NICs are: {has}", vm.name);
             Err(ApiError::new(ErrorCode::DeviceNotFound, why).vm(&vm.name).into())
         }
         _ => {
-            let why = format!("VM {} has several NICs on {card}; give a MAC address: {}", vm.name, matching.join(", "));
+            let why =
+                format!("VM {} has several NICs on {wanted}; give a MAC address: {}", vm.name, matching.join(", "));
             Err(CliError::usage(why))
         }
     }
@@ -85,15 +95,12 @@ mod tests {
     #[test]
     fn nic_is_selected_by_mac_or_bridge() {
         let mut vm = web();
-        let card = |mac: &str, bridge: &str| pollux_api::NicView {
-            mac: mac.into(),
+        let nic = |(last, bridge): (char, &str)| NicView {
+            mac: format!("52:54:00:00:00:0{last}"),
             bridge: bridge.into(),
-            mtu: 1500,
-            vlan: None,
-            trunk: None,
+            ..web().nics.remove(0)
         };
-        vm.nics =
-            vec![card("52:54:00:00:00:0a", "br0"), card("52:54:00:00:00:0b", "br1"), card("52:54:00:00:00:0c", "br1")];
+        vm.nics = [('a', "br0"), ('b', "br1"), ('c', "br1")].map(nic).into();
         assert_eq!(resolve_mac(&vm, "br0").ok().as_deref(), Some("52:54:00:00:00:0a"));
         assert_eq!(resolve_mac(&vm, "52:54:00:00:00:0B").ok().as_deref(), Some("52:54:00:00:00:0b"));
         assert!(resolve_mac(&vm, "br1").unwrap_err().to_string().contains("several NICs on br1"));

@@ -3,20 +3,21 @@
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
-use pollux_api::{LockstepPreflight, Phase, ProtectVm, Protection};
+use pollux_api::{LockstepPreflight, Phase, ProtectVm, Protection, SetVm};
 use pollux_state::limits::THROTTLE_PERCENT;
 
 use super::{
-    super::{
-        CliContext,
-        bandwidth_arg::rate_text,
-        exit::{CliError, CliExit},
-        output::{format_ms, list, now_ms, show, table},
-        suggest,
-    },
     add_replicas,
+    dry_run::preview_settings,
     migrate::milliseconds,
-    view, wait,
+    view::{self, blocker_rows, yes_no},
+    wait,
+};
+use crate::{
+    CliContext,
+    bandwidth_arg::rate_text,
+    exit::{CliError, CliExit},
+    output::{format_ms, list, now_ms, show, table},
 };
 
 pub(crate) const EXAMPLES: &str = "Examples:
@@ -76,8 +77,8 @@ pub(crate) struct ProtectArgs {
     /// Preferred secondary. If the VM has another that is in sync, that one stays until the new one is ready.
     #[arg(long, value_name = "NODE")]
     second_node: Option<String>,
-    /// Only show the possible secondaries and the expected cost. The measurement pauses the guest once, for a few
-    /// milliseconds.
+    /// Validate the change, but change nothing. For lockstep, show the possible secondaries and the expected cost; the
+    /// measurement pauses the guest once, for a few milliseconds.
     #[arg(long, conflicts_with_all = ["detach", "max_latency", "max_held_back", "second_node"])]
     dry_run: bool,
     /// First add a replica to each volume that is on one node only, in the pool with the most free space on another node.
@@ -106,10 +107,7 @@ pub(crate) async fn run(context: &CliContext, verb: ProtectArgs) -> Result<(), C
     if verb.add_replicas && verb.kind != ProtectionKind::None {
         add_replicas::add_missing(client, &verb.name).await?;
     }
-    let accepted = match client.protect_vm(&verb.name, &request).await {
-        Ok(vm) => vm,
-        Err(error) => return Err(suggest::for_vm(client, &verb.name, error).await),
-    };
+    let accepted = context.or_suggest_vm(&verb.name, client.protect_vm(&verb.name, &request).await).await?;
     if verb.kind == ProtectionKind::None {
         return show(context.format, &accepted, |vm| format!("VM {} is not protected\n", vm.name));
     }
@@ -126,22 +124,13 @@ fn percent(text: &str) -> Result<u8, CliError> {
     part.ok_or_else(|| CliError::usage(format!("write it as 50%, from {least}% to {most}%")))
 }
 
-/// Shows the blockers and the cost of lockstep. Exits with the code that enabling it would return.
+/// Shows the effect, or for lockstep its blockers and cost. Exits with the code that the change would return.
 async fn preflight(context: &CliContext, ProtectArgs { name, kind, .. }: &ProtectArgs) -> Result<(), CliError> {
-    match kind {
-        ProtectionKind::None => {
-            return Err(CliError::usage("--dry-run needs a kind of protection to try: `lockstep`"));
-        }
-        ProtectionKind::Restart => {
-            let todo = format!("`pollux vm why {name}` lists the nodes that could start it");
-            return Err(CliError::usage("--dry-run only applies to lockstep").todo(todo));
-        }
-        ProtectionKind::Lockstep => {}
+    if *kind != ProtectionKind::Lockstep {
+        let settings = SetVm { protection: Some((*kind).into()), ..SetVm::default() };
+        return preview_settings(context, name, settings, None).await;
     }
-    let view = match context.client.protection(name).await {
-        Ok(view) => view,
-        Err(error) => return Err(suggest::for_vm(&context.client, name, error).await),
-    };
+    let view = context.or_suggest_vm(name, context.client.protection(name).await).await?;
     show(context.format, &view, preflight_text)?;
     let hint = "nothing was started";
     if !view.fits {
@@ -160,32 +149,23 @@ fn preflight_text(view: &LockstepPreflight) -> String {
     for blocker in &view.obstacles {
         text.push_str(&format!("{}\n\n", blocker.what));
     }
-    let rows = view.nodes.iter().flat_map(|node| {
-        let fits = if node.fits { "yes" } else { "no" };
-        let mut reasons = node.obstacles.iter().map(|blocker| blocker.what.clone());
-        let first = [node.node.clone(), fits.to_owned(), reasons.next().unwrap_or_default()];
-        // The same columns, without the node again.
-        std::iter::once(first).chain(reasons.map(|why| [" ".to_owned(), " ".to_owned(), why])).collect::<Vec<_>>()
-    });
+    let rows = view.nodes.iter().flat_map(|on| blocker_rows([on.node.as_str(), yes_no(on.fits), ""], &on.obstacles));
     text.push_str(&table(["SECOND NODE", "FITS", "WHY NOT"], &[], rows));
     if let Some(why) = &view.no_forecast {
         text.push_str(&format!("\nthere is no forecast of the cost: {why}\n"));
     }
     if let Some(forecast) = &view.forecast {
         let ms = |us: u64| format!("{:.1} ms", Duration::from_micros(us).as_secs_f64() * 1_000.0);
-        text.push_str(&format!(
-            "\nWith {} and the guest's current load:\n{}",
-            forecast.node,
-            list([
-                ("first copy", format!("takes {}", format_ms(forecast.copy_ms))),
-                ("output", format!("delayed by up to {}", ms(forecast.delay_us))),
-                (
-                    "speed",
-                    format!("runs {} % of the time, with pauses of {}", forecast.speed_percent, ms(forecast.pause_us))
-                ),
-                ("on the wire", rate_text(forecast.wire_bytes_per_s)),
-            ])
-        ));
+        text += &format!("\nWith {} and the guest's current load:\n", forecast.node);
+        text += &list([
+            ("first copy", format!("takes {}", format_ms(forecast.copy_ms))),
+            ("output", format!("delayed by up to {}", ms(forecast.delay_us))),
+            (
+                "speed",
+                format!("runs {} % of the time, with pauses of {}", forecast.speed_percent, ms(forecast.pause_us)),
+            ),
+            ("on the wire", rate_text(forecast.wire_bytes_per_s)),
+        ]);
     }
     text
 }

@@ -3,7 +3,7 @@
 use clap::Args;
 use pollux_api::{ApiError, ErrorCode, Phase, ReleaseVm, VmView};
 
-use super::super::{CliContext, confirm::confirm, exit::CliError, output::show, suggest};
+use crate::{CliContext, confirm::confirm, exit::CliError, output::show, suggest};
 
 pub(crate) const LONG_HELP: &str = "Override: release a VM whose host is permanently lost.
 
@@ -36,10 +36,8 @@ pub(crate) async fn run(context: &CliContext, verb: ReleaseLostVmArgs) -> Result
     let vm = suggest::find_vm(client, &verb.name).await?;
     let Some(host) = vm.node.clone() else {
         let why = format!("VM {} is stopped: no node owns it", vm.name);
-        return Err(ApiError::new(ErrorCode::InvalidVmState, why)
-            .vm(&vm.name)
-            .todo(format!("`pollux vm start {} --node NODE`", vm.name))
-            .into());
+        let todo = format!("`pollux vm start {} --node NODE`", vm.name);
+        return Err(ApiError::new(ErrorCode::InvalidVmState, why).vm(&vm.name).todo(todo).into());
     };
     if vm.phase == Phase::Arriving {
         let source = vm.peer.as_deref().unwrap_or("its source");

@@ -35,10 +35,8 @@ pub(super) async fn create(client: &Client, file: &VmFile, request: &CreateVm) -
             // Some errors come after the VM was created.
             let is_attached = client.volume(name).await.is_ok_and(|volume| volume.vm.is_some());
             if !is_attached && client.set_volume(name, &before).await.is_err() {
-                note(&format!(
-                    "warning: volume {name} keeps the serial number from the file, instead of {}",
-                    before.serial
-                ));
+                let serial = before.serial;
+                note(&format!("warning: volume {name} keeps the serial number from the file, instead of {serial}"));
             }
         }
     }
@@ -54,10 +52,8 @@ mod tests {
         let file = VmFile::parse("volumes = ['root', 'data']\nserials = { root = 'a', data = 'b' }").unwrap();
         let serials = |volumes: &str| {
             let volumes: Vec<String> = volumes.split(' ').map(str::to_owned).collect();
-            assign_serials(&file, &volumes)
-                .map(|(name, serial)| format!("{name}={serial}"))
-                .collect::<Vec<_>>()
-                .join(" ")
+            let pairs = assign_serials(&file, &volumes).map(|(name, serial)| format!("{name}={serial}"));
+            pairs.collect::<Vec<_>>().join(" ")
         };
         assert_eq!(serials("data root"), "data=b root=a");
         assert_eq!(serials("root2 data2"), "root2=a data2=b");

@@ -8,11 +8,10 @@ use clap::Args;
 use pollux_api::{ApiError, Desired, ErrorCode, Phase};
 use pollux_vnc::{HeadlessViewer, KeyChord, VncPassword};
 
-use super::super::{
+use crate::{
     CliContext,
     exit::{CliError, CliExit},
     output::note,
-    suggest,
 };
 
 pub(crate) const EXAMPLES: &str = "Examples:
@@ -52,39 +51,31 @@ pub(crate) struct ScreenArgs {
     port: Option<u16>,
 }
 
-pub(super) async fn run(
-    context: &CliContext,
-    ScreenArgs { name, picture, text, keys, key_delay, password, port }: ScreenArgs,
-) -> Result<(), CliError> {
+pub(super) async fn run(context: &CliContext, verb: ScreenArgs) -> Result<(), CliError> {
+    let ScreenArgs { name, picture, text, keys, key_delay, password, port } = verb;
     let client = &context.client;
     let typed = KeyChord::from_text(text.as_deref().unwrap_or_default()).map_err(CliError::invalid)?;
-    let stream = match client.screen(&name).await {
-        Ok(stream) => stream,
-        Err(error) => return Err(suggest::for_vm(client, &name, error).await),
-    };
+    let stream = context.or_suggest_vm(&name, client.screen(&name).await).await?;
     if picture.is_none() && text.is_none() && keys.is_empty() {
         drop(stream);
-        return listener::open(client, &name, port, password.then(VncPassword::random)).await;
+        return listener::serve(client, &name, port, password.then(VncPassword::random)).await.map_err(|error| {
+            CliError::new(CliExit::Failed, format!("cannot offer the screen of VM {name} to a viewer: {error}"))
+        });
     }
     // The screen of a VM that is off is black, and takes no keys.
     ensure_screen_active(context, &name).await?;
     let keys: Vec<KeyChord> = typed.into_iter().chain(keys).collect();
     let work = async {
         let mut viewer = HeadlessViewer::new(stream).await?;
-        let png = match picture {
-            Some(_) => Some(viewer.screenshot().await?.png()?),
-            None => None,
-        };
+        let png = if picture.is_some() { Some(viewer.screenshot().await?.png()?) } else { None };
         for chord in &keys {
             viewer.press(chord).await?;
             tokio::time::sleep(key_delay).await;
         }
         viewer.finish().await.map(|()| png)
     };
-    let limit = TIMEOUT_PER_KEY
-        .saturating_add(key_delay)
-        .saturating_mul(u32::try_from(keys.len()).unwrap_or(u32::MAX))
-        .saturating_add(RESPONSE_TIMEOUT);
+    let key_count = u32::try_from(keys.len()).unwrap_or(u32::MAX);
+    let limit = TIMEOUT_PER_KEY.saturating_add(key_delay).saturating_mul(key_count).saturating_add(RESPONSE_TIMEOUT);
     let png = tokio::time::timeout(limit, work).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
     let png = png.map_err(|error| {
         CliError::new(CliExit::Unavailable, format!("the screen of VM {name} does not respond: {error}"))
@@ -109,8 +100,6 @@ async fn ensure_screen_active(context: &CliContext, name: &str) -> Result<(), Cl
         _ if vm.runtime == pollux_api::Runtime::Unknown => ("is on a node that does not respond", "why"),
         _ => return Ok(()),
     };
-    Err(ApiError::new(ErrorCode::InvalidVmState, format!("VM {name} {why}"))
-        .vm(&vm.name)
-        .todo(format!("run `pollux vm {todo} {name}`"))
-        .into())
+    let todo = format!("run `pollux vm {todo} {name}`");
+    Err(ApiError::new(ErrorCode::InvalidVmState, format!("VM {name} {why}")).vm(&vm.name).todo(todo).into())
 }

@@ -6,13 +6,17 @@ use clap::Args;
 use pollux_api::{CreateNic, Firmware, Priority, RestartVm, SetVm, VmView, Watchdog, size::memory_mib};
 
 use super::{
-    super::{CliContext, exit::CliError, output::show, suggest},
     create::{FirmwareKind, VmPriorityArg, WatchdogActionArg},
     dry_run::VmChangeApplyOptions,
     nic_arg::{mtu, nic},
     spec, view, wait,
 };
-use crate::volume::redundancy_warnings::{VolumeReplicaChange, warn_of_each};
+use crate::{
+    CliContext,
+    exit::CliError,
+    output::show,
+    volume::redundancy_warnings::{VolumeReplicaChange, warn_of_each},
+};
 
 pub(crate) const EXAMPLES: &str = "Examples:
   pollux vm set web --memory 4G --vcpus 4
@@ -32,7 +36,7 @@ pub(crate) struct SetVmArgs {
     /// Name of the VM.
     name: String,
     #[command(flatten)]
-    wishes: VmChanges,
+    changes: VmChanges,
     #[command(flatten)]
     options: VmChangeApplyOptions,
 }
@@ -140,9 +144,9 @@ pub(crate) struct RenameVmArgs {
 
 pub(crate) async fn set(context: &CliContext, verb: SetVmArgs) -> Result<(), CliError> {
     if context.client.is_remote() {
-        spec::refuse_relative_boot_files([&verb.wishes.kernel, &verb.wishes.initrd])?;
+        spec::refuse_relative_boot_files([&verb.changes.kernel, &verb.changes.initrd])?;
     }
-    let request = request(verb.wishes)?;
+    let request = request(verb.changes)?;
     change(context, &verb.name, &request, verb.options, |vm| match &vm.next {
         Some(next) => format!(
             "VM {0} gets {1} at its next start; restart it now with `pollux vm restart {0}`\n",
@@ -176,10 +180,8 @@ async fn change(
 
 pub(crate) async fn restart(context: &CliContext, verb: RestartVmArgs) -> Result<(), CliError> {
     let client = &context.client;
-    let accepted = match client.restart_vm(&verb.name, &RestartVm { force: verb.force }).await {
-        Ok(vm) => vm,
-        Err(error) => return Err(suggest::for_vm(client, &verb.name, error).await),
-    };
+    let response = client.restart_vm(&verb.name, &RestartVm { force: verb.force }).await;
+    let accepted = context.or_suggest_vm(&verb.name, response).await?;
     let vm = wait::until_restarted(client, accepted, verb.force, verb.timeout).await?;
     show(context.format, &vm, view::running_text)
 }
@@ -190,9 +192,6 @@ fn request(changes: VmChanges) -> Result<SetVm, CliError> {
         none => Ok(none),
     };
     Ok(SetVm {
-        name: None,
-        placement: None,
-        protection: None,
         autostart: changes.autostart,
         memory_mib: changes.memory,
         vcpus: changes.vcpus,
@@ -214,6 +213,7 @@ fn request(changes: VmChanges) -> Result<SetVm, CliError> {
         tpm: changes.tpm,
         tpm_state: changes.tpm_state,
         windows: changes.windows,
+        ..SetVm::default()
     })
 }
 

@@ -9,7 +9,7 @@ use std::{
 
 use pollux_api::vm_file::{FILE_BYTES_MAX, VmFile};
 
-use super::super::{exit::CliError, text_file_encoding};
+use crate::{exit::CliError, text_file_encoding};
 
 /// Reads a VM file. Paths in it are relative to its directory.
 pub(crate) fn load(path: &Path) -> Result<VmFile, CliError> {

@@ -5,14 +5,11 @@ use std::time::Duration;
 use clap::Args;
 use pollux_api::VmView;
 
-use super::{
-    super::{
-        CliContext,
-        exit::{CliError, CliExit},
-        output::{bytes, show},
-        suggest,
-    },
-    wait,
+use super::wait;
+use crate::{
+    CliContext,
+    exit::{CliError, CliExit},
+    output::{bytes, show},
 };
 
 pub(crate) const AFTER_HELP: &str = "The guest keeps running. Its node sends checksums of a few MiB of memory with each checkpoint, and sends pages that differ again, so that
@@ -32,20 +29,16 @@ pub(crate) struct VerifyLockstepArgs {
 
 pub(crate) async fn run(context: &CliContext, verb: VerifyLockstepArgs) -> Result<(), CliError> {
     let client = &context.client;
-    let started = match client.verify_vm(&verb.name).await {
-        Ok(vm) => vm,
-        Err(error) => return Err(suggest::for_vm(client, &verb.name, error).await),
-    };
+    let started = context.or_suggest_vm(&verb.name, client.verify_vm(&verb.name).await).await?;
     let vm = wait::until_compared(client, started, verb.timeout).await?;
     show(context.format, &vm, result_text)?;
-    match vm.secondary.and_then(|secondary| secondary.comparison).map_or(0, |compared| compared.differed_bytes) {
-        0 => Ok(()),
-        differed => Err(CliError::new(
-            CliExit::Differs,
-            format!("{} of the copy of VM {} differed from the guest", bytes(differed), vm.name),
-        )
-        .todo("the copy is corrected; report this defect, and run the comparison again")),
+    let differed = vm.secondary.and_then(|secondary| secondary.comparison).map_or(0, |it| it.differed_bytes);
+    if differed == 0 {
+        return Ok(());
     }
+    let message = format!("{} of the copy of VM {} differed from the guest", bytes(differed), vm.name);
+    let todo = "the copy is corrected; report this defect, and run the comparison again";
+    Err(CliError::new(CliExit::Differs, message).todo(todo))
 }
 
 fn result_text(vm: &VmView) -> String {

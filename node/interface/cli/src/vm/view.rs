@@ -1,6 +1,6 @@
 //! VMs as tables.
 
-use pollux_api::{Desired, Phase, Priority, Protection, VmView, Watchdog};
+use pollux_api::{Desired, Obstacle, Phase, Priority, Protection, VmView, Watchdog};
 use pollux_display::vm::{WINDOWS, describe_nic, lockstep_overhead, nvram_label, runtime, status_reason};
 pub(crate) use pollux_display::vm::{
     location, pending_changes, protection, state, state_and_age, time_in_state, unprotected,
@@ -13,23 +13,20 @@ const AGENT_WARN_MS: u64 = 30_000;
 
 /// All VMs, one per line.
 pub(crate) fn vm_table(vms: &[VmView], now: u64) -> String {
-    table(
-        ["NAME", "STATE", "NODE", "PROTECTION", "CPUS", "MEMORY", "DISKS", "SINCE", "WHY"],
-        &[4, 5, 6, 7],
-        vms.iter().map(|vm| {
-            [
-                vm.name.clone(),
-                state(vm),
-                location(vm),
-                protection_summary(vm),
-                vm.vcpus.to_string(),
-                mib(vm.memory_mib),
-                vm.disks.len().to_string(),
-                time_in_state(vm, now).unwrap_or_default(),
-                status_reason(vm),
-            ]
-        }),
-    )
+    let rows = vms.iter().map(|vm| {
+        [
+            vm.name.clone(),
+            state(vm),
+            location(vm),
+            protection_summary(vm),
+            vm.vcpus.to_string(),
+            mib(vm.memory_mib),
+            vm.disks.len().to_string(),
+            time_in_state(vm, now).unwrap_or_default(),
+            status_reason(vm),
+        ]
+    });
+    table(["NAME", "STATE", "NODE", "PROTECTION", "CPUS", "MEMORY", "DISKS", "SINCE", "WHY"], &[4, 5, 6, 7], rows)
 }
 
 /// The protection mode, and whether it is currently effective.
@@ -58,17 +55,13 @@ pub(crate) fn vm_details(vm: &VmView, now: u64) -> String {
         ("home", vm.home.clone()),
         ("generation", vm.generation.to_string()),
     ];
-    if let Some(cause) = &vm.stop_cause {
-        rows.push(("why", cause.clone()));
-    }
+    rows.extend(vm.stop_cause.clone().map(|cause| ("why", cause)));
     if let Some(trouble) = &vm.trouble {
         rows.push(("waits", format!("{trouble}; no data is lost, and the guest resumes once this is repaired")));
     }
     if let Some(unsaved) = &vm.unsaved {
-        rows.push((
-            "unsaved",
-            format!("{}: {unsaved}; they are saved once this is repaired, and migrate with the VM", nvram_label(vm)),
-        ));
+        let remedy = "they are saved once this is repaired, and migrate with the VM";
+        rows.push(("unsaved", format!("{}: {unsaved}; {remedy}", nvram_label(vm))));
     }
     if let Some(addresses) = vm.addresses.as_ref().filter(|addresses| !addresses.is_empty()) {
         let more = if vm.more_addresses > 0 { format!(", and {} more", vm.more_addresses) } else { String::new() };
@@ -80,34 +73,25 @@ pub(crate) fn vm_details(vm: &VmView, now: u64) -> String {
     if let Some(cut_off) = &vm.cut_off {
         rows.push(("cut off", format!("{cut_off}; it is connected again once this is repaired")));
     }
-    if let Some(operation) = &vm.operation {
-        rows.push(("operation", operation.clone()));
-    }
-    rows.extend([
-        ("memory", mib(vm.memory_mib)),
-        ("vcpus", format!("{} ({})", vm.vcpus, vm.cpu)),
-        ("machine", vm.machine.clone()),
-    ]);
+    rows.extend(vm.operation.clone().map(|operation| ("operation", operation)));
+    rows.push(("memory", mib(vm.memory_mib)));
+    rows.push(("vcpus", format!("{} ({})", vm.vcpus, vm.cpu)));
+    rows.push(("machine", vm.machine.clone()));
     rows.extend(vm.uuid.iter().map(|uuid| ("uuid", uuid.clone())));
     rows.extend(vm.next.iter().map(|next| ("next start", format!("with {}", pending_changes(next)))));
-    match vm.disks.first().filter(|disk| disk.boot) {
-        Some(disk) => {
-            let by = if vm.firmware.is_some() { "UEFI" } else { "the BIOS" };
-            rows.push(("boots from", format!("volume {}, through {by}", disk.volume)));
-        }
-        None => {
-            rows.extend([("kernel", vm.kernel.clone()), ("initrd", vm.initrd.clone()), ("append", vm.append.clone())])
-        }
+    if let Some(disk) = vm.disks.first().filter(|disk| disk.boot) {
+        let by = if vm.firmware.is_some() { "UEFI" } else { "the BIOS" };
+        rows.push(("boots from", format!("volume {}, through {by}", disk.volume)));
+    } else {
+        rows.extend([("kernel", vm.kernel.clone()), ("initrd", vm.initrd.clone()), ("append", vm.append.clone())]);
     }
     rows.extend(vm.disks.iter().map(|disk| {
         let name = format!("in the guest /dev/disk/by-id/virtio-{}", disk.serial);
         ("disk", format!("volume {}, {}, {name}", disk.volume, bytes(disk.size_bytes)))
     }));
-    rows.extend(
-        vm.discs
-            .iter()
-            .map(|iso| ("iso", format!("volume {}, {}, in drive {}", iso.volume, bytes(iso.size_bytes), iso.drive))),
-    );
+    for iso in &vm.discs {
+        rows.push(("iso", format!("volume {}, {}, in drive {}", iso.volume, bytes(iso.size_bytes), iso.drive)));
+    }
     rows.extend(vm.screen.then(|| ("screen", format!("yes: `pollux vm screen {}`", vm.name))));
     let uefi = if vm.secure_boot { "UEFI with Secure Boot" } else { "UEFI" };
     rows.extend(vm.firmware.iter().map(|volume| ("firmware", format!("{uefi}, its variables in volume {volume}"))));
@@ -135,7 +119,7 @@ pub(crate) fn vm_details(vm: &VmView, now: u64) -> String {
         rows.push(("watchdog", "restart: if its guest hangs, it restarts".to_owned()));
     }
     rows.extend(priority_text(vm).map(|priority| ("priority", priority.to_owned())));
-    rows.push(("autostart", if vm.autostart { "yes" } else { "no" }.to_owned()));
+    rows.push(("autostart", yes_no(vm.autostart).to_owned()));
     rows.push(("created", format!("{} ({} ago)", format_time(vm.created), age(now, vm.created))));
     list(rows)
 }
@@ -165,14 +149,25 @@ pub(crate) fn priority_text(vm: &VmView) -> Option<&'static str> {
     }
 }
 
-/// One sentence on a VM that runs.
+pub(super) fn yes_no(value: bool) -> &'static str {
+    if value { "yes" } else { "no" }
+}
+
+/// The table rows for a node, with one blocker each in the last column. Only the first row has the other `cells`.
+pub(super) fn blocker_rows<const N: usize>(cells: [&str; N], blockers: &[Obstacle]) -> Vec<[String; N]> {
+    let mut rows = vec![cells.map(str::to_owned)];
+    rows.resize(blockers.len().max(1), [" "; N].map(str::to_owned));
+    rows.iter_mut().zip(blockers).for_each(|(row, blocker)| row[N - 1].clone_from(&blocker.what));
+    rows
+}
+
 pub(crate) fn running_text(vm: &VmView) -> String {
     format!("VM {} runs on {}\n", vm.name, location(vm))
 }
 
 #[cfg(test)]
 pub(crate) mod tests {
-    use pollux_api::{Runtime, SetVm};
+    use pollux_api::{DiskView, Runtime, SetVm};
     pub(crate) use pollux_fixtures::api_views::web;
 
     use super::*;
@@ -249,11 +244,8 @@ pub(crate) mod tests {
     #[test]
     fn unresponsive_guest_agent_is_shown() {
         let silent = |ms| vm_details(&VmView { agent_silent_since: Some(NOW - ms), ..web() }, NOW);
-        assert!(
-            silent(60_000).contains("agent       unresponsive for 1m00s: the guest may be hung\n"),
-            "{}",
-            silent(60_000)
-        );
+        let text = silent(60_000);
+        assert!(text.contains("agent       unresponsive for 1m00s: the guest may be hung\n"), "{text}");
         assert!(!silent(5_000).contains("unresponsive"), "it may be shutting down");
     }
 
@@ -271,11 +263,8 @@ pub(crate) mod tests {
     fn disk_stall_is_shown_with_reason() {
         let vm = VmView { runtime: Runtime::Paused, trouble: Some("volume data: the pool is full".into()), ..web() };
         let text = vm_details(&vm, NOW);
-        assert!(
-            text.contains("state       paused; on n1 for 1m30s\n")
-                && text.contains("waits       volume data: the pool is full;"),
-            "{text}"
-        );
+        assert!(text.contains("state       paused; on n1 for 1m30s\n"), "{text}");
+        assert!(text.contains("waits       volume data: the pool is full;"), "{text}");
         let row = vm_table(&[vm], NOW);
         assert!(row.contains(" paused ") && row.contains("volume data: the pool is full"), "{row}");
         assert!(!row.contains("1m30s"), "it has not been paused for as long as it is on its node: {row}");
@@ -296,7 +285,7 @@ pub(crate) mod tests {
 
     #[test]
     fn boot_volume_and_firmware_are_shown() {
-        let disk = |volume: &str, boot| pollux_api::DiskView {
+        let disk = |volume: &str, boot| DiskView {
             volume: volume.into(),
             size_bytes: 10 << 30,
             boot,

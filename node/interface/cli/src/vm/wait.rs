@@ -6,17 +6,25 @@ use pollux_api::{Desired, Health, LogState, NodeView, Phase, Protection, Runtime
 use pollux_http::client::Client;
 use tokio::time::Instant;
 
-use super::super::{
+use crate::{
     exit::{CliError, CliExit},
     output::{format_duration, note},
     polling::{self, PollingError, PollingTimeLimit, record_view, unless_interrupted},
 };
 
 /// Result of one poll.
-enum VmStatePollResult {
+enum VmPoll {
     Done,
     Pending,
     Failed(CliError),
+}
+
+fn failed(message: String, todo: &str) -> VmPoll {
+    VmPoll::Failed(CliError::new(CliExit::Failed, message).todo(todo))
+}
+
+fn timed_out(what: &str, limit: Duration) -> CliError {
+    CliError::new(CliExit::TimedOut, format!("{what} after {}", format_duration(limit)))
 }
 
 /// Waits until no node has the right to run the VM.
@@ -29,8 +37,8 @@ pub(crate) async fn until_stopped(
     let name = vm.name.clone();
     let (mut reported, mut warned_unresponsive) = (None, false);
     let check = |vm: &VmView| match (vm.phase, vm.desired) {
-        (Phase::Stopped, Desired::Stopped) => VmStatePollResult::Done,
-        (_, Desired::Running) => VmStatePollResult::Failed(CliError::new(
+        (Phase::Stopped, Desired::Stopped) => VmPoll::Done,
+        (_, Desired::Running) => VmPoll::Failed(CliError::new(
             CliExit::Conflict,
             format!("VM {} will not stop: another user has started it again", vm.name),
         )),
@@ -47,7 +55,7 @@ pub(crate) async fn until_stopped(
                     vm.name
                 ));
             }
-            VmStatePollResult::Pending
+            VmPoll::Pending
         }
     };
     let vm = match poll_vm(client, vm, limit, check).await? {
@@ -55,37 +63,29 @@ pub(crate) async fn until_stopped(
         Err(vm) => vm,
     };
     let on = vm.node.as_deref().unwrap_or("no node");
-    let failure =
-        CliError::new(CliExit::TimedOut, format!("VM {name} still runs on {on} after {}", format_duration(limit)));
-    if let Some(why) = fetch_node_problem(client, on).await {
+    let failure = timed_out(&format!("VM {name} still runs on {on}"), limit);
+    if let Some(why) = client.node(on).await.ok().as_ref().and_then(node_problem) {
         return Err(failure.todo(format!(
             "{why}, see `pollux cluster status`. The VM stops as soon as that node works again. --force would not help now, and \
              would cut the guest's power later"
         )));
     }
-    Err({
-        if vm.phase != Phase::Running {
-            failure.todo("it is migrating and will stop afterwards; see `pollux op list`")
-        } else if vm.trouble.is_some() && !force {
-            CliError::new(CliExit::TimedOut, format!("{}, after {}", stall_message(&vm), format_duration(limit))).todo(format!(
-                "free disk space, or repair the cause: then it stops by itself; or `pollux vm stop {name} --force` cuts its power, \
-                 and unwritten data is lost"
-            ))
-        } else if force {
-            failure.todo(format!("the request to stop stands; check that {on} is alive with `pollux node list`"))
-        } else {
-            failure.todo(format!(
-                "the guest does not react to its power button; `pollux vm stop {name} --force` cuts its power"
-            ))
-        }
+    Err(if vm.phase != Phase::Running {
+        failure.todo("it is migrating and will stop afterwards; see `pollux op list`")
+    } else if force {
+        failure.todo(format!("the request to stop stands; check that {on} is alive with `pollux node list`"))
+    } else if vm.trouble.is_some() {
+        timed_out(&format!("{},", stall_message(&vm)), limit).todo(format!(
+            "free disk space, or repair the cause: then it stops by itself; or `pollux vm stop {name} --force` cuts \
+             its power, and unwritten data is lost"
+        ))
+    } else {
+        let remedy = format!("`pollux vm stop {name} --force` cuts its power");
+        failure.todo(format!("the guest does not react to its power button; {remedy}"))
     })
 }
 
 /// The reason why a node cannot start or stop its VMs, if it cannot.
-async fn fetch_node_problem(client: &Client, node: &str) -> Option<String> {
-    node_problem(&client.node(node).await.ok()?)
-}
-
 fn node_problem(node: &NodeView) -> Option<String> {
     match (node.health, node.log) {
         (_, LogState::Failed) => Some(format!("{} cannot write its log and accepts no changes", node.name)),
@@ -110,11 +110,9 @@ pub(crate) async fn until_restarted(
 ) -> Result<VmView, CliError> {
     let (name, failed_before) = (vm.name.clone(), vm.failed_starts);
     let check = |vm: &VmView| match (vm.phase, vm.runtime) {
-        (Phase::Running | Phase::Moving, Runtime::Running | Runtime::Sending) if !vm.restarting => {
-            VmStatePollResult::Done
-        }
+        (Phase::Running | Phase::Moving, Runtime::Running | Runtime::Sending) if !vm.restarting => VmPoll::Done,
         (Phase::Stopped, _) if vm.desired == Desired::Stopped || vm.failed_starts > failed_before => start_failed(vm),
-        _ => VmStatePollResult::Pending,
+        _ => VmPoll::Pending,
     };
     poll_vm(client, vm, limit, check).await?.map_err(|vm| {
         let what = if vm.restarting { "has not stopped" } else { "is not running again" };
@@ -123,20 +121,15 @@ pub(crate) async fn until_restarted(
                 "the guest does not react to its power button; the request stands, and `pollux vm restart {name} --force` cuts its \
                  power"
             ),
-            (true, true) | (false, _) => {
-                format!("the request stands; see `pollux vm why {name}` for the cause")
-            }
+            (true, true) | (false, _) => format!("the request stands; see `pollux vm why {name}` for the cause"),
         };
-        CliError::new(CliExit::TimedOut, format!("VM {name} {what} after {}", format_duration(limit))).todo(todo)
+        timed_out(&format!("VM {name} {what}"), limit).todo(todo)
     })
 }
 
-fn start_failed(vm: &VmView) -> VmStatePollResult {
-    let why = vm.stop_cause.as_deref().unwrap_or("it was stopped again");
-    VmStatePollResult::Failed(
-        CliError::new(CliExit::Failed, format!("VM {} does not run: {why}", vm.name))
-            .todo(format!("`pollux vm log {}` shows its console output", vm.name)),
-    )
+fn start_failed(vm: &VmView) -> VmPoll {
+    let (name, why) = (&vm.name, vm.stop_cause.as_deref().unwrap_or("it was stopped again"));
+    failed(format!("VM {name} does not run: {why}"), &format!("`pollux vm log {name}` shows its console output"))
 }
 
 /// Waits until the guest runs.
@@ -144,16 +137,13 @@ pub(crate) async fn until_running(client: &Client, vm: VmView, limit: Duration) 
     let name = vm.name.clone();
     let failed_before = vm.failed_starts;
     let check = |vm: &VmView| match (vm.phase, vm.runtime) {
-        (Phase::Running | Phase::Moving, Runtime::Running | Runtime::Sending) => VmStatePollResult::Done,
+        (Phase::Running | Phase::Moving, Runtime::Running | Runtime::Sending) => VmPoll::Done,
         (Phase::Stopped, _) if vm.desired == Desired::Stopped || vm.failed_starts > failed_before => start_failed(vm),
-        _ => VmStatePollResult::Pending,
+        _ => VmPoll::Pending,
     };
     poll_vm(client, vm, limit, check).await?.map_err(|vm| {
-        CliError::new(
-            CliExit::TimedOut,
-            format!("VM {name} does not run on {} after {}", vm.home, format_duration(limit)),
-        )
-        .todo(format!("the request stands; see `pollux vm why {name}` for the cause"))
+        timed_out(&format!("VM {name} does not run on {}", vm.home), limit)
+            .todo(format!("the request stands; see `pollux vm why {name}` for the cause"))
     })
 }
 
@@ -163,16 +153,16 @@ pub(crate) async fn until_protected(client: &Client, vm: VmView, limit: Duration
     let check = |vm: &VmView| {
         let has_secondary = vm.secondary.as_ref().is_some_and(|secondary| secondary.protects && !secondary.leaves);
         if has_secondary || (vm.protection == Protection::Restart && !vm.at_risk) {
-            return VmStatePollResult::Done;
+            return VmPoll::Done;
         }
         if vm.protection == Protection::None {
             let why = format!("another user has ended the protection of VM {}", vm.name);
-            return VmStatePollResult::Failed(CliError::new(CliExit::Conflict, why));
+            return VmPoll::Failed(CliError::new(CliExit::Conflict, why));
         }
-        VmStatePollResult::Pending
+        VmPoll::Pending
     };
     poll_vm(client, vm, limit, check).await?.map_err(|_| {
-        CliError::new(CliExit::TimedOut, format!("VM {name} is not protected after {}", format_duration(limit))).todo(format!(
+        timed_out(&format!("VM {name} is not protected"), limit).todo(format!(
             "the cluster keeps trying; see `pollux vm show {name}` for the progress, and `pollux events` for failures"
         ))
     })
@@ -188,18 +178,18 @@ pub(crate) async fn until_taken_over(
 ) -> Result<VmView, CliError> {
     let (name, migrates) = (vm.name.clone(), vm.operation.is_some() && !killed);
     poll_vm(client, vm, limit, |vm| takeover_status(before, killed, migrates, vm)).await?.map_err(|_| {
-        CliError::new(CliExit::TimedOut, format!("no other node runs VM {name} after {}", format_duration(limit)))
+        timed_out(&format!("no other node runs VM {name}"), limit)
             .todo(format!("see `pollux vm show {name}` and `pollux events`"))
     })
 }
 
 /// `migrates`: primary and secondary swap roles through a migration.
-fn takeover_status(before: &VmView, killed: bool, migrates: bool, vm: &VmView) -> VmStatePollResult {
+fn takeover_status(before: &VmView, killed: bool, migrates: bool, vm: &VmView) -> VmPoll {
     let Some(node) = vm.node.as_deref().filter(|_| vm.runtime == Runtime::Running) else {
-        return VmStatePollResult::Pending;
+        return VmPoll::Pending;
     };
     if Some(node) != before.node.as_deref() {
-        return if vm.phase == Phase::Arriving { VmStatePollResult::Pending } else { VmStatePollResult::Done };
+        return if vm.phase == Phase::Arriving { VmPoll::Pending } else { VmPoll::Done };
     }
     // The same node regained ownership: after a stop, or because the secondary handed it back.
     let again = vm.since != before.since;
@@ -209,37 +199,28 @@ fn takeover_status(before: &VmView, killed: bool, migrates: bool, vm: &VmView) -
         (true, _) => "runs again on",
         // A killed guest is about to end.
         (false, true) if !killed => "still runs on",
-        (false, _) => return VmStatePollResult::Pending,
+        (false, _) => return VmPoll::Pending,
     };
     let why = format!("VM {} {what} {node}: its secondary did not take over", vm.name);
-    VmStatePollResult::Failed(
-        CliError::new(CliExit::Failed, why)
-            .todo("see `pollux events` for the cause; the cluster looks for a new secondary"),
-    )
+    failed(why, "see `pollux events` for the cause; the cluster looks for a new secondary")
 }
 
 /// Waits until the copy of the VM was compared with the guest.
 pub(crate) async fn until_compared(client: &Client, vm: VmView, limit: Duration) -> Result<VmView, CliError> {
     let name = vm.name.clone();
     let check = |vm: &VmView| match vm.secondary.as_ref().map(|secondary| secondary.comparison) {
-        Some(Some(compared)) if compared.bytes == compared.of_bytes => VmStatePollResult::Done,
-        Some(Some(_)) => VmStatePollResult::Pending,
+        Some(Some(compared)) if compared.bytes == compared.of_bytes => VmPoll::Done,
+        Some(Some(_)) => VmPoll::Pending,
         // Its node did not answer in time.
-        Some(None) if vm.runtime == Runtime::Unknown => VmStatePollResult::Pending,
-        Some(None) | None => VmStatePollResult::Failed(
-            CliError::new(
-                CliExit::Failed,
-                format!("the copy of VM {} was lost before all of it was compared", vm.name),
-            )
-            .todo("the cluster makes a new copy; run this again after that"),
+        Some(None) if vm.runtime == Runtime::Unknown => VmPoll::Pending,
+        Some(None) | None => failed(
+            format!("the copy of VM {name} was lost before all of it was compared"),
+            "the cluster makes a new copy; run this again after that",
         ),
     };
     poll_vm(client, vm, limit, check).await?.map_err(|_| {
-        CliError::new(
-            CliExit::TimedOut,
-            format!("the copy of VM {name} is not compared after {}", format_duration(limit)),
-        )
-        .todo(format!("the comparison continues; see `pollux vm show {name} -o json` for its progress"))
+        timed_out(&format!("the copy of VM {name} is not compared"), limit)
+            .todo(format!("the comparison continues; see `pollux vm show {name} -o json` for its progress"))
     })
 }
 
@@ -248,7 +229,7 @@ async fn poll_vm(
     client: &Client,
     first: VmView,
     limit: Duration,
-    mut check: impl FnMut(&VmView) -> VmStatePollResult,
+    mut check: impl FnMut(&VmView) -> VmPoll,
 ) -> Result<Result<VmView, VmView>, CliError> {
     let (name, mut seen) = (first.name.clone(), None);
     let poll = async |wait| {
@@ -256,9 +237,9 @@ async fn poll_vm(
         tagged.map(|tagged| record_view(&mut seen, tagged))
     };
     let check = |now: &VmView| match check(now) {
-        VmStatePollResult::Done => Some(Ok(now.clone())),
-        VmStatePollResult::Failed(failure) => Some(Err(failure)),
-        VmStatePollResult::Pending => None,
+        VmPoll::Done => Some(Ok(now.clone())),
+        VmPoll::Failed(failure) => Some(Err(failure)),
+        VmPoll::Pending => None,
     };
     let waiting = async {
         match polling::poll_until(first, PollingTimeLimit::Until(Instant::now() + limit), poll, check).await {
@@ -286,9 +267,9 @@ mod tests {
     fn failed_takeover_distinguishes_reboot_from_resume() {
         let before = web();
         let outcome = |killed, vm: VmView| match takeover_status(&before, killed, false, &vm) {
-            VmStatePollResult::Done => "done".to_owned(),
-            VmStatePollResult::Pending => "wait".to_owned(),
-            VmStatePollResult::Failed(failure) => failure.message,
+            VmPoll::Done => "done".to_owned(),
+            VmPoll::Pending => "wait".to_owned(),
+            VmPoll::Failed(failure) => failure.message,
         };
         let booted = || VmView { since: before.since + 1, ..web() };
         assert!(outcome(true, booted()).contains("VM web was lost, and has rebooted on n1"));

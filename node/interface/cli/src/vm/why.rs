@@ -2,25 +2,20 @@
 
 use pollux_api::{EventView, OperationResult, OperationView, PlaceView, WhyView};
 
-use super::{
-    super::{
-        CliContext,
-        exit::CliError,
-        follow::short,
-        output::{age, format_time, list, now_ms, table},
-        suggest,
-    },
-    view,
+use super::view;
+use crate::{
+    CliContext,
+    exit::CliError,
+    follow::short,
+    output::{age, format_time, list, now_ms, table},
 };
 
 pub(crate) const AFTER_HELP: &str = "The table lists every node, with everything that currently blocks the VM from running \
     there. Nothing is started. `pollux vm migrate VM --to NODE --dry-run` shows the cost of a migration.";
 
 pub(crate) async fn run(context: &CliContext, name: &str) -> Result<(), CliError> {
-    match context.client.why_vm(name).await {
-        Ok(why) => context.show_read(&why, |why| text(why, now_ms())),
-        Err(error) => Err(suggest::for_vm(&context.client, name, error).await),
-    }
+    let why = context.or_suggest_vm(name, context.client.why_vm(name).await).await?;
+    context.show_read(&why, |why| text(why, now_ms()))
 }
 
 fn text(why: &WhyView, now: u64) -> String {
@@ -29,30 +24,17 @@ fn text(why: &WhyView, now: u64) -> String {
     rows.push(("node", view::location(vm)));
     rows.push(("home", format!("{}, where it starts", vm.home)));
     rows.extend(view::priority_text(vm).map(|rank| ("priority", rank.to_owned())));
-    rows.push((
-        "because",
-        why.because.as_ref().map_or_else(
-            || "unknown: the event is older than the cluster's record".to_owned(),
-            |event| format!("{} ({} ago, event {})", event.text, age(now, event.at), event.number),
-        ),
-    ));
-    if let Some(cause) = &vm.stop_cause {
-        rows.push(("stopped", cause.clone()));
-    }
-    if let Some(trouble) = &vm.trouble {
-        rows.push(("paused", trouble.clone()));
-    }
+    let describe = |event: &EventView| format!("{} ({} ago, event {})", event.text, age(now, event.at), event.number);
+    let unknown = || "unknown: the event is older than the cluster's record".to_owned();
+    rows.push(("because", why.because.as_ref().map_or_else(unknown, describe)));
+    rows.extend(vm.stop_cause.clone().map(|cause| ("stopped", cause)));
+    rows.extend(vm.trouble.clone().map(|trouble| ("paused", trouble)));
     if vm.failed_starts > 0 {
         rows.push(("starts", format!("{} failed in a row; the next attempt follows automatically", vm.failed_starts)));
     }
-    if let Some(last) = &why.last_move {
-        rows.push(("last migration", migration_text(last, now)));
-    }
-    if let Some(held) = &why.held {
-        rows.push(("not migratable", held.clone()));
-    }
-    let mut text = list(rows);
-    text.push('\n');
+    rows.extend(why.last_move.iter().map(|last| ("last migration", migration_text(last, now))));
+    rows.extend(why.held.clone().map(|held| ("not migratable", held)));
+    let mut text = list(rows) + "\n";
     text.push_str(&table(["NODE", "HERE", "FITS", "WHY NOT"], &[], why.nodes.iter().flat_map(node_rows)));
     for trouble in &why.troubles {
         text.push_str(&format!("\nproblem: {}\n  to do: {}\n", trouble.what, trouble.todo));
@@ -60,7 +42,7 @@ fn text(why: &WhyView, now: u64) -> String {
     if !why.lately.is_empty() {
         text.push_str("\nrecent events\n");
         for event in &why.lately {
-            text.push_str(&format!("  {}\n", event_line(event)));
+            text.push_str(&format!("  {:>6}  {}  {}\n", event.number, format_time(event.at), event.text));
         }
     }
     text
@@ -73,12 +55,7 @@ fn node_rows(candidate: &PlaceView) -> Vec<[String; 4]> {
         (false, true) => "home",
         (false, false) => "",
     };
-    let fits = if candidate.fits { "yes" } else { "no" };
-    let reason = |at: usize| candidate.obstacles.get(at).map(|blocker| blocker.what.clone()).unwrap_or_default();
-    let first = [candidate.node.clone(), here.to_owned(), fits.to_owned(), reason(0)];
-    let blank = || " ".to_owned();
-    let rest = (1..candidate.obstacles.len()).map(|at| [blank(), blank(), blank(), reason(at)]);
-    std::iter::once(first).chain(rest).collect()
+    view::blocker_rows([candidate.node.as_str(), here, view::yes_no(candidate.fits), ""], &candidate.obstacles)
 }
 
 fn migration_text(operation: &OperationView, now: u64) -> String {
@@ -92,10 +69,6 @@ fn migration_text(operation: &OperationView, now: u64) -> String {
         None => "is in progress".to_owned(),
     };
     format!("{} -> {} {result}{ended} (operation {})", operation.from, operation.to, short(&operation.id))
-}
-
-fn event_line(event: &EventView) -> String {
-    format!("{:>6}  {}  {}", event.number, format_time(event.at), event.text)
 }
 
 #[cfg(test)]

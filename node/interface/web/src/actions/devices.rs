@@ -26,27 +26,19 @@ pub(super) fn free_volumes(overview: &ClusterOverview) -> Vec<&String> {
 }
 
 pub(crate) fn grow(DiskView { volume, size_bytes, .. }: &DiskView) -> WebUiAction {
-    WebUiAction::new(
-        "Grow",
-        format!("Grow {volume}"),
-        format!("POST /v1/volumes/{volume}/grow"),
-        format!("volume grow {volume}"),
-    )
-    .about("A volume never shrinks. The guest has to grow its partitions itself.")
-    .field("New size in GiB", "size_bytes", " --size ", FormInput::Size { unit: 1, value: Some(*size_bytes) })
+    let (request, command) = (format!("POST /v1/volumes/{volume}/grow"), format!("volume grow {volume}"));
+    WebUiAction::new("Grow", format!("Grow {volume}"), request, command)
+        .about("A volume never shrinks. The guest has to grow its partitions itself.")
+        .field("New size in GiB", "size_bytes", " --size ", FormInput::Size { unit: 1, value: Some(*size_bytes) })
 }
 
 /// `None`: its drives are full.
 pub(crate) fn insert(overview: &ClusterOverview, vm: &VmView) -> Option<WebUiAction> {
     let (name, free) = (&vm.name, free_volumes(overview));
-    let mut action = WebUiAction::new(
-        "Insert",
-        format!("Insert an ISO into {name}"),
-        format!("POST /v1/vms/{name}/insert"),
-        format!("vm insert {name}"),
-    )
-    .field("ISO image", "", " ", FormInput::File(".iso"))
-    .flow("insert");
+    let (request, command) = (format!("POST /v1/vms/{name}/insert"), format!("vm insert {name}"));
+    let mut action = WebUiAction::new("Insert", format!("Insert an ISO into {name}"), request, command)
+        .field("ISO image", "", " ", FormInput::File(".iso"))
+        .flow("insert");
     if !free.is_empty() {
         action = action.field("Or an existing ISO volume", "volume", " ", FormInput::names(Some("—"), free));
     }
@@ -54,26 +46,18 @@ pub(crate) fn insert(overview: &ClusterOverview, vm: &VmView) -> Option<WebUiAct
 }
 
 pub(crate) fn eject(VmView { name, .. }: &VmView, DiscView { volume, .. }: &DiscView) -> WebUiAction {
-    WebUiAction::new(
-        "Eject",
-        format!("Eject {volume}"),
-        format!("POST /v1/vms/{name}/eject"),
-        format!("vm eject {name} {volume}"),
-    )
-    .about("Its volume is kept, for use by another VM.")
-    .body(json!({ "volume": volume }))
-    .field("Even if the guest has locked the tray", "force", " --force", FormInput::Check)
+    let (request, command) = (format!("POST /v1/vms/{name}/eject"), format!("vm eject {name} {volume}"));
+    WebUiAction::new("Eject", format!("Eject {volume}"), request, command)
+        .about("Its volume is kept, for use by another VM.")
+        .body(json!({ "volume": volume }))
+        .field("Even if the guest has locked the tray", "force", " --force", FormInput::Check)
 }
 
 pub(crate) fn add_nic(overview: &ClusterOverview, VmView { name, .. }: &VmView) -> WebUiAction {
-    WebUiAction::new(
-        "Add",
-        format!("Add a NIC to {name}"),
-        format!("POST /v1/vms/{name}/nics"),
-        format!("vm nic add {name}"),
-    )
-    .field("Bridge", "bridge", " ", FormInput::names(None, bridges(overview)))
-    .field(VLAN, "vlan", ",vlan=", FormInput::Count(None))
+    let (request, command) = (format!("POST /v1/vms/{name}/nics"), format!("vm nic add {name}"));
+    WebUiAction::new("Add", format!("Add a NIC to {name}"), request, command)
+        .field("Bridge", "bridge", " ", FormInput::names(None, bridges(overview)))
+        .field(VLAN, "vlan", ",vlan=", FormInput::Count(None))
 }
 
 pub(crate) fn remove_nic(VmView { name, .. }: &VmView, NicView { mac, .. }: &NicView) -> WebUiAction {

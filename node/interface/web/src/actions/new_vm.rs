@@ -14,20 +14,17 @@ use crate::{
 
 const IMAGE: &str = "An installer (.iso), or the disk of a machine (.qcow2, .vmdk, .ova, .vhd, .raw). A cloud image has no password: it needs \
                      `pollux vm create --image` with `--ssh-key`.";
+const DISK: &str = "Empty: 32, for Windows 64, or the image's size.";
 const DRIVERS: &str = "Windows finds its disk only after Load driver from virtio-win.iso.";
 
 pub(crate) fn new_vm(overview: &ClusterOverview) -> WebUiAction {
-    let mut action = WebUiAction::new(
-        "New VM",
-        "New VM".into(),
-        "POST /v1/installations".into(),
-        "vm create --cpu graphical".into(),
-    )
-    .body(json!({ "vm": { "cpu": "graphical" } }))
-    .submit("Create and start")
-    .flow("newVm")
-    .field("Name", "vm.name", " ", FormInput::Name(String::new()))
-    .field_with_hint("Image", IMAGE, "", " --iso ", FormInput::File(".iso,.qcow2,.vmdk,.ova,.vhd,.raw,.img"));
+    let (request, command) = ("POST /v1/installations".into(), "vm create --cpu graphical".into());
+    let mut action = WebUiAction::new("New VM", "New VM".into(), request, command)
+        .body(json!({ "vm": { "cpu": "graphical" } }))
+        .submit("Create and start")
+        .flow("newVm")
+        .field("Name", "vm.name", " ", FormInput::Name(String::new()))
+        .field_with_hint("Image", IMAGE, "", " --iso ", FormInput::File(".iso,.qcow2,.vmdk,.ova,.vhd,.raw,.img"));
     let free = free_volumes(overview);
     if !free.is_empty() {
         action = action.field("Or an existing ISO volume", "volume", " --iso ", FormInput::names(Some("—"), free));
@@ -40,24 +37,15 @@ pub(crate) fn new_vm(overview: &ClusterOverview) -> WebUiAction {
         .field_with_hint("Driver ISO, if needed", DRIVERS, "", " --iso ", FormInput::File(".iso"))
         .field("vCPUs", "vm.vcpus", " --vcpus ", FormInput::Count(Some(2)))
         .field("Memory in GiB", "vm.memory_mib", " --memory ", memory)
-        .field_with_hint(
-            "Disk in GiB",
-            "Empty: 32, for Windows 64, or the image's size.",
-            "disk_bytes",
-            " --disk-size ",
-            FormInput::Size { unit: 1, value: None },
-        )
+        .field_with_hint("Disk in GiB", DISK, "disk_bytes", " --disk-size ", FormInput::Size { unit: 1, value: None })
         .field("If its host dies", "", "", protections())
         .field("Network", "vm.nics.0.bridge", " --nic ", FormInput::Choice(networks))
         .field(VLAN, "vm.nics.0.vlan", ",vlan=", FormInput::Count(None))
 }
 
 fn systems() -> FormInput {
-    let windows = Preset::new(
-        "Windows 11 or Server 2025: with a TPM and Secure Boot",
-        " --windows",
-        json!({ "vm": { "windows": true } }),
-    );
+    let label = "Windows 11 or Server 2025: with a TPM and Secure Boot";
+    let windows = Preset::new(label, " --windows", json!({ "vm": { "windows": true } }));
     FormInput::Preset(vec![
         Preset::new("Linux or other, with BIOS", "", json!({})),
         Preset::new("Linux or other, with UEFI", " --firmware uefi", json!({ "vm": { "firmware": "uefi" } })),

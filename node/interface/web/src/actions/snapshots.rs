@@ -7,15 +7,11 @@ use serde_json::json;
 use crate::action_dialog::{FormInput, WebUiAction};
 
 pub(crate) fn take(VmView { name, .. }: &VmView, now: u64) -> WebUiAction {
-    WebUiAction::new(
-        "Take snapshot",
-        format!("Take a snapshot of {name}"),
-        "POST /v1/snapshots".into(),
-        format!("snapshot create {name}"),
-    )
-    .about("It covers the disks, not the memory. The guest pauses briefly.")
-    .body(json!({ "vm": name }))
-    .field("Name", "name", " ", FormInput::Name(default_snapshot_name(now)))
+    let (request, command) = ("POST /v1/snapshots".into(), format!("snapshot create {name}"));
+    WebUiAction::new("Take snapshot", format!("Take a snapshot of {name}"), request, command)
+        .about("It covers the disks, not the memory. The guest pauses briefly.")
+        .body(json!({ "vm": name }))
+        .field("Name", "name", " ", FormInput::Name(default_snapshot_name(now)))
 }
 
 /// The actions on one snapshot.

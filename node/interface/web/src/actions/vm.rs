@@ -9,6 +9,7 @@ use crate::{
 };
 
 const FORCE: &str = "Cut the power. Data that the guest has not written yet is lost";
+const THROTTLE: &str = "Throttle the guest if it writes memory too fast";
 /// The kinds of protection, the strongest first, with their labels and their names in commands.
 pub(super) const PROTECTIONS: [(Protection, &str, &str); 3] = [
     (Protection::Lockstep, "Lockstep: it keeps running, with memory and connections", "lockstep"),
@@ -19,22 +20,15 @@ pub(super) const PROTECTIONS: [(Protection, &str, &str); 3] = [
 /// A verb that has the same name in the API and on the command line.
 fn verb(vm: &VmView, label: &'static str, verb: &str) -> WebUiAction {
     let name = &vm.name;
-    WebUiAction::new(
-        label,
-        format!("{label} {name}"),
-        format!("POST /v1/vms/{name}/{verb}"),
-        format!("vm {verb} {name}"),
-    )
+    let (request, command) = (format!("POST /v1/vms/{name}/{verb}"), format!("vm {verb} {name}"));
+    WebUiAction::new(label, format!("{label} {name}"), request, command)
 }
 
 /// The actions that apply in the VM's current state.
 pub(crate) fn all(overview: &ClusterOverview, vm: &VmView) -> Vec<WebUiAction> {
     let (is_wanted, is_off) = (vm.desired == Desired::Running, vm.phase == Phase::Stopped);
-    let others: Vec<&String> = overview
-        .schedulable_hosts()
-        .map(|node| &node.name)
-        .filter(|node| *node != vm.node.as_ref().unwrap_or(&vm.home))
-        .collect();
+    let host = vm.node.as_ref().unwrap_or(&vm.home);
+    let others: Vec<_> = overview.schedulable_hosts().map(|node| &node.name).filter(|node| *node != host).collect();
     let start = || {
         let hosts = FormInput::names(Some(&vm.home), others.iter().copied());
         verb(vm, "Start", "start").field("Host", "node", " --node ", hosts).primary()
@@ -67,12 +61,7 @@ fn migrate(vm: &VmView, others: &[&String]) -> WebUiAction {
     verb(vm, "Migrate", "migrate")
         .about(format!("{about} Disks that the target lacks are copied first."))
         .field("To", "to", " --to ", FormInput::names(None, others.iter().copied()))
-        .field(
-            "Throttle the guest if it writes memory too fast",
-            "allow_throttle",
-            " --allow-throttle",
-            FormInput::Check,
-        )
+        .field(THROTTLE, "allow_throttle", " --allow-throttle", FormInput::Check)
         .flow("move")
 }
 
@@ -130,14 +119,10 @@ pub(crate) fn ctrl_alt_del(VmView { name, .. }: &VmView) -> WebUiAction {
 }
 
 pub(crate) fn type_text(VmView { name, .. }: &VmView) -> WebUiAction {
-    WebUiAction::new(
-        "Type",
-        format!("Type on {name}"),
-        format!("GET /v1/vms/{name}/screen"),
-        format!("vm screen {name}"),
-    )
-    .about("For pasting, and for phones. The keys are those of a US keyboard.")
-    .field("Text", "text", " --type ", FormInput::Text { required: false })
-    .field("Press Enter after it", "enter", " --keys enter", FormInput::Check)
-    .flow("type")
+    let (request, command) = (format!("GET /v1/vms/{name}/screen"), format!("vm screen {name}"));
+    WebUiAction::new("Type", format!("Type on {name}"), request, command)
+        .about("For pasting, and for phones. The keys are those of a US keyboard.")
+        .field("Text", "text", " --type ", FormInput::Text { required: false })
+        .field("Press Enter after it", "enter", " --keys enter", FormInput::Check)
+        .flow("type")
 }

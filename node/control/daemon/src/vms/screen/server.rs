@@ -28,7 +28,7 @@ const CHUNK_BYTES: usize = 256 * 1024;
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(super) async fn serve(daemon: Arc<Daemon>, vm: VmId, stream: Box<dyn Duplex>) {
-    let (out, mut heard) = Framed::new(stream, console::codec()).split();
+    let (out, mut incoming) = Framed::new(stream, console::codec()).split();
     let out = Mutex::new(out);
     let port = daemon.vms().and_then(|vms| vms.console(vm));
     let slot = port.as_ref().map(ConsoleHandle::attach_viewer);
@@ -40,7 +40,7 @@ pub(super) async fn serve(daemon: Arc<Daemon>, vm: VmId, stream: Box<dyn Duplex>
         let guest = tokio::select! {
             guest = wait_for_screen(&port) => guest,
             // The peer sends nothing before the first event, so it has disconnected.
-            _ = heard.next() => None,
+            _ = incoming.next() => None,
         };
         if let Some(guest) = guest
             && let Ok(screen) = guest.screen().await
@@ -50,7 +50,7 @@ pub(super) async fn serve(daemon: Arc<Daemon>, vm: VmId, stream: Box<dyn Duplex>
         {
             tokio::select! {
                 _ = forward_output(&screen, &out) => {}
-                _ = forward_input(&mut heard, &*guest, &screen, &out) => {}
+                _ = forward_input(&mut incoming, &*guest, &screen, &out) => {}
                 () = wait_replaced(&port, &guest) => {}
             }
         }
@@ -93,13 +93,13 @@ async fn forward_output(screen: &VncConnection, out: &Mutex<impl Sink<Bytes> + U
 }
 
 async fn forward_input<E>(
-    heard: &mut (impl Stream<Item = Result<bytes::BytesMut, E>> + Unpin),
+    incoming: &mut (impl Stream<Item = Result<bytes::BytesMut, E>> + Unpin),
     guest: &dyn Guest,
     screen: &VncConnection,
     out: &Mutex<impl Sink<Bytes> + Unpin>,
 ) -> Option<()> {
     loop {
-        let frame = heard.next().await?.ok()?;
+        let frame = incoming.next().await?.ok()?;
         let (input, is_key) = match frames::decode(&frame)? {
             VncMessageToQemu::Control(message) => {
                 screen.send(&message).await.ok()?;
@@ -110,7 +110,7 @@ async fn forward_input<E>(
         };
         while !guest.send_input(screen, &input).await.ok()? {
             // Meanwhile the peer may disconnect and resend this to the next machine, or request screen updates.
-            if let Ok(frame) = tokio::time::timeout(RETRY_DELAY, heard.next()).await {
+            if let Ok(frame) = tokio::time::timeout(RETRY_DELAY, incoming.next()).await {
                 let VncMessageToQemu::Control(message) = frames::decode(&frame?.ok()?)? else { return None };
                 screen.send(&message).await.ok()?;
             }
@@ -131,6 +131,6 @@ async fn send_event(out: &Mutex<impl Sink<Bytes> + Unpin>, event: ConsoleEvent) 
 }
 
 /// `None`: the other daemon is gone.
-async fn send(out: &Mutex<impl Sink<Bytes> + Unpin>, heard: &ConsoleFrame) -> Option<()> {
-    out.lock().await.send(heard.encode().ok()?).await.ok()
+async fn send(out: &Mutex<impl Sink<Bytes> + Unpin>, frame: &ConsoleFrame) -> Option<()> {
+    out.lock().await.send(frame.encode().ok()?).await.ok()
 }

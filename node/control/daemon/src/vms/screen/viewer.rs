@@ -55,13 +55,13 @@ enum VncViewerSessionError {
 }
 
 /// The connection to the VM's owner.
-enum ScreenOwnerLink {
+enum OwnerLink {
     Off,
-    Opening(BoxFuture<'static, ScreenOwnerLinkEvent>),
+    Opening(BoxFuture<'static, LinkEvent>),
     Open(Box<Session>),
 }
 
-enum ScreenOwnerLinkEvent {
+enum LinkEvent {
     Opened(Session),
     Refused(String),
     Frame(Option<ConsoleFrame>),
@@ -79,7 +79,7 @@ struct ViewerSession {
     relay: VncRelay,
     /// The owner to which `link` leads.
     owner: Option<Owner>,
-    link: ScreenOwnerLink,
+    link: OwnerLink,
     /// The time at which the screen goes black without a machine.
     blank_at: Option<Instant>,
     /// The time since which the machine has not confirmed some input.
@@ -88,16 +88,8 @@ struct ViewerSession {
 
 pub(super) async fn follow(daemon: Arc<Daemon>, vm: VmId, viewer: DuplexStream) {
     let (relay, name) = (VncRelay::default(), String::new());
-    let mut session = ViewerSession {
-        daemon,
-        vm,
-        name,
-        relay,
-        owner: None,
-        link: ScreenOwnerLink::Off,
-        blank_at: None,
-        unconfirmed: None,
-    };
+    let mut session =
+        ViewerSession { daemon, vm, name, relay, owner: None, link: OwnerLink::Off, blank_at: None, unconfirmed: None };
     if let Err(why) = session.run(viewer).await {
         tracing::debug!(vm = session.name, %why, "a screen viewer disconnected");
     }
@@ -131,11 +123,11 @@ impl ViewerSession {
                     unsent.clear();
                 },
                 event = self.link.next() => match event {
-                    ScreenOwnerLinkEvent::Refused(why) => {
+                    LinkEvent::Refused(why) => {
                         tracing::warn!(vm = self.name, why, "a screen viewer was refused");
                         return Err(RemoteError(why).into());
                     }
-                    ScreenOwnerLinkEvent::Opened(_) | ScreenOwnerLinkEvent::Frame(_) => self.handle_event(event),
+                    LinkEvent::Opened(_) | LinkEvent::Frame(_) => self.handle_event(event),
                 },
                 () = sleep_until(self.blank_at.unwrap_or_else(Instant::now)), if self.blank_at.is_some() => {
                     self.blank_at = None;
@@ -183,40 +175,39 @@ impl ViewerSession {
         }
     }
 
-    fn handle_event(&mut self, event: ScreenOwnerLinkEvent) {
+    fn handle_event(&mut self, event: LinkEvent) {
         match event {
-            ScreenOwnerLinkEvent::Opened(session) => {
-                (self.link, self.blank_at) = (ScreenOwnerLink::Open(Box::new(session)), None);
+            LinkEvent::Opened(session) => {
+                (self.link, self.blank_at) = (OwnerLink::Open(Box::new(session)), None);
                 self.relay.connected(&self.name);
             }
-            ScreenOwnerLinkEvent::Frame(Some(ConsoleFrame::Output { bytes, .. })) => {
+            LinkEvent::Frame(Some(ConsoleFrame::Output { bytes, .. })) => {
                 if let Err(error) = self.relay.on_machine_data(&bytes) {
                     tracing::warn!(vm = self.name, %error, "reconnecting the screen");
                     self.reconnect(true, OWNER_TIMEOUT);
                 }
             }
-            ScreenOwnerLinkEvent::Frame(Some(ConsoleFrame::Event(ConsoleEvent::Taken { .. }))) => {
+            LinkEvent::Frame(Some(ConsoleFrame::Event(ConsoleEvent::Taken { .. }))) => {
                 self.unconfirmed = None;
                 self.relay.ack_input();
             }
-            ScreenOwnerLinkEvent::Refused(_)
-            | ScreenOwnerLinkEvent::Frame(Some(ConsoleFrame::Event(ConsoleEvent::Over { .. }))) => {
+            LinkEvent::Refused(_) | LinkEvent::Frame(Some(ConsoleFrame::Event(ConsoleEvent::Over { .. }))) => {
                 self.reconnect(false, RETRY_DELAY)
             }
-            ScreenOwnerLinkEvent::Frame(Some(ConsoleFrame::Event(_))) => {}
-            ScreenOwnerLinkEvent::Frame(None) => self.reconnect(true, RETRY_DELAY),
+            LinkEvent::Frame(Some(ConsoleFrame::Event(_))) => {}
+            LinkEvent::Frame(None) => self.reconnect(true, RETRY_DELAY),
         }
     }
 
     fn reconnect(&mut self, may_have_arrived: bool, after: Duration) {
         self.relay.disconnected(may_have_arrived);
         self.blank_at = self.blank_at.or(Some(Instant::now() + BLANK_AFTER));
-        let opening = |owner| ScreenOwnerLink::Opening(open(self.daemon.clone(), self.vm, owner, after).boxed());
-        self.link = self.owner.map_or(ScreenOwnerLink::Off, opening);
+        let opening = |owner| OwnerLink::Opening(open(self.daemon.clone(), self.vm, owner, after).boxed());
+        self.link = self.owner.map_or(OwnerLink::Off, opening);
     }
 
     async fn flush_input(&mut self) {
-        while let ScreenOwnerLink::Open(session) = &mut self.link
+        while let OwnerLink::Open(session) = &mut self.link
             && let Some(message) = self.relay.for_machine()
         {
             if !matches!(timeout(OWNER_TIMEOUT, session.send(frames::encode(message))).await, Ok(Ok(()))) {
@@ -226,13 +217,13 @@ impl ViewerSession {
     }
 }
 
-impl ScreenOwnerLink {
+impl OwnerLink {
     /// Cancel-safe.
-    async fn next(&mut self) -> ScreenOwnerLinkEvent {
+    async fn next(&mut self) -> LinkEvent {
         match self {
             Self::Off => std::future::pending().await,
             Self::Opening(opening) => opening.await,
-            Self::Open(session) => ScreenOwnerLinkEvent::Frame(receive(session).await),
+            Self::Open(session) => LinkEvent::Frame(receive(session).await),
         }
     }
 }
@@ -242,15 +233,15 @@ async fn receive(session: &mut Session) -> Option<ConsoleFrame> {
 }
 
 /// Retries until the owner has a screen to show.
-async fn open(daemon: Arc<Daemon>, vm: VmId, owner: Owner, mut after: Duration) -> ScreenOwnerLinkEvent {
+async fn open(daemon: Arc<Daemon>, vm: VmId, owner: Owner, mut after: Duration) -> LinkEvent {
     loop {
         sleep(std::mem::replace(&mut after, RETRY_DELAY)).await;
         let Some(stream) = connect(&daemon, vm, owner).await else { continue };
         let mut session = Framed::new(stream, console::codec());
         match receive(&mut session).await {
-            Some(ConsoleFrame::Event(ConsoleEvent::Attached { .. })) => return ScreenOwnerLinkEvent::Opened(session),
+            Some(ConsoleFrame::Event(ConsoleEvent::Attached { .. })) => return LinkEvent::Opened(session),
             Some(ConsoleFrame::Event(ConsoleEvent::Over { again: false, why })) => {
-                return ScreenOwnerLinkEvent::Refused(why);
+                return LinkEvent::Refused(why);
             }
             Some(_) | None => {}
         }

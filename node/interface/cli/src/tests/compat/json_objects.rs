@@ -1,19 +1,14 @@
 //! The JSON objects that the daemon and CLI accept and return, and the fields of a VM file.
 
-use std::{net::SocketAddr, path::PathBuf};
+use std::{
+    net::{IpAddr, Ipv4Addr, SocketAddr},
+    path::PathBuf,
+};
 
 use pollux_api::{
-    AbortFaults, AcceptReplica, AccessView, AddPool, AddReplica, AddUser, AllowFaults, ApiError, ApplyVm, AttachVolume,
-    Balance, BalanceView, BeginUpload, ChaosView, CheckView, CloneSnapshot, ClonedView, ClusterView, CreateNic,
-    CreateVm, CreateVolume, DeleteVm, DeleteVolume, DrainNode, DrainPlan, EjectDisc, EventView, EventsView,
-    ExportVolume, FailOverVm, FaultForecast, FaultView, GrowVolume, HealingView, ImportVm, ImportVolume, InjectFault,
-    InsertDisc, InstallVm, KeyView, LabelNode, LockstepPreflight, MigrateVm, MoveVolume, NodeView, OperationView,
-    PlaceVm, PlanVm, PoolView, Preflight, PreflightView, ProtectVm, ReleaseVm, RemoveNode, RemovedView, RenameVolume,
-    ReportView, RestartVm, SetHealing, SetUser, SetVm, SetVolume, SnapshotRef, SnapshotView, StartVm, StopVm, TakeBack,
-    TokenRequest, TokenView, TransferView, UploadView, Usage, UsageView, UserView, VerificationView, VerifyVolume,
-    VmDefinition, VmPlan, VmView, VolumeView, WhyView,
     request_codec::{ConsoleQuery, ReadQuery},
     vm_file::VmFile,
+    *,
 };
 use pollux_lab::{LabDaemonState, LabNodeStatus, LabStatus};
 use pollux_state_dir::{
@@ -30,6 +25,8 @@ use serde_json::{Value, json};
 use super::{ApiContract, NULLABLE, REQUIRED, json_shape::JsonShape};
 
 use crate::{exit::CliError, follow, output, top::ClusterOverview};
+
+const ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(192, 0, 2, 11)), 7700);
 
 /// An object accepted as input.
 pub(super) struct ApiInputObject {
@@ -113,6 +110,7 @@ pub(super) fn all_inputs() -> Vec<ApiInputObject> {
         input::<StartVm>("start-vm"),
         input::<StopVm>("stop-vm"),
         input::<ApplyVm>("apply-vm"),
+        input::<PlanDevices>("plan-devices"),
         input::<PlanVm>("plan-vm"),
         input::<SetVm>("set-vm"),
         input::<RestartVm>("restart-vm"),
@@ -127,6 +125,15 @@ pub(super) fn all_inputs() -> Vec<ApiInputObject> {
 
 /// All output objects, in API responses or with `-o json`.
 pub(super) fn all_outputs() -> Vec<(&'static str, JsonShape)> {
+    let (text, dir) = (|| "x".to_owned(), PathBuf::new);
+    let failure = CliError::from(ApiError::invalid("x").node("x").vm("x").volume("x").pool("x"));
+    let founded = ClusterInitReport { cluster: text(), node: text(), listen: ADDRESS, ca: text(), dir: dir() };
+    let joined = JoinReport { cluster: text(), node: text(), id: 2, listen: ADDRESS, dir: dir(), witness: true };
+    let moved = ReaddressReport { listen: ADDRESS, before: ADDRESS, moved: [(ADDRESS, ADDRESS)].into(), dir: dir() };
+    let (survivors, lost) = ([(text(), dir())].into(), vec![text()]);
+    let recovered =
+        DisasterRecoveryReport { cluster: text(), node: text(), survivors, lost, gives_up_data: true, former: dir() };
+    let taken = SurvivorRejoinReport { cluster: text(), node: text(), founder: text(), former: dir(), running: true };
     vec![
         ("bundle", JsonShape::from_example(&json!({ "path": "x", "files": ["x"], "missing": ["x"] }))),
         ("chaos", JsonShape::of::<ChaosView>()),
@@ -137,17 +144,12 @@ pub(super) fn all_outputs() -> Vec<(&'static str, JsonShape)> {
         ("error", JsonShape::of::<ApiError>()),
         ("event", JsonShape::of::<EventView>()),
         ("events", JsonShape::of::<EventsView>()),
-        (
-            "failure",
-            JsonShape::from_example(&output::error_json(&CliError::from(
-                ApiError::invalid("x").node("x").vm("x").volume("x").pool("x"),
-            ))),
-        ),
+        ("failure", JsonShape::from_example(&output::error_json(&failure))),
         ("fault", JsonShape::of::<FaultView>()),
         ("fault-forecast", JsonShape::of::<FaultForecast>()),
-        ("founded-cluster", founded_cluster()),
+        ("founded-cluster", JsonShape::from_example(&json!(founded))),
         ("gap", JsonShape::from_example(&json!({ "gap": { "after": 5, "first": 8, "missed": 2 } }))),
-        ("joined-node", joined_node()),
+        ("joined-node", JsonShape::from_example(&json!(joined))),
         ("lab", lab()),
         ("lab-down", JsonShape::from_example(&json!({ "name": "x", "was_up": true }))),
         ("lab-env", JsonShape::from_example(&json!({ "POLLUX_DIR": "x", "POLLUX_SOCKET": "x" }))),
@@ -158,18 +160,18 @@ pub(super) fn all_outputs() -> Vec<(&'static str, JsonShape)> {
         ("healing", JsonShape::of::<HealingView>()),
         ("lockstep-preflight", JsonShape::of::<LockstepPreflight>()),
         ("manual", JsonShape::from_example(&json!({ "dir": "x", "pages": ["x"] }))),
-        ("moved-node", moved_node()),
+        ("moved-node", JsonShape::from_example(&json!(moved))),
         ("node", JsonShape::of::<NodeView>()),
         ("operation", JsonShape::of::<OperationView>()),
         ("pool", JsonShape::of::<PoolView>()),
         ("vm-definition", JsonShape::of::<VmDefinition>()),
         ("vm-plan", JsonShape::of::<VmPlan>()),
         ("preflight", JsonShape::of::<PreflightView>()),
-        ("recovered-cluster", recovered_cluster()),
+        ("recovered-cluster", JsonShape::from_example(&json!(recovered))),
         ("recovery-plan", recovery_plan()),
         ("removed-node", JsonShape::of::<RemovedView>()),
         ("snapshot", JsonShape::of::<SnapshotView>()),
-        ("taken-cluster", taken_cluster()),
+        ("taken-cluster", JsonShape::from_example(&json!(taken))),
         ("token", JsonShape::of::<TokenView>()),
         ("access", JsonShape::of::<AccessView>()),
         ("key", JsonShape::of::<KeyView>()),
@@ -202,22 +204,11 @@ fn ended_operation() -> JsonShape {
     JsonShape::Object(fields.into_iter().map(optional).collect())
 }
 
-fn moved_node() -> JsonShape {
-    let at = SocketAddr::from(([192, 0, 2, 11], 7700));
-    JsonShape::from_example(&json!(ReaddressReport {
-        listen: at,
-        before: at,
-        moved: [(at, at)].into(),
-        dir: PathBuf::new()
-    }))
-}
-
 fn recovery_plan() -> JsonShape {
-    let (address, name, names) =
-        (SocketAddr::from(([192, 0, 2, 11], 7700)), || "x".to_owned(), || vec!["x".to_owned()]);
+    let (name, names) = (|| "x".to_owned(), || vec!["x".to_owned()]);
     let node = RecoveryPlanNode {
         name: name(),
-        address,
+        address: ADDRESS,
         votes: true,
         answers: true,
         knows_more: true,
@@ -238,54 +229,6 @@ fn recovery_plan() -> JsonShape {
     }))
 }
 
-fn recovered_cluster() -> JsonShape {
-    let (name, dir) = (|| "x".to_owned(), PathBuf::new);
-    let survivors = [(name(), dir())].into();
-    let (cluster, node, lost, former) = (name(), name(), vec![name()], dir());
-    JsonShape::from_example(&json!(DisasterRecoveryReport {
-        cluster,
-        node,
-        survivors,
-        lost,
-        gives_up_data: true,
-        former
-    }))
-}
-
-fn taken_cluster() -> JsonShape {
-    let name = || "x".to_owned();
-    JsonShape::from_example(&json!(SurvivorRejoinReport {
-        cluster: name(),
-        node: name(),
-        founder: name(),
-        former: PathBuf::new(),
-        running: true
-    }))
-}
-
-fn founded_cluster() -> JsonShape {
-    let (listen, text) = (SocketAddr::from(([192, 0, 2, 11], 7700)), String::new);
-    JsonShape::from_example(&json!(ClusterInitReport {
-        cluster: text(),
-        node: text(),
-        listen,
-        ca: text(),
-        dir: PathBuf::new()
-    }))
-}
-
-fn joined_node() -> JsonShape {
-    let (listen, text) = (SocketAddr::from(([192, 0, 2, 12], 7700)), String::new);
-    JsonShape::from_example(&json!(JoinReport {
-        cluster: text(),
-        node: text(),
-        id: 2,
-        listen,
-        dir: PathBuf::new(),
-        witness: true
-    }))
-}
-
 fn lab() -> JsonShape {
     let node = LabNodeStatus {
         name: "n1".into(),
@@ -295,12 +238,8 @@ fn lab() -> JsonShape {
         daemon: LabDaemonState::Running { pid: 1 },
     };
     let name = "lab".parse().expect("a name");
-    JsonShape::from_example(&json!(LabStatus {
-        name,
-        dir: PathBuf::new(),
-        nodes: vec![node],
-        cuts: vec!["n1>n2".into()]
-    }))
+    let status = LabStatus { name, dir: PathBuf::new(), nodes: vec![node], cuts: vec!["n1>n2".into()] };
+    JsonShape::from_example(&json!(status))
 }
 
 pub(super) fn current() -> ApiContract {

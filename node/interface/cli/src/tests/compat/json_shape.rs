@@ -31,13 +31,9 @@ impl JsonShape {
     /// The shape of what is read into a `T`.
     pub(super) fn of<T: DeserializeOwned>() -> Self {
         let mut shape = Self::Any;
-        let read = T::deserialize(JsonShapeTracer(&mut shape));
-        assert!(
-            read.is_ok(),
-            "{} has something that is not traced yet: {}",
-            std::any::type_name::<T>(),
-            read.err().unwrap()
-        );
+        if let Err(error) = T::deserialize(JsonShapeTracer(&mut shape)) {
+            panic!("{} has something that is not traced yet: {error}", std::any::type_name::<T>());
+        }
         shape
     }
 

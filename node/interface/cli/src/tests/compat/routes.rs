@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use pollux_api::{AGE_HEADER, AGE_UNKNOWN, ErrorKind, LOG_NEXT_HEADER, console::PROTOCOL};
+use pollux_api::{AGE_HEADER, AGE_UNKNOWN, ErrorKind::*, LOG_NEXT_HEADER, console::PROTOCOL};
 use pollux_http::{DEFAULT_SOCKET, documented_routes, table};
 
 use super::ApiContract;
@@ -78,6 +78,7 @@ pub(super) const ROUTES: &[(&str, &str, &str)] = &[
     ("POST /v1/vms/{name}/migrate", "migrate-vm", "operation"),
     ("POST /v1/vm-plans", "plan-vm", "vm-plan"),
     ("POST /v1/vms/{name}/apply", "apply-vm", "vm-plan"),
+    ("POST /v1/vms/{name}/device-plans", "plan-devices", "vm-plan"),
     ("POST /v1/vms/{name}/place", "place-vm", "vm"),
     ("POST /v1/vms/{name}/preflight", "preflight-vm", "preflight"),
     ("POST /v1/vms/{name}/release", "release-vm", "vm"),
@@ -124,16 +125,7 @@ pub(super) fn current() -> ApiContract {
     contract.add(format_args!("header {AGE_HEADER}"), format_args!("number or {AGE_UNKNOWN}"));
     contract.add(format_args!("header {LOG_NEXT_HEADER}"), "number");
     contract.add("header upgrade", PROTOCOL);
-    for kind in [
-        ErrorKind::Invalid,
-        ErrorKind::NotFound,
-        ErrorKind::Conflict,
-        ErrorKind::Unavailable,
-        ErrorKind::Unknown,
-        ErrorKind::Unauthorized,
-        ErrorKind::Forbidden,
-        ErrorKind::Internal,
-    ] {
+    for kind in [Invalid, NotFound, Conflict, Unavailable, Unknown, Unauthorized, Forbidden, Internal] {
         let name = serde_json::json!(kind);
         contract.add(format_args!("error {name}"), format_args!("status {}", kind.status()));
         contract.add(format_args!("error {name}"), format_args!("exit code {}", CliExit::from(kind).code()));

@@ -20,16 +20,13 @@ use tokio::{
     task::JoinSet,
 };
 
-use crate::{
-    exit::{CliError, CliExit},
-    output::note,
-};
+use crate::output::note;
 
 /// Viewers that take the path of a socket.
 const VIEWERS: [&str; 2] = ["xtigervncviewer", "vncviewer"];
 
 #[derive(Debug, thiserror::Error)]
-enum VncViewerProcessError {
+pub(super) enum VncViewerProcessError {
     #[error("POLLUX_VIEWER: {0}")]
     Spawn(#[source] io::Error),
     #[error("the viewer exited with {0}; use `--port 5900` for another viewer")]
@@ -57,18 +54,7 @@ impl VncListener {
 }
 
 /// Serves viewers until Ctrl-C, or until the one that was started here is closed.
-pub(super) async fn open(
-    client: &Client,
-    name: &str,
-    port: Option<u16>,
-    password: Option<VncPassword>,
-) -> Result<(), CliError> {
-    serve(client, name, port, password).await.map_err(|error| {
-        CliError::new(CliExit::Failed, format!("cannot offer the screen of VM {name} to a viewer: {error}"))
-    })
-}
-
-async fn serve(
+pub(super) async fn serve(
     client: &Client,
     name: &str,
     port: Option<u16>,
@@ -79,10 +65,8 @@ async fn serve(
     let (endpoint, mut child) = match port {
         Some(port) => {
             let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await?;
-            note(&format!(
-                "the screen of VM {name} is at {}, for every user of this machine; press Ctrl-C to stop",
-                listener.local_addr()?
-            ));
+            let at = listener.local_addr()?;
+            note(&format!("the screen of VM {name} is at {at}, for every user of this machine; press Ctrl-C to stop"));
             (VncListener::Port(listener), None)
         }
         None => (VncListener::Socket(bind(&path)?), start_viewer(&path)?),

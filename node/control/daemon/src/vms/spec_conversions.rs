@@ -1,0 +1,156 @@
+//! Converts a VM's settings between the API and the cluster state. A setting that needs no lookup is handled only here.
+
+use pollux_api::{CreateVm, Firmware, NicView, PlaceVm, SetVm};
+use pollux_state::{
+    ClusterState,
+    id::{VmId, VolumeId},
+    vm::{AffinityRules, GuestWatchdogAction, Nic, Protection, Vm, VmPlacementPriority, VmSpec, VmSpecChange},
+};
+
+/// The definition of `vm` with `spec`, which is its current or its pending one.
+pub(crate) fn spec_to_api(state: &ClusterState, vm: &Vm, spec: &VmSpec) -> CreateVm {
+    let volume_name = |id: VolumeId| state.volumes.get(&id).map_or_else(|| id.to_string(), |it| it.name.clone());
+    let mut isos: Vec<_> = spec.isos().collect();
+    isos.sort_by_key(|(_, drive)| *drive);
+    CreateVm {
+        name: spec.name.clone(),
+        memory_mib: Some(spec.memory_mib),
+        vcpus: Some(spec.vcpus),
+        kernel: spec.kernel.clone(),
+        initrd: spec.initrd.clone(),
+        append: spec.append.clone(),
+        nics: spec.nics.iter().map(|nic| nic_view(nic).into()).collect(),
+        volumes: spec.data_disks().map(|disk| volume_name(disk.volume)).collect(),
+        screen: spec.screen,
+        discs: isos.into_iter().map(|(volume, _)| volume_name(volume)).collect(),
+        firmware: if spec.firmware().is_some() { Firmware::Uefi } else { Firmware::Bios },
+        firmware_vars: spec.firmware().map(volume_name),
+        secure_boot: Some(spec.secure_boot),
+        tpm: Some(spec.tpm().is_some()),
+        tpm_state: spec.tpm().map(volume_name),
+        windows: spec.windows,
+        machine: spec.machine.clone(),
+        cpu: spec.cpu.clone(),
+        hotplug: Some(spec.ports.is_some()),
+        watchdog: watchdog_to_api(spec.watchdog),
+        priority: priority_to_api(spec.priority),
+        autostart: spec.autostart,
+        start: true,
+        protection: protection_to_api(vm.protection),
+        node: None,
+        placement: affinity_rules(state, &vm.placement),
+    }
+}
+
+/// The spec of a new VM, without the devices, which the caller looks up.
+pub(crate) fn spec_from_api(request: CreateVm) -> VmSpec {
+    VmSpec {
+        memory_mib: request.memory_mib(),
+        vcpus: request.vcpus(),
+        screen: request.has_screen(),
+        secure_boot: request.has_secure_boot(),
+        name: request.name,
+        kernel: request.kernel,
+        initrd: request.initrd,
+        append: request.append,
+        machine: request.machine,
+        cpu: request.cpu,
+        autostart: request.autostart,
+        // If hotplug is unsupported, an explicit request for it is rejected, while the default is dropped.
+        ports: (request.hotplug == Some(true)).then(Box::default),
+        watchdog: watchdog_from_api(request.watchdog),
+        priority: priority_from_api(request.priority),
+        windows: request.windows,
+        nics: Vec::new(),
+        disks: Vec::new(),
+        guest_agent: false,
+        uuid: None,
+    }
+}
+
+/// The part of a change that depends on neither the VM nor the cluster.
+pub(crate) fn change_from_api(request: SetVm) -> VmSpecChange {
+    // `initrd` and `append` only apply with a kernel.
+    let cleared = request.kernel.clone().filter(String::is_empty);
+    VmSpecChange {
+        name: request.name,
+        autostart: request.autostart,
+        memory_mib: request.memory_mib,
+        vcpus: request.vcpus,
+        kernel: request.kernel,
+        initrd: request.initrd.or(cleared.clone()),
+        append: request.append.or(cleared),
+        watchdog: request.watchdog.map(watchdog_from_api),
+        priority: request.priority.map(priority_from_api),
+        screen: request.screen,
+        secure_boot: request.secure_boot,
+        windows: request.windows,
+        protection: request.protection.map(protection_from_api),
+        ..VmSpecChange::default()
+    }
+}
+
+pub(crate) fn nic_view(nic: &Nic) -> NicView {
+    let trunk = (!nic.trunk.is_empty()).then(|| nic.trunk.to_string());
+    NicView { mac: nic.mac.to_string(), bridge: nic.bridge.clone(), mtu: nic.mtu, vlan: nic.vlan, trunk }
+}
+
+/// Affinity rules with names instead of ids.
+pub(crate) fn affinity_rules(state: &ClusterState, placement: &AffinityRules) -> PlaceVm {
+    PlaceVm {
+        nodes: placement.nodes.iter().map(|node| state.node_name(*node)).collect(),
+        labels: placement.labels.iter().cloned().collect(),
+        apart_from: placement.apart_from.iter().map(|vm| vm_name(state, *vm)).collect(),
+        together_with: placement.together_with.iter().map(|vm| vm_name(state, *vm)).collect(),
+    }
+}
+
+pub(crate) fn vm_name(state: &ClusterState, vm: VmId) -> String {
+    state.vms.get(&vm).map_or_else(|| vm.to_string(), |vm| vm.spec.name.clone())
+}
+
+pub(crate) fn protection_from_api(value: pollux_api::Protection) -> Protection {
+    match value {
+        pollux_api::Protection::None => Protection::None,
+        pollux_api::Protection::Lockstep => Protection::Lockstep,
+        pollux_api::Protection::Restart => Protection::Restart,
+    }
+}
+
+pub(crate) fn protection_to_api(value: Protection) -> pollux_api::Protection {
+    match value {
+        Protection::None => pollux_api::Protection::None,
+        Protection::Lockstep => pollux_api::Protection::Lockstep,
+        Protection::Restart => pollux_api::Protection::Restart,
+    }
+}
+
+fn watchdog_from_api(value: pollux_api::Watchdog) -> GuestWatchdogAction {
+    match value {
+        pollux_api::Watchdog::None => GuestWatchdogAction::None,
+        pollux_api::Watchdog::Restart => GuestWatchdogAction::Restart,
+    }
+}
+
+pub(crate) fn watchdog_to_api(value: GuestWatchdogAction) -> pollux_api::Watchdog {
+    match value {
+        GuestWatchdogAction::None => pollux_api::Watchdog::None,
+        GuestWatchdogAction::Restart => pollux_api::Watchdog::Restart,
+    }
+}
+
+fn priority_from_api(value: pollux_api::Priority) -> VmPlacementPriority {
+    match value {
+        pollux_api::Priority::High => VmPlacementPriority::High,
+        pollux_api::Priority::Normal => VmPlacementPriority::Normal,
+        pollux_api::Priority::Low => VmPlacementPriority::Low,
+    }
+}
+
+pub(crate) fn priority_to_api(value: VmPlacementPriority) -> pollux_api::Priority {
+    match value {
+        VmPlacementPriority::High => pollux_api::Priority::High,
+        VmPlacementPriority::Normal => pollux_api::Priority::Normal,
+        VmPlacementPriority::Low => pollux_api::Priority::Low,
+    }
+}
