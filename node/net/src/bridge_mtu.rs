@@ -29,11 +29,8 @@ pub struct BridgeMtu {
 /// # Errors
 /// The kernel does not answer.
 pub fn bridges() -> io::Result<Vec<String>> {
-    let mut names: Vec<String> = netlink::links()?
-        .into_iter()
-        .filter(|link| link.kind.as_deref() == Some(BRIDGE))
-        .map(|link| link.name)
-        .collect();
+    let bridges = netlink::links()?.into_iter().filter(|link| link.is_bridge());
+    let mut names: Vec<String> = bridges.map(|link| link.name).collect();
     names.sort_unstable();
     Ok(names)
 }
@@ -44,7 +41,7 @@ pub fn bridges() -> io::Result<Vec<String>> {
 /// If the kernel does not answer.
 pub fn bridge_mtu(bridge: &str) -> io::Result<Option<BridgeMtu>> {
     let links = netlink::links()?;
-    let Some(itself) = links.iter().find(|link| link.name == bridge && link.kind.as_deref() == Some(BRIDGE)) else {
+    let Some(itself) = links.iter().find(|link| link.name == bridge && link.is_bridge()) else {
         return Ok(None);
     };
     // Skip TAPs, whose MTU concerns only their guest. Ports come first: a bridge without an explicit MTU follows them.

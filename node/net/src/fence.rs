@@ -108,8 +108,7 @@ impl KernelNicFence {
         rtnl_lock_offload::run(|| {
             let name = format!("pxf{}", std::process::id());
             let _tap = sys::create_tap(&name, false)?;
-            let link = netlink::link(&name)?.ok_or_else(|| io::Error::from(io::ErrorKind::NotFound))?;
-            Self::attach(link.index, RESPONSE_MAX_AGE).map(drop)
+            Self::attach(netlink::index_of(&name)?, RESPONSE_MAX_AGE).map(drop)
         })
         .await
     }

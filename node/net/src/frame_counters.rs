@@ -64,34 +64,21 @@ impl FrameCounters {
 impl std::ops::AddAssign for FrameCounters {
     /// Adds another port's counters.
     fn add_assign(&mut self, other: Self) {
-        // Destructure, so that no counter can be missed.
-        let Self {
-            frames_out,
-            bytes_out,
-            refused_closed,
-            refused_stale,
-            refused_ahead,
-            malformed_out,
-            oversize_out,
-            lost_out,
-            frames_in,
-            bytes_in,
-            dropped_in_closed,
-            dropped_in_full,
-            announced,
-        } = other;
-        self.frames_out += frames_out;
-        self.bytes_out += bytes_out;
-        self.refused_closed += refused_closed;
-        self.refused_stale += refused_stale;
-        self.refused_ahead += refused_ahead;
-        self.malformed_out += malformed_out;
-        self.oversize_out += oversize_out;
-        self.lost_out += lost_out;
-        self.frames_in += frames_in;
-        self.bytes_in += bytes_in;
-        self.dropped_in_closed += dropped_in_closed;
-        self.dropped_in_full += dropped_in_full;
-        self.announced += announced;
+        // A struct literal, so that no counter can be missed.
+        *self = Self {
+            frames_out: self.frames_out + other.frames_out,
+            bytes_out: self.bytes_out + other.bytes_out,
+            refused_closed: self.refused_closed + other.refused_closed,
+            refused_stale: self.refused_stale + other.refused_stale,
+            refused_ahead: self.refused_ahead + other.refused_ahead,
+            malformed_out: self.malformed_out + other.malformed_out,
+            oversize_out: self.oversize_out + other.oversize_out,
+            lost_out: self.lost_out + other.lost_out,
+            frames_in: self.frames_in + other.frames_in,
+            bytes_in: self.bytes_in + other.bytes_in,
+            dropped_in_closed: self.dropped_in_closed + other.dropped_in_closed,
+            dropped_in_full: self.dropped_in_full + other.dropped_in_full,
+            announced: self.announced + other.announced,
+        };
     }
 }

@@ -2,50 +2,50 @@ use pollux_wire::id::Generation;
 use proptest::prelude::*;
 
 use super::{FrameGateRefusal, FrameGateVerdict, GateOpenError, NicGenerationGate};
+use FrameGateVerdict::{Pass, Refuse};
 
 const G1: Generation = Generation(1);
 const G2: Generation = Generation(2);
 const G3: Generation = Generation(3);
 
+fn open_at(generation: Generation) -> NicGenerationGate {
+    let mut gate = NicGenerationGate::closed();
+    gate.open(generation).unwrap();
+    gate
+}
+
 #[test]
 fn a_new_gate_lets_nothing_through() {
     let mut gate = NicGenerationGate::closed();
 
-    assert_eq!(gate.check(G1), FrameGateVerdict::Refuse(FrameGateRefusal::Closed));
+    assert_eq!(gate.check(G1), Refuse(FrameGateRefusal::Closed));
     assert_eq!((gate.passed(), gate.refused()), (0, 1));
 }
 
 #[test]
 fn only_the_committed_generation_passes() {
-    let mut gate = NicGenerationGate::closed();
-    gate.open(G2).unwrap();
+    let mut gate = open_at(G2);
 
-    assert_eq!(gate.check(G1), FrameGateVerdict::Refuse(FrameGateRefusal::Stale { stamp: G1, committed: G2 }));
-    assert_eq!(gate.check(G2), FrameGateVerdict::Pass);
-    assert_eq!(gate.check(G3), FrameGateVerdict::Refuse(FrameGateRefusal::Ahead { stamp: G3, committed: G2 }));
+    assert_eq!(gate.check(G1), Refuse(FrameGateRefusal::Stale { stamp: G1, committed: G2 }));
+    assert_eq!(gate.check(G2), Pass);
+    assert_eq!(gate.check(G3), Refuse(FrameGateRefusal::Ahead { stamp: G3, committed: G2 }));
     assert_eq!((gate.passed(), gate.refused()), (1, 2));
 }
 
 #[test]
 fn a_closed_gate_reopens_at_the_same_generation_but_never_at_a_lower_one() {
-    let mut gate = NicGenerationGate::closed();
-    gate.open(G2).unwrap();
+    let mut gate = open_at(G2);
     gate.close();
 
     assert_eq!(gate.open(G1), Err(GateOpenError::Superseded { requested: G1, highest: G2 }));
-    assert_eq!(
-        gate.check(G1),
-        FrameGateVerdict::Refuse(FrameGateRefusal::Closed),
-        "a refused open leaves the gate closed"
-    );
+    assert_eq!(gate.check(G1), Refuse(FrameGateRefusal::Closed), "a refused open leaves the gate closed");
     gate.open(G2).unwrap();
-    assert_eq!(gate.check(G2), FrameGateVerdict::Pass);
+    assert_eq!(gate.check(G2), Pass);
 }
 
 #[test]
 fn a_refused_open_leaves_an_open_gate_as_it_was() {
-    let mut gate = NicGenerationGate::closed();
-    gate.open(G3).unwrap();
+    let mut gate = open_at(G3);
 
     assert!(gate.open(G2).is_err());
 
@@ -54,13 +54,12 @@ fn a_refused_open_leaves_an_open_gate_as_it_was() {
 
 #[test]
 fn a_fence_closes_the_gate_of_an_older_owner_and_leaves_the_owner_itself_alone() {
-    let mut gate = NicGenerationGate::closed();
-    gate.open(G2).unwrap();
+    let mut gate = open_at(G2);
 
     gate.fence(G2);
-    assert_eq!(gate.check(G2), FrameGateVerdict::Pass);
+    assert_eq!(gate.check(G2), Pass);
     gate.fence(G3);
-    assert_eq!(gate.check(G2), FrameGateVerdict::Refuse(FrameGateRefusal::Closed));
+    assert_eq!(gate.check(G2), Refuse(FrameGateRefusal::Closed));
     assert!(gate.open(G2).is_err());
     gate.open(G3).unwrap();
 }
@@ -72,7 +71,7 @@ fn frame_stamp_cannot_lock_out_owner() {
 
     gate.open(G1).unwrap();
 
-    assert_eq!(gate.check(G1), FrameGateVerdict::Pass);
+    assert_eq!(gate.check(G1), Pass);
 }
 
 #[test]
@@ -127,7 +126,7 @@ proptest! {
                 }
                 GateTestStep::Frame(stamp) => {
                     judged += 1;
-                    let passes = gate.check(Generation(stamp)) == FrameGateVerdict::Pass;
+                    let passes = gate.check(Generation(stamp)) == Pass;
                     prop_assert_eq!(passes, owner == Some(stamp));
                     prop_assert!(!passes || stamp == committed_max, "a frame of a generation that is over left");
                 }
@@ -141,31 +140,21 @@ proptest! {
 /// A host knows that its VM has migrated away, but acts on an older log response. Returns whether a frame of its QEMU
 /// leaves.
 fn passes_after_stale_response(open: fn(&mut NicGenerationGate, Generation)) -> bool {
-    let mut gate = NicGenerationGate::closed();
-    gate.open(G1).unwrap();
+    let mut gate = open_at(G1);
     gate.fence(G2);
     open(&mut gate, G1);
-    gate.check(G1) == FrameGateVerdict::Pass
+    gate.check(G1) == Pass
 }
 
 #[test]
 fn stale_response_does_not_reopen_gate() {
-    let open: fn(&mut NicGenerationGate, Generation) = |gate, generation| {
-        let _ = gate.open(generation);
-    };
-
-    assert!(!passes_after_stale_response(open));
+    assert!(!passes_after_stale_response(|gate, generation| _ = gate.open(generation)));
 }
 
 /// Negative control: the same with a gate that forgets its highest generation.
 #[test]
 fn forgetful_gate_reopens_for_former_owner() {
-    let forgetful: fn(&mut NicGenerationGate, Generation) = |gate, generation| {
-        *gate = NicGenerationGate::closed();
-        gate.open(generation).unwrap();
-    };
-
-    assert!(passes_after_stale_response(forgetful));
+    assert!(passes_after_stale_response(|gate, generation| *gate = open_at(generation)));
 }
 
 /// One VM migrates from host to host. Each host keeps its QEMU running at its original generation, as a stalled daemon
@@ -182,7 +171,7 @@ fn frames_of_former_owners(judge: fn(&mut NicGenerationGate, Generation) -> Fram
             gate.open(Generation(current)).unwrap();
         }
         for (gate, stamp) in gates.iter_mut().zip(1..) {
-            let passes = judge(gate, Generation(stamp)) == FrameGateVerdict::Pass;
+            let passes = judge(gate, Generation(stamp)) == Pass;
             escaped += usize::from(passes && stamp != current);
             assert!(passes || stamp != current, "the owner itself was shut out");
         }
@@ -199,8 +188,8 @@ fn former_owner_that_missed_migration_emits_nothing() {
 #[test]
 fn without_the_generation_check_a_former_owner_emits() {
     let blind: fn(&mut NicGenerationGate, Generation) -> FrameGateVerdict = |gate, _stamp| match gate.open_at() {
-        Some(_) => FrameGateVerdict::Pass,
-        None => FrameGateVerdict::Refuse(FrameGateRefusal::Closed),
+        Some(_) => Pass,
+        None => Refuse(FrameGateRefusal::Closed),
     };
 
     assert!(frames_of_former_owners(blind) > 0);

@@ -1,6 +1,6 @@
 //! Holds a guest's output until the secondary has the guest's state from the time of sending (safety rule 9).
 //!
-//! Frames are kept by epoch, in the order in which the guest sent them. An epoch is sealed while the guest is halted:
+//! Frames are kept by epoch, in the order in which the guest sent them. An epoch is sealed while the guest is paused:
 //! frames that QEMU sent before belong to it, later ones to the next. Counting a frame into a later epoch is safe, into
 //! an earlier one never.
 

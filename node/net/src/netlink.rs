@@ -78,13 +78,16 @@ pub(crate) struct NetInterfaceInfo {
 }
 
 impl NetInterfaceInfo {
+    pub(crate) fn is_bridge(&self) -> bool {
+        self.kind.as_deref() == Some(BRIDGE)
+    }
+
     /// True for a bridge that filters VLANs.
     pub(crate) fn filters_vlans(&self) -> bool {
         self.bridge.is_some_and(|bridge| bridge.vlan.is_some())
     }
 }
 
-/// Settings of a bridge.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct BridgeSettings {
     /// It speaks the spanning tree protocol.
@@ -116,7 +119,12 @@ pub(crate) fn link(name: &str) -> io::Result<Option<NetInterfaceInfo>> {
     }
 }
 
-/// Every interface there is.
+/// The index of an interface that must exist.
+pub(crate) fn index_of(name: &str) -> io::Result<u32> {
+    Ok(link(name)?.ok_or(io::ErrorKind::NotFound)?.index)
+}
+
+/// Lists all interfaces.
 pub(crate) fn links() -> io::Result<Vec<NetInterfaceInfo>> {
     for _ in 0..DUMP_TRIES_MAX {
         let reply = request(RTM_GETLINK, NLM_F_DUMP, &encode(&LinkMessage::default()))?;

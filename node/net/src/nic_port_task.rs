@@ -9,7 +9,7 @@
 //! ```
 //!
 //! Either way, the TAP is gone before [`NicPortHandle::wait_stopped`] returns. A TAP that someone else deletes is
-//! recreated ([`crate::monitor`]), and the port continues.
+//! recreated ([`crate::tap_monitor`]), and the port continues.
 //!
 //! Do not confuse two generations (see [`crate::NicGenerationGate`]): the one *at which QEMU runs* ([`NicPortConfig::generation`],
 //! [`NicPortHandle::set_generation`]), and the *committed* one ([`NicPortHandle::open_gate`]).
@@ -63,7 +63,6 @@ pub enum NicPortExitReason {
     #[error("the NIC's wire failed")]
     Socket {
         /// The cause.
-        #[source]
         source: Arc<io::Error>,
     },
     /// The task was dropped with its runtime, or panicked.
@@ -102,20 +101,8 @@ pub struct NicPortDrainResult {
     pub complete: bool,
 }
 
-enum NicPortCommand {
-    Open(Generation, oneshot::Sender<Result<(), GateOpenError>>),
-    Close(oneshot::Sender<()>),
-    Fence(Generation, oneshot::Sender<()>),
-    SetGeneration(Generation, oneshot::Sender<()>),
-    Drain(oneshot::Sender<NicPortDrainResult>),
-    Announce(MacAddr, oneshot::Sender<Result<(), FrameGateRefusal>>),
-    Advance(Generation, oneshot::Sender<Result<(), GateOpenError>>),
-    Hold(u64, u64, oneshot::Sender<()>),
-    Seal(oneshot::Sender<u64>),
-    Release(u64, oneshot::Sender<Option<Duration>>),
-    StopHolding(u64, oneshot::Sender<()>),
-    Stop,
-}
+/// Runs on the port's task, between frames. An error ends the port.
+type NicPortCommand = Box<dyn FnOnce(&mut NicPortTask) -> Result<(), NicPortExitReason> + Send>;
 
 /// The task that forwards one NIC's frames.
 pub struct NicPortTask {
@@ -155,35 +142,26 @@ impl NicPortTask {
         let published = Arc::new(Mutex::new(FrameCounters::default()));
         let (sender, commands) = mpsc::channel(COMMANDS_MAX);
         let (ended, end) = watch::channel(None);
-        let (first_frame_tx, first_frame) = watch::channel(None);
+        let (sent, first_frame) = watch::channel(None);
         let (holds, held) = watch::channel(0);
         let name = tap.name().to_owned();
         let pump = FrameForwarder::new(wire, tap, config.generation);
         let (monitor, problem) = TapMonitor::new(fence.clone());
-        let port = Self {
-            pump,
-            monitor,
-            commands,
-            published: Arc::clone(&published),
-            first_frame: first_frame_tx,
-            held: holds,
+        let port = Self { pump, monitor, commands, published: Arc::clone(&published), first_frame: sent, held: holds };
+        let task = async move {
+            let end = port.run().await; // which drops the port, and with it the TAP
+            tracing::debug!(%end, "ended");
+            ended.send_replace(Some(end));
         };
-        tasks.spawn(
-            async move {
-                let end = port.run().await; // which drops the port, and with it the TAP
-                tracing::debug!(%end, "ended");
-                ended.send_replace(Some(end));
-            }
-            .instrument(span),
-        );
+        tasks.spawn(task.instrument(span));
         NicPortHandle { commands: sender, published, first_frame, held, tap: name, fence, problem, end }
     }
 
     async fn run(mut self) -> NicPortExitReason {
         loop {
             let end = match self.next().await {
-                Ok(Some(NicPortCommand::Stop) | None) => Err(NicPortExitReason::Stopped),
-                Ok(Some(command)) => self.apply(command),
+                Ok(None) => Err(NicPortExitReason::Stopped),
+                Ok(Some(command)) => command(&mut self),
                 Err(NicPortWakeup::Frames) => self.pump.forward(),
                 Err(NicPortWakeup::Checked(check)) => {
                     self.pump.counters.lost_out += self.pump.wire.take_dropped();
@@ -232,64 +210,6 @@ impl NicPortTask {
         Err(NicPortWakeup::Frames)
     }
 
-    /// Executes a command, even if its sender has stopped waiting.
-    fn apply(&mut self, command: NicPortCommand) -> Result<(), NicPortExitReason> {
-        match command {
-            NicPortCommand::Open(generation, reply) => {
-                let opened = self.pump.gate.open(generation);
-                self.reply(reply, opened);
-            }
-            NicPortCommand::Close(reply) => {
-                self.pump.gate.close();
-                self.reply(reply, ());
-            }
-            NicPortCommand::Fence(generation, reply) => {
-                self.pump.gate.fence(generation);
-                self.reply(reply, ());
-            }
-            NicPortCommand::SetGeneration(generation, reply) => {
-                self.pump.restamp(generation)?;
-                self.reply(reply, ());
-            }
-            NicPortCommand::Drain(reply) => {
-                let drained = self.pump.drain()?;
-                self.reply(reply, drained);
-            }
-            NicPortCommand::Announce(mac, reply) => {
-                let announced = self.pump.announce(mac, Instant::now());
-                self.reply(reply, announced);
-            }
-            NicPortCommand::Advance(generation, reply) => {
-                let advanced = self.pump.advance(generation);
-                self.reply(reply, advanced);
-            }
-            NicPortCommand::Hold(number, epoch, reply) => {
-                self.pump.hold(number, epoch);
-                self.reply(reply, ());
-            }
-            NicPortCommand::Seal(reply) => {
-                let sealed = self.pump.seal()?;
-                self.reply(reply, sealed);
-            }
-            NicPortCommand::Release(epoch, reply) => {
-                let waited = self.pump.release(epoch);
-                self.reply(reply, waited);
-            }
-            NicPortCommand::StopHolding(number, reply) => {
-                self.pump.stop_holding(number);
-                self.reply(reply, ());
-            }
-            NicPortCommand::Stop => return Err(NicPortExitReason::Stopped),
-        }
-        Ok(())
-    }
-
-    /// Publishes the counters before replying, so that the caller can rely on them.
-    fn reply<T>(&self, to: oneshot::Sender<T>, reply: T) {
-        self.publish();
-        drop(to.send(reply));
-    }
-
     fn publish(&self) {
         *self.published.lock() = self.pump.counters;
         let held = self.pump.held_bytes();
@@ -318,8 +238,7 @@ impl NicPortHandle {
     /// # Errors
     /// A higher generation was seen, or the port has ended.
     pub async fn open_gate(&self, generation: Generation) -> Result<(), PortGateOpenError> {
-        let opened =
-            self.request(|reply| NicPortCommand::Open(generation, reply)).await.map_err(PortGateOpenError::Ended)?;
+        let opened = self.request(move |pump| pump.gate.open(generation)).await.map_err(PortGateOpenError::Ended)?;
         Ok(opened?)
     }
 
@@ -329,14 +248,14 @@ impl NicPortHandle {
     /// The gate may close even if this is cancelled.
     pub async fn close_gate(&self) {
         // Either outcome is fine: a stopped port has no TAP.
-        drop(self.request(NicPortCommand::Close).await);
+        drop(self.request(|pump| pump.gate.close()).await);
         self.lock();
     }
 
     /// Records that `generation` was committed, for any owner: the gate closes if open at a lower one, and never opens
     /// at one again. A barrier like [`NicPortHandle::close_gate`].
     pub async fn fence(&self, generation: Generation) {
-        drop(self.request(|reply| NicPortCommand::Fence(generation, reply)).await);
+        drop(self.request(move |pump| pump.gate.fence(generation)).await);
         // A gate that is still open is the owner's; its next `renew` then fails, and ownership is confirmed again.
         self.lock();
     }
@@ -378,7 +297,7 @@ impl NicPortHandle {
     /// # Errors
     /// The port has stopped.
     pub async fn set_generation(&self, generation: Generation) -> Result<(), NicPortExitReason> {
-        self.request(|reply| NicPortCommand::SetGeneration(generation, reply)).await
+        self.try_request(move |pump| pump.restamp(generation)).await
     }
 
     /// Reads the wire until it is empty. After QEMU has answered `stop` this makes everything it emitted so far count
@@ -387,7 +306,7 @@ impl NicPortHandle {
     /// # Errors
     /// The port has ended.
     pub async fn drain(&self) -> Result<NicPortDrainResult, NicPortExitReason> {
-        self.request(NicPortCommand::Drain).await
+        self.try_request(FrameForwarder::drain).await
     }
 
     /// Tells the network that the guest with address `mac` is here now: three frames within 200 ms, as far as the gate
@@ -397,7 +316,7 @@ impl NicPortHandle {
     /// The gate is not open for this port's QEMU, or the port has ended.
     pub async fn announce(&self, mac: MacAddr) -> Result<(), RarpAnnounceError> {
         let announced =
-            self.request(|reply| NicPortCommand::Announce(mac, reply)).await.map_err(RarpAnnounceError::Ended)?;
+            self.request(move |pump| pump.announce(mac, Instant::now())).await.map_err(RarpAnnounceError::Ended)?;
         announced.map_err(RarpAnnounceError::Refused)
     }
 
@@ -406,8 +325,7 @@ impl NicPortHandle {
     /// # Errors
     /// A higher generation was seen, or the port has stopped.
     pub async fn advance(&self, generation: Generation) -> Result<(), PortGateOpenError> {
-        let advanced =
-            self.request(|reply| NicPortCommand::Advance(generation, reply)).await.map_err(PortGateOpenError::Ended)?;
+        let advanced = self.request(move |pump| pump.advance(generation)).await.map_err(PortGateOpenError::Ended)?;
         Ok(advanced?)
     }
 
@@ -416,7 +334,7 @@ impl NicPortHandle {
     /// # Errors
     /// The port has stopped.
     pub async fn hold(&self, number: u64, epoch: u64) -> Result<(), NicPortExitReason> {
-        self.request(|reply| NicPortCommand::Hold(number, epoch, reply)).await
+        self.request(move |pump| pump.hold(number, epoch)).await
     }
 
     /// Ends an epoch, while QEMU is stopped: everything it has sent belongs to it. Its number, from 1.
@@ -424,18 +342,18 @@ impl NicPortHandle {
     /// # Errors
     /// The port has ended.
     pub async fn seal(&self) -> Result<u64, NicPortExitReason> {
-        self.request(NicPortCommand::Seal).await
+        self.try_request(FrameForwarder::seal).await
     }
 
     /// Releases the frames of all epochs up to `epoch`, and returns how long the oldest was held. A stopped port holds
     /// nothing.
     pub async fn release(&self, epoch: u64) -> Option<Duration> {
-        self.request(|reply| NicPortCommand::Release(epoch, reply)).await.ok().flatten()
+        self.request(move |pump| pump.release(epoch)).await.ok().flatten()
     }
 
     /// Releases all frames and stops holding, unless they are now held for a later secondary than the `number`th.
     pub async fn stop_holding(&self, number: u64) {
-        drop(self.request(|reply| NicPortCommand::StopHolding(number, reply)).await);
+        drop(self.request(move |pump| pump.stop_holding(number)).await);
     }
 
     /// Size of all that is held, in bytes.
@@ -486,18 +404,35 @@ impl NicPortHandle {
 
     /// Stops the port, and returns the final counters once its TAP is gone.
     pub async fn stop(self) -> FrameCounters {
+        let stop: NicPortCommand = Box::new(|_| Err(NicPortExitReason::Stopped));
         // A port that no longer takes commands has ended already.
-        drop(self.commands.send(NicPortCommand::Stop).await);
+        drop(self.commands.send(stop).await);
         self.wait_stopped().await;
         self.counters()
     }
 
-    async fn request<T>(
+    /// Runs `action` on the port's task, even if the caller stops waiting for the result.
+    async fn request<T: Send + 'static>(
         &self,
-        command: impl FnOnce(oneshot::Sender<T>) -> NicPortCommand,
+        action: impl FnOnce(&mut FrameForwarder) -> T + Send + 'static,
+    ) -> Result<T, NicPortExitReason> {
+        self.try_request(move |pump| Ok(action(pump))).await
+    }
+
+    /// Like [`Self::request`], for an action whose error ends the port.
+    async fn try_request<T: Send + 'static>(
+        &self,
+        action: impl FnOnce(&mut FrameForwarder) -> Result<T, NicPortExitReason> + Send + 'static,
     ) -> Result<T, NicPortExitReason> {
         let (reply, response) = oneshot::channel();
-        if self.commands.send(command(reply)).await.is_ok()
+        let command: NicPortCommand = Box::new(move |port| {
+            let result = action(&mut port.pump)?;
+            // Publish the counters before replying, so that the caller can rely on them.
+            port.publish();
+            drop(reply.send(result));
+            Ok(())
+        });
+        if self.commands.send(command).await.is_ok()
             && let Ok(reply) = response.await
         {
             return Ok(reply);

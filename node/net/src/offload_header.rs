@@ -87,14 +87,8 @@ mod tests {
 
     /// A header for segments of TCP over IPv4 with this payload each, whose own headers begin at `tcp_at`.
     fn segments(payload: u16, tcp_at: u16) -> Vec<u8> {
-        [
-            [NEEDS_CHECKSUM, 1],
-            (tcp_at + 20).to_ne_bytes(),
-            payload.to_ne_bytes(),
-            tcp_at.to_ne_bytes(),
-            16_u16.to_ne_bytes(),
-        ]
-        .concat()
+        let fields = [tcp_at + 20, payload, tcp_at, 16].map(u16::to_ne_bytes);
+        [&[NEEDS_CHECKSUM, 1], fields.as_flattened()].concat()
     }
 
     #[test]

@@ -44,7 +44,6 @@ pub struct QemuTapWire {
 #[error("cannot {step}, which needs root and a kernel with network namespaces, TAPs and packet sockets")]
 pub struct TapWireSetupError {
     step: &'static str,
-    #[source]
     source: io::Error,
 }
 
@@ -146,8 +145,7 @@ fn create(offloads: bool) -> Result<(OwnedFd, File), TapWireSetupError> {
     // Keeps the host kernel from answering the guest. It may have no IPv6, or read-only settings.
     let _ = std::fs::write("/proc/sys/net/ipv6/conf/default/disable_ipv6", "1");
     let tap = sys::create_tap(NAME, offloads).map_err(failed("create the wire's TAP"))?;
-    let link = netlink::link(NAME).and_then(|link| link.ok_or_else(|| io::ErrorKind::NotFound.into()));
-    let index = link.map_err(failed("find the wire's TAP"))?.index;
+    let index = netlink::index_of(NAME).map_err(failed("find the wire's TAP"))?;
     let _ = netlink::set_link(index, NetInterfaceChange { no_ipv6_address: true, ..NetInterfaceChange::default() });
     if let Err(error) = netlink::remove_qdisc(index) {
         tracing::debug!(%error, "frames for a guest that does not keep up are dropped only after they were copied");

@@ -30,7 +30,6 @@ const REQUEST_REVERSE: [u8; 2] = [0, 3];
 
 /// One broadcast RARP request in the name of `mac`.
 pub(crate) fn rarp(mac: MacAddr) -> [u8; FRAME_BYTES] {
-    let mut frame = [0; FRAME_BYTES];
     let parts: [&[u8]; 12] = [
         &[0xff; 6],
         &mac.0,
@@ -45,14 +44,7 @@ pub(crate) fn rarp(mac: MacAddr) -> [u8; FRAME_BYTES] {
         &[0; 4],
         &[0; 18], // padding
     ];
-    let mut rest = frame.as_mut_slice();
-    for part in parts {
-        let (here, after) = rest.split_at_mut(part.len());
-        here.copy_from_slice(part);
-        rest = after;
-    }
-    assert!(rest.is_empty(), "the parts of a RARP frame add up to its length");
-    frame
+    parts.concat().try_into().expect("the parts of a RARP frame add up to its length")
 }
 
 /// True if the frame is an announcement, with a tag or without, whoever made it.
@@ -130,35 +122,27 @@ mod tests {
         }
     }
 
-    #[test]
-    fn announcement_sends_three_frames() {
-        let since = Instant::now();
-        let mut announcement = RarpAnnouncement::new(MacAddr([2; 6]), since);
-
-        let mut due_ms = Vec::new();
-        while let Some(due) = announcement.due() {
-            due_ms.push((due - since).as_millis());
-            announcement.step(due, false);
-        }
-
-        assert_eq!(due_ms, [0, 50, 200]);
-    }
-
-    #[test]
-    fn announcement_restarts_when_port_forwards() {
+    /// The times of an announcement's frames, on a port that is blocked for its first `blocked_ms`.
+    fn schedule_ms(blocked_ms: u128) -> Vec<u128> {
         let since = Instant::now();
         let mut announcement = RarpAnnouncement::new(MacAddr([2; 6]), since);
         let mut due_ms = Vec::new();
         while let Some(due) = announcement.due() {
             let ms = (due - since).as_millis();
             due_ms.push(ms);
-            announcement.step(due, ms < 1_000);
+            announcement.step(due, ms < blocked_ms);
         }
-        assert_eq!(due_ms, [0, 250, 500, 750, 1_000, 1_050, 1_200]);
+        due_ms
+    }
 
-        // Gives up on a port that never forwards.
-        let mut announcement = RarpAnnouncement::new(MacAddr([2; 6]), since);
-        let frames = std::iter::from_fn(|| announcement.due().inspect(|due| announcement.step(*due, true))).count();
-        assert_eq!(frames, 75_000 / 250 + 3);
+    #[test]
+    fn announcement_sends_three_frames() {
+        assert_eq!(schedule_ms(0), [0, 50, 200]);
+    }
+
+    #[test]
+    fn announcement_restarts_when_port_forwards() {
+        assert_eq!(schedule_ms(1_000), [0, 250, 500, 750, 1_000, 1_050, 1_200]);
+        assert_eq!(schedule_ms(u128::MAX).len(), 75_000 / 250 + 3, "it gives up on a port that never forwards");
     }
 }

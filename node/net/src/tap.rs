@@ -12,7 +12,7 @@ use rustix::io::Errno;
 use tokio::io::{Interest, unix::AsyncFd};
 
 use crate::{
-    bridge_mtu::{self, BRIDGE, BridgeMtu, MTU_DEFAULT, bridge_mtu, bridges},
+    bridge_mtu::{self, BridgeMtu, MTU_DEFAULT, bridge_mtu, bridges},
     netlink::{self, NetInterfaceChange},
     offload_header::{FRAME_BYTES_MAX, FRAME_BYTES_MIN, OFFLOAD_BYTES, with_empty_header},
     sys::{self, NAME_BYTES_MAX},
@@ -45,7 +45,7 @@ pub(crate) struct TapStatus {
     pub(crate) blocked: bool,
 }
 
-/// How a TAP was found to be attached.
+/// The result of checking a TAP's attachment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum TapAttachment {
     /// On a bridge.
@@ -58,113 +58,56 @@ pub(crate) enum TapAttachment {
 
 /// There is no TAP; nothing of it was left behind.
 #[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages document the fields")]
 pub enum TapError {
     /// The name does not fit.
     #[error("'{name}' is not a valid interface name: 1 to {max} bytes, no '/' and no white space", max = NAME_BYTES_MAX)]
-    BadName {
-        /// The name asked for.
-        name: String,
-    },
+    BadName { name: String },
     /// The bridge is not there.
     #[error(
         "the bridge '{bridge}' is not on this host; create it with `ip link add {bridge} type bridge` and `ip link \
          set {bridge} up`, or choose another{}", bridge_hint(.bridges)
     )]
-    NoBridge {
-        /// The bridge asked for.
-        bridge: String,
-        /// The existing bridges.
-        bridges: Vec<String>,
-    },
+    NoBridge { bridge: String, bridges: Vec<String> },
     /// The interface is something else.
     #[error("'{bridge}' is a network interface of this host, but not a bridge{}", bridge_hint(.bridges))]
-    NotABridge {
-        /// The interface asked for.
-        bridge: String,
-        /// The existing bridges.
-        bridges: Vec<String>,
-    },
+    NotABridge { bridge: String, bridges: Vec<String> },
     /// Someone else has an interface of that name.
     #[error("the interface '{name}' already exists; stop the process that owns it, or run `ip link delete {name}`")]
-    Busy {
-        /// The name asked for.
-        name: String,
-    },
+    Busy { name: String },
     /// The process may not make interfaces.
     #[error("creating the TAP '{name}' needs CAP_NET_ADMIN in this network namespace; run as root")]
-    NotPermitted {
-        /// The name asked for.
-        name: String,
-    },
+    NotPermitted { name: String },
     /// The kernel has no TAPs.
     #[error("creating the TAP '{name}' needs /dev/net/tun, which is missing; load it with `modprobe tun`")]
-    NoTunDevice {
-        /// The name asked for.
-        name: String,
-    },
+    NoTunDevice { name: String },
     /// The MTU of the bridge, or of one of its ports, is too small.
     #[error(
         "the bridge '{bridge}' is limited to {carried} bytes by the MTU of '{by}', but a NIC needs {mtu}; run `ip \
          link set {by} mtu {mtu}` if the network supports it, or lower the NIC's MTU"
     )]
-    MtuTooSmall {
-        /// The bridge asked for.
-        bridge: String,
-        /// The limiting interface.
-        by: String,
-        /// The largest payload it carries, in bytes.
-        carried: u32,
-        /// The MTU asked for, in bytes.
-        mtu: u32,
-    },
+    MtuTooSmall { bridge: String, by: String, carried: u32, mtu: u32 },
     /// The bridge would ignore the VLANs of the port.
     #[error(
         "the bridge '{bridge}' does not filter VLANs, but a NIC uses them; use a bridge that does (`vlan_filtering \
          1`), or one bridge for each VLAN"
     )]
-    NoFiltering {
-        /// The bridge asked for.
-        bridge: String,
-    },
+    NoFiltering { bridge: String },
     /// The kernel does not take such an MTU.
     #[error("the TAP '{name}' cannot have an MTU of {mtu} bytes")]
-    BadMtu {
-        /// The name asked for.
-        name: String,
-        /// The MTU asked for, in bytes.
-        mtu: u32,
-        /// The error from the kernel.
-        #[source]
-        source: io::Error,
-    },
+    BadMtu { name: String, mtu: u32, source: io::Error },
     /// Nothing passes through it.
     #[error("the interface '{name}' is down; `ip link set {name} up`")]
-    Down {
-        /// The TAP, or its bridge.
-        name: String,
-    },
+    Down { name: String },
     /// The bridge lets nothing pass between it and the network.
     #[error(
         "the bridge '{bridge}' is not forwarding for '{name}' yet: the spanning tree protocol blocks new ports for \
          twice the forward delay"
     )]
-    Blocked {
-        /// The TAP.
-        name: String,
-        /// Its bridge.
-        bridge: String,
-    },
+    Blocked { name: String, bridge: String },
     /// Anything else the kernel refused.
     #[error("{what} failed for the TAP '{name}'")]
-    Kernel {
-        /// The name asked for.
-        name: String,
-        /// The step that failed.
-        what: &'static str,
-        /// The error from the kernel.
-        #[source]
-        source: io::Error,
-    },
+    Kernel { name: String, what: &'static str, source: io::Error },
 }
 
 fn bridge_hint(bridges: &[String]) -> String {
@@ -209,25 +152,19 @@ impl Tap {
         let bridge_index = find_bridge(name, bridge, mtu, &vlans)?;
         let file = sys::create_tap(name, true).map_err(|source| classify_error(name, source))?;
         sys::enable_offloads(&file).map_err(failed("enabling offloads"))?;
-        let created = netlink::link(name)
-            .and_then(|link| link.ok_or_else(|| io::Error::from(io::ErrorKind::NotFound)))
-            .map_err(failed("finding the new interface"))?;
+        let index = netlink::index_of(name).map_err(failed("finding the new interface"))?;
 
         // Before it is up, so that the host never sends on it. Not needed on a kernel without IPv6.
         let no_ipv6 = NetInterfaceChange { no_ipv6_address: true, ..NetInterfaceChange::default() };
-        if let Err(error) = netlink::set_link(created.index, no_ipv6) {
+        if let Err(error) = netlink::set_link(index, no_ipv6) {
             tracing::debug!(tap = name, %error, "the TAP keeps its IPv6 settings");
         }
         let identity =
             NetInterfaceChange { address: Some(own_address(name)), mtu: Some(mtu), ..NetInterfaceChange::default() };
-        netlink::set_link(created.index, identity).map_err(|source| TapError::BadMtu {
-            name: name.to_owned(),
-            mtu,
-            source,
-        })?;
+        netlink::set_link(index, identity).map_err(|source| TapError::BadMtu { name: name.to_owned(), mtu, source })?;
 
         let file = sys::watch(file).map_err(failed("watching the file"))?;
-        let tap = Self { name: name.to_owned(), index: created.index, bridge: bridge.to_owned(), mtu, vlans, file };
+        let tap = Self { name: name.to_owned(), index, bridge: bridge.to_owned(), mtu, vlans, file };
         tap.attach(bridge_index).map(|()| tap)
     }
 
@@ -286,7 +223,6 @@ impl Tap {
         Ok(!bridge.filters_vlans() || !self.vlans.matches(&netlink::vlan_entries(self.index)?))
     }
 
-    /// Its VLANs.
     pub(crate) fn vlans(&self) -> &VlanConfig {
         &self.vlans
     }
@@ -356,10 +292,8 @@ impl Tap {
     /// # Errors
     /// The interface is gone or down, or the frame is no frame.
     pub async fn send(&self, frame: &[u8]) -> io::Result<()> {
-        self.file
-            .async_io(Interest::WRITABLE, |file| Ok(rustix::io::write(file, &with_empty_header(frame))?))
-            .await
-            .map(drop)
+        let frame = with_empty_header(frame);
+        self.file.async_io(Interest::WRITABLE, |_| self.try_send(&frame)).await
     }
 
     /// Waits until there may be a frame to read.
@@ -384,7 +318,7 @@ fn find_bridge(name: &str, bridge: &str, mtu: u32, vlans: &VlanConfig) -> Result
     let failed = |source| TapError::Kernel { name: name.to_owned(), what: "looking for the bridge", source };
     let bridge = bridge.to_owned();
     let link = match netlink::link(&bridge).map_err(failed)? {
-        Some(link) if link.kind.as_deref() == Some(BRIDGE) => link,
+        Some(link) if link.is_bridge() => link,
         Some(_) => return Err(TapError::NotABridge { bridge, bridges: bridges().map_err(failed)? }),
         None => return Err(TapError::NoBridge { bridge, bridges: bridges().map_err(failed)? }),
     };

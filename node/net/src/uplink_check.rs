@@ -7,7 +7,6 @@
 use std::io;
 
 use crate::{
-    bridge_mtu::BRIDGE,
     netlink::{self, BridgeSettings, NetInterfaceInfo, PortVlans},
     tap,
     vlans::{VlanConfig, format_ranges},
@@ -15,67 +14,38 @@ use crate::{
 
 /// The reason why frames of a guest do not leave its host.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages document the fields")]
 pub enum UplinkProblem {
     /// The bridge has guests only.
     #[error("its bridge {bridge} has no uplink")]
-    NoPort {
-        /// The bridge.
-        bridge: String,
-    },
+    NoPort { bridge: String },
     /// No port has a link.
     #[error("no uplink of its bridge {bridge} is connected ({ports})")]
-    NoLink {
-        /// The bridge.
-        bridge: String,
-        /// Those ports.
-        ports: String,
-    },
+    NoLink { bridge: String, ports: String },
     /// See [`crate::firewall_blocks`].
     #[error(
         "its firewall drops traffic on bridge {bridge} (br_netfilter and the FORWARD chain, as with Docker); allow it with \
          `iptables -I FORWARD -i {bridge} -o {bridge} -j ACCEPT`, or the same in nftables"
     )]
-    Firewall {
-        /// The bridge.
-        bridge: String,
-    },
+    Firewall { bridge: String },
     /// New ports are in no VLAN.
     #[error("its bridge {bridge} filters VLANs, and new ports are in none (`vlan_default_pvid 0`)")]
-    NoVlan {
-        /// The bridge.
-        bridge: String,
-    },
+    NoVlan { bridge: String },
     /// No uplink carries the NIC's VLAN, or the default VLAN of new ports.
     #[error("its bridge {bridge} would put the NIC into VLAN {vlan}, which no uplink carries ({ports})")]
-    Vlan {
-        /// The bridge.
-        bridge: String,
-        /// The VLAN.
-        vlan: u16,
-        /// Those ports.
-        ports: String,
-    },
+    Vlan { bridge: String, vlan: u16, ports: String },
 }
 
 /// Why a bridge cannot carry a NIC's VLANs.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages document the fields")]
 pub enum VlanProblem {
     /// It would pass all frames to all ports.
     #[error("its bridge {bridge} does not filter VLANs")]
-    NoFiltering {
-        /// The bridge.
-        bridge: String,
-    },
+    NoFiltering { bridge: String },
     /// No uplink carries some of them.
     #[error("no uplink of its bridge {bridge} ({ports}) carries VLAN {vlans}")]
-    Uplink {
-        /// The bridge.
-        bridge: String,
-        /// Those VLANs.
-        vlans: String,
-        /// Those ports.
-        ports: String,
-    },
+    Uplink { bridge: String, vlans: String, ports: String },
 }
 
 /// The connectivity that a new bridge port would have.
@@ -114,17 +84,14 @@ pub fn check_vlans(bridge: &str, vlans: &VlanConfig) -> io::Result<Option<VlanPr
     }
     let members = netlink::vlans()?;
     let vlans = format_ranges(vlans.ids().filter(|vlan| !any_carries(&uplinks, &members, *vlan)));
-    Ok((!uplinks.is_empty() && !vlans.is_empty()).then(|| VlanProblem::Uplink {
-        bridge,
-        vlans,
-        ports: names(&uplinks),
-    }))
+    let is_missing = !uplinks.is_empty() && !vlans.is_empty();
+    Ok(is_missing.then(|| VlanProblem::Uplink { bridge, vlans, ports: names(&uplinks) }))
 }
 
 /// A bridge's settings and uplinks.
 fn bridge_uplinks(bridge: &str) -> io::Result<Option<(BridgeSettings, Vec<NetInterfaceInfo>)>> {
     let mut links = netlink::links()?;
-    let itself = links.iter().find(|link| link.name == bridge && link.kind.as_deref() == Some(BRIDGE));
+    let itself = links.iter().find(|link| link.name == bridge && link.is_bridge());
     let Some((index, settings)) = itself.and_then(|link| Some((link.index, link.bridge?))) else { return Ok(None) };
     links.retain(|link| link.master == Some(index) && !tap::is_guest_tap(link));
     Ok(Some((settings, links)))

@@ -14,19 +14,24 @@ use nix::{
     unistd::Pid,
 };
 use pollux_net::{KernelNicFence, SendPermitExpired, Tap, tap_name};
-use pollux_wire::id::{Generation, VmId};
+use pollux_wire::id::VmId;
 use rustix::process::{PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open};
 use tokio::{
     io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader, Lines},
     net::{UnixListener, UnixStream, unix},
 };
 
-const G1: Generation = Generation(1);
 /// The time of the fences here.
 const FENCE_PERIOD: Duration = Duration::from_millis(600);
 /// Environment variables that tell the sleeper its parent's socket, and whether it has a fence.
 const SOCKET: &str = "POLLUX_TEST_SLEEPER";
 const UNFENCED: &str = "POLLUX_TEST_UNFENCED";
+
+async fn fenced_tap(period: Duration) -> (Tap, KernelNicFence) {
+    let tap = Tap::open("px1n0", BRIDGE, MTU).unwrap();
+    let fence = KernelNicFence::install(&tap, period).await.unwrap();
+    (tap, fence)
+}
 
 /// A port in a process of its own, which keeps its fence unlocked as long as it is awake.
 struct NicPortTestProcess {
@@ -39,7 +44,8 @@ struct NicPortTestProcess {
 }
 
 impl NicPortTestProcess {
-    async fn start(fenced: bool) -> Self {
+    /// Returns once its first frame has reached `peer`.
+    async fn start(fenced: bool, peer: &BridgePeer) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("sleeper");
         let listener = UnixListener::bind(&path).unwrap();
@@ -54,7 +60,10 @@ impl NicPortTestProcess {
         let number = replies.next_line().await.unwrap().expect("the sleeper lives").parse().unwrap();
         let pidfd = pidfd_open(rustix::process::Pid::from_child(&process), PidfdFlags::empty()).unwrap();
         let qemu = pidfd_getfd(pidfd, number, PidfdGetfdFlags::empty()).unwrap().into();
-        Self { process, qemu, replies, commands, _dir: dir }
+        let mut sleeper = Self { process, qemu, replies, commands, _dir: dir };
+        sleeper.send_frame(1);
+        assert_eq!(peer.recv_number().await, 1);
+        sleeper
     }
 
     fn signal(&self, signal: Signal) {
@@ -160,9 +169,7 @@ fn sleeper() {
 fn stalled_daemon_emits_nothing_until_reconfirmed() {
     in_namespace(|| async {
         let peer = BridgePeer::join();
-        let mut sleeper = NicPortTestProcess::start(true).await;
-        sleeper.send_frame(1);
-        assert_eq!(peer.recv_number().await, 1);
+        let mut sleeper = NicPortTestProcess::start(true, &peer).await;
 
         sleeper.stall_with_frame(FENCE_PERIOD * 2).await;
         assert_eq!(sleeper.request("dropped").await, "1");
@@ -178,9 +185,7 @@ fn stalled_daemon_emits_nothing_until_reconfirmed() {
 fn short_stall_loses_no_frame() {
     in_namespace(|| async {
         let peer = BridgePeer::join();
-        let mut sleeper = NicPortTestProcess::start(true).await;
-        sleeper.send_frame(1);
-        assert_eq!(peer.recv_number().await, 1);
+        let mut sleeper = NicPortTestProcess::start(true, &peer).await;
 
         sleeper.stall_with_frame(Duration::from_millis(1)).await;
 
@@ -194,9 +199,7 @@ fn short_stall_loses_no_frame() {
 fn without_the_fence_a_daemon_that_slept_emits_when_it_wakes() {
     in_namespace(|| async {
         let peer = BridgePeer::join();
-        let mut sleeper = NicPortTestProcess::start(false).await;
-        sleeper.send_frame(1);
-        assert_eq!(peer.recv_number().await, 1);
+        let mut sleeper = NicPortTestProcess::start(false, &peer).await;
 
         sleeper.stall_with_frame(FENCE_PERIOD * 2).await;
 
@@ -209,8 +212,7 @@ fn without_the_fence_a_daemon_that_slept_emits_when_it_wakes() {
 fn a_recreated_tap_is_fenced_and_keeps_the_shorter_timeout() {
     in_namespace(|| async {
         let peer = BridgePeer::join();
-        let tap = Tap::open("px1n0", BRIDGE, MTU).unwrap();
-        let fence = KernelNicFence::install(&tap, Duration::from_secs(3600)).await.unwrap();
+        let (tap, fence) = fenced_tap(Duration::from_secs(3600)).await;
         let guest = FakeGuest::with_tap(tap, Some(fence.clone()), G1).await;
         guest.port.open_gate(G1).await.unwrap();
         guest.port.reset_fence(FENCE_PERIOD);
@@ -238,9 +240,7 @@ fn killed_daemon_leaves_no_fence() {
     in_namespace(|| async {
         let peer = BridgePeer::join();
         let open = || Tap::open(&tap_name(VmId(1), 0).unwrap(), BRIDGE, MTU);
-        let mut sleeper = NicPortTestProcess::start(true).await;
-        sleeper.send_frame(1);
-        assert_eq!(peer.recv_number().await, 1);
+        let mut sleeper = NicPortTestProcess::start(true, &peer).await;
         sleeper.stall_with_frame(FENCE_PERIOD * 2).await;
         assert_eq!(sleeper.request("dropped").await, "1");
         assert!(open().is_err(), "the TAP is there as long as its process");
@@ -256,8 +256,7 @@ fn killed_daemon_leaves_no_fence() {
 #[test]
 fn a_fence_moves_back_in_front_of_another_bpf_program() {
     in_namespace(|| async {
-        let tap = Tap::open("px1n0", BRIDGE, MTU).unwrap();
-        let fence = KernelNicFence::install(&tap, FENCE_PERIOD).await.unwrap();
+        let (tap, fence) = fenced_tap(FENCE_PERIOD).await;
         let other = KernelNicFence::install(&tap, FENCE_PERIOD).await.unwrap();
         tap.send(&frame(PEER, GUEST, 1, 60)).await.unwrap();
         assert_eq!((other.dropped(), fence.dropped()), (1, 0));
@@ -276,8 +275,7 @@ fn a_fence_moves_back_in_front_of_another_bpf_program() {
 fn a_frame_of_many_segments_is_fenced_like_any_other() {
     in_namespace(|| async {
         let peer = BridgePeer::join();
-        let tap = Tap::open("px1n0", BRIDGE, MTU).unwrap();
-        let fence = KernelNicFence::install(&tap, TIMEOUT).await.unwrap();
+        let (tap, fence) = fenced_tap(TIMEOUT).await;
         let guest = FakeGuest::with_tap(tap, Some(fence.clone()), G1).await;
         guest.port.open_gate(G1).await.unwrap();
 
@@ -315,8 +313,7 @@ fn a_shifted_boot_clock_is_refused() {
 #[test]
 fn response_unlocks_once_and_only_while_fresh() {
     in_namespace(|| async {
-        let tap = Tap::open("px1n0", BRIDGE, MTU).unwrap();
-        let fence = KernelNicFence::install(&tap, FENCE_PERIOD).await.unwrap();
+        let (_tap, fence) = fenced_tap(FENCE_PERIOD).await;
 
         assert!(matches!(fence.unlock(1), Err(SendPermitExpired)), "nobody asked that");
         fence.stamp_request(1);
@@ -340,8 +337,7 @@ fn response_unlocks_once_and_only_while_fresh() {
 fn fence_expires_unless_renewed() {
     in_namespace(|| async {
         let peer = BridgePeer::join();
-        let tap = Tap::open("px1n0", BRIDGE, MTU).unwrap();
-        let fence = KernelNicFence::install(&tap, FENCE_PERIOD).await.unwrap();
+        let (tap, fence) = fenced_tap(FENCE_PERIOD).await;
         tap.send(&frame(PEER, GUEST, 1, 60)).await.unwrap(); // locked
         fence.stamp_request(1);
         fence.unlock(1).unwrap();
@@ -363,8 +359,7 @@ fn fence_expires_unless_renewed() {
 #[test]
 fn the_fence_and_the_hosts_firewall_do_not_see_each_other() {
     in_namespace(|| async {
-        let tap = Tap::open("px1n0", BRIDGE, MTU).unwrap();
-        let fence = KernelNicFence::install(&tap, FENCE_PERIOD).await.unwrap();
+        let (tap, fence) = fenced_tap(FENCE_PERIOD).await;
         assert_eq!(nft("list ruleset"), "");
 
         nft("flush ruleset");

@@ -6,7 +6,6 @@ use crate::fixture::*;
 use pollux_net::{FRAME_BYTES_MAX, NicPortExitReason, PortGateOpenError, RarpAnnounceError, Tap, rtnl_lock_offload};
 use pollux_wire::id::{Generation, MacAddr};
 
-const G1: Generation = Generation(1);
 const G2: Generation = Generation(2);
 const G3: Generation = Generation(3);
 /// Size of a small frame that is held, with its offload header.
@@ -38,8 +37,7 @@ fn frames_leave_only_under_the_committed_generation() {
 #[test]
 fn a_gate_never_reopens_below_what_it_has_seen() {
     in_namespace(|| async {
-        let guest = FakeGuest::start(G1).await;
-        guest.port.open_gate(G1).await.unwrap();
+        let guest = FakeGuest::start_open().await;
 
         guest.port.fence(G2).await;
 
@@ -52,8 +50,7 @@ fn a_gate_never_reopens_below_what_it_has_seen() {
 fn lockstep_frames_wait_for_their_epoch() {
     in_namespace(|| async {
         let peer = BridgePeer::join();
-        let guest = FakeGuest::start(G1).await;
-        guest.port.open_gate(G1).await.unwrap();
+        let guest = FakeGuest::start_open().await;
         guest.port.hold(2, 1).await.unwrap();
         let mut held = guest.port.held();
 
@@ -99,10 +96,8 @@ fn after_the_gate_has_closed_nothing_leaves() {
 
             let entered = packets_received(&guest.tap).unwrap();
             let closed = guest.port.counters();
-            wait_until("the guest ran into the gate", || {
-                guest.port.counters().refused_closed > closed.refused_closed + 500
-            })
-            .await;
+            let is_refusing = || guest.port.counters().refused_closed > closed.refused_closed + 500;
+            wait_until("the guest ran into the gate", is_refusing).await;
             assert_eq!(packets_received(&guest.tap).unwrap(), entered, "round {round}: a frame left after the barrier");
             assert_eq!(guest.port.frames_out(), entered, "round {round}: the port's count is the kernel's");
         }
@@ -115,8 +110,7 @@ fn after_the_gate_has_closed_nothing_leaves() {
 #[test]
 fn drain_processes_all_earlier_frames() {
     in_namespace(|| async {
-        let guest = FakeGuest::start(G1).await;
-        guest.port.open_gate(G1).await.unwrap();
+        let guest = FakeGuest::start_open().await;
         for number in 0..100 {
             guest.send(number);
         }
@@ -151,8 +145,7 @@ fn earlier_frames_keep_the_old_generation() {
 fn oversize_frame_is_counted_and_dropped() {
     in_namespace(|| async {
         let peer = BridgePeer::join();
-        let guest = FakeGuest::start(G1).await;
-        guest.port.open_gate(G1).await.unwrap();
+        let guest = FakeGuest::start_open().await;
 
         for bytes in [69_632, FRAME_BYTES_MAX, MTU as usize + 23] {
             guest.send_sized(1, bytes);
@@ -171,8 +164,7 @@ const TAG: [u8; 4] = [0x81, 0, 0, 42];
 fn vlan_tags_pass_both_ways() {
     in_namespace(|| async {
         let peer = BridgePeer::join();
-        let guest = FakeGuest::start(G1).await;
-        guest.port.open_gate(G1).await.unwrap();
+        let guest = FakeGuest::start_open().await;
         let tagged =
             |to: MacAddr, from: MacAddr, tags: &[u8]| [&to.0, &from.0, tags, &frame(to, from, 1, 1514)[12..]].concat();
 
@@ -260,8 +252,7 @@ fn an_announcement_teaches_the_bridge_where_the_guest_is() {
 fn an_announcement_in_lockstep_waits_for_its_epoch() {
     in_namespace(|| async {
         let _peer = BridgePeer::join();
-        let guest = FakeGuest::start(G1).await;
-        guest.port.open_gate(G1).await.unwrap();
+        let guest = FakeGuest::start_open().await;
         guest.port.hold(1, 1).await.unwrap();
 
         guest.port.announce(GUEST).await.unwrap();
@@ -283,8 +274,7 @@ fn announcement_repeats_once_port_forwards() {
         ip(&["link", "set", BRIDGE, "type", "bridge", "forward_delay", "200", "stp_state", "1"]);
         let uplink = pollux_net::check_uplink(BRIDGE, &pollux_net::VlanConfig::default()).unwrap();
         assert_eq!(uplink.forward_delay_ms, 4_000);
-        let guest = FakeGuest::start(G1).await;
-        guest.port.open_gate(G1).await.unwrap();
+        let guest = FakeGuest::start_open().await;
 
         guest.port.announce(GUEST).await.unwrap();
 
@@ -304,8 +294,7 @@ fn announcement_repeats_once_port_forwards() {
 #[test]
 fn announcement_triggers_multicast_queries() {
     in_namespace(|| async {
-        let guest = FakeGuest::start(G1).await;
-        guest.port.open_gate(G1).await.unwrap();
+        let guest = FakeGuest::start_open().await;
         guest.port.announce(GUEST).await.unwrap();
 
         let (igmp, mld) = (guest.recv().await, guest.recv().await);
@@ -319,8 +308,7 @@ fn announcement_triggers_multicast_queries() {
 fn qemu_announcement_is_not_guest_traffic() {
     in_namespace(|| async {
         let peer = BridgePeer::join();
-        let guest = FakeGuest::start(G1).await;
-        guest.port.open_gate(G1).await.unwrap();
+        let guest = FakeGuest::start_open().await;
         guest.port.announce(GUEST).await.unwrap();
         let announcement = peer.recv().await;
 
@@ -338,8 +326,7 @@ fn qemu_announcement_is_not_guest_traffic() {
 fn announcement_stops_when_gate_closes() {
     in_namespace(|| async {
         let peer = BridgePeer::join();
-        let guest = FakeGuest::start(G1).await;
-        guest.port.open_gate(G1).await.unwrap();
+        let guest = FakeGuest::start_open().await;
         guest.port.announce(GUEST).await.unwrap();
 
         guest.port.close_gate().await;
@@ -378,8 +365,7 @@ fn inbound_frames_need_an_open_gate() {
 fn a_guest_that_does_not_read_loses_only_what_was_sent_to_it() {
     in_namespace(|| async {
         let peer = BridgePeer::join();
-        let guest = FakeGuest::start(G1).await;
-        guest.port.open_gate(G1).await.unwrap();
+        let guest = FakeGuest::start_open().await;
 
         let mut sent = 0;
         while guest.port.counters().dropped_in_full == 0 {
@@ -443,8 +429,7 @@ fn jumbo_frame_is_dropped_at_default_mtu() {
     in_namespace(|| async {
         ip(&["link", "set", BRIDGE, "mtu", "9000"]);
         let peer = BridgePeer::join_with(9_000);
-        let guest = FakeGuest::start(G1).await;
-        guest.port.open_gate(G1).await.unwrap();
+        let guest = FakeGuest::start_open().await;
 
         peer.send(1, LARGE).await;
         peer.send(2, 60).await;
@@ -484,8 +469,7 @@ fn a_port_ends_with_its_handle() {
 fn deleted_tap_is_recreated() {
     in_namespace(|| async {
         let peer = BridgePeer::join();
-        let guest = FakeGuest::start(G1).await;
-        guest.port.open_gate(G1).await.unwrap();
+        let guest = FakeGuest::start_open().await;
 
         ip(&["link", "delete", &guest.tap]);
         guest.send(1);
@@ -502,8 +486,7 @@ fn deleted_tap_is_recreated() {
 #[test]
 fn deleted_bridge_is_reported_and_rejoined() {
     in_namespace(|| async {
-        let guest = FakeGuest::start(G1).await;
-        guest.port.open_gate(G1).await.unwrap();
+        let guest = FakeGuest::start_open().await;
 
         for interface in [BRIDGE, &guest.tap.clone()] {
             ip(&["link", "set", interface, "down"]);
@@ -530,8 +513,7 @@ fn deleted_bridge_is_reported_and_rejoined() {
 fn an_interface_that_is_down_loses_frames_and_nothing_else() {
     in_namespace(|| async {
         let peer = BridgePeer::join();
-        let guest = FakeGuest::start(G1).await;
-        guest.port.open_gate(G1).await.unwrap();
+        let guest = FakeGuest::start_open().await;
 
         ip(&["link", "set", &guest.tap, "down"]);
         guest.send(1);

@@ -1,10 +1,9 @@
 //! TAP creation and its errors. Needs root: each test creates a network namespace.
 
-use std::{process::Command, time::Duration};
+use std::time::Duration;
 
 use crate::fixture::*;
 use pollux_net::{BridgeMtu, Tap, TapError, bridge_mtu, bridges};
-use pollux_wire::id::Generation;
 
 #[test]
 fn tap_exists_until_dropped() {
@@ -73,8 +72,7 @@ fn new_tap_keeps_bridge_address_unchanged() {
     in_namespace(|| async {
         ip(&["link", "add", "uplink", "address", "02:00:00:00:00:01", "type", "veth", "peer", "name", "far"]);
         ip(&["link", "set", "uplink", "master", BRIDGE, "up"]);
-        let line = || Command::new("ip").args(["-br", "link", "show", BRIDGE]).output().unwrap().stdout;
-        let address = || String::from_utf8(line()).unwrap().split_whitespace().nth(2).map(str::to_owned);
+        let address = || ip(&["-br", "link", "show", BRIDGE]).split_whitespace().nth(2).map(str::to_owned);
         let before = address();
 
         let _tap = Tap::open("px1n0", BRIDGE, MTU).unwrap();
@@ -101,11 +99,7 @@ fn bridge_mtu_is_smallest_uplink_mtu() {
         assert_eq!(bridge_mtu(BRIDGE).unwrap(), by(BRIDGE, 1500));
         ip(&["link", "add", "uplink", "mtu", "9000", "type", "veth", "peer", "name", "far"]);
         ip(&["link", "set", "uplink", "master", BRIDGE, "up"]);
-        assert_eq!(
-            bridge_mtu(BRIDGE).unwrap().unwrap().mtu,
-            9000,
-            "its MTU follows its ports' while nobody has set it"
-        );
+        assert_eq!(bridge_mtu(BRIDGE).unwrap().unwrap().mtu, 9000, "an unset MTU follows the ports");
 
         let _guest = Tap::open("px1n0", BRIDGE, MTU).unwrap();
         assert_eq!(bridge_mtu(BRIDGE).unwrap(), by(BRIDGE, 1500), "also a guest's");
@@ -137,8 +131,7 @@ fn default_mtu_is_not_checked() {
 fn host_sends_nothing_to_the_guest() {
     in_namespace(|| async {
         let peer = BridgePeer::join();
-        let guest = FakeGuest::start(Generation(1)).await;
-        guest.port.open_gate(Generation(1)).await.unwrap();
+        let guest = FakeGuest::start_open().await;
 
         // The kernel's own IPv6 traffic would come within its first second on an interface.
         tokio::time::sleep(Duration::from_millis(1200)).await;

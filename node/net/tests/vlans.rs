@@ -4,13 +4,12 @@ use std::{os::fd::OwnedFd, path::Path, process::Command};
 
 use crate::fixture::*;
 use pollux_net::{Tap, TapError, UplinkProblem, VlanConfig, VlanProblem, check_uplink, check_vlans};
-use pollux_wire::id::{Generation, MacAddr};
+use pollux_wire::id::MacAddr;
 use rustix::net::{
     AddressFamily, SocketFlags, SocketType, bind, netlink::SocketAddrNetlink, socket_with,
     sockopt::set_socket_recv_buffer_size_force,
 };
 
-const G1: Generation = Generation(1);
 const BROADCAST: MacAddr = MacAddr([0xff; 6]);
 const NIC: &str = "px1n0";
 
@@ -151,12 +150,10 @@ async fn an_uplink_must_carry_the_vlans() {
     );
 
     // The default VLAN is irrelevant to a NIC with its own.
-    bridge(&["vlan", "delete", "dev", "world", "vid", "1"]);
+    run("bridge", &["vlan", "delete", "dev", "world", "vid", "1"]);
     assert_eq!(check_uplink(BRIDGE, &access(20)).unwrap().problem, None);
-    assert!(matches!(
-        check_uplink(BRIDGE, &VlanConfig::default()).unwrap().problem,
-        Some(UplinkProblem::Vlan { vlan: 1, .. })
-    ));
+    let problem = check_uplink(BRIDGE, &VlanConfig::default()).unwrap().problem;
+    assert!(matches!(problem, Some(UplinkProblem::Vlan { vlan: 1, .. })));
 }
 
 /// The kernel's notices about the ports of bridges, each with the port's flags and VLANs at that moment.
@@ -175,11 +172,8 @@ impl BridgePortMonitor {
         // A header of RTM_NEWLINK for AF_BRIDGE, IFF_UP, and `struct bridge_vlan_info` for VLAN 1 without a tag.
         let is_it = |notice: &[u8]| {
             let has = |part: &[u8]| notice.windows(part.len()).any(|window| window == part);
-            notice[4] == 16
-                && notice[16] == 7
-                && notice[24] & 1 == 1
-                && has(NIC.as_bytes())
-                && has(&[8, 0, 2, 0, 6, 0, 1, 0])
+            let is_up_bridge_port = notice[4] == 16 && notice[16] == 7 && notice[24] & 1 == 1;
+            is_up_bridge_port && has(NIC.as_bytes()) && has(&[8, 0, 2, 0, 6, 0, 1, 0])
         };
         let mut notice = [0; 8192];
         std::iter::from_fn(|| rustix::io::read(&self.0, &mut notice).ok().map(|bytes| is_it(&notice[..bytes])))
@@ -195,14 +189,10 @@ fn access(vlan: u16) -> VlanConfig {
 async fn network(vlans: VlanConfig) -> (BridgePeer, FakeGuest) {
     ip(&["link", "set", BRIDGE, "type", "bridge", "vlan_filtering", "1"]);
     let peer = BridgePeer::join();
-    bridge(&["vlan", "add", "dev", "world", "vid", "10-30"]);
+    run("bridge", &["vlan", "add", "dev", "world", "vid", "10-30"]);
     let guest = FakeGuest::with_tap(Tap::open_with_vlans(NIC, BRIDGE, MTU, vlans).unwrap(), None, G1).await;
     guest.port.open_gate(G1).await.unwrap();
     (peer, guest)
-}
-
-fn bridge(arguments: &[&str]) {
-    assert!(Command::new("bridge").args(arguments).status().unwrap().success(), "bridge {arguments:?}");
 }
 
 /// A broadcast with a number.

@@ -19,7 +19,7 @@ use rustls::pki_types::{CertificateDer, CertificateSigningRequestDer, PrivateKey
 use x509_parser::prelude::{FromDer, X509Certificate};
 
 use crate::{
-    certificate::{CertificateClaims, CertificateFingerprint, server_name},
+    certificate::{CertificateClaims, CertificateFingerprint, common_name, server_name},
     identity::{NodeIdentityError, NodeTlsIdentity},
     node_key_pair::{NodeKeyPair, NodeKeyPairError},
     peer_role::PeerRole,
@@ -31,27 +31,17 @@ pub const CA_KEY_FILE: &str = "authority.pem";
 
 /// The CA cannot be created, read or written, or refuses to sign.
 #[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages document the fields")]
 pub enum ClusterCaError {
     /// This node does not hold it.
     #[error("this node does not hold the cluster's CA key ({} does not exist)", .0.display())]
     Missing(PathBuf),
     /// The file cannot be read or written.
     #[error("cannot access the CA key in {}", .path.display())]
-    Io {
-        /// The file.
-        path: PathBuf,
-        /// The cause.
-        #[source]
-        source: io::Error,
-    },
+    Io { path: PathBuf, source: io::Error },
     /// Users other than the owner can read the private key.
     #[error("{} is accessible to other users (mode bits {bits:03o}): set mode 0600; if it was read, create a new cluster", .path.display())]
-    Exposed {
-        /// The file.
-        path: PathBuf,
-        /// The offending bits.
-        bits: u32,
-    },
+    Exposed { path: PathBuf, bits: u32 },
     /// There already is a different one.
     #[error("{} holds a different CA key", .0.display())]
     Exists(PathBuf),
@@ -68,12 +58,7 @@ pub enum ClusterCaError {
     NoNode,
     /// The signing request is invalid, or not signed with the key that it carries.
     #[error("the signing request of {name} is unusable: {why}")]
-    Request {
-        /// The name of the node.
-        name: String,
-        /// The reason.
-        why: String,
-    },
+    Request { name: String, why: String },
     /// The key cannot be used.
     #[error(transparent)]
     Key(#[from] NodeKeyPairError),
@@ -128,13 +113,8 @@ impl ClusterCa {
         if parsed.public_key().subject_public_key.data.as_ref() != key.public() {
             return Err(ClusterCaError::Damaged("the certificate is for another key"));
         }
-        let cluster = parsed
-            .subject()
-            .iter_common_name()
-            .next()
-            .and_then(|name| name.as_str().ok())
-            .and_then(|name| name.strip_prefix(CA_NAME))
-            .and_then(|id| id.parse().ok())
+        let cluster = common_name(&parsed)
+            .and_then(|name| name.strip_prefix(CA_NAME)?.parse().ok())
             .ok_or(ClusterCaError::Damaged("the certificate names no cluster"))?;
         Ok(Self { cluster, key, certificate })
     }
@@ -156,11 +136,7 @@ impl ClusterCa {
     /// The certificate and the private key, for another node that is to hold the authority.
     #[must_use]
     pub fn to_pem(&self) -> String {
-        [
-            secret_file::pem("PRIVATE KEY", self.key.private_der().secret_der()),
-            secret_file::pem("CERTIFICATE", &self.certificate),
-        ]
-        .concat()
+        self.key.to_pem(&[&self.certificate])
     }
 
     /// Issues a certificate for the key in a signing request (PKCS #10 in DER). Only the key is taken from the request;
@@ -232,16 +208,13 @@ impl ClusterCa {
         }
         let claims = CertificateClaims { cluster: self.cluster, role, node, name: name.to_owned() };
         let text = |text: String| text.as_str().try_into().map_err(NodeKeyPairError::from);
-        let mut params = CertificateParams::default();
-        params.distinguished_name = rcgen::DistinguishedName::new();
-        params.distinguished_name.push(DnType::CommonName, name);
+        let mut params = unexpiring_params(name);
         params.subject_alt_names =
             vec![SanType::URI(text(claims.uri())?), SanType::DnsName(text(server_name(self.cluster, node))?)];
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
         params.is_ca = IsCa::ExplicitNoCa;
         params.use_authority_key_identifier_extension = true;
-        always_valid(&mut params);
         Ok(params)
     }
 }
@@ -251,22 +224,23 @@ impl ClusterCa {
 const CA_NAME: &str = "pollux cluster ";
 
 fn ca_params(cluster: ClusterId) -> CertificateParams {
-    let mut params = CertificateParams::default();
-    params.distinguished_name = rcgen::DistinguishedName::new();
-    params.distinguished_name.push(DnType::CommonName, format!("{CA_NAME}{cluster}"));
+    let mut params = unexpiring_params(&format!("{CA_NAME}{cluster}"));
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
-    always_valid(&mut params);
     params
 }
 
-fn always_valid(params: &mut CertificateParams) {
+fn unexpiring_params(name: &str) -> CertificateParams {
+    let mut params = CertificateParams::default();
+    params.distinguished_name = rcgen::DistinguishedName::new();
+    params.distinguished_name.push(DnType::CommonName, name);
     params.not_before = rcgen::date_time_ymd(1970, 1, 1);
     // RFC 5280, 4.1.2.5: the last moment of 9999 stands for "no well-defined expiration date".
     params.not_after = rcgen::date_time_ymd(9999, 12, 31);
     let mut serial: [u8; 16] = rand::random();
     serial[0] &= 0x7f; // Positive, as RFC 5280, 4.1.2.2 asks.
     params.serial_number = Some(SerialNumber::from_slice(&serial));
+    params
 }
 
 #[cfg(test)]
@@ -289,10 +263,8 @@ mod tests {
         assert_eq!(mode & 0o777, 0o600);
 
         let loaded = NodeTlsIdentity::load(directory.path()).unwrap();
-        assert_eq!(
-            (loaded.cluster(), loaded.node(), loaded.name(), loaded.role()),
-            (ClusterId([3; 16]), NodeId(7), "helios", PeerRole::Witness)
-        );
+        assert_eq!((loaded.cluster(), loaded.node()), (ClusterId([3; 16]), NodeId(7)));
+        assert_eq!((loaded.name(), loaded.role()), ("helios", PeerRole::Witness));
         assert_eq!(loaded.certificate(), identity.certificate());
         identity.save(directory.path()).unwrap();
     }

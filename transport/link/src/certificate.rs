@@ -39,33 +39,22 @@ impl CertificateClaims {
     pub(crate) fn read(der: &[u8]) -> Result<Self, CertificateError> {
         let (_, certificate) = X509Certificate::from_der(der).map_err(|_| CertificateError::Unreadable)?;
         let names = certificate.subject_alternative_name().ok().flatten().ok_or(CertificateError::NoIdentity)?.value;
-        let mut uris = names.general_names.iter().filter_map(|name| match name {
-            GeneralName::URI(uri) => Some(*uri),
-            GeneralName::OtherName(..)
-            | GeneralName::RFC822Name(_)
-            | GeneralName::DNSName(_)
-            | GeneralName::X400Address(_)
-            | GeneralName::DirectoryName(_)
-            | GeneralName::EDIPartyName(_)
-            | GeneralName::IPAddress(_)
-            | GeneralName::RegisteredID(_)
-            | GeneralName::Invalid(..) => None,
-        });
-        let (Some(uri), None) = (uris.next(), uris.next()) else { return Err(CertificateError::NoIdentity) };
+        let mut uris = names.general_names.iter().filter(|name| matches!(name, GeneralName::URI(_)));
+        let (Some(GeneralName::URI(uri)), None) = (uris.next(), uris.next()) else {
+            return Err(CertificateError::NoIdentity);
+        };
         let (cluster, role, node) = parse_uri(uri).ok_or(CertificateError::NoIdentity)?;
-        let name = certificate
-            .subject()
-            .iter_common_name()
-            .next()
-            .and_then(|name| name.as_str().ok())
-            .ok_or(CertificateError::NoName)?
-            .to_owned();
+        let name = common_name(&certificate).ok_or(CertificateError::NoName)?;
         Ok(Self { cluster, role, node, name })
     }
 
     pub(crate) fn uri(&self) -> String {
         format!("pollux://{}/{}/{}", self.cluster, self.role, self.node.0)
     }
+}
+
+pub(crate) fn common_name(certificate: &X509Certificate<'_>) -> Option<String> {
+    certificate.subject().iter_common_name().next()?.as_str().ok().map(str::to_owned)
 }
 
 fn parse_uri(uri: &str) -> Option<(ClusterId, PeerRole, NodeId)> {

@@ -31,23 +31,14 @@ impl EndpointClosingFlag {
     }
 }
 
-pub(crate) struct CongestionControllerFactory {
-    closing: EndpointClosingFlag,
-    cubic: Arc<CubicConfig>,
-}
-
-impl CongestionControllerFactory {
-    pub(crate) fn new(closing: EndpointClosingFlag) -> Self {
-        let mut cubic = CubicConfig::default();
-        cubic.initial_window(INITIAL_WINDOW_BYTES);
-        Self { closing, cubic: Arc::new(cubic) }
-    }
-}
+pub(crate) struct CongestionControllerFactory(pub(crate) EndpointClosingFlag);
 
 impl ControllerFactory for CongestionControllerFactory {
     fn build(self: Arc<Self>, now: Instant, current_mtu: u16) -> Box<dyn Controller> {
-        let inner = self.cubic.clone().build(now, current_mtu);
-        Box::new(ClosableCongestionController { closing: self.closing.clone(), inner })
+        let mut cubic = CubicConfig::default();
+        cubic.initial_window(INITIAL_WINDOW_BYTES);
+        let inner = Arc::new(cubic).build(now, current_mtu);
+        Box::new(ClosableCongestionController { closing: self.0.clone(), inner })
     }
 }
 

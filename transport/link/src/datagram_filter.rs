@@ -21,19 +21,9 @@ pub(crate) const QUIC_V1: u32 = 1;
 
 #[derive(Debug)]
 pub(crate) struct DatagramFilterSocket {
-    inner: Arc<dyn AsyncUdpSocket>,
-    counters: Arc<AtomicCounters>,
-    faults: Arc<LinkFaultInjector>,
-}
-
-impl DatagramFilterSocket {
-    pub(crate) fn new(
-        inner: Arc<dyn AsyncUdpSocket>,
-        counters: Arc<AtomicCounters>,
-        faults: Arc<LinkFaultInjector>,
-    ) -> Self {
-        Self { inner, counters, faults }
-    }
+    pub(crate) inner: Arc<dyn AsyncUdpSocket>,
+    pub(crate) counters: Arc<AtomicCounters>,
+    pub(crate) faults: Arc<LinkFaultInjector>,
 }
 
 impl AsyncUdpSocket for DatagramFilterSocket {

@@ -22,7 +22,7 @@ use tokio::{
 use crate::{
     certificate::{CertificateClaims, server_name},
     dial_errors::{DialTarget, check_handshake, classify_error},
-    endpoint::QuicEndpointState,
+    endpoint::EndpointState,
     error::DialError,
     hello, quic_config,
     service_trait::TrafficClass,
@@ -86,7 +86,7 @@ enum DialStep {
 
 /// The connection to a peer. Opens it if necessary.
 pub(crate) async fn connection(
-    shared: &Arc<QuicEndpointState>,
+    shared: &Arc<EndpointState>,
     to: &PeerAddress,
     class: TrafficClass,
     until: Instant,
@@ -112,7 +112,7 @@ pub(crate) async fn connection(
     }
 }
 
-fn step(shared: &Arc<QuicEndpointState>, to: &PeerAddress, class: TrafficClass) -> Result<DialStep, DialError> {
+fn step(shared: &Arc<EndpointState>, to: &PeerAddress, class: TrafficClass) -> Result<DialStep, DialError> {
     if shared.stop.is_cancelled() {
         return Err(DialError::Closing);
     }
@@ -139,12 +139,7 @@ fn step(shared: &Arc<QuicEndpointState>, to: &PeerAddress, class: TrafficClass) 
     Ok(DialStep::Join(outcome))
 }
 
-async fn attempt(
-    shared: Arc<QuicEndpointState>,
-    to: PeerAddress,
-    class: TrafficClass,
-    sender: watch::Sender<DialOutcome>,
-) {
+async fn attempt(shared: Arc<EndpointState>, to: PeerAddress, class: TrafficClass, sender: watch::Sender<DialOutcome>) {
     let waited = quic_config::dial_timeout(class);
     let result = tokio::select! {
         () = shared.stop.cancelled() => return,
@@ -157,7 +152,7 @@ async fn attempt(
 }
 
 fn record_attempt(
-    shared: &QuicEndpointState,
+    shared: &EndpointState,
     to: &PeerAddress,
     class: TrafficClass,
     result: &Result<quinn::Connection, DialError>,
@@ -190,11 +185,7 @@ fn backoff(class: TrafficClass, failures: u32) -> Duration {
     BACKOFF_INITIAL.saturating_mul(1 << failures.saturating_sub(1).min(16)).min(max)
 }
 
-async fn open(
-    shared: &QuicEndpointState,
-    to: &PeerAddress,
-    class: TrafficClass,
-) -> Result<quinn::Connection, DialError> {
+async fn open(shared: &EndpointState, to: &PeerAddress, class: TrafficClass) -> Result<quinn::Connection, DialError> {
     let identity = &shared.identity;
     let record = RejectionSlot::default();
     let destination =
@@ -220,12 +211,8 @@ async fn open(
         return Err(DialError::WrongNode { address: to.address, expected: to.node, found });
     }
 
-    let hello = PeerHandshakeHello {
-        version: shared.version,
-        purpose: hello::purpose(class),
-        cluster: identity.cluster(),
-        node: identity.node(),
-    };
+    let (cluster, node) = (identity.cluster(), identity.node());
+    let hello = PeerHandshakeHello { version: shared.version, purpose: hello::purpose(class), cluster, node };
     let answer = hello::send_hello(&connection, hello).await;
     check_handshake(answer, &connection, &destination)?;
     Ok(connection)
@@ -237,7 +224,7 @@ pub(crate) fn verified_claims(connection: &quinn::Connection) -> Option<Certific
     CertificateClaims::read(chain.first()?).ok()
 }
 
-pub(crate) fn path_stats(shared: &QuicEndpointState, node: NodeId, class: TrafficClass) -> Option<QuicPathStats> {
+pub(crate) fn path_stats(shared: &EndpointState, node: NodeId, class: TrafficClass) -> Option<QuicPathStats> {
     let peers = shared.peers.lock();
     let Some(DialState::Open(connection)) = peers.get(&(node, class)) else { return None };
     if connection.close_reason().is_some() {
@@ -257,7 +244,7 @@ pub(crate) fn path_stats(shared: &QuicEndpointState, node: NodeId, class: Traffi
     })
 }
 
-pub(crate) fn forget(shared: &QuicEndpointState, node: NodeId) {
+pub(crate) fn forget(shared: &EndpointState, node: NodeId) {
     let mut peers = shared.peers.lock();
     for class in [TrafficClass::Consensus, TrafficClass::Bulk] {
         if let Some(DialState::Open(connection)) = peers.remove(&(node, class)) {

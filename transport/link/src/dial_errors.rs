@@ -78,15 +78,10 @@ pub(crate) fn check_handshake(
 ) -> Result<(), DialError> {
     let address = to.address;
     let error = match answer {
-        Ok(HelloReply { verdict: HandshakeVerdict::Accepted, node, .. })
-            if to.node.is_none_or(|expected| expected == node) =>
-        {
-            return Ok(());
-        }
-        Ok(HelloReply { verdict: HandshakeVerdict::Accepted, node, .. }) => {
-            let expected = to.node.unwrap_or_default();
-            DialError::WrongNode { address, expected, found: Some(node) }
-        }
+        Ok(HelloReply { verdict: HandshakeVerdict::Accepted, node, .. }) => match to.node {
+            Some(expected) if expected != node => DialError::WrongNode { address, expected, found: Some(node) },
+            Some(_) | None => return Ok(()),
+        },
         Ok(HelloReply { verdict: HandshakeVerdict::WrongCluster, .. }) => {
             DialError::WrongCluster { address, ours: to.cluster, theirs: None }
         }

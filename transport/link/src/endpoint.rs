@@ -3,9 +3,7 @@
 
 use std::{
     collections::{BTreeMap, HashMap},
-    fmt,
-    future::Future,
-    io,
+    fmt, io,
     net::SocketAddr,
     pin::Pin,
     sync::Arc,
@@ -92,14 +90,8 @@ impl QuicEndpointOptions {
     /// Options with the default limits, on a real socket.
     #[must_use]
     pub fn new(address: SocketAddr, identity: NodeTlsIdentity) -> Self {
-        Self {
-            address,
-            identity,
-            limits: QuicEndpointLimits::default(),
-            moved: BTreeMap::new(),
-            socket: None,
-            version: VERSION,
-        }
+        let limits = QuicEndpointLimits::default();
+        Self { address, identity, limits, moved: BTreeMap::new(), socket: None, version: VERSION }
     }
 }
 
@@ -109,13 +101,13 @@ pub struct QuicEndpoint {
     handle: Arc<QuicEndpointCloseGuard>,
 }
 
-/// Closes the endpoint with the last clone. The endpoint's own tasks hold [`QuicEndpointState`], not this.
+/// Closes the endpoint with the last clone. The endpoint's own tasks hold [`EndpointState`], not this.
 struct QuicEndpointCloseGuard {
-    shared: Arc<QuicEndpointState>,
+    shared: Arc<EndpointState>,
 }
 
 /// The state that the endpoint's tasks share.
-pub(crate) struct QuicEndpointState {
+pub(crate) struct EndpointState {
     pub(crate) identity: NodeTlsIdentity,
     pub(crate) limits: QuicEndpointLimits,
     pub(crate) version: u8,
@@ -163,11 +155,11 @@ impl QuicEndpoint {
         let quinn = quinn::Endpoint::new_with_abstract_socket(
             quic_config::endpoint(&identity, counters.clone(), seed),
             Some(quic_config::server(&tls, closing.clone())?),
-            Arc::new(DatagramFilterSocket::new(socket, counters.clone(), faults.clone())),
+            Arc::new(DatagramFilterSocket { inner: socket, counters: counters.clone(), faults: faults.clone() }),
             runtime,
         )
         .map_err(at)?;
-        let shared = Arc::new(QuicEndpointState {
+        let shared = Arc::new(EndpointState {
             identity,
             limits,
             version,
@@ -252,7 +244,7 @@ impl QuicEndpoint {
         }
     }
 
-    pub(crate) fn shared(&self) -> &Arc<QuicEndpointState> {
+    pub(crate) fn shared(&self) -> &Arc<EndpointState> {
         &self.handle.shared
     }
 }
@@ -264,7 +256,7 @@ impl Drop for QuicEndpointCloseGuard {
     }
 }
 
-impl QuicEndpointState {
+impl EndpointState {
     /// `None` once closed.
     pub(crate) fn quinn(&self) -> Option<quinn::Endpoint> {
         self.quinn.lock().clone()

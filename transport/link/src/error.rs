@@ -18,7 +18,6 @@ pub enum EndpointBindError {
         /// The address.
         address: SocketAddr,
         /// The cause.
-        #[source]
         source: io::Error,
     },
     /// The identity cannot be used for TLS.
@@ -28,87 +27,38 @@ pub enum EndpointBindError {
 
 /// A connection could not be opened. Nothing was sent over it.
 #[derive(Debug, Clone, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages document the fields")]
 pub enum DialError {
     /// Nobody answered.
     #[error("no response from {address} (UDP, waited {waited:?}): is pollux running there, and is the port open?")]
-    Unreachable {
-        /// The address.
-        address: SocketAddr,
-        /// The time waited.
-        waited: Duration,
-    },
+    Unreachable { address: SocketAddr, waited: Duration },
     /// The last attempt failed recently; the next one is not due yet.
     #[error("the last attempt failed and the next is not due yet: {last}")]
-    BackingOff {
-        /// The error of the last attempt.
-        last: Box<DialError>,
-    },
+    BackingOff { last: Box<DialError> },
     /// The node there belongs to another cluster.
     #[error("the node at {address} belongs to {}, this node to cluster {ours}", theirs.map_or("another cluster".to_owned(), |id| format!("cluster {id}")))]
-    WrongCluster {
-        /// The address.
-        address: SocketAddr,
-        /// The cluster of this node.
-        ours: ClusterId,
-        /// The cluster of the other side, if it is known.
-        theirs: Option<ClusterId>,
-    },
+    WrongCluster { address: SocketAddr, ours: ClusterId, theirs: Option<ClusterId> },
     /// Another node answers at that address.
     #[error("found {} at {address} instead of {expected}: was the address reassigned to another host?", found.map_or("an unknown peer".to_owned(), |id| id.to_string()))]
-    WrongNode {
-        /// The address.
-        address: SocketAddr,
-        /// The node that was expected.
-        expected: NodeId,
-        /// The node that answered, if it is known.
-        found: Option<NodeId>,
-    },
+    WrongNode { address: SocketAddr, expected: NodeId, found: Option<NodeId> },
     /// The other side speaks another version.
     #[error("the node at {address} speaks protocol version {theirs}, this node speaks {ours}: upgrade the older one")]
-    Version {
-        /// The address.
-        address: SocketAddr,
-        /// The version of this node.
-        ours: u8,
-        /// The version of the other side.
-        theirs: u8,
-    },
+    Version { address: SocketAddr, ours: u8, theirs: u8 },
     /// The other side refuses this node.
     #[error("the node at {address} refuses this node: {verdict}")]
-    Refused {
-        /// The address.
-        address: SocketAddr,
-        /// The verdict.
-        verdict: HandshakeVerdict,
-    },
+    Refused { address: SocketAddr, verdict: HandshakeVerdict },
     /// The other side does not speak the protocol.
     #[error("the service at {address} does not speak the Pollux protocol: {detail}")]
-    NotPollux {
-        /// The address.
-        address: SocketAddr,
-        /// The protocol violation.
-        detail: String,
-    },
+    NotPollux { address: SocketAddr, detail: String },
     /// The connection broke during its setup.
     #[error("the connection to {address} failed during setup: {detail}")]
-    Broken {
-        /// The address.
-        address: SocketAddr,
-        /// The error of the transport.
-        detail: String,
-    },
+    Broken { address: SocketAddr, detail: String },
     /// The limit on peers is reached.
     #[error("this node is already connected to {max} peers, the maximum: forget one first")]
-    TooManyPeers {
-        /// The limit.
-        max: usize,
-    },
+    TooManyPeers { max: usize },
     /// The caller's deadline passed first.
     #[error("timed out connecting to {address}")]
-    Deadline {
-        /// The address.
-        address: SocketAddr,
-    },
+    Deadline { address: SocketAddr },
     /// The endpoint is closed.
     #[error("this endpoint is closed")]
     Closing,
@@ -116,59 +66,33 @@ pub enum DialError {
 
 /// A call ended without an answer.
 #[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages document the fields")]
 pub enum RpcCallError {
     /// Definitely not executed: it was never sent completely.
     #[error("call {method} did not reach {node}")]
     NotSent {
-        /// The node that was called.
         node: NodeId,
-        /// The method.
         method: u16,
-        /// The reason.
         #[source]
         reason: NotSentReason,
     },
     /// Definitely not executed: larger than the method permits.
     #[error("call {method} has {size_bytes} bytes, the limit is {limit_bytes}")]
-    TooLarge {
-        /// The method.
-        method: u16,
-        /// Its size, in bytes.
-        size_bytes: usize,
-        /// The limit, in bytes.
-        limit_bytes: usize,
-    },
+    TooLarge { method: u16, size_bytes: usize, limit_bytes: usize },
     /// Definitely not executed: the receiver refused it before the service saw it.
     #[error("{node} refused call {method}: {fault}")]
-    Refused {
-        /// The node that refused.
-        node: NodeId,
-        /// The method.
-        method: u16,
-        /// The fault.
-        fault: RpcFault,
-    },
+    Refused { node: NodeId, method: u16, fault: RpcFault },
     /// Sent without an answer: it may have been executed, or may still be.
     #[error("the outcome of call {method} to {node} is unknown")]
     Unknown {
-        /// The node that was called.
         node: NodeId,
-        /// The method.
         method: u16,
-        /// The reason.
         #[source]
         reason: UnknownOutcomeReason,
     },
     /// The service reported a failure.
     #[error("call {method} failed on {node}: {fault}")]
-    Fault {
-        /// The node.
-        node: NodeId,
-        /// The method.
-        method: u16,
-        /// The fault that it reported.
-        fault: RpcFault,
-    },
+    Fault { node: NodeId, method: u16, fault: RpcFault },
 }
 
 impl RpcCallError {
@@ -224,65 +148,24 @@ pub enum UnknownOutcomeReason {
 
 /// A session could not be opened. The service at the other side may have seen it begin and end, unless it was refused.
 #[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages document the fields")]
 pub enum PeerSessionOpenError {
     /// There is no connection.
     #[error("session {kind} did not reach {node}")]
-    Dial {
-        /// The node that was called.
-        node: NodeId,
-        /// The kind.
-        kind: u16,
-        /// The cause.
-        #[source]
-        source: DialError,
-    },
+    Dial { node: NodeId, kind: u16, source: DialError },
     /// The header is too large.
     #[error("the header of session {kind} has {size_bytes} bytes, the limit is {limit_bytes}")]
-    TooLarge {
-        /// The kind.
-        kind: u16,
-        /// Its size, in bytes.
-        size_bytes: usize,
-        /// The limit, in bytes.
-        limit_bytes: usize,
-    },
+    TooLarge { kind: u16, size_bytes: usize, limit_bytes: usize },
     /// The receiver refused it before the service saw it.
     #[error("{node} refused session {kind}: {fault}")]
-    Refused {
-        /// The node that refused.
-        node: NodeId,
-        /// The kind.
-        kind: u16,
-        /// The fault.
-        fault: RpcFault,
-    },
+    Refused { node: NodeId, kind: u16, fault: RpcFault },
     /// It was not open before the deadline.
     #[error("session {kind} to {node} did not open within {deadline:?}")]
-    Deadline {
-        /// The node that was called.
-        node: NodeId,
-        /// The kind.
-        kind: u16,
-        /// The time allowed.
-        deadline: Duration,
-    },
+    Deadline { node: NodeId, kind: u16, deadline: Duration },
     /// The connection was lost while the session was opened.
     #[error("session {kind} to {node} was lost while opening")]
-    Lost {
-        /// The node that was called.
-        node: NodeId,
-        /// The kind.
-        kind: u16,
-        /// The cause.
-        #[source]
-        source: SessionStreamError,
-    },
+    Lost { node: NodeId, kind: u16, source: SessionStreamError },
     /// The answer is malformed.
     #[error("{node} sent a malformed response to session {kind}")]
-    Malformed {
-        /// The node.
-        node: NodeId,
-        /// The kind.
-        kind: u16,
-    },
+    Malformed { node: NodeId, kind: u16 },
 }

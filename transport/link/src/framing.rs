@@ -6,8 +6,10 @@ use pollux_wire::{
     limits,
     rpc_headers::{
         REQUEST_HEADER_BYTES, RESPONSE_HEADER_BYTES, RpcRequestHeader, RpcResponseHeader, RpcResponseStatus,
+        RpcStreamKind,
     },
 };
+use tokio::time::Instant;
 
 use crate::{
     service_trait::RpcFault,
@@ -34,6 +36,13 @@ pub(crate) enum RpcResponse {
     Done(Bytes),
     Fault(RpcFault),
     Refused(RpcFault),
+}
+
+/// The header for a request whose sender waits until `deadline`.
+pub(crate) fn request_header(kind: RpcStreamKind, method: u16, body: &[u8], deadline: Instant) -> RpcRequestHeader {
+    let left = deadline.saturating_duration_since(Instant::now());
+    let timeout_ms = u32::try_from(left.as_millis()).unwrap_or(u32::MAX);
+    RpcRequestHeader { kind, method, body_bytes: u32::try_from(body.len()).unwrap_or(u32::MAX), timeout_ms }
 }
 
 pub(crate) async fn write_request(
@@ -101,11 +110,7 @@ pub(crate) async fn read_response(
 }
 
 fn truncate_text(mut text: String) -> Bytes {
-    let mut end = text.len().min(limits::FAULT_TEXT_BYTES_MAX);
-    while !text.is_char_boundary(end) {
-        end -= 1;
-    }
-    text.truncate(end);
+    text.truncate(text.floor_char_boundary(limits::FAULT_TEXT_BYTES_MAX));
     Bytes::from(text)
 }
 

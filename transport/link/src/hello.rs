@@ -10,13 +10,12 @@ use pollux_wire::{
 };
 
 use crate::{
-    endpoint::QuicEndpointState,
+    endpoint::EndpointState,
     endpoint_counters::AtomicCounters,
     service_trait::{TrafficClass, VerifiedPeer},
-    stream::{RecvStream, SendStream, SessionStreamError},
+    stream::{self, SessionStreamError},
 };
 
-/// The handshake failed.
 #[derive(Debug)]
 pub(crate) enum PeerHandshakeError {
     Stream(SessionStreamError),
@@ -31,7 +30,7 @@ impl From<SessionStreamError> for PeerHandshakeError {
 
 impl From<quinn::ConnectionError> for PeerHandshakeError {
     fn from(error: quinn::ConnectionError) -> Self {
-        Self::Stream(SessionStreamError::Lost(error.to_string()))
+        Self::Stream(error.into())
     }
 }
 
@@ -40,8 +39,7 @@ pub(crate) async fn send_hello(
     connection: &quinn::Connection,
     hello: PeerHandshakeHello,
 ) -> Result<HelloReply, PeerHandshakeError> {
-    let (send, recv) = connection.open_bi().await?;
-    let (mut send, mut recv) = (SendStream::new(send), RecvStream::new(recv));
+    let (mut send, mut recv) = stream::wrap(connection.open_bi().await?);
     send.write_all(&hello.to_bytes()).await?;
     send.finish()?;
     let mut answer = [0; HELLO_REPLY_BYTES];
@@ -60,12 +58,11 @@ pub(crate) enum ExpectedPeer {
 
 /// The accepting side. `None`: the peer was refused and notified.
 pub(crate) async fn receive(
-    shared: &QuicEndpointState,
+    shared: &EndpointState,
     connection: &quinn::Connection,
     expected: &ExpectedPeer,
 ) -> Result<Option<ConnectionPurpose>, PeerHandshakeError> {
-    let (send, recv) = connection.accept_bi().await?;
-    let (mut send, mut recv) = (SendStream::new(send), RecvStream::new(recv));
+    let (mut send, mut recv) = stream::wrap(connection.accept_bi().await?);
     let mut hello = [0; HELLO_BYTES];
     recv.read_exact(&mut hello).await?;
     let hello = PeerHandshakeHello::parse(hello, shared.version);
@@ -74,25 +71,19 @@ pub(crate) async fn receive(
     send.write_all(&answer.to_bytes()).await?;
     send.finish()?;
     match hello {
-        Ok(hello) if verdict == HandshakeVerdict::Accepted => Ok(Some(hello.purpose)),
-        Ok(_) | Err(_) => {
-            let from = connection.remote_address();
-            match hello {
-                Err(HandshakeDecodeError::NotPollux | HandshakeDecodeError::Malformed) => {
-                    shared.counters.malformed.increment()
-                }
-                Ok(_) | Err(HandshakeDecodeError::Version { .. }) => count(&shared.counters, verdict),
-            }
-            tracing::warn!(%from, ?hello, %verdict, ours = shared.version, "refused a connection");
-            // Wait only so that the answer arrives before the close. It does not matter if the peer has gone already.
-            let _ = send.wait_delivered().await;
-            Ok(None)
-        }
+        Ok(hello) if verdict == HandshakeVerdict::Accepted => return Ok(Some(hello.purpose)),
+        Err(HandshakeDecodeError::NotPollux | HandshakeDecodeError::Malformed) => shared.counters.malformed.increment(),
+        Ok(_) | Err(HandshakeDecodeError::Version { .. }) => count(&shared.counters, verdict),
     }
+    let from = connection.remote_address();
+    tracing::warn!(%from, ?hello, %verdict, ours = shared.version, "refused a connection");
+    // Wait only so that the answer arrives before the close. It does not matter if the peer has gone already.
+    let _ = send.wait_delivered().await;
+    Ok(None)
 }
 
 fn check_hello(
-    shared: &QuicEndpointState,
+    shared: &EndpointState,
     hello: &Result<PeerHandshakeHello, HandshakeDecodeError>,
     expected: &ExpectedPeer,
 ) -> HandshakeVerdict {

@@ -19,28 +19,18 @@ pub const IDENTITY_FILE: &str = "identity.pem";
 
 /// The identity cannot be used, read or written.
 #[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages document the fields")]
 pub enum NodeIdentityError {
     /// This node has none.
     #[error("this node has no identity yet ({} does not exist): create a cluster or join one", .0.display())]
     Missing(PathBuf),
     /// The file cannot be read or written.
     #[error("cannot access the identity in {}", .path.display())]
-    Io {
-        /// The file.
-        path: PathBuf,
-        /// The cause.
-        #[source]
-        source: io::Error,
-    },
+    Io { path: PathBuf, source: io::Error },
     /// Users other than the owner can read the private key.
     #[error("{} is accessible to other users (mode bits {bits:03o}): the key may be compromised; set mode 0600 and \
         consider a new identity", .path.display())]
-    Exposed {
-        /// The file.
-        path: PathBuf,
-        /// The offending bits.
-        bits: u32,
-    },
+    Exposed { path: PathBuf, bits: u32 },
     /// There already is a different one; an identity is never replaced.
     #[error("{} holds another identity; a wiped node joins as a new node, so remove the whole state directory first", .0.display())]
     Exists(PathBuf),
@@ -62,39 +52,28 @@ impl NodeKeyPair {
     /// # Errors
     /// If the file cannot be read or written, contains no key, or is accessible to others.
     pub fn load_or_generate(path: &Path) -> Result<Self, NodeIdentityError> {
-        match secret_file::read_private(path).map_err(|error| NodeIdentityError::from_read_error(path, error))? {
-            None => {
-                let key = Self::generate()?;
-                secret_file::write(path, &secret_file::pem("PRIVATE KEY", key.private_der().secret_der()))
-                    .map_err(|source| NodeIdentityError::Io { path: path.to_owned(), source })?;
-                Ok(key)
-            }
-            Some(text) => {
-                let key =
-                    PrivateKeyDer::from_pem_slice(&text).map_err(|_| NodeIdentityError::Damaged("no private key"))?;
-                Ok(Self::from_der(&key)?)
-            }
+        if let Some(text) = read_secret(path)? {
+            let key = PrivateKeyDer::from_pem_slice(&text).map_err(|_| NodeIdentityError::Damaged("no private key"))?;
+            return Ok(Self::from_der(&key)?);
         }
+        let key = Self::generate()?;
+        secret_file::write(path, &key.to_pem(&[]))
+            .map_err(|source| NodeIdentityError::Io { path: path.to_owned(), source })?;
+        Ok(key)
     }
 }
 
-impl NodeIdentityError {
-    fn from_read_error(path: &Path, error: SecretReadError) -> Self {
-        let path = path.to_owned();
-        match error {
-            SecretReadError::Io(source) => Self::Io { path, source },
-            SecretReadError::Exposed(bits) => Self::Exposed { path, bits },
-        }
-    }
+fn read_secret(path: &Path) -> Result<Option<Vec<u8>>, NodeIdentityError> {
+    secret_file::read_private(path).map_err(|error| match error {
+        SecretReadError::Io(source) => NodeIdentityError::Io { path: path.to_owned(), source },
+        SecretReadError::Exposed(bits) => NodeIdentityError::Exposed { path: path.to_owned(), bits },
+    })
 }
 
 /// A node's identity. Its parts have been checked against each other.
 #[derive(Debug, Clone)]
 pub struct NodeTlsIdentity {
-    cluster: ClusterId,
-    node: NodeId,
-    name: String,
-    role: PeerRole,
+    claims: CertificateClaims,
     certificate: CertificateDer<'static>,
     ca: CertificateDer<'static>,
     key: NodeKeyPair,
@@ -115,8 +94,7 @@ impl NodeTlsIdentity {
         if own.verify_signature(Some(authority.public_key())).is_err() {
             return Err(NodeIdentityError::Damaged("the certificate was issued by another CA"));
         }
-        let CertificateClaims { cluster, role, node, name } = claims;
-        Ok(Self { cluster, node, name, role, certificate: certificate.into(), ca: ca.into(), key })
+        Ok(Self { claims, certificate: certificate.into(), ca: ca.into(), key })
     }
 
     /// Reads the identity from a state directory.
@@ -125,9 +103,7 @@ impl NodeTlsIdentity {
     /// The directory has none, it is damaged, or others can read the key.
     pub fn load(directory: &Path) -> Result<Self, NodeIdentityError> {
         let path = directory.join(IDENTITY_FILE);
-        let read =
-            secret_file::read_private(&path).map_err(|error| NodeIdentityError::from_read_error(&path, error))?;
-        Self::from_pem(&read.ok_or(NodeIdentityError::Missing(path))?)
+        Self::from_pem(&read_secret(&path)?.ok_or(NodeIdentityError::Missing(path))?)
     }
 
     /// Reads what [`Self::to_pem`] wrote.
@@ -161,36 +137,31 @@ impl NodeTlsIdentity {
     /// The identity as PEM, including the private key.
     #[must_use]
     pub fn to_pem(&self) -> String {
-        [
-            secret_file::pem("PRIVATE KEY", self.key.private_der().secret_der()),
-            secret_file::pem("CERTIFICATE", &self.certificate),
-            secret_file::pem("CERTIFICATE", &self.ca),
-        ]
-        .concat()
+        self.key.to_pem(&[&self.certificate, &self.ca])
     }
 
     /// The cluster.
     #[must_use]
     pub fn cluster(&self) -> ClusterId {
-        self.cluster
+        self.claims.cluster
     }
 
     /// The id of the node.
     #[must_use]
     pub fn node(&self) -> NodeId {
-        self.node
+        self.claims.node
     }
 
     /// The name of the node.
     #[must_use]
     pub fn name(&self) -> &str {
-        &self.name
+        &self.claims.name
     }
 
     /// The role of the node.
     #[must_use]
     pub fn role(&self) -> PeerRole {
-        self.role
+        self.claims.role
     }
 
     /// The node's certificate, X.509 in DER.
@@ -220,10 +191,6 @@ impl NodeTlsIdentity {
     /// The node's own certificate first, then the authority's: a joiner needs both to check its token.
     pub(crate) fn chain(&self) -> Vec<CertificateDer<'static>> {
         vec![self.certificate.clone(), self.ca.clone()]
-    }
-
-    pub(crate) fn ca_der(&self) -> &CertificateDer<'static> {
-        &self.ca
     }
 
     pub(crate) fn key(&self) -> &NodeKeyPair {

@@ -15,7 +15,7 @@ use pollux_wire::{
     join::{JoinReply, JoinRequest},
     limits::{EncodedSizeLimit, JOIN_BYTES_MAX},
     rpc_error_codes,
-    rpc_headers::{RpcRequestHeader, RpcStreamKind},
+    rpc_headers::RpcStreamKind,
 };
 use tokio::time::{Instant, timeout_at};
 use tokio_util::task::TaskTracker;
@@ -35,12 +35,14 @@ use crate::{
     peer_role::PeerRole,
     quic_config,
     service_trait::{RpcFault, TrafficClass},
-    stream::{RecvStream, SendStream},
+    stream,
     tls::{self, RejectionSlot},
 };
 
 /// Minimum time for an address of the token before the next one is tried.
 const ATTEMPT_MIN: Duration = Duration::from_secs(2);
+/// Refusals after which another node may still admit this one.
+const TRY_ELSEWHERE: [u16; 3] = [rpc_error_codes::TRY_ANOTHER_NODE, rpc_error_codes::BUSY, rpc_error_codes::CLOSING];
 
 /// A new member of the cluster.
 #[derive(Debug, Clone)]
@@ -53,19 +55,14 @@ pub struct JoinedNode {
 
 /// The node was not admitted.
 #[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages document the fields")]
 pub enum ClusterJoinError {
     /// The token is for another name.
     #[error("the token was issued for a node named {expected:?}, not {found:?}: ask for one with the right name")]
-    WrongName {
-        /// The token's name.
-        expected: String,
-        /// The name this node wants.
-        found: String,
-    },
+    WrongName { expected: String, found: String },
     /// No address of the token led to the cluster. The secret was not sent.
     #[error("cannot reach the cluster at any address in the token; last error: {last}")]
     Unreachable {
-        /// The error of the address that was tried last.
         #[source]
         last: DialError,
     },
@@ -73,18 +70,10 @@ pub enum ClusterJoinError {
     #[error(
         "the service at {address} is not the cluster that issued the token (it has a different CA); the secret was not sent"
     )]
-    WrongCa {
-        /// The address.
-        address: SocketAddr,
-    },
+    WrongCa { address: SocketAddr },
     /// The cluster speaks another version of the protocol. The secret was not sent.
     #[error("the cluster speaks protocol version {theirs}, this node speaks {ours}: upgrade the older one")]
-    Version {
-        /// The version of this node.
-        ours: u8,
-        /// The version of the cluster.
-        theirs: u8,
-    },
+    Version { ours: u8, theirs: u8 },
     /// The cluster never issued the token, or withdrew it.
     #[error("the cluster does not know this token: ask for a new one")]
     TokenUnknown,
@@ -130,39 +119,26 @@ pub async fn join(
         return Err(ClusterJoinError::WrongName { expected: token.node_name.clone(), found: name.to_owned() });
     }
     let until = Instant::now() + deadline;
-    let request = JoinRequest {
-        secret: token.secret,
-        name: name.to_owned(),
-        address: listen,
-        signing_request: key.signing_request(name)?,
-    };
+    let signing_request = key.signing_request(name)?;
+    let request = JoinRequest { secret: token.secret, name: name.to_owned(), address: listen, signing_request };
     let mut last = None;
     for (tried, address) in token.addresses.iter().enumerate() {
         let share =
             until.saturating_duration_since(Instant::now()) / u32::try_from(token.addresses.len() - tried).unwrap_or(1);
         let dial_until = (Instant::now() + share.max(ATTEMPT_MIN)).min(until);
-        let error = match attempt(token, *address, &request, dial_until, until).await {
+        let tasks = TaskTracker::new();
+        let result = exchange(token, *address, &request, dial_until, until, &tasks).await;
+        // The endpoint is gone by now; its tasks end once the server knows of that.
+        tasks.close();
+        let _ = timeout_at(Instant::now() + ATTEMPT_MIN, tasks.wait()).await;
+        let error = match result {
             Ok(reply) => return verify_reply(token, name, key, reply),
             Err(error) => error,
         };
         tracing::warn!(%address, %error, "could not join through this address");
         // Other addresses are worth trying only if nothing was decided.
-        let undecided = match &error {
-            ClusterJoinError::Unreachable { .. } | ClusterJoinError::WrongCa { .. } => true,
-            ClusterJoinError::Refused(fault) => matches!(
-                fault.code,
-                rpc_error_codes::TRY_ANOTHER_NODE | rpc_error_codes::BUSY | rpc_error_codes::CLOSING
-            ),
-            ClusterJoinError::WrongName { .. }
-            | ClusterJoinError::Version { .. }
-            | ClusterJoinError::TokenUnknown
-            | ClusterJoinError::TokenExpired
-            | ClusterJoinError::TokenUsed
-            | ClusterJoinError::Unknown
-            | ClusterJoinError::BadReply(_)
-            | ClusterJoinError::Identity(_)
-            | ClusterJoinError::Key(_) => false,
-        };
+        let undecided = matches!(error, ClusterJoinError::Unreachable { .. } | ClusterJoinError::WrongCa { .. })
+            || matches!(&error, ClusterJoinError::Refused(fault) if TRY_ELSEWHERE.contains(&fault.code));
         if !undecided {
             return Err(error);
         }
@@ -172,21 +148,6 @@ pub async fn join(
         }
     }
     Err(last.unwrap_or(ClusterJoinError::BadReply("the token contains no address")))
-}
-
-async fn attempt(
-    token: &JoinToken,
-    address: SocketAddr,
-    request: &JoinRequest,
-    dial_until: Instant,
-    until: Instant,
-) -> Result<JoinReply, ClusterJoinError> {
-    let tasks = TaskTracker::new();
-    let result = exchange(token, address, request, dial_until, until, &tasks).await;
-    // The endpoint is gone by now; its tasks end once the server knows of that.
-    tasks.close();
-    let _ = timeout_at(Instant::now() + ATTEMPT_MIN, tasks.wait()).await;
-    result
 }
 
 async fn exchange(
@@ -208,15 +169,8 @@ async fn exchange(
     let broken = |detail: String| unreachable(DialError::Broken { address, detail });
 
     let body = cbor_record::encode(request, EncodedSizeLimit::Small).map_err(|error| broken(error.to_string()))?;
-    let left = until.saturating_duration_since(Instant::now());
-    let header = RpcRequestHeader {
-        kind: RpcStreamKind::Join,
-        method: 0,
-        body_bytes: u32::try_from(body.len()).unwrap_or(u32::MAX),
-        timeout_ms: u32::try_from(left.as_millis()).unwrap_or(u32::MAX),
-    };
-    let (send, recv) = connection.open_bi().await.map_err(|error| broken(error.to_string()))?;
-    let (mut send, mut recv) = (SendStream::new(send), RecvStream::new(recv));
+    let header = framing::request_header(RpcStreamKind::Join, 0, &body, until);
+    let (mut send, mut recv) = stream::wrap(connection.open_bi().await.map_err(|error| broken(error.to_string()))?);
     match timeout_at(until, framing::write_request(&mut send, header, Bytes::from(body))).await {
         Ok(Ok(())) => {}
         Ok(Err(error)) => return Err(broken(error.to_string())),
@@ -270,12 +224,8 @@ async fn dial(token: &JoinToken, address: SocketAddr, tasks: &TaskTracker) -> Re
         connection.close(1_u32.into(), b"not a member");
         return Err(DialError::NotPollux { address, detail: "its certificate is not a member's".to_owned() });
     }
-    let hello = PeerHandshakeHello {
-        version: VERSION,
-        purpose: ConnectionPurpose::Join,
-        cluster: token.cluster,
-        node: NodeId(0),
-    };
+    let purpose = ConnectionPurpose::Join;
+    let hello = PeerHandshakeHello { version: VERSION, purpose, cluster: token.cluster, node: NodeId(0) };
     let response = hello::send_hello(&connection, hello).await;
     check_handshake(response, &connection, &destination)?;
     Ok(connection)

@@ -15,10 +15,10 @@ use tokio::time::timeout;
 
 use crate::{
     dial::canonical,
-    endpoint::QuicEndpointState,
+    endpoint::EndpointState,
     framing::{self, RpcResponse},
     service_trait::RpcFault,
-    stream::{RecvStream, SendStream, SessionStreamError},
+    stream::{self, SendStream, SessionStreamError},
 };
 
 /// Timeout for the request. It directly follows the handshake, and an idle peer would block a slot for other joining
@@ -30,7 +30,7 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
 const _: () = assert!(JOIN_BYTES_MAX <= EncodedSizeLimit::Small.bytes());
 
 /// Handles the single join of a connection.
-pub(crate) async fn serve(shared: &QuicEndpointState, connection: &quinn::Connection) {
+pub(crate) async fn serve(shared: &EndpointState, connection: &quinn::Connection) {
     let from = canonical(connection.remote_address());
     match timeout(JOIN_TIMEOUT, exchange(shared, connection)).await {
         Ok(Ok(())) => {}
@@ -43,7 +43,7 @@ pub(crate) async fn serve(shared: &QuicEndpointState, connection: &quinn::Connec
     connection.close(0_u32.into(), b"done");
 }
 
-async fn exchange(shared: &QuicEndpointState, connection: &quinn::Connection) -> Result<(), SessionStreamError> {
+async fn exchange(shared: &EndpointState, connection: &quinn::Connection) -> Result<(), SessionStreamError> {
     let asked = timeout(REQUEST_TIMEOUT, read(shared, connection)).await;
     let (mut send, request) = asked.map_err(|_| SessionStreamError::Lost("no request received".to_owned()))??;
     let answer = match request {
@@ -57,11 +57,10 @@ async fn exchange(shared: &QuicEndpointState, connection: &quinn::Connection) ->
 
 /// Reads the request. The inner error is the reason why it is invalid.
 async fn read(
-    shared: &QuicEndpointState,
+    shared: &EndpointState,
     connection: &quinn::Connection,
 ) -> Result<(SendStream, Result<JoinRequest, RpcFault>), SessionStreamError> {
-    let (send, recv) = connection.accept_bi().await.map_err(|error| SessionStreamError::Lost(error.to_string()))?;
-    let (send, mut recv) = (SendStream::new(send), RecvStream::new(recv));
+    let (send, mut recv) = stream::wrap(connection.accept_bi().await?);
     let malformed = |what: &str| {
         shared.counters.malformed.increment();
         Err(RpcFault::malformed(what))
@@ -82,7 +81,7 @@ async fn read(
     Ok((send, request))
 }
 
-async fn decide(shared: &QuicEndpointState, connection: &quinn::Connection, request: JoinRequest) -> RpcResponse {
+async fn decide(shared: &EndpointState, connection: &quinn::Connection, request: JoinRequest) -> RpcResponse {
     let from = canonical(connection.remote_address());
     let name = request.name.clone();
     match shared.service.join(from, request).await {

@@ -16,10 +16,7 @@ use crate::certificate::{CertificateFingerprint, sha256};
 
 /// A join token. Its holder can join once, under the name in it, until it expires.
 #[derive(Clone, PartialEq, Eq)]
-pub struct JoinToken(
-    /// Its fields.
-    pub join_token::JoinTokenFields,
-);
+pub struct JoinToken(pub join_token::JoinTokenFields);
 
 impl JoinToken {
     /// Creates a token with a new secret.

@@ -3,7 +3,6 @@
 
 use std::{sync::Arc, time::Duration};
 
-use pollux_wire::handshake::ConnectionPurpose;
 use quinn::{ConnectionError, TransportErrorCode, crypto::rustls::HandshakeData};
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore},
@@ -13,7 +12,7 @@ use tokio::{
 use crate::{
     dial::{canonical, verified_claims},
     dial_errors::{HandshakeCloseReason, classify_close},
-    endpoint::QuicEndpointState,
+    endpoint::EndpointState,
     hello::{self, ExpectedPeer},
     join_server,
     service_trait::{TrafficClass, VerifiedPeer},
@@ -25,7 +24,7 @@ use crate::{
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Accepts connections until the endpoint closes.
-pub(crate) async fn accept(shared: Arc<QuicEndpointState>, quinn: quinn::Endpoint) {
+pub(crate) async fn accept(shared: Arc<EndpointState>, quinn: quinn::Endpoint) {
     let handshakes = Arc::new(Semaphore::new(shared.limits.handshakes));
     let connections = Arc::new(Semaphore::new(shared.limits.connections));
     let joins = Arc::new(Semaphore::new(shared.limits.joins));
@@ -68,7 +67,7 @@ pub(crate) async fn accept(shared: Arc<QuicEndpointState>, quinn: quinn::Endpoin
 }
 
 async fn serve(
-    shared: Arc<QuicEndpointState>,
+    shared: Arc<EndpointState>,
     connecting: quinn::Connecting,
     handshake: OwnedSemaphorePermit,
     joins: Arc<Semaphore>,
@@ -116,20 +115,16 @@ async fn serve(
     };
     drop(handshake);
     shared.counters.connections_accepted.increment();
-    match (expected, purpose) {
-        (ExpectedPeer::Joiner { .. }, _) => join_server::serve(&shared, &connection).await,
-        (ExpectedPeer::Peer(peer), ConnectionPurpose::Consensus) => {
-            stream_dispatch::serve(shared, connection, peer, TrafficClass::Consensus).await
-        }
-        (ExpectedPeer::Peer(peer), ConnectionPurpose::Bulk | ConnectionPurpose::Join) => {
-            stream_dispatch::serve(shared, connection, peer, TrafficClass::Bulk).await
-        }
+    let class = hello::class(purpose).unwrap_or(TrafficClass::Bulk);
+    match expected {
+        ExpectedPeer::Joiner { .. } => join_server::serve(&shared, &connection).await,
+        ExpectedPeer::Peer(peer) => stream_dispatch::serve(shared, connection, peer, class).await,
     }
     drop(join_permit);
 }
 
 /// Identifies the peer, by protocol and certificate.
-fn identify(shared: &QuicEndpointState, connection: &quinn::Connection) -> Option<ExpectedPeer> {
+fn identify(shared: &EndpointState, connection: &quinn::Connection) -> Option<ExpectedPeer> {
     let protocol = connection.handshake_data()?.downcast::<HandshakeData>().ok()?.protocol?;
     if protocol == ALPN_JOIN {
         return Some(ExpectedPeer::Joiner { busy: false });
@@ -144,7 +139,7 @@ fn identify(shared: &QuicEndpointState, connection: &quinn::Connection) -> Optio
     Some(ExpectedPeer::Peer(VerifiedPeer { node: claims.node, role: claims.role, address }))
 }
 
-fn count_failure(shared: &QuicEndpointState, error: &ConnectionError) {
+fn count_failure(shared: &EndpointState, error: &ConnectionError) {
     // If this side rejects a certificate the code is an alert from 42 to 48, and the verifier has counted it.
     let rejected_here = |code| (42..=48).any(|alert| code == TransportErrorCode::crypto(alert));
     match error {

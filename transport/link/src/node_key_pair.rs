@@ -4,7 +4,9 @@
 use std::{fmt, sync::Arc};
 
 use rcgen::{CertificateParams, CertificateSigningRequestParams, DnType, KeyPair, PublicKeyData as _};
-use rustls::pki_types::{CertificateSigningRequestDer, PrivateKeyDer, PrivatePkcs8KeyDer};
+use rustls::pki_types::{CertificateDer, CertificateSigningRequestDer, PrivateKeyDer, PrivatePkcs8KeyDer};
+
+use crate::secret_file::pem;
 
 /// The key pair could not be generated, read or used.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -54,6 +56,12 @@ impl NodeKeyPair {
     #[must_use]
     pub fn public(&self) -> &[u8] {
         self.0.public_key_raw()
+    }
+
+    /// The private key, followed by these certificates.
+    pub(crate) fn to_pem(&self, certificates: &[&CertificateDer<'_>]) -> String {
+        let certificates: String = certificates.iter().map(|certificate| pem("CERTIFICATE", certificate)).collect();
+        pem("PRIVATE KEY", self.private_der().secret_der()) + &certificates
     }
 
     pub(crate) fn private_der(&self) -> PrivateKeyDer<'static> {

@@ -23,11 +23,7 @@ impl PeerRole {
     }
 
     pub(crate) fn parse(text: &str) -> Option<Self> {
-        match text {
-            "member" => Some(Self::Member),
-            "witness" => Some(Self::Witness),
-            _ => None,
-        }
+        [Self::Member, Self::Witness].into_iter().find(|role| role.as_str() == text)
     }
 }
 

@@ -89,7 +89,7 @@ fn transport(
         .receive_window(CONNECTION_WINDOW_BYTES.into())
         .send_window(SEND_WINDOW_BYTES)
         .mtu_discovery_config(Some(mtu))
-        .congestion_controller_factory(Arc::new(CongestionControllerFactory::new(closing)));
+        .congestion_controller_factory(Arc::new(CongestionControllerFactory(closing)));
     config
 }
 

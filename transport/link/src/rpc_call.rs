@@ -18,7 +18,7 @@ use crate::{
     error::{NotSentReason, RpcCallError, UnknownOutcomeReason},
     framing::{self, RpcResponse, RpcResponseReadError},
     service_trait::TrafficClass,
-    stream::{DEADLINE, RecvStream, SendStream, SessionStreamError},
+    stream::{self, DEADLINE, RecvStream, SendStream, SessionStreamError},
 };
 
 impl QuicEndpoint {
@@ -42,12 +42,10 @@ impl QuicEndpoint {
         if body.len() > limit_bytes {
             return Err(RpcCallError::TooLarge { method, size_bytes: body.len(), limit_bytes });
         }
-        let (mut send, recv) = self
-            .send(to, class, method, body, deadline, until)
-            .await
-            .map_err(|reason| RpcCallError::NotSent { node: to.node, method, reason })?;
-        let answer = await_response(&mut send, recv, deadline, until, limit_bytes).await;
         let node = to.node;
+        let sent = self.send(to, class, method, body, deadline, until).await;
+        let (mut send, recv) = sent.map_err(|reason| RpcCallError::NotSent { node, method, reason })?;
+        let answer = await_response(&mut send, recv, deadline, until, limit_bytes).await;
         match answer.map_err(|reason| RpcCallError::Unknown { node, method, reason })? {
             RpcResponse::Done(body) => Ok(body),
             RpcResponse::Fault(fault) => Err(RpcCallError::Fault { node, method, fault }),
@@ -69,13 +67,7 @@ impl QuicEndpoint {
         let mut lost = None;
         for _ in 0..2 {
             let connection = dial::connection(self.shared(), to, class, until).await?;
-            let left = until.saturating_duration_since(Instant::now());
-            let opening = RpcRequestHeader {
-                kind: RpcStreamKind::Call,
-                method,
-                body_bytes: u32::try_from(body.len()).unwrap_or(u32::MAX),
-                timeout_ms: u32::try_from(left.as_millis()).unwrap_or(u32::MAX),
-            };
+            let opening = framing::request_header(RpcStreamKind::Call, method, &body, until);
             match timeout_at(until, request(&connection, opening, body.clone())).await {
                 Ok(Ok(streams)) => return Ok(streams),
                 Ok(Err(error)) => lost = Some(error),
@@ -91,8 +83,7 @@ async fn request(
     opening: RpcRequestHeader,
     body: Bytes,
 ) -> Result<(SendStream, RecvStream), SessionStreamError> {
-    let (send, recv) = connection.open_bi().await.map_err(|error| SessionStreamError::Lost(error.to_string()))?;
-    let (mut send, recv) = (SendStream::new(send), RecvStream::new(recv));
+    let (mut send, recv) = stream::wrap(connection.open_bi().await?);
     match framing::write_request(&mut send, opening, body).await {
         // The receiver does not want the rest; its answer has the reason.
         Ok(()) | Err(SessionStreamError::Abandoned(_)) => {}

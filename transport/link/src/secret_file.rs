@@ -47,15 +47,7 @@ pub(crate) fn read_private(path: &Path) -> Result<Option<Vec<u8>>, SecretReadErr
 
 /// One block of PEM.
 pub(crate) fn pem(label: &str, der: &[u8]) -> String {
-    let text = STANDARD.encode(der);
-    let mut block = format!("-----BEGIN {label}-----\n");
-    let mut rest = text.as_str();
-    while !rest.is_empty() {
-        let (line, after) = rest.split_at(rest.len().min(64));
-        block.push_str(line);
-        block.push('\n');
-        rest = after;
-    }
-    block.push_str(&format!("-----END {label}-----\n"));
-    block
+    // 48 bytes make a line of 64 characters.
+    let lines: String = der.chunks(48).map(|line| STANDARD.encode(line) + "\n").collect();
+    format!("-----BEGIN {label}-----\n{lines}-----END {label}-----\n")
 }

@@ -16,7 +16,7 @@ use crate::{
     error::PeerSessionOpenError,
     framing::{self, RpcResponse, RpcResponseReadError},
     service_trait::TrafficClass,
-    stream::{RecvStream, SendStream, SessionStreamError},
+    stream::{self, RecvStream, SendStream, SessionStreamError},
 };
 
 impl QuicEndpoint {
@@ -45,13 +45,7 @@ impl QuicEndpoint {
             let connection = dial::connection(self.shared(), to, TrafficClass::Bulk, until)
                 .await
                 .map_err(|source| PeerSessionOpenError::Dial { node, kind, source })?;
-            let left = until.saturating_duration_since(Instant::now());
-            let opening = RpcRequestHeader {
-                kind: RpcStreamKind::Session,
-                method: kind,
-                body_bytes: u32::try_from(header.len()).unwrap_or(u32::MAX),
-                timeout_ms: u32::try_from(left.as_millis()).unwrap_or(u32::MAX),
-            };
+            let opening = framing::request_header(RpcStreamKind::Session, kind, &header, until);
             let opened = timeout_at(until, request_session(&connection, opening, header.clone(), priority)).await;
             match opened.map_err(|_| PeerSessionOpenError::Deadline { node, kind, deadline })? {
                 Ok((send, recv, RpcResponse::Done(_))) => return Ok((send, recv)),
@@ -85,10 +79,8 @@ async fn request_session(
     header: Bytes,
     priority: i32,
 ) -> Result<(SendStream, RecvStream, RpcResponse), SessionRequestError> {
-    let lost =
-        |error: quinn::ConnectionError| SessionRequestError::NotOpened(SessionStreamError::Lost(error.to_string()));
-    let (send, recv) = connection.open_bi().await.map_err(lost)?;
-    let (mut send, mut recv) = (SendStream::new(send), RecvStream::new(recv));
+    let lost = |error: quinn::ConnectionError| SessionRequestError::NotOpened(error.into());
+    let (mut send, mut recv) = stream::wrap(connection.open_bi().await.map_err(lost)?);
     send.set_priority(priority);
     match framing::write_request(&mut send, opening, header).await {
         // The receiver does not want the rest; its answer has the reason.

@@ -32,6 +32,12 @@ pub enum SessionStreamError {
     Closed,
 }
 
+impl From<quinn::ConnectionError> for SessionStreamError {
+    fn from(error: quinn::ConnectionError) -> Self {
+        Self::Lost(error.to_string())
+    }
+}
+
 impl From<quinn::WriteError> for SessionStreamError {
     fn from(error: quinn::WriteError) -> Self {
         match error {
@@ -63,6 +69,11 @@ impl From<quinn::ReadExactError> for SessionStreamError {
     }
 }
 
+/// Wraps both halves of a new QUIC stream.
+pub(crate) fn wrap((send, recv): (quinn::SendStream, quinn::RecvStream)) -> (SendStream, RecvStream) {
+    (SendStream { inner: send, ended: false }, RecvStream { inner: recv })
+}
+
 /// The sending half.
 #[derive(Debug)]
 pub struct SendStream {
@@ -71,10 +82,6 @@ pub struct SendStream {
 }
 
 impl SendStream {
-    pub(crate) fn new(inner: quinn::SendStream) -> Self {
-        Self { inner, ended: false }
-    }
-
     /// Sends bytes without copying them; waits while the peer's window is full.
     ///
     /// # Errors
@@ -172,10 +179,6 @@ pub struct RecvStream {
 }
 
 impl RecvStream {
-    pub(crate) fn new(inner: quinn::RecvStream) -> Self {
-        Self { inner }
-    }
-
     /// Fills the buffer.
     ///
     /// # Errors

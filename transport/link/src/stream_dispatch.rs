@@ -15,11 +15,11 @@ use tokio::{
 };
 
 use crate::{
-    endpoint::QuicEndpointState,
+    endpoint::EndpointState,
     framing::{self, RpcResponse},
     peer_role::AllowedPeerRoles,
     service_trait::{RpcFault, TrafficClass, VerifiedPeer},
-    stream::{DEADLINE, RecvStream, SendStream, SessionStreamError},
+    stream::{self, DEADLINE, RecvStream, SendStream, SessionStreamError},
 };
 
 /// Timeout for a stream's header, which should arrive immediately.
@@ -32,7 +32,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// One connection of a peer.
 struct InboundConnection {
-    shared: Arc<QuicEndpointState>,
+    shared: Arc<EndpointState>,
     peer: VerifiedPeer,
     class: TrafficClass,
     calls: Semaphore,
@@ -41,7 +41,7 @@ struct InboundConnection {
 
 /// Serves a connection until it ends.
 pub(crate) async fn serve(
-    shared: Arc<QuicEndpointState>,
+    shared: Arc<EndpointState>,
     connection: quinn::Connection,
     peer: VerifiedPeer,
     class: TrafficClass,
@@ -51,12 +51,9 @@ pub(crate) async fn serve(
     let served = Arc::new(InboundConnection { shared, peer, class, calls, sessions });
     tracing::debug!(node = %peer.node, address = %peer.address, ?class, "a peer connected");
     // The transport limits the number of these tasks, since a peer has a limited number of streams.
-    while let Ok((send, recv)) = connection.accept_bi().await {
+    while let Ok((send, recv)) = connection.accept_bi().await.map(stream::wrap) {
         let (this, stop) = (served.clone(), served.shared.stop.clone());
-        served.shared.tasks.spawn(async move {
-            let stream = this.stream(SendStream::new(send), RecvStream::new(recv));
-            stop.run_until_cancelled(stream).await;
-        });
+        served.shared.tasks.spawn(async move { stop.run_until_cancelled(this.stream(send, recv)).await });
     }
 }
 
@@ -90,10 +87,8 @@ impl InboundConnection {
         let method = opening.method;
         if !self.shared.service.admits(node) {
             counters.not_admitted.increment();
-            return Err(RpcFault::new(
-                rpc_error_codes::NOT_ADMITTED,
-                format!("{node} is no longer part of the cluster"),
-            ));
+            let text = format!("{node} is no longer part of the cluster");
+            return Err(RpcFault::new(rpc_error_codes::NOT_ADMITTED, text));
         }
         let (what, roles, limit_bytes) = match opening.kind {
             RpcStreamKind::Call => ("call", self.shared.service.allowed(method), methods::limit(method).bytes()),
@@ -108,10 +103,8 @@ impl InboundConnection {
         }
         if !roles.allows(role) {
             counters.wrong_role.increment();
-            return Err(RpcFault::new(
-                rpc_error_codes::ROLE,
-                format!("{what} {method} is not allowed for {node}, which is a {role}"),
-            ));
+            let text = format!("{what} {method} is not allowed for {node}, which is a {role}");
+            return Err(RpcFault::new(rpc_error_codes::ROLE, text));
         }
         if usize::try_from(opening.body_bytes).map_or(true, |size_bytes| size_bytes > limit_bytes) {
             counters.oversize.increment();

@@ -67,7 +67,7 @@ impl TlsConfigs {
     pub(crate) fn new(identity: &NodeTlsIdentity, counters: Arc<AtomicCounters>) -> Result<Self, TlsConfigBuildError> {
         let provider = provider();
         let mut roots = RootCertStore::empty();
-        roots.add(identity.ca_der().clone()).map_err(TlsConfigBuildError::from)?;
+        roots.add(identity.ca().into()).map_err(TlsConfigBuildError::from)?;
         let roots = Arc::new(roots);
 
         let verifier = WebPkiServerVerifier::builder_with_provider(roots.clone(), provider.clone())
@@ -103,7 +103,8 @@ impl TlsConfigs {
     /// The configuration for one dial. A rejected certificate is left in `record`.
     pub(crate) fn client(&self, record: RejectionSlot) -> Result<QuicClientConfig, TlsConfigBuildError> {
         let mut config = self.client.clone();
-        let verifier = RecordingServerCertVerifier { inner: self.verifier.clone(), record };
+        let trust = ServerTrust::ClusterCa(self.verifier.clone());
+        let verifier = RecordingServerCertVerifier { trust, provider: config.crypto_provider().clone(), record };
         config.dangerous().set_certificate_verifier(Arc::new(verifier));
         QuicClientConfig::try_from(config).map_err(TlsConfigBuildError::from)
     }
@@ -119,7 +120,8 @@ pub(crate) fn join_config(
     record: RejectionSlot,
 ) -> Result<QuicClientConfig, TlsConfigBuildError> {
     let provider = provider();
-    let verifier = PinnedCaCertVerifier { authority, provider: provider.clone(), record };
+    let trust = ServerTrust::PinnedCa(authority);
+    let verifier = RecordingServerCertVerifier { trust, provider: provider.clone(), record };
     let mut config = rustls::ClientConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&rustls::version::TLS13])
         .map_err(TlsConfigBuildError::from)?
@@ -141,16 +143,42 @@ fn provider() -> Arc<CryptoProvider> {
     })
 }
 
-fn record_rejection(record: &RejectionSlot, error: &Error, certificate: &CertificateDer<'_>) {
-    let rejected = RejectedCertificate { error: error.clone(), claims: CertificateClaims::read(certificate).ok() };
-    *record.lock() = Some(rejected);
+#[derive(Debug)]
+enum ServerTrust {
+    /// The server has a certificate for its name from this node's CA.
+    ClusterCa(Arc<WebPkiServerVerifier>),
+    /// The server's chain ends in the CA that the token names. Its name does not matter: a joiner knows only the
+    /// cluster, not the node at an address.
+    PinnedCa(CertificateFingerprint),
 }
 
-/// The WebPki verifier, which also records rejected certificates.
+/// Verifies a server's certificate, and records it if it is rejected.
 #[derive(Debug)]
 struct RecordingServerCertVerifier {
-    inner: Arc<WebPkiServerVerifier>,
+    trust: ServerTrust,
+    provider: Arc<CryptoProvider>,
     record: RejectionSlot,
+}
+
+impl RecordingServerCertVerifier {
+    fn verify_pinned(
+        &self,
+        pinned: CertificateFingerprint,
+        end_entity: &CertificateDer<'_>,
+        others: &[CertificateDer<'_>],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        let authority = others
+            .iter()
+            .find(|certificate| CertificateFingerprint::compute(certificate) == pinned)
+            .ok_or(Error::InvalidCertificate(RustlsCertificate::UnknownIssuer))?;
+        let mut roots = RootCertStore::empty();
+        roots.add(authority.clone().into_owned())?;
+        let certificate = ParsedCertificate::try_from(end_entity)?;
+        let algorithms = self.provider.signature_verification_algorithms.all;
+        verify_server_cert_signed_by_trust_anchor(&certificate, &roots, &[], now, algorithms)?;
+        Ok(ServerCertVerified::assertion())
+    }
 }
 
 impl ServerCertVerifier for RecordingServerCertVerifier {
@@ -158,78 +186,18 @@ impl ServerCertVerifier for RecordingServerCertVerifier {
         &self,
         end_entity: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
-        server_name: &ServerName<'_>,
-        ocsp_response: &[u8],
+        name: &ServerName<'_>,
+        ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        self.inner
-            .verify_server_cert(end_entity, intermediates, server_name, ocsp_response, now)
-            .inspect_err(|error| record_rejection(&self.record, error, end_entity))
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        self.inner.verify_tls12_signature(message, certificate, signed)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        self.inner.verify_tls13_signature(message, certificate, signed)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.inner.supported_verify_schemes()
-    }
-}
-
-/// Accepts a server whose chain ends in the authority that the token names. The server's name does not matter: a joiner
-/// knows only the cluster, not the node at an address.
-#[derive(Debug)]
-struct PinnedCaCertVerifier {
-    authority: CertificateFingerprint,
-    provider: Arc<CryptoProvider>,
-    record: RejectionSlot,
-}
-
-impl PinnedCaCertVerifier {
-    fn verify(
-        &self,
-        end_entity: &CertificateDer<'_>,
-        others: &[CertificateDer<'_>],
-        now: UnixTime,
-    ) -> Result<(), Error> {
-        let authority = others
-            .iter()
-            .find(|certificate| CertificateFingerprint::compute(certificate) == self.authority)
-            .ok_or(Error::InvalidCertificate(RustlsCertificate::UnknownIssuer))?;
-        let mut roots = RootCertStore::empty();
-        roots.add(authority.clone().into_owned())?;
-        let certificate = ParsedCertificate::try_from(end_entity)?;
-        let algorithms = self.provider.signature_verification_algorithms.all;
-        verify_server_cert_signed_by_trust_anchor(&certificate, &roots, &[], now, algorithms)
-    }
-}
-
-impl ServerCertVerifier for PinnedCaCertVerifier {
-    fn verify_server_cert(
-        &self,
-        end_entity: &CertificateDer<'_>,
-        intermediates: &[CertificateDer<'_>],
-        _server_name: &ServerName<'_>,
-        _ocsp_response: &[u8],
-        now: UnixTime,
-    ) -> Result<ServerCertVerified, Error> {
-        self.verify(end_entity, intermediates, now)
-            .map(|()| ServerCertVerified::assertion())
-            .inspect_err(|error| record_rejection(&self.record, error, end_entity))
+        let verified = match &self.trust {
+            ServerTrust::ClusterCa(webpki) => webpki.verify_server_cert(end_entity, intermediates, name, ocsp, now),
+            ServerTrust::PinnedCa(pinned) => self.verify_pinned(*pinned, end_entity, intermediates, now),
+        };
+        verified.inspect_err(|error| {
+            let claims = CertificateClaims::read(end_entity).ok();
+            *self.record.lock() = Some(RejectedCertificate { error: error.clone(), claims });
+        })
     }
 
     fn verify_tls12_signature(
@@ -319,10 +287,6 @@ pub(crate) fn is_unknown_ca(error: &Error) -> bool {
 
 /// True if a certificate was rejected because it is for another name.
 pub(crate) fn is_wrong_name(error: &Error) -> bool {
-    matches!(
-        error,
-        Error::InvalidCertificate(
-            RustlsCertificate::NotValidForName | RustlsCertificate::NotValidForNameContext { .. }
-        )
-    )
+    use RustlsCertificate::{NotValidForName, NotValidForNameContext};
+    matches!(error, Error::InvalidCertificate(NotValidForName | NotValidForNameContext { .. }))
 }

@@ -81,6 +81,7 @@ mod tests {
 
     use super::*;
     use crate::id::{MacAddr, NodeId, OpId};
+    use EncodedSizeLimit::{Control, Small, State};
 
     /// A type as an older version knows it ...
     #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -131,32 +132,32 @@ mod tests {
     proptest! {
         #[test]
         fn values_survive_a_round_trip(value in sample()) {
-            let bytes = encode(&value, EncodedSizeLimit::Small).unwrap();
-            prop_assert_eq!(decode::<Sample>(&bytes, EncodedSizeLimit::Small), Ok(value));
+            let bytes = encode(&value, Small).unwrap();
+            prop_assert_eq!(decode::<Sample>(&bytes, Small), Ok(value));
         }
 
         #[test]
         fn garbage_is_refused_or_round_trips(bytes in proptest::collection::vec(any::<u8>(), 0..300)) {
-            if let Ok(value) = decode::<Sample>(&bytes, EncodedSizeLimit::Small) {
-                let again = encode(&value, EncodedSizeLimit::Small).unwrap();
-                prop_assert_eq!(decode::<Sample>(&again, EncodedSizeLimit::Small), Ok(value));
+            if let Ok(value) = decode::<Sample>(&bytes, Small) {
+                let again = encode(&value, Small).unwrap();
+                prop_assert_eq!(decode::<Sample>(&again, Small), Ok(value));
             }
         }
 
         #[test]
         fn truncated_record_is_refused(value in sample(), cut in 1_usize..20) {
-            let bytes = encode(&value, EncodedSizeLimit::Small).unwrap();
+            let bytes = encode(&value, Small).unwrap();
             let short = &bytes[..bytes.len().saturating_sub(cut)];
-            prop_assert!(decode::<Sample>(short, EncodedSizeLimit::Small).is_err());
+            prop_assert!(decode::<Sample>(short, Small).is_err());
         }
 
         #[test]
         fn versions_read_each_other(newer in newer()) {
-            let bytes = encode(&newer, EncodedSizeLimit::Small).unwrap();
-            let older = decode::<OldRecord>(&bytes, EncodedSizeLimit::Small).unwrap();
+            let bytes = encode(&newer, Small).unwrap();
+            let older = decode::<OldRecord>(&bytes, Small).unwrap();
             prop_assert_eq!((older.node, &older.name), (newer.node, &newer.name));
 
-            let back = decode::<NewRecord>(&encode(&older, EncodedSizeLimit::Small).unwrap(), EncodedSizeLimit::Small).unwrap();
+            let back = decode::<NewRecord>(&encode(&older, Small).unwrap(), Small).unwrap();
             prop_assert_eq!(back, NewRecord { labels: vec![], card: None, ..newer });
         }
     }
@@ -173,40 +174,31 @@ mod tests {
             b"\x64card\x86\x02\x00\x00\x00\x00\x18\xc8",
         ]
         .concat();
-        assert_eq!(encode(&value, EncodedSizeLimit::Small).unwrap(), golden);
-        assert_eq!(encode(&Sample::Nothing, EncodedSizeLimit::Small).unwrap(), b"\x67Nothing");
+        assert_eq!(encode(&value, Small).unwrap(), golden);
+        assert_eq!(encode(&Sample::Nothing, Small).unwrap(), b"\x67Nothing");
     }
 
     #[test]
     fn unknown_variant_is_refused() {
-        let bytes = encode(&Sample::Nothing, EncodedSizeLimit::Small).unwrap();
+        let bytes = encode(&Sample::Nothing, Small).unwrap();
         #[derive(Debug, PartialEq, Deserialize)]
         enum Fewer {
             Text(String),
         }
-        assert_eq!(decode::<Fewer>(&bytes, EncodedSizeLimit::Small), Err(WireDecodeError::Malformed));
+        assert_eq!(decode::<Fewer>(&bytes, Small), Err(WireDecodeError::Malformed));
     }
 
     #[test]
     fn encoder_and_decoder_enforce_the_limit() {
-        let over = vec![1_u8; EncodedSizeLimit::Small.bytes()];
-        assert_eq!(
-            encode(&over, EncodedSizeLimit::Small),
-            Err(WireEncodeError::TooLarge { limit_bytes: EncodedSizeLimit::Small.bytes() })
-        );
-        let bytes = encode(&over, EncodedSizeLimit::Control).unwrap();
-        assert!(matches!(decode::<Vec<u8>>(&bytes, EncodedSizeLimit::Small), Err(WireDecodeError::TooLarge { .. })));
+        let over = vec![1_u8; Small.bytes()];
+        assert_eq!(encode(&over, Small), Err(WireEncodeError::TooLarge { limit_bytes: Small.bytes() }));
+        let bytes = encode(&over, Control).unwrap();
+        assert!(matches!(decode::<Vec<u8>>(&bytes, Small), Err(WireDecodeError::TooLarge { .. })));
     }
 
     #[test]
     fn declared_length_is_not_trusted() {
-        assert_eq!(
-            decode::<Vec<u64>>(b"\x9b\xff\xff\xff\xff\xff\xff\xff\xff", EncodedSizeLimit::State),
-            Err(WireDecodeError::Malformed)
-        );
-        assert_eq!(
-            decode::<String>(b"\x7b\xff\xff\xff\xff\xff\xff\xff\xff", EncodedSizeLimit::State),
-            Err(WireDecodeError::Malformed)
-        );
+        assert_eq!(decode::<Vec<u64>>(b"\x9b\xff\xff\xff\xff\xff\xff\xff\xff", State), Err(WireDecodeError::Malformed));
+        assert_eq!(decode::<String>(b"\x7b\xff\xff\xff\xff\xff\xff\xff\xff", State), Err(WireDecodeError::Malformed));
     }
 }

@@ -31,24 +31,17 @@ pub enum WireEncodeError {
 
 /// The bytes do not encode a value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages document the fields")]
 pub enum WireDecodeError {
     /// The message exceeds the limit of its class.
     #[error("{found_bytes} bytes, but the limit for this kind of message is {limit_bytes}")]
-    TooLarge {
-        /// Its size, in bytes.
-        found_bytes: usize,
-        /// The limit, in bytes.
-        limit_bytes: usize,
-    },
+    TooLarge { found_bytes: usize, limit_bytes: usize },
     /// The bytes end in the middle of a value, or announce more than they hold.
     #[error("the message ends in the middle of a value")]
     Truncated,
     /// The value ends before the bytes do.
     #[error("{extra_bytes} bytes follow the end of the message")]
-    Trailing {
-        /// The number of surplus bytes.
-        extra_bytes: usize,
-    },
+    Trailing { extra_bytes: usize },
     /// Some bytes are invalid at their position.
     #[error("the bytes are not a value of the expected type")]
     Malformed,
@@ -130,6 +123,7 @@ mod tests {
 
     use super::*;
     use crate::id::{ClusterId, NodeId};
+    use EncodedSizeLimit::{Control, Small, State};
 
     #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
     enum Sample {
@@ -160,22 +154,22 @@ mod tests {
     proptest! {
         #[test]
         fn values_survive_a_round_trip(value in sample()) {
-            let bytes = encode(&value, EncodedSizeLimit::Small).unwrap();
-            prop_assert_eq!(decode::<Sample>(&bytes, EncodedSizeLimit::Small), Ok(value));
+            let bytes = encode(&value, Small).unwrap();
+            prop_assert_eq!(decode::<Sample>(&bytes, Small), Ok(value));
         }
 
         #[test]
         fn garbage_is_refused_or_round_trips(bytes in proptest::collection::vec(any::<u8>(), 0..300)) {
-            if let Ok(value) = decode::<Sample>(&bytes, EncodedSizeLimit::Small) {
-                prop_assert_eq!(encode(&value, EncodedSizeLimit::Small).unwrap(), bytes);
+            if let Ok(value) = decode::<Sample>(&bytes, Small) {
+                prop_assert_eq!(encode(&value, Small).unwrap(), bytes);
             }
         }
 
         #[test]
         fn truncated_message_is_refused(value in sample(), cut in 1_usize..20) {
-            let bytes = encode(&value, EncodedSizeLimit::Small).unwrap();
+            let bytes = encode(&value, Small).unwrap();
             let short = &bytes[..bytes.len().saturating_sub(cut)];
-            prop_assert!(decode::<Sample>(short, EncodedSizeLimit::Small).is_err());
+            prop_assert!(decode::<Sample>(short, Small).is_err());
         }
     }
 
@@ -197,36 +191,33 @@ mod tests {
             &[1, 5, 0, 0, 0],
         ]
         .concat();
-        assert_eq!(encode(&value, EncodedSizeLimit::Small).unwrap(), golden);
+        assert_eq!(encode(&value, Small).unwrap(), golden);
     }
 
     #[test]
     fn trailing_bytes_are_refused() {
-        let mut bytes = encode(&Sample::Nothing, EncodedSizeLimit::Small).unwrap();
+        let mut bytes = encode(&Sample::Nothing, Small).unwrap();
         bytes.extend([0, 0]);
-        assert_eq!(
-            decode::<Sample>(&bytes, EncodedSizeLimit::Small),
-            Err(WireDecodeError::Trailing { extra_bytes: 2 })
-        );
+        assert_eq!(decode::<Sample>(&bytes, Small), Err(WireDecodeError::Trailing { extra_bytes: 2 }));
     }
 
     #[test]
     fn encoder_and_decoder_enforce_the_limit() {
         let fits = vec![1_u8; limits::SMALL_BYTES_MAX - 8];
-        let bytes = encode(&fits, EncodedSizeLimit::Small).unwrap();
+        let bytes = encode(&fits, Small).unwrap();
         assert_eq!(bytes.len(), limits::SMALL_BYTES_MAX);
-        assert_eq!(decode::<Vec<u8>>(&bytes, EncodedSizeLimit::Small).unwrap(), fits);
+        assert_eq!(decode::<Vec<u8>>(&bytes, Small).unwrap(), fits);
 
         let over = vec![1_u8; limits::SMALL_BYTES_MAX - 7];
         let refused = WireEncodeError::TooLarge { limit_bytes: limits::SMALL_BYTES_MAX };
-        assert_eq!(encode(&over, EncodedSizeLimit::Small), Err(refused));
-        let bytes = encode(&over, EncodedSizeLimit::Control).unwrap();
-        assert!(matches!(decode::<Vec<u8>>(&bytes, EncodedSizeLimit::Small), Err(WireDecodeError::TooLarge { .. })));
+        assert_eq!(encode(&over, Small), Err(refused));
+        let bytes = encode(&over, Control).unwrap();
+        assert!(matches!(decode::<Vec<u8>>(&bytes, Small), Err(WireDecodeError::TooLarge { .. })));
     }
 
     #[test]
     fn declared_length_is_not_trusted() {
         let huge_length = u64::MAX.to_le_bytes();
-        assert_eq!(decode::<String>(&huge_length, EncodedSizeLimit::State), Err(WireDecodeError::Truncated));
+        assert_eq!(decode::<String>(&huge_length, State), Err(WireDecodeError::Truncated));
     }
 }

@@ -30,29 +30,16 @@ pub const HELLO_REPLY_BYTES: usize = 16;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum ConnectionPurpose {
     /// Consensus calls.
-    Consensus,
+    Consensus = 1,
     /// Everything between daemons that is not consensus: VM streams and daemon calls.
-    Bulk,
+    Bulk = 2,
     /// One join, from a node that has no certificate yet.
-    Join,
+    Join = 3,
 }
 
 impl ConnectionPurpose {
-    const fn to_byte(self) -> u8 {
-        match self {
-            Self::Consensus => 1,
-            Self::Bulk => 2,
-            Self::Join => 3,
-        }
-    }
-
-    const fn from_byte(byte: u8) -> Option<Self> {
-        match byte {
-            1 => Some(Self::Consensus),
-            2 => Some(Self::Bulk),
-            3 => Some(Self::Join),
-            _ => None,
-        }
+    fn from_byte(byte: u8) -> Option<Self> {
+        [Self::Consensus, Self::Bulk, Self::Join].into_iter().find(|known| *known as u8 == byte)
     }
 }
 
@@ -74,46 +61,29 @@ pub struct PeerHandshakeHello {
 pub enum HandshakeVerdict {
     /// The connection is open.
     #[error("accepted")]
-    Accepted,
+    Accepted = 1,
     /// The answering side does not support the other's version; the answer has its own.
     #[error("it speaks another version of the protocol")]
-    WrongVersion,
+    WrongVersion = 2,
     /// The answering side is in another cluster.
     #[error("it belongs to another cluster")]
-    WrongCluster,
+    WrongCluster = 3,
     /// The hello contradicts the certificate.
     #[error("the claimed identity or purpose does not match the certificate")]
-    WrongIdentity,
+    WrongIdentity = 4,
     /// The node was removed from the cluster.
     #[error("this node is no longer part of the cluster")]
-    NotAdmitted,
+    NotAdmitted = 5,
     /// The answering side has reached its limit of connections.
     #[error("it has reached its limit of connections")]
-    Busy,
+    Busy = 6,
 }
 
 impl HandshakeVerdict {
-    const fn to_byte(self) -> u8 {
-        match self {
-            Self::Accepted => 1,
-            Self::WrongVersion => 2,
-            Self::WrongCluster => 3,
-            Self::WrongIdentity => 4,
-            Self::NotAdmitted => 5,
-            Self::Busy => 6,
-        }
-    }
-
-    const fn from_byte(byte: u8) -> Option<Self> {
-        match byte {
-            1 => Some(Self::Accepted),
-            2 => Some(Self::WrongVersion),
-            3 => Some(Self::WrongCluster),
-            4 => Some(Self::WrongIdentity),
-            5 => Some(Self::NotAdmitted),
-            6 => Some(Self::Busy),
-            _ => None,
-        }
+    fn from_byte(byte: u8) -> Option<Self> {
+        [Self::Accepted, Self::WrongVersion, Self::WrongCluster, Self::WrongIdentity, Self::NotAdmitted, Self::Busy]
+            .into_iter()
+            .find(|known| *known as u8 == byte)
     }
 }
 
@@ -177,7 +147,7 @@ impl PeerHandshakeHello {
         zerocopy::transmute!(RawHello {
             magic: MAGIC,
             version: self.version,
-            purpose: self.purpose.to_byte(),
+            purpose: self.purpose as u8,
             zero: U16::ZERO,
             cluster: self.cluster.0,
             node: U64::new(self.node.0),
@@ -190,16 +160,8 @@ impl PeerHandshakeHello {
     /// If it is malformed, or of another version.
     pub fn parse(bytes: [u8; HELLO_BYTES], ours: u8) -> Result<Self, HandshakeDecodeError> {
         let raw: RawHello = zerocopy::transmute!(bytes);
-        if raw.magic != MAGIC || raw.version == 0 {
-            return Err(HandshakeDecodeError::NotPollux);
-        }
-        if raw.version != ours {
-            return Err(HandshakeDecodeError::Version { ours, theirs: raw.version });
-        }
+        check_header(raw.magic, raw.version, raw.zero, ours)?;
         let purpose = ConnectionPurpose::from_byte(raw.purpose).ok_or(HandshakeDecodeError::Malformed)?;
-        if raw.zero != U16::ZERO {
-            return Err(HandshakeDecodeError::Malformed);
-        }
         Ok(Self { version: raw.version, purpose, cluster: ClusterId(raw.cluster), node: NodeId(raw.node.get()) })
     }
 }
@@ -211,7 +173,7 @@ impl HelloReply {
         zerocopy::transmute!(RawHelloReply {
             magic: MAGIC,
             version: self.version,
-            verdict: self.verdict.to_byte(),
+            verdict: self.verdict as u8,
             zero: U16::ZERO,
             node: U64::new(self.node.0),
         })
@@ -223,18 +185,21 @@ impl HelloReply {
     /// If it is malformed, or the answering side uses another version.
     pub fn parse(bytes: [u8; HELLO_REPLY_BYTES], ours: u8) -> Result<Self, HandshakeDecodeError> {
         let raw: RawHelloReply = zerocopy::transmute!(bytes);
-        if raw.magic != MAGIC || raw.version == 0 {
-            return Err(HandshakeDecodeError::NotPollux);
-        }
-        if raw.version != ours {
-            return Err(HandshakeDecodeError::Version { ours, theirs: raw.version });
-        }
+        check_header(raw.magic, raw.version, raw.zero, ours)?;
         let verdict = HandshakeVerdict::from_byte(raw.verdict).ok_or(HandshakeDecodeError::Malformed)?;
-        if raw.zero != U16::ZERO {
-            return Err(HandshakeDecodeError::Malformed);
-        }
         Ok(Self { version: raw.version, verdict, node: NodeId(raw.node.get()) })
     }
+}
+
+/// Checks the fields that a hello and its reply share.
+fn check_header(magic: [u8; 4], theirs: u8, zero: U16, ours: u8) -> Result<(), HandshakeDecodeError> {
+    if magic != MAGIC || theirs == 0 {
+        return Err(HandshakeDecodeError::NotPollux);
+    }
+    if theirs != ours {
+        return Err(HandshakeDecodeError::Version { ours, theirs });
+    }
+    if zero == U16::ZERO { Ok(()) } else { Err(HandshakeDecodeError::Malformed) }
 }
 
 #[cfg(test)]

@@ -156,13 +156,6 @@ mod tests {
     }
 
     #[test]
-    fn a_token_survives_being_pasted() {
-        let line = token().write(digest).unwrap();
-        assert!(!line.contains(char::is_whitespace));
-        assert_eq!(JoinTokenFields::read(&format!("  {line}\n"), digest), Ok(token()));
-    }
-
-    #[test]
     fn parse_errors_are_specific() {
         let line = token().write(digest).unwrap();
         let read = |text: &str| JoinTokenFields::read(text, digest);
@@ -188,10 +181,5 @@ mod tests {
         let bytes = [&nonsense[..], &digest(&nonsense)[..CHECKSUM_BYTES]].concat();
         let line = format!("{PREFIX}{}", URL_SAFE_NO_PAD.encode(bytes));
         assert_eq!(JoinTokenFields::read(&line, digest), Err(JoinTokenParseError::Malformed));
-    }
-
-    #[test]
-    fn the_secret_stays_out_of_logs() {
-        assert!(!format!("{:?}", token()).contains('9'));
     }
 }

@@ -65,16 +65,14 @@ pub struct PageFrameStamp {
 
 /// The bytes are not a frame, or must not be applied.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages document the fields")]
 pub enum PageFrameError {
     /// No frame starts here.
     #[error("the bytes are not a page frame")]
     NotAFrame,
     /// A frame of another format.
     #[error("the frame has format {theirs}, this build reads {ours}", ours = FORMAT)]
-    Format {
-        /// The frame's format.
-        theirs: u8,
-    },
+    Format { theirs: u8 },
     /// An unknown flag.
     #[error("the frame has unknown flags {0:#04x}")]
     Flags(u8),
@@ -83,12 +81,7 @@ pub enum PageFrameError {
     TooLarge,
     /// The body's length contradicts the header.
     #[error("the body has {found_bytes} bytes, but the header declares {announced_bytes}")]
-    Length {
-        /// The length in the header.
-        announced_bytes: usize,
-        /// The actual length, in bytes.
-        found_bytes: usize,
-    },
+    Length { announced_bytes: usize, found_bytes: usize },
     /// The checksum does not match.
     #[error("the frame's checksum does not match")]
     Checksum,
@@ -97,12 +90,7 @@ pub enum PageFrameError {
     Runs,
     /// A page beyond the guest's memory.
     #[error("page {page} is beyond the guest's {guest_pages} pages")]
-    OutOfRange {
-        /// The page.
-        page: u64,
-        /// The number of pages that the guest has.
-        guest_pages: u64,
-    },
+    OutOfRange { page: u64, guest_pages: u64 },
     /// The LZ4 block does not decompress to the announced pages.
     #[error("the frame's payload does not decompress to its pages")]
     Payload,

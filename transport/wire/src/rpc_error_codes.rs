@@ -93,14 +93,13 @@ mod tests {
     struct ChainedError {
         text: &'static str,
         #[source]
-        by: Option<alloc::boxed::Box<ChainedError>>,
+        by: Option<Box<ChainedError>>,
     }
 
     #[test]
     fn each_cause_is_printed_once() {
         let chain = |texts: [&'static str; 3]| {
-            let by =
-                texts.into_iter().rev().fold(None, |by, text| Some(alloc::boxed::Box::new(ChainedError { text, by })));
+            let by = texts.into_iter().rev().fold(None, |by, text| Some(Box::new(ChainedError { text, by })));
             error_chain(&by.expect("three of them"))
         };
         assert_eq!(chain(["no disk", "no file", "no rights"]), "no disk: no file: no rights");

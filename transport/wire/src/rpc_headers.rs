@@ -26,11 +26,11 @@ pub const RESPONSE_HEADER_BYTES: usize = 8;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RpcStreamKind {
     /// One request, one response.
-    Call,
+    Call = 1,
     /// A long-lived stream in both directions.
-    Session,
+    Session = 2,
     /// A node asks to be admitted.
-    Join,
+    Join = 3,
 }
 
 /// The header sent by the side that opened the stream.
@@ -90,22 +90,15 @@ struct RawRpcResponseHeader {
     body_bytes: U32,
 }
 
-const _: () = assert!(
-    size_of::<RawRpcRequestHeader>() == REQUEST_HEADER_BYTES
-        && size_of::<RawRpcResponseHeader>() == RESPONSE_HEADER_BYTES
-);
+const _: () = assert!(size_of::<RawRpcRequestHeader>() == REQUEST_HEADER_BYTES);
+const _: () = assert!(size_of::<RawRpcResponseHeader>() == RESPONSE_HEADER_BYTES);
 
 impl RpcRequestHeader {
     /// The encoding for the wire.
     #[must_use]
     pub fn to_bytes(self) -> [u8; REQUEST_HEADER_BYTES] {
-        let kind = match self.kind {
-            RpcStreamKind::Call => 1,
-            RpcStreamKind::Session => 2,
-            RpcStreamKind::Join => 3,
-        };
         zerocopy::transmute!(RawRpcRequestHeader {
-            kind,
+            kind: self.kind as u8,
             zero: 0,
             method: U16::new(self.method),
             body_bytes: U32::new(self.body_bytes),

@@ -81,12 +81,11 @@ impl DiskWorkload {
         let file = open(device)?;
         let mut state = self.state();
         state.generation += 1;
-        if state.device != device || state.expected.len() < blocks {
-            let fresh = state.device != device;
+        if state.device != device {
             device.clone_into(&mut state.device);
-            if fresh {
-                state.expected.clear();
-            }
+            state.expected.clear();
+        }
+        if state.expected.len() < blocks {
             state.expected.resize(blocks, 0);
         }
         state.running = rate > 0;
@@ -117,10 +116,9 @@ impl DiskWorkload {
             return Err(mismatch.clone());
         }
         let DiskWorkloadState { writes, reads, flushes, errors, longest, .. } = &*state;
+        let (longest, p99) = (longest.as_millis(), percentile_99(&state.latencies_us));
         Ok(format!(
-            "OK writes {writes} reads {reads} flushes {flushes} errors {errors} longest_ms {} p99_us {}",
-            longest.as_millis(),
-            percentile_99(&state.latencies_us)
+            "OK writes {writes} reads {reads} flushes {flushes} errors {errors} longest_ms {longest} p99_us {p99}"
         ))
     }
 
@@ -376,10 +374,8 @@ mod tests {
 
         let last = blocks - 1;
         file.write_all_at(&[!content(last, 1).0[BLOCK_BYTES - 1]], offset(blocks) - 1).unwrap();
-        assert_eq!(
-            read_all(&file, blocks),
-            Err(format!("block {last} with number 1 is wrong from word 511 of 512 on"))
-        );
+        let error = read_all(&file, blocks).unwrap_err();
+        assert_eq!(error, format!("block {last} with number 1 is wrong from word 511 of 512 on"));
     }
 
     #[test]

@@ -136,10 +136,7 @@ impl MemoryWorkloadState {
                 return Err(format!("{more} MiB more do not fit: {free} MiB can be given"));
             }
         }
-        self.chunks.truncate(mib);
-        while self.chunks.len() < mib {
-            self.chunks.push(vec![0; CHUNK_BYTES / 8].into_boxed_slice());
-        }
+        self.chunks.resize_with(mib, || vec![0; CHUNK_BYTES / 8].into_boxed_slice());
         Ok(())
     }
 

@@ -16,12 +16,9 @@ const TYPE_KEY: u16 = 1;
 const CODE_POWER: u16 = 116;
 const VALUE_PRESSED: i32 = 1;
 
-/// How to stop the machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum PowerAction {
-    /// Power off.
     Off,
-    /// Reboot.
     Reboot,
     /// Crash the kernel.
     Panic,
@@ -44,10 +41,8 @@ pub(crate) fn execute(action: PowerAction) -> io::Result<()> {
         let status = Command::new("systemctl").args(["--no-block", verb]).status()?;
         return if status.success() { Ok(()) } else { Err(io::Error::other(format!("systemctl {verb}: {status}"))) };
     }
-    match reboot(mode) {
-        Ok(never) => match never {},
-        Err(error) => Err(error.into()),
-    }
+    let Err(error) = reboot(mode);
+    Err(error.into())
 }
 
 /// Starts watching every event device for a power button. Returns how many there are.

@@ -45,19 +45,14 @@ fn channel() -> Option<PathBuf> {
 
 fn serve_channel(channel: File) -> io::Result<()> {
     let mut responses = channel.try_clone()?;
-    let mut requests = BufReader::new(channel);
-    let mut line = Vec::new();
-    loop {
-        line.clear();
-        if requests.read_until(b'\n', &mut line)? == 0 {
-            return Ok(());
-        }
+    for line in BufReader::new(channel).split(b'\n') {
         // Latin-1, so that the sentinel is an ordinary character.
-        let request: String = line.iter().map(|byte| char::from(*byte)).collect();
+        let request: String = line?.into_iter().map(char::from).collect();
         let response = respond(&request);
         let bytes: Vec<u8> = response.chars().filter_map(|letter| u8::try_from(letter).ok()).collect();
         responses.write_all(&bytes)?;
     }
+    Ok(())
 }
 
 fn respond(request: &str) -> String {

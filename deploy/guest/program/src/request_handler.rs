@@ -20,19 +20,15 @@ use crate::{
 /// Keys the register holds at most.
 const KEYS_MAX: usize = 65_536;
 
-/// The answer to a request.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum TestGuestResponse {
-    /// One line.
     Line(String),
     /// `OK`, and then this.
     Power(PowerAction),
 }
 
-/// Which requests are allowed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum AllowedGuestRequests {
-    /// All.
     Everything,
     /// Those that a ledger needs, and none that does something to the machine or its network.
     Ledger,
@@ -49,7 +45,6 @@ impl AllowedGuestRequests {
 pub(crate) struct TestGuestService {
     boot: u64,
     remote: AllowedGuestRequests,
-    /// The time of the last request.
     last_request: Mutex<Instant>,
     counter: AtomicU64,
     register: Mutex<VersionedKeyValueRegister>,
@@ -88,12 +83,16 @@ impl TestGuestService {
     /// Executes one request and returns the response.
     pub(crate) fn handle(&self, line: &str) -> TestGuestResponse {
         *self.last_request.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now();
+        self.execute(line).unwrap_or_else(|reason| TestGuestResponse::Line(format!("ERR {reason}")))
+    }
+
+    fn execute(&self, line: &str) -> Result<TestGuestResponse, String> {
         if !self.remote.allows(line) {
-            return TestGuestResponse::Line("ERR this guest only keeps a ledger".to_owned());
+            return Err("this guest only keeps a ledger".to_owned());
         }
         // Pass its whitespace to the shell unchanged.
         if let Some(command) = line.strip_prefix("RUN ") {
-            return TestGuestResponse::Line(shell::run(command).unwrap_or_else(|reason| format!("ERR {reason}")));
+            return shell::run(command).map(TestGuestResponse::Line);
         }
         let words: Vec<&str> = line.split_ascii_whitespace().collect();
         let result = match words.as_slice() {
@@ -103,25 +102,27 @@ impl TestGuestService {
             ["GET"] => Ok(self.counter.load(Ordering::SeqCst).to_string()),
             ["GET", key] => self.register().values.get(*key).cloned().ok_or_else(|| "no such key".to_owned()),
             ["PUT", key, value] => self.put(key, value),
-            ["FILL", size, contents] => self.fill(size, contents),
-            ["DIRTY", size, rate] => self.dirty(size, rate),
+            ["FILL", size, "random"] => self.memory.fill(number(size)?, PageFill::Random).map(pages),
+            ["FILL", size, "text"] => self.memory.fill(number(size)?, PageFill::Text).map(pages),
+            ["FILL", _, other] => Err(format!("contents are random or text, not {other}")),
+            ["DIRTY", size, rate] => self.memory.dirty(number(size)?, number(rate)?).map(pages),
             ["FLOOD", kind, to, bytes, seconds] => flood(kind, to, bytes, seconds),
             ["NET"] => traffic_generator::counters().map(|[a, b, c, d]| format!("OK {a} {b} {c} {d}")),
             ["TIME"] => Ok(format!("OK {}", crate::qemu_guest_agent::now().as_millis())),
             ["CHECK"] => self.memory.check().map(pages),
-            ["DISK", device, blocks, rate] => self.start_disk(device, blocks, rate),
+            ["DISK", device, blocks, rate] => self.disk.start(device, number(blocks)?, number(rate)? as u64),
             ["DISK"] => self.disk.report(),
-            ["DISKHURRY", ms] => number(ms).and_then(|ms| self.disk.burst(Duration::from_millis(ms as u64))),
+            ["DISKHURRY", ms] => self.disk.burst(Duration::from_millis(number(ms)? as u64)),
             ["DISKCHECK"] => self.disk.check(),
             ["DISKFLUSH"] => self.disk.flush_sum(),
             ["DISKFLUSH", "each"] => self.disk.flush_each(),
-            ["DISKADOPT", device, blocks] => number(blocks).and_then(|blocks| self.disk.adopt(device, blocks)),
-            ["POWEROFF"] => return TestGuestResponse::Power(PowerAction::Off),
-            ["REBOOT"] => return TestGuestResponse::Power(PowerAction::Reboot),
-            ["PANIC"] => return TestGuestResponse::Power(PowerAction::Panic),
+            ["DISKADOPT", device, blocks] => self.disk.adopt(device, number(blocks)?),
+            ["POWEROFF"] => return Ok(TestGuestResponse::Power(PowerAction::Off)),
+            ["REBOOT"] => return Ok(TestGuestResponse::Power(PowerAction::Reboot)),
+            ["PANIC"] => return Ok(TestGuestResponse::Power(PowerAction::Panic)),
             _ => Err("not a request; see the documentation of pollux-guest".to_owned()),
         };
-        TestGuestResponse::Line(result.unwrap_or_else(|reason| format!("ERR {reason}")))
+        result.map(TestGuestResponse::Line)
     }
 
     fn put(&self, key: &str, value: &str) -> Result<String, String> {
@@ -135,23 +136,6 @@ impl TestGuestService {
         register.values.insert(key.to_owned(), value.to_owned());
         register.version += 1;
         Ok(format!("OK {}", register.version))
-    }
-
-    fn fill(&self, size: &str, contents: &str) -> Result<String, String> {
-        let contents = match contents {
-            "random" => PageFill::Random,
-            "text" => PageFill::Text,
-            other => return Err(format!("contents are random or text, not {other}")),
-        };
-        self.memory.fill(number(size)?, contents).map(pages)
-    }
-
-    fn dirty(&self, size: &str, rate: &str) -> Result<String, String> {
-        self.memory.dirty(number(size)?, number(rate)?).map(pages)
-    }
-
-    fn start_disk(&self, device: &str, blocks: &str, rate: &str) -> Result<String, String> {
-        self.disk.start(device, number(blocks)?, number(rate)? as u64)
     }
 
     fn register(&self) -> MutexGuard<'_, VersionedKeyValueRegister> {

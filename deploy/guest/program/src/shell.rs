@@ -67,16 +67,7 @@ fn code(status: ExitStatus) -> i32 {
 
 /// Escapes newlines, carriage returns and backslashes as in C.
 fn escape(text: &str) -> String {
-    let mut line = String::with_capacity(text.len());
-    for character in text.chars() {
-        match character {
-            '\n' => line.push_str("\\n"),
-            '\r' => line.push_str("\\r"),
-            '\\' => line.push_str("\\\\"),
-            other => line.push(other),
-        }
-    }
-    line
+    text.replace('\\', "\\\\").replace('\n', "\\n").replace('\r', "\\r")
 }
 
 #[cfg(test)]

@@ -19,7 +19,6 @@ const BURST: u32 = 32;
 /// The guest's only NIC.
 const INTERFACE: &str = "eth0";
 
-/// Kind of traffic.
 #[derive(Clone, Copy)]
 pub(crate) enum TrafficFloodKind {
     /// One datagram per write.
@@ -113,14 +112,7 @@ mod tests {
     fn a_flood_arrives_and_ends() {
         let listener = TcpListener::bind(("127.0.0.1", 0)).unwrap();
         let to = listener.local_addr().unwrap().to_string();
-        let receiver = thread::spawn(move || {
-            let mut received = 0;
-            let (mut stream, mut buffer) = (listener.accept().unwrap().0, vec![0; BYTES_MAX]);
-            while let Ok(bytes @ 1..) = stream.read(&mut buffer) {
-                received += bytes as u64;
-            }
-            received
-        });
+        let receiver = thread::spawn(move || io::copy(&mut listener.accept().unwrap().0, &mut io::sink()).unwrap());
         let sent = flood(TrafficFloodKind::Stream, &to, 1000, 1).unwrap();
         assert!(sent > 0);
         assert_eq!(receiver.join().unwrap(), sent * 1000);

@@ -94,20 +94,14 @@ mod tests {
     #[test]
     fn written_files_are_read_back() {
         let long = "x".repeat(300_000);
-        let disk =
-            build_image(&[("meta-data", "{}"), ("network-config", "a"), ("user-data", long.as_str()), ("none", "")])
-                .unwrap();
+        let files = [("meta-data", "{}"), ("network-config", "a"), ("user-data", long.as_str()), ("none", "")];
+        let disk = build_image(&files).unwrap();
         assert_eq!(disk.len(), DISK_BYTES);
-        for (name, text) in [
-            ("meta-data", Some("{}")),
-            ("network-config", Some("a")),
-            ("user-data", Some(long.as_str())),
-            ("none", Some("")),
-            ("meta", None),
-            ("network-confi", None),
-            ("network-config-2", None),
-        ] {
-            assert_eq!(read_file(&disk, name).as_deref(), text, "{name}");
+        for (name, text) in files {
+            assert_eq!(read_file(&disk, name).as_deref(), Some(text), "{name}");
+        }
+        for name in ["meta", "network-confi", "network-config-2"] {
+            assert_eq!(read_file(&disk, name), None, "{name}");
         }
         let larger = "x".repeat(DISK_BYTES);
         assert!(super::build_image(&[("user-data", larger.as_str())]).is_err());

@@ -178,11 +178,7 @@ users:
         assert_eq!(omitted, ["fqdn"]);
         for opaque in ["#!/bin/sh\nmkfs.ext4 /dev/vdb\n", "#cloud-config\nusers: [\n", "#cloud-config-archive\n- x\n"] {
             assert_eq!(for_clone(opaque, true), (opaque.to_owned(), Vec::new()));
-            assert_eq!(
-                for_clone(opaque, false),
-                (EMPTY_CONFIG.to_owned(), vec![ALL.to_owned()]),
-                "it does work, or may do so"
-            );
+            assert_eq!(for_clone(opaque, false), (EMPTY_CONFIG.to_owned(), vec![ALL.to_owned()]), "it may provision");
         }
         for nothing in ["", EMPTY_CONFIG] {
             assert_eq!(for_clone(nothing, false), (nothing.to_owned(), Vec::new()));

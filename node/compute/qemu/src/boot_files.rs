@@ -48,16 +48,14 @@ impl BootFile {
     fn open(path: &Path, reader: Option<ProcessUser>) -> io::Result<Self> {
         // Opening a FIFO would wait for its writer, and with it every other launch; a regular file does not care.
         let flags = OFlags::RDONLY | OFlags::CLOEXEC | OFlags::NONBLOCK | OFlags::NOCTTY;
-        let mut file = File::from(rustix::fs::open(path, flags, Mode::empty())?);
+        let file = File::from(rustix::fs::open(path, flags, Mode::empty())?);
         let metadata = file.metadata()?;
         if !metadata.is_file() {
             return Err(io::Error::new(io::ErrorKind::InvalidInput, "not a regular file"));
         }
         if metadata.len() > BOOT_FILE_BYTES_MAX {
-            return Err(io::Error::new(
-                io::ErrorKind::FileTooLarge,
-                format!("larger than {BOOT_FILE_BYTES_MAX} bytes"),
-            ));
+            let why = format!("larger than {BOOT_FILE_BYTES_MAX} bytes");
+            return Err(io::Error::new(io::ErrorKind::FileTooLarge, why));
         }
         let readable = reader.is_none_or(|user| {
             let bit = match user {
@@ -70,11 +68,7 @@ impl BootFile {
         if readable {
             return Ok(Self(file.into()));
         }
-        let copy = rustix::fs::memfd_create("pollux-boot", MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING)?;
-        let mut copy = File::from(copy);
-        io::copy(&mut file, &mut copy)?;
-        rustix::fs::fcntl_add_seals(&copy, SealFlags::WRITE | SealFlags::SHRINK | SealFlags::GROW | SealFlags::SEAL)?;
-        Ok(Self(copy.into()))
+        sealed_memfd("pollux-boot", file).map(Self)
     }
 
     /// Its path in the process that inherits it.
@@ -107,4 +101,12 @@ impl BootFiles {
             Self::Sector(sector) => vec![sector.0.as_raw_fd()],
         }
     }
+}
+
+/// Creates an immutable memory file with this content.
+pub(crate) fn sealed_memfd(name: &str, mut content: impl io::Read) -> io::Result<OwnedFd> {
+    let mut copy = File::from(rustix::fs::memfd_create(name, MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING)?);
+    io::copy(&mut content, &mut copy)?;
+    rustix::fs::fcntl_add_seals(&copy, SealFlags::WRITE | SealFlags::SHRINK | SealFlags::GROW | SealFlags::SEAL)?;
+    Ok(copy.into())
 }

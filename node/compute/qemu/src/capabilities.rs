@@ -70,13 +70,11 @@ pub async fn missing_capabilities(
     }
     if let Some(cpus) = reply_to("cpus").and_then(|reply| reply["return"].as_array()) {
         let known = cpus.iter().find(|known| known["name"] == model);
-        match known {
-            None if !cpus.is_empty() => {
-                missing.push(MissingQemuCapability::Cpu(format!("its QEMU has no CPU model {model}")))
-            }
-            _ => missing
-                .extend(missing_features(known, reply_to("max"), &model, &wanted).map(MissingQemuCapability::Cpu)),
-        }
+        let reason = match known {
+            None if !cpus.is_empty() => Some(format!("its QEMU has no CPU model {model}")),
+            _ => missing_features(known, reply_to("max"), &model, &wanted),
+        };
+        missing.extend(reason.map(MissingQemuCapability::Cpu));
     }
     Ok(missing)
 }
@@ -175,10 +173,8 @@ fn spawn_probe(binary: &Path, accelerator: Accelerator, commands: &[Value]) -> i
 
 async fn run_probe(binary: &Path, accelerator: Accelerator, commands: &[Value]) -> Result<Vec<Value>, QemuProbeError> {
     let probe = spawn_probe(binary, accelerator, commands).map_err(QemuProbeError::Run)?.wait_with_output();
-    let output = tokio::time::timeout(PROBE_TIMEOUT, probe)
-        .await
-        .map_err(|_| QemuProbeError::Timeout)?
-        .map_err(QemuProbeError::Run)?;
+    let finished = tokio::time::timeout(PROBE_TIMEOUT, probe).await.map_err(|_| QemuProbeError::Timeout)?;
+    let output = finished.map_err(QemuProbeError::Run)?;
     let text = String::from_utf8_lossy(&output.stdout);
     Ok(text.lines().filter_map(|line| serde_json::from_str(line).ok()).collect())
 }

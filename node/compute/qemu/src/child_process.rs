@@ -14,7 +14,7 @@ use std::{
 };
 
 use rustix::{
-    io::Errno,
+    io::retry_on_intr,
     process::{Signal, WaitId, WaitIdOptions, WaitIdStatus, pidfd_send_signal, waitid},
 };
 use tokio::{io::AsyncReadExt, sync::watch};
@@ -50,7 +50,7 @@ impl fmt::Display for ExitStatus {
     }
 }
 
-/// How a QEMU exited.
+/// The exit status and last output of a QEMU.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct QemuProcessExit {
     /// The status with which it ended.
@@ -100,20 +100,12 @@ impl UnreapedProcess {
 
     /// Reaps it, waiting for its end unless `options` say otherwise.
     fn reap(&mut self, options: WaitIdOptions) -> Option<ExitStatus> {
-        loop {
-            return match waitid(WaitId::PidFd(self.pidfd.as_fd()), WaitIdOptions::EXITED | options) {
-                Ok(Some(status)) => {
-                    self.reaped = true;
-                    Some(describe(&status))
-                }
-                Ok(None) => None,
-                Err(Errno::INTR) => continue,
-                Err(_) => {
-                    self.reaped = true;
-                    Some(ExitStatus::Unknown)
-                }
-            };
-        }
+        let status = match retry_on_intr(|| waitid(WaitId::PidFd(self.pidfd()), WaitIdOptions::EXITED | options)) {
+            Ok(status) => describe(&status?),
+            Err(_) => ExitStatus::Unknown,
+        };
+        self.reaped = true;
+        Some(status)
     }
 }
 

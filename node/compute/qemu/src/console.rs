@@ -61,16 +61,10 @@ impl ConsoleBuffer {
 impl SerialConsole {
     /// Starts to drain `serial`; ends when QEMU closes it.
     pub(crate) fn start(serial: UnixStream, tasks: &TaskTracker) -> io::Result<Self> {
-        serial.set_nonblocking(true)?;
-        let serial = Arc::new(tokio::net::UnixStream::from_std(serial)?);
+        let serial = Arc::new(crate::fd_passing::into_async(serial)?);
         let closed = CancellationToken::new();
-        let console = Self {
-            buffer: Arc::default(),
-            written: watch::Sender::new(0),
-            held: watch::Sender::new(0),
-            serial,
-            closed: closed.clone(),
-        };
+        let (written, held) = (watch::Sender::new(0), watch::Sender::new(0));
+        let console = Self { buffer: Arc::default(), written, held, serial, closed: closed.clone() };
         let reader = console.clone();
         tasks.spawn(async move {
             let _closed = closed.drop_guard();
@@ -115,10 +109,7 @@ impl SerialConsole {
 
     /// Holds back all further output until the `number`th secondary has it.
     pub fn hold(&self, number: u64) {
-        self.update(|state| {
-            let visible = state.visible_end();
-            state.held = Some(LockstepOutputHold::new(number, visible));
-        });
+        self.update(|state| state.held = Some(LockstepOutputHold::new(number, state.visible_end())));
     }
 
     /// Marks the end of an epoch, while the guest is paused: all output until now belongs to it.
@@ -143,11 +134,7 @@ impl SerialConsole {
     /// Makes all output visible and holds nothing back any more, unless a secondary later than the `number`th is in use
     /// by now.
     pub fn stop_holding(&self, number: u64) {
-        self.update(|state| {
-            if state.held.as_ref().is_some_and(|held| held.number() <= number) {
-                state.held = None;
-            }
-        });
+        self.update(|state| state.held = state.held.take().filter(|held| held.number() > number));
     }
 
     /// The number of bytes held back, as a watch.

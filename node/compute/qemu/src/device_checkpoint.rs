@@ -4,7 +4,7 @@
 //! migration. `xen-save-devices-state` writes only the devices, in the same format and for any guest, but omits QEMU's
 //! own RAM blocks: firmware, ACPI tables, flash. In a full state these precede the devices, and they rarely change. So
 //! the first checkpoint is a full state, and later ones combine its prefix with the current devices as long as the
-//! blocks are unchanged. Both omit [video memory](crate::video).
+//! blocks are unchanged. Both omit [video memory](crate::video_memory).
 //!
 //! If QEMU does not report the block addresses (before 8.0), or its memory cannot be read, every checkpoint is a full
 //! state.
@@ -20,7 +20,7 @@ use std::{
     sync::atomic::Ordering,
 };
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::Bytes;
 use pollux_wire::limits::DEVICE_STATE_BYTES_MAX;
 use rustix::fs::{MemfdFlags, memfd_create};
 use serde_json::{Value, json};
@@ -212,12 +212,7 @@ impl QemuMachine {
         let same = async { cached.blocks.iter().all(|block| block.is_unchanged(&cached.memory)) };
         let (saved, same) = tokio::join!(saving, same);
         let saved = saved?;
-        Ok(same.then(|| {
-            let mut state = BytesMut::with_capacity(cached.prefix.len() + saved.len());
-            state.put_slice(&cached.prefix);
-            state.put_slice(&saved[HEADER_BYTES.min(saved.len())..]);
-            state.freeze()
-        }))
+        Ok(same.then(|| [&cached.prefix[..], &saved[HEADER_BYTES.min(saved.len())..]].concat().into()))
     }
 
     /// Lets QEMU save the state of its devices, even if it was asked to in an earlier pause.
@@ -260,11 +255,11 @@ impl QemuMachine {
         let (memory, mut ram_blocks) = ram_blocks::query(self.qmp(), self.child().pid()).await?;
         // A state in an unknown format still contains its video memory.
         let video = self.video().filter(|_| RamSection::parse(full).is_some());
-        ram_blocks.retain(|place| place.name != MEMORY_ID && video.is_none_or(|it| it.address() != place.address));
-        if ram_blocks.iter().map(|place| place.bytes as u64).fold(0, u64::saturating_add) > BLOCKS_BYTES_MAX {
+        ram_blocks.retain(|block| block.name != MEMORY_ID && video.is_none_or(|it| it.address() != block.address));
+        if ram_blocks.iter().map(|block| block.bytes as u64).fold(0, u64::saturating_add) > BLOCKS_BYTES_MAX {
             return Err(DeviceCheckpointError::BlocksTooLarge);
         }
-        let blocks = ram_blocks.into_iter().map(|place| RamBlockCopy::read(&memory, place.address, place.bytes));
+        let blocks = ram_blocks.into_iter().map(|block| RamBlockCopy::read(&memory, block.address, block.bytes));
         let blocks = blocks.collect::<Result<_, _>>().map_err(RamBlockError::Read)?;
         let devices = self.save_devices_fresh(file).await?;
         let beginning = beginning(full, &devices).ok_or(DeviceCheckpointError::Format)?;

@@ -12,6 +12,7 @@ use serde_json::json;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::unix::pipe,
+    time::timeout,
 };
 
 use crate::{
@@ -34,100 +35,49 @@ const PIPE_NAME: &str = "pollux-state";
 
 /// The device state was not saved. The machine is still paused; it can be continued or saved again.
 #[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages document the fields")]
 pub enum DeviceStateSaveError {
     /// The pipe could not be created.
     #[error("VM `{name}`: cannot create a pipe for its device state")]
-    Pipe {
-        /// The VM.
-        name: String,
-        /// The OS error.
-        #[source]
-        source: io::Error,
-    },
+    Pipe { name: String, source: io::Error },
     /// QEMU refused or did not answer.
     #[error("VM `{name}`: its device state was not saved")]
-    Qmp {
-        /// The VM.
-        name: String,
-        /// The cause.
-        #[source]
-        source: QmpError,
-    },
+    Qmp { name: String, source: QmpError },
     /// QEMU started to save and gave up.
     #[error("VM `{name}`: saving its device state ended as `{status}`")]
-    Failed {
-        /// The VM.
-        name: String,
-        /// QEMU's migration status.
-        status: String,
-    },
+    Failed { name: String, status: String },
     /// The state exceeds the limit.
     #[error("VM `{name}`: its device state is larger than {DEVICE_STATE_BYTES_MAX} bytes; is its memory not shared?")]
-    TooLarge {
-        /// The VM.
-        name: String,
-    },
+    TooLarge { name: String },
     /// The deadline passed, and the save was cancelled.
     #[error("VM `{name}`: its device state was not saved within {STATE_TIMEOUT:?}; is a disk not responding?")]
-    Timeout {
-        /// The VM.
-        name: String,
-    },
+    Timeout { name: String },
 }
 
 /// The device state was not loaded. The machine is useless now: drop it and start another.
 #[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages document the fields")]
 pub enum DeviceStateLoadError {
     /// The data is not a device state. It was not passed to QEMU, which waits forever on input that is too short.
     #[error("VM `{name}`: these {bytes} bytes are not a device state")]
-    NotState {
-        /// The VM.
-        name: String,
-        /// Number of bytes.
-        bytes: usize,
-    },
+    NotState { name: String, bytes: usize },
     /// The pipe could not be created.
     #[error("VM `{name}`: cannot create a pipe for its device state")]
-    Pipe {
-        /// The VM.
-        name: String,
-        /// The OS error.
-        #[source]
-        source: io::Error,
-    },
+    Pipe { name: String, source: io::Error },
     /// QEMU refused or did not answer.
     #[error("VM `{name}`: its device state was not loaded")]
-    Qmp {
-        /// The VM.
-        name: String,
-        /// The cause.
-        #[source]
-        source: QmpError,
-    },
+    Qmp { name: String, source: QmpError },
     /// QEMU rejected the state and exited.
     #[error(
         "VM `{name}`: QEMU exited while it loaded the device state ({exit}); is it the same machine type, with the same devices?"
     )]
-    Exited {
-        /// The VM.
-        name: String,
-        /// How it exited.
-        exit: QemuProcessExit,
-    },
+    Exited { name: String, exit: QemuProcessExit },
     /// QEMU gave up but did not exit.
     #[error("VM `{name}`: loading its device state ended as `{status}`")]
-    Failed {
-        /// The VM.
-        name: String,
-        /// QEMU's migration status.
-        status: String,
-    },
+    Failed { name: String, status: String },
     /// The deadline passed.
     #[error("VM `{name}`: its device state was not loaded within {STATE_TIMEOUT:?}")]
-    Timeout {
-        /// The VM.
-        name: String,
-    },
+    Timeout { name: String },
 }
 
 impl QemuMachine {
@@ -142,11 +92,12 @@ impl QemuMachine {
     pub async fn save_state(&self) -> Result<Bytes, DeviceStateSaveError> {
         let name = || self.name().to_owned();
         let failed = |source| DeviceStateSaveError::Qmp { name: name(), source };
+        let pipe_failed = |source| DeviceStateSaveError::Pipe { name: name(), source };
+        let ended_as = |status| DeviceStateSaveError::Failed { name: name(), status };
         let _guard = self.state_lock.lock().await;
         self.wait_for_aborted_save().await.map_err(failed)?;
-        let (ours, theirs) = state_pipe().map_err(|source| DeviceStateSaveError::Pipe { name: name(), source })?;
-        let mut ours = pipe::Receiver::from_owned_fd(ours)
-            .map_err(|source| DeviceStateSaveError::Pipe { name: name(), source })?;
+        let (ours, theirs) = state_pipe().map_err(pipe_failed)?;
+        let mut ours = pipe::Receiver::from_owned_fd(ours).map_err(pipe_failed)?;
         let mut migration = self.qmp().migration();
         let before = migration.borrow().run;
         self.save_pending.store(true, Ordering::Relaxed);
@@ -158,14 +109,11 @@ impl QemuMachine {
         let save = async {
             getfd.wait(STATE_TIMEOUT).await.map_err(failed)?;
             migrate.wait(STATE_TIMEOUT).await.map_err(failed)?;
-            let state =
-                read_all(&mut ours).await.map_err(|source| DeviceStateSaveError::Pipe { name: name(), source })?;
+            let state = read_all(&mut ours).await.map_err(pipe_failed)?;
             let state = state.ok_or_else(|| DeviceStateSaveError::TooLarge { name: name() })?;
             let ended = tokio::select! {
                 ended = migration.wait_for(|now| now.run > before && now.outcome().is_some()) => ended,
-                exit = self.child().exited() => {
-                    return Err(DeviceStateSaveError::Failed { name: name(), status: format!("QEMU exited: {exit}") });
-                }
+                exit = self.child().exited() => return Err(ended_as(format!("QEMU exited: {exit}"))),
             };
             match ended.ok().and_then(|run| run.outcome()) {
                 Some(Ok(())) => {
@@ -173,11 +121,11 @@ impl QemuMachine {
                     // A state in an unknown format keeps its video memory.
                     Ok(self.video().and_then(|_| without_video(&state)).unwrap_or(state))
                 }
-                Some(Err(status)) => Err(DeviceStateSaveError::Failed { name: name(), status: status.to_string() }),
-                None => Err(DeviceStateSaveError::Failed { name: name(), status: "the connection ended".to_owned() }),
+                Some(Err(status)) => Err(ended_as(status.to_string())),
+                None => Err(ended_as("the connection ended".to_owned())),
             }
         };
-        match tokio::time::timeout(STATE_TIMEOUT, save).await {
+        match timeout(STATE_TIMEOUT, save).await {
             Ok(saved) => saved,
             Err(_) => {
                 // Best effort: nobody waits for the reply.
@@ -205,7 +153,7 @@ impl QemuMachine {
             Ok(())
         };
         let slow = || QmpError::Slow { command: "the end of an aborted save".to_owned(), waited: STATE_TIMEOUT };
-        tokio::time::timeout(STATE_TIMEOUT, poll).await.unwrap_or_else(|_| Err(slow()))
+        timeout(STATE_TIMEOUT, poll).await.unwrap_or_else(|_| Err(slow()))
     }
 
     /// Loads another machine's device state into one started as [`crate::QemuLaunchPurpose::Incoming`], whose memory must already
@@ -216,14 +164,15 @@ impl QemuMachine {
     pub async fn load_state(&self, state: Bytes) -> Result<(), DeviceStateLoadError> {
         let name = || self.name().to_owned();
         let failed = |source| DeviceStateLoadError::Qmp { name: name(), source };
+        let pipe_failed = |source| DeviceStateLoadError::Pipe { name: name(), source };
+        let ended_as = |status| DeviceStateLoadError::Failed { name: name(), status };
         if !state.starts_with(MAGIC) {
             return Err(DeviceStateLoadError::NotState { name: name(), bytes: state.len() });
         }
         let state = without_stale_lock(state);
         let _guard = self.state_lock.lock().await;
-        let (theirs, ours) = state_pipe().map_err(|source| DeviceStateLoadError::Pipe { name: name(), source })?;
-        let mut ours =
-            pipe::Sender::from_owned_fd(ours).map_err(|source| DeviceStateLoadError::Pipe { name: name(), source })?;
+        let (theirs, ours) = state_pipe().map_err(pipe_failed)?;
+        let mut ours = pipe::Sender::from_owned_fd(ours).map_err(pipe_failed)?;
         let mut migration = self.qmp().migration();
         let load = async {
             let mut getfd = self.qmp().begin("getfd", json!({ "fdname": PIPE_NAME }), Some(theirs)).map_err(failed)?;
@@ -238,21 +187,15 @@ impl QemuMachine {
             let ended = migration.wait_for(|now| now.outcome().is_some()).await.ok().and_then(|run| run.outcome());
             match (ended, sent) {
                 (Some(Ok(())), Ok(())) => Ok(()),
-                (Some(Ok(())), Err(source)) => Err(DeviceStateLoadError::Pipe { name: name(), source }),
-                (Some(Err(status)), _) => {
-                    Err(DeviceStateLoadError::Failed { name: name(), status: status.to_string() })
-                }
-                (None, _) => {
-                    Err(DeviceStateLoadError::Failed { name: name(), status: "the connection ended".to_owned() })
-                }
+                (Some(Ok(())), Err(source)) => Err(pipe_failed(source)),
+                (Some(Err(status)), _) => Err(ended_as(status.to_string())),
+                (None, _) => Err(ended_as("the connection ended".to_owned())),
             }
         };
-        let loaded = tokio::time::timeout(STATE_TIMEOUT, load)
-            .await
-            .unwrap_or(Err(DeviceStateLoadError::Timeout { name: name() }));
+        let loaded = timeout(STATE_TIMEOUT, load).await.unwrap_or(Err(DeviceStateLoadError::Timeout { name: name() }));
         let Err(error) = loaded else { return Ok(()) };
         // A failed load usually makes QEMU exit, and its stderr explains more than a broken connection.
-        match tokio::time::timeout(EXIT_GRACE, self.child().exited()).await {
+        match timeout(EXIT_GRACE, self.child().exited()).await {
             Ok(exit) => Err(DeviceStateLoadError::Exited { name: name(), exit }),
             Err(_) => Err(error),
         }

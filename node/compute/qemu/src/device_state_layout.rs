@@ -106,13 +106,10 @@ fn section_at(state: &[u8], at: usize) -> Option<(DeviceStateSection, &[u8])> {
     let (id, rest) = rest.split_first_chunk::<FIELD_BYTES>()?;
     let (length, rest) = rest.split_first()?;
     let (name, rest) = rest.split_at_checked(usize::from(*length))?;
-    let (instance_and_version, content) = rest.split_first_chunk()?;
+    let (&instance_and_version, content) = rest.split_first_chunk()?;
     let named = !name.is_empty() && name.iter().all(|byte| byte.is_ascii_graphic());
     let name = String::from_utf8(name.to_vec()).ok().filter(|_| named)?;
-    Some((
-        DeviceStateSection { id: u32::from_be_bytes(*id), name, instance_and_version: *instance_and_version },
-        content,
-    ))
+    Some((DeviceStateSection { id: u32::from_be_bytes(*id), name, instance_and_version }, content))
 }
 
 #[cfg(test)]
@@ -162,11 +159,8 @@ mod tests {
         }
         let tried = DeviceStateLayout::parse(&full).unwrap();
         assert_eq!(tried.check_compatible(&tried), Ok(()));
-        assert_eq!(
-            tried.check_compatible(&DeviceStateLayout::parse(&state(&[(4, "cpu")])).unwrap()),
-            Ok(()),
-            "a device may be silent"
-        );
+        let fewer = DeviceStateLayout::parse(&state(&[(4, "cpu")])).unwrap();
+        assert_eq!(tried.check_compatible(&fewer), Ok(()), "a device may have no state");
         let other = DeviceStateLayout::parse(&state(&[(3, "timer"), (5, "floppy")])).unwrap();
         assert_eq!(tried.check_compatible(&other), Err(DeviceStateLayoutError::UnknownDevice("floppy".into())));
     }

@@ -8,20 +8,25 @@ use std::{
     os::fd::{OwnedFd, RawFd},
     os::unix::process::CommandExt,
     path::Path,
-    process::{ChildStderr, Command, Stdio},
+    process::{Command, Stdio},
 };
 
-use nix::unistd::{Gid, Pid};
+use nix::{
+    errno::Errno,
+    unistd::{Gid, Pid},
+};
+use pollux_cgroup::THREAD_OVERHEAD;
 use rustix::{
     fs::{CWD, Mode, OFlags},
     mount::{MountPropagationFlags, MoveMountFlags, mount_change, move_mount},
     pipe::PipeFlags,
-    process::{PidfdFlags, Resource, Rlimit, Signal},
+    process::{PidfdFlags, Resource, Rlimit, Signal, setrlimit},
 };
 
 use crate::{
-    DirtyTrackingMode, ProcessUser, QemuSpawnError, TrackingUnavailable, child_process::UnreapedProcess, sys,
-    syscall_injection,
+    DirtyTrackingMode, ProcessUser, QemuSpawnError, TrackingUnavailable,
+    child_process::{SpawnedProcess, UnreapedProcess},
+    sys, syscall_injection,
 };
 
 /// A program to start in the way in which QEMU is started.
@@ -42,40 +47,37 @@ pub(crate) struct ForkExecRequest<'a> {
     pub(crate) tracking: DirtyTrackingMode,
 }
 
-/// A program that has been started.
-pub(crate) struct StartedProcess {
-    pub(crate) process: UnreapedProcess,
-    pub(crate) stderr: ChildStderr,
-    pub(crate) uffd: Result<OwnedFd, TrackingUnavailable>,
+impl<'a> ForkExecRequest<'a> {
+    /// A request without inherited descriptors, control group or dirty tracking, under the daemon's user.
+    pub(crate) fn new(name: &'a str, binary: &'a Path, title: &'static str, arguments: Vec<OsString>) -> Self {
+        Self {
+            name,
+            binary,
+            title,
+            arguments,
+            descriptors: Vec::new(),
+            groups: Vec::new(),
+            cgroup: None,
+            tmp: None,
+            identity: None,
+            threads: THREAD_OVERHEAD.into(),
+            tracking: DirtyTrackingMode::Off,
+        }
+    }
 }
 
 /// Starts the program and, if requested, takes a userfaultfd out of it.
 ///
 /// # Errors
 /// The step that failed; no process is left.
-pub(crate) fn execute(request: ForkExecRequest<'_>) -> Result<StartedProcess, QemuSpawnError> {
-    let ForkExecRequest {
-        name,
-        binary,
-        title,
-        arguments,
-        descriptors,
-        groups,
-        cgroup,
-        tmp,
-        identity,
-        threads,
-        tracking,
-    } = request;
-    let name = name.to_owned();
-    let failed = |step| {
-        let name = name.clone();
-        move |source: io::Error| QemuSpawnError::Step { name, step, source }
-    };
+pub(crate) fn execute(request: ForkExecRequest<'_>) -> Result<SpawnedProcess, QemuSpawnError> {
+    let ForkExecRequest { binary, descriptors, groups, cgroup, tmp, identity, threads, tracking, .. } = request;
+    let name = request.name.to_owned();
+    let failed = |step| QemuSpawnError::at_step(request.name, step);
     let (progress, progress_theirs) =
         rustix::pipe::pipe_with(PipeFlags::CLOEXEC).map_err(|errno| failed("create a pipe")(errno.into()))?;
     let mut command = Command::new(binary);
-    command.args(&arguments).arg0(title).env_clear().current_dir("/");
+    command.args(&request.arguments).arg0(request.title).env_clear().current_dir("/");
     command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped());
     let parent = rustix::process::getpid();
     let oom_score = child_oom_score().map_err(failed("read the daemon's oom_score_adj"))?;
@@ -94,7 +96,7 @@ pub(crate) fn execute(request: ForkExecRequest<'_>) -> Result<StartedProcess, Qe
     let mut child = match (started, failed_step) {
         (Ok(child), _) => child,
         (Err(source), Some((PreExecStep::Trace, _))) => {
-            let errno = nix::errno::Errno::from_raw(source.raw_os_error().unwrap_or(0));
+            let errno = Errno::from_raw(source.raw_os_error().unwrap_or(0));
             return Err(QemuSpawnError::Untracked { name, source: TrackingUnavailable::Trace(errno) });
         }
         (Err(source), Some((_, step))) => return Err(QemuSpawnError::Step { name, step, source }),
@@ -115,14 +117,9 @@ pub(crate) fn execute(request: ForkExecRequest<'_>) -> Result<StartedProcess, Qe
     let process = UnreapedProcess::new(number, pidfd);
 
     let uffd = match (tracking, failed_step) {
-        (DirtyTrackingMode::Off, _) => Err(if cfg!(target_arch = "x86_64") {
-            TrackingUnavailable::NotRequested
-        } else {
-            TrackingUnavailable::Architecture
-        }),
-        (DirtyTrackingMode::Optional, Some((PreExecStep::Trace, _))) => {
-            Err(TrackingUnavailable::Trace(nix::errno::Errno::EPERM))
-        }
+        (DirtyTrackingMode::Off, _) if cfg!(target_arch = "x86_64") => Err(TrackingUnavailable::NotRequested),
+        (DirtyTrackingMode::Off, _) => Err(TrackingUnavailable::Architecture),
+        (DirtyTrackingMode::Optional, Some((PreExecStep::Trace, _))) => Err(TrackingUnavailable::Trace(Errno::EPERM)),
         (DirtyTrackingMode::Optional | DirtyTrackingMode::Required, _) => {
             syscall_injection::take_userfaultfd(Pid::from_raw(number), process.pidfd())
         }
@@ -131,7 +128,7 @@ pub(crate) fn execute(request: ForkExecRequest<'_>) -> Result<StartedProcess, Qe
         Err(source) if required || !source.left_it_running() && failed_step.is_none() => {
             Err(QemuSpawnError::Untracked { name, source })
         }
-        uffd => Ok(StartedProcess { process, stderr, uffd }),
+        uffd => Ok(SpawnedProcess { name, process, stderr, sockets: None, uffd }),
     }
 }
 
@@ -213,59 +210,47 @@ struct PreExecSetup {
 impl PreExecSetup {
     /// Makes system calls only: see [`sys::before_exec`].
     fn run(&self, tracking: DirtyTrackingMode) -> io::Result<()> {
-        let at = |step: PreExecStep| move |error: io::Error| self.report_failure(step, error);
-        rustix::process::setsid().map_err(io::Error::from).map_err(at(PreExecStep::Session))?;
+        self.check(PreExecStep::Session, rustix::process::setsid())?;
         if let Some(procs) = &self.cgroup {
-            rustix::io::write(procs, b"0").map_err(io::Error::from).map_err(at(PreExecStep::Cgroup))?;
+            self.check(PreExecStep::Cgroup, rustix::io::write(procs, b"0"))?;
         }
-        rustix::fs::open(c"/proc/self/oom_score_adj", OFlags::WRONLY, Mode::empty())
-            .and_then(|file| rustix::io::write(file, self.oom_score.as_bytes()))
-            .map_err(io::Error::from)
-            .map_err(at(PreExecStep::OomScore))?;
+        let opened = rustix::fs::open(c"/proc/self/oom_score_adj", OFlags::WRONLY, Mode::empty());
+        self.check(PreExecStep::OomScore, opened.and_then(|file| rustix::io::write(file, self.oom_score.as_bytes())))?;
         if let Some(tmp) = &self.tmp {
-            mount_private_tmp(tmp).map_err(at(PreExecStep::Tmp))?;
+            self.check(PreExecStep::Tmp, mount_private_tmp(tmp))?;
         }
-        let none = Rlimit { current: Some(0), maximum: Some(0) };
-        rustix::process::setrlimit(Resource::Core, none).map_err(io::Error::from).map_err(at(PreExecStep::Core))?;
-        let limit = |count| Rlimit { current: Some(count), maximum: Some(count) };
-        rustix::process::setrlimit(Resource::Nofile, limit(FILES_MAX))
-            .map_err(io::Error::from)
-            .map_err(at(PreExecStep::Limits))?;
+        let limit = |resource, max| setrlimit(resource, Rlimit { current: Some(max), maximum: Some(max) });
+        self.check(PreExecStep::Core, limit(Resource::Core, 0))?;
+        self.check(PreExecStep::Limits, limit(Resource::Nofile, FILES_MAX))?;
         if let Some(ProcessUser { uid, gid }) = self.identity {
             // The kernel counts threads per user, and each VM may have its own.
-            rustix::process::setrlimit(Resource::Nproc, limit(self.threads))
-                .map_err(io::Error::from)
-                .map_err(at(PreExecStep::Limits))?;
+            self.check(PreExecStep::Limits, limit(Resource::Nproc, self.threads))?;
             let (uid, gid) = (nix::unistd::Uid::from_raw(uid), Gid::from_raw(gid));
-            nix::unistd::setgroups(&self.groups).map_err(io::Error::from).map_err(at(PreExecStep::Groups))?;
-            nix::unistd::setresgid(gid, gid, gid).map_err(io::Error::from).map_err(at(PreExecStep::Group))?;
-            nix::unistd::setresuid(uid, uid, uid).map_err(io::Error::from).map_err(at(PreExecStep::User))?;
+            self.check(PreExecStep::Groups, nix::unistd::setgroups(&self.groups))?;
+            self.check(PreExecStep::Group, nix::unistd::setresgid(gid, gid, gid))?;
+            self.check(PreExecStep::User, nix::unistd::setresuid(uid, uid, uid))?;
         }
         // Set this after the change of user, which clears it, and check the parent afterwards: it may have died before.
-        // An exec may clear it again: see `inject`.
-        rustix::process::set_parent_process_death_signal(Some(Signal::KILL))
-            .map_err(io::Error::from)
-            .map_err(at(PreExecStep::DeathSignal))?;
+        // An exec may clear it again: see `syscall_injection`.
+        self.check(PreExecStep::DeathSignal, rustix::process::set_parent_process_death_signal(Some(Signal::KILL)))?;
         if rustix::process::getppid() != Some(self.parent) {
-            return Err(self.report_failure(PreExecStep::Orphan, io::Error::from(rustix::io::Errno::SRCH)));
+            return self.check(PreExecStep::Orphan, Err(Errno::ESRCH));
         }
-        rustix::thread::set_no_new_privs(true).map_err(io::Error::from).map_err(at(PreExecStep::Privileges))?;
+        self.check(PreExecStep::Privileges, rustix::thread::set_no_new_privs(true))?;
         match tracking {
             DirtyTrackingMode::Off => Ok(()),
-            DirtyTrackingMode::Required => {
-                syscall_injection::trace_me().map_err(io::Error::from).map_err(at(PreExecStep::Trace))
-            }
-            DirtyTrackingMode::Optional => {
-                // The parent is told; the process starts without tracking.
-                syscall_injection::trace_me().map_err(io::Error::from).map_err(at(PreExecStep::Trace)).or(Ok(()))
-            }
+            DirtyTrackingMode::Required => self.check(PreExecStep::Trace, syscall_injection::trace_me()),
+            // The parent is told; the process starts without tracking.
+            DirtyTrackingMode::Optional => self.check(PreExecStep::Trace, syscall_injection::trace_me()).or(Ok(())),
         }
     }
 
-    /// Tells the parent which step failed, and returns the error.
-    fn report_failure(&self, step: PreExecStep, error: io::Error) -> io::Error {
-        let _ = rustix::io::write(&self.progress, &[step as u8]);
-        error
+    /// Tells the parent if this step failed.
+    fn check<T>(&self, step: PreExecStep, result: Result<T, impl Into<io::Error>>) -> io::Result<T> {
+        if result.is_err() {
+            let _ = rustix::io::write(&self.progress, &[step as u8]);
+        }
+        result.map_err(Into::into)
     }
 }
 
@@ -305,19 +290,8 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let program = sleep(directory.path());
         let (child, parent) = thread::spawn(move || {
-            let request = ForkExecRequest {
-                name: "test",
-                binary: &program,
-                title: "sleep",
-                arguments: vec!["1000".into()],
-                descriptors: Vec::new(),
-                groups: Vec::new(),
-                cgroup: None,
-                tmp: None,
-                identity: Some(NOBODY),
-                threads: 1,
-                tracking,
-            };
+            let request = ForkExecRequest::new("test", &program, "sleep", vec!["1000".into()]);
+            let request = ForkExecRequest { identity: Some(NOBODY), threads: 1, tracking, ..request };
             (execute(request).unwrap().process, rustix::thread::gettid())
         })
         .join()
@@ -338,10 +312,6 @@ mod tests {
             return eprintln!("skipped: only root can give a program capabilities");
         }
         assert_eq!(exit_signal(DirtyTrackingMode::Required), Some(Signal::KILL.as_raw()));
-        assert_eq!(
-            exit_signal(DirtyTrackingMode::Off),
-            Some(Signal::TERM.as_raw()),
-            "the control: nothing set the signal again"
-        );
+        assert_eq!(exit_signal(DirtyTrackingMode::Off), Some(Signal::TERM.as_raw()), "the control: it stays cleared");
     }
 }

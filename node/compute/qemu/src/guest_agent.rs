@@ -14,7 +14,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::{io::AsyncReadExt, net::UnixStream, sync::Mutex, time::timeout};
 
-use crate::sys;
+use crate::{fd_passing, sys};
 
 /// The channel's name, by which the agent finds it.
 pub(crate) const CHANNEL: &str = "org.qemu.guest_agent.0";
@@ -83,14 +83,9 @@ impl GuestAgent {
     /// Outside a tokio runtime with I/O.
     pub fn channel() -> std::io::Result<(Self, OwnedFd)> {
         let (ours, qemu_end) = StdUnixStream::pair()?;
-        ours.set_nonblocking(true)?;
         qemu_end.set_nonblocking(true)?;
-        let channel = GuestAgentChannel {
-            stream: UnixStream::from_std(ours)?,
-            read: Vec::new(),
-            sync_id: 0,
-            halt_lock: Arc::default(),
-        };
+        let stream = fd_passing::into_async(ours)?;
+        let channel = GuestAgentChannel { stream, read: Vec::new(), sync_id: 0, halt_lock: Arc::default() };
         Ok((Self { channel: Mutex::new(channel) }, qemu_end.into()))
     }
 
@@ -100,10 +95,8 @@ impl GuestAgent {
     /// See [`GuestAgentError`].
     pub async fn time(&self) -> Result<Duration, GuestAgentError> {
         let reply = self.execute("guest-get-time", || json!({}), REPLY_TIMEOUT).await?;
-        reply
-            .as_u64()
-            .map(Duration::from_nanos)
-            .ok_or_else(|| GuestAgentError::BadReply(format!("the time is {reply}")))
+        let nanos = reply.as_u64().ok_or_else(|| GuestAgentError::BadReply(format!("the time is {reply}")))?;
+        Ok(Duration::from_nanos(nanos))
     }
 
     /// Sets the guest's clock once an agent listens, to the time that `now` then returns, since 1970.

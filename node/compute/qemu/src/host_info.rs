@@ -9,30 +9,17 @@ const VERSION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// QEMU did not report its version.
 #[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages document the fields")]
 pub enum QemuVersionError {
     /// It could not be started.
     #[error("cannot run `{}`; is QEMU installed?", binary.display())]
-    Run {
-        /// The program.
-        binary: PathBuf,
-        /// The OS error.
-        #[source]
-        source: io::Error,
-    },
+    Run { binary: PathBuf, source: io::Error },
     /// It did not answer in time.
     #[error("`{}` did not report its version within {VERSION_TIMEOUT:?}", binary.display())]
-    Timeout {
-        /// The program.
-        binary: PathBuf,
-    },
+    Timeout { binary: PathBuf },
     /// It is another program.
     #[error("`{}` is not QEMU: it identifies itself as `{output}`", binary.display())]
-    NotQemu {
-        /// The program.
-        binary: PathBuf,
-        /// Its first line.
-        output: String,
-    },
+    NotQemu { binary: PathBuf, output: String },
 }
 
 /// The version of a QEMU. The order is that of releases; `build` distinguishes builds of the same release.
@@ -63,12 +50,8 @@ impl QemuVersion {
         let (number, build) = rest.split_once(' ').unwrap_or((rest, ""));
         let mut numbers = number.splitn(3, '.').map(str::parse);
         let mut next = || numbers.next()?.ok();
-        Some(Self {
-            major: next()?,
-            minor: next()?,
-            micro: next()?,
-            build: build.trim().trim_start_matches('(').trim_end_matches(')').to_owned(),
-        })
+        let build = build.trim().trim_start_matches('(').trim_end_matches(')').to_owned();
+        Some(Self { major: next()?, minor: next()?, micro: next()?, build })
     }
 }
 
@@ -80,10 +63,8 @@ pub async fn qemu_version(binary: &Path) -> Result<QemuVersion, QemuVersionError
     let run = |source| QemuVersionError::Run { binary: binary.to_owned(), source };
     let mut command = tokio::process::Command::new(binary);
     command.arg("--version").stdin(Stdio::null()).stderr(Stdio::null()).kill_on_drop(true);
-    let output = tokio::time::timeout(VERSION_TIMEOUT, command.output())
-        .await
-        .map_err(|_| QemuVersionError::Timeout { binary: binary.to_owned() })?
-        .map_err(run)?;
+    let timed_out = |_| QemuVersionError::Timeout { binary: binary.to_owned() };
+    let output = tokio::time::timeout(VERSION_TIMEOUT, command.output()).await.map_err(timed_out)?.map_err(run)?;
     let text = String::from_utf8_lossy(&output.stdout);
     let line = text.lines().next().unwrap_or_default();
     QemuVersion::parse(line)

@@ -53,7 +53,7 @@ impl QemuMachine {
         plugged
     }
 
-    /// Gives disk `slot` a new connection, over which it has `size` bytes, and tells the guest. The guest must be halted, and the old connection may
+    /// Gives disk `slot` a new connection, over which it has `size` bytes, and tells the guest. The guest must be paused, and the old connection may
     /// have ended already.
     ///
     /// # Errors

@@ -51,36 +51,20 @@ const ANNOUNCE_ROUNDS: u32 = 1;
 
 /// A machine was not started. No process is left.
 #[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages document the fields")]
 pub enum QemuStartError {
     /// The process could not be started.
     #[error(transparent)]
     Spawn(#[from] QemuSpawnError),
     /// QEMU exited before it was ready; `exit` has the tail of its stderr.
     #[error("VM `{name}` was not started: QEMU exited with {exit}")]
-    Exited {
-        /// The VM.
-        name: String,
-        /// How it exited.
-        exit: QemuProcessExit,
-    },
+    Exited { name: String, exit: QemuProcessExit },
     /// QEMU runs, but its control connection failed; it was killed.
     #[error("VM `{name}` was not started: cannot control QEMU")]
-    Qmp {
-        /// The VM.
-        name: String,
-        /// The cause.
-        #[source]
-        source: QmpError,
-    },
+    Qmp { name: String, source: QmpError },
     /// Its sockets could not be used; it was killed.
     #[error("VM `{name}` was not started: its sockets cannot be watched")]
-    Sockets {
-        /// The VM.
-        name: String,
-        /// The OS error.
-        #[source]
-        source: std::io::Error,
-    },
+    Sockets { name: String, source: std::io::Error },
 }
 
 /// The guest could not be slowed down and runs at full speed.
@@ -339,7 +323,7 @@ impl QemuMachine {
     /// # Errors
     /// See [`QmpError`].
     pub async fn powerdown(&self) -> Result<(), QmpError> {
-        self.command("system_powerdown").await
+        self.execute("system_powerdown", json!({})).await
     }
 
     /// Slows the guest down by `percent`, at most 99; 0 restores its full speed, and so does a failure.
@@ -385,7 +369,7 @@ impl QemuMachine {
     /// # Errors
     /// See [`QmpError`].
     pub async fn quit(&self) -> Result<(), QmpError> {
-        match self.command("quit").await {
+        match self.execute("quit", json!({})).await {
             // It may have exited before its reply.
             Err(QmpError::Closed { .. }) => Ok(()),
             result => result,
@@ -470,10 +454,6 @@ impl QemuMachine {
                 answered => return answered,
             }
         }
-    }
-
-    async fn command(&self, command: &'static str) -> Result<(), QmpError> {
-        self.qmp.execute(command, json!({}), REPLY_TIMEOUT).await.map(|_: Value| ())
     }
 }
 

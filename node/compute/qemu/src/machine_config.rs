@@ -3,7 +3,11 @@
 //! Source and target of a migration build their command lines from the same configuration, so they have the same
 //! devices at the same addresses. Only descriptor numbers differ, and QEMU does not send those.
 
-use std::{ffi::OsString, os::fd::OwnedFd, os::fd::RawFd, path::PathBuf};
+use std::{
+    ffi::OsString,
+    os::fd::{AsRawFd, OwnedFd, RawFd},
+    path::PathBuf,
+};
 
 use crate::{
     boot_files::{BootFiles, BootSource},
@@ -49,7 +53,7 @@ pub enum Accelerator {
 pub enum QemuLaunchPurpose {
     /// It boots.
     Fresh,
-    /// It waits for the device state of another ([`crate::Machine::load_state`]).
+    /// It waits for the device state of another ([`crate::QemuMachine::load_state`]).
     Incoming,
     /// Like `Incoming`, but only to test whether the state loads: its writes to the memory stay private, and it is
     /// discarded.
@@ -155,7 +159,7 @@ pub struct MachineConfig {
 pub(crate) struct InheritedFds<'a> {
     pub(crate) memory: RawFd,
     pub(crate) qmp: RawFd,
-    /// A second monitor, for [checkpoints](crate::checkpoint).
+    /// A second monitor, for [checkpoints](crate::device_checkpoint).
     pub(crate) save_qmp: RawFd,
     pub(crate) serial: RawFd,
     pub(crate) boot: &'a BootFiles,
@@ -185,8 +189,8 @@ pub enum MachineConfigError {
     TooManyDisks(usize),
     #[error("the serial number `{0}` is longer than {SERIAL_MAX} bytes")]
     SerialTooLong(String),
-    #[error("device slots {places:?} must be unique and below {max}")]
-    Slots { places: Vec<usize>, max: usize },
+    #[error("device slots {slots:?} must be unique and below {max}")]
+    Slots { slots: Vec<usize>, max: usize },
     #[error("it has no disk to boot from")]
     NoBootDisk,
 }
@@ -235,17 +239,15 @@ impl MachineConfig {
                 return Err(MachineConfigError::SerialTooLong(disk.serial.clone()));
             }
         }
-        let places = [
+        let drives = if self.screen { CDROM_DRIVES.into() } else { 0 };
+        let slots = [
             (NICS_MAX, self.nics.iter().map(|nic| nic.slot).collect::<Vec<_>>()),
             (DISKS_MAX, self.disks.iter().map(|disk| disk.slot).collect()),
-            (
-                if self.screen { CDROM_DRIVES.into() } else { 0 },
-                self.cdroms.iter().map(|cdrom| cdrom.drive.into()).collect(),
-            ),
+            (drives, self.cdroms.iter().map(|cdrom| cdrom.drive.into()).collect()),
         ];
-        for (max, places) in places {
-            if places.iter().enumerate().any(|(number, at)| *at >= max || places[..number].contains(at)) {
-                return Err(MachineConfigError::Slots { places, max });
+        for (max, slots) in slots {
+            if slots.iter().enumerate().any(|(number, at)| *at >= max || slots[..number].contains(at)) {
+                return Err(MachineConfigError::Slots { slots, max });
             }
         }
         if self.boot == BootSource::Disk && self.disks.is_empty() {
@@ -274,12 +276,8 @@ impl MachineConfig {
         let graphics = if is_serial { ",graphics=off" } else { "" };
         let is_secure = self.firmware.as_ref().is_some_and(|firmware| firmware.secure);
         let (machine, smm) = (&self.machine, if is_secure { ",smm=on" } else { "" });
-        line.with(
-            "-machine",
-            format!(
-                "{machine},memory-backend={MEMORY_ID},suppress-vmdesc=on,dump-guest-core=off{flash}{graphics}{smm}"
-            ),
-        );
+        let options = format!("suppress-vmdesc=on,dump-guest-core=off{flash}{graphics}{smm}");
+        line.with("-machine", format!("{machine},memory-backend={MEMORY_ID},{options}"));
         let accelerator = match self.accelerator {
             Accelerator::Kvm => "kvm",
             // With a thread each, a vCPU that remaps a device misdirects the MMIO of the others (ADR 0045).
@@ -291,10 +289,8 @@ impl MachineConfig {
         line.with("-cpu", format!("{}{hyper_v}", self.cpu)).with("-smp", self.vcpus.to_string());
         line.with("-m", format!("{}M", self.memory_bytes / MEMORY_UNIT));
         let (size, share) = (self.memory_bytes, if self.role == QemuLaunchPurpose::Trial { "off" } else { "on" });
-        line.with(
-            "-object",
-            format!("memory-backend-file,id={MEMORY_ID},share={share},size={size},mem-path=/proc/self/fd/{memory}"),
-        );
+        let path = format!("/proc/self/fd/{memory}");
+        line.with("-object", format!("memory-backend-file,id={MEMORY_ID},share={share},size={size},mem-path={path}"));
         // A guest that suspends itself would enter states that migration does not handle.
         let chip = if self.machine.contains("q35") { "ICH9-LPC" } else { "PIIX4_PM" };
         line.with("-global", format!("{chip}.disable_s3=1")).with("-global", format!("{chip}.disable_s4=1"));
@@ -303,7 +299,6 @@ impl MachineConfig {
             line.with("-global", "driver=cfi.pflash01,property=secure,value=on");
         }
         if let Some(tpm) = &self.tpm {
-            use std::os::fd::AsRawFd;
             line.with("-chardev", format!("socket,id=tpm,fd={}", tpm.as_raw_fd()));
             line.with("-tpmdev", "emulator,id=tpm,chardev=tpm").with("-device", "tpm-tis,tpmdev=tpm");
         }
@@ -320,7 +315,6 @@ impl MachineConfig {
         line.with("-chardev", format!("socket,id=saves,fd={save_qmp}")).with("-qmp", "chardev:saves");
         line.with("-chardev", format!("socket,id=console,fd={serial}")).with("-serial", "chardev:console");
         if let Some(agent) = &self.agent {
-            use std::os::fd::AsRawFd;
             line.with("-chardev", format!("socket,id=agent,fd={}", agent.as_raw_fd()));
             line.with("-device", pci_devices::virtio_serial(self.virtio).to_cli_arg());
             line.with("-device", format!("virtserialport,bus=channels.0,nr=1,chardev=agent,name={CHANNEL}"));
@@ -334,30 +328,18 @@ impl MachineConfig {
             }
         }
         for nic in &self.nics {
-            use std::os::fd::AsRawFd;
             line.with("-netdev", format!("tap,id=net{},fd={}", nic.slot, nic.tap.as_raw_fd()));
             line.with("-device", pci_devices::nic(nic, self.ports, self.virtio).to_cli_arg());
         }
         for (number, disk) in self.disks.iter().enumerate() {
-            use std::os::fd::AsRawFd;
-            let (at, socket) = (disk.slot, disk.socket.as_raw_fd());
-            line.with(
-                "-blockdev",
-                format!("driver=nbd,node-name=disk{at},server.type=fd,server.str={socket},discard=unmap"),
-            );
+            line.nbd(&format!("disk{}", disk.slot), &disk.socket, ",discard=unmap");
             let boots = if number == 0 && matches!(boot, BootFiles::Disk) { ",bootindex=0" } else { "" };
             line.with("-device", format!("{}{boots}", pci_devices::disk(disk, self.ports, self.virtio).to_cli_arg()));
         }
         if let Some(FirmwareFd { code, variables, .. }) = &self.firmware {
-            use std::os::fd::AsRawFd;
-            let (code, variables) = (code.as_raw_fd(), variables.as_raw_fd());
-            let code =
-                format!("driver=file,node-name=uefi-code,read-only=on,locking=off,filename=/proc/self/fd/{code}");
-            line.with("-blockdev", code);
-            line.with(
-                "-blockdev",
-                format!("driver=nbd,node-name=uefi-variables,server.type=fd,server.str={variables}"),
-            );
+            let path = format!("/proc/self/fd/{}", code.as_raw_fd());
+            line.with("-blockdev", format!("driver=file,node-name=uefi-code,read-only=on,locking=off,filename={path}"));
+            line.nbd("uefi-variables", variables, "");
         }
         match boot {
             BootFiles::Disk => {}
@@ -381,7 +363,6 @@ impl MachineConfig {
     }
 
     fn add_screen(&self, line: &mut QemuCommandBuilder, boots_by_firmware: bool) {
-        use std::os::fd::AsRawFd;
         // Keys queued in QEMU are not in the device state, so it must not delay them. Nor is its Caps Lock state, so it
         // must not sync that.
         line.with("-vnc", "none,share=ignore,key-delay-ms=0,lock-key-sync=off");
@@ -392,11 +373,7 @@ impl MachineConfig {
             line.with("-device", device.to_cli_arg());
         }
         for CdromNbdSocket { drive, socket } in &self.cdroms {
-            let (node, socket) = (pci_devices::cdrom_node(*drive), socket.as_raw_fd());
-            line.with(
-                "-blockdev",
-                format!("driver=nbd,node-name={node},server.type=fd,server.str={socket},read-only=on"),
-            );
+            line.nbd(&pci_devices::cdrom_node(*drive), socket, ",read-only=on");
         }
         for drive in 0..CDROM_DRIVES {
             let has_medium = self.cdroms.iter().any(|cdrom| cdrom.drive == drive);
@@ -405,7 +382,6 @@ impl MachineConfig {
     }
 }
 
-/// A command line builder.
 #[derive(Default)]
 struct QemuCommandBuilder(Vec<OsString>);
 
@@ -416,9 +392,13 @@ impl QemuCommandBuilder {
     }
 
     fn with(&mut self, flag: &str, value: impl AsRef<str>) -> &mut Self {
-        self.0.push(flag.into());
-        self.0.push(value.as_ref().into());
-        self
+        self.flag(flag).flag(value.as_ref())
+    }
+
+    /// Adds a block node that is served over `socket`.
+    fn nbd(&mut self, node: &str, socket: &OwnedFd, options: &str) {
+        let socket = socket.as_raw_fd();
+        self.with("-blockdev", format!("driver=nbd,node-name={node},server.type=fd,server.str={socket}{options}"));
     }
 }
 
@@ -436,7 +416,7 @@ fn is_uuid(text: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::os::fd::AsRawFd;
+    use QemuLaunchPurpose::{Fresh, Incoming, Trial};
 
     fn launch(role: QemuLaunchPurpose) -> MachineConfig {
         let memory = rustix::fs::memfd_create("test", rustix::fs::MemfdFlags::CLOEXEC).unwrap();
@@ -489,8 +469,7 @@ mod tests {
 
     #[test]
     fn migration_source_and_target_match() {
-        let (source, mut target) =
-            (line(&launch(QemuLaunchPurpose::Fresh)), line(&launch(QemuLaunchPurpose::Incoming)));
+        let (source, mut target) = (line(&launch(Fresh)), line(&launch(Incoming)));
         assert_eq!(target.split_off(target.len() - 2), ["-incoming", "defer"]);
         let socketless = |arguments: Vec<String>| {
             let own = |argument: &String| {
@@ -503,7 +482,7 @@ mod tests {
 
     #[test]
     fn hardening_options_are_always_present() {
-        let line = line(&launch(QemuLaunchPurpose::Fresh)).join(" ");
+        let line = line(&launch(Fresh)).join(" ");
         for part in [
             "-nodefaults",
             "-no-user-config",
@@ -525,7 +504,7 @@ mod tests {
     #[test]
     fn only_uefi_machines_have_pflash() {
         let null = || std::fs::File::open("/dev/null").unwrap().into();
-        let mut launch = launch(QemuLaunchPurpose::Fresh);
+        let mut launch = launch(Fresh);
         let plain = line(&launch).join(" ");
         assert!(!plain.contains("pflash"), "{plain}");
         launch.firmware = Some(FirmwareFd { code: null(), variables: null(), secure: false });
@@ -544,20 +523,20 @@ mod tests {
     fn a_machine_has_the_uuid_that_it_is_given() {
         const UUID: &str = "7d444840-9dc0-41d1-b245-5ffdce74fad2";
         let with = |uuid: Option<&str>, role| MachineConfig { uuid: uuid.map(str::to_owned), ..launch(role) };
-        for role in [QemuLaunchPurpose::Fresh, QemuLaunchPurpose::Incoming, QemuLaunchPurpose::Trial] {
+        for role in [Fresh, Incoming, Trial] {
             assert!(line(&with(Some(UUID), role)).join(" ").contains(&format!(" -uuid {UUID} ")), "{role:?}");
             assert!(!line(&with(None, role)).join(" ").contains("-uuid"), "the machine that VMs had before: {role:?}");
         }
-        assert_eq!(with(Some(UUID), QemuLaunchPurpose::Fresh).check(), Ok(()));
+        assert_eq!(with(Some(UUID), Fresh).check(), Ok(()));
         for wrong in ["", "7d444840", "7d444840-9dc0-41d1-b245-5ffdce74fadg", "7d4448409dc041d1b2455ffdce74fad2"] {
-            assert!(with(Some(wrong), QemuLaunchPurpose::Fresh).check().is_err(), "{wrong}");
+            assert!(with(Some(wrong), Fresh).check().is_err(), "{wrong}");
         }
     }
 
     #[test]
     fn nic_advertises_mtu_only_if_set() {
         let device = |mtu| {
-            let mut launch = launch(QemuLaunchPurpose::Fresh);
+            let mut launch = launch(Fresh);
             launch.nics[0].mtu = mtu;
             line(&launch).into_iter().find(|argument| argument.starts_with("virtio-net-pci")).unwrap()
         };
@@ -567,7 +546,7 @@ mod tests {
 
     #[test]
     fn each_device_has_its_own_root_port() {
-        let mut launch = launch(QemuLaunchPurpose::Fresh);
+        let mut launch = launch(Fresh);
         (launch.ports, launch.disks[0].slot) = (true, 5);
         let line = line(&launch).join(" ");
         assert_eq!(line.matches("-device pcie-root-port,").count(), DISKS_MAX + NICS_MAX);
@@ -583,8 +562,7 @@ mod tests {
 
     #[test]
     fn emulated_vcpus_share_one_thread() {
-        let of =
-            |accelerator| line(&MachineConfig { accelerator, vcpus: 2, ..launch(QemuLaunchPurpose::Fresh) }).join(" ");
+        let of = |accelerator| line(&MachineConfig { accelerator, vcpus: 2, ..launch(Fresh) }).join(" ");
         assert!(of(Accelerator::Tcg).contains("-accel tcg,thread=single "));
         assert!(of(Accelerator::Kvm).contains("-accel kvm "));
     }
@@ -593,7 +571,7 @@ mod tests {
     fn every_virtio_device_has_the_options_that_its_qemu_knows() {
         let with = |short_states| {
             let virtio = VirtioOptions { short_states, without_ioeventfd: short_states, ..VirtioOptions::default() };
-            let line = line(&MachineConfig { virtio, ..launch(QemuLaunchPurpose::Fresh) });
+            let line = line(&MachineConfig { virtio, ..launch(Fresh) });
             line.into_iter().filter(|argument| argument.starts_with("virtio-")).collect::<Vec<_>>()
         };
         let devices = with(true);
@@ -605,7 +583,7 @@ mod tests {
     #[test]
     fn a_guest_may_drive_either_watchdog() {
         let line = |watchdog, machine: &str| {
-            line(&MachineConfig { watchdog, machine: machine.to_owned(), ..launch(QemuLaunchPurpose::Fresh) }).join(" ")
+            line(&MachineConfig { watchdog, machine: machine.to_owned(), ..launch(Fresh) }).join(" ")
         };
         let without = line(false, "pc-q35-7.2");
         assert!(!without.contains("watchdog") && !without.contains("noreboot"), "the machine that every VM has had");
@@ -618,29 +596,22 @@ mod tests {
 
     #[test]
     fn a_contradictory_launch_is_refused() {
-        assert_eq!(launch(QemuLaunchPurpose::Fresh).check(), Ok(()));
-        let mut outside = launch(QemuLaunchPurpose::Fresh);
+        assert_eq!(launch(Fresh).check(), Ok(()));
+        let mut outside = launch(Fresh);
         outside.nics[0].slot = NICS_MAX;
         assert!(outside.check().is_err());
         for mac in ["", "52:54:00:00:00", "52:54:00:00:00:0g", "52:54:00:00:00:01,x=y", "5254:00:00:00:01:1"] {
-            let mut launch = launch(QemuLaunchPurpose::Fresh);
+            let mut launch = launch(Fresh);
             launch.nics[0].mac = mac.to_owned();
             assert!(launch.check().is_err(), "{mac}");
         }
         for serial in ["", "a b", "a,readonly=on", "012345678901234567890"] {
-            let mut launch = launch(QemuLaunchPurpose::Fresh);
+            let mut launch = launch(Fresh);
             launch.disks[0].serial = serial.to_owned();
             assert!(launch.check().is_err(), "{serial}");
         }
-        assert!(
-            MachineConfig { boot: BootSource::Disk, disks: Vec::new(), ..launch(QemuLaunchPurpose::Fresh) }
-                .check()
-                .is_err(),
-            "boots nothing"
-        );
-        assert!(
-            MachineConfig { memory_bytes: 32 << 20, ..launch(QemuLaunchPurpose::Fresh) }.check().is_err(),
-            "not the file's size"
-        );
+        let diskless = MachineConfig { boot: BootSource::Disk, disks: Vec::new(), ..launch(Fresh) };
+        assert!(diskless.check().is_err(), "boots nothing");
+        assert!(MachineConfig { memory_bytes: 32 << 20, ..launch(Fresh) }.check().is_err(), "not the file's size");
     }
 }

@@ -3,7 +3,7 @@
 //! Without root ports they sit on the root bus for the machine's lifetime. With them, each has its own PCI Express port
 //! and can be hotplugged. The ports exist whether or not a device is behind them.
 
-use std::{fmt::Write as _, os::fd::OwnedFd};
+use std::os::fd::OwnedFd;
 
 use serde_json::{Map, Value, json};
 
@@ -52,7 +52,7 @@ pub struct NicTapFd {
 /// A disk: the serial number that the guest sees, and the socket for its requests, a connected `AF_UNIX` stream.
 ///
 /// An NBD server must be at the other end when QEMU starts: QEMU asks it for the size before it answers a command. A
-/// failed request is parked in the device and the guest is paused ([`crate::Status::DiskFailed`]); `cont` issues the
+/// failed request is parked in the device and the guest is paused ([`crate::QemuMachineStatus::DiskFailed`]); `cont` issues the
 /// request again, also on another node (safety rule 16).
 #[derive(Debug)]
 pub struct DiskNbdSocket {
@@ -111,13 +111,8 @@ impl QemuDevice {
     pub(crate) fn to_cli_arg(&self) -> String {
         let mut arg = self.driver.to_owned();
         for (name, value) in &self.properties {
-            let written = match value {
-                Value::String(text) => write!(arg, ",{name}={text}"),
-                Value::Null | Value::Bool(_) | Value::Number(_) | Value::Array(_) | Value::Object(_) => {
-                    write!(arg, ",{name}={value}")
-                }
-            };
-            let Ok(()) = written else { unreachable!("writing to a string cannot fail") };
+            let value = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
+            arg.push_str(&format!(",{name}={value}"));
         }
         arg
     }
@@ -212,18 +207,15 @@ pub(crate) fn nic(nic: &NicTapFd, ports: bool, virtio: VirtioOptions) -> QemuDev
 
 pub(crate) fn disk(disk: &DiskNbdSocket, ports: bool, virtio: VirtioOptions) -> QemuDevice {
     let DiskNbdSocket { slot, serial, .. } = disk;
-    QemuDevice::virtio(
-        "virtio-blk-pci",
-        virtio,
-        [
-            ("id", json!(disk_id(*slot))),
-            ("drive", json!(format!("disk{slot}"))),
-            bus_address("disk", *slot, FIRST_DISK_SLOT, ports),
-            ("serial", json!(serial)),
-            ("werror", json!("stop")),
-            ("rerror", json!("stop")),
-        ],
-    )
+    let properties = [
+        ("id", json!(disk_id(*slot))),
+        ("drive", json!(format!("disk{slot}"))),
+        bus_address("disk", *slot, FIRST_DISK_SLOT, ports),
+        ("serial", json!(serial)),
+        ("werror", json!("stop")),
+        ("rerror", json!("stop")),
+    ];
+    QemuDevice::virtio("virtio-blk-pci", virtio, properties)
 }
 
 pub(crate) fn nic_id(at: usize) -> String {

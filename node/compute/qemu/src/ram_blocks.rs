@@ -25,7 +25,6 @@ pub enum RamBlockError {
     Qmp(#[from] QmpError),
 }
 
-/// A block of memory.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct RamBlock {
     pub(crate) name: String,
@@ -78,10 +77,8 @@ mod tests {
     #[test]
     fn each_block_has_its_address_and_the_size_that_is_used() {
         let blocks = parse_table(TABLE).unwrap();
-        assert_eq!(
-            blocks.iter().map(|it| it.name.as_str()).collect::<Vec<_>>(),
-            ["ram", "/rom@etc/acpi/tables", "pc.bios"]
-        );
+        let names: Vec<_> = blocks.iter().map(|block| block.name.as_str()).collect();
+        assert_eq!(names, ["ram", "/rom@etc/acpi/tables", "pc.bios"]);
         assert_eq!((blocks[1].address, blocks[1].bytes), (0x7f59_c3a0_0000, 0x2_0000));
     }
 

@@ -27,7 +27,7 @@ use crate::{
     Accelerator, ChildProcess, DirtyTrackingMode, MachineConfig, ProcessUser, TrackingUnavailable,
     boot_files::BootFiles,
     child_process::{QemuControlSockets, SpawnedProcess},
-    fork_exec::{ForkExecRequest, StartedProcess, execute},
+    fork_exec::{ForkExecRequest, execute},
     machine_config::{InheritedFds, MachineConfigError},
 };
 
@@ -36,64 +36,36 @@ const LAUNCHES_MAX: usize = 16;
 
 /// A QEMU was not started. No process is left.
 #[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages document the fields")]
 pub enum QemuSpawnError {
     /// The configuration is inconsistent or unsupported.
     #[error("VM `{name}` cannot be started: {reason}")]
     BadLaunch {
-        /// The VM.
         name: String,
-        /// The reason.
         #[source]
         reason: MachineConfigError,
     },
     /// A file that it boots from could not be opened.
     #[error("VM `{name}` cannot be started: cannot open its boot file `{}`", path.display())]
-    BootFile {
-        /// The VM.
-        name: String,
-        /// The file.
-        path: PathBuf,
-        /// The OS error.
-        #[source]
-        source: io::Error,
-    },
+    BootFile { name: String, path: PathBuf, source: io::Error },
     /// One step of the start failed.
     #[error("VM `{name}` cannot be started: cannot {step}")]
-    Step {
-        /// The VM.
-        name: String,
-        /// The step that failed.
-        step: &'static str,
-        /// The OS error.
-        #[source]
-        source: io::Error,
-    },
+    Step { name: String, step: &'static str, source: io::Error },
     /// The program itself could not be executed.
     #[error("VM `{name}` cannot be started: cannot execute `{}`; is it installed?", binary.display())]
-    Exec {
-        /// The VM.
-        name: String,
-        /// The program.
-        binary: PathBuf,
-        /// The OS error.
-        #[source]
-        source: io::Error,
-    },
+    Exec { name: String, binary: PathBuf, source: io::Error },
     /// Its writes cannot be tracked, but the launch requires that.
     #[error("VM `{name}` cannot be started with dirty tracking")]
-    Untracked {
-        /// The VM.
-        name: String,
-        /// The reason, with the remedy.
-        #[source]
-        source: TrackingUnavailable,
-    },
+    Untracked { name: String, source: TrackingUnavailable },
     /// The spawner was shut down.
     #[error("VM `{name}` cannot be started: the spawner has shut down")]
-    ShutDown {
-        /// The VM.
-        name: String,
-    },
+    ShutDown { name: String },
+}
+
+impl QemuSpawnError {
+    pub(crate) fn at_step(name: &str, step: &'static str) -> impl FnOnce(io::Error) -> Self {
+        move |source| Self::Step { name: name.to_owned(), step, source }
+    }
 }
 
 /// A helper program for one QEMU, confined in the same way.
@@ -112,11 +84,7 @@ pub(crate) struct HelperProcessConfig {
     pub(crate) cgroup: Option<PathBuf>,
 }
 
-enum QemuSpawnJob {
-    Start { launch: Box<MachineConfig>, reply: oneshot::Sender<Result<SpawnedProcess, QemuSpawnError>> },
-    Helper { launch: HelperProcessConfig, reply: oneshot::Sender<Result<SpawnedProcess, QemuSpawnError>> },
-    Trial { binary: PathBuf, identity: Option<ProcessUser>, reply: oneshot::Sender<Result<(), QemuSpawnError>> },
-}
+type QemuSpawnJob = Box<dyn FnOnce() + Send>;
 
 /// Starts QEMUs. Dropping it or [shutting it down](Self::shutdown) kills all of them.
 #[derive(Debug)]
@@ -135,14 +103,7 @@ impl QemuSpawner {
         let (jobs, mut inbox) = mpsc::channel::<QemuSpawnJob>(LAUNCHES_MAX);
         let thread = std::thread::Builder::new().name("qemu-spawner".to_owned()).spawn(move || {
             while let Some(job) = inbox.blocking_recv() {
-                // If the caller has gone away, dropping the reply kills and reaps the process.
-                match job {
-                    QemuSpawnJob::Start { launch, reply } => drop(reply.send(start(*launch))),
-                    QemuSpawnJob::Helper { launch, reply } => drop(reply.send(start_helper(launch))),
-                    QemuSpawnJob::Trial { binary, identity, reply } => {
-                        drop(reply.send(run_tracking_probe(binary, identity)))
-                    }
-                }
+                job();
             }
         })?;
         Ok(Self { jobs: Mutex::new(Some(jobs)), thread: Mutex::new(Some(thread)), tasks: TaskTracker::new() })
@@ -153,24 +114,17 @@ impl QemuSpawner {
     /// # Errors
     /// See [`QemuSpawnError`]; no process is left.
     pub async fn spawn(&self, launch: MachineConfig) -> Result<ChildProcess, QemuSpawnError> {
-        let name = launch.name.clone();
-        let spawned = self.submit(&name, |reply| QemuSpawnJob::Start { launch: Box::new(launch), reply }).await?;
-        self.watch(spawned)
+        self.watch(self.submit(launch.name.clone(), move || start(launch)).await?)
     }
 
     /// The same for a helper.
     pub(crate) async fn spawn_helper(&self, launch: HelperProcessConfig) -> Result<ChildProcess, QemuSpawnError> {
-        let name = launch.name.clone();
-        self.watch(self.submit(&name, |reply| QemuSpawnJob::Helper { launch, reply }).await?)
+        self.watch(self.submit(launch.name.clone(), move || start_helper(launch)).await?)
     }
 
     fn watch(&self, spawned: SpawnedProcess) -> Result<ChildProcess, QemuSpawnError> {
         let name = spawned.name.clone();
-        ChildProcess::watch(spawned, &self.tasks).map_err(|source| QemuSpawnError::Step {
-            name,
-            step: "watch the process",
-            source,
-        })
+        ChildProcess::watch(spawned, &self.tasks).map_err(QemuSpawnError::at_step(&name, "watch the process"))
     }
 
     /// Tests whether the writes of a QEMU that runs as `identity` can be tracked: starts `binary --version` exactly
@@ -179,18 +133,20 @@ impl QemuSpawner {
     /// # Errors
     /// [`QemuSpawnError::Untracked`] if its writes cannot be tracked, others if it cannot be started.
     pub async fn probe_tracking(&self, binary: PathBuf, identity: Option<ProcessUser>) -> Result<(), QemuSpawnError> {
-        self.submit(TRIAL, |reply| QemuSpawnJob::Trial { binary, identity, reply }).await
+        self.submit(TRIAL.to_owned(), move || run_tracking_probe(binary, identity)).await
     }
 
-    async fn submit<T>(
+    /// Runs `job` on the spawner's thread.
+    async fn submit<T: Send + 'static>(
         &self,
-        name: &str,
-        job: impl FnOnce(oneshot::Sender<Result<T, QemuSpawnError>>) -> QemuSpawnJob,
+        name: String,
+        job: impl FnOnce() -> Result<T, QemuSpawnError> + Send + 'static,
     ) -> Result<T, QemuSpawnError> {
-        let ended = || QemuSpawnError::ShutDown { name: name.to_owned() };
+        let ended = || QemuSpawnError::ShutDown { name: name.clone() };
         let jobs = self.jobs.lock().expect("no holder panics").clone().ok_or_else(ended)?;
         let (reply, result) = oneshot::channel();
-        jobs.send(job(reply)).await.map_err(|_| ended())?;
+        // If the caller has gone away, dropping the reply kills and reaps the process.
+        jobs.send(Box::new(move || drop(reply.send(job())))).await.map_err(|_| ended())?;
         result.await.map_err(|_| ended())?
     }
 
@@ -215,16 +171,10 @@ impl QemuSpawner {
 /// Starts one QEMU; runs on the spawner's thread.
 fn start(launch: MachineConfig) -> Result<SpawnedProcess, QemuSpawnError> {
     let name = launch.name.clone();
-    let failed = |step| {
-        let name = name.clone();
-        move |source: io::Error| QemuSpawnError::Step { name, step, source }
-    };
+    let failed = |step| QemuSpawnError::at_step(&name, step);
     launch.check().map_err(|reason| QemuSpawnError::BadLaunch { name: name.clone(), reason })?;
-    let boot = BootFiles::open(&launch.boot, launch.identity).map_err(|(path, source)| QemuSpawnError::BootFile {
-        name: name.clone(),
-        path,
-        source,
-    })?;
+    let unreadable = |(path, source)| QemuSpawnError::BootFile { name: name.clone(), path, source };
+    let boot = BootFiles::open(&launch.boot, launch.identity).map_err(unreadable)?;
     let (qmp, qmp_theirs) = UnixStream::pair().map_err(failed("create its control socket"))?;
     let (save_qmp, save_qmp_theirs) = UnixStream::pair().map_err(failed("create its second control socket"))?;
     let (serial, serial_theirs) = UnixStream::pair().map_err(failed("create its serial port"))?;
@@ -248,40 +198,27 @@ fn start(launch: MachineConfig) -> Result<SpawnedProcess, QemuSpawnError> {
 
     let groups = if launch.accelerator == Accelerator::Kvm { kvm_group() } else { None };
     let request = ForkExecRequest {
-        name: &launch.name,
-        binary: &launch.binary,
-        title: "qemu",
-        arguments,
         descriptors,
         groups: groups.into_iter().collect(),
         cgroup,
-        tmp: None,
         identity: launch.identity,
         threads: u64::from(launch.vcpus.saturating_add(THREAD_OVERHEAD)),
         tracking: launch.tracking,
+        ..ForkExecRequest::new(&name, &launch.binary, "qemu", arguments)
     };
-    let StartedProcess { process, stderr, uffd } = execute(request)?;
-    Ok(SpawnedProcess { name, process, stderr, sockets: Some(QemuControlSockets { qmp, save_qmp, serial }), uffd })
+    Ok(SpawnedProcess { sockets: Some(QemuControlSockets { qmp, save_qmp, serial }), ..execute(request)? })
 }
 
 /// Starts one helper; runs on the spawner's thread.
 fn start_helper(launch: HelperProcessConfig) -> Result<SpawnedProcess, QemuSpawnError> {
     let HelperProcessConfig { name, binary, title, arguments, descriptors, tmp, identity, cgroup } = launch;
-    let request = ForkExecRequest {
-        name: &name,
-        binary: &binary,
-        title,
-        arguments,
+    execute(ForkExecRequest {
         descriptors: descriptors.iter().map(AsRawFd::as_raw_fd).collect(),
-        groups: Vec::new(),
         cgroup: open_cgroup(&name, cgroup.as_deref())?,
         tmp: Some(tmp),
         identity,
-        threads: THREAD_OVERHEAD.into(),
-        tracking: DirtyTrackingMode::Off,
-    };
-    let StartedProcess { process, stderr, uffd } = execute(request)?;
-    Ok(SpawnedProcess { name, process, stderr, sockets: None, uffd })
+        ..ForkExecRequest::new(&name, &binary, title, arguments)
+    })
 }
 
 fn open_cgroup(name: &str, procs: Option<&Path>) -> Result<Option<OwnedFd>, QemuSpawnError> {
@@ -295,21 +232,9 @@ const TRIAL: &str = "trial";
 
 /// See [`QemuSpawner::probe_tracking`]; runs on the spawner's thread.
 fn run_tracking_probe(binary: PathBuf, identity: Option<ProcessUser>) -> Result<(), QemuSpawnError> {
-    let request = ForkExecRequest {
-        name: TRIAL,
-        binary: &binary,
-        title: "qemu",
-        arguments: vec!["--version".into()],
-        descriptors: Vec::new(),
-        groups: Vec::new(),
-        cgroup: None,
-        tmp: None,
-        identity,
-        threads: THREAD_OVERHEAD.into(),
-        tracking: DirtyTrackingMode::Required,
-    };
+    let request = ForkExecRequest::new(TRIAL, &binary, "qemu", vec!["--version".into()]);
     // Dropping the result kills the process.
-    execute(request).map(drop)
+    execute(ForkExecRequest { identity, tracking: DirtyTrackingMode::Required, ..request }).map(drop)
 }
 
 /// The group that may use KVM, if there is one: an unprivileged QEMU needs it.

@@ -129,14 +129,8 @@ fn errno(result: i64) -> Errno {
 /// Waits until the child stops with the trap that ends an exec or a single step. Does not reap a child that died
 /// instead: its owner does.
 fn wait_for_trap(child: BorrowedFd<'_>) -> Result<(), TrackingUnavailable> {
-    let wait = |options| loop {
-        match waitid(WaitId::PidFd(child), options) {
-            Err(rustix::io::Errno::INTR) => {}
-            result => {
-                return result.map_err(|errno| TrackingUnavailable::Unexpected(format!("waiting failed with {errno}")));
-            }
-        }
-    };
+    let failed = |errno| TrackingUnavailable::Unexpected(format!("waiting failed with {errno}"));
+    let wait = |options| rustix::io::retry_on_intr(|| waitid(WaitId::PidFd(child), options)).map_err(failed);
     wait(WaitIdOptions::EXITED | WaitIdOptions::STOPPED | WaitIdOptions::NOWAIT)?;
     let trap = Some(Signal::SIGTRAP as i32);
     match wait(WaitIdOptions::STOPPED | WaitIdOptions::NOHANG)? {

@@ -11,7 +11,6 @@
 //!
 //! [ADR 0043]: ../../../../docs/adr/0043-a-tpm-behind-the-daemon.md
 
-mod fd_passing;
 mod state_file;
 
 use std::{
@@ -27,12 +26,14 @@ use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::UnixStream,
     sync::Mutex,
-    time::{Instant, sleep_until},
+    time::{Instant, sleep_until, timeout},
 };
 
-use self::{fd_passing::pair, state_file::SwtpmStateFile};
+use self::state_file::SwtpmStateFile;
 use crate::{
-    ChildProcess, ExitStatus, ProcessUser, QemuProcessExit, QemuSpawnError, QemuSpawner, spawner::HelperProcessConfig,
+    ChildProcess, ExitStatus, ProcessUser, QemuProcessExit, QemuSpawnError, QemuSpawner,
+    fd_passing::{self, pair},
+    spawner::HelperProcessConfig,
 };
 
 /// The program, and Debian's package that has it.
@@ -141,14 +142,14 @@ impl Tpm {
     pub async fn self_test(&mut self) -> Result<(), TpmError> {
         let init = async {
             self.control.swtpm.write_all(&INIT).await?;
-            tokio::time::timeout(SELF_TEST_TIMEOUT, self.control.swtpm.read_u32()).await?
+            timeout(SELF_TEST_TIMEOUT, self.control.swtpm.read_u32()).await?
         };
         match init.await {
             Ok(0) if self.file.read_if_changed()?.is_some() => Ok(()),
             Ok(result) => Err(TpmError::Init(result)),
-            Err(error) => Err(tokio::time::timeout(EXIT_GRACE, self.child.exited())
-                .await
-                .map_or(TpmError::Io(error), TpmError::Exited)),
+            Err(error) => {
+                Err(timeout(EXIT_GRACE, self.child.exited()).await.map_or(TpmError::Io(error), TpmError::Exited))
+            }
         }
     }
 
@@ -163,10 +164,10 @@ impl Tpm {
         save: impl Fn(Bytes, TpmStateSource) -> F,
     ) -> Result<(), TpmError> {
         let Err(error) = relay(&mut self.control, &mut self.file, busy, save).await else { return Ok(()) };
-        let Ok(exit) = tokio::time::timeout(EXIT_GRACE, self.child.exited()).await else { return Err(error.into()) };
+        let Ok(exit) = timeout(EXIT_GRACE, self.child.exited()).await else { return Err(error.into()) };
         // On a clean shutdown QEMU stops swtpm first, then exits.
         if exit.status == ExitStatus::Code(0)
-            && let Ok(Ok(0) | Err(_)) = tokio::time::timeout(EXIT_GRACE, self.control.qemu.read(&mut [0])).await
+            && let Ok(Ok(0) | Err(_)) = timeout(EXIT_GRACE, self.control.qemu.read(&mut [0])).await
         {
             return Ok(());
         }
@@ -196,7 +197,7 @@ async fn relay<F: Future<Output = ()>>(
                     let (swtpm, end) = pair()?;
                     (commands, theirs) = (Some(TpmChannel { qemu: fd_passing::into_async(passed.into())?, swtpm }), Some(end));
                 }
-                fd_passing::send(&mut control.swtpm, &request[..bytes], theirs).await?;
+                fd_passing::send(&control.swtpm, &request[..bytes], theirs).await?;
                 reply_by = Some(Instant::now() + REPLY_TIMEOUT);
                 continue;
             }
@@ -231,7 +232,7 @@ async fn execute(swtpm: &mut UnixStream, command: &[u8]) -> io::Result<Vec<u8>> 
         return Ok(TOO_SHORT.into());
     }
     swtpm.write_all(command).await?;
-    tokio::time::timeout(REPLY_TIMEOUT, read_response(swtpm)).await?
+    timeout(REPLY_TIMEOUT, read_response(swtpm)).await?
 }
 
 /// Reads the answer to one command.

@@ -5,18 +5,16 @@
 //! their own ([`crate::FirmwareFd`]).
 
 use std::{
-    fmt::Write as _,
     fs::File,
-    io::{self, Read as _, Write as _},
+    io::{self, Read as _},
     os::fd::OwnedFd,
     path::{Path, PathBuf},
 };
 
 use aws_lc_rs::digest;
 use bytes::Bytes;
-use rustix::fs::{MemfdFlags, SealFlags};
 
-use crate::secure_boot::with_certificates;
+use crate::{boot_files::sealed_memfd, secure_boot::with_certificates};
 
 /// The code, and the variables of a new machine, as Debian's package `ovmf` names them: 4 MiB in all.
 const CODE: &str = "OVMF_CODE_4M.fd";
@@ -46,23 +44,14 @@ pub struct UefiFirmware {
 
 /// No firmware can be used.
 #[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages document the fields")]
 pub enum UefiError {
     /// A file of it cannot be read.
     #[error("cannot read `{}` ({source}), a file of the package ovmf", path.display())]
-    Read {
-        /// Its path.
-        path: PathBuf,
-        /// The OS error.
-        source: io::Error,
-    },
+    Read { path: PathBuf, source: io::Error },
     /// A file of it has the wrong content.
     #[error("`{}` is not UEFI firmware: {why}", path.display())]
-    Invalid {
-        /// Its path.
-        path: PathBuf,
-        /// The fault.
-        why: &'static str,
-    },
+    Invalid { path: PathBuf, why: &'static str },
 }
 
 impl UefiFirmware {
@@ -83,23 +72,16 @@ impl UefiFirmware {
         let (code, path) = (directory.join(SECURE_CODE), directory.join(SECURE_VARIABLES));
         let code_bytes = read_image(&code)?;
         let enrolled = with_certificates(&read_variables(&path)?);
-        Self::new(
-            &code_bytes,
-            code,
-            &enrolled.ok_or(UefiError::Invalid { path, why: "it holds no keys for Secure Boot" })?,
-        )
+        let variables = enrolled.ok_or(UefiError::Invalid { path, why: "it holds no keys for Secure Boot" })?;
+        Self::new(&code_bytes, code, &variables)
     }
 
     fn new(code_bytes: &[u8], code: PathBuf, variables: &[u8]) -> Result<Self, UefiError> {
         let mut both = digest::Context::new(&digest::SHA256);
         both.update(code_bytes);
         both.update(variables);
-        let mut build_id = String::new();
-        for byte in both.finish().as_ref().iter().take(BUILD_ID_BYTES) {
-            // Writing to a string does not fail.
-            let _ = write!(build_id, "{byte:02x}");
-        }
-        let code = sealed_memfd(code_bytes).map_err(|source| UefiError::Read { path: code, source })?;
+        let build_id = both.finish().as_ref()[..BUILD_ID_BYTES].iter().map(|byte| format!("{byte:02x}")).collect();
+        let code = sealed_memfd("pollux-uefi", code_bytes).map_err(|source| UefiError::Read { path: code, source })?;
         Ok(Self { code, variables: Bytes::copy_from_slice(variables), build_id })
     }
 
@@ -155,17 +137,10 @@ fn read_image(path: &Path) -> Result<Vec<u8>, UefiError> {
     }
 }
 
-/// Makes a memory file with these bytes that nobody can change.
-fn sealed_memfd(bytes: &[u8]) -> io::Result<OwnedFd> {
-    let copy = rustix::fs::memfd_create("pollux-uefi", MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING)?;
-    let mut copy = File::from(copy);
-    copy.write_all(bytes)?;
-    rustix::fs::fcntl_add_seals(&copy, SealFlags::WRITE | SealFlags::SHRINK | SealFlags::GROW | SealFlags::SEAL)?;
-    Ok(copy.into())
-}
-
 #[cfg(test)]
 mod tests {
+    use std::io::Write as _;
+
     use super::*;
 
     /// Variables of so many bytes.

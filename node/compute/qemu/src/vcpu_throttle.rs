@@ -36,12 +36,11 @@ pub enum CgroupThrottleError {
         /// The file.
         path: PathBuf,
         /// The OS error.
-        #[source]
         source: io::Error,
     },
 }
 
-/// Where the `cpu` controller is: on the unified or on a v1 hierarchy.
+/// The hierarchy with the `cpu` controller: unified or cgroup v1.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum CpuCgroupHierarchy {
     Unified(PathBuf),

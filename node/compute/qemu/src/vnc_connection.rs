@@ -16,7 +16,7 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-use crate::{Qmp, console::output_hold::LockstepOutputHold, sys};
+use crate::{Qmp, console::output_hold::LockstepOutputHold, fd_passing, sys};
 
 /// Time within which QEMU must take a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -110,8 +110,7 @@ impl VncConnection {
         for command in [getfd, add] {
             command.map_err(io::Error::other)?.wait(CONNECT_TIMEOUT).await.map_err(io::Error::other)?;
         }
-        ours.set_nonblocking(true)?;
-        Ok(Self { socket: tokio::net::UnixStream::from_std(ours)?, gate })
+        Ok(Self { socket: fd_passing::into_async(ours)?, gate })
     }
 
     /// Reads what QEMU has sent, once it may be shown; 0: QEMU has closed the connection. Cancelling it loses bytes.
@@ -136,15 +135,8 @@ impl VncConnection {
     ///
     /// # Errors
     /// QEMU has closed the connection.
-    pub async fn send(&self, mut message: &[u8]) -> io::Result<()> {
-        while !message.is_empty() {
-            self.socket.writable().await?;
-            match self.socket.try_write(message) {
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
-                written => message = &message[written?..],
-            }
-        }
-        Ok(())
+    pub async fn send(&self, message: &[u8]) -> io::Result<()> {
+        fd_passing::send(&self.socket, message, None).await
     }
 
     /// Waits until the guest would still have the input so far after a failover.
@@ -159,7 +151,7 @@ impl VncConnection {
     /// QEMU has closed the connection, or stopped reading from it.
     pub async fn send_input(&self, input: &[u8]) -> io::Result<()> {
         let until = Instant::now() + READ_TIMEOUT;
-        // A connection that is full must not keep the guest from being halted.
+        // A connection that is full must not keep the guest from being paused.
         if self.socket.try_write(input)? < input.len() {
             return Err(io::ErrorKind::WriteZero.into());
         }

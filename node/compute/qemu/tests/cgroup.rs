@@ -6,9 +6,9 @@ use std::{
     process::{Command, Stdio},
 };
 
-use crate::guest::{BootFormat, QemuFixture, exists, memory};
+use crate::guest::*;
 use pollux_cgroup::{Cgroup, NodeCgroups};
-use pollux_qemu::{MachineConfig, ProcessUser, QemuLaunchPurpose, QemuMachine};
+use pollux_qemu::{MachineConfig, ProcessUser};
 
 /// A test's own node group, removed on drop.
 struct TestCgroups {
@@ -111,10 +111,10 @@ async fn a_machine_runs_in_its_group_as_its_own_user_and_can_still_be_tracked() 
     let (fixture, memory) = (QemuFixture::new(), memory());
     let group = node.groups.create("vm-7", 1, memory.bytes()).unwrap();
     let own = ProcessUser { uid: 1_879_048_199, gid: 1_879_048_199 };
-    let launch = fixture.config("grouped", &memory, BootFormat::Kernel, QemuLaunchPurpose::Fresh);
+    let launch = fixture.config(&memory, Kernel, Fresh);
     let launch = MachineConfig { identity: Some(own), cgroup: Some(group.procs()), ..launch };
 
-    let mut machine = QemuMachine::start(&fixture.spawner, launch).await.unwrap();
+    let mut machine = fixture.launch(launch).await;
 
     let process = machine.child().pid();
     assert!(in_group(&group, process));

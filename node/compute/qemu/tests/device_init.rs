@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
-use crate::guest::{BootFormat, QemuFixture, copy_memory, memory, qemu, sector, wait_until};
+use crate::guest::{self, *};
 use pollux_memory::GuestMemory;
 use pollux_net::QemuTapWire;
 use pollux_qemu::{
     MachineConfig, QemuLaunchPurpose, QemuMachine, VirtioOptions, initializing_devices, known_virtio_options,
 };
 
-/// Sets up the card in slot 8 through its PCI configuration, step by step: see [`disk`].
+/// Sets up the NIC in slot 8 through its PCI configuration, step by step: see [`disk`].
 ///
 /// ```text
 ///          cli; xor ax, ax; mov ds, ax; mov ss, ax; mov sp, 0x7c00
@@ -56,7 +56,6 @@ enum VirtioDriverInitStep {
     /// Prints a letter, and waits until something is typed.
     Wait(u8),
 }
-use crate::guest;
 use VirtioDriverInitStep::{Wait, Write};
 
 /// Sets the NIC's status.
@@ -121,14 +120,8 @@ async fn start(
     role: QemuLaunchPurpose,
     short_states: bool,
 ) -> (QemuMachine, QemuTapWire) {
-    start_with(
-        fixture,
-        memory,
-        role,
-        VirtioOptions { short_states, without_ioeventfd: short_states, ..VirtioOptions::default() },
-        true,
-    )
-    .await
+    let virtio = VirtioOptions { short_states, without_ioeventfd: short_states, ..VirtioOptions::default() };
+    start_with(fixture, memory, role, virtio, true).await
 }
 
 async fn start_with(
@@ -140,15 +133,14 @@ async fn start_with(
 ) -> (QemuMachine, QemuTapWire) {
     let (nic, wire) = guest::nic(1, offloads).await;
     let boot = sector(&fixture.path("driver"), &disk());
-    let launch =
-        MachineConfig { boot, virtio, nics: vec![nic], ..fixture.config("castor", memory, BootFormat::Sector, role) };
-    (QemuMachine::start(&fixture.spawner, launch).await.unwrap(), wire)
+    let launch = MachineConfig { boot, virtio, nics: vec![nic], ..fixture.config(memory, Sector, role) };
+    (fixture.launch(launch).await, wire)
 }
 
 #[tokio::test]
 async fn nic_initializes_until_queues_are_enabled() {
     let (fixture, memory) = (QemuFixture::new(), memory());
-    let (machine, _wire) = start(&fixture, &memory, QemuLaunchPurpose::Fresh, false).await;
+    let (machine, _wire) = start(&fixture, &memory, Fresh, false).await;
     machine.cont().await.unwrap();
     for (letter, expected) in [('d', true), ('e', false), ('f', true), ('g', false)] {
         wait_for_letter(&machine, letter).await;
@@ -180,11 +172,11 @@ async fn migration_may_gain_offloads_but_not_lose_them() {
     for (before, after) in [(false, false), (false, true), (true, false)] {
         let (fixture, source_memory, target_memory, virtio) =
             (QemuFixture::new(), memory(), memory(), VirtioOptions::default());
-        let (source, _wire) = start_with(&fixture, &source_memory, QemuLaunchPurpose::Fresh, virtio, before).await;
+        let (source, _wire) = start_with(&fixture, &source_memory, Fresh, virtio, before).await;
         source.cont().await.unwrap();
         wait_for_letter(&source, 'd').await;
         source.stop().await.unwrap();
-        let (target, wire) = start_with(&fixture, &target_memory, QemuLaunchPurpose::Incoming, virtio, after).await;
+        let (target, wire) = start_with(&fixture, &target_memory, Incoming, virtio, after).await;
         copy_memory(&source_memory, &target_memory);
 
         let loaded = target.load_state(source.save_state().await.unwrap()).await;
@@ -208,14 +200,14 @@ async fn short_state_breaks_nic_only_during_init() {
     }
     for short_states in [true, false] {
         let (fixture, source_memory) = (QemuFixture::new(), memory());
-        let (source, _wire) = start(&fixture, &source_memory, QemuLaunchPurpose::Fresh, short_states).await;
+        let (source, _wire) = start(&fixture, &source_memory, Fresh, short_states).await;
         source.cont().await.unwrap();
         // With the letter at which the guest has sent its next frame.
         for (letter, sent, survives) in [('d', 'e', !short_states), ('e', 'g', true), ('f', 'g', !short_states)] {
             wait_for_letter(&source, letter).await;
             source.stop().await.unwrap();
             let (state, target_memory) = (source.save_state().await.unwrap(), memory());
-            let (target, wire) = start(&fixture, &target_memory, QemuLaunchPurpose::Incoming, !short_states).await;
+            let (target, wire) = start(&fixture, &target_memory, Incoming, !short_states).await;
             copy_memory(&source_memory, &target_memory);
             target.load_state(state).await.unwrap();
             target.cont().await.unwrap();

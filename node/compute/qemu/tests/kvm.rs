@@ -2,9 +2,9 @@
 //!
 //! Pages are copied as the daemon copies them: encoded into frames, then decoded into the other memory.
 
-use crate::guest::{PAGES_WRITTEN, QemuFixture, TIMEOUT, kvm_opens, memory, numbers, wait_for_count, wait_for_writes};
+use crate::guest::*;
 use pollux_memory::{DirtyTracker, GuestMemory, PageSet};
-use pollux_qemu::{DirtyTrackingHandles, QemuLaunchPurpose, QemuMachine};
+use pollux_qemu::{QemuLaunchPurpose, QemuMachine};
 use pollux_wire::{
     id::{Generation, OpId, VmId},
     page::{HEADER_BYTES, PageEncoder, PageFrameStamp, PageRun, decode},
@@ -18,23 +18,17 @@ const ROUNDS: u32 = 5;
 const NUMBERS: usize = 20;
 
 async fn start(fixture: &QemuFixture, memory: &GuestMemory, role: QemuLaunchPurpose) -> (QemuMachine, DirtyTracker) {
-    let launch = fixture.kvm_config("castor", memory, role);
-    let mut machine = QemuMachine::start(&fixture.spawner, launch).await.unwrap();
-    let DirtyTrackingHandles { pid, pidfd, uffd } = machine.take_tracking().unwrap();
-    let tracker = DirtyTracker::attach(pid, pidfd, uffd, memory).unwrap();
+    let launch = fixture.kvm_config(memory, role);
+    let mut machine = fixture.launch(launch).await;
+    let tracker = track(&mut machine, memory);
     (machine, tracker)
 }
 
 /// Brings the pages of `set` from one memory to the other, and takes them out of it.
 fn copy(set: &mut PageSet, source_memory: &GuestMemory, target_memory: &GuestMemory) {
     let mut encoder = PageEncoder::new();
-    let stamp = PageFrameStamp {
-        vm: VmId(1),
-        operation: OpId([1; 16]),
-        generation: Generation(1),
-        round: 1,
-        first_sequence: 0,
-    };
+    let (vm, operation) = (VmId(1), OpId([1; 16]));
+    let stamp = PageFrameStamp { vm, operation, generation: Generation(1), round: 1, first_sequence: 0 };
     let pages: Vec<u64> = set.iter().collect();
     for batch in pages.chunks(FRAME_PAGES) {
         for page in batch {
@@ -51,16 +45,6 @@ fn copy(set: &mut PageSet, source_memory: &GuestMemory, target_memory: &GuestMem
         }
     }
     set.clear();
-}
-
-/// The first words of the pages that the guest writes: how often it has written each.
-fn counts(memory: &GuestMemory) -> Vec<u32> {
-    let count = |number| {
-        let mut page = [0; 4096];
-        memory.read_page(number, &mut page);
-        u32::from_le_bytes([page[0], page[1], page[2], page[3]])
-    };
-    PAGES_WRITTEN.map(count).collect()
 }
 
 /// The guest's count after a migration.
@@ -87,8 +71,8 @@ impl MigratedGuestCounter {
 /// the last round are lost.
 async fn migrate(scan_after_pause: bool) -> MigratedGuestCounter {
     let (fixture, source_memory, target_memory) = (QemuFixture::new(), memory(), memory());
-    let (source, mut tracker) = start(&fixture, &source_memory, QemuLaunchPurpose::Fresh).await;
-    let (target, _tracker) = start(&fixture, &target_memory, QemuLaunchPurpose::Incoming).await;
+    let (source, mut tracker) = start(&fixture, &source_memory, Fresh).await;
+    let (target, _tracker) = start(&fixture, &target_memory, Incoming).await;
     source.cont().await.unwrap();
     wait_for_count(&source, NUMBERS).await;
     // Clear anything that the incoming machine wrote at startup.
@@ -118,7 +102,8 @@ async fn migrate(scan_after_pause: bool) -> MigratedGuestCounter {
     }
     let last_before = *numbers(&source.console().log()).last().unwrap();
     target.load_state(state).await.unwrap();
-    let memory_matches = counts(&source_memory) == counts(&target_memory);
+    let counts = |memory| PAGES_WRITTEN.map(move |page| write_count(memory, page));
+    let memory_matches = counts(&source_memory).eq(counts(&target_memory));
     source.kill();
     target.cont().await.unwrap();
 

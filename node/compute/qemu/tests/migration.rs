@@ -2,22 +2,13 @@
 
 use std::time::{Duration, Instant};
 
-use crate::guest;
-use crate::guest::{
-    BootFormat, PAGES_WRITTEN, QemuFixture, TIMEOUT, copy_memory, kvm_opens, memory, numbers, wait_for_count,
-    wait_for_writes, wait_until,
-};
+use crate::guest::{self, *};
 use bytes::Bytes;
-use pollux_memory::{DirtyTracker, DirtyTrackingError, GuestMemory, PageSet};
+use pollux_memory::{DirtyTrackingError, GuestMemory, PageSet};
 use pollux_qemu::{
-    DeviceStateLoadError, DeviceStateSaveError, DirtyTrackingHandles, MachineConfig, QemuLaunchPurpose, QemuMachine,
-    QemuMachineEvent, QemuMachineStatus, QmpError,
+    DeviceStateLoadError, DeviceStateSaveError, MachineConfig, QemuMachine, QemuMachineEvent, QemuMachineStatus,
+    QmpError,
 };
-
-fn track(machine: &mut QemuMachine, memory: &GuestMemory) -> DirtyTracker {
-    let DirtyTrackingHandles { pid, pidfd, uffd } = machine.take_tracking().unwrap();
-    DirtyTracker::attach(pid, pidfd, uffd, memory).unwrap()
-}
 
 /// Ten scans of a counting guest see its 96 pages each time, and no other.
 async fn assert_exact_dirty_pages(mut machine: QemuMachine, memory: &GuestMemory) {
@@ -42,17 +33,15 @@ async fn assert_exact_dirty_pages(mut machine: QemuMachine, memory: &GuestMemory
 
     machine.kill();
     machine.child().exited().await;
-    assert!(
-        matches!(tracker.scan(&mut dirty), Err(DirtyTrackingError::Exited { .. })),
-        "scanning a dead process must fail"
-    );
+    let scanned = tracker.scan(&mut dirty);
+    assert!(matches!(scanned, Err(DirtyTrackingError::Exited { .. })), "scanning a dead process must fail");
 }
 
 #[tokio::test]
 async fn each_scan_sees_the_96_pages_and_no_other() {
-    for format in [BootFormat::Sector, BootFormat::Kernel] {
+    for format in [Sector, Kernel] {
         let (fixture, memory) = (QemuFixture::new(), memory());
-        let machine = fixture.start("counts", &memory, format, QemuLaunchPurpose::Fresh).await;
+        let machine = fixture.start(&memory, format, Fresh).await;
         assert_exact_dirty_pages(machine, &memory).await;
     }
 }
@@ -65,8 +54,8 @@ async fn each_scan_sees_the_96_pages_under_kvm() {
         return;
     }
     let (fixture, memory) = (QemuFixture::new(), memory());
-    let launch = fixture.kvm_config("counts", &memory, QemuLaunchPurpose::Fresh);
-    let machine = QemuMachine::start(&fixture.spawner, launch).await.unwrap();
+    let launch = fixture.kvm_config(&memory, Fresh);
+    let machine = fixture.launch(launch).await;
     assert_exact_dirty_pages(machine, &memory).await;
 }
 
@@ -74,11 +63,11 @@ async fn each_scan_sees_the_96_pages_under_kvm() {
 /// boot, would corrupt it.
 #[tokio::test]
 async fn incoming_machine_writes_no_memory() {
-    for format in [BootFormat::Sector, BootFormat::Kernel] {
+    for format in [Sector, Kernel] {
         let (fixture, memory) = (QemuFixture::new(), memory());
         let page = [0xa5; 4096];
         (0..memory.pages()).for_each(|at| memory.write_page(at, &page));
-        let machine = fixture.start("waits", &memory, format, QemuLaunchPurpose::Incoming).await;
+        let machine = fixture.start(&memory, format, Incoming).await;
         assert_eq!(machine.status().await.unwrap(), QemuMachineStatus::Incoming);
         let mut now = [0; 4096];
         for at in 0..memory.pages() {
@@ -93,7 +82,7 @@ async fn incoming_machine_writes_no_memory() {
 async fn two_hundred_cycles_of_stop_save_cont() {
     const CYCLES: usize = 200;
     let (fixture, memory) = (QemuFixture::new(), memory());
-    let machine = fixture.start("epochs", &memory, BootFormat::Kernel, QemuLaunchPurpose::Fresh).await;
+    let machine = fixture.start(&memory, Kernel, Fresh).await;
     machine.cont().await.unwrap();
     wait_for_count(&machine, 1).await;
 
@@ -106,19 +95,13 @@ async fn two_hundred_cycles_of_stop_save_cont() {
         sizes.push(state.len());
         machine.cont().await.unwrap();
         // An owner takes its events.
-        for expected in [QemuMachineEvent::Stopped, QemuMachineEvent::Resumed] {
-            while machine.next_event().await != expected {}
-        }
+        wait_for_event(&machine, QemuMachineEvent::Stopped).await;
+        wait_for_event(&machine, QemuMachineEvent::Resumed).await;
     }
     saves.sort_unstable();
-    eprintln!(
-        "save: median {:?}, p99 {:?}, max {:?}; {} bytes",
-        saves[CYCLES / 2],
-        saves[CYCLES * 99 / 100],
-        saves[CYCLES - 1],
-        sizes[0]
-    );
-    assert!(saves[CYCLES / 2] < Duration::from_millis(50), "QEMU's own throttling would show as 100 ms");
+    let (median, p99, slowest) = (saves[CYCLES / 2], saves[CYCLES * 99 / 100], saves[CYCLES - 1]);
+    eprintln!("save: median {median:?}, p99 {p99:?}, max {slowest:?}; {} bytes", sizes[0]);
+    assert!(median < Duration::from_millis(50), "QEMU's own throttling would show as 100 ms");
     let (min, max) = (*sizes.iter().min().unwrap(), *sizes.iter().max().unwrap());
     assert!(max - min < 4096, "the state does not grow: {min} to {max} bytes");
     wait_for_count(&machine, 5).await;
@@ -131,12 +114,8 @@ async fn two_hundred_cycles_of_stop_save_cont() {
 async fn saving_the_devices_writes_no_memory_of_the_guest() {
     let (fixture, memory) = (QemuFixture::new(), memory());
     let (nic, _wire) = guest::nic(1, true).await;
-    let launch = MachineConfig {
-        nics: vec![nic],
-        ports: true,
-        ..fixture.config("castor", &memory, BootFormat::Sector, QemuLaunchPurpose::Fresh)
-    };
-    let mut machine = QemuMachine::start(&fixture.spawner, launch).await.unwrap();
+    let launch = MachineConfig { nics: vec![nic], ports: true, ..fixture.config(&memory, Sector, Fresh) };
+    let mut machine = fixture.launch(launch).await;
     let mut tracker = track(&mut machine, &memory);
     // The first is a whole state.
     for _ in 0..3 {
@@ -152,9 +131,8 @@ async fn saving_the_devices_writes_no_memory_of_the_guest() {
     }
 }
 
-/// The way in which a device state is saved.
 #[derive(Clone, Copy, PartialEq)]
-enum DeviceStateSaveMethod {
+enum SaveMethod {
     Migration,
     /// The third of three checkpoints, of which the first alone is saved whole.
     Epochs,
@@ -163,34 +141,26 @@ enum DeviceStateSaveMethod {
 /// A manual migration: run, stop, copy the memory, save, load elsewhere, resume.
 #[tokio::test]
 async fn guest_resumes_in_another_qemu() {
-    for (format, method) in [
-        (BootFormat::Sector, DeviceStateSaveMethod::Epochs),
-        (BootFormat::Kernel, DeviceStateSaveMethod::Migration),
-        (BootFormat::Kernel, DeviceStateSaveMethod::Epochs),
-    ] {
+    for (format, method) in
+        [(Sector, SaveMethod::Epochs), (Kernel, SaveMethod::Migration), (Kernel, SaveMethod::Epochs)]
+    {
         let fixture = QemuFixture::new();
         let (source_memory, target_memory) = (memory(), memory());
         let ((first, _wire1), (second, _wire2)) = (guest::nic(1, true).await, guest::nic(2, true).await);
-        let launch = MachineConfig {
-            nics: vec![first, second],
-            ..fixture.config("castor", &source_memory, format, QemuLaunchPurpose::Fresh)
-        };
-        let source = QemuMachine::start(&fixture.spawner, launch).await.unwrap();
+        let launch = MachineConfig { nics: vec![first, second], ..fixture.config(&source_memory, format, Fresh) };
+        let source = fixture.launch(launch).await;
         source.cont().await.unwrap();
         wait_for_count(&source, 20).await;
         let ((first, mut wire), (second, _wire4)) = (guest::nic(1, true).await, guest::nic(2, true).await);
-        let launch = MachineConfig {
-            nics: vec![first, second],
-            ..fixture.config("castor", &target_memory, format, QemuLaunchPurpose::Incoming)
-        };
-        let mut target = QemuMachine::start(&fixture.spawner, launch).await.unwrap();
+        let launch = MachineConfig { nics: vec![first, second], ..fixture.config(&target_memory, format, Incoming) };
+        let mut target = fixture.launch(launch).await;
         assert_eq!(target.status().await.unwrap(), QemuMachineStatus::Incoming);
         let mut tracker = track(&mut target, &target_memory);
 
         source.stop().await.unwrap();
         let state = match method {
-            DeviceStateSaveMethod::Migration => source.save_state().await.unwrap(),
-            DeviceStateSaveMethod::Epochs => {
+            SaveMethod::Migration => source.save_state().await.unwrap(),
+            SaveMethod::Epochs => {
                 for _ in 0..2 {
                     source.checkpoint().await.unwrap();
                     source.cont().await.unwrap();
@@ -225,11 +195,7 @@ async fn guest_resumes_in_another_qemu() {
         wait_for_writes(&target_memory).await;
         written.clear();
         tracker.scan(&mut written).unwrap();
-        assert_eq!(
-            written.iter().collect::<Vec<_>>(),
-            PAGES_WRITTEN.collect::<Vec<_>>(),
-            "its writes are tracked there"
-        );
+        assert!(written.iter().eq(PAGES_WRITTEN), "its writes are tracked there: {written:?}");
 
         // QEMU announced the NIC once, on resume. Further announcements are up to whoever knows that the migration is
         // committed.
@@ -245,11 +211,11 @@ async fn guest_resumes_in_another_qemu() {
     }
 }
 
-/// Has a driver for its first network card, says so, and starts over when something is typed at it.
+/// Has a driver for its first NIC, says so, and starts over when something is typed at it.
 ///
 /// ```text
 ///         cli
-///         mov dx, 0xcf8; mov eax, 0x80004010; out dx, eax     where are the ports of the card in slot 8?
+///         mov dx, 0xcf8; mov eax, 0x80004010; out dx, eax     where are the ports of the NIC in slot 8?
 ///         mov dl, 0xfc; in eax, dx; and al, 0xfc; xchg ax, dx
 ///         add dx, 18; mov al, 3; out dx, al                   its status: there is a driver
 ///         sub dx, 14; mov eax, 0x220000; out dx, eax          which has a control queue and can announce itself
@@ -270,46 +236,23 @@ const DRIVER: [u8; 56] = [
 async fn guest_with_nic_driver_reboots_after_migration() {
     let (fixture, source_memory, target_memory) = (QemuFixture::new(), memory(), memory());
     let (first, _wire1) = guest::nic(1, true).await;
-    let launch = |boot, nic, memory, role| MachineConfig {
-        boot,
-        nics: vec![nic],
-        ..fixture.config("castor", memory, BootFormat::Sector, role)
-    };
-    let boot = guest::sector(&fixture.path("driver"), &DRIVER);
-    let source =
-        QemuMachine::start(&fixture.spawner, launch(boot.clone(), first, &source_memory, QemuLaunchPurpose::Fresh))
-            .await
-            .unwrap();
+    let launch =
+        |boot, nic, memory, role| MachineConfig { boot, nics: vec![nic], ..fixture.config(memory, Sector, role) };
+    let boot = sector(&fixture.path("driver"), &DRIVER);
+    let source = fixture.launch(launch(boot.clone(), first, &source_memory, Fresh)).await;
     source.cont().await.unwrap();
     wait_until("the driver to be there", || source.console().log().ends_with(b"d")).await;
 
     source.stop().await.unwrap();
     let state = source.save_state().await.unwrap();
     let (second, _wire2) = guest::nic(1, true).await;
-    let target =
-        QemuMachine::start(&fixture.spawner, launch(boot, second, &target_memory, QemuLaunchPurpose::Incoming))
-            .await
-            .unwrap();
+    let target = fixture.launch(launch(boot, second, &target_memory, Incoming)).await;
     copy_memory(&source_memory, &target_memory);
     target.load_state(state).await.unwrap();
     target.cont().await.unwrap();
 
     assert_eq!(target.console().write_input(b"r").unwrap(), 1);
-    let reset = async {
-        loop {
-            match target.next_event().await {
-                QemuMachineEvent::Reset { guest } => break assert!(guest),
-                QemuMachineEvent::Exited(exit) => panic!("QEMU ended: {exit}"),
-                QemuMachineEvent::GuestShutdown { .. }
-                | QemuMachineEvent::Stopped
-                | QemuMachineEvent::Resumed
-                | QemuMachineEvent::Panicked
-                | QemuMachineEvent::WatchdogExpired
-                | QemuMachineEvent::ControlLost { .. } => {}
-            }
-        }
-    };
-    tokio::time::timeout(TIMEOUT, reset).await.unwrap();
+    wait_for_event(&target, QemuMachineEvent::Reset { guest: true }).await;
     wait_until("the driver after the reboot", || target.console().log().ends_with(b"d")).await;
 }
 
@@ -330,13 +273,13 @@ fn contents(memory: &GuestMemory) -> Vec<(u64, [u8; 4096])> {
 #[tokio::test]
 async fn trial_load_leaves_memory_unchanged() {
     let (fixture, memory) = (QemuFixture::new(), memory());
-    let source = fixture.start("tried", &memory, BootFormat::Kernel, QemuLaunchPurpose::Fresh).await;
+    let source = fixture.start(&memory, Kernel, Fresh).await;
     source.cont().await.unwrap();
     wait_for_count(&source, 3).await;
     source.stop().await.unwrap();
     let (state, before) = (source.checkpoint().await.unwrap(), contents(&memory));
 
-    let trial = fixture.start("trial", &memory, BootFormat::Kernel, QemuLaunchPurpose::Trial).await;
+    let trial = fixture.start(&memory, Kernel, Trial).await;
     trial.load_state(state).await.unwrap();
 
     assert_eq!(trial.status().await.unwrap(), QemuMachineStatus::Paused("paused".to_owned()));
@@ -349,9 +292,9 @@ async fn trial_load_leaves_memory_unchanged() {
 #[tokio::test]
 async fn invalid_state_fails_with_a_reason() {
     let (fixture, memory) = (QemuFixture::new(), memory());
-    let source = fixture.start("good", &memory, BootFormat::Sector, QemuLaunchPurpose::Fresh).await;
+    let source = fixture.start(&memory, Sector, Fresh).await;
     let state = source.save_state().await.unwrap();
-    let waiting = fixture.start("wary", &guest::memory(), BootFormat::Sector, QemuLaunchPurpose::Incoming).await;
+    let waiting = fixture.start(&guest::memory(), Sector, Incoming).await;
     for none in [Bytes::new(), Bytes::from_static(b"not a device state at all")] {
         assert!(matches!(waiting.load_state(none).await, Err(DeviceStateLoadError::NotState { .. })));
     }
@@ -359,29 +302,23 @@ async fn invalid_state_fails_with_a_reason() {
     let broken = Bytes::from_static(b"QEVM, or so it says; but what follows is no device state");
     for broken in [broken, state.slice(..4), state.slice(..state.len() / 2), state.slice(..state.len() - 100)] {
         let elsewhere = guest::memory();
-        let target = fixture.start("broken", &elsewhere, BootFormat::Sector, QemuLaunchPurpose::Incoming).await;
+        let target = fixture.start(&elsewhere, Sector, Incoming).await;
         let length = broken.len();
-        match target.load_state(broken).await {
-            Err(DeviceStateLoadError::Exited { exit, .. }) => {
-                assert!(!exit.stderr_tail.is_empty(), "{length} bytes: {exit}")
-            }
-            other => panic!("{length} bytes: {other:?}"),
-        }
+        let loaded = target.load_state(broken).await;
+        let Err(DeviceStateLoadError::Exited { exit, .. }) = loaded else { panic!("{length} bytes: {loaded:?}") };
+        assert!(!exit.stderr_tail.is_empty(), "{length} bytes: {exit}");
     }
     // The state of a machine with other devices.
     let elsewhere = guest::memory();
-    let launch = MachineConfig {
-        vcpus: 2,
-        ..fixture.config("other", &elsewhere, BootFormat::Sector, QemuLaunchPurpose::Incoming)
-    };
-    let other = QemuMachine::start(&fixture.spawner, launch).await.unwrap();
+    let launch = MachineConfig { vcpus: 2, ..fixture.config(&elsewhere, Sector, Incoming) };
+    let other = fixture.launch(launch).await;
     assert!(matches!(other.load_state(state).await, Err(DeviceStateLoadError::Exited { .. })));
 }
 
 #[tokio::test]
 async fn machine_survives_refused_or_cancelled_save() {
     let (fixture, memory) = (QemuFixture::new(), memory());
-    let waiting = fixture.start("waiting", &memory, BootFormat::Sector, QemuLaunchPurpose::Incoming).await;
+    let waiting = fixture.start(&memory, Sector, Incoming).await;
     let refused = waiting.save_state().await;
     assert!(
         matches!(&refused, Err(DeviceStateSaveError::Qmp { source: QmpError::Rejected { .. }, .. })),
@@ -389,7 +326,7 @@ async fn machine_survives_refused_or_cancelled_save() {
     );
     drop(waiting);
 
-    let machine = fixture.start("hasty", &memory, BootFormat::Sector, QemuLaunchPurpose::Fresh).await;
+    let machine = fixture.start(&memory, Sector, Fresh).await;
     machine.cont().await.unwrap();
     wait_for_count(&machine, 1).await;
     for after in [0, 1, 2, 3, 4, 5, 6, 7, 8, 10, 12] {

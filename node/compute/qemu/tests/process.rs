@@ -1,19 +1,19 @@
 //! The lifecycle of a QEMU process: its start, its user, and that nothing outlives its owner.
 
-use std::{fs, io::Read, process::Stdio, time::Duration};
+use std::{fs, process::Stdio, time::Duration};
 
-use crate::guest;
-use crate::guest::{BootFormat, NOBODY, QemuFixture, TIMEOUT, exists, memory, wait_until};
+use crate::guest::*;
 use pollux_qemu::{
-    DirtyTrackingMode, ExitStatus, MachineConfig, QemuLaunchPurpose, QemuMachine, QemuMachineEvent, QemuMachineStatus,
-    QemuSpawnError, QemuSpawner, QemuStartError,
+    DirtyTrackingMode, ExitStatus, MachineConfig, QemuMachine, QemuMachineEvent, QemuMachineStatus, QemuSpawnError,
+    QemuSpawner, QemuStartError,
 };
 use rustix::process::{Pid, Signal, kill_process};
 
 #[tokio::test]
 async fn a_machine_starts_paused_as_nobody_and_leaves_nothing() {
     let (fixture, memory) = (QemuFixture::new(), memory());
-    let machine = fixture.start("polite, isn't it", &memory, BootFormat::Sector, QemuLaunchPurpose::Fresh).await;
+    let name = "polite, isn't it".to_owned();
+    let machine = fixture.launch(MachineConfig { name, ..fixture.config(&memory, Sector, Fresh) }).await;
     let pid = machine.child().pid();
 
     assert_eq!(machine.status().await.unwrap(), QemuMachineStatus::Paused("prelaunch".to_owned()));
@@ -42,7 +42,7 @@ async fn a_machine_starts_paused_as_nobody_and_leaves_nothing() {
 #[tokio::test]
 async fn a_guests_memory_is_in_no_core_dump() {
     let (fixture, memory) = (QemuFixture::new(), memory());
-    let machine = fixture.start("discreet", &memory, BootFormat::Sector, QemuLaunchPurpose::Fresh).await;
+    let machine = fixture.start(&memory, Sector, Fresh).await;
     for process in ["self".to_owned(), machine.child().pid().to_string()] {
         let smaps = fs::read_to_string(format!("/proc/{process}/smaps")).unwrap();
         let (mut lines, mut mappings) = (smaps.lines(), 0);
@@ -58,7 +58,7 @@ async fn a_guests_memory_is_in_no_core_dump() {
 #[tokio::test]
 async fn quit_exits_and_reports_events() {
     let (fixture, memory) = (QemuFixture::new(), memory());
-    let machine = fixture.start("quits", &memory, BootFormat::Kernel, QemuLaunchPurpose::Fresh).await;
+    let machine = fixture.start(&memory, Kernel, Fresh).await;
     machine.cont().await.unwrap();
     assert_eq!(machine.status().await.unwrap(), QemuMachineStatus::Running);
     machine.quit().await.unwrap();
@@ -73,10 +73,8 @@ async fn quit_exits_and_reports_events() {
     };
     assert_eq!(exit.status, ExitStatus::Code(0));
     assert!(events.contains(&QemuMachineEvent::Resumed), "{events:?}");
-    assert!(
-        events.contains(&QemuMachineEvent::GuestShutdown { guest: false, reason: "host-qmp-quit".to_owned() }),
-        "{events:?}"
-    );
+    let quit = QemuMachineEvent::GuestShutdown { guest: false, reason: "host-qmp-quit".to_owned() };
+    assert!(events.contains(&quit), "{events:?}");
     assert_eq!(machine.next_event().await, QemuMachineEvent::Exited(exit), "the end is told to whoever asks again");
 }
 
@@ -89,16 +87,13 @@ const RESET: [u8; 8] = [0xfa, 0xb0, 0xfe, 0xe6, 0x64, 0xf4, 0xeb, 0xfd];
 #[tokio::test]
 async fn power_off_is_reported_and_process_stays() {
     let (fixture, memory) = (QemuFixture::new(), memory());
-    let boot = guest::sector(&fixture.path("off"), &POWER_OFF);
-    let launch =
-        MachineConfig { boot, ..fixture.config("tired", &memory, BootFormat::Sector, QemuLaunchPurpose::Fresh) };
-    let machine = QemuMachine::start(&fixture.spawner, launch).await.unwrap();
+    let boot = sector(&fixture.path("off"), &POWER_OFF);
+    let launch = MachineConfig { boot, ..fixture.config(&memory, Sector, Fresh) };
+    let machine = fixture.launch(launch).await;
     machine.cont().await.unwrap();
     let off = QemuMachineEvent::GuestShutdown { guest: true, reason: "guest-shutdown".to_owned() };
-    tokio::time::timeout(TIMEOUT, async { while machine.next_event().await != off {} }).await.unwrap();
-    tokio::time::timeout(TIMEOUT, async { while machine.next_event().await != QemuMachineEvent::Stopped {} })
-        .await
-        .unwrap();
+    wait_for_event(&machine, off).await;
+    wait_for_event(&machine, QemuMachineEvent::Stopped).await;
     assert_eq!(machine.status().await.unwrap(), QemuMachineStatus::Paused("shutdown".to_owned()));
     assert_eq!(machine.child().exit(), None);
 }
@@ -106,13 +101,11 @@ async fn power_off_is_reported_and_process_stays() {
 #[tokio::test]
 async fn reset_is_reported_and_powerdown_accepted() {
     let (fixture, memory) = (QemuFixture::new(), memory());
-    let boot = guest::sector(&fixture.path("reset"), &RESET);
-    let launch =
-        MachineConfig { boot, ..fixture.config("restless", &memory, BootFormat::Sector, QemuLaunchPurpose::Fresh) };
-    let machine = QemuMachine::start(&fixture.spawner, launch).await.unwrap();
+    let boot = sector(&fixture.path("reset"), &RESET);
+    let launch = MachineConfig { boot, ..fixture.config(&memory, Sector, Fresh) };
+    let machine = fixture.launch(launch).await;
     machine.cont().await.unwrap();
-    let reset = QemuMachineEvent::Reset { guest: true };
-    tokio::time::timeout(TIMEOUT, async { while machine.next_event().await != reset {} }).await.unwrap();
+    wait_for_event(&machine, QemuMachineEvent::Reset { guest: true }).await;
     machine.powerdown().await.unwrap();
 }
 
@@ -127,35 +120,29 @@ const HANG: [u8; 39] = [
 #[tokio::test]
 async fn watchdog_expiry_is_only_reported() {
     let (fixture, memory) = (QemuFixture::new(), memory());
-    let boot = guest::sector(&fixture.path("hangs"), &HANG);
-    let launch = MachineConfig {
-        boot,
-        watchdog: true,
-        ..fixture.config("stuck", &memory, BootFormat::Sector, QemuLaunchPurpose::Fresh)
-    };
-    let machine = QemuMachine::start(&fixture.spawner, launch).await.unwrap();
+    let boot = sector(&fixture.path("hangs"), &HANG);
+    let launch = MachineConfig { boot, watchdog: true, ..fixture.config(&memory, Sector, Fresh) };
+    let machine = fixture.launch(launch).await;
     machine.cont().await.unwrap();
-    let expired = async { while machine.next_event().await != QemuMachineEvent::WatchdogExpired {} };
-    tokio::time::timeout(TIMEOUT, expired).await.unwrap();
+    wait_for_event(&machine, QemuMachineEvent::WatchdogExpired).await;
     assert_eq!(machine.status().await.unwrap(), QemuMachineStatus::Running);
 }
 
 #[tokio::test]
 async fn a_dropped_machine_and_a_shut_down_spawner_leave_no_process() {
     let (fixture, memory) = (QemuFixture::new(), memory());
-    let dropped = fixture.start("dropped", &memory, BootFormat::Sector, QemuLaunchPurpose::Fresh).await;
+    let dropped = fixture.start(&memory, Sector, Fresh).await;
     let pid = dropped.child().pid();
     drop(dropped);
     wait_until("the dropped machine's process to go", || !exists(pid)).await;
 
-    let kept = fixture.start("kept", &memory, BootFormat::Sector, QemuLaunchPurpose::Fresh).await;
+    let kept = fixture.start(&memory, Sector, Fresh).await;
     tokio::time::timeout(TIMEOUT, fixture.spawner.shutdown())
         .await
         .expect("shutdown waits for what it killed, not longer");
     assert!(!exists(kept.child().pid()));
     assert_eq!(kept.child().exit().unwrap().status, ExitStatus::Signal(9));
-    let late =
-        fixture.spawner.spawn(fixture.config("late", &memory, BootFormat::Sector, QemuLaunchPurpose::Fresh)).await;
+    let late = fixture.spawner.spawn(fixture.config(&memory, Sector, Fresh)).await;
     assert!(matches!(late, Err(QemuSpawnError::ShutDown { .. })));
 }
 
@@ -164,7 +151,7 @@ async fn a_dropped_machine_and_a_shut_down_spawner_leave_no_process() {
 #[ignore = "started by another test"]
 async fn a_daemon_that_waits_to_be_killed() {
     let (fixture, memory) = (QemuFixture::new(), memory());
-    let machine = fixture.start("orphan to be", &memory, BootFormat::Sector, QemuLaunchPurpose::Fresh).await;
+    let machine = fixture.start(&memory, Sector, Fresh).await;
     machine.cont().await.unwrap();
     // Negative control: nothing ties this one to the life of its parent.
     let mut other = tokio::process::Command::new("sleep");
@@ -204,7 +191,7 @@ async fn qemu_dies_with_killed_daemon() {
 #[tokio::test]
 async fn failed_start_gives_reason_and_leaks_nothing() {
     let (fixture, memory) = (QemuFixture::new(), memory());
-    let launch = || fixture.config("refused", &memory, BootFormat::Sector, QemuLaunchPurpose::Fresh);
+    let launch = || fixture.config(&memory, Sector, Fresh);
     let spawn = |launch: MachineConfig| fixture.spawner.spawn(launch);
 
     let missing = spawn(MachineConfig { binary: "/nonexistent/qemu".into(), ..launch() }).await;
@@ -231,13 +218,9 @@ async fn failed_start_gives_reason_and_leaks_nothing() {
 
     let unknown =
         QemuMachine::start(&fixture.spawner, MachineConfig { machine: "pc-q35-0.1".to_owned(), ..launch() }).await;
-    match unknown {
-        Err(QemuStartError::Exited { exit, .. }) => {
-            assert_eq!(exit.status, ExitStatus::Code(1));
-            assert!(exit.stderr_tail.contains("machine"), "QEMU's own words: {exit}");
-        }
-        other => panic!("{other:?}"),
-    }
+    let Err(QemuStartError::Exited { exit, .. }) = unknown else { panic!("{unknown:?}") };
+    assert_eq!(exit.status, ExitStatus::Code(1));
+    assert!(exit.stderr_tail.contains("machine"), "QEMU's own message: {exit}");
     assert_eq!(children(), Vec::<i32>::new(), "no process is left");
 }
 
@@ -245,7 +228,7 @@ async fn failed_start_gives_reason_and_leaks_nothing() {
 #[tokio::test]
 async fn non_qemu_binary_fails_to_start() {
     let (fixture, memory) = (QemuFixture::new(), memory());
-    let launch = fixture.config("true", &memory, BootFormat::Sector, QemuLaunchPurpose::Fresh);
+    let launch = fixture.config(&memory, Sector, Fresh);
     let started = QemuMachine::start(&fixture.spawner, MachineConfig { binary: "/bin/true".into(), ..launch }).await;
     assert!(matches!(started, Err(QemuStartError::Exited { .. })), "{started:?}");
 }
@@ -256,9 +239,8 @@ async fn requested_tracking_can_be_taken_once() {
     for (mode, expected) in
         [(DirtyTrackingMode::Required, true), (DirtyTrackingMode::Optional, true), (DirtyTrackingMode::Off, false)]
     {
-        let launch = fixture.config("tracked", &memory, BootFormat::Sector, QemuLaunchPurpose::Fresh);
-        let mut machine =
-            QemuMachine::start(&fixture.spawner, MachineConfig { tracking: mode, ..launch }).await.unwrap();
+        let launch = fixture.config(&memory, Sector, Fresh);
+        let mut machine = fixture.launch(MachineConfig { tracking: mode, ..launch }).await;
         assert_eq!(machine.take_tracking().is_ok(), expected, "{mode:?}");
         assert!(machine.take_tracking().is_err());
     }
@@ -269,18 +251,18 @@ async fn requested_tracking_can_be_taken_once() {
 async fn root_only_kernel_file_still_boots() {
     use std::os::unix::fs::PermissionsExt;
     let (fixture, memory) = (QemuFixture::new(), memory());
-    let launch = fixture.config("secret", &memory, BootFormat::Kernel, QemuLaunchPurpose::Fresh);
+    let launch = fixture.config(&memory, Kernel, Fresh);
     for name in ["kernel", "initrd"] {
         fs::set_permissions(fixture.path(name), fs::Permissions::from_mode(0o600)).unwrap();
     }
-    let machine = QemuMachine::start(&fixture.spawner, launch).await.unwrap();
+    let machine = fixture.launch(launch).await;
     machine.cont().await.unwrap();
-    guest::wait_for_count(&machine, 3).await;
+    wait_for_count(&machine, 3).await;
 }
 
 #[tokio::test]
 async fn the_version_is_known() {
-    let version = pollux_qemu::qemu_version(&guest::qemu()).await.unwrap();
+    let version = pollux_qemu::qemu_version(&qemu()).await.unwrap();
     assert!(version.major >= 7, "{version}");
 }
 
@@ -291,12 +273,12 @@ async fn cancelled_spawns_leak_no_process() {
     let memories: Vec<_> = (0..MACHINES).map(|_| memory()).collect();
     for memory in &memories {
         // Cancelled before the reply.
-        let launch = fixture.config("left alone", memory, BootFormat::Sector, QemuLaunchPurpose::Fresh);
+        let launch = fixture.config(memory, Sector, Fresh);
         let _ = tokio::time::timeout(Duration::ZERO, fixture.spawner.spawn(launch)).await;
     }
     let mut machines = Vec::new();
     for memory in &memories {
-        machines.push(fixture.start("one of many", memory, BootFormat::Sector, QemuLaunchPurpose::Fresh).await);
+        machines.push(fixture.start(memory, Sector, Fresh).await);
     }
     let mut mine: Vec<i32> = machines.iter().map(|machine| machine.child().pid()).collect();
     mine.sort_unstable();
@@ -307,8 +289,7 @@ async fn cancelled_spawns_leak_no_process() {
 fn children() -> Vec<i32> {
     let mut children = Vec::new();
     for task in fs::read_dir("/proc/self/task").unwrap() {
-        let mut list = String::new();
-        fs::File::open(task.unwrap().path().join("children")).unwrap().read_to_string(&mut list).unwrap();
+        let list = fs::read_to_string(task.unwrap().path().join("children")).unwrap();
         children.extend(list.split_ascii_whitespace().map(|pid| pid.parse::<i32>().unwrap()));
     }
     children.sort_unstable();

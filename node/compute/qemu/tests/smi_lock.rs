@@ -1,12 +1,9 @@
 //! Resuming a state saved just after a reboot. The test acts as the firmware, on the I/O ports of a real QEMU.
 
-use std::time::Duration;
-
-use crate::guest::{BootFormat, QemuFixture, memory};
-use pollux_qemu::{QemuLaunchPurpose, QemuMachine};
+use crate::guest::*;
+use pollux_qemu::QemuMachine;
 use serde_json::json;
 
-const TIMEOUT: Duration = Duration::from_secs(30);
 /// Values of SMI_EN: the guest's own interrupts are allowed, and all of them are switched on or off.
 const ON: u32 = 0x21;
 const OFF: u32 = 0x20;
@@ -34,7 +31,7 @@ async fn set_smi_enable(machine: &QemuMachine, value: u32) -> bool {
 async fn smi_lock_survives_migration_but_not_reset() {
     let (fixture, memory) = (QemuFixture::new(), memory());
     for is_reset in [false, true] {
-        let source = fixture.start("here", &memory, BootFormat::Sector, QemuLaunchPurpose::Fresh).await;
+        let source = fixture.start(&memory, Sector, Fresh).await;
         assert!(set_smi_enable(&source, ON).await);
         write_config(&source, 0xa0, 0x10).await;
         assert!(!set_smi_enable(&source, OFF).await);
@@ -43,7 +40,7 @@ async fn smi_lock_survives_migration_but_not_reset() {
             monitor(&source, "info status".to_owned()).await;
         }
 
-        let target = fixture.start("there", &memory, BootFormat::Sector, QemuLaunchPurpose::Trial).await;
+        let target = fixture.start(&memory, Sector, Trial).await;
         target.load_state(source.checkpoint().await.unwrap()).await.unwrap();
         assert!(set_smi_enable(&target, ON).await, "the firmware halts");
         assert_eq!(set_smi_enable(&target, OFF).await, is_reset);

@@ -11,27 +11,26 @@ use std::{
     task::{Context, Poll},
 };
 
-use crate::guest::{BootFormat, QemuFixture, TIMEOUT, kvm_opens, memory, sector, wait_for_count, wait_until};
+use crate::guest::*;
 use pollux_disk::{
     Disk, DiskError, DiskOp, DiskOpOutput, IoCompletion, IoTag, ReadSegment,
     nbd::{NbdServeOptions, serve},
 };
-use pollux_qemu::{DiskNbdSocket, MachineConfig, QemuLaunchPurpose, QemuMachine, QemuMachineEvent, QemuMachineStatus};
+use pollux_qemu::{DiskNbdSocket, MachineConfig, QemuMachine, QemuMachineEvent, QemuMachineStatus};
 use rustix::io::Errno;
 use serde_json::json;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 /// Waits until the machine says that the guest stopped, and asks why.
 async fn wait_for_stop(machine: &QemuMachine) -> QemuMachineStatus {
-    let stopped = async { while machine.next_event().await != QemuMachineEvent::Stopped {} };
-    tokio::time::timeout(TIMEOUT, stopped).await.expect("it stops");
+    wait_for_event(machine, QemuMachineEvent::Stopped).await;
     machine.status().await.unwrap()
 }
 
 #[tokio::test]
 async fn command_sent_ahead_waits_for_completion() {
     let (fixture, memory) = (QemuFixture::new(), memory());
-    let machine = fixture.start("castor", &memory, BootFormat::Sector, QemuLaunchPurpose::Fresh).await;
+    let machine = fixture.start(&memory, Sector, Fresh).await;
 
     // Each query withdraws it.
     for _ in 0..100 {
@@ -119,9 +118,9 @@ async fn every_repeated_disk_failure_is_seen() {
     let launch = MachineConfig {
         boot: sector(&fixture.path("reads"), &READS),
         disks: vec![DiskNbdSocket { slot: 0, serial: "moody".to_owned(), socket: theirs.into() }],
-        ..fixture.config("patient", &memory, BootFormat::Sector, QemuLaunchPurpose::Fresh)
+        ..fixture.config(&memory, Sector, Fresh)
     };
-    let machine = QemuMachine::start(&fixture.spawner, launch).await.unwrap();
+    let machine = fixture.launch(launch).await;
 
     for _ in 0..5 {
         machine.cont().await.unwrap();
@@ -144,7 +143,7 @@ async fn every_repeated_disk_failure_is_seen() {
 #[tokio::test]
 async fn debugger_stop_counts_as_failure() {
     let (fixture, memory) = (QemuFixture::new(), memory());
-    let machine = fixture.start("debugged", &memory, BootFormat::Sector, QemuLaunchPurpose::Fresh).await;
+    let machine = fixture.start(&memory, Sector, Fresh).await;
     machine.cont().await.unwrap();
     wait_for_count(&machine, 1).await;
     machine.stop().await.unwrap();
@@ -177,8 +176,8 @@ async fn kvm_internal_error_counts_as_failure() {
     }
     let (fixture, memory) = (QemuFixture::new(), memory());
     let boot = sector(&fixture.path("astray"), &UNEXECUTABLE);
-    let launch = MachineConfig { boot, ..fixture.kvm_config("astray", &memory, QemuLaunchPurpose::Fresh) };
-    let machine = QemuMachine::start(&fixture.spawner, launch).await.unwrap();
+    let launch = MachineConfig { boot, ..fixture.kvm_config(&memory, Fresh) };
+    let machine = fixture.launch(launch).await;
     machine.cont().await.unwrap();
     assert_eq!(wait_for_stop(&machine).await, QemuMachineStatus::Failed("internal-error".to_owned()));
     assert!(machine.cont().await.is_err(), "nothing continues it");

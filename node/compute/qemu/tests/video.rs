@@ -1,10 +1,8 @@
 //! A real QEMU's video memory is transferred separately from its device state.
 
-use crate::guest::{BootFormat, QemuFixture, wait_until};
+use crate::guest::*;
 use pollux_memory::GuestMemory;
-use pollux_qemu::{DeviceStateLayout, MachineConfig, QemuLaunchPurpose, QemuMachine, VIDEO_BYTES, with_video};
-
-const MEMORY_BYTES: u64 = 32 << 20;
+use pollux_qemu::{DeviceStateLayout, MachineConfig, QemuMachine, VIDEO_BYTES, with_video};
 
 fn video_of(machine: &QemuMachine) -> Vec<u8> {
     let mut video = vec![0; usize::try_from(VIDEO_BYTES).unwrap()];
@@ -17,12 +15,10 @@ async fn state_omits_video_memory_until_added() {
     let (fixture, memory) =
         (QemuFixture::new(), GuestMemory::create("pollux-test", MEMORY_BYTES + VIDEO_BYTES).unwrap());
     let start = async |role| {
-        let launch = fixture.config("seen", &memory, BootFormat::Sector, role);
-        QemuMachine::start(&fixture.spawner, MachineConfig { screen: true, memory_bytes: MEMORY_BYTES, ..launch })
-            .await
-            .unwrap()
+        let launch = fixture.config(&memory, Sector, role);
+        fixture.launch(MachineConfig { screen: true, memory_bytes: MEMORY_BYTES, ..launch }).await
     };
-    let source = start(QemuLaunchPurpose::Fresh).await;
+    let source = start(Fresh).await;
     source.cont().await.unwrap();
     wait_until("the BIOS to write on the screen", || video_of(&source)[..4096] != [0; 4096]).await;
     source.stop().await.unwrap();
@@ -33,7 +29,7 @@ async fn state_omits_video_memory_until_added() {
     assert_eq!(DeviceStateLayout::parse(&full), DeviceStateLayout::parse(&state));
 
     for (state, has_picture) in [(full, true), (state, false)] {
-        let target = start(QemuLaunchPurpose::Trial).await;
+        let target = start(Trial).await;
         target.load_state(state).await.unwrap();
         assert_eq!(video_of(&target) == picture, has_picture);
     }

@@ -10,7 +10,7 @@ use crate::{
     rfb::{self, HELLO, PixelFormat, RAW, RfbReader, SIZE},
     screenshot::Screenshot,
     server_message_parser::RfbUpdateParser,
-    viewer_messages::{Key, Pointer, ViewerMessage},
+    viewer_messages::{Key, Pointer, ViewerMessage, encode},
 };
 
 /// A connection to a screen. It has no time limits of its own.
@@ -39,7 +39,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> HeadlessViewer<S> {
             receive(&mut stream, &mut updates).await?;
         };
         let mut viewer = Self { stream, updates, screenshot: Screenshot::black(size) };
-        viewer.send([ViewerMessage::Format(PixelFormat::BGRX), ViewerMessage::Encodings(vec![RAW, SIZE])]).await?;
+        viewer.send(&[ViewerMessage::Format(PixelFormat::BGRX), ViewerMessage::Encodings(vec![RAW, SIZE])]).await?;
         Ok(viewer)
     }
 
@@ -49,7 +49,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> HeadlessViewer<S> {
     /// The connection ends.
     pub async fn screenshot(&mut self) -> io::Result<&Screenshot> {
         let mut drawn = 0;
-        self.send([ViewerMessage::full_update(self.screenshot.size)]).await?;
+        self.send(&[ViewerMessage::full_update(self.screenshot.size)]).await?;
         while drawn < self.screenshot.size.pixels() {
             let Some(message) = self.updates.next(PixelFormat::BGRX).map_err(io::Error::other)? else {
                 receive(&mut self.stream, &mut self.updates).await?;
@@ -64,7 +64,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> HeadlessViewer<S> {
                 }
             }
             if drawn < self.screenshot.size.pixels() {
-                self.send([ViewerMessage::full_update(self.screenshot.size)]).await?;
+                self.send(&[ViewerMessage::full_update(self.screenshot.size)]).await?;
             }
         }
         Ok(&self.screenshot)
@@ -77,7 +77,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> HeadlessViewer<S> {
     pub async fn press(&mut self, KeyChord(keys): &KeyChord) -> io::Result<()> {
         let key = |down| move |symbol: &u32| ViewerMessage::Key { key: Key { symbol: *symbol, scancode: None }, down };
         let all: Vec<_> = keys.iter().map(key(true)).chain(keys.iter().rev().map(key(false))).collect();
-        self.send(all).await
+        self.send(&all).await
     }
 
     /// Clicks with the left button.
@@ -85,7 +85,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> HeadlessViewer<S> {
     /// # Errors
     /// The connection ends.
     pub async fn click(&mut self, position: (u16, u16)) -> io::Result<()> {
-        self.send([0, 1, 0].map(|buttons| ViewerMessage::Pointer(Pointer { buttons, position }))).await
+        self.send(&[0, 1, 0].map(|buttons| ViewerMessage::Pointer(Pointer { buttons, position }))).await
     }
 
     /// Waits until a [`VncRelay`](crate::VncRelay) has delivered all input, and closed the connection.
@@ -97,10 +97,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> HeadlessViewer<S> {
         tokio::io::copy(&mut self.stream, &mut tokio::io::sink()).await.map(drop)
     }
 
-    async fn send(&mut self, requests: impl IntoIterator<Item = ViewerMessage>) -> io::Result<()> {
-        let mut bytes = Vec::new();
-        requests.into_iter().for_each(|request| request.encode(&mut bytes));
-        self.stream.write_all(&bytes).await?;
+    async fn send(&mut self, requests: &[ViewerMessage]) -> io::Result<()> {
+        self.stream.write_all(&encode(requests)).await?;
         self.stream.flush().await
     }
 }

@@ -6,7 +6,7 @@
 
 use std::collections::VecDeque;
 
-use crate::viewer_messages::{Key, Pointer, ViewerMessage};
+use crate::viewer_messages::{Key, Pointer, ViewerMessage, encode};
 
 /// Number of queued events at which the viewer is blocked.
 const QUEUE_MAX: usize = 1024;
@@ -74,15 +74,11 @@ impl VncInputQueue {
     pub(crate) fn next(&mut self) -> Option<(Vec<u8>, bool)> {
         let event = *self.queue.front().filter(|_| !self.is_sent)?;
         self.is_sent = true;
-        let mut bytes = Vec::new();
-        match event {
-            VncInputEvent::Stroke(key) => {
-                [true, false].into_iter().for_each(|down| ViewerMessage::Key { key, down }.encode(&mut bytes))
-            }
-            VncInputEvent::Modifier { key, down } => ViewerMessage::Key { key, down }.encode(&mut bytes),
-            VncInputEvent::Pointer(pointer) => ViewerMessage::Pointer(pointer).encode(&mut bytes),
-        }
-        Some((bytes, !matches!(event, VncInputEvent::Pointer(_))))
+        Some(match event {
+            VncInputEvent::Stroke(key) => (encode(&[true, false].map(|down| ViewerMessage::Key { key, down })), true),
+            VncInputEvent::Modifier { key, down } => (encode(&[ViewerMessage::Key { key, down }]), true),
+            VncInputEvent::Pointer(pointer) => (encode(&[ViewerMessage::Pointer(pointer)]), false),
+        })
     }
 
     /// The guest has received the event in flight.
@@ -122,11 +118,8 @@ impl VncInputQueue {
 
     /// Discards pending input. The next guest may be the same one, so its modifiers are still released.
     pub(crate) fn discard(&mut self) {
-        let strokes = self
-            .modifiers()
-            .into_iter()
-            .flat_map(|key| [true, false].map(|down| VncInputEvent::Modifier { key, down }));
-        *self = Self { queue: strokes.collect(), ..Self::default() };
+        let stroke = |key| [true, false].map(|down| VncInputEvent::Modifier { key, down });
+        *self = Self { queue: self.modifiers().into_iter().flat_map(stroke).collect(), ..Self::default() };
     }
 
     /// Replays held keys and buttons for the next machine. A keystroke in flight is resent unless it

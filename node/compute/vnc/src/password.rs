@@ -84,10 +84,8 @@ mod tests {
     fn the_response_is_des_with_a_mirrored_key() {
         // The example of FIPS 81, appendix B.
         let password = VncPassword(0x0123_4567_89ab_cdef_u64.to_be_bytes().map(u8::reverse_bits));
-        assert_eq!(
-            password.response(*b"Now is the time "),
-            0x3fa4_0e8a_984d_4815_6a27_1787_ab88_83f9_u128.to_be_bytes()
-        );
+        let response = password.response(*b"Now is the time ");
+        assert_eq!(u128::from_be_bytes(response), 0x3fa4_0e8a_984d_4815_6a27_1787_ab88_83f9);
     }
 
     #[tokio::test]
@@ -102,10 +100,8 @@ mod tests {
                 viewer.write_all(hello).await.unwrap();
                 viewer.read_exact(&mut received).await.unwrap();
                 viewer.write_all(&typed.response(*received.last_chunk().unwrap())).await.unwrap();
-                assert_eq!(
-                    (viewer.read_u32().await.unwrap(), checks.join_all().await[0].is_ok()),
-                    (result, result == 0)
-                );
+                assert_eq!(viewer.read_u32().await.unwrap(), result);
+                assert_eq!(checks.join_all().await[0].is_ok(), result == 0);
             }
         }
     }

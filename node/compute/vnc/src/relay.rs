@@ -14,8 +14,8 @@ use crate::{
         self, HELLO, NAME, NO_SECURITY, PixelFormat, RAW, RRE, RfbError, RfbParseError, RfbReader, SCANCODES, SIZE,
         ScreenSize, TIGHT, VERSION, invalid,
     },
-    server_message_parser::{self, RfbUpdateParser},
-    viewer_messages::ViewerMessage,
+    server_message_parser::{RfbUpdateParser, update_header},
+    viewer_messages::{ViewerMessage, encode},
 };
 
 /// The size of a screen that no machine has shown yet: that of a BIOS.
@@ -119,9 +119,8 @@ impl VncRelay {
             return Some(VncMessageToQemu::Control(message));
         }
         self.machine_size()?;
-        self.input
-            .next()
-            .map(|(bytes, is_key)| if is_key { VncMessageToQemu::Key(bytes) } else { VncMessageToQemu::Pointer(bytes) })
+        let (bytes, is_key) = self.input.next()?;
+        Some(if is_key { VncMessageToQemu::Key(bytes) } else { VncMessageToQemu::Pointer(bytes) })
     }
 
     /// False while the input queue is full.
@@ -265,15 +264,15 @@ impl VncRelay {
         match request {
             ViewerMessage::Format(format) => {
                 self.format = format;
-                self.forward(&request);
+                self.forward(request);
             }
             ViewerMessage::Encodings(encodings) => {
                 self.encodings = encodings;
-                self.forward(&self.supported_encodings());
+                self.forward(self.supported_encodings());
             }
             ViewerMessage::Update([incremental, ..]) if self.stage == RfbHandshakeStage::Watching => {
                 (self.wants_update, self.needs_full_update) = (true, self.needs_full_update || incremental == 0);
-                if self.needs_full_update { self.refresh() } else { self.forward(&request) }
+                if self.needs_full_update { self.refresh() } else { self.forward(request) }
             }
             ViewerMessage::Update(_) if !self.encodings.contains(&SIZE) => {
                 return invalid("the viewer does not support screen resizing");
@@ -292,11 +291,9 @@ impl VncRelay {
     }
 
     /// Forwards a request, if the machine has received the earlier ones.
-    fn forward(&mut self, request: &ViewerMessage) {
+    fn forward(&mut self, request: ViewerMessage) {
         if self.stage == RfbHandshakeStage::Watching && self.machine_size().is_some() {
-            let mut message = Vec::new();
-            request.encode(&mut message);
-            self.for_machine.push_back(message);
+            self.for_machine.push_back(encode(&[request]));
         }
     }
 
@@ -313,10 +310,10 @@ impl VncRelay {
         self.send_server_init();
         let Some(size) = self.machine_size().filter(|_| self.stage == RfbHandshakeStage::Watching) else { return };
         if std::mem::replace(&mut self.size, size) != size {
-            self.for_viewer.push_back(server_message_parser::update_header(size, SIZE).into());
+            self.for_viewer.push_back(update_header(size, SIZE).into());
         }
-        self.forward(&ViewerMessage::Format(self.format));
-        self.forward(&self.supported_encodings());
+        self.forward(ViewerMessage::Format(self.format));
+        self.forward(self.supported_encodings());
         self.needs_full_update = true;
         self.refresh();
     }
@@ -328,14 +325,14 @@ impl VncRelay {
         }
         if let Some(size) = self.machine_size() {
             self.needs_full_update = false;
-            self.forward(&ViewerMessage::full_update(size));
+            self.forward(ViewerMessage::full_update(size));
         } else if self.is_blank {
             // A colour with no rectangles on it, or else every pixel.
             let (encoding, bytes) = match self.encodings.contains(&RRE) {
                 true => (RRE, 4 + self.format.bytes()),
                 false => (RAW, self.size.pixels() * self.format.bytes()),
             };
-            let mut message = server_message_parser::update_header(self.size, encoding);
+            let mut message = update_header(self.size, encoding);
             message.put_bytes(0, bytes);
             self.for_viewer.push_back(message.into());
             (self.wants_update, self.needs_full_update) = (false, false);
@@ -361,7 +358,7 @@ impl VncRelay {
 
     fn send_title(&mut self) {
         if self.stage == RfbHandshakeStage::Watching && self.encodings.contains(&NAME) {
-            let mut message = server_message_parser::update_header(ScreenSize(0, 0), NAME);
+            let mut message = update_header(ScreenSize(0, 0), NAME);
             rfb::put_text(&mut message, &self.title);
             self.for_viewer.push_back(message.into());
         }

@@ -54,17 +54,12 @@ pub(crate) struct RfbUpdateParser {
 impl RfbUpdateParser {
     pub(crate) fn next(&mut self, format: PixelFormat) -> Result<Option<RfbServerMessage>, RfbError> {
         let Some(length) = rfb::if_complete(self.length(format))? else {
-            return if self.bytes.len() > MESSAGE_BYTES_MAX {
-                Err(RfbError("a screen update is too large"))
-            } else {
-                Ok(None)
-            };
+            let is_too_large = self.bytes.len() > MESSAGE_BYTES_MAX;
+            return if is_too_large { Err(RfbError("a screen update is too large")) } else { Ok(None) };
         };
         self.read = 0;
-        Ok(Some(RfbServerMessage {
-            bytes: self.bytes.split_to(length),
-            rectangles: std::mem::take(&mut self.rectangles),
-        }))
+        let rectangles = std::mem::take(&mut self.rectangles);
+        Ok(Some(RfbServerMessage { bytes: self.bytes.split_to(length), rectangles }))
     }
 
     fn length(&mut self, format: PixelFormat) -> Result<usize, RfbParseError> {

@@ -12,7 +12,6 @@ const POINTER: u8 = 5;
 const CLIPBOARD: u8 = 6;
 const QEMU: u8 = 255;
 
-/// A message of a viewer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum ViewerMessage {
     Format(PixelFormat),
@@ -78,7 +77,7 @@ impl ViewerMessage {
         })
     }
 
-    pub(crate) fn encode(&self, into: &mut Vec<u8>) {
+    fn encode(&self, into: &mut Vec<u8>) {
         match self {
             Self::Format(PixelFormat(format)) => into.extend([SET_FORMAT, 0, 0, 0].iter().chain(format)),
             Self::Encodings(all) => {
@@ -102,4 +101,10 @@ impl ViewerMessage {
             Self::Clipboard => {}
         }
     }
+}
+
+pub(crate) fn encode(messages: &[ViewerMessage]) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    messages.iter().for_each(|message| message.encode(&mut bytes));
+    bytes
 }

@@ -2,8 +2,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use pollux_link::{
-    DialError, NotSentReason, PeerAddress, PeerRole, QuicEndpointOptions, RpcCallError, TrafficClass,
-    UnknownOutcomeReason,
+    DialError, PeerAddress, PeerRole, QuicEndpointOptions, RpcCallError, TrafficClass, UnknownOutcomeReason,
 };
 use pollux_wire::{id::NodeId, limits, rpc_error_codes};
 
@@ -32,25 +31,18 @@ async fn call_returns_and_callee_identifies_caller() {
 #[tokio::test]
 async fn concurrent_calls_share_a_connection() {
     let (a, b) = pair();
-    let calls = (0..200_u32).map(|number| {
-        let (endpoint, to) = (a.endpoint.clone(), b.peer_address());
-        async move {
-            let body = Bytes::copy_from_slice(&number.to_le_bytes());
-            assert_eq!(endpoint.call(&to, TrafficClass::Bulk, ECHO, body.clone(), TIMEOUT).await.unwrap(), body);
-        }
-    });
-    let mut running = tokio::task::JoinSet::new();
-    calls.for_each(|call| drop(running.spawn(call)));
-    while let Some(ended) = running.join_next().await {
-        ended.unwrap();
-    }
+    let call = async |number: u32| {
+        let body = Bytes::copy_from_slice(&number.to_le_bytes());
+        assert_eq!(a.echo(&b, body.clone()).await.unwrap(), body);
+    };
+    futures::future::join_all((0..200).map(call)).await;
     assert_eq!(a.endpoint.counters().connections_dialled, 1);
 }
 
 #[tokio::test]
 async fn service_fault_is_a_known_outcome() {
     let (a, b) = pair();
-    let error = a.endpoint.call(&b.peer_address(), TrafficClass::Bulk, FAIL, Bytes::new(), TIMEOUT).await.unwrap_err();
+    let error = a.call(&b, FAIL).await.unwrap_err();
     let RpcCallError::Fault { fault, .. } = &error else { panic!("{error}") };
     assert_eq!((fault.code, fault.text.as_str()), (rpc_error_codes::SERVICE_FIRST, "the roof is on fire"));
     assert!(!error.is_unknown() && !error.is_definitely_not_executed());
@@ -59,7 +51,7 @@ async fn service_fault_is_a_known_outcome() {
 #[tokio::test]
 async fn timeout_is_unknown_and_callee_aborts() {
     let (a, b) = pair();
-    a.endpoint.call(&b.peer_address(), TrafficClass::Bulk, ECHO, Bytes::new(), TIMEOUT).await.unwrap();
+    a.call(&b, ECHO).await.unwrap();
     let timeout = Duration::from_millis(500);
     let error = a.endpoint.call(&b.peer_address(), TrafficClass::Bulk, HANG, Bytes::new(), timeout).await.unwrap_err();
     assert!(matches!(error, RpcCallError::Unknown { reason: UnknownOutcomeReason::Deadline(_), .. }), "{error}");
@@ -74,19 +66,13 @@ async fn call_to_unreachable_peer_is_not_sent() {
     let error =
         a.endpoint.call(&b.peer_address(), TrafficClass::Consensus, ECHO, Bytes::new(), TIMEOUT).await.unwrap_err();
     assert!(error.is_definitely_not_executed(), "{error}");
-    assert!(
-        matches!(&error, RpcCallError::NotSent { reason: NotSentReason::Dial(DialError::Unreachable { .. }), .. }),
-        "{error:?}"
-    );
+    assert!(matches!(dial_reason(&error), DialError::Unreachable { .. }), "{error:?}");
     // During the backoff, callers whose deadline comes first fail immediately.
     let begun = Instant::now();
     let brief = Duration::from_millis(10);
     let error =
         a.endpoint.call(&b.peer_address(), TrafficClass::Consensus, ECHO, Bytes::new(), brief).await.unwrap_err();
-    assert!(
-        matches!(&error, RpcCallError::NotSent { reason: NotSentReason::Dial(DialError::BackingOff { .. }), .. }),
-        "{error:?}"
-    );
+    assert!(matches!(dial_reason(&error), DialError::BackingOff { .. }), "{error:?}");
     assert!(begun.elapsed() < Duration::from_millis(500));
 }
 
@@ -108,17 +94,14 @@ async fn a_lost_callee_leaves_the_outcome_unknown() {
 async fn oversized_requests_and_responses_are_refused() {
     let (a, b) = pair();
     let body = Bytes::from(vec![0; limits::CONTROL_BYTES_MAX + 1]);
-    let error = a.endpoint.call(&b.peer_address(), TrafficClass::Bulk, ECHO, body.clone(), TIMEOUT).await.unwrap_err();
+    let error = a.echo(&b, body.clone()).await.unwrap_err();
     assert!(matches!(error, RpcCallError::TooLarge { limit_bytes: limits::CONTROL_BYTES_MAX, .. }), "{error}");
     assert!(error.is_definitely_not_executed());
 
     let fits = body.slice(1..);
-    assert_eq!(
-        a.endpoint.call(&b.peer_address(), TrafficClass::Bulk, ECHO, fits.clone(), TIMEOUT).await.unwrap(),
-        fits
-    );
+    assert_eq!(a.echo(&b, fits.clone()).await.unwrap(), fits);
 
-    let error = a.endpoint.call(&b.peer_address(), TrafficClass::Bulk, FLOOD, Bytes::new(), TIMEOUT).await.unwrap_err();
+    let error = a.call(&b, FLOOD).await.unwrap_err();
     assert!(
         matches!(&error, RpcCallError::Fault { fault, .. } if fault.code == rpc_error_codes::ANSWER_TOO_LARGE),
         "{error}"
@@ -150,16 +133,13 @@ async fn callee_limits_concurrent_calls() {
 #[tokio::test]
 async fn closed_endpoint_returns_an_error() {
     let (a, b) = pair();
-    a.endpoint.call(&b.peer_address(), TrafficClass::Bulk, ECHO, Bytes::new(), TIMEOUT).await.unwrap();
+    a.call(&b, ECHO).await.unwrap();
     let begun = Instant::now();
     a.endpoint.close().await;
     a.endpoint.close().await;
     assert!(begun.elapsed() < Duration::from_secs(2), "closing is quick when nothing hangs: {:?}", begun.elapsed());
-    let error = a.endpoint.call(&b.peer_address(), TrafficClass::Bulk, ECHO, Bytes::new(), TIMEOUT).await.unwrap_err();
-    assert!(
-        matches!(error, RpcCallError::NotSent { reason: NotSentReason::Dial(DialError::Closing), .. }),
-        "{error:?}"
-    );
+    let error = a.call(&b, ECHO).await.unwrap_err();
+    assert!(matches!(dial_reason(&error), DialError::Closing), "{error:?}");
 }
 
 #[tokio::test]
@@ -175,10 +155,7 @@ async fn forgetting_a_peer_frees_its_slot() {
     call(b.peer_address(), TrafficClass::Bulk).await.unwrap();
     call(b.peer_address(), TrafficClass::Consensus).await.unwrap();
     let error = call(c.peer_address(), TrafficClass::Bulk).await.unwrap_err();
-    assert!(matches!(
-        error,
-        RpcCallError::NotSent { reason: NotSentReason::Dial(DialError::TooManyPeers { max: 1 }), .. }
-    ));
+    assert!(matches!(dial_reason(&error), DialError::TooManyPeers { max: 1 }));
 
     a.endpoint.forget(NodeId(2));
     assert_eq!(a.endpoint.path_stats(NodeId(2), TrafficClass::Bulk), None);

@@ -62,13 +62,9 @@ async fn slow_link_delays_responses_until_the_deadline() {
     assert!(call(&a, &b).await >= delay);
 
     tokio::time::sleep_until(until + delay).await;
-    eventually_fast(&a, &b, delay).await;
-}
-
-/// Waits until calls are fast again: delayed packets may still await acknowledgement.
-async fn eventually_fast(a: &LinkTestNode, b: &LinkTestNode, delay: Duration) {
+    // Delayed packets may still await acknowledgement.
     let deadline = Instant::now() + TIMEOUT;
-    while call(a, b).await >= delay {
+    while call(&a, &b).await >= delay {
         assert!(Instant::now() < deadline, "it stays slow");
     }
 }

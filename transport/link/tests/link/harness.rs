@@ -12,13 +12,15 @@ use std::{
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use pollux_link::{
-    AllowedPeerRoles, ClusterCa, JoinReply, JoinRequest, JoinToken, LinkService, NodeTlsIdentity, PeerAddress,
-    PeerRole, QuicEndpoint, QuicEndpointOptions, RecvStream, RpcFault, SendStream, TrafficClass, VerifiedPeer,
+    AllowedPeerRoles, ClusterCa, DialError, JoinReply, JoinRequest, JoinToken, LinkService, NodeTlsIdentity,
+    NotSentReason, PeerAddress, PeerRole, QuicEndpoint, QuicEndpointOptions, RecvStream, RpcCallError, RpcFault,
+    SendStream, TrafficClass, VerifiedPeer,
 };
 use pollux_wire::{
     id::{ClusterId, NodeId},
     rpc_error_codes,
 };
+use rustls::pki_types::{PrivateKeyDer, pem::PemObject};
 use tokio::time::{Instant, sleep};
 
 /// Echoes the request body.
@@ -94,35 +96,24 @@ impl LinkService for CallRecordingStubService {
         mut send: SendStream,
         mut recv: RecvStream,
     ) -> BoxFuture<'_, ()> {
-        Box::pin(async move {
-            if send.send(header).await.is_err() {
-                return;
+        let echo = async move {
+            send.send(header).await?;
+            while let Some(chunk) = recv.read_chunk(usize::MAX).await? {
+                send.send(chunk).await?;
             }
-            loop {
-                match recv.read_chunk(usize::MAX).await {
-                    Ok(Some(chunk)) => {
-                        if send.send(chunk).await.is_err() {
-                            return;
-                        }
-                    }
-                    Ok(None) => break,
-                    Err(_) => return,
-                }
-            }
-            let _ = send.finish();
-            let _ = send.wait_delivered().await;
-        })
+            send.finish()?;
+            send.wait_delivered().await
+        };
+        Box::pin(async move { drop(echo.await) })
     }
 
     fn join(&self, _from: SocketAddr, request: JoinRequest) -> BoxFuture<'_, Result<JoinReply, RpcFault>> {
         Box::pin(async move {
             let earlier = self.joins.fetch_add(1, Ordering::SeqCst);
-            let Some((authority, token)) = self.admits_with.get() else {
-                return Err(RpcFault::new(rpc_error_codes::TOKEN_UNKNOWN, "no such token"));
-            };
-            if JoinToken::hash(&request.secret) != token.secret_hash() {
-                return Err(RpcFault::new(rpc_error_codes::TOKEN_UNKNOWN, "no such token"));
-            }
+            let known =
+                self.admits_with.get().filter(|(_, token)| JoinToken::hash(&request.secret) == token.secret_hash());
+            let (authority, token) =
+                known.ok_or_else(|| RpcFault::new(rpc_error_codes::TOKEN_UNKNOWN, "no such token"))?;
             if earlier > 0 {
                 return Err(RpcFault::new(rpc_error_codes::TOKEN_USED, "used"));
             }
@@ -149,6 +140,44 @@ impl LinkTestNode {
     pub(crate) fn peer_address(&self) -> PeerAddress {
         PeerAddress { node: self.endpoint.identity().node(), address: self.endpoint.local_address() }
     }
+
+    /// A bulk call without a body.
+    pub(crate) async fn call(&self, to: &Self, method: u16) -> Result<Bytes, RpcCallError> {
+        self.endpoint.call(&to.peer_address(), TrafficClass::Bulk, method, Bytes::new(), TIMEOUT).await
+    }
+
+    pub(crate) async fn echo(&self, to: &Self, body: Bytes) -> Result<Bytes, RpcCallError> {
+        self.endpoint.call(&to.peer_address(), TrafficClass::Bulk, ECHO, body, TIMEOUT).await
+    }
+}
+
+/// The reason why a call got no connection; panics on any other error.
+pub(crate) fn dial_reason(error: &RpcCallError) -> &DialError {
+    let RpcCallError::NotSent { reason: NotSentReason::Dial(reason), .. } = error else { panic!("{error:?}") };
+    reason
+}
+
+pub(crate) fn private_key(identity: &NodeTlsIdentity) -> PrivateKeyDer<'static> {
+    PrivateKeyDer::from_pem_slice(identity.to_pem().as_bytes()).unwrap()
+}
+
+/// Starts a bare TLS connection, which sends no hello.
+pub(crate) fn connect(identity: Option<&NodeTlsIdentity>, to: &LinkTestNode) -> (quinn::Endpoint, quinn::Connecting) {
+    let server = to.endpoint.identity();
+    let mut roots = rustls::RootCertStore::empty();
+    roots.add(server.ca().to_vec().into()).unwrap();
+    let builder = rustls::ClientConfig::builder_with_provider(rustls::crypto::aws_lc_rs::default_provider().into());
+    let builder = builder.with_protocol_versions(&[&rustls::version::TLS13]).unwrap().with_root_certificates(roots);
+    let mut config = match identity {
+        Some(own) => builder.with_client_auth_cert(vec![own.certificate().to_vec().into()], private_key(own)).unwrap(),
+        None => builder.with_no_client_auth(),
+    };
+    config.alpn_protocols = vec![b"pollux".to_vec()];
+    let config = quinn::ClientConfig::new(Arc::new(quinn::crypto::rustls::QuicClientConfig::try_from(config).unwrap()));
+    let endpoint = quinn::Endpoint::client(loopback()).unwrap();
+    let name = format!("node-{}.{}.pollux", server.node().0, server.cluster());
+    let connecting = endpoint.connect_with(config, to.endpoint.local_address(), &name).unwrap();
+    (endpoint, connecting)
 }
 
 pub(crate) fn loopback() -> SocketAddr {

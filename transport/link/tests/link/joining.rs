@@ -4,10 +4,8 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use bytes::Bytes;
 use pollux_link::{
-    ClusterCa, ClusterJoinError, JoinToken, NodeKeyPair, NodeTlsIdentity, PeerRole, QuicEndpointOptions, TrafficClass,
-    join,
+    ClusterCa, ClusterJoinError, JoinToken, NodeKeyPair, NodeTlsIdentity, PeerRole, QuicEndpointOptions, join,
 };
 use pollux_wire::{VERSION, id::NodeId};
 
@@ -45,7 +43,7 @@ async fn node_joins_with_token_and_becomes_member() {
     let directory = tempfile::tempdir().unwrap();
     joined.identity.save(directory.path()).unwrap();
     let leda = start_with(QuicEndpointOptions::new(loopback(), NodeTlsIdentity::load(directory.path()).unwrap()));
-    leda.endpoint.call(&member.peer_address(), TrafficClass::Bulk, MEMBERS, Bytes::new(), TIMEOUT).await.unwrap();
+    leda.call(&member, MEMBERS).await.unwrap();
     assert_eq!(member.service.calls.lock().unwrap()[0].0.node, NodeId(9));
 
     // The token cannot be reused.
@@ -98,13 +96,9 @@ async fn impostor_without_ca_signature_learns_nothing() {
         .unwrap()
         .with_no_client_auth();
     let fake = authority(1).identity(NodeId(1), "n1", PeerRole::Member).unwrap();
-    let directory = tempfile::tempdir().unwrap();
-    fake.save(directory.path()).unwrap();
-    let pem = std::fs::read(directory.path().join("identity.pem")).unwrap();
-    let key = rustls::pki_types::pem::PemObject::from_pem_slice(&pem).unwrap();
     // The impostor's own leaf, chained to the genuine CA certificate.
     let chain = vec![fake.certificate().to_vec().into(), genuine.ca().to_vec().into()];
-    let mut crypto = crypto.with_single_cert(chain, key).unwrap();
+    let mut crypto = crypto.with_single_cert(chain, private_key(&fake)).unwrap();
     crypto.alpn_protocols = vec![b"pollux-join".to_vec()];
     let crypto = quinn::crypto::rustls::QuicServerConfig::try_from(crypto).unwrap();
     let impostor =
@@ -115,10 +109,8 @@ async fn impostor_without_ca_signature_learns_nothing() {
     let (joined, met) = tokio::join!(join(&token, "leda", loopback(), &key, TIMEOUT), async {
         impostor.accept().await.unwrap().await.map(drop)
     });
-    assert!(
-        matches!(joined, Err(ClusterJoinError::Unreachable { .. } | ClusterJoinError::WrongCa { .. })),
-        "{joined:?}"
-    );
+    let error = joined.unwrap_err();
+    assert!(matches!(error, ClusterJoinError::Unreachable { .. } | ClusterJoinError::WrongCa { .. }), "{error:?}");
     assert!(met.is_err(), "the handshake must not complete");
 }
 

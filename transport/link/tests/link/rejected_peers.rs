@@ -1,7 +1,7 @@
-use std::sync::{Arc, atomic::Ordering};
+use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
-use pollux_link::{DialError, NotSentReason, PeerAddress, PeerRole, QuicEndpointOptions, RpcCallError, TrafficClass};
+use pollux_link::{DialError, PeerAddress, PeerRole, QuicEndpointOptions, RpcCallError, TrafficClass};
 use pollux_wire::{
     VERSION,
     id::{ClusterId, NodeId},
@@ -12,10 +12,7 @@ use crate::harness::*;
 
 /// The reason why a call was not sent.
 async fn dial_error(from: &LinkTestNode, to: PeerAddress) -> DialError {
-    match from.endpoint.call(&to, TrafficClass::Bulk, ECHO, Bytes::new(), TIMEOUT).await {
-        Err(RpcCallError::NotSent { reason: NotSentReason::Dial(error), .. }) => error,
-        other => panic!("{other:?}"),
-    }
+    dial_reason(&from.endpoint.call(&to, TrafficClass::Bulk, ECHO, Bytes::new(), TIMEOUT).await.unwrap_err()).clone()
 }
 
 #[tokio::test]
@@ -54,9 +51,7 @@ async fn wrong_node_at_address_is_refused() {
 async fn unauthorized_role_is_refused_and_counted() {
     let authority = authority(1);
     let (witness, member) = (start(&authority, 1, PeerRole::Witness), start(&authority, 2, PeerRole::Member));
-    let call = async |method| {
-        witness.endpoint.call(&member.peer_address(), TrafficClass::Bulk, method, Bytes::new(), TIMEOUT).await
-    };
+    let call = async |method| witness.call(&member, method).await;
 
     let error = call(MEMBERS).await.unwrap_err();
     assert!(matches!(&error, RpcCallError::Refused { fault, .. } if fault.code == rpc_error_codes::ROLE), "{error}");
@@ -70,26 +65,23 @@ async fn unauthorized_role_is_refused_and_counted() {
 
     // Negative control: the same call is served if the certificate says that a member makes it.
     let other = start(&authority, 3, PeerRole::Member);
-    other.endpoint.call(&member.peer_address(), TrafficClass::Bulk, MEMBERS, Bytes::new(), TIMEOUT).await.unwrap();
+    other.call(&member, MEMBERS).await.unwrap();
 }
 
 #[tokio::test]
 async fn a_removed_node_is_refused_on_its_open_connection_and_on_a_new_one() {
     let (a, b) = pair();
-    a.endpoint.call(&b.peer_address(), TrafficClass::Bulk, ECHO, Bytes::new(), TIMEOUT).await.unwrap();
+    a.call(&b, ECHO).await.unwrap();
 
     b.service.evicts.store(true, Ordering::SeqCst);
-    let error = a.endpoint.call(&b.peer_address(), TrafficClass::Bulk, ECHO, Bytes::new(), TIMEOUT).await.unwrap_err();
+    let error = a.call(&b, ECHO).await.unwrap_err();
     assert!(
         matches!(&error, RpcCallError::Refused { fault, .. } if fault.code == rpc_error_codes::NOT_ADMITTED),
         "{error}"
     );
     let error =
         a.endpoint.call(&b.peer_address(), TrafficClass::Consensus, ECHO, Bytes::new(), TIMEOUT).await.unwrap_err();
-    assert!(
-        matches!(&error, RpcCallError::NotSent { reason: NotSentReason::Dial(DialError::Refused { .. }), .. }),
-        "{error}"
-    );
+    assert!(matches!(dial_reason(&error), DialError::Refused { .. }), "{error}");
     assert_eq!(b.endpoint.counters().not_admitted, 2);
 }
 
@@ -115,7 +107,7 @@ async fn version_mismatch_reports_both_versions() {
 #[tokio::test]
 async fn garbage_is_counted_and_harmless() {
     let (a, b) = pair();
-    a.endpoint.call(&b.peer_address(), TrafficClass::Bulk, ECHO, Bytes::new(), TIMEOUT).await.unwrap();
+    a.call(&b, ECHO).await.unwrap();
     let sender = tokio::net::UdpSocket::bind(loopback()).await.unwrap();
     let address = b.endpoint.local_address();
     let before = b.endpoint.counters().garbage;
@@ -143,31 +135,14 @@ async fn garbage_is_counted_and_harmless() {
     eventually("some more", || b.endpoint.counters().garbage > before + 60).await;
 
     let body = Bytes::from_static(b"still here");
-    assert_eq!(
-        a.endpoint.call(&b.peer_address(), TrafficClass::Bulk, ECHO, body.clone(), TIMEOUT).await.unwrap(),
-        body
-    );
+    assert_eq!(a.echo(&b, body.clone()).await.unwrap(), body);
     assert_eq!(b.endpoint.counters().connections_accepted, 1);
 }
 
 #[tokio::test]
 async fn client_without_certificate_is_refused() {
-    let authority = authority(1);
-    let b = start(&authority, 2, PeerRole::Member);
-    let mut roots = rustls::RootCertStore::empty();
-    roots.add(authority.certificate().to_vec().into()).unwrap();
-    let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
-    let mut config = rustls::ClientConfig::builder_with_provider(provider)
-        .with_protocol_versions(&[&rustls::version::TLS13])
-        .unwrap()
-        .with_root_certificates(roots)
-        .with_no_client_auth();
-    config.alpn_protocols = vec![b"pollux".to_vec()];
-    let crypto = quinn::crypto::rustls::QuicClientConfig::try_from(config).unwrap();
-    let endpoint = quinn::Endpoint::client(loopback()).unwrap();
-    let name = format!("node-2.{}.pollux", authority.cluster());
-    let connecting =
-        endpoint.connect_with(quinn::ClientConfig::new(Arc::new(crypto)), b.endpoint.local_address(), &name).unwrap();
+    let b = start(&authority(1), 2, PeerRole::Member);
+    let (_endpoint, connecting) = connect(None, &b);
 
     if let Ok(connection) = connecting.await {
         connection.closed().await;

@@ -7,9 +7,7 @@ use crate::harness::*;
 
 #[tokio::test]
 async fn a_peer_that_was_closed_and_bound_again_is_reached_again() {
-    let authority = authority(1);
-    let a = start(&authority, 1, PeerRole::Member);
-    let b = start(&authority, 2, PeerRole::Member);
+    let (a, b) = pair();
     let (to, identity) = (b.peer_address(), b.endpoint.identity().clone());
     a.endpoint.call(&to, TrafficClass::Bulk, ECHO, Bytes::new(), TIMEOUT).await.unwrap();
 

@@ -26,11 +26,8 @@ async fn session_echoes_sixty_four_mib() {
     let begun = Instant::now();
     let chunk = pattern(0, CHUNK);
     let sending = async {
-        let mut sent = 0;
-        while sent < TOTAL {
-            let size = CHUNK.min(TOTAL - sent);
-            send.send(chunk.slice(..size)).await.unwrap();
-            sent += size;
+        for sent in (0..TOTAL).step_by(CHUNK) {
+            send.send(chunk.slice(..CHUNK.min(TOTAL - sent))).await.unwrap();
         }
         send.finish().unwrap();
     };
@@ -83,18 +80,10 @@ async fn dropped_stream_is_not_a_clean_end() {
 async fn sessions_of_other_roles_or_kinds_are_refused_with_a_reason() {
     let authority = authority(1);
     let (a, b) = (start(&authority, 1, PeerRole::Witness), start(&authority, 2, PeerRole::Member));
-    let open =
-        async |kind| a.endpoint.open(&b.peer_address(), kind, Bytes::new(), 0, TIMEOUT).await.map(drop).unwrap_err();
-    let error = open(MEMBERS_MIRROR).await;
-    assert!(
-        matches!(&error, PeerSessionOpenError::Refused { fault, .. } if fault.code == rpc_error_codes::ROLE),
-        "{error}"
-    );
-    let error = open(63).await;
-    assert!(
-        matches!(&error, PeerSessionOpenError::Refused { fault, .. } if fault.code == rpc_error_codes::METHOD),
-        "{error}"
-    );
+    for (kind, code) in [(MEMBERS_MIRROR, rpc_error_codes::ROLE), (63, rpc_error_codes::METHOD)] {
+        let error = a.endpoint.open(&b.peer_address(), kind, Bytes::new(), 0, TIMEOUT).await.unwrap_err();
+        assert!(matches!(&error, PeerSessionOpenError::Refused { fault, .. } if fault.code == code), "{error}");
+    }
     let counters = b.endpoint.counters();
     assert_eq!((counters.wrong_role, counters.unknown_method, counters.sessions_served), (1, 1, 0));
 }

@@ -126,17 +126,12 @@ fn incompressible_data_is_sent_raw_and_backs_off() {
         seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         seed.to_be_bytes()[0]
     });
-    encoder.page(1, &noise).unwrap();
-    assert!(!PageFrameHeader::parse(split(&encoder.finish(&stamp(), true)).0).unwrap().compressed);
-    let mut raw = 0;
-    loop {
-        encoder.page(1, &[7; PAGE_BYTES]).unwrap();
-        if PageFrameHeader::parse(split(&encoder.finish(&stamp(), true)).0).unwrap().compressed {
-            break;
-        }
-        raw += 1;
-    }
-    assert_eq!(raw, 1, "one batch untried, then the next attempt");
+    let mut compresses = |page: &[u8; PAGE_BYTES]| {
+        encoder.page(1, page).unwrap();
+        PageFrameHeader::parse(split(&encoder.finish(&stamp(), true)).0).unwrap().compressed
+    };
+    assert!(!compresses(&noise));
+    assert!(!compresses(&[7; PAGE_BYTES]) && compresses(&[7; PAGE_BYTES]), "one batch untried, then the next attempt");
 }
 
 #[test]
@@ -176,10 +171,8 @@ fn gather_detects_zero_pages_exactly() {
     assert_eq!(encoder.gather(3, fill(PAGE_BYTES - 1)), Ok(EncodedPageKind::Content));
     assert_eq!(encoder.gather(3, fill(0)), Err(PageFrameFull), "not behind the last");
     let pages = pages_of(&encoder.finish(&stamp(), true)).unwrap();
-    assert_eq!(
-        pages.iter().map(|(number, content)| (*number, content.is_some())).collect::<Vec<_>>(),
-        [(1, true), (2, false), (3, true)]
-    );
+    let sent: Vec<_> = pages.iter().map(|(number, content)| (*number, content.is_some())).collect();
+    assert_eq!(sent, [(1, true), (2, false), (3, true)]);
     assert_eq!(pages[2].1.as_ref().unwrap()[PAGE_BYTES - 1], 1);
 }
 

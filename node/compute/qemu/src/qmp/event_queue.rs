@@ -67,19 +67,12 @@ impl QmpMigrationStatus {
     }
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct QmpEventQueue {
     queue: Mutex<(VecDeque<QmpEvent>, bool)>,
     arrived: Notify,
     migration: watch::Sender<QmpMigrationStatus>,
     pause: Mutex<GuestPauseTimestamps>,
-}
-
-impl Default for QmpEventQueue {
-    fn default() -> Self {
-        let migration = watch::Sender::new(QmpMigrationStatus::default());
-        Self { queue: Mutex::default(), arrived: Notify::new(), migration, pause: Mutex::default() }
-    }
 }
 
 impl QmpEventQueue {
@@ -211,9 +204,7 @@ mod tests {
         };
         assert_eq!(emit("setup").outcome(), None);
         assert_eq!((emit("completed").run, emit("completed").outcome()), (1, Some(Ok(()))));
-        assert_eq!(
-            (emit("setup").run, emit("failed").outcome()),
-            (2, Some(Err(QmpMigrationError::Status("failed".into()))))
-        );
+        assert_eq!(emit("setup").run, 2);
+        assert_eq!(emit("failed").outcome(), Some(Err(QmpMigrationError::Status("failed".into()))));
     }
 }

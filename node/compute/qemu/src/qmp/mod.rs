@@ -2,7 +2,7 @@
 //!
 //! Two tasks own the socket and end with it. One writes commands in order, with a descriptor if one belongs to them.
 //! The other reads replies, which it gives to the caller of that command, and events, which it puts into a bounded
-//! queue ([`events`]). A late reply is no error of QEMU's: the command stays outstanding until its reply comes.
+//! queue ([`event_queue`]). A late reply is no error of QEMU's: the command stays outstanding until its reply comes.
 //!
 //! QEMU reads commands byte by byte, and needs some microseconds for each. A command that must take effect at once is
 //! therefore sent ahead, all but its end ([`Qmp::send_ahead`]).
@@ -45,39 +45,20 @@ const GREETING_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A command did not get its reply.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages document the fields")]
 pub enum QmpError {
     /// QEMU has not replied yet and may still carry the command out.
     #[error("QEMU has not answered `{command}` within {waited:?}; it may still carry it out")]
-    Slow {
-        /// The command.
-        command: String,
-        /// The time waited.
-        waited: Duration,
-    },
+    Slow { command: String, waited: Duration },
     /// QEMU refused it.
     #[error("QEMU refused `{command}`: {description}")]
-    Rejected {
-        /// The command.
-        command: String,
-        /// QEMU's error class.
-        class: String,
-        /// QEMU's reason.
-        description: String,
-    },
+    Rejected { command: String, class: String, description: String },
     /// The connection has ended; the command may or may not have been carried out.
     #[error("the connection to QEMU ended before it answered `{command}`: {reason}")]
-    Closed {
-        /// The command.
-        command: String,
-        /// The reason.
-        reason: String,
-    },
+    Closed { command: String, reason: String },
     /// Too many commands have no reply.
     #[error("`{command}` was not sent: {OUTSTANDING_MAX} commands have no answer yet")]
-    Busy {
-        /// The command.
-        command: String,
-    },
+    Busy { command: String },
 }
 
 type QmpResult = Result<Value, (String, String)>;
@@ -89,7 +70,7 @@ struct QmpReplyWaiter {
     reply: Option<oneshot::Sender<QmpResult>>,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct QmpShared {
     waiting: Mutex<HashMap<u64, QmpReplyWaiter>>,
     events: QmpEventQueue,
@@ -160,15 +141,10 @@ impl Qmp {
         const GREETING: &str = "the greeting";
         let broken =
             |error: std::io::Error| QmpError::Closed { command: GREETING.to_owned(), reason: error.to_string() };
-        socket.set_nonblocking(true).map_err(broken)?;
-        let socket = Arc::new(tokio::net::UnixStream::from_std(socket).map_err(broken)?);
+        let socket = Arc::new(crate::fd_passing::into_async(socket).map_err(broken)?);
         let (closing, closed_why) = watch::channel(None);
         let (greeted, greeting) = oneshot::channel();
-        let shared = Arc::new(QmpShared {
-            waiting: Mutex::default(),
-            events: QmpEventQueue::default(),
-            late: AtomicU64::new(0),
-        });
+        let shared = Arc::new(QmpShared::default());
 
         let reader = wire::QmpReader::new(Arc::clone(&socket));
         tasks.spawn(read(reader, Arc::clone(&shared), greeted, closing));

@@ -15,7 +15,7 @@ use tokio::{
 };
 use tokio_util::task::TaskTracker;
 
-use super::wire;
+use crate::fd_passing;
 
 /// The write side of a QMP socket. Dropping it closes the connection.
 #[derive(Debug)]
@@ -74,7 +74,7 @@ async fn write(
             _ = closed.wait_for(Option::is_some) => None,
         };
         let Some(QueuedQmpWrite { text, descriptor }) = next else { break };
-        if let Err(error) = wire::send(&socket, &text, descriptor).await {
+        if let Err(error) = fd_passing::send(&socket, &text, descriptor).await {
             tracing::debug!(%error, "QMP: cannot send a command");
             break;
         }

@@ -1,10 +1,9 @@
 //! Tests the client against a fake QEMU, which can misbehave in ways a real one does not.
 
-use std::{io, os::fd::AsFd};
-
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 
 use super::*;
+use crate::fd_passing;
 
 const SHORT: Duration = Duration::from_millis(20);
 const LONG: Duration = Duration::from_secs(10);
@@ -36,8 +35,7 @@ impl FakeQemu {
 /// A negotiated client and its counterpart.
 async fn pair() -> (Qmp, FakeQemu, TaskTracker) {
     let (ours, theirs) = UnixStream::pair().unwrap();
-    theirs.set_nonblocking(true).unwrap();
-    let mut fake = FakeQemu { lines: BufReader::new(tokio::net::UnixStream::from_std(theirs).unwrap()) };
+    let mut fake = FakeQemu { lines: BufReader::new(fd_passing::into_async(theirs).unwrap()) };
     let tasks = TaskTracker::new();
     let greet = async {
         fake.send("{\"QMP\": {\"version\": {}, \"capabilities\": [\"oob\"]}}\r\n").await;
@@ -144,30 +142,12 @@ async fn split_and_batched_lines_are_parsed() {
 
 #[tokio::test]
 async fn a_descriptor_travels_with_its_command() {
-    use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, recvmsg};
     let (qmp, fake, _tasks) = pair().await;
     let (reading, writing) = rustix::pipe::pipe().unwrap();
     qmp.begin("getfd", json!({ "fdname": "x" }), Some(writing)).unwrap();
 
-    let socket = fake.lines.into_inner();
-    let taken = loop {
-        socket.readable().await.unwrap();
-        let mut space = [std::mem::MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
-        let mut control = RecvAncillaryBuffer::new(&mut space);
-        let mut line = [0; 256];
-        let received = socket.try_io(tokio::io::Interest::READABLE, || {
-            let buffers = &mut [io::IoSliceMut::new(&mut line)];
-            Ok(recvmsg(socket.as_fd(), buffers, &mut control, RecvFlags::CMSG_CLOEXEC)?)
-        });
-        if received.is_err() {
-            continue;
-        }
-        let taken = control.drain().find_map(|message| {
-            let RecvAncillaryMessage::ScmRights(mut descriptors) = message else { return None };
-            descriptors.next()
-        });
-        break taken.expect("it came with the first byte");
-    };
+    let (_, taken) = fd_passing::receive(fake.lines.get_ref(), &mut [0; 256]).await.unwrap();
+    let taken = taken.expect("it came with the first byte");
     rustix::io::write(&taken, b"hello").unwrap();
     let mut read = [0; 5];
     rustix::io::read(&reading, &mut read).unwrap();

@@ -1,18 +1,11 @@
-//! QMP framing: line length limit, message kinds, and descriptor passing.
+//! QMP framing: the line length limit and the message kinds.
 
-use std::{
-    io::{self, IoSlice},
-    mem::MaybeUninit,
-    os::fd::{AsFd, OwnedFd},
-    sync::Arc,
-    time::Duration,
-};
+use std::{io, sync::Arc, time::Duration};
 
 use bytes::{Buf, BytesMut};
-use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags};
 use serde::Deserialize;
 use serde_json::Value;
-use tokio::{io::Interest, net::UnixStream};
+use tokio::net::UnixStream;
 
 use super::QmpEvent;
 
@@ -141,29 +134,6 @@ pub(super) fn parse(line: &[u8]) -> Result<QmpMessage, QmpReadError> {
     })
 }
 
-/// Sends one line, and the descriptor with its first byte.
-pub(super) async fn send(socket: &UnixStream, mut line: &[u8], mut descriptor: Option<OwnedFd>) -> io::Result<()> {
-    while !line.is_empty() {
-        let sent = socket
-            .async_io(Interest::WRITABLE, || {
-                let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
-                let mut control = SendAncillaryBuffer::new(&mut space);
-                let sending = descriptor.as_ref().map(|descriptor| [descriptor.as_fd()]);
-                if let Some(sending) = &sending {
-                    assert!(
-                        control.push(SendAncillaryMessage::ScmRights(sending)),
-                        "there is space for one descriptor"
-                    );
-                }
-                Ok(rustix::net::sendmsg(socket, &[IoSlice::new(line)], &mut control, SendFlags::NOSIGNAL)?)
-            })
-            .await?;
-        descriptor = None;
-        line = &line[sent..];
-    }
-    Ok(())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -173,12 +143,10 @@ mod tests {
         let kind = |line: &str| parse(line.as_bytes());
         assert!(matches!(kind(r#"{"QMP": {"version": {}, "capabilities": []}}"#), Ok(QmpMessage::Greeting)));
         assert!(matches!(kind(r#"{"return": {}, "id": 7}"#), Ok(QmpMessage::Reply { id: 7, outcome: Ok(_) })));
-        assert!(
-            matches!(kind(r#"{"event": "STOP", "timestamp": {}}"#), Ok(QmpMessage::Event(QmpEvent { name, .. })) if name == "STOP")
-        );
-        assert!(
-            matches!(kind(r#"{"error": {"class": "GenericError", "desc": "no"}, "id": 8}"#), Ok(QmpMessage::Reply { id: 8, outcome: Err((_, why)) }) if why == "no")
-        );
+        let event = kind(r#"{"event": "STOP", "timestamp": {}}"#);
+        assert!(matches!(event, Ok(QmpMessage::Event(QmpEvent { name, .. })) if name == "STOP"));
+        let error = kind(r#"{"error": {"class": "GenericError", "desc": "no"}, "id": 8}"#);
+        assert!(matches!(error, Ok(QmpMessage::Reply { id: 8, outcome: Err((_, why)) }) if why == "no"));
         assert!(matches!(kind(r#"{"future": 1}"#), Ok(QmpMessage::Other(_))));
         for garbage in ["", "{", "[1]", "\u{1}", r#"{"id": "text", "return": {}}"#] {
             assert!(parse(garbage.as_bytes()).is_err(), "{garbage}");

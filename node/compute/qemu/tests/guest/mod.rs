@@ -1,5 +1,5 @@
 //! A guest whose written pages and whose output are known exactly, and how to start it.
-#![allow(dead_code, unreachable_pub, reason = "each test file uses its part")]
+#![allow(unreachable_pub, reason = "shared by the test modules")]
 
 use std::{
     fs,
@@ -7,12 +7,15 @@ use std::{
     time::Duration,
 };
 
-use pollux_memory::GuestMemory;
+use pollux_memory::{DirtyTracker, GuestMemory};
 use pollux_net::{OFFLOAD_BYTES, QemuTapWire};
 use pollux_qemu::{
-    Accelerator, BootSource, DirtyTrackingMode, MachineConfig, NicTapFd, ProcessUser, QemuLaunchPurpose, QemuMachine,
-    QemuSpawner, VirtioOptions,
+    Accelerator, BootSource, DirtyTrackingHandles, DirtyTrackingMode, MachineConfig, NicTapFd, ProcessUser,
+    QemuLaunchPurpose, QemuMachine, QemuMachineEvent, QemuSpawner, VirtioOptions,
 };
+
+pub use BootFormat::{Kernel, Sector};
+pub use QemuLaunchPurpose::{Fresh, Incoming, Trial};
 
 pub const MIB: u64 = 1 << 20;
 pub const MEMORY_BYTES: u64 = 32 * MIB;
@@ -77,15 +80,9 @@ impl QemuFixture {
     }
 
     /// The configuration for running the guest on `memory`.
-    pub fn config(
-        &self,
-        name: &str,
-        memory: &GuestMemory,
-        format: BootFormat,
-        role: QemuLaunchPurpose,
-    ) -> MachineConfig {
+    pub fn config(&self, memory: &GuestMemory, format: BootFormat, role: QemuLaunchPurpose) -> MachineConfig {
         MachineConfig {
-            name: name.to_owned(),
+            name: "castor".to_owned(),
             binary: qemu(),
             accelerator: Accelerator::Tcg,
             machine: "pc-q35-7.2".to_owned(),
@@ -115,25 +112,23 @@ impl QemuFixture {
 
     /// The same under KVM. A real-mode guest runs wherever `/dev/kvm` opens, even if the CPU shows no virtualisation
     /// flag.
-    pub fn kvm_config(&self, name: &str, memory: &GuestMemory, role: QemuLaunchPurpose) -> MachineConfig {
+    pub fn kvm_config(&self, memory: &GuestMemory, role: QemuLaunchPurpose) -> MachineConfig {
         MachineConfig {
             accelerator: Accelerator::Kvm,
             machine: "pc-i440fx-7.2".to_owned(),
             cpu: "max,-arch-capabilities".to_owned(),
             // Not the unprivileged user, who may not open the device here.
             identity: None,
-            ..self.config(name, memory, BootFormat::Sector, role)
+            ..self.config(memory, BootFormat::Sector, role)
         }
     }
 
-    pub async fn start(
-        &self,
-        name: &str,
-        memory: &GuestMemory,
-        format: BootFormat,
-        role: QemuLaunchPurpose,
-    ) -> QemuMachine {
-        QemuMachine::start(&self.spawner, self.config(name, memory, format, role)).await.unwrap()
+    pub async fn start(&self, memory: &GuestMemory, format: BootFormat, role: QemuLaunchPurpose) -> QemuMachine {
+        self.launch(self.config(memory, format, role)).await
+    }
+
+    pub async fn launch(&self, config: MachineConfig) -> QemuMachine {
+        QemuMachine::start(&self.spawner, config).await.unwrap()
     }
 }
 
@@ -213,11 +208,7 @@ pub async fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
 /// Waits until the guest has written each of its pages at least once more, as its memory itself tells. (What it prints
 /// may have waited in a socket for long.)
 pub async fn wait_for_writes(memory: &GuestMemory) {
-    let rounds = || {
-        let mut page = [0; 4096];
-        memory.read_page(PAGES_WRITTEN.end - 1, &mut page);
-        u32::from_le_bytes([page[0], page[1], page[2], page[3]])
-    };
+    let rounds = || write_count(memory, PAGES_WRITTEN.end - 1);
     let before = rounds();
     // The round that is under way may be past some pages; the one after it is whole.
     wait_until("the guest to write", || rounds().wrapping_sub(before) >= 2).await;
@@ -225,13 +216,35 @@ pub async fn wait_for_writes(memory: &GuestMemory) {
 
 /// Waits until the guest has printed `more` further numbers.
 pub async fn wait_for_count(machine: &QemuMachine, more: usize) {
-    let before = machine.console().log_with_offset();
-    let seen = before.0 + before.1.len() as u64;
-    wait_until("the guest to count", || {
-        let (start, log) = machine.console().log_with_offset();
-        start + log.len() as u64 >= seen + 9 * more as u64
-    })
-    .await;
+    let written = machine.console().written();
+    let end = *written.borrow() + 9 * more as u64;
+    wait_until("the guest to count", || *written.borrow() >= end).await;
+}
+
+/// Skips the machine's events up to `expected`.
+pub async fn wait_for_event(machine: &QemuMachine, expected: QemuMachineEvent) {
+    let wait = async {
+        loop {
+            let event = machine.next_event().await;
+            assert!(!matches!(event, QemuMachineEvent::Exited(_)), "{event:?}");
+            if event == expected {
+                break;
+            }
+        }
+    };
+    tokio::time::timeout(TIMEOUT, wait).await.unwrap_or_else(|_| panic!("waited {TIMEOUT:?} for {expected:?}"));
+}
+
+/// The number of times that the guest has written a page: its first word.
+pub fn write_count(memory: &GuestMemory, number: u64) -> u32 {
+    let mut page = [0; 4096];
+    memory.read_page(number, &mut page);
+    u32::from_le_bytes([page[0], page[1], page[2], page[3]])
+}
+
+pub fn track(machine: &mut QemuMachine, memory: &GuestMemory) -> DirtyTracker {
+    let DirtyTrackingHandles { pid, pidfd, uffd } = machine.take_tracking().unwrap();
+    DirtyTracker::attach(pid, pidfd, uffd, memory).unwrap()
 }
 
 /// Copies a paused guest's memory to an incoming machine.

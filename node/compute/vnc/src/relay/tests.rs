@@ -5,35 +5,22 @@ use crate::viewer_messages::{Key, Pointer};
 
 const SHIFT: u32 = 0xffe1;
 
-fn bytes_of(requests: &[ViewerMessage]) -> Vec<u8> {
-    let mut bytes = Vec::new();
-    requests.iter().for_each(|request| request.encode(&mut bytes));
-    bytes
-}
-
 fn key(symbol: impl Into<u32>, down: bool) -> ViewerMessage {
     ViewerMessage::Key { key: Key { symbol: symbol.into(), scancode: None }, down }
 }
 
 fn stroke(symbol: char) -> Vec<u8> {
-    bytes_of(&[key(symbol, true), key(symbol, false)])
+    encode(&[key(symbol, true), key(symbol, false)])
 }
 
 fn handshake(ScreenSize(width, height): ScreenSize) -> Vec<u8> {
-    [
-        &VERSION[..],
-        &[1, 1, 0, 0, 0, 0],
-        &width.to_be_bytes(),
-        &height.to_be_bytes(),
-        &PixelFormat::BGRX.0,
-        b"\0\0\0\x04QEMU",
-    ]
-    .concat()
+    let size = [width, height].map(u16::to_be_bytes);
+    [&VERSION[..], &[1, 1, 0, 0, 0, 0], size.as_flattened(), &PixelFormat::BGRX.0, b"\0\0\0\x04QEMU"].concat()
 }
 
 /// A picture of four by four pixels in the Tight encoding, with the first byte of its rectangle.
 fn picture(first: u8) -> Vec<u8> {
-    [server_message_parser::update_header(ScreenSize(4, 4), TIGHT), vec![first, 3, 7, 7, 7]].concat()
+    [update_header(ScreenSize(4, 4), TIGHT), vec![first, 3, 7, 7, 7]].concat()
 }
 
 impl VncRelay {
@@ -46,7 +33,7 @@ impl VncRelay {
             ViewerMessage::Encodings(vec![16, TIGHT, RRE, SIZE, NAME, rfb::LED_STATE, -250]),
             ViewerMessage::full_update(ScreenSize(4, 4)),
         ];
-        relay.on_viewer_data(&bytes_of(&requests)).unwrap();
+        relay.on_viewer_data(&encode(&requests)).unwrap();
         relay.shown();
         relay.delivered();
         relay
@@ -82,37 +69,31 @@ fn reconnect_replays_settings_and_drops_partial_update() {
 
     relay.disconnected(false);
     relay.connect_machine(ScreenSize(8, 4));
-    relay.on_viewer_data(&bytes_of(&[ViewerMessage::Update([1, 0, 0, 0, 0, 0, 4, 0, 4])])).unwrap();
+    relay.on_viewer_data(&encode(&[ViewerMessage::Update([1, 0, 0, 0, 0, 0, 4, 0, 4])])).unwrap();
     relay.on_machine_data(&picture(0)).unwrap();
 
-    assert_eq!(
-        relay.shown(),
-        [server_message_parser::update_header(ScreenSize(8, 4), SIZE), picture(0x0f)].concat(),
-        "its zlib streams are new"
-    );
+    assert_eq!(relay.shown(), [update_header(ScreenSize(8, 4), SIZE), picture(0x0f)].concat(), "new zlib streams");
     let requested = [
         ViewerMessage::Format(PixelFormat::BGRX),
         ViewerMessage::Encodings(vec![TIGHT, -250, SIZE]),
         ViewerMessage::full_update(ScreenSize(8, 4)),
     ];
-    let requested = [HELLO.to_vec()].into_iter().chain(requested.map(|request| bytes_of(&[request])));
+    let requested = [HELLO.to_vec()].into_iter().chain(requested.map(|request| encode(&[request])));
     assert!(requested.map(VncMessageToQemu::Control).eq(std::iter::from_fn(|| relay.for_machine())));
 }
 
 #[test]
 fn keys_during_migration_arrive_once_with_modifiers() {
     let mut relay = VncRelay::watching();
-    relay.on_viewer_data(&bytes_of(&[key(SHIFT, true), key('A', true)])).unwrap();
-    assert_eq!(relay.delivered(), [bytes_of(&[key(SHIFT, true)]), stroke('A')], "no key stays down");
-    relay
-        .on_viewer_data(&[bytes_of(&[key('A', false)]), stroke('B'), bytes_of(&[key(SHIFT, false)])].concat())
-        .unwrap();
+    relay.on_viewer_data(&encode(&[key(SHIFT, true), key('A', true)])).unwrap();
+    assert_eq!(relay.delivered(), [encode(&[key(SHIFT, true)]), stroke('A')], "no key stays down");
+    relay.on_viewer_data(&[encode(&[key('A', false)]), stroke('B'), encode(&[key(SHIFT, false)])].concat()).unwrap();
     assert_eq!((relay.for_machine(), relay.for_machine()), (Some(VncMessageToQemu::Key(stroke('B'))), None));
 
     relay.disconnected(false);
     relay.connect_machine(ScreenSize(4, 4));
 
-    assert_eq!(relay.delivered(), [bytes_of(&[key(SHIFT, true)]), stroke('B'), bytes_of(&[key(SHIFT, false)])]);
+    assert_eq!(relay.delivered(), [encode(&[key(SHIFT, true)]), stroke('B'), encode(&[key(SHIFT, false)])]);
 }
 
 #[test]
@@ -127,7 +108,7 @@ fn a_key_that_may_have_arrived_is_not_typed_twice() {
 
 #[test]
 fn no_key_stays_down_after_a_long_outage_or_after_its_viewer() {
-    let (down, up) = (bytes_of(&[key(SHIFT, true)]), bytes_of(&[key(SHIFT, false)]));
+    let (down, up) = (encode(&[key(SHIFT, true)]), encode(&[key(SHIFT, false)]));
     let mut relay = VncRelay::watching();
     relay.on_viewer_data(&down).unwrap();
     relay.delivered();
@@ -145,8 +126,8 @@ fn no_key_stays_down_after_a_long_outage_or_after_its_viewer() {
 fn movements_coalesce_but_clicks_keep_position() {
     let at = |buttons, x| ViewerMessage::Pointer(Pointer { buttons, position: (x, 0) });
     let mut relay = VncRelay::watching();
-    relay.on_viewer_data(&bytes_of(&[at(0, 1), at(0, 2), at(0, 3), at(1, 4), at(1, 5), at(1, 6), at(0, 7)])).unwrap();
-    assert_eq!(relay.delivered().concat(), bytes_of(&[at(0, 1), at(0, 3), at(1, 4), at(1, 6), at(0, 7)]));
+    relay.on_viewer_data(&encode(&[at(0, 1), at(0, 2), at(0, 3), at(1, 4), at(1, 5), at(1, 6), at(0, 7)])).unwrap();
+    assert_eq!(relay.delivered().concat(), encode(&[at(0, 1), at(0, 3), at(1, 4), at(1, 6), at(0, 7)]));
 }
 
 #[test]
@@ -157,11 +138,8 @@ fn a_vm_that_is_off_has_a_black_screen_and_keeps_no_keys_for_its_next_boot() {
     relay.blank("off");
     relay.on_viewer_data(&stroke('b')).unwrap();
 
-    let title = [server_message_parser::update_header(ScreenSize(0, 0), NAME), b"\0\0\0\x03off".to_vec()].concat();
-    assert_eq!(
-        relay.shown(),
-        [title, server_message_parser::update_header(ScreenSize(4, 4), RRE), vec![0; 8]].concat()
-    );
+    let title = [update_header(ScreenSize(0, 0), NAME), b"\0\0\0\x03off".to_vec()].concat();
+    assert_eq!(relay.shown(), [title, update_header(ScreenSize(4, 4), RRE), vec![0; 8]].concat());
     relay.connect_machine(ScreenSize(4, 4));
     assert!(relay.delivered().is_empty());
 }
@@ -172,7 +150,7 @@ fn viewer_that_never_reads_is_dropped() {
     relay.disconnected(false);
     relay.blank("off");
     assert!(
-        relay.on_viewer_data(&bytes_of(&vec![ViewerMessage::full_update(ScreenSize(4, 4)); 2 * UNREAD_MAX])).is_err()
+        relay.on_viewer_data(&encode(&vec![ViewerMessage::full_update(ScreenSize(4, 4)); 2 * UNREAD_MAX])).is_err()
     );
 }
 
@@ -204,7 +182,7 @@ fn every_tight_rectangle_kind_is_delimited() {
     ];
     let mut relay = VncRelay::watching();
     for (size, content) in kinds {
-        let message = [&server_message_parser::update_header(size, TIGHT), content].concat();
+        let message = [&update_header(size, TIGHT), content].concat();
         let (last, before) = message.split_last().unwrap();
         relay.on_machine_data(before).unwrap();
         assert!(relay.shown().is_empty(), "{size:?}");
