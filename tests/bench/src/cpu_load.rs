@@ -5,7 +5,7 @@ use std::{
     thread,
 };
 
-/// Number of threads that keep all processors busy.
+/// Number of threads that keep all CPUs busy.
 pub(crate) fn cpu_count() -> usize {
     thread::available_parallelism().map_or(1, usize::from)
 }

@@ -7,19 +7,17 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 use clap::Args;
-use pollux_bench::MedianAndRange;
 use pollux_chaos::cluster::cli_json::Failover;
-use pollux_lab::LabHost;
-use serde::Serialize;
 
 use crate::{
     lockstep::LockstepBenchVm,
-    outage_phases::wait_for_failover,
+    outage_phases::{OutagePhaseStat, PhaseTimes, summarize, wait_for_failover},
     probe_process::{BlackoutProbeProcess, check_rules},
-    testbed::{BenchTestbed, BenchWorkspaceHandle},
+    testbed::BenchTestbed,
+    vm_with_volume::NAME,
 };
 
-/// How long the client probes before a kill, and after the guest responds again.
+/// Time for which the client probes before a kill, and after the guest responds again.
 const SETTLE_TIME: Duration = Duration::from_millis(500);
 
 /// Length of the run.
@@ -33,39 +31,23 @@ pub(crate) struct FailoverBenchOptions {
     planned: bool,
 }
 
-/// One metric across all kills of one kind.
-#[derive(Debug, Serialize)]
-pub(crate) struct FailoverStat {
-    /// `leader died`, `leader lives` or `planned`.
-    case: &'static str,
-    metric: &'static str,
-    kills: usize,
-    median: f64,
-    least: f64,
-    most: f64,
-}
-
-/// The phases of one failover, in milliseconds.
-type PhaseTimes = Vec<(&'static str, f64)>;
-
 /// Runs the benchmark. The caller tears the lab down.
-pub(crate) fn run(workspace: &BenchWorkspaceHandle, options: &FailoverBenchOptions) -> Result<Vec<FailoverStat>> {
-    eprintln!("bench: bringing up three nodes");
-    let testbed = BenchTestbed::set_up(workspace)?;
+pub(crate) fn run(testbed: &BenchTestbed, options: &FailoverBenchOptions) -> Result<Vec<OutagePhaseStat>> {
     let lab = &testbed.lab;
-    let vm = LockstepBenchVm::start(&testbed)?;
+    let vm = LockstepBenchVm::start(testbed)?;
     let boot = testbed.wait_booted()?.boot;
     let (mut owner, mut secondary) = vm.protect_via(&testbed.source)?;
-    let mut probe = BlackoutProbeProcess::start(&testbed)?;
+    let mut probe = BlackoutProbeProcess::start(testbed)?;
     let mut samples: BTreeMap<&'static str, Vec<PhaseTimes>> = BTreeMap::new();
     for kill in 1..=options.kills {
         if options.planned {
-            samples.entry("planned").or_default().push(swap_roles(&testbed, &mut probe, &boot, &secondary)?);
+            samples.entry("planned").or_default().push(swap_roles(testbed, &mut probe, &boot, &secondary)?);
             (owner, secondary) = (secondary, owner);
             continue;
         }
         let next = testbed.node(&secondary)?;
-        let case = if leader(&testbed, next)? == owner { "leader died" } else { "leader lives" };
+        let status = testbed.pollux_on(next, &["cluster", "status"])?;
+        let case = if status["leader"] == owner { "leader died" } else { "leader lives" };
         std::thread::sleep(SETTLE_TIME);
         probe.mark("before")?;
         let since = Instant::now();
@@ -77,11 +59,8 @@ pub(crate) fn run(workspace: &BenchWorkspaceHandle, options: &FailoverBenchOptio
         let (now, other) = vm.protect_via(next)?;
         let reprotected = since.elapsed();
         ensure!(now == secondary, "it resumed on {now} instead of {secondary}");
-        let phases = phase_times(
-            report.longest_gap_ms,
-            &wait_for_failover(&testbed, next, |last| last.lockstep, &owner)?,
-            reprotected,
-        );
+        let failover = wait_for_failover(testbed, next, |last| last.lockstep, &owner)?;
+        let phases = phase_times(report.longest_gap_ms, &failover, reprotected);
         let output: Vec<String> = phases.iter().map(|(name, ms)| format!("{name} {ms:.0}")).collect();
         eprintln!("bench: {kill}/{} {owner} dies, {case}: {}", options.kills, output.join("  "));
         samples.entry(case).or_default().push(phases);
@@ -100,14 +79,13 @@ fn swap_roles(
     secondary: &str,
 ) -> Result<PhaseTimes> {
     let unprotected_ms = || {
-        let output: serde_json::Value = serde_json::from_str(&testbed.pollux(&["cluster", "status"])?)?;
+        let output = testbed.pollux(&["cluster", "status"])?;
         output["unprotected"]["total_ms"].as_f64().context("the cluster does not report the unprotected time")
     };
     std::thread::sleep(2 * SETTLE_TIME);
     let before = unprotected_ms()?;
     probe.mark("before")?;
-    let result: serde_json::Value =
-        serde_json::from_str(&testbed.pollux(&["vm", "migrate", crate::vm_with_volume::NAME, "--to", secondary])?)?;
+    let result = testbed.pollux(&["vm", "migrate", NAME, "--to", secondary])?;
     std::thread::sleep(2 * SETTLE_TIME);
     let report = probe.mark("move")?;
     check_rules(&report, boot)?;
@@ -117,13 +95,6 @@ fn swap_roles(
         ("pause_ms", pause_ms),
         ("unprotected_ms", unprotected_ms()? - before),
     ])
-}
-
-fn leader(testbed: &BenchTestbed, via: &LabHost) -> Result<String> {
-    let program = testbed.programs.pollux.to_string_lossy();
-    let output: serde_json::Value =
-        serde_json::from_str(&BenchTestbed::run_on(via, &[&*program, "cluster", "status", "-o", "json"])?)?;
-    Ok(output["leader"].as_str().unwrap_or_default().to_owned())
 }
 
 /// One failover, as measured by the external client and the cluster.
@@ -138,20 +109,10 @@ fn phase_times(downtime_ms: f64, outage: &Failover, reprotected: Duration) -> Ph
     ]
 }
 
-fn summarize(case: &'static str, kills: &[PhaseTimes]) -> Vec<FailoverStat> {
-    let of = |at: usize| {
-        let MedianAndRange { median, least, most } =
-            MedianAndRange::from_samples(kills.iter().map(|phases| phases[at].1))?;
-        Some(FailoverStat { case, metric: kills[0][at].0, kills: kills.len(), median, least, most })
-    };
-    (0..kills.first().map_or(0, |phases| phases.len())).filter_map(of).collect()
-}
-
 /// One line per metric.
-pub(crate) fn table(stats: &[FailoverStat]) -> String {
-    let line = |it: &FailoverStat| {
-        let FailoverStat { case, metric, kills, median, least, most } = it;
-        format!("{case:13} {metric:15} {median:7.0}  ({least:.0} - {most:.0}, {kills} times)")
+pub(crate) fn table(stats: &[OutagePhaseStat]) -> String {
+    let line = |OutagePhaseStat { case, metric, kills, ms }: &OutagePhaseStat| {
+        format!("{case:13} {metric:15} {:7.0}  ({}, {kills} times)", ms.median, ms.range(0))
     };
     stats.iter().map(line).collect::<Vec<_>>().join("\n")
 }

@@ -1,14 +1,12 @@
 //! The machine-readable output of every benchmark.
 
-use std::borrow::Cow;
-
 use serde::Serialize;
 
 /// One row of `--json`; every bench of the project prints this shape.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct BenchRow {
     /// The case that was measured.
-    pub case: Cow<'static, str>,
+    pub case: String,
     /// The metric, with its unit.
     pub metric: &'static str,
     /// The median with Pollux.
@@ -24,13 +22,7 @@ pub struct BenchRow {
 impl BenchRow {
     /// Builds a row from two medians.
     #[must_use]
-    pub fn new(
-        case: impl Into<Cow<'static, str>>,
-        metric: &'static str,
-        pollux: f64,
-        peer: f64,
-        peer_name: &'static str,
-    ) -> Self {
+    pub fn new(case: &str, metric: &'static str, pollux: f64, peer: f64, peer_name: &'static str) -> Self {
         let ratio = rounded(pollux / peer);
         Self { case: case.into(), metric, pollux: rounded(pollux), peer: rounded(peer), peer_name, ratio }
     }
@@ -42,7 +34,7 @@ fn rounded(value: f64) -> f64 {
 }
 
 /// Median and range of some samples.
-#[derive(Debug, Clone, Copy, PartialEq)]
+#[derive(Debug, Clone, Copy, PartialEq, Serialize)]
 pub struct MedianAndRange {
     /// The middle one; of an even number the mean of the two in the middle.
     pub median: f64,
@@ -62,6 +54,18 @@ impl MedianAndRange {
         let (low, high) = (samples[(samples.len() - 1) / 2], samples[samples.len() / 2]);
         Some(Self { median: f64::midpoint(low, high), least, most })
     }
+
+    /// The range, as `least - most` with this many decimal places.
+    #[must_use]
+    pub fn range(&self, digits: usize) -> String {
+        format!("{:.digits$} - {:.digits$}", self.least, self.most)
+    }
+}
+
+/// The median; `None` if there are no samples.
+#[must_use]
+pub fn median(samples: impl IntoIterator<Item = f64>) -> Option<f64> {
+    MedianAndRange::from_samples(samples).map(|spread| spread.median)
 }
 
 #[cfg(test)]
@@ -78,14 +82,9 @@ mod tests {
 
     #[test]
     fn spread_has_median_and_range() {
-        assert_eq!(
-            MedianAndRange::from_samples([3.0, 1.0, 9.0]),
-            Some(MedianAndRange { median: 3.0, least: 1.0, most: 9.0 })
-        );
-        assert_eq!(
-            MedianAndRange::from_samples([4.0, 1.0, 9.0, 2.0]),
-            Some(MedianAndRange { median: 3.0, least: 1.0, most: 9.0 })
-        );
+        let expected = Some(MedianAndRange { median: 3.0, least: 1.0, most: 9.0 });
+        assert_eq!(MedianAndRange::from_samples([3.0, 1.0, 9.0]), expected);
+        assert_eq!(MedianAndRange::from_samples([4.0, 1.0, 9.0, 2.0]), expected);
         assert_eq!(MedianAndRange::from_samples([]), None);
     }
 }

@@ -29,10 +29,8 @@ impl LinkShaping {
                 configure(node, &format!("tc qdisc add dev cluster0 root tbf rate {rate} burst 256k latency 20ms"))?;
             }
             if let Some(mtu) = self.link_mtu {
-                configure(
-                    node,
-                    &format!("ip -n {} link set cluster-{} mtu {mtu}", lab.switch_namespace(), node.name()),
-                )?;
+                let switch = lab.switch_namespace();
+                configure(node, &format!("ip -n {switch} link set cluster-{} mtu {mtu}", node.name()))?;
                 configure(node, &format!("ip link set cluster0 mtu {mtu}"))?;
             }
         }

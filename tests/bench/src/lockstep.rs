@@ -11,15 +11,15 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
-use clap::Args;
+use clap::{Args, ValueEnum};
 
 pub(crate) use self::stats::{rows, table, verdicts};
 pub(crate) use self::{guest::LockstepBenchVm, host_usage_meter::epoch_stat, load::GuestLoad};
 use self::{
     host_usage_meter::HostCounters,
-    stats::{LockstepMetricComparison, LockstepSample},
+    stats::{LockstepComparison, LockstepSample},
 };
-use crate::testbed::{BenchTestbed, BenchWorkspaceHandle};
+use crate::testbed::BenchTestbed;
 
 /// Concurrent connections for the throughput measurement.
 const CLIENTS: usize = 16;
@@ -43,29 +43,24 @@ pub(crate) struct LockstepBenchOptions {
 }
 
 /// Runs the benchmark. The caller tears the lab down.
-pub(crate) fn run(
-    workspace: &BenchWorkspaceHandle,
-    options: &LockstepBenchOptions,
-) -> Result<Vec<LockstepMetricComparison>> {
-    eprintln!("bench: bringing up three nodes");
-    let testbed = BenchTestbed::set_up(workspace)?;
-    let vm = LockstepBenchVm::start(&testbed)?;
+pub(crate) fn run(testbed: &BenchTestbed, options: &LockstepBenchOptions) -> Result<Vec<LockstepComparison>> {
+    let vm = LockstepBenchVm::start(testbed)?;
     let seconds = Duration::from_secs(options.seconds);
-    let cases = if options.cases.is_empty() { GuestLoad::ALL.to_vec() } else { options.cases.clone() };
+    let cases = if options.cases.is_empty() { GuestLoad::value_variants() } else { &options.cases };
     let mut comparisons = Vec::new();
     for case in cases {
-        case.start(&testbed)?;
+        case.start(testbed)?;
         let (mut unprotected, mut protected) = (Vec::new(), Vec::new());
         for run in 1..=options.runs {
             for lockstep in [false, true] {
                 vm.protect(lockstep)?;
-                let sample = measure(&testbed, seconds).with_context(|| format!("{} failed", case.name()))?;
+                let sample = measure(testbed, seconds).with_context(|| format!("{} failed", case.name()))?;
                 let how = if lockstep { "in lockstep" } else { "alone" };
                 eprintln!("bench: {run}/{} {:8} {how:12} {sample}", options.runs, case.name());
                 (if lockstep { &mut protected } else { &mut unprotected }).push(sample);
             }
         }
-        case.stop(&testbed)?;
+        case.stop(testbed)?;
         comparisons.extend(stats::compare(case.name(), &protected, &unprotected));
     }
     vm.destroy()?;
@@ -90,14 +85,8 @@ fn measure(testbed: &BenchTestbed, time: Duration) -> Result<LockstepSample> {
     let ran = testbed.connect(RESPONSE_TIMEOUT)?.run(COMPUTE)?;
     ensure!(ran.code == 0, "the guest could not compute: {ran:?}");
     let (compute, usage) = (started.elapsed(), meter.since(testbed)?);
-    Ok(LockstepSample {
-        p50: at(50),
-        p99: at(99),
-        pause_ms,
-        per_s: answered as f64 / time.as_secs_f64(),
-        compute,
-        usage,
-    })
+    let per_s = answered as f64 / time.as_secs_f64();
+    Ok(LockstepSample { p50: at(50), p99: at(99), pause_ms, per_s, compute, usage })
 }
 
 /// Sends requests back to back and returns their latencies.

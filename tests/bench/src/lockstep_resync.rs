@@ -7,13 +7,8 @@ use anyhow::{Context, Result, ensure};
 use clap::{Args, ValueEnum};
 use pollux_bench::MedianAndRange;
 use serde::Serialize;
-use serde_json::Value;
 
-use crate::{
-    lockstep::LockstepBenchVm,
-    testbed::{BenchTestbed, BenchWorkspaceHandle},
-    vm_with_volume::NAME,
-};
+use crate::{lockstep::LockstepBenchVm, testbed::BenchTestbed, vm_with_volume::NAME};
 
 /// Timeout for filling the guest's memory, and for pairing.
 const TIMEOUT: Duration = Duration::from_secs(900);
@@ -58,39 +53,29 @@ enum NodeLossKind {
 #[derive(Debug, Serialize)]
 pub(crate) struct LockstepResyncStat {
     case: NodeLossKind,
-    median: f64,
-    least: f64,
-    most: f64,
+    #[serde(flatten)]
+    ms: MedianAndRange,
     first_copy: f64,
 }
 
 /// Runs the benchmark. The caller tears the lab down.
-pub(crate) fn run(
-    workspace: &BenchWorkspaceHandle,
-    options: &LockstepResyncBenchOptions,
-) -> Result<Vec<LockstepResyncStat>> {
-    eprintln!("bench: bringing up three nodes");
-    let testbed = BenchTestbed::set_up(workspace)?;
-    let _vm = LockstepBenchVm::with_memory(&testbed, options.memory)?;
+pub(crate) fn run(testbed: &BenchTestbed, options: &LockstepResyncBenchOptions) -> Result<Vec<LockstepResyncStat>> {
+    let _vm = LockstepBenchVm::with_memory(testbed, options.memory)?;
     let mut guest = testbed.connect(TIMEOUT)?;
     for request in [format!("FILL {} random", options.filled), format!("DIRTY {} {}", options.filled, options.rate)] {
         eprintln!("bench: {request}");
         let response = guest.request(&request).context("the guest does not respond")?;
         ensure!(response.starts_with("OK"), "unexpected guest response {response:?}");
     }
-    let first_copy =
-        time_to_protect(&testbed, || testbed.pollux(&["vm", "protect", NAME, "lockstep", "--detach"]).map(drop))?;
+    testbed.pollux(&["vm", "protect", NAME, "lockstep", "--detach"])?;
+    let first_copy = time_to_protect(testbed)?;
     eprintln!("bench: initial sync {first_copy:.0} ms");
     let mut stats = Vec::new();
-    for case in NodeLossKind::value_variants()
-        .iter()
-        .copied()
-        .filter(|case| options.cases.is_empty() || options.cases.contains(case))
-    {
-        let times = (0..options.runs).map(|_| measure_loss(&testbed, case)).collect::<Result<Vec<_>>>()?;
-        let MedianAndRange { median, least, most } =
-            MedianAndRange::from_samples(times).context("nothing was measured")?;
-        stats.push(LockstepResyncStat { case, median, least, most, first_copy });
+    let cases = NodeLossKind::value_variants().iter().copied();
+    for case in cases.filter(|case| options.cases.is_empty() || options.cases.contains(case)) {
+        let times = (0..options.runs).map(|_| measure_loss(testbed, case)).collect::<Result<Vec<_>>>()?;
+        let ms = MedianAndRange::from_samples(times).context("nothing was measured")?;
+        stats.push(LockstepResyncStat { case, ms, first_copy });
     }
     ensure!(guest.request("INC").is_ok(), "the connection with the guest was lost");
     Ok(stats)
@@ -99,7 +84,7 @@ pub(crate) fn run(
 /// Loses a node of the pair for a while. Returns the time from its return until the VM is protected.
 fn measure_loss(testbed: &BenchTestbed, loss: NodeLossKind) -> Result<f64> {
     // This waits for the comparison of the last copy, too.
-    let compared: Value = serde_json::from_str(&testbed.pollux(&["vm", "verify", NAME])?)?;
+    let compared = testbed.pollux(&["vm", "verify", NAME])?;
     ensure!(compared["secondary"]["comparison"]["differed_bytes"] == 0, "the copy was wrong: {compared}");
     // Requesting protection again clears the node's earlier failures.
     testbed.pollux(&["vm", "protect", NAME, "lockstep"])?;
@@ -111,17 +96,17 @@ fn measure_loss(testbed: &BenchTestbed, loss: NodeLossKind) -> Result<f64> {
         NodeLossKind::SecondKilled | NodeLossKind::OwnerKilled => lab.kill(killed)?,
     }
     std::thread::sleep(DOWNTIME);
-    let took = time_to_protect(testbed, || match loss {
-        NodeLossKind::Link => Ok(lab.heal(None).map(drop)?),
-        NodeLossKind::SecondKilled | NodeLossKind::OwnerKilled => Ok(lab.start(killed)?),
-    })?;
+    match loss {
+        NodeLossKind::Link => drop(lab.heal(None)?),
+        NodeLossKind::SecondKilled | NodeLossKind::OwnerKilled => lab.start(killed)?,
+    }
+    let took = time_to_protect(testbed)?;
     eprintln!("bench: {loss:?} of {owner} and {secondary}: {took:.0} ms, then {:?}", pair(testbed)?);
     Ok(took)
 }
 
-/// Runs `action`, and returns the milliseconds from its end until the VM is protected.
-fn time_to_protect(testbed: &BenchTestbed, action: impl FnOnce() -> Result<()>) -> Result<f64> {
-    action()?;
+/// The milliseconds from now until the VM is protected.
+fn time_to_protect(testbed: &BenchTestbed) -> Result<f64> {
     let since = Instant::now();
     while pair(testbed)?.is_none() {
         ensure!(since.elapsed() < TIMEOUT, "the VM was not protected within {} s", TIMEOUT.as_secs());
@@ -132,7 +117,7 @@ fn time_to_protect(testbed: &BenchTestbed, action: impl FnOnce() -> Result<()>) 
 
 /// The owner, and the secondary that protects the VM.
 fn pair(testbed: &BenchTestbed) -> Result<Option<(String, String)>> {
-    let vms: Value = serde_json::from_str(&testbed.pollux(&["vm", "list"])?)?;
+    let vms = testbed.pollux(&["vm", "list"])?;
     let (owner, secondary) = (vms[0]["node"].as_str(), &vms[0]["secondary"]);
     let secondary = secondary["node"].as_str().filter(|_| secondary["protects"] == true);
     Ok(owner.zip(secondary).map(|(owner, secondary)| (owner.to_owned(), secondary.to_owned())))
@@ -140,11 +125,9 @@ fn pair(testbed: &BenchTestbed) -> Result<Option<(String, String)>> {
 
 /// One line per case.
 pub(crate) fn table(stats: &[LockstepResyncStat]) -> String {
-    let line = |LockstepResyncStat { case, median, least, most, first_copy }: &LockstepResyncStat| {
-        let (case, ratio) = (format!("{case:?}"), median / first_copy);
-        format!(
-            "{case:13} {median:7.0} ms ({least:.0} - {most:.0}), {ratio:.2} x its initial sync of {first_copy:.0} ms"
-        )
+    let line = |LockstepResyncStat { case, ms, first_copy }: &LockstepResyncStat| {
+        let (case, median, range, ratio) = (format!("{case:?}"), ms.median, ms.range(0), ms.median / first_copy);
+        format!("{case:13} {median:7.0} ms ({range}), {ratio:.2} x its initial sync of {first_copy:.0} ms")
     };
     stats.iter().map(line).collect::<Vec<_>>().join("\n")
 }

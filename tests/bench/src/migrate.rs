@@ -9,22 +9,22 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
-use clap::Args;
+use clap::{Args, ValueEnum};
 use pollux_bench::LinkShaping;
 use pollux_probe::blackout::BlackoutReport;
-use tokio::runtime::Handle;
 
 use crate::{
+    comparison::{BenchMetric, PeerComparison, compare},
     cpu_load,
     migration_case::MigrationCase,
-    migration_stats::{MigrationBenchMetric, MigrationMetricComparison, MigrationSample, compare},
+    migration_stats::MigrationSample,
     migrator::BenchedMigrationSystem,
     probe_process::{BlackoutProbeProcess, check_rules},
-    testbed::{BenchTestbed, BenchWorkspaceHandle},
+    testbed::BenchTestbed,
     traffic_meter::MigrationTrafficMeter,
 };
 
-/// How long the client probes before and after a migration.
+/// Time for which the client probes before and after a migration.
 const SETTLE_TIME: Duration = Duration::from_secs(1);
 
 /// The migrations to measure.
@@ -47,31 +47,26 @@ pub(crate) struct MigrationBenchOptions {
 }
 
 /// Runs all cases. The caller tears the lab down.
-pub(crate) fn run(
-    workspace: &BenchWorkspaceHandle,
-    runtime: &Handle,
-    options: &MigrationBenchOptions,
-) -> Result<Vec<MigrationMetricComparison>> {
-    let cases = if options.cases.is_empty() { &MigrationCase::ALL[..] } else { &options.cases };
-    let systems = if options.systems.is_empty() { &BenchedMigrationSystem::ALL[..] } else { &options.systems };
+pub(crate) fn run(testbed: &BenchTestbed, options: &MigrationBenchOptions) -> Result<Vec<PeerComparison>> {
+    let cases = if options.cases.is_empty() { MigrationCase::value_variants() } else { &options.cases };
+    let systems = if options.systems.is_empty() { BenchedMigrationSystem::value_variants() } else { &options.systems };
     let (runs, busy) = (options.runs, if options.busy { cpu_load::cpu_count() } else { 0 });
-    eprintln!("bench: bringing up three nodes");
-    let testbed = BenchTestbed::set_up(workspace)?;
     options.cables.apply(&testbed.lab, &testbed.nodes())?;
     let mut progress = BenchProgressPrinter::new(cases.len() * systems.len() * runs as usize);
+    let peers = BenchedMigrationSystem::PEERS.map(BenchedMigrationSystem::name);
     let mut comparisons = Vec::new();
     for case in cases {
         let mut samples = Vec::new();
         for run in 1..=runs {
             for system in systems {
                 let what = format!("{:7} {run}/{runs} {:16}", case.name(), system.name());
-                let sample = measure(&testbed, runtime, *case, *system, busy);
-                let sample = sample.with_context(|| format!("{what} failed"))?;
-                progress.report(&what, &sample, *case);
-                samples.push((*system, sample));
+                let sample = measure(testbed, *case, *system, busy).with_context(|| format!("{what} failed"))?;
+                let values = sample.values(*case);
+                progress.report(&what, &values);
+                samples.push((system.name(), values));
             }
         }
-        comparisons.extend(compare(*case, &samples));
+        comparisons.extend(compare(case.name(), &samples, &peers));
     }
     Ok(comparisons)
 }
@@ -79,14 +74,13 @@ pub(crate) fn run(
 /// Boots, migrates, checks and destroys one guest.
 fn measure(
     testbed: &BenchTestbed,
-    runtime: &Handle,
     case: MigrationCase,
     system: BenchedMigrationSystem,
     busy: usize,
 ) -> Result<MigrationSample> {
-    let mut migrator = system.start(testbed, runtime, case)?;
+    let mut migrator = system.start(testbed, case)?;
     let boot = testbed.wait_booted()?.boot;
-    case.prepare(|timeout| testbed.connect(timeout))?;
+    case.prepare(testbed)?;
 
     let mut probe = BlackoutProbeProcess::start(testbed)?;
     thread::sleep(SETTLE_TIME);
@@ -104,7 +98,7 @@ fn measure(
     drop(probe);
 
     validate(&report, &boot)?;
-    case.check(|timeout| testbed.connect(timeout)).context("after the migration")?;
+    case.check(testbed).context("after the migration")?;
     migrator.destroy()?;
     if !pause.parts_us.is_empty() {
         let part =
@@ -139,12 +133,9 @@ impl BenchProgressPrinter {
         Self { since: Instant::now(), done: 0, total }
     }
 
-    fn report(&mut self, what: &str, sample: &MigrationSample, case: MigrationCase) {
+    fn report(&mut self, what: &str, values: &[(BenchMetric, f64)]) {
         self.done += 1;
-        let values: Vec<String> = MigrationBenchMetric::ALL
-            .iter()
-            .map(|metric| format!("{} {:.*}", metric.name(), metric.digits(), sample.value(*metric, case)))
-            .collect();
+        let values: Vec<_> = values.iter().map(|(it, value)| format!("{} {:.*}", it.name, it.digits, value)).collect();
         let left = self.since.elapsed().as_secs_f64() / self.done as f64 * (self.total - self.done) as f64;
         let left = if self.done == self.total {
             String::new()

@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail};
+use anyhow::Result;
 use clap::ValueEnum;
-use pollux_probe::guest_connection::GuestProbeConnection;
+
+use crate::testbed::BenchTestbed;
 
 /// Longest wait for the guest to fill or to check its memory.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(180);
@@ -21,8 +22,6 @@ pub(crate) enum MigrationCase {
 }
 
 impl MigrationCase {
-    pub(crate) const ALL: [Self; 3] = [Self::Idle, Self::Dirty50, Self::Random];
-
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Idle => "idle",
@@ -49,21 +48,12 @@ impl MigrationCase {
     }
 
     /// Starts the workload, and returns once it runs.
-    pub(crate) fn prepare(self, connect: impl Fn(Duration) -> Result<GuestProbeConnection>) -> Result<()> {
-        self.requests().iter().try_for_each(|request| request_ok(&connect, request))
+    pub(crate) fn prepare(self, testbed: &BenchTestbed) -> Result<()> {
+        self.requests().iter().try_for_each(|request| testbed.request_ok(request, RESPONSE_TIMEOUT).map(drop))
     }
 
     /// Has the guest verify the memory that it filled.
-    pub(crate) fn check(self, connect: impl Fn(Duration) -> Result<GuestProbeConnection>) -> Result<()> {
-        if self.requests().is_empty() { Ok(()) } else { request_ok(&connect, "CHECK") }
+    pub(crate) fn check(self, testbed: &BenchTestbed) -> Result<()> {
+        if self.requests().is_empty() { Ok(()) } else { testbed.request_ok("CHECK", RESPONSE_TIMEOUT).map(drop) }
     }
-}
-
-fn request_ok(connect: &impl Fn(Duration) -> Result<GuestProbeConnection>, request: &str) -> Result<()> {
-    let response = connect(RESPONSE_TIMEOUT)?.request(request);
-    let response = response.with_context(|| format!("the guest did not answer {request}"))?;
-    if !response.starts_with("OK") {
-        bail!("unexpected guest response to {request}: {response:?}");
-    }
-    Ok(())
 }

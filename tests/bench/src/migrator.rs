@@ -10,9 +10,9 @@ use std::collections::BTreeMap;
 
 use anyhow::Result;
 use clap::ValueEnum;
-use tokio::runtime::Handle;
 
-use crate::{migration_case::MigrationCase, testbed::BenchTestbed};
+use self::qemu_native::{QemuMigrationPair, QemuMigrationTransport};
+use crate::{comparison::POLLUX, migration_case::MigrationCase, testbed::BenchTestbed};
 
 /// Downtime budget of every system, in milliseconds. Pollux's default.
 const DOWNTIME_BUDGET_MS: u32 = 300;
@@ -35,39 +35,22 @@ pub(crate) enum BenchedMigrationSystem {
 }
 
 impl BenchedMigrationSystem {
-    /// In the order in which they take turns.
-    pub(crate) const ALL: [Self; 3] = [Self::Pollux, Self::PrecopyTcp, Self::MultifdTls];
     pub(crate) const PEERS: [Self; 2] = [Self::PrecopyTcp, Self::MultifdTls];
 
     pub(crate) fn name(self) -> &'static str {
         match self {
-            Self::Pollux => "pollux",
+            Self::Pollux => POLLUX,
             Self::PrecopyTcp => "qemu-precopy-tcp",
             Self::MultifdTls => "qemu-multifd-tls",
         }
     }
 
     /// Starts the guest of a case on the source. It may not have booted yet.
-    pub(crate) fn start<'a>(
-        self,
-        testbed: &'a BenchTestbed,
-        runtime: &'a Handle,
-        case: MigrationCase,
-    ) -> Result<Box<dyn BenchGuestMigrator + 'a>> {
+    pub(crate) fn start(self, testbed: &BenchTestbed, case: MigrationCase) -> Result<Box<dyn BenchGuestMigrator + '_>> {
         Ok(match self {
             Self::Pollux => Box::new(pollux::PolluxMigrationBenchVm::create(testbed, case)?),
-            Self::PrecopyTcp => Box::new(qemu_native::QemuMigrationPair::start(
-                testbed,
-                runtime,
-                case,
-                qemu_native::QemuMigrationTransport::Tcp,
-            )?),
-            Self::MultifdTls => Box::new(qemu_native::QemuMigrationPair::start(
-                testbed,
-                runtime,
-                case,
-                qemu_native::QemuMigrationTransport::MultifdTls,
-            )?),
+            Self::PrecopyTcp => Box::new(QemuMigrationPair::start(testbed, case, QemuMigrationTransport::Tcp)?),
+            Self::MultifdTls => Box::new(QemuMigrationPair::start(testbed, case, QemuMigrationTransport::MultifdTls)?),
         })
     }
 }

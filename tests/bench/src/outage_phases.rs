@@ -6,14 +6,39 @@ use std::{
 };
 
 use anyhow::{Result, ensure};
+use pollux_bench::MedianAndRange;
 use pollux_chaos::cluster::cli_json::{ClusterStatusJson, Failover, Failovers};
 use pollux_lab::LabHost;
+use serde::Serialize;
 
 use crate::testbed::BenchTestbed;
 
 /// Longest wait for the record, once the guest answers.
 const RECORD_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// The phases of one failover, in milliseconds.
+pub(crate) type PhaseTimes = Vec<(&'static str, f64)>;
+
+/// One phase across all kills of one kind.
+#[derive(Debug, Serialize)]
+pub(crate) struct OutagePhaseStat {
+    /// `leader died`, `leader lives` or `planned`; empty for an HA restart.
+    #[serde(skip_serializing_if = "str::is_empty")]
+    pub(crate) case: &'static str,
+    pub(crate) metric: &'static str,
+    pub(crate) kills: usize,
+    #[serde(flatten)]
+    pub(crate) ms: MedianAndRange,
+}
+
+pub(crate) fn summarize(case: &'static str, kills: &[PhaseTimes]) -> Vec<OutagePhaseStat> {
+    let of = |at: usize| {
+        let ms = MedianAndRange::from_samples(kills.iter().map(|phases| phases[at].1))?;
+        Some(OutagePhaseStat { case, metric: kills[0][at].0, kills: kills.len(), ms })
+    };
+    (0..kills.first().map_or(0, Vec::len)).filter_map(of).collect()
+}
 
 /// Waits for the record of the latest failover of a kind. It is identified by its source, the failed host; the previous
 /// failover had that as its target.
@@ -23,11 +48,9 @@ pub(crate) fn wait_for_failover(
     kind: fn(Failovers) -> Option<Failover>,
     failed_node: &str,
 ) -> Result<Failover> {
-    let program = testbed.programs.pollux.to_string_lossy();
     let started = Instant::now();
     loop {
-        let status = BenchTestbed::run_on(via, &[&*program, "cluster", "status", "-o", "json"])?;
-        let status: ClusterStatusJson = serde_json::from_str(&status)?;
+        let status: ClusterStatusJson = serde_json::from_value(testbed.pollux_on(via, &["cluster", "status"])?)?;
         if let Some(last) = kind(status.failovers).filter(|last| last.from == failed_node) {
             return Ok(last);
         }

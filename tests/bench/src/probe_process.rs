@@ -5,10 +5,11 @@
 
 use std::{
     io::{BufRead as _, BufReader, Write as _},
-    process::{Child, ChildStdin, ChildStdout, Stdio},
+    process::{ChildStdin, ChildStdout, Stdio},
 };
 
 use anyhow::{Context, Result, anyhow, ensure};
+use pollux_bench::ChildGuard;
 use pollux_chaos::judge::probe_verdict::ProbeReports;
 use pollux_lab::LabHost;
 use pollux_probe::blackout::BlackoutReport;
@@ -21,7 +22,7 @@ const INTERVAL_US: &str = "1000";
 /// A running probe, killed on drop.
 #[derive(Debug)]
 pub(crate) struct BlackoutProbeProcess {
-    child: Child,
+    _child: ChildGuard,
     input: ChildStdin,
     reports: BufReader<ChildStdout>,
 }
@@ -36,7 +37,7 @@ impl BlackoutProbeProcess {
             command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().context("cannot start the probe")?;
         let (input, output) = (child.stdin.take(), child.stdout.take());
         let (Some(input), Some(output)) = (input, output) else { unreachable!("both are piped") };
-        Ok(Self { child, input, reports: BufReader::new(output) })
+        Ok(Self { _child: ChildGuard(child), input, reports: BufReader::new(output) })
     }
 
     /// Ends a window and returns its report.
@@ -55,13 +56,6 @@ impl BlackoutProbeProcess {
 pub(crate) fn check_rules(report: &BlackoutReport, boot: &str) -> Result<()> {
     let judged = ProbeReports { datagrams: Some(report), ..ProbeReports::default() }.judge("the guest", Some(boot));
     judged.map_err(|(_, reason)| anyhow!("{reason}: {report:?}"))
-}
-
-impl Drop for BlackoutProbeProcess {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
-    }
 }
 
 /// True if real-time scheduling is allowed on this host.

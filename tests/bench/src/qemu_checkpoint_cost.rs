@@ -9,18 +9,16 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 use clap::{Args, ValueEnum};
-use pollux_bench::{BenchRow, MedianAndRange};
+use pollux_bench::{BenchRow, ChildGuard, median};
 use serde_json::json;
-use tokio::runtime::Handle;
-use tokio_util::task::TaskTracker;
 
 use crate::{
-    disk_server::BenchDiskServerProcess,
+    disk_server,
     migrator::{
         qemu_command_line::{BenchQemuConfig, Disk, QemuMigrationRole},
         qemu_process::{StandaloneQemuProcess, create_tap},
     },
-    testbed::{BenchTestbed, BenchWorkspaceHandle},
+    testbed::{BenchTestbed, BenchWorkspace},
 };
 
 const MEMORY_MIB: u32 = 256;
@@ -44,12 +42,12 @@ pub(crate) struct CheckpointBenchOptions {
     runs: u32,
     /// Compare only this variant; repeatable [default: all of them].
     #[arg(long = "case", value_enum)]
-    cases: Vec<BenchQemuDeviceVariant>,
+    cases: Vec<DeviceVariant>,
 }
 
 /// A machine that differs from Pollux's in one way.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-enum BenchQemuDeviceVariant {
+enum DeviceVariant {
     /// Virtio devices save the registers of all their possible queues, as by default.
     AllQueues,
     /// Virtio devices are notified through eventfds, as by default.
@@ -60,7 +58,7 @@ enum BenchQemuDeviceVariant {
     VhostUserBlk,
 }
 
-impl BenchQemuDeviceVariant {
+impl DeviceVariant {
     fn name(self) -> &'static str {
         match self {
             Self::AllQueues => "all-queues",
@@ -72,28 +70,21 @@ impl BenchQemuDeviceVariant {
 }
 
 /// Runs the benchmark. The caller tears the lab down.
-pub(crate) fn run(
-    workspace: &BenchWorkspaceHandle,
-    runtime: &Handle,
-    options: &CheckpointBenchOptions,
-) -> Result<Vec<BenchRow>> {
+pub(crate) fn run(workspace: &BenchWorkspace, options: &CheckpointBenchOptions) -> Result<Vec<BenchRow>> {
     let testbed = BenchTestbed::set_up(workspace)?;
     create_tap(&testbed.source)?;
-    let variants = if options.cases.is_empty() { BenchQemuDeviceVariant::value_variants() } else { &options.cases };
+    let variants = if options.cases.is_empty() { DeviceVariant::value_variants() } else { &options.cases };
     let mut samples = Vec::new();
     for run in 1..=options.runs {
         for variant in [None].into_iter().chain(variants.iter().copied().map(Some)) {
-            let what = format!("{run}/{} {:14}", options.runs, variant.map_or("pollux", BenchQemuDeviceVariant::name));
-            let values @ [pause, writes] =
-                measure(&testbed, runtime, variant).with_context(|| format!("{what} failed"))?;
+            let what = format!("{run}/{} {:14}", options.runs, variant.map_or("pollux", DeviceVariant::name));
+            let values @ [pause, writes] = measure(&testbed, variant).with_context(|| format!("{what} failed"))?;
             eprintln!("bench: {what} a pause takes {pause:.2} ms; {writes:.0} writes a second");
             samples.push((variant, values));
         }
     }
-    let median = |of, at: usize| {
-        MedianAndRange::from_samples(samples.iter().filter(|it| it.0 == of).map(|it| it.1[at])).map(|it| it.median)
-    };
-    let row = |at, variant: BenchQemuDeviceVariant| {
+    let median = |of, at: usize| median(samples.iter().filter(|it| it.0 == of).map(|it| it.1[at]));
+    let row = |at, variant: DeviceVariant| {
         Some(BenchRow::new("idle", METRICS[at], median(None, at)?, median(Some(variant), at)?, variant.name()))
     };
     Ok((0..METRICS.len()).flat_map(|at| variants.iter().filter_map(move |variant| row(at, *variant))).collect())
@@ -109,34 +100,28 @@ pub(crate) fn table(rows: &[BenchRow]) -> String {
 }
 
 /// Boots one machine, and takes its [`METRICS`].
-fn measure(testbed: &BenchTestbed, runtime: &Handle, variant: Option<BenchQemuDeviceVariant>) -> Result<[f64; 2]> {
+fn measure(testbed: &BenchTestbed, variant: Option<DeviceVariant>) -> Result<[f64; 2]> {
     let socket = testbed.files.join("disk.socket");
-    let by_vhost = variant == Some(BenchQemuDeviceVariant::VhostUserBlk);
+    let by_vhost = variant == Some(DeviceVariant::VhostUserBlk);
     let _server = serve(testbed, &socket, by_vhost)?;
-    let can_shorten = runtime.block_on(pollux_qemu::known_virtio_options(&testbed.programs.qemu))?.short_states;
+    let can_shorten = testbed.runtime.block_on(pollux_qemu::known_virtio_options(&testbed.programs.qemu))?.short_states;
     let machine = BenchQemuConfig {
         disk: Some(if by_vhost { Disk::VhostUser(&socket) } else { Disk::Nbd(&socket) }),
-        chipset: if variant == Some(BenchQemuDeviceVariant::Slim) {
-            ",sata=off,smbus=off,hpet=off,vmport=off"
-        } else {
-            ""
-        },
+        chipset: if variant == Some(DeviceVariant::Slim) { ",sata=off,smbus=off,hpet=off,vmport=off" } else { "" },
         virtio: match variant {
-            Some(BenchQemuDeviceVariant::AllQueues) => ",ioeventfd=off",
-            Some(BenchQemuDeviceVariant::Ioeventfd) if !can_shorten => "",
+            Some(DeviceVariant::AllQueues) => ",ioeventfd=off",
+            Some(DeviceVariant::Ioeventfd) if !can_shorten => "",
             _ if !can_shorten => ",ioeventfd=off",
-            Some(BenchQemuDeviceVariant::Ioeventfd) => ",migrate-extra=off",
-            Some(BenchQemuDeviceVariant::Slim | BenchQemuDeviceVariant::VhostUserBlk) | None => {
-                ",migrate-extra=off,ioeventfd=off"
-            }
+            Some(DeviceVariant::Ioeventfd) => ",migrate-extra=off",
+            Some(DeviceVariant::Slim | DeviceVariant::VhostUserBlk) | None => ",migrate-extra=off,ioeventfd=off",
         },
         ..BenchQemuConfig::plain(MEMORY_MIB, QemuMigrationRole::Source)
     };
-    let qemu = StandaloneQemuProcess::start(testbed, runtime, &TaskTracker::new(), &machine, Vec::new())?;
+    let qemu = StandaloneQemuProcess::start(testbed, &machine, Vec::new())?;
     testbed.wait_booted()?;
     let fastest = (0..ATTEMPTS).try_fold(Duration::MAX, |fastest, _| write(testbed).map(|took| took.min(fastest)))?;
     let writes_per_s = f64::from(WRITES) / fastest.as_secs_f64();
-    Ok([runtime.block_on(pause_ms(&qemu, &testbed.files.join("state")))?, writes_per_s])
+    Ok([testbed.runtime.block_on(pause_ms(&qemu, &testbed.files.join("state")))?, writes_per_s])
 }
 
 /// Time for the writes of one attempt.
@@ -163,11 +148,11 @@ async fn pause_ms(qemu: &StandaloneQemuProcess, state: &Path) -> Result<f64> {
         }
         pauses.push(pause.as_secs_f64() * 1e3);
     }
-    Ok(MedianAndRange::from_samples(pauses).context("no pause was measured")?.median)
+    median(pauses).context("no pause was measured")
 }
 
 /// Starts the `qemu-storage-daemon` that serves the guest's disk either way.
-fn serve(testbed: &BenchTestbed, socket: &Path, by_vhost: bool) -> Result<BenchDiskServerProcess> {
+fn serve(testbed: &BenchTestbed, socket: &Path, by_vhost: bool) -> Result<ChildGuard> {
     let file = testbed.files.join("disk");
     File::create(&file)?.set_len(DISK_BYTES)?;
     let ready = socket.with_extension("pid");
@@ -183,5 +168,5 @@ fn serve(testbed: &BenchTestbed, socket: &Path, by_vhost: bool) -> Result<BenchD
         command.args(["--nbd-server", &address, "--export", "type=nbd,id=disk,node-name=disk,name=,writable=on"]);
     }
     command.arg("--pidfile").arg(&ready);
-    BenchDiskServerProcess::start("qemu-storage-daemon", command, || Ok(ready.exists()))
+    disk_server::start("qemu-storage-daemon", command, || Ok(ready.exists()))
 }

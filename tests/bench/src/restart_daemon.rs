@@ -16,13 +16,13 @@ use serde::Serialize;
 use crate::{
     lockstep::LockstepBenchVm,
     probe_process::{BlackoutProbeProcess, check_rules},
-    testbed::{BenchTestbed, BenchWorkspaceHandle},
+    testbed::{BenchTestbed, BenchWorkspace},
     vm_with_volume::NAME,
 };
 
 /// The longest wait for the guest after a restart.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long the client probes before and after a restart.
+/// Time for which the client probes before and after a restart.
 const SETTLE_TIME: Duration = Duration::from_secs(1);
 
 /// Length of the run.
@@ -38,16 +38,12 @@ pub(crate) struct DaemonRestartBenchOptions {
 pub(crate) struct DaemonRestartStat {
     metric: &'static str,
     restarts: usize,
-    median: f64,
-    least: f64,
-    most: f64,
+    #[serde(flatten)]
+    ms: MedianAndRange,
 }
 
 /// Runs the benchmark. The caller tears the lab down.
-pub(crate) fn run(
-    workspace: &BenchWorkspaceHandle,
-    options: &DaemonRestartBenchOptions,
-) -> Result<Vec<DaemonRestartStat>> {
+pub(crate) fn run(workspace: &BenchWorkspace, options: &DaemonRestartBenchOptions) -> Result<Vec<DaemonRestartStat>> {
     eprintln!("bench: bringing up three nodes");
     let mut workspace = workspace.clone();
     workspace.programs.pollux = service_wrapper(&workspace)?;
@@ -85,15 +81,13 @@ pub(crate) fn run(
     }
     vm.destroy()?;
     let stat = |(metric, pauses): (&'static str, Vec<f64>)| {
-        let restarts = pauses.len();
-        let MedianAndRange { median, least, most } = MedianAndRange::from_samples(pauses)?;
-        Some(DaemonRestartStat { metric, restarts, median, least, most })
+        Some(DaemonRestartStat { metric, restarts: pauses.len(), ms: MedianAndRange::from_samples(pauses)? })
     };
     Ok([("pause_ms", following), ("pause_of_leader_ms", leading)].into_iter().filter_map(stat).collect())
 }
 
 /// The program with the settings that `deploy/units/pollux.service` gives it.
-fn service_wrapper(workspace: &BenchWorkspaceHandle) -> Result<PathBuf> {
+fn service_wrapper(workspace: &BenchWorkspace) -> Result<PathBuf> {
     let path = workspace.files.join("pollux");
     let script = format!("#!/bin/sh\nPOLLUX_KEEP_GUESTS=1h exec {} \"$@\"\n", workspace.programs.pollux.display());
     fs::write(&path, script).and_then(|()| fs::set_permissions(&path, fs::Permissions::from_mode(0o755)))?;
@@ -101,9 +95,8 @@ fn service_wrapper(workspace: &BenchWorkspaceHandle) -> Result<PathBuf> {
 }
 
 fn leader(testbed: &BenchTestbed) -> Result<String> {
-    let output = testbed.pollux(&["cluster", "status"])?;
-    let status: serde_json::Value = serde_json::from_str(&output)?;
-    Ok(status["leader"].as_str().with_context(|| format!("there is no leader: {output}"))?.to_owned())
+    let status = testbed.pollux(&["cluster", "status"])?;
+    Ok(status["leader"].as_str().with_context(|| format!("there is no leader: {status}"))?.to_owned())
 }
 
 fn follower(testbed: &BenchTestbed, leader: &str) -> Result<String> {
@@ -112,7 +105,7 @@ fn follower(testbed: &BenchTestbed, leader: &str) -> Result<String> {
 }
 
 fn migrate_to(testbed: &BenchTestbed, host: &str) -> Result<()> {
-    let vm: serde_json::Value = serde_json::from_str(&testbed.pollux(&["vm", "show", NAME])?)?;
+    let vm = testbed.pollux(&["vm", "show", NAME])?;
     if vm["node"] != host {
         testbed.pollux(&["vm", "migrate", NAME, "--to", host, "--max-blackout", "2s"])?;
     }
@@ -121,9 +114,8 @@ fn migrate_to(testbed: &BenchTestbed, host: &str) -> Result<()> {
 
 /// One line per metric.
 pub(crate) fn table(stats: &[DaemonRestartStat]) -> String {
-    let line = |it: &DaemonRestartStat| {
-        let DaemonRestartStat { metric, restarts, median, least, most } = it;
-        format!("{metric:18} {median:7.0}  ({least:.0} - {most:.0}, {restarts} restarts)")
+    let line = |DaemonRestartStat { metric, restarts, ms }: &DaemonRestartStat| {
+        format!("{metric:18} {:7.0}  ({}, {restarts} restarts)", ms.median, ms.range(0))
     };
     stats.iter().map(line).collect::<Vec<_>>().join("\n")
 }

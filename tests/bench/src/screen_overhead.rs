@@ -5,11 +5,11 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use clap::Args;
 use comfy_table::{Table, presets::NOTHING};
-use pollux_bench::{BenchRow, MedianAndRange};
+use pollux_bench::{BenchRow, median};
 
 use crate::{
     lockstep::{self, LockstepBenchVm},
-    testbed::{BenchTestbed, BenchWorkspaceHandle},
+    testbed::BenchTestbed,
     vm_with_volume::NAME,
 };
 
@@ -26,24 +26,21 @@ pub(crate) struct ScreenBenchOptions {
 }
 
 /// Runs the benchmark. The caller tears the lab down.
-pub(crate) fn run(workspace: &BenchWorkspaceHandle, options: &ScreenBenchOptions) -> Result<Vec<BenchRow>> {
-    eprintln!("bench: bringing up three nodes");
-    let testbed = BenchTestbed::set_up(workspace)?;
-    let vm = LockstepBenchVm::start(&testbed)?;
+pub(crate) fn run(testbed: &BenchTestbed, options: &ScreenBenchOptions) -> Result<Vec<BenchRow>> {
+    let vm = LockstepBenchVm::start(testbed)?;
     let (mut with, mut without) = (Vec::new(), Vec::new());
     for run in 1..=options.runs {
         for (screen, all) in [("yes", &mut with), ("no", &mut without)] {
             testbed.pollux(&["vm", "set", NAME, "--screen", screen])?;
             testbed.pollux(&["vm", "restart", NAME, "--force"])?;
             testbed.wait_booted()?;
-            let values = measure(&testbed, &vm)?;
+            let values = measure(testbed, &vm)?;
             eprintln!("bench: {run}/{} screen {screen:3} {values:.1?}", options.runs);
             all.push(values);
         }
     }
     vm.destroy()?;
-    let median =
-        |all: &[[f64; 3]], at: usize| Some(MedianAndRange::from_samples(all.iter().map(|values| values[at]))?.median);
+    let median = |all: &[[f64; 3]], at: usize| median(all.iter().map(|values| values[at]));
     let row =
         |(at, metric)| Some(BenchRow::new("idle", metric, median(&with, at)?, median(&without, at)?, "no screen"));
     Ok(METRICS.into_iter().enumerate().filter_map(row).collect())
@@ -53,8 +50,7 @@ pub(crate) fn run(workspace: &BenchWorkspaceHandle, options: &ScreenBenchOptions
 fn measure(testbed: &BenchTestbed, vm: &LockstepBenchVm<'_>) -> Result<[f64; 3]> {
     let mut pauses_ms = 0.0;
     for to in [&testbed.target, &testbed.source] {
-        let result: serde_json::Value =
-            serde_json::from_str(&testbed.pollux(&["vm", "migrate", NAME, "--to", to.name()])?)?;
+        let result = testbed.pollux(&["vm", "migrate", NAME, "--to", to.name()])?;
         pauses_ms += result["report"]["pause_ms"].as_f64().with_context(|| format!("a migration ended as {result}"))?;
     }
     vm.protect(true)?;

@@ -11,12 +11,12 @@ use std::{
 
 use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
-use pollux_bench::{BenchRow, MedianAndRange};
+use pollux_bench::{BenchRow, median};
 use pollux_chaos::child_process::run_checked;
 use pollux_lab::LabDaemonState;
 
 use crate::{
-    testbed::{BenchTestbed, BenchWorkspaceHandle},
+    testbed::{BenchTestbed, BenchWorkspace},
     vm_with_volume::{self, DISK, MEMORY_MIB, NAME},
 };
 
@@ -36,7 +36,7 @@ pub(crate) struct SnapshotBenchOptions {
 }
 
 /// Runs the benchmark. The caller tears the lab down.
-pub(crate) fn run(workspace: &BenchWorkspaceHandle, options: &SnapshotBenchOptions) -> Result<Vec<BenchRow>> {
+pub(crate) fn run(workspace: &BenchWorkspace, options: &SnapshotBenchOptions) -> Result<Vec<BenchRow>> {
     eprintln!("bench: bringing up three nodes, and writing {} extents", options.extents);
     let (testbed, size) = (BenchTestbed::set_up(workspace)?, options.extents * STRIDE);
     let pool = xfs_pool(&testbed, size + (1 << 30))?;
@@ -52,12 +52,9 @@ pub(crate) fn run(workspace: &BenchWorkspaceHandle, options: &SnapshotBenchOptio
     vm_with_volume::start(&testbed, MEMORY_MIB)?;
     testbed.wait_booted()?;
     let all = (1..=options.runs).map(|run| measure(&testbed, run)).collect::<Result<Vec<_>>>()?;
-    let median = |at: usize| Some(MedianAndRange::from_samples(all.iter().map(|values| values[at]))?.median);
-    Ok(METRICS
-        .into_iter()
-        .enumerate()
-        .filter_map(|(at, metric)| Some(BenchRow::new("fragmented", metric, median(at)?, peer_ms, "FICLONE")))
-        .collect())
+    let median = |at: usize| median(all.iter().map(|values| values[at]));
+    let row = |(at, metric)| Some(BenchRow::new("fragmented", metric, median(at)?, peer_ms, "FICLONE"));
+    Ok(METRICS.into_iter().enumerate().filter_map(row).collect())
 }
 
 /// Mounts XFS as a pool of n2, in its daemon's mount namespace so that it disappears with the daemon. Returns its path
@@ -70,17 +67,9 @@ fn xfs_pool(testbed: &BenchTestbed, bytes: u64) -> Result<PathBuf> {
     fs::create_dir(&at)?;
     File::create(&image)?.set_len(bytes)?;
     run_checked(Command::new("mkfs.xfs").arg("-q").arg(&image))?;
-    run_checked(
-        Command::new("nsenter")
-            .arg(format!("--mount=/proc/{pid}/ns/mnt"))
-            .args(["mount", "-o", "loop"])
-            .arg(&image)
-            .arg(&at),
-    )?;
-    BenchTestbed::run_on(
-        &testbed.target,
-        &[&testbed.programs.pollux.to_string_lossy(), "pool", "add", "xfs", &at.to_string_lossy()],
-    )?;
+    let namespace = format!("--mount=/proc/{pid}/ns/mnt");
+    run_checked(Command::new("nsenter").arg(namespace).args(["mount", "-o", "loop"]).arg(&image).arg(&at))?;
+    testbed.pollux_on(&testbed.target, &["pool", "add", "xfs", &at.to_string_lossy()])?;
     Ok(format!("/proc/{pid}/root{}", at.display()).into())
 }
 
@@ -89,8 +78,7 @@ fn measure(testbed: &BenchTestbed, run: u32) -> Result<[f64; 3]> {
     let mut guest = testbed.connect(Duration::from_secs(60))?;
     guest.request("DISK /dev/vda 2048 200")?;
     let started = Instant::now();
-    let taken: serde_json::Value =
-        serde_json::from_str(&testbed.pollux(&["snapshot", "create", NAME, &format!("s{run}")])?)?;
+    let taken = testbed.pollux(&["snapshot", "create", NAME, &format!("s{run}")])?;
     let command_ms = started.elapsed().as_secs_f64() * 1e3;
     let (work, checked) = (guest.request("DISK")?, guest.request("DISKCHECK")?);
     ensure!(checked.starts_with("OK"), "the guest's disk is damaged: {checked}");

@@ -13,7 +13,7 @@ use crate::{
     cpu_load,
     daemon_footprint::DaemonResourceFootprint,
     lockstep::{GuestLoad, LockstepBenchVm},
-    testbed::{BenchTestbed, BenchWorkspaceHandle},
+    testbed::BenchTestbed,
     vm_with_volume::NAME,
 };
 
@@ -104,12 +104,8 @@ struct VmShowSecondary {
 }
 
 /// Runs the benchmark. The caller tears the lab down.
-pub(crate) fn run(
-    workspace: &BenchWorkspaceHandle,
-    options: &SteadyStateBenchOptions,
-) -> Result<SteadyStateBenchResult> {
-    eprintln!("bench: bringing up three nodes");
-    let testbed = BenchTestbed { with_agent: !options.no_agent, ..BenchTestbed::set_up(workspace)? };
+pub(crate) fn run(mut testbed: BenchTestbed, options: &SteadyStateBenchOptions) -> Result<SteadyStateBenchResult> {
+    testbed.with_agent = !options.no_agent;
     let vm = LockstepBenchVm::start(&testbed)?;
     match options.protect {
         ProtectionMode::Lockstep => vm.protect(true)?,
@@ -168,7 +164,7 @@ fn watch(testbed: &BenchTestbed, started: Instant, time: Duration) -> Result<Ste
 
 fn current_pair(testbed: &BenchTestbed) -> Result<VmOwnerAndSecondary> {
     let output = testbed.pollux(&["vm", "show", NAME])?;
-    serde_json::from_str(&output).with_context(|| format!("unexpected output of `vm show`: {output}"))
+    VmOwnerAndSecondary::deserialize(&output).with_context(|| format!("unexpected output of `vm show`: {output}"))
 }
 
 /// One line per metric.

@@ -18,12 +18,12 @@ use std::{
 use anyhow::{Context, Result, ensure};
 use clap::{Args, ValueEnum};
 use pollux_bench::LinkShaping;
-use tokio::runtime::Handle;
 
-use self::noisy_neighbour::NoisyNeighbour;
-pub(crate) use self::stats::{StorageMoveComparison, StorageMoveSample, rows, table, verdicts};
+pub(crate) use self::stats::{table, verdicts};
+use self::{noisy_neighbour::NoisyNeighbour, qemu_block_mirror::QemuStorageBenchVm, stats::StorageMoveSample};
 use crate::{
-    testbed::{BenchTestbed, BenchWorkspaceHandle},
+    comparison::{POLLUX, PeerComparison},
+    testbed::BenchTestbed,
     traffic_meter::MigrationTrafficMeter,
 };
 
@@ -31,7 +31,7 @@ use crate::{
 const BLOCKS: u64 = 7_680;
 const _: () =
     assert!((BLOCKS << 12) + (1 << 20) < image::DATA_OFFSET, "the guest's blocks must lie in a hole of the image");
-/// How long the guest writes before a migration.
+/// Time for which the guest writes before a migration.
 const WARM_UP: Duration = Duration::from_secs(1);
 /// Longest wait for an answer of the guest's.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(120);
@@ -79,7 +79,7 @@ impl BenchedDiskMoveSystem {
 
     fn name(self) -> &'static str {
         match self {
-            Self::Pollux => "pollux",
+            Self::Pollux => POLLUX,
             Self::QemuMirror => "qemu-mirror",
             Self::QemuMirrorBlocking => "qemu-mirror-blocking",
             Self::Neighbour => "neighbour",
@@ -102,94 +102,63 @@ trait BenchDiskMigrator {
 }
 
 /// Runs the benchmark. The caller tears the lab down.
-pub(crate) fn run(
-    workspace: &BenchWorkspaceHandle,
-    runtime: &Handle,
-    options: &StorageMoveBenchOptions,
-) -> Result<Vec<StorageMoveComparison>> {
-    eprintln!("bench: bringing up three nodes");
-    let testbed = BenchTestbed::set_up(workspace)?;
+pub(crate) fn run(testbed: &BenchTestbed, options: &StorageMoveBenchOptions) -> Result<Vec<PeerComparison>> {
     options.cables.apply(&testbed.lab, &testbed.nodes())?;
     let image = testbed.files.join("image");
     image::create(&image, options.size * MIB).context("cannot create the image")?;
-    crate::vm_with_volume::create_pools(&testbed, [&testbed.source, &testbed.target])?;
-    let systems =
-        if options.systems.is_empty() { BenchedDiskMoveSystem::ALL.to_vec() } else { options.systems.clone() };
+    crate::vm_with_volume::create_pools(testbed, [&testbed.source, &testbed.target])?;
+    let systems = if options.systems.is_empty() { BenchedDiskMoveSystem::ALL.as_slice() } else { &options.systems };
+    let qemu = |copy_mode| QemuStorageBenchVm::start(testbed, &image, copy_mode);
     let mut samples = Vec::new();
     for run in 1..=options.runs {
-        for system in &systems {
+        for system in systems {
             let what = format!("{run}/{} {:20}", options.runs, system.name());
             let guest: Box<dyn BenchDiskMigrator + '_> = match system {
                 BenchedDiskMoveSystem::Pollux => {
-                    Box::new(pollux_volume_move::PolluxStorageBenchVm::start(&testbed, &image, options.bandwidth_mb)?)
+                    Box::new(pollux_volume_move::PolluxStorageBenchVm::start(testbed, &image, options.bandwidth_mb)?)
                 }
-                BenchedDiskMoveSystem::QemuMirror => {
-                    Box::new(qemu_block_mirror::QemuStorageBenchVm::start(&testbed, runtime, &image, "background")?)
-                }
-                BenchedDiskMoveSystem::QemuMirrorBlocking => {
-                    Box::new(qemu_block_mirror::QemuStorageBenchVm::start(&testbed, runtime, &image, "write-blocking")?)
-                }
+                BenchedDiskMoveSystem::QemuMirror => Box::new(qemu("background")?),
+                BenchedDiskMoveSystem::QemuMirrorBlocking => Box::new(qemu("write-blocking")?),
                 BenchedDiskMoveSystem::Neighbour => Box::new(NoisyNeighbour {
-                    guest: Box::new(qemu_block_mirror::QemuStorageBenchVm::start(
-                        &testbed,
-                        runtime,
-                        &image,
-                        "background",
-                    )?),
+                    guest: Box::new(qemu("background")?),
                     file: testbed.files.join("neighbour"),
                     bytes: options.size * MIB / 4,
                     mb_per_s: options.bandwidth_mb.unwrap_or(noisy_neighbour::MB_PER_S),
                 }),
             };
-            let sample = measure(&testbed, guest, options).with_context(|| format!("{what} failed"))?;
+            let sample = measure(testbed, guest, options.rate).with_context(|| format!("{what} failed"))?;
             eprintln!("bench: {what} {sample}");
-            samples.push((*system, sample));
+            samples.push((system.name(), sample.values()));
         }
     }
     Ok(stats::compare(&samples))
 }
 
 /// Boots one guest, migrates and checks its disk, and destroys it.
-fn measure(
-    testbed: &BenchTestbed,
-    mut guest: Box<dyn BenchDiskMigrator + '_>,
-    options: &StorageMoveBenchOptions,
-) -> Result<StorageMoveSample> {
+fn measure(testbed: &BenchTestbed, mut guest: Box<dyn BenchDiskMigrator + '_>, rate: u64) -> Result<StorageMoveSample> {
+    let request = |request: &str| testbed.request_ok(request, RESPONSE_TIMEOUT);
     testbed.wait_booted()?;
-    request_ok(testbed, &format!("DISK /dev/vda {BLOCKS} {}", options.rate))?;
+    request(&format!("DISK /dev/vda {BLOCKS} {rate}"))?;
     thread::sleep(WARM_UP);
-    let idle = GuestDiskStats::parse(&request_ok(testbed, "DISK")?)?;
+    let idle = GuestDiskStats::parse(&request("DISK")?)?;
     ensure!(idle.writes > 0, "the guest writes nothing: {idle:?}");
     // Resets the latency statistics.
-    request_ok(testbed, &format!("DISK /dev/vda {BLOCKS} {}", options.rate))?;
+    request(&format!("DISK /dev/vda {BLOCKS} {rate}"))?;
 
     let meter = MigrationTrafficMeter::start(&testbed.source);
     let started = Instant::now();
     let synced = guest.migrate_disk()?;
     let total = started.elapsed();
-    let disk_stats = GuestDiskStats::parse(&request_ok(testbed, "DISK")?)?;
+    let disk_stats = GuestDiskStats::parse(&request("DISK")?)?;
     let traffic = meter.finish();
     let wire_bytes = if guest.uses_network() { traffic?.bytes } else { 0 };
 
     ensure!(disk_stats.errors == 0 && disk_stats.writes > idle.writes, "the guest could not write: {disk_stats:?}");
-    request_ok(testbed, &format!("DISK /dev/vda {BLOCKS} 0"))?;
-    request_ok(testbed, "DISKCHECK").context("after the migration")?;
+    request(&format!("DISK /dev/vda {BLOCKS} 0"))?;
+    request("DISKCHECK").context("after the migration")?;
     guest.destroy()?;
-    Ok(StorageMoveSample {
-        total,
-        synced,
-        wire_bytes,
-        idle_p99_us: idle.p99_us,
-        p99_us: disk_stats.p99_us,
-        longest_ms: disk_stats.longest_ms,
-    })
-}
-
-fn request_ok(testbed: &BenchTestbed, request: &str) -> Result<String> {
-    let response = testbed.connect(RESPONSE_TIMEOUT)?.request(request);
-    let response = response.with_context(|| format!("the guest did not answer {request}"))?;
-    ensure!(response.starts_with("OK"), "unexpected guest response to {request}: {response:?}");
-    Ok(response)
+    let GuestDiskStats { p99_us, longest_ms, .. } = disk_stats;
+    Ok(StorageMoveSample { total, synced, wire_bytes, idle_p99_us: idle.p99_us, p99_us, longest_ms })
 }
 
 /// The guest's disk statistics.

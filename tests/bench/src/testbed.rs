@@ -8,14 +8,16 @@ use std::{
     env,
     net::{Ipv4Addr, SocketAddr},
     path::{Path, PathBuf},
-    process::{Child, Command, Stdio},
     time::Duration,
 };
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, ensure};
+use pollux_chaos::lab::teardown_watchdog::TeardownWatchdog;
 use pollux_lab::{Lab, LabConfig, LabDaemonProgram, LabHost, LabName, leftovers};
 use pollux_probe::guest_connection::{GuestHelloReply, GuestProbeConnection, TCP_PORT, UDP_PORT};
+use serde_json::Value;
 use tempfile::TempDir;
+use tokio::runtime::Handle;
 
 /// Nodes of the lab: source, target, and one more for the quorum.
 const NODES: u8 = 3;
@@ -25,8 +27,7 @@ pub(crate) const GUEST: Ipv4Addr = Ipv4Addr::new(10, 78, 0, 10);
 pub(crate) const MAC: &str = "52:54:00:be:7c:10";
 /// Longest wait for the guest to boot.
 const BOOT_TIMEOUT: Duration = Duration::from_secs(180);
-/// Cleans up when its standard input closes.
-const SWEEP: &str = r#"cat > /dev/null; "$0" lab down --name "$1"; rm -rf "$2""#;
+const SWEEP: &str = r#""$0" lab down --name "$1"; rm -rf "$2""#;
 
 /// The programs and files that are used.
 #[derive(Debug, Clone)]
@@ -59,40 +60,35 @@ impl BenchProgramPaths {
     }
 }
 
-/// The lab name and directory that this run must clean up. Owned by the main thread.
-#[derive(Debug)]
+/// The lab name and directory of a run.
+#[derive(Debug, Clone)]
 pub(crate) struct BenchWorkspace {
     lab: LabName,
-    files: TempDir,
-    programs: BenchProgramPaths,
-    sweeper: BenchCleanupProcess,
-}
-
-/// The same for the thread that measures.
-#[derive(Debug, Clone)]
-pub(crate) struct BenchWorkspaceHandle {
-    pub(crate) lab: LabName,
     pub(crate) files: PathBuf,
     pub(crate) programs: BenchProgramPaths,
+    runtime: Handle,
+}
+
+/// Cleans up a workspace. Owned by the main thread.
+#[derive(Debug)]
+pub(crate) struct WorkspaceCleanup {
+    lab: LabName,
+    files: TempDir,
+    sweeper: TeardownWatchdog,
 }
 
 impl BenchWorkspace {
-    pub(crate) fn create(programs: BenchProgramPaths) -> Result<Self> {
+    pub(crate) fn create(programs: BenchProgramPaths, runtime: Handle) -> Result<(Self, WorkspaceCleanup)> {
         let lab: LabName = format!("bench{}", std::process::id()).parse()?;
-        let files = tempfile::Builder::new().prefix("pollux-bench.").tempdir();
-        let files = files.context("cannot create a temporary directory")?;
-        let sweeper = BenchCleanupProcess::spawn(&programs.pollux, &lab, files.path())?;
-        Ok(Self { lab, files, programs, sweeper })
+        let files = TempDir::with_prefix("pollux-bench.").context("cannot create a temporary directory")?;
+        let path = files.path().to_owned();
+        let sweeper =
+            TeardownWatchdog::spawn(SWEEP, &[programs.pollux.as_ref(), lab.as_str().as_ref(), path.as_ref()])?;
+        Ok((Self { lab: lab.clone(), files: path, programs, runtime }, WorkspaceCleanup { lab, files, sweeper }))
     }
+}
 
-    pub(crate) fn handle(&self) -> BenchWorkspaceHandle {
-        BenchWorkspaceHandle {
-            lab: self.lab.clone(),
-            files: self.files.path().to_owned(),
-            programs: self.programs.clone(),
-        }
-    }
-
+impl WorkspaceCleanup {
     /// Tears down whatever exists.
     pub(crate) fn clear(mut self) -> Result<()> {
         Lab::down(&self.lab)?;
@@ -101,26 +97,6 @@ impl BenchWorkspace {
         let left = leftovers(&self.lab);
         ensure!(left.is_empty(), "this was left behind: {}", left.join(", "));
         Ok(())
-    }
-}
-
-/// A process that cleans up if this one dies without having [dismissed](Self::dismiss) it.
-#[derive(Debug)]
-pub(crate) struct BenchCleanupProcess(Child);
-
-impl BenchCleanupProcess {
-    /// In its own session, so that it survives signals to our process group.
-    fn spawn(pollux: &Path, lab: &LabName, files: &Path) -> Result<Self> {
-        let mut command = Command::new("setsid");
-        command.args(["sh", "-c", SWEEP]).arg(pollux).arg(lab.as_str()).arg(files);
-        command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null());
-        Ok(Self(command.spawn().context("cannot start `setsid`; install util-linux")?))
-    }
-
-    fn dismiss(&mut self) {
-        // It cannot have ended: its input is open.
-        let _ = self.0.kill();
-        let _ = self.0.wait();
     }
 }
 
@@ -135,18 +111,19 @@ pub(crate) struct BenchTestbed {
     pub(crate) client: LabHost,
     pub(crate) files: PathBuf,
     pub(crate) programs: BenchProgramPaths,
+    pub(crate) runtime: Handle,
     /// Guests run a guest agent.
     pub(crate) with_agent: bool,
 }
 
 impl BenchTestbed {
-    pub(crate) fn set_up(workspace: &BenchWorkspaceHandle) -> Result<Self> {
-        let BenchWorkspaceHandle { lab, files, programs } = workspace.clone();
+    pub(crate) fn set_up(workspace: &BenchWorkspace) -> Result<Self> {
+        let BenchWorkspace { lab, files, programs, runtime } = workspace.clone();
         let daemon = LabDaemonProgram::Pollux(programs.pollux.clone());
         let lab = Lab::up(&LabConfig { name: lab, nodes: NODES, daemon, dir: None })?;
         let host = |name| lab.host(name);
         let (source, target, third, client) = (host("n1")?, host("n2")?, host("n3")?, host("lan")?);
-        Ok(Self { lab, source, target, third, client, files, programs, with_agent: true })
+        Ok(Self { lab, source, target, third, client, files, programs, runtime, with_agent: true })
     }
 
     pub(crate) fn nodes(&self) -> [&LabHost; 3] {
@@ -174,6 +151,14 @@ impl BenchTestbed {
         guest.with_context(|| format!("the guest does not answer at {address}"))
     }
 
+    /// Sends the guest one request, which must succeed, and returns the response.
+    pub(crate) fn request_ok(&self, request: &str, timeout: Duration) -> Result<String> {
+        let response = self.connect(timeout)?.request(request);
+        let response = response.with_context(|| format!("the guest did not answer {request}"))?;
+        ensure!(response.starts_with("OK"), "unexpected guest response to {request}: {response:?}");
+        Ok(response)
+    }
+
     /// Waits until the guest has booted.
     pub(crate) fn wait_booted(&self) -> Result<GuestHelloReply> {
         let address = SocketAddr::from((GUEST, TCP_PORT));
@@ -182,18 +167,21 @@ impl BenchTestbed {
     }
 
     /// Runs `pollux` on the source and returns its JSON output.
-    pub(crate) fn pollux(&self, args: &[&str]) -> Result<String> {
+    pub(crate) fn pollux(&self, args: &[&str]) -> Result<Value> {
+        self.pollux_on(&self.source, args)
+    }
+
+    pub(crate) fn pollux_on(&self, node: &LabHost, args: &[&str]) -> Result<Value> {
         let program = self.programs.pollux.to_string_lossy();
         let argv: Vec<&str> = [&*program].into_iter().chain(args.iter().copied()).chain(["-o", "json"]).collect();
-        Self::run_on(&self.source, &argv)
+        let json = Self::run_on(node, &argv)?;
+        serde_json::from_str(&json).with_context(|| format!("unexpected output from pollux: {json:?}"))
     }
 
     /// Runs a command on a host, and returns its output if it succeeds.
     pub(crate) fn run_on(host: &LabHost, argv: &[&str]) -> Result<String> {
         let output = host.exec(argv)?;
-        if output.code != Some(0) {
-            bail!("`{}` on {} failed: {}", argv.join(" "), host.name(), output.stderr.trim());
-        }
+        ensure!(output.code == Some(0), "`{}` on {} failed: {}", argv.join(" "), host.name(), output.stderr.trim());
         Ok(output.stdout)
     }
 }

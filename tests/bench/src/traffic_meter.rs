@@ -5,16 +5,14 @@
 
 use std::{
     fs,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
     thread::{self, JoinHandle},
     time::{Duration, Instant},
 };
 
 use anyhow::{Context, Result};
+use pollux_chaos::cancellation_flag::CancellationFlag;
 use pollux_lab::LabHost;
+use pollux_probe::interface_counters;
 
 /// The cluster interface.
 const INTERFACE: &str = "cluster0";
@@ -29,7 +27,7 @@ const TAIL_BYTES: u64 = 16 << 10;
 /// A running sampler.
 #[derive(Debug)]
 pub(crate) struct MigrationTrafficMeter {
-    stop: Arc<AtomicBool>,
+    stop: CancellationFlag,
     sampling: JoinHandle<Result<Vec<TrafficCounterSample>>>,
 }
 
@@ -52,23 +50,23 @@ pub(crate) struct MigrationTraffic {
 impl MigrationTrafficMeter {
     /// Starts sampling the source's interface.
     pub(crate) fn start(source: &LabHost) -> Self {
-        let stop = Arc::new(AtomicBool::new(false));
-        let (source, until) = (source.clone(), Arc::clone(&stop));
+        let stop = CancellationFlag::default();
+        let (source, until) = (source.clone(), stop.clone());
         let sampling = thread::spawn(move || source.in_netns(|| sample(&until))?);
         Self { stop, sampling }
     }
 
     /// Stops sampling and returns the totals.
     pub(crate) fn finish(self) -> Result<MigrationTraffic> {
-        self.stop.store(true, Ordering::Relaxed);
+        self.stop.set();
         let samples = self.sampling.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
         traffic(&samples).context("nothing was copied")
     }
 }
 
-fn sample(stop: &AtomicBool) -> Result<Vec<TrafficCounterSample>> {
+fn sample(stop: &CancellationFlag) -> Result<Vec<TrafficCounterSample>> {
     let mut samples = vec![read()?];
-    while !stop.load(Ordering::Relaxed) {
+    while !stop.is_set() {
         thread::sleep(SAMPLE_INTERVAL);
         samples.push(read()?);
     }
@@ -84,9 +82,7 @@ fn read() -> Result<TrafficCounterSample> {
 
 /// Bytes received and sent.
 fn counters(text: &str) -> Option<(u64, u64)> {
-    let fields = text.lines().find_map(|line| line.trim_start().strip_prefix(INTERFACE)?.strip_prefix(':'))?;
-    let mut fields = fields.split_ascii_whitespace();
-    Some((fields.next()?.parse().ok()?, fields.nth(7)?.parse().ok()?))
+    interface_counters::parse(text).find(|it| it.name == INTERFACE).map(|it| (it.rx_bytes, it.tx_bytes))
 }
 
 fn traffic(samples: &[TrafficCounterSample]) -> Option<MigrationTraffic> {

@@ -21,8 +21,7 @@ pub(crate) fn create_pools<'a>(testbed: &BenchTestbed, nodes: impl IntoIterator<
     for node in nodes {
         let directory = testbed.files.join(format!("pool-{}", node.name()));
         fs::create_dir(&directory)?;
-        let program = testbed.programs.pollux.to_string_lossy();
-        BenchTestbed::run_on(node, &[&*program, "pool", "add", POOL, &directory.to_string_lossy()])?;
+        testbed.pollux_on(node, &["pool", "add", POOL, &directory.to_string_lossy()])?;
     }
     Ok(())
 }
@@ -34,19 +33,29 @@ pub(crate) fn pool_on(node: &str) -> String {
 
 /// Starts the VM, whose volume exists.
 pub(crate) fn start(testbed: &BenchTestbed, memory_mib: u32) -> Result<()> {
+    create_vm(testbed, memory_mib, &["--volume", DISK])
+}
+
+/// Creates and starts the VM, with further `options` of `vm create`.
+pub(crate) fn create_vm(testbed: &BenchTestbed, memory_mib: u32, options: &[&str]) -> Result<()> {
     let memory = memory_mib.to_string();
     let (kernel, initrd) = (testbed.programs.kernel.to_string_lossy(), testbed.programs.initrd.to_string_lossy());
     let agent = if testbed.with_agent { "" } else { " pollux.agent=off" };
     let (append, nic) = (BenchTestbed::kernel_cmdline() + agent, format!("br0,mac={MAC}"));
     let mut args = vec!["vm", "create", NAME, "--node", testbed.source.name(), "--memory", &memory, "--nic", &nic];
-    args.extend(["--kernel", &kernel, "--initrd", &initrd, "--append", &append, "--volume", DISK]);
+    args.extend(["--kernel", &kernel, "--initrd", &initrd, "--append", &append]);
+    args.extend(options);
     args.extend(["--machine", MACHINE, "--cpu", CPU, "--vcpus", VCPUS]);
     testbed.pollux(&args).map(drop)
 }
 
+pub(crate) fn delete_vm(testbed: &BenchTestbed) -> Result<()> {
+    testbed.pollux(&["vm", "stop", NAME, "--force"])?;
+    testbed.pollux(&["vm", "delete", NAME]).map(drop)
+}
+
 /// Deletes the VM and its volume.
 pub(crate) fn destroy(testbed: &BenchTestbed) -> Result<()> {
-    testbed.pollux(&["vm", "stop", NAME, "--force"])?;
-    testbed.pollux(&["vm", "delete", NAME])?;
+    delete_vm(testbed)?;
     testbed.pollux(&["volume", "delete", DISK, "--yes"]).map(drop)
 }

@@ -104,11 +104,8 @@ fn wait_for_none(name: &LabName, deadline: Instant) {
 /// Device and inode of the lab's network namespaces, except the caller's own.
 fn networks(name: &LabName) -> Vec<(u64, u64)> {
     let own = identity(Path::new("/proc/self/ns/net"));
-    let named = network::namespaces(name).into_iter();
-    named
-        .filter_map(|namespace| identity(&Path::new(NAMESPACES_DIR).join(namespace)))
-        .filter(|it| Some(*it) != own)
-        .collect()
+    let paths = network::namespaces(name).into_iter().map(|namespace| Path::new(NAMESPACES_DIR).join(namespace));
+    paths.filter_map(|path| identity(&path)).filter(|it| Some(*it) != own).collect()
 }
 
 fn identity(path: &Path) -> Option<(u64, u64)> {

@@ -32,7 +32,7 @@ struct JoinTokenCliOutput {
 }
 
 #[derive(Deserialize)]
-struct NodeListCliOutput {
+struct ListedNode {
     name: String,
     health: String,
     role: String,
@@ -93,11 +93,8 @@ pub(crate) fn wait_ready(host: &LabHost, process: ProcessId) -> Result<(), LabEr
             return Err(exited_error(host));
         }
         if since.elapsed() > READY_TIMEOUT {
-            return Err(timeout_error(
-                host,
-                READY_TIMEOUT,
-                format!("a response from {}'s daemon on {}", host.name, socket.display()),
-            ));
+            let what = format!("a response from {}'s daemon on {}", host.name, socket.display());
+            return Err(timeout_error(host, READY_TIMEOUT, what));
         }
         thread::sleep(POLL_INTERVAL);
     }
@@ -105,8 +102,8 @@ pub(crate) fn wait_ready(host: &LabHost, process: ProcessId) -> Result<(), LabEr
 }
 
 /// Waits until `host` says that all of `names` are alive.
-pub(crate) fn wait_alive(host: &LabHost, names: &[String], within: Duration) -> Result<(), LabError> {
-    let alive = |node: &NodeListCliOutput| node.health == "alive";
+pub(crate) fn wait_alive(host: &LabHost, names: &[&str], within: Duration) -> Result<(), LabError> {
+    let alive = |node: &ListedNode| node.health == "alive";
     wait_until(host, within, &format!("{} alive", names.join(", ")), |nodes| {
         names.iter().all(|name| nodes.iter().any(|node| node.name == *name && alive(node)))
     })
@@ -120,7 +117,7 @@ pub fn formation_timeout(nodes: usize) -> Duration {
 
 /// Waits until `host` reports `size` nodes that are alive and have started, with the full number of voters.
 pub(crate) fn wait_formed(host: &LabHost, size: usize) -> Result<(), LabError> {
-    let ready = |node: &&NodeListCliOutput| node.health == "alive" && node.incarnation > 0;
+    let ready = |node: &&ListedNode| node.health == "alive" && node.incarnation > 0;
     wait_until(host, formation_timeout(size), &format!("a cluster of {size}"), |nodes| {
         let voters = nodes.iter().filter(|node| node.role == "voter").count();
         nodes.iter().filter(ready).count() == size && voters == voter_count(size)
@@ -131,14 +128,14 @@ fn wait_until(
     host: &LabHost,
     within: Duration,
     what: &str,
-    good: impl Fn(&[NodeListCliOutput]) -> bool,
+    good: impl Fn(&[ListedNode]) -> bool,
 ) -> Result<(), LabError> {
     let since = Instant::now();
     loop {
         let last = match health(host) {
             Ok(nodes) if good(&nodes) => return Ok(()),
             Ok(nodes) => {
-                let describe = |node: &NodeListCliOutput| format!("{} {} {}", node.name, node.health, node.role);
+                let describe = |node: &ListedNode| format!("{} {} {}", node.name, node.health, node.role);
                 let seen: Vec<String> = nodes.iter().map(describe).collect();
                 format!("it sees {}", if seen.is_empty() { "none".to_owned() } else { seen.join(", ") })
             }
@@ -151,7 +148,7 @@ fn wait_until(
     }
 }
 
-fn health(host: &LabHost) -> Result<Vec<NodeListCliOutput>, LabError> {
+fn health(host: &LabHost) -> Result<Vec<ListedNode>, LabError> {
     let args = ["node", "list", "-o", "json"];
     parse_output(&args, &pollux(host, &args, "")?)
 }

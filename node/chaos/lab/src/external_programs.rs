@@ -3,7 +3,7 @@
 use std::{
     ffi::OsStr,
     io::{self, Write as _},
-    process::{Command, Output, Stdio},
+    process::{Command, Stdio},
 };
 
 use crate::error::LabError;
@@ -13,7 +13,7 @@ const TEXT_BYTES_MAX: usize = 2000;
 
 /// Runs `ip` with these arguments.
 pub(crate) fn ip(args: &[&str]) -> Result<String, LabError> {
-    run(Command::new("ip").args(args))
+    run_with_input(Command::new("ip").args(args), "")
 }
 
 /// Applies an `nft` script atomically in `namespace`.
@@ -21,11 +21,6 @@ pub(crate) fn nft(namespace: &str, script: &str) -> Result<(), LabError> {
     let mut command = Command::new("ip");
     command.args(["netns", "exec", namespace, "nft", "-f", "-"]);
     run_with_input(&mut command, script).map(drop)
-}
-
-/// Runs a command to its end; its standard output if it succeeded.
-pub(crate) fn run(command: &mut Command) -> Result<String, LabError> {
-    run_with_input(command, "")
 }
 
 /// Runs a command to its end with `input` on its standard input; its standard output if it succeeded.
@@ -38,15 +33,12 @@ pub(crate) fn run_with_input(command: &mut Command, input: &str) -> Result<Strin
         drop(stdin.write_all(input.as_bytes()));
     }
     let output = child.wait_with_output().map_err(LabError::io(format!("waiting for `{line}`")))?;
-    check_output(line, output)
-}
 
-pub(crate) fn check_output(command: String, output: Output) -> Result<String, LabError> {
     if output.status.success() {
         return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
     }
     let stderr = excerpt(&String::from_utf8_lossy(&output.stderr));
-    Err(LabError::Command { command, status: output.status.to_string(), stderr })
+    Err(LabError::Command { command: line, status: output.status.to_string(), stderr })
 }
 
 pub(crate) fn spawn_error(command: &Command, error: io::Error) -> LabError {

@@ -1,6 +1,7 @@
 //! Lab operations: setup, teardown, and daemon and network faults.
 
 use std::{
+    collections::BTreeSet,
     fs, io,
     net::SocketAddrV4,
     ops::Deref,
@@ -309,8 +310,7 @@ impl Lab {
     /// # Errors
     /// The nodes are not all alive `within` that time: the error says what it saw instead.
     pub fn wait_alive(&self, observer: &str, nodes: &[&str], within: Duration) -> Result<(), LabError> {
-        let nodes: Vec<String> = nodes.iter().map(|node| (*node).to_owned()).collect();
-        cluster_setup::wait_alive(&self.host(observer)?, &nodes, within)
+        cluster_setup::wait_alive(&self.host(observer)?, nodes, within)
     }
 
     /// The state of the lab.
@@ -400,12 +400,8 @@ impl Lab {
     fn tear_down(&self, lock: LabLock) -> Result<(), LabError> {
         // Clean up even if the state is unreadable.
         let state = LabState::load(&self.dir).ok().flatten();
-        let daemons: Vec<ProcessId> = state
-            .iter()
-            .flat_map(|state| &state.nodes)
-            .filter_map(|node| node.process)
-            .filter(|it| it.is_alive())
-            .collect();
+        let nodes = state.iter().flat_map(|state| &state.nodes);
+        let daemons: Vec<ProcessId> = nodes.filter_map(|node| node.process).filter(|it| it.is_alive()).collect();
         if let Some(at) = LabState::find_foreign_mount(&self.dir) {
             return Err(LabError::Mounted { at });
         }
@@ -426,11 +422,9 @@ impl Lab {
         let before = state.cuts.clone();
         change(&mut state)?;
         // Touch only affected nodes, so that the others keep their counters.
-        let mut changed: Vec<u8> = before.symmetric_difference(&state.cuts).map(|LinkCut { to, .. }| *to).collect();
-        changed.sort_unstable();
-        changed.dedup();
+        let changed: BTreeSet<u8> = before.symmetric_difference(&state.cuts).map(|LinkCut { to, .. }| *to).collect();
         for number in changed {
-            network::apply_cuts(&self.name, number, state.cuts.iter())?;
+            network::apply_cuts(&self.name, number, &state.cuts)?;
         }
         state.save(&self.dir)?;
         Ok(self.describe(&state))

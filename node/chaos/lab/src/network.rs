@@ -1,6 +1,6 @@
 //! A lab's network namespaces and the veth pairs between them.
 
-use std::{fs, path::Path};
+use std::{collections::BTreeSet, path::Path};
 
 use crate::{
     error::LabError,
@@ -48,13 +48,7 @@ pub(crate) fn create(lab: &LabName, nodes: u8) -> Result<(), LabError> {
 /// The existing namespaces of `lab`.
 pub(crate) fn namespaces(lab: &LabName) -> Vec<String> {
     let prefix = lab.namespace_prefix();
-    let entries = fs::read_dir(NAMESPACES_DIR).into_iter().flatten().flatten();
-    let mut found: Vec<String> = entries
-        .filter_map(|entry| entry.file_name().into_string().ok())
-        .filter(|name| name.starts_with(&prefix))
-        .collect();
-    found.sort_unstable();
-    found
+    resource_names::file_names(NAMESPACES_DIR).into_iter().filter(|name| name.starts_with(&prefix)).collect()
 }
 
 /// Deletes all namespaces of `lab`. Once they have no processes, they vanish with their interfaces.
@@ -69,13 +63,9 @@ pub(crate) fn remove(lab: &LabName) -> Result<(), LabError> {
 }
 
 /// Atomically replaces the drop rules of node `number` with those from `cuts`.
-pub(crate) fn apply_cuts<'a>(
-    lab: &LabName,
-    number: u8,
-    cuts: impl Iterator<Item = &'a LinkCut>,
-) -> Result<(), LabError> {
-    let cut_off: Vec<String> =
-        cuts.filter(|cut| cut.to == number).map(|cut| resource_names::address(cut.from).ip().to_string()).collect();
+pub(crate) fn apply_cuts(lab: &LabName, number: u8, cuts: &BTreeSet<LinkCut>) -> Result<(), LabError> {
+    let inbound = cuts.iter().filter(|cut| cut.to == number);
+    let cut_off: Vec<String> = inbound.map(|cut| resource_names::address(cut.from).ip().to_string()).collect();
     // Drop silently on arrival, like a cut cable. Declaring the table first lets the delete succeed even if it did not
     // exist.
     let mut script = "table inet pollux_lab\ndelete table inet pollux_lab\n".to_owned();

@@ -63,19 +63,14 @@ impl FromStr for LabLinkSelector {
 impl LabLinkSelector {
     /// The directions it stands for in a lab of `nodes` nodes.
     pub(crate) fn cuts(self, nodes: u8) -> Result<BTreeSet<LinkCut>, LabError> {
-        let cuts: BTreeSet<LinkCut> = match self {
+        let both_ways = |a, b| [LinkCut { from: a, to: b }, LinkCut { from: b, to: a }];
+        let (named, cuts) = match self {
             Self::All(node) => {
                 let others = (1..=nodes).filter(|other| *other != node);
-                others
-                    .flat_map(|other| [LinkCut { from: node, to: other }, LinkCut { from: other, to: node }])
-                    .collect()
+                ([node, node], others.flat_map(|other| both_ways(node, other)).collect())
             }
-            Self::Between(a, b) => [LinkCut { from: a, to: b }, LinkCut { from: b, to: a }].into(),
-            Self::OneWay { from, to } => [LinkCut { from, to }].into(),
-        };
-        let named = match self {
-            Self::All(node) => [node, node],
-            Self::Between(a, b) | Self::OneWay { from: a, to: b } => [a, b],
+            Self::Between(a, b) => ([a, b], BTreeSet::from(both_ways(a, b))),
+            Self::OneWay { from, to } => ([from, to], BTreeSet::from([LinkCut { from, to }])),
         };
         match named.into_iter().find(|node| *node == 0 || *node > nodes) {
             Some(unknown) => Err(LabError::BadCable(resource_names::node(unknown))),

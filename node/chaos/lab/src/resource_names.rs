@@ -1,6 +1,7 @@
 //! Names and addresses of a lab's resources. Pure, except for [`names`].
 
 use std::{
+    collections::BTreeSet,
     fmt, fs,
     net::{Ipv4Addr, SocketAddrV4},
     path::{Path, PathBuf},
@@ -114,17 +115,16 @@ pub(crate) fn address(number: u8) -> SocketAddrV4 {
 /// The sorted names of all labs, including those of which only namespaces remain.
 #[must_use]
 pub fn names() -> Vec<LabName> {
-    let entries = |dir: &str| {
-        let entries = fs::read_dir(dir).into_iter().flatten().flatten();
-        entries.filter_map(|entry| entry.file_name().into_string().ok()).collect::<Vec<_>>()
-    };
-    let left = entries(NAMESPACES_DIR);
+    let left = file_names(NAMESPACES_DIR);
     let left = left.iter().filter_map(|name| Some(name.strip_prefix("plx-")?.split_once('-')?.0.to_owned()));
-    let mut names: Vec<LabName> =
-        entries(LABS_DIR).into_iter().chain(left).filter_map(|name| LabName::try_from(name).ok()).collect();
-    names.sort_unstable();
-    names.dedup();
-    names
+    let mut names = file_names(LABS_DIR);
+    names.extend(left);
+    names.into_iter().filter_map(|name| LabName::try_from(name).ok()).collect()
+}
+
+/// The names in a directory; none if it cannot be read.
+pub(crate) fn file_names(dir: &str) -> BTreeSet<String> {
+    fs::read_dir(dir).into_iter().flatten().flatten().filter_map(|it| it.file_name().into_string().ok()).collect()
 }
 
 #[cfg(test)]

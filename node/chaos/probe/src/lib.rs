@@ -21,6 +21,7 @@ pub mod blackout;
 pub mod demo_summary;
 pub mod guest_connection;
 pub mod instrument;
+pub mod interface_counters;
 pub mod ledger;
 pub mod linearizability;
 pub mod linearizability_clients;

@@ -38,7 +38,7 @@ pub struct RegisterHistories {
 }
 
 /// A value, and the calls that wrote or read it.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 struct RegisterValueHistory {
     /// When its write was sent.
     written: Duration,
@@ -60,12 +60,7 @@ struct RegisterValueInterval {
 
 impl Default for RegisterHistory {
     fn default() -> Self {
-        let first = RegisterValueHistory {
-            written: Duration::ZERO,
-            first_response: Some(Duration::ZERO),
-            last_call: Duration::ZERO,
-            refused: false,
-        };
+        let first = RegisterValueHistory { first_response: Some(Duration::ZERO), ..RegisterValueHistory::default() };
         Self { values: vec![first], unwritten: None, responses: 0 }
     }
 }

@@ -100,7 +100,6 @@ impl ProbeInstrument for RegisterProbe {
     }
 }
 
-/// One of the clients.
 struct RegisterProbeClient<'a> {
     options: RegisterProbeOptions,
     number: usize,

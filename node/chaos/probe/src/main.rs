@@ -152,13 +152,10 @@ enum ProbeSubcommand {
 }
 
 fn main() -> ExitCode {
-    match run(ProbeCliArgs::parse().command) {
-        Ok(code) => code,
-        Err(error) => {
-            eprintln!("pollux-probe: {error:#}");
-            ExitCode::FAILURE
-        }
-    }
+    run(ProbeCliArgs::parse().command).unwrap_or_else(|error| {
+        eprintln!("pollux-probe: {error:#}");
+        ExitCode::FAILURE
+    })
 }
 
 fn run(command: ProbeSubcommand) -> Result<ExitCode> {
@@ -171,12 +168,8 @@ fn run(command: ProbeSubcommand) -> Result<ExitCode> {
             measure(blackout.with_context(|| format!("cannot send datagrams to {udp}"))?)
         }
         ProbeSubcommand::Ledger { tcp, connections, rate, patience_s } => {
-            measure(AckLedgerProbe::start(AckLedgerOptions {
-                target: tcp,
-                connections: connections.into(),
-                requests_per_second: rate,
-                timeout: Duration::from_secs(patience_s),
-            }))
+            let (target, connections, timeout) = (tcp, connections.into(), Duration::from_secs(patience_s));
+            measure(AckLedgerProbe::start(AckLedgerOptions { target, connections, requests_per_second: rate, timeout }))
         }
         ProbeSubcommand::Registers { tcp, clients, rate, patience_s } => {
             measure(RegisterProbe::start(RegisterProbeOptions {

@@ -30,6 +30,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     instrument::{ProbeInstrument, TOTAL},
+    interface_counters,
     longest_gap::{LongestGapTracker, milliseconds},
     threads::{ProbeShared, ProbeThreads},
 };
@@ -87,15 +88,9 @@ struct SplitBrainDetector {
 impl SplitBrainDetector {
     fn new(names: Vec<String>, start: Instant) -> Self {
         let replaced = vec![None; names.len()];
+        let samples = LongestGapTracker::new(start);
         let total = SplitBrainReport { window: TOTAL.to_owned(), ..SplitBrainReport::default() };
-        Self {
-            names,
-            owner: None,
-            replaced,
-            samples: LongestGapTracker::new(start),
-            window: SplitBrainReport::default(),
-            total,
-        }
+        Self { names, owner: None, replaced, samples, window: SplitBrainReport::default(), total }
     }
 
     /// Takes in how many frames each node emitted since the sample before.
@@ -183,9 +178,7 @@ impl NetnsInterfaceCounters {
 
 /// Adds up the received packets of all interfaces whose name begins with the prefix, in the format of `/proc/net/dev`.
 fn received_frames(table: &str, prefix: &str) -> u64 {
-    let taps =
-        table.lines().filter_map(|line| line.split_once(':')).filter(|(name, _)| name.trim().starts_with(prefix));
-    taps.filter_map(|(_, numbers)| numbers.split_whitespace().nth(1)?.parse::<u64>().ok()).sum()
+    interface_counters::parse(table).filter(|it| it.name.starts_with(prefix)).map(|it| it.rx_frames).sum()
 }
 
 /// A node to watch.
@@ -207,13 +200,9 @@ impl SplitBrainSampler {
     pub fn start(nodes: &[SplitBrainWatchedNode], prefix: &str, interval: Duration) -> io::Result<Self> {
         let mut tables = Vec::with_capacity(nodes.len());
         for SplitBrainWatchedNode { node, netns } in nodes {
+            let describe = |error| format!("cannot enter the namespace {} of {node}: {error}", netns.display());
             let table = NetnsInterfaceCounters::open(netns, prefix);
-            tables.push(table.map_err(|error| {
-                io::Error::new(
-                    error.kind(),
-                    format!("cannot enter the namespace {} of {node}: {error}", netns.display()),
-                )
-            })?);
+            tables.push(table.map_err(|error| io::Error::new(error.kind(), describe(error)))?);
         }
         let names = nodes.iter().map(|watched| watched.node.clone()).collect();
         let mut threads = ProbeThreads::new(SplitBrainDetector::new(names, Instant::now()));

@@ -17,12 +17,8 @@ use pollux_probe::{
 };
 
 fn ledger(guest: &FakeGuest) -> AckLedgerProbe {
-    AckLedgerProbe::start(AckLedgerOptions {
-        target: guest.tcp,
-        connections: 4,
-        requests_per_second: 1000,
-        timeout: Duration::from_secs(2),
-    })
+    let timeout = Duration::from_secs(2);
+    AckLedgerProbe::start(AckLedgerOptions { target: guest.tcp, connections: 4, requests_per_second: 1000, timeout })
 }
 
 /// Lets a ledger fill up: marks windows until this many requests were acknowledged in them. Returns the last window.
@@ -40,11 +36,16 @@ fn fill(ledger: &AckLedgerProbe, requests: u64) -> AckLedgerReport {
     }
 }
 
-#[test]
-fn correct_guest_has_a_clean_ledger() {
+fn filled_ledger(requests: u64) -> (FakeGuest, AckLedgerProbe) {
     let guest = FakeGuest::start();
     let ledger = ledger(&guest);
-    fill(&ledger, 500);
+    fill(&ledger, requests);
+    (guest, ledger)
+}
+
+#[test]
+fn correct_guest_has_a_clean_ledger() {
+    let (guest, ledger) = filled_ledger(500);
 
     // A pause is a stall, and nothing else.
     guest.pause(Duration::from_millis(80));
@@ -61,9 +62,7 @@ fn correct_guest_has_a_clean_ledger() {
 
 #[test]
 fn rollback_shows_in_counter_and_values() {
-    let guest = FakeGuest::start();
-    let ledger = ledger(&guest);
-    fill(&ledger, 300);
+    let (guest, ledger) = filled_ledger(300);
     let older = guest.memory.lock().unwrap().clone();
     fill(&ledger, 300);
     *guest.memory.lock().unwrap() = older;
@@ -86,9 +85,7 @@ fn single_lost_value_is_detected() {
 
 #[test]
 fn a_broken_connection_is_a_reset_and_loses_nothing_by_itself() {
-    let guest = FakeGuest::start();
-    let ledger = ledger(&guest);
-    fill(&ledger, 100);
+    let (guest, ledger) = filled_ledger(100);
     guest.break_connections();
     fill(&ledger, 100);
     let total = ledger.finish();
@@ -98,9 +95,7 @@ fn a_broken_connection_is_a_reset_and_loses_nothing_by_itself() {
 
 #[test]
 fn reboot_is_detected_on_live_connections() {
-    let guest = FakeGuest::start();
-    let ledger = ledger(&guest);
-    fill(&ledger, 100);
+    let (guest, ledger) = filled_ledger(100);
     *guest.memory.lock().unwrap() = fake::FakeGuestState { boot: "b1".to_owned(), ..fake::FakeGuestState::default() };
     fill(&ledger, 600);
     let total = ledger.finish();
@@ -110,9 +105,7 @@ fn reboot_is_detected_on_live_connections() {
 
 #[test]
 fn dead_guest_times_out_with_unverified_values() {
-    let guest = FakeGuest::start();
-    let ledger = ledger(&guest);
-    fill(&ledger, 100);
+    let (guest, ledger) = filled_ledger(100);
     // Connections stay open and nothing answers any more.
     let memory = guest.memory.lock().unwrap();
     let begin = Instant::now();
@@ -124,13 +117,8 @@ fn dead_guest_times_out_with_unverified_values() {
 }
 
 fn registers(guest: &FakeGuest) -> RegisterProbe {
-    RegisterProbe::start(RegisterProbeOptions {
-        target: guest.tcp,
-        clients: 4,
-        requests_per_second: 1000,
-        timeout: Duration::from_secs(2),
-        since: Instant::now(),
-    })
+    let (target, timeout, since) = (guest.tcp, Duration::from_secs(2), Instant::now());
+    RegisterProbe::start(RegisterProbeOptions { target, clients: 4, requests_per_second: 1000, timeout, since })
 }
 
 /// Waits for this many responses, and returns the linearizability violations.

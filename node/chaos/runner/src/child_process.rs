@@ -24,7 +24,7 @@ const KILL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for a local command, which may copy gigabytes.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// How a process ended.
+/// The cause of a process's exit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ChildExitReason {
     /// It exited with this code.
@@ -40,7 +40,7 @@ pub enum ChildExitReason {
 /// Exit status and output of a process.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ChildProcessOutput {
-    /// How it ended.
+    /// The cause of its exit.
     pub end: ChildExitReason,
     /// Its standard output.
     pub stdout: String,
@@ -142,10 +142,7 @@ mod tests {
     #[test]
     fn captures_output_and_exit_status() {
         let output = shell("echo out; echo err >&2; exit 3", TIMEOUT, &CancellationFlag::default());
-        assert_eq!(
-            output,
-            ChildProcessOutput { end: ChildExitReason::Code(3), stdout: "out\n".into(), stderr: "err\n".into() }
-        );
+        assert_eq!((output.end, &*output.stdout, &*output.stderr), (ChildExitReason::Code(3), "out\n", "err\n"));
         assert_eq!(shell("kill -9 $$", TIMEOUT, &CancellationFlag::default()).end, ChildExitReason::Signal);
     }
 

@@ -1,5 +1,8 @@
-//! Test fixture: a healthy three-node cluster.
+//! Test fixtures: a healthy three-node cluster, a recorded run and scenario entries.
 
+use std::{fmt::Display, time::Duration};
+
+use pollux_state::chaos::FaultKind;
 use serde_json::{from_value, json};
 
 use crate::{
@@ -7,19 +10,16 @@ use crate::{
         cli_json::{ClusterStatusJson, Disk, Failover, Nic, Node, Replica, Secondary, Vm, Volume, secondary_on},
         inventory::ClusterInventory,
     },
+    judge::record::{ChaosRunRecord, WatchedVmRecord},
     lab::guests::{GUESTS, LabGuestProtection, guests, node},
+    scenario::scenario_file::ScenarioFaultEntry,
 };
 
 pub(crate) fn healthy_cluster() -> ClusterInventory {
     let alive = |number: u8| Node { name: node(number), health: "alive".into(), ..Node::default() };
     let nodes: Vec<Node> = (1..=3).map(alive).collect();
-    let cluster = ClusterStatusJson {
-        answered_by: "n1".into(),
-        quorum: true,
-        leader: Some("n1".into()),
-        nodes,
-        ..ClusterStatusJson::default()
-    };
+    let (answered_by, leader) = (node(1), Some(node(1)));
+    let cluster = ClusterStatusJson { answered_by, quorum: true, leader, nodes, ..Default::default() };
     let vms = GUESTS.iter().map(|guest| Vm {
         name: guest.name.into(),
         phase: "running".into(),
@@ -40,13 +40,30 @@ pub(crate) fn healthy_cluster() -> ClusterInventory {
         });
         from_value::<Volume>(volume).unwrap()
     });
-    ClusterInventory {
-        guests: guests(GUESTS.len()),
-        clusters: vec![cluster],
-        vms: vms.collect(),
-        volumes: volumes.collect(),
-        ..ClusterInventory::default()
-    }
+    let (vms, volumes) = (vms.collect(), volumes.collect());
+    ClusterInventory { guests: guests(GUESTS.len()), clusters: vec![cluster], vms, volumes, ..Default::default() }
+}
+
+/// The made-up run of `examples/report.rs`.
+pub(crate) fn example_record() -> ChaosRunRecord {
+    serde_json::from_str(include_str!("../examples/fail.json")).unwrap()
+}
+
+/// VMs with lockstep, restart and no protection, in that order.
+pub(crate) fn watched_vms(names: &[&str]) -> Vec<WatchedVmRecord> {
+    let vms = names.iter().zip(LabGuestProtection::ALL);
+    vms.map(|(&name, protection)| WatchedVmRecord { name: name.into(), protection }).collect()
+}
+
+/// A fault that lasts four seconds.
+pub(crate) fn fault_entry(fault: FaultKind, on: &str) -> ScenarioFaultEntry {
+    let duration = Some(Duration::from_secs(4));
+    ScenarioFaultEntry { on: Some(on.parse().unwrap()), duration, ..ScenarioFaultEntry::new(fault) }
+}
+
+#[track_caller]
+pub(crate) fn error_text<T>(result: Result<T, impl Display>) -> String {
+    result.err().expect("an error").to_string()
 }
 
 pub(crate) fn disk(volume: String) -> Disk {

@@ -19,7 +19,7 @@ use crate::{
         testbed::{ChaosTestbed, TestbedConfig},
     },
     observe::guest_monitor::GuestProbeSet,
-    output::{evidence, journal::ChaosActionJournal, stats::ChaosStats},
+    output::{evidence, stats::ChaosStats},
     round,
     scenario::schedule::{FaultSchedule, FaultScript, NextFaultRound},
 };
@@ -32,7 +32,7 @@ const FAILED_LABS_MAX: u32 = 3;
 pub struct LabChaosRunPlan {
     /// Configuration of each lab.
     pub config: TestbedConfig,
-    /// How long new faults may start; `None`: until the schedule ends.
+    /// Period in which new faults may start; `None`: until the schedule ends.
     pub time: Option<Duration>,
     /// Seed, for the record.
     pub seed: u64,
@@ -143,13 +143,9 @@ impl LabChaosRun<'_> {
     /// # Errors
     /// It does not come up.
     fn run_lab(&mut self) -> Result<()> {
-        self.log.progress(&format!(
-            "a new lab: {} nodes, {} VMs",
-            self.log.record.nodes.len(),
-            self.log.record.vms.len()
-        ));
-        let journal = ChaosActionJournal::new(self.log.started);
-        let (mut testbed, mut inventory) = self.set_up(&journal)?;
+        let ChaosRunRecord { nodes, vms, .. } = &self.log.record;
+        self.log.progress(&format!("a new lab: {} nodes, {} VMs", nodes.len(), vms.len()));
+        let (mut testbed, mut inventory) = self.set_up()?;
         self.stats.labs += 1;
         while !self.is_over() {
             let round = match self.schedule.next(&inventory) {
@@ -161,11 +157,11 @@ impl LabChaosRun<'_> {
                 NextFaultRound::Finished => break,
             };
             self.log.save(&self.plan.out, self.schedule.script());
-            let known = journal.len();
-            journal.note(&format!("round {} of --seed {}: {}", round.number, self.plan.seed, round.text));
-            let played =
-                round::play(&mut testbed, &round, &inventory, self.log.record.began_ms, &journal, self.interrupt);
-            if let Err(error) = evidence::trace(&testbed, &played.recorded, &journal.since(known), &self.plan.out) {
+            let known = testbed.journal.len();
+            testbed.journal.note(&format!("round {} of --seed {}: {}", round.number, self.plan.seed, round.text));
+            let played = round::play(&mut testbed, &round, &inventory, self.log.record.began_ms);
+            let actions = testbed.journal.since(known);
+            if let Err(error) = evidence::trace(&testbed, &played.recorded, &actions, &self.plan.out) {
                 self.log.progress(&format!("cannot save the trace of round {}: {error}", round.number));
             }
             let violations = self.violations_in(&played.recorded);
@@ -174,30 +170,30 @@ impl LabChaosRun<'_> {
                 self.stats.add(round.fault.kind(), &played);
                 self.log.add(played.recorded);
                 if self.plan.verbose && violations.is_empty() {
-                    self.print_journal(&journal.since(known));
+                    self.print_journal(&actions);
                 }
             }
             if is_damaged(&violations, played.after.is_some()) {
-                self.preserve_lab(&format!("round-{}", round.number), &violations, (&journal, known), testbed);
+                self.preserve_lab(&format!("round-{}", round.number), &violations, known, testbed);
                 return Ok(());
             }
             // Only an interrupted round leaves it neither healthy nor damaged.
             let Some(after) = played.after else { break };
             inventory = after;
         }
-        self.finish_lab(&journal, testbed);
+        self.finish_lab(testbed);
         Ok(())
     }
 
-    fn set_up(&self, journal: &ChaosActionJournal) -> Result<(ChaosTestbed, ClusterInventory)> {
+    fn set_up(&self) -> Result<(ChaosTestbed, ClusterInventory)> {
         let testbed = ChaosTestbed::set_up(&self.plan.config, self.log.started, self.interrupt)?;
-        let inventory = recovery_wait::wait_healthy(&testbed, journal, self.interrupt)?;
+        let inventory = recovery_wait::wait_healthy(&testbed)?;
         testbed.monitors.iter().for_each(GuestProbeSet::reset_blackout);
         Ok((testbed, inventory.ok_or_else(|| anyhow!("the run was interrupted"))?))
     }
 
     /// Reads back everything acknowledged, and checks that the lab leaves nothing behind.
-    fn finish_lab(&mut self, journal: &ChaosActionJournal, mut testbed: ChaosTestbed) {
+    fn finish_lab(&mut self, mut testbed: ChaosTestbed) {
         if !self.interrupt.is_set() {
             let monitors = std::mem::take(&mut testbed.monitors);
             let lost = testbed.guests.iter().zip(monitors).filter_map(|(guest, monitor)| {
@@ -207,7 +203,7 @@ impl LabChaosRun<'_> {
             let lost: Vec<String> = lost.collect();
             if !lost.is_empty() {
                 let violations = self.add_violations(lost);
-                return self.preserve_lab("end", &violations, (journal, journal.len()), testbed);
+                return self.preserve_lab("end", &violations, testbed.journal.len(), testbed);
             }
         }
         if let Err(error) = testbed.destroy() {
@@ -225,21 +221,15 @@ impl LabChaosRun<'_> {
         findings
     }
 
-    /// Prints the violations and the journal, and saves the lab under this name.
-    fn preserve_lab(
-        &mut self,
-        name: &str,
-        violations: &[ChaosRuleViolation],
-        (journal, known): (&ChaosActionJournal, usize),
-        testbed: ChaosTestbed,
-    ) {
+    /// Prints the violations and the journal from line `known` on, and saves the lab under this name.
+    fn preserve_lab(&mut self, name: &str, violations: &[ChaosRuleViolation], known: usize, testbed: ChaosTestbed) {
         let violations: Vec<String> = violations.iter().map(|finding| finding.what.clone()).collect();
         self.log.progress(&format!("BROKEN  in {name} of --seed {}:", self.plan.seed));
         violations.iter().for_each(|what| (self.log.print)(&format!("         - {what}")));
         (self.log.print)("         What was done:");
-        self.print_journal(&journal.since(known));
+        self.print_journal(&testbed.journal.since(known));
         let to = evidence::unused_dir(&self.plan.out.join(name));
-        let lines = [violations, journal.since(0)].concat();
+        let lines = [violations, testbed.journal.since(0)].concat();
         let at = to.display();
         match evidence::preserve(testbed, &to, &lines) {
             Ok(()) => (self.log.print)(&format!(

@@ -37,7 +37,7 @@ use pollux_api::{ApiError, ErrorCode, ErrorKind, FaultForecast};
 use pollux_state::chaos::FaultKind;
 
 use self::{
-    cluster_snapshot::ObservedClusterState,
+    cluster_snapshot::ClusterSnapshot,
     daemon_endpoints::DaemonEndpoints,
     runner::RealHostChaosRunner,
     targeting::{FaultConstraints, ResolvedFault, resolve_fault},
@@ -48,7 +48,7 @@ use crate::{
         pre_fault::PreFaultState,
         record::{ChaosRunRecord, WatchedVmRecord},
     },
-    observe::reachability_prober,
+    observe::reachability_prober::{self, ReachabilityProbeError},
     scenario::{
         scenario_file::{CanaryVmSpec, FaultTarget, ScenarioFaultEntry, ScenarioFile},
         schedule::{FaultScript, NextFaultRound},
@@ -121,26 +121,22 @@ impl RealHostChaosRun {
         if let Err((number, reason)) = reachability_prober::check_reachable(&file.addresses()) {
             let target =
                 file.watches.get(number).map_or_else(|| "the reference".to_owned(), |it| format!("VM {}", it.vm));
-            if matches!(&reason, reachability_prober::ReachabilityProbeError::SpawnPing(error) if error.kind() == io::ErrorKind::NotFound)
-            {
+            if matches!(&reason, ReachabilityProbeError::SpawnPing(error) if error.kind() == io::ErrorKind::NotFound) {
                 let todo = "install iputils-ping on this machine, or probe with `tcp` or `http`";
                 // The API has no code for a program that the client lacks.
                 let error = ApiError::new(ErrorCode::Unknown, format!("cannot probe {target}: {reason}")).todo(todo);
                 return Err(ApiError { kind: ErrorKind::Unavailable, ..error });
             }
             let todo = "check its address in the scenario";
-            return Err(
-                ApiError::new(ErrorCode::FailedPrecondition, format!("{target} does not respond: {reason}")).todo(todo)
-            );
+            let what = format!("{target} does not respond: {reason}");
+            return Err(ApiError::new(ErrorCode::FailedPrecondition, what).todo(todo));
         }
         let endpoints = DaemonEndpoints::open(&config.via, &config.socket, interrupt)?;
         let snapshot = endpoints.snapshot(None)?;
-        let missing = |name: &String| snapshot.vm(name).is_none();
-        if let Some(name) = file.watches.iter().map(|watch| &watch.vm).chain(&config.without).find(|name| missing(name))
-        {
-            return Err(ApiError::new(ErrorCode::VmNotFound, format!("there is no VM {name}"))
-                .vm(name)
-                .todo("see `pollux vm list`"));
+        let mut named = file.watches.iter().map(|watch| &watch.vm).chain(&config.without);
+        if let Some(name) = named.find(|name| snapshot.vm(name).is_none()) {
+            let error = ApiError::new(ErrorCode::VmNotFound, format!("there is no VM {name}"));
+            return Err(error.vm(name).todo("see `pollux vm list`"));
         }
         let is_watched = |name: &String| file.watches.iter().any(|watch| watch.vm == *name);
         let watched = snapshot.vms.iter().filter(|vm| is_watched(&vm.name));
@@ -172,11 +168,7 @@ impl RealHostChaosRun {
     }
 
     /// This fault on each node that can have it.
-    fn fault_on_each_node(
-        &self,
-        kind: FaultKind,
-        snapshot: &ObservedClusterState,
-    ) -> Result<Vec<ResolvedFault>, ApiError> {
+    fn fault_on_each_node(&self, kind: FaultKind, snapshot: &ClusterSnapshot) -> Result<Vec<ResolvedFault>, ApiError> {
         let (mut faults, mut spared) = (Vec::new(), Vec::new());
         for node in &self.nodes {
             let entry =
@@ -187,10 +179,8 @@ impl RealHostChaosRun {
             }
         }
         if faults.is_empty() {
-            return Err(ApiError::new(
-                ErrorCode::FaultRejected,
-                format!("no node is eligible for a fault: {}", spared.join("; ")),
-            ));
+            let what = format!("no node is eligible for a fault: {}", spared.join("; "));
+            return Err(ApiError::new(ErrorCode::FaultRejected, what));
         }
         Ok(faults)
     }
@@ -201,7 +191,7 @@ impl RealHostChaosRun {
         matches!(&entry.on, Some(FaultTarget::Owner(vm) | FaultTarget::Secondary(vm)) if names.contains(vm))
     }
 
-    fn faults(&self, snapshot: &ObservedClusterState) -> Result<Vec<ResolvedFault>, ApiError> {
+    fn faults(&self, snapshot: &ClusterSnapshot) -> Result<Vec<ResolvedFault>, ApiError> {
         let (mut script, mut faults) = (self.script.clone(), Vec::new());
         loop {
             match script.next(|number, entry| resolve_fault(number, entry, snapshot, &self.constraints)) {

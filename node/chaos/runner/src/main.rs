@@ -72,23 +72,16 @@ struct ChaosSoakCliArgs {
 }
 
 fn main() -> ExitCode {
-    match play(&ChaosSoakCliArgs::parse()) {
-        Ok(code) => code,
-        Err(error) => {
-            eprintln!("chaos: {error:#}");
-            ExitCode::from(ChaosVerdict::Inconclusive.exit_code())
-        }
-    }
+    play(&ChaosSoakCliArgs::parse()).unwrap_or_else(|error| {
+        eprintln!("chaos: {error:#}");
+        ExitCode::from(ChaosVerdict::Inconclusive.exit_code())
+    })
 }
 
 fn play(cli: &ChaosSoakCliArgs) -> Result<ExitCode> {
     ensure!(nix::unistd::geteuid().is_root(), "run it as root; it creates network namespaces");
-    print_line(&format!(
-        "--seed {}, from round {} on, for {}",
-        cli.seed,
-        cli.from,
-        humantime::format_duration(cli.time)
-    ));
+    let time = humantime::format_duration(cli.time);
+    print_line(&format!("--seed {}, from round {} on, for {time}", cli.seed, cli.from));
 
     let plan = plan(cli)?;
     let out = plan.out.clone();
@@ -96,14 +89,9 @@ fn play(cli: &ChaosSoakCliArgs) -> Result<ExitCode> {
         FaultRoundGenerator::new(StdRng::seed_from_u64(cli.seed), cli.nodes, plan.config.vms).starting_at(cli.from);
     let schedule = FaultSchedule::Random(Box::new(scenario));
     run_files::prepare(&out, None)?;
-    let work = run_gracefully(
-        move |interrupt| run(&plan, schedule, &print_line, interrupt),
-        || {
-            eprintln!(
-                "chaos: interrupted; the verdict follows after the lab is torn down. Interrupt again to exit immediately"
-            )
-        },
-    );
+    let notice = "interrupted; the verdict follows after the lab is torn down. Interrupt again to exit immediately";
+    let work =
+        run_gracefully(move |interrupt| run(&plan, schedule, &print_line, interrupt), || eprintln!("chaos: {notice}"));
     let finished = Runtime::new().context("cannot start the runtime")?.block_on(work)?;
     let Some(mut finished) = finished else { return Ok(ExitCode::from(INTERRUPTED)) };
     match run_files::write_all(&out, None, &mut finished.record, finished.schedule.script()) {
@@ -121,18 +109,9 @@ fn plan(cli: &ChaosSoakCliArgs) -> Result<LabChaosRunPlan> {
     let vms = cli.vms.unwrap_or(GUESTS.len());
     let hardware = if cli.varied { guest_hardware_variants::choose(cli.seed, &GUESTS[..vms]) } else { Vec::new() };
     GUESTS.iter().zip(&hardware).for_each(|(guest, features)| print_line(&format!("{}: {features:?}", guest.name)));
-    let config = TestbedConfig {
-        program,
-        guest,
-        nodes: cli.nodes,
-        pools_dir: cli.at.clone(),
-        busy: true,
-        vms,
-        hardware,
-        snapshots: true,
-    };
+    let (nodes, pools_dir) = (cli.nodes, cli.at.clone());
     Ok(LabChaosRunPlan {
-        config,
+        config: TestbedConfig { program, guest, nodes, pools_dir, busy: true, vms, hardware, snapshots: true },
         time: Some(cli.time),
         seed: cli.seed,
         limits: LIMITS,

@@ -140,15 +140,9 @@ impl ChaosRunOptions {
             return Err(ChaosRunSetupError::Incompatible(reason));
         }
         let seed = self.seed_for(&file);
-        let plan = LabChaosRunPlan {
-            config,
-            time: self.time_for(&file),
-            seed,
-            limits: file.within,
-            out: self.out_for(seed),
-            stop: self.fail_fast,
-            verbose: false,
-        };
+        let (time, out) = (self.time_for(&file), self.out_for(seed));
+        let plan =
+            LabChaosRunPlan { config, time, seed, limits: file.within, out, stop: self.fail_fast, verbose: false };
         Ok((plan, FaultSchedule::FaultScript(Box::new(FaultScript::new(file, seed, &nodes, &vms).in_lab()))))
     }
 

@@ -6,22 +6,21 @@ use std::{
 };
 
 use crate::{
-    cancellation_flag::CancellationFlag,
-    cluster::inventory::{ClusterInventory, EXTRA_VOLUME, to_args},
+    cluster::inventory::{ClusterInventory, EXTRA_VOLUME, split_args, to_args},
     inject::{
         cli_outcome::CliRunOutcome,
-        injection::{ActiveLabFault, FaultInjectionOutcome, inject},
+        injection::{ActiveLabFault, FaultOutcome, inject},
         operator_jobs::{self, OperatorCommandError, OperatorJobResult},
         recovery_wait,
     },
     judge::{
         fault_effects::GuestInFaultRound,
-        operator_actions::{OperatorAction, OperatorImpactOnGuest},
-        record::{self, PostFaultRecoveryResult},
+        operator_actions::{OperatorAction, OperatorImpact},
+        record::{FaultRoundRecord, PostFaultRecoveryResult},
     },
-    lab::{node_cli::LabNodes, testbed::ChaosTestbed},
+    lab::testbed::ChaosTestbed,
     observe::guest_monitor::GuestObservations,
-    output::{formatting::whole_ms, journal::ChaosActionJournal},
+    output::formatting::whole_ms,
     scenario::{generator::PlannedFaultRound, operator_job::OperatorJobKind},
     scoped_threads::{join, parallel_map},
 };
@@ -37,7 +36,7 @@ const VERIFY_CONCURRENCY: usize = 4;
 #[derive(Clone, Debug)]
 pub struct FaultRoundResult {
     /// The round as the record has it.
-    pub recorded: record::FaultRoundRecord,
+    pub recorded: FaultRoundRecord,
     /// The outcomes of an operator's commands.
     pub outcomes: Vec<(OperatorJobKind, CliRunOutcome)>,
     /// The final cluster state, if it recovered.
@@ -51,14 +50,12 @@ pub fn play(
     round: &PlannedFaultRound,
     before: &ClusterInventory,
     began_ms: u64,
-    journal: &ChaosActionJournal,
-    interrupt: &CancellationFlag,
 ) -> FaultRoundResult {
-    let (injection, result) = run_jobs_and_fault(testbed, round, before, journal, interrupt);
+    let (injection, result) = run_jobs_and_fault(testbed, round, before);
     let mut recorded = initial_record(round, before, &injection);
     recorded.broken.extend(result.iter().flat_map(|result| result.violations.iter().cloned()));
-    if let FaultInjectionOutcome::Stuck(reason) = &injection.outcome
-        && !interrupt.is_set()
+    if let FaultOutcome::Stuck(reason) = &injection.outcome
+        && !testbed.interrupt.is_set()
     {
         recorded.broken.push(format!("after `{}`: {reason}", round.text));
     }
@@ -67,7 +64,7 @@ pub fn play(
     }
 
     let since = Instant::now();
-    let after = match recovery_wait::wait_healthy(testbed, journal, interrupt) {
+    let after = match recovery_wait::wait_healthy(testbed) {
         Ok(Some(inventory)) => {
             recorded.again = PostFaultRecoveryResult::After(whole_ms(since.elapsed()));
             Some(inventory)
@@ -80,8 +77,8 @@ pub fn play(
     };
     // In an unhealthy cluster, guests and volumes may not respond, and its state is best preserved early.
     if let Some(inventory) = &after {
-        recorded.broken.extend(check_guests(testbed, interrupt));
-        verify_volumes(testbed, inventory, journal, interrupt, &mut recorded);
+        recorded.broken.extend(check_guests(testbed));
+        verify_volumes(testbed, inventory, &mut recorded);
     }
 
     let actions: Vec<OperatorAction> = result.iter().flat_map(|result| result.actions.iter().copied()).collect();
@@ -97,12 +94,11 @@ pub fn play(
             GuestObservations::default()
         });
         if observed.sightings.is_empty() {
-            recorded
-                .open
-                .push(format!("it is unknown which nodes emitted the frames of {}", testbed.guests[guest].name));
+            let name = testbed.guests[guest].name;
+            recorded.open.push(format!("it is unknown which nodes emitted the frames of {name}"));
         }
         let since = after.as_ref().and_then(|inventory| inventory.vm(&testbed.guests[guest])).map(|vm| vm.since);
-        let impact = OperatorImpactOnGuest::from_actions(guest, &actions, injection.window);
+        let impact = OperatorImpact::from_actions(guest, &actions, injection.window);
         let case = GuestInFaultRound { pre_fault, impact, since, observed, failovers: failovers.clone() };
         recorded.effects.push(case.effect(&round.fault, guest, began_ms));
     }
@@ -115,13 +111,13 @@ fn initial_record(
     round: &PlannedFaultRound,
     before: &ClusterInventory,
     injection: &ActiveLabFault,
-) -> record::FaultRoundRecord {
+) -> FaultRoundRecord {
     let victims = before.nodes().iter().map(|node| &node.name).filter(|name| round.fault.touches(name));
     let missed = match &injection.outcome {
-        FaultInjectionOutcome::Missed(reason) => Some(reason.clone()),
-        FaultInjectionOutcome::Completed | FaultInjectionOutcome::Stuck(_) => None,
+        FaultOutcome::Missed(reason) => Some(reason.clone()),
+        FaultOutcome::Completed | FaultOutcome::Stuck(_) => None,
     };
-    record::FaultRoundRecord {
+    FaultRoundRecord {
         number: round.number,
         fault: round.text.clone(),
         kind: round.fault.kind().to_owned(),
@@ -130,7 +126,7 @@ fn initial_record(
         at_ms: whole_ms(injection.window.0),
         lasted_ms: if missed.is_some() { 0 } else { whole_ms(round.fault.duration()) },
         missed,
-        ..record::FaultRoundRecord::default()
+        ..FaultRoundRecord::default()
     }
 }
 
@@ -139,51 +135,36 @@ fn run_jobs_and_fault(
     testbed: &ChaosTestbed,
     round: &PlannedFaultRound,
     before: &ClusterInventory,
-    journal: &ChaosActionJournal,
-    interrupt: &CancellationFlag,
 ) -> (ActiveLabFault, Vec<OperatorJobResult>) {
-    let nodes = &testbed.nodes;
     let chosen = round.jobs.iter().map(|job| (*job, job.commands(before)));
-    let scripted = round
-        .command
-        .iter()
-        .map(|(job, command)| (*job, vec![to_args(&command.split_whitespace().collect::<Vec<_>>())]));
+    let scripted = round.command.iter().map(|(job, command)| (*job, vec![split_args(command)]));
     let jobs: Vec<_> = chosen.chain(scripted).collect();
     thread::scope(|scope| {
-        let work =
-            |(job, commands)| scope.spawn(move || operator_jobs::run_job(job, commands, nodes, journal, interrupt));
+        let work = |(job, commands)| scope.spawn(move || operator_jobs::run_job(testbed, job, commands));
         let jobs: Vec<_> = jobs.into_iter().map(work).collect();
-        interrupt.sleep(round.after);
-        let injection = inject(testbed, &round.fault, before, journal, interrupt);
+        testbed.interrupt.sleep(round.after);
+        let injection = inject(testbed, &round.fault, before);
         (injection, jobs.into_iter().map(join).collect())
     })
 }
 
 /// Has each guest verify its disk and memory.
-fn check_guests(testbed: &ChaosTestbed, interrupt: &CancellationFlag) -> Vec<String> {
+fn check_guests(testbed: &ChaosTestbed) -> Vec<String> {
     let guests = testbed.guests.iter().zip(&testbed.monitors).zip(testbed.sizes);
     let errors = parallel_map(guests, |((guest, monitor), size)| {
-        let found = monitor.check_integrity(size, interrupt).into_iter();
+        let found = monitor.check_integrity(size, &testbed.interrupt).into_iter();
         // After an interrupt it need not have had the time to answer.
-        found.filter(|_| !interrupt.is_set()).map(|what| format!("{}: {what}", guest.name)).collect::<Vec<_>>()
+        found.filter(|_| !testbed.interrupt.is_set()).map(|what| format!("{}: {what}", guest.name)).collect::<Vec<_>>()
     });
     errors.concat()
 }
 
 /// Checks that all replicas of each volume are identical.
-fn verify_volumes(
-    testbed: &ChaosTestbed,
-    inventory: &ClusterInventory,
-    journal: &ChaosActionJournal,
-    interrupt: &CancellationFlag,
-    recorded: &mut record::FaultRoundRecord,
-) {
+fn verify_volumes(testbed: &ChaosTestbed, inventory: &ClusterInventory, recorded: &mut FaultRoundRecord) {
     let is_ours =
         |name: &&str| *name == EXTRA_VOLUME || testbed.guests.iter().any(|guest| name.starts_with(guest.name));
-    let (nodes, volumes) =
-        (&testbed.nodes, inventory.volumes.iter().map(|volume| volume.name.as_str()).filter(is_ours));
-    let volumes: Vec<&str> = volumes.collect();
-    let compared = |volume| (volume, verify(nodes, volume, journal, interrupt));
+    let volumes: Vec<&str> = inventory.volumes.iter().map(|volume| volume.name.as_str()).filter(is_ours).collect();
+    let compared = |volume| (volume, verify(testbed, volume));
     for (volume, verified) in
         volumes.chunks(VERIFY_CONCURRENCY).flat_map(|some| parallel_map(some.iter().copied(), compared))
     {
@@ -201,18 +182,13 @@ fn verify_volumes(
 ///
 /// # Errors
 /// They differ, or the command violated the CLI contract.
-fn verify(
-    nodes: &LabNodes,
-    volume: &str,
-    journal: &ChaosActionJournal,
-    interrupt: &CancellationFlag,
-) -> Result<Option<CliRunOutcome>, OperatorCommandError> {
+fn verify(testbed: &ChaosTestbed, volume: &str) -> Result<Option<CliRunOutcome>, OperatorCommandError> {
     let mut tries = 1..VERIFY_ATTEMPTS;
-    while !interrupt.is_set() {
-        match operator_jobs::run_command(nodes, 0, &to_args(&["volume", "verify", volume]), journal)? {
+    while !testbed.interrupt.is_set() {
+        match operator_jobs::run_command(testbed, 0, &to_args(&["volume", "verify", volume]))? {
             (CliRunOutcome::Done, _) => break,
             (outcome, _) if tries.next().is_none() => return Ok(Some(outcome)),
-            _ => interrupt.sleep(VERIFY_RETRY_DELAY),
+            _ => testbed.interrupt.sleep(VERIFY_RETRY_DELAY),
         }
     }
     Ok(None)

@@ -12,7 +12,7 @@ use std::{
     process::{Child, Command, Stdio},
     sync::{
         Arc,
-        atomic::{AtomicBool, AtomicU64, Ordering},
+        atomic::{AtomicU64, Ordering},
     },
     thread,
     time::{Duration, Instant},
@@ -21,9 +21,13 @@ use std::{
 use anyhow::{Context, Result, bail, ensure};
 use clap::Parser;
 use nix::sched::{CloneFlags, unshare};
-use pollux_bench::{BenchRow, MedianAndRange};
+use pollux_bench::{BenchRow, median};
+use pollux_chaos::cancellation_flag::CancellationFlag;
 use pollux_net::{KernelNicFence, MTU_DEFAULT, NicPortConfig, NicPortHandle, NicPortTask, QemuTapWire, Tap};
-use pollux_probe::guest_connection::{GuestProbeConnection, TCP_PORT, UDP_PORT};
+use pollux_probe::{
+    guest_connection::{GuestProbeConnection, TCP_PORT, UDP_PORT},
+    interface_counters,
+};
 use pollux_wire::id::{Generation, VmId};
 use rustix::io::FdFlags;
 use tokio_util::task::TaskTracker;
@@ -59,7 +63,7 @@ struct GateBenchCli {
     seconds: u64,
     /// Only that case; may be given several times.
     #[arg(long = "case", value_parser = case)]
-    cases: Vec<NicBenchTrafficCase>,
+    cases: Vec<TrafficCase>,
     /// Print a JSON array of rows instead of the table.
     #[arg(long)]
     json: bool,
@@ -96,7 +100,7 @@ impl NicBackend {
 
 /// The traffic of a measurement.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct NicBenchTrafficCase {
+struct TrafficCase {
     name: &'static str,
     stream: bool,
     outbound: bool,
@@ -104,24 +108,22 @@ struct NicBenchTrafficCase {
     mtu: u32,
 }
 
-const CASES: [NicBenchTrafficCase; 10] = [
-    NicBenchTrafficCase { name: "udp-small-out", stream: false, outbound: true, bytes: SMALL, mtu: MTU },
-    NicBenchTrafficCase { name: "udp-full-out", stream: false, outbound: true, bytes: FULL, mtu: MTU },
-    NicBenchTrafficCase { name: "udp-small-in", stream: false, outbound: false, bytes: SMALL, mtu: MTU },
-    NicBenchTrafficCase { name: "udp-full-in", stream: false, outbound: false, bytes: FULL, mtu: MTU },
-    NicBenchTrafficCase { name: "tcp-out", stream: true, outbound: true, bytes: STREAM_BYTES, mtu: MTU },
-    NicBenchTrafficCase { name: "tcp-in", stream: true, outbound: false, bytes: STREAM_BYTES, mtu: MTU },
-    NicBenchTrafficCase { name: "udp-9000-out", stream: false, outbound: true, bytes: LARGE, mtu: LARGE_MTU },
-    NicBenchTrafficCase { name: "udp-9000-in", stream: false, outbound: false, bytes: LARGE, mtu: LARGE_MTU },
-    NicBenchTrafficCase { name: "tcp-9000-out", stream: true, outbound: true, bytes: STREAM_BYTES, mtu: LARGE_MTU },
-    NicBenchTrafficCase { name: "tcp-9000-in", stream: true, outbound: false, bytes: STREAM_BYTES, mtu: LARGE_MTU },
+const CASES: [TrafficCase; 10] = [
+    TrafficCase { name: "udp-small-out", stream: false, outbound: true, bytes: SMALL, mtu: MTU },
+    TrafficCase { name: "udp-full-out", stream: false, outbound: true, bytes: FULL, mtu: MTU },
+    TrafficCase { name: "udp-small-in", stream: false, outbound: false, bytes: SMALL, mtu: MTU },
+    TrafficCase { name: "udp-full-in", stream: false, outbound: false, bytes: FULL, mtu: MTU },
+    TrafficCase { name: "tcp-out", stream: true, outbound: true, bytes: STREAM_BYTES, mtu: MTU },
+    TrafficCase { name: "tcp-in", stream: true, outbound: false, bytes: STREAM_BYTES, mtu: MTU },
+    TrafficCase { name: "udp-9000-out", stream: false, outbound: true, bytes: LARGE, mtu: LARGE_MTU },
+    TrafficCase { name: "udp-9000-in", stream: false, outbound: false, bytes: LARGE, mtu: LARGE_MTU },
+    TrafficCase { name: "tcp-9000-out", stream: true, outbound: true, bytes: STREAM_BYTES, mtu: LARGE_MTU },
+    TrafficCase { name: "tcp-9000-in", stream: true, outbound: false, bytes: STREAM_BYTES, mtu: LARGE_MTU },
 ];
 
-fn case(name: &str) -> Result<NicBenchTrafficCase, String> {
-    CASES
-        .into_iter()
-        .find(|case| case.name == name)
-        .ok_or_else(|| format!("unknown case {name}; use one of {}", CASES.map(|case| case.name).join(", ")))
+fn case(name: &str) -> Result<TrafficCase, String> {
+    let found = CASES.into_iter().find(|case| case.name == name);
+    found.ok_or_else(|| format!("unknown case {name}; use one of {}", CASES.map(|case| case.name).join(", ")))
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -159,19 +161,20 @@ fn main() -> Result<()> {
     ip(&["link", "set", "lo", "up"])?;
 
     let runtime = tokio::runtime::Runtime::new().context("cannot start the runtime")?;
-    let cases: Vec<NicBenchTrafficCase> =
+    let cases: Vec<TrafficCase> =
         CASES.into_iter().filter(|case| cli.cases.is_empty() || cli.cases.contains(case)).collect();
     let mut flows = Vec::new();
     for run in 1..=cli.runs {
         for (mtu, backend) in [MTU, LARGE_MTU].into_iter().flat_map(|mtu| NicBackend::ALL.map(|backend| (mtu, backend)))
         {
-            let cases: Vec<NicBenchTrafficCase> = cases.iter().filter(|case| case.mtu == mtu).copied().collect();
+            let cases: Vec<TrafficCase> = cases.iter().filter(|case| case.mtu == mtu).copied().collect();
             if cases.is_empty() {
                 continue;
             }
             eprintln!("bench: run {run} of {}, {}, an MTU of {mtu}", cli.runs, backend.name());
             let machine = GateBenchGuest::boot(backend, mtu, &cli, &kernel, &initrd, &runtime)?;
             for case in cases {
+                let measure = if case.outbound { from_guest } else { to_guest };
                 let flow = measure(&machine, case, Duration::from_secs(cli.seconds))?;
                 let NicFrameThroughput { frames_per_s, mb_per_s, cpu_us_per_frame } = flow;
                 eprintln!(
@@ -188,8 +191,7 @@ fn main() -> Result<()> {
         writeln!(out, "{}", serde_json::to_string(&rows)?)?;
     } else {
         writeln!(out, "{:15} {:16} {:>10} {:>10} {:>6}  PEER'S NAME", "CASE", "METRIC", "POLLUX", "PEER", "RATIO")?;
-        for row in &rows {
-            let BenchRow { case, metric, pollux, peer, peer_name, ratio } = row;
+        for BenchRow { case, metric, pollux, peer, peer_name, ratio } in &rows {
             writeln!(out, "{case:15} {metric:16} {pollux:>10.1} {peer:>10.1} {ratio:>6.2}  {peer_name}")?;
         }
     }
@@ -212,19 +214,10 @@ impl GateBenchGuest {
         runtime: &tokio::runtime::Runtime,
     ) -> Result<Self> {
         let mut command = Command::new(&cli.qemu);
-        command.args([
-            "-nodefaults",
-            "-no-user-config",
-            "-display",
-            "none",
-            // Without a console the guest's program could not say that it is ready, and would end.
-            "-serial",
-            "null",
-            "-machine",
-            "pc-q35-7.2",
-            "-cpu",
-            "qemu64",
-        ]);
+        command.args(["-nodefaults", "-no-user-config", "-display", "none"]);
+        command.args(["-machine", "pc-q35-7.2", "-cpu", "qemu64"]);
+        // Without a console the guest's program could not say that it is ready, and would end.
+        command.args(["-serial", "null"]);
         command.args(["-accel", if pollux_qemu::kvm_usable() { "kvm" } else { "tcg" }, "-smp", "1", "-m", "224M"]);
         command.arg("-kernel").arg(kernel).arg("-initrd").arg(initrd);
         command.args(["-append", &format!("console=ttyS0 quiet pollux.ip={GUEST}/24")]);
@@ -274,16 +267,16 @@ impl GateBenchGuest {
 
 /// Renews a port's fence, as a live daemon does.
 struct NicFenceRenewer {
-    stop: Arc<AtomicBool>,
+    stop: CancellationFlag,
     thread: Option<thread::JoinHandle<()>>,
 }
 
 impl NicFenceRenewer {
     fn start(port: NicPortHandle) -> Self {
-        let stop = Arc::new(AtomicBool::new(false));
+        let stop = CancellationFlag::default();
         let stopped = stop.clone();
         let renew = move || {
-            while !stopped.load(Ordering::Relaxed) {
+            while !stopped.is_set() {
                 if let Err(error) = port.renew() {
                     eprintln!("bench: {error}");
                 }
@@ -296,7 +289,7 @@ impl NicFenceRenewer {
 
 impl Drop for NicFenceRenewer {
     fn drop(&mut self) {
-        self.stop.store(true, Ordering::Relaxed);
+        self.stop.set();
         if let Some(thread) = self.thread.take() {
             thread.thread().unpark();
             let _ = thread.join();
@@ -317,10 +310,6 @@ impl Drop for GateBenchGuest {
     }
 }
 
-fn measure(machine: &GateBenchGuest, case: NicBenchTrafficCase, length: Duration) -> Result<NicFrameThroughput> {
-    if case.outbound { from_guest(machine, case, length) } else { to_guest(machine, case, length) }
-}
-
 impl GateBenchGuest {
     /// Processor time taken so far, in seconds.
     fn cpu(&self) -> Result<f64> {
@@ -337,7 +326,7 @@ impl GateBenchGuest {
 }
 
 /// The guest sends; the kernel counts what passes the TAP.
-fn from_guest(machine: &GateBenchGuest, case: NicBenchTrafficCase, length: Duration) -> Result<NicFrameThroughput> {
+fn from_guest(machine: &GateBenchGuest, case: TrafficCase, length: Duration) -> Result<NicFrameThroughput> {
     let received = Arc::new(AtomicU64::new(0));
     // Nobody reads it: what does not fit is dropped at little cost, after it was counted.
     let datagrams = UdpSocket::bind((HOST, 0))?;
@@ -370,9 +359,9 @@ fn from_guest(machine: &GateBenchGuest, case: NicBenchTrafficCase, length: Durat
 }
 
 /// The host sends; the guest counts what its NIC received.
-fn to_guest(machine: &GateBenchGuest, case: NicBenchTrafficCase, length: Duration) -> Result<NicFrameThroughput> {
+fn to_guest(machine: &GateBenchGuest, case: TrafficCase, length: Duration) -> Result<NicFrameThroughput> {
     let to = SocketAddr::from((GUEST, DISCARD_PORT));
-    let stop = Arc::new(AtomicBool::new(false));
+    let stop = CancellationFlag::default();
     let stopped = stop.clone();
     // Read before and after, since a flooded guest cannot respond.
     let before = guest_counters()?;
@@ -382,13 +371,13 @@ fn to_guest(machine: &GateBenchGuest, case: NicBenchTrafficCase, length: Duratio
         if case.stream {
             let mut stream = TcpStream::connect(to)?;
             stream.set_write_timeout(Some(TIMEOUT))?;
-            while !stopped.load(Ordering::Relaxed) {
+            while !stopped.is_set() {
                 stream.write_all(&payload)?;
             }
         } else {
             let socket = UdpSocket::bind((HOST, 0))?;
             socket.connect(to)?;
-            while !stopped.load(Ordering::Relaxed) {
+            while !stopped.is_set() {
                 // A full queue is expected in a flood.
                 let _ = socket.send(&payload);
             }
@@ -396,7 +385,7 @@ fn to_guest(machine: &GateBenchGuest, case: NicBenchTrafficCase, length: Duratio
         Ok(())
     });
     thread::sleep(length);
-    stop.store(true, Ordering::Relaxed);
+    stop.set();
     sender.join().ok().context("the sender panicked")??;
     // Queued frames still count: stop the clock once the guest has drained the queue.
     wait_for_echo()?;
@@ -437,9 +426,8 @@ fn guest_counters() -> Result<(u64, u64)> {
 /// Frames and bytes that came in by the TAP.
 fn tap_counters() -> Result<(u64, u64)> {
     let table = std::fs::read_to_string("/proc/thread-self/net/dev")?;
-    let line = table.lines().find_map(|line| line.trim().strip_prefix(TAP)?.strip_prefix(':')).context("no TAP")?;
-    let fields: Vec<u64> = line.split_whitespace().filter_map(|figure| figure.parse().ok()).collect();
-    Ok((*fields.get(1).context("no TAP")?, fields[0]))
+    let tap = interface_counters::parse(&table).find(|it| it.name == TAP).context("no TAP")?;
+    Ok((tap.rx_frames, tap.rx_bytes))
 }
 
 fn ip(arguments: &[&str]) -> Result<()> {
@@ -451,13 +439,10 @@ fn ip(arguments: &[&str]) -> Result<()> {
 /// Extracts one metric from a measurement.
 type MetricFn = fn(&NicFrameThroughput) -> f64;
 
-fn rows(
-    cases: &[NicBenchTrafficCase],
-    flows: &[(NicBackend, NicBenchTrafficCase, NicFrameThroughput)],
-) -> Vec<BenchRow> {
-    let median = |backend, case: NicBenchTrafficCase, metric: MetricFn| {
+fn rows(cases: &[TrafficCase], flows: &[(NicBackend, TrafficCase, NicFrameThroughput)]) -> Vec<BenchRow> {
+    let median = |backend, case: TrafficCase, metric: MetricFn| {
         let of = flows.iter().filter(|(by, what, _)| (*by, *what) == (backend, case));
-        MedianAndRange::from_samples(of.map(|(_, _, flow)| metric(flow))).map(|spread| spread.median)
+        median(of.map(|(_, _, flow)| metric(flow)))
     };
     let metrics: [(&'static str, MetricFn); 3] = [
         ("frames_per_s", |flow| flow.frames_per_s),

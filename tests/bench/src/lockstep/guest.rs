@@ -39,9 +39,7 @@ impl<'a> LockstepBenchVm<'a> {
 
     /// Enables lockstep through node `via`. Returns the primary and the secondary.
     pub(crate) fn protect_via(&self, via: &LabHost) -> Result<(String, String)> {
-        let program = self.testbed.programs.pollux.to_string_lossy();
-        let output = BenchTestbed::run_on(via, &[&*program, "vm", "protect", NAME, "lockstep", "-o", "json"])?;
-        let vm: serde_json::Value = serde_json::from_str(&output)?;
+        let vm = self.testbed.pollux_on(via, &["vm", "protect", NAME, "lockstep"])?;
         let text = |value: &serde_json::Value| value.as_str().unwrap_or_default().to_owned();
         Ok((text(&vm["node"]), text(&vm["secondary"]["node"])))
     }

@@ -22,7 +22,7 @@ pub(super) struct HostCounters {
 /// Usage per second between two readings.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct HostUsage {
-    /// Of all processors of this machine, in percent.
+    /// Of all CPUs of this machine, in percent.
     pub(super) cpu_percent: f64,
     /// From the guest's node to the others.
     pub(super) link_mb_per_s: f64,
@@ -65,7 +65,7 @@ impl HostCounters {
 
 /// A statistic of the guest's recent epochs, by its name in `vm show`, if it is in lockstep.
 pub(crate) fn epoch_stat(testbed: &BenchTestbed, figure: &str) -> Result<Option<f64>> {
-    let vm: serde_json::Value = serde_json::from_str(&testbed.pollux(&["vm", "show", NAME])?)?;
+    let vm = testbed.pollux(&["vm", "show", NAME])?;
     Ok(vm["secondary"]["cost"][figure].as_f64().filter(|figure| *figure > 0.0))
 }
 

@@ -27,8 +27,6 @@ pub(crate) enum GuestLoad {
 }
 
 impl GuestLoad {
-    pub(super) const ALL: [Self; 4] = [Self::Idle, Self::Dirty20, Self::Disk, Self::Compile];
-
     pub(super) fn name(self) -> &'static str {
         match self {
             Self::Idle => "idle",
@@ -41,9 +39,7 @@ impl GuestLoad {
     pub(crate) fn start(self, testbed: &BenchTestbed) -> Result<()> {
         match self {
             Self::Idle => Ok(()),
-            Self::Dirty20 => {
-                ["FILL 64 text", "DIRTY 64 20"].iter().try_for_each(|request| request_ok(testbed, request))
-            }
+            Self::Dirty20 => request_ok(testbed, "FILL 64 text").and_then(|()| request_ok(testbed, "DIRTY 64 20")),
             Self::Disk => request_ok(testbed, "DISK /dev/vda 2048 200"),
             Self::Compile => run(testbed, COMPILE),
         }
@@ -60,9 +56,7 @@ impl GuestLoad {
 }
 
 fn request_ok(testbed: &BenchTestbed, request: &str) -> Result<()> {
-    let response = testbed.connect(RESPONSE_TIMEOUT)?.request(request)?;
-    ensure!(response.starts_with("OK"), "unexpected guest response to {request}: {response:?}");
-    Ok(())
+    testbed.request_ok(request, RESPONSE_TIMEOUT).map(drop)
 }
 
 fn run(testbed: &BenchTestbed, command: &str) -> Result<()> {

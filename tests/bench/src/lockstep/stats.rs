@@ -2,10 +2,10 @@
 
 use std::{fmt, time::Duration};
 
-use comfy_table::{CellAlignment, Table, presets::NOTHING};
 use pollux_bench::{BenchRow, MedianAndRange};
 
 use super::host_usage_meter::HostUsage;
+use crate::comparison::{self, cells};
 
 /// The peer name of the unprotected guest.
 const PEER: &str = "unprotected";
@@ -53,7 +53,7 @@ impl fmt::Display for LockstepSample {
 
 /// One metric with and without lockstep.
 #[derive(Debug, Clone)]
-pub(crate) struct LockstepMetricComparison {
+pub(crate) struct LockstepComparison {
     case: &'static str,
     metric: &'static str,
     protected: MedianAndRange,
@@ -65,62 +65,41 @@ pub(super) fn compare(
     case: &'static str,
     protected: &[LockstepSample],
     unprotected: &[LockstepSample],
-) -> Vec<LockstepMetricComparison> {
+) -> Vec<LockstepComparison> {
     let metrics = protected.first().map(LockstepSample::values).into_iter().flatten();
     let spread = |all: &[LockstepSample], metric: &str| {
         let values = all.iter().flat_map(LockstepSample::values);
         MedianAndRange::from_samples(values.filter(|(name, _)| *name == metric).map(|(_, value)| value))
     };
-    metrics
-        .filter_map(|(metric, _)| {
-            Some(LockstepMetricComparison {
-                case,
-                metric,
-                protected: spread(protected, metric)?,
-                unprotected: spread(unprotected, metric),
-            })
-        })
-        .collect()
+    let both = |(metric, _)| {
+        let (protected, unprotected) = (spread(protected, metric)?, spread(unprotected, metric));
+        Some(LockstepComparison { case, metric, protected, unprotected })
+    };
+    metrics.filter_map(both).collect()
 }
 
-pub(crate) fn rows(comparisons: &[LockstepMetricComparison]) -> Vec<BenchRow> {
-    let row = |it: &LockstepMetricComparison| {
+pub(crate) fn rows(comparisons: &[LockstepComparison]) -> Vec<BenchRow> {
+    let row = |it: &LockstepComparison| {
         Some(BenchRow::new(it.case, it.metric, it.protected.median, it.unprotected?.median, PEER))
     };
     comparisons.iter().filter_map(row).collect()
 }
 
 /// Medians, with the range in parentheses.
-pub(crate) fn table(comparisons: &[LockstepMetricComparison]) -> String {
-    let mut table = Table::new();
-    table.load_preset(NOTHING);
-    table.set_header(["CASE", "METRIC", "IN LOCKSTEP", "", "ALONE", "", "RATIO"]);
-    let range = |spread: MedianAndRange| format!("({:.2} - {:.2})", spread.least, spread.most);
-    for it in comparisons {
-        table.add_row([
-            it.case.to_owned(),
-            it.metric.to_owned(),
-            format!("{:.2}", it.protected.median),
-            range(it.protected),
-            it.unprotected.map(|unprotected| format!("{:.2}", unprotected.median)).unwrap_or_default(),
-            it.unprotected.map(range).unwrap_or_default(),
-            it.unprotected
-                .map(|unprotected| format!("{:.2}", it.protected.median / unprotected.median))
-                .unwrap_or_default(),
-        ]);
-    }
-    for column in [2, 4, 6] {
-        if let Some(column) = table.column_mut(column) {
-            column.set_cell_alignment(CellAlignment::Right);
-        }
-    }
-    table.lines().map(|line| line.trim_end().to_owned()).collect::<Vec<_>>().join("\n")
+pub(crate) fn table(comparisons: &[LockstepComparison]) -> String {
+    let rows = comparisons.iter().map(|it| {
+        let [median, range] = cells(it.protected, 2);
+        let [alone, alone_range] = it.unprotected.map(|alone| cells(alone, 2)).unwrap_or_default();
+        let ratio = it.unprotected.map(|alone| format!("{:.2}", it.protected.median / alone.median));
+        [it.case.into(), it.metric.into(), median, range, alone, alone_range, ratio.unwrap_or_default()]
+    });
+    comparison::table(["CASE", "METRIC", "IN LOCKSTEP", "", "ALONE", "", "RATIO"], rows)
 }
 
 /// One line for each delay that lockstep adds.
-pub(crate) fn verdicts(comparisons: &[LockstepMetricComparison]) -> Vec<String> {
-    let added = |it: &&LockstepMetricComparison| it.metric.starts_with("request_ms");
-    let line = |it: &LockstepMetricComparison| {
+pub(crate) fn verdicts(comparisons: &[LockstepComparison]) -> Vec<String> {
+    let added = |it: &&LockstepComparison| it.metric.starts_with("request_ms");
+    let line = |it: &LockstepComparison| {
         Some(format!("{:8} {} is {:.1} ms more", it.case, it.metric, it.protected.median - it.unprotected?.median))
     };
     comparisons.iter().filter(added).filter_map(line).collect()

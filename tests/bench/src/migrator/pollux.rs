@@ -1,18 +1,13 @@
 //! Migration with Pollux, through its CLI.
 
-use std::collections::BTreeMap;
-
 use anyhow::{Context, Result, ensure};
-use serde::Deserialize;
 
-use super::{BenchGuestMigrator, CPU, DOWNTIME_BUDGET_MS, MACHINE, ReportedMigrationPause, VCPUS};
+use super::{BenchGuestMigrator, DOWNTIME_BUDGET_MS, ReportedMigrationPause};
 use crate::{
     migration_case::MigrationCase,
-    testbed::{BenchTestbed, MAC},
+    testbed::BenchTestbed,
+    vm_with_volume::{NAME, create_vm, delete_vm},
 };
-
-/// The VM's name.
-const NAME: &str = "bench";
 
 /// A VM of the lab's cluster.
 #[derive(Debug)]
@@ -20,31 +15,9 @@ pub(super) struct PolluxMigrationBenchVm<'a> {
     testbed: &'a BenchTestbed,
 }
 
-/// The result in the output of `vm migrate -o json`.
-#[derive(Debug, Deserialize)]
-struct MigrateOutput {
-    result: Option<String>,
-    report: Option<MigrationPauseReport>,
-}
-
-#[derive(Debug, Deserialize)]
-struct MigrationPauseReport {
-    pause_ms: u32,
-    parts: BTreeMap<String, u32>,
-}
-
 impl<'a> PolluxMigrationBenchVm<'a> {
     pub(super) fn create(testbed: &'a BenchTestbed, case: MigrationCase) -> Result<Self> {
-        let vm = Self { testbed };
-        let (kernel, initrd) = (testbed.programs.kernel.to_string_lossy(), testbed.programs.initrd.to_string_lossy());
-        let (memory, nic) = (case.memory_mib().to_string(), format!("br0,mac={MAC}"));
-        let node = testbed.source.name();
-        let mut args = vec!["vm", "create", NAME, "--node", node, "--memory", &memory, "--nic", &nic];
-        args.extend(["--kernel", &kernel, "--initrd", &initrd, "--append"]);
-        let append = BenchTestbed::kernel_cmdline();
-        args.extend([&*append, "--machine", MACHINE, "--cpu", CPU, "--vcpus", VCPUS]);
-        testbed.pollux(&args)?;
-        Ok(vm)
+        create_vm(testbed, case.memory_mib(), &[]).map(|()| Self { testbed })
     }
 }
 
@@ -53,15 +26,14 @@ impl BenchGuestMigrator for PolluxMigrationBenchVm<'_> {
         let budget = format!("{DOWNTIME_BUDGET_MS}ms");
         let to = self.testbed.target.name();
         let json = self.testbed.pollux(&["vm", "migrate", NAME, "--to", to, "--max-blackout", &budget])?;
-        let output: MigrateOutput =
-            serde_json::from_str(&json).with_context(|| format!("unexpected output from pollux: {json:?}"))?;
-        ensure!(output.result.as_deref() == Some("succeeded"), "the migration ended as {json}");
-        let report = output.report.with_context(|| format!("a successful migration has no report: {json}"))?;
-        Ok(ReportedMigrationPause { ms: report.pause_ms.into(), parts_us: report.parts })
+        ensure!(json["result"] == "succeeded", "the migration ended as {json}");
+        let report = &json["report"];
+        let ms =
+            report["pause_ms"].as_f64().with_context(|| format!("a successful migration has no report: {json}"))?;
+        Ok(ReportedMigrationPause { ms, parts_us: serde_json::from_value(report["parts"].clone())? })
     }
 
     fn destroy(self: Box<Self>) -> Result<()> {
-        self.testbed.pollux(&["vm", "stop", NAME, "--force"])?;
-        self.testbed.pollux(&["vm", "delete", NAME]).map(drop)
+        delete_vm(self.testbed)
     }
 }

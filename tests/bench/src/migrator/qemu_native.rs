@@ -1,11 +1,9 @@
 //! QEMU's native migration, set up as documented: one QEMU on each node, driven over QMP.
 
-use std::{collections::BTreeMap, path::PathBuf, thread, time::Duration};
+use std::{collections::BTreeMap, path::PathBuf, time::Duration};
 
 use anyhow::{Context, Result, bail};
 use serde_json::{Value, json};
-use tokio::runtime::Handle;
-use tokio_util::task::TaskTracker;
 
 use super::{
     BenchGuestMigrator, DOWNTIME_BUDGET_MS, ReportedMigrationPause, certificates,
@@ -13,6 +11,7 @@ use super::{
     qemu_process::{StandaloneQemuProcess, create_tap, delete_tap},
 };
 use crate::{
+    cpu_load::cpu_count,
     migration_case::MigrationCase,
     testbed::{BenchTestbed, node_address},
 };
@@ -38,10 +37,8 @@ pub(super) enum QemuMigrationTransport {
 /// The source QEMU, and the target once the migration starts.
 pub(super) struct QemuMigrationPair<'a> {
     testbed: &'a BenchTestbed,
-    runtime: &'a Handle,
     case: MigrationCase,
     transport: QemuMigrationTransport,
-    tasks: TaskTracker,
     source: StandaloneQemuProcess,
     target: Option<StandaloneQemuProcess>,
 }
@@ -49,7 +46,6 @@ pub(super) struct QemuMigrationPair<'a> {
 impl<'a> QemuMigrationPair<'a> {
     pub(super) fn start(
         testbed: &'a BenchTestbed,
-        runtime: &'a Handle,
         case: MigrationCase,
         transport: QemuMigrationTransport,
     ) -> Result<Self> {
@@ -58,16 +54,14 @@ impl<'a> QemuMigrationPair<'a> {
         }
         create_tap(&testbed.source)?;
         create_tap(&testbed.target)?;
-        let tasks = TaskTracker::new();
-        let source = start_qemu(testbed, runtime, &tasks, case, transport, QemuMigrationRole::Source)?;
-        Ok(Self { testbed, runtime, case, transport, tasks, source, target: None })
+        let source = start_qemu(testbed, case, transport, QemuMigrationRole::Source)?;
+        Ok(Self { testbed, case, transport, source, target: None })
     }
 }
 
 impl BenchGuestMigrator for QemuMigrationPair<'_> {
     fn migrate(&mut self) -> Result<ReportedMigrationPause> {
-        let target =
-            start_qemu(self.testbed, self.runtime, &self.tasks, self.case, self.transport, QemuMigrationRole::Target)?;
+        let target = start_qemu(self.testbed, self.case, self.transport, QemuMigrationRole::Target)?;
         let target = self.target.insert(target);
         let address = format!("tcp:{}:{PORT}", node_address(&self.testbed.target)?);
         let migration = async {
@@ -77,7 +71,8 @@ impl BenchGuestMigrator for QemuMigrationPair<'_> {
             target.wait_running().await?;
             self.source.execute("query-migrate", json!({})).await
         };
-        let migration = self.runtime.block_on(async { tokio::time::timeout(MIGRATION_TIMEOUT, migration).await });
+        let migration =
+            self.testbed.runtime.block_on(async { tokio::time::timeout(MIGRATION_TIMEOUT, migration).await });
         let info = match migration {
             Ok(Ok(info)) => info,
             Ok(Err(error)) => {
@@ -103,15 +98,13 @@ impl BenchGuestMigrator for QemuMigrationPair<'_> {
 /// Starts a QEMU and configures it for migration.
 fn start_qemu(
     testbed: &BenchTestbed,
-    runtime: &Handle,
-    tasks: &TaskTracker,
     case: MigrationCase,
     transport: QemuMigrationTransport,
     role: QemuMigrationRole,
 ) -> Result<StandaloneQemuProcess> {
     let keys = (transport == QemuMigrationTransport::MultifdTls).then(|| credentials(testbed));
     let machine = BenchQemuConfig { credentials: keys.as_deref(), ..BenchQemuConfig::plain(case.memory_mib(), role) };
-    StandaloneQemuProcess::start(testbed, runtime, tasks, &machine, setup(transport, role))
+    StandaloneQemuProcess::start(testbed, &machine, setup(transport, role))
 }
 
 /// The settings of each side before a migration.
@@ -121,17 +114,13 @@ fn setup(transport: QemuMigrationTransport, role: QemuMigrationRole) -> Vec<(&'s
     let mut parameters = json!({ "max-bandwidth": BANDWIDTH_MAX, "downtime-limit": DOWNTIME_BUDGET_MS });
     if transport == QemuMigrationTransport::MultifdTls {
         capabilities.push(on("multifd"));
-        parameters["multifd-channels"] = channels().into();
+        parameters["multifd-channels"] = cpu_count().clamp(*CHANNELS.start(), *CHANNELS.end()).into();
         parameters["tls-creds"] = "tls".into();
         if role == QemuMigrationRole::Source {
             parameters["tls-hostname"] = certificates::HOSTNAME.into();
         }
     }
     vec![("migrate-set-capabilities", json!({ "capabilities": capabilities })), ("migrate-set-parameters", parameters)]
-}
-
-fn channels() -> usize {
-    thread::available_parallelism().map_or(*CHANNELS.start(), usize::from).clamp(*CHANNELS.start(), *CHANNELS.end())
 }
 
 fn credentials(testbed: &BenchTestbed) -> PathBuf {

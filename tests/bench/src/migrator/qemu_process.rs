@@ -10,10 +10,10 @@ use std::{
 };
 
 use anyhow::{Context, Result, bail};
+use pollux_bench::ChildGuard;
 use pollux_lab::LabHost;
 use pollux_qemu::Qmp;
 use serde_json::{Value, json};
-use tokio::runtime::Handle;
 use tokio_util::task::TaskTracker;
 
 use super::qemu_command_line::{self, BenchQemuConfig, QemuMigrationRole};
@@ -29,7 +29,7 @@ const STDERR_BYTES_MAX: usize = 2000;
 
 /// A running QEMU, killed on drop.
 pub(crate) struct StandaloneQemuProcess {
-    child: Child,
+    _child: ChildGuard,
     pub(crate) qmp: Qmp,
     error_log: PathBuf,
 }
@@ -56,8 +56,6 @@ impl StandaloneQemuProcess {
     /// Starts QEMU, connects to QMP and runs the `setup` commands.
     pub(crate) fn start(
         testbed: &BenchTestbed,
-        runtime: &Handle,
-        tasks: &TaskTracker,
         machine: &BenchQemuConfig<'_>,
         setup: Vec<(&'static str, Value)>,
     ) -> Result<Self> {
@@ -70,21 +68,20 @@ impl StandaloneQemuProcess {
         let host = if role == QemuMigrationRole::Source { &testbed.source } else { &testbed.target };
         let stderr = File::create(&error_log).with_context(|| format!("cannot write {}", error_log.display()))?;
         let mut command = host.command(&argv);
-        let mut child = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(stderr).spawn()?;
-        let connected = connect(&mut child, &socket).and_then(|socket| {
-            let ready = async {
-                let qmp = Qmp::connect(socket, tasks).await?;
+        let mut child = ChildGuard(command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(stderr).spawn()?);
+        let connected = connect(&mut child.0, &socket).and_then(|socket| {
+            testbed.runtime.block_on(async {
+                let qmp = Qmp::connect(socket, &TaskTracker::new()).await?;
                 for (what, arguments) in setup {
                     qmp.execute(what, arguments, QMP_TIMEOUT).await?;
                 }
                 anyhow::Ok(qmp)
-            };
-            runtime.block_on(ready)
+            })
         });
         match connected {
-            Ok(qmp) => Ok(Self { child, qmp, error_log }),
+            Ok(qmp) => Ok(Self { _child: child, qmp, error_log }),
             Err(error) => {
-                kill(&mut child);
+                drop(child);
                 Err(error.context(format!("cannot control the QEMU on {}{}", host.name(), tail(&error_log))))
             }
         }
@@ -107,12 +104,6 @@ impl StandaloneQemuProcess {
     }
 }
 
-impl Drop for StandaloneQemuProcess {
-    fn drop(&mut self) {
-        kill(&mut self.child);
-    }
-}
-
 /// Waits for the control socket of a QEMU that starts.
 fn connect(child: &mut Child, socket: &Path) -> Result<UnixStream> {
     let since = Instant::now();
@@ -128,11 +119,6 @@ fn connect(child: &mut Child, socket: &Path) -> Result<UnixStream> {
         }
         thread::sleep(POLL_INTERVAL);
     }
-}
-
-fn kill(child: &mut Child) {
-    let _ = child.kill();
-    let _ = child.wait();
 }
 
 /// The tail of its stderr, to append to an error.

@@ -2,6 +2,8 @@
 
 use std::{fs::File, io, os::unix::fs::FileExt as _, path::Path};
 
+use pollux_bench::RandomData;
+
 /// In each stretch of so many bytes a quarter is data.
 const STRIDE_BYTES: u64 = 128 << 20;
 /// Offset of the data in each stride. The rest is holes.
@@ -12,15 +14,9 @@ const CHUNK_BYTES: usize = 1 << 20;
 pub(super) fn create(path: &Path, size: u64) -> io::Result<()> {
     let file = File::create(path)?;
     file.set_len(size)?;
-    let (mut number, mut chunk) = (0x9e37_79b9_7f4a_7c15_u64, vec![0; CHUNK_BYTES]);
+    let (mut random, mut chunk) = (RandomData::START, vec![0; CHUNK_BYTES]);
     for at in (0..size).step_by(CHUNK_BYTES).filter(|at| is_data(*at)) {
-        for word in chunk.chunks_exact_mut(8) {
-            // Xorshift: never zero.
-            number ^= number << 13;
-            number ^= number >> 7;
-            number ^= number << 17;
-            word.copy_from_slice(&number.to_le_bytes());
-        }
+        random.fill(&mut chunk);
         file.write_all_at(&chunk, at)?;
     }
     file.sync_all()
@@ -44,10 +40,8 @@ mod tests {
         let file = path.metadata().unwrap();
         // File system metadata counts towards the allocation.
         let (data, allocated) = (STRIDE_BYTES / 2, file.blocks() * 512);
-        assert!(
-            file.len() == 2 * STRIDE_BYTES && (data..data + (1 << 20)).contains(&allocated),
-            "{allocated} bytes are allocated"
-        );
+        assert_eq!(file.len(), 2 * STRIDE_BYTES);
+        assert!((data..data + (1 << 20)).contains(&allocated), "{allocated} bytes are allocated");
         let mut word = [0; 8];
         File::open(&path).unwrap().read_exact_at(&mut word, DATA_OFFSET).unwrap();
         assert_ne!(word, [0; 8]);

@@ -3,7 +3,6 @@
 use std::{path::Path, time::Duration};
 
 use anyhow::{Context, Result, ensure};
-use serde::Deserialize;
 
 use super::BenchDiskMigrator;
 use crate::{
@@ -15,18 +14,6 @@ pub(super) struct PolluxStorageBenchVm<'a> {
     testbed: &'a BenchTestbed,
     /// Limit of the copy, in 10^6 bytes per second.
     mb_per_s: Option<u64>,
-}
-
-/// The result in the output of `volume move -o json`, as far as it is of interest.
-#[derive(Debug, Deserialize)]
-struct VolumeMoveOutput {
-    result: Option<String>,
-    copy: Option<VolumeMoveCopyStats>,
-}
-
-#[derive(Debug, Deserialize)]
-struct VolumeMoveCopyStats {
-    copy_ms: u64,
 }
 
 impl<'a> PolluxStorageBenchVm<'a> {
@@ -46,12 +33,9 @@ impl BenchDiskMigrator for PolluxStorageBenchVm<'_> {
         let limit = self.mb_per_s.map(|rate| format!("--bandwidth={rate}MB"));
         let args = ["volume", "move", DISK, "--from", &from, "--to", &to].into_iter().chain(limit.as_deref());
         let json = self.testbed.pollux(&args.collect::<Vec<_>>())?;
-        let output: VolumeMoveOutput =
-            serde_json::from_str(&json).with_context(|| format!("unexpected output from pollux: {json:?}"))?;
-        ensure!(output.result.as_deref() == Some("succeeded"), "the storage migration ended as {json}");
-        let copied =
-            output.copy.with_context(|| format!("a successful storage migration has no statistics: {json}"))?;
-        Ok(Duration::from_millis(copied.copy_ms))
+        ensure!(json["result"] == "succeeded", "the storage migration ended as {json}");
+        let synced = json["copy"]["copy_ms"].as_u64().map(Duration::from_millis);
+        synced.with_context(|| format!("a successful storage migration has no statistics: {json}"))
     }
 
     fn destroy(self: Box<Self>) -> Result<()> {

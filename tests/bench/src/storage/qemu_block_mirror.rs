@@ -10,13 +10,12 @@ use std::{
 };
 
 use anyhow::{Context, Result, bail, ensure};
+use pollux_bench::ChildGuard;
 use serde_json::{Value, json};
-use tokio::runtime::Handle;
-use tokio_util::task::TaskTracker;
 
 use super::BenchDiskMigrator;
 use crate::{
-    disk_server::BenchDiskServerProcess,
+    disk_server,
     migrator::{
         qemu_command_line::{BenchQemuConfig, DISK, Disk, QemuMigrationRole},
         qemu_process::{StandaloneQemuProcess, create_tap, delete_tap},
@@ -34,20 +33,14 @@ const JOB: &str = "move";
 
 pub(super) struct QemuStorageBenchVm<'a> {
     testbed: &'a BenchTestbed,
-    runtime: &'a Handle,
     qemu: StandaloneQemuProcess,
     copy_mode: &'static str,
-    target: BenchDiskServerProcess,
+    target: ChildGuard,
     files: [PathBuf; 2],
 }
 
 impl<'a> QemuStorageBenchVm<'a> {
-    pub(super) fn start(
-        testbed: &'a BenchTestbed,
-        runtime: &'a Handle,
-        image: &Path,
-        copy_mode: &'static str,
-    ) -> Result<Self> {
+    pub(super) fn start(testbed: &'a BenchTestbed, image: &Path, copy_mode: &'static str) -> Result<Self> {
         let files = ["here", "there"].map(|name| testbed.files.join(name));
         // A copy with the same holes.
         let copied = Command::new("cp").args(["--sparse=always", "--"]).args([image, &files[0]]).status()?;
@@ -61,8 +54,8 @@ impl<'a> QemuStorageBenchVm<'a> {
             disk: Some(Disk::File(&files[0])),
             ..BenchQemuConfig::plain(MEMORY_MIB, QemuMigrationRole::Source)
         };
-        let qemu = StandaloneQemuProcess::start(testbed, runtime, &TaskTracker::new(), &machine, Vec::new())?;
-        Ok(Self { testbed, runtime, qemu, copy_mode, target, files })
+        let qemu = StandaloneQemuProcess::start(testbed, &machine, Vec::new())?;
+        Ok(Self { testbed, qemu, copy_mode, target, files })
     }
 
     async fn run_mirror(&self) -> Result<Duration> {
@@ -85,7 +78,7 @@ impl<'a> QemuStorageBenchVm<'a> {
             ensure!(error.to_string().contains("target-is-zero"), error);
             self.qemu.execute("blockdev-mirror", job).await?;
         }
-        self.wait_for_job("ready", |job| job["ready"] == true).await?;
+        self.wait_ready().await?;
         let synced = started.elapsed();
         self.qemu.execute("job-complete", json!({ "id": JOB })).await?;
         while self.job().await?.is_some() {
@@ -98,11 +91,11 @@ impl<'a> QemuStorageBenchVm<'a> {
         Ok(self.qemu.execute("query-block-jobs", json!({})).await?.get(0).cloned())
     }
 
-    async fn wait_for_job(&self, what: &str, holds: impl Fn(&Value) -> bool) -> Result<()> {
+    async fn wait_ready(&self) -> Result<()> {
         loop {
-            let job = self.job().await?.with_context(|| format!("QEMU's job ended before it was {what}"))?;
+            let job = self.job().await?.context("QEMU's job ended before it was ready")?;
             ensure!(job["io-status"] == "ok", "QEMU's job failed: {job}");
-            if holds(&job) {
+            if job["ready"] == true {
                 return Ok(());
             }
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -112,14 +105,15 @@ impl<'a> QemuStorageBenchVm<'a> {
 
 impl BenchDiskMigrator for QemuStorageBenchVm<'_> {
     fn migrate_disk(&mut self) -> Result<Duration> {
-        let result = self.runtime.block_on(async { tokio::time::timeout(MIGRATION_TIMEOUT, self.run_mirror()).await });
+        let result =
+            self.testbed.runtime.block_on(async { tokio::time::timeout(MIGRATION_TIMEOUT, self.run_mirror()).await });
         let Ok(result) = result else {
             bail!("QEMU did not migrate the disk within {} s", MIGRATION_TIMEOUT.as_secs())
         };
         let synced =
             result.map_err(|error| error.context(format!("QEMU did not migrate the disk{}", self.qemu.error_log())))?;
         // The guest's disk is there now, and nowhere else.
-        let disks = self.runtime.block_on(self.qemu.execute("query-block", json!({})))?;
+        let disks = self.testbed.runtime.block_on(self.qemu.execute("query-block", json!({})))?;
         let node = &disks[0]["inserted"]["node-name"];
         ensure!(node == "there", "the guest's disk is still {node}");
         Ok(synced)
@@ -134,11 +128,11 @@ impl BenchDiskMigrator for QemuStorageBenchVm<'_> {
     }
 }
 
-fn serve(testbed: &BenchTestbed, file: &Path) -> Result<BenchDiskServerProcess> {
+fn serve(testbed: &BenchTestbed, file: &Path) -> Result<ChildGuard> {
     let (host, port) = (node_address(&testbed.target)?, PORT.to_string());
     let path = file.to_string_lossy();
     let mut argv = vec!["qemu-nbd", "--persistent", "--format=raw", "--cache=writeback", "--discard=unmap"];
     argv.extend(["--shared=4", "--bind", &host, "--port", &port, &path]);
     let listens = || Ok(testbed.source.in_netns(|| TcpStream::connect((&*host, PORT)).is_ok())?);
-    BenchDiskServerProcess::start("qemu-nbd", testbed.target.command(&argv), listens)
+    disk_server::start("qemu-nbd", testbed.target.command(&argv), listens)
 }

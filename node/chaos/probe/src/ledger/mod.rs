@@ -198,13 +198,8 @@ impl AckLedgerConnection<'_> {
         let key = format!("c{}.{}.{}", self.number, self.reconnects, round % KEYS_PER_CONNECTION);
         let value = format!("v{}.{round}", self.reconnects);
         let baseline = self.state.lock().put_baseline();
-        let response = match self.request(guest, &format!("PUT {key} {value}")) {
-            Ok(response) => response,
-            Err(error) => {
-                self.state.lock().put_unknown(&key);
-                return Err(error);
-            }
-        };
+        let response = self.request(guest, &format!("PUT {key} {value}"));
+        let response = response.inspect_err(|_| self.state.lock().put_unknown(&key))?;
         let mut state = self.state.lock();
         if response.starts_with("ERR ") {
             state.refused();
@@ -241,22 +236,19 @@ impl AckLedgerConnection<'_> {
     }
 
     /// The last reading: every key, and the counter.
-    fn read_all_back(&mut self, live: Option<GuestProbeConnection>) {
+    fn read_all_back(&mut self, mut live: Option<GuestProbeConnection>) {
         let deadline = Instant::now() + self.options.timeout;
-        let mut live = live;
         let mut verified = 0;
         loop {
             if live.is_none() {
                 live = self.connect();
             }
             if let Some(guest) = live.as_mut() {
-                match self.read_from(guest, &mut verified) {
-                    Ok(()) => return,
-                    Err(_) => {
-                        self.on_disconnect();
-                        live = None;
-                    }
+                if self.read_from(guest, &mut verified).is_ok() {
+                    return;
                 }
+                self.on_disconnect();
+                live = None;
             }
             if Instant::now() >= deadline {
                 let mut state = self.state.lock();

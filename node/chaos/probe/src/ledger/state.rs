@@ -93,7 +93,7 @@ impl CounterRegressionCheck {
 }
 
 /// The state shared by all connections.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct AckLedgerState {
     window: AckLedgerReport,
     total: AckLedgerReport,
@@ -110,16 +110,8 @@ pub(super) struct AckLedgerState {
 
 impl AckLedgerState {
     pub(super) fn new(connections: usize) -> Self {
-        Self {
-            window: AckLedgerReport::default(),
-            total: AckLedgerReport { window: TOTAL.to_owned(), ..AckLedgerReport::default() },
-            counter: CounterRegressionCheck::default(),
-            version: CounterRegressionCheck::default(),
-            values: BTreeMap::new(),
-            last: BTreeMap::new(),
-            waiting: vec![None; connections],
-            open: 0,
-        }
+        let total = AckLedgerReport { window: TOTAL.to_owned(), ..AckLedgerReport::default() };
+        Self { total, waiting: vec![None; connections], ..Self::default() }
     }
 
     /// A connection starts to wait, unless it has been waiting since a request that got no answer.
@@ -273,14 +265,12 @@ mod tests {
     #[test]
     fn counter_regression_is_counted_once() {
         let mut state = AckLedgerState::new(2);
-        let baseline = state.counter_baseline();
-        state.incremented(baseline, 10);
+        state.incremented(state.counter_baseline(), 10);
         let (one, other) = (state.counter_baseline(), state.counter_baseline());
         // 11 was due; 8 means that 8, 9 and 10 had been forgotten.
         state.incremented(one, 8);
         state.incremented(other, 9);
-        let after = state.counter_baseline();
-        state.incremented(after, 10);
+        state.incremented(state.counter_baseline(), 10);
         let report = state.close_window("w", Instant::now());
         assert_eq!((report.lost_acks, report.regressions), (3, 1));
     }
@@ -304,10 +294,8 @@ mod tests {
     #[test]
     fn the_same_number_twice_is_a_lost_acknowledgement() {
         let mut state = AckLedgerState::new(1);
-        let baseline = state.counter_baseline();
-        state.incremented(baseline, 5);
-        let baseline = state.counter_baseline();
-        state.incremented(baseline, 5);
+        state.incremented(state.counter_baseline(), 5);
+        state.incremented(state.counter_baseline(), 5);
         assert_eq!(state.close_window("w", Instant::now()).lost_acks, 1);
     }
 
@@ -315,8 +303,7 @@ mod tests {
     fn stale_or_missing_value_counts_as_lost() {
         let mut state = AckLedgerState::new(1);
         for (version, value) in [(1, "old"), (2, "new")] {
-            let baseline = state.put_baseline();
-            state.put(baseline, version, "k", value.to_owned());
+            state.put(state.put_baseline(), version, "k", value.to_owned());
         }
         state.value_read("k", Some("new"));
         assert_eq!(state.close_window("kept", Instant::now()).lost_acks, 0);
@@ -324,8 +311,7 @@ mod tests {
         state.value_read("k", Some("old"));
         assert_eq!(state.close_window("older", Instant::now()).lost_acks, 1);
 
-        let baseline = state.put_baseline();
-        state.put(baseline, 2, "l", "v".to_owned());
+        state.put(state.put_baseline(), 2, "l", "v".to_owned());
         state.value_read("l", None);
         let report = state.close_window("gone", Instant::now());
         assert_eq!((report.lost_acks, report.regressions), (1, 1));
@@ -335,8 +321,7 @@ mod tests {
     #[test]
     fn an_unknown_put_proves_nothing_either_way() {
         let mut state = AckLedgerState::new(1);
-        let baseline = state.put_baseline();
-        state.put(baseline, 1, "k", "old".to_owned());
+        state.put(state.put_baseline(), 1, "k", "old".to_owned());
         state.put_unknown("k");
         state.value_read("k", Some("new"));
         let report = state.close_window("w", Instant::now());

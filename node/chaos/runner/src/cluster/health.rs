@@ -48,12 +48,8 @@ impl ClusterInventory {
 
     fn pending_operation(&self) -> Option<String> {
         let open = self.operations.iter().find(|operation| operation.result.is_none())?;
-        Some(format!(
-            "`op list` has a {} of {} that is {}",
-            json!(open.kind).as_str().unwrap_or_default(),
-            open.vm,
-            open.phase
-        ))
+        let kind = json!(open.kind);
+        Some(format!("`op list` has a {} of {} that is {}", kind.as_str().unwrap_or_default(), open.vm, open.phase))
     }
 }
 

@@ -117,26 +117,19 @@ mod tests {
         let elsewhere = ["volume replica add c-restart1-disk n1:fast"];
         assert_eq!(cleanup_after(|it| it.vms[1].node = Some("n1".into())), elsewhere);
         assert_eq!(cleanup_after(|it| drop(it.volumes[1].replicas.pop())), elsewhere);
-        let four = |it: &mut ClusterInventory| {
-            let more = replica(2, "spare");
-            it.volumes[0].replicas.push(more);
-        };
+        let four = |it: &mut ClusterInventory| it.volumes[0].replicas.push(replica(2, "spare"));
         assert_eq!(cleanup_after(four), ["volume replica remove c-lockstep-disk n2:spare"]);
     }
 
     #[test]
     fn deletes_unfinished_and_oldest_snapshots() {
+        let volume = |name| SnapshotVolume { of: EXTRA_VOLUME.into(), name, size_bytes: 0, places: Vec::new() };
         let snapshot = |name: &str, vm: Option<&str>, taken, usable| SnapshotView {
             name: name.into(),
             vm: vm.map(Into::into),
             taken,
             usable,
-            volumes: vec![SnapshotVolume {
-                of: EXTRA_VOLUME.into(),
-                name: name.into(),
-                size_bytes: 0,
-                places: Vec::new(),
-            }],
+            volumes: vec![volume(name.into())],
             frozen: None,
             pause_ms: None,
         };

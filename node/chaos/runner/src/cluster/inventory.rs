@@ -80,6 +80,11 @@ impl ClusterInventory {
     }
 }
 
+/// Splits a command line at whitespace.
+pub(crate) fn split_args(line: &str) -> Vec<String> {
+    line.split_whitespace().map(str::to_owned).collect()
+}
+
 /// Builds an owned argument list.
 #[must_use]
 pub fn to_args(args: &[&str]) -> Vec<String> {

@@ -9,7 +9,7 @@ use crate::{
 
 /// Timeout for a bounded command. The slowest waits for two minutes.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(180);
-/// How long to follow an unbounded operation. It continues without a follower.
+/// Timeout for following an unbounded operation. It continues without a follower.
 const FOLLOW_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// A command crashed, hung or broke the contract of the CLI. Each string is its last output.
@@ -61,6 +61,9 @@ impl CliRunOutcome {
     }
 }
 
+/// A command's outcome and error message, unless it broke the contract of the CLI.
+pub type CliRunResult = Result<(CliRunOutcome, String), CliRunError>;
+
 /// Longest time for this command.
 #[must_use]
 pub fn timeout(args: &[String]) -> Duration {
@@ -78,7 +81,7 @@ fn follows_operation(args: &[String]) -> bool {
 /// # Errors
 /// The command did what no cluster state excuses: it crashed, hung, found differing replicas, or exited without the
 /// documented output.
-pub fn classify(args: &[String], output: &ChildProcessOutput) -> Result<(CliRunOutcome, String), CliRunError> {
+pub fn classify(args: &[String], output: &ChildProcessOutput) -> CliRunResult {
     let cli_error = output.stderr.lines().rev().find_map(|line| serde_json::from_str::<CliErrorOutput>(line).ok());
     let message = || cli_error.as_ref().map_or_else(|| last_line(&output.stderr), |it| it.error.clone());
     let (code, outcome) = match output.end {
@@ -111,58 +114,35 @@ fn last_line(text: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::cluster::inventory::to_args;
+    use super::{ChildExitReason::*, CliRunOutcome::*, *};
+    use crate::cluster::inventory::split_args;
 
-    fn classify_line(
-        line: &str,
-        end: ChildExitReason,
-        stdout: &str,
-        stderr: &str,
-    ) -> Result<(CliRunOutcome, String), CliRunError> {
-        let line: Vec<&str> = line.split(' ').collect();
-        classify(&to_args(&line), &ChildProcessOutput { end, stdout: stdout.into(), stderr: stderr.into() })
+    fn classify_line(line: &str, end: ChildExitReason, stdout: &str, stderr: &str) -> CliRunResult {
+        classify(&split_args(line), &ChildProcessOutput { end, stdout: stdout.into(), stderr: stderr.into() })
     }
 
     #[test]
     fn failure_needs_a_matching_error_message() {
+        let restart = |end, stdout: &str, stderr: &str| classify_line("vm restart web", end, stdout, stderr);
         let cli_error = |code: i32| format!("copying\n{{\"error\": \"why\", \"todo\": \"\", \"exit_code\": {code}}}\n");
-        assert_eq!(
-            classify_line("vm restart web", ChildExitReason::Code(0), "{}", "").ok(),
-            Some((CliRunOutcome::Done, String::new()))
-        );
-        for (code, outcome) in [
-            (2, CliRunOutcome::Refused),
-            (5, CliRunOutcome::Refused),
-            (7, CliRunOutcome::Failed),
-            (9, CliRunOutcome::Unknown),
-        ] {
-            assert_eq!(
-                classify_line("vm restart web", ChildExitReason::Code(code), "", &cli_error(code)).ok(),
-                Some((outcome, "why".into()))
-            );
+        assert_eq!(restart(Code(0), "{}", "").ok(), Some((Done, String::new())));
+        for (code, outcome) in [(2, Refused), (5, Refused), (7, Failed), (9, Unknown)] {
+            assert_eq!(restart(Code(code), "", &cli_error(code)).ok(), Some((outcome, "why".into())));
         }
         for (code, stderr) in
             [(5, String::new()), (4, cli_error(5)), (1, cli_error(1)), (10, cli_error(10)), (101, "panicked".into())]
         {
-            assert!(
-                classify_line("vm restart web", ChildExitReason::Code(code), "", &stderr).is_err(),
-                "{code} {stderr}"
-            );
+            assert!(restart(Code(code), "", &stderr).is_err(), "{code} {stderr}");
         }
-        assert!(classify_line("vm restart web", ChildExitReason::Code(0), "", "").is_err());
-        assert!(classify_line("vm restart web", ChildExitReason::Signal, "", "").is_err());
+        assert!(restart(Code(0), "", "").is_err());
+        assert!(restart(Signal, "", "").is_err());
     }
 
     #[test]
     fn only_long_operations_may_time_out() {
-        assert!(classify_line("vm protect web none", ChildExitReason::TimedOut, "", "").is_err());
+        assert!(classify_line("vm protect web none", TimedOut, "", "").is_err());
         for line in ["vm migrate web --to n2", "node drain n1", "volume move data", "volume verify data"] {
-            assert_eq!(
-                classify_line(line, ChildExitReason::TimedOut, "", "").map(|(outcome, _)| outcome).ok(),
-                Some(CliRunOutcome::Unknown),
-                "{line}"
-            );
+            assert_eq!(classify_line(line, TimedOut, "", "").map(|(outcome, _)| outcome).ok(), Some(Unknown), "{line}");
         }
     }
 }

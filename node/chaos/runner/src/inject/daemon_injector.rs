@@ -182,10 +182,8 @@ mod tests {
         };
         assert_eq!(cut(LabLinkSelector::All(2)), Some((Some(node(2)), vec![], FaultWay::Both, 4_000)));
         assert_eq!(cut(LabLinkSelector::Between(1, 3)), Some((Some(node(1)), vec![node(3)], FaultWay::Both, 4_000)));
-        assert_eq!(
-            cut(LabLinkSelector::OneWay { from: 3, to: 1 }),
-            Some((Some(node(3)), vec![node(1)], FaultWay::Out, 4_000))
-        );
+        let one_way = LabLinkSelector::OneWay { from: 3, to: 1 };
+        assert_eq!(cut(one_way), Some((Some(node(3)), vec![node(1)], FaultWay::Out, 4_000)));
     }
 
     #[test]

@@ -12,11 +12,10 @@ use crate::{
     judge::pre_fault::PreFaultState,
     lab::testbed::ChaosTestbed,
     observe::durability_workload::STEP_INTERVAL,
-    output::journal::ChaosActionJournal,
     scenario::fault::Fault,
 };
 
-/// How long to look for the QEMU of a guest that may be between two machines.
+/// Timeout for finding the QEMU of a guest that may be between two machines.
 const FIND_QEMU_TIMEOUT: Duration = Duration::from_secs(30);
 /// Interval between attempts.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -25,7 +24,7 @@ const TAKEOVER_WINDOW: Duration = Duration::from_secs(5);
 
 /// The outcome of a fault.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum FaultInjectionOutcome {
+pub enum FaultOutcome {
     /// It took effect and has ended.
     Completed,
     /// It did not take effect.
@@ -38,7 +37,7 @@ pub enum FaultInjectionOutcome {
 #[derive(Clone, Debug)]
 pub struct ActiveLabFault {
     /// Its outcome.
-    pub outcome: FaultInjectionOutcome,
+    pub outcome: FaultOutcome,
     /// Each guest right before it, in their order.
     pub pre_fault: Vec<PreFaultState>,
     /// The window in which other actions may have changed its effect on a guest, relative to the start of the run.
@@ -47,14 +46,9 @@ pub struct ActiveLabFault {
 
 /// Records the guests' state, injects the fault, waits for its duration and ends it.
 #[must_use]
-pub fn inject(
-    testbed: &ChaosTestbed,
-    fault: &Fault,
-    before: &ClusterInventory,
-    journal: &ChaosActionJournal,
-    interrupt: &CancellationFlag,
-) -> ActiveLabFault {
-    burst_writes(testbed, fault, before, interrupt);
+pub fn inject(testbed: &ChaosTestbed, fault: &Fault, before: &ClusterInventory) -> ActiveLabFault {
+    let ChaosTestbed { journal, interrupt, .. } = testbed;
+    burst_writes(testbed, fault, before);
     let started = Instant::now();
     loop {
         let from = journal.now();
@@ -67,44 +61,35 @@ pub fn inject(
         let injector: &dyn ChaosFaultInjector = if from_outside { &lab } else { &daemons };
         let outcome = apply_fault(injector, fault, interrupt);
         journal.note(&format!("{} ended: {outcome:?}", fault.text()));
-        let retry = matches!((fault, &outcome), (Fault::KillVm { .. }, FaultInjectionOutcome::Missed(_)));
+        let retry = matches!((fault, &outcome), (Fault::KillVm { .. }, FaultOutcome::Missed(_)));
         if !retry || started.elapsed() > FIND_QEMU_TIMEOUT || interrupt.is_set() {
             // A dead host affects only the guests that it had; an unresponsive one may still receive a migration.
             let until = if fault.isolates_node() { journal.now() } else { from + TAKEOVER_WINDOW };
-            return ActiveLabFault {
-                outcome,
-                pre_fault: PreFaultState::all(testbed.guests, &vms),
-                window: (from, until),
-            };
+            let pre_fault = PreFaultState::all(testbed.guests, &vms);
+            return ActiveLabFault { outcome, pre_fault, window: (from, until) };
         }
         interrupt.sleep(RETRY_INTERVAL);
     }
 }
 
 /// Starts a write burst in the targeted guests. Only writes in flight can be torn or lost, and normally there are few.
-fn burst_writes(testbed: &ChaosTestbed, fault: &Fault, before: &ClusterInventory, interrupt: &CancellationFlag) {
+fn burst_writes(testbed: &ChaosTestbed, fault: &Fault, before: &ClusterInventory) {
     let states = PreFaultState::all(testbed.guests, &before.vms);
     for (guest, (state, monitor)) in states.iter().zip(&testbed.monitors).enumerate() {
         if fault.hits(guest, &state.node) {
             monitor.burst_writes();
         }
     }
-    interrupt.sleep(STEP_INTERVAL);
+    testbed.interrupt.sleep(STEP_INTERVAL);
 }
 
 /// Starts a fault, and ends it after its duration or on interrupt.
-fn apply_fault(
-    injector: &dyn ChaosFaultInjector,
-    fault: &Fault,
-    interrupt: &CancellationFlag,
-) -> FaultInjectionOutcome {
+fn apply_fault(injector: &dyn ChaosFaultInjector, fault: &Fault, interrupt: &CancellationFlag) -> FaultOutcome {
     if let Err(error) = injector.begin(fault) {
-        return FaultInjectionOutcome::Missed(error.to_string());
+        return FaultOutcome::Missed(error.to_string());
     }
     interrupt.sleep(fault.duration());
-    injector
-        .end(fault)
-        .map_or_else(|error| FaultInjectionOutcome::Stuck(error.to_string()), |()| FaultInjectionOutcome::Completed)
+    injector.end(fault).map_or_else(|error| FaultOutcome::Stuck(error.to_string()), |()| FaultOutcome::Completed)
 }
 
 #[cfg(test)]
@@ -115,47 +100,41 @@ mod tests {
     use crate::inject::injector::FaultInjectionError;
 
     /// Records its calls.
-    #[derive(Default)]
     struct MockInjector {
         calls: RefCell<Vec<&'static str>>,
-        does_not_begin: bool,
-        does_not_end: bool,
+        fails_at: Option<&'static str>,
     }
 
     impl MockInjector {
-        fn note(&self, what: &'static str, fails: bool) -> Result<(), FaultInjectionError> {
+        fn note(&self, what: &'static str) -> Result<(), FaultInjectionError> {
             self.calls.borrow_mut().push(what);
+            let fails = self.fails_at == Some(what);
             if fails { Err(std::io::Error::other(format!("it does not {what}")).into()) } else { Ok(()) }
         }
     }
 
     impl ChaosFaultInjector for MockInjector {
         fn begin(&self, _: &Fault) -> Result<(), FaultInjectionError> {
-            self.note("begin", self.does_not_begin)
+            self.note("begin")
         }
 
         fn end(&self, _: &Fault) -> Result<(), FaultInjectionError> {
-            self.note("end", self.does_not_end)
+            self.note("end")
         }
     }
 
     #[test]
     fn only_a_started_fault_is_ended() {
         let fault = Fault::Kill { node: 1, duration: Duration::ZERO };
-        let inflicted = |injector: MockInjector| {
+        let inflicted = |fails_at| {
+            let injector = MockInjector { calls: RefCell::default(), fails_at };
             let outcome = apply_fault(&injector, &fault, &CancellationFlag::default());
             (outcome, injector.calls.into_inner())
         };
-        assert_eq!(inflicted(MockInjector::default()), (FaultInjectionOutcome::Completed, vec!["begin", "end"]));
-        let missed = FaultInjectionOutcome::Missed("it does not begin".into());
-        assert_eq!(
-            inflicted(MockInjector { does_not_begin: true, ..MockInjector::default() }),
-            (missed, vec!["begin"])
-        );
-        let stuck = FaultInjectionOutcome::Stuck("it does not end".into());
-        assert_eq!(
-            inflicted(MockInjector { does_not_end: true, ..MockInjector::default() }),
-            (stuck, vec!["begin", "end"])
-        );
+        assert_eq!(inflicted(None), (FaultOutcome::Completed, vec!["begin", "end"]));
+        let missed = FaultOutcome::Missed("it does not begin".into());
+        assert_eq!(inflicted(Some("begin")), (missed, vec!["begin"]));
+        let stuck = FaultOutcome::Stuck("it does not end".into());
+        assert_eq!(inflicted(Some("end")), (stuck, vec!["begin", "end"]));
     }
 }

@@ -1,11 +1,9 @@
 //! Runs operator jobs, and reports commands that violate the CLI contract.
 
 use crate::{
-    cancellation_flag::CancellationFlag,
     inject::cli_outcome::{self, CliRunError, CliRunOutcome},
     judge::operator_actions::OperatorAction,
-    lab::node_cli::{LabCliQueryError, LabNodes},
-    output::journal::ChaosActionJournal,
+    lab::{node_cli::LabCliQueryError, testbed::ChaosTestbed},
     scenario::operator_job::{OperatorJob, OperatorJobKind},
 };
 
@@ -32,15 +30,10 @@ pub struct OperatorJobResult {
     pub grown_to: Option<u64>,
 }
 
-/// Runs the commands of one job on one of these nodes.
+/// Runs the commands of one job on one of the nodes.
 #[must_use]
-pub fn run_job(
-    job: OperatorJob,
-    commands: Vec<Vec<String>>,
-    nodes: &LabNodes,
-    journal: &ChaosActionJournal,
-    interrupt: &CancellationFlag,
-) -> OperatorJobResult {
+pub fn run_job(testbed: &ChaosTestbed, job: OperatorJob, commands: Vec<Vec<String>>) -> OperatorJobResult {
+    let ChaosTestbed { nodes, journal, interrupt, .. } = testbed;
     let mut result = OperatorJobResult { job, actions: Vec::new(), violations: Vec::new(), grown_to: None };
     let OperatorJob { kind, guest, .. } = job;
     interrupt.sleep(job.after);
@@ -49,7 +42,7 @@ pub fn run_job(
             break;
         }
         let from = journal.now();
-        match run_command(nodes, job.via(nodes.hosts().len()), &args, journal) {
+        match run_command(testbed, job.via(nodes.hosts().len()), &args) {
             Ok((outcome, response)) => {
                 result.actions.push(OperatorAction { kind, guest, from, until: journal.now(), outcome });
                 if kind == OperatorJobKind::Grow && outcome == CliRunOutcome::Done {
@@ -67,10 +60,9 @@ pub fn run_job(
 /// # Errors
 /// The command crashed, hung or gave an invalid response.
 pub fn run_command(
-    nodes: &LabNodes,
+    ChaosTestbed { nodes, journal, .. }: &ChaosTestbed,
     via: usize,
     args: &[String],
-    journal: &ChaosActionJournal,
 ) -> Result<(CliRunOutcome, serde_json::Value), OperatorCommandError> {
     let line = format!("{}# pollux {}", nodes.hosts()[via].name(), args.join(" "));
     journal.note(&line);

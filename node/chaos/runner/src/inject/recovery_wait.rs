@@ -4,10 +4,7 @@
 
 use std::time::{Duration, Instant};
 
-use crate::{
-    cancellation_flag::CancellationFlag, cluster::inventory::ClusterInventory, inject::operator_jobs,
-    lab::testbed::ChaosTestbed, output::journal::ChaosActionJournal,
-};
+use crate::{cluster::inventory::ClusterInventory, inject::operator_jobs, lab::testbed::ChaosTestbed};
 
 /// Time allowed until all VMs run and are protected, all replicas are in sync, no operation is pending and no node
 /// reports a problem. On two busy CPUs without hardware virtualisation, a guest boot alone takes a minute.
@@ -32,13 +29,9 @@ pub enum PostFaultRecoveryError {
 /// # Errors
 /// A problem remains after [`RECOVERY_TIMEOUT`], a daemon exited unexpectedly, or a cleanup command violated the CLI
 /// contract.
-pub fn wait_healthy(
-    testbed: &ChaosTestbed,
-    journal: &ChaosActionJournal,
-    interrupt: &CancellationFlag,
-) -> Result<Option<ClusterInventory>, PostFaultRecoveryError> {
+pub fn wait_healthy(testbed: &ChaosTestbed) -> Result<Option<ClusterInventory>, PostFaultRecoveryError> {
     let started = Instant::now();
-    while !interrupt.is_set() {
+    while !testbed.interrupt.is_set() {
         if let Some(node) = testbed.stopped_node() {
             return Err(PostFaultRecoveryError::DaemonExited(node));
         }
@@ -48,7 +41,7 @@ pub fn wait_healthy(
                 let (cleanup, problem) = (inventory.cleanup_commands(), inventory.first_problem());
                 for command in &cleanup {
                     // A refused command is retried after the next poll.
-                    let _ = operator_jobs::run_command(&testbed.nodes, 0, command, journal)?;
+                    let _ = operator_jobs::run_command(testbed, 0, command)?;
                 }
                 match (problem, cleanup.first()) {
                     (None, None) => return Ok(Some(inventory)),
@@ -60,7 +53,7 @@ pub fn wait_healthy(
         if started.elapsed() > RECOVERY_TIMEOUT {
             return Err(PostFaultRecoveryError::Timeout { waited_s: started.elapsed().as_secs(), finding: reason });
         }
-        interrupt.sleep(POLL_INTERVAL);
+        testbed.interrupt.sleep(POLL_INTERVAL);
     }
     Ok(None)
 }

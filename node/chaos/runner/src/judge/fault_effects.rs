@@ -5,7 +5,7 @@ use std::time::Duration;
 use crate::{
     cluster::cli_json::Failovers,
     judge::{
-        operator_actions::OperatorImpactOnGuest,
+        operator_actions::OperatorImpact,
         outage_phases,
         pre_fault::PreFaultState,
         probe_verdict::describe_losses,
@@ -31,7 +31,7 @@ pub struct GuestInFaultRound {
     /// Right before the fault.
     pub pre_fault: PreFaultState,
     /// An operator's effects on it.
-    pub impact: OperatorImpactOnGuest,
+    pub impact: OperatorImpact,
     /// When it was last assigned to a node, in Unix milliseconds; `None` if the cluster did not recover.
     pub since: Option<u64>,
     /// The observations of it.
@@ -48,7 +48,7 @@ impl GuestInFaultRound {
         let hit = fault.hits(guest, &self.pre_fault.node);
         let too_often =
             self.impact.undisturbed_restarts.is_some_and(|asked| self.observed.workload.boots.len() > asked);
-        let impact = OperatorImpactOnGuest { restarts: self.impact.restarts && !too_often, ..self.impact };
+        let impact = OperatorImpact { restarts: self.impact.restarts && !too_often, ..self.impact };
         FaultEffectOnVm {
             vm: GUESTS[guest].name.to_owned(),
             protection,
@@ -126,20 +126,19 @@ mod tests {
             record::{ChaosRunRecord, FaultRoundRecord, PostFaultRecoveryResult},
             verdict::{VerdictRule, judge_round},
         },
-        lab::guests::LabGuestProtection,
+        lab::guests::LabGuestProtection::{self, Lockstep, Restart},
         observe::fdb_monitor::MacSighting,
     };
 
     const DURATION: Duration = Duration::from_secs(9);
     const KILL: Fault = Fault::Kill { node: 1, duration: DURATION };
+    const KILL_OTHER: Fault = Fault::Kill { node: 2, duration: DURATION };
     const CUT: Fault = Fault::Cut { cable: LabLinkSelector::All(1), duration: DURATION };
 
     /// A guest on n1.
     fn case(protection: LabGuestProtection, change: impl FnOnce(&mut GuestInFaultRound)) -> GuestInFaultRound {
-        let pre_fault =
-            PreFaultState { node: "n1".into(), protection, paired: protection == LabGuestProtection::Lockstep };
-        let (impact, observed, failovers) =
-            (OperatorImpactOnGuest::default(), GuestObservations::default(), Failovers::default());
+        let pre_fault = PreFaultState { node: "n1".into(), protection, paired: protection == Lockstep };
+        let (impact, observed, failovers) = Default::default();
         let mut case = GuestInFaultRound { pre_fault, impact, since: Some(10_000), observed, failovers };
         change(&mut case);
         case
@@ -147,14 +146,13 @@ mod tests {
 
     /// Whether a reboot is allowed under lockstep, restart and no protection.
     fn boots(fault: Fault, change: fn(&mut GuestInFaultRound)) -> [bool; 3] {
-        [LabGuestProtection::Lockstep, LabGuestProtection::Restart, LabGuestProtection::None]
-            .map(|kind| case(kind, change).effect(&fault, 0, 0).may_boot)
+        LabGuestProtection::ALL.map(|kind| case(kind, change).effect(&fault, 0, 0).may_boot)
     }
 
     #[test]
     fn host_failure_reboots_vms_without_secondary() {
         assert_eq!(boots(KILL, |_| ()), [false, true, true]);
-        assert_eq!(boots(Fault::Kill { node: 2, duration: DURATION }, |_| ()), [false; 3]);
+        assert_eq!(boots(KILL_OTHER, |_| ()), [false; 3]);
         assert_eq!(boots(KILL, |case| case.pre_fault.paired = false), [true; 3], "the initial sync is still running");
         assert_eq!(boots(Fault::KillVm { guest: 0, copy: false }, |_| ()), [false, true, true]);
         assert_eq!(boots(Fault::KillVm { guest: 1, copy: false }, |_| ()), [false; 3]);
@@ -164,7 +162,7 @@ mod tests {
     #[test]
     fn reboot_unseen_by_workload_is_not_data_loss() {
         let lost = |answered: &[&str]| {
-            let rebooted = case(LabGuestProtection::Restart, |case| {
+            let rebooted = case(Restart, |case| {
                 (case.observed.ledger.lost_acks, case.observed.ledger.boot_ids) = (387, ["b2".to_owned()].into());
                 case.observed.blackout.boot_ids = answered.iter().map(|boot| (*boot).to_owned()).collect();
             });
@@ -177,20 +175,15 @@ mod tests {
     #[test]
     fn unresponsive_host_reboots_only_ha_vms() {
         assert_eq!(boots(CUT, |_| ()), [false, true, false]);
-        assert_eq!(
-            boots(Fault::Pause { node: 1, with_guests: true, duration: DURATION }, |_| ()),
-            [false, true, false]
-        );
+        let freeze = Fault::Pause { node: 1, with_guests: true, duration: DURATION };
+        assert_eq!(boots(freeze, |_| ()), [false, true, false]);
         assert_eq!(boots(Fault::Restart { node: 1 }, |_| ()), [false; 3]);
     }
 
     #[test]
     fn operator_action_may_explain_reboot() {
         assert_eq!(boots(KILL, |case| case.impact.reprotects = true), [true; 3]);
-        assert_eq!(
-            boots(Fault::Kill { node: 2, duration: DURATION }, |case| case.impact.migrates = true),
-            [false, true, true]
-        );
+        assert_eq!(boots(KILL_OTHER, |case| case.impact.migrates = true), [false, true, true]);
         assert_eq!(boots(CUT, |case| case.impact.migrates = true), [false, true, false]);
         assert_eq!(boots(Fault::Restart { node: 2 }, |case| case.impact.restarts = true), [true; 3]);
     }
@@ -209,63 +202,61 @@ mod tests {
     }
 
     #[track_caller]
-    fn assert_violates(rule: VerdictRule, words: &str, change: impl FnOnce(&mut GuestInFaultRound)) {
-        let found = violations(LabGuestProtection::Lockstep, change);
+    fn assert_violates(rule: VerdictRule, words: &str, change: impl FnOnce(&mut GuestObservations)) {
+        let found = violations(Lockstep, |case| change(&mut case.observed));
         assert!(found.len() == 1 && found[0].0 == rule && found[0].1.contains(words), "{found:?}");
     }
 
     #[test]
     fn each_guest_failure_violates_its_rule() {
-        assert_eq!(violations(LabGuestProtection::Lockstep, |_| ()), Vec::<(VerdictRule, String)>::new());
-        assert_violates(VerdictRule::NoUnexpectedReboot, "c-lockstep rebooted", |case| {
-            case.observed.workload.boots.push("b2".into())
+        assert_eq!(violations(Lockstep, |_| ()), []);
+        assert_violates(VerdictRule::NoUnexpectedReboot, "c-lockstep rebooted", |it| {
+            it.workload.boots.push("b2".into())
         });
-        assert_violates(VerdictRule::NothingLost, "blocks are lost", |case| {
-            case.observed.workload.errors.push("1 flushed blocks are lost".into());
+        assert_violates(VerdictRule::NothingLost, "blocks are lost", |it| {
+            it.workload.errors.push("1 flushed blocks are lost".into());
         });
-        assert_violates(VerdictRule::NothingLost, "3 acknowledged requests", |case| case.observed.ledger.lost_acks = 3);
-        assert_violates(VerdictRule::NothingLost, "connections", |case| case.observed.ledger.tcp_resets = 1);
-        assert_violates(VerdictRule::Linearizable, "are not linearizable: register0", |case| {
-            case.observed.registers.misfits.push("register0 of boot b1: value 7 was there".into());
+        assert_violates(VerdictRule::NothingLost, "3 acknowledged requests", |it| it.ledger.lost_acks = 3);
+        assert_violates(VerdictRule::NothingLost, "connections", |it| it.ledger.tcp_resets = 1);
+        assert_violates(VerdictRule::Linearizable, "are not linearizable: register0", |it| {
+            it.registers.misfits.push("register0 of boot b1: value 7 was there".into());
         });
-        assert_violates(VerdictRule::WithinLimits, "down for 3.0 s", |case| {
-            case.observed.blackout.longest_gap_ms = 3_000.0
-        });
-        let rebooted = violations(LabGuestProtection::Restart, |case| {
+        assert_violates(VerdictRule::WithinLimits, "down for 3.0 s", |it| it.blackout.longest_gap_ms = 3_000.0);
+        let rebooted = violations(Restart, |case| {
             case.observed.workload.boots.push("b2".into());
             case.observed.ledger.lost_acks = 3;
         });
-        assert_eq!(rebooted, Vec::<(VerdictRule, String)>::new(), "its memory died with its host");
+        assert_eq!(rebooted, [], "its memory died with its host");
     }
 
     #[test]
     fn second_instance_means_two_owners() {
         let heard = |ms, node: &str| MacSighting { at: Duration::from_millis(ms), node: node.into() };
         let stale = vec![heard(0, "n1"), heard(5_000, "n2"), heard(9_000, "n1"), heard(9_030, "n2")];
-        assert_violates(VerdictRule::OneOwner, "n2 at 5.000 s, n1 at 9.000 s", |case| case.observed.sightings = stale);
-        assert_violates(VerdictRule::OneOwner, "4000 ms after", |case| case.observed.earlier_boot_ms = Some(14_000));
-        let before = violations(LabGuestProtection::Lockstep, |case| case.observed.earlier_boot_ms = Some(9_000));
-        assert_eq!(before, Vec::<(VerdictRule, String)>::new(), "that was before the next one had the right to run");
+        assert_violates(VerdictRule::OneOwner, "n2 at 5.000 s, n1 at 9.000 s", |it| it.sightings = stale);
+        assert_violates(VerdictRule::OneOwner, "4000 ms after", |it| it.earlier_boot_ms = Some(14_000));
+        let before = violations(Lockstep, |case| case.observed.earlier_boot_ms = Some(9_000));
+        assert_eq!(before, [], "that was before the next one had the right to run");
     }
 
     #[test]
     fn migrating_guest_is_judged_by_its_secondary() {
         let held = |paired| {
             let moving = |case: &mut GuestInFaultRound| (case.pre_fault.paired, case.impact.migrates) = (paired, true);
-            let effect = case(LabGuestProtection::Lockstep, moving).effect(&KILL, 0, 0);
+            let effect = case(Lockstep, moving).effect(&KILL, 0, 0);
             (effect.protection, effect.excuse)
         };
-        assert_eq!(held(true), (LabGuestProtection::Lockstep, None));
-        assert_eq!(held(false), (LabGuestProtection::Restart, Some("it was migrating".into())));
+        assert_eq!(held(true), (Lockstep, None));
+        assert_eq!(held(false), (Restart, Some("it was migrating".into())));
 
         let both = |case: &mut GuestInFaultRound| (case.impact.migrates, case.impact.reprotects) = (true, true);
-        let excuse = case(LabGuestProtection::Lockstep, both).effect(&KILL, 0, 0).excuse;
+        let excuse = case(Lockstep, both).effect(&KILL, 0, 0).excuse;
         assert_eq!(excuse.as_deref(), Some("its protection was changing"), "a migration keeps the secondary");
     }
 
     #[test]
     fn times_count_from_the_beginning_of_the_run() {
-        let effect = case(LabGuestProtection::Lockstep, |case| {
+        let effect = case(Lockstep, |case| {
             case.observed.listening_since_ms = 10_500;
             case.observed.sightings = vec![MacSighting { at: Duration::from_millis(200), node: "n1".into() }];
             case.observed.probing_since_ms = 11_000;
@@ -280,7 +271,7 @@ mod tests {
     fn recorded_outage_has_its_phases() {
         let silent = |at| {
             let last = crate::fixtures::failover(GUESTS[0].name, at);
-            let case = case(LabGuestProtection::Lockstep, |case| {
+            let case = case(Lockstep, |case| {
                 case.observed.probing_since_ms = 11_000;
                 case.observed.blackout.longest_gap_ms = 1_300.0;
                 case.failovers.lockstep = Some(last);

@@ -21,7 +21,7 @@ pub struct OperatorAction {
 
 /// The combined possible effect of a round's operator actions on one guest.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct OperatorImpactOnGuest {
+pub struct OperatorImpact {
     /// An operator restarted it.
     pub restarts: bool,
     /// The number of those restarts, if none of them coincided with the fault. Then each explains one reboot, and no more.
@@ -34,7 +34,7 @@ pub struct OperatorImpactOnGuest {
     pub reprotects: bool,
 }
 
-impl OperatorImpactOnGuest {
+impl OperatorImpact {
     /// Computes the impact of a round's actions within this time window.
     #[must_use]
     pub fn from_actions(guest: usize, actions: &[OperatorAction], (from, until): (Duration, Duration)) -> Self {
@@ -71,53 +71,40 @@ impl OperatorImpactOnGuest {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use super::{CliRunOutcome::*, OperatorJobKind::*, *};
 
     fn impact_of(
         kind: OperatorJobKind,
         guest: usize,
         (from, until): (u64, u64),
         outcome: CliRunOutcome,
-    ) -> OperatorImpactOnGuest {
+    ) -> OperatorImpact {
         let at = Duration::from_secs;
-        OperatorImpactOnGuest::from_actions(
-            1,
-            &[OperatorAction { kind, guest, from: at(from), until: at(until), outcome }],
-            (at(10), at(20)),
-        )
+        let action = OperatorAction { kind, guest, from: at(from), until: at(until), outcome };
+        OperatorImpact::from_actions(1, &[action], (at(10), at(20)))
     }
 
     #[test]
     fn finished_or_refused_actions_have_no_impact() {
-        let moves = OperatorImpactOnGuest { migrates: true, ..OperatorImpactOnGuest::default() };
-        assert_eq!(impact_of(OperatorJobKind::Migrate, 1, (8, 11), CliRunOutcome::Done), moves);
-        assert_eq!(impact_of(OperatorJobKind::Drain, 4, (8, 11), CliRunOutcome::Failed), moves);
-        assert_eq!(
-            impact_of(OperatorJobKind::Migrate, 1, (8, 9), CliRunOutcome::Unknown),
-            moves,
-            "it may still be running"
-        );
-        for (guest, time, outcome) in [
-            (1, (8, 9), CliRunOutcome::Done),
-            (1, (21, 22), CliRunOutcome::Done),
-            (1, (8, 11), CliRunOutcome::Refused),
-            (2, (8, 11), CliRunOutcome::Done),
-        ] {
-            assert_eq!(
-                impact_of(OperatorJobKind::Migrate, guest, time, outcome),
-                OperatorImpactOnGuest::default(),
-                "{guest} {time:?} {outcome:?}"
-            );
+        let moves = OperatorImpact { migrates: true, ..OperatorImpact::default() };
+        assert_eq!(impact_of(Migrate, 1, (8, 11), Done), moves);
+        assert_eq!(impact_of(Drain, 4, (8, 11), Failed), moves);
+        assert_eq!(impact_of(Migrate, 1, (8, 9), Unknown), moves, "it may still be running");
+        for (guest, time, outcome) in
+            [(1, (8, 9), Done), (1, (21, 22), Done), (1, (8, 11), Refused), (2, (8, 11), Done)]
+        {
+            let impact = impact_of(Migrate, guest, time, outcome);
+            assert_eq!(impact, OperatorImpact::default(), "{guest} {time:?} {outcome:?}");
         }
     }
 
     #[test]
     fn requested_restart_counts_at_any_time() {
-        assert!(impact_of(OperatorJobKind::Restart, 1, (1, 2), CliRunOutcome::Done).restarts);
-        assert!(!impact_of(OperatorJobKind::Restart, 2, (1, 2), CliRunOutcome::Done).restarts);
-        let undisturbed = |time| impact_of(OperatorJobKind::Restart, 1, time, CliRunOutcome::Done).undisturbed_restarts;
+        assert!(impact_of(Restart, 1, (1, 2), Done).restarts);
+        assert!(!impact_of(Restart, 2, (1, 2), Done).restarts);
+        let undisturbed = |time| impact_of(Restart, 1, time, Done).undisturbed_restarts;
         assert_eq!([(1, 2), (9, 11)].map(undisturbed), [Some(1), None]);
-        assert!(!impact_of(OperatorJobKind::RemoveReplica, 1, (12, 13), CliRunOutcome::Done).reprotects);
-        assert!(impact_of(OperatorJobKind::Protect, 1, (12, 13), CliRunOutcome::Done).reprotects);
+        assert!(!impact_of(RemoveReplica, 1, (12, 13), Done).reprotects);
+        assert!(impact_of(Protect, 1, (12, 13), Done).reprotects);
     }
 }

@@ -4,7 +4,7 @@ use pollux_state::chaos::FaultKind;
 
 use crate::{
     cluster::cli_json::{Secondary, Vm},
-    judge::operator_actions::OperatorImpactOnGuest,
+    judge::operator_actions::OperatorImpact,
     lab::guests::{LabGuest, LabGuestProtection},
 };
 
@@ -30,11 +30,8 @@ impl PreFaultState {
     /// The state of one VM.
     #[must_use]
     pub fn from_vm(vm: &Vm) -> Self {
-        let protection = match vm.protection.as_str() {
-            "lockstep" => LabGuestProtection::Lockstep,
-            "restart" => LabGuestProtection::Restart,
-            _ => LabGuestProtection::None,
-        };
+        let protection =
+            LabGuestProtection::ALL.into_iter().find(|it| it.as_str() == vm.protection).unwrap_or_default();
         // A secondary that is leaving without a successor may go at any moment.
         let stays = |secondary: &Secondary| secondary.protects && (!secondary.leaves || secondary.successor.is_some());
         Self { node: vm.node.clone().unwrap_or_default(), protection, paired: vm.secondary.as_ref().is_some_and(stays) }
@@ -42,31 +39,26 @@ impl PreFaultState {
 
     /// The protection that it had all the time, and the reason why that was less than wanted.
     #[must_use]
-    pub fn effective_protection(&self, impact: OperatorImpactOnGuest) -> (LabGuestProtection, Option<&'static str>) {
-        let OperatorImpactOnGuest { restarts, migrates, moves_replica, reprotects, .. } = impact;
+    pub fn effective_protection(&self, impact: OperatorImpact) -> (LabGuestProtection, Option<&'static str>) {
+        use LabGuestProtection::{Lockstep, Restart};
+
+        let OperatorImpact { restarts, migrates, moves_replica, reprotects, .. } = impact;
         let reprotects = reprotects || moves_replica;
         match self.protection {
             _ if restarts => (LabGuestProtection::None, Some("an operator restarted it")),
-            LabGuestProtection::Lockstep if self.can_fail_over(impact) => (LabGuestProtection::Lockstep, None),
-            LabGuestProtection::Lockstep if migrates && reprotects => {
-                (LabGuestProtection::Restart, Some("its protection was changing"))
-            }
-            LabGuestProtection::Lockstep if migrates => (LabGuestProtection::Restart, Some("it was migrating")),
-            LabGuestProtection::Lockstep if reprotects => {
-                (LabGuestProtection::None, Some("its protection was changing"))
-            }
-            LabGuestProtection::Lockstep => (LabGuestProtection::Restart, Some("it was not protected yet")),
-            LabGuestProtection::Restart if reprotects => {
-                (LabGuestProtection::None, Some("its protection was changing"))
-            }
-            LabGuestProtection::Restart | LabGuestProtection::None => (self.protection, None),
+            Lockstep if self.can_fail_over(impact) => (Lockstep, None),
+            Lockstep if migrates && reprotects => (Restart, Some("its protection was changing")),
+            Lockstep if migrates => (Restart, Some("it was migrating")),
+            Lockstep | Restart if reprotects => (LabGuestProtection::None, Some("its protection was changing")),
+            Lockstep => (Restart, Some("it was not protected yet")),
+            Restart | LabGuestProtection::None => (self.protection, None),
         }
     }
 
     /// True if this fault kind or an operator justifies a reboot. `is_hit`: the fault targeted the VM or its node.
     #[must_use]
-    pub fn may_boot(&self, kind: FaultKind, is_hit: bool, impact: OperatorImpactOnGuest) -> bool {
-        let OperatorImpactOnGuest { restarts, migrates, moves_replica, reprotects, .. } = impact;
+    pub fn may_boot(&self, kind: FaultKind, is_hit: bool, impact: OperatorImpact) -> bool {
+        let OperatorImpact { restarts, migrates, moves_replica, reprotects, .. } = impact;
         let was_there = is_hit || migrates;
         // Only these are started elsewhere while their host may live.
         let is_started_elsewhere = self.protection != LabGuestProtection::None || reprotects || moves_replica;
@@ -89,7 +81,7 @@ impl PreFaultState {
 
     /// True if its secondary would take over.
     #[must_use]
-    pub fn can_fail_over(&self, impact: OperatorImpactOnGuest) -> bool {
+    pub fn can_fail_over(&self, impact: OperatorImpact) -> bool {
         self.paired && !impact.reprotects
     }
 }
@@ -112,9 +104,6 @@ mod tests {
         assert!(paired(|vm| vm.operation = Some("a move".into())));
         assert!(!paired(|vm| vm.secondary.iter_mut().for_each(|secondary| secondary.leaves = true)));
         let all = PreFaultState::all(&GUESTS, &healthy_cluster().vms);
-        assert_eq!(
-            (all[1].node.as_str(), all[1].protection, all[1].paired),
-            ("n2", LabGuestProtection::Restart, false)
-        );
+        assert_eq!(all[1], PreFaultState { node: "n2".into(), protection: LabGuestProtection::Restart, paired: false });
     }
 }

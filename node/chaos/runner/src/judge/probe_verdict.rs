@@ -2,14 +2,13 @@
 //!
 //! System tests, benchmarks and demo chapters inject their own faults, and are judged here by the same rules as a run.
 
+use std::collections::BTreeSet;
+
 use pollux_probe::{blackout::BlackoutReport, ledger::AckLedgerReport, split_brain::SplitBrainReport};
 
-use crate::{
-    judge::{
-        record::{ChaosRunRecord, FaultEffectOnVm, FaultRoundRecord, LinearizabilityResult, SplitBrainCheck},
-        verdict::{ChaosVerdict, VerdictRule, judge_by},
-    },
-    lab::guests::LabGuestProtection,
+use crate::judge::{
+    record::{ChaosRunRecord, FaultEffectOnVm, FaultRoundRecord, SplitBrainCheck},
+    verdict::{ChaosVerdict, VerdictRule, judge_by},
 };
 
 /// The reports of those instruments that ran.
@@ -29,11 +28,8 @@ impl ProbeReports<'_> {
     /// # Errors
     /// The verdict is not PASS. The text has the verdict and its reasons.
     pub fn judge(&self, vm: &str, boot: Option<&str>) -> Result<(), (ChaosVerdict, String)> {
-        let round = FaultRoundRecord {
-            effects: vec![self.effect(vm, boot)],
-            open: self.idle_probes(),
-            ..FaultRoundRecord::default()
-        };
+        let effects = vec![self.effect(vm, boot)];
+        let round = FaultRoundRecord { effects, open: self.idle_probes(), ..FaultRoundRecord::default() };
         let rules =
             [VerdictRule::OneOwner, VerdictRule::NothingLost, VerdictRule::NoUnexpectedReboot, VerdictRule::ChecksMade];
         let judgement = judge_by(&rules, &ChaosRunRecord { rounds: vec![round], ..ChaosRunRecord::default() });
@@ -61,24 +57,17 @@ impl ProbeReports<'_> {
 
     fn effect(&self, vm: &str, boot: Option<&str>) -> FaultEffectOnVm {
         let of_ledger = self.ledger.into_iter().flat_map(|it| &it.boot_ids);
-        let mut others: Vec<&String> =
-            of_ledger.chain(self.datagrams.into_iter().flat_map(|it| &it.boot_ids)).collect();
-        others.retain(|seen| Some(seen.as_str()) != boot);
-        others.sort_unstable();
-        others.dedup();
+        let boots = of_ledger.chain(self.datagrams.into_iter().flat_map(|it| &it.boot_ids));
+        let others: BTreeSet<&String> = boots.filter(|seen| Some(seen.as_str()) != boot).collect();
         FaultEffectOnVm {
             vm: vm.to_owned(),
-            protection: LabGuestProtection::None,
-            excuse: None,
             hit: true,
             owners: self.split_brain().map_or(SplitBrainCheck::One, SplitBrainCheck::Two),
-            stays: Vec::new(),
             answers: self.ledger.map(|it| it.acked),
             lost: self.ledger.filter(|_| boot.is_some()).map(describe_losses).unwrap_or_default(),
-            order: LinearizabilityResult::default(),
             boots: u32::try_from(others.len()).unwrap_or(u32::MAX),
             may_boot: boot.is_none(),
-            silence: None,
+            ..FaultEffectOnVm::default()
         }
     }
 
@@ -149,9 +138,6 @@ mod tests {
         assert_eq!(judge_with(Some("b1"), |it| it.0.acked = 0), "INCONCLUSIVE  no request was acknowledged");
         assert_eq!(judge_with(Some("b1"), |it| it.1.answered = 0), "INCONCLUSIVE  no datagram was answered");
         assert_eq!(judge_with(None, |it| it.2.owners_max = 0), "INCONCLUSIVE  no node emitted a frame");
-        assert_eq!(
-            ProbeReports::default().judge("web", None).map_err(|(verdict, _)| verdict),
-            Err(ChaosVerdict::Inconclusive)
-        );
+        assert_eq!(ProbeReports::default().judge("web", None).unwrap_err().0, ChaosVerdict::Inconclusive);
     }
 }

@@ -42,6 +42,18 @@ pub struct ChaosRunRecord {
     pub unseen: Vec<String>,
 }
 
+impl ChaosRunRecord {
+    /// The effects of all rounds.
+    pub(crate) fn effects(&self) -> impl Iterator<Item = &FaultEffectOnVm> {
+        self.rounds.iter().flat_map(|round| &round.effects)
+    }
+
+    /// The rounds whose fault took effect.
+    pub(crate) fn applied_rounds(&self) -> impl Iterator<Item = &FaultRoundRecord> {
+        self.rounds.iter().filter(|round| round.missed.is_none())
+    }
+}
+
 /// Limits that the verdict applies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -129,7 +141,7 @@ pub enum PostFaultRecoveryResult {
 }
 
 /// Effects of a fault on one VM.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FaultEffectOnVm {
     /// Name of the VM.
     pub vm: String,
@@ -249,7 +261,7 @@ mod tests {
 
     #[test]
     fn fixed_reasons_keep_their_json_values() {
-        let mut record: ChaosRunRecord = serde_json::from_str(include_str!("../../examples/fail.json")).unwrap();
+        let mut record = crate::fixtures::example_record();
         record.stopped = Some("interrupted".into());
         record.rounds[0].effects[0].excuse = Some("it was migrating".into());
         let json = serde_json::to_value(&record).unwrap();

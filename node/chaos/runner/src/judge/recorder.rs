@@ -65,11 +65,9 @@ impl<'a> ChaosRunRecorder<'a> {
         match self.record.rounds.last_mut() {
             Some(last) => last.broken.extend(broken),
             None if broken.is_empty() => {}
-            None => self.record.rounds.push(FaultRoundRecord {
-                fault: "no fault".to_owned(),
-                broken,
-                ..FaultRoundRecord::default()
-            }),
+            None => {
+                self.record.rounds.push(FaultRoundRecord { fault: "no fault".into(), broken, ..Default::default() })
+            }
         }
     }
 

@@ -122,7 +122,7 @@ impl ChaosVerdictWithReasons {
             };
             return format!("{}{more}", first.what);
         }
-        let held = record.rounds.iter().filter(|round| round.missed.is_none()).count();
+        let held = record.applied_rounds().count();
         let answers = if VerdictRule::NothingLost.applies_to(record) {
             format!("{} acknowledged requests, none lost", format_count(self.check_count(VerdictRule::NothingLost)))
         } else {

@@ -8,7 +8,7 @@ use crate::lab::guests::{LabGuest, LabGuestProtection};
 
 /// A difference from the plain guest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum GuestHardwareVariant {
+pub enum GuestFeature {
     /// It runs no guest agent.
     NoAgent,
     /// It has two vCPUs.
@@ -26,32 +26,26 @@ pub enum GuestHardwareVariant {
 }
 
 /// The features of one guest.
-pub type Hardware = BTreeSet<GuestHardwareVariant>;
+pub type Hardware = BTreeSet<GuestFeature>;
 
-const ALL: [GuestHardwareVariant; 7] = [
-    GuestHardwareVariant::NoAgent,
-    GuestHardwareVariant::TwoVcpus,
-    GuestHardwareVariant::ExtraDisk,
-    GuestHardwareVariant::Uefi,
-    GuestHardwareVariant::Tpm,
-    GuestHardwareVariant::Screen,
-    GuestHardwareVariant::Viewer,
-];
+impl GuestFeature {
+    const ALL: [Self; 7] =
+        [Self::NoAgent, Self::TwoVcpus, Self::ExtraDisk, Self::Uefi, Self::Tpm, Self::Screen, Self::Viewer];
+}
 
 /// The hardware of each guest. At least one of them has each feature.
 #[must_use]
 pub fn choose(seed: u64, guests: &[LabGuest]) -> Vec<Hardware> {
     let (mut random, mut all) = (StdRng::seed_from_u64(seed), vec![Hardware::new(); guests.len()]);
-    for feature in ALL {
-        let can_have = |guest: &usize| {
-            feature != GuestHardwareVariant::Tpm || guests[*guest].protection != LabGuestProtection::Lockstep
-        };
+    for feature in GuestFeature::ALL {
+        let can_have =
+            |guest: &usize| feature != GuestFeature::Tpm || guests[*guest].protection != LabGuestProtection::Lockstep;
         let able: Vec<usize> = (0..guests.len()).filter(can_have).collect();
         let certain = able.choose(&mut random).copied();
         for guest in able.into_iter().filter(|guest| Some(*guest) == certain || random.gen_ratio(1, 4)) {
             all[guest].insert(feature);
-            all[guest].extend((feature == GuestHardwareVariant::Tpm).then_some(GuestHardwareVariant::Uefi));
-            all[guest].extend((feature == GuestHardwareVariant::Viewer).then_some(GuestHardwareVariant::Screen));
+            all[guest].extend((feature == GuestFeature::Tpm).then_some(GuestFeature::Uefi));
+            all[guest].extend((feature == GuestFeature::Viewer).then_some(GuestFeature::Screen));
         }
     }
     all
@@ -65,13 +59,9 @@ mod tests {
     #[test]
     fn labs_cover_all_features_except_lockstep_tpm() {
         let labs: Vec<Vec<Hardware>> = (0..20).map(|seed| choose(seed, &GUESTS)).collect();
-        assert!(labs.iter().all(|lab| ALL.iter().all(|feature| lab.iter().any(|guest| guest.contains(feature)))));
-        for feature in ALL {
-            assert_eq!(
-                labs.iter().any(|lab| lab[0].contains(&feature)),
-                feature != GuestHardwareVariant::Tpm,
-                "{feature:?}"
-            );
+        for feature in GuestFeature::ALL {
+            assert!(labs.iter().all(|lab| lab.iter().any(|guest| guest.contains(&feature))), "{feature:?}");
+            assert_eq!(labs.iter().any(|lab| lab[0].contains(&feature)), feature != GuestFeature::Tpm, "{feature:?}");
         }
     }
 }

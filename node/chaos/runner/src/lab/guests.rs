@@ -10,7 +10,7 @@ pub const MEMORY: &str = "224M";
 pub const KERNEL_OPTIONS: &str = "console=ttyS0 quiet cryptomgr.notests";
 
 /// A VM's protection against host failure.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum LabGuestProtection {
     /// A secondary takes over.
@@ -18,10 +18,14 @@ pub enum LabGuestProtection {
     /// Another node starts it.
     Restart,
     /// It waits for its host.
+    #[default]
     None,
 }
 
 impl LabGuestProtection {
+    /// From the strongest to the weakest.
+    pub const ALL: [Self; 3] = [Self::Lockstep, Self::Restart, Self::None];
+
     /// As `pollux vm protect` takes it.
     #[must_use]
     pub const fn as_str(self) -> &'static str {

@@ -4,6 +4,6 @@ pub mod guest_hardware_variants;
 pub mod guests;
 pub mod node_cli;
 pub mod pool_directories;
-pub(crate) mod teardown_watchdog;
+pub mod teardown_watchdog;
 pub mod temp_lab;
 pub mod testbed;

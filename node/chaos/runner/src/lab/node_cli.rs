@@ -46,7 +46,7 @@ impl LabNodes {
         Self::new(self.hosts.clone(), self.guests, &CancellationFlag::default())
     }
 
-    /// The places where commands run.
+    /// The hosts on which commands run.
     #[must_use]
     pub fn hosts(&self) -> &[LabHost] {
         &self.hosts

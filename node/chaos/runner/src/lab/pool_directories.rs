@@ -4,7 +4,7 @@
 use std::{
     fs,
     path::{Path, PathBuf},
-    process::{Child, Command, Stdio},
+    process::Command,
     time::Duration,
 };
 
@@ -12,18 +12,16 @@ use anyhow::{Context as _, Result};
 use tempfile::TempDir;
 
 use crate::{
-    child_process::{run_checked, wait_timeout},
+    child_process::run_checked,
     cluster::inventory::POOLS,
-    lab::guests::node,
+    lab::{guests::node, teardown_watchdog::TeardownWatchdog},
 };
 
 /// Size of each sparse image, in bytes.
 const SIZE_BYTES: u64 = 2 << 30;
 /// Longest time for sweeping.
 const SWEEP_TIMEOUT: Duration = Duration::from_secs(60);
-/// Cleans up when its standard input closes, which also happens if this process is killed.
-const SWEEP: &str = r#"cat > /dev/null
-for at in "$0"/mounted/*; do ! mountpoint --quiet "$at" || umount --lazy "$at"; done
+const SWEEP: &str = r#"for at in "$0"/mounted/*; do ! mountpoint --quiet "$at" || umount --lazy "$at"; done
 rm -rf --one-file-system "$0""#;
 
 /// The directories of all pools, removed on drop.
@@ -32,7 +30,7 @@ pub struct LabPoolDirectories {
     dir: PathBuf,
     /// Each pool has a file system of its own.
     is_mounted: bool,
-    sweeper: Child,
+    sweeper: TeardownWatchdog,
 }
 
 impl LabPoolDirectories {
@@ -45,11 +43,7 @@ impl LabPoolDirectories {
         let dir = std::path::absolute(at)
             .and_then(|at| tempfile::Builder::new().prefix("pollux-chaos.").tempdir_in(at).map(TempDir::keep));
         let dir = dir.with_context(|| format!("cannot create a directory in {}", at.display()))?;
-        // In its own session, so that it survives signals to our process group.
-        let mut sweeper = Command::new("setsid");
-        sweeper.args(["sh", "-c", SWEEP]).arg(&dir).stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null());
-        let disks =
-            Self { sweeper: sweeper.spawn().context("cannot start `setsid`; install util-linux")?, dir, is_mounted };
+        let disks = Self { sweeper: TeardownWatchdog::spawn(SWEEP, &[dir.as_os_str()])?, dir, is_mounted };
         fs::create_dir(disks.dir.join("images")).context("cannot create a directory")?;
         for place in (1..=nodes).flat_map(|number| POOLS.map(|pool| (node(number), pool))) {
             disks.add(&place.0, place.1)?;
@@ -93,9 +87,8 @@ impl LabPoolDirectories {
 
 impl Drop for LabPoolDirectories {
     fn drop(&mut self) {
-        drop(self.sweeper.stdin.take());
         // Judge success by what is left on disk.
-        if !wait_timeout(&mut self.sweeper, SWEEP_TIMEOUT) || self.dir.exists() {
+        if !self.sweeper.trigger(SWEEP_TIMEOUT) || self.dir.exists() {
             eprintln!("chaos: {} could not be removed", self.dir.display());
         }
     }

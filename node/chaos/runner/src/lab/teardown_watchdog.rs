@@ -1,33 +1,39 @@
-//! A watchdog process that tears a lab down if its creator is killed.
+//! A watchdog process that cleans up if its creator is killed.
 
 use std::{
-    io,
-    path::Path,
+    ffi::OsStr,
     process::{Child, Command, Stdio},
+    time::Duration,
 };
 
-use pollux_lab::LabName;
+use anyhow::{Context as _, Result};
 
-/// Cleans up when its standard input closes.
-const SWEEP: &str = r#"cat > /dev/null; exec "$0" lab down --name "$1""#;
+use crate::child_process::wait_timeout;
 
-/// A process that takes the lab down once this one is gone without having [dismissed](Self::dismiss) it.
+/// Runs a shell script when its standard input closes: when this is dropped, or this process dies.
 #[derive(Debug)]
-pub(crate) struct LabTeardownWatchdog(Child);
+pub struct TeardownWatchdog(Child);
 
-impl LabTeardownWatchdog {
-    /// Starts it in its own session, so that it survives signals to our process group.
+impl TeardownWatchdog {
+    /// Starts it in its own session, so that it survives signals to our process group. `args` begin with `$0`.
     ///
     /// # Errors
     /// It cannot be started.
-    pub(crate) fn spawn(pollux: &Path, lab: &LabName) -> io::Result<Self> {
+    pub fn spawn(script: &str, args: &[&OsStr]) -> Result<Self> {
         let mut command = Command::new("setsid");
-        command.args(["sh", "-c", SWEEP]).arg(pollux).arg(lab.as_str());
-        command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null()).spawn().map(Self)
+        command.args(["sh", "-c", &format!("cat > /dev/null; {script}")]).args(args);
+        command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null());
+        command.spawn().map(Self).context("cannot start `setsid`; install util-linux")
     }
 
-    /// Ends it, because there is nothing left to sweep.
-    pub(crate) fn dismiss(&mut self) {
+    /// Runs the script now. Returns false on timeout.
+    pub(crate) fn trigger(&mut self, timeout: Duration) -> bool {
+        drop(self.0.stdin.take());
+        wait_timeout(&mut self.0, timeout)
+    }
+
+    /// Ends it without running the script.
+    pub fn dismiss(&mut self) {
         // It cannot have ended: its input is open.
         let _ = self.0.kill();
         let _ = self.0.wait();

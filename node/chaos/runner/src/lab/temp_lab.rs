@@ -10,13 +10,15 @@ use std::{
 use anyhow::{Context as _, Result, ensure};
 use pollux_lab::{Lab, LabConfig, LabDaemonProgram, LabError, LabName, leftovers};
 
-use crate::lab::teardown_watchdog::LabTeardownWatchdog;
+use crate::lab::teardown_watchdog::TeardownWatchdog;
+
+const SWEEP: &str = r#"exec "$0" lab down --name "$1""#;
 
 /// A lab that is torn down on drop, or when this process is killed.
 #[derive(Debug)]
 pub struct TempLab {
     lab: Lab,
-    sweeper: LabTeardownWatchdog,
+    sweeper: TeardownWatchdog,
     is_down: bool,
 }
 
@@ -43,8 +45,7 @@ impl TempLab {
         // Unique among the labs of this machine.
         let name = format!("c{}x{}", process::id(), COUNT.fetch_add(1, Ordering::Relaxed));
         let name: LabName = name.parse()?;
-        let sweeper =
-            LabTeardownWatchdog::spawn(program, &name).context("cannot start `setsid`; install util-linux")?;
+        let sweeper = TeardownWatchdog::spawn(SWEEP, &[program.as_os_str(), name.as_str().as_ref()])?;
         let daemon = LabDaemonProgram::Pollux(program.to_owned());
         let lab = make(&LabConfig { name, nodes, daemon, dir })?;
         Ok(Self { lab, sweeper, is_down: false })

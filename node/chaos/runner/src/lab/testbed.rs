@@ -18,7 +18,7 @@ use crate::{
     },
     inject::cli_outcome::{self, CliRunOutcome},
     lab::{
-        guest_hardware_variants::{GuestHardwareVariant, Hardware},
+        guest_hardware_variants::{GuestFeature, Hardware},
         guests::{GUESTS, KERNEL_OPTIONS, LabGuest, MEMORY, address, guests, node},
         node_cli::LabNodes,
         pool_directories::LabPoolDirectories,
@@ -30,6 +30,7 @@ use crate::{
         label_linearizability::LabelLinearizabilityProbe,
         vnc_viewer::ReconnectingVncViewer,
     },
+    output::journal::ChaosActionJournal,
 };
 
 /// Initial size of each guest's volume, and of the hotplugged one.
@@ -62,7 +63,7 @@ pub struct TestbedConfig {
 }
 
 impl TestbedConfig {
-    fn has(&self, guest: usize, feature: GuestHardwareVariant) -> bool {
+    fn has(&self, guest: usize, feature: GuestFeature) -> bool {
         self.hardware.get(guest).is_some_and(|hardware| hardware.contains(&feature))
     }
 }
@@ -85,6 +86,9 @@ pub struct ChaosTestbed {
     pub sizes: [u64; GUESTS.len()],
     /// An operator works on it.
     pub is_busy: bool,
+    pub(crate) journal: ChaosActionJournal,
+    /// Ends every wait in this lab.
+    pub(crate) interrupt: CancellationFlag,
     /// The lab. Dropped before the disks, which its daemons use.
     pub lab: TempLab,
     pub(crate) disks: LabPoolDirectories,
@@ -105,8 +109,10 @@ impl ChaosTestbed {
         let users =
             LabelLinearizabilityProbe::start(nodes.hosts(), started).context("cannot start the label clients")?;
         let (monitors, sizes, is_busy) = (Vec::new(), [0; GUESTS.len()], config.busy);
-        let mut testbed = Self { guests, monitors, viewers: Vec::new(), fdb, users, nodes, sizes, is_busy, lab, disks };
-        testbed.wait_formed(interrupt)?;
+        let (viewers, journal, interrupt) = (Vec::new(), ChaosActionJournal::new(started), interrupt.clone());
+        let mut testbed =
+            Self { guests, monitors, viewers, fdb, users, nodes, sizes, is_busy, journal, interrupt, lab, disks };
+        testbed.wait_formed()?;
         for (via, host) in testbed.nodes.hosts().iter().enumerate() {
             for pool in POOLS {
                 let path = testbed.disks.pool_dir(host.name(), pool);
@@ -115,21 +121,20 @@ impl ChaosTestbed {
         }
         testbed.run_checked(0, &create_volume(EXTRA_VOLUME, EXTRA_SIZE, &[1, 2, 3]))?;
         for (number, guest) in guests.iter().enumerate() {
-            ensure!(!interrupt.is_set(), "the run was interrupted");
-            let monitor = testbed.start_guest(config, number, guest, started, interrupt);
+            ensure!(!testbed.interrupt.is_set(), "the run was interrupted");
+            let monitor = testbed.start_guest(config, number, started);
             testbed.monitors.push(monitor.with_context(|| format!("VM {} does not come up", guest.name))?);
-            if config.has(number, GuestHardwareVariant::Viewer) {
+            if config.has(number, GuestFeature::Viewer) {
                 let sockets = testbed.nodes.hosts().iter().filter_map(pollux_lab::LabHost::socket).collect();
-                testbed
-                    .viewers
-                    .push(ReconnectingVncViewer::attach(guest.name, sockets).context("a viewer gets no picture")?);
+                let viewer = ReconnectingVncViewer::attach(guest.name, sockets);
+                testbed.viewers.push(viewer.context("a viewer gets no picture")?);
             }
         }
         Ok(testbed)
     }
 
     /// Waits until every node sees the others, and no problem.
-    fn wait_formed(&self, interrupt: &CancellationFlag) -> Result<()> {
+    fn wait_formed(&self) -> Result<()> {
         let (started, within) = (Instant::now(), formation_timeout(self.nodes.hosts().len()));
         loop {
             let reason = match self.nodes.inventory() {
@@ -139,19 +144,19 @@ impl ChaosTestbed {
                 },
                 Err(reason) => reason.to_string(),
             };
-            ensure!(!interrupt.is_set() && started.elapsed() < within, "the new cluster is unhealthy: {reason}");
-            interrupt.sleep(POLL_INTERVAL);
+            ensure!(!self.interrupt.is_set() && started.elapsed() < within, "the new cluster is unhealthy: {reason}");
+            self.interrupt.sleep(POLL_INTERVAL);
         }
     }
 
     /// Creates a guest's volumes and its VM.
     fn create(&self, config: &TestbedConfig, number: usize, guest: &LabGuest) -> Result<()> {
         let (name, home, has) = (guest.name, guest.nodes[0], |feature| config.has(number, feature));
-        let agent = if has(GuestHardwareVariant::NoAgent) { " pollux.agent=off" } else { "" };
+        let agent = if has(GuestFeature::NoAgent) { " pollux.agent=off" } else { "" };
         let append = format!("{KERNEL_OPTIONS} pollux.ip={}/24 pollux.hostname={name}{agent}", address(number));
-        let memory = if has(GuestHardwareVariant::Uefi) { UEFI_MEMORY } else { MEMORY };
+        let memory = if has(GuestFeature::Uefi) { UEFI_MEMORY } else { MEMORY };
         let mut create = to_args(&["vm", "create", name, "--node", &node(home), "--memory", memory, "--nic", "br0"]);
-        if has(GuestHardwareVariant::Uefi) {
+        if has(GuestFeature::Uefi) {
             let (volume, dir) = (format!("{name}-boot"), tempfile::tempdir_in(&config.pools_dir)?);
             let image = dir.path().join("boot.img");
             run_checked(Command::new(config.guest.with_file_name("esp")).arg(&image).args(["--append", &append]))?;
@@ -163,31 +168,21 @@ impl ChaosTestbed {
                 ["vmlinuz", "initrd.img"].map(|file| config.guest.join(file).to_string_lossy().into_owned());
             create.extend(to_args(&["--kernel", &kernel, "--initrd", &initrd, "--append", &append]));
         }
-        let extra = has(GuestHardwareVariant::ExtraDisk).then(|| (format!("{name}-more"), EXTRA_SIZE, &[1, 2, 3][..]));
+        let extra = has(GuestFeature::ExtraDisk).then(|| (format!("{name}-more"), EXTRA_SIZE, &[1, 2, 3][..]));
         for (volume, size, nodes) in [(guest.volume(), SIZE, guest.nodes)].into_iter().chain(extra) {
             self.run_checked(0, &create_volume(&volume, size, nodes))?;
             create.extend(to_args(&["--volume", &volume]));
         }
-        let flags = [
-            (GuestHardwareVariant::TwoVcpus, "--vcpus=2"),
-            (GuestHardwareVariant::Screen, "--screen"),
-            (GuestHardwareVariant::Tpm, "--tpm"),
-        ];
+        let flags =
+            [(GuestFeature::TwoVcpus, "--vcpus=2"), (GuestFeature::Screen, "--screen"), (GuestFeature::Tpm, "--tpm")];
         create.extend(flags.into_iter().filter(|(feature, _)| has(*feature)).map(|(_, flag)| flag.to_owned()));
         self.run_checked(usize::from(home) - 1, &create)
     }
 
-    fn start_guest(
-        &self,
-        config: &TestbedConfig,
-        number: usize,
-        guest: &LabGuest,
-        started: Instant,
-        interrupt: &CancellationFlag,
-    ) -> Result<GuestProbeSet> {
+    fn start_guest(&self, config: &TestbedConfig, number: usize, started: Instant) -> Result<GuestProbeSet> {
+        let (guest, interrupt) = (&self.guests[number], &self.interrupt);
         self.create(config, number, guest)?;
-        let (address, disk) =
-            (address(number), if config.has(number, GuestHardwareVariant::Uefi) { "vdb" } else { "vda" });
+        let (address, disk) = (address(number), if config.has(number, GuestFeature::Uefi) { "vdb" } else { "vda" });
         let lan = self.lab.host("lan")?;
         wait_for_guest(&lan, address, interrupt, |_| true)?;
         // The wait for a healthy cluster covers this.

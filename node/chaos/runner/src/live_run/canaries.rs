@@ -238,19 +238,12 @@ fn find_conflict(canary: &CanaryVmSpec, vms: &[VmView]) -> Option<ApiError> {
     let (name, ip) = (canary.name(), canary.address.ip);
     if vms.iter().any(|vm| vm.name == name) {
         let todo = format!("rename it with `pollux vm rename {name} NEW`, or remove that `[[canary]]`");
-        return Some(
-            ApiError::new(
-                ErrorCode::AlreadyExists,
-                format!("VM {name} already exists and was not created by a chaos run"),
-            )
-            .todo(todo),
-        );
+        let what = format!("VM {name} already exists and was not created by a chaos run");
+        return Some(ApiError::new(ErrorCode::AlreadyExists, what).todo(todo));
     }
     let has_it = |vm: &&VmView| vm.addresses.iter().flatten().any(|address| *address == ip.to_string());
-    let vm = vms.iter().find(has_it)?;
-    Some(
-        ApiError::new(ErrorCode::AlreadyExists, format!("VM {} has the address {ip}", vm.name)).todo(FREE_ADDRESS_HINT),
-    )
+    let what = format!("VM {} has the address {ip}", vms.iter().find(has_it)?.name);
+    Some(ApiError::new(ErrorCode::AlreadyExists, what).todo(FREE_ADDRESS_HINT))
 }
 
 /// Builds the create request. Omitted fields take their defaults.
@@ -312,10 +305,8 @@ mod tests {
     #[test]
     fn canary_has_run_id_and_no_remote_shell() {
         let request = request(&canary(), Path::new("/usr/share/pollux/guest"), "7").unwrap();
-        assert_eq!(
-            (request.name.as_str(), request.kernel.as_str()),
-            ("canary-lockstep", "/usr/share/pollux/guest/vmlinuz")
-        );
+        assert_eq!(request.name, "canary-lockstep");
+        assert_eq!(request.kernel, "/usr/share/pollux/guest/vmlinuz");
         assert!(request.append.contains(" pollux.remote=ledger "), "{}", request.append);
         let created = vm(&request.name, &request.append, &[]);
         assert_eq!((run_id(&created), kernel_option(&created, "pollux.ip=")), (Some("7"), Some("192.0.2.30/24")));
@@ -333,10 +324,8 @@ mod tests {
     fn a_name_or_an_address_in_use_is_refused() {
         let refused = |vm: VmView| find_conflict(&canary(), &[vm]).unwrap();
         let (name, address) = (refused(vm("canary-lockstep", "", &[])), refused(vm("web", "", &["192.0.2.30"])));
-        assert!(
-            name.message.contains("not created by a chaos run") && name.todo.contains("pollux vm rename"),
-            "{name:?}"
-        );
+        assert!(name.message.contains("not created by a chaos run"), "{name:?}");
+        assert!(name.todo.contains("pollux vm rename"), "{name:?}");
         assert!(address.message.contains("VM web has the address 192.0.2.30"), "{address:?}");
         assert!(find_conflict(&canary(), &[vm("web", "", &["192.0.2.3"])]).is_none());
     }

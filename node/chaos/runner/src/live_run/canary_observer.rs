@@ -60,13 +60,8 @@ impl CanaryObserver {
     /// A socket cannot be opened.
     pub(super) fn start(vm: String, address: Ipv4Addr) -> io::Result<Self> {
         let blackout = BlackoutProbe::start((address, UDP_PORT).into(), PROBE_INTERVAL)?;
-        let mut observer = Self {
-            vm,
-            address,
-            ledger: Some(start_ledger(address, RESPONSE_TIMEOUT)),
-            blackout,
-            boots: BTreeSet::new(),
-        };
+        let ledger = Some(start_ledger(address, RESPONSE_TIMEOUT));
+        let mut observer = Self { vm, address, ledger, blackout, boots: BTreeSet::new() };
         // The first boot is not a reboot.
         drop(observer.mark());
         Ok(observer)
@@ -103,12 +98,8 @@ impl Drop for CanaryObserver {
 /// A reboot discards acknowledged requests and connections.
 fn build_report(ledger: &AckLedgerReport, blackout: &BlackoutReport, boots: usize) -> CanaryReport {
     let split_brain = ProbeReports { datagrams: Some(blackout), ..ProbeReports::default() }.split_brain();
-    CanaryReport {
-        acked: ledger.acked,
-        boots,
-        lost: if boots > 0 { Vec::new() } else { describe_losses(ledger) },
-        split_brain,
-    }
+    let lost = if boots > 0 { Vec::new() } else { describe_losses(ledger) };
+    CanaryReport { acked: ledger.acked, boots, lost, split_brain }
 }
 
 /// True if another client is probing the guest at this address, according to the guest's datagram counter.
@@ -133,40 +124,29 @@ fn probe_count(address: SocketAddr) -> Option<u64> {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    };
-
     use super::*;
+    use crate::cancellation_flag::CancellationFlag;
 
     #[test]
     fn reboot_excuses_lost_acks_but_not_split_brain() {
         let ledger = AckLedgerReport { acked: 9, lost_acks: 3, ..AckLedgerReport::default() };
         let blackout = |late| BlackoutReport { late, ..BlackoutReport::default() };
-        assert_eq!(
-            build_report(&ledger, &blackout(0), 1),
-            CanaryReport { acked: 9, boots: 1, ..CanaryReport::default() }
-        );
+        assert_eq!(build_report(&ledger, &blackout(0), 1), CanaryReport { acked: 9, boots: 1, ..Default::default() });
         assert!(build_report(&ledger, &blackout(0), 0).lost[0].contains("3 acknowledged requests"));
         assert!(build_report(&ledger, &blackout(2), 1).split_brain.is_some_and(|text| text.contains("2 probes")));
         // Both copies of a VM in lockstep are of one boot.
         let stale = BlackoutReport { counter_regressions: 4, ..BlackoutReport::default() };
-        assert!(
-            build_report(&ledger, &stale, 0)
-                .split_brain
-                .is_some_and(|text| text.contains("4 responses came from stale memory"))
-        );
+        assert!(build_report(&ledger, &stale, 0).split_brain.unwrap().contains("4 responses came from stale memory"));
     }
 
     /// A guest's echo on this host, which counts its answers.
-    fn echo(stop: &Arc<AtomicBool>) -> SocketAddr {
+    fn echo(stop: &CancellationFlag) -> SocketAddr {
         let socket = UdpSocket::bind("127.0.0.1:0").expect("a port");
         socket.set_read_timeout(Some(Duration::from_millis(50))).expect("set");
-        let (address, stop) = (socket.local_addr().expect("an address"), Arc::clone(stop));
+        let (address, stop) = (socket.local_addr().expect("an address"), stop.clone());
         thread::spawn(move || {
             let (mut count, mut buffer) = (0, [0; 64]);
-            while !stop.load(Ordering::Relaxed) {
+            while !stop.is_set() {
                 let Ok((length, client)) = socket.recv_from(&mut buffer) else { continue };
                 count += 1;
                 let answer = [&buffer[..length], format!(" {count} b0").as_bytes()].concat();
@@ -178,12 +158,12 @@ mod tests {
 
     #[test]
     fn the_client_of_another_run_is_noticed() {
-        let stop = Arc::default();
+        let stop = CancellationFlag::default();
         let address = echo(&stop);
         assert!(!is_watched(address), "nobody else asks");
         let other = BlackoutProbe::start(address, PROBE_INTERVAL).expect("a socket");
         assert!(is_watched(address));
         drop(other);
-        stop.store(true, Ordering::Relaxed);
+        stop.set();
     }
 }

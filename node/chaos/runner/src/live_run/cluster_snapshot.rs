@@ -10,7 +10,7 @@ use crate::{
 
 /// The cluster state at one moment.
 #[derive(Clone, Debug, Default)]
-pub(super) struct ObservedClusterState {
+pub(super) struct ClusterSnapshot {
     /// `cluster status`.
     pub(super) cluster: ClusterStatusJson,
     /// `vm list`.
@@ -19,7 +19,14 @@ pub(super) struct ObservedClusterState {
     pub(super) chaos: ChaosView,
 }
 
-impl ObservedClusterState {
+impl ClusterSnapshot {
+    /// Three nodes. c-lockstep is on n1 and n2, c-restart1 on n2, c-restart2 on n3.
+    #[cfg(test)]
+    pub(super) fn healthy() -> Self {
+        let inventory = crate::fixtures::healthy_cluster();
+        Self { cluster: inventory.clusters[0].clone(), vms: inventory.vms, ..Self::default() }
+    }
+
     /// Adds placeholders on the first nodes for canaries that do not exist yet.
     pub(super) fn with_canaries(mut self, canaries: &[CanaryVmSpec]) -> Self {
         let mut nodes = self.cluster.nodes.iter().map(|node| node.name.clone());

@@ -16,11 +16,13 @@ use tokio::{
     time,
 };
 
-use super::cluster_snapshot::ObservedClusterState;
+use super::cluster_snapshot::ClusterSnapshot;
 use crate::{cancellation_flag::CancellationFlag, ssh_tunnel::SshTunnel};
 
 /// Timeout for a query, after which the next daemon is tried.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
+
+type ApiResult<T> = Result<T, ApiError>;
 
 /// The daemons that a run can reach.
 #[derive(Debug)]
@@ -51,7 +53,7 @@ impl DaemonEndpoints {
     ///
     /// # Errors
     /// A login fails, or a daemon does not respond or belongs to another cluster.
-    pub(super) fn open(via: &[String], socket: &Path, interrupt: &CancellationFlag) -> Result<Self, ApiError> {
+    pub(super) fn open(via: &[String], socket: &Path, interrupt: &CancellationFlag) -> ApiResult<Self> {
         let failed =
             |error: std::io::Error| ApiError::internal(format!("cannot set up the daemon connections: {error}"));
         let runtime = runtime::Builder::new_current_thread().enable_all().build().map_err(failed)?;
@@ -72,7 +74,7 @@ impl DaemonEndpoints {
         Ok(endpoints)
     }
 
-    fn add(&mut self, client: Client, host: Option<&String>, tunnel: Option<SshTunnel>) -> Result<(), ApiError> {
+    fn add(&mut self, client: Client, host: Option<&String>, tunnel: Option<SshTunnel>) -> ApiResult<()> {
         let result = self.runtime.block_on(client.cluster());
         let response = result.map_err(|error| unreachable_error(host, &error))?;
         if *self.cluster.get_or_insert_with(|| response.id.clone()) != response.id {
@@ -107,31 +109,22 @@ impl DaemonEndpoints {
     ///
     /// # Errors
     /// None responds, or one rejects the request, as the others would.
-    fn query<T>(
-        &self,
-        except: Option<&str>,
-        request: impl AsyncFn(&Client) -> Result<T, ApiError>,
-    ) -> Result<T, ApiError> {
-        let mut last = ApiError::new(ErrorCode::DaemonUnreachable, "no other daemon is available");
+    fn query<T>(&self, except: Option<&str>, request: impl AsyncFn(&Client) -> ApiResult<T>) -> ApiResult<T> {
+        let unreachable = |what: String| ApiError::new(ErrorCode::DaemonUnreachable, what);
+        let mut last = unreachable("no other daemon is available".to_owned());
         for endpoint in self.endpoints.iter().filter(|endpoint| except != Some(endpoint.node.as_str())) {
             let result = self.runtime.block_on(async { time::timeout(QUERY_TIMEOUT, request(&endpoint.client)).await });
             last = match result {
-                Ok(Ok(answer)) => return Ok(answer),
-                Ok(Err(error)) if !matches!(error.kind, ErrorKind::Unavailable | ErrorKind::Unknown) => {
-                    return Err(error);
-                }
-                Ok(Err(error)) => error,
-                Err(_) => ApiError::new(
-                    ErrorCode::DaemonUnreachable,
-                    format!("the daemon of {} does not respond", endpoint.node),
-                ),
+                Ok(Err(error)) if matches!(error.kind, ErrorKind::Unavailable | ErrorKind::Unknown) => error,
+                Ok(result) => return result,
+                Err(_) => unreachable(format!("the daemon of {} does not respond", endpoint.node)),
             };
         }
         Err(last)
     }
 
     /// Sends a request to the daemon of `node`. `None` if it is dead, fails, or is not an endpoint.
-    pub(super) fn send_to<T>(&self, node: &str, request: impl AsyncFn(&Client) -> Result<T, ApiError>) -> Option<T> {
+    pub(super) fn send_to<T>(&self, node: &str, request: impl AsyncFn(&Client) -> ApiResult<T>) -> Option<T> {
         let endpoint = self.endpoints.iter().find(|endpoint| endpoint.node == node)?;
         self.runtime.block_on(async { time::timeout(QUERY_TIMEOUT, request(&endpoint.client)).await }).ok()?.ok()
     }
@@ -144,8 +137,8 @@ impl DaemonEndpoints {
     pub(super) fn send_once<T>(
         &self,
         except: Option<&str>,
-        request: impl AsyncFn(&Client) -> Result<T, ApiError>,
-    ) -> Result<T, ApiError> {
+        request: impl AsyncFn(&Client) -> ApiResult<T>,
+    ) -> ApiResult<T> {
         let client = self.responsive_client(except)?;
         self.runtime.block_on(request(&client))
     }
@@ -154,7 +147,7 @@ impl DaemonEndpoints {
     ///
     /// # Errors
     /// There is none.
-    pub(super) fn responsive_client(&self, except: Option<&str>) -> Result<Client, ApiError> {
+    pub(super) fn responsive_client(&self, except: Option<&str>) -> ApiResult<Client> {
         self.query(except, async |client: &Client| client.chaos().await.map(|_| client.clone()))
     }
 
@@ -162,16 +155,16 @@ impl DaemonEndpoints {
     ///
     /// # Errors
     /// No daemon responds, or there is no quorum.
-    pub(super) fn snapshot(&self, except: Option<&str>) -> Result<ObservedClusterState, ApiError> {
+    pub(super) fn snapshot(&self, except: Option<&str>) -> ApiResult<ClusterSnapshot> {
         let (cluster, vms, chaos) = self.query(except, fetch_state)?;
-        Ok(ObservedClusterState { cluster: view(&cluster)?, vms: view(&vms)?, chaos })
+        Ok(ClusterSnapshot { cluster: view(&cluster)?, vms: view(&vms)?, chaos })
     }
 
     /// All VMs, in full detail.
     ///
     /// # Errors
     /// No daemon responds.
-    pub(super) fn vms(&self) -> Result<Vec<VmView>, ApiError> {
+    pub(super) fn vms(&self) -> ApiResult<Vec<VmView>> {
         self.query(None, Client::vms)
     }
 
@@ -179,7 +172,7 @@ impl DaemonEndpoints {
     ///
     /// # Errors
     /// No daemon responds, or the VM is still stopping.
-    pub(super) fn delete(&self, name: &str) -> Result<(), ApiError> {
+    pub(super) fn delete(&self, name: &str) -> ApiResult<()> {
         let force = StopVm { force: true };
         self.send_once(None, async |client: &Client| {
             // If the stop fails, so does the delete.
@@ -192,7 +185,7 @@ impl DaemonEndpoints {
     ///
     /// # Errors
     /// No daemon responds, or there is no such node.
-    pub(super) fn forecast(&self, fault: &InjectFault) -> Result<FaultForecast, ApiError> {
+    pub(super) fn forecast(&self, fault: &InjectFault) -> ApiResult<FaultForecast> {
         self.query(None, async |client: &Client| client.forecast_fault(fault).await)
     }
 
@@ -200,12 +193,12 @@ impl DaemonEndpoints {
     ///
     /// # Errors
     /// No daemon responds.
-    pub(super) fn events(&self, after: Option<u64>) -> Result<EventsView, ApiError> {
+    pub(super) fn events(&self, after: Option<u64>) -> ApiResult<EventsView> {
         self.query(None, async |client: &Client| client.events(after, Duration::ZERO).await)
     }
 }
 
-async fn fetch_state(client: &Client) -> Result<(ClusterView, Vec<VmView>, ChaosView), ApiError> {
+async fn fetch_state(client: &Client) -> ApiResult<(ClusterView, Vec<VmView>, ChaosView)> {
     Ok((client.cluster().await?, client.vms().await?, client.chaos().await?))
 }
 
@@ -221,7 +214,7 @@ fn unreachable_error(host: Option<&String>, error: &ApiError) -> ApiError {
 }
 
 /// The parts of an answer that matter here.
-fn view<T: DeserializeOwned>(response: &impl Serialize) -> Result<T, ApiError> {
+fn view<T: DeserializeOwned>(response: &impl Serialize) -> ApiResult<T> {
     let read = serde_json::to_value(response).and_then(serde_json::from_value);
     read.map_err(|error| ApiError::internal(format!("cannot parse a daemon's response: {error}")))
 }

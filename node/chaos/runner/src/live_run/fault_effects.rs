@@ -5,7 +5,7 @@ use pollux_state::frozen_reason_texts;
 
 use super::{canary_observer::CanaryReport, post_fault_observations::PostFaultObservations, targeting::ResolvedFault};
 use crate::judge::{
-    operator_actions::OperatorImpactOnGuest,
+    operator_actions::OperatorImpact,
     pre_fault::PreFaultState,
     record::{FaultEffectOnVm, LinearizabilityResult, ObservedOutage, SplitBrainCheck},
 };
@@ -18,8 +18,8 @@ pub(super) struct VmInFaultRound<'a> {
     /// Its node and protection just before the fault.
     pub(super) pre_fault: PreFaultState,
     /// An operator's effects on it.
-    pub(super) impact: OperatorImpactOnGuest,
-    /// What the cluster reported about it.
+    pub(super) impact: OperatorImpact,
+    /// The cluster's reports about it.
     pub(super) history: &'a PostFaultObservations,
     /// Events since the fault.
     pub(super) events: &'a [EventView],
@@ -34,7 +34,8 @@ impl VmInFaultRound<'_> {
         let (protection, excuse) = pre_fault.effective_protection(impact);
         let hit = resolved.hits(vm, &pre_fault.node);
         let starts = events.iter().filter(|event| frozen_reason_texts::is_vm_start(&event.text, vm)).count();
-        let boots = starts.max(report.as_ref().map_or(0, |report| report.boots));
+        let answers = report.as_ref().map(|report| report.acked);
+        let CanaryReport { lost, boots, split_brain, .. } = report.unwrap_or_default();
         FaultEffectOnVm {
             vm: vm.to_owned(),
             protection,
@@ -42,15 +43,12 @@ impl VmInFaultRound<'_> {
             hit,
             // Relies on the cluster state, which assigns a VM to one node at a time. The report notes that this was not
             // verified.
-            owners: report
-                .as_ref()
-                .and_then(|report| report.split_brain.clone())
-                .map_or(SplitBrainCheck::One, SplitBrainCheck::Two),
+            owners: split_brain.map_or(SplitBrainCheck::One, SplitBrainCheck::Two),
             stays: history.stays(vm),
-            answers: report.as_ref().map(|report| report.acked),
-            lost: report.map(|report| report.lost).unwrap_or_default(),
+            answers,
+            lost,
             order: LinearizabilityResult::default(),
-            boots: u32::try_from(boots).unwrap_or(u32::MAX),
+            boots: u32::try_from(starts.max(boots)).unwrap_or(u32::MAX),
             may_boot: pre_fault.may_boot(resolved.entry.fault, hit, impact),
             silence: Some(ObservedOutage { parts: history.outage_phases(vm), ..silence }),
         }

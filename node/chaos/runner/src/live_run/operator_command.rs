@@ -5,9 +5,10 @@ use std::{path::Path, process::Command, thread};
 use crate::{
     cancellation_flag::CancellationFlag,
     child_process,
-    cluster::inventory::to_args,
-    inject::cli_outcome::{self, CliRunError, CliRunOutcome},
+    cluster::inventory::split_args,
+    inject::cli_outcome::{self, CliRunResult},
     scenario::operator_job::OperatorJobKind,
+    scoped_threads::join,
 };
 
 /// A command that has ended.
@@ -18,7 +19,7 @@ pub(super) struct OperatorCommandResult {
     /// Its `pollux` arguments.
     pub(super) command: String,
     /// Its outcome and the reason. An error means that it violated the CLI contract.
-    pub(super) outcome: Result<(CliRunOutcome, String), CliRunError>,
+    pub(super) outcome: CliRunResult,
 }
 
 /// Runs a command against the daemon on `socket` concurrently with `task`. If that fails, the command is killed.
@@ -35,18 +36,12 @@ pub(super) fn run_concurrently<T, E>(
         if other.is_err() {
             stop.set();
         }
-        let outcome = work.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
-        (other, OperatorCommandResult { kind: *kind, command: line.clone(), outcome })
+        (other, OperatorCommandResult { kind: *kind, command: line.clone(), outcome: join(work) })
     })
 }
 
-fn run_command(
-    program: &Path,
-    socket: &Path,
-    line: &str,
-    stop: &CancellationFlag,
-) -> Result<(CliRunOutcome, String), CliRunError> {
-    let words = to_args(&line.split_whitespace().collect::<Vec<_>>());
+fn run_command(program: &Path, socket: &Path, line: &str, stop: &CancellationFlag) -> CliRunResult {
+    let words = split_args(line);
     let mut pollux = Command::new(program);
     pollux.arg("--socket").arg(socket).args(&words).args(["-o", "json"]);
     cli_outcome::classify(&words, &child_process::run(&mut pollux, cli_outcome::timeout(&words), stop)?)
@@ -61,6 +56,7 @@ mod tests {
     };
 
     use super::*;
+    use crate::{fixtures::error_text, inject::cli_outcome::CliRunOutcome};
 
     /// `sleep` in place of `pollux` rejects the arguments and exits with 1.
     fn run_program(program: &str, task: Result<(), ()>) -> OperatorCommandResult {
@@ -72,12 +68,8 @@ mod tests {
 
     #[test]
     fn contract_violation_is_reported() {
-        assert!(run_program("sleep", Ok(())).outcome.is_err_and(|why| why.to_string().contains("exited with 1")));
-        assert!(
-            run_program("/nonexistent/pollux", Ok(()))
-                .outcome
-                .is_err_and(|why| why.to_string().contains("cannot be started"))
-        );
+        assert!(error_text(run_program("sleep", Ok(())).outcome).contains("exited with 1"));
+        assert!(error_text(run_program("/nonexistent/pollux", Ok(())).outcome).contains("cannot be started"));
     }
 
     #[test]

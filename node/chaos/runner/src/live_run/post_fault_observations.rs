@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{cluster_snapshot::ObservedClusterState, error::ChaosRunStopReason};
+use super::{cluster_snapshot::ClusterSnapshot, error::ChaosRunStopReason};
 use crate::{
     cluster::cli_json::{Failover, Failovers},
     judge::{
@@ -37,7 +37,7 @@ pub(super) struct OngoingOutage<'a> {
 
 impl PostFaultObservations {
     /// The cluster right before the fault.
-    pub(super) fn new(now_ms: u64, snapshot: &ObservedClusterState) -> Self {
+    pub(super) fn new(now_ms: u64, snapshot: &ClusterSnapshot) -> Self {
         let mut history = Self::default();
         history.add(now_ms, snapshot, &[]);
         history.failovers.clear();
@@ -45,7 +45,7 @@ impl PostFaultObservations {
     }
 
     /// Adds a snapshot, during which `victims` may be unresponsive.
-    pub(super) fn add(&mut self, now_ms: u64, snapshot: &ObservedClusterState, victims: &[String]) {
+    pub(super) fn add(&mut self, now_ms: u64, snapshot: &ClusterSnapshot, victims: &[String]) {
         let is_down = |health: &str| health == "suspect" || health == "down";
         let mut nodes = snapshot.cluster.nodes.iter();
         self.is_detected |= nodes.any(|node| is_down(&node.health) && victims.contains(&node.name));
@@ -79,7 +79,7 @@ impl PostFaultObservations {
 
 /// The reason to stop the run and its fault, if more is down than intended.
 pub(super) fn reason_to_stop<'a>(
-    snapshot: &ObservedClusterState,
+    snapshot: &ClusterSnapshot,
     victims: &[String],
     outage: impl IntoIterator<Item = OngoingOutage<'a>>,
 ) -> Option<ChaosRunStopReason> {
@@ -93,16 +93,6 @@ pub(super) fn reason_to_stop<'a>(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::fixtures::healthy_cluster;
-
-    fn healthy_snapshot() -> ObservedClusterState {
-        let inventory = healthy_cluster();
-        ObservedClusterState {
-            cluster: inventory.clusters[0].clone(),
-            vms: inventory.vms,
-            ..ObservedClusterState::default()
-        }
-    }
 
     fn failover(vm: &str, at: u64) -> Option<Failover> {
         Some(crate::fixtures::failover(vm, at))
@@ -110,7 +100,7 @@ mod tests {
 
     #[test]
     fn tracks_vm_nodes_and_outage_phases() {
-        let (victims, mut snapshot) = (["n1".to_owned()], healthy_snapshot());
+        let (victims, mut snapshot) = (["n1".to_owned()], ClusterSnapshot::healthy());
         snapshot.cluster.failovers.lockstep = failover("c-lockstep", 1_000);
         let mut history = PostFaultObservations::new(5, &snapshot);
         history.add(10, &snapshot, &victims);
@@ -132,16 +122,14 @@ mod tests {
     fn run_stops_on_unexpected_outage() {
         let victims = ["n1".to_owned()];
         let outage = |ms| OngoingOutage { vm: "web", ms, stop_ms: 6_000 };
-        let reason = |change: fn(&mut ObservedClusterState), ms| {
-            let mut snapshot = healthy_snapshot();
+        let reason = |change: fn(&mut ClusterSnapshot), ms| {
+            let mut snapshot = ClusterSnapshot::healthy();
             snapshot.cluster.nodes[0].health = "down".into();
             change(&mut snapshot);
             reason_to_stop(&snapshot, &victims, [outage(ms)]).map(|stop| stop.to_string())
         };
         assert_eq!(reason(|_| (), 6_000), None, "the victim may be silent");
         assert_eq!(reason(|_| (), 6_001).as_deref(), Some("VM web did not respond for 6.1 s"));
-        assert!(
-            reason(|it| it.cluster.nodes[1].health = "down".into(), 0).is_some_and(|why| why.contains("n2 went down"))
-        );
+        assert!(reason(|it| it.cluster.nodes[1].health = "down".into(), 0).unwrap().contains("n2 went down"));
     }
 }

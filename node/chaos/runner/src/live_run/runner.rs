@@ -12,7 +12,7 @@ use pollux_http::client::Client;
 use super::{
     RealHostChaosRun,
     canaries::CanaryVms,
-    cluster_snapshot::ObservedClusterState,
+    cluster_snapshot::ClusterSnapshot,
     error::{ChaosRunStopReason, FaultBlocker},
     fault_effects::VmInFaultRound,
     operator_command::{OperatorCommandResult, run_concurrently},
@@ -24,7 +24,7 @@ use crate::{
     cancellation_flag::CancellationFlag,
     inject::{cli_outcome::CliRunOutcome, daemon_injector::OPERATOR},
     judge::{
-        operator_actions::{OperatorAction, OperatorImpactOnGuest},
+        operator_actions::{OperatorAction, OperatorImpact},
         pre_fault::PreFaultState,
         record::{ChaosRunRecord, FaultEffectOnVm, FaultRoundRecord, PostFaultRecoveryResult, WatchedVmRecord},
         recorder::ChaosRunRecorder,
@@ -144,7 +144,7 @@ impl<'a> RealHostChaosRunner<'a> {
 
     /// Injects one fault, waits for recovery and records both.
     fn run_round(&mut self, wanted: &ResolvedFault) -> Result<(), ChaosRunStopReason> {
-        let (number, fault, kind) = (wanted.number, wanted.entry.text(), wanted.entry.fault.name().to_owned());
+        let round = wanted.entry.round_record(wanted.number);
         let after = wanted.entry.after.unwrap_or_default();
         let ready = self.wait_ready(wanted).and_then(|_| {
             self.interrupt.sleep(after);
@@ -155,7 +155,7 @@ impl<'a> RealHostChaosRunner<'a> {
             Err(reason) => {
                 self.check_interrupt()?;
                 let (at_ms, missed) = (self.log.now_ms(), Some(reason.to_string()));
-                self.log.add(FaultRoundRecord { number, fault, kind, at_ms, missed, ..FaultRoundRecord::default() });
+                self.log.add(FaultRoundRecord { at_ms, missed, ..round });
                 return Err(ChaosRunStopReason::NotReady(reason));
             }
         };
@@ -166,7 +166,7 @@ impl<'a> RealHostChaosRunner<'a> {
         self.monitor.clear_finished();
         let (from, at_ms) = (self.log.started.elapsed(), self.log.now_ms());
         let (victims, leader) = (resolved.victims.clone(), before.cluster.leader.clone());
-        let mut round = FaultRoundRecord { number, fault, kind, victims, leader, at_ms, ..FaultRoundRecord::default() };
+        let mut round = FaultRoundRecord { victims, leader, at_ms, ..round };
         let mut history = PostFaultObservations::new(at_ms, &before);
         let node = resolved.unreliable_node();
         let (injected, result) = match &resolved.work {
@@ -190,7 +190,7 @@ impl<'a> RealHostChaosRunner<'a> {
         if events.is_none() {
             round.open.push("no node reported all events, so it is unknown which VMs rebooted".to_owned());
         }
-        let impact = |vm| OperatorImpactOnGuest::from_actions(vm, &actions, (from, until));
+        let impact = |vm| OperatorImpact::from_actions(vm, &actions, (from, until));
         round.effects = self.effects(&resolved, &before, &history, &events.unwrap_or_default(), impact);
         self.log.add(round);
         stop.map_or(Ok(()), Err)
@@ -225,19 +225,15 @@ impl<'a> RealHostChaosRunner<'a> {
         };
         let is_long = resolved.isolates_node() && resolved.request.for_ms >= DETECTABLE_MS_MIN;
         round.missed = (is_long && !history.is_detected).then(|| "no other node noticed it".to_owned());
-        match &round.again {
-            PostFaultRecoveryResult::Never(reason) => {
-                Some(ChaosRunStopReason::NotRecovered { finding: reason.clone() })
-            }
-            PostFaultRecoveryResult::After(_) | PostFaultRecoveryResult::Unseen => None,
-        }
+        let PostFaultRecoveryResult::Never(reason) = &round.again else { return None };
+        Some(ChaosRunStopReason::NotRecovered { finding: reason.clone() })
     }
 
     /// Waits until the fault may start, and resolves it against the cluster at that time.
     ///
     /// # Errors
     /// It is still blocked after [`READY_TIMEOUT`], or the run is interrupted.
-    fn wait_ready(&self, wanted: &ResolvedFault) -> Result<(ResolvedFault, ObservedClusterState), FaultBlocker> {
+    fn wait_ready(&self, wanted: &ResolvedFault) -> Result<(ResolvedFault, ClusterSnapshot), FaultBlocker> {
         let (since, mut reported) = (Instant::now(), false);
         loop {
             let reason = match self.check_ready(wanted) {
@@ -255,14 +251,14 @@ impl<'a> RealHostChaosRunner<'a> {
         }
     }
 
-    fn check_ready(&self, wanted: &ResolvedFault) -> Result<(ResolvedFault, ObservedClusterState), FaultBlocker> {
+    fn check_ready(&self, wanted: &ResolvedFault) -> Result<(ResolvedFault, ClusterSnapshot), FaultBlocker> {
         let snapshot = self.run.endpoints.snapshot(None)?;
         let resolved = resolve_fault(wanted.number, &wanted.entry, &snapshot, &self.run.constraints)?;
         self.find_blocker(&resolved.request, &snapshot).map_or(Ok((resolved, snapshot)), Err)
     }
 
     /// The first condition that currently blocks this fault.
-    fn find_blocker(&self, request: &InjectFault, snapshot: &ObservedClusterState) -> Option<FaultBlocker> {
+    fn find_blocker(&self, request: &InjectFault, snapshot: &ClusterSnapshot) -> Option<FaultBlocker> {
         if let Some(fault) = &snapshot.chaos.fault {
             return Some(FaultBlocker::FaultActive { node: fault.node.clone(), fault: fault.text.clone() });
         }
@@ -296,11 +292,7 @@ impl<'a> RealHostChaosRunner<'a> {
             let snapshot = self.snapshot(node)?;
             history.add(self.log.now_ms(), &snapshot, &resolved.victims);
             remaining_faults(&snapshot)?;
-            if let Some(reason) =
-                reason_to_stop(&snapshot, &resolved.victims, self.monitor.ongoing_outages(resolved.work.is_some()))
-            {
-                return Err(reason);
-            }
+            self.check_damage(&snapshot, resolved)?;
             if snapshot.chaos.fault.is_none() {
                 return Ok(Ok(()));
             }
@@ -321,11 +313,7 @@ impl<'a> RealHostChaosRunner<'a> {
             self.check_interrupt()?;
             let snapshot = self.snapshot(None)?;
             history.add(self.log.now_ms(), &snapshot, &[]);
-            if let Some(reason) =
-                reason_to_stop(&snapshot, &resolved.victims, self.monitor.ongoing_outages(resolved.work.is_some()))
-            {
-                return Err(reason);
-            }
+            self.check_damage(&snapshot, resolved)?;
             let took_ms = whole_ms(since.elapsed());
             match self.find_blocker(&resolved.request, &snapshot) {
                 None => return Ok(PostFaultRecoveryResult::After(took_ms)),
@@ -345,22 +333,20 @@ impl<'a> RealHostChaosRunner<'a> {
         // Try the node itself first: it may be cut off from the others.
         let response = self.run.endpoints.send_to(node, abort);
         let aborted = response.map_or_else(|| self.run.endpoints.send_once(resolved.unreliable_node(), abort), Ok);
-        match aborted {
-            Ok(_) => self.log.progress(&format!("aborting the fault on {node}; the permission is withdrawn")),
-            Err(error) => {
-                self.log.progress(&format!("the fault on {node} will last until it expires: {}", error.message))
-            }
-        }
+        self.log.progress(&match aborted {
+            Ok(_) => format!("aborting the fault on {node}; the permission is withdrawn"),
+            Err(error) => format!("the fault on {node} will last until it expires: {}", error.message),
+        });
     }
 
     /// The effects on each VM that is watched.
     fn effects(
         &mut self,
         resolved: &ResolvedFault,
-        before: &ObservedClusterState,
+        before: &ClusterSnapshot,
         history: &PostFaultObservations,
         events: &[EventView],
-        impact: impl Fn(usize) -> OperatorImpactOnGuest,
+        impact: impl Fn(usize) -> OperatorImpact,
     ) -> Vec<FaultEffectOnVm> {
         let Self { canaries, log: ChaosRunRecorder { record, .. }, monitor, .. } = self;
         let of = |(number, vm): (usize, &WatchedVmRecord)| {
@@ -401,7 +387,7 @@ impl<'a> RealHostChaosRunner<'a> {
     }
 
     /// The cluster state, from any node other than `except`.
-    fn snapshot(&self, except: Option<&str>) -> Result<ObservedClusterState, ChaosRunStopReason> {
+    fn snapshot(&self, except: Option<&str>) -> Result<ClusterSnapshot, ChaosRunStopReason> {
         let since = Instant::now();
         loop {
             match self.run.endpoints.snapshot(except) {
@@ -417,6 +403,12 @@ impl<'a> RealHostChaosRunner<'a> {
         }
     }
 
+    /// Stops the run if more is down than the fault explains.
+    fn check_damage(&self, snapshot: &ClusterSnapshot, resolved: &ResolvedFault) -> Result<(), ChaosRunStopReason> {
+        let outages = self.monitor.ongoing_outages(resolved.work.is_some());
+        reason_to_stop(snapshot, &resolved.victims, outages).map_or(Ok(()), Err)
+    }
+
     fn check_interrupt(&self) -> Result<(), ChaosRunStopReason> {
         if self.interrupt.is_set() { Err(ChaosRunStopReason::Interrupted) } else { Ok(()) }
     }
@@ -426,7 +418,7 @@ impl<'a> RealHostChaosRunner<'a> {
 ///
 /// # Errors
 /// The permission was revoked or has expired.
-fn remaining_faults(snapshot: &ObservedClusterState) -> Result<u32, ChaosRunStopReason> {
+fn remaining_faults(snapshot: &ClusterSnapshot) -> Result<u32, ChaosRunStopReason> {
     let is_aborted = snapshot.chaos.fault.as_ref().is_some_and(|fault| fault.aborted);
     let permission = snapshot.chaos.permission.as_ref().filter(|_| !is_aborted);
     permission.map(|permission| permission.left).ok_or(ChaosRunStopReason::NotPermitted)

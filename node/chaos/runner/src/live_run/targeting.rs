@@ -3,7 +3,7 @@
 use pollux_api::{FaultWay, InjectFault};
 use pollux_state::chaos::{FAULT_MS, FaultKind};
 
-use super::cluster_snapshot::ObservedClusterState;
+use super::cluster_snapshot::ClusterSnapshot;
 use crate::{
     inject::daemon_injector::{storage, to_api_kind},
     output::formatting::whole_ms,
@@ -72,7 +72,7 @@ impl ResolvedFault {
 pub(super) fn resolve_fault(
     number: u32,
     entry: &ScenarioFaultEntry,
-    snapshot: &ObservedClusterState,
+    snapshot: &ClusterSnapshot,
     constraints: &FaultConstraints,
 ) -> Result<ResolvedFault, FaultTargetError> {
     if entry.with_vms {
@@ -113,11 +113,7 @@ pub(super) fn resolve_fault(
 }
 
 /// Rejects targets that are the primary or secondary of one of these VMs.
-fn check_excluded(
-    victims: &[String],
-    snapshot: &ObservedClusterState,
-    without: &[String],
-) -> Result<(), FaultTargetError> {
+fn check_excluded(victims: &[String], snapshot: &ClusterSnapshot, without: &[String]) -> Result<(), FaultTargetError> {
     for vm in without.iter().filter_map(|name| snapshot.vm(name)) {
         let secondary = vm.secondary.as_ref().map(|secondary| &secondary.node);
         if let Some(node) = vm.node.iter().chain(secondary).find(|node| victims.contains(node)) {
@@ -129,72 +125,41 @@ fn check_excluded(
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use pollux_api::PermissionView;
 
     use super::*;
-    use crate::fixtures::healthy_cluster;
-
-    /// Three nodes. c-lockstep is on n1 and n2, c-restart1 on n2, c-restart2 on n3.
-    fn healthy_snapshot() -> ObservedClusterState {
-        let inventory = healthy_cluster();
-        ObservedClusterState {
-            cluster: inventory.clusters[0].clone(),
-            vms: inventory.vms,
-            ..ObservedClusterState::default()
-        }
-    }
+    use crate::fixtures::{error_text, fault_entry};
 
     fn resolve(fault: FaultKind, on: &str, constraints: &FaultConstraints) -> Result<ResolvedFault, FaultTargetError> {
-        let entry = ScenarioFaultEntry {
-            on: Some(on.parse().unwrap()),
-            duration: Some(Duration::from_secs(4)),
-            ..ScenarioFaultEntry::new(fault)
-        };
-        resolve_fault(1, &entry, &healthy_snapshot(), constraints)
-    }
-
-    fn order(
-        fault: FaultKind,
-        on: &str,
-        constraints: &FaultConstraints,
-    ) -> Result<(String, Vec<String>, FaultWay), FaultTargetError> {
-        resolve(fault, on, constraints).map(|it| (it.node, it.request.peers, it.request.way))
+        resolve_fault(1, &fault_entry(fault, on), &ClusterSnapshot::healthy(), constraints)
     }
 
     #[test]
     fn link_is_cut_away_from_the_endpoint() {
-        let (free, tied) = (
-            FaultConstraints::default(),
-            FaultConstraints { endpoint: Some("n1".into()), ..FaultConstraints::default() },
-        );
-        let cut = |on, constraints| order(FaultKind::Cut, on, constraints);
+        let free = FaultConstraints::default();
+        let tied = FaultConstraints { endpoint: Some("n1".into()), ..FaultConstraints::default() };
+        let cut =
+            |on, limits| resolve(FaultKind::Cut, on, limits).map(|it| (it.node, it.request.peers, it.request.way));
         let (n1, n2) = (|| "n1".to_owned(), || "n2".to_owned());
         assert_eq!(cut("n1:n2", &free), Ok((n1(), vec![n2()], FaultWay::Both)));
         assert_eq!(cut("n1:n2", &tied), Ok((n2(), vec![n1()], FaultWay::Both)));
         assert_eq!(cut("n1>n2", &free), Ok((n1(), vec![n2()], FaultWay::Out)));
         assert_eq!(cut("n1>n2", &tied), Ok((n2(), vec![n1()], FaultWay::In)));
-        assert!(cut("n1", &tied).is_err_and(|error| error.to_string().contains("n1 is excluded")));
+        assert!(error_text(cut("n1", &tied)).contains("n1 is excluded"));
     }
 
     #[test]
     fn nodes_of_excluded_vm_get_no_faults() {
         let constraints = FaultConstraints { without: vec!["c-lockstep".into()], ..FaultConstraints::default() };
-        let killed = |on| order(FaultKind::Kill, on, &constraints).map(|(node, ..)| node);
-        assert!(
-            killed("leader").is_err_and(|error| error.to_string() == "n1 is excluded because it hosts VM c-lockstep")
-        );
-        assert!(
-            killed("owner:c-restart1").is_err_and(|error| error.to_string().contains("n2 is excluded")),
-            "n2 is its secondary"
-        );
+        let killed = |on| resolve(FaultKind::Kill, on, &constraints).map(|it| it.node);
+        assert_eq!(error_text(killed("leader")), "n1 is excluded because it hosts VM c-lockstep");
+        assert!(error_text(killed("owner:c-restart1")).contains("n2 is excluded"), "n2 is its secondary");
         assert_eq!(killed("n3"), Ok("n3".to_owned()));
     }
 
     #[test]
     fn permission_limits_nodes_and_kinds() {
-        let mut snapshot = healthy_snapshot();
+        let mut snapshot = ClusterSnapshot::healthy();
         snapshot.chaos.permission = Some(PermissionView {
             operator: "ada".into(),
             since: 0,
@@ -204,12 +169,11 @@ mod tests {
             left: 1,
         });
         let aimed = |fault: FaultKind, on: &str| {
-            let entry = ScenarioFaultEntry { on: Some(on.parse().unwrap()), ..ScenarioFaultEntry::new(fault) };
-            resolve_fault(1, &entry, &snapshot, &FaultConstraints::default()).map(|aimed| aimed.node)
+            resolve_fault(1, &fault_entry(fault, on), &snapshot, &FaultConstraints::default()).map(|aimed| aimed.node)
         };
         assert_eq!(aimed(FaultKind::Kill, "n2"), Ok("n2".to_owned()));
-        assert!(aimed(FaultKind::Kill, "n3").is_err_and(|error| error.to_string().contains("allowed on n3")));
-        assert!(aimed(FaultKind::Cut, "n2").is_err_and(|error| error.to_string().contains("`cut` is not among")));
+        assert!(error_text(aimed(FaultKind::Kill, "n3")).contains("allowed on n3"));
+        assert!(error_text(aimed(FaultKind::Cut, "n2")).contains("`cut` is not among"));
     }
 
     #[test]
@@ -222,10 +186,7 @@ mod tests {
 
         let hits = |on| resolve(FaultKind::KillVm, on, &tied).map(|it| it.hits("c-lockstep", "n1"));
         assert_eq!([hits("owner:c-lockstep"), hits("second:c-lockstep")], [Ok(true), Ok(false)]);
-        assert_eq!(
-            resolve(FaultKind::KillVm, "owner:c-restart1", &tied).map(|it| it.hits("c-lockstep", "n2")),
-            Ok(false)
-        );
+        assert!(!resolve(FaultKind::KillVm, "owner:c-restart1", &tied).unwrap().hits("c-lockstep", "n2"));
     }
 
     #[test]
@@ -236,14 +197,8 @@ mod tests {
 
     #[test]
     fn lab_only_faults_are_refused() {
-        let pause = ScenarioFaultEntry {
-            on: Some(FaultTarget::Leader),
-            with_vms: true,
-            ..ScenarioFaultEntry::new(FaultKind::Pause)
-        };
-        assert!(
-            resolve_fault(1, &pause, &healthy_snapshot(), &FaultConstraints::default())
-                .is_err_and(|error| error.to_string().contains("with-vms"))
-        );
+        let pause = ScenarioFaultEntry { with_vms: true, ..fault_entry(FaultKind::Pause, "leader") };
+        let resolved = resolve_fault(1, &pause, &ClusterSnapshot::healthy(), &FaultConstraints::default());
+        assert!(error_text(resolved).contains("with-vms"));
     }
 }

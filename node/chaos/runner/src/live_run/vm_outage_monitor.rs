@@ -41,14 +41,13 @@ impl VmOutageMonitor {
 
     /// The ongoing outage of each VM. An operator command may reboot one, which takes longer.
     pub(super) fn ongoing_outages(&self, operator_active: bool) -> Vec<OngoingOutage<'_>> {
-        let numbers = 0..self.watches.len();
-        let outage_ms: Vec<u64> = self
-            .prober
-            .with_tracker(|outages, now_ms| numbers.map(|number| outages.outage_ms(number, now_ms)).collect());
-        let pairs = self.watches.iter().zip(outage_ms);
-        pairs
-            .map(|(watch, ms)| OngoingOutage { vm: &watch.vm, ms, stop_ms: self.stop_ms(watch, operator_active) })
-            .collect()
+        self.prober.with_tracker(|outages, now_ms| {
+            let ongoing = self.watches.iter().enumerate().map(|(number, watch)| {
+                let stop_ms = self.stop_ms(watch, operator_active);
+                OngoingOutage { vm: &watch.vm, ms: outages.outage_ms(number, now_ms), stop_ms }
+            });
+            ongoing.collect()
+        })
     }
 
     /// The worst outage of a VM, relative to this limit.

@@ -3,19 +3,12 @@
 //! Every second a thread fetches the sequence number of each block on stable storage; these never decrease. After a
 //! reboot the guest must find at least those numbers on the disk, and the workload restarts.
 
-use std::{
-    io,
-    net::SocketAddr,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
-    thread,
-    time::Duration,
-};
+use std::{io, net::SocketAddr, sync::Arc, thread, time::Duration};
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use pollux_probe::guest_connection::GuestProbeConnection;
+
+use crate::cancellation_flag::CancellationFlag;
 
 /// Blocks that a guest writes, checks and flushes, and how often in a second. Each write is flushed on every replica.
 const BLOCKS: u32 = 512;
@@ -30,7 +23,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Response timeout, after which it reconnects.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// What happened to the guest since the last check.
+/// The guest's reboots and errors since the last check.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DurabilityFindings {
     /// New boots, in order.
@@ -40,7 +33,7 @@ pub struct DurabilityFindings {
 }
 
 #[derive(Debug, Default)]
-struct DurabilityWorkloadState {
+struct WorkloadState {
     /// All boot IDs seen, in order. The last is current.
     boots: Vec<String>,
     /// The highest number of each block that the guest said is on stable storage.
@@ -48,7 +41,7 @@ struct DurabilityWorkloadState {
     findings: DurabilityFindings,
 }
 
-impl DurabilityWorkloadState {
+impl WorkloadState {
     /// Adds an error unless it is a duplicate.
     fn add_error(&mut self, what: String) {
         if !self.findings.errors.contains(&what) {
@@ -60,18 +53,18 @@ impl DurabilityWorkloadState {
 /// The workload thread. After a drop it exits at its next response or timeout.
 #[derive(Debug)]
 pub struct DurabilityWorkload {
-    state: Arc<Mutex<DurabilityWorkloadState>>,
-    stop: Arc<AtomicBool>,
+    state: Arc<Mutex<WorkloadState>>,
+    stop: CancellationFlag,
 }
 
 impl DurabilityWorkload {
     /// Starts it for the guest at this address, in the network of the calling thread.
     #[must_use]
     pub fn start(guest: SocketAddr, disk: &'static str) -> Self {
-        let workload = Self { state: Arc::default(), stop: Arc::default() };
-        let (state, stop) = (Arc::clone(&workload.state), Arc::clone(&workload.stop));
+        let workload = Self { state: Arc::default(), stop: CancellationFlag::default() };
+        let (state, stop) = (Arc::clone(&workload.state), workload.stop.clone());
         thread::spawn(move || {
-            while !stop.load(Ordering::Relaxed) {
+            while !stop.is_set() {
                 // Retry an unresponsive guest; outages are judged elsewhere.
                 let _ = run_session(guest, disk, &state, &stop);
                 thread::sleep(POLL_INTERVAL);
@@ -83,57 +76,53 @@ impl DurabilityWorkload {
     /// All boot IDs seen, in order. The last is current.
     #[must_use]
     pub fn boots(&self) -> Vec<String> {
-        lock(&self.state).boots.clone()
+        self.state.lock().boots.clone()
     }
 
     /// The findings since the last call.
     #[must_use]
     pub fn take(&self) -> DurabilityFindings {
-        std::mem::take(&mut lock(&self.state).findings)
+        std::mem::take(&mut self.state.lock().findings)
     }
 }
 
 impl Drop for DurabilityWorkload {
     fn drop(&mut self) {
-        self.stop.store(true, Ordering::Relaxed);
+        self.stop.set();
     }
-}
-
-fn lock(state: &Mutex<DurabilityWorkloadState>) -> MutexGuard<'_, DurabilityWorkloadState> {
-    state.lock()
 }
 
 /// One connection, for as long as it lasts.
 fn run_session(
     address: SocketAddr,
     disk: &str,
-    state: &Mutex<DurabilityWorkloadState>,
-    stop: &AtomicBool,
+    state: &Mutex<WorkloadState>,
+    stop: &CancellationFlag,
 ) -> io::Result<()> {
     let mut guest = GuestProbeConnection::connect(address, RESPONSE_TIMEOUT)?;
     let boot = guest.hello()?.boot;
-    let boots = lock(state).boots.clone();
+    let boots = state.lock().boots.clone();
     if boots.last() != Some(&boot) {
         if boots.contains(&boot) {
             // This is not a reboot, and a later boot owns the disk by now.
-            lock(state).add_error(format!("its earlier boot {boot} responds again"));
+            state.lock().add_error(format!("its earlier boot {boot} responds again"));
             return Ok(());
         }
-        let flushed = lock(state).flushed.clone();
+        let flushed = state.lock().flushed.clone();
         let (found, error) = start_in_guest(&mut guest, disk, &flushed)?;
-        let mut state = lock(state);
+        let mut state = state.lock();
         error.into_iter().for_each(|error| state.add_error(error));
         state.flushed = found;
         state.findings.boots.push(boot.clone());
         state.boots.push(boot);
     }
-    while !stop.load(Ordering::Relaxed) {
+    while !stop.is_set() {
         let response = guest.request("DISKFLUSH each")?;
         let Some(flushed) = numbers(&response) else {
-            lock(state).add_error(format!("it could not flush its disk: {response}"));
+            state.lock().add_error(format!("it could not flush its disk: {response}"));
             return Ok(());
         };
-        lock(state).flushed = flushed;
+        state.lock().flushed = flushed;
         thread::sleep(POLL_INTERVAL);
     }
     Ok(())
@@ -179,10 +168,8 @@ fn find_lost_blocks(flushed: &[u64], found: &[u64]) -> Option<String> {
     let lost: Vec<usize> = (0..flushed.len()).filter(|block| holds(*block) < flushed[*block]).collect();
     let first = *lost.first()?;
     let (was, is) = (flushed[first], holds(first));
-    Some(format!(
-        "{} flushed blocks are lost: number {was} was flushed to block {first}, which holds {is} now",
-        lost.len()
-    ))
+    let count = lost.len();
+    Some(format!("{count} flushed blocks are lost: number {was} was flushed to block {first}, which holds {is} now"))
 }
 
 #[cfg(test)]
@@ -221,29 +208,24 @@ mod tests {
 
     #[test]
     fn lost_block_is_reported_despite_newer_blocks() {
-        let state = Mutex::new(DurabilityWorkloadState { flushed: vec![5, 5], ..DurabilityWorkloadState::default() });
-        let stop = AtomicBool::new(false);
+        let state = Mutex::new(WorkloadState { flushed: vec![5, 5], ..WorkloadState::default() });
+        let stop = CancellationFlag::default();
         assert!(run_session(guest("b1", "5 6"), "vda", &state, &stop).is_err(), "the connection ended");
-        assert_eq!(lock(&state).findings, DurabilityFindings { boots: vec!["b1".into()], errors: Vec::new() });
+        assert_eq!(state.lock().findings, DurabilityFindings { boots: vec!["b1".into()], errors: Vec::new() });
 
-        lock(&state).flushed = vec![5, 6];
+        state.lock().flushed = vec![5, 6];
         assert!(run_session(guest("b2", "99 5"), "vda", &state, &stop).is_err(), "the connection ended");
-        let findings = lock(&state).findings.clone();
+        let findings = state.lock().findings.clone();
         assert_eq!(findings.boots, ["b1", "b2"]);
-        assert!(
-            findings.errors.len() == 1 && findings.errors[0].contains("flushed to block 1, which holds 5"),
-            "{findings:?}"
-        );
+        assert_eq!(findings.errors.len(), 1, "{findings:?}");
+        assert!(findings.errors[0].contains("flushed to block 1, which holds 5"), "{findings:?}");
     }
 
     #[test]
     fn earlier_boot_is_not_a_reboot() {
-        let state = Mutex::new(DurabilityWorkloadState {
-            boots: vec!["b1".into(), "b2".into()],
-            ..DurabilityWorkloadState::default()
-        });
-        assert!(run_session(guest("b1", "1"), "vda", &state, &AtomicBool::new(false)).is_ok());
-        let findings = lock(&state).findings.clone();
+        let state = Mutex::new(WorkloadState { boots: vec!["b1".into(), "b2".into()], ..WorkloadState::default() });
+        assert!(run_session(guest("b1", "1"), "vda", &state, &CancellationFlag::default()).is_ok());
+        let findings = state.lock().findings.clone();
         assert!(findings.boots.is_empty() && findings.errors[0].contains("earlier boot b1"), "{findings:?}");
     }
 }

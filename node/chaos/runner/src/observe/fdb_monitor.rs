@@ -11,7 +11,7 @@ use std::{
     time::{Duration, Instant, SystemTime, UNIX_EPOCH},
 };
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 use crate::{child_process, output::formatting::whole_ms};
 
@@ -55,11 +55,11 @@ impl FdbMonitor {
         thread::spawn(move || {
             for line in stdout.into_iter().flat_map(|stdout| BufReader::new(stdout).lines()).map_while(Result::ok) {
                 if let Some((address, node)) = parse(&line) {
-                    record(&mut lock(&shared), address, MacSighting { at: started.elapsed(), node: node.to_owned() });
+                    record(&mut shared.lock(), address, MacSighting { at: started.elapsed(), node: node.to_owned() });
                 }
             }
             // The monitor exited, so the guests' locations are unknown.
-            lock(&shared).clear();
+            shared.lock().clear();
         });
         Ok(Self { by_mac, monitor, since_ms })
     }
@@ -74,7 +74,7 @@ impl FdbMonitor {
     /// running.
     #[must_use]
     pub fn take(&self, address: &str) -> Vec<MacSighting> {
-        let mut by_mac = lock(&self.by_mac);
+        let mut by_mac = self.by_mac.lock();
         let Some(seen) = by_mac.get_mut(address) else { return Vec::new() };
         let last = seen.last().cloned();
         std::mem::replace(seen, last.into_iter().collect())
@@ -92,10 +92,6 @@ impl Drop for FdbMonitor {
 pub fn now_ms() -> u64 {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     whole_ms(now)
-}
-
-fn lock(by_mac: &Mutex<SightingsByMac>) -> MutexGuard<'_, SightingsByMac> {
-    by_mac.lock()
 }
 
 /// `52:54:00:12:34:56 dev lan-n1 master lan`: the address, and the node.
@@ -137,21 +133,15 @@ mod tests {
     use super::*;
 
     fn sightings(input: &[(u64, &str)]) -> Vec<MacSighting> {
-        input
-            .iter()
-            .map(|(ms, node)| MacSighting { at: Duration::from_millis(*ms), node: (*node).to_owned() })
-            .collect()
+        input.iter().map(|&(ms, node)| MacSighting { at: Duration::from_millis(ms), node: node.into() }).collect()
     }
 
     #[test]
     fn migration_is_not_an_overlap() {
         assert_eq!(find_overlap(&[]), None);
         assert_eq!(find_overlap(&sightings(&[(0, "n1"), (5_000, "n2"), (9_000, "n1")])), None);
-        assert_eq!(
-            find_overlap(&sightings(&[(0, "n1"), (5_000, "n2"), (5_040, "n1"), (5_041, "n2")])),
-            None,
-            "frames in flight"
-        );
+        let late = sightings(&[(0, "n1"), (5_000, "n2"), (5_040, "n1"), (5_041, "n2")]);
+        assert_eq!(find_overlap(&late), None, "frames in flight");
     }
 
     #[test]

@@ -102,10 +102,10 @@ impl GuestProbeSet {
         let outside = || {
             let blackout = BlackoutProbe::start((address, UDP_PORT).into(), PROBE_INTERVAL)?;
             let workload = DurabilityWorkload::start((address, TCP_PORT).into(), disk);
-            Ok::<_, io::Error>((workload, start_ledger(address, LEDGER_TIMEOUT), registers(address, started), blackout))
+            Ok((workload, start_ledger(address, LEDGER_TIMEOUT), registers(address, started), blackout))
         };
         let began_ms = now_ms();
-        let (workload, ledger, registers, blackout) = lan.in_netns(outside).map_err(io::Error::other)??;
+        let (workload, ledger, registers, blackout) = as_client(lan, outside)?;
         let (lan, mac, ledger, registers) = (lan.clone(), mac.to_owned(), Some(ledger), Some(registers));
         Ok(Self { lan, address, mac, disk, workload, ledger, registers, blackout, began_ms })
     }
@@ -133,8 +133,7 @@ impl GuestProbeSet {
         };
         if !observed.workload.boots.is_empty() {
             drop_in_background(self.ledger.take());
-            self.ledger =
-                Some(self.lan.in_netns(|| start_ledger(self.address, LEDGER_TIMEOUT)).map_err(io::Error::other)?);
+            self.ledger = Some(as_client(&self.lan, || Ok(start_ledger(self.address, LEDGER_TIMEOUT)))?);
         }
         Ok(observed)
     }
@@ -166,14 +165,11 @@ impl GuestProbeSet {
         if let Err(failure) = wait_for_guest(&self.lan, self.address, interrupt, has_workload) {
             return vec![failure.to_string()];
         }
-        let examined = self.lan.in_netns(|| {
+        let examined = as_client(&self.lan, || {
             self.ledger.iter().try_for_each(|ledger| ledger.audit(CHECK_TIMEOUT))?;
             check_integrity((self.address, TCP_PORT).into(), self.disk, size_bytes_min)
         });
-        examined
-            .map_err(io::Error::other)
-            .flatten()
-            .unwrap_or_else(|error| vec![format!("it does not respond: {error}")])
+        examined.unwrap_or_else(|error| vec![format!("it does not respond: {error}")])
     }
 }
 
@@ -182,6 +178,11 @@ impl Drop for GuestProbeSet {
         drop_in_background(self.ledger.take());
         drop_in_background(self.registers.take());
     }
+}
+
+/// Runs `work` in the clients' network.
+fn as_client<T: Send>(lan: &LabHost, work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
+    lan.in_netns(work).map_err(io::Error::other)?
 }
 
 /// Drops an instrument on another thread, since that may wait for a dead guest, and a ledger reads everything back
@@ -214,10 +215,7 @@ pub fn wait_for_guest(
 ) -> Result<(), GuestReadyTimeout> {
     let started = Instant::now();
     loop {
-        let hello = lan
-            .in_netns(|| GuestProbeConnection::wait((address, TCP_PORT).into(), POLL_TIMEOUT))
-            .map_err(io::Error::other)
-            .flatten();
+        let hello = as_client(lan, || GuestProbeConnection::wait((address, TCP_PORT).into(), POLL_TIMEOUT));
         let failure = match hello {
             Ok(hello) if is_ready(&hello) => return Ok(()),
             Ok(hello) => GuestReadyTimeout::NoWorkload(hello.boot, started.elapsed().as_secs()),

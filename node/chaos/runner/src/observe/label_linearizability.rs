@@ -36,7 +36,6 @@ pub struct LabelLinearizabilityProbe {
     stop: CancellationFlag,
 }
 
-/// One of them.
 struct LabelLinearizabilityClient {
     number: usize,
     client: Client,
@@ -67,10 +66,7 @@ impl LabelLinearizabilityProbe {
         let stop = users.stop.clone();
         thread::spawn(move || {
             runtime.block_on(async {
-                let mut tasks = JoinSet::new();
-                for user in all {
-                    tasks.spawn(user.run());
-                }
+                let _tasks: JoinSet<()> = all.into_iter().map(LabelLinearizabilityClient::run).collect();
                 while !stop.is_set() {
                     time::sleep(REQUEST_INTERVAL).await;
                 }
@@ -122,9 +118,7 @@ impl LabelLinearizabilityClient {
                 | ErrorKind::Unavailable
                 | ErrorKind::Unauthorized
                 | ErrorKind::Forbidden,
-            ) => {
-                histories.register(&register).refuse_write(value);
-            }
+            ) => histories.register(&register).refuse_write(value),
             Err(ErrorKind::Unknown | ErrorKind::Internal) => {}
         }
     }

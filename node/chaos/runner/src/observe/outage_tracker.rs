@@ -56,9 +56,7 @@ impl OutageTracker {
     /// Records that all addresses were probed.
     pub fn record_probe(&mut self, now_ms: u64) {
         self.unprobed.extend(self.probe_gap(now_ms));
-        if self.unprobed.len() > KEPT_MAX {
-            evict_shortest(&mut self.unprobed);
-        }
+        evict_shortest(&mut self.unprobed);
         self.probed_ms = now_ms;
     }
 
@@ -66,9 +64,7 @@ impl OutageTracker {
     pub fn record_response(&mut self, address: usize, now_ms: u64) {
         let Some(answers) = self.addresses.get_mut(address) else { return };
         answers.outages.extend(answers.ongoing(now_ms));
-        if answers.outages.len() > KEPT_MAX {
-            evict_shortest(&mut answers.outages);
-        }
+        evict_shortest(&mut answers.outages);
         answers.last_ms = now_ms;
     }
 
@@ -143,10 +139,11 @@ impl TimeInterval {
     }
 }
 
-/// Forgets the shortest.
+/// Forgets the shortest if there are more than [`KEPT_MAX`].
 fn evict_shortest(spans: &mut Vec<TimeInterval>) {
-    let shortest = spans.iter().enumerate().min_by_key(|(_, span)| span.ms());
-    if let Some((number, _)) = shortest {
+    if spans.len() > KEPT_MAX
+        && let Some(number) = (0..spans.len()).min_by_key(|number| spans[*number].ms())
+    {
         spans.swap_remove(number);
     }
 }

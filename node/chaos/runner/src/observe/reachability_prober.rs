@@ -9,7 +9,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::TcpStream,
@@ -57,7 +57,7 @@ impl ReachabilityProber {
 
     /// Calls the closure with the results so far and the milliseconds since the start of the run.
     pub fn with_tracker<T>(&self, inspect: impl FnOnce(&mut OutageTracker, u64) -> T) -> T {
-        inspect(&mut lock(&self.tracker), ms_since(self.started))
+        inspect(&mut self.tracker.lock(), ms_since(self.started))
     }
 }
 
@@ -65,10 +65,6 @@ impl Drop for ReachabilityProber {
     fn drop(&mut self) {
         self.stop.set();
     }
-}
-
-fn lock(tracker: &Mutex<OutageTracker>) -> MutexGuard<'_, OutageTracker> {
-    tracker.lock()
 }
 
 fn ms_since(started: Instant) -> u64 {
@@ -86,7 +82,7 @@ async fn probe_loop(
     while !stop.is_set() {
         tokio::select! {
             _ = ticks.tick() => {
-                lock(tracker).record_probe(ms_since(started));
+                tracker.lock().record_probe(ms_since(started));
                 for (number, address) in addresses.iter().cloned().enumerate() {
                     probes.spawn(async move { probe(&address).await.is_ok().then_some(number) });
                 }
@@ -94,7 +90,7 @@ async fn probe_loop(
             // Without an answer there is nothing to note.
             Some(answer) = probes.join_next() => {
                 if let Ok(Some(number)) = answer {
-                    lock(tracker).record_response(number, ms_since(started));
+                    tracker.lock().record_response(number, ms_since(started));
                 }
             }
         }
@@ -122,10 +118,7 @@ pub enum ReachabilityProbeError {
 /// # Errors
 /// The index of the first unreachable address, and the reason.
 pub fn check_reachable(addresses: &[ProbeAddress]) -> Result<(), (usize, ReachabilityProbeError)> {
-    let runtime = runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()
-        .map_err(|error| (0, ReachabilityProbeError::Io(error)))?;
+    let runtime = runtime::Builder::new_current_thread().enable_all().build().map_err(|error| (0, error.into()))?;
     for (number, address) in addresses.iter().enumerate() {
         let mut tries = 0;
         while let Err(error) = runtime.block_on(probe(address)) {

@@ -46,15 +46,8 @@ pub fn trace(testbed: &ChaosTestbed, round: &FaultRoundRecord, journal: &[String
 /// A directory that is not there yet: `wanted`, or the same with a number.
 #[must_use]
 pub fn unused_dir(wanted: &Path) -> PathBuf {
-    let numbered = |number: u32| PathBuf::from(format!("{}.{number}", wanted.display()));
-    let mut found = wanted.to_owned();
-    for number in 2.. {
-        if !found.exists() {
-            break;
-        }
-        found = numbered(number);
-    }
-    found
+    let numbered = (2..u32::MAX).map(|number| PathBuf::from(format!("{}.{number}", wanted.display())));
+    std::iter::once(wanted.to_owned()).chain(numbered).find(|path| !path.exists()).expect("an unused number")
 }
 
 /// Stops the lab and saves all of it to a directory.

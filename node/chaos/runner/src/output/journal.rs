@@ -32,15 +32,8 @@ impl ChaosActionJournal {
     }
 
     /// The number of lines.
-    #[must_use]
-    pub fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.lines.lock().len()
-    }
-
-    /// True if there are no entries.
-    #[must_use]
-    pub fn is_empty(&self) -> bool {
-        self.len() == 0
     }
 
     /// The lines after the first `known`.

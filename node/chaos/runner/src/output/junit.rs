@@ -64,10 +64,8 @@ fn round_cases(record: &ChaosRunRecord, round: &FaultRoundRecord) -> Vec<TestCas
             continue;
         };
         let name = format!("{}: {} answers within {}", round.fault, effect.vm, format_ms(limit_ms));
-        let mut case = TestCase::new(
-            name,
-            outcome(&judgement, &[VerdictRule::WithinLimits, VerdictRule::WatcherAwake], Some(&effect.vm)),
-        );
+        let rules = [VerdictRule::WithinLimits, VerdictRule::WatcherAwake];
+        let mut case = TestCase::new(name, outcome(&judgement, &rules, Some(&effect.vm)));
         case.set_time(Duration::from_millis(silence.ms));
         cases.push(case);
     }
@@ -112,14 +110,11 @@ fn inconclusive(why: &str) -> TestCaseStatus {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    fn example() -> ChaosRunRecord {
-        serde_json::from_str(include_str!("../../examples/fail.json")).unwrap()
-    }
+    use crate::fixtures::example_record;
 
     #[test]
     fn each_limit_and_each_rule_is_a_test_case() {
-        let record = example();
+        let record = example_record();
         let report = report(&record);
         // Two VMs have limits. The last of four faults did not take effect, and a check is missing.
         assert_eq!((report.tests, report.failures, report.errors), (4 * (2 + 6) + 3, 1, 2 + 6 + 1));
@@ -136,7 +131,7 @@ mod tests {
 
     #[test]
     fn unchecked_rule_is_not_a_success() {
-        let mut record = example();
+        let mut record = example_record();
         record.rounds.truncate(1);
         assert_eq!((report(&record).failures, report(&record).errors), (0, 0));
         for effect in &mut record.rounds[0].effects {
@@ -148,7 +143,7 @@ mod tests {
 
     #[test]
     fn names_are_xml_escaped() {
-        let mut record = example();
+        let mut record = example_record();
         record.rounds[0].fault = "<system-out>\u{0}\"".into();
         let text = junit(&record).unwrap();
         assert!(!text.contains("<system-out>") && text.contains("&lt;system-out&gt;"), "{text}");

@@ -69,9 +69,8 @@ pub fn summary(record: &ChaosRunRecord, stats: &ChaosStats) -> String {
         text.push_str(&jobs(stats));
     }
     let _ = writeln!(text, "\n{:<16}{:>16}", "protection", "longest silence");
-    for protection in [LabGuestProtection::Lockstep, LabGuestProtection::Restart, LabGuestProtection::None] {
-        let effects = record.rounds.iter().flat_map(|round| &round.effects);
-        let matching = effects.filter(|effect| effect.protection == protection && effect.excuse.is_none());
+    for protection in LabGuestProtection::ALL {
+        let matching = record.effects().filter(|effect| effect.protection == protection && effect.excuse.is_none());
         let longest_ms = matching.filter_map(|effect| Some(effect.silence.as_ref()?.ms)).max();
         let _ =
             writeln!(text, "{:<16}{:>16}", protection.as_str(), longest_ms.map_or_else(|| "-".to_owned(), format_ms));
@@ -89,7 +88,7 @@ pub fn summary(record: &ChaosRunRecord, stats: &ChaosStats) -> String {
 fn failover_stats(record: &ChaosRunRecord) -> Option<String> {
     let is_death =
         |round: &&FaultRoundRecord| [FaultKind::Kill.name(), FaultKind::KillVm.name()].contains(&round.kind.as_str());
-    let rounds = record.rounds.iter().filter(|round| round.missed.is_none()).filter(is_death);
+    let rounds = record.applied_rounds().filter(is_death);
     let is_paired = |effect: &&FaultEffectOnVm| effect.hit && effect.protection == LabGuestProtection::Lockstep;
     let paired: Vec<&FaultEffectOnVm> = rounds.flat_map(|round| &round.effects).filter(is_paired).collect();
     let mut outage_ms: Vec<u64> = paired.iter().filter_map(|effect| Some(effect.silence.as_ref()?.ms)).collect();
@@ -103,17 +102,10 @@ fn failover_stats(record: &ChaosRunRecord) -> Option<String> {
 
 /// The commands of an operator.
 fn jobs(stats: &ChaosStats) -> String {
-    let mut text = format!("\n{:<16}", "job, commands");
-    for outcome in CliRunOutcome::ALL {
-        let _ = write!(text, "{:>8}", outcome.name());
-    }
-    text.push('\n');
-    for (kind, outcomes) in &stats.jobs {
-        let _ = write!(text, "{:<16}", kind.name());
-        for outcome in CliRunOutcome::ALL {
-            let _ = write!(text, "{:>8}", outcomes.get(&outcome).copied().unwrap_or_default());
-        }
-        text.push('\n');
+    let row = |name: &str, cells: [String; 4]| format!("{name:<16}{}\n", cells.map(|it| format!("{it:>8}")).concat());
+    let mut text = format!("\n{}", row("job, commands", CliRunOutcome::ALL.map(|outcome| outcome.name().to_owned())));
+    for (kind, counts) in &stats.jobs {
+        text += &row(kind.name(), CliRunOutcome::ALL.map(|outcome| counts.get(&outcome).unwrap_or(&0).to_string()));
     }
     text
 }
@@ -121,15 +113,11 @@ fn jobs(stats: &ChaosStats) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::scenario::operator_job::OperatorJobKind;
-
-    fn example() -> ChaosRunRecord {
-        serde_json::from_str(include_str!("../../examples/fail.json")).unwrap()
-    }
+    use crate::{fixtures::example_record, scenario::operator_job::OperatorJobKind};
 
     #[test]
     fn a_fault_is_one_line() {
-        let record = example();
+        let record = example_record();
         let lines: Vec<String> = record.rounds.iter().map(|round| line(round, &record.limits)).collect();
         assert_eq!(
             lines[0],
@@ -142,7 +130,7 @@ mod tests {
 
     #[test]
     fn lockstep_reboot_shows_its_excuse() {
-        let mut record = example();
+        let mut record = example_record();
         let web = &mut record.rounds[0].effects[0];
         (web.boots, web.protection, web.excuse) = (1, LabGuestProtection::Restart, Some("it was migrating".into()));
         let text = line(&record.rounds[0], &record.limits);
@@ -154,7 +142,7 @@ mod tests {
         let mut stats = ChaosStats { labs: 1, ..ChaosStats::default() };
         stats.faults.insert("kill", [8, 0]);
         stats.jobs.entry(OperatorJobKind::Migrate).or_default().insert(CliRunOutcome::Refused, 1);
-        let text = summary(&example(), &stats);
+        let text = summary(&example_record(), &stats);
         assert!(text.contains("kill                   8       0\n"), "{text}");
         assert!(text.contains("migrate                0       1       0       0\n"), "{text}");
         assert!(text.contains("restart                     94 s\n"), "{text}");

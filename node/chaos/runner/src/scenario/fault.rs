@@ -14,7 +14,7 @@ pub enum Fault {
     Kill {
         /// The daemon's node.
         node: u8,
-        /// How long it stays down.
+        /// Its downtime.
         duration: Duration,
     },
     /// A node's daemon is paused for a while.
@@ -23,14 +23,14 @@ pub enum Fault {
         node: u8,
         /// Its guests are paused too, as on a frozen host.
         with_guests: bool,
-        /// For how long.
+        /// Its duration.
         duration: Duration,
     },
     /// A temporary network partition.
     Cut {
-        /// The cable, and the direction.
+        /// The link, and the direction.
         cable: LabLinkSelector,
-        /// For how long.
+        /// Its duration.
         duration: Duration,
     },
     /// A guest's QEMU is killed.
@@ -48,7 +48,7 @@ pub enum Fault {
         kind: FaultKind,
         /// A storage fault targets the log instead of the pools.
         of_log: bool,
-        /// For how long.
+        /// Its duration.
         duration: Duration,
     },
     /// A node's daemon restarts gracefully and keeps its guests, as in an upgrade.
@@ -194,11 +194,7 @@ mod tests {
         let cut = |cable| Fault::Cut { cable, duration }.with_node(7).text();
         assert_eq!(Fault::Kill { node: 1, duration }.with_node(7).text(), "kill n7 4s");
         assert_eq!(cut(LabLinkSelector::Between(1, 2)), "cut n7:n2 4s");
-        assert_eq!(
-            cut(LabLinkSelector::OneWay { from: 1, to: 7 }),
-            "cut n7>n1 4s",
-            "no cable leads from a node to itself"
-        );
+        assert_eq!(cut(LabLinkSelector::OneWay { from: 1, to: 7 }), "cut n7>n1 4s", "a node has no link to itself");
     }
 
     #[test]

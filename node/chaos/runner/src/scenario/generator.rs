@@ -78,10 +78,8 @@ impl<R: Rng> FaultRoundGenerator<R> {
             2 | 3 => Fault::Cut { cable: self.cable(node), duration: self.seconds(CUT_S_MAX) },
             4 => {
                 let guest = self.random.gen_range(0..self.vms);
-                Fault::KillVm {
-                    guest,
-                    copy: GUESTS[guest].protection == LabGuestProtection::Lockstep && self.random.r#gen(),
-                }
+                let copy = GUESTS[guest].protection == LabGuestProtection::Lockstep && self.random.r#gen();
+                Fault::KillVm { guest, copy }
             }
             5 => Fault::Restart { node },
             internal => {
@@ -192,11 +190,8 @@ mod tests {
     #[test]
     fn cut_links_join_two_existing_nodes() {
         for round in rounds(2) {
-            if let Fault::Cut {
-                cable: LabLinkSelector::Between(one, other) | LabLinkSelector::OneWay { from: one, to: other },
-                ..
-            } = round.fault
-            {
+            let Fault::Cut { cable, .. } = round.fault else { continue };
+            if let LabLinkSelector::Between(one, other) | LabLinkSelector::OneWay { from: one, to: other } = cable {
                 assert!(one != other && (1..=3).contains(&one) && (1..=3).contains(&other), "{round:?}");
             }
         }

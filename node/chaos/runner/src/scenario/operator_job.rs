@@ -133,10 +133,8 @@ impl OperatorJob {
                 [Some(new), delete].into_iter().flatten().collect()
             }
             OperatorJobKind::Attach => {
-                vec![
-                    to_args(&["volume", "attach", EXTRA_VOLUME, "--vm", name]),
-                    to_args(&["volume", "detach", EXTRA_VOLUME]),
-                ]
+                let attach = to_args(&["volume", "attach", EXTRA_VOLUME, "--vm", name]);
+                vec![attach, to_args(&["volume", "detach", EXTRA_VOLUME])]
             }
             OperatorJobKind::Nic => {
                 let mac = format!("52:54:00:c4:a0:{:02x}", self.guest);
@@ -163,13 +161,12 @@ impl OperatorJob {
                 place.iter().map(|place| to_args(&["volume", "replica", "remove", &volume.name, place])).collect()
             }
             OperatorJobKind::Protect => {
-                let [first, then] = match guest.protection {
-                    LabGuestProtection::None => [LabGuestProtection::Restart, LabGuestProtection::None],
-                    protection @ (LabGuestProtection::Lockstep | LabGuestProtection::Restart) => {
-                        [LabGuestProtection::None, protection]
-                    }
-                };
-                [first, then].iter().map(|kind| to_args(&["vm", "protect", name, kind.as_str()])).collect()
+                let is_protected = guest.protection != LabGuestProtection::None;
+                let interim = if is_protected { LabGuestProtection::None } else { LabGuestProtection::Restart };
+                [interim, guest.protection]
+                    .iter()
+                    .map(|kind| to_args(&["vm", "protect", name, kind.as_str()]))
+                    .collect()
             }
             OperatorJobKind::Drain => {
                 let Some(node) = self.choose(0, &nodes) else { return Vec::new() };

@@ -25,7 +25,7 @@ pub use randomizer::FaultRandomizer;
 pub use target::FaultTarget;
 pub use value_error::ScenarioValueError;
 
-use crate::judge::record::OutageLimits;
+use crate::judge::record::{FaultRoundRecord, OutageLimits};
 
 /// A scenario file.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -110,6 +110,11 @@ impl ScenarioFaultEntry {
     #[must_use]
     pub const fn new(fault: FaultKind) -> Self {
         Self { fault, on: None, duration: None, after: None, with_vms: false, of_log: false, command: None }
+    }
+
+    /// The record of its round, before anything is known of the outcome.
+    pub(crate) fn round_record(&self, number: u32) -> FaultRoundRecord {
+        FaultRoundRecord { number, fault: self.text(), kind: self.fault.name().to_owned(), ..Default::default() }
     }
 
     /// The report form: `kill leader 12s`.

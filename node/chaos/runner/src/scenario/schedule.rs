@@ -4,7 +4,7 @@ use rand::rngs::StdRng;
 
 use crate::{
     cluster::inventory::ClusterInventory,
-    judge::record::{self, WatchedVmRecord},
+    judge::record::{FaultRoundRecord, WatchedVmRecord},
     scenario::{
         generator::{FaultRoundGenerator, PlannedFaultRound},
         scenario_file::{FaultRandomizer, ScenarioFaultEntry, ScenarioFile},
@@ -31,7 +31,7 @@ pub enum NextFaultRound<T = PlannedFaultRound> {
     /// A round to play.
     Play(T),
     /// A fault without a victim at this moment, for the record.
-    Missed(Box<record::FaultRoundRecord>),
+    Missed(Box<FaultRoundRecord>),
     /// Nothing is left.
     Finished,
 }
@@ -116,19 +116,13 @@ impl FaultScript {
                 break (entry, result);
             }
         };
-        let (fault, kind) = (entry.text(), entry.fault.name().to_owned());
+        let record = entry.round_record(number);
         self.resolved.push(entry);
         match result {
             Ok(round) => NextFaultRound::Play(round),
             Err(reason) => {
                 let missed = Some(reason.to_string());
-                NextFaultRound::Missed(Box::new(record::FaultRoundRecord {
-                    number,
-                    fault,
-                    kind,
-                    missed,
-                    ..Default::default()
-                }))
+                NextFaultRound::Missed(Box::new(FaultRoundRecord { missed, ..record }))
             }
         }
     }
@@ -193,13 +187,12 @@ impl FaultSchedule {
 mod tests {
     use super::*;
     use crate::{
-        fixtures::healthy_cluster,
-        lab::guests::{LabGuestProtection, PROTECTED_GUESTS, guests},
+        fixtures::{healthy_cluster, watched_vms},
+        lab::guests::{PROTECTED_GUESTS, guests},
     };
 
     fn script(text: &str) -> FaultScript {
-        let vm = |name: &str, protection| WatchedVmRecord { name: name.into(), protection };
-        let vms = [vm("c-lockstep", LabGuestProtection::Lockstep), vm("c-restart1", LabGuestProtection::Restart)];
+        let vms = watched_vms(&["c-lockstep", "c-restart1"]);
         FaultScript::new(text.parse().unwrap(), 7, &["n1", "n2", "n3"].map(String::from), &vms)
     }
 
@@ -248,14 +241,8 @@ mod tests {
 
     #[test]
     fn incompatible_scenario_is_rejected_early() {
-        let check = |text: &str| {
-            super::find_incompatibility(
-                &text.parse().unwrap(),
-                &[],
-                &[],
-                &ClusterInventory::expected(3, guests(PROTECTED_GUESTS)),
-            )
-        };
+        let lab = ClusterInventory::expected(3, guests(PROTECTED_GUESTS));
+        let check = |text: &str| find_incompatibility(&text.parse().unwrap(), &[], &[], &lab);
         assert_eq!(check("[[fault]]\ndo = \"pause\"\non = \"second:c-lockstep\"\n"), None);
         for (rest, reason) in [
             ("on = \"n4\"", "no node n4"),

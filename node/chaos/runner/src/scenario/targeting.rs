@@ -148,15 +148,13 @@ fn unknown_vm(inventory: &ClusterInventory) -> FaultTargetError {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{fixtures::healthy_cluster, lab::guests::guests};
+    use crate::{
+        fixtures::{error_text, fault_entry, healthy_cluster},
+        lab::guests::guests,
+    };
 
     fn resolve(fault: FaultKind, on: &str) -> Result<String, FaultTargetError> {
-        let entry = ScenarioFaultEntry {
-            on: Some(on.parse().unwrap()),
-            duration: Some(Duration::from_secs(4)),
-            ..ScenarioFaultEntry::new(fault)
-        };
-        super::fault(1, &entry, &healthy_cluster()).map(|fault| fault.text())
+        super::fault(1, &fault_entry(fault, on), &healthy_cluster()).map(|fault| fault.text())
     }
 
     #[test]
@@ -178,31 +176,24 @@ mod tests {
             ("second:c-restart1", "no secondary"),
             ("label:rack1", "no node has the label rack1"),
         ] {
-            assert!(resolve(FaultKind::Kill, on).is_err_and(|error| error.to_string().contains(why)), "{on}");
+            assert!(error_text(resolve(FaultKind::Kill, on)).contains(why), "{on}");
         }
-        assert!(
-            resolve(FaultKind::Reset, "n1").is_err_and(|error| error.to_string().contains("kernel")),
-            "a lab resets nothing"
-        );
+        assert!(error_text(resolve(FaultKind::Reset, "n1")).contains("kernel"), "a lab resets nothing");
     }
 
     #[test]
     fn random_faults_target_nodes_with_guests() {
         let duration = Duration::from_secs(4);
         let sought = |nodes: u8, number| {
-            let inventory = ClusterInventory {
-                vms: healthy_cluster().vms,
-                ..ClusterInventory::expected(nodes, guests(GUESTS.len()))
-            };
+            let mut inventory = ClusterInventory::expected(nodes, guests(GUESTS.len()));
+            inventory.vms = healthy_cluster().vms;
             let fault = Fault::Kill { node: 9, duration };
             let (text, after) = (fault.text(), Duration::ZERO);
             retarget(PlannedFaultRound { number, fault, text, after, jobs: Vec::new(), command: None }, &inventory).text
         };
         // c-lockstep is on n1, c-restart1 on n2, and c-restart2 on n3.
-        assert_eq!(
-            [1, 2, 3, 4].map(|number| sought(30, number)),
-            ["kill n9 4s", "kill n2 4s", "kill n1 4s", "kill n3 4s"]
-        );
+        let in_large_lab = [1, 2, 3, 4].map(|number| sought(30, number));
+        assert_eq!(in_large_lab, ["kill n9 4s", "kill n2 4s", "kill n1 4s", "kill n3 4s"]);
         assert_eq!([2, 7].map(|number| sought(9, number)), ["kill n9 4s", "kill n1 4s"]);
     }
 
@@ -211,7 +202,7 @@ mod tests {
         let job = |command: &str| job(command, &healthy_cluster(), 1).map(|job| (job.kind, job.guest, job.via(3)));
         assert_eq!(job("vm migrate c-restart1 --to n3"), Ok((OperatorJobKind::Migrate, 1, 1)));
         assert_eq!(job("volume grow c-lockstep-disk --size 1G"), Ok((OperatorJobKind::Grow, 0, 1)));
-        assert!(job("vm delete c-lockstep").is_err_and(|why| why.to_string().contains("vm migrate, vm restart")));
-        assert!(job("vm migrate web --to n3").is_err_and(|why| why.to_string().contains("it has c-lockstep")));
+        assert!(error_text(job("vm delete c-lockstep")).contains("vm migrate, vm restart"));
+        assert!(error_text(job("vm migrate web --to n3")).contains("it has c-lockstep"));
     }
 }

@@ -27,9 +27,9 @@ use tokio::{
 };
 
 use crate::{
-    case::{CASES, FioCase},
-    place::{BenchReplicaFile, VolumeBenchWorkspace},
-    server::BenchedBlockServer,
+    case::{CASES, FioCase, FioResult},
+    place::{ReplicaFile, VolumeBenchWorkspace},
+    server::BlockServer,
 };
 
 /// Compares our block path with others.
@@ -71,7 +71,7 @@ struct VolumeBenchOptions {
     cases: Vec<String>,
     /// Only this server; may be given several times [default: all but pollux-ring, pollux-threads and qemu-nbd-io-uring].
     #[arg(long = "server", value_enum)]
-    servers: Vec<BenchedBlockServer>,
+    servers: Vec<BlockServer>,
     #[command(flatten)]
     cables: LinkShaping,
     /// A directory for the files, on the file system to be measured; up to 10 GiB.
@@ -83,13 +83,10 @@ struct VolumeBenchOptions {
 }
 
 fn main() -> ExitCode {
-    match dispatch(VolumeBenchCli::parse()) {
-        Ok(code) => code,
-        Err(error) => {
-            eprintln!("pollux-bench-volume: {error:#}");
-            ExitCode::FAILURE
-        }
-    }
+    dispatch(VolumeBenchCli::parse()).unwrap_or_else(|error| {
+        eprintln!("pollux-bench-volume: {error:#}");
+        ExitCode::FAILURE
+    })
 }
 
 fn dispatch(cli: VolumeBenchCli) -> Result<ExitCode> {
@@ -135,13 +132,12 @@ fn run_role(role: VolumeBenchServerRole) -> Result<()> {
 }
 
 fn run(workspace: &VolumeBenchWorkspace, options: &VolumeBenchOptions, runtime: &Handle) -> Result<()> {
-    let servers =
-        if options.servers.is_empty() { BenchedBlockServer::DEFAULTS.to_vec() } else { options.servers.clone() };
+    let servers = if options.servers.is_empty() { BlockServer::DEFAULTS.to_vec() } else { options.servers.clone() };
     let wanted = |case: &&FioCase| options.cases.is_empty() || options.cases.iter().any(|name| name == case.name);
     let cases: Vec<FioCase> = CASES.iter().filter(wanted).copied().collect();
     let pairs = || cases.iter().flat_map(|case| servers.iter().map(move |server| (*server, *case)));
     let measured = || pairs().filter(|(server, case)| server.applies_to(*case));
-    let mut files: Vec<BenchReplicaFile> = measured().flat_map(|(server, case)| server.files(case)).copied().collect();
+    let mut files: Vec<ReplicaFile> = measured().flat_map(|(server, case)| server.files(case)).copied().collect();
     files.sort_unstable();
     files.dedup();
     let bytes: u64 = files.iter().map(|file| file.size()).sum();
@@ -156,15 +152,9 @@ fn run(workspace: &VolumeBenchWorkspace, options: &VolumeBenchOptions, runtime: 
         for (server, case) in measured() {
             let result = measure::measure(workspace, server, case, options.seconds, runtime)
                 .with_context(|| format!("{} with {} failed", case.name, server.name()))?;
-            eprintln!(
-                "bench: {run}/{} {:19} {:17} {:9.0} iops {:8.1} MB/s  p99 {:8.1} us",
-                options.runs,
-                case.name,
-                server.name(),
-                result.iops,
-                result.mb_per_s,
-                result.p99_us
-            );
+            let what = format!("{run}/{} {:19} {:17}", options.runs, case.name, server.name());
+            let FioResult { iops, mb_per_s, p99_us } = result;
+            eprintln!("bench: {what} {iops:9.0} iops {mb_per_s:8.1} MB/s  p99 {p99_us:8.1} us");
             results.push((server, case, result));
         }
     }
@@ -177,8 +167,7 @@ fn run(workspace: &VolumeBenchWorkspace, options: &VolumeBenchOptions, runtime: 
         return Ok(());
     }
     writeln!(out, "{:29} {:8} {:>10} {:>10} {:>6}  PEER'S NAME", "CASE", "METRIC", "POLLUX", "PEER", "RATIO")?;
-    for row in &rows {
-        let BenchRow { case, metric, pollux, peer, peer_name, ratio } = row;
+    for BenchRow { case, metric, pollux, peer, peer_name, ratio } in &rows {
         writeln!(out, "{case:29} {metric:8} {pollux:>10.1} {peer:>10.1} {ratio:>6.2}  {peer_name}")?;
     }
     writeln!(out)?;

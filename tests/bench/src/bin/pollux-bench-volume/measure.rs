@@ -16,7 +16,7 @@ use tokio::runtime::Handle;
 use crate::{
     case::{FioCase, FioResult, WARM_UP_PATTERN},
     place::{SIZE_BYTES, VolumeBenchWorkspace, WIDE_BYTES},
-    server::{BenchedBlockServer, BenchedBlockServerKind},
+    server::{BlockServer, ServerKind},
     start::{address, start},
 };
 
@@ -31,22 +31,19 @@ const ACK_BYTES: usize = 16;
 
 pub(crate) fn measure(
     workspace: &VolumeBenchWorkspace,
-    server: BenchedBlockServer,
+    server: BlockServer,
     case: FioCase,
     seconds: u64,
     runtime: &Handle,
 ) -> Result<FioResult> {
     workspace.sync_and_cache(server, case)?;
     let result = match server.kind() {
-        BenchedBlockServerKind::RawLink => measure_link(workspace, case, Duration::from_secs(seconds)),
-        BenchedBlockServerKind::RawDisk => {
+        ServerKind::RawLink => measure_link(workspace, case, Duration::from_secs(seconds)),
+        ServerKind::RawDisk => {
             let file = server.files(case).first().map(|file| workspace.data(*file)).context("a file")?;
             fio(case, seconds, "io_uring", &format!("--filename={}", file.display()))
         }
-        BenchedBlockServerKind::Bare
-        | BenchedBlockServerKind::Volume(_)
-        | BenchedBlockServerKind::Peer
-        | BenchedBlockServerKind::QemuMirror => {
+        ServerKind::Bare | ServerKind::Volume(_) | ServerKind::Peer | ServerKind::QemuMirror => {
             start(workspace, server, case, runtime).and_then(|()| measure_nbd(workspace, case, seconds))
         }
     };

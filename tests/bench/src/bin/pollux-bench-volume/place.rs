@@ -4,7 +4,7 @@ use std::{
     fs,
     io::{Read as _, Write as _},
     path::{Path, PathBuf},
-    process::{Child, Command, Stdio},
+    process::{Command, Stdio},
     time::{Duration, Instant},
 };
 
@@ -14,13 +14,15 @@ use nix::{
     unistd::Pid,
 };
 use parking_lot::Mutex;
+use pollux_bench::{ChildGuard, RandomData};
+use pollux_chaos::lab::teardown_watchdog::TeardownWatchdog;
 use pollux_disk::{IoEngineKind, Pool};
 use pollux_lab::{Lab, LabConfig, LabDaemonProgram, LabHost, LabName};
 use pollux_link::{ClusterCa, PeerRole};
-use pollux_volume::ReplicaPath as ReplicaPlace;
+use pollux_volume::ReplicaPath;
 use pollux_wire::id::{ClusterId, NodeId};
 
-use crate::{case::FioCase, server::BenchedBlockServer};
+use crate::{case::FioCase, server::BlockServer};
 
 /// The name of each replica in its pool.
 pub(crate) const NAME: &str = "bench";
@@ -33,12 +35,11 @@ pub(crate) const NODES: u8 = 3;
 const TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 const CHUNK_BYTES: usize = 1 << 20;
-/// Cleans up when its standard input closes.
-const SWEEP: &str = r#"cat > /dev/null; "$0" sweep --lab "$1"; rm -rf "$2""#;
+const SWEEP: &str = r#""$0" sweep --lab "$1"; rm -rf "$2""#;
 
 /// A replica in a pool of its own.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum BenchReplicaFile {
+pub(crate) enum ReplicaFile {
     Single,
     PairLocal,
     PairRemote,
@@ -48,7 +49,7 @@ pub(crate) enum BenchReplicaFile {
     Wide,
 }
 
-impl BenchReplicaFile {
+impl ReplicaFile {
     fn name(self) -> &'static str {
         match self {
             Self::Single => "alone",
@@ -72,13 +73,13 @@ pub(crate) struct VolumeBenchWorkspace {
     path: PathBuf,
     lab: LabName,
     /// There while there may be a lab.
-    sweeper: Mutex<Option<Child>>,
+    sweeper: Mutex<Option<TeardownWatchdog>>,
     servers: Mutex<Vec<BenchNbdServerProcess>>,
 }
 
 /// A running server.
 struct BenchNbdServerProcess {
-    child: Child,
+    child: ChildGuard,
     name: String,
     /// It shuts down gracefully on SIGTERM, and its exit code reports its self-checks.
     ours: bool,
@@ -87,9 +88,7 @@ struct BenchNbdServerProcess {
 impl VolumeBenchWorkspace {
     /// Creates an empty workspace.
     pub(crate) fn create(at: &Path) -> Result<Self> {
-        let directory = tempfile::Builder::new()
-            .prefix("pollux-bench-")
-            .tempdir_in(at)
+        let directory = tempfile::TempDir::with_prefix_in("pollux-bench-", at)
             .with_context(|| format!("cannot create a directory in {}", at.display()))?;
         let lab = format!("bv{}", std::process::id()).parse()?;
         let path = directory.path().to_owned();
@@ -97,11 +96,11 @@ impl VolumeBenchWorkspace {
         Ok(Self { directory, path, lab, sweeper, servers })
     }
 
-    pub(crate) fn pool(&self, file: BenchReplicaFile) -> PathBuf {
+    pub(crate) fn pool(&self, file: ReplicaFile) -> PathBuf {
         self.path.join(file.name())
     }
 
-    pub(crate) fn data(&self, file: BenchReplicaFile) -> PathBuf {
+    pub(crate) fn data(&self, file: ReplicaFile) -> PathBuf {
         self.pool(file).join(NAME).join("data")
     }
 
@@ -119,25 +118,19 @@ impl VolumeBenchWorkspace {
     }
 
     /// Creates replicas with identical non-zero data.
-    pub(crate) fn fill(&self, files: &[BenchReplicaFile]) -> Result<()> {
+    pub(crate) fn fill(&self, files: &[ReplicaFile]) -> Result<()> {
         let mut outs = Vec::new();
         for file in files {
             fs::create_dir(self.pool(*file))?;
             let pool = Pool::open(&self.pool(*file))?;
-            ReplicaPlace { pool, name: NAME.to_owned(), engine: IoEngineKind::Best, rewind: None }
+            ReplicaPath { pool, name: NAME.to_owned(), engine: IoEngineKind::Best, rewind: None }
                 .create(file.size())?;
             outs.push((fs::File::options().write(true).open(self.data(*file))?, file.size()));
         }
-        let (mut number, mut chunk) = (0x9e37_79b9_7f4a_7c15_u64, vec![0; CHUNK_BYTES]);
+        let (mut random, mut chunk) = (RandomData::START, vec![0; CHUNK_BYTES]);
         let most = files.iter().map(|file| file.size()).max().unwrap_or(0);
         for at in (0..most).step_by(CHUNK_BYTES) {
-            for word in chunk.chunks_exact_mut(8) {
-                // Xorshift: never zero.
-                number ^= number << 13;
-                number ^= number >> 7;
-                number ^= number << 17;
-                word.copy_from_slice(&number.to_le_bytes());
-            }
+            random.fill(&mut chunk);
             for (out, size) in &mut outs {
                 if at < *size {
                     out.write_all(&chunk)?;
@@ -149,10 +142,9 @@ impl VolumeBenchWorkspace {
 
     /// Creates the nodes, each with its own network namespace, shaped link and certificate.
     pub(crate) fn set_up_nodes(&self, cables: pollux_bench::LinkShaping) -> Result<()> {
-        let mut command = Command::new("setsid");
-        command.args(["sh", "-c", SWEEP]).arg(std::env::current_exe()?).arg(self.lab.as_str()).arg(&self.path);
-        command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null());
-        let sweeper = command.spawn().context("cannot start `setsid`; install util-linux")?;
+        let program = std::env::current_exe()?;
+        let sweeper =
+            TeardownWatchdog::spawn(SWEEP, &[program.as_ref(), self.lab.as_str().as_ref(), self.path.as_ref()])?;
         *self.sweeper.lock() = Some(sweeper);
         let daemon = LabDaemonProgram::Command(vec!["sleep".into(), "infinity".into()]);
         let lab = Lab::up(&LabConfig { name: self.lab.clone(), nodes: NODES, daemon, dir: None })?;
@@ -181,11 +173,11 @@ impl VolumeBenchWorkspace {
         let stderr_path = self.file("complaints");
         let stderr = fs::File::create(&stderr_path)?;
         let child = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(stderr).spawn();
-        let child = child.with_context(|| format!("cannot start {name}; run deploy/packages"))?;
+        let child = child.map(ChildGuard).with_context(|| format!("cannot start {name}; run deploy/packages"))?;
         self.servers.lock().push(BenchNbdServerProcess { child, name: name.to_owned(), ours });
         let deadline = Instant::now() + TIMEOUT;
         while !ready()? {
-            let ended = self.servers.lock().last_mut().map_or(Ok(None), |server| server.child.try_wait())?;
+            let ended = self.servers.lock().last_mut().map_or(Ok(None), |server| server.child.0.try_wait())?;
             if let Some(status) = ended {
                 bail!("{name} exited: {status}: {}", fs::read_to_string(&stderr_path).unwrap_or_default().trim());
             }
@@ -199,11 +191,8 @@ impl VolumeBenchWorkspace {
     pub(crate) fn stop_servers(&self) -> Result<()> {
         let mut result = Ok(());
         loop {
-            let Some(mut server) = self.servers.lock().pop() else { break };
-            let ended = server.stop();
-            if result.is_ok() {
-                result = ended;
-            }
+            let Some(server) = self.servers.lock().pop() else { break };
+            result = result.and(server.stop());
         }
         let _ = fs::remove_file(self.socket());
         result
@@ -212,24 +201,20 @@ impl VolumeBenchWorkspace {
     /// Removes everything.
     pub(crate) fn clear(&self) -> Result<()> {
         let servers = std::mem::take(&mut *self.servers.lock());
-        for mut server in servers {
-            let _ = server.child.kill();
-            let _ = server.child.wait();
-        }
+        drop(servers);
         let mut sweeper = self.sweeper.lock().take();
         if sweeper.is_some() {
             Lab::down(&self.lab)?;
         }
         drop(self.directory.lock().take());
         if let Some(sweeper) = &mut sweeper {
-            let _ = sweeper.kill();
-            let _ = sweeper.wait();
+            sweeper.dismiss();
         }
         Ok(())
     }
 
     /// Puts everything that the run before has written on the disk, and everything that the case reads or writes over into memory.
-    pub(crate) fn sync_and_cache(&self, server: BenchedBlockServer, case: FioCase) -> Result<()> {
+    pub(crate) fn sync_and_cache(&self, server: BlockServer, case: FioCase) -> Result<()> {
         for file in server.files(case) {
             let mut data = fs::File::open(self.data(*file))?;
             data.sync_all()?;
@@ -239,7 +224,7 @@ impl VolumeBenchWorkspace {
     }
 
     /// Checks that a replicating server left all replicas identical.
-    pub(crate) fn compare(&self, server: BenchedBlockServer, case: FioCase) -> Result<()> {
+    pub(crate) fn compare(&self, server: BlockServer, case: FioCase) -> Result<()> {
         let [first, others @ ..] = server.files(case) else { return Ok(()) };
         for other in others {
             let (mut one, mut two) = (fs::File::open(self.data(*first))?, fs::File::open(self.data(*other))?);
@@ -255,25 +240,20 @@ impl VolumeBenchWorkspace {
 }
 
 impl BenchNbdServerProcess {
-    fn stop(&mut self) -> Result<()> {
+    /// A peer, or a server that ignores SIGTERM, is killed by the drop.
+    fn stop(mut self) -> Result<()> {
         if !self.ours {
-            let _ = self.child.kill();
-            let _ = self.child.wait();
             return Ok(());
         }
         let deadline = Instant::now() + TIMEOUT;
-        let pid = i32::try_from(self.child.id()).context("invalid process ID")?;
+        let pid = i32::try_from(self.child.0.id()).context("invalid process ID")?;
         kill(Pid::from_raw(pid), Signal::SIGTERM).ok();
         loop {
-            if let Some(status) = self.child.try_wait()? {
+            if let Some(status) = self.child.0.try_wait()? {
                 ensure!(status.success(), "{} failed: {status}", self.name);
                 return Ok(());
             }
-            if Instant::now() >= deadline {
-                let _ = self.child.kill();
-                let _ = self.child.wait();
-                bail!("{} did not exit", self.name);
-            }
+            ensure!(Instant::now() < deadline, "{} did not exit", self.name);
             std::thread::sleep(POLL_INTERVAL);
         }
     }

@@ -133,10 +133,7 @@ pub(crate) async fn bare(options: ServeBareReplicaArgs) -> Result<()> {
 pub(crate) async fn mirrored(options: ServeBenchVolumeArgs) -> Result<()> {
     let registry = ReplicaRegistry::new(boot_id()?);
     let endpoint = match (&options.identity, options.nodes.first()) {
-        (Some(identity), Some(address)) => Some(QuicEndpoint::bind(
-            QuicEndpointOptions::new(*address, NodeTlsIdentity::load(identity)?),
-            Arc::new(NullService),
-        )?),
+        (Some(identity), Some(address)) => Some(listen(*address, identity, &registry, None)?),
         (None, _) | (_, None) => None,
     };
     let replicas: BTreeSet<ReplicaId> = (1..=options.nodes.len().max(1) as u64).map(ReplicaId).collect();
@@ -182,18 +179,24 @@ pub(crate) async fn mirrored(options: ServeBenchVolumeArgs) -> Result<()> {
 /// Hosts a replica for another node's volume.
 pub(crate) async fn remote_replica(options: RemoteReplicaArgs) -> Result<()> {
     let registry = ReplicaRegistry::new(boot_id()?);
-    let service = Arc::new(ReplicaHostService {
-        registry: registry.clone(),
-        admission: AdmitAllAuthorizer(replica_location(&options.pool)?),
-    });
-    let endpoint =
-        QuicEndpoint::bind(QuicEndpointOptions::new(options.node, NodeTlsIdentity::load(&options.identity)?), service)?;
+    let endpoint = listen(options.node, &options.identity, &registry, Some(replica_location(&options.pool)?))?;
     let mut sigterm = signal(SignalKind::terminate())?;
     fs::write(&options.ready, "")?;
     sigterm.recv().await;
     endpoint.close().await;
     registry.close().await;
     Ok(())
+}
+
+/// Binds a node's endpoint, which serves the `hosted` replica to other nodes.
+fn listen(
+    at: SocketAddr,
+    identity: &Path,
+    registry: &ReplicaRegistry,
+    hosted: Option<ReplicaPath>,
+) -> Result<QuicEndpoint> {
+    let service = Arc::new(ReplicaHostService { registry: registry.clone(), hosted });
+    Ok(QuicEndpoint::bind(QuicEndpointOptions::new(at, NodeTlsIdentity::load(identity)?), service)?)
 }
 
 fn replica_location(pool: &Path) -> Result<ReplicaPath> {
@@ -274,52 +277,20 @@ impl ReplicaConnector for BenchReplicaConnector {
 }
 
 fn reached<S: ReplicaClient + 'static>(opened: OpenedReplicaSession<S>) -> ConnectedReplica {
-    ConnectedReplica {
-        client: Box::new(opened.client),
-        dirty_map: opened.dirty_map,
-        boot_id: opened.boot_id,
-        written: opened.written,
-    }
+    let OpenedReplicaSession { client, dirty_map, boot_id, written, .. } = opened;
+    ConnectedReplica { client: Box::new(client), dirty_map, boot_id, written }
 }
 
-/// The service of a node that has nothing for others.
-struct NullService;
-
-/// The service of a node that has a replica.
 struct ReplicaHostService {
     registry: ReplicaRegistry,
-    admission: AdmitAllAuthorizer,
+    hosted: Option<ReplicaPath>,
 }
 
 /// Admits any cluster member; the replica's log still fences.
-struct AdmitAllAuthorizer(ReplicaPath);
-
 #[async_trait]
-impl ReplicaSessionAuthorizer for AdmitAllAuthorizer {
+impl ReplicaSessionAuthorizer for ReplicaHostService {
     async fn admit(&self, _: NodeId, _: &ReplicaClaim) -> Result<ReplicaPath, BoxError> {
-        Ok(self.0.clone())
-    }
-}
-
-impl LinkService for NullService {
-    fn allowed(&self, _: u16) -> AllowedPeerRoles {
-        AllowedPeerRoles::None
-    }
-
-    fn allowed_session(&self, _: u16) -> AllowedPeerRoles {
-        AllowedPeerRoles::None
-    }
-
-    fn call(&self, _: VerifiedPeer, _: TrafficClass, _: u16, _: Bytes) -> BoxFuture<'_, Result<Bytes, RpcFault>> {
-        Box::pin(async move { Err(RpcFault::new(rpc_error_codes::METHOD, "RPCs are not supported")) })
-    }
-
-    fn session(&self, _: VerifiedPeer, _: u16, _: Bytes, _: SendStream, _: RecvStream) -> BoxFuture<'_, ()> {
-        Box::pin(async move {})
-    }
-
-    fn join(&self, _: SocketAddr, _: JoinRequest) -> BoxFuture<'_, Result<JoinReply, RpcFault>> {
-        Box::pin(async move { Err(RpcFault::new(rpc_error_codes::TOKEN_UNKNOWN, "joining is not supported")) })
+        Ok(self.hosted.clone().ok_or("this node hosts no replica")?)
     }
 }
 
@@ -329,7 +300,7 @@ impl LinkService for ReplicaHostService {
     }
 
     fn allowed_session(&self, kind: u16) -> AllowedPeerRoles {
-        if kind == REPLICA { AllowedPeerRoles::Members } else { AllowedPeerRoles::None }
+        if kind == REPLICA && self.hosted.is_some() { AllowedPeerRoles::Members } else { AllowedPeerRoles::None }
     }
 
     fn call(&self, _: VerifiedPeer, _: TrafficClass, _: u16, _: Bytes) -> BoxFuture<'_, Result<Bytes, RpcFault>> {
@@ -345,7 +316,7 @@ impl LinkService for ReplicaHostService {
         recv: RecvStream,
     ) -> BoxFuture<'_, ()> {
         Box::pin(async move {
-            let end = pollux_volume::serve(&self.registry, &self.admission, &peer, &header, send, recv).await;
+            let end = pollux_volume::serve(&self.registry, self, &peer, &header, send, recv).await;
             eprintln!("pollux-bench-volume: {end}");
         })
     }

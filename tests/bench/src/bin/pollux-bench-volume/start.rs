@@ -15,8 +15,8 @@ use tokio_util::task::TaskTracker;
 
 use crate::{
     case::FioCase,
-    place::{BenchReplicaFile, VolumeBenchWorkspace},
-    server::{BenchedBlockServer, BenchedBlockServerKind},
+    place::{ReplicaFile, VolumeBenchWorkspace},
+    server::{BlockServer, ServerKind},
 };
 
 /// Port on which ours listen, on the network between the nodes.
@@ -32,99 +32,82 @@ const POLL_INTERVAL: std::time::Duration = std::time::Duration::from_millis(20);
 /// Starts `server`, ready to be measured.
 pub(crate) fn start(
     workspace: &VolumeBenchWorkspace,
-    server: BenchedBlockServer,
+    server: BlockServer,
     case: FioCase,
     runtime: &Handle,
 ) -> Result<()> {
     let Some(first) = server.files(case).first().copied() else { return Ok(()) };
     let is_ready = || Ok(UnixStream::connect(workspace.socket()).is_ok());
     match server.kind() {
-        BenchedBlockServerKind::Bare => {
-            let engine = if server == BenchedBlockServer::PolluxRing {
+        ServerKind::Bare => {
+            let engine = if server == BlockServer::PolluxRing {
                 "ring"
-            } else if server == BenchedBlockServer::PolluxThreads {
+            } else if server == BlockServer::PolluxThreads {
                 "threads"
             } else {
                 "best"
             };
-            let mut command = self_command("serve")?;
-            command.args(["--engine", engine, "--size", &first.size().to_string()]);
+            let mut command = Command::new(own_program()?);
+            command.args(["serve", "--engine", engine, "--size", &first.size().to_string()]);
             command.arg("--pool").arg(workspace.pool(first)).arg("--socket").arg(workspace.socket());
             workspace.start(server.name(), true, command, is_ready)
         }
-        BenchedBlockServerKind::Peer => workspace.start(server.name(), false, peer(server, workspace, first), is_ready),
-        BenchedBlockServerKind::Volume(replicas) => volume(workspace, server, case, replicas),
-        BenchedBlockServerKind::QemuMirror => qemu_mirror(workspace, server.files(case), runtime),
-        BenchedBlockServerKind::RawDisk | BenchedBlockServerKind::RawLink => Ok(()),
+        ServerKind::Peer => workspace.start(server.name(), false, peer(server, workspace, first), is_ready),
+        ServerKind::Volume(replicas) => volume(workspace, server, case, replicas),
+        ServerKind::QemuMirror => qemu_mirror(workspace, server.files(case), runtime),
+        ServerKind::RawDisk | ServerKind::RawLink => Ok(()),
     }
 }
 
-fn peer(server: BenchedBlockServer, workspace: &VolumeBenchWorkspace, file: BenchReplicaFile) -> Command {
-    if server == BenchedBlockServer::NbdkitFile {
+fn peer(server: BlockServer, workspace: &VolumeBenchWorkspace, file: ReplicaFile) -> Command {
+    if server == BlockServer::NbdkitFile {
         let mut command = Command::new("nbdkit");
         command.args(["--foreground", "--unix"]).arg(workspace.socket()).arg("file").arg(workspace.data(file));
         return command;
     }
-    let aio = if server == BenchedBlockServer::QemuNbd { "threads" } else { "io_uring" };
+    let aio = if server == BlockServer::QemuNbd { "threads" } else { "io_uring" };
     let mut command = Command::new("qemu-nbd");
     command.args(["--persistent", "--format=raw", "--cache=writeback", "--aio", aio]);
     command.arg("--socket").arg(workspace.socket()).arg(workspace.data(file));
     command
 }
 
-fn volume(workspace: &VolumeBenchWorkspace, server: BenchedBlockServer, case: FioCase, replicas: u64) -> Result<()> {
+fn volume(workspace: &VolumeBenchWorkspace, server: BlockServer, case: FioCase, replicas: u64) -> Result<()> {
     // Higher than any before it, as the replicas' logs demand.
     static GENERATION: AtomicU64 = AtomicU64::new(0);
     let generation = GENERATION.fetch_add(1, Ordering::Relaxed) + 1;
     let files = server.files(case);
-    let mut nodes = Vec::new();
+    let program = own_program()?;
+    let mut nodes = vec![address(1, PORT)];
     for (node, file) in (1_u8..).zip(files).skip(1) {
-        let (name, at, ready) = (format!("n{node}"), address(node, PORT), workspace.file("ready"));
+        let (at, ready) = (address(node, PORT), workspace.file("ready"));
         let _ = std::fs::remove_file(&ready);
-        let mut argv = vec![std::env::current_exe()?.into_os_string(), "beyond".into(), "--node".into()];
-        argv.push(at.to_string().into());
-        for (flag, path) in
-            [("--pool", workspace.pool(*file)), ("--identity", workspace.identity(node)), ("--ready", ready)]
-        {
-            argv.extend([flag.into(), path.into_os_string()]);
-        }
-        let command = workspace.node(node)?.command(&argv);
-        workspace.start(&format!("the replica on {name}"), true, command, || Ok(workspace.file("ready").exists()))?;
+        let mut command = workspace.node(node)?.command(&[&program]);
+        command.args(["beyond", "--node", &at.to_string(), "--pool"]).arg(workspace.pool(*file));
+        command.arg("--identity").arg(workspace.identity(node)).arg("--ready").arg(&ready);
+        workspace.start(&format!("the replica on n{node}"), true, command, || Ok(ready.exists()))?;
         nodes.push(at);
     }
-    let mut argv = vec![std::env::current_exe()?.into_os_string(), "volume".into()];
-    let args = ["--size".to_owned(), files[0].size().to_string(), "--generation".into(), generation.to_string()];
-    argv.extend(args.map(Into::into));
-    for (flag, path) in [("--pool", workspace.pool(files[0])), ("--socket", workspace.socket())] {
-        argv.extend([flag.into(), path.into_os_string()]);
+    let mut command = if replicas == 1 { Command::new(program) } else { workspace.node(1)?.command(&[program]) };
+    command.args(["volume", "--size", &files[0].size().to_string(), "--generation", &generation.to_string()]);
+    command.arg("--pool").arg(workspace.pool(files[0])).arg("--socket").arg(workspace.socket());
+    if replicas > 1 {
+        command.arg("--identity").arg(workspace.identity(1)).args(nodes.iter().map(|at| format!("--node={at}")));
     }
-    let is_ready = || Ok(UnixStream::connect(workspace.socket()).is_ok());
-    if replicas == 1 {
-        let mut command = Command::new(&argv[0]);
-        command.args(&argv[1..]);
-        return workspace.start(server.name(), true, command, is_ready);
-    }
-    argv.extend(["--identity".into(), workspace.identity(1).into_os_string()]);
-    for at in std::iter::once(address(1, PORT)).chain(nodes) {
-        argv.extend(["--node".into(), at.to_string().into()]);
-    }
-    workspace.start(server.name(), true, workspace.node(1)?.command(&argv), is_ready)
+    workspace.start(server.name(), true, command, || Ok(UnixStream::connect(workspace.socket()).is_ok()))
 }
 
 /// Sets up QEMU's mirror as documented: the files are synced before measuring, and then each write reaches both before
 /// it completes.
-fn qemu_mirror(workspace: &VolumeBenchWorkspace, files: &[BenchReplicaFile], runtime: &Handle) -> Result<()> {
+fn qemu_mirror(workspace: &VolumeBenchWorkspace, files: &[ReplicaFile], runtime: &Handle) -> Result<()> {
     let [local, remote] = files else { unreachable!("it has two") };
     let at = address(2, NBD_PORT);
-    let (remote, ip, port) = (workspace.data(*remote).into_os_string(), at.ip().to_string(), at.port().to_string());
-    let mut argv: Vec<std::ffi::OsString> =
-        ["qemu-nbd", "--persistent", "--format=raw", "--cache=writeback", "--bind", &ip, "--port", &port]
-            .map(Into::into)
-            .into();
-    argv.push(remote);
+    let (ip, port) = (at.ip().to_string(), at.port().to_string());
+    let mut nbd = workspace.node(2)?.command(&["qemu-nbd", "--persistent", "--format=raw", "--cache=writeback"]);
+    nbd.args(["--bind", &ip, "--port", &port]).arg(workspace.data(*remote));
     let node = workspace.node(1)?;
     let is_ready = || Ok(node.in_netns(|| TcpStream::connect(at).is_ok())?);
-    workspace.start("the mirror's qemu-nbd", false, workspace.node(2)?.command(&argv), is_ready)?;
+    workspace.start("the mirror's qemu-nbd", false, nbd, is_ready)?;
 
     let (control, socket, file) = (workspace.file("qmp"), workspace.socket(), workspace.data(*local));
     let _ = std::fs::remove_file(&control);
@@ -169,10 +152,8 @@ async fn sync_mirror(control: UnixStream) -> Result<()> {
     }
 }
 
-fn self_command(role: &str) -> Result<Command> {
-    let mut command = Command::new(std::env::current_exe().context("cannot determine the path of this program")?);
-    command.arg(role);
-    Ok(command)
+fn own_program() -> Result<std::path::PathBuf> {
+    std::env::current_exe().context("cannot determine the path of this program")
 }
 
 /// A node's address on the cluster network.

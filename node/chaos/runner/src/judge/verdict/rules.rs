@@ -58,6 +58,8 @@ pub(super) struct VerdictRuleResult {
 /// One check: the number of chances to violate the rule, and each violation with advice.
 type CheckResult = (u64, Vec<(String, &'static str)>);
 
+type Check<T> = fn(&OutageLimits, &T) -> CheckResult;
+
 impl VerdictRule {
     /// All of them: those about the cluster first.
     pub const ALL: [Self; 13] = [
@@ -99,8 +101,7 @@ impl VerdictRule {
     /// True if this kind of run checks the rule.
     #[must_use]
     pub fn applies_to(self, record: &ChaosRunRecord) -> bool {
-        let mut effects = record.rounds.iter().flat_map(|round| &round.effects);
-        let has_ledger = !record.users_own || effects.any(|effect| effect.answers.is_some());
+        let has_ledger = !record.users_own || record.effects().any(|effect| effect.answers.is_some());
         // On the user's hosts only canaries have a ledger, and nothing checks linearizability.
         (self != Self::NothingLost || has_ledger) && (self != Self::Linearizable || !record.users_own)
     }
@@ -153,28 +154,20 @@ impl VerdictRule {
     }
 
     /// Checks each VM in each round.
-    fn check_effects(
-        self,
-        record: &ChaosRunRecord,
-        check: fn(&OutageLimits, &FaultEffectOnVm) -> CheckResult,
-    ) -> VerdictRuleResult {
+    fn check_effects(self, record: &ChaosRunRecord, check: Check<FaultEffectOnVm>) -> VerdictRuleResult {
         let mut result = VerdictRuleResult::default();
         for round in &record.rounds {
             for effect in &round.effects {
-                result.add(check(&record.limits, effect), self, Some(round), Some(effect));
+                result.add(check(&record.limits, effect), self, Some(round.number), Some(&effect.vm));
             }
         }
         result
     }
 
-    fn check_rounds(
-        self,
-        record: &ChaosRunRecord,
-        check: fn(&OutageLimits, &FaultRoundRecord) -> CheckResult,
-    ) -> VerdictRuleResult {
+    fn check_rounds(self, record: &ChaosRunRecord, check: Check<FaultRoundRecord>) -> VerdictRuleResult {
         let mut result = VerdictRuleResult::default();
         for round in &record.rounds {
-            result.add(check(&record.limits, round), self, Some(round), None);
+            result.add(check(&record.limits, round), self, Some(round.number), None);
         }
         result
     }
@@ -187,21 +180,11 @@ impl VerdictRule {
 }
 
 impl VerdictRuleResult {
-    fn add(
-        &mut self,
-        (times, broken): CheckResult,
-        rule: VerdictRule,
-        round: Option<&FaultRoundRecord>,
-        effect: Option<&FaultEffectOnVm>,
-    ) {
+    fn add(&mut self, (times, broken): CheckResult, rule: VerdictRule, round: Option<u32>, vm: Option<&str>) {
         self.times += times;
-        self.findings.extend(broken.into_iter().map(|(what, todo)| ChaosRuleViolation {
-            rule,
-            round: round.map(|round| round.number),
-            vm: effect.map(|effect| effect.vm.clone()),
-            what,
-            todo: todo.to_owned(),
-        }));
+        for (what, todo) in broken {
+            self.findings.push(ChaosRuleViolation { rule, round, vm: vm.map(str::to_owned), what, todo: todo.into() });
+        }
     }
 
     /// Merges another result of the same rule.
@@ -304,7 +287,7 @@ fn fault_applied(_: &OutageLimits, round: &FaultRoundRecord) -> CheckResult {
 }
 
 fn protected_hit(record: &ChaosRunRecord) -> CheckResult {
-    let held = record.rounds.iter().filter(|round| round.missed.is_none());
+    let held = record.applied_rounds();
     let is_hit = |effect: &&FaultEffectOnVm| effect.hit && effect.protection != LabGuestProtection::None;
     let times: u64 = held.map(|round| round.effects.iter().filter(is_hit).count() as u64).sum();
     let todo = "run for longer, or name a target: `on = \"owner:VM\"`";
@@ -316,11 +299,7 @@ fn protected_hit(record: &ChaosRunRecord) -> CheckResult {
 fn hit_without_secondary(record: &ChaosRunRecord) -> impl Iterator<Item = (String, &'static str)> {
     let wants_lockstep =
         |name: &str| record.vms.iter().any(|vm| vm.name == name && vm.protection == LabGuestProtection::Lockstep);
-    let effects = record
-        .rounds
-        .iter()
-        .filter(|round| record.users_own && round.missed.is_none())
-        .flat_map(|round| &round.effects);
+    let effects = record.applied_rounds().filter(|_| record.users_own).flat_map(|round| &round.effects);
     let alone =
         effects.filter(move |it| it.hit && it.protection == LabGuestProtection::Restart && wants_lockstep(&it.vm));
     let todo = "see `pollux vm why`, and repeat the run without accepting that VM's problems";

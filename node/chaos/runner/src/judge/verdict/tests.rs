@@ -1,8 +1,8 @@
 use super::*;
 use crate::{
+    fixtures::watched_vms,
     judge::record::{
         FaultEffectOnVm, LinearizabilityResult, ObservedOutage, OutagePhase, PostFaultRecoveryResult, SplitBrainCheck,
-        WatchedVmRecord,
     },
     lab::guests::LabGuestProtection,
 };
@@ -12,16 +12,13 @@ fn effect(vm: &str, protection: LabGuestProtection) -> FaultEffectOnVm {
     FaultEffectOnVm {
         vm: vm.into(),
         protection,
-        excuse: None,
         hit: true,
         owners: SplitBrainCheck::One,
-        stays: Vec::new(),
         answers: Some(500),
-        lost: Vec::new(),
         order: LinearizabilityResult { answers: 90, misfits: Vec::new() },
-        boots: 0,
         may_boot: protection == LabGuestProtection::Restart,
         silence: Some(ObservedOutage { at_ms: 41_000, ms: 1_300, ..ObservedOutage::default() }),
+        ..FaultEffectOnVm::default()
     }
 }
 
@@ -35,9 +32,11 @@ fn passing_record() -> ChaosRunRecord {
         effects: effects.clone(),
         ..FaultRoundRecord::default()
     };
-    let vm = |name: &str, protection| WatchedVmRecord { name: name.into(), protection };
-    let vms = vec![vm("web", LabGuestProtection::Lockstep), vm("db", LabGuestProtection::Restart)];
-    ChaosRunRecord { vms, rounds: vec![round(1), round(2)], ..ChaosRunRecord::default() }
+    ChaosRunRecord { vms: watched_vms(&["web", "db"]), rounds: vec![round(1), round(2)], ..ChaosRunRecord::default() }
+}
+
+fn effects(record: &mut ChaosRunRecord) -> impl Iterator<Item = &mut FaultEffectOnVm> {
+    record.rounds.iter_mut().flat_map(|round| &mut round.effects)
 }
 
 /// A record that breaks this rule, and no other.
@@ -55,20 +54,12 @@ fn record_violating(rule: VerdictRule) -> ChaosRunRecord {
         VerdictRule::OtherGuarantees => round.broken.push("`pollux vm list` hangs".into()),
         VerdictRule::FaultsApplied => round.missed = Some("n2 did not confirm it".into()),
         VerdictRule::ChecksMade => round.open.push("the replicas of volume web were not compared".into()),
-        VerdictRule::ProtectedHit => {
-            record.rounds.iter_mut().flat_map(|round| &mut round.effects).for_each(|it| it.hit = false);
-        }
+        VerdictRule::ProtectedHit => effects(&mut record).for_each(|it| it.hit = false),
         VerdictRule::WatcherAwake => {
             web.silence = Some(ObservedOutage { ms: 2_500, blind_ms: 900, ..ObservedOutage::default() })
         }
         VerdictRule::Finished => record.stopped = Some("Ctrl-C".into()),
-        VerdictRule::AllChecked => {
-            record
-                .rounds
-                .iter_mut()
-                .flat_map(|round| &mut round.effects)
-                .for_each(|it| it.owners = SplitBrainCheck::Unseen);
-        }
+        VerdictRule::AllChecked => effects(&mut record).for_each(|it| it.owners = SplitBrainCheck::Unseen),
     }
     record
 }
@@ -88,7 +79,7 @@ fn fully_checked_clean_run_passes() {
 #[test]
 fn user_vms_need_no_ledger() {
     let mut record = passing_record();
-    record.rounds.iter_mut().flat_map(|round| &mut round.effects).for_each(|it| it.answers = None);
+    effects(&mut record).for_each(|it| it.answers = None);
     assert_eq!(judge(&record).verdict, ChaosVerdict::Inconclusive);
     record.users_own = true;
     let judgement = judge(&record);
@@ -102,10 +93,8 @@ fn cluster_responses_must_be_linearizable() {
     record.rounds[1].labels.misfits.push("the labels of n1: value 3 was there, and 4".into());
     let findings = judge(&record).findings;
     assert_eq!((findings.len(), findings[0].rule, findings[0].round), (1, VerdictRule::Linearizable, Some(2)));
-    assert!(
-        findings[0].what.starts_with("responses of the cluster are not linearizable: the labels of n1"),
-        "{findings:?}"
-    );
+    let what = &findings[0].what;
+    assert!(what.starts_with("responses of the cluster are not linearizable: the labels of n1"), "{what}");
 }
 
 #[test]
@@ -191,8 +180,6 @@ fn a_round_is_judged_without_the_others() {
 
 #[test]
 fn verdicts_have_distinct_exit_codes() {
-    assert_eq!(
-        [ChaosVerdict::Pass, ChaosVerdict::Fail, ChaosVerdict::Inconclusive].map(ChaosVerdict::exit_code),
-        [0, 11, 12]
-    );
+    let verdicts = [ChaosVerdict::Pass, ChaosVerdict::Fail, ChaosVerdict::Inconclusive];
+    assert_eq!(verdicts.map(ChaosVerdict::exit_code), [0, 11, 12]);
 }

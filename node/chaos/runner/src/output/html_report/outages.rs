@@ -60,15 +60,13 @@ fn bar(outage: &ObservedOutage) -> Markup {
 
 /// Outages by protection mode: median, 90th percentile and maximum.
 pub(super) fn distribution(record: &ChaosRunRecord) -> Markup {
-    let rows =
-        [LabGuestProtection::Lockstep, LabGuestProtection::Restart, LabGuestProtection::None].map(|protection| {
-            let effects = record.rounds.iter().flat_map(|round| &round.effects);
-            let matching = effects.filter(|effect| effect.protection == protection && is_outage(effect));
-            let mut lengths_ms: Vec<u64> = matching.filter_map(|effect| Some(effect.silence.as_ref()?.ms)).collect();
-            lengths_ms.sort_unstable();
-            let at = |tenths| percentile(&lengths_ms, tenths).map_or_else(|| "-".to_owned(), format_ms);
-            (None, [protection.as_str().to_owned(), lengths_ms.len().to_string(), at(5), at(9), at(10)])
-        });
+    let rows = LabGuestProtection::ALL.map(|protection| {
+        let matching = record.effects().filter(|effect| effect.protection == protection && is_outage(effect));
+        let mut lengths_ms: Vec<u64> = matching.filter_map(|effect| Some(effect.silence.as_ref()?.ms)).collect();
+        lengths_ms.sort_unstable();
+        let at = |tenths| percentile(&lengths_ms, tenths).map_or_else(|| "-".to_owned(), format_ms);
+        (None, [protection.as_str().to_owned(), lengths_ms.len().to_string(), at(5), at(9), at(10)])
+    });
     let columns = ["Protection", "Outages", "Half are at most", "9 of 10 are at most", "Longest"];
     html! { section { h2 { "Outage durations" } (table(columns, rows)) } }
 }

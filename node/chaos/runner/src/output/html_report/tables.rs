@@ -32,8 +32,7 @@ pub(super) fn table<const N: usize>(
 
 pub(super) fn vms(record: &ChaosRunRecord) -> Markup {
     let rows = record.vms.iter().map(|vm| {
-        let effects = record.rounds.iter().flat_map(|round| &round.effects).filter(|effect| effect.vm == vm.name);
-        let effects: Vec<&FaultEffectOnVm> = effects.collect();
+        let effects: Vec<&FaultEffectOnVm> = record.effects().filter(|effect| effect.vm == vm.name).collect();
         let longest_ms = effects.iter().filter_map(|effect| Some(effect.silence.as_ref()?.ms)).max();
         let limit_ms = record.limits.outage_ms(vm.protection);
         let answers = effects.iter().filter_map(|effect| effect.answers).reduce(|sum, more| sum + more);

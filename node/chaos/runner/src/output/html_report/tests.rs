@@ -1,10 +1,5 @@
 use super::*;
-use crate::{judge::record::PostFaultRecoveryResult, lab::guests::LabGuestProtection};
-
-/// The made-up run of `examples/report.rs`.
-fn example() -> ChaosRunRecord {
-    serde_json::from_str(include_str!("../../../examples/fail.json")).unwrap()
-}
+use crate::{fixtures::example_record, judge::record::PostFaultRecoveryResult, lab::guests::LabGuestProtection};
 
 /// The names of all tags in their order; one that ends has a slash. Text has no angle brackets, as it is escaped.
 fn tags(page: &str) -> Vec<&str> {
@@ -34,7 +29,7 @@ fn check(page: &str) {
 
 #[test]
 fn a_report_says_what_happened_and_what_to_do() {
-    let page = render_html(&example());
+    let page = render_html(&example_record());
     check(&page);
     for wanted in [
         "<title>FAIL: db was down for 94 s, allowed 60 s: noticed 2.0 s, decided 4.0 s, booted 88 s (and 2 more)</title>",
@@ -57,7 +52,7 @@ fn hostile_names_are_escaped() {
     for name in
         ["<script>alert(1)</script>", "\" onmouseover=\"alert(1)", "</style></title><img src=x>", "'&amp;\u{0}", &long]
     {
-        let mut record = example();
+        let mut record = example_record();
         record.place = name.into();
         record.version = name.into();
         record.stopped = Some(name.into());
@@ -98,7 +93,7 @@ fn empty_record_has_a_report() {
 
 #[test]
 fn passing_run_shows_its_totals() {
-    let mut record = example();
+    let mut record = example_record();
     record.rounds.truncate(2);
     assert!(record.vms.iter().any(|vm| vm.protection == LabGuestProtection::Lockstep));
     let page = render_html(&record);

@@ -51,7 +51,7 @@ fn node_boxes(record: &ChaosRunRecord, number: usize, name: &str) -> Markup {
 fn vm_boxes(record: &ChaosRunRecord, vm: &WatchedVmRecord) -> Markup {
     let stays = placements(record, &vm.name);
     let ends = stays.iter().skip(1).map(|next| next.at_ms).chain([record.took_ms]);
-    let effects = record.rounds.iter().flat_map(|round| &round.effects).filter(|effect| effect.vm == vm.name);
+    let effects = record.effects().filter(|effect| effect.vm == vm.name);
     html! {
         @for (stay, until_ms) in stays.iter().zip(ends) {
             @let number = record.nodes.iter().position(|known| *known == stay.node).unwrap_or_default();
@@ -93,7 +93,7 @@ fn leader_spans(record: &ChaosRunRecord, node: &str) -> Vec<(u64, u64)> {
 
 /// A VM's placements in order, deduplicated: each round repeats the last of the previous one.
 fn placements(record: &ChaosRunRecord, vm: &str) -> Vec<VmSighting> {
-    let effects = record.rounds.iter().flat_map(|round| &round.effects).filter(|effect| effect.vm == vm);
+    let effects = record.effects().filter(|effect| effect.vm == vm);
     let mut placements: Vec<VmSighting> = effects.flat_map(|effect| effect.stays.iter().cloned()).collect();
     placements.dedup_by(|later, earlier| later.node == earlier.node);
     placements
@@ -113,11 +113,7 @@ mod tests {
 
     #[test]
     fn leader_span_ends_at_the_next_leader() {
-        let round = |at_ms, leader: &str| FaultRoundRecord {
-            at_ms,
-            leader: Some(leader.into()),
-            ..FaultRoundRecord::default()
-        };
+        let round = |at_ms, leader: &str| FaultRoundRecord { at_ms, leader: Some(leader.into()), ..Default::default() };
         let rounds = vec![round(5, "n1"), round(20, "n1"), round(40, "n2"), round(60, "n1")];
         let record = ChaosRunRecord { took_ms: 100, rounds, ..ChaosRunRecord::default() };
         assert_eq!(leader_spans(&record, "n1"), [(0, 40), (60, 100)]);

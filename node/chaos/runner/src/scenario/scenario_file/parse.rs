@@ -1,10 +1,6 @@
 //! Parses a scenario file strictly: an ignored key could be a fault that silently never happens.
 
-use std::{
-    net::{IpAddr, SocketAddr},
-    str::FromStr,
-    time::Duration,
-};
+use std::{str::FromStr, time::Duration};
 
 use pollux_state::chaos::{FAULT_MS, FaultKind};
 use toml::{
@@ -67,9 +63,7 @@ impl FromStr for ScenarioFile {
         }
         Ok(Self {
             seed: file.number("seed")?,
-            within: file
-                .section("within", "`within`")?
-                .map_or_else(|| Ok(OutageLimits::default()), |it| limits(&it))?,
+            within: file.section("within", "`within`")?.map(|it| limits(&it)).transpose()?.unwrap_or_default(),
             reference: file.section("reference", "`reference`")?.map(|it| reference(&it)).transpose()?,
             watches: watches.iter().map(watch).collect::<Result<_, _>>()?,
             canaries: canaries(&file.sections("canary", "a canary")?)?,
@@ -95,7 +89,8 @@ fn limits(section: &ScenarioFileTable<'_, '_>) -> Result<OutageLimits, ScenarioP
 
 fn watch(section: &ScenarioFileTable<'_, '_>) -> Result<ScenarioWatchedVm, ScenarioParseError> {
     section.allow_keys(&["vm", "http", "tcp", "ping", "stop"])?;
-    let vm = section.parse_value("vm", vm_name)?.ok_or_else(|| section.missing_key("vm", "the name of the VM"))?;
+    let vm = section.parse_value("vm", |text| name(text).ok_or(ScenarioValueError::VmName))?;
+    let vm = vm.ok_or_else(|| section.missing_key("vm", "the name of the VM"))?;
     let at = address(section)?;
     Ok(ScenarioWatchedVm { vm, at, stop: section.parse_value("stop", |text| time(text, TIME_MIN, LIMIT_MAX))? })
 }
@@ -141,8 +136,8 @@ fn reference(section: &ScenarioFileTable<'_, '_>) -> Result<ProbeAddress, Scenar
 fn address(section: &ScenarioFileTable<'_, '_>) -> Result<ProbeAddress, ScenarioParseError> {
     let addresses = [
         section.parse_value("http", str::parse::<ProbeUrl>)?.map(ProbeAddress::Http),
-        section.parse_value("tcp", socket)?.map(ProbeAddress::Tcp),
-        section.parse_value("ping", host)?.map(ProbeAddress::Ping),
+        section.parse_value("tcp", |text| text.parse().map(ProbeAddress::Tcp).or(Err(ScenarioValueError::Socket)))?,
+        section.parse_value("ping", |text| text.parse().map(ProbeAddress::Ping).or(Err(ScenarioValueError::Ip)))?,
     ];
     let mut addresses = addresses.into_iter().flatten();
     if let (Some(address), None) = (addresses.next(), addresses.next()) {
@@ -201,18 +196,6 @@ fn kind(text: &str) -> Result<FaultKind, ScenarioValueError> {
 fn time(text: &str, min: Duration, max: Duration) -> Result<Duration, ScenarioValueError> {
     let time = humantime::parse_duration(text).ok().filter(|time| (min..=max).contains(time));
     time.ok_or(ScenarioValueError::Time { min, max })
-}
-
-fn vm_name(text: &str) -> Result<String, ScenarioValueError> {
-    name(text).ok_or(ScenarioValueError::VmName)
-}
-
-fn socket(text: &str) -> Result<SocketAddr, ScenarioValueError> {
-    text.parse().map_err(|_| ScenarioValueError::Socket)
-}
-
-fn host(text: &str) -> Result<IpAddr, ScenarioValueError> {
-    text.parse().map_err(|_| ScenarioValueError::Ip)
 }
 
 /// A table of the file.

@@ -3,7 +3,7 @@ use std::collections::BTreeSet;
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
 
 use super::*;
-use crate::{judge::record::WatchedVmRecord, lab::guests::LabGuestProtection};
+use crate::{fixtures::watched_vms, lab::guests::LabGuestProtection};
 
 const EXAMPLE: &str = r#"
 seed = 7
@@ -75,10 +75,8 @@ fn canary_protections_and_addresses_are_unique() {
 
 #[test]
 fn parses_the_documented_examples() {
-    let monthly = include_str!("../../../../../../docs/hosts.md")
-        .split("<<END\n")
-        .nth(1)
-        .and_then(|rest| rest.split("END\n").next());
+    let hosts = include_str!("../../../../../../docs/hosts.md");
+    let monthly = hosts.split("<<END\n").nth(1).and_then(|rest| rest.split("END\n").next());
     let monthly = read(monthly.unwrap()).unwrap();
     assert_eq!((monthly.watches.len(), monthly.faults.len()), (1, 1));
 
@@ -232,13 +230,7 @@ fn corrupt_file_errors_have_valid_line_numbers() {
 }
 
 fn randomizer(seed: u64) -> FaultRandomizer {
-    let vm = |name: &str, protection| WatchedVmRecord { name: name.into(), protection };
-    let vms = [
-        vm("web", LabGuestProtection::Lockstep),
-        vm("db", LabGuestProtection::Restart),
-        vm("cron", LabGuestProtection::None),
-    ];
-    FaultRandomizer::new(seed, &["n1", "n2", "n3"].map(String::from), &vms)
+    FaultRandomizer::new(seed, &["n1", "n2", "n3"].map(String::from), &watched_vms(&["web", "db", "cron"]))
 }
 
 #[test]

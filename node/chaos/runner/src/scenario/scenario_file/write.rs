@@ -5,7 +5,7 @@ use std::{fmt, time::Duration};
 use humantime::format_duration;
 use toml::Value;
 
-use super::{CanaryVmSpec, ScenarioFaultEntry, ScenarioFile, ScenarioWatchedVm};
+use super::ScenarioFile;
 use crate::judge::record::OutageLimits;
 
 impl fmt::Display for ScenarioFile {
@@ -20,50 +20,36 @@ impl fmt::Display for ScenarioFile {
         if let Some(address) = &self.reference {
             writeln!(f, "reference = {{ {} = {} }}", address.key(), Value::from(address.to_string()))?;
         }
-        self.watches.iter().try_for_each(|watch| write!(f, "{watch}"))?;
-        self.canaries.iter().try_for_each(|canary| write!(f, "{canary}"))?;
-        self.faults.iter().try_for_each(|entry| write!(f, "{entry}"))
-    }
-}
-
-impl fmt::Display for ScenarioWatchedVm {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        writeln!(f, "\n[[watch]]")?;
-        text(f, "vm", Some(&self.vm))?;
-        text(f, self.at.key(), Some(&self.at.to_string()))?;
-        time(f, "stop", self.stop)
-    }
-}
-
-impl fmt::Display for CanaryVmSpec {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        writeln!(f, "\n[[canary]]")?;
-        text(f, "protect", Some(self.protection.as_str()))?;
-        text(f, "bridge", Some(&self.bridge))?;
-        text(f, "address", Some(&self.address.to_string()))?;
-        text(f, "gateway", self.gateway.map(|it| it.to_string()).as_deref())
-    }
-}
-
-impl fmt::Display for ScenarioFaultEntry {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        writeln!(f, "\n[[fault]]")?;
-        text(f, "do", Some(self.fault.name()))?;
-        text(f, "on", self.on.as_ref().map(ToString::to_string).as_deref())?;
-        time(f, "for", self.duration)?;
-        time(f, "after", self.after)?;
-        if self.with_vms {
-            writeln!(f, "with-vms = true")?;
+        for watch in &self.watches {
+            writeln!(f, "\n[[watch]]")?;
+            key(f, "vm", Some(&watch.vm))?;
+            key(f, watch.at.key(), Some(&watch.at))?;
+            key(f, "stop", watch.stop.map(format_duration))?;
         }
-        text(f, "of", self.of_log.then_some("log"))?;
-        text(f, "while", self.command.as_deref())
+        for canary in &self.canaries {
+            writeln!(f, "\n[[canary]]")?;
+            key(f, "protect", Some(canary.protection.as_str()))?;
+            key(f, "bridge", Some(&canary.bridge))?;
+            key(f, "address", Some(canary.address))?;
+            key(f, "gateway", canary.gateway)?;
+        }
+        for entry in &self.faults {
+            writeln!(f, "\n[[fault]]")?;
+            key(f, "do", Some(entry.fault.name()))?;
+            key(f, "on", entry.on.as_ref())?;
+            key(f, "for", entry.duration.map(format_duration))?;
+            key(f, "after", entry.after.map(format_duration))?;
+            if entry.with_vms {
+                writeln!(f, "with-vms = true")?;
+            }
+            key(f, "of", entry.of_log.then_some("log"))?;
+            key(f, "while", entry.command.as_ref())?;
+        }
+        Ok(())
     }
 }
 
-fn text(f: &mut fmt::Formatter<'_>, key: &str, value: Option<&str>) -> fmt::Result {
-    value.map_or(Ok(()), |value| writeln!(f, "{key} = {}", Value::from(value)))
-}
-
-fn time(f: &mut fmt::Formatter<'_>, key: &str, value: Option<Duration>) -> fmt::Result {
-    value.map_or(Ok(()), |value| writeln!(f, "{key} = \"{}\"", format_duration(value)))
+/// Writes a key with a string value, if there is one.
+fn key(f: &mut fmt::Formatter<'_>, key: &str, value: Option<impl fmt::Display>) -> fmt::Result {
+    value.map_or(Ok(()), |value| writeln!(f, "{key} = {}", Value::from(value.to_string())))
 }
