@@ -23,8 +23,8 @@ use std::{collections::HashMap, io, sync::Arc, time::Duration};
 use pollux_failpoints::failpoints::{self, Failpoint};
 use pollux_link::PeerAddress;
 use pollux_replication::{
-    ConsoleLog, LockstepPrimary, MigrationSource, PairSuccessorSession, PreviousPairFinalEpoch, ReplicationSink,
-    STREAMS, STREAMS_MAX, refuse,
+    ConsoleLog, ExpectedSource, LockstepPrimary, MigrationSource, PairSuccessorSession, PreviousPairFinalEpoch,
+    ReplicationServices, ReplicationSink, STREAMS, STREAMS_MAX, SourceParams, refuse,
 };
 use pollux_state::{
     AppliedState as Applied, UnixMs,
@@ -34,7 +34,7 @@ use pollux_state::{
     vm::{LockstepPolicy, Vm, VmOwnershipPhase, VmSpec},
 };
 use pollux_vm::{
-    GuestPreservationStatus, Millis, PreviousDaemonLeftovers, VmActivity, VmCore, VmEffect, VmEffectTicket, VmEvent,
+    GuestPreservationStatus, PreviousDaemonLeftovers, VmActivity, VmCore, VmEffect, VmEffectTicket, VmEvent,
     VmReplicatedStateView,
     events_and_effects::MigrationProgress,
     migration_messages::{ControlStreamHeader, StandbyDevices},
@@ -49,7 +49,7 @@ use tracing::{Instrument, Span};
 use super::{
     DECISION_TIMEOUT_MS, KEEP_GUEST_TIMEOUT_MS, VmActorSharedContext,
     hypervisor_traits::{Guest, GuestInitialState, GuestLaunchRequest},
-    machine_worker::{self, MachineJob, MachineWorker},
+    machine_worker::{MachineJob, MachineWorker},
     migration_pause_timer::MigrationPauseTimer,
     never_ran_markers::GuestNeverRanMarkers,
     outage_timer::OutageTimer,
@@ -61,6 +61,8 @@ pub(super) use handle::{IncomingStream, VmActorHandle, VmActorMessage};
 
 /// Maximum number of queued messages for an actor; further senders wait.
 pub(super) const MAILBOX_CAPACITY: usize = 256;
+/// Maximum number of queued events from a machine.
+const GUEST_EVENTS_MAX: usize = 16;
 /// Maximum number of streams waiting for their migration to be admitted: the control stream and all page streams.
 const EARLY_STREAMS_MAX: usize = STREAMS_MAX as usize + 1;
 /// Renewal interval of a running guest's kernel fence, in milliseconds: a fraction of the fence's lifetime.
@@ -203,8 +205,7 @@ impl VmActor {
         if self.shared.keeping.is_cancelled() {
             self.handle_input(VmActorInput::Keeping).await;
         }
-        let first = self.state_event();
-        self.apply(first).await;
+        self.apply_state().await;
         while !self.is_done() {
             match self.select(&cancel).await {
                 Some(input) => self.handle_input(input).await,
@@ -238,11 +239,7 @@ impl VmActor {
         }
         let given_up = async {
             self.apply(VmEvent::DaemonExiting).await;
-            let never = CancellationToken::new();
-            while self.core.blocks_exit() {
-                let Some(input) = self.select(&never).await else { return };
-                self.handle_input(input).await;
-            }
+            self.serve_while(VmCore::blocks_exit).await;
         };
         let undecided = tokio::time::timeout(Duration::from_millis(DECISION_TIMEOUT_MS), given_up).await.is_err();
         if undecided {
@@ -258,14 +255,19 @@ impl VmActor {
             if undecided {
                 self.apply(VmEvent::HandOffTimedOut).await;
             }
-            let never = CancellationToken::new();
-            while self.core.keep_status() == GuestPreservationStatus::InProgress {
-                let Some(input) = self.select(&never).await else { return };
-                self.handle_input(input).await;
-            }
+            self.serve_while(|core| core.keep_status() == GuestPreservationStatus::InProgress).await;
         };
         if tokio::time::timeout(Duration::from_millis(KEEP_GUEST_TIMEOUT_MS), left).await.is_err() {
             tracing::warn!(vm = %self.vm, "timed out keeping the guest for the next daemon");
+        }
+    }
+
+    /// Handles inputs while `is_busy`, although the daemon is exiting.
+    async fn serve_while(&mut self, is_busy: fn(&VmCore) -> bool) {
+        let never = CancellationToken::new();
+        while is_busy(&self.core) {
+            let Some(input) = self.select(&never).await else { return };
+            self.handle_input(input).await;
         }
     }
 
@@ -275,24 +277,12 @@ impl VmActor {
 
     async fn select(&mut self, cancel: &CancellationToken) -> Option<VmActorInput> {
         let deadline = self.core.deadline().map(|at| self.shared.clock.timer(at));
-        let tick = async {
-            match deadline {
-                Some(at) => tokio::time::sleep_until(at).await,
-                None => std::future::pending().await,
-            }
-        };
-        let renewal = async {
-            match self.renew_at {
-                Some(at) => tokio::time::sleep_until(at).await,
-                None => std::future::pending().await,
-            }
-        };
         // State changes come before messages, whose meaning depends on them. Fence renewal comes before both, so that
         // messages cannot starve it.
         tokio::select! {
             biased;
             () = cancel.cancelled() => None,
-            () = renewal => Some(VmActorInput::RenewFence),
+            () = wait_until(self.renew_at) => Some(VmActorInput::RenewFence),
             () = self.shared.closing.cancelled(), if !self.closing => Some(VmActorInput::Closing),
             () = self.shared.keeping.cancelled(), if !self.keeping => Some(VmActorInput::Keeping),
             // A failed log decides nothing more; running guests continue (safety rule 6).
@@ -300,21 +290,17 @@ impl VmActor {
             Ok(()) = self.leader.changed() => Some(VmActorInput::Leader),
             mail = self.mailbox.recv() => mail.map(VmActorInput::Message),
             Some(event) = self.reports.recv() => Some(VmActorInput::Session(event)),
-            () = tick => Some(VmActorInput::Tick),
+            () = wait_until(deadline) => Some(VmActorInput::Tick),
         }
     }
 
     async fn handle_input(&mut self, input: VmActorInput) {
         // The state may have changed since `select` checked, and the message may depend on that change.
         if matches!(input, VmActorInput::Message(_)) && self.applied.has_changed().unwrap_or(false) {
-            let event = self.state_event();
-            self.apply(event).await;
+            self.apply_state().await;
         }
         match input {
-            VmActorInput::Applied => {
-                let event = self.state_event();
-                self.apply(event).await;
-            }
+            VmActorInput::Applied => self.apply_state().await,
             VmActorInput::Leader => {
                 // Any change counts: between two leaders there was a moment without one.
                 self.leader.mark_unchanged();
@@ -388,7 +374,7 @@ impl VmActor {
         if std::mem::take(&mut self.keep_requested) {
             self.discard_kept_guest();
         }
-        let Some(guest) = self.guest.borrow().clone() else { return };
+        let Some(guest) = self.guest() else { return };
         // The final output of a powered-off guest is released. It stays held if a secondary may take over.
         let has_owner = |vm: &Vm| vm.phase.owner().is_some();
         let has_owner = self.applied.borrow().state.vms.get(&self.vm).is_some_and(has_owner);
@@ -399,10 +385,9 @@ impl VmActor {
 
     /// Renews the kernel's fence for the guest's frames; `false`: it has expired.
     fn renew_fence(&self) -> bool {
-        let guest = self.guest.borrow().clone();
-        let (Some(guest), Some(generation)) = (&guest, self.core.gate()) else { return true };
+        let (Some(guest), Some(generation)) = (self.guest(), self.core.gate()) else { return true };
         if self.core.needs_lease() {
-            return self.shared.leases.register(self.vm, generation, guest);
+            return self.shared.leases.register(self.vm, generation, &guest);
         }
         self.shared.leases.unregister(self.vm);
         // The secondary's acknowledgements release the guest's output.
@@ -412,8 +397,8 @@ impl VmActor {
     /// Routes a source's stream to its migration, now or once that is admitted.
     fn route_stream(&mut self, stream: IncomingStream) {
         let op = match &stream {
-            IncomingStream::Control { greeting, .. } => greeting.op,
-            IncomingStream::Pages { greeting, .. } => greeting.op,
+            IncomingStream::Control { header, .. } => header.op,
+            IncomingStream::Pages { header, .. } => header.op,
         };
         let admitted = self.sink.as_ref().is_some_and(|sink| sink.is_for(op));
         let decided = self.core.view().vm.as_ref().is_some_and(|seen| seen.copied_by(op));
@@ -421,14 +406,19 @@ impl VmActor {
             return self.early_streams.push(stream);
         }
         match (stream, &mut self.sink) {
-            (IncomingStream::Control { peer, greeting, send, recv }, Some(sink)) => {
-                sink.control(peer, greeting, send, recv)
+            (IncomingStream::Control { peer, header, send, recv }, Some(sink)) => {
+                sink.control(peer, header, send, recv)
             }
             (IncomingStream::Control { send, .. }, None) => refuse(send, "no incoming migration is expected"),
-            (IncomingStream::Pages { peer, greeting, recv }, Some(sink)) => sink.pages(peer, greeting, recv),
+            (IncomingStream::Pages { peer, header, recv }, Some(sink)) => sink.pages(peer, header, recv),
             // Dropping a page stream tells its source to stop.
             (IncomingStream::Pages { .. }, None) => {}
         }
+    }
+
+    async fn apply_state(&mut self) {
+        let event = self.state_event();
+        self.apply(event).await;
     }
 
     /// The newest applied state as an event for the core.
@@ -468,8 +458,8 @@ impl VmActor {
         }
     }
 
-    fn now(&self) -> Millis {
-        self.shared.clock.now()
+    fn guest(&self) -> Option<Arc<dyn Guest>> {
+        self.guest.borrow().clone()
     }
 
     async fn apply(&mut self, event: VmEvent) {
@@ -504,17 +494,16 @@ impl VmActor {
         }
         let resumed = event == VmEvent::Resumed;
         let before = self.core.activity();
-        let switched = {
-            let of = |view: &VmReplicatedStateView| {
-                view.vm.as_ref().is_some_and(|seen| matches!(seen.phase, VmOwnershipPhase::Arriving { .. }))
-            };
-            of(self.core.view()) || matches!(&event, VmEvent::ViewUpdated(view) if of(view))
+        let is_arriving = |view: &VmReplicatedStateView| {
+            view.vm.as_ref().is_some_and(|seen| matches!(seen.phase, VmOwnershipPhase::Arriving { .. }))
         };
+        let switched =
+            is_arriving(self.core.view()) || matches!(&event, VmEvent::ViewUpdated(view) if is_arriving(view));
         self.stopwatch.on_event(&event, switched);
         if matches!((&event, before), (VmEvent::OwnerLost { .. }, VmActivity::Preparing | VmActivity::Secondary)) {
             self.outage.on_owner_lost(self.sink.as_ref().and_then(ReplicationSink::unresponsive_for));
         }
-        let effects = self.core.on(self.now(), event);
+        let effects = self.core.on(self.shared.clock.now(), event);
         let doing = self.core.activity();
         let owns = self.core.view().vm.as_ref().is_some_and(|seen| seen.owned_by(self.me));
         self.outage.update(doing == VmActivity::TakingOver, owns);
@@ -541,12 +530,7 @@ impl VmActor {
         let gate = self.core.gate().filter(|_| !self.core.is_fenced());
         let doing = if doing == VmActivity::Running && self.core.is_fenced() { VmActivity::Fenced } else { doing };
         let status = VmActorStatus { activity: doing, gate, keep: self.core.keep_status(), progress: self.progress };
-        let changed = self.status.send_if_modified(|shown| {
-            let changed = *shown != status;
-            *shown = status;
-            changed
-        });
-        if changed {
+        if self.status.send_if_modified(|shown| std::mem::replace(shown, status) != *shown) {
             self.shared.notify_changed();
         }
     }
@@ -554,11 +538,8 @@ impl VmActor {
     async fn execute(&mut self, effect: VmEffect) {
         match effect {
             VmEffect::Launch { standby, generation } => {
-                let copy = if self.sink.as_ref().is_some_and(ReplicationSink::is_lockstep) {
-                    GuestInitialState::RetainedMemory
-                } else {
-                    GuestInitialState::Standby
-                };
+                let is_lockstep = self.sink.as_ref().is_some_and(ReplicationSink::is_lockstep);
+                let copy = if is_lockstep { GuestInitialState::RetainedMemory } else { GuestInitialState::Standby };
                 self.launch(if standby { copy } else { GuestInitialState::Boot }, generation).await;
             }
             VmEffect::RestoreKept { generation } => self.launch(GuestInitialState::Kept, generation).await,
@@ -578,15 +559,13 @@ impl VmActor {
                 self.worker.queue(MachineJob::Resume(generation, self.core.confirming_ticket())).await;
             }
             VmEffect::Unlock => {
-                let guest = self.guest.borrow().clone();
-                if let (Some(guest), Some(proof)) = (guest, self.core.confirming_ticket()) {
+                if let (Some(guest), Some(proof)) = (self.guest(), self.core.confirming_ticket()) {
                     // If it came too late, the next check of the fence reports that.
                     let _ = guest.unlock_fence(proof);
                 }
             }
             VmEffect::CloseGate => {
-                let guest = self.guest.borrow().clone();
-                if let Some(guest) = guest {
+                if let Some(guest) = self.guest() {
                     guest.close_gate().await;
                 }
             }
@@ -615,9 +594,7 @@ impl VmActor {
                 if let Err(error) = self.shared.markers.mark_never_ran(self.vm, op) {
                     tracing::warn!(%op, %error, "cannot write the standby's never-ran marker");
                 }
-                let reporter = self.begin_session();
-                self.sink = Some(ReplicationSink::new(self.shared.services(), self.vm, op, from, generation, reporter));
-                std::mem::take(&mut self.early_streams).into_iter().for_each(|stream| self.route_stream(stream));
+                self.admit(ExpectedSource { vm: self.vm, op, from, generation }, ReplicationSink::new);
             }
             VmEffect::Load => match self.device_state() {
                 Some((state, since)) => self.worker.queue(MachineJob::Load(state, since)).await,
@@ -629,15 +606,12 @@ impl VmActor {
                 self.commit_to_run(op, None, std::future::ready(cleared));
             }
             VmEffect::CommitToTakeOver { op } => {
-                let standby = self.guest.borrow().clone();
-                self.commit_to_run(op, standby, record_takeover(self.shared.markers.clone(), self.vm, op));
+                self.commit_to_run(op, self.guest(), record_takeover(self.shared.markers.clone(), self.vm, op));
             }
             VmEffect::Pair { op, to, generation } => {
-                let reporter = self.begin_session();
-                if let Some((guest, greeting, to)) = self.greet(op, to, generation) {
-                    let primary = LockstepPrimary::start(self.shared.services(), guest, greeting, to, reporter);
-                    primary.set_limits(self.terms);
-                    self.primary = Some(primary);
+                self.begin_session();
+                if let Some(params) = self.source_params(op, to, generation) {
+                    self.primary.insert(LockstepPrimary::start(params)).set_limits(self.terms);
                 }
             }
             VmEffect::Protected { generation } => self.on_protected(generation).await,
@@ -648,10 +622,7 @@ impl VmActor {
                 }
             }
             VmEffect::AdmitPair { op, from, generation } => {
-                let reporter = self.begin_session();
-                self.sink =
-                    Some(ReplicationSink::for_pair(self.shared.services(), self.vm, op, from, generation, reporter));
-                std::mem::take(&mut self.early_streams).into_iter().for_each(|stream| self.route_stream(stream));
+                self.admit(ExpectedSource { vm: self.vm, op, from, generation }, ReplicationSink::for_pair);
             }
             VmEffect::Prepare { op, to, generation, bandwidth } => {
                 self.prepare_successor(op, to, generation, bandwidth)
@@ -675,18 +646,16 @@ impl VmActor {
 
     fn hand_over(&self, mut report: MigrationReport) {
         report.parts = self.stopwatch.parts();
-        match &self.source {
-            Some(source) => {
-                let handing_over = source.hand_over(report, self.stopwatch.paused_at());
-                let (sender, number) = (self.sender.clone(), self.machine);
-                self.shared.spawn(async move {
-                    let event = handing_over.await;
-                    // If the actor is gone, the machine has ended, too.
-                    let _ = sender.send(VmActorMessage::Machine { number, event }).await;
-                });
-            }
-            None => self.fail_later(VmEvent::HandOverFailed("the connection was lost".into())),
-        }
+        let Some(source) = &self.source else {
+            return self.fail_later(VmEvent::HandOverFailed("the connection was lost".into()));
+        };
+        let handing_over = source.hand_over(report, self.stopwatch.paused_at());
+        let (sender, number) = (self.sender.clone(), self.machine);
+        self.shared.spawn(async move {
+            let event = handing_over.await;
+            // If the actor is gone, the machine has ended, too.
+            let _ = sender.send(VmActorMessage::Machine { number, event }).await;
+        });
     }
 
     /// Tells the core that the guest may run, once this host has `recorded` that, or why it could not.
@@ -718,10 +687,7 @@ impl VmActor {
             let _ = reporter.send(event).await;
         };
         // If the actor is gone, nothing may run, and nobody waits for the answer.
-        let ended = self.ended.clone();
-        self.shared.spawn(async move {
-            ended.run_until_cancelled(committing).await;
-        });
+        self.shared.spawn(self.ended.clone().run_until_cancelled_owned(committing));
     }
 
     async fn launch(&mut self, from: GuestInitialState, generation: Generation) {
@@ -739,31 +705,23 @@ impl VmActor {
             self.log.send_replace(left.full_log());
         }
         self.machine += 1;
-        let (events, reports) = machine_worker::reports();
+        let (events, reports) = mpsc::channel(GUEST_EVENTS_MAX);
         let offloads = self.shared.log.watch().borrow().state.level >= pollux_state::feature_level::OFFLOADS_SINCE;
-        let order = GuestLaunchRequest { vm: self.vm, spec, generation, from, offloads, events };
-        self.worker
-            .queue(MachineJob::Launch { number: self.machine, devices, request: Box::new(order), reports })
-            .await;
+        let request = Box::new(GuestLaunchRequest { vm: self.vm, spec, generation, from, offloads, events });
+        self.worker.queue(MachineJob::Launch { number: self.machine, devices, request, reports }).await;
     }
 
     fn connect(&mut self, op: OpId, to: Owner, generation: Generation, bandwidth: Option<u64>) {
-        let reporter = self.begin_session();
+        self.begin_session();
         self.progress = None;
-        if let Some((guest, greeting, to)) = self.greet(op, to, generation) {
-            self.source =
-                Some(MigrationSource::start(self.shared.services(), guest, greeting, to, bandwidth, reporter));
+        if let Some(params) = self.source_params(op, to, generation) {
+            self.source = Some(MigrationSource::start(params, bandwidth));
         }
     }
 
-    /// The greeting for a session with `to`; `None` if it cannot begin, which is reported to the core.
-    fn greet(
-        &self,
-        op: OpId,
-        to: Owner,
-        generation: Generation,
-    ) -> Option<(Arc<dyn Guest>, ControlStreamHeader, PeerAddress)> {
-        let Some(guest) = self.guest.borrow().clone() else {
+    /// The parameters of a session with `to`; `None` if it cannot begin, which is reported to the core.
+    fn source_params(&self, op: OpId, to: Owner, generation: Generation) -> Option<SourceParams> {
+        let Some(guest) = self.guest() else {
             self.fail_later(VmEvent::SessionLost("the machine is gone".into()));
             return None;
         };
@@ -771,7 +729,7 @@ impl VmActor {
             self.fail_later(VmEvent::SessionLost(format!("{} is not in the cluster", to.node)));
             return None;
         };
-        let greeting = ControlStreamHeader {
+        let header = ControlStreamHeader {
             vm: self.vm,
             op,
             generation,
@@ -781,17 +739,28 @@ impl VmActor {
             streams: STREAMS,
             traces: None,
         };
-        Some((guest, greeting, PeerAddress { node: to.node, address }))
+        let to = PeerAddress { node: to.node, address };
+        Some(SourceParams { services: self.shared.services(), guest, header, to, events: self.reporter.clone() })
     }
 
-    /// Ends the reports of the previous session, and returns the sender for the next one.
-    fn begin_session(&mut self) -> mpsc::Sender<VmEvent> {
+    /// Begins a session with a new sink, and gives it the streams that came early.
+    fn admit(
+        &mut self,
+        expected: ExpectedSource,
+        sink: impl FnOnce(ReplicationServices, ExpectedSource, mpsc::Sender<VmEvent>) -> ReplicationSink,
+    ) {
+        self.begin_session();
+        self.sink = Some(sink(self.shared.services(), expected, self.reporter.clone()));
+        std::mem::take(&mut self.early_streams).into_iter().for_each(|stream| self.route_stream(stream));
+    }
+
+    /// Replaces the report channel, which drops late reports of the previous session.
+    fn begin_session(&mut self) {
         (self.reporter, self.reports) = mpsc::channel(MAILBOX_CAPACITY);
-        self.reporter.clone()
     }
 
     fn disconnect(&mut self, reason: &str) {
-        drop(self.begin_session());
+        self.begin_session();
         self.early_streams.clear();
         if let Some(source) = self.source.take() {
             source.end(reason);
@@ -825,6 +794,12 @@ impl VmActor {
 async fn record_takeover(markers: GuestNeverRanMarkers, vm: VmId, op: OpId) -> io::Result<()> {
     let recording = tokio::task::spawn_blocking(move || markers.record_takeover(vm, op));
     tokio::time::timeout(RECORD_TIMEOUT, recording).await??
+}
+
+/// Never returns without a deadline.
+async fn wait_until(deadline: Option<Instant>) {
+    let Some(at) = deadline else { return std::future::pending().await };
+    tokio::time::sleep_until(at).await;
 }
 
 enum VmActorInput {

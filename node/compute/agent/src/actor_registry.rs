@@ -31,14 +31,14 @@ use super::{
     hypervisor_traits::Guest,
 };
 
-/// How long a migration's first stream waits for this node to apply the decision, in milliseconds.
-const CATCH_UP_TIMEOUT_MS: u64 = 5_000;
+/// How long a migration's first stream waits for this node to apply the decision.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Timeout for committing that the guests have powered off, in milliseconds.
-const STOP_REPORT_TIMEOUT_MS: u64 = 3_000;
+/// Timeout for committing that the guests have powered off.
+const STOP_REPORT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Maximum time for reading the log before a sample, in milliseconds.
-const READ_TIMEOUT_MS: u64 = 2_000;
+/// Maximum time for reading the log before a sample.
+const READ_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The actors of this node.
 #[derive(Clone)]
@@ -65,20 +65,13 @@ impl VmActorRegistry {
     /// Starts to watch. The state that this node has applied must be current.
     #[must_use]
     pub fn start(shared: VmActorSharedContext) -> Self {
-        let shared = Arc::new(shared);
-        let vms = Self {
-            shared,
-            actors: Arc::default(),
-            hotplugs: HotplugTracker::default(),
-            cancel: CancellationToken::new(),
-        };
+        let (shared, cancel) = (Arc::new(shared), CancellationToken::new());
+        let vms = Self { shared, actors: Arc::default(), hotplugs: HotplugTracker::default(), cancel };
         let watcher = vms.clone();
         let mut applied = vms.shared.log.watch();
         let shared = vms.shared.clone();
-        vms.shared.tasks.spawn(vms.cancel.clone().run_until_cancelled_owned(async move {
-            shared.leases.run(&*shared.log).await;
-        }));
-        vms.shared.tasks.spawn(vms.cancel.clone().run_until_cancelled_owned(async move {
+        vms.spawn(async move { shared.leases.run(&*shared.log).await });
+        vms.spawn(async move {
             // A secondary may have resumed a guest since this daemon adopted its kept guests. Nothing else would
             // discard that one before it expires.
             let first = applied.borrow().state.clone();
@@ -93,7 +86,7 @@ impl VmActorRegistry {
                     return;
                 }
             }
-        }));
+        });
         vms
     }
 
@@ -163,16 +156,9 @@ impl VmActorRegistry {
     pub async fn sample(&self, vm: VmId, to: &PeerAddress) -> Result<MigrationForecastSample, VmRequestError> {
         let guest = self.guest(vm).ok_or(VmRequestError::Gone)?;
         let asked = Instant::now();
-        self.shared.log.catch_up(Duration::from_millis(READ_TIMEOUT_MS)).await.map_err(VmRequestError::Log)?;
-        Ok(migration_forecast_sample::take(
-            &self.shared.services(),
-            guest,
-            vm,
-            self.shared.me,
-            to,
-            millis(asked.elapsed()),
-        )
-        .await?)
+        self.shared.log.catch_up(READ_TIMEOUT).await.map_err(VmRequestError::Log)?;
+        let commit_ms = millis(asked.elapsed());
+        Ok(migration_forecast_sample::take(&self.shared.services(), guest, vm, self.shared.me, to, commit_ms).await?)
     }
 
     /// Starts a failover of `vm` to its secondary: orderly, or, if `hard`, by killing the guest's process.
@@ -250,35 +236,25 @@ impl VmActorRegistry {
     pub async fn accept_control_stream(
         &self,
         peer: VerifiedPeer,
-        greeting: ControlStreamHeader,
+        header: ControlStreamHeader,
         send: SendStream,
         recv: RecvStream,
     ) {
-        match self.wait_for_actor(greeting.vm, greeting.index).await {
-            // An actor that ends refuses the stream by ending.
-            Some(handle) => drop(
-                handle
-                    .sender
-                    .send(VmActorMessage::IncomingStream(IncomingStream::Control { peer, greeting, send, recv }))
-                    .await,
-            ),
-            None => {
-                let ControlStreamHeader { vm, generation, op, .. } = greeting;
-                let span = tracing::error_span!("vm", %vm, generation = generation.0, operation = %op);
-                span.in_scope(|| refuse(send, "this node knows of no migration of this VM"));
-            }
-        }
+        let Some(handle) = self.wait_for_actor(header.vm, header.index).await else {
+            let ControlStreamHeader { vm, generation, op, .. } = header;
+            let span = tracing::error_span!("vm", %vm, generation = generation.0, operation = %op);
+            return span.in_scope(|| refuse(send, "this node knows of no migration of this VM"));
+        };
+        let stream = IncomingStream::Control { peer, header, send, recv };
+        // An actor that ends refuses the stream by ending.
+        let _ = handle.sender.send(VmActorMessage::IncomingStream(stream)).await;
     }
 
     /// A source opened a page stream.
-    pub async fn accept_page_stream(&self, peer: VerifiedPeer, greeting: PageStreamHeader, recv: RecvStream) {
-        if let Some(handle) = self.wait_for_actor(greeting.vm, greeting.index).await {
-            drop(
-                handle
-                    .sender
-                    .send(VmActorMessage::IncomingStream(IncomingStream::Pages { peer, greeting, recv }))
-                    .await,
-            );
+    pub async fn accept_page_stream(&self, peer: VerifiedPeer, header: PageStreamHeader, recv: RecvStream) {
+        if let Some(handle) = self.wait_for_actor(header.vm, header.index).await {
+            let stream = IncomingStream::Pages { peer, header, recv };
+            let _ = handle.sender.send(VmActorMessage::IncomingStream(stream)).await;
         }
     }
 
@@ -287,7 +263,7 @@ impl VmActorRegistry {
     async fn wait_for_actor(&self, vm: VmId, index: u64) -> Option<VmActorHandle> {
         let mut applied = self.shared.log.watch();
         let caught_up = applied.wait_for(|view| view.applied >= index);
-        let view = tokio::time::timeout(Duration::from_millis(CATCH_UP_TIMEOUT_MS), caught_up).await;
+        let view = tokio::time::timeout(CATCH_UP_TIMEOUT, caught_up).await;
         let state = view.ok()?.ok()?.state.clone();
         involves(&state, vm, self.shared.me.node).then(|| self.ensure_actor(vm))
     }
@@ -320,7 +296,7 @@ impl VmActorRegistry {
         let done = self.until_none(|handle| {
             handle.guest.borrow().is_some() && handle.status.borrow().keep != GuestPreservationStatus::Done
         });
-        if tokio::time::timeout(Duration::from_millis(STOP_REPORT_TIMEOUT_MS), done).await.is_err() {
+        if tokio::time::timeout(STOP_REPORT_TIMEOUT, done).await.is_err() {
             tracing::warn!("timed out recording that the guests have powered off");
         }
     }

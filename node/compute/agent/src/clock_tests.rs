@@ -87,14 +87,8 @@ async fn granted_before_a_suspension(clock: DaemonUptimeClock) -> Effects {
         owner_incarnation: None,
     };
     let asked = core.on(clock.now(), VmEvent::ViewUpdated(VmReplicatedStateView { index: 100, vm: Some(seen) }));
-    let ticket = asked
-        .iter()
-        .find_map(|effect| if let VmEffect::Propose { ticket, .. } = effect { Some(*ticket) } else { None });
-    let answer = VmEvent::ProposalApplied {
-        ticket: ticket.expect("it claims its guest"),
-        index: 101,
-        outcome: Outcome::Owned(Generation(5)),
-    };
+    let [VmEffect::Propose { ticket, .. }] = asked[..] else { panic!("no claim: {asked:?}") };
+    let answer = VmEvent::ProposalApplied { ticket, index: 101, outcome: Outcome::Owned(Generation(5)) };
     let launched = core.on(clock.now(), answer);
     assert!(launched.iter().any(|effect| matches!(effect, VmEffect::Launch { .. })), "{launched:?}");
     advance(Duration::from_secs(1)).await;

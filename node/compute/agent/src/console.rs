@@ -6,7 +6,6 @@
 use std::sync::Arc;
 
 use pollux_replication::ConsoleLog;
-use pollux_vm::VmActivity;
 use tokio::sync::watch;
 
 use super::{
@@ -54,15 +53,9 @@ impl ConsoleHandle {
     /// The guest, if its local machine shows the real screen, which a standby does not.
     #[must_use]
     pub fn visible_guest(&self) -> Option<Arc<dyn Guest>> {
+        use pollux_vm::VmActivity::{Fenced, OutputHeld, Running, Suspended, WaitingForLease};
         let activity = self.handle.status.borrow().activity;
-        let has_run = [
-            VmActivity::Running,
-            VmActivity::Fenced,
-            VmActivity::OutputHeld,
-            VmActivity::WaitingForLease,
-            VmActivity::Suspended,
-        ];
-        self.guest().filter(|_| has_run.contains(&activity))
+        self.guest().filter(|_| matches!(activity, Running | Fenced | OutputHeld | WaitingForLease | Suspended))
     }
 
     /// Counts one more attached console; `None` if the limit is reached.
@@ -110,8 +103,7 @@ impl ConsoleWatch {
     /// Marks everything up to now as seen.
     pub fn mark_seen(&mut self) {
         self.status.mark_unchanged();
-        let written = self.guest.borrow_and_update().as_ref().map(|guest| guest.console_position());
-        self.written = written;
+        self.written = self.guest.borrow_and_update().as_ref().map(|guest| guest.console_position());
     }
 
     /// Waits until its machine is replaced, or it is paused or resumed. `false`: the actor has ended.

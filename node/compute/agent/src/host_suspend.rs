@@ -12,10 +12,12 @@ const TRIES_MAX: u32 = 100;
 
 /// The time for which this host was suspended since it booted.
 pub(crate) fn suspended() -> Duration {
-    suspended_with(|clock| {
-        let time = clock_gettime(clock);
-        Duration::new(u64::try_from(time.tv_sec).unwrap_or(0), u32::try_from(time.tv_nsec).unwrap_or(0))
-    })
+    suspended_with(read_clock)
+}
+
+pub(crate) fn read_clock(clock: ClockId) -> Duration {
+    let time = clock_gettime(clock);
+    Duration::new(u64::try_from(time.tv_sec).unwrap_or(0), u32::try_from(time.tv_nsec).unwrap_or(0))
 }
 
 /// The same with custom clocks: the boot clock is ahead of the monotonic one by the suspend time.
@@ -59,9 +61,7 @@ mod tests {
 
     impl FakeClocks {
         fn booted_an_hour_ago() -> Self {
-            let host = Self::default();
-            host.awake.set(60 * MINUTE);
-            host
+            Self { awake: Cell::new(60 * MINUTE), ..Self::default() }
         }
 
         fn read(&self, clock: ClockId) -> Duration {
@@ -100,12 +100,12 @@ mod tests {
     fn a_busy_host_does_not_seem_to_have_been_suspended() {
         let host = FakeClocks::booted_an_hour_ago();
         let before = host.reading();
-        for place in 0..3 {
+        for read in 0..3 {
             let mut reads = vec![Duration::from_micros(1); 3];
-            reads[place] = Duration::from_secs(1);
+            reads[read] = Duration::from_secs(1);
             reads.reverse();
             *host.interruptions.borrow_mut() = reads;
-            assert!(!slept(before, host.reading()), "an interruption before read {place}");
+            assert!(!slept(before, host.reading()), "an interruption before read {read}");
         }
     }
 

@@ -6,7 +6,9 @@ use std::{net::IpAddr, sync::Arc, time::Duration};
 use async_trait::async_trait;
 use bytes::Bytes;
 use pollux_qemu::VncConnection;
-use pollux_replication::{ConsoleLog, EpochStats, GuestOperationError, MemoryVerifyProgress, ReplicableGuest};
+use pollux_replication::{
+    ConsoleLog, EpochStats, GuestOperationError, GuestResult, MemoryVerifyProgress, ReplicableGuest,
+};
 use pollux_state::{
     id::{Generation, MacAddr, NodeId, ReplicaId, VmId, VolumeId},
     vm::{HotpluggableDevice, VmSpec},
@@ -62,7 +64,7 @@ pub struct GuestResourceUsage {
 pub trait GuestLauncher: Send + Sync + 'static {
     /// Creates a machine with a paused guest, either to boot or as a standby. Its events go to the request's `events`
     /// until it stops. Leaves nothing behind on failure.
-    async fn launch(&self, request: GuestLaunchRequest) -> Result<Arc<dyn Guest>, GuestOperationError>;
+    async fn launch(&self, request: GuestLaunchRequest) -> GuestResult<Arc<dyn Guest>>;
 
     /// The paused guest of `vm` that an earlier incarnation kept ([`Guest::keep`]).
     fn kept_guest(&self, _vm: VmId) -> Option<KeptGuestInfo> {
@@ -136,7 +138,7 @@ pub trait VolumeProvider: Send + Sync + 'static {
     fn name(&self, volume: VolumeId) -> Option<String>;
 
     /// The size of a volume, in bytes.
-    fn size(&self, volume: VolumeId) -> Result<u64, GuestOperationError>;
+    fn size(&self, volume: VolumeId) -> GuestResult<u64>;
 
     /// A volume's in-sync replicas on `node` that a secondary there could use after a takeover, best first.
     fn replicas_on(&self, volume: VolumeId, node: NodeId) -> Vec<ReplicaId>;
@@ -156,7 +158,7 @@ pub trait VolumeProvider: Send + Sync + 'static {
         generation: Generation,
         volume: VolumeId,
         handover: Option<VolumeHandover>,
-    ) -> Result<(Volume, VolumeHandle), GuestOperationError>;
+    ) -> GuestResult<(Volume, VolumeHandle)>;
 }
 
 /// An event of a machine.
@@ -189,7 +191,7 @@ pub trait Guest: ReplicableGuest {
     async fn before_pause(&self) {}
 
     /// Pauses the guest, lets its earlier frames leave, and closes the gate. Being slow is not a failure.
-    async fn pause(&self) -> Result<(), GuestOperationError>;
+    async fn pause(&self) -> GuestResult<()>;
 
     /// Has the kernel timestamp a log request. Call before sending it.
     fn stamp_request(&self, _ticket: VmEffectTicket) {}
@@ -208,8 +210,8 @@ pub trait Guest: ReplicableGuest {
 
     /// Advances the running guest to `generation`. From now on each fence renewal lasts for `time`; earlier ones
     /// expire.
-    async fn advance(&self, _generation: Generation, _time: Duration) -> Result<(), GuestOperationError> {
-        Err(GuestOperationError("this guest cannot be protected".into()))
+    async fn advance(&self, _generation: Generation, _time: Duration) -> GuestResult<()> {
+        Err(GuestOperationError::new("this guest cannot be protected"))
     }
 
     /// The number of secondaries for which its output was held, including the current one.
@@ -228,13 +230,13 @@ pub trait Guest: ReplicableGuest {
     async fn announce(&self);
 
     /// Throttles the vCPU threads by this percentage; 0 restores full speed.
-    async fn throttle(&self, percent: u8) -> Result<(), GuestOperationError>;
+    async fn throttle(&self, percent: u8) -> GuestResult<()>;
 
     /// Waits until a guest frame has passed this machine's gate. Never returns without a NIC.
     async fn first_frame(&self) -> tokio::time::Instant;
 
     /// Presses the power button.
-    async fn power_button(&self) -> Result<(), GuestOperationError>;
+    async fn power_button(&self) -> GuestResult<()>;
 
     /// The guest is off: puts its writes on stable storage, within a few seconds or not at all.
     async fn flush_disks(&self) {}
@@ -243,19 +245,19 @@ pub trait Guest: ReplicableGuest {
     fn set_paused_since(&self, _since: tokio::time::Instant) {}
 
     /// Loads device state into a standby whose memory is complete.
-    async fn load(&self, state: Bytes) -> Result<(), GuestOperationError>;
+    async fn load(&self, state: Bytes) -> GuestResult<()>;
 
     /// Saves all that the next incarnation needs to resume this paused guest, which last ran at `generation`. The saved
     /// state outlives this machine.
-    async fn keep(&self, _generation: Generation) -> Result<(), GuestOperationError> {
-        Err(GuestOperationError("this guest cannot be kept".into()))
+    async fn keep(&self, _generation: Generation) -> GuestResult<()> {
+        Err(GuestOperationError::new("this guest cannot be kept"))
     }
 
     /// Replaces the machine with a standby on the same memory, which the owner's epochs may change meanwhile. The
     /// machine must be a standby, or paused at the end of its last epoch behind a closed gate.
-    async fn step_down(&self, _request: GuestLaunchRequest) -> Result<Arc<dyn Guest>, GuestOperationError> {
+    async fn step_down(&self, _request: GuestLaunchRequest) -> GuestResult<Arc<dyn Guest>> {
         self.destroy().await;
-        Err(GuestOperationError("this guest cannot be protected".into()))
+        Err(GuestOperationError::new("this guest cannot be protected"))
     }
 
     /// Destroys the machine, leaving no process, TAP, socket or memory. Idempotent.
@@ -263,8 +265,8 @@ pub trait Guest: ReplicableGuest {
 
     /// Measures a checkpoint pause by pausing the guest and saving its device state. Not cancel safe: the guest would
     /// stay paused.
-    async fn measure_pause(&self) -> Result<Duration, GuestOperationError> {
-        Err(GuestOperationError("this guest cannot be protected".into()))
+    async fn measure_pause(&self) -> GuestResult<Duration> {
+        Err(GuestOperationError::new("this guest cannot be protected"))
     }
 
     /// Kills its process, to simulate a failure. The machine reports its end as usual.
@@ -292,8 +294,8 @@ pub trait Guest: ReplicableGuest {
     }
 
     /// Grows a running guest's disk after the resize was committed.
-    async fn grow(&self, _volume: VolumeId) -> Result<(), GuestOperationError> {
-        Err(GuestOperationError("its disks cannot grow while it runs".into()))
+    async fn grow(&self, _volume: VolumeId) -> GuestResult<()> {
+        Err(GuestOperationError::new("its disks cannot grow while it runs"))
     }
 
     /// Hotplugs a committed device from `spec` into the guest running at `generation`. Does nothing if already
@@ -304,18 +306,13 @@ pub trait Guest: ReplicableGuest {
         _spec: &VmSpec,
         _device: &HotpluggableDevice,
     ) -> Result<(), HotplugError> {
-        Err(HotplugError::NotAttached(GuestOperationError("its devices cannot change while it runs".into())))
+        Err(HotplugError::NotAttached(GuestOperationError::new("its devices cannot change while it runs")))
     }
 
     /// Hot-unplugs a device from `spec`; afterwards this machine does not use it. `force` ejects an ISO even if the
     /// guest has locked the tray.
-    async fn unplug(
-        &self,
-        _spec: &VmSpec,
-        _device: &HotpluggableDevice,
-        _force: bool,
-    ) -> Result<(), GuestOperationError> {
-        Err(GuestOperationError("its devices cannot change while it runs".into()))
+    async fn unplug(&self, _spec: &VmSpec, _device: &HotpluggableDevice, _force: bool) -> GuestResult<()> {
+        Err(GuestOperationError::new("its devices cannot change while it runs"))
     }
 
     /// Has its guest agent write out and freeze its file systems. `false`: it has no agent, or one that cannot.
@@ -352,13 +349,13 @@ pub trait Guest: ReplicableGuest {
     }
 
     /// Connects to its screen.
-    async fn screen(&self) -> Result<VncConnection, GuestOperationError> {
-        Err(GuestOperationError("it has no screen".into()))
+    async fn screen(&self) -> GuestResult<VncConnection> {
+        Err(GuestOperationError::new("it has no screen"))
     }
 
     /// Sends key or pointer input between two pauses. `false`: nothing was sent, as the guest is not running behind an
     /// open gate.
-    async fn send_input(&self, _screen: &VncConnection, _input: &[u8]) -> Result<bool, GuestOperationError> {
+    async fn send_input(&self, _screen: &VncConnection, _input: &[u8]) -> GuestResult<bool> {
         Ok(false)
     }
 

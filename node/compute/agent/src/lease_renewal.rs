@@ -50,13 +50,9 @@ impl GuestLeases {
     pub(crate) fn register(&self, vm: VmId, generation: Generation, guest: &Arc<dyn Guest>) -> bool {
         let now = Instant::now();
         let mut all = self.0.lock();
-        let new_lease = || HeldLease {
-            generation,
-            guest: Arc::downgrade(guest),
-            // Counted from the answer by which it was just resumed.
-            until: now + Duration::from_millis(FENCE_MS),
-        };
-        let held = all.entry(vm).or_insert_with(new_lease);
+        // Counted from the answer by which it was just resumed.
+        let until = now + Duration::from_millis(FENCE_MS);
+        let held = all.entry(vm).or_insert_with(|| HeldLease { generation, guest: Arc::downgrade(guest), until });
         held.generation = generation;
         held.until > now
     }

@@ -7,7 +7,7 @@
 //! **In:** the applied state, and streams from other nodes. **Out:** proposals, streams, and running guests.
 //!
 //! It must never depend on the daemon, the log store or the pools: they are injected as [`ReplicatedLog`] and
-//! [`host::VolumeProvider`].
+//! [`hypervisor_traits::VolumeProvider`].
 
 mod actor;
 mod actor_registry;
@@ -31,7 +31,7 @@ mod vm_admission_check;
 mod wall_clock;
 mod witness_platform;
 
-use std::sync::Arc;
+use std::{io, sync::Arc};
 
 use parking_lot::Mutex;
 use pollux_link::QuicEndpoint;
@@ -113,17 +113,17 @@ impl VmActorSharedContext {
     /// The services for sessions.
     fn services(&self) -> ReplicationServices {
         let clock = self.clock;
-        ReplicationServices {
-            endpoint: self.endpoint.clone(),
-            bulk: self.bulk.clone(),
-            tasks: self.tasks.clone(),
-            now: Arc::new(move || clock.now()),
-        }
+        let now = Arc::new(move || clock.now());
+        ReplicationServices { endpoint: self.endpoint.clone(), bulk: self.bulk.clone(), tasks: self.tasks.clone(), now }
     }
 
     fn next_id(&self) -> OpId {
         self.ids.next_id()
     }
+}
+
+fn ignore_not_found(removed: io::Result<()>) -> io::Result<()> {
+    removed.or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })
 }
 
 /// Generates IDs. Seeded by the simulator, or else by the operating system.

@@ -22,18 +22,18 @@ use super::{
     hypervisor_traits::{Guest, HotplugError},
 };
 
-/// Maximum time until a guest that was just resumed runs, in milliseconds.
-const RESUME_TIMEOUT_MS: u64 = 2_000;
-/// Maximum time for file systems to be frozen, in milliseconds. They are written out first.
-const FREEZE_TIMEOUT_MS: u64 = 3_000;
-/// How long one quiesce waits for another, in milliseconds.
-const QUIESCE_LOCK_TIMEOUT_MS: u64 = 2_500;
-/// How long a hotplug may delay keeping the guests, in milliseconds. A guest has 8 s to release a device.
-const HOTPLUG_TIMEOUT_MS: u64 = 10_000;
-/// Maximum time until a secondary has a standby with other devices, in milliseconds: it starts QEMU twice.
-const REBUILD_TIMEOUT_MS: u64 = 10_000;
-/// Time after which others need not wait any longer for file systems to be thawed, in milliseconds: a guest agent that is gone never does that.
-const THAW_TIMEOUT_MS: u64 = 1_000;
+/// Maximum time until a guest that was just resumed runs.
+const RESUME_TIMEOUT: Duration = Duration::from_secs(2);
+/// Maximum time for file systems to be frozen. They are written out first.
+const FREEZE_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long one quiesce waits for another.
+const QUIESCE_LOCK_TIMEOUT: Duration = Duration::from_millis(2_500);
+/// How long a hotplug may delay keeping the guests. A guest has 8 s to release a device.
+const HOTPLUG_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum time until a secondary has a standby with other devices: it starts QEMU twice.
+const REBUILD_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long others wait for a thaw, which never ends if the guest agent is gone.
+const THAW_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Keeps a guest paused until dropped, or until its time limit.
 #[derive(Debug)]
@@ -79,7 +79,7 @@ impl VmActorRegistry {
     async fn running_guest(&self, vm: VmId) -> Result<(Generation, Arc<dyn Guest>), VmRequestError> {
         let mut status = self.watch(vm).ok_or(VmRequestError::NotReady)?;
         let runs = status.wait_for(|status| status.gate.is_some());
-        let runs = tokio::time::timeout(Duration::from_millis(RESUME_TIMEOUT_MS), runs).await;
+        let runs = tokio::time::timeout(RESUME_TIMEOUT, runs).await;
         let generation =
             runs.ok().and_then(Result::ok).and_then(|status| status.gate).ok_or(VmRequestError::NotReady)?;
         Ok((generation, self.guest(vm).ok_or(VmRequestError::NotReady)?))
@@ -98,7 +98,7 @@ impl VmActorRegistry {
     /// Blocks new hotplugs, and waits a limited time until running ones are committed. Call before
     /// [`Self::keep_guests`].
     pub async fn finish_hotplugs(&self) {
-        if !self.hotplugs.finish(Duration::from_millis(HOTPLUG_TIMEOUT_MS)).await {
+        if !self.hotplugs.finish(HOTPLUG_TIMEOUT).await {
             tracing::warn!("a hotplug did not finish in time; the guest may lack the device until its next start");
         }
     }
@@ -108,12 +108,12 @@ impl VmActorRegistry {
     /// # Errors
     /// See [`HotplugError`].
     pub async fn plug(&self, vm: VmId, spec: VmSpec, device: HotpluggableDevice) -> Result<(), HotplugError> {
-        let without = |error: VmRequestError| HotplugError::NotAttached(GuestOperationError(error.to_string()));
+        let without = |error: VmRequestError| HotplugError::NotAttached(GuestOperationError::new(error));
         self.rebuild_standby(vm, None).await.map_err(without)?;
         let (generation, guest) = self.running_guest(vm).await.map_err(without)?;
         // A separate task: the caller may be cancelled, and no device may stay half attached.
         let task = self.shared.tasks.spawn(async move { guest.plug(generation, &spec, &device).await });
-        task.await.unwrap_or_else(|error| Err(HotplugError::Unknown(GuestOperationError(error.to_string()))))
+        task.await.unwrap_or_else(|error| Err(HotplugError::Unknown(GuestOperationError::new(error))))
     }
 
     /// Hot-unplugs a device from `spec`; afterwards this node does not use it.
@@ -138,8 +138,8 @@ impl VmActorRegistry {
     /// If the rebuild fails or times out.
     pub async fn rebuild_standby(&self, vm: VmId, without: Option<HotpluggableDevice>) -> Result<(), VmRequestError> {
         let rebuilt = self.request(vm, |reply| VmActorMessage::RebuildStandby { without, reply });
-        let limit = Duration::from_millis(REBUILD_TIMEOUT_MS);
-        let rebuilt = tokio::time::timeout(limit, rebuilt).await.unwrap_or(Err(VmRequestError::Timeout(limit)));
+        let rebuilt = tokio::time::timeout(REBUILD_TIMEOUT, rebuilt).await;
+        let rebuilt = rebuilt.unwrap_or(Err(VmRequestError::Timeout(REBUILD_TIMEOUT)));
         rebuilt.map_err(|error| VmRequestError::Secondary(Box::new(error)))
     }
 
@@ -160,7 +160,7 @@ impl VmActorRegistry {
 }
 
 async fn lock_quiesce(lock: Arc<Mutex<()>>) -> Result<OwnedMutexGuard<()>, VmRequestError> {
-    let guard = tokio::time::timeout(Duration::from_millis(QUIESCE_LOCK_TIMEOUT_MS), lock.lock_owned()).await;
+    let guard = tokio::time::timeout(QUIESCE_LOCK_TIMEOUT, lock.lock_owned()).await;
     guard.map_err(|_| VmRequestError::SnapshotInProgress)
 }
 
@@ -176,14 +176,14 @@ async fn halt(
     let (resume, resume_rx) = oneshot::channel::<()>();
     let (resumed_tx, resumed_rx) = oneshot::channel();
     let work = async move {
-        let freezing = tokio::time::timeout(Duration::from_millis(FREEZE_TIMEOUT_MS), guest.freeze());
+        let freezing = tokio::time::timeout(FREEZE_TIMEOUT, guest.freeze());
         let frozen = freezing.await.unwrap_or(false);
         guest.prepare_pause().await;
         let began = Instant::now();
         let mut halted = guest.pause_briefly().await;
         let is_halted = halted.is_ok();
         if is_halted && !guest.wait_firmware_saved().await {
-            halted = Err(GuestOperationError("its firmware's variables or its TPM's state are not saved yet".into()));
+            halted = Err(GuestOperationError::new("its firmware's variables or its TPM's state are not saved yet"));
         }
         if paused_tx.send(halted.map(|()| frozen)).is_ok() && is_halted {
             // Dropped, or too late: both mean the same.
@@ -194,7 +194,7 @@ async fn halt(
         }
         let _ = resumed_tx.send(began.elapsed());
         let mut thawing = guest.thaw();
-        if tokio::time::timeout(Duration::from_millis(THAW_TIMEOUT_MS), &mut thawing).await.is_err() {
+        if tokio::time::timeout(THAW_TIMEOUT, &mut thawing).await.is_err() {
             drop(guard);
             thawing.await;
         }
@@ -210,7 +210,9 @@ mod tests {
     use async_trait::async_trait;
     use bytes::Bytes;
     use pollux_memory::PageSet;
-    use pollux_replication::{ConsoleLog, PagedMemory, ReplicableGuest, dirty_page_readers::DirtyPageReader};
+    use pollux_replication::{
+        ConsoleLog, GuestResult, PagedMemory, ReplicableGuest, dirty_page_readers::DirtyPageReader,
+    };
     use tokio::sync::watch;
 
     use super::{
@@ -234,28 +236,28 @@ mod tests {
             unreachable!()
         }
 
-        async fn populated(&self) -> Result<PageSet, GuestOperationError> {
+        async fn populated(&self) -> GuestResult<PageSet> {
             unreachable!()
         }
 
-        async fn track(&self) -> Result<DirtyPageReader, GuestOperationError> {
+        async fn track(&self) -> GuestResult<DirtyPageReader> {
             unreachable!()
         }
 
-        async fn scan(&self, _: &DirtyPageReader, _: &mut PageSet) -> Result<(), GuestOperationError> {
+        async fn scan(&self, _: &DirtyPageReader, _: &mut PageSet) -> GuestResult<()> {
             unreachable!()
         }
 
-        async fn save(&self) -> Result<Bytes, GuestOperationError> {
+        async fn save(&self) -> GuestResult<Bytes> {
             unreachable!()
         }
 
-        async fn pause_briefly(&self) -> Result<(), GuestOperationError> {
+        async fn pause_briefly(&self) -> GuestResult<()> {
             self.record("halt");
             Ok(())
         }
 
-        async fn unpause(&self) -> Result<(), GuestOperationError> {
+        async fn unpause(&self) -> GuestResult<()> {
             self.record("resume");
             Ok(())
         }
@@ -273,7 +275,7 @@ mod tests {
             unreachable!()
         }
 
-        async fn pause(&self) -> Result<(), GuestOperationError> {
+        async fn pause(&self) -> GuestResult<()> {
             unreachable!()
         }
 
@@ -281,7 +283,7 @@ mod tests {
 
         async fn announce(&self) {}
 
-        async fn throttle(&self, _: u8) -> Result<(), GuestOperationError> {
+        async fn throttle(&self, _: u8) -> GuestResult<()> {
             unreachable!()
         }
 
@@ -289,11 +291,11 @@ mod tests {
             unreachable!()
         }
 
-        async fn power_button(&self) -> Result<(), GuestOperationError> {
+        async fn power_button(&self) -> GuestResult<()> {
             unreachable!()
         }
 
-        async fn load(&self, _: Bytes) -> Result<(), GuestOperationError> {
+        async fn load(&self, _: Bytes) -> GuestResult<()> {
             unreachable!()
         }
 

@@ -30,8 +30,6 @@ use super::{
 
 /// Maximum number of queued jobs. The core has only a few in progress at a time.
 const JOBS_MAX: usize = 16;
-/// Maximum number of queued events from a machine.
-const GUEST_EVENTS_MAX: usize = 16;
 
 /// A job for the machine.
 #[derive(Debug)]
@@ -137,11 +135,6 @@ impl Drop for MachineWorker {
     }
 }
 
-/// The channel for a machine's events.
-pub(super) fn reports() -> (mpsc::Sender<GuestEvent>, mpsc::Receiver<GuestEvent>) {
-    mpsc::channel(GUEST_EVENTS_MAX)
-}
-
 impl MachineWorkerState {
     async fn execute(&mut self, job: MachineJob) {
         match job {
@@ -203,7 +196,7 @@ impl MachineWorkerState {
                 self.send(VmActorMessage::GuestGone).await;
                 created
             }
-            None if origin == GuestInitialState::SameMemory => Err(GuestOperationError("its machine is gone".into())),
+            None if origin == GuestInitialState::SameMemory => Err(GuestOperationError::new("its machine is gone")),
             None => self.host.launch(request).await,
         };
         let event = match created {
@@ -266,16 +259,7 @@ impl MachineWorkerState {
     }
 }
 
-async fn load_state(guest: &dyn Guest, state: Bytes) -> Result<(), GuestOperationError> {
-    failpoints::at(Failpoint::Load).await;
-    guest.load(state).await
-}
-
 async fn run_job(guest: Arc<dyn Guest>, job: MachineJob) -> Option<VmEvent> {
-    // A machine that refuses a command counts as ended: the core then releases the VM in an orderly way.
-    let ended = |what: &str, error: GuestOperationError| {
-        Some(VmEvent::MachineExited(format!("could not {what} the guest: {error}")))
-    };
     match job {
         MachineJob::Resume(generation, proof) => {
             failpoints::at(Failpoint::Resume).await;
@@ -301,7 +285,8 @@ async fn run_job(guest: Arc<dyn Guest>, job: MachineJob) -> Option<VmEvent> {
         }
         MachineJob::Pause => match guest.pause().await {
             Ok(()) => Some(VmEvent::Paused),
-            Err(error) => ended("pause", error),
+            // A machine that refuses a command counts as ended: the core then releases the VM in an orderly way.
+            Err(error) => Some(VmEvent::MachineExited(format!("could not pause the guest: {error}"))),
         },
         MachineJob::PowerButton => {
             if let Err(error) = guest.power_button().await {
@@ -324,7 +309,8 @@ async fn run_job(guest: Arc<dyn Guest>, job: MachineJob) -> Option<VmEvent> {
         }
         MachineJob::Load(state, since) => {
             guest.set_paused_since(since);
-            match load_state(&*guest, state).await {
+            failpoints::at(Failpoint::Load).await;
+            match guest.load(state).await {
                 Ok(()) => Some(VmEvent::Loaded),
                 Err(error) => Some(VmEvent::LoadFailed(error.to_string())),
             }

@@ -107,12 +107,7 @@ mod tests {
     async fn phases_are_timed_from_effect_to_event() {
         let wait = |ms| tokio::time::sleep(Duration::from_millis(ms));
         let mut timer = MigrationPauseTimer::default();
-        let parts = MigrationPauseBreakdown {
-            stop_us: 1_000,
-            pages_us: 2_000,
-            save_us: 3_000,
-            ..MigrationPauseBreakdown::default()
-        };
+        let parts = MigrationPauseBreakdown { stop_us: 1_000, pages_us: 2_000, save_us: 3_000, ..Default::default() };
         let report = MigrationReport { pause_ms: 6, parts, ..MigrationReport::default() };
         timer.on_event(&VmEvent::AllReceived { report, at: 0 }, false);
         timer.on_effect(&VmEffect::Load);

@@ -52,10 +52,7 @@ impl GuestNeverRanMarkers {
     /// # Errors
     /// If it cannot be removed. The guest must then *not* run.
     pub fn clear(&self, vm: VmId) -> io::Result<()> {
-        match in_place(|| fs::remove_file(self.path(vm))) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-            _ => Ok(()),
-        }
+        crate::ignore_not_found(in_place(|| fs::remove_file(self.path(vm))))
     }
 
     /// The migration whose standby an earlier incarnation provably never resumed.

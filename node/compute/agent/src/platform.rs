@@ -20,7 +20,7 @@ pub trait VmPlatform: GuestLauncher {
     /// Adds the hypervisor's capabilities to this node's host info.
     async fn probe_host(&self, info: HostInfo) -> HostInfo;
 
-    /// What currently prevents a VM with this specification from running here.
+    /// The blockers that prevent a VM with this specification from running here.
     async fn blockers(&self, spec: &VmSpec) -> Vec<Obstacle>;
 
     /// Lets guests have disks from here on.
@@ -53,7 +53,7 @@ pub trait VmPlatform: GuestLauncher {
     fn close(&self);
 }
 
-/// Where kept guests wait for the next incarnation, and the conditions for resuming them.
+/// The storage of guests kept for the next incarnation, and the conditions for resuming them.
 pub struct KeptGuestConfig {
     /// The directory with their metadata.
     pub dir: PathBuf,

@@ -39,7 +39,7 @@ use pollux_qemu::{
     Accelerator, BootSource, DirtyTrackingMode, GuestAgent, MachineConfig, NicTapFd, QemuLaunchPurpose, QemuMachine,
     QemuSpawner, VirtioOptions, known_virtio_options, kvm_usable,
 };
-use pollux_replication::GuestOperationError;
+use pollux_replication::{GuestOperationError, GuestResult};
 use pollux_state::id::VmId;
 use pollux_wire::rpc_error_codes::error_chain;
 use tokio::sync::Mutex;
@@ -157,14 +157,13 @@ impl QemuHost {
 
 #[async_trait]
 impl GuestLauncher for QemuHost {
-    async fn launch(&self, request: GuestLaunchRequest) -> Result<Arc<dyn Guest>, GuestOperationError> {
+    async fn launch(&self, mut request: GuestLaunchRequest) -> GuestResult<Arc<dyn Guest>> {
         let factory = &self.factory;
         if request.from != GuestInitialState::Kept {
             factory.forget(request.vm).await?;
         }
-        let reused = (request.from == GuestInitialState::RetainedMemory)
-            .then(|| factory.take_retained_memory(&request))
-            .flatten();
+        let may_reuse = request.from == GuestInitialState::RetainedMemory;
+        let reused = if may_reuse { factory.take_retained_memory(&request) } else { None };
         let has_memory = reused.is_some() || request.from == GuestInitialState::Kept;
         if let Some(retained) = factory.retained.get()
             && !has_memory
@@ -177,14 +176,9 @@ impl GuestLauncher for QemuHost {
             return factory.launch(request, memory, None).await;
         }
         factory.discard_retained_memory(request.vm);
-        let request = GuestLaunchRequest {
-            from: if request.from == GuestInitialState::RetainedMemory {
-                GuestInitialState::Standby
-            } else {
-                request.from
-            },
-            ..request
-        };
+        if request.from == GuestInitialState::RetainedMemory {
+            request.from = GuestInitialState::Standby;
+        }
         let (memory, kept_state) = factory.prepare_memory(&request).await?;
         factory.launch(request, memory, kept_state).await
     }
@@ -210,7 +204,7 @@ impl MachineFactory {
         request: GuestLaunchRequest,
         memory: Arc<GuestMemory>,
         kept_state: Option<KeptDeviceState>,
-    ) -> Result<Arc<dyn Guest>, GuestOperationError> {
+    ) -> GuestResult<Arc<dyn Guest>> {
         let mut ports = Vec::new();
         let release = || self.retained.get().map(|retained| retained.release(request.vm));
         let group = self.create_cgroup("vm", &request).await.inspect_err(|_| _ = release())?;
@@ -258,19 +252,19 @@ impl MachineFactory {
     async fn prepare_memory(
         &self,
         request: &GuestLaunchRequest,
-    ) -> Result<(Arc<GuestMemory>, Option<KeptDeviceState>), GuestOperationError> {
+    ) -> GuestResult<(Arc<GuestMemory>, Option<KeptDeviceState>)> {
         if request.from != GuestInitialState::Kept {
             let memory = GuestMemory::create(&request.spec.name, video_memory_copy::memory_file_bytes(&request.spec))
                 .map_err(error_context("its memory"))?;
             return Ok((Arc::new(memory), None));
         }
-        let kept = self.kept_guests.get().ok_or_else(|| GuestOperationError("this node keeps no guests".into()))?;
+        let kept = self.kept_guests.get().ok_or_else(|| GuestOperationError::new("this node keeps no guests"))?;
         let (memory, state, since) = kept.take(request).await?;
         Ok((Arc::new(memory), Some((state, since))))
     }
 
     /// Discards a VM's kept state, so that no later incarnation resumes it.
-    async fn forget(&self, vm: VmId) -> Result<(), GuestOperationError> {
+    async fn forget(&self, vm: VmId) -> GuestResult<()> {
         let Some(kept) = self.kept_guests.get().cloned() else { return Ok(()) };
         blocking(move || kept.discard(vm)).await
     }
@@ -285,11 +279,7 @@ impl MachineFactory {
     }
 
     /// An empty control group for a machine, after everything in it has ended (safety rule 18).
-    async fn create_cgroup(
-        &self,
-        purpose: &str,
-        request: &GuestLaunchRequest,
-    ) -> Result<Option<Arc<Cgroup>>, GuestOperationError> {
+    async fn create_cgroup(&self, purpose: &str, request: &GuestLaunchRequest) -> GuestResult<Option<Arc<Cgroup>>> {
         let Ok(groups) = &self.cgroups else { return Ok(None) };
         let (name, vcpus) = (format!("{purpose}-{}", request.vm.0), request.spec.vcpus);
         let (groups, memory_bytes) = (groups.clone(), video_memory_copy::memory_file_bytes(&request.spec));
@@ -306,7 +296,7 @@ impl MachineFactory {
         ports: &mut Vec<NicPort>,
         sockets: DriveSockets,
         group: Option<&Cgroup>,
-    ) -> Result<(QemuMachine, Option<GuestAgent>), GuestOperationError> {
+    ) -> GuestResult<(QemuMachine, Option<GuestAgent>)> {
         let spec = &request.spec;
         let mut nics = Vec::new();
         for nic in spec.nic_slots() {
@@ -314,11 +304,8 @@ impl MachineFactory {
             ports.push(port);
             nics.push(nic_fd);
         }
-        let role = if request.from == GuestInitialState::Boot {
-            QemuLaunchPurpose::Fresh
-        } else {
-            QemuLaunchPurpose::Incoming
-        };
+        let boots = request.from == GuestInitialState::Boot;
+        let role = if boots { QemuLaunchPurpose::Fresh } else { QemuLaunchPurpose::Incoming };
         let (machine, agent) = self.start(request, memory, role, nics, sockets, group).await?;
         if request.from == GuestInitialState::Standby {
             // The source sends only pages that were ever written. A QEMU that waits for a state leaves the others empty, and
@@ -341,7 +328,7 @@ impl MachineFactory {
         nics: Vec<NicTapFd>,
         sockets: DriveSockets,
         group: Option<&Cgroup>,
-    ) -> Result<(QemuMachine, Option<GuestAgent>), GuestOperationError> {
+    ) -> GuestResult<(QemuMachine, Option<GuestAgent>)> {
         let spec = &request.spec;
         let boot = if spec.kernel.is_empty() {
             BootSource::Disk
@@ -386,14 +373,10 @@ impl MachineFactory {
             cgroup: group.map(Cgroup::procs),
             tracking: DirtyTrackingMode::Optional,
         };
-        let machine = QemuMachine::start(&self.spawner, launch)
-            .await
-            .map_err(|error| GuestOperationError(error_chain(&error)))?;
+        let machine = QemuMachine::start(&self.spawner, launch).await.map_err(GuestOperationError::with_causes)?;
         Ok((machine, agent))
     }
-}
 
-impl MachineFactory {
     /// The options for virtio devices that this host's QEMU knows. Each build is asked once.
     async fn virtio_options(&self) -> VirtioOptions {
         let changed = tokio::fs::metadata(&self.binary).await.and_then(|file| file.modified()).ok();
@@ -412,16 +395,14 @@ impl MachineFactory {
 }
 
 /// Turns all of a guest's memory into holes, which read as zeros and take no space.
-async fn zero_memory(memory: &Arc<GuestMemory>) -> Result<(), GuestOperationError> {
+async fn zero_memory(memory: &Arc<GuestMemory>) -> GuestResult<()> {
     let memory = memory.clone();
     blocking(move || memory.zero_range(0..memory.pages()).map_err(error_context("its memory"))).await
 }
 
 /// Runs work whose duration depends on the size of the memory on a thread for blocking work.
-async fn blocking<T: Send + 'static>(
-    work: impl FnOnce() -> Result<T, GuestOperationError> + Send + 'static,
-) -> Result<T, GuestOperationError> {
-    tokio::task::spawn_blocking(work).await.unwrap_or_else(|error| Err(GuestOperationError(error.to_string())))
+async fn blocking<T: Send + 'static>(work: impl FnOnce() -> GuestResult<T> + Send + 'static) -> GuestResult<T> {
+    tokio::task::spawn_blocking(work).await.unwrap_or_else(|error| Err(GuestOperationError::new(error)))
 }
 
 /// Kills every process left in a machine's control group.

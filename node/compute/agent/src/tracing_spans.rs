@@ -31,9 +31,7 @@ pub(super) fn log_decision(before: &VmReplicatedStateView, now: &VmReplicatedSta
         return;
     }
     match &now.vm {
-        Some(seen) => {
-            tracing::info!(index = now.index, phase = %seen.phase, desired = ?seen.desired, "decided");
-        }
+        Some(seen) => tracing::info!(index = now.index, phase = %seen.phase, desired = ?seen.desired, "decided"),
         None => tracing::info!(index = now.index, phase = "deleted", "decided"),
     }
 }

@@ -30,7 +30,7 @@ pub const TPM: &str = "tpm";
 const PROBE_CACHE_MAX: usize = 64;
 
 impl QemuHost {
-    /// What currently prevents a VM with this specification from running here.
+    /// The blockers that prevent a VM with this specification from running here.
     pub(super) async fn find_blockers(&self, spec: &VmSpec) -> Vec<Obstacle> {
         let mut found = Vec::new();
         for file in [&spec.kernel, &spec.initrd].into_iter().filter(|file| !file.is_empty()) {
@@ -43,12 +43,8 @@ impl QemuHost {
         }
         found.extend(spec.tpm().and_then(|_| tpm::swtpm_path().err()).map(|why| Obstacle::new(TPM, why.to_string())));
         let nics = spec.nics.clone();
-        found.extend(
-            rtnl_lock_offload::run(move || {
-                [bridge_blockers(&nics), nics.iter().filter_map(vlan_blocker).collect()].concat()
-            })
-            .await,
-        );
+        let check_network = move || [bridge_blockers(&nics), nics.iter().filter_map(vlan_blocker).collect()].concat();
+        found.extend(rtnl_lock_offload::run(check_network).await);
         found.extend(memory_blocker(spec, self.reclaimable_mib()));
         match self.qemu_blockers(spec).await {
             Ok(missing) => found.extend(missing),
@@ -66,13 +62,11 @@ impl QemuHost {
             return Ok(known.clone());
         }
         let missing = missing_capabilities(self.binary(), self.accelerator(), &spec.machine, &spec.cpu).await?;
-        let missing: Vec<Obstacle> = missing
-            .into_iter()
-            .map(|lack| match lack {
-                MissingQemuCapability::Machine(text) => Obstacle::new("machine", text),
-                MissingQemuCapability::Cpu(text) => Obstacle::new("cpu", text),
-            })
-            .collect();
+        let blocker = |lack| match lack {
+            MissingQemuCapability::Machine(text) => Obstacle::new("machine", text),
+            MissingQemuCapability::Cpu(text) => Obstacle::new("cpu", text),
+        };
+        let missing: Vec<Obstacle> = missing.into_iter().map(blocker).collect();
         if cache.len() >= PROBE_CACHE_MAX {
             cache.clear();
         }
@@ -93,19 +87,19 @@ pub struct VmNetworkWarnings {
 impl VmNetworkWarnings {
     /// Checks the connectivity that such a VM would have on this host, as far as the kernel can tell.
     pub async fn check(spec: &VmSpec) -> Self {
-        let mut reach = Self::default();
+        let mut warnings = Self::default();
         for nic @ Nic { bridge, .. } in &spec.nics {
             let (name, vlans) = (bridge.clone(), vlans(nic));
             match rtnl_lock_offload::run(move || pollux_net::check_uplink(&name, &vlans)).await {
                 Ok(UplinkStatus { problem, forward_delay_ms }) => {
-                    reach.cut_off.extend(problem.map(|why| (bridge.clone(), why.to_string())));
-                    reach.held_back_ms = reach.held_back_ms.max(forward_delay_ms);
+                    warnings.cut_off.extend(problem.map(|why| (bridge.clone(), why.to_string())));
+                    warnings.held_back_ms = warnings.held_back_ms.max(forward_delay_ms);
                 }
                 Err(error) => tracing::debug!(bridge, %error, "cannot determine the uplinks of a bridge"),
             }
-            reach.cut_off.extend(check_firewall(bridge).await.map(|why| (bridge.clone(), why.to_string())));
+            warnings.cut_off.extend(check_firewall(bridge).await.map(|why| (bridge.clone(), why.to_string())));
         }
-        reach
+        warnings
     }
 }
 
@@ -166,8 +160,8 @@ fn vlan_blocker(nic: &Nic) -> Option<Obstacle> {
 
 fn mtu_blocker(nic: &Nic, carried: &BridgeMtu) -> Obstacle {
     let (Nic { bridge, mtu, .. }, BridgeMtu { mtu: has, limited_by }) = (nic, carried);
-    let place = if limited_by == bridge { String::new() } else { format!(" (its port {limited_by})") };
-    Obstacle::new(MTU, format!("its bridge {bridge}{place} has an MTU of {has} bytes, but a NIC of the VM needs {mtu}"))
+    let port = if limited_by == bridge { String::new() } else { format!(" (its port {limited_by})") };
+    Obstacle::new(MTU, format!("its bridge {bridge}{port} has an MTU of {has} bytes, but a NIC of the VM needs {mtu}"))
 }
 
 /// A blocker if the VM needs more than the available memory plus `spare_mib`.

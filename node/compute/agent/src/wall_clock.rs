@@ -39,12 +39,12 @@ impl WallClock {
 
     /// Skews the clock against the host's by `ahead_ms`, which may be negative, until a deadline.
     pub fn inject_skew(&self, ahead_ms: i64, until: Instant) {
-        self.set(Some(InjectedClockSkew { ahead_ms, until }));
+        *self.0.lock() = Some(InjectedClockSkew { ahead_ms, until });
     }
 
     /// Removes the skew early.
     pub fn clear_skew(&self) {
-        self.set(None);
+        *self.0.lock() = None;
     }
 
     /// The time that it shows when the host's clock shows `host_time`.
@@ -52,10 +52,6 @@ impl WallClock {
         let mut skew = self.0.lock();
         *skew = skew.filter(|skew| Instant::now() < skew.until);
         host_time.saturating_add_signed(skew.map_or(0, |skew| skew.ahead_ms))
-    }
-
-    fn set(&self, skew: Option<InjectedClockSkew>) {
-        *self.0.lock() = skew;
     }
 }
 

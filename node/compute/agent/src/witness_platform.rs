@@ -5,7 +5,7 @@ use std::{io, sync::Arc};
 use async_trait::async_trait;
 use pollux_api::Obstacle;
 use pollux_net::FrameCounters;
-use pollux_replication::GuestOperationError;
+use pollux_replication::{GuestOperationError, GuestResult};
 use pollux_state::{node::HostInfo, vm::VmSpec};
 
 use super::{
@@ -22,8 +22,8 @@ pub struct WitnessPlatform;
 
 #[async_trait]
 impl GuestLauncher for WitnessPlatform {
-    async fn launch(&self, _: GuestLaunchRequest) -> Result<Arc<dyn Guest>, GuestOperationError> {
-        Err(GuestOperationError(NO_VMS.to_owned()))
+    async fn launch(&self, _: GuestLaunchRequest) -> GuestResult<Arc<dyn Guest>> {
+        Err(GuestOperationError::new(NO_VMS))
     }
 }
 

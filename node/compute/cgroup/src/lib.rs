@@ -47,35 +47,20 @@ const MEMORY_OVERHEAD: u64 = 1536 << 20;
 
 /// The group could not be made or emptied.
 #[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages document the fields")]
 pub enum CgroupError {
     /// The host has no cgroup2 mount.
     #[error("no cgroup2 hierarchy is mounted on this host; `mount -t cgroup2 none /sys/fs/cgroup`")]
     NotMounted,
     /// The kernel is older than 5.14, or this is no control group.
     #[error("the kernel cannot kill the control group {} as a whole (Linux 5.14 or newer can)", path.display())]
-    NoKill {
-        /// The group.
-        path: PathBuf,
-    },
+    NoKill { path: PathBuf },
     /// Processes in it survive the kill.
     #[error("processes in the control group {} were killed but still exist: {processes}", path.display())]
-    Unkillable {
-        /// The group.
-        path: PathBuf,
-        /// Their PIDs, separated by commas.
-        processes: String,
-    },
+    Unkillable { path: PathBuf, processes: String },
     /// The kernel refused another operation.
     #[error("cannot {what} the control group {}", path.display())]
-    Io {
-        /// The operation that failed.
-        what: &'static str,
-        /// The group.
-        path: PathBuf,
-        /// The OS error.
-        #[source]
-        source: io::Error,
-    },
+    Io { what: &'static str, path: PathBuf, source: io::Error },
 }
 
 /// The controllers for limits could not be enabled.
@@ -204,10 +189,6 @@ impl Cgroup {
         Self { path }
     }
 
-    pub(crate) fn create(&self) -> Result<(), CgroupError> {
-        create(&self.path)
-    }
-
     fn is_holder(&self) -> bool {
         self.path.file_name().is_some_and(|name| name.to_string_lossy().starts_with(HOLDER_PREFIX))
     }
@@ -280,10 +261,8 @@ impl Cgroup {
             let left = deadline.saturating_duration_since(Instant::now());
             if left.is_zero() {
                 let processes = fs::read_to_string(self.procs()).unwrap_or_default();
-                return Err(CgroupError::Unkillable {
-                    path: self.path.clone(),
-                    processes: processes.split_whitespace().collect::<Vec<_>>().join(", "),
-                });
+                let processes = processes.split_whitespace().collect::<Vec<_>>().join(", ");
+                return Err(CgroupError::Unkillable { path: self.path.clone(), processes });
             }
             self.next_event(&events, Duration::from_secs(1))?;
         }
@@ -343,10 +322,8 @@ fn enable_controllers(mount: &Path, node: &Path) -> Result<(), CgroupControllerE
             tracing::debug!(parent = %parent.display(), %error, "the cpu controller is not delegated");
         }
         let available = fs::read_to_string(parent.join("cgroup.controllers")).unwrap_or_default();
-        let missing: Vec<&str> = CONTROLLERS
-            .into_iter()
-            .filter(|wanted| !available.split_whitespace().any(|name| name == *wanted))
-            .collect();
+        let available: Vec<&str> = available.split_whitespace().collect();
+        let missing: Vec<&str> = CONTROLLERS.into_iter().filter(|wanted| !available.contains(wanted)).collect();
         if !missing.is_empty() {
             return Err(CgroupControllerError::Missing(missing, mount.to_owned()));
         }

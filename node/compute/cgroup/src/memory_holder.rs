@@ -52,7 +52,7 @@ impl RetainedMemoryHolder {
 impl Cgroup {
     /// Starts the only process of this group.
     fn start(&self, command: &mut Command) -> Result<Child, CgroupError> {
-        self.create()?;
+        crate::create(&self.path)?;
         let started = command.current_dir("/").process_group(0).spawn();
         let mut process = started.map_err(|source| self.io_error("start a process for", source))?;
         self.write("cgroup.procs", u64::from(process.id())).inspect_err(|_| {

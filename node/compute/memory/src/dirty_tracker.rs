@@ -31,78 +31,30 @@ const MAPPINGS_MAX: usize = 64;
 
 /// The tracking of a QEMU's writes failed.
 #[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages document the fields")]
 pub enum DirtyTrackingError {
     /// The kernel cannot do it.
     #[error("process {pid}: its writes cannot be tracked")]
-    Unsupported {
-        /// The process.
-        pid: i32,
-        /// The reason, with the remedy.
-        #[source]
-        source: DirtyTrackingUnsupported,
-    },
+    Unsupported { pid: i32, source: DirtyTrackingUnsupported },
     /// A file below `/proc/PID` could not be read.
     #[error("process {pid}: cannot read its `{file}`; has it exited, or is /proc mounted with hidepid?")]
-    Proc {
-        /// The process.
-        pid: i32,
-        /// Name of the file.
-        file: &'static str,
-        /// The OS error.
-        #[source]
-        source: io::Error,
-    },
+    Proc { pid: i32, file: &'static str, source: io::Error },
     /// The process has exited; its memory holds all it ever wrote, but what was written since the last scan is not known.
     #[error("process {pid} has exited")]
-    Exited {
-        /// The process.
-        pid: i32,
-    },
+    Exited { pid: i32 },
     /// The process does not map this guest memory, or in more places than a QEMU would.
     #[error(
         "process {pid} maps guest memory `{memory}` in {count} places, expected 1 to {MAPPINGS_MAX}; was it started with this memory, and is its machine initialised?"
     )]
-    Mappings {
-        /// The process.
-        pid: i32,
-        /// Name of the memory.
-        memory: String,
-        /// In how many places.
-        count: usize,
-    },
+    Mappings { pid: i32, memory: String, count: usize },
     /// A mapping is out of bounds or not page-aligned.
     #[error(
         "process {pid} maps `{memory}` at {start:#x}..{end:#x} from file offset {file_offset:#x}, beyond its {pages} pages"
     )]
-    OutOfBounds {
-        /// The process.
-        pid: i32,
-        /// Name of the memory.
-        memory: String,
-        /// First address.
-        start: u64,
-        /// Address after the last.
-        end: u64,
-        /// Byte of the file at `start`.
-        file_offset: u64,
-        /// Pages the guest has.
-        pages: u64,
-    },
+    OutOfBounds { pid: i32, memory: String, start: u64, end: u64, file_offset: u64, pages: u64 },
     /// The kernel refused an operation on a mapping.
     #[error("process {pid}: cannot {step} the guest memory mapped at {start:#x}..{end:#x}")]
-    Kernel {
-        /// The process.
-        pid: i32,
-        /// The step that failed.
-        step: &'static str,
-        /// First address.
-        start: u64,
-        /// Address after the last.
-        end: u64,
-        /// The OS error.
-        #[source]
-        source: io::Error,
-    },
+    Kernel { pid: i32, step: &'static str, start: u64, end: u64, source: io::Error },
 }
 
 /// The result and the cost of one scan.
@@ -118,8 +70,8 @@ pub struct DirtyPageScanReport {
     pub took: Duration,
 }
 
-/// Tracks the writes of one process to one guest memory, from [`attach`](Self::attach) until it is dropped or
-/// [`stop_tracking`](Self::stop_tracking) is called.
+/// Tracks the writes of one process to one guest memory, from [`attach`](Self::attach) until it is dropped. That
+/// closes the userfaultfd, which removes the write overhead.
 #[derive(Debug)]
 pub struct DirtyTracker {
     pid: i32,
@@ -141,10 +93,9 @@ impl DirtyTracker {
     /// # Errors
     /// The kernel does not offer this kind of tracking, or the process has exited or does not map the memory.
     pub fn attach(pid: i32, pidfd: OwnedFd, uffd: OwnedFd, memory: &GuestMemory) -> Result<Self, DirtyTrackingError> {
-        sys::uffd_handshake(uffd.as_fd()).map_err(|errno| DirtyTrackingError::Unsupported {
-            pid,
-            source: DirtyTrackingUnsupported::handshake(errno),
-        })?;
+        sys::uffd_handshake(uffd.as_fd())
+            .map_err(DirtyTrackingUnsupported::AsyncWriteProtect)
+            .map_err(|source| DirtyTrackingError::Unsupported { pid, source })?;
         let proc = |file| move |source| DirtyTrackingError::Proc { pid, file, source };
         let pagemap = File::open(format!("/proc/{pid}/pagemap")).map_err(proc("pagemap"))?;
         let maps = std::fs::read_to_string(format!("/proc/{pid}/maps")).map_err(proc("maps"))?;
@@ -166,15 +117,8 @@ impl DirtyTracker {
             }
         }
 
-        let tracker = Self {
-            pid,
-            pidfd,
-            uffd,
-            pagemap,
-            mappings,
-            regions: vec![PagemapScanRegion::default(); REGIONS_MAX],
-            pages: memory.pages(),
-        };
+        let regions = vec![PagemapScanRegion::default(); REGIONS_MAX];
+        let tracker = Self { pid, pidfd, uffd, pagemap, mappings, regions, pages: memory.pages() };
         tracker.mappings.iter().try_for_each(|mapping| tracker.protect(mapping))?;
         Ok(tracker)
     }
@@ -255,18 +199,6 @@ impl DirtyTracker {
     #[must_use]
     pub fn mappings(&self) -> usize {
         self.mappings.len()
-    }
-
-    /// Stops tracking and closes the userfaultfd, which removes the write overhead. Dropping the tracker does the same.
-    ///
-    /// # Errors
-    /// The process has exited or a system call fails; closing the descriptor still ends the tracking.
-    pub fn stop_tracking(self) -> Result<(), DirtyTrackingError> {
-        for mapping in &self.mappings {
-            sys::uffd_unregister(self.uffd.as_fd(), mapping.start, mapping.end - mapping.start)
-                .map_err(|errno| self.kernel_error("stop tracking", mapping, errno))?;
-        }
-        Ok(())
     }
 
     fn kernel_error(&self, step: &'static str, mapping: &ProcMapsEntry, errno: Errno) -> DirtyTrackingError {

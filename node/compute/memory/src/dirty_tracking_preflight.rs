@@ -51,13 +51,6 @@ pub enum DirtyTrackingUnsupported {
     },
 }
 
-impl DirtyTrackingUnsupported {
-    /// The refusal of the first call on a userfaultfd.
-    pub(crate) fn handshake(errno: Errno) -> Self {
-        Self::AsyncWriteProtect(errno)
-    }
-}
-
 /// Checks the kernel version for bugs that no test reveals, then tests write tracking on a page of this process.
 ///
 /// # Errors

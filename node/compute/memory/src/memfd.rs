@@ -19,75 +19,28 @@ pub const GUEST_BYTES_MAX: u64 = 16 << 40;
 
 /// A guest's memory could not be created, read or changed.
 #[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages document the fields")]
 pub enum GuestMemoryError {
     /// The size is not allowed.
     #[error(
         "guest memory `{name}` of {bytes} bytes: the size must be a multiple of {PAGE_BYTES} between one page and {GUEST_BYTES_MAX}"
     )]
-    Size {
-        /// Name of the memory.
-        name: String,
-        /// The size asked for.
-        bytes: u64,
-    },
+    Size { name: String, bytes: u64 },
     /// The kernel refused one step of the creation.
     #[error("guest memory `{name}` of {bytes} bytes: cannot {step}")]
-    Create {
-        /// Name of the memory.
-        name: String,
-        /// The size asked for.
-        bytes: u64,
-        /// The step that failed.
-        step: &'static str,
-        /// The OS error.
-        #[source]
-        source: io::Error,
-    },
+    Create { name: String, bytes: u64, step: &'static str, source: io::Error },
     /// The inherited file does not match this guest's memory.
     #[error("guest memory `{name}` of {bytes} bytes: the kept file has {found} bytes, or its size is not sealed")]
-    Mismatch {
-        /// Name of the memory.
-        name: String,
-        /// The size it should have.
-        bytes: u64,
-        /// The size that the file has.
-        found: u64,
-    },
+    Mismatch { name: String, bytes: u64, found: u64 },
     /// The kernel could not say which parts of the file hold data.
     #[error("guest memory `{name}`: cannot list its populated ranges")]
-    Ranges {
-        /// Name of the memory.
-        name: String,
-        /// The OS error.
-        #[source]
-        source: io::Error,
-    },
+    Ranges { name: String, source: io::Error },
     /// Pages could not be replaced.
     #[error("guest memory `{name}`: cannot write pages {first}..{end}")]
-    Write {
-        /// Name of the memory.
-        name: String,
-        /// First page.
-        first: u64,
-        /// The page after the last.
-        end: u64,
-        /// The OS error.
-        #[source]
-        source: io::Error,
-    },
+    Write { name: String, first: u64, end: u64, source: io::Error },
     /// Pages could not be turned back into holes.
     #[error("guest memory `{name}`: cannot discard pages {first}..{end}")]
-    Discard {
-        /// Name of the memory.
-        name: String,
-        /// First page.
-        first: u64,
-        /// Page after the last.
-        end: u64,
-        /// The OS error.
-        #[source]
-        source: io::Error,
-    },
+    Discard { name: String, first: u64, end: u64, source: io::Error },
 }
 
 /// One guest's memory: a sealed memory file, mapped shared into this process.
@@ -179,37 +132,6 @@ impl GuestMemory {
         self.mapping.copy_out(self.offset(page..page + 1), into);
     }
 
-    /// Copies consecutive pages into `into`, which must fit them exactly.
-    ///
-    /// # Panics
-    /// The range is out of bounds, or `into` has a different length.
-    pub fn copy_pages(&self, range: Range<u64>, into: &mut [u8]) {
-        let offset = self.offset(range.clone());
-        assert_eq!(
-            into.len() as u64,
-            (range.end - range.start) * PAGE,
-            "pages {range:?} and their buffer differ in size"
-        );
-        self.mapping.copy_out(offset, into);
-    }
-
-    /// True if the page is currently all zeros. Reading a hole through a mapping allocates it, so call this only on
-    /// populated pages: those in [`data_ranges`](Self::data_ranges) or reported by a scan.
-    ///
-    /// # Panics
-    /// The page is out of bounds.
-    #[must_use]
-    pub fn is_zero(&self, page: u64) -> bool {
-        let at = self.offset(page..page + 1);
-        // Most non-zero pages have a non-zero byte near the start.
-        const PROBE: usize = 256;
-        let mut bytes = [0u8; PROBE];
-        (0..PAGE_BYTES).step_by(PROBE).all(|step| {
-            self.mapping.copy_out(at + step, &mut bytes);
-            bytes.iter().fold(0, |seen, byte| seen | byte) == 0
-        })
-    }
-
     /// The first page at or after this one that is no hole; the number of pages if there is none. If the kernel cannot
     /// tell, every page counts as data.
     #[must_use]
@@ -276,17 +198,6 @@ impl GuestMemory {
         Ok(())
     }
 
-    /// Turns one page into a hole, which reads as zeros. For a sink, like [`write_page`](Self::write_page).
-    ///
-    /// # Errors
-    /// The kernel refuses.
-    ///
-    /// # Panics
-    /// The guest has no such page.
-    pub fn zero_page(&self, page: u64) -> Result<(), GuestMemoryError> {
-        self.zero_range(page..page + 1)
-    }
-
     /// Turns consecutive pages into holes, which read as zeros. For a sink, like [`write_page`](Self::write_page).
     ///
     /// # Errors
@@ -300,14 +211,9 @@ impl GuestMemory {
             return Ok(());
         }
         let how = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
-        rustix::fs::fallocate(&self.file, how, range.start * PAGE, (range.end - range.start) * PAGE).map_err(|errno| {
-            GuestMemoryError::Discard {
-                name: self.name.clone(),
-                first: range.start,
-                end: range.end,
-                source: errno.into(),
-            }
-        })
+        let Range { start: first, end } = range;
+        rustix::fs::fallocate(&self.file, how, first * PAGE, (end - first) * PAGE)
+            .map_err(|errno| GuestMemoryError::Discard { name: self.name.clone(), first, end, source: errno.into() })
     }
 
     /// The address of this process's mapping.
@@ -317,12 +223,9 @@ impl GuestMemory {
 
     /// Offset of a range of pages in the mapping, in bytes.
     fn offset(&self, range: Range<u64>) -> usize {
-        assert!(
-            range.start <= range.end && range.end <= self.pages,
-            "pages {range:?} of guest memory `{}`, which has {}",
-            self.name,
-            self.pages
-        );
+        let Self { name, pages, .. } = self;
+        let is_within = range.start <= range.end && range.end <= *pages;
+        assert!(is_within, "pages {range:?} of guest memory `{name}`, which has {pages}");
         usize::try_from(range.start * PAGE).expect("the whole memory is mapped")
     }
 }
@@ -346,6 +249,12 @@ mod tests {
         GuestMemory::create("pollux-test", PAGES * PAGE).unwrap()
     }
 
+    fn read(memory: &GuestMemory, page: u64) -> [u8; PAGE_BYTES] {
+        let mut content = [0x55; PAGE_BYTES];
+        memory.read_page(page, &mut content);
+        content
+    }
+
     #[test]
     fn written_pages_are_read_back() {
         let memory = memory();
@@ -354,13 +263,7 @@ mod tests {
         memory.write_page(7, &page);
         memory.write_page(8, &[0xff; PAGE_BYTES]);
 
-        let mut one = [1; PAGE_BYTES];
-        memory.read_page(7, &mut one);
-        assert_eq!(one, page);
-        let mut two = vec![1; 2 * PAGE_BYTES];
-        memory.copy_pages(7..9, &mut two);
-        assert_eq!(two[..PAGE_BYTES], page);
-        assert!(two[PAGE_BYTES..].iter().all(|byte| *byte == 0xff));
+        assert_eq!([read(&memory, 7), read(&memory, 8)], [page, [0xff; PAGE_BYTES]]);
     }
 
     #[test]
@@ -369,19 +272,15 @@ mod tests {
         before.write_page(7, &[0xab; PAGE_BYTES]);
         let after = GuestMemory::from_fd("again", PAGES * PAGE, before.fd().try_clone_to_owned().unwrap()).unwrap();
         drop(before);
-        let mut page = [0; PAGE_BYTES];
-        after.read_page(7, &mut page);
-        assert_eq!(page, [0xab; PAGE_BYTES]);
+        assert_eq!(read(&after, 7), [0xab; PAGE_BYTES]);
         assert_eq!(after.data_ranges().unwrap(), vec![7..8]);
 
         let other_size = GuestMemory::from_fd("again", PAGE, after.fd().try_clone_to_owned().unwrap());
         assert!(matches!(other_size, Err(GuestMemoryError::Mismatch { .. })));
         let file = tempfile::tempfile().unwrap();
         file.set_len(PAGES * PAGE).unwrap();
-        assert!(matches!(
-            GuestMemory::from_fd("again", PAGES * PAGE, file.into()),
-            Err(GuestMemoryError::Mismatch { .. })
-        ));
+        let unsealed = GuestMemory::from_fd("again", PAGES * PAGE, file.into());
+        assert!(matches!(unsealed, Err(GuestMemoryError::Mismatch { .. })));
     }
 
     #[test]
@@ -393,10 +292,8 @@ mod tests {
         memory.write_pages(PAGES, &[]).unwrap();
         assert_eq!(memory.data_ranges().unwrap().first(), Some(&(5..8)), "no other page is allocated");
 
-        let mut seen = vec![0; 5 * PAGE_BYTES];
-        memory.copy_pages(4..9, &mut seen);
-        assert_eq!(seen[PAGE_BYTES..4 * PAGE_BYTES], content);
-        assert!(memory.is_zero(4) && memory.is_zero(8), "its neighbours are as they were");
+        assert_eq!([5, 6, 7].map(|page| read(&memory, page)).concat(), content);
+        assert_eq!([4, 8].map(|page| read(&memory, page)), [[0; PAGE_BYTES]; 2], "its neighbours are as they were");
     }
 
     #[test]
@@ -409,20 +306,6 @@ mod tests {
     #[should_panic(expected = "which has 64")]
     fn writing_out_of_range_panics() {
         let _ = memory().write_pages(PAGES - 1, &[0; 2 * PAGE_BYTES]);
-    }
-
-    #[test]
-    fn one_byte_anywhere_makes_a_page_not_zero() {
-        let memory = memory();
-        assert!(memory.is_zero(3));
-        for at in (0..PAGE_BYTES).step_by(61).chain([PAGE_BYTES - 1]) {
-            let mut page = [0; PAGE_BYTES];
-            page[at] = 1;
-            memory.write_page(3, &page);
-            assert!(!memory.is_zero(3), "byte {at}");
-        }
-        memory.write_page(3, &[0; PAGE_BYTES]);
-        assert!(memory.is_zero(3));
     }
 
     #[test]
@@ -439,8 +322,8 @@ mod tests {
         memory.zero_range(0..11).unwrap();
         memory.zero_range(20..20).unwrap();
         assert_eq!(memory.data_ranges().unwrap(), [11..12, PAGES - 1..PAGES]);
-        memory.zero_page(11).unwrap();
-        assert!(memory.is_zero(11) && memory.is_zero(0) && !memory.is_zero(PAGES - 1));
+        memory.zero_range(11..12).unwrap();
+        assert_eq!([11, 0, PAGES - 1].map(|page| read(&memory, page)), [0, 0, 1].map(|byte| [byte; PAGE_BYTES]));
     }
 
     #[test]

@@ -47,14 +47,9 @@ not a line
 
     #[test]
     fn the_inode_decides_not_the_name() {
-        let found = mappings_of(MAPS, 0, 1, 77);
-        assert_eq!(
-            found,
-            [
-                ProcMapsEntry { start: 0x7f00, end: 0x7f80, file_offset: 0 },
-                ProcMapsEntry { start: 0x8000, end: 0x8080, file_offset: 0x4000 },
-            ]
-        );
+        let first = ProcMapsEntry { start: 0x7f00, end: 0x7f80, file_offset: 0 };
+        let second = ProcMapsEntry { start: 0x8000, end: 0x8080, file_offset: 0x4000 };
+        assert_eq!(mappings_of(MAPS, 0, 1, 77), [first, second]);
         assert_eq!(mappings_of(MAPS, 8, 1, 77), []);
         assert_eq!(mappings_of("", 0, 1, 77), []);
     }

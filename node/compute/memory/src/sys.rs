@@ -4,7 +4,7 @@
 #![allow(unsafe_code)]
 
 use core::ffi::c_void;
-use std::{os::fd::BorrowedFd, ptr::NonNull};
+use std::{mem::offset_of, os::fd::BorrowedFd, ptr::NonNull};
 
 use rustix::{
     io::Errno,
@@ -61,7 +61,7 @@ impl SharedMapping {
 
 impl Drop for SharedMapping {
     fn drop(&mut self) {
-        // SAFETY: this mapping was made by `of`, is unmapped once, and no reference into it exists.
+        // SAFETY: this mapping was made by `map`, is unmapped once, and no reference into it exists.
         let unmapped = unsafe { rustix::mm::munmap(self.start.as_ptr().cast(), self.length) };
         debug_assert!(unmapped.is_ok(), "a whole mapping can be unmapped");
     }
@@ -133,7 +133,6 @@ struct PagemapScanArg {
 
 const UFFDIO_API: Opcode = opcode::read_write::<UffdApi>(0xaa, 0x3f);
 const UFFDIO_REGISTER: Opcode = opcode::read_write::<UffdRegister>(0xaa, 0x00);
-const UFFDIO_UNREGISTER: Opcode = opcode::read::<UffdRange>(0xaa, 0x01);
 const UFFDIO_WRITEPROTECT: Opcode = opcode::read_write::<UffdWriteProtect>(0xaa, 0x06);
 const PAGEMAP_SCAN: Opcode = opcode::read_write::<PagemapScanArg>(b'f', 16);
 
@@ -141,16 +140,13 @@ const PAGEMAP_SCAN: Opcode = opcode::read_write::<PagemapScanArg>(b'f', 16);
 const _: () = {
     assert!(size_of::<UffdApi>() == 24 && align_of::<UffdApi>() == 8);
     assert!(size_of::<UffdRange>() == 16);
-    assert!(size_of::<UffdRegister>() == 32 && std::mem::offset_of!(UffdRegister, mode) == 16);
-    assert!(size_of::<UffdWriteProtect>() == 24 && std::mem::offset_of!(UffdWriteProtect, mode) == 16);
-    assert!(size_of::<PagemapScanRegion>() == 24 && std::mem::offset_of!(PagemapScanRegion, categories) == 16);
-    assert!(size_of::<PagemapScanArg>() == 96 && std::mem::offset_of!(PagemapScanArg, walk_end) == 32);
-    assert!(std::mem::offset_of!(PagemapScanArg, vec) == 40 && std::mem::offset_of!(PagemapScanArg, max_pages) == 56);
-    assert!(
-        std::mem::offset_of!(PagemapScanArg, category_mask) == 72
-            && std::mem::offset_of!(PagemapScanArg, return_mask) == 88
-    );
-    assert!(UFFDIO_API == 0xc018_aa3f && UFFDIO_REGISTER == 0xc020_aa00 && UFFDIO_UNREGISTER == 0x8010_aa01);
+    assert!(size_of::<UffdRegister>() == 32 && offset_of!(UffdRegister, mode) == 16);
+    assert!(size_of::<UffdWriteProtect>() == 24 && offset_of!(UffdWriteProtect, mode) == 16);
+    assert!(size_of::<PagemapScanRegion>() == 24 && offset_of!(PagemapScanRegion, categories) == 16);
+    assert!(size_of::<PagemapScanArg>() == 96 && offset_of!(PagemapScanArg, walk_end) == 32);
+    assert!(offset_of!(PagemapScanArg, vec) == 40 && offset_of!(PagemapScanArg, max_pages) == 56);
+    assert!(offset_of!(PagemapScanArg, category_mask) == 72 && offset_of!(PagemapScanArg, return_mask) == 88);
+    assert!(UFFDIO_API == 0xc018_aa3f && UFFDIO_REGISTER == 0xc020_aa00);
     assert!(UFFDIO_WRITEPROTECT == 0xc018_aa06 && PAGEMAP_SCAN == 0xc060_6610);
 };
 
@@ -168,13 +164,6 @@ pub(crate) fn uffd_register(uffd: BorrowedFd<'_>, start: u64, length: u64) -> Re
     let mut argument = UffdRegister { range, mode: UFFDIO_REGISTER_MODE_WP, ioctls: 0 };
     // SAFETY: as above. Registering changes no byte of the other process; in asynchronous mode no thread of it waits.
     unsafe { ioctl(uffd, Updater::<UFFDIO_REGISTER, _>::new(&mut argument)) }
-}
-
-/// Ends the tracking of a range and lifts its protection.
-pub(crate) fn uffd_unregister(uffd: BorrowedFd<'_>, start: u64, length: u64) -> Result<(), Errno> {
-    let mut argument = UffdRange { start, length };
-    // SAFETY: as above.
-    unsafe { ioctl(uffd, Updater::<UFFDIO_UNREGISTER, _>::new(&mut argument)) }
 }
 
 /// Protects every page of a registered range, so that the first write to each is noted.

@@ -129,12 +129,14 @@ fn reads_are_not_reported_and_tracking_stops() {
 
     // Populated, never touched, and read by the kernel for somebody else.
     assert_eq!(guest.word(3, 0).load(Ordering::Relaxed) + guest.word(5, 0).load(Ordering::Relaxed), 7);
-    assert!(memory.is_zero(5) && !memory.is_zero(3));
+    let mut copy = vec![[1; PAGE]; 6];
+    [3, 5].into_iter().for_each(|page| copy_page(&memory, page, &mut copy));
+    assert!(copy[5] == [0; PAGE] && copy[3][0] == 7);
     rustix::io::pread(memory.fd(), &mut [0; PAGE], 0).unwrap();
     assert_eq!(tracker.scan(&mut dirty).unwrap().pages, 0);
     assert!(dirty.is_empty());
 
-    tracker.stop_tracking().unwrap();
+    drop(tracker);
     guest.word(3, 0).store(8, Ordering::Relaxed);
 }
 
@@ -167,36 +169,21 @@ fn attach_distinguishes_unmapped_from_exited_process() {
 /// both sides equal, or a write was lost. That order matters; see the negative control below.
 #[test]
 fn nothing_is_lost_under_a_concurrent_writer() {
-    let differences = copy_with_concurrent_writer(|memory, tracker, dirty, copy| {
-        tracker.scan(dirty).unwrap();
-        dirty.iter().for_each(|page| copy_page(memory, page, copy));
-        dirty.clear();
-    });
-    assert_eq!(differences, 0);
+    assert_eq!(copy_with_concurrent_writer(false), 0);
 }
 
 /// Negative control: a tracker that drops one page per scan is detected.
 #[test]
 fn one_forgotten_page_per_scan_is_noticed() {
-    let differences = copy_with_concurrent_writer(|memory, tracker, dirty, copy| {
-        tracker.scan(dirty).unwrap();
-        if let Some(forgotten) = dirty.iter().last() {
-            dirty.remove(forgotten);
-        }
-        dirty.iter().for_each(|page| copy_page(memory, page, copy));
-        dirty.clear();
-    });
-    assert_ne!(differences, 0);
+    assert_ne!(copy_with_concurrent_writer(true), 0);
 }
 
 fn copy_page(memory: &GuestMemory, page: u64, copy: &mut [[u8; PAGE]]) {
     memory.read_page(page, &mut copy[usize::try_from(page).unwrap()]);
 }
 
-/// Runs `round` 200 times beside a writer and once after it; returns how many pages of the copy are wrong then.
-fn copy_with_concurrent_writer(
-    mut round: impl FnMut(&GuestMemory, &mut DirtyTracker, &mut PageSet, &mut [[u8; PAGE]]),
-) -> usize {
+/// Scans and copies 200 times beside a writer and once after it; returns how many pages of the copy are wrong then.
+fn copy_with_concurrent_writer(drops_a_page: bool) -> usize {
     const PAGES: usize = 512;
     const ROUNDS: usize = 200;
     let memory = memory(PAGES);
@@ -204,6 +191,12 @@ fn copy_with_concurrent_writer(
     let mut tracker = track(&memory);
     let mut dirty = PageSet::empty(PAGES as u64);
     let mut copy = vec![[0; PAGE]; PAGES];
+    let mut round = || {
+        tracker.scan(&mut dirty).unwrap();
+        let dropped = drops_a_page.then(|| dirty.iter().last()).flatten();
+        dirty.iter().filter(|page| Some(*page) != dropped).for_each(|page| copy_page(&memory, page, &mut copy));
+        dirty.clear();
+    };
     let (stop, written) = (AtomicBool::new(false), AtomicU64::new(0));
 
     std::thread::scope(|scope| {
@@ -221,7 +214,7 @@ fn copy_with_concurrent_writer(
         });
         for _ in 0..ROUNDS {
             let before = written.load(Ordering::Relaxed);
-            round(&memory, &mut tracker, &mut dirty, &mut copy);
+            round();
             // Each round has writes to find, whatever the scheduler does.
             while written.load(Ordering::Relaxed) == before {
                 std::thread::yield_now();
@@ -229,7 +222,7 @@ fn copy_with_concurrent_writer(
         }
         stop.store(true, Ordering::Relaxed);
     });
-    round(&memory, &mut tracker, &mut dirty, &mut copy);
+    round();
 
     let mut page = [0; PAGE];
     let wrong = |number: &usize| {

@@ -8,7 +8,7 @@
 
 use std::sync::{Arc, Weak};
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use pollux_memory::PageSet;
 use pollux_state::id::OpId;
 
@@ -38,10 +38,6 @@ pub struct DirtyPageReader(Arc<Mutex<DirtyReaderBitmaps>>);
 #[derive(Debug, Clone, Default)]
 pub struct FormerPairDirtyPages(Vec<(OpId, DirtyPageReader)>);
 
-fn locked(bitmaps: &Mutex<DirtyReaderBitmaps>) -> MutexGuard<'_, DirtyReaderBitmaps> {
-    bitmaps.lock()
-}
-
 fn add(set: &mut Option<PageSet>, pages: PageSet) {
     match set {
         Some(set) => set.union_with(&pages),
@@ -63,17 +59,17 @@ impl DirtyPageReaders {
         let live: Vec<_> = self.0.iter().filter_map(Weak::upgrade).collect();
         let Some((last, others)) = live.split_last() else { return };
         for reader in others {
-            locked(reader).unseen.get_or_insert_with(|| PageSet::empty(found.pages())).union_with(&found);
+            reader.lock().unseen.get_or_insert_with(|| PageSet::empty(found.pages())).union_with(&found);
         }
         // The usual single reader needs no copy.
-        add(&mut locked(last).unseen, found);
+        add(&mut last.lock().unseen, found);
     }
 }
 
 impl DirtyPageReader {
     /// Adds the pages that were shared since the last call to `dirty`.
     pub fn take(&self, dirty: &mut PageSet) {
-        let mut bitmaps = locked(&self.0);
+        let mut bitmaps = self.0.lock();
         if let Some(unseen) = bitmaps.unseen.take() {
             dirty.union_with(&unseen);
             add(&mut bitmaps.unconfirmed, unseen);
@@ -82,22 +78,22 @@ impl DirtyPageReader {
 
     /// The other node has all pages that were taken.
     pub fn confirm(&self) {
-        locked(&self.0).unconfirmed = None;
+        self.0.lock().unconfirmed = None;
     }
 
     /// These pages count as written, too.
     pub fn mark(&self, pages: PageSet) {
-        add(&mut locked(&self.0).unseen, pages);
+        add(&mut self.0.lock().unseen, pages);
     }
 
     /// It missed a page, and can no longer serve as a trace.
     pub(crate) fn invalidate(&self) {
-        locked(&self.0).is_invalid = true;
+        self.0.lock().is_invalid = true;
     }
 
     /// Adds the pages that were shared and not confirmed to `out`.
     pub fn unconfirmed(&self, out: &mut PageSet) {
-        let bitmaps = locked(&self.0);
+        let bitmaps = self.0.lock();
         bitmaps.unseen.iter().chain(&bitmaps.unconfirmed).for_each(|pages| out.union_with(pages));
     }
 }
@@ -118,7 +114,7 @@ impl FormerPairDirtyPages {
 
     /// The pairs with valid readers, oldest first.
     pub fn iter(&self) -> impl DoubleEndedIterator<Item = (OpId, &DirtyPageReader)> {
-        self.0.iter().filter(|(_, reader)| !locked(&reader.0).is_invalid).map(|(pair, reader)| (*pair, reader))
+        self.0.iter().filter(|(_, reader)| !reader.0.lock().is_invalid).map(|(pair, reader)| (*pair, reader))
     }
 }
 
@@ -162,9 +158,15 @@ mod tests {
         ) {
             prop_assert!(readers_see_all_writes(&steps, false));
         }
+
+        #[test]
+        fn a_trace_has_every_page_that_the_other_node_lacks(
+            epochs in prop::collection::vec((prop::collection::vec(0..PAGES, 0..6), epoch_results()), 0..30)
+        ) {
+            prop_assert!(trace_is_complete(&epochs, false));
+        }
     }
 
-    /// How an epoch ended.
     #[derive(Debug, Clone, Copy, PartialEq, Eq)]
     enum EpochResult {
         Merged,
@@ -208,15 +210,6 @@ mod tests {
 
     fn epoch_results() -> impl Strategy<Value = EpochResult> {
         prop_oneof![2 => Just(EpochResult::Merged), 1 => (0..6_usize).prop_map(EpochResult::Partial), 8 => Just(EpochResult::Acknowledged)]
-    }
-
-    proptest! {
-        #[test]
-        fn a_trace_has_every_page_that_the_other_node_lacks(
-            epochs in prop::collection::vec((prop::collection::vec(0..PAGES, 0..6), epoch_results()), 0..30)
-        ) {
-            prop_assert!(trace_is_complete(&epochs, false));
-        }
     }
 
     #[test]

@@ -8,7 +8,7 @@ use std::{mem, ops::Range, sync::Arc};
 use parking_lot::{Mutex, RwLock};
 use pollux_wire::limits::PAGE_BYTES;
 
-use super::{GuestOperationError, PagedMemory};
+use super::{GuestOperationError, GuestResult, PagedMemory};
 
 /// Maximum size of the staged pages of one epoch, in bytes. An owner sends less, and waits for the acknowledgement
 /// before the next epoch; of epochs that it merges it sends few pages.
@@ -59,7 +59,7 @@ impl EpochStagedMemory {
     }
 
     /// Applies an epoch to the memory.
-    pub(crate) fn apply(&self, epoch: StagedEpoch) -> Result<(), GuestOperationError> {
+    pub(crate) fn apply(&self, epoch: StagedEpoch) -> GuestResult<()> {
         epoch.changes.into_iter().try_for_each(|change| {
             self.unless_closed(|memory| match change {
                 StagedPageChange::Write(page, content) => memory.write(page, &content),
@@ -74,15 +74,12 @@ impl EpochStagedMemory {
         *self.is_closed.write() = true;
     }
 
-    fn unless_closed(
-        &self,
-        write: impl FnOnce(&dyn PagedMemory) -> Result<(), GuestOperationError>,
-    ) -> Result<(), GuestOperationError> {
+    fn unless_closed(&self, write: impl FnOnce(&dyn PagedMemory) -> GuestResult<()>) -> GuestResult<()> {
         let is_closed = self.is_closed.read();
-        if *is_closed { Err(GuestOperationError("the session has ended".into())) } else { write(&*self.memory) }
+        if *is_closed { Err(GuestOperationError::new("the session has ended")) } else { write(&*self.memory) }
     }
 
-    fn stage(&self, bytes: usize, change: impl FnOnce() -> StagedPageChange) -> Result<bool, GuestOperationError> {
+    fn stage(&self, bytes: usize, change: impl FnOnce() -> StagedPageChange) -> GuestResult<bool> {
         let mut staged = self.staged.lock();
         let Some(epoch) = staged.as_mut() else { return Ok(false) };
         epoch.bytes += bytes;
@@ -107,17 +104,17 @@ impl PagedMemory for EpochStagedMemory {
         self.memory.next_data(page)
     }
 
-    fn write(&self, page: u64, content: &[u8]) -> Result<(), GuestOperationError> {
+    fn write(&self, page: u64, content: &[u8]) -> GuestResult<()> {
         let staged = self.stage(content.len(), || StagedPageChange::Write(page, content.to_vec()))?;
         if staged { Ok(()) } else { self.unless_closed(|memory| memory.write(page, content)) }
     }
 
-    fn apply_delta(&self, page: u64, delta: &[u8]) -> Result<(), GuestOperationError> {
+    fn apply_delta(&self, page: u64, delta: &[u8]) -> GuestResult<()> {
         let staged = self.stage(delta.len(), || StagedPageChange::Delta(page, delta.to_vec()))?;
         if staged { Ok(()) } else { self.unless_closed(|memory| memory.apply_delta(page, delta)) }
     }
 
-    fn zero(&self, pages: Range<u64>) -> Result<(), GuestOperationError> {
+    fn zero(&self, pages: Range<u64>) -> GuestResult<()> {
         let staged = self.stage(0, || StagedPageChange::Zero(pages.clone()))?;
         if staged { Ok(()) } else { self.unless_closed(|memory| memory.zero(pages)) }
     }
@@ -125,39 +122,17 @@ impl PagedMemory for EpochStagedMemory {
 
 #[cfg(test)]
 mod tests {
+    use pollux_memory::GuestMemory;
+
     use super::*;
-
-    /// Eight pages of one value each.
-    #[derive(Default)]
-    struct FakeMemory(Mutex<[u8; 8]>);
-
-    impl PagedMemory for FakeMemory {
-        fn pages(&self) -> u64 {
-            8
-        }
-
-        fn read(&self, page: u64, into: &mut [u8; PAGE_BYTES]) {
-            into.fill(self.0.lock()[usize::try_from(page).unwrap()]);
-        }
-
-        fn write(&self, page: u64, content: &[u8]) -> Result<(), GuestOperationError> {
-            let first = usize::try_from(page).unwrap();
-            let values = content.chunks(PAGE_BYTES).map(|page| page[0]);
-            self.0.lock()[first..].iter_mut().zip(values).for_each(|(here, value)| *here = value);
-            Ok(())
-        }
-
-        fn zero(&self, pages: Range<u64>) -> Result<(), GuestOperationError> {
-            pages.into_iter().for_each(|page| self.0.lock()[usize::try_from(page).unwrap()] = 0);
-            Ok(())
-        }
-    }
+    use crate::memory_verification::page_checksums;
 
     #[test]
     fn memory_changes_only_by_complete_epochs() {
-        let fake = Arc::new(FakeMemory::default());
-        let staging = EpochStagedMemory::new(fake.clone());
-        let now = || *fake.0.lock();
+        let memory = Arc::new(GuestMemory::create("pollux-test", 8 * PAGE_BYTES as u64).unwrap());
+        let staging = EpochStagedMemory::new(memory.clone());
+        // Each page is filled with one value.
+        let now = || page_checksums(&*memory, 0, 8, |page| page[0]);
         staging.write(0, &[1; 2 * PAGE_BYTES]).unwrap();
         assert_eq!(now(), [1, 1, 0, 0, 0, 0, 0, 0], "the initial copy is written directly");
 

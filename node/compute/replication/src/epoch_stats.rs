@@ -190,10 +190,8 @@ mod tests {
     fn repeated_stalls_are_flagged_while_they_recur() {
         let (mut history, began) = (EpochHistory::default(), Instant::now());
         let recur = [(0, 2_000), (12, 2_000), (24, 2_000), (35, 5), (41, 5)].map(|(second, ms)| {
-            history.add(
-                began + Duration::from_secs(second),
-                EpochSample { paused: Duration::from_millis(ms), ..EpochSample::default() },
-            );
+            let sample = EpochSample { paused: Duration::from_millis(ms), ..EpochSample::default() };
+            history.add(began + Duration::from_secs(second), sample);
             history.add(began + Duration::from_secs(second + 1), EpochSample::default());
             history.stats().is_some_and(|stats| stats.stalls_repeatedly)
         });

@@ -1,6 +1,6 @@
 //! The interface through which replication uses a guest.
 
-use std::{ops::Range, sync::Arc, time::Duration};
+use std::{error::Error, fmt::Display, ops::Range, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -19,8 +19,23 @@ use super::{
 #[error("{0}")]
 pub struct GuestOperationError(pub String);
 
+/// The result of an operation on a guest or a machine.
+pub type GuestResult<T> = Result<T, GuestOperationError>;
+
+impl GuestOperationError {
+    /// An error with this message.
+    pub fn new(message: impl Display) -> Self {
+        Self(message.to_string())
+    }
+
+    /// An error with the messages of `error` and all its causes.
+    pub fn with_causes(error: impl Error) -> Self {
+        Self(error_chain(&error))
+    }
+}
+
 fn epochs_unsupported() -> GuestOperationError {
-    GuestOperationError("this guest cannot be paused for an epoch".into())
+    GuestOperationError::new("this guest cannot be paused for an epoch")
 }
 
 /// The role in the next pair of the node that receives a guest's final state.
@@ -46,14 +61,14 @@ pub trait ReplicableGuest: Send + Sync + 'static {
     fn memory(&self) -> Arc<dyn PagedMemory>;
 
     /// Pages of its memory that were ever written; all others are zero.
-    async fn populated(&self) -> Result<PageSet, GuestOperationError>;
+    async fn populated(&self) -> GuestResult<PageSet>;
 
     /// A new reader: from here on [`ReplicableGuest::scan`] with it finds every write of the guest, whoever else scans.
-    async fn track(&self) -> Result<DirtyPageReader, GuestOperationError>;
+    async fn track(&self) -> GuestResult<DirtyPageReader>;
 
     /// Write-protects the pages again, then adds those written since the reader's last scan (or since it began) to
     /// `dirty`.
-    async fn scan(&self, reader: &DirtyPageReader, dirty: &mut PageSet) -> Result<(), GuestOperationError>;
+    async fn scan(&self, reader: &DirtyPageReader, dirty: &mut PageSet) -> GuestResult<()>;
 
     /// The traces of its last pairs.
     fn traces(&self) -> FormerPairDirtyPages {
@@ -73,7 +88,7 @@ pub trait ReplicableGuest: Send + Sync + 'static {
     fn mark_synced(&self, _pair: Option<OpId>) {}
 
     /// The device state of a paused guest, without its memory.
-    async fn save(&self) -> Result<Bytes, GuestOperationError>;
+    async fn save(&self) -> GuestResult<Bytes>;
 
     /// Returns the number for a new secondary. Whoever releases output held for secondaries names the highest number
     /// that it covers.
@@ -85,19 +100,14 @@ pub trait ReplicableGuest: Send + Sync + 'static {
     /// output for that number has been released already.
     ///
     /// `after`: the number by which the guest's volumes know the epoch that the secondary has already; 0: it has none.
-    async fn hold_output(&self, _number: u64, _secondary: NodeId, _after: u64) -> Result<(), GuestOperationError> {
+    async fn hold_output(&self, _number: u64, _secondary: NodeId, _after: u64) -> GuestResult<()> {
         Err(epochs_unsupported())
     }
 
     /// For a guest still paused at the end of the epoch with this `state`: the state for the given role in a new pair,
     /// whose secondary is on the node `secondary`. For a primary, the guest's volumes are handed over until
     /// [`Self::reclaim_volumes`].
-    async fn state_for(
-        &self,
-        _role: NextPairRole,
-        _secondary: NodeId,
-        _state: Bytes,
-    ) -> Result<Bytes, GuestOperationError> {
+    async fn state_for(&self, _role: NextPairRole, _secondary: NodeId, _state: Bytes) -> GuestResult<Bytes> {
         Err(epochs_unsupported())
     }
 
@@ -119,18 +129,18 @@ pub trait ReplicableGuest: Send + Sync + 'static {
     async fn prepare_pause(&self) {}
 
     /// Pauses the guest briefly.
-    async fn pause_briefly(&self) -> Result<(), GuestOperationError> {
+    async fn pause_briefly(&self) -> GuestResult<()> {
         Err(epochs_unsupported())
     }
 
     /// Like [`Self::pause_briefly`], for a guest whose device state is needed next.
-    async fn pause_to_save(&self) -> Result<(), GuestOperationError> {
+    async fn pause_to_save(&self) -> GuestResult<()> {
         self.pause_briefly().await
     }
 
     /// Ends this epoch of a paused guest and returns its device state. Output so far belongs to the epoch; later disk
     /// writes belong to the next.
-    async fn checkpoint(&self, _epoch: u64) -> Result<Bytes, GuestOperationError> {
+    async fn checkpoint(&self, _epoch: u64) -> GuestResult<Bytes> {
         Err(epochs_unsupported())
     }
 
@@ -146,23 +156,23 @@ pub trait ReplicableGuest: Send + Sync + 'static {
     }
 
     /// Resumes a briefly paused guest.
-    async fn unpause(&self) -> Result<(), GuestOperationError> {
+    async fn unpause(&self) -> GuestResult<()> {
         Err(epochs_unsupported())
     }
 
     /// The device state of a guest paused for a trial load; this ends no epoch.
-    async fn sample_state(&self) -> Result<Bytes, GuestOperationError> {
+    async fn sample_state(&self) -> GuestResult<Bytes> {
         Err(epochs_unsupported())
     }
 
     /// For a complete copy: loads this device state into a machine that is then discarded, without changing the copy
     /// (safety rule 8).
-    async fn try_state(&self, _state: Bytes) -> Result<(), GuestOperationError> {
+    async fn try_state(&self, _state: Bytes) -> GuestResult<()> {
         Err(epochs_unsupported())
     }
 
     /// The same for the state of an epoch.
-    async fn try_epoch(&self, state: Bytes) -> Result<(), GuestOperationError> {
+    async fn try_epoch(&self, state: Bytes) -> GuestResult<()> {
         self.try_state(state).await
     }
 
@@ -170,7 +180,7 @@ pub trait ReplicableGuest: Send + Sync + 'static {
     ///
     /// # Errors
     /// A readable reason why it would not load.
-    fn check_state(&self, _state: &[u8]) -> Result<(), GuestOperationError> {
+    fn check_state(&self, _state: &[u8]) -> GuestResult<()> {
         Ok(())
     }
 
@@ -266,13 +276,13 @@ pub trait PagedMemory: Send + Sync + 'static {
     }
 
     /// Writes consecutive pages, beginning with `page`. Only before the guest runs.
-    fn write(&self, page: u64, content: &[u8]) -> Result<(), GuestOperationError>;
+    fn write(&self, page: u64, content: &[u8]) -> GuestResult<()>;
 
     /// Makes consecutive pages zero. Only before the guest runs.
-    fn zero(&self, pages: Range<u64>) -> Result<(), GuestOperationError>;
+    fn zero(&self, pages: Range<u64>) -> GuestResult<()>;
 
     /// Applies a difference (XOR) to consecutive pages, beginning with `page`. Only before the guest runs.
-    fn apply_delta(&self, page: u64, delta: &[u8]) -> Result<(), GuestOperationError> {
+    fn apply_delta(&self, page: u64, delta: &[u8]) -> GuestResult<()> {
         let mut content = [0; PAGE_BYTES];
         (page..).zip(delta.as_chunks::<PAGE_BYTES>().0).try_for_each(|(page, delta)| {
             self.read(page, &mut content);
@@ -301,12 +311,12 @@ impl PagedMemory for GuestMemory {
         Self::next_data(self, page)
     }
 
-    fn write(&self, page: u64, content: &[u8]) -> Result<(), GuestOperationError> {
+    fn write(&self, page: u64, content: &[u8]) -> GuestResult<()> {
         self.write_pages(page, content)
             .map_err(|error| GuestOperationError(format!("guest memory: {}", error_chain(&error))))
     }
 
-    fn zero(&self, pages: Range<u64>) -> Result<(), GuestOperationError> {
+    fn zero(&self, pages: Range<u64>) -> GuestResult<()> {
         self.zero_range(pages).map_err(|error| GuestOperationError(format!("guest memory: {}", error_chain(&error))))
     }
 }

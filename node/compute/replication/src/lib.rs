@@ -46,12 +46,13 @@ pub use bandwidth::BandwidthBudget;
 pub use epoch_stats::{EpochHistory, EpochSample, EpochStats};
 pub use error::ReplicationError;
 pub use guest_traits::{
-    ConsoleLog, GuestOperationError, NextPairRole, PagedMemory, ReplicableGuest, RetainedMemoryInfo,
+    ConsoleLog, GuestOperationError, GuestResult, NextPairRole, PagedMemory, ReplicableGuest, RetainedMemoryInfo,
 };
 pub use memory_verification::{MemoryVerifyProgress, PagesOutOfRange};
 pub use primary::{LockstepPrimary, PairChangeRequest, PairSuccessorSession, PreviousPairFinalEpoch};
-pub use sink::{ReplicationSink, ReusedSecondaryCopy, STREAMS_MAX, refuse};
-pub use source::{MigrationSource, STREAMS};
+pub use sink::{ExpectedSource, ReplicationSink, ReusedSecondaryCopy, STREAMS_MAX, refuse};
+pub use source::MigrationSource;
+pub use source_streams::{STREAMS, SourceParams};
 
 /// The services of a node that replication uses.
 #[derive(Clone)]

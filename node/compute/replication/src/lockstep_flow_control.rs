@@ -75,11 +75,8 @@ impl LinkSpeedEstimate {
     pub(crate) fn pause_time(&self, ran: Duration, pages: u64) -> Duration {
         let transfer = self.pages_per_s.map_or(0.0, |speed| pages as f64 / speed);
         let transfer = Duration::try_from_secs_f64(transfer).unwrap_or_default();
-        if transfer > self.transfer_target / 2 {
-            transfer.saturating_sub(self.max_run_time(ran, pages))
-        } else {
-            Duration::ZERO
-        }
+        let is_long = transfer > self.transfer_target / 2;
+        if is_long { transfer.saturating_sub(self.max_run_time(ran, pages)) } else { Duration::ZERO }
     }
 }
 

@@ -3,7 +3,7 @@
 //! A missed dirty page would go unnoticed until a failover. So on request, epochs carry checksums, and mismatched pages
 //! are resent.
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use pollux_state::id::OpId;
 use pollux_vm::migration_messages::PageChecksums;
 use pollux_wire::limits::PAGE_BYTES;
@@ -51,13 +51,9 @@ impl MemoryVerifierState {
 }
 
 impl MemoryVerifier {
-    fn state(&self) -> MutexGuard<'_, MemoryVerifierState> {
-        self.0.lock()
-    }
-
     /// Begins a comparison, unless one is in progress. Returns the progress.
     pub(crate) fn begin(&self, pages: u64) -> MemoryVerifyProgress {
-        let mut state = self.state();
+        let mut state = self.0.lock();
         if !state.is_running() {
             state.progress = MemoryVerifyProgress { total: pages, ..MemoryVerifyProgress::default() };
         }
@@ -65,27 +61,25 @@ impl MemoryVerifier {
     }
 
     pub(crate) fn is_running(&self) -> bool {
-        self.state().is_running()
+        self.0.lock().is_running()
     }
 
     /// Checksums of the next slice of a paused guest. One slice at a time, since the answer does not name it.
     pub(crate) fn next_slice(&self, memory: &dyn PagedMemory) -> Option<PageChecksums> {
-        let mut state = self.state();
+        let mut state = self.0.lock();
         if state.awaiting_reply || !state.is_running() {
             return None;
         }
         state.awaiting_reply = true;
         let MemoryVerifyProgress { pages: first, total, .. } = state.progress;
         drop(state);
-        Some(PageChecksums {
-            first,
-            sums: page_checksums(memory, first, SLICE_PAGES.min(total - first), crc32fast::hash),
-        })
+        let sums = page_checksums(memory, first, SLICE_PAGES.min(total - first), crc32fast::hash);
+        Some(PageChecksums { first, sums })
     }
 
     /// Records the result for a slice.
     pub(crate) fn record_result(&self, pages: u64, differed: u64) -> Option<MemoryVerifyProgress> {
-        let mut state = self.state();
+        let mut state = self.0.lock();
         if !std::mem::take(&mut state.awaiting_reply) {
             return None;
         }
@@ -146,37 +140,20 @@ pub(crate) fn check_slice(slice: &PageChecksums, memory: &dyn PagedMemory) -> Re
 
 #[cfg(test)]
 mod tests {
-    use std::ops::Range;
+    use pollux_memory::GuestMemory;
 
     use super::*;
-    use crate::GuestOperationError;
 
-    /// Each page is full of one byte.
-    struct FakeMemory(Vec<u8>);
-
-    impl PagedMemory for FakeMemory {
-        fn pages(&self) -> u64 {
-            self.0.len() as u64
-        }
-
-        fn read(&self, page: u64, into: &mut [u8; PAGE_BYTES]) {
-            into.fill(self.0[usize::try_from(page).unwrap()]);
-        }
-
-        fn write(&self, _: u64, _: &[u8]) -> Result<(), GuestOperationError> {
-            unreachable!("nothing is written")
-        }
-
-        fn zero(&self, _: Range<u64>) -> Result<(), GuestOperationError> {
-            unreachable!("nothing is written")
-        }
+    fn filled_memory() -> GuestMemory {
+        let memory = GuestMemory::create("pollux-test", 2_500 * PAGE_BYTES as u64).unwrap();
+        (0..2_500).for_each(|page| memory.write_page(page, &[u8::try_from(page % 251).unwrap(); PAGE_BYTES]));
+        memory
     }
 
     #[test]
     fn verification_covers_each_page_once_and_finds_mismatches() {
-        let ours = FakeMemory((0..2_500_u32).map(|page| u8::try_from(page % 251).unwrap()).collect());
-        let mut theirs = FakeMemory(ours.0.clone());
-        theirs.0[2_100] ^= 1;
+        let (ours, theirs) = (filled_memory(), filled_memory());
+        theirs.apply_delta(2_100, &[1; PAGE_BYTES]).unwrap();
         let verifier = MemoryVerifier::default();
         assert!(verifier.next_slice(&ours).is_none(), "no verification was requested");
         verifier.begin(2_500);
@@ -188,16 +165,10 @@ mod tests {
         }
         assert_eq!(found, [2_100]);
         let all = MemoryVerifyProgress { pages: 2_500, total: 2_500, differed: 1 };
-        assert_eq!(*verifier.state(), MemoryVerifierState { progress: all, awaiting_reply: false });
-        assert_eq!(
-            verifier.begin(2_500),
-            MemoryVerifyProgress { total: 2_500, ..MemoryVerifyProgress::default() },
-            "from the beginning again"
-        );
-        assert!(
-            verifier.next_slice(&ours).is_some() && verifier.next_slice(&ours).is_none(),
-            "the first has no answer yet"
-        );
+        assert_eq!(*verifier.0.lock(), MemoryVerifierState { progress: all, awaiting_reply: false });
+        assert_eq!(verifier.begin(2_500), MemoryVerifyProgress { total: 2_500, ..Default::default() }, "it restarts");
+        assert!(verifier.next_slice(&ours).is_some());
+        assert!(verifier.next_slice(&ours).is_none(), "the first has no answer yet");
         assert!(check_slice(&PageChecksums { first: u64::MAX, sums: vec![1, 2] }, &ours).is_err());
     }
 }

@@ -5,13 +5,8 @@
 //! its pages are compressed, sent on the same kind of streams as in a migration, decompressed on the target and
 //! dropped.
 
-use std::{
-    collections::BTreeSet,
-    sync::{Arc, LazyLock},
-    time::Duration,
-};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use async_trait::async_trait;
 use bytes::Bytes;
 use pollux_link::{PeerAddress, RecvStream, SendStream};
 use pollux_memory::PageSet;
@@ -43,8 +38,8 @@ use super::{
 const SCAN_TIMES_MS: [u64; 2] = [100, 500];
 /// Number of memory chunks sent to measure the speed: 16 MiB.
 const SAMPLE_CHUNKS: usize = 16;
-/// Maximum time to open a stream, in milliseconds.
-const OPEN_TIMEOUT_MS: u64 = 2_000;
+/// Maximum time to open a stream.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for sending the chunks, in milliseconds: links below 40 Mbit/s exceed it.
 const SEND_TIMEOUT_MS: u64 = 4_000;
 /// Maximum number of frames on one stream.
@@ -55,7 +50,7 @@ const PROBES_MAX: usize = 8;
 const PRIORITY: i32 = -20;
 
 /// Limits the probe streams on this node.
-static PROBE_SLOTS: LazyLock<Semaphore> = LazyLock::new(|| Semaphore::new(PROBES_MAX));
+static PROBE_SLOTS: Semaphore = Semaphore::const_new(PROBES_MAX);
 
 /// Samples the guest of the VM `vm`, owned by `me`, and the link to another node. `commit_ms` is the commit latency.
 ///
@@ -141,22 +136,6 @@ pub(crate) fn distinct_pages(rate: f64, set: f64, seconds: f64) -> f64 {
     set * -(-rate * seconds / set).exp_m1()
 }
 
-/// No rate limit; the whole sample is shorter than any stall.
-struct UnlimitedSampleSend;
-
-#[async_trait]
-impl PageSendLimiter for UnlimitedSampleSend {
-    async fn acquire(&self, _: u64) {}
-
-    fn sent_bytes(&self) -> u64 {
-        0
-    }
-
-    fn starved_ms_max(&self) -> u64 {
-        0
-    }
-}
-
 /// Sends some of the guest's pages to `to`, which drops them.
 async fn send(
     services: &ReplicationServices,
@@ -187,10 +166,7 @@ async fn send(
     let header = Bytes::from(header?);
     let (mut streams, mut replies) = (Vec::new(), Vec::new());
     for _ in 0..STREAMS {
-        let open = services
-            .endpoint
-            .open(to, VM_PROBE, header.clone(), PRIORITY, Duration::from_millis(OPEN_TIMEOUT_MS))
-            .await;
+        let open = services.endpoint.open(to, VM_PROBE, header.clone(), PRIORITY, OPEN_TIMEOUT).await;
         let (send, recv) = open.map_err(ReplicationError::TargetUnreachable)?;
         streams.push(Arc::new(Mutex::new(PageStream::new(send, &session))));
         replies.push(recv);
@@ -198,18 +174,9 @@ async fn send(
     let (counters, began, cancel) =
         (Arc::new(PrecopyRoundCounters::default()), Instant::now(), CancellationToken::new());
     let _ends = cancel.clone().drop_guard();
+    let limiter = PageSendLimiter::urgent(services, *to);
     let all = async {
-        page_stream::send(
-            &services.tasks,
-            &cancel,
-            &streams,
-            1,
-            set,
-            guest.memory(),
-            &counters,
-            Arc::new(UnlimitedSampleSend),
-        )
-        .await?;
+        page_stream::send(&services.tasks, &cancel, &streams, 1, set, guest.memory(), &counters, &limiter).await?;
         for stream in &streams {
             stream.lock().await.finish();
         }

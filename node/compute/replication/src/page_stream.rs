@@ -13,11 +13,10 @@ use std::{
     time::Duration,
 };
 
-use async_trait::async_trait;
 use bytes::Bytes;
 use parking_lot::Mutex as SyncMutex;
 use pollux_failpoints::failpoints::{self, Failpoint};
-use pollux_link::{RecvStream, SendStream, SessionStreamError};
+use pollux_link::{PeerAddress, RecvStream, SendStream, SessionStreamError};
 use pollux_memory::PageSet;
 use pollux_state::id::{Generation, OpId, VmId};
 use pollux_vm::{events_and_effects::PrecopyRoundReport, migration_messages::ControlStreamHeader};
@@ -29,7 +28,7 @@ use tokio::sync::Mutex;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use tracing::Instrument;
 
-use super::{PagedMemory, ReplicationError, Result};
+use super::{BandwidthBudget, PagedMemory, ReplicationError, ReplicationServices, Result};
 
 /// Pages per chunk: all of them fit into one frame.
 pub(crate) const CHUNK_PAGES: u64 = 256;
@@ -37,6 +36,9 @@ pub(crate) const CHUNK_PAGES: u64 = 256;
 /// Time without progress after which a target has stalled, in milliseconds: its daemon answers, but does not read. A
 /// link of 0.5 Mbit/s delivers a part of each stream in half of this time.
 const STALL_TIMEOUT_MS: u64 = 10_000;
+/// Maximum time for the content of the send buffers (16 MiB) to reach the target, in milliseconds: enough for 0.5
+/// Mbit/s.
+pub(crate) const DELIVERY_TIMEOUT_MS: u64 = 300_000;
 /// Length of the parts in which a frame is sent, in bytes. One part counts as progress.
 const PART_BYTES: usize = 64 * 1024;
 /// If the connection has sent this many bytes in that time, it was busy with traffic of higher priority, such as
@@ -50,21 +52,21 @@ const BUFFERS_MAX: usize = 8;
 
 /// Sends a short piece of data, unless the target stalls.
 pub(crate) async fn with_stall_timeout<E: Into<ReplicationError>>(
-    limiter: &dyn PageSendLimiter,
+    limiter: &PageSendLimiter,
     sending: impl Future<Output = Result<(), E>>,
 ) -> Result<()> {
     let mut sending = pin!(sending);
     let mut waited_ms = 0;
     loop {
-        let before = limiter.sent_bytes();
+        let before = (limiter.sent_bytes)();
         match tokio::time::timeout(Duration::from_millis(STALL_TIMEOUT_MS), &mut sending).await {
             Ok(sent) => return sent.map_err(Into::into),
-            Err(_) if limiter.sent_bytes().saturating_sub(before) < BUSY_BYTES => {
+            Err(_) if (limiter.sent_bytes)().saturating_sub(before) < BUSY_BYTES => {
                 return Err(ReplicationError::Stalled { ms: STALL_TIMEOUT_MS });
             }
             Err(_) => waited_ms += STALL_TIMEOUT_MS,
         }
-        if waited_ms >= limiter.starved_ms_max() {
+        if waited_ms >= limiter.starved_ms_max {
             return Err(ReplicationError::Starved { ms: waited_ms });
         }
     }
@@ -76,16 +78,28 @@ fn parts(mut frame: Bytes) -> impl Iterator<Item = Bytes> {
 }
 
 /// Rate limit and stall detection of the link to the target.
-#[async_trait]
-pub(crate) trait PageSendLimiter: Send + Sync {
-    /// Waits until this many bytes may be sent.
-    async fn acquire(&self, bytes: u64);
-
+#[derive(Clone)]
+pub(crate) struct PageSendLimiter {
+    /// Each frame waits for all of these, in order.
+    budgets: Vec<Arc<BandwidthBudget>>,
     /// Bytes that the connection has sent so far, for all users.
-    fn sent_bytes(&self) -> u64;
-
+    sent_bytes: Arc<dyn Fn() -> u64 + Send + Sync>,
     /// Maximum time for which traffic of higher priority may block this one, in milliseconds.
-    fn starved_ms_max(&self) -> u64;
+    starved_ms_max: u64,
+}
+
+impl PageSendLimiter {
+    /// For data that a guest or a user waits for: no rate limit, and starvation is tolerated no longer than a stall.
+    pub(crate) fn urgent(services: &ReplicationServices, to: PeerAddress) -> Self {
+        let services = services.clone();
+        Self { budgets: Vec::new(), sent_bytes: Arc::new(move || services.sent_bytes(&to)), starved_ms_max: 0 }
+    }
+
+    /// For the memory of a running guest: within a user's `bandwidth`, in bytes per second, and the node's limit.
+    pub(crate) fn background(services: &ReplicationServices, to: PeerAddress, bandwidth: Option<u64>) -> Self {
+        let budgets = vec![Arc::new(BandwidthBudget::new(bandwidth)), services.bulk.clone()];
+        Self { budgets, starved_ms_max: DELIVERY_TIMEOUT_MS, ..Self::urgent(services, to) }
+    }
 }
 
 /// One page stream of the source.
@@ -93,26 +107,15 @@ pub(crate) struct PageStream {
     send: SendStream,
     encoder: PageEncoder,
     buffers: PageFrameBufferPool,
-    vm: VmId,
-    op: OpId,
-    generation: Generation,
+    fence: PageFrameFence,
     frames: u64,
     pages: u64,
 }
 
 impl PageStream {
     pub(crate) fn new(send: SendStream, session: &ControlStreamHeader) -> Self {
-        let ControlStreamHeader { vm, op, generation, .. } = *session;
-        Self {
-            send,
-            encoder: PageEncoder::new(),
-            buffers: PageFrameBufferPool::default(),
-            vm,
-            op,
-            generation,
-            frames: 0,
-            pages: 0,
-        }
+        let fence = PageFrameFence { vm: session.vm, op: session.op, generation: session.generation };
+        Self { send, encoder: PageEncoder::new(), buffers: PageFrameBufferPool::default(), fence, frames: 0, pages: 0 }
     }
 
     /// Frames sent so far.
@@ -134,7 +137,7 @@ impl PageStream {
         set: &PageSet,
         memory: &dyn PagedMemory,
         counters: &PrecopyRoundCounters,
-        limiter: &dyn PageSendLimiter,
+        limiter: &PageSendLimiter,
     ) -> Result<()> {
         let (mut pages, mut zero_pages) = (0, 0);
         for number in set.iter().filter(|number| shard.contains(*number)) {
@@ -145,15 +148,10 @@ impl PageStream {
             }
             pages += 1;
             let read = |content: &mut _| memory.read(number, content);
-            let gathered = if memory.is_delta(number) {
-                self.encoder.add_delta(number, read).map(|()| EncodedPageKind::Content)
-            } else {
-                self.encoder.gather(number, read)
-            };
-            match gathered {
-                Ok(EncodedPageKind::Zero) => zero_pages += 1,
-                Ok(EncodedPageKind::Content) => {}
-                Err(error) => return Err(error.into()),
+            if memory.is_delta(number) {
+                self.encoder.add_delta(number, read)?;
+            } else if let EncodedPageKind::Zero = self.encoder.gather(number, read)? {
+                zero_pages += 1;
             }
         }
         self.flush(round, zero_pages, counters, limiter).await
@@ -164,20 +162,22 @@ impl PageStream {
         round: u32,
         zero_pages: u64,
         counters: &PrecopyRoundCounters,
-        limiter: &dyn PageSendLimiter,
+        limiter: &PageSendLimiter,
     ) -> Result<()> {
         if self.encoder.is_empty() {
             return Ok(());
         }
         let pages = self.encoder.pages();
-        let Self { vm, op: operation, generation, .. } = *self;
+        let PageFrameFence { vm, op: operation, generation } = self.fence;
         let stamp = PageFrameStamp { vm, operation, generation, round, first_sequence: self.pages };
         if let Some(buffer) = self.buffers.take() {
             self.encoder.reuse(buffer);
         }
         let frame = self.buffers.lend(self.encoder.finish(&stamp, true));
         let wire_bytes = frame.len() as u64;
-        limiter.acquire(wire_bytes).await;
+        for budget in &limiter.budgets {
+            budget.acquire(wire_bytes).await;
+        }
         // However long the whole frame takes, a target that reads makes progress.
         for part in parts(frame) {
             with_stall_timeout(limiter, self.send.send(part)).await?;
@@ -251,13 +251,9 @@ impl PrecopyRoundCounters {
 
     /// The totals so far, without the duration.
     pub(crate) fn sent(&self) -> PrecopyRoundReport {
-        let read = |count: &AtomicU64| count.load(Ordering::Relaxed);
-        PrecopyRoundReport {
-            pages: read(&self.pages),
-            zero_pages: read(&self.zero_pages),
-            wire_bytes: read(&self.wire_bytes),
-            took_ms: 0,
-        }
+        let [pages, zero_pages, wire_bytes] =
+            [&self.pages, &self.zero_pages, &self.wire_bytes].map(|count| count.load(Ordering::Relaxed));
+        PrecopyRoundReport { pages, zero_pages, wire_bytes, took_ms: 0 }
     }
 
     /// The number of pages still to be sent.
@@ -290,7 +286,7 @@ pub(crate) async fn send(
     set: PageSet,
     memory: Arc<dyn PagedMemory>,
     counters: &Arc<PrecopyRoundCounters>,
-    limiter: Arc<dyn PageSendLimiter>,
+    limiter: &PageSendLimiter,
 ) -> Result<()> {
     counters.total_pages.fetch_add(set.len(), Ordering::Relaxed);
     let set = Arc::new(set);
@@ -300,7 +296,7 @@ pub(crate) async fn send(
         let shard = PageStreamShard { stream: number, streams: count };
         let (cancel, limiter) = (cancel.clone(), limiter.clone());
         let sending = async move {
-            let sent = async { stream.lock().await.send(shard, round, &set, &*memory, &counters, &*limiter).await };
+            let sent = async { stream.lock().await.send(shard, round, &set, &*memory, &counters, &limiter).await };
             cancel.run_until_cancelled(sent).await.unwrap_or(Err(ReplicationError::Cancelled))
         };
         tasks.spawn(sending.in_current_span())
@@ -352,12 +348,7 @@ pub(crate) async fn receive(
 }
 
 /// Writes the pages of one frame into memory. `sequence`: number of pages that its stream carried before.
-fn take(
-    batch: &DecodedPageBatch<'_>,
-    fence: PageFrameFence,
-    sequence: &mut u64,
-    memory: &dyn PagedMemory,
-) -> Result<()> {
+fn take(batch: &DecodedPageBatch, fence: PageFrameFence, sequence: &mut u64, memory: &dyn PagedMemory) -> Result<()> {
     let stamp = batch.stamp();
     if !fence.admits(stamp) {
         return Err(ReplicationError::FrameFenced { stamp: *stamp });
@@ -366,16 +357,14 @@ fn take(
         return Err(ReplicationError::FrameOutOfOrder { found: stamp.first_sequence, expected: *sequence });
     }
     *sequence += batch.pages();
-    batch.runs().try_for_each(|run| write_run(memory, run))
-}
-
-fn write_run(memory: &dyn PagedMemory, run: PageRun<'_>) -> Result<()> {
-    let put = match run {
-        PageRun::Zero { first, pages } => memory.zero(first..first + u64::from(pages)),
-        PageRun::Sent { first, content } => memory.write(first, content),
-        PageRun::Delta { first, difference } => memory.apply_delta(first, difference),
-    };
-    Ok(put?)
+    for run in batch.runs() {
+        match run {
+            PageRun::Zero { first, pages } => memory.zero(first..first + u64::from(pages))?,
+            PageRun::Sent { first, content } => memory.write(first, content)?,
+            PageRun::Delta { first, difference } => memory.apply_delta(first, difference)?,
+        }
+    }
+    Ok(())
 }
 
 /// Fills `buffer`; `false` at the orderly end of the stream.
@@ -387,16 +376,12 @@ pub(crate) async fn read_or_end(recv: &mut RecvStream, buffer: &mut [u8]) -> Res
 pub(crate) async fn fill(recv: &mut RecvStream, buffer: &mut [u8], on_data: &impl Fn()) -> Result<bool> {
     let mut filled = 0;
     while filled < buffer.len() {
-        match recv.read_chunk(buffer.len() - filled).await {
-            Ok(Some(chunk)) => {
-                buffer[filled..filled + chunk.len()].copy_from_slice(&chunk);
-                filled += chunk.len();
-                on_data();
-            }
-            Ok(None) if filled == 0 => return Ok(false),
-            Ok(None) => return Err(SessionStreamError::Ended.into()),
-            Err(error) => return Err(error.into()),
-        }
+        let Some(chunk) = recv.read_chunk(buffer.len() - filled).await? else {
+            return if filled == 0 { Ok(false) } else { Err(SessionStreamError::Ended.into()) };
+        };
+        buffer[filled..filled + chunk.len()].copy_from_slice(&chunk);
+        filled += chunk.len();
+        on_data();
     }
     Ok(true)
 }
@@ -408,6 +393,10 @@ mod tests {
 
     use super::*;
 
+    const FENCE: PageFrameFence = PageFrameFence { vm: VmId(1), op: OpId([1; 16]), generation: Generation(5) };
+    const STAMP: PageFrameStamp =
+        PageFrameStamp { vm: FENCE.vm, operation: FENCE.op, generation: FENCE.generation, round: 9, first_sequence: 0 };
+
     #[test]
     fn a_page_always_travels_on_the_same_stream() {
         let streams = 4;
@@ -415,31 +404,20 @@ mod tests {
             let carriers = (0..streams).filter(|stream| PageStreamShard { stream: *stream, streams }.contains(page));
             assert_eq!(carriers.count(), 1, "page {page}");
         }
-        assert!(
-            PageStreamShard { stream: 0, streams }.contains(255)
-                && PageStreamShard { stream: 1, streams }.contains(256)
-        );
+        assert!(PageStreamShard { stream: 0, streams }.contains(255));
+        assert!(PageStreamShard { stream: 1, streams }.contains(256));
     }
 
     /// A link that sends this many bytes per second, with a starvation limit of one minute.
-    struct FakeLink(u64, tokio::time::Instant);
-
-    #[async_trait]
-    impl PageSendLimiter for FakeLink {
-        async fn acquire(&self, _: u64) {}
-
-        fn sent_bytes(&self) -> u64 {
-            self.1.elapsed().as_secs() * self.0
-        }
-
-        fn starved_ms_max(&self) -> u64 {
-            60_000
-        }
+    fn link(bytes_per_s: u64) -> PageSendLimiter {
+        let began = tokio::time::Instant::now();
+        let sent_bytes = Arc::new(move || began.elapsed().as_secs() * bytes_per_s);
+        PageSendLimiter { budgets: Vec::new(), sent_bytes, starved_ms_max: 60_000 }
     }
 
     #[tokio::test(start_paused = true)]
     async fn priority_traffic_is_not_mistaken_for_a_stall() {
-        let (busy, idle) = (FakeLink(62_500, tokio::time::Instant::now()), FakeLink(100, tokio::time::Instant::now()));
+        let (busy, idle) = (link(62_500), link(100));
         let sends = |after_ms| async move {
             tokio::time::sleep(Duration::from_millis(after_ms)).await;
             Ok::<(), SessionStreamError>(())
@@ -458,7 +436,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn slow_target_is_tolerated_but_stalled_one_times_out() {
         let frame = Bytes::from((0..5 * PART_BYTES + 1).map(|at| at.to_le_bytes()[0]).collect::<Vec<u8>>());
-        let idle = FakeLink(0, tokio::time::Instant::now());
+        let idle = link(0);
         let mut taken = Vec::new();
         for part in parts(frame.clone()) {
             let slowly = async {
@@ -477,34 +455,25 @@ mod tests {
 
     #[test]
     fn fence_admits_only_matching_stamps() {
-        let fence = PageFrameFence { vm: VmId(1), op: OpId([1; 16]), generation: Generation(5) };
-        let stamp = PageFrameStamp {
-            vm: VmId(1),
-            operation: OpId([1; 16]),
-            generation: Generation(5),
-            round: 9,
-            first_sequence: 77,
-        };
-        assert!(fence.admits(&stamp));
-        assert!(!fence.admits(&PageFrameStamp { generation: Generation(4), ..stamp }));
-        assert!(!fence.admits(&PageFrameStamp { operation: OpId([2; 16]), ..stamp }));
-        assert!(!fence.admits(&PageFrameStamp { vm: VmId(2), ..stamp }));
+        let stamp = PageFrameStamp { first_sequence: 77, ..STAMP };
+        assert!(FENCE.admits(&stamp));
+        assert!(!FENCE.admits(&PageFrameStamp { generation: Generation(4), ..stamp }));
+        assert!(!FENCE.admits(&PageFrameStamp { operation: OpId([2; 16]), ..stamp }));
+        assert!(!FENCE.admits(&PageFrameStamp { vm: VmId(2), ..stamp }));
     }
 
     /// Delivers a frame of an aborted migration after another one has filled the memory. Returns the page's content,
-    /// and whether the frame was rejected. `fence` derives the target's fence from the frame's stamp.
-    fn after_a_late_frame(fence: fn(&PageFrameStamp) -> PageFrameFence) -> (u8, bool) {
+    /// and whether the frame was rejected.
+    fn after_a_late_frame(fence: PageFrameFence) -> (u8, bool) {
         let memory = GuestMemory::create("pollux-test", 4 * PAGE_BYTES as u64).unwrap();
         PagedMemory::write(&memory, 0, &[2; PAGE_BYTES]).unwrap();
-        let (vm, operation, generation) = (VmId(1), OpId([1; 16]), Generation(5));
-        let late = PageFrameStamp { vm, operation, generation, round: 0, first_sequence: 0 };
         let mut encoder = PageEncoder::new();
         encoder.page(0, &[1; PAGE_BYTES]).unwrap();
-        let frame = encoder.finish(&late, false);
+        let frame = encoder.finish(&STAMP, false);
         let (header, body) = frame.split_first_chunk().unwrap();
         let mut scratch = Vec::new();
         let batch = page::decode(header, body, 4, &mut scratch).unwrap();
-        let taken = take(&batch, fence(&late), &mut 0, &memory);
+        let taken = take(&batch, fence, &mut 0, &memory);
         let mut content = [0; PAGE_BYTES];
         PagedMemory::read(&memory, 0, &mut content);
         (content[0], taken.is_err())
@@ -512,17 +481,13 @@ mod tests {
 
     #[test]
     fn late_page_of_earlier_migration_is_rejected() {
-        let next =
-            |late: &PageFrameStamp| PageFrameFence { vm: late.vm, op: OpId([2; 16]), generation: late.generation };
-        assert_eq!(after_a_late_frame(next), (2, true));
+        assert_eq!(after_a_late_frame(PageFrameFence { op: OpId([2; 16]), ..FENCE }), (2, true));
     }
 
-    /// Negative control: a target that accepts any frame.
+    /// Negative control: a fence that admits the late frame.
     #[test]
     fn without_the_fence_a_late_page_overwrites_newer_memory() {
-        let any =
-            |late: &PageFrameStamp| PageFrameFence { vm: late.vm, op: late.operation, generation: late.generation };
-        assert_eq!(after_a_late_frame(any), (1, false));
+        assert_eq!(after_a_late_frame(FENCE), (1, false));
     }
 
     #[test]
@@ -532,8 +497,7 @@ mod tests {
         let mut frame = |pages: u64, spare: Option<Vec<u8>>| {
             spare.into_iter().for_each(|spare| encoder.reuse(spare));
             (0..pages).for_each(|page| encoder.page(page, &[7; PAGE_BYTES]).unwrap());
-            let (vm, operation, generation) = (VmId(1), OpId([1; 16]), Generation(5));
-            encoder.finish(&PageFrameStamp { vm, operation, generation, round: 0, first_sequence: 0 }, false)
+            encoder.finish(&STAMP, false)
         };
         let sent = buffers.lend(frame(CHUNK_PAGES, None));
         let part = sent.slice(10..20);

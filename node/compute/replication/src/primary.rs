@@ -31,7 +31,6 @@ use std::{
     time::Duration,
 };
 
-use async_trait::async_trait;
 use parking_lot::Mutex;
 use pollux_failpoints::failpoints::{self, Failpoint};
 use pollux_link::{PeerAddress, RecvStream};
@@ -49,7 +48,7 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use epoch::{EpochOutcome, SecondaryDeltaBase};
+use epoch::{EpochDelta, EpochOutcome};
 use initial_copy::LockstepInitialCopy;
 use pair_change::PairChangeState;
 
@@ -57,7 +56,7 @@ pub use copy_to_successor::PairSuccessorSession;
 pub use pair_change::{PairChangeRequest, PreviousPairFinalEpoch};
 
 use super::{
-    BandwidthBudget, GuestOperationError, PagedMemory, ReplicableGuest, ReplicationError, ReplicationServices, Result,
+    GuestResult, PagedMemory, ReplicableGuest, ReplicationError, ReplicationServices, Result, SourceParams,
     checkpoint_pacing::{CheckpointPacer, busiest_vcpu, interval_for_delay},
     control_stream::{receive_message, send_message},
     lockstep_flow_control::ThrottledTimeMeter,
@@ -71,9 +70,8 @@ use super::{
 const IDLE_INTERVAL_MS: (u64, u64) = (100, 500);
 /// The checkpoint comes earlier once this many pages are dirty.
 const IDLE_DIRTY_PAGES: u64 = 2_048;
-/// Time for a secondary to take over a guest that was offered to it, in milliseconds. No output of the guest leaves
-/// meanwhile.
-const OFFER_TIMEOUT_MS: u64 = 3_000;
+/// Time for a secondary to take over a guest that was offered to it. No output of the guest leaves meanwhile.
+const OFFER_TIMEOUT: Duration = Duration::from_secs(3);
 /// Interval between heartbeats to the secondary, in milliseconds.
 const HEARTBEAT_MS: u64 = 50;
 
@@ -141,8 +139,10 @@ struct PrimarySession {
     mismatched: Mutex<Vec<u64>>,
     /// The number by which the guest's volumes know the epoch before this session's first.
     base_epoch: u64,
-    /// A user's limit on the rate of the first copy.
-    budget: BandwidthBudget,
+    /// For the initial copy.
+    background: PageSendLimiter,
+    /// For epochs and control messages.
+    urgent: PageSendLimiter,
     /// All pages that were sent, and those of the round in progress.
     rounds: Mutex<InitialCopyPageCounts>,
     pair_change: PairChangeState,
@@ -165,30 +165,15 @@ struct InitialCopyPageCounts {
 impl LockstepPrimary {
     /// Starts copying. Reports `PairCopied`, and `PeerRefused` or `SessionLost` if the secondary is lost.
     #[must_use]
-    pub fn start(
-        services: ReplicationServices,
-        guest: Arc<dyn ReplicableGuest>,
-        header: ControlStreamHeader,
-        to: PeerAddress,
-        events: mpsc::Sender<VmEvent>,
-    ) -> Self {
-        Self::spawn(PrimarySession::new(services, guest, header, to, events), None)
+    pub fn start(params: SourceParams) -> Self {
+        Self::spawn(PrimarySession::new(params, None), None)
     }
 
     /// Starts epochs with a secondary that already has the paused guest's state. Reports `PairCopied` once the guest
     /// may run, and a loss as [`Self::start`] does.
     #[must_use]
-    pub fn continue_from(
-        services: ReplicationServices,
-        guest: Arc<dyn ReplicableGuest>,
-        (header, to): (ControlStreamHeader, PeerAddress),
-        events: mpsc::Sender<VmEvent>,
-        base: PreviousPairFinalEpoch,
-    ) -> Self {
-        Self::spawn(
-            PrimarySession { base_epoch: base.epoch, ..PrimarySession::new(services, guest, header, to, events) },
-            Some(base),
-        )
+    pub fn continue_from(params: SourceParams, base: PreviousPairFinalEpoch) -> Self {
+        Self::spawn(PrimarySession { base_epoch: base.epoch, ..PrimarySession::new(params, None) }, Some(base))
     }
 
     fn spawn(session: PrimarySession, base: Option<PreviousPairFinalEpoch>) -> Self {
@@ -250,34 +235,15 @@ impl LockstepPrimary {
     }
 }
 
-/// Sends epochs without a rate limit.
-struct UnlimitedEpochSend(Arc<PrimarySession>);
-
-#[async_trait]
-impl PageSendLimiter for UnlimitedEpochSend {
-    async fn acquire(&self, _: u64) {}
-
-    fn sent_bytes(&self) -> u64 {
-        self.0.services.sent_bytes(&self.0.to)
-    }
-
-    fn starved_ms_max(&self) -> u64 {
-        0
-    }
-}
-
 impl PrimarySession {
-    fn new(
-        services: ReplicationServices,
-        guest: Arc<dyn ReplicableGuest>,
-        header: ControlStreamHeader,
-        to: PeerAddress,
-        events: mpsc::Sender<VmEvent>,
-    ) -> Self {
+    /// `bandwidth` limits the initial copy, in bytes per second.
+    fn new(SourceParams { services, guest, header, to, events }: SourceParams, bandwidth: Option<u64>) -> Self {
         let cancel = CancellationToken::new();
         let header =
             ControlStreamHeader { traces: Some(guest.traces().iter().map(|(pair, _)| pair).collect()), ..header };
         Self {
+            background: PageSendLimiter::background(&services, to, bandwidth),
+            urgent: PageSendLimiter::urgent(&services, to),
             services,
             // Taken before anybody can release output for it.
             number: guest.next_secondary_number(),
@@ -301,7 +267,6 @@ impl PrimarySession {
             verifier: MemoryVerifier::default(),
             mismatched: Mutex::default(),
             base_epoch: 0,
-            budget: BandwidthBudget::new(None),
             rounds: Mutex::default(),
             pair_change: PairChangeState::default(),
             retained: watch::Sender::new(None),
@@ -347,7 +312,7 @@ impl PrimarySession {
         self.services.spawn(self.cancel.clone().run_until_cancelled_owned(async move {
             if session.offered.load(Ordering::Acquire) {
                 // The secondary has the offer. It no longer listens, and may not have asked the log yet.
-                sleep(Duration::from_millis(OFFER_TIMEOUT_MS)).await;
+                sleep(OFFER_TIMEOUT).await;
             }
             // If the guest has ended, the secondary is not lost: it then has the only copy.
             if session.guest.is_responsive().await {
@@ -360,14 +325,10 @@ impl PrimarySession {
     /// Opens the streams, and listens to the answers.
     async fn connect(self: &Arc<Self>) -> Result<()> {
         let (connection, replies) = ReplicationStreams::open(&self.services, &self.to, &self.header).await?;
-        if self.connection.set(connection).is_err() {
-            return Err(ReplicationError::AlreadyConnected);
-        }
+        self.connection.set(connection).map_err(|_| ReplicationError::AlreadyConnected)?;
         let listening = self.clone();
         self.services.spawn(self.lost.clone().run_until_cancelled_owned(async move {
-            if let Err(event) = listening.listen(replies).await {
-                listening.report_loss(event);
-            }
+            listening.report_loss(listening.listen(replies).await);
         }));
         Ok(())
     }
@@ -383,7 +344,7 @@ impl PrimarySession {
     }
 
     /// Holds the guest's output for this secondary. `after` is the last epoch of the previous pair, or 0.
-    async fn hold_output(&self, after: u64) -> Result<(), GuestOperationError> {
+    async fn hold_output(&self, after: u64) -> GuestResult<()> {
         self.guest.hold_output(self.number, self.to.node, after).await?;
         tracing::trace!(target: OUTPUT_COMMIT_EVENTS, event = "hold_started", pair = %self.header.op, hold = self.number);
         Ok(())
@@ -406,11 +367,11 @@ impl PrimarySession {
 
     async fn run(self: &Arc<Self>, base: Option<PreviousPairFinalEpoch>) -> Result<()> {
         let mut copied = base.is_some();
-        let LockstepInitialCopy { reader, pending: mut dirty, mut link, throttle, .. } = match base {
+        let LockstepInitialCopy { reader, pending, mut link, throttle, .. } = match base {
             Some(base) => self.begin_after(base).await?,
             None => self.begin().await?,
         };
-        let mut remote = SecondaryDeltaBase::default();
+        let mut delta = EpochDelta::new(reader, pending);
         let (mut pacer, mut meter) = (CheckpointPacer::default(), ThrottledTimeMeter::default());
         let mut then = Instant::now();
         let mut run = GuestRunSincePause {
@@ -434,14 +395,14 @@ impl PrimarySession {
             let request = self.unless_lost(due).await?;
             self.guest.prepare_pause().await;
             if let Some((request, _guard)) = request {
-                self.final_epoch(request, epoch, &reader, &mut dirty, &mut remote).await?;
+                self.final_epoch(request, epoch, &mut delta).await?;
                 // That pause does not predict the next ones.
                 (then, run.since, run.vcpu_times) = (Instant::now(), Instant::now(), self.guest.vcpu_times());
                 continue;
             }
             let ran = run.since.elapsed();
             let EpochOutcome { sent, sample, pages, vcpu_times, resumed_at, arrived } =
-                self.epoch(epoch, ran, &link, &reader, &mut dirty, &mut remote).await?;
+                self.epoch(epoch, ran, &link, &mut delta).await?;
             self.guest.record_epoch(sample);
             // Throttled time is not charged as a pause.
             let paused =
@@ -525,29 +486,24 @@ impl PrimarySession {
     }
 
     /// Waits until the secondary has all sent pages in its memory.
-    async fn wait_for_delivery(self: &Arc<Self>) -> Result<()> {
+    async fn wait_for_delivery(&self) -> Result<()> {
         let frames = self.connected()?.frames().await;
         self.send_control(&MessageToTarget::RoundEnd { frames }).await?;
         let _ = self.delivered.subscribe().wait_for(|delivered| *delivered >= frames).await;
         Ok(())
     }
 
-    async fn send(
-        self: &Arc<Self>,
-        round: u64,
-        set: PageSet,
-        memory: Arc<dyn PagedMemory>,
-        limiter: Arc<dyn PageSendLimiter>,
-    ) -> Result<u64> {
-        self.send_counted(round, set, memory, limiter, Arc::default()).await
+    /// Sends the pages of an epoch. Returns the number of bytes sent.
+    async fn send_pages(&self, epoch: u64, set: PageSet, memory: Arc<dyn PagedMemory>) -> Result<u64> {
+        self.send_counted(epoch, set, memory, &self.urgent, Arc::default()).await
     }
 
     async fn send_counted(
-        self: &Arc<Self>,
+        &self,
         round: u64,
         set: PageSet,
         memory: Arc<dyn PagedMemory>,
-        limiter: Arc<dyn PageSendLimiter>,
+        limiter: &PageSendLimiter,
         counters: Arc<PrecopyRoundCounters>,
     ) -> Result<u64> {
         let (round, streams) = (u32::try_from(round).unwrap_or(u32::MAX), &self.connected()?.streams);
@@ -559,20 +515,17 @@ impl PrimarySession {
         self.connection.get().ok_or(ReplicationError::SecondaryNotConnected)
     }
 
-    async fn send_control(self: &Arc<Self>, message: &MessageToTarget) -> Result<()> {
+    async fn send_control(&self, message: &MessageToTarget) -> Result<()> {
         let sending = async { send_message(&mut *self.connected()?.control.lock().await, message).await };
-        with_stall_timeout(&UnlimitedEpochSend(self.clone()), sending).await
+        with_stall_timeout(&self.urgent, sending).await
     }
 
     /// The secondary has compared a slice.
     fn on_slice_compared(&self, pages: u64, mut differ: Vec<u64>) {
         differ.retain(|page| *page < self.header.pages);
-        if !differ.is_empty() {
-            tracing::error!(
-                pages = differ.len(),
-                first = differ[0],
-                "pages of the secondary differed from the guest's; sending them again"
-            );
+        if let Some(&first) = differ.first() {
+            let pages = differ.len();
+            tracing::error!(pages, first, "pages of the secondary differed from the guest's; sending them again");
         }
         if let Some(compared) = self.verifier.record_result(pages, differ.len() as u64) {
             self.guest.record_verify(compared);
@@ -581,7 +534,7 @@ impl PrimarySession {
     }
 
     /// Reads the secondary's messages until the session ends. Returns the reason.
-    async fn listen(&self, mut replies: RecvStream) -> Result<(), VmEvent> {
+    async fn listen(&self, mut replies: RecvStream) -> VmEvent {
         loop {
             match receive_message(&mut replies).await {
                 Ok(Some(MessageToSource::Ready)) => drop(self.ready.send_replace(true)),
@@ -591,16 +544,18 @@ impl PrimarySession {
                 Ok(Some(MessageToSource::Trying)) => drop(self.trial_result.send_replace(None)),
                 Ok(Some(MessageToSource::Refitted)) => self.rebuilt.send_replace(()),
                 Ok(Some(MessageToSource::Remnant { of, written })) => {
-                    self.on_retained_offer(of, written).map_err(|error| VmEvent::SessionLost(error.to_string()))?;
+                    if let Err(error) = self.on_retained_offer(of, written) {
+                        return VmEvent::SessionLost(error.to_string());
+                    }
                 }
                 Ok(Some(MessageToSource::Differ { pages })) => self.on_digest_reply(pages),
                 Ok(Some(MessageToSource::HasLast)) => self.pair_change.final_ack(),
                 Ok(Some(MessageToSource::Compared { pages, differ })) => self.on_slice_compared(pages, differ),
                 Ok(Some(MessageToSource::Refused { reason })) => {
-                    return Err(VmEvent::PeerRefused(format!("the secondary refused: {reason}")));
+                    return VmEvent::PeerRefused(format!("the secondary refused: {reason}"));
                 }
-                Ok(None) => return Err(VmEvent::SessionLost("the secondary closed the connection".into())),
-                Err(error) => return Err(VmEvent::SessionLost(error.to_string())),
+                Ok(None) => return VmEvent::SessionLost("the secondary closed the connection".into()),
+                Err(error) => return VmEvent::SessionLost(error.to_string()),
             }
         }
     }

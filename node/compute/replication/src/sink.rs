@@ -2,8 +2,8 @@
 //!
 //! Created when a migration is committed, it admits one operation from one source at one generation, and refuses
 //! everything else (safety rule 4). Streams that arrive before the standby exists wait. It ends with the migration or
-//! pair. A lockstep secondary continues where a migration would end, receiving complete epochs ([`copy`]); the next
-//! pair's sink reuses its copy.
+//! pair. A lockstep secondary continues where a migration would end, receiving complete epochs ([`checkpoint`]); the
+//! next pair's sink reuses its copy.
 
 mod checkpoint;
 mod retained_memory;
@@ -42,12 +42,25 @@ use super::{
     page_stream::{self, PageFrameFence},
 };
 
-/// Maximum time to tell an abandoned owner the reason, in milliseconds.
-const CLOSE_TIMEOUT_MS: u64 = 50;
+/// Maximum time to tell an abandoned owner the reason.
+const CLOSE_TIMEOUT: Duration = Duration::from_millis(50);
 /// Maximum number of console messages in one epoch: more than enough for the kept part of the output.
 const CONSOLE_PARTS_MAX: usize = 16;
 /// Maximum number of page streams in one migration.
 pub const STREAMS_MAX: u16 = 16;
+
+/// The only session that a sink admits (safety rule 4).
+#[derive(Debug, Clone, Copy)]
+pub struct ExpectedSource {
+    /// The VM to receive.
+    pub vm: VmId,
+    /// Its migration or pair.
+    pub op: OpId,
+    /// Its owner.
+    pub from: Owner,
+    /// The generation of that ownership.
+    pub generation: Generation,
+}
 
 /// One guest that is being copied to this node.
 pub struct ReplicationSink {
@@ -60,10 +73,7 @@ pub struct ReplicationSink {
 
 struct ReplicationSinkSession {
     services: ReplicationServices,
-    vm: VmId,
-    op: OpId,
-    from: Owner,
-    generation: Generation,
+    expected: ExpectedSource,
     events: mpsc::Sender<VmEvent>,
     cancel: CancellationToken,
     /// Cancelled when every page has arrived: from then on the memory belongs to the guest.
@@ -91,10 +101,7 @@ pub fn refuse(mut send: SendStream, reason: &'static str) {
     tracing::warn!(reason, "a migration was refused");
     let message = MessageToSource::Refused { reason: reason.to_owned() };
     // A source that cannot be told learns it from the log.
-    #[expect(
-        clippy::disallowed_methods,
-        reason = "ends by itself: one small message on a stream with an idle timeout"
-    )]
+    #[expect(clippy::disallowed_methods, reason = "ends by itself: one small message, with an idle timeout")]
     tokio::spawn(async move {
         let _ = send_message(&mut send, &message).await;
         let _ = send.finish();
@@ -102,44 +109,28 @@ pub fn refuse(mut send: SendStream, reason: &'static str) {
 }
 
 impl ReplicationSink {
-    /// Admits the migration `op` of `vm` by `from`, the owner at `generation`. Reports `SourceConnected`, then
-    /// `AllReceived`, `PeerAbandoned` or `SessionLost`.
+    /// Admits a migration. Reports `SourceConnected`, then `AllReceived`, `PeerAbandoned` or `SessionLost`.
     #[must_use]
-    pub fn new(
-        services: ReplicationServices,
-        vm: VmId,
-        op: OpId,
-        from: Owner,
-        generation: Generation,
-        events: mpsc::Sender<VmEvent>,
-    ) -> Self {
-        Self::admit(services, vm, op, from, generation, events, None)
+    pub fn new(services: ReplicationServices, expected: ExpectedSource, events: mpsc::Sender<VmEvent>) -> Self {
+        Self::admit(services, expected, events, None)
     }
 
     /// Like [`Self::new`], for a pair: the copy is kept up to date by epochs. Reports `SourceConnected`, then
     /// `OwnerLost`.
     #[must_use]
-    pub fn for_pair(
-        services: ReplicationServices,
-        vm: VmId,
-        op: OpId,
-        from: Owner,
-        generation: Generation,
-        events: mpsc::Sender<VmEvent>,
-    ) -> Self {
-        Self::admit(services, vm, op, from, generation, events, Some(SecondaryCheckpoint::default()))
+    pub fn for_pair(services: ReplicationServices, expected: ExpectedSource, events: mpsc::Sender<VmEvent>) -> Self {
+        Self::admit(services, expected, events, Some(SecondaryCheckpoint::default()))
     }
 
-    /// Like [`Self::for_pair`], but reuses the copy `kept` from the previous pair.
+    /// Like [`Self::for_pair`], but reuses the copy from the previous pair.
     #[must_use]
     pub fn for_next_pair(
         services: ReplicationServices,
-        (vm, op, from, generation): (VmId, OpId, Owner, Generation),
+        expected: ExpectedSource,
         events: mpsc::Sender<VmEvent>,
-        kept: ReusedSecondaryCopy,
+        ReusedSecondaryCopy { memory, state, since }: ReusedSecondaryCopy,
     ) -> Self {
-        let (memory, copy) = SecondaryCheckpoint::from_reused(kept);
-        let mut sink = Self::admit(services, vm, op, from, generation, events, Some(copy));
+        let mut sink = Self::admit(services, expected, events, Some(SecondaryCheckpoint::reused(state, since)));
         sink.session.staging.get_or_init(|| Arc::new(EpochStagedMemory::new(memory.clone()))).begin_epochs();
         sink.memory = Some(memory);
         sink
@@ -147,19 +138,13 @@ impl ReplicationSink {
 
     fn admit(
         services: ReplicationServices,
-        vm: VmId,
-        op: OpId,
-        from: Owner,
-        generation: Generation,
+        expected: ExpectedSource,
         events: mpsc::Sender<VmEvent>,
         copy: Option<SecondaryCheckpoint>,
     ) -> Self {
         let session = Arc::new(ReplicationSinkSession {
             services,
-            vm,
-            op,
-            from,
-            generation,
+            expected,
             events,
             cancel: CancellationToken::new(),
             pages: CancellationToken::new(),
@@ -179,7 +164,7 @@ impl ReplicationSink {
     /// True if it belongs to this operation.
     #[must_use]
     pub fn is_for(&self, op: OpId) -> bool {
-        self.session.op == op
+        self.session.expected.op == op
     }
 
     /// True if its copy is kept up to date by epochs, or may be later.
@@ -190,7 +175,7 @@ impl ReplicationSink {
 
     /// Admits or refuses the source's control stream.
     pub fn control(&mut self, peer: VerifiedPeer, header: ControlStreamHeader, send: SendStream, recv: RecvStream) {
-        let expected = &self.session;
+        let expected = self.session.expected;
         if header.op != expected.op || header.from != expected.from || peer.node != expected.from.node {
             return refuse(send, "another migration is expected here");
         }
@@ -201,14 +186,14 @@ impl ReplicationSink {
             return refuse(send, "the stream header is invalid");
         }
         self.control = Some((header, send, recv));
-        let session = expected.clone();
+        let session = self.session.clone();
         session.clone().spawn(async move { session.notify(VmEvent::SourceConnected).await });
         self.begin();
     }
 
     /// Admits one of its page streams.
     pub fn pages(&mut self, peer: VerifiedPeer, header: PageStreamHeader, recv: RecvStream) {
-        let expected = header.op == self.session.op && peer.node == self.session.from.node;
+        let expected = header.op == self.session.expected.op && peer.node == self.session.expected.from.node;
         if expected && self.streams.len() < usize::from(STREAMS_MAX) {
             self.streams.push(recv);
             self.begin();
@@ -274,7 +259,8 @@ impl ReplicationSink {
         let Some(memory) = &self.memory else { return };
         for recv in self.streams.drain(..) {
             let (session, memory) = (self.session.clone(), self.session.staged(memory));
-            let fence = PageFrameFence { vm: session.vm, op: session.op, generation: session.generation };
+            let ExpectedSource { vm, op, generation, .. } = session.expected;
+            let fence = PageFrameFence { vm, op, generation };
             session.clone().spawn(async move {
                 let on_data = || {
                     session.last_contact.send_replace(Instant::now());
@@ -303,7 +289,7 @@ impl ReplicationSink {
                         // A live primary can show it to the user. Otherwise only the log has it.
                         let refusal = MessageToSource::Refused { reason: why.to_string() };
                         let sending = send_message(&mut send, &refusal);
-                        let _ = timeout(Duration::from_millis(CLOSE_TIMEOUT_MS), sending).await;
+                        let _ = timeout(CLOSE_TIMEOUT, sending).await;
                     }
                     session.report_loss(why).await;
                 }
@@ -406,8 +392,7 @@ impl ReplicationSinkSession {
                     self.notify(VmEvent::AllReceived { report, at }).await;
                 }
                 MessageToTarget::RoundEnd { frames } => {
-                    self.with_heartbeat_timeout(in_lockstep, &reader.last_contact(), self.wait_for_frames(frames))
-                        .await?;
+                    self.with_heartbeat_timeout(in_lockstep, &last, self.wait_for_frames(frames)).await?;
                     send_message(send, &MessageToSource::Landed { frames }).await?;
                 }
                 MessageToTarget::Console { start, bytes } if in_lockstep => {
@@ -419,7 +404,7 @@ impl ReplicationSinkSession {
                 MessageToTarget::Console { start, bytes } => {
                     self.standby()?.prepend_console(&ConsoleLog { start, bytes })
                 }
-                MessageToTarget::Abandon { reason } => {
+                MessageToTarget::Abandon { reason } | MessageToTarget::HandOff { reason } => {
                     self.report_loss_as(reason, VmEvent::PeerAbandoned).await;
                     return Ok(());
                 }
@@ -436,19 +421,13 @@ impl ReplicationSinkSession {
                 }
                 MessageToTarget::Epoch { epoch, frames, difference, slice, .. } => {
                     // The sender may die in the middle.
-                    self.with_heartbeat_timeout(true, &reader.last_contact(), self.wait_for_frames(frames)).await?;
-                    let received = ReceivedEpoch {
-                        epoch,
-                        state,
-                        difference,
-                        console: std::mem::take(&mut console),
-                        may_hotplug: header.traces.is_some(),
-                    };
+                    self.with_heartbeat_timeout(true, &last, self.wait_for_frames(frames)).await?;
+                    let (console, may_hotplug) = (std::mem::take(&mut console), header.traces.is_some());
+                    let received = ReceivedEpoch { epoch, state, difference, console, may_hotplug };
                     self.accept_epoch(send, received, slice, &mut trial).await?;
                 }
                 MessageToTarget::Last { epoch, frames, report, .. } => {
-                    self.with_heartbeat_timeout(in_lockstep, &reader.last_contact(), self.wait_for_frames(frames))
-                        .await?;
+                    self.with_heartbeat_timeout(in_lockstep, &last, self.wait_for_frames(frames)).await?;
                     self.accept_final_state(send, epoch, state, report).await?;
                 }
                 MessageToTarget::Digests { first, digests } => self.compare_digests(send, first, digests).await?,
@@ -458,10 +437,6 @@ impl ReplicationSinkSession {
                 }
                 MessageToTarget::Regrouped => {
                     self.pages.cancel();
-                    return Ok(());
-                }
-                MessageToTarget::HandOff { reason } => {
-                    self.report_loss_as(reason, VmEvent::PeerAbandoned).await;
                     return Ok(());
                 }
             }

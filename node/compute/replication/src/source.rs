@@ -1,8 +1,8 @@
 //! The migration source: tracks dirty pages, and sends memory and device state.
 //!
-//! It lives for one migration. The connection has one control stream and [`STREAMS`] page streams; a page always uses
-//! the same stream (see [`super::pages`]), so an older copy never arrives after a newer one. Slow work runs in tasks
-//! that report to the source's owner.
+//! It lives for one migration. The connection has one control stream and [`crate::STREAMS`] page streams; a page always
+//! uses the same stream (see [`page_stream`]), so an older copy never arrives after a newer one. Slow work runs in
+//! tasks that report to the source's owner.
 
 use std::{
     pin::pin,
@@ -13,7 +13,6 @@ use std::{
     time::Duration,
 };
 
-use async_trait::async_trait;
 use pollux_failpoints::failpoints::{self, Failpoint};
 use pollux_link::{PeerAddress, RecvStream};
 use pollux_memory::PageSet;
@@ -30,21 +29,17 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    BandwidthBudget, ReplicableGuest, ReplicationError, ReplicationServices, Result,
+    ReplicableGuest, ReplicationError, ReplicationServices, Result, SourceParams,
     control_stream::{receive_message, send_console, send_message},
     dirty_page_readers::DirtyPageReader,
     micros, millis,
-    page_stream::{self, PageSendLimiter, PrecopyRoundCounters, with_stall_timeout},
+    page_stream::{self, DELIVERY_TIMEOUT_MS, PageSendLimiter, PrecopyRoundCounters, with_stall_timeout},
     source_streams::ReplicationStreams,
 };
 
-/// Page streams per migration: as many as a small host can encode in parallel, with some margin for the link.
-pub const STREAMS: u16 = 4;
-/// Maximum time for the content of the send buffers (16 MiB) to reach the target, in milliseconds: enough for 0.5
-/// Mbit/s.
-pub(crate) const DELIVERY_TIMEOUT_MS: u64 = 300_000;
 /// Interval between progress reports of a round, in milliseconds.
 const PROGRESS_MS: u64 = 200;
+
 /// One guest that is being copied to another node.
 pub struct MigrationSource {
     session: Arc<MigrationSourceSession>,
@@ -55,8 +50,7 @@ struct MigrationSourceSession {
     guest: Arc<dyn ReplicableGuest>,
     header: ControlStreamHeader,
     to: PeerAddress,
-    /// This migration's rate limit.
-    budget: BandwidthBudget,
+    background: PageSendLimiter,
     events: mpsc::Sender<VmEvent>,
     cancel: CancellationToken,
     connection: OnceLock<ReplicationStreams>,
@@ -73,21 +67,15 @@ impl MigrationSource {
     /// Starts tracking and connects. Reports `PeerReady`, `PeerRefused` or `SessionLost`. `bandwidth` limits the
     /// copying, in bytes per second.
     #[must_use]
-    pub fn start(
-        services: ReplicationServices,
-        guest: Arc<dyn ReplicableGuest>,
-        header: ControlStreamHeader,
-        to: PeerAddress,
-        bandwidth: Option<u64>,
-        events: mpsc::Sender<VmEvent>,
-    ) -> Self {
+    pub fn start(params: SourceParams, bandwidth: Option<u64>) -> Self {
+        let SourceParams { services, guest, header, to, events } = params;
         let pending = Mutex::new(PageSet::empty(header.pages));
         let session = Arc::new(MigrationSourceSession {
+            background: PageSendLimiter::background(&services, to, bandwidth),
             services,
             guest,
             header,
             to,
-            budget: BandwidthBudget::new(bandwidth),
             events,
             cancel: CancellationToken::new(),
             connection: OnceLock::new(),
@@ -159,49 +147,9 @@ impl MigrationSource {
     }
 }
 
-/// Applies the node's and the migration's rate limits.
-#[async_trait]
-impl PageSendLimiter for MigrationSourceSession {
-    async fn acquire(&self, bytes: u64) {
-        self.budget.acquire(bytes).await;
-        self.services.bulk.acquire(bytes).await;
-    }
-
-    fn sent_bytes(&self) -> u64 {
-        self.services.sent_bytes(&self.to)
-    }
-
-    fn starved_ms_max(&self) -> u64 {
-        DELIVERY_TIMEOUT_MS
-    }
-}
-
-/// Without a rate limit: the guest is paused.
-struct UnlimitedSwitchoverSend(Arc<MigrationSourceSession>);
-
-#[async_trait]
-impl PageSendLimiter for UnlimitedSwitchoverSend {
-    async fn acquire(&self, _: u64) {}
-
-    fn sent_bytes(&self) -> u64 {
-        self.0.sent_bytes()
-    }
-
-    /// No longer than for a target that does not read.
-    fn starved_ms_max(&self) -> u64 {
-        0
-    }
-}
-
 impl MigrationSourceSession {
-    fn spawn<F, T>(self: &Arc<Self>, task: F)
-    where
-        F: FnOnce(Arc<Self>) -> T,
-        T: Future<Output = ()> + Send + 'static,
-    {
-        let cancel = self.cancel.clone();
-        let task = task(self.clone());
-        self.services.spawn(cancel.run_until_cancelled_owned(task));
+    fn spawn<T: Future<Output = ()> + Send + 'static>(self: &Arc<Self>, task: impl FnOnce(Arc<Self>) -> T) {
+        self.services.spawn(self.cancel.clone().run_until_cancelled_owned(task(self.clone())));
     }
 
     async fn notify(&self, event: VmEvent) {
@@ -216,16 +164,12 @@ impl MigrationSourceSession {
     /// Write-protects the memory first, then lists the existing pages: a scan finds everything written later.
     async fn connect(&self) -> Result<RecvStream> {
         let reader = self.guest.track().await.map_err(ReplicationError::Tracking)?;
-        if self.reader.set(reader).is_err() {
-            return Err(ReplicationError::AlreadyTracked);
-        }
+        self.reader.set(reader).map_err(|_| ReplicationError::AlreadyTracked)?;
         *self.pending.lock().await = self.guest.populated().await?;
 
         failpoints::at(Failpoint::Connect).await;
         let (connection, replies) = ReplicationStreams::open(&self.services, &self.to, &self.header).await?;
-        if self.connection.set(connection).is_err() {
-            return Err(ReplicationError::AlreadyConnected);
-        }
+        self.connection.set(connection).map_err(|_| ReplicationError::AlreadyConnected)?;
         Ok(replies)
     }
 
@@ -264,20 +208,20 @@ impl MigrationSourceSession {
     /// Sends one round and waits until the target has it. The guest keeps writing until then, and nothing counts as
     /// sent before: if the guest were paused while megabytes are still in send buffers, the pause would last until they
     /// have left.
-    async fn send_round(self: &Arc<Self>, round: u32) -> Result<PrecopyRoundReport> {
+    async fn send_round(&self, round: u32) -> Result<PrecopyRoundReport> {
         let began = Instant::now();
         let counters = Arc::new(PrecopyRoundCounters::default());
         let so_far = || PrecopyRoundReport { took_ms: millis(began.elapsed()), ..counters.sent() };
         let mut delivered = self.delivered.subscribe();
         let all = async {
-            self.send_pending(round, &counters, self.clone()).await?;
+            self.send_pending(round, &counters, &self.background).await?;
             let connection = self.connected()?;
-            with_stall_timeout(&**self, self.send_console(connection)).await?;
+            with_stall_timeout(&self.background, self.send_console(connection)).await?;
             let frames = connection.frames().await;
             failpoints::at(Failpoint::Round).await;
             let end = MessageToTarget::RoundEnd { frames };
             let written = async { send_message(&mut *connection.control.lock().await, &end).await };
-            with_stall_timeout(&**self, written).await?;
+            with_stall_timeout(&self.background, written).await?;
             let delivery = delivered.wait_for(|delivered| *delivered >= frames);
             match tokio::time::timeout(Duration::from_millis(DELIVERY_TIMEOUT_MS), delivery).await {
                 // The session itself owns the sender, which outlives the wait.
@@ -313,23 +257,12 @@ impl MigrationSourceSession {
         &self,
         round: u32,
         counters: &Arc<PrecopyRoundCounters>,
-        limiter: Arc<dyn PageSendLimiter>,
+        limiter: &PageSendLimiter,
     ) -> Result<()> {
         let pages = self.header.pages;
         let set = std::mem::replace(&mut *self.pending.lock().await, PageSet::empty(pages));
-        let connection = self.connected()?;
-        let memory = self.guest.memory();
-        page_stream::send(
-            &self.services.tasks,
-            &self.cancel,
-            &connection.streams,
-            round,
-            set,
-            memory,
-            counters,
-            limiter,
-        )
-        .await
+        let (streams, memory) = (&self.connected()?.streams, self.guest.memory());
+        page_stream::send(&self.services.tasks, &self.cancel, streams, round, set, memory, counters, limiter).await
     }
 
     async fn scan_pending(&self) -> Result<u64> {
@@ -339,15 +272,16 @@ impl MigrationSourceSession {
         Ok(pending.len())
     }
 
-    async fn hand_over(self: &Arc<Self>, mut report: MigrationReport, paused_at: Instant) -> Result<()> {
+    async fn hand_over(&self, mut report: MigrationReport, paused_at: Instant) -> Result<()> {
         self.cancel.run_until_cancelled(failpoints::at(Failpoint::Paused)).await;
         let began = Instant::now();
         self.scan_pending().await?;
         let round = report.rounds + 1;
+        let urgent = PageSendLimiter::urgent(&self.services, self.to);
         // The last pages are sent while QEMU writes its device state. The save always runs to its end.
         let counters = Arc::new(PrecopyRoundCounters::default());
         let pages = async {
-            let sent = self.send_pending(round, &counters, Arc::new(UnlimitedSwitchoverSend(self.clone()))).await;
+            let sent = self.send_pending(round, &counters, &urgent).await;
             (sent, micros(began.elapsed()))
         };
         let saved = async {
@@ -360,7 +294,7 @@ impl MigrationSourceSession {
         sent?;
         // No device is known to write guest memory while it is saved. If one did, no later epoch would make up for it here.
         if self.scan_pending().await? > 0 {
-            self.send_pending(round, &counters, Arc::new(UnlimitedSwitchoverSend(self.clone()))).await?;
+            self.send_pending(round, &counters, &urgent).await?;
         }
         if self.cancel.is_cancelled() {
             return Err(ReplicationError::Cancelled);

@@ -4,23 +4,45 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use pollux_link::{PeerAddress, PeerSessionOpenError, RecvStream, SendStream};
-use pollux_vm::migration_messages::{ControlStreamHeader, MessageToTarget, PageStreamHeader};
+use pollux_vm::{
+    VmEvent,
+    migration_messages::{ControlStreamHeader, MessageToTarget, PageStreamHeader},
+};
 use pollux_wire::{
     cbor_record,
     limits::EncodedSizeLimit,
     rpc_method_numbers::{VM_CONTROL, VM_PAGES},
 };
-use tokio::{sync::Mutex, time::timeout};
+use tokio::{
+    sync::{Mutex, mpsc},
+    time::timeout,
+};
 
-use super::{ReplicationServices, Result, STREAMS, control_stream::send_message, page_stream::PageStream};
+use super::{ReplicableGuest, ReplicationServices, Result, control_stream::send_message, page_stream::PageStream};
 
-/// Maximum time to open one stream, in milliseconds.
-const OPEN_TIMEOUT_MS: u64 = 10_000;
-/// Maximum time to send the last message, in milliseconds.
-const CLOSE_TIMEOUT_MS: u64 = 1_000;
+/// Page streams per migration: as many as a small host can encode in parallel, with some margin for the link.
+pub const STREAMS: u16 = 4;
+/// Maximum time to open one stream.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum time to send the last message.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Control messages go before requests between daemons (priority 0), and those before pages.
 const CONTROL_PRIORITY: i32 = 10;
 const PAGES_PRIORITY: i32 = -10;
+
+/// The parameters of a session that sends a guest to another node.
+pub struct SourceParams {
+    /// This node's services.
+    pub services: ReplicationServices,
+    /// The guest to copy.
+    pub guest: Arc<dyn ReplicableGuest>,
+    /// Identifies the session to its receiver.
+    pub header: ControlStreamHeader,
+    /// The receiver.
+    pub to: PeerAddress,
+    /// Carries the session's events to the VM's core.
+    pub events: mpsc::Sender<VmEvent>,
+}
 
 pub(crate) struct ReplicationStreams {
     /// Lock order: this, then one of `streams`.
@@ -36,9 +58,9 @@ impl ReplicationStreams {
         session: &ControlStreamHeader,
     ) -> Result<(Self, RecvStream)> {
         let header = cbor_record::encode(session, EncodedSizeLimit::Control)?;
-        let deadline = Duration::from_millis(OPEN_TIMEOUT_MS);
-        let open =
-            |kind, header: Vec<u8>, priority| services.endpoint.open(to, kind, Bytes::from(header), priority, deadline);
+        let open = |kind, header: Vec<u8>, priority| {
+            services.endpoint.open(to, kind, Bytes::from(header), priority, OPEN_TIMEOUT)
+        };
         // The first attempt may hit the old connection of a daemon that has restarted.
         let opened = match open(VM_CONTROL, header.clone(), CONTROL_PRIORITY).await {
             Err(PeerSessionOpenError::Lost { .. }) => open(VM_CONTROL, header, CONTROL_PRIORITY).await,
@@ -68,7 +90,7 @@ impl ReplicationStreams {
                 }
             }
         };
-        let _ = timeout(Duration::from_millis(CLOSE_TIMEOUT_MS), closing).await;
+        let _ = timeout(CLOSE_TIMEOUT, closing).await;
     }
 
     /// Frames sent over all page streams so far.

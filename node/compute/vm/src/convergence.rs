@@ -179,7 +179,7 @@ pub struct MigrationForecastSample {
 }
 
 /// The expected cost of a migration.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct MigrationEstimate {
     /// Passes over memory, the last one (paused) included.
     pub rounds: u32,
@@ -203,14 +203,7 @@ pub fn estimate_migration(sample: &MigrationForecastSample, budget_ms: u64, may_
     let page = PAGE_BYTES as u64;
     let wire = |pages: u64| pages.saturating_mul(page).saturating_mul(sample.wire_permille) / 1000;
     let copy_ms = |pages: u64| pages.saturating_mul(page).saturating_mul(1000).div_ceil(sample.bytes_per_s.max(1));
-    let mut plan = MigrationEstimate {
-        rounds: 0,
-        total_ms: 0,
-        wire_bytes: 0,
-        blackout_ms: 0,
-        throttle_percent: 0,
-        stall_reason: None,
-    };
+    let mut plan = MigrationEstimate::default();
     // Only the first round includes the zero pages; later ones have recently written pages.
     let (mut pages, mut sent) = (sample.pages, nonzero(sample.pages));
     loop {
@@ -248,7 +241,10 @@ pub fn estimate_migration(sample: &MigrationForecastSample, budget_ms: u64, may_
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use super::{
+        PrecopyRoundVerdict::{AnotherRound, Stalled, SwitchOver},
+        *,
+    };
 
     fn round(pages: u64, took_ms: u64) -> PrecopyRoundReport {
         PrecopyRoundReport { pages, zero_pages: 0, wire_bytes: pages * 4096, took_ms }
@@ -258,47 +254,26 @@ mod tests {
     fn idle_guest_switches_over_after_one_round() {
         let mut tracker = ConvergenceTracker::default();
         // 100,000 pages in 1 s are 390 MiB/s; 210 pages more take 2 ms.
-        assert_eq!(
-            tracker.after_round(1, round(100_000, 1000), 210, 5, 300, STALLED_ROUNDS_MAX),
-            PrecopyRoundVerdict::SwitchOver
-        );
+        assert_eq!(tracker.after_round(1, round(100_000, 1000), 210, 5, 300, STALLED_ROUNDS_MAX), SwitchOver);
         assert_eq!(tracker.blackout_ms(210, 5), 2 + FIXED_MS + 5);
     }
 
     #[test]
     fn rounds_continue_until_dirty_set_fits_and_stops_shrinking() {
         let mut tracker = ConvergenceTracker::default();
-        assert_eq!(
-            tracker.after_round(1, round(100_000, 1000), 50_000, 5, 300, STALLED_ROUNDS_MAX),
-            PrecopyRoundVerdict::AnotherRound
-        );
+        assert_eq!(tracker.after_round(1, round(100_000, 1000), 50_000, 5, 300, STALLED_ROUNDS_MAX), AnotherRound);
         // 250 ms: it would fit, and another round will make it half as much.
-        assert_eq!(
-            tracker.after_round(2, round(50_000, 500), 25_000, 5, 300, STALLED_ROUNDS_MAX),
-            PrecopyRoundVerdict::AnotherRound
-        );
-        assert_eq!(
-            tracker.after_round(3, round(25_000, 250), 12_500, 5, 300, STALLED_ROUNDS_MAX),
-            PrecopyRoundVerdict::AnotherRound
-        );
+        assert_eq!(tracker.after_round(2, round(50_000, 500), 25_000, 5, 300, STALLED_ROUNDS_MAX), AnotherRound);
+        assert_eq!(tracker.after_round(3, round(25_000, 250), 12_500, 5, 300, STALLED_ROUNDS_MAX), AnotherRound);
         // The working set: it will not become less.
-        assert_eq!(
-            tracker.after_round(4, round(12_500, 125), 11_000, 5, 300, STALLED_ROUNDS_MAX),
-            PrecopyRoundVerdict::SwitchOver
-        );
+        assert_eq!(tracker.after_round(4, round(12_500, 125), 11_000, 5, 300, STALLED_ROUNDS_MAX), SwitchOver);
     }
 
     #[test]
     fn negligible_dirty_set_gets_no_extra_round() {
         let mut tracker = ConvergenceTracker::default();
-        assert_eq!(
-            tracker.after_round(1, round(100_000, 1000), 5_000, 5, 300, STALLED_ROUNDS_MAX),
-            PrecopyRoundVerdict::AnotherRound
-        );
-        assert_eq!(
-            tracker.after_round(2, round(5_000, 50), 250, 5, 300, STALLED_ROUNDS_MAX),
-            PrecopyRoundVerdict::SwitchOver
-        );
+        assert_eq!(tracker.after_round(1, round(100_000, 1000), 5_000, 5, 300, STALLED_ROUNDS_MAX), AnotherRound);
+        assert_eq!(tracker.after_round(2, round(5_000, 50), 250, 5, 300, STALLED_ROUNDS_MAX), SwitchOver);
     }
 
     #[test]
@@ -307,8 +282,7 @@ mod tests {
         let mut pending = 25_000_000;
         let rounds = (1..).find(|number| {
             pending = pending * 60 / 100;
-            tracker.after_round(*number, round(100_000, 1000), pending, 5, 60_000_000, STALLED_ROUNDS_MAX)
-                == PrecopyRoundVerdict::SwitchOver
+            tracker.after_round(*number, round(100_000, 1000), pending, 5, 60_000_000, STALLED_ROUNDS_MAX) == SwitchOver
         });
         assert_eq!(rounds, Some(FITTING_ROUNDS_MAX + 1));
     }
@@ -320,9 +294,9 @@ mod tests {
         let report = loop {
             rounds += 1;
             match tracker.after_round(rounds, round(50_000, 1000), 50_000, 5, 300, STALLED_ROUNDS_MAX) {
-                PrecopyRoundVerdict::AnotherRound => {}
-                PrecopyRoundVerdict::Stalled(report) => break report,
-                PrecopyRoundVerdict::SwitchOver => panic!("50,000 pages do not fit 300 ms at 50,000 pages per second"),
+                AnotherRound => {}
+                Stalled(report) => break report,
+                SwitchOver => panic!("50,000 pages do not fit 300 ms at 50,000 pages per second"),
             }
         };
         assert_eq!(rounds, STALLED_ROUNDS_MAX + 1);
@@ -330,7 +304,7 @@ mod tests {
         // It continues once the guest is throttled.
         assert_eq!(
             tracker.after_round(rounds + 1, round(50_000, 1000), 40_000, 5, 300, STALLED_ROUNDS_MAX),
-            PrecopyRoundVerdict::AnotherRound
+            AnotherRound
         );
     }
 
@@ -342,7 +316,7 @@ mod tests {
             pending = pending * 85 / 100;
             matches!(
                 tracker.after_round(*round_number, round(50_000, 1000), pending, 5, 300, STALLED_ROUNDS_MAX),
-                PrecopyRoundVerdict::Stalled(_)
+                Stalled(_)
             )
         });
         assert_eq!(rounds, Some(ROUNDS_MAX));

@@ -16,7 +16,7 @@ use crate::{
     Millis, VmActivity,
     events_and_effects::{Effects, VmEffect, VmEffectTicket, VmEvent},
     replicated_state_view::{VmRecord, VmReplicatedStateView},
-    role::{Discarding, IdleRole, VmRole, VmRoleTransition},
+    role::{Discarding, IdleRole, RoleTransition, VmRole},
 };
 
 /// Minimum time between a refused proposal and the next one, in milliseconds; the view must have caught up, too. Every
@@ -274,8 +274,7 @@ impl VmCore {
     /// acknowledgements then release its frames, not the log.
     #[must_use]
     pub fn is_protected(&self) -> bool {
-        let protects =
-            |record: &VmRecord| record.owned_by(self.me) && record.pair.as_ref().is_some_and(|pair| pair.protects);
+        let protects = |record: &VmRecord| record.owned_by(self.me) && record.protecting_pair().is_some();
         matches!(self.role, VmRole::Running(_)) && self.view.vm.as_ref().is_some_and(protects)
     }
 
@@ -405,34 +404,22 @@ impl VmCore {
     fn handle_outcome(&mut self, ticket: VmEffectTicket, index: u64, outcome: &Outcome) {
         let Some(at) = self.proposals.iter().position(|proposal| proposal.ticket == ticket) else { return };
         let proposal = self.proposals.remove(at);
-        match outcome {
-            Outcome::Owned(generation) => {
-                if index >= self.view.index
-                    && let Some(record) = &mut self.view.vm
-                    && record.apply_committed(self.me, *generation, &proposal.command)
-                {
-                    self.view.index = index;
-                    // A restart elsewhere may have been on its way into the log, and only a new generation keeps that
-                    // from following this entry (safety rule 7).
-                    let is_new =
-                        proposal.command.expected_generation().is_some_and(|(_, expect)| expect != *generation);
-                    if is_new || !self.needs_lease() {
-                        // From the time of the first attempt: the answer to a repeated proposal describes the time at
-                        // which that took effect.
-                        self.mark_confirmed(proposal.since, ticket);
-                    }
-                }
+        if let Outcome::Refused(_) = outcome {
+            self.backoff_until = self.now + REFUSAL_BACKOFF_MS;
+        } else if let Outcome::Owned(generation) = outcome
+            && index >= self.view.index
+            && let Some(record) = &mut self.view.vm
+            && record.apply_committed(self.me, *generation, &proposal.command)
+        {
+            self.view.index = index;
+            // A restart elsewhere may have been on its way into the log, and only a new generation keeps that
+            // from following this entry (safety rule 7).
+            let is_new = proposal.command.expected_generation().is_some_and(|(_, expect)| expect != *generation);
+            if is_new || !self.needs_lease() {
+                // From the time of the first attempt: the answer to a repeated proposal describes the time at
+                // which that took effect.
+                self.mark_confirmed(proposal.since, ticket);
             }
-            Outcome::Refused(_) => self.backoff_until = self.now + REFUSAL_BACKOFF_MS,
-            Outcome::Done
-            | Outcome::Joined(_)
-            | Outcome::Incarnation(_)
-            | Outcome::Created(_)
-            | Outcome::Accepted(_)
-            | Outcome::PoolAdded(_)
-            | Outcome::VolumeCreated(_)
-            | Outcome::ReplicaAdded(_)
-            | Outcome::Set(_) => {}
         }
     }
 
@@ -443,7 +430,7 @@ impl VmCore {
         for _ in 0..TRANSITIONS_MAX {
             let role = mem::replace(&mut self.role, VmRole::Discarding(Discarding));
             match role.step(self, fx) {
-                VmRoleTransition::Stay(role) => {
+                RoleTransition::Stay(role) => {
                     self.role = role;
                     // Lift the throttle however the migration ended.
                     if !matches!(self.role, VmRole::Source(_)) {
@@ -451,7 +438,7 @@ impl VmCore {
                     }
                     return self.unlock(fx);
                 }
-                VmRoleTransition::Switch(role) => self.role = role,
+                RoleTransition::Switch(role) => self.role = role,
             }
         }
         panic!("{} is stuck in a loop of role changes: {:?} with {:?}", self.vm, self.role, self.view);
@@ -470,7 +457,7 @@ impl VmCore {
             |record: &&VmRecord| record.owned_by(self.me) && record.desired != (DesiredState::Stopped { force: true });
         let Some(record) = self.view.vm.as_ref().filter(lasts).filter(|_| self.hung && runs) else { return };
         let (vm, expect, incarnation) = (self.vm, record.generation, self.me.incarnation);
-        self.propose(fx, VmCommand::Hung { vm, expect, incarnation }.into());
+        self.propose(fx, VmCommand::Hung { vm, expect, incarnation });
     }
 
     /// Withdraws proposals that expect an old generation, or belong to a finished migration, takeover or succession:
@@ -493,18 +480,13 @@ impl VmCore {
 
     /// The invariants after every step, checked in release builds, too.
     fn check_invariants(&self) {
-        assert!(
-            self.throttle == 0 || matches!(self.role, VmRole::Source(_)),
-            "{} is throttled by {} % but is not migrating",
-            self.vm,
-            self.throttle
-        );
+        let (vm, throttle, is_source) = (self.vm, self.throttle, matches!(self.role, VmRole::Source(_)));
+        assert!(throttle == 0 || is_source, "{vm} is throttled by {throttle} % but is not migrating");
         if let Some(generation) = self.gate {
             let record = self.view.vm.as_ref();
             assert!(
                 record.is_some_and(|record| record.owned_by(self.me) && record.generation == generation),
-                "the gate of {} is open for {generation} on {}, but the committed state is {record:?} (rule 1)",
-                self.vm,
+                "the gate of {vm} is open for {generation} on {}, but the committed state is {record:?} (rule 1)",
                 self.me,
             );
         }
@@ -512,13 +494,8 @@ impl VmCore {
 
     /// Records that the request `ticket`, sent at `since`, confirmed the view.
     fn mark_confirmed(&mut self, since: Millis, ticket: VmEffectTicket) {
-        let confirmation = |record: &VmRecord| QuorumViewConfirmation {
-            generation: record.generation,
-            phase: record.phase.clone(),
-            since,
-            ticket,
-        };
-        self.confirmed = self.view.vm.as_ref().map(confirmation);
+        let view = self.view.vm.as_ref().map(|record| (record.generation, record.phase.clone()));
+        self.confirmed = view.map(|(generation, phase)| QuorumViewConfirmation { generation, phase, since, ticket });
     }
 
     /// Unfences a guest that the kernel fenced during a process stall, once its ownership is confirmed.
@@ -538,8 +515,8 @@ impl VmCore {
     // The methods that roles use.
 
     /// Proposes `command`, unless the same proposal is open already or one was refused recently.
-    pub(crate) fn propose(&mut self, fx: &mut Effects, command: Command) {
-        let command = truncate_reason(command);
+    pub(crate) fn propose(&mut self, fx: &mut Effects, command: VmCommand) {
+        let command = Command::Vm(truncate_reason(command));
         let open = |proposal: &PendingProposal| {
             proposal.command.is_same_kind(&command) && proposal.command.migration_op() == command.migration_op()
         };
@@ -555,26 +532,24 @@ impl VmCore {
     pub(crate) fn commit_to_lease(&mut self, fx: &mut Effects, record: &VmRecord, generation: Generation) {
         if record.lacks_lease() {
             let (vm, expect, incarnation) = (self.vm, generation, self.me.incarnation);
-            self.propose(fx, VmCommand::Leased { vm, expect, incarnation }.into());
+            self.propose(fx, VmCommand::Leased { vm, expect, incarnation });
         }
+    }
+
+    /// Proposes to abort the migration `op`.
+    pub(crate) fn abort_migration(&mut self, fx: &mut Effects, op: OpId, expect: Generation, reason: String) {
+        self.propose(fx, VmCommand::AbortMove { vm: self.vm, op, expect, reason });
     }
 
     /// Proposes to end the pair `op`.
     pub(crate) fn end_pair(&mut self, fx: &mut Effects, op: OpId, expect: Generation, reason: impl Into<String>) {
         let (vm, reason) = (self.vm, reason.into());
-        self.propose(fx, VmCommand::EndPair { vm, op, expect, reason }.into());
+        self.propose(fx, VmCommand::EndPair { vm, op, expect, reason });
     }
 
     /// Proposes to end the succession `op`.
-    pub(crate) fn cancel_succession(
-        &mut self,
-        fx: &mut Effects,
-        op: OpId,
-        expect: Generation,
-        reason: impl Into<String>,
-    ) {
-        let (vm, reason) = (self.vm, reason.into());
-        self.propose(fx, VmCommand::CallOff { vm, op, expect, reason }.into());
+    pub(crate) fn cancel_succession(&mut self, fx: &mut Effects, op: OpId, expect: Generation, reason: String) {
+        self.propose(fx, VmCommand::CallOff { vm: self.vm, op, expect, reason });
     }
 
     /// Why the migration or pair `op` failed on this node before its guest could run, if it did.
@@ -646,10 +621,10 @@ impl VmCore {
     }
 
     /// Destroys the machine, whatever its state.
-    pub(crate) fn discard(&mut self, fx: &mut Effects) -> VmRoleTransition {
+    pub(crate) fn discard(&mut self, fx: &mut Effects) -> RoleTransition {
         self.close_gate(fx);
         fx.push(VmEffect::Discard);
-        VmRoleTransition::Switch(VmRole::Discarding(Discarding))
+        RoleTransition::Switch(VmRole::Discarding(Discarding))
     }
 
     /// True if nothing new may begin here.
@@ -784,14 +759,11 @@ impl VmRecord {
 
 /// Truncates reasons to the length that the log stores: error output from QEMU or a peer could otherwise make a
 /// proposal too large.
-fn truncate_reason(mut command: Command) -> Command {
-    if let Command::Vm(VmCommand::AbortMove { reason, .. })
-    | Command::Vm(VmCommand::GiveBack { reason, .. })
-    | Command::Vm(VmCommand::CallOff { reason, .. })
-    | Command::Vm(VmCommand::Release {
-        cause: StopCause::QemuEnded(reason) | StopCause::StartFailed(reason),
-        ..
-    }) = &mut command
+fn truncate_reason(mut command: VmCommand) -> VmCommand {
+    if let VmCommand::AbortMove { reason, .. }
+    | VmCommand::GiveBack { reason, .. }
+    | VmCommand::CallOff { reason, .. }
+    | VmCommand::Release { cause: StopCause::QemuEnded(reason) | StopCause::StartFailed(reason), .. } = &mut command
     {
         *reason = sanitize(reason);
     }

@@ -77,6 +77,7 @@ impl VmReplicatedStateView {
                 OperationKind::Migrate { wishes: migration_options, .. } => Some(*migration_options),
                 OperationKind::MoveVolume { .. } | OperationKind::Drain { .. } => None,
             });
+            let owner_node = vm.phase.owner().and_then(|owner| state.nodes.get(&owner.node));
             VmRecord {
                 generation: vm.generation,
                 phase: vm.phase.clone(),
@@ -98,11 +99,7 @@ impl VmReplicatedStateView {
                 yields_to_priority: yields_to_priority(state, vm),
                 takeover: vm.taken,
                 may_resign: state.level >= FAILED_TAKEOVERS_SINCE,
-                owner_incarnation: vm
-                    .phase
-                    .owner()
-                    .and_then(|it| state.nodes.get(&it.node))
-                    .map(|node| node.incarnation),
+                owner_incarnation: owner_node.map(|node| node.incarnation),
             }
         });
         Self { index, vm: record }

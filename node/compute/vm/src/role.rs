@@ -1,7 +1,7 @@
 //! A node's role for a VM: one file per role, each with only the data it needs.
 //!
 //! A role handles its events and then steps: it compares itself with the view, and stays or changes. Late events for an
-//! earlier role (such as `RoundLanded`) are dropped here.
+//! earlier role (such as `RoundDelivered`) are dropped here.
 
 mod idle;
 mod kept_guest;
@@ -25,11 +25,7 @@ pub(crate) use secondary::SecondaryRole;
 pub(crate) use starting::StartingRole;
 pub(crate) use successor_promotion::PromotedSuccessorRole;
 
-use crate::{
-    Millis, VmActivity,
-    core::VmCore,
-    events_and_effects::{Effects, VmEvent},
-};
+use crate::{Effects, Millis, VmActivity, VmCore, VmEvent};
 
 /// The role of a node in a VM.
 #[derive(Debug)]
@@ -62,7 +58,7 @@ pub(crate) struct Discarding;
 
 /// The result of a step.
 #[derive(Debug)]
-pub(crate) enum VmRoleTransition {
+pub(crate) enum RoleTransition {
     /// The role stays.
     Stay(VmRole),
     /// Another role, which steps immediately.
@@ -85,7 +81,7 @@ impl VmRole {
         }
     }
 
-    pub(crate) fn step(self, core: &mut VmCore, fx: &mut Effects) -> VmRoleTransition {
+    pub(crate) fn step(self, core: &mut VmCore, fx: &mut Effects) -> RoleTransition {
         match self {
             Self::Idle(idle) => idle.step(core, fx),
             Self::Starting(starting) => starting.step(core, fx),
@@ -96,7 +92,7 @@ impl VmRole {
             Self::Successor(successor) => successor.step(core, fx),
             Self::Keeping(keeping) => keeping.step(core, fx),
             Self::Releasing(releasing) => releasing.step(core, fx),
-            Self::Discarding(Discarding) => VmRoleTransition::Stay(Self::Discarding(Discarding)),
+            Self::Discarding(Discarding) => RoleTransition::Stay(Self::Discarding(Discarding)),
         }
     }
 

@@ -1,11 +1,6 @@
 //! After the kernel fence expires, a running guest is unlocked only by a fresh read of the log.
 
 use crate::rig::*;
-use pollux_vm::{VmEffect, VmEffectTicket, VmEvent};
-
-fn read_ticket(fx: &[VmEffect]) -> Option<VmEffectTicket> {
-    fx.iter().find_map(|effect| if let VmEffect::Confirm { ticket } = effect { Some(*ticket) } else { None })
-}
 
 #[test]
 fn fenced_guest_is_unlocked_by_a_later_read() {
@@ -47,9 +42,7 @@ fn stalled_node_discards_vm_owned_elsewhere() {
 
 #[test]
 fn a_closed_gate_needs_no_unlocking() {
-    let mut rig = VmCoreTestRig::new();
-    let fx = rig.commit(4, STOPPED);
-    rig.reply(&fx, owned(5));
+    let mut rig = VmCoreTestRig::launching();
 
     rig.send(VmEvent::FenceExpired);
 

@@ -1,39 +1,27 @@
 //! An exiting daemon keeps its guests paused, and its next incarnation restores them (safety rule 22).
 
 use crate::rig::*;
-use pollux_state::{
-    Command, VmCommand,
-    id::Generation,
-    vm::{DesiredState, Protection, StopCause, VmOwnershipPhase},
-};
-use pollux_vm::{GuestPreservationStatus, PreviousDaemonLeftovers, VmEffect, VmEvent};
 
-/// The previous incarnation kept its guest at generation 5.
-fn next_incarnation() -> VmCoreTestRig {
-    VmCoreTestRig::with_inherited(PreviousDaemonLeftovers {
-        kept_guest: Some(Generation(5)),
-        ..PreviousDaemonLeftovers::default()
-    })
-}
-
-fn continue_command() -> Command {
-    VmCommand::Continue { vm: VM, expect: Generation(5), incarnation: ME.incarnation }.into()
+/// The guest that the previous incarnation kept at generation 5 is being restored.
+fn restoring() -> VmCoreTestRig {
+    let mut rig = VmCoreTestRig::with_kept_guest(5);
+    let fx = rig.commit(5, running(ME_BEFORE));
+    rig.reply(&fx, owned(6));
+    rig
 }
 
 #[test]
 fn guest_is_paused_before_it_is_kept() {
     let mut rig = VmCoreTestRig::with_running_guest();
-    assert_eq!(rig.send(VmEvent::Keep), vec![VmEffect::Pause]);
+    assert_eq!(rig.send(VmEvent::Keep), [VmEffect::Pause]);
     assert!(rig.core.keep_status() == GuestPreservationStatus::InProgress);
-    assert_eq!(rig.send(VmEvent::Paused), vec![VmEffect::Keep { generation: Generation(5) }]);
+    assert_eq!(rig.send(VmEvent::Paused), [VmEffect::Keep { generation: Generation(5) }]);
     assert_eq!(rig.core.gate(), None);
     assert!(rig.core.keep_status() == GuestPreservationStatus::InProgress);
     assert!(rig.send(VmEvent::Kept).is_empty());
     assert_eq!(rig.core.keep_status(), GuestPreservationStatus::Done);
-    assert!(
-        rig.wait(60_000).is_empty() && rig.send(VmEvent::LeaderLost).is_empty(),
-        "it belongs to the next incarnation"
-    );
+    assert!(rig.wait(60_000).is_empty());
+    assert!(rig.send(VmEvent::LeaderLost).is_empty(), "it belongs to the next incarnation");
 }
 
 #[test]
@@ -52,81 +40,68 @@ fn guest_that_cannot_be_kept_resumes() {
 fn keeping_a_guest_aborts_its_migration() {
     let mut rig = VmCoreTestRig::with_running_guest();
     rig.commit(5, migrating_out(OP));
-    let fx = rig.send(VmEvent::Keep);
-    assert!(aborts_because(&fx, "restarted"), "{fx:?}");
-    let fx = rig.commit(5, running(ME));
-    assert!(fx.contains(&VmEffect::Pause), "{fx:?}");
+    assert_aborts(&rig.send(VmEvent::Keep), "restarted");
+    assert_contains(&rig.commit(5, running(ME)), &VmEffect::Pause);
 }
 
 #[test]
 fn kept_guest_is_restored_only_once() {
-    let mut rig = next_incarnation();
+    let mut rig = VmCoreTestRig::with_kept_guest(5);
     // Even without autostart: the guest never stopped.
     rig.record.autostart = false;
     let fx = rig.commit(5, running(ME_BEFORE));
-    assert_eq!(proposed(&fx), Some(&continue_command()));
-    let fx = rig.reply(&fx, owned(6));
-    assert_eq!(fx, vec![VmEffect::RestoreKept { generation: Generation(6) }]);
-    let fx = rig.send(VmEvent::MachineReady);
-    assert!(fx.contains(&VmEffect::Resume { generation: Generation(6) }), "{fx:?}");
-    assert_eq!(rig.send(VmEvent::Resumed), vec![VmEffect::Announce]);
+    let expected = VmCommand::Continue { vm: VM, expect: Generation(5), incarnation: ME.incarnation };
+    assert_eq!(proposed(&fx), Some(&expected));
+    assert_eq!(rig.reply(&fx, owned(6)), [VmEffect::RestoreKept { generation: Generation(6) }]);
+    assert_contains(&rig.send(VmEvent::MachineReady), &VmEffect::Resume { generation: Generation(6) });
+    assert_eq!(rig.send(VmEvent::Resumed), [VmEffect::Announce]);
 
     // A later incarnation finds the same state but does not restore it: the generation has advanced.
-    let mut later = next_incarnation();
+    let mut later = VmCoreTestRig::with_kept_guest(5);
     let fx = later.commit(6, running(ME_BEFORE));
-    assert!(matches!(proposed(&fx), Some(Command::Vm(VmCommand::Claim { .. }))), "{fx:?}");
-    let fx = later.reply(&fx, owned(7));
-    assert_eq!(fx, vec![VmEffect::Launch { standby: false, generation: Generation(7) }]);
+    assert!(claims(&fx), "{fx:?}");
+    assert_eq!(later.reply(&fx, owned(7)), [VmEffect::Launch { standby: false, generation: Generation(7) }]);
 }
 
 #[test]
 fn guest_that_ran_elsewhere_is_not_restored() {
-    let mut rig = next_incarnation();
+    let mut rig = VmCoreTestRig::with_kept_guest(5);
     assert!(rig.commit(8, running(OTHER)).is_empty());
     let fx = rig.commit(9, VmOwnershipPhase::Stopped { cause: StopCause::Operator });
-    let fx = rig.reply(&fx, owned(10));
-    assert_eq!(fx, vec![VmEffect::Launch { standby: false, generation: Generation(10) }]);
+    assert_eq!(rig.reply(&fx, owned(10)), [VmEffect::Launch { standby: false, generation: Generation(10) }]);
 }
 
 #[test]
 fn restored_guest_gets_a_pending_shutdown() {
-    let mut rig = next_incarnation();
+    let mut rig = VmCoreTestRig::with_kept_guest(5);
     rig.record.desired = DesiredState::Stopped { force: false };
     let fx = rig.commit(5, running(ME_BEFORE));
-    let fx = rig.reply(&fx, owned(6));
-    assert_eq!(fx, vec![VmEffect::RestoreKept { generation: Generation(6) }]);
+    assert_eq!(rig.reply(&fx, owned(6)), [VmEffect::RestoreKept { generation: Generation(6) }]);
     assert!(resumes(&rig.send(VmEvent::MachineReady)));
     assert!(rig.send(VmEvent::Resumed).contains(&VmEffect::PowerButton));
 }
 
 #[test]
 fn guest_that_cannot_be_restored_reboots() {
-    let mut rig = next_incarnation();
-    let fx = rig.commit(5, running(ME_BEFORE));
-    rig.reply(&fx, owned(6));
+    let mut rig = restoring();
     // The restore is retried until the kept guest proves unusable.
-    let fx = rig.send(VmEvent::MachineFailed("there is no bridge yet".into()));
-    assert_eq!(fx, vec![VmEffect::Discard]);
+    assert_eq!(rig.send(VmEvent::MachineFailed("there is no bridge yet".into())), [VmEffect::Discard]);
     rig.send(VmEvent::Discarded);
     let fx = rig.wait(LIMITS.restart_ms);
     let fx = if fx.contains(&VmEffect::RestoreKept { generation: Generation(6) }) { fx } else { rig.confirm(&fx, 2) };
-    assert_eq!(fx, vec![VmEffect::RestoreKept { generation: Generation(6) }]);
+    assert_eq!(fx, [VmEffect::RestoreKept { generation: Generation(6) }]);
     let failure = StopCause::StartFailed("its memory is gone".into());
-    let fx = rig.send(VmEvent::KeptGuestLost("its memory is gone".into()));
-    assert!(releases_because(&fx, &failure), "{fx:?}");
+    assert_releases(&rig.send(VmEvent::KeptGuestLost("its memory is gone".into())), &failure);
     rig.record.failed_starts = 1;
     rig.commit(7, VmOwnershipPhase::Stopped { cause: failure });
     rig.send(VmEvent::Discarded);
     let fx = rig.wait(A_SECOND + LIMITS.restart_ms);
-    let fx = rig.reply(&fx, owned(8));
-    assert_eq!(fx, vec![VmEffect::Launch { standby: false, generation: Generation(8) }]);
+    assert_eq!(rig.reply(&fx, owned(8)), [VmEffect::Launch { standby: false, generation: Generation(8) }]);
 }
 
 #[test]
 fn restored_guest_waits_for_disks_until_timeout() {
-    let mut rig = next_incarnation();
-    let fx = rig.commit(5, running(ME_BEFORE));
-    rig.reply(&fx, owned(6));
+    let mut rig = restoring();
     assert!(resumes(&rig.send(VmEvent::MachineReady)));
     let failure = || VmEvent::NotResumed("no replica can be reached".into());
     assert!(rig.send(failure()).is_empty(), "it is the only copy");
@@ -141,22 +116,19 @@ fn restored_guest_waits_for_disks_until_timeout() {
 
 #[test]
 fn machine_exit_during_resume_is_not_retried() {
-    let mut rig = next_incarnation();
-    let fx = rig.commit(5, running(ME_BEFORE));
-    rig.reply(&fx, owned(6));
+    let mut rig = restoring();
     assert!(resumes(&rig.send(VmEvent::MachineReady)));
-    let fx = rig.send(VmEvent::NeverRan("signal 9".into()));
-    assert!(releases_because(&fx, &StopCause::QemuEnded("signal 9".into())), "{fx:?}");
+    assert_releases(&rig.send(VmEvent::NeverRan("signal 9".into())), &StopCause::QemuEnded("signal 9".into()));
 }
 
 #[test]
 fn exit_before_restore_leaves_kept_guest_untouched() {
-    let mut rig = next_incarnation();
+    let mut rig = VmCoreTestRig::with_kept_guest(5);
     rig.send(VmEvent::Keep);
     assert!(rig.commit(5, running(ME_BEFORE)).is_empty());
 
     // Even if it already owns the VM.
-    let mut rig = next_incarnation();
+    let mut rig = VmCoreTestRig::with_kept_guest(5);
     let fx = rig.commit(5, running(ME_BEFORE));
     rig.send(VmEvent::Keep);
     assert!(!rig.reply(&fx, owned(6)).iter().any(|effect| matches!(effect, VmEffect::RestoreKept { .. })));

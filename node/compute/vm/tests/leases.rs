@@ -1,15 +1,9 @@
 //! An HA-protected guest runs only under a lease.
 
 use crate::rig::*;
-use pollux_state::{
-    Command, Outcome, VmCommand,
-    id::Generation,
-    vm::{Protection, StopCause, VmOwnershipPhase},
-};
-use pollux_vm::{VmEffect, VmEvent};
 
 /// A running guest whose owner has not committed to a lease yet.
-fn newly_protected() -> (VmCoreTestRig, pollux_vm::events_and_effects::Effects) {
+fn newly_protected() -> (VmCoreTestRig, Effects) {
     let mut rig = VmCoreTestRig::with_running_guest();
     (rig.record.protection, rig.record.leased) = (Protection::Restart, false);
     let fx = rig.publish();
@@ -21,7 +15,7 @@ fn owner_commits_to_lease_once_and_only_if_needed() {
     let (mut rig, fx) = newly_protected();
     assert!(rig.core.needs_lease());
     assert!(matches!(&fx[..], [VmEffect::Propose { command: Command::Vm(VmCommand::Leased { .. }), .. }]), "{fx:?}");
-    assert!(rig.reply(&fx, Outcome::Owned(Generation(5))).is_empty());
+    assert!(rig.reply(&fx, owned(5)).is_empty());
 
     rig.record.protection = Protection::None;
     rig.publish();
@@ -35,9 +29,7 @@ fn owner_commits_to_lease_once_and_only_if_needed() {
 #[test]
 fn owner_commits_to_lease_during_migration() {
     let moving = VmOwnershipPhase::Moving { op: OP, from: ME, to: OTHER };
-    let proposes = |fx: &pollux_vm::events_and_effects::Effects| {
-        matches!(proposed(fx), Some(Command::Vm(VmCommand::Leased { .. })))
-    };
+    let proposes = |fx: &Effects| matches!(proposed(fx), Some(VmCommand::Leased { .. }));
     // Its pair has just ended for the migration.
     let mut rig = VmCoreTestRig::with_running_guest();
     rig.record.protection = Protection::Lockstep;
@@ -72,17 +64,15 @@ fn lease_commitment_of_source_binds_the_target() {
 #[test]
 fn guest_without_lease_pauses_until_confirmed() {
     let (mut rig, fx) = newly_protected();
-    rig.reply(&fx, Outcome::Owned(Generation(5)));
-    let fx = rig.send(VmEvent::FenceExpired);
-    assert!(fx.contains(&VmEffect::Pause), "{fx:?}");
+    rig.reply(&fx, owned(5));
+    assert_contains(&rig.send(VmEvent::FenceExpired), &VmEffect::Pause);
     assert_eq!(rig.core.activity(), VmActivity::WaitingForLease);
     rig.send(VmEvent::Paused);
     assert_eq!(rig.core.gate(), None);
     assert!(rig.wait(60_000).iter().all(|effect| !matches!(effect, VmEffect::Resume { .. })), "no timer resumes it");
 
     let fx = rig.send(VmEvent::LeaderLost);
-    let fx = rig.confirm(&fx, 3);
-    assert!(fx.contains(&VmEffect::Resume { generation: Generation(5) }), "{fx:?}");
+    assert_contains(&rig.confirm(&fx, 3), &VmEffect::Resume { generation: Generation(5) });
     let fx = rig.send(VmEvent::Resumed);
     assert_eq!((rig.core.activity(), fx), (VmActivity::Running, vec![VmEffect::Announce]));
 }
@@ -90,12 +80,12 @@ fn guest_without_lease_pauses_until_confirmed() {
 #[test]
 fn guest_restarted_elsewhere_is_discarded() {
     let (mut rig, fx) = newly_protected();
-    rig.reply(&fx, Outcome::Owned(Generation(5)));
+    rig.reply(&fx, owned(5));
     rig.send(VmEvent::FenceExpired);
     rig.send(VmEvent::Paused);
     rig.record.home = OTHER.node;
     let fx = rig.commit(6, VmOwnershipPhase::Stopped { cause: StopCause::HostLost("n1 fell silent".into()) });
-    assert!(fx.contains(&VmEffect::Discard), "{fx:?}");
+    assert_contains(&fx, &VmEffect::Discard);
 }
 
 #[test]
@@ -105,7 +95,7 @@ fn pending_lease_proposal_binds_the_owner() {
     rig.record.protection = Protection::None;
     rig.publish();
     assert!(rig.core.needs_lease());
-    rig.reply(&fx, Outcome::Owned(Generation(5)));
+    rig.reply(&fx, owned(5));
     assert!(rig.core.needs_lease(), "it was applied after a protection that this node has not seen yet");
     rig.publish();
     assert!(!rig.core.needs_lease(), "the committed state has no lease");
@@ -114,12 +104,11 @@ fn pending_lease_proposal_binds_the_owner() {
 #[test]
 fn resuming_guest_survives_a_pair_generation_change() {
     let (mut rig, fx) = newly_protected();
-    rig.reply(&fx, Outcome::Owned(Generation(5)));
+    rig.reply(&fx, owned(5));
     rig.send(VmEvent::FenceExpired);
     rig.send(VmEvent::Paused);
     let fx = rig.send(VmEvent::LeaderLost);
-    let fx = rig.confirm(&fx, 3);
-    assert!(fx.contains(&VmEffect::Resume { generation: Generation(5) }), "{fx:?}");
+    assert_contains(&rig.confirm(&fx, 3), &VmEffect::Resume { generation: Generation(5) });
     let fx = rig.commit(6, running(ME));
     assert!(!fx.contains(&VmEffect::Discard), "it has run, and no other owner was in between: {fx:?}");
 }

@@ -1,28 +1,20 @@
 //! Starts, stops and crashes, without a migration.
 
 use crate::rig::*;
-use pollux_state::{
-    Command, Outcome, VmCommand,
-    id::Generation,
-    vm::{DesiredState, StopCause, VmOwnershipPhase},
-};
-use pollux_vm::{VmEffect, VmEvent, VmReplicatedStateView};
 
 #[test]
 fn start_claims_launches_then_resumes() {
     let mut rig = VmCoreTestRig::new();
 
     let fx = rig.commit(4, STOPPED);
-    let claim = Command::Vm(VmCommand::Claim { vm: VM, expect: Generation(4), incarnation: ME.incarnation });
+    let claim = VmCommand::Claim { vm: VM, expect: Generation(4), incarnation: ME.incarnation };
     assert_eq!(proposed(&fx), Some(&claim));
     assert_eq!(fx.len(), 1, "nothing is created before the commit: {fx:?}");
 
-    let fx = rig.reply(&fx, owned(5));
-    assert_eq!(fx, [VmEffect::Launch { standby: false, generation: Generation(5) }]);
+    assert_eq!(rig.reply(&fx, owned(5)), [VmEffect::Launch { standby: false, generation: Generation(5) }]);
     assert_eq!(rig.core.gate(), None);
 
-    let fx = rig.send(VmEvent::MachineReady);
-    assert_eq!(fx, [VmEffect::Resume { generation: Generation(5) }]);
+    assert_eq!(rig.send(VmEvent::MachineReady), [VmEffect::Resume { generation: Generation(5) }]);
     assert_eq!(rig.core.gate(), Some(Generation(5)));
 
     assert!(rig.send(VmEvent::Resumed).is_empty());
@@ -48,14 +40,12 @@ fn claim_waits_for_volume_creation() {
     rig.record.ready = false;
     assert!(rig.publish().is_empty(), "the log would refuse it, again and again");
     rig.record.ready = true;
-    assert!(matches!(proposed(&rig.publish()), Some(Command::Vm(VmCommand::Claim { .. }))));
+    assert!(claims(&rig.publish()));
 }
 
 #[test]
 fn start_after_leader_loss_needs_a_fresh_read() {
-    let mut rig = VmCoreTestRig::new();
-    let fx = rig.commit(4, STOPPED);
-    rig.reply(&fx, owned(5));
+    let mut rig = VmCoreTestRig::launching();
 
     rig.send(VmEvent::LeaderLost);
     let first = rig.send(VmEvent::MachineReady);
@@ -65,30 +55,26 @@ fn start_after_leader_loss_needs_a_fresh_read() {
     let fx = rig.confirm(&first, 2);
     assert!(!resumes(&fx), "that read began before the leader was lost again: {fx:?}");
 
-    let fx = rig.confirm(&second, 2);
-    assert_eq!(fx, [VmEffect::Resume { generation: Generation(5) }]);
+    assert_eq!(rig.confirm(&second, 2), [VmEffect::Resume { generation: Generation(5) }]);
 }
 
 #[test]
 fn failed_start_is_retried_with_backoff() {
-    let mut rig = VmCoreTestRig::new();
-    let fx = rig.commit(4, STOPPED);
-    rig.reply(&fx, owned(5));
+    let mut rig = VmCoreTestRig::launching();
 
     let fx = rig.send(VmEvent::MachineFailed("no memory".into()));
     let cause = StopCause::StartFailed("no memory".into());
-    assert!(releases_because(&fx, &cause), "{fx:?}");
+    assert_releases(&fx, &cause);
 
-    let fx = rig.reply(&fx, owned(6));
-    assert_eq!(fx, [VmEffect::Discard]);
+    assert_eq!(rig.reply(&fx, owned(6)), [VmEffect::Discard]);
     rig.record.failed_starts = 2;
-    rig.commit(6, pollux_state::vm::VmOwnershipPhase::Stopped { cause });
+    rig.commit(6, VmOwnershipPhase::Stopped { cause });
 
     assert!(rig.send(VmEvent::Discarded).is_empty(), "it waits");
     assert_eq!(rig.core.deadline(), Some(rig.now + 2 * LIMITS.restart_ms));
     assert!(rig.wait(LIMITS.restart_ms).is_empty());
     let fx = rig.wait(LIMITS.restart_ms);
-    assert!(matches!(proposed(&fx), Some(Command::Vm(VmCommand::Claim { .. }))), "{fx:?}");
+    assert!(claims(&fx), "{fx:?}");
 }
 
 #[test]
@@ -98,11 +84,10 @@ fn powered_off_machine_stays_until_release_commits() {
     assert_eq!(rig.send(VmEvent::GuestOff), [VmEffect::CloseGate, VmEffect::FlushDisks]);
     assert!(rig.publish().is_empty(), "the release waits for the flush");
     let fx = rig.send(VmEvent::DisksFlushed);
-    assert!(releases_because(&fx, &StopCause::GuestPowerOff), "{fx:?}");
+    assert_releases(&fx, &StopCause::GuestPowerOff);
     assert!(rig.wait(A_SECOND).is_empty(), "a missing reply is not a success");
 
-    let fx = rig.reply(&fx, owned(6));
-    assert_eq!(fx, [VmEffect::Discard]);
+    assert_eq!(rig.reply(&fx, owned(6)), [VmEffect::Discard]);
     rig.record.desired = DesiredState::Stopped { force: false };
     rig.commit(6, STOPPED);
     assert!(rig.send(VmEvent::Discarded).is_empty());
@@ -119,8 +104,7 @@ fn a_stop_presses_the_power_button_once() {
     assert_eq!(rig.core.gate(), Some(Generation(5)), "the guest may take its time");
 
     rig.send(VmEvent::GuestOff);
-    let fx = rig.send(VmEvent::DisksFlushed);
-    assert!(releases_because(&fx, &StopCause::Operator), "{fx:?}");
+    assert_releases(&rig.send(VmEvent::DisksFlushed), &StopCause::Operator);
 }
 
 #[test]
@@ -129,11 +113,10 @@ fn a_forced_stop_does_not_wait_for_the_disks_of_a_guest_that_is_off() {
     rig.record.desired = DesiredState::Stopped { force: false };
     rig.publish();
     assert_eq!(rig.send(VmEvent::GuestOff), [VmEffect::CloseGate, VmEffect::FlushDisks]);
-    assert!(rig.send(VmEvent::MachineExited("signal 9".into())).is_empty(), "the flush does not depend on QEMU");
+    assert!(rig.send(qemu_killed()).is_empty(), "the flush does not depend on QEMU");
 
     rig.record.desired = DesiredState::Stopped { force: true };
-    let fx = rig.publish();
-    assert!(releases_because(&fx, &StopCause::Operator), "{fx:?}");
+    assert_releases(&rig.publish(), &StopCause::Operator);
     assert!(rig.send(VmEvent::DisksFlushed).is_empty(), "once is enough");
 }
 
@@ -151,16 +134,16 @@ fn forced_stop_releases_without_guest_shutdown() {
 
     let fx = rig.publish();
     assert_eq!(fx.first(), Some(&VmEffect::CloseGate));
-    assert!(releases_because(&fx, &StopCause::Operator), "{fx:?}");
+    assert_releases(&fx, &StopCause::Operator);
     assert_eq!(rig.reply(&fx, owned(6)), [VmEffect::Discard]);
 }
 
 #[test]
 fn unexpected_machine_exit_releases_the_vm() {
     let mut rig = VmCoreTestRig::with_running_guest();
-    let fx = rig.send(VmEvent::MachineExited("signal 9".into()));
+    let fx = rig.send(qemu_killed());
     assert_eq!(fx.first(), Some(&VmEffect::CloseGate));
-    assert!(releases_because(&fx, &StopCause::QemuEnded("signal 9".into())), "{fx:?}");
+    assert_releases(&fx, &StopCause::QemuEnded("signal 9".into()));
 }
 
 #[test]
@@ -168,7 +151,7 @@ fn failed_guest_is_released_before_discard() {
     let mut rig = VmCoreTestRig::with_running_guest();
     let fx = rig.send(VmEvent::GuestFailed("KVM gave up".into()));
     assert_eq!(fx.first(), Some(&VmEffect::CloseGate));
-    assert!(releases_because(&fx, &StopCause::QemuEnded("KVM gave up".into())), "{fx:?}");
+    assert_releases(&fx, &StopCause::QemuEnded("KVM gave up".into()));
     assert_eq!(rig.reply(&fx, owned(6)), [VmEffect::Discard]);
 }
 
@@ -176,13 +159,13 @@ fn failed_guest_is_released_before_discard() {
 fn a_guest_that_hangs_restarts_through_the_log() {
     let mut rig = VmCoreTestRig::with_running_guest();
     let fx = rig.send(VmEvent::GuestHung);
-    let hung = Command::Vm(VmCommand::Hung { vm: VM, expect: Generation(5), incarnation: ME.incarnation });
+    let hung = VmCommand::Hung { vm: VM, expect: Generation(5), incarnation: ME.incarnation };
     assert_eq!((proposed(&fx), fx.len()), (Some(&hung), 1), "its machine stays until the log agrees: {fx:?}");
     assert!(rig.publish().is_empty(), "once is enough");
 
     let fx = rig.reply(&fx, owned(5));
     assert_eq!(fx.first(), Some(&VmEffect::CloseGate));
-    assert!(releases_because(&fx, &StopCause::Operator), "{fx:?}");
+    assert_releases(&fx, &StopCause::Operator);
     assert_eq!(rig.reply(&fx, owned(6)), [VmEffect::Discard]);
 
     rig.commit(6, STOPPED);
@@ -201,7 +184,7 @@ fn watchdog_has_a_grace_period_after_disk_stall() {
     assert!(rig.send(VmEvent::GuestHung).is_empty(), "not a whole period yet");
     rig.wait(1);
     let fx = rig.send(VmEvent::GuestHung);
-    assert!(matches!(proposed(&fx), Some(Command::Vm(VmCommand::Hung { .. }))), "{fx:?}");
+    assert!(matches!(proposed(&fx), Some(VmCommand::Hung { .. })), "{fx:?}");
 }
 
 #[test]
@@ -210,18 +193,15 @@ fn hang_during_shutdown_is_reported() {
     rig.record.desired = DesiredState::Stopped { force: false };
     rig.publish();
     let fx = rig.send(VmEvent::GuestHung);
-    assert!(matches!(proposed(&fx), Some(Command::Vm(VmCommand::Hung { .. }))), "{fx:?}");
+    assert!(matches!(proposed(&fx), Some(VmCommand::Hung { .. })), "{fx:?}");
 }
 
 #[test]
 fn failed_resume_releases_the_vm() {
-    let mut rig = VmCoreTestRig::new();
-    let fx = rig.commit(4, STOPPED);
-    rig.reply(&fx, owned(5));
+    let mut rig = VmCoreTestRig::launching();
     rig.send(VmEvent::MachineReady);
     assert_eq!(rig.core.gate(), Some(Generation(5)));
-    let fx = rig.send(VmEvent::NotResumed("no bridge".into()));
-    assert!(releases_because(&fx, &StopCause::QemuEnded("no bridge".into())), "{fx:?}");
+    assert_releases(&rig.send(VmEvent::NotResumed("no bridge".into())), &StopCause::QemuEnded("no bridge".into()));
     assert_eq!(rig.core.gate(), None);
 }
 
@@ -229,9 +209,7 @@ fn failed_resume_releases_the_vm() {
 fn long_exit_reason_is_truncated() {
     let mut rig = VmCoreTestRig::with_running_guest();
     let fx = rig.send(VmEvent::MachineExited("x".repeat(100_000)));
-    let Some(Command::Vm(VmCommand::Release { cause: StopCause::QemuEnded(why), .. })) = proposed(&fx) else {
-        panic!("{fx:?}")
-    };
+    let Some(VmCommand::Release { cause: StopCause::QemuEnded(why), .. }) = proposed(&fx) else { panic!("{fx:?}") };
     assert_eq!(why.len(), pollux_state::limits::TEXT_MAX);
 }
 
@@ -244,7 +222,7 @@ fn refused_proposal_is_retried_after_backoff() {
     let again = rig.core.deadline().expect("the core wants to be woken");
 
     let fx = rig.wait(again - rig.now);
-    assert!(matches!(proposed(&fx), Some(Command::Vm(VmCommand::Claim { .. }))), "{fx:?}");
+    assert!(claims(&fx), "{fx:?}");
 }
 
 #[test]
@@ -263,8 +241,7 @@ fn granted_claim_overrides_a_stale_view() {
     rig.publish();
 
     // The log has a start request and then the claim; the local view lags behind.
-    let fx = rig.reply(&claim, owned(5));
-    assert_eq!(fx, [VmEffect::Launch { standby: false, generation: Generation(5) }]);
+    assert_eq!(rig.reply(&claim, owned(5)), [VmEffect::Launch { standby: false, generation: Generation(5) }]);
 }
 
 #[test]
@@ -277,7 +254,7 @@ fn an_older_view_changes_nothing() {
 /// The target may have everything, and be about to propose the switchover.
 #[test]
 fn restarted_source_waits_for_its_target() {
-    let moving = pollux_state::vm::VmOwnershipPhase::Moving { op: OP, from: ME_BEFORE, to: OTHER };
+    let moving = VmOwnershipPhase::Moving { op: OP, from: ME_BEFORE, to: OTHER };
     let mut rig = VmCoreTestRig::new();
     let fx = rig.commit(4, moving.clone());
     assert_eq!(proposed(&fx), None, "{fx:?}");
@@ -285,27 +262,26 @@ fn restarted_source_waits_for_its_target() {
     let read = rig.wait(LIMITS.switchover_ms);
     assert_eq!(proposed(&read), None, "it first checks that the target had a leader to report to: {read:?}");
     let fx = rig.confirm(&read, 2);
-    assert!(matches!(proposed(&fx), Some(Command::Vm(VmCommand::Claim { .. }))), "{fx:?}");
+    assert!(claims(&fx), "{fx:?}");
 
     let mut rig = VmCoreTestRig::new();
     rig.commit(4, moving);
     let fx = rig.commit(4, running(ME_BEFORE));
-    assert!(matches!(proposed(&fx), Some(Command::Vm(VmCommand::Claim { .. }))), "the target gave up: {fx:?}");
+    assert!(claims(&fx), "the target gave up: {fx:?}");
 }
 
 /// Without a leader the target cannot propose anything either.
 #[test]
 fn wait_for_target_restarts_on_leader_change() {
     let mut rig = VmCoreTestRig::new();
-    rig.commit(4, pollux_state::vm::VmOwnershipPhase::Moving { op: OP, from: ME_BEFORE, to: OTHER });
+    rig.commit(4, VmOwnershipPhase::Moving { op: OP, from: ME_BEFORE, to: OTHER });
     rig.wait(LIMITS.switchover_ms - 1);
     assert_eq!(proposed(&rig.send(VmEvent::LeaderLost)), None);
     assert_eq!(rig.core.deadline(), Some(rig.now + LIMITS.switchover_ms));
     assert_eq!(proposed(&rig.wait(LIMITS.switchover_ms - 1)), None);
     let read = rig.wait(1);
     let fx = rig.confirm(&read, 2);
-    let (claim, _) =
-        proposal(&fx).filter(|(_, it)| matches!(it, Command::Vm(VmCommand::Claim { .. }))).expect("a claim");
+    let (claim, _) = proposal(&fx).filter(|_| claims(&fx)).expect("a claim");
 
     // The claim is withdrawn when that leader is lost too.
     assert_eq!(rig.send(VmEvent::LeaderLost), [VmEffect::Withdraw { ticket: claim }]);
@@ -315,12 +291,11 @@ fn wait_for_target_restarts_on_leader_change() {
 fn vm_of_earlier_incarnation_is_reclaimed_or_released() {
     let mut rig = VmCoreTestRig::new();
     let fx = rig.commit(4, running(ME_BEFORE));
-    assert!(matches!(proposed(&fx), Some(Command::Vm(VmCommand::Claim { .. }))), "{fx:?}");
+    assert!(claims(&fx), "{fx:?}");
 
     let mut rig = VmCoreTestRig::new();
     rig.record.autostart = false;
-    let fx = rig.commit(4, running(ME_BEFORE));
-    assert!(releases_because(&fx, &StopCause::DaemonEnded), "{fx:?}");
+    assert_releases(&rig.commit(4, running(ME_BEFORE)), &StopCause::DaemonEnded);
 }
 
 #[test]
@@ -330,10 +305,10 @@ fn host_shutdown_powers_guest_off_for_later_restart() {
     assert_eq!(rig.wait(6_000), [VmEffect::PowerButton], "it may not have seen the first one");
     assert_eq!(rig.send(VmEvent::GuestOff), [VmEffect::CloseGate, VmEffect::FlushDisks]);
     let fx = rig.send(VmEvent::DisksFlushed);
-    assert!(releases_because(&fx, &StopCause::DaemonEnded), "{fx:?}");
+    assert_releases(&fx, &StopCause::DaemonEnded);
 
     // An exiting daemon does not restart it.
-    rig.reply(&fx, Outcome::Owned(Generation(6)));
+    rig.reply(&fx, owned(6));
     rig.commit(6, VmOwnershipPhase::Stopped { cause: StopCause::DaemonEnded });
     rig.send(VmEvent::Discarded);
     assert!(proposal(&rig.wait(60_000)).is_none());

@@ -1,20 +1,13 @@
 //! Lockstep: the primary and the secondary, and what each does when the other fails.
 
 use crate::rig::{lockstep::*, *};
-use pollux_state::{
-    Command, VmCommand,
-    id::Generation,
-    vm::{DesiredState, LockstepPair, Protection},
-};
-use pollux_vm::{GuestPreservationStatus, VmEffect, VmEvent};
 
 #[test]
 fn primary_continues_alone_only_after_commit() {
     let mut rig = protected();
     let fx = rig.send(session_lost());
     assert!(ends_pair(&fx) && fx.len() == 1, "nothing is released before it is committed: {fx:?}");
-    let fx = rig.reply(&fx, owned(7));
-    assert_eq!(fx, [VmEffect::Unpair { generation: Generation(7) }]);
+    assert_eq!(rig.reply(&fx, owned(7)), [VmEffect::Unpair { generation: Generation(7) }]);
     assert_eq!(rig.core.gate(), Some(Generation(7)));
 }
 
@@ -33,13 +26,12 @@ fn guest_without_lease_waits_for_pairing_result() {
     let mut rig = copying();
     let paired = rig.send(VmEvent::PairCopied);
     let fx = rig.send(VmEvent::FenceExpired);
-    assert!(fx.contains(&VmEffect::Pause), "{fx:?}");
+    assert_contains(&fx, &VmEffect::Pause);
     rig.send(VmEvent::Paused);
     // The read may predate the `Paired` entry.
     let fx = rig.confirm(&fx, 6);
     assert!(!resumes(&fx), "{fx:?}");
-    let fx = rig.reply(&paired, owned(6));
-    assert!(fx.contains(&VmEffect::Resume { generation: Generation(6) }), "{fx:?}");
+    assert_contains(&rig.reply(&paired, owned(6)), &VmEffect::Resume { generation: Generation(6) });
 }
 
 #[test]
@@ -47,8 +39,7 @@ fn failed_copy_does_not_affect_the_guest() {
     let mut rig = copying();
     let fx = rig.send(VmEvent::PeerRefused("the standby does not start".into()));
     assert!(ends_pair(&fx));
-    let fx = rig.reply(&fx, owned(5));
-    assert_eq!(fx, [VmEffect::Unpair { generation: Generation(5) }]);
+    assert_eq!(rig.reply(&fx, owned(5)), [VmEffect::Unpair { generation: Generation(5) }]);
     assert_eq!((rig.core.activity(), rig.core.gate()), (VmActivity::Running, Some(Generation(5))));
 }
 
@@ -72,21 +63,18 @@ fn secondary_takes_over_once_primary_is_fenced() {
 
 #[test]
 fn secondary_discards_copy_when_primary_continues_alone() {
-    let mut rig = secondary_with_copy();
-    rig.send(owner_lost(&rig));
-    rig.send(VmEvent::Loaded);
+    let mut rig = secondary_loaded();
     let fx = rig.wait(LIMITS.pair_fence_ms);
     assert!(takes_over(&fx));
     rig.record.pair = None;
-    let fx = rig.commit(7, running(OTHER));
-    assert!(fx.contains(&VmEffect::Discard), "{fx:?}");
+    assert_contains(&rig.commit(7, running(OTHER)), &VmEffect::Discard);
 }
 
 /// Until then the VM could not restart elsewhere if the primary's host is dead too.
 #[test]
 fn a_secondary_that_has_lost_its_copy_ends_the_pair_if_the_owner_does_not() {
     let mut rig = secondary_with_copy();
-    assert!(rig.send(VmEvent::MachineExited("signal 9".into())).contains(&VmEffect::Discard));
+    assert!(rig.send(qemu_killed()).contains(&VmEffect::Discard));
     assert!(rig.send(VmEvent::Discarded).is_empty());
     assert!(rig.wait(2 * LIMITS.take_over_ms - 1).is_empty(), "a live primary continues alone");
     assert_eq!(rig.core.deadline(), Some(rig.now + 1));
@@ -96,11 +84,11 @@ fn a_secondary_that_has_lost_its_copy_ends_the_pair_if_the_owner_does_not() {
 #[test]
 fn secondary_without_copy_waits_for_restarted_primary() {
     let mut rig = secondary_with_copy();
-    rig.send(VmEvent::MachineExited("signal 9".into()));
+    rig.send(qemu_killed());
     rig.send(VmEvent::Discarded);
     rig.wait(2 * LIMITS.take_over_ms - 1);
 
-    rig.record.owner_incarnation = Some(pollux_state::id::Incarnation(9));
+    rig.record.owner_incarnation = Some(Incarnation(9));
     assert!(rig.publish().is_empty());
     assert!(rig.wait(2 * LIMITS.take_over_ms - 1).is_empty(), "it may restore a kept guest");
     assert!(ends_pair(&rig.wait(1)));
@@ -109,12 +97,11 @@ fn secondary_without_copy_waits_for_restarted_primary() {
 #[test]
 fn qemu_exit_hands_guest_to_secondary() {
     let mut rig = protected();
-    let fx = rig.send(VmEvent::MachineExited("signal 9".into()));
-    assert_eq!(fx, [VmEffect::CloseGate, VmEffect::HandOff { reason: "signal 9".into() }]);
+    assert_eq!(rig.send(qemu_killed()), [VmEffect::CloseGate, VmEffect::HandOff { reason: "signal 9".into() }]);
     assert!(rig.wait(LIMITS.take_over_ms - 1).is_empty(), "the log must not call it stopped");
 
     let fx = rig.wait(1);
-    assert!(matches!(proposed(&fx), Some(Command::Vm(VmCommand::Release { .. }))), "nobody took it: {fx:?}");
+    assert!(matches!(proposed(&fx), Some(VmCommand::Release { .. })), "nobody took it: {fx:?}");
 }
 
 #[test]
@@ -130,13 +117,10 @@ fn exiting_daemon_hands_off_protected_guests() {
 
 #[test]
 fn a_guest_that_no_secondary_can_take_over_waits_for_the_next_daemon() {
-    let mut rig = protected();
-    rig.send(VmEvent::Keep);
-    rig.send(VmEvent::DaemonExiting);
+    let mut rig = exiting();
     assert_eq!(rig.core.keep_status(), GuestPreservationStatus::NotRequested, "its secondary has everything, too");
     assert!(rig.send(VmEvent::HandOffTimedOut).contains(&VmEffect::Pause));
-    let fx = rig.send(VmEvent::Paused);
-    assert_eq!(fx, [VmEffect::Keep { generation: rig.record.generation }]);
+    assert_eq!(rig.send(VmEvent::Paused), [VmEffect::Keep { generation: rig.record.generation }]);
     rig.send(VmEvent::Kept);
     assert_eq!(rig.core.keep_status(), GuestPreservationStatus::Done);
 
@@ -148,12 +132,6 @@ fn a_guest_that_no_secondary_can_take_over_waits_for_the_next_daemon() {
 
 #[test]
 fn guest_is_kept_if_secondary_is_lost_during_exit() {
-    let exiting = || {
-        let mut rig = protected();
-        rig.send(VmEvent::Keep);
-        rig.send(VmEvent::DaemonExiting);
-        rig
-    };
     // The secondary's replicas leave their sets, which ends the pair.
     let mut rig = exiting();
     rig.record.pair = None;
@@ -182,7 +160,7 @@ fn killed_daemon_waits_for_takeover_before_reboot() {
     assert!(rig.commit(6, running(ME_BEFORE)).is_empty());
     assert!(rig.wait(LIMITS.take_over_ms - 1).is_empty());
     let fx = rig.wait(1);
-    assert!(matches!(proposed(&fx), Some(Command::Vm(VmCommand::Claim { .. }))), "{fx:?}");
+    assert!(claims(&fx), "{fx:?}");
 }
 
 #[test]
@@ -194,8 +172,7 @@ fn unprotect_ends_the_pair_and_stop_needs_no_secondary() {
     let mut rig = protected();
     rig.record.desired = DesiredState::Stopped { force: false };
     rig.publish();
-    let fx = rig.send(VmEvent::GuestOff);
-    assert!(fx.contains(&VmEffect::FlushDisks), "{fx:?}");
+    assert_contains(&rig.send(VmEvent::GuestOff), &VmEffect::FlushDisks);
 }
 
 #[test]
@@ -216,18 +193,17 @@ fn copy_is_kept_while_it_may_be_the_last() {
 fn qemu_exit_waits_for_pairing_result() {
     let mut rig = copying();
     let pending = rig.send(VmEvent::PairCopied);
-    let fx = rig.send(VmEvent::MachineExited("signal 9".into()));
-    assert_eq!(fx, [VmEffect::CloseGate], "the log must not call it stopped yet");
+    assert_eq!(rig.send(qemu_killed()), [VmEffect::CloseGate], "the log must not call it stopped yet");
     let fx = rig.reply(&pending, owned(6));
     assert!(fx.iter().any(|it| matches!(it, VmEffect::HandOff { .. })), "{fx:?}");
 
     let mut rig = copying();
     let pending = rig.send(VmEvent::PairCopied);
-    rig.send(VmEvent::MachineExited("signal 9".into()));
+    rig.send(qemu_killed());
     rig.record.pair = None;
     let fx = rig.reply(&pending, too_late());
     let fx = if proposed(&fx).is_some() { fx } else { rig.wait(A_SECOND) };
-    assert!(matches!(proposed(&fx), Some(Command::Vm(VmCommand::Release { .. }))), "{fx:?}");
+    assert!(matches!(proposed(&fx), Some(VmCommand::Release { .. })), "{fx:?}");
 }
 
 #[test]
@@ -248,9 +224,7 @@ fn primary_ends_an_unwanted_pair() {
 
 #[test]
 fn takeover_resumes_despite_a_new_migration() {
-    let mut rig = secondary_with_copy();
-    rig.send(owner_lost(&rig));
-    rig.send(VmEvent::Loaded);
+    let mut rig = secondary_loaded();
     assert!(takes_over(&rig.wait(LIMITS.pair_fence_ms)));
     (rig.record.pair, rig.record.home) = (None, ME.node);
     let fx = rig.commit(7, migrating_out(NEXT_OP));

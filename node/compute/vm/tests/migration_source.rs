@@ -1,12 +1,6 @@
 //! The source's side of a migration: every transition of its role.
 
 use crate::rig::*;
-use pollux_state::{
-    Command, VmCommand,
-    id::Generation,
-    vm::{DesiredState, StopCause, VmOwnershipPhase},
-};
-use pollux_vm::{Effects, VmEffect, VmEvent};
 
 fn arriving_there() -> VmOwnershipPhase {
     VmOwnershipPhase::Arriving { op: OP, from: ME, to: OTHER }
@@ -24,7 +18,7 @@ fn connecting() -> VmCoreTestRig {
 fn copying() -> VmCoreTestRig {
     let mut rig = connecting();
     let fx = rig.send(VmEvent::PeerReady);
-    assert!(fx.contains(&VmEffect::SendRound { round: 1 }), "{fx:?}");
+    assert_contains(&fx, &VmEffect::SendRound { round: 1 });
     rig.confirm(&fx, 2);
     rig
 }
@@ -77,7 +71,7 @@ fn source_keeps_its_copy_until_the_target_runs() {
 fn nothing_resumes_because_a_timer_fired() {
     let mut rig = handed_over();
     let fx = rig.wait(LIMITS.switchover_ms);
-    assert!(aborts_because(&fx, "in time"), "{fx:?}");
+    assert_aborts(&fx, "in time");
 
     for _ in 0..100 {
         let fx = rig.wait(60_000);
@@ -90,8 +84,7 @@ fn nothing_resumes_because_a_timer_fired() {
 fn committed_abort_resumes_the_guest() {
     let mut rig = handed_over();
     let fx = rig.wait(LIMITS.switchover_ms);
-    let fx = rig.reply(&fx, owned(5));
-    assert_eq!(fx, [VmEffect::Resume { generation: Generation(5) }]);
+    assert_eq!(rig.reply(&fx, owned(5)), [VmEffect::Resume { generation: Generation(5) }]);
     assert_eq!(rig.send(VmEvent::Resumed), [VmEffect::Announce]);
     assert_eq!(rig.core.activity(), VmActivity::Running);
 }
@@ -120,7 +113,7 @@ fn before_the_pause_an_abort_costs_the_guest_nothing() {
     let mut rig = copying();
     let fx = rig.send(VmEvent::SessionLost("timed out".into()));
     assert!(matches!(fx.first(), Some(VmEffect::Disconnect { .. })), "{fx:?}");
-    assert!(aborts_because(&fx, "connection to the target was lost"), "{fx:?}");
+    assert_aborts(&fx, "connection to the target was lost");
     assert_eq!(rig.core.gate(), Some(Generation(5)));
 
     assert!(rig.reply(&fx, owned(5)).is_empty(), "it never stopped");
@@ -146,13 +139,11 @@ fn resume_waits_for_pending_handover() {
 
 #[test]
 fn target_refusal_or_timeout_aborts() {
-    let fx = connecting().send(VmEvent::PeerRefused("no room".into()));
-    assert!(aborts_because(&fx, "no room"), "{fx:?}");
+    assert_aborts(&connecting().send(VmEvent::PeerRefused("no room".into())), "no room");
 
     let mut rig = connecting();
     assert_eq!(rig.core.deadline(), Some(rig.now + LIMITS.connect_ms));
-    let fx = rig.wait(LIMITS.connect_ms);
-    assert!(aborts_because(&fx, "in time"), "{fx:?}");
+    assert_aborts(&rig.wait(LIMITS.connect_ms), "in time");
 }
 
 #[test]
@@ -164,7 +155,7 @@ fn cancel_or_stop_aborts_the_migration() {
     let mut rig = copying();
     rig.record.desired = DesiredState::Stopped { force: false };
     let fx = rig.publish();
-    assert!(aborts_because(&fx, "stopped"), "{fx:?}");
+    assert_aborts(&fx, "stopped");
     assert_eq!(rig.reply(&fx, owned(5)), [VmEffect::PowerButton]);
 }
 
@@ -178,7 +169,7 @@ fn migration_that_does_not_converge_aborts() {
         }
         let fx = rig.send(VmEvent::Scanned { pending_pages: 10_000 });
         if proposed(&fx).is_some() {
-            assert!(aborts_because(&fx, "faster than the link"), "{fx:?}");
+            assert_aborts(&fx, "faster than the link");
             return;
         }
     }
@@ -191,7 +182,7 @@ fn slow_quorum_is_retried_for_limited_rounds() {
     for next in 2..100 {
         fx = rig.confirm(&fx, 200);
         if proposed(&fx).is_some() {
-            assert!(aborts_because(&fx, "200 ms to commit"), "{fx:?}");
+            assert_aborts(&fx, "200 ms to commit");
             return;
         }
         assert_eq!(fx, [VmEffect::SendRound { round: next }]);
@@ -236,13 +227,13 @@ fn failed_guest_is_not_resumed_after_hand_back() {
 #[test]
 fn machine_exit_during_handover_waits_for_its_result() {
     let mut rig = handing_over();
-    let fx = rig.send(VmEvent::MachineExited("signal 9".into()));
+    let fx = rig.send(qemu_killed());
     assert_eq!(proposed(&fx), None, "{fx:?}");
     let fx = rig.send(VmEvent::HandOverFailed("no device state".into()));
-    assert!(releases_because(&fx, &StopCause::QemuEnded("signal 9".into())), "{fx:?}");
+    assert_releases(&fx, &StopCause::QemuEnded("signal 9".into()));
 
     let mut rig = handing_over();
-    rig.send(VmEvent::MachineExited("signal 9".into()));
+    rig.send(qemu_killed());
     let fx = rig.send(VmEvent::HandedOver);
     assert_eq!(proposed(&fx), None, "the target has everything: {fx:?}");
 }
@@ -264,7 +255,7 @@ fn source_without_machine_aborts_only_on_target_timeout() {
     ];
     for reason in reasons {
         let mut rig = handed_over();
-        rig.send(VmEvent::MachineExited("signal 9".into()));
+        rig.send(qemu_killed());
         let fx = reason(&mut rig);
         assert_eq!(proposed(&fx), None, "{fx:?}");
         assert!(!fx.iter().any(|effect| matches!(effect, VmEffect::Disconnect { .. })), "{fx:?}");
@@ -272,11 +263,11 @@ fn source_without_machine_aborts_only_on_target_timeout() {
         let read = rig.wait(LIMITS.switchover_ms);
         assert_eq!(proposed(&read), None, "it first checks that the target had a leader to report to: {read:?}");
         let fx = rig.confirm(&read, 2);
-        assert!(matches!(proposed(&fx), Some(Command::Vm(VmCommand::AbortMove { .. }))), "{fx:?}");
+        assert!(matches!(proposed(&fx), Some(VmCommand::AbortMove { .. })), "{fx:?}");
 
         // Nor while the handover's result is pending.
         let mut rig = handing_over();
-        rig.send(VmEvent::MachineExited("signal 9".into()));
+        rig.send(qemu_killed());
         assert_eq!(proposed(&reason(&mut rig)), None);
         assert_eq!(proposed(&rig.send(VmEvent::HandedOver)), None);
     }
@@ -285,7 +276,7 @@ fn source_without_machine_aborts_only_on_target_timeout() {
 #[test]
 fn target_timeout_restarts_on_leader_change() {
     let mut rig = handed_over();
-    rig.send(VmEvent::MachineExited("signal 9".into()));
+    rig.send(qemu_killed());
     rig.wait(LIMITS.switchover_ms - 1);
     rig.send(VmEvent::LeaderLost);
     assert_eq!(proposed(&rig.wait(LIMITS.switchover_ms - 1)), None);
@@ -298,29 +289,27 @@ fn abort_is_withdrawn_when_source_machine_exits() {
     let mut rig = handed_over();
     let fx = rig.send(VmEvent::SessionLost("timed out".into()));
     let (abort, _) = proposal(&fx).expect("the guest could resume here");
-    let fx = rig.send(VmEvent::MachineExited("signal 9".into()));
-    assert_eq!(fx, [VmEffect::Withdraw { ticket: abort }]);
+    assert_eq!(rig.send(qemu_killed()), [VmEffect::Withdraw { ticket: abort }]);
 }
 
 #[test]
 fn machine_exit_after_handover_matters_only_on_hand_back() {
     let mut rig = handed_over();
-    assert!(rig.send(VmEvent::MachineExited("signal 9".into())).is_empty(), "the guest is alive at the target");
+    assert!(rig.send(qemu_killed()).is_empty(), "the guest is alive at the target");
 
     rig.commit(6, arriving_there());
-    let fx = rig.commit(7, running(ME));
-    assert!(releases_because(&fx, &StopCause::QemuEnded("signal 9".into())), "{fx:?}");
+    assert_releases(&rig.commit(7, running(ME)), &StopCause::QemuEnded("signal 9".into()));
 }
 
 #[test]
 fn dead_guest_is_released_despite_a_new_migration() {
     let mut rig = handing_over();
-    rig.send(VmEvent::MachineExited("signal 9".into()));
+    rig.send(qemu_killed());
     rig.commit(6, arriving_there());
     assert_eq!(rig.core.activity(), VmActivity::HandingOver, "the handover's result is pending");
 
     let fx = rig.commit(7, migrating_out(NEXT_OP));
-    assert!(releases_because(&fx, &StopCause::QemuEnded("signal 9".into())), "{fx:?}");
+    assert_releases(&fx, &StopCause::QemuEnded("signal 9".into()));
     assert!(!fx.contains(&VmEffect::Discard), "not before the log agrees");
 }
 
@@ -328,34 +317,28 @@ fn dead_guest_is_released_despite_a_new_migration() {
 fn obsolete_proposal_does_not_block_the_next() {
     // Partitioned while its machine exited, this node sees the switchover and the hand-back in one step.
     let mut rig = pausing();
-    let fx = rig.send(VmEvent::MachineExited("signal 9".into()));
-    assert!(matches!(proposed(&fx), Some(Command::Vm(VmCommand::Release { expect: Generation(5), .. }))), "{fx:?}");
+    let fx = rig.send(qemu_killed());
+    assert!(matches!(proposed(&fx), Some(VmCommand::Release { expect: Generation(5), .. })), "{fx:?}");
 
     let fx = rig.commit(7, running(ME));
     assert!(matches!(fx[0], VmEffect::Withdraw { .. }), "{fx:?}");
-    assert!(matches!(proposed(&fx), Some(Command::Vm(VmCommand::Release { expect: Generation(7), .. }))), "{fx:?}");
+    assert!(matches!(proposed(&fx), Some(VmCommand::Release { expect: Generation(7), .. })), "{fx:?}");
 }
 
 #[test]
 fn back_to_back_migrations_keep_the_guest() {
     // The abort and the next migration arrive in one view update.
+    let connect = VmEffect::Connect { op: NEXT_OP, to: OTHER, generation: Generation(5), bandwidth: None };
     let mut rig = copying();
     let fx = rig.commit(5, migrating_out(NEXT_OP));
     assert!(!fx.contains(&VmEffect::Discard), "the guest is ours: {fx:?}");
-    assert!(
-        fx.contains(&VmEffect::Connect { op: NEXT_OP, to: OTHER, generation: Generation(5), bandwidth: None }),
-        "{fx:?}"
-    );
+    assert_contains(&fx, &connect);
 
     let mut rig = handed_over();
     let fx = rig.commit(5, migrating_out(NEXT_OP));
     assert!(!fx.contains(&VmEffect::Discard), "the guest is ours: {fx:?}");
     assert_eq!(rig.confirm(&fx, 2), [VmEffect::Resume { generation: Generation(5) }]);
-    let fx = rig.send(VmEvent::Resumed);
-    assert!(
-        fx.contains(&VmEffect::Connect { op: NEXT_OP, to: OTHER, generation: Generation(5), bandwidth: None }),
-        "{fx:?}"
-    );
+    assert_contains(&rig.send(VmEvent::Resumed), &connect);
 }
 
 #[test]
@@ -365,16 +348,13 @@ fn take_back_resumes_like_hand_back() {
     rig.send(VmEvent::LeaderLost);
     let fx = rig.commit(7, running(ME));
     assert_eq!(rig.confirm(&fx, 2), [VmEffect::Resume { generation: Generation(7) }]);
-    assert!(!matches!(proposed(&fx), Some(Command::Vm(VmCommand::Claim { .. }))));
+    assert!(!claims(&fx));
 }
 
 /// The first round is in progress, and throttling is allowed.
 fn copying_with_throttle() -> VmCoreTestRig {
     let mut rig = VmCoreTestRig::with_running_guest();
-    rig.record.migration_options = rig
-        .record
-        .migration_options
-        .map(|options| pollux_state::operation::MigrationOptions { throttle: true, ..options });
+    rig.record.migration_options = Some(MigrationOptions { throttle: true, ..OPTIONS });
     rig.commit(5, migrating_out(OP));
     let fx = rig.send(VmEvent::PeerReady);
     rig.confirm(&fx, 2);
@@ -401,10 +381,8 @@ fn guest_is_not_throttled_without_permission() {
     let mut rig = copying();
     let fx = stall(&mut rig);
     assert_eq!(throttle_percent(&fx), None);
-    let (_, Command::Vm(VmCommand::AbortMove { reason, .. })) = proposal(&fx).expect("it gives up") else {
-        panic!("{fx:?}")
-    };
-    assert!(reason.contains("--allow-throttle") && reason.contains("--max-blackout"), "{reason}");
+    assert_aborts(&fx, "--allow-throttle");
+    assert_aborts(&fx, "--max-blackout");
 }
 
 #[test]
@@ -415,11 +393,7 @@ fn migration_aborts_only_after_last_throttle_step() {
         assert_eq!(throttle_percent(&fx), Some(percent), "{fx:?}");
         assert!(fx.iter().any(|effect| matches!(effect, VmEffect::SendRound { .. })), "{fx:?}");
     }
-    let fx = stall(&mut rig);
-    let (_, Command::Vm(VmCommand::AbortMove { reason, .. })) = proposal(&fx).expect("it gives up") else {
-        panic!("{fx:?}")
-    };
-    assert!(reason.contains("throttled by 99 %"), "{reason}");
+    assert_aborts(&stall(&mut rig), "throttled by 99 %");
     let fx = rig.commit(5, running(ME));
     assert_eq!(throttle_percent(&fx), Some(0), "the throttle is lifted: {fx:?}");
 }
@@ -430,8 +404,7 @@ fn throttle_is_lifted_before_the_pause() {
     stall(&mut rig);
     rig.send(VmEvent::RoundDelivered(round(50_000, 1_000)));
     let fx = rig.send(VmEvent::Scanned { pending_pages: 10 });
-    let fx = rig.confirm(&fx, 3);
-    assert_eq!(fx, [VmEffect::Throttle { percent: 0 }, VmEffect::Pause]);
+    assert_eq!(rig.confirm(&fx, 3), [VmEffect::Throttle { percent: 0 }, VmEffect::Pause]);
 }
 
 #[test]
@@ -440,10 +413,10 @@ fn throttle_is_lifted_however_the_migration_ends() {
         |rig| {
             rig.record.cancel = true;
             let fx = rig.publish();
-            rig.reply(&fx, pollux_state::Outcome::Owned(Generation(5)))
+            rig.reply(&fx, owned(5))
         },
         |rig| rig.commit(5, running(ME)),
-        |rig| rig.send(VmEvent::MachineExited("signal 9".into())),
+        |rig| rig.send(qemu_killed()),
     ];
     for end in ends {
         let mut rig = copying_with_throttle();
@@ -458,11 +431,11 @@ fn abort_reason_includes_throttle_failure() {
     let mut rig = copying_with_throttle();
     stall(&mut rig);
     rig.send(VmEvent::NotThrottled("no cpu controller".into()));
-    let fx = stall(&mut rig);
-    let (_, Command::Vm(VmCommand::AbortMove { reason, .. })) = proposal(&fx).expect("it gives up") else {
-        panic!("{fx:?}")
-    };
-    assert!(reason.contains("no cpu controller"), "{reason}");
+    assert_aborts(&stall(&mut rig), "no cpu controller");
+}
+
+fn reports_hang(fx: &Effects) -> bool {
+    fx.iter().any(|effect| matches!(effect, VmEffect::Propose { command: Command::Vm(VmCommand::Hung { .. }), .. }))
 }
 
 /// Its watchdog has expired and would not expire again at the target.
@@ -470,20 +443,12 @@ fn abort_reason_includes_throttle_failure() {
 fn hung_guest_is_not_migrated() {
     let mut rig = copying();
     let fx = rig.send(VmEvent::GuestHung);
-    assert!(aborts_because(&fx, "hangs"), "{fx:?}");
-    let reports_hang =
-        |effect: &VmEffect| matches!(effect, VmEffect::Propose { command: Command::Vm(VmCommand::Hung { .. }), .. });
-    assert!(fx.iter().any(reports_hang), "{fx:?}");
+    assert_aborts(&fx, "hangs");
+    assert!(reports_hang(&fx), "{fx:?}");
 }
 
 #[test]
 fn watchdog_is_ignored_while_throttled() {
-    let reports_hang = |fx: &Effects| {
-        let hung = |effect: &VmEffect| {
-            matches!(effect, VmEffect::Propose { command: Command::Vm(VmCommand::Hung { .. }), .. })
-        };
-        fx.iter().any(hung)
-    };
     let mut rig = copying_with_throttle();
     assert!(throttle_percent(&stall(&mut rig)).is_some());
     let fx = rig.send(VmEvent::GuestHung);

@@ -1,16 +1,6 @@
 //! The target's side of a migration, including daemon restarts.
 
 use crate::rig::*;
-use pollux_state::{
-    Command, VmCommand,
-    id::Generation,
-    vm::{DesiredState, StopCause, VmOwnershipPhase},
-};
-use pollux_vm::{Effects, VmEffect, VmEvent};
-
-fn arriving_here() -> VmOwnershipPhase {
-    VmOwnershipPhase::Arriving { op: OP, from: OTHER, to: ME }
-}
 
 fn receiving() -> VmCoreTestRig {
     let mut rig = VmCoreTestRig::new();
@@ -26,8 +16,7 @@ fn loading() -> (VmCoreTestRig, Effects) {
     let mut rig = receiving();
     rig.send(VmEvent::MachineReady);
     let fx = rig.send(received(rig.now));
-    let switchover =
-        Command::Vm(VmCommand::Switchover { vm: VM, op: OP, expect: Generation(5), incarnation: ME.incarnation });
+    let switchover = VmCommand::Switchover { vm: VM, op: OP, expect: Generation(5), incarnation: ME.incarnation };
     assert_eq!((fx.first(), proposed(&fx)), (Some(&VmEffect::Load), Some(&switchover)));
     (rig, fx)
 }
@@ -36,8 +25,7 @@ fn loading() -> (VmCoreTestRig, Effects) {
 fn committing() -> VmCoreTestRig {
     let (mut rig, fx) = loading();
     rig.send(VmEvent::Loaded);
-    let fx = rig.reply(&fx, owned(6));
-    assert_eq!(fx, [VmEffect::CommitToRun { op: OP }]);
+    assert_eq!(rig.reply(&fx, owned(6)), [VmEffect::CommitToRun { op: OP }]);
     rig
 }
 
@@ -47,6 +35,11 @@ fn arrived() -> (VmCoreTestRig, Effects) {
     assert!(resumes(&fx), "{fx:?}");
     let fx = rig.send(VmEvent::Resumed);
     (rig, fx)
+}
+
+#[track_caller]
+fn assert_hands_back(fx: &Effects) {
+    assert!(matches!(proposed(fx), Some(VmCommand::GiveBack { op: OP, expect: Generation(6), .. })), "{fx:?}");
 }
 
 #[test]
@@ -64,10 +57,7 @@ fn target_records_resumes_announces_and_reports_in_order() {
 
     let fx = rig.send(VmEvent::Resumed);
     assert_eq!(fx.first(), Some(&VmEffect::Announce));
-    assert!(
-        matches!(proposed(&fx), Some(Command::Vm(VmCommand::Arrived { op: OP, expect: Generation(6), .. }))),
-        "{fx:?}"
-    );
+    assert!(matches!(proposed(&fx), Some(VmCommand::Arrived { op: OP, expect: Generation(6), .. })), "{fx:?}");
 
     assert!(rig.reply(&fx, owned(6)).is_empty());
     assert_eq!((rig.core.activity(), rig.core.gate()), (VmActivity::Running, Some(Generation(6))));
@@ -86,11 +76,7 @@ fn target_hands_back_if_marker_update_fails() {
     let mut rig = committing();
     let fx = rig.send(VmEvent::CommitToRunFailed("the disk is full".into()));
     assert!(!resumes(&fx) && fx.contains(&VmEffect::Discard), "{fx:?}");
-    let fx = rig.send(VmEvent::Discarded);
-    assert!(
-        matches!(proposed(&fx), Some(Command::Vm(VmCommand::GiveBack { op: OP, expect: Generation(6), .. }))),
-        "{fx:?}"
-    );
+    assert_hands_back(&rig.send(VmEvent::Discarded));
 }
 
 #[test]
@@ -115,11 +101,8 @@ fn target_cleans_up_after_refused_switchover() {
 
 #[test]
 fn standby_failure_before_switchover_aborts_after_cleanup() {
-    let failures = [
-        VmEvent::MachineFailed("no memory".into()),
-        VmEvent::MachineExited("signal 9".into()),
-        VmEvent::LoadFailed("a section is missing".into()),
-    ];
+    let failures =
+        [VmEvent::MachineFailed("no memory".into()), qemu_killed(), VmEvent::LoadFailed("a section is missing".into())];
     for failure in failures {
         let mut rig = receiving();
         let fx = rig.send(failure.clone());
@@ -136,13 +119,8 @@ fn standby_failure_before_switchover_aborts_after_cleanup() {
 fn standby_failure_after_switchover_hands_back() {
     let (mut rig, fx) = loading();
     rig.reply(&fx, owned(6));
-    let fx = rig.send(VmEvent::LoadFailed("a section is missing".into()));
-    assert!(fx.contains(&VmEffect::Discard), "{fx:?}");
-    let fx = rig.send(VmEvent::Discarded);
-    assert!(
-        matches!(proposed(&fx), Some(Command::Vm(VmCommand::GiveBack { op: OP, expect: Generation(6), .. }))),
-        "{fx:?}"
-    );
+    assert_contains(&rig.send(VmEvent::LoadFailed("a section is missing".into())), &VmEffect::Discard);
+    assert_hands_back(&rig.send(VmEvent::Discarded));
 }
 
 #[test]
@@ -150,11 +128,7 @@ fn standby_failure_during_switchover_hands_back() {
     let (mut rig, switchover) = loading();
     rig.send(VmEvent::LoadFailed("a section is missing".into()));
     rig.send(VmEvent::Discarded);
-    let fx = rig.reply(&switchover, owned(6));
-    assert!(
-        matches!(proposed(&fx), Some(Command::Vm(VmCommand::GiveBack { op: OP, expect: Generation(6), .. }))),
-        "{fx:?}"
-    );
+    assert_hands_back(&rig.reply(&switchover, owned(6)));
 }
 
 #[test]
@@ -173,8 +147,7 @@ fn standby_timeout_aborts_the_migration() {
     let mut rig = receiving();
     assert_eq!(rig.core.deadline(), Some(rig.now + LIMITS.connect_ms));
     assert!(rig.wait(LIMITS.connect_ms).contains(&VmEffect::Discard));
-    let fx = rig.send(VmEvent::Discarded);
-    assert!(aborts_because(&fx, "in time"), "{fx:?}");
+    assert_aborts(&rig.send(VmEvent::Discarded), "in time");
 }
 
 #[test]
@@ -182,8 +155,7 @@ fn source_connect_timeout_aborts_the_migration() {
     let mut rig = receiving();
     rig.send(VmEvent::MachineReady);
     assert!(rig.wait(LIMITS.connect_ms).contains(&VmEffect::Discard));
-    let fx = rig.send(VmEvent::Discarded);
-    assert!(aborts_because(&fx, "the source did not connect"), "{fx:?}");
+    assert_aborts(&rig.send(VmEvent::Discarded), "the source did not connect");
 
     let mut rig = receiving();
     rig.send(VmEvent::SourceConnected);
@@ -197,8 +169,7 @@ fn target_handles_cancel_without_the_source() {
     let mut rig = receiving();
     rig.record.cancel = true;
     assert!(rig.commit(5, migrating_in(OP)).contains(&VmEffect::Discard));
-    let fx = rig.send(VmEvent::Discarded);
-    assert!(aborts_because(&fx, "cancelled"), "{fx:?}");
+    assert_aborts(&rig.send(VmEvent::Discarded), "cancelled");
 }
 
 #[test]
@@ -207,11 +178,7 @@ fn guest_that_never_resumed_is_handed_back() {
     rig.send(VmEvent::CommittedToRun);
     let fx = rig.send(VmEvent::NotResumed("no bridge".into()));
     assert!(matches!(fx[..], [VmEffect::CloseGate, VmEffect::Discard]), "{fx:?}");
-    let fx = rig.send(VmEvent::Discarded);
-    assert!(
-        matches!(proposed(&fx), Some(Command::Vm(VmCommand::GiveBack { op: OP, expect: Generation(6), .. }))),
-        "{fx:?}"
-    );
+    assert_hands_back(&rig.send(VmEvent::Discarded));
 }
 
 /// This incarnation knows that the guest did not run, whatever the next one finds.
@@ -219,21 +186,15 @@ fn guest_that_never_resumed_is_handed_back() {
 fn exiting_target_aborts_or_hands_back_first() {
     let (mut rig, _) = loading();
     assert!(rig.core.blocks_exit());
-    let fx = rig.send(VmEvent::DaemonExiting);
-    assert!(fx.contains(&VmEffect::Discard), "{fx:?}");
-    let fx = rig.send(VmEvent::Discarded);
-    assert!(aborts_because(&fx, "the daemon of the target node is shutting down"), "{fx:?}");
+    assert_contains(&rig.send(VmEvent::DaemonExiting), &VmEffect::Discard);
+    assert_aborts(&rig.send(VmEvent::Discarded), "the daemon of the target node is shutting down");
     assert!(rig.core.blocks_exit(), "the log has not answered");
     rig.commit(5, running(OTHER));
     assert!(!rig.core.blocks_exit());
 
     let mut rig = committing();
     rig.send(VmEvent::DaemonExiting);
-    let fx = rig.send(VmEvent::Discarded);
-    assert!(
-        matches!(proposed(&fx), Some(Command::Vm(VmCommand::GiveBack { op: OP, expect: Generation(6), .. }))),
-        "{fx:?}"
-    );
+    assert_hands_back(&rig.send(VmEvent::Discarded));
 }
 
 #[test]
@@ -243,7 +204,7 @@ fn exiting_daemon_refuses_incoming_migrations() {
     rig.send(VmEvent::Discarded);
     rig.commit(5, running(OTHER));
     let fx = rig.commit(5, migrating_in(NEXT_OP));
-    let aborts = matches!(proposed(&fx), Some(Command::Vm(VmCommand::AbortMove { op: NEXT_OP, .. })));
+    let aborts = matches!(proposed(&fx), Some(VmCommand::AbortMove { op: NEXT_OP, .. }));
     assert!(aborts && !fx.iter().any(|effect| matches!(effect, VmEffect::Admit { .. })), "{fx:?}");
 }
 
@@ -256,17 +217,13 @@ fn machine_exit_before_resume_hands_back() {
     assert_eq!(proposed(&fx), None, "whether it ran is not known yet: {fx:?}");
     let fx = rig.send(VmEvent::NeverRan("it has ended".into()));
     assert!(matches!(fx[..], [VmEffect::CloseGate, VmEffect::Discard]), "{fx:?}");
-    let fx = rig.send(VmEvent::Discarded);
-    assert!(
-        matches!(proposed(&fx), Some(Command::Vm(VmCommand::GiveBack { op: OP, expect: Generation(6), .. }))),
-        "{fx:?}"
-    );
+    assert_hands_back(&rig.send(VmEvent::Discarded));
 
     let mut rig = committing();
     rig.send(VmEvent::CommittedToRun);
     rig.send(VmEvent::MachineExited("out of memory".into()));
     let fx = rig.send(VmEvent::ResumeUnknown("it may have run".into()));
-    assert!(releases_because(&fx, &StopCause::QemuEnded("it may have run".into())), "{fx:?}");
+    assert_releases(&fx, &StopCause::QemuEnded("it may have run".into()));
 }
 
 #[test]
@@ -288,20 +245,16 @@ fn target_executes_stop_requested_during_arrival() {
     let (mut rig, _) = arrived();
     rig.record.desired = DesiredState::Stopped { force: true };
     rig.record.home = OTHER.node;
-    let fx = rig.commit(6, arriving_here());
-    assert!(releases_because(&fx, &StopCause::Operator), "{fx:?}");
+    let fx = rig.commit(6, VmOwnershipPhase::Arriving { op: OP, from: OTHER, to: ME });
+    assert_releases(&fx, &StopCause::Operator);
     let fx = rig.reply(&fx, owned(7));
-    assert!(
-        matches!(fx[..], [VmEffect::Withdraw { .. }, VmEffect::Discard]),
-        "nor is its arrival reported any more: {fx:?}"
-    );
+    assert!(matches!(fx[..], [VmEffect::Withdraw { .. }, VmEffect::Discard]), "the arrival is withdrawn: {fx:?}");
 }
 
 #[test]
 fn machine_exit_after_resume_releases_the_vm() {
     let (mut rig, _) = arrived();
-    let fx = rig.send(VmEvent::MachineExited("signal 9".into()));
-    assert!(releases_because(&fx, &StopCause::QemuEnded("signal 9".into())), "{fx:?}");
+    assert_releases(&rig.send(qemu_killed()), &StopCause::QemuEnded("signal 9".into()));
 }
 
 #[test]
@@ -326,15 +279,14 @@ fn late_arrival_result_does_not_undo_next_migration() {
 #[test]
 fn target_restart_before_switchover_aborts() {
     let mut rig = VmCoreTestRig::after_restart(Some(OP));
-    let fx = rig.commit(5, VmOwnershipPhase::Moving { op: OP, from: OTHER, to: ME_BEFORE });
-    assert!(aborts_because(&fx, "restarted"), "{fx:?}");
+    assert_aborts(&rig.commit(5, VmOwnershipPhase::Moving { op: OP, from: OTHER, to: ME_BEFORE }), "restarted");
 }
 
 #[test]
 fn target_restart_before_resume_hands_back() {
     let mut rig = VmCoreTestRig::after_restart(Some(OP));
     let fx = rig.commit(6, VmOwnershipPhase::Arriving { op: OP, from: OTHER, to: ME_BEFORE });
-    assert!(matches!(proposed(&fx), Some(Command::Vm(VmCommand::GiveBack { op: OP, .. }))), "{fx:?}");
+    assert!(matches!(proposed(&fx), Some(VmCommand::GiveBack { op: OP, .. })), "{fx:?}");
 }
 
 #[test]
@@ -342,6 +294,6 @@ fn target_restart_after_possible_resume_does_not_hand_back() {
     for unused_standby in [None, Some(NEXT_OP)] {
         let mut rig = VmCoreTestRig::after_restart(unused_standby);
         let fx = rig.commit(6, VmOwnershipPhase::Arriving { op: OP, from: OTHER, to: ME_BEFORE });
-        assert!(releases_because(&fx, &StopCause::DaemonEnded), "{fx:?}");
+        assert_releases(&fx, &StopCause::DaemonEnded);
     }
 }

@@ -2,13 +2,12 @@
 
 use crate::rig::*;
 use pollux_state::{
-    ClusterState, Command, Outcome, Proposal, VmCommand,
+    ClusterState, Proposal,
     feature_level::LEVEL,
-    id::{ClusterId, Generation, Incarnation, NodeId, OpId, VmId},
+    id::ClusterId,
     node::HostInfo,
-    vm::{DesiredState, GuestWatchdogAction, StopCause, VmPlacementPriority, VmSpec},
+    vm::{GuestWatchdogAction, VmPlacementPriority, VmSpec},
 };
-use pollux_vm::{Effects, VmReplicatedStateView};
 
 const N1: NodeId = NodeId(1);
 const FIRST_INCARNATION: Incarnation = Incarnation(1);
@@ -80,12 +79,9 @@ impl SingleNodeClusterLog {
 #[test]
 fn vms_start_by_priority_when_their_node_does() {
     let mut log = SingleNodeClusterLog::bootstrap();
-    let [low, normal, high] = [
-        ("low", VmPlacementPriority::Low),
-        ("normal", VmPlacementPriority::Normal),
-        ("high", VmPlacementPriority::High),
-    ]
-    .map(|(name, priority)| log.create(name, priority));
+    let low = log.create("low", VmPlacementPriority::Low);
+    let normal = log.create("normal", VmPlacementPriority::Normal);
+    let high = log.create("high", VmPlacementPriority::High);
     assert_eq!([low, normal, high].map(|vm| log.waits(vm)), [true, true, false]);
     log.claim(high, 0, FIRST_INCARNATION);
     assert_eq!([low, normal].map(|vm| log.waits(vm)), [true, false]);
@@ -109,7 +105,6 @@ fn nobody_waits_for_a_vm_that_fails_to_start() {
 
 #[test]
 fn vm_yields_to_higher_priority_until_timeout() {
-    let claims = |fx: &Effects| matches!(proposed(fx), Some(Command::Vm(VmCommand::Claim { .. })));
     for phase in [STOPPED, running(ME_BEFORE)] {
         let waits = || {
             let mut rig = VmCoreTestRig::new();

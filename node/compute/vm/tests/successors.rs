@@ -1,12 +1,8 @@
 //! Changes of a lockstep pair (safety rule 25), on the primary, the secondary and the successor.
 
 use crate::rig::{lockstep::*, *};
-use pollux_state::{
-    Command, VmCommand,
-    id::{Generation, NodeId, OpId, Owner},
-    vm::{LockstepPair, PairReplacementNode, PairRole},
-};
-use pollux_vm::{Effects, VmActivity, VmEffect, VmEvent, migration_messages::StandbyDevices};
+use pollux_state::vm::{PairReplacementNode, PairRole};
+use pollux_vm::migration_messages::StandbyDevices;
 
 const MIGRATION: OpId = OpId([8; 16]);
 const NEXT: OpId = OpId([7; 16]);
@@ -29,7 +25,7 @@ fn paused_for_swap() -> (VmCoreTestRig, Effects) {
     let pause = VmEffect::PauseAtEpoch { op: MIGRATION, owner: OTHER.node, secondary: ME.node };
     assert_eq!(rig.confirm(&pending, 3), [pause], "nothing is copied");
     let fx = rig.send(VmEvent::PausedAtEpoch { op: MIGRATION });
-    assert!(matches!(proposed(&fx), Some(Command::Vm(VmCommand::Regroup { op: MIGRATION, .. }))), "{fx:?}");
+    assert!(matches!(proposed(&fx), Some(VmCommand::Regroup { op: MIGRATION, .. })), "{fx:?}");
     (rig, fx)
 }
 
@@ -65,7 +61,7 @@ fn copied() -> (VmCoreTestRig, Effects) {
 }
 
 fn cancels_succession(fx: &Effects) -> bool {
-    matches!(proposed(fx), Some(Command::Vm(VmCommand::CallOff { op: MIGRATION, .. })))
+    matches!(proposed(fx), Some(VmCommand::CallOff { op: MIGRATION, .. }))
 }
 
 #[test]
@@ -91,15 +87,14 @@ fn demoted_primary_takes_over_if_nobody_connects() {
     let (mut rig, _) = paused_for_swap();
     (rig.record.pair, rig.record.home) = (next_pair(ME), OTHER.node);
     let fx = rig.commit(7, running(OTHER));
-    assert!(
-        fx.ends_with(&[VmEffect::CloseGate, VmEffect::Demote { op: NEXT, from: OTHER, generation: Generation(7) }])
-    );
+    let demote = VmEffect::Demote { op: NEXT, from: OTHER, generation: Generation(7) };
+    assert!(fx.ends_with(&[VmEffect::CloseGate, demote]));
     assert_eq!(rig.core.activity(), VmActivity::Secondary);
 
     assert!(rig.wait(LIMITS.pair_connect_ms).is_empty(), "it has no standby yet");
     assert_eq!(rig.send(VmEvent::MachineReady), [VmEffect::CloseCopy, VmEffect::Load]);
     let fx = rig.send(VmEvent::Loaded);
-    assert!(matches!(proposed(&fx), Some(Command::Vm(VmCommand::TakeOver { op: NEXT, .. }))), "{fx:?}");
+    assert!(matches!(proposed(&fx), Some(VmCommand::TakeOver { op: NEXT, .. })), "{fx:?}");
 }
 
 #[test]
@@ -113,26 +108,21 @@ fn a_former_owner_keeps_its_copy_however_late_its_standby_is() {
 #[test]
 fn a_successor_holds_output_and_tracks_writes_before_it_loads_the_guest() {
     let (mut rig, first) = promoted(secondary_with_copy());
-    assert_eq!(
-        first[..2],
-        [VmEffect::Promote, VmEffect::ContinuePair { op: NEXT, to: OTHER, generation: Generation(7) }]
-    );
+    let continue_pair = VmEffect::ContinuePair { op: NEXT, to: OTHER, generation: Generation(7) };
+    assert_eq!(first[..2], [VmEffect::Promote, continue_pair]);
     assert!(!first.contains(&VmEffect::Load) && rig.confirm(&first, 3).is_empty());
     assert_eq!(rig.send(VmEvent::PairCopied), [VmEffect::Load]);
     assert!(resumes(&rig.send(VmEvent::Loaded)));
 
     let fx = rig.send(VmEvent::Resumed);
-    assert!(fx.contains(&VmEffect::Protected { generation: Generation(7) }), "{fx:?}");
-    assert!(matches!(proposed(&fx), Some(Command::Vm(VmCommand::Arrived { op: MIGRATION, .. }))), "{fx:?}");
+    assert_contains(&fx, &VmEffect::Protected { generation: Generation(7) });
+    assert!(matches!(proposed(&fx), Some(VmCommand::Arrived { op: MIGRATION, .. })), "{fx:?}");
 }
 
 #[test]
 fn successor_in_takeover_resumes_only_after_pair_ends() {
-    let mut rig = secondary_with_copy();
-    rig.send(owner_lost(&rig));
-    rig.send(VmEvent::Loaded);
-    let (mut rig, fx) = promoted(rig);
-    assert!(matches!(proposed(&fx), Some(Command::Vm(VmCommand::EndPair { op: NEXT, .. }))) && !resumes(&fx), "{fx:?}");
+    let (mut rig, fx) = promoted(secondary_loaded());
+    assert!(matches!(proposed(&fx), Some(VmCommand::EndPair { op: NEXT, .. })) && !resumes(&fx), "{fx:?}");
     assert!(rig.reply(&fx, owned(8)).contains(&VmEffect::Resume { generation: Generation(8) }));
 }
 
@@ -141,7 +131,7 @@ fn successor_without_secondary_ends_pair_and_retries_resume() {
     let (mut rig, first) = promoted(secondary_with_copy());
     rig.confirm(&first, 3);
     let pending = rig.send(session_lost());
-    assert!(matches!(proposed(&pending), Some(Command::Vm(VmCommand::EndPair { op: NEXT, .. }))));
+    assert!(matches!(proposed(&pending), Some(VmCommand::EndPair { op: NEXT, .. })));
     assert!(rig.send(VmEvent::PairCopied).is_empty() && rig.send(VmEvent::Loaded).is_empty());
     assert!(rig.reply(&pending, owned(8)).contains(&VmEffect::Resume { generation: Generation(8) }));
     let fx = rig.send(VmEvent::NotResumed("its volume does not answer".into()));
@@ -156,7 +146,7 @@ fn successor_without_copy_waits_for_takeover() {
     assert!(matches!(fx[..], [VmEffect::HandOff { .. }, VmEffect::Discard]), "{fx:?}");
     assert!(rig.send(VmEvent::Discarded).is_empty());
     assert!(rig.wait(LIMITS.take_over_ms - 1).is_empty());
-    assert!(matches!(proposed(&rig.wait(1)), Some(Command::Vm(VmCommand::Release { .. }))));
+    assert!(matches!(proposed(&rig.wait(1)), Some(VmCommand::Release { .. })));
 }
 
 #[test]
@@ -164,8 +154,7 @@ fn a_secondary_whose_standby_is_replaced_takes_over_with_the_next_one() {
     let (mut rig, devices) = (secondary_with_copy(), StandbyDevices { index: 90, without: None });
     rig.wait(10 * LIMITS.connect_ms);
     assert_eq!(rig.send(VmEvent::RebuildRequested(devices.clone())), [VmEffect::RebuildStandby(devices)]);
-    let lost = owner_lost(&rig);
-    assert!(rig.send(lost).is_empty() && rig.wait(LIMITS.pair_fence_ms).is_empty(), "its copy stays");
+    assert!(rig.send(owner_lost(&rig)).is_empty() && rig.wait(LIMITS.pair_fence_ms).is_empty(), "its copy stays");
     assert_eq!(rig.send(VmEvent::MachineReady), [VmEffect::CloseCopy, VmEffect::Load]);
     assert!(takes_over(&rig.send(VmEvent::Loaded)));
 }
@@ -173,7 +162,6 @@ fn a_secondary_whose_standby_is_replaced_takes_over_with_the_next_one() {
 #[test]
 fn a_standby_that_is_being_loaded_is_not_replaced() {
     let mut rig = secondary_with_copy();
-    let lost = owner_lost(&rig);
-    assert_eq!(rig.send(lost), [VmEffect::CloseCopy, VmEffect::Load]);
+    assert_eq!(rig.send(owner_lost(&rig)), [VmEffect::CloseCopy, VmEffect::Load]);
     assert!(rig.send(VmEvent::RebuildRequested(StandbyDevices { index: 90, without: None })).is_empty());
 }

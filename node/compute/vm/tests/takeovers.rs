@@ -1,12 +1,6 @@
 //! From a takeover until the guest runs on the secondary (safety rule 17): only one of the two copies resumes.
 
 use crate::rig::{lockstep::*, *};
-use pollux_state::{
-    Command, VmCommand,
-    id::Generation,
-    vm::{PendingTakeover, Protection, StopCause},
-};
-use pollux_vm::{Effects, GuestPreservationStatus, PreviousDaemonLeftovers, VmEffect, VmEvent};
 
 /// Commits that `OTHER` took over the VM that this node owned at generation 6.
 fn taken_from_here(rig: &mut VmCoreTestRig, failed: bool) -> Effects {
@@ -17,20 +11,18 @@ fn taken_from_here(rig: &mut VmCoreTestRig, failed: bool) -> Effects {
 
 /// This node took over from `OTHER`, and the guest has not run yet.
 fn taking_over() -> VmCoreTestRig {
-    let mut rig = secondary_with_copy();
-    rig.send(owner_lost(&rig));
-    rig.send(VmEvent::Loaded);
+    let mut rig = secondary_loaded();
     let fx = rig.wait(LIMITS.pair_fence_ms);
     assert_eq!(rig.reply(&fx, owned(7)), [VmEffect::CommitToTakeOver { op: OP }]);
     rig
 }
 
 fn hands_back(fx: &Effects) -> bool {
-    matches!(proposed(fx), Some(Command::Vm(VmCommand::GiveBack { op: OP, expect: Generation(7), .. })))
+    matches!(proposed(fx), Some(VmCommand::GiveBack { op: OP, expect: Generation(7), .. }))
 }
 
 fn proposes_continue(fx: &Effects) -> bool {
-    matches!(proposed(fx), Some(Command::Vm(VmCommand::Continue { expect: Generation(7), .. })))
+    matches!(proposed(fx), Some(VmCommand::Continue { expect: Generation(7), .. }))
 }
 
 #[test]
@@ -55,14 +47,10 @@ fn former_primary_resumes_after_failed_takeover() {
     assert_eq!(rig.send(VmEvent::Kept), [VmEffect::Discard]);
     let pending = rig.send(VmEvent::Discarded);
     assert!(proposes_continue(&pending), "{pending:?}");
-    let fx = rig.reply(&pending, owned(8));
-    assert_eq!(fx, [VmEffect::RestoreKept { generation: Generation(8) }]);
+    assert_eq!(rig.reply(&pending, owned(8)), [VmEffect::RestoreKept { generation: Generation(8) }]);
     assert!(resumes(&rig.send(VmEvent::MachineReady)));
     let fx = rig.send(VmEvent::Resumed);
-    assert!(
-        matches!(proposed(&fx), Some(Command::Vm(VmCommand::Leased { .. }))),
-        "this completes the takeover: {fx:?}"
-    );
+    assert!(matches!(proposed(&fx), Some(VmCommand::Leased { .. })), "this completes the takeover: {fx:?}");
 }
 
 #[test]
@@ -75,9 +63,7 @@ fn copy_that_cannot_be_kept_is_discarded() {
 
 #[test]
 fn exiting_daemon_keeps_its_copy_if_takeover_is_slow() {
-    let mut rig = protected();
-    rig.send(VmEvent::Keep);
-    rig.send(VmEvent::DaemonExiting);
+    let mut rig = exiting();
     taken_from_here(&mut rig, false);
     assert!(rig.send(VmEvent::Paused).is_empty() && rig.core.blocks_exit(), "it waits for the guest to run there");
     assert_eq!(rig.send(VmEvent::HandOffTimedOut), [VmEffect::Keep { generation: Generation(6) }]);
@@ -88,10 +74,7 @@ fn exiting_daemon_keeps_its_copy_if_takeover_is_slow() {
 
 #[test]
 fn restarted_primary_resumes_only_after_failed_takeover() {
-    let mut rig = VmCoreTestRig::with_inherited(PreviousDaemonLeftovers {
-        kept_guest: Some(Generation(6)),
-        ..PreviousDaemonLeftovers::default()
-    });
+    let mut rig = VmCoreTestRig::with_kept_guest(6);
     (rig.record.home, rig.record.takeover) =
         (OTHER.node, Some(PendingTakeover { op: OP, from: ME_BEFORE, in_vain: false }));
     assert!(rig.commit(7, running(OTHER)).is_empty() && rig.wait(3_600_000).is_empty());
@@ -114,7 +97,7 @@ fn restarted_primary_resumes_only_after_failed_takeover() {
 #[test]
 fn secondary_hands_back_if_copy_is_lost_before_resume() {
     let mut rig = taking_over();
-    let fx = rig.send(VmEvent::MachineExited("signal 9".into()));
+    let fx = rig.send(qemu_killed());
     assert!(fx.contains(&VmEffect::Discard) && !resumes(&fx), "{fx:?}");
     let pending = rig.send(VmEvent::Discarded);
     assert!(hands_back(&pending), "it must not reboot yet: {pending:?}");
@@ -124,9 +107,7 @@ fn secondary_hands_back_if_copy_is_lost_before_resume() {
     // If the owner has nothing either, an entry excludes it before the guest boots.
     assert!(rig.wait(LIMITS.take_over_ms - 1).is_empty());
     let fx = rig.wait(1);
-    let released =
-        matches!(proposed(&fx), Some(Command::Vm(VmCommand::Release { cause: StopCause::StartFailed(_), .. })));
-    assert!(released, "{fx:?}");
+    assert!(matches!(proposed(&fx), Some(VmCommand::Release { cause: StopCause::StartFailed(_), .. })), "{fx:?}");
 }
 
 /// Its disk is full, or hangs. The owner's host may be dead, and this is the last copy.
@@ -134,7 +115,7 @@ fn secondary_hands_back_if_copy_is_lost_before_resume() {
 fn unwritable_takeover_marker_falls_back_to_the_log() {
     let mut rig = taking_over();
     let pending = rig.send(VmEvent::CommitToRunFailed("the disk is full".into()));
-    assert!(matches!(proposed(&pending), Some(Command::Vm(VmCommand::Leased { .. }))), "{pending:?}");
+    assert!(matches!(proposed(&pending), Some(VmCommand::Leased { .. })), "{pending:?}");
     assert!(!resumes(&pending) && !pending.contains(&VmEffect::Discard), "{pending:?}");
     let fx = rig.reply(&pending, owned(7));
     assert!(resumes(&fx), "{fx:?}");
@@ -183,12 +164,10 @@ fn older_cluster_needs_no_takeover_marker() {
 /// Its proposal was in flight when its QEMU exited.
 #[test]
 fn takeover_committed_after_qemu_exit_hands_back() {
-    let mut rig = secondary_with_copy();
-    rig.send(owner_lost(&rig));
-    rig.send(VmEvent::Loaded);
+    let mut rig = secondary_loaded();
     let pending = rig.wait(LIMITS.pair_fence_ms);
     assert!(takes_over(&pending));
-    assert!(rig.send(VmEvent::MachineExited("signal 9".into())).contains(&VmEffect::Discard));
+    assert!(rig.send(qemu_killed()).contains(&VmEffect::Discard));
     rig.send(VmEvent::Discarded);
     assert!(hands_back(&rig.reply(&pending, owned(7))));
 }
@@ -196,15 +175,11 @@ fn takeover_committed_after_qemu_exit_hands_back() {
 #[test]
 fn restarted_secondary_hands_back_only_if_guest_never_ran() {
     let next = |failed_takeover| {
-        let mut rig = VmCoreTestRig::with_inherited(PreviousDaemonLeftovers {
-            failed_takeover,
-            ..PreviousDaemonLeftovers::default()
-        });
+        let mut rig = VmCoreTestRig::with_inherited(PreviousDaemonLeftovers { failed_takeover, ..Default::default() });
         rig.record.takeover = Some(PendingTakeover { op: OP, from: OTHER, in_vain: false });
         let fx = rig.commit(7, running(ME_BEFORE));
         (rig, fx)
     };
-    let claims = |fx: &Effects| matches!(proposed(fx), Some(Command::Vm(VmCommand::Claim { .. })));
     let (mut rig, fx) = next(Some(OP));
     assert!(hands_back(&fx), "{fx:?}");
     assert!(rig.reply(&fx, owned(7)).is_empty());
@@ -220,9 +195,7 @@ fn restarted_secondary_hands_back_only_if_guest_never_ran() {
 
 #[test]
 fn unsaved_guest_stays_paused_while_takeover_is_possible() {
-    let mut rig = protected();
-    rig.send(VmEvent::Keep);
-    rig.send(VmEvent::DaemonExiting);
+    let mut rig = exiting();
     rig.send(VmEvent::HandOffTimedOut);
     rig.send(VmEvent::Paused);
     for _ in 0..3 {

@@ -1,14 +1,11 @@
 //! The source of a warm migration: the guest is paused for the entire transfer.
 
 use crate::rig::*;
-use pollux_state::{Command, Outcome, VmCommand, id::Generation, operation::MigrationOptions, vm::VmOwnershipPhase};
-use pollux_vm::{VmEffect, VmEvent};
 
 /// The target is there, and the guest is being paused.
 fn pausing() -> VmCoreTestRig {
     let mut rig = VmCoreTestRig::with_running_guest();
-    rig.record.migration_options =
-        rig.record.migration_options.map(|options| MigrationOptions { warm: true, ..options });
+    rig.record.migration_options = Some(MigrationOptions { warm: true, ..OPTIONS });
     rig.commit(5, migrating_out(OP));
     let fx = rig.send(VmEvent::PeerReady);
     assert!(matches!(fx[..], [VmEffect::Confirm { .. }]), "it checks for a quorum first: {fx:?}");
@@ -46,16 +43,16 @@ fn cancelled_warm_migration_resumes_on_the_source() {
         let mut rig = begin();
         rig.record.cancel = true;
         let fx = rig.publish();
-        assert!(aborts_because(&fx, "cancelled"), "{fx:?}");
+        assert_aborts(&fx, "cancelled");
         assert!(!resumes(&fx), "not before the log agrees");
-        let mut fx = rig.reply(&fx, Outcome::Owned(Generation(5)));
+        let mut fx = rig.reply(&fx, owned(5));
         rig.record.cancel = false;
         fx.extend(rig.commit(5, running(ME)));
         if still_runs {
             assert!(!resumes(&fx), "the pause must complete first");
             fx.extend(rig.send(VmEvent::Paused));
         }
-        assert!(fx.contains(&VmEffect::Resume { generation: Generation(5) }), "{fx:?}");
+        assert_contains(&fx, &VmEffect::Resume { generation: Generation(5) });
     }
 }
 
@@ -63,8 +60,8 @@ fn cancelled_warm_migration_resumes_on_the_source() {
 fn target_loss_aborts_warm_migration() {
     let mut rig = sending();
     let fx = rig.send(VmEvent::SessionLost("the link broke".into()));
-    assert!(aborts_because(&fx, "the link broke"), "{fx:?}");
-    assert!(matches!(proposed(&fx), Some(Command::Vm(VmCommand::AbortMove { expect: Generation(5), .. }))), "{fx:?}");
+    assert_aborts(&fx, "the link broke");
+    assert!(matches!(proposed(&fx), Some(VmCommand::AbortMove { expect: Generation(5), .. })), "{fx:?}");
 }
 
 /// Only the log decides whether the guest may resume here (safety rules 2 and 3). Until then it stays paused; copying
@@ -75,7 +72,7 @@ fn guest_stays_paused_until_quorum_returns() {
     assert!(rig.send(VmEvent::LeaderLost).is_empty());
     assert!(rig.wait(3_600_000).is_empty(), "no timer resumes it");
     let fx = rig.send(VmEvent::PeerRefused("the target took nothing of what was sent to it for 10 s".into()));
-    assert!(aborts_because(&fx, "took nothing"), "{fx:?}");
+    assert_aborts(&fx, "took nothing");
     for _ in 0..100 {
         assert!(!resumes(&rig.wait(60_000)), "the abort's outcome is unknown");
     }

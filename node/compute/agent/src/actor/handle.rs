@@ -42,9 +42,9 @@ pub(crate) enum VmActorMessage {
 /// A stream opened by a migration source or a lockstep primary.
 pub(crate) enum IncomingStream {
     /// The control stream.
-    Control { peer: VerifiedPeer, greeting: ControlStreamHeader, send: SendStream, recv: RecvStream },
+    Control { peer: VerifiedPeer, header: ControlStreamHeader, send: SendStream, recv: RecvStream },
     /// One of the page streams.
-    Pages { peer: VerifiedPeer, greeting: PageStreamHeader, recv: RecvStream },
+    Pages { peer: VerifiedPeer, header: PageStreamHeader, recv: RecvStream },
 }
 
 /// The status of an actor, for the API.

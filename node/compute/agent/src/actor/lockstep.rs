@@ -24,7 +24,7 @@ impl VmActor {
     pub(super) async fn on_protected(&mut self, generation: Generation) {
         // From now on the secondary's acknowledgements replace the lease.
         self.shared.leases.unregister(self.vm);
-        let Some(guest) = self.guest.borrow().clone() else { return };
+        let Some(guest) = self.guest() else { return };
         match (guest.advance(generation, Duration::from_millis(PAIR_FENCE_MS)).await, &self.primary) {
             (Ok(()), Some(primary)) => primary.set_protected(),
             (Ok(()), None) => self.fail_later(VmEvent::SessionLost("the connection was lost".into())),
@@ -61,7 +61,7 @@ impl VmActor {
     /// A user asks for a failover to the secondary.
     pub(super) fn fail_over(&self, hard: bool) -> Result<(), VmRequestError> {
         let primary = self.live_secondary()?;
-        let guest = self.guest.borrow().clone().ok_or(VmRequestError::Gone)?;
+        let guest = self.guest().ok_or(VmRequestError::Gone)?;
         tracing::warn!(hard, "a user asked for a failover to the secondary");
         if hard {
             guest.kill()
@@ -78,7 +78,7 @@ impl VmActor {
             primary.end("the owner continues without a secondary");
         }
         self.end_successor(Some("its pair has ended"));
-        let Some(guest) = self.guest.borrow().clone() else { return };
+        let Some(guest) = self.guest() else { return };
         if let Err(error) = guest.advance(generation, Duration::from_millis(FENCE_MS)).await {
             return self.fail_later(VmEvent::MachineExited(format!("cannot leave lockstep: {error}")));
         }

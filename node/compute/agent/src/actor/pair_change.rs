@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use pollux_replication::{
-    LockstepPrimary, PairChangeRequest, PairSuccessorSession, ReplicationSink, ReusedSecondaryCopy,
+    ExpectedSource, LockstepPrimary, PairChangeRequest, PairSuccessorSession, ReplicationSink, ReusedSecondaryCopy,
 };
 use pollux_state::id::{Generation, NodeId, OpId, Owner};
 use pollux_vm::VmEvent;
@@ -15,20 +15,16 @@ impl VmActor {
     /// Begins to copy the guest to a successor.
     pub(super) fn prepare_successor(&mut self, op: OpId, to: Owner, generation: Generation, bandwidth: Option<u64>) {
         // If it cannot even begin, the pair ends.
-        let Some((guest, greeting, to)) = self.greet(op, to, generation) else { return };
-        let (services, limits) = (self.shared.services(), (self.terms, bandwidth));
-        self.successor =
-            Some(PairSuccessorSession::start(services, guest, (greeting, to), self.reporter.clone(), limits));
+        let Some(params) = self.source_params(op, to, generation) else { return };
+        self.successor = Some(PairSuccessorSession::start(params, self.terms, bandwidth));
     }
 
     pub(super) fn pause_for_regroup(&self, op: OpId, owner: NodeId, secondary: NodeId) {
-        match &self.primary {
-            Some(primary) => {
-                primary.pause_at_epoch(PairChangeRequest { op, owner, secondary, successor: self.successor.clone() })
-            }
-            None => self
-                .fail_later(VmEvent::SuccessorLost { op, reason: "the connection to the secondary was lost".into() }),
-        }
+        let Some(primary) = &self.primary else {
+            let reason = "the connection to the secondary was lost".into();
+            return self.fail_later(VmEvent::SuccessorLost { op, reason });
+        };
+        primary.pause_at_epoch(PairChangeRequest { op, owner, secondary, successor: self.successor.clone() });
     }
 
     pub(super) fn cancel_regroup(&mut self) {
@@ -47,14 +43,12 @@ impl VmActor {
     /// This node is the owner of a new pair.
     pub(super) fn start_next_pair(&mut self, op: OpId, to: Owner, generation: Generation) {
         self.end_successor(None);
-        let reporter = self.begin_session();
+        self.begin_session();
         // On failure the pair ends, and the old session resumes the guest.
-        let Some((guest, greeting, to)) = self.greet(op, to, generation) else { return };
+        let Some(params) = self.source_params(op, to, generation) else { return };
         let base = self.primary.take().and_then(LockstepPrimary::into_base_epoch).or(self.base.take());
         let Some(base) = base else { return self.fail_later(VmEvent::SessionLost("the last epoch is unknown".into())) };
-        let primary = LockstepPrimary::continue_from(self.shared.services(), guest, (greeting, to), reporter, base);
-        primary.set_limits(self.terms);
-        self.primary = Some(primary);
+        self.primary.insert(LockstepPrimary::continue_from(params, base)).set_limits(self.terms);
     }
 
     /// Another node is the owner of a new pair. Returns the state with which this one can be its secondary.
@@ -66,11 +60,8 @@ impl VmActor {
     /// This node has been the owner, and is the secondary now.
     pub(super) async fn step_down(&mut self, op: OpId, from: Owner, generation: Generation) {
         let memory = self.guest.borrow().as_ref().map(|guest| guest.memory());
-        let kept = memory.zip(self.end_old_pair()).map(|(memory, state)| ReusedSecondaryCopy {
-            memory,
-            state,
-            since: Instant::now(),
-        });
+        let reuse = |(memory, state)| ReusedSecondaryCopy { memory, state, since: Instant::now() };
+        let kept = memory.zip(self.end_old_pair()).map(reuse);
         if self.admit_kept(op, from, generation, kept) {
             self.launch(GuestInitialState::SameMemory, generation).await;
         }
@@ -82,7 +73,7 @@ impl VmActor {
             Some(sink) => sink.into_copy().await,
             None => None,
         };
-        let standby = self.guest.borrow().clone();
+        let standby = self.guest();
         // Its next epochs may come from another node.
         standby.iter().for_each(|standby| standby.mark_synced(None));
         self.admit_kept(op, from, generation, kept);
@@ -93,24 +84,21 @@ impl VmActor {
 
     /// `false`: nothing was kept, and the core is told.
     fn admit_kept(&mut self, op: OpId, from: Owner, generation: Generation, kept: Option<ReusedSecondaryCopy>) -> bool {
-        let reporter = self.begin_session();
         let Some(kept) = kept else {
+            self.begin_session();
             self.fail_later(VmEvent::MachineFailed("its copy is incomplete".into()));
             return false;
         };
-        self.sink = Some(ReplicationSink::for_next_pair(
-            self.shared.services(),
-            (self.vm, op, from, generation),
-            reporter,
-            kept,
-        ));
-        std::mem::take(&mut self.early_streams).into_iter().for_each(|stream| self.route_stream(stream));
+        let expected = ExpectedSource { vm: self.vm, op, from, generation };
+        self.admit(expected, |services, expected, events| {
+            ReplicationSink::for_next_pair(services, expected, events, kept)
+        });
         true
     }
 
     /// This node has become the owner, as a successor.
     pub(super) async fn step_up(&mut self) {
-        drop(self.begin_session());
+        self.begin_session();
         let Some(sink) = &self.sink else { return };
         // Otherwise there is nothing to load, which fails.
         if let Some((base, received)) = sink.promote().await {

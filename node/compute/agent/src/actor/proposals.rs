@@ -7,7 +7,7 @@ use pollux_state::{
     Command, Outcome, Proposal, VmCommand, feature_level::FAILOVERS_SINCE, id::OpId, limits::CONFIRMATION_AGE_MS,
 };
 use pollux_vm::{VmEffectTicket, VmEvent, VmReplicatedStateView, VmTimeouts};
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::{super::outage_timer::PendingOutage, VmActor, VmActorMessage};
@@ -20,10 +20,10 @@ const _: () = assert!(ATTEMPT_MS < VmTimeouts::DEFAULT.confirmation_ttl_ms);
 const _: () = assert!(VmTimeouts::DEFAULT.confirmation_ttl_ms < CONFIRMATION_AGE_MS);
 /// Delay between attempts, in milliseconds.
 const RETRY_MS: u64 = 100;
-/// How long to wait for the guest's first frame after a migration, in milliseconds.
-const FIRST_FRAME_TIMEOUT_MS: u64 = 60_000;
-/// Timeout for recording a completed failover in the log, in milliseconds.
-const FAILOVER_REPORT_TIMEOUT_MS: u64 = 60_000;
+/// How long to wait for the guest's first frame after a migration.
+const FIRST_FRAME_TIMEOUT: Duration = Duration::from_secs(60);
+/// Timeout for recording a completed failover in the log.
+const FAILOVER_REPORT_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl VmActor {
     pub(super) fn propose(&mut self, ticket: VmEffectTicket, mut command: Command) {
@@ -36,7 +36,10 @@ impl VmActor {
         let cancel = CancellationToken::new();
         self.proposals.insert(ticket, cancel.clone());
         let (log, sender) = (self.shared.log.clone(), self.sender.clone());
-        self.stamp_request(ticket);
+        // The kernel timestamps the request before it is sent. The response's age counts from here.
+        if let Some(guest) = self.guest() {
+            guest.stamp_request(ticket);
+        }
         self.shared.spawn(cancel.run_until_cancelled_owned(async move {
             if matches!(proposal.command, Command::Vm(VmCommand::Switchover { .. })) {
                 failpoints::at(Failpoint::Switchover).await;
@@ -57,24 +60,16 @@ impl VmActor {
 
     /// Records the guest's first frame after a migration in the log. Informational, so not retried.
     pub(super) fn report_downtime(&self, op: OpId) {
-        let Some(guest) = self.guest.borrow().clone() else { return };
+        let Some(guest) = self.guest() else { return };
         let Some(downtime) = self.stopwatch.downtime() else { return };
         let log = self.shared.log.clone();
-        let (id, by, cancel, wall) =
-            (self.shared.next_id(), self.me.node, self.ended.clone(), self.shared.wall.clone());
-        self.shared.spawn(cancel.run_until_cancelled_owned(async move {
-            let Ok(heard) =
-                tokio::time::timeout(Duration::from_millis(FIRST_FRAME_TIMEOUT_MS), guest.first_frame()).await
-            else {
-                return;
-            };
+        let (id, by, wall) = (self.shared.next_id(), self.me.node, self.shared.wall.clone());
+        self.shared.spawn(self.ended.clone().run_until_cancelled_owned(async move {
+            let Ok(heard) = timeout(FIRST_FRAME_TIMEOUT, guest.first_frame()).await else { return };
             let command = Command::HeardAgain { op, silence_ms: downtime.until_ms(heard) };
             let proposal = Proposal { user: None, id, by, at: wall.now(), command };
             // Nobody waits for it, so there is a single attempt.
-            if tokio::time::timeout(Duration::from_millis(ATTEMPT_MS), log.propose_until_decided(proposal))
-                .await
-                .is_err()
-            {
+            if timeout(Duration::from_millis(ATTEMPT_MS), log.propose_until_decided(proposal)).await.is_err() {
                 tracing::debug!(%op, "the time of the guest's first frame may be missing in the log");
             }
         }));
@@ -82,15 +77,14 @@ impl VmActor {
 
     /// Records the phases of an outage in the log, once the guest has sent a frame.
     pub(super) fn report_outage(&self, pending: PendingOutage) {
-        let Some(guest) = self.guest.borrow().clone() else { return };
+        let Some(guest) = self.guest() else { return };
         if self.applied.borrow().state.level < FAILOVERS_SINCE {
             return;
         }
         let has_nic = self.spec.as_ref().is_some_and(|spec| !spec.nics.is_empty());
         let (log, vm, mut machine) = (self.shared.log.clone(), self.vm, self.guest.subscribe());
-        let (id, by, cancel, wall) =
-            (self.shared.next_id(), self.me.node, self.ended.clone(), self.shared.wall.clone());
-        self.shared.spawn(cancel.run_until_cancelled_owned(async move {
+        let (id, by, wall) = (self.shared.next_id(), self.me.node, self.shared.wall.clone());
+        self.shared.spawn(self.ended.clone().run_until_cancelled_owned(async move {
             let heard = tokio::select! {
                 heard = pending.wait_for_end(&*guest, has_nic) => heard,
                 // The machine has stopped; do not keep it alive.
@@ -105,13 +99,7 @@ impl VmActor {
             let proposal =
                 Proposal { user: None, id, by, at: wall.now(), command: VmCommand::Survived { vm, parts }.into() };
             // Another host may have died, and with it the leader.
-            if tokio::time::timeout(
-                Duration::from_millis(FAILOVER_REPORT_TIMEOUT_MS),
-                log.propose_until_decided(proposal),
-            )
-            .await
-            .is_err()
-            {
+            if timeout(FAILOVER_REPORT_TIMEOUT, log.propose_until_decided(proposal)).await.is_err() {
                 tracing::warn!("this failover may not have been recorded");
             }
         }));
@@ -150,13 +138,5 @@ impl VmActor {
                 tokio::time::sleep(Duration::from_millis(RETRY_MS)).await;
             }
         }));
-    }
-
-    /// Has the kernel timestamp a log request before it is sent. The response's age counts from here.
-    fn stamp_request(&self, ticket: VmEffectTicket) {
-        let guest = self.guest.borrow().clone();
-        if let Some(guest) = guest {
-            guest.stamp_request(ticket);
-        }
     }
 }

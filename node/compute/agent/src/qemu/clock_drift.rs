@@ -7,8 +7,10 @@
 
 use std::time::Duration;
 
-use rustix::time::{ClockId, clock_gettime};
+use rustix::time::ClockId;
 use tokio::time::Instant;
+
+use crate::host_suspend::read_clock;
 
 /// The least loss that is corrected. Smaller ones add up.
 pub(super) const MIN_CORRECTION: Duration = Duration::from_millis(100);
@@ -116,11 +118,8 @@ impl GuestClockDrift {
         let missed = std::mem::take(&mut self.missed);
         let touched = self.arrived.is_none_or(|arrived| at.saturating_duration_since(arrived) > UNTOUCHED_MAX);
         if !missed.is_zero() && !touched {
-            self.baseline = Some(GuestClockReading {
-                guest_time: guest_time + missed,
-                at,
-                paused: self.paused.since(TotalGuestPauseTime::exactly(missed)),
-            });
+            let paused = self.paused.since(TotalGuestPauseTime::exactly(missed));
+            self.baseline = Some(GuestClockReading { guest_time: guest_time + missed, at, paused });
         }
         let baseline = *self.baseline.get_or_insert(now);
         let TotalGuestPauseTime { min, max } = self.paused.since(baseline.paused);
@@ -149,8 +148,7 @@ impl GuestClockDrift {
 
 /// The host's monotonic clock, which is the same across processes.
 fn monotonic() -> Duration {
-    let time = clock_gettime(ClockId::Monotonic);
-    Duration::new(u64::try_from(time.tv_sec).unwrap_or(0), u32::try_from(time.tv_nsec).unwrap_or(0))
+    read_clock(ClockId::Monotonic)
 }
 
 /// The moment at which the [`monotonic`] clock showed `time`.
@@ -228,7 +226,7 @@ mod tests {
             guest.pause_for(ms(120)).await;
             guest.run_for(ms(880)).await;
             guest.guest_time = if ahead { guest.guest_time + ms(20) } else { guest.guest_time - ms(20) };
-            assert_eq!(guest.correct(), ms(120), "as long as it stood still");
+            assert_eq!(guest.correct(), ms(120), "the length of the pause");
         }
     }
 
@@ -306,7 +304,7 @@ mod tests {
         assert_eq!(lost.since(), None);
         let before = Instant::now();
         lost.on_pause();
-        let since = instant_at(lost.since().expect("it stands still"));
+        let since = instant_at(lost.since().expect("it is paused"));
         assert!(since.saturating_duration_since(before) + before.saturating_duration_since(since) < ms(1_000));
     }
 }

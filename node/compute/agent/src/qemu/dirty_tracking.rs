@@ -3,7 +3,7 @@
 use pollux_memory::{DirtyTracker, GuestMemory, PageSet};
 use pollux_qemu::{DirtyTrackingHandles, TrackingUnavailable};
 use pollux_replication::{
-    GuestOperationError,
+    GuestOperationError, GuestResult,
     dirty_page_readers::{DirtyPageReader, DirtyPageReaders},
 };
 
@@ -11,13 +11,12 @@ use super::{error_context, video_memory_copy::VideoMemoryCopy};
 
 /// The tracker and its readers.
 pub(super) struct DirtyTracking {
-    tracker: DirtyTrackerState,
+    tracker: TrackerState,
     readers: DirtyPageReaders,
     video: Option<VideoMemoryCopy>,
 }
 
-/// The state of the tracker.
-enum DirtyTrackerState {
+enum TrackerState {
     /// Tracking is impossible, for this reason.
     Refused(GuestOperationError),
     /// Tracking was not needed yet.
@@ -33,10 +32,8 @@ impl DirtyTracking {
         tracking: Result<DirtyTrackingHandles, TrackingUnavailable>,
         video: Option<VideoMemoryCopy>,
     ) -> Self {
-        let tracker = tracking.map_or_else(
-            |why| DirtyTrackerState::Refused(GuestOperationError(why.to_string())),
-            DirtyTrackerState::Unused,
-        );
+        let tracker =
+            tracking.map_err(GuestOperationError::new).map_or_else(TrackerState::Refused, TrackerState::Unused);
         Self { tracker, readers: DirtyPageReaders::default(), video }
     }
 
@@ -46,26 +43,24 @@ impl DirtyTracking {
     }
 
     /// Makes that copy exact for a paused guest, also if its writes are not tracked.
-    pub(super) fn sync_video(&mut self, pages: u64) -> Result<(), GuestOperationError> {
+    pub(super) fn sync_video(&mut self, pages: u64) -> GuestResult<()> {
         match (&self.video, &self.tracker) {
             (None, _) => Ok(()),
-            (Some(_), DirtyTrackerState::Attached(_)) => self.scan(pages).map(drop),
-            (Some(video), DirtyTrackerState::Unused(_) | DirtyTrackerState::Refused(_)) => video.copy_all(),
+            (Some(_), TrackerState::Attached(_)) => self.scan(pages).map(drop),
+            (Some(video), TrackerState::Unused(_) | TrackerState::Refused(_)) => video.copy_all(),
         }
     }
 
     /// Begins to track. `false`: that has begun before, or is impossible.
-    pub(super) fn attach(&mut self, memory: &GuestMemory) -> Result<bool, GuestOperationError> {
-        match std::mem::replace(
-            &mut self.tracker,
-            DirtyTrackerState::Refused(GuestOperationError("dirty page tracking could not be started".into())),
-        ) {
-            DirtyTrackerState::Unused(DirtyTrackingHandles { pid, pidfd, uffd }) => {
+    pub(super) fn attach(&mut self, memory: &GuestMemory) -> GuestResult<bool> {
+        let failed = TrackerState::Refused(GuestOperationError::new("dirty page tracking could not be started"));
+        match std::mem::replace(&mut self.tracker, failed) {
+            TrackerState::Unused(DirtyTrackingHandles { pid, pidfd, uffd }) => {
                 let attached = DirtyTracker::attach(pid, pidfd, uffd, memory).map_err(error_context("tracking"))?;
-                self.tracker = DirtyTrackerState::Attached(attached);
+                self.tracker = TrackerState::Attached(attached);
                 Ok(true)
             }
-            other @ (DirtyTrackerState::Attached(_) | DirtyTrackerState::Refused(_)) => {
+            other @ (TrackerState::Attached(_) | TrackerState::Refused(_)) => {
                 self.tracker = other;
                 Ok(false)
             }
@@ -73,7 +68,7 @@ impl DirtyTracking {
     }
 
     /// Begins to track, unless that has begun, and adds a reader.
-    pub(super) fn add_reader(&mut self, memory: &GuestMemory) -> Result<DirtyPageReader, GuestOperationError> {
+    pub(super) fn add_reader(&mut self, memory: &GuestMemory) -> GuestResult<DirtyPageReader> {
         if !self.attach(memory)? {
             // Writes until now are covered by the list of existing pages; only later ones count for this reader.
             self.scan(memory.pages())?;
@@ -82,13 +77,11 @@ impl DirtyTracking {
     }
 
     /// Gives every reader the pages that were written since the last scan, of all `pages`. Returns their number.
-    pub(super) fn scan(&mut self, pages: u64) -> Result<u64, GuestOperationError> {
+    pub(super) fn scan(&mut self, pages: u64) -> GuestResult<u64> {
         let tracker = match &mut self.tracker {
-            DirtyTrackerState::Attached(tracker) => tracker,
-            DirtyTrackerState::Refused(why) => return Err(why.clone()),
-            DirtyTrackerState::Unused(_) => {
-                return Err(GuestOperationError("dirty page tracking has not started".into()));
-            }
+            TrackerState::Attached(tracker) => tracker,
+            TrackerState::Refused(why) => return Err(why.clone()),
+            TrackerState::Unused(_) => return Err(GuestOperationError::new("dirty page tracking has not started")),
         };
         let mut found = PageSet::empty(pages);
         self.video.iter_mut().try_for_each(|video| video.track(tracker, &mut found))?;

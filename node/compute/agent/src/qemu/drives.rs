@@ -12,10 +12,11 @@ mod server;
 use std::{collections::HashMap, os::fd::OwnedFd, sync::Arc, time::Duration};
 
 use bytes::{BufMut, Bytes, BytesMut};
+use futures::future::join_all;
 use parking_lot::{Mutex as SyncMutex, MutexGuard};
 use pollux_disk::BLOCK_BYTES;
 use pollux_qemu::{CdromNbdSocket, DiskNbdSocket, FirmwareFd};
-use pollux_replication::GuestOperationError;
+use pollux_replication::{GuestOperationError, GuestResult};
 use pollux_state::{
     id::{Generation, NodeId, VmId, VolumeId},
     vm::{Disk, DiskRole},
@@ -77,7 +78,7 @@ pub(super) struct GuestDrives {
 
 #[derive(Default)]
 struct GuestDrivesState {
-    /// Changes only while `under` is locked.
+    /// Changes only while `open_generation` is locked.
     drives: Vec<AttachedDrive>,
     /// Handover records from the previous writer, if the guest is live.
     handovers: Option<Vec<VolumeHandover>>,
@@ -151,43 +152,41 @@ impl GuestDrives {
         request: &GuestLaunchRequest,
         disks: Option<Arc<dyn VolumeProvider>>,
         uefi: &UefiImages,
-    ) -> Result<(Self, DriveSockets), GuestOperationError> {
+    ) -> GuestResult<(Self, DriveSockets)> {
         let mut drives = Self::empty(request.vm, disks);
         let mut theirs = DriveSockets::default();
         let (mut variables, mut tpm, standby) = (None, None, request.from != GuestInitialState::Boot);
         let slots: HashMap<VolumeId, usize> = request.spec.disk_slots().collect();
         for disk in &request.spec.disks {
-            let (attached, drive, server, socket) = drives.prepare(disk, request.spec.name.clone())?;
+            let (mut attached, drive, server, socket) = drives.prepare(disk, request.spec.name.clone())?;
             match disk.role {
                 DiskRole::Data => {
                     let slot = slots.get(&disk.volume).copied().unwrap_or_default();
                     drives.tasks.spawn(server.serve_disk(drive));
                     theirs.disks.push(DiskNbdSocket { slot, serial: drives.serial(disk.volume), socket });
-                    drives.state().drives.push(AttachedDrive { slot: Some(slot), ..attached });
+                    attached.slot = Some(slot);
                 }
                 DiskRole::Disc(number) => {
                     drives.tasks.spawn(server.serve_disk(drive));
                     theirs.cdroms.push(CdromNbdSocket { drive: number, socket });
-                    drives.state().drives.push(attached);
                 }
                 DiskRole::Firmware => {
                     let secure = request.spec.secure_boot;
-                    let uefi = uefi.get(secure).map_err(|why| GuestOperationError(why.to_string()))?;
+                    let uefi = uefi.get(secure).map_err(GuestOperationError::new)?;
                     let code = uefi.code().map_err(error_context("its firmware"))?;
                     theirs.firmware = Some(FirmwareFd { code, variables: socket, secure });
-                    let (told, ready) = oneshot::channel();
+                    let (ready_tx, ready) = oneshot::channel();
                     variables = Some((disk.volume, ready));
-                    drives.tasks.spawn(server.serve_firmware(drive, uefi.variables(), secure, standby, told));
-                    drives.state().drives.push(attached);
+                    drives.tasks.spawn(server.serve_firmware(drive, uefi.variables(), secure, standby, ready_tx));
                 }
                 DiskRole::Tpm => {
-                    let ((saver, saving, handle), (told, ready)) = (TpmSaver::start(), oneshot::channel());
+                    let ((saver, saving, handle), (ready_tx, ready)) = (TpmSaver::start(), oneshot::channel());
                     tpm = Some((disk.volume, ready, saver));
                     drives.flash_volumes.push((disk.volume, handle));
-                    drives.tasks.spawn(server.serve_tpm(drive, saving, standby, told));
-                    drives.state().drives.push(attached);
+                    drives.tasks.spawn(server.serve_tpm(drive, saving, standby, ready_tx));
                 }
             }
+            drives.state().drives.push(attached);
         }
         // Everything that a machine needs before its QEMU starts.
         let begun = async {
@@ -200,13 +199,8 @@ impl GuestDrives {
             }
             if let Some((volume, ready, saver)) = tpm {
                 let state = drives.wait_ready(volume, ready).await?;
-                theirs.tpm = Some(TpmVolume {
-                    state,
-                    saver,
-                    busy: drives.tpm_busy.clone(),
-                    failure: drives.tpm_failure.clone(),
-                    stop: drives.stop.clone(),
-                });
+                let (busy, failure) = (drives.tpm_busy.clone(), drives.tpm_failure.clone());
+                theirs.tpm = Some(TpmVolume { state, saver, busy, failure, stop: drives.stop.clone() });
             }
             Ok(())
         };
@@ -223,37 +217,17 @@ impl GuestDrives {
         &self,
         &Disk { volume, role }: &Disk,
         vm: String,
-    ) -> Result<(AttachedDrive, QemuFacingDrive, DriveServer, OwnedFd), GuestOperationError> {
-        let (drive, handle) = QemuFacingDrive::empty(self.disks()?.size(volume)?);
+    ) -> GuestResult<(AttachedDrive, QemuFacingDrive, DriveServer, OwnedFd)> {
+        let (facing, drive) = QemuFacingDrive::empty(self.disks()?.size(volume)?);
         let (ours, socket) = socket_pair()?;
         let (reconnect, reconnects) = mpsc::channel(1);
         let (stop, stopped) = (self.stop.child_token(), CancellationToken::new());
         let read_only = matches!(role, DiskRole::Disc(_));
-        let server = DriveServer {
-            ours,
-            reconnects,
-            stop: stop.clone(),
-            stopped: stopped.clone(),
-            vm,
-            volume: volume.to_string(),
-            read_only,
-        };
-        Ok((
-            AttachedDrive {
-                volume,
-                role,
-                slot: None,
-                drive: handle,
-                handle: None,
-                unplugged: false,
-                reconnect,
-                stop,
-                stopped,
-            },
-            drive,
-            server,
-            socket,
-        ))
+        let server =
+            DriveServer { ours, reconnects, stop: stop.clone(), stopped: stopped.clone(), vm, volume, read_only };
+        let attached =
+            AttachedDrive { volume, role, slot: None, drive, handle: None, unplugged: false, reconnect, stop, stopped };
+        Ok((attached, facing, server, socket))
     }
 
     /// Waits until a firmware or TPM volume is ready.
@@ -261,7 +235,7 @@ impl GuestDrives {
         &self,
         volume: VolumeId,
         ready: oneshot::Receiver<Result<T, FirmwareOrTpmVolumeError>>,
-    ) -> Result<T, GuestOperationError> {
+    ) -> GuestResult<T> {
         let ready = ready.await.unwrap_or(Err(FirmwareOrTpmVolumeError::Stopped));
         ready.map_err(|why| GuestOperationError(format!("{}: {why}", self.name_of(volume))))
     }
@@ -282,8 +256,8 @@ impl GuestDrives {
         named.map_or_else(|| volume.to_string(), |name| format!("volume {name}"))
     }
 
-    fn disks(&self) -> Result<&Arc<dyn VolumeProvider>, GuestOperationError> {
-        self.disks.as_ref().ok_or_else(|| GuestOperationError("this node has no volumes".into()))
+    fn disks(&self) -> GuestResult<&Arc<dyn VolumeProvider>> {
+        self.disks.as_ref().ok_or_else(|| GuestOperationError::new("this node has no volumes"))
     }
 
     fn state(&self) -> MutexGuard<'_, GuestDrivesState> {
@@ -300,7 +274,7 @@ impl GuestDrives {
     }
 
     /// Opens the volumes at `generation`, unless already open.
-    pub(super) async fn open(&self, generation: Generation) -> Result<(), GuestOperationError> {
+    pub(super) async fn open(&self, generation: Generation) -> GuestResult<()> {
         let mut under = self.open_generation.lock().await;
         let handed_over = self.state().handed_over;
         if !handed_over && let Some(why) = self.unusable_reason() {
@@ -312,9 +286,9 @@ impl GuestDrives {
             // The migration for which they were handed over failed; this node stayed the writer.
             if handed_over {
                 let volumes = self.open_volumes();
-                let taken = futures::future::join_all(volumes.iter().map(VolumeHandle::take_back)).await;
+                let taken = join_all(volumes.iter().map(VolumeHandle::take_back)).await;
                 if !taken.into_iter().all(|taken| taken) {
-                    return Err(GuestOperationError("a disk is no longer open".into()));
+                    return Err(GuestOperationError::new("a disk is no longer open"));
                 }
                 self.state().mark_taken_back();
             }
@@ -327,9 +301,9 @@ impl GuestDrives {
         let handovers = self.state().handovers.clone();
         if let (Some(all), Some(disks)) = (&handovers, &self.disks) {
             let writable = drives.iter().enumerate().filter(|(_, it)| !matches!(it.role, DiskRole::Disc(_)));
-            let told: Vec<_> =
+            let volumes: Vec<_> =
                 writable.filter_map(|(number, it)| Some((it.volume, find_handover(it.volume, number, all)?))).collect();
-            disks.rewind(self.vm, generation, &told).await;
+            disks.rewind(self.vm, generation, &volumes).await;
         }
         let opening = drives.iter().enumerate().map(|(number, attached)| {
             let mut handover = handovers.as_ref().and_then(|all| find_handover(attached.volume, number, all));
@@ -374,7 +348,7 @@ impl GuestDrives {
         generation: Generation,
         attached: &AttachedDrive,
         handover: Option<VolumeHandover>,
-    ) -> Result<VolumeHandle, GuestOperationError> {
+    ) -> GuestResult<VolumeHandle> {
         let (opened, handle) = self.disks()?.open(self.vm, generation, attached.volume, handover).await?;
         if !attached.drive.insert(opened).await {
             return Err(GuestOperationError(format!("{}: QEMU has disconnected from it", attached.volume)));
@@ -389,10 +363,10 @@ impl GuestDrives {
         generation: Generation,
         disk: &Disk,
         slot: Option<usize>,
-    ) -> Result<Option<OwnedFd>, GuestOperationError> {
+    ) -> GuestResult<Option<OwnedFd>> {
         let _under = self.open_generation.lock().await;
         if self.state().handed_over {
-            return Err(GuestOperationError("it is migrating".into()));
+            return Err(GuestOperationError::new("it is migrating"));
         }
         if self.all().iter().any(|attached| attached.volume == disk.volume) {
             return Ok(None);
@@ -438,7 +412,7 @@ impl GuestDrives {
 
     /// Grows all replicas if the volume has grown since it was opened. Returns the disk's slot and new size; `None` if
     /// the guest already has that size, or does not use the volume as a disk.
-    pub(super) async fn grow(&self, volume: VolumeId) -> Result<Option<(usize, u64)>, GuestOperationError> {
+    pub(super) async fn grow(&self, volume: VolumeId) -> GuestResult<Option<(usize, u64)>> {
         let attached = self.all().into_iter().find(|attached| attached.volume == volume);
         let Some(AttachedDrive { slot, drive, handle: used, .. }) = attached else { return Ok(None) };
         let size = self.disks()?.size(volume)?;
@@ -447,10 +421,8 @@ impl GuestDrives {
         }
         let handle = used.ok_or_else(|| GuestOperationError(format!("{} is not in use now", self.name_of(volume))))?;
         if !handle.grow(size.next_multiple_of(u64::from(BLOCK_BYTES)), GROW_TIMEOUT).await {
-            return Err(GuestOperationError(format!(
-                "not every replica of {} has grown in time",
-                self.name_of(volume)
-            )));
+            let name = self.name_of(volume);
+            return Err(GuestOperationError(format!("not every replica of {name} has grown in time")));
         }
         drive.grow(size);
         Ok(slot.map(|slot| (slot, size)))
@@ -458,10 +430,10 @@ impl GuestDrives {
 
     /// Returns a new socket for QEMU to reconnect to this slot's disk. The guest must be paused, as the old connection
     /// closes.
-    pub(super) async fn reconnect(&self, at: usize) -> Result<OwnedFd, GuestOperationError> {
+    pub(super) async fn reconnect(&self, at: usize) -> GuestResult<OwnedFd> {
         let reconnect =
             self.all().into_iter().find(|attached| attached.slot == Some(at)).map(|attached| attached.reconnect);
-        let reconnect = reconnect.ok_or_else(|| GuestOperationError("there is no such disk".into()))?;
+        let reconnect = reconnect.ok_or_else(|| GuestOperationError::new("there is no such disk"))?;
         let (ours, theirs) = socket_pair()?;
         reconnect.send(ours).await.map_err(error_context("a disk's socket"))?;
         Ok(theirs)
@@ -482,7 +454,7 @@ impl GuestDrives {
     /// True if all volumes have the guest's writes so far on stable storage within `limit`.
     pub(super) async fn try_flush(&self, limit: Duration) -> bool {
         let volumes = self.open_volumes();
-        let all = futures::future::join_all(volumes.iter().map(VolumeHandle::flush));
+        let all = join_all(volumes.iter().map(VolumeHandle::flush));
         tokio::time::timeout(limit, all).await.is_ok_and(|flushed| flushed.into_iter().all(|flushed| flushed))
     }
 
@@ -495,12 +467,10 @@ impl GuestDrives {
 
     /// The firmware and TPM volumes that still have unsaved writes after this time.
     async fn unsaved_after(&self, limit: Duration) -> Vec<VolumeId> {
-        let waits = self
-            .flash_volumes
-            .iter()
-            .cloned()
-            .map(|(volume, mut handle)| async move { (!handle.wait_saved(limit).await).then_some(volume) });
-        futures::future::join_all(waits).await.into_iter().flatten().collect()
+        let volumes = self.flash_volumes.iter().cloned();
+        let waits =
+            volumes.map(|(volume, mut handle)| async move { (!handle.wait_saved(limit).await).then_some(volume) });
+        join_all(waits).await.into_iter().flatten().collect()
     }
 
     /// The guest is off: leaves nothing to copy for the next user of its volumes. Waits longer for unsaved writes of
@@ -514,7 +484,7 @@ impl GuestDrives {
             );
         }
         let volumes = self.open_volumes();
-        futures::future::join_all(volumes.iter().map(|volume| volume.finish(FLUSH_TIMEOUT))).await;
+        join_all(volumes.iter().map(|volume| volume.finish(FLUSH_TIMEOUT))).await;
     }
 
     /// The guest is paused, and about to be kept for the next incarnation.
@@ -524,12 +494,12 @@ impl GuestDrives {
 
     /// Returns the device state of a paused guest that may resume elsewhere, prefixed with its volumes' handover
     /// records.
-    pub(super) async fn hand_over(&self, state: Bytes) -> Result<Bytes, GuestOperationError> {
+    pub(super) async fn hand_over(&self, state: Bytes) -> GuestResult<Bytes> {
         pack(&self.handovers().await?, &state)
     }
 
     /// Hands the volumes over, and returns their handover records.
-    async fn handovers(&self) -> Result<Vec<VolumeHandover>, GuestOperationError> {
+    async fn handovers(&self) -> GuestResult<Vec<VolumeHandover>> {
         let used: Vec<(AttachedDrive, VolumeHandle)> =
             self.all().into_iter().filter_map(|attached| Some((attached.clone(), attached.handle?))).collect();
         let before = {
@@ -548,22 +518,19 @@ impl GuestDrives {
                         None => (attached.stop.is_cancelled() && !self.stop.is_cancelled()).then_some(None),
                     }
                 });
-                let handovers = futures::future::join_all(handovers).await;
+                let handovers = join_all(handovers).await;
                 handovers.into_iter().collect::<Option<Vec<_>>>().map(|all| all.into_iter().flatten().collect())
             }
         };
-        let handovers = handovers.ok_or_else(|| GuestOperationError("a disk is no longer open".into()))?;
+        let handovers = handovers.ok_or_else(|| GuestOperationError::new("a disk is no longer open"))?;
         self.state().handovers = Some(handovers.clone());
         // If they were never in use here, this owner wrote nothing either.
         Ok(if used.is_empty() { advance_handovers(handovers, |_, then| then.next()) } else { handovers })
     }
 
     /// Strips the handover records from a device state and stores them.
-    pub(super) fn receive(&self, packed: Bytes) -> Result<Bytes, GuestOperationError> {
-        let (head, state) = unpack(&packed).ok_or_else(truncated_state)?;
-        let (head, state) = (packed.slice_ref(head), packed.slice_ref(state));
-        let handovers: Vec<VolumeHandover> =
-            cbor_record::decode(&head, EncodedSizeLimit::State).map_err(error_context("its disk handover records"))?;
+    pub(super) fn receive(&self, packed: Bytes) -> GuestResult<Bytes> {
+        let (handovers, state) = split_handovers(&packed)?;
         let mut own = self.state();
         if let Some(paired) = &mut own.paired {
             // This node is a successor: the copy of its secondary names these, whatever the log says by now.
@@ -636,7 +603,7 @@ fn find_handover(volume: VolumeId, number: usize, all: &[VolumeHandover]) -> Opt
 }
 
 /// Prefixes a device state with a header.
-pub(super) fn pack<T: Serialize + ?Sized>(handovers: &T, state: &Bytes) -> Result<Bytes, GuestOperationError> {
+pub(super) fn pack<T: Serialize + ?Sized>(handovers: &T, state: &Bytes) -> GuestResult<Bytes> {
     let head =
         cbor_record::encode(handovers, EncodedSizeLimit::State).map_err(error_context("its device state header"))?;
     let mut packed = BytesMut::with_capacity(4 + head.len() + state.len());
@@ -652,22 +619,23 @@ pub(super) fn unpack(packed: &[u8]) -> Option<(&[u8], &[u8])> {
     rest.split_at_checked(u32::from_be_bytes(*bytes) as usize)
 }
 
+fn split_handovers(packed: &Bytes) -> GuestResult<(Vec<VolumeHandover>, Bytes)> {
+    let (head, state) = unpack(packed).ok_or_else(truncated_state)?;
+    let handovers = cbor_record::decode(head, EncodedSizeLimit::State);
+    Ok((handovers.map_err(error_context("its disk handover records"))?, packed.slice_ref(state)))
+}
+
 /// The device state alone.
-pub(super) fn device_state(packed: &Bytes) -> Result<Bytes, GuestOperationError> {
+pub(super) fn device_state(packed: &Bytes) -> GuestResult<Bytes> {
     unpack(packed).map(|(_, state)| packed.slice_ref(state)).ok_or_else(truncated_state)
 }
 
 /// Adapts the state for an owner later than intended, which follows on the volumes' `current` generations. Call this only if
 /// nobody wrote in between.
-pub(super) fn reseal_state(
-    packed: &Bytes,
-    current: impl Fn(VolumeId) -> Option<Generation>,
-) -> Result<Bytes, GuestOperationError> {
-    let (head, state) = unpack(packed).ok_or_else(truncated_state)?;
-    let handovers: Vec<VolumeHandover> =
-        cbor_record::decode(head, EncodedSizeLimit::State).map_err(error_context("its disk handover records"))?;
+pub(super) fn reseal_state(packed: &Bytes, current: impl Fn(VolumeId) -> Option<Generation>) -> GuestResult<Bytes> {
+    let (handovers, state) = split_handovers(packed)?;
     let current = |volume: Option<VolumeId>, then| volume.and_then(&current).unwrap_or(then);
-    pack(&advance_handovers(handovers, current), &packed.slice_ref(state))
+    pack(&advance_handovers(handovers, current), &state)
 }
 
 /// The same for handover records alone: a seal, for example, is valid only for the next generation. `now` maps a volume
@@ -686,7 +654,7 @@ fn advance_handovers(
 }
 
 pub(super) fn truncated_state() -> GuestOperationError {
-    GuestOperationError("the device state is truncated".into())
+    GuestOperationError::new("the device state is truncated")
 }
 
 /// QEMU's ends of a machine's drives.
@@ -727,16 +695,16 @@ mod tests {
 
     struct TestConnector {
         registry: ReplicaRegistry,
-        place: ReplicaPath,
+        path: ReplicaPath,
     }
 
     impl ReplicaConnector for TestConnector {
         fn open(&self, replica: ReplicaId) -> BoxFuture<'static, Result<ConnectedReplica, BoxError>> {
-            let (registry, place) = (self.registry.clone(), self.place.clone());
+            let (registry, path) = (self.registry.clone(), self.path.clone());
             Box::pin(async move {
                 let me = Owner { node: NodeId(1), incarnation: Incarnation(1) };
                 let claim = ReplicaClaim::new(VolumeId(1), replica, Generation(1), me, SIZE);
-                let opened = registry.open(&claim, &place).await?;
+                let opened = registry.open(&claim, &path).await?;
                 let OpenedReplicaSession { client, dirty_map, boot_id, written } = opened;
                 Ok(ConnectedReplica { client: Box::new(client), dirty_map, boot_id, written })
             })
@@ -763,7 +731,7 @@ mod tests {
             None
         }
 
-        fn size(&self, _: VolumeId) -> Result<u64, GuestOperationError> {
+        fn size(&self, _: VolumeId) -> GuestResult<u64> {
             Ok(SIZE)
         }
 
@@ -777,7 +745,7 @@ mod tests {
             _: Generation,
             _: VolumeId,
             handover: Option<VolumeHandover>,
-        ) -> Result<(Volume, VolumeHandle), GuestOperationError> {
+        ) -> GuestResult<(Volume, VolumeHandle)> {
             self.opened.fetch_add(1, Ordering::Relaxed);
             let plan = VolumeStartParams {
                 name: "data".into(),
@@ -789,7 +757,7 @@ mod tests {
                 limits: Default::default(),
             };
             let started = Volume::start(plan, self.to.clone(), self.set.subscribe()).await;
-            started.map_err(|error| GuestOperationError(error.to_string()))
+            started.map_err(GuestOperationError::new)
         }
     }
 
@@ -797,9 +765,9 @@ mod tests {
     fn one_disk() -> (GuestDrives, Arc<TestNode>, (tempfile::TempDir, OwnedFd)) {
         let directory = tempfile::tempdir().unwrap();
         let pool = Pool::open(directory.path()).unwrap();
-        let place = ReplicaPath { pool, name: "v".into(), engine: IoEngineKind::Threads, rewind: None };
-        place.create(SIZE).unwrap();
-        let to = Arc::new(TestConnector { registry: ReplicaRegistry::new("a boot".into()), place });
+        let path = ReplicaPath { pool, name: "v".into(), engine: IoEngineKind::Threads, rewind: None };
+        path.create(SIZE).unwrap();
+        let to = Arc::new(TestConnector { registry: ReplicaRegistry::new("a boot".into()), path });
         let set = InSyncSet { version: 1, members: [REPLICA].into(), replicas: [REPLICA].into(), retiring: [].into() };
         let node = Arc::new(TestNode { to, set: watch::Sender::new(set), opened: AtomicU64::new(0) });
         let drives = GuestDrives::empty(VmId(1), Some(node.clone()));
@@ -817,8 +785,7 @@ mod tests {
         leaving.stop.cancel();
         leaving.stopped.cancelled().await;
         let packed = drives.hand_over(Bytes::new()).await.unwrap();
-        let handovers: Vec<VolumeHandover> =
-            cbor_record::decode(unpack(&packed).unwrap().0, EncodedSizeLimit::State).unwrap();
+        let (handovers, _) = split_handovers(&packed).unwrap();
         assert!(handovers.is_empty());
         drives.shutdown().await;
         assert!(drives.hand_over(Bytes::new()).await.is_err(), "the machine has ended");
@@ -827,8 +794,7 @@ mod tests {
     /// The volumes that an epoch names.
     async fn named(drives: &GuestDrives, epoch: u64) -> Vec<VolumeId> {
         let state = drives.end_epoch(epoch, Bytes::new()).await.unwrap();
-        let handovers: Vec<VolumeHandover> =
-            cbor_record::decode(unpack(&state).unwrap().0, EncodedSizeLimit::State).unwrap();
+        let (handovers, _) = split_handovers(&state).unwrap();
         handovers.into_iter().filter_map(|handover| handover.volume).collect()
     }
 
@@ -868,13 +834,12 @@ mod tests {
             // The volume says so with its next tick, and takes requests in order.
             assert!(used.flush().await);
             let mut status = used.status();
-            let told =
+            let notified =
                 tokio::time::timeout(Duration::from_secs(2), status.wait_for(|it| it.rollback_replicas == [REPLICA]));
-            assert_eq!(told.await.is_ok(), is_notified);
+            assert_eq!(notified.await.is_ok(), is_notified);
 
             let state = drives.end_epoch(1, Bytes::new()).await.unwrap();
-            let handovers: Vec<VolumeHandover> =
-                cbor_record::decode(unpack(&state).unwrap().0, EncodedSizeLimit::State).unwrap();
+            let (handovers, _) = split_handovers(&state).unwrap();
             assert_eq!(handovers[0].epoch, Some(after + 1), "its volumes count on");
             drives.shutdown().await;
         }
@@ -931,21 +896,13 @@ mod tests {
 
     #[tokio::test]
     async fn unresumed_kept_guest_follows_volume_generation() {
-        let under = |left: &Bytes| {
-            let handovers: Vec<VolumeHandover> =
-                cbor_record::decode(unpack(left).unwrap().0, EncodedSizeLimit::State).unwrap();
-            handovers[0].under
-        };
+        let under = |packed: &Bytes| split_handovers(packed).unwrap().0[0].under;
         let handovers =
             vec![VolumeHandover { under: Some(Generation(7)), volume: Some(VolumeId(1)), ..VolumeHandover::default() }];
         let left = pack(&handovers, &Bytes::from_static(b"devices")).unwrap();
         let now = |generation| under(&reseal_state(&left, |_| Some(Generation(generation))).unwrap());
         assert_eq!(now(8), Some(Generation(8)), "it was killed before");
-        assert_eq!(
-            now(7),
-            Some(Generation(7)),
-            "only the guest's pair had ended: the same owner has the right to write"
-        );
+        assert_eq!(now(7), Some(Generation(7)), "only the guest's pair had ended: the writer is the same");
         // It could not reach the disks, and leaves the guest to the next one.
         let drives = GuestDrives::empty(VmId(1), None);
         drives.state().handovers = Some(handovers);

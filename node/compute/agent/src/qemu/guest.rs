@@ -24,7 +24,7 @@ use pollux_memory::GuestMemory;
 use pollux_net::NicPortHandle;
 use pollux_qemu::{GuestAgent, QemuMachine, QemuMachineStatus, QmpError, VcpuStats, VncConnection};
 use pollux_replication::{
-    EpochHistory, EpochStats, GuestOperationError, MemoryVerifyProgress, ReplicableGuest,
+    EpochHistory, EpochStats, GuestOperationError, GuestResult, MemoryVerifyProgress, ReplicableGuest,
     dirty_page_readers::FormerPairDirtyPages,
 };
 use pollux_state::{
@@ -32,7 +32,7 @@ use pollux_state::{
     vm::{HotpluggableDevice, VmSpec},
 };
 use pollux_vm::VmEffectTicket;
-use pollux_wire::{OUTPUT_COMMIT_EVENTS, rpc_error_codes::error_chain};
+use pollux_wire::OUTPUT_COMMIT_EVENTS;
 use tokio::{
     sync::{Mutex, watch},
     time::Instant,
@@ -135,22 +135,16 @@ impl QemuGuest {
         ports: Vec<NicPort>,
         drives: GuestDrives,
     ) -> Arc<Self> {
-        let video = machine.video().filter(|_| request.from == GuestInitialState::Boot);
+        let is_standby = request.from != GuestInitialState::Boot;
+        let video = machine.video().filter(|_| !is_standby);
         let video = video.map(|video| VideoMemoryCopy::new(video.clone(), memory.clone()));
         let tracked = DirtyTracking::new(machine.take_tracking(), video);
-        let boost = match request.from {
-            GuestInitialState::Boot => None,
-            GuestInitialState::Standby
-            | GuestInitialState::RetainedMemory
-            | GuestInitialState::Kept
-            | GuestInitialState::SameMemory => CpuBoost::apply(cgroup.as_deref(), machine.child().pid())
-                .inspect_err(
-                    |error| tracing::debug!(vm = machine.name(), %error, "cannot raise its machine's CPU priority"),
-                )
-                .ok(),
-        };
+        let boost = is_standby.then(|| CpuBoost::apply(cgroup.as_deref(), machine.child().pid()));
+        if let Some(Err(error)) = &boost {
+            tracing::debug!(vm = machine.name(), %error, "cannot raise its machine's CPU priority");
+        }
         let run = GuestPauseControl::default();
-        let inside = GuestAgentMonitor::new(agent.map(|agent| agent.with_halt_lock(run.halt_lock())));
+        let agent = GuestAgentMonitor::new(agent.map(|agent| agent.with_halt_lock(run.halt_lock())));
         Arc::new(Self {
             vm: request.vm,
             offloads: request.offloads,
@@ -161,15 +155,15 @@ impl QemuGuest {
             machine,
             memory,
             cgroup,
-            boost: SyncMutex::new(boost),
+            boost: SyncMutex::new(boost.and_then(Result::ok)),
             drives,
             tracker: Arc::new(Mutex::new(tracked)),
             run,
             lockstep: SyncMutex::default(),
             setups: SyncMutex::default(),
-            agent: inside,
+            agent,
             memory_handed_off: AtomicBool::new(false),
-            is_standby: AtomicBool::new(request.from != GuestInitialState::Boot),
+            is_standby: AtomicBool::new(is_standby),
             saved: SyncMutex::default(),
             stopped: CancellationToken::new(),
         })
@@ -208,19 +202,19 @@ impl QemuGuest {
     }
 
     /// Scans for all readers. Returns the number of pages that were written since anybody's last scan.
-    async fn scan_dirty_pages(&self) -> Result<u64, GuestOperationError> {
+    async fn scan_dirty_pages(&self) -> GuestResult<u64> {
         let (mut tracked, pages) = (self.tracker.clone().lock_owned().await, self.memory.pages());
         blocking(move || tracked.scan(pages)).await
     }
 
     /// Resizes the disk in this slot of a paused guest.
-    async fn resize_disk(&self, disk: usize, size: u64) -> Result<(), GuestOperationError> {
+    async fn resize_disk(&self, disk: usize, size: u64) -> GuestResult<()> {
         let socket = self.drives.reconnect(disk).await?;
         self.machine.grow_disk(disk, socket, size).await.map_err(error_context("resizing a disk"))
     }
 
     /// Volumes may have grown since a standby was made, and its guest may know that: it must not find a smaller disk (safety rule 13).
-    async fn resize_grown_disks(&self) -> Result<(), GuestOperationError> {
+    async fn resize_grown_disks(&self) -> GuestResult<()> {
         for volume in self.drives.grown_volumes() {
             if let Some((disk, size)) = self.drives.grow(volume).await? {
                 self.resize_disk(disk, size).await?;
@@ -230,7 +224,7 @@ impl QemuGuest {
     }
 
     /// Halts the guest briefly.
-    async fn halt_with(&self, stop: impl Future<Output = Result<(), QmpError>>) -> Result<(), GuestOperationError> {
+    async fn halt_with(&self, stop: impl Future<Output = Result<(), QmpError>>) -> GuestResult<()> {
         self.run.begin_halt().await;
         let stopped = stop.await.map_err(error_context("stop"));
         if stopped.is_err() {
@@ -328,7 +322,7 @@ impl Guest for QemuGuest {
         self.drives.finish_writes().await;
     }
 
-    async fn pause(&self) -> Result<(), GuestOperationError> {
+    async fn pause(&self) -> GuestResult<()> {
         let ran = self.run.may_run();
         self.run.begin_pause().await;
         self.stop_at_safe_point(ran).await?;
@@ -346,7 +340,7 @@ impl Guest for QemuGuest {
         self.nics.try_each_fence("unlock", |port| port.unlock(fence_key(ticket)))
     }
 
-    async fn advance(&self, generation: Generation, time: Duration) -> Result<(), GuestOperationError> {
+    async fn advance(&self, generation: Generation, time: Duration) -> GuestResult<()> {
         self.nics.advance(generation, time).await
     }
 
@@ -380,7 +374,7 @@ impl Guest for QemuGuest {
         self.nics.announce().await;
     }
 
-    async fn throttle(&self, percent: u8) -> Result<(), GuestOperationError> {
+    async fn throttle(&self, percent: u8) -> GuestResult<()> {
         self.machine.throttle(percent).await.map_err(error_context("its CPU throttle"))
     }
 
@@ -388,7 +382,7 @@ impl Guest for QemuGuest {
         self.nics.first_frame().await
     }
 
-    async fn power_button(&self) -> Result<(), GuestOperationError> {
+    async fn power_button(&self) -> GuestResult<()> {
         self.machine.powerdown().await.map_err(error_context("system_powerdown"))
     }
 
@@ -396,20 +390,20 @@ impl Guest for QemuGuest {
         self.run.with_clock(|clock| clock.on_arrival(since));
     }
 
-    async fn load(&self, state: Bytes) -> Result<(), GuestOperationError> {
+    async fn load(&self, state: Bytes) -> GuestResult<()> {
         let state = self.drives.receive(state)?;
         self.before_loading().await;
         let state = if self.has_screen { video_memory_copy::append_to_state(state, &self.memory) } else { state };
-        self.machine.load_state(state).await.map_err(|error| GuestOperationError(error_chain(&error)))?;
+        self.machine.load_state(state).await.map_err(GuestOperationError::with_causes)?;
         if let Some(video) = self.machine.video() {
             self.tracker.lock().await.set_video(VideoMemoryCopy::new(video.clone(), self.memory.clone()));
         }
         Ok(())
     }
 
-    async fn keep(&self, generation: Generation) -> Result<(), GuestOperationError> {
+    async fn keep(&self, generation: Generation) -> GuestResult<()> {
         let kept =
-            self.factory.kept_guests.get().ok_or_else(|| GuestOperationError("this node keeps no guests".into()))?;
+            self.factory.kept_guests.get().ok_or_else(|| GuestOperationError::new("this node keeps no guests"))?;
         self.factory.discard_retained_memory(self.vm);
         self.drives.prepare_keep();
         let saved = self.saved.lock().clone();
@@ -435,7 +429,7 @@ impl Guest for QemuGuest {
         left
     }
 
-    async fn step_down(&self, request: GuestLaunchRequest) -> Result<Arc<dyn Guest>, GuestOperationError> {
+    async fn step_down(&self, request: GuestLaunchRequest) -> GuestResult<Arc<dyn Guest>> {
         let written = if self.is_standby.load(Ordering::Acquire) { Ok(0) } else { self.scan_dirty_pages().await };
         // The sink of the next pair has the memory.
         self.memory_handed_off.store(true, Ordering::Release);
@@ -479,7 +473,7 @@ impl Guest for QemuGuest {
         }
     }
 
-    async fn measure_pause(&self) -> Result<Duration, GuestOperationError> {
+    async fn measure_pause(&self) -> GuestResult<Duration> {
         let mut halted = Duration::ZERO;
         // The first halt takes longer than later ones.
         for _ in 0..2 {
@@ -489,7 +483,7 @@ impl Guest for QemuGuest {
             let saved = self.machine.checkpoint().await;
             self.unpause().await?;
             halted = began.elapsed();
-            saved.map_err(|error| GuestOperationError(error_chain(&error)))?;
+            saved.map_err(GuestOperationError::with_causes)?;
         }
         Ok(halted)
     }
@@ -516,7 +510,7 @@ impl Guest for QemuGuest {
         Some(self.lockstep().compared.subscribe())
     }
 
-    async fn grow(&self, volume: VolumeId) -> Result<(), GuestOperationError> {
+    async fn grow(&self, volume: VolumeId) -> GuestResult<()> {
         let Some((disk, size)) = self.drives.grow(volume).await? else { return Ok(()) };
         self.prepare_pause().await;
         self.pause_briefly().await?;
@@ -534,7 +528,7 @@ impl Guest for QemuGuest {
         self.hotplug(generation, spec, device).await
     }
 
-    async fn unplug(&self, spec: &VmSpec, device: &HotpluggableDevice, force: bool) -> Result<(), GuestOperationError> {
+    async fn unplug(&self, spec: &VmSpec, device: &HotpluggableDevice, force: bool) -> GuestResult<()> {
         self.hot_unplug(spec, device, force).await
     }
 
@@ -580,14 +574,14 @@ impl Guest for QemuGuest {
         self.machine.console().written()
     }
 
-    async fn screen(&self) -> Result<VncConnection, GuestOperationError> {
+    async fn screen(&self) -> GuestResult<VncConnection> {
         if !self.has_screen {
-            return Err(GuestOperationError("it has no screen".into()));
+            return Err(GuestOperationError::new("it has no screen"));
         }
         self.machine.screen().await.map_err(error_context("its screen"))
     }
 
-    async fn send_input(&self, screen: &VncConnection, input: &[u8]) -> Result<bool, GuestOperationError> {
+    async fn send_input(&self, screen: &VncConnection, input: &[u8]) -> GuestResult<bool> {
         let Some(_running) = self.run.lock_running().await else { return Ok(false) };
         // QEMU stops a guest whose disk has failed by itself.
         if !self.drives.stalled_volumes().is_empty()

@@ -1,11 +1,11 @@
 //! Polls the guest agent, if there is one, to correct the guest's clock and report its addresses.
 //!
 //! A guest's clock stops whenever the guest is paused: in a migration, and many times a second in lockstep. It is set
-//! forward by that time ([`super::clock`]), and never back.
+//! forward by that time ([`super::clock_drift`]), and never back.
 
 use std::{net::IpAddr, time::Duration};
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use pollux_qemu::{GuestAgent, GuestAgentError};
 use tokio::{sync::Notify, time::Instant};
 
@@ -59,17 +59,9 @@ impl GuestAgentMonitor {
         Self { agent, ..Self::default() }
     }
 
-    fn report(&self) -> MutexGuard<'_, Option<GuestAgentReport>> {
-        self.report.lock()
-    }
-
-    fn freeze_state(&self) -> MutexGuard<'_, GuestFsFreezeState> {
-        self.freeze_state.lock()
-    }
-
     /// The guest's addresses; `None`: no agent answers.
     pub(super) fn addresses(&self) -> Option<Vec<IpAddr>> {
-        self.report().as_ref().map(|reported| reported.addresses.clone())
+        self.report.lock().as_ref().map(|reported| reported.addresses.clone())
     }
 
     /// When a previously responsive agent stopped responding, in Unix milliseconds.
@@ -80,9 +72,9 @@ impl GuestAgentMonitor {
     /// Freezes the guest's file systems; `false`: nobody can, or none is frozen.
     pub(super) async fn freeze(&self) -> bool {
         // One that did not answer lately would only take time.
-        let Some(agent) = self.agent.as_ref().filter(|_| self.report().is_some()) else { return false };
+        let Some(agent) = self.agent.as_ref().filter(|_| self.report.lock().is_some()) else { return false };
         {
-            let mut state = self.freeze_state();
+            let mut state = self.freeze_state.lock();
             if *state != GuestFsFreezeState::Thawed {
                 tracing::info!("the guest's file systems were frozen before, and are not thawed yet");
                 return false;
@@ -103,7 +95,7 @@ impl GuestAgentMonitor {
     pub(super) async fn thaw(&self) {
         let Some(agent) = &self.agent else { return };
         {
-            let mut state = self.freeze_state();
+            let mut state = self.freeze_state.lock();
             if *state != GuestFsFreezeState::Frozen {
                 return;
             }
@@ -125,7 +117,7 @@ impl GuestAgentMonitor {
                 }
             }
         }
-        *self.freeze_state() = GuestFsFreezeState::Thawed;
+        *self.freeze_state.lock() = GuestFsFreezeState::Thawed;
     }
 
     /// Polls the agent forever.
@@ -140,25 +132,21 @@ impl GuestAgentMonitor {
 
     /// One check. Returns the delay before the next.
     async fn poll(&self, agent: &GuestAgent, guest: &QemuGuest) -> Duration {
-        let asked = Instant::now();
+        let (vm, asked) = (guest.name(), Instant::now());
         let clock = match agent.time().await {
             Ok(clock) => clock,
             // The agent refuses while file systems are frozen. Whoever froze them may be gone, or on another node.
-            Err(GuestAgentError::Refused(why)) if *self.freeze_state() == GuestFsFreezeState::Thawed => {
+            Err(GuestAgentError::Refused(why)) if *self.freeze_state.lock() == GuestFsFreezeState::Thawed => {
                 match agent.thaw().await {
-                    Ok(()) => {
-                        tracing::info!(vm = guest.name(), "found the guest's file systems frozen, and thawed them")
-                    }
-                    Err(error) => {
-                        tracing::debug!(vm = guest.name(), why, %error, "the guest agent refused the request")
-                    }
+                    Ok(()) => tracing::info!(vm, "found the guest's file systems frozen, and thawed them"),
+                    Err(error) => tracing::debug!(vm, why, %error, "the guest agent refused the request"),
                 }
                 return FAST_POLL;
             }
             Err(GuestAgentError::Refused(_)) => return FAST_POLL,
             Err(error) => {
-                if self.report().take().is_some() {
-                    tracing::info!(vm = guest.name(), %error, "the guest agent stopped responding");
+                if self.report.lock().take().is_some() {
+                    tracing::info!(vm, %error, "the guest agent stopped responding");
                     *self.unresponsive_since.lock() = Some(host_ms());
                 }
                 return RETRY_POLL;
@@ -172,25 +160,22 @@ impl GuestAgentMonitor {
         match lost {
             Some(_) if is_imprecise => {}
             Some((lost, target)) => {
-                tracing::debug!(vm = guest.name(), ?lost, "setting the guest's clock");
-                if set_clock(agent, guest.name(), target).await {
+                tracing::debug!(vm, ?lost, "setting the guest's clock");
+                if set_clock(agent, vm, target).await {
                     guest.run.with_clock(|lost| lost.on_clock_set(target));
                     guest.mark_clock_synced();
                 }
             }
             None => guest.mark_clock_synced(),
         }
-        let old = self.report().as_ref().is_none_or(|reported| reported.at.elapsed() >= IDLE_POLL);
+        let old = self.report.lock().as_ref().is_none_or(|reported| reported.at.elapsed() >= IDLE_POLL);
         if old {
-            let addresses = match agent.addresses().await {
-                Ok(addresses) => addresses,
-                Err(error) => {
-                    tracing::debug!(vm = guest.name(), %error, "the guest agent failed to list addresses");
-                    // Those that it had are a better answer than none.
-                    self.addresses().unwrap_or_default()
-                }
-            };
-            *self.report() = Some(GuestAgentReport { addresses, at: Instant::now() });
+            let addresses = agent.addresses().await.unwrap_or_else(|error| {
+                tracing::debug!(vm, %error, "the guest agent failed to list addresses");
+                // Those that it had are a better answer than none.
+                self.addresses().unwrap_or_default()
+            });
+            *self.report.lock() = Some(GuestAgentReport { addresses, at: Instant::now() });
         }
         if is_imprecise || guest.is_in_lockstep() { FAST_POLL } else { IDLE_POLL }
     }
@@ -259,11 +244,11 @@ mod tests {
         let (agent, guest) = GuestAgent::channel().unwrap();
         let guest = UnixStream::from_std(guest.into()).unwrap();
         let monitor = GuestAgentMonitor::new(Some(agent));
-        *monitor.report() = Some(GuestAgentReport { addresses: Vec::new(), at: Instant::now() });
+        *monitor.report.lock() = Some(GuestAgentReport { addresses: Vec::new(), at: Instant::now() });
         let snapshot = async {
             assert!(!monitor.freeze().await, "it takes too long");
             monitor.thaw().await;
-            assert_eq!(*monitor.freeze_state(), GuestFsFreezeState::Thawed);
+            assert_eq!(*monitor.freeze_state.lock(), GuestFsFreezeState::Thawed);
         };
 
         let (frozen, ()) = tokio::join!(slow_agent(guest), snapshot);

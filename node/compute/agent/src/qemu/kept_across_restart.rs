@@ -18,7 +18,7 @@ use std::{
 use bytes::Bytes;
 use pollux_cgroup::{MemoryHolderCommand, NodeCgroups};
 use pollux_memory::GuestMemory;
-use pollux_replication::{ConsoleLog, GuestOperationError};
+use pollux_replication::{ConsoleLog, GuestOperationError, GuestResult};
 use pollux_state::id::{Generation, VmId, VolumeId};
 use pollux_wire::{cbor_record, limits::EncodedSizeLimit};
 use serde::{Deserialize, Serialize};
@@ -29,6 +29,7 @@ use super::{
     drives::{pack, reseal_state, truncated_state, unpack},
     error_context,
 };
+use crate::ignore_not_found;
 
 /// The guests that are kept for the next incarnation. Cheap to clone.
 #[derive(Clone)]
@@ -81,7 +82,7 @@ impl GuestsKeptAcrossRestart {
         &self,
         resume_generation: impl Fn(VmId, Generation) -> Option<Generation>,
         written: impl Fn(VolumeId) -> Option<Generation>,
-    ) -> Result<(), GuestOperationError> {
+    ) -> GuestResult<()> {
         let KeptGuestsInner { dir, cgroups, .. } = &*self.0;
         let files = fs::read_dir(dir).map_err(error_context("the guests kept by an earlier daemon"))?;
         let names = files.flatten().filter_map(|file| file.file_name().into_string().ok());
@@ -105,14 +106,12 @@ impl GuestsKeptAcrossRestart {
         vm: VmId,
         resume_generation: impl Fn(VmId, Generation) -> Option<Generation>,
         written: impl Fn(VolumeId) -> Option<Generation>,
-    ) -> Result<(), GuestOperationError> {
+    ) -> GuestResult<()> {
         let (info, state) = self.read(vm)?;
-        let stale = || GuestOperationError("it has stopped, or resumed elsewhere".into());
+        let stale = || GuestOperationError::new("it has stopped, or resumed elsewhere");
         let generation = resume_generation(vm, info.generation).ok_or_else(stale)?;
-        self.0
-            .cgroups
-            .open_held(&vm.to_string())
-            .map_err(error_context("its memory, which is kept for a limited time"))?;
+        let memory = self.0.cgroups.open_held(&vm.to_string());
+        memory.map_err(error_context("its memory, which is kept for a limited time"))?;
         if generation == info.generation {
             return Ok(());
         }
@@ -122,13 +121,7 @@ impl GuestsKeptAcrossRestart {
     }
 
     /// Keeps a paused guest. The next incarnation finds nothing until this has returned.
-    pub(super) async fn keep(
-        &self,
-        vm: VmId,
-        info: KeptGuestInfo,
-        memory: OwnedFd,
-        state: Bytes,
-    ) -> Result<(), GuestOperationError> {
+    pub(super) async fn keep(&self, vm: VmId, info: KeptGuestInfo, memory: OwnedFd, state: Bytes) -> GuestResult<()> {
         let kept = self.clone();
         blocking(move || {
             kept.0.cgroups.hold(&vm.to_string(), memory, &kept.0.holder).map_err(error_context("its memory"))?;
@@ -141,7 +134,7 @@ impl GuestsKeptAcrossRestart {
         .await
     }
 
-    fn write(&self, vm: VmId, info: KeptGuestInfo, state: &Bytes) -> Result<(), GuestOperationError> {
+    fn write(&self, vm: VmId, info: KeptGuestInfo, state: &Bytes) -> GuestResult<()> {
         let KeptGuestInfo { generation, log, held, since } = info;
         let (boot, console_start, console) = (self.0.boot.clone(), log.start, log.bytes);
         let record = KeptGuestHeader { boot, generation, console_start, console, held, since };
@@ -160,7 +153,7 @@ impl GuestsKeptAcrossRestart {
     pub(super) async fn take(
         &self,
         request: &GuestLaunchRequest,
-    ) -> Result<(GuestMemory, Bytes, Option<Duration>), GuestOperationError> {
+    ) -> GuestResult<(GuestMemory, Bytes, Option<Duration>)> {
         let (kept, vm) = (self.clone(), request.vm);
         let (name, bytes) = (request.spec.name.clone(), super::video_memory_copy::memory_file_bytes(&request.spec));
         blocking(move || {
@@ -172,7 +165,7 @@ impl GuestsKeptAcrossRestart {
         .await
     }
 
-    fn read(&self, vm: VmId) -> Result<(KeptGuestInfo, Bytes), GuestOperationError> {
+    fn read(&self, vm: VmId) -> GuestResult<(KeptGuestInfo, Bytes)> {
         let packed =
             Bytes::from(fs::read(self.path(vm)).map_err(error_context("the state saved by the previous daemon"))?);
         let (head, state) = unpack(&packed).ok_or_else(truncated_state)?;
@@ -180,19 +173,15 @@ impl GuestsKeptAcrossRestart {
             cbor_record::decode(head, EncodedSizeLimit::State)
                 .map_err(error_context("the state saved by the previous daemon"))?;
         if boot != self.0.boot {
-            return Err(GuestOperationError("the host has rebooted since the guest was kept".into()));
+            return Err(GuestOperationError::new("the host has rebooted since the guest was kept"));
         }
         Ok((KeptGuestInfo { generation, log: ConsoleLog { start, bytes }, held, since }, packed.slice_ref(state)))
     }
 
     /// Frees the memory of a guest with which nobody will continue. Blocks. After an error somebody still could.
-    pub(super) fn discard(&self, vm: VmId) -> Result<(), GuestOperationError> {
-        match fs::remove_file(self.path(vm)) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                return Err(error_context("the guest kept by an earlier daemon")(error));
-            }
-            _ => {}
-        }
+    pub(super) fn discard(&self, vm: VmId) -> GuestResult<()> {
+        ignore_not_found(fs::remove_file(self.path(vm)))
+            .map_err(error_context("the guest kept by an earlier daemon"))?;
         if let Err(error) = self.0.cgroups.release(&vm.to_string()) {
             tracing::error!(%vm, %error, "cannot free the memory of a guest kept by an earlier daemon");
         }

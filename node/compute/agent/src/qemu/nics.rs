@@ -12,7 +12,7 @@ use pollux_net::{
     SendPermitExpired, Tap, rtnl_lock_offload, tap_name,
 };
 use pollux_qemu::NicTapFd;
-use pollux_replication::GuestOperationError;
+use pollux_replication::GuestResult;
 use pollux_state::{
     id::{Generation, MacAddr, VmId},
     limits::FENCE_MS,
@@ -27,6 +27,8 @@ use super::{MachineFactory, error_context};
 
 /// A NIC's MAC address and port.
 pub(super) type NicPort = (MacAddr, NicPortHandle);
+
+type FenceResult = Result<(), SendPermitExpired>;
 
 /// The NIC ports of one guest.
 pub(super) struct GuestNics {
@@ -61,29 +63,16 @@ impl GuestNics {
 
     /// Applies an operation to the fence of every NIC; `false`: one has expired. While
     /// the guest is being ended there are none.
-    pub(super) fn try_each_fence(
-        &self,
-        what: &str,
-        action: impl Fn(&NicPortHandle) -> Result<(), SendPermitExpired>,
-    ) -> bool {
+    pub(super) fn try_each_fence(&self, what: &str, action: impl Fn(&NicPortHandle) -> FenceResult) -> bool {
         self.ports.try_read().map_or(true, |ports| self.apply_to_fences(&ports, what, action))
     }
 
     /// The same, but waits for a hotplug in progress.
-    pub(super) async fn for_each_fence(
-        &self,
-        what: &str,
-        action: impl Fn(&NicPortHandle) -> Result<(), SendPermitExpired>,
-    ) -> bool {
+    pub(super) async fn for_each_fence(&self, what: &str, action: impl Fn(&NicPortHandle) -> FenceResult) -> bool {
         self.apply_to_fences(&self.ports.read().await, what, action)
     }
 
-    fn apply_to_fences(
-        &self,
-        ports: &[NicPort],
-        what: &str,
-        action: impl Fn(&NicPortHandle) -> Result<(), SendPermitExpired>,
-    ) -> bool {
+    fn apply_to_fences(&self, ports: &[NicPort], what: &str, action: impl Fn(&NicPortHandle) -> FenceResult) -> bool {
         let mut all = true;
         for (mac, port) in ports {
             let Err(error) = action(port) else { continue };
@@ -94,7 +83,7 @@ impl GuestNics {
     }
 
     /// Opens the gates for a guest that is about to run under `generation`.
-    pub(super) async fn open(&self, generation: Generation) -> Result<(), GuestOperationError> {
+    pub(super) async fn open(&self, generation: Generation) -> GuestResult<()> {
         let ports = self.ports.read().await;
         for (_, port) in &*ports {
             match port.set_generation(generation).await {
@@ -107,7 +96,7 @@ impl GuestNics {
     }
 
     /// Advances to `generation`; from now on each fence renewal lasts for `time`.
-    pub(super) async fn advance(&self, generation: Generation, time: Duration) -> Result<(), GuestOperationError> {
+    pub(super) async fn advance(&self, generation: Generation, time: Duration) -> GuestResult<()> {
         let ports = self.ports.read().await;
         self.settings.lock().advanced = Some((generation, time));
         for (_, port) in &*ports {
@@ -263,7 +252,7 @@ impl GuestNics {
     }
 
     /// Opens the gate of a NIC hotplugged while the guest runs at `generation`.
-    pub(super) async fn open_one(&self, mac: MacAddr, generation: Generation) -> Result<(), GuestOperationError> {
+    pub(super) async fn open_one(&self, mac: MacAddr, generation: Generation) -> GuestResult<()> {
         let ports = self.ports.read().await;
         // Its pair may have changed since.
         let generation = self.settings.lock().advanced.map_or(generation, |(now, _)| now.max(generation));
@@ -299,17 +288,15 @@ impl MachineFactory {
         generation: Generation,
         (nic, at): (&Nic, usize),
         offloads: bool,
-    ) -> Result<(NicPort, NicTapFd), GuestOperationError> {
+    ) -> GuestResult<(NicPort, NicTapFd)> {
         let number = u8::try_from(at).map_err(error_context("a NIC's index"))?;
         let (wire, nic_fd) = create_nic((nic, at), offloads).await?;
         let name = tap_name(vm, number).map_err(error_context("a NIC"))?;
         let (bridge, mtu, vlans) = (nic.bridge.clone(), nic.mtu, crate::vm_admission_check::vlans(nic));
-        let tap = rtnl_lock_offload::run(move || Tap::open_with_vlans(&name, &bridge, mtu, vlans))
-            .await
-            .map_err(error_context("a NIC"))?;
-        let fence = KernelNicFence::install(&tap, fence_time(Duration::from_millis(FENCE_MS)))
-            .await
-            .map_err(error_context("a NIC"))?;
+        let tap = rtnl_lock_offload::run(move || Tap::open_with_vlans(&name, &bridge, mtu, vlans)).await;
+        let tap = tap.map_err(error_context("a NIC"))?;
+        let fence = KernelNicFence::install(&tap, fence_time(Duration::from_millis(FENCE_MS))).await;
+        let fence = fence.map_err(error_context("a NIC"))?;
         let config = NicPortConfig { vm, nic: number, generation };
         Ok(((nic.mac, NicPortTask::start(config, wire, tap, Some(fence), &self.tasks)), nic_fd))
     }
@@ -321,10 +308,7 @@ fn fence_time(time: Duration) -> Duration {
 }
 
 /// Creates QEMU's side of a NIC, and its wire.
-pub(super) async fn create_nic(
-    (nic, slot): (&Nic, usize),
-    offloads: bool,
-) -> Result<(QemuTapWire, NicTapFd), GuestOperationError> {
+pub(super) async fn create_nic((nic, slot): (&Nic, usize), offloads: bool) -> GuestResult<(QemuTapWire, NicTapFd)> {
     let mtu = nic.advertised_mtu().map(u16::try_from).transpose().map_err(error_context("a NIC's MTU"))?;
     let (wire, tap) = QemuTapWire::open(offloads).await.map_err(error_context("a NIC"))?;
     Ok((wire, NicTapFd { slot, mac: nic.mac.to_string(), tap, mtu }))

@@ -13,12 +13,15 @@
 
 use std::{sync::Arc, time::Duration};
 
-use parking_lot::{Mutex as SyncMutex, MutexGuard as SyncMutexGuard};
+use parking_lot::Mutex as SyncMutex;
 use pollux_qemu::QmpError;
 use tokio::sync::{Mutex, MutexGuard, OwnedMutexGuard};
 use tokio_util::sync::CancellationToken;
 
 use super::clock_drift::GuestClockDrift;
+
+/// The result of QMP's `cont`, with the length of the pause if QEMU reported it.
+type ContResult = Result<Option<Duration>, QmpError>;
 
 /// A guest's run state. Lock order: `resume_lock`, `halt_lock`, then `state` or the locks of the guest's drives, NICs
 /// and machine. `state` is never held across an await.
@@ -43,13 +46,9 @@ struct GuestPauseControlState {
 }
 
 impl GuestPauseControl {
-    fn state(&self) -> SyncMutexGuard<'_, GuestPauseControlState> {
-        self.state.lock()
-    }
-
     /// True if the guest may run, and does, except for brief halts.
     pub(super) fn may_run(&self) -> bool {
-        self.state().may_run
+        self.state.lock().may_run
     }
 
     /// The lock that is held while the guest is halted.
@@ -58,17 +57,17 @@ impl GuestPauseControl {
     }
 
     pub(super) fn is_halted(&self) -> bool {
-        self.state().halted.is_some()
+        self.state.lock().halted.is_some()
     }
 
     /// Uses the record of the time that the guest's clock lost.
     pub(super) fn with_clock<T>(&self, work: impl FnOnce(&mut GuestClockDrift) -> T) -> T {
-        work(&mut self.state().clock)
+        work(&mut self.state.lock().clock)
     }
 
     /// Does this if the guest may run. A pause begins before or after it. `None`: the guest is paused.
     pub(super) fn unless_paused<T>(&self, work: impl FnOnce() -> T) -> Option<T> {
-        let state = self.state();
+        let state = self.state.lock();
         state.may_run.then(work)
     }
 
@@ -77,14 +76,14 @@ impl GuestPauseControl {
         let resuming = self.resume_lock.lock().await;
         // Let a halt for a checkpoint or snapshot finish first.
         let halting = self.halt_lock.lock().await;
-        self.state().forbidden = false;
+        self.state.lock().forbidden = false;
         (halting, resuming)
     }
 
     /// The guest runs, and may do so unless its machine has stopped or that was forbidden meanwhile. `paused_for` is
-    /// the duration reported by [`Machine::cont`](pollux_qemu::Machine::cont).
+    /// the duration reported by [`pollux_qemu::QemuMachine::cont`].
     pub(super) fn mark_resumed(&self, stopped: &CancellationToken, paused_for: Option<Duration>) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.clock.on_resume(paused_for);
         state.may_run = !state.forbidden && !stopped.is_cancelled();
     }
@@ -96,7 +95,7 @@ impl GuestPauseControl {
 
     /// Revokes the guest's permission to run.
     pub(super) fn forbid(&self) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         (state.may_run, state.forbidden) = (false, true);
     }
 
@@ -118,36 +117,27 @@ impl GuestPauseControl {
     /// Waits until nobody else halts the guest, and counts it as halted until [`Self::end_halt`]. The caller stops it next.
     pub(super) async fn begin_halt(&self) {
         let halting = self.halt_lock.clone().lock_owned().await;
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.halted = Some(halting);
         state.clock.on_pause();
     }
 
     /// Ends a halt. Runs `cont` if the guest may still run.
-    pub(super) async fn end_halt(
-        &self,
-        cont: impl Future<Output = Result<Option<Duration>, QmpError>>,
-    ) -> Result<(), QmpError> {
+    pub(super) async fn end_halt(&self, cont: impl Future<Output = ContResult>) -> Result<(), QmpError> {
         let result = self.continue_if_allowed(cont).await;
-        let halted = self.state().halted.take();
+        let halted = self.state.lock().halted.take();
         drop(halted);
         result
     }
 
     /// Runs `cont` after QEMU stopped the guest, if it may run. `None`: a halt or hotplug is in progress.
-    pub(super) async fn try_continue(
-        &self,
-        cont: impl Future<Output = Result<Option<Duration>, QmpError>>,
-    ) -> Option<Result<(), QmpError>> {
+    pub(super) async fn try_continue(&self, cont: impl Future<Output = ContResult>) -> Option<Result<(), QmpError>> {
         let _resuming = self.resume_lock.lock().await;
         let _halting = self.halt_lock.try_lock().ok()?;
         Some(self.continue_if_allowed(cont).await)
     }
 
-    async fn continue_if_allowed(
-        &self,
-        cont: impl Future<Output = Result<Option<Duration>, QmpError>>,
-    ) -> Result<(), QmpError> {
+    async fn continue_if_allowed(&self, cont: impl Future<Output = ContResult>) -> Result<(), QmpError> {
         // It must not continue if it was paused or handed over meanwhile.
         if self.may_run() {
             let paused_for = cont.await?;

@@ -1,7 +1,7 @@
 //! The QEMU platform: this host's capabilities, kept guests, retained memory and counters.
 
 use std::{
-    io::{self, ErrorKind},
+    io,
     path::Path,
     sync::{Arc, Weak},
 };
@@ -13,7 +13,7 @@ use pollux_net::FrameCounters;
 use pollux_qemu::{
     Accelerator, HostCpuInfo, QemuSpawnError, UefiFirmware, kvm_usable, qemu_version, tsc, x86_64_level,
 };
-use pollux_replication::GuestOperationError;
+use pollux_replication::{GuestOperationError, GuestResult};
 use pollux_state::{
     id::VmId,
     node::{HostInfo, HostTscInfo},
@@ -27,6 +27,7 @@ use super::{
 };
 use crate::{
     hypervisor_traits::VolumeProvider,
+    ignore_not_found,
     platform::{KeptGuestConfig, VmPlatform},
 };
 
@@ -69,11 +70,11 @@ impl QemuHost {
 
     /// Tests whether the writes of guests can be tracked: the kernel may not support it, or may not permit it to this
     /// daemon or its QEMU. The error is the reason, with the remedy.
-    async fn try_tracking(&self) -> Result<(), GuestOperationError> {
-        pollux_memory::preflight().map_err(|refused| GuestOperationError(refused.to_string()))?;
+    async fn try_tracking(&self) -> GuestResult<()> {
+        pollux_memory::preflight().map_err(GuestOperationError::new)?;
         let factory = &self.factory;
         match factory.spawner.probe_tracking(factory.binary.clone(), factory.users.for_vm(VmId(0))).await {
-            Err(QemuSpawnError::Untracked { source, .. }) => Err(GuestOperationError(source.to_string())),
+            Err(QemuSpawnError::Untracked { source, .. }) => Err(GuestOperationError::new(source)),
             Err(error) => Err(GuestOperationError(error_chain(&error))),
             Ok(()) => Ok(()),
         }
@@ -135,10 +136,7 @@ impl VmPlatform for QemuHost {
         let Ok(groups) = &self.factory.cgroups else {
             // This incarnation cannot continue with any of them, and must not leave them to a later one: the log might
             // still be at the same generation then.
-            return match std::fs::remove_dir_all(dir) {
-                Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
-                _ => Ok(()),
-            };
+            return ignore_not_found(std::fs::remove_dir_all(dir));
         };
         // The simplest program that keeps a file open.
         let arguments = vec![wait.as_secs_f64().ceil().to_string().into()];

@@ -17,7 +17,7 @@ use std::{
 use parking_lot::Mutex as SyncMutex;
 use pollux_cgroup::{NodeCgroups, RetainedMemoryHolder};
 use pollux_memory::{GuestMemory, PageSet};
-use pollux_replication::{GuestOperationError, RetainedMemoryInfo};
+use pollux_replication::{GuestOperationError, GuestResult, RetainedMemoryInfo};
 use pollux_state::id::{OpId, VmId};
 use pollux_wire::{cbor_record, limits::EncodedSizeLimit};
 use rustix::fs::MemfdFlags;
@@ -34,9 +34,9 @@ const PREFIX: &str = "remnant-vm-";
 
 /// The retained memory of one node. Cheap to clone.
 #[derive(Clone)]
-pub(super) struct RetainedMemoryStore(Arc<RetainedMemoryStoreInner>);
+pub(super) struct RetainedMemoryStore(Arc<RetainedStoreInner>);
 
-struct RetainedMemoryStoreInner {
+struct RetainedStoreInner {
     groups: NodeCgroups,
     tasks: TaskTracker,
     entries: SyncMutex<HashMap<VmId, RetainedMemoryEntry>>,
@@ -53,9 +53,9 @@ struct RetainedMemoryEntry {
     since: Option<Instant>,
 }
 
-/// The stored form of [`RetainedMemoryInfo::get`]. An empty or truncated file means unknown.
+/// The stored form of [`RetainedMemoryInfo::trace`]. An empty or truncated file means unknown.
 #[derive(Serialize, Deserialize)]
-struct RetainedMemoryMetadata {
+struct StoredTrace {
     pair: OpId,
     written: Vec<Range<u64>>,
 }
@@ -64,18 +64,16 @@ impl RetainedMemoryEntry {
     fn read(&self) -> Option<(OpId, PageSet)> {
         let mut bytes = vec![0; usize::try_from(self.metadata.metadata().ok()?.len()).ok()?];
         self.metadata.read_exact_at(&mut bytes, 0).ok()?;
-        let RetainedMemoryMetadata { pair, written } = cbor_record::decode(&bytes, EncodedSizeLimit::State).ok()?;
+        let StoredTrace { pair, written } = cbor_record::decode(&bytes, EncodedSizeLimit::State).ok()?;
         let mut pages = PageSet::empty(self.memory.pages());
         pages.insert_runs(written).then_some((pair, pages))
     }
 
-    fn write(&self, metadata: Option<RetainedMemoryMetadata>) -> io::Result<()> {
+    fn write(&self, metadata: Option<StoredTrace>) -> io::Result<()> {
         self.metadata.set_len(0)?;
-        let bytes = metadata
-            .map(|metadata| cbor_record::encode(&metadata, EncodedSizeLimit::State))
-            .transpose()
-            .map_err(io::Error::other)?;
-        self.metadata.write_all_at(&bytes.unwrap_or_default(), 0)
+        let Some(metadata) = metadata else { return Ok(()) };
+        let bytes = cbor_record::encode(&metadata, EncodedSizeLimit::State).map_err(io::Error::other)?;
+        self.metadata.write_all_at(&bytes, 0)
     }
 
     /// The memory that it takes, in bytes.
@@ -87,12 +85,8 @@ impl RetainedMemoryEntry {
 impl RetainedMemoryStore {
     /// Takes over those of an earlier daemon. Blocks.
     pub(super) fn open(groups: NodeCgroups, tasks: TaskTracker) -> Self {
-        let store = Self(Arc::new(RetainedMemoryStoreInner {
-            groups,
-            tasks,
-            entries: SyncMutex::default(),
-            watchers: SyncMutex::default(),
-        }));
+        let inner = RetainedStoreInner { groups, tasks, entries: SyncMutex::default(), watchers: SyncMutex::default() };
+        let store = Self(Arc::new(inner));
         let groups = &store.0.groups;
         for name in groups.held_names() {
             let Some(vm) = name.strip_prefix(PREFIX).and_then(|number| number.parse().ok()).map(VmId) else { continue };
@@ -108,12 +102,10 @@ impl RetainedMemoryStore {
         store
     }
 
-    /// The machine of `vm` has this memory, which is to outlive it. `of`: see [`RetainedMemoryInfo::get`]; without pages, none were written.
+    /// The machine of `vm` has this memory, which is to outlive it. `of`: see [`RetainedMemoryInfo::trace`]; without pages, none were written.
     pub(super) fn keep(&self, vm: VmId, memory: &Arc<GuestMemory>, of: Option<(OpId, Option<&PageSet>)>) {
-        let metadata = of.map(|(pair, pages)| RetainedMemoryMetadata {
-            pair,
-            written: pages.into_iter().flat_map(PageSet::runs).collect(),
-        });
+        let metadata =
+            of.map(|(pair, pages)| StoredTrace { pair, written: pages.into_iter().flat_map(PageSet::runs).collect() });
         let mut entries = self.0.entries.lock();
         let known = entries.remove(&vm).filter(|entry| Arc::ptr_eq(&entry.memory, memory));
         // A session may be so late that the machine has ended.
@@ -200,18 +192,13 @@ impl RetainedMemoryStore {
     fn sync_watcher(&self, vm: VmId) {
         let mut watchers = self.0.watchers.lock();
         let entry = self.0.entries.lock().get(&vm).cloned();
-        if watchers
-            .get(&vm)
-            .zip(entry.as_ref())
-            .is_some_and(|((metadata, _), entry)| Arc::ptr_eq(metadata, &entry.metadata))
-        {
+        let current = watchers.get(&vm).zip(entry.as_ref());
+        if current.is_some_and(|((metadata, _), entry)| Arc::ptr_eq(metadata, &entry.metadata)) {
             return;
         }
         let watched = || {
-            watchers
-                .remove(&vm)
-                .map_or(Ok(()), |(_, old)| old.stop())
-                .map_err(error_context("the previous watcher"))?;
+            let stopped = watchers.remove(&vm).map_or(Ok(()), |(_, old)| old.stop());
+            stopped.map_err(error_context("the previous watcher"))?;
             let Some(RetainedMemoryEntry { memory, metadata, .. }) = entry else { return Ok(()) };
             let files = memory.fd().try_clone_to_owned().and_then(|memory| Ok((memory, metadata.try_clone()?)));
             let (memory, file) = files.map_err(error_context("its files"))?;
@@ -226,7 +213,7 @@ impl RetainedMemoryStore {
 }
 
 /// The memory that an earlier daemon's watcher holds under this name.
-fn adopt(groups: &NodeCgroups, name: &str) -> Result<RetainedMemoryEntry, GuestOperationError> {
+fn adopt(groups: &NodeCgroups, name: &str) -> GuestResult<RetainedMemoryEntry> {
     let (memory, metadata) = groups.open_watched(name).map_err(error_context("its files"))?;
     let bytes = memory.metadata().map_err(error_context("its memory"))?.len();
     let memory = GuestMemory::from_fd(name, bytes, OwnedFd::from(memory)).map_err(error_context("its memory"))?;

@@ -5,7 +5,7 @@ use std::{os::fd::OwnedFd, path::PathBuf, sync::Arc};
 use bytes::Bytes;
 use pollux_cgroup::Cgroup;
 use pollux_qemu::{SWTPM, Tpm, TpmError, TpmLaunch, TpmStateSource, find_swtpm};
-use pollux_replication::GuestOperationError;
+use pollux_replication::{GuestOperationError, GuestResult};
 use pollux_volume::TpmSaver;
 use pollux_wire::{id::VmId, rpc_error_codes::error_chain};
 use tokio::sync::{Mutex, watch};
@@ -56,11 +56,11 @@ impl MachineFactory {
         request: &GuestLaunchRequest,
         volume: TpmVolume,
         group: Option<&Cgroup>,
-    ) -> Result<OwnedFd, GuestOperationError> {
+    ) -> GuestResult<OwnedFd> {
         let TpmVolume { state, saver, busy, failure, stop } = volume;
         let launch = TpmLaunch {
             name: request.spec.name.clone(),
-            binary: swtpm_path().map_err(|error| GuestOperationError(error.to_string()))?,
+            binary: swtpm_path().map_err(GuestOperationError::new)?,
             state,
             identity: self.users.for_vm(request.vm),
             cgroup: group.map(Cgroup::procs),

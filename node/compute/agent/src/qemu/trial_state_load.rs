@@ -10,8 +10,7 @@ use parking_lot::Mutex as SyncMutex;
 use pollux_cgroup::Cgroup;
 use pollux_memory::GuestMemory;
 use pollux_qemu::{DeviceStateLayout, QemuLaunchPurpose};
-use pollux_replication::GuestOperationError;
-use pollux_wire::rpc_error_codes::error_chain;
+use pollux_replication::{GuestOperationError, GuestResult};
 use tokio::sync::mpsc;
 
 use super::{
@@ -37,33 +36,25 @@ impl DeviceStateTrialLoader {
 
     /// Loads `state` with a copy of `memory`, which nobody may write meanwhile. Once begun it cleans up after itself,
     /// even if nobody waits for the answer.
-    pub(super) async fn load(&self, memory: Arc<GuestMemory>, state: Bytes) -> Result<(), GuestOperationError> {
-        let layout = DeviceStateLayout::parse(&state).map_err(|error| GuestOperationError(error.to_string()))?;
+    pub(super) async fn load(&self, memory: Arc<GuestMemory>, state: Bytes) -> GuestResult<()> {
+        let layout = DeviceStateLayout::parse(&state).map_err(GuestOperationError::new)?;
         let (factory, request) = (self.factory.clone(), self.request.clone());
         let loading = self.factory.tasks.spawn(async move { factory.trial_load(&request, &memory, state).await });
-        loading.await.unwrap_or_else(|error| Err(GuestOperationError(error.to_string())))?;
+        loading.await.unwrap_or_else(|error| Err(GuestOperationError::new(error)))?;
         *self.loaded.lock() = Some(layout);
         Ok(())
     }
 
     /// Checks that a state has the same layout as the last one that loaded, if any did.
-    pub(super) fn check(&self, state: &[u8]) -> Result<(), GuestOperationError> {
-        let now = DeviceStateLayout::parse(state).map_err(|error| GuestOperationError(error.to_string()))?;
+    pub(super) fn check(&self, state: &[u8]) -> GuestResult<()> {
+        let now = DeviceStateLayout::parse(state).map_err(GuestOperationError::new)?;
         let loaded = self.loaded.lock();
-        loaded
-            .as_ref()
-            .map_or(Ok(()), |loaded| loaded.check_compatible(&now))
-            .map_err(|error| GuestOperationError(error.to_string()))
+        loaded.as_ref().map_or(Ok(()), |loaded| loaded.check_compatible(&now)).map_err(GuestOperationError::new)
     }
 }
 
 impl MachineFactory {
-    async fn trial_load(
-        &self,
-        request: &GuestLaunchRequest,
-        memory: &GuestMemory,
-        state: Bytes,
-    ) -> Result<(), GuestOperationError> {
+    async fn trial_load(&self, request: &GuestLaunchRequest, memory: &GuestMemory, state: Bytes) -> GuestResult<()> {
         // Each trial has a group of its own: an abandoned one may still be running.
         let number = self.trials.fetch_add(1, Ordering::Relaxed);
         let group = self.create_cgroup(&format!("trial-{number}"), request).await?;
@@ -78,7 +69,7 @@ impl MachineFactory {
         memory: &GuestMemory,
         group: Option<&Cgroup>,
         state: Bytes,
-    ) -> Result<(), GuestOperationError> {
+    ) -> GuestResult<()> {
         let (mut nics, mut wires) = (Vec::new(), Vec::new());
         for nic in request.spec.nic_slots() {
             let (wire, nic_fd) = create_nic(nic, request.offloads).await?;
@@ -89,7 +80,7 @@ impl MachineFactory {
         let (drives, sockets) = GuestDrives::create(request, self.disks.get().cloned(), &self.uefi).await?;
         let loaded = match self.start(request, memory, QemuLaunchPurpose::Trial, nics, sockets, group).await {
             Ok((machine, _agent)) => {
-                let loaded = machine.load_state(state).await.map_err(|error| GuestOperationError(error_chain(&error)));
+                let loaded = machine.load_state(state).await.map_err(GuestOperationError::with_causes);
                 machine.kill();
                 machine.child().exited().await;
                 loaded

@@ -11,7 +11,7 @@ use std::{iter::successors, ops::Range, sync::Arc};
 use bytes::Bytes;
 use pollux_memory::{DirtyTracker, GuestMemory, PageSet};
 use pollux_qemu::{VIDEO_BYTES, VideoMemory};
-use pollux_replication::GuestOperationError;
+use pollux_replication::GuestResult;
 use pollux_state::vm::VmSpec;
 use pollux_wire::limits::PAGE_BYTES;
 
@@ -50,31 +50,25 @@ impl VideoMemoryCopy {
     }
 
     /// Has the tracker report writes to the video memory. The first time, any page of it may differ, and is added to `written`.
-    pub(super) fn track(
-        &mut self,
-        tracker: &mut DirtyTracker,
-        written: &mut PageSet,
-    ) -> Result<(), GuestOperationError> {
+    pub(super) fn track(&mut self, tracker: &mut DirtyTracker, written: &mut PageSet) -> GuestResult<()> {
         if !self.is_tracked {
-            tracker
-                .also_track(self.video.address(), video_pages(&self.memory))
-                .map_err(error_context("its video memory"))?;
-            written.insert_range(video_pages(&self.memory));
+            let pages = video_pages(&self.memory);
+            tracker.also_track(self.video.address(), pages.clone()).map_err(error_context("its video memory"))?;
+            written.insert_range(pages);
             self.is_tracked = true;
         }
         Ok(())
     }
 
     /// Copies the `written` pages of the video memory, and takes those out of the set that the copy had already.
-    pub(super) fn copy_dirty(&self, written: &mut PageSet) -> Result<(), GuestOperationError> {
+    pub(super) fn copy_dirty(&self, written: &mut PageSet) -> GuestResult<()> {
         let (pages, mut now, mut copy) = (video_pages(&self.memory), [0; PAGE_BYTES], [0; PAGE_BYTES]);
         for page in pages.clone() {
             if !written.contains(page) {
                 continue;
             }
-            self.video
-                .read((page - pages.start) * PAGE_BYTES as u64, &mut now)
-                .map_err(error_context("its video memory"))?;
+            let offset = (page - pages.start) * PAGE_BYTES as u64;
+            self.video.read(offset, &mut now).map_err(error_context("its video memory"))?;
             if self.memory.next_data(page) == page {
                 self.memory.read_page(page, &mut copy);
             } else {
@@ -90,7 +84,7 @@ impl VideoMemoryCopy {
     }
 
     /// Copies all of it.
-    pub(super) fn copy_all(&self) -> Result<(), GuestOperationError> {
+    pub(super) fn copy_all(&self) -> GuestResult<()> {
         self.copy_dirty(&mut PageSet::full(self.memory.pages()))
     }
 }

@@ -1,26 +1,20 @@
-//! The copy to a successor: an [initial copy](super::copy) alongside the epochs, then the remainder while the guest is
-//! paused.
+//! The copy to a successor: an [initial copy](super::initial_copy) alongside the epochs, then the remainder while the
+//! guest is paused.
 
 use std::{sync::Arc, time::Duration};
 
-use parking_lot::{Mutex, MutexGuard};
-use pollux_link::PeerAddress;
+use parking_lot::Mutex;
 use pollux_state::{operation::MigrationReport, vm::LockstepPolicy};
 use pollux_vm::{
     VmEvent,
     events_and_effects::{MigrationProgress, MigrationStage, PrecopyRoundReport},
-    migration_messages::{ControlStreamHeader, MessageToTarget},
+    migration_messages::MessageToTarget,
 };
 use pollux_wire::limits::PAGE_BYTES;
-use tokio::{sync::mpsc, time::sleep};
+use tokio::time::sleep;
 
-use super::{
-    InitialCopyPageCounts, PrimarySession, UnlimitedEpochSend, initial_copy::LockstepInitialCopy,
-    pair_change::PairChangeState,
-};
-use crate::{
-    BandwidthBudget, ReplicableGuest, ReplicationError, ReplicationServices, Result, page_stream::PrecopyRoundCounters,
-};
+use super::{InitialCopyPageCounts, PrimarySession, initial_copy::LockstepInitialCopy};
+use crate::{ReplicationError, Result, SourceParams, page_stream::PrecopyRoundCounters};
 
 /// Interval at which the progress is reported.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
@@ -35,19 +29,11 @@ pub struct PairSuccessorSession {
 impl PairSuccessorSession {
     /// Starts copying, at `bandwidth` bytes per second at most. Reports `Preparing`, then `Prepared` or `SuccessorLost`.
     #[must_use]
-    pub fn start(
-        services: ReplicationServices,
-        guest: Arc<dyn ReplicableGuest>,
-        (header, to): (ControlStreamHeader, PeerAddress),
-        events: mpsc::Sender<VmEvent>,
-        (limits, bandwidth): (LockstepPolicy, Option<u64>),
-    ) -> Self {
-        let mut pair_change = PairChangeState::default();
-        pair_change.to_successor = true;
-        let session = PrimarySession::new(services, guest, header, to, events);
-        let session = Arc::new(PrimarySession { budget: BandwidthBudget::new(bandwidth), pair_change, ..session });
+    pub fn start(params: SourceParams, limits: LockstepPolicy, bandwidth: Option<u64>) -> Self {
+        let mut session = PrimarySession::new(params, bandwidth);
+        session.pair_change.to_successor = true;
         session.limits.send_replace(limits);
-        let successor = Self { session, copied: Arc::default() };
+        let successor = Self { session: Arc::new(session), copied: Arc::default() };
         successor.session.services.spawn(successor.clone().copy());
         successor
     }
@@ -86,9 +72,9 @@ impl PairSuccessorSession {
         let LockstepInitialCopy { reader, mut pending, throttle, .. } = copied.ok_or(ReplicationError::CopyEnded)?;
         let throttle_percent = throttle.map_or(0, |throttle| throttle.percent());
         session.guest.scan(&reader, &mut pending).await.map_err(ReplicationError::Tracking)?;
-        let (memory, limiter) = (session.guest.memory(), Arc::new(UnlimitedEpochSend(session.clone())));
-        session.unless_lost(session.send_counted(0, pending, memory, limiter, session.next_round())).await?;
-        let (rounds, PrecopyRoundReport { pages, zero_pages, wire_bytes, .. }) = session.rounds().totals();
+        let memory = session.guest.memory();
+        session.unless_lost(session.send_counted(0, pending, memory, &session.urgent, session.next_round())).await?;
+        let (rounds, PrecopyRoundReport { pages, zero_pages, wire_bytes, .. }) = session.rounds.lock().totals();
         Ok(MigrationReport { rounds, wire_bytes, pages, zero_pages, throttle_percent, ..MigrationReport::default() })
     }
 
@@ -96,9 +82,8 @@ impl PairSuccessorSession {
     pub fn end(self, reason: Option<&str>) {
         // This lifts the throttle.
         self.copied.lock().take();
-        self.session.close(
-            reason.map_or(MessageToTarget::Regrouped, |reason| MessageToTarget::Abandon { reason: reason.into() }),
-        );
+        let abandon = reason.map(|reason| MessageToTarget::Abandon { reason: reason.into() });
+        self.session.close(abandon.unwrap_or(MessageToTarget::Regrouped));
     }
 }
 
@@ -107,33 +92,27 @@ impl InitialCopyPageCounts {
     fn totals(&self) -> (u32, PrecopyRoundReport) {
         let (before, now) = (self.completed, self.current.sent());
         let (pages, zero_pages) = (before.pages + now.pages, before.zero_pages + now.zero_pages);
-        (
-            self.count,
-            PrecopyRoundReport { pages, zero_pages, wire_bytes: before.wire_bytes + now.wire_bytes, took_ms: 0 },
-        )
+        let wire_bytes = before.wire_bytes + now.wire_bytes;
+        (self.count, PrecopyRoundReport { pages, zero_pages, wire_bytes, took_ms: 0 })
     }
 }
 
 impl PrimarySession {
-    fn rounds(&self) -> MutexGuard<'_, InitialCopyPageCounts> {
-        self.rounds.lock()
-    }
-
     /// Number of pages that its first copy has sent so far.
     pub(super) fn copied_pages(&self) -> u64 {
-        self.rounds().totals().1.pages
+        self.rounds.lock().totals().1.pages
     }
 
     /// The counters for the next round of the initial copy.
     pub(super) fn next_round(&self) -> Arc<PrecopyRoundCounters> {
-        let mut rounds = self.rounds();
+        let mut rounds = self.rounds.lock();
         let (count, completed) = rounds.totals();
         *rounds = InitialCopyPageCounts { count: count + 1, completed, current: Arc::default() };
         rounds.current.clone()
     }
 
     fn progress(&self) -> MigrationProgress {
-        let rounds = self.rounds();
+        let rounds = self.rounds.lock();
         let (round, sent) = rounds.totals();
         MigrationProgress {
             phase: if round == 0 { MigrationStage::Preparing } else { MigrationStage::Copying },

@@ -26,7 +26,7 @@ use tokio::{
 };
 use tracing::Instrument as _;
 
-use super::{PrimarySession, UnlimitedEpochSend, initial_copy::ROUND_TRIP_MS_MAX, page_buffer::DirtyPageCopyBuffer};
+use super::{PrimarySession, initial_copy::ROUND_TRIP_MS_MAX, page_buffer::DirtyPageCopyBuffer};
 use crate::{
     ConsoleLog, ReplicationError, Result,
     control_stream::{send_console, send_message},
@@ -67,14 +67,22 @@ pub(super) struct EpochOutcome {
     pub(super) arrived: Duration,
 }
 
-/// State that the secondary has, kept to send only differences.
-#[derive(Default)]
-pub(super) struct SecondaryDeltaBase {
+/// The secondary's lag: the pages that it lacks, and the state that it has, kept to send only differences.
+pub(super) struct EpochDelta {
+    pub(super) reader: DirtyPageReader,
+    /// Pages that were found dirty and have not been sent.
+    pub(super) dirty: PageSet,
     /// The device state of the last epoch.
     state: Bytes,
     cache: PageDeltaCache,
     /// Consecutive acknowledgements that were too late for the kernel fence.
     late_acks: u32,
+}
+
+impl EpochDelta {
+    pub(super) fn new(reader: DirtyPageReader, dirty: PageSet) -> Self {
+        Self { reader, dirty, state: Bytes::new(), cache: PageDeltaCache::default(), late_acks: 0 }
+    }
 }
 
 /// The changes of an epoch.
@@ -131,16 +139,14 @@ impl PrimarySession {
         epoch: u64,
         ran: Duration,
         link: &LinkSpeedEstimate,
-        reader: &DirtyPageReader,
-        dirty: &mut PageSet,
-        sent: &mut SecondaryDeltaBase,
+        delta: &mut EpochDelta,
     ) -> Result<EpochOutcome> {
         let began = Instant::now();
         self.guest.pause_to_save().await?;
         let vcpu_times = self.guest.vcpu_times();
         tracing::trace!(epoch, "guest paused");
         failpoints::at(Failpoint::EpochHalted).await;
-        let stopped = self.snapshot(epoch, reader, dirty, &mut sent.cache).await;
+        let stopped = self.snapshot(epoch, delta).await;
         let pages = stopped.as_ref().map_or(0, |snapshot| snapshot.pages.set.len());
         tracing::trace!(epoch, pages, "changes buffered");
         let resume = async {
@@ -156,7 +162,7 @@ impl PrimarySession {
         let pause = if self.guest.output_is_full() { Duration::MAX } else { link.pause_time(ran, pages) };
         let (begun, are_few) = (snapshot.pages.begun, matches!(snapshot.pages.transfer, EpochPageTransfer::Sending(_)));
         // A lost secondary will never receive it, and the guest must not stay paused for that.
-        let mut sending = pin!(self.unless_lost(self.send_epoch(epoch, snapshot, sent, (reader, dirty))));
+        let mut sending = pin!(self.unless_lost(self.send_epoch(epoch, snapshot, delta)));
         let sent = if pause.is_zero() { None } else { timeout(pause, &mut sending).await.ok() };
         let throttled = begun.elapsed();
         let (paused, wire_bytes) = match sent {
@@ -168,14 +174,8 @@ impl PrimarySession {
             None => (resume.await?, sending.await?),
         };
         let sample = EpochSample { paused, throttled, output_delay: None, wire_bytes: wire_bytes.unwrap_or_default() };
-        Ok(EpochOutcome {
-            sent: wire_bytes.is_some(),
-            sample,
-            pages,
-            vcpu_times,
-            resumed_at: began + paused,
-            arrived: begun.elapsed(),
-        })
+        let (resumed_at, arrived) = (began + paused, begun.elapsed());
+        Ok(EpochOutcome { sent: wire_bytes.is_some(), sample, pages, vcpu_times, resumed_at, arrived })
     }
 
     /// Ends an epoch of a paused guest without resuming it. Returns the device state if the secondary has it and all
@@ -183,46 +183,33 @@ impl PrimarySession {
     pub(super) async fn epoch_while_paused(
         self: &Arc<Self>,
         epoch: u64,
-        reader: &DirtyPageReader,
-        dirty: &mut PageSet,
-        remote: &mut SecondaryDeltaBase,
+        delta: &mut EpochDelta,
     ) -> Result<Option<Bytes>> {
-        let snapshot = self.snapshot(epoch, reader, dirty, &mut remote.cache).await?;
-        let sent = self.unless_lost(self.send_epoch(epoch, snapshot, remote, (reader, dirty))).await?;
-        let is_last = sent.is_some() && remote.late_acks == 0 && self.trial_passed() && !self.lost.is_cancelled();
-        Ok(is_last.then(|| remote.state.clone()))
+        let snapshot = self.snapshot(epoch, delta).await?;
+        let sent = self.unless_lost(self.send_epoch(epoch, snapshot, delta)).await?;
+        let is_last = sent.is_some() && delta.late_acks == 0 && self.trial_passed() && !self.lost.is_cancelled();
+        Ok(is_last.then(|| delta.state.clone()))
     }
 
     /// Sends an epoch, waits until the secondary has it, and releases the guest's output up to it. Returns the number
     /// of bytes sent; `None`: it was merged into the next one, to which its pages now belong.
-    async fn send_epoch(
-        self: &Arc<Self>,
-        epoch: u64,
-        EpochSnapshot { pages: EpochPages { mut set, transfer, slice, .. }, console, state }: EpochSnapshot,
-        remote: &mut SecondaryDeltaBase,
-        (reader, dirty): (&DirtyPageReader, &mut PageSet),
-    ) -> Result<Option<u64>> {
+    async fn send_epoch(&self, epoch: u64, snapshot: EpochSnapshot, delta: &mut EpochDelta) -> Result<Option<u64>> {
+        let EpochSnapshot { pages: EpochPages { mut set, transfer, slice, .. }, console, state } = snapshot;
         let resumable = self.guest.can_resume_from(&state);
-        let packed = CompressedDeviceState::new(&state, &remote.state);
+        let packed = CompressedDeviceState::new(&state, &delta.state);
         let mut wire_bytes = match transfer {
             // Also of an epoch that is merged: later copies of these pages must not overtake them.
             EpochPageTransfer::Sending(task) => self.with_ack_timeout(task).await???,
             EpochPageTransfer::Buffered(mut buffer) if resumable => {
-                buffer.delta_encode(&mut set, &mut remote.cache);
-                self.with_ack_timeout(Box::pin(self.send(
-                    epoch,
-                    set.clone(),
-                    Arc::new(buffer),
-                    Arc::new(UnlimitedEpochSend(self.clone())),
-                )))
-                .await??
+                buffer.delta_encode(&mut set, &mut delta.cache);
+                self.with_ack_timeout(Box::pin(self.send_pages(epoch, set.clone(), Arc::new(buffer)))).await??
             }
             EpochPageTransfer::Buffered(_) | EpochPageTransfer::Transferred => 0,
         };
         if !resumable {
             tracing::trace!(epoch, "a driver was setting up a device");
             self.merged.fetch_add(1, Ordering::Relaxed);
-            dirty.union_with(&set);
+            delta.dirty.union_with(&set);
             if slice.is_some() {
                 // It is compared with the next epoch.
                 self.verifier.record_result(0, 0);
@@ -232,7 +219,7 @@ impl PrimarySession {
         }
         let number = epoch - self.merged.load(Ordering::Relaxed);
         tracing::trace!(target: OUTPUT_COMMIT_EVENTS, event = "epoch_numbered", epoch, number);
-        if set.len() > EAGER_PAGES_MAX || remote.late_acks > 0 {
+        if set.len() > EAGER_PAGES_MAX || delta.late_acks > 0 {
             // The kernel's deadline runs from the next message and does not allow for these pages, nor for fewer on a
             // slow link.
             self.with_ack_timeout(Box::pin(self.wait_for_delivery())).await??;
@@ -243,42 +230,36 @@ impl PrimarySession {
         let noted = Instant::now();
         self.guest.note_epoch(epoch);
         wire_bytes += self.with_ack_timeout(Box::pin(self.send_state(number, &console, packed, slice))).await??;
-        remote.state = state;
+        delta.state = state;
         tracing::trace!(epoch, wire_bytes, "epoch sent");
         failpoints::at(Failpoint::EpochSent).await;
         self.wait_for_ack(self.acknowledged.subscribe(), number).await?;
         tracing::trace!(epoch, "acknowledged");
-        reader.confirm();
+        delta.reader.confirm();
         failpoints::at(Failpoint::EpochAcknowledged).await;
         if !protects || self.lost.is_cancelled() || self.guest.release(epoch).await {
-            remote.late_acks = 0;
+            delta.late_acks = 0;
             return Ok(Some(wire_bytes));
         }
         tracing::debug!(epoch, "acknowledged too late for the kernel; its output waits for the next epoch");
         // Otherwise output would stay blocked for as long as the link is slow.
-        remote.late_acks += 1;
+        delta.late_acks += 1;
         let round_trip = self.services.round_trip(&self.to);
         let slowness: u32 = SLOW_LINK_MS.map(|ms| u32::from(round_trip >= Duration::from_millis(ms))).iter().sum();
-        if remote.late_acks + slowness >= LATE_ACKS_MAX {
+        if delta.late_acks + slowness >= LATE_ACKS_MAX {
             return Err(ReplicationError::AckTooLate { ms: noted.elapsed().as_millis() });
         }
         Ok(Some(wire_bytes))
     }
 
     /// The changes of a paused guest.
-    async fn snapshot(
-        self: &Arc<Self>,
-        epoch: u64,
-        reader: &DirtyPageReader,
-        dirty: &mut PageSet,
-        cache: &mut PageDeltaCache,
-    ) -> Result<EpochSnapshot> {
+    async fn snapshot(self: &Arc<Self>, epoch: u64, delta: &mut EpochDelta) -> Result<EpochSnapshot> {
         let state = async {
             let state = self.guest.checkpoint(epoch).await;
             tracing::trace!(epoch, "devices saved");
             state
         };
-        let (pages, state) = tokio::join!(biased; self.collect_pages(epoch, reader, dirty, cache), state);
+        let (pages, state) = tokio::join!(biased; self.collect_pages(epoch, delta), state);
         let (state, mut pages) = (state?, pages?);
         if !matches!(pages.transfer, EpochPageTransfer::Transferred) {
             // The link is not to blame for the save.
@@ -288,13 +269,8 @@ impl PrimarySession {
     }
 
     /// Finds the pages that a paused guest has written. When this returns, the guest may write them again.
-    async fn collect_pages(
-        self: &Arc<Self>,
-        epoch: u64,
-        reader: &DirtyPageReader,
-        dirty: &mut PageSet,
-        cache: &mut PageDeltaCache,
-    ) -> Result<EpochPages> {
+    async fn collect_pages(self: &Arc<Self>, epoch: u64, delta: &mut EpochDelta) -> Result<EpochPages> {
+        let EpochDelta { reader, dirty, cache, .. } = delta;
         self.guest.scan(reader, dirty).await?;
         tracing::trace!(epoch, "memory scanned");
         let mismatched = std::mem::take(&mut *self.mismatched.lock());
@@ -312,14 +288,11 @@ impl PrimarySession {
         if set.len() * PAGE_BYTES as u64 > STAGED_BYTES_MAX as u64 {
             return Err(ReplicationError::EpochTooLarge(set.len()));
         }
-        let limiter = Arc::new(UnlimitedEpochSend(self.clone()));
         if set.len() > BUFFER_PAGES_MAX {
             set.iter().for_each(|page| cache.invalidate(page));
             let begun = Instant::now();
-            self.unless_lost(async {
-                self.with_ack_timeout(Box::pin(self.send(0, set.clone(), memory, limiter))).await?
-            })
-            .await?;
+            let sending = async { self.with_ack_timeout(Box::pin(self.send_pages(0, set.clone(), memory))).await? };
+            self.unless_lost(sending).await?;
             return Ok(EpochPages { set, transfer: EpochPageTransfer::Transferred, slice, begun });
         }
         let mut buffer = DirtyPageCopyBuffer::copy(&set, &*memory);
@@ -329,34 +302,30 @@ impl PrimarySession {
         }
         let (session, mut changed) = (self.clone(), set.clone());
         buffer.delta_encode(&mut changed, cache);
-        let sending = async move { session.send(epoch, changed, Arc::new(buffer), limiter).await };
-        Ok(EpochPages {
-            set,
-            transfer: EpochPageTransfer::Sending(self.services.tasks.spawn(sending.in_current_span())),
-            slice,
-            begun,
-        })
+        let sending = async move { session.send_pages(epoch, changed, Arc::new(buffer)).await };
+        let transfer = EpochPageTransfer::Sending(self.services.tasks.spawn(sending.in_current_span()));
+        Ok(EpochPages { set, transfer, slice, begun })
     }
 
     /// Sends the rest of an epoch after its pages: console output and the device state.
     async fn send_state(
-        self: &Arc<Self>,
+        &self,
         epoch: u64,
-        said: &ConsoleLog,
+        console: &ConsoleLog,
         CompressedDeviceState { bytes: packed, state_bytes, difference }: CompressedDeviceState,
         slice: Option<PageChecksums>,
     ) -> Result<u64> {
         let connection = self.connected()?;
         let frames = connection.frames().await;
         let packed_bytes = packed.len() as u64;
-        let said = async {
+        let sending = async {
             let mut control = connection.control.lock().await;
-            self.console_sent.store(send_console(&mut control, said).await?, Ordering::Relaxed);
+            self.console_sent.store(send_console(&mut control, console).await?, Ordering::Relaxed);
             let epoch = MessageToTarget::Epoch { epoch, frames, state_bytes, packed_bytes, difference, slice };
             send_message(&mut control, &epoch).await?;
             control.write_all(&packed).await.map_err(ReplicationError::Stream)
         };
-        with_stall_timeout(&UnlimitedEpochSend(self.clone()), said).await?;
+        with_stall_timeout(&self.urgent, sending).await?;
         Ok(packed_bytes)
     }
 

@@ -8,7 +8,6 @@
 
 use std::{mem, sync::Arc, time::Duration};
 
-use async_trait::async_trait;
 use bytes::Bytes;
 use pollux_failpoints::failpoints::{self, Failpoint};
 use pollux_memory::PageSet;
@@ -25,12 +24,8 @@ use super::{
     resync::{ResyncMissingPages, ResyncVerification},
 };
 use crate::{
-    ReplicationError, Result,
-    control_stream::send_message,
-    dirty_page_readers::DirtyPageReader,
-    lockstep_flow_control::LinkSpeedEstimate,
-    page_stream::{PageSendLimiter, with_stall_timeout},
-    source::DELIVERY_TIMEOUT_MS,
+    ReplicationError, Result, control_stream::send_message, dirty_page_readers::DirtyPageReader,
+    lockstep_flow_control::LinkSpeedEstimate, page_stream::with_stall_timeout,
 };
 
 /// The copy has converged when this many pages are left, or fewer if the link cannot carry them in time.
@@ -45,25 +40,6 @@ const TRIAL_TIMEOUT_MS: u64 = 60_000;
 pub(super) const ROUND_TRIP_MS_MAX: u64 = PAIR_FENCE_MS * 3 / 4;
 /// Number of round trips of which one has to be short enough.
 const ROUND_TRIPS: u32 = 5;
-
-/// Sends the first copy, within the limits of the user and of the node.
-struct InitialCopyLimiter(Arc<PrimarySession>);
-
-#[async_trait]
-impl PageSendLimiter for InitialCopyLimiter {
-    async fn acquire(&self, bytes: u64) {
-        self.0.budget.acquire(bytes).await;
-        self.0.services.bulk.acquire(bytes).await;
-    }
-
-    fn sent_bytes(&self) -> u64 {
-        self.0.services.sent_bytes(&self.0.to)
-    }
-
-    fn starved_ms_max(&self) -> u64 {
-        DELIVERY_TIMEOUT_MS
-    }
-}
 
 /// The first copy, without the latest writes.
 pub(super) struct LockstepInitialCopy {
@@ -80,14 +56,8 @@ pub(super) struct LockstepInitialCopy {
 
 impl LockstepInitialCopy {
     pub(super) fn new(reader: DirtyPageReader, pending: PageSet) -> Self {
-        Self {
-            reader,
-            pending,
-            link: LinkSpeedEstimate::default(),
-            throttle: None,
-            is_unverified: false,
-            scanned: Instant::now(),
-        }
+        let link = LinkSpeedEstimate::default();
+        Self { reader, pending, link, throttle: None, is_unverified: false, scanned: Instant::now() }
     }
 }
 
@@ -119,7 +89,7 @@ impl PrimarySession {
     }
 
     /// Refuses a secondary whose acknowledgements would be too late to release any output.
-    async fn check_latency(self: &Arc<Self>) -> Result<()> {
+    async fn check_latency(&self) -> Result<()> {
         let mut shortest = Duration::MAX;
         for _ in 0..ROUND_TRIPS {
             let (mut delivered, sent_at) = (self.delivered.subscribe(), Instant::now());
@@ -135,18 +105,11 @@ impl PrimarySession {
 
     /// Sends pending and newly dirtied pages until few are left or more rounds do not help. With `may_throttle`, a
     /// guest that writes too fast is increasingly throttled.
-    async fn converge(self: &Arc<Self>, copied: &mut LockstepInitialCopy, may_throttle: bool) -> Result<()> {
+    async fn converge(&self, copied: &mut LockstepInitialCopy, may_throttle: bool) -> Result<()> {
         for round in 1..=ROUNDS_MAX {
             let (set, began) = (mem::replace(&mut copied.pending, PageSet::empty(self.header.pages)), Instant::now());
             let pages = set.len();
-            self.send_counted(
-                round.into(),
-                set,
-                self.guest.memory(),
-                Arc::new(InitialCopyLimiter(self.clone())),
-                self.next_round(),
-            )
-            .await?;
+            self.send_counted(round.into(), set, self.guest.memory(), &self.background, self.next_round()).await?;
             self.wait_for_delivery().await?;
             copied.link.record_transfer(pages, began.elapsed());
             self.guest.scan(&copied.reader, &mut copied.pending).await.map_err(ReplicationError::Tracking)?;
@@ -187,8 +150,7 @@ impl PrimarySession {
         if percent > 0 {
             copied.throttle = Some(self.throttle(percent)?);
         }
-        self.send_counted(0, set, Arc::new(buffer), Arc::new(InitialCopyLimiter(self.clone())), self.next_round())
-            .await?;
+        self.send_counted(0, set, Arc::new(buffer), &self.background, self.next_round()).await?;
         failpoints::at(Failpoint::Trial).await;
         if failpoints::once(Failpoint::SpoilTrial) {
             state.truncate(state.len() / 2);
@@ -196,12 +158,9 @@ impl PrimarySession {
         self.send_trial(&state).await?;
         let mut tried = self.trial_result.subscribe();
         let refused = match timeout(Duration::from_millis(TRIAL_TIMEOUT_MS), tried.wait_for(Option::is_some)).await {
-            Ok(tried) => tried
-                .ok()
-                .and_then(|tried| tried.clone())
-                .flatten()
-                .map(RemoteError)
-                .map(ReplicationError::TrialRefused),
+            Ok(tried) => {
+                tried.ok().and_then(|tried| tried.clone()?).map(RemoteError).map(ReplicationError::TrialRefused)
+            }
             Err(_) => Some(ReplicationError::TrialTimeout { ms: TRIAL_TIMEOUT_MS }),
         };
         // The guest ran meanwhile.
@@ -230,7 +189,7 @@ impl PrimarySession {
         snapshot
     }
 
-    async fn send_trial(self: &Arc<Self>, state: &Bytes) -> Result<()> {
+    async fn send_trial(&self, state: &Bytes) -> Result<()> {
         let (connection, packed) = (self.connected()?, lz4_flex::block::compress(state));
         let frames = connection.frames().await;
         let (state_bytes, packed_bytes) = (state.len() as u64, packed.len() as u64);
@@ -239,6 +198,6 @@ impl PrimarySession {
             send_message(&mut control, &MessageToTarget::Trial { frames, state_bytes, packed_bytes }).await?;
             control.write_all(&packed).await.map_err(ReplicationError::Stream)
         };
-        with_stall_timeout(&InitialCopyLimiter(self.clone()), sending).await
+        with_stall_timeout(&self.background, sending).await
     }
 }

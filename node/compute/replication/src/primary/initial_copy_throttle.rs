@@ -57,10 +57,7 @@ mod tests {
 
     #[test]
     fn each_step_halves_run_time_without_reaching_zero() {
-        let steps: Vec<u8> =
-            std::iter::successors(Some(0), |percent| Some(InitialCopyGuestThrottle::next_step(*percent)))
-                .take(9)
-                .collect();
-        assert_eq!(steps, [0, 50, 75, 87, 93, 96, 98, 99, 99]);
+        let steps = std::iter::successors(Some(0), |percent| Some(InitialCopyGuestThrottle::next_step(*percent)));
+        assert_eq!(steps.take(9).collect::<Vec<_>>(), [0, 50, 75, 87, 93, 96, 98, 99, 99]);
     }
 }

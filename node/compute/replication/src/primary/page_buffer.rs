@@ -4,7 +4,7 @@ use pollux_memory::PageSet;
 use pollux_wire::limits::PAGE_BYTES;
 
 use crate::{
-    GuestOperationError, PagedMemory,
+    GuestOperationError, GuestResult, PagedMemory,
     delta_cache::{PageDeltaCache, PageEncoding},
 };
 
@@ -57,11 +57,11 @@ impl PagedMemory for DirtyPageCopyBuffer {
         self.deltas[self.index_of(page)]
     }
 
-    fn write(&self, _: u64, _: &[u8]) -> Result<(), GuestOperationError> {
-        Err(GuestOperationError("the page buffer is read-only".into()))
+    fn write(&self, _: u64, _: &[u8]) -> GuestResult<()> {
+        Err(GuestOperationError::new("the page buffer is read-only"))
     }
 
-    fn zero(&self, _: std::ops::Range<u64>) -> Result<(), GuestOperationError> {
-        Err(GuestOperationError("the page buffer is read-only".into()))
+    fn zero(&self, _: std::ops::Range<u64>) -> GuestResult<()> {
+        Err(GuestOperationError::new("the page buffer is read-only"))
     }
 }

@@ -30,8 +30,7 @@ use tokio::{
 };
 
 use super::{
-    LockstepPrimary, PairSuccessorSession, PrimarySession, UnlimitedEpochSend, epoch::SecondaryDeltaBase,
-    initial_copy::LockstepInitialCopy,
+    LockstepPrimary, PairSuccessorSession, PrimarySession, epoch::EpochDelta, initial_copy::LockstepInitialCopy,
 };
 use crate::{
     NextPairRole, ReplicationError, Result,
@@ -112,7 +111,7 @@ impl PairChangeState {
 }
 
 impl LockstepPrimary {
-    /// Keeps the guest paused at the end of the next epoch. Reports `Standing` or `SuccessorLost`.
+    /// Keeps the guest paused at the end of the next epoch. Reports `PausedAtEpoch` or `SuccessorLost`.
     pub fn pause_at_epoch(&self, request: PairChangeRequest) {
         self.session.pair_change.attempts.store(0, Ordering::Relaxed);
         self.session.pair_change.requested.send_replace(Some(request));
@@ -135,9 +134,7 @@ impl LockstepPrimary {
     /// A new pair has another primary. Returns the state that this node needs as its secondary. Close the gate first.
     #[must_use]
     pub fn demote(self) -> Option<Bytes> {
-        let paused = self.session.pair_change.paused_guest.lock();
-        let own_state = paused.as_ref().and_then(|paused| paused.own_state.clone());
-        drop(paused);
+        let own_state = self.session.pair_change.paused_guest.lock().as_ref().and_then(|it| it.own_state.clone());
         self.session.close(MessageToTarget::Regrouped);
         own_state
     }
@@ -164,16 +161,14 @@ impl PrimarySession {
         self: &Arc<Self>,
         request: PairChangeRequest,
         epoch: u64,
-        reader: &DirtyPageReader,
-        dirty: &mut PageSet,
-        remote: &mut SecondaryDeltaBase,
+        delta: &mut EpochDelta,
     ) -> Result<()> {
         let paused_at = Instant::now();
         self.guest.pause_to_save().await?;
-        let state = self.epoch_while_paused(epoch, reader, dirty, remote).await;
+        let state = self.epoch_while_paused(epoch, delta).await;
         let handed = match &state {
             Ok(Some(state)) => {
-                Some(self.distribute_state(&request, self.base_epoch + epoch, state, paused_at, (reader, dirty)).await)
+                Some(self.distribute_state(&request, self.base_epoch + epoch, state, paused_at, delta).await)
             }
             Ok(None) => self.attempts_exhausted().then_some(Err(ReplicationError::NoFinalEpoch)),
             Err(_) => None,
@@ -193,9 +188,7 @@ impl PrimarySession {
                 }
             }
             Some(Err(reason)) => {
-                self.pair_change
-                    .requested
-                    .send_if_modified(|requested| requested.take_if(|requested| requested.op == op).is_some());
+                self.pair_change.requested.send_if_modified(|request| request.take_if(|it| it.op == op).is_some());
                 let _ = self.events.send(VmEvent::SuccessorLost { op, reason: reason.to_string() }).await;
             }
             None => {}
@@ -221,7 +214,7 @@ impl PrimarySession {
         epoch: u64,
         state: &Bytes,
         paused_at: Instant,
-        (reader, dirty): (&DirtyPageReader, &mut PageSet),
+        EpochDelta { reader, dirty, .. }: &mut EpochDelta,
     ) -> Result<PausedGuest> {
         let me = self.header.from.node;
         let state_for = async |role| self.guest.state_for(role, *secondary, state.clone()).await;
@@ -251,12 +244,7 @@ impl PrimarySession {
     }
 
     /// Sends the last state, and waits until the other node has it.
-    async fn send_final_state(
-        self: &Arc<Self>,
-        epoch: u64,
-        state: &Bytes,
-        report: Option<MigrationReport>,
-    ) -> Result<()> {
+    async fn send_final_state(&self, epoch: u64, state: &Bytes, report: Option<MigrationReport>) -> Result<()> {
         let (connection, packed) = (self.connected()?, lz4_flex::block::compress(state));
         let (frames, final_ack) = (connection.frames().await, self.pair_change.final_ack.subscribe());
         let (state_bytes, packed_bytes, number) = (state.len() as u64, packed.len() as u64, *final_ack.borrow() + 1);
@@ -270,7 +258,7 @@ impl PrimarySession {
                 .await?;
             control.write_all(&packed).await.map_err(ReplicationError::Stream)
         };
-        with_stall_timeout(&UnlimitedEpochSend(self.clone()), sending).await?;
+        with_stall_timeout(&self.urgent, sending).await?;
         self.wait_for_ack(final_ack, number).await
     }
 

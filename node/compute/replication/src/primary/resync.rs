@@ -7,7 +7,7 @@
 //! ```
 //! The guest keeps running. The reader, which started earlier, catches pages written after their digest was taken.
 
-use std::{sync::Arc, time::Duration};
+use std::time::Duration;
 
 use pollux_failpoints::failpoints::{self, Failpoint};
 use pollux_memory::PageSet;
@@ -19,7 +19,7 @@ use super::PrimarySession;
 use crate::{
     ReplicationError, Result,
     dirty_page_readers::DirtyPageReader,
-    memory_verification::{self, MemoryVerifyProgress, SLICE_PAGES},
+    memory_verification::{MemoryVerifyProgress, SLICE_PAGES, digest, page_checksums},
 };
 
 /// Time spent spot-checking retained memory whose differences are known.
@@ -32,7 +32,7 @@ const IN_FLIGHT_MAX: u64 = 4;
 /// The secondary's report of its retained memory, if it has any.
 pub(super) type RetainedOfferWatch = watch::Sender<Option<RetainedMemoryOffer>>;
 
-/// What is known so far about the secondary's retained memory.
+/// The secondary's reports on its retained memory so far.
 pub(super) struct RetainedMemoryOffer {
     pair: Option<OpId>,
     /// Pages that were written there.
@@ -94,7 +94,7 @@ impl PrimarySession {
 
     /// The pages that a ready secondary lacks, besides those that `reader` will find.
     pub(super) async fn missing_pages(
-        self: &Arc<Self>,
+        &self,
         reader: &DirtyPageReader,
         verify: ResyncVerification,
     ) -> Result<ResyncMissingPages> {
@@ -135,18 +135,13 @@ impl PrimarySession {
     }
 
     /// Has the slices with these first pages compared. Returns all pages that have differed so far.
-    async fn compare_digests(self: &Arc<Self>, slices: impl Iterator<Item = u64>) -> Result<PageSet> {
+    async fn compare_digests(&self, slices: impl Iterator<Item = u64>) -> Result<PageSet> {
         let mut offers = self.retained.subscribe();
         let replies = |offer: &Option<RetainedMemoryOffer>| offer.as_ref().map_or(0, |offer| offer.replies);
         let mut sent = replies(&offers.borrow());
         for first in slices {
             let pages = SLICE_PAGES.min(self.header.pages - first);
-            let digests = memory_verification::page_checksums(
-                &*self.guest.memory(),
-                first,
-                pages,
-                memory_verification::digest(self.header.op),
-            );
+            let digests = page_checksums(&*self.guest.memory(), first, pages, digest(self.header.op));
             tokio::task::yield_now().await;
             // The sender lives as long as this.
             let _ = offers.wait_for(|offer| replies(offer) + IN_FLIGHT_MAX > sent).await;

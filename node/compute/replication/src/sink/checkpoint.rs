@@ -20,7 +20,7 @@ use tokio::{sync::MutexGuard, task::JoinHandle, time::Instant};
 
 use super::ReplicationSinkSession;
 use crate::{
-    ConsoleLog, GuestOperationError, PagedMemory, ReplicationError, Result,
+    ConsoleLog, GuestOperationError, GuestResult, PagedMemory, ReplicationError, Result,
     control_stream::send_message,
     epoch_staging::{EpochStagedMemory, STAGED_BYTES_MAX, StagedEpoch},
     memory_verification,
@@ -61,7 +61,7 @@ pub(super) struct HandoverGuestState {
 }
 
 /// A trial load running alongside the epochs.
-pub(super) type TrialTask = JoinHandle<Result<(), GuestOperationError>>;
+pub(super) type TrialTask = JoinHandle<GuestResult<()>>;
 
 /// The last complete epoch.
 #[derive(Default)]
@@ -87,10 +87,8 @@ pub(super) struct SecondaryCheckpoint {
 }
 
 impl SecondaryCheckpoint {
-    pub(super) fn from_reused(
-        ReusedSecondaryCopy { memory, state, since }: ReusedSecondaryCopy,
-    ) -> (Arc<dyn PagedMemory>, Self) {
-        (memory, Self { state, at: Some(since), needs_trial: true, ..Self::default() })
+    pub(super) fn reused(state: Bytes, since: Instant) -> Self {
+        Self { state, at: Some(since), needs_trial: true, ..Self::default() }
     }
 
     pub(super) fn is_complete(&self) -> bool {
@@ -116,9 +114,9 @@ impl SecondaryCheckpoint {
 }
 
 /// Waits for the result of a trial; for ever if there is none.
-pub(super) async fn wait_for_trial(trial: &mut Option<TrialTask>) -> Result<(), GuestOperationError> {
+pub(super) async fn wait_for_trial(trial: &mut Option<TrialTask>) -> GuestResult<()> {
     let Some(running) = trial else { return std::future::pending().await };
-    let result = running.await.unwrap_or_else(|error| Err(GuestOperationError(error.to_string())));
+    let result = running.await.unwrap_or_else(|error| Err(GuestOperationError::new(error)));
     *trial = None;
     result
 }
@@ -141,7 +139,7 @@ impl ReplicationSinkSession {
         if let (Some(deferred), Some(staging)) = (copy.deferred.take(), self.staging.get())
             && let Err(why) = copy.apply(staging, deferred)
         {
-            tracing::error!(pair = %self.op, %why, "the last epochs cannot be written to the memory");
+            tracing::error!(pair = %self.expected.op, %why, "the last epochs cannot be written to the memory");
         }
         self.flush_console(&mut copy);
         self.mark_synced(&mut copy);
@@ -154,7 +152,7 @@ impl ReplicationSinkSession {
         if let (true, Ok(standby)) = (copy.epoch > 0, self.standby())
             && copy.marked_synced.replace(has_all) != Some(has_all)
         {
-            standby.mark_synced(has_all.then_some(self.op));
+            standby.mark_synced(has_all.then_some(self.expected.op));
         }
     }
 
@@ -224,7 +222,7 @@ impl ReplicationSinkSession {
         copy.console.extend(console);
         self.flush_console(&mut copy);
         (copy.epoch, copy.state, copy.at, copy.final_state) = (epoch, state, Some(arrived), None);
-        tracing::trace!(target: OUTPUT_COMMIT_EVENTS, event = "epoch_applied", pair = %self.op, number = epoch);
+        tracing::trace!(target: OUTPUT_COMMIT_EVENTS, event = "epoch_applied", pair = %self.expected.op, number = epoch);
         failpoints::at(Failpoint::EpochApplied).await;
         self.acknowledged_at.store((self.services.now)(), Ordering::Release);
         send_message(send, &MessageToSource::Acknowledged { epoch }).await?;
@@ -247,18 +245,14 @@ impl ReplicationSinkSession {
     }
 
     /// The reason, if a trial has failed.
-    pub(super) fn trial_error(&self, result: Result<(), GuestOperationError>) -> Option<GuestOperationError> {
+    pub(super) fn trial_error(&self, result: GuestResult<()>) -> Option<GuestOperationError> {
         let why = result.err()?;
-        tracing::error!(pair = %self.op, %why, "the guest cannot be loaded here, and would be lost with its owner");
+        tracing::error!(pair = %self.expected.op, %why, "the guest cannot be loaded here, and would be lost with its owner");
         Some(why)
     }
 
     /// Handles the result of the background trial load.
-    pub(super) async fn finish_trial(
-        &self,
-        send: &mut SendStream,
-        result: Result<(), GuestOperationError>,
-    ) -> Result<()> {
+    pub(super) async fn finish_trial(&self, send: &mut SendStream, result: GuestResult<()>) -> Result<()> {
         let (mut copy, staging) = self.lock_checkpoint().await?;
         // The memory has changed under it if the copy was closed.
         let Some(deferred) = copy.deferred.take() else { return Ok(()) };

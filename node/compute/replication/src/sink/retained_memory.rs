@@ -8,7 +8,7 @@ use super::ReplicationSinkSession;
 use crate::{
     Result, RetainedMemoryInfo,
     control_stream::send_message,
-    memory_verification::{self, SLICE_PAGES},
+    memory_verification::{SLICE_PAGES, digest, mismatched_pages},
 };
 
 /// Runs of pages in one message.
@@ -42,12 +42,7 @@ impl ReplicationSinkSession {
 
     /// Tells the owner which pages from `first` on have other digests here.
     pub(super) async fn compare_digests(&self, send: &mut SendStream, first: u64, digests: Vec<u64>) -> Result<()> {
-        let pages = memory_verification::mismatched_pages(
-            &*self.standby()?.memory(),
-            first,
-            &digests,
-            memory_verification::digest(self.op),
-        )?;
+        let pages = mismatched_pages(&*self.standby()?.memory(), first, &digests, digest(self.expected.op))?;
         tokio::task::yield_now().await;
         send_message(send, &MessageToSource::Differ { pages }).await
     }

@@ -6,16 +6,14 @@ use core::mem;
 use pollux_state::{
     Command, VmCommand,
     id::{Incarnation, OpId, Owner},
-    vm::{DesiredState, LockstepPair, PairReplacementNode, PendingTakeover, StopCause, VmOwnershipPhase},
+    vm::{DesiredState, LockstepPair, PairReplacementNode, StopCause, VmOwnershipPhase},
 };
 
 use crate::{
-    Millis,
-    core::VmCore,
-    events_and_effects::{Effects, VmEffect},
+    Effects, Millis, VmCore, VmEffect,
     replicated_state_view::VmRecord,
     role::{
-        MigrationTargetRole, SecondaryRole, StartingRole, VmRole, VmRoleTransition, migration_target::TARGET_EXITING,
+        MigrationTargetRole, RoleTransition, SecondaryRole, StartingRole, VmRole, migration_target::TARGET_EXITING,
         pairing,
     },
 };
@@ -25,7 +23,7 @@ const RESTARTED: &str = "the daemon of the target node was restarted";
 /// Why an earlier incarnation's takeover failed.
 const NEVER_RAN: &str = "its daemon was restarted before the guest ran there";
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct IdleRole {
     /// The time at which the role began; the delay after failed starts counts from here.
     since: Millis,
@@ -44,24 +42,22 @@ pub(crate) struct IdleRole {
 
 impl IdleRole {
     pub(crate) fn new(since: Millis) -> Self {
-        Self {
-            since,
-            waiting_since: None,
-            yielding_since: None,
-            takeover_failed_at: None,
-            awaited: None,
-            promoted_by: None,
-        }
+        Self { since, ..Self::default() }
     }
 
-    pub(crate) fn step(mut self, core: &mut VmCore, fx: &mut Effects) -> VmRoleTransition {
-        let Some(record) = core.view.vm.clone() else { return VmRoleTransition::Stay(VmRole::Idle(self)) };
+    pub(crate) fn step(mut self, core: &mut VmCore, fx: &mut Effects) -> RoleTransition {
+        self.next_role(core, fx).map_or(RoleTransition::Stay(VmRole::Idle(self)), RoleTransition::Switch)
+    }
+
+    /// Returns `None` to stay idle.
+    fn next_role(&mut self, core: &mut VmCore, fx: &mut Effects) -> Option<VmRole> {
+        let record = core.view.vm.clone()?;
         let me = core.me;
         if let Some(pair) = record.pair.clone().filter(|pair| pair.secondary.node == me.node) {
             return self.become_secondary(core, fx, &record, &pair);
         }
         if let Some(successor) = record.waiting_successor().filter(|successor| successor.to.node == me.node) {
-            return self.become_successor(core, fx, &record, successor);
+            return Self::become_successor(core, fx, &record, successor);
         }
         if let Some(op) = record.promotion_of(me) {
             // The copy was lost before the guest ran here. Booting it would destroy the secondary's copy.
@@ -72,24 +68,17 @@ impl IdleRole {
                 let why = core.failure_reason(op).unwrap_or_else(|| "its copy was lost during the migration".into());
                 release(core, fx, &record, StopCause::QemuEnded(why));
             }
-            return VmRoleTransition::Stay(VmRole::Idle(self));
+            return None;
         }
-        if let Some(taken) = record.takeover
-            && self.awaits_takeover(core, fx, &record, taken)
-        {
-            return VmRoleTransition::Stay(VmRole::Idle(self));
+        if self.awaits_takeover(core, fx, &record) {
+            return None;
         }
         match record.phase {
             VmOwnershipPhase::Stopped { .. } => {
                 let wanted = record.desired == DesiredState::Running && record.home == me.node;
                 let due = core.now >= self.not_before(core, &record);
-                if wanted
-                    && record.ready
-                    && !core.powering_off
-                    && !core.keeping
-                    && due
-                    && !self.should_yield(core, &record)
-                {
+                let may_start = record.ready && !core.powering_off && !core.keeping;
+                if wanted && may_start && due && !self.should_yield(core, &record) {
                     claim(core, fx, &record);
                 }
             }
@@ -102,7 +91,7 @@ impl IdleRole {
                         true => VmEffect::RestoreKept { generation },
                         false => VmEffect::Launch { standby: false, generation },
                     });
-                    return VmRoleTransition::Switch(VmRole::Starting(StartingRole::new(generation, restoring)));
+                    return Some(VmRole::Starting(StartingRole::new(generation, restoring)));
                 }
             }
             VmOwnershipPhase::Running { owner } | VmOwnershipPhase::Moving { from: owner, .. }
@@ -111,10 +100,10 @@ impl IdleRole {
                 self.after_restart(core, fx, &record);
             }
             VmOwnershipPhase::Moving { op, from, to } if to == me => {
-                return self.become_target(core, fx, &record, op, from);
+                return Self::become_target(core, fx, &record, op, from);
             }
             VmOwnershipPhase::Moving { op, to, .. } if to.node == me.node => {
-                abort(core, fx, &record, op, RESTARTED.into())
+                core.abort_migration(fx, op, record.generation, RESTARTED.into())
             }
             VmOwnershipPhase::Arriving { op, to, .. } if to == me => {
                 // The switchover was won, but the copy was lost before it ran: only a target that failed gets here.
@@ -131,7 +120,7 @@ impl IdleRole {
             }
             VmOwnershipPhase::Running { .. } | VmOwnershipPhase::Moving { .. } | VmOwnershipPhase::Arriving { .. } => {}
         }
-        VmRoleTransition::Stay(VmRole::Idle(self))
+        None
     }
 
     /// An earlier incarnation owns the VM. Its guest was kept, continues elsewhere, or died with it.
@@ -145,27 +134,23 @@ impl IdleRole {
             return propose_continue(core, fx, record);
         }
         let migrating = matches!(record.phase, VmOwnershipPhase::Moving { .. });
-        if migrating && !self.target_timed_out(core, fx) {
+        if migrating && (core.now < self.target_deadline(core) || !core.confirmed(fx)) {
             // The target may have everything by now and be about to report it; if not, it gives up by itself. Without a
             // leader it cannot report anything, so there must be one when the time is up.
             self.waiting_since.get_or_insert(core.now);
-            let own = |command: &Command| {
-                matches!(command, Command::Vm(VmCommand::Claim { .. }) | Command::Vm(VmCommand::Release { .. }))
-            };
+            let own =
+                |command: &Command| matches!(command, Command::Vm(VmCommand::Claim { .. } | VmCommand::Release { .. }));
             return core.withdraw(fx, own);
         }
-        let protects = record.pair.as_ref().is_some_and(|pair| pair.protects);
+        let protects = record.protecting_pair().is_some();
         if !migrating && protects && core.now < self.takeover_deadline(core) {
             // Its secondary takes over, if it is alive.
             self.waiting_since.get_or_insert(core.now);
             return;
         }
         // The guest died with the earlier incarnation.
-        if !record.autostart
-            || record.desired != DesiredState::Running
-            || record.home != core.me.node
-            || core.powering_off
-        {
+        let restarts = record.autostart && record.desired == DesiredState::Running && record.home == core.me.node;
+        if !restarts || core.powering_off {
             release(core, fx, record, StopCause::DaemonEnded);
         } else if !self.should_yield(core, record) {
             claim(core, fx, record);
@@ -174,12 +159,12 @@ impl IdleRole {
 
     /// This node is to hold the lockstep copy of a VM that another one runs.
     fn become_secondary(
-        mut self,
+        &mut self,
         core: &mut VmCore,
         fx: &mut Effects,
         record: &VmRecord,
         pair: &LockstepPair,
-    ) -> VmRoleTransition {
+    ) -> Option<VmRole> {
         let Some(owner) = record.phase.owner().filter(|_| !pair.protects) else {
             // The copy of an earlier incarnation, or of this one, is lost: the owner notices, and continues alone. If it
             // does not, the VM can only be started elsewhere, once the log knows that nobody takes it over. By then, nothing
@@ -192,50 +177,42 @@ impl IdleRole {
             if record.may_resign && core.now >= self.owner_deadline(core) {
                 core.end_pair(fx, pair.op, record.generation, "the copy was lost, and its owner is unresponsive");
             }
-            return VmRoleTransition::Stay(VmRole::Idle(self));
+            return None;
         };
         let restarted = (pair.secondary != core.me).then(|| "the daemon of the secondary was restarted".into());
         let reason =
             core.failure_reason(pair.op).or(restarted).or(core.is_shutting_down().then(|| TARGET_EXITING.into()));
         if let Some(reason) = reason {
             core.end_pair(fx, pair.op, record.generation, reason);
-            return VmRoleTransition::Stay(VmRole::Idle(self));
+            return None;
         }
         fx.push(VmEffect::AdmitPair { op: pair.op, from: owner, generation: record.generation });
         fx.push(VmEffect::Launch { standby: true, generation: record.generation });
-        VmRoleTransition::Switch(VmRole::Secondary(SecondaryRole::new(pair.op, core.now)))
+        Some(VmRole::Secondary(SecondaryRole::new(pair.op, core.now)))
     }
 
     /// This node is to get a copy beside the secondary's, and then take a place in the pair.
     fn become_successor(
-        self,
         core: &mut VmCore,
         fx: &mut Effects,
         record: &VmRecord,
         successor: PairReplacementNode,
-    ) -> VmRoleTransition {
+    ) -> Option<VmRole> {
         let (op, generation) = (successor.op, record.generation);
         // The log ends the succession of an earlier incarnation by itself.
-        let Some(from) = record.phase.owner().filter(|_| successor.to == core.me) else {
-            return VmRoleTransition::Stay(VmRole::Idle(self));
-        };
+        let from = record.phase.owner().filter(|_| successor.to == core.me)?;
         if let Some(reason) = core.failure_reason(op).or(core.is_shutting_down().then(|| TARGET_EXITING.into())) {
             core.cancel_succession(fx, op, generation, reason);
-            return VmRoleTransition::Stay(VmRole::Idle(self));
+            return None;
         }
         fx.push(VmEffect::AdmitPair { op, from, generation });
         fx.push(VmEffect::Launch { standby: true, generation });
-        VmRoleTransition::Switch(VmRole::Secondary(SecondaryRole::new(op, core.now)))
+        Some(VmRole::Secondary(SecondaryRole::new(op, core.now)))
     }
 
     /// Handles an unfinished takeover. Returns `false` if normal handling applies.
-    fn awaits_takeover(
-        &mut self,
-        core: &mut VmCore,
-        fx: &mut Effects,
-        record: &VmRecord,
-        taken: PendingTakeover,
-    ) -> bool {
+    fn awaits_takeover(&mut self, core: &mut VmCore, fx: &mut Effects, record: &VmRecord) -> bool {
+        let Some(taken) = record.takeover else { return false };
         let me = core.me;
         if record.phase.owner().is_none_or(|owner| owner.node != me.node) {
             let kept = core.kept_guest.is_some_and(|kept| record.kept_generation(kept, me.node).is_some());
@@ -291,21 +268,14 @@ impl IdleRole {
         self.takeover_deadline(core) + core.limits.take_over_ms
     }
 
-    fn become_target(
-        self,
-        core: &mut VmCore,
-        fx: &mut Effects,
-        record: &VmRecord,
-        op: OpId,
-        from: Owner,
-    ) -> VmRoleTransition {
+    fn become_target(core: &mut VmCore, fx: &mut Effects, record: &VmRecord, op: OpId, from: Owner) -> Option<VmRole> {
         if let Some(reason) = core.failure_reason(op).or(core.is_shutting_down().then(|| TARGET_EXITING.into())) {
-            abort(core, fx, record, op, reason);
-            return VmRoleTransition::Stay(VmRole::Idle(self));
+            core.abort_migration(fx, op, record.generation, reason);
+            return None;
         }
         fx.push(VmEffect::Admit { op, from, generation: record.generation });
         fx.push(VmEffect::Launch { standby: true, generation: record.generation });
-        VmRoleTransition::Switch(VmRole::Sink(MigrationTargetRole::new(op, from, record.generation, core.now)))
+        Some(VmRole::Sink(MigrationTargetRole::new(op, from, record.generation, core.now)))
     }
 
     /// The earliest time for the next start. Always from the newest record: a user's start ends the delay.
@@ -339,10 +309,6 @@ impl IdleRole {
         }
     }
 
-    fn target_timed_out(&self, core: &mut VmCore, fx: &mut Effects) -> bool {
-        core.now >= self.target_deadline(core) && core.confirmed(fx)
-    }
-
     fn target_deadline(&self, core: &VmCore) -> Millis {
         self.waiting_since.unwrap_or(core.now).max(core.leader_changed_at) + core.limits.switchover_ms
     }
@@ -357,23 +323,19 @@ fn backoff_ms(core: &VmCore, failures: u32) -> u64 {
 
 fn claim(core: &mut VmCore, fx: &mut Effects, record: &VmRecord) {
     let (vm, expect, incarnation) = (core.vm, record.generation, core.me.incarnation);
-    core.propose(fx, VmCommand::Claim { vm, expect, incarnation }.into());
+    core.propose(fx, VmCommand::Claim { vm, expect, incarnation });
 }
 
 fn propose_continue(core: &mut VmCore, fx: &mut Effects, record: &VmRecord) {
     let (vm, expect, incarnation) = (core.vm, record.generation, core.me.incarnation);
-    core.propose(fx, VmCommand::Continue { vm, expect, incarnation }.into());
+    core.propose(fx, VmCommand::Continue { vm, expect, incarnation });
 }
 
 fn release(core: &mut VmCore, fx: &mut Effects, record: &VmRecord, cause: StopCause) {
     let (vm, expect, incarnation) = (core.vm, record.generation, core.me.incarnation);
-    core.propose(fx, VmCommand::Release { vm, expect, incarnation, cause }.into());
-}
-
-fn abort(core: &mut VmCore, fx: &mut Effects, record: &VmRecord, op: OpId, reason: String) {
-    core.propose(fx, VmCommand::AbortMove { vm: core.vm, op, expect: record.generation, reason }.into());
+    core.propose(fx, VmCommand::Release { vm, expect, incarnation, cause });
 }
 
 fn hand_back(core: &mut VmCore, fx: &mut Effects, record: &VmRecord, op: OpId, reason: String) {
-    core.propose(fx, VmCommand::GiveBack { vm: core.vm, op, expect: record.generation, reason }.into());
+    core.propose(fx, VmCommand::GiveBack { vm: core.vm, op, expect: record.generation, reason });
 }

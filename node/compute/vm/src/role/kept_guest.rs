@@ -15,23 +15,21 @@ use alloc::string::String;
 use pollux_state::{id::Generation, vm::StopCause};
 
 use crate::{
-    Millis,
-    core::VmCore,
-    events_and_effects::{Effects, VmEffect, VmEvent},
-    role::{ReleasingRole, RunningRole, VmRole, VmRoleTransition},
+    Effects, Millis, VmCore, VmEffect, VmEvent,
+    role::{ReleasingRole, RoleTransition, RunningRole, VmRole},
 };
 
 #[derive(Debug)]
 pub(crate) struct GuestPreservationRole {
     /// The generation under which the guest last ran.
     generation: Generation,
-    stage: GuestPreservationStage,
+    stage: PreservationStage,
     powered_off: bool,
     exit_reason: Option<String>,
 }
 
 #[derive(Debug, PartialEq, Eq)]
-enum GuestPreservationStage {
+enum PreservationStage {
     /// The guest still runs.
     Running,
     Pausing,
@@ -45,26 +43,24 @@ enum GuestPreservationStage {
 
 impl GuestPreservationRole {
     pub(crate) fn running(generation: Generation) -> Self {
-        Self { generation, stage: GuestPreservationStage::Running, powered_off: false, exit_reason: None }
+        Self { generation, stage: PreservationStage::Running, powered_off: false, exit_reason: None }
     }
 
     pub(crate) fn paused(generation: Generation) -> Self {
-        Self { stage: GuestPreservationStage::Paused, ..Self::running(generation) }
+        Self { stage: PreservationStage::Paused, ..Self::running(generation) }
     }
 
     pub(crate) fn is_done(&self) -> bool {
-        self.stage == GuestPreservationStage::Done
+        self.stage == PreservationStage::Done
     }
 
     #[expect(clippy::wildcard_enum_match_arm, reason = "other events do not apply to a kept guest")]
     pub(crate) fn handle(&mut self, event: VmEvent) {
         match event {
             // It may have been paused for another reason before.
-            VmEvent::Paused if self.stage == GuestPreservationStage::Pausing => {
-                self.stage = GuestPreservationStage::Paused
-            }
-            VmEvent::Kept => self.stage = GuestPreservationStage::Done,
-            VmEvent::KeepFailed(_) => self.stage = GuestPreservationStage::Failed,
+            VmEvent::Paused if self.stage == PreservationStage::Pausing => self.stage = PreservationStage::Paused,
+            VmEvent::Kept => self.stage = PreservationStage::Done,
+            VmEvent::KeepFailed(_) => self.stage = PreservationStage::Failed,
             VmEvent::GuestOff => self.powered_off = true,
             VmEvent::MachineExited(reason) | VmEvent::GuestFailed(reason) => self.exit_reason = Some(reason),
             _ => {}
@@ -72,10 +68,10 @@ impl GuestPreservationRole {
     }
 
     pub(crate) fn deadline(&self) -> Option<Millis> {
-        if let GuestPreservationStage::RetryAt(at) = self.stage { Some(at) } else { None }
+        if let PreservationStage::RetryAt(at) = self.stage { Some(at) } else { None }
     }
 
-    pub(crate) fn step(mut self, core: &mut VmCore, fx: &mut Effects) -> VmRoleTransition {
+    pub(crate) fn step(mut self, core: &mut VmCore, fx: &mut Effects) -> RoleTransition {
         if let Some(record) = core.view.vm.as_ref().filter(|record| record.owned_by(core.me))
             && record.generation > self.generation
         {
@@ -84,9 +80,9 @@ impl GuestPreservationRole {
             core.advance_generation(self.generation);
         }
         let Some(record) = core.owned(self.generation).cloned() else { return self.step_after_takeover(core, fx) };
-        if self.stage == GuestPreservationStage::Done {
+        if self.stage == PreservationStage::Done {
             // Whatever happens to this machine now, the next incarnation has a complete copy.
-            return VmRoleTransition::Stay(VmRole::Keeping(self));
+            return RoleTransition::Stay(VmRole::Keeping(self));
         }
         if self.exit_reason.is_some() && !core.hung && record.protecting_pair().is_some() {
             // Its secondary has the last copy. This daemon exits, and the next one waits for the takeover.
@@ -96,78 +92,68 @@ impl GuestPreservationRole {
             self.exit_reason.get_or_insert_with(|| "its guest hangs".into());
         }
         if let Some(reason) = self.exit_reason {
-            return VmRoleTransition::Switch(VmRole::Releasing(ReleasingRole::new(
-                self.generation,
-                StopCause::QemuEnded(reason),
-            )));
+            return ReleasingRole::enter(self.generation, StopCause::QemuEnded(reason));
         }
         if self.powered_off {
-            return VmRoleTransition::Switch(VmRole::Releasing(ReleasingRole::powered_off(
-                self.generation,
-                core.power_off_cause(&record),
-            )));
+            return ReleasingRole::enter_powered_off(self.generation, core.power_off_cause(&record));
         }
-        if self.stage == GuestPreservationStage::Failed && !core.exiting {
+        if self.stage == PreservationStage::Failed && !core.exiting {
             // It has the remaining time to power off.
             (core.keeping, core.keep_failed) = (false, true);
-            return VmRoleTransition::Switch(VmRole::Running(RunningRole::paused(self.generation)));
+            return RoleTransition::Switch(VmRole::Running(RunningRole::paused(self.generation)));
         }
         self.advance(core, fx, true);
-        VmRoleTransition::Stay(VmRole::Keeping(self))
+        RoleTransition::Stay(VmRole::Keeping(self))
     }
 
     /// Another incarnation owns the VM. If it is the secondary, which may fail before resuming the guest, this copy is
     /// preserved. It never runs before the log records that the takeover failed.
-    fn step_after_takeover(mut self, core: &mut VmCore, fx: &mut Effects) -> VmRoleTransition {
+    fn step_after_takeover(mut self, core: &mut VmCore, fx: &mut Effects) -> RoleTransition {
         let taken = core.view.vm.as_ref().and_then(|record| record.takeover_from(core.me.node));
         let Some(taken) = taken.filter(|taken| taken.from == core.me) else { return core.discard(fx) };
         core.close_gate(fx);
-        if self.stage == GuestPreservationStage::Done {
+        if self.stage == PreservationStage::Done {
             if core.keeping {
-                return VmRoleTransition::Stay(VmRole::Keeping(self));
+                return RoleTransition::Stay(VmRole::Keeping(self));
             }
             // This incarnation restores it, in a new machine with working network access.
             core.kept_guest = Some(self.generation);
             return core.discard(fx);
         }
-        if self.exit_reason.is_some()
-            || self.powered_off
-            || (self.stage == GuestPreservationStage::Failed && !core.exiting)
+        if self.exit_reason.is_some() || self.powered_off || (self.stage == PreservationStage::Failed && !core.exiting)
         {
             return core.discard(fx);
         }
         let needed =
             if core.exiting { core.keeping && (taken.in_vain || core.handoff_timed_out) } else { taken.in_vain };
         self.advance(core, fx, needed);
-        VmRoleTransition::Stay(VmRole::Keeping(self))
+        RoleTransition::Stay(VmRole::Keeping(self))
     }
 
     /// Enters the next stage if this one is complete. With `save`, the guest is saved now, not only paused.
     fn advance(&mut self, core: &mut VmCore, fx: &mut Effects, save: bool) {
         match self.stage {
-            GuestPreservationStage::Running => {
+            PreservationStage::Running => {
                 fx.push(VmEffect::Pause);
-                self.stage = GuestPreservationStage::Pausing;
+                self.stage = PreservationStage::Pausing;
             }
-            GuestPreservationStage::Paused => {
+            PreservationStage::Paused => {
                 core.mark_gate_closed();
                 if save {
                     fx.push(VmEffect::Keep { generation: self.generation });
-                    self.stage = GuestPreservationStage::Saving;
+                    self.stage = PreservationStage::Saving;
                 }
             }
             // Its secondary may still take over, or it may resume here: it must last as long as this daemon.
-            GuestPreservationStage::Failed => {
-                self.stage = GuestPreservationStage::RetryAt(core.now + core.limits.restart_ms)
-            }
-            GuestPreservationStage::RetryAt(at) if core.now >= at => {
+            PreservationStage::Failed => self.stage = PreservationStage::RetryAt(core.now + core.limits.restart_ms),
+            PreservationStage::RetryAt(at) if core.now >= at => {
                 fx.push(VmEffect::Keep { generation: self.generation });
-                self.stage = GuestPreservationStage::Saving;
+                self.stage = PreservationStage::Saving;
             }
-            GuestPreservationStage::Pausing
-            | GuestPreservationStage::Saving
-            | GuestPreservationStage::RetryAt(_)
-            | GuestPreservationStage::Done => {}
+            PreservationStage::Pausing
+            | PreservationStage::Saving
+            | PreservationStage::RetryAt(_)
+            | PreservationStage::Done => {}
         }
     }
 }

@@ -22,12 +22,11 @@ use pollux_state::{
 use pollux_wire::limits::PAGE_BYTES;
 
 use crate::{
-    Millis, VmActivity,
+    Effects, Millis, VmActivity, VmCore, VmEffect, VmEvent, VmTimeouts,
     convergence::{self, ConvergenceTracker, PrecopyRoundVerdict},
-    core::VmCore,
-    events_and_effects::{Effects, MigrationProgress, MigrationStage, PrecopyRoundReport, VmEffect, VmEvent},
+    events_and_effects::{MigrationProgress, MigrationStage, PrecopyRoundReport},
     replicated_state_view::VmRecord,
-    role::{ReleasingRole, RunningRole, VmRole, VmRoleTransition},
+    role::{ReleasingRole, RoleTransition, RunningRole, VmRole},
 };
 
 /// The commit may take this fraction of the blackout budget.
@@ -48,7 +47,7 @@ pub(crate) struct MigrationSourceRole {
     may_throttle: bool,
     throttle: u8,
     throttle_refused: Option<String>,
-    stage: MigrationSourceStage,
+    stage: SourceStage,
     convergence: ConvergenceTracker,
     progress: MigrationProgress,
     report: MigrationReport,
@@ -68,33 +67,17 @@ pub(crate) struct MigrationSourceRole {
     abort: Option<String>,
 }
 
+/// The stages of the module's diagram. `Probing` measures the current duration of a commit; in `Deciding` the target
+/// has, or will have, every byte.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum MigrationSourceStage {
-    Connecting {
-        connected: bool,
-    },
-    Sending {
-        round: u32,
-        delivered: Option<PrecopyRoundReport>,
-    },
-    Scanning {
-        round: u32,
-        sent: PrecopyRoundReport,
-        pending: Option<u64>,
-    },
-    /// Measures the current duration of a commit.
-    Probing {
-        round: u32,
-        took_ms: Option<u32>,
-    },
+enum SourceStage {
+    Connecting { connected: bool },
+    Sending { round: u32, delivered: Option<PrecopyRoundReport> },
+    Scanning { round: u32, sent: PrecopyRoundReport, pending: Option<u64> },
+    Probing { round: u32, took_ms: Option<u32> },
     Pausing,
-    HandingOver {
-        since: Millis,
-    },
-    /// The target has, or will have, every byte.
-    Deciding {
-        since: Millis,
-    },
+    HandingOver { since: Millis },
+    Deciding { since: Millis },
 }
 
 impl MigrationSourceRole {
@@ -109,7 +92,7 @@ impl MigrationSourceRole {
             may_throttle: record.migration_options.is_some_and(|options| options.throttle),
             throttle: 0,
             throttle_refused: None,
-            stage: MigrationSourceStage::Connecting { connected: false },
+            stage: SourceStage::Connecting { connected: false },
             convergence: ConvergenceTracker::default(),
             progress: MigrationProgress::default(),
             report: MigrationReport::default(),
@@ -127,34 +110,30 @@ impl MigrationSourceRole {
 
     pub(crate) fn activity(&self) -> VmActivity {
         match self.stage {
-            MigrationSourceStage::Sending { .. } | MigrationSourceStage::Scanning { .. } if self.warm => {
-                VmActivity::Suspended
-            }
-            MigrationSourceStage::Connecting { .. }
-            | MigrationSourceStage::Sending { .. }
-            | MigrationSourceStage::Scanning { .. }
-            | MigrationSourceStage::Probing { .. } => VmActivity::Running,
-            MigrationSourceStage::Pausing | MigrationSourceStage::HandingOver { .. } => VmActivity::HandingOver,
-            MigrationSourceStage::Deciding { .. } => VmActivity::HandedOver,
+            SourceStage::Sending { .. } | SourceStage::Scanning { .. } if self.warm => VmActivity::Suspended,
+            SourceStage::Connecting { .. }
+            | SourceStage::Sending { .. }
+            | SourceStage::Scanning { .. }
+            | SourceStage::Probing { .. } => VmActivity::Running,
+            SourceStage::Pausing | SourceStage::HandingOver { .. } => VmActivity::HandingOver,
+            SourceStage::Deciding { .. } => VmActivity::HandedOver,
         }
     }
 
     pub(crate) fn handle(&mut self, now: Millis, event: VmEvent) {
         match (event, &mut self.stage) {
-            (VmEvent::PeerReady, MigrationSourceStage::Connecting { connected }) => *connected = true,
-            (VmEvent::RoundDelivered(report), MigrationSourceStage::Sending { delivered, .. }) => {
-                *delivered = Some(report)
-            }
-            (VmEvent::RoundProgress { sent, left_pages }, MigrationSourceStage::Sending { delivered: None, .. }) => {
+            (VmEvent::PeerReady, SourceStage::Connecting { connected }) => *connected = true,
+            (VmEvent::RoundDelivered(report), SourceStage::Sending { delivered, .. }) => *delivered = Some(report),
+            (VmEvent::RoundProgress { sent, left_pages }, SourceStage::Sending { delivered: None, .. }) => {
                 self.round_progress = Some((sent, left_pages));
             }
-            (VmEvent::Scanned { pending_pages }, MigrationSourceStage::Scanning { pending, .. }) => {
+            (VmEvent::Scanned { pending_pages }, SourceStage::Scanning { pending, .. }) => {
                 *pending = Some(pending_pages)
             }
             (VmEvent::Paused, _) => self.paused = true,
             (VmEvent::HandedOver, stage) => {
                 self.handing_over = false;
-                *stage = MigrationSourceStage::Deciding { since: now };
+                *stage = SourceStage::Deciding { since: now };
             }
             (VmEvent::HandOverFailed(why), _) => {
                 self.handing_over = false;
@@ -173,7 +152,7 @@ impl MigrationSourceRole {
     }
 
     pub(crate) fn on_confirmed(&mut self, now_took_ms: u32) {
-        if let MigrationSourceStage::Probing { took_ms, .. } = &mut self.stage {
+        if let SourceStage::Probing { took_ms, .. } = &mut self.stage {
             *took_ms = Some(now_took_ms);
         }
     }
@@ -182,7 +161,7 @@ impl MigrationSourceRole {
         self.abort.get_or_insert(why);
     }
 
-    pub(crate) fn step(self, core: &mut VmCore, fx: &mut Effects) -> VmRoleTransition {
+    pub(crate) fn step(self, core: &mut VmCore, fx: &mut Effects) -> RoleTransition {
         if self.pausing && self.paused {
             core.mark_gate_closed();
         }
@@ -196,7 +175,7 @@ impl MigrationSourceRole {
                 // The switchover is committed. This copy stays paused and intact until the guest runs on the target or
                 // is handed back (rule 17).
                 assert!(self.paused, "{} switched over to {} while its source was running", core.vm, self.to);
-                VmRoleTransition::Stay(VmRole::Source(self))
+                RoleTransition::Stay(VmRole::Source(self))
             }
             // Even if the next migration has begun, this one ends first.
             VmOwnershipPhase::Running { owner } | VmOwnershipPhase::Moving { from: owner, .. } if *owner == me => {
@@ -210,54 +189,45 @@ impl MigrationSourceRole {
     }
 
     /// Another node owns the VM: discards this copy.
-    fn on_ownership_lost(mut self, core: &mut VmCore, fx: &mut Effects) -> VmRoleTransition {
+    fn on_ownership_lost(mut self, core: &mut VmCore, fx: &mut Effects) -> RoleTransition {
         self.disconnect(fx, "the migration is over");
         core.discard(fx)
     }
 
     /// The migration is over and this node owns the VM: aborted (same generation) or handed back (a higher one).
-    fn roll_back(mut self, core: &mut VmCore, fx: &mut Effects, generation: Generation) -> VmRoleTransition {
+    fn roll_back(mut self, core: &mut VmCore, fx: &mut Effects, generation: Generation) -> RoleTransition {
         self.disconnect(fx, "the migration was aborted");
         if let Some(transition) = self.release_if_stopped(core, generation) {
             return transition;
         }
         if !self.pausing {
-            assert_eq!(
-                generation, self.generation,
-                "{} was handed back to a source that was still running it",
-                core.vm
-            );
-            return VmRoleTransition::Switch(VmRole::Running(RunningRole::retry(generation, true)));
+            let vm = core.vm;
+            assert_eq!(generation, self.generation, "{vm} was handed back to a source that was still running it");
+            return RoleTransition::Switch(VmRole::Running(RunningRole::retry(generation, true)));
         }
         // Operations in progress must end first: QEMU can resume only when it is paused and has finished saving.
         if self.paused && !self.handing_over && core.confirmed(fx) {
             core.resume(fx, generation);
-            return VmRoleTransition::Switch(VmRole::Running(RunningRole::retry(generation, false)));
+            return RoleTransition::Switch(VmRole::Running(RunningRole::retry(generation, false)));
         }
-        VmRoleTransition::Stay(VmRole::Source(self))
+        RoleTransition::Stay(VmRole::Source(self))
     }
 
-    fn release_if_stopped(&mut self, core: &VmCore, generation: Generation) -> Option<VmRoleTransition> {
-        let releasing = if let Some(why) = self.exit_reason.take() {
-            ReleasingRole::new(generation, StopCause::QemuEnded(why))
-        } else if self.powered_off {
-            ReleasingRole::powered_off(
-                generation,
-                core.view.vm.as_ref().map_or(StopCause::GuestPowerOff, |record| core.power_off_cause(record)),
-            )
-        } else {
-            return None;
-        };
-        Some(VmRoleTransition::Switch(VmRole::Releasing(releasing)))
+    fn release_if_stopped(&mut self, core: &VmCore, generation: Generation) -> Option<RoleTransition> {
+        if let Some(why) = self.exit_reason.take() {
+            return Some(ReleasingRole::enter(generation, StopCause::QemuEnded(why)));
+        }
+        let cause = core.view.vm.as_ref().map_or(StopCause::GuestPowerOff, |record| core.power_off_cause(record));
+        self.powered_off.then(|| ReleasingRole::enter_powered_off(generation, cause))
     }
 
     /// Drives a migration in progress.
-    fn drive(mut self, core: &mut VmCore, fx: &mut Effects, record: &VmRecord) -> VmRoleTransition {
-        let handed_over = matches!(self.stage, MigrationSourceStage::Deciding { .. });
+    fn drive(mut self, core: &mut VmCore, fx: &mut Effects, record: &VmRecord) -> RoleTransition {
+        let handed_over = matches!(self.stage, SourceStage::Deciding { .. });
         // Once the target has everything, the guest is alive there whatever happens to this machine. If the machine
         // ends at that moment, the result of handing over is still to come.
         let result_pending =
-            self.handing_over && matches!(self.stage, MigrationSourceStage::HandingOver { .. }) && !self.powered_off;
+            self.handing_over && matches!(self.stage, SourceStage::HandingOver { .. }) && !self.powered_off;
         if !handed_over
             && !result_pending
             && let Some(transition) = self.release_if_stopped(core, self.generation)
@@ -277,83 +247,69 @@ impl MigrationSourceRole {
         } else if core.keeping {
             self.fail("the daemon of the source is being restarted".into());
         }
-        if self.is_overdue(core) {
-            let what = match self.stage {
-                MigrationSourceStage::Deciding { .. } => "take over",
-                MigrationSourceStage::HandingOver { .. } => "receive the last pages",
-                MigrationSourceStage::Connecting { .. }
-                | MigrationSourceStage::Sending { .. }
-                | MigrationSourceStage::Scanning { .. }
-                | MigrationSourceStage::Probing { .. }
-                | MigrationSourceStage::Pausing => "get ready",
-            };
+        if let Some((_, what)) = self.stage_deadline(core).filter(|(due, _)| core.now >= *due) {
             self.fail(format!("the target did not {what} in time"));
         }
         // With the local machine gone, only the target can have the guest: abort only if it times out.
         let alive_there = self.exit_reason.is_some() && (handed_over || result_pending);
         if alive_there && !(self.is_overdue(core) && core.confirmed(fx)) {
             core.withdraw(fx, |command| matches!(command, Command::Vm(VmCommand::AbortMove { .. })));
-            return VmRoleTransition::Stay(VmRole::Source(self));
+            return RoleTransition::Stay(VmRole::Source(self));
         }
         if let Some(reason) = self.abort.clone() {
             self.disconnect(fx, &reason);
-            core.propose(
-                fx,
-                Command::Vm(VmCommand::AbortMove { vm: core.vm, op: self.op, expect: self.generation, reason }),
-            );
-            return VmRoleTransition::Stay(VmRole::Source(self));
+            core.abort_migration(fx, self.op, self.generation, reason);
+            return RoleTransition::Stay(VmRole::Source(self));
         }
         self.advance(core, fx);
         if self.abort.is_some() {
             // `advance` gave up on the migration: report it immediately.
-            return VmRoleTransition::Switch(VmRole::Source(self));
+            return RoleTransition::Switch(VmRole::Source(self));
         }
-        VmRoleTransition::Stay(VmRole::Source(self))
+        RoleTransition::Stay(VmRole::Source(self))
     }
 
     /// Continues with the next stage, if this one has ended.
     fn advance(&mut self, core: &mut VmCore, fx: &mut Effects) {
         match self.stage {
-            MigrationSourceStage::Connecting { connected: true } if self.warm => {
+            SourceStage::Connecting { connected: true } if self.warm => {
                 // Do not pause the guest without a quorum.
-                self.stage = MigrationSourceStage::Probing { round: 0, took_ms: None };
+                self.stage = SourceStage::Probing { round: 0, took_ms: None };
                 core.start_read(fx);
             }
-            MigrationSourceStage::Connecting { connected: true } => {
+            SourceStage::Connecting { connected: true } => {
                 core.start_read(fx);
                 self.send(fx, 1);
             }
-            MigrationSourceStage::Sending { round, delivered: Some(report) } => {
+            SourceStage::Sending { round, delivered: Some(report) } => {
                 self.account(report);
                 fx.push(VmEffect::Scan);
-                self.stage = MigrationSourceStage::Scanning { round, sent: report, pending: None };
+                self.stage = SourceStage::Scanning { round, sent: report, pending: None };
             }
             // Nothing was written by the guest: the few pages that its devices may have written go with the rest.
-            MigrationSourceStage::Scanning { pending: Some(_), .. } if self.warm => {
+            SourceStage::Scanning { pending: Some(_), .. } if self.warm => {
                 self.report_progress(fx, MigrationStage::SwitchingOver);
                 self.hand_over(core, fx);
             }
-            MigrationSourceStage::Scanning { round, sent, pending: Some(pending) } => {
+            SourceStage::Scanning { round, sent, pending: Some(pending) } => {
                 self.evaluate_round(core, fx, round, sent, pending)
             }
-            MigrationSourceStage::Probing { round, took_ms: Some(took_ms) } => {
-                self.on_quorum_probed(core, fx, round, took_ms)
-            }
-            MigrationSourceStage::Pausing if self.paused && self.warm => self.send(fx, 1),
-            MigrationSourceStage::Pausing if self.paused => self.hand_over(core, fx),
-            MigrationSourceStage::Sending { delivered: None, .. } => self.report_round(fx),
-            MigrationSourceStage::Connecting { .. }
-            | MigrationSourceStage::Scanning { .. }
-            | MigrationSourceStage::Pausing
-            | MigrationSourceStage::HandingOver { .. } => {}
+            SourceStage::Probing { round, took_ms: Some(took_ms) } => self.on_quorum_probed(core, fx, round, took_ms),
+            SourceStage::Pausing if self.paused && self.warm => self.send(fx, 1),
+            SourceStage::Pausing if self.paused => self.hand_over(core, fx),
+            SourceStage::Sending { delivered: None, .. } => self.report_round(fx),
+            SourceStage::Connecting { .. }
+            | SourceStage::Scanning { .. }
+            | SourceStage::Pausing
+            | SourceStage::HandingOver { .. } => {}
             // Nothing to do, unless the read was abandoned when the leader was lost.
-            MigrationSourceStage::Probing { took_ms: None, .. } => core.start_read(fx),
-            MigrationSourceStage::Deciding { .. } => self.report_progress(fx, MigrationStage::Deciding),
+            SourceStage::Probing { took_ms: None, .. } => core.start_read(fx),
+            SourceStage::Deciding { .. } => self.report_progress(fx, MigrationStage::Deciding),
         }
     }
 
     fn pause(&mut self, core: &mut VmCore, fx: &mut Effects, phase: MigrationStage) {
-        self.stage = MigrationSourceStage::Pausing;
+        self.stage = SourceStage::Pausing;
         self.pausing = true;
         self.report_progress(fx, phase);
         // A slow guest would take longer to stop; and if it comes back, it needs its full speed.
@@ -363,12 +319,12 @@ impl MigrationSourceRole {
 
     fn hand_over(&mut self, core: &VmCore, fx: &mut Effects) {
         self.handing_over = true;
-        self.stage = MigrationSourceStage::HandingOver { since: core.now };
+        self.stage = SourceStage::HandingOver { since: core.now };
         fx.push(VmEffect::HandOver { report: self.report.clone() });
     }
 
     fn send(&mut self, fx: &mut Effects, round: u32) {
-        self.stage = MigrationSourceStage::Sending { round, delivered: None };
+        self.stage = SourceStage::Sending { round, delivered: None };
         self.round_progress = None;
         self.report.rounds = round;
         self.progress.round = round;
@@ -412,7 +368,7 @@ impl MigrationSourceRole {
         self.progress.predicted_blackout_ms = self.convergence.blackout_ms(pending, commit_ms);
         match verdict {
             PrecopyRoundVerdict::SwitchOver => {
-                self.stage = MigrationSourceStage::Probing { round, took_ms: None };
+                self.stage = SourceStage::Probing { round, took_ms: None };
                 self.report_progress(fx, MigrationStage::Copying);
                 core.start_read(fx);
             }
@@ -480,27 +436,31 @@ impl MigrationSourceRole {
     }
 
     fn is_overdue(&self, core: &VmCore) -> bool {
-        self.stage_deadline(core).is_some_and(|due| core.now >= due)
+        self.stage_deadline(core).is_some_and(|(due, _)| core.now >= due)
     }
 
-    fn stage_deadline(&self, core: &VmCore) -> Option<Millis> {
+    /// The deadline of this stage, with the step that the target must complete by then.
+    fn stage_deadline(&self, core: &VmCore) -> Option<(Millis, &'static str)> {
+        let VmTimeouts { connect_ms, switchover_ms, .. } = core.limits;
         match self.stage {
-            MigrationSourceStage::Connecting { connected: false } => Some(self.began + core.limits.connect_ms),
+            SourceStage::Connecting { connected: false } => Some((self.began + connect_ms, "get ready")),
             // Here nothing is urgent, and a target without a leader cannot report anything.
-            MigrationSourceStage::Deciding { since } if self.exit_reason.is_some() => {
-                Some(since.max(core.leader_changed_at) + core.limits.switchover_ms)
+            SourceStage::Deciding { since } if self.exit_reason.is_some() => {
+                Some((since.max(core.leader_changed_at) + switchover_ms, "take over"))
             }
-            MigrationSourceStage::Deciding { since } => Some(since + core.limits.switchover_ms),
-            MigrationSourceStage::HandingOver { since } => Some(since + core.limits.switchover_ms + self.budget_ms),
-            MigrationSourceStage::Connecting { .. }
-            | MigrationSourceStage::Sending { .. }
-            | MigrationSourceStage::Scanning { .. }
-            | MigrationSourceStage::Probing { .. }
-            | MigrationSourceStage::Pausing => None,
+            SourceStage::Deciding { since } => Some((since + switchover_ms, "take over")),
+            SourceStage::HandingOver { since } => {
+                Some((since + switchover_ms + self.budget_ms, "receive the last pages"))
+            }
+            SourceStage::Connecting { .. }
+            | SourceStage::Sending { .. }
+            | SourceStage::Scanning { .. }
+            | SourceStage::Probing { .. }
+            | SourceStage::Pausing => None,
         }
     }
 
     pub(crate) fn deadline(&self, core: &VmCore) -> Option<Millis> {
-        self.stage_deadline(core).filter(|_| self.abort.is_none() || self.exit_reason.is_some())
+        self.stage_deadline(core).map(|(due, _)| due).filter(|_| self.abort.is_none() || self.exit_reason.is_some())
     }
 }

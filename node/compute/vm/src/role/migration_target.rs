@@ -3,17 +3,15 @@
 use alloc::{format, string::String};
 
 use pollux_state::{
-    Command, VmCommand,
+    VmCommand,
     id::{Generation, OpId, Owner},
     operation::MigrationReport,
     vm::VmOwnershipPhase,
 };
 
 use crate::{
-    Millis, VmActivity,
-    core::VmCore,
-    events_and_effects::{Effects, VmEffect, VmEvent},
-    role::{RunningRole, VmRole, VmRoleTransition},
+    Effects, Millis, VmActivity, VmCore, VmEffect, VmEvent,
+    role::{RoleTransition, RunningRole, VmRole},
 };
 
 /// Why an exiting daemon refuses a migration.
@@ -68,17 +66,15 @@ impl MigrationTargetRole {
         match event {
             VmEvent::MachineReady => self.ready = true,
             VmEvent::SourceConnected => self.connected = true,
-            VmEvent::MachineFailed(reason) => {
-                self.failed = Some(format!("the target could not create a standby: {reason}"))
-            }
-            VmEvent::MachineExited(reason) => self.failed = Some(format!("the target's standby exited: {reason}")),
-            VmEvent::LoadFailed(reason) => {
-                self.failed = Some(format!("the target could not load the device state: {reason}"))
+            VmEvent::MachineFailed(why) => self.failed = Some(format!("the target could not create a standby: {why}")),
+            VmEvent::MachineExited(why) => self.failed = Some(format!("the target's standby exited: {why}")),
+            VmEvent::LoadFailed(why) => {
+                self.failed = Some(format!("the target could not load the device state: {why}"))
             }
             VmEvent::Loaded => self.loaded = true,
             VmEvent::CommittedToRun => self.committed = true,
-            VmEvent::CommitToRunFailed(reason) => {
-                self.failed = Some(format!("the target could not record that the guest runs: {reason}"));
+            VmEvent::CommitToRunFailed(why) => {
+                self.failed = Some(format!("the target could not record that the guest runs: {why}"));
             }
             VmEvent::AllReceived { report, at } => self.received = Some((report, at)),
             // Once everything has arrived, the source is no longer needed.
@@ -90,7 +86,7 @@ impl MigrationTargetRole {
         }
     }
 
-    pub(crate) fn step(mut self, core: &mut VmCore, fx: &mut Effects) -> VmRoleTransition {
+    pub(crate) fn step(mut self, core: &mut VmCore, fx: &mut Effects) -> RoleTransition {
         let me = core.me;
         let Some(record) = core.view.vm.clone() else { return self.leave(core, fx, "the VM was deleted") };
         if self.setup_deadline(core).is_some_and(|due| core.now >= due) {
@@ -116,9 +112,9 @@ impl MigrationTargetRole {
                         fx.push(VmEffect::Load);
                     }
                     let (expect, incarnation) = (self.generation, me.incarnation);
-                    core.propose(fx, Command::Vm(VmCommand::Switchover { vm: core.vm, op, expect, incarnation }));
+                    core.propose(fx, VmCommand::Switchover { vm: core.vm, op, expect, incarnation });
                 }
-                VmRoleTransition::Stay(VmRole::Sink(self))
+                RoleTransition::Stay(VmRole::Sink(self))
             }
             VmOwnershipPhase::Arriving { op, to, .. } if op == self.op && to == me => {
                 assert_eq!(record.generation, self.generation.next(), "a switchover raises the generation by one");
@@ -132,14 +128,14 @@ impl MigrationTargetRole {
                         fx.push(VmEffect::CommitToRun { op });
                     }
                     if !self.committed {
-                        return VmRoleTransition::Stay(VmRole::Sink(self));
+                        return RoleTransition::Stay(VmRole::Sink(self));
                     }
                     core.resume(fx, record.generation);
                     fx.push(VmEffect::Disconnect { reason: "the guest is running on the target".into() });
                     let running = RunningRole::arrived(record.generation, op, report, received, self.since);
-                    return VmRoleTransition::Switch(VmRole::Running(running));
+                    return RoleTransition::Switch(VmRole::Running(running));
                 }
-                VmRoleTransition::Stay(VmRole::Sink(self))
+                RoleTransition::Stay(VmRole::Sink(self))
             }
             VmOwnershipPhase::Stopped { .. }
             | VmOwnershipPhase::Running { .. }
@@ -150,12 +146,12 @@ impl MigrationTargetRole {
 
     /// The target failed before its guest could run. Depending on the log, the idle role then aborts the migration or
     /// hands the VM back.
-    fn fail(self, core: &mut VmCore, fx: &mut Effects, reason: String) -> VmRoleTransition {
+    fn fail(self, core: &mut VmCore, fx: &mut Effects, reason: String) -> RoleTransition {
         core.failed_op = Some((self.op, reason.clone()));
         self.leave(core, fx, &reason)
     }
 
-    fn leave(self, core: &mut VmCore, fx: &mut Effects, reason: &str) -> VmRoleTransition {
+    fn leave(self, core: &mut VmCore, fx: &mut Effects, reason: &str) -> RoleTransition {
         fx.push(VmEffect::Disconnect { reason: reason.into() });
         core.discard(fx)
     }

@@ -16,9 +16,7 @@ use pollux_state::{
 };
 
 use crate::{
-    Millis, VmActivity,
-    core::VmCore,
-    events_and_effects::{Effects, MigrationProgress, VmEffect, VmEvent},
+    Effects, Millis, VmActivity, VmCore, VmEffect, VmEvent, events_and_effects::MigrationProgress,
     replicated_state_view::VmRecord,
 };
 
@@ -116,7 +114,7 @@ impl LockstepPairChange {
             }
             PairChangeStage::Paused => {
                 // Only once: the log refuses it only if the successor is gone, which the view is about to show.
-                core.propose(fx, VmCommand::Regroup { vm: core.vm, op, expect }.into());
+                core.propose(fx, VmCommand::Regroup { vm: core.vm, op, expect });
                 if core.has_pending(|command| matches!(command, Command::Vm(VmCommand::Regroup { .. }))) {
                     self.stage = PairChangeStage::Proposed;
                 }

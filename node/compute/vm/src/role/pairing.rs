@@ -9,10 +9,7 @@ use pollux_state::{
 };
 
 use crate::{
-    Millis, VmActivity,
-    core::VmCore,
-    events_and_effects::{Effects, VmEffect, VmEvent},
-    replicated_state_view::VmRecord,
+    Effects, Millis, VmActivity, VmCore, VmEffect, VmEvent, replicated_state_view::VmRecord,
     role::pair_change::LockstepPairChange,
 };
 
@@ -141,7 +138,7 @@ impl PrimaryPairing {
         if let Some(reason) = end {
             core.end_pair(fx, op, generation, reason);
         } else if copied && !pair.protects {
-            core.propose(fx, VmCommand::Paired { vm: core.vm, op, expect: generation }.into());
+            core.propose(fx, VmCommand::Paired { vm: core.vm, op, expect: generation });
         } else if let Some(successor) = successor.filter(|_| protects) {
             let begin = || LockstepPairChange::begin(fx, record, successor, pair.secondary);
             self.succession.get_or_insert_with(begin).advance(core, fx, pair.secondary, generation);

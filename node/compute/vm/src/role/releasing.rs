@@ -2,15 +2,14 @@
 //! a failure (safety rule 1).
 
 use pollux_state::{
-    Command, VmCommand,
+    VmCommand,
     id::Generation,
     vm::{DesiredState, StopCause, VmOwnershipPhase},
 };
 
 use crate::{
-    core::VmCore,
-    events_and_effects::{Effects, VmEffect, VmEvent},
-    role::{VmRole, VmRoleTransition},
+    Effects, VmCore, VmEffect, VmEvent,
+    role::{RoleTransition, VmRole},
 };
 
 #[derive(Debug)]
@@ -31,13 +30,13 @@ enum DiskFlushState {
 
 impl ReleasingRole {
     /// For a guest in any state.
-    pub(crate) fn new(generation: Generation, cause: StopCause) -> Self {
-        Self { generation, cause, disks: DiskFlushState::Flushed }
+    pub(crate) fn enter(generation: Generation, cause: StopCause) -> RoleTransition {
+        RoleTransition::Switch(VmRole::Releasing(Self { generation, cause, disks: DiskFlushState::Flushed }))
     }
 
     /// For a guest that has powered itself off.
-    pub(crate) fn powered_off(generation: Generation, cause: StopCause) -> Self {
-        Self { generation, cause, disks: DiskFlushState::Dirty }
+    pub(crate) fn enter_powered_off(generation: Generation, cause: StopCause) -> RoleTransition {
+        RoleTransition::Switch(VmRole::Releasing(Self { generation, cause, disks: DiskFlushState::Dirty }))
     }
 
     pub(crate) fn handle(&mut self, event: &VmEvent) {
@@ -46,7 +45,7 @@ impl ReleasingRole {
         }
     }
 
-    pub(crate) fn step(mut self, core: &mut VmCore, fx: &mut Effects) -> VmRoleTransition {
+    pub(crate) fn step(mut self, core: &mut VmCore, fx: &mut Effects) -> RoleTransition {
         core.close_gate(fx);
         let me = core.me;
         let Some(record) = core.view.vm.as_ref() else { return core.discard(fx) };
@@ -54,7 +53,7 @@ impl ReleasingRole {
         match &record.phase {
             // A switchover was committed meanwhile: the target owns the VM, unless it hands it back.
             VmOwnershipPhase::Arriving { from, .. } if *from == me => {
-                return VmRoleTransition::Stay(VmRole::Releasing(self));
+                return RoleTransition::Stay(VmRole::Releasing(self));
             }
             // Handed back, but the local guest has stopped.
             VmOwnershipPhase::Running { owner } | VmOwnershipPhase::Moving { from: owner, .. }
@@ -78,13 +77,13 @@ impl ReleasingRole {
             DiskFlushState::Dirty => {
                 self.disks = DiskFlushState::Flushing;
                 fx.push(VmEffect::FlushDisks);
-                return VmRoleTransition::Stay(VmRole::Releasing(self));
             }
-            DiskFlushState::Flushing => return VmRoleTransition::Stay(VmRole::Releasing(self)),
-            DiskFlushState::Flushed => {}
+            DiskFlushState::Flushing => {}
+            DiskFlushState::Flushed => {
+                let (incarnation, cause) = (me.incarnation, self.cause.clone());
+                core.propose(fx, VmCommand::Release { vm: core.vm, expect: self.generation, incarnation, cause });
+            }
         }
-        let (incarnation, cause) = (me.incarnation, self.cause.clone());
-        core.propose(fx, Command::Vm(VmCommand::Release { vm: core.vm, expect: self.generation, incarnation, cause }));
-        VmRoleTransition::Stay(VmRole::Releasing(self))
+        RoleTransition::Stay(VmRole::Releasing(self))
     }
 }

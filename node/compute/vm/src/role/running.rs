@@ -3,19 +3,17 @@
 use alloc::{format, string::String};
 
 use pollux_state::{
-    Command, VmCommand,
+    VmCommand,
     id::{Generation, OpId},
     operation::MigrationReport,
     vm::{DesiredState, StopCause, VmOwnershipPhase},
 };
 
 use crate::{
-    Millis, VmActivity,
-    core::VmCore,
-    events_and_effects::{Effects, VmEffect, VmEvent},
+    Effects, Millis, VmActivity, VmCore, VmEffect, VmEvent,
     replicated_state_view::VmRecord,
     role::{
-        GuestPreservationRole, MigrationSourceRole, ReleasingRole, SecondaryRole, VmRole, VmRoleTransition,
+        GuestPreservationRole, MigrationSourceRole, ReleasingRole, RoleTransition, SecondaryRole, VmRole,
         pairing::{self, PrimaryPairing},
     },
 };
@@ -23,7 +21,7 @@ use crate::{
 /// Delay before the power button is pressed again, in milliseconds: a guest that is still booting may miss it.
 const POWER_BUTTON_RETRY_MS: u64 = 5_000;
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct RunningRole {
     generation: Generation,
     /// A resume was requested.
@@ -80,25 +78,7 @@ struct MigrationArrival {
 impl RunningRole {
     /// Freshly booted.
     pub(crate) fn started(generation: Generation) -> Self {
-        Self {
-            generation,
-            resumed: false,
-            resume_done: false,
-            has_run: false,
-            announce: false,
-            arrival: None,
-            button_pressed_at: None,
-            powered_off: false,
-            exit_reason: None,
-            resume_error: None,
-            pairing: PrimaryPairing::default(),
-            handed_off: None,
-            pause: None,
-            resume_deadline: None,
-            retry: None,
-            as_of_epoch: false,
-            promoted: false,
-        }
+        Self { generation, ..Self::default() }
     }
 
     /// Arrived by a migration that has targeted this node since `began`.
@@ -178,10 +158,10 @@ impl RunningRole {
         press.or_else(|| self.handed_off.map(|at| pairing::takeover_deadline(core, at)))
     }
 
-    pub(crate) fn step(mut self, core: &mut VmCore, fx: &mut Effects) -> VmRoleTransition {
+    pub(crate) fn step(mut self, core: &mut VmCore, fx: &mut Effects) -> RoleTransition {
         self.follow_generation(core);
         let Some(record) = core.owned(self.generation).cloned() else { return self.on_ownership_lost(core, fx) };
-        let protects = record.pair.as_ref().is_some_and(|pair| pair.protects);
+        let protects = record.protecting_pair().is_some();
         if let Some(reason) = self.resume_error.take()
             && let Some(transition) = self.on_resume_failed(core, fx, &record, reason)
         {
@@ -190,19 +170,17 @@ impl RunningRole {
         // Its secondary cannot take it over, or was lost while it was to do that.
         let stays = core.handoff_timed_out || (core.exiting && self.handed_off.is_some() && !protects);
         if stays && core.keeping && self.resumed && self.exit_reason.is_none() && !self.powered_off {
-            return VmRoleTransition::Switch(VmRole::Keeping(GuestPreservationRole::running(self.generation)));
+            return RoleTransition::Switch(VmRole::Keeping(GuestPreservationRole::running(self.generation)));
         }
         // The result of the resume is not known yet; if the guest did not run, its source has a complete copy.
-        let awaited = !self.resume_done
-            && !self.has_run
-            && self.arrival.is_some()
-            && matches!(record.phase, VmOwnershipPhase::Arriving { .. });
+        let is_arriving = self.arrival.is_some() && matches!(record.phase, VmOwnershipPhase::Arriving { .. });
+        let awaited = is_arriving && !self.resume_done && !self.has_run;
         let gone =
             self.exit_reason.clone().or_else(|| core.exiting.then(|| "the daemon of its node is shutting down".into()));
         if let Some(reason) = gone.filter(|_| protects && !self.powered_off)
             && self.hand_off(core, fx, reason)
         {
-            return VmRoleTransition::Stay(VmRole::Running(self));
+            return RoleTransition::Stay(VmRole::Running(self));
         }
         if self.exit_reason.is_some() && protects && core.keeping && core.exiting && !core.hung {
             // Its secondary has the last copy. This daemon exits, and the next one waits for the takeover.
@@ -211,26 +189,19 @@ impl RunningRole {
         if self.exit_reason.is_some() && !protects && core.has_pending(pairing::is_paired_command) {
             // The log is deciding whether a secondary may continue with it.
             core.close_gate(fx);
-            return VmRoleTransition::Stay(VmRole::Running(self));
+            return RoleTransition::Stay(VmRole::Running(self));
         }
         if let Some(reason) = self.exit_reason.take_if(|_| !awaited) {
-            return VmRoleTransition::Switch(VmRole::Releasing(ReleasingRole::new(
-                self.generation,
-                StopCause::QemuEnded(reason),
-            )));
+            return ReleasingRole::enter(self.generation, StopCause::QemuEnded(reason));
         }
         let at_rest = matches!(record.phase, VmOwnershipPhase::Running { .. }) && record.pair.is_none();
         let can_keep = self.has_run || !self.as_of_epoch;
-        if core.keeping
-            && at_rest
-            && can_keep
-            && self.pause == Some(ExpiredLeasePause::Paused)
-            && self.pairing.is_unpaired()
-        {
-            return VmRoleTransition::Switch(VmRole::Keeping(GuestPreservationRole::paused(self.generation)));
+        let is_paused = self.pause == Some(ExpiredLeasePause::Paused);
+        if core.keeping && at_rest && can_keep && is_paused && self.pairing.is_unpaired() {
+            return RoleTransition::Switch(VmRole::Keeping(GuestPreservationRole::paused(self.generation)));
         }
         if !self.powered_off && self.pause_without_lease(core, fx) {
-            return VmRoleTransition::Stay(VmRole::Running(self));
+            return RoleTransition::Stay(VmRole::Running(self));
         }
         if self.resumed && self.announce {
             self.announce = false;
@@ -242,23 +213,15 @@ impl RunningRole {
             core.commit_to_lease(fx, &record, self.generation);
         }
         if core.keeping && self.resumed && at_rest && self.pairing.is_unpaired() && !self.powered_off {
-            return VmRoleTransition::Switch(VmRole::Keeping(GuestPreservationRole::running(self.generation)));
+            return RoleTransition::Switch(VmRole::Keeping(GuestPreservationRole::running(self.generation)));
         }
         if self.powered_off {
-            return VmRoleTransition::Switch(VmRole::Releasing(ReleasingRole::powered_off(
-                self.generation,
-                core.power_off_cause(&record),
-            )));
+            return ReleasingRole::enter_powered_off(self.generation, core.power_off_cause(&record));
         }
         match record.desired {
             // If a secondary takes over when this daemon exits, the guest need not stop.
             DesiredState::Running if !core.powering_off || protects => self.button_pressed_at = None,
-            DesiredState::Stopped { force: true } => {
-                return VmRoleTransition::Switch(VmRole::Releasing(ReleasingRole::new(
-                    self.generation,
-                    StopCause::Operator,
-                )));
-            }
+            DesiredState::Stopped { force: true } => return ReleasingRole::enter(self.generation, StopCause::Operator),
             DesiredState::Running | DesiredState::Stopped { force: false } => {
                 if self.resumed && self.button_pressed_at.is_none_or(|at| core.now >= at + POWER_BUTTON_RETRY_MS) {
                     self.button_pressed_at = Some(core.now);
@@ -271,17 +234,12 @@ impl RunningRole {
             // Output held for a secondary is released before the migration.
             && self.pairing.is_unpaired()
         {
-            let bandwidth = record.migration_options.and_then(|wishes| wishes.bandwidth);
+            let bandwidth = record.migration_options.and_then(|options| options.bandwidth);
             fx.push(VmEffect::Connect { op, to, generation: self.generation, bandwidth });
-            return VmRoleTransition::Switch(VmRole::Source(MigrationSourceRole::new(
-                op,
-                to,
-                self.generation,
-                &record,
-                core.now,
-            )));
+            let source = MigrationSourceRole::new(op, to, self.generation, &record, core.now);
+            return RoleTransition::Switch(VmRole::Source(source));
         }
-        VmRoleTransition::Stay(VmRole::Running(self))
+        RoleTransition::Stay(VmRole::Running(self))
     }
 
     /// Handles a failed resume: hands the guest back to its source, retries later, or treats it as stopped.
@@ -291,7 +249,7 @@ impl RunningRole {
         fx: &mut Effects,
         record: &VmRecord,
         reason: String,
-    ) -> Option<VmRoleTransition> {
+    ) -> Option<RoleTransition> {
         if let (VmOwnershipPhase::Arriving { op, .. }, Some(_), false) = (&record.phase, &self.arrival, self.has_run) {
             // The source still has its copy, and nothing newer has run: the VM is handed back after local cleanup.
             core.failed_op = Some((*op, format!("the target could not resume the guest: {reason}")));
@@ -348,10 +306,7 @@ impl RunningRole {
                 assert_eq!(op, arrival.op, "{} arrived by another migration", core.vm);
                 if self.resumed {
                     let report = arrival.report.clone();
-                    core.propose(
-                        fx,
-                        Command::Vm(VmCommand::Arrived { vm: core.vm, op, expect: self.generation, report }),
-                    );
+                    core.propose(fx, VmCommand::Arrived { vm: core.vm, op, expect: self.generation, report });
                 }
             }
             (Some(op), None) => panic!("{} runs here but arrives by {op}", core.vm),
@@ -361,7 +316,7 @@ impl RunningRole {
 
     /// Another incarnation owns the VM. If it is the secondary, this copy is kept until the guest runs there (safety
     /// rule 17).
-    fn on_ownership_lost(self, core: &mut VmCore, fx: &mut Effects) -> VmRoleTransition {
+    fn on_ownership_lost(self, core: &mut VmCore, fx: &mut Effects) -> RoleTransition {
         if let Some(transition) = self.on_pair_changed(core, fx) {
             return transition;
         }
@@ -374,21 +329,21 @@ impl RunningRole {
         let Some(generation) = before.filter(|_| is_intact) else { return core.discard(fx) };
         core.close_gate(fx);
         fx.push(VmEffect::Disconnect { reason: "the secondary has taken over".into() });
-        VmRoleTransition::Switch(VmRole::Keeping(match self.pause {
+        RoleTransition::Switch(VmRole::Keeping(match self.pause {
             Some(ExpiredLeasePause::Paused) => GuestPreservationRole::paused(generation),
             Some(ExpiredLeasePause::Pausing) | None => GuestPreservationRole::running(generation),
         }))
     }
 
     /// The successor that this node proposed has become the owner, with a secondary: this node, if its copy is still of use.
-    fn on_pair_changed(&self, core: &mut VmCore, fx: &mut Effects) -> Option<VmRoleTransition> {
+    fn on_pair_changed(&self, core: &mut VmCore, fx: &mut Effects) -> Option<RoleTransition> {
         let record = core.view.vm.as_ref().filter(|_| self.pairing.may_be_regrouped())?;
         let (from, pair, generation) = (record.phase.owner()?, record.protecting_pair()?.clone(), record.generation);
         let is_intact = self.exit_reason.is_none() && !self.powered_off && self.handed_off.is_none() && !core.exiting;
         core.close_gate(fx);
         if pair.secondary == core.me && is_intact {
             fx.push(VmEffect::Demote { op: pair.op, from, generation });
-            return Some(VmRoleTransition::Switch(VmRole::Secondary(SecondaryRole::demoted(pair.op, core.now))));
+            return Some(RoleTransition::Switch(VmRole::Secondary(SecondaryRole::demoted(pair.op, core.now))));
         }
         fx.push(VmEffect::LeavePair);
         Some(core.discard(fx))
@@ -397,11 +352,9 @@ impl RunningRole {
     /// Pauses a guest without a lease, and resumes it when the log confirms that it still belongs to this node:
     /// restarting a network switch then costs a pause, not a reboot (safety rule 6).
     fn pause_without_lease(&mut self, core: &mut VmCore, fx: &mut Effects) -> bool {
+        let needs_lease = core.owned(self.generation).is_some_and(VmRecord::needs_lease);
         match self.pause {
-            None if self.resumed
-                && core.is_fenced()
-                && core.owned(self.generation).is_some_and(VmRecord::needs_lease) =>
-            {
+            None if self.resumed && core.is_fenced() && needs_lease => {
                 self.pairing.interrupt(fx);
                 fx.push(VmEffect::Pause);
                 self.pause = Some(ExpiredLeasePause::Pausing);

@@ -11,19 +11,17 @@
 //! failed takeover.
 //!
 //! A successor receives its copy like a secondary that does not protect yet. When a new pair is committed, the role
-//! keeps the copy and joins that pair or [becomes its primary](super::successor).
+//! keeps the copy and joins that pair or [becomes its primary](super::successor_promotion).
 
 use alloc::{format, string::String};
 
 use pollux_state::{VmCommand, id::OpId};
 
 use crate::{
-    Millis, VmActivity,
-    core::VmCore,
-    events_and_effects::{Effects, VmEffect, VmEvent},
+    Effects, Millis, VmActivity, VmCore, VmEffect, VmEvent,
     migration_messages::StandbyDevices,
     replicated_state_view::VmRecord,
-    role::{PromotedSuccessorRole, RunningRole, VmRole, VmRoleTransition},
+    role::{PromotedSuccessorRole, RoleTransition, RunningRole, VmRole},
 };
 
 #[derive(Debug)]
@@ -109,7 +107,7 @@ impl SecondaryRole {
         }
     }
 
-    pub(crate) fn step(mut self, core: &mut VmCore, fx: &mut Effects) -> VmRoleTransition {
+    pub(crate) fn step(mut self, core: &mut VmCore, fx: &mut Effects) -> RoleTransition {
         let me = core.me;
         let Some(record) = core.view.vm.clone() else { return self.leave(core, fx, "the VM was deleted") };
         if let Some(op) = record.promotion_of(me) {
@@ -121,11 +119,8 @@ impl SecondaryRole {
             if self.loading {
                 fx.push(VmEffect::Disconnect { reason: "the secondary has become the owner".into() });
             }
-            return VmRoleTransition::Switch(VmRole::Successor(PromotedSuccessorRole::new(
-                op,
-                self.migration_since.unwrap_or(core.now),
-                from_epoch,
-            )));
+            let successor = PromotedSuccessorRole::new(op, self.migration_since.unwrap_or(core.now), from_epoch);
+            return RoleTransition::Switch(VmRole::Successor(successor));
         }
         if record.owned_by(me) && self.loaded {
             // The takeover is committed, and the VM may even be about to migrate. The former primary is fenced: see
@@ -136,7 +131,7 @@ impl SecondaryRole {
                 return self.leave(core, fx, &why);
             }
             if !core.confirmed(fx) {
-                return VmRoleTransition::Stay(VmRole::Secondary(self));
+                return RoleTransition::Stay(VmRole::Secondary(self));
             }
             if owner_waits && self.marker != TakeoverMarker::Written {
                 match self.marker {
@@ -149,13 +144,13 @@ impl SecondaryRole {
                     TakeoverMarker::Unwritable => core.commit_to_lease(fx, &record, record.generation),
                     TakeoverMarker::Requested | TakeoverMarker::Written => {}
                 }
-                return VmRoleTransition::Stay(VmRole::Secondary(self));
+                return RoleTransition::Stay(VmRole::Secondary(self));
             }
             core.resume(fx, record.generation);
             fx.push(VmEffect::Disconnect { reason: "the secondary has taken over".into() });
             // From here on no other copy can resume.
             let deadline = core.now + 2 * core.limits.take_over_ms;
-            return VmRoleTransition::Switch(VmRole::Running(RunningRole::taken_over(record.generation, deadline)));
+            return RoleTransition::Switch(VmRole::Running(RunningRole::taken_over(record.generation, deadline)));
         }
         self.follow_pair(core, fx, &record);
         let pair = record.pair.as_ref().filter(|pair| pair.op == self.op && pair.secondary == me);
@@ -181,7 +176,7 @@ impl SecondaryRole {
                     false => core.end_pair(fx, self.op, record.generation, reason),
                 }
             }
-            return VmRoleTransition::Stay(VmRole::Secondary(self));
+            return RoleTransition::Stay(VmRole::Secondary(self));
         }
         let Some((why, since)) = self.suspicion.clone() else {
             // Not once the owner is suspected: the standby that is there fits the last epoch, and may be loaded already.
@@ -189,7 +184,7 @@ impl SecondaryRole {
                 (self.ready, self.reused) = (false, true);
                 fx.push(VmEffect::RebuildStandby(devices));
             }
-            return VmRoleTransition::Stay(VmRole::Secondary(self));
+            return RoleTransition::Stay(VmRole::Secondary(self));
         };
         if !self.loading && self.ready {
             self.loading = true;
@@ -198,9 +193,9 @@ impl SecondaryRole {
         }
         if self.loaded && core.now >= since + core.limits.pair_fence_ms {
             let (vm, op, expect, incarnation) = (core.vm, self.op, record.generation, me.incarnation);
-            core.propose(fx, VmCommand::TakeOver { vm, op, expect, incarnation, reason: why }.into());
+            core.propose(fx, VmCommand::TakeOver { vm, op, expect, incarnation, reason: why });
         }
-        VmRoleTransition::Stay(VmRole::Secondary(self))
+        RoleTransition::Stay(VmRole::Secondary(self))
     }
 
     /// Reuses the copy if a new pair has this node as its secondary. No other pair protects without a session of this
@@ -229,7 +224,7 @@ impl SecondaryRole {
         }
     }
 
-    fn leave(self, core: &mut VmCore, fx: &mut Effects, why: &str) -> VmRoleTransition {
+    fn leave(self, core: &mut VmCore, fx: &mut Effects, why: &str) -> RoleTransition {
         // The log may still accept a takeover that was proposed before.
         core.failed_takeover = Some(self.op);
         fx.push(VmEffect::Disconnect { reason: why.into() });

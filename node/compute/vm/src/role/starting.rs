@@ -8,9 +8,8 @@ use pollux_state::{
 };
 
 use crate::{
-    core::VmCore,
-    events_and_effects::{Effects, VmEvent},
-    role::{ReleasingRole, RunningRole, VmRole, VmRoleTransition},
+    Effects, VmCore, VmEvent,
+    role::{ReleasingRole, RoleTransition, RunningRole, VmRole},
 };
 
 /// Maximum attempts to restore a kept guest before it is rebooted: about a minute, including backoff.
@@ -42,7 +41,7 @@ impl StartingRole {
         }
     }
 
-    pub(crate) fn step(self, core: &mut VmCore, fx: &mut Effects) -> VmRoleTransition {
+    pub(crate) fn step(self, core: &mut VmCore, fx: &mut Effects) -> RoleTransition {
         let Some(record) = core.owned(self.generation) else { return core.discard(fx) };
         if self.can_retry && core.restore_attempts < RESTORE_ATTEMPTS_MAX {
             // Some resource may not be available yet, if more than this daemon has restarted.
@@ -50,28 +49,22 @@ impl StartingRole {
             return core.discard(fx);
         }
         if let Some(reason) = self.failed {
-            return VmRoleTransition::Switch(VmRole::Releasing(ReleasingRole::new(
-                self.generation,
-                StopCause::StartFailed(reason),
-            )));
+            return ReleasingRole::enter(self.generation, StopCause::StartFailed(reason));
         }
         // A live guest gets its power button pressed.
         if record.desired == (DesiredState::Stopped { force: true })
             || record.desired == (DesiredState::Stopped { force: false }) && !self.restoring
         {
-            return VmRoleTransition::Switch(VmRole::Releasing(ReleasingRole::new(
-                self.generation,
-                StopCause::Operator,
-            )));
+            return ReleasingRole::enter(self.generation, StopCause::Operator);
         }
         if self.ready && core.confirmed(fx) {
             core.resume(fx, self.generation);
             let deadline = core.now + core.limits.kept_guest_ms;
-            return VmRoleTransition::Switch(VmRole::Running(match self.restoring {
+            return RoleTransition::Switch(VmRole::Running(match self.restoring {
                 true => RunningRole::restored(self.generation, deadline),
                 false => RunningRole::started(self.generation),
             }));
         }
-        VmRoleTransition::Stay(VmRole::Starting(self))
+        RoleTransition::Stay(VmRole::Starting(self))
     }
 }

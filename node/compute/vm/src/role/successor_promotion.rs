@@ -10,11 +10,9 @@ use alloc::{format, string::String};
 use pollux_state::{id::OpId, operation::MigrationReport};
 
 use crate::{
-    Millis,
-    core::VmCore,
-    events_and_effects::{Effects, VmEffect, VmEvent},
+    Effects, Millis, VmCore, VmEffect, VmEvent,
     replicated_state_view::VmRecord,
-    role::{RunningRole, VmRole, VmRoleTransition, pairing::PrimaryPairing},
+    role::{RoleTransition, RunningRole, VmRole, pairing::PrimaryPairing},
 };
 
 #[derive(Debug)]
@@ -25,7 +23,7 @@ pub(crate) struct PromotedSuccessorRole {
     began: Millis,
     /// Its measurements, and the time at which they arrived.
     received: Option<(MigrationReport, Millis)>,
-    stage: SuccessorPromotionStage,
+    stage: PromotionStage,
     /// The pair for which a session was begun.
     pair: Option<OpId>,
     /// That session holds the guest's output and tracks its writes.
@@ -36,7 +34,7 @@ pub(crate) struct PromotedSuccessorRole {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum SuccessorPromotionStage {
+enum PromotionStage {
     Beginning,
     Pairing,
     Loading,
@@ -47,9 +45,9 @@ impl PromotedSuccessorRole {
     /// `from_epoch`: it has begun to load its last epoch, to take over; `true` if that is done.
     pub(super) fn new(op: OpId, began: Millis, from_epoch: Option<bool>) -> Self {
         let stage = match from_epoch {
-            None => SuccessorPromotionStage::Beginning,
-            Some(false) => SuccessorPromotionStage::Loading,
-            Some(true) => SuccessorPromotionStage::Loaded,
+            None => PromotionStage::Beginning,
+            Some(false) => PromotionStage::Loading,
+            Some(true) => PromotionStage::Loaded,
         };
         // That load's memory writes were not tracked.
         let lost = from_epoch.map(|_| "its new owner had considered the old one lost".into());
@@ -63,7 +61,7 @@ impl PromotedSuccessorRole {
             // After a loss the end of the pair is proposed, and the guest waits for that.
             VmEvent::PairCopied => self.holds_output |= self.lost.is_none(),
             VmEvent::SessionLost(why) | VmEvent::PeerRefused(why) => self.lost = Some(why),
-            VmEvent::Loaded => self.stage = SuccessorPromotionStage::Loaded,
+            VmEvent::Loaded => self.stage = PromotionStage::Loaded,
             VmEvent::LoadFailed(why) => {
                 self.failed = Some(format!("the target could not load the device state: {why}"))
             }
@@ -72,7 +70,7 @@ impl PromotedSuccessorRole {
         }
     }
 
-    pub(crate) fn step(mut self, core: &mut VmCore, fx: &mut Effects) -> VmRoleTransition {
+    pub(crate) fn step(mut self, core: &mut VmCore, fx: &mut Effects) -> RoleTransition {
         let record = core.view.vm.clone().filter(|record| record.promotion_of(core.me) == Some(self.op));
         let Some(record) = record else { return core.discard(fx) };
         if let Some(why) = self.failed {
@@ -80,42 +78,37 @@ impl PromotedSuccessorRole {
             fx.push(VmEffect::HandOff { reason: why });
             return core.discard(fx);
         }
-        if self.stage == SuccessorPromotionStage::Beginning {
+        if self.stage == PromotionStage::Beginning {
             fx.push(VmEffect::Promote);
-            self.stage = SuccessorPromotionStage::Pairing;
+            self.stage = PromotionStage::Pairing;
             if let Some(pair) = record.protecting_pair() {
                 self.pair = Some(pair.op);
                 fx.push(VmEffect::ContinuePair { op: pair.op, to: pair.secondary, generation: record.generation });
             }
         }
-        if self.stage == SuccessorPromotionStage::Pairing
-            && (self.pair.is_none() || self.holds_output || self.lost.is_some())
-        {
-            self.stage = SuccessorPromotionStage::Loading;
+        if self.stage == PromotionStage::Pairing && (self.pair.is_none() || self.holds_output || self.lost.is_some()) {
+            self.stage = PromotionStage::Loading;
             fx.push(VmEffect::Load);
         }
         // Output may be released without a secondary only once that is committed (safety rule 10).
         if let (Some(pair), Some(why), false) = (record.protecting_pair(), &self.lost, self.holds_output) {
             core.end_pair(fx, pair.op, record.generation, why.clone());
-            return VmRoleTransition::Stay(VmRole::Successor(self));
+            return RoleTransition::Stay(VmRole::Successor(self));
         }
-        if !core.confirmed(fx) || self.stage != SuccessorPromotionStage::Loaded {
-            return VmRoleTransition::Stay(VmRole::Successor(self));
+        if !core.confirmed(fx) || self.stage != PromotionStage::Loaded {
+            return RoleTransition::Stay(VmRole::Successor(self));
         }
         self.run(core, fx, &record)
     }
 
-    fn run(self, core: &mut VmCore, fx: &mut Effects, record: &VmRecord) -> VmRoleTransition {
+    fn run(self, core: &mut VmCore, fx: &mut Effects, record: &VmRecord) -> RoleTransition {
         core.resume(fx, record.generation);
         let (report, received) = self.received.unwrap_or((MigrationReport::default(), core.now));
         let as_of_epoch = self.pair.is_none() && self.lost.is_some();
         let pairing =
             self.pair.map_or_else(PrimaryPairing::default, |op| PrimaryPairing::after_promotion(op, self.lost));
         let running = RunningRole::arrived(record.generation, self.op, report, received.min(core.now), self.began);
-        VmRoleTransition::Switch(VmRole::Running(running.in_lockstep(
-            pairing,
-            core.now + 2 * core.limits.take_over_ms,
-            as_of_epoch,
-        )))
+        let deadline = core.now + 2 * core.limits.take_over_ms;
+        RoleTransition::Switch(VmRole::Running(running.in_lockstep(pairing, deadline, as_of_epoch)))
     }
 }

@@ -1,7 +1,5 @@
 //! Fixtures for both sides of a lockstep pair.
 
-use pollux_state::vm::LockstepPair;
-
 use super::*;
 
 pub const LOSS_REASON: &str = "no answer for 300 ms";
@@ -19,11 +17,11 @@ pub fn owner_lost(rig: &VmCoreTestRig) -> VmEvent {
 }
 
 pub fn ends_pair(fx: &Effects) -> bool {
-    matches!(proposed(fx), Some(Command::Vm(VmCommand::EndPair { op: OP, .. })))
+    matches!(proposed(fx), Some(VmCommand::EndPair { op: OP, .. }))
 }
 
 pub fn takes_over(fx: &Effects) -> bool {
-    matches!(proposed(fx), Some(Command::Vm(VmCommand::TakeOver { op: OP, .. })))
+    matches!(proposed(fx), Some(VmCommand::TakeOver { op: OP, .. }))
 }
 
 /// A guest that runs here at generation 5 and is being copied to the other node.
@@ -45,6 +43,22 @@ pub fn protected() -> VmCoreTestRig {
     (rig.record.generation, rig.record.pair) = (Generation(6), pair(OTHER, true));
     assert!(rig.publish().is_empty());
     assert_eq!((rig.core.activity(), rig.core.gate()), (VmActivity::Running, Some(Generation(6))));
+    rig
+}
+
+/// The same, while its daemon exits and keeps its guests.
+pub fn exiting() -> VmCoreTestRig {
+    let mut rig = protected();
+    rig.send(VmEvent::Keep);
+    rig.send(VmEvent::DaemonExiting);
+    rig
+}
+
+/// A secondary that has lost its primary and loaded its copy.
+pub fn secondary_loaded() -> VmCoreTestRig {
+    let mut rig = secondary_with_copy();
+    rig.send(owner_lost(&rig));
+    rig.send(VmEvent::Loaded);
     rig
 }
 

@@ -1,23 +1,17 @@
 //! A test rig for one core: the test plays the log, the shell and the clock, and checks the effects.
-#![allow(
-    dead_code,
-    missing_docs,
-    unreachable_pub,
-    reason = "shared by several test binaries, each of which uses a part"
-)]
+#![allow(unreachable_pub, reason = "test fixtures")]
 
 pub mod lockstep;
 
-use pollux_state::{
+pub use pollux_state::{
     Command, Outcome, Refusal, VmCommand,
     id::{Generation, Incarnation, NodeId, OpId, Owner, VmId},
     operation::{MigrationOptions, MigrationReport},
-    vm::{DesiredState, Protection, StopCause, VmOwnershipPhase},
+    vm::{DesiredState, LockstepPair, PendingTakeover, Protection, StopCause, VmOwnershipPhase},
 };
-pub use pollux_vm::VmActivity;
-use pollux_vm::{
-    Effects, PreviousDaemonLeftovers, VmCore, VmEffect, VmEffectTicket, VmEvent, VmReplicatedStateView, VmTimeouts,
-    events_and_effects::PrecopyRoundReport, replicated_state_view::VmRecord,
+pub use pollux_vm::{
+    Effects, GuestPreservationStatus, PreviousDaemonLeftovers, VmActivity, VmCore, VmEffect, VmEffectTicket, VmEvent,
+    VmReplicatedStateView, VmTimeouts, events_and_effects::PrecopyRoundReport, replicated_state_view::VmRecord,
 };
 
 /// The daemon whose core is tested.
@@ -31,6 +25,8 @@ pub const OP: OpId = OpId([9; 16]);
 pub const NEXT_OP: OpId = OpId([10; 16]);
 pub const STOPPED: VmOwnershipPhase = VmOwnershipPhase::Stopped { cause: StopCause::Operator };
 pub const LIMITS: VmTimeouts = VmTimeouts { confirmation_ttl_ms: 2_000, ..VmTimeouts::DEFAULT };
+pub const OPTIONS: MigrationOptions =
+    MigrationOptions { blackout_ms_max: 300, bandwidth: None, throttle: false, warm: false };
 /// Longer than the pause after a refusal.
 pub const A_SECOND: u64 = 1_000;
 
@@ -48,7 +44,7 @@ pub fn running(owner: Owner) -> VmOwnershipPhase {
 
 pub struct VmCoreTestRig {
     pub core: VmCore,
-    /// The committed state; `decided` delivers it to the core.
+    /// The committed state; `publish` delivers it to the core.
     pub record: VmRecord,
     pub now: u64,
     index: u64,
@@ -60,7 +56,11 @@ impl VmCoreTestRig {
     }
 
     pub fn after_restart(unused_standby: Option<OpId>) -> Self {
-        Self::with_inherited(PreviousDaemonLeftovers { unused_standby, ..PreviousDaemonLeftovers::default() })
+        Self::with_inherited(PreviousDaemonLeftovers { unused_standby, ..Default::default() })
+    }
+
+    pub fn with_kept_guest(generation: u64) -> Self {
+        Self::with_inherited(PreviousDaemonLeftovers { kept_guest: Some(Generation(generation)), ..Default::default() })
     }
 
     /// Starts with this state from an earlier incarnation.
@@ -74,12 +74,7 @@ impl VmCoreTestRig {
             failed_starts: 0,
             ready: true,
             cancel: false,
-            migration_options: Some(MigrationOptions {
-                blackout_ms_max: 300,
-                bandwidth: None,
-                throttle: false,
-                warm: false,
-            }),
+            migration_options: Some(OPTIONS),
             protection: Protection::None,
             pair: None,
             successor: None,
@@ -96,11 +91,17 @@ impl VmCoreTestRig {
         Self { core: VmCore::new(ME, VM, LIMITS, inherited), record, now: 10_000, index: 100 }
     }
 
-    /// A guest that runs here at generation 5.
-    pub fn with_running_guest() -> Self {
+    /// The VM was claimed at generation 5, and its machine is being created.
+    pub fn launching() -> Self {
         let mut rig = Self::new();
         let fx = rig.commit(4, STOPPED);
-        rig.reply(&fx, Outcome::Owned(Generation(5)));
+        rig.reply(&fx, owned(5));
+        rig
+    }
+
+    /// A guest that runs here at generation 5.
+    pub fn with_running_guest() -> Self {
+        let mut rig = Self::launching();
         rig.send(VmEvent::MachineReady);
         rig.send(VmEvent::Resumed);
         rig.commit(5, running(ME));
@@ -121,7 +122,7 @@ impl VmCoreTestRig {
         self.publish()
     }
 
-    /// Delivers `seen` at the next log index.
+    /// Delivers `record` at the next log index.
     pub fn publish(&mut self) -> Effects {
         self.index += 1;
         let view = VmReplicatedStateView { index: self.index, vm: Some(self.record.clone()) };
@@ -131,19 +132,13 @@ impl VmCoreTestRig {
     /// Replies to the one proposal in `fx`, at the next log index.
     pub fn reply(&mut self, fx: &Effects, outcome: Outcome) -> Effects {
         let (ticket, _) = proposal(fx).expect("something was proposed");
-        self.reply_to(ticket, outcome)
-    }
-
-    pub fn reply_to(&mut self, ticket: VmEffectTicket, outcome: Outcome) -> Effects {
         self.index += 1;
         self.send(VmEvent::ProposalApplied { ticket, index: self.index, outcome })
     }
 
     /// The read among `fx` is done.
     pub fn confirm(&mut self, fx: &Effects, took_ms: u32) -> Effects {
-        let read =
-            fx.iter().find_map(|effect| if let VmEffect::Confirm { ticket } = effect { Some(*ticket) } else { None });
-        let (ticket, began) = (read.expect("a read was asked for"), self.now.saturating_sub(u64::from(took_ms)));
+        let (ticket, began) = (read_ticket(fx).expect("a read"), self.now.saturating_sub(u64::from(took_ms)));
         self.send(VmEvent::Confirmed { ticket, began, took_ms })
     }
 
@@ -154,16 +149,24 @@ impl VmCoreTestRig {
     }
 }
 
-pub fn proposal(fx: &Effects) -> Option<(VmEffectTicket, &Command)> {
-    fx.iter().find_map(
-        |effect| {
-            if let VmEffect::Propose { ticket, command } = effect { Some((*ticket, command)) } else { None }
-        },
-    )
+pub fn read_ticket(fx: &Effects) -> Option<VmEffectTicket> {
+    fx.iter().find_map(|effect| if let VmEffect::Confirm { ticket } = effect { Some(*ticket) } else { None })
 }
 
-pub fn proposed(fx: &Effects) -> Option<&Command> {
+pub fn proposal(fx: &Effects) -> Option<(VmEffectTicket, &VmCommand)> {
+    fx.iter().find_map(|effect| {
+        let VmEffect::Propose { ticket, command } = effect else { return None };
+        let Command::Vm(command) = command else { panic!("not a VM command: {command:?}") };
+        Some((*ticket, command))
+    })
+}
+
+pub fn proposed(fx: &Effects) -> Option<&VmCommand> {
     proposal(fx).map(|(_, command)| command)
+}
+
+pub fn claims(fx: &Effects) -> bool {
+    matches!(proposed(fx), Some(VmCommand::Claim { .. }))
 }
 
 pub fn resumes(fx: &Effects) -> bool {
@@ -171,11 +174,30 @@ pub fn resumes(fx: &Effects) -> bool {
 }
 
 pub fn releases_because(fx: &Effects, expected: &StopCause) -> bool {
-    matches!(proposed(fx), Some(Command::Vm(VmCommand::Release { cause, .. })) if cause == expected)
+    matches!(proposed(fx), Some(VmCommand::Release { cause, .. }) if cause == expected)
 }
 
 pub fn aborts_because(fx: &Effects, text: &str) -> bool {
-    matches!(proposed(fx), Some(Command::Vm(VmCommand::AbortMove { op, reason, .. })) if *op == OP && reason.contains(text))
+    matches!(proposed(fx), Some(VmCommand::AbortMove { op, reason, .. }) if *op == OP && reason.contains(text))
+}
+
+#[track_caller]
+pub fn assert_aborts(fx: &Effects, text: &str) {
+    assert!(aborts_because(fx, text), "no abort with {text:?}: {fx:?}");
+}
+
+#[track_caller]
+pub fn assert_releases(fx: &Effects, cause: &StopCause) {
+    assert!(releases_because(fx, cause), "no release with {cause:?}: {fx:?}");
+}
+
+#[track_caller]
+pub fn assert_contains(fx: &Effects, effect: &VmEffect) {
+    assert!(fx.contains(effect), "no {effect:?} in {fx:?}");
+}
+
+pub fn qemu_killed() -> VmEvent {
+    VmEvent::MachineExited("signal 9".into())
 }
 
 pub fn round(pages: u64, took_ms: u64) -> PrecopyRoundReport {

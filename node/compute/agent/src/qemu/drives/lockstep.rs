@@ -5,14 +5,14 @@
 //! replicas can roll back to.
 
 use bytes::Bytes;
-use pollux_replication::GuestOperationError;
+use pollux_replication::{GuestOperationError, GuestResult};
 use pollux_state::id::{NodeId, ReplicaId, VolumeId};
 use pollux_volume::{EpochBoundary, VolumeHandover};
 
 use super::{AttachedDrive, GuestDrives, SecondaryReplicas, pack, secondary_replicas::VolumeReplicas};
 
 fn not_in_lockstep() -> GuestOperationError {
-    GuestOperationError("it is not in lockstep".into())
+    GuestOperationError::new("it is not in lockstep")
 }
 
 /// The handover records with which a secondary resumes from the end of `epoch`.
@@ -35,20 +35,11 @@ fn epoch_volumes(drives: &[AttachedDrive]) -> Vec<VolumeId> {
 impl GuestDrives {
     /// Lockstep with the `number`th secondary begins: it has an in-sync replica of each volume, and the guest as of the epoch `after`,
     /// unless that is 0.
-    pub(in super::super) async fn begin_pair(
-        &self,
-        number: u64,
-        secondary: NodeId,
-        after: u64,
-    ) -> Result<(), GuestOperationError> {
+    pub(crate) async fn begin_pair(&self, number: u64, secondary: NodeId, after: u64) -> GuestResult<()> {
         {
             let mut state = self.state();
-            let pinned = state
-                .next_replicas
-                .take()
-                .filter(|(node, _)| after > 0 && *node == secondary)
-                .map(|(_, pinned)| pinned);
-            let replicas = pinned.map_or_else(|| self.all_replicas_on(&state.drives, secondary), Ok)?;
+            let pinned = state.next_replicas.take().filter(|(node, _)| after > 0 && *node == secondary);
+            let replicas = pinned.map_or_else(|| self.all_replicas_on(&state.drives, secondary), |(_, it)| Ok(it))?;
             state.paired = Some(SecondaryReplicas::new(number, secondary, replicas, after));
         }
         self.announce_base_epoch().await;
@@ -65,7 +56,7 @@ impl GuestDrives {
     }
 
     /// The replicas that the next pair's secondary may resume with. Every caller gets the same until the guest resumes.
-    fn pin_next_replicas(&self, secondary: NodeId) -> Result<(u64, VolumeReplicas), GuestOperationError> {
+    fn pin_next_replicas(&self, secondary: NodeId) -> GuestResult<(u64, VolumeReplicas)> {
         let mut state = self.state();
         let paired = state.paired.as_ref().ok_or_else(not_in_lockstep)?;
         let ended = paired.ended;
@@ -80,21 +71,13 @@ impl GuestDrives {
     }
 
     /// The state of the last epoch for the secondary of the next pair.
-    pub(in super::super) fn state_for_next_secondary(
-        &self,
-        secondary: NodeId,
-        devices: &Bytes,
-    ) -> Result<Bytes, GuestOperationError> {
+    pub(crate) fn state_for_next_secondary(&self, secondary: NodeId, devices: &Bytes) -> GuestResult<Bytes> {
         let (epoch, pinned) = self.pin_next_replicas(secondary)?;
         pack(&epoch_handovers(epoch, pinned), devices)
     }
 
     /// The same for its owner, to which the volumes are handed over. Their replicas must be equal: otherwise the secondary's would leave the set.
-    pub(in super::super) async fn state_for_next_owner(
-        &self,
-        secondary: NodeId,
-        devices: &Bytes,
-    ) -> Result<Bytes, GuestOperationError> {
+    pub(crate) async fn state_for_next_owner(&self, secondary: NodeId, devices: &Bytes) -> GuestResult<Bytes> {
         let (_, pinned) = self.pin_next_replicas(secondary)?;
         let mut handovers = self.handovers().await?;
         let volumes = epoch_volumes(&self.state().drives);
@@ -114,7 +97,7 @@ impl GuestDrives {
     }
 
     /// The pair stays as it is: takes back the volumes if they were handed over.
-    pub(in super::super) async fn cancel_regroup(&self) -> Result<(), GuestOperationError> {
+    pub(crate) async fn cancel_regroup(&self) -> GuestResult<()> {
         let handed_over = {
             let mut state = self.state();
             state.next_replicas = None;
@@ -128,12 +111,12 @@ impl GuestDrives {
         }
     }
 
-    fn all_replicas_on(&self, drives: &[AttachedDrive], node: NodeId) -> Result<VolumeReplicas, GuestOperationError> {
+    fn all_replicas_on(&self, drives: &[AttachedDrive], node: NodeId) -> GuestResult<VolumeReplicas> {
         epoch_volumes(drives).into_iter().map(|volume| Ok((volume, self.replicas_on(volume, node)?))).collect()
     }
 
     /// Waits until the secondary has an epoch that ends after this call, or is gone.
-    pub(in super::super) async fn wait_next_epoch_acked(&self) {
+    pub(crate) async fn wait_next_epoch_acked(&self) {
         let Some((number, ended)) = self.state().paired.as_ref().map(|paired| (paired.number, paired.ended)) else {
             return;
         };
@@ -148,20 +131,18 @@ impl GuestDrives {
         }
     }
 
-    fn replicas_on(&self, volume: VolumeId, node: NodeId) -> Result<Vec<ReplicaId>, GuestOperationError> {
+    fn replicas_on(&self, volume: VolumeId, node: NodeId) -> GuestResult<Vec<ReplicaId>> {
         let replicas = self.disks()?.replicas_on(volume, node);
         if replicas.is_empty() {
-            return Err(GuestOperationError(format!(
-                "{} has no in-sync replica on its secondary",
-                self.name_of(volume)
-            )));
+            let name = self.name_of(volume);
+            return Err(GuestOperationError(format!("{name} has no in-sync replica on its secondary")));
         }
         Ok(replicas)
     }
 
     /// The guest is paused at the end of an epoch: its later writes belong to the next one. Returns the device state,
     /// preceded by the information about its volumes that the secondary needs to continue from here.
-    pub(in super::super) async fn end_epoch(&self, epoch: u64, state: Bytes) -> Result<Bytes, GuestOperationError> {
+    pub(crate) async fn end_epoch(&self, epoch: u64, state: Bytes) -> GuestResult<Bytes> {
         let paired = {
             let mut state = self.state();
             let volumes = epoch_volumes(&state.drives);
@@ -175,7 +156,7 @@ impl GuestDrives {
     }
 
     /// The secondary has the complete epoch.
-    pub(in super::super) fn mark_acked(&self, epoch: u64) {
+    pub(crate) fn mark_acked(&self, epoch: u64) {
         let mut state = self.state();
         if let Some(paired) = &mut state.paired {
             paired.acked = paired.base + epoch;
@@ -185,7 +166,7 @@ impl GuestDrives {
     }
 
     /// The guest continues without its `number`th secondary, unless it has another one by now.
-    pub(in super::super) async fn end_pair(&self, number: u64) {
+    pub(crate) async fn end_pair(&self, number: u64) {
         let paired = self.state().paired.take_if(|paired| paired.number <= number);
         self.epoch_acked.notify_waiters();
         if let Some(paired) = paired {
@@ -200,7 +181,7 @@ impl GuestDrives {
         &self,
         paired: &SecondaryReplicas,
         epoch: Option<EpochBoundary>,
-    ) -> Result<VolumeReplicas, GuestOperationError> {
+    ) -> GuestResult<VolumeReplicas> {
         let drives = self.all();
         let notified = paired.replicas.iter().map(|(volume, _)| {
             let handle = drives.iter().find(|attached| attached.volume == *volume).and_then(|it| it.handle.as_ref());
@@ -216,11 +197,9 @@ impl GuestDrives {
             (*volume, replicas.iter().copied().filter(|replica| notified.contains(replica)).collect::<Vec<_>>())
         });
         let known: Vec<_> = known.collect();
-        let all = known.iter().all(|(_, replicas)| !replicas.is_empty());
-        if all {
-            Ok(known)
-        } else {
-            Err(GuestOperationError("a disk, or its replica on the secondary, is gone".into()))
+        if known.iter().any(|(_, replicas)| replicas.is_empty()) {
+            return Err(GuestOperationError::new("a disk, or its replica on the secondary, is gone"));
         }
+        Ok(known)
     }
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use pollux_replication::GuestOperationError;
+use pollux_replication::GuestResult;
 use pollux_state::id::{NodeId, ReplicaId, VolumeId};
 use pollux_volume::EpochBoundary;
 
@@ -52,8 +52,8 @@ impl SecondaryReplicas {
     pub(super) fn choose(
         &mut self,
         epoch: u64,
-        available: impl Fn(VolumeId, NodeId) -> Result<Vec<ReplicaId>, GuestOperationError>,
-    ) -> Result<(), GuestOperationError> {
+        available: impl Fn(VolumeId, NodeId) -> GuestResult<Vec<ReplicaId>>,
+    ) -> GuestResult<()> {
         self.ended = epoch;
         let acked = self.acked;
         self.former.retain(|(without, ..)| *without > acked);
@@ -93,7 +93,7 @@ mod tests {
         assert_eq!(ends(2, 1, &[3, 9]), (all(&[3, 9]), all(&[3, 7, 9])));
         assert_eq!(ends(3, 1, &[3, 9]), (all(&[3, 9]), all(&[3, 7, 9])));
         assert_eq!(ends(4, 2, &[3, 9]), (all(&[3, 9]), all(&[3, 9])), "the secondary has an epoch without it");
-        let none = paired.choose(5, |_, _| Err(GuestOperationError("it has none there".into())));
+        let none = paired.choose(5, |_, _| Err(pollux_replication::GuestOperationError::new("it has none there")));
         assert!(none.is_err());
     }
 }

@@ -11,7 +11,8 @@ use pollux_disk::{
     nbd::{NbdExit, NbdServeOptions, serve},
 };
 use pollux_qemu::{has_keys, is_variable_store};
-use pollux_replication::GuestOperationError;
+use pollux_replication::GuestResult;
+use pollux_state::id::VolumeId;
 use pollux_volume::{
     FirmwareFlash, FirmwareFlashHandle, FlashInitError, QemuFacingDrive, TpmSaveTask, TpmStateError, load_state,
     prepare,
@@ -45,7 +46,7 @@ pub(super) enum FirmwareOrTpmVolumeError {
 }
 
 /// Both ends of a connection between QEMU and a drive.
-pub(super) fn socket_pair() -> Result<(net::UnixStream, OwnedFd), GuestOperationError> {
+pub(super) fn socket_pair() -> GuestResult<(net::UnixStream, OwnedFd)> {
     let (ours, theirs) = UnixStream::pair().map_err(error_context("a disk's socket"))?;
     ours.set_nonblocking(true).map_err(error_context("a disk's socket"))?;
     let ours = net::UnixStream::from_std(ours).map_err(error_context("a disk's socket"))?;
@@ -61,14 +62,14 @@ pub(super) struct DriveServer {
     /// Cancelled when the drive has ended, with all that it had to write.
     pub(super) stopped: CancellationToken,
     pub(super) vm: String,
-    pub(super) volume: String,
+    pub(super) volume: VolumeId,
     pub(super) read_only: bool,
 }
 
 impl DriveServer {
     pub(super) async fn serve_disk(self, mut drive: QemuFacingDrive) {
         let _stopped = self.stopped.clone().drop_guard();
-        let (vm, volume) = (self.vm.clone(), self.volume.clone());
+        let (vm, volume) = (self.vm.clone(), self.volume.to_string());
         self.serve(&mut drive).await;
         if !drive.finish(FINISH_TIMEOUT).await {
             tracing::warn!(vm, volume, "not all writes reached stable storage; the next start needs a short resync");
@@ -103,7 +104,7 @@ impl DriveServer {
         let (mut flash, handle) = FirmwareFlash::new(drive, content);
         // A caller that stopped waiting also closes QEMU's end.
         let _ = ready.send(Ok(handle));
-        let (vm, volume) = (self.vm.clone(), self.volume.clone());
+        let (vm, volume) = (self.vm.clone(), self.volume.to_string());
         self.serve(&mut flash).await;
         if !flash.finish(FINISH_TIMEOUT).await {
             tracing::warn!(vm, volume, "not all of its firmware's variables are on stable storage");
@@ -119,6 +120,7 @@ impl DriveServer {
         ready: oneshot::Sender<Result<Bytes, FirmwareOrTpmVolumeError>>,
     ) {
         let Self { stop, vm, volume, .. } = self;
+        let volume = volume.to_string();
         let state = async {
             if standby || !drive.wait_for_volume().await {
                 return standby.then(|| Ok(Bytes::new()));
@@ -135,6 +137,7 @@ impl DriveServer {
 
     async fn serve(self, disk: &mut impl Disk) {
         let Self { mut ours, mut reconnects, stop, vm, volume, read_only, .. } = self;
+        let volume = volume.to_string();
         let options = NbdServeOptions { name: String::new(), read_only };
         let end = loop {
             let replaced = stop.child_token();

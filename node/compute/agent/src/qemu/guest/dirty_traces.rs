@@ -8,7 +8,7 @@
 use std::{sync::atomic::Ordering, time::Duration};
 
 use pollux_memory::PageSet;
-use pollux_replication::{GuestOperationError, ReplicableGuest, RetainedMemoryInfo};
+use pollux_replication::{GuestOperationError, GuestResult, ReplicableGuest, RetainedMemoryInfo};
 use pollux_state::id::OpId;
 
 use super::{
@@ -59,7 +59,7 @@ impl QemuGuest {
     }
 
     /// Freezes the machine permanently, and records which pages may differ from the other node of its last pair.
-    pub(super) async fn save_trace(&self) -> Result<(), GuestOperationError> {
+    pub(super) async fn save_trace(&self) -> GuestResult<()> {
         let last = self.traces().iter().next_back().map(|(pair, reader)| (pair, reader.clone()));
         let (Some((pair, reader)), Some(group)) = (last, self.cgroup.clone()) else { return Ok(()) };
         // The dirty bits vanish with the process.
@@ -68,7 +68,7 @@ impl QemuGuest {
         self.scan_dirty_pages().await?;
         // A dying process loses them shortly before its exit is reported.
         if !group.is_frozen().map_err(error_context("its control group"))? {
-            return Err(GuestOperationError("its QEMU exited before the last scan".into()));
+            return Err(GuestOperationError::new("its QEMU exited before the last scan"));
         }
         let mut written = PageSet::empty(self.memory.pages());
         reader.unconfirmed(&mut written);

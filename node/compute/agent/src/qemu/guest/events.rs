@@ -59,9 +59,7 @@ impl QemuGuest {
                         GuestEvent::Failed(format!("this host cannot execute the guest any further (QEMU: {status})"))
                     }
                     Some(QemuMachineStatus::Running | QemuMachineStatus::Paused(_) | QemuMachineStatus::Incoming)
-                    | None => {
-                        continue;
-                    }
+                    | None => continue,
                 },
                 QemuMachineEvent::GuestShutdown { guest: true, .. } => GuestEvent::Off,
                 QemuMachineEvent::GuestShutdown { guest: false, reason } => {
@@ -70,11 +68,7 @@ impl QemuGuest {
                 QemuMachineEvent::Panicked => GuestEvent::Failed("the guest's kernel panicked".into()),
                 QemuMachineEvent::WatchdogExpired => {
                     let responsive = self.drives.try_flush(DISK_PROBE_TIMEOUT).await;
-                    tracing::warn!(
-                        vm = self.machine.name(),
-                        disks_answer = responsive,
-                        "the guest's watchdog has expired"
-                    );
+                    tracing::warn!(vm = self.name(), disks_answer = responsive, "the guest's watchdog has expired");
                     if !responsive && events.send(GuestEvent::DiskStalled).await.is_err() {
                         return;
                     }
@@ -112,7 +106,7 @@ impl QemuGuest {
         self.run.with_clock(GuestClockDrift::on_pause);
         let disks = self.machine.failed_disks().await.unwrap_or_default();
         for (disk, reason) in &disks {
-            tracing::warn!(vm = self.machine.name(), disk, reason, "a disk failed, and the guest waits for it");
+            tracing::warn!(vm = self.name(), disk, reason, "a disk failed, and the guest waits for it");
         }
         self.drives.record_failures(disks);
     }
@@ -122,7 +116,7 @@ impl QemuGuest {
     async fn retry_io(&self) -> bool {
         let Some(issued) = self.run.try_continue(self.machine.cont()).await else { return false };
         if let Err(error) = issued {
-            tracing::warn!(vm = self.machine.name(), %error, "cannot resume a guest that waits for its disk");
+            tracing::warn!(vm = self.name(), %error, "cannot resume a guest that waits for its disk");
         }
         true
     }

@@ -7,7 +7,7 @@
 use std::{os::fd::OwnedFd, time::Duration};
 
 use pollux_qemu::{CdromNbdSocket, DeviceSlot, DiskNbdSocket, QmpError};
-use pollux_replication::GuestOperationError;
+use pollux_replication::{GuestOperationError, GuestResult};
 use pollux_state::{
     id::Generation,
     vm::{Disk, HotpluggableDevice, Nic, VmSpec},
@@ -39,8 +39,7 @@ impl QemuGuest {
         spec: &VmSpec,
         device: &HotpluggableDevice,
     ) -> Result<(), HotplugError> {
-        let not_in_spec =
-            || HotplugError::NotAttached(GuestOperationError("it is not in the VM's specification".into()));
+        let not_in_spec = || HotplugError::NotAttached(GuestOperationError::new("it is not in the VM's specification"));
         match device {
             HotpluggableDevice::Disk(volume) => {
                 let slot = spec.disk_slots().find(|(of, _)| of == volume).ok_or_else(not_in_spec)?.1;
@@ -106,12 +105,7 @@ impl QemuGuest {
     }
 
     /// Hot-unplugs a device. Does nothing if it is not attached.
-    pub(super) async fn hot_unplug(
-        &self,
-        spec: &VmSpec,
-        device: &HotpluggableDevice,
-        force: bool,
-    ) -> Result<(), GuestOperationError> {
+    pub(super) async fn hot_unplug(&self, spec: &VmSpec, device: &HotpluggableDevice, force: bool) -> GuestResult<()> {
         match device {
             HotpluggableDevice::Disc(volume, drive) => {
                 self.eject(*drive, force).await?;
@@ -141,10 +135,10 @@ impl QemuGuest {
     }
 
     /// Empties a drive.
-    async fn eject(&self, drive: u8, force: bool) -> Result<(), GuestOperationError> {
+    async fn eject(&self, drive: u8, force: bool) -> GuestResult<()> {
         let (until, mut was_asked) = (Instant::now() + TRAY_TIMEOUT, false);
         while Instant::now() < until {
-            let running = self.lock_running().await.map_err(|error| GuestOperationError(error.to_string()))?;
+            let running = self.lock_running().await.map_err(GuestOperationError::new)?;
             if !std::mem::replace(&mut was_asked, true) {
                 self.machine.open_tray(drive, force).await.map_err(error_context("its drive"))?;
             }
@@ -154,27 +148,23 @@ impl QemuGuest {
             drop(running);
             sleep(TRAY_POLL_INTERVAL).await;
         }
-        Err(GuestOperationError("the guest is using the CD-ROM and has locked the tray".into()))
+        Err(GuestOperationError::new("the guest is using the CD-ROM and has locked the tray"))
     }
 
-    async fn request_unplug(&self, device: DeviceSlot) -> Result<(), GuestOperationError> {
+    async fn request_unplug(&self, device: DeviceSlot) -> GuestResult<()> {
         let mut was_asked = false;
         for _ in 0..UNPLUG_ATTEMPTS {
             // QEMU refuses while it saves the devices.
             if let Some(_running) = self.run.lock_running().await {
                 was_asked |= self.machine.request_unplug(device).await.map_err(error_context("a device"))?;
             }
-            if self
-                .machine
-                .wait_unplugged(device, UNPLUG_TIMEOUT / UNPLUG_ATTEMPTS)
-                .await
-                .map_err(error_context("a device"))?
-            {
+            let unplugged = self.machine.wait_unplugged(device, UNPLUG_TIMEOUT / UNPLUG_ATTEMPTS).await;
+            if unplugged.map_err(error_context("a device"))? {
                 return Ok(());
             }
         }
         if !was_asked {
-            return Err(GuestOperationError("the guest is paused and cannot be asked to release it".into()));
+            return Err(GuestOperationError::new("the guest is paused and cannot be asked to release it"));
         }
         Err(GuestOperationError(format!(
             "the guest did not release it within {} s, but may do so later; it may still be booting, or lack a hotplug driver",
@@ -183,15 +173,14 @@ impl QemuGuest {
     }
 
     /// Waits until the secondary, if any, would resume with the current devices.
-    async fn wait_next_epoch_acked(&self) -> Result<(), GuestOperationError> {
-        let late = |_| GuestOperationError("its secondary is not accepting checkpoints; try again in a moment".into());
+    async fn wait_next_epoch_acked(&self) -> GuestResult<()> {
+        let late = |_| GuestOperationError::new("its secondary is not accepting checkpoints; try again in a moment");
         tokio::time::timeout(EPOCH_TIMEOUT, self.drives.wait_next_epoch_acked()).await.map_err(late)
     }
 
     /// Waits until nobody halts the guest, and keeps others from doing so.
     async fn lock_running(&self) -> Result<MutexGuard<'_, ()>, HotplugError> {
-        let paused =
-            || HotplugError::NotAttached(GuestOperationError("it is paused now; try again in a moment".into()));
+        let paused = || HotplugError::NotAttached(GuestOperationError::new("it is paused now; try again in a moment"));
         self.run.lock_running().await.ok_or_else(paused)
     }
 }

@@ -15,8 +15,8 @@ use pollux_failpoints::{
 use pollux_memory::PageSet;
 use pollux_qemu::DeviceStateLayout;
 use pollux_replication::{
-    ConsoleLog, EpochHistory, EpochSample, GuestOperationError, MemoryVerifyProgress, NextPairRole, PagedMemory,
-    ReplicableGuest, RetainedMemoryInfo,
+    ConsoleLog, EpochHistory, EpochSample, GuestOperationError, GuestResult, MemoryVerifyProgress, NextPairRole,
+    PagedMemory, ReplicableGuest, RetainedMemoryInfo,
     dirty_page_readers::{DirtyPageReader, FormerPairDirtyPages},
 };
 use pollux_state::{
@@ -55,7 +55,7 @@ impl ReplicableGuest for QemuGuest {
         self.memory.clone()
     }
 
-    async fn populated(&self) -> Result<PageSet, GuestOperationError> {
+    async fn populated(&self) -> GuestResult<PageSet> {
         let memory = self.memory.clone();
         blocking(move || {
             let mut set = PageSet::empty(memory.pages());
@@ -66,12 +66,12 @@ impl ReplicableGuest for QemuGuest {
         .await
     }
 
-    async fn track(&self) -> Result<DirtyPageReader, GuestOperationError> {
+    async fn track(&self) -> GuestResult<DirtyPageReader> {
         let (mut tracked, memory) = (self.tracker.clone().lock_owned().await, self.memory.clone());
         blocking(move || tracked.add_reader(&memory)).await
     }
 
-    async fn scan(&self, reader: &DirtyPageReader, dirty: &mut PageSet) -> Result<(), GuestOperationError> {
+    async fn scan(&self, reader: &DirtyPageReader, dirty: &mut PageSet) -> GuestResult<()> {
         let scanned = self.scan_dirty_pages().await;
         reader.take(dirty);
         scanned.map(drop)
@@ -99,9 +99,9 @@ impl ReplicableGuest for QemuGuest {
         }
     }
 
-    async fn save(&self) -> Result<Bytes, GuestOperationError> {
+    async fn save(&self) -> GuestResult<Bytes> {
         // QEMU flushes its disks for that; they get no requests afterwards.
-        let state = self.machine.save_state().await.map_err(|error| GuestOperationError(error_chain(&error)))?;
+        let state = self.machine.save_state().await.map_err(GuestOperationError::with_causes)?;
         self.drives.hand_over(state).await
     }
 
@@ -111,7 +111,7 @@ impl ReplicableGuest for QemuGuest {
         lockstep.secondaries
     }
 
-    async fn hold_output(&self, number: u64, secondary: NodeId, after: u64) -> Result<(), GuestOperationError> {
+    async fn hold_output(&self, number: u64, secondary: NodeId, after: u64) -> GuestResult<()> {
         self.drives.begin_pair(number, secondary, after).await?;
         match self.machine.vcpu_stats().await {
             Ok(vcpus) => self.lockstep().vcpus = Some(Arc::new(vcpus)),
@@ -128,17 +128,12 @@ impl ReplicableGuest for QemuGuest {
         // The pair may have ended meanwhile, before there was anything to release.
         if self.lockstep().last_released >= number {
             self.stop_holding(number).await;
-            return Err(GuestOperationError("its secondary is gone".into()));
+            return Err(GuestOperationError::new("its secondary is gone"));
         }
         Ok(())
     }
 
-    async fn state_for(
-        &self,
-        role: NextPairRole,
-        secondary: NodeId,
-        state: Bytes,
-    ) -> Result<Bytes, GuestOperationError> {
+    async fn state_for(&self, role: NextPairRole, secondary: NodeId, state: Bytes) -> GuestResult<Bytes> {
         let devices = drives::device_state(&state)?;
         match role {
             NextPairRole::Primary => self.drives.state_for_next_owner(secondary, &devices).await,
@@ -184,15 +179,15 @@ impl ReplicableGuest for QemuGuest {
         self.drives.flush(PRE_PAUSE_FLUSH_TIMEOUT).await;
     }
 
-    async fn pause_briefly(&self) -> Result<(), GuestOperationError> {
+    async fn pause_briefly(&self) -> GuestResult<()> {
         self.halt_with(self.machine.stop()).await
     }
 
-    async fn pause_to_save(&self) -> Result<(), GuestOperationError> {
+    async fn pause_to_save(&self) -> GuestResult<()> {
         self.halt_with(self.machine.stop_to_save()).await
     }
 
-    async fn checkpoint(&self, epoch: u64) -> Result<Bytes, GuestOperationError> {
+    async fn checkpoint(&self, epoch: u64) -> GuestResult<Bytes> {
         // The guest is halted: its output until now belongs to this epoch, and only an epoch ends one.
         let sealing = async {
             self.nics.seal().await;
@@ -200,26 +195,26 @@ impl ReplicableGuest for QemuGuest {
             self.machine.screen_gate().seal();
         };
         let (state, ()) = tokio::join!(self.machine.checkpoint(), sealing);
-        self.drives.end_epoch(epoch, state.map_err(|error| GuestOperationError(error_chain(&error)))?).await
+        self.drives.end_epoch(epoch, state.map_err(GuestOperationError::with_causes)?).await
     }
 
     fn can_resume_from(&self, state: &[u8]) -> bool {
         drives::unpack(state).is_none_or(|(_, devices)| !self.is_mid_setup(devices))
     }
 
-    async fn sample_state(&self) -> Result<Bytes, GuestOperationError> {
-        self.machine.checkpoint().await.map_err(|error| GuestOperationError(error_chain(&error)))
+    async fn sample_state(&self) -> GuestResult<Bytes> {
+        self.machine.checkpoint().await.map_err(GuestOperationError::with_causes)
     }
 
-    async fn try_state(&self, state: Bytes) -> Result<(), GuestOperationError> {
+    async fn try_state(&self, state: Bytes) -> GuestResult<()> {
         self.trial.load(self.memory.clone(), state).await
     }
 
-    async fn try_epoch(&self, state: Bytes) -> Result<(), GuestOperationError> {
+    async fn try_epoch(&self, state: Bytes) -> GuestResult<()> {
         self.try_state(drives::device_state(&state)?).await
     }
 
-    fn check_state(&self, state: &[u8]) -> Result<(), GuestOperationError> {
+    fn check_state(&self, state: &[u8]) -> GuestResult<()> {
         let (_, devices) = drives::unpack(state).ok_or_else(drives::truncated_state)?;
         self.trial.check(devices)
     }
@@ -232,7 +227,7 @@ impl ReplicableGuest for QemuGuest {
         self.machine.status().await.is_ok()
     }
 
-    async fn unpause(&self) -> Result<(), GuestOperationError> {
+    async fn unpause(&self) -> GuestResult<()> {
         self.run.end_halt(self.machine.cont()).await.map_err(error_context("cont"))
     }
 

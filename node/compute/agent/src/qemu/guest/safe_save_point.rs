@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use pollux_qemu::{QemuMachineStatus, initializing_devices};
-use pollux_replication::GuestOperationError;
+use pollux_replication::GuestResult;
 use tokio::time::{Instant, sleep};
 
 use super::{
@@ -17,7 +17,7 @@ const RECHECK_INTERVAL: Duration = Duration::from_millis(2);
 impl QemuGuest {
     /// Stops the guest once no driver is initializing a device. Only a guest that `ran` until now keeps running for
     /// that.
-    pub(super) async fn stop_at_safe_point(&self, ran: bool) -> Result<(), GuestOperationError> {
+    pub(super) async fn stop_at_safe_point(&self, ran: bool) -> GuestResult<()> {
         loop {
             self.machine.stop().await.map_err(error_context("stop"))?;
             if !ran || !self.is_too_early().await {
