@@ -286,11 +286,7 @@ impl Consensus {
 
     /// Sets the health. `true` if it has changed.
     pub(crate) fn set_log_health(&self, health: RaftLogHealth) -> bool {
-        self.0.log.send_if_modified(|known| {
-            let changed = *known != health;
-            *known = health;
-            changed
-        })
+        self.0.log.send_if_modified(|known| std::mem::replace(known, health) != *known)
     }
 
     pub(crate) fn log_free_bytes(&self) -> Option<u64> {
@@ -377,11 +373,7 @@ impl Consensus {
     }
 
     pub(crate) fn set_leadership(&self, leadership: Leadership) {
-        self.0.leadership.send_if_modified(|known| {
-            let changed = *known != leadership;
-            *known = leadership;
-            changed
-        });
+        self.0.leadership.send_if_modified(|known| std::mem::replace(known, leadership) != *known);
     }
 
     /// The address of a node in the log's membership, for use before the applied state has a better one.

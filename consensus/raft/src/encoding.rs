@@ -31,14 +31,6 @@ pub(crate) enum RaftCodecError {
     Level { found: u32, known: u32 },
 }
 
-pub(crate) fn encode_stored<T: Serialize>(value: &T) -> Result<Vec<u8>, RaftCodecError> {
-    Ok(cbor_record::encode(value, STORED)?)
-}
-
-pub(crate) fn decode_stored<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, RaftCodecError> {
-    Ok(cbor_record::decode(bytes, STORED)?)
-}
-
 pub(crate) fn encode<T: Serialize>(value: &T) -> Result<Bytes, RaftCodecError> {
     Ok(cbor_record::encode(value, MESSAGE).map(Bytes::from)?)
 }

@@ -28,12 +28,12 @@ use crate::{
     rpc_messages::{self, LeaderRpcError, LeaseReply, LeaseRequest},
 };
 
+const LEASE: Duration = Duration::from_millis(LEASE_MS);
+
 /// The leader's record of each node's last lease grant.
 #[derive(Debug)]
 pub(crate) struct LeaseGrantTable {
     grants: Mutex<TermLeaseGrants>,
-    /// [`LEASE_MS`], except in negative controls.
-    lease: Duration,
 }
 
 #[derive(Debug)]
@@ -46,6 +46,12 @@ struct TermLeaseGrants {
     blocked: BTreeMap<NodeId, u32>,
 }
 
+impl TermLeaseGrants {
+    fn new(term: u64) -> Self {
+        Self { term, since: Instant::now(), last: BTreeMap::new(), blocked: BTreeMap::new() }
+    }
+}
+
 /// Denies a node's lease renewals until dropped.
 #[derive(Debug)]
 pub(crate) struct LeaseRenewalBlock {
@@ -56,13 +62,7 @@ pub(crate) struct LeaseRenewalBlock {
 
 impl LeaseGrantTable {
     pub(crate) fn new() -> Self {
-        Self::with_duration(Duration::from_millis(LEASE_MS))
-    }
-
-    pub(crate) fn with_duration(lease: Duration) -> Self {
-        let grants =
-            TermLeaseGrants { term: 0, since: Instant::now(), last: BTreeMap::new(), blocked: BTreeMap::new() };
-        Self { grants: Mutex::new(grants), lease }
+        Self { grants: Mutex::new(TermLeaseGrants::new(0)) }
     }
 
     /// Records that this node leads in `term`.
@@ -73,8 +73,7 @@ impl LeaseGrantTable {
     fn lock_for_term(&self, term: u64) -> MutexGuard<'_, TermLeaseGrants> {
         let mut grants = self.grants.lock();
         if term > grants.term {
-            let (last, blocked) = (BTreeMap::new(), BTreeMap::new());
-            *grants = TermLeaseGrants { term, since: Instant::now(), last, blocked };
+            *grants = TermLeaseGrants::new(term);
         }
         grants
     }
@@ -102,10 +101,10 @@ impl LeaseGrantTable {
     fn block_renewal(self: &Arc<Self>, term: u64, node: NodeId) -> Result<LeaseRenewalBlock, Duration> {
         let mut grants = self.lock_for_term(term);
         if grants.term != term {
-            return Err(self.lease);
+            return Err(LEASE);
         }
         let last = grants.last.get(&node).copied().unwrap_or(grants.since);
-        let left = self.lease.saturating_sub(last.elapsed());
+        let left = LEASE.saturating_sub(last.elapsed());
         if !left.is_zero() {
             return Err(left);
         }
@@ -208,7 +207,6 @@ mod tests {
     use super::*;
 
     const NODE: NodeId = NodeId(3);
-    const LEASE: Duration = Duration::from_millis(LEASE_MS);
     const MOMENT: Duration = Duration::from_millis(1);
 
     #[tokio::test(start_paused = true)]

@@ -38,10 +38,7 @@ pub(crate) async fn run(consensus: Consensus) {
 
 /// True if this node is in contact with the current leader.
 fn has_leader_contact(consensus: &Consensus, election: &ElectionState) -> bool {
-    if !election.leading {
-        return election.has_leader_contact;
-    }
-    has_quorum_contact(consensus)
+    if election.leading { has_quorum_contact(consensus) } else { election.has_leader_contact }
 }
 
 /// True if this node leads and a majority has answered it within its lease.

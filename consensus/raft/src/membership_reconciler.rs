@@ -52,10 +52,8 @@ fn next_step(
 ) -> Option<MembershipStep> {
     let unknown = state.nodes.values().find(|node| membership.get_node(&node.id.0).is_none());
     if let Some(node) = unknown {
-        return Some(MembershipStep::AddLearner(
-            node.id.0,
-            RaftMember { name: node.name.clone(), address: node.address },
-        ));
+        let member = RaftMember { name: node.name.clone(), address: node.address };
+        return Some(MembershipStep::AddLearner(node.id.0, member));
     }
     let configs = membership.get_joint_config();
     let voting = configs.last()?;
@@ -106,10 +104,7 @@ pub(crate) fn candidates(
 
 fn is_caught_up(metrics: &Metrics, id: u64) -> bool {
     let matched = metrics.replication.as_ref().and_then(|all| all.get(&id)).copied().flatten();
-    match (matched, metrics.last_log_index) {
-        (Some(matched), Some(last)) => matched.index + VOTER_LAG_MAX >= last,
-        (None, _) | (_, None) => false,
-    }
+    matched.zip(metrics.last_log_index).is_some_and(|(matched, last)| matched.index + VOTER_LAG_MAX >= last)
 }
 
 /// Limits the rate at which dead voters are replaced. If hosts kept failing in turns, the votes would otherwise be

@@ -19,22 +19,10 @@ use tokio::time::Instant;
 use crate::{
     consensus::Consensus,
     election_state::{ElectionState, RaftCoreState},
-    openraft_types::{Fatal, Raft},
     peers::RaftPeers,
     rpc_messages::{PreVote, PreVoteRequest},
-    store::log::LogStore,
     timing::RaftTiming,
 };
-
-/// Answers a [`PreVote`].
-pub(crate) async fn handle_pre_vote(
-    raft: &Raft,
-    log: &LogStore,
-    timing: &RaftTiming,
-    candidate: &PreVoteRequest,
-) -> Result<bool, Fatal> {
-    Ok(ElectionState::query(raft, log, timing.lease()).await?.grants_pre_vote(candidate))
-}
 
 /// Enables and disables elections until the consensus layer stops.
 pub(crate) async fn run(consensus: Consensus) {

@@ -94,14 +94,6 @@ pub(crate) enum InvalidProposal {
     Encoding(#[from] RaftCodecError),
 }
 
-/// The result of one attempt.
-enum ProposeAttemptOutcome {
-    Applied(AppliedEntry),
-    NotAppended(String),
-    Unknown(String),
-    Refused(String),
-}
-
 impl Consensus {
     /// Retries indefinitely until the proposal is applied, and returns the outcome. If the future is dropped, the
     /// outcome is unknown.
@@ -160,21 +152,21 @@ impl Consensus {
                 let left = end.saturating_duration_since(Instant::now());
                 proposal.command.record_wait(u32::try_from(started.elapsed().as_millis()).unwrap_or(u32::MAX));
                 let attempt = tokio::select! {
-                    attempt = self.attempt(NodeId(leader), (&proposal, lost), left.min(ATTEMPT_TIMEOUT)) => attempt,
+                    attempt = self.attempt(NodeId(leader), &proposal, lost, left.min(ATTEMPT_TIMEOUT)) => attempt,
                     // Another node leads: waiting for this one is useless, although it may have appended the entry.
                     Ok(_) = leadership.wait_for(|now| now.current_leader.is_some_and(|now| now != leader)) => {
-                        ProposeAttemptOutcome::Unknown(format!("{} is no longer the leader", NodeId(leader)))
+                        ProposeReply::Unknown { why: format!("{} is no longer the leader", NodeId(leader)) }
                     }
                 };
                 match attempt {
-                    ProposeAttemptOutcome::Applied(applied) => return Ok(applied),
-                    ProposeAttemptOutcome::NotAppended(why) => last = why,
-                    ProposeAttemptOutcome::Unknown(why) => {
+                    ProposeReply::Applied(applied) => return Ok(applied),
+                    ProposeReply::NotAppended { why, .. } => last = why,
+                    ProposeReply::Unknown { why } => {
                         maybe_appended = true;
                         last = why;
                     }
-                    ProposeAttemptOutcome::Refused(why) if maybe_appended => last = why,
-                    ProposeAttemptOutcome::Refused(why) => return Err(ProposeError::Refused { id, why }),
+                    ProposeReply::Refused { why } if maybe_appended => last = why,
+                    ProposeReply::Refused { why } => return Err(ProposeError::Refused { id, why }),
                 }
             }
             let now = Instant::now();
@@ -205,35 +197,24 @@ impl Consensus {
         Ok(check_proposal(proposal)?)
     }
 
-    async fn attempt(
-        &self,
-        leader: NodeId,
-        (proposal, lost): (&Proposal, Option<NodeId>),
-        wait: Duration,
-    ) -> ProposeAttemptOutcome {
+    async fn attempt(&self, leader: NodeId, proposal: &Proposal, lost: Option<NodeId>, wait: Duration) -> ProposeReply {
         if leader == self.node() {
-            return match self.append_as_leader(proposal.clone(), lost, wait).await {
-                ProposeReply::Applied(applied) => ProposeAttemptOutcome::Applied(applied),
-                ProposeReply::NotAppended { why, .. } => ProposeAttemptOutcome::NotAppended(why),
-                ProposeReply::Unknown { why } => ProposeAttemptOutcome::Unknown(why),
-                ProposeReply::Refused { why } => ProposeAttemptOutcome::Refused(why),
-            };
+            return self.append_as_leader(proposal.clone(), lost, wait).await;
         }
         // A tenth of the time is reserved for the network.
         let wait_ms = u64::try_from((wait * 9 / 10).as_millis()).unwrap_or(u64::MAX);
         let request = ProposeRequest { proposal: proposal.clone(), wait_ms, lost };
         let reply = self.peers().call::<Propose>(leader, self.known_address(leader), &request, wait);
         match reply.await {
-            Ok(ProposeReply::Applied(applied)) => ProposeAttemptOutcome::Applied(applied),
+            Ok(reply @ (ProposeReply::Applied(_) | ProposeReply::Refused { .. })) => reply,
             Ok(ProposeReply::NotAppended { why, .. })
             | Err(RaftRpcError::NotSent(why) | RaftRpcError::NotAdmitted(why)) => {
-                ProposeAttemptOutcome::NotAppended(format!("{leader}: {why}"))
+                ProposeReply::NotAppended { leader: None, why: format!("{leader}: {why}") }
             }
             Ok(ProposeReply::Unknown { why }) | Err(RaftRpcError::Unknown(why)) => {
-                ProposeAttemptOutcome::Unknown(format!("{leader}: {why}"))
+                ProposeReply::Unknown { why: format!("{leader}: {why}") }
             }
-            Ok(ProposeReply::Refused { why }) => ProposeAttemptOutcome::Refused(why),
-            Err(RaftRpcError::Fault(why)) => ProposeAttemptOutcome::Refused(format!("{leader} replied: {why}")),
+            Err(RaftRpcError::Fault(why)) => ProposeReply::Refused { why: format!("{leader} replied: {why}") },
         }
     }
 
@@ -348,16 +329,13 @@ struct ProposalAppendFailure {
 }
 
 async fn write(raft: &Raft, proposal: Proposal) -> Result<AppliedEntry, ProposalAppendFailure> {
+    let failure = |leader, why: &str| ProposalAppendFailure { leader, why: why.to_owned() };
     match raft.client_write(proposal).await {
-        Ok(written) => written.data.ok_or_else(|| ProposalAppendFailure {
-            leader: None,
-            why: "the entry was applied without an outcome".to_owned(),
-        }),
-        Err(RaftError::APIError(ClientWriteError::ForwardToLeader(forward))) => Err(ProposalAppendFailure {
-            leader: forward.leader_id.map(NodeId),
-            why: "this node is not the leader".to_owned(),
-        }),
-        Err(error) => Err(ProposalAppendFailure { leader: None, why: error.to_string() }),
+        Ok(written) => written.data.ok_or_else(|| failure(None, "the entry was applied without an outcome")),
+        Err(RaftError::APIError(ClientWriteError::ForwardToLeader(forward))) => {
+            Err(failure(forward.leader_id.map(NodeId), "this node is not the leader"))
+        }
+        Err(error) => Err(failure(None, &error.to_string())),
     }
 }
 

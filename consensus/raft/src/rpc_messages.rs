@@ -98,10 +98,7 @@ pub(crate) enum LeaseReply {
     /// Confirmed by a majority after the request arrived: the node still runs these VMs.
     Granted(Vec<VmId>),
     /// Ask another node, or try again.
-    NotNow {
-        /// The reason.
-        why: String,
-    },
+    NotNow { why: String },
 }
 
 /// The last log ID of a would-be candidate.
@@ -137,7 +134,6 @@ pub(crate) enum ProposeReply {
     NotAppended {
         /// The leader, as far as this node knows.
         leader: Option<NodeId>,
-        /// The reason.
         why: String,
     },
     /// It may be in the log.
@@ -146,10 +142,7 @@ pub(crate) enum ProposeReply {
         why: String,
     },
     /// The leader rejected it; this request definitely did not append it.
-    Refused {
-        /// The reason.
-        why: String,
-    },
+    Refused { why: String },
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -157,10 +150,7 @@ pub(crate) enum ReadIndexReply {
     /// Confirmed by a majority after the request arrived.
     Index(u64),
     /// Ask another node, or try again.
-    NotNow {
-        /// The reason.
-        why: String,
-    },
+    NotNow { why: String },
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -172,7 +162,6 @@ pub(crate) enum LivenessReply {
         term: u64,
     },
     NotNow {
-        /// The reason.
         why: String,
     },
 }
@@ -257,14 +246,10 @@ mod tests {
         let command = Command::Cancel { op: OpId([4; 16]) };
         let proposal = Proposal { user: None, id: OpId([9; 16]), by: NodeId(2), at: 1_000, command };
         let cancel = json!({ "id": vec![9; 16], "by": 2, "at": 1000, "command": { "Cancel": { "op": vec![4; 16] } } });
-        assert_decodes_as(
-            &json!({ "proposal": cancel, "wait_ms": 2000 }),
-            &ProposeRequest { proposal: proposal.clone(), wait_ms: 2_000, lost: None },
-        );
-        assert_decodes_as(
-            &json!({ "proposal": cancel, "wait_ms": 2000, "lost": 3 }),
-            &ProposeRequest { proposal, wait_ms: 2_000, lost: Some(NodeId(3)) },
-        );
+        let pinned = json!({ "proposal": cancel, "wait_ms": 2000 });
+        assert_decodes_as(&pinned, &ProposeRequest { proposal: proposal.clone(), wait_ms: 2_000, lost: None });
+        let pinned = json!({ "proposal": cancel, "wait_ms": 2000, "lost": 3 });
+        assert_decodes_as(&pinned, &ProposeRequest { proposal, wait_ms: 2_000, lost: Some(NodeId(3)) });
         let done = ProposeReply::Applied(AppliedEntry { index: 9, outcome: Outcome::Done });
         assert_decodes_as(&json!({ "Applied": { "index": 9, "outcome": "Done" } }), &done);
         let elsewhere = ProposeReply::NotAppended { leader: Some(NodeId(1)), why: "no".into() };
@@ -274,26 +259,17 @@ mod tests {
         assert_decodes_as(&json!({ "Index": 9 }), &ReadIndexReply::Index(9));
         assert_decodes_as(&json!({ "NotNow": { "why": "no" } }), &ReadIndexReply::NotNow { why: "no".into() });
         let log = RaftLogHealth::Failed { why: "full".into() };
-        let health = NodeHealth {
-            node: NodeId(1),
-            verdict: LivenessVerdict::Suspect,
-            silent_ms: 700,
-            incarnation: None,
-            log: log.clone(),
-        };
+        let verdict = LivenessVerdict::Suspect;
+        let health = NodeHealth { node: NodeId(1), verdict, silent_ms: 700, incarnation: None, log: log.clone() };
         let failed = json!({ "Failed": { "why": "full" } });
         let node = json!({ "node": 1, "verdict": "suspect", "silent_ms": 700, "log": failed });
-        assert_decodes_as(
-            &json!({ "Nodes": { "nodes": [node], "term": 3 } }),
-            &LivenessReply::Nodes { nodes: vec![health], term: 3 },
-        );
+        let pinned = json!({ "Nodes": { "nodes": [node], "term": 3 } });
+        assert_decodes_as(&pinned, &LivenessReply::Nodes { nodes: vec![health], term: 3 });
         assert_decodes_as(&json!({ "vms": [[3, 7]] }), &LeaseRequest { vms: vec![(VmId(3), Generation(7))] });
         assert_decodes_as(&json!({ "Granted": [3] }), &LeaseReply::Granted(vec![VmId(3)]));
         assert_decodes_as(&json!({ "NotNow": { "why": "no" } }), &LeaseReply::NotNow { why: "no".into() });
         assert_decodes_as(&json!({ "NotNow": { "why": "no" } }), &LivenessReply::NotNow { why: "no".into() });
-        assert_decodes_as(
-            &json!({ "incarnation": 3, "log": failed }),
-            &HeartbeatRequest { incarnation: Incarnation(3), log },
-        );
+        let pinned = json!({ "incarnation": 3, "log": failed });
+        assert_decodes_as(&pinned, &HeartbeatRequest { incarnation: Incarnation(3), log });
     }
 }

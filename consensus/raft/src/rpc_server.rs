@@ -8,9 +8,9 @@ use pollux_state::id::NodeId;
 
 use crate::{
     consensus::Consensus,
+    election_state::ElectionState,
     encoding::{STORED, decode, encode},
     openraft_types::{Raft, Vote},
-    pre_vote,
     rpc_messages::{
         Append, Heartbeat, HeartbeatRequest, Lease, Liveness, PreVote, Propose, ProposeRequest, RaftRpc, ReadIndex,
         ReportLostEntries, RequestVote, SnapshotChunk,
@@ -65,8 +65,8 @@ impl Consensus {
             }
             PreVote::METHOD => {
                 let request = decode_request::<PreVote>(body)?;
-                let response = pre_vote::handle_pre_vote(&raft, &self.log(), self.timing(), &request).await;
-                reply::<PreVote>(&response.map_err(stopped)?)
+                let state = ElectionState::query(&raft, &self.log(), self.timing().lease()).await;
+                reply::<PreVote>(&state.map_err(stopped)?.grants_pre_vote(&request))
             }
             Propose::METHOD => {
                 let ProposeRequest { proposal, wait_ms, lost } = decode_request::<Propose>(body)?;
@@ -118,7 +118,7 @@ fn decode_request<E: RaftRpc>(body: &[u8]) -> Result<E::Request, RaftRpcRefusal>
 }
 
 fn reply<E: RaftRpc>(reply: &E::Reply) -> Result<Bytes, RaftRpcRefusal> {
-    encode(reply).map_err(|error| RaftRpcRefusal::Stopped(error.to_string()))
+    encode(reply).map_err(stopped)
 }
 
 fn stopped(error: impl std::fmt::Display) -> RaftRpcRefusal {

@@ -6,7 +6,7 @@
 use std::{future::Future, time::Duration};
 
 use openraft::{AsyncRuntime, OptionalSend, TokioInstant, TokioRuntime};
-use rand::{Error, RngCore, SeedableRng, rngs::StdRng, rngs::ThreadRng};
+use rand::{RngCore, SeedableRng, rngs::StdRng};
 
 tokio::task_local! {
     static SEED: u64;
@@ -20,44 +20,7 @@ pub(crate) async fn with_seed<F: Future>(seed: Option<u64>, future: F) -> F::Out
     }
 }
 
-/// Random numbers, from the operating system or from a seed.
-#[derive(Debug)]
-pub(crate) enum RaftRng {
-    Seeded(Box<StdRng>),
-    System(ThreadRng),
-}
-
-impl RngCore for RaftRng {
-    fn next_u32(&mut self) -> u32 {
-        match self {
-            Self::Seeded(rng) => rng.next_u32(),
-            Self::System(rng) => rng.next_u32(),
-        }
-    }
-
-    fn next_u64(&mut self) -> u64 {
-        match self {
-            Self::Seeded(rng) => rng.next_u64(),
-            Self::System(rng) => rng.next_u64(),
-        }
-    }
-
-    fn fill_bytes(&mut self, dest: &mut [u8]) {
-        match self {
-            Self::Seeded(rng) => rng.fill_bytes(dest),
-            Self::System(rng) => rng.fill_bytes(dest),
-        }
-    }
-
-    fn try_fill_bytes(&mut self, dest: &mut [u8]) -> Result<(), Error> {
-        match self {
-            Self::Seeded(rng) => rng.try_fill_bytes(dest),
-            Self::System(rng) => rng.try_fill_bytes(dest),
-        }
-    }
-}
-
-/// tokio with [`RaftRng`].
+/// tokio, with random numbers from the operating system or from a seed.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct RaftRuntime;
 
@@ -68,7 +31,7 @@ impl AsyncRuntime for RaftRuntime {
     type Instant = TokioInstant;
     type TimeoutError = <TokioRuntime as AsyncRuntime>::TimeoutError;
     type Timeout<R, T: Future<Output = R> + OptionalSend> = <TokioRuntime as AsyncRuntime>::Timeout<R, T>;
-    type ThreadLocalRng = RaftRng;
+    type ThreadLocalRng = Box<dyn RngCore>;
     type OneshotSender<T: OptionalSend> = <TokioRuntime as AsyncRuntime>::OneshotSender<T>;
     type OneshotReceiverError = <TokioRuntime as AsyncRuntime>::OneshotReceiverError;
     type OneshotReceiver<T: OptionalSend> = <TokioRuntime as AsyncRuntime>::OneshotReceiver<T>;
@@ -103,8 +66,8 @@ impl AsyncRuntime for RaftRuntime {
 
     fn thread_rng() -> Self::ThreadLocalRng {
         match SEED.try_with(|seed| *seed) {
-            Ok(seed) => RaftRng::Seeded(Box::new(StdRng::seed_from_u64(seed))),
-            Err(_) => RaftRng::System(rand::thread_rng()),
+            Ok(seed) => Box::new(StdRng::seed_from_u64(seed)),
+            Err(_) => Box::new(rand::thread_rng()),
         }
     }
 

@@ -84,8 +84,7 @@ impl<'a> VoterPlan<'a> {
         keep.sort_by_key(|voter| (leader != Some(voter.id), voter.health, voter.id));
         let eligible = |candidate: &&VoterCandidate| !votes(candidate) && candidate.eligible;
         let started = members.iter().filter(eligible);
-        let spare: Vec<&VoterCandidate> =
-            started.filter(|candidate| candidate.health == VoterHealth::Healthy).collect();
+        let spare = started.filter(|candidate| candidate.health == VoterHealth::Healthy).collect();
         let counted = members.iter().filter(|candidate| votes(candidate) || candidate.eligible).count();
         Self { leader, keep, spare, target: voter_count(counted) }
     }
@@ -93,13 +92,8 @@ impl<'a> VoterPlan<'a> {
     /// The largest odd number of voters with a live majority: current ones first, then other healthy nodes, then the
     /// rest.
     fn best(&self) -> Option<BTreeSet<u64>> {
-        let (healthy, unhealthy): (Vec<&VoterCandidate>, Vec<_>) = self
-            .keep
-            .iter()
-            .copied()
-            .partition(|voter| voter.health == VoterHealth::Healthy || self.leader == Some(voter.id));
-        let ranked: Vec<&VoterCandidate> =
-            healthy.into_iter().chain(self.spare.iter().copied()).chain(unhealthy).collect();
+        let (healthy, unhealthy): (Vec<_>, Vec<_>) = self.keep.iter().copied().partition(|voter| self.is_alive(voter));
+        let ranked: Vec<_> = healthy.into_iter().chain(self.spare.iter().copied()).chain(unhealthy).collect();
         let sizes = (1..=self.target.min(ranked.len())).rev().filter(|size| size % 2 == 1);
         sizes.map(|size| &ranked[..size]).find(|chosen| self.has_quorum(chosen)).map(ids)
     }
@@ -121,10 +115,13 @@ impl<'a> VoterPlan<'a> {
         self.has_quorum(&chosen).then(|| ids(&chosen))
     }
 
+    fn is_alive(&self, voter: &VoterCandidate) -> bool {
+        voter.health == VoterHealth::Healthy || self.leader == Some(voter.id)
+    }
+
     /// True if the live nodes among `chosen` are a majority.
     fn has_quorum(&self, chosen: &[&VoterCandidate]) -> bool {
-        let living =
-            chosen.iter().filter(|voter| voter.health == VoterHealth::Healthy || self.leader == Some(voter.id)).count();
+        let living = chosen.iter().filter(|voter| self.is_alive(voter)).count();
         living * 2 > chosen.len()
     }
 }
@@ -153,13 +150,12 @@ mod tests {
     }
 
     fn change(voters: &[u64], states: &str) -> Option<Vec<u64>> {
-        let voters = voters.iter().copied().collect();
-        next(&voters, Some(1), &members(states), true).map(|set| set.into_iter().collect())
+        led_by(Some(1), voters, states)
     }
 
-    fn without_leader(voters: &[u64], states: &str) -> Option<Vec<u64>> {
+    fn led_by(leader: Option<u64>, voters: &[u64], states: &str) -> Option<Vec<u64>> {
         let voters = voters.iter().copied().collect();
-        next(&voters, None, &members(states), true).map(|set| set.into_iter().collect())
+        next(&voters, leader, &members(states), true).map(|set| set.into_iter().collect())
     }
 
     #[test]
@@ -257,10 +253,7 @@ mod tests {
 
     #[test]
     fn a_witness_does_not_keep_the_only_vote_while_a_host_could_have_it() {
-        let led_by_witness = |voters: &[u64], states: &str| {
-            let voters = voters.iter().copied().collect();
-            next(&voters, Some(3), &members(states), true).map(|set| set.into_iter().collect::<Vec<u64>>())
-        };
+        let led_by_witness = |voters: &[u64], states: &str| led_by(Some(3), voters, states);
         assert_eq!(led_by_witness(&[1, 2, 3], "wwv"), None);
         assert_eq!(led_by_witness(&[1, 2, 3], "w.v"), Some(vec![1]), "though the witness leads");
         assert_eq!(led_by_witness(&[1, 2, 3], "d.v"), Some(vec![3]), "no other node could form a quorum");
@@ -271,10 +264,10 @@ mod tests {
 
     #[test]
     fn a_removed_leader_leaves_its_vote_to_the_others() {
-        assert_eq!(without_leader(&[1, 2, 3], ".ww"), Some(vec![2]));
-        assert_eq!(without_leader(&[1, 2, 3], ".www"), Some(vec![2, 3, 4]));
-        assert_eq!(without_leader(&[1], ".w"), Some(vec![2]));
-        assert_eq!(without_leader(&[1], ".b"), None, "there would be no quorum");
-        assert_eq!(without_leader(&[1], ".d"), None);
+        assert_eq!(led_by(None, &[1, 2, 3], ".ww"), Some(vec![2]));
+        assert_eq!(led_by(None, &[1, 2, 3], ".www"), Some(vec![2, 3, 4]));
+        assert_eq!(led_by(None, &[1], ".w"), Some(vec![2]));
+        assert_eq!(led_by(None, &[1], ".b"), None, "there would be no quorum");
+        assert_eq!(led_by(None, &[1], ".d"), None);
     }
 }

@@ -33,14 +33,14 @@ impl LinkService for ConsensusService {
         AllowedPeerRoles::All
     }
 
-    fn allowed_session(&self, _kind: u16) -> AllowedPeerRoles {
+    fn allowed_session(&self, _: u16) -> AllowedPeerRoles {
         AllowedPeerRoles::None
     }
 
     fn call(
         &self,
         peer: VerifiedPeer,
-        _class: TrafficClass,
+        _: TrafficClass,
         method: u16,
         body: Bytes,
     ) -> BoxFuture<'_, Result<Bytes, RpcFault>> {
@@ -52,14 +52,7 @@ impl LinkService for ConsensusService {
         })
     }
 
-    fn session(
-        &self,
-        _peer: VerifiedPeer,
-        _kind: u16,
-        _header: Bytes,
-        _send: SendStream,
-        _recv: RecvStream,
-    ) -> BoxFuture<'_, ()> {
+    fn session(&self, _: VerifiedPeer, _: u16, _: Bytes, _: SendStream, _: RecvStream) -> BoxFuture<'_, ()> {
         Box::pin(async move {})
     }
 
@@ -116,13 +109,8 @@ impl QuicRaftTestCluster {
         let authority = ClusterCa::create(ClusterId([7; 16])).unwrap();
         let identity = |id| authority.identity(NodeId(id), &format!("n{id}"), PeerRole::Member).unwrap();
         let identities = (1..=3).map(identity).collect();
-        let mut cluster = Self {
-            directory: TempDir::new().unwrap(),
-            identities,
-            addresses: Vec::new(),
-            nodes: Vec::new(),
-            proposals: 0,
-        };
+        let directory = TempDir::new().unwrap();
+        let mut cluster = Self { directory, identities, addresses: Vec::new(), nodes: Vec::new(), proposals: 0 };
         for id in 1..=3 {
             // Each node keeps the address that it bound first, as with a configured port.
             let any = SocketAddr::from(([127, 0, 0, 1], 0));
@@ -130,12 +118,8 @@ impl QuicRaftTestCluster {
             cluster.addresses.push(node.endpoint.local_address());
             cluster.nodes.push(Some(node));
         }
-        let found = Command::Found {
-            cluster: ClusterId([7; 16]),
-            name: "n1".to_owned(),
-            address: cluster.addresses[0],
-            key: [1; 32],
-        };
+        let address = cluster.addresses[0];
+        let found = Command::Found { cluster: ClusterId([7; 16]), name: "n1".to_owned(), address, key: [1; 32] };
         let found = cluster.proposal(1, found);
         let applied = cluster.node(1).bootstrap(found, LONG).await.unwrap();
         assert_eq!(applied.outcome, Outcome::Joined(NodeId(1)));
@@ -180,12 +164,8 @@ impl QuicRaftTestCluster {
     }
 
     async fn add_token(&mut self, by: usize, number: u8) {
-        let add = Command::AddToken {
-            secret_hash: [number; 32],
-            node_name: format!("x{number}"),
-            expires: 1 << 40,
-            witness: false,
-        };
+        let (secret_hash, node_name) = ([number; 32], format!("x{number}"));
+        let add = Command::AddToken { secret_hash, node_name, expires: 1 << 40, witness: false };
         assert_eq!(self.propose(by, add).await, Outcome::Done);
     }
 

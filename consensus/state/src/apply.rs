@@ -38,6 +38,7 @@ pub use pair_member_replacement::ReplaceSecondaryReason;
 
 use alloc::{
     collections::{BTreeMap, VecDeque},
+    format,
     string::{String, ToString},
     sync::Arc,
     vec::Vec,
@@ -46,6 +47,7 @@ use alloc::{
 use serde::{Deserialize, Serialize};
 
 use crate::{
+    UnixMs,
     access::AccessControl,
     availability_events::RecordedAvailability,
     chaos::ChaosState,
@@ -332,6 +334,8 @@ impl ClusterState {
     }
 }
 
+type ApplyResult = Result<Outcome, Refusal>;
+
 /// The context for applying one log entry.
 pub(crate) struct LogEntryApplier<'a> {
     pub(crate) state: &'a mut ClusterState,
@@ -349,8 +353,26 @@ pub(crate) struct EventSubject {
     volume: Option<VolumeId>,
 }
 
+impl EventSubject {
+    fn node(node: NodeId) -> Self {
+        Self { node: Some(node), ..Self::default() }
+    }
+
+    fn vm(vm: VmId) -> Self {
+        Self { vm: Some(vm), ..Self::default() }
+    }
+
+    fn volume(volume: VolumeId) -> Self {
+        Self { volume: Some(volume), ..Self::default() }
+    }
+
+    fn vm_operation(vm: VmId, node: NodeId, op: OpId) -> Self {
+        Self { node: Some(node), op: Some(op), ..Self::vm(vm) }
+    }
+}
+
 impl LogEntryApplier<'_> {
-    fn execute(&mut self) -> Result<Outcome, Refusal> {
+    fn execute(&mut self) -> ApplyResult {
         let proposal = self.proposal;
         self.check_proposer()?;
         self.state.check_level(self.rules, &proposal.command)?;
@@ -390,7 +412,7 @@ impl LogEntryApplier<'_> {
         Ok(outcome)
     }
 
-    fn apply_vm_command(&mut self, command: &VmCommand) -> Result<Outcome, Refusal> {
+    fn apply_vm_command(&mut self, command: &VmCommand) -> ApplyResult {
         match command {
             VmCommand::SetDesired { vm, desired, home } => self.set_desired(*vm, *desired, *home),
             VmCommand::DeleteVm { vm } => self.delete_vm(*vm),
@@ -428,7 +450,7 @@ impl LogEntryApplier<'_> {
         }
     }
 
-    fn apply_volume_command(&mut self, command: &VolumeCommand) -> Result<Outcome, Refusal> {
+    fn apply_volume_command(&mut self, command: &VolumeCommand) -> ApplyResult {
         match command {
             VolumeCommand::DeleteVolume { volume, expect } => self.delete_volume(*volume, *expect),
             VolumeCommand::GrowVolume { volume, size } => self.grow_volume(*volume, *size),
@@ -478,9 +500,7 @@ impl LogEntryApplier<'_> {
     fn check_proposer(&self) -> Result<(), Refusal> {
         let is_bootstrap = matches!(self.proposal.command, Command::Found { .. });
         match self.state.cluster {
-            Some(cluster) if is_bootstrap => {
-                Err(Refusal::Founding(alloc::format!("already initialized, as {cluster}")))
-            }
+            Some(cluster) if is_bootstrap => Err(Refusal::Founding(format!("already initialized, as {cluster}"))),
             None if !is_bootstrap => {
                 Err(Refusal::Founding("not initialized yet; run `pollux cluster init`".to_string()))
             }
@@ -532,6 +552,18 @@ impl LogEntryApplier<'_> {
             return Err(Refusal::stale(vm, claimed, current));
         }
         Ok(())
+    }
+
+    /// Checks that the proposal comes from `owner`, and that this incarnation is still current.
+    fn check_proposed_by(&self, vm: &Vm, owner: Owner, incarnation: Incarnation) -> Result<(), Refusal> {
+        let by = self.proposal.by;
+        if owner.node != by {
+            return Err(Refusal::not_owner(vm, by, format!("it runs on {}", self.node_name(owner.node))));
+        }
+        if owner.incarnation != incarnation {
+            return Err(Refusal::stale(vm, Owner { node: by, incarnation }, owner.incarnation));
+        }
+        self.check_incarnation(vm, owner)
     }
 
     fn pool(&self, id: PoolId) -> Result<&Pool, Refusal> {
@@ -590,6 +622,18 @@ impl LogEntryApplier<'_> {
         };
         self.state.operations.remove(&oldest);
         Ok(())
+    }
+
+    /// Records the operation that this proposal starts, in a reserved slot. Without `begun` it is queued.
+    fn insert_operation(&mut self, kind: OperationKind, begun: Option<UnixMs>) {
+        let (id, index, started) = (self.proposal.id, self.position.index, self.proposal.at);
+        self.state.operations.insert(id, Operation { id, kind, cancel: false, index, started, begun, ended: None });
+    }
+
+    fn mark_cancelled(&mut self, op: OpId) {
+        if let Some(operation) = self.state.operations.get_mut(&op) {
+            operation.cancel = true;
+        }
     }
 
     /// Ends an operation. If a VM migration failed, its storage migrations are rolled back, too.

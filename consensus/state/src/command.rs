@@ -47,6 +47,7 @@ pub struct Proposal {
 
 /// A proposed change. Serialised as one flat list of kinds, regardless of the grouping here.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(strum::VariantNames))]
 #[serde(remote = "Self")]
 pub enum Command {
     /// Changes one VM.

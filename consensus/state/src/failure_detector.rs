@@ -123,14 +123,9 @@ impl FailureDetector {
     pub fn health(&self, now_ms: u64) -> Vec<NodeHealth> {
         let now_ms = now_ms.max(self.now_ms);
         let judge = |(node, last): (&NodeId, &LastHeartbeat)| {
-            let silent_ms = now_ms.saturating_sub(last.at_ms);
-            NodeHealth {
-                node: *node,
-                verdict: verdict(silent_ms),
-                silent_ms,
-                incarnation: last.incarnation,
-                log: last.log.clone(),
-            }
+            let LastHeartbeat { at_ms, incarnation, log } = last.clone();
+            let silent_ms = now_ms.saturating_sub(at_ms);
+            NodeHealth { node: *node, verdict: verdict(silent_ms), silent_ms, incarnation, log }
         };
         self.nodes.iter().map(judge).collect()
     }

@@ -27,15 +27,17 @@ pub struct InvariantViolation {
     pub what: String,
 }
 
+type CheckResult = Result<(), InvariantViolation>;
+
 /// A proposal with the states before and after it.
 #[derive(Clone, Copy)]
-struct ClusterStateTransition<'a> {
+struct Transition<'a> {
     before: &'a ClusterState,
     after: &'a ClusterState,
     proposal: &'a Proposal,
 }
 
 /// `Err` with the rule and the offender unless `holds`.
-fn require(holds: bool, rule: &'static str, what: impl FnOnce() -> String) -> Result<(), InvariantViolation> {
+fn require(holds: bool, rule: &'static str, what: impl FnOnce() -> String) -> CheckResult {
     if holds { Ok(()) } else { Err(InvariantViolation { rule, what: what() }) }
 }

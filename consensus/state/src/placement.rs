@@ -192,10 +192,8 @@ impl<'a> Scheduler<'a> {
         if let Some(drain) = &node.drain {
             let why = &drain.wish.reason;
             let why = if why.is_empty() { String::new() } else { format!(" ({why})") };
-            block(
-                PlacementBlockerKind::Drain,
-                format!("{name} is being drained{why}; `pollux node undrain {name}` returns it to service"),
-            );
+            let message = format!("{name} is being drained{why}; `pollux node undrain {name}` returns it to service");
+            block(PlacementBlockerKind::Drain, message);
         }
         let AffinityRules { nodes, labels, .. } = guest.placement;
         if !nodes.is_empty() && !nodes.contains(&node.id) {
@@ -207,19 +205,15 @@ impl<'a> Scheduler<'a> {
         let here = |other: &&VmId| [self.locations.get(other), self.destination.get(other)].contains(&Some(&node.id));
         let vm_name = |vm: &VmId| self.state.vms.get(vm).map_or_else(|| format!("{vm}"), |vm| vm.spec.name.clone());
         if let Some(other) = related_vms(&self.apart, guest.id, &guest.placement.apart_from).find(here) {
-            block(
-                PlacementBlockerKind::Apart,
-                format!("it must run apart from VM {}, which is on {name}", vm_name(other)),
-            );
+            let message = format!("it must run apart from VM {}, which is on {name}", vm_name(other));
+            block(PlacementBlockerKind::Apart, message);
         }
         let elsewhere = |other: &&VmId| {
             self.locations.get(other).is_some_and(|location| *location != node.id && !self.is_vacating(*location))
         };
         if let Some(other) = related_vms(&self.together, guest.id, &guest.placement.together_with).find(elsewhere) {
-            block(
-                PlacementBlockerKind::Together,
-                format!("it must run together with VM {}, which is not on {name}", vm_name(other)),
-            );
+            let message = format!("it must run together with VM {}, which is not on {name}", vm_name(other));
+            block(PlacementBlockerKind::Together, message);
         }
         if node.facts.qemu.is_empty() && node.incarnation != Incarnation::default() {
             block(PlacementBlockerKind::Qemu, format!("{name} has no QEMU"));
@@ -234,10 +228,8 @@ impl<'a> Scheduler<'a> {
         let (needs, left) = (needed_mib(guest.spec) + along, self.free_mib(node));
         let there = guest.id.is_some_and(|vm| self.locations.get(&vm) == Some(&node.id));
         if needs > left && !there && !self.swaps_roles(guest, node.id) {
-            block(
-                PlacementBlockerKind::Memory,
-                format!("{name} has {left} MiB of unallocated memory, and the VM needs {needs}"),
-            );
+            let message = format!("{name} has {left} MiB of unallocated memory, and the VM needs {needs}");
+            block(PlacementBlockerKind::Memory, message);
         }
         found
     }

@@ -261,43 +261,6 @@ pub enum JoinTokenRefusal {
 }
 
 impl Refusal {
-    /// The current generation and phase of the VM that the proposal was about. Every refusal of a change of ownership
-    /// has them, which saves the proposer a second query.
-    #[must_use]
-    pub fn vm_state(&self) -> Option<(Generation, &VmOwnershipPhase)> {
-        match self {
-            Self::Generation { current, phase, .. }
-            | Self::NotYours { current, phase, .. }
-            | Self::StaleIncarnation { generation: current, phase, .. }
-            | Self::WrongPhase { current, phase, .. } => Some((*current, phase)),
-            Self::Founding(_)
-            | Self::NoSuchNode(_)
-            | Self::NoSuchVm(_)
-            | Self::NoSuchOperation(_)
-            | Self::NameTaken(_)
-            | Self::VmModified(_)
-            | Self::Invalid { .. }
-            | Self::Token(_)
-            | Self::Full { .. }
-            | Self::AnotherLife { .. }
-            | Self::Removed(_)
-            | Self::NodeInUse { .. }
-            | Self::NoSuchPool(_)
-            | Self::NoSuchUser(_)
-            | Self::NoSuchVolume(_)
-            | Self::NoSuchReplica { .. }
-            | Self::PoolInUse { .. }
-            | Self::VolumeGeneration { .. }
-            | Self::VolumeVersion { .. }
-            | Self::NotTheWriter { .. }
-            | Self::Volume { .. }
-            | Self::TooOld { .. }
-            | Self::NotYet { .. }
-            | Self::Fault(_)
-            | Self::Ended(_) => None,
-        }
-    }
-
     pub(crate) fn invalid(what: &str, why: impl AsRef<str>) -> Self {
         Self::Invalid { what: what.to_string(), why: sanitize(why.as_ref()) }
     }

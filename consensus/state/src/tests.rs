@@ -35,3 +35,30 @@ mod vm_requests;
 mod volume_holds;
 mod volume_snapshots;
 mod witnesses;
+
+use alloc::{
+    boxed::Box,
+    collections::BTreeSet,
+    format,
+    string::{String, ToString},
+    vec,
+    vec::Vec,
+};
+
+use self::fixture::*;
+use crate::{
+    AccessCommand, ApplySafetyChecks, ChaosCommand, ClusterState, Command, LogEntryPosition, Outcome, Proposal,
+    Refusal, VmCommand, VolumeCommand,
+    access::AccessRole,
+    chaos::FaultKind,
+    command::{ReplicaDigestComparison, VolumeRollback},
+    feature_level::LEVEL,
+    id::{ClusterId, Generation, Incarnation, MacAddr, NodeId, OpId, Owner, PoolId, ReplicaId, VmId, VolumeId},
+    node::{DrainSpec, HostInfo},
+    operation::{OperationResult, VolumeMigratingWithVm},
+    vm::{
+        AffinityRules, DesiredState, Disk, GuestWatchdogAction, HotpluggableDevice, LockstepPolicy, Nic, Protection,
+        StopCause, Vm, VmOwnershipPhase, VmPlacementPriority, VmSpec, VmSpecChange,
+    },
+    volume::{Volume, VolumeHoldPurpose},
+};

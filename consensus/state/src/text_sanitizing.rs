@@ -1,9 +1,6 @@
 //! Sanitizes and formats text for storage and display.
 
-use alloc::{
-    format,
-    string::{String, ToString},
-};
+use alloc::{format, string::String, vec::Vec};
 
 use crate::limits::TEXT_MAX;
 
@@ -39,24 +36,12 @@ pub(crate) fn size(bytes: u64) -> String {
 
 /// `a`, `a and b`, or `a, b, c and 7 more`; empty for an empty list.
 pub(crate) fn list<'a>(names: impl IntoIterator<Item = &'a str>) -> String {
-    let mut names = names.into_iter();
-    let mut text = String::new();
-    let mut next = names.next();
-    let mut said = 0;
-    while let Some(name) = next {
-        next = names.next();
-        match (said, &next) {
-            (0, _) => text.push_str(name),
-            (LISTED_MAX, _) => {
-                let more = 1 + usize::from(next.is_some()) + names.count();
-                return text + " and " + &more.to_string() + " more";
-            }
-            (_, None) => text = text + " and " + name,
-            (_, Some(_)) => text = text + ", " + name,
-        }
-        said += 1;
+    let names: Vec<&str> = names.into_iter().collect();
+    match names.as_slice() {
+        [] | [_] => names.concat(),
+        [first @ .., last] if names.len() <= LISTED_MAX => format!("{} and {last}", first.join(", ")),
+        _ => format!("{} and {} more", names[..LISTED_MAX].join(", "), names.len() - LISTED_MAX),
     }
-    text
 }
 
 #[cfg(test)]
@@ -76,15 +61,15 @@ mod tests {
 
     #[test]
     fn sizes_use_whole_units() {
-        let said =
+        let cases =
             [(10 << 30, "10 GiB"), (1536 << 20, "1536 MiB"), (4096, "4 KiB"), (1 << 40, "1 TiB"), (513, "513 bytes")];
-        said.into_iter().for_each(|(bytes, text)| assert_eq!(size(bytes), text));
+        cases.into_iter().for_each(|(bytes, text)| assert_eq!(size(bytes), text));
         assert_eq!(size(0), "0 bytes");
     }
 
     #[test]
     fn long_lists_are_cut_short() {
-        let said = [
+        let cases = [
             ("", ""),
             ("a", "a"),
             ("a b", "a and b"),
@@ -92,6 +77,6 @@ mod tests {
             ("a b c d", "a, b, c and 1 more"),
             ("a b c d e f", "a, b, c and 3 more"),
         ];
-        said.into_iter().for_each(|(names, text)| assert_eq!(list(names.split_whitespace()), text));
+        cases.into_iter().for_each(|(names, text)| assert_eq!(list(names.split_whitespace()), text));
     }
 }

@@ -44,20 +44,16 @@ impl VmSpec {
         for (index, nic) in self.nics.iter().enumerate() {
             nic.validate()?;
             if self.nics.iter().take(index).any(|other| other.mac == nic.mac) {
-                return Err(invalid(
-                    "nics",
-                    format!("{} is listed twice; each NIC needs its own MAC address", nic.mac),
-                ));
+                let why = format!("{} is listed twice; each NIC needs its own MAC address", nic.mac);
+                return Err(invalid("nics", why));
             }
         }
         if self.disks.len() > DISKS_MAX {
-            return Err(invalid(
-                "disks",
-                format!(
-                    "{} of them; a VM has at most {DISKS_MAX}, including ISOs, firmware variables and TPM state",
-                    self.disks.len()
-                ),
-            ));
+            let why = format!(
+                "{} of them; a VM has at most {DISKS_MAX}, including ISOs, firmware variables and TPM state",
+                self.disks.len()
+            );
+            return Err(invalid("disks", why));
         }
         for (index, disk) in self.disks.iter().enumerate() {
             if self.disks.iter().take(index).any(|other| other.volume == disk.volume) {
@@ -139,10 +135,8 @@ impl VmSpec {
         }
         if !self.initrd.is_empty() || !self.append.is_empty() {
             let what = if self.initrd.is_empty() { "append" } else { "initrd" };
-            return Err(invalid(
-                what,
-                "it requires a kernel, and none is given; a VM that boots from a volume has its own".into(),
-            ));
+            let why = "it requires a kernel, and none is given; a VM that boots from a volume has its own".into();
+            return Err(invalid(what, why));
         }
         Ok(())
     }

@@ -283,12 +283,7 @@ impl VmSpec {
             protection: _,
             expect: _,
         } = change;
-        let mut has = self.ports.clone();
-        match ports {
-            Some(true) => has = has.or_else(|| Some(Box::default())),
-            Some(false) => has = None,
-            None => {}
-        }
+        let mut has = ports.unwrap_or(self.ports.is_some()).then(|| self.ports.clone().unwrap_or_default());
         if let (Some(ports), Some(_)) = (&mut has, &disks) {
             // The guest is to see them in this order.
             ports.disks.clear();

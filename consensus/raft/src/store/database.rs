@@ -358,10 +358,8 @@ impl RaftLogDatabase {
 
     fn committed_on_disk(&self) -> Result<Option<LogId>, RaftStoreError> {
         const WHAT: &str = "reading the committed position";
-        self.read_metadata(WHAT, KEY_COMMITTED)?
-            .map(|bytes| super::decode(&bytes))
-            .transpose()
-            .map_err(|error| codec_failed(WHAT, error))
+        let bytes = self.read_metadata(WHAT, KEY_COMMITTED)?;
+        bytes.map(|bytes| super::decode(&bytes)).transpose().map_err(|error| codec_failed(WHAT, error))
     }
 
     /// Applies `changes` in order in one transaction. They are on disk when it returns.

@@ -3,10 +3,7 @@
 //! Every commit and every attempt to reopen the log checks [`LogFaultInjector`], and the [writer](super::writer) waits
 //! for the injected delay. A fault expires by itself at its deadline, or when the process exits.
 
-use std::{
-    sync::atomic::{AtomicBool, Ordering},
-    time::Duration,
-};
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -27,19 +24,15 @@ pub enum InjectedRaftLogFault {
 /// The log's injected fault, if any. It survives reopening the store.
 #[derive(Debug, Default)]
 pub(crate) struct LogFaultInjector {
-    /// False if no fault is injected.
-    active: AtomicBool,
     current: Mutex<Option<(InjectedRaftLogFault, Instant)>>,
 }
 
 impl LogFaultInjector {
     pub(crate) fn inject(&self, fault: InjectedRaftLogFault, until: Instant) {
         *self.current.lock() = Some((fault, until));
-        self.active.store(true, Ordering::Relaxed);
     }
 
     pub(crate) fn clear(&self) {
-        self.active.store(false, Ordering::Relaxed);
         *self.current.lock() = None;
     }
 
@@ -67,15 +60,7 @@ impl LogFaultInjector {
     }
 
     fn current_fault(&self) -> Option<(InjectedRaftLogFault, Instant)> {
-        if !self.active.load(Ordering::Relaxed) {
-            return None;
-        }
-        let mut current = self.current.lock();
-        if current.is_none_or(|(_, until)| Instant::now() >= until) {
-            *current = None;
-            self.active.store(false, Ordering::Relaxed);
-        }
-        *current
+        self.current.lock().filter(|(_, until)| Instant::now() < *until)
     }
 }
 

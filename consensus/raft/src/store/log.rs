@@ -111,10 +111,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), StorageError> {
         let bytes = encode(vote).map_err(|error| StorageIOError::write_vote(any(error)))?;
-        self.writer
-            .commit(RaftStoreChange::Vote(bytes))
-            .await
-            .map_err(|error| StorageIOError::write_vote(any(error)).into())
+        let written = self.writer.commit(RaftStoreChange::Vote(bytes)).await;
+        written.map_err(|error| StorageIOError::write_vote(any(error)).into())
     }
 
     async fn read_vote(&mut self) -> Result<Option<Vote>, StorageError> {

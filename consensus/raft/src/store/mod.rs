@@ -26,6 +26,7 @@ use std::sync::Arc;
 
 use openraft::AnyError;
 use pollux_state::{AppliedState, ApplySafetyChecks};
+use pollux_wire::cbor_record;
 use tokio::sync::watch;
 
 use self::{
@@ -35,7 +36,10 @@ use self::{
     state_machine::ClusterStateMachine,
     writer::RaftStoreWriter,
 };
-use crate::{encoding::RaftCodecError, propose::InFlightProposals};
+use crate::{
+    encoding::{RaftCodecError, STORED},
+    propose::InFlightProposals,
+};
 
 /// The first byte of a value, which shows its encoding: a record. 0 is never written.
 const RECORD: u8 = 2;
@@ -93,13 +97,13 @@ fn open_disk(store: &RaftStoreLocation, mode: RaftStoreOpenMode) -> Result<RaftL
 
 pub(crate) fn encode<T: VersionedStoreValue>(value: &T) -> Result<Vec<u8>, RaftCodecError> {
     let mut bytes = vec![RECORD];
-    bytes.extend(crate::encoding::encode_stored(value)?);
+    bytes.extend(cbor_record::encode(value, STORED)?);
     Ok(bytes)
 }
 
 pub(crate) fn decode<T: VersionedStoreValue>(bytes: &[u8]) -> Result<T, RaftCodecError> {
     match bytes.split_first() {
-        Some((&RECORD, rest)) => crate::encoding::decode_stored(rest),
+        Some((&RECORD, rest)) => Ok(cbor_record::decode(rest, STORED)?),
         Some((&FORMAT_8, rest)) => T::from_format8(rest),
         Some((&found, _)) => Err(RaftCodecError::Version { found, known: RECORD }),
         None => Err(RaftCodecError::Empty),

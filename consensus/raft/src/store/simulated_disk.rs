@@ -46,7 +46,7 @@ impl SimulatedLogDisk {
     /// As [`power_loss`](Self::power_loss), but pages for which `survives` returns true were written before it
     /// happened, as a real disk may do in any order. Its argument is the number of the page, in units of 4 KiB.
     pub fn power_loss_keeping(&self, mut survives: impl FnMut(usize) -> bool) {
-        let mut state = self.lock();
+        let mut state = self.inner.lock();
         state.attachment += 1;
         let undo_pages = std::mem::take(&mut state.undo_pages);
         let kept_growth = state.content.len() > state.synced_length && survives(state.content.len() / PAGE);
@@ -69,18 +69,18 @@ impl SimulatedLogDisk {
 
     /// Refuses every write from now on, or accepts writes again.
     pub fn set_full(&self, full: bool) {
-        self.lock().full = full;
+        self.inner.lock().full = full;
     }
 
     /// The current content, for [`restore`](Self::restore).
     #[must_use]
     pub fn snapshot(&self) -> Vec<u8> {
-        self.lock().content.clone()
+        self.inner.lock().content.clone()
     }
 
     /// Simulates that an older copy of the disk was restored, or a copy of another host's.
     pub fn restore(&self, content: Vec<u8>) {
-        let mut state = self.lock();
+        let mut state = self.inner.lock();
         state.synced_length = content.len();
         state.content = content;
         state.undo_pages.clear();
@@ -88,19 +88,15 @@ impl SimulatedLogDisk {
 
     /// Creates a new attachment; older ones find the disk gone.
     pub(crate) fn attach(self: &Arc<Self>) -> SimulatedLogDiskHandle {
-        let mut state = self.lock();
+        let mut state = self.inner.lock();
         state.attachment += 1;
         SimulatedLogDiskHandle { disk: Arc::clone(self), number: state.attachment }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, SimulatedLogDiskState> {
-        self.inner.lock()
     }
 }
 
 impl fmt::Debug for SimulatedLogDisk {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let state = self.lock();
+        let state = self.inner.lock();
         f.debug_struct("MemoryDisk")
             .field("length", &state.content.len())
             .field("unsynced_pages", &state.undo_pages.len())
@@ -117,7 +113,7 @@ pub(crate) struct SimulatedLogDiskHandle {
 
 impl SimulatedLogDiskHandle {
     fn state(&self) -> io::Result<MutexGuard<'_, SimulatedLogDiskState>> {
-        let state = self.disk.lock();
+        let state = self.disk.inner.lock();
         if state.attachment == self.number { Ok(state) } else { Err(io::Error::other("the power was cut")) }
     }
 }

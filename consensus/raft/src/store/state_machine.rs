@@ -42,16 +42,9 @@ impl ClusterStateMachine {
         view: Arc<watch::Sender<AppliedState>>,
     ) -> Result<Self, RaftStoreError> {
         let broken = |error| codec_failed("decoding the snapshot", error);
-        let mut machine = Self {
-            writer,
-            rules,
-            state: Arc::default(),
-            applied: None,
-            membership: StoredMembership::default(),
-            view,
-            disk: Arc::clone(&disk),
-        };
-        if let Some(StoredRaftSnapshot { meta, data }) = disk.snapshot()? {
+        let membership = StoredMembership::default();
+        let mut machine = Self { disk, writer, rules, state: Arc::default(), applied: None, membership, view };
+        if let Some(StoredRaftSnapshot { meta, data }) = machine.disk.snapshot()? {
             let meta: SnapshotMeta = decode(&meta).map_err(broken)?;
             let state: ClusterState = decode(&data).map_err(broken)?;
             check_level(&state).map_err(broken)?;

@@ -16,7 +16,7 @@ use super::{
     simulated_disk::SimulatedLogDisk,
     *,
 };
-use crate::openraft_types::{StorageError, TypeConfig};
+use crate::openraft_types::{Entry, LogId, StorageError, TypeConfig};
 
 async fn open(store: &RaftStoreLocation) -> Result<OpenedRaftStore, RaftStoreError> {
     super::open(store, RaftStoreOpenMode::Startup, ApplySafetyChecks::default(), Arc::default(), Arc::default()).await
@@ -51,12 +51,12 @@ fn openraft_accepts_the_store_in_memory() {
     Suite::test_all(InMemoryTestStoreBuilder).unwrap();
 }
 
-fn log_id(index: u64) -> crate::openraft_types::LogId {
+fn log_id(index: u64) -> LogId {
     openraft::testing::log_id(1, 1, index)
 }
 
 async fn save(opened: &mut OpenedRaftStore, index: u64) {
-    let entry: crate::openraft_types::Entry = openraft::testing::blank_ent(1, 1, index);
+    let entry: Entry = openraft::testing::blank_ent(1, 1, index);
     opened.log.blocking_append([entry]).await.unwrap();
 }
 
@@ -106,17 +106,13 @@ async fn failed_commit_blocks_writes_even_after_disk_recovers() {
         let (opened, faults) = (open(&store).await.unwrap(), Arc::<LogFaultInjector>::default());
         opened.disk.set_faults(Arc::clone(&faults));
         faults.inject(InjectedRaftLogFault::Full, Instant::now() + Duration::from_secs(3_600));
-        assert!(
-            matches!(opened.writer.commit(RaftStoreChange::Vote(vec![1])).await, Err(RaftStoreError::Io { .. })),
-            "{store:?}"
-        );
+        let written = opened.writer.commit(RaftStoreChange::Vote(vec![1])).await;
+        assert!(matches!(written, Err(RaftStoreError::Io { .. })), "{store:?}");
 
         faults.clear();
 
-        assert!(
-            matches!(opened.writer.commit(RaftStoreChange::Vote(vec![2])).await, Err(RaftStoreError::Closed)),
-            "{store:?}"
-        );
+        let written = opened.writer.commit(RaftStoreChange::Vote(vec![2])).await;
+        assert!(matches!(written, Err(RaftStoreError::Closed)), "{store:?}");
         assert_eq!(opened.disk.vote().unwrap(), None, "{store:?}");
     }
 }
@@ -190,12 +186,12 @@ fn unsupported_store_format_is_rejected() {
 
 #[test]
 fn stored_value_encoding_is_stable() {
-    let entry: crate::openraft_types::Entry = openraft::testing::blank_ent(2, 3, 5);
+    let entry: Entry = openraft::testing::blank_ent(2, 3, 5);
     let golden = b"\x02\xa2\x66log_id\xa2\x69leader_id\xa2\x64term\x02\x67node_id\x03\x65index\x05\x67payload\x65Blank";
 
     assert_eq!(encode(&entry).unwrap(), golden);
-    assert_eq!(decode::<crate::openraft_types::Entry>(golden).unwrap().log_id, entry.log_id);
-    assert!(decode::<crate::openraft_types::Entry>(&[3, 0]).unwrap_err().to_string().contains("version 3"));
+    assert_eq!(decode::<Entry>(golden).unwrap().log_id, entry.log_id);
+    assert!(decode::<Entry>(&[3, 0]).unwrap_err().to_string().contains("version 3"));
 }
 
 #[test]
@@ -207,8 +203,8 @@ fn format_8_entries_are_readable() {
         5, 0, 0, 0, 0, 0, 0, 0, // index
         0, 0, 0, 0, // blank
     ];
-    let entry: crate::openraft_types::Entry = openraft::testing::blank_ent(2, 3, 5);
-    assert_eq!(decode::<crate::openraft_types::Entry>(&blank).unwrap(), entry);
+    let entry: Entry = openraft::testing::blank_ent(2, 3, 5);
+    assert_eq!(decode::<Entry>(&blank).unwrap(), entry);
 }
 
 #[tokio::test]
@@ -225,13 +221,8 @@ async fn rewritten_store_keeps_its_content() {
     std::fs::write(directory.path().join("raft.redb.new"), "an attempt that was cut off").unwrap();
 
     let known = RaftStoreLocation::Dir { path: directory.path().to_owned(), known: Some(id) };
-    let again = super::open(
-        &known,
-        RaftStoreOpenMode::AfterFailure,
-        ApplySafetyChecks::default(),
-        Arc::default(),
-        Arc::default(),
-    );
+    let rules = ApplySafetyChecks::default();
+    let again = super::open(&known, RaftStoreOpenMode::AfterFailure, rules, Arc::default(), Arc::default());
     let mut again = again.await.unwrap();
 
     assert_eq!(again.log.read_vote().await.unwrap(), Some(openraft::Vote::new(3, 2)));

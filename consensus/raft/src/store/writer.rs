@@ -70,14 +70,12 @@ impl Drop for DiskCommitTimerGuard<'_> {
 pub(crate) enum RaftStoreWriter {
     /// On a thread of its own.
     Threaded {
-        /// The queue of changes.
         queue: mpsc::Sender<RaftStoreWriteJob>,
         /// Times the current commit.
         busy: Arc<DiskCommitTimer>,
     },
     /// On the caller's task.
     Inline {
-        /// The disk.
         disk: Arc<RaftLogDatabase>,
         /// Held by the change that is being committed. False once no more commits are possible.
         writable: Arc<tokio::sync::Mutex<bool>>,

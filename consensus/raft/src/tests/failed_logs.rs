@@ -3,7 +3,7 @@
 use pollux_state::{VmCommand, id::Generation};
 
 use super::{membership::run_a_vm, *};
-use crate::{InjectedRaftLogFault, LivenessVerdict, NodeHealth, ProposeError, RaftLogHealth};
+use crate::{InjectedRaftLogFault, LivenessVerdict, NodeHealth, RaftLogHealth};
 
 /// The leader's opinion of `node`, asked through `via`.
 async fn health(cluster: &InMemoryRaftCluster, via: u64, node: u64) -> NodeHealth {
@@ -19,12 +19,8 @@ async fn write(cluster: &InMemoryRaftCluster, via: u64, number: u64) {
 /// Waits until `node` reports its log as failed or healthy.
 async fn wait_for_log_health(cluster: &InMemoryRaftCluster, node: u64, fails: bool) {
     let consensus = cluster.node(node);
-    let reached = async {
-        while consensus.log_health().failure().is_some() != fails {
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
-    };
-    timeout(LONG, reached).await.expect("the log health never changed");
+    let reached = async || consensus.log_health().failure().is_some() == fails;
+    poll_until(LONG, 50, reached).await.expect("the log health never changed");
 }
 
 #[tokio::test(start_paused = true)]
@@ -47,14 +43,13 @@ async fn leader_with_full_disk_is_replaced_but_not_declared_dead() {
     assert_eq!(seen.verdict, LivenessVerdict::Alive, "{seen:?}");
     assert!(matches!(seen.log, RaftLogHealth::Failed { .. }), "{seen:?}");
     let release = Command::Vm(VmCommand::ReleaseLost { vm, expect: Generation(1), operator: "anna".into() });
-    let refused = cluster.node(2).propose(proposal(900, NodeId(2), release), SOON).await;
-    assert!(matches!(&refused, Err(ProposeError::Refused { why, .. }) if why.contains("log")), "{refused:?}");
+    assert_refused(&cluster.node(2).propose(proposal(900, NodeId(2), release), SOON).await, "log");
 }
 
 #[tokio::test(start_paused = true)]
 async fn node_rejoins_without_stale_views_once_space_is_free() {
     let cluster = InMemoryRaftCluster::with_nodes(3).await;
-    cluster.node(1).propose(token(41, NodeId(1)), SOON).await.unwrap();
+    cluster.add_token(1, 41).await;
     let incarnation = cluster.node(1).incarnation();
     let mut view = cluster.node(1).watch();
     let mut applied = view.borrow_and_update().applied;
@@ -73,14 +68,10 @@ async fn node_rejoins_without_stale_views_once_space_is_free() {
     }
     wait_for_log_health(&cluster, 1, false).await;
     assert_eq!(cluster.node(1).incarnation(), incarnation);
-    cluster.node(1).propose(token(44, NodeId(1)), SOON).await.unwrap();
+    cluster.add_token(1, 44).await;
     cluster.node(1).linearizable(SOON).await.unwrap();
-    let reported = async {
-        while health(&cluster, 2, 1).await.log != RaftLogHealth::Well {
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
-    };
-    timeout(SOON, reported).await.expect("the leader never saw the recovery");
+    let reported = async || health(&cluster, 2, 1).await.log == RaftLogHealth::Well;
+    poll_until(SOON, 50, reported).await.expect("the leader never saw the recovery");
 }
 
 #[tokio::test(start_paused = true)]
@@ -93,16 +84,12 @@ async fn voter_with_failed_log_is_replaced_immediately() {
     cluster.disk(failing.0).set_full(true);
     write(&cluster, 1, 41).await;
 
-    let replaced = async {
-        while cluster.node(1).status().voters.contains(&failing) {
-            tokio::time::sleep(Duration::from_millis(100)).await;
-        }
-    };
-    timeout(SOON, replaced).await.expect("it still votes");
+    let replaced = async || !cluster.node(1).status().voters.contains(&failing);
+    poll_until(SOON, 100, replaced).await.expect("it still votes");
     assert_eq!(cluster.node(1).status().voters.len(), 3);
     // Now another may be lost.
     cluster.kill(stays.0).await;
-    cluster.node(1).propose(token(42, NodeId(1)), SOON).await.unwrap();
+    cluster.add_token(1, 42).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -126,7 +113,7 @@ async fn follower_that_lost_entries_stops_and_leader_survives() {
     assert!(lost.last < lost.acknowledged, "{lost:?}");
     cluster.network.detach(NodeId(3)).shutdown().await;
     assert!(is_leader(&cluster.node(1)), "the leader that detected it still leads");
-    cluster.node(2).propose(token(200, NodeId(2)), SOON).await.unwrap();
+    cluster.add_token(2, 200).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -135,7 +122,7 @@ async fn leader_that_lost_its_log_tail_steps_down() {
     assert!(is_leader(&cluster.node(1)));
     let copy = cluster.disk(1).snapshot();
     for number in 100..105 {
-        cluster.node(1).propose(token(number, NodeId(1)), SOON).await.unwrap();
+        cluster.add_token(1, number).await;
     }
     // All at once: nobody else was elected meanwhile.
     for node in [2, 3, 1] {
@@ -163,12 +150,8 @@ async fn new_leader_gets_heartbeats_from_node_with_failed_log() {
     write(&cluster, 1, 41).await;
     wait_for_log_health(&cluster, 3, true).await;
     let newcomer = cluster.join().await.node();
-    let voters = async {
-        while !cluster.node(1).status().voters.contains(&newcomer) {
-            tokio::time::sleep(Duration::from_millis(100)).await;
-        }
-    };
-    timeout(LONG, voters).await.expect("it has no vote");
+    let votes = async || cluster.node(1).status().voters.contains(&newcomer);
+    poll_until(LONG, 100, votes).await.expect("it has no vote");
     let mut tries = 0;
     let leader = loop {
         let leader = cluster.wait_for_leader_among(&[1, 2, newcomer.0]).await;

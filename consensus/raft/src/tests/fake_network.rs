@@ -3,12 +3,13 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::SocketAddr,
-    sync::{Arc, Mutex},
+    sync::Arc,
     time::Duration,
 };
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use parking_lot::Mutex;
 use pollux_state::id::NodeId;
 use tokio::time::{sleep, timeout};
 use tokio_util::task::TaskTracker;
@@ -37,63 +38,53 @@ impl FakeNetwork {
     }
 
     pub(super) fn attach(&self, consensus: Consensus) {
-        self.0.lock().unwrap().attached.insert(consensus.node(), consensus);
+        self.0.lock().attached.insert(consensus.node(), consensus);
     }
 
     pub(super) fn detach(&self, node: NodeId) -> Consensus {
-        self.0.lock().unwrap().attached.remove(&node).unwrap()
+        self.0.lock().attached.remove(&node).unwrap()
     }
 
     pub(super) fn attached(&self, node: NodeId) -> Option<Consensus> {
-        self.0.lock().unwrap().attached.get(&node).cloned()
+        self.0.lock().attached.get(&node).cloned()
     }
 
     /// Cuts the links between `node` and all other nodes up to 9.
     pub(super) fn isolate(&self, node: NodeId) {
-        let mut inner = self.0.lock().unwrap();
-        for other in (1..=9).map(NodeId) {
-            inner.cut.insert((node, other));
-            inner.cut.insert((other, node));
-        }
+        (1..=9).for_each(|other| self.cut(node, NodeId(other)));
     }
 
     /// Cuts one link in both directions.
     pub(super) fn cut(&self, one: NodeId, other: NodeId) {
-        let mut inner = self.0.lock().unwrap();
-        inner.cut.insert((one, other));
-        inner.cut.insert((other, one));
+        self.0.lock().cut.extend([(one, other), (other, one)]);
     }
 
     /// Delays the requests and replies that `node` sends.
     pub(super) fn slow_down(&self, node: NodeId, by: Duration) {
-        self.0.lock().unwrap().slow = Some((node, by));
+        self.0.lock().slow = Some((node, by));
     }
 
     fn delay(&self, from: NodeId) -> Duration {
-        self.0.lock().unwrap().slow.filter(|(node, _)| *node == from).map_or(Duration::ZERO, |(_, by)| by)
+        self.0.lock().slow.filter(|(node, _)| *node == from).map_or(Duration::ZERO, |(_, by)| by)
     }
 
     pub(super) fn heal(&self) {
-        self.0.lock().unwrap().cut.clear();
+        self.0.lock().cut.clear();
     }
 
     pub(super) fn drop_replies(&self, method: u16, times: usize) {
-        self.0.lock().unwrap().lost_replies.insert(method, times);
+        self.0.lock().lost_replies.insert(method, times);
     }
 
     fn is_cut(&self, from: NodeId, to: NodeId) -> bool {
-        self.0.lock().unwrap().cut.contains(&(from, to))
+        self.0.lock().cut.contains(&(from, to))
     }
 
     fn should_drop_reply(&self, method: u16) -> bool {
-        let mut inner = self.0.lock().unwrap();
-        match inner.lost_replies.get_mut(&method) {
-            Some(left) if *left > 0 => {
-                *left -= 1;
-                true
-            }
-            Some(_) | None => false,
-        }
+        let mut inner = self.0.lock();
+        let Some(left) = inner.lost_replies.get_mut(&method).filter(|left| **left > 0) else { return false };
+        *left -= 1;
+        true
     }
 }
 

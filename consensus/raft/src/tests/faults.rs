@@ -1,15 +1,15 @@
 //! Crashes, partitions, delays and lost messages.
 
 use super::*;
-use crate::{LinearizableReadError, ProposeError};
+use crate::LinearizableReadError;
 
 #[tokio::test(start_paused = true)]
 async fn cluster_survives_leader_failure() {
     let cluster = InMemoryRaftCluster::with_nodes(3).await;
-    let before = cluster.node(2).propose(token(41, NodeId(2)), SOON).await.unwrap();
+    let before = cluster.add_token(2, 41).await;
     cluster.kill(1).await;
 
-    let applied = cluster.node(2).propose(token(42, NodeId(2)), SOON).await.unwrap();
+    let applied = cluster.add_token(2, 42).await;
 
     let leader = cluster.wait_for_leader_among(&[2, 3]).await;
     assert_ne!(leader, NodeId(1));
@@ -65,7 +65,7 @@ async fn leader_does_not_yield_for_slow_follower_disks() {
 async fn total_power_loss_keeps_acknowledged_entries() {
     let cluster = InMemoryRaftCluster::with_nodes(3).await;
     for number in 100..120 {
-        cluster.node(number % 3 + 1).propose(token(number, NodeId(number % 3 + 1)), SOON).await.unwrap();
+        cluster.add_token(number % 3 + 1, number).await;
     }
     for node in 1..=3 {
         cluster.kill(node).await;
@@ -138,7 +138,7 @@ async fn proposal_is_retried_after_lost_reply() {
     assert!(is_leader(&cluster.node(1)));
     cluster.network.drop_replies(pollux_wire::rpc_method_numbers::PROPOSE, 2);
 
-    let applied = cluster.node(2).propose(token(42, NodeId(2)), SOON).await.unwrap();
+    let applied = cluster.add_token(2, 42).await;
 
     assert_eq!(applied.outcome, Outcome::Done, "a retry does not conflict with its earlier attempt");
 }
@@ -164,7 +164,7 @@ async fn a_node_that_was_cut_off_does_not_depose_the_leader_when_it_returns() {
     cluster.network.isolate(NodeId(3));
     tokio::time::sleep(Duration::from_secs(30)).await;
     cluster.network.heal();
-    let applied = cluster.node(2).propose(token(42, NodeId(2)), SOON).await.unwrap();
+    let applied = cluster.add_token(2, 42).await;
     wait_for_view(&cluster.node(3), |view| view.applied >= applied.index).await;
 
     let after = cluster.node(1).status();
@@ -189,7 +189,7 @@ async fn a_node_that_lost_only_the_leader_does_not_depose_it_either() {
 #[tokio::test(start_paused = true)]
 async fn a_single_node_leads_again_after_a_power_cut() {
     let cluster = InMemoryRaftCluster::bootstrap(LogRetention::default()).await;
-    cluster.node(1).propose(token(42, NodeId(1)), SOON).await.unwrap();
+    cluster.add_token(1, 42).await;
     cluster.kill(1).await;
 
     let again = cluster.start(1).await;
@@ -204,7 +204,7 @@ async fn a_leader_that_was_killed_forgets_nothing_that_was_committed() {
     let cluster = InMemoryRaftCluster::with_nodes(3).await;
     let before = cluster.node(1).status();
     assert_eq!(before.role, RaftRole::Leader);
-    cluster.node(1).propose(token(42, NodeId(1)), SOON).await.unwrap();
+    cluster.add_token(1, 42).await;
     let committed = cluster.node(1).watch().borrow().applied;
     cluster.kill(1).await;
 

@@ -14,7 +14,7 @@ use crate::rpc_messages::ProposeReply;
 async fn joined_nodes_replicate_and_can_propose() {
     let cluster = InMemoryRaftCluster::with_nodes(3).await;
 
-    let applied = cluster.node(3).propose(token(42, NodeId(3)), SOON).await.unwrap();
+    let applied = cluster.add_token(3, 42).await;
 
     assert_eq!(applied.outcome, Outcome::Done);
     for node in 1..=3 {
@@ -42,7 +42,7 @@ async fn a_read_on_a_follower_sees_the_write_before_it() {
     let cluster = InMemoryRaftCluster::with_nodes(3).await;
     let follower = cluster.node(3);
     for number in 100..120 {
-        let written = cluster.node(2).propose(token(number, NodeId(2)), SOON).await.unwrap();
+        let written = cluster.add_token(2, number).await;
 
         let index = follower.linearizable(SOON).await.unwrap();
 
@@ -57,8 +57,8 @@ async fn a_read_on_a_follower_sees_the_write_before_it() {
 async fn proposals_are_idempotent_by_id() {
     let cluster = InMemoryRaftCluster::with_nodes(3).await;
 
-    let first = cluster.node(2).propose(token(42, NodeId(2)), SOON).await.unwrap();
-    let again = cluster.node(2).propose(token(42, NodeId(2)), SOON).await.unwrap();
+    let first = cluster.add_token(2, 42).await;
+    let again = cluster.add_token(2, 42).await;
 
     assert_eq!(first.outcome, Outcome::Done);
     assert_eq!(again.outcome, Outcome::Done, "a second token with this hash would be refused");
@@ -139,6 +139,6 @@ async fn garbage_is_refused_and_changes_nothing() {
         }
     }
 
-    cluster.node(2).propose(token(42, NodeId(2)), SOON).await.unwrap();
+    cluster.add_token(2, 42).await;
     assert_eq!(cluster.node(1).status().term, term);
 }

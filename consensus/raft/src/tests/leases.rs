@@ -10,7 +10,6 @@ use pollux_state::{
 };
 
 use super::{membership::run_a_vm, *};
-use crate::ProposeError;
 
 const LEASE: Duration = Duration::from_millis(LEASE_MS);
 

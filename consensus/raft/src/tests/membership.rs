@@ -9,8 +9,7 @@ use pollux_state::{
 
 use super::*;
 use crate::{
-    NodeRemovalNotice, ProposeError, node_removal::LeaderProposalVeto, openraft_types::RaftMember,
-    rpc_messages::LivenessReply,
+    NodeRemovalNotice, node_removal::LeaderProposalVeto, openraft_types::RaftMember, rpc_messages::LivenessReply,
 };
 
 /// Longer than the timeout after which an unresponsive voter is replaced.
@@ -18,12 +17,8 @@ const PAST_VOTER_TIMEOUT: Duration = Duration::from_secs(40);
 
 /// In these clusters the bootstrap node never started an incarnation.
 fn remove(node: u64, heir: u64) -> Command {
-    Command::RemoveNode {
-        node: NodeId(node),
-        after: Incarnation(u64::from(node != 1)),
-        heir: NodeId(heir),
-        lost: false,
-    }
+    let after = Incarnation(u64::from(node != 1));
+    Command::RemoveNode { node: NodeId(node), after, heir: NodeId(heir), lost: false }
 }
 
 /// Waits until `asked` knows that these, and nobody else, vote.
@@ -35,16 +30,6 @@ async fn wait_for_voter_set(cluster: &InMemoryRaftCluster, asked: u64, voters: &
     let mut waiting = cluster.node(asked).leadership();
     let seen = timeout(LONG, waiting.wait_for(exactly)).await;
     assert!(seen.is_ok(), "{voters:?} never voted: {:?}", cluster.node(asked).status());
-}
-
-async fn try_propose(
-    cluster: &InMemoryRaftCluster,
-    by: u64,
-    number: u64,
-    command: Command,
-) -> Result<Outcome, ProposeError> {
-    let proposed = cluster.node(by).propose(proposal(number, NodeId(by), command), SOON).await;
-    proposed.map(|applied| applied.outcome)
 }
 
 /// A VM that node `owner` runs, at generation 1.
@@ -127,7 +112,6 @@ async fn a_dead_voter_is_replaced_and_does_not_get_its_vote_back() {
 async fn flapping_hosts_cause_few_voter_changes() {
     let cluster = InMemoryRaftCluster::with_nodes(4).await;
     let terms = cluster.node(1).status().term;
-    let mut sets = std::collections::BTreeSet::new();
     let mut changes = 0;
     for round in 0..12 {
         let voters = cluster.node(1).status().voters;
@@ -137,7 +121,6 @@ async fn flapping_hosts_cause_few_voter_changes() {
         changes += usize::from(cluster.node(1).status().voters != voters);
         cluster.start(victim.0).await;
         tokio::time::sleep(SOON).await;
-        sets.insert(cluster.node(1).status().voters.clone());
         assert!(cluster.node(1).status().voters.len() == 3, "round {round}");
     }
     assert!((1..8).contains(&changes), "{changes} changes in 12 rounds");
@@ -148,19 +131,12 @@ async fn flapping_hosts_cause_few_voter_changes() {
 async fn removed_node_is_notified_demoted_and_locked_out() {
     let mut cluster = InMemoryRaftCluster::with_nodes(4).await;
     let gone = cluster.node(3);
-    let (learned, demoted) = {
-        let (waiting, gone) = (gone.clone(), gone.clone());
-        let removed = async move { (waiting.wait_for_removal().await, gone.wait_for_demotion(LONG).await) };
-        tokio::join!(removed, cluster.propose(2, remove(3, 1))).0
-    };
+    let removed = async { (gone.wait_for_removal().await, gone.wait_for_demotion(LONG).await) };
+    let (learned, demoted) = tokio::join!(removed, cluster.propose(2, remove(3, 1))).0;
     assert_eq!((learned, demoted), (NodeRemovalNotice::Committed, true));
     wait_for_voter_set(&cluster, 1, &[1, 2, 4]).await;
-    let known = |node: u64| cluster.node(node).status().learners.contains(&NodeId(3));
-    let mut left = LONG.as_millis();
-    while known(1) {
-        tokio::time::sleep(Duration::from_millis(100)).await;
-        left = left.checked_sub(100).expect("it was never dropped");
-    }
+    let dropped = async || !cluster.node(1).status().learners.contains(&NodeId(3));
+    poll_until(LONG, 100, dropped).await.expect("it was never dropped");
     assert!(!cluster.node(1).admits(NodeId(3)) && cluster.node(1).admits(NodeId(2)));
 
     // Its proposals are rejected on every path, even after all other nodes restart.
@@ -172,7 +148,7 @@ async fn removed_node_is_notified_demoted_and_locked_out() {
     }
     cluster.node(1).linearizable(LONG).await.unwrap();
     let start = Command::StartIncarnation { after: Incarnation(1), address: address(3), facts: HostInfo::default() };
-    let refused = try_propose(&cluster, 3, 900, start.clone()).await;
+    let refused = cluster.try_propose(3, 900, start.clone()).await;
     assert!(matches!(refused, Err(ProposeError::NoLeader { .. } | ProposeError::Unknown { .. })), "{refused:?}");
     let forged =
         crate::rpc_messages::ProposeRequest { proposal: proposal(901, NodeId(3), start), wait_ms: 1_000, lost: None };
@@ -211,11 +187,8 @@ async fn cluster_survives_leader_removal() {
         tokio::time::sleep(SOON).await;
         let removed = cluster.propose(1, remove(1, 2)).await;
         assert_eq!(removed.outcome, Outcome::Done);
-        assert!(
-            cluster.node(1).wait_for_demotion(LONG).await,
-            "of {size}, it still votes: {:?}",
-            cluster.node(1).status()
-        );
+        let demoted = cluster.node(1).wait_for_demotion(LONG).await;
+        assert!(demoted, "of {size}, it still votes: {:?}", cluster.node(1).status());
 
         cluster.kill(1).await;
         let others: Vec<u64> = (2..=size).collect();
@@ -240,14 +213,10 @@ async fn removal_that_breaks_quorum_is_refused() {
     cluster.kill(2).await;
     tokio::time::sleep(SOON).await;
 
-    let refused = try_propose(&cluster, 1, 900, remove(1, 2)).await;
-    assert!(
-        matches!(&refused, Err(ProposeError::Refused { why, .. }) if why.contains("would have no quorum")),
-        "{refused:?}"
-    );
+    assert_refused(&cluster.try_propose(1, 900, remove(1, 2)).await, "would have no quorum");
     assert!(!cluster.node(1).watch().borrow().state.is_removed(NodeId(1)));
 
-    assert_eq!(try_propose(&cluster, 1, 901, remove(2, 1)).await.unwrap(), Outcome::Done, "the dead one may go");
+    assert_eq!(cluster.try_propose(1, 901, remove(2, 1)).await.unwrap(), Outcome::Done, "the dead one may go");
 }
 
 /// Either of the two may be removed, but not both.
@@ -257,7 +226,7 @@ async fn concurrent_removals_cannot_break_quorum() {
     cluster.kill(3).await;
     tokio::time::sleep(SOON).await;
 
-    let both = tokio::join!(try_propose(&cluster, 1, 900, remove(1, 3)), try_propose(&cluster, 1, 901, remove(2, 3)));
+    let both = tokio::join!(cluster.try_propose(1, 900, remove(1, 3)), cluster.try_propose(1, 901, remove(2, 3)));
     let done = [&both.0, &both.1].into_iter().filter(|outcome| matches!(outcome, Ok(Outcome::Done))).count();
     assert_eq!(done, 1, "{both:?}");
 }
@@ -268,33 +237,26 @@ async fn a_vm_is_released_only_while_the_leader_counts_its_host_dead() {
     let vm = run_a_vm(&mut cluster, 3).await;
     let release = release_lost(vm);
 
-    let alive = try_propose(&cluster, 2, 900, release.clone()).await;
-    assert!(
-        matches!(&alive, Err(ProposeError::Refused { why, .. }) if why.contains("n3") && why.contains("is alive")),
-        "{alive:?}"
-    );
+    let alive = cluster.try_propose(2, 900, release.clone()).await;
+    assert_refused(&alive, "n3");
+    assert_refused(&alive, "is alive");
     let busy = cluster.propose(1, remove(3, 1)).await.outcome;
     assert!(matches!(&busy, Outcome::Refused(why) if why.to_string().contains("VM web")), "{busy:?}");
 
     let lost = Command::RemoveNode { node: NodeId(2), after: Incarnation(1), heir: NodeId(1), lost: true };
-    let given_up = try_propose(&cluster, 1, 899, lost).await;
-    assert!(matches!(&given_up, Err(ProposeError::Refused { why, .. }) if why.contains("is alive")), "{given_up:?}");
+    assert_refused(&cluster.try_propose(1, 899, lost).await, "is alive");
 
     cluster.kill(3).await;
     tokio::time::sleep(Duration::from_millis(1_500)).await;
-    let overdue = try_propose(&cluster, 2, 901, release.clone()).await;
-    assert!(
-        matches!(&overdue, Err(ProposeError::Refused { why, .. }) if why.contains("may still be on the network: try again in")),
-        "{overdue:?}"
-    );
+    let overdue = cluster.try_propose(2, 901, release.clone()).await;
+    assert_refused(&overdue, "may still be on the network: try again in");
 
     // It is long since down, but the guests of a stalled host could still send.
     tokio::time::sleep(Duration::from_millis(LOST_AFTER_MS - 3_000)).await;
-    let asleep = try_propose(&cluster, 2, 902, release.clone()).await;
-    assert!(matches!(&asleep, Err(ProposeError::Refused { why, .. }) if why.contains("try again in")), "{asleep:?}");
+    assert_refused(&cluster.try_propose(2, 902, release.clone()).await, "try again in");
 
     tokio::time::sleep(Duration::from_millis(3_000)).await;
-    assert_eq!(try_propose(&cluster, 2, 903, release).await.unwrap(), Outcome::Owned(Generation(2)));
+    assert_eq!(cluster.try_propose(2, 903, release).await.unwrap(), Outcome::Owned(Generation(2)));
     assert_eq!(cluster.propose(1, remove(3, 1)).await.outcome, Outcome::Done);
 }
 
@@ -307,21 +269,18 @@ async fn data_is_abandoned_only_while_its_host_is_lost() {
         cluster.node(2).propose_while_lost(proposal, Some(NodeId(3)), SOON).await
     };
     tokio::time::sleep(Duration::from_secs(1)).await;
-    let alive = give_up(900).await;
-    assert!(matches!(&alive, Err(ProposeError::Refused { why, .. }) if why.contains("n3 is alive")), "{alive:?}");
+    assert_refused(&give_up(900).await, "n3 is alive");
 
     cluster.kill(3).await;
     tokio::time::sleep(Duration::from_millis(LOST_AFTER_MS - 2_000)).await;
-    let down = give_up(901).await;
-    assert!(matches!(&down, Err(ProposeError::Refused { why, .. }) if why.contains("try again in")), "{down:?}");
+    assert_refused(&give_up(901).await, "try again in");
     tokio::time::sleep(Duration::from_millis(3_000)).await;
     assert_eq!(give_up(902).await.unwrap().outcome, Outcome::Done);
 
     // It returns between two steps.
     cluster.start(3).await.linearizable(LONG).await.unwrap();
     tokio::time::sleep(Duration::from_secs(1)).await;
-    let back = give_up(903).await;
-    assert!(matches!(&back, Err(ProposeError::Refused { why, .. }) if why.contains("n3 is alive")), "{back:?}");
+    assert_refused(&give_up(903).await, "n3 is alive");
     let state = cluster.node(1).watch().borrow().state.clone();
     let given_up = [900, 901, 902, 903].map(|number| state.tokens.contains_key(&hash(number)));
     assert_eq!(given_up, [false, false, true, false]);
@@ -343,12 +302,11 @@ async fn detector_from_earlier_term_declares_no_node_lost() {
 
     let reply = leader.local_liveness(SOON).await;
     assert!(matches!(&reply, LivenessReply::NotNow { .. }), "{reply:?}");
-    let given_up = try_propose(&cluster, 1, 900, release_lost(vm)).await;
-    assert!(matches!(&given_up, Err(ProposeError::Refused { why, .. }) if why.contains("is alive")), "{given_up:?}");
+    assert_refused(&cluster.try_propose(1, 900, release_lost(vm)).await, "is alive");
 
     // Control: the same detector in the current term.
     leader.heartbeats().set_stale_detector(term, (1..=3).map(NodeId));
-    assert_eq!(try_propose(&cluster, 1, 901, release_lost(vm)).await.unwrap(), Outcome::Owned(Generation(2)));
+    assert_eq!(cluster.try_propose(1, 901, release_lost(vm)).await.unwrap(), Outcome::Owned(Generation(2)));
 }
 
 #[tokio::test(start_paused = true)]

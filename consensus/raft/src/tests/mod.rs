@@ -17,10 +17,12 @@ use pollux_state::{
     id::{ClusterId, Incarnation, NodeId, OpId},
     node::HostInfo,
 };
-use tokio::time::timeout;
+use tokio::time::{error::Elapsed, timeout};
 
 use self::fake_network::FakeNetwork;
-use crate::{AppliedState, Consensus, ConsensusConfig, LogRetention, RaftRole, RaftStoreLocation, SimulatedLogDisk};
+use crate::{
+    AppliedState, Consensus, ConsensusConfig, LogRetention, ProposeError, RaftRole, RaftStoreLocation, SimulatedLogDisk,
+};
 
 /// Longer than any operation here, in simulated time.
 const LONG: Duration = Duration::from_secs(60);
@@ -52,13 +54,8 @@ fn bootstrap(number: u64) -> Proposal {
 
 /// A change that shows in the state and never fails: a token for a node that will not come.
 fn token(number: u64, by: NodeId) -> Proposal {
-    let command = Command::AddToken {
-        secret_hash: hash(number),
-        node_name: format!("x{number}"),
-        expires: 1 << 40,
-        witness: false,
-    };
-    proposal(number, by, command)
+    let (secret_hash, node_name) = (hash(number), format!("x{number}"));
+    proposal(number, by, Command::AddToken { secret_hash, node_name, expires: 1 << 40, witness: false })
 }
 
 /// A cluster of consensus layers; node ids begin with 1.
@@ -73,7 +70,7 @@ impl InMemoryRaftCluster {
     /// Bootstraps a single node.
     async fn bootstrap(retention: LogRetention) -> Self {
         let mut cluster = Self { network: Arc::default(), disks: Vec::new(), retention, proposals: 1_000_000 };
-        cluster.add_disk();
+        cluster.disks.push(Arc::default());
         let first = cluster.start(1).await;
         let applied = first.bootstrap(bootstrap(1), SOON).await.unwrap();
         assert_eq!(applied.outcome, Outcome::Joined(NodeId(1)));
@@ -92,10 +89,6 @@ impl InMemoryRaftCluster {
 
     fn disk(&self, node: u64) -> &SimulatedLogDisk {
         &self.disks[usize::try_from(node).unwrap() - 1]
-    }
-
-    fn add_disk(&mut self) {
-        self.disks.push(Arc::default());
     }
 
     fn config(&self, node: u64) -> ConsensusConfig {
@@ -118,7 +111,7 @@ impl InMemoryRaftCluster {
 
     /// Admits the next node, as a daemon would, and starts it.
     async fn join(&mut self) -> Consensus {
-        self.add_disk();
+        self.disks.push(Arc::default());
         let node = u64::try_from(self.disks.len()).unwrap();
         let name = format!("n{node}");
         let secret_hash = hash(500 + node);
@@ -137,6 +130,14 @@ impl InMemoryRaftCluster {
         self.proposals += 1;
         let consensus = self.node(by);
         consensus.propose(proposal(self.proposals, NodeId(by), command), SOON).await.unwrap()
+    }
+
+    async fn try_propose(&self, by: u64, number: u64, command: Command) -> Result<Outcome, ProposeError> {
+        Ok(self.node(by).propose(proposal(number, NodeId(by), command), SOON).await?.outcome)
+    }
+
+    async fn add_token(&self, by: u64, number: u64) -> AppliedEntry {
+        self.node(by).propose(token(number, NodeId(by)), SOON).await.unwrap()
     }
 
     fn node(&self, node: u64) -> Consensus {
@@ -181,4 +182,18 @@ async fn wait_for_view(consensus: &Consensus, wanted: impl FnMut(&AppliedState) 
 
 fn is_leader(consensus: &Consensus) -> bool {
     consensus.status().role == RaftRole::Leader
+}
+
+async fn poll_until(limit: Duration, interval_ms: u64, reached: impl AsyncFn() -> bool) -> Result<(), Elapsed> {
+    let polling = async {
+        while !reached().await {
+            tokio::time::sleep(Duration::from_millis(interval_ms)).await;
+        }
+    };
+    timeout(limit, polling).await
+}
+
+#[track_caller]
+fn assert_refused(result: &Result<impl std::fmt::Debug, ProposeError>, expected: &str) {
+    assert!(matches!(result, Err(ProposeError::Refused { why, .. }) if why.contains(expected)), "{result:?}");
 }

@@ -3,7 +3,6 @@
 use pollux_state::ApplySafetyChecks;
 
 use super::*;
-use crate::ProposeError;
 
 #[tokio::test(start_paused = true)]
 async fn new_command_is_refused_until_all_nodes_support_it() {
@@ -16,8 +15,7 @@ async fn new_command_is_refused_until_all_nodes_support_it() {
     newer.linearizable(SOON).await.unwrap();
 
     let last = cluster.node(1).status().last_log;
-    let refused = newer.propose(proposal(900, NodeId(2), pool()), SOON).await;
-    assert!(matches!(&refused, Err(ProposeError::Refused { why, .. }) if why.contains("upgraded")), "{refused:?}");
+    assert_refused(&newer.propose(proposal(900, NodeId(2), pool()), SOON).await, "upgraded");
     assert_eq!(cluster.node(1).status().last_log, last);
 
     for node in 1..=3 {

@@ -15,7 +15,7 @@ async fn fill(cluster: &InMemoryRaftCluster, first: u64, count: u64) {
 #[tokio::test(start_paused = true)]
 async fn a_late_node_catches_up_through_a_snapshot() {
     let mut cluster = InMemoryRaftCluster::bootstrap(SHORT).await;
-    cluster.node(1).propose(token(42, NodeId(1)), SOON).await.unwrap();
+    cluster.add_token(1, 42).await;
     fill(&cluster, 10_000, 400).await;
     let mut metrics = cluster.node(1).raft().metrics();
     let purged = metrics.wait_for(|now| now.purged.is_some_and(|purged| purged.index > 200));
@@ -36,7 +36,7 @@ async fn a_late_node_catches_up_through_a_snapshot() {
 async fn restart_loads_snapshot_and_replays_log() {
     let cluster = InMemoryRaftCluster::bootstrap(SHORT).await;
     fill(&cluster, 10_000, 350).await;
-    cluster.node(1).propose(token(42, NodeId(1)), SOON).await.unwrap();
+    cluster.add_token(1, 42).await;
     let before = cluster.node(1).watch().borrow().clone();
     assert!(cluster.node(1).status().snapshot.is_some());
     cluster.kill(1).await;

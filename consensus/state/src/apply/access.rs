@@ -2,7 +2,7 @@
 
 use alloc::format;
 
-use super::{EventSubject, LogEntryApplier};
+use super::{ApplyResult, EventSubject, LogEntryApplier};
 use crate::{
     access::{AccessRole, User},
     command::{AccessCommand, Outcome, Refusal},
@@ -12,7 +12,7 @@ use crate::{
 };
 
 impl LogEntryApplier<'_> {
-    pub(super) fn apply_access_command(&mut self, command: &AccessCommand) -> Result<Outcome, Refusal> {
+    pub(super) fn apply_access_command(&mut self, command: &AccessCommand) -> ApplyResult {
         // A witness may run in a less trusted location.
         self.host(self.proposal.by)?;
         // The proposing node may not know yet that its user is no longer an admin.

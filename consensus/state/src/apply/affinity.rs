@@ -2,7 +2,7 @@
 
 use alloc::{collections::BTreeSet, format, string::String};
 
-use super::{EventSubject, LogEntryApplier};
+use super::{ApplyResult, EventSubject, LogEntryApplier};
 use crate::{
     command::{Outcome, Refusal},
     ha_settings::HaSettings,
@@ -13,7 +13,7 @@ use crate::{
 };
 
 impl LogEntryApplier<'_> {
-    pub(super) fn set_affinity(&mut self, id: VmId, placement: &AffinityRules) -> Result<Outcome, Refusal> {
+    pub(super) fn set_affinity(&mut self, id: VmId, placement: &AffinityRules) -> ApplyResult {
         self.check_affinity_rules(id, placement)?;
         self.vm_mut(id)?.placement = placement.clone();
         Ok(Outcome::Done)
@@ -33,7 +33,7 @@ impl LogEntryApplier<'_> {
         Ok(())
     }
 
-    pub(super) fn label_node(&mut self, id: NodeId, labels: &BTreeSet<String>) -> Result<Outcome, Refusal> {
+    pub(super) fn label_node(&mut self, id: NodeId, labels: &BTreeSet<String>) -> ApplyResult {
         self.node(id)?;
         check_labels(labels)?;
         if let Some(node) = self.state.nodes.get_mut(&id) {
@@ -42,7 +42,7 @@ impl LogEntryApplier<'_> {
         Ok(Outcome::Done)
     }
 
-    pub(super) fn set_ha_settings(&mut self, healing: HaSettings) -> Result<Outcome, Refusal> {
+    pub(super) fn set_ha_settings(&mut self, healing: HaSettings) -> ApplyResult {
         let at = self.proposal.at;
         let last = healing.paused_until.max(healing.despite_storm_until);
         if last > at.saturating_add(HA_OVERRIDE_MS_MAX) {
@@ -74,10 +74,8 @@ impl AffinityRules {
         let Self { nodes, labels, apart_from, together_with } = self;
         let most = [nodes.len(), labels.len(), apart_from.len(), together_with.len()].into_iter().max();
         if most > Some(AFFINITY_ENTRIES_MAX) {
-            return Err(Refusal::invalid(
-                "placement",
-                format!("it has more than {AFFINITY_ENTRIES_MAX} entries of one kind"),
-            ));
+            let why = format!("it has more than {AFFINITY_ENTRIES_MAX} entries of one kind");
+            return Err(Refusal::invalid("placement", why));
         }
         check_labels(labels)?;
         if !apart_from.is_disjoint(together_with) {
@@ -96,12 +94,7 @@ fn check_labels(labels: &BTreeSet<String>) -> Result<(), Refusal> {
         let allowed = |letter: char| letter.is_ascii_alphanumeric() || "-_.:/".contains(letter);
         (1..=NAME_MAX).contains(&label.len()) && label.chars().all(allowed)
     };
-    match labels.iter().find(|label| !fits(label)) {
-        Some(bad) => {
-            let reason =
-                format!("{:?} is not valid: use 1 to {NAME_MAX} letters, digits and any of - _ . : /", sanitize(bad));
-            Err(Refusal::invalid("label", reason))
-        }
-        None => Ok(()),
-    }
+    let Some(bad) = labels.iter().find(|label| !fits(label)) else { return Ok(()) };
+    let reason = format!("{:?} is not valid: use 1 to {NAME_MAX} letters, digits and any of - _ . : /", sanitize(bad));
+    Err(Refusal::invalid("label", reason))
 }

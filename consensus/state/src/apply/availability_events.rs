@@ -2,14 +2,11 @@
 
 use alloc::format;
 
-use super::{EventSubject, LogEntryApplier};
-use crate::{
-    availability_events::AvailabilityChange,
-    command::{Outcome, Refusal},
-};
+use super::{ApplyResult, EventSubject, LogEntryApplier};
+use crate::{availability_events::AvailabilityChange, command::Outcome};
 
 impl LogEntryApplier<'_> {
-    pub(super) fn record_observation(&mut self, what: AvailabilityChange) -> Result<Outcome, Refusal> {
+    pub(super) fn record_observation(&mut self, what: AvailabilityChange) -> ApplyResult {
         let node = match what {
             AvailabilityChange::Down(node) | AvailabilityChange::Up(node) => node,
             AvailabilityChange::QuorumRestored { .. } => self.proposal.by,
@@ -34,7 +31,7 @@ impl LogEntryApplier<'_> {
             }
         };
         if let Some(text) = text {
-            self.event(EventSubject { node: Some(node), ..EventSubject::default() }, text);
+            self.event(EventSubject::node(node), text);
         }
         Ok(Outcome::Done)
     }

@@ -2,7 +2,7 @@
 
 use alloc::{collections::BTreeSet, format, string::String, vec::Vec};
 
-use super::{EventSubject, LogEntryApplier, require_operator};
+use super::{ApplyResult, EventSubject, LogEntryApplier, require_operator};
 use crate::{
     UnixMs,
     chaos::{ALLOWED_MS_MAX, FAULT_MS, FAULTS_MAX, FaultInjectionPermission, FaultKind, InjectedFault},
@@ -13,7 +13,7 @@ use crate::{
 };
 
 impl LogEntryApplier<'_> {
-    pub(super) fn apply_chaos_command(&mut self, command: &ChaosCommand) -> Result<Outcome, Refusal> {
+    pub(super) fn apply_chaos_command(&mut self, command: &ChaosCommand) -> ApplyResult {
         match command {
             ChaosCommand::AllowFaults { until, nodes, kinds, count, operator } => {
                 self.allow_faults(*until, nodes, kinds, *count, operator)
@@ -31,7 +31,7 @@ impl LogEntryApplier<'_> {
         kinds: &BTreeSet<FaultKind>,
         count: u32,
         operator: &str,
-    ) -> Result<Outcome, Refusal> {
+    ) -> ApplyResult {
         let (id, since) = (self.proposal.id, self.proposal.at);
         let operator = require_operator(operator, "specify who is responsible for the faults")?;
         let lasts = until.saturating_sub(since);
@@ -59,22 +59,14 @@ impl LogEntryApplier<'_> {
         Ok(Outcome::Done)
     }
 
-    fn begin_fault(
-        &mut self,
-        permission: OpId,
-        kind: FaultKind,
-        ms: u64,
-        vm: Option<VmId>,
-    ) -> Result<Outcome, Refusal> {
+    fn begin_fault(&mut self, permission: OpId, kind: FaultKind, ms: u64, vm: Option<VmId>) -> ApplyResult {
         if !FAULT_MS.contains(&ms) {
             let (min, max) = (FAULT_MS.start() / 1_000, FAULT_MS.end() / 1_000);
             return Err(Refusal::invalid("fault duration", format!("it has to be between {min} s and {max} s")));
         }
         if vm.is_some() != (kind == FaultKind::KillVm) {
-            return Err(Refusal::invalid(
-                "VM",
-                format!("only `{}` takes a VM, and it requires one", FaultKind::KillVm),
-            ));
+            let why = format!("only `{}` takes a VM, and it requires one", FaultKind::KillVm);
+            return Err(Refusal::invalid("VM", why));
         }
         let name = vm.map(|vm| self.vm(vm).map(|vm| vm.spec.name.clone())).transpose()?;
         let (id, node, since) = (self.proposal.id, self.proposal.by, self.proposal.at);
@@ -92,7 +84,7 @@ impl LogEntryApplier<'_> {
         Ok(Outcome::Done)
     }
 
-    fn end_fault(&mut self, id: OpId, failure: &str) -> Result<Outcome, Refusal> {
+    fn end_fault(&mut self, id: OpId, failure: &str) -> ApplyResult {
         let node = self.proposal.by;
         let (fault, name) = (self.state.chaos.end(id, node)?, self.node_name(node));
         if failure.is_empty() && fault.kind == FaultKind::KillVm {

@@ -3,7 +3,9 @@
 
 use alloc::{format, vec::Vec};
 
-use super::{EventSubject, LogEntryApplier, volume_holds::check_complete, volume_snapshots::check_writable};
+use super::{
+    ApplyResult, EventSubject, LogEntryApplier, volume_holds::check_complete, volume_snapshots::check_writable,
+};
 use crate::{
     command::{Outcome, Refusal},
     feature_level::QUEUED_ATTACH_CHECK_SINCE,
@@ -15,13 +17,7 @@ use crate::{
 };
 
 impl LogEntryApplier<'_> {
-    pub(super) fn attach_volume(
-        &mut self,
-        vm_id: VmId,
-        id: VolumeId,
-        expect: Generation,
-        boot: bool,
-    ) -> Result<Outcome, Refusal> {
+    pub(super) fn attach_volume(&mut self, vm_id: VmId, id: VolumeId, expect: Generation, boot: bool) -> ApplyResult {
         let volume = self.volume_at(id, expect)?;
         let vm = self.stopped_vm(vm_id)?;
         self.check_attachable_to(vm_id, volume)?;
@@ -45,7 +41,7 @@ impl LogEntryApplier<'_> {
         Ok(Outcome::Owned(generation))
     }
 
-    pub(super) fn detach_volume(&mut self, vm_id: VmId, id: VolumeId, expect: Generation) -> Result<Outcome, Refusal> {
+    pub(super) fn detach_volume(&mut self, vm_id: VmId, id: VolumeId, expect: Generation) -> ApplyResult {
         let volume = self.volume_at(id, expect)?;
         let vm = self.stopped_vm(vm_id)?;
         self.check_detachable(vm, volume)?;
@@ -88,15 +84,10 @@ impl LogEntryApplier<'_> {
     /// Refuses while the volume is migrating with its VM.
     pub(super) fn check_not_migrating_with(&self, vm: VmId, id: VolumeId) -> Result<(), Refusal> {
         let (vm, volume) = (self.vm(vm)?, self.volume(id)?);
-        match volume.moving.filter(|moving| self.is_vm_migration(moving.op)) {
-            Some(moving) => {
-                let name = &vm.spec.name;
-                let reason =
-                    format!("operation {} is migrating it with VM {name}; cancel that, or wait for it", moving.op);
-                Err(Refusal::volume(volume, reason))
-            }
-            None => Ok(()),
-        }
+        let Some(moving) = volume.moving.filter(|moving| self.is_vm_migration(moving.op)) else { return Ok(()) };
+        let name = &vm.spec.name;
+        let reason = format!("operation {} is migrating it with VM {name}; cancel that, or wait for it", moving.op);
+        Err(Refusal::volume(volume, reason))
     }
 
     /// The VM, if it is stopped and not about to start.

@@ -2,7 +2,7 @@
 
 use alloc::format;
 
-use super::{EventSubject, LogEntryApplier, volume_snapshots::check_writable};
+use super::{ApplyResult, EventSubject, LogEntryApplier, volume_snapshots::check_writable};
 use crate::{
     command::{Outcome, Refusal},
     id::VolumeId,
@@ -14,7 +14,7 @@ use crate::{
 const SERIAL_MAX: usize = 20;
 
 impl LogEntryApplier<'_> {
-    pub(super) fn set_serial(&mut self, id: VolumeId, serial: &str) -> Result<Outcome, Refusal> {
+    pub(super) fn set_serial(&mut self, id: VolumeId, serial: &str) -> ApplyResult {
         let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
         if !(1..=SERIAL_MAX).contains(&serial.len()) || !serial.bytes().all(is_allowed) {
             return Err(Refusal::invalid("serial", format!("use 1 to {SERIAL_MAX} letters, digits, `-`, `_` and `.`")));
@@ -27,7 +27,7 @@ impl LogEntryApplier<'_> {
         }
         let text = format!("volume {} now has the serial number {serial}", volume.name);
         self.volume_mut(id)?.serial = Some(serial.into());
-        self.event(EventSubject { volume: Some(id), ..EventSubject::default() }, text);
+        self.event(EventSubject::volume(id), text);
         Ok(Outcome::Done)
     }
 

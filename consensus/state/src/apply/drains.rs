@@ -5,7 +5,7 @@
 
 use alloc::{format, string::String, vec::Vec};
 
-use super::{EventSubject, LogEntryApplier};
+use super::{ApplyResult, EventSubject, LogEntryApplier};
 use crate::{
     ClusterState,
     command::{Outcome, Refusal},
@@ -55,7 +55,7 @@ impl Vm {
 }
 
 impl LogEntryApplier<'_> {
-    pub(super) fn drain_node(&mut self, id: NodeId, drain: Option<&DrainSpec>) -> Result<Outcome, Refusal> {
+    pub(super) fn drain_node(&mut self, id: NodeId, drain: Option<&DrainSpec>) -> ApplyResult {
         let node = self.node(id)?;
         let (name, before) = (node.name.clone(), node.drain.clone());
         let Some(request) = drain else {
@@ -93,16 +93,7 @@ impl LogEntryApplier<'_> {
         self.reserve_operation_slot()?;
         let (id, at) = (self.proposal.id, self.proposal.at);
         let kind = OperationKind::Drain { node, node_name: name.into() };
-        let operation = Operation {
-            id,
-            kind,
-            cancel: false,
-            index: self.position.index,
-            started: at,
-            begun: Some(at),
-            ended: None,
-        };
-        self.state.operations.insert(id, operation);
+        self.insert_operation(kind, Some(at));
         Ok(id)
     }
 
@@ -113,9 +104,7 @@ impl LogEntryApplier<'_> {
         };
         let bound: Vec<OpId> = self.state.operations.values().filter(bound).map(|operation| operation.id).collect();
         for op in bound {
-            if let Some(operation) = self.state.operations.get_mut(&op) {
-                operation.cancel = true;
-            }
+            self.mark_cancelled(op);
             self.end_operation(op, OperationResult::Cancelled);
         }
         let by_successors = self.state.level >= SUCCESSORS_SINCE;
@@ -139,7 +128,7 @@ impl LogEntryApplier<'_> {
     }
 
     /// The deadline has passed. Meanwhile a user may have ended the drain, or started another.
-    fn time_out_drain(&mut self, node: NodeId, op: OpId) -> Result<Outcome, Refusal> {
+    fn time_out_drain(&mut self, node: NodeId, op: OpId) -> ApplyResult {
         let its = self.node(node)?.drain.as_ref().is_some_and(|drain| drain.op == op);
         if !its || self.state.operations.get(&op).is_none_or(|operation| operation.ended.is_some()) {
             return Err(Refusal::Ended(op));

@@ -1,6 +1,6 @@
 //! Commits the rollback of all volumes of a VM to its last epoch, after a takeover (safety rule 13).
 
-use super::LogEntryApplier;
+use super::{ApplyResult, LogEntryApplier};
 use crate::{
     command::{Outcome, Refusal},
     id::{Generation, ReplicaId, VolumeId},
@@ -8,10 +8,7 @@ use crate::{
 };
 
 impl LogEntryApplier<'_> {
-    pub(super) fn rewind_volumes(
-        &mut self,
-        replicas: &[(VolumeId, Generation, ReplicaId)],
-    ) -> Result<Outcome, Refusal> {
+    pub(super) fn rewind_volumes(&mut self, replicas: &[(VolumeId, Generation, ReplicaId)]) -> ApplyResult {
         for (id, generation, replica) in replicas {
             let volume = self.volume_at(*id, *generation)?;
             self.check_writer(volume)?;

@@ -7,7 +7,7 @@
 
 use alloc::{format, vec::Vec};
 
-use super::{EventSubject, LogEntryApplier};
+use super::{ApplyResult, EventSubject, LogEntryApplier};
 use crate::{
     ClusterState,
     command::{Outcome, Refusal},
@@ -63,7 +63,7 @@ impl LogEntryApplier<'_> {
     }
 
     /// The new owner has seen output from its guest.
-    pub(super) fn end_outage(&mut self, id: VmId, parts: OutageBreakdown) -> Result<Outcome, Refusal> {
+    pub(super) fn end_outage(&mut self, id: VmId, parts: OutageBreakdown) -> ApplyResult {
         let (by, at) = (self.proposal.by, self.proposal.at);
         let vm = self.vm(id)?;
         let owns = vm.phase.owner().is_some_and(|owner| owner.node == by);

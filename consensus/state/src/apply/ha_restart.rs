@@ -14,9 +14,9 @@
 //! on the owner needs no lease, and it must commit `Leased` again after the pair. `TakeOver` commits the secondary to
 //! one.
 
-use alloc::{format, string::String, vec::Vec};
+use alloc::{collections::BTreeSet, format, string::String, vec::Vec};
 
-use super::{EventSubject, LogEntryApplier};
+use super::{ApplyResult, EventSubject, LogEntryApplier};
 use crate::{
     ClusterState,
     command::{Outcome, Refusal},
@@ -53,23 +53,15 @@ impl ClusterState {
     pub fn single_node_volumes<'a>(&'a self, spec: &'a VmSpec) -> impl Iterator<Item = &'a Volume> {
         let volumes = spec.disks.iter().filter_map(|disk| self.volumes.get(&disk.volume));
         volumes.filter(|volume| {
-            let mut nodes: Vec<NodeId> =
-                volume.replicas.keys().filter_map(|id| self.node_of_replica(volume, *id)).collect();
-            nodes.sort_unstable();
-            nodes.dedup();
-            nodes.len() < 2
+            let nodes = volume.replicas.keys().filter_map(|id| self.node_of_replica(volume, *id));
+            nodes.collect::<BTreeSet<_>>().len() < 2
         })
     }
 }
 
 impl LogEntryApplier<'_> {
     /// The owner commits to running the VM under a lease. The guest runs, so a takeover is over then, too.
-    pub(super) fn commit_to_lease(
-        &mut self,
-        id: VmId,
-        expect: Generation,
-        incarnation: Incarnation,
-    ) -> Result<Outcome, Refusal> {
+    pub(super) fn commit_to_lease(&mut self, id: VmId, expect: Generation, incarnation: Incarnation) -> ApplyResult {
         let by = self.proposal.by;
         let vm = self.vm_at(id, expect)?;
         if !vm.needs_lease() && vm.taken.is_none() {
@@ -83,13 +75,7 @@ impl LogEntryApplier<'_> {
                 return Err(Refusal::wrong_phase(vm, "only the owner of a running VM can commit to a lease"));
             }
         };
-        if owner.node != by {
-            return Err(Refusal::not_owner(vm, by, format!("it runs on {}", self.node_name(owner.node))));
-        }
-        if owner.incarnation != incarnation {
-            return Err(Refusal::stale(vm, Owner { node: by, incarnation }, owner.incarnation));
-        }
-        self.check_incarnation(vm, owner)?;
+        self.check_proposed_by(vm, owner, incarnation)?;
         if vm.taken.is_some_and(|taken| taken.in_vain && taken.from.node != by) {
             return Err(Refusal::wrong_phase(vm, "its takeover failed, and it is not running here"));
         }
@@ -107,7 +93,7 @@ impl LogEntryApplier<'_> {
         to: NodeId,
         term: u64,
         silence: HaRestartTiming,
-    ) -> Result<Outcome, Refusal> {
+    ) -> ApplyResult {
         let vm = self.vm_at(id, expect)?;
         if vm.protection == Protection::None || vm.desired != DesiredState::Running {
             return Err(Refusal::wrong_phase(vm, "it is not set to restart elsewhere automatically"));
@@ -118,20 +104,16 @@ impl LogEntryApplier<'_> {
         let lost = vm.phase.owner().map_or(vm.home, |owner| owner.node);
         let target = self.host(to)?;
         if to == lost || target.incarnation == Incarnation::default() {
-            return Err(Refusal::invalid(
-                "to",
-                format!("{} is the failed node or has never started, and cannot restart it", target.name),
-            ));
+            let why = format!("{} is the failed node or has never started, and cannot restart it", target.name);
+            return Err(Refusal::invalid("to", why));
         }
         if vm.phase.owner().is_some() {
             if self.rules.await_lease && !vm.leased {
                 return Err(Refusal::wrong_phase(vm, "its owner has not committed to a lease"));
             }
             if term != self.position.term {
-                let why = format!(
-                    "the wait for its lease was in term {term}, but the current term is {}",
-                    self.position.term
-                );
+                let current = self.position.term;
+                let why = format!("the wait for its lease was in term {term}, but the current term is {current}");
                 return Err(Refusal::wrong_phase(vm, why));
             }
         }

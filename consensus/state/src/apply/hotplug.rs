@@ -5,12 +5,12 @@
 
 use alloc::{boxed::Box, collections::BTreeMap, format, string::String};
 
-use super::{EventSubject, LogEntryApplier};
+use super::{ApplyResult, EventSubject, LogEntryApplier};
 use crate::{
     command::{Outcome, Refusal},
     feature_level::LOCKSTEP_HOTPLUG_SINCE,
-    id::{Generation, Incarnation, Owner, VmId, VolumeId},
-    vm::{Disk, DiskRole, HotpluggableDevice, Protection, Vm, VmOwnershipPhase, VmSpec},
+    id::{Generation, Incarnation, VmId, VolumeId},
+    vm::{Disk, DiskRole, HotpluggableDevice, Vm, VmOwnershipPhase, VmSpec},
 };
 
 impl LogEntryApplier<'_> {
@@ -20,7 +20,7 @@ impl LogEntryApplier<'_> {
         expect: Generation,
         incarnation: Incarnation,
         device: &HotpluggableDevice,
-    ) -> Result<Outcome, Refusal> {
+    ) -> ApplyResult {
         let vm = self.hotpluggable_vm(id, expect, incarnation, device)?;
         let name = &vm.spec.name;
         match device {
@@ -55,11 +55,7 @@ impl LogEntryApplier<'_> {
             );
             return Err(Refusal::wrong_phase(vm, reason));
         }
-        match vm.protection {
-            Protection::None => {}
-            Protection::Lockstep => self.state.check_lockstep(&with)?,
-            Protection::Restart => self.state.check_restartable(&with)?,
-        }
+        self.state.check_protection(&with, vm.protection)?;
         let next = vm.next.as_deref().map(|next| next_with_device(next, device, &with));
         next.as_ref().map_or(Ok(()), VmSpec::validate)?;
         self.check_unique(&with, Some(id))?;
@@ -74,7 +70,7 @@ impl LogEntryApplier<'_> {
         expect: Generation,
         incarnation: Incarnation,
         device: &HotpluggableDevice,
-    ) -> Result<Outcome, Refusal> {
+    ) -> ApplyResult {
         let vm = self.hotpluggable_vm(id, expect, incarnation, device)?;
         match device {
             HotpluggableDevice::Disk(volume) => {
@@ -96,10 +92,8 @@ impl LogEntryApplier<'_> {
         if let Some(volume) = device.volume()
             && vm.spec.device_of(volume).as_ref() != Some(device)
         {
-            return Err(Refusal::volume(
-                self.volume(volume)?,
-                format!("it is attached to VM {} as a different device", vm.spec.name),
-            ));
+            let why = format!("it is attached to VM {} as a different device", vm.spec.name);
+            return Err(Refusal::volume(self.volume(volume)?, why));
         }
         let without = vm.spec.without_device(device);
         without.validate()?;
@@ -116,17 +110,10 @@ impl LogEntryApplier<'_> {
         incarnation: Incarnation,
         device: &HotpluggableDevice,
     ) -> Result<&Vm, Refusal> {
-        let (vm, by) = (self.vm_at(id, expect)?, self.proposal.by);
-        let claimed = Owner { node: by, incarnation };
+        let vm = self.vm_at(id, expect)?;
         let name = &vm.spec.name;
         match vm.display_phase() {
-            VmOwnershipPhase::Running { owner } if owner.node != by => {
-                return Err(Refusal::not_owner(vm, by, format!("it runs on {}", self.node_name(owner.node))));
-            }
-            VmOwnershipPhase::Running { owner } if owner != claimed => {
-                return Err(Refusal::stale(vm, claimed, owner.incarnation));
-            }
-            VmOwnershipPhase::Running { .. } => self.check_incarnation(vm, claimed)?,
+            VmOwnershipPhase::Running { owner } => self.check_proposed_by(vm, owner, incarnation)?,
             VmOwnershipPhase::Stopped { .. } => return self.stopped_vm(id),
             VmOwnershipPhase::Moving { .. } | VmOwnershipPhase::Arriving { .. } => {
                 return Err(Refusal::wrong_phase(vm, "it is migrating; wait for that to finish"));
@@ -159,7 +146,7 @@ impl LogEntryApplier<'_> {
         spec: VmSpec,
         next: Option<VmSpec>,
         text: String,
-    ) -> Result<Outcome, Refusal> {
+    ) -> ApplyResult {
         self.abort_initial_copies(id)?;
         self.reassign_disks(id, &spec.disks);
         let vm = self.vm_mut(id)?;

@@ -24,7 +24,7 @@
 
 use alloc::{format, string::String, vec::Vec};
 
-use super::{EventSubject, LogEntryApplier};
+use super::{ApplyResult, EventSubject, LogEntryApplier};
 use crate::{
     ClusterState,
     command::{Outcome, Refusal},
@@ -107,12 +107,7 @@ impl ClusterState {
 
 impl LogEntryApplier<'_> {
     /// Records the requested protection. The leader sets it up, and the owner tears it down.
-    pub(super) fn protect(
-        &mut self,
-        id: VmId,
-        protection: Protection,
-        terms: LockstepPolicy,
-    ) -> Result<Outcome, Refusal> {
+    pub(super) fn protect(&mut self, id: VmId, protection: Protection, terms: LockstepPolicy) -> ApplyResult {
         let vm = self.vm(id)?;
         self.state.check_protection(&vm.spec, protection)?;
         if let Some(requested) = terms.max_latency_ms.filter(|ms| !LATENCY_MS.contains(ms)) {
@@ -135,24 +130,17 @@ impl LogEntryApplier<'_> {
             }
             if let Some(Volume { name, .. }) = self.state.unsynced_volume_on(&vm.spec, node) {
                 let there = &there.name;
-                return Err(Refusal::invalid(
-                    "second_node",
-                    format!(
-                        "{there} has no in-sync replica of volume {name}; `pollux volume replica add {name} {there}:POOL` adds one"
-                    ),
-                ));
+                let why = format!(
+                    "{there} has no in-sync replica of volume {name}; `pollux volume replica add {name} {there}:POOL` adds one"
+                );
+                return Err(Refusal::invalid("second_node", why));
             }
         }
         self.store_protection(id, protection, terms)
     }
 
     /// Sets a protection that has been validated.
-    pub(super) fn store_protection(
-        &mut self,
-        id: VmId,
-        protection: Protection,
-        terms: LockstepPolicy,
-    ) -> Result<Outcome, Refusal> {
+    pub(super) fn store_protection(&mut self, id: VmId, protection: Protection, terms: LockstepPolicy) -> ApplyResult {
         let vm = self.vm(id)?;
         let (name, home, changes) = (vm.spec.name.clone(), vm.home, vm.protection != protection);
         let (at, gets_successor) =
@@ -174,7 +162,7 @@ impl LogEntryApplier<'_> {
     }
 
     /// `to` begins to copy the VM. The owner still has the right to run it alone.
-    pub(super) fn begin_pair(&mut self, id: VmId, expect: Generation, to: NodeId) -> Result<Outcome, Refusal> {
+    pub(super) fn begin_pair(&mut self, id: VmId, expect: Generation, to: NodeId) -> ApplyResult {
         let (op, at) = (self.proposal.id, self.proposal.at);
         let vm = self.vm_at(id, expect)?;
         let VmOwnershipPhase::Running { owner } = vm.phase else {
@@ -218,12 +206,12 @@ impl LogEntryApplier<'_> {
         let name = vm.spec.name.clone();
         let generation = self.set_pair(id, Some(LockstepPair { op, secondary, protects: false, since: at }))?;
         let text = format!("{} started copying VM {name} for lockstep", self.node_name(to));
-        self.event(EventSubject { node: Some(to), vm: Some(id), op: Some(op), ..EventSubject::default() }, text);
+        self.event(EventSubject::vm_operation(id, to, op), text);
         Ok(Outcome::Owned(generation))
     }
 
     /// The secondary has a complete epoch, and all output since then is held.
-    pub(super) fn activate_pair(&mut self, id: VmId, op: OpId, expect: Generation) -> Result<Outcome, Refusal> {
+    pub(super) fn activate_pair(&mut self, id: VmId, op: OpId, expect: Generation) -> ApplyResult {
         let (by, at) = (self.proposal.by, self.proposal.at);
         let vm = self.vm_at(id, expect)?;
         let pair = find_pair(vm, op)?.clone();
@@ -240,7 +228,7 @@ impl LogEntryApplier<'_> {
         // From here on the secondary's acknowledgements replace the lease.
         self.vm_mut(id)?.leased = false;
         let text = format!("VM {name} is protected by lockstep: {} can take it over", self.node_name(secondary));
-        self.event(EventSubject { node: Some(secondary), vm: Some(id), op: Some(op), ..EventSubject::default() }, text);
+        self.event(EventSubject::vm_operation(id, secondary, op), text);
         Ok(Outcome::Owned(generation))
     }
 
@@ -252,7 +240,7 @@ impl LogEntryApplier<'_> {
         expect: Generation,
         incarnation: Incarnation,
         reason: &str,
-    ) -> Result<Outcome, Refusal> {
+    ) -> ApplyResult {
         let by = self.proposal.by;
         let vm = self.vm_at(id, expect)?;
         let pair = find_pair(vm, op)?.clone();
@@ -261,11 +249,8 @@ impl LogEntryApplier<'_> {
         }
         let claimed = Owner { node: by, incarnation };
         if by != pair.secondary.node {
-            return Err(Refusal::not_owner(
-                vm,
-                by,
-                format!("its secondary is {}", self.node_name(pair.secondary.node)),
-            ));
+            let why = format!("its secondary is {}", self.node_name(pair.secondary.node));
+            return Err(Refusal::not_owner(vm, by, why));
         }
         if claimed != pair.secondary {
             return Err(Refusal::stale(vm, claimed, pair.secondary.incarnation));
@@ -285,19 +270,15 @@ impl LogEntryApplier<'_> {
         }
         let (kind, silence) = (FailoverKind::Lockstep, HaRestartTiming::default());
         self.begin_outage(id, PendingFailover { kind, from: before.node, to: claimed, silence });
-        let text = format!(
-            "{} takes VM {name} over from {}: {}",
-            self.node_name(by),
-            self.node_name(before.node),
-            sanitize(reason)
-        );
-        self.event(EventSubject { node: Some(by), vm: Some(id), op: Some(op), ..EventSubject::default() }, text);
+        let (to, from) = (self.node_name(by), self.node_name(before.node));
+        let text = format!("{to} takes VM {name} over from {from}: {}", sanitize(reason));
+        self.event(EventSubject::vm_operation(id, by, op), text);
         Ok(Outcome::Owned(generation))
     }
 
     /// The secondary took over, but the guest never ran there. Any of its incarnations may report this. It remains the
     /// owner: if the previous owner no longer has a copy, the guest boots on the secondary.
-    pub(super) fn fail_takeover(&mut self, id: VmId, taken: PendingTakeover, reason: &str) -> Result<Outcome, Refusal> {
+    pub(super) fn fail_takeover(&mut self, id: VmId, taken: PendingTakeover, reason: &str) -> ApplyResult {
         let by = self.proposal.by;
         let vm = self.vm(id)?;
         if vm.phase.owner().is_none_or(|owner| owner.node != by) {
@@ -308,18 +289,12 @@ impl LogEntryApplier<'_> {
         let (name, generation) = (vm.spec.name.clone(), vm.generation);
         let (here, there) = (self.node_name(by), self.node_name(taken.from.node));
         let text = format!("{here} failed to take over VM {name}, and {there} may resume it: {}", sanitize(reason));
-        self.event(EventSubject { node: Some(by), vm: Some(id), op: Some(taken.op), ..EventSubject::default() }, text);
+        self.event(EventSubject::vm_operation(id, by, taken.op), text);
         Ok(Outcome::Owned(generation))
     }
 
     /// The owner continues alone, either side aborts the initial copy, or the secondary has lost its copy.
-    pub(super) fn end_pair(
-        &mut self,
-        id: VmId,
-        op: OpId,
-        expect: Generation,
-        reason: &str,
-    ) -> Result<Outcome, Refusal> {
+    pub(super) fn end_pair(&mut self, id: VmId, op: OpId, expect: Generation, reason: &str) -> ApplyResult {
         let by = self.proposal.by;
         let vm = self.vm_at(id, expect)?;
         let pair = find_pair(vm, op)?.clone();
@@ -343,7 +318,7 @@ impl LogEntryApplier<'_> {
             (false, false) => "could not be protected",
         };
         let text = format!("VM {name} {what}: {}", sanitize(reason));
-        self.event(EventSubject { node: Some(by), vm: Some(id), op: Some(op), ..EventSubject::default() }, text);
+        self.event(EventSubject::vm_operation(id, by, op), text);
         Ok(Outcome::Owned(generation))
     }
 
@@ -367,15 +342,7 @@ impl LogEntryApplier<'_> {
     /// Ends a VM's `pair` without a request from either node, and records the reason as an event.
     pub(super) fn drop_pair(&mut self, id: VmId, pair: &LockstepPair, text: String) -> Result<(), Refusal> {
         self.set_pair(id, None)?;
-        self.event(
-            EventSubject {
-                node: Some(pair.secondary.node),
-                vm: Some(id),
-                op: Some(pair.op),
-                ..EventSubject::default()
-            },
-            text,
-        );
+        self.event(EventSubject::vm_operation(id, pair.secondary.node, pair.op), text);
         Ok(())
     }
 

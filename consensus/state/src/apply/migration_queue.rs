@@ -24,7 +24,10 @@ use crate::{
     id::{Generation, Incarnation, NodeId, OpId, Owner, VmId},
     limits::MIGRATIONS_PER_NODE_MAX,
     operation::{Operation, OperationKind, OperationResult},
-    vm::{DesiredState, PairReplacementNode, PairRole, Vm, VmOwnershipPhase},
+    vm::{
+        DesiredState, PairReplacementNode, PairRole, Vm,
+        VmOwnershipPhase::{self, Arriving, Moving, Running, Stopped},
+    },
     volume::StorageMigrationStage,
 };
 
@@ -39,7 +42,6 @@ struct QueuedMigration {
     cold: bool,
 }
 
-/// How a queued migration can proceed.
 enum QueuedMigrationMode {
     /// A running guest, from and to these incarnations.
     Live(Owner, Owner),
@@ -111,11 +113,9 @@ impl ClusterState {
     /// The number of migrations currently copying from or to `node`.
     fn migrations_at(&self, node: NodeId) -> usize {
         let copies = |vm: &&Vm| match vm.display_phase() {
-            VmOwnershipPhase::Moving { from, to, .. } => from.node == node || to.node == node,
+            Moving { from, to, .. } => from.node == node || to.node == node,
             // The copying is over.
-            VmOwnershipPhase::Arriving { .. } | VmOwnershipPhase::Stopped { .. } | VmOwnershipPhase::Running { .. } => {
-                false
-            }
+            Arriving { .. } | Stopped { .. } | Running { .. } => false,
         };
         self.vms.values().filter(copies).count()
     }
@@ -149,7 +149,7 @@ impl LogEntryApplier<'_> {
         }
     }
 
-    /// How the migration can proceed, or why it is obsolete.
+    /// Fails if the migration has become obsolete.
     fn migration_mode(
         &self,
         QueuedMigration { vm, from, to, generation, cold, .. }: QueuedMigration,
@@ -162,18 +162,15 @@ impl LogEntryApplier<'_> {
         }
         let same = vm.generation == generation;
         let owner = match vm.phase {
-            VmOwnershipPhase::Running { owner } if !cold && same && owner.node == from => owner,
-            VmOwnershipPhase::Stopped { .. } if cold && same && vm.home == from => {
+            Running { owner } if !cold && same && owner.node == from => owner,
+            Stopped { .. } if cold && same && vm.home == from => {
                 let stays = vm.desired != DesiredState::Running;
                 return if stays { Ok(QueuedMigrationMode::Cold) } else { Err(QueuedMigrationFailure::Starting) };
             }
-            VmOwnershipPhase::Running { owner } if owner.node != from => {
+            Running { owner } if owner.node != from => {
                 return Err(QueuedMigrationFailure::TakenOver(self.node_name(owner.node)));
             }
-            VmOwnershipPhase::Running { .. }
-            | VmOwnershipPhase::Stopped { .. }
-            | VmOwnershipPhase::Moving { .. }
-            | VmOwnershipPhase::Arriving { .. } => {
+            Running { .. } | Stopped { .. } | Moving { .. } | Arriving { .. } => {
                 return Err(QueuedMigrationFailure::PhaseChanged(vm.phase.clone()));
             }
         };
@@ -198,9 +195,9 @@ impl LogEntryApplier<'_> {
             let _ = self.begin_succession(id, PairReplacementNode { op, of: PairRole::Owner, from, to });
             return;
         }
-        let _ = self.enter_phase(id, VmOwnershipPhase::Moving { op, from, to });
+        let _ = self.enter_phase(id, Moving { op, from, to });
         let (source, target) = (self.node_name(from.node), self.node_name(to.node));
-        let about = EventSubject { node: Some(to.node), vm: Some(id), op: Some(op), ..EventSubject::default() };
+        let about = EventSubject::vm_operation(id, to.node, op);
         self.event(about, format!("VM {name} is migrating from {source} to {target}"));
     }
 
@@ -214,7 +211,7 @@ impl LogEntryApplier<'_> {
             operation.begun = Some(at);
         }
         self.end_operation(op, OperationResult::Relocated);
-        self.event(EventSubject { node: Some(to), vm: Some(id), op: Some(op), ..EventSubject::default() }, text);
+        self.event(EventSubject::vm_operation(id, to, op), text);
     }
 
     fn fail_queued(&mut self, QueuedMigration { op, vm, to, .. }: QueuedMigration, reason: String) {

@@ -6,14 +6,17 @@
 
 use alloc::{format, string::String};
 
-use super::{EventSubject, LogEntryApplier, require_operator};
+use super::{ApplyResult, EventSubject, LogEntryApplier, require_operator};
 use crate::{
     command::{Outcome, Refusal},
     id::{Generation, Incarnation, NodeId, OpId, Owner, VmId},
     limits::{BANDWIDTH, BLACKOUT_MS},
     operation::{MigrationOptions, MigrationReport, Operation, OperationKind, OperationResult, VolumeMigratingWithVm},
     text_sanitizing::sanitize,
-    vm::{DesiredState, Vm, VmOwnershipPhase},
+    vm::{
+        DesiredState, Vm,
+        VmOwnershipPhase::{Arriving, Moving, Running, Stopped},
+    },
 };
 
 /// A migration as recorded in the VM's phase.
@@ -32,8 +35,8 @@ impl LogEntryApplier<'_> {
         to: NodeId,
         wishes: MigrationOptions,
         along: &[VolumeMigratingWithVm],
-    ) -> Result<Outcome, Refusal> {
-        let (op, at) = (self.proposal.id, self.proposal.at);
+    ) -> ApplyResult {
+        let op = self.proposal.id;
         if self.state.operations.contains_key(&op) {
             // The same proposal, repeated after its outcome was forgotten. The operation's id identifies it just as
             // well.
@@ -41,18 +44,16 @@ impl LogEntryApplier<'_> {
         }
         let vm = self.vm_at(id, expect)?;
         let (from, cold) = match (vm.display_phase(), vm.effective_desired()) {
-            (VmOwnershipPhase::Running { owner }, DesiredState::Running) => (owner.node, false),
-            (VmOwnershipPhase::Stopped { .. }, DesiredState::Stopped { .. }) => (vm.home, true),
-            (VmOwnershipPhase::Running { .. }, DesiredState::Stopped { .. }) => {
-                return Err(Refusal::wrong_phase(
-                    vm,
-                    "it is being stopped; wait until it has stopped, or start it again",
-                ));
+            (Running { owner }, DesiredState::Running) => (owner.node, false),
+            (Stopped { .. }, DesiredState::Stopped { .. }) => (vm.home, true),
+            (Running { .. }, DesiredState::Stopped { .. }) => {
+                let why = "it is being stopped; wait until it has stopped, or start it again";
+                return Err(Refusal::wrong_phase(vm, why));
             }
-            (VmOwnershipPhase::Stopped { .. }, DesiredState::Running) => {
+            (Stopped { .. }, DesiredState::Running) => {
                 return Err(Refusal::wrong_phase(vm, "it is being started; wait until it runs, or stop it first"));
             }
-            (VmOwnershipPhase::Moving { .. } | VmOwnershipPhase::Arriving { .. }, _) => {
+            (Moving { .. } | Arriving { .. }, _) => {
                 return Err(Refusal::wrong_phase(vm, "it is migrating; wait for that to finish, or cancel it"));
             }
         };
@@ -82,21 +83,12 @@ impl LogEntryApplier<'_> {
 
         let kind =
             OperationKind::Migrate { vm: id, vm_name: vm_name.clone(), from, to, generation: expect, wishes, cold };
-        let operation = Operation {
-            id: op,
-            kind,
-            cancel: false,
-            index: self.position.index,
-            started: at,
-            begun: None,
-            ended: None,
-        };
-        self.state.operations.insert(op, operation);
+        self.insert_operation(kind, None);
         self.begin_migration_volumes(op, along)?;
         self.advance_queue();
         if self.state.operations.get(&op).is_some_and(Operation::is_queued) {
             let (source, target) = (self.node_name(from), self.node_name(to));
-            let about = EventSubject { node: Some(to), vm: Some(id), op: Some(op), ..EventSubject::default() };
+            let about = EventSubject::vm_operation(id, to, op);
             let taken = self.state.vms.get(&id).is_some_and(|vm| vm.taken.is_some());
             let replaces = self.state.vms.get(&id).is_some_and(|vm| vm.successor.is_some());
             let what = match along {
@@ -112,7 +104,7 @@ impl LogEntryApplier<'_> {
 
     /// Records the time until the guest's first frame at the target. The hypervisor cannot know it any earlier.
     /// Recorded once.
-    pub(super) fn record_downtime(&mut self, op: OpId, silence_ms: u32) -> Result<Outcome, Refusal> {
+    pub(super) fn record_downtime(&mut self, op: OpId, silence_ms: u32) -> ApplyResult {
         let by = self.proposal.by;
         let Some(operation) = self.state.operations.get_mut(&op) else { return Err(Refusal::NoSuchOperation(op)) };
         let OperationKind::Migrate { to, .. } = operation.kind else {
@@ -139,7 +131,7 @@ impl LogEntryApplier<'_> {
         op: OpId,
         expect: Generation,
         incarnation: Incarnation,
-    ) -> Result<Outcome, Refusal> {
+    ) -> ApplyResult {
         let by = self.proposal.by;
         let vm = self.vm_at(id, expect)?;
         let ActiveMigration { from, to, .. } = before_switchover(vm, op)?;
@@ -152,9 +144,9 @@ impl LogEntryApplier<'_> {
         self.check_incarnation(vm, to)?;
 
         let name = vm.spec.name.clone();
-        let generation = self.enter_phase(id, VmOwnershipPhase::Arriving { op, from, to })?;
+        let generation = self.enter_phase(id, Arriving { op, from, to })?;
         let (source, target) = (self.node_name(from.node), self.node_name(to.node));
-        let about = EventSubject { node: Some(to.node), vm: Some(id), op: Some(op), ..EventSubject::default() };
+        let about = EventSubject::vm_operation(id, to.node, op);
         self.event(about, format!("VM {name} switches over from {source} to {target}"));
         Ok(Outcome::Owned(generation))
     }
@@ -165,7 +157,7 @@ impl LogEntryApplier<'_> {
         op: OpId,
         expect: Generation,
         report: &MigrationReport,
-    ) -> Result<Outcome, Refusal> {
+    ) -> ApplyResult {
         let by = self.proposal.by;
         let vm = self.vm_at(id, expect)?;
         if vm.successor.is_some() {
@@ -177,27 +169,20 @@ impl LogEntryApplier<'_> {
         }
         self.check_incarnation(vm, to)?;
 
-        let generation = self.enter_phase(id, VmOwnershipPhase::Running { owner: to })?;
+        let generation = self.enter_phase(id, Running { owner: to })?;
         let vm = self.vm_mut(id)?;
         vm.home = to.node;
         vm.failed_starts = 0;
         let name = vm.spec.name.clone();
         self.end_operation(op, OperationResult::Succeeded(report.clone()));
-        let about = EventSubject { node: Some(to.node), vm: Some(id), op: Some(op), ..EventSubject::default() };
         let text = format!("VM {name} runs on {} after a pause of {} ms", self.node_name(to.node), report.pause_ms);
-        self.event(about, text);
+        self.event(EventSubject::vm_operation(id, to.node, op), text);
         Ok(Outcome::Owned(generation))
     }
 
     /// The target cannot run the VM. Any incarnation of the target may report this: a later one knows that the copy
     /// died with the earlier one. Also used by a secondary after a takeover.
-    pub(super) fn hand_back(
-        &mut self,
-        id: VmId,
-        op: OpId,
-        expect: Generation,
-        reason: &str,
-    ) -> Result<Outcome, Refusal> {
+    pub(super) fn hand_back(&mut self, id: VmId, op: OpId, expect: Generation, reason: &str) -> ApplyResult {
         let by = self.proposal.by;
         let vm = self.vm_at(id, expect)?;
         if let Some(taken) = vm.taken.filter(|taken| taken.op == op && !taken.in_vain) {
@@ -214,13 +199,7 @@ impl LogEntryApplier<'_> {
         self.return_to_source(id, running, OperationResult::Failed { reason: sanitize(reason) }, &text)
     }
 
-    pub(super) fn abort_migration(
-        &mut self,
-        id: VmId,
-        op: OpId,
-        expect: Generation,
-        reason: &str,
-    ) -> Result<Outcome, Refusal> {
+    pub(super) fn abort_migration(&mut self, id: VmId, op: OpId, expect: Generation, reason: &str) -> ApplyResult {
         let by = self.proposal.by;
         let vm = self.vm_at(id, expect)?;
         let running = before_switchover(vm, op)?;
@@ -241,13 +220,11 @@ impl LogEntryApplier<'_> {
     }
 
     /// An operator declares the target dead. The responsibility is the operator's, so the log keeps the name.
-    pub(super) fn take_back(&mut self, id: VmId, expect: Generation, operator: &str) -> Result<Outcome, Refusal> {
+    pub(super) fn take_back(&mut self, id: VmId, expect: Generation, operator: &str) -> ApplyResult {
         let vm = self.vm_at(id, expect)?;
-        let VmOwnershipPhase::Arriving { op, from, to } = vm.phase else {
-            return Err(Refusal::wrong_phase(
-                vm,
-                "only a VM whose target stopped responding after the switchover can be taken back",
-            ));
+        let Arriving { op, from, to } = vm.phase else {
+            let why = "only a VM whose target stopped responding after the switchover can be taken back";
+            return Err(Refusal::wrong_phase(vm, why));
         };
         let operator = require_operator(operator, "specify who declares the target dead")?;
         let (source, target) = (self.node_name(from.node), self.node_name(to.node));
@@ -266,10 +243,10 @@ impl LogEntryApplier<'_> {
         ActiveMigration { op, from, .. }: ActiveMigration,
         result: OperationResult,
         text: &str,
-    ) -> Result<Outcome, Refusal> {
-        let generation = self.enter_phase(id, VmOwnershipPhase::Running { owner: from })?;
+    ) -> ApplyResult {
+        let generation = self.enter_phase(id, Running { owner: from })?;
         self.end_operation(op, result);
-        self.event(EventSubject { node: Some(from.node), vm: Some(id), op: Some(op), ..EventSubject::default() }, text);
+        self.event(EventSubject::vm_operation(id, from.node, op), text);
         Ok(Outcome::Owned(generation))
     }
 }
@@ -277,28 +254,26 @@ impl LogEntryApplier<'_> {
 /// The migration `op` of this VM, if it has not switched over.
 fn before_switchover(vm: &Vm, op: OpId) -> Result<ActiveMigration, Refusal> {
     match vm.phase {
-        VmOwnershipPhase::Moving { op: running, from, to } if running == op => Ok(ActiveMigration { op, from, to }),
-        VmOwnershipPhase::Arriving { op: running, .. } if running == op => {
+        Moving { op: running, from, to } if running == op => Ok(ActiveMigration { op, from, to }),
+        Arriving { op: running, .. } if running == op => {
             Err(Refusal::wrong_phase(vm, "its switchover was committed first"))
         }
-        VmOwnershipPhase::Stopped { .. }
-        | VmOwnershipPhase::Running { .. }
-        | VmOwnershipPhase::Moving { .. }
-        | VmOwnershipPhase::Arriving { .. } => Err(Refusal::wrong_phase(vm, no_such_migration(op))),
+        Stopped { .. } | Running { .. } | Moving { .. } | Arriving { .. } => {
+            Err(Refusal::wrong_phase(vm, no_such_migration(op)))
+        }
     }
 }
 
 /// The migration `op` of this VM, if it has switched over and not ended.
 fn after_switchover(vm: &Vm, op: OpId) -> Result<ActiveMigration, Refusal> {
     match vm.phase {
-        VmOwnershipPhase::Arriving { op: running, from, to } if running == op => Ok(ActiveMigration { op, from, to }),
-        VmOwnershipPhase::Moving { op: running, .. } if running == op => {
+        Arriving { op: running, from, to } if running == op => Ok(ActiveMigration { op, from, to }),
+        Moving { op: running, .. } if running == op => {
             Err(Refusal::wrong_phase(vm, "its migration has not switched over yet"))
         }
-        VmOwnershipPhase::Stopped { .. }
-        | VmOwnershipPhase::Running { .. }
-        | VmOwnershipPhase::Moving { .. }
-        | VmOwnershipPhase::Arriving { .. } => Err(Refusal::wrong_phase(vm, no_such_migration(op))),
+        Stopped { .. } | Running { .. } | Moving { .. } | Arriving { .. } => {
+            Err(Refusal::wrong_phase(vm, no_such_migration(op)))
+        }
     }
 }
 

@@ -5,7 +5,7 @@
 
 use alloc::{format, string::String, vec::Vec};
 
-use super::{EventSubject, LogEntryApplier, require_operator};
+use super::{ApplyResult, EventSubject, LogEntryApplier, require_operator};
 use crate::{
     command::{Outcome, Refusal},
     id::{Generation, Incarnation, NodeId, VmId},
@@ -18,7 +18,7 @@ use crate::{
 
 impl LogEntryApplier<'_> {
     /// An operator declares the owner's host off. The responsibility is the operator's, so the log keeps the name.
-    pub(super) fn release_lost(&mut self, id: VmId, expect: Generation, operator: &str) -> Result<Outcome, Refusal> {
+    pub(super) fn release_lost(&mut self, id: VmId, expect: Generation, operator: &str) -> ApplyResult {
         let vm = self.vm_at(id, expect)?;
         let Some(owner) = vm.phase.owner() else {
             return Err(Refusal::wrong_phase(vm, "it has no owner: there is nothing to release"));
@@ -35,10 +35,8 @@ impl LogEntryApplier<'_> {
         let generation =
             self.enter_phase(id, VmOwnershipPhase::Stopped { cause: StopCause::HostLost(sanitize(&declaration)) })?;
         if let Some(op) = failed_migration {
-            self.end_operation(
-                op,
-                OperationResult::Failed { reason: sanitize(&format!("the VM was released: {declaration}")) },
-            );
+            let reason = sanitize(&format!("the VM was released: {declaration}"));
+            self.end_operation(op, OperationResult::Failed { reason });
         }
         self.keep_vm_replicas(id);
         let about =
@@ -48,29 +46,19 @@ impl LogEntryApplier<'_> {
     }
 
     /// Removes a node. If it comes back, its ID, keys and certificates are no longer accepted.
-    pub(super) fn remove_node(
-        &mut self,
-        id: NodeId,
-        after: Incarnation,
-        new_home: NodeId,
-        lost: bool,
-    ) -> Result<Outcome, Refusal> {
+    pub(super) fn remove_node(&mut self, id: NodeId, after: Incarnation, new_home: NodeId, lost: bool) -> ApplyResult {
         let node = self.node(id)?;
         let (name, key, current) = (node.name.clone(), node.key, node.incarnation);
         if current != after {
             return Err(Refusal::AnotherLife { node: name, after, current });
         }
         if self.state.nodes.len() == 1 {
-            return Err(Refusal::in_use(
-                &name,
-                "it is the last node; to delete the cluster, stop its daemon and delete its directory",
-            ));
+            let why = "it is the last node; to delete the cluster, stop its daemon and delete its directory";
+            return Err(Refusal::in_use(&name, why));
         }
         if new_home == id {
-            return Err(Refusal::invalid(
-                "heir",
-                format!("{name} is being removed; its VMs need a home on another node"),
-            ));
+            let why = format!("{name} is being removed; its VMs need a home on another node");
+            return Err(Refusal::invalid("heir", why));
         }
         let new_home_name = self.host(new_home)?.name.clone();
         if let Some(why) = self.state.vms.values().find_map(|vm| self.vm_removal_blocker(vm, id, lost)) {
@@ -108,7 +96,7 @@ impl LogEntryApplier<'_> {
             many => format!("; {many} volumes lost a replica with it"),
         };
         let text = format!("{name} was removed from the cluster{moved}{degraded}");
-        self.event(EventSubject { node: Some(id), ..EventSubject::default() }, text);
+        self.event(EventSubject::node(id), text);
         self.raise_level();
         Ok(Outcome::Done)
     }

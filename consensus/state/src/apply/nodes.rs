@@ -7,7 +7,7 @@ use alloc::{
 };
 use core::net::SocketAddr;
 
-use super::{EventSubject, LogEntryApplier};
+use super::{ApplyResult, EventSubject, LogEntryApplier};
 use crate::{
     UnixMs,
     command::{JoinTokenRefusal, Outcome, Refusal},
@@ -26,15 +26,12 @@ impl LogEntryApplier<'_> {
         name: &str,
         address: SocketAddr,
         key: [u8; 32],
-    ) -> Result<Outcome, Refusal> {
+    ) -> ApplyResult {
         check_name("name", name)?;
         check_address(address)?;
         self.state.cluster = Some(cluster);
         let id = self.admit_node(name, address, key, true);
-        self.event(
-            EventSubject { node: Some(id), ..EventSubject::default() },
-            format!("the cluster was created on {name}"),
-        );
+        self.event(EventSubject::node(id), format!("the cluster was created on {name}"));
         Ok(Outcome::Joined(id))
     }
 
@@ -44,7 +41,7 @@ impl LogEntryApplier<'_> {
         node_name: &str,
         expires: UnixMs,
         witness: bool,
-    ) -> Result<Outcome, Refusal> {
+    ) -> ApplyResult {
         check_name("node name", node_name)?;
         self.check_name_free(node_name)?;
         let now = self.proposal.at;
@@ -72,12 +69,10 @@ impl LogEntryApplier<'_> {
         name: &str,
         address: SocketAddr,
         key: [u8; 32],
-    ) -> Result<Outcome, Refusal> {
-        let Some(token) = self.state.tokens.get(secret_hash) else {
-            return Err(Refusal::Token(JoinTokenRefusal::Unknown));
-        };
+    ) -> ApplyResult {
+        let token = self.state.tokens.get(secret_hash).ok_or(Refusal::Token(JoinTokenRefusal::Unknown))?;
         if token.node_name != name {
-            let (made_for, asked) = (token.node_name.clone(), quote_name(name));
+            let (made_for, asked) = (token.node_name.clone(), format!("{:?}", clip(name, NAME_MAX)));
             return Err(Refusal::Token(JoinTokenRefusal::OtherName { made_for, asked }));
         }
         match token.used {
@@ -119,10 +114,7 @@ impl LogEntryApplier<'_> {
             node.witness = witness;
         }
         let what = if witness { " as a witness" } else { "" };
-        self.event(
-            EventSubject { node: Some(id), ..EventSubject::default() },
-            format!("{name} joined at {address}{what}"),
-        );
+        self.event(EventSubject::node(id), format!("{name} joined at {address}{what}"));
         Ok(Outcome::Joined(id))
     }
 
@@ -136,20 +128,16 @@ impl LogEntryApplier<'_> {
         after: Incarnation,
         address: SocketAddr,
         facts: &HostInfo,
-    ) -> Result<Outcome, Refusal> {
+    ) -> ApplyResult {
         check_address(address)?;
         let id = self.proposal.by;
-        let Some(node) = self.state.nodes.get(&id) else {
-            return Err(Refusal::NoSuchNode(id.to_string()));
-        };
+        let node = self.state.nodes.get(&id).ok_or_else(|| Refusal::NoSuchNode(id.to_string()))?;
         if node.incarnation != after {
             return Err(Refusal::AnotherLife { node: node.name.clone(), after, current: node.incarnation });
         }
         let name = node.name.clone();
         self.check_daemon_level(&name, facts.level())?;
-        let Some(node) = self.state.nodes.get_mut(&id) else {
-            return Err(Refusal::NoSuchNode(id.to_string()));
-        };
+        let node = self.state.nodes.get_mut(&id).ok_or_else(|| Refusal::NoSuchNode(id.to_string()))?;
         let first = node.incarnation == Incarnation::default();
         let moved = node.address != address;
         node.incarnation = node.incarnation.next();
@@ -160,7 +148,7 @@ impl LogEntryApplier<'_> {
         let again = if first { "" } else { " again" };
         let place = if moved { format!(" at {address}") } else { String::new() };
         let text = format!("the daemon of {} started{again}{place}", node.name);
-        self.event(EventSubject { node: Some(id), ..EventSubject::default() }, text);
+        self.event(EventSubject::node(id), text);
         self.raise_level();
         Ok(Outcome::Incarnation(incarnation))
     }
@@ -209,8 +197,4 @@ fn truncate_host_info(facts: &HostInfo) -> HostInfo {
         tracking_refused: fact(&facts.tracking_refused),
         extra: facts.extra.iter().take(EXTRA_HOST_INFO_MAX).map(|(name, value)| (fact(name), fact(value))).collect(),
     }
-}
-
-fn quote_name(name: &str) -> String {
-    format!("{:?}", clip(name, NAME_MAX))
 }

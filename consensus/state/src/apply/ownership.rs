@@ -2,7 +2,7 @@
 
 use alloc::{format, string::ToString};
 
-use super::{EventSubject, LogEntryApplier};
+use super::{ApplyResult, EventSubject, LogEntryApplier};
 use crate::{
     command::{Outcome, Refusal},
     feature_level::UUIDS_SINCE,
@@ -17,7 +17,7 @@ use crate::{
 
 impl LogEntryApplier<'_> {
     /// The home boots the VM: it was stopped, or the guest died with an earlier incarnation of the node.
-    pub(super) fn claim(&mut self, id: VmId, expect: Generation, incarnation: Incarnation) -> Result<Outcome, Refusal> {
+    pub(super) fn claim(&mut self, id: VmId, expect: Generation, incarnation: Incarnation) -> ApplyResult {
         let by = self.proposal.by;
         let owner = Owner { node: by, incarnation };
         let vm = self.vm_at(id, expect)?;
@@ -43,12 +43,7 @@ impl LogEntryApplier<'_> {
 
     /// The node resumes the guest that it left paused, after a daemon restart or a failed takeover. It does so
     /// regardless of the desired state, since this is the only copy.
-    pub(super) fn resume_guest(
-        &mut self,
-        id: VmId,
-        expect: Generation,
-        incarnation: Incarnation,
-    ) -> Result<Outcome, Refusal> {
+    pub(super) fn resume_guest(&mut self, id: VmId, expect: Generation, incarnation: Incarnation) -> ApplyResult {
         let owner = Owner { node: self.proposal.by, incarnation };
         let vm = self.vm_at(id, expect)?;
         self.check_incarnation(vm, owner)?;
@@ -73,7 +68,7 @@ impl LogEntryApplier<'_> {
         owner: Owner,
         failed_migration: Option<(OpId, &str)>,
         how: &str,
-    ) -> Result<Outcome, Refusal> {
+    ) -> ApplyResult {
         let name = self.vm(id)?.spec.name.clone();
         let generation = self.enter_phase(id, VmOwnershipPhase::Running { owner })?;
         let host = self.node_name(owner.node);
@@ -120,7 +115,7 @@ impl LogEntryApplier<'_> {
         expect: Generation,
         incarnation: Incarnation,
         cause: &StopCause,
-    ) -> Result<Outcome, Refusal> {
+    ) -> ApplyResult {
         let (by, at) = (self.proposal.by, self.proposal.at);
         let vm = self.vm_at(id, expect)?;
         let (owner, failed_migration) = match &vm.phase {
@@ -136,10 +131,8 @@ impl LogEntryApplier<'_> {
         }
         self.check_incarnation(vm, Owner { node: by, incarnation })?;
         let Some(cause) = sanitize_cause(cause) else {
-            return Err(Refusal::invalid(
-                "cause",
-                "an owner cannot report its VM as new or its own host as lost; specify why the VM stopped",
-            ));
+            let why = "an owner cannot report its VM as new or its own host as lost; specify why the VM stopped";
+            return Err(Refusal::invalid("cause", why));
         };
 
         let vm = self.vm_mut(id)?;

@@ -14,7 +14,7 @@
 
 use alloc::{format, string::String, vec::Vec};
 
-use super::{EventSubject, LogEntryApplier};
+use super::{ApplyResult, EventSubject, LogEntryApplier};
 use crate::{
     ClusterState,
     command::{Outcome, Refusal},
@@ -127,7 +127,7 @@ impl ReplaceSecondaryReason {
 
 impl LogEntryApplier<'_> {
     /// The node `successor.to` starts receiving a copy, unless it has one.
-    pub(super) fn begin_succession(&mut self, id: VmId, successor: PairReplacementNode) -> Result<Outcome, Refusal> {
+    pub(super) fn begin_succession(&mut self, id: VmId, successor: PairReplacementNode) -> ApplyResult {
         let (from, to) = (self.node_name(successor.from.node), self.node_name(successor.to.node));
         let vm = self.vm_mut(id)?;
         vm.successor = Some(successor);
@@ -141,7 +141,7 @@ impl LogEntryApplier<'_> {
     }
 
     /// The successor assumes its role.
-    pub(super) fn regroup(&mut self, id: VmId, op: OpId, expect: Generation) -> Result<Outcome, Refusal> {
+    pub(super) fn regroup(&mut self, id: VmId, op: OpId, expect: Generation) -> ApplyResult {
         let vm = self.vm_at(id, expect)?;
         let successor = pending_successor(vm, op)?;
         self.check_owner(vm, self.proposal.by)?;
@@ -168,12 +168,7 @@ impl LogEntryApplier<'_> {
     }
 
     /// The guest runs at the successor that has become its owner.
-    pub(super) fn complete_succession(
-        &mut self,
-        id: VmId,
-        op: OpId,
-        report: &MigrationReport,
-    ) -> Result<Outcome, Refusal> {
+    pub(super) fn complete_succession(&mut self, id: VmId, op: OpId, report: &MigrationReport) -> ApplyResult {
         let vm = self.vm(id)?;
         let Some(successor) = vm.successor.filter(|_| vm.has_switched_over(op)) else {
             return Err(Refusal::wrong_phase(vm, format!("operation {op} has not switched it over")));
@@ -189,13 +184,7 @@ impl LogEntryApplier<'_> {
         Ok(Outcome::Owned(generation))
     }
 
-    pub(super) fn abort_succession(
-        &mut self,
-        id: VmId,
-        op: OpId,
-        expect: Generation,
-        why: &str,
-    ) -> Result<Outcome, Refusal> {
+    pub(super) fn abort_succession(&mut self, id: VmId, op: OpId, expect: Generation, why: &str) -> ApplyResult {
         let by = self.proposal.by;
         let vm = self.vm_at(id, expect)?;
         let (successor, generation) = (pending_successor(vm, op)?, vm.generation);
@@ -208,7 +197,7 @@ impl LogEntryApplier<'_> {
 
     /// An initial copy ends immediately. Only the owner can end an established pair: if it is dead, the secondary has
     /// the only copy of the guest.
-    pub(super) fn dismiss_secondary(&mut self, id: VmId, expect: Generation) -> Result<Outcome, Refusal> {
+    pub(super) fn dismiss_secondary(&mut self, id: VmId, expect: Generation) -> ApplyResult {
         let vm = self.vm_at(id, expect)?;
         if let Some(pair) = vm.pair.clone().filter(|pair| !pair.protects) {
             let (name, second) = (&vm.spec.name, self.node_name(pair.secondary.node));
@@ -268,10 +257,8 @@ impl LogEntryApplier<'_> {
             return self.fail_migration(id, successor.op, why);
         }
         let (from, to) = (self.node_name(successor.from.node), self.node_name(successor.to.node));
-        self.event(
-            event_subject(id, successor),
-            format!("{to} does not replace {from} as the secondary of VM {name}: {why}"),
-        );
+        let text = format!("{to} does not replace {from} as the secondary of VM {name}: {why}");
+        self.event(event_subject(id, successor), text);
     }
 
     fn fail_migration(&mut self, id: VmId, op: OpId, why: &str) {
@@ -294,5 +281,5 @@ fn pending_successor(vm: &Vm, op: OpId) -> Result<PairReplacementNode, Refusal> 
 }
 
 fn event_subject(vm: VmId, successor: PairReplacementNode) -> EventSubject {
-    EventSubject { node: Some(successor.to.node), vm: Some(vm), op: Some(successor.op), ..EventSubject::default() }
+    EventSubject::vm_operation(vm, successor.to.node, successor.op)
 }

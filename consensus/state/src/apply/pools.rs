@@ -2,7 +2,7 @@
 
 use alloc::{collections::BTreeSet, format, string::String};
 
-use super::{EventSubject, LogEntryApplier};
+use super::{ApplyResult, EventSubject, LogEntryApplier};
 use crate::{
     command::{Outcome, Refusal},
     id::{NodeId, PoolId},
@@ -15,7 +15,7 @@ use crate::{
 
 impl LogEntryApplier<'_> {
     /// Proposed by the node itself, which has checked and claimed the directory.
-    pub(super) fn add_pool(&mut self, name: &str, path: &str) -> Result<Outcome, Refusal> {
+    pub(super) fn add_pool(&mut self, name: &str, path: &str) -> ApplyResult {
         let (node, since) = (self.proposal.by, self.proposal.at);
         check_name("pool", name)?;
         check_path("path", path, POOL_PATH_MAX)?;
@@ -26,10 +26,8 @@ impl LogEntryApplier<'_> {
             if same.name == name {
                 return Err(Refusal::NameTaken(location));
             }
-            return Err(Refusal::invalid(
-                "path",
-                format!("it is pool {location} already; use that, or give another path"),
-            ));
+            let why = format!("it is pool {location} already; use that, or give another path");
+            return Err(Refusal::invalid("path", why));
         }
         if self.state.pools.len() >= POOLS_MAX {
             return Err(Refusal::full("pools", POOLS_MAX));
@@ -38,12 +36,12 @@ impl LogEntryApplier<'_> {
         self.state.last_pool = id;
         self.state.pools.insert(id, Pool { id, node, name: name.into(), path: path.into(), since });
         let text = format!("pool {} was added: {path}", self.state.pool_location(id));
-        self.event(EventSubject { node: Some(node), ..EventSubject::default() }, text);
+        self.event(EventSubject::node(node), text);
         Ok(Outcome::PoolAdded(id))
     }
 
     /// The leader has checked that the pool's previous node is unreachable.
-    pub(super) fn adopt_pool(&mut self, id: PoolId, path: &str) -> Result<Outcome, Refusal> {
+    pub(super) fn adopt_pool(&mut self, id: PoolId, path: &str) -> ApplyResult {
         let (by, pool) = (self.proposal.by, self.pool(id)?);
         let (name, was) = (pool.name.clone(), self.state.pool_location(id));
         check_path("path", path, POOL_PATH_MAX)?;
@@ -60,11 +58,11 @@ impl LogEntryApplier<'_> {
             (pool.node, pool.path) = (by, path.into());
         }
         let text = format!("pool {was} is now {}: its storage is attached to that host", self.state.pool_location(id));
-        self.event(EventSubject { node: Some(by), ..EventSubject::default() }, text);
+        self.event(EventSubject::node(by), text);
         Ok(Outcome::PoolAdded(id))
     }
 
-    pub(super) fn remove_pool(&mut self, id: PoolId) -> Result<Outcome, Refusal> {
+    pub(super) fn remove_pool(&mut self, id: PoolId) -> ApplyResult {
         let (node, location) = (self.pool(id)?.node, self.state.pool_location(id));
         let within = |volume: &&Volume| volume.replicas.values().any(|replica| replica.pool == id);
         let used = list(self.state.volumes.values().filter(within).map(|volume| volume.name.as_str()));
@@ -74,10 +72,7 @@ impl LogEntryApplier<'_> {
             return Err(Refusal::PoolInUse { pool: location, why: sanitize(&why) });
         }
         self.state.pools.remove(&id);
-        self.event(
-            EventSubject { node: Some(node), ..EventSubject::default() },
-            format!("pool {location} was removed"),
-        );
+        self.event(EventSubject::node(node), format!("pool {location} was removed"));
         Ok(Outcome::Done)
     }
 

@@ -85,7 +85,7 @@ impl ClusterState {
         let text = format!("{operator} recovered the survivors as a new cluster, from the state of {founder}");
         let mut step =
             LogEntryApplier { state: &mut state, rules: &ApplySafetyChecks::default(), position, proposal: &proposal };
-        step.event(EventSubject { node: Some(recovery.founder), ..EventSubject::default() }, text);
+        step.event(EventSubject::node(recovery.founder), text);
         Ok(state)
     }
 }

@@ -2,10 +2,10 @@
 
 use alloc::{boxed::Box, format, vec::Vec};
 
-use super::{EventSubject, LogEntryApplier, volume_snapshots::check_writable};
+use super::{ApplyResult, EventSubject, LogEntryApplier, volume_snapshots::check_writable};
 use crate::{
     command::{Outcome, Refusal},
-    id::{Generation, Incarnation, MacAddr, Owner, VmId, VolumeId},
+    id::{Generation, Incarnation, MacAddr, VmId, VolumeId},
     text_sanitizing::list,
     validation::check_name,
     vm::{
@@ -17,17 +17,13 @@ use crate::{
 impl LogEntryApplier<'_> {
     /// Takes effect immediately if the VM has no owner. Otherwise only its name, `autostart` and `priority` change now,
     /// and the rest at the next start.
-    pub(super) fn reconfigure_vm(&mut self, id: VmId, change: &VmSpecChange) -> Result<Outcome, Refusal> {
+    pub(super) fn reconfigure_vm(&mut self, id: VmId, change: &VmSpecChange) -> ApplyResult {
         let vm = self.vm(id)?;
         if change.expect.as_ref().is_some_and(|expected| **expected != CompareAndSetVmSettings::from(vm)) {
             return Err(Refusal::VmModified(vm.spec.name.clone()));
         }
-        let immediate = VmSpecChange {
-            name: change.name.clone(),
-            autostart: change.autostart,
-            priority: change.priority,
-            ..VmSpecChange::default()
-        };
+        let (name, autostart, priority) = (change.name.clone(), change.autostart, change.priority);
+        let immediate = VmSpecChange { name, autostart, priority, ..VmSpecChange::default() };
         let now = vm.spec.with_change(immediate);
         let next = vm.next.as_deref().unwrap_or(&vm.spec).with_change(change.clone());
         next.validate()?;
@@ -67,14 +63,14 @@ impl LogEntryApplier<'_> {
         let later = if vm.next.is_some() { ", partly effective at its next start" } else { "" };
         if !what.is_empty() {
             let text = format!("VM {} was changed{later}: {what}", old.name);
-            self.event(EventSubject { vm: Some(id), ..EventSubject::default() }, text);
+            self.event(EventSubject::vm(id), text);
         }
         protection
             .map_or(Ok(Outcome::Done), |protection| self.store_protection(id, protection, LockstepPolicy::default()))
     }
 
     /// The owner stops the VM; since its desired state is still running, its home then starts it again.
-    pub(super) fn reboot(&mut self, id: VmId, force: bool) -> Result<Outcome, Refusal> {
+    pub(super) fn reboot(&mut self, id: VmId, force: bool) -> ApplyResult {
         let vm = self.vm(id)?;
         if vm.phase.owner().is_none() || vm.desired != DesiredState::Running {
             let reason =
@@ -83,28 +79,17 @@ impl LogEntryApplier<'_> {
         }
         let text = format!("VM {} will restart{}", vm.spec.name, if force { " immediately" } else { "" });
         self.vm_mut(id)?.reboot = Some(PendingReboot { force });
-        self.event(EventSubject { vm: Some(id), ..EventSubject::default() }, text);
+        self.event(EventSubject::vm(id), text);
         Ok(Outcome::Done)
     }
 
     /// The owner reports a hung guest. It cannot shut down gracefully, so it is stopped by force, whatever kind of stop
     /// a user requested.
-    pub(super) fn report_hang(
-        &mut self,
-        id: VmId,
-        expect: Generation,
-        incarnation: Incarnation,
-    ) -> Result<Outcome, Refusal> {
+    pub(super) fn report_hang(&mut self, id: VmId, expect: Generation, incarnation: Incarnation) -> ApplyResult {
         let by = self.proposal.by;
         let vm = self.vm_at(id, expect)?;
         let Some(owner) = vm.phase.owner() else { return Err(Refusal::wrong_phase(vm, "it is not running")) };
-        if owner.node != by {
-            return Err(Refusal::not_owner(vm, by, format!("it runs on {}", self.node_name(owner.node))));
-        }
-        if owner.incarnation != incarnation {
-            return Err(Refusal::stale(vm, Owner { node: by, incarnation }, owner.incarnation));
-        }
-        self.check_incarnation(vm, owner)?;
+        self.check_proposed_by(vm, owner, incarnation)?;
         let then = if vm.desired == DesiredState::Running { "restarting it" } else { "stopping it immediately" };
         let text = format!("VM {} is hung on {}: its watchdog has expired; {then}", vm.spec.name, self.node_name(by));
         let vm = self.vm_mut(id)?;
@@ -114,7 +99,7 @@ impl LogEntryApplier<'_> {
         Ok(Outcome::Owned(generation))
     }
 
-    pub(super) fn rename_volume(&mut self, id: VolumeId, name: &str) -> Result<Outcome, Refusal> {
+    pub(super) fn rename_volume(&mut self, id: VolumeId, name: &str) -> ApplyResult {
         let old = self.volume(id)?.name.clone();
         check_name("name", name)?;
         if self.state.volumes.values().any(|volume| volume.name == name && volume.id != id) {
@@ -127,10 +112,7 @@ impl LogEntryApplier<'_> {
                 volume.name = format!("{name}@{}", snapshot.label);
             }
         }
-        self.event(
-            EventSubject { volume: Some(id), ..EventSubject::default() },
-            format!("volume {old} was renamed to {name}"),
-        );
+        self.event(EventSubject::volume(id), format!("volume {old} was renamed to {name}"));
         Ok(Outcome::Done)
     }
 
@@ -145,12 +127,8 @@ impl LogEntryApplier<'_> {
             nics.map(|nic| nic.mac).any(|its| its == mac)
         };
         let taken = spec.nics.iter().find_map(|nic| Some((nic.mac, others().find(|vm| has(vm, nic.mac))?)));
-        match taken {
-            Some((mac, vm)) => {
-                Err(Refusal::invalid("nics", format!("{mac} is used by VM {}; choose another", vm.spec.name)))
-            }
-            None => Ok(()),
-        }
+        let Some((mac, vm)) = taken else { return Ok(()) };
+        Err(Refusal::invalid("nics", format!("{mac} is used by VM {}; choose another", vm.spec.name)))
     }
 
     /// Checks that a VM can have these volumes in place of its own.

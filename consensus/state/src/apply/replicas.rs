@@ -6,7 +6,7 @@
 
 use alloc::{format, string::String};
 
-use super::{EventSubject, LogEntryApplier, require_operator};
+use super::{ApplyResult, EventSubject, LogEntryApplier, require_operator};
 use crate::{
     command::{Outcome, Refusal},
     frozen_reason_texts::LEFT_SET,
@@ -17,7 +17,7 @@ use crate::{
 };
 
 impl LogEntryApplier<'_> {
-    pub(super) fn mark_replica_created(&mut self, id: VolumeId, replica: ReplicaId) -> Result<Outcome, Refusal> {
+    pub(super) fn mark_replica_created(&mut self, id: VolumeId, replica: ReplicaId) -> ApplyResult {
         let known = self.own_replica(id, replica)?;
         if known.is_healthy() {
             return Ok(Outcome::Done);
@@ -33,12 +33,7 @@ impl LogEntryApplier<'_> {
     }
 
     /// The writer decides what this means for the set.
-    pub(super) fn mark_replica_failed(
-        &mut self,
-        id: VolumeId,
-        replica: ReplicaId,
-        reason: &str,
-    ) -> Result<Outcome, Refusal> {
+    pub(super) fn mark_replica_failed(&mut self, id: VolumeId, replica: ReplicaId, reason: &str) -> ApplyResult {
         let reason = clip(reason, FAILURE_REASON_MAX);
         if self.own_replica(id, replica)?.failed.as_ref() == Some(&reason) {
             return Ok(Outcome::Done);
@@ -50,7 +45,7 @@ impl LogEntryApplier<'_> {
         Ok(Outcome::Done)
     }
 
-    pub(super) fn add_replica(&mut self, id: VolumeId, pool: PoolId, version: u64) -> Result<Outcome, Refusal> {
+    pub(super) fn add_replica(&mut self, id: VolumeId, pool: PoolId, version: u64) -> ApplyResult {
         let volume = self.volume_at_version(id, version)?;
         self.check_new_replica(volume, pool)?;
         let replica = self.new_replica(id, pool)?;
@@ -58,12 +53,7 @@ impl LogEntryApplier<'_> {
         Ok(Outcome::ReplicaAdded(replica))
     }
 
-    pub(super) fn remove_replica(
-        &mut self,
-        id: VolumeId,
-        replica: ReplicaId,
-        version: u64,
-    ) -> Result<Outcome, Refusal> {
+    pub(super) fn remove_replica(&mut self, id: VolumeId, replica: ReplicaId, version: u64) -> ApplyResult {
         let volume = self.volume_at_version(id, version)?;
         self.find_replica(volume, replica)?;
         if let Some(moving) = volume.moving.filter(|moving| replica == moving.from || replica == moving.to) {
@@ -88,16 +78,14 @@ impl LogEntryApplier<'_> {
         expect: Generation,
         version: u64,
         operator: &str,
-    ) -> Result<Outcome, Refusal> {
+    ) -> ApplyResult {
         self.volume_at(id, expect)?;
         let volume = self.volume_at_version(id, version)?;
         let known = self.find_replica(volume, replica)?;
         let location = self.state.pool_location(known.pool);
         if volume.set.contains(&replica) {
-            return Err(Refusal::volume(
-                volume,
-                format!("its replica in {location} is in sync: there is nothing to accept"),
-            ));
+            let why = format!("its replica in {location} is in sync: there is nothing to accept");
+            return Err(Refusal::volume(volume, why));
         }
         if !known.is_healthy() {
             return Err(Refusal::volume(volume, format!("its replica in {location} is unusable, too")));
@@ -116,7 +104,7 @@ impl LogEntryApplier<'_> {
             "{operator} declared the in-sync replicas of volume {} lost; the replica in {location} is used from now on",
             volume.name
         );
-        self.event(EventSubject { volume: Some(id), ..EventSubject::default() }, text);
+        self.event(EventSubject::volume(id), text);
         let volume = self.volume_mut(id)?;
         if volume.holder.is_some() {
             // The leader cannot reach the holder's node.
@@ -134,16 +122,14 @@ impl LogEntryApplier<'_> {
         generation: Generation,
         version: u64,
         why: &str,
-    ) -> Result<Outcome, Refusal> {
+    ) -> ApplyResult {
         let volume = self.volume_for_writer(id, generation, version)?;
         self.find_replica(volume, replica)?;
         let member = volume.set.contains(&replica);
         if member && volume.set.len() == 1 {
             let location = self.state.replica_location(volume, replica);
-            return Err(Refusal::volume(
-                volume,
-                format!("its replica in {location} is the last in sync, and cannot leave the in-sync set"),
-            ));
+            let why = format!("its replica in {location} is the last in sync, and cannot leave the in-sync set");
+            return Err(Refusal::volume(volume, why));
         }
         let version = self.volume_mut(id)?.change_set(|set| {
             set.remove(&replica);
@@ -162,7 +148,7 @@ impl LogEntryApplier<'_> {
         replica: ReplicaId,
         generation: Generation,
         version: u64,
-    ) -> Result<Outcome, Refusal> {
+    ) -> ApplyResult {
         let volume = self.volume_for_writer(id, generation, version)?;
         let known = self.find_replica(volume, replica)?;
         let location = self.state.pool_location(known.pool);

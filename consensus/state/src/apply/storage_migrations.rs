@@ -5,7 +5,7 @@
 
 use alloc::format;
 
-use super::{EventSubject, LogEntryApplier, migrations::check_bandwidth};
+use super::{ApplyResult, EventSubject, LogEntryApplier, migrations::check_bandwidth};
 use crate::{
     command::{Outcome, Refusal, ReplicaDigestComparison},
     id::{Generation, OpId, PoolId, ReplicaId, VolumeId},
@@ -24,7 +24,7 @@ impl LogEntryApplier<'_> {
         keep_ms: u64,
         bandwidth: Option<u64>,
         version: u64,
-    ) -> Result<Outcome, Refusal> {
+    ) -> ApplyResult {
         let (op, at) = (self.proposal.id, self.proposal.at);
         if self.state.operations.contains_key(&op) {
             // A repeated proposal, as in a VM migration.
@@ -48,16 +48,7 @@ impl LogEntryApplier<'_> {
         self.volume_mut(id)?.moving = Some(StorageMigration { op, from, to, kept: None });
         let kind =
             OperationKind::MoveVolume { volume: id, volume_name, from, to, from_place, to_place, keep_ms, bandwidth };
-        let operation = Operation {
-            id: op,
-            kind,
-            cancel: false,
-            index: self.position.index,
-            started: at,
-            begun: Some(at),
-            ended: None,
-        };
-        self.state.operations.insert(op, operation);
+        self.insert_operation(kind, Some(at));
         self.event(EventSubject { op: Some(op), volume: Some(id), ..EventSubject::default() }, text);
         Ok(Outcome::Accepted(op))
     }
@@ -81,7 +72,7 @@ impl LogEntryApplier<'_> {
         generation: Generation,
         version: u64,
         comparison: &ReplicaDigestComparison,
-    ) -> Result<Outcome, Refusal> {
+    ) -> ApplyResult {
         let volume = self.volume_for_writer(id, generation, version)?;
         let moving = find_migration(volume, op)?;
         if volume.migration_stage() != Some(StorageMigrationStage::Comparing) {
@@ -95,10 +86,8 @@ impl LogEntryApplier<'_> {
                 self.volume_mut(id)?.moving = Some(StorageMigration { kept: Some(kept), ..moving });
                 let old = self.state.volumes.get(&id).map(|it| self.state.replica_location(it, moving.from));
                 let old = old.unwrap_or_default();
-                self.event(
-                    about,
-                    format!("volume {name} has migrated to {location}; the replica in {old} is kept for now"),
-                );
+                let text = format!("volume {name} has migrated to {location}; the replica in {old} is kept for now");
+                self.event(about, text);
             }
             ReplicaDigestComparison::Different(mismatch) => {
                 let reason = format!("the copy in {location} is not equal to what it was copied from: {mismatch}");
@@ -123,7 +112,7 @@ impl LogEntryApplier<'_> {
     }
 
     /// Removes the old replica. The proposer has waited for the retention time; no clock is read here.
-    pub(super) fn end_storage_migration(&mut self, id: VolumeId, op: OpId, version: u64) -> Result<Outcome, Refusal> {
+    pub(super) fn end_storage_migration(&mut self, id: VolumeId, op: OpId, version: u64) -> ApplyResult {
         let volume = self.volume_at_version(id, version)?;
         let moving = find_migration(volume, op)?;
         if self.is_vm_migration(op) && self.state.operations.get(&op).is_some_and(|it| it.ended.is_none()) {
@@ -161,16 +150,14 @@ impl LogEntryApplier<'_> {
 
     /// Takes effect immediately: nothing has to stop first, and writes still in flight go to a replica that does not
     /// count.
-    pub(super) fn cancel_storage_migration(&mut self, id: VolumeId, op: OpId) -> Result<Outcome, Refusal> {
+    pub(super) fn cancel_storage_migration(&mut self, id: VolumeId, op: OpId) -> ApplyResult {
         let volume = self.volume(id)?;
         let moving = find_migration(volume, op)?;
         self.check_redundant(volume, moving.to)?;
         let (name, new) = (volume.name.clone(), self.state.replica_location(volume, moving.to));
 
         self.discard_new_replica(id, moving)?;
-        if let Some(operation) = self.state.operations.get_mut(&op) {
-            operation.cancel = true;
-        }
+        self.mark_cancelled(op);
         self.end_operation(op, OperationResult::Cancelled);
         let text = format!("a user cancelled the migration of volume {name} to {new}; it stays where it was");
         self.event(EventSubject { op: Some(op), volume: Some(id), ..EventSubject::default() }, text);

@@ -2,7 +2,7 @@
 
 use alloc::format;
 
-use super::{EventSubject, LogEntryApplier};
+use super::{ApplyResult, EventSubject, LogEntryApplier};
 use crate::{
     command::{Outcome, Refusal},
     id::{Generation, NodeId, OpId, VmId},
@@ -12,7 +12,7 @@ use crate::{
 };
 
 impl LogEntryApplier<'_> {
-    pub(super) fn create_vm(&mut self, spec: &VmSpec, home: NodeId, desired: DesiredState) -> Result<Outcome, Refusal> {
+    pub(super) fn create_vm(&mut self, spec: &VmSpec, home: NodeId, desired: DesiredState) -> ApplyResult {
         spec.validate()?;
         let home_name = self.host(home)?.name.clone();
         self.check_unique(spec, None)?;
@@ -57,12 +57,7 @@ impl LogEntryApplier<'_> {
     }
 
     /// Any node may pass on a user's request. Allowed in every phase: the owner sees it and acts.
-    pub(super) fn set_desired(
-        &mut self,
-        id: VmId,
-        desired: DesiredState,
-        home: Option<NodeId>,
-    ) -> Result<Outcome, Refusal> {
+    pub(super) fn set_desired(&mut self, id: VmId, desired: DesiredState, home: Option<NodeId>) -> ApplyResult {
         let vm = self.vm(id)?;
         let before = (vm.desired, vm.home);
         let home = home.unwrap_or(vm.home);
@@ -93,7 +88,7 @@ impl LogEntryApplier<'_> {
         Ok(Outcome::Done)
     }
 
-    pub(super) fn delete_vm(&mut self, id: VmId) -> Result<Outcome, Refusal> {
+    pub(super) fn delete_vm(&mut self, id: VmId) -> ApplyResult {
         let vm = self.vm(id)?;
         if vm.desired == DesiredState::Running || !matches!(vm.phase, VmOwnershipPhase::Stopped { .. }) {
             let reason = format!("it is not stopped; run `pollux vm stop {}` first", vm.spec.name);
@@ -102,15 +97,13 @@ impl LogEntryApplier<'_> {
         let text = format!("VM {} was deleted", vm.spec.name);
         self.assign_disks(id, None);
         self.state.vms.remove(&id);
-        self.event(EventSubject { vm: Some(id), ..EventSubject::default() }, text);
+        self.event(EventSubject::vm(id), text);
         Ok(Outcome::Done)
     }
 
     /// A request, not an order: the source sees it and aborts, unless the switchover was committed first.
-    pub(super) fn cancel(&mut self, op: OpId) -> Result<Outcome, Refusal> {
-        let Some(operation) = self.state.operations.get(&op) else {
-            return Err(Refusal::NoSuchOperation(op));
-        };
+    pub(super) fn cancel(&mut self, op: OpId) -> ApplyResult {
+        let operation = self.state.operations.get(&op).ok_or(Refusal::NoSuchOperation(op))?;
         if operation.ended.is_some() {
             return if self.keep_operation_replicas(op) { Ok(Outcome::Done) } else { Err(Refusal::Ended(op)) };
         }
@@ -129,9 +122,7 @@ impl LogEntryApplier<'_> {
                 format!("its switchover to {} was committed; it can no longer be cancelled", self.node_name(to));
             return Err(Refusal::wrong_phase(arriving, reason));
         }
-        if let Some(operation) = self.state.operations.get_mut(&op) {
-            operation.cancel = true;
-        }
+        self.mark_cancelled(op);
         if waits {
             self.end_operation(op, OperationResult::Cancelled);
         }

@@ -4,7 +4,7 @@
 use alloc::format;
 
 use super::{
-    EventSubject, LogEntryApplier,
+    ApplyResult, EventSubject, LogEntryApplier,
     volume_snapshots::{check_finished, check_writable},
 };
 use crate::{
@@ -30,16 +30,13 @@ impl LogEntryApplier<'_> {
         expect: Generation,
         incarnation: Incarnation,
         purpose: VolumeHoldPurpose,
-    ) -> Result<Outcome, Refusal> {
+    ) -> ApplyResult {
         let owner = Owner { node: self.proposal.by, incarnation };
         let since = self.proposal.at;
         let volume = self.volume_at(id, expect)?;
         if incarnation == Incarnation::default() || !self.state.is_current(owner) {
-            return Err(Refusal::not_the_writer(
-                volume,
-                owner.node,
-                format!("{owner} is not the current incarnation of that daemon"),
-            ));
+            let why = format!("{owner} is not the current incarnation of that daemon");
+            return Err(Refusal::not_the_writer(volume, owner.node, why));
         }
         self.host(owner.node)?;
         self.check_vm_stopped(volume)?;
@@ -57,10 +54,8 @@ impl LogEntryApplier<'_> {
         }
         if let Some((_, replica)) = volume.pending_replicas().next() {
             let location = self.state.pool_location(replica.pool);
-            return Err(Refusal::volume(
-                volume,
-                format!("its replica in {location} does not exist yet; try again in a moment"),
-            ));
+            let why = format!("its replica in {location} does not exist yet; try again in a moment");
+            return Err(Refusal::volume(volume, why));
         }
         if let Some(hold) =
             self.active_hold(volume).filter(|hold| purpose.is_preemptible() || !hold.purpose.is_preemptible())
@@ -81,7 +76,7 @@ impl LogEntryApplier<'_> {
     }
 
     /// Any incarnation of the holder's node may release it: the work of an earlier one ended with that.
-    pub(super) fn release_hold(&mut self, id: VolumeId, expect: Generation, done: bool) -> Result<Outcome, Refusal> {
+    pub(super) fn release_hold(&mut self, id: VolumeId, expect: Generation, done: bool) -> ApplyResult {
         let by = self.proposal.by;
         let volume = self.volume_at(id, expect)?;
         let Some(hold) = volume.holder.filter(|hold| hold.owner.node == by) else {

@@ -13,7 +13,7 @@ use alloc::{
     vec::Vec,
 };
 
-use super::{EventSubject, LogEntryApplier};
+use super::{ApplyResult, EventSubject, LogEntryApplier};
 use crate::{
     UnixMs,
     command::{Outcome, Refusal, VolumeRollback},
@@ -25,15 +25,9 @@ use crate::{
 
 /// Refuses a read-only volume.
 pub(super) fn check_writable(volume: &Volume) -> Result<(), Refusal> {
-    match &volume.snapshot {
-        Some(snapshot) => {
-            let name = &volume.name;
-            let reason =
-                format!("{name} is a snapshot ({}) and read-only; clone it, and use the clone", snapshot.label);
-            Err(Refusal::volume(volume, reason))
-        }
-        None => Ok(()),
-    }
+    let Some(Snapshot { label, .. }) = &volume.snapshot else { return Ok(()) };
+    let reason = format!("{} is a snapshot ({label}) and read-only; clone it, and use the clone", volume.name);
+    Err(Refusal::volume(volume, reason))
 }
 
 /// Refuses a snapshot that was begun and never finished.
@@ -67,36 +61,27 @@ impl LogEntryApplier<'_> {
         label: &str,
         moment: UnixMs,
         sources: &BTreeSet<ReplicaId>,
-    ) -> Result<Outcome, Refusal> {
+    ) -> ApplyResult {
         check_name("snapshot", label)?;
         let volume = self.volume_at(id, expect)?;
         check_writable(volume)?;
         self.check_writer(volume)?;
         let name = format!("{}@{label}", volume.name);
-        if self.state.volumes.values().any(|volume| volume.name == name) {
-            return Err(Refusal::NameTaken(name));
-        }
-        let of: Option<Vec<_>> = sources
-            .iter()
-            .map(|source| {
-                volume.replicas.get(source).filter(|_| volume.set.contains(source)).map(|it| (*source, it.pool))
-            })
-            .collect();
+        self.check_volume_name_free(&name)?;
+        let in_sync = |source: &ReplicaId| volume.replicas.get(source).filter(|_| volume.set.contains(source));
+        let of: Option<Vec<_>> = sources.iter().map(|source| Some((*source, in_sync(source)?.pool))).collect();
         let Some(of) = of.filter(|of| !of.is_empty()) else {
             return Err(Refusal::volume(volume, "its replicas have changed since; take the snapshot again"));
         };
         let snapshot = Snapshot { of: id, label: label.to_string(), whole: false, generation: expect, moment };
-        let (size, full_name) = (volume.size, name.clone());
+        let size = volume.size;
         let created = self.create_copy(&of, &name, size, Some(snapshot))?;
-        self.event(
-            EventSubject { volume: Some(created), ..EventSubject::default() },
-            format!("snapshot {full_name} is being taken"),
-        );
+        self.event(EventSubject::volume(created), format!("snapshot {name} is being taken"));
         Ok(Outcome::VolumeCreated(created))
     }
 
     /// Keeps only the copies that were created while writes were paused.
-    pub(super) fn finish_snapshot(&mut self, id: VolumeId, created: &BTreeSet<ReplicaId>) -> Result<Outcome, Refusal> {
+    pub(super) fn finish_snapshot(&mut self, id: VolumeId, created: &BTreeSet<ReplicaId>) -> ApplyResult {
         let volume = self.volume(id)?;
         let Some(snapshot) = volume.snapshot.as_ref().filter(|snapshot| !snapshot.whole) else {
             return Err(Refusal::volume(volume, "it is not a pending snapshot"));
@@ -113,17 +98,12 @@ impl LogEntryApplier<'_> {
         let volume = self.volume_mut(id)?;
         volume.snapshot = Some(finished);
         let version = volume.remove_replicas(|id| !created.contains(&id));
-        self.event(EventSubject { volume: Some(id), ..EventSubject::default() }, format!("snapshot {name} was taken"));
+        self.event(EventSubject::volume(id), format!("snapshot {name} was taken"));
         Ok(Outcome::Set(version))
     }
 
     /// A new volume with a snapshot's content, in the same pools.
-    pub(super) fn clone_volume(
-        &mut self,
-        id: VolumeId,
-        name: &str,
-        chosen: &BTreeSet<ReplicaId>,
-    ) -> Result<Outcome, Refusal> {
+    pub(super) fn clone_volume(&mut self, id: VolumeId, name: &str, chosen: &BTreeSet<ReplicaId>) -> ApplyResult {
         check_name("volume", name)?;
         let snapshot = self.volume(id)?;
         if snapshot.snapshot.is_none() {
@@ -134,20 +114,15 @@ impl LogEntryApplier<'_> {
             return Err(Refusal::volume(snapshot, reason));
         }
         check_finished(snapshot)?;
-        if self.state.volumes.values().any(|volume| volume.name == name) {
-            return Err(Refusal::NameTaken(name.to_string()));
-        }
+        self.check_volume_name_free(name)?;
         let (of, size, what) = (usable_sources(snapshot, chosen)?, snapshot.size, snapshot.name.clone());
         let created = self.create_copy(&of, name, size, None)?;
-        self.event(
-            EventSubject { volume: Some(created), ..EventSubject::default() },
-            format!("volume {name} was created as a clone of {what}"),
-        );
+        self.event(EventSubject::volume(created), format!("volume {name} was created as a clone of {what}"));
         Ok(Outcome::VolumeCreated(created))
     }
 
     /// Rolls back all volumes or none, since those of one VM belong together. Each keeps its number of replicas.
-    pub(super) fn roll_back(&mut self, volumes: &[VolumeRollback]) -> Result<Outcome, Refusal> {
+    pub(super) fn roll_back(&mut self, volumes: &[VolumeRollback]) -> ApplyResult {
         let mut plan = BTreeMap::new();
         for VolumeRollback { volume: id, expect, version, to, sources: chosen } in volumes {
             self.volume_at(*id, *expect)?;
@@ -170,16 +145,14 @@ impl LogEntryApplier<'_> {
             let mut replicas = self.allocate_copies(&of);
             let set: BTreeSet<ReplicaId> = replicas.keys().copied().collect();
             for pool in empty {
-                self.state.last_replica = self.state.last_replica.next();
-                let replica = Replica { filling: true, ..Replica::pending(pool) };
-                replicas.insert(self.state.last_replica, replica);
+                replicas.insert(self.next_replica_id(), Replica { filling: true, ..Replica::pending(pool) });
             }
             let volume = self.volume_mut(id)?;
             (volume.replicas, volume.size, volume.incomplete) = (replicas, size, false);
             volume.change_set(|of| *of = set);
             volume.bump_generation();
             let text = format!("volume {} was rolled back to {to}", volume.name);
-            self.event(EventSubject { volume: Some(id), ..EventSubject::default() }, text);
+            self.event(EventSubject::volume(id), text);
         }
         Ok(Outcome::Done)
     }
@@ -219,11 +192,8 @@ impl LogEntryApplier<'_> {
     }
 
     fn allocate_copies(&mut self, of: &[(ReplicaId, PoolId)]) -> BTreeMap<ReplicaId, Replica> {
-        let copy = |(of, pool): &(ReplicaId, PoolId)| {
-            self.state.last_replica = self.state.last_replica.next();
-            (self.state.last_replica, Replica { copies: Some(*of), ..Replica::pending(*pool) })
-        };
-        of.iter().map(copy).collect()
+        let copy = |source, pool| Replica { copies: Some(source), ..Replica::pending(pool) };
+        of.iter().map(|&(source, pool)| (self.next_replica_id(), copy(source, pool))).collect()
     }
 }
 

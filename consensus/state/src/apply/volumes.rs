@@ -7,7 +7,7 @@ use alloc::{
 };
 
 use super::{
-    EventSubject, LogEntryApplier,
+    ApplyResult, EventSubject, LogEntryApplier,
     volume_snapshots::{check_writable, delete_command},
 };
 use crate::{
@@ -24,12 +24,10 @@ use crate::{
 impl LogEntryApplier<'_> {
     /// All replicas start in the in-sync set, and their nodes create them when they see the entry. Nothing is written
     /// before that.
-    pub(super) fn create_volume(&mut self, name: &str, size: u64, pools: &[PoolId]) -> Result<Outcome, Refusal> {
+    pub(super) fn create_volume(&mut self, name: &str, size: u64, pools: &[PoolId]) -> ApplyResult {
         check_name("volume", name)?;
         check_size(size)?;
-        if self.state.volumes.values().any(|volume| volume.name == name) {
-            return Err(Refusal::NameTaken(name.to_string()));
-        }
+        self.check_volume_name_free(name)?;
         if pools.is_empty() || pools.len() > INITIAL_REPLICAS_MAX {
             let reason = format!("{} of them; give 1 to {INITIAL_REPLICAS_MAX}, one for each replica", pools.len());
             return Err(Refusal::invalid("pools", reason));
@@ -38,25 +36,29 @@ impl LogEntryApplier<'_> {
         for pool in pools {
             self.pool(*pool)?;
             if !different.insert(*pool) {
-                let reason = format!(
-                    "{} is listed twice; two replicas in one pool are lost together",
-                    self.pool_locations(&[*pool])
-                );
+                let location = self.state.pool_location(*pool);
+                let reason = format!("{location} is listed twice; two replicas in one pool are lost together");
                 return Err(Refusal::invalid("pools", reason));
             }
         }
         if self.state.volumes.len() >= VOLUMES_MAX {
             return Err(Refusal::full("volumes", VOLUMES_MAX));
         }
-        let mut replicas = BTreeMap::new();
-        for pool in pools {
-            self.state.last_replica = self.state.last_replica.next();
-            replicas.insert(self.state.last_replica, Replica::pending(*pool));
-        }
+        let replicas = pools.iter().map(|pool| (self.next_replica_id(), Replica::pending(*pool))).collect();
         let id = self.new_volume(name, size, replicas, None);
         let text = format!("volume {name} of {} was created in {}", sized(size), self.pool_locations(pools));
-        self.event(EventSubject { volume: Some(id), ..EventSubject::default() }, text);
+        self.event(EventSubject::volume(id), text);
         Ok(Outcome::VolumeCreated(id))
+    }
+
+    pub(super) fn check_volume_name_free(&self, name: &str) -> Result<(), Refusal> {
+        let taken = self.state.volumes.values().any(|volume| volume.name == name);
+        if taken { Err(Refusal::NameTaken(name.to_string())) } else { Ok(()) }
+    }
+
+    pub(super) fn next_replica_id(&mut self) -> ReplicaId {
+        self.state.last_replica = self.state.last_replica.next();
+        self.state.last_replica
     }
 
     /// All of `replicas` are in its set; the first is the authority.
@@ -92,7 +94,7 @@ impl LogEntryApplier<'_> {
     }
 
     /// Nodes that see the volume gone delete their replicas of it.
-    pub(super) fn delete_volume(&mut self, id: VolumeId, expect: Generation) -> Result<Outcome, Refusal> {
+    pub(super) fn delete_volume(&mut self, id: VolumeId, expect: Generation) -> ApplyResult {
         let volume = self.volume_at(id, expect)?;
         self.check_unattached(volume)?;
         self.check_idle(volume)?;
@@ -100,29 +102,24 @@ impl LogEntryApplier<'_> {
         let snapshot =
             self.state.volumes.values().find(|it| it.snapshot.as_ref().is_some_and(|snapshot| snapshot.of == id));
         if let Some(snapshot) = snapshot {
-            let reason = format!(
-                "it has snapshots, such as {}; delete them first, this one with `{}`",
-                snapshot.name,
-                delete_command(snapshot)
-            );
+            let (name, command) = (&snapshot.name, delete_command(snapshot));
+            let reason = format!("it has snapshots, such as {name}; delete them first, this one with `{command}`");
             return Err(Refusal::volume(volume, reason));
         }
         let text = format!("volume {} was deleted", volume.name);
         self.state.volumes.remove(&id);
-        self.event(EventSubject { volume: Some(id), ..EventSubject::default() }, text);
+        self.event(EventSubject::volume(id), text);
         Ok(Outcome::Done)
     }
 
-    pub(super) fn grow_volume(&mut self, id: VolumeId, size: u64) -> Result<Outcome, Refusal> {
+    pub(super) fn grow_volume(&mut self, id: VolumeId, size: u64) -> ApplyResult {
         let volume = self.volume(id)?;
         check_writable(volume)?;
         check_size(size)?;
         if size <= volume.size {
             let (now, requested) = (sized(volume.size), sized(size));
-            return Err(Refusal::volume(
-                volume,
-                format!("its size is {now}, and {requested} is not larger; a volume can only grow"),
-            ));
+            let why = format!("its size is {now}, and {requested} is not larger; a volume can only grow");
+            return Err(Refusal::volume(volume, why));
         }
         if self.state.level >= ONLINE_GROW_SINCE {
             self.check_online_grow(volume)?;
@@ -137,7 +134,7 @@ impl LogEntryApplier<'_> {
             volume.bump_generation();
         }
         let text = format!("volume {} was grown to {}", volume.name, sized(size));
-        self.event(EventSubject { volume: Some(id), ..EventSubject::default() }, text);
+        self.event(EventSubject::volume(id), text);
         Ok(Outcome::Done)
     }
 

@@ -366,13 +366,11 @@ impl VmCommand {
     /// The cluster level that the command needs.
     pub(crate) fn level(&self) -> u32 {
         match self {
-            Self::ChangeVm {
-                change:
-                    VmSpecChange { placement: Some(_), .. }
-                    | VmSpecChange { protection: Some(_), .. }
-                    | VmSpecChange { expect: Some(_), .. },
-                ..
-            } => REVISIONS_SINCE,
+            Self::ChangeVm { change, .. }
+                if change.placement.is_some() || change.protection.is_some() || change.expect.is_some() =>
+            {
+                REVISIONS_SINCE
+            }
             Self::ChangeVm { change, .. } if change.screen.is_some() => SCREENS_SINCE,
             Self::ChangeVm { change, .. } if change.nics.iter().flatten().any(Nic::has_vlans) => VLANS_SINCE,
             Self::Plug { device: HotpluggableDevice::Nic(nic), .. } if nic.has_vlans() => VLANS_SINCE,

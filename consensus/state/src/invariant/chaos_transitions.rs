@@ -2,7 +2,7 @@
 
 use alloc::format;
 
-use super::{ClusterStateTransition, InvariantViolation, require};
+use super::{CheckResult, Transition, require};
 use crate::{
     chaos::{ALLOWED_MS_MAX, CLOCK_SKEW_MS, ChaosState, FAULT_MS, FaultInjectionPermission, FaultKind},
     command::{ChaosCommand, Command, Proposal},
@@ -10,9 +10,7 @@ use crate::{
 };
 
 /// Checks that faults are permitted beforehand, and one at a time.
-pub(super) fn check_chaos(
-    ClusterStateTransition { before, after, proposal }: ClusterStateTransition<'_>,
-) -> Result<(), InvariantViolation> {
+pub(super) fn check_chaos(Transition { before, after, proposal }: Transition<'_>) -> CheckResult {
     let (was, is) = (&before.chaos, &after.chaos);
     if was == is {
         return Ok(());
@@ -29,11 +27,8 @@ pub(super) fn check_chaos(
         ChaosCommand::BeginFault { permission, kind, ms, .. } => {
             let alone = was.fault.as_ref().is_none_or(|other| other.until.saturating_add(CLOCK_SKEW_MS) <= proposal.at);
             require(alone, "only one node has an injected fault at a time", describe)?;
-            require(
-                was_permitted(was, proposal, *permission, *kind),
-                "an injected fault needs prior permission",
-                describe,
-            )?;
+            let rule = "an injected fault needs prior permission";
+            require(was_permitted(was, proposal, *permission, *kind), rule, describe)?;
             let until = proposal.at.saturating_add(*ms);
             let its = is.fault.as_ref().is_some_and(|new| (new.node, new.until) == (proposal.by, until));
             let left = |chaos: &ChaosState| chaos.permission.as_ref().map_or(0, |permission| permission.left);

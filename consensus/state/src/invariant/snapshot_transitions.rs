@@ -2,34 +2,26 @@
 
 use alloc::{format, string::String};
 
-use super::{ClusterStateTransition, InvariantViolation, require, volumes::describe_volume};
+use super::{CheckResult, Transition, require, volumes::describe_volume};
 use crate::{
     command::{Command, VolumeCommand, VolumeRollback},
     id::ReplicaId,
     volume::{Replica, Snapshot, Volume},
 };
 
-impl ClusterStateTransition<'_> {
+impl Transition<'_> {
     /// The rollback of this volume, if the proposal has one. It replaces all content-related fields together.
     pub(super) fn rollback_of(&self, old: &Volume) -> Option<VolumeRollback> {
         let Command::RollBack { volumes } = &self.proposal.command else { return None };
         volumes.iter().find(|it| (it.volume, it.expect, it.version) == (old.id, old.generation, old.version)).cloned()
     }
 
-    pub(super) fn check_rollback(
-        &self,
-        old: &Volume,
-        new: &Volume,
-        to: VolumeRollback,
-    ) -> Result<(), InvariantViolation> {
+    pub(super) fn check_rollback(&self, old: &Volume, new: &Volume, to: VolumeRollback) -> CheckResult {
         let what = || describe_change(old, new);
         let snapshot = self.before.volumes.get(&to.to);
         let its = snapshot.is_some_and(|it| it.snapshot.as_ref().is_some_and(|s| s.of == old.id && s.whole));
-        require(
-            its && snapshot.is_some_and(|it| it.size == new.size),
-            "a volume is rolled back only to its own snapshot",
-            what,
-        )?;
+        let rule = "a volume is rolled back only to its own snapshot";
+        require(its && snapshot.is_some_and(|it| it.size == new.size), rule, what)?;
         let copies = |(id, replica): (&ReplicaId, &Replica)| {
             let of = replica.copies.zip(snapshot).and_then(|(of, snapshot)| snapshot.replicas.get(&of));
             *id > self.before.last_replica
@@ -53,7 +45,7 @@ impl ClusterStateTransition<'_> {
     }
 
     /// A snapshot keeps its point in time, and is finished once.
-    pub(super) fn check_snapshot(&self, old: &Volume, new: &Volume) -> Result<(), InvariantViolation> {
+    pub(super) fn check_snapshot(&self, old: &Volume, new: &Volume) -> CheckResult {
         let what = || describe_change(old, new);
         let kept = old.snapshot.clone().map(|snapshot| Snapshot { whole: true, ..snapshot });
         let same = old.snapshot == new.snapshot || (self.finishes_snapshot(old) && new.snapshot == kept);
@@ -81,6 +73,6 @@ impl ClusterStateTransition<'_> {
     }
 }
 
-fn describe_change(old: &Volume, new: &Volume) -> String {
+pub(super) fn describe_change(old: &Volume, new: &Volume) -> String {
     format!("{} became {}", describe_volume(old), describe_volume(new))
 }

@@ -2,7 +2,7 @@
 
 use alloc::{collections::BTreeSet, format, string::ToString};
 
-use super::{InvariantViolation, require};
+use super::{CheckResult, InvariantViolation, require};
 use crate::{
     ClusterState,
     id::{Generation, Incarnation, NodeId, Owner},
@@ -11,7 +11,10 @@ use crate::{
         TOKENS_MAX, VMS_MAX, VOLUMES_MAX,
     },
     operation::{Operation, OperationKind},
-    vm::{PairRole, StopCause, Vm, VmOwnershipPhase},
+    vm::{
+        PairRole, StopCause, Vm,
+        VmOwnershipPhase::{Arriving, Moving, Running, Stopped},
+    },
 };
 
 impl ClusterState {
@@ -31,7 +34,7 @@ impl ClusterState {
         self.check_operations()
     }
 
-    fn check_bounds(&self) -> Result<(), InvariantViolation> {
+    fn check_bounds(&self) -> CheckResult {
         let sizes = [
             ("nodes", self.nodes.len(), NODES_MAX),
             ("removed nodes", self.removed.len(), REMOVED_MAX),
@@ -48,18 +51,17 @@ impl ClusterState {
         })
     }
 
-    fn check_history(&self) -> Result<(), InvariantViolation> {
+    fn check_history(&self) -> CheckResult {
         let order: BTreeSet<_> = self.outcome_order.iter().collect();
         let same = order.len() == self.outcome_order.len() && order.iter().copied().eq(self.outcomes.keys());
-        require(same, "each recorded outcome appears once in the eviction order", || {
-            format!("{} outcomes, {} entries", self.outcomes.len(), self.outcome_order.len())
-        })?;
+        let rule = "each recorded outcome appears once in the eviction order";
+        require(same, rule, || format!("{} outcomes, {} entries", self.outcomes.len(), self.outcome_order.len()))?;
         let numbers = self.events.iter().rev().map(|event| event.number);
         let gapless = numbers.eq((1..=self.last_event).rev().take(self.events.len()));
         require(gapless, "events are numbered without gaps up to the last", || format!("last is {}", self.last_event))
     }
 
-    fn check_nodes(&self) -> Result<(), InvariantViolation> {
+    fn check_nodes(&self) -> CheckResult {
         if self.cluster.is_none() {
             let nobody = self.nodes.is_empty() && self.vms.is_empty() && self.tokens.is_empty();
             let nothing = self.pools.is_empty() && self.volumes.is_empty();
@@ -90,7 +92,7 @@ impl ClusterState {
         Ok(())
     }
 
-    fn check_witnesses(&self) -> Result<(), InvariantViolation> {
+    fn check_witnesses(&self) -> CheckResult {
         self.nodes.values().filter(|node| node.witness).try_for_each(|node| {
             let has = |vm: &Vm| {
                 let runs = vm.phase.owner().is_some_and(|owner| owner.node == node.id);
@@ -102,7 +104,7 @@ impl ClusterState {
         })
     }
 
-    fn check_names(&self) -> Result<(), InvariantViolation> {
+    fn check_names(&self) -> CheckResult {
         let (mut names, mut keys) = (BTreeSet::new(), BTreeSet::new());
         for node in self.nodes.values() {
             require(names.insert(&node.name), "names of nodes are unique", || node.name.clone())?;
@@ -120,9 +122,9 @@ impl ClusterState {
         Ok(())
     }
 
-    fn check_vm(&self, vm: &Vm) -> Result<(), InvariantViolation> {
+    fn check_vm(&self, vm: &Vm) -> CheckResult {
         if let Some(pair) = &vm.pair {
-            let runs = matches!(vm.phase, VmOwnershipPhase::Running { owner } if owner.node != pair.secondary.node);
+            let runs = matches!(vm.phase, Running { owner } if owner.node != pair.secondary.node);
             require(runs, "only a VM that runs has a secondary, on another node", || vm.spec.name.clone())?;
             require(self.nodes.contains_key(&pair.secondary.node), "a secondary is a member", || vm.spec.name.clone())?;
             let lacks = self.unsynced_volume_on(&vm.spec, pair.secondary.node);
@@ -138,12 +140,12 @@ impl ClusterState {
             let same = now == (&next.name, next.autostart, next.priority, &next.disks) && next.validate().is_ok();
             require(same, "a VM's pending specification is valid, with the same name and volumes", name)?;
         }
-        let alone = matches!(vm.phase, VmOwnershipPhase::Running { .. }) && vm.pair.is_none();
+        let alone = matches!(vm.phase, Running { .. }) && vm.pair.is_none();
         require(vm.taken.is_none() || alone, "no pair or migration starts before a takeover is complete", name)?;
         let waits = vm.next.is_some() || vm.reboot.is_some();
         require(!waits || vm.phase.owner().is_some(), "only a running VM has a pending change or reboot", name)?;
         require(self.nodes.contains_key(&vm.home), "a VM's home is a member", name)?;
-        let new = vm.phase == VmOwnershipPhase::Stopped { cause: StopCause::New };
+        let new = vm.phase == Stopped { cause: StopCause::New };
         require(new == (vm.generation == Generation(0)), "a VM is at generation 0 exactly if it never ran", name)?;
 
         let Some(owner) = vm.phase.owner() else { return Ok(()) };
@@ -153,11 +155,8 @@ impl ClusterState {
         };
         require(from.node == vm.home, "a migrating VM's home is the source", name)?;
         require(from.node != to.node, "a migration's source and target differ", name)?;
-        require(
-            self.has_existed(from) && self.has_existed(to),
-            "a migration's source and target are incarnations that have existed",
-            name,
-        )?;
+        let rule = "a migration's source and target are incarnations that have existed";
+        require(self.has_existed(from) && self.has_existed(to), rule, name)?;
         let operation = self.operations.get(&op);
         let runs = operation.is_some_and(|operation| operation.ended.is_none());
         require(runs, "a migration's operation exists and has not ended", name)?;
@@ -168,17 +167,14 @@ impl ClusterState {
         require(same, "a migration matches its operation", name)
     }
 
-    fn check_successor(&self, vm: &Vm) -> Result<(), InvariantViolation> {
+    fn check_successor(&self, vm: &Vm) -> CheckResult {
         let Some(successor) = vm.successor else { return Ok(()) };
         let name = || format!("VM {}: {successor:?}", vm.spec.name);
-        let runs = matches!(vm.phase, VmOwnershipPhase::Running { .. }) && vm.taken.is_none();
+        let runs = matches!(vm.phase, Running { .. }) && vm.taken.is_none();
         require(runs, "only a VM that runs has a successor", name)?;
         let moves = self.operations.get(&successor.op).is_some_and(|it| it.begun.is_some() && it.ended.is_none());
-        require(
-            moves == (successor.of == PairRole::Owner),
-            "a successor belongs to a migration exactly if it replaces the owner",
-            name,
-        )?;
+        let rule = "a successor belongs to a migration exactly if it replaces the owner";
+        require(moves == (successor.of == PairRole::Owner), rule, name)?;
         if vm.pending_successor().is_none() {
             return require(successor.of == PairRole::Owner, "only the successor of an owner runs the VM", name);
         }
@@ -191,14 +187,11 @@ impl ClusterState {
             successor.from == replaced && first.node != second.node && is_fit
         };
         let (owner, secondary) = vm.owner_and_secondary();
-        require(
-            owner.zip(secondary).is_some_and(fits),
-            "a successor is pending only while it could assume its role",
-            name,
-        )
+        let rule = "a successor is pending only while it could assume its role";
+        require(owner.zip(secondary).is_some_and(fits), rule, name)
     }
 
-    fn check_outages(&self) -> Result<(), InvariantViolation> {
+    fn check_outages(&self) -> CheckResult {
         self.failovers.outages.iter().try_for_each(|(id, outage)| {
             let its = |vm: &Vm| vm.phase.owner().is_none_or(|owner| owner == outage.to);
             let its = self.vms.get(id).is_some_and(its);
@@ -206,22 +199,18 @@ impl ClusterState {
         })
     }
 
-    fn check_operations(&self) -> Result<(), InvariantViolation> {
+    fn check_operations(&self) -> CheckResult {
         for (id, operation) in &self.operations {
             require(*id == operation.id, "an operation is keyed by its ID", || operation.id.to_string())?;
             if operation.ended.is_none() {
-                let vms = self
-                    .vms
-                    .values()
-                    .filter(|vm| vm.display_phase().migration().is_some_and(|(op, ..)| op == *id))
-                    .count();
+                let migrates = |vm: &&Vm| vm.display_phase().migration().is_some_and(|(op, ..)| op == *id);
+                let vms = self.vms.values().filter(migrates).count();
                 let volumes = self.migrating_volumes(*id).count();
                 if let OperationKind::Drain { node, .. } = operation.kind {
                     let requested = self.nodes.get(&node).and_then(|node| node.drain.as_ref());
                     let its = requested.is_some_and(|drain| drain.op == *id) && (vms, volumes) == (0, 0);
-                    require(its, "a node is drained by one operation, which migrates nothing itself", || {
-                        id.to_string()
-                    })?;
+                    let rule = "a node is drained by one operation, which migrates nothing itself";
+                    require(its, rule, || id.to_string())?;
                     continue;
                 }
                 let OperationKind::Migrate { vm, cold, .. } = operation.kind else {
@@ -241,18 +230,15 @@ impl ClusterState {
         }
         let copying = |node: NodeId| {
             let ends = |vm: &&Vm| match vm.display_phase() {
-                VmOwnershipPhase::Moving { from, to, .. } => from.node == node || to.node == node,
-                VmOwnershipPhase::Stopped { .. }
-                | VmOwnershipPhase::Running { .. }
-                | VmOwnershipPhase::Arriving { .. } => false,
+                Moving { from, to, .. } => from.node == node || to.node == node,
+                Stopped { .. } | Running { .. } | Arriving { .. } => false,
             };
             self.vms.values().filter(ends).count()
         };
         self.nodes.keys().try_for_each(|node| {
             let moves = copying(*node);
-            require(moves <= MIGRATIONS_PER_NODE_MAX, "concurrent migrations per node are limited", || {
-                format!("{node}: {moves}")
-            })
+            let rule = "concurrent migrations per node are limited";
+            require(moves <= MIGRATIONS_PER_NODE_MAX, rule, || format!("{node}: {moves}"))
         })
     }
 

@@ -6,7 +6,7 @@ use alloc::{
 };
 
 use super::{
-    ClusterStateTransition, InvariantViolation, chaos_transitions::check_chaos, require,
+    CheckResult, InvariantViolation, Transition, chaos_transitions::check_chaos, require,
     volume_transitions::check_disks,
 };
 use crate::{
@@ -15,7 +15,11 @@ use crate::{
     id::{NodeId, Owner, VmId},
     node::Node,
     operation::{Operation, OperationKind, OperationResult},
-    vm::{DesiredState, LockstepPair, PendingTakeover, StopCause, Vm, VmOwnershipPhase, VmSpec},
+    vm::{
+        DesiredState, LockstepPair, PendingTakeover, StopCause, Vm,
+        VmOwnershipPhase::{Arriving, Moving, Running, Stopped},
+        VmSpec,
+    },
 };
 
 /// Checks that `proposal`, with this outcome, may lead from `before` to `after`. Call [`ClusterState::check`] on
@@ -29,11 +33,9 @@ pub fn check(
     proposal: &Proposal,
     outcome: &Outcome,
 ) -> Result<(), InvariantViolation> {
-    require(
-        after.outcomes.get(&proposal.id).map(|applied| &applied.outcome) == Some(outcome),
-        "an outcome is recorded as it was returned",
-        || format!("{outcome:?}"),
-    )?;
+    let rule = "an outcome is recorded as it was returned";
+    let recorded = after.outcomes.get(&proposal.id).map(|applied| &applied.outcome);
+    require(recorded == Some(outcome), rule, || format!("{outcome:?}"))?;
     if let Some(first) = before.outcomes.get(&proposal.id) {
         let same = &first.outcome == outcome && before == after;
         return require(same, "a repeated proposal changes nothing and has the same outcome", || {
@@ -43,7 +45,7 @@ pub fn check(
     if let Outcome::Refused(refusal) = outcome {
         return require(same_except_outcomes(before, after), "a refusal changes nothing", || refusal.to_string());
     }
-    let transition = ClusterStateTransition { before, after, proposal };
+    let transition = Transition { before, after, proposal };
     check_nodes(transition)?;
     check_vms(transition)?;
     check_failovers(transition)?;
@@ -54,46 +56,11 @@ pub fn check(
 }
 
 fn same_except_outcomes(before: &ClusterState, after: &ClusterState) -> bool {
-    let ClusterState {
-        cluster,
-        nodes,
-        last_node,
-        tokens,
-        vms,
-        last_vm,
-        operations,
-        events,
-        last_event,
-        outcomes: _,
-        outcome_order: _,
-        removed,
-        pools,
-        last_pool,
-        volumes,
-        last_volume,
-        last_replica,
-        level,
-        healing,
-        former,
-        failovers,
-        chaos,
-        access,
-        availability,
-    } = before;
-    (cluster, nodes, last_node, tokens) == (&after.cluster, &after.nodes, &after.last_node, &after.tokens)
-        && (level, healing) == (&after.level, &after.healing)
-        && (removed, former) == (&after.removed, &after.former)
-        && (failovers, chaos, access) == (&after.failovers, &after.chaos, &after.access)
-        && *availability == after.availability
-        && (vms, last_vm, operations) == (&after.vms, &after.last_vm, &after.operations)
-        && (events, last_event) == (&after.events, &after.last_event)
-        && (pools, last_pool) == (&after.pools, &after.last_pool)
-        && (volumes, last_volume, last_replica) == (&after.volumes, &after.last_volume, &after.last_replica)
+    let (outcomes, outcome_order) = (after.outcomes.clone(), after.outcome_order.clone());
+    *after == ClusterState { outcomes, outcome_order, ..before.clone() }
 }
 
-fn check_nodes(
-    ClusterStateTransition { before, after, proposal }: ClusterStateTransition<'_>,
-) -> Result<(), InvariantViolation> {
+fn check_nodes(Transition { before, after, proposal }: Transition<'_>) -> CheckResult {
     require(before.cluster.is_none() || before.cluster == after.cluster, "a cluster keeps its identity", || {
         format!("{:?} became {:?}", before.cluster, after.cluster)
     })?;
@@ -118,14 +85,13 @@ fn check_nodes(
     })?;
     let admitting = matches!(proposal.command, Command::Found { .. } | Command::Join { .. });
     let most = usize::from(admitting);
-    require(minted.count() <= most, "a node is admitted by bootstrap or join, one at a time", || {
-        format!("{} nodes became {}", before.nodes.len(), after.nodes.len())
-    })
+    let rule = "a node is admitted by bootstrap or join, one at a time";
+    require(minted.count() <= most, rule, || format!("{} nodes became {}", before.nodes.len(), after.nodes.len()))
 }
 
 /// A node is removed only on request, in the incarnation that the user saw, when it owns nothing; and its removal is
 /// recorded.
-fn check_removed(after: &ClusterState, old: &Node, proposal: &Proposal) -> Result<(), InvariantViolation> {
+fn check_removed(after: &ClusterState, old: &Node, proposal: &Proposal) -> CheckResult {
     let requested = matches!(proposal.command, Command::RemoveNode { node, after: incarnation, .. }
         if node == old.id && incarnation == old.incarnation);
     require(requested, "a node is removed only on request, in the expected incarnation", || old.name.clone())?;
@@ -138,15 +104,15 @@ fn check_removed(after: &ClusterState, old: &Node, proposal: &Proposal) -> Resul
     require(kept && after.is_removed(old.id), "a node that was removed is remembered", || old.name.clone())
 }
 
-fn check_vms(transition: ClusterStateTransition<'_>) -> Result<(), InvariantViolation> {
-    let ClusterStateTransition { before, after, proposal } = transition;
+fn check_vms(transition: Transition<'_>) -> CheckResult {
+    let Transition { before, after, proposal } = transition;
     require(after.last_vm >= before.last_vm, "the last VM ID never decreases", || after.last_vm.to_string())?;
     for (id, old) in &before.vms {
         if let Some(new) = after.vms.get(id) {
             check_vm(old, new, transition)?;
         } else {
             let requested = matches!(&proposal.command, Command::Vm(VmCommand::DeleteVm { vm }) if vm == id);
-            let idle = matches!(old.phase, VmOwnershipPhase::Stopped { .. }) && old.desired != DesiredState::Running;
+            let idle = matches!(old.phase, Stopped { .. }) && old.desired != DesiredState::Running;
             require(requested && idle, "a VM is deleted only on request and when stopped", || old.spec.name.clone())?;
         }
     }
@@ -158,7 +124,7 @@ fn check_vms(transition: ClusterStateTransition<'_>) -> Result<(), InvariantViol
 }
 
 /// Checks the change of a VM: what runs, who may run it, and where its home is.
-fn check_vm(old: &Vm, new: &Vm, transition: ClusterStateTransition<'_>) -> Result<(), InvariantViolation> {
+fn check_vm(old: &Vm, new: &Vm, transition: Transition<'_>) -> CheckResult {
     check_spec(old, new, transition.proposal)?;
     let rights = (old.phase.owner(), active_secondary(old)) != (new.phase.owner(), active_secondary(new));
     let expected = if rights { old.generation.next() } else { old.generation };
@@ -174,9 +140,9 @@ fn describe(old: &Vm, new: &Vm) -> String {
     format!("VM {}: {} {} became {} {}", old.spec.name, old.generation, old.phase, new.generation, new.phase)
 }
 
-fn check_spec(old: &Vm, new: &Vm, proposal: &Proposal) -> Result<(), InvariantViolation> {
+fn check_spec(old: &Vm, new: &Vm, proposal: &Proposal) -> CheckResult {
     let disks = matches!(proposal.command, Command::Volume(VolumeCommand::AttachVolume { vm, .. }) | Command::Volume(VolumeCommand::DetachVolume { vm, .. }) if vm == old.id)
-        && matches!(old.phase, VmOwnershipPhase::Stopped { .. })
+        && matches!(old.phase, Stopped { .. })
         && old.desired != DesiredState::Running;
     // Changes that waited for the end of a run take effect with it.
     let claimed = matches!(proposal.command, Command::Vm(VmCommand::Claim { vm, .. }) if vm == old.id);
@@ -191,27 +157,18 @@ fn check_spec(old: &Vm, new: &Vm, proposal: &Proposal) -> Result<(), InvariantVi
     let uuid = expected.uuid.or(new.spec.uuid.filter(|_| claimed));
     let expected = VmSpec { uuid, ..expected };
     let requested = matches!(&proposal.command, Command::Vm(VmCommand::ChangeVm { vm, .. }) if *vm == old.id);
-    let named = VmSpec {
-        name: new.spec.name.clone(),
-        autostart: new.spec.autostart,
-        priority: new.spec.priority,
-        ..old.spec.clone()
-    };
+    let VmSpec { name, autostart, priority, disks, nics, ports, .. } = new.spec.clone();
+    let named = VmSpec { name, autostart, priority, ..old.spec.clone() };
     let devices = matches!(proposal.command, Command::Vm(VmCommand::Plug { vm, .. } | VmCommand::Unplug { vm, .. }) if vm == old.id)
         && match old.phase {
-            VmOwnershipPhase::Running { owner } => {
+            Running { owner } => {
                 let is_followed = new.successor.is_none() && new.pair.as_ref().is_none_or(|pair| pair.protects);
                 owner.node == proposal.by && is_followed
             }
-            VmOwnershipPhase::Stopped { .. } => old.desired != DesiredState::Running,
-            VmOwnershipPhase::Moving { .. } | VmOwnershipPhase::Arriving { .. } => false,
+            Stopped { .. } => old.desired != DesiredState::Running,
+            Moving { .. } | Arriving { .. } => false,
         };
-    let plugged = VmSpec {
-        disks: new.spec.disks.clone(),
-        nics: new.spec.nics.clone(),
-        ports: new.spec.ports.clone(),
-        ..old.spec.clone()
-    };
+    let plugged = VmSpec { disks, nics, ports, ..old.spec.clone() };
     let same = expected == new.spec
         || (requested && (old.phase.owner().is_none() || named == new.spec))
         || (devices && plugged == new.spec);
@@ -220,12 +177,12 @@ fn check_spec(old: &Vm, new: &Vm, proposal: &Proposal) -> Result<(), InvariantVi
 }
 
 /// Checks that ownership changes only by an entry that names the generation, and only as the state diagram allows.
-fn check_phase(old: &Vm, new: &Vm, transition: ClusterStateTransition<'_>) -> Result<(), InvariantViolation> {
+fn check_phase(old: &Vm, new: &Vm, transition: Transition<'_>) -> CheckResult {
     if old.phase == new.phase {
         return Ok(());
     }
     let details = || describe(old, new);
-    let ClusterStateTransition { after, proposal, .. } = transition;
+    let Transition { after, proposal, .. } = transition;
     let begun = is_migration_start(old, new, transition);
     let compared = proposal.command.expected_generation() == Some((old.id, old.generation)) || begun;
     require(compared, "who may run a VM changes only by an entry that names its generation", details)?;
@@ -237,11 +194,7 @@ fn check_phase(old: &Vm, new: &Vm, transition: ClusterStateTransition<'_>) -> Re
     require(own, "a node takes a VM only for itself or as a successor, in its current incarnation", details)
 }
 
-fn check_home(
-    old: &Vm,
-    new: &Vm,
-    ClusterStateTransition { before, after, proposal }: ClusterStateTransition<'_>,
-) -> Result<(), InvariantViolation> {
+fn check_home(old: &Vm, new: &Vm, Transition { before, after, proposal }: Transition<'_>) -> CheckResult {
     if old.home == new.home {
         return Ok(());
     }
@@ -276,62 +229,43 @@ fn is_allowed(old: &Vm, new: &Vm, proposal: &Proposal) -> bool {
     let by = proposal.by;
     let revived = |dead: &Owner, owner: &Owner| dead.node == owner.node && dead.incarnation < owner.incarnation;
     let own = |owner: &Owner| owner.node == by;
-    match (&old.phase, &new.phase, &proposal.command) {
+    let Command::Vm(command) = &proposal.command else { return false };
+    match (&old.phase, &new.phase, command) {
         _ if is_takeover_reverted(old, new, proposal) || is_regroup(old, new, proposal) => true,
+        (Stopped { .. }, Running { owner }, VmCommand::Claim { .. }) => own(owner) && old.home == by,
         (
-            VmOwnershipPhase::Stopped { .. },
-            VmOwnershipPhase::Running { owner },
-            Command::Vm(VmCommand::Claim { .. }),
-        ) => own(owner) && old.home == by,
-        (
-            VmOwnershipPhase::Running { owner: dead } | VmOwnershipPhase::Moving { from: dead, .. },
-            VmOwnershipPhase::Running { owner },
-            Command::Vm(VmCommand::Claim { .. } | VmCommand::Continue { .. }),
+            Running { owner: dead } | Moving { from: dead, .. },
+            Running { owner },
+            VmCommand::Claim { .. } | VmCommand::Continue { .. },
         ) => revived(dead, owner),
         (
-            VmOwnershipPhase::Running { owner }
-            | VmOwnershipPhase::Moving { from: owner, .. }
-            | VmOwnershipPhase::Arriving { to: owner, .. },
-            VmOwnershipPhase::Stopped { .. },
-            Command::Vm(VmCommand::Release { .. }),
+            Running { owner } | Moving { from: owner, .. } | Arriving { to: owner, .. },
+            Stopped { .. },
+            VmCommand::Release { .. },
         ) => own(owner),
+        (Moving { op, from, to }, Arriving { op: o, from: f, to: t }, VmCommand::Switchover { op: named, .. }) => {
+            (op, from, to) == (o, f, t) && op == named && own(to)
+        }
+        (Moving { op, from, to }, Running { owner }, VmCommand::AbortMove { op: named, .. }) => {
+            owner == from && op == named && (own(from) || own(to))
+        }
+        (Arriving { op, to, .. }, Running { owner }, VmCommand::Arrived { op: named, .. }) => {
+            owner == to && op == named && own(to)
+        }
+        (Arriving { op, from, to }, Running { owner }, VmCommand::GiveBack { op: named, .. }) => {
+            owner == from && op == named && own(to)
+        }
+        (Arriving { from, .. }, Running { owner }, VmCommand::TakeBack { .. }) => owner == from,
         (
-            VmOwnershipPhase::Moving { op, from, to },
-            VmOwnershipPhase::Arriving { op: o, from: f, to: t },
-            Command::Vm(VmCommand::Switchover { op: named, .. }),
-        ) => (op, from, to) == (o, f, t) && op == named && own(to),
-        (
-            VmOwnershipPhase::Moving { op, from, to },
-            VmOwnershipPhase::Running { owner },
-            Command::Vm(VmCommand::AbortMove { op: named, .. }),
-        ) => owner == from && op == named && (own(from) || own(to)),
-        (
-            VmOwnershipPhase::Arriving { op, to, .. },
-            VmOwnershipPhase::Running { owner },
-            Command::Vm(VmCommand::Arrived { op: named, .. }),
-        ) => owner == to && op == named && own(to),
-        (
-            VmOwnershipPhase::Arriving { op, from, to },
-            VmOwnershipPhase::Running { owner },
-            Command::Vm(VmCommand::GiveBack { op: named, .. }),
-        ) => owner == from && op == named && own(to),
-        (
-            VmOwnershipPhase::Arriving { from, .. },
-            VmOwnershipPhase::Running { owner },
-            Command::Vm(VmCommand::TakeBack { .. }),
-        ) => owner == from,
-        (
-            VmOwnershipPhase::Running { .. } | VmOwnershipPhase::Moving { .. } | VmOwnershipPhase::Arriving { .. },
-            VmOwnershipPhase::Stopped { cause: StopCause::HostLost(_) },
-            Command::Vm(VmCommand::ReleaseLost { .. }),
+            Running { .. } | Moving { .. } | Arriving { .. },
+            Stopped { cause: StopCause::HostLost(_) },
+            VmCommand::ReleaseLost { .. },
         ) => new.desired != DesiredState::Running,
         // Only if the owner committed to a lease.
         (
-            VmOwnershipPhase::Running { owner }
-            | VmOwnershipPhase::Moving { from: owner, .. }
-            | VmOwnershipPhase::Arriving { to: owner, .. },
-            VmOwnershipPhase::Stopped { cause: StopCause::HostLost(_) },
-            Command::Vm(VmCommand::Restart { .. }),
+            Running { owner } | Moving { from: owner, .. } | Arriving { to: owner, .. },
+            Stopped { cause: StopCause::HostLost(_) },
+            VmCommand::Restart { .. },
         ) => {
             old.leased
                 && active_secondary(old).is_none()
@@ -339,11 +273,9 @@ fn is_allowed(old: &Vm, new: &Vm, proposal: &Proposal) -> bool {
                 && new.desired == DesiredState::Running
         }
         // Only from a protected pair, and only by its secondary.
-        (
-            VmOwnershipPhase::Running { .. },
-            VmOwnershipPhase::Running { owner },
-            Command::Vm(VmCommand::TakeOver { .. }),
-        ) => own(owner) && active_secondary(old) == Some(*owner),
+        (Running { .. }, Running { owner }, VmCommand::TakeOver { .. }) => {
+            own(owner) && active_secondary(old) == Some(*owner)
+        }
         _ => false,
     }
 }
@@ -365,11 +297,11 @@ fn is_takeover_reverted(old: &Vm, new: &Vm, proposal: &Proposal) -> bool {
     let by = proposal.by;
     let resumed = matches!(proposal.command, Command::Vm(VmCommand::Continue { vm, .. }) if vm == old.id);
     let its = old.taken.is_some_and(|taken| taken.in_vain && taken.from.node == by);
-    resumed && its && matches!(new.phase, VmOwnershipPhase::Running { owner } if owner.node == by) && new.home == by
+    resumed && its && matches!(new.phase, Running { owner } if owner.node == by) && new.home == by
 }
 
 /// The allowed changes of a takeover that is not over yet (safety rule 17).
-fn check_takeover(old: &Vm, new: &Vm, proposal: &Proposal) -> Result<(), InvariantViolation> {
+fn check_takeover(old: &Vm, new: &Vm, proposal: &Proposal) -> CheckResult {
     let details = || format!("VM {}: {:?} became {:?}", old.spec.name, old.taken, new.taken);
     let by = proposal.by;
     let allowed = match (old.taken, new.taken, &proposal.command) {
@@ -396,11 +328,7 @@ fn active_secondary(vm: &Vm) -> Option<Owner> {
 }
 
 /// The allowed changes of a pair (safety rules 8 and 10).
-fn check_pair(
-    old: &Vm,
-    new: &Vm,
-    ClusterStateTransition { after, proposal, .. }: ClusterStateTransition<'_>,
-) -> Result<(), InvariantViolation> {
+fn check_pair(old: &Vm, new: &Vm, Transition { after, proposal, .. }: Transition<'_>) -> CheckResult {
     let details = || format!("VM {}: {:?} became {:?}", old.spec.name, old.pair, new.pair);
     let by = proposal.by;
     let by_owner = new.phase.owner().is_some_and(|owner| owner.node == by && after.is_current(owner));
@@ -433,23 +361,15 @@ fn check_pair(
         _ => false,
     };
     let compared = proposal.command.expected_generation() == Some((old.id, old.generation)) || without_disks;
-    require(
-        old.pair == new.pair || compared,
-        "a pair changes only by an entry that names the VM's generation",
-        details,
-    )?;
+    let rule = "a pair changes only by an entry that names the VM's generation";
+    require(old.pair == new.pair || compared, rule, details)?;
     require(allowed, "a pair begins, protects and ends only by its own entries", details)
 }
 
 /// A migration starts: the one just requested, or a queued one that was accepted for this VM, these nodes and this
 /// generation.
-fn is_migration_start(
-    old: &Vm,
-    new: &Vm,
-    ClusterStateTransition { before, proposal, .. }: ClusterStateTransition<'_>,
-) -> bool {
-    let (VmOwnershipPhase::Running { owner }, VmOwnershipPhase::Moving { op, from, to }) = (&old.phase, &new.phase)
-    else {
+fn is_migration_start(old: &Vm, new: &Vm, Transition { before, proposal, .. }: Transition<'_>) -> bool {
+    let (Running { owner }, Moving { op, from, to }) = (&old.phase, &new.phase) else {
         return false;
     };
     let requested = matches!(
@@ -471,24 +391,21 @@ fn is_migration_start(
 
 /// A failed migration returned ownership to the original incarnation of its source.
 fn is_handed_back(old: &Vm, new: &Vm) -> bool {
-    matches!((&old.phase, &new.phase), (VmOwnershipPhase::Arriving { from, .. }, VmOwnershipPhase::Running { owner }) if from == owner)
+    matches!((&old.phase, &new.phase), (Arriving { from, .. }, Running { owner }) if from == owner)
 }
 
 /// Only the VM's current owner can update the failover history.
-fn check_failovers(
-    ClusterStateTransition { before, after, proposal }: ClusterStateTransition<'_>,
-) -> Result<(), InvariantViolation> {
+fn check_failovers(Transition { before, after, proposal }: Transition<'_>) -> CheckResult {
     let (old, new) = (&before.failovers, &after.failovers);
     let owns = |vm: &VmId| before.vms.get(vm).and_then(|vm| vm.phase.owner()).is_some_and(|it| it.node == proposal.by);
     let reported = matches!(&proposal.command, Command::Vm(VmCommand::Survived { vm, .. }) if owns(vm));
     let same = (&old.lockstep, &old.restart) == (&new.lockstep, &new.restart);
-    require(same || reported, "only a VM's new owner reports a completed failover", || {
-        format!("{old:?} became {new:?}")
-    })
+    let rule = "only a VM's new owner reports a completed failover";
+    require(same || reported, rule, || format!("{old:?} became {new:?}"))
 }
 
-fn check_operations(transition: ClusterStateTransition<'_>) -> Result<(), InvariantViolation> {
-    let ClusterStateTransition { before, after, proposal } = transition;
+fn check_operations(transition: Transition<'_>) -> CheckResult {
+    let Transition { before, after, proposal } = transition;
     for (id, old) in &before.operations {
         match after.operations.get(id) {
             Some(new) => {
@@ -497,9 +414,8 @@ fn check_operations(transition: ClusterStateTransition<'_>) -> Result<(), Invari
                 require(same, "what an operation does never changes", || id.to_string())?;
                 let kept = old.ended.is_none() || old == new || only_adds_downtime(old, new);
                 require(kept, "a finished operation never changes", || id.to_string())?;
-                require(old.begun.is_none() || old.begun == new.begun, "an operation starts only once", || {
-                    id.to_string()
-                })?;
+                let rule = "an operation starts only once";
+                require(old.begun.is_none() || old.begun == new.begun, rule, || id.to_string())?;
                 require(new.cancel || !old.cancel, "a cancellation is never taken back", || id.to_string())?;
             }
             None => require(old.ended.is_some(), "an operation that runs is not forgotten", || id.to_string())?,
@@ -520,11 +436,7 @@ fn check_operations(transition: ClusterStateTransition<'_>) -> Result<(), Invari
 
 /// The kind of an operation after this transition. A queued migration's generation may follow that of its VM when a
 /// pair changes it.
-fn expected_kind(
-    old: &Operation,
-    new: &Operation,
-    ClusterStateTransition { before, after, .. }: ClusterStateTransition<'_>,
-) -> OperationKind {
+fn expected_kind(old: &Operation, new: &Operation, Transition { before, after, .. }: Transition<'_>) -> OperationKind {
     let mut kind = old.kind.clone();
     if let OperationKind::Migrate { vm, generation, .. } = &mut kind
         && let (Some(was), Some(is)) = (before.vms.get(vm), after.vms.get(vm))
@@ -550,17 +462,14 @@ fn only_adds_downtime(old: &Operation, new: &Operation) -> bool {
     expected == *new
 }
 
-fn check_events(
-    ClusterStateTransition { before, after, .. }: ClusterStateTransition<'_>,
-) -> Result<(), InvariantViolation> {
+fn check_events(Transition { before, after, .. }: Transition<'_>) -> CheckResult {
     require(after.last_event >= before.last_event, "the number of the last event never decreases", || {
         format!("{} became {}", before.last_event, after.last_event)
     })?;
     let reported = after.events.iter().filter(|event| event.number <= before.last_event);
     let known = before.events.iter().rev();
-    require(reported.rev().zip(known).all(|(new, old)| new == old), "recorded events never change", || {
-        "an event changed".to_string()
-    })?;
+    let rule = "recorded events never change";
+    require(reported.rev().zip(known).all(|(new, old)| new == old), rule, || "an event changed".to_string())?;
     // Every change of ownership or membership must have an event.
     let no_event = after.last_event == before.last_event;
     let moved = |(id, vm): (&VmId, &Vm)| before.vms.get(id).is_none_or(|old| old.phase != vm.phase);

@@ -1,18 +1,19 @@
 //! Transition invariants of pools and volumes (safety rules 1, 4, 12, 15, 17 and 19).
 
-use alloc::{collections::BTreeSet, format, string::ToString};
+use alloc::{collections::BTreeSet, string::ToString};
 
-use super::{ClusterStateTransition, InvariantViolation, require, volumes::describe_volume};
+use super::{CheckResult, Transition, require, snapshot_transitions::describe_change, volumes::describe_volume};
 use crate::{
     command::{Command, VmCommand, VolumeCommand},
+    feature_level::{LOCKSTEP_GROW_SINCE, LOCKSTEP_HOTPLUG_SINCE},
     id::{OpId, Owner, ReplicaId},
     operation::{Operation, OperationKind, VolumeMigratingWithVm},
     vm::{DesiredState, Vm, VmOwnershipPhase},
     volume::{Replica, StorageMigration, Volume, VolumeHold, VolumeHoldPurpose},
 };
 
-pub(super) fn check_disks(transition: ClusterStateTransition<'_>) -> Result<(), InvariantViolation> {
-    let ClusterStateTransition { before, after, proposal } = transition;
+pub(super) fn check_disks(transition: Transition<'_>) -> CheckResult {
+    let Transition { before, after, proposal } = transition;
     transition.check_pools()?;
     let minted = (before.last_volume, before.last_replica) <= (after.last_volume, after.last_replica)
         && before.last_replica <= after.last_replica;
@@ -37,12 +38,11 @@ pub(super) fn check_disks(transition: ClusterStateTransition<'_>) -> Result<(), 
     Ok(())
 }
 
-impl ClusterStateTransition<'_> {
-    fn check_pools(&self) -> Result<(), InvariantViolation> {
+impl Transition<'_> {
+    fn check_pools(&self) -> CheckResult {
         let Self { before, after, proposal } = self;
-        require(after.last_pool >= before.last_pool, "the last pool ID never decreases", || {
-            after.last_pool.to_string()
-        })?;
+        let rule = "the last pool ID never decreases";
+        require(after.last_pool >= before.last_pool, rule, || after.last_pool.to_string())?;
         for (id, old) in &before.pools {
             match after.pools.get(id) {
                 Some(new) => {
@@ -55,9 +55,8 @@ impl ClusterStateTransition<'_> {
                 None => {
                     let requested = matches!(proposal.command, Command::RemovePool { pool } if pool == *id);
                     let gone = after.is_removed(old.node);
-                    require(requested || gone, "a pool is removed only on request, or with its node", || {
-                        id.to_string()
-                    })?;
+                    let rule = "a pool is removed only on request, or with its node";
+                    require(requested || gone, rule, || id.to_string())?;
                 }
             }
         }
@@ -68,8 +67,8 @@ impl ClusterStateTransition<'_> {
         Ok(())
     }
 
-    fn check_volume(&self, old: &Volume, new: &Volume) -> Result<(), InvariantViolation> {
-        let what = || format!("{} became {}", describe_volume(old), describe_volume(new));
+    fn check_volume(&self, old: &Volume, new: &Volume) -> CheckResult {
+        let what = || describe_change(old, new);
         let renamed = matches!(&self.proposal.command, Command::Volume(VolumeCommand::RenameVolume { volume, name }) if *volume == old.id && *name == new.name);
         if let Some(to) = self.rollback_of(old) {
             return self.check_rollback(old, new, to);
@@ -81,7 +80,7 @@ impl ClusterStateTransition<'_> {
         let grown = matches!(self.proposal.command, Command::Volume(VolumeCommand::GrowVolume { volume, .. }) if volume == old.id)
             && old.user.and_then(|vm| self.before.vms.get(&vm)).is_none_or(|vm| {
                 // Wherever there is a copy of the guest, there would be a disk of the old size. Only a secondary follows.
-                let follows = vm.pair.is_none() || self.before.level >= crate::feature_level::LOCKSTEP_GROW_SINCE;
+                let follows = vm.pair.is_none() || self.before.level >= LOCKSTEP_GROW_SINCE;
                 follows
                     && matches!(vm.display_phase(), VmOwnershipPhase::Stopped { .. } | VmOwnershipPhase::Running { .. })
             })
@@ -94,16 +93,13 @@ impl ClusterStateTransition<'_> {
     }
 
     /// The writer changes only with a new generation, and the generation rises only for that reason.
-    fn check_writer_change(&self, old: &Volume, new: &Volume) -> Result<(), InvariantViolation> {
-        let what = || format!("{} became {}", describe_volume(old), describe_volume(new));
+    fn check_writer_change(&self, old: &Volume, new: &Volume) -> CheckResult {
+        let what = || describe_change(old, new);
         let (was, is) = (self.before.writer(old), self.after.writer(new));
         let changed = old.user != new.user || old.holder != new.holder || was != is;
         let expected = if changed { old.generation.next() } else { old.generation };
-        require(
-            new.generation == expected,
-            "a volume's generation rises by one exactly when its writer, holder or VM changes",
-            what,
-        )?;
+        let rule = "a volume's generation rises by one exactly when its writer, holder or VM changes";
+        require(new.generation == expected, rule, what)?;
         let named = self.proposal.command.expected_volume_generation() == Some((old.id, old.generation));
         if old.user != new.user {
             let valid = match (&self.proposal.command, old.user, new.user) {
@@ -124,11 +120,8 @@ impl ClusterStateTransition<'_> {
             let still = is_stopped(user.and_then(|vm| self.before.vms.get(&vm)))
                 && is_stopped(user.and_then(|vm| self.after.vms.get(&vm)));
             let owners = user.and_then(|vm| self.before.vms.get(&vm)).is_some_and(|vm| self.is_from_owner(vm));
-            require(
-                still || owners,
-                "a volume is attached and detached while its VM is stopped, or by the VM's owner",
-                what,
-            )?;
+            let rule = "a volume is attached and detached while its VM is stopped, or by the VM's owner";
+            require(still || owners, rule, what)?;
         }
         let imports = new.holder.is_some_and(|held| held.purpose == VolumeHoldPurpose::Import);
         require(!imports || new.incomplete, "an import is incomplete until its node reports it done", what)?;
@@ -136,19 +129,13 @@ impl ClusterStateTransition<'_> {
             && old
                 .holder
                 .is_some_and(|held| held.purpose == VolumeHoldPurpose::Import && held.owner.node == self.proposal.by);
-        require(
-            new.incomplete || !old.incomplete || done,
-            "an import is incomplete until its node reports it done",
-            what,
-        )?;
+        let rule = "an import is incomplete until its node reports it done";
+        require(new.incomplete || !old.incomplete || done, rule, what)?;
         if let Some(held) = new.holder.filter(|_| old.holder != new.holder) {
             let requested = matches!(self.proposal.command, Command::Volume(VolumeCommand::HoldVolume { .. }));
             let own = held.owner.node == self.proposal.by && self.after.is_current(held.owner);
-            require(
-                requested && named && own,
-                "a node holds a volume only for itself, in its current incarnation",
-                what,
-            )?;
+            let rule = "a node holds a volume only for itself, in its current incarnation";
+            require(requested && named && own, rule, what)?;
             let is_stopped =
                 |vm: &Vm| matches!(vm.phase, VmOwnershipPhase::Stopped { .. }) && vm.desired != DesiredState::Running;
             let user = new.user.and_then(|vm| self.after.vms.get(&vm));
@@ -159,15 +146,15 @@ impl ClusterStateTransition<'_> {
         Ok(())
     }
 
-    /// True if the proposal comes from the owner of `vm`, and the VM has no pair.
+    /// True if the proposal comes from the owner of `vm`, and any secondary follows device changes (safety rule 27).
     fn is_from_owner(&self, vm: &Vm) -> bool {
         let compared = self.proposal.command.expected_generation() == Some((vm.id, vm.generation));
         let own = matches!(vm.phase, VmOwnershipPhase::Running { owner } if owner.node == self.proposal.by && self.before.is_current(owner));
-        compared && own && vm.pair.is_none()
+        compared && own && (vm.pair.is_none() || self.before.level >= LOCKSTEP_HOTPLUG_SINCE)
     }
 
-    fn check_replicas(&self, old: &Volume, new: &Volume) -> Result<(), InvariantViolation> {
-        let what = || format!("{} became {}", describe_volume(old), describe_volume(new));
+    fn check_replicas(&self, old: &Volume, new: &Volume) -> CheckResult {
+        let what = || describe_change(old, new);
         for (id, was) in &old.replicas {
             let Some(is) = new.replicas.get(id) else {
                 require(self.may_remove(old, *id), "a replica is removed only on request, or with its node", what)?;
@@ -263,17 +250,14 @@ impl ClusterStateTransition<'_> {
         self.before.operations.get(&op).filter(|it| matches!(it.kind, OperationKind::Migrate { .. }))
     }
 
-    fn check_set(&self, old: &Volume, new: &Volume) -> Result<(), InvariantViolation> {
-        let what = || format!("{} became {}", describe_volume(old), describe_volume(new));
+    fn check_set(&self, old: &Volume, new: &Volume) -> CheckResult {
+        let what = || describe_change(old, new);
         let about = !old.replicas.keys().eq(new.replicas.keys()) || old.set != new.set;
         let voided = matches!(self.proposal.command, Command::Volume(VolumeCommand::LeaveSet { volume, .. }) if volume == old.id);
         let expected =
             if about || voided || self.finishes_snapshot(old) { old.version.saturating_add(1) } else { old.version };
-        require(
-            new.version == expected,
-            "the version rises by one with each entry about the replicas, and only then",
-            what,
-        )?;
+        let rule = "the version rises by one with each entry about the replicas, and only then";
+        require(new.version == expected, rule, what)?;
         let joined: BTreeSet<_> = new.set.difference(&old.set).copied().collect();
         let left: BTreeSet<_> = old.set.difference(&new.set).copied().collect();
         if let Some(accepted) = self.accepted_replica(old).filter(|accepted| new.set.contains(accepted)) {
@@ -285,11 +269,8 @@ impl ClusterStateTransition<'_> {
             let reported = matches!(self.proposal.command, Command::Volume(VolumeCommand::JoinSet { volume, replica, version, .. })
                 if (volume, replica, version) == (old.id, *id, old.version));
             let sound = new.replicas.get(id).is_some_and(Replica::is_healthy);
-            require(
-                reported && sound && self.is_from_writer(old),
-                "only the writer adds replicas to the set, at its current version",
-                what,
-            )?;
+            let rule = "only the writer adds replicas to the set, at its current version";
+            require(reported && sound && self.is_from_writer(old), rule, what)?;
         }
         for id in &left {
             let reported = matches!(self.proposal.command, Command::Volume(VolumeCommand::LeaveSet { volume, replica, version, .. })
@@ -299,11 +280,8 @@ impl ClusterStateTransition<'_> {
             // Or the host stopped responding, and the VM is restarted elsewhere.
             let lost = matches!(self.proposal.command, Command::Vm(VmCommand::Restart { vm, .. }) if old.user == Some(vm)
                 && self.before.vms.get(&vm).and_then(|vm| vm.phase.owner()).map(|owner| owner.node) == self.before.node_of_replica(old, *id));
-            require(
-                reported || removed || (lost && !new.set.is_empty()),
-                "a replica leaves the set only if the writer drops it, or it is removed",
-                what,
-            )?;
+            let rule = "a replica leaves the set only if the writer drops it, or it is removed";
+            require(reported || removed || (lost && !new.set.is_empty()), rule, what)?;
         }
         let sound = |id: &&ReplicaId| old.replicas.get(*id).is_some_and(Replica::is_healthy);
         let removed = left.iter().filter(|id| !new.replicas.contains_key(id));
@@ -313,8 +291,8 @@ impl ClusterStateTransition<'_> {
         require(right, "the authority changes only when it leaves the set", what)
     }
 
-    fn check_storage_migration(&self, old: &Volume, new: &Volume) -> Result<(), InvariantViolation> {
-        let what = || format!("{} became {}", describe_volume(old), describe_volume(new));
+    fn check_storage_migration(&self, old: &Volume, new: &Volume) -> CheckResult {
+        let what = || describe_change(old, new);
         match (&old.moving, &new.moving) {
             (None, None) => Ok(()),
             (None, Some(moving)) => {
@@ -338,11 +316,8 @@ impl ClusterStateTransition<'_> {
                     && was.kept.is_none()
                     && old.set.contains(&was.to)
                     && self.is_from_writer(old);
-                require(
-                    was.kept == is.kept || fell || reported,
-                    "a copy counts as equal when its writer compared it",
-                    what,
-                )
+                let rule = "a copy counts as equal when its writer compared it";
+                require(was.kept == is.kept || fell || reported, rule, what)
             }
             (Some(was), None) => {
                 // One of the two replicas goes, never both.
@@ -355,18 +330,12 @@ impl ClusterStateTransition<'_> {
                 let over = self.vm_migration(was.op).is_some_and(|operation| operation.ended.is_some());
                 let keeps_both = over
                     && matches!(self.proposal.command, Command::Cancel { op } | Command::Volume(VolumeCommand::Compared { op, .. }) if op == was.op);
-                require(
-                    from != to || (self.removes_a_node() && !from) || (from && (dead || keeps_both)),
-                    "a storage migration ends with one of its replicas removed",
-                    what,
-                )?;
+                let rule = "a storage migration ends with one of its replicas removed";
+                require(from != to || (self.removes_a_node() && !from) || (from && (dead || keeps_both)), rule, what)?;
                 require(from || proved, "the old replica is removed only after the new one was verified", what)?;
                 let sound = new.replicas.get(&was.to).is_some_and(Replica::is_healthy);
-                require(
-                    from || sound || self.removes_a_node(),
-                    "the old replica is removed only if the new one is usable",
-                    what,
-                )
+                let rule = "the old replica is removed only if the new one is usable";
+                require(from || sound || self.removes_a_node(), rule, what)
             }
         }
     }

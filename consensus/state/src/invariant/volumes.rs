@@ -6,7 +6,7 @@ use alloc::{
     string::{String, ToString},
 };
 
-use super::{InvariantViolation, require};
+use super::{CheckResult, require};
 use crate::{
     ClusterState,
     limits::REPLICAS_MAX,
@@ -16,7 +16,7 @@ use crate::{
 };
 
 impl ClusterState {
-    pub(super) fn check_disks(&self) -> Result<(), InvariantViolation> {
+    pub(super) fn check_disks(&self) -> CheckResult {
         self.check_pools()?;
         let (mut names, mut replicas) = (BTreeSet::new(), BTreeSet::new());
         for (id, volume) in &self.volumes {
@@ -25,9 +25,8 @@ impl ClusterState {
             require(names.insert(&volume.name), "names of volumes are unique", || volume.name.clone())?;
             for replica in volume.replicas.keys() {
                 let own = replicas.insert(replica) && replica.0 > 0 && *replica <= self.last_replica;
-                require(own, "a replica belongs to one volume, with an ID not above the last issued", || {
-                    replica.to_string()
-                })?;
+                let rule = "a replica belongs to one volume, with an ID not above the last issued";
+                require(own, rule, || replica.to_string())?;
             }
             self.check_volume(volume)?;
             self.check_volume_writer(volume)?;
@@ -41,7 +40,7 @@ impl ClusterState {
         Ok(())
     }
 
-    fn check_pools(&self) -> Result<(), InvariantViolation> {
+    fn check_pools(&self) -> CheckResult {
         let (mut names, mut paths) = (BTreeSet::new(), BTreeSet::new());
         for (id, pool) in &self.pools {
             let location = || self.pool_location(*id);
@@ -54,7 +53,7 @@ impl ClusterState {
         Ok(())
     }
 
-    fn check_volume(&self, volume: &Volume) -> Result<(), InvariantViolation> {
+    fn check_volume(&self, volume: &Volume) -> CheckResult {
         let name = || describe_volume(volume);
         let named = match &volume.snapshot {
             Some(snapshot) => {
@@ -78,7 +77,7 @@ impl ClusterState {
     }
 
     /// At most one writer, and none before all replicas are created.
-    fn check_volume_writer(&self, volume: &Volume) -> Result<(), InvariantViolation> {
+    fn check_volume_writer(&self, volume: &Volume) -> CheckResult {
         let name = || describe_volume(volume);
         let user = volume.user.map(|id| self.vms.get(&id));
         let has = user.is_none_or(|vm| vm.is_some_and(|vm| vm.spec.disks.iter().any(|disk| disk.volume == volume.id)));
@@ -99,7 +98,7 @@ impl ClusterState {
         require(writer.is_none() || volume.generation.0 > 0, "a volume with a writer has a nonzero generation", name)
     }
 
-    fn check_storage_migration(&self, volume: &Volume) -> Result<(), InvariantViolation> {
+    fn check_storage_migration(&self, volume: &Volume) -> CheckResult {
         let Some(moving) = volume.moving else { return Ok(()) };
         let name = || describe_volume(volume);
         let there = moving.from != moving.to

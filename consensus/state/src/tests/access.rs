@@ -1,13 +1,7 @@
 //! User management, and the attribution of events.
 
-use alloc::{format, string::ToString, vec, vec::Vec};
-
-use super::fixture::*;
-use crate::{
-    AccessCommand, Command, Proposal, Refusal,
-    access::AccessRole,
-    limits::{CERTIFICATE_MAX, USERS_MAX},
-};
+use super::*;
+use crate::limits::{CERTIFICATE_MAX, USERS_MAX};
 
 fn add(name: &str, key: u8) -> Command {
     AccessCommand::AddUser { name: name.into(), role: AccessRole::Viewer, key: [key; 32] }.into()
@@ -21,8 +15,8 @@ fn user_names_and_keys_are_unique() {
     cluster.refuse(N1, add("other", 1));
     cluster.refuse(N1, add("Not a name", 2));
 
-    cluster.accept(N1, AccessCommand::SetRole { name: "backup".into(), role: AccessRole::Admin }.into());
-    cluster.accept(N1, AccessCommand::SetKey { name: "backup".into(), key: [2; 32] }.into());
+    cluster.accept(N1, AccessCommand::SetRole { name: "backup".into(), role: AccessRole::Admin });
+    cluster.accept(N1, AccessCommand::SetKey { name: "backup".into(), key: [2; 32] });
     let user = &cluster.state.access.users["backup"];
     assert_eq!((user.role, user.key), (AccessRole::Admin, [2; 32]));
 
@@ -59,7 +53,7 @@ fn remote_user_changes_need_admin_and_are_attributed() {
         |id| Proposal { id: op_id(id), by: N1, at: NOON, user: Some("root".into()), command: add("backup", 1) };
     assert!(cluster.state.clone().apply(9_998, &by_root(9_998)).outcome.into_result().is_err());
 
-    cluster.accept(N1, AccessCommand::SetRole { name: "root".into(), role: AccessRole::Admin }.into());
+    cluster.accept(N1, AccessCommand::SetRole { name: "root".into(), role: AccessRole::Admin });
     let mut state = cluster.state;
     state.apply(9_999, &by_root(9_999));
     assert_eq!(state.events.back().and_then(|event| event.user.as_deref()), Some("root"));

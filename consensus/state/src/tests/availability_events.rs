@@ -1,11 +1,7 @@
 //! Events about failed hosts and lost quorums.
 
-use super::fixture::*;
-use crate::{
-    Command,
-    availability_events::AvailabilityChange::{self, Down, QuorumRestored, Up},
-    id::NodeId,
-};
+use super::*;
+use crate::availability_events::AvailabilityChange::{self, Down, QuorumRestored, Up};
 
 fn is_recorded(cluster: &mut ClusterStateFixture, by: NodeId, what: AvailabilityChange) -> bool {
     let before = cluster.state.last_event;

@@ -1,29 +1,14 @@
 //! Injected faults: permitted beforehand, and one at a time.
 
-use alloc::string::ToString;
+use super::*;
+use crate::chaos::{CLOCK_SKEW_MS, FaultRefusal};
 
-use super::fixture::*;
-use crate::{
-    ApplySafetyChecks, ChaosCommand, Command, Outcome, Refusal,
-    chaos::{CLOCK_SKEW_MS, FaultKind, FaultRefusal},
-    id::{NodeId, OpId, VmId},
-};
-
-/// Three nodes of this version.
-fn fixture() -> ClusterStateFixture {
-    upgraded(ClusterStateFixture::three_nodes())
-}
-
-/// The same, where n1 and n2 may be killed or cut off, `count` times in all; with the permission.
+/// Three nodes, of which n1 and n2 may be killed or cut off, `count` times in all; with the permission.
 fn permitted(count: u32) -> (ClusterStateFixture, OpId) {
-    let mut cluster = fixture();
-    cluster.accept(N3, allow_faults([N1, N2], [FaultKind::Kill, FaultKind::Cut], count));
+    let mut cluster = upgraded(ClusterStateFixture::three_nodes());
+    cluster.accept(N3, allow_faults(&[N1, N2], &[FaultKind::Kill, FaultKind::Cut], count));
     let permission = cluster.state.chaos.permission.as_ref().expect("it was given").id;
     (cluster, permission)
-}
-
-fn end(fault: OpId) -> Command {
-    end_fault(fault).into()
 }
 
 fn abort(operator: &str) -> Command {
@@ -36,7 +21,7 @@ fn active_fault(cluster: &ClusterStateFixture) -> Option<(OpId, NodeId)> {
 }
 
 #[track_caller]
-fn refused(cluster: &mut ClusterStateFixture, by: NodeId, command: Command) -> FaultRefusal {
+fn refused(cluster: &mut ClusterStateFixture, by: NodeId, command: impl Into<Command>) -> FaultRefusal {
     let refusal = cluster.refuse(by, command);
     let Refusal::Fault(why) = refusal else { panic!("refused, but for another reason: {refusal}") };
     why
@@ -44,13 +29,11 @@ fn refused(cluster: &mut ClusterStateFixture, by: NodeId, command: Command) -> F
 
 #[test]
 fn fault_needs_a_matching_permission() {
-    let mut cluster = fixture();
+    let mut cluster = upgraded(ClusterStateFixture::three_nodes());
     assert_eq!(refused(&mut cluster, N1, begin_fault(op_id(99), FaultKind::Kill)), FaultRefusal::NotAllowed);
 
     let (mut cluster, permission) = permitted(1);
-    assert!(
-        cluster.last_event().contains("ada allowed fault injection for 60 min: kill and cut on n1 and n2, 1 at most")
-    );
+    cluster.assert_event("ada allowed fault injection for 60 min: kill and cut on n1 and n2, 1 at most");
     let slow = refused(&mut cluster, N1, begin_fault(permission, FaultKind::Slow));
     assert_eq!(slow, FaultRefusal::OtherKinds { kind: FaultKind::Slow });
     assert_eq!(
@@ -67,7 +50,7 @@ fn fault_needs_a_matching_permission() {
     let (fault, node) = active_fault(&cluster).expect("it began");
     assert_eq!(node, N1);
     assert!(cluster.last_event().starts_with("n1 is down due to an injected fault until "), "{}", cluster.last_event());
-    cluster.accept(N1, end(fault));
+    cluster.accept(N1, end_fault(fault));
     let refusal = refused(&mut cluster, N1, begin_fault(permission, FaultKind::Kill));
     assert_eq!(refusal, FaultRefusal::UsedUp { operator: "ada".to_string() });
     cluster.now = NOON + 3_600_000;
@@ -77,7 +60,7 @@ fn fault_needs_a_matching_permission() {
 #[test]
 fn only_kill_vm_takes_a_vm() {
     let mut cluster = upgraded(ClusterStateFixture::with_web_running());
-    cluster.accept(N3, allow_faults([N1], [FaultKind::Kill, FaultKind::KillVm], 9));
+    cluster.accept(N3, allow_faults(&[N1], &[FaultKind::Kill, FaultKind::KillVm], 9));
     let permission = cluster.state.chaos.permission.as_ref().expect("it was given").id;
     let begin = |kind, vm| -> Command { ChaosCommand::BeginFault { permission, kind, ms: 1_000, vm }.into() };
     let web = cluster.web().id;
@@ -91,7 +74,7 @@ fn only_kill_vm_takes_a_vm() {
 
 #[test]
 fn permission_fields_are_validated() {
-    let mut cluster = fixture();
+    let mut cluster = upgraded(ClusterStateFixture::three_nodes());
     let until = |hours: u64| NOON + hours * 3_600_000;
     let allow = |until, nodes: &[NodeId], kinds: &[FaultKind], count, operator: &str| -> Command {
         let (nodes, kinds) = (nodes.iter().copied().collect(), kinds.iter().copied().collect());
@@ -126,7 +109,7 @@ fn next_fault_waits_until_previous_ends_or_expires() {
     let (fault, _) = active_fault(&cluster).expect("it began");
     let refusal = refused(&mut cluster, N2, cut());
     assert!(matches!(refusal, FaultRefusal::OneAtATime { node: N1, .. }), "{refusal}");
-    assert_eq!(refused(&mut cluster, N2, end(fault)), FaultRefusal::NotInForce, "it is not n2's");
+    assert_eq!(refused(&mut cluster, N2, end_fault(fault)), FaultRefusal::NotInForce, "it is not n2's");
 
     // Clocks differ.
     cluster.now += 60_000 + CLOCK_SKEW_MS - 1;
@@ -136,7 +119,7 @@ fn next_fault_waits_until_previous_ends_or_expires() {
     cluster.accept(N2, cut());
 
     let (fault, _) = active_fault(&cluster).expect("the second one began");
-    cluster.accept(N2, ChaosCommand::EndFault { fault, failure: "no timer".to_string() }.into());
+    cluster.accept(N2, ChaosCommand::EndFault { fault, failure: "no timer".to_string() });
     assert_eq!(cluster.last_event(), "fault injection failed, n2 was not cut off: no timer");
     cluster.accept(N1, cut());
 }
@@ -154,16 +137,16 @@ fn abort_revokes_permission_and_fault_blocks_until_ended() {
     cluster.accept(N3, abort("bob"));
     let fault = cluster.state.chaos.fault.clone().expect("its node has not ended it yet");
     assert!(fault.aborted);
-    cluster.accept(N3, allow_faults([N2], [FaultKind::Kill], 1));
+    cluster.accept(N3, allow_faults(&[N2], &[FaultKind::Kill], 1));
     let permission = cluster.state.chaos.permission.as_ref().expect("another one").id;
     let kill = || begin_fault(permission, FaultKind::Kill);
     assert!(matches!(refused(&mut cluster, N2, kill()), FaultRefusal::OneAtATime { .. }));
-    cluster.accept(N1, end(fault.id));
+    cluster.accept(N1, end_fault(fault.id));
     cluster.accept(N2, kill());
 }
 
 /// n1 and n2 are asked to fail at the same moment. Returns those that do.
-fn concurrent_faults(rules: ApplySafetyChecks) -> alloc::vec::Vec<NodeId> {
+fn concurrent_faults(rules: ApplySafetyChecks) -> Vec<NodeId> {
     let (mut cluster, permission) = permitted(9);
     cluster.rules = rules;
     let begins = |node: &NodeId| cluster.propose(*node, begin_fault(permission, FaultKind::Kill)) == Outcome::Done;

@@ -1,18 +1,9 @@
 //! Deduplication of proposals, and size limits.
 
-use alloc::{format, string::ToString, vec};
-
-use super::fixture::*;
-use crate::{
-    Command, Outcome, Refusal, VmCommand,
-    id::{Generation, NodeId},
-    limits::{
-        BRIDGES_MAX, EVENTS_MAX, EXTRA_HOST_INFO_MAX, HOST_INFO_MAX, NODES_MAX, OPERATIONS_MAX, OUTCOMES_MAX, TEXT_MAX,
-        TOKENS_MAX, VMS_MAX,
-    },
-    node::HostInfo,
-    operation::OperationResult,
-    vm::{DesiredState, StopCause, VmSpec},
+use super::*;
+use crate::limits::{
+    BRIDGES_MAX, EVENTS_MAX, EXTRA_HOST_INFO_MAX, HOST_INFO_MAX, NODES_MAX, OPERATIONS_MAX, OUTCOMES_MAX, TEXT_MAX,
+    TOKENS_MAX, VMS_MAX,
 };
 
 #[test]
@@ -105,8 +96,7 @@ fn only_expired_tokens_are_evicted() {
 
 #[test]
 fn node_limit_is_enforced() {
-    let mut cluster = ClusterStateFixture::empty();
-    cluster.accept(N1, bootstrap());
+    let mut cluster = ClusterStateFixture::bootstrapped();
     for node in 2..=NODES_MAX as u64 + 1 {
         cluster.now += 10;
         let expires = cluster.now + 5;
@@ -135,11 +125,11 @@ fn vm_limit_is_enforced() {
 #[test]
 fn finished_operations_are_evicted_oldest_first() {
     let mut cluster = ClusterStateFixture::with_web_running();
-    let mut ops = alloc::vec::Vec::new();
+    let mut ops = Vec::new();
     for _ in 0..=OPERATIONS_MAX {
         // Clocks of nodes may run backwards; the log does not.
         cluster.now -= 1;
-        let Outcome::Accepted(op) = cluster.accept(N1, begin_migration(1, N2)) else { panic!("accepted") };
+        let op = cluster.begin(N1, begin_migration(1, N2));
         cluster.accept(N1, abort_migration(op, 1));
         ops.push(op);
     }
@@ -153,20 +143,8 @@ fn finished_operations_are_evicted_oldest_first() {
 fn running_operations_are_never_evicted() {
     let mut cluster = ClusterStateFixture::three_nodes();
     let begin = |cluster: &mut ClusterStateFixture, number: usize| {
-        let Outcome::Created(vm) = cluster.propose(N1, create(&format!("v{number}"), N1, DesiredState::Running)) else {
-            panic!("created")
-        };
-        cluster.accept(N1, Command::Vm(VmCommand::Claim { vm, expect: Generation(0), incarnation: FIRST_RUN }));
-        cluster.propose(
-            N1,
-            Command::Vm(VmCommand::BeginMove {
-                vm,
-                expect: Generation(1),
-                to: N2,
-                wishes: migration_options(100),
-                along: vec![],
-            }),
-        )
+        let vm = cluster.run_vm(spec(&format!("v{number}")), N1);
+        cluster.propose(N1, migrate_vm(vm, 1, N2, migration_options(100)))
     };
     for number in 0..OPERATIONS_MAX {
         assert!(matches!(begin(&mut cluster, number), Outcome::Accepted(_)));
@@ -178,7 +156,7 @@ fn running_operations_are_never_evicted() {
 fn text_from_peers_is_truncated() {
     let (mut cluster, op) = ClusterStateFixture::with_web_migrating();
     let reason = "é\n".repeat(10_000);
-    cluster.accept(N1, Command::Vm(VmCommand::AbortMove { vm: WEB, op, expect: Generation(1), reason }));
+    cluster.accept(N1, VmCommand::AbortMove { vm: WEB, op, expect: Generation(1), reason });
     let Some(OperationResult::Failed { reason }) = cluster.result(op) else { panic!("failed") };
     assert!(reason.len() <= TEXT_MAX && !reason.contains('\n'));
 
@@ -205,15 +183,13 @@ fn text_from_peers_is_truncated() {
 fn refusals_truncate_overlong_input() {
     let mut cluster = ClusterStateFixture::three_nodes();
     let long = "a".repeat(100_000);
-    let refusals = [
-        cluster.refuse(N1, create(&long, N1, DesiredState::Running)),
-        cluster.refuse(
-            N1,
-            Command::AddToken { secret_hash: [9; 32], node_name: long.clone(), expires: NOON + 9, witness: false },
-        ),
-        cluster.refuse(N1, Command::Join { secret_hash: bytes(N2), name: long, address: address(N2), key: [9; 32] }),
+    let commands = [
+        create(&long, N1, DesiredState::Running),
+        Command::AddToken { secret_hash: [9; 32], node_name: long.clone(), expires: NOON + 9, witness: false },
+        Command::Join { secret_hash: bytes(N2), name: long, address: address(N2), key: [9; 32] },
     ];
-    for refusal in refusals {
+    for command in commands {
+        let refusal = cluster.refuse(N1, command);
         assert!(refusal.to_string().len() < 2 * TEXT_MAX, "{refusal:?}");
     }
 }

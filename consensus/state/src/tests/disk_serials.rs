@@ -1,13 +1,6 @@
 //! The serial numbers of volumes.
 
-use alloc::{string::ToString, vec};
-
-use super::fixture::*;
-use crate::{
-    Command, Refusal, VmCommand, VolumeCommand,
-    id::VolumeId,
-    vm::{Disk, VmSpecChange},
-};
+use super::*;
 
 const LOGS: VolumeId = VolumeId(2);
 
@@ -25,12 +18,12 @@ fn two_disks_of_a_vm_never_share_a_serial_number() {
     let attach = Command::from(VolumeCommand::AttachVolume { vm: WEB, volume: LOGS, expect, boot: false });
     let change = VmSpecChange { disks: Some(vec![Disk::data(DATA), Disk::data(LOGS)]), ..VmSpecChange::default() };
     for command in [attach.clone(), VmCommand::ChangeVm { vm: WEB, change }.into()] {
-        assert!(cluster.refuse(N1, command).to_string().contains("share the serial number volume-1"));
+        cluster.refuse_with(N1, command, "share the serial number volume-1");
     }
 
     cluster.accept(N1, set(DATA, "WD_1.a"));
     cluster.accept(N1, attach);
-    assert!(cluster.refuse(N1, set(LOGS, "WD_1.a")).to_string().contains("share the serial number"));
+    cluster.refuse_with(N1, set(LOGS, "WD_1.a"), "share the serial number");
 }
 
 #[test]
@@ -39,5 +32,5 @@ fn a_serial_number_is_plain_and_does_not_change_under_a_guest() {
     for bad in ["", "a,readonly=on", "012345678901234567890"] {
         assert!(matches!(cluster.refuse(N1, set(DATA, bad)), Refusal::Invalid { .. }), "{bad}");
     }
-    assert!(cluster.refuse(N1, set(DATA, "root")).to_string().contains("pollux vm stop web"));
+    cluster.refuse_with(N1, set(DATA, "root"), "pollux vm stop web");
 }

@@ -1,22 +1,7 @@
 //! Pools, volumes, and the VMs that have them.
 
-use alloc::{format, string::String, string::ToString, vec, vec::Vec};
-
-use super::fixture::*;
-use crate::{
-    Command, Outcome, Refusal, VmCommand, VolumeCommand,
-    id::{Generation, OpId, PoolId, VmId, VolumeId},
-    limits::{DISKS_MAX, POOLS_MAX, VOLUME_BYTES, VOLUMES_MAX},
-    vm::{DesiredState, Disk, StopCause, VmSpec},
-};
-
-const STOP: DesiredState = DesiredState::Stopped { force: false };
-
-#[track_caller]
-fn assert_volume(refusal: &Refusal, expected: &str) {
-    let told = matches!(refusal, Refusal::Volume { why, .. } if why.contains(expected));
-    assert!(told, "{refusal} says {expected:?}");
-}
+use super::*;
+use crate::limits::{DISKS_MAX, POOLS_MAX, VOLUME_BYTES, VOLUMES_MAX};
 
 fn boots_from(name: &str, disks: &[VolumeId]) -> VmSpec {
     let disks = disks.iter().map(|volume| Disk::data(*volume)).collect();
@@ -32,7 +17,7 @@ fn pools_are_known_by_node_and_name() {
 
     assert_eq!(cluster.refuse(N1, add_pool("fast")), Refusal::NameTaken("n1:fast".to_string()));
     let twice = Command::AddPool { name: "other".to_string(), path: "/srv/fast".to_string() };
-    assert!(cluster.refuse(N1, twice).to_string().contains("it is pool n1:fast already"));
+    cluster.refuse_with(N1, twice, "it is pool n1:fast already");
     for (name, path) in [("Fast", "/srv/x"), ("x", "srv"), ("x", ""), ("x", "/a\nb")] {
         let wrong = Command::AddPool { name: name.to_string(), path: path.to_string() };
         assert!(matches!(cluster.refuse(N1, wrong), Refusal::Invalid { .. }), "{name:?} {path:?}");
@@ -97,18 +82,16 @@ fn volume_is_not_writable_before_replicas_exist() {
     cluster.accept(N1, replica_created(R1));
     let spec = VmSpec { disks: vec![Disk::data(DATA)], ..spec("web") };
     cluster.accept(N1, Command::CreateVm { spec, home: N1, desired: DesiredState::Running });
-    let refusal = cluster.refuse(N1, claim(0, FIRST_RUN));
-    assert!(refusal.to_string().contains("the replica of its volume data in n2:fast does not exist yet"), "{refusal}");
+    cluster.refuse_with(N1, claim(0, FIRST_RUN), "the replica of its volume data in n2:fast does not exist yet");
 
     cluster.accept(N2, failed(R2, "the file system is read-only"));
-    let refusal = cluster.refuse(N1, claim(0, FIRST_RUN));
-    assert!(refusal.to_string().contains("n2:fast could not be created: the file system is read-only"), "{refusal}");
+    cluster.refuse_with(N1, claim(0, FIRST_RUN), "n2:fast could not be created: the file system is read-only");
 
     // Its node eventually creates it, or the user removes it.
     let mut without = cluster.clone();
     cluster.accept(N2, replica_created(R2));
     cluster.accept(N1, claim(0, FIRST_RUN));
-    without.accept(N3, Command::Volume(VolumeCommand::RemoveReplica { volume: DATA, replica: R2, version: 1 }));
+    without.accept(N3, VolumeCommand::RemoveReplica { volume: DATA, replica: R2, version: 1 });
     without.accept(N1, claim(0, FIRST_RUN));
 }
 
@@ -133,33 +116,30 @@ fn only_its_node_reports_replica_state() {
 
 #[test]
 fn volume_generation_follows_the_writer() {
+    let fencing = |cluster: &ClusterStateFixture| (cluster.data().generation, cluster.writer());
     let mut cluster = ClusterStateFixture::with_web_on_data();
-    assert_eq!((cluster.data().generation, cluster.writer()), (Generation(1), None), "attached");
+    assert_eq!(fencing(&cluster), (Generation(1), None), "attached");
     cluster.accept(N1, set_desired(DesiredState::Running));
     cluster.accept(N1, claim(0, FIRST_RUN));
-    assert_eq!((cluster.data().generation, cluster.writer()), (Generation(2), Some(daemon(N1, 1))), "started");
+    assert_eq!(fencing(&cluster), (Generation(2), Some(daemon(N1, 1))), "started");
 
-    let Outcome::Accepted(op) = cluster.accept(N3, begin_migration(1, N2)) else { panic!("accepted") };
-    assert_eq!((cluster.data().generation, cluster.writer()), (Generation(2), Some(daemon(N1, 1))), "migrating");
+    let op = cluster.begin(N3, begin_migration(1, N2));
+    assert_eq!(fencing(&cluster), (Generation(2), Some(daemon(N1, 1))), "migrating");
     cluster.accept(N2, switchover(op, 1, FIRST_RUN));
-    assert_eq!((cluster.data().generation, cluster.writer()), (Generation(3), Some(daemon(N2, 1))), "switched over");
+    assert_eq!(fencing(&cluster), (Generation(3), Some(daemon(N2, 1))), "switched over");
     cluster.accept(N2, give_back(op, 2));
-    assert_eq!((cluster.data().generation, cluster.writer()), (Generation(4), Some(daemon(N1, 1))), "handed back");
+    assert_eq!(fencing(&cluster), (Generation(4), Some(daemon(N1, 1))), "handed back");
 
     let second = cluster.restart(N1);
-    assert_eq!(
-        (cluster.data().generation, cluster.writer()),
-        (Generation(4), Some(daemon(N1, 1))),
-        "a dead incarnation"
-    );
+    assert_eq!(fencing(&cluster), (Generation(4), Some(daemon(N1, 1))), "a dead incarnation");
     cluster.accept(N1, claim(3, second));
-    assert_eq!((cluster.data().generation, cluster.writer()), (Generation(5), Some(daemon(N1, 2))), "restarted");
+    assert_eq!(fencing(&cluster), (Generation(5), Some(daemon(N1, 2))), "restarted");
     cluster.accept(N1, set_desired(STOP));
     cluster.accept(N1, release(4, second, StopCause::Operator));
-    assert_eq!((cluster.data().generation, cluster.writer()), (Generation(6), None), "stopped");
+    assert_eq!(fencing(&cluster), (Generation(6), None), "stopped");
 
     cluster.accept(N3, detach(6));
-    assert_eq!((cluster.data().generation, cluster.writer()), (Generation(7), None), "detached");
+    assert_eq!(fencing(&cluster), (Generation(7), None), "detached");
 }
 
 #[test]
@@ -173,12 +153,11 @@ fn attach_and_detach_need_a_stopped_vm() {
     assert_volume(&cluster.refuse(N3, attach(1)), "it is attached to VM web");
 
     cluster.accept(N1, set_desired(DesiredState::Running));
-    assert!(cluster.refuse(N3, detach(1)).to_string().contains("pollux vm stop web"));
+    cluster.refuse_with(N3, detach(1), "pollux vm stop web");
     cluster.accept(N1, claim(0, FIRST_RUN));
     assert!(matches!(cluster.refuse(N3, detach(1)), Refusal::VolumeGeneration { .. }), "of before it ran");
-    assert!(cluster.refuse(N3, detach(2)).to_string().contains("pollux vm stop web"));
-    cluster.accept(N1, set_desired(STOP));
-    cluster.accept(N1, release(1, FIRST_RUN, StopCause::Operator));
+    cluster.refuse_with(N3, detach(2), "pollux vm stop web");
+    cluster.stop_web(STOP);
     cluster.accept(N3, detach(3));
     assert_eq!((cluster.data().user, cluster.web().spec.disks.len()), (None, 0));
     assert_volume(&cluster.refuse(N3, detach(4)), "is not attached to VM web");
@@ -193,14 +172,10 @@ fn the_volume_to_boot_from_comes_first_and_stays() {
     let last = Command::Volume(VolumeCommand::DetachVolume { vm: WEB, volume: root, expect: Generation(1) });
     assert_volume(&cluster.refuse(N1, last), "boots from it");
 
-    let volume = DATA;
-    cluster.accept(
-        N1,
-        Command::Volume(VolumeCommand::AttachVolume { vm: WEB, volume, expect: Generation(0), boot: true }),
-    );
+    cluster.accept(N1, VolumeCommand::AttachVolume { vm: WEB, volume: DATA, expect: Generation(0), boot: true });
     let order: Vec<VolumeId> = cluster.web().spec.disks.iter().map(|disk| disk.volume).collect();
     assert_eq!(order, [DATA, root]);
-    cluster.accept(N1, Command::Volume(VolumeCommand::DetachVolume { vm: WEB, volume: root, expect: Generation(1) }));
+    cluster.accept(N1, VolumeCommand::DetachVolume { vm: WEB, volume: root, expect: Generation(1) });
 }
 
 #[test]
@@ -238,15 +213,13 @@ fn uefi_needs_a_volume_to_boot_from_and_one_for_its_variables() {
     );
     assert_eq!(boots_from("web", &[DATA]).firmware(), None);
 
+    let two_firmwares = vec![Disk::firmware(DATA), Disk::firmware(VolumeId(2)), Disk::data(VolumeId(3))];
     let wrong = [
         (VmSpec { kernel: "/vmlinuz".to_string(), ..right.clone() }, "firmware"),
         (VmSpec { secure_boot: true, ..boots_from("web", &[DATA]) }, "secure-boot"),
         (VmSpec { secure_boot: true, ..spec("web") }, "secure-boot"),
         (VmSpec { secure_boot: true, machine: "pc-i440fx-7.2".to_string(), ..right.clone() }, "secure-boot"),
-        (
-            VmSpec { disks: vec![Disk::firmware(DATA), Disk::firmware(VolumeId(2)), Disk::data(VolumeId(3))], ..right },
-            "firmware",
-        ),
+        (VmSpec { disks: two_firmwares, ..right }, "firmware"),
         (boots_by_uefi("web", DATA, DATA), "disks"),
         (VmSpec { disks: vec![Disk::firmware(DATA)], ..boots_from("web", &[]) }, "kernel"),
     ];
@@ -259,18 +232,7 @@ fn uefi_needs_a_volume_to_boot_from_and_one_for_its_variables() {
 #[test]
 fn the_firmwares_variables_stay_with_the_vm_and_outlive_it() {
     let mut cluster = ClusterStateFixture::with_data();
-    let new = |cluster: &mut ClusterStateFixture, name| {
-        let Outcome::VolumeCreated(volume) = cluster.accept(N1, create_volume(name, &[P1])) else { panic!("created") };
-        cluster.accept(
-            N1,
-            Command::Volume(VolumeCommand::ReplicaMade {
-                volume,
-                replica: *cluster.state.volumes[&volume].set.first().expect("one"),
-            }),
-        );
-        volume
-    };
-    let (root, vars) = (new(&mut cluster, "root"), new(&mut cluster, "web-firmware"));
+    let (root, vars) = (cluster.add_volume("root", &[P1]), cluster.add_volume("web-firmware", &[P1]));
     let spec = boots_by_uefi("web", root, vars);
     cluster.accept(N1, Command::CreateVm { spec, home: N1, desired: STOP });
     assert_eq!(cluster.state.volumes[&vars].user, Some(WEB));
@@ -280,13 +242,12 @@ fn the_firmwares_variables_stay_with_the_vm_and_outlive_it() {
     assert_volume(&cluster.refuse(N1, take(root)), "boots from it");
 
     // Only the VM's owner may write them.
-    cluster.accept(N1, Command::Vm(VmCommand::SetDesired { vm: WEB, desired: DesiredState::Running, home: None }));
+    cluster.accept(N1, VmCommand::SetDesired { vm: WEB, desired: DesiredState::Running, home: None });
     cluster.accept(N1, claim(0, FIRST_RUN));
     assert_eq!(cluster.state.volumes[&vars].generation, Generation(2));
 
-    cluster.accept(N1, Command::Vm(VmCommand::SetDesired { vm: WEB, desired: STOP, home: None }));
-    cluster.accept(N1, release(1, FIRST_RUN, StopCause::Operator));
-    cluster.accept(N1, Command::Vm(VmCommand::DeleteVm { vm: WEB }));
+    cluster.stop_web(STOP);
+    cluster.accept(N1, VmCommand::DeleteVm { vm: WEB });
     assert_eq!(cluster.state.volumes[&vars].user, None);
 }
 
@@ -297,25 +258,20 @@ fn volumes_per_vm_are_limited() {
     for number in 0..DISKS_MAX {
         let name = format!("v{number}");
         let Outcome::VolumeCreated(volume) = cluster.accept(N1, create_volume(&name, &[P1])) else { panic!("created") };
-        cluster.accept(
-            N1,
-            Command::Volume(VolumeCommand::AttachVolume { vm: WEB, volume, expect: Generation(0), boot: false }),
-        );
+        cluster.accept(N1, VolumeCommand::AttachVolume { vm: WEB, volume, expect: Generation(0), boot: false });
     }
-    assert!(cluster.refuse(N1, attach(0)).to_string().contains("already has the maximum"));
+    cluster.refuse_with(N1, attach(0), "already has the maximum");
 }
 
 #[test]
 fn volume_belongs_to_one_vm() {
     let mut cluster = ClusterStateFixture::with_web_on_data();
     let db = |disks: &[VolumeId]| Command::CreateVm { spec: boots_from("db", disks), home: N1, desired: STOP };
-    assert_volume(
-        &cluster.refuse(N1, db(&[DATA])),
-        "it is attached to VM web; detach it first: `pollux volume detach data`",
-    );
+    let refusal = cluster.refuse(N1, db(&[DATA]));
+    assert_volume(&refusal, "it is attached to VM web; detach it first: `pollux volume detach data`");
     assert_eq!(cluster.refuse(N1, db(&[VolumeId(9)])), Refusal::NoSuchVolume("volume-9".to_string()));
 
-    cluster.accept(N1, Command::Vm(VmCommand::DeleteVm { vm: WEB }));
+    cluster.accept(N1, VmCommand::DeleteVm { vm: WEB });
     assert_eq!((cluster.data().user, cluster.data().generation), (None, Generation(2)), "it outlives its VM");
     assert_eq!(cluster.accept(N1, db(&[DATA])), Outcome::Created(VmId(2)));
 }
@@ -369,7 +325,7 @@ fn storage_migration_has_no_downtime_report() {
     let mut cluster = ClusterStateFixture::with_web_writing();
     let silence = Command::HeardAgain { op: OpId([1; 16]), silence_ms: 5 };
     assert!(matches!(cluster.refuse(N1, silence), Refusal::NoSuchOperation(_)));
-    let Outcome::Accepted(op) = cluster.accept(N1, migrate_data(P3, 1)) else { panic!("accepted") };
+    let op = cluster.begin(N1, migrate_data(P3, 1));
     let silence = Command::HeardAgain { op, silence_ms: 5 };
-    assert!(cluster.refuse(N1, silence).to_string().contains("only a VM migration has a downtime"));
+    cluster.refuse_with(N1, silence, "only a VM migration has a downtime");
 }

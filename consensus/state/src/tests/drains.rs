@@ -1,18 +1,6 @@
 //! A node is drained by one operation, which ends when the node is empty.
 
-use alloc::string::ToString;
-
-use super::fixture::*;
-use crate::{
-    Command, Outcome, VmCommand,
-    feature_level::LEVEL,
-    id::{Generation, Incarnation, NodeId, OpId, VmId},
-    node::{DrainSpec, HostInfo},
-    operation::OperationResult,
-    vm::{DesiredState, LockstepPolicy, Protection, StopCause},
-};
-
-const SECOND_RUN: Incarnation = Incarnation(2);
+use super::*;
 
 fn drain(node: NodeId, request: DrainSpec) -> Command {
     Command::DrainNode { node, drain: Some(request) }
@@ -21,11 +9,9 @@ fn drain(node: NodeId, request: DrainSpec) -> Command {
 /// Three daemons of this version. `web` runs on n1, which is being drained.
 fn draining(request: DrainSpec) -> (ClusterStateFixture, OpId) {
     let mut cluster = ClusterStateFixture::with_web();
-    for node in [N1, N2, N3] {
-        cluster.accept(node, start_with(node, FIRST_RUN, HostInfo::default().with_level(LEVEL)));
-    }
+    cluster.restart_all_at(LEVEL);
     cluster.accept(N1, claim(0, SECOND_RUN));
-    let Outcome::Accepted(op) = cluster.accept(N3, drain(N1, request)) else { panic!("it has an operation") };
+    let op = cluster.begin(N3, drain(N1, request));
     assert_eq!(cluster.result(op), None);
     (cluster, op)
 }
@@ -37,19 +23,16 @@ fn drain_ends_when_last_vm_leaves() {
     let request = DrainSpec { reason: "a new disk".to_string(), ..DrainSpec::default() };
     assert_eq!(cluster.accept(N2, drain(N1, request)), Outcome::Accepted(op));
 
-    let Outcome::Accepted(moving) = cluster.accept(N3, begin_migration(1, N2)) else {
-        panic!("a migration has an operation")
-    };
+    let moving = cluster.begin(N3, begin_migration(1, N2));
     cluster.accept(N2, switchover(moving, 1, SECOND_RUN));
     assert_eq!(cluster.result(op), None, "it may still come back");
-    cluster
-        .accept(N2, VmCommand::Arrived { vm: WEB, op: moving, expect: cluster.web_state().0, report: report() }.into());
+    cluster.accept(N2, VmCommand::Arrived { vm: WEB, op: moving, expect: cluster.web_state().0, report: report() });
     assert_eq!(cluster.result(op), Some(&OperationResult::Emptied));
     assert_eq!(cluster.last_event(), "n1 is empty");
 
     // It stays drained, and the next request is a new operation with nothing to do.
     assert!(cluster.state.nodes[&N1].drain.is_some());
-    let Outcome::Accepted(next) = cluster.accept(N2, drain(N1, DrainSpec::default())) else { panic!("an operation") };
+    let next = cluster.begin(N2, drain(N1, DrainSpec::default()));
     assert_ne!(next, op);
     assert_eq!(cluster.result(next), Some(&OperationResult::Emptied));
 }
@@ -58,20 +41,17 @@ fn drain_ends_when_last_vm_leaves() {
 fn new_pair_on_draining_secondary_is_unwanted() {
     let (mut cluster, _) = draining(DrainSpec::default());
     cluster.accept(N3, Command::DrainNode { node: N1, drain: None });
-    cluster.accept(
-        N3,
-        VmCommand::Protect { vm: WEB, protection: Protection::Lockstep, terms: LockstepPolicy::default() }.into(),
-    );
+    cluster.accept(N3, protect(Protection::Lockstep));
     cluster.accept(N3, drain(N2, DrainSpec::default()));
 
     // The leader chose n2 before it saw the drain.
-    cluster.accept(N3, VmCommand::BeginPair { vm: WEB, expect: Generation(1), to: N2 }.into());
+    cluster.accept(N3, begin_pair(1, N2));
     let pair = cluster.web().pair.clone().expect("a pair");
     assert_eq!(cluster.state.unwanted_pair(cluster.web()), Some(pair.op));
     cluster.accept(N1, end_pair(pair.op, 1));
     assert_eq!(cluster.state.unwanted_pair(cluster.web()), None);
 
-    cluster.accept(N3, VmCommand::BeginPair { vm: WEB, expect: Generation(1), to: N3 }.into());
+    cluster.accept(N3, begin_pair(1, N3));
     assert_eq!(cluster.state.unwanted_pair(cluster.web()), None, "nobody drains that one");
 }
 
@@ -108,7 +88,7 @@ fn drain_ignores_exempt_and_stopped_vms() {
     assert_eq!(cluster.last_event(), "n1 is empty except for web");
 
     let (mut cluster, op) = draining(DrainSpec::default());
-    cluster.accept(N2, set_desired(DesiredState::Stopped { force: false }));
+    cluster.accept(N2, set_desired(STOP));
     assert_eq!(cluster.result(op), None, "it still runs");
     cluster.accept(N1, release(1, SECOND_RUN, StopCause::Operator));
     assert_eq!(cluster.result(op), Some(&OperationResult::Emptied));

@@ -1,9 +1,6 @@
 //! Volumes that roll back to an epoch together.
 
-use alloc::vec;
-
-use super::fixture::*;
-use crate::{Command, id::Generation};
+use super::*;
 
 #[test]
 fn only_the_rewound_replica_counts_until_the_others_have_left_the_set() {

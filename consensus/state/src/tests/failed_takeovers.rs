@@ -1,33 +1,10 @@
 //! Pending and failed takeovers: the secondary may be lost before the guest runs there.
 
-use alloc::string::ToString;
-
-use super::{
-    fixture::*,
-    lockstep_pairs::{SECOND_RUN, begin_pair, protected},
-};
-use crate::{
-    Command, Outcome, Refusal, VmCommand,
-    failover_history::HaRestartTiming,
-    feature_level::{FAILED_TAKEOVERS_SINCE, LEVEL},
-    id::{Generation, Incarnation, MacAddr, NodeId, OpId},
-    limits::TAKEOVER_MS_MAX,
-    node::HostInfo,
-    vm::{HotpluggableDevice, LockstepPolicy, Nic, PendingTakeover, Protection, VmOwnershipPhase},
-};
-
-const THIRD_RUN: Incarnation = Incarnation(3);
+use super::{ha_restart::restart, lockstep_pairs::protected, *};
+use crate::{feature_level::FAILED_TAKEOVERS_SINCE, limits::TAKEOVER_MS_MAX, vm::PendingTakeover};
 
 fn resume(expect: u64, incarnation: Incarnation) -> Command {
     VmCommand::Continue { vm: WEB, expect: Generation(expect), incarnation }.into()
-}
-
-fn leased(expect: u64, incarnation: Incarnation) -> Command {
-    VmCommand::Leased { vm: WEB, expect: Generation(expect), incarnation }.into()
-}
-
-fn restart_daemon(cluster: &mut ClusterStateFixture, node: NodeId) {
-    cluster.accept(node, start_with(node, SECOND_RUN, HostInfo::default().with_level(LEVEL)));
 }
 
 /// n2 has taken web over from n1, at generation 3, and has yet to let it run.
@@ -41,7 +18,7 @@ pub(super) fn taken_over() -> (ClusterStateFixture, OpId) {
 /// The same, and n2's daemon exited before the guest ran.
 fn failed_takeover() -> (ClusterStateFixture, OpId) {
     let (mut cluster, op) = taken_over();
-    restart_daemon(&mut cluster, N2);
+    cluster.accept(N2, start_upgraded(N2, SECOND_RUN));
     assert_eq!(cluster.accept(N2, give_back(op, 3)), Outcome::Owned(Generation(3)));
     (cluster, op)
 }
@@ -52,7 +29,7 @@ fn former_primary_resumes_after_failed_takeover() {
     let refusal = cluster.refuse(N1, resume(3, SECOND_RUN));
     assert!(matches!(refusal, Refusal::NotYours { .. }), "it may run at n2: {refusal}");
 
-    restart_daemon(&mut cluster, N2);
+    cluster.accept(N2, start_upgraded(N2, SECOND_RUN));
     for non_owner in [N1, N3] {
         assert!(matches!(cluster.refuse(non_owner, give_back(op, 3)), Refusal::NotYours { .. }));
     }
@@ -74,7 +51,7 @@ fn former_primary_resumes_after_failed_takeover() {
 fn next_incarnation_completes_an_interrupted_resume() {
     let (mut cluster, _) = failed_takeover();
     cluster.accept(N1, resume(3, SECOND_RUN));
-    restart_daemon(&mut cluster, N1);
+    cluster.accept(N1, start_upgraded(N1, SECOND_RUN));
     assert!(cluster.web().taken.is_some(), "by this the next one knows that nobody else had the guest");
     assert_eq!(cluster.accept(N1, resume(4, THIRD_RUN)), Outcome::Owned(Generation(5)));
 }
@@ -85,7 +62,7 @@ fn guest_that_ran_on_secondary_is_not_handed_back() {
     cluster.refuse(N1, leased(3, SECOND_RUN));
     cluster.accept(N2, leased(3, SECOND_RUN));
     assert_eq!((cluster.web().taken, cluster.web().leased), (None, true));
-    restart_daemon(&mut cluster, N2);
+    cluster.accept(N2, start_upgraded(N2, SECOND_RUN));
     assert!(matches!(cluster.refuse(N2, give_back(op, 3)), Refusal::WrongPhase { .. }));
     assert!(matches!(cluster.refuse(N1, resume(3, SECOND_RUN)), Refusal::NotYours { .. }));
 }
@@ -95,9 +72,7 @@ fn guest_that_ran_on_secondary_is_not_handed_back() {
 fn vm_restarts_if_new_owner_never_reports() {
     let (mut cluster, _) = taken_over();
     assert_eq!(cluster.web().lost_after_ms(), TAKEOVER_MS_MAX, "it may return and report a failed takeover");
-    let restart =
-        VmCommand::Restart { vm: WEB, expect: Generation(3), to: N3, term: 0, silence: HaRestartTiming::default() };
-    assert_eq!(cluster.accept(N3, restart.into()), Outcome::Owned(Generation(4)));
+    assert_eq!(cluster.accept(N3, restart(3, N3)), Outcome::Owned(Generation(4)));
     assert_eq!((cluster.web().taken, cluster.web().home), (None, N3));
     assert!(matches!(cluster.refuse(N1, resume(3, SECOND_RUN)), Refusal::Generation { .. }));
 
@@ -118,17 +93,13 @@ fn vm_boots_if_former_primary_lost_its_copy() {
 #[test]
 fn pending_takeover_blocks_pairing_and_migration() {
     let (mut cluster, _) = taken_over();
-    let refusal = cluster.refuse(N3, begin_pair(3, N3));
-    assert!(refusal.to_string().contains("not yet confirmed that it runs"), "{refusal}");
-    let Outcome::Accepted(op) = cluster.accept(N1, begin_migration(3, N3)) else { panic!("accepted") };
+    cluster.refuse_with(N3, begin_pair(3, N3), "not yet confirmed that it runs");
+    let op = cluster.begin(N1, begin_migration(3, N3));
     assert_eq!(cluster.last_event(), "the migration of VM web from n2 to n3 is waiting for its takeover to finish");
     assert_eq!(cluster.web_state(), (Generation(3), running(daemon(N2, 2))));
 
     // Also if nobody wants it protected any more.
-    cluster.accept(
-        N3,
-        VmCommand::Protect { vm: WEB, protection: Protection::None, terms: LockstepPolicy::default() }.into(),
-    );
+    cluster.accept(N3, protect(Protection::None));
     cluster.accept(N2, leased(3, SECOND_RUN));
     assert!(!cluster.web().leased);
     assert_eq!(cluster.web().phase, VmOwnershipPhase::Moving { op, from: daemon(N2, 2), to: daemon(N3, 2) });
@@ -138,12 +109,11 @@ fn pending_takeover_blocks_pairing_and_migration() {
 fn pending_takeover_blocks_node_removal_and_hotplug() {
     let (mut cluster, _) = taken_over();
     let remove = Command::RemoveNode { node: N1, after: SECOND_RUN, heir: N3, lost: false };
-    let refusal = cluster.refuse(N3, remove);
-    assert!(refusal.to_string().contains("was just taken over from it"), "{refusal}");
+    cluster.refuse_with(N3, remove, "was just taken over from it");
 
     let device = HotpluggableDevice::Nic(Nic::new(MacAddr([2, 0, 0, 0, 0, 9]), "lan1".to_string(), 1500));
     let plug = VmCommand::Plug { vm: WEB, expect: Generation(3), incarnation: SECOND_RUN, device };
-    let refusal = cluster.refuse(N2, plug.into());
+    let refusal = cluster.refuse(N2, plug);
     assert!(refusal.to_string().contains("has just taken over"), "the copy would lack it: {refusal}");
 }
 

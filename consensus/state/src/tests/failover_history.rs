@@ -2,20 +2,13 @@
 
 use super::{
     failed_takeovers::taken_over,
-    fixture::*,
-    ha_restart::{leased, restart, restart_requested},
-    lockstep_pairs::SECOND_RUN,
+    ha_restart::{restart, restart_requested},
+    *,
 };
 use crate::{
-    Command, Outcome, VmCommand,
     failover_history::{CompletedFailover, OutageBreakdown},
-    feature_level::{FAILOVERS_SINCE, LEVEL},
-    id::Incarnation,
-    node::HostInfo,
-    vm::{DesiredState, StopCause},
+    feature_level::FAILOVERS_SINCE,
 };
-
-const THIRD_RUN: Incarnation = Incarnation(3);
 
 fn survived(parts: OutageBreakdown) -> Command {
     VmCommand::Survived { vm: WEB, parts }.into()
@@ -87,7 +80,7 @@ fn an_outage_that_ended_in_another_way_does_not_count() {
         |cluster| drop(cluster.accept(N3, set_desired(DesiredState::Stopped { force: true }))),
         |cluster| drop(cluster.accept(N2, release(3, SECOND_RUN, StopCause::QemuEnded("signal 9".into())))),
         |cluster| {
-            cluster.accept(N2, start_with(N2, SECOND_RUN, HostInfo::default().with_level(LEVEL)));
+            cluster.accept(N2, start_upgraded(N2, SECOND_RUN));
             cluster.accept(N2, claim(3, THIRD_RUN));
         },
         |cluster| {

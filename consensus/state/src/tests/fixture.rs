@@ -1,29 +1,14 @@
 //! Test fixture: a three-node cluster state, and builders for commands.
 
-use alloc::{
-    format,
-    string::{String, ToString},
-    vec,
-    vec::Vec,
-};
 use core::net::SocketAddr;
 
+use super::*;
 use crate::{
-    AppliedEntry, ApplySafetyChecks, ChaosCommand, ClusterState, Command, Outcome, Proposal, Refusal, UnixMs,
-    VmCommand, VolumeCommand,
-    chaos::FaultKind,
-    command::ReplicaDigestComparison,
+    AppliedEntry, UnixMs,
     failover_history::OutageBreakdown,
-    feature_level::LEVEL,
-    id::{ClusterId, Generation, Incarnation, MacAddr, NodeId, OpId, Owner, PoolId, ReplicaId, VmId, VolumeId},
     invariant,
-    node::HostInfo,
-    operation::{
-        MigrationOptions, MigrationPauseBreakdown, MigrationReport, OperationResult, ReplicaCopyReport,
-        VolumeMigratingWithVm,
-    },
-    vm::{DesiredState, Disk, GuestWatchdogAction, Nic, StopCause, Vm, VmOwnershipPhase, VmPlacementPriority, VmSpec},
-    volume::{Volume, VolumeHoldPurpose},
+    operation::{MigrationOptions, MigrationPauseBreakdown, MigrationReport, ReplicaCopyReport},
+    volume::Replica,
 };
 
 pub(super) const N1: NodeId = NodeId(1);
@@ -45,6 +30,9 @@ pub(super) const R3: ReplicaId = ReplicaId(3);
 /// The usual size of a volume, in bytes.
 pub(super) const GIB: u64 = 1 << 30;
 pub(super) const FIRST_RUN: Incarnation = Incarnation(1);
+pub(super) const SECOND_RUN: Incarnation = Incarnation(2);
+pub(super) const THIRD_RUN: Incarnation = Incarnation(3);
+pub(super) const STOP: DesiredState = DesiredState::Stopped { force: false };
 /// The time at which each test begins.
 pub(super) const NOON: UnixMs = 1_800_000_000_000;
 
@@ -62,14 +50,18 @@ impl ClusterStateFixture {
         Self { state: ClusterState::default(), rules: ApplySafetyChecks::default(), now: NOON, index: 0, proposals: 0 }
     }
 
-    /// n1, n2 and n3, each in its first incarnation.
-    pub(super) fn three_nodes() -> Self {
+    /// Only n1, whose daemon has not started yet.
+    pub(super) fn bootstrapped() -> Self {
         let mut cluster = Self::empty();
         cluster.accept(N1, bootstrap());
-        for node in [N2, N3] {
-            cluster.accept(N1, token(node, NOON + 1_000));
-            cluster.accept(N1, join(node));
-        }
+        cluster
+    }
+
+    /// n1, n2 and n3, each in its first incarnation.
+    pub(super) fn three_nodes() -> Self {
+        let mut cluster = Self::bootstrapped();
+        cluster.admit(N2);
+        cluster.admit(N3);
         for node in [N1, N2, N3] {
             cluster.restart(node);
         }
@@ -93,9 +85,7 @@ impl ClusterStateFixture {
     /// `web` is migrating from n1 to n2, still at generation 1.
     pub(super) fn with_web_migrating() -> (Self, OpId) {
         let mut cluster = Self::with_web_running();
-        let Outcome::Accepted(op) = cluster.accept(N3, begin_migration(1, N2)) else {
-            panic!("a migration has an operation")
-        };
+        let op = cluster.begin(N3, begin_migration(1, N2));
         (cluster, op)
     }
 
@@ -127,9 +117,8 @@ impl ClusterStateFixture {
     /// The same, and the stopped VM `web` has it. The volume is at generation 1.
     pub(super) fn with_web_on_data() -> Self {
         let mut cluster = Self::with_data();
-        let stopped = DesiredState::Stopped { force: false };
         let spec = VmSpec { disks: vec![Disk::data(DATA)], ..spec("web") };
-        cluster.accept(N1, Command::CreateVm { spec, home: N1, desired: stopped });
+        cluster.accept(N1, Command::CreateVm { spec, home: N1, desired: STOP });
         cluster
     }
 
@@ -144,9 +133,7 @@ impl ClusterStateFixture {
     /// The same, and `data` is migrating from `n1:fast` to `n3:fast`, where the new replica was just created.
     pub(super) fn with_data_migrating() -> (Self, OpId) {
         let mut cluster = Self::with_web_writing();
-        let Outcome::Accepted(op) = cluster.accept(N2, migrate_data(P3, 1)) else {
-            panic!("a migration has an operation")
-        };
+        let op = cluster.begin(N2, migrate_data(P3, 1));
         cluster.accept(N3, replica_created(R3));
         (cluster, op)
     }
@@ -166,9 +153,9 @@ impl ClusterStateFixture {
     }
 
     /// A new proposal, so a new id.
-    pub(super) fn proposal(&mut self, by: NodeId, command: Command) -> Proposal {
+    pub(super) fn proposal(&mut self, by: NodeId, command: impl Into<Command>) -> Proposal {
         self.proposals += 1;
-        Proposal { user: None, id: op_id(self.proposals), by, at: self.now, command }
+        Proposal { user: None, id: op_id(self.proposals), by, at: self.now, command: command.into() }
     }
 
     /// Applies the next log entry and checks all invariants.
@@ -185,25 +172,92 @@ impl ClusterStateFixture {
         applied
     }
 
-    pub(super) fn propose(&mut self, by: NodeId, command: Command) -> Outcome {
+    pub(super) fn propose(&mut self, by: NodeId, command: impl Into<Command>) -> Outcome {
         let proposal = self.proposal(by, command);
         self.apply(&proposal).outcome
     }
 
     #[track_caller]
-    pub(super) fn accept(&mut self, by: NodeId, command: Command) -> Outcome {
+    pub(super) fn accept(&mut self, by: NodeId, command: impl Into<Command>) -> Outcome {
+        let command: Command = command.into();
         let outcome = self.propose(by, command.clone());
-        if let Outcome::Refused(refusal) = &outcome {
-            panic!("{command:?} was refused: {refusal}");
-        }
+        assert!(!matches!(outcome, Outcome::Refused(_)), "{command:?}: {outcome:?}");
         outcome
     }
 
     #[track_caller]
-    pub(super) fn refuse(&mut self, by: NodeId, command: Command) -> Refusal {
+    pub(super) fn refuse(&mut self, by: NodeId, command: impl Into<Command>) -> Refusal {
+        let command: Command = command.into();
         let outcome = self.propose(by, command.clone());
         let Outcome::Refused(refusal) = outcome else { panic!("{command:?} was accepted: {outcome:?}") };
         refusal
+    }
+
+    /// Expects a refusal whose message contains `expected`.
+    #[track_caller]
+    pub(super) fn refuse_with(&mut self, by: NodeId, command: impl Into<Command>, expected: &str) {
+        let refusal = self.refuse(by, command).to_string();
+        assert!(refusal.contains(expected), "{refusal:?} lacks {expected:?}");
+    }
+
+    /// Applies a command that starts an operation.
+    #[track_caller]
+    pub(super) fn begin(&mut self, by: NodeId, command: impl Into<Command>) -> OpId {
+        let Outcome::Accepted(op) = self.accept(by, command) else { panic!("it started no operation") };
+        op
+    }
+
+    /// Creates a VM that runs on `home` at generation 1.
+    pub(super) fn run_vm(&mut self, spec: VmSpec, home: NodeId) -> VmId {
+        let create = Command::CreateVm { spec, home, desired: DesiredState::Running };
+        let Outcome::Created(vm) = self.accept(N1, create) else { panic!("it created no VM") };
+        let incarnation = self.state.nodes[&home].incarnation;
+        self.accept(home, VmCommand::Claim { vm, expect: Generation(0), incarnation });
+        vm
+    }
+
+    /// Creates a volume and all of its replicas.
+    pub(super) fn add_volume(&mut self, name: &str, pools: &[PoolId]) -> VolumeId {
+        let Outcome::VolumeCreated(volume) = self.accept(N1, create_volume(name, pools)) else { panic!("no volume") };
+        for (replica, Replica { pool, .. }) in self.state.volumes[&volume].replicas.clone() {
+            self.accept(self.state.pools[&pool].node, VolumeCommand::ReplicaMade { volume, replica });
+        }
+        volume
+    }
+
+    /// Joins `node` without starting its daemon.
+    pub(super) fn admit(&mut self, node: NodeId) {
+        self.accept(N1, token(node, NOON + 1_000));
+        self.accept(N1, join(node));
+    }
+
+    /// Stops `web`, which runs on n1 at generation 1.
+    pub(super) fn stop_web(&mut self, desired: DesiredState) {
+        self.accept(N1, set_desired(desired));
+        self.accept(N1, release(1, FIRST_RUN, StopCause::Operator));
+    }
+
+    /// Restarts all three daemons with a version that supports `level`.
+    pub(super) fn restart_all_at(&mut self, level: u32) {
+        for node in [N1, N2, N3] {
+            let after = self.state.nodes[&node].incarnation;
+            self.accept(node, start_with(node, after, HostInfo::default().with_level(level)));
+        }
+    }
+
+    /// Starts the initial copy of `web` on `to`, and returns the pair.
+    pub(super) fn pair_with(&mut self, expect: u64, to: NodeId) -> OpId {
+        self.accept(N3, begin_pair(expect, to));
+        self.pair_op()
+    }
+
+    pub(super) fn pair_op(&self) -> OpId {
+        self.web().pair.as_ref().expect("a pair").op
+    }
+
+    #[track_caller]
+    pub(super) fn assert_event(&self, expected: &str) {
+        assert!(self.last_event().contains(expected), "{}", self.last_event());
     }
 
     /// Starts the node's daemon, and returns its new incarnation.
@@ -245,10 +299,29 @@ pub(super) fn assert_failed(cluster: &ClusterStateFixture, op: OpId, words: &[&s
     }
 }
 
+#[track_caller]
+pub(super) fn assert_volume(refusal: &Refusal, expected: &str) {
+    assert!(matches!(refusal, Refusal::Volume { why, .. } if why.contains(expected)), "{refusal}");
+}
+
+#[track_caller]
+pub(super) fn assert_in_use(refusal: &Refusal, expected: &str) {
+    assert!(matches!(refusal, Refusal::NodeInUse { why, .. } if why.contains(expected)), "{refusal}");
+}
+
+/// The VM's generation and phase, as reported by a refusal.
+pub(super) fn vm_state(refusal: &Refusal) -> Option<(Generation, &VmOwnershipPhase)> {
+    let (Refusal::NotYours { current, phase, .. }
+    | Refusal::StaleIncarnation { generation: current, phase, .. }
+    | Refusal::WrongPhase { current, phase, .. }) = refusal
+    else {
+        return None;
+    };
+    Some((*current, phase))
+}
+
 pub(super) fn op_id(number: u64) -> OpId {
-    let mut bytes = [0; 16];
-    bytes[8..].copy_from_slice(&number.to_be_bytes());
-    OpId(bytes)
+    OpId(u128::from(number).to_be_bytes())
 }
 
 /// The given incarnation of `node`.
@@ -332,42 +405,46 @@ pub(super) fn start_with(node: NodeId, after: Incarnation, facts: HostInfo) -> C
     Command::StartIncarnation { after, address: address(node), facts }
 }
 
+pub(super) fn start_upgraded(node: NodeId, after: Incarnation) -> Command {
+    start_with(node, after, HostInfo::default().with_level(LEVEL))
+}
+
+pub(super) fn start_on(home: NodeId) -> Command {
+    VmCommand::SetDesired { vm: WEB, desired: DesiredState::Running, home: Some(home) }.into()
+}
+
+pub(super) fn change_web(change: VmSpecChange) -> Command {
+    VmCommand::ChangeVm { vm: WEB, change }.into()
+}
+
 pub(super) fn create(name: &str, home: NodeId, desired: DesiredState) -> Command {
     Command::CreateVm { spec: spec(name), home, desired }
 }
 
 pub(super) fn set_desired(desired: DesiredState) -> Command {
-    Command::Vm(VmCommand::SetDesired { vm: WEB, desired, home: None })
+    VmCommand::SetDesired { vm: WEB, desired, home: None }.into()
 }
 
 pub(super) fn claim(expect: u64, incarnation: Incarnation) -> Command {
-    Command::Vm(VmCommand::Claim { vm: WEB, expect: Generation(expect), incarnation })
+    VmCommand::Claim { vm: WEB, expect: Generation(expect), incarnation }.into()
 }
 
 pub(super) fn release(expect: u64, incarnation: Incarnation, cause: StopCause) -> Command {
-    Command::Vm(VmCommand::Release { vm: WEB, expect: Generation(expect), incarnation, cause })
+    VmCommand::Release { vm: WEB, expect: Generation(expect), incarnation, cause }.into()
 }
 
 pub(super) fn begin_migration(expect: u64, to: NodeId) -> Command {
-    Command::Vm(VmCommand::BeginMove {
-        vm: WEB,
-        expect: Generation(expect),
-        to,
-        wishes: migration_options(300),
-        along: vec![],
-    })
+    migrate_vm(WEB, expect, to, migration_options(300))
+}
+
+pub(super) fn migrate_vm(vm: VmId, expect: u64, to: NodeId, wishes: MigrationOptions) -> Command {
+    VmCommand::BeginMove { vm, expect: Generation(expect), to, wishes, along: vec![] }.into()
 }
 
 /// Migrates `web` to n3, and `data` with it: from the replica `from` to `n3:fast`.
 pub(super) fn migrate_with_data(expect: u64, from: ReplicaId, version: u64) -> Command {
     let along = vec![VolumeMigratingWithVm { volume: DATA, from, pool: P3, version }];
-    Command::Vm(VmCommand::BeginMove {
-        vm: WEB,
-        expect: Generation(expect),
-        to: N3,
-        wishes: migration_options(300),
-        along,
-    })
+    VmCommand::BeginMove { vm: WEB, expect: Generation(expect), to: N3, wishes: migration_options(300), along }.into()
 }
 
 /// Options with only a blackout limit, in milliseconds.
@@ -376,11 +453,11 @@ pub(super) fn migration_options(blackout_ms_max: u32) -> MigrationOptions {
 }
 
 pub(super) fn switchover(op: OpId, expect: u64, incarnation: Incarnation) -> Command {
-    Command::Vm(VmCommand::Switchover { vm: WEB, op, expect: Generation(expect), incarnation })
+    VmCommand::Switchover { vm: WEB, op, expect: Generation(expect), incarnation }.into()
 }
 
 pub(super) fn arrived(op: OpId, expect: u64) -> Command {
-    Command::Vm(VmCommand::Arrived { vm: WEB, op, expect: Generation(expect), report: report() })
+    VmCommand::Arrived { vm: WEB, op, expect: Generation(expect), report: report() }.into()
 }
 
 pub(super) fn report() -> MigrationReport {
@@ -410,20 +487,16 @@ pub(super) fn outage_parts() -> OutageBreakdown {
 }
 
 pub(super) fn give_back(op: OpId, expect: u64) -> Command {
-    Command::Vm(VmCommand::GiveBack {
-        vm: WEB,
-        op,
-        expect: Generation(expect),
-        reason: "QEMU refused the device state".to_string(),
-    })
+    let reason = "QEMU refused the device state".to_string();
+    VmCommand::GiveBack { vm: WEB, op, expect: Generation(expect), reason }.into()
 }
 
 pub(super) fn abort_migration(op: OpId, expect: u64) -> Command {
-    Command::Vm(VmCommand::AbortMove { vm: WEB, op, expect: Generation(expect), reason: "the link broke".to_string() })
+    VmCommand::AbortMove { vm: WEB, op, expect: Generation(expect), reason: "the link broke".to_string() }.into()
 }
 
 pub(super) fn release_lost(expect: u64) -> Command {
-    Command::Vm(VmCommand::ReleaseLost { vm: WEB, expect: Generation(expect), operator: "carol".to_string() })
+    VmCommand::ReleaseLost { vm: WEB, expect: Generation(expect), operator: "carol".to_string() }.into()
 }
 
 /// Removes `node`, expected in its first incarnation, and rehomes its stopped VMs to n1.
@@ -440,49 +513,42 @@ pub(super) fn create_volume(name: &str, pools: &[PoolId]) -> Command {
 }
 
 pub(super) fn replica_created(replica: ReplicaId) -> Command {
-    Command::Volume(VolumeCommand::ReplicaMade { volume: DATA, replica })
+    VolumeCommand::ReplicaMade { volume: DATA, replica }.into()
 }
 
 pub(super) fn failed(replica: ReplicaId, reason: &str) -> Command {
-    Command::Volume(VolumeCommand::ReplicaFailed { volume: DATA, replica, reason: reason.to_string() })
+    VolumeCommand::ReplicaFailed { volume: DATA, replica, reason: reason.to_string() }.into()
 }
 
 pub(super) fn leave(replica: ReplicaId, generation: u64, version: u64) -> Command {
     let why = "it does not answer".to_string();
-    Command::Volume(VolumeCommand::LeaveSet { volume: DATA, replica, generation: Generation(generation), version, why })
+    VolumeCommand::LeaveSet { volume: DATA, replica, generation: Generation(generation), version, why }.into()
 }
 
 pub(super) fn join_set(replica: ReplicaId, generation: u64, version: u64) -> Command {
-    Command::Volume(VolumeCommand::JoinSet { volume: DATA, replica, generation: Generation(generation), version })
+    VolumeCommand::JoinSet { volume: DATA, replica, generation: Generation(generation), version }.into()
 }
 
 pub(super) fn attach(expect: u64) -> Command {
-    Command::Volume(VolumeCommand::AttachVolume { vm: WEB, volume: DATA, expect: Generation(expect), boot: false })
+    VolumeCommand::AttachVolume { vm: WEB, volume: DATA, expect: Generation(expect), boot: false }.into()
 }
 
 pub(super) fn detach(expect: u64) -> Command {
-    Command::Volume(VolumeCommand::DetachVolume { vm: WEB, volume: DATA, expect: Generation(expect) })
+    VolumeCommand::DetachVolume { vm: WEB, volume: DATA, expect: Generation(expect) }.into()
 }
 
 pub(super) fn hold(expect: u64, incarnation: u64, purpose: VolumeHoldPurpose) -> Command {
     let incarnation = Incarnation(incarnation);
-    Command::Volume(VolumeCommand::HoldVolume { volume: DATA, expect: Generation(expect), incarnation, purpose })
+    VolumeCommand::HoldVolume { volume: DATA, expect: Generation(expect), incarnation, purpose }.into()
 }
 
 pub(super) fn drop_hold(expect: u64) -> Command {
-    Command::Volume(VolumeCommand::DropVolume { volume: DATA, expect: Generation(expect), done: true })
+    VolumeCommand::DropVolume { volume: DATA, expect: Generation(expect), done: true }.into()
 }
 
 /// Migrates the replica in `n1:fast` to `pool`, retaining the old one for ten minutes.
 pub(super) fn migrate_data(pool: PoolId, version: u64) -> Command {
-    Command::Volume(VolumeCommand::BeginVolumeMove {
-        volume: DATA,
-        from: R1,
-        pool,
-        keep_ms: 600_000,
-        version,
-        bandwidth: None,
-    })
+    VolumeCommand::BeginVolumeMove { volume: DATA, from: R1, pool, keep_ms: 600_000, version, bandwidth: None }.into()
 }
 
 pub(super) fn copy_report() -> ReplicaCopyReport {
@@ -491,32 +557,36 @@ pub(super) fn copy_report() -> ReplicaCopyReport {
 
 pub(super) fn equal(op: OpId, generation: u64, version: u64) -> Command {
     let comparison = ReplicaDigestComparison::Equal(copy_report());
-    Command::Volume(VolumeCommand::Compared {
-        volume: DATA,
-        op,
-        generation: Generation(generation),
-        version,
-        comparison,
-    })
+    VolumeCommand::Compared { volume: DATA, op, generation: Generation(generation), version, comparison }.into()
 }
 
 pub(super) fn different(op: OpId, generation: u64, version: u64) -> Command {
     let comparison = ReplicaDigestComparison::Different("4 KiB at 12345".to_string());
-    Command::Volume(VolumeCommand::Compared {
-        volume: DATA,
-        op,
-        generation: Generation(generation),
-        version,
-        comparison,
-    })
+    VolumeCommand::Compared { volume: DATA, op, generation: Generation(generation), version, comparison }.into()
 }
 
 pub(super) fn end_migration(op: OpId, version: u64) -> Command {
-    Command::Volume(VolumeCommand::EndVolumeMove { volume: DATA, op, version })
+    VolumeCommand::EndVolumeMove { volume: DATA, op, version }.into()
 }
 
 pub(super) fn take_back(expect: u64) -> Command {
-    Command::Vm(VmCommand::TakeBack { vm: WEB, expect: Generation(expect), operator: "carol".to_string() })
+    VmCommand::TakeBack { vm: WEB, expect: Generation(expect), operator: "carol".to_string() }.into()
+}
+
+pub(super) fn protect(protection: Protection) -> Command {
+    VmCommand::Protect { vm: WEB, protection, terms: LockstepPolicy::default() }.into()
+}
+
+pub(super) fn leased(expect: u64, incarnation: Incarnation) -> Command {
+    VmCommand::Leased { vm: WEB, expect: Generation(expect), incarnation }.into()
+}
+
+pub(super) fn begin_pair(expect: u64, to: NodeId) -> Command {
+    VmCommand::BeginPair { vm: WEB, expect: Generation(expect), to }.into()
+}
+
+pub(super) fn paired(op: OpId, expect: u64) -> Command {
+    VmCommand::Paired { vm: WEB, op, expect: Generation(expect) }.into()
 }
 
 pub(super) fn take_over(op: OpId, expect: u64, incarnation: Incarnation) -> Command {
@@ -529,13 +599,10 @@ pub(super) fn end_pair(op: OpId, expect: u64) -> Command {
 }
 
 /// Ada allows `count` faults of these kinds on these nodes, for the first hour of the test.
-pub(super) fn allow_faults<const N: usize, const K: usize>(
-    nodes: [NodeId; N],
-    kinds: [FaultKind; K],
-    count: u32,
-) -> Command {
+pub(super) fn allow_faults(nodes: &[NodeId], kinds: &[FaultKind], count: u32) -> Command {
     let (until, operator) = (NOON + 3_600_000, "ada".to_string());
-    ChaosCommand::AllowFaults { until, nodes: nodes.into(), kinds: kinds.into(), count, operator }.into()
+    let (nodes, kinds) = (nodes.iter().copied().collect(), kinds.iter().copied().collect());
+    ChaosCommand::AllowFaults { until, nodes, kinds, count, operator }.into()
 }
 
 /// For a minute.
@@ -555,4 +622,9 @@ pub(super) fn upgraded(mut cluster: ClusterStateFixture) -> ClusterStateFixture 
     }
     cluster.state.level = LEVEL;
     cluster
+}
+
+/// The variant's name, after that of its group if it has one: `Vm(Claim`.
+pub(super) fn kind(command: &Command) -> String {
+    format!("{command:?}").split(' ').next().unwrap_or_default().to_string()
 }

@@ -1,53 +1,40 @@
 //! Pins the on-disk format of log entries and snapshots, which must stay readable for years.
 
-use alloc::{
-    boxed::Box,
-    format,
-    string::{String, ToString},
-    vec,
-    vec::Vec,
-};
-
 use pollux_wire::{
     cbor_record,
     limits::{EncodedSizeLimit, STATE_BYTES_MAX},
 };
+use strum::VariantNames as _;
 
-use super::fixture::*;
+use super::*;
 use crate::{
-    AccessCommand, ChaosCommand, ClusterState, Command, Outcome, Proposal, Refusal, VmCommand, VolumeCommand,
-    access::{AccessControl, AccessRole, User},
+    access::{AccessControl, User},
     availability_events::AvailabilityChange,
-    chaos::{ChaosState, FAULTS_MAX, FaultInjectionPermission, FaultKind, InjectedFault},
-    command::VolumeRollback,
+    chaos::{ChaosState, FAULTS_MAX, FaultInjectionPermission, InjectedFault},
     event::ClusterEvent,
     failover_history::{CompletedFailover, FailoverHistory, FailoverKind, HaRestartTiming, PendingFailover},
     ha_settings::HaSettings,
-    id::{Generation, Incarnation, MacAddr, NodeId, OpId, Owner, PoolId, ReplicaId, VmId, VolumeId},
     limits::*,
-    node::{Drain, DrainSpec, HostInfo, JoinTokenRecord, Node, RemovedNode},
-    operation::{OperationKind, OperationResult},
+    node::{Drain, JoinTokenRecord, Node, RemovedNode},
+    operation::OperationKind,
     smbios_uuid::MachineUuid,
-    vm::{
-        AffinityRules, DesiredState, Disk, GuestWatchdogAction, HotpluggableDevice, LockstepPair, LockstepPolicy, Nic,
-        PairReplacementNode, PairRole, PendingReboot, PendingTakeover, Protection, StopCause, Vm, VmPlacementPriority,
-        VmSpec, VmSpecChange,
-    },
-    volume::{Pool, Replica, Snapshot, StorageMigration, VerifiedCopy, Volume, VolumeHold, VolumeHoldPurpose},
+    vm::{LockstepPair, PairReplacementNode, PairRole, PendingReboot, PendingTakeover},
+    volume::{Pool, Replica, Snapshot, StorageMigration, VerifiedCopy, VolumeHold},
 };
 
-/// One proposal per kind of command, in the order of their declaration. The `match` is here to not compile when a command is
-/// added: add one here, and a line to the pinned format.
+/// One proposal per kind of command, in the order of the golden file.
 pub(super) fn sample_proposals() -> Vec<Proposal> {
-    let op = op_id(0xabcd);
+    let (vm, volume, op, expect, incarnation) = (WEB, DATA, op_id(0xabcd), Generation(4), FIRST_RUN);
+    let rollback = VolumeRollback { volume, expect, version: 7, to: VolumeId(2), sources: [R3].into() };
+    let drain = Some(DrainSpec { reason: "a new disk".into(), deadline: Some(NOON), ..DrainSpec::default() });
     let commands = vec![
         bootstrap(),
         token(N2, NOON + 1),
         join(N2),
         start_incarnation(N1, FIRST_RUN),
         create("web", N1, DesiredState::Running),
-        Command::Vm(VmCommand::SetDesired { vm: WEB, desired: DesiredState::Stopped { force: true }, home: Some(N2) }),
-        Command::Vm(VmCommand::DeleteVm { vm: WEB }),
+        Command::Vm(VmCommand::SetDesired { vm, desired: DesiredState::Stopped { force: true }, home: Some(N2) }),
+        Command::Vm(VmCommand::DeleteVm { vm }),
         claim(6, Incarnation(3)),
         release(7, Incarnation(3), StopCause::QemuEnded("signal 9".to_string())),
         migrate_with_data(7, R1, 3),
@@ -63,12 +50,12 @@ pub(super) fn sample_proposals() -> Vec<Proposal> {
         add_pool("fast"),
         Command::RemovePool { pool: P2 },
         create_volume("data", &[P1, P2]),
-        Command::Volume(VolumeCommand::DeleteVolume { volume: DATA, expect: Generation(4) }),
-        Command::Volume(VolumeCommand::GrowVolume { volume: DATA, size: 20 * GIB }),
+        Command::Volume(VolumeCommand::DeleteVolume { volume, expect }),
+        Command::Volume(VolumeCommand::GrowVolume { volume, size: 20 * GIB }),
         replica_created(R1),
         failed(R2, "the directory is read-only"),
-        Command::Volume(VolumeCommand::AddReplica { volume: DATA, pool: P3, version: 5 }),
-        Command::Volume(VolumeCommand::RemoveReplica { volume: DATA, replica: R2, version: 6 }),
+        Command::Volume(VolumeCommand::AddReplica { volume, pool: P3, version: 5 }),
+        Command::Volume(VolumeCommand::RemoveReplica { volume, replica: R2, version: 6 }),
         leave(R2, 3, 7),
         join_set(R2, 3, 8),
         attach(4),
@@ -79,189 +66,70 @@ pub(super) fn sample_proposals() -> Vec<Proposal> {
         equal(op, 8, 10),
         end_migration(op, 11),
         different(op, 8, 10),
-        VmCommand::Protect { vm: WEB, protection: Protection::Lockstep, terms: LockstepPolicy::default() }.into(),
-        VmCommand::BeginPair { vm: WEB, expect: Generation(9), to: N2 }.into(),
-        VmCommand::Paired { vm: WEB, op, expect: Generation(9) }.into(),
+        protect(Protection::Lockstep),
+        begin_pair(9, N2),
+        paired(op, 9),
         take_over(op, 10, Incarnation(3)),
         end_pair(op, 10),
-        VmCommand::Protect { vm: WEB, protection: Protection::Restart, terms: LockstepPolicy::default() }.into(),
-        VmCommand::Leased { vm: WEB, expect: Generation(9), incarnation: Incarnation(3) }.into(),
-        VmCommand::Restart { vm: WEB, expect: Generation(9), to: N2, term: 4, silence: HaRestartTiming::default() }
-            .into(),
-        VmCommand::Place { vm: WEB, placement: placement() }.into(),
+        protect(Protection::Restart),
+        leased(9, Incarnation(3)),
+        VmCommand::Restart { vm, expect: Generation(9), to: N2, term: 4, silence: HaRestartTiming::default() }.into(),
+        VmCommand::Place { vm, placement: placement() }.into(),
         Command::SetHealing { healing: HaSettings { paused_until: NOON, despite_storm_until: 0 } },
         Command::LabelNode { node: N2, labels: ["rack1".to_string()].into() },
-        Command::DrainNode {
-            node: N2,
-            drain: Some(DrainSpec { reason: "a new disk".into(), deadline: Some(NOON), ..DrainSpec::default() }),
-        },
-        VmCommand::Continue { vm: WEB, expect: Generation(9), incarnation: Incarnation(3) }.into(),
-        VmCommand::ChangeVm { vm: WEB, change: change() }.into(),
-        VmCommand::Reboot { vm: WEB, force: true }.into(),
-        VolumeCommand::RenameVolume { volume: DATA, name: "logs".into() }.into(),
-        VolumeCommand::AcceptReplica {
-            volume: DATA,
-            replica: R2,
-            expect: Generation(4),
-            version: 7,
-            operator: "ada".into(),
-        }
-        .into(),
-        VolumeCommand::Snapshot {
-            volume: DATA,
-            expect: Generation(4),
-            label: "monday".into(),
-            sources: [R1, R2].into(),
-            moment: NOON,
-        }
-        .into(),
+        Command::DrainNode { node: N2, drain },
+        VmCommand::Continue { vm, expect: Generation(9), incarnation: Incarnation(3) }.into(),
+        VmCommand::ChangeVm { vm, change: change() }.into(),
+        VmCommand::Reboot { vm, force: true }.into(),
+        VolumeCommand::RenameVolume { volume, name: "logs".into() }.into(),
+        VolumeCommand::AcceptReplica { volume, replica: R2, expect, version: 7, operator: "ada".into() }.into(),
+        VolumeCommand::Snapshot { volume, expect, label: "monday".into(), sources: [R1, R2].into(), moment: NOON }
+            .into(),
         VolumeCommand::KeepSnapshot { volume: VolumeId(2), made: [R3].into() }.into(),
         VolumeCommand::CloneVolume { volume: VolumeId(2), name: "copy".into(), sources: [R3].into() }.into(),
-        Command::RollBack {
-            volumes: vec![VolumeRollback {
-                volume: DATA,
-                expect: Generation(4),
-                version: 7,
-                to: VolumeId(2),
-                sources: [R3].into(),
-            }],
-        },
+        Command::RollBack { volumes: vec![rollback] },
         Command::AdoptPool { pool: P2, path: "/srv/fast".into() },
-        VmCommand::Plug {
-            vm: WEB,
-            expect: Generation(4),
-            incarnation: FIRST_RUN,
-            device: HotpluggableDevice::Nic(spec("ftp").nics.remove(0)),
-        }
-        .into(),
-        VmCommand::Unplug {
-            vm: WEB,
-            expect: Generation(4),
-            incarnation: FIRST_RUN,
-            device: HotpluggableDevice::Disk(DATA),
-        }
-        .into(),
-        VmCommand::Hung { vm: WEB, expect: Generation(4), incarnation: FIRST_RUN }.into(),
-        VmCommand::Survived { vm: WEB, parts: outage_parts() }.into(),
-        allow_faults([N1, N2], [FaultKind::Kill, FaultKind::IoSlow], 6),
+        VmCommand::Plug { vm, expect, incarnation, device: HotpluggableDevice::Nic(spec("ftp").nics.remove(0)) }.into(),
+        VmCommand::Unplug { vm, expect, incarnation, device: HotpluggableDevice::Disk(DATA) }.into(),
+        VmCommand::Hung { vm, expect, incarnation }.into(),
+        VmCommand::Survived { vm, parts: outage_parts() }.into(),
+        allow_faults(&[N1, N2], &[FaultKind::Kill, FaultKind::IoSlow], 6),
         begin_fault(op, FaultKind::Cut),
         end_fault(op).into(),
         ChaosCommand::AbortFaults { operator: "ada".into() }.into(),
-        VmCommand::Regroup { vm: WEB, op, expect: Generation(4) }.into(),
-        VmCommand::CallOff { vm: WEB, op, expect: Generation(4), reason: "no answer".into() }.into(),
-        VmCommand::DismissSecondary { vm: WEB, expect: Generation(4) }.into(),
-        VmCommand::Plug {
-            vm: WEB,
-            expect: Generation(4),
-            incarnation: FIRST_RUN,
-            device: HotpluggableDevice::Disc(DATA, 1),
-        }
-        .into(),
+        VmCommand::Regroup { vm, op, expect }.into(),
+        VmCommand::CallOff { vm, op, expect, reason: "no answer".into() }.into(),
+        VmCommand::DismissSecondary { vm, expect }.into(),
+        VmCommand::Plug { vm, expect, incarnation, device: HotpluggableDevice::Disc(DATA, 1) }.into(),
         AccessCommand::AddUser { name: "backup".into(), role: AccessRole::Viewer, key: [7; 32] }.into(),
         AccessCommand::SetRole { name: "backup".into(), role: AccessRole::Operator }.into(),
         AccessCommand::SetKey { name: "backup".into(), key: [8; 32] }.into(),
         AccessCommand::RemoveUser { name: "backup".into() }.into(),
         AccessCommand::OfferAuthority { certificate: vec![48, 130] }.into(),
-        VolumeCommand::SetSerial { volume: DATA, serial: "volume-7".into() }.into(),
+        VolumeCommand::SetSerial { volume, serial: "volume-7".into() }.into(),
         Command::RewindVolumes { replicas: vec![(DATA, Generation(4), R2)] },
         Command::Observed { what: AvailabilityChange::Down(N2) },
         Command::Observed { what: AvailabilityChange::Up(N2) },
         Command::Observed { what: AvailabilityChange::QuorumRestored { lost_ms: 9_000, applied: 7 } },
-        VmCommand::ChangeVm {
-            vm: WEB,
-            change: VmSpecChange {
-                placement: Some(placement().into()),
-                protection: Some(Protection::Restart),
-                expect: Some(Box::new(ClusterStateFixture::with_web().web().into())),
-                ..VmSpecChange::default()
-            },
-        }
-        .into(),
+        change_web(VmSpecChange {
+            placement: Some(placement().into()),
+            protection: Some(Protection::Restart),
+            expect: Some(Box::new(ClusterStateFixture::with_web().web().into())),
+            ..VmSpecChange::default()
+        }),
     ];
-    for command in &commands {
-        match command {
-            Command::Found { .. }
-            | Command::AddToken { .. }
-            | Command::Join { .. }
-            | Command::StartIncarnation { .. }
-            | Command::CreateVm { .. }
-            | Command::Vm(VmCommand::SetDesired { .. })
-            | Command::Vm(VmCommand::DeleteVm { .. })
-            | Command::Vm(VmCommand::Claim { .. })
-            | Command::Vm(VmCommand::Continue { .. })
-            | Command::Vm(VmCommand::Release { .. })
-            | Command::Vm(VmCommand::BeginMove { .. })
-            | Command::Vm(VmCommand::Switchover { .. })
-            | Command::Vm(VmCommand::Arrived { .. })
-            | Command::Vm(VmCommand::GiveBack { .. })
-            | Command::Vm(VmCommand::AbortMove { .. })
-            | Command::Vm(VmCommand::TakeBack { .. })
-            | Command::Cancel { .. }
-            | Command::HeardAgain { .. }
-            | Command::Vm(VmCommand::ReleaseLost { .. })
-            | Command::RemoveNode { .. }
-            | Command::AddPool { .. }
-            | Command::RemovePool { .. }
-            | Command::CreateVolume { .. }
-            | Command::Volume(VolumeCommand::DeleteVolume { .. })
-            | Command::Volume(VolumeCommand::GrowVolume { .. })
-            | Command::Volume(VolumeCommand::ReplicaMade { .. })
-            | Command::Volume(VolumeCommand::ReplicaFailed { .. })
-            | Command::Volume(VolumeCommand::AddReplica { .. })
-            | Command::Volume(VolumeCommand::RemoveReplica { .. })
-            | Command::Volume(VolumeCommand::LeaveSet { .. })
-            | Command::Volume(VolumeCommand::JoinSet { .. })
-            | Command::Volume(VolumeCommand::AttachVolume { .. })
-            | Command::Volume(VolumeCommand::DetachVolume { .. })
-            | Command::Volume(VolumeCommand::HoldVolume { .. })
-            | Command::Volume(VolumeCommand::DropVolume { .. })
-            | Command::Volume(VolumeCommand::BeginVolumeMove { .. })
-            | Command::Volume(VolumeCommand::Compared { .. })
-            | Command::Volume(VolumeCommand::EndVolumeMove { .. })
-            | Command::Vm(VmCommand::Protect { .. })
-            | Command::Vm(VmCommand::BeginPair { .. })
-            | Command::Vm(VmCommand::Paired { .. })
-            | Command::Vm(VmCommand::TakeOver { .. })
-            | Command::Vm(VmCommand::EndPair { .. })
-            | Command::Vm(VmCommand::Regroup { .. })
-            | Command::Vm(VmCommand::CallOff { .. })
-            | Command::Vm(VmCommand::DismissSecondary { .. })
-            | Command::Vm(VmCommand::Leased { .. })
-            | Command::Vm(VmCommand::Restart { .. })
-            | Command::Vm(VmCommand::Place { .. })
-            | Command::Vm(VmCommand::ChangeVm { .. })
-            | Command::Vm(VmCommand::Reboot { .. })
-            | Command::Vm(VmCommand::Hung { .. })
-            | Command::Vm(VmCommand::Survived { .. })
-            | Command::Vm(VmCommand::Plug { .. })
-            | Command::Vm(VmCommand::Unplug { .. })
-            | Command::Volume(VolumeCommand::RenameVolume { .. })
-            | Command::Volume(VolumeCommand::AcceptReplica { .. })
-            | Command::Volume(VolumeCommand::Snapshot { .. })
-            | Command::Volume(VolumeCommand::KeepSnapshot { .. })
-            | Command::Volume(VolumeCommand::CloneVolume { .. })
-            | Command::RollBack { .. }
-            | Command::AdoptPool { .. }
-            | Command::Chaos(ChaosCommand::AllowFaults { .. })
-            | Command::Chaos(ChaosCommand::BeginFault { .. })
-            | Command::Chaos(ChaosCommand::EndFault { .. })
-            | Command::Chaos(ChaosCommand::AbortFaults { .. })
-            | Command::Access(AccessCommand::AddUser { .. })
-            | Command::Access(AccessCommand::SetRole { .. })
-            | Command::Access(AccessCommand::SetKey { .. })
-            | Command::Access(AccessCommand::RemoveUser { .. })
-            | Command::Access(AccessCommand::OfferAuthority { .. })
-            | Command::SetHealing { .. }
-            | Command::RewindVolumes { .. }
-            | Command::Observed { .. }
-            | Command::Volume(VolumeCommand::SetSerial { .. })
-            | Command::LabelNode { .. }
-            | Command::DrainNode { .. } => {}
-        }
-    }
     let number =
         |(at, command): (usize, Command)| Proposal { user: None, id: op_id(at as u64), by: N1, at: NOON, command };
     commands.into_iter().enumerate().map(number).collect()
+}
+
+#[test]
+fn every_kind_of_command_has_a_sample() {
+    let samples: Vec<_> = sample_proposals().iter().map(|proposal| kind(&proposal.command)).collect();
+    let nested = [VmCommand::VARIANTS, VolumeCommand::VARIANTS, ChaosCommand::VARIANTS, AccessCommand::VARIANTS];
+    for variant in nested.into_iter().flatten().chain(Command::VARIANTS) {
+        assert!(samples.iter().flat_map(|kind| kind.split('(')).any(|name| name == *variant), "add a {variant}");
+    }
 }
 
 /// Affinity rules with every field set.
@@ -294,65 +162,32 @@ fn change() -> VmSpecChange {
 /// outcomes.
 fn sample_state() -> ClusterState {
     let mut cluster = ClusterStateFixture::with_web_running();
-    let begin = |cluster: &mut ClusterStateFixture, generation| {
-        let outcome = cluster.accept(N3, begin_migration(generation, N2));
-        let Outcome::Accepted(op) = outcome else { panic!("accepted, not {outcome:?}") };
-        op
-    };
-    let op = begin(&mut cluster, 1);
+    let op = cluster.begin(N3, begin_migration(1, N2));
     cluster.accept(N1, abort_migration(op, 1));
-    let op = begin(&mut cluster, 1);
+    let op = cluster.begin(N3, begin_migration(1, N2));
     cluster.accept(N3, Command::Cancel { op });
     cluster.accept(N1, abort_migration(op, 1));
-    let op = begin(&mut cluster, 1);
+    let op = cluster.begin(N3, begin_migration(1, N2));
     cluster.accept(N2, switchover(op, 1, FIRST_RUN));
     cluster.accept(N2, arrived(op, 2));
     cluster.accept(N1, token(NodeId(4), NOON + 1_000));
 
-    let create = |cluster: &mut ClusterStateFixture, name: &str| {
-        let outcome = cluster.accept(N1, create(name, N1, DesiredState::Running));
-        let Outcome::Created(vm) = outcome else { panic!("created, not {outcome:?}") };
-        vm
-    };
-    create(&mut cluster, "new");
+    cluster.accept(N1, create("new", N1, DesiredState::Running));
     for (name, switched) in [("moving", false), ("arriving", true)] {
-        let vm = create(&mut cluster, name);
-        cluster.accept(N1, Command::Vm(VmCommand::Claim { vm, expect: Generation(0), incarnation: FIRST_RUN }));
-        let begin = Command::Vm(VmCommand::BeginMove {
-            vm,
-            expect: Generation(1),
-            to: N3,
-            wishes: migration_options(50),
-            along: vec![],
-        });
-        let Outcome::Accepted(op) = cluster.accept(N2, begin) else { panic!("accepted") };
+        let vm = cluster.run_vm(spec(name), N1);
+        let op = cluster.begin(N2, migrate_vm(vm, 1, N3, migration_options(50)));
         if switched {
-            cluster.accept(
-                N3,
-                Command::Vm(VmCommand::Switchover { vm, op, expect: Generation(1), incarnation: FIRST_RUN }),
-            );
+            cluster.accept(N3, VmCommand::Switchover { vm, op, expect: Generation(1), incarnation: FIRST_RUN });
         }
     }
-    let vm = create(&mut cluster, "broken");
-    cluster.accept(N1, Command::Vm(VmCommand::Claim { vm, expect: Generation(0), incarnation: FIRST_RUN }));
+    let vm = cluster.run_vm(spec("broken"), N1);
     let cause = StopCause::StartFailed("no kernel".to_string());
-    cluster.accept(N1, Command::Vm(VmCommand::Release { vm, expect: Generation(1), incarnation: FIRST_RUN, cause }));
+    cluster.accept(N1, VmCommand::Release { vm, expect: Generation(1), incarnation: FIRST_RUN, cause });
 
-    cluster.accept(N1, token(NodeId(5), NOON + 1_000));
-    cluster.accept(
-        N1,
-        Command::Join {
-            secret_hash: bytes(NodeId(5)),
-            name: name(NodeId(5)),
-            address: address(NodeId(5)),
-            key: bytes(NodeId(5)),
-        },
-    );
+    cluster.admit(NodeId(5));
     cluster.accept(N1, Command::RemoveNode { node: NodeId(4), after: Incarnation(0), heir: N1, lost: false });
-    let vm = create(&mut cluster, "lost");
-    cluster.accept(N1, Command::Vm(VmCommand::Claim { vm, expect: Generation(0), incarnation: FIRST_RUN }));
-    cluster
-        .accept(N2, Command::Vm(VmCommand::ReleaseLost { vm, expect: Generation(1), operator: "carol".to_string() }));
+    let vm = cluster.run_vm(spec("lost"), N1);
+    cluster.accept(N2, VmCommand::ReleaseLost { vm, expect: Generation(1), operator: "carol".to_string() });
 
     add_volumes(&mut cluster);
     cluster.refuse(N1, bootstrap());
@@ -362,7 +197,7 @@ fn sample_state() -> ClusterState {
     cluster.refuse(N1, claim(2, FIRST_RUN));
     cluster.refuse(N2, claim(2, Incarnation(7)));
     cluster.refuse(N1, begin_migration(2, NodeId(9)));
-    cluster.refuse(N1, Command::Vm(VmCommand::DeleteVm { vm: WEB }));
+    cluster.refuse(N1, VmCommand::DeleteVm { vm: WEB });
     cluster.refuse(N1, Command::Cancel { op });
     cluster.refuse(N1, Command::Cancel { op: op_id(9_999) });
     cluster.state
@@ -373,94 +208,47 @@ fn add_volumes(cluster: &mut ClusterStateFixture) {
     for (node, name) in [(N1, "fast"), (N2, "fast"), (N3, "fast"), (N1, "slow")] {
         cluster.accept(node, add_pool(name));
     }
-    let volume = |cluster: &mut ClusterStateFixture, name: &str, pools: &[PoolId]| {
-        let Outcome::VolumeCreated(volume) = cluster.accept(N1, create_volume(name, pools)) else { panic!("created") };
-        let replicas = cluster.state.volumes[&volume].replicas.clone();
-        for (replica, pool) in replicas.into_iter().map(|(id, replica)| (id, replica.pool)) {
-            cluster.accept(
-                cluster.state.pools[&pool].node,
-                Command::Volume(VolumeCommand::ReplicaMade { volume, replica }),
-            );
-        }
-        volume
-    };
-    let held = volume(cluster, "held", &[P1, P2]);
+    let held = cluster.add_volume("held", &[P1, P2]);
     let purpose = VolumeHoldPurpose::Import;
-    let hold = Command::Volume(VolumeCommand::HoldVolume {
-        volume: held,
-        expect: Generation(0),
-        incarnation: FIRST_RUN,
-        purpose,
-    });
+    let hold = VolumeCommand::HoldVolume { volume: held, expect: Generation(0), incarnation: FIRST_RUN, purpose };
     cluster.accept(N2, hold);
     let replica = *cluster.state.volumes[&held].set.last().expect("two");
     let (generation, why) = (Generation(1), "no answer".to_string());
-    cluster.accept(N2, Command::Volume(VolumeCommand::LeaveSet { volume: held, replica, generation, version: 1, why }));
-    cluster.accept(
-        N2,
-        Command::Volume(VolumeCommand::ReplicaFailed { volume: held, replica, reason: "its disk is full".to_string() }),
-    );
+    cluster.accept(N2, VolumeCommand::LeaveSet { volume: held, replica, generation, version: 1, why });
+    cluster.accept(N2, VolumeCommand::ReplicaFailed { volume: held, replica, reason: "its disk is full".to_string() });
 
-    let (used, variables) = (volume(cluster, "used", &[P1]), volume(cluster, "variables", &[P1]));
+    let (used, variables) = (cluster.add_volume("used", &[P1]), cluster.add_volume("variables", &[P1]));
     let spec =
         VmSpec { disks: vec![Disk::data(used), Disk::firmware(variables)], kernel: String::new(), ..spec("disks") };
     let spec = VmSpec { initrd: String::new(), append: String::new(), ..spec };
-    let Outcome::Created(vm) = cluster.accept(N1, Command::CreateVm { spec, home: N1, desired: DesiredState::Running })
-    else {
-        panic!("created")
-    };
-    cluster.accept(N1, Command::Vm(VmCommand::Claim { vm, expect: Generation(0), incarnation: FIRST_RUN }));
+    cluster.run_vm(spec, N1);
     for stage in 0..3 {
         let from = cluster.state.volumes[&used].authority;
         let pool = [P2, P3, P1][stage];
         let mut version = cluster.state.volumes[&used].version;
-        let begin = Command::Volume(VolumeCommand::BeginVolumeMove {
-            volume: used,
-            from,
-            pool,
-            keep_ms: 1_000,
-            version,
-            bandwidth: Some(1_000_000),
-        });
-        let Outcome::Accepted(op) = cluster.accept(N1, begin) else { panic!("accepted") };
+        let (generation, bandwidth) = (Generation(2), Some(1_000_000));
+        let begin = VolumeCommand::BeginVolumeMove { volume: used, from, pool, keep_ms: 1_000, version, bandwidth };
+        let op = cluster.begin(N1, begin);
         let replica = cluster.state.last_replica;
-        cluster.accept(
-            cluster.state.pools[&pool].node,
-            Command::Volume(VolumeCommand::ReplicaMade { volume: used, replica }),
-        );
+        cluster.accept(cluster.state.pools[&pool].node, VolumeCommand::ReplicaMade { volume: used, replica });
         version += 1;
-        cluster.accept(
-            N1,
-            Command::Volume(VolumeCommand::JoinSet { volume: used, replica, generation: Generation(2), version }),
-        );
+        cluster.accept(N1, VolumeCommand::JoinSet { volume: used, replica, generation, version });
         version += 1;
-        let Command::Volume(VolumeCommand::Compared { comparison, .. }) =
-            (if stage == 1 { different(op, 2, 1) } else { equal(op, 2, 1) })
-        else {
-            panic!("compared")
-        };
-        cluster.accept(
-            N1,
-            Command::Volume(VolumeCommand::Compared {
-                volume: used,
-                op,
-                generation: Generation(2),
-                version,
-                comparison,
-            }),
-        );
+        let mismatch = ReplicaDigestComparison::Different("4 KiB at 12345".to_string());
+        let comparison = if stage == 1 { mismatch } else { ReplicaDigestComparison::Equal(copy_report()) };
+        cluster.accept(N1, VolumeCommand::Compared { volume: used, op, generation, version, comparison });
         if stage == 0 {
-            cluster.accept(N1, Command::Volume(VolumeCommand::EndVolumeMove { volume: used, op, version }));
+            cluster.accept(N1, VolumeCommand::EndVolumeMove { volume: used, op, version });
         }
     }
     for (volume, version) in [(held, 1), (used, 1)] {
-        cluster.refuse(N1, Command::Volume(VolumeCommand::DeleteVolume { volume, expect: Generation(9) }));
-        cluster.refuse(N1, Command::Volume(VolumeCommand::RemoveReplica { volume, replica: ReplicaId(99), version }));
+        cluster.refuse(N1, VolumeCommand::DeleteVolume { volume, expect: Generation(9) });
+        cluster.refuse(N1, VolumeCommand::RemoveReplica { volume, replica: ReplicaId(99), version });
     }
     cluster.refuse(N1, leave(R1, 1, 2));
     cluster.refuse(N1, Command::RemovePool { pool: P1 });
     cluster.refuse(N1, Command::RemovePool { pool: PoolId(99) });
-    cluster.refuse(N1, Command::Volume(VolumeCommand::GrowVolume { volume: VolumeId(99), size: GIB }));
+    cluster.refuse(N1, VolumeCommand::GrowVolume { volume: VolumeId(99), size: GIB });
 }
 
 fn hex(bytes: &[u8]) -> String {
@@ -534,7 +322,7 @@ fn largest_possible_state_fits_in_a_snapshot() {
     let name = "n".repeat(NAME_MAX);
     let node = Node { name, facts, labels: words(AFFINITY_ENTRIES_MAX), drain, ..state.nodes[&N1].clone() };
     state.nodes.extend((0..NODES_MAX as u64).map(|id| (NodeId(id), node.clone())));
-    let trunk: Vec<_> = (0..crate::limits::TRUNK_RANGES_MAX).map(|at| format!("{}", 4_000 + 2 * at)).collect();
+    let trunk: Vec<_> = (0..TRUNK_RANGES_MAX).map(|at| format!("{}", 4_000 + 2 * at)).collect();
     let (vlan, trunk) = (Some(4_094), trunk.join(",").parse().unwrap());
     let nic = Nic { mac: MacAddr([2; 6]), bridge: "b".repeat(BRIDGE_MAX), mtu: 9_000, vlan, trunk };
     let spec = VmSpec {
@@ -581,10 +369,8 @@ fn largest_possible_state_fits_in_a_snapshot() {
     state.failovers = FailoverHistory { lockstep: last.clone(), restart: last, outages };
     let refusal = Refusal::WrongPhase { vm: "v".repeat(NAME_MAX), why: text(), current: Generation(1), phase };
     let ids = (0..OUTCOMES_MAX as u64).map(|number| op_id(1_000_000 + number));
-    state.outcomes = ids
-        .clone()
-        .map(|id| (id, crate::AppliedEntry { index: 1, outcome: Outcome::Refused(refusal.clone()) }))
-        .collect();
+    let refused = crate::AppliedEntry { index: 1, outcome: Outcome::Refused(refusal) };
+    state.outcomes = ids.clone().map(|id| (id, refused.clone())).collect();
     state.outcome_order = ids.collect();
     let mut operation = state.operations.values().next().expect("there are some").clone();
     let place = || "p".repeat(2 * NAME_MAX + 1);
@@ -602,31 +388,14 @@ fn largest_possible_state_fits_in_a_snapshot() {
     state.operations = (0..OPERATIONS_MAX as u64).map(|number| (op_id(number), operation.clone())).collect();
     let volume = Some(VolumeId(u64::MAX));
     let user = |number| {
-        (alloc::format!("{number:u<NAME_MAX$}"), User { role: AccessRole::Operator, key: [0xff; 32], since: u64::MAX })
+        (format!("{number:u<NAME_MAX$}"), User { role: AccessRole::Operator, key: [0xff; 32], since: u64::MAX })
     };
-    state.access = AccessControl {
-        users: (0..crate::limits::USERS_MAX).map(user).collect(),
-        authority: vec![0xff; crate::limits::CERTIFICATE_MAX],
-    };
-    let user = Some("u".repeat(NAME_MAX));
-    let event = ClusterEvent {
-        user,
-        number: 1,
-        at: NOON,
-        node: Some(N1),
-        vm: Some(WEB),
-        op: Some(op_id(1)),
-        text: text(),
-        volume,
-    };
+    state.access = AccessControl { users: (0..USERS_MAX).map(user).collect(), authority: vec![0xff; CERTIFICATE_MAX] };
+    let (user, op) = (Some("u".repeat(NAME_MAX)), Some(op_id(1)));
+    let event = ClusterEvent { user, number: 1, at: NOON, node: Some(N1), vm: Some(WEB), op, text: text(), volume };
     state.events = vec![event; EVENTS_MAX].into();
-    let token = JoinTokenRecord {
-        node_name: "n".repeat(NAME_MAX),
-        expires: NOON,
-        used: Some(([1; 32], N1)),
-        by: Some(N1),
-        witness: true,
-    };
+    let node_name = "n".repeat(NAME_MAX);
+    let token = JoinTokenRecord { node_name, expires: NOON, used: Some(([1; 32], N1)), by: Some(N1), witness: true };
     let removed = RemovedNode { name: "n".repeat(NAME_MAX), key: [9; 32], at: NOON, index: 1 };
     state.removed = (0..REMOVED_MAX as u64).map(|id| (NodeId(id), removed.clone())).collect();
     state.tokens = (0..TOKENS_MAX as u64).map(|number| (bytes(NodeId(number)), token.clone())).collect();
@@ -699,11 +468,8 @@ fn largest_possible_state_fits_in_a_snapshot() {
 
     let bytes = cbor_record::encode(&state, EncodedSizeLimit::State).expect("it fits");
     assert!(bytes.len() < STATE_BYTES_MAX, "{} bytes", bytes.len());
-    assert_eq!(
-        cbor_record::decode::<ClusterState>(&bytes, EncodedSizeLimit::State).as_ref(),
-        Ok(&state),
-        "and is read back"
-    );
+    let decoded = cbor_record::decode::<ClusterState>(&bytes, EncodedSizeLimit::State);
+    assert_eq!(decoded.as_ref(), Ok(&state), "and is read back");
 
     // Negative control: twice the VMs would not fit.
     let vm = state.vms[&VmId(0)].clone();

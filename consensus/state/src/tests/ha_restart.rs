@@ -1,26 +1,10 @@
 //! HA restart after a host failure: the required order of entries.
 
-use alloc::{string::ToString, vec};
-
-use super::fixture::*;
+use super::*;
 use crate::{
-    Command, LogEntryPosition, Outcome, Refusal, VmCommand,
     failover_history::HaRestartTiming,
-    feature_level::{FAILED_TAKEOVERS_SINCE, LEVEL, MIGRATION_LEASES_SINCE},
-    id::{Generation, Incarnation, NodeId},
-    node::HostInfo,
-    vm::{DesiredState, LockstepPolicy, Protection, StopCause},
+    feature_level::{FAILED_TAKEOVERS_SINCE, MIGRATION_LEASES_SINCE},
 };
-
-const SECOND_RUN: Incarnation = Incarnation(2);
-
-fn protect(protection: Protection) -> Command {
-    VmCommand::Protect { vm: WEB, protection, terms: LockstepPolicy::default() }.into()
-}
-
-pub(super) fn leased(expect: u64, incarnation: Incarnation) -> Command {
-    VmCommand::Leased { vm: WEB, expect: Generation(expect), incarnation }.into()
-}
 
 pub(super) fn restart(expect: u64, to: NodeId) -> Command {
     VmCommand::Restart { vm: WEB, expect: Generation(expect), to, term: 0, silence: HaRestartTiming::default() }.into()
@@ -29,9 +13,7 @@ pub(super) fn restart(expect: u64, to: NodeId) -> Command {
 /// Three daemons of this version; web runs on n1 at generation 1 with restart protection.
 pub(super) fn restart_requested() -> ClusterStateFixture {
     let mut cluster = ClusterStateFixture::with_web();
-    for node in [N1, N2, N3] {
-        cluster.accept(node, start_with(node, FIRST_RUN, HostInfo::default().with_level(LEVEL)));
-    }
+    cluster.restart_all_at(LEVEL);
     cluster.accept(N1, claim(0, SECOND_RUN));
     cluster.accept(N3, protect(Protection::Restart));
     cluster
@@ -41,8 +23,7 @@ pub(super) fn restart_requested() -> ClusterStateFixture {
 fn restart_needs_the_owners_lease_commitment() {
     let mut cluster = restart_requested();
     assert!(cluster.web().is_at_risk());
-    let refusal = cluster.refuse(N2, restart(1, N2));
-    assert!(refusal.to_string().contains("has not committed to a lease"), "{refusal}");
+    cluster.refuse_with(N2, restart(1, N2), "has not committed to a lease");
     cluster.refuse(N2, leased(1, SECOND_RUN));
     cluster.refuse(N1, leased(1, FIRST_RUN));
     assert_eq!(cluster.accept(N1, leased(1, SECOND_RUN)), Outcome::Owned(Generation(1)));
@@ -65,9 +46,7 @@ fn migrating_vm_restarts_after_lease_commitment() {
     let moving = |level| {
         let mut cluster = restart_requested();
         cluster.state.level = level;
-        let Outcome::Accepted(op) = cluster.accept(N3, begin_migration(1, N2)) else {
-            panic!("a migration has an operation")
-        };
+        let op = cluster.begin(N3, begin_migration(1, N2));
         (cluster, op)
     };
     let (mut cluster, op) = moving(LEVEL);
@@ -102,7 +81,7 @@ fn unprotected_or_stopping_vm_is_not_restarted() {
     cluster.accept(N3, protect(Protection::Restart));
     cluster.refuse(N2, restart(1, N2));
     cluster.accept(N1, leased(1, SECOND_RUN));
-    cluster.accept(N3, set_desired(DesiredState::Stopped { force: false }));
+    cluster.accept(N3, set_desired(STOP));
     cluster.refuse(N2, restart(1, N2));
 }
 
@@ -111,11 +90,9 @@ fn owner_recommits_to_lease_after_pair_ends() {
     let mut cluster = restart_requested();
     cluster.accept(N1, leased(1, SECOND_RUN));
     cluster.accept(N3, protect(Protection::Lockstep));
-    cluster.accept(N3, VmCommand::BeginPair { vm: WEB, expect: Generation(1), to: N2 }.into());
-    let op = cluster.web().pair.as_ref().expect("a pair").op;
-    cluster.accept(N1, VmCommand::Paired { vm: WEB, op, expect: Generation(1) }.into());
-    let refusal = cluster.refuse(N3, restart(2, N3));
-    assert!(refusal.to_string().contains("its secondary has a complete copy"), "{refusal}");
+    let op = cluster.pair_with(1, N2);
+    cluster.accept(N1, paired(op, 1));
+    cluster.refuse_with(N3, restart(2, N3), "its secondary has a complete copy");
     cluster.refuse(N1, leased(2, SECOND_RUN));
 
     cluster.accept(N1, end_pair(op, 2));
@@ -127,27 +104,26 @@ fn owner_recommits_to_lease_after_pair_ends() {
 /// Its host is dead, and its secondary was restarted just before.
 #[test]
 fn a_vm_that_nobody_can_take_over_is_started_elsewhere() {
-    let paired = || {
+    let in_lockstep = || {
         let mut cluster = restart_requested();
         cluster.accept(N3, protect(Protection::Lockstep));
-        cluster.accept(N3, VmCommand::BeginPair { vm: WEB, expect: Generation(1), to: N2 }.into());
-        let op = cluster.web().pair.as_ref().expect("a pair").op;
-        cluster.accept(N1, VmCommand::Paired { vm: WEB, op, expect: Generation(1) }.into());
+        let op = cluster.pair_with(1, N2);
+        cluster.accept(N1, paired(op, 1));
         (cluster, op)
     };
-    let (mut cluster, op) = paired();
+    let (mut cluster, op) = in_lockstep();
     cluster.refuse(N3, end_pair(op, 2));
     assert_eq!(cluster.accept(N2, end_pair(op, 2)), Outcome::Owned(Generation(3)));
     assert_eq!(cluster.last_event(), "VM web no longer has a secondary: no answer");
     assert_eq!(cluster.accept(N3, restart(3, N3)), Outcome::Owned(Generation(4)));
 
     // The owner's daemon was restarted, too, and its host died before it reported on the guest.
-    let (mut cluster, op) = paired();
-    cluster.accept(N1, start_with(N1, SECOND_RUN, HostInfo::default().with_level(LEVEL)));
+    let (mut cluster, op) = in_lockstep();
+    cluster.accept(N1, start_upgraded(N1, SECOND_RUN));
     assert_eq!(cluster.accept(N2, end_pair(op, 2)), Outcome::Owned(Generation(3)));
     assert_eq!(cluster.accept(N3, restart(3, N3)), Outcome::Owned(Generation(4)));
 
-    let (mut cluster, op) = paired();
+    let (mut cluster, op) = in_lockstep();
     cluster.state.level = FAILED_TAKEOVERS_SINCE - 1;
     cluster.refuse(N2, end_pair(op, 2));
 }
@@ -166,23 +142,18 @@ fn vm_that_fails_to_start_gets_another_home() {
 #[test]
 fn restart_protection_needs_two_replicas() {
     let mut cluster = ClusterStateFixture::with_web_on_data();
-    for node in [N1, N2, N3] {
-        cluster.accept(node, start_with(node, FIRST_RUN, HostInfo::default().with_level(LEVEL)));
-    }
+    cluster.restart_all_at(LEVEL);
     cluster.accept(N3, protect(Protection::Restart));
-    cluster.accept(N3, Command::Volume(crate::VolumeCommand::RemoveReplica { volume: DATA, replica: R2, version: 1 }));
-    let refusal = cluster.refuse(N3, protect(Protection::Restart));
-    assert!(refusal.to_string().contains("only one node has data"), "{refusal}");
+    cluster.accept(N3, VolumeCommand::RemoveReplica { volume: DATA, replica: R2, version: 1 });
+    cluster.refuse_with(N3, protect(Protection::Restart), "only one node has data");
     let unmirrored = cluster.state.single_node_volumes(&cluster.web().spec).map(|volume| volume.id);
-    assert_eq!(unmirrored.collect::<vec::Vec<_>>(), vec![DATA]);
+    assert_eq!(unmirrored.collect::<Vec<_>>(), vec![DATA]);
 }
 
 #[test]
 fn replicas_of_failed_host_leave_the_set() {
     let mut cluster = ClusterStateFixture::with_web_writing();
-    for node in [N1, N2, N3] {
-        cluster.accept(node, start_with(node, FIRST_RUN, HostInfo::default().with_level(LEVEL)));
-    }
+    cluster.restart_all_at(LEVEL);
     cluster.accept(N1, claim(1, SECOND_RUN));
     cluster.accept(N3, protect(Protection::Restart));
     cluster.accept(N1, leased(2, SECOND_RUN));
@@ -200,12 +171,12 @@ fn replicas_of_failed_host_leave_the_set() {
 #[test]
 fn next_incarnation_resumes_the_kept_guest() {
     let mut cluster = restart_requested();
-    let resume = |expect, incarnation| VmCommand::Continue { vm: WEB, expect: Generation(expect), incarnation }.into();
+    let resume = |expect, incarnation| VmCommand::Continue { vm: WEB, expect: Generation(expect), incarnation };
     assert!(matches!(cluster.refuse(N1, resume(1, SECOND_RUN)), Refusal::WrongPhase { .. }), "it owns it already");
-    let restart = |after| start_with(N1, after, HostInfo::default().with_level(LEVEL));
+    let restart = |after| start_upgraded(N1, after);
     cluster.accept(N1, restart(SECOND_RUN));
     // Even if a stop was requested meanwhile, it must resume to shut down gracefully.
-    cluster.accept(N1, set_desired(DesiredState::Stopped { force: false }));
+    cluster.accept(N1, set_desired(STOP));
     assert!(matches!(cluster.refuse(N2, resume(1, SECOND_RUN)), Refusal::NotYours { .. }));
     assert!(matches!(cluster.refuse(N1, resume(0, Incarnation(3))), Refusal::Generation { .. }));
 
@@ -216,16 +187,14 @@ fn next_incarnation_resumes_the_kept_guest() {
 
     cluster.accept(N1, release(2, Incarnation(3), StopCause::Operator));
     cluster.accept(N1, restart(Incarnation(3)));
-    let refusal = cluster.refuse(N1, resume(3, Incarnation(4)));
-    assert!(refusal.to_string().contains("its guest has already stopped"), "{refusal}");
+    cluster.refuse_with(N1, resume(3, Incarnation(4)), "its guest has already stopped");
 }
 
 #[test]
 fn a_vm_is_unprotected_while_only_its_own_host_has_its_volume_in_sync() {
     let mut cluster = upgraded(ClusterStateFixture::with_web_writing());
-    cluster
-        .accept(N1, VmCommand::Protect { vm: WEB, protection: Protection::Restart, terms: Default::default() }.into());
-    cluster.accept(N1, VmCommand::Leased { vm: WEB, expect: cluster.web().generation, incarnation: FIRST_RUN }.into());
+    cluster.accept(N1, protect(Protection::Restart));
+    cluster.accept(N1, VmCommand::Leased { vm: WEB, expect: cluster.web().generation, incarnation: FIRST_RUN });
     let unprotected = |cluster: &ClusterStateFixture| {
         (cluster.state.is_unprotected(cluster.web()), cluster.web().exposure.since.is_some())
     };

@@ -1,34 +1,18 @@
 //! Hotplug of disks and NICs, proposed by the VM's owner.
 
-use alloc::{boxed::Box, string::ToString, vec::Vec};
-
-use super::{
-    fixture::*,
-    lockstep_pairs::{begin_pair, disable_successors},
-};
-use crate::{
-    Command, Outcome, Refusal, VmCommand, VolumeCommand,
-    feature_level::{LEVEL, QUEUED_ATTACH_CHECK_SINCE},
-    id::{Generation, Incarnation, MacAddr, OpId, ReplicaId, VolumeId},
-    vm::{DesiredState, Disk, HotpluggableDevice, LockstepPolicy, Nic, Protection, StopCause, VmSpec, VmSpecChange},
-    volume::Volume,
-};
+use super::{lockstep_pairs::disable_successors, *};
+use crate::feature_level::QUEUED_ATTACH_CHECK_SINCE;
 
 const EXTRA: VolumeId = VolumeId(2);
+const EXTRA_DISK: HotpluggableDevice = HotpluggableDevice::Disk(EXTRA);
 
 /// Web runs on n1 at generation 1, with ports, the volume `data` and one NIC. The volume `extra` is unattached.
 fn fixture() -> ClusterStateFixture {
     let mut cluster = upgraded(ClusterStateFixture::with_data());
-    cluster.accept(N1, create_volume("extra", &[P1]));
-    cluster.accept(N1, extra_created());
+    cluster.add_volume("extra", &[P1]);
     let spec = VmSpec { disks: [Disk::data(DATA)].into(), ports: Some(Box::default()), ..spec("web") };
-    cluster.accept(N1, Command::CreateVm { spec: spec.assign_ports(), home: N1, desired: DesiredState::Running });
-    cluster.accept(N1, claim(0, FIRST_RUN));
+    cluster.run_vm(spec.assign_ports(), N1);
     cluster
-}
-
-fn extra_created() -> Command {
-    VolumeCommand::ReplicaMade { volume: EXTRA, replica: R3 }.into()
 }
 
 fn plug(device: HotpluggableDevice) -> Command {
@@ -60,17 +44,17 @@ fn ports(cluster: &ClusterStateFixture) -> (PortAssignments, PortAssignments) {
 fn disk_hotplug_adds_and_removes() {
     let mut cluster = fixture();
     let before = extra(&cluster).generation;
-    let Outcome::Owned(generation) = cluster.accept(N1, plug(HotpluggableDevice::Disk(EXTRA))) else { panic!("owned") };
+    let Outcome::Owned(generation) = cluster.accept(N1, plug(EXTRA_DISK)) else { panic!("owned") };
     assert_eq!(generation, before.next(), "the previous writer is fenced");
     assert_eq!(extra(&cluster).user, Some(WEB));
     assert_eq!(cluster.last_event(), "VM web now has volume extra");
     assert_eq!(ports(&cluster).0, [(1, 0), (2, 1)]);
-    cluster.refuse(N1, plug(HotpluggableDevice::Disk(EXTRA)));
+    cluster.refuse(N1, plug(EXTRA_DISK));
 
-    cluster.accept(N1, unplug(HotpluggableDevice::Disk(EXTRA)));
+    cluster.accept(N1, unplug(EXTRA_DISK));
     assert_eq!((extra(&cluster).user, ports(&cluster).0), (None, [(1, 0)].into()));
     assert_eq!(cluster.last_event(), "VM web no longer has volume extra");
-    cluster.refuse(N1, unplug(HotpluggableDevice::Disk(EXTRA)));
+    cluster.refuse(N1, unplug(EXTRA_DISK));
 }
 
 #[test]
@@ -78,25 +62,21 @@ fn queued_migration_refuses_source_only_volume() {
     let waiting = |level| {
         let mut cluster = fixture();
         cluster.state.level = level;
-        let Outcome::Accepted(op) = cluster.accept(N2, migrate_with_data(1, R1, 1)) else { panic!("accepted") };
+        let op = cluster.begin(N2, migrate_with_data(1, R1, 1));
         assert!(cluster.state.operations[&op].is_queued());
         (cluster, op)
     };
     let (mut cluster, op) = waiting(LEVEL);
-    let refusal = cluster.refuse(N1, plug(HotpluggableDevice::Disk(EXTRA))).to_string();
+    let refusal = cluster.refuse(N1, plug(EXTRA_DISK)).to_string();
     assert!(refusal.contains("would stay behind on n1") && refusal.contains(&op.to_string()), "{refusal}");
-    let there = VolumeId(3);
-    cluster.accept(N1, create_volume("there", &[P1, P3]));
-    for (node, replica) in [(N1, ReplicaId(5)), (N3, ReplicaId(6))] {
-        cluster.accept(node, VolumeCommand::ReplicaMade { volume: there, replica }.into());
-    }
+    let there = cluster.add_volume("there", &[P1, P3]);
     cluster.accept(N1, plug(HotpluggableDevice::Disk(there)));
     cluster.accept(N2, Command::Cancel { op });
-    cluster.accept(N1, plug(HotpluggableDevice::Disk(EXTRA)));
+    cluster.accept(N1, plug(EXTRA_DISK));
 
     // Members of an older version would have given it to the VM.
     let (mut cluster, _) = waiting(QUEUED_ATTACH_CHECK_SINCE - 1);
-    cluster.accept(N1, plug(HotpluggableDevice::Disk(EXTRA)));
+    cluster.accept(N1, plug(EXTRA_DISK));
 }
 
 #[test]
@@ -106,8 +86,7 @@ fn nic_keeps_its_port_when_another_is_removed() {
     for last in [1, 2] {
         cluster.accept(N1, plug(HotpluggableDevice::Nic(test_nic(last))));
     }
-    let refusal = cluster.refuse(N1, plug(HotpluggableDevice::Nic(test_nic(2))));
-    assert!(refusal.to_string().contains("already has NIC 02:00:00:00:00:02"), "{refusal}");
+    cluster.refuse_with(N1, plug(HotpluggableDevice::Nic(test_nic(2))), "already has NIC 02:00:00:00:00:02");
     cluster.accept(N1, unplug(HotpluggableDevice::Nic(test_nic(1))));
     let port_of_first = (first.mac.0[5].into(), 0);
     assert!(ports(&cluster).1.contains(&(2, 2)), "guests name NICs after their slot");
@@ -120,8 +99,8 @@ fn nic_keeps_its_port_when_another_is_removed() {
 fn pending_spec_gets_hotplugged_devices() {
     let mut cluster = fixture();
     let change = VmSpecChange { memory_mib: Some(1024), ..VmSpecChange::default() };
-    cluster.accept(N2, VmCommand::ChangeVm { vm: WEB, change }.into());
-    cluster.accept(N1, plug(HotpluggableDevice::Disk(EXTRA)));
+    cluster.accept(N2, VmCommand::ChangeVm { vm: WEB, change });
+    cluster.accept(N1, plug(EXTRA_DISK));
     cluster.accept(N1, plug(HotpluggableDevice::Nic(test_nic(1))));
     let next = cluster.web().next.clone().expect("the memory waits");
     assert_eq!((next.memory_mib, next.disks.len(), next.nics.len()), (1024, 2, 2));
@@ -131,29 +110,24 @@ fn pending_spec_gets_hotplugged_devices() {
 #[test]
 fn hotplug_needs_the_owner_and_no_migration() {
     let mut cluster = fixture();
-    assert!(matches!(cluster.refuse(N2, plug(HotpluggableDevice::Disk(EXTRA))), Refusal::NotYours { .. }));
-    let late = |expect, incarnation| {
-        VmCommand::Plug { vm: WEB, expect: Generation(expect), incarnation, device: HotpluggableDevice::Disk(EXTRA) }
-            .into()
-    };
-    cluster.refuse(N1, late(0, FIRST_RUN));
-    assert!(matches!(cluster.refuse(N1, late(1, Incarnation(2))), Refusal::StaleIncarnation { .. }));
+    assert!(matches!(cluster.refuse(N2, plug(EXTRA_DISK)), Refusal::NotYours { .. }));
+    let late = |expect, incarnation| VmCommand::Plug { vm: WEB, expect, incarnation, device: EXTRA_DISK };
+    cluster.refuse(N1, late(Generation(0), FIRST_RUN));
+    assert!(matches!(cluster.refuse(N1, late(Generation(1), Incarnation(2))), Refusal::StaleIncarnation { .. }));
 
-    let Outcome::Accepted(op) = cluster.accept(N3, begin_migration(1, N2)) else { panic!("accepted") };
-    assert!(cluster.refuse(N1, plug(HotpluggableDevice::Disk(EXTRA))).to_string().contains("it is migrating"));
+    let op = cluster.begin(N3, begin_migration(1, N2));
+    cluster.refuse_with(N1, plug(EXTRA_DISK), "it is migrating");
     cluster.refuse(N1, unplug(HotpluggableDevice::Disk(DATA)));
     cluster.accept(N1, abort_migration(op, 1));
-    cluster.accept(N1, plug(HotpluggableDevice::Disk(EXTRA)));
+    cluster.accept(N1, plug(EXTRA_DISK));
 }
 
 #[test]
 fn a_vm_without_ports_gets_them_at_its_next_start() {
     let mut cluster = upgraded(ClusterStateFixture::with_web_running());
-    let refusal = cluster.refuse(N1, plug(HotpluggableDevice::Nic(test_nic(1))));
-    assert!(refusal.to_string().contains("pollux vm set web --hotplug yes"), "{refusal}");
-    let change =
-        |ports| VmCommand::ChangeVm { vm: WEB, change: VmSpecChange { ports: Some(ports), ..VmSpecChange::default() } };
-    cluster.accept(N2, change(true).into());
+    cluster.refuse_with(N1, plug(HotpluggableDevice::Nic(test_nic(1))), "pollux vm set web --hotplug yes");
+    let change = |ports| change_web(VmSpecChange { ports: Some(ports), ..VmSpecChange::default() });
+    cluster.accept(N2, change(true));
     assert_eq!(cluster.last_event(), "VM web was changed, partly effective at its next start: hotplug");
     assert_eq!(cluster.web().spec.ports, None, "it runs as it is");
     let next = cluster.web().next.clone().expect("it waits");
@@ -161,39 +135,30 @@ fn a_vm_without_ports_gets_them_at_its_next_start() {
 
     let machine =
         VmSpecChange { ports: Some(true), machine: Some("pc-i440fx-7.2".to_string()), ..VmSpecChange::default() };
-    let refusal = cluster.refuse(N2, VmCommand::ChangeVm { vm: WEB, change: machine }.into());
-    assert!(refusal.to_string().contains("choose a pc-q35 type"), "{refusal}");
+    cluster.refuse_with(N2, VmCommand::ChangeVm { vm: WEB, change: machine }, "choose a pc-q35 type");
 }
 
 #[test]
 fn any_node_changes_devices_of_a_stopped_vm() {
     let mut cluster = fixture();
-    cluster.accept(N1, set_desired(DesiredState::Stopped { force: false }));
-    cluster.accept(N1, release(1, FIRST_RUN, StopCause::Operator));
+    cluster.stop_web(STOP);
     let at_2 = |device| VmCommand::Plug { vm: WEB, expect: Generation(2), incarnation: Incarnation(0), device };
-    cluster.accept(N3, at_2(HotpluggableDevice::Nic(test_nic(1))).into());
-    cluster.accept(N2, at_2(HotpluggableDevice::Disk(EXTRA)).into());
+    cluster.accept(N3, at_2(HotpluggableDevice::Nic(test_nic(1))));
+    cluster.accept(N2, at_2(EXTRA_DISK));
     assert_eq!((cluster.web().spec.nics.len(), cluster.web().spec.disks.len()), (2, 2));
-    let gone = VmCommand::Unplug {
-        vm: WEB,
-        expect: Generation(2),
-        incarnation: Incarnation(0),
-        device: HotpluggableDevice::Nic(test_nic(1)),
-    };
-    cluster.accept(N3, gone.into());
+    let device = HotpluggableDevice::Nic(test_nic(1));
+    cluster.accept(N3, VmCommand::Unplug { vm: WEB, expect: Generation(2), incarnation: Incarnation(0), device });
     cluster.accept(N1, set_desired(DesiredState::Running));
-    cluster.refuse(N3, at_2(HotpluggableDevice::Nic(test_nic(1))).into());
+    cluster.refuse(N3, at_2(HotpluggableDevice::Nic(test_nic(1))));
 }
 
 #[test]
 fn protected_vm_refuses_unmirrored_volume() {
     let mut cluster = fixture();
-    let protect = |protection| VmCommand::Protect { vm: WEB, protection, terms: crate::vm::LockstepPolicy::default() };
-    cluster.accept(N1, protect(Protection::Restart).into());
-    let refusal = cluster.refuse(N1, plug(HotpluggableDevice::Disk(EXTRA)));
-    assert!(refusal.to_string().contains("pollux volume replica add"), "{refusal}");
-    cluster.accept(N1, protect(Protection::None).into());
-    cluster.accept(N1, plug(HotpluggableDevice::Disk(EXTRA)));
+    cluster.accept(N1, protect(Protection::Restart));
+    cluster.refuse_with(N1, plug(EXTRA_DISK), "pollux volume replica add");
+    cluster.accept(N1, protect(Protection::None));
+    cluster.accept(N1, plug(EXTRA_DISK));
 }
 
 #[test]
@@ -201,8 +166,7 @@ fn nic_keeps_its_port_in_the_pending_spec() {
     let mut cluster = fixture();
     cluster.accept(N1, plug(HotpluggableDevice::Nic(test_nic(1))));
     let nics = Some(cluster.web().spec.nics[..1].to_vec());
-    cluster
-        .accept(N1, VmCommand::ChangeVm { vm: WEB, change: VmSpecChange { nics, ..VmSpecChange::default() } }.into());
+    cluster.accept(N1, change_web(VmSpecChange { nics, ..VmSpecChange::default() }));
     cluster.accept(N1, plug(HotpluggableDevice::Nic(test_nic(2))));
     let next = cluster.web().next.clone().and_then(|next| next.ports).expect("it waits");
     assert_eq!(next.nics.get(&test_nic(2).mac), Some(&2));
@@ -212,39 +176,29 @@ fn nic_keeps_its_port_in_the_pending_spec() {
 #[test]
 fn boot_disk_cannot_be_unplugged() {
     let mut cluster = upgraded(ClusterStateFixture::with_data());
-    cluster.accept(N1, create_volume("extra", &[P1]));
-    cluster.accept(N1, extra_created());
+    cluster.add_volume("extra", &[P1]);
     let disks = [Disk::data(DATA), Disk::data(EXTRA)].into();
     let (kernel, initrd, append) = Default::default();
     let spec = VmSpec { disks, kernel, initrd, append, ..spec("web") };
     let spec = VmSpec { ports: Some(Box::default()), ..spec };
-    cluster.accept(N1, Command::CreateVm { spec: spec.assign_ports(), home: N1, desired: DesiredState::Running });
-    cluster.accept(N1, claim(0, FIRST_RUN));
-    let refusal = cluster.refuse(N1, unplug(HotpluggableDevice::Disk(DATA)));
-    assert!(refusal.to_string().contains("boots from it"), "{refusal}");
-    cluster.accept(N1, unplug(HotpluggableDevice::Disk(EXTRA)));
+    cluster.run_vm(spec.assign_ports(), N1);
+    cluster.refuse_with(N1, unplug(HotpluggableDevice::Disk(DATA)), "boots from it");
+    cluster.accept(N1, unplug(EXTRA_DISK));
 }
 
 #[test]
 fn new_boot_disk_gets_the_first_port() {
     let mut cluster = fixture();
-    cluster.accept(N1, set_desired(DesiredState::Stopped { force: false }));
-    cluster.accept(N1, release(1, FIRST_RUN, StopCause::Operator));
-    cluster.accept(
-        N1,
-        VolumeCommand::AttachVolume { vm: WEB, volume: EXTRA, expect: extra(&cluster).generation, boot: true }.into(),
-    );
+    cluster.stop_web(STOP);
+    let expect = extra(&cluster).generation;
+    cluster.accept(N1, VolumeCommand::AttachVolume { vm: WEB, volume: EXTRA, expect, boot: true });
     assert_eq!(ports(&cluster).0, [(1, 1), (2, 0)]);
 }
 
 /// Web is to be in lockstep, and n2 has begun to copy it. Returns the pair.
 fn start_initial_copy(cluster: &mut ClusterStateFixture) -> OpId {
-    cluster.accept(
-        N3,
-        VmCommand::Protect { vm: WEB, protection: Protection::Lockstep, terms: LockstepPolicy::default() }.into(),
-    );
-    cluster.accept(N3, begin_pair(1, N2));
-    cluster.web().pair.as_ref().expect("a pair").op
+    cluster.accept(N3, protect(Protection::Lockstep));
+    cluster.pair_with(1, N2)
 }
 
 #[test]
@@ -253,49 +207,43 @@ fn hotplug_restarts_the_initial_copy() {
     let op = start_initial_copy(&mut cluster);
     cluster.accept(N1, plug(HotpluggableDevice::Nic(test_nic(9))));
     assert_eq!(cluster.web().pair, None, "its standby lacks the NIC");
-    cluster.refuse(N1, VmCommand::Paired { vm: WEB, op, expect: Generation(1) }.into());
+    cluster.refuse(N1, paired(op, 1));
 }
 
 #[test]
 fn lockstep_hotplug_needs_the_current_generation() {
     let mut cluster = fixture();
     let op = start_initial_copy(&mut cluster);
-    cluster.accept(N1, VmCommand::Paired { vm: WEB, op, expect: Generation(1) }.into());
+    cluster.accept(N1, paired(op, 1));
     let (vm, expect, incarnation, nic) = (WEB, Generation(2), FIRST_RUN, HotpluggableDevice::Nic(test_nic(9)));
     let hotplug = |device| Command::from(VmCommand::Plug { vm, expect, incarnation, device });
     cluster.accept(N1, hotplug(nic.clone()));
     cluster.refuse(N1, unplug(nic.clone()));
-    cluster.accept(N1, VmCommand::Unplug { vm, expect, incarnation, device: nic.clone() }.into());
+    cluster.accept(N1, VmCommand::Unplug { vm, expect, incarnation, device: nic.clone() });
+    cluster.accept(N1, VmCommand::Unplug { vm, expect, incarnation, device: HotpluggableDevice::Disk(DATA) });
+    cluster.accept(N1, hotplug(HotpluggableDevice::Disk(DATA)));
     assert!(cluster.web().has_synced_secondary());
 
-    let refusal = cluster.refuse(N1, hotplug(HotpluggableDevice::Disk(EXTRA)));
-    assert!(refusal.to_string().contains("volume replica add"), "{refusal}");
+    cluster.refuse_with(N1, hotplug(EXTRA_DISK), "volume replica add");
     disable_successors(&mut cluster);
-    let refusal = cluster.refuse(N1, hotplug(nic));
-    assert!(refusal.to_string().contains("it is in lockstep"), "{refusal}");
+    cluster.refuse_with(N1, hotplug(nic), "it is in lockstep");
 }
 
 #[test]
 fn iso_needs_a_drive_but_no_port() {
     let mut headless = fixture();
-    let refusal = headless.refuse(N1, plug(HotpluggableDevice::Disc(EXTRA, 0)));
-    assert!(refusal.to_string().contains("--screen yes"), "{refusal}");
+    headless.refuse_with(N1, plug(HotpluggableDevice::Disc(EXTRA, 0)), "--screen yes");
 
     let mut cluster = upgraded(ClusterStateFixture::with_data());
-    cluster.accept(N1, create_volume("extra", &[P1]));
-    cluster.accept(N1, extra_created());
+    cluster.add_volume("extra", &[P1]);
     let spec = VmSpec { disks: [Disk::iso(DATA, 0)].into(), screen: true, ..spec("web") };
-    cluster.accept(N1, Command::CreateVm { spec, home: N1, desired: DesiredState::Running });
-    cluster.accept(N1, claim(0, FIRST_RUN));
+    cluster.run_vm(spec, N1);
     for taken_or_missing in [0, 2] {
         cluster.refuse(N1, plug(HotpluggableDevice::Disc(EXTRA, taken_or_missing)));
     }
     cluster.accept(N1, plug(HotpluggableDevice::Disc(EXTRA, 1)));
     assert_eq!(extra(&cluster).user, Some(WEB));
-    cluster.refuse(
-        N1,
-        VmCommand::ChangeVm { vm: WEB, change: VmSpecChange { screen: Some(false), ..VmSpecChange::default() } }.into(),
-    );
+    cluster.refuse(N1, change_web(VmSpecChange { screen: Some(false), ..VmSpecChange::default() }));
 
     cluster.refuse(N1, unplug(HotpluggableDevice::Disc(EXTRA, 0)));
     cluster.accept(N1, unplug(HotpluggableDevice::Disc(EXTRA, 1)));
@@ -323,19 +271,17 @@ fn nic_vlans_are_validated_and_need_their_level() {
 
 #[test]
 fn a_tpm_and_lockstep_exclude_each_other_in_either_order() {
-    let protect = |protection| VmCommand::Protect { vm: WEB, protection, terms: LockstepPolicy::default() }.into();
     let disks = Some([Disk::tpm(DATA)].into());
-    let tpm: Command =
-        VmCommand::ChangeVm { vm: WEB, change: VmSpecChange { disks, ..VmSpecChange::default() } }.into();
+    let tpm = change_web(VmSpecChange { disks, ..VmSpecChange::default() });
     assert_eq!(tpm.level(), crate::feature_level::WINDOWS_SINCE);
     let mut cluster = upgraded(ClusterStateFixture::with_data());
-    cluster.accept(N1, create("web", N1, DesiredState::Stopped { force: false }));
+    cluster.accept(N1, create("web", N1, STOP));
 
     cluster.accept(N1, protect(Protection::Lockstep));
-    assert!(cluster.refuse(N1, tpm.clone()).to_string().contains("with a TPM"));
+    cluster.refuse_with(N1, tpm.clone(), "with a TPM");
 
     cluster.accept(N1, protect(Protection::None));
     cluster.accept(N1, tpm);
-    assert!(cluster.refuse(N1, protect(Protection::Lockstep)).to_string().contains("with a TPM"));
-    assert!(cluster.refuse(N1, detach(cluster.data().generation.0)).to_string().contains("--tpm no"));
+    cluster.refuse_with(N1, protect(Protection::Lockstep), "with a TPM");
+    cluster.refuse_with(N1, detach(cluster.data().generation.0), "--tpm no");
 }

@@ -1,6 +1,6 @@
 //! Replacing IDs with names in messages.
 
-use super::fixture::*;
+use super::*;
 
 #[test]
 fn ids_resolve_to_names_and_locations() {

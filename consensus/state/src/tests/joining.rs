@@ -1,14 +1,7 @@
 //! Cluster bootstrap, joins, and daemon incarnations.
 
-use alloc::string::ToString;
-
-use super::fixture::*;
-use crate::{
-    Command, JoinTokenRefusal, Outcome, Refusal,
-    id::{ClusterId, Incarnation, NodeId},
-    node::HostInfo,
-    vm::DesiredState,
-};
+use super::*;
+use crate::JoinTokenRefusal;
 
 #[test]
 fn bootstrap_happens_once_and_first() {
@@ -41,8 +34,7 @@ fn bootstrap_refuses_bad_address_or_name() {
 
 #[test]
 fn a_node_joins_with_its_token() {
-    let mut fixture = ClusterStateFixture::empty();
-    fixture.accept(N1, bootstrap());
+    let mut fixture = ClusterStateFixture::bootstrapped();
     fixture.accept(N1, token(N2, NOON + 1_000));
 
     assert_eq!(fixture.accept(N1, join(N2)), Outcome::Joined(N2));
@@ -54,10 +46,8 @@ fn a_node_joins_with_its_token() {
 
 #[test]
 fn retried_join_returns_the_same_node() {
-    let mut fixture = ClusterStateFixture::empty();
-    fixture.accept(N1, bootstrap());
-    fixture.accept(N1, token(N2, NOON + 1_000));
-    fixture.accept(N1, join(N2));
+    let mut fixture = ClusterStateFixture::bootstrapped();
+    fixture.admit(N2);
 
     fixture.now = NOON + 2_000;
     assert_eq!(fixture.accept(N1, join(N2)), Outcome::Joined(N2));
@@ -66,8 +56,7 @@ fn retried_join_returns_the_same_node() {
 
 #[test]
 fn invalid_token_uses_are_refused() {
-    let mut fixture = ClusterStateFixture::empty();
-    fixture.accept(N1, bootstrap());
+    let mut fixture = ClusterStateFixture::bootstrapped();
 
     // Never issued.
     assert!(matches!(fixture.refuse(N1, join(N2)), Refusal::Token(JoinTokenRefusal::Unknown)));
@@ -75,9 +64,8 @@ fn invalid_token_uses_are_refused() {
     // Issued for another name.
     fixture.accept(N1, token(N2, NOON + 1_000));
     let other = Command::Join { secret_hash: bytes(N2), name: "n9".to_string(), address: address(N2), key: bytes(N2) };
-    assert!(
-        matches!(fixture.refuse(N1, other), Refusal::Token(JoinTokenRefusal::OtherName { made_for, .. }) if made_for == "n2")
-    );
+    let refusal = fixture.refuse(N1, other);
+    assert!(matches!(refusal, Refusal::Token(JoinTokenRefusal::OtherName { made_for, .. }) if made_for == "n2"));
 
     // Used by somebody else.
     fixture.accept(N1, join(N2));
@@ -168,11 +156,6 @@ fn ca_key_flag_follows_the_last_report() {
     fixture.accept(N1, start(Incarnation(2), HostInfo::default().with_ca_key(false)));
     assert!(!fixture.state.nodes[&N1].authority, "its key is gone");
 
-    let moved = Command::StartIncarnation {
-        after: FIRST_RUN,
-        address: address(N2),
-        facts: HostInfo::default().with_ca_key(true),
-    };
-    fixture.accept(N2, moved);
+    fixture.accept(N2, start_with(N2, FIRST_RUN, HostInfo::default().with_ca_key(true)));
     assert!(fixture.state.nodes[&N2].authority);
 }

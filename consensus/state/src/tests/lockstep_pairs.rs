@@ -1,30 +1,14 @@
 //! Lockstep pairs: who may take over, and who continues alone.
 
-use alloc::{string::ToString, vec, vec::Vec};
-
-use super::fixture::*;
-use crate::{
-    Command, Outcome, Refusal, VmCommand, VolumeCommand,
-    feature_level::{LEVEL, SUCCESSORS_SINCE},
-    id::{Generation, Incarnation, NodeId, OpId},
-    limits::MIGRATIONS_PER_NODE_MAX,
-    node::HostInfo,
-    vm::{DesiredState, LockstepPolicy, Protection, VmOwnershipPhase},
-};
-
-pub(super) const SECOND_RUN: Incarnation = Incarnation(2);
+use super::*;
+use crate::{feature_level::SUCCESSORS_SINCE, limits::MIGRATIONS_PER_NODE_MAX};
 
 /// Three daemons of this version; web runs on n1 at generation 1 and is to be protected.
 fn lockstep_requested() -> ClusterStateFixture {
     let mut cluster = ClusterStateFixture::with_web();
-    for node in [N1, N2, N3] {
-        cluster.accept(node, start_with(node, FIRST_RUN, HostInfo::default().with_level(LEVEL)));
-    }
+    cluster.restart_all_at(LEVEL);
     cluster.accept(N1, claim(0, SECOND_RUN));
-    cluster.accept(
-        N3,
-        VmCommand::Protect { vm: WEB, protection: Protection::Lockstep, terms: LockstepPolicy::default() }.into(),
-    );
+    cluster.accept(N3, protect(Protection::Lockstep));
     cluster
 }
 
@@ -33,23 +17,10 @@ pub(super) fn disable_successors(cluster: &mut ClusterStateFixture) {
     cluster.state.level = SUCCESSORS_SINCE - 1;
 }
 
-fn begin(cluster: &mut ClusterStateFixture, expect: u64, to: NodeId) -> OpId {
-    cluster.accept(N3, begin_pair(expect, to));
-    cluster.web().pair.as_ref().expect("a pair").op
-}
-
-pub(super) fn begin_pair(expect: u64, to: NodeId) -> Command {
-    VmCommand::BeginPair { vm: WEB, expect: Generation(expect), to }.into()
-}
-
-fn paired(op: OpId, expect: u64) -> Command {
-    VmCommand::Paired { vm: WEB, op, expect: Generation(expect) }.into()
-}
-
 /// The same with n2 as its secondary, at generation 2.
 pub(super) fn protected() -> (ClusterStateFixture, OpId) {
     let mut cluster = lockstep_requested();
-    let op = begin(&mut cluster, 1, N2);
+    let op = cluster.pair_with(1, N2);
     assert_eq!(cluster.accept(N1, paired(op, 1)), Outcome::Owned(Generation(2)));
     (cluster, op)
 }
@@ -57,10 +28,9 @@ pub(super) fn protected() -> (ClusterStateFixture, OpId) {
 #[test]
 fn a_secondary_takes_over_once_it_protects_and_not_before() {
     let mut cluster = lockstep_requested();
-    let op = begin(&mut cluster, 1, N2);
+    let op = cluster.pair_with(1, N2);
     assert_eq!(cluster.web().generation, Generation(1), "the owner alone may run it, as before");
-    let refusal = cluster.refuse(N2, take_over(op, 1, SECOND_RUN));
-    assert!(refusal.to_string().contains("has no complete copy yet"), "{refusal}");
+    cluster.refuse_with(N2, take_over(op, 1, SECOND_RUN), "has no complete copy yet");
     cluster.refuse(N2, paired(op, 1));
 
     cluster.accept(N1, paired(op, 1));
@@ -88,15 +58,14 @@ fn first_of_end_pair_and_takeover_wins() {
 #[test]
 fn restarted_secondary_has_no_copy() {
     let mut cluster = lockstep_requested();
-    let op = begin(&mut cluster, 1, N2);
-    cluster.accept(N2, start_with(N2, SECOND_RUN, HostInfo::default().with_level(LEVEL)));
-    let refusal = cluster.refuse(N1, paired(op, 1));
-    assert!(refusal.to_string().contains("the copy is gone"), "{refusal}");
+    let op = cluster.pair_with(1, N2);
+    cluster.accept(N2, start_upgraded(N2, SECOND_RUN));
+    cluster.refuse_with(N1, paired(op, 1), "the copy is gone");
     cluster.accept(N2, end_pair(op, 1));
 
-    let op = begin(&mut cluster, 1, N2);
+    let op = cluster.pair_with(1, N2);
     cluster.accept(N1, paired(op, 1));
-    cluster.accept(N2, start_with(N2, Incarnation(3), HostInfo::default().with_level(LEVEL)));
+    cluster.accept(N2, start_upgraded(N2, Incarnation(3)));
     cluster.refuse(N2, take_over(op, 2, Incarnation(4)));
     cluster.accept(N2, end_pair(op, 2));
 }
@@ -105,28 +74,22 @@ fn restarted_secondary_has_no_copy() {
 fn lockstep_needs_three_nodes_and_a_vm_that_runs() {
     let mut cluster = lockstep_requested();
     assert!(matches!(cluster.refuse(N3, begin_pair(1, N1)), Refusal::Invalid { .. }), "its own owner");
-    begin(&mut cluster, 1, N2);
+    cluster.pair_with(1, N2);
     cluster.refuse(N3, begin_pair(1, N3));
     let remove = Command::RemoveNode { node: N2, after: SECOND_RUN, heir: N1, lost: false };
-    assert!(cluster.refuse(N3, remove).to_string().contains("secondary of VM web"));
+    cluster.refuse_with(N3, remove, "secondary of VM web");
 
     let mut cluster = ClusterStateFixture::with_web();
-    for node in [N1, N2, N3] {
-        cluster.accept(node, start_with(node, FIRST_RUN, HostInfo::default().with_level(LEVEL)));
-    }
+    cluster.restart_all_at(LEVEL);
     cluster.accept(N1, Command::RemoveNode { node: N3, after: SECOND_RUN, heir: N1, lost: false });
-    let refusal = cluster.refuse(
-        N1,
-        VmCommand::Protect { vm: WEB, protection: Protection::Lockstep, terms: LockstepPolicy::default() }.into(),
-    );
-    assert!(refusal.to_string().contains("lockstep needs 3"), "{refusal}");
+    cluster.refuse_with(N1, protect(Protection::Lockstep), "lockstep needs 3");
 }
 
 #[test]
 fn without_successors_pair_ends_before_migration() {
     let (mut cluster, op) = protected();
     disable_successors(&mut cluster);
-    let Outcome::Accepted(migration) = cluster.accept(N1, begin_migration(2, N2)) else { panic!("accepted") };
+    let migration = cluster.begin(N1, begin_migration(2, N2));
     assert!(
         cluster.state.awaits_unpairing(WEB) && cluster.web().pair.is_some(),
         "its owner may be dead, and the copy all there is"
@@ -138,7 +101,7 @@ fn without_successors_pair_ends_before_migration() {
 
     let (mut cluster, op) = protected();
     disable_successors(&mut cluster);
-    let Outcome::Accepted(migration) = cluster.accept(N1, begin_migration(2, N3)) else { panic!("accepted") };
+    let migration = cluster.begin(N1, begin_migration(2, N3));
     cluster.accept(N2, take_over(op, 2, SECOND_RUN));
     assert_failed(&cluster, migration, &["n2 took the VM over"]);
 }
@@ -147,9 +110,9 @@ fn without_successors_pair_ends_before_migration() {
 fn queued_migration_survives_pairing() {
     let mut cluster = lockstep_requested_with_data();
     disable_successors(&mut cluster);
-    let Outcome::Accepted(migration) = cluster.accept(N2, migrate_with_data(1, R1, 1)) else { panic!("accepted") };
+    let migration = cluster.begin(N2, migrate_with_data(1, R1, 1));
     cluster.accept(N3, replica_created(R3));
-    let op = begin(&mut cluster, 1, N2);
+    let op = cluster.pair_with(1, N2);
     cluster.accept(N1, paired(op, 1));
     assert_eq!((cluster.web().generation, cluster.state.queued_migration(WEB)), (Generation(2), Some(migration)));
 
@@ -167,25 +130,19 @@ fn queued_migration_survives_pairing() {
 /// The same as [`lockstep_requested`], and web has the volume `data`, of which n1 and n2 have replicas.
 fn lockstep_requested_with_data() -> ClusterStateFixture {
     let mut cluster = ClusterStateFixture::with_web_on_data();
-    for node in [N1, N2, N3] {
-        cluster.accept(node, start_with(node, FIRST_RUN, HostInfo::default().with_level(LEVEL)));
-    }
+    cluster.restart_all_at(LEVEL);
     cluster.accept(N1, set_desired(DesiredState::Running));
     cluster.accept(N1, claim(0, SECOND_RUN));
-    cluster.accept(
-        N3,
-        VmCommand::Protect { vm: WEB, protection: Protection::Lockstep, terms: LockstepPolicy::default() }.into(),
-    );
+    cluster.accept(N3, protect(Protection::Lockstep));
     cluster
 }
 
 #[test]
 fn secondary_needs_every_volume_in_sync() {
     let mut cluster = lockstep_requested_with_data();
-    let refusal = cluster.refuse(N3, begin_pair(1, N3));
-    assert!(refusal.to_string().contains("n3 has no in-sync replica of volume data"), "{refusal}");
+    cluster.refuse_with(N3, begin_pair(1, N3), "n3 has no in-sync replica of volume data");
 
-    let op = begin(&mut cluster, 1, N2);
+    let op = cluster.pair_with(1, N2);
     cluster.accept(N1, paired(op, 1));
     let (generation, version, _) = cluster.set();
     cluster.accept(N1, leave(R2, generation, version));
@@ -196,7 +153,7 @@ fn secondary_needs_every_volume_in_sync() {
 
     let (generation, version, _) = cluster.set();
     cluster.accept(N1, join_set(R2, generation, version));
-    let op = begin(&mut cluster, 3, N2);
+    let op = cluster.pair_with(3, N2);
     cluster.accept(N1, paired(op, 3));
     cluster.accept(N2, take_over(op, 4, SECOND_RUN));
     assert_eq!(cluster.writer(), Some(daemon(N2, 2)), "the writer changed with the owner");
@@ -207,17 +164,15 @@ fn secondary_needs_every_volume_in_sync() {
 fn a_disk_keeps_its_size_while_a_copy_of_its_guest_may_be_needed() {
     let mut cluster = lockstep_requested_with_data();
     let grow = || Command::from(VolumeCommand::GrowVolume { volume: DATA, size: 20 * GIB });
-    let op = begin(&mut cluster, 1, N2);
+    let op = cluster.pair_with(1, N2);
     cluster.accept(N1, paired(op, 1));
-    cluster.accept(N3, VolumeCommand::GrowVolume { volume: DATA, size: 19 * GIB }.into());
+    cluster.accept(N3, VolumeCommand::GrowVolume { volume: DATA, size: 19 * GIB });
     disable_successors(&mut cluster);
-    let refusal = cluster.refuse(N3, grow());
-    assert!(refusal.to_string().contains("VM web is in lockstep"), "{refusal}");
+    cluster.refuse_with(N3, grow(), "VM web is in lockstep");
 
     cluster.accept(N2, take_over(op, 2, SECOND_RUN));
-    let refusal = cluster.refuse(N3, grow());
-    assert!(refusal.to_string().contains("has just taken over"), "{refusal}");
-    cluster.accept(N2, VmCommand::Leased { vm: WEB, expect: Generation(3), incarnation: SECOND_RUN }.into());
+    cluster.refuse_with(N3, grow(), "has just taken over");
+    cluster.accept(N2, leased(3, SECOND_RUN));
     assert_eq!(cluster.accept(N3, grow()), Outcome::Done);
 }
 
@@ -225,12 +180,8 @@ fn a_disk_keeps_its_size_while_a_copy_of_its_guest_may_be_needed() {
 fn a_vm_whose_volumes_are_on_one_node_cannot_be_in_lockstep() {
     let mut cluster = lockstep_requested_with_data();
     let (_, version, _) = cluster.set();
-    cluster.accept(N3, VolumeCommand::RemoveReplica { volume: DATA, replica: R2, version }.into());
-    let refusal = cluster.refuse(
-        N3,
-        VmCommand::Protect { vm: WEB, protection: Protection::Lockstep, terms: LockstepPolicy::default() }.into(),
-    );
-    assert!(refusal.to_string().contains("but found data in n1:fast; `pollux volume replica add"), "{refusal}");
+    cluster.accept(N3, VolumeCommand::RemoveReplica { volume: DATA, replica: R2, version });
+    cluster.refuse_with(N3, protect(Protection::Lockstep), "but found data in n1:fast; `pollux volume replica add");
 }
 
 #[test]
@@ -239,23 +190,14 @@ fn only_due_migrations_end_their_pairs() {
     disable_successors(&mut cluster);
     let mut names = vec![WEB];
     for name in ["a", "b", "c"] {
-        let Outcome::Created(vm) = cluster.accept(N1, create(name, N1, DesiredState::Running)) else {
-            panic!("created")
-        };
-        let of = |command: VmCommand| Command::from(command);
-        let expect = Generation(0);
-        cluster.accept(N1, of(VmCommand::Claim { vm, expect, incarnation: SECOND_RUN }));
-        cluster.accept(
-            N3,
-            of(VmCommand::Protect { vm, protection: Protection::Lockstep, terms: LockstepPolicy::default() }),
-        );
-        cluster.accept(N3, of(VmCommand::BeginPair { vm, expect: Generation(1), to: N2 }));
+        let vm = cluster.run_vm(spec(name), N1);
+        cluster
+            .accept(N3, VmCommand::Protect { vm, protection: Protection::Lockstep, terms: LockstepPolicy::default() });
+        cluster.accept(N3, VmCommand::BeginPair { vm, expect: Generation(1), to: N2 });
         names.push(vm);
     }
     for vm in &names {
-        let expect = cluster.state.vms[vm].generation;
-        let (to, wishes, along) = (N3, migration_options(300), vec![]);
-        cluster.accept(N1, VmCommand::BeginMove { vm: *vm, expect, to, wishes, along }.into());
+        cluster.accept(N1, migrate_vm(*vm, cluster.state.vms[vm].generation.0, N3, migration_options(300)));
     }
     let departing: Vec<_> = names.iter().copied().filter(|vm| cluster.state.awaits_unpairing(*vm)).collect();
     assert_eq!(departing, names[..MIGRATIONS_PER_NODE_MAX], "the others keep their protection until their turn comes");
@@ -274,8 +216,7 @@ fn lockstep_options_are_validated() {
         (request(None, Some(0)), "1 to 99 %"),
         (request(None, Some(100)), "not 100 %"),
     ] {
-        let refusal = cluster.refuse(N3, bad).to_string();
-        assert!(refusal.contains(why), "{refusal}");
+        cluster.refuse_with(N3, bad, why);
     }
     cluster.accept(N3, request(Some(20), Some(50)));
     let kept = cluster.state.vms[&WEB].terms;
@@ -291,11 +232,10 @@ fn preferred_secondary_makes_other_pair_unwanted() {
         let terms = LockstepPolicy { second_node: Some(node), ..LockstepPolicy::default() };
         Command::from(VmCommand::Protect { vm: WEB, protection: Protection::Lockstep, terms })
     };
-    let refusal = cluster.refuse(N3, prefer(N1)).to_string();
-    assert!(refusal.contains("choose another node"), "{refusal}");
+    cluster.refuse_with(N3, prefer(N1), "choose another node");
 
     let expect = cluster.state.vms[&WEB].generation;
-    cluster.accept(N1, VmCommand::BeginPair { vm: WEB, expect, to: N2 }.into());
+    cluster.accept(N1, VmCommand::BeginPair { vm: WEB, expect, to: N2 });
     cluster.accept(N3, prefer(N2));
     assert_eq!(cluster.web().unwanted_pair, None);
     cluster.accept(N3, prefer(N3));
@@ -306,10 +246,10 @@ fn preferred_secondary_makes_other_pair_unwanted() {
 fn leader_dismisses_only_an_initial_copy() {
     let dismiss = || Command::from(VmCommand::DismissSecondary { vm: WEB, expect: Generation(1) });
     let mut cluster = lockstep_requested();
-    let op = begin(&mut cluster, 1, N2);
+    let op = cluster.pair_with(1, N2);
     cluster.accept(N3, dismiss());
     cluster.refuse(N1, paired(op, 1));
-    begin(&mut cluster, 1, N3);
+    cluster.pair_with(1, N3);
 
     let (mut cluster, _) = protected();
     cluster.refuse(N3, dismiss());

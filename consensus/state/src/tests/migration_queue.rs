@@ -1,46 +1,28 @@
 //! Concurrent migrations: a few per node, the rest queued in request order.
 
-use alloc::{format, vec, vec::Vec};
-
-use super::fixture::*;
-use crate::{
-    Command, Outcome, Refusal, VmCommand,
-    id::{Generation, NodeId, OpId, VmId},
-    limits::MIGRATIONS_PER_NODE_MAX,
-    operation::OperationResult,
-    vm::{DesiredState, StopCause},
-};
+use super::*;
+use crate::limits::MIGRATIONS_PER_NODE_MAX;
 
 /// A cluster with this many VMs running on n1.
 fn with_running(vms: usize) -> (ClusterStateFixture, Vec<VmId>) {
     let mut cluster = ClusterStateFixture::three_nodes();
-    let vms = (0..vms).map(|number| running_on(&mut cluster, &format!("v{number}"), N1)).collect();
+    let vms = (0..vms).map(|number| cluster.run_vm(spec(&format!("v{number}")), N1)).collect();
     (cluster, vms)
 }
 
-fn running_on(cluster: &mut ClusterStateFixture, name: &str, home: NodeId) -> VmId {
-    let Outcome::Created(vm) = cluster.accept(N1, create(name, home, DesiredState::Running)) else { panic!("created") };
-    cluster.accept(home, Command::Vm(VmCommand::Claim { vm, expect: Generation(0), incarnation: FIRST_RUN }));
-    vm
+/// All VMs migrate from n1 to n2, and the last `queued` of them wait for a slot.
+fn with_queued(queued: usize) -> (ClusterStateFixture, Vec<VmId>, Vec<OpId>) {
+    let (mut cluster, vms) = with_running(MIGRATIONS_PER_NODE_MAX + queued);
+    let ops = vms.iter().map(|vm| begin(&mut cluster, *vm, N2)).collect();
+    (cluster, vms, ops)
 }
 
 fn begin(cluster: &mut ClusterStateFixture, vm: VmId, to: NodeId) -> OpId {
-    let command = Command::Vm(VmCommand::BeginMove {
-        vm,
-        expect: Generation(1),
-        to,
-        wishes: migration_options(300),
-        along: vec![],
-    });
-    let Outcome::Accepted(op) = cluster.accept(N3, command) else { panic!("accepted") };
-    op
+    cluster.begin(N3, migrate_vm(vm, 1, to, migration_options(300)))
 }
 
 fn abort(cluster: &mut ClusterStateFixture, vm: VmId, op: OpId) {
-    cluster.accept(
-        N1,
-        Command::Vm(VmCommand::AbortMove { vm, op, expect: Generation(1), reason: "the link broke".into() }),
-    );
+    cluster.accept(N1, VmCommand::AbortMove { vm, op, expect: Generation(1), reason: "the link broke".into() });
 }
 
 fn is_queued(cluster: &ClusterStateFixture, op: OpId) -> bool {
@@ -49,34 +31,32 @@ fn is_queued(cluster: &ClusterStateFixture, op: OpId) -> bool {
 
 #[test]
 fn excess_migrations_are_queued_in_order() {
-    let (mut cluster, vms) = with_running(MIGRATIONS_PER_NODE_MAX + 2);
-    let ops: Vec<OpId> = vms.iter().map(|vm| begin(&mut cluster, *vm, N2)).collect();
+    let (mut cluster, vms, ops) = with_queued(2);
 
     let (first, rest) = ops.split_at(MIGRATIONS_PER_NODE_MAX);
     assert!(first.iter().all(|op| !is_queued(&cluster, *op)) && rest.iter().all(|op| is_queued(&cluster, *op)));
-    assert!(cluster.last_event().contains("is waiting for others to finish"), "{}", cluster.last_event());
+    cluster.assert_event("is waiting for others to finish");
 
     abort(&mut cluster, vms[0], ops[0]);
     assert!(
         !is_queued(&cluster, rest[0]) && is_queued(&cluster, rest[1]),
         "one slot was free, for the earlier of the two"
     );
-    assert!(cluster.last_event().contains("is migrating from"), "{}", cluster.last_event());
+    cluster.assert_event("is migrating from");
 }
 
 #[test]
 fn switchover_frees_a_slot() {
-    let (mut cluster, vms) = with_running(MIGRATIONS_PER_NODE_MAX + 1);
-    let ops: Vec<OpId> = vms.iter().map(|vm| begin(&mut cluster, *vm, N2)).collect();
+    let (mut cluster, vms, ops) = with_queued(1);
     let (vm, op) = (vms[0], ops[0]);
-    cluster.accept(N2, Command::Vm(VmCommand::Switchover { vm, op, expect: Generation(1), incarnation: FIRST_RUN }));
+    cluster.accept(N2, VmCommand::Switchover { vm, op, expect: Generation(1), incarnation: FIRST_RUN });
     assert!(!is_queued(&cluster, ops[MIGRATIONS_PER_NODE_MAX]));
 }
 
 #[test]
 fn oldest_queued_migration_reserves_its_slots() {
     let (mut cluster, vms) = with_running(3);
-    let two = running_on(&mut cluster, "two", N2);
+    let two = cluster.run_vm(spec("two"), N2);
     begin(&mut cluster, vms[0], N2);
     begin(&mut cluster, vms[1], N3);
     // n1 has no free slot. The first in the queue goes from there to n3, and reserves the free slot on n3.
@@ -90,27 +70,16 @@ fn oldest_queued_migration_reserves_its_slots() {
 
 #[test]
 fn vm_has_one_queued_migration() {
-    let (mut cluster, vms) = with_running(MIGRATIONS_PER_NODE_MAX + 1);
-    let ops: Vec<OpId> = vms.iter().map(|vm| begin(&mut cluster, *vm, N2)).collect();
+    let (mut cluster, vms, ops) = with_queued(1);
     let vm = vms[MIGRATIONS_PER_NODE_MAX];
-    let refusal = cluster.refuse(
-        N3,
-        Command::Vm(VmCommand::BeginMove {
-            vm,
-            expect: Generation(1),
-            to: N3,
-            wishes: migration_options(300),
-            along: vec![],
-        }),
-    );
+    let refusal = cluster.refuse(N3, migrate_vm(vm, 1, N3, migration_options(300)));
     let op = ops[MIGRATIONS_PER_NODE_MAX];
     assert!(matches!(&refusal, Refusal::WrongPhase { why, .. } if why.contains(&format!("{op}"))), "{refusal}");
 }
 
 #[test]
 fn queued_migration_is_cancelled_immediately() {
-    let (mut cluster, vms) = with_running(MIGRATIONS_PER_NODE_MAX + 1);
-    let ops: Vec<OpId> = vms.iter().map(|vm| begin(&mut cluster, *vm, N2)).collect();
+    let (mut cluster, vms, ops) = with_queued(1);
     let op = ops[MIGRATIONS_PER_NODE_MAX];
     cluster.accept(N3, Command::Cancel { op });
     assert_eq!(cluster.result(op), Some(&OperationResult::Cancelled));
@@ -120,18 +89,16 @@ fn queued_migration_is_cancelled_immediately() {
 
 #[test]
 fn owner_change_fails_a_queued_migration() {
-    let (mut cluster, vms) = with_running(MIGRATIONS_PER_NODE_MAX + 1);
-    let ops: Vec<OpId> = vms.iter().map(|vm| begin(&mut cluster, *vm, N2)).collect();
+    let (mut cluster, vms, ops) = with_queued(1);
     let (vm, op) = (vms[MIGRATIONS_PER_NODE_MAX], ops[MIGRATIONS_PER_NODE_MAX]);
     let cause = StopCause::QemuEnded("signal 9".into());
-    cluster.accept(N1, Command::Vm(VmCommand::Release { vm, expect: Generation(1), incarnation: FIRST_RUN, cause }));
+    cluster.accept(N1, VmCommand::Release { vm, expect: Generation(1), incarnation: FIRST_RUN, cause });
     assert_failed(&cluster, op, &["before the move began", "signal 9"]);
 }
 
 #[test]
 fn source_restart_fails_queued_migrations() {
-    let (mut cluster, vms) = with_running(MIGRATIONS_PER_NODE_MAX + 1);
-    let ops: Vec<OpId> = vms.iter().map(|vm| begin(&mut cluster, *vm, N2)).collect();
+    let (mut cluster, _, ops) = with_queued(1);
     cluster.restart(N1);
     assert_failed(&cluster, ops[MIGRATIONS_PER_NODE_MAX], &["n1", "started again"]);
 }
@@ -164,9 +131,6 @@ fn a_bandwidth_outside_its_bounds_is_refused_by_name() {
     let mut cluster = ClusterStateFixture::with_web_running();
     let mut slow = migration_options(300);
     slow.bandwidth = Some(10);
-    let refusal = cluster.refuse(
-        N3,
-        Command::Vm(VmCommand::BeginMove { vm: WEB, expect: Generation(1), to: N2, wishes: slow, along: vec![] }),
-    );
+    let refusal = cluster.refuse(N3, migrate_vm(WEB, 1, N2, slow));
     assert!(matches!(&refusal, Refusal::Invalid { what, .. } if what == "bandwidth"), "{refusal}");
 }

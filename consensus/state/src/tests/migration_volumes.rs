@@ -1,20 +1,12 @@
 //! VM migration with volumes: all volumes migrate first, or everything stays where it was.
 
-use alloc::{string::ToString, vec};
-
-use super::fixture::*;
-use crate::{
-    Command, Outcome, Refusal, VmCommand, VolumeCommand,
-    id::{Generation, Incarnation, OpId},
-    operation::{OperationResult, VolumeMigratingWithVm},
-    vm::{DesiredState, StopCause, VmOwnershipPhase},
-    volume::{StorageMigrationStage, VolumeHoldPurpose},
-};
+use super::*;
+use crate::volume::StorageMigrationStage;
 
 /// `web` runs on n1 and is queued to migrate to n3; the new replica was just created. Volume generation 2, version 2.
 fn mirroring() -> (ClusterStateFixture, OpId) {
     let mut cluster = ClusterStateFixture::with_web_writing();
-    let Outcome::Accepted(op) = cluster.accept(N2, migrate_with_data(1, R1, 1)) else { panic!("accepted") };
+    let op = cluster.begin(N2, migrate_with_data(1, R1, 1));
     cluster.accept(N3, replica_created(R3));
     (cluster, op)
 }
@@ -30,7 +22,7 @@ fn migrating() -> (ClusterStateFixture, OpId) {
 /// `web` is stopped on n1, with a cold migration to n3 pending.
 fn cold() -> (ClusterStateFixture, OpId) {
     let mut cluster = ClusterStateFixture::with_web_on_data();
-    let Outcome::Accepted(op) = cluster.accept(N2, migrate_with_data(0, R1, 1)) else { panic!("accepted") };
+    let op = cluster.begin(N2, migrate_with_data(0, R1, 1));
     cluster.accept(N3, replica_created(R3));
     (cluster, op)
 }
@@ -39,10 +31,8 @@ fn cold() -> (ClusterStateFixture, OpId) {
 fn volume_migrates_first_and_old_replica_is_removed_last() {
     let (mut cluster, op) = mirroring();
     assert!(cluster.state.operations[&op].is_queued());
-    assert_eq!(
-        (cluster.web_state().1, cluster.data().migration_stage()),
-        (running(daemon(N1, 1)), Some(StorageMigrationStage::Copying))
-    );
+    assert_eq!(cluster.web_state().1, running(daemon(N1, 1)));
+    assert_eq!(cluster.data().migration_stage(), Some(StorageMigrationStage::Copying));
 
     cluster.accept(N1, join_set(R3, 2, 2));
     assert!(cluster.state.operations[&op].is_queued(), "nobody has compared them yet");
@@ -65,25 +55,20 @@ fn volume_migrates_first_and_old_replica_is_removed_last() {
 
 #[test]
 fn failed_migration_rolls_back_its_volume() {
-    let cancel = |cluster: &mut ClusterStateFixture, op| drop(cluster.accept(N2, Command::Cancel { op }));
-    let stop = |cluster: &mut ClusterStateFixture, _| {
-        drop(cluster.accept(N2, set_desired(DesiredState::Stopped { force: false })))
-    };
-    let restart = |cluster: &mut ClusterStateFixture, _| {
-        cluster.restart(N1);
-    };
-    let ended = |cluster: &mut ClusterStateFixture, _| {
-        drop(cluster.accept(N1, release(1, FIRST_RUN, StopCause::QemuEnded("signal 9".into()))));
-    };
-    let abort = |cluster: &mut ClusterStateFixture, op| drop(cluster.accept(N1, abort_migration(op, 1)));
-    let give_back = |cluster: &mut ClusterStateFixture, op| {
+    type Failure = fn(&mut ClusterStateFixture, OpId) -> Outcome;
+    let while_copying: [Failure; 4] = [
+        |cluster, op| cluster.accept(N2, Command::Cancel { op }),
+        |cluster, _| cluster.accept(N2, set_desired(STOP)),
+        |cluster, _| cluster.accept(N1, start_incarnation(N1, FIRST_RUN)),
+        |cluster, _| cluster.accept(N1, release(1, FIRST_RUN, StopCause::QemuEnded("signal 9".into()))),
+    ];
+    let abort: Failure = |cluster, op| cluster.accept(N1, abort_migration(op, 1));
+    let give_back: Failure = |cluster, op| {
         cluster.accept(N3, switchover(op, 1, FIRST_RUN));
-        cluster.accept(N3, give_back(op, 2));
+        cluster.accept(N3, give_back(op, 2))
     };
-    type Scenario = (fn() -> (ClusterStateFixture, OpId), fn(&mut ClusterStateFixture, OpId));
-    let scenarios: [Scenario; 4] = [(mirroring, cancel), (mirroring, stop), (mirroring, restart), (mirroring, ended)];
-    for (at, (begin, end)) in scenarios.into_iter().enumerate() {
-        let (mut cluster, op) = begin();
+    for (at, end) in while_copying.into_iter().enumerate() {
+        let (mut cluster, op) = mirroring();
         end(&mut cluster, op);
         let expected = "volume data stays in n1:fast; the replica in n3:fast was removed";
         assert!(cluster.state.events.iter().any(|it| it.text == expected), "scenario {at}");
@@ -93,7 +78,7 @@ fn failed_migration_rolls_back_its_volume() {
     }
 
     // A complete copy is migrated back: the aborting node does not know which other replicas survive.
-    for (at, end) in [abort as fn(&mut ClusterStateFixture, OpId), give_back].into_iter().enumerate() {
+    for (at, end) in [abort, give_back].into_iter().enumerate() {
         let (mut cluster, op) = migrating();
         end(&mut cluster, op);
         let back = cluster.data().moving.expect("it is reversed");
@@ -108,9 +93,7 @@ fn failed_migration_rolls_back_its_volume() {
 #[test]
 fn possibly_last_replica_is_never_removed() {
     // The target aborts because the source's host, which has the only other replica, is dead.
-    let mut cluster = ClusterStateFixture::with_web_writing();
-    let Outcome::Accepted(op) = cluster.accept(N2, migrate_with_data(1, R1, 1)) else { panic!("accepted") };
-    cluster.accept(N3, replica_created(R3));
+    let (mut cluster, op) = mirroring();
     cluster.accept(N1, leave(R2, 2, 2));
     cluster.accept(N1, join_set(R3, 2, 3));
     cluster.accept(N1, equal(op, 2, 4));
@@ -119,10 +102,8 @@ fn possibly_last_replica_is_never_removed() {
     // Declaring the host lost keeps both permanently.
     cluster.accept(N2, release_lost(1));
     assert_eq!((cluster.set().2, cluster.data().moving), (vec![R1, R3], None));
-    assert_eq!(
-        cluster.state.events.iter().filter(|it| it.text.contains("keeps its replicas in n3:fast and n1:fast")).count(),
-        1
-    );
+    let kept = cluster.state.events.iter().filter(|it| it.text.contains("keeps its replicas in n3:fast and n1:fast"));
+    assert_eq!(kept.count(), 1);
 
     // The host is declared lost during the migration.
     let (mut cluster, op) = migrating();
@@ -152,7 +133,7 @@ fn leftover_storage_migration_can_be_cancelled() {
     cluster.accept(N3, switchover(op, 1, FIRST_RUN));
     cluster.accept(N3, arrived(op, 2));
     let remove = Command::Volume(VolumeCommand::RemoveReplica { volume: DATA, replica: R3, version: 4 });
-    assert!(cluster.refuse(N3, remove.clone()).to_string().contains("is migrating that replica"));
+    cluster.refuse_with(N3, remove.clone(), "is migrating that replica");
     cluster.accept(N3, Command::Cancel { op });
     assert_eq!((cluster.data().replicas.len(), cluster.data().moving), (3, None));
     cluster.accept(N3, remove);
@@ -185,7 +166,7 @@ fn cold_migration_includes_volume_and_leaves_vm_stopped() {
     cluster.accept(N1, join_set(R3, 2, 2));
     assert_eq!(cluster.web().home, N1);
     cluster.accept(N1, equal(op, 2, 3));
-    assert_eq!((cluster.web().home, cluster.web().desired), (N3, DesiredState::Stopped { force: false }));
+    assert_eq!((cluster.web().home, cluster.web().desired), (N3, STOP));
     assert_eq!(cluster.result(op), Some(&OperationResult::Relocated));
     assert_eq!(cluster.web_state().0, Generation(0), "nobody ran it");
     cluster.accept(N1, end_migration(op, 3));
@@ -193,8 +174,8 @@ fn cold_migration_includes_volume_and_leaves_vm_stopped() {
 
     // Without volumes there is nothing to wait for.
     let mut cluster = ClusterStateFixture::with_web();
-    cluster.accept(N1, set_desired(DesiredState::Stopped { force: false }));
-    let Outcome::Accepted(op) = cluster.accept(N2, begin_migration(0, N2)) else { panic!("accepted") };
+    cluster.accept(N1, set_desired(STOP));
+    let op = cluster.begin(N2, begin_migration(0, N2));
     assert_eq!((cluster.web().home, cluster.result(op)), (N2, Some(&OperationResult::Relocated)));
     assert_eq!(cluster.last_event(), "the home of VM web changed from n1 to n2");
 }
@@ -211,15 +192,8 @@ fn starting_the_vm_fails_its_cold_migration() {
 #[test]
 fn invalid_volumes_are_refused_up_front() {
     let mut cluster = ClusterStateFixture::with_web_writing();
-    let with = |along: &[VolumeMigratingWithVm]| {
-        Command::Vm(VmCommand::BeginMove {
-            vm: WEB,
-            expect: Generation(1),
-            to: N3,
-            wishes: migration_options(300),
-            along: along.to_vec(),
-        })
-    };
+    let wishes = migration_options(300);
+    let with = |along| VmCommand::BeginMove { vm: WEB, expect: Generation(1), to: N3, wishes, along };
     let data = VolumeMigratingWithVm { volume: DATA, from: R1, pool: P3, version: 1 };
     for (along, expected) in [
         (vec![VolumeMigratingWithVm { pool: SLOW, ..data }], "is not on n3"),
@@ -229,28 +203,17 @@ fn invalid_volumes_are_refused_up_front() {
         (vec![VolumeMigratingWithVm { version: 7, ..data }], "version"),
         (vec![data; 9], "at most 8"),
     ] {
-        let refusal = cluster.refuse(N1, with(&along)).to_string();
-        assert!(refusal.contains(expected), "{refusal} says {expected:?}");
+        cluster.refuse_with(N1, with(along), expected);
     }
     let Outcome::VolumeCreated(volume) = cluster.accept(N1, create_volume("other", &[P1])) else { panic!("created") };
-    let refusal = cluster.refuse(N1, with(&[VolumeMigratingWithVm { volume, version: 1, ..data }])).to_string();
-    assert!(refusal.contains("it is not attached to this VM"), "{refusal}");
+    let unattached = VolumeMigratingWithVm { volume, version: 1, ..data };
+    cluster.refuse_with(N1, with(vec![unattached]), "it is not attached to this VM");
     assert!(cluster.state.operations.is_empty() && cluster.data().moving.is_none());
 
-    cluster.accept(N1, with(&[data]));
+    cluster.accept(N1, with(vec![data]));
     let version = cluster.data().version;
-    assert!(
-        cluster
-            .refuse(N1, with(&[VolumeMigratingWithVm { version, ..data }]))
-            .to_string()
-            .contains("cancel that first")
-    );
-    assert!(
-        cluster
-            .refuse(N1, migrate_data(SLOW, version))
-            .to_string()
-            .contains("is already migrating one of its replicas")
-    );
+    cluster.refuse_with(N1, with(vec![VolumeMigratingWithVm { version, ..data }]), "cancel that first");
+    cluster.refuse_with(N1, migrate_data(SLOW, version), "is already migrating one of its replicas");
 }
 
 #[test]
@@ -260,7 +223,7 @@ fn operation_is_kept_while_its_volume_migrates() {
     cluster.accept(N3, arrived(op, 2));
     for _ in 0..=crate::limits::OPERATIONS_MAX {
         let generation = cluster.web_state().0.0;
-        let Outcome::Accepted(other) = cluster.accept(N1, begin_migration(generation, N2)) else { panic!("accepted") };
+        let other = cluster.begin(N1, begin_migration(generation, N2));
         cluster.accept(N3, abort_migration(other, generation));
     }
     assert!(cluster.state.operations.contains_key(&op));
@@ -271,7 +234,7 @@ fn operation_is_kept_while_its_volume_migrates() {
 fn losing_a_replica_node_does_not_fail_the_migration() {
     // `data` goes from n2 to n3 while `web` goes from n1 to n3.
     let mut cluster = ClusterStateFixture::with_web_writing();
-    let Outcome::Accepted(op) = cluster.accept(N1, migrate_with_data(1, R2, 1)) else { panic!("accepted") };
+    let op = cluster.begin(N1, migrate_with_data(1, R2, 1));
     cluster.accept(N3, replica_created(R3));
     cluster.accept(N1, join_set(R3, 2, 2));
     cluster.accept(N1, equal(op, 2, 3));

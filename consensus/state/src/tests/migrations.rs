@@ -1,21 +1,11 @@
 //! Live migration: it either completes or leaves the VM where it was.
 
-use alloc::{format, string::ToString};
-
-use super::fixture::*;
-use crate::{
-    Command, Outcome, Refusal, VmCommand,
-    id::{Generation, Incarnation, NodeId},
-    operation::OperationResult,
-    vm::{DesiredState, StopCause, VmOwnershipPhase},
-};
-
-const SECOND_RUN: Incarnation = Incarnation(2);
+use super::*;
 
 #[test]
 fn migration_completes_on_the_target() {
     let mut cluster = ClusterStateFixture::with_web_running();
-    let Outcome::Accepted(op) = cluster.accept(N3, begin_migration(1, N2)) else { panic!("accepted") };
+    let op = cluster.begin(N3, begin_migration(1, N2));
     let (from, to) = (daemon(N1, 1), daemon(N2, 1));
     assert_eq!(
         cluster.web_state(),
@@ -45,19 +35,16 @@ fn invalid_migrations_are_refused() {
     assert!(matches!(cluster.refuse(N1, begin_migration(1, N1)), Refusal::Invalid { what, .. } if what == "to"));
 
     let n4 = NodeId(4);
-    cluster.accept(N1, token(n4, NOON + 1_000));
-    cluster.accept(N1, join(n4));
+    cluster.admit(n4);
     let refusal = cluster.refuse(N1, begin_migration(1, n4));
     assert!(matches!(refusal, Refusal::Invalid { why, .. } if why.contains("n4 never started")));
 
-    cluster.accept(N1, set_desired(DesiredState::Stopped { force: false }));
+    cluster.accept(N1, set_desired(STOP));
     assert!(matches!(cluster.refuse(N1, begin_migration(1, N2)), Refusal::WrongPhase { .. }), "it is being stopped");
     cluster.accept(N1, set_desired(DesiredState::Running));
     cluster.restart(N1);
-    assert!(
-        matches!(cluster.refuse(N3, begin_migration(1, N2)), Refusal::StaleIncarnation { .. }),
-        "its guest is gone"
-    );
+    let refusal = cluster.refuse(N3, begin_migration(1, N2));
+    assert!(matches!(refusal, Refusal::StaleIncarnation { .. }), "its guest is gone");
     assert!(cluster.state.operations.is_empty());
 }
 
@@ -106,10 +93,8 @@ fn first_of_switchover_and_abort_wins() {
 
     let (mut cluster, op) = ClusterStateFixture::with_web_arriving();
     assert!(matches!(cluster.refuse(N1, abort_migration(op, 1)), Refusal::Generation { .. }));
-    assert!(matches!(
-        cluster.refuse(N1, abort_migration(op, 2)),
-        Refusal::WrongPhase { why, .. } if why == "its switchover was committed first"
-    ));
+    let refusal = cluster.refuse(N1, abort_migration(op, 2));
+    assert!(matches!(refusal, Refusal::WrongPhase { why, .. } if why == "its switchover was committed first"));
 }
 
 #[test]
@@ -131,7 +116,7 @@ fn only_source_or_target_node_can_abort() {
 fn stale_proposals_do_not_affect_a_later_migration() {
     let (mut cluster, first) = ClusterStateFixture::with_web_migrating();
     cluster.accept(N1, abort_migration(first, 1));
-    let Outcome::Accepted(second) = cluster.accept(N1, begin_migration(1, N2)) else { panic!("accepted") };
+    let second = cluster.begin(N1, begin_migration(1, N2));
     assert!(matches!(cluster.refuse(N2, switchover(first, 1, FIRST_RUN)), Refusal::WrongPhase { .. }));
     assert!(matches!(cluster.refuse(N2, abort_migration(first, 1)), Refusal::WrongPhase { .. }));
     cluster.accept(N2, switchover(second, 1, FIRST_RUN));
@@ -196,16 +181,14 @@ fn take_back_needs_a_named_operator() {
     assert_eq!(cluster.web_state(), (Generation(3), running(daemon(N1, 1))));
     assert_failed(&cluster, op, &["carol", "n2"]);
     assert_eq!(cluster.last_event(), "carol declared n2 dead and took VM web back to n1");
-    assert!(
-        matches!(cluster.refuse(N2, arrived(op, 2)), Refusal::Generation { .. }),
-        "the target was not dead: too late"
-    );
+    let refusal = cluster.refuse(N2, arrived(op, 2));
+    assert!(matches!(refusal, Refusal::Generation { .. }), "the target was not dead: too late");
 }
 
 #[test]
 fn source_executes_a_stop_during_migration() {
     let (mut cluster, op) = ClusterStateFixture::with_web_migrating();
-    cluster.accept(N3, set_desired(DesiredState::Stopped { force: false }));
+    cluster.accept(N3, set_desired(STOP));
     assert_eq!(cluster.result(op), None);
     cluster.accept(N1, release(1, FIRST_RUN, StopCause::Operator));
     assert_failed(&cluster, op, &["a user asked for it"]);
@@ -216,7 +199,7 @@ fn vm_migrates_back_and_forth() {
     let mut cluster = ClusterStateFixture::with_web_running();
     for generation in 1..=20 {
         let (from, to) = if generation % 2 == 1 { (N1, N2) } else { (N2, N1) };
-        let Outcome::Accepted(op) = cluster.accept(N3, begin_migration(generation, to)) else { panic!("accepted") };
+        let op = cluster.begin(N3, begin_migration(generation, to));
         cluster.accept(to, switchover(op, generation, FIRST_RUN));
         cluster.accept(to, arrived(op, generation + 1));
         assert_eq!(cluster.web_state(), (Generation(generation + 1), running(daemon(to, 1))), "from {from}");

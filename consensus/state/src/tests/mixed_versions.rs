@@ -1,16 +1,6 @@
 //! Nodes of two versions in one cluster.
 
-use alloc::vec::Vec;
-
-use super::fixture::*;
-use crate::{
-    ApplySafetyChecks, Command, Outcome, Refusal, VmCommand,
-    id::{Generation, Incarnation, NodeId},
-    node::HostInfo,
-    vm::{DesiredState, GuestWatchdogAction, StopCause, VmPlacementPriority, VmSpec, VmSpecChange},
-};
-
-const SECOND_RUN: Incarnation = Incarnation(2);
+use super::*;
 
 fn start(node: NodeId, after: Incarnation, level: u32) -> Command {
     start_with(node, after, HostInfo::default().with_level(level))
@@ -36,9 +26,7 @@ fn the_level_rises_with_the_last_node_that_is_upgraded() {
 #[test]
 fn outdated_daemon_is_refused() {
     let mut cluster = ClusterStateFixture::three_nodes();
-    for node in [N1, N2, N3] {
-        cluster.accept(node, start(node, FIRST_RUN, 2));
-    }
+    cluster.restart_all_at(2);
     let before = cluster.state.nodes[&N2].clone();
 
     let refusal = cluster.refuse(N2, start(N2, Incarnation(2), 1));
@@ -61,17 +49,13 @@ fn removing_an_old_node_raises_the_level() {
 #[test]
 fn unaligned_volume_size_needs_its_level() {
     let mut cluster = ClusterStateFixture::three_nodes();
-    for node in [N1, N2, N3] {
-        cluster.accept(node, start(node, FIRST_RUN, 3));
-    }
+    cluster.restart_all_at(3);
     let Outcome::PoolAdded(pool) = cluster.accept(N1, add_pool("fast")) else { panic!() };
     let create = |size| Command::CreateVolume { name: "data".into(), size, pools: [pool].into() };
     let odd = (2 << 20) + 512;
     assert_eq!(cluster.refuse(N1, create(odd)), Refusal::NotYet { needed: 4, cluster: 3 });
 
-    for node in [N1, N2, N3] {
-        cluster.accept(node, start(node, SECOND_RUN, 4));
-    }
+    cluster.restart_all_at(4);
     let Outcome::VolumeCreated(volume) = cluster.accept(N1, create(odd)) else { panic!() };
     let volume = &cluster.state.volumes[&volume];
     assert_eq!((volume.size, volume.stored_bytes()), (odd, (2 << 20) + 4096));
@@ -90,7 +74,7 @@ fn vm_gets_stable_uuid_at_first_start_after_upgrade() {
     assert_eq!(start_again(&mut cluster, 1), None);
 
     let change = VmSpecChange { memory_mib: Some(1024), ..VmSpecChange::default() };
-    newer.accept(N2, VmCommand::ChangeVm { vm: WEB, change }.into());
+    newer.accept(N2, VmCommand::ChangeVm { vm: WEB, change });
     assert_eq!(newer.web().spec.uuid, None, "a running VM does not change");
     let uuid = start_again(&mut newer, 1);
     assert!(uuid.is_some());
@@ -98,9 +82,7 @@ fn vm_gets_stable_uuid_at_first_start_after_upgrade() {
 
     // A copied VM gets its own UUID.
     let spec = VmSpec { name: "copy".into(), nics: spec("copy").nics, ..newer.web().spec.clone() };
-    let create = Command::CreateVm { spec, home: N1, desired: DesiredState::Running };
-    let Outcome::Created(vm) = newer.accept(N1, create) else { panic!("created") };
-    newer.accept(N1, VmCommand::Claim { vm, expect: Generation(0), incarnation: FIRST_RUN }.into());
+    let vm = newer.run_vm(spec, N1);
     let copy = newer.state.vms[&vm].spec.uuid;
     assert!(copy.is_some() && copy != uuid, "{copy:?}");
 }
@@ -108,9 +90,7 @@ fn vm_gets_stable_uuid_at_first_start_after_upgrade() {
 #[test]
 fn a_watchdog_and_a_priority_wait_until_every_node_knows_them() {
     let mut cluster = ClusterStateFixture::with_web();
-    for node in [N1, N2, N3] {
-        cluster.accept(node, start(node, FIRST_RUN, 4));
-    }
+    cluster.restart_all_at(4);
     let changes = [
         VmSpecChange { watchdog: Some(GuestWatchdogAction::Restart), ..VmSpecChange::default() },
         VmSpecChange { priority: Some(VmPlacementPriority::High), ..VmSpecChange::default() },
@@ -127,12 +107,10 @@ fn a_watchdog_and_a_priority_wait_until_every_node_knows_them() {
     }
     // Entries that use neither need no higher level.
     let plain = VmSpecChange { memory_mib: Some(1024), ..VmSpecChange::default() };
-    cluster.accept(N1, VmCommand::ChangeVm { vm: WEB, change: plain }.into());
+    cluster.accept(N1, VmCommand::ChangeVm { vm: WEB, change: plain });
     cluster.accept(N1, create("plain", N1, DesiredState::Running));
 
-    for node in [N1, N2, N3] {
-        cluster.accept(node, start(node, SECOND_RUN, 5));
-    }
+    cluster.restart_all_at(5);
     for command in commands {
         cluster.accept(N1, command);
     }
@@ -148,8 +126,6 @@ fn a_new_kind_of_entry_waits_for_its_level() {
     };
     assert_eq!(propose(&mut cluster), Outcome::Refused(Refusal::NotYet { needed: 1, cluster: 0 }));
 
-    for node in [N1, N2, N3] {
-        cluster.accept(node, start(node, FIRST_RUN, 1));
-    }
+    cluster.restart_all_at(1);
     assert!(matches!(propose(&mut cluster), Outcome::PoolAdded(_)));
 }

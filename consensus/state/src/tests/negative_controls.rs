@@ -1,37 +1,32 @@
 //! Negative controls: scenarios that fail without one of the log's checks.
 
 use super::{
-    fixture::*,
     ha_restart::{restart, restart_requested},
+    *,
 };
-use crate::{
-    ApplySafetyChecks, Command, Outcome, VmCommand, VolumeCommand,
-    id::{Generation, NodeId, Owner, ReplicaId},
-    vm::{DesiredState, StopCause},
-    volume::VolumeHoldPurpose,
-};
+
+/// A user tries to start `web` on n2 while n1 runs it. Returns the nodes that believe they own it.
+fn owners_after_start_on_n2(mut cluster: ClusterStateFixture) -> Vec<NodeId> {
+    if cluster.propose(N3, start_on(N2)) != Outcome::Done {
+        return vec![N1];
+    }
+    cluster.accept(N2, claim(cluster.web().generation.0, FIRST_RUN));
+    vec![N1, N2]
+}
 
 /// n1 stopped `web` and, lacking a response, proposed the release twice. In between the user started it again. Returns
 /// the nodes that believe they own it.
-fn late_release(rules: ApplySafetyChecks) -> alloc::vec::Vec<NodeId> {
+fn late_release(rules: ApplySafetyChecks) -> Vec<NodeId> {
     let mut cluster = ClusterStateFixture::with_web_running();
     cluster.rules = rules;
-    let mut told = alloc::vec::Vec::new();
     let late = cluster.proposal(N1, release(1, FIRST_RUN, StopCause::Operator));
     cluster.accept(N1, release(1, FIRST_RUN, StopCause::Operator));
     cluster.accept(N3, set_desired(DesiredState::Running));
     cluster.accept(N1, claim(2, FIRST_RUN));
-    told.push(N1);
 
     // If the late release takes effect, the user sees the VM stopped and starts it elsewhere.
     cluster.apply(&late);
-    let elsewhere = Command::Vm(VmCommand::SetDesired { vm: WEB, desired: DesiredState::Running, home: Some(N2) });
-    if cluster.propose(N3, elsewhere) == Outcome::Done {
-        let generation = cluster.web().generation.0;
-        cluster.accept(N2, claim(generation, FIRST_RUN));
-        told.push(N2);
-    }
-    told
+    owners_after_start_on_n2(cluster)
 }
 
 #[test]
@@ -46,22 +41,15 @@ fn without_generation_check_late_release_causes_split_brain() {
 
 /// An operator declared the unresponsive n1 lost and released `web` at generation 1, but the proposal was delayed.
 /// Meanwhile n1 returned and restarted `web`. Returns the nodes that believe they own it.
-fn late_loss_declaration(rules: ApplySafetyChecks) -> alloc::vec::Vec<NodeId> {
+fn late_loss_declaration(rules: ApplySafetyChecks) -> Vec<NodeId> {
     let mut cluster = ClusterStateFixture::with_web_running();
     cluster.rules = rules;
     let late = cluster.proposal(N3, release_lost(1));
     let incarnation = cluster.restart(N1);
     cluster.accept(N1, claim(1, incarnation));
-    let mut told = alloc::vec![N1];
 
     cluster.apply(&late);
-    let elsewhere = Command::Vm(VmCommand::SetDesired { vm: WEB, desired: DesiredState::Running, home: Some(N2) });
-    if cluster.propose(N3, elsewhere) == Outcome::Done {
-        let generation = cluster.web().generation.0;
-        cluster.accept(N2, claim(generation, FIRST_RUN));
-        told.push(N2);
-    }
-    told
+    owners_after_start_on_n2(cluster)
 }
 
 #[test]
@@ -81,7 +69,7 @@ fn late_take_back(rules: ApplySafetyChecks) -> Option<Owner> {
     cluster.rules = rules;
     let late = cluster.proposal(N3, take_back(2));
     cluster.accept(N2, give_back(op, 2));
-    let Outcome::Accepted(second) = cluster.accept(N3, begin_migration(3, N3)) else { panic!("accepted") };
+    let second = cluster.begin(N3, begin_migration(3, N3));
     cluster.accept(N3, switchover(second, 3, FIRST_RUN));
     cluster.apply(&late);
     cluster.web().phase.owner()
@@ -180,9 +168,8 @@ fn without_generation_check_stale_writer_loses_writes() {
 fn late_deletion(rules: ApplySafetyChecks) -> bool {
     let mut cluster = ClusterStateFixture::with_data();
     cluster.rules = rules;
-    cluster.accept(N1, create("web", N1, DesiredState::Stopped { force: false }));
-    let late =
-        cluster.proposal(N3, Command::Volume(VolumeCommand::DeleteVolume { volume: DATA, expect: Generation(0) }));
+    cluster.accept(N1, create("web", N1, STOP));
+    let late = cluster.proposal(N3, VolumeCommand::DeleteVolume { volume: DATA, expect: Generation(0) });
     cluster.accept(N1, attach(0));
     cluster.accept(N1, detach(1));
     cluster.apply(&late);
@@ -237,9 +224,9 @@ fn without_incarnation_check_dead_daemon_owns_a_vm() {
 fn repeated_creation(rules: ApplySafetyChecks) -> usize {
     let mut cluster = ClusterStateFixture::three_nodes();
     cluster.rules = rules;
-    let asked = cluster.proposal(N1, create("web", N1, DesiredState::Stopped { force: false }));
+    let asked = cluster.proposal(N1, create("web", N1, STOP));
     cluster.apply(&asked);
-    cluster.accept(N2, Command::Vm(VmCommand::DeleteVm { vm: WEB }));
+    cluster.accept(N2, VmCommand::DeleteVm { vm: WEB });
     cluster.apply(&asked);
     cluster.state.vms.len()
 }
@@ -255,16 +242,16 @@ fn without_deduplication_deleted_vm_reappears() {
 }
 
 /// n1 runs `web` behind a partition, and never committed to a lease. Returns the nodes that believe they own it.
-fn unleased_restart(rules: ApplySafetyChecks) -> alloc::vec::Vec<NodeId> {
+fn unleased_restart(rules: ApplySafetyChecks) -> Vec<NodeId> {
     let mut cluster = restart_requested();
     cluster.rules = rules;
-    let mut told = alloc::vec![N1];
+    let mut owners = vec![N1];
     if let Outcome::Owned(Generation(generation)) = cluster.propose(N3, restart(1, N2)) {
         let incarnation = cluster.state.nodes[&N2].incarnation;
         cluster.accept(N2, claim(generation, incarnation));
-        told.push(N2);
+        owners.push(N2);
     }
-    told
+    owners
 }
 
 #[test]
@@ -282,9 +269,7 @@ fn without_lease_commitment_restart_causes_split_brain() {
 fn concurrent_rollback(rules: ApplySafetyChecks) -> bool {
     let (mut cluster, _) = ClusterStateFixture::with_data_migrating();
     cluster.rules = rules;
-    let Outcome::Accepted(op) = cluster.accept(N3, begin_migration(1, N2)) else {
-        panic!("a migration has an operation")
-    };
+    let op = cluster.begin(N3, begin_migration(1, N2));
     cluster.accept(N1, abort_migration(op, 1));
     cluster.data().replicas.contains_key(&R3)
 }
@@ -308,8 +293,8 @@ fn removed_node_proposal(reused: bool) -> (bool, bool) {
         cluster.state.last_node = N2;
     }
     let n4 = NodeId(4);
-    let told = [(N1, token(n4, NOON + 1_000)), (N1, join(n4)), (N3, add_pool("fast"))];
-    for (index, (by, command)) in (100_u64..).zip(told) {
+    let entries = [(N1, token(n4, NOON + 1_000)), (N1, join(n4)), (N3, add_pool("fast"))];
+    for (index, (by, command)) in (100_u64..).zip(entries) {
         let proposal = cluster.proposal(by, command);
         // Applied directly: the invariants are checked at the end.
         cluster.state.apply(index, &proposal);

@@ -1,33 +1,14 @@
 //! Node removal, and releasing the VMs of dead hosts.
 
-use alloc::string::ToString;
-
 use pollux_wire::{cbor_record, limits::EncodedSizeLimit};
 
-use super::fixture::*;
-use crate::{
-    ClusterState, Command, Outcome, Refusal, VmCommand,
-    id::{Generation, Incarnation, NodeId},
-    limits::REMOVED_MAX,
-    vm::{DesiredState, StopCause},
-};
+use super::*;
+use crate::limits::REMOVED_MAX;
 
 const N4: NodeId = NodeId(4);
 
 fn lost(reason: &str) -> StopCause {
     StopCause::HostLost(reason.to_string())
-}
-
-#[track_caller]
-fn assert_in_use(refusal: &Refusal, expected: &str) {
-    let matches = matches!(refusal, Refusal::NodeInUse { why, .. } if why.contains(expected));
-    assert!(matches, "{refusal} says {expected:?}");
-}
-
-/// Joined, and its daemon never started.
-fn join_unstarted(cluster: &mut ClusterStateFixture) {
-    cluster.accept(N1, token(N4, NOON + 1_000));
-    cluster.accept(N1, join(N4));
 }
 
 #[test]
@@ -56,10 +37,8 @@ fn removal_revokes_token_and_key_but_frees_the_name() {
 
     // A new token for the same name, shown with the old key, then with a new one.
     let secret_hash = bytes(NodeId(70));
-    cluster.accept(
-        N1,
-        Command::AddToken { secret_hash, node_name: "n3".to_string(), expires: NOON + 1_000, witness: false },
-    );
+    let token = Command::AddToken { secret_hash, node_name: "n3".to_string(), expires: NOON + 1_000, witness: false };
+    cluster.accept(N1, token);
     let with = |key| Command::Join { secret_hash, name: "n3".to_string(), address: address(N3), key };
     assert_eq!(cluster.refuse(N1, with(bytes(N3))), Refusal::Removed("n3".to_string()));
     assert_eq!(cluster.accept(N1, with(bytes(NodeId(71)))), Outcome::Joined(N4), "a wiped node is a new node");
@@ -69,8 +48,8 @@ fn removal_revokes_token_and_key_but_frees_the_name() {
 fn id_of_removed_node_is_not_reused() {
     let mut cluster = ClusterStateFixture::three_nodes();
     cluster.accept(N1, remove(N3));
-    join_unstarted(&mut cluster);
-    assert_eq!(cluster.state.nodes.keys().copied().collect::<alloc::vec::Vec<_>>(), [N1, N2, N4]);
+    cluster.admit(N4);
+    assert_eq!(cluster.state.nodes.keys().copied().collect::<Vec<_>>(), [N1, N2, N4]);
 }
 
 #[test]
@@ -86,7 +65,7 @@ fn removal_survives_a_snapshot() {
 #[test]
 fn a_node_that_never_started_can_be_removed() {
     let mut cluster = ClusterStateFixture::three_nodes();
-    join_unstarted(&mut cluster);
+    cluster.admit(N4);
     cluster.accept(N2, Command::RemoveNode { node: N4, after: Incarnation(0), heir: N1, lost: false });
     assert_eq!(cluster.refuse(N4, start_incarnation(N4, Incarnation(0))), Refusal::Removed("n4".to_string()));
 }
@@ -94,7 +73,7 @@ fn a_node_that_never_started_can_be_removed() {
 #[test]
 fn removal_is_refused_if_node_started_meanwhile() {
     let mut cluster = ClusterStateFixture::three_nodes();
-    join_unstarted(&mut cluster);
+    cluster.admit(N4);
     cluster.restart(N4);
     let refusal = cluster.refuse(N1, Command::RemoveNode { node: N4, after: Incarnation(0), heir: N1, lost: false });
     assert!(matches!(refusal, Refusal::AnotherLife { current: Incarnation(1), .. }), "{refusal}");
@@ -102,8 +81,7 @@ fn removal_is_refused_if_node_started_meanwhile() {
 
 #[test]
 fn removal_needs_another_node_as_new_home() {
-    let mut cluster = ClusterStateFixture::empty();
-    cluster.accept(N1, bootstrap());
+    let mut cluster = ClusterStateFixture::bootstrapped();
     cluster.restart(N1);
     assert_in_use(&cluster.refuse(N1, remove(N1)), "the last node");
 
@@ -140,7 +118,7 @@ fn vm_due_to_start_on_lost_node_stays_stopped() {
     let mut cluster = ClusterStateFixture::with_web();
     assert_eq!(cluster.web().desired, DesiredState::Running);
     cluster.accept(N3, Command::RemoveNode { node: N1, after: FIRST_RUN, heir: N2, lost: true });
-    assert_eq!((cluster.web().home, cluster.web().desired), (N2, DesiredState::Stopped { force: false }));
+    assert_eq!((cluster.web().home, cluster.web().desired), (N2, STOP));
 
     // Even a lost node cannot be removed while it owns a VM.
     let lost = Command::RemoveNode { node: N1, after: FIRST_RUN, heir: N2, lost: true };
@@ -152,7 +130,7 @@ fn operator_releases_vm_of_lost_host_and_starts_it_elsewhere() {
     let mut cluster = ClusterStateFixture::with_web_running();
     assert_eq!(cluster.accept(N2, release_lost(1)), Outcome::Owned(Generation(2)));
     assert_eq!(cluster.web_state(), (Generation(2), stopped(lost("carol declared n1 lost"))));
-    assert_eq!(cluster.web().desired, DesiredState::Stopped { force: false }, "nothing starts by itself");
+    assert_eq!(cluster.web().desired, STOP, "nothing starts by itself");
     assert!(cluster.last_event().starts_with("carol declared n1 lost"));
 
     // The host returns: neither its old nor its new incarnation can claim or release the VM.
@@ -161,8 +139,7 @@ fn operator_releases_vm_of_lost_host_and_starts_it_elsewhere() {
     assert!(matches!(cluster.refuse(N1, claim(2, incarnation)), Refusal::WrongPhase { .. }));
     assert!(matches!(cluster.refuse(N1, release(1, incarnation, StopCause::DaemonEnded)), Refusal::Generation { .. }));
 
-    let elsewhere = Command::Vm(VmCommand::SetDesired { vm: WEB, desired: DesiredState::Running, home: Some(N2) });
-    cluster.accept(N3, elsewhere);
+    cluster.accept(N3, start_on(N2));
     assert_eq!(cluster.accept(N2, claim(2, FIRST_RUN)), Outcome::Owned(Generation(3)));
     cluster.accept(N2, Command::RemoveNode { node: N1, after: incarnation, heir: N2, lost: false });
 }

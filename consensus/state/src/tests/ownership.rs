@@ -1,17 +1,7 @@
 //! VM ownership across starts, stops and daemon restarts.
 
-use alloc::string::ToString;
-
-use super::fixture::*;
-use crate::{
-    Command, Outcome, Refusal, VmCommand,
-    id::{Generation, Incarnation, NodeId, VmId},
-    limits::STEADY_RUN_MS,
-    vm::{DesiredState, StopCause, VmOwnershipPhase},
-};
-
-const STOP: DesiredState = DesiredState::Stopped { force: false };
-const SECOND_RUN: Incarnation = Incarnation(2);
+use super::*;
+use crate::limits::STEADY_RUN_MS;
 
 #[test]
 fn home_claims_a_vm_that_should_run() {
@@ -44,14 +34,14 @@ fn only_current_incarnation_of_home_claims() {
     let mut cluster = ClusterStateFixture::with_web();
     let refusal = cluster.refuse(N2, claim(0, FIRST_RUN));
     assert!(matches!(&refusal, Refusal::NotYours { by: N2, why, .. } if why == "its home is n1"));
-    assert_eq!(refusal.vm_state(), Some((Generation(0), &stopped(StopCause::New))));
+    assert_eq!(vm_state(&refusal), Some((Generation(0), &stopped(StopCause::New))));
 
     let future = cluster.refuse(N1, claim(0, SECOND_RUN));
     assert!(matches!(future, Refusal::StaleIncarnation { current: FIRST_RUN, .. }));
     cluster.restart(N1);
     let past = cluster.refuse(N1, claim(0, FIRST_RUN));
     assert!(matches!(&past, Refusal::StaleIncarnation { current: SECOND_RUN, .. }));
-    assert_eq!(past.vm_state(), Some((Generation(0), &stopped(StopCause::New))));
+    assert_eq!(vm_state(&past), Some((Generation(0), &stopped(StopCause::New))));
 
     cluster.accept(N1, set_desired(STOP));
     assert!(matches!(cluster.refuse(N1, claim(0, SECOND_RUN)), Refusal::WrongPhase { .. }));
@@ -63,9 +53,8 @@ fn only_current_incarnation_of_home_claims() {
 fn a_node_whose_daemon_never_started_owns_nothing() {
     let mut cluster = ClusterStateFixture::with_web();
     let n4 = NodeId(4);
-    cluster.accept(N1, token(n4, NOON + 1_000));
-    cluster.accept(N1, join(n4));
-    cluster.accept(N1, Command::Vm(VmCommand::SetDesired { vm: WEB, desired: DesiredState::Running, home: Some(n4) }));
+    cluster.admit(n4);
+    cluster.accept(N1, start_on(n4));
     assert!(matches!(cluster.refuse(n4, claim(0, Incarnation(0))), Refusal::NotYours { .. }));
     let first = cluster.restart(n4);
     cluster.accept(n4, claim(0, first));
@@ -109,10 +98,8 @@ fn operator_stop_is_recorded_once() {
     assert_eq!(cluster.web_state(), (Generation(2), stopped(StopCause::Operator)));
     assert_eq!(cluster.web().desired, STOP);
     assert_eq!(cluster.last_event(), "VM web stopped on n1: a user asked for it");
-    assert!(matches!(
-        cluster.refuse(N1, release(2, FIRST_RUN, StopCause::Operator)),
-        Refusal::WrongPhase { why, .. } if why == "it is stopped already"
-    ));
+    let refusal = cluster.refuse(N1, release(2, FIRST_RUN, StopCause::Operator));
+    assert!(matches!(refusal, Refusal::WrongPhase { why, .. } if why == "it is stopped already"));
 }
 
 #[test]
@@ -143,7 +130,7 @@ fn only_its_owners_node_releases_a_vm() {
     let mut cluster = ClusterStateFixture::with_web_running();
     let refusal = cluster.refuse(N2, release(1, FIRST_RUN, StopCause::Operator));
     assert!(matches!(&refusal, Refusal::NotYours { why, .. } if why == "it runs on n1"));
-    assert_eq!(refusal.vm_state(), Some((Generation(1), &running(daemon(N1, 1)))));
+    assert_eq!(vm_state(&refusal), Some((Generation(1), &running(daemon(N1, 1)))));
     assert!(matches!(cluster.refuse(N1, release(0, FIRST_RUN, StopCause::Operator)), Refusal::Generation { .. }));
     assert!(matches!(cluster.refuse(N1, release(1, FIRST_RUN, StopCause::New)), Refusal::Invalid { .. }));
 }
@@ -162,12 +149,10 @@ fn arriving_vm_refuses_claims_and_source_release() {
     let arriving = VmOwnershipPhase::Arriving { op, from: daemon(N1, 1), to: daemon(N2, 1) };
     let refusal = cluster.refuse(N1, release(2, FIRST_RUN, StopCause::Operator));
     assert!(matches!(&refusal, Refusal::NotYours { .. }));
-    assert_eq!(refusal.vm_state(), Some((Generation(2), &arriving)));
+    assert_eq!(vm_state(&refusal), Some((Generation(2), &arriving)));
     cluster.restart(N1);
-    assert!(matches!(
-        cluster.refuse(N1, claim(2, SECOND_RUN)),
-        Refusal::WrongPhase { why, .. } if why.contains("switched over to n2")
-    ));
+    let refusal = cluster.refuse(N1, claim(2, SECOND_RUN));
+    assert!(matches!(refusal, Refusal::WrongPhase { why, .. } if why.contains("switched over to n2")));
     cluster.restart(N2);
     assert!(matches!(cluster.refuse(N2, claim(2, SECOND_RUN)), Refusal::NotYours { .. }));
     assert_eq!(cluster.web_state(), (Generation(2), arriving));

@@ -1,19 +1,10 @@
 //! Replacing a node of a pair while the VM stays protected (safety rule 25).
 
-use alloc::string::ToString;
-
 use super::{
-    fixture::*,
-    lockstep_pairs::{SECOND_RUN, begin_pair, disable_successors, protected},
+    lockstep_pairs::{disable_successors, protected},
+    *,
 };
-use crate::{
-    Command, Outcome, ReplaceSecondaryReason, VmCommand,
-    feature_level::LEVEL,
-    id::{Generation, NodeId, OpId},
-    node::{DrainSpec, HostInfo},
-    operation::OperationResult,
-    vm::{DesiredState, LockstepPolicy, Protection, VmOwnershipPhase},
-};
+use crate::ReplaceSecondaryReason;
 
 fn regroup(op: OpId, expect: u64) -> Command {
     VmCommand::Regroup { vm: WEB, op, expect: Generation(expect) }.into()
@@ -81,14 +72,14 @@ fn a_secondary_stays_until_its_successor_takes_its_place() {
 
 #[test]
 fn first_of_regroup_and_abort_wins() {
-    let restart = start_with(N3, SECOND_RUN, HostInfo::default().with_level(LEVEL));
+    let restart = start_upgraded(N3, SECOND_RUN);
     let (_, pair, op) = with_successor(begin_migration(2, N3));
     let ends = [
         (N2, take_over(pair, 2, SECOND_RUN), "n2 has taken the VM over"),
         (N1, end_pair(pair, 2), "its pair has ended"),
         (N3, call_off(op, 2), "no answer"),
         (N3, restart, "the daemon of n3 was restarted"),
-        (N2, set_desired(DesiredState::Stopped { force: false }), "is being stopped"),
+        (N2, set_desired(STOP), "is being stopped"),
     ];
     for (by, end, why) in ends {
         let (mut cluster, ..) = with_successor(begin_migration(2, N3));
@@ -118,7 +109,7 @@ fn cancelled_lockstep_migration_keeps_the_pair() {
 fn the_former_owner_takes_over_from_a_successor_that_does_not_run_the_guest() {
     let (mut cluster, _, op) = with_successor(begin_migration(2, N2));
     cluster.accept(N1, regroup(op, 2));
-    let pair = cluster.web().pair.as_ref().expect("a pair").op;
+    let pair = cluster.pair_op();
     cluster.accept(N1, take_over(pair, 3, SECOND_RUN));
     assert_eq!(cluster.web_state(), (Generation(4), running(daemon(N1, 2))));
     assert_failed(&cluster, op, &["n1 has taken the VM over"]);
@@ -128,7 +119,7 @@ fn the_former_owner_takes_over_from_a_successor_that_does_not_run_the_guest() {
 fn successor_that_ends_its_pair_early_is_leased() {
     let (mut cluster, _, op) = with_successor(begin_migration(2, N2));
     cluster.accept(N1, regroup(op, 2));
-    let pair = cluster.web().pair.as_ref().expect("a pair").op;
+    let pair = cluster.pair_op();
     cluster.accept(N2, end_pair(pair, 3));
     assert!(cluster.web().leased, "if its host dies now, the VM is started elsewhere");
     cluster.accept(N2, arrived(op, 4));
@@ -137,7 +128,7 @@ fn successor_that_ends_its_pair_early_is_leased() {
 #[test]
 fn migration_waits_for_a_new_secondary() {
     let (mut cluster, _, first) = with_successor(begin_pair(2, N3));
-    let Outcome::Accepted(op) = cluster.accept(N2, begin_migration(2, N3)) else { panic!("a migration") };
+    let op = cluster.begin(N2, begin_migration(2, N3));
     assert!(cluster.state.operations[&op].is_queued() && !cluster.state.awaits_unpairing(WEB));
     cluster.accept(N1, regroup(first, 2));
     cluster.accept(N1, regroup(op, 3));
@@ -148,8 +139,7 @@ fn migration_waits_for_a_new_secondary() {
 fn drained_secondary_stays_until_dismissed() {
     let (mut cluster, pair) = protected();
     let dismiss = || Command::from(VmCommand::DismissSecondary { vm: WEB, expect: Generation(2) });
-    let refusal = cluster.refuse(N3, dismiss());
-    assert!(refusal.to_string().contains("may stay"), "{refusal}");
+    cluster.refuse_with(N3, dismiss(), "may stay");
 
     cluster.accept(N3, drain(N2));
     assert_eq!(cluster.state.replace_reason(cluster.web()), Some(ReplaceSecondaryReason::Drained));
@@ -163,7 +153,7 @@ fn drained_secondary_stays_until_dismissed() {
 fn secondary_stays_until_preferred_one_is_synced() {
     let (mut cluster, _) = protected();
     let terms = LockstepPolicy { second_node: Some(N3), ..LockstepPolicy::default() };
-    cluster.accept(N3, VmCommand::Protect { vm: WEB, protection: Protection::Lockstep, terms }.into());
+    cluster.accept(N3, VmCommand::Protect { vm: WEB, protection: Protection::Lockstep, terms });
     assert_eq!(cluster.state.replace_reason(cluster.web()), Some(ReplaceSecondaryReason::Prefers(N3)));
     assert_eq!(cluster.state.unwanted_pair(cluster.web()), None);
 }
@@ -183,9 +173,8 @@ fn the_time_without_a_secondary_is_counted() {
     cluster.now += 9_000;
     cluster.accept(N1, end_pair(pair, 2));
     cluster.now += 500;
-    cluster.accept(N3, begin_pair(3, N3));
-    let op = cluster.web().pair.as_ref().expect("a pair").op;
+    let op = cluster.pair_with(3, N3);
     cluster.now += 2_000;
-    cluster.accept(N1, VmCommand::Paired { vm: WEB, op, expect: Generation(3) }.into());
+    cluster.accept(N1, paired(op, 3));
     assert_eq!(cluster.web().exposure.total_ms(cluster.now + 60_000), 2_500);
 }

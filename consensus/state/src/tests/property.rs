@@ -1,41 +1,18 @@
 //! Property tests: the invariants hold for any proposals, from any node, in any order and with any repetition.
 
-use alloc::{
-    boxed::Box,
-    collections::{BTreeMap, BTreeSet},
-    format,
-    string::{String, ToString},
-    vec,
-    vec::Vec,
-};
+use alloc::collections::BTreeMap;
 use core::cell::RefCell;
 
+use pollux_wire::{cbor_record, limits::EncodedSizeLimit};
 use proptest::{
     prelude::*,
-    test_runner::{Config, RngAlgorithm, TestCaseError, TestError, TestRng, TestRunner},
+    test_runner::{Config, RngAlgorithm, TestCaseError, TestCaseResult, TestError, TestRng, TestRunner},
 };
 
-use pollux_wire::{cbor_record, limits::EncodedSizeLimit};
-
-use super::fixture::*;
+use super::*;
 use crate::{
-    AccessCommand, ApplySafetyChecks, ChaosCommand, ClusterState, Command, Outcome, Proposal, VmCommand, VolumeCommand,
-    access::AccessRole,
-    availability_events::AvailabilityChange,
-    chaos::FaultKind,
-    command::{ReplicaDigestComparison, VolumeRollback},
-    failover_history::HaRestartTiming,
-    feature_level::LEVEL,
-    ha_settings::HaSettings,
-    id::{Generation, Incarnation, NodeId, OpId, Owner, PoolId, ReplicaId, VmId, VolumeId},
-    invariant,
-    node::{DrainSpec, HostInfo},
-    operation::{OperationKind, VolumeMigratingWithVm},
-    vm::{
-        AffinityRules, DesiredState, Disk, GuestWatchdogAction, HotpluggableDevice, LockstepPolicy, Protection,
-        StopCause, VmPlacementPriority, VmSpecChange,
-    },
-    volume::{Pool, Volume, VolumeHoldPurpose},
+    availability_events::AvailabilityChange, failover_history::HaRestartTiming, ha_settings::HaSettings, invariant,
+    operation::OperationKind, volume::Pool,
 };
 
 /// A random proposal, relative to the current state: mostly valid, sometimes stale, early, repeated or from the wrong
@@ -54,6 +31,13 @@ struct RandomProposal {
     variant: u8,
     /// The id of an earlier proposal instead of a new one.
     repeat: Option<prop::sample::Index>,
+}
+
+impl RandomProposal {
+    /// True for one in `n` proposals.
+    fn one_in(&self, n: u8) -> bool {
+        self.variant.is_multiple_of(n)
+    }
 }
 
 fn off_by() -> impl Strategy<Value = i64> {
@@ -141,11 +125,9 @@ impl StateMachineProptestDriver {
     fn new(rules: ApplySafetyChecks) -> Self {
         let mut cluster = ClusterStateFixture::with_web_on_data();
         cluster.accept(N1, set_desired(DesiredState::Running));
-        for node in [N1, N2, N3] {
-            cluster.accept(node, start(node, FIRST_RUN));
-        }
+        cluster.restart_all_at(LEVEL);
         let change = VmSpecChange { ports: Some(true), ..VmSpecChange::default() };
-        cluster.accept(N1, VmCommand::ChangeVm { vm: WEB, change }.into());
+        cluster.accept(N1, VmCommand::ChangeVm { vm: WEB, change });
         let (owners, writers) = (BTreeMap::new(), BTreeMap::new());
         Self { rules, twin: cluster.state.clone(), state: cluster.state, past: Vec::new(), owners, writers }
     }
@@ -198,7 +180,7 @@ impl StateMachineProptestDriver {
     fn fault_command(&self, action: &RandomProposal) -> (NodeId, Command) {
         let (node, kinds) = (NodeId(action.node), [FaultKind::Kill, FaultKind::Cut, FaultKind::IoSlow]);
         let kind = kinds[usize::from(action.variant % 3)];
-        let odd = action.variant.is_multiple_of(16);
+        let odd = action.one_in(16);
         let chaos = &self.state.chaos;
         let (command, entitled) = match (action.kind - FAULTS_START, &chaos.permission, &chaos.fault) {
             (0, ..) => (ChaosCommand::AbortFaults { operator: "bob".to_string() }, node),
@@ -231,62 +213,48 @@ impl StateMachineProptestDriver {
             0..=2 => home,
             3 | 4 => owner,
             7..=11 => target,
-            12 if action.variant.is_multiple_of(2) => source,
+            12 if action.one_in(2) => source,
             12 => target,
             _ => node,
         };
         let by = action.proposer.map_or(entitled, NodeId);
-        let current = self.state.nodes.get(&by).map_or(0, |node| node.incarnation.0);
-        let incarnation = Incarnation(current.saturating_add_signed(action.skew));
-        let command = match action.kind {
-            0..=2 => Command::Vm(VmCommand::Claim { vm, expect, incarnation }),
-            3 | 4 if action.variant % 8 == 7 => Command::Vm(VmCommand::Hung { vm, expect, incarnation }),
-            3 | 4 => Command::Vm(VmCommand::Release { vm, expect, incarnation, cause: cause(action.variant) }),
+        let incarnation = self.incarnation(by, action);
+        let command: Command = match action.kind {
+            0..=2 => VmCommand::Claim { vm, expect, incarnation }.into(),
+            3 | 4 if action.variant % 8 == 7 => VmCommand::Hung { vm, expect, incarnation }.into(),
+            3 | 4 => VmCommand::Release { vm, expect, incarnation, cause: cause(action.variant) }.into(),
             5 | 6 => {
                 let blackout_ms_max = if action.variant == 0 { 0 } else { 300 };
-                let along =
-                    if action.variant.is_multiple_of(3) { self.accompanying_volumes(vm, node, action) } else { vec![] };
-                Command::Vm(VmCommand::BeginMove {
-                    vm,
-                    expect,
-                    to: node,
-                    wishes: migration_options(blackout_ms_max),
-                    along,
-                })
+                let along = if action.one_in(3) { self.accompanying_volumes(vm, node, action) } else { vec![] };
+                VmCommand::BeginMove { vm, expect, to: node, wishes: migration_options(blackout_ms_max), along }.into()
             }
-            7 | 8 => Command::Vm(VmCommand::Switchover { vm, op, expect, incarnation }),
-            9 | 10 => Command::Vm(VmCommand::Arrived { vm, op, expect, report: report() }),
-            11 => Command::Vm(VmCommand::GiveBack { vm, op, expect, reason: "no".to_string() }),
-            12 => Command::Vm(VmCommand::AbortMove { vm, op, expect, reason: "no".to_string() }),
-            13 => Command::Vm(VmCommand::TakeBack { vm, expect, operator: "carol".to_string() }),
-            14 if action.variant.is_multiple_of(3) => {
-                Command::HeardAgain { op: self.some_operation(action), silence_ms: 100 }
-            }
+            7 | 8 => VmCommand::Switchover { vm, op, expect, incarnation }.into(),
+            9 | 10 => VmCommand::Arrived { vm, op, expect, report: report() }.into(),
+            11 => VmCommand::GiveBack { vm, op, expect, reason: "no".to_string() }.into(),
+            12 => VmCommand::AbortMove { vm, op, expect, reason: "no".to_string() }.into(),
+            13 => VmCommand::TakeBack { vm, expect, operator: "carol".to_string() }.into(),
+            14 if action.one_in(3) => Command::HeardAgain { op: self.some_operation(action), silence_ms: 100 },
             14 => Command::Cancel { op },
-            15 => start(by, incarnation),
+            15 => start_upgraded(by, incarnation),
             16 => {
                 let mut spec = spec(["web", "db", "mail"][usize::from(action.variant % 3)]);
-                if action.variant.is_multiple_of(2) {
+                if action.one_in(2) {
                     spec.disks.push(Disk::data(VolumeId(action.vm)));
                 }
-                if !action.variant.is_multiple_of(3) {
+                if !action.one_in(3) {
                     spec.ports = Some(Box::default());
                 }
                 Command::CreateVm { spec: spec.assign_ports(), home: node, desired: desired(action.variant) }
             }
-            22 if action.variant.is_multiple_of(2) => {
-                Command::Vm(VmCommand::ChangeVm { vm, change: self.change(action) })
-            }
-            17 if action.variant.is_multiple_of(4) => {
-                Command::Vm(VmCommand::Reboot { vm, force: action.variant.is_multiple_of(8) })
-            }
+            22 if action.one_in(2) => VmCommand::ChangeVm { vm, change: self.change(action) }.into(),
+            17 if action.one_in(4) => VmCommand::Reboot { vm, force: action.one_in(8) }.into(),
             17 | 22 => {
-                let home = action.variant.is_multiple_of(3).then_some(node);
-                Command::Vm(VmCommand::SetDesired { vm, desired: desired(action.variant), home })
+                let home = action.one_in(3).then_some(node);
+                VmCommand::SetDesired { vm, desired: desired(action.variant), home }.into()
             }
-            18 => Command::Vm(VmCommand::DeleteVm { vm }),
-            19 | 23 => Command::Vm(VmCommand::ReleaseLost { vm, expect, operator: "carol".to_string() }),
-            20 if action.variant.is_multiple_of(2) => {
+            18 => VmCommand::DeleteVm { vm }.into(),
+            19 | 23 => VmCommand::ReleaseLost { vm, expect, operator: "carol".to_string() }.into(),
+            20 if action.one_in(2) => {
                 let arrived = self.state.operations.values().find_map(|operation| match operation.kind {
                     OperationKind::Migrate { to, .. } if operation.ended.is_some() => Some((to, operation.id)),
                     OperationKind::Migrate { .. } | OperationKind::MoveVolume { .. } | OperationKind::Drain { .. } => {
@@ -297,14 +265,13 @@ impl StateMachineProptestDriver {
                 return (action.proposer.map_or(to, NodeId), Command::HeardAgain { op, silence_ms: 100 });
             }
             20 => {
-                let after = self.state.nodes.get(&node).map_or(0, |node| node.incarnation.0);
-                let after = Incarnation(after.saturating_add_signed(action.skew));
+                let after = self.incarnation(node, action);
                 let heir = NodeId(1 + (action.node + u64::from(action.variant)) % 4);
-                Command::RemoveNode { node, after, heir, lost: action.variant.is_multiple_of(3) }
+                Command::RemoveNode { node, after, heir, lost: action.one_in(3) }
             }
             _ => match action.variant % 3 {
                 0 => bootstrap(),
-                1 if action.variant.is_multiple_of(2) => witness_token(NodeId(3 + action.node), NOON + 200),
+                1 if action.one_in(2) => witness_token(NodeId(3 + action.node), NOON + 200),
                 1 => token(NodeId(3 + action.node), NOON + 200),
                 _ => join(NodeId(3 + action.node)),
             },
@@ -313,7 +280,7 @@ impl StateMachineProptestDriver {
     }
 
     fn change(&self, action: &RandomProposal) -> VmSpecChange {
-        let (one, other) = (action.variant.is_multiple_of(4), action.variant.is_multiple_of(3));
+        let (one, other) = (action.one_in(4), action.one_in(3));
         let disks = [None, Some(vec![]), Some(vec![Disk::data(VolumeId(action.node))])];
         VmSpecChange {
             name: other.then(|| ["web", "db", "ftp"][usize::from(action.variant / 3 % 3)].into()),
@@ -356,10 +323,8 @@ impl StateMachineProptestDriver {
         let expect = Generation(known.map_or(0, |it| it.generation.0).saturating_add_signed(action.generation));
         let version = known.map_or(0, |it| it.version).saturating_add_signed(action.skew);
         let op = known.and_then(|it| it.moving).map_or_else(|| self.some_operation(action), |moving| moving.op);
-        let vm = known
-            .and_then(|it| it.user)
-            .filter(|_| action.kind == 41)
-            .unwrap_or(VmId(1 + u64::from(action.variant % 3)));
+        let user = known.and_then(|it| it.user).filter(|_| action.kind == 41);
+        let vm = user.unwrap_or(VmId(1 + u64::from(action.variant % 3)));
         let writer = known.and_then(|it| self.state.writer(it)).map(|writer| writer.node);
         let holder = known.and_then(|it| it.holder).map(|held| held.owner.node);
         let entitled = match action.kind {
@@ -369,75 +334,49 @@ impl StateMachineProptestDriver {
             _ => None,
         };
         let by = action.proposer.map_or(entitled.unwrap_or(node), NodeId);
-        let incarnation = Incarnation(self.state.nodes.get(&by).map_or(0, |node| node.incarnation.0));
-        let incarnation = Incarnation(incarnation.0.saturating_add_signed(action.skew));
+        let incarnation = self.incarnation(by, action);
         let name = ["data", "logs", "root"][usize::from(action.variant % 3)];
-        let command = match action.kind {
+        let command: Command = match action.kind {
             24 => add_pool(["fast", "slow"][usize::from(action.variant % 2)]),
             25 => Command::RemovePool { pool: PoolId(u64::from(action.variant % 8)) },
             26 => create_volume(name, &[pool, PoolId(1 + action.node % 4)][..1 + usize::from(action.variant % 2)]),
-            27 => Command::Volume(VolumeCommand::DeleteVolume { volume, expect }),
-            28 if action.variant.is_multiple_of(4) => VolumeCommand::SetSerial { volume, serial: name.into() }.into(),
-            39 if action.variant.is_multiple_of(3) => {
-                Command::RewindVolumes { replicas: [(volume, expect, replica)].into() }
+            27 => VolumeCommand::DeleteVolume { volume, expect }.into(),
+            28 if action.one_in(4) => VolumeCommand::SetSerial { volume, serial: name.into() }.into(),
+            39 if action.one_in(3) => Command::RewindVolumes { replicas: [(volume, expect, replica)].into() },
+            28 if action.one_in(2) => VolumeCommand::RenameVolume { volume, name: name.into() }.into(),
+            28 | 33 | 34 if action.variant % 4 == 1 => {
+                VolumeCommand::AcceptReplica { volume, replica, expect, version, operator: "ada".into() }.into()
             }
-            28 if action.variant.is_multiple_of(2) => {
-                Command::Volume(VolumeCommand::RenameVolume { volume, name: name.into() })
+            28 => VolumeCommand::GrowVolume { volume, size: (9 + u64::from(action.variant)) * GIB }.into(),
+            29..=31 => VolumeCommand::ReplicaMade { volume, replica }.into(),
+            32 => VolumeCommand::ReplicaFailed { volume, replica, reason: "torn".to_string() }.into(),
+            33 => VolumeCommand::AddReplica { volume, pool, version }.into(),
+            34 => VolumeCommand::RemoveReplica { volume, replica, version }.into(),
+            35 | 36 => {
+                VolumeCommand::LeaveSet { volume, replica, generation: expect, version, why: "no answer".to_string() }
+                    .into()
             }
-            28 | 33 | 34 if action.variant % 4 == 1 => Command::Volume(VolumeCommand::AcceptReplica {
-                volume,
-                replica,
-                expect,
-                version,
-                operator: "ada".into(),
-            }),
-            28 => Command::Volume(VolumeCommand::GrowVolume { volume, size: (9 + u64::from(action.variant)) * GIB }),
-            29..=31 => Command::Volume(VolumeCommand::ReplicaMade { volume, replica }),
-            32 => Command::Volume(VolumeCommand::ReplicaFailed { volume, replica, reason: "torn".to_string() }),
-            33 => Command::Volume(VolumeCommand::AddReplica { volume, pool, version }),
-            34 => Command::Volume(VolumeCommand::RemoveReplica { volume, replica, version }),
-            35 | 36 => Command::Volume(VolumeCommand::LeaveSet {
-                volume,
-                replica,
-                generation: expect,
-                version,
-                why: "no answer".to_string(),
-            }),
-            37..=39 => Command::Volume(VolumeCommand::JoinSet { volume, replica, generation: expect, version }),
-            40 => Command::Volume(VolumeCommand::AttachVolume {
-                vm,
-                volume,
-                expect,
-                boot: action.variant.is_multiple_of(2),
-            }),
-            41 => Command::Volume(VolumeCommand::DetachVolume { vm, volume, expect }),
-            42 | 43 => Command::Volume(VolumeCommand::HoldVolume {
-                volume,
-                expect,
-                incarnation,
-                purpose: purpose(action.variant),
-            }),
-            44 => {
-                Command::Volume(VolumeCommand::DropVolume { volume, expect, done: !action.variant.is_multiple_of(4) })
+            37..=39 => VolumeCommand::JoinSet { volume, replica, generation: expect, version }.into(),
+            40 => VolumeCommand::AttachVolume { vm, volume, expect, boot: action.one_in(2) }.into(),
+            41 => VolumeCommand::DetachVolume { vm, volume, expect }.into(),
+            42 | 43 => {
+                VolumeCommand::HoldVolume { volume, expect, incarnation, purpose: purpose(action.variant) }.into()
             }
-            45 | ADVANCE_START.. => Command::Volume(VolumeCommand::BeginVolumeMove {
-                volume,
-                from: replica,
-                pool,
-                keep_ms: 1_000,
-                version,
-                bandwidth: None,
-            }),
+            44 => VolumeCommand::DropVolume { volume, expect, done: !action.one_in(4) }.into(),
+            45 | ADVANCE_START.. => {
+                VolumeCommand::BeginVolumeMove { volume, from: replica, pool, keep_ms: 1_000, version, bandwidth: None }
+                    .into()
+            }
             46 | 47 => {
                 let equal = ReplicaDigestComparison::Equal(copy_report());
                 let different = ReplicaDigestComparison::Different("4 KiB at 0".to_string());
-                let comparison = if action.variant.is_multiple_of(4) { different } else { equal };
-                Command::Volume(VolumeCommand::Compared { volume, op, generation: expect, version, comparison })
+                let comparison = if action.one_in(4) { different } else { equal };
+                VolumeCommand::Compared { volume, op, generation: expect, version, comparison }.into()
             }
-            48 => Command::Volume(VolumeCommand::EndVolumeMove { volume, op, version }),
-            _ if action.variant.is_multiple_of(2) => Command::Cancel { op },
+            48 => VolumeCommand::EndVolumeMove { volume, op, version }.into(),
+            _ if action.one_in(2) => Command::Cancel { op },
             // Stops a VM, so that its volume becomes idle.
-            _ => Command::Vm(VmCommand::SetDesired { vm, desired: DesiredState::Stopped { force: false }, home: None }),
+            _ => VmCommand::SetDesired { vm, desired: STOP, home: None }.into(),
         };
         (by, command)
     }
@@ -449,10 +388,8 @@ impl StateMachineProptestDriver {
             return (node, create("calm", node, DesiredState::Running));
         };
         let expect = Generation(vm.generation.0.saturating_add_signed(action.generation));
-        let skew = |node: NodeId| {
-            let current = self.state.nodes.get(&node).map_or(0, |node| node.incarnation.0);
-            Incarnation(current.saturating_add_signed(action.skew))
-        };
+        let skew = |node| self.incarnation(node, action);
+        let protect = |protection| VmCommand::Protect { vm: vm.id, protection, terms: LockstepPolicy::default() };
         let (id, by) = (vm.id, |entitled: NodeId| action.proposer.map_or(entitled, NodeId));
         let op = vm.pair.as_ref().map_or_else(|| self.some_operation(action), |pair| pair.op);
         let secondary = vm.pair.as_ref().map_or(node, |pair| pair.secondary.node);
@@ -461,7 +398,7 @@ impl StateMachineProptestDriver {
         let reason = || "no answer".to_string();
         if action.kind == FAULTS_START - 1 {
             // Each is occasionally refused, for an invalid time, label or node.
-            let odd = action.variant.is_multiple_of(8);
+            let odd = action.one_in(8);
             let command = match action.variant % 3 {
                 0 => {
                     let paused_until = if odd { u64::MAX } else { NOON };
@@ -492,18 +429,13 @@ impl StateMachineProptestDriver {
         // A daemon resumes a kept guest, mostly after an actual restart.
         let was = vm.phase.owner().map(|owner| owner.incarnation);
         let restarted = was.is_some_and(|was| self.state.nodes.get(&owner).is_some_and(|node| node.incarnation > was));
-        if action.kind >= PAIRS_START
-            && (restarted || action.variant.is_multiple_of(16))
-            && action.variant.is_multiple_of(2)
-        {
+        if action.kind >= PAIRS_START && (restarted || action.one_in(16)) && action.one_in(2) {
             let incarnation = skew(by(owner));
             return (by(owner), VmCommand::Continue { vm: id, expect, incarnation }.into());
         }
         if action.kind >= RESTARTS_START {
             let command = match action.kind - RESTARTS_START {
-                _ if vm.protection == Protection::None => {
-                    VmCommand::Protect { vm: id, protection: Protection::Restart, terms: LockstepPolicy::default() }
-                }
+                _ if vm.protection == Protection::None => protect(Protection::Restart),
                 0 | 1 if !vm.leased || vm.taken.is_some() => {
                     VmCommand::Leased { vm: id, expect, incarnation: skew(by(owner)) }
                 }
@@ -512,17 +444,17 @@ impl StateMachineProptestDriver {
                     placement: AffinityRules { nodes: [node].into(), ..AffinityRules::default() },
                 },
                 _ => {
-                    let term = u64::from(action.variant.is_multiple_of(8));
+                    let term = u64::from(action.one_in(8));
                     VmCommand::Restart { vm: id, expect, to: node, term, silence: HaRestartTiming::default() }
                 }
             };
             return (by(if matches!(command, VmCommand::Leased { .. }) { owner } else { node }), command.into());
         }
         let (entitled, command) = match (action.kind - PAIRS_START, vm.phase.owner()) {
-            (_, None) if action.variant.is_multiple_of(2) => {
+            (_, None) if action.one_in(2) => {
                 (vm.home, VmCommand::Claim { vm: id, expect, incarnation: skew(by(vm.home)) })
             }
-            (kind, _) if vm.successor.is_some() && !action.variant.is_multiple_of(3) => {
+            (kind, _) if vm.successor.is_some() && !action.one_in(3) => {
                 let (op, to) = vm.successor.map_or((op, node), |successor| (successor.op, successor.to.node));
                 match kind {
                     0 => (to, VmCommand::CallOff { vm: id, op, expect, reason: reason() }),
@@ -531,20 +463,15 @@ impl StateMachineProptestDriver {
                 }
             }
             (3, _) if protects => (node, VmCommand::BeginPair { vm: id, expect, to: node }),
-            (4, _) if protects && action.variant.is_multiple_of(2) => {
-                (node, VmCommand::DismissSecondary { vm: id, expect })
-            }
+            (4, _) if protects && action.one_in(2) => (node, VmCommand::DismissSecondary { vm: id, expect }),
             (0, _) => {
-                let protection = if action.variant.is_multiple_of(4) { Protection::None } else { Protection::Lockstep };
-                (node, VmCommand::Protect { vm: id, protection, terms: LockstepPolicy::default() })
+                let protection = if action.one_in(4) { Protection::None } else { Protection::Lockstep };
+                (node, protect(protection))
             }
             (1, _) => {
                 (if protects { owner } else { secondary }, VmCommand::EndPair { vm: id, op, expect, reason: reason() })
             }
-            _ if vm.protection == Protection::None => (
-                node,
-                VmCommand::Protect { vm: id, protection: Protection::Lockstep, terms: LockstepPolicy::default() },
-            ),
+            _ if vm.protection == Protection::None => (node, protect(Protection::Lockstep)),
             (2, _) => (node, VmCommand::BeginPair { vm: id, expect, to: node }),
             _ if vm.pair.is_none() => (node, VmCommand::BeginPair { vm: id, expect, to: node }),
             (3 | 4, _) if !protects => (owner, VmCommand::Paired { vm: id, op, expect }),
@@ -563,12 +490,8 @@ impl StateMachineProptestDriver {
             let free = |pool: &&Pool| pool.node == to && it.replicas.values().all(|replica| replica.pool != pool.id);
             let pool = self.state.pools.values().find(free)?.id;
             let from = *it.replicas.keys().next()?;
-            Some(VolumeMigratingWithVm {
-                volume: it.id,
-                from,
-                pool,
-                version: it.version.saturating_add_signed(action.skew),
-            })
+            let version = it.version.saturating_add_signed(action.skew);
+            Some(VolumeMigratingWithVm { volume: it.id, from, pool, version })
         };
         of_vm.filter_map(one).collect()
     }
@@ -581,7 +504,7 @@ impl StateMachineProptestDriver {
         let by = NodeId(action.node);
         if !volume.replicas[&replica].is_healthy() {
             let node = self.state.node_of_replica(volume, replica)?;
-            return Some((node, Command::Volume(VolumeCommand::ReplicaMade { volume: id, replica })));
+            return Some((node, VolumeCommand::ReplicaMade { volume: id, replica }.into()));
         }
         let vm = self.state.operations.get(&op).and_then(|operation| match operation.kind {
             OperationKind::Migrate { vm, .. } if !operation.is_done() => self.state.vms.get(&vm),
@@ -590,27 +513,24 @@ impl StateMachineProptestDriver {
         if let (Some(vm), Some((op, _, to))) = (vm, vm.and_then(|vm| vm.phase.migration())) {
             let (vm, expect, incarnation) = (vm.id, vm.generation, to.incarnation);
             let switched = self.state.vms[&vm].has_switched_over(op);
-            let arrived = Command::Vm(VmCommand::Arrived { vm, op, expect, report: report() });
-            let command =
-                if switched { arrived } else { Command::Vm(VmCommand::Switchover { vm, op, expect, incarnation }) };
-            return Some((to.node, command));
+            let arrived = VmCommand::Arrived { vm, op, expect, report: report() };
+            let command = if switched { arrived } else { VmCommand::Switchover { vm, op, expect, incarnation } };
+            return Some((to.node, command.into()));
         }
         if moving.kept.is_some() {
-            return Some((by, Command::Volume(VolumeCommand::EndVolumeMove { volume: id, op, version })));
+            return Some((by, VolumeCommand::EndVolumeMove { volume: id, op, version }.into()));
         }
         let Some(writer) = self.state.writer(volume) else {
             let incarnation = self.state.nodes.get(&by)?.incarnation;
             let purpose = VolumeHoldPurpose::Copy;
-            return Some((
-                by,
-                Command::Volume(VolumeCommand::HoldVolume { volume: id, expect: generation, incarnation, purpose }),
-            ));
+            let hold = VolumeCommand::HoldVolume { volume: id, expect: generation, incarnation, purpose };
+            return Some((by, hold.into()));
         };
         let comparison = ReplicaDigestComparison::Equal(copy_report());
         let command = if volume.set.contains(&replica) {
-            Command::Volume(VolumeCommand::Compared { volume: id, op, generation, version, comparison })
+            VolumeCommand::Compared { volume: id, op, generation, version, comparison }.into()
         } else {
-            Command::Volume(VolumeCommand::JoinSet { volume: id, replica, generation, version })
+            VolumeCommand::JoinSet { volume: id, replica, generation, version }.into()
         };
         Some((writer.node, command))
     }
@@ -639,8 +559,8 @@ impl StateMachineProptestDriver {
 
     /// Mostly the next step of a snapshot's life.
     fn snapshot_command(&self, action: &RandomProposal) -> Option<(NodeId, Command)> {
-        let (by, odd) = (NodeId(action.node), action.variant.is_multiple_of(16));
-        if action.variant.is_multiple_of(5) {
+        let (by, odd) = (NodeId(action.node), action.one_in(16));
+        if action.one_in(5) {
             let has = |name: &str| self.state.pools.values().any(|pool| pool.node == by && pool.name == name);
             let elsewhere = self.state.pools.values().find(|pool| !has(&pool.name) || odd)?;
             return Some((by, Command::AdoptPool { pool: elsewhere.id, path: format!("/srv/of-{}", elsewhere.id) }));
@@ -650,7 +570,7 @@ impl StateMachineProptestDriver {
             let left = it.replicas.iter().find(|(id, replica)| !it.set.contains(id) && !replica.filling)?;
             Some((it, *left.0))
         });
-        if let Some((it, replica)) = behind.filter(|_| action.variant.is_multiple_of(3)) {
+        if let Some((it, replica)) = behind.filter(|_| action.one_in(3)) {
             let (volume, expect, version) = (it.id, it.generation, it.version);
             let operator = "ada".into();
             return Some((by, VolumeCommand::AcceptReplica { volume, replica, expect, version, operator }.into()));
@@ -681,17 +601,18 @@ impl StateMachineProptestDriver {
             }
             _ => {
                 let of = self.state.volumes.get(&it.of)?;
-                let back = VolumeRollback {
-                    volume: of.id,
-                    expect: of.generation,
-                    version: of.version,
-                    to: volume,
-                    sources: snapshot.set.clone(),
-                };
+                let (expect, sources) = (of.generation, snapshot.set.clone());
+                let back = VolumeRollback { volume: of.id, expect, version: of.version, to: volume, sources };
                 Command::RollBack { volumes: vec![back] }
             }
         };
         Some((by, command))
+    }
+
+    /// The node's current incarnation, plus the proposal's skew.
+    fn incarnation(&self, node: NodeId, action: &RandomProposal) -> Incarnation {
+        let current = self.state.nodes.get(&node).map_or(0, |node| node.incarnation.0);
+        Incarnation(current.saturating_add_signed(action.skew))
     }
 
     fn some_operation(&self, action: &RandomProposal) -> OpId {
@@ -712,10 +633,6 @@ fn user_command(action: &RandomProposal) -> (NodeId, Command) {
         _ => AccessCommand::OfferAuthority { certificate: key.into() },
     };
     (NodeId(action.proposer.unwrap_or(action.node)), command.into())
-}
-
-fn start(node: NodeId, after: Incarnation) -> Command {
-    start_with(node, after, HostInfo::default().with_level(LEVEL))
 }
 
 fn cause(variant: u8) -> StopCause {
@@ -741,22 +658,13 @@ fn purpose(variant: u8) -> VolumeHoldPurpose {
 
 fn desired(variant: u8) -> DesiredState {
     match variant % 5 {
-        0 => DesiredState::Stopped { force: false },
+        0 => STOP,
         1 => DesiredState::Stopped { force: true },
         _ => DesiredState::Running,
     }
 }
 
-fn kind(command: &Command) -> String {
-    let text = format!("{command:?}");
-    text.split(' ').next().unwrap_or_default().to_string()
-}
-
-fn drive(
-    rules: &ApplySafetyChecks,
-    actions: &[RandomProposal],
-    tally: &RefCell<CommandCoverage>,
-) -> Result<(), TestCaseError> {
+fn drive(rules: &ApplySafetyChecks, actions: &[RandomProposal], tally: &RefCell<CommandCoverage>) -> TestCaseResult {
     let mut drive = StateMachineProptestDriver::new(rules.clone());
     for action in actions {
         let outcome = drive.step(action).map_err(TestCaseError::fail)?;
@@ -765,11 +673,8 @@ fn drive(
     }
     let bytes =
         cbor_record::encode(&drive.state, EncodedSizeLimit::State).map_err(|it| TestCaseError::fail(it.to_string()))?;
-    prop_assert_eq!(
-        cbor_record::decode::<ClusterState>(&bytes, EncodedSizeLimit::State),
-        Ok(drive.state),
-        "it survives a snapshot"
-    );
+    let decoded = cbor_record::decode::<ClusterState>(&bytes, EncodedSizeLimit::State);
+    prop_assert_eq!(decoded, Ok(drive.state), "it survives a snapshot");
     Ok(())
 }
 
@@ -783,8 +688,8 @@ proptest! {
     #![proptest_config(Config { cases: 256, ..Config::default() })]
 
     #[test]
-    fn every_step_is_allowed_and_every_state_is_sound(deeds in actions()) {
-        drive(&ApplySafetyChecks::default(), &deeds, &RefCell::default())?;
+    fn every_step_is_allowed_and_every_state_is_sound(proposals in actions()) {
+        drive(&ApplySafetyChecks::default(), &proposals, &RefCell::default())?;
     }
 }
 
@@ -792,23 +697,12 @@ proptest! {
 #[ignore = "slow: deploy/test --all"]
 fn every_command_is_both_accepted_and_refused() {
     let tally = RefCell::default();
-    fixed_runner(256)
-        .run(&vm_actions(), |actions| drive(&ApplySafetyChecks::default(), &actions, &tally))
-        .expect("all allowed");
-    fixed_runner(128)
-        .run(&disk_actions(), |actions| drive(&ApplySafetyChecks::default(), &actions, &tally))
-        .expect("all allowed");
-
-    fixed_runner(128)
-        .run(&pair_actions(), |actions| drive(&ApplySafetyChecks::default(), &actions, &tally))
-        .expect("all allowed");
-    fixed_runner(128)
-        .run(&fault_actions(), |actions| drive(&ApplySafetyChecks::default(), &actions, &tally))
-        .expect("all allowed");
-    fixed_runner(32)
-        .run(&user_actions(), |actions| drive(&ApplySafetyChecks::default(), &actions, &tally))
-        .expect("all allowed");
-
+    let run = |actions: Vec<RandomProposal>| drive(&ApplySafetyChecks::default(), &actions, &tally);
+    fixed_runner(256).run(&vm_actions(), run).expect("all allowed");
+    fixed_runner(128).run(&disk_actions(), run).expect("all allowed");
+    fixed_runner(128).run(&pair_actions(), run).expect("all allowed");
+    fixed_runner(128).run(&fault_actions(), run).expect("all allowed");
+    fixed_runner(32).run(&user_actions(), run).expect("all allowed");
     let tally = tally.into_inner();
     let missing: Vec<_> = super::format::sample_proposals()
         .iter()

@@ -1,14 +1,7 @@
 //! Quorum recovery: one survivor's state becomes that of a new cluster.
 
-use alloc::string::ToString;
-
-use super::fixture::{ClusterStateFixture, DATA, FIRST_RUN, N1, N2, N3, NOON, WEB};
-use crate::{
-    LogEntryPosition, Outcome, QuorumRecovery, Refusal,
-    command::VmCommand,
-    id::{ClusterId, Generation, NodeId},
-    vm::DesiredState,
-};
+use super::*;
+use crate::QuorumRecovery;
 
 const AFTER: LogEntryPosition = LogEntryPosition { index: 1_000, term: 9 };
 
@@ -46,10 +39,10 @@ fn recovery_keeps_the_survivors_state() {
     // VMs of a lost owner are released as after any host failure.
     cluster.state = after;
     let expect = Generation(1);
-    let released = cluster.accept(N2, VmCommand::ReleaseLost { vm: WEB, expect, operator: "ada".to_string() }.into());
+    let released = cluster.accept(N2, VmCommand::ReleaseLost { vm: WEB, expect, operator: "ada".to_string() });
     assert_eq!(released, Outcome::Owned(expect.next()));
-    cluster.accept(N2, VmCommand::SetDesired { vm: WEB, desired: DesiredState::Running, home: Some(N2) }.into());
-    cluster.accept(N2, VmCommand::Claim { vm: WEB, expect: expect.next(), incarnation: FIRST_RUN }.into());
+    cluster.accept(N2, VmCommand::SetDesired { vm: WEB, desired: DesiredState::Running, home: Some(N2) });
+    cluster.accept(N2, VmCommand::Claim { vm: WEB, expect: expect.next(), incarnation: FIRST_RUN });
 }
 
 #[test]

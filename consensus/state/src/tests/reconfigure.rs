@@ -1,30 +1,9 @@
 //! VM reconfiguration: immediate, or at the next start.
 
-use alloc::{boxed::Box, string::ToString, vec};
-
-use super::fixture::*;
-use crate::{
-    Command, Refusal, VmCommand, VolumeCommand,
-    feature_level::LEVEL,
-    id::{Generation, Incarnation, NodeId},
-    node::HostInfo,
-    vm::{
-        AffinityRules, DesiredState, Disk, GuestWatchdogAction, Nic, Protection, StopCause, VmPlacementPriority,
-        VmSpec, VmSpecChange,
-    },
-};
-
-/// Starts a daemon's second incarnation.
-fn start(node: NodeId) -> Command {
-    start_with(node, FIRST_RUN, HostInfo::default().with_level(LEVEL))
-}
-
-fn change(change: VmSpecChange) -> Command {
-    VmCommand::ChangeVm { vm: WEB, change }.into()
-}
+use super::*;
 
 fn memory(mib: u64) -> Command {
-    change(VmSpecChange { memory_mib: Some(mib), ..VmSpecChange::default() })
+    change_web(VmSpecChange { memory_mib: Some(mib), ..VmSpecChange::default() })
 }
 
 fn reboot(force: bool) -> Command {
@@ -50,16 +29,17 @@ fn running_vm_changes_when_it_stops() {
     let mut cluster = upgraded(ClusterStateFixture::with_web_running());
     let before = cluster.web().spec.clone();
     cluster.accept(N2, memory(1024));
-    cluster.accept(N2, change(VmSpecChange { name: Some("www".into()), vcpus: Some(4), ..VmSpecChange::default() }));
+    cluster
+        .accept(N2, change_web(VmSpecChange { name: Some("www".into()), vcpus: Some(4), ..VmSpecChange::default() }));
     assert_eq!(cluster.web().spec, VmSpec { name: "www".into(), ..before.clone() }, "only its name is new");
     assert_eq!(cluster.last_event(), "VM web was changed, partly effective at its next start: name, memory and vcpus");
 
     // Neither a migration nor a kept guest applies the pending changes.
-    let crate::Outcome::Accepted(op) = cluster.accept(N3, begin_migration(1, N2)) else { panic!("accepted") };
+    let op = cluster.begin(N3, begin_migration(1, N2));
     cluster.accept(N2, switchover(op, 1, FIRST_RUN));
     cluster.accept(N2, arrived(op, 2));
-    cluster.accept(N2, start(N2));
-    cluster.accept(N2, VmCommand::Continue { vm: WEB, expect: Generation(2), incarnation: Incarnation(2) }.into());
+    cluster.accept(N2, start_upgraded(N2, FIRST_RUN));
+    cluster.accept(N2, VmCommand::Continue { vm: WEB, expect: Generation(2), incarnation: Incarnation(2) });
     assert_eq!(cluster.web().spec.memory_mib, before.memory_mib);
 
     cluster.accept(N2, release(3, Incarnation(2), StopCause::Operator));
@@ -71,7 +51,7 @@ fn running_vm_changes_when_it_stops() {
 fn pending_changes_apply_after_daemon_crash() {
     let mut cluster = upgraded(ClusterStateFixture::with_web_running());
     cluster.accept(N2, memory(1024));
-    cluster.accept(N1, start(N1));
+    cluster.accept(N1, start_upgraded(N1, FIRST_RUN));
     cluster.accept(N1, claim(1, Incarnation(2)));
     assert_eq!((cluster.web().spec.memory_mib, cluster.web().next.is_none()), (1024, true));
 }
@@ -89,28 +69,26 @@ fn reverted_change_leaves_nothing_pending() {
 fn pending_mac_address_is_reserved() {
     let mut cluster = upgraded(ClusterStateFixture::with_web_running());
     let nics = spec("db").nics;
-    cluster.accept(N2, change(VmSpecChange { nics: Some(nics.clone()), ..VmSpecChange::default() }));
+    cluster.accept(N2, change_web(VmSpecChange { nics: Some(nics.clone()), ..VmSpecChange::default() }));
     let refusal = cluster.refuse(N1, create("db", N1, DesiredState::Running));
     assert!(matches!(refusal, Refusal::Invalid { why, .. } if why.contains("is used by VM web")));
-    let twice: vec::Vec<Nic> = [&nics[..], &nics].concat();
-    assert!(matches!(
-        cluster.refuse(N2, change(VmSpecChange { nics: Some(twice), ..VmSpecChange::default() })),
-        Refusal::Invalid { .. }
-    ));
+    let twice: Vec<Nic> = [&nics[..], &nics].concat();
+    let refusal = cluster.refuse(N2, change_web(VmSpecChange { nics: Some(twice), ..VmSpecChange::default() }));
+    assert!(matches!(refusal, Refusal::Invalid { .. }));
 }
 
 #[test]
 fn volumes_are_exchanged_while_the_vm_is_stopped() {
     let mut cluster = upgraded(ClusterStateFixture::with_web_on_data());
     let (generation, disks) = (cluster.state.volumes[&DATA].generation, cluster.web().spec.disks.clone());
-    let none = || change(VmSpecChange { disks: Some(vec![]), ..VmSpecChange::default() });
+    let none = || change_web(VmSpecChange { disks: Some(vec![]), ..VmSpecChange::default() });
     cluster.accept(N1, none());
     assert_eq!((cluster.state.volumes[&DATA].user, cluster.state.volumes[&DATA].generation), (None, generation.next()));
-    let back = || change(VmSpecChange { disks: Some(disks.clone()), ..VmSpecChange::default() });
+    let back = || change_web(VmSpecChange { disks: Some(disks.clone()), ..VmSpecChange::default() });
     cluster.accept(N1, back());
     assert_eq!(cluster.state.volumes[&DATA].user, Some(WEB));
     let other = VmSpecChange { disks: Some(vec![Disk::firmware(DATA)]), ..VmSpecChange::default() };
-    assert!(matches!(cluster.refuse(N1, change(other)), Refusal::Invalid { what, .. } if what == "firmware"));
+    assert!(matches!(cluster.refuse(N1, change_web(other)), Refusal::Invalid { what, .. } if what == "firmware"));
 
     cluster.accept(N1, set_desired(DesiredState::Running));
     assert!(matches!(cluster.refuse(N1, none()), Refusal::WrongPhase { .. }));
@@ -123,7 +101,7 @@ fn a_restart_ends_one_run_and_begins_the_next() {
     for cause in [StopCause::GuestPowerOff, StopCause::Operator, StopCause::DaemonEnded] {
         let generation = cluster.web().generation.0;
         cluster.accept(N3, reboot(false));
-        assert_eq!(cluster.web().effective_desired(), DesiredState::Stopped { force: false });
+        assert_eq!(cluster.web().effective_desired(), STOP);
         cluster.accept(N1, release(generation, FIRST_RUN, cause));
         assert_eq!((cluster.web().effective_desired(), cluster.web().reboot), (DesiredState::Running, None));
         cluster.accept(N1, claim(generation + 1, FIRST_RUN));
@@ -131,12 +109,12 @@ fn a_restart_ends_one_run_and_begins_the_next() {
 
     // A later stop overrides the reboot.
     cluster.accept(N3, reboot(true));
-    cluster.accept(N3, set_desired(DesiredState::Stopped { force: false }));
-    assert_eq!(cluster.web().effective_desired(), DesiredState::Stopped { force: false });
+    cluster.accept(N3, set_desired(STOP));
+    assert_eq!(cluster.web().effective_desired(), STOP);
     assert!(matches!(cluster.refuse(N3, reboot(false)), Refusal::WrongPhase { .. }));
     let generation = cluster.web().generation.0;
     cluster.accept(N1, release(generation, FIRST_RUN, StopCause::GuestPowerOff));
-    assert_eq!(cluster.web().desired, DesiredState::Stopped { force: false });
+    assert_eq!(cluster.web().desired, STOP);
     assert!(matches!(cluster.refuse(N3, reboot(false)), Refusal::WrongPhase { .. }));
     assert_eq!(cluster.web().protection, Protection::None);
 }
@@ -150,23 +128,19 @@ fn priority_applies_immediately_and_watchdog_at_next_start() {
         watchdog: Some(GuestWatchdogAction::Restart),
         ..VmSpecChange::default()
     };
-    cluster.accept(N2, change(request));
-    assert_eq!(
-        (cluster.web().spec.priority, cluster.web().spec.watchdog),
-        (VmPlacementPriority::High, GuestWatchdogAction::None)
-    );
+    cluster.accept(N2, change_web(request));
+    assert_eq!(cluster.web().spec.priority, VmPlacementPriority::High);
+    assert_eq!(cluster.web().spec.watchdog, GuestWatchdogAction::None);
     assert_eq!(cluster.last_event(), "VM web was changed, partly effective at its next start: watchdog and priority");
     cluster.accept(N1, release(1, FIRST_RUN, StopCause::Operator));
-    assert_eq!(
-        (cluster.web().spec.priority, cluster.web().spec.watchdog),
-        (VmPlacementPriority::High, GuestWatchdogAction::Restart)
-    );
+    assert_eq!(cluster.web().spec.priority, VmPlacementPriority::High);
+    assert_eq!(cluster.web().spec.watchdog, GuestWatchdogAction::Restart);
 }
 
 #[test]
 fn only_the_owner_restarts_a_hung_guest() {
     let mut cluster = upgraded(ClusterStateFixture::with_web_running());
-    let hung = |expect, incarnation| VmCommand::Hung { vm: WEB, expect: Generation(expect), incarnation }.into();
+    let hung = |expect, incarnation| VmCommand::Hung { vm: WEB, expect: Generation(expect), incarnation };
     assert!(matches!(cluster.refuse(N2, hung(1, FIRST_RUN)), Refusal::NotYours { .. }));
     assert!(matches!(cluster.refuse(N1, hung(0, FIRST_RUN)), Refusal::Generation { .. }));
     assert!(matches!(cluster.refuse(N1, hung(1, Incarnation(2))), Refusal::StaleIncarnation { .. }));
@@ -181,11 +155,11 @@ fn only_the_owner_restarts_a_hung_guest() {
 
     // A hung guest that is being stopped cannot shut down gracefully, and stays off.
     cluster.accept(N1, claim(2, FIRST_RUN));
-    cluster.accept(N3, set_desired(DesiredState::Stopped { force: false }));
+    cluster.accept(N3, set_desired(STOP));
     cluster.accept(N1, hung(3, FIRST_RUN));
     assert_eq!(cluster.last_event(), "VM web is hung on n1: its watchdog has expired; stopping it immediately");
     cluster.accept(N1, release(3, FIRST_RUN, StopCause::Operator));
-    assert_eq!(cluster.web().effective_desired(), DesiredState::Stopped { force: false });
+    assert_eq!(cluster.web().effective_desired(), STOP);
 }
 
 #[test]
@@ -196,10 +170,8 @@ fn volume_rename_keeps_names_unique() {
     assert_eq!(cluster.refuse(N1, rename("logs")), Refusal::NameTaken("logs".into()));
     assert!(matches!(cluster.refuse(N1, rename("Logs")), Refusal::Invalid { .. }));
     cluster.accept(N1, rename("root"));
-    assert_eq!(
-        (cluster.state.volumes[&DATA].name.as_str(), cluster.last_event()),
-        ("root", "volume data was renamed to root")
-    );
+    assert_eq!(cluster.state.volumes[&DATA].name.as_str(), "root");
+    assert_eq!(cluster.last_event(), "volume data was renamed to root");
 }
 
 #[test]
@@ -211,20 +183,20 @@ fn conditional_change_is_atomic_and_detects_other_writers() {
         expect: Some(Box::new(cluster.web().into())),
         ..VmSpecChange::default()
     };
-    assert_eq!(change(conditional.clone()).level(), 7);
-    assert!(matches!(cluster.refuse(N2, change(conditional.clone())), Refusal::NotYet { .. }));
+    assert_eq!(change_web(conditional.clone()).level(), 7);
+    assert!(matches!(cluster.refuse(N2, change_web(conditional.clone())), Refusal::NotYet { .. }));
 
     let mut cluster = upgraded(cluster);
     let before = cluster.web().clone();
     let placement = Some(Box::new(AffinityRules { apart_from: [WEB].into(), ..AffinityRules::default() }));
-    cluster.refuse(N2, change(VmSpecChange { placement, ..conditional.clone() }));
+    cluster.refuse(N2, change_web(VmSpecChange { placement, ..conditional.clone() }));
     assert_eq!(*cluster.web(), before);
 
-    cluster.accept(N2, change(conditional.clone()));
+    cluster.accept(N2, change_web(conditional.clone()));
     assert_eq!((cluster.web().spec.vcpus, cluster.web().protection), (4, Protection::Restart));
     let stale = VmSpecChange { vcpus: Some(2), ..conditional };
-    assert_eq!(cluster.refuse(N3, change(stale.clone())), Refusal::VmModified("web".into()));
+    assert_eq!(cluster.refuse(N3, change_web(stale.clone())), Refusal::VmModified("web".into()));
     // Negative control: without the comparison, the other writer's change is lost.
-    cluster.accept(N3, change(VmSpecChange { expect: None, ..stale }));
+    cluster.accept(N3, change_web(VmSpecChange { expect: None, ..stale }));
     assert_eq!(cluster.web().spec.vcpus, 2);
 }

@@ -1,25 +1,12 @@
 //! The in-sync set: who may change it, and which replicas cannot be removed.
 
-use alloc::{string::ToString, vec};
-
-use super::fixture::*;
-use crate::{
-    Command, Outcome, Refusal, VmCommand, VolumeCommand,
-    id::{Generation, Incarnation, NodeId, ReplicaId},
-    limits::REPLICAS_MAX,
-    vm::{DesiredState, StopCause},
-};
-
-#[track_caller]
-fn assert_volume(refusal: &Refusal, expected: &str) {
-    let told = matches!(refusal, Refusal::Volume { why, .. } if why.contains(expected));
-    assert!(told, "{refusal} says {expected:?}");
-}
+use super::*;
+use crate::limits::REPLICAS_MAX;
 
 #[track_caller]
 fn assert_not_the_writer(refusal: &Refusal, expected: &str) {
-    let told = matches!(refusal, Refusal::NotTheWriter { why, .. } if why.contains(expected));
-    assert!(told, "{refusal} says {expected:?}");
+    let matches = matches!(refusal, Refusal::NotTheWriter { why, .. } if why.contains(expected));
+    assert!(matches, "{refusal} says {expected:?}");
 }
 
 #[test]
@@ -27,13 +14,11 @@ fn replica_leaves_and_rejoins_the_set() {
     let mut cluster = ClusterStateFixture::with_web_writing();
     assert_eq!(cluster.set(), (2, 1, vec![R1, R2]));
     assert_eq!(cluster.accept(N1, leave(R2, 2, 1)), Outcome::Set(2));
-    let told = "the replica of volume data in n2:fast is not in sync any more: it does not answer";
-    assert_eq!((cluster.set(), cluster.last_event()), ((2, 2, vec![R1]), told));
+    let event = "the replica of volume data in n2:fast is not in sync any more: it does not answer";
+    assert_eq!((cluster.set(), cluster.last_event()), ((2, 2, vec![R1]), event));
     assert_eq!(cluster.accept(N1, join_set(R2, 2, 2)), Outcome::Set(3));
-    assert_eq!(
-        (cluster.set(), cluster.last_event()),
-        ((2, 3, vec![R1, R2]), "the replica of volume data in n2:fast is in sync")
-    );
+    assert_eq!(cluster.set(), (2, 3, vec![R1, R2]));
+    assert_eq!(cluster.last_event(), "the replica of volume data in n2:fast is in sync");
     assert_volume(&cluster.refuse(N1, join_set(R2, 2, 3)), "is in sync already");
 }
 
@@ -85,7 +70,7 @@ fn only_the_current_writer_changes_the_set() {
 #[test]
 fn control_of_the_set_migrates_with_the_vm() {
     let mut cluster = ClusterStateFixture::with_web_writing();
-    let Outcome::Accepted(op) = cluster.accept(N3, begin_migration(1, N2)) else { panic!("accepted") };
+    let op = cluster.begin(N3, begin_migration(1, N2));
     cluster.accept(N1, leave(R2, 2, 1));
     cluster.accept(N1, join_set(R2, 2, 2));
     let late = cluster.proposal(N1, leave(R2, 2, 3));
@@ -136,17 +121,15 @@ fn the_last_replica_that_can_be_used_is_not_removed() {
     cluster.accept(N2, failed(R2, "its log is torn"));
     assert_volume(&cluster.refuse(N3, remove(R1, 3)), "the last usable one in sync");
     assert_eq!(cluster.accept(N3, remove(R2, 3)), Outcome::Set(4));
-    assert_eq!(
-        (cluster.set(), cluster.last_event()),
-        ((2, 4, vec![R1]), "the replica of volume data in n2:fast was removed")
-    );
+    assert_eq!(cluster.set(), (2, 4, vec![R1]));
+    assert_eq!(cluster.last_event(), "the replica of volume data in n2:fast was removed");
 }
 
 #[test]
 fn removed_replica_leaves_the_set() {
     let mut cluster = ClusterStateFixture::with_web_writing();
     assert_eq!(
-        cluster.accept(N3, Command::Volume(VolumeCommand::RemoveReplica { volume: DATA, replica: R1, version: 1 })),
+        cluster.accept(N3, VolumeCommand::RemoveReplica { volume: DATA, replica: R1, version: 1 }),
         Outcome::Set(2)
     );
     assert_eq!((cluster.set(), cluster.data().authority), ((2, 2, vec![R2]), R2));
@@ -157,18 +140,12 @@ fn removed_replica_leaves_the_set() {
 fn operator_can_accept_a_stale_replica() {
     let mut cluster = upgraded(ClusterStateFixture::with_web_writing());
     let accept = |replica, expect, version, operator: &str| {
-        let operator = operator.into();
-        Command::Volume(VolumeCommand::AcceptReplica {
-            volume: DATA,
-            replica,
-            expect: Generation(expect),
-            version,
-            operator,
-        })
+        let (expect, operator) = (Generation(expect), operator.into());
+        VolumeCommand::AcceptReplica { volume: DATA, replica, expect, version, operator }
     };
     cluster.accept(N1, leave(R2, 2, 1));
     assert_volume(&cluster.refuse(N2, accept(R2, 2, 2, "ada")), "VM web is using it");
-    cluster.accept(N3, VmCommand::ReleaseLost { vm: WEB, expect: Generation(1), operator: "ada".into() }.into());
+    cluster.accept(N3, VmCommand::ReleaseLost { vm: WEB, expect: Generation(1), operator: "ada".into() });
     let generation = cluster.data().generation.0;
     assert_volume(&cluster.refuse(N2, accept(R1, generation, 2, "ada")), "nothing to accept");
     assert!(matches!(cluster.refuse(N2, accept(R2, generation, 2, " ")), Refusal::Invalid { .. }));
@@ -177,17 +154,7 @@ fn operator_can_accept_a_stale_replica() {
     assert_eq!(cluster.accept(N2, accept(R2, generation, 2, "ada")), Outcome::Set(3));
     assert_eq!((cluster.set(), cluster.data().authority), ((generation, 3, vec![R2]), R2));
     assert!(!cluster.data().replicas.contains_key(&R1), "the old replica is an orphan if it returns");
-    assert!(
-        cluster
-            .last_event()
-            .contains("ada declared the in-sync replicas of volume data lost; the replica in n2:fast is used")
-    );
-}
-
-#[track_caller]
-fn assert_in_use(refusal: &Refusal, expected: &str) {
-    let told = matches!(refusal, Refusal::NodeInUse { why, .. } if why.contains(expected));
-    assert!(told, "{refusal} says {expected:?}");
+    cluster.assert_event("ada declared the in-sync replicas of volume data lost; the replica in n2:fast is used");
 }
 
 fn remove_lost(node: NodeId, incarnation: u64) -> Command {
@@ -213,12 +180,11 @@ fn a_node_with_replicas_leaves_only_when_it_is_lost() {
 fn a_node_with_the_last_replica_in_sync_stays_even_if_it_is_lost() {
     let mut cluster = ClusterStateFixture::with_web_writing();
     cluster.accept(N1, leave(R2, 2, 1));
-    cluster.accept(N1, set_desired(DesiredState::Stopped { force: false }));
-    cluster.accept(N1, release(1, FIRST_RUN, StopCause::Operator));
+    cluster.stop_web(STOP);
     assert_in_use(&cluster.refuse(N2, remove_lost(N1, 1)), "the last in-sync replica of data");
 
     cluster.accept(N2, detach(3));
-    cluster.accept(N2, Command::Volume(VolumeCommand::DeleteVolume { volume: DATA, expect: Generation(4) }));
+    cluster.accept(N2, VolumeCommand::DeleteVolume { volume: DATA, expect: Generation(4) });
     cluster.accept(N2, remove_lost(N1, 1));
     assert_eq!(cluster.state.last_replica, ReplicaId(2), "IDs are not reused");
 }

@@ -1,26 +1,18 @@
 //! The scheduler: no node is overcommitted, and affinity rules hold.
 
-use alloc::{
-    collections::BTreeSet,
-    string::{String, ToString},
-    vec,
-    vec::Vec,
-};
+use std::sync::LazyLock;
 
 use proptest::prelude::*;
 
-use super::fixture::*;
+use super::*;
 use crate::{
-    ClusterState,
-    id::{Incarnation, MacAddr, NodeId, VmId},
-    node::{Drain, DrainSpec, HostInfo},
+    node::Drain,
     placement::{Scheduler, live_blockers},
-    vm::{AffinityRules, DesiredState, Nic, Protection, Vm, VmOwnershipPhase, VmPlacementPriority},
 };
 
 /// A cluster with one node for each memory size, in GiB.
-fn hosts(cluster: &ClusterStateFixture, sizes: &[u64]) -> ClusterState {
-    let mut state = cluster.state.clone();
+fn hosts(sizes: &[u64]) -> ClusterState {
+    let mut state = ClusterStateFixture::three_nodes().state;
     let one = state.nodes[&N1].clone();
     state.nodes.clear();
     for (at, gib) in sizes.iter().enumerate() {
@@ -30,16 +22,16 @@ fn hosts(cluster: &ClusterStateFixture, sizes: &[u64]) -> ClusterState {
         (node.id, node.name, node.incarnation, node.facts) = (id, name(id), Incarnation(1), facts);
         state.nodes.insert(id, node);
     }
-    state.vms.clear();
     state
 }
 
 /// Adds a VM that runs on the given node.
-fn add_running_vm(state: &mut ClusterState, like: &Vm, (id, node, mib): (u64, u64, u64)) {
-    let mut vm = like.clone();
+fn add_running_vm(state: &mut ClusterState, id: u64, node: u64, mib: u64) {
+    static TEMPLATE: LazyLock<Vm> = LazyLock::new(|| ClusterStateFixture::with_web().web().clone());
+    let mut vm = TEMPLATE.clone();
     (vm.id, vm.home, vm.spec.memory_mib, vm.protection) = (VmId(id), NodeId(node), mib, Protection::Restart);
     (vm.phase, vm.desired) = (VmOwnershipPhase::Running { owner: daemon(NodeId(node), 1) }, DesiredState::Running);
-    vm.spec.name = alloc::format!("vm{id}");
+    vm.spec.name = format!("vm{id}");
     state.vms.insert(vm.id, vm);
 }
 
@@ -51,10 +43,9 @@ fn reasons(state: &ClusterState, vm: u64, node: u64) -> Vec<&'static str> {
 
 #[test]
 fn affinity_and_host_blockers_are_reported() {
-    let cluster = ClusterStateFixture::with_web();
-    let mut state = hosts(&cluster, &[8, 8, 8]);
-    add_running_vm(&mut state, cluster.web(), (1, 1, 1024));
-    add_running_vm(&mut state, cluster.web(), (2, 2, 1024));
+    let mut state = hosts(&[8, 8, 8]);
+    add_running_vm(&mut state, 1, 1, 1024);
+    add_running_vm(&mut state, 2, 2, 1024);
     assert_eq!(reasons(&state, 1, 3), Vec::<&str>::new());
 
     state.vms.get_mut(&VmId(2)).expect("vm2").placement.apart_from = [VmId(1)].into();
@@ -77,9 +68,8 @@ fn affinity_and_host_blockers_are_reported() {
 
 #[test]
 fn host_with_missing_capability_ranks_last() {
-    let cluster = ClusterStateFixture::with_web();
-    let mut state = hosts(&cluster, &[8, 8, 8]);
-    add_running_vm(&mut state, cluster.web(), (1, 1, 1024));
+    let mut state = hosts(&[8, 8, 8]);
+    add_running_vm(&mut state, 1, 1, 1024);
     let nic = Nic::new(MacAddr([2; 6]), "br9".to_string(), 9_000);
     state.vms.get_mut(&VmId(1)).expect("vm1").spec.nics = vec![nic];
     let best =
@@ -94,8 +84,8 @@ fn host_with_missing_capability_ranks_last() {
 
     // Both are suitable now; the one with the higher CPU allocation ranks second.
     state.vms.get_mut(&VmId(1)).expect("vm1").spec.nics.clear();
-    add_running_vm(&mut state, cluster.web(), (3, 3, 256));
-    add_running_vm(&mut state, cluster.web(), (2, 2, 1024));
+    add_running_vm(&mut state, 3, 3, 256);
+    add_running_vm(&mut state, 2, 2, 1024);
     assert_eq!(best(&state), [N3, N2], "by memory");
     state.vms.get_mut(&VmId(3)).expect("vm3").spec.vcpus = 16;
     for node in [N2, N3] {
@@ -106,10 +96,9 @@ fn host_with_missing_capability_ranks_last() {
 
 #[test]
 fn insufficient_failover_capacity_is_reported() {
-    let cluster = ClusterStateFixture::with_web();
-    let mut state = hosts(&cluster, &[8, 8, 8]);
+    let mut state = hosts(&[8, 8, 8]);
     for (id, node, mib) in [(1, 1, 5_000), (2, 2, 5_000), (3, 3, 5_000)] {
-        add_running_vm(&mut state, cluster.web(), (id, node, mib));
+        add_running_vm(&mut state, id, node, mib);
     }
     let loss = Scheduler::new(&state, BTreeSet::new()).plan_failover(N1);
     assert!(loss.moved.is_empty() && loss.down[0].0 == VmId(1), "{loss:?}");
@@ -122,11 +111,10 @@ fn insufficient_failover_capacity_is_reported() {
 
 #[test]
 fn vms_are_placed_by_priority_then_size() {
-    let cluster = ClusterStateFixture::with_web();
-    let mut state = hosts(&cluster, &[8, 8, 2]);
-    add_running_vm(&mut state, cluster.web(), (4, 2, 6_000));
+    let mut state = hosts(&[8, 8, 2]);
+    add_running_vm(&mut state, 4, 2, 6_000);
     for (id, mib) in [(1, 900), (2, 1_000), (3, 800)] {
-        add_running_vm(&mut state, cluster.web(), (id, 1, mib));
+        add_running_vm(&mut state, id, 1, mib);
     }
     let survivors = |state: &ClusterState| -> Vec<u64> {
         let loss = Scheduler::new(state, BTreeSet::new()).plan_failover(N1);
@@ -140,10 +128,9 @@ fn vms_are_placed_by_priority_then_size() {
 
 #[test]
 fn balanced_cluster_needs_no_migrations() {
-    let cluster = ClusterStateFixture::with_web();
-    let mut state = hosts(&cluster, &[16, 16, 16]);
+    let mut state = hosts(&[16, 16, 16]);
     for id in 1..=6 {
-        add_running_vm(&mut state, cluster.web(), (id, 1, 2_000));
+        add_running_vm(&mut state, id, 1, 2_000);
     }
     let steps = Scheduler::new(&state, BTreeSet::new()).balance(16);
     assert_eq!(steps.len(), 4, "two stay: {steps:?}");
@@ -156,9 +143,8 @@ fn balanced_cluster_needs_no_migrations() {
 
 #[test]
 fn live_migration_needs_compatible_cpus() {
-    let cluster = ClusterStateFixture::with_web();
-    let mut state = hosts(&cluster, &[8, 8, 8, 8]);
-    add_running_vm(&mut state, cluster.web(), (1, 1, 1024));
+    let mut state = hosts(&[8, 8, 8, 8]);
+    add_running_vm(&mut state, 1, 1, 1024);
     let older = NodeId(4);
     for (node, vendor, model) in
         [(N1, "GenuineIntel", "6-85-7"), (N2, "AuthenticAMD", "23-49-0"), (N3, "GenuineIntel", "6-143-8")]
@@ -186,10 +172,9 @@ fn live_migration_needs_compatible_cpus() {
 
 #[test]
 fn balancing_skips_incompatible_hosts() {
-    let cluster = ClusterStateFixture::with_web();
-    let mut state = hosts(&cluster, &[16, 16]);
+    let mut state = hosts(&[16, 16]);
     for id in 1..=6 {
-        add_running_vm(&mut state, cluster.web(), (id, 1, 2_000));
+        add_running_vm(&mut state, id, 1, 2_000);
     }
     let steps = |state: &ClusterState| Scheduler::new(state, BTreeSet::new()).balance(16).len();
     assert!(steps(&state) > 0);
@@ -211,13 +196,12 @@ proptest! {
         sizes in prop::collection::vec(2..32_u64, 2..8),
         vms in prop::collection::vec((0..8_u64, 100..9_000_u64, 0..20_u64), 0..40),
     ) {
-        let world = ClusterStateFixture::with_web();
-        let mut state = hosts(&world, &sizes);
+        let mut state = hosts(&sizes);
         for (id, (node, mib, other)) in vms.iter().enumerate() {
             let (id, node) = (id as u64 + 1, NodeId(node % sizes.len() as u64 + 1));
             let fits = Scheduler::new(&state, BTreeSet::new()).free_mib(&state.nodes[&node]) > mib + 200;
             if fits {
-                add_running_vm(&mut state, world.web(), (id, node.0, *mib));
+                add_running_vm(&mut state, id, node.0, *mib);
                 if state.vms.contains_key(&VmId(*other)) && *other != id && state.vms[&VmId(*other)].home != node {
                     state.vms.get_mut(&VmId(id)).expect("made").placement.apart_from = [VmId(*other)].into();
                 }
@@ -247,9 +231,8 @@ proptest! {
 
 #[test]
 fn a_vm_with_a_tpm_prefers_the_firmware_build_of_its_last_host() {
-    let cluster = ClusterStateFixture::with_web();
-    let mut state = hosts(&cluster, &[8, 8, 8]);
-    add_running_vm(&mut state, cluster.web(), (1, 1, 1024));
+    let mut state = hosts(&[8, 8, 8]);
+    add_running_vm(&mut state, 1, 1, 1024);
     for (node, build) in state.nodes.values_mut().zip(["old", "new", "old"]) {
         node.facts = node.facts.clone().with_uefi(build).with_tpm();
     }

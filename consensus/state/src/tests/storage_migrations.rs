@@ -1,21 +1,10 @@
 //! Storage migration: it either completes or leaves the volume where it was.
 
-use alloc::{string::ToString, vec};
-
-use super::fixture::*;
+use super::*;
 use crate::{
-    Command, Outcome, Refusal, VolumeCommand,
-    id::{Incarnation, OpId},
     limits::{BANDWIDTH, KEEP_MS_MAX},
-    operation::OperationResult,
-    volume::{StorageMigrationStage, VolumeHoldPurpose},
+    volume::StorageMigrationStage,
 };
-
-#[track_caller]
-fn assert_volume(refusal: &Refusal, expected: &str) {
-    let matches = matches!(refusal, Refusal::Volume { why, .. } if why.contains(expected));
-    assert!(matches, "{refusal} says {expected:?}");
-}
 
 /// Copied and in the set, at version 3.
 fn comparing() -> (ClusterStateFixture, OpId) {
@@ -34,18 +23,14 @@ fn verified() -> (ClusterStateFixture, OpId) {
 #[test]
 fn old_replica_is_removed_last() {
     let (mut cluster, op) = ClusterStateFixture::with_data_migrating();
-    assert_eq!(
-        (cluster.set(), cluster.data().migration_stage()),
-        ((2, 2, vec![R1, R2]), Some(StorageMigrationStage::Copying))
-    );
+    assert_eq!(cluster.set(), (2, 2, vec![R1, R2]));
+    assert_eq!(cluster.data().migration_stage(), Some(StorageMigrationStage::Copying));
     assert_volume(&cluster.refuse(N1, equal(op, 2, 2)), "not in sync");
     assert_volume(&cluster.refuse(N1, end_migration(op, 2)), "not been verified");
 
     cluster.accept(N1, join_set(R3, 2, 2));
-    assert_eq!(
-        (cluster.set(), cluster.data().migration_stage()),
-        ((2, 3, vec![R1, R2, R3]), Some(StorageMigrationStage::Comparing))
-    );
+    assert_eq!(cluster.set(), (2, 3, vec![R1, R2, R3]));
+    assert_eq!(cluster.data().migration_stage(), Some(StorageMigrationStage::Comparing));
     assert_volume(&cluster.refuse(N1, end_migration(op, 3)), "not been verified");
 
     cluster.accept(N1, equal(op, 2, 3));
@@ -152,7 +137,7 @@ fn volume_has_one_migration_at_a_time() {
     let (mut cluster, op) = ClusterStateFixture::with_data_migrating();
     let begin = |from, pool, keep_ms, version| {
         let bandwidth = None;
-        Command::Volume(VolumeCommand::BeginVolumeMove { volume: DATA, from, pool, keep_ms, version, bandwidth })
+        VolumeCommand::BeginVolumeMove { volume: DATA, from, pool, keep_ms, version, bandwidth }
     };
     assert_volume(&cluster.refuse(N1, begin(R2, SLOW, 0, 2)), "is already migrating one of its replicas");
     for replica in [R1, R3] {
@@ -162,31 +147,22 @@ fn volume_has_one_migration_at_a_time() {
     let expect = cluster.data().generation;
     let mut cancelled = cluster.clone();
     cancelled.accept(N1, Command::Cancel { op });
-    assert!(cancelled.refuse(N1, begin(R1, SLOW, KEEP_MS_MAX + 1, 3)).to_string().contains("at most 28 days"));
+    cancelled.refuse_with(N1, begin(R1, SLOW, KEEP_MS_MAX + 1, 3), "at most 28 days");
     let bandwidth = Some(BANDWIDTH.start() - 1);
-    let slow = Command::Volume(VolumeCommand::BeginVolumeMove {
-        volume: DATA,
-        from: R1,
-        pool: SLOW,
-        keep_ms: 0,
-        version: 3,
-        bandwidth,
-    });
-    assert!(cancelled.refuse(N1, slow).to_string().contains("give 100000 to"));
+    let slow = VolumeCommand::BeginVolumeMove { volume: DATA, from: R1, pool: SLOW, keep_ms: 0, version: 3, bandwidth };
+    cancelled.refuse_with(N1, slow, "give 100000 to");
     assert_volume(&cancelled.refuse(N1, begin(R1, P2, 0, 3)), "it has a replica in n2:fast already");
     assert!(matches!(cancelled.refuse(N1, begin(R1, SLOW, 0, 2)), Refusal::VolumeVersion { .. }));
     assert!(matches!(cancelled.refuse(N1, begin(R3, SLOW, 0, 3)), Refusal::NoSuchReplica { .. }));
     cancelled.accept(N1, begin(R1, SLOW, 0, 3));
-    assert_volume(
-        &cluster.refuse(N1, Command::Volume(VolumeCommand::DeleteVolume { volume: DATA, expect })),
-        "it is attached to VM web",
-    );
+    let refusal = cluster.refuse(N1, VolumeCommand::DeleteVolume { volume: DATA, expect });
+    assert_volume(&refusal, "it is attached to VM web");
 }
 
 #[test]
 fn migrating_volume_cannot_be_deleted_or_grown() {
     let mut cluster = ClusterStateFixture::with_data();
-    let Outcome::Accepted(op) = cluster.accept(N1, migrate_data(P3, 1)) else { panic!("accepted") };
+    let op = cluster.begin(N1, migrate_data(P3, 1));
     let delete = Command::Volume(VolumeCommand::DeleteVolume { volume: DATA, expect: cluster.data().generation });
     let grow = Command::Volume(VolumeCommand::GrowVolume { volume: DATA, size: 20 * GIB });
     for command in [delete, grow] {
@@ -200,7 +176,7 @@ fn migrating_volume_cannot_be_deleted_or_grown() {
 #[test]
 fn volume_migrates_without_a_running_vm() {
     let mut cluster = ClusterStateFixture::with_data();
-    let Outcome::Accepted(op) = cluster.accept(N1, migrate_data(SLOW, 1)) else { panic!("accepted") };
+    let op = cluster.begin(N1, migrate_data(SLOW, 1));
     cluster.accept(N1, replica_created(R3));
     cluster.accept(N2, hold(0, 1, VolumeHoldPurpose::Copy));
     cluster.accept(N2, join_set(R3, 1, 2));
@@ -232,15 +208,9 @@ fn migration_fails_when_source_or_target_is_lost() {
 
     // If the source is lost, the new replica stays like any added one.
     let mut source = ClusterStateFixture::with_data();
-    let begin = Command::Volume(VolumeCommand::BeginVolumeMove {
-        volume: DATA,
-        from: R2,
-        pool: P3,
-        keep_ms: 0,
-        version: 1,
-        bandwidth: None,
-    });
-    let Outcome::Accepted(op) = source.accept(N1, begin) else { panic!("accepted") };
+    let begin =
+        VolumeCommand::BeginVolumeMove { volume: DATA, from: R2, pool: P3, keep_ms: 0, version: 1, bandwidth: None };
+    let op = source.begin(N1, begin);
     source.accept(N1, lost(N2, N1));
     assert_eq!((source.set(), source.data().moving), ((0, 3, vec![R1]), None));
     assert!(source.data().replicas.contains_key(&R3));

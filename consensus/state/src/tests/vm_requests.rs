@@ -1,20 +1,7 @@
 //! Validation of VM specifications and user requests.
 
-use alloc::{
-    string::{String, ToString},
-    vec,
-};
-
-use super::fixture::*;
-use crate::{
-    Command, Outcome, Refusal, VmCommand,
-    id::{Generation, MacAddr, NodeId, VmId},
-    limits::{BLACKOUT_MS, NAME_MAX},
-    operation::OperationResult,
-    vm::{DesiredState, Nic, StopCause, VmSpec},
-};
-
-const STOP: DesiredState = DesiredState::Stopped { force: false };
+use super::*;
+use crate::limits::{BLACKOUT_MS, NAME_MAX};
 
 #[test]
 fn new_vm_is_stopped_regardless_of_desired_state() {
@@ -91,18 +78,17 @@ fn a_specification_is_refused_for_each_field_that_is_wrong() {
 #[test]
 fn a_vm_gets_another_home_only_while_it_is_stopped() {
     let mut cluster = ClusterStateFixture::with_web();
-    let on = |home| Command::Vm(VmCommand::SetDesired { vm: WEB, desired: DesiredState::Running, home: Some(home) });
-    cluster.accept(N3, on(N2));
+    cluster.accept(N3, start_on(N2));
     assert_eq!(cluster.web().home, N2);
     assert_eq!(cluster.last_event(), "VM web is being started on n2");
-    assert_eq!(cluster.refuse(N3, on(NodeId(8))), Refusal::NoSuchNode("node-8".to_string()));
+    assert_eq!(cluster.refuse(N3, start_on(NodeId(8))), Refusal::NoSuchNode("node-8".to_string()));
 
     cluster.accept(N2, claim(0, FIRST_RUN));
-    let refusal = cluster.refuse(N3, on(N1));
+    let refusal = cluster.refuse(N3, start_on(N1));
     assert!(matches!(&refusal, Refusal::WrongPhase { .. }));
-    assert_eq!(refusal.vm_state(), Some((Generation(1), &running(daemon(N2, 1)))));
+    assert_eq!(vm_state(&refusal), Some((Generation(1), &running(daemon(N2, 1)))));
     // Naming its current home is not a change.
-    cluster.accept(N3, on(N2));
+    cluster.accept(N3, start_on(N2));
 }
 
 #[test]
@@ -160,13 +146,7 @@ fn a_cancellation_does_not_undo_a_switchover_that_was_first() {
 fn blackout_out_of_range_is_refused() {
     let mut cluster = ClusterStateFixture::with_web_running();
     for (ms, right) in [(BLACKOUT_MS.start() - 1, false), (BLACKOUT_MS.end() + 1, false), (*BLACKOUT_MS.end(), true)] {
-        let command = Command::Vm(VmCommand::BeginMove {
-            vm: WEB,
-            expect: Generation(1),
-            to: N2,
-            wishes: migration_options(ms),
-            along: vec![],
-        });
+        let command = migrate_vm(WEB, 1, N2, migration_options(ms));
         let outcome = cluster.propose(N1, command);
         assert_eq!(matches!(outcome, Outcome::Accepted(_)), right, "{ms}: {outcome:?}");
     }

@@ -1,27 +1,14 @@
 //! Holds: work on volumes that no running VM uses.
 
-use super::fixture::*;
-use crate::{
-    Command, Outcome, Refusal, VmCommand, VolumeCommand,
-    id::{Generation, Incarnation},
-    vm::{DesiredState, StopCause},
-    volume::VolumeHoldPurpose::{Copy, Export, Import, Verify},
-};
-
-#[track_caller]
-fn assert_volume(refusal: &Refusal, expected: &str) {
-    let matches = matches!(refusal, Refusal::Volume { why, .. } if why.contains(expected));
-    assert!(matches, "{refusal} says {expected:?}");
-}
+use super::*;
+use crate::volume::VolumeHoldPurpose::{Copy, Export, Import, Verify};
 
 #[test]
 fn holder_is_the_writer_until_release() {
     let mut cluster = ClusterStateFixture::with_data();
     assert_eq!(cluster.accept(N2, hold(0, 1, Import)), Outcome::Owned(Generation(1)));
-    assert_eq!(
-        (cluster.writer(), cluster.last_event()),
-        (Some(daemon(N2, 1)), "n2 holds volume data: it is importing it")
-    );
+    assert_eq!(cluster.writer(), Some(daemon(N2, 1)));
+    assert_eq!(cluster.last_event(), "n2 holds volume data: it is importing it");
     cluster.accept(N2, leave(R1, 1, 1));
     assert!(matches!(cluster.refuse(N1, drop_hold(1)), Refusal::NotTheWriter { .. }));
     assert!(matches!(cluster.refuse(N2, drop_hold(0)), Refusal::VolumeGeneration { .. }));
@@ -35,12 +22,12 @@ fn holder_is_the_writer_until_release() {
 fn volume_of_running_or_starting_vm_cannot_be_held() {
     let mut cluster = ClusterStateFixture::with_web_writing();
     assert_volume(&cluster.refuse(N2, hold(2, 1, Verify)), "run `pollux vm stop web` first");
-    cluster.accept(N1, set_desired(DesiredState::Stopped { force: false }));
+    cluster.accept(N1, set_desired(STOP));
     assert_volume(&cluster.refuse(N2, hold(2, 1, Verify)), "VM web is using it");
     cluster.accept(N1, release(1, FIRST_RUN, StopCause::Operator));
     cluster.accept(N1, set_desired(DesiredState::Running));
     assert_volume(&cluster.refuse(N2, hold(3, 1, Verify)), "or is about to");
-    cluster.accept(N1, set_desired(DesiredState::Stopped { force: false }));
+    cluster.accept(N1, set_desired(STOP));
     cluster.accept(N2, hold(3, 1, Verify));
 }
 
@@ -54,10 +41,8 @@ fn volume_with_pending_replicas_cannot_be_held() {
 fn hold_needs_the_current_incarnation() {
     let mut cluster = ClusterStateFixture::with_data();
     for incarnation in [0, 2] {
-        assert!(
-            matches!(cluster.refuse(N1, hold(0, incarnation, Copy)), Refusal::NotTheWriter { .. }),
-            "{incarnation}"
-        );
+        let refusal = cluster.refuse(N1, hold(0, incarnation, Copy));
+        assert!(matches!(refusal, Refusal::NotTheWriter { .. }), "{incarnation}");
     }
     cluster.accept(N1, hold(0, 1, Copy));
     assert_volume(&cluster.refuse(N1, hold(1, 1, Copy)), "n1 is resyncing one of its replicas");
@@ -98,7 +83,7 @@ fn only_non_preemptible_holds_block_users() {
     let delete = Command::Volume(VolumeCommand::DeleteVolume { volume: DATA, expect: Generation(1) });
     for command in [attach(1), grow, delete] {
         let mut cluster = ClusterStateFixture::with_data();
-        cluster.accept(N1, create("web", N1, DesiredState::Stopped { force: false }));
+        cluster.accept(N1, create("web", N1, STOP));
         let mut import = cluster.clone();
         import.accept(N2, hold(0, 1, Import));
         assert_volume(&import.refuse(N1, command.clone()), "n2 is importing it; wait for that to finish");
@@ -133,7 +118,7 @@ fn partial_import_cannot_be_attached() {
     ];
     for end in ends {
         let mut cluster = ClusterStateFixture::with_data();
-        cluster.accept(N1, create("web", N1, DesiredState::Stopped { force: false }));
+        cluster.accept(N1, create("web", N1, STOP));
         cluster.accept(N2, hold(0, 1, Import));
         end(&mut cluster);
         let generation = cluster.data().generation.0;

@@ -1,15 +1,6 @@
 //! Snapshots, clones and rollbacks; pool adoption.
 
-use alloc::{collections::BTreeSet, string::ToString, vec, vec::Vec};
-
-use super::fixture::*;
-use crate::{
-    Command, Outcome, Refusal, VolumeCommand,
-    command::VolumeRollback,
-    id::{Generation, ReplicaId, VolumeId},
-    vm::{DesiredState, StopCause},
-    volume::VolumeHoldPurpose,
-};
+use super::*;
 
 const MONDAY: VolumeId = VolumeId(2);
 
@@ -24,6 +15,12 @@ fn keep(made: &[ReplicaId]) -> Command {
 
 fn copy_created(volume: VolumeId, replica: ReplicaId) -> Command {
     VolumeCommand::ReplicaMade { volume, replica }.into()
+}
+
+fn rollback(cluster: &ClusterStateFixture, sources: &[ReplicaId]) -> Command {
+    let (expect, version) = (cluster.data().generation, cluster.data().version);
+    let sources = sources.iter().copied().collect();
+    Command::RollBack { volumes: vec![VolumeRollback { volume: DATA, expect, version, to: MONDAY, sources }] }
 }
 
 fn clone(name: &str) -> Command {
@@ -42,87 +39,70 @@ fn with_monday() -> ClusterStateFixture {
     cluster
 }
 
-fn assert_refused(refusal: Refusal, why: &str) {
-    let text = refusal.to_string();
-    assert!(text.contains(why), "{text}");
-}
-
 #[test]
 fn only_the_writer_takes_a_snapshot_and_only_copies_made_in_time_count() {
     let mut cluster = upgraded(ClusterStateFixture::with_web_writing());
-    assert_refused(cluster.refuse(N2, take(2, &[R1])), "n1 is its writer");
-    assert_refused(cluster.refuse(N1, take(2, &[R3])), "changed since");
+    cluster.refuse_with(N2, take(2, &[R1]), "n1 is its writer");
+    cluster.refuse_with(N1, take(2, &[R3]), "changed since");
     cluster.accept(N1, take(2, &[R1, R2]));
     assert_eq!(cluster.state.volumes[&MONDAY].name, "data@monday");
     assert!(matches!(cluster.refuse(N1, take(2, &[R1])), Refusal::NameTaken(_)));
 
     let delete = "`pollux snapshot delete --volume data monday`";
-    assert_refused(cluster.refuse(N1, clone("copy")), delete);
+    cluster.refuse_with(N1, clone("copy"), delete);
     // Its pending copies need these replicas as sources.
     let version = cluster.data().version;
     let remove = VolumeCommand::RemoveReplica { volume: DATA, replica: R1, version };
-    assert_refused(cluster.refuse(N1, remove.into()), delete);
-    assert_refused(cluster.refuse(N1, keep(&[R3])), "in time");
+    cluster.refuse_with(N1, remove, delete);
+    cluster.refuse_with(N1, keep(&[R3]), "in time");
     cluster.accept(N1, copy_created(MONDAY, R3));
     cluster.accept(N1, keep(&[R3]));
     // n2's was made too late, and n2 deletes it.
     assert!(cluster.state.volumes[&MONDAY].replicas.keys().eq(&[R3]));
     assert!(matches!(cluster.refuse(N2, copy_created(MONDAY, ReplicaId(4))), Refusal::NoSuchReplica { .. }));
-    assert_refused(cluster.refuse(N1, keep(&[R3])), "not a pending snapshot");
+    cluster.refuse_with(N1, keep(&[R3]), "not a pending snapshot");
 }
 
 #[test]
 fn only_clones_of_a_snapshot_can_be_attached() {
     let mut cluster = with_monday();
-    let attach = |volume| VolumeCommand::AttachVolume { vm: WEB, volume, expect: Generation(0), boot: false }.into();
-    cluster.accept(N1, set_desired(stopped_now()));
-    cluster.accept(N1, release(1, FIRST_RUN, StopCause::Operator));
-    assert_refused(cluster.refuse(N1, attach(MONDAY)), "clone it");
-    assert_refused(
-        cluster.refuse(N1, VolumeCommand::GrowVolume { volume: MONDAY, size: 99 * GIB }.into()),
-        "and read-only",
-    );
-    let hold = |purpose| {
-        let (expect, incarnation) = (Generation(0), FIRST_RUN);
-        VolumeCommand::HoldVolume { volume: MONDAY, expect, incarnation, purpose }.into()
-    };
-    assert_refused(cluster.refuse(N1, hold(VolumeHoldPurpose::Import)), "and read-only");
+    let attach = |volume| VolumeCommand::AttachVolume { vm: WEB, volume, expect: Generation(0), boot: false };
+    cluster.stop_web(DesiredState::Stopped { force: true });
+    cluster.refuse_with(N1, attach(MONDAY), "clone it");
+    cluster.refuse_with(N1, VolumeCommand::GrowVolume { volume: MONDAY, size: 99 * GIB }, "and read-only");
+    let (expect, incarnation) = (Generation(0), FIRST_RUN);
+    let hold = |purpose| VolumeCommand::HoldVolume { volume: MONDAY, expect, incarnation, purpose };
+    cluster.refuse_with(N1, hold(VolumeHoldPurpose::Import), "and read-only");
 
     let Outcome::VolumeCreated(copy) = cluster.accept(N1, clone("copy")) else { panic!("it is a volume") };
     let replicas = &cluster.state.volumes[&copy].replicas;
     let copies: BTreeSet<_> = replicas.values().map(|replica| (replica.copies, replica.pool)).collect();
     assert_eq!(copies, [(Some(R3), P1), (Some(ReplicaId(4)), P2)].into());
     let delete = |volume| -> Command { VolumeCommand::DeleteVolume { volume, expect: Generation(0) }.into() };
-    assert_refused(cluster.refuse(N1, delete(MONDAY)), "being copied from it");
+    cluster.refuse_with(N1, delete(MONDAY), "being copied from it");
     cluster.accept(N1, copy_created(copy, ReplicaId(5)));
     cluster.accept(N2, copy_created(copy, ReplicaId(6)));
     cluster.accept(N1, attach(copy));
 
     // The clone no longer needs it, and snapshots must be deleted before their volume.
     let expect = cluster.data().generation;
-    cluster.accept(N1, VolumeCommand::DetachVolume { vm: WEB, volume: DATA, expect }.into());
+    cluster.accept(N1, VolumeCommand::DetachVolume { vm: WEB, volume: DATA, expect });
     let data = VolumeCommand::DeleteVolume { volume: DATA, expect: expect.next() };
     let delete_first = "has snapshots, such as data@monday; delete them first, this one with `pollux snapshot delete";
-    assert_refused(cluster.refuse(N1, data.clone().into()), delete_first);
+    cluster.refuse_with(N1, data.clone(), delete_first);
     cluster.accept(N1, delete(MONDAY));
-    cluster.accept(N1, data.into());
+    cluster.accept(N1, data);
 }
 
 #[test]
 fn rollback_needs_a_stopped_vm() {
     let mut cluster = with_monday();
-    let rollback = |cluster: &ClusterStateFixture| {
-        let (expect, version) = (cluster.data().generation, cluster.data().version);
-        let sources = [R3, ReplicaId(4)].into();
-        Command::RollBack { volumes: vec![VolumeRollback { volume: DATA, expect, version, to: MONDAY, sources }] }
-    };
-    assert_refused(cluster.refuse(N1, rollback(&cluster.clone())), "is using it");
-    cluster.accept(N1, set_desired(stopped_now()));
-    cluster.accept(N1, release(1, FIRST_RUN, StopCause::Operator));
-    let asked = rollback(&cluster);
+    cluster.refuse_with(N1, rollback(&cluster, &[R3, ReplicaId(4)]), "is using it");
+    cluster.stop_web(DesiredState::Stopped { force: true });
+    let asked = rollback(&cluster, &[R3, ReplicaId(4)]);
     cluster.accept(N1, asked.clone());
     assert!(cluster.data().replicas.values().all(|replica| !replica.made && replica.copies.is_some()));
-    assert_refused(cluster.refuse(N1, asked), "changed in the meantime");
+    cluster.refuse_with(N1, asked, "changed in the meantime");
 
     // The VM cannot start before all copies exist.
     let ready = cluster.web().generation.0;
@@ -136,19 +116,13 @@ fn rollback_needs_a_stopped_vm() {
 #[test]
 fn rollback_needs_a_source_and_keeps_replica_count() {
     let mut cluster = with_monday();
-    cluster.accept(N1, set_desired(stopped_now()));
-    cluster.accept(N1, release(1, FIRST_RUN, StopCause::Operator));
-    let rollback = |cluster: &ClusterStateFixture, sources: &[ReplicaId]| {
-        let (expect, version) = (cluster.data().generation, cluster.data().version);
-        let sources = sources.iter().copied().collect();
-        Command::RollBack { volumes: vec![VolumeRollback { volume: DATA, expect, version, to: MONDAY, sources }] }
-    };
-    assert_refused(cluster.refuse(N1, rollback(&cluster.clone(), &[])), "copied now");
+    cluster.stop_web(DesiredState::Stopped { force: true });
+    cluster.refuse_with(N1, rollback(&cluster, &[]), "copied now");
     let broken = VolumeCommand::ReplicaFailed { volume: MONDAY, replica: R3, reason: "torn".to_string() };
-    cluster.accept(N1, broken.into());
-    assert_refused(cluster.refuse(N1, rollback(&cluster.clone(), &[R3])), "copied now");
+    cluster.accept(N1, broken);
+    cluster.refuse_with(N1, rollback(&cluster, &[R3]), "copied now");
 
-    cluster.accept(N1, rollback(&cluster.clone(), &[R3, ReplicaId(4)]));
+    cluster.accept(N1, rollback(&cluster, &[R3, ReplicaId(4)]));
     let replicas: Vec<_> = cluster.data().replicas.values().map(|it| (it.pool, it.copies, it.filling)).collect();
     assert_eq!(replicas, [(P2, Some(ReplicaId(4)), false), (P1, None, true)], "n1's replica is resynced");
     assert_eq!(cluster.data().set.len(), 1);
@@ -160,35 +134,27 @@ fn writer_change_invalidates_a_pending_snapshot() {
     cluster.accept(N1, take(2, &[R1, R2]));
     cluster.accept(N1, copy_created(MONDAY, R3));
     // The VM ends, and starts again before the last copy.
-    cluster.accept(N1, set_desired(stopped_now()));
-    cluster.accept(N1, release(1, FIRST_RUN, StopCause::Operator));
+    cluster.stop_web(DesiredState::Stopped { force: true });
     cluster.accept(N2, copy_created(MONDAY, ReplicaId(4)));
-    assert_refused(cluster.refuse(N1, keep(&[R3, ReplicaId(4)])), "changed in the meantime");
+    cluster.refuse_with(N1, keep(&[R3, ReplicaId(4)]), "changed in the meantime");
 }
 
 #[test]
 fn renaming_a_volume_renames_its_snapshots() {
     let mut cluster = with_monday();
-    cluster.accept(N1, VolumeCommand::RenameVolume { volume: DATA, name: "files".to_string() }.into());
+    cluster.accept(N1, VolumeCommand::RenameVolume { volume: DATA, name: "files".to_string() });
     assert_eq!(cluster.state.volumes[&MONDAY].name, "files@monday");
-    assert_refused(
-        cluster.refuse(N1, VolumeCommand::RenameVolume { volume: MONDAY, name: "x".to_string() }.into()),
-        "and read-only",
-    );
+    cluster.refuse_with(N1, VolumeCommand::RenameVolume { volume: MONDAY, name: "x".to_string() }, "and read-only");
 }
 
 #[test]
 fn another_host_adopts_a_pool() {
     let mut cluster = upgraded(ClusterStateFixture::with_web_writing());
     let adopt = |path: &str| Command::AdoptPool { pool: P2, path: path.to_string() };
-    assert_refused(cluster.refuse(N2, adopt("/srv/fast")), "belongs to this node already");
-    assert_refused(cluster.refuse(N3, adopt("/srv/fast")), "it conflicts with");
-    assert_refused(cluster.refuse(N3, adopt("srv")), "absolute path");
+    cluster.refuse_with(N2, adopt("/srv/fast"), "belongs to this node already");
+    cluster.refuse_with(N3, adopt("/srv/fast"), "it conflicts with");
+    cluster.refuse_with(N3, adopt("srv"), "absolute path");
     cluster.accept(N3, Command::RemovePool { pool: P3 });
     assert_eq!(cluster.accept(N3, adopt("/srv/fast")), Outcome::PoolAdded(P2));
     assert_eq!(cluster.state.node_of_replica(cluster.data(), R2), Some(N3), "with all that is in it");
-}
-
-fn stopped_now() -> DesiredState {
-    DesiredState::Stopped { force: true }
 }

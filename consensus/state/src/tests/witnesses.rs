@@ -1,31 +1,19 @@
 //! Two hosts and a witness, which votes and runs nothing.
 
-use alloc::{string::ToString, vec::Vec};
-
 use pollux_wire::{cbor_record, limits::EncodedSizeLimit};
 
-use super::fixture::*;
-use crate::{
-    Command, LogEntryPosition, Outcome, QuorumRecovery, Refusal, VmCommand,
-    feature_level::{LEVEL, WITNESS_SINCE},
-    id::{ClusterId, Generation, Incarnation, NodeId},
-    node::{DrainSpec, HostInfo},
-    placement::Scheduler,
-    vm::{AffinityRules, DesiredState, LockstepPolicy, Protection},
-    volume::VolumeHoldPurpose,
-};
+use super::*;
+use crate::{QuorumRecovery, feature_level::WITNESS_SINCE, placement::Scheduler};
 
 /// n1 and n2 are hosts, n3 is a witness. `web` runs on n1 at generation 1.
 fn with_witness() -> ClusterStateFixture {
-    let mut cluster = ClusterStateFixture::empty();
-    cluster.accept(N1, bootstrap());
+    let mut cluster = ClusterStateFixture::bootstrapped();
     cluster.accept(N1, start(N1, Incarnation(0)));
-    cluster.accept(N1, token(N2, NOON + 1_000));
-    cluster.accept(N1, join(N2));
+    cluster.admit(N2);
     cluster.accept(N2, start(N2, Incarnation(0)));
     cluster.accept(N1, witness_token(N3, NOON + 1_000));
     cluster.accept(N1, join(N3));
-    cluster.accept(N3, start_with(N3, Incarnation(0), HostInfo::default().with_level(LEVEL)));
+    cluster.accept(N3, start_upgraded(N3, Incarnation(0)));
     cluster.accept(N1, create("web", N1, DesiredState::Running));
     cluster.accept(N1, claim(0, FIRST_RUN));
     cluster
@@ -33,10 +21,6 @@ fn with_witness() -> ClusterStateFixture {
 
 fn start(node: NodeId, after: Incarnation) -> Command {
     start_with(node, after, HostInfo { qemu: "QEMU 10".into(), ..HostInfo::default() }.with_level(LEVEL))
-}
-
-fn protect(protection: Protection) -> Command {
-    VmCommand::Protect { vm: WEB, protection, terms: LockstepPolicy::default() }.into()
 }
 
 #[test]
@@ -60,8 +44,7 @@ fn witness_token_encodes_one_extra_field() {
 
 #[test]
 fn witness_token_needs_its_level() {
-    let mut cluster = ClusterStateFixture::empty();
-    cluster.accept(N1, bootstrap());
+    let mut cluster = ClusterStateFixture::bootstrapped();
     let older = WITNESS_SINCE - 1;
     cluster.accept(N1, start_with(N1, Incarnation(0), HostInfo::default().with_level(older)));
     let refusal = cluster.refuse(N1, witness_token(N2, NOON + 1_000));
@@ -74,7 +57,7 @@ fn with_a_witness_two_hosts_have_lockstep_and_restarts() {
     let mut cluster = with_witness();
     cluster.accept(N1, protect(Protection::Restart));
     cluster.accept(N1, protect(Protection::Lockstep));
-    cluster.accept(N3, VmCommand::BeginPair { vm: WEB, expect: Generation(1), to: N2 }.into());
+    cluster.accept(N3, begin_pair(1, N2));
     assert_eq!(cluster.web().pair.as_ref().map(|pair| pair.secondary.node), Some(N2));
 
     // Three votes, and one host to run anything.
@@ -83,10 +66,9 @@ fn with_a_witness_two_hosts_have_lockstep_and_restarts() {
     let n4 = NodeId(4);
     cluster.accept(N1, witness_token(n4, NOON + 1_000));
     cluster.accept(N1, join(n4));
-    cluster.accept(n4, start_with(n4, Incarnation(0), HostInfo::default().with_level(LEVEL)));
+    cluster.accept(n4, start_upgraded(n4, Incarnation(0)));
     for protection in [Protection::Restart, Protection::Lockstep] {
-        let refusal = cluster.refuse(N1, protect(protection)).to_string();
-        assert!(refusal.contains("two nodes that run VMs"), "{refusal}");
+        cluster.refuse_with(N1, protect(protection), "two nodes that run VMs");
     }
 }
 
@@ -145,6 +127,6 @@ fn sole_surviving_witness_becomes_a_member() {
 fn draining_a_witness_completes_immediately() {
     let mut cluster = with_witness();
     let drain = Some(DrainSpec::default());
-    let Outcome::Accepted(op) = cluster.accept(N1, Command::DrainNode { node: N3, drain }) else { panic!("accepted") };
+    let op = cluster.begin(N1, Command::DrainNode { node: N3, drain });
     assert!(cluster.result(op).is_some());
 }
