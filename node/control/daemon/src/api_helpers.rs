@@ -2,19 +2,23 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    path::Path,
     sync::Arc,
     time::Duration,
 };
 
+use futures::{FutureExt as _, TryFutureExt as _};
 use pollux_agent::host_ms;
 use pollux_api::{ApiError, ErrorCode, Health, NodeView, UserRole};
-use pollux_http::caller;
+use pollux_http::{caller, server};
 use pollux_pools::VolumeHoldError;
 use pollux_raft::{AppliedState, Consensus, NodeHealth, ProposeError};
 use pollux_state::{
     ClusterState, Command, Outcome, Proposal, Refusal,
     id::{Incarnation, NodeId, OpId},
 };
+use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
 
 use crate::{
     daemon::Daemon,
@@ -53,9 +57,7 @@ impl Api {
         let initialized =
             |view: &AppliedState| view.state.nodes.values().any(|node| node.incarnation != Incarnation::default());
         let mut applied = self.consensus().watch();
-        tokio::time::timeout(Duration::from_millis(ms_max), applied.wait_for(initialized))
-            .await
-            .is_ok_and(|it| it.is_ok())
+        timeout(Duration::from_millis(ms_max), applied.wait_for(initialized)).await.is_ok_and(|it| it.is_ok())
     }
 
     pub(crate) fn applied(&self) -> Arc<ClusterState> {
@@ -84,7 +86,7 @@ impl Api {
 pub(crate) async fn wait_applied(daemon: &Daemon, index: u64) {
     let mut applied = daemon.consensus.watch();
     let reached = applied.wait_for(|view| view.applied >= index);
-    if tokio::time::timeout(Duration::from_millis(READ_MS_MAX), reached).await.is_err() {
+    if timeout(Duration::from_millis(READ_MS_MAX), reached).await.is_err() {
         tracing::warn!(index, "this node is slow to apply the cluster's log");
     }
 }
@@ -112,16 +114,12 @@ pub(crate) fn dry_run_commands<'a>(
 
 /// Proposes a command; returns its outcome and log index.
 pub(crate) async fn propose(daemon: &Daemon, id: OpId, command: Command) -> Result<(Outcome, u64), ApiError> {
-    submit(daemon, proposal(daemon, id, command)).await
+    submit(daemon, proposal(daemon, id, command), None).await
 }
 
-/// Submits a [`proposal`]; returns its outcome and log index.
-pub(crate) fn submit(daemon: &Daemon, proposal: Proposal) -> impl Future<Output = Result<(Outcome, u64), ApiError>> {
-    submit_while_lost(daemon, proposal, None)
-}
-
-/// Like [`submit`], but only while the leader finds the node `lost` unresponsive.
-pub(crate) async fn submit_while_lost(
+/// Submits a [`proposal`]; returns its outcome and log index. With `lost`, it commits only while the leader finds that
+/// node unresponsive.
+pub(crate) async fn submit(
     daemon: &Daemon,
     proposal: Proposal,
     lost: Option<NodeId>,
@@ -129,14 +127,12 @@ pub(crate) async fn submit_while_lost(
     let started = tokio::time::Instant::now();
     let deadline = Duration::from_millis(PROPOSE_MS_MAX);
     let result = daemon.consensus.propose_while_lost(proposal, lost, deadline).await;
-    metrics::record_proposal(
-        started.elapsed(),
-        match &result {
-            Ok(applied) if matches!(applied.outcome, Outcome::Refused(_)) => ProposalOutcome::Refused,
-            Ok(_) => ProposalOutcome::Applied,
-            Err(_) => ProposalOutcome::Unknown,
-        },
-    );
+    let outcome = match &result {
+        Ok(applied) if matches!(applied.outcome, Outcome::Refused(_)) => ProposalOutcome::Refused,
+        Ok(_) => ProposalOutcome::Applied,
+        Err(_) => ProposalOutcome::Unknown,
+    };
+    metrics::record_proposal(started.elapsed(), outcome);
     let named = |error| resolve_ids(&daemon.consensus.watch().borrow().state, error);
     let applied = result.map_err(|error| named(propose_error(&error)))?;
     let outcome = applied.outcome.into_result().map_err(|refusal| named(refusal_error(&refusal)))?;
@@ -178,6 +174,15 @@ pub(crate) fn down_nodes(health: Option<&BTreeMap<NodeId, NodeHealth>>) -> DownN
 /// The error of a daemon that does not manage its VMs yet.
 pub(crate) fn starting_error() -> ApiError {
     ApiError::new(ErrorCode::DaemonNotReady, "the daemon is starting").todo("try again in a moment")
+}
+
+/// Fails all requests on `socket` with `error`, which describes `what`, until `work` has finished.
+pub(crate) async fn reject_requests_while<F: Future>(socket: &Path, what: &str, error: ApiError, work: F) -> F::Output {
+    let done = CancellationToken::new();
+    let rejecting = server::serve_error(error, socket, done.clone())
+        .unwrap_or_else(|error| tracing::warn!(%error, "cannot report {what} on the API socket"));
+    // Waits for both, so that the socket is free for the real API.
+    tokio::join!(rejecting, work.inspect(|_| done.cancel())).1
 }
 
 pub(crate) fn refusal_error(refusal: &Refusal) -> ApiError {

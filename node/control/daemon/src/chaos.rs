@@ -67,7 +67,7 @@ impl Chaos for Api {
         // A missing permission would mask the other reasons, which are the ones wanted here.
         let permission = state.chaos.permission_at(host_ms()).map_or(OpId([0; 16]), |permission| permission.id);
         // An unresponsive node is already reported as a cluster problem.
-        let rpc = ask::CanBreak(build_order(&state, target, &request, permission)?);
+        let rpc = ask::CanBreak(fault_request(&state, target, &request, permission)?);
         let response = rpc_client::query(&self.0, target.node.id, rpc).await;
         prediction.impossible = response.and_then(Result::err).map(|error| Problem {
             subjects: *error.subjects,
@@ -81,8 +81,8 @@ impl Chaos for Api {
         let target = FaultTarget::resolve(&state, &request)?;
         let permission = state.chaos.permission_at(host_ms());
         let permission = permission.ok_or_else(|| refusal_error(&Refusal::Fault(FaultRefusal::NotAllowed)))?.id;
-        self.check_fault_safety(&state, target, &request).await?;
-        let order = build_order(&state, target, &request, permission)?;
+        safety_check::check_safety(self.assess_fault(&state, target, &request).await?)?;
+        let order = fault_request(&state, target, &request, permission)?;
         rpc_client::inject(&self.0, target.node.id, order).await
     }
 
@@ -95,7 +95,7 @@ impl Chaos for Api {
 }
 
 /// Builds the request for the target node.
-fn build_order(
+fn fault_request(
     state: &ClusterState,
     target: FaultTarget<'_>,
     request: &InjectFault,
@@ -162,7 +162,6 @@ fn fault_view(state: &ClusterState, fault: &InjectedFault) -> FaultView {
     }
 }
 
-/// Converts to the cluster state type.
 fn kind_from_api(value: FaultKind) -> chaos::FaultKind {
     match value {
         FaultKind::Kill => chaos::FaultKind::Kill,
@@ -180,7 +179,6 @@ fn kind_from_api(value: FaultKind) -> chaos::FaultKind {
     }
 }
 
-/// Converts to the API type.
 fn kind_to_api(value: chaos::FaultKind) -> FaultKind {
     match value {
         chaos::FaultKind::Kill => FaultKind::Kill,

@@ -32,10 +32,8 @@ impl ReplicatedLog for ClusterLog {
         let started = Instant::now();
         let applied = self.0.propose_until_applied(proposal.clone()).await;
         let refused = matches!(applied.outcome, Outcome::Refused(_));
-        metrics::record_proposal(
-            started.elapsed(),
-            if refused { ProposalOutcome::Refused } else { ProposalOutcome::Applied },
-        );
+        let outcome = if refused { ProposalOutcome::Refused } else { ProposalOutcome::Applied };
+        metrics::record_proposal(started.elapsed(), outcome);
         if !refused && !replayed_proposals::pauses().is_empty() {
             #[expect(clippy::disallowed_methods, reason = "nothing waits for a test's replayed proposal")]
             tokio::spawn(replay_proposal(self.0.clone(), proposal));

@@ -45,11 +45,11 @@ impl LeaderContext for Api {
     }
 
     fn read_state(&self) -> BoxFuture<'_, Arc<ClusterState>> {
-        Box::pin(async move { self.state().await })
+        Box::pin(self.state())
     }
 
     fn read_health(&self) -> BoxFuture<'_, NodeHealthMap> {
-        Box::pin(async move { self.health().await })
+        Box::pin(self.health())
     }
 
     fn start_blocker<'a>(&'a self, on: NodeId, spec: &'a VmSpec) -> BoxFuture<'a, Option<String>> {
@@ -103,9 +103,7 @@ impl LeaderContext for Api {
         vm: &'a Vm,
         from: NodeId,
     ) -> BoxFuture<'a, Result<NodeId, BoxError>> {
-        Box::pin(
-            async move { self.checker(state, health).choose_target(scheduler, vm, from).await.map_err(BoxError::from) },
-        )
+        Box::pin(async move { Ok(self.checker(state, health).choose_target(scheduler, vm, from).await?) })
     }
 
     fn migrate<'a>(&'a self, vm: &'a str, to: &'a str) -> BoxFuture<'a, Result<(), BoxError>> {

@@ -31,6 +31,8 @@ mod nodes;
 mod peers;
 mod snapshots;
 mod storage;
+#[cfg(test)]
+mod test_states;
 mod views;
 mod vms;
 

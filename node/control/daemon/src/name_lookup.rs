@@ -36,12 +36,9 @@ pub(crate) fn find_node<'a>(state: &'a ClusterState, name: &str) -> Result<&'a N
 pub(crate) fn find_host<'a>(state: &'a ClusterState, name: &str) -> Result<&'a Node, ApiError> {
     let node = find_node(state, name)?;
     if node.witness {
-        return Err(ApiError::new(
-            ErrorCode::NodeIsWitness,
-            format!("node {name} is a witness: it votes, and has neither VMs nor volumes"),
-        )
-        .node(name)
-        .todo("nothing was done; choose another node (`pollux node list`)"));
+        let message = format!("node {name} is a witness: it votes, and has neither VMs nor volumes");
+        let todo = "nothing was done; choose another node (`pollux node list`)";
+        return Err(ApiError::new(ErrorCode::NodeIsWitness, message).node(name).todo(todo));
     }
     Ok(node)
 }

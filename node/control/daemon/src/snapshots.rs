@@ -13,7 +13,7 @@ use pollux_state::{
     hotplug_ports::HotplugPorts,
     id::{NodeId, PoolId, ReplicaId, VmId, VolumeId},
     vm::{DesiredState, Disk, DiskRole, Nic, Vm, VmOwnershipPhase, VmSpec},
-    volume::{Snapshot, Volume},
+    volume::Volume,
 };
 
 use crate::{
@@ -38,11 +38,9 @@ impl Snapshots for Api {
         self.ensure_current().await?;
         let state = self.applied();
         if state.level < SNAPSHOTS_SINCE {
-            return Err(ApiError::new(
-                ErrorCode::UpgradeRequired,
-                "some nodes run an older version that does not support snapshots",
-            )
-            .todo("upgrade them first: `pollux cluster status` names them"));
+            let message = "some nodes run an older version that does not support snapshots";
+            return Err(ApiError::new(ErrorCode::UpgradeRequired, message)
+                .todo("upgrade them first: `pollux cluster status` names them"));
         }
         let (vm, volumes) = resolve_target(&state, &request)?;
         if let Ok(parts) = find_parts(&state, &request) {
@@ -88,12 +86,9 @@ impl Snapshots for Api {
             vm.filter(|vm| vm.desired == DesiredState::Running || !matches!(vm.phase, VmOwnershipPhase::Stopped { .. }))
         {
             let name = &vm.spec.name;
-            return Err(ApiError::new(
-                ErrorCode::InvalidVmState,
-                format!("VM {name} is running; its disks cannot be rolled back"),
-            )
-            .vm(name)
-            .todo(format!("run `pollux vm stop {name}` first")));
+            let message = format!("VM {name} is running; its disks cannot be rolled back");
+            let todo = format!("run `pollux vm stop {name}` first");
+            return Err(ApiError::new(ErrorCode::InvalidVmState, message).vm(name).todo(todo));
         }
         let parts = consistent_parts(&state, &request, &volumes)?;
         let reflink = self.reflink_pools(&state, &parts).await?;
@@ -112,7 +107,7 @@ impl Snapshots for Api {
         // It may take minutes, and a client that leaves must not leave half a clone.
         let api = Self(self.0.clone());
         let cloning = with_caller(Box::pin(async move { api.run_clone(request).await }));
-        let cloned = self.0.volumes().ok_or_else(starting_error)?.run_detached(cloning).await;
+        let cloned = self.worker()?.run_detached(cloning).await;
         cloned.unwrap_or_else(|| Err(ApiError::unknown("the daemon is stopping").todo("see `pollux volume list`")))
     }
 }
@@ -141,11 +136,8 @@ impl Api {
             let mut view = ClonedView { vm: None, volumes: Vec::new(), own_identity: false, left_out: Vec::new() };
             for (of, part) in volumes.iter().zip(&parts) {
                 let name = vm.map_or_else(|| request.to.clone(), |vm| clone_name(&of.name, &vm.spec.name, &request.to));
-                let clone = VolumeCommand::CloneVolume {
-                    volume: part.id,
-                    name: name.clone(),
-                    sources: sources(part, &reflink),
-                };
+                let sources = sources(part, &reflink);
+                let clone = VolumeCommand::CloneVolume { volume: part.id, name: name.clone(), sources };
                 let (_, Outcome::VolumeCreated(id)) = self.propose(clone.into()).await? else {
                     return Err(ApiError::internal("unexpected outcome of creating a volume"));
                 };
@@ -178,10 +170,8 @@ impl Api {
         let nodes: BTreeSet<NodeId> =
             replicas.filter_map(|replica| Some(state.pools.get(&replica.pool)?.node)).collect();
         let result = usage_on(&self.0, &nodes).await.into_iter();
-        let reflink: BTreeSet<PoolId> = result
-            .filter(|usage| usage.space.as_ref().is_ok_and(|space| space.shares))
-            .map(|usage| usage.pool)
-            .collect();
+        let sharing = result.filter(|usage| usage.space.as_ref().is_ok_and(|space| space.shares));
+        let reflink: BTreeSet<PoolId> = sharing.map(|usage| usage.pool).collect();
         for volume in volumes {
             let has = |id: &ReplicaId| volume.replicas.get(id).is_some_and(|replica| reflink.contains(&replica.pool));
             if !volume.set.iter().any(has) {
@@ -220,10 +210,8 @@ impl Api {
     ) -> Result<Option<Vec<String>>, ApiError> {
         let volumes = self.0.volumes().ok_or_else(starting_error)?;
         let identity = CloneIdentity::new(&spec, &of.spec, full_config, self.0.wall.now());
-        let result = identity
-            .apply(&self.applied(), &spec, volumes)
-            .await
-            .map_err(|error| ApiError::new(ErrorCode::StorageFailed, error.to_string()).vm(&spec.name))?;
+        let result = identity.apply(&self.applied(), &spec, volumes).await;
+        let result = result.map_err(|why| ApiError::new(ErrorCode::StorageFailed, why.to_string()).vm(&spec.name))?;
         let (home, desired) = (of.home, DesiredState::Stopped { force: false });
         self.propose(Command::CreateVm { spec, home, desired }).await?;
         Ok(result)
@@ -234,24 +222,13 @@ impl Api {
         let disk = |disk: &Disk| Some(Disk { volume: *volumes.get(&disk.volume)?, ..disk.clone() });
         let nics: Vec<Nic> = vm.spec.nics.iter().map(|nic| Nic { mac: self.new_mac(), ..nic.clone() }).collect();
         // The guest names its NICs after their ports.
+        let old_and_new = vm.spec.nics.iter().zip(&nics);
         let ports = vm.spec.ports.as_ref().map(|ports| HotplugPorts {
             disks: ports.disks.iter().filter_map(|(volume, port)| Some((*volumes.get(volume)?, *port))).collect(),
-            nics: vm
-                .spec
-                .nics
-                .iter()
-                .zip(&nics)
-                .filter_map(|(old, new)| Some((new.mac, *ports.nics.get(&old.mac)?)))
-                .collect(),
+            nics: old_and_new.filter_map(|(old, new)| Some((new.mac, *ports.nics.get(&old.mac)?))).collect(),
         });
-        let spec = VmSpec {
-            name: name.to_owned(),
-            disks: vm.spec.disks.iter().filter_map(disk).collect(),
-            nics,
-            ports: ports.map(Box::new),
-            ..vm.spec.clone()
-        };
-        spec.assign_ports()
+        let disks = vm.spec.disks.iter().filter_map(disk).collect();
+        VmSpec { name: name.to_owned(), disks, nics, ports: ports.map(Box::new), ..vm.spec.clone() }.assign_ports()
     }
 }
 
@@ -266,10 +243,6 @@ fn clone_name(volume: &str, vm: &str, to: &str) -> String {
         Some(rest) => format!("{to}{rest}"),
         None => format!("{to}-{volume}"),
     }
-}
-
-fn snapshot_info(volume: &Volume) -> Option<&Snapshot> {
-    volume.snapshot.as_ref()
 }
 
 fn subjects(of: &SnapshotRef) -> Subjects {
@@ -307,14 +280,12 @@ fn resolve_target<'a>(
 fn find_parts<'a>(state: &'a ClusterState, of: &SnapshotRef) -> Result<Vec<&'a Volume>, ApiError> {
     let (_, volumes) = resolve_target(state, of)?;
     let is = |it: &&Volume| {
-        snapshot_info(it).is_some_and(|it| it.label == of.name && volumes.iter().any(|volume| volume.id == it.of))
+        it.snapshot.as_ref().is_some_and(|it| it.label == of.name && volumes.iter().any(|volume| volume.id == it.of))
     };
     let parts: Vec<&Volume> = state.volumes.values().filter(is).collect();
     if parts.is_empty() {
-        let whose = of
-            .vm
-            .as_ref()
-            .map_or_else(|| format!("volume {}", of.volume.as_deref().unwrap_or_default()), |vm| format!("VM {vm}"));
+        let volume = || format!("volume {}", of.volume.as_deref().unwrap_or_default());
+        let whose = of.vm.as_ref().map_or_else(volume, |vm| format!("VM {vm}"));
         return Err(ApiError::new(ErrorCode::SnapshotNotFound, format!("{whose} has no snapshot {}", of.name))
             .about(subjects(of))
             .todo("see `pollux snapshot list`"));
@@ -332,7 +303,7 @@ fn consistent_parts<'a>(
     check_finished(of, &parts)?;
     let one_by_one = "use its volumes one by one: `--volume NAME`";
     let part = |volume: &&Volume| {
-        let part = parts.iter().find(|part| snapshot_info(part).is_some_and(|snapshot| snapshot.of == volume.id));
+        let part = parts.iter().find(|part| part.snapshot.as_ref().is_some_and(|snapshot| snapshot.of == volume.id));
         part.copied().ok_or_else(|| {
             let reason = format!("volume {} has no snapshot {}: it was attached later", volume.name, of.name);
             ApiError::new(ErrorCode::SnapshotIncomplete, reason)
@@ -342,7 +313,7 @@ fn consistent_parts<'a>(
         })
     };
     let all = volumes.iter().map(part).collect::<Result<Vec<&Volume>, ApiError>>()?;
-    let moments: BTreeSet<u64> = all.iter().filter_map(|part| Some(snapshot_info(part)?.moment)).collect();
+    let moments: BTreeSet<u64> = all.iter().filter_map(|part| Some(part.snapshot.as_ref()?.moment)).collect();
     if moments.len() > 1 {
         let reason = format!("snapshots {} of its volumes were taken at different times", of.name);
         return Err(ApiError::new(ErrorCode::SnapshotIncomplete, reason).about(subjects(of)).todo(one_by_one));
@@ -352,7 +323,7 @@ fn consistent_parts<'a>(
 
 /// Rejects a snapshot that is in progress or was abandoned, with advice on deleting it.
 fn check_finished(of: &SnapshotRef, parts: &[&Volume]) -> Result<(), ApiError> {
-    if parts.iter().all(|part| snapshot_info(part).is_some_and(|snapshot| snapshot.whole)) {
+    if parts.iter().all(|part| part.snapshot.as_ref().is_some_and(|snapshot| snapshot.whole)) {
         return Ok(());
     }
     let (whose, flag, name) = match (&of.vm, &of.volume) {
@@ -360,12 +331,10 @@ fn check_finished(of: &SnapshotRef, parts: &[&Volume]) -> Result<(), ApiError> {
         (None, volume) => ("volume", "--volume ", volume.as_deref().unwrap_or_default()),
     };
     let label = &of.name;
-    Err(ApiError::new(
-        ErrorCode::SnapshotIncomplete,
-        format!("snapshot {label} of {whose} {name} is being taken, or was never finished"),
-    )
-    .about(subjects(of))
-    .todo(format!("try again in a moment; if this persists, delete it: `pollux snapshot delete {flag}{name} {label}`")))
+    let message = format!("snapshot {label} of {whose} {name} is being taken, or was never finished");
+    Err(ApiError::new(ErrorCode::SnapshotIncomplete, message).about(subjects(of)).todo(format!(
+        "try again in a moment; if this persists, delete it: `pollux snapshot delete {flag}{name} {label}`"
+    )))
 }
 
 fn view_of(state: &ClusterState, of: &SnapshotRef) -> Result<SnapshotView, ApiError> {
@@ -373,22 +342,20 @@ fn view_of(state: &ClusterState, of: &SnapshotRef) -> Result<SnapshotView, ApiEr
 }
 
 fn view(state: &ClusterState, name: &str, parts: &[&Volume]) -> SnapshotView {
-    let source = |part: &Volume| snapshot_info(part).and_then(|snapshot| state.volumes.get(&snapshot.of));
+    let source = |part: &Volume| part.snapshot.as_ref().and_then(|snapshot| state.volumes.get(&snapshot.of));
     let user = parts.iter().find_map(|part| state.vms.get(&source(part)?.user?));
+    let volumes = parts.iter().map(|part| SnapshotVolume {
+        of: source(part).map_or_else(|| part.name.clone(), |of| of.name.clone()),
+        name: part.name.clone(),
+        size_bytes: part.size,
+        places: part.replicas.values().map(|replica| state.pool_location(replica.pool)).collect(),
+    });
     SnapshotView {
         name: name.to_owned(),
         vm: user.map(|vm| vm.spec.name.clone()),
         taken: parts.iter().map(|part| part.created).min().unwrap_or_default(),
-        usable: parts.iter().all(|part| snapshot_info(part).is_some_and(|snapshot| snapshot.whole)),
-        volumes: parts
-            .iter()
-            .map(|part| SnapshotVolume {
-                of: source(part).map_or_else(|| part.name.clone(), |of| of.name.clone()),
-                name: part.name.clone(),
-                size_bytes: part.size,
-                places: part.replicas.values().map(|replica| state.pool_location(replica.pool)).collect(),
-            })
-            .collect(),
+        usable: parts.iter().all(|part| part.snapshot.as_ref().is_some_and(|snapshot| snapshot.whole)),
+        volumes: volumes.collect(),
         frozen: None,
         pause_ms: None,
     }
@@ -398,7 +365,7 @@ fn view(state: &ClusterState, name: &str, parts: &[&Volume]) -> SnapshotView {
 fn views(state: &ClusterState) -> Vec<SnapshotView> {
     let mut together: BTreeMap<(Option<VmId>, VolumeId, &str), Vec<&Volume>> = BTreeMap::new();
     for part in state.volumes.values() {
-        let Some(snapshot) = snapshot_info(part) else { continue };
+        let Some(snapshot) = part.snapshot.as_ref() else { continue };
         let user = state.volumes.get(&snapshot.of).and_then(|of| of.user);
         let of = if user.is_some() { VolumeId(0) } else { snapshot.of };
         together.entry((user, of, &snapshot.label)).or_default().push(part);
@@ -412,7 +379,7 @@ fn views(state: &ClusterState) -> Vec<SnapshotView> {
 #[cfg(test)]
 mod tests {
     use pollux_fixtures::state::volume;
-    use pollux_state::id::Generation;
+    use pollux_state::{id::Generation, volume::Snapshot};
 
     use super::*;
 

@@ -40,15 +40,11 @@ struct DrainAttempt {
 }
 
 impl DrainAttempt {
-    /// Records a failed attempt.
     fn record_failure(&mut self, vm: &Vm, why: &str) {
         let pause = (RETRY_S << self.failures.min(8)).min(RETRY_S_MAX);
         tracing::info!(vm = vm.spec.name, why, pause, "the VM cannot leave the drained node yet");
-        *self = Self {
-            failures: self.failures + 1,
-            retry_at: Instant::now() + Duration::from_secs(pause),
-            requested: false,
-        };
+        let retry_at = Instant::now() + Duration::from_secs(pause);
+        *self = Self { failures: self.failures + 1, retry_at, requested: false };
     }
 }
 
@@ -161,11 +157,7 @@ async fn drain_step(
 /// The reason why the last migration of `vm` did not succeed.
 fn last_failure(state: &ClusterState, vm: &Vm) -> Option<String> {
     let (_, result) = state.last_migration(vm.id)?.ended.clone()?;
-    if let OperationResult::Failed { reason } = result {
-        Some(reason)
-    } else {
-        Some("its migration was cancelled".into())
-    }
+    Some(if let OperationResult::Failed { reason } = result { reason } else { "its migration was cancelled".into() })
 }
 
 async fn relocate(daemon: &dyn LeaderContext, state: &ClusterState, vm: &Vm, to: NodeId) -> Result<(), BoxError> {

@@ -145,8 +145,12 @@ struct HaRestartAttempt {
     to: Option<NodeId>,
 }
 
-/// Concurrency limits for host checks and for proposals. They are separate, so that neither blocks the other.
-struct HaRestartSemaphores {
+/// The context that the concurrent restarts of one poll share.
+struct RestartRound<'a> {
+    daemon: &'a dyn LeaderContext,
+    state: &'a ClusterState,
+    last_contact: &'a LastContacts,
+    /// Concurrency limits for host checks and for proposals. They are separate, so that neither blocks the other.
     checks: Semaphore,
     proposals: Semaphore,
 }
@@ -163,14 +167,13 @@ async fn restart(
     tried: &FailedNodes,
 ) -> Vec<HaRestartAttempt> {
     let mut scheduler = Scheduler::new(state, down.clone());
-    let permits = HaRestartSemaphores { checks: Semaphore::new(CONCURRENCY), proposals: Semaphore::new(CONCURRENCY) };
+    let (checks, proposals) = (Semaphore::new(CONCURRENCY), Semaphore::new(CONCURRENCY));
+    let round = RestartRound { daemon, state, last_contact, checks, proposals };
     let (notify, mut placed) = mpsc::channel(lost.len().max(1));
     let (mut restarts, mut restarted) = (FuturesUnordered::new(), Vec::new());
     for group in lost.chunk_by(|one, next| one.spec.priority == next.spec.priority) {
         let chosen = choose(&mut scheduler, group, tried);
-        restarts.extend(chosen.into_iter().map(|(vm, candidates)| {
-            restart_one(daemon, state, vm, candidates, last_contact, &permits, notify.clone())
-        }));
+        restarts.extend(chosen.into_iter().map(|(vm, candidates)| restart_one(&round, vm, candidates, notify.clone())));
         let mut without: BTreeSet<VmId> = group.iter().map(|vm| vm.id).collect();
         let until = Instant::now() + PLACEMENT_TIMEOUT;
         while !without.is_empty() {
@@ -187,9 +190,7 @@ async fn restart(
             }
         }
     }
-    while let Some(ended) = restarts.next().await {
-        restarted.push(ended);
-    }
+    restarted.extend(restarts.collect::<Vec<_>>().await);
     restarted
 }
 
@@ -218,62 +219,46 @@ fn choose<'a>(scheduler: &mut Scheduler<'_>, vms: &[&'a Vm], tried: &FailedNodes
 /// Restarts a VM on the first of these nodes that can start it. Reports the choice, or that there is none, as soon as
 /// it is known.
 async fn restart_one(
-    daemon: &dyn LeaderContext,
-    state: &ClusterState,
+    round: &RestartRound<'_>,
     vm: &Vm,
     candidates: Vec<NodeId>,
-    last_contact: &LastContacts,
-    permits: &HaRestartSemaphores,
     placed: mpsc::Sender<(VmId, Option<NodeId>)>,
 ) -> HaRestartAttempt {
-    let permit = permits.checks.acquire().await;
-    let target = first_fit(daemon, state, vm, candidates).await;
+    let permit = round.checks.acquire().await;
+    let target = first_fit(round, vm, candidates).await;
     drop(permit);
     // The channel has capacity for every VM, and a closed receiver no longer needs the result.
     let _ = placed.send((vm.id, target)).await;
     let without = HaRestartAttempt { vm: vm.id, from: vm.home, to: None };
     let Some(to) = target else { return without };
-    let _permit = permits.proposals.acquire().await;
-    if propose_restart(daemon, state, vm, last_contact, to).await {
-        HaRestartAttempt { to: target, ..without }
-    } else {
-        without
-    }
+    let _permit = round.proposals.acquire().await;
+    if propose_restart(round, vm, to).await { HaRestartAttempt { to: target, ..without } } else { without }
 }
 
 /// The first of these nodes that can start the VM. Only the host itself knows its files, its free memory and its QEMU.
-async fn first_fit(
-    daemon: &dyn LeaderContext,
-    state: &ClusterState,
-    vm: &Vm,
-    candidates: Vec<NodeId>,
-) -> Option<NodeId> {
+async fn first_fit(round: &RestartRound<'_>, vm: &Vm, candidates: Vec<NodeId>) -> Option<NodeId> {
     // If this many hosts are isolated, the VM's network is probably meant to be.
-    const CUT_OFF_MAX: usize = 8;
-    let mut cut_off = Vec::new();
+    const ISOLATED_MAX: usize = 8;
+    let RestartRound { daemon, state, .. } = round;
+    let mut isolated = Vec::new();
     for to in candidates {
         if let Some(why) = daemon.start_blocker(to, &vm.spec).await {
             tracing::info!(vm = vm.spec.name, node = state.name_of(to), why, "the node cannot start the VM");
         } else if daemon.is_isolated(to, &vm.spec).await {
-            cut_off.push(to);
-            if cut_off.len() == CUT_OFF_MAX {
+            isolated.push(to);
+            if isolated.len() == ISOLATED_MAX {
                 break;
             }
         } else {
             return Some(to);
         }
     }
-    cut_off.first().copied()
+    isolated.first().copied()
 }
 
 /// Gives the VM its new home, once nothing can act at the old one any more. `false`: it has none yet.
-async fn propose_restart(
-    daemon: &dyn LeaderContext,
-    state: &ClusterState,
-    vm: &Vm,
-    last_contact: &LastContacts,
-    to: NodeId,
-) -> bool {
+async fn propose_restart(round: &RestartRound<'_>, vm: &Vm, to: NodeId) -> bool {
+    let RestartRound { daemon, state, last_contact, .. } = round;
     tracing::info!(
         vm = vm.spec.name,
         to = state.name_of(to),
@@ -283,12 +268,8 @@ async fn propose_restart(
     let noticed_ms = last_seen.map_or(0, |at| u32::try_from(at.elapsed().as_millis()).unwrap_or(u32::MAX));
     let silence = HaRestartTiming { noticed_ms, ..HaRestartTiming::default() };
     let command = VmCommand::Restart { vm: vm.id, expect: vm.generation, to, term: 0, silence }.into();
-    let why = match daemon
-        .consensus()
-        .propose(daemon.proposal(command), RESTART_TIMEOUT)
-        .await
-        .map(|it| it.outcome.into_result())
-    {
+    let proposed = daemon.consensus().propose(daemon.proposal(command), RESTART_TIMEOUT).await;
+    let why = match proposed.map(|it| it.outcome.into_result()) {
         Ok(Ok(_)) => return true,
         Ok(Err(refusal)) => refusal.to_string(),
         Err(error) => error.to_string(),

@@ -146,10 +146,8 @@ pub(crate) async fn run(daemon: &dyn LeaderContext) {
             if state.replace_reason(vm).is_none() {
                 tried.replacement_wait = None;
             }
-            if !due
-                || !(wants_pair(&state, vm) || replace.is_some())
-                || pair(daemon, &state, vm, (tried.avoid, former), replace).await
-            {
+            let needs_secondary = wants_pair(&state, vm) || replace.is_some();
+            if !due || !needs_secondary || pair(daemon, &state, vm, (tried.avoid, former), replace).await {
                 continue;
             }
             if replace.is_some_and(ReplaceSecondaryReason::is_forced) {
@@ -185,10 +183,8 @@ async fn try_rejoin(
     vm: &Vm,
     former: FormerLockstepPeer,
 ) -> Option<bool> {
-    let is_wanted = vm
-        .terms
-        .second_node
-        .is_none_or(|preferred| preferred == former.node || Some(preferred) == vm.phase.owner().map(|it| it.node));
+    let owner = vm.phase.owner().map(|owner| owner.node);
+    let is_wanted = vm.terms.second_node.is_none_or(|preferred| preferred == former.node || Some(preferred) == owner);
     let changes = vm.pair.is_some() && vm.spec.memory_mib >= SWITCH_THRESHOLD_MIB;
     if !(former.reaches_owner && is_wanted && (wants_pair(state, vm) || changes)) {
         return None;

@@ -11,7 +11,6 @@
 
 use std::{
     fs::{self, File},
-    io,
     path::{Path, PathBuf},
 };
 
@@ -79,10 +78,8 @@ pub fn finish(dir: &StateDir) -> Result<(), StateDirError> {
 
 fn move_part(from: &StateDir, to: &StateDir, part: &str) -> Result<(), StateDirError> {
     let (from, to) = (from.join(part), to.join(part));
-    match fs::rename(&from, &to) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(io_error(&from, error)),
-        _ => sync_dir(to.parent().unwrap_or(&to)),
-    }
+    ignore_not_found(fs::rename(&from, &to)).map_err(|source| io_error(&from, source))?;
+    sync_dir(to.parent().unwrap_or(&to))
 }
 
 fn sync_dir(path: &Path) -> Result<(), StateDirError> {

@@ -264,13 +264,8 @@ impl StateDir {
     /// [`StateDirError::InUse`]: another process has it.
     pub fn lock(&self) -> Result<File, StateDirError> {
         let path = self.0.join("lock");
-        let file = OpenOptions::new()
-            .write(true)
-            .create(true)
-            .truncate(false)
-            .mode(0o600)
-            .open(&path)
-            .map_err(|source| io_error(&path, source))?;
+        let opened = OpenOptions::new().write(true).create(true).truncate(false).mode(0o600).open(&path);
+        let file = opened.map_err(|source| io_error(&path, source))?;
         match flock(&file, FlockOperation::NonBlockingLockExclusive) {
             Ok(()) => Ok(file),
             Err(rustix::io::Errno::WOULDBLOCK) => Err(StateDirError::InUse(self.0.clone())),
@@ -292,10 +287,7 @@ pub fn write_json<T: Serialize>(path: &Path, value: &T) -> Result<(), StateDirEr
         file.write_all(&text)?;
         file.sync_all()?;
         fs::rename(&fresh, path)?;
-        match path.parent() {
-            Some(parent) => File::open(parent)?.sync_all(),
-            None => Ok(()),
-        }
+        path.parent().map_or(Ok(()), |parent| File::open(parent)?.sync_all())
     };
     write().map_err(|source| io_error(path, source))
 }

@@ -8,7 +8,8 @@
 //! ```
 //!
 //! Offsets continue across migrations, like the console log, so a client can reattach at its last offset and miss
-//! nothing. Input not acknowledged by [`News::Taken`] has not reached the guest, and is resent after a migration.
+//! nothing. Input not acknowledged by [`ConsoleEvent::Taken`] has not reached the guest, and is resent after a
+//! migration.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
@@ -149,11 +150,7 @@ mod tests {
         {
             assert_eq!(ConsoleFrame::decode(garbage), Err(BadConsoleFrame(garbage.len())), "{garbage:?}");
         }
-        let newer = [b"\x02".as_slice(), br#"{"news":"resized","columns":80}"#].concat();
-        assert_eq!(
-            ConsoleFrame::decode(&newer),
-            Ok(ConsoleFrame::Event(ConsoleEvent::Unknown)),
-            "a newer daemon's event is not an error"
-        );
+        let newer = ConsoleFrame::decode(b"\x02{\"news\":\"resized\",\"columns\":80}");
+        assert_eq!(newer, Ok(ConsoleFrame::Event(ConsoleEvent::Unknown)), "a newer daemon's event is not an error");
     }
 }

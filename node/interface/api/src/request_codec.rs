@@ -1,7 +1,5 @@
 //! Decoding of requests, and encoding of their paths.
 
-use std::fmt::Write as _;
-
 use serde::{Deserialize, de::DeserializeOwned};
 use serde_json::{Map, Value};
 
@@ -79,16 +77,9 @@ fn invalid_body(error: &serde_json::Error) -> ApiError {
 /// Percent-encodes a name as one path segment, so that user input cannot become another path or a query.
 #[must_use]
 pub fn segment(name: &str) -> String {
-    let mut text = String::with_capacity(name.len());
-    for byte in name.bytes() {
-        if byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_') {
-            text.push(char::from(byte));
-        } else {
-            // Writing to a string cannot fail.
-            let _ = write!(text, "%{byte:02X}");
-        }
-    }
-    text
+    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_');
+    let encode = |byte| if is_plain(byte) { String::from(char::from(byte)) } else { format!("%{byte:02X}") };
+    name.bytes().map(encode).collect()
 }
 
 #[cfg(test)]

@@ -76,13 +76,8 @@ impl PinnedCaVerifier {
     ) -> Result<(), Error> {
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(trusted);
-        verify_server_cert_signed_by_trust_anchor(
-            &ParsedCertificate::try_from(leaf)?,
-            &roots,
-            chain,
-            now,
-            self.algorithms.all,
-        )
+        let leaf = ParsedCertificate::try_from(leaf)?;
+        verify_server_cert_signed_by_trust_anchor(&leaf, &roots, chain, now, self.algorithms.all)
     }
 
     /// Verifies a certificate that the cluster did not issue.
@@ -202,13 +197,8 @@ mod tests {
         let key = ApiKey::new(ApiKeySecret::random().unwrap(), b"");
         let verifier = PinnedCaVerifier { key, algorithms: provider().signature_verification_algorithms };
         let verify = |trusted: &CertificateDer<'_>, name: &str, now| {
-            verifier.verify_foreign(
-                &leaf,
-                &[],
-                vec![trusted.clone()],
-                &name.try_into().unwrap(),
-                UnixTime::since_unix_epoch(now),
-            )
+            let now = UnixTime::since_unix_epoch(now);
+            verifier.verify_foreign(&leaf, &[], vec![trusted.clone()], &name.try_into().unwrap(), now)
         };
         assert_eq!(verify(&leaf, "n1", NOW), Ok(()));
         assert_eq!(verify(&other, "n1", NOW), Err(CertificateError::UnknownIssuer.into()));
@@ -235,13 +225,8 @@ mod tests {
         assert!(!trusts(&credential(2, &ours), NOW), "anybody can show the right authority");
 
         let names = ["n1".to_owned(), "192.0.2.1".to_owned()];
-        assert!(
-            !node.needs_renewal(&names, &ours, NOW + 180 * DAY) && node.needs_renewal(&names, &ours, NOW + 183 * DAY)
-        );
-        assert!(
-            node.needs_renewal(&names[..1], &ours, NOW)
-                && node.needs_renewal(&names, &theirs, NOW)
-                && node.needs_renewal(&names, &ours, NOW - DAY)
-        );
+        let is_due = |now| node.needs_renewal(&names, &ours, now);
+        assert!(!is_due(NOW + 180 * DAY) && is_due(NOW + 183 * DAY) && is_due(NOW - DAY));
+        assert!(node.needs_renewal(&names[..1], &ours, NOW) && node.needs_renewal(&names, &theirs, NOW));
     }
 }

@@ -12,24 +12,14 @@ pub(crate) fn rate(text: &str) -> Result<u64, CliError> {
     if plain.chars().all(|letter| letter.is_ascii_digit() || letter == '.') {
         return Err(help());
     }
-    let rate = match plain.strip_suffix("bit") {
-        Some(bits) => bits.parse::<PrefixedBitCount>().map_err(|()| help())?.0 / 8,
-        None => plain.parse::<ByteSize>().map_err(|_| help())?.as_u64(),
+    // A bit count has the same prefixes as a byte size.
+    let (size, units_per_byte) = match plain.strip_suffix("bit") {
+        Some(bits) if bits.ends_with(|letter: char| letter.is_ascii_alphabetic()) => (format!("{bits}B"), 8),
+        Some(bits) => (bits.to_owned(), 8),
+        None => (plain.to_owned(), 1),
     };
+    let rate = size.parse::<ByteSize>().map_err(|_| help())?.as_u64() / units_per_byte;
     if rate == 0 { Err(help()) } else { Ok(rate) }
-}
-
-/// A bit count with a unit prefix, parsed like a byte size.
-struct PrefixedBitCount(u64);
-
-impl std::str::FromStr for PrefixedBitCount {
-    type Err = ();
-
-    fn from_str(text: &str) -> Result<Self, ()> {
-        let unit =
-            if text.ends_with(|letter: char| letter.is_ascii_alphabetic()) { format!("{text}B") } else { text.into() };
-        unit.parse::<ByteSize>().map(|size| Self(size.as_u64())).map_err(|_| ())
-    }
 }
 
 /// Formats a rate with a suitable unit.

@@ -7,6 +7,7 @@ use std::{collections::BTreeMap, net::SocketAddr, path::PathBuf, time::Duration}
 
 use clap::{Args, Subcommand};
 use pollux_api::{ClusterView, FailoverView, FailoversView, TokenRequest, TokenView};
+use pollux_display::vm::unprotected;
 use pollux_state_dir::{
     DEFAULT_DIR,
     bootstrap::{self, ClusterInitError, ClusterInitReport},
@@ -86,7 +87,7 @@ pub(crate) async fn run(context: &CliContext, verb: ClusterCommand) -> Result<()
     match verb {
         ClusterCommand::Init(verb) => init(context.format, &verb),
         ClusterCommand::Token(verb) => token(context, verb).await,
-        ClusterCommand::Status => status(context).await,
+        ClusterCommand::Status => context.show_read(&context.client.cluster().await?, status_text),
         ClusterCommand::ShareKey { with } => share_key(context, &with).await,
         ClusterCommand::Recover(verb) => Box::pin(recover::run(context, verb)).await,
         ClusterCommand::PauseHealing(verb) => healing::pause(context, &verb).await,
@@ -126,30 +127,21 @@ async fn token(context: &CliContext, verb: JoinTokenArgs) -> Result<(), CliError
     let token = context.client.create_token(&request).await?;
     if context.format == OutputFormat::Table {
         // Standard output holds only the token, so that `$(pollux cluster token --node n2)` works.
-        note(&format!(
-            "join token for {} {}, one use within {}:",
-            if token.witness { "witness" } else { "node" },
-            token.node,
-            format_ms(request.ttl_s.saturating_mul(1000))
-        ));
+        let (role, ttl) = (if token.witness { "witness" } else { "node" }, request.ttl_s.saturating_mul(1000));
+        note(&format!("join token for {role} {}, one use within {}:", token.node, format_ms(ttl)));
     }
     show(context.format, &token, |token: &TokenView| format!("{}\n", token.token))
 }
 
 async fn share_key(context: &CliContext, with: &str) -> Result<(), CliError> {
-    match context.client.give_key(with).await {
-        Ok(node) => show(context.format, &node, |node| {
-            format!(
-                "{0} has the cluster's CA key. Restart its daemon so that hosts can join through it: `systemctl restart pollux` on {0}\n",
-                node.name
-            )
-        }),
-        Err(error) => Err(suggest::for_node(&context.client, with, error).await),
-    }
-}
-
-async fn status(context: &CliContext) -> Result<(), CliError> {
-    context.show_read(&context.client.cluster().await?, status_text)
+    let node = suggest::or_similar_node(&context.client, with, context.client.give_key(with).await).await?;
+    show(context.format, &node, |node| {
+        format!(
+            "{0} has the cluster's CA key. Restart its daemon so that hosts can join through it: `systemctl \
+             restart pollux` on {0}\n",
+            node.name
+        )
+    })
 }
 
 fn status_text(cluster: &ClusterView) -> String {
@@ -160,7 +152,6 @@ fn status_text(cluster: &ClusterView) -> String {
     };
     let leader = cluster.leader.as_deref().unwrap_or("none");
     let quorum = match (cluster.quorum, cluster.may_lose) {
-        (true, Some(1)) => "quorum; 1 more may be lost".to_owned(),
         (true, Some(0)) => "quorum; none may be lost".to_owned(),
         (true, Some(many)) => format!("quorum; {many} more may be lost"),
         (true, None) => "quorum".to_owned(),
@@ -180,13 +171,9 @@ fn status_text(cluster: &ClusterView) -> String {
         ("vms", format!("{}, {} of them running", cluster.vms, cluster.vms_running)),
         ("failover", last_failovers(&cluster.failovers, now_ms())),
     ];
-    rows.extend(
-        cluster.unprotected.map(|time| ("unprotected", format!("{}, of all VMs", crate::vm::view::unprotected(time)))),
-    );
+    rows.extend(cluster.unprotected.map(|time| ("unprotected", format!("{}, of all VMs", unprotected(time)))));
     rows.push(("answered by", format!("{}, log applied up to {}{as_of}", cluster.answered_by, cluster.applied)));
-    let mut text = list(rows);
-    text.push('\n');
-    text.push_str(&node::node_table(&cluster.nodes));
+    let mut text = format!("{}\n{}", list(rows), node::node_table(&cluster.nodes));
     for problem in &cluster.problems {
         text.push_str(&format!("\nproblem: {}\n  to do: {}\n", problem.what, problem.todo));
     }
@@ -235,40 +222,19 @@ fn last_failovers(FailoversView { lockstep, restart }: &FailoversView, now: u64)
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use super::*;
-    use pollux_api::{Health, LogState, NodeRole, NodeView, Problem};
+    use pollux_api::{Health, NodeView, Problem};
 
     fn node(name: &str, health: Health, silent_ms: u64) -> NodeView {
         NodeView {
-            ca_key: false,
-            id: 1,
             name: name.into(),
             address: format!("192.0.2.1{}:7700", name.trim_start_matches('n')),
-            incarnation: 4,
-            role: NodeRole::Voter,
             leader: name == "n1",
-            witness: false,
             health,
             silent_ms: Some(silent_ms),
-            log: LogState::Ok,
-            log_trouble: String::new(),
-            version: "0.1.0".into(),
-            level: 1,
             qemu: "Debian 1:10.0.2+ds-2+deb13u1~bpo12+1".into(),
-            accelerator: "tcg".into(),
-            memory_mib: 8192,
-            uefi: String::new(),
-            secure_boot: String::new(),
-            tpm: false,
-            processors: 4,
-            bridges: vec!["br0".into()],
-            kernel: "6.12.0".into(),
-            tracking: "ok".into(),
-            lacks: Vec::new(),
-            labels: Vec::new(),
-            drain: None,
-            refused: None,
+            ..pollux_fixtures::api_views::node()
         }
     }
 
@@ -283,7 +249,7 @@ mod tests {
         assert!(text.contains("witness w3 is the leader"), "{text}");
     }
 
-    fn degraded_cluster() -> ClusterView {
+    pub(crate) fn degraded_cluster() -> ClusterView {
         ClusterView {
             id: "4f".repeat(16),
             healthy: false,

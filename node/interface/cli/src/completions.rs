@@ -4,7 +4,7 @@
 //! `--names`, which [`name_completion`] handles; elsewhere it falls back to static completion.
 
 use clap::{Args, CommandFactory, ValueEnum};
-use clap_complete::shells;
+use clap_complete::Shell;
 
 use super::{Cli, CliContext, exit::CliError, name_completion, output};
 
@@ -91,30 +91,28 @@ pub(crate) async fn run(context: &CliContext, verb: &CompletionsArgs) -> Result<
 }
 
 fn script(shell: CompletionShell) -> String {
-    let script = generate(shell);
     match shell {
-        CompletionShell::Bash => script.replace("complete -F _pollux ", "complete -F _pollux_or_names ") + BASH,
+        CompletionShell::Bash => {
+            generate(Shell::Bash).replace("complete -F _pollux ", "complete -F _pollux_or_names ") + BASH
+        }
         CompletionShell::Zsh => {
             // The colon in a value's name would end it.
-            let script = VALUES_WITH_COLON.iter().fold(script, |script, value| {
+            let script = VALUES_WITH_COLON.iter().fold(generate(Shell::Zsh), |script, value| {
                 script.replace(&format!(":{value}:"), &format!(":{}:", value.replace(':', "\\:")))
             });
             // The script runs when loaded, so its helpers must be defined first.
             let begins = "\n_pollux() {";
             script.replace(":_default'", ":_pollux_names'").replacen(begins, &format!("{ZSH}{begins}"), 1)
         }
-        CompletionShell::Fish => script.replace(" -r\n", " -r -f -a '(__pollux_names_or_files)'\n") + FISH,
+        CompletionShell::Fish => {
+            generate(Shell::Fish).replace(" -r\n", " -r -f -a '(__pollux_names_or_files)'\n") + FISH
+        }
     }
 }
 
-fn generate(shell: CompletionShell) -> String {
-    let (mut command, mut script) = (Cli::command(), Vec::new());
-    let name = command.get_name().to_owned();
-    match shell {
-        CompletionShell::Bash => clap_complete::generate(shells::Bash, &mut command, name, &mut script),
-        CompletionShell::Zsh => clap_complete::generate(shells::Zsh, &mut command, name, &mut script),
-        CompletionShell::Fish => clap_complete::generate(shells::Fish, &mut command, name, &mut script),
-    }
+fn generate(shell: Shell) -> String {
+    let mut script = Vec::new();
+    clap_complete::generate(shell, &mut Cli::command(), "pollux", &mut script);
     String::from_utf8_lossy(&script).into_owned()
 }
 

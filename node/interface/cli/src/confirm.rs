@@ -1,11 +1,8 @@
 //! Confirmation prompts: the user types the name of the affected object.
 
-use std::io::{self, BufRead, IsTerminal};
+use std::io::{self, IsTerminal};
 
-use super::{
-    exit::{CliError, CliExit},
-    output::note,
-};
+use super::{exit::CliError, output::note};
 
 /// Announces `what` and prompts for the `name` of a `kind` of object. Without a terminal `--yes` is required, and
 /// `once` says when to add it.
@@ -17,9 +14,6 @@ pub(super) fn confirm(what: &str, kind: &str, name: &str, once: &str) -> Result<
     }
     note(&format!("To continue, type the name of the {kind} ({name}):"));
     let mut typed = String::new();
-    io::stdin()
-        .lock()
-        .read_line(&mut typed)
-        .map_err(|error| CliError::new(CliExit::Internal, format!("cannot read from the terminal: {error}")))?;
+    io::stdin().read_line(&mut typed).map_err(|error| CliError::cannot("read from the terminal", error))?;
     if typed.trim() == name { Ok(()) } else { Err(CliError::usage("the name does not match; nothing was done")) }
 }

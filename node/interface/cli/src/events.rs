@@ -108,15 +108,8 @@ mod tests {
 
     fn event(number: u64) -> EventView {
         let text = format!("VM web starts on n{number}");
-        EventView {
-            user: None,
-            number,
-            at: 1_700_000_000_000,
-            node: None,
-            vm: Some("web".into()),
-            operation: None,
-            text,
-        }
+        let vm = Some("web".into());
+        EventView { user: None, number, at: 1_700_000_000_000, node: None, vm, operation: None, text }
     }
 
     /// A cluster that remembers events 8 to 10.
@@ -154,9 +147,7 @@ mod tests {
         assert_eq!(lines[0], serde_json::json!({ "gap": { "after": 5, "first": 8, "missed": 2 } }));
         assert_eq!(lines[1..].iter().map(|line| line["number"].as_u64().unwrap()).collect::<Vec<_>>(), [8, 9, 10]);
         assert!(render_events(OutputFormat::Yaml, &found, Some(5)).unwrap().starts_with("---\ngap:\n"));
-        assert!(
-            !render_events(OutputFormat::Table, &retained_events(Some(7)), Some(7)).unwrap().contains("--"),
-            "nothing is missing"
-        );
+        let complete = render_events(OutputFormat::Table, &retained_events(Some(7)), Some(7)).unwrap();
+        assert!(!complete.contains("--"), "nothing is missing");
     }
 }

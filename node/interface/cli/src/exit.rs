@@ -1,7 +1,7 @@
 //! CLI exit codes: one per kind of failure, so that scripts can tell them apart. For an operation that was followed to
 //! its end, such as a migration, the code comes from [`conclude`](super::follow::report_result).
 
-use std::fmt::{Display, Write as _};
+use std::fmt::Display;
 
 use pollux_api::{ApiError, ErrorCode, ErrorKind, Subjects};
 use pollux_wire::rpc_error_codes::error_chain;
@@ -46,7 +46,6 @@ impl CliExit {
         Self::Interrupted,
     ];
 
-    /// The numeric exit code.
     pub(crate) const fn code(self) -> u8 {
         self as u8
     }
@@ -106,11 +105,7 @@ impl CliExit {
 
     /// All codes as text, one per line.
     pub(crate) fn table() -> String {
-        Self::all().fold(String::new(), |mut text, (code, meaning)| {
-            // Writing to a string cannot fail.
-            let _ = writeln!(text, "{code:>5}  {meaning}");
-            text
-        })
+        Self::all().map(|(code, meaning)| format!("{code:>5}  {meaning}\n")).collect()
     }
 }
 
@@ -148,6 +143,11 @@ impl CliError {
 
     pub(crate) fn usage(message: impl Into<String>) -> Self {
         Self::new(CliExit::Usage, message)
+    }
+
+    /// An internal failure: "cannot `action`: `cause`".
+    pub(crate) fn cannot(action: impl Display, cause: impl Display) -> Self {
+        Self::new(CliExit::Internal, format!("cannot {action}: {cause}"))
     }
 
     /// A usage failure from the error of a parser.
@@ -211,14 +211,8 @@ mod tests {
 
     #[test]
     fn every_kind_of_api_error_has_its_own_status_and_exit_code() {
-        let kinds = [
-            ErrorKind::Invalid,
-            ErrorKind::NotFound,
-            ErrorKind::Conflict,
-            ErrorKind::Unavailable,
-            ErrorKind::Unknown,
-            ErrorKind::Internal,
-        ];
+        use ErrorKind::{Conflict, Internal, Invalid, NotFound, Unavailable, Unknown};
+        let kinds = [Invalid, NotFound, Conflict, Unavailable, Unknown, Internal];
         let codes: Vec<(u16, u8)> = kinds.iter().map(|&kind| (kind.status(), CliExit::from(kind).code())).collect();
         assert_eq!(codes, [(400, 2), (404, 3), (409, 4), (503, 5), (504, 6), (500, 1)]);
         for kind in kinds {

@@ -14,7 +14,7 @@ use pollux_http::client::Client;
 
 use super::{
     exit::{CliError, CliExit},
-    output::{OutputFormat, bytes, format_ms, note, show},
+    output::{OutputFormat, bytes, format_ms, note, pluralize, show},
     polling::{PollingTimeLimit, poll_until, record_view, unless_interrupted},
 };
 
@@ -104,55 +104,14 @@ impl MigrationProgress {
     }
 }
 
-/// Display for the progress.
-enum ProgressDisplay {
-    Bar(ProgressBar),
-    Lines,
+/// A progress bar on standard error, if that is a terminal.
+pub(crate) fn terminal_bar(template: &str, length: Option<u64>) -> Option<ProgressBar> {
+    let style = ProgressStyle::with_template(template).ok().filter(|_| io::stderr().is_terminal())?;
+    Some(ProgressBar::with_draw_target(length, ProgressDrawTarget::stderr()).with_style(style.progress_chars("=> ")))
 }
 
-impl ProgressDisplay {
-    fn open() -> Self {
-        if !io::stderr().is_terminal() {
-            return Self::Lines;
-        }
-        let bar = ProgressBar::with_draw_target(Some(BAR_LENGTH), ProgressDrawTarget::stderr());
-        if let Ok(style) = ProgressStyle::with_template("{prefix} [{bar:24}] {wide_msg}") {
-            bar.set_style(style.progress_chars("=> "));
-        }
-        Self::Bar(bar)
-    }
-
-    fn begin(&self, operation: &OperationView) {
-        let title = format!("{} {} -> {}", operation.vm, operation.from, operation.to);
-        match self {
-            Self::Bar(bar) => {
-                bar.set_prefix(title);
-                bar.set_message(operation.phase.clone());
-            }
-            Self::Lines => note(&format!("{title}: {}", initial_phase(operation))),
-        }
-    }
-
-    fn update(&self, operation: &OperationView, progress: &MigrationProgress, entered: bool) {
-        let Some(latest) = &operation.progress else { return };
-        match self {
-            Self::Bar(bar) => {
-                bar.set_message(progress.text(latest));
-                bar.set_position(progress.thousandths);
-            }
-            Self::Lines if entered => {
-                note(&format!("{} {} -> {}: {}", operation.vm, operation.from, operation.to, progress.text(latest)));
-            }
-            Self::Lines => {}
-        }
-    }
-
-    fn close(&self) {
-        match self {
-            Self::Bar(bar) => bar.finish_and_clear(),
-            Self::Lines => {}
-        }
-    }
+fn title(operation: &OperationView) -> String {
+    format!("{} {} -> {}", operation.vm, operation.from, operation.to)
 }
 
 /// First phase of a migration, before its source reports progress.
@@ -170,11 +129,16 @@ pub(crate) async fn follow(client: &Client, first: OperationView) -> Result<Oper
     if first.kind == OperationKind::Drain {
         return unless_interrupted(drain::wait_for_end(client, first), || detached(&id)).await;
     }
-    let screen = ProgressDisplay::open();
-    screen.begin(&first);
-    let end = unless_interrupted(wait_for_end(client, first, &screen), || detached(&id));
-    let end = end.await;
-    screen.close();
+    let bar = terminal_bar("{prefix} [{bar:24}] {wide_msg}", Some(BAR_LENGTH));
+    match &bar {
+        Some(bar) => {
+            bar.set_prefix(title(&first));
+            bar.set_message(first.phase.clone());
+        }
+        None => note(&format!("{}: {}", title(&first), initial_phase(&first))),
+    }
+    let end = unless_interrupted(wait_for_end(client, first, bar.as_ref()), || detached(&id)).await;
+    bar.iter().for_each(ProgressBar::finish_and_clear);
     end
 }
 
@@ -186,16 +150,20 @@ fn detached(id: &str) -> CliError {
 async fn wait_for_end(
     client: &Client,
     first: OperationView,
-    screen: &ProgressDisplay,
+    bar: Option<&ProgressBar>,
 ) -> Result<OperationView, CliError> {
     let (id, mut progress, mut seen) = (first.id.clone(), MigrationProgress::default(), None);
-    let poll = async |wait| {
-        let tagged = client.operation_after(&id, seen.as_ref(), wait).await;
-        tagged.map(|tagged| record_view(&mut seen, tagged))
-    };
+    let poll = async |wait| client.operation_after(&id, seen.as_ref(), wait).await.map(|it| record_view(&mut seen, it));
     let check = |now: &OperationView| {
         let entered = now.progress.as_ref().is_some_and(|latest| progress.update(latest));
-        screen.update(now, &progress, entered);
+        match (&now.progress, bar) {
+            (Some(latest), Some(bar)) => {
+                bar.set_message(progress.text(latest));
+                bar.set_position(progress.thousandths);
+            }
+            (Some(latest), None) if entered => note(&format!("{}: {}", title(now), progress.text(latest))),
+            _ => {}
+        }
         now.result.is_some().then(|| now.clone())
     };
     poll_until(first, PollingTimeLimit::Unlimited, poll, check).await.map_err(|error| {
@@ -214,7 +182,7 @@ pub(crate) fn short(id: &str) -> &str {
 /// Prints an operation's result, and maps anything but success to its exit code.
 pub(crate) fn report_result(format: OutputFormat, operation: &OperationView) -> Result<(), CliError> {
     show(format, &summary(operation), |_| match operation.result {
-        Some(OperationResult::Succeeded) => success_text(operation).unwrap_or_default(),
+        Some(OperationResult::Succeeded) => success_text(operation),
         Some(OperationResult::Failed | OperationResult::Cancelled) | None => String::new(),
     })?;
     let subject = match operation.kind {
@@ -245,40 +213,29 @@ pub(crate) fn summary(operation: &OperationView) -> serde_json::Value {
     value
 }
 
-pub(crate) fn success_text(operation: &OperationView) -> Option<String> {
+pub(crate) fn success_text(operation: &OperationView) -> String {
+    let OperationView { vm, from, to, .. } = operation;
     if operation.kind == OperationKind::Drain {
         let except = match &*operation.left.join(", ") {
             "" => String::new(),
             there => format!(" except for {there}"),
         };
-        return Some(format!(
-            "{0} is drained{except}; it takes no VMs until `pollux node undrain {0}`\n",
-            operation.vm
-        ));
+        return format!("{vm} is drained{except}; it takes no VMs until `pollux node undrain {vm}`\n");
     }
     if operation.kind == OperationKind::MoveVolume {
-        let OperationView { vm: volume, from, to, .. } = operation;
-        return Some(format!("the replica of volume {volume} has migrated from {from} to {to}\n"));
+        return format!("the replica of volume {vm} has migrated from {from} to {to}\n");
     }
     let Some(report) = operation.report.as_ref() else {
-        let OperationView { vm, from, to, .. } = operation;
-        return Some(format!("{vm} has migrated from {from} to {to}; it is still stopped\n"));
+        return format!("{vm} has migrated from {from} to {to}; it is still stopped\n");
     };
     let slowed = match report.throttle_percent {
         0 => String::new(),
         percent => format!("; the guest was throttled by up to {percent} % during the migration"),
     };
-    Some(format!(
-        "{} runs on {}: paused for {} ms ({}); {} round{} and {} on the wire in {}{slowed}\n",
-        operation.vm,
-        operation.to,
-        report.pause_ms,
-        pause_breakdown(&report.parts),
-        report.rounds,
-        if report.rounds == 1 { "" } else { "s" },
-        bytes(report.wire_bytes),
-        format_ms(report.total_ms),
-    ))
+    let pause = format!("{} ms ({})", report.pause_ms, pause_breakdown(&report.parts));
+    let rounds = pluralize(report.rounds.into(), "round");
+    let (sent, time) = (bytes(report.wire_bytes), format_ms(report.total_ms));
+    format!("{vm} runs on {to}: paused for {pause}; {rounds} and {sent} on the wire in {time}{slowed}\n")
 }
 
 /// Phases of a pause. Phases joined by a bar overlap.
@@ -288,63 +245,54 @@ pub(crate) fn pause_breakdown(parts: &PauseView) -> String {
         // A lockstep migration, which only measures the load.
         return format!("load {} ms", ms(parts.load_us));
     }
-    format!(
-        "stop {}, last pages {} | state {}, commit {} | load {}, continue {} ms",
-        ms(parts.stop_us),
-        ms(parts.pages_us),
-        ms(parts.save_us),
-        ms(parts.commit_us),
-        ms(parts.load_us),
-        ms(parts.resume_us)
-    )
+    let [stop, pages, save, commit, load, resume] =
+        [parts.stop_us, parts.pages_us, parts.save_us, parts.commit_us, parts.load_us, parts.resume_us].map(ms);
+    format!("stop {stop}, last pages {pages} | state {save}, commit {commit} | load {load}, continue {resume} ms")
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn news(phase: &str, round: u32, sent_bytes: u64, pages_left: u64) -> ProgressView {
+    fn report(phase: &str, round: u32, sent_bytes: u64, pages_left: u64) -> ProgressView {
         ProgressView { phase: phase.into(), round, sent_bytes, pages_left, ..ProgressView::default() }
     }
 
     #[test]
     fn progress_never_goes_backwards() {
         let mut shown = MigrationProgress::default();
-        assert!(shown.update(&news("copying", 1, 900 * PAGE_BYTES, 100)), "a phase begins");
+        assert!(shown.update(&report("copying", 1, 900 * PAGE_BYTES, 100)), "a phase begins");
         assert_eq!((shown.phase_name(), shown.thousandths), ("copying", 900));
 
-        assert!(!shown.update(&news("copying", 2, 950 * PAGE_BYTES, 950)), "the next round has much to do again");
+        assert!(!shown.update(&report("copying", 2, 950 * PAGE_BYTES, 950)), "the next round has much to do again");
         assert_eq!((shown.round, shown.thousandths), (2, 900));
 
-        assert!(!shown.update(&news("preparing", 1, 10, 5)), "another node answers with an old view");
+        assert!(!shown.update(&report("preparing", 1, 10, 5)), "another node answers with an old view");
         assert_eq!((shown.phase_name(), shown.round, shown.sent_bytes), ("copying", 2, 950 * PAGE_BYTES));
 
-        assert!(
-            !shown.update(&news("tidying", 3, 950 * PAGE_BYTES, 0)),
-            "an unknown phase from a newer daemon is not a step back"
-        );
+        assert!(!shown.update(&report("tidying", 3, 950 * PAGE_BYTES, 0)), "a newer daemon's phase is no step back");
         assert_eq!((shown.phase_name(), shown.thousandths), ("copying", BAR_LENGTH - 1), "full only when it has ended");
     }
 
     #[test]
     fn volumes_come_first_and_are_not_counted_as_memory() {
         let mut shown = MigrationProgress::default();
-        let first = news("mirroring", 0, 0, 1000);
+        let first = report("mirroring", 0, 0, 1000);
         assert!(shown.update(&first), "a phase begins");
         assert_eq!(shown.text(&first), "mirroring volumes  0 B copied, 3.9 MiB left");
-        assert!(!shown.update(&news("mirroring", 0, 900 * PAGE_BYTES, 100)));
+        assert!(!shown.update(&report("mirroring", 0, 900 * PAGE_BYTES, 100)));
         assert_eq!(shown.thousandths, 900);
-        assert!(shown.update(&news("comparing", 0, 1000 * PAGE_BYTES, 0)));
-        assert!(shown.update(&news("copying", 1, 10 * PAGE_BYTES, 90)));
+        assert!(shown.update(&report("comparing", 0, 1000 * PAGE_BYTES, 0)));
+        assert!(shown.update(&report("copying", 1, 10 * PAGE_BYTES, 90)));
         assert_eq!((shown.sent_bytes, shown.thousandths), (10 * PAGE_BYTES, 100), "memory progress starts from zero");
-        assert!(!shown.update(&news("mirroring", 0, 900 * PAGE_BYTES, 100)), "an old view");
+        assert!(!shown.update(&report("mirroring", 0, 900 * PAGE_BYTES, 100)), "an old view");
         assert_eq!(shown.phase_name(), "copying");
     }
 
     #[test]
     fn the_line_beside_the_bar_says_what_matters() {
         let mut shown = MigrationProgress::default();
-        let mut latest = news("copying", 2, 300 << 20, 4000);
+        let mut latest = report("copying", 2, 300 << 20, 4000);
         latest.wire_bytes = 80 << 20;
         latest.mib_per_s = 412.4;
         latest.dirty_pages_per_s = 2560;

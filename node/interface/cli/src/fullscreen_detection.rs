@@ -48,9 +48,7 @@ impl FullscreenDetector {
                     self.is_fullscreen &= self.lines < LINE_MODE_FEEDS;
                     EscapeSequenceState::Text
                 }
-                (EscapeSequenceState::Text | EscapeSequenceState::Escape | EscapeSequenceState::Sequence(_), _) => {
-                    EscapeSequenceState::Text
-                }
+                _ => EscapeSequenceState::Text,
             };
         }
     }

@@ -166,8 +166,7 @@ pub(crate) async fn run(format: OutputFormat, verb: LabCommand) -> Result<(), Cl
 
 /// The path of this executable, for other processes to run.
 pub(super) fn program() -> Result<PathBuf, CliError> {
-    std::env::current_exe()
-        .map_err(|error| CliError::new(CliExit::Internal, format!("cannot find the path of this program: {error}")))
+    std::env::current_exe().map_err(|error| CliError::cannot("find the path of this program", error))
 }
 
 fn up(format: OutputFormat, verb: Up) -> Result<(), CliError> {
@@ -183,9 +182,7 @@ fn up(format: OutputFormat, verb: Up) -> Result<(), CliError> {
 /// Replaces this process with the command, so signals, terminal and exit code pass through.
 fn exec(verb: &Exec) -> Result<(), CliError> {
     let mut command = Lab::open(&verb.lab.name)?.host(&verb.host)?.command(&verb.command);
-    let error = command.exec();
-    Err(CliError::new(CliExit::Internal, format!("cannot run `ip netns exec`: {error}"))
-        .todo("install the package iproute2"))
+    Err(CliError::cannot("run `ip netns exec`", command.exec()).todo("install the package iproute2"))
 }
 
 fn on_node(
@@ -213,25 +210,20 @@ fn show_status(format: OutputFormat, status: &LabStatus) -> Result<(), CliError>
 }
 
 fn status_text(status: &LabStatus) -> String {
-    let mut text = list([
+    let summary = list([
         ("lab", status.name.to_string()),
         ("files", status.dir.display().to_string()),
         ("cut", if status.cuts.is_empty() { "nothing".to_owned() } else { status.cuts.join(", ") }),
     ]);
-    text.push('\n');
-    text.push_str(&table(
-        ["NODE", "DAEMON", "PROCESS", "ADDRESS", "NAMESPACE"],
-        &[2],
-        status.nodes.iter().map(|node| {
-            let (daemon, process) = match node.daemon {
-                LabDaemonState::Running { pid } => ("running", pid.to_string()),
-                LabDaemonState::Paused { pid } => ("paused", pid.to_string()),
-                LabDaemonState::Stopped => ("stopped", String::new()),
-            };
-            [node.name.clone(), daemon.to_owned(), process, node.address.to_string(), node.namespace.clone()]
-        }),
-    ));
-    text
+    let rows = status.nodes.iter().map(|node| {
+        let (daemon, process) = match node.daemon {
+            LabDaemonState::Running { pid } => ("running", pid.to_string()),
+            LabDaemonState::Paused { pid } => ("paused", pid.to_string()),
+            LabDaemonState::Stopped => ("stopped", String::new()),
+        };
+        [node.name.clone(), daemon.to_owned(), process, node.address.to_string(), node.namespace.clone()]
+    });
+    format!("{summary}\n{}", table(["NODE", "DAEMON", "PROCESS", "ADDRESS", "NAMESPACE"], &[2], rows))
 }
 
 impl From<LabError> for CliError {
@@ -261,25 +253,12 @@ impl From<LabError> for CliError {
 
 #[cfg(test)]
 mod tests {
-    use pollux_lab::LabNodeStatus;
-
     use super::*;
 
     #[test]
     fn the_status_of_a_lab_tells_what_was_done_to_it() {
-        let node = |number: u8, daemon| LabNodeStatus {
-            name: format!("n{number}"),
-            address: format!("10.77.0.{number}:7700").parse().unwrap(),
-            namespace: format!("plx-lab-n{number}"),
-            dir: format!("/run/pollux-lab/lab/n{number}").into(),
-            daemon,
-        };
-        let status = LabStatus {
-            name: "lab".parse().unwrap(),
-            dir: "/run/pollux-lab/lab".into(),
-            nodes: vec![node(1, LabDaemonState::Running { pid: 4711 }), node(2, LabDaemonState::Stopped)],
-            cuts: vec!["n1>n2".into()],
-        };
+        let mut status = LabStatus { cuts: vec!["n1>n2".into()], ..tour::tests::lab("lab", 2) };
+        status.nodes[1].daemon = LabDaemonState::Stopped;
         insta::assert_snapshot!(status_text(&status), @r"
         lab    lab
         files  /run/pollux-lab/lab

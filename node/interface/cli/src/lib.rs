@@ -57,6 +57,7 @@ use std::{env, path::PathBuf, process::ExitCode, time::Duration};
 use clap::{Parser, Subcommand};
 use pollux_http::{DEFAULT_SOCKET, client::Client};
 use serde::Serialize;
+use tokio::runtime::Runtime;
 
 use exit::{CliError, CliExit};
 use output::OutputFormat;
@@ -112,7 +113,7 @@ struct Cli {
     #[arg(long, global = true, help_heading = GLOBAL_HEADING)]
     stale: bool,
     #[command(flatten)]
-    afar: remote::RemoteClusterArgs,
+    remote: remote::RemoteClusterArgs,
     #[command(subcommand)]
     noun: CliCommand,
 }
@@ -195,7 +196,7 @@ impl CliCommand {
     }
 }
 
-/// What a command needs: the API client and the output format.
+/// The API client and the output format, which every command gets.
 struct CliContext {
     client: Client,
     format: OutputFormat,
@@ -235,10 +236,7 @@ pub fn main(daemon: &'static dyn InProcessDaemonCommands) -> ExitCode {
 }
 
 fn run(cli: Cli, daemon: &'static dyn InProcessDaemonCommands) -> Result<(), CliError> {
-    let runtime = tokio::runtime::Builder::new_multi_thread()
-        .enable_all()
-        .build()
-        .map_err(|error| CliError::new(CliExit::Internal, format!("cannot start the runtime's threads: {error}")))?;
+    let runtime = Runtime::new().map_err(|error| CliError::cannot("start the runtime's threads", error))?;
     let done = runtime.block_on(dispatch(cli, daemon));
     // A thread stuck in storage, such as in `blkid`, must not block the exit.
     runtime.shutdown_timeout(Duration::from_millis(SHUTDOWN_TIMEOUT_MS));
@@ -251,8 +249,8 @@ async fn dispatch(cli: Cli, daemon: &'static dyn InProcessDaemonCommands) -> Res
         stale_reads::check(&cli.noun)?;
     }
     let mut client = Client::new(&cli.socket).with_advice(no_daemon_hint::hint);
-    if cli.afar.is_enabled() && cli.noun.needs_remote_client()? {
-        client = client.with_remote(Box::pin(cli.afar.connect()).await?);
+    if cli.remote.is_enabled() && cli.noun.needs_remote_client()? {
+        client = client.with_remote(Box::pin(cli.remote.connect()).await?);
     }
     let context = CliContext { client: if cli.stale { client.stale() } else { client }, format, daemon };
     match cli.noun {

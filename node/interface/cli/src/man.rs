@@ -35,7 +35,6 @@ pub(crate) struct ManArgs {
     out: PathBuf,
 }
 
-/// One manual page.
 struct ManPage {
     /// Name of its file, such as `pollux-vm-migrate.1`.
     file: String,
@@ -44,12 +43,11 @@ struct ManPage {
 
 pub(crate) fn run(format: OutputFormat, verb: &ManArgs) -> Result<(), CliError> {
     let dir = verb.out.display();
-    let fault = |what: &str, error: std::io::Error| CliError::new(CliExit::Internal, format!("cannot {what}: {error}"));
-    let pages = pages().map_err(|error| fault("render the manual pages", error))?;
-    fs::create_dir_all(&verb.out).map_err(|error| fault(&format!("create the directory {dir}"), error))?;
+    let pages = pages().map_err(|error| CliError::cannot("render the manual pages", error))?;
+    fs::create_dir_all(&verb.out).map_err(|error| CliError::cannot(format!("create the directory {dir}"), error))?;
     for page in &pages {
         let path = verb.out.join(&page.file);
-        fs::write(&path, &page.text).map_err(|error| fault(&format!("write {}", path.display()), error))?;
+        fs::write(&path, &page.text).map_err(|error| CliError::cannot(format!("write {}", path.display()), error))?;
     }
     let files: Vec<&str> = pages.iter().map(|page| page.file.as_str()).collect();
     show(format, &serde_json::json!({ "dir": verb.out, "pages": files }), |_| {
@@ -140,9 +138,7 @@ fn footer(parents: &[&str]) -> Roff {
     let mut roff = Roff::new();
     roff.control("SH", ["EXIT STATUS"]);
     for (code, meaning) in CliExit::all() {
-        roff.control("TP", []);
-        roff.text([bold(code.to_string())]);
-        roff.text([roman(format!("{meaning}."))]);
+        roff.control("TP", []).text([bold(code.to_string())]).text([roman(format!("{meaning}."))]);
     }
     if !parents.is_empty() {
         roff.control("SH", ["SEE ALSO"]);
@@ -219,12 +215,8 @@ mod tests {
     #[test]
     fn example_commands_are_not_reflowed() {
         let text = page("pollux.1");
-        let start = text.find(".SS \"A first cluster\"").unwrap();
-        assert!(
-            text[start..].starts_with(".SS \"A first cluster\"\n.nf\n  n1# pollux cluster init"),
-            "{}",
-            &text[start..]
-        );
+        let section = &text[text.find(".SS \"A first cluster\"").unwrap()..];
+        assert!(section.starts_with(".SS \"A first cluster\"\n.nf\n  n1# pollux cluster init"), "{section}");
         assert_eq!(text.matches("\n.nf\n").count(), text.matches("\n.fi\n").count());
     }
 }

@@ -97,15 +97,21 @@ pub(crate) struct Join {
 }
 
 pub(crate) async fn run(context: &CliContext, verb: NodeCommand) -> Result<(), CliError> {
+    let client = &context.client;
     match verb {
         NodeCommand::Check(verb) => check::run(context, verb).await,
         NodeCommand::Join(verb) => join(context.format, verb).await,
-        NodeCommand::Run(verb) => Ok(context.daemon.run(context.client.socket(), *verb).await?),
+        NodeCommand::Run(verb) => Ok(context.daemon.run(client.socket(), *verb).await?),
         NodeCommand::Readdress(verb) => readdress::run(context.format, verb),
-        NodeCommand::List => list_nodes(context).await,
-        NodeCommand::Show { name } => show_node(context, &name).await,
+        NodeCommand::List => context.show_read(&client.nodes().await?, |nodes| node_table(nodes)),
+        NodeCommand::Show { name } => {
+            context.show_read(&suggest::or_similar_node(client, &name, client.node(&name).await).await?, node_details)
+        }
         NodeCommand::Drain(verb) => drain::run(context, verb).await,
-        NodeCommand::Undrain { name } => undrain(context, &name).await,
+        NodeCommand::Undrain { name } => {
+            let node = suggest::or_similar_node(client, &name, client.undrain_node(&name).await).await?;
+            show(context.format, &node, |node| format!("{} takes VMs again\n", node.name))
+        }
         NodeCommand::Set(verb) => set(context, verb).await,
         NodeCommand::Remove(verb) => remove::run(context, verb).await,
     }
@@ -157,39 +163,16 @@ fn join_error_exit(error: &ClusterJoinError) -> CliExit {
 }
 
 fn token_from_stdin() -> Result<String, CliError> {
-    let mut token = String::new();
-    io::stdin()
-        .lock()
-        .take(TOKEN_BYTES_MAX)
-        .read_to_string(&mut token)
+    let token = io::read_to_string(io::stdin().take(TOKEN_BYTES_MAX))
         .map_err(|error| CliError::usage(format!("cannot read the token from standard input: {error}")))?;
     Ok(token.trim().to_owned())
 }
 
-async fn list_nodes(context: &CliContext) -> Result<(), CliError> {
-    context.show_read(&context.client.nodes().await?, |nodes| node_table(nodes))
-}
-
-async fn show_node(context: &CliContext, name: &str) -> Result<(), CliError> {
-    match context.client.node(name).await {
-        Ok(node) => context.show_read(&node, node_details),
-        Err(error) => Err(suggest::for_node(&context.client, name, error).await),
-    }
-}
-
-async fn undrain(context: &CliContext, name: &str) -> Result<(), CliError> {
-    match context.client.undrain_node(name).await {
-        Ok(node) => show(context.format, &node, |node| format!("{} takes VMs again\n", node.name)),
-        Err(error) => Err(suggest::for_node(&context.client, name, error).await),
-    }
-}
-
 async fn set(context: &CliContext, verb: Set) -> Result<(), CliError> {
     crate::vm::affinity::warn_of_labels(context, &verb.name, &verb.labels).await;
-    match context.client.label_node(&verb.name, &LabelNode { labels: verb.labels }).await {
-        Ok(node) => show(context.format, &node, |node| format!("{} has {}\n", node.name, labels(node))),
-        Err(error) => Err(suggest::for_node(&context.client, &verb.name, error).await),
-    }
+    let labelled = context.client.label_node(&verb.name, &LabelNode { labels: verb.labels }).await;
+    let node = suggest::or_similar_node(&context.client, &verb.name, labelled).await?;
+    show(context.format, &node, |node| format!("{} has {}\n", node.name, labels(node)))
 }
 
 fn labels(node: &NodeView) -> String {
@@ -246,31 +229,28 @@ fn qemu_version(node: &NodeView) -> &str {
 
 /// All nodes, one per line.
 pub(crate) fn node_table(nodes: &[NodeView]) -> String {
-    table(
-        ["NAME", "HEALTH", "ROLE", "HEARD", "ADDRESS", "QEMU", "ACCEL", "CPUS", "MEMORY", "MOVES"],
-        &[7, 8],
-        nodes.iter().map(|node| {
-            let can_migrate = if node.tracking == "ok" { "yes" } else { "no" };
-            // A daemon that never started has reported no host info, and a witness runs no VMs.
-            let if_reported = |text: String| if node.incarnation == 0 || node.witness { String::new() } else { text };
-            [
-                node.name.clone(),
-                match (node.log, &node.drain) {
-                    (LogState::Failed, _) => "log failed".to_owned(),
-                    (_, Some(_)) => format!("{}, drained", health(node.health)),
-                    (_, None) => health(node.health).to_owned(),
-                },
-                role(node).to_owned(),
-                last_seen(node),
-                node.address.clone(),
-                if_reported(qemu_version(node).to_owned()),
-                if_reported(node.accelerator.clone()),
-                if_reported(node.processors.to_string()),
-                if_reported(mib(node.memory_mib)),
-                if_reported(can_migrate.to_owned()),
-            ]
-        }),
-    )
+    let rows = nodes.iter().map(|node| {
+        let can_migrate = if node.tracking == "ok" { "yes" } else { "no" };
+        // A daemon that never started has reported no host info, and a witness runs no VMs.
+        let if_reported = |text: String| if node.incarnation == 0 || node.witness { String::new() } else { text };
+        [
+            node.name.clone(),
+            match (node.log, &node.drain) {
+                (LogState::Failed, _) => "log failed".to_owned(),
+                (_, Some(_)) => format!("{}, drained", health(node.health)),
+                (_, None) => health(node.health).to_owned(),
+            },
+            role(node).to_owned(),
+            last_seen(node),
+            node.address.clone(),
+            if_reported(qemu_version(node).to_owned()),
+            if_reported(node.accelerator.clone()),
+            if_reported(node.processors.to_string()),
+            if_reported(mib(node.memory_mib)),
+            if_reported(can_migrate.to_owned()),
+        ]
+    });
+    table(["NAME", "HEALTH", "ROLE", "HEARD", "ADDRESS", "QEMU", "ACCEL", "CPUS", "MEMORY", "MOVES"], &[7, 8], rows)
 }
 
 /// Refusals of a daemon with their counts: `wrong cluster 2, garbage 7`.
@@ -281,6 +261,9 @@ fn refusal_counts(refused: &RejectionCounts) -> String {
 }
 
 fn node_details(node: &NodeView) -> String {
+    let build = |build: &str| if build.is_empty() { "none".to_owned() } else { format!("build {build}") };
+    let migration = if node.tracking == "ok" { "possible".into() } else { format!("impossible: {}", node.tracking) };
+    let refused = node.refused.as_ref().map(refusal_counts);
     list([
         ("name", node.name.clone()),
         ("id", node.id.to_string()),
@@ -297,22 +280,13 @@ fn node_details(node: &NodeView) -> String {
         ("cpus", node.processors.to_string()),
         ("memory", mib(node.memory_mib)),
         ("bridges", node.bridges.join(", ")),
-        ("uefi firmware", if node.uefi.is_empty() { "none".to_owned() } else { format!("build {}", node.uefi) }),
-        (
-            "secure boot",
-            if node.secure_boot.is_empty() { "none".to_owned() } else { format!("build {}", node.secure_boot) },
-        ),
+        ("uefi firmware", build(&node.uefi)),
+        ("secure boot", build(&node.secure_boot)),
         ("tpm", if node.tpm { "swtpm" } else { "none" }.to_owned()),
-        (
-            "migration",
-            if node.tracking == "ok" { "possible".to_owned() } else { format!("impossible: {}", node.tracking) },
-        ),
+        ("migration", migration),
         ("takes vms", takes_vms(node)),
         ("labels", if node.labels.is_empty() { "none".to_owned() } else { node.labels.join(", ") }),
         ("lacks", if node.lacks.is_empty() { "nothing".to_owned() } else { node.lacks.join("; ") }),
-        (
-            "refused",
-            node.refused.as_ref().map_or_else(|| "unknown: the node does not respond".to_owned(), refusal_counts),
-        ),
+        ("refused", refused.unwrap_or_else(|| "unknown: the node does not respond".to_owned())),
     ])
 }

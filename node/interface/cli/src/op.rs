@@ -8,8 +8,8 @@ use super::{
     CliContext,
     bandwidth_arg::rate_text,
     exit::CliError,
-    follow::{follow, pause_breakdown, report_result, short},
-    output::{age, bytes, emit, format_ms, format_time, list, now_ms, show, table},
+    follow::{follow, pause_breakdown, report_result, short, summary},
+    output::{OutputFormat, age, bytes, emit, format_ms, format_time, list, now_ms, show, table},
 };
 
 /// Operation commands.
@@ -53,52 +53,45 @@ pub(crate) async fn run(context: &CliContext, verb: OpCommand) -> Result<(), Cli
         }),
         OpCommand::Cancel { id, detach: false } => {
             let end = follow(client, client.cancel_operation(&id).await?).await?;
-            match end.result {
-                // For this command, a cancelled operation is success.
-                Some(OperationResult::Cancelled) => show(context.format, &super::follow::summary(&end), |_| {
-                    if end.kind == OperationKind::Drain {
-                        return format!("operation {} is cancelled; {} takes VMs again\n", short(&end.id), end.vm);
-                    }
-                    format!("operation {} is cancelled; {} stays on {}\n", short(&end.id), end.vm, end.from)
-                }),
-                Some(OperationResult::Succeeded) => {
-                    if context.format == super::output::OutputFormat::Table {
-                        emit(&format!("operation {} was past the point of no return\n", short(&end.id)))?;
-                    }
-                    report_result(context.format, &end)
-                }
-                Some(OperationResult::Failed) | None => report_result(context.format, &end),
+            let id = short(&end.id);
+            // For this command, a cancelled operation is success.
+            if end.result == Some(OperationResult::Cancelled) {
+                let is_drain = end.kind == OperationKind::Drain;
+                let effect = if is_drain { "takes VMs again".to_owned() } else { format!("stays on {}", end.from) };
+                let text = format!("operation {id} is cancelled; {} {effect}\n", end.vm);
+                return show(context.format, &summary(&end), |_| text);
             }
+            if end.result == Some(OperationResult::Succeeded) && context.format == OutputFormat::Table {
+                emit(&format!("operation {id} was past the point of no return\n"))?;
+            }
+            report_result(context.format, &end)
         }
     }
 }
 
 fn kind(operation: &OperationView) -> &'static str {
     match operation.kind {
-        pollux_api::OperationKind::Migrate => "migrate",
-        pollux_api::OperationKind::MoveVolume => "move-volume",
-        pollux_api::OperationKind::Drain => "drain",
+        OperationKind::Migrate => "migrate",
+        OperationKind::MoveVolume => "move-volume",
+        OperationKind::Drain => "drain",
     }
 }
 
 fn operation_table(operations: &[OperationView], now: u64) -> String {
-    table(
-        ["ID", "KIND", "WHAT", "FROM", "TO", "STATE", "STARTED", "TOOK", "REASON"],
-        &[6, 7],
-        operations.iter().map(|operation| {
-            [
-                short(&operation.id).to_owned(),
-                kind(operation).to_owned(),
-                operation.vm.clone(),
-                operation.from.clone(),
-                operation.to.clone(),
-                state(operation),
-                age(now, operation.started),
-                operation.ended.map(|ended| age(ended, operation.started)).unwrap_or_default(),
-                operation.reason.clone().unwrap_or_default(),
-            ]
-        }),
-    )
+    let rows = operations.iter().map(|operation| {
+        [
+            short(&operation.id).to_owned(),
+            kind(operation).to_owned(),
+            operation.vm.clone(),
+            operation.from.clone(),
+            operation.to.clone(),
+            state(operation),
+            age(now, operation.started),
+            operation.ended.map(|ended| age(ended, operation.started)).unwrap_or_default(),
+            operation.reason.clone().unwrap_or_default(),
+        ]
+    });
+    table(["ID", "KIND", "WHAT", "FROM", "TO", "STATE", "STARTED", "TOOK", "REASON"], &[6, 7], rows)
 }
 
 fn operation_details(operation: &OperationView, now: u64) -> String {
@@ -116,14 +109,10 @@ fn operation_details(operation: &OperationView, now: u64) -> String {
         }
     }
     if operation.kind == OperationKind::Migrate {
+        let bandwidth = operation.bandwidth.map(|rate| format!("at most {}", rate_text(rate)));
         rows.extend([
             ("blackout", format!("at most {} ms requested", operation.blackout_ms_max)),
-            (
-                "bandwidth",
-                operation
-                    .bandwidth
-                    .map_or_else(|| "unlimited".to_owned(), |rate| format!("at most {}", rate_text(rate))),
-            ),
+            ("bandwidth", bandwidth.unwrap_or_else(|| "unlimited".to_owned())),
             ("throttle", if operation.allow_throttle { "allowed" } else { "not allowed" }.to_owned()),
         ]);
     }
@@ -131,26 +120,20 @@ fn operation_details(operation: &OperationView, now: u64) -> String {
     if let Some(ended) = operation.ended {
         rows.push(("ended", format!("{}, after {}", format_time(ended), age(ended, operation.started))));
     }
-    if let Some(reason) = &operation.reason {
-        rows.push(("reason", reason.clone()));
-    }
+    rows.extend(operation.reason.clone().map(|reason| ("reason", reason)));
     if let Some(progress) = &operation.progress {
         rows.push(("round", progress.round.to_string()));
         rows.push(("sent", format!("{} ({} on the wire)", bytes(progress.sent_bytes), bytes(progress.wire_bytes))));
-        rows.push((
-            "left",
-            format!("{} pages, {} dirtied per second", progress.pages_left, progress.dirty_pages_per_s),
-        ));
+        let left = format!("{} pages, {} dirtied per second", progress.pages_left, progress.dirty_pages_per_s);
+        rows.push(("left", left));
     }
     if let Some(report) = &operation.report {
         rows.push(("paused", format!("{} ms: {}", report.pause_ms, pause_breakdown(&report.parts))));
-        rows.push((
-            "downtime",
-            report.silence_ms.map_or_else(
-                || "not known: the guest's first frame has not been reported yet".to_owned(),
-                |ms| format!("{ms} ms: from the pause to the guest's first frame from {}", operation.to),
-            ),
-        ));
+        let downtime = report.silence_ms.map_or_else(
+            || "not known: the guest's first frame has not been reported yet".to_owned(),
+            |ms| format!("{ms} ms: from the pause to the guest's first frame from {}", operation.to),
+        );
+        rows.push(("downtime", downtime));
         if report.throttle_percent > 0 {
             rows.push(("throttled", format!("by up to {} %", report.throttle_percent)));
         }

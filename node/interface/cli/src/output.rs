@@ -6,7 +6,7 @@ use std::io::{self, Write};
 
 use serde::Serialize;
 
-use super::exit::{CliError, CliExit};
+use super::exit::CliError;
 
 pub(crate) use pollux_display::units::{
     age, bytes, default_snapshot_name, format_duration, format_ms, format_outage, format_time, mib, now_ms,
@@ -31,7 +31,7 @@ pub(crate) fn write(bytes: &[u8]) -> Result<bool, CliError> {
     match out.write_all(bytes).and_then(|()| out.flush()) {
         Ok(()) => Ok(true),
         Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(false),
-        Err(error) => Err(CliError::new(CliExit::Internal, format!("cannot write to standard output: {error}"))),
+        Err(error) => Err(CliError::cannot("write to standard output", error)),
     }
 }
 
@@ -50,13 +50,11 @@ pub(crate) async fn until_interrupted(work: impl Future<Output = Result<(), CliE
 
 /// Renders a value in `format`.
 fn encode<T: Serialize>(format: OutputFormat, value: &T, text: impl FnOnce(&T) -> String) -> Result<String, CliError> {
-    let fault = |error: String| CliError::new(CliExit::Internal, format!("cannot encode the result: {error}"));
+    let fault = |error: &dyn std::error::Error| CliError::cannot("encode the result", error);
     match format {
         OutputFormat::Table => Ok(text(value)),
-        OutputFormat::Json => {
-            serde_json::to_string_pretty(value).map(|text| text + "\n").map_err(|error| fault(error.to_string()))
-        }
-        OutputFormat::Yaml => yaml(value).map_err(|error| fault(error.to_string())),
+        OutputFormat::Json => Ok(serde_json::to_string_pretty(value).map_err(|error| fault(&error))? + "\n"),
+        OutputFormat::Yaml => yaml(value).map_err(|error| fault(&error)),
     }
 }
 
@@ -86,6 +84,11 @@ pub(crate) fn stream_item<T: Serialize>(
 fn yaml(value: &impl Serialize) -> Result<String, serde_saphyr::ser_error::Error> {
     let options = serde_saphyr::ser_options! { prefer_block_scalars: false };
     serde_saphyr::to_string_with_options(value, options)
+}
+
+/// `1 node`, `2 nodes`.
+pub(crate) fn pluralize(count: u64, what: &str) -> String {
+    format!("{count} {what}{}", if count == 1 { "" } else { "s" })
 }
 
 /// Prints a message to standard error.

@@ -19,18 +19,14 @@ pub(super) fn parse(words: &[OsString]) -> Result<Cli, clap::Error> {
 
 /// Prints the usage error or the requested help. Returns the exit code.
 pub(super) fn report_error(words: &[OsString], error: &clap::Error) -> u8 {
-    match format(words) {
-        OutputFormat::Json | OutputFormat::Yaml if error.use_stderr() => {
-            let failure = failure(error);
-            print_error(format(words), &failure);
-            failure.exit.code()
-        }
-        OutputFormat::Json | OutputFormat::Yaml | OutputFormat::Table => {
-            // There is nowhere to report that the output is closed.
-            let _ = error.print();
-            u8::try_from(error.exit_code()).unwrap_or(u8::MAX)
-        }
+    if format(words) != OutputFormat::Table && error.use_stderr() {
+        let failure = failure(error);
+        print_error(format(words), &failure);
+        return failure.exit.code();
     }
+    // There is nowhere to report that the output is closed.
+    let _ = error.print();
+    u8::try_from(error.exit_code()).unwrap_or(u8::MAX)
 }
 
 /// Makes all values case-insensitive.
@@ -45,15 +41,16 @@ fn case_insensitive(command: Command) -> Command {
 /// The output format on a command line that does not parse.
 fn format(words: &[OsString]) -> OutputFormat {
     let mut words = words.iter().filter_map(|word| word.to_str()).take_while(|word| *word != "--");
-    let mut said = OutputFormat::default();
+    let mut requested = OutputFormat::default();
     while let Some(word) = words.next() {
         let value = match word {
             "-o" | "--output" => words.next(),
             word => word.strip_prefix("--output=").or_else(|| word.strip_prefix("-o")),
         };
-        said = value.and_then(|value| OutputFormat::from_str(value.trim_start_matches('='), true).ok()).unwrap_or(said);
+        let parsed = value.and_then(|value| OutputFormat::from_str(value.trim_start_matches('='), true).ok());
+        requested = parsed.unwrap_or(requested);
     }
-    said
+    requested
 }
 
 /// Reduces clap's multi-paragraph error to a message and a hint.
@@ -100,30 +97,17 @@ mod tests {
     }
 
     #[test]
-    fn a_mistake_is_one_line_and_what_helps() {
-        let said = |line: &str| {
-            let failure = failure(&parsed(line).unwrap_err());
-            (failure.message, failure.todo)
-        };
-        insta::assert_debug_snapshot!(["pollux vm lst", "pollux vm create web --memory lots", "pollux vm", "pollux vm show"].map(said), @r#"
-        [
-            (
-                "unrecognized subcommand 'lst'",
-                "some similar subcommands exist: 'stop', 'list'",
-            ),
-            (
-                "invalid value 'lots' for '--memory <SIZE>': lots is not an amount of memory; write it as 512M or 2G",
-                "see the command's `--help` for its arguments",
-            ),
-            (
-                "a subcommand is missing",
-                "see `--help` for the list",
-            ),
-            (
-                "the following required arguments were not provided: <NAME>",
-                "see the command's `--help` for its arguments",
-            ),
-        ]
-        "#);
+    fn usage_error_is_one_line_with_a_hint() {
+        let help = "see the command's `--help` for its arguments";
+        let memory =
+            "invalid value 'lots' for '--memory <SIZE>': lots is not an amount of memory; write it as 512M or 2G";
+        for (line, message, todo) in [
+            ("pollux vm lst", "unrecognized subcommand 'lst'", "some similar subcommands exist: 'stop', 'list'"),
+            ("pollux vm create web --memory lots", memory, help),
+            ("pollux vm", "a subcommand is missing", "see `--help` for the list"),
+            ("pollux vm show", "the following required arguments were not provided: <NAME>", help),
+        ] {
+            assert_eq!(failure(&parsed(line).unwrap_err()), CliError::usage(message).todo(todo));
+        }
     }
 }

@@ -16,7 +16,6 @@ const UNAVAILABLE_TIMEOUT: Duration = Duration::from_millis(30_000);
 /// Delay before retrying while the cluster is unavailable.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
-/// How long to poll.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum PollingTimeLimit {
     /// Until done, as long as the daemon responds.
@@ -63,10 +62,7 @@ pub(crate) async fn poll_until<V, T>(
         if left.is_zero() {
             return Err(PollingError::TimedOut(now));
         }
-        let waits = match limit {
-            PollingTimeLimit::Unlimited => last_response.elapsed() < UNAVAILABLE_TIMEOUT,
-            PollingTimeLimit::Until(_) => true,
-        };
+        let waits = matches!(limit, PollingTimeLimit::Until(_)) || last_response.elapsed() < UNAVAILABLE_TIMEOUT;
         match poll(left).await {
             Ok(seen) => (now, last_response) = (seen, Instant::now()),
             // Whatever this error claims, the original request was accepted.
@@ -78,9 +74,7 @@ pub(crate) async fn poll_until<V, T>(
 
 /// Records a polled view; the next poll waits until it changes.
 pub(crate) fn record_view<V: Clone>(seen: &mut Option<ETagged<V>>, tagged: ETagged<V>) -> V {
-    let view = tagged.view.clone();
-    *seen = Some(tagged);
-    view
+    seen.insert(tagged).view.clone()
 }
 
 /// Awaits `work`, or fails with `interrupted` on Ctrl-C.
@@ -99,9 +93,7 @@ mod tests {
     use super::*;
 
     /// Returns these responses in order, then repeats the last.
-    fn scripted_responses(
-        responses: &'static [Result<u32, ErrorKind>],
-    ) -> impl AsyncFnMut(Duration) -> Result<u32, ApiError> {
+    fn scripted(responses: &'static [Result<u32, ErrorKind>]) -> impl AsyncFnMut(Duration) -> Result<u32, ApiError> {
         let mut next = 0;
         async move |_: Duration| {
             let at = next.min(responses.len() - 1);
@@ -117,36 +109,29 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn unavailable_daemon_is_retried_until_timeout() {
         let responses = &[Ok(1), Err(ErrorKind::Unavailable), Err(ErrorKind::Unavailable), Ok(7)];
-        assert!(matches!(
-            poll_until(0, PollingTimeLimit::Unlimited, scripted_responses(responses), seven).await,
-            Ok(7)
-        ));
+        assert!(matches!(poll_until(0, PollingTimeLimit::Unlimited, scripted(responses), seven).await, Ok(7)));
 
         let (unavailable, since) = (&[Ok(1), Err(ErrorKind::Unavailable)], Instant::now());
-        let lost = poll_until(0, PollingTimeLimit::Unlimited, scripted_responses(unavailable), seven).await;
+        let lost = poll_until(0, PollingTimeLimit::Unlimited, scripted(unavailable), seven).await;
         assert!(matches!(lost, Err(PollingError::Failed(1, _))), "{lost:?}");
-        assert!(
-            (UNAVAILABLE_TIMEOUT..UNAVAILABLE_TIMEOUT + 2 * RETRY_DELAY).contains(&since.elapsed()),
-            "{:?}",
-            since.elapsed()
-        );
+        let waited = since.elapsed();
+        assert!((UNAVAILABLE_TIMEOUT..UNAVAILABLE_TIMEOUT + 2 * RETRY_DELAY).contains(&waited), "{waited:?}");
     }
 
     #[tokio::test(start_paused = true)]
     async fn polling_continues_until_the_deadline() {
         let (unavailable, since) = (&[Ok(1), Err(ErrorKind::Unavailable)], Instant::now());
         let limit = PollingTimeLimit::Until(since + 2 * UNAVAILABLE_TIMEOUT);
-        let late = poll_until(0, limit, scripted_responses(unavailable), seven).await;
+        let late = poll_until(0, limit, scripted(unavailable), seven).await;
         assert!(matches!(late, Err(PollingError::TimedOut(1))), "{late:?}");
         assert!((2 * UNAVAILABLE_TIMEOUT..3 * UNAVAILABLE_TIMEOUT).contains(&since.elapsed()), "{:?}", since.elapsed());
     }
 
     #[tokio::test(start_paused = true)]
     async fn satisfied_initial_state_needs_no_poll() {
-        let never = scripted_responses(&[Err(ErrorKind::NotFound)]);
+        let never = scripted(&[Err(ErrorKind::NotFound)]);
         assert!(matches!(poll_until(7, PollingTimeLimit::Until(Instant::now()), never, seven).await, Ok(7)));
-        let lost =
-            poll_until(1, PollingTimeLimit::Unlimited, scripted_responses(&[Err(ErrorKind::NotFound)]), seven).await;
+        let lost = poll_until(1, PollingTimeLimit::Unlimited, scripted(&[Err(ErrorKind::NotFound)]), seven).await;
         assert!(matches!(lost, Err(PollingError::Failed(1, _))), "other errors are not retried: {lost:?}");
     }
 }

@@ -1,15 +1,16 @@
 //! `pollux pool`: directories and block devices on nodes that hold the replicas of volumes.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 use pollux_api::{AddPool, PoolState, PoolView};
 
 use super::{
     CliContext,
-    exit::{CliError, CliExit},
+    exit::CliError,
     output::{bytes, show, table},
     suggest,
+    volume::absolute,
 };
 
 const EXAMPLES: &str = "Examples:
@@ -59,14 +60,9 @@ pub(crate) async fn run(context: &CliContext, verb: PoolCommand) -> Result<(), C
         }
         PoolCommand::Add(verb) => {
             let request = request(verb)?;
-            let added = match client.add_pool(&request).await {
-                Ok(pool) => pool,
-                Err(error) => {
-                    return Err(match &request.node {
-                        Some(node) => suggest::for_node(client, node, error).await,
-                        None => error.into(),
-                    });
-                }
+            let added = match (client.add_pool(&request).await, &request.node) {
+                (Err(error), Some(node)) => return Err(suggest::for_node(client, node, error).await),
+                (added, _) => added?,
             };
             show(context.format, &added, |pool| {
                 let free = pool.free_bytes.map(|free| format!(", {} free", bytes(free))).unwrap_or_default();
@@ -89,39 +85,31 @@ fn request(verb: Add) -> Result<AddPool, CliError> {
         Some((node, name)) => (Some(node.to_owned()), name.to_owned()),
         None => (None, verb.name),
     };
-    let text = |path: &Path| path.to_str().map(str::to_owned);
     // The working directory is only meaningful on this host.
     if verb.path.is_relative() && node.is_some() {
         return Err(CliError::usage(format!("{} is not an absolute path", verb.path.display()))
             .todo("give the absolute path on that node"));
     }
-    let path = std::path::absolute(&verb.path)
-        .map_err(|error| CliError::new(CliExit::Usage, format!("{} is not a path: {error}", verb.path.display())))?;
-    let path =
-        text(&path).ok_or_else(|| CliError::usage(format!("{} is not UTF-8; choose another path", path.display())))?;
-    Ok(AddPool { name, path, node })
+    Ok(AddPool { name, path: absolute(&verb.path)?, node })
 }
 
 /// All pools, one per line.
 fn pool_table(pools: &[PoolView]) -> String {
     let amount = |count: Option<u64>| count.map_or_else(|| "unknown".to_owned(), bytes);
-    table(
-        ["POOL", "STATE", "SIZE", "FREE", "USED", "PROMISED", "REPLICAS", "PATH", "WHY"],
-        &[2, 3, 4, 5, 6],
-        pools.iter().map(|pool| {
-            [
-                pool.place.clone(),
-                state(pool.state).to_owned(),
-                amount(pool.size_bytes),
-                amount(pool.free_bytes),
-                amount(pool.used_bytes),
-                bytes(pool.promised_bytes),
-                pool.replicas.to_string(),
-                pool.path.clone(),
-                pool.why.clone().unwrap_or_default(),
-            ]
-        }),
-    )
+    let rows = pools.iter().map(|pool| {
+        [
+            pool.place.clone(),
+            state(pool.state).to_owned(),
+            amount(pool.size_bytes),
+            amount(pool.free_bytes),
+            amount(pool.used_bytes),
+            bytes(pool.promised_bytes),
+            pool.replicas.to_string(),
+            pool.path.clone(),
+            pool.why.clone().unwrap_or_default(),
+        ]
+    });
+    table(["POOL", "STATE", "SIZE", "FREE", "USED", "PROMISED", "REPLICAS", "PATH", "WHY"], &[2, 3, 4, 5, 6], rows)
 }
 
 fn state(state: PoolState) -> &'static str {
@@ -168,12 +156,9 @@ mod tests {
     fn remote_pool_path_must_be_absolute() {
         let add = |name: &str, path: &str| request(Add { name: name.into(), path: path.into() });
         let remote = add("n2:fast", "/srv/fast").unwrap();
-        assert_eq!(
-            (remote.node.as_deref(), remote.name.as_str(), remote.path.as_str()),
-            (Some("n2"), "fast", "/srv/fast")
-        );
+        assert_eq!(remote, AddPool { name: "fast".into(), path: "/srv/fast".into(), node: Some("n2".into()) });
         assert_eq!(add("fast", "/srv/fast").unwrap().node, None);
         assert!(add("fast", "fast").unwrap().path.ends_with("/fast"), "relative to the working directory");
-        assert_eq!(add("n2:fast", "fast").unwrap_err().exit, CliExit::Usage);
+        assert_eq!(add("n2:fast", "fast").unwrap_err().exit, crate::exit::CliExit::Usage);
     }
 }

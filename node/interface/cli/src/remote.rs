@@ -48,10 +48,7 @@ impl RemoteClusterArgs {
         let (source, text) = match env::var("POLLUX_KEY") {
             Ok(key) if self.key_file.is_none() => ("POLLUX_KEY".to_owned(), key),
             Ok(_) | Err(_) => {
-                let config = env::var_os("XDG_CONFIG_HOME")
-                    .map(PathBuf::from)
-                    .or_else(|| Some(env::home_dir()?.join(".config")));
-                let file = self.key_file.unwrap_or_else(|| config.unwrap_or_default().join("pollux/key"));
+                let file = self.key_file.unwrap_or_else(|| xdg_dir("XDG_CONFIG_HOME", ".config").join("pollux/key"));
                 let source = file.display().to_string();
                 let read = fs::read(&file).map_err(|error| {
                     CliError::usage(format!("--cluster needs a key, but this file cannot be read: {error}"))
@@ -62,9 +59,7 @@ impl RemoteClusterArgs {
             }
         };
         let key = text.parse::<ApiKey>().map_err(|error| wrong(&source, CliError::invalid(error)))?;
-        let state =
-            env::var_os("XDG_STATE_HOME").map(PathBuf::from).or_else(|| Some(env::home_dir()?.join(".local/state")));
-        let file = state.unwrap_or_default().join(format!("pollux/revoked-{}.json", key.cluster()));
+        let file = xdg_dir("XDG_STATE_HOME", ".local/state").join(format!("pollux/revoked-{}.json", key.cluster()));
         let known: RevokedNodeCertificates =
             fs::read(&file).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok()).unwrap_or_default();
         let mut remote = RemoteCluster::new(self.cluster, key, known.clone())?;
@@ -72,13 +67,15 @@ impl RemoteClusterArgs {
         if *now != known
             && let Err(error) = save(&file, now)
         {
-            note(&format!(
-                "warning: cannot save the list of removed nodes to {}: {error}; set XDG_STATE_HOME",
-                file.display()
-            ));
+            let file = file.display();
+            note(&format!("warning: cannot save the list of removed nodes to {file}: {error}; set XDG_STATE_HOME"));
         }
         Ok(remote)
     }
+}
+
+fn xdg_dir(variable: &str, in_home: &str) -> PathBuf {
+    env::var_os(variable).map(PathBuf::from).or_else(|| Some(env::home_dir()?.join(in_home))).unwrap_or_default()
 }
 
 fn save(file: &Path, list: &RevokedNodeCertificates) -> std::io::Result<()> {

@@ -148,12 +148,8 @@ pub(crate) async fn run(context: &CliContext, verb: SnapshotCommand) -> Result<(
         }
         SnapshotCommand::Delete { of, name, yes } => {
             if !yes {
-                confirm(
-                    &format!("Snapshot {name} of {} will be deleted permanently.", of.describe()),
-                    "snapshot",
-                    &name,
-                    "if you are sure",
-                )?;
+                let what = format!("Snapshot {name} of {} will be deleted permanently.", of.describe());
+                confirm(&what, "snapshot", &name, "if you are sure")?;
             }
             let gone = with_suggestion(context, &of, client.delete_snapshot(&of.snapshot_ref(name)).await).await?;
             show(context.format, &gone, |gone| format!("snapshot {} of {} is deleted\n", gone.name, of.describe()))
@@ -196,10 +192,9 @@ fn cloned_text(of: &str, cloned: &ClonedView) -> String {
     } else {
         format!("its guest keeps the host name and addresses of {of} until you change them")
     };
-    let without = if cloned.left_out.is_empty() {
-        String::new()
-    } else {
-        format!(". Omitted from the cloud-init configuration of {of}: {}", cloned.left_out.join(", "))
+    let without = match &cloned.left_out[..] {
+        [] => String::new(),
+        keys => format!(". Omitted from the cloud-init configuration of {of}: {}", keys.join(", ")),
     };
     format!("VM {vm} is created, with {volumes}; {guest}{without}\n")
 }
@@ -233,11 +228,9 @@ mod tests {
             let left_out = if own_identity { vec!["packages".to_owned(), "runcmd".to_owned()] } else { Vec::new() };
             cloned_text("web", &ClonedView { vm: vm.map(str::to_owned), volumes, own_identity, left_out })
         };
-        assert!(
-            cloned(Some("copy"), true)
-                .ends_with("Omitted from the cloud-init configuration of web: packages, runcmd\n")
-        );
-        assert!(cloned(Some("copy"), true).contains("an address of its own"));
+        let new = cloned(Some("copy"), true);
+        assert!(new.ends_with("Omitted from the cloud-init configuration of web: packages, runcmd\n"));
+        assert!(new.contains("an address of its own"));
         assert!(cloned(Some("copy"), false).contains("addresses of web until you change them"));
         assert_eq!(cloned(None, false), "volume copy, copy-seed is created\n");
     }

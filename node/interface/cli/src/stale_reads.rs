@@ -4,13 +4,7 @@ use pollux_http::client::ResponseStaleness;
 use serde::Serialize;
 use serde_json::Value;
 
-use super::{
-    CliCommand, cluster,
-    exit::{CliError, CliExit},
-    node, op,
-    output::format_ms,
-    pool, snapshot, vm, volume,
-};
+use super::{CliCommand, cluster, exit::CliError, node, op, output::format_ms, pool, snapshot, vm, volume};
 
 /// Only read-only commands accept stale state.
 pub(super) fn check(noun: &CliCommand) -> Result<(), CliError> {
@@ -47,12 +41,10 @@ pub(super) fn headline(age: ResponseStaleness) -> String {
 
 /// The same value with `age_ms` in each of its objects; `null`: not known.
 pub(super) fn with_age<T: Serialize>(value: &T, age: ResponseStaleness) -> Result<Value, CliError> {
-    let mut value = serde_json::to_value(value)
-        .map_err(|error| CliError::new(CliExit::Internal, format!("cannot encode the result: {error}")))?;
-    let age = number(age);
-    match value.as_array_mut() {
-        Some(objects) => objects.iter_mut().for_each(|object| insert(object, &age)),
-        None => insert(&mut value, &age),
+    let mut value = serde_json::to_value(value).map_err(|error| CliError::cannot("encode the result", error))?;
+    let items = if let Value::Array(items) = &mut value { &mut items[..] } else { std::slice::from_mut(&mut value) };
+    for fields in items.iter_mut().filter_map(Value::as_object_mut) {
+        fields.insert("age_ms".into(), number(age));
     }
     Ok(value)
 }
@@ -66,12 +58,6 @@ fn number(age: ResponseStaleness) -> Value {
     match age {
         ResponseStaleness::Ms(ms) => Value::from(ms),
         ResponseStaleness::Unknown => Value::Null,
-    }
-}
-
-fn insert(object: &mut Value, age: &Value) {
-    if let Some(fields) = object.as_object_mut() {
-        fields.insert("age_ms".into(), age.clone());
     }
 }
 

@@ -8,11 +8,29 @@ use super::exit::CliError;
 /// A name with more differences than this is another name, not a typo.
 const TYPOS_MAX: usize = 2;
 
+type Response<T> = Result<T, ApiError>;
+
 /// A VM by its name; the failure suggests a similar one.
 pub(crate) async fn find_vm(client: &Client, name: &str) -> Result<VmView, CliError> {
     match client.vm(name).await {
         Ok(vm) => Ok(vm),
         Err(error) => Err(for_vm(client, name, error).await),
+    }
+}
+
+/// Passes on a response about node `name`; a failure suggests a similar name.
+pub(crate) async fn or_similar_node<T>(client: &Client, name: &str, response: Response<T>) -> Result<T, CliError> {
+    match response {
+        Ok(value) => Ok(value),
+        Err(error) => Err(for_node(client, name, error).await),
+    }
+}
+
+/// Passes on a response about volume `name`; a failure suggests a similar name.
+pub(crate) async fn or_similar_volume<T>(client: &Client, name: &str, response: Response<T>) -> Result<T, CliError> {
+    match response {
+        Ok(value) => Ok(value),
+        Err(error) => Err(for_volume(client, name, error).await),
     }
 }
 
@@ -78,12 +96,8 @@ fn explain(name: &str, verb: &str, names: Vec<String>, error: ApiError) -> CliEr
 /// The closest name, if the edit distance is small and less than the length of `name`.
 fn nearest<'a>(name: &str, names: &'a [String]) -> Option<&'a str> {
     let limit = TYPOS_MAX.min(name.chars().count().saturating_sub(1));
-    names
-        .iter()
-        .map(|other| (edit_distance(name, other), other.as_str()))
-        .filter(|&(count, _)| count > 0 && count <= limit)
-        .min()
-        .map(|(_, other)| other)
+    let distances = names.iter().map(|other| (edit_distance(name, other), other.as_str()));
+    distances.filter(|&(count, _)| count > 0 && count <= limit).min().map(|(_, other)| other)
 }
 
 /// Optimal string alignment distance: insertions, deletions, substitutions and adjacent swaps.
@@ -123,14 +137,9 @@ mod tests {
     #[test]
     fn the_advice_names_the_nearest_or_where_to_look() {
         let error = || ApiError::new(pollux_api::ErrorCode::VmNotFound, "there is no VM wbe");
-        assert_eq!(
-            explain("wbe", "pollux vm list", vec!["web".into()], error()).todo,
-            "did you mean web? See `pollux vm list`"
-        );
-        assert_eq!(
-            explain("wbe", "pollux vm list", vec![], error()).todo,
-            "see `pollux vm list` for the existing names"
-        );
+        let advice = |names| explain("wbe", "pollux vm list", names, error()).todo;
+        assert_eq!(advice(vec!["web".into()]), "did you mean web? See `pollux vm list`");
+        assert_eq!(advice(vec![]), "see `pollux vm list` for the existing names");
         let nodes = vec!["n1".into(), "n2".into()];
         assert_eq!(explain("n1", "pollux node list", nodes, error()).todo, "", "the node exists");
     }

@@ -2,7 +2,7 @@
 
 use std::{
     fs::File,
-    io::{self, Write},
+    io,
     path::{Path, PathBuf},
     process::Command,
 };
@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 
 use super::{
     CliContext,
-    exit::{CliError, CliExit},
+    exit::CliError,
     node::{DEFAULT_FIRMWARE, DEFAULT_QEMU},
     output::{format_time, note, now_ms, show},
 };
@@ -55,7 +55,6 @@ pub(crate) struct SupportBundleArgs {
     out: Option<PathBuf>,
 }
 
-/// Summary of a bundle.
 #[derive(Debug, Serialize)]
 struct SupportBundleSummary {
     path: PathBuf,
@@ -65,18 +64,14 @@ struct SupportBundleSummary {
 }
 
 /// The archive being written.
-struct SupportBundleArchive<W: Write> {
-    tar: tar::Builder<W>,
+struct SupportBundleArchive {
+    tar: tar::Builder<GzEncoder<File>>,
     at: u64,
     files: Vec<String>,
     missing: Vec<String>,
 }
 
-impl<W: Write> SupportBundleArchive<W> {
-    fn new(out: W, at: u64) -> Self {
-        Self { tar: tar::Builder::new(out), at, files: Vec::new(), missing: Vec::new() }
-    }
-
+impl SupportBundleArchive {
     fn add(&mut self, name: &str, bytes: &[u8]) -> io::Result<()> {
         let mut header = tar::Header::new_gnu();
         header.set_size(bytes.len() as u64);
@@ -92,13 +87,11 @@ impl<W: Write> SupportBundleArchive<W> {
             Ok(value) => {
                 let mut value = serde_json::to_value(value)?;
                 redact(&mut value);
-                self.add(&format!("{name}.json"), &serde_json::to_vec_pretty(&value)?)
+                self.add(&format!("{name}.json"), &serde_json::to_vec_pretty(&value)?)?;
             }
-            Err(error) => {
-                self.missing.push(format!("{name}: {error}"));
-                Ok(())
-            }
+            Err(error) => self.missing.push(format!("{name}: {error}")),
         }
+        Ok(())
     }
 }
 
@@ -110,12 +103,12 @@ pub(crate) async fn run(context: &CliContext, verb: DebugCommand) -> Result<(), 
         PathBuf::from(format!("pollux-{host}-{}.tar.gz", format_time(now).replace(':', "")))
     });
     let failed = |error: io::Error| {
-        CliError::new(CliExit::Internal, format!("cannot write {}: {error}", path.display()))
-            .todo("give another file with --out")
+        CliError::cannot(format!("write {}", path.display()), error).todo("give another file with --out")
     };
     // Never overwrite an existing file.
     let file = File::create_new(&path).map_err(failed)?;
-    let mut archive = SupportBundleArchive::new(GzEncoder::new(file, Compression::default()), now);
+    let tar = tar::Builder::new(GzEncoder::new(file, Compression::default()));
+    let mut archive = SupportBundleArchive { tar, at: now, files: Vec::new(), missing: Vec::new() };
     note("collecting data; this takes a moment");
     let gathered = async {
         gather(context, &mut archive).await?;
@@ -138,7 +131,7 @@ pub(crate) async fn run(context: &CliContext, verb: DebugCommand) -> Result<(), 
     }
 }
 
-async fn gather<W: Write>(context: &CliContext, archive: &mut SupportBundleArchive<W>) -> io::Result<()> {
+async fn gather(context: &CliContext, archive: &mut SupportBundleArchive) -> io::Result<()> {
     let about = json!({
         "version": env!("CARGO_PKG_VERSION"), "kernel": rustix::system::uname().release().to_string_lossy(), "at": archive.at,
     });

@@ -16,8 +16,8 @@ use tokio::{sync::mpsc, time};
 
 use super::{
     CliContext,
-    exit::{CliError, CliExit},
-    output::{OutputFormat, bytes, emit, format_ms, mib, now_ms, show, table},
+    exit::CliError,
+    output::{OutputFormat, bytes, emit, format_ms, mib, now_ms, pluralize, show, table},
     terminal::{RawModeGuard, read_keys},
     vm::view::{location, state, time_in_state},
 };
@@ -65,9 +65,8 @@ pub(crate) async fn run(context: &CliContext, verb: TopArgs) -> Result<(), CliEr
     }
     // Fail before entering the alternate screen, so that the error stays visible.
     fetch_overview(context).await?;
-    let fault = |what: &str, error: io::Error| CliError::new(CliExit::Internal, format!("cannot {what}: {error}"));
-    let raw = RawModeGuard::enter().map_err(|error| fault("put the terminal into raw mode", error))?;
-    let mut typed = read_keys().map_err(|error| fault("read the keyboard", error))?;
+    let raw = RawModeGuard::enter().map_err(|error| CliError::cannot("put the terminal into raw mode", error))?;
+    let mut typed = read_keys().map_err(|error| CliError::cannot("read the keyboard", error))?;
     emit(ENTER)?;
     let ended = watch(context, verb.every, &mut typed).await;
     emit(LEAVE)?;
@@ -119,17 +118,13 @@ fn frame(overview: &ClusterOverview, now: u64) -> String {
     let ClusterOverview { cluster, vms, volumes, operations, usage } = overview;
     let leader = cluster.leader.as_deref().unwrap_or("none");
     let old = cluster.touched_ms.filter(|ms| *ms > STALE_AFTER_MS).map(|ms| format!("AS OF {} AGO: ", format_ms(ms)));
-    let mut text = format!(
-        "{}{}, leader {leader}; {}, {} running; {}\n",
-        old.unwrap_or_default(),
-        pluralize(cluster.nodes.len() as u64, "node"),
-        pluralize(cluster.vms, "VM"),
-        cluster.vms_running,
-        match cluster.problems.len() {
-            0 => "no problems".to_owned(),
-            many => pluralize(many as u64, "problem"),
-        }
-    );
+    let old = old.unwrap_or_default();
+    let (nodes, all_vms) = (pluralize(cluster.nodes.len() as u64, "node"), pluralize(cluster.vms, "VM"));
+    let problems = match cluster.problems.len() {
+        0 => "no problems".to_owned(),
+        many => pluralize(many as u64, "problem"),
+    };
+    let mut text = format!("{old}{nodes}, leader {leader}; {all_vms}, {} running; {problems}\n", cluster.vms_running);
     let problems = cluster.problems.iter().take(PROBLEMS_MAX);
     text.extend(problems.map(|problem| format!("  ! {}\n", problem.what)));
     let more = cluster.problems.len().saturating_sub(PROBLEMS_MAX);
@@ -141,70 +136,37 @@ fn frame(overview: &ClusterOverview, now: u64) -> String {
         let here: Vec<&VmView> = vms.iter().filter(|vm| vm.node.as_deref() == Some(&node.name)).collect();
         let allocated: u64 = here.iter().map(|vm| vm.memory_mib).sum();
         let [busy, used, disk, wait, net] = usage_cells(usage.nodes.get(&node.name));
-        [
-            node.name.clone(),
-            super::node::health(node.health).to_owned(),
-            node.silent_ms.map(format_ms).unwrap_or_default(),
-            here.len().to_string(),
-            mib(allocated),
-            mib(node.memory_mib),
-            used,
-            busy,
-            disk,
-            wait,
-            net,
-        ]
+        let (name, health) = (node.name.clone(), super::node::health(node.health).to_owned());
+        let heard = node.silent_ms.map(format_ms).unwrap_or_default();
+        [name, health, heard, here.len().to_string(), mib(allocated), mib(node.memory_mib), used, busy, disk, wait, net]
     });
-    text.push('\n');
-    text.push_str(&table(
-        ["NODE", "HEALTH", "HEARD", "VMS", "PROMISED", "MEMORY", "USED", "BUSY", "DISK/S", "WAIT", "NET/S"],
-        &[2, 3, 4, 5, 6, 7, 8, 9, 10],
-        nodes,
-    ));
+    let head = ["NODE", "HEALTH", "HEARD", "VMS", "PROMISED", "MEMORY", "USED", "BUSY", "DISK/S", "WAIT", "NET/S"];
+    let mut sections = vec![text, table(head, &[2, 3, 4, 5, 6, 7, 8, 9, 10], nodes)];
 
     let active: Vec<_> = operations.iter().filter(|operation| operation.result.is_none()).map(operation_row).collect();
     if !active.is_empty() {
-        text.push('\n');
-        text.push_str(&table(
-            ["MOVES", "FROM", "TO", "PHASE", "SENT", "LEFT", "SPEED", "WRITTEN"],
-            &[4, 5, 6, 7],
-            active,
-        ));
+        let head = ["MOVES", "FROM", "TO", "PHASE", "SENT", "LEFT", "SPEED", "WRITTEN"];
+        sections.push(table(head, &[4, 5, 6, 7], active));
     }
 
     let degraded: Vec<_> =
         volumes.iter().filter(|volume| volume.health != VolumeHealth::Ready).map(degraded_row).collect();
     if !degraded.is_empty() {
-        text.push('\n');
-        text.push_str(&table(["VOLUME", "IN SYNC", "MISSING"], &[2], degraded));
+        sections.push(table(["VOLUME", "IN SYNC", "MISSING"], &[2], degraded));
     }
 
     // VMs with problems first.
     let mut all: Vec<&VmView> = vms.iter().collect();
     all.sort_by_key(|vm| (vm.runtime == Runtime::Running && !vm.at_risk, vm.phase == Phase::Stopped, &vm.name));
-    text.push('\n');
-    text.push_str(&table(
-        ["VM", "STATE", "WHERE", "FOR", "CPUS", "MEMORY", "USED", "BUSY", "DISK/S", "WAIT", "NET/S", "LOCKSTEP"],
-        &[3, 4, 5, 6, 7, 8, 9, 10],
-        all.iter().map(|vm| {
-            let [busy, used, disk, wait, net] = usage_cells(usage.vms.get(&vm.name));
-            [
-                vm.name.clone(),
-                state(vm),
-                location(vm),
-                time_in_state(vm, now).unwrap_or_default(),
-                vm.vcpus.to_string(),
-                mib(vm.memory_mib),
-                used,
-                busy,
-                disk,
-                wait,
-                net,
-                lockstep(vm),
-            ]
-        }),
-    ));
-    text
+    let rows = all.iter().map(|vm| {
+        let [busy, used, disk, wait, net] = usage_cells(usage.vms.get(&vm.name));
+        let (time, cpus) = (time_in_state(vm, now).unwrap_or_default(), vm.vcpus.to_string());
+        let (name, memory) = (vm.name.clone(), mib(vm.memory_mib));
+        [name, state(vm), location(vm), time, cpus, memory, used, busy, disk, wait, net, lockstep(vm)]
+    });
+    let head = ["VM", "STATE", "WHERE", "FOR", "CPUS", "MEMORY", "USED", "BUSY", "DISK/S", "WAIT", "NET/S", "LOCKSTEP"];
+    sections.push(table(head, &[3, 4, 5, 6, 7, 8, 9, 10], rows));
+    sections.join("\n")
 }
 
 /// CPU, memory, disk throughput, disk latency and network.
@@ -217,10 +179,6 @@ fn usage_cells(usage: Option<&Usage>) -> [String; 5] {
         usage.wait_us.map(|us| format!("{}.{}ms", us / 1_000, us % 1_000 / 100)).unwrap_or_default(),
         bytes(usage.received_bytes_per_s.saturating_add(usage.sent_bytes_per_s)),
     ]
-}
-
-fn pluralize(count: u64, what: &str) -> String {
-    format!("{count} {what}{}", if count == 1 { "" } else { "s" })
 }
 
 fn operation_row(operation: &OperationView) -> [String; 8] {
@@ -262,12 +220,12 @@ fn lockstep(vm: &VmView) -> String {
 
 #[cfg(test)]
 mod tests {
-    use pollux_api::{FailoversView, LockstepCost, NodeView, OperationKind, Problem, ProgressView, SecondaryView};
-    use pollux_fixtures::api_views::{self, OPERATION};
+    use pollux_api::{LockstepCost, NodeView, OperationKind, Problem, ProblemCode, ProgressView, SecondaryView};
+    use pollux_fixtures::api_views::{self, OPERATION, web};
 
     use super::*;
 
-    use crate::vm::view::tests::web;
+    use crate::cluster::tests::degraded_cluster;
 
     const NOW: u64 = 1_700_000_090_000;
 
@@ -297,13 +255,7 @@ mod tests {
             comparison: None,
         };
         let db = VmView { name: "db".into(), since: NOW - 7_200_000, secondary: Some(secondary), ..web() };
-        let lost = VmView {
-            name: "web".into(),
-            since: NOW - 5_000,
-            runtime: Runtime::Unknown,
-            node: Some("n2".into()),
-            ..web()
-        };
+        let lost = VmView { since: NOW - 5_000, runtime: Runtime::Unknown, node: Some("n2".into()), ..web() };
         let progress = ProgressView {
             phase: "copying".into(),
             sent_bytes: 3 << 30,
@@ -321,37 +273,13 @@ mod tests {
             sent_bytes_per_s: 900,
             ..Usage::default()
         };
+        let down = Problem::new(ProblemCode::NodeDown, "node n2 is down: nothing heard from it for 40 s", "");
+        let data = api_views::volume("data", &["n1:fast", "n2:fast"]);
         let overview = ClusterOverview {
             usage: UsageView { nodes: [("n1".into(), used)].into(), vms: [("db".into(), used)].into() },
-            cluster: ClusterView {
-                nodes: vec![node("n1"), node("n2")],
-                vms: 2,
-                vms_running: 1,
-                cannot_restart: Vec::new(),
-                healthy: false,
-                problems: vec![Problem::new(
-                    pollux_api::ProblemCode::NodeDown,
-                    "node n2 is down: nothing heard from it for 40 s",
-                    "",
-                )],
-                id: String::new(),
-                answered_by: "n1".into(),
-                leader: Some("n1".into()),
-                term: 1,
-                quorum: true,
-                voters: vec!["n1".into(), "n2".into()],
-                may_lose: Some(0),
-                touched_ms: Some(0),
-                level: 4,
-                applied: 9,
-                failovers: FailoversView::default(),
-                unprotected: None,
-            },
+            cluster: ClusterView { nodes: vec![node("n1"), node("n2")], problems: vec![down], ..degraded_cluster() },
             vms: vec![db, lost],
-            volumes: vec![VolumeView {
-                health: VolumeHealth::Degraded,
-                ..api_views::volume("data", &["n1:fast", "n2:fast"])
-            }],
+            volumes: vec![VolumeView { health: VolumeHealth::Degraded, ..data }],
             operations: vec![OperationView {
                 id: OPERATION.into(),
                 kind: OperationKind::Migrate,

@@ -122,10 +122,8 @@ fn user_table(users: &[UserView]) -> String {
 
 fn ports(access: &AccessView) -> String {
     let rows = access.ports.iter().map(|port| {
-        [
-            port.node.clone(),
-            port.url.clone().unwrap_or_else(|| format!("closed: {}", port.shut.as_deref().unwrap_or_default())),
-        ]
+        let closed = || format!("closed: {}", port.shut.as_deref().unwrap_or_default());
+        [port.node.clone(), port.url.clone().unwrap_or_else(closed)]
     });
     let you = access.caller.iter().map(|user| format!("you are {}, {}\n", user.name, user.role));
     let authority = access.fingerprint.iter().map(|it| format!("SHA-256 of the CA certificate:\n  {it}\n"));
@@ -135,10 +133,8 @@ fn ports(access: &AccessView) -> String {
 /// Prints the key first, so that no later failure can lose it.
 async fn show_key(context: &CliContext, created: &KeyView) -> Result<(), CliError> {
     show(context.format, created, |KeyView { user, key }| {
-        format!(
-            "{}\nThe key, which is not shown again:\n{key}\n",
-            list([("user", user.name.clone()), ("role", user.role.to_string())])
-        )
+        let account = list([("user", user.name.clone()), ("role", user.role.to_string())]);
+        format!("{account}\nThe key, which is not shown again:\n{key}\n")
     })?;
     let until = Instant::now() + OPEN_TIMEOUT;
     while let Ok(access) = context.client.access().await {

@@ -156,10 +156,8 @@ pub fn pending_changes(next: &SetVm) -> String {
         path.as_ref().map(|path| if path.is_empty() { format!("no {what}") } else { format!("{what} {path}") })
     };
     let nic_list = nics.as_ref().map(|nics| {
-        let nic_list: Vec<String> = nics
-            .iter()
-            .map(|nic| format!("one on {}", bridge_and_vlans(&nic.bridge, nic.vlan, nic.trunk.as_deref())))
-            .collect();
+        let bridges = nics.iter().map(|nic| bridge_and_vlans(&nic.bridge, nic.vlan, nic.trunk.as_deref()));
+        let nic_list: Vec<String> = bridges.map(|bridge| format!("one on {bridge}")).collect();
         format!("different NICs ({})", if nic_list.is_empty() { "none".to_owned() } else { nic_list.join(", ") })
     });
     let all = [
@@ -207,10 +205,7 @@ pub fn nvram_label(vm: &VmView) -> &'static str {
 /// A NIC's bridge and VLANs.
 #[must_use]
 pub fn bridge_and_vlans(bridge: &str, vlan: Option<u16>, trunk: Option<&str>) -> String {
-    match (vlan, trunk) {
-        (None, None) => bridge.to_owned(),
-        (Some(vlan), None) => format!("{bridge} in VLAN {vlan}"),
-        (None, Some(trunk)) => format!("{bridge} with trunk {trunk}"),
-        (Some(vlan), Some(trunk)) => format!("{bridge} in VLAN {vlan} with trunk {trunk}"),
-    }
+    let vlan = vlan.map(|vlan| format!(" in VLAN {vlan}")).unwrap_or_default();
+    let trunk = trunk.map(|trunk| format!(" with trunk {trunk}")).unwrap_or_default();
+    format!("{bridge}{vlan}{trunk}")
 }

@@ -35,19 +35,14 @@ pub fn require_role(min_role: UserRole, what: &str) -> Result<(), ApiError> {
     current().map_or(Ok(()), |user| check_role(&user, min_role, what))
 }
 
-pub(crate) fn check_role(
-    UserView { name, role, .. }: &UserView,
-    min_role: UserRole,
-    what: &str,
-) -> Result<(), ApiError> {
+pub(crate) fn check_role(user: &UserView, min_role: UserRole, what: &str) -> Result<(), ApiError> {
+    let UserView { name, role, .. } = user;
     if *role >= min_role {
         return Ok(());
     }
-    Err(ApiError::new(
-        ErrorCode::PermissionDenied,
-        format!("user {name} has the role {role}, and needs {min_role} to {what}"),
-    )
-    .todo(format!("an admin can change that: `pollux user set {name} --role {min_role}`")))
+    let message = format!("user {name} has the role {role}, and needs {min_role} to {what}");
+    Err(ApiError::new(ErrorCode::PermissionDenied, message)
+        .todo(format!("an admin can change that: `pollux user set {name} --role {min_role}`")))
 }
 
 /// Checks whether the user of a long-lived connection has lost access. By default, never.

@@ -79,8 +79,7 @@ pub struct ETagged<T> {
     tag: Option<header::HeaderValue>,
 }
 
-/// A request.
-struct OutgoingHttpRequest {
+struct ApiRequest {
     method: Method,
     path: String,
     body: Vec<u8>,
@@ -89,7 +88,7 @@ struct OutgoingHttpRequest {
     wait: Duration,
 }
 
-impl OutgoingHttpRequest {
+impl ApiRequest {
     fn new(method: Method, path: impl Into<String>) -> Self {
         Self { method, path: path.into(), body: Vec::new(), tag: None, wait: Duration::ZERO }
     }
@@ -122,7 +121,7 @@ macro_rules! after {
             seen: Option<&ETagged<$answer>>,
             wait: Duration,
         ) -> Result<ETagged<$answer>, ApiError> {
-            self.long_poll(OutgoingHttpRequest::new(Method::GET, format!($path, $($name = segment($name)),*)), seen, wait).await
+            self.long_poll(ApiRequest::new(Method::GET, format!($path, $($name = segment($name)),*)), seen, wait).await
         }
     };
 }
@@ -136,8 +135,8 @@ macro_rules! calls {
         impl Client { $($(
             #[doc = $what]
             pub async fn $verb(&self, $($name: &str,)* $(request: &$takes)?) -> Result<$answer, ApiError> {
-                let call = OutgoingHttpRequest::new(Method::$method, format!($path, $($name = segment($name)),*));
-                let call = OutgoingHttpRequest { wait: crate::dispatch::ApiVerbKind::$role.extra_time(), ..call };
+                let call = ApiRequest::new(Method::$method, format!($path, $($name = segment($name)),*));
+                let call = ApiRequest { wait: crate::dispatch::ApiVerbKind::$role.extra_time(), ..call };
                 parse(&self.call(call$(.with::<$takes>(request)?)?).await?)
             }
             after! { $($after)? ($($name),*) $path -> $answer }
@@ -151,13 +150,8 @@ impl Client {
     /// A client of the daemon that serves `socket`. Connects with each call, not now.
     #[must_use]
     pub fn new(socket: impl Into<PathBuf>) -> Self {
-        Self {
-            socket: socket.into(),
-            remote: None,
-            stale: false,
-            age: Arc::default(),
-            advice: || START_ADVICE.to_owned(),
-        }
+        let advice = || START_ADVICE.to_owned();
+        Self { socket: socket.into(), remote: None, stale: false, age: Arc::default(), advice }
     }
 
     /// Connects to a remote cluster instead.
@@ -174,18 +168,15 @@ impl Client {
 
     /// Replaces [`START_ADVICE`] as the advice when no daemon responds.
     #[must_use]
-    pub fn with_advice(mut self, advice: fn() -> String) -> Self {
-        self.advice = advice;
-        self
+    pub fn with_advice(self, advice: fn() -> String) -> Self {
+        Self { advice, ..self }
     }
 
     /// Allows stale reads, which work without a quorum. [`Self::age`] gives their age.
     #[must_use]
-    pub fn stale(mut self) -> Self {
-        self.stale = true;
+    pub fn stale(self) -> Self {
         // Do not share the age with the client that this was cloned from.
-        self.age = Arc::default();
-        self
+        Self { stale: true, age: Arc::default(), ..self }
     }
 
     /// Upper bound on the age of a [stale](Self::stale) client's last read.
@@ -206,7 +197,7 @@ impl Client {
     /// As [`Self::cluster`].
     pub async fn events(&self, after: Option<u64>, wait: Duration) -> Result<EventsView, ApiError> {
         let path = after.map_or_else(|| "/v1/events".to_owned(), |after| format!("/v1/events?after={after}"));
-        parse(&self.call(OutgoingHttpRequest::new(Method::GET, path).waiting(wait)).await?)
+        parse(&self.call(ApiRequest::new(Method::GET, path).waiting(wait)).await?)
     }
 
     /// Deletes a stopped VM.
@@ -214,7 +205,7 @@ impl Client {
     /// # Errors
     /// As [`Self::cluster`].
     pub async fn delete_vm(&self, name: &str) -> Result<VmView, ApiError> {
-        parse(&self.call(OutgoingHttpRequest::new(Method::DELETE, format!("/v1/vms/{}", segment(name)))).await?)
+        parse(&self.call(ApiRequest::new(Method::DELETE, format!("/v1/vms/{}", segment(name)))).await?)
     }
 
     /// Deletes a stopped VM and its volumes with all their data. They must be exactly these.
@@ -224,7 +215,7 @@ impl Client {
     pub async fn delete_vm_and_volumes(&self, name: &str, volumes: &[String]) -> Result<VmView, ApiError> {
         let volumes: Vec<String> = volumes.iter().map(|volume| segment(volume)).collect();
         let path = format!("/v1/vms/{}?volumes={}", segment(name), volumes.join(","));
-        parse(&self.call(OutgoingHttpRequest::new(Method::DELETE, path)).await?)
+        parse(&self.call(ApiRequest::new(Method::DELETE, path)).await?)
     }
 
     /// Deletes a volume.
@@ -232,7 +223,7 @@ impl Client {
     /// # Errors
     /// As [`Self::cluster`].
     pub async fn delete_volume(&self, name: &str, request: &DeleteVolume) -> Result<VolumeView, ApiError> {
-        let call = OutgoingHttpRequest::new(Method::DELETE, format!("/v1/volumes/{}", segment(name))).with(request)?;
+        let call = ApiRequest::new(Method::DELETE, format!("/v1/volumes/{}", segment(name))).with(request)?;
         parse(&self.call(call).await?)
     }
 
@@ -241,7 +232,7 @@ impl Client {
     /// # Errors
     /// As [`Self::cluster`].
     pub async fn vm_log(&self, name: &str, from: u64, wait: Duration) -> Result<VmLog, ApiError> {
-        let call = OutgoingHttpRequest::new(Method::GET, format!("/v1/vms/{}/log?from={from}", segment(name)));
+        let call = ApiRequest::new(Method::GET, format!("/v1/vms/{}/log?from={from}", segment(name)));
         let reply = self.call(call.waiting(wait)).await?;
         let next = reply.headers.get(LOG_NEXT_HEADER).and_then(|value| value.to_str().ok()?.parse().ok());
         let next = next.ok_or_else(|| malformed_response(&format!("no {LOG_NEXT_HEADER} header")))?;
@@ -272,12 +263,8 @@ impl Client {
 
     async fn attach(&self, path: &str, protocol: &str) -> Result<Upgraded, ApiError> {
         let stream = self.connect().await?;
-        let request = self
-            .request(Method::GET, path)
-            .header(header::CONNECTION, "upgrade")
-            .header(header::UPGRADE, protocol)
-            .body(Body::empty())
-            .map_err(|error| ApiError::invalid(format!("cannot build the request {path}: {error}")))?;
+        let request = self.request(Method::GET, path).header(header::CONNECTION, "upgrade");
+        let request = with_body(request.header(header::UPGRADE, protocol), path, Body::empty())?;
         let limit = Duration::from_millis(REQUEST_MS_MAX + TIMEOUT_MARGIN_MS);
         let upgraded = time::timeout(limit, upgrade(stream, request))
             .await
@@ -297,9 +284,7 @@ impl Client {
     ) -> Result<UploadView, ApiError> {
         let (path, stream) = (format!("/v1/uploads/{}", segment(&upload.id)), self.connect().await?);
         let request = self.request(Method::PUT, &path).header(header::CONTENT_LENGTH, upload.size_bytes);
-        let request = request.body(Body::from_stream(ReaderStream::with_capacity(content, 256 << 10)));
-        let request =
-            request.map_err(|error| ApiError::invalid(format!("cannot build the request {path}: {error}")))?;
+        let request = with_body(request, &path, Body::from_stream(ReaderStream::with_capacity(content, 256 << 10)))?;
         let reply = Box::pin(exchange(stream, request)).await.map_err(|error| self.no_response(false, error))?;
         if reply.status.is_success() { parse(&reply) } else { Err(self.response_error(&path, &reply)) }
     }
@@ -309,19 +294,19 @@ impl Client {
     /// # Errors
     /// As [`Self::cluster`].
     pub async fn metrics(&self) -> Result<String, ApiError> {
-        let reply = self.call(OutgoingHttpRequest::new(Method::GET, "/metrics")).await?;
+        let reply = self.call(ApiRequest::new(Method::GET, "/metrics")).await?;
         String::from_utf8(reply.body.to_vec()).map_err(|error| malformed_response(&error.to_string()))
     }
 
     /// Long-polls until the view differs from `seen` or `wait` expires.
     async fn long_poll<T: DeserializeOwned + Clone>(
         &self,
-        call: OutgoingHttpRequest,
+        call: ApiRequest,
         seen: Option<&ETagged<T>>,
         wait: Duration,
     ) -> Result<ETagged<T>, ApiError> {
         let tag = seen.and_then(|seen| seen.tag.clone());
-        let reply = self.call(OutgoingHttpRequest { tag, ..call.waiting(wait) }).await?;
+        let reply = self.call(ApiRequest { tag, ..call.waiting(wait) }).await?;
         match seen {
             Some(seen) if reply.status == StatusCode::NOT_MODIFIED => Ok(seen.clone()),
             _ => Ok(ETagged { view: parse(&reply)?, tag: reply.headers.get(header::ETAG).cloned() }),
@@ -329,16 +314,16 @@ impl Client {
     }
 
     /// Sends one request. Boxed, because each call's future would otherwise contain a whole HTTP connection.
-    fn call(&self, call: OutgoingHttpRequest) -> BoxFuture<'_, Result<ApiResponse, ApiError>> {
+    fn call(&self, call: ApiRequest) -> BoxFuture<'_, Result<ApiResponse, ApiError>> {
         Box::pin(self.send(call))
     }
 
     /// Sends a request, and converts an error response into the error in its body.
-    async fn send(&self, call: OutgoingHttpRequest) -> Result<ApiResponse, ApiError> {
-        let OutgoingHttpRequest { method, path, body, tag, wait } = call;
+    async fn send(&self, call: ApiRequest) -> Result<ApiResponse, ApiError> {
+        let ApiRequest { method, path, body, tag, wait } = call;
         let is_write = method != Method::GET;
-        let content = self.stale && !is_write;
-        let path = if content { with_query(&path, "stale=true") } else { path };
+        let is_stale = self.stale && !is_write;
+        let path = if is_stale { with_query(&path, "stale=true") } else { path };
         let stream = self.connect().await?;
         let mut request = self.request(method, &path);
         if !body.is_empty() {
@@ -347,16 +332,14 @@ impl Client {
         if let Some(tag) = tag {
             request = request.header(header::IF_NONE_MATCH, tag);
         }
-        let request = request
-            .body(Body::from(body))
-            .map_err(|error| ApiError::invalid(format!("cannot build the request {path}: {error}")))?;
+        let request = with_body(request, &path, Body::from(body))?;
 
         let limit = wait + Duration::from_millis(REQUEST_MS_MAX + TIMEOUT_MARGIN_MS);
         let reply = time::timeout(limit, exchange(stream, request))
             .await
             .map_err(|_| self.no_response(is_write, "timed out"))?
             .map_err(|error| self.no_response(is_write, error))?;
-        if content {
+        if is_stale {
             *self.age.lock() = age_of(&reply.headers);
         }
         if reply.status.is_success() || reply.status == StatusCode::NOT_MODIFIED {
@@ -391,22 +374,17 @@ impl Client {
         serde_json::from_slice(&reply.body).unwrap_or_else(|_| {
             let kind = ErrorKind::from_status(reply.status.as_u16());
             let message = format!("{} answered {path} with {}", self.endpoint(), reply.status);
-            ApiError { kind, ..ApiError::new(ErrorCode::Unknown, message) }.todo(if self.is_remote() {
-                proxy_advice(reply.status)
-            } else {
-                ""
-            })
+            let todo = if self.is_remote() { proxy_advice(reply.status) } else { "" };
+            ApiError { kind, ..ApiError::new(ErrorCode::Unknown, message) }.todo(todo)
         })
     }
 
     fn no_daemon(&self, error: &io::Error) -> ApiError {
         let socket = self.socket.display();
         if error.kind() == io::ErrorKind::PermissionDenied {
-            return ApiError::new(
-                ErrorCode::DaemonUnreachable,
-                format!("no permission to use the daemon's socket {socket}"),
-            )
-            .todo("run this as root, or as a member of the group `pollux`");
+            let message = format!("no permission to use the daemon's socket {socket}");
+            return ApiError::new(ErrorCode::DaemonUnreachable, message)
+                .todo("run this as root, or as a member of the group `pollux`");
         }
         ApiError::new(ErrorCode::DaemonUnreachable, format!("no daemon responds on {socket}: {error}"))
             .todo((self.advice)())
@@ -453,6 +431,10 @@ fn proxy_advice(status: StatusCode) -> &'static str {
         }
         _ => "",
     }
+}
+
+fn with_body(head: Builder, path: &str, body: Body) -> Result<Request<Body>, ApiError> {
+    head.body(body).map_err(|error| ApiError::invalid(format!("cannot build the request {path}: {error}")))
 }
 
 fn with_query(path: &str, more: &str) -> String {

@@ -8,7 +8,7 @@ use axum::{
         FromRequestParts, Request,
         ws::{Message, WebSocket, WebSocketUpgrade},
     },
-    http::{HeaderValue, StatusCode, header},
+    http::{StatusCode, header},
     response::IntoResponse,
 };
 use futures::{SinkExt, StreamExt};
@@ -50,11 +50,8 @@ pub(crate) async fn attach(
         return Err(ApiError::invalid(message).into());
     }
     let permit = Arc::clone(&context.consoles).try_acquire_owned().map_err(|_| {
-        ApiError::new(
-            ErrorCode::TooManyRequests,
-            format!("{CONSOLES_MAX} consoles are already attached through this daemon"),
-        )
-        .todo("detach one of them, or use another node")
+        let message = format!("{CONSOLES_MAX} consoles are already attached through this daemon");
+        ApiError::new(ErrorCode::TooManyRequests, message).todo("detach one of them, or use another node")
     })?;
     let mut console = read(opening).await?;
     let tasks = context.tasks.clone();
@@ -62,9 +59,8 @@ pub(crate) async fn attach(
         ConsoleAttachment { context, revoked: head.extensions.remove().unwrap_or_default(), _permit: permit };
     if let Some(web_socket) = web_socket {
         let bounded = web_socket.max_message_size(MESSAGE_BYTES_MAX).max_frame_size(MESSAGE_BYTES_MAX);
-        return Ok(
-            bounded.on_upgrade(move |client| tasks.track_future(attachment.run(relay_websocket(client, console))))
-        );
+        let relay = move |client| tasks.track_future(attachment.run(relay_websocket(client, console)));
+        return Ok(bounded.on_upgrade(relay));
     }
     let upgraded = hyper::upgrade::on(Request::from_parts(head, body));
     tasks.spawn(attachment.run(async move {
@@ -74,8 +70,7 @@ pub(crate) async fn attach(
         }
     }));
     let headers = [(header::CONNECTION, "upgrade"), (header::UPGRADE, protocol)];
-    Ok((StatusCode::SWITCHING_PROTOCOLS, headers.map(|(name, value)| (name, HeaderValue::from_static(value))))
-        .into_response())
+    Ok((StatusCode::SWITCHING_PROTOCOLS, headers).into_response())
 }
 
 impl ConsoleAttachment {

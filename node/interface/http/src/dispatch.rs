@@ -1,10 +1,8 @@
 //! Request handling shared by all verbs: consistency, timeouts, long polls and bodies.
 
 use std::{
-    collections::hash_map::DefaultHasher,
     convert::Infallible,
-    future::Future,
-    hash::{Hash, Hasher},
+    hash::{DefaultHasher, Hash, Hasher},
     sync::Arc,
     time::Duration,
 };
@@ -150,15 +148,12 @@ impl RequestContext {
     }
 
     /// Rereads until `idle` is false or the query's wait expires, and returns the last value.
-    pub(crate) async fn long_poll<T, F>(
+    pub(crate) async fn long_poll<T, F: Future<Output = Result<T, ApiError>>>(
         &self,
         query: &ReadQuery,
         idle: impl Fn(&T) -> bool,
         fetch: impl Fn() -> F,
-    ) -> Result<T, ApiError>
-    where
-        F: Future<Output = Result<T, ApiError>>,
-    {
+    ) -> Result<T, ApiError> {
         let ApiServerContext { backend, stop, .. } = &self.context;
         let end = Instant::now() + Duration::from_millis(query.wait_ms.min(WAIT_MS_MAX));
         // Subscribe before the first read, so that no change is missed.
@@ -189,13 +184,11 @@ impl RequestContext {
             let tag = etag(&body)?;
             Ok((body, tag))
         };
-        let same = |found: &(Vec<u8>, HeaderValue)| client_tag == Some(&found.1);
-        let found = self.long_poll(query, same, fetch).await?;
-        if same(&found) {
-            return Ok((StatusCode::NOT_MODIFIED, [(header::ETAG, found.1)]).into_response());
+        let (body, tag) = self.long_poll(query, |(_, tag): &(Vec<u8>, _)| client_tag == Some(tag), fetch).await?;
+        if client_tag == Some(&tag) {
+            return Ok((StatusCode::NOT_MODIFIED, [(header::ETAG, tag)]).into_response());
         }
-        let headers = [(header::CONTENT_TYPE, HeaderValue::from_static("application/json")), (header::ETAG, found.1)];
-        Ok((headers, found.0).into_response())
+        Ok(([(header::ETAG, tag)], json_response(StatusCode::OK, body)?).into_response())
     }
 }
 

@@ -25,7 +25,7 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 pub use self::auth::WebUi;
 use super::{
     Backend, routes,
-    server::{ACCEPT_PAUSE_MS, GRACE_MS, serve_connection},
+    server::{ACCEPT_PAUSE_MS, finish_requests, serve_connection},
 };
 use auth::ClientAddress;
 use limits::ConnectionLimiter;
@@ -69,10 +69,7 @@ pub async fn serve(
         }
     }
     drop(listener);
-    tasks.close();
-    if time::timeout(Duration::from_millis(GRACE_MS), tasks.wait()).await.is_err() {
-        tracing::warn!(open = tasks.len(), "HTTPS requests did not finish in time");
-    }
+    finish_requests(&tasks, "HTTPS requests").await;
 }
 
 async fn connection(
@@ -98,9 +95,7 @@ async fn connection(
         Some(Ok(Ok(stream))) => {
             serve_connection(stream, router.layer(Extension(ClientAddress(from.ip().to_canonical()))), stop).await
         }
-        Some(Ok(Err(error))) => {
-            tracing::debug!(%from, %error, "an HTTPS handshake failed")
-        }
+        Some(Ok(Err(error))) => tracing::debug!(%from, %error, "an HTTPS handshake failed"),
         Some(Err(_)) | None => {}
     }
 }

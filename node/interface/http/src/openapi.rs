@@ -9,6 +9,7 @@ use super::dispatch::{ApiServerContext, ApiVerbKind};
 
 /// Generates and registers a type's schema.
 type SchemaFn = fn(&mut SchemaGenerator) -> Schema;
+type HandlerFn = fn() -> MethodRouter<ApiServerContext>;
 
 /// A verb as it is served and described.
 pub(crate) struct Route {
@@ -16,16 +17,22 @@ pub(crate) struct Route {
     pub(crate) path: &'static str,
     /// The minimum role of a remote caller.
     pub(crate) min_role: UserRole,
-    /// Its summary.
     pub(crate) summary: &'static str,
     pub(crate) query: Option<SchemaFn>,
     /// The type of its body, if it has one.
     pub(crate) body: &'static [SchemaFn],
-    pub(crate) response: OpenApiResponseKind,
-    pub(crate) serve: fn() -> MethodRouter<ApiServerContext>,
+    pub(crate) response: ResponseKind,
+    pub(crate) serve: HandlerFn,
 }
 
-pub(crate) enum OpenApiResponseKind {
+impl Route {
+    /// The base for a route without a query or body, which responds with text.
+    pub(crate) const fn new(method: &'static str, path: &'static str, min_role: UserRole, serve: HandlerFn) -> Self {
+        Self { method, path, min_role, summary: "", query: None, body: &[], response: ResponseKind::Text, serve }
+    }
+}
+
+pub(crate) enum ResponseKind {
     Json(SchemaFn),
     Text,
     /// A bidirectional stream: a screen, or a [`pollux_api::console`].
@@ -68,23 +75,17 @@ pub(crate) fn document<'a>(routes: impl Iterator<Item = &'a Route>) -> Value {
 
 fn operation(route: &Route, generator: &mut SchemaGenerator) -> Value {
     let in_path = route.path.split('/').filter_map(|part| part.strip_prefix('{')?.strip_suffix('}'));
-    let mut parameters: Vec<Value> = in_path
-        .clone()
-        .map(|name| json!({ "name": name, "in": "path", "required": true, "schema": { "type": "string" } }))
-        .collect();
-    if let Some(query) = route.query {
-        parameters.extend(query_parameters(query));
-    }
+    let parameter = |name| json!({ "name": name, "in": "path", "required": true, "schema": { "type": "string" } });
+    let mut parameters: Vec<Value> = in_path.map(parameter).collect();
+    parameters.extend(route.query.into_iter().flat_map(query_parameters));
     let failure = json!({
         "description": "The request failed: cause and next step",
         "content": { "application/json": { "schema": schema_of::<ApiError>(generator) } },
     });
     let (status, good) = match route.response {
-        OpenApiResponseKind::Json(describe) => {
-            ("2XX", json!({ "application/json": { "schema": describe(generator) } }))
-        }
-        OpenApiResponseKind::Text => ("2XX", json!({ "text/plain": { "schema": { "type": "string" } } })),
-        OpenApiResponseKind::Console => ("101", json!({})),
+        ResponseKind::Json(describe) => ("2XX", json!({ "application/json": { "schema": describe(generator) } })),
+        ResponseKind::Text => ("2XX", json!({ "text/plain": { "schema": { "type": "string" } } })),
+        ResponseKind::Console => ("101", json!({})),
     };
     let mut operation = json!({
         "operationId": operation_id(route.method, route.path),
@@ -150,11 +151,8 @@ mod tests {
 
     #[test]
     fn fields_have_their_descriptions() {
-        let schemas = &document()["components"]["schemas"];
-        assert_eq!(
-            schemas["CreateVm"]["properties"]["vcpus"]["description"],
-            "Number of vCPUs; by default 1, with `windows` 2."
-        );
+        let vcpus = &document()["components"]["schemas"]["CreateVm"]["properties"]["vcpus"];
+        assert_eq!(vcpus["description"], "Number of vCPUs; by default 1, with `windows` 2.");
         let parameters = document()["paths"]["/v1/vms"]["get"]["parameters"].as_array().unwrap();
         assert!(parameters.iter().any(|parameter| parameter["name"] == "wait_ms" && parameter["in"] == "query"));
     }

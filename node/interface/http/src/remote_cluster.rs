@@ -111,15 +111,8 @@ impl RemoteCluster {
             HeaderValue::try_from(format!("Bearer {key}")).map_err(|error| ApiError::internal(error.to_string()))?;
         authorization.set_sensitive(true);
         let tls = pollux_auth::client_config(key.clone()).map_err(|error| ApiError::internal(error.to_string()))?;
-        Ok(Self {
-            addresses,
-            last: AtomicUsize::new(0),
-            needs_probe: AtomicBool::new(true),
-            tls,
-            key,
-            revoked,
-            authorization,
-        })
+        let (last, needs_probe) = (AtomicUsize::new(0), AtomicBool::new(true));
+        Ok(Self { addresses, last, needs_probe, tls, key, revoked, authorization })
     }
 
     /// Merges the revocation lists that `fetch` gets from all nodes, without the key, and returns the result.

@@ -26,9 +26,13 @@ use super::{
     dispatch::{
         ApiServerContext, ApiVerbKind, Body, ErrorResponse, HandlerResult, RequestContext, encode, json, read, write,
     },
-    openapi::{self, OpenApiResponseKind, Route, schema_of},
+    openapi::{self, ResponseKind, Route, schema_of},
     verbs::{types::*, verbs},
 };
+
+type ServerState = State<ApiServerContext>;
+/// A query whose rejection the handler reports as an [`ApiError`].
+type TryQuery<T> = Result<Query<T>, QueryRejection>;
 
 /// The type of a name in a path.
 macro_rules! text {
@@ -49,7 +53,7 @@ macro_rules! routes {
             summary: $what,
             query: openapi::query(ApiVerbKind::$role),
             body: &[$(schema_of::<$takes>)?],
-            response: OpenApiResponseKind::Json(schema_of::<$answer>),
+            response: ResponseKind::Json(schema_of::<$answer>),
             serve: || {
                 async fn handler(
                     call: RequestContext,
@@ -72,95 +76,53 @@ const VERBS: &[Route] = verbs!(routes);
 /// Routes that do not return JSON, or take their input differently.
 const SPECIAL_ROUTES: &[Route] = &[
     Route {
-        method: "GET",
-        path: "/v1/events",
-        min_role: UserRole::Viewer,
         summary: "Events",
         query: Some(schema_of::<ReadQuery>),
-        body: &[],
-        response: OpenApiResponseKind::Json(schema_of::<EventsView>),
-        serve: || get(events),
+        response: ResponseKind::Json(schema_of::<EventsView>),
+        ..Route::new("GET", "/v1/events", UserRole::Viewer, || get(events))
     },
     Route {
-        method: "DELETE",
-        path: "/v1/vms/{name}",
-        min_role: UserRole::Admin,
         summary: "Delete a stopped VM, and its volumes if they are named",
         query: Some(schema_of::<DeleteVm>),
-        body: &[],
-        response: OpenApiResponseKind::Json(schema_of::<VmView>),
-        serve: || delete(delete_vm),
+        response: ResponseKind::Json(schema_of::<VmView>),
+        ..Route::new("DELETE", "/v1/vms/{name}", UserRole::Admin, || delete(delete_vm))
     },
     // It takes the same as a body, too, which strict clients do not send.
     Route {
-        method: "DELETE",
-        path: "/v1/volumes/{name}",
-        min_role: UserRole::Admin,
         summary: "Delete a volume and its data",
         query: Some(schema_of::<DeleteVolume>),
-        body: &[],
-        response: OpenApiResponseKind::Json(schema_of::<VolumeView>),
-        serve: || delete(delete_volume),
+        response: ResponseKind::Json(schema_of::<VolumeView>),
+        ..Route::new("DELETE", "/v1/volumes/{name}", UserRole::Admin, || delete(delete_volume))
     },
     Route {
-        method: "GET",
-        path: "/v1/vms/{name}/log",
-        min_role: UserRole::Operator,
         summary: "Output of a guest on its serial console; the header `pollux-log-next` has the position for the next request",
         query: Some(schema_of::<ReadQuery>),
-        body: &[],
-        response: OpenApiResponseKind::Text,
-        serve: || get(vm_log),
+        ..Route::new("GET", "/v1/vms/{name}/log", UserRole::Operator, || get(vm_log))
     },
     Route {
-        method: "GET",
-        path: "/v1/vms/{name}/console",
-        min_role: UserRole::Operator,
         summary: "Open a guest's serial console; needs `Upgrade: pollux-console`, or a WebSocket",
         query: Some(schema_of::<ConsoleQuery>),
-        body: &[],
-        response: OpenApiResponseKind::Console,
-        serve: || get(console),
+        response: ResponseKind::Console,
+        ..Route::new("GET", "/v1/vms/{name}/console", UserRole::Operator, || get(console))
     },
     Route {
-        method: "GET",
-        path: "/v1/vms/{name}/screen",
-        min_role: UserRole::Operator,
         summary: "Open a guest's screen for a VNC viewer; needs `Upgrade: rfb`, or a WebSocket",
-        query: None,
-        body: &[],
-        response: OpenApiResponseKind::Console,
-        serve: || get(screen),
+        response: ResponseKind::Console,
+        ..Route::new("GET", "/v1/vms/{name}/screen", UserRole::Operator, || get(screen))
     },
     Route {
-        method: "PUT",
-        path: "/v1/uploads/{id}",
-        min_role: UserRole::Operator,
         summary: "Send the content of an upload",
-        query: None,
-        body: &[],
-        response: OpenApiResponseKind::Json(schema_of::<UploadView>),
-        serve: || put(fill_upload),
+        response: ResponseKind::Json(schema_of::<UploadView>),
+        ..Route::new("PUT", "/v1/uploads/{id}", UserRole::Operator, || put(fill_upload))
     },
     Route {
-        method: "GET",
-        path: "/metrics",
-        min_role: UserRole::Viewer,
         summary: "The node's metrics in the Prometheus text format",
-        query: None,
-        body: &[],
-        response: OpenApiResponseKind::Text,
-        serve: || get(metrics),
+        ..Route::new("GET", "/metrics", UserRole::Viewer, || get(metrics))
     },
     Route {
-        method: "GET",
-        path: "/v1/openapi.json",
-        min_role: UserRole::Viewer,
         summary: "This description",
-        query: None,
-        body: &[],
-        response: OpenApiResponseKind::Json(|_| schemars::json_schema!({ "type": "object" })),
-        serve: || get(description),
+        response: ResponseKind::Json(|_| schemars::json_schema!({ "type": "object" })),
+        ..Route::new("GET", "/v1/openapi.json", UserRole::Viewer, || get(description))
     },
 ];
 
@@ -229,7 +191,7 @@ async fn description() -> HandlerResult {
     json(StatusCode::OK, document())
 }
 
-async fn metrics(State(context): State<ApiServerContext>) -> HandlerResult {
+async fn metrics(State(context): ServerState) -> HandlerResult {
     let text = read(context.backend.metrics()).await?;
     Ok(([(header::CONTENT_TYPE, HeaderValue::from_static(METRICS_CONTENT_TYPE))], text).into_response())
 }
@@ -241,19 +203,15 @@ async fn events(ctx: RequestContext) -> HandlerResult {
     json(StatusCode::OK, &found)
 }
 
-async fn delete_vm(
-    State(context): State<ApiServerContext>,
-    Path(name): Path<String>,
-    query: Result<Query<DeleteVm>, QueryRejection>,
-) -> HandlerResult {
+async fn delete_vm(State(context): ServerState, Path(name): Path<String>, query: TryQuery<DeleteVm>) -> HandlerResult {
     let Query(request) = query.map_err(|error| ApiError::invalid(error.body_text()))?;
     json(StatusCode::OK, &write(ApiVerbKind::Write, context.backend.delete_vm(&name, request)).await?)
 }
 
 async fn delete_volume(
-    State(context): State<ApiServerContext>,
+    State(context): ServerState,
     Path(name): Path<String>,
-    query: Result<Query<DeleteVolumeQuery>, QueryRejection>,
+    query: TryQuery<DeleteVolumeQuery>,
     Body(body): Body<Map<String, Value>>,
 ) -> HandlerResult {
     let query = query.map(|Query(seen)| seen).map_err(|error| ApiError::invalid(error.body_text()));
@@ -261,17 +219,11 @@ async fn delete_volume(
     json(StatusCode::OK, &write(ApiVerbKind::Write, context.backend.delete_volume(&name, request)).await?)
 }
 
-async fn fill_upload(
-    State(context): State<ApiServerContext>,
-    Path(id): Path<String>,
-    request: Request,
-) -> HandlerResult {
+async fn fill_upload(State(context): ServerState, Path(id): Path<String>, request: Request) -> HandlerResult {
     let content = request.into_body().into_data_stream().map(|chunk| chunk.map_err(std::io::Error::other));
     let filled = context.stop.run_until_cancelled(context.backend.fill_upload(&id, content.boxed())).await;
-    json(
-        StatusCode::OK,
-        &filled.unwrap_or_else(|| Err(ApiError::new(ErrorCode::DaemonNotReady, "the daemon is stopping")))?,
-    )
+    let upload = filled.ok_or_else(|| ApiError::new(ErrorCode::DaemonNotReady, "the daemon is stopping"))??;
+    json(StatusCode::OK, &upload)
 }
 
 async fn vm_log(ctx: RequestContext, Path(name): Path<String>) -> HandlerResult {
@@ -286,9 +238,9 @@ async fn vm_log(ctx: RequestContext, Path(name): Path<String>) -> HandlerResult 
 }
 
 async fn console(
-    State(context): State<ApiServerContext>,
+    State(context): ServerState,
     Path(name): Path<String>,
-    query: Result<Query<ConsoleQuery>, QueryRejection>,
+    query: TryQuery<ConsoleQuery>,
     request: Request,
 ) -> HandlerResult {
     let Query(query) = query.map_err(|error| ApiError::invalid(error.body_text()))?;
@@ -296,7 +248,7 @@ async fn console(
     attach(context, request, ("console", PROTOCOL), backend.console(&name, query.start())).await
 }
 
-async fn screen(State(context): State<ApiServerContext>, Path(name): Path<String>, request: Request) -> HandlerResult {
+async fn screen(State(context): ServerState, Path(name): Path<String>, request: Request) -> HandlerResult {
     let backend = Arc::clone(&context.backend);
     attach(context, request, ("screen", SCREEN_PROTOCOL), backend.screen(&name)).await
 }
@@ -306,11 +258,8 @@ async fn no_such_path(request: Request) -> ErrorResponse {
     ErrorResponse(if path.starts_with("/v1/") {
         ApiError::new(ErrorCode::RouteNotFound, format!("the API has no path {path}"))
     } else {
-        ApiError::new(
-            ErrorCode::RouteNotFound,
-            format!("this daemon serves version 1 of the API (/v1/...), not {path}"),
-        )
-        .todo("use the `pollux` of the same version as the daemon")
+        let message = format!("this daemon serves version 1 of the API (/v1/...), not {path}");
+        ApiError::new(ErrorCode::RouteNotFound, message).todo("use the `pollux` of the same version as the daemon")
     })
 }
 

@@ -3,25 +3,21 @@
 //! The daemon calls [`serve`] once and cancels the token when it stops. Each connection is a tracked task, so none
 //! outlives the server.
 
-use std::{path::Path, sync::Arc, time::Duration};
+use std::{io, path::Path, sync::Arc, time::Duration};
 
 use axum::Router;
+use futures::FutureExt as _;
 use hyper::server::conn::http1;
 use hyper_util::{
     rt::{TokioIo, TokioTimer},
     service::TowerToHyperService,
 };
 use pollux_api::ApiError;
-use tokio::{
-    io::{AsyncRead, AsyncWrite},
-    net::TcpListener,
-    sync::Semaphore,
-    time,
-};
+use tokio::{net::TcpListener, sync::Semaphore, time};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use tracing::{debug, info, warn};
 
-use super::{Backend, routes, unix_socket_listener::ApiSocket};
+use super::{Backend, console::Duplex, routes, unix_socket_listener::ApiSocket};
 
 pub use super::unix_socket_listener::ApiServeError;
 
@@ -32,7 +28,7 @@ const SCRAPES_MAX: usize = 8;
 /// A client gets this many milliseconds to send a request's head, its first as well as its next.
 const HEAD_MS_MAX: u64 = 60_000;
 /// Grace period for in-flight requests at shutdown, in milliseconds.
-pub(crate) const GRACE_MS: u64 = 2_000;
+const GRACE_MS: u64 = 2_000;
 /// After a failed accept (too many open files), the next try waits this many milliseconds.
 pub(crate) const ACCEPT_PAUSE_MS: u64 = 100;
 
@@ -45,7 +41,7 @@ pub async fn serve(backend: Arc<dyn Backend>, socket: &Path, stop: CancellationT
     info!(socket = %socket.display(), "serving the API");
     let tasks = TaskTracker::new();
     let router = routes::router(backend, stop.clone(), tasks.clone());
-    accept_loop(&listener, &router, tasks, stop).await;
+    serve_socket(&listener, &router, tasks, stop).await;
     Ok(())
 }
 
@@ -56,91 +52,65 @@ pub async fn serve(backend: Arc<dyn Backend>, socket: &Path, stop: CancellationT
 /// As [`serve`].
 pub async fn serve_error(error: ApiError, socket: &Path, stop: CancellationToken) -> Result<(), ApiServeError> {
     let listener = ApiSocket::bind(socket)?;
-    accept_loop(&listener, &routes::error_router(error), TaskTracker::new(), stop).await;
+    serve_socket(&listener, &routes::error_router(error), TaskTracker::new(), stop).await;
     Ok(())
 }
 
-/// Notifies systemd, if present, so that `systemctl start` returns only once the API responds.
-fn notify_ready() {
+async fn serve_socket(listener: &ApiSocket, router: &Router, tasks: TaskTracker, stop: CancellationToken) {
+    // Notifies systemd, if present, so that `systemctl start` returns only once the API responds.
     if let Err(error) = sd_notify::notify(&[sd_notify::NotifyState::Ready]) {
         warn!(%error, "cannot notify the service manager that the daemon is ready");
     }
+    accept_loop(|| listener.accept(), CONNECTIONS_MAX, "to the API", router, &tasks, &stop).await;
+    finish_requests(&tasks, "requests").await;
 }
 
-/// Accepts connections until `stop` is cancelled, then waits for the requests under way.
-async fn accept_loop(listener: &ApiSocket, router: &Router, tasks: TaskTracker, stop: CancellationToken) {
-    notify_ready();
-    let permits = Arc::new(Semaphore::new(CONNECTIONS_MAX));
-    loop {
-        let permit = tokio::select! {
-            biased;
-            () = stop.cancelled() => break,
-            Ok(permit) = Arc::clone(&permits).acquire_owned() => permit,
-        };
-        let accepted = tokio::select! {
-            biased;
-            () = stop.cancelled() => break,
-            accepted = listener.accept() => accepted,
-        };
+/// Serves up to `limit` connections at a time, each in a task of its own, until `stop` is cancelled.
+async fn accept_loop<S: Duplex + 'static, F: Future<Output = io::Result<S>>>(
+    accept: impl Fn() -> F,
+    limit: usize,
+    purpose: &str,
+    router: &Router,
+    tasks: &TaskTracker,
+    stop: &CancellationToken,
+) {
+    let permits = Arc::new(Semaphore::new(limit));
+    let next = || async { (Arc::clone(&permits).acquire_owned().await, accept().await) };
+    while let Some((permit, accepted)) = stop.run_until_cancelled(next()).await {
         match accepted {
             Ok(stream) => {
-                let (router, stop) = (router.clone(), stop.clone());
-                tasks.spawn(async move {
-                    serve_connection(stream, router, stop).await;
-                    drop(permit);
-                });
+                tasks.spawn(serve_connection(stream, router.clone(), stop.clone()).map(move |()| drop(permit)));
             }
             Err(error) => {
-                warn!(%error, "a connection to the API could not be accepted");
+                warn!(%error, "a connection {purpose} could not be accepted");
                 time::sleep(Duration::from_millis(ACCEPT_PAUSE_MS)).await;
             }
         }
     }
+}
+
+/// Gives the requests in flight their grace period at shutdown. `what` names them in the log.
+pub(crate) async fn finish_requests(tasks: &TaskTracker, what: &str) {
     tasks.close();
     if time::timeout(Duration::from_millis(GRACE_MS), tasks.wait()).await.is_err() {
-        warn!(open = tasks.len(), "requests did not finish in time");
+        warn!(open = tasks.len(), "{what} did not finish in time");
     }
 }
 
-/// Serve `GET /metrics`, and nothing else, to whoever connects to `listener`, until `stop` is cancelled.
+/// Serves `GET /metrics`, and nothing else, to whoever connects to `listener`, until `stop` is cancelled.
 pub async fn serve_metrics(backend: Arc<dyn Backend>, listener: TcpListener, stop: CancellationToken) {
     if let Ok(address) = listener.local_addr() {
         info!(%address, "serving metrics");
     }
     let tasks = TaskTracker::new();
     let router = routes::metrics_only(backend, stop.clone(), tasks.clone());
-    let permits = Arc::new(Semaphore::new(SCRAPES_MAX));
-    loop {
-        let accepted = async {
-            let permit = Arc::clone(&permits).acquire_owned().await.ok()?;
-            Some((listener.accept().await, permit))
-        };
-        match stop.run_until_cancelled(accepted).await.flatten() {
-            Some((Ok((stream, _)), permit)) => {
-                let (router, stop) = (router.clone(), stop.clone());
-                tasks.spawn(async move {
-                    serve_connection(stream, router, stop).await;
-                    drop(permit);
-                });
-            }
-            Some((Err(error), _)) => {
-                warn!(%error, "a connection for metrics could not be accepted");
-                time::sleep(Duration::from_millis(ACCEPT_PAUSE_MS)).await;
-            }
-            None => break,
-        }
-    }
-    tasks.close();
-    if time::timeout(Duration::from_millis(GRACE_MS), tasks.wait()).await.is_err() {
-        warn!(open = tasks.len(), "scrapes did not finish in time");
-    }
+    let accept = || async { listener.accept().await.map(|(stream, _)| stream) };
+    accept_loop(accept, SCRAPES_MAX, "for metrics", &router, &tasks, &stop).await;
+    finish_requests(&tasks, "scrapes").await;
 }
 
 /// Serves one connection. At shutdown it completes the in-flight request and accepts no more.
-pub(crate) async fn serve_connection<S>(stream: S, router: Router, stop: CancellationToken)
-where
-    S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
-{
+pub(crate) async fn serve_connection(stream: impl Duplex + 'static, router: Router, stop: CancellationToken) {
     let connection = http1::Builder::new()
         .timer(TokioTimer::new())
         .header_read_timeout(Duration::from_millis(HEAD_MS_MAX))

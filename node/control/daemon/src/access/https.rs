@@ -149,12 +149,9 @@ async fn tls(daemon: &Daemon, settings: &HttpsSettings) -> Result<Arc<ServerConf
         (daemon.dir.credential(), subject_names(daemon).await, Duration::from_millis(daemon.wall.now()));
     let cached =
         tokio::fs::read(&path).await.ok().and_then(|bytes| serde_json::from_slice::<HttpsCredential>(&bytes).ok());
+    let is_revoked = |credential: &HttpsCredential| https_ca::revocations(daemon).contains(credential);
     let credential = match cached {
-        Some(cached)
-            if !cached.needs_renewal(&names, &authority, now) && !https_ca::revocations(daemon).contains(&cached) =>
-        {
-            cached
-        }
+        Some(cached) if !cached.needs_renewal(&names, &authority, now) && !is_revoked(&cached) => cached,
         cached => match HttpsCredential::new(names, authority, now, |request| https_ca::sign(daemon, request)).await {
             Ok(new) => {
                 let (path, saved) = (path.clone(), new.clone());
@@ -177,17 +174,14 @@ async fn subject_names(daemon: &Daemon) -> Vec<String> {
     let node = daemon.identity.name();
     let read = async |path| tokio::fs::read_to_string(path).await.unwrap_or_default();
     let listed = [read("/proc/sys/kernel/hostname").await, read("/etc/hosts").await].join("\n");
-    let is_long_name = |word: &&str| {
-        let rest = word.strip_prefix(node).and_then(|rest| rest.strip_prefix('.'));
-        rest.is_some_and(|rest| {
-            rest.split('.')
-                .all(|part| !part.is_empty() && part.bytes().all(|it| it.is_ascii_alphanumeric() || it == b'-'))
-        })
+    let is_label = |part: &str| !part.is_empty() && part.bytes().all(|it| it.is_ascii_alphanumeric() || it == b'-');
+    let is_fqdn = |word: &&str| {
+        let domain = word.strip_prefix(node).and_then(|rest| rest.strip_prefix('.'));
+        domain.is_some_and(|domain| domain.split('.').all(is_label))
     };
     let addresses = pollux_net::rtnl_lock_offload::run(interface_addresses).await;
     let own = daemon.applied().nodes.get(&daemon.identity.node()).map(|node| node.address.ip());
-    let words =
-        [node, "localhost"].into_iter().chain(listed.split_whitespace().filter(is_long_name)).map(str::to_owned);
+    let words = [node, "localhost"].into_iter().chain(listed.split_whitespace().filter(is_fqdn)).map(str::to_owned);
     let mut names = Vec::new();
     for name in words.chain(own.into_iter().chain(addresses).map(|address| address.to_string())) {
         if names.len() < NAMES_MAX && !names.contains(&name) {

@@ -37,6 +37,7 @@ pub(super) enum FaultApplyError {
 pub(crate) async fn check_injectable(daemon: &Daemon, order: &FaultRequest) -> Result<(), ApiError> {
     let name = daemon.identity.name();
     let invalid = |message: String| Err(ApiError::invalid(message).todo("nothing was done; correct the request"));
+    let rejected = |why: String, todo: &str| Err(ApiError::new(ErrorCode::FaultRejected, why).node(name).todo(todo));
     let is_slow = matches!(order.kind, FaultKind::Slow | FaultKind::IoSlow);
     if is_slow && !(1..=DELAY_MS_MAX).contains(&order.delay_ms) {
         return invalid(format!("the delay has to be between 1 and {DELAY_MS_MAX} ms"));
@@ -51,22 +52,20 @@ pub(crate) async fn check_injectable(daemon: &Daemon, order: &FaultRequest) -> R
         && !daemon.vms().is_some_and(|vms| vms.has_machine(vm))
     {
         let todo = "nothing was done; see `pollux vm list` for where it is now";
-        return Err(ApiError::new(ErrorCode::FaultRejected, format!("the VM has no process on {name}"))
-            .node(name)
-            .todo(todo));
+        return rejected(format!("the VM has no process on {name}"), todo);
     }
     if order.kind == FaultKind::Reset {
         return sysrq_host_reset::check(name, daemon.reset_by.as_deref()).await;
     }
     if order.kind.is_storage_fault() && order.storage == FaultyStorage::Pools && !has_pools(daemon) {
         let todo = "nothing was done; choose another node, or this node's log";
-        return Err(ApiError::new(ErrorCode::FaultRejected, format!("{name} has no pools")).node(name).todo(todo));
+        return rejected(format!("{name} has no pools"), todo);
     }
     let exits = matches!(order.kind, FaultKind::Kill | FaultKind::Restart);
     if exits && !order.restarted_by_caller && systemd_restart_query::auto_restart_unit().await.is_none() {
         let message = format!("nothing would restart the daemon of {name}: it is not a service that systemd restarts");
         let todo = "nothing was done; run it as the package's `pollux.service`, which has `Restart=on-failure`";
-        return Err(ApiError::new(ErrorCode::FaultRejected, message).node(name).todo(todo));
+        return rejected(message, todo);
     }
     Ok(())
 }
@@ -79,6 +78,13 @@ fn has_pools(daemon: &Daemon) -> bool {
 pub(super) async fn begin(daemon: &Daemon, order: &FaultRequest, until: Instant) -> Result<(), FaultApplyError> {
     let left = until.saturating_duration_since(Instant::now());
     let delay = Duration::from_millis(order.delay_ms.into());
+    let inject_storage_fault = |pool_fault, log_fault| match order.storage {
+        FaultyStorage::Log => daemon.consensus.inject_log_fault(log_fault, until),
+        FaultyStorage::Pools => {
+            let pools = daemon.volumes().map_or(0, |volumes| volumes.inject_fault(pool_fault, until));
+            tracing::info!(pools, "injected a fault into this node's pools");
+        }
+    };
     match order.kind {
         FaultKind::Kill => {
             let state = daemon.applied().chaos.fault.as_ref().map_or_else(String::new, InjectedFault::describe);
@@ -97,21 +103,9 @@ pub(super) async fn begin(daemon: &Daemon, order: &FaultRequest, until: Instant)
         FaultKind::Cut => inject_network_fault(daemon, order, LinkFaultKind::Cut, until),
         FaultKind::Slow => inject_network_fault(daemon, order, LinkFaultKind::Slow(delay), until),
         FaultKind::Lose => inject_network_fault(daemon, order, LinkFaultKind::Lose(order.loss_percent), until),
-        FaultKind::Full => {
-            inject_storage_fault(daemon, order.storage, InjectedIoFault::Full, InjectedRaftLogFault::Full, until)
-        }
-        FaultKind::IoError => {
-            inject_storage_fault(daemon, order.storage, InjectedIoFault::IoError, InjectedRaftLogFault::Fails, until)
-        }
-        FaultKind::IoSlow => {
-            inject_storage_fault(
-                daemon,
-                order.storage,
-                InjectedIoFault::Slow(delay),
-                InjectedRaftLogFault::Slow(delay),
-                until,
-            );
-        }
+        FaultKind::Full => inject_storage_fault(InjectedIoFault::Full, InjectedRaftLogFault::Full),
+        FaultKind::IoError => inject_storage_fault(InjectedIoFault::IoError, InjectedRaftLogFault::Fails),
+        FaultKind::IoSlow => inject_storage_fault(InjectedIoFault::Slow(delay), InjectedRaftLogFault::Slow(delay)),
         FaultKind::Clock => daemon.wall.inject_skew(order.ahead_ms, until),
         FaultKind::Reset => return Err(sysrq_host_reset::reset(daemon.reset_by.as_deref()).await.into()),
     }
@@ -129,22 +123,6 @@ fn inject_network_fault(daemon: &Daemon, order: &FaultRequest, kind: LinkFaultKi
         FaultWay::Out => LinkFaultDirection::Out,
     };
     daemon.endpoint.inject_fault(LinkFault { kind, peers, direction, until });
-}
-
-fn inject_storage_fault(
-    daemon: &Daemon,
-    storage: FaultyStorage,
-    pool_fault: InjectedIoFault,
-    log_fault: InjectedRaftLogFault,
-    until: Instant,
-) {
-    match storage {
-        FaultyStorage::Log => daemon.consensus.inject_log_fault(log_fault, until),
-        FaultyStorage::Pools => {
-            let pools = daemon.volumes().map_or(0, |volumes| volumes.inject_fault(pool_fault, until));
-            tracing::info!(pools, "injected a fault into this node's pools");
-        }
-    }
 }
 
 /// Ends all active effects early.

@@ -62,6 +62,7 @@ pub(super) fn vms(
         let is_secondary = vm.pair.as_ref().is_some_and(|pair| pair.secondary.node == node);
         let to = loss.moved.iter().find(|step| step.vm == vm.id).and_then(|step| state.name_of(step.to));
         let waits = owner.is_some() && (breaks_disks || !runs_there) && needs_disks_of(state, vm, node);
+        let needs_no_quorum = || vm.protection == Protection::None && !writes_elsewhere(state, vm, node);
         let fate = match (runs_there, to) {
             _ if impact == NodeFaultImpact::TooSlowForLockstep => {
                 (is_secondary || (runs_there && vm.has_synced_secondary())).then_some(VmFate::Unprotected)?
@@ -70,13 +71,7 @@ pub(super) fn vms(
             _ if breaks_disks => (is_secondary && !vm.spec.disks.is_empty()).then_some(VmFate::Unprotected)?,
             (true, Some(_)) if vm.has_synced_secondary() => VmFate::Continues,
             (true, Some(_)) => VmFate::Restarts,
-            (true, None)
-                if vm.protection == Protection::None
-                    && impact == NodeFaultImpact::Isolated
-                    && !writes_elsewhere(state, vm, node) =>
-            {
-                return None;
-            }
+            (true, None) if impact == NodeFaultImpact::Isolated && needs_no_quorum() => return None,
             (true, None) => VmFate::Down,
             (false, _) if is_secondary => VmFate::Unprotected,
             (false, _) => return None,

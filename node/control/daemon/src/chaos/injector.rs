@@ -17,7 +17,10 @@ use pollux_state::{
 };
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::{apply_fault, fault_view};
+use super::{
+    apply_fault::{self, FaultApplyError},
+    fault_view,
+};
 use crate::{
     api_helpers::{propose, wait_applied},
     daemon::Daemon,
@@ -46,12 +49,9 @@ pub(crate) async fn inject_local(daemon: &Daemon, order: FaultRequest) -> Result
     let state = daemon.applied();
     let accepted = state.chaos.fault.as_ref().filter(|fault| fault.id == id);
     let Some((left, accepted)) = remaining_ms(ms, proposed_at, clock.now()).zip(accepted) else {
-        return Err(ApiError::new(
-            ErrorCode::FaultRejected,
-            "the fault was committed too late, so nothing was injected",
-        )
-        .node(daemon.identity.name())
-        .todo("see `pollux cluster status` for the reason why the log is slow, and repeat the request"));
+        let message = "the fault was committed too late, so nothing was injected";
+        let todo = "see `pollux cluster status` for the reason why the log is slow, and repeat the request";
+        return Err(ApiError::new(ErrorCode::FaultRejected, message).node(daemon.identity.name()).todo(todo));
     };
     reserved.begin(Instant::now() + Duration::from_millis(left));
     Ok(fault_view(&state, accepted))
@@ -100,11 +100,7 @@ pub(crate) async fn run_injector(daemon: &Daemon) {
 ///
 /// # Errors
 /// It could not be applied.
-async fn run_fault(
-    daemon: &Daemon,
-    fault: &LocalInjectedFault,
-    until: Instant,
-) -> Result<(), apply_fault::FaultApplyError> {
+async fn run_fault(daemon: &Daemon, fault: &LocalInjectedFault, until: Instant) -> Result<(), FaultApplyError> {
     tokio::select! {
         () = sleep(Duration::from_millis(RESPONSE_GRACE_MS)) => {}
         () = wait_aborted(daemon, fault.id) => return Ok(()),

@@ -3,14 +3,13 @@
 use std::{path::Path, time::Duration};
 
 use pollux_api::{ApiError, ErrorCode};
-use pollux_http::server;
 use pollux_state::chaos::FAULT_MS;
 use pollux_state_dir::dir::{self, StateDir, StateDirError};
 use rustix::time::{ClockId, clock_gettime};
 use serde::{Deserialize, Serialize};
 use tokio_util::sync::CancellationToken;
 
-use crate::nodes::host_info::boot_id;
+use crate::{api_helpers::reject_requests_while, nodes::host_info::boot_id};
 
 /// The marker file. A reboot invalidates it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -63,28 +62,15 @@ pub(crate) async fn delay_startup(dir: &StateDir, stop: &CancellationToken, sock
 
 async fn wait(state: &str, left: Duration, stop: &CancellationToken, socket: &Path) -> bool {
     tracing::warn!(?left, "this node stays down after an injected kill");
-    let done = CancellationToken::new();
     let not_ready = ApiError::new(ErrorCode::DaemonNotReady, format!("this node is {state}"))
         .todo("none: it then returns automatically, or immediately after `systemctl restart pollux` here");
-    let rejecting = async {
-        if let Err(error) = server::serve_error(not_ready, socket, done.clone()).await {
-            tracing::warn!(%error, "cannot report the injected fault on the API socket");
-        }
-    };
-    let waiting = async {
-        let waited = stop.run_until_cancelled(tokio::time::sleep(left)).await.is_some();
-        done.cancel();
-        waited
-    };
-    // Waits for both, so that the socket is free for the real API.
-    let ((), waited) = tokio::join!(rejecting, waiting);
-    waited
+    let waiting = stop.run_until_cancelled(tokio::time::sleep(left));
+    reject_requests_while(socket, "the injected fault", not_ready, waiting).await.is_some()
 }
 
 /// Time since the host booted, with the time for which it was suspended.
 fn since_boot() -> Duration {
-    let time = clock_gettime(ClockId::Boottime);
-    Duration::new(u64::try_from(time.tv_sec).unwrap_or(0), u32::try_from(time.tv_nsec).unwrap_or(0))
+    clock_gettime(ClockId::Boottime).try_into().unwrap_or_default()
 }
 
 #[cfg(test)]
@@ -105,10 +91,8 @@ mod tests {
 
         write_marker(&dir, Duration::from_secs(60), "down on purpose".into()).expect("written");
         stop.cancel();
-        assert!(
-            !delay_startup(&dir, &stop, &socket).await && !dir.restart_delay_file().exists(),
-            "it was told to stop"
-        );
+        assert!(!delay_startup(&dir, &stop, &socket).await, "it was told to stop");
+        assert!(!dir.restart_delay_file().exists());
     }
 
     #[test]

@@ -11,26 +11,20 @@ use pollux_state::{
 use super::{forecast, target::FaultTarget};
 use crate::api_helpers::{Api, down_from_views};
 
-impl Api {
-    /// Refuses a fault for the first problem that the request does not accept.
-    pub(super) async fn check_fault_safety(
-        &self,
-        state: &ClusterState,
-        target: FaultTarget<'_>,
-        request: &InjectFault,
-    ) -> Result<(), ApiError> {
-        let problems = self.assess_fault(state, target, request).await?.problems;
-        let Some(first) = problems.first() else { return Ok(()) };
-        let more = match problems.len() - 1 {
-            0 => String::new(),
-            more => format!(" (and {more} more)"),
-        };
-        Err(ApiError::new(ErrorCode::FaultRejected, format!("no fault was injected: {}{more}", first.what))
-            .about(first.subjects.clone())
-            .node(&target.node.name)
-            .todo(first.advice_or_accept()))
-    }
+/// Refuses a fault for the first problem that the request does not accept.
+pub(super) fn check_safety(FaultForecast { node, problems, .. }: FaultForecast) -> Result<(), ApiError> {
+    let Some(first) = problems.first() else { return Ok(()) };
+    let more = match problems.len() - 1 {
+        0 => String::new(),
+        more => format!(" (and {more} more)"),
+    };
+    Err(ApiError::new(ErrorCode::FaultRejected, format!("no fault was injected: {}{more}", first.what))
+        .about(first.subjects.clone())
+        .node(node)
+        .todo(first.advice_or_accept()))
+}
 
+impl Api {
     /// The outcome for each VM, and the blocking problems that the request does not accept.
     pub(super) async fn assess_fault(
         &self,
@@ -44,9 +38,8 @@ impl Api {
         // Killing a VM does not cost its node's vote.
         if target.vm.is_none() && cluster.may_lose == Some(0) && cluster.voters.contains(&node.name) {
             let what = format!("without {}, changes are impossible: the cluster has no vote to spare", node.name);
-            problems.push(
-                Problem::new(ProblemCode::NoSpareVoter, what, "add a node: three can lose one").nodes([&node.name]),
-            );
+            let todo = "add a node: three can lose one";
+            problems.push(Problem::new(ProblemCode::NoSpareVoter, what, todo).nodes([&node.name]));
         }
         problems.extend(vms.iter().filter_map(|vm| outage_problem(state, node, vm)));
         problems.retain(|problem| !is_accepted(problem, &request.accept));
@@ -58,10 +51,8 @@ impl Api {
 fn outage_problem(state: &ClusterState, node: &Node, prediction: &VmForecast) -> Option<Problem> {
     let vm = state.vms.values().find(|vm| prediction.fate == VmFate::Down && vm.spec.name == prediction.vm)?;
     let (cause, todo) = outage_cause(state, node, vm);
-    Some(
-        Problem::new(ProblemCode::FaultStopsVm, format!("{}, as {cause}", prediction.outage_message()), todo)
-            .vms([&prediction.vm]),
-    )
+    let what = format!("{}, as {cause}", prediction.outage_message());
+    Some(Problem::new(ProblemCode::FaultStopsVm, what, todo).vms([&prediction.vm]))
 }
 
 fn outage_cause(state: &ClusterState, node: &Node, vm: &Vm) -> (String, &'static str) {

@@ -66,9 +66,7 @@ impl HostResetEnvironment {
     /// # Errors
     /// The first reason against it.
     fn may_reset(&self) -> Result<&Path, HostResetError> {
-        let Some(trigger) = &self.trigger else {
-            return Err(HostResetError::NoTrigger);
-        };
+        let trigger = self.trigger.as_deref().ok_or(HostResetError::NoTrigger)?;
         if !self.in_host_namespaces {
             return Err(HostResetError::SharedKernel);
         }
@@ -128,15 +126,11 @@ mod tests {
 
     /// A host that may be reset, with a test file as its trigger.
     fn resettable_host(trigger: &Path) -> HostResetEnvironment {
-        HostResetEnvironment {
-            trigger: Some(trigger.to_owned()),
-            in_host_namespaces: true,
-            starts_at_boot: true,
-            setting: "438\n".into(),
-        }
+        let trigger = Some(trigger.to_owned());
+        HostResetEnvironment { trigger, in_host_namespaces: true, starts_at_boot: true, setting: "438\n".into() }
     }
 
-    fn rejection(modify: fn(&mut HostResetEnvironment)) -> Option<String> {
+    fn rejection(modify: impl Fn(&mut HostResetEnvironment)) -> Option<String> {
         let mut host = resettable_host(Path::new("/nonexistent/trigger"));
         modify(&mut host);
         host.may_reset().err().map(|error| error.to_string())
@@ -150,9 +144,7 @@ mod tests {
         assert!(rejection(|host| host.in_host_namespaces = false).is_some_and(|reason| reason.contains("lab")));
         assert!(rejection(|host| host.starts_at_boot = false).is_some_and(|reason| reason.contains("after the boot")));
         for setting in ["0", "16", ""] {
-            let mut host = resettable_host(Path::new("/nonexistent/trigger"));
-            setting.clone_into(&mut host.setting);
-            assert!(host.may_reset().is_err(), "{setting}");
+            assert!(rejection(|host| host.setting = setting.into()).is_some(), "{setting}");
         }
     }
 

@@ -57,50 +57,21 @@ fn process_node<'a>(state: &'a ClusterState, wanted: Option<&'a Node>, vm: &Vm) 
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeSet;
-
     use pollux_state::{
-        id::{Incarnation, NodeId},
-        node::HostInfo,
+        id::VmId,
+        vm::{StopCause, VmOwnershipPhase},
     };
 
     use super::*;
+    use crate::test_states::lockstep_pair;
 
     /// n1 runs web, with n2 as its secondary. cron is stopped.
     fn state() -> ClusterState {
-        let incarnation = |node: u64| serde_json::json!({ "node": node, "incarnation": 1 });
-        let vm = |id: u64, name: &str, more: serde_json::Value| {
-            let mut vm = serde_json::json!({
-                "id": id, "home": 1, "generation": 2, "desired": "running", "failed_starts": 0, "since": 0, "created": 0,
-                "phase": { "stopped": { "cause": "new" } },
-                "spec": {
-                    "name": name, "memory_mib": 64, "vcpus": 1, "kernel": "", "initrd": "", "append": "", "nics": [],
-                    "machine": "", "cpu": "", "autostart": true, "disks": [],
-                },
-            });
-            vm.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
-            serde_json::from_value::<Vm>(vm).unwrap()
-        };
-        let pair = serde_json::json!({ "op": vec![0; 16], "secondary": incarnation(2), "protects": true, "since": 0 });
-        let runs = serde_json::json!({ "phase": { "running": { "owner": incarnation(1) } }, "protection": "lockstep", "pair": pair });
-        let node = |id: u64| Node {
-            id: NodeId(id),
-            name: format!("n{id}"),
-            address: "192.0.2.11:7700".parse().unwrap(),
-            key: [0; 32],
-            incarnation: Incarnation(1),
-            facts: HostInfo::default(),
-            joined: 0,
-            authority: false,
-            labels: BTreeSet::new(),
-            drain: None,
-            witness: false,
-        };
-        let mut state = ClusterState::default();
-        state.nodes.extend([1, 2, 3].map(|id| (NodeId(id), node(id))));
-        for vm in [vm(1, "web", runs), vm(2, "cron", serde_json::json!({}))] {
-            state.vms.insert(vm.id, vm);
-        }
+        let mut state = lockstep_pair();
+        let phase = VmOwnershipPhase::Stopped { cause: StopCause::New };
+        let mut cron = Vm { id: VmId(2), phase, pair: None, ..state.vms[&VmId(1)].clone() };
+        cron.spec.name = "cron".into();
+        state.vms.insert(cron.id, cron);
         state
     }
 

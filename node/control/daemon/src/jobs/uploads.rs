@@ -61,11 +61,8 @@ impl UploadedImageFile {
     }
 
     fn view(&self, id: &str) -> UploadView {
-        UploadView {
-            id: id.to_owned(),
-            path: format!("{UPLOAD_PREFIX}{id}/{}", self.name),
-            size_bytes: self.size_bytes,
-        }
+        let path = format!("{UPLOAD_PREFIX}{id}/{}", self.name);
+        UploadView { id: id.to_owned(), path, size_bytes: self.size_bytes }
     }
 }
 
@@ -88,14 +85,11 @@ pub(super) fn display_paths(paths: &str) -> String {
 }
 
 fn not_found() -> ApiError {
-    ApiError::new(
-        ErrorCode::UploadNotFound,
-        "this node has no such upload: it expired after an hour, was imported, or went to another node",
-    )
-    .todo("send the file again")
+    let message = "this node has no such upload: it expired after an hour, was imported, or went to another node";
+    ApiError::new(ErrorCode::UploadNotFound, message).todo("send the file again")
 }
 
-fn store_error(error: &io::Error) -> ApiError {
+fn store_error(error: impl std::error::Error) -> ApiError {
     ApiError::internal(format!("this node cannot store the file: {error}"))
 }
 
@@ -109,15 +103,10 @@ impl UploadedImageStore {
     }
 
     /// Allocates space for a file. Blocks.
-    pub(crate) fn begin(
-        &self,
-        id: String,
-        BeginUpload { name, size_bytes }: BeginUpload,
-    ) -> Result<UploadView, ApiError> {
-        if ["", ".", ".."].contains(&name.as_str())
-            || name.len() > NAME_MAX
-            || name.contains(|it: char| it == '/' || it.is_control())
-        {
+    pub(crate) fn begin(&self, id: String, request: BeginUpload) -> Result<UploadView, ApiError> {
+        let BeginUpload { name, size_bytes } = request;
+        let is_forbidden = |letter: char| letter == '/' || letter.is_control();
+        if ["", ".", ".."].contains(&name.as_str()) || name.len() > NAME_MAX || name.contains(is_forbidden) {
             return Err(ApiError::invalid(format!(
                 "give the name of a file, of at most {NAME_MAX} bytes and without a directory"
             )));
@@ -127,17 +116,12 @@ impl UploadedImageStore {
         }
         let _guard = self.allocating.lock();
         if self.waiting.lock().len() >= UPLOADS_MAX {
-            return Err(ApiError::new(
-                ErrorCode::TooManyRequests,
-                format!("{UPLOADS_MAX} uploads are already pending on this node"),
-            )
-            .todo("use another node"));
+            let message = format!("{UPLOADS_MAX} uploads are already pending on this node");
+            return Err(ApiError::new(ErrorCode::TooManyRequests, message).todo("use another node"));
         }
         let created = fs::create_dir_all(&self.dir).and_then(|()| TempDir::new_in(self.dir.canonicalize()?));
-        let dir = created.map_err(|error| store_error(&error))?;
-        let free = statvfs(dir.path())
-            .map(|it| it.f_bavail.saturating_mul(it.f_frsize))
-            .map_err(|it| store_error(&it.into()))?;
+        let dir = created.map_err(store_error)?;
+        let free = statvfs(dir.path()).map(|it| it.f_bavail.saturating_mul(it.f_frsize)).map_err(store_error)?;
         if free.saturating_sub(RESERVE_BYTES) < size_bytes {
             let [size, free, reserve] = [size_bytes, free, RESERVE_BYTES].map(|bytes| ByteSize(bytes).display().iec());
             let reason = format!(
@@ -148,8 +132,8 @@ impl UploadedImageStore {
                 .todo("use another node, or copy the file to a host and import it there"));
         }
         let upload = UploadedImageFile { dir, name, size_bytes, is_complete: false, since: Instant::now() };
-        let file = File::create_new(upload.file()).map_err(|error| store_error(&error))?;
-        fallocate(&file, FallocateFlags::empty(), 0, size_bytes).map_err(|errno| store_error(&errno.into()))?;
+        let file = File::create_new(upload.file()).map_err(store_error)?;
+        fallocate(&file, FallocateFlags::empty(), 0, size_bytes).map_err(store_error)?;
         let view = upload.view(&id);
         self.waiting.lock().insert(id, upload);
         Ok(view)
@@ -167,44 +151,35 @@ impl UploadedImageStore {
             ApiError::new(ErrorCode::UploadIncomplete, format!("the upload of {} failed: {reason}", upload.name))
                 .todo("send the file again")
         };
-        let mut file =
-            tokio::fs::File::options().write(true).open(upload.file()).await.map_err(|it| store_error(&it))?;
+        let mut file = tokio::fs::File::options().write(true).open(upload.file()).await.map_err(store_error)?;
         let (mut written, mut synced) = (0, 0);
-        while let Some(chunk) =
-            timeout(CHUNK_TIMEOUT, content.next()).await.map_err(|_| wrong("the client stopped sending"))?
-        {
+        let stalled = |_| wrong("the client stopped sending");
+        while let Some(chunk) = timeout(CHUNK_TIMEOUT, content.next()).await.map_err(stalled)? {
             let chunk = chunk.map_err(|error| wrong(&error.to_string()))?;
             written += chunk.len() as u64;
             if written > upload.size_bytes {
                 return Err(wrong("it is larger than announced"));
             }
-            file.write_all(&chunk).await.map_err(|error| store_error(&error))?;
+            file.write_all(&chunk).await.map_err(store_error)?;
             if written - synced >= UNSYNCED_BYTES_MAX {
-                synced = file.sync_data().await.map(|()| written).map_err(|error| store_error(&error))?;
+                synced = file.sync_data().await.map(|()| written).map_err(store_error)?;
             }
         }
-        file.flush().await.map_err(|error| store_error(&error))?;
+        file.flush().await.map_err(store_error)?;
         if written < upload.size_bytes {
             return Err(wrong("it is smaller than announced"));
         }
         let view = upload.view(id);
-        self.waiting
-            .lock()
-            .insert(id.to_owned(), UploadedImageFile { is_complete: true, since: Instant::now(), ..upload });
+        let upload = UploadedImageFile { is_complete: true, since: Instant::now(), ..upload };
+        self.waiting.lock().insert(id.to_owned(), upload);
         Ok(view)
     }
 
     /// The file of the upload that `path` names. `None`: it is the path of a host's file.
     pub(crate) fn file_of(&self, path: &str) -> Option<Result<PathBuf, ApiError>> {
         let id = upload_id(path)?;
-        Some(
-            self.waiting
-                .lock()
-                .get(id)
-                .filter(|upload| upload.is_complete)
-                .map(UploadedImageFile::file)
-                .ok_or_else(not_found),
-        )
+        let file = self.waiting.lock().get(id).filter(|upload| upload.is_complete).map(UploadedImageFile::file);
+        Some(file.ok_or_else(not_found))
     }
 
     /// Takes those of these paths that are uploads, for an import that begins.
@@ -231,12 +206,8 @@ impl UploadedImageStore {
     pub(crate) async fn sweep(&self) {
         loop {
             sleep(SWEEP_INTERVAL).await;
-            let old = self
-                .waiting
-                .lock()
-                .extract_if(|_, upload| upload.since.elapsed() >= UPLOAD_TTL)
-                .map(|(_, it)| it)
-                .collect();
+            let is_expired = |_: &String, upload: &mut UploadedImageFile| upload.since.elapsed() >= UPLOAD_TTL;
+            let old = self.waiting.lock().extract_if(is_expired).map(|(_, upload)| upload).collect();
             delete(old).await;
         }
     }

@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use futures::future::LocalBoxFuture;
+use futures::future::{LocalBoxFuture, join, join3};
 use pollux_agent::{
     DECISION_TIMEOUT_MS, DaemonUptimeClock, GuestLeases, GuestNeverRanMarkers, IdGenerator, KEEP_GUEST_TIMEOUT_MS,
     VmActorRegistry, VmActorSharedContext, WallClock, WitnessPlatform,
@@ -44,7 +44,7 @@ use crate::{
         startup_entries,
     },
     metrics::{self, MetricsError},
-    monitoring::metrics_collector,
+    monitoring::{metrics_collector, usage},
     nodes::{bind_address, host_info, node_removal},
     peers::{peer_service::PeerService, rpc_handlers},
     storage,
@@ -175,7 +175,6 @@ impl RunningDaemon {
         served.map_err(|error| DaemonRunError::Api(error.to_string()))
     }
 
-    /// Serves the HTTPS API.
     async fn serve_https(&self) {
         let (daemon, settings, stop) = (self.daemon.clone(), self.config.port.clone(), self.api_stop.clone());
         // A separate task, so that neither untrusted clients nor certificate I/O block the rest.
@@ -214,10 +213,7 @@ impl RunningDaemon {
 
     /// Counts events for the metrics.
     async fn count_events(&self) {
-        let counted = futures::future::join(
-            metrics_collector::count_events(self.daemon.clone()),
-            crate::monitoring::usage::watch(&self.daemon),
-        );
+        let counted = join(metrics_collector::count_events(self.daemon.clone()), usage::watch(&self.daemon));
         // A task of its own, so that it runs on the workers that it watches.
         let stalls = TaskTracker::new()
             .spawn(self.api_stop.clone().run_until_cancelled_owned(metrics::async_runtime_stalls::watch()));
@@ -254,7 +250,7 @@ impl RunningDaemon {
         };
         let clearing = Box::pin(storage::vm_creation_journal::clean_up(&self.daemon, left));
         let sweeping = retained_memory::sweep(&self.daemon);
-        self.shutdown.requested.run_until_cancelled(futures::future::join3(settling, clearing, sweeping)).await;
+        self.shutdown.requested.run_until_cancelled(join3(settling, clearing, sweeping)).await;
         Ok(())
     }
 

@@ -58,10 +58,8 @@ pub async fn begin_incarnation(
         let known = state.nodes.get(&node).map(|node| node.incarnation);
         let after = known.ok_or_else(|| DaemonRunError::Refused(format!("{node} is not in the cluster")))?;
         let proposal = proposal(Command::StartIncarnation { after, address, facts: facts.clone() });
-        let applied = retry("the start of this daemon is not in the cluster's log yet", || {
-            consensus.propose(proposal.clone(), ATTEMPT_TIMEOUT)
-        })
-        .await;
+        let propose = || consensus.propose(proposal.clone(), ATTEMPT_TIMEOUT);
+        let applied = retry("the start of this daemon is not in the cluster's log yet", propose).await;
         let refusal = match applied.outcome.into_result() {
             Ok(Outcome::Incarnation(incarnation)) => return Ok(incarnation),
             Ok(outcome) => return Err(DaemonRunError::Refused(format!("unexpected outcome: {outcome:?}"))),
@@ -121,14 +119,11 @@ mod tests {
         let endpoint =
             QuicEndpoint::bind(QuicEndpointOptions::new(any, identity), Arc::new(PeerService::default())).unwrap();
         let address = endpoint.local_address();
-        let consensus =
-            Consensus::start(ConsensusConfig::new(FIRST, RaftStoreLocation::Memory(Arc::default())), endpoint)
-                .await
-                .unwrap();
+        let config = ConsensusConfig::new(FIRST, RaftStoreLocation::Memory(Arc::default()));
+        let consensus = Consensus::start(config, endpoint).await.unwrap();
         let command = Command::Found { cluster: CLUSTER, name: "n1".to_owned(), address, key: [1; 32] };
-        bootstrap_cluster(&consensus, &Proposal { user: None, id: minter.next_id(), by: FIRST, at: 1, command })
-            .await
-            .unwrap();
+        let bootstrap = Proposal { user: None, id: minter.next_id(), by: FIRST, at: 1, command };
+        bootstrap_cluster(&consensus, &bootstrap).await.unwrap();
         (consensus, address)
     }
 

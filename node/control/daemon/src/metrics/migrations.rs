@@ -25,7 +25,7 @@ pub(super) fn register() {
 #[derive(Debug, Default)]
 pub(crate) struct CountedMigrations(Option<BTreeMap<OpId, MigrationMetricState>>);
 
-/// What has been counted of a migration.
+/// The parts of a migration that are already counted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct MigrationMetricState {
     ended: bool,
@@ -35,17 +35,7 @@ struct MigrationMetricState {
 
 impl MigrationMetricState {
     fn new(ended: Option<&OperationResult>) -> Self {
-        let silence_ms = match ended {
-            Some(OperationResult::Succeeded(report)) => report.silence_ms,
-            Some(
-                OperationResult::Failed { .. }
-                | OperationResult::Cancelled
-                | OperationResult::VolumeMoved(_)
-                | OperationResult::Relocated
-                | OperationResult::Emptied,
-            )
-            | None => None,
-        };
+        let silence_ms = if let Some(OperationResult::Succeeded(report)) = ended { report.silence_ms } else { None };
         Self { ended: ended.is_some(), silence_ms }
     }
 }
@@ -78,9 +68,7 @@ pub(crate) fn count_migrations<'a>(
         if let Some(result) = ended.filter(|_| previous.is_none_or(|previous| !previous.ended)) {
             record_result(result);
         }
-        if let Some(silence_ms) =
-            current.silence_ms.filter(|_| previous.is_none_or(|previous| previous.silence_ms.is_none()))
-        {
+        if let (Some(silence_ms), None) = (current.silence_ms, previous.and_then(|previous| previous.silence_ms)) {
             ::metrics::histogram!(MOVE_BLACKOUT).record(Duration::from_millis(silence_ms.into()).as_secs_f64());
         }
         (id, current)
@@ -109,7 +97,7 @@ fn record_report(report: &MigrationReport) {
 }
 
 #[cfg(test)]
-pub(super) mod tests {
+mod tests {
     use super::*;
 
     fn id(number: u8) -> OpId {
@@ -117,15 +105,8 @@ pub(super) mod tests {
     }
 
     fn succeeded(silence_ms: Option<u32>) -> OperationResult {
-        let report = MigrationReport {
-            silence_ms,
-            rounds: 3,
-            wire_bytes: 1 << 20,
-            pause_ms: 41,
-            total_ms: 2100,
-            ..MigrationReport::default()
-        };
-        OperationResult::Succeeded(report)
+        let timing = MigrationReport { silence_ms, pause_ms: 41, total_ms: 2100, ..MigrationReport::default() };
+        OperationResult::Succeeded(MigrationReport { rounds: 3, wire_bytes: 1 << 20, ..timing })
     }
 
     #[test]

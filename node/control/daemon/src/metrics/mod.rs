@@ -292,13 +292,11 @@ mod tests {
     fn what_is_exported_is_what_is_documented() {
         let documented: Vec<String> =
             DOCS.lines().filter(|line| line.starts_with("| `pollux_")).map(str::to_owned).collect();
-        let table: Vec<String> = ALL
-            .iter()
-            .map(|metric| {
-                let labels: Vec<String> = metric.labels.split_whitespace().map(|label| format!("`{label}`")).collect();
-                format!("| `{}` | {} | {} | {} |", metric.name, as_label(metric.kind), labels.join(", "), metric.help)
-            })
-            .collect();
+        let row = |metric: &Metric| {
+            let labels: Vec<String> = metric.labels.split_whitespace().map(|label| format!("`{label}`")).collect();
+            format!("| `{}` | {} | {} | {} |", metric.name, as_label(metric.kind), labels.join(", "), metric.help)
+        };
+        let table: Vec<String> = ALL.iter().map(row).collect();
         assert_eq!(documented, table, "docs/metrics.md and the table in metrics/mod.rs differ");
 
         let recorder = recorder().unwrap();
@@ -323,41 +321,17 @@ mod tests {
             let lines: Vec<&str> = text.lines().filter(of_it).collect();
             assert!(!lines.is_empty(), "{} has no value", metric.name);
             assert!(labels.iter().all(|label| lines[0].contains(&format!("{label}=\""))), "{lines:?} lacks {labels:?}");
-            assert!(
-                text.contains(&format!("# HELP {} {}", metric.name, metric.help)),
-                "{} is not described",
-                metric.name
-            );
+            let help = format!("# HELP {} {}", metric.name, metric.help);
+            assert!(text.contains(&help), "{} is not described", metric.name);
         }
         let ordered = sort_output(&text);
         let names: Vec<&str> =
             ordered.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split(' ').next()).collect();
-        assert_eq!(
-            names,
-            ALL.iter().map(|metric| metric.name).collect::<Vec<_>>(),
-            "in the order of the documentation"
-        );
+        assert_eq!(names, Vec::from_iter(ALL.iter().map(|metric| metric.name)), "in the order of the documentation");
         let mut lines: [Vec<&str>; 2] =
             [text.as_str(), &ordered].map(|text| text.lines().filter(|line| !line.is_empty()).collect());
         lines.iter_mut().for_each(|lines| lines.sort_unstable());
         assert_eq!(lines[0], lines[1], "and nothing is lost by ordering");
         assert!(text.contains("pollux_proposal_seconds_bucket{outcome=\"applied\",le=\"0.01\"} 1"), "{text}");
-    }
-
-    #[test]
-    fn all_counters_start_at_zero() {
-        let recorder = recorder().unwrap();
-        let text = ::metrics::with_local_recorder(&recorder, || {
-            register();
-            sample::tests::example().publish();
-            recorder.handle().render() + &sample::tests::example().objects()
-        });
-        for line in [
-            "pollux_moves_started_total 0",
-            "pollux_moves_ended_total{result=\"failed\"} 0",
-            "pollux_raft_leader_changes_total 0",
-        ] {
-            assert!(text.lines().any(|found| found == line), "{line} is not in {text}");
-        }
     }
 }

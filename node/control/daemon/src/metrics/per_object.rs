@@ -1,10 +1,7 @@
 //! Metrics of pools, and of VMs and volumes in use. They are rendered directly, because the recorder would keep
 //! exporting series of objects that are gone.
 
-use std::{
-    collections::BTreeMap,
-    fmt::{Display, Write as _},
-};
+use std::fmt::{Display, Write as _};
 
 use pollux_agent::hypervisor_traits::GuestResourceUsage;
 use pollux_pools::PoolCapacity;
@@ -12,7 +9,7 @@ use pollux_pools::PoolCapacity;
 use super::{
     ALL, MetricKind, POOL_FREE, POOL_READY, POOL_SIZE, POOL_USED, VM_CPU, VM_MEMORY, VM_READ, VM_RECEIVED, VM_REQUESTS,
     VM_SENT, VM_WAITED, VM_WRITTEN, VOLUME_COMPARED, VOLUME_DIFFERS, VOLUME_IN_SYNC, VOLUME_LACKS, VOLUME_OPEN,
-    VOLUME_REPLICAS, VOLUME_SIZE, VOLUME_TROUBLED, VOLUMES, sample::float,
+    VOLUME_REPLICAS, VOLUME_SIZE, VOLUME_TROUBLED, sample::float,
 };
 
 /// Volume health values, as in the API.
@@ -47,14 +44,6 @@ type MetricGetter<T> = (&'static str, fn(&T) -> Option<u64>);
 
 /// A value for a VM.
 type VmMetricGetter = fn(&GuestResourceUsage) -> f64;
-
-/// Volumes of the cluster, by health.
-pub(super) fn set_healths(found: &BTreeMap<&'static str, u64>) {
-    for health in HEALTHS {
-        let count = found.get(health).copied().unwrap_or_default();
-        ::metrics::gauge!(VOLUMES, "health" => health).set(float(count));
-    }
-}
 
 /// Renders the Prometheus text format. Object names never need escaping.
 pub(super) fn text(

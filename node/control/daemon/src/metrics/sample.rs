@@ -2,7 +2,9 @@
 
 use std::collections::BTreeMap;
 
+use pollux_link::Counters;
 use pollux_net::FrameCounters;
+use pollux_raft::ElectionStats;
 use pollux_vm::events_and_effects::MigrationProgress;
 use pollux_wire::limits::PAGE_BYTES;
 
@@ -10,7 +12,7 @@ use super::{
     BUILD_INFO, CONNECTIONS, ELECTIONS, FAILOVER_OUTAGE, FAILOVER_PROVEN, FAULT_ON_PURPOSE, GATE_BYTES, GATE_FRAMES,
     HAS_LEADER, INCARNATION, IS_LEADER, LOG_FREE, LOG_INDEX, LOG_WRITABLE, MOVE_DIRTY, MOVE_PENDING, MOVE_RATE,
     MOVES_UNDER_WAY, PEERS, QEMU_PROCESSES, REFUSALS, SERVED, SPURIOUS_ELECTIONS, TERM, TERMS, TOUCHED, VMS,
-    VMS_AT_RISK, VMS_FAILING, VMS_HERE, VMS_PROTECTED, VMS_UNPROTECTED, VOTERS,
+    VMS_AT_RISK, VMS_FAILING, VMS_HERE, VMS_PROTECTED, VMS_UNPROTECTED, VOLUMES, VOTERS,
     per_object::{self, PoolMetricsSample, VolumeMetricsSample},
 };
 
@@ -52,7 +54,7 @@ pub(crate) struct MetricsSample {
     pub(crate) progress: Vec<MigrationProgress>,
     pub(crate) frames: FrameCounters,
     pub(crate) raft: RaftMetricsSample,
-    pub(crate) link: pollux_link::Counters,
+    pub(crate) link: Counters,
     /// Other nodes with a connection, by its class.
     pub(crate) peers: BTreeMap<&'static str, u64>,
     /// Volumes of the cluster, by health.
@@ -89,7 +91,7 @@ pub(crate) struct RaftMetricsSample {
     pub(crate) log_free_bytes: Option<u64>,
     /// Time since the last contact with a leader; `None`: never.
     pub(crate) leader_contact_ms: Option<u64>,
-    pub(crate) counts: pollux_raft::ElectionStats,
+    pub(crate) counts: ElectionStats,
 }
 
 impl MetricsSample {
@@ -103,7 +105,7 @@ impl MetricsSample {
         gauge(INCARNATION, self.incarnation);
         self.vms();
         self.failovers();
-        per_object::set_healths(&self.healths);
+        gauges(VOLUMES, "health", &per_object::HEALTHS, &self.healths);
         self.migrations();
         self.gate();
         self.consensus();
@@ -116,13 +118,8 @@ impl MetricsSample {
     }
 
     fn vms(&self) {
-        let count_of = |found: &BTreeMap<&'static str, u64>, label| found.get(label).copied().unwrap_or_default();
-        for phase in PHASES {
-            ::metrics::gauge!(VMS, "phase" => phase).set(float(count_of(&self.phases, phase)));
-        }
-        for runtime in RUNTIMES {
-            ::metrics::gauge!(VMS_HERE, "runtime" => runtime).set(float(count_of(&self.runtimes, runtime)));
-        }
+        gauges(VMS, "phase", &PHASES, &self.phases);
+        gauges(VMS_HERE, "runtime", &RUNTIMES, &self.runtimes);
         gauge(VMS_FAILING, self.failing);
         gauge(VMS_AT_RISK, self.at_risk);
         for (period, ms) in [("today", self.unprotected.today_ms), ("total", self.unprotected.total_ms)] {
@@ -132,9 +129,8 @@ impl MetricsSample {
     }
 
     fn failovers(&self) {
+        gauges(VMS_PROTECTED, "kind", &KINDS, &self.protected);
         for kind in KINDS {
-            let protected = self.protected.get(kind).copied().unwrap_or_default();
-            ::metrics::gauge!(VMS_PROTECTED, "kind" => kind).set(float(protected));
             let FailoverMetricsSample { at, outage_ms } = self.last_failovers.get(kind).copied().unwrap_or_default();
             ::metrics::gauge!(FAILOVER_PROVEN, "kind" => kind).set(float(at) / 1000.0);
             ::metrics::gauge!(FAILOVER_OUTAGE, "kind" => kind).set(float(outage_ms) / 1000.0);
@@ -196,20 +192,23 @@ impl MetricsSample {
 
     fn links(&self) {
         let link = &self.link;
-        for class in ["consensus", "bulk"] {
-            let count = self.peers.get(class).copied().unwrap_or_default();
-            ::metrics::gauge!(PEERS, "class" => class).set(float(count));
-        }
+        gauges(PEERS, "class", &["consensus", "bulk"], &self.peers);
         ::metrics::counter!(CONNECTIONS, "side" => "accepted").absolute(link.connections_accepted);
         ::metrics::counter!(CONNECTIONS, "side" => "dialled").absolute(link.connections_dialled);
-        for (what, count) in
-            [("calls", link.calls_served), ("sessions", link.sessions_served), ("joins", link.joins_served)]
-        {
+        let served = [("calls", link.calls_served), ("sessions", link.sessions_served), ("joins", link.joins_served)];
+        for (what, count) in served {
             ::metrics::counter!(SERVED, "what" => what).absolute(count);
         }
         for (why, count) in link.all_refusals() {
             ::metrics::counter!(REFUSALS, "why" => why).absolute(count);
         }
+    }
+}
+
+/// Sets a gauge for each of a label's `values`, to zero if it has no count.
+fn gauges(name: &'static str, label: &'static str, values: &[&'static str], counts: &BTreeMap<&'static str, u64>) {
+    for value in values {
+        ::metrics::gauge!(name, label => *value).set(float(counts.get(value).copied().unwrap_or_default()));
     }
 }
 
@@ -224,12 +223,13 @@ pub(crate) fn float(value: u64) -> f64 {
 
 #[cfg(test)]
 pub(super) mod tests {
+    use pollux_pools::PoolCapacity;
+
     use super::*;
 
     /// A node that runs two VMs, one of which is migrating away.
     pub(in crate::metrics) fn example() -> MetricsSample {
-        let space =
-            pollux_pools::PoolCapacity { size: 100, free: 60, used: 10, ..pollux_pools::PoolCapacity::default() };
+        let space = PoolCapacity { size: 100, free: 60, used: 10, ..PoolCapacity::default() };
         MetricsSample {
             version: "0.1.0".into(),
             qemu: "QEMU 10.0.2 \"Debian\"".into(),
@@ -260,17 +260,9 @@ pub(super) mod tests {
                 log_writable: true,
                 log_free_bytes: Some(4_096),
                 leader_contact_ms: Some(250),
-                counts: pollux_raft::ElectionStats {
-                    terms: 2,
-                    spurious_elections: 1,
-                    ..pollux_raft::ElectionStats::default()
-                },
+                counts: ElectionStats { terms: 2, spurious_elections: 1, ..ElectionStats::default() },
             },
-            link: pollux_link::Counters {
-                wrong_cluster: 2,
-                connections_dialled: 4,
-                ..pollux_link::Counters::default()
-            },
+            link: Counters { wrong_cluster: 2, connections_dialled: 4, ..Counters::default() },
             peers: [("consensus", 2)].into(),
             healths: [("degraded", 1)].into(),
             guests: vec![("web".into(), pollux_agent::hypervisor_traits::GuestResourceUsage::default())],
@@ -297,6 +289,7 @@ pub(super) mod tests {
     fn sample_exports_values_and_zeros() {
         let recorder = super::super::recorder().unwrap();
         let text = ::metrics::with_local_recorder(&recorder, || {
+            super::super::register();
             example().publish();
             recorder.handle().render() + &example().objects()
         });
@@ -319,6 +312,9 @@ pub(super) mod tests {
             "pollux_volume_replicas_in_sync{volume=\"data\"} 1",
             "pollux_pool_free_bytes{pool=\"fast\"} 60",
             "pollux_pool_ready{pool=\"slow\"} 0",
+            "pollux_moves_started_total 0",
+            "pollux_moves_ended_total{result=\"failed\"} 0",
+            "pollux_raft_leader_changes_total 0",
             "pollux_raft_is_leader 1",
             "pollux_raft_log_index{what=\"applied\"} 88",
             "pollux_raft_log_writable 1",

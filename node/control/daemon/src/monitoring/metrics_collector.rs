@@ -124,13 +124,13 @@ async fn collect(daemon: &Daemon) -> MetricsSample {
 }
 
 fn phase_label(vm: &Vm) -> &'static str {
-    let at = match vm.display_phase() {
-        VmOwnershipPhase::Stopped { .. } => 0,
-        VmOwnershipPhase::Running { .. } => 1,
-        VmOwnershipPhase::Moving { .. } => 2,
-        VmOwnershipPhase::Arriving { .. } => 3,
-    };
-    PHASES[at]
+    let [stopped, running, moving, arriving] = PHASES;
+    match vm.display_phase() {
+        VmOwnershipPhase::Stopped { .. } => stopped,
+        VmOwnershipPhase::Running { .. } => running,
+        VmOwnershipPhase::Moving { .. } => moving,
+        VmOwnershipPhase::Arriving { .. } => arriving,
+    }
 }
 
 /// The metric's label for a runtime state. `None`: the state is unknown.

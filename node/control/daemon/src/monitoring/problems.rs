@@ -20,7 +20,7 @@ use pollux_state::{
 use crate::{
     api_helpers::{DownNodes, down_from_views},
     name_list_format::format_names,
-    nodes::dead_host_problems,
+    nodes::dead_host_problems::{END_FAULT_ADVICE, down_state, node_down_problem, runs_on, starts_on},
     peers::rpc::GuestProblems,
 };
 
@@ -65,11 +65,8 @@ fn log_problems(state: &ClusterState, status: &ConsensusStatus, quorum: bool) ->
              permanently lost: `pollux cluster recover --help`",
             voters.collect::<Vec<_>>().join(", ")
         );
-        problems.push(Problem::new(
-            ProblemCode::NoQuorum,
-            "no quorum: no majority of the voters is reachable, and changes are impossible",
-            todo,
-        ));
+        let what = "no quorum: no majority of the voters is reachable, and changes are impossible";
+        problems.push(Problem::new(ProblemCode::NoQuorum, what, todo));
     }
     problems
 }
@@ -82,60 +79,51 @@ fn node_problems(state: &ClusterState, nodes: &[NodeView], down: &DownNodes) -> 
         let unresponsive = node.silent_ms.unwrap_or_default() / 1000;
         let name = &node.name;
         let fault = state.chaos.fault_of(NodeId(node.id), host_ms()).filter(|_| node.health != Health::Down);
-        problems.extend(fault.map(|fault| {
-            Problem::new(
-                ProblemCode::FaultInjected,
-                format!("node {name} is {}", fault.describe()),
-                dead_host_problems::END_FAULT_ADVICE,
-            )
-            .nodes([name])
-        }));
+        let mut report = |code, what: String, todo: &str| problems.push(Problem::new(code, what, todo).nodes([name]));
+        if let Some(fault) = fault {
+            report(ProblemCode::FaultInjected, format!("node {name} is {}", fault.describe()), END_FAULT_ADVICE);
+        }
         match node.log {
             LogState::Failed => {
                 let what = format!("node {name} cannot write its log, and accepts no changes: {}", node.log_trouble);
-                problems.push(Problem::new(ProblemCode::LogFailed, what, LOG_REPAIR_ADVICE).nodes([name]));
+                report(ProblemCode::LogFailed, what, LOG_REPAIR_ADVICE);
                 continue;
             }
-            LogState::Low => problems.push(Problem::new(
+            LogState::Low => report(
                 ProblemCode::LogSpaceLow,
                 format!("node {name} is low on space for its log: {}", node.log_trouble),
                 "free space on the file system of its state directory; with a full disk the node accepts no changes",
-            ).nodes([name])),
+            ),
             LogState::Ok | LogState::Unknown => {}
         }
         match node.health {
-            Health::Alive | Health::Suspect | Health::Down if node.incarnation == 0 => problems.push(Problem::new(
-                ProblemCode::NodeNeverStarted,
-                format!("node {name} has joined, but its daemon has never started"),
-                format!("start it with `systemctl start pollux` on that host, or remove the node: `pollux node remove {name}`"),
-            ).nodes([name])),
+            Health::Alive | Health::Suspect | Health::Down if node.incarnation == 0 => {
+                let remove = format!("pollux node remove {name}");
+                report(
+                    ProblemCode::NodeNeverStarted,
+                    format!("node {name} has joined, but its daemon has never started"),
+                    &format!("start it with `systemctl start pollux` on that host, or remove the node: `{remove}`"),
+                );
+            }
             Health::Down => {
-                problems.push(dead_host_problems::node_down_problem(state, node, down, &scheduler));
-                // What else is wrong with it does not matter now.
+                problems.push(node_down_problem(state, node, down, &scheduler));
+                // Its other problems do not matter now.
                 continue;
             }
-            Health::Suspect => problems.push(Problem::new(
-                ProblemCode::NodeSuspect,
-                format!("node {} is overdue: no heartbeat for {unresponsive} s", node.name),
-                "wait a moment; if this persists, check its load and network",
-            ).nodes([name])),
+            Health::Suspect => {
+                let what = format!("node {name} is overdue: no heartbeat for {unresponsive} s");
+                report(ProblemCode::NodeSuspect, what, "wait a moment; if this persists, check its load and network");
+            }
             Health::Alive | Health::Unknown => {}
         }
+        let todo = "fix the cause, and restart the node's daemon";
         if node.incarnation > 0 && node.tracking != "ok" {
-            problems.push(
-                Problem::new(
-                    ProblemCode::NoDirtyTracking,
-                    format!("VMs cannot migrate off node {}: {}", node.name, node.tracking),
-                    "fix the cause, and restart the node's daemon",
-                )
-                .nodes([name]),
-            );
+            let what = format!("VMs cannot migrate off node {name}: {}", node.tracking);
+            report(ProblemCode::NoDirtyTracking, what, todo);
         }
         // `pollux node show` reports the lesser deficiencies.
         if let Some(lack) = state.nodes.get(&NodeId(node.id)).and_then(|node| node.facts.missing_reason("fence")) {
-            let todo = "fix the cause, and restart the node's daemon";
-            problems
-                .push(Problem::new(ProblemCode::NoFence, format!("node {}: {lack}", node.name), todo).nodes([name]));
+            report(ProblemCode::NoFence, format!("node {name}: {lack}"), todo);
         }
     }
     problems
@@ -144,9 +132,7 @@ fn node_problems(state: &ClusterState, nodes: &[NodeView], down: &DownNodes) -> 
 /// VMs that do not start, wait for their target, or would not survive the loss of their host.
 fn vm_problems(state: &ClusterState, down: &DownNodes) -> Vec<Problem> {
     let secondary_down = |vm: &Vm| vm.pair.as_ref().is_some_and(|pair| down.contains(&pair.secondary.node));
-    let on = |vm: &Vm| {
-        down.iter().any(|node| dead_host_problems::runs_on(vm, *node) || dead_host_problems::starts_on(vm, *node))
-    };
+    let on = |vm: &Vm| down.iter().any(|node| runs_on(vm, *node) || starts_on(vm, *node));
     // The others are listed in the problem of their down host.
     let vms: Vec<&Vm> = state.vms.values().filter(|vm| !secondary_down(vm) && !on(vm)).collect();
     vms.iter().filter_map(|vm| not_running(vm)).chain(at_risk(state, &vms)).collect()
@@ -196,12 +182,9 @@ pub(crate) fn at_risk(state: &ClusterState, vms: &[&Vm]) -> Vec<Problem> {
     }
     let report = by_reason.into_iter().map(|((how, todo), vms)| {
         let host = if vms.len() == 1 { "its host" } else { "their hosts" };
-        Problem::new(
-            ProblemCode::VmUnprotected,
-            format!("{} would not survive the loss of {host} now: {how}", format_names("VM", vms.iter().copied())),
-            todo,
-        )
-        .vms(vms)
+        let names = format_names("VM", vms.iter().copied());
+        let what = format!("{names} would not survive the loss of {host} now: {how}");
+        Problem::new(ProblemCode::VmUnprotected, what, todo).vms(vms)
     });
     report.collect()
 }
@@ -226,24 +209,16 @@ fn ca_key_problem(state: &ClusterState) -> Option<Problem> {
 pub(crate) fn lost_host(state: &ClusterState, vm: &Vm, down: &DownNodes) -> Option<Problem> {
     let host = vm.phase.owner().filter(|owner| down.contains(&owner.node))?.node;
     let (name, host_name) = (&vm.spec.name, state.name_of(host).unwrap_or_default());
-    let what = format!("VM {name} was on node {host_name}, which is {}", dead_host_problems::down_state(state, host));
+    let what = format!("VM {name} was on node {host_name}, which is {}", down_state(state, host));
+    let problem = |what, todo: &str| Problem::new(ProblemCode::VmHostDown, what, todo).vms([name]).nodes([host_name]);
     if vm.leased && vm.needs_lease() {
         let scheduler = Scheduler::new(state, down.clone());
         return Some(match scheduler.best_node(vm.into(), Some(host)) {
-            Some(_) => Problem::new(
-                ProblemCode::VmHostDown,
-                what,
-                "none: the VM restarts on another node, unless a problem below prevents it",
-            )
-            .vms([name])
-            .nodes([host_name]),
-            None => Problem::new(
-                ProblemCode::VmHostDown,
+            Some(_) => problem(what, "none: the VM restarts on another node, unless a problem below prevents it"),
+            None => problem(
                 format!("{what}, and no other node can start it: {}", scheduler.explain_no_fit(vm.into(), Some(host))),
                 "fix the cause; the VM then starts automatically",
-            )
-            .vms([name])
-            .nodes([host_name]),
+            ),
         });
     }
     let again = if vm.restarts_with_daemon() {
@@ -255,7 +230,7 @@ pub(crate) fn lost_host(state: &ClusterState, vm: &Vm, down: &DownNodes) -> Opti
         "bring {host_name} back: {again}; if that host is permanently lost: `pollux vm release {name} --operator YOU`, then \
          `pollux vm start {name} --node NODE`"
     );
-    Some(Problem::new(ProblemCode::VmHostDown, what, todo).vms([name]).nodes([host_name]))
+    Some(problem(what, &todo))
 }
 
 /// The problem of a VM whose host is up but has an injected fault.
@@ -263,15 +238,8 @@ pub(crate) fn on_faulty_host(state: &ClusterState, vm: &Vm, down: &DownNodes) ->
     let host = vm.phase.owner().filter(|owner| !down.contains(&owner.node))?.node;
     let fault = state.chaos.fault_of(host, host_ms())?;
     let (name, host) = (&vm.spec.name, state.name_of(host).unwrap_or_default());
-    Some(
-        Problem::new(
-            ProblemCode::FaultInjected,
-            format!("VM {name} runs on node {host}, which is {}", fault.describe()),
-            dead_host_problems::END_FAULT_ADVICE,
-        )
-        .vms([name])
-        .nodes([host]),
-    )
+    let what = format!("VM {name} runs on node {host}, which is {}", fault.describe());
+    Some(Problem::new(ProblemCode::FaultInjected, what, END_FAULT_ADVICE).vms([name]).nodes([host]))
 }
 
 /// Gaps in HA: restarts are suspended, or no node could take a failed host's VMs. Also returns those VMs' names.
@@ -325,19 +293,12 @@ fn restart_capacity(state: &ClusterState, down: &DownNodes) -> (Vec<Problem>, Ve
     }
     let all = losses.iter().flat_map(|(.., vms)| vms).map(|name| (*name).to_owned()).collect();
     let report = losses.into_iter().map(|(detail, nodes, vms)| {
-        Problem::new(
-            ProblemCode::NoRestartTarget,
-            format!(
-                "if node {} is lost, {} cannot restart: {detail}",
-                nodes.join(" or "),
-                format_names("VM", vms.iter().copied())
-            ),
-            "depending on that reason, give the volumes a replica on another node (`pollux volume replica add`), free \
-             memory there, change the affinity rules (`pollux vm place`), or disable the protection of less important \
-             VMs (`pollux vm protect NAME none`)",
-        )
-        .nodes(nodes)
-        .vms(vms)
+        let names = format_names("VM", vms.iter().copied());
+        let what = format!("if node {} is lost, {names} cannot restart: {detail}", nodes.join(" or "));
+        let todo = "depending on that reason, give the volumes a replica on another node (`pollux volume replica \
+                    add`), free memory there, change the affinity rules (`pollux vm place`), or disable the \
+                    protection of less important VMs (`pollux vm protect NAME none`)";
+        Problem::new(ProblemCode::NoRestartTarget, what, todo).nodes(nodes).vms(vms)
     });
     (report.collect(), all)
 }
@@ -367,31 +328,20 @@ pub(crate) fn guest_problems(state: &ClusterState, report: GuestProblems) -> Vec
         } else {
             "fix the cause"
         };
-        Problem::new(
-            ProblemCode::VmDiskError,
-            format!("VM {name} is paused by a disk error: {detail}"),
-            format!("{todo}; no data is lost, and the VM then resumes automatically"),
-        )
-        .vms([name])
+        let what = format!("VM {name} is paused by a disk error: {detail}");
+        let todo = format!("{todo}; no data is lost, and the VM then resumes automatically");
+        Problem::new(ProblemCode::VmDiskError, what, todo).vms([name])
     };
     let unsaved = |(name, detail): (&str, String)| {
         let what = format!("VM {name} runs, but its firmware variables or TPM state are not saved: {detail}");
-        Problem::new(
-            ProblemCode::VmStateNotSaved,
-            what,
-            "fix the cause; they are then saved automatically. Until then migrate the VM instead of restarting it: a \
-             fresh boot loses them",
-        )
-        .vms([name])
+        let todo = "fix the cause; they are then saved automatically. Until then migrate the VM instead of restarting \
+                    it: a fresh boot loses them";
+        Problem::new(ProblemCode::VmStateNotSaved, what, todo).vms([name])
     };
     let cut_off = |(name, detail): (&str, String)| {
         let what = format!("VM {name} runs, but has lost its network: {detail}");
-        Problem::new(
-            ProblemCode::VmNetworkLost,
-            what,
-            "fix the cause, and the VM reconnects automatically; or migrate it to another node",
-        )
-        .vms([name])
+        let todo = "fix the cause, and the VM reconnects automatically; or migrate it to another node";
+        Problem::new(ProblemCode::VmNetworkLost, what, todo).vms([name])
     };
     let waiting = report.waits.into_iter().filter_map(named).map(waits);
     let not_saved = report.unsaved.into_iter().filter_map(named).map(unsaved);
@@ -421,27 +371,13 @@ fn voter_problem(nodes: &[NodeView], quorum: bool) -> Option<Problem> {
     if !quorum {
         return None;
     }
-    let dead: Vec<&str> = voters
-        .iter()
-        .filter(|node| node.health == Health::Down || node.log == LogState::Failed)
-        .map(|node| node.name.as_str())
-        .collect();
+    let dead = voters.iter().filter(|node| node.health == Health::Down || node.log == LogState::Failed);
+    let dead: Vec<&str> = dead.map(|node| node.name.as_str()).collect();
     if failure_tolerance(nodes) == Some(0) && !dead.is_empty() {
-        return Some(
-            Problem::new(
-                ProblemCode::NoSpareVoter,
-                format!(
-                    "{} of {} voters are alive: after the loss of one more, changes are impossible",
-                    voters.len() - dead.len(),
-                    voters.len()
-                ),
-                format!(
-                    "bring back {}; or add a node: a healthy one takes over the vote automatically",
-                    dead.join(", ")
-                ),
-            )
-            .nodes(dead),
-        );
+        let (alive, all, names) = (voters.len() - dead.len(), voters.len(), dead.join(", "));
+        let what = format!("{alive} of {all} voters are alive: after the loss of one more, changes are impossible");
+        let todo = format!("bring back {names}; or add a node: a healthy one takes over the vote automatically");
+        return Some(Problem::new(ProblemCode::NoSpareVoter, what, todo).nodes(dead));
     }
     if voters.len().is_multiple_of(2) {
         return Some(Problem::new(
@@ -451,11 +387,9 @@ fn voter_problem(nodes: &[NodeView], quorum: bool) -> Option<Problem> {
         ));
     }
     if started >= SAFE_VOTERS && voters.len() < SAFE_VOTERS {
-        return Some(Problem::new(
-            ProblemCode::TooFewVoters,
-            format!("only {} of {started} nodes votes: after its loss, changes are impossible", voters.len()),
-            "wait until two other nodes have received the log; check that their daemons run",
-        ));
+        let what = format!("only {} of {started} nodes votes: after its loss, changes are impossible", voters.len());
+        let todo = "wait until two other nodes have received the log; check that their daemons run";
+        return Some(Problem::new(ProblemCode::TooFewVoters, what, todo));
     }
     None
 }
@@ -468,31 +402,27 @@ fn version_skew(nodes: &[NodeView]) -> Option<Problem> {
     let each = by_version.iter().map(|(version, names)| format!("{version} on {}", names.join(", ")));
     (by_version.len() > 1).then(|| {
         let what = format!("the nodes run different versions of pollux: {}", each.collect::<Vec<_>>().join("; "));
-        Problem::new(
-            ProblemCode::VersionSkew,
-            what,
-            "upgrade all nodes to one version, one host at a time: install it, then `systemctl restart pollux`, which only pauses the VMs \
-             there. New features become available once all nodes have the same version",
-        )
+        let todo = "upgrade all nodes to one version, one host at a time: install it, then `systemctl restart \
+                    pollux`, which only pauses the VMs there. New features become available once all nodes have the \
+                    same version";
+        Problem::new(ProblemCode::VersionSkew, what, todo)
     })
 }
 
 #[cfg(test)]
 mod tests {
+    use pollux_api::Health::{Alive, Down, Suspect, Unknown};
+    use pollux_fixtures::api_views;
+
     use super::*;
 
     fn nodes(health: &[Health]) -> Vec<NodeView> {
-        let node = |(at, health): (usize, &Health)| NodeView {
-            name: format!("n{}", at + 1),
-            health: *health,
-            ..pollux_fixtures::api_views::node()
-        };
-        health.iter().enumerate().map(node).collect()
+        let node = |(&health, at): (&Health, u32)| NodeView { name: format!("n{at}"), health, ..api_views::node() };
+        health.iter().zip(1..).map(node).collect()
     }
 
     #[test]
     fn failure_tolerance_counts_live_voters() {
-        use Health::{Alive, Down, Suspect, Unknown};
         let cases: [(&[Health], Option<u64>); 6] = [
             (&[Alive], Some(0)),
             (&[Alive, Alive, Alive], Some(1)),
@@ -508,7 +438,6 @@ mod tests {
 
     #[test]
     fn voter_problems_name_the_nodes() {
-        use Health::{Alive, Down};
         assert_eq!(voter_problem(&nodes(&[Alive, Alive, Alive]), true), None);
         assert_eq!(voter_problem(&nodes(&[Alive]), true), None, "a single node is not a problem");
         let no_margin = voter_problem(&nodes(&[Alive, Alive, Down]), true).expect("a problem");

@@ -84,12 +84,8 @@ impl ResourceUsage for Api {
         let node = find_host(&self.applied(), name)?.id;
         let response = rpc_client::query(&self.0, node, ask::Past(None)).await;
         response.ok_or_else(|| {
-            ApiError::new(
-                ErrorCode::NodeUnreachable,
-                format!("{name} does not report its usage: it is down, or runs an older version"),
-            )
-            .node(name)
-            .todo(format!("see `pollux node show {name}`"))
+            let message = format!("{name} does not report its usage: it is down, or runs an older version");
+            ApiError::new(ErrorCode::NodeUnreachable, message).node(name).todo(format!("see `pollux node show {name}`"))
         })
     }
 

@@ -3,12 +3,11 @@
 use std::{io, net::SocketAddr, path::Path, sync::Arc, time::Duration};
 
 use pollux_api::{ApiError, ErrorCode};
-use pollux_http::server;
 use pollux_link::{EndpointBindError, LinkService, QuicEndpoint, QuicEndpointOptions};
 use pollux_state_dir::dir::{self, NodeConfigFile};
 use tokio_util::sync::CancellationToken;
 
-use crate::daemon::Daemon;
+use crate::{api_helpers::reject_requests_while, daemon::Daemon};
 
 /// Interval between checks for an address that this host does not have yet, in milliseconds.
 const POLL_MS: u64 = 500;
@@ -27,28 +26,16 @@ pub(crate) async fn bind(
     };
     let why = missing_address_error(address);
     tracing::warn!("{}; {}", why.message, why.todo);
-    let done = CancellationToken::new();
-    let rejecting = async {
-        if let Err(error) = server::serve_error(why, socket, done.clone()).await {
-            tracing::warn!(%error, "cannot report the startup status on the API socket");
-        }
-    };
-    let binding = async {
-        let bound = loop {
-            if stop.run_until_cancelled(tokio::time::sleep(Duration::from_millis(POLL_MS))).await.is_none() {
-                break Ok(None);
-            }
+    let retrying = async {
+        while stop.run_until_cancelled(tokio::time::sleep(Duration::from_millis(POLL_MS))).await.is_some() {
             match QuicEndpoint::bind(binding.clone(), service.clone()) {
                 Err(EndpointBindError::Socket { source, .. }) if is_missing(&source) => {}
-                bound => break bound.map(Some),
+                bound => return bound.map(Some),
             }
-        };
-        done.cancel();
-        bound
+        }
+        Ok(None)
     };
-    // Waits for both, so that the socket is free for the real API.
-    let ((), bound) = tokio::join!(rejecting, binding);
-    bound
+    reject_requests_while(socket, "the startup status", why, retrying).await
 }
 
 fn is_missing(error: &io::Error) -> bool {
@@ -58,11 +45,8 @@ fn is_missing(error: &io::Error) -> bool {
 /// The API error while the host lacks the node's address.
 fn missing_address_error(address: SocketAddr) -> ApiError {
     let ip = address.ip();
-    ApiError::new(
-        ErrorCode::DaemonNotReady,
-        format!("the daemon is waiting for its address: no network interface of this host has {ip}"),
-    )
-    .todo(
+    let message = format!("the daemon is waiting for its address: no network interface of this host has {ip}");
+    ApiError::new(ErrorCode::DaemonNotReady, message).todo(
         "list the host's addresses with `ip address`; the daemon continues once this one appears. To give the node \
          another address: `systemctl stop pollux`, `pollux node readdress --listen ADDRESS:PORT`, `systemctl start \
          pollux`",

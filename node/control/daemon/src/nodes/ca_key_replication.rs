@@ -47,26 +47,20 @@ impl Api {
         let state = self.state().await;
         let node = find_node(&state, name)?;
         if node.witness {
-            return Err(ApiError::new(
-                ErrorCode::NodeIsWitness,
-                format!("{name} is a witness, and only members may have the cluster's CA key"),
-            )
-            .node(name)
-            .todo("nothing was done; give the key to a node that runs VMs"));
+            let message = format!("{name} is a witness, and only members may have the cluster's CA key");
+            let todo = "nothing was done; give the key to a node that runs VMs";
+            return Err(ApiError::new(ErrorCode::NodeIsWitness, message).node(name).todo(todo));
         }
         if self.0.is_witness() {
             let message = format!("{} is a witness, and a witness may not ask for the CA key", self.0.identity.name());
-            return Err(ApiError::new(ErrorCode::NodeIsWitness, message)
-                .node(self.0.identity.name())
-                .todo("nothing was done; run this on a node that runs VMs"));
+            let todo = "nothing was done; run this on a node that runs VMs";
+            return Err(ApiError::new(ErrorCode::NodeIsWitness, message).node(self.0.identity.name()).todo(todo));
         }
         if !node.authority {
             if state.level < TOKEN_CLOCKS_SINCE {
-                return Err(ApiError::new(
-                    ErrorCode::UpgradeRequired,
-                    "some nodes run a version that does not support this",
-                )
-                .todo("upgrade all nodes to this version; see their versions with `pollux cluster status`"));
+                let message = "some nodes run a version that does not support this";
+                return Err(ApiError::new(ErrorCode::UpgradeRequired, message)
+                    .todo("upgrade all nodes to this version; see their versions with `pollux cluster status`"));
             }
             let holder = state.nodes.values().find(|node| node.authority).map(|node| node.id).ok_or_else(|| {
                 ApiError::new(ErrorCode::NoCaKey, "no node holds the cluster's CA key").todo(

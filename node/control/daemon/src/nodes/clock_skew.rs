@@ -34,17 +34,15 @@ pub(crate) fn problems(mut clocks: Vec<(String, i64)>) -> Vec<Problem> {
     let Some((_, median)) = clocks.get(clocks.len() / 2).cloned() else { return Vec::new() };
     clocks.sort();
     let skewed = clocks.into_iter().filter(|(_, ahead)| ahead.abs_diff(median) >= SKEW_THRESHOLD_MS);
-    skewed
-        .map(|(node, ahead)| {
-            let by = humantime::format_duration(Duration::from_secs(ahead.abs_diff(median) / 1000));
-            let direction = if ahead > median { "ahead of" } else { "behind" };
-            Problem::new(
-                ProblemCode::ClockSkew,
-                format!("the clock of node {node} is {by} {direction} the others"),
-                "enable time synchronisation on that host (`timedatectl set-ntp true`); until then its events have the wrong time. VMs are not affected",
-            ).nodes([node])
-        })
-        .collect()
+    let problems = skewed.map(|(node, ahead)| {
+        let by = humantime::format_duration(Duration::from_secs(ahead.abs_diff(median) / 1000));
+        let direction = if ahead > median { "ahead of" } else { "behind" };
+        let what = format!("the clock of node {node} is {by} {direction} the others");
+        let todo = "enable time synchronisation on that host (`timedatectl set-ntp true`); until then its events have \
+                    the wrong time. VMs are not affected";
+        Problem::new(ProblemCode::ClockSkew, what, todo).nodes([node])
+    });
+    problems.collect()
 }
 
 /// The current time by the clock of the node that made a token, or by this node's if that one cannot be asked.

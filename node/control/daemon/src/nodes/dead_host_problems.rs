@@ -131,54 +131,31 @@ pub(crate) fn starts_on(vm: &Vm, node: NodeId) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use pollux_fixtures::{api_views, state::volume};
-    use pollux_state::{
-        id::{PoolId, ReplicaId},
-        volume::{Pool, Volume},
-    };
+    use pollux_fixtures::api_views;
+    use pollux_state::{id::ReplicaId, volume::Volume};
 
     use super::*;
+    use crate::test_states::{lockstep_pair, mirrored_volume};
+
+    /// The problem of n1 while these nodes are down.
+    fn report(state: &ClusterState, down: &[u64]) -> Problem {
+        let down: DownNodes = down.iter().map(|id| NodeId(*id)).collect();
+        let n1 = NodeView { silent_ms: Some(95_000), ..api_views::node() };
+        node_down_problem(state, &n1, &down, &Scheduler::new(state, down.clone()))
+    }
 
     /// A healthy pair needs no leader, so it may run on behind a broken network: nobody else starts the VM.
     #[test]
     fn vm_does_not_fail_over_to_a_down_secondary() {
-        let incarnation = |node: u64| serde_json::json!({ "node": node, "incarnation": 1 });
-        let vm = serde_json::json!({
-            "id": 1, "home": 1, "generation": 2, "desired": "running", "failed_starts": 0, "since": 0, "created": 0,
-            "phase": { "running": { "owner": incarnation(1) } },
-            "protection": "lockstep",
-            "pair": { "op": vec![0; 16], "secondary": incarnation(2), "protects": true, "since": 0 },
-            "spec": {
-                "name": "web", "memory_mib": 64, "vcpus": 1, "kernel": "", "initrd": "", "append": "", "nics": [],
-                "machine": "", "cpu": "", "autostart": true, "disks": [],
-            },
-        });
-        let vm: Vm = serde_json::from_value(vm).unwrap();
-        let mut state = ClusterState::default();
-        state.vms.insert(vm.id, vm);
-        let report = |down: &[u64]| {
-            let down: DownNodes = down.iter().map(|id| NodeId(*id)).collect();
-            let node = NodeView { id: 1, ..api_views::node() };
-            node_down_problem(&state, &node, &down, &Scheduler::new(&state, down.clone()))
-        };
-        assert!(report(&[1]).what.ends_with(" s; continuing on the secondary: VM web"));
-        assert!(report(&[1, 2]).what.ends_with(" s; down with it: VM web"));
-        assert_eq!(report(&[1]).subjects.vms, ["web"]);
+        let state = lockstep_pair();
+        assert!(report(&state, &[1]).what.ends_with(" s; continuing on the secondary: VM web"));
+        assert!(report(&state, &[1, 2]).what.ends_with(" s; down with it: VM web"));
+        assert_eq!(report(&state, &[1]).subjects.vms, ["web"]);
     }
 
     #[test]
     fn down_host_is_one_problem_with_a_remedy() {
-        let (mut state, healthy) = (ClusterState::default(), volume(&[1, 2], &[1, 2]));
-        for id in [1, 2] {
-            let (name, path) = ("fast".to_owned(), "/srv/fast".to_owned());
-            state.pools.insert(PoolId(id), Pool { id: PoolId(id), node: NodeId(id), name, path, since: 0 });
-        }
-        state.volumes.insert(healthy.id, healthy.clone());
-        let report = |state: &ClusterState, down: &[u64]| {
-            let down: DownNodes = down.iter().map(|id| NodeId(*id)).collect();
-            let n1 = NodeView { silent_ms: Some(95_000), ..api_views::node() };
-            node_down_problem(state, &n1, &down, &Scheduler::new(state, down.clone()))
-        };
+        let (mut state, healthy) = mirrored_volume();
         let one = report(&state, &[1]);
         assert_eq!(one.what, "node n1 is down: no heartbeat for 95 s; missing a replica: volume data");
         assert!(one.todo.ends_with("`pollux node remove n1 --lost --operator YOU`"), "{one:?}");
@@ -187,10 +164,7 @@ mod tests {
         // The other replica is stale, so the advice must mention the data loss.
         let last = Volume { set: [ReplicaId(1)].into(), ..healthy };
         state.volumes.insert(last.id, last);
-        let last = report(&state, &[1]);
-        assert!(
-            last.todo.contains("--lost --operator YOU --give-up-data`; only n1 has all of volume data"),
-            "{last:?}"
-        );
+        let todo = report(&state, &[1]).todo;
+        assert!(todo.contains("--lost --operator YOU --give-up-data`; only n1 has all of volume data"), "{todo}");
     }
 }

@@ -8,6 +8,7 @@ use pollux_agent::{
 };
 use pollux_api::{CheckState, CheckView};
 use pollux_state::node::HostInfo;
+use pollux_wire::rpc_error_codes::error_chain;
 
 use crate::{
     lifecycle::run::QEMU_IMG,
@@ -38,20 +39,12 @@ pub async fn check(qemu: &Path, firmware: &Path) -> std::io::Result<Vec<CheckVie
     host.close();
     let mut all =
         findings(&facts, qemu, uefi, |program| on_path(program, env::var_os("PATH").unwrap_or_default().as_ref()));
-    all.extend(swtpm.err().map(|error| CheckView {
-        what: TPM.into(),
-        state: CheckState::Optional,
-        found: pollux_wire::rpc_error_codes::error_chain(&error),
-        todo: "run this check as root; look for AppArmor or SELinux denials in `journalctl --dmesg`".into(),
-    }));
+    let todo = "run this check as root; look for AppArmor or SELinux denials in `journalctl --dmesg`";
+    all.extend(swtpm.err().map(|error| view(TPM, CheckState::Optional, error_chain(&error), todo)));
     for bridge in &facts.bridges {
-        all.extend(pollux_agent::check_firewall(bridge).await.map(|reason| CheckView {
-            what: "firewall".into(),
-            // Guests may use other bridges.
-            state: CheckState::Optional,
-            found: reason.to_string(),
-            todo: String::new(),
-        }));
+        let blocked = pollux_agent::check_firewall(bridge).await;
+        // Optional, because guests may use other bridges.
+        all.extend(blocked.map(|reason| view("firewall", CheckState::Optional, reason.to_string(), "")));
     }
     Ok(all)
 }
@@ -62,17 +55,20 @@ fn on_path(program: &str, path: &std::ffi::OsStr) -> bool {
     env::split_paths(path).chain(["/usr/sbin".into(), "/sbin".into()]).any(|dir| dir.join(program).is_file())
 }
 
+pub(super) fn view(what: &str, state: CheckState, found: String, todo: &str) -> CheckView {
+    CheckView { what: what.into(), state, found, todo: todo.into() }
+}
+
 fn findings(
     facts: &HostInfo,
     qemu: &Path,
     uefi: Result<&str, impl Display>,
     has: impl Fn(&str) -> bool,
 ) -> Vec<CheckView> {
-    let view = |what: &str, state, found: String, todo: String| CheckView { what: what.into(), state, found, todo };
-    let passed = |what, found| view(what, CheckState::Ok, found, String::new());
+    let passed = |what, found| view(what, CheckState::Ok, found, "");
     let mut all = vec![passed("kernel", format!("Linux {}", facts.kernel))];
     all.push(if facts.qemu.is_empty() {
-        let todo = "apt install qemu-system-x86, or give another path with --qemu".to_owned();
+        let todo = "apt install qemu-system-x86, or give another path with --qemu";
         view("QEMU", CheckState::Missing, format!("{} does not run", qemu.display()), todo)
     } else {
         passed("QEMU", facts.qemu.clone())
@@ -82,33 +78,33 @@ fn findings(
     } else {
         let todo = "enable virtualisation in the host's firmware, and run `modprobe kvm_intel` or `modprobe kvm_amd`";
         let found = format!("{}, without KVM: QEMU emulates them, and guests are many times slower", facts.processors);
-        view("processors", CheckState::Optional, found, todo.to_owned())
+        view("processors", CheckState::Optional, found, todo)
     });
     all.push(if facts.tracking_refused.is_empty() {
         passed("moving VMs", "the kernel can track the guests' writes".to_owned())
     } else {
-        view("moving VMs", CheckState::Missing, facts.tracking_refused.clone(), String::new())
+        view("moving VMs", CheckState::Missing, facts.tracking_refused.clone(), "")
     });
     all.extend(facts.missing_reasons().map(|reason| {
         // Without the fence no VM gets a NIC; the other deficiencies only weaken guest confinement.
         let state =
             if facts.missing_reason(FENCE) == Some(reason) { CheckState::Missing } else { CheckState::Optional };
-        view("guests", state, reason.to_owned(), String::new())
+        view("guests", state, reason.to_owned(), "")
     }));
     all.push(if facts.bridges.is_empty() {
         let todo = "create a bridge on a NIC of this host, with the same name on every node (docs/start.md, \"A bridge that lasts a reboot\")";
-        view("bridges", CheckState::Optional, "none: guests have no network".to_owned(), todo.to_owned())
+        view("bridges", CheckState::Optional, "none: guests have no network".to_owned(), todo)
     } else {
         passed("bridges", facts.bridges.join(", "))
     });
     all.push(match uefi {
         Ok(build) => passed("UEFI", build.to_owned()),
-        Err(reason) => view("UEFI", CheckState::Optional, reason.to_string(), "apt install ovmf".to_owned()),
+        Err(reason) => view("UEFI", CheckState::Optional, reason.to_string(), "apt install ovmf"),
     });
     for (program, purpose, state, package) in PROGRAMS {
         if !has(program) {
             let found = format!("{program} is not installed");
-            all.push(view(purpose, state, found, format!("apt install {package}")));
+            all.push(view(purpose, state, found, &format!("apt install {package}")));
         }
     }
     all
@@ -138,12 +134,8 @@ mod tests {
 
     #[test]
     fn complete_host_passes_all_checks() {
-        let complete = HostInfo {
-            qemu: "QEMU 10.0.2".into(),
-            accelerator: "kvm".into(),
-            bridges: vec!["br0".into()],
-            ..HostInfo::default()
-        };
+        let kvm = HostInfo { qemu: "QEMU 10.0.2".into(), accelerator: "kvm".into(), ..HostInfo::default() };
+        let complete = HostInfo { bridges: vec!["br0".into()], ..kvm };
         assert_eq!(failed_checks(&complete, Ok("2022.11"), true), []);
     }
 }

@@ -26,10 +26,8 @@ pub(crate) fn role_of(node: &Node) -> PeerRole {
 /// Admits a node. `at` is the time by the clock of the node that made the token.
 pub(crate) async fn admit(daemon: &Daemon, at: UnixMs, request: JoinRequest) -> Result<JoinReply, RpcFault> {
     let Some(authority) = &daemon.authority else {
-        return Err(RpcFault::new(
-            rpc_error_codes::TRY_ANOTHER_NODE,
-            "this node does not have the cluster's CA key; ask one that has it",
-        ));
+        let reason = "this node does not have the cluster's CA key; ask one that has it";
+        return Err(RpcFault::new(rpc_error_codes::TRY_ANOTHER_NODE, reason));
     };
     let key = csr_public_key(&request.signing_request).map_err(RpcFault::malformed)?;
     let command = Command::Join {
@@ -61,13 +59,8 @@ pub(crate) async fn admit(daemon: &Daemon, at: UnixMs, request: JoinRequest) -> 
         .map_err(|error| RpcFault::internal(error.to_string()))?;
     tracing::info!(%node, %role, name = request.name, address = %request.address, "a node joined");
     let members = state.nodes.values().filter(|member| member.id != node).map(|member| (member.id, member.address));
-    Ok(JoinReply {
-        cluster: authority.cluster(),
-        node,
-        certificate,
-        ca: authority.certificate().to_vec(),
-        members: members.collect(),
-    })
+    let ca = authority.certificate().to_vec();
+    Ok(JoinReply { cluster: authority.cluster(), node, certificate, ca, members: members.collect() })
 }
 
 fn refusal_to_fault(refusal: &Refusal) -> RpcFault {

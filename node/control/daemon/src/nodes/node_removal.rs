@@ -9,7 +9,7 @@ use pollux_api::{ApiError, ErrorCode, Lost, ReleaseVm, RemoveNode, RemovedView, 
 use pollux_raft::{LivenessVerdict, LostLogEntries, NodeRemovalNotice};
 use pollux_state::{
     ClusterState, Command, VmCommand,
-    id::{Generation, Incarnation, NodeId, ReplicaId},
+    id::{Generation, Incarnation, NodeId, Owner, ReplicaId},
     limits::LOST_AFTER_MS,
     node::Node,
     vm::{Vm, VmOwnershipPhase},
@@ -18,7 +18,7 @@ use pollux_state::{
 use pollux_state_dir::dir::{self, NodeConfigFile, StateDir};
 
 use crate::{
-    api_helpers::{Api, dry_run_commands, proposal, submit_while_lost},
+    api_helpers::{Api, dry_run_commands, proposal, submit},
     daemon::Daemon,
     error::DaemonRunError,
     name_list_format::format_names,
@@ -98,25 +98,22 @@ impl Api {
             state.vms.values().filter(|vm| vm.phase.owner().is_some_and(|owner| owner.node == node)).collect();
         if let Some(changed) = owned.iter().find(|vm| expected.get(&vm.spec.name) != Some(&vm.generation.0)) {
             let message = format!("VM {} has changed since you looked; nothing was done", changed.spec.name);
-            return Err(ApiError::new(ErrorCode::ConcurrentModification, message)
-                .vm(&changed.spec.name)
-                .todo("check the VMs again with `pollux vm list`, then repeat the command"));
+            let todo = "check the VMs again with `pollux vm list`, then repeat the command";
+            return Err(ApiError::new(ErrorCode::ConcurrentModification, message).vm(&changed.spec.name).todo(todo));
         }
-        let steps: Vec<(&str, bool, Command)> = owned
-            .into_iter()
-            .map(|vm| {
-                let (id, expect, operator, name) = (vm.id, vm.generation, operator.clone(), vm.spec.name.as_str());
-                // The migration source has a complete copy, which resumes where it was paused.
-                let back =
-                    matches!(vm.phase, VmOwnershipPhase::Arriving { from, .. } if from.node != node && state.is_current(from));
-                let command = if back {
-                    VmCommand::TakeBack { vm: id, expect, operator }
-                } else {
-                    VmCommand::ReleaseLost { vm: id, expect, operator }
-                };
-                (name, back, command.into())
-            })
-            .collect();
+        let mut steps: Vec<(&str, bool, Command)> = Vec::new();
+        for vm in owned {
+            let (id, expect, operator, name) = (vm.id, vm.generation, operator.clone(), vm.spec.name.as_str());
+            // The migration source has a complete copy, which resumes where it was paused.
+            let survives = |source: Owner| source.node != node && state.is_current(source);
+            let back = matches!(vm.phase, VmOwnershipPhase::Arriving { from, .. } if survives(from));
+            let command = if back {
+                VmCommand::TakeBack { vm: id, expect, operator }
+            } else {
+                VmCommand::ReleaseLost { vm: id, expect, operator }
+            };
+            steps.push((name, back, command.into()));
+        }
         // Dry-run all steps, so that none runs if the last would be rejected.
         let released = dry_run_commands(&self.0, state, steps.iter().map(|(_, _, command)| command))?;
         let abandoned = if give_up_data {
@@ -155,7 +152,7 @@ impl Api {
     /// Commits one step of abandoning a lost node's data. The leader rejects it if the node has returned.
     async fn propose_abandon_step(&self, lost: NodeId, command: Command) -> Result<(), ApiError> {
         let step = proposal(&self.0, self.0.minter().next_id(), command);
-        let (_, index) = submit_while_lost(&self.0, step, Some(lost)).await?;
+        let (_, index) = submit(&self.0, step, Some(lost)).await?;
         self.wait_applied(index).await;
         Ok(())
     }
@@ -165,29 +162,22 @@ impl Api {
         let name = state.name_of(node).unwrap_or_default();
         let health = self.health().await;
         let Some(health) = health.as_ref().and_then(|all| all.get(&node)) else {
-            return Err(ApiError::new(
-                ErrorCode::NoQuorum,
-                format!("it is unknown whether {name} is lost, and its data is kept"),
-            )
-            .node(name)
-            .todo("try again in a moment; see `pollux cluster status`"));
+            let message = format!("it is unknown whether {name} is lost, and its data is kept");
+            let todo = "try again in a moment; see `pollux cluster status`";
+            return Err(ApiError::new(ErrorCode::NoQuorum, message).node(name).todo(todo));
         };
-        match health.verdict {
-            LivenessVerdict::Down if health.silent_ms >= LOST_AFTER_MS => Ok(()),
-            LivenessVerdict::Alive => Err(ApiError::new(
-                ErrorCode::InvalidNodeState,
+        let (message, todo) = match health.verdict {
+            LivenessVerdict::Down if health.silent_ms >= LOST_AFTER_MS => return Ok(()),
+            LivenessVerdict::Alive => (
                 format!("{name} is alive: none of its data has to be given up"),
-            )
-            .node(name)
-            .todo(format!("migrate its volumes away, then remove it without --lost: `pollux node remove {name}`"))),
-            LivenessVerdict::Suspect | LivenessVerdict::Down => {
-                let message =
-                    format!("{name} has been unresponsive for only {} s, so its data is kept", health.silent_ms / 1000);
-                Err(ApiError::new(ErrorCode::InvalidNodeState, message)
-                    .node(name)
-                    .todo("try again in a moment, if its host is lost"))
-            }
-        }
+                format!("migrate its volumes away, then remove it without --lost: `pollux node remove {name}`"),
+            ),
+            LivenessVerdict::Suspect | LivenessVerdict::Down => (
+                format!("{name} has been unresponsive for only {} s, so its data is kept", health.silent_ms / 1000),
+                "try again in a moment, if its host is lost".to_owned(),
+            ),
+        };
+        Err(ApiError::new(ErrorCode::InvalidNodeState, message).node(name).todo(todo))
     }
 }
 

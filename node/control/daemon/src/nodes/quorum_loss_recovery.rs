@@ -47,12 +47,12 @@ use tokio::time::Instant;
 
 use crate::{nodes::join_admission::role_of, peers::peer_service::PeerService};
 
-/// Time limit for another node's answer, in milliseconds: long enough to make up for a lost datagram.
-const RESPONSE_TIMEOUT_MS: u64 = 3_000;
-/// Pause before another attempt, in milliseconds.
-const RETRY_MS: u64 = 250;
-/// How long to keep querying a node that claims to be ahead, in milliseconds: longer than its leader timeout.
-const LEADER_WAIT_MS: u64 = 4_000;
+/// Time limit for another node's answer: long enough to make up for a lost datagram.
+const RESPONSE_TIMEOUT: Duration = Duration::from_millis(3_000);
+/// Pause before another attempt.
+const RETRY_DELAY: Duration = Duration::from_millis(250);
+/// How long to keep querying a node that claims to be ahead: longer than its leader timeout.
+const LEADER_WAIT: Duration = Duration::from_millis(4_000);
 /// Format of a survivor's file.
 const SURVIVOR_VERSION: u8 = 1;
 
@@ -175,9 +175,8 @@ impl OfflineRecoveryNode {
         let node: NodeConfigFile = dir::read_json(&dir.node_file())?;
         let identity = NodeTlsIdentity::load(&dir.identity())?;
         let known = node.log.as_deref().and_then(|log| log.parse().ok());
-        let record =
-            quorum_loss_recovery::read(&dir.log(), known.ok_or_else(|| ClusterRecoveryError::NoLog(path.to_owned()))?)
-                .await?;
+        let known = known.ok_or_else(|| ClusterRecoveryError::NoLog(path.to_owned()))?;
+        let record = quorum_loss_recovery::read(&dir.log(), known).await?;
         Ok(Self { dir, node, identity, record, lock })
     }
 
@@ -189,14 +188,14 @@ impl OfflineRecoveryNode {
     async fn query_peers(&self) -> Result<BTreeMap<NodeId, PeerLogStatus>, ClusterRecoveryError> {
         let mut binding = QuicEndpointOptions::new(self.node.listen, self.identity.clone());
         binding.moved.clone_from(&self.node.moved);
-        let until = Instant::now() + Duration::from_millis(RESPONSE_TIMEOUT_MS);
+        let until = Instant::now() + RESPONSE_TIMEOUT;
         let endpoint = loop {
             match QuicEndpoint::bind(binding.clone(), Arc::new(PeerService::default())) {
                 // The stopped daemon, or an earlier command, may not have released the address yet.
                 Err(EndpointBindError::Socket { source, .. })
                     if source.kind() == io::ErrorKind::AddrInUse && Instant::now() < until =>
                 {
-                    tokio::time::sleep(Duration::from_millis(RETRY_MS)).await;
+                    tokio::time::sleep(RETRY_DELAY).await;
                 }
                 bound => break bound?,
             }
@@ -204,25 +203,14 @@ impl OfflineRecoveryNode {
         let others = self.state().nodes.values().filter(|node| node.id != self.identity.node());
         let queries = others.map(|node| async {
             let to = PeerAddress { node: node.id, address: node.address };
-            let until = Instant::now() + Duration::from_millis(LEADER_WAIT_MS);
+            let until = Instant::now() + LEADER_WAIT;
             loop {
-                match quorum_loss_recovery::probe_peer(
-                    &endpoint,
-                    &self.record,
-                    to,
-                    Duration::from_millis(RESPONSE_TIMEOUT_MS),
-                )
-                .await
-                {
-                    // The node may have heard from this host's daemon a moment ago, if that was the leader.
-                    PeerLogStatus::Ahead if Instant::now() < until => {
-                        tokio::time::sleep(Duration::from_millis(RETRY_MS)).await;
-                    }
-                    reply @ (PeerLogStatus::Unreachable
-                    | PeerLogStatus::NotAhead
-                    | PeerLogStatus::Ahead
-                    | PeerLogStatus::Unknown) => break (node.id, reply),
+                let reply = quorum_loss_recovery::probe_peer(&endpoint, &self.record, to, RESPONSE_TIMEOUT).await;
+                // The node may have heard from this host's daemon a moment ago, if that was the leader.
+                if reply != PeerLogStatus::Ahead || Instant::now() >= until {
+                    break (node.id, reply);
                 }
+                tokio::time::sleep(RETRY_DELAY).await;
             }
         });
         let reply = futures::future::join_all(queries).await.into_iter().collect();
@@ -256,6 +244,7 @@ impl OfflineRecoveryNode {
             let owner = vm.phase.owner().filter(|owner| gone.contains(&owner.node))?;
             Some(RecoveryLoss { name: vm.spec.name.clone(), was: vec![name(owner.node)], older: Vec::new() })
         });
+        let surviving = |voters: &BTreeSet<NodeId>| voters.difference(&gone).count();
         Ok(DisasterRecoveryPlan {
             cluster: self.identity.cluster().to_string(),
             node: self.identity.name().to_owned(),
@@ -265,11 +254,7 @@ impl OfflineRecoveryNode {
             nodes: nodes.collect(),
             vms: vms.collect(),
             volumes: state.volumes.values().filter_map(|volume| volume_loss(state, volume, &gone)).collect(),
-            needless: self
-                .record
-                .voter_sets
-                .iter()
-                .all(|set| 2 * set.iter().filter(|id| !gone.contains(id)).count() > set.len()),
+            needless: self.record.voter_sets.iter().all(|set| 2 * surviving(set) > set.len()),
         })
     }
 
@@ -333,21 +318,16 @@ pub async fn recover(
         return Err(ClusterRecoveryError::NewerLog { name: node.name.clone(), node: plan.node });
     }
     if plan.needless {
-        let survivors: Vec<&str> = plan
-            .nodes_with(DisasterRecoveryRole::Founder)
-            .chain(plan.nodes_with(DisasterRecoveryRole::Survivor))
-            .collect();
+        let founder = plan.nodes_with(DisasterRecoveryRole::Founder);
+        let survivors: Vec<&str> = founder.chain(plan.nodes_with(DisasterRecoveryRole::Survivor)).collect();
         return Err(ClusterRecoveryError::QuorumIntact { survivors: survivors.join(" and ") });
     }
     if let Some(what) = &here.node.forgot {
         return Err(ClusterRecoveryError::LogEntriesLost(plan.node, what.clone()));
     }
     if let Some(node) = plan.nodes.iter().find(|node| node.fate == DisasterRecoveryRole::Survivor && !node.agrees) {
-        return Err(ClusterRecoveryError::SurvivorUnreachable {
-            name: node.name.clone(),
-            address: node.address,
-            node: plan.node,
-        });
+        let (name, address) = (node.name.clone(), node.address);
+        return Err(ClusterRecoveryError::SurvivorUnreachable { name, address, node: plan.node });
     }
     let (me, place) = (here.identity.node(), here.record.next_position());
     let cluster = ClusterId(IdGenerator::random().next_id().0);
@@ -458,11 +438,8 @@ pub async fn rejoin(path: &Path, file: &Path) -> Result<SurvivorRejoinReport, Cl
         cluster_switch::finish(&dir)?;
     }
     // The file holds a private key, and is no longer needed.
-    match fs::remove_file(file) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => {
-            tracing::warn!(%error, file = %file.display(), "remove it yourself: it holds this node's private key");
-        }
-        _ => {}
+    if let Err(error) = dir::ignore_not_found(fs::remove_file(file)) {
+        tracing::warn!(%error, file = %file.display(), "remove it yourself: it holds this node's private key");
     }
     Ok(SurvivorRejoinReport {
         cluster: identity.cluster().to_string(),

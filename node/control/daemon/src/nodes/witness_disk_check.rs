@@ -12,6 +12,8 @@ use pollux_raft::RaftTiming;
 use rustix::fs::statfs;
 use tokio::time::Instant;
 
+use super::host_check::view;
+
 /// Number of flushes that are timed.
 const FLUSHES: usize = 20;
 /// Bytes that each of them writes: the size of a short log entry on disk.
@@ -66,22 +68,14 @@ fn disk_check(dir: &str, found: io::Result<WitnessDiskProbe>) -> CheckView {
     let took = format!("a flush in {dir} takes {:.1} ms", disk.flush.as_secs_f64() * 1e3);
     if disk.flush >= limit {
         let found = format!("{took}, and a node must respond within {} ms", limit.as_millis());
-        return view(
-            "disk",
-            CheckState::Missing,
-            found,
-            "use a faster disk; memory cards and USB sticks are often too slow",
-        );
+        let todo = "use a faster disk; memory cards and USB sticks are often too slow";
+        return view("disk", CheckState::Missing, found, todo);
     }
     if disk.flush >= limit / 4 {
         let found = format!("{took}: changes take as long while a host is down");
         return view("disk", CheckState::Optional, found, "an SSD is faster");
     }
     view("disk", CheckState::Ok, took, "")
-}
-
-fn view(what: &str, state: CheckState, found: String, todo: &str) -> CheckView {
-    CheckView { what: what.into(), state, found, todo: todo.into() }
 }
 
 #[cfg(test)]

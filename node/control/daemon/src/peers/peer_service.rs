@@ -93,15 +93,16 @@ impl LinkService for PeerService {
         Box::pin(async move {
             let Some(daemon) = self.daemon.get() else { return };
             let (Some(vms), Some(volumes)) = (daemon.vms(), daemon.volumes()) else { return };
+            let node = peer.node;
+            let malformed =
+                |what: &str, error| tracing::warn!(peer = %node, %error, "another daemon sent a malformed {what}");
             match kind {
                 REPLICA => volumes.session(peer, &header, send, recv).await,
                 CONSOLE => console::serve_peer(daemon.clone(), &header, recv, send).await,
                 SCREEN => screen::serve_peer(daemon.clone(), &header, recv, send).await,
                 VM_CONTROL => match cbor_record::decode::<ControlStreamHeader>(&header, EncodedSizeLimit::Control) {
                     Ok(greeting) => vms.accept_control_stream(peer, greeting, send, recv).await,
-                    Err(error) => {
-                        tracing::warn!(peer = %peer.node, %error, "another daemon sent a malformed migration request")
-                    }
+                    Err(error) => malformed("migration request", error),
                 },
                 VM_PAGES => match cbor_record::decode::<PageStreamHeader>(&header, EncodedSizeLimit::Control) {
                     Ok(greeting) => {
@@ -110,15 +111,11 @@ impl LinkService for PeerService {
                         let _ = send.finish();
                         vms.accept_page_stream(peer, greeting, recv).await;
                     }
-                    Err(error) => {
-                        tracing::warn!(peer = %peer.node, %error, "another daemon sent a malformed header of a memory stream")
-                    }
+                    Err(error) => malformed("header of a memory stream", error),
                 },
                 VM_PROBE => match cbor_record::decode::<BandwidthProbeHeader>(&header, EncodedSizeLimit::Control) {
                     Ok(greeting) => migration_forecast_sample::serve_probe(greeting, send, recv).await,
-                    Err(error) => {
-                        tracing::warn!(peer = %peer.node, %error, "another daemon sent a malformed request for a bandwidth probe")
-                    }
+                    Err(error) => malformed("request for a bandwidth probe", error),
                 },
                 _ => {}
             }

@@ -163,6 +163,7 @@ pub(crate) enum HotplugAction {
 
 /// A VM's runtime status on a node. It embeds the API's JSON types, so that both change together.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
 pub(crate) struct VmRuntimeStatus {
     pub(crate) runtime: Option<pollux_api::Runtime>,
     pub(crate) progress: Option<pollux_api::ProgressView>,
@@ -173,22 +174,16 @@ pub(crate) struct VmRuntimeStatus {
     /// Why its NICs are disconnected.
     pub(crate) cut_off: Option<String>,
     /// Its addresses, if the guest agent reports them.
-    #[serde(default)]
     pub(crate) addresses: Option<Vec<String>>,
     /// When the guest agent stopped responding.
-    #[serde(default)]
     pub(crate) agent_silent_since: Option<u64>,
     /// The number of omitted addresses.
-    #[serde(default)]
     pub(crate) more_addresses: u64,
     /// The progress of comparing its secondary's copy.
-    #[serde(default)]
     pub(crate) comparison: Option<pollux_api::ComparisonView>,
     /// It has lost its secondary, and that is not committed yet.
-    #[serde(default)]
     pub(crate) output_held: bool,
     /// Its lockstep overhead.
-    #[serde(default)]
     pub(crate) cost: Option<pollux_api::LockstepCost>,
 }
 
@@ -250,7 +245,6 @@ pub(crate) struct SnapshotRequest {
     pub(crate) pools: BTreeSet<PoolId>,
 }
 
-/// How a snapshot was taken.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub(crate) struct SnapshotOutcome {
     pub(crate) frozen: bool,

@@ -85,9 +85,8 @@ pub(crate) async fn command<Q: Rpc<Response = Result<(), RemoteError>>>(
     };
     let result = execute(daemon, node, request, hints).await?;
     result.map_err(|RemoteError(reason)| {
-        ApiError::new(ErrorCode::FailedPrecondition, reason)
-            .node(daemon.name_of(node))
-            .todo("nothing was done; see the state of the protection with `pollux vm show`")
+        let todo = "nothing was done; see the state of the protection with `pollux vm show`";
+        ApiError::new(ErrorCode::FailedPrecondition, reason).node(daemon.name_of(node)).todo(todo)
     })
 }
 
@@ -189,9 +188,8 @@ pub(crate) async fn hotplug(
         if_no_response: "see `pollux vm show` for what the VM has now",
     };
     match action {
-        HotplugAction::Add | HotplugAction::Remove => {
-            execute(daemon, node, ask::Plug(vm, device, action == HotplugAction::Add), hints).await?
-        }
+        HotplugAction::Add => execute(daemon, node, ask::Plug(vm, device, true), hints).await?,
+        HotplugAction::Remove => execute(daemon, node, ask::Plug(vm, device, false), hints).await?,
         HotplugAction::ForceEject => execute(daemon, node, ask::Eject(vm, device), hints).await?,
     }
 }
@@ -245,37 +243,34 @@ async fn send(daemon: &Daemon, node: NodeId, request: RpcRequest) -> Result<Byte
     if node == daemon.identity.node() {
         let handled = tokio::time::timeout(deadline, (daemon.rpc_handler)(daemon, request)).await;
         let response = handled.map_err(|_| RpcTransportError::Unknown("timed out".to_owned()))?;
-        response.map_err(|RemoteError(reason)| RpcTransportError::Unknown(reason))
-    } else {
-        let address = daemon.applied().nodes.get(&node).map(|node| node.address);
-        let address = address.ok_or_else(|| RpcTransportError::NotSent(format!("{node} is not in the cluster")))?;
-        let to = PeerAddress { node, address };
-        // Users exist only if all daemons support `FORWARD_FOR`.
-        let (method, body) = match caller::current() {
-            None => (FORWARD, cbor_record::encode(&request, EncodedSizeLimit::Control)),
-            Some(user) => (FORWARD_FOR, cbor_record::encode(&(user, request), EncodedSizeLimit::Control)),
-        };
-        let body = body.map_err(|error| RpcTransportError::NotSent(error.to_string()))?;
-        let (body, until) = (Bytes::from(body), Instant::now() + deadline);
-        let call = || {
-            let left = until.saturating_duration_since(Instant::now());
-            daemon.endpoint.call(&to, TrafficClass::Bulk, method, body.clone(), left)
-        };
-        // The first attempt may use a stale connection to a daemon that has restarted.
-        let result = match call().await {
-            Err(RpcCallError::NotSent { .. }) if Instant::now() < until => call().await,
-            Err(RpcCallError::Unknown { .. }) if Instant::now() < until && repeat == RpcRetryPolicy::Again => {
-                call().await
-            }
-            result => result,
-        };
-        result.map_err(|error| {
-            let reason = daemon.applied().resolve_ids(&error.to_string());
-            if error.is_definitely_not_executed() {
-                RpcTransportError::NotSent(reason)
-            } else {
-                RpcTransportError::Unknown(reason)
-            }
-        })
+        return response.map_err(|RemoteError(reason)| RpcTransportError::Unknown(reason));
     }
+    let address = daemon.applied().nodes.get(&node).map(|node| node.address);
+    let address = address.ok_or_else(|| RpcTransportError::NotSent(format!("{node} is not in the cluster")))?;
+    let to = PeerAddress { node, address };
+    // Users exist only if all daemons support `FORWARD_FOR`.
+    let (method, body) = match caller::current() {
+        None => (FORWARD, cbor_record::encode(&request, EncodedSizeLimit::Control)),
+        Some(user) => (FORWARD_FOR, cbor_record::encode(&(user, request), EncodedSizeLimit::Control)),
+    };
+    let body = body.map_err(|error| RpcTransportError::NotSent(error.to_string()))?;
+    let (body, until) = (Bytes::from(body), Instant::now() + deadline);
+    let call = || {
+        let left = until.saturating_duration_since(Instant::now());
+        daemon.endpoint.call(&to, TrafficClass::Bulk, method, body.clone(), left)
+    };
+    // The first attempt may use a stale connection to a daemon that has restarted.
+    let result = match call().await {
+        Err(RpcCallError::NotSent { .. }) if Instant::now() < until => call().await,
+        Err(RpcCallError::Unknown { .. }) if Instant::now() < until && repeat == RpcRetryPolicy::Again => call().await,
+        result => result,
+    };
+    result.map_err(|error| {
+        let reason = daemon.applied().resolve_ids(&error.to_string());
+        if error.is_definitely_not_executed() {
+            RpcTransportError::NotSent(reason)
+        } else {
+            RpcTransportError::Unknown(reason)
+        }
+    })
 }

@@ -65,14 +65,12 @@ pub(crate) async fn handle_peer_rpc(
     };
     let (user, rpc) = read.map_err(|error| RpcFault { code: rpc_error_codes::MALFORMED, text: error.to_string() })?;
     // A witness that is the leader queries hosts about VMs, but must not access the CA key.
-    if role != PeerRole::Member
-        && matches!(rpc, RpcRequest::GiveKey(_) | RpcRequest::TakeKey(_) | RpcRequest::SignPort(_))
-    {
+    let uses_ca_key = matches!(rpc, RpcRequest::GiveKey(_) | RpcRequest::TakeKey(_) | RpcRequest::SignPort(_));
+    if role != PeerRole::Member && uses_ca_key {
         return Err(RpcFault::new(rpc_error_codes::ROLE, "only members may ask for the cluster's CA key"));
     }
-    caller::run_as(user, handle_rpc(daemon, rpc))
-        .await
-        .map_err(|RemoteError(text)| RpcFault { code: rpc_error_codes::INTERNAL, text })
+    let response = caller::run_as(user, handle_rpc(daemon, rpc)).await;
+    response.map_err(|RemoteError(text)| RpcFault { code: rpc_error_codes::INTERNAL, text })
 }
 
 /// Handles an RPC without checking the caller.
@@ -101,14 +99,12 @@ async fn dispatch(daemon: &Daemon, rpc: RpcRequest) -> Result<Bytes, RemoteError
         RpcRequest::Verify(op, volume, repair) => {
             json::<ask::Verify>(&storage::start_local_verification(daemon, op, volume, repair))
         }
-        RpcRequest::Verification(op) => json::<ask::Verification>(&storage::local_verification(daemon, op)),
+        RpcRequest::Verification(op) => json::<ask::Verification>(&daemon.verifications.find(op)),
         RpcRequest::Compared => {
             json::<ask::Compared>(&daemon.volumes().map(NodeStorage::comparison_results).unwrap_or_default())
         }
         RpcRequest::Troubles => json::<ask::Troubles>(&local_problems(daemon)),
-        RpcRequest::Rehearse(vm, to) => {
-            json::<ask::Rehearse>(&for_peer(handle_lockstep_forecast(daemon, vm, to).await))
-        }
+        RpcRequest::Rehearse(vm, to) => json::<ask::Rehearse>(&for_peer(handle_forecast(daemon, vm, to).await)),
         RpcRequest::FailOver(vm, hard) => json::<ask::FailOver>(&for_peer(handle_failover(daemon, vm, hard).await)),
         RpcRequest::Reach(spec) => json::<ask::Reach>(&VmNetworkWarnings::check(&spec).await),
         RpcRequest::Compare(vm) => json::<ask::Compare>(&for_peer(handle_compare(daemon, vm).await)),
@@ -178,10 +174,8 @@ fn local_problems(daemon: &Daemon) -> GuestProblems {
 }
 
 fn is_output_held(daemon: &Daemon, vm: VmId) -> bool {
-    daemon
-        .vms()
-        .and_then(|vms| vms.status(vm))
-        .is_some_and(|status| status.activity == pollux_vm::VmActivity::OutputHeld)
+    let status = daemon.vms().and_then(|vms| vms.status(vm));
+    status.is_some_and(|status| status.activity == pollux_vm::VmActivity::OutputHeld)
 }
 
 /// How lockstep stalls a local guest, if it does.
@@ -214,11 +208,8 @@ fn describe_volume_error(daemon: &Daemon, id: VolumeId, reason: &str) -> String 
 
 /// The disk errors that have paused a local guest, if any.
 pub(crate) fn disk_errors(daemon: &Daemon, vm: VmId) -> Option<String> {
-    let troubles = daemon
-        .vms()?
-        .stalled_volumes(vm)
-        .into_iter()
-        .map(|(volume, reason)| describe_volume_error(daemon, volume, &reason));
+    let stalled = daemon.vms()?.stalled_volumes(vm);
+    let troubles = stalled.into_iter().map(|(volume, reason)| describe_volume_error(daemon, volume, &reason));
     troubles.reduce(|all, one| format!("{all}; {one}"))
 }
 
@@ -228,7 +219,7 @@ async fn handle_sample(daemon: &Daemon, vm: VmId, to: NodeId) -> Result<Migratio
 }
 
 /// Estimates the lockstep overhead of a local VM with `to` as its secondary.
-async fn handle_lockstep_forecast(daemon: &Daemon, vm: VmId, to: NodeId) -> Result<EpochForecast, RpcHandlerError> {
+async fn handle_forecast(daemon: &Daemon, vm: VmId, to: NodeId) -> Result<EpochForecast, RpcHandlerError> {
     Ok(daemon.vms().ok_or(RpcHandlerError::Starting)?.forecast_lockstep(vm, &peer_address(daemon, to)?).await?)
 }
 

@@ -161,9 +161,8 @@ fn sources(
         let sources: BTreeSet<ReplicaId> = in_sync.map(|replica| replica.id).filter(can_reflink).collect();
         if sources.is_empty() {
             let reason = format!("no replica of volume {} in a pool that can share data is up to date", volume.name);
-            return Err(ApiError::new(ErrorCode::InvalidVolumeState, reason)
-                .volume(&volume.name)
-                .todo("try again when `pollux volume show` says that it is in sync"));
+            let todo = "try again when `pollux volume show` says that it is in sync";
+            return Err(ApiError::new(ErrorCode::InvalidVolumeState, reason).volume(&volume.name).todo(todo));
         }
         all.insert(*id, (held.get(number).copied().unwrap_or(volume.generation), sources));
     }
@@ -193,11 +192,8 @@ async fn pin(
         let (_, left) = sources.entry(volume.id).or_default();
         left.remove(&replica);
         if left.is_empty() {
-            return Err(creation_error(
-                &format!("a snapshot of {}", volume.name),
-                &state.replica_location(volume, replica),
-                &reason,
-            ));
+            let place = state.replica_location(volume, replica);
+            return Err(creation_error(&format!("a snapshot of {}", volume.name), &place, &reason));
         }
     }
     Ok(())
@@ -240,10 +236,8 @@ pub(super) async fn wait_cloned(daemon: &Daemon, volumes: &[VolumeId]) -> Arc<Cl
 async fn confirm_clones(daemon: &Daemon, state: &ClusterState, made: &[VolumeId]) -> Result<u64, ApiError> {
     let mut index = 0;
     for id in made {
-        let volume = state
-            .volumes
-            .get(id)
-            .ok_or_else(|| ApiError::new(ErrorCode::SnapshotNotFound, "the snapshot was deleted meanwhile"))?;
+        let deleted = || ApiError::new(ErrorCode::SnapshotNotFound, "the snapshot was deleted meanwhile");
+        let volume = state.volumes.get(id).ok_or_else(deleted)?;
         let made = volume.replicas.iter().filter(|(_, replica)| replica.is_healthy());
         let made: BTreeSet<ReplicaId> = made.map(|(id, _)| *id).collect();
         if made.is_empty()

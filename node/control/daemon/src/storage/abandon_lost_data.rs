@@ -42,7 +42,6 @@ pub(crate) struct DataLossPlan {
     pub(crate) new_tpm: Vec<String>,
 }
 
-/// One step.
 #[derive(Debug)]
 pub(crate) enum DataLossStep {
     /// An entry for the log.
@@ -51,7 +50,6 @@ pub(crate) enum DataLossStep {
     ReplaceNvram(NvramReplacement),
 }
 
-/// See [`DataLossStep::ReplaceNvram`].
 #[derive(Debug)]
 pub(crate) struct NvramReplacement {
     /// The volume that has to be created.
@@ -142,11 +140,8 @@ impl DataLossPlanner<'_> {
         let Some(volume) = self.state.volumes.get(&id).cloned() else { return Ok(()) };
         let user = volume.user.and_then(|vm| self.state.vms.get(&vm)).cloned();
         if let Some(vm) = user.as_ref().filter(|vm| vm.phase.owner().is_none() && vm.desired == DesiredState::Running) {
-            self.step(VmCommand::SetDesired {
-                vm: vm.id,
-                desired: DesiredState::Stopped { force: false },
-                home: None,
-            })?;
+            let desired = DesiredState::Stopped { force: false };
+            self.step(VmCommand::SetDesired { vm: vm.id, desired, home: None })?;
             self.plan.stopped.push(vm.spec.name.clone());
         }
         let (expect, version) = (volume.generation, volume.version);
@@ -174,10 +169,8 @@ impl DataLossPlanner<'_> {
             } else if vm.spec.tpm() == Some(id) && vm.spec.data_disks().next().is_none() {
                 // No pool is left for a new one.
                 let disks = Some(vm.spec.disks.iter().filter(|disk| disk.volume != id).cloned().collect());
-                self.step(VmCommand::ChangeVm {
-                    vm: vm.id,
-                    change: VmSpecChange { disks, ..VmSpecChange::default() },
-                })?;
+                let change = VmSpecChange { disks, ..VmSpecChange::default() };
+                self.step(VmCommand::ChangeVm { vm: vm.id, change })?;
             } else if vm.spec.tpm() == Some(id) {
                 self.replace_nvram(&vm, TPM, id)?;
             } else {
@@ -238,13 +231,8 @@ fn stale_copy(
         }
         (None, None) => return Ok(Some(id)),
     };
-    Err(ApiError::new(
-        ErrorCode::DataLossRisk,
-        format!("there is another copy of volume {name}: the one in {place} {reason}"),
-    )
-    .volume(name)
-    .pool(&place)
-    .todo(format!(
+    let message = format!("there is another copy of volume {name}: the one in {place} {reason}");
+    Err(ApiError::new(ErrorCode::DataLossRisk, message).volume(name).pool(&place).todo(format!(
         "nothing was done; fix that first, or give up that copy as well: `pollux volume replica remove {name} {place}`"
     )))
 }
@@ -252,14 +240,14 @@ fn stale_copy(
 #[cfg(test)]
 mod tests {
     use pollux_fixtures::state::volume;
-    use pollux_state::{id::PoolId, volume::Pool};
+    use pollux_state::id::PoolId;
 
-    use super::{super::problems::tests::mirrored_volume, *};
+    use super::*;
+    use crate::test_states::mirrored_volume;
 
     #[test]
     fn the_last_complete_copy_and_the_older_one_are_found() {
         let (mut state, healthy) = mirrored_volume();
-        state.volumes.insert(healthy.id, healthy.clone());
         assert_eq!(only_on(&state, NodeId(1)).count(), 0, "n2 has everything, too");
         let last = Volume { set: [ReplicaId(1)].into(), ..healthy };
         state.volumes.insert(last.id, last.clone());
@@ -270,11 +258,7 @@ mod tests {
         assert_eq!(found, Some(ReplicaId(2)));
         let mut filling = last;
         filling.replicas.get_mut(&ReplicaId(2)).expect("it").filling = true;
-        assert_eq!(
-            stale_copy(&state, &filling, NodeId(1), &DownNodes::new()).expect("nobody is asked"),
-            None,
-            "half of it"
-        );
+        assert_eq!(stale_copy(&state, &filling, NodeId(1), &DownNodes::new()), Ok(None), "half of it");
     }
 
     #[test]
@@ -294,9 +278,6 @@ mod tests {
         }
 
         let three = volume(&[1, 2, 3], &[1]);
-        let mut state = state.clone();
-        let pool = Pool { id: PoolId(3), node: NodeId(3), name: "fast".into(), path: "/srv/fast".into(), since: 0 };
-        state.pools.insert(pool.id, pool);
         let either = stale_copy(&state, &three, NodeId(1), &DownNodes::new()).expect_err("nobody knows which");
         assert!(either.todo.contains("pollux volume accept data"), "{either:?}");
     }

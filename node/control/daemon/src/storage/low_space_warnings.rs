@@ -40,15 +40,8 @@ pub(crate) fn capacity_problems(state: &ClusterState, spaces: &SpaceByPool) -> V
     };
     let (full, low) = (pools(PoolCapacity::is_full), pools(PoolCapacity::is_low));
     let short = low.iter().filter_map(|pool| state.pools.get(pool));
-    short
-        .filter_map(|pool| {
-            if full.contains(&pool.id) {
-                pool_problem(state, spaces, pool, &full)
-            } else {
-                pool_problem(state, spaces, pool, &low)
-            }
-        })
-        .collect()
+    let equally_full = |pool: &Pool| if full.contains(&pool.id) { &full } else { &low };
+    short.filter_map(|pool| pool_problem(state, spaces, pool, equally_full(pool))).collect()
 }
 
 /// The problem of `pool`, if there are replicas in it. `short` has all pools that are as full.
@@ -69,18 +62,13 @@ fn pool_problem(state: &ClusterState, spaces: &SpaceByPool, pool: &Pool, short: 
     let vms = format_names("VM", names.clone());
     let (free, size) = (ByteSize(space.free).display().iec(), ByteSize(space.size).display().iec());
     let place = state.pool_location(pool.id);
-    let what = match (space.is_full(), vms.is_empty()) {
-        (true, false) => {
-            format!("pool {place} is full ({free} of {size} free): at the next write that needs space, it stops {vms}")
-        }
-        (true, true) => format!("pool {place} is full ({free} of {size} free): replicas in it fall behind"),
-        (false, false) => {
-            format!("pool {place} is nearly full ({free} of {size} free): once it is full, it stops {vms}")
-        }
-        (false, true) => {
-            format!("pool {place} is nearly full ({free} of {size} free): once it is full, replicas in it fall behind")
-        }
+    let effect = if vms.is_empty() { "replicas in it fall behind".to_owned() } else { format!("it stops {vms}") };
+    let (level, when) = match (space.is_full(), vms.is_empty()) {
+        (true, false) => ("full", "at the next write that needs space, "),
+        (true, true) => ("full", ""),
+        (false, _) => ("nearly full", "once it is full, "),
     };
+    let what = format!("pool {place} is {level} ({free} of {size} free): {when}{effect}");
     let snapshots = within.iter().any(|volume| volume.snapshot.is_some());
     let delete = if snapshots { "delete snapshots that are not needed (`pollux snapshot list`), " } else { "" };
     let migrate = suggest_migration(state, spaces, pool, &within).map_or_else(
@@ -89,11 +77,8 @@ fn pool_problem(state: &ClusterState, spaces: &SpaceByPool, pool: &Pool, short: 
     );
     let then = if space.is_full() { ". Everything then resumes automatically" } else { "" };
     let code = if space.is_full() { ProblemCode::PoolFull } else { ProblemCode::PoolSpaceLow };
-    Some(
-        Problem::new(code, what, format!("{delete}enlarge its file system, or {migrate}{then}"))
-            .pools([place])
-            .vms(names),
-    )
+    let todo = format!("{delete}enlarge its file system, or {migrate}{then}");
+    Some(Problem::new(code, what, todo).pools([place]).vms(names))
 }
 
 /// The command that migrates the largest replica in `pool` that fits elsewhere, without putting two replicas on one
@@ -122,48 +107,34 @@ fn suggest_migration(state: &ClusterState, spaces: &SpaceByPool, pool: &Pool, wi
 
 #[cfg(test)]
 mod tests {
-    use super::{super::problems::tests::mirrored_volume, *};
+    use super::*;
+    use crate::test_states::mirrored_volume;
 
     fn space(free: u64, replicas: &[(u64, u64)]) -> PoolCapacity {
         let replicas = replicas.iter().map(|(id, bytes)| (ReplicaId(*id), *bytes)).collect();
         PoolCapacity { size: 100 << 30, free, used: 0, file_max: None, in_memory: false, shares: false, replicas }
     }
 
-    /// Volume `data`, used by nobody, with replicas in n1:fast and n2:fast; n3:fast has none.
-    fn fixture() -> ClusterState {
-        let (mut state, volume) = mirrored_volume();
-        state.volumes.insert(volume.id, volume);
-        let pool = Pool { id: PoolId(3), node: NodeId(3), name: "fast".into(), path: "/srv/fast".into(), since: 0 };
-        state.pools.insert(pool.id, pool);
-        state
-    }
-
     #[test]
     fn low_pool_warns_and_suggests_a_target() {
-        let state = fixture();
+        let state = mirrored_volume().0;
         let reports = |free| {
             let of = |id, free, replicas: &[(u64, u64)]| (PoolId(id), space(free, replicas));
-            capacity_problems(
-                &state,
-                &[of(1, free, &[(1, 5 << 30)]), of(2, 50 << 30, &[]), of(3, 60 << 30, &[])].into(),
-            )
+            let spaces = [of(1, free, &[(1, 5 << 30)]), of(2, 50 << 30, &[]), of(3, 60 << 30, &[])];
+            capacity_problems(&state, &spaces.into())
         };
         assert!(reports(11 << 30).is_empty());
         let low = reports(9 << 30);
         assert!(low.len() == 1 && low[0].what.contains("is nearly full (9.0 GiB of 100.0 GiB free)"), "{low:?}");
         let full = reports(1 << 20);
-        assert!(
-            full.len() == 1 && full[0].what.contains("is full") && full[0].what.contains("fall behind"),
-            "{full:?}"
-        );
-        let places = [PoolId(1), PoolId(3)].map(|pool| state.pool_location(pool));
-        let command = format!("`pollux volume move data --from {} --to {}`", places[0], places[1]);
-        assert!(full[0].todo.contains(&command), "{full:?}");
+        assert_eq!(full.len(), 1);
+        assert!(full[0].what.contains("is full") && full[0].what.contains("fall behind"), "{full:?}");
+        assert!(full[0].todo.contains("`pollux volume move data --from n1:fast --to n3:fast`"), "{full:?}");
     }
 
     #[test]
     fn pool_without_replicas_is_not_reported() {
-        let mut state = fixture();
+        let mut state = mirrored_volume().0;
         assert!(capacity_problems(&state, &[(PoolId(3), space(0, &[]))].into()).is_empty());
         let nowhere = Volume { set: BTreeSet::new(), replicas: BTreeMap::new(), ..mirrored_volume().1 };
         state.volumes.insert(nowhere.id, nowhere);

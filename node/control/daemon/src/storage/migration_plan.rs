@@ -75,14 +75,8 @@ pub(crate) async fn plan_for_secondary(
     to: NodeId,
 ) -> StorageMigrationPlan {
     let lacks = |it: &&Volume| it.replicas.keys().all(|id| state.node_of_replica(it, *id) != Some(to));
-    plan_volumes(
-        daemon,
-        state,
-        volumes(state, vm).filter(lacks).collect(),
-        (from, to),
-        &StorageMigrationOptions::default(),
-    )
-    .await
+    let missing = volumes(state, vm).filter(lacks).collect();
+    plan_volumes(daemon, state, missing, (from, to), &StorageMigrationOptions::default()).await
 }
 
 fn volumes<'a>(state: &'a ClusterState, vm: &'a Vm) -> impl Iterator<Item = &'a Volume> {
@@ -143,7 +137,7 @@ impl StorageMigrationPlan {
             let reported = usage.iter().find(|usage| usage.pool == pool).map(|usage| &usage.space);
             let reason = match reported {
                 Some(Ok(space)) if space.free < bytes => {
-                    let (bytes, free) = (mib(bytes), mib(space.free));
+                    let (bytes, free) = (bytes >> 20, space.free >> 20);
                     format!("{bytes} MiB of volumes would go to {place}, which has {free} MiB free")
                 }
                 Some(Ok(_)) => continue,
@@ -158,11 +152,7 @@ impl StorageMigrationPlan {
     }
 }
 
-fn mib(bytes: u64) -> u64 {
-    bytes >> 20
-}
-
-/// What happens to a volume when its VM migrates, or the blocker.
+/// The action for a volume when its VM migrates, or the blocker.
 fn choose_action(
     state: &ClusterState,
     it: &Volume,
@@ -188,11 +178,7 @@ fn choose_action(
                  --with-storage"
             )));
         }
-        return it
-            .replicas
-            .get(in_sync)
-            .map(|it| VolumeMigrationAction::AlreadyAtTarget(it.pool))
-            .ok_or_else(|| blocker(format!("{in_sync} is gone")));
+        return Ok(VolumeMigrationAction::AlreadyAtTarget(it.replicas[in_sync].pool));
     }
     if let Some(behind) = there.first().map(|id| state.replica_location(it, *id)) {
         return Err(blocker(format!(
@@ -237,42 +223,23 @@ fn pool(state: &ClusterState, to: NodeId, named: Option<&str>, like: Option<&str
 #[cfg(test)]
 mod tests {
     use pollux_fixtures::state::volume;
+    use pollux_pools::PoolCapacity;
     use pollux_state::{
-        id::{Incarnation, OpId, VolumeId},
-        node::{HostInfo, Node},
+        id::{OpId, VolumeId},
         volume::{Pool, StorageMigration},
     };
 
     use super::*;
+    use crate::test_states::three_nodes;
 
     const N1: NodeId = NodeId(1);
     const N3: NodeId = NodeId(3);
 
     /// Three nodes with a pool `fast` each, and `n3:slow`.
     fn cluster() -> ClusterState {
-        let mut state = ClusterState::default();
-        for (id, node, name) in [(1, 1, "fast"), (2, 2, "fast"), (3, 3, "fast"), (4, 3, "slow")] {
-            let (id, node) = (PoolId(id), NodeId(node));
-            let pool = Pool { id, node, name: name.into(), path: format!("/{id}"), since: 0 };
-            state.pools.insert(id, pool);
-            let address = ([127, 0, 0, 1], 1).into();
-            let (facts, incarnation) = (HostInfo::default(), Incarnation(1));
-            let name = format!("n{}", node.0);
-            let it = Node {
-                id: node,
-                name,
-                address,
-                key: [0; 32],
-                incarnation,
-                joined: 0,
-                facts,
-                authority: false,
-                labels: std::collections::BTreeSet::default(),
-                drain: None,
-                witness: false,
-            };
-            state.nodes.insert(node, it);
-        }
+        let mut state = three_nodes();
+        let slow = Pool { id: PoolId(4), node: N3, name: "slow".into(), path: "/srv/slow".into(), since: 0 };
+        state.pools.insert(slow.id, slow);
         state
     }
 
@@ -287,68 +254,38 @@ mod tests {
 
     #[test]
     fn only_volumes_missing_at_the_target_migrate() {
-        let auto = options_with(Storage::Auto);
-        assert_eq!(action_for(&volume(&[1, 3], &[1, 3]), &auto), Ok(VolumeMigrationAction::AlreadyAtTarget(PoolId(3))));
-        let fast = PoolId(3);
-        assert_eq!(
-            action_for(&volume(&[1, 2], &[2, 1]), &auto),
-            Ok(VolumeMigrationAction::Migrate(ReplicaId(1), fast)),
-            "the source's replica migrates"
-        );
-        assert_eq!(
-            action_for(&volume(&[2], &[2]), &auto),
-            Ok(VolumeMigrationAction::Migrate(ReplicaId(2), fast)),
-            "or else the authority"
-        );
+        use VolumeMigrationAction::{AlreadyAtTarget, Migrate, Remote};
+        let (auto, fast) = (options_with(Storage::Auto), PoolId(3));
+        assert_eq!(action_for(&volume(&[1, 3], &[1, 3]), &auto), Ok(AlreadyAtTarget(fast)));
+        assert_eq!(action_for(&volume(&[1, 2], &[2, 1]), &auto), Ok(Migrate(ReplicaId(1), fast)), "the source's");
+        assert_eq!(action_for(&volume(&[2], &[2]), &auto), Ok(Migrate(ReplicaId(2), fast)), "or else the authority");
         let slow = StorageMigrationOptions { pool: Some("slow".into()), ..auto };
-        assert_eq!(action_for(&volume(&[1], &[1]), &slow), Ok(VolumeMigrationAction::Migrate(ReplicaId(1), PoolId(4))));
-        assert_eq!(
-            action_for(&volume(&[1], &[1]), &options_with(Storage::FromAfar)),
-            Ok(VolumeMigrationAction::Remote)
-        );
+        assert_eq!(action_for(&volume(&[1], &[1]), &slow), Ok(Migrate(ReplicaId(1), PoolId(4))));
+        assert_eq!(action_for(&volume(&[1], &[1]), &options_with(Storage::FromAfar)), Ok(Remote));
     }
 
     #[test]
     fn blockers_come_with_advice() {
+        let [auto, compute_only, with] = [Storage::Auto, Storage::ComputeOnly, Storage::With].map(options_with);
         let assert_blocked = |it: &Volume, options: &StorageMigrationOptions, words: &[&str]| {
             let reason = action_for(it, options).expect_err("it is blocked").what;
             assert!(words.iter().all(|word| reason.contains(word)), "{reason} says {words:?}");
         };
-        assert_blocked(
-            &volume(&[1, 3], &[1]),
-            &options_with(Storage::Auto),
-            &["n3:fast is not in sync", "--from-afar"],
-        );
-        assert_blocked(
-            &volume(&[1], &[1]),
-            &options_with(Storage::ComputeOnly),
-            &["no replica on n3", "remove --compute-only"],
-        );
-        assert_blocked(
-            &volume(&[1, 3], &[1, 3]),
-            &options_with(Storage::With),
-            &["n1:fast would stay on n1", "--with-storage"],
-        );
+        assert_blocked(&volume(&[1, 3], &[1]), &auto, &["n3:fast is not in sync", "--from-afar"]);
+        assert_blocked(&volume(&[1], &[1]), &compute_only, &["no replica on n3", "remove --compute-only"]);
+        assert_blocked(&volume(&[1, 3], &[1, 3]), &with, &["n1:fast would stay on n1", "--with-storage"]);
         let other = StorageMigrationOptions { pool: Some("huge".into()), ..StorageMigrationOptions::default() };
         assert_blocked(&volume(&[1], &[1]), &other, &["no pool huge", "fast, slow"]);
         let moving = StorageMigration { op: OpId([7; 16]), from: ReplicaId(1), to: ReplicaId(2), kept: None };
-        assert_blocked(
-            &Volume { moving: Some(moving), ..volume(&[1, 2], &[1]) },
-            &StorageMigrationOptions::default(),
-            &["cancel it"],
-        );
+        assert_blocked(&Volume { moving: Some(moving), ..volume(&[1, 2], &[1]) }, &auto, &["cancel it"]);
 
         let mut state = cluster();
         state.pools.retain(|_, pool| pool.node != N3);
-        let reason = choose_action(&state, &volume(&[1], &[1]), N1, N3, &StorageMigrationOptions::default())
-            .expect_err("no pool")
-            .what;
+        let reason = choose_action(&state, &volume(&[1], &[1]), N1, N3, &auto).expect_err("no pool").what;
         assert!(reason.contains("pollux pool add n3:NAME"), "{reason}");
         let mut state = cluster();
         state.pools.get_mut(&PoolId(3)).expect("there").name = "quick".into();
-        let reason = choose_action(&state, &volume(&[1], &[1]), N1, N3, &StorageMigrationOptions::default())
-            .expect_err("two pools")
-            .what;
+        let reason = choose_action(&state, &volume(&[1], &[1]), N1, N3, &auto).expect_err("two pools").what;
         assert!(reason.contains("quick, slow; choose one with --pool"), "{reason}");
     }
 
@@ -357,17 +294,7 @@ mod tests {
         let mut state = cluster();
         state.volumes.insert(VolumeId(1), volume(&[1], &[1]));
         let usage = |free: u64| {
-            let space = |free, replicas| {
-                Ok(pollux_pools::PoolCapacity {
-                    size: 1 << 40,
-                    free,
-                    used: 0,
-                    file_max: None,
-                    in_memory: false,
-                    shares: false,
-                    replicas,
-                })
-            };
+            let space = |free, replicas| Ok(PoolCapacity { size: 1 << 40, free, replicas, ..PoolCapacity::default() });
             let source = PoolUsage { pool: PoolId(1), space: space(0, vec![(ReplicaId(1), 700 << 20)]) };
             [source, PoolUsage { pool: PoolId(3), space: space(free, Vec::new()) }]
         };

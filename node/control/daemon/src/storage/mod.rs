@@ -56,7 +56,7 @@ pub(crate) use problems::{volume_problem, volume_problems};
 pub(crate) use provisioning::{discard_volumes, wait_created};
 pub(crate) use scrub_results::scrub_problems;
 pub(crate) use transfers::vm_creation_journal;
-pub(crate) use verify::{local_verification, start_local_verification};
+pub(crate) use verify::start_local_verification;
 
 impl Storage for Api {
     async fn pools(&self) -> Result<Vec<PoolView>, ApiError> {
@@ -78,14 +78,12 @@ impl Storage for Api {
             None => self.0.identity.node(),
         };
         let place = format!("{}:{}", state.node_name(node), request.name);
-        let (id, index) = rpc_client::add_pool(&self.0, node, request.name, request.path)
-            .await
-            .map_err(|error| error.pool(&place))?;
+        let added = rpc_client::add_pool(&self.0, node, request.name, request.path).await;
+        let (id, index) = added.map_err(|error| error.pool(&place))?;
         self.wait_applied(index).await;
         self.pool_view(id).await.ok_or_else(|| {
-            ApiError::unknown(format!("{id} was added, but is not known on this node yet"))
-                .pool(place)
-                .todo("`pollux pool list` will show it in a moment")
+            let todo = "`pollux pool list` will show it in a moment";
+            ApiError::unknown(format!("{id} was added, but is not known on this node yet")).pool(place).todo(todo)
         })
     }
 
@@ -117,9 +115,7 @@ impl Storage for Api {
     }
 
     async fn create_volume(&self, request: CreateVolume) -> Result<VolumeView, ApiError> {
-        let state = self.state().await;
-        let pools = request.pools.iter().map(|place| find_pool(&state, place).map(|pool| pool.id));
-        let pools = pools.collect::<Result<Vec<PoolId>, ApiError>>()?;
+        let pools = find_pool_ids(&*self.state().await, &request.pools)?;
         let (name, size) = (request.name.clone(), request.size_bytes);
         pools::check_size(&self.0, &pools, size).await?;
         self.propose(Command::CreateVolume { name, size, pools }).await.map_err(|error| error.volume(&request.name))?;
@@ -132,7 +128,7 @@ impl Storage for Api {
         let pools: Vec<PoolId> = volume.replicas.values().map(|replica| replica.pool).collect();
         pools::check_size(&self.0, &pools, size).await?;
         let id = volume.id;
-        self.propose(Command::Volume(VolumeCommand::GrowVolume { volume: id, size })).await?;
+        self.propose(VolumeCommand::GrowVolume { volume: id, size }.into()).await?;
         let is_seen = guest_resize_notification::notify_guest(&self.0, id).await;
         let mut view = self.volume(name).await?;
         if !is_seen {
@@ -146,18 +142,15 @@ impl Storage for Api {
         let (volume, vm) = (find_volume(&state, name)?, find_vm(&state, &request.vm)?);
         if volume.user == Some(vm.id) {
             let message = format!("VM {} already has volume {name}", vm.spec.name);
-            return Err(ApiError::new(ErrorCode::AlreadyExists, message)
-                .vm(&vm.spec.name)
-                .volume(name)
-                .todo("nothing was changed"));
+            let todo = "nothing was changed";
+            return Err(ApiError::new(ErrorCode::AlreadyExists, message).vm(&vm.spec.name).volume(name).todo(todo));
         }
         let (volume, expect) = (volume.id, volume.generation);
         if hotplug::uses_hotplug(&state, vm) && !request.boot {
             self.change_device(vm, HotpluggableDevice::Disk(volume), HotplugAction::Add).await?;
             return self.volume(name).await;
         }
-        self.propose(Command::Volume(VolumeCommand::AttachVolume { vm: vm.id, volume, expect, boot: request.boot }))
-            .await?;
+        self.propose(VolumeCommand::AttachVolume { vm: vm.id, volume, expect, boot: request.boot }.into()).await?;
         self.volume(name).await
     }
 
@@ -173,36 +166,28 @@ impl Storage for Api {
             self.change_device(vm, device, HotplugAction::Remove).await?;
             return self.volume(name).await;
         }
-        self.propose(Command::Volume(VolumeCommand::DetachVolume { vm, volume, expect })).await?;
+        self.propose(VolumeCommand::DetachVolume { vm, volume, expect }.into()).await?;
         self.volume(name).await
     }
 
     async fn move_volume(&self, name: &str, request: MoveVolume) -> Result<OperationView, ApiError> {
         let state = self.state().await;
         let (it, to) = (find_volume(&state, name)?, find_pool(&state, &request.to)?);
-        let from = match &request.from {
-            Some(place) => find_replica(&state, it, place)?,
-            None => {
-                let mut all = it.replicas.keys();
-                let first = *all
-                    .next()
-                    .ok_or_else(|| ApiError::internal(format!("volume {name} has no replica")).volume(name))?;
-                if all.next().is_some() {
-                    let places: Vec<String> =
-                        it.replicas.keys().map(|replica| state.replica_location(it, *replica)).collect();
-                    let message = format!("volume {name} has replicas in {}", places.join(" and "));
-                    return Err(ApiError::invalid(message)
-                        .volume(name)
-                        .todo("choose the one to migrate: --from NODE:POOL"));
-                }
-                first
+        let from = match (&request.from, &Vec::from_iter(it.replicas.keys().copied())[..]) {
+            (Some(place), _) => find_replica(&state, it, place)?,
+            (None, [only]) => *only,
+            (None, []) => return Err(ApiError::internal(format!("volume {name} has no replica")).volume(name)),
+            (None, all) => {
+                let places: Vec<String> = all.iter().map(|replica| state.replica_location(it, *replica)).collect();
+                let message = format!("volume {name} has replicas in {}", places.join(" and "));
+                let todo = "choose the one to migrate: --from NODE:POOL";
+                return Err(ApiError::invalid(message).volume(name).todo(todo));
             }
         };
         let (volume, version) = (it.id, it.version);
         let (keep_ms, bandwidth) = (request.keep_ms, request.bandwidth);
-        let command =
-            Command::Volume(VolumeCommand::BeginVolumeMove { volume, from, pool: to.id, keep_ms, version, bandwidth });
-        let (id, _) = self.propose(command).await?;
+        let command = VolumeCommand::BeginVolumeMove { volume, from, pool: to.id, keep_ms, version, bandwidth };
+        let (id, _) = self.propose(command.into()).await?;
         self.operation(&id.to_string()).await
     }
 
@@ -210,7 +195,7 @@ impl Storage for Api {
         let state = self.state().await;
         let (volume, pool) = (find_volume(&state, name)?, find_pool(&state, &request.pool)?);
         let (id, version) = (volume.id, volume.version);
-        self.propose(Command::Volume(VolumeCommand::AddReplica { volume: id, pool: pool.id, version })).await?;
+        self.propose(VolumeCommand::AddReplica { volume: id, pool: pool.id, version }.into()).await?;
         self.volume(name).await
     }
 
@@ -219,7 +204,7 @@ impl Storage for Api {
         let volume = find_volume(&state, name)?;
         let replica = find_replica(&state, volume, place)?;
         let (volume, version) = (volume.id, volume.version);
-        self.propose(Command::Volume(VolumeCommand::RemoveReplica { volume, replica, version })).await?;
+        self.propose(VolumeCommand::RemoveReplica { volume, replica, version }.into()).await?;
         self.volume(name).await
     }
 
@@ -271,7 +256,7 @@ impl Api {
         let volume = find_volume(&state, name)?;
         let view = self.volume_view(&state, volume, &down).await;
         let expect = Generation(request.generation);
-        self.propose(Command::Volume(VolumeCommand::DeleteVolume { volume: volume.id, expect })).await?;
+        self.propose(VolumeCommand::DeleteVolume { volume: volume.id, expect }.into()).await?;
         Ok(view)
     }
 
@@ -295,9 +280,7 @@ impl Api {
         };
         views::volume(state, volume, down, live.as_ref())
     }
-}
 
-impl Api {
     /// The progress of the volumes that migrate with a VM in `op`; `None` if none is in progress.
     pub(crate) async fn mirroring_progress(&self, state: &Arc<ClusterState>, op: OpId) -> Option<ProgressView> {
         let migrating = || state.migrating_volumes(op);
@@ -346,7 +329,10 @@ pub(crate) fn find_pool<'a>(state: &'a ClusterState, place: &str) -> Result<&'a 
     })
 }
 
-/// A volume by its name.
+fn find_pool_ids(state: &ClusterState, places: &[String]) -> Result<Vec<PoolId>, ApiError> {
+    places.iter().map(|place| Ok(find_pool(state, place)?.id)).collect()
+}
+
 pub(crate) fn find_volume<'a>(state: &'a ClusterState, name: &str) -> Result<&'a Volume, ApiError> {
     let names = || state.volumes.values().map(|volume| volume.name.as_str());
     let found = state.volumes.values().find(|volume| volume.name == name);

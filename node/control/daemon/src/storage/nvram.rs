@@ -120,10 +120,8 @@ pub(crate) fn check_nvram_options(
 ) -> Result<(), ApiError> {
     if let (false, Some(vars)) = (uefi, vars) {
         let message = format!("VM {vm} uses a BIOS, which has no variables to keep in volume {vars}");
-        return Err(ApiError::invalid(message)
-            .vm(vm)
-            .volume(vars)
-            .todo("add --firmware uefi, or remove --firmware-vars"));
+        let todo = "add --firmware uefi, or remove --firmware-vars";
+        return Err(ApiError::invalid(message).vm(vm).volume(vars).todo(todo));
     }
     if let (false, Some(state)) = (tpm, state) {
         let message = format!("VM {vm} would have no TPM, and so no state to keep in volume {state}");
@@ -165,11 +163,8 @@ impl Api {
         command: impl FnOnce(Vec<Disk>) -> Command,
     ) -> Result<ClusterState, ApiError> {
         let state = dry_run_commands(&self.0, state, &nvram.iter().map(NvramVolume::create).collect::<Vec<_>>())?;
-        dry_run_commands(
-            &self.0,
-            &state,
-            [&command(nvram.iter().filter_map(|volume| volume.disk_in(&state)).collect())],
-        )
+        let disks = nvram.iter().filter_map(|volume| volume.disk_in(&state)).collect();
+        dry_run_commands(&self.0, &state, [&command(disks)])
     }
 
     async fn create_nvram(&self, nvram: &NvramVolume) -> Result<Disk, ApiError> {

@@ -16,7 +16,7 @@ use pollux_wire::rpc_error_codes::error_chain;
 use tokio::sync::oneshot;
 
 use crate::{
-    api_helpers::{propose, refusal_error, starting_error},
+    api_helpers::{READ_MS_MAX, propose, refusal_error, starting_error},
     daemon::Daemon,
     name_lookup::find_host,
     peers::{rpc::ask, rpc_client},
@@ -24,8 +24,6 @@ use crate::{
 
 /// Time limit for examining and marking a directory, or for formatting a device, in milliseconds.
 const CLAIM_TIMEOUT_MS: u64 = 20_000;
-/// Time limit for reading the log beforehand, in milliseconds.
-const READ_MS_MAX: u64 = 2_000;
 
 /// Size of a file that every file system for pools supports, in bytes.
 const SAFE_FILE_BYTES: u64 = 1 << 40;
@@ -60,10 +58,8 @@ pub(crate) async fn usage_on(daemon: &Daemon, nodes: &BTreeSet<NodeId>) -> Vec<P
 
 /// The space and the replicas of this node's pools.
 pub(crate) async fn local_usage(daemon: &Daemon) -> Vec<PoolUsage> {
-    match daemon.volumes() {
-        Some(volumes) => volumes.usage().await,
-        None => Vec::new(),
-    }
+    let Some(volumes) = daemon.volumes() else { return Vec::new() };
+    volumes.usage().await
 }
 
 /// Makes a directory of this node its pool `name`. A repeated request with the same `op` gets the same answer. Returns
@@ -105,12 +101,7 @@ pub(crate) async fn add_local_pool(
         other => {
             // If the pool was added after all, it is remounted once that is applied.
             tokio::task::spawn_blocking(move || volumes.unclaim(&name));
-            match other {
-                Ok((outcome, _)) => {
-                    Err(ApiError::internal(format!("unexpected outcome of adding a pool: {outcome:?}")))
-                }
-                Err(error) => Err(error),
-            }
+            Err(ApiError::internal(format!("unexpected outcome of adding a pool: {:?}", other?.0)))
         }
     }
 }
@@ -119,10 +110,8 @@ pub(crate) async fn add_local_pool(
 fn check(state: &ClusterState, me: NodeId, name: &str, path: &str) -> Result<(), ApiError> {
     check_name("pool", name).map_err(|refusal| refusal_error(&refusal))?;
     if !path.starts_with('/') || path.len() > POOL_PATH_MAX || path.chars().any(char::is_control) {
-        return Err(ApiError::new(
-            ErrorCode::InvalidPath,
-            format!("the pool's path: give an absolute path of at most {POOL_PATH_MAX} bytes"),
-        ));
+        let message = format!("the pool's path: give an absolute path of at most {POOL_PATH_MAX} bytes");
+        return Err(ApiError::new(ErrorCode::InvalidPath, message));
     }
     if let Some(node) = state.nodes.get(&me).filter(|node| node.witness) {
         find_host(state, &node.name)?;

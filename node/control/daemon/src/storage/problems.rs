@@ -5,7 +5,7 @@ use pollux_pools::PoolCapacity;
 use pollux_state::{
     ClusterState,
     id::ReplicaId,
-    volume::{Replica, Volume, VolumeHoldPurpose},
+    volume::{Volume, VolumeHoldPurpose},
 };
 
 use super::{SpaceByPool, views};
@@ -51,29 +51,23 @@ pub(crate) fn volume_problem(
     let details = details.join("; ");
     if usable == 0 {
         let what = format!("volume {name} cannot be used, because none of its replicas can: {details}");
-        let todo = first.advice(name, place, false);
+        let mut todo = first.advice(name, place, false);
         // The replica that was in sync last lacks the least.
         let behind = volume.replicas.iter().filter(|(id, replica)| {
             !volume.set.contains(id)
                 && !replica.filling
-                && matches!(fault(state, volume, **id, replica, down), Some(ReplicaFault::Behind))
+                && matches!(fault(state, volume, **id, down), Some(ReplicaFault::Behind))
         });
         let left = |id: ReplicaId| views::left_sync_at(state, volume, state.node_of_replica(volume, id));
         let older = behind.max_by_key(|(id, _)| left(**id)).map(|(_, replica)| state.pool_location(replica.pool));
-        let todo = match older {
-            Some(older) => {
-                let lost = faults
-                    .iter()
-                    .find(|(_, fault)| !matches!(fault, ReplicaFault::Behind | ReplicaFault::Full))
-                    .map(|(place, fault)| fault.advice(name, place, false));
-                format!(
-                    "{}; if that is permanently lost, there is an older copy in {older}: `pollux volume accept {name} \
-                     --from {older} --operator YOU`",
-                    lost.unwrap_or(todo)
-                )
-            }
-            None => todo,
-        };
+        if let Some(older) = older {
+            let lost = faults.iter().find(|(_, fault)| !matches!(fault, ReplicaFault::Behind | ReplicaFault::Full));
+            todo = format!(
+                "{}; if that is permanently lost, there is an older copy in {older}: `pollux volume accept {name} \
+                 --from {older} --operator YOU`",
+                lost.map_or(todo, |(place, fault)| fault.advice(name, place, false))
+            );
+        }
         return Some(Problem::new(ProblemCode::VolumeUnavailable, what, todo).volumes([name]));
     }
     let what = format!("volume {name} has {usable} of {all} replicas in sync: {details}");
@@ -83,7 +77,7 @@ pub(crate) fn volume_problem(
 /// The unusable replicas, by pool.
 fn faults(state: &ClusterState, volume: &Volume, down: &DownNodes, space: &SpaceByPool) -> Vec<(String, ReplicaFault)> {
     let faulty = volume.replicas.iter().filter_map(|(id, replica)| {
-        let fault = fault(state, volume, *id, replica, down)?;
+        let fault = fault(state, volume, *id, down)?;
         let is_full =
             matches!(fault, ReplicaFault::Behind) && space.get(&replica.pool).is_some_and(PoolCapacity::is_full);
         Some((state.pool_location(replica.pool), if is_full { ReplicaFault::Full } else { fault }))
@@ -100,23 +94,12 @@ fn interrupted_import(state: &ClusterState, volume: &Volume) -> Option<Problem> 
     }
     let name = &volume.name;
     let what = format!("an import into volume {name} was never finished, and its content is incomplete");
-    Some(
-        Problem::new(
-            ProblemCode::VolumeIncomplete,
-            what,
-            format!("delete it (`pollux volume delete {name}`) and import it again"),
-        )
-        .volumes([name]),
-    )
+    let todo = format!("delete it (`pollux volume delete {name}`) and import it again");
+    Some(Problem::new(ProblemCode::VolumeIncomplete, what, todo).volumes([name]))
 }
 
-fn fault(
-    state: &ClusterState,
-    volume: &Volume,
-    id: ReplicaId,
-    replica: &Replica,
-    down: &DownNodes,
-) -> Option<ReplicaFault> {
+fn fault(state: &ClusterState, volume: &Volume, id: ReplicaId, down: &DownNodes) -> Option<ReplicaFault> {
+    let replica = volume.replicas.get(&id)?;
     // The incomplete target of a storage migration is not a fault.
     let is_target = volume.moving.is_some_and(|moving| moving.to == id);
     if let Some(reason) = &replica.failed {
@@ -160,71 +143,54 @@ impl ReplicaFault {
 }
 
 #[cfg(test)]
-pub(super) mod tests {
+mod tests {
     use std::collections::BTreeSet;
 
-    use pollux_fixtures::state::volume;
     use pollux_state::{
         id::{Incarnation, NodeId, Owner, PoolId},
-        volume::{Pool, VolumeHold},
+        volume::VolumeHold,
     };
 
     use super::*;
+    use crate::test_states::{mirrored_volume, three_nodes};
 
-    /// A volume with replicas 1 and 2 in pools of n1 and n2, both in sync.
-    pub(in super::super) fn mirrored_volume() -> (ClusterState, Volume) {
-        let mut state = ClusterState::default();
-        for id in [1, 2] {
-            let (node, name, path) = (NodeId(id), "fast".to_owned(), "/srv/fast".to_owned());
-            state.pools.insert(PoolId(id), Pool { id: PoolId(id), node, name, path, since: 0 });
-        }
-        (state, volume(&[1, 2], &[1, 2]))
+    fn problem_of(volume: &Volume, down: &[u64]) -> Option<Problem> {
+        volume_problem(&three_nodes(), volume, &down.iter().copied().map(NodeId).collect(), &SpaceByPool::new())
     }
 
     #[test]
     fn degraded_volume_is_reported_once_with_advice() {
         let (state, healthy) = mirrored_volume();
-        let none = DownNodes::new();
-        assert_eq!(volume_problem(&state, &healthy, &none, &SpaceByPool::new()), None);
+        assert_eq!(problem_of(&healthy, &[]), None);
 
-        let down = DownNodes::from([NodeId(2)]);
-        let problem = volume_problem(&state, &healthy, &down, &SpaceByPool::new()).expect("n2 is down");
+        let problem = problem_of(&healthy, &[2]).expect("n2 is down");
         assert!(problem.what.starts_with("volume data has 1 of 2 replicas in sync"), "{problem:?}");
 
-        let mut both = state.clone();
-        both.volumes.insert(healthy.id, healthy.clone());
-        assert!(volume_problems(&both, &down, &SpaceByPool::new()).is_empty(), "it is reported with its host");
+        let (none, down) = (DownNodes::new(), DownNodes::from([NodeId(2)]));
+        assert!(volume_problems(&state, &down, &SpaceByPool::new()).is_empty(), "it is reported with its host");
 
         let behind = Volume { set: BTreeSet::from([ReplicaId(1)]), ..healthy.clone() };
-        let problem = volume_problem(&state, &behind, &none, &SpaceByPool::new()).expect("one is behind");
+        let problem = problem_of(&behind, &[]).expect("one is behind");
         assert!(problem.what.contains("lacks writes") && problem.todo.starts_with("none, "), "{problem:?}");
-        let (size, free) = (1 << 30, 4096);
-        let full =
-            PoolCapacity { size, free, used: 0, file_max: None, in_memory: false, shares: false, replicas: Vec::new() };
+        let full = PoolCapacity { size: 1 << 30, free: 4096, ..PoolCapacity::default() };
         let problem = volume_problem(&state, &behind, &none, &[(PoolId(2), full)].into()).expect("it waits for space");
         assert!(problem.what.contains("waits until") && problem.todo.starts_with("free space"), "{problem:?}");
 
         let mut failed = healthy.clone();
         failed.replicas.get_mut(&ReplicaId(2)).expect("it").failed = Some("its log is torn".into());
-        let problem = volume_problem(&state, &failed, &none, &SpaceByPool::new()).expect("one failed");
-        assert!(
-            problem.what.contains("its log is torn") && problem.todo.contains("replica remove data"),
-            "{problem:?}"
-        );
+        let torn = problem_of(&failed, &[]).expect("one failed");
+        assert!(torn.what.contains("its log is torn") && torn.todo.contains("replica remove data"), "{torn:?}");
 
-        let all = volume_problem(&state, &healthy, &DownNodes::from([NodeId(1), NodeId(2)]), &SpaceByPool::new())
-            .expect("all are down");
+        let all = problem_of(&healthy, &[1, 2]).expect("all are down");
         assert!(all.what.starts_with("volume data cannot be used"), "{all:?}");
     }
 
     #[test]
     fn interrupted_import_is_reported() {
-        let (state, volume) = mirrored_volume();
         let owner = Owner { node: NodeId(1), incarnation: Incarnation(4) };
         let holder = Some(VolumeHold { owner, purpose: VolumeHoldPurpose::Import, since: 0 });
-        let half = Volume { incomplete: true, holder, ..volume };
-        let problem =
-            volume_problem(&state, &half, &DownNodes::new(), &SpaceByPool::new()).expect("that incarnation has ended");
+        let half = Volume { incomplete: true, holder, ..mirrored_volume().1 };
+        let problem = problem_of(&half, &[]).expect("that incarnation has ended");
         assert!(problem.what.contains("never finished") && problem.todo.contains("volume delete data"), "{problem:?}");
     }
 }

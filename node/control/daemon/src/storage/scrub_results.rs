@@ -33,9 +33,8 @@ impl Api {
 fn newest(reports: impl Iterator<Item = Vec<(VolumeId, ReplicaComparisonSummary)>>) -> LatestComparisons {
     let mut newest = LatestComparisons::new();
     for (volume, compared) in reports.flatten() {
-        match newest.get(&volume) {
-            Some(known) if known.at >= compared.at => {}
-            Some(_) | None => drop(newest.insert(volume, compared)),
+        if newest.get(&volume).is_none_or(|known| known.at < compared.at) {
+            newest.insert(volume, compared);
         }
     }
     newest
@@ -65,23 +64,18 @@ pub(crate) fn scrub_problems(state: &ClusterState, newest: &LatestComparisons) -
         let volume = state.volumes.get(id)?;
         let name = &volume.name;
         let view = view(state, volume, compared);
-        let reports: Vec<String> = view
-            .differs
-            .iter()
-            .map(|it| format!("{} by {} bytes, the first at offset {}", it.place, it.bytes, it.first))
-            .collect();
+        let describe =
+            |it: &DifferingReplica| format!("{} by {} bytes, the first at offset {}", it.place, it.bytes, it.first);
+        let reports: Vec<String> = view.differs.iter().map(describe).collect();
         if reports.is_empty() {
             return None;
         }
         let authority = state.replica_location(volume, volume.authority);
-        let what = format!(
-            "volume {name}: replicas differ from the authority {authority}: {}; found by {}",
-            reports.join("; "),
-            view.by
-        );
+        let (reports, by) = (reports.join("; "), view.by);
+        let what = format!("volume {name}: replicas differ from the authority {authority}: {reports}; found by {by}");
         let todo = format!(
-            "check the disks of these replicas; then run `pollux volume verify {name} --repair`, or, if the disk of {authority} is broken, \
-             `pollux volume replica remove {name} {authority}`"
+            "check the disks of these replicas; then run `pollux volume verify {name} --repair`, or, if the disk of \
+             {authority} is broken, `pollux volume replica remove {name} {authority}`"
         );
         Some(Problem::new(ProblemCode::ReplicasDiffer, what, todo).volumes([name]))
     });
@@ -92,7 +86,8 @@ pub(crate) fn scrub_problems(state: &ClusterState, newest: &LatestComparisons) -
 mod tests {
     use pollux_pools::ReplicaMismatchSummary;
 
-    use super::{super::problems::tests::mirrored_volume, *};
+    use super::*;
+    use crate::test_states::mirrored_volume;
 
     fn compared(at: u64, differs: &[u64]) -> ReplicaComparisonSummary {
         let differs =
@@ -102,22 +97,17 @@ mod tests {
 
     #[test]
     fn latest_result_per_volume_wins() {
-        let (mut state, volume) = mirrored_volume();
-        state.volumes.insert(volume.id, volume.clone());
+        let (state, volume) = mirrored_volume();
         let reports = |results: &[ReplicaComparisonSummary]| {
             newest(results.iter().map(|result| vec![(volume.id, result.clone())]))
         };
         let problems = scrub_problems(&state, &reports(&[compared(2, &[2]), compared(1, &[])]));
         assert_eq!(problems.len(), 1);
         assert!(problems[0].what.starts_with("volume data: ") && problems[0].todo.contains("--repair"), "{problems:?}");
-        assert!(
-            scrub_problems(&state, &reports(&[compared(1, &[2]), compared(2, &[])])).is_empty(),
-            "it was repaired since"
-        );
+        let repaired = reports(&[compared(1, &[2]), compared(2, &[])]);
+        assert!(scrub_problems(&state, &repaired).is_empty(), "it was repaired since");
         assert!(scrub_problems(&state, &reports(&[compared(2, &[7])])).is_empty(), "that replica is gone");
-        assert!(
-            scrub_problems(&ClusterState::default(), &reports(&[compared(2, &[2])])).is_empty(),
-            "the volume is gone"
-        );
+        let empty = ClusterState::default();
+        assert!(scrub_problems(&empty, &reports(&[compared(2, &[2])])).is_empty(), "the volume is gone");
     }
 }

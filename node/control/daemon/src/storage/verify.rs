@@ -6,8 +6,6 @@
 //!   GET verifications/NODE/ID -> any node --Verification(id)--> the node that compares: its progress so far
 //! ```
 
-use std::collections::BTreeSet;
-
 use pollux_api::{ApiError, ByteRange, ErrorCode, VerificationResult, VerificationView, VerifiedReplica};
 use pollux_http::Backend as _;
 use pollux_pools::{VolumeVerifyError, VolumeVerifyResult, VolumeVerifyStep};
@@ -34,10 +32,8 @@ impl Api {
         if let Some(hold) = it.holder.filter(|hold| state.is_current(hold.owner) && !hold.purpose.is_preemptible()) {
             let node = state.name_of(hold.owner.node).unwrap_or_default();
             let reason = format!("volume {name} is in use: {node} is {}", hold.purpose.activity());
-            return Err(ApiError::new(ErrorCode::OperationInProgress, reason)
-                .volume(name)
-                .node(node)
-                .todo("wait until that has ended"));
+            let todo = "wait until that has ended";
+            return Err(ApiError::new(ErrorCode::OperationInProgress, reason).volume(name).node(node).todo(todo));
         }
         let writer = state.writer(it).filter(|writer| state.is_current(*writer));
         if writer.is_none() {
@@ -69,11 +65,6 @@ impl Api {
     }
 }
 
-/// The progress of a comparison on this node.
-pub(crate) fn local_verification(daemon: &Daemon, op: OpId) -> Option<VerificationView> {
-    daemon.verifications.find(op)
-}
-
 /// Starts a comparison on this node. A repeated request with the same `op` gets the same comparison.
 pub(crate) fn start_local_verification(
     daemon: &Daemon,
@@ -88,7 +79,7 @@ pub(crate) fn start_local_verification(
     volumes.check_verifiable(id).map_err(|reason| verify_error(&reason))?;
     let state = daemon.applied();
     let it = state.volumes.get(&id).ok_or_else(|| verify_error(&VolumeVerifyError::NotFound(id)))?;
-    let reporter = daemon.verifications.register(op, initial_view(&state, it, op, daemon, repair))?;
+    let reporter = daemon.verifications.register(initial_view(&state, it, op, daemon, repair))?;
     let view = reporter.borrow().clone();
     let (work, wall) = (volumes.clone(), daemon.wall.clone());
     volumes.spawn_task(async move {
@@ -137,7 +128,6 @@ fn initial_view(state: &ClusterState, it: &Volume, op: OpId, daemon: &Daemon, re
     }
 }
 
-/// Updates the progress.
 fn update_progress(view: &mut VerificationView, step: VolumeVerifyStep, now: &ReplicaComparison) {
     match step {
         VolumeVerifyStep::Comparing => "comparing",
@@ -164,11 +154,10 @@ fn difference_view(difference: &ReplicaMismatch) -> (u64, Vec<ByteRange>) {
 fn conclude(view: &mut VerificationView, verified: &VolumeVerifyResult) {
     let VolumeVerifyResult { authority, compared, found, after_repair } = verified;
     let last = after_repair.as_ref().unwrap_or(found);
-    let compared: BTreeSet<u64> = compared.iter().map(|id| id.0).collect();
     for replica in &mut view.replicas {
         let id = ReplicaId(replica.id);
         replica.authority = id == *authority;
-        replica.compared = compared.contains(&replica.id);
+        replica.compared = compared.contains(&id);
         let (first, remaining) = (found.mismatches.get(&id), last.mismatches.get(&id));
         let (first_bytes, first_ranges) = first.map(difference_view).unwrap_or_default();
         let (remaining_bytes, remaining_ranges) = remaining.map(difference_view).unwrap_or_default();
@@ -217,7 +206,7 @@ fn verify_error(reason: &VolumeVerifyError) -> ApiError {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
+    use pollux_fixtures::api_views::{verification, volume};
 
     use super::*;
     use crate::jobs::ReplicaVerifyJobs;
@@ -226,41 +215,13 @@ mod tests {
     const R2: ReplicaId = ReplicaId(2);
 
     fn view(repair: bool) -> VerificationView {
-        let replica = |id| VerifiedReplica {
-            id,
-            place: format!("n{id}:fast"),
-            authority: id == 1,
-            compared: true,
-            differs_bytes: 0,
-            repaired_bytes: 0,
-            places: Vec::new(),
-        };
-        VerificationView {
-            id: OpId([7; 16]).to_string(),
-            node: "n1".into(),
-            volume: "data".into(),
-            repair,
-            phase: "preparing".into(),
-            compared_bytes: 0,
-            total_bytes: 1 << 20,
-            left_out_bytes: 0,
-            replicas: vec![replica(1), replica(2), replica(3)],
-            result: None,
-            started: 0,
-            ended: None,
-            error: None,
-        }
+        verification(&volume("data", &["n1:fast", "n2:fast", "n3:fast"]), repair)
     }
 
     fn differs() -> ReplicaComparison {
         let place = 65_536..131_072;
         let difference = ReplicaMismatch { bytes: 65_536, ranges: vec![place] };
-        ReplicaComparison {
-            reached: 1 << 20,
-            finished: true,
-            mismatches: BTreeMap::from([(R2, difference)]),
-            ..ReplicaComparison::default()
-        }
+        ReplicaComparison { mismatches: [(R2, difference)].into(), ..equal() }
     }
 
     fn equal() -> ReplicaComparison {
@@ -309,12 +270,12 @@ mod tests {
     fn running_and_retained_verifications_are_bounded() {
         let kept = ReplicaVerifyJobs::default();
         let op = |number: u8| OpId([number; 16]);
-        let running: Vec<_> = (0..4).map(|number| kept.register(op(number), view(false)).unwrap()).collect();
-        assert!(kept.register(op(9), view(false)).is_err());
+        let register = |number| kept.register(VerificationView { id: op(number).to_string(), ..view(false) });
+        let running: Vec<_> = (0..4).map(|number| register(number).unwrap()).collect();
+        assert!(register(9).is_err());
         running[0].send_modify(|view| view.ended = Some(1));
         for number in 10..90 {
-            let reporter = kept.register(op(number), view(false)).unwrap();
-            reporter.send_modify(|view| view.ended = Some(1));
+            register(number).unwrap().send_modify(|view| view.ended = Some(1));
         }
         assert!(kept.find(op(1)).is_some(), "it is still running");
         assert!(kept.find(op(0)).is_none() && kept.find(op(89)).is_some());

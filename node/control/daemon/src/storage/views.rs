@@ -21,10 +21,7 @@ use crate::{
 /// Shows a pool. `report`: the report of its node; `None`: there is none.
 pub(super) fn pool(state: &ClusterState, pool: &Pool, report: Option<&[PoolUsage]>) -> PoolView {
     let node = state.node_name(pool.node);
-    let within = || {
-        let all = state.volumes.values();
-        all.filter(|volume| volume.replicas.values().any(|replica| replica.pool == pool.id))
-    };
+    let within = || state.volumes.values().filter(|it| it.replicas.values().any(|replica| replica.pool == pool.id));
     let of_it = report.map(|report| report.iter().find(|usage| usage.pool == pool.id).map(|usage| &usage.space));
     let (status, why, space) = match of_it {
         None => (PoolState::Unknown, Some(format!("{node} does not respond")), None),
@@ -208,37 +205,22 @@ mod tests {
     fn replica_state_prefers_node_then_writer_then_leader() {
         let down = || Some("n2 is down".to_owned());
         let failed = Replica { failed: Some("its log is torn".into()), ..created_replica() };
-        let state = |replica: &Replica, in_sync, reported: Option<&LiveReplicaStatus>, down| {
-            replica_state(replica, in_sync, reported, down)
-        };
-
-        let (status, why) = state(&failed, true, Some(&live_replica(true, true)), None);
+        let (status, why) = replica_state(&failed, true, Some(&live_replica(true, true)), None);
         assert_eq!((status, why.as_deref()), (ReplicaState::Failed, Some("its log is torn")));
         let unmade = Replica { made: false, ..created_replica() };
-        assert_eq!(state(&unmade, true, None, None).0, ReplicaState::Making);
-        assert_eq!(
-            state(&created_replica(), true, Some(&live_replica(true, true)), down()).0,
-            ReplicaState::Insync,
-            "its user reaches it"
-        );
-        assert_eq!(
-            state(&created_replica(), true, Some(&live_replica(false, true)), None).0,
-            ReplicaState::Behind,
-            "it has failed just now"
-        );
-        assert_eq!(
-            state(&created_replica(), false, Some(&live_replica(false, true)), None).1.as_deref(),
-            Some("it was slow")
-        );
-        assert_eq!(
-            state(&created_replica(), true, Some(&live_replica(true, false)), None).0,
-            ReplicaState::Unreachable
-        );
+        assert_eq!(replica_state(&unmade, true, None, None).0, ReplicaState::Making);
+
+        let state = |in_sync, live: Option<_>, down| replica_state(&created_replica(), in_sync, live.as_ref(), down);
+        assert_eq!(state(true, Some(live_replica(true, true)), down()).0, ReplicaState::Insync, "its user reaches it");
+        assert_eq!(state(true, Some(live_replica(false, true)), None).0, ReplicaState::Behind, "it has just failed");
+        assert_eq!(state(false, Some(live_replica(false, true)), None).1.as_deref(), Some("it was slow"));
+        assert_eq!(state(true, Some(live_replica(true, false)), None).0, ReplicaState::Unreachable);
         let full =
             LiveReplicaStatus { why: Some("the pool is full; the replica waits".into()), ..live_replica(false, false) };
-        assert_eq!(state(&created_replica(), false, Some(&full), None).0, ReplicaState::Behind, "its node answers");
-        assert_eq!(state(&created_replica(), true, None, down()).0, ReplicaState::Unreachable, "nobody uses it");
-        assert_eq!(state(&created_replica(), true, None, None).0, ReplicaState::Insync);
-        assert_eq!(state(&created_replica(), false, None, None).0, ReplicaState::Behind);
+        assert_eq!(state(false, Some(full), None).0, ReplicaState::Behind, "its node answers");
+
+        assert_eq!(state(true, None, down()).0, ReplicaState::Unreachable, "nobody uses it");
+        assert_eq!(state(true, None, None).0, ReplicaState::Insync);
+        assert_eq!(state(false, None, None).0, ReplicaState::Behind);
     }
 }

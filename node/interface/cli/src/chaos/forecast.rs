@@ -2,7 +2,8 @@
 
 use pollux_api::{ApiError, ErrorCode, FaultForecast, Problem, ProblemCode, VmFate, VmForecast};
 
-use super::{super::exit::CliError, fault_name};
+use super::fault_name;
+use crate::exit::CliError;
 
 /// `kill n2: web continues on n3, db restarts on n1, cron would be down`
 pub(super) fn text(forecast: &FaultForecast) -> String {

@@ -6,7 +6,7 @@ mod run;
 use std::time::Duration;
 
 use clap::{Args, Subcommand, ValueEnum};
-use pollux_api::{AbortFaults, AllowFaults, ChaosView, FaultKind, FaultView, InjectFault};
+use pollux_api::{AbortFaults, AllowFaults, ChaosView, FaultKind, FaultView, InjectFault, PermissionView};
 
 use super::{
     CliContext,
@@ -19,7 +19,7 @@ use super::{
 pub(crate) enum ChaosCommand {
     /// Inject a series of faults into a cluster, and report whether it survived.
     #[command(after_help = run::EXAMPLES)]
-    Run(run::ChaosRunArgs),
+    Run(pollux_chaos::options::ChaosRunOptions),
     /// Allow fault injection for a limited time. Without this permission no fault can be injected.
     #[command(after_help = ALLOW_HELP)]
     Allow(ChaosAllowArgs),
@@ -181,17 +181,13 @@ pub(crate) async fn run(context: &CliContext, verb: ChaosCommand) -> Result<(), 
 }
 
 fn text(view: &ChaosView) -> String {
-    let permission = view.permission.as_ref().map_or_else(
-        || "no faults".to_owned(),
-        |it| {
-            let (nodes, until) = (it.nodes.join(", "), format_time(it.until));
-            format!("{} more until {until}, on {nodes} ({})", it.left, it.operator)
-        },
-    );
-    let mut rows = vec![("allowed", permission)];
-    if let Some(it) = &view.permission {
-        rows.push(("kinds", it.faults.iter().copied().map(fault_name).collect::<Vec<_>>().join(", ")));
-    }
+    let mut rows = match &view.permission {
+        None => vec![("allowed", "no faults".to_owned())],
+        Some(PermissionView { left, until, nodes, operator, faults, .. }) => vec![
+            ("allowed", format!("{left} more until {}, on {} ({operator})", format_time(*until), nodes.join(", "))),
+            ("kinds", faults.iter().copied().map(fault_name).collect::<Vec<_>>().join(", ")),
+        ],
+    };
     rows.push(("active", view.fault.as_ref().map_or_else(|| "none".to_owned(), describe_fault)));
     list(rows)
 }
@@ -218,8 +214,6 @@ fn effects() -> String {
 
 #[cfg(test)]
 mod tests {
-    use pollux_api::PermissionView;
-
     use super::*;
 
     #[test]

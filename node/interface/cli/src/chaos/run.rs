@@ -5,7 +5,6 @@ mod on_real_hosts;
 
 use std::path::Path;
 
-use clap::Args;
 use pollux_chaos::{
     judge::{
         record::ChaosRunRecord,
@@ -18,7 +17,7 @@ use pollux_chaos::{
 use pollux_wire::rpc_error_codes::error_chain;
 use serde_json::json;
 
-use super::super::{
+use crate::{
     CliContext,
     exit::{CliError, CliExit},
     output::{OutputFormat, emit, note, show},
@@ -37,15 +36,7 @@ The manual has the format of the files (docs/cli.md, \"A scenario of faults\") a
 
 The exit code is 0 for PASS, 11 for FAIL, and 12 for INCONCLUSIVE: no rule was broken, but too little was checked.";
 
-/// Arguments of `chaos run`.
-#[derive(Debug, Args)]
-pub(crate) struct ChaosRunArgs {
-    #[command(flatten)]
-    options: ChaosRunOptions,
-}
-
-pub(super) async fn run(context: &CliContext, verb: ChaosRunArgs) -> Result<(), CliError> {
-    let ChaosRunArgs { options } = verb;
+pub(super) async fn run(context: &CliContext, options: ChaosRunOptions) -> Result<(), CliError> {
     if options.lab { lab::run(context, options).await } else { on_real_hosts::run(context, options).await }
 }
 

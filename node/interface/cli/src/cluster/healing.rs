@@ -5,7 +5,7 @@ use std::time::Duration;
 use clap::Args;
 use pollux_api::{Balance, BalanceView, HealingView, SetHealing};
 
-use super::super::{
+use crate::{
     CliContext,
     exit::CliError,
     output::{format_time, note, show, table},
@@ -61,15 +61,10 @@ async fn set(context: &CliContext, request: &SetHealing) -> Result<(), CliError>
 }
 
 fn healing_text(view: &HealingView) -> String {
-    match (view.paused_until, view.despite_storm_until) {
-        (Some(until), _) => {
-            format!("automatic restart of VMs from unresponsive hosts is paused until {}\n", format_time(until))
-        }
+    match (view.paused_until.map(format_time), view.despite_storm_until.map(format_time)) {
+        (Some(until), _) => format!("automatic restart of VMs from unresponsive hosts is paused until {until}\n"),
         (None, Some(until)) => {
-            format!(
-                "until {} VMs of unresponsive hosts restart on other nodes, however many hosts are affected\n",
-                format_time(until)
-            )
+            format!("until {until} VMs of unresponsive hosts restart on other nodes, however many hosts are affected\n")
         }
         (None, None) => "VMs of unresponsive hosts restart on other nodes\n".to_owned(),
     }

@@ -10,7 +10,7 @@ use pollux_state_dir::{
     },
 };
 
-use super::super::{
+use crate::{
     CliContext,
     confirm::confirm,
     exit::CliError,
@@ -67,19 +67,14 @@ pub(crate) async fn run(context: &CliContext, verb: ClusterRecoverArgs) -> Resul
     show(context.format, &report, |report| recovery_text(report, &operator))
 }
 
-fn names(plan: &DisasterRecoveryPlan, fate: DisasterRecoveryRole) -> String {
-    plan.nodes_with(fate).collect::<Vec<_>>().join(", ")
+fn lost_nodes(plan: &DisasterRecoveryPlan) -> String {
+    plan.nodes_with(DisasterRecoveryRole::Lost).collect::<Vec<_>>().join(", ")
 }
 
 fn plan_text(plan: &DisasterRecoveryPlan) -> String {
-    let mut text = format!(
-        "{} has the cluster state up to {} ({} ago): entry {} of term {}\n\n",
-        plan.node,
-        format_time(plan.until),
-        age(now_ms(), plan.until),
-        plan.index,
-        plan.term
-    );
+    let DisasterRecoveryPlan { node, index, term, until, .. } = plan;
+    let (time, age) = (format_time(*until), age(now_ms(), *until));
+    let mut text = format!("{node} has the cluster state up to {time} ({age} ago): entry {index} of term {term}\n\n");
     let rows = plan.nodes.iter().map(|node| {
         let seen = match node {
             _ if node.fate == DisasterRecoveryRole::Founder => "this host",
@@ -115,7 +110,7 @@ fn plan_text(plan: &DisasterRecoveryPlan) -> String {
             "next: start the daemons of the surviving nodes: they are a majority, so there is nothing to recover\n",
         );
     } else {
-        let lost = names(plan, DisasterRecoveryRole::Lost);
+        let lost = lost_nodes(plan);
         text.push_str(&format!(
             "next: bring {lost} back. If that is impossible: power them OFF, then `pollux cluster recover --lost {} \
              --operator YOU`\n",
@@ -131,7 +126,7 @@ fn warning(plan: &DisasterRecoveryPlan) -> String {
          OFF.\nIf they are not, they continue as the old cluster, and its VMs run TWICE.",
         plan.node,
         format_time(plan.until),
-        names(plan, DisasterRecoveryRole::Lost)
+        lost_nodes(plan)
     )
 }
 
@@ -159,12 +154,10 @@ fn recovery_text(report: &DisasterRecoveryReport, operator: &str) -> String {
 }
 
 fn take_text(report: &SurvivorRejoinReport) -> String {
+    let (node, founder, former) = (&report.node, &report.founder, report.former.display());
+    let (when, verb) = if report.running { (" as of its next start", "restart") } else { ("", "start") };
     format!(
-        "{} belongs to the cluster recovered by {}{}; its old log is in {}\nnext: `systemctl {} pollux`\n",
-        report.node,
-        report.founder,
-        if report.running { " as of its next start" } else { "" },
-        report.former.display(),
-        if report.running { "restart" } else { "start" }
+        "{node} belongs to the cluster recovered by {founder}{when}; its old log is in {former}\n\
+         next: `systemctl {verb} pollux`\n"
     )
 }

@@ -8,12 +8,10 @@ use std::{
 
 use pollux_lab::Lab;
 
-use super::{
-    super::{
-        exit::CliError,
-        output::{OutputFormat, show},
-    },
-    LabNodeArgs,
+use super::LabNodeArgs;
+use crate::{
+    exit::CliError,
+    output::{OutputFormat, show},
 };
 
 pub(super) const EXAMPLES: &str = "\

@@ -63,12 +63,12 @@ pub(super) fn text(status: &LabStatus, program: &str, guest: Option<&Path>) -> S
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use pollux_lab::{LabDaemonState, LabNodeStatus};
 
     use super::*;
 
-    fn lab(name: &str, nodes: u8) -> LabStatus {
+    pub(in crate::lab) fn lab(name: &str, nodes: u8) -> LabStatus {
         let node = |number: u8| LabNodeStatus {
             name: format!("n{number}"),
             address: format!("10.77.0.{number}:7700").parse().unwrap(),

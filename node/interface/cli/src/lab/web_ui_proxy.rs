@@ -55,10 +55,8 @@ struct LabWebUiLogin {
     key: String,
 }
 
-pub(super) async fn run(
-    format: OutputFormat,
-    LabWebProxyArgs { lab: LabNameArgs { name }, port }: LabWebProxyArgs,
-) -> Result<(), CliError> {
+pub(super) async fn run(format: OutputFormat, verb: LabWebProxyArgs) -> Result<(), CliError> {
+    let (name, port) = (verb.lab.name, verb.port);
     let failed =
         |error| CliError::new(CliExit::Failed, format!("cannot serve the web UI on 127.0.0.1:{port}: {error}"));
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await;
@@ -118,9 +116,8 @@ async fn add_pools(lab: &Lab, client: &Client) -> Result<(), CliError> {
         let path = node.dir.join(POOL_DIR);
         fs::create_dir_all(&path)
             .map_err(|error| CliError::new(CliExit::Failed, format!("cannot create {}: {error}", path.display())))?;
-        client
-            .add_pool(&AddPool { name: POOL.into(), path: path.display().to_string(), node: Some(node.name) })
-            .await?;
+        let request = AddPool { name: POOL.into(), path: path.display().to_string(), node: Some(node.name) };
+        client.add_pool(&request).await?;
     }
     Ok(())
 }

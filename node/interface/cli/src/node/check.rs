@@ -6,7 +6,7 @@ use clap::Args;
 use pollux_api::{CheckState, CheckView};
 use pollux_state_dir::DEFAULT_DIR;
 
-use super::super::{
+use crate::{
     CliContext,
     exit::{CliError, CliExit},
     output::{show, table},
@@ -40,11 +40,8 @@ pub(crate) async fn run(context: &CliContext, verb: NodeCheckArgs) -> Result<(),
     let found = if verb.witness {
         context.daemon.check_witness(&verb.dir)
     } else {
-        context
-            .daemon
-            .check(&verb.qemu, &verb.firmware)
-            .await
-            .map_err(|error| CliError::new(CliExit::Internal, format!("cannot check this host: {error}")))?
+        let checked = context.daemon.check(&verb.qemu, &verb.firmware).await;
+        checked.map_err(|error| CliError::cannot("check this host", error))?
     };
     show(context.format, &found, |found| text(found))?;
     let missing: Vec<&str> =
@@ -52,10 +49,8 @@ pub(crate) async fn run(context: &CliContext, verb: NodeCheckArgs) -> Result<(),
     if missing.is_empty() {
         return Ok(());
     }
-    Err(CliError::new(
-        CliExit::Conflict,
-        format!("this host does not meet the requirements of a node; missing: {}", missing.join(", ")),
-    ))
+    let message = format!("this host does not meet the requirements of a node; missing: {}", missing.join(", "));
+    Err(CliError::new(CliExit::Conflict, message))
 }
 
 fn text(found: &[CheckView]) -> String {

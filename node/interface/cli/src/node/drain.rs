@@ -5,7 +5,7 @@ use std::time::Duration;
 use clap::Args;
 use pollux_api::{ApiError, DrainNode, DrainPlan, ErrorCode, OperationResult};
 
-use super::super::{
+use crate::{
     CliContext,
     exit::CliError,
     follow::{follow, report_result, success_text},
@@ -49,22 +49,18 @@ pub(crate) struct DrainArgs {
 pub(crate) async fn run(context: &CliContext, verb: DrainArgs) -> Result<(), CliError> {
     let (client, name) = (&context.client, &verb.name);
     if verb.dry_run {
-        let plan = match client.drain_plan(name).await {
-            Ok(plan) => plan,
-            Err(error) => return Err(suggest::for_node(client, name, error).await),
-        };
+        let plan = suggest::or_similar_node(client, name, client.drain_plan(name).await).await?;
         show(context.format, &plan, plan_text)?;
         let stays = plan.steps.iter().filter(|step| step.why_not.is_some()).count();
-        return if plan.fits {
-            Ok(())
-        } else {
-            let what = format!("{stays} of the {} VMs on {name} cannot leave it now", plan.steps.len());
-            let todo = match plan.todo.as_str() {
-                "" => "resolve the blockers above, or stop those VMs; nothing was started",
-                todo => todo,
-            };
-            Err(ApiError::new(ErrorCode::MigrationBlocked, what).node(&verb.name).todo(todo).into())
+        if plan.fits {
+            return Ok(());
+        }
+        let what = format!("{stays} of the {} VMs on {name} cannot leave it now", plan.steps.len());
+        let todo = match plan.todo.as_str() {
+            "" => "resolve the blockers above, or stop those VMs; nothing was started",
+            todo => todo,
         };
+        return Err(ApiError::new(ErrorCode::MigrationBlocked, what).node(&verb.name).todo(todo).into());
     }
     let within_s = verb.deadline.map(|time| time.as_secs().max(1));
     let request = DrainNode { reason: verb.reason.clone(), within_s, without: verb.without.clone() };
@@ -72,10 +68,7 @@ pub(crate) async fn run(context: &CliContext, verb: DrainArgs) -> Result<(), Cli
     let is_watched = !verb.detach && context.format == OutputFormat::Table;
     let plan = if is_watched { client.drain_plan(name).await.ok() } else { None };
     let paired = if is_watched { Some(LockstepVmsBeforeCommand::capture(context).await) } else { None };
-    let node = match client.drain_node(name, &request).await {
-        Ok(node) => node,
-        Err(error) => return Err(suggest::for_node(client, name, error).await),
-    };
+    let node = suggest::or_similar_node(client, name, client.drain_node(name, &request).await).await?;
     let Some(drain) = node.drain.as_ref().filter(|_| !verb.detach) else {
         return show(context.format, &node, |node| format!("{} is being drained\n", node.name));
     };
@@ -86,7 +79,7 @@ pub(crate) async fn run(context: &CliContext, verb: DrainArgs) -> Result<(), Cli
     }
     if end.result == Some(OperationResult::Succeeded) {
         let node = client.node(name).await?;
-        return show(context.format, &node, |_| success_text(&end).unwrap_or_default());
+        return show(context.format, &node, |_| success_text(&end));
     }
     report_result(context.format, &end)
 }

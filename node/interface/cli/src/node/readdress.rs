@@ -5,10 +5,10 @@ use std::{collections::BTreeMap, net::SocketAddr, path::PathBuf};
 use clap::Args;
 use pollux_state_dir::{
     DEFAULT_DIR,
-    readdress::{ReaddressError, readdress},
+    readdress::{ReaddressError, ReaddressReport, readdress},
 };
 
-use super::super::{
+use crate::{
     exit::{CliError, CliExit},
     output::{OutputFormat, show},
 };
@@ -51,12 +51,7 @@ pub(crate) fn run(format: OutputFormat, verb: ReaddressArgs) -> Result<(), CliEr
         };
         CliError::from_error(exit, &error)
     })?;
-    show(format, &report, |report| {
-        format!(
-            "the node in {} will listen on {} from its next start; its address was {}\n",
-            report.dir.display(),
-            report.listen,
-            report.before
-        )
+    show(format, &report, |ReaddressReport { dir, listen, before, .. }| {
+        format!("the node in {} will listen on {listen} from its next start; its address was {before}\n", dir.display())
     })
 }

@@ -1,18 +1,16 @@
 //! `pollux node remove`: removes a node permanently.
 
-use std::collections::BTreeMap;
-
 use clap::Args;
 use pollux_api::{ApiError, ErrorCode, Health, Lost, NodeView, Phase, RemoveNode, RemovedView, VmView, VolumeView};
 
-use super::super::{
+use crate::{
     CliContext,
     confirm::confirm,
     exit::CliError,
     output::{list, show},
     suggest,
+    volume::redundancy_warnings::{VolumeReplicaChange, warn_of_each},
 };
-use crate::volume::redundancy_warnings::{VolumeReplicaChange, warn_of_each};
 
 pub(crate) const LONG_HELP: &str = "Remove a node from the cluster permanently.
 
@@ -56,22 +54,13 @@ pub(crate) struct NodeRemoveArgs {
 
 pub(crate) async fn run(context: &CliContext, verb: NodeRemoveArgs) -> Result<(), CliError> {
     let client = &context.client;
-    let node = match client.node(&verb.name).await {
-        Ok(node) => node,
-        Err(error) => return Err(suggest::for_node(client, &verb.name, error).await),
-    };
+    let node = suggest::or_similar_node(client, &verb.name, client.node(&verb.name).await).await?;
     let mut vms = client.vms().await?;
     vms.retain(|vm| vm.node.as_ref() == Some(&node.name));
-    let lost = match verb.operator.filter(|_| verb.lost) {
-        Some(operator) => {
-            let seen: BTreeMap<String, u64> = vms.iter().map(|vm| (vm.name.clone(), vm.generation)).collect();
-            Some(Lost { operator, vms: seen, give_up_data: verb.give_up_data })
-        }
-        None => None,
-    };
-    if let Some(refusal) = precheck(&node, &vms, lost.is_some()) {
-        return Err(refusal);
-    }
+    let seen = vms.iter().map(|vm| (vm.name.clone(), vm.generation)).collect();
+    let operator = verb.operator.filter(|_| verb.lost);
+    let lost = operator.map(|operator| Lost { operator, vms: seen, give_up_data: verb.give_up_data });
+    precheck(&node, &vms, lost.is_some())?;
     let is_there = |volume: &VolumeView| volume.replicas.iter().any(|replica| replica.node == node.name);
     warn_of_each(client, is_there, VolumeReplicaChange::Remove(&node.name)).await;
     if !verb.yes {
@@ -88,15 +77,15 @@ pub(crate) async fn run(context: &CliContext, verb: NodeRemoveArgs) -> Result<()
 }
 
 /// Refuses a request that must fail, before the confirmation.
-fn precheck(node: &NodeView, vms: &[VmView], lost: bool) -> Option<CliError> {
+fn precheck(node: &NodeView, vms: &[VmView], lost: bool) -> Result<(), ApiError> {
     let name = &node.name;
     if lost && matches!(node.health, Health::Alive | Health::Suspect) {
         let why = format!("node {name} is not lost: its daemon still sends heartbeats");
         let todo = if vms.is_empty() { "remove it without --lost" } else { "migrate its VMs away, or stop them" };
-        return Some(ApiError::new(ErrorCode::InvalidNodeState, why).node(&node.name).todo(todo).into());
+        return Err(ApiError::new(ErrorCode::InvalidNodeState, why).node(&node.name).todo(todo));
     }
     if lost || vms.is_empty() {
-        return None;
+        return Ok(());
     }
     let why = format!("node {name} still owns {}", names(vms));
     let todo = match node.health {
@@ -108,7 +97,7 @@ fn precheck(node: &NodeView, vms: &[VmView], lost: bool) -> Option<CliError> {
              (read its --help first)"
         ),
     };
-    Some(ApiError::new(ErrorCode::NodeInUse, why).node(&node.name).todo(todo).into())
+    Err(ApiError::new(ErrorCode::NodeInUse, why).node(&node.name).todo(todo))
 }
 
 fn warning(node: &NodeView, vms: &[VmView], lost: bool) -> String {
@@ -149,40 +138,23 @@ fn names(vms: &[VmView]) -> String {
 }
 
 fn removal_text(view: &RemovedView) -> String {
-    let some = |names: &[String]| if names.is_empty() { "nothing".to_owned() } else { names.join(", ") };
-    let mut rows = vec![("removed", format!("{} (number {}); its identity cannot be used again", view.node, view.id))];
-    if !view.released.is_empty() {
-        rows.push(("released", some(&view.released)));
-    }
-    if !view.taken_back.is_empty() {
-        rows.push(("continue at source", some(&view.taken_back)));
-    }
-    if !view.inherited.is_empty() {
-        rows.push(("new home", format!("{}: {}", view.heir, view.inherited.join(", "))));
-    }
-    if !view.poorer.is_empty() {
-        rows.push(("fewer replicas", some(&view.poorer)));
-    }
-    if !view.older.is_empty() {
-        rows.push(("older copies", some(&view.older)));
-    }
-    if !view.deleted_volumes.is_empty() {
-        rows.push(("deleted volumes", some(&view.deleted_volumes)));
-    }
-    if !view.deleted_vms.is_empty() {
-        rows.push(("deleted VMs", some(&view.deleted_vms)));
-    }
-    if !view.new_firmware.is_empty() {
-        rows.push(("new UEFI variables", some(&view.new_firmware)));
-    }
-    if !view.new_tpm.is_empty() {
-        rows.push(("new TPM, without its keys", some(&view.new_tpm)));
-    }
-    let mut text = list(rows);
+    let inherited = view.inherited.join(", ");
+    let rows = [
+        ("removed", format!("{} (number {}); its identity cannot be used again", view.node, view.id)),
+        ("released", view.released.join(", ")),
+        ("continue at source", view.taken_back.join(", ")),
+        ("new home", if inherited.is_empty() { inherited } else { format!("{}: {inherited}", view.heir) }),
+        ("fewer replicas", view.poorer.join(", ")),
+        ("older copies", view.older.join(", ")),
+        ("deleted volumes", view.deleted_volumes.join(", ")),
+        ("deleted VMs", view.deleted_vms.join(", ")),
+        ("new UEFI variables", view.new_firmware.join(", ")),
+        ("new TPM, without its keys", view.new_tpm.join(", ")),
+    ];
+    let mut text = list(rows.into_iter().filter(|(_, value)| !value.is_empty()));
     if let Some(first) = view.poorer.first() {
-        text.push_str(&format!(
-            "next: add a replica to each of those volumes: `pollux volume replica add {first} NODE:POOL`\n"
-        ));
+        text +=
+            &format!("next: add a replica to each of those volumes: `pollux volume replica add {first} NODE:POOL`\n");
     }
     if let Some(first) = view.released.first() {
         text.push_str(&format!(

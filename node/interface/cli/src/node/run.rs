@@ -5,10 +5,8 @@ use std::{net::SocketAddr, ops::RangeInclusive, path::PathBuf, time::Duration};
 use clap::Args;
 use pollux_state_dir::DEFAULT_DIR;
 
-use super::{
-    super::{bandwidth_arg::rate, exit::CliError},
-    check::{DEFAULT_FIRMWARE, DEFAULT_QEMU},
-};
+use super::check::{DEFAULT_FIRMWARE, DEFAULT_QEMU};
+use crate::{bandwidth_arg::rate, exit::CliError};
 
 /// Format of the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, clap::ValueEnum)]
@@ -91,14 +89,8 @@ pub struct NodeRunArgs {
 pub struct HttpsListenAddress(pub Option<SocketAddr>);
 
 fn web(text: &str) -> Result<HttpsListenAddress, CliError> {
-    match text {
-        "off" | "no" | "" => Ok(HttpsListenAddress(None)),
-        _ => text
-            .parse()
-            .map(Some)
-            .map(HttpsListenAddress)
-            .map_err(|_| CliError::usage("give an address such as 192.0.2.11:7443, or off")),
-    }
+    let address = (!matches!(text, "off" | "no" | "")).then(|| text.parse()).transpose();
+    address.map(HttpsListenAddress).map_err(|_| CliError::usage("give an address such as 192.0.2.11:7443, or off"))
 }
 
 /// Name of one directory in the cgroup hierarchy.

@@ -1,7 +1,5 @@
 //! Tables without borders, fitted to the terminal.
 
-use std::io::{self, IsTerminal};
-
 use comfy_table::{CellAlignment, ContentArrangement, Table, presets};
 
 /// Narrowest terminal that tables are fitted to, in columns.
@@ -25,10 +23,7 @@ pub(crate) fn list(rows: impl IntoIterator<Item = (&'static str, String)>) -> St
 
 /// The columns of the terminal on standard output; nothing is fitted when there is none.
 fn width() -> Option<u16> {
-    io::stdout()
-        .is_terminal()
-        .then(|| rustix::termios::tcgetwinsize(io::stdout()).ok())?
-        .map(|size| size.ws_col.max(WIDTH_MIN))
+    rustix::termios::tcgetwinsize(std::io::stdout()).ok().map(|size| size.ws_col.max(WIDTH_MIN))
 }
 
 /// Wraps cells so that the rows fit `width`, shrinking the widest column first. Words are never split, since a split
@@ -93,33 +88,23 @@ fn render(head: Option<&[String]>, right: &[usize], mut rows: Vec<Vec<String>>, 
             column.set_cell_alignment(CellAlignment::Right);
         }
     }
-    table.lines().fold(String::new(), |mut text, line| {
-        text.push_str(line.trim_end());
-        text.push('\n');
-        text
-    })
+    table.lines().map(|line| format!("{}\n", line.trim_end())).collect()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn rows() -> Vec<Vec<String>> {
-        vec![
-            vec!["web".into(), "7".into(), "running".into()],
-            vec!["database".into(), "12".into(), String::new()],
-            vec![
-                "c".into(),
-                "1".into(),
-                "stopped: the guest switched itself off and said nothing more about it".into(),
-            ],
-        ]
+    fn vm_table(width: Option<u16>) -> String {
+        let long = "stopped: the guest switched itself off and said nothing more about it";
+        let rows = [["web", "7", "running"], ["database", "12", ""], ["c", "1", long]];
+        let rows = rows.iter().map(|row| row.map(str::to_owned).to_vec()).collect();
+        render(Some(&["NAME", "GEN", "STATE"].map(str::to_owned)), &[1], rows, width)
     }
 
     #[test]
     fn a_table_is_aligned_and_has_no_borders_and_no_holes() {
-        let head = ["NAME".to_owned(), "GEN".to_owned(), "STATE".to_owned()];
-        insta::assert_snapshot!(render(Some(&head), &[1], rows(), None), @r"
+        insta::assert_snapshot!(vm_table(None), @r"
         NAME      GEN  STATE
         web         7  running
         database   12  -
@@ -129,8 +114,7 @@ mod tests {
 
     #[test]
     fn a_table_fits_a_narrow_terminal() {
-        let head = ["NAME".to_owned(), "GEN".to_owned(), "STATE".to_owned()];
-        let text = render(Some(&head), &[1], rows(), Some(WIDTH_MIN));
+        let text = vm_table(Some(WIDTH_MIN));
         assert!(text.lines().all(|line| line.chars().count() <= usize::from(WIDTH_MIN)), "{text}");
         assert!(text.contains("nothing more"), "{text}");
     }

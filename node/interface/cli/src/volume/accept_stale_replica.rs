@@ -3,7 +3,7 @@
 use clap::Args;
 use pollux_api::{AcceptReplica, ApiError, ErrorCode, ReplicaView, VolumeView};
 
-use super::super::{
+use crate::{
     CliContext,
     confirm::confirm,
     exit::CliError,
@@ -36,19 +36,14 @@ pub(crate) struct AcceptStaleReplicaArgs {
 
 pub(crate) async fn run(context: &CliContext, verb: AcceptStaleReplicaArgs) -> Result<(), CliError> {
     let client = &context.client;
-    let volume = match client.volume(&verb.name).await {
-        Ok(volume) => volume,
-        Err(error) => return Err(suggest::for_volume(client, &verb.name, error).await),
-    };
+    let volume = suggest::or_similar_volume(client, &verb.name, client.volume(&verb.name).await).await?;
     let Some(copy) = volume.replicas.iter().find(|replica| replica.place == verb.from) else {
-        return Err(ApiError::new(
-            ErrorCode::ReplicaNotFound,
-            format!("volume {} has no replica in {}", volume.name, verb.from),
-        )
-        .volume(&volume.name)
-        .pool(&verb.from)
-        .todo(format!("`pollux volume show {}` lists its replicas", volume.name))
-        .into());
+        let message = format!("volume {} has no replica in {}", volume.name, verb.from);
+        return Err(ApiError::new(ErrorCode::ReplicaNotFound, message)
+            .volume(&volume.name)
+            .pool(&verb.from)
+            .todo(format!("`pollux volume show {}` lists its replicas", volume.name))
+            .into());
     };
     let later = volume.replicas.iter().filter(|other| !other.in_sync && other.lacks_since > copy.lacks_since);
     if let Some(later) = later.max_by_key(|other| other.lacks_since) {
@@ -61,12 +56,8 @@ pub(crate) async fn run(context: &CliContext, verb: AcceptStaleReplicaArgs) -> R
     if !verb.yes {
         confirm(&warning(&volume, copy, now_ms()), "volume", &volume.name, "once the others are permanently lost")?;
     }
-    let request = AcceptReplica {
-        from: verb.from,
-        operator: verb.operator,
-        generation: volume.generation,
-        version: volume.version,
-    };
+    let VolumeView { generation, version, .. } = volume;
+    let request = AcceptReplica { from: verb.from, operator: verb.operator, generation, version };
     let volume = client.accept_replica(&verb.name, &request).await?;
     show(context.format, &volume, |volume| {
         format!(

@@ -12,17 +12,15 @@ use pollux_api::{
 };
 use pollux_http::client::{Client, ETagged};
 
-use super::{
-    super::{
-        CliContext,
-        exit::{CliError, CliExit},
-        output::{bytes, show},
-        polling::unless_interrupted,
-        pool_selection,
-        remote::upload_if_remote,
-        suggest,
-    },
-    progress::{VolumeJob, wait_for_job},
+use super::progress::{Polled, VolumeJob, wait_for_job};
+use crate::{
+    CliContext,
+    exit::{CliError, CliExit},
+    output::{bytes, show},
+    polling::unless_interrupted,
+    pool_selection,
+    remote::upload_if_remote,
+    suggest,
 };
 
 pub(super) const EXAMPLES: &str = "Examples:
@@ -118,19 +116,13 @@ pub(super) async fn import(context: &CliContext, verb: ImportVolumeArgs) -> Resu
     for file in &verb.changes {
         changes.push(upload_if_remote(client, absolute(file)?).await?);
     }
-    let request = ImportVolume {
-        path,
-        format: verb.format,
-        changes,
-        pools,
-        size_bytes: verb.size,
-        bytes_max: verb.max_size.unwrap_or(IMPORT_BYTES_MAX_DEFAULT),
-    };
+    let bytes_max = verb.max_size.unwrap_or(IMPORT_BYTES_MAX_DEFAULT);
+    let request = ImportVolume { path, format: verb.format, changes, pools, size_bytes: verb.size, bytes_max };
     let started = match client.import_volume(&verb.name, &request).await {
         Ok(transfer) => transfer,
         Err(error) => return Err(suggest::for_pools(client, &request.pools, error).await),
     };
-    finish(context, started, verb.detach, result_text).await
+    finish(context, started, verb.detach, None).await
 }
 
 pub(super) async fn export(context: &CliContext, verb: ExportVolumeArgs) -> Result<(), CliError> {
@@ -140,20 +132,9 @@ pub(super) async fn export(context: &CliContext, verb: ExportVolumeArgs) -> Resu
             .todo("give an absolute path there"));
     }
     let request = ExportVolume { path: absolute(&verb.to)?, format: verb.format, since: verb.since.clone() };
-    let started = match client.export_volume(&verb.name, &request).await {
-        Ok(transfer) => transfer,
-        Err(error) => return Err(suggest::for_volume(client, &verb.name, error).await),
-    };
-    finish(context, started, verb.detach, |end| match &verb.since {
-        Some(since) if end.ended() => format!(
-            "{} holds what changed on volume {} since {since}, and is compared: {}\n",
-            end.path,
-            end.volume,
-            bytes(end.written_bytes)
-        ),
-        Some(_) | None => result_text(end),
-    })
-    .await
+    let started = client.export_volume(&verb.name, &request).await;
+    let started = suggest::or_similar_volume(client, &verb.name, started).await?;
+    finish(context, started, verb.detach, verb.since.as_deref()).await
 }
 
 pub(crate) fn absolute(path: &Path) -> Result<String, CliError> {
@@ -163,13 +144,8 @@ pub(crate) fn absolute(path: &Path) -> Result<String, CliError> {
     text.ok_or_else(|| CliError::usage(format!("{} is not UTF-8; choose another path", absolute.display())))
 }
 
-async fn finish(
-    context: &CliContext,
-    started: TransferView,
-    detach: bool,
-    text: impl FnOnce(&TransferView) -> String,
-) -> Result<(), CliError> {
-    let end = if detach { started } else { follow(&context.client, started).await? };
+async fn finish(context: &CliContext, first: TransferView, detach: bool, since: Option<&str>) -> Result<(), CliError> {
+    let end = if detach { first } else { follow(&context.client, first).await? };
     if let Some(error) = end.error.clone() {
         if error.kind == ErrorKind::Unknown {
             return Err(error.into());
@@ -180,24 +156,20 @@ async fn finish(
         };
         return Err(CliError::wrap(CliExit::Failed, what, error));
     }
-    show(context.format, &end, text)
+    show(context.format, &end, |end| result_text(end, since))
 }
 
-fn result_text(end: &TransferView) -> String {
-    match (end.kind, end.ended()) {
-        (TransferKind::Import, true) => format!(
-            "volume {} is imported from {} and compared; {} of data, the rest is holes\n",
-            end.volume,
-            end.path,
-            bytes(end.written_bytes)
-        ),
-        (TransferKind::Export, true) => format!(
-            "{} is exported from volume {} and compared; {} of data, the rest is holes\n",
-            end.path,
-            end.volume,
-            bytes(end.written_bytes)
-        ),
-        (_, false) => format!("it continues in the background; see `pollux volume show {}`\n", end.volume),
+/// `since`: the base snapshot of an incremental export.
+fn result_text(end: &TransferView, since: Option<&str>) -> String {
+    let (volume, path, written) = (&end.volume, &end.path, bytes(end.written_bytes));
+    let data = format!("{written} of data, the rest is holes");
+    match (end.kind, since) {
+        _ if !end.ended() => format!("it continues in the background; see `pollux volume show {volume}`\n"),
+        (_, Some(since)) => {
+            format!("{path} holds what changed on volume {volume} since {since}, and is compared: {written}\n")
+        }
+        (TransferKind::Import, None) => format!("volume {volume} is imported from {path} and compared; {data}\n"),
+        (TransferKind::Export, None) => format!("{path} is exported from volume {volume} and compared; {data}\n"),
     }
 }
 
@@ -238,18 +210,12 @@ impl VolumeJob for TransferView {
         format!("{from} -> {to}: {}{done}", self.phase)
     }
 
-    async fn poll_status(
-        &self,
-        client: &Client,
-        seen: Option<&ETagged<Self>>,
-        wait: Duration,
-    ) -> Result<ETagged<Self>, ApiError> {
+    async fn poll_status(&self, client: &Client, seen: Option<&ETagged<Self>>, wait: Duration) -> Polled<Self> {
         let now = client.transfer_after(&self.id.to_string(), seen, wait).await?;
         // Each daemon counts from 1, and another one may have answered.
         let is_same = (now.view.started, &now.view.volume) == (self.started, &self.volume);
-        is_same
-            .then_some(now)
-            .ok_or_else(|| ApiError::new(ErrorCode::OperationNotFound, "the daemon that ran it no longer responds"))
+        let lost = || ApiError::new(ErrorCode::OperationNotFound, "the daemon that ran it no longer responds");
+        is_same.then_some(now).ok_or_else(lost)
     }
 
     /// A daemon restart aborts and forgets the transfer.

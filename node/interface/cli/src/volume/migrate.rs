@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use clap::Args;
-use pollux_api::{ApiError, CopyView, ErrorKind, MoveVolume, OperationResult, OperationView, VolumeView};
+use pollux_api::{ApiError, ErrorKind, MoveVolume, OperationResult, OperationView, VolumeView};
 use pollux_http::client::Client;
 
 use super::redundancy_warnings::{self, VolumeReplicaChange};
@@ -83,34 +83,23 @@ pub(super) async fn run(context: &CliContext, verb: MoveVolumeArgs) -> Result<()
             .todo("its replicas have not moved"));
     }
     show(context.format, &end, |end| {
-        let (from, to) = (&end.from, &end.to);
-        match end.ended {
-            Some(at) => format!(
-                "volume {} has migrated from {from} to {to} in {}{}\n",
-                end.vm,
-                format_ms(at.saturating_sub(end.started)),
-                cost(end)
-            ),
+        let (volume, from, to, id) = (&end.vm, &end.from, &end.to, short(&end.id));
+        match end.ended.map(|at| format_ms(at.saturating_sub(end.started))) {
+            Some(took) => format!("volume {volume} has migrated from {from} to {to} in {took}{}\n", cost(end)),
             None if keep_ms > 0 => format!(
-                "volume {} is copied to {to} and compared; {from} stays in sync for {}, and `pollux op cancel {}` \
-                 undoes the migration until then\n",
-                end.vm,
-                format_ms(keep_ms),
-                short(&end.id)
+                "volume {volume} is copied to {to} and compared; {from} stays in sync for {}, and `pollux op cancel \
+                 {id}` undoes the migration until then\n",
+                format_ms(keep_ms)
             ),
-            None => {
-                format!("volume {} is migrating from {from} to {to}; see `pollux op show {}`\n", end.vm, short(&end.id))
-            }
+            None => format!("volume {volume} is migrating from {from} to {to}; see `pollux op show {id}`\n"),
         }
     })
 }
 
 fn cost(end: &OperationView) -> String {
-    let report = |it: &CopyView| {
-        let (copied, copying, comparing) = (bytes(it.copied_bytes), format_ms(it.copy_ms), format_ms(it.compare_ms));
-        format!(": {copied} copied in {copying}, compared in {comparing}")
-    };
-    end.copy.as_ref().map(report).unwrap_or_default()
+    let Some(it) = &end.copy else { return String::new() };
+    let (copied, copying, comparing) = (bytes(it.copied_bytes), format_ms(it.copy_ms), format_ms(it.compare_ms));
+    format!(": {copied} copied in {copying}, compared in {comparing}")
 }
 
 /// Waits until the migration has ended, or is only retaining the old replica.

@@ -17,6 +17,7 @@ use pollux_api::{
     AddReplica, ApiError, AttachVolume, CreateVolume, DeleteVolume, ErrorCode, ErrorKind, GrowVolume, RenameVolume,
     SetVolume, VolumeHealth, VolumeView, size::size,
 };
+use pollux_http::client::Client;
 use pollux_state::limits::INITIAL_REPLICAS_MAX;
 
 pub(crate) use import_export::{absolute, follow, image_format};
@@ -26,7 +27,7 @@ use super::{
     CliContext,
     confirm::confirm,
     exit::CliError,
-    output::{bytes, note, now_ms, show},
+    output::{bytes, note, now_ms, pluralize, show},
     pool_selection,
     protection_loss::LockstepVmsBeforeCommand,
     suggest,
@@ -178,74 +179,58 @@ pub(crate) struct ReplicaArgs {
 
 pub(crate) async fn run(context: &CliContext, verb: VolumeCommand) -> Result<(), CliError> {
     let client = &context.client;
+    let print = |volume: &VolumeView, text: String| show(context.format, volume, |_| text);
     match verb {
         VolumeCommand::Create(verb) => create(context, verb).await,
         VolumeCommand::Import(verb) => import_export::import(context, verb).await,
         VolumeCommand::Export(verb) => import_export::export(context, verb).await,
         VolumeCommand::List => context.show_read(&client.volumes().await?, |volumes| view::volume_table(volumes)),
-        VolumeCommand::Show { name } => match client.volume(&name).await {
-            Ok(volume) => context.show_read(&volume, |volume| view::volume_details(volume, now_ms())),
-            Err(error) => Err(suggest::for_volume(client, &name, error).await),
-        },
+        VolumeCommand::Show { name } => {
+            let volume = suggest::or_similar_volume(client, &name, client.volume(&name).await).await?;
+            context.show_read(&volume, |volume| view::volume_details(volume, now_ms()))
+        }
         VolumeCommand::Grow(Grow { name, size }) => {
             let grown = client.grow_volume(&name, &GrowVolume { size_bytes: size }).await;
             grown.iter().flat_map(|volume| &volume.trouble).for_each(|why| note(&format!("warning: {why}")));
-            show_volume(context, &name, grown, |volume| {
-                format!("volume {} has grown to {}\n", volume.name, bytes(volume.size_bytes))
-            })
-            .await
+            let volume = suggest::or_similar_volume(client, &name, grown).await?;
+            print(&volume, format!("volume {} has grown to {}\n", volume.name, bytes(volume.size_bytes)))
         }
         VolumeCommand::Accept(verb) => accept_stale_replica::run(context, verb).await,
         VolumeCommand::Rename { name, new } => {
             let renamed = client.rename_volume(&name, &RenameVolume { name: new }).await;
-            show_volume(context, &name, renamed, |volume| format!("volume {name} is renamed to {}\n", volume.name))
-                .await
+            let volume = suggest::or_similar_volume(client, &name, renamed).await?;
+            print(&volume, format!("volume {name} is renamed to {}\n", volume.name))
         }
         VolumeCommand::Set { name, serial } => {
             let set = client.set_volume(&name, &SetVolume { serial }).await;
-            show_volume(context, &name, set, |volume| {
-                format!("volume {name} has the serial number {}\n", volume.serial)
-            })
-            .await
+            let volume = suggest::or_similar_volume(client, &name, set).await?;
+            print(&volume, format!("volume {name} has the serial number {}\n", volume.serial))
         }
         VolumeCommand::Delete { name, yes } => delete(context, &name, yes).await,
         VolumeCommand::Attach(Attach { name, vm, boot }) => {
             redundancy_warnings::warn(client, &name, redundancy_warnings::VolumeReplicaChange::Attach(&vm)).await;
             let request = AttachVolume { vm, boot };
-            match client.attach_volume(&name, &request).await {
+            let volume = match client.attach_volume(&name, &request).await {
                 // Either name may be the one that does not exist.
                 Err(error) if error.kind == ErrorKind::NotFound && client.volume(&name).await.is_ok() => {
-                    Err(suggest::for_vm(client, &request.vm, error).await)
+                    return Err(suggest::for_vm(client, &request.vm, error).await);
                 }
-                attached => {
-                    show_volume(context, &name, attached, |volume| {
-                        format!(
-                            "volume {} is attached to VM {}; in the guest it is /dev/disk/by-id/virtio-{}\n",
-                            volume.name,
-                            request.vm,
-                            view::serial(volume)
-                        )
-                    })
-                    .await
-                }
-            }
+                attached => suggest::or_similar_volume(client, &name, attached).await?,
+            };
+            let device = format!("/dev/disk/by-id/virtio-{}", view::serial(&volume));
+            print(&volume, format!("volume {name} is attached to VM {}; in the guest it is {device}\n", request.vm))
         }
         VolumeCommand::Detach { name } => {
-            let detached = client.detach_volume(&name).await;
-            show_volume(context, &name, detached, |volume| format!("volume {} is detached\n", volume.name)).await
+            let volume = suggest::or_similar_volume(client, &name, client.detach_volume(&name).await).await?;
+            print(&volume, format!("volume {} is detached\n", volume.name))
         }
         VolumeCommand::Move(verb) => migrate::run(context, verb).await,
         VolumeCommand::Verify(verb) => verify::run(context, verb).await,
         VolumeCommand::Replica(Replica::Add(ReplicaArgs { name, pool })) => {
             let added = client.add_replica(&name, &AddReplica { pool: pool.clone() }).await;
-            show_volume_with_pool(context, &name, &pool, added, |volume| {
-                format!(
-                    "volume {0} gets a replica in {pool}; see the progress of the copy with `pollux volume \
-                     show {0}`\n",
-                    volume.name
-                )
-            })
-            .await
+            let volume = or_similar_volume_or_pool(client, &name, &pool, added).await?;
+            let next = format!("see the progress of the copy with `pollux volume show {name}`");
+            print(&volume, format!("volume {name} gets a replica in {pool}; {next}\n"))
         }
         VolumeCommand::Replica(Replica::Remove(ReplicaArgs { name, pool })) => {
             redundancy_warnings::warn(client, &name, redundancy_warnings::VolumeReplicaChange::Remove(&pool)).await;
@@ -253,21 +238,18 @@ pub(crate) async fn run(context: &CliContext, verb: VolumeCommand) -> Result<(),
             replace_secondary::before_replica_removal(client, &name, &pool).await?;
             let removed = client.remove_replica(&name, &pool).await;
             paired.warn_of_losses(context).await;
-            show_volume_with_pool(context, &name, &pool, removed, |volume| {
-                format!("the replica of volume {} in {pool} is removed; {} left\n", volume.name, volume.replicas.len())
-            })
-            .await
+            let volume = or_similar_volume_or_pool(client, &name, &pool, removed).await?;
+            let left = volume.replicas.len();
+            print(&volume, format!("the replica of volume {name} in {pool} is removed; {left} left\n"))
         }
     }
 }
 
 async fn create(context: &CliContext, verb: Create) -> Result<(), CliError> {
     let client = &context.client;
-    if verb.pools.len() > INITIAL_REPLICAS_MAX {
-        let why = format!(
-            "{} pools are given, and a new volume can have at most {INITIAL_REPLICAS_MAX} replicas",
-            verb.pools.len()
-        );
+    let count = verb.pools.len();
+    if count > INITIAL_REPLICAS_MAX {
+        let why = format!("{count} pools are given, and a new volume can have at most {INITIAL_REPLICAS_MAX} replicas");
         return Err(CliError::usage(why));
     }
     let pools = pool_selection::select_pools(client, &verb.pools).await?;
@@ -288,10 +270,7 @@ async fn create(context: &CliContext, verb: Create) -> Result<(), CliError> {
 
 async fn delete(context: &CliContext, name: &str, yes: bool) -> Result<(), CliError> {
     let client = &context.client;
-    let volume = match client.volume(name).await {
-        Ok(volume) => volume,
-        Err(error) => return Err(suggest::for_volume(client, name, error).await),
-    };
+    let volume = suggest::or_similar_volume(client, name, client.volume(name).await).await?;
     if let Some(vm) = &volume.vm {
         // A request that must fail is refused before the confirmation.
         let why = format!("volume {name} is attached to VM {vm}");
@@ -299,12 +278,9 @@ async fn delete(context: &CliContext, name: &str, yes: bool) -> Result<(), CliEr
         return Err(ApiError::new(ErrorCode::InvalidVolumeState, why).volume(name).vm(vm.as_str()).todo(todo).into());
     }
     if !yes {
-        let what = format!(
-            "Volume {name} ({}) and its data will be deleted, on {} replica{}. This cannot be undone.",
-            bytes(volume.size_bytes),
-            volume.replicas.len(),
-            if volume.replicas.len() == 1 { "" } else { "s" }
-        );
+        let (size, replicas) = (bytes(volume.size_bytes), pluralize(volume.replicas.len() as u64, "replica"));
+        let what =
+            format!("Volume {name} ({size}) and its data will be deleted, on {replicas}. This cannot be undone.");
         confirm(&what, "volume", name, "if you are sure")?;
     }
     let mut generation = volume.generation;
@@ -323,35 +299,22 @@ async fn delete(context: &CliContext, name: &str, yes: bool) -> Result<(), CliEr
             Ok(_) | Err(_) => break deleted,
         }
     };
-    show_volume(context, name, deleted, |volume| format!("volume {} is deleted\n", volume.name)).await
+    let deleted = suggest::or_similar_volume(client, name, deleted).await?;
+    show(context.format, &deleted, |volume| format!("volume {} is deleted\n", volume.name))
 }
 
-/// Prints the response to a request about volume `name`.
-async fn show_volume(
-    context: &CliContext,
-    name: &str,
-    response: Result<VolumeView, ApiError>,
-    text: impl FnOnce(&VolumeView) -> String,
-) -> Result<(), CliError> {
-    match response {
-        Ok(volume) => show(context.format, &volume, text),
-        Err(error) => Err(suggest::for_volume(&context.client, name, error).await),
-    }
-}
-
-/// The same for a request with a pool. The lists of names tell which of the two does not exist; the error's text may not.
-async fn show_volume_with_pool(
-    context: &CliContext,
+/// Passes on a response about a volume and a pool. The lists of names tell which of the two does not exist; the error's
+/// text may not.
+async fn or_similar_volume_or_pool(
+    client: &Client,
     name: &str,
     pool: &str,
     response: Result<VolumeView, ApiError>,
-    text: impl FnOnce(&VolumeView) -> String,
-) -> Result<(), CliError> {
-    let client = &context.client;
+) -> Result<VolumeView, CliError> {
     match response {
         Err(error) if error.kind == ErrorKind::NotFound && client.volume(name).await.is_ok() => {
             Err(suggest::for_pool(client, pool, error).await)
         }
-        response => show_volume(context, name, response, text).await,
+        response => suggest::or_similar_volume(client, name, response).await,
     }
 }

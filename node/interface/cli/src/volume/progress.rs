@@ -1,47 +1,41 @@
 //! Follows a volume job that one daemon runs and tracks: a transfer or a comparison. Shows a progress bar on a
 //! terminal, otherwise one line per phase.
 
-use std::{io::IsTerminal, time::Duration};
+use std::time::Duration;
 
-use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
+use indicatif::ProgressBar;
 use pollux_api::ApiError;
 use pollux_http::client::{Client, ETagged};
 
-use super::super::{
+use crate::{
     exit::CliError,
+    follow::terminal_bar,
     output::note,
     polling::{PollingTimeLimit, poll_until, record_view},
 };
 
+/// The response to a long poll.
+pub(super) type Polled<T> = Result<ETagged<T>, ApiError>;
+
 /// The API view of such a job.
 pub(super) trait VolumeJob: Clone {
-    /// True once the job has ended.
     fn is_finished(&self) -> bool;
-    /// Current phase.
     fn phase(&self) -> &str;
     /// Bytes done, and bytes in total.
     fn progress(&self) -> (u64, u64);
     /// A one-line summary.
     fn status_line(&self) -> String;
     /// Its next state: once it has changed, or after `wait`.
-    async fn poll_status(
-        &self,
-        client: &Client,
-        seen: Option<&ETagged<Self>>,
-        wait: Duration,
-    ) -> Result<ETagged<Self>, ApiError>;
+    async fn poll_status(&self, client: &Client, seen: Option<&ETagged<Self>>, wait: Duration) -> Polled<Self>;
     /// The error for a job that can no longer be followed.
     fn lost_error(&self, error: ApiError) -> CliError;
 }
 
 /// Waits for the job to end. An unresponsive daemon is retried for a while.
 pub(super) async fn wait_for_job<W: VolumeJob>(client: &Client, first: W) -> Result<W, CliError> {
-    let bar = std::io::stderr().is_terminal().then(bar);
+    let bar = terminal_bar("[{bar:24}] {wide_msg}", None);
     let (job, mut phase, mut seen) = (first.clone(), String::new(), None);
-    let poll = async |wait| {
-        let tagged = job.poll_status(client, seen.as_ref(), wait).await;
-        tagged.map(|tagged| record_view(&mut seen, tagged))
-    };
+    let poll = async |wait| job.poll_status(client, seen.as_ref(), wait).await.map(|it| record_view(&mut seen, it));
     let check = |now: &W| {
         match &bar {
             Some(bar) => {
@@ -57,19 +51,9 @@ pub(super) async fn wait_for_job<W: VolumeJob>(client: &Client, first: W) -> Res
         now.is_finished().then(|| now.clone())
     };
     let end = poll_until(first, PollingTimeLimit::Unlimited, poll, check).await;
-    if let Some(bar) = &bar {
-        bar.finish_and_clear();
-    }
+    bar.iter().for_each(ProgressBar::finish_and_clear);
     end.map_err(|failure| {
         let (last, error) = failure.into_parts();
         last.lost_error(error)
     })
-}
-
-fn bar() -> ProgressBar {
-    let bar = ProgressBar::with_draw_target(None, ProgressDrawTarget::stderr());
-    if let Ok(style) = ProgressStyle::with_template("[{bar:24}] {wide_msg}") {
-        bar.set_style(style.progress_chars("=> "));
-    }
-    bar
 }

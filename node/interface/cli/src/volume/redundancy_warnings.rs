@@ -47,10 +47,8 @@ pub(crate) async fn warn_of_migration(client: &Client, name: &str, to: &str) {
     }
     let mut own = client.volumes().await.into_iter().flatten().filter(|volume| volume.vm.as_deref() == Some(name));
     if let Some(volume) = own.find(|volume| !volume.replicas.iter().any(|it| it.node == host && it.in_sync)) {
-        note(&format!(
-            "warning: VM {name} leaves lockstep for this migration: {host} does not have volume {} in sync",
-            volume.name
-        ));
+        let reason = format!("{host} does not have volume {} in sync", volume.name);
+        note(&format!("warning: VM {name} leaves lockstep for this migration: {reason}"));
     }
 }
 
@@ -85,12 +83,8 @@ async fn warning(
 }
 
 fn nodes<'a>(volume: &'a VolumeView, without: Option<&str>) -> Nodes<'a> {
-    volume
-        .replicas
-        .iter()
-        .filter(|it| without.is_none_or(|gone| gone != it.place && gone != it.node))
-        .map(|it| it.node.as_str())
-        .collect()
+    let kept = volume.replicas.iter().filter(|it| without.is_none_or(|gone| gone != it.place && gone != it.node));
+    kept.map(|it| it.node.as_str()).collect()
 }
 
 /// The need of this protection that volumes on these nodes do not meet.
@@ -117,9 +111,8 @@ mod tests {
             [Protection::Restart, Protection::Lockstep]
                 .map(|kind| unmet_need(kind, &[["n1", "n2"].into(), second.into()]).is_none())
         };
-        assert_eq!(
-            [["n1", "n2"], ["n2", "n3"], ["n2", "n2"]].map(holds),
-            [[true, true], [true, false], [false, false]]
-        );
+        assert_eq!(holds(["n1", "n2"]), [true, true]);
+        assert_eq!(holds(["n2", "n3"]), [true, false]);
+        assert_eq!(holds(["n2", "n2"]), [false, false]);
     }
 }

@@ -42,10 +42,7 @@ pub(super) async fn before_replica_removal(client: &Client, name: &str, place: &
 /// Waits up to [`COPY_TIMEOUT`] until no successor to `node` is receiving a copy of the VM.
 async fn until_replaced(client: &Client, vm: VmView, node: &str) -> Result<(), CliError> {
     let (name, mut seen) = (vm.name.clone(), None);
-    let poll = async |wait| {
-        let tagged = client.vm_after(&name, seen.as_ref(), wait).await;
-        tagged.map(|tagged| record_view(&mut seen, tagged))
-    };
+    let poll = async |wait| client.vm_after(&name, seen.as_ref(), wait).await.map(|it| record_view(&mut seen, it));
     let is_over = |vm: &VmView| {
         let waits =
             vm.secondary.as_ref().is_some_and(|secondary| secondary.node == node && secondary.successor.is_some());

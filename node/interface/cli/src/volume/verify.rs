@@ -6,15 +6,13 @@ use clap::Args;
 use pollux_api::{ApiError, VerificationResult, VerificationView, VerifiedReplica, VerifyVolume};
 use pollux_http::client::{Client, ETagged};
 
-use super::{
-    super::{
-        CliContext,
-        exit::{CliError, CliExit},
-        output::{bytes, show, table},
-        polling::unless_interrupted,
-        suggest,
-    },
-    progress::{VolumeJob, wait_for_job},
+use super::progress::{Polled, VolumeJob, wait_for_job};
+use crate::{
+    CliContext,
+    exit::{CliError, CliExit},
+    output::{bytes, show, table},
+    polling::unless_interrupted,
+    suggest,
 };
 
 pub(super) const EXAMPLES: &str = "Examples:
@@ -47,13 +45,10 @@ pub(crate) struct VerifyVolumeArgs {
 
 pub(super) async fn run(context: &CliContext, verb: VerifyVolumeArgs) -> Result<(), CliError> {
     let client = &context.client;
-    let started = match client.verify_volume(&verb.name, &VerifyVolume { repair: verb.repair }).await {
-        Ok(started) => started,
-        Err(error) => return Err(suggest::for_volume(client, &verb.name, error).await),
-    };
+    let started = client.verify_volume(&verb.name, &VerifyVolume { repair: verb.repair }).await;
+    let started = suggest::or_similar_volume(client, &verb.name, started).await?;
     if verb.detach {
-        return show(context.format, &started, |started| {
-            let VerificationView { node, volume, .. } = started;
+        return show(context.format, &started, |VerificationView { node, volume, .. }| {
             format!(
                 "{node} compares the replicas of volume {volume}; see the result with `pollux volume show {volume}`\n"
             )
@@ -78,13 +73,9 @@ fn check_result(end: &VerificationView) -> Result<(), CliError> {
                 end.replicas.iter().filter(|it| it.differs_bytes > 0).map(|it| it.place.as_str()).collect();
             let authority = end.replicas.iter().find(|it| it.authority).map(|it| it.place.as_str());
             let authority = authority.unwrap_or("the authority");
-            let how = match (end.repair, differs.len()) {
-                (false, 1) => "differs",
-                (false, _) => "differ",
-                (true, 1) => "still differs",
-                (true, _) => "still differ",
-            };
-            let why = format!("volume {volume}: {} {how} from {authority}", differs.join(" and "));
+            let still = if end.repair { "still " } else { "" };
+            let differ = if differs.len() == 1 { "differs" } else { "differ" };
+            let why = format!("volume {volume}: {} {still}{differ} from {authority}", differs.join(" and "));
             let remove = format!("`pollux volume replica remove {volume} {authority}`");
             let todo = if end.repair {
                 format!("check the disks of both; if the disk of {authority} is broken, remove that replica: {remove}")
@@ -121,13 +112,9 @@ fn result_text(end: &VerificationView) -> String {
         Some(VerificationResult::Different) => "differ",
         Some(VerificationResult::Incomplete | VerificationResult::Unknown) | None => "were partly compared",
     };
-    let mut text = format!("volume {}: {compared} replicas of {} {how}\n\n", end.volume, bytes(end.total_bytes));
-    text.push_str(&table(
-        ["REPLICA", "COMPARED", "DIFFERS", "REPAIRED", "AUTHORITY", "FIRST PLACES"],
-        &[1, 2, 3],
-        end.replicas.iter().map(|it| row(end, it)),
-    ));
-    text
+    let rows = end.replicas.iter().map(|it| row(end, it));
+    let replicas = table(["REPLICA", "COMPARED", "DIFFERS", "REPAIRED", "AUTHORITY", "FIRST PLACES"], &[1, 2, 3], rows);
+    format!("volume {}: {compared} replicas of {} {how}\n\n{replicas}", end.volume, bytes(end.total_bytes))
 }
 
 fn row(end: &VerificationView, it: &VerifiedReplica) -> [String; 6] {
@@ -137,18 +124,10 @@ fn row(end: &VerificationView, it: &VerifiedReplica) -> [String; 6] {
     if it.places.len() > RANGES_SHOWN {
         ranges.push("...".to_owned());
     }
-    [
-        it.place.clone(),
-        if it.compared {
-            bytes(end.compared_bytes.saturating_sub(end.left_out_bytes))
-        } else {
-            "not in sync".to_owned()
-        },
-        some(it.differs_bytes),
-        some(it.repaired_bytes),
-        if it.authority { "yes" } else { "" }.to_owned(),
-        ranges.join(" "),
-    ]
+    let compared = end.compared_bytes.saturating_sub(end.left_out_bytes);
+    let compared = if it.compared { bytes(compared) } else { "not in sync".to_owned() };
+    let authority = if it.authority { "yes" } else { "" }.to_owned();
+    [it.place.clone(), compared, some(it.differs_bytes), some(it.repaired_bytes), authority, ranges.join(" ")]
 }
 
 /// Follows a comparison to its end. Ctrl-C detaches.
@@ -188,12 +167,7 @@ impl VolumeJob for VerificationView {
         format!("{} on {}: {phase}{done}", self.volume, self.node)
     }
 
-    async fn poll_status(
-        &self,
-        client: &Client,
-        seen: Option<&ETagged<Self>>,
-        wait: Duration,
-    ) -> Result<ETagged<Self>, ApiError> {
+    async fn poll_status(&self, client: &Client, seen: Option<&ETagged<Self>>, wait: Duration) -> Polled<Self> {
         client.verification_after(&self.node, &self.id, seen, wait).await
     }
 

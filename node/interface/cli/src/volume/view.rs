@@ -2,7 +2,7 @@
 
 use pollux_api::{ComparedView, ReplicaState, ReplicaView, VolumeHealth, VolumeView};
 
-use super::super::{
+use crate::{
     follow::short,
     output::{age, bytes, format_time, list, table},
 };
@@ -24,36 +24,30 @@ fn in_sync(volume: &VolumeView) -> usize {
 /// The VM that uses the volume, and its purpose unless it is a disk.
 fn attached_vm(volume: &VolumeView) -> String {
     let vm = volume.vm.as_deref().unwrap_or_default();
-    if volume.firmware {
-        format!("{vm} (firmware)")
-    } else if volume.tpm {
-        format!("{vm} (TPM)")
-    } else if volume.disc {
-        format!("{vm} (ISO)")
-    } else {
-        vm.to_owned()
+    match volume {
+        VolumeView { firmware: true, .. } => format!("{vm} (firmware)"),
+        VolumeView { tpm: true, .. } => format!("{vm} (TPM)"),
+        VolumeView { disc: true, .. } => format!("{vm} (ISO)"),
+        _ => vm.to_owned(),
     }
 }
 
 /// All volumes, one per line.
 pub(super) fn volume_table(volumes: &[VolumeView]) -> String {
-    table(
-        ["NAME", "STATE", "SIZE", "VM", "WRITER", "IN SYNC", "REPLICAS", "MOVE"],
-        &[2],
-        volumes.iter().map(|volume| {
-            let places: Vec<&str> = volume.replicas.iter().map(|replica| replica.place.as_str()).collect();
-            [
-                volume.name.clone(),
-                health(volume.health).to_owned(),
-                bytes(volume.size_bytes),
-                attached_vm(volume),
-                volume.writer.as_ref().map(|writer| writer.node.clone()).unwrap_or_default(),
-                format!("{} of {}", in_sync(volume), volume.replicas.len()),
-                places.join(" "),
-                volume.moving.as_ref().map(|moving| moving.phase.clone()).unwrap_or_default(),
-            ]
-        }),
-    )
+    let rows = volumes.iter().map(|volume| {
+        let places: Vec<&str> = volume.replicas.iter().map(|replica| replica.place.as_str()).collect();
+        [
+            volume.name.clone(),
+            health(volume.health).to_owned(),
+            bytes(volume.size_bytes),
+            attached_vm(volume),
+            volume.writer.as_ref().map(|writer| writer.node.clone()).unwrap_or_default(),
+            format!("{} of {}", in_sync(volume), volume.replicas.len()),
+            places.join(" "),
+            volume.moving.as_ref().map(|moving| moving.phase.clone()).unwrap_or_default(),
+        ]
+    });
+    table(["NAME", "STATE", "SIZE", "VM", "WRITER", "IN SYNC", "REPLICAS", "MOVE"], &[2], rows)
 }
 
 /// One volume in full.
@@ -66,58 +60,39 @@ pub(super) fn volume_details(volume: &VolumeView, now: u64) -> String {
         ("size", bytes(volume.size_bytes)),
         ("serial", serial(volume)),
         ("vm", attached_vm(volume)),
-        (
-            "writer",
-            volume.writer.as_ref().map(|writer| format!("{}, {}", writer.node, writer.doing)).unwrap_or_default(),
-        ),
+        ("writer", volume.writer.as_ref().map(|it| format!("{}, {}", it.node, it.doing)).unwrap_or_default()),
         ("generation", volume.generation.to_string()),
         ("in-sync set", format!("{} (version {})", set.join(", "), volume.version)),
     ];
-    if let Some(open) = volume.open_requests {
-        rows.push(("open requests", open.to_string()));
-    }
+    rows.extend(volume.open_requests.map(|open| ("open requests", open.to_string())));
     if volume.incomplete {
-        rows.push((
-            "content",
-            "incomplete import: unless one is running, delete the volume and import it again".to_owned(),
-        ));
+        let advice = "incomplete import: unless one is running, delete the volume and import it again";
+        rows.push(("content", advice.to_owned()));
     }
-    if let Some(trouble) = &volume.trouble {
-        rows.push(("trouble", trouble.clone()));
-    }
+    rows.extend(volume.trouble.clone().map(|trouble| ("trouble", trouble)));
     if let Some(moving) = &volume.moving {
-        let (id, moving) = (short(&moving.operation), moving);
+        let id = short(&moving.operation);
         rows.push(("migration", format!("{} -> {}, {} (operation {id})", moving.from, moving.to, moving.phase)));
     }
-    if let Some(compared) = &volume.compared {
-        rows.push(("compared", comparison_text(compared, now)));
-    }
+    rows.extend(volume.compared.as_ref().map(|compared| ("compared", comparison_text(compared, now))));
     rows.push(("created", format!("{} ({} ago)", format_time(volume.created), age(now, volume.created))));
-    let mut text = list(rows);
-    text.push('\n');
-    text.push_str(&table(
-        ["REPLICA", "STATE", "MISSING", "AUTHORITY", "WHY"],
-        &[2],
-        volume.replicas.iter().map(|replica| {
-            [
-                replica.place.clone(),
-                state(replica).to_owned(),
-                replica.lacks_bytes.map(bytes).unwrap_or_default(),
-                if replica.authority { "yes" } else { "" }.to_owned(),
-                replica.why.clone().unwrap_or_default(),
-            ]
-        }),
-    ));
-    text
+    let replicas = volume.replicas.iter().map(|replica| {
+        [
+            replica.place.clone(),
+            state(replica).to_owned(),
+            replica.lacks_bytes.map(bytes).unwrap_or_default(),
+            if replica.authority { "yes" } else { "" }.to_owned(),
+            replica.why.clone().unwrap_or_default(),
+        ]
+    });
+    format!("{}\n{}", list(rows), table(["REPLICA", "STATE", "MISSING", "AUTHORITY", "WHY"], &[2], replicas))
 }
 
 /// Result of the last comparison.
 fn comparison_text(compared: &ComparedView, now: u64) -> String {
-    let differs: Vec<String> = compared
-        .differs
-        .iter()
-        .map(|it| format!("{} ({} from byte {})", it.place, bytes(it.bytes), it.first))
-        .collect();
+    let differs =
+        compared.differs.iter().map(|it| format!("{} ({} from byte {})", it.place, bytes(it.bytes), it.first));
+    let differs: Vec<String> = differs.collect();
     let left_out = match compared.left_out_bytes {
         0 => String::new(),
         left_out => format!(", {} not compared", bytes(left_out)),

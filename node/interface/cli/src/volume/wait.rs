@@ -6,7 +6,7 @@ use pollux_api::{ReplicaState, VolumeView};
 use pollux_http::client::Client;
 use tokio::time::Instant;
 
-use super::super::{
+use crate::{
     exit::{CliError, CliExit},
     output::{format_duration, note},
     polling::{PollingError, PollingTimeLimit, poll_until, record_view, unless_interrupted},
@@ -15,10 +15,7 @@ use super::super::{
 /// Waits until every replica exists. One that cannot be created is a failure; the others stay.
 pub(super) async fn until_created(client: &Client, first: VolumeView, limit: Duration) -> Result<VolumeView, CliError> {
     let (name, mut seen, mut reported) = (first.name.clone(), None, BTreeSet::new());
-    let poll = async |wait| {
-        let tagged = client.volume_after(&name, seen.as_ref(), wait).await;
-        tagged.map(|tagged| record_view(&mut seen, tagged))
-    };
+    let poll = async |wait| client.volume_after(&name, seen.as_ref(), wait).await.map(|it| record_view(&mut seen, it));
     let check = |now: &VolumeView| {
         report_ready(now, &mut reported);
         failed(now).map(Err).or_else(|| pending_pools(now).is_empty().then(|| Ok(now.clone())))
@@ -27,11 +24,8 @@ pub(super) async fn until_created(client: &Client, first: VolumeView, limit: Dur
         match poll_until(first, PollingTimeLimit::Until(Instant::now() + limit), poll, check).await {
             Ok(end) => end,
             Err(PollingError::TimedOut(last)) => {
-                let waits = pending_pools(&last).join(", ");
-                let why = format!(
-                    "volume {name} is created, but after {} it is not ready in {waits}",
-                    format_duration(limit)
-                );
+                let (pools, limit) = (pending_pools(&last).join(", "), format_duration(limit));
+                let why = format!("volume {name} is created, but after {limit} it is not ready in {pools}");
                 let todo = format!(
                     "check with `pollux node list` that those nodes are alive; see the progress with `pollux volume show {name}`"
                 );
@@ -55,12 +49,9 @@ fn pending_pools(volume: &VolumeView) -> Vec<String> {
 
 /// Prints a line for each new replica.
 fn report_ready(volume: &VolumeView, reported: &mut BTreeSet<u64>) {
-    let is_new = |replica: &&pollux_api::ReplicaView| {
-        !matches!(replica.state, ReplicaState::Making | ReplicaState::Failed) && reported.insert(replica.id)
-    };
-    let new: Vec<&str> = volume.replicas.iter().filter(is_new).map(|replica| replica.place.as_str()).collect();
-    for place in new {
-        note(&format!("{}: replica in {place} is ready", volume.name));
+    let ready = volume.replicas.iter().filter(|it| !matches!(it.state, ReplicaState::Making | ReplicaState::Failed));
+    for replica in ready.filter(|replica| reported.insert(replica.id)) {
+        note(&format!("{}: replica in {} is ready", volume.name, replica.place));
     }
 }
 

@@ -85,9 +85,8 @@ pub(super) fn with_auth(routes: Router, backend: Arc<dyn Backend>, web_ui: WebUi
         failures: AuthFailures::default(),
         rate_limiter: UserRequestRateLimiter::default(),
     });
-    routes
-        .route(SESSION, post(sign_in).delete(sign_out).with_state(auth.clone()))
-        .layer(from_fn_with_state(auth, admit))
+    let session = post(sign_in).delete(sign_out).with_state(auth.clone());
+    routes.route(SESSION, session).layer(from_fn_with_state(auth, admit))
 }
 
 async fn admit(
@@ -121,11 +120,8 @@ impl HttpsAuthenticator {
         if min_role == UserRole::Viewer || self.backend.age_ms().is_some_and(|age| age <= NO_LEADER_MS_MAX) {
             return Ok(());
         }
-        Err(ApiError::new(
-            ErrorCode::NoQuorum,
-            "this node has no contact with the cluster, and cannot confirm that your key is still valid",
-        )
-        .todo("use another node, or the command line on this host"))
+        let message = "this node has no contact with the cluster, and cannot confirm that your key is still valid";
+        Err(ApiError::new(ErrorCode::NoQuorum, message).todo("use another node, or the command line on this host"))
     }
 
     async fn handle(self: Arc<Self>, from: IpAddr, mut request: Request, next: Next) -> Response {
@@ -213,11 +209,9 @@ fn extract_credential(headers: &HeaderMap) -> Option<RequestCredential> {
         let key = key.parse::<ApiKey>().ok().filter(|_| scheme.eq_ignore_ascii_case("bearer"))?;
         return Some(RequestCredential::Key(key.secret.hash()));
     }
-    let cookies =
+    let mut cookies =
         headers.get_all(header::COOKIE).iter().flat_map(|record| record.as_bytes().split(|byte| *byte == b';'));
-    let ours = cookies
-        .filter_map(|cookie| str::from_utf8(cookie).ok()?.trim().strip_prefix(COOKIE)?.strip_prefix('='))
-        .next()?;
+    let ours = cookies.find_map(|pair| str::from_utf8(pair).ok()?.trim().strip_prefix(COOKIE)?.strip_prefix('='))?;
     Some(RequestCredential::Cookie(ours.parse::<ApiKeySecret>().ok()?.hash()))
 }
 
@@ -241,9 +235,8 @@ async fn sign_in(
     Extension(credential): Extension<RequestCredential>,
 ) -> HandlerResult {
     let RequestCredential::Key(key) = credential else {
-        return Err(
-            ApiError::new(ErrorCode::Unauthenticated, "a session starts with a key, and cannot renew itself").into()
-        );
+        let message = "a session starts with a key, and cannot renew itself";
+        return Err(ApiError::new(ErrorCode::Unauthenticated, message).into());
     };
     let secret =
         ApiKeySecret::random().ok_or_else(|| ApiError::internal("this host cannot generate random numbers"))?;

@@ -7,8 +7,7 @@
 use std::{fs::File, path::Path, sync::Arc};
 
 use pollux_api::{ApiError, ErrorCode, ExportVolume, ImageFormat, TransferKind, TransferView};
-use pollux_http::Backend as _;
-use pollux_http::caller::with_caller;
+use pollux_http::{Backend as _, caller::with_caller};
 use pollux_image::{ImageConvertProgress, ImageExportFormat};
 use pollux_state::{
     ClusterState,
@@ -17,14 +16,12 @@ use pollux_state::{
 };
 use tokio::sync::watch;
 
-use super::{
-    super::find_volume, COPYING, absolute, blocking, convert_error, export_file::ExportFile, finish_transfer,
-    with_progress,
-};
+use super::{COPYING, absolute, blocking, export_file::ExportFile, finish_transfer, with_progress};
 use crate::{
     api_helpers::{Api, hold_error, reject_on_witness},
     daemon::Daemon,
     jobs::TransferProgress,
+    storage::find_volume,
 };
 
 impl Api {
@@ -86,7 +83,6 @@ struct ExportJob {
     kind: ImageExportFormat,
 }
 
-/// The base of an incremental export.
 struct IncrementalExportBase {
     id: VolumeId,
     /// Its size, in bytes.
@@ -117,9 +113,8 @@ fn find_base(state: &ClusterState, volume: &Volume, since: &str) -> Result<Incre
     if found.size > volume.size {
         let reason =
             format!("{} is larger than {}, which was rolled back to an earlier snapshot", found.name, volume.name);
-        return Err(ApiError::new(ErrorCode::InvalidVolumeState, reason)
-            .volume(&volume.name)
-            .todo("give a snapshot from before that, or export the whole volume"));
+        let todo = "give a snapshot from before that, or export the whole volume";
+        return Err(ApiError::new(ErrorCode::InvalidVolumeState, reason).volume(&volume.name).todo(todo));
     }
     Ok(IncrementalExportBase { id: found.id, size: found.size, name: found.name.clone() })
 }
@@ -137,11 +132,9 @@ fn create_error(path: &str, error: &std::io::Error) -> ApiError {
     if error.kind() == std::io::ErrorKind::AlreadyExists {
         let partial = format!("{path}.partial");
         if Path::new(&partial).exists() {
-            return ApiError::new(
-                ErrorCode::AlreadyExists,
-                format!("{partial} exists: an export to {path} is running, or was interrupted"),
-            )
-            .todo("delete that file if no export to it is running");
+            let message = format!("{partial} exists: an export to {path} is running, or was interrupted");
+            return ApiError::new(ErrorCode::AlreadyExists, message)
+                .todo("delete that file if no export to it is running");
         }
         ApiError::new(ErrorCode::AlreadyExists, format!("{path} already exists, and files are never overwritten"))
             .todo("choose another name, or delete that file first")
@@ -163,14 +156,13 @@ async fn copy_out(
         None => {
             let file = (file, export.kind);
             let copying = pollux_image::export(&daemon.image_tool, held.disk(), export.size, file, &progress);
-            with_progress(reporter, &progress, COPYING, copying).await.map_err(|error| convert_error(&error))
+            with_progress(reporter, &progress, COPYING, copying).await
         }
         Some(earlier) => match volumes.hold(earlier.id, VolumeHoldPurpose::Export).await {
             Ok(mut before) => {
                 let (now, then) = ((held.disk(), export.size), (before.disk(), earlier.size));
                 let copying = pollux_image::export_changes(now, then, &earlier.name, file, &progress);
-                let copied =
-                    with_progress(reporter, &progress, COPYING, copying).await.map_err(|error| convert_error(&error));
+                let copied = with_progress(reporter, &progress, COPYING, copying).await;
                 copied.and(before.release(true).await.map_err(hold_error))
             }
             Err(reason) => Err(hold_error(reason)),
@@ -190,11 +182,8 @@ mod tests {
         assert!(raw.iter().all(|path| output_format(path, None).unwrap() == ImageExportFormat::Raw));
         assert_eq!(output_format("/srv/data.QCOW2", None).unwrap(), ImageExportFormat::Qcow2);
         assert_eq!(output_format("/srv/data", Some(ImageFormat::Qcow2)).unwrap(), ImageExportFormat::Qcow2);
-        assert_eq!(
-            output_format("/srv/data.qcow2", Some(ImageFormat::Raw)).unwrap(),
-            ImageExportFormat::Raw,
-            "as requested"
-        );
+        let requested = output_format("/srv/data.qcow2", Some(ImageFormat::Raw)).unwrap();
+        assert_eq!(requested, ImageExportFormat::Raw, "as requested");
         for path in ["/srv/data.vmdk", "/srv/data.vhdx", "/srv/data.raw.gz"] {
             assert!(!output_format(path, None).unwrap_err().todo.is_empty(), "{path}");
         }

@@ -8,8 +8,7 @@
 use std::{path::PathBuf, sync::Arc};
 
 use pollux_api::{ApiError, ErrorCode, ImageFormat, ImportVolume, PoolState, TransferKind, TransferView};
-use pollux_http::Storage as _;
-use pollux_http::caller::with_caller;
+use pollux_http::{Storage as _, caller::with_caller};
 use pollux_image::{
     DiskImageFormat, ImageConvertProgress, IncrementalImage, InspectedImage, SourceImage, UntruncatedImage,
 };
@@ -23,15 +22,14 @@ use pollux_state::{
 use tokio::sync::watch;
 
 use super::{
-    super::{discard_volumes, find_pool, pools, wait_created},
-    APPLYING, COPYING, absolute, blocking, convert_error, finish_transfer,
-    vm_creation_journal::VmCreationJournal,
+    APPLYING, COPYING, absolute, blocking, convert_error, finish_transfer, vm_creation_journal::VmCreationJournal,
     with_progress,
 };
 use crate::{
     api_helpers::{Api, check_host_paths, hold_error, proposal, refusal_error, reject_on_witness, submit},
     daemon::Daemon,
     jobs::TransferProgress,
+    storage::{discard_volumes, find_pool_ids, pools, wait_created},
 };
 
 /// Time for the creation of replicas, in milliseconds.
@@ -93,23 +91,15 @@ impl Api {
                 .volume(name)
                 .todo("an import creates a new volume; choose another name, or delete the old volume first"));
         }
-        let pools = request.pools.iter().map(|place| find_pool(state, place).map(|pool| pool.id));
-        let pools = pools.collect::<Result<Vec<PoolId>, ApiError>>()?;
+        let pools = find_pool_ids(state, &request.pools)?;
         let image = self.inspect_image(request).await?;
         let changes = changes(&self.0, request).await?;
         let paths = [&request.path].into_iter().chain(&request.changes).cloned().collect();
         let size = size(request, changes.iter().map(IncrementalImage::size).fold(image.size(), u64::max))?;
         pools::check_size(&self.0, &pools, size).await?;
         self.writable_bytes(&request.pools).await?;
-        Ok(PreparedImport {
-            name: name.to_owned(),
-            size,
-            pools,
-            pool_names: request.pools.clone(),
-            image,
-            changes,
-            paths,
-        })
+        let pool_names = request.pools.clone();
+        Ok(PreparedImport { name: name.to_owned(), size, pools, pool_names, image, changes, paths })
     }
 
     /// Creates and fills a volume, if the image is complete. Records it in `journal` first, if given.
@@ -122,9 +112,17 @@ impl Api {
         let create = prepared.create();
         let PreparedImport { pool_names, image, changes, paths, .. } = prepared;
         let _uploads = self.0.uploads.take(&paths);
-        let image = image.check_complete().await.map_err(|error| convert_error(&error))?;
+        let image = image.check_complete().await.map_err(convert_error)?;
         let volume = self.new_volume(create, journal).await?;
-        let filled = self.fill(volume, &image, &changes, &pool_names, reporter).await;
+        let filling = async {
+            wait_for_replicas(&self.0, volume).await?;
+            let volumes = self.0.volumes().ok_or_else(|| ApiError::internal("the daemon has no volumes"))?;
+            let mut held = volumes.hold(volume, VolumeHoldPurpose::Import).await.map_err(hold_error)?;
+            let filled = self.copy_in(held.disk(), &image, &changes, &pool_names, reporter).await;
+            let released = held.release(filled.is_ok()).await.map_err(hold_error);
+            filled.and(released)
+        };
+        let filled = filling.await;
         if filled.is_err() {
             discard_volumes(&self.0, &[volume]).await;
         }
@@ -141,28 +139,12 @@ impl Api {
         if let (Some(journal), Command::CreateVolume { name, .. }) = (journal, &proposal.command) {
             journal.add(name, proposal.at).await?;
         }
-        let (outcome, index) = submit(&self.0, proposal).await?;
+        let (outcome, index) = submit(&self.0, proposal, None).await?;
         self.wait_applied(index).await;
         let Outcome::VolumeCreated(volume) = outcome else {
             return Err(ApiError::internal(format!("unexpected outcome of creating a volume: {outcome:?}")));
         };
         Ok(volume)
-    }
-
-    async fn fill(
-        &self,
-        volume: VolumeId,
-        image: &UntruncatedImage,
-        changes: &[IncrementalImage],
-        pool_names: &[String],
-        reporter: &TransferProgress,
-    ) -> Result<(), ApiError> {
-        wait_for_replicas(&self.0, volume).await?;
-        let volumes = self.0.volumes().ok_or_else(|| ApiError::internal("the daemon has no volumes"))?;
-        let mut held = volumes.hold(volume, VolumeHoldPurpose::Import).await.map_err(hold_error)?;
-        let filled = self.copy_in(held.disk(), image, changes, pool_names, reporter).await;
-        let released = held.release(filled.is_ok()).await.map_err(hold_error);
-        filled.and(released)
     }
 
     async fn copy_in(
@@ -176,17 +158,17 @@ impl Api {
         let progress = watch::Sender::new(ImageConvertProgress::default());
         let limit = self.writable_bytes(pool_names).await?;
         let importing = pollux_image::import(&self.0.image_tool, image, disk, limit, &progress);
-        with_progress(reporter, &progress, COPYING, importing).await.map_err(|error| convert_error(&error))?;
+        with_progress(reporter, &progress, COPYING, importing).await?;
         if changes.is_empty() {
             return Ok(());
         }
         progress.send_modify(|now| now.comparing = false);
         for file in changes {
             let applying = pollux_image::apply(file, disk, self.writable_bytes(pool_names).await?, &progress);
-            with_progress(reporter, &progress, APPLYING, applying).await.map_err(|error| convert_error(&error))?;
+            with_progress(reporter, &progress, APPLYING, applying).await?;
         }
         let comparing = pollux_image::verify_restore(disk, changes, &progress);
-        with_progress(reporter, &progress, APPLYING, comparing).await.map_err(|error| convert_error(&error))
+        with_progress(reporter, &progress, APPLYING, comparing).await
     }
 
     async fn inspect_image(&self, request: &ImportVolume) -> Result<InspectedImage, ApiError> {
@@ -200,10 +182,8 @@ impl Api {
             Some(ImageFormat::Iso) => SourceImage::open_iso(&path),
         })
         .await?;
-        let source = source.map_err(|error| convert_error(&error.into()))?;
-        InspectedImage::inspect(&self.0.image_tool, source, request.bytes_max)
-            .await
-            .map_err(|error| convert_error(&error))
+        let source = source.map_err(|error| convert_error(error.into()))?;
+        InspectedImage::inspect(&self.0.image_tool, source, request.bytes_max).await.map_err(convert_error)
     }
 
     /// The number of bytes that may be written into each of these pools.
@@ -252,7 +232,7 @@ async fn changes(daemon: &Daemon, request: &ImportVolume) -> Result<Vec<Incremen
     }
     let paths = request.changes.iter().map(|path| resolve_file(daemon, path)).collect::<Result<Vec<_>, _>>()?;
     let opened = blocking(move || paths.iter().map(|path| IncrementalImage::open(path)).collect::<Result<Vec<_>, _>>());
-    let opened = opened.await?.map_err(|error| convert_error(&error.into()))?;
+    let opened = opened.await?.map_err(|error| convert_error(error.into()))?;
     for (at, pair) in opened.windows(2).enumerate() {
         if let [earlier, later] = pair
             && !later.follows(earlier)
@@ -274,26 +254,18 @@ async fn changes(daemon: &Daemon, request: &ImportVolume) -> Result<Vec<Incremen
 async fn wait_for_replicas(daemon: &Daemon, volume: VolumeId) -> Result<(), ApiError> {
     let state = wait_created(daemon, &[volume], CREATE_TIMEOUT_MS).await;
     let Some(it) = state.volumes.get(&volume) else {
-        return Err(ApiError::new(
-            ErrorCode::ConcurrentModification,
-            "another user deleted the volume in the meantime",
-        ));
+        let message = "another user deleted the volume in the meantime";
+        return Err(ApiError::new(ErrorCode::ConcurrentModification, message));
     };
-    if let Some((pool, reason)) =
-        it.replicas.values().find_map(|replica| Some((replica.pool, replica.failed.as_ref()?)))
-    {
-        return Err(ApiError::new(
-            ErrorCode::StorageFailed,
-            format!("its replica in {} cannot be created: {reason}", state.pool_location(pool)),
-        )
-        .volume(&it.name)
-        .pool(state.pool_location(pool)));
+    if let Some((pool, reason)) = it.replicas.values().find_map(|it| Some((it.pool, it.failed.as_ref()?))) {
+        let pool = state.pool_location(pool);
+        let message = format!("its replica in {pool} cannot be created: {reason}");
+        return Err(ApiError::new(ErrorCode::StorageFailed, message).volume(&it.name).pool(pool));
     }
     if it.pending_replicas().next().is_some() {
         let reason = format!("its replicas were not created within {} s", CREATE_TIMEOUT_MS / 1000);
-        return Err(ApiError::new(ErrorCode::Timeout, reason)
-            .volume(&it.name)
-            .todo("check with `pollux node list` that their nodes are alive"));
+        let todo = "check with `pollux node list` that their nodes are alive";
+        return Err(ApiError::new(ErrorCode::Timeout, reason).volume(&it.name).todo(todo));
     }
     Ok(())
 }

@@ -11,7 +11,7 @@ mod vm_from_iso;
 
 use std::time::Duration;
 
-use pollux_api::{ApiError, ErrorCode};
+use pollux_api::{ApiError, ErrorCode, TransferView};
 use pollux_image::{ImageConvertError, ImageConvertProgress, ImportSourceError};
 use pollux_pools::NodeStorage;
 use pollux_wire::rpc_error_codes::error_chain;
@@ -55,7 +55,7 @@ async fn with_progress<T>(
     progress: &watch::Sender<ImageConvertProgress>,
     writes: &'static str,
     work: impl Future<Output = Result<T, ImageConvertError>>,
-) -> Result<(), ImageConvertError> {
+) -> Result<(), ApiError> {
     let report = || {
         let now = *progress.borrow();
         reporter.send_modify(|view| {
@@ -69,7 +69,7 @@ async fn with_progress<T>(
         tokio::select! {
             ended = &mut work => {
                 report();
-                return ended.map(drop);
+                return ended.map(drop).map_err(convert_error);
             }
             _ = tick.tick() => report(),
         }
@@ -84,22 +84,15 @@ fn finish_transfer(reporter: &TransferProgress, result: Result<(), ApiError>) {
             None => error.volume(&view.volume),
         });
     });
-    let view = reporter.borrow().clone();
-    match &view.error {
-        None => {
-            tracing::info!(
-                volume = view.volume,
-                path = view.path,
-                written = view.written_bytes,
-                "an import or export has finished"
-            )
-        }
-        Some(error) => tracing::warn!(volume = view.volume, path = view.path, %error, "an import or export has failed"),
+    let TransferView { volume, path, written_bytes, error, .. } = reporter.borrow().clone();
+    match error {
+        None => tracing::info!(volume, path, written = written_bytes, "an import or export has finished"),
+        Some(error) => tracing::warn!(volume, path, %error, "an import or export has failed"),
     }
 }
 
-fn convert_error(error: &ImageConvertError) -> ApiError {
-    let code = match error {
+fn convert_error(error: ImageConvertError) -> ApiError {
+    let code = match &error {
         ImageConvertError::Source(ImportSourceError::Changed { .. }) => ErrorCode::ConcurrentModification,
         ImageConvertError::TooMuchData { .. } => ErrorCode::InsufficientSpace,
         ImageConvertError::Source(
@@ -111,5 +104,5 @@ fn convert_error(error: &ImageConvertError) -> ApiError {
         | ImageConvertError::Mismatch
         | ImageConvertError::Io { .. } => ErrorCode::Internal,
     };
-    ApiError::new(code, error_chain(error))
+    ApiError::new(code, error_chain(&error))
 }

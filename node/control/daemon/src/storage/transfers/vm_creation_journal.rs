@@ -18,8 +18,8 @@ use pollux_state::{
 use pollux_state_dir::dir::{self, StateDir, StateDirError};
 use serde::{Deserialize, Serialize};
 
-use super::{super::discard_volumes, blocking};
-use crate::daemon::Daemon;
+use super::blocking;
+use crate::{daemon::Daemon, storage::discard_volumes};
 
 /// File extension of journals.
 const EXTENSION: &str = "json";

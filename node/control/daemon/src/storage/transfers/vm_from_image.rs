@@ -11,28 +11,23 @@ use std::{cmp::Reverse, collections::BTreeSet, sync::Arc};
 
 use pollux_api::{
     ApiError, CreateVm, ErrorCode, ErrorKind, IMPORT_BYTES_MAX_DEFAULT, ImageFormat, ImportVm, ImportVolume, PoolState,
-    PoolView, TransferKind, TransferView,
+    PoolView, TransferKind, TransferView, VmImage,
 };
-use pollux_http::Storage as _;
-use pollux_http::caller::with_caller;
+use pollux_http::{Storage as _, caller::with_caller};
 use pollux_state::{
     ClusterState, Command,
     limits::{NAME_MAX, VOLUMES_MAX},
     validation::check_name,
 };
 
-use super::{
-    super::{
-        find_pool,
-        nvram::{FIRMWARE, NvramVolume},
-    },
-    finish_transfer,
-    import::PreparedImport,
-    vm_creation_journal::VmCreationJournal,
-};
+use super::{finish_transfer, import::PreparedImport, vm_creation_journal::VmCreationJournal};
 use crate::{
     api_helpers::{Api, dry_run_commands, refusal_error},
     jobs::TransferProgress,
+    storage::{
+        find_pool_ids,
+        nvram::{FIRMWARE, NvramVolume},
+    },
 };
 
 /// Nodes on which the disk is kept unless the user names pools.
@@ -62,8 +57,7 @@ impl Api {
     ) -> Result<Command, ApiError> {
         check_name_free(state, &vm.name)?;
         let pools = if pools.is_empty() { self.default_pools(vm).await? } else { pools };
-        let pools = pools.iter().map(|pool| Ok(find_pool(state, pool)?.id)).collect::<Result<_, ApiError>>()?;
-        Ok(Command::CreateVolume { name: vm.name.clone(), size: 1 << 20, pools })
+        Ok(Command::CreateVolume { name: vm.name.clone(), size: 1 << 20, pools: find_pool_ids(state, &pools)? })
     }
 
     pub(in crate::storage) async fn create_from_image(&self, request: ImportVm) -> Result<TransferView, ApiError> {
@@ -72,19 +66,13 @@ impl Api {
         check_name_free(&state, &name)?;
         let seed_name = seed.as_ref().map(|_| seed_name(&state, &name)).transpose()?;
         let pools = if image.pools.is_empty() { self.default_pools(&vm).await? } else { image.pools };
-        let of = |path, format, size_bytes, bytes_max| ImportVolume {
-            path,
-            format,
-            changes: Vec::new(),
-            pools: pools.clone(),
-            size_bytes,
-            bytes_max,
-        };
-        let disk = of(image.path, image.format, image.size_bytes, image.bytes_max);
-        let disk = self.prepare_import(&state, &name, &disk).await?;
+        let VmImage { format, size_bytes, bytes_max, .. } = image;
+        let import = ImportVolume { path: path.clone(), format, changes: Vec::new(), pools, size_bytes, bytes_max };
+        let disk = self.prepare_import(&state, &name, &import).await?;
         let seed = match seed.zip(seed_name.as_deref()) {
             Some((path, name)) => {
-                let seed = of(path, Some(ImageFormat::Raw), None, IMPORT_BYTES_MAX_DEFAULT);
+                let (format, bytes_max) = (Some(ImageFormat::Raw), IMPORT_BYTES_MAX_DEFAULT);
+                let seed = ImportVolume { path, format, size_bytes: None, bytes_max, ..import };
                 Some(self.prepare_import(&state, name, &seed).await?)
             }
             None => None,
@@ -177,9 +165,8 @@ impl Api {
 pub(super) fn check_name_free(state: &ClusterState, name: &str) -> Result<(), ApiError> {
     check_name("name", name).map_err(|refusal| refusal_error(&refusal))?;
     if state.vms.values().any(|vm| vm.spec.name == name) {
-        return Err(ApiError::new(ErrorCode::AlreadyExists, format!("VM {name} already exists"))
-            .vm(name)
-            .todo("choose another name, or delete it first"));
+        let todo = "choose another name, or delete it first";
+        return Err(ApiError::new(ErrorCode::AlreadyExists, format!("VM {name} already exists")).vm(name).todo(todo));
     }
     let Some(volume) = state.volumes.values().find(|volume| volume.name == name) else { return Ok(()) };
     let message = format!("volume {name} already exists, and the disk of VM {name} would have the same name");
@@ -229,15 +216,13 @@ fn choose_pools(mut pools: Vec<PoolView>, home: &str) -> Result<Vec<String>, Api
 #[cfg(test)]
 mod tests {
     use pollux_fixtures::{api_views::pool, state::volume};
-    use pollux_state::id::VolumeId;
+    use pollux_state::{id::VolumeId, volume::Volume};
 
     use super::*;
 
     fn with(names: &[&str]) -> ClusterState {
         let volumes = (1..).map(VolumeId).zip(names);
-        let volumes = volumes.map(|(id, name)| {
-            (id, pollux_state::volume::Volume { id, name: (*name).to_owned(), ..volume(&[1], &[1]) })
-        });
+        let volumes = volumes.map(|(id, name)| (id, Volume { id, name: (*name).to_owned(), ..volume(&[1], &[1]) }));
         ClusterState { volumes: volumes.collect(), ..ClusterState::default() }
     }
 

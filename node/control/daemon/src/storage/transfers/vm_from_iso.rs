@@ -9,11 +9,11 @@ use pollux_state::{
     limits::{CDROM_DRIVES, REPLICAS_MAX, SECTOR_BYTES},
 };
 
-use super::{
-    super::{find_pool, find_volume, pools},
-    vm_from_image::{NewVmVolumePlan, check_name_free},
+use super::vm_from_image::{NewVmVolumePlan, check_name_free};
+use crate::{
+    api_helpers::{Api, refusal_error},
+    storage::{find_pool_ids, find_volume, pools},
 };
-use crate::api_helpers::{Api, refusal_error};
 
 fn is_file(iso: &str) -> bool {
     iso.contains('/')
@@ -41,8 +41,7 @@ impl Api {
                 disk_bytes.unwrap_or(if vm.windows { WINDOWS_DISK_BYTES_DEFAULT } else { INSTALL_DISK_BYTES_DEFAULT });
             let size = size.checked_next_multiple_of(SECTOR_BYTES).unwrap_or(size);
             pollux_state::validation::check_size(size).map_err(|refusal| refusal_error(&refusal))?;
-            let pools = pool_names.iter().map(|place| Ok(find_pool(&state, place)?.id));
-            let pools = pools.collect::<Result<Vec<_>, ApiError>>()?;
+            let pools = find_pool_ids(&state, &pool_names)?;
             pools::check_size(&self.0, &pools, size).await?;
             parts.empty = Some(Command::CreateVolume { name: vm.name.clone(), size, pools });
             vm.volumes.push(vm.name.clone());

@@ -8,15 +8,13 @@ use std::{
 use pollux_api::CheckState;
 use pollux_chaos::{lab_run::run as play, options::ChaosRunOptions, signals::run_gracefully};
 
-use super::{
-    super::super::{
-        CliContext,
-        exit::{CliError, CliExit},
-        lab,
-        node::{DEFAULT_FIRMWARE, DEFAULT_QEMU},
-        output::note,
-    },
-    finish_run, prepare_outputs, print_progress,
+use super::{finish_run, prepare_outputs, print_progress};
+use crate::{
+    CliContext,
+    exit::{CliError, CliExit},
+    lab,
+    node::{DEFAULT_FIRMWARE, DEFAULT_QEMU},
+    output::note,
 };
 
 pub(super) async fn run(context: &CliContext, options: ChaosRunOptions) -> Result<(), CliError> {
@@ -54,8 +52,7 @@ async fn can_run_vms(context: &CliContext) -> Result<(), CliError> {
     let [qemu, firmware] = [("POLLUX_QEMU", DEFAULT_QEMU), ("POLLUX_FIRMWARE", DEFAULT_FIRMWARE)]
         .map(|(name, usual)| env::var_os(name).map_or_else(|| usual.into(), PathBuf::from));
     let found = context.daemon.check(&qemu, &firmware).await;
-    let found =
-        found.map_err(|error| CliError::new(CliExit::Internal, format!("cannot check this machine: {error}")))?;
+    let found = found.map_err(|error| CliError::cannot("check this machine", error))?;
     let Some(missing) = found.iter().find(|view| view.state == CheckState::Missing) else { return Ok(()) };
     let why = format!("this machine cannot run VMs: {}: {}", missing.what, missing.found);
     Err(CliError::new(CliExit::Conflict, why).todo("`pollux node check` says what to install"))

@@ -6,20 +6,15 @@ use pollux_chaos::{
     options::ChaosRunOptions, scenario::schedule::FaultScript, signals::run_gracefully,
 };
 
-use super::{
-    super::{
-        super::{
-            CliContext,
-            exit::{CliError, CliExit},
-            lab,
-            output::{note, show},
-        },
-        forecast,
-    },
-    finish_run, prepare_outputs, print_progress,
+use super::{finish_run, prepare_outputs, print_progress};
+use crate::{
+    CliContext,
+    chaos::forecast,
+    exit::{CliError, CliExit},
+    lab,
+    output::{note, show},
 };
 
-/// The result of a run.
 enum ChaosRunOutcome {
     /// A dry run.
     Planned(Vec<FaultForecast>),
@@ -53,19 +48,15 @@ pub(super) async fn run(context: &CliContext, options: ChaosRunOptions) -> Resul
         Ok(ChaosRunOutcome::Executed(Box::new(exercise.play(&to, time, &report, interrupt)?)))
     };
     let on_interrupt = || note("interrupted; ending the fault. Press Ctrl-C again to exit and let it expire");
-    let done = run_gracefully(work, on_interrupt)
-        .await
-        .map_err(|error| CliError::new(CliExit::Internal, format!("{error:#}")))?;
-    match done {
-        None => {
-            Err(CliError::new(CliExit::Interrupted, "ended without a verdict; an active fault ends when it expires"))
-        }
-        Some(Err(failure)) => Err(failure),
-        Some(Ok(ChaosRunOutcome::Planned(plan))) => {
+    let done = run_gracefully(work, on_interrupt).await;
+    let done = done.map_err(|error| CliError::new(CliExit::Internal, format!("{error:#}")))?;
+    let abandoned = "ended without a verdict; an active fault ends when it expires";
+    match done.ok_or_else(|| CliError::new(CliExit::Interrupted, abandoned))?? {
+        ChaosRunOutcome::Planned(plan) => {
             show(format, &plan, |plan| plan.iter().map(forecast::text).collect())?;
             forecast::check_plan(&plan)
         }
-        Some(Ok(ChaosRunOutcome::Executed(played))) => {
+        ChaosRunOutcome::Executed(played) => {
             let (record, script) = *played;
             finish_run(format, &out, &options, record, Some(&script))
         }
