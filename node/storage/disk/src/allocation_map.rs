@@ -121,7 +121,7 @@ impl AllocationMapChunk {
             *self = if data { Self::Data } else { Self::Hole };
             return;
         }
-        let mixed = match self {
+        let mut mixed = match self {
             Self::Data if data => return,
             Self::Hole if !data => return,
             Self::Data => Box::new(BlockBitmap { words: [u64::MAX; WORDS], set: CHUNK_BLOCKS }),
@@ -136,7 +136,6 @@ impl AllocationMapChunk {
                 return;
             }
         };
-        let mut mixed = mixed;
         mixed.set(bits, data);
         *self = Self::Mixed(mixed);
     }
@@ -144,20 +143,9 @@ impl AllocationMapChunk {
     /// Number of consecutive blocks from `bit` on that are `data`.
     fn run_length(&self, bit: u64, data: bool) -> u64 {
         match self {
-            Self::Hole => {
-                if data {
-                    0
-                } else {
-                    CHUNK_BLOCKS - bit
-                }
-            }
-            Self::Data => {
-                if data {
-                    CHUNK_BLOCKS - bit
-                } else {
-                    0
-                }
-            }
+            Self::Hole if !data => CHUNK_BLOCKS - bit,
+            Self::Data if data => CHUNK_BLOCKS - bit,
+            Self::Hole | Self::Data => 0,
             Self::Mixed(bits) => bits.run_length(bit, data),
         }
     }
@@ -257,13 +245,13 @@ mod tests {
                     model[usize::try_from(block).unwrap()] = data;
                 }
             }
-            let mut told = Vec::new();
+            let mut blocks = Vec::new();
             for (bytes, data) in runs(&map, 0..SIZE) {
                 prop_assert_eq!(bytes % BLOCK, 0);
-                prop_assert!(told.last() != Some(&data), "neighbours differ");
-                told.extend(std::iter::repeat_n(data, usize::try_from(bytes / BLOCK).unwrap()));
+                prop_assert!(blocks.last() != Some(&data), "neighbours differ");
+                blocks.extend(std::iter::repeat_n(data, usize::try_from(bytes / BLOCK).unwrap()));
             }
-            prop_assert!(told == model);
+            prop_assert!(blocks == model);
         }
     }
 }

@@ -132,6 +132,31 @@ impl ReadSegment {
         }
     }
 
+    /// The total length of `segments`, in bytes.
+    #[must_use]
+    pub fn total_bytes(segments: &[Self]) -> u64 {
+        segments.iter().map(|segment| u64::from(segment.bytes())).sum()
+    }
+
+    /// The total length of `segments` without holes, in bytes.
+    #[must_use]
+    pub fn data_bytes(segments: &[Self]) -> u64 {
+        Self::total_bytes(segments) - segments.iter().map(Self::hole_bytes).sum::<u64>()
+    }
+
+    /// The content of `segments` in one buffer, with zeros for holes.
+    #[must_use]
+    pub fn concat(segments: &[Self]) -> Vec<u8> {
+        let mut content = Vec::with_capacity(segments.iter().map(|segment| segment.bytes() as usize).sum());
+        for segment in segments {
+            match segment {
+                Self::Data(data) => content.extend_from_slice(data),
+                Self::Zeroes(bytes) => content.resize(content.len() + *bytes as usize, 0),
+            }
+        }
+        content
+    }
+
     /// The length of the hole, in bytes; 0 for data.
     #[must_use]
     pub fn hole_bytes(&self) -> u64 {
@@ -181,7 +206,6 @@ pub enum DiskError {
         /// The length, in bytes.
         bytes: u64,
         /// The error from the kernel.
-        #[source]
         source: Errno,
     },
     /// Putting earlier writes on stable storage failed once. Nobody can tell which of them were lost, so the replica is
@@ -189,7 +213,6 @@ pub enum DiskError {
     #[error("the replica has failed: its storage lost accepted writes; replace it with a copy of another replica")]
     Failed {
         /// The error from the kernel.
-        #[source]
         source: Errno,
     },
     /// Stale generation: another writer has taken over.
@@ -275,6 +298,23 @@ pub async fn perform(disk: &mut (impl Disk + ?Sized), operation: DiskOp) -> Resu
     let only = done.pop().expect("a disk that is ready has a completion");
     assert!(only.tag == ONLY && done.is_empty(), "something else was in flight");
     only.result
+}
+
+/// Performs one read, like [`perform`].
+///
+/// # Errors
+/// Those of the read.
+pub async fn read(disk: &mut (impl Disk + ?Sized), offset: u64, bytes: u32) -> Result<Vec<ReadSegment>, DiskError> {
+    let output = perform(disk, DiskOp::Read { offset, bytes }).await?;
+    let DiskOpOutput::Read(segments) = output else { unreachable!("a read returns data") };
+    Ok(segments)
+}
+
+/// Polls a disk that has nothing in flight, so that it can do its own work, such as a resync. Never returns.
+pub async fn poll_idle(disk: &mut impl Disk) {
+    loop {
+        std::future::poll_fn(|cx| disk.poll(cx, &mut Vec::new())).await;
+    }
 }
 
 /// Checks that a range is valid for a disk of `size` bytes.

@@ -78,11 +78,8 @@ impl InjectedIoFault {
     fn error(self, work: &FileOp) -> Option<Errno> {
         match (self, work) {
             (Self::Full, FileOp::Write { .. } | FileOp::Zero { .. }) => Some(Errno::NOSPC),
-            (
-                Self::IoError,
-                FileOp::Read { .. } | FileOp::Write { .. } | FileOp::Zero { .. } | FileOp::Punch { .. },
-            ) => Some(Errno::IO),
-            (Self::Full | Self::IoError | Self::Slow(_), _) => None,
+            (Self::Full | Self::Slow(_), _) | (Self::IoError, FileOp::Sync) => None,
+            (Self::IoError, _) => Some(Errno::IO),
         }
     }
 }
@@ -109,8 +106,7 @@ impl FaultInjectingIoEngine {
 
     /// Begins the jobs that have waited long enough, or all once the fault is over.
     fn start_delayed(&mut self, cx: &mut Context<'_>) {
-        while let Some((due, _)) = self.delayed.front() {
-            let due = *due;
+        while let Some(&(due, _)) = self.delayed.front() {
             if Instant::now() < due && self.faults.current_fault().is_some() {
                 let timer = self.timer.get_or_insert_with(|| Box::pin(sleep_until(due)));
                 timer.as_mut().reset(due);

@@ -27,12 +27,7 @@ pub fn nbd_client(piece: usize, bytes: &[u8]) {
                 Ok(Some(NbdClientEvent::Request { operation, .. })) => {
                     assert!(operation.check(export.size).is_ok(), "{operation:?}")
                 }
-                Ok(Some(
-                    NbdClientEvent::Negotiated(_)
-                    | NbdClientEvent::Refused { .. }
-                    | NbdClientEvent::Disconnect
-                    | NbdClientEvent::Aborted,
-                )) => {}
+                Ok(Some(_)) => {}
                 Ok(None) => break,
                 Err(_) => return,
             }

@@ -27,7 +27,7 @@ pub mod fuzzing;
 pub use buffer_pool::{BufferPool, IoBuffer};
 pub use disk::{
     BLOCK_BYTES, DataOrHoleExtent, Disk, DiskError, DiskOp, DiskOpOutput, IoCompletion, IoTag, ReadSegment,
-    SECTOR_BYTES, TRANSFER_BYTES_MAX, check_range, perform,
+    SECTOR_BYTES, TRANSFER_BYTES_MAX, check_range, perform, poll_idle, read,
 };
 pub use engine::IoEngineKind;
 pub use faults::{InjectedIoFault, PoolFaultInjector};

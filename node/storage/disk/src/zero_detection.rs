@@ -18,47 +18,19 @@ pub(crate) struct ZeroOrDataRun {
 }
 
 /// Splits `data`, to be written at `offset`, into alternating runs of zero blocks and other data.
-pub(crate) fn runs(offset: u64, data: &[u8]) -> ZeroOrDataRuns<'_> {
+pub(crate) fn runs(offset: u64, data: &[u8]) -> impl Iterator<Item = ZeroOrDataRun> {
     let into_block = usize::try_from(offset % u64::from(BLOCK_BYTES)).expect("less than a block");
-    ZeroOrDataRuns { data, at: 0, first: (BLOCK - into_block) % BLOCK }
-}
-
-/// See [`runs`].
-pub(crate) struct ZeroOrDataRuns<'a> {
-    data: &'a [u8],
-    at: usize,
-    /// The offset of the first whole block in the data.
-    first: usize,
-}
-
-impl ZeroOrDataRuns<'_> {
-    /// The block that begins at `at`, if it is complete.
-    fn zero_at(&self, at: usize) -> bool {
-        at >= self.first && self.data.get(at..at + BLOCK).is_some_and(all_zero)
-    }
-
-    fn end_of_block(&self, at: usize) -> usize {
-        let end = if at < self.first { self.first } else { at + BLOCK };
-        end.min(self.data.len())
-    }
-}
-
-impl Iterator for ZeroOrDataRuns<'_> {
-    type Item = ZeroOrDataRun;
-
-    fn next(&mut self) -> Option<ZeroOrDataRun> {
-        let start = self.at;
-        if start >= self.data.len() {
-            return None;
+    let (head, rest) = data.split_at(data.len().min((BLOCK - into_block) % BLOCK));
+    let blocks = head.chunks(BLOCK).chain(rest.chunks(BLOCK));
+    let mut blocks = blocks.map(|block| (block.len(), block.len() == BLOCK && all_zero(block))).peekable();
+    let mut end = 0;
+    std::iter::from_fn(move || {
+        let (start, zero) = (end, blocks.peek()?.1);
+        while let Some((bytes, _)) = blocks.next_if(|(_, is_zero)| *is_zero == zero) {
+            end += bytes;
         }
-        let zero = self.zero_at(start);
-        let mut end = self.end_of_block(start);
-        while end < self.data.len() && self.zero_at(end) == zero {
-            end = self.end_of_block(end);
-        }
-        self.at = end;
         Some(ZeroOrDataRun { range: start..end, zero })
-    }
+    })
 }
 
 /// Data mostly differs in its first bytes.

@@ -19,9 +19,7 @@ async fn read(disk: &mut impl Disk) -> Result<DiskOpOutput, DiskError> {
 
 #[test]
 fn a_full_pool_takes_no_data_until_the_deadline() {
-    with_each_engine(|kind| async move {
-        let fixture = TestPool::new();
-        let mut disk = fixture.replica(MIB, kind).await;
+    with_each_engine(MIB, async |fixture, mut disk, _| {
         write(&mut disk).await.unwrap();
 
         let until = Instant::now() + FAULT;
@@ -38,9 +36,7 @@ fn a_full_pool_takes_no_data_until_the_deadline() {
 
 #[test]
 fn pool_recovers_after_injected_errors() {
-    with_each_engine(|kind| async move {
-        let fixture = TestPool::new();
-        let mut disk = fixture.replica(MIB, kind).await;
+    with_each_engine(MIB, async |fixture, mut disk, _| {
         write(&mut disk).await.unwrap();
 
         fixture.pool.faults().inject(InjectedIoFault::IoError, Instant::now() + TEST_TIMEOUT);
@@ -57,9 +53,7 @@ fn pool_recovers_after_injected_errors() {
 
 #[test]
 fn slow_pool_delays_io_until_the_deadline() {
-    with_each_engine(|kind| async move {
-        let fixture = TestPool::new();
-        let mut disk = fixture.replica(MIB, kind).await;
+    with_each_engine(MIB, async |fixture, mut disk, _| {
         write(&mut disk).await.unwrap();
 
         let (begun, delay) = (Instant::now(), Duration::from_millis(50));

@@ -33,13 +33,11 @@ fn with_server<F: Future<Output = ()>>(kind: IoEngineKind, test: impl FnOnce(Str
         let stop = CancellationToken::new();
         let uri = format!("nbd+unix:///web-0?socket={}", socket.display());
         let serving = serve_each(UnixListener::bind(&socket).unwrap(), disk, stop.clone());
-        tokio::join!(
-            async {
-                test(uri, dir.directory.path().to_owned()).await;
-                stop.cancel();
-            },
-            serving
-        );
+        let test = async {
+            test(uri, dir.directory.path().to_owned()).await;
+            stop.cancel();
+        };
+        tokio::join!(test, serving);
     });
 }
 
@@ -92,10 +90,8 @@ fn nbdcopy_round_trip_preserves_holes() {
             let map: Value = serde_json::from_str(&run_ok(&["nbdinfo", "--map", "--json", &uri]).await).unwrap();
             let map = map.as_array().unwrap();
             assert_eq!(map.len(), 32, "{map:?}");
-            assert!(
-                map.iter()
-                    .all(|extent| extent["length"].as_u64() == Some(if extent["type"] == 0 { MIB } else { 3 * MIB }))
-            );
+            let length = |extent: &Value| if extent["type"] == 0 { MIB } else { 3 * MIB };
+            assert!(map.iter().all(|extent| extent["length"] == length(extent)));
             assert_eq!(map.iter().filter(|extent| extent["type"] == 3).count(), 16);
         });
     }
@@ -105,13 +101,7 @@ fn nbdcopy_round_trip_preserves_holes() {
 fn qemu_reads_writes_zeroes_trims_and_flushes() {
     for kind in ENGINES {
         with_server(kind, |uri, _| async move {
-            let io = |commands: &'static [&'static str]| {
-                let mut argv = vec!["qemu-io", "-f", "raw"];
-                commands.iter().for_each(|command| argv.extend(["-c", command]));
-                let uri = uri.clone();
-                async move { run_ok(&[&argv[..], &[&uri]].concat()).await }
-            };
-            let output = io(&[
+            let commands = [
                 "write -P 0xa5 0 1M",
                 "write -f -P 0x5a 1M 64k",
                 "write -z 512 8192",
@@ -129,18 +119,16 @@ fn qemu_reads_writes_zeroes_trims_and_flushes() {
                 "read -P 7 8M 4k",
                 "read -P 8 9M 4k",
                 "read -P 0 32M 32M",
-            ])
-            .await;
+            ];
+            let mut argv = vec!["qemu-io", "-f", "raw"];
+            argv.extend(commands.into_iter().flat_map(|command| ["-c", command]));
+            argv.push(&uri);
+            let output = run_ok(&argv).await;
             assert!(!output.contains("verification failed") && !output.to_lowercase().contains("error"), "{output}");
             let map = run_ok(&["qemu-img", "map", "--output=json", "-f", "raw", &uri]).await;
             let map: Value = serde_json::from_str(&map).unwrap();
-            let holes: u64 = map
-                .as_array()
-                .unwrap()
-                .iter()
-                .filter(|it| it["data"] == false)
-                .map(|it| it["length"].as_u64().unwrap())
-                .sum();
+            let holes = map.as_array().unwrap().iter().filter(|it| it["data"] == false);
+            let holes: u64 = holes.map(|it| it["length"].as_u64().unwrap()).sum();
             assert!(holes > 60 * MIB, "{map}");
         });
     }
@@ -194,32 +182,15 @@ fn fio_finds_everything_it_wrote() {
     for kind in ENGINES {
         with_server(kind, |uri, _| async move {
             let uri = format!("--uri={uri}");
-            let common = [
-                "fio",
-                "--name=verify",
-                "--ioengine=nbd",
-                &uri,
-                "--iodepth=16",
-                "--verify=crc32c",
-                "--verify_fatal=1",
-                "--verify_state_save=0",
-                "--randrepeat=1",
-                "--output-format=terse",
-            ];
-            run_ok(
-                &[&common[..], &["--size=16M", "--rw=randwrite", "--bs=4k", "--fsync=64", "--verify_backlog=256"]]
-                    .concat(),
-            )
-            .await;
-            run_ok(
-                &[
-                    &common[..],
-                    &["--size=32M", "--rw=randwrite", "--bsrange=512-256k", "--bs_unaligned=0", "--blockalign=512"],
-                ]
-                .concat(),
-            )
-            .await;
-            run_ok(&[&common[..], &["--size=64M", "--rw=write", "--bs=1M"]].concat()).await;
+            let common = ["fio", "--name=verify", "--ioengine=nbd", &uri, "--iodepth=16", "--output-format=terse"];
+            let verify = ["--verify=crc32c", "--verify_fatal=1", "--verify_state_save=0", "--randrepeat=1"];
+            for workload in [
+                &["--size=16M", "--rw=randwrite", "--bs=4k", "--fsync=64", "--verify_backlog=256"][..],
+                &["--size=32M", "--rw=randwrite", "--bsrange=512-256k", "--bs_unaligned=0", "--blockalign=512"],
+                &["--size=64M", "--rw=write", "--bs=1M"],
+            ] {
+                run_ok(&[&common[..], &verify, workload].concat()).await;
+            }
         });
     }
 }

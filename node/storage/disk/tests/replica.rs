@@ -11,20 +11,7 @@ use pollux_disk::*;
 use proptest::{prelude::*, strategy::ValueTree as _, test_runner::TestRunner};
 
 async fn read(disk: &mut Replica, offset: u64, bytes: u32) -> Vec<u8> {
-    let outcome = perform(disk, DiskOp::Read { offset, bytes }).await.unwrap();
-    let DiskOpOutput::Read(pieces) = outcome else { panic!("{outcome:?}") };
-    flatten(pieces)
-}
-
-fn flatten(pieces: Vec<ReadSegment>) -> Vec<u8> {
-    let mut bytes = Vec::new();
-    for piece in pieces {
-        match piece {
-            ReadSegment::Data(data) => bytes.extend_from_slice(&data),
-            ReadSegment::Zeroes(count) => bytes.resize(bytes.len() + count as usize, 0),
-        }
-    }
-    bytes
+    ReadSegment::concat(&pollux_disk::read(disk, offset, bytes).await.unwrap())
 }
 
 async fn write(disk: &mut Replica, offset: u64, data: &[u8], durable: bool) -> Result<DiskOpOutput, DiskError> {
@@ -41,24 +28,16 @@ async fn extents(disk: &mut Replica) -> Vec<DataOrHoleExtent> {
 /// Waits for `count` completions.
 async fn completions(disk: &mut Replica, count: usize) -> Vec<IoCompletion> {
     let mut done = Vec::new();
-    std::future::poll_fn(|cx| {
-        while done.len() < count {
-            if disk.poll(cx, &mut done).is_pending() {
-                return Poll::Pending;
-            }
-        }
-        Poll::Ready(())
-    })
-    .await;
+    while done.len() < count {
+        std::future::poll_fn(|cx| disk.poll(cx, &mut done)).await;
+    }
     done
 }
 
 #[test]
 fn written_data_survives_reopen() {
-    with_each_engine(|kind| async move {
-        let fixture = TestPool::new();
+    with_each_engine(64 * MIB, async |fixture, mut disk, kind| {
         let data = pattern(MIB, 251);
-        let mut disk = fixture.replica(64 * MIB, kind).await;
         write(&mut disk, 512, &data, false).await.unwrap();
         assert_eq!(read(&mut disk, 512, 1 << 20).await, data);
         perform(&mut disk, DiskOp::Flush).await.unwrap();
@@ -73,9 +52,7 @@ fn written_data_survives_reopen() {
 
 #[test]
 fn largest_and_smallest_transfers_succeed() {
-    with_each_engine(|kind| async move {
-        let fixture = TestPool::new();
-        let mut disk = fixture.replica(64 * MIB, kind).await;
+    with_each_engine(64 * MIB, async |_, mut disk, _| {
         let data = pattern(u64::from(TRANSFER_BYTES_MAX), 253);
         write(&mut disk, 4096, &data, true).await.unwrap();
         write(&mut disk, 64 * MIB - 512, &[7; 512], true).await.unwrap();
@@ -87,9 +64,7 @@ fn largest_and_smallest_transfers_succeed() {
 
 #[test]
 fn uncached_data_is_read_correctly() {
-    with_each_engine(|kind| async move {
-        let fixture = TestPool::new();
-        let mut disk = fixture.replica(64 * MIB, kind).await;
+    with_each_engine(64 * MIB, async |fixture, mut disk, _| {
         let data = pattern(4 * MIB, 241);
         write(&mut disk, 0, &data, true).await.unwrap();
         let file = fs::File::open(fixture.path("v/data")).unwrap();
@@ -102,16 +77,14 @@ fn uncached_data_is_read_correctly() {
         for IoCompletion { tag, result } in completions(&mut disk, 64).await {
             let DiskOpOutput::Read(pieces) = result.unwrap() else { panic!("a read returns data") };
             let at = usize::try_from(tag.0).unwrap() * 65536;
-            assert!(flatten(pieces) == data[at..at + 65536]);
+            assert!(ReadSegment::concat(&pieces) == data[at..at + 65536]);
         }
     });
 }
 
 #[test]
 fn zeros_never_become_data() {
-    with_each_engine(|kind| async move {
-        let fixture = TestPool::new();
-        let mut disk = fixture.replica(64 * MIB, kind).await;
+    with_each_engine(64 * MIB, async |fixture, mut disk, kind| {
         let blocks = || fs::metadata(fixture.path("v/data")).unwrap().blocks();
         let empty = blocks();
 
@@ -185,29 +158,24 @@ fn any_actions() -> impl Strategy<Value = Vec<DiskModelTestAction>> {
 #[test]
 fn replica_matches_a_model_disk() {
     let mut runner = TestRunner::deterministic();
-    let scenarios: Vec<_> = (0..40).map(|_| any_actions().new_tree(&mut runner).unwrap().current()).collect();
-    with_each_engine(|kind| {
-        let scenarios = scenarios.clone();
-        async move {
-            for (number, scenario) in scenarios.into_iter().enumerate() {
-                let fixture = TestPool::new();
-                let mut disk = Some(fixture.replica(SMALL, kind).await);
-                let mut model = ModelDisk(vec![0; usize::try_from(SMALL).unwrap()]);
-                for action in scenario {
-                    if matches!(action, DiskModelTestAction::Reopen) {
-                        drop(disk.take());
-                        disk = Some(fixture.pool.open_replica("v", SMALL, kind).await.unwrap());
-                    } else {
-                        play(disk.as_mut().unwrap(), &mut model, action).await;
-                    }
+    for number in 0..40 {
+        let scenario = any_actions().new_tree(&mut runner).unwrap().current();
+        with_each_engine(SMALL, async |fixture, mut disk, kind| {
+            let mut model = ModelDisk(vec![0; usize::try_from(SMALL).unwrap()]);
+            for action in &scenario {
+                if matches!(action, DiskModelTestAction::Reopen) {
+                    drop(disk);
+                    disk = fixture.pool.open_replica("v", SMALL, kind).await.unwrap();
+                } else {
+                    play(&mut disk, &mut model, action.clone()).await;
                 }
-                let whole = read(disk.as_mut().unwrap(), 0, u32::try_from(SMALL).unwrap()).await;
-                assert!(whole == model.0, "scenario {number} with {kind:?}");
-                drop(disk);
-                assert!(fs::read(fixture.path("v/data")).unwrap() == model.0, "scenario {number} with {kind:?}");
             }
-        }
-    });
+            let whole = read(&mut disk, 0, u32::try_from(SMALL).unwrap()).await;
+            assert!(whole == model.0, "scenario {number} with {kind:?}");
+            drop(disk);
+            assert!(fs::read(fixture.path("v/data")).unwrap() == model.0, "scenario {number} with {kind:?}");
+        });
+    }
 }
 
 async fn play(disk: &mut Replica, model: &mut ModelDisk, action: DiskModelTestAction) {
@@ -255,23 +223,15 @@ async fn play(disk: &mut Replica, model: &mut ModelDisk, action: DiskModelTestAc
 
 #[test]
 fn concurrent_operations_complete_exactly_once() {
-    with_each_engine(|kind| async move {
-        let fixture = TestPool::new();
-        let mut disk = fixture.replica(64 * MIB, kind).await;
+    with_each_engine(64 * MIB, async |_, mut disk, _| {
         // More than an engine's queue holds.
         for tag in 0..1000 {
             let data = vec![u8::try_from(tag % 250 + 1).unwrap(); 4096].into();
             disk.submit(IoTag(tag), DiskOp::Write { offset: tag * 4096, data, durable: tag % 10 == 0 });
         }
         disk.submit(IoTag(1000), DiskOp::Flush);
-        let mut tags: Vec<u64> = completions(&mut disk, 1001)
-            .await
-            .into_iter()
-            .map(|done| {
-                done.result.unwrap();
-                done.tag.0
-            })
-            .collect();
+        let done = completions(&mut disk, 1001).await;
+        let mut tags: Vec<u64> = done.into_iter().map(|done| done.result.map(|_| done.tag.0).unwrap()).collect();
         tags.sort_unstable();
         assert!(tags.into_iter().eq(0..1001));
         assert_eq!(read(&mut disk, 999 * 4096, 4096).await, [250; 4096]);
@@ -313,9 +273,7 @@ fn full_pool_rejects_writes_keeps_data_and_recovers() {
 
 #[test]
 fn exclusive_lock_lasts_until_the_last_write() {
-    with_each_engine(|kind| async move {
-        let fixture = TestPool::new();
-        let mut disk = fixture.replica(64 * MIB, kind).await;
+    with_each_engine(64 * MIB, async |fixture, mut disk, kind| {
         let again = fixture.pool.open_replica("v", 64 * MIB, kind).await;
         assert!(matches!(again, Err(ReplicaOpenError::Busy { .. })), "{again:?}");
         assert!(matches!(fixture.pool.delete("v"), Err(ReplicaDeleteError::Open(ReplicaOpenError::Busy { .. }))));
@@ -342,9 +300,7 @@ fn exclusive_lock_lasts_until_the_last_write() {
             }
         };
         let before = read(&mut next, 0, 16 << 20).await;
-        for _ in 0..100 {
-            tokio::task::yield_now().await;
-        }
+        yield_repeatedly(100).await;
         assert!(read(&mut next, 0, 16 << 20).await == before, "a write landed after the lock was free");
     });
 }
@@ -359,35 +315,27 @@ fn closed_replica_grows_but_never_shrinks() {
     for to in [MIB, 2 * MIB + 512, VOLUME_BYTES_MAX + 4096] {
         assert!(matches!(fixture.pool.grow("v", to), Err(ReplicaGrowError::BadSize { .. })), "{to}");
     }
-    run(async {
-        let wrong = fixture.pool.open_replica("v", MIB, IoEngineKind::Best).await.unwrap_err();
-        assert!(matches!(wrong, ReplicaOpenError::WrongSize { found, .. } if found == 2 * MIB), "{wrong}");
-    });
+    let wrong = run(fixture.pool.open_replica("v", MIB, IoEngineKind::Best)).unwrap_err();
+    assert!(matches!(wrong, ReplicaOpenError::WrongSize { found, .. } if found == 2 * MIB), "{wrong}");
 }
 
 #[test]
 fn invalid_pool_entries_are_not_opened() {
     let fixture = TestPool::new();
-    let open = |name: &'static str| {
-        run(async { fixture.pool.open_replica(name, MIB, IoEngineKind::Best).await.map(drop).unwrap_err() })
-    };
-    for name in ["", ".", "..", "../v", "a/b", ".new.v"] {
+    let open = |name: &str| run(fixture.pool.open_replica(name, MIB, IoEngineKind::Best)).unwrap_err();
+    for name in ["", ".", "..", "../v", "a/b", ".new.v", "absent"] {
         assert!(matches!(open(name), ReplicaOpenError::NotFound { .. }), "{name:?}");
     }
-    assert!(matches!(open("absent"), ReplicaOpenError::NotFound { .. }));
 
-    fs::create_dir(fixture.path("empty")).unwrap();
+    for name in ["empty", "linked-data", "hard", "directory/data", "pipe", "odd"] {
+        fs::create_dir_all(fixture.path(name)).unwrap();
+    }
     fs::write(fixture.path("file"), "").unwrap();
     fixture.pool.create("real", MIB).unwrap();
     symlink(fixture.path("real"), fixture.path("link")).unwrap();
-    fs::create_dir(fixture.path("linked-data")).unwrap();
     symlink(fixture.path("real/data"), fixture.path("linked-data/data")).unwrap();
-    fs::create_dir(fixture.path("hard")).unwrap();
     fs::hard_link(fixture.path("real/data"), fixture.path("hard/data")).unwrap();
-    fs::create_dir_all(fixture.path("directory/data")).unwrap();
-    fs::create_dir(fixture.path("pipe")).unwrap();
     nix::unistd::mkfifo(&fixture.path("pipe/data"), nix::sys::stat::Mode::S_IRWXU).unwrap();
-    fs::create_dir(fixture.path("odd")).unwrap();
     fs::write(fixture.path("odd/data"), "odd").unwrap();
     for name in ["empty", "file", "link", "linked-data", "hard", "directory", "pipe", "odd"] {
         let error = open(name);
@@ -405,10 +353,8 @@ fn failed_replica_is_reported_and_deletable() {
     fixture.pool.create("v", MIB).unwrap();
     fs::write(fixture.path("v/failed"), "syncing failed: EIO").unwrap();
 
-    run(async {
-        let error = fixture.pool.open_replica("v", MIB, IoEngineKind::Best).await.unwrap_err();
-        assert!(matches!(&error, ReplicaOpenError::Failed { reason, .. } if reason.contains("EIO")), "{error}");
-    });
+    let error = run(fixture.pool.open_replica("v", MIB, IoEngineKind::Best)).unwrap_err();
+    assert!(matches!(&error, ReplicaOpenError::Failed { reason, .. } if reason.contains("EIO")), "{error}");
 
     assert_eq!(fixture.pool.list().unwrap()[0].failed.as_deref(), Some("syncing failed: EIO"));
     fixture.pool.delete("v").unwrap();

@@ -30,6 +30,8 @@ struct NbdMockDiskState {
     pending: BTreeMap<u64, DiskOp>,
     done: Vec<IoCompletion>,
     waker: Option<Waker>,
+    /// If present, the disk completes operations itself, and keeps unflushed writes here.
+    write_cache: Option<Vec<u64>>,
     /// Completes flushes without making the covered writes stable.
     skips_flush: bool,
     /// Writes that were answered, and those of them that are stable.
@@ -54,7 +56,9 @@ impl MockDisk {
 
     /// Waits until `count` operations have been submitted.
     async fn wait_for_ops(&self, count: usize) {
-        wait_until(|| self.with(|state| state.log.len()) >= count).await;
+        while self.with(|state| state.log.len()) < count {
+            tokio::task::yield_now().await;
+        }
     }
 
     /// Ends the operation at `offset`.
@@ -79,12 +83,6 @@ fn offset(operation: &DiskOp) -> u64 {
     }
 }
 
-async fn wait_until(mut condition: impl FnMut() -> bool) {
-    while !condition() {
-        tokio::task::yield_now().await;
-    }
-}
-
 impl Disk for MockDisk {
     fn size(&self) -> u64 {
         SIZE
@@ -96,6 +94,15 @@ impl Disk for MockDisk {
 
     fn submit(&mut self, tag: IoTag, operation: DiskOp) {
         self.with(|state| {
+            if let Some(cache) = &mut state.write_cache {
+                if let DiskOp::Write { offset, durable, .. } = operation {
+                    cache.push(offset);
+                    state.stable.extend((durable && !state.skips_flush).then_some(offset));
+                } else if matches!(operation, DiskOp::Flush) && !state.skips_flush {
+                    state.stable.append(cache);
+                }
+                return state.done.push(IoCompletion { tag, result: Ok(DiskOpOutput::Done) });
+            }
             let line = match &operation {
                 DiskOp::Read { offset, .. } => format!("read {offset}"),
                 DiskOp::Write { offset, durable, .. } => format!("write {offset} {durable}"),
@@ -123,22 +130,14 @@ impl Disk for MockDisk {
 }
 
 /// Serves `disk` to the client of `test`; returns why the server exited.
-async fn run_server<D: Disk, F: Future<Output = ()>>(
-    mut disk: D,
-    test: impl FnOnce(NbdClient, CancellationToken) -> F,
-) -> NbdExit {
-    let (ours, theirs) = UnixStream::pair().unwrap();
-    let stop = CancellationToken::new();
+fn run_server(mut disk: impl Disk, test: impl AsyncFnOnce(NbdClient, CancellationToken)) -> NbdExit {
     let options = NbdServeOptions { name: "web-0".to_owned(), read_only: false };
-    let token = stop.clone();
-    let (end, ()) = tokio::join!(serve(ours, &mut disk, &options, &stop), async {
-        test(NbdClient::handshake(theirs).await, token).await;
-    });
-    end
-}
-
-fn io_error() -> DiskError {
-    DiskError::Io { action: "reading", offset: 0, bytes: 512, source: rustix::io::Errno::IO }
+    let stop = CancellationToken::new();
+    run(async {
+        let (ours, theirs) = UnixStream::pair().unwrap();
+        let client = async { test(NbdClient::handshake(theirs).await, stop.clone()).await };
+        tokio::join!(serve(ours, &mut disk, &options, &stop), client).0
+    })
 }
 
 fn data(byte: u8, bytes: u32) -> Result<DiskOpOutput, DiskError> {
@@ -147,225 +146,159 @@ fn data(byte: u8, bytes: u32) -> Result<DiskOpOutput, DiskError> {
 
 #[test]
 fn replies_follow_completion_order() {
-    run(async {
-        let mock = MockDisk::default();
-        let end = run_server(mock.clone(), async |mut client, _| {
-            client.send(READ, 0, 1, 0, 512).await;
-            client.write(FUA, 2, 4096, &[7; 512]).await;
-            client.send(READ, 0, 3, 8192, 1024).await;
-            mock.wait_for_ops(3).await;
-            assert_eq!(mock.log(), ["read 0", "write 4096 true", "read 8192"]);
+    let mock = MockDisk::default();
+    let end = run_server(mock.clone(), async |mut client, _| {
+        client.send(READ, 0, 1, 0, 512).await;
+        client.write(FUA, 2, 4096, &[7; 512]).await;
+        client.send(READ, 0, 3, 8192, 1024).await;
+        mock.wait_for_ops(3).await;
+        assert_eq!(mock.log(), ["read 0", "write 4096 true", "read 8192"]);
 
-            mock.complete(8192, data(3, 1024));
-            assert_eq!(client.recv().await, NbdReply { cookie: 3, error: 0, data: vec![3; 1024] });
-            mock.complete(4096, Ok(DiskOpOutput::Done));
-            assert_eq!(client.recv_status(2).await, 0);
-            mock.complete(0, data(1, 512));
-            assert_eq!(client.recv().await, NbdReply { cookie: 1, error: 0, data: vec![1; 512] });
-            client.send(DISCONNECT, 0, 0, 0, 0).await;
-        })
-        .await;
-        assert!(matches!(end, NbdExit::Disconnected), "{end}");
+        mock.complete(8192, data(3, 1024));
+        assert_eq!(client.recv().await, NbdReply { cookie: 3, error: 0, data: vec![3; 1024] });
+        mock.complete(4096, Ok(DiskOpOutput::Done));
+        assert_eq!(client.recv_status(2).await, 0);
+        mock.complete(0, data(1, 512));
+        assert_eq!(client.recv().await, NbdReply { cookie: 1, error: 0, data: vec![1; 512] });
+        client.send(DISCONNECT, 0, 0, 0, 0).await;
     });
+    assert!(matches!(end, NbdExit::Disconnected), "{end}");
 }
 
 #[test]
 fn each_error_has_its_number_and_none_ends_the_connection() {
-    run(async {
-        let mock = MockDisk::default();
-        run_server(mock.clone(), async |mut client, _| {
-            let errors = [
-                (DiskError::NoSpace { offset: 0, bytes: 512 }, 28),
-                (io_error(), 5),
-                (DiskError::Failed { source: rustix::io::Errno::IO }, 5),
-                (DiskError::Fenced, 1),
-                (DiskError::NotFast, 95),
-                (DiskError::Closed, 108),
-            ];
-            for (cookie, (error, number)) in errors.into_iter().enumerate() {
-                client.write(0, cookie as u64, 0, &[1; 512]).await;
-                mock.wait_for_ops(cookie + 1).await;
-                mock.complete(0, Err(error));
-                assert_eq!(client.recv_status(cookie as u64).await, number);
-            }
-            // Invalid requests: a write past the end, whose data is skipped; a partial sector; an unknown command.
-            client.write(0, 90, SIZE, &[1; 4096]).await;
-            assert_eq!(client.recv_status(90).await, 28);
-            client.send(READ, 0, 91, 0, 100).await;
-            assert_eq!(client.recv_status(91).await, 22);
-            client.send(77, 0, 92, 0, 512).await;
-            assert_eq!(client.recv_status(92).await, 22);
-            client.send(READ, 0, 93, 0, 512).await;
-            mock.wait_for_ops(7).await;
-            mock.complete(0, data(5, 512));
-            assert_eq!(client.recv().await.data, [5; 512]);
-            client.send(DISCONNECT, 0, 0, 0, 0).await;
-        })
-        .await;
+    let mock = MockDisk::default();
+    run_server(mock.clone(), async |mut client, _| {
+        let errors = [
+            (DiskError::NoSpace { offset: 0, bytes: 512 }, 28),
+            (DiskError::Io { action: "reading", offset: 0, bytes: 512, source: rustix::io::Errno::IO }, 5),
+            (DiskError::Failed { source: rustix::io::Errno::IO }, 5),
+            (DiskError::Fenced, 1),
+            (DiskError::NotFast, 95),
+            (DiskError::Closed, 108),
+        ];
+        for (cookie, (error, number)) in errors.into_iter().enumerate() {
+            client.write(0, cookie as u64, 0, &[1; 512]).await;
+            mock.wait_for_ops(cookie + 1).await;
+            mock.complete(0, Err(error));
+            assert_eq!(client.recv_status(cookie as u64).await, number);
+        }
+        // Invalid requests: a write past the end, whose data is skipped; a partial sector; an unknown command.
+        client.write(0, 90, SIZE, &[1; 4096]).await;
+        assert_eq!(client.recv_status(90).await, 28);
+        client.send(READ, 0, 91, 0, 100).await;
+        assert_eq!(client.recv_status(91).await, 22);
+        client.send(77, 0, 92, 0, 512).await;
+        assert_eq!(client.recv_status(92).await, 22);
+        client.send(READ, 0, 93, 0, 512).await;
+        mock.wait_for_ops(7).await;
+        mock.complete(0, data(5, 512));
+        assert_eq!(client.recv().await.data, [5; 512]);
+        client.send(DISCONNECT, 0, 0, 0, 0).await;
     });
 }
 
 #[test]
 fn in_flight_limits_are_enforced() {
-    run(async {
-        let mock = MockDisk::default();
-        run_server(mock.clone(), async |mut client, _| {
-            for cookie in 0..REQUESTS_IN_FLIGHT_MAX as u64 + 10 {
-                client.send(READ, 0, cookie, cookie * 512, 512).await;
-            }
-            mock.wait_for_ops(REQUESTS_IN_FLIGHT_MAX).await;
-            for _ in 0..1000 {
-                tokio::task::yield_now().await;
-            }
-            assert_eq!(mock.log().len(), REQUESTS_IN_FLIGHT_MAX);
+    let mock = MockDisk::default();
+    run_server(mock.clone(), async |mut client, _| {
+        for cookie in 0..REQUESTS_IN_FLIGHT_MAX as u64 + 10 {
+            client.send(READ, 0, cookie, cookie * 512, 512).await;
+        }
+        mock.wait_for_ops(REQUESTS_IN_FLIGHT_MAX).await;
+        yield_repeatedly(1000).await;
+        assert_eq!(mock.log().len(), REQUESTS_IN_FLIGHT_MAX);
 
-            // One ends, one more is taken.
-            mock.complete(0, data(0, 512));
+        // One ends, one more is taken.
+        mock.complete(0, data(0, 512));
+        client.recv().await;
+        mock.wait_for_ops(REQUESTS_IN_FLIGHT_MAX + 1).await;
+        for at in 1..REQUESTS_IN_FLIGHT_MAX as u64 + 10 {
+            mock.wait_for_ops(usize::try_from(at).unwrap() + 1).await;
+            mock.complete(at * 512, data(0, 512));
             client.recv().await;
-            mock.wait_for_ops(REQUESTS_IN_FLIGHT_MAX + 1).await;
-            for at in 1..REQUESTS_IN_FLIGHT_MAX as u64 + 10 {
-                mock.wait_for_ops(usize::try_from(at).unwrap() + 1).await;
-                mock.complete(at * 512, data(0, 512));
-                client.recv().await;
-            }
+        }
 
-            // By bytes: the largest reads.
-            let fit = BYTES_IN_FLIGHT_MAX / TRANSFER_BYTES_MAX as usize;
-            let before = mock.log().len();
-            for cookie in 0..fit as u64 + 2 {
-                client.send(READ, 0, cookie, cookie * 512, TRANSFER_BYTES_MAX).await;
-            }
-            mock.wait_for_ops(before + fit).await;
-            for _ in 0..1000 {
-                tokio::task::yield_now().await;
-            }
-            assert_eq!(mock.log().len(), before + fit);
-            for at in 0..fit as u64 + 2 {
-                mock.wait_for_ops(before + usize::try_from(at).unwrap() + 1).await;
-                let zeroes = DiskOpOutput::Read(vec![ReadSegment::Zeroes(TRANSFER_BYTES_MAX)]);
-                mock.complete(at * 512, Ok(zeroes));
-                assert_eq!(client.recv().await.data.len(), TRANSFER_BYTES_MAX as usize);
-            }
-            client.send(DISCONNECT, 0, 0, 0, 0).await;
-        })
-        .await;
+        // By bytes: the largest reads.
+        let fit = BYTES_IN_FLIGHT_MAX / TRANSFER_BYTES_MAX as usize;
+        let before = mock.log().len();
+        for cookie in 0..fit as u64 + 2 {
+            client.send(READ, 0, cookie, cookie * 512, TRANSFER_BYTES_MAX).await;
+        }
+        mock.wait_for_ops(before + fit).await;
+        yield_repeatedly(1000).await;
+        assert_eq!(mock.log().len(), before + fit);
+        for at in 0..fit as u64 + 2 {
+            mock.wait_for_ops(before + usize::try_from(at).unwrap() + 1).await;
+            let zeroes = DiskOpOutput::Read(vec![ReadSegment::Zeroes(TRANSFER_BYTES_MAX)]);
+            mock.complete(at * 512, Ok(zeroes));
+            assert_eq!(client.recv().await.data.len(), TRANSFER_BYTES_MAX as usize);
+        }
+        client.send(DISCONNECT, 0, 0, 0, 0).await;
     });
 }
 
 #[test]
 fn in_flight_requests_complete_before_exit() {
-    run(async {
-        let mock = MockDisk::default();
-        let end = run_server(mock.clone(), async |mut client, stop| {
-            client.write(0, 1, 0, &[1; 512]).await;
-            mock.wait_for_ops(1).await;
-            stop.cancel();
-            client.write(0, 2, 512, &[1; 512]).await;
-            for _ in 0..100 {
-                tokio::task::yield_now().await;
-            }
-            assert_eq!(mock.log().len(), 1, "nothing new is taken");
-            mock.complete(0, Ok(DiskOpOutput::Done));
-            assert_eq!(client.recv_status(1).await, 0);
-            // Nothing follows but EOF, or a reset because of unread data.
-            let mut rest = Vec::new();
-            let _ = client.stream.read_to_end(&mut rest).await;
-            assert!(rest.is_empty());
-        })
-        .await;
-        assert!(matches!(end, NbdExit::Stopped), "{end}");
-
-        // Disconnect with a request in flight.
-        let mock = MockDisk::default();
-        let end = run_server(mock.clone(), async |mut client, _| {
-            client.write(0, 1, 0, &[1; 512]).await;
-            client.send(DISCONNECT, 0, 0, 0, 0).await;
-            mock.wait_for_ops(1).await;
-            mock.complete(0, Ok(DiskOpOutput::Done));
-            assert_eq!(client.recv_status(1).await, 0);
-        })
-        .await;
-        assert!(matches!(end, NbdExit::Disconnected), "{end}");
-
-        // Abrupt close: the disk is left with nothing in flight.
-        let mock = MockDisk::default();
-        let end = run_server(mock.clone(), async |mut client, _| {
-            client.write(0, 1, 0, &[1; 512]).await;
-            mock.wait_for_ops(1).await;
-            drop(client);
-            mock.complete(0, Ok(DiskOpOutput::Done));
-        })
-        .await;
-        assert!(matches!(end, NbdExit::Closed), "{end}");
-        assert!(mock.with(|state| state.pending.is_empty()));
+    let mock = MockDisk::default();
+    let end = run_server(mock.clone(), async |mut client, stop| {
+        client.write(0, 1, 0, &[1; 512]).await;
+        mock.wait_for_ops(1).await;
+        stop.cancel();
+        client.write(0, 2, 512, &[1; 512]).await;
+        yield_repeatedly(100).await;
+        assert_eq!(mock.log().len(), 1, "nothing new is taken");
+        mock.complete(0, Ok(DiskOpOutput::Done));
+        assert_eq!(client.recv_status(1).await, 0);
+        // Nothing follows but EOF, or a reset because of unread data.
+        let mut rest = Vec::new();
+        let _ = client.stream.read_to_end(&mut rest).await;
+        assert!(rest.is_empty());
     });
+    assert!(matches!(end, NbdExit::Stopped), "{end}");
+
+    // Disconnect with a request in flight.
+    let mock = MockDisk::default();
+    let end = run_server(mock.clone(), async |mut client, _| {
+        client.write(0, 1, 0, &[1; 512]).await;
+        client.send(DISCONNECT, 0, 0, 0, 0).await;
+        mock.wait_for_ops(1).await;
+        mock.complete(0, Ok(DiskOpOutput::Done));
+        assert_eq!(client.recv_status(1).await, 0);
+    });
+    assert!(matches!(end, NbdExit::Disconnected), "{end}");
+
+    // Abrupt close: the disk is left with nothing in flight.
+    let mock = MockDisk::default();
+    let end = run_server(mock.clone(), async |mut client, _| {
+        client.write(0, 1, 0, &[1; 512]).await;
+        mock.wait_for_ops(1).await;
+        drop(client);
+        mock.complete(0, Ok(DiskOpOutput::Done));
+    });
+    assert!(matches!(end, NbdExit::Closed), "{end}");
+    assert!(mock.with(|state| state.pending.is_empty()));
 }
 
 #[test]
 fn garbage_input_is_a_protocol_error() {
-    run(async {
-        let end = run_server(MockDisk::default(), async |mut client, _| {
-            client.stream.write_all(&[0x42; 64]).await.unwrap();
-            let mut rest = Vec::new();
-            let _ = client.stream.read_to_end(&mut rest).await;
-        })
-        .await;
-        assert!(matches!(&end, NbdExit::Protocol(_)), "{end}");
+    let end = run_server(MockDisk::default(), async |mut client, _| {
+        client.stream.write_all(&[0x42; 64]).await.unwrap();
+        let mut rest = Vec::new();
+        let _ = client.stream.read_to_end(&mut rest).await;
     });
-}
-
-/// A mock disk with a write cache, which may or may not honour flushes.
-struct WriteCacheMockDisk {
-    mock: MockDisk,
-    cache: Vec<u64>,
-}
-
-impl Disk for WriteCacheMockDisk {
-    fn size(&self) -> u64 {
-        SIZE
-    }
-
-    fn fast_zeroes(&self) -> bool {
-        true
-    }
-
-    fn submit(&mut self, tag: IoTag, operation: DiskOp) {
-        let cache = &mut self.cache;
-        self.mock.with(|state| {
-            match &operation {
-                DiskOp::Write { offset, durable, .. } => {
-                    cache.push(*offset);
-                    if *durable && !state.skips_flush {
-                        state.stable.push(*offset);
-                    }
-                }
-                DiskOp::Flush if !state.skips_flush => state.stable.append(cache),
-                DiskOp::Flush
-                | DiskOp::Read { .. }
-                | DiskOp::WriteZeroes { .. }
-                | DiskOp::Trim { .. }
-                | DiskOp::BlockStatus { .. } => {}
-            }
-            state.done.push(IoCompletion { tag, result: Ok(DiskOpOutput::Done) });
-        });
-    }
-
-    fn poll(&mut self, cx: &mut Context<'_>, done: &mut Vec<IoCompletion>) -> Poll<()> {
-        self.mock.poll(cx, done)
-    }
+    assert!(matches!(&end, NbdExit::Protocol(_)), "{end}");
 }
 
 /// Pipelines writes and flushes. Writes acknowledged before a flush was sent must be stable when it completes.
-async fn count_violations(skips_flush: bool) -> usize {
+fn count_violations(skips_flush: bool) -> usize {
     let mock = MockDisk::default();
-    mock.with(|state| state.skips_flush = skips_flush);
-    let disk = WriteCacheMockDisk { mock: mock.clone(), cache: Vec::new() };
-    run_server(disk, async |mut client, _| {
+    mock.with(|state| (state.write_cache, state.skips_flush) = (Some(Vec::new()), skips_flush));
+    run_server(mock.clone(), async |mut client, _| {
         for round in 0..50u64 {
             for write in 0..4 {
-                client
-                    .write(if write == 3 { FUA } else { 0 }, round * 10 + write, (round * 4 + write) * 512, &[1; 512])
-                    .await;
+                let flags = if write == 3 { FUA } else { 0 };
+                client.write(flags, round * 10 + write, (round * 4 + write) * 512, &[1; 512]).await;
             }
             for write in 0..4 {
                 assert_eq!(client.recv_status(round * 10 + write).await, 0);
@@ -380,8 +313,7 @@ async fn count_violations(skips_flush: bool) -> usize {
             mock.with(|state| state.check("a flush", &covered));
         }
         client.send(DISCONNECT, 0, 0, 0, 0).await;
-    })
-    .await;
+    });
     mock.with(|state| state.violations.len())
 }
 
@@ -395,10 +327,8 @@ impl NbdMockDiskState {
 
 #[test]
 fn a_flush_that_answers_before_the_write_it_covers_is_caught() {
-    run(async {
-        assert_eq!(count_violations(false).await, 0);
-        assert_eq!(count_violations(true).await, 100, "the check notices nothing");
-    });
+    assert_eq!(count_violations(false), 0);
+    assert_eq!(count_violations(true), 100, "the check notices nothing");
 }
 
 #[test]

@@ -45,10 +45,8 @@ fn sidecar_handle_keeps_the_replica_locked() {
         sidecars.mark_failed("its log is damaged").unwrap();
         drop(sidecars);
         let failed = fixture.pool.open_replica("v", MIB, IoEngineKind::Threads).await.unwrap_err();
-        assert!(
-            matches!(&failed, ReplicaOpenError::Failed { reason, .. } if reason == "its log is damaged"),
-            "{failed}"
-        );
+        let ReplicaOpenError::Failed { reason, .. } = failed else { panic!("{failed}") };
+        assert_eq!(reason, "its log is damaged");
     });
 }
 

@@ -80,9 +80,8 @@ fn declared_disks<'a>(
         let Some(disk) = find("") else {
             let name = tar_entries::normalise(names[1]);
             let is_chunked = find(".000000000").is_some();
-            return Err(
-                if is_chunked { ImageRefusal::Chunked { name } } else { ImageRefusal::MissingDisk { name } }.into()
-            );
+            let refusal = if is_chunked { ImageRefusal::Chunked { name } } else { ImageRefusal::MissingDisk { name } };
+            return Err(refusal.into());
         };
         disks.push(disk);
     }

@@ -98,9 +98,14 @@ pub enum ImageConvertError {
         /// The operation.
         what: &'static str,
         /// The cause.
-        #[source]
         source: io::Error,
     },
+}
+
+impl ImageConvertError {
+    pub(crate) fn io<E: Into<io::Error>>(what: &'static str) -> impl Fn(E) -> Self {
+        move |source| Self::Io { what, source: source.into() }
+    }
 }
 
 /// An image whose header agrees with `qemu-img`.
@@ -141,8 +146,7 @@ impl InspectedImage {
         let stop = CancellationToken::new();
         let (source, stopped, _guard) = (self.0.clone(), stop.clone(), stop.drop_guard());
         let checked = tokio::task::spawn_blocking(move || source.check_complete(&stopped)).await;
-        checked
-            .map_err(|error| ImageConvertError::Io { what: "reading the image's tables", source: error.into() })??;
+        checked.map_err(ImageConvertError::io("reading the image's tables"))??;
         Ok(UntruncatedImage(self))
     }
 
@@ -252,7 +256,7 @@ async fn run_on_disks(
     let nodes = [block_node(from_format, 0), block_node(to_format, 1)];
     let args: Vec<&str> = args.iter().copied().chain(nodes.iter().map(String::as_str)).collect();
     let work = async {
-        let exit = tool.run_connected(&args, (from_theirs, to_theirs)).await;
+        let exit = tool.run(tool.limits, &args, (from_theirs, to_theirs)).await;
         stop.cancel();
         exit
     };
@@ -296,7 +300,7 @@ async fn export_qcow2<D: Disk + ?Sized>(
     convert(tool, (&mut volume, DiskImageFormat::Raw), (&mut written, DiskImageFormat::Qcow2)).await?.into_output()?;
     // A cluster whose end is zeros may have been written in part only.
     let sized = file.metadata().and_then(|meta| file.set_len(meta.len().next_multiple_of(CLUSTER)));
-    sized.map_err(|source| ImageConvertError::Io { what: "sizing the file", source })?;
+    sized.map_err(ImageConvertError::io("sizing the file"))?;
     perform(&mut target, DiskOp::Flush).await?;
     let written_bytes = progress.borrow().written_bytes;
 
@@ -312,8 +316,7 @@ async fn export_raw<D: Disk>(
     progress: &watch::Sender<ImageConvertProgress>,
 ) -> Result<ImageConvertReport, ImageConvertError> {
     let size = volume.size();
-    let failed = |what: &'static str| move |source| ImageConvertError::Io { what, source };
-    file.set_len(size).map_err(failed("sizing the file"))?;
+    file.set_len(size).map_err(ImageConvertError::io("sizing the file"))?;
     let mut target = FileDisk::new(FileSlice { file, start: 0, bytes: size });
     let mut writeback = WritebackLimiter::default();
     let mut at = 0;
@@ -336,11 +339,8 @@ async fn export_raw<D: Disk>(
         let (bytes, pieces) = read_next_extent(volume, at).await?;
         for (offset, data) in pieces {
             let length = u32::try_from(data.len()).unwrap_or(CHUNK_BYTES);
-            match perform(&mut target, DiskOp::Read { offset, bytes: length }).await? {
-                DiskOpOutput::Read(pieces) if pieces == [ReadSegment::Data(data)] => {}
-                DiskOpOutput::Read(_) | DiskOpOutput::Done | DiskOpOutput::Extents(_) => {
-                    return Err(ImageConvertError::Mismatch);
-                }
+            if pollux_disk::read(&mut target, offset, length).await? != [ReadSegment::Data(data)] {
+                return Err(ImageConvertError::Mismatch);
             }
         }
         progress.send_modify(|now| now.read_bytes += bytes);
@@ -351,10 +351,7 @@ async fn export_raw<D: Disk>(
 
 /// Examines a disk from `at` on: returns the number of bytes covered, and the data among them, each piece with its
 /// offset.
-async fn read_next_extent<D: Disk + ?Sized>(
-    disk: &mut D,
-    at: u64,
-) -> Result<(u64, Vec<(u64, Bytes)>), ImageConvertError> {
+async fn read_next_extent(disk: &mut impl Disk, at: u64) -> Result<(u64, Vec<(u64, Bytes)>), ImageConvertError> {
     let left = disk.size() - at;
     let status = DiskOp::BlockStatus { offset: at, bytes: left, extents_max: 1 };
     let DiskOpOutput::Extents(extents) = perform(disk, status).await? else {
@@ -365,8 +362,7 @@ async fn read_next_extent<D: Disk + ?Sized>(
         return Ok((extent.bytes.min(left), Vec::new()));
     }
     let bytes = extent.bytes.min(left).min(u64::from(CHUNK_BYTES));
-    let read = DiskOp::Read { offset: at, bytes: u32::try_from(bytes).unwrap_or(CHUNK_BYTES) };
-    let DiskOpOutput::Read(pieces) = perform(disk, read).await? else { unreachable!("a read returns data") };
+    let pieces = pollux_disk::read(disk, at, u32::try_from(bytes).unwrap_or(CHUNK_BYTES)).await?;
     let (mut offset, mut found) = (at, Vec::new());
     for piece in pieces {
         let length = u64::from(piece.bytes());
@@ -394,9 +390,7 @@ fn serve_options(read_only: bool) -> NbdServeOptions {
 /// Describes to `qemu-img` the image behind its descriptor `descriptor`: with the format that we found, so that it does
 /// not guess, and without the backing file that the image may name.
 fn block_node(format: DiskImageFormat, descriptor: u32) -> String {
-    let connection = json!({
-        "driver": "nbd", "server": { "type": "fd", "str": descriptor.to_string() },
-    });
+    let connection = json!({ "driver": "nbd", "server": { "type": "fd", "str": descriptor.to_string() } });
     let mut node = json!({ "driver": format.as_str(), "file": connection });
     if format != DiskImageFormat::Raw {
         node["backing"] = Value::Null;
@@ -434,28 +428,22 @@ impl<D: Disk + ?Sized> Disk for MeteredDisk<'_, D> {
     }
 
     fn submit(&mut self, tag: IoTag, mut operation: DiskOp) {
-        match &mut operation {
-            DiskOp::Read { bytes, .. } if self.counts_reads => {
-                self.progress.send_modify(|now| now.read_bytes += u64::from(*bytes));
+        if self.counts_reads
+            && let DiskOp::Read { bytes, .. } = &operation
+        {
+            self.progress.send_modify(|now| now.read_bytes += u64::from(*bytes));
+        } else if let DiskOp::Write { offset, data, durable } = &mut operation {
+            let (offset, bytes) = (*offset, data.len() as u64);
+            if let Some(left) = &mut self.left {
+                let Some(after) = left.checked_sub(bytes) else {
+                    self.exceeded = true;
+                    self.refused.push(IoCompletion { tag, result: Err(DiskError::NoSpace { offset, bytes }) });
+                    return;
+                };
+                *left = after;
             }
-            DiskOp::Write { offset, data, durable } => {
-                let (offset, bytes) = (*offset, data.len() as u64);
-                if let Some(left) = &mut self.left {
-                    let Some(after) = left.checked_sub(bytes) else {
-                        self.exceeded = true;
-                        self.refused.push(IoCompletion { tag, result: Err(DiskError::NoSpace { offset, bytes }) });
-                        return;
-                    };
-                    *left = after;
-                }
-                *durable |= self.writeback.needs_sync(data);
-                self.progress.send_modify(|now| now.written_bytes += bytes);
-            }
-            DiskOp::Read { .. }
-            | DiskOp::WriteZeroes { .. }
-            | DiskOp::Trim { .. }
-            | DiskOp::Flush
-            | DiskOp::BlockStatus { .. } => {}
+            *durable |= self.writeback.needs_sync(data);
+            self.progress.send_modify(|now| now.written_bytes += bytes);
         }
         self.disk.submit(tag, operation);
     }

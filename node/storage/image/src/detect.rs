@@ -6,7 +6,7 @@
 use crate::{
     archive::{self, ova_manifest::OvaFileChecksum},
     file_slice::{FileSlice, ImageReadError},
-    header::{DiskImageFormat, HEAD_BYTES, ImageRefusal, SECTOR, be32, be64, le64},
+    header::{DiskImageFormat, HEAD_BYTES, ImageRefusal, be32, be64, le64},
 };
 
 /// Unsupported file types: magic bytes, name and advice. Users can still declare one as raw.
@@ -24,6 +24,7 @@ const UNSUPPORTED: &[(&[u8], &str, &str)] = &[
     (b"<<< ", "a VDI image", CONVERT),
     (b"LUKS\xba\xbe", "encrypted (LUKS)", "decrypt it first, or add `--format raw` if the guest will decrypt it"),
 ];
+const DOWNLOAD_AGAIN: &str = "check its content, and download the image again";
 const CONVERT: &str = "convert it first (`qemu-img convert -O qcow2 FILE FILE.qcow2`)";
 
 /// Signatures of partition tables, boot sectors and file systems: byte offset and magic, as in libblkid.
@@ -93,7 +94,7 @@ pub(crate) fn disk_format(file: FileSlice, head: &[u8]) -> Result<(DiskImageForm
         return Err(ImageRefusal::ExternalFiles.into());
     }
     if let Some((_, what, advice)) = UNSUPPORTED.iter().find(|(magic, _, _)| head.starts_with(magic)) {
-        return Err(ImageRefusal::Unsupported { what, advice }.into());
+        return Err(unsupported(what, advice));
     }
     if let Some(disk) = strip_vhd_footer(&file)? {
         return Ok((DiskImageFormat::Raw, disk));
@@ -103,14 +104,10 @@ pub(crate) fn disk_format(file: FileSlice, head: &[u8]) -> Result<(DiskImageForm
     }
     // It begins with a boot sector of its own, from the days of floppy disks.
     if head.get(KERNEL.0..).is_some_and(|rest| rest.starts_with(KERNEL.1)) {
-        return Err(ImageRefusal::Unsupported {
-            what: "a Linux kernel",
-            advice: "boot a VM from it with `--kernel FILE`",
-        }
-        .into());
+        return Err(unsupported("a Linux kernel", "boot a VM from it with `--kernel FILE`"));
     }
     if !DISK_SIGNATURES.iter().any(|(at, mark)| head.get(*at..).is_some_and(|rest| rest.starts_with(mark))) {
-        return Err(detect_text(head).unwrap_or(ImageRefusal::NoSignature).into());
+        return Err(unrecognised(head));
     }
     match gpt_disk_size(head) {
         Some(disk) if disk > file.bytes => Err(ImageRefusal::TruncatedDisk { bytes: file.bytes, disk }.into()),
@@ -130,20 +127,15 @@ pub(crate) fn check_iso(file: FileSlice) -> Result<DetectedImage, ImageReadError
             let block = be32(&head, BLOCK_BYTES).map(|both| both & 0xffff);
             let iso_bytes = be32(&head, BLOCKS).zip(block).map(|(blocks, block)| u64::from(blocks) * u64::from(block));
             if iso_bytes.is_none_or(|iso_bytes| iso_bytes > file.bytes) {
-                let what = "a truncated ISO image";
-                return Err(ImageRefusal::Unsupported { what, advice: "copy or download it again" }.into());
+                return Err(unsupported("a truncated ISO image", "copy or download it again"));
             }
         }
         Some([_, b'C', b'D', b'0', b'0', b'1'] | b"\0BEA01") => {}
         Some(_) | None => {
             return Err(match recognise(file) {
-                Ok(_) => ImageRefusal::Unsupported {
-                    what: "a disk image, not an ISO image",
-                    advice: "boot a VM from it with `--image FILE`",
-                }
-                .into(),
+                Ok(_) => unsupported("a disk image, not an ISO image", "boot a VM from it with `--image FILE`"),
                 Err(ImageReadError::Refused(ImageRefusal::NoSignature)) => {
-                    ImageRefusal::Unsupported { what: "not an ISO image", advice: "use a CD or DVD image" }.into()
+                    unsupported("not an ISO image", "use a CD or DVD image")
                 }
                 Err(other) => other,
             });
@@ -167,11 +159,7 @@ fn strip_vhd_footer(file: &FileSlice) -> Result<Option<FileSlice>, ImageReadErro
     }
     let (size, kind) = (be64(&footer, 48).unwrap_or_default(), be32(&footer, 60));
     if kind != Some(FIXED) {
-        return Err(ImageRefusal::Unsupported {
-            what: "a VHD image whose header is missing",
-            advice: "copy or download it again",
-        }
-        .into());
+        return Err(unsupported("a VHD image whose header is missing", "copy or download it again"));
     }
     if size > end {
         return Err(ImageRefusal::TruncatedDisk { bytes: file.bytes, disk: size }.into());
@@ -181,30 +169,28 @@ fn strip_vhd_footer(file: &FileSlice) -> Result<Option<FileSlice>, ImageReadErro
 
 /// Size of the disk that a GUID partition table was made for, in bytes: its second copy is in the last sector.
 fn gpt_disk_size(head: &[u8]) -> Option<u64> {
-    let sector = [SECTOR, 4096].into_iter().find(|sector| {
-        let at = usize::try_from(*sector).unwrap_or(usize::MAX);
-        head.get(at..).is_some_and(|rest| rest.starts_with(b"EFI PART"))
-    })?;
-    let backup_lba = le64(head, usize::try_from(sector).ok()? + 32)?;
-    backup_lba.checked_add(1)?.checked_mul(sector)
+    let has_header = |at: &usize| head.get(*at..).is_some_and(|rest| rest.starts_with(b"EFI PART"));
+    let sector = [512, 4096].into_iter().find(has_header)?;
+    let backup_lba = le64(head, sector + 32)?;
+    backup_lba.checked_add(1)?.checked_mul(sector as u64)
 }
 
-/// Recognises text in place of an image: the answer of a server that does not have the file.
-fn detect_text(head: &[u8]) -> Option<ImageRefusal> {
+/// The refusal of a file without a disk signature. Text is often the answer of a server that does not have the image.
+fn unrecognised(head: &[u8]) -> ImageReadError {
     let text = String::from_utf8_lossy(&head[..head.len().min(1024)]);
     let text = text.trim_start_matches('\u{feff}').trim_start().to_ascii_lowercase();
-    let unsupported = |what, advice| Some(ImageRefusal::Unsupported { what, advice });
     if text.contains("schemas.dmtf.org/ovf") {
         return unsupported("an OVF descriptor", "use the disk file next to it (`.vmdk`)");
     }
     if text.starts_with("<!doctype html") || text.starts_with("<html") {
-        return unsupported("a web page", "check its content, and download the image again");
+        return unsupported("a web page", DOWNLOAD_AGAIN);
     }
     if text.starts_with("<?xml") || text.starts_with('{') {
-        return unsupported(
-            "a text file, perhaps a server's error message",
-            "check its content, and download the image again",
-        );
+        return unsupported("a text file, perhaps a server's error message", DOWNLOAD_AGAIN);
     }
-    None
+    ImageRefusal::NoSignature.into()
+}
+
+fn unsupported(what: &'static str, advice: &'static str) -> ImageReadError {
+    ImageRefusal::Unsupported { what, advice }.into()
 }

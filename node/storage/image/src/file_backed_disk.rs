@@ -10,7 +10,7 @@ use std::{
 use bytes::Bytes;
 use pollux_disk::{DataOrHoleExtent, Disk, DiskError, DiskOp, DiskOpOutput, IoCompletion, IoTag, ReadSegment};
 use rustix::{
-    fs::{SeekFrom, seek},
+    fs::{FallocateFlags, SeekFrom, fallocate, seek},
     io::Errno,
 };
 use tokio::task::JoinSet;
@@ -83,7 +83,6 @@ fn execute(slice: &FileSlice, size: u64, operation: DiskOp) -> Result<DiskOpOutp
         // A file that is written here is new: what was not written is a hole.
         DiskOp::WriteZeroes { fast_only: true, .. } => Err(DiskError::NotFast),
         DiskOp::WriteZeroes { offset, bytes, durable, .. } | DiskOp::Trim { offset, bytes, durable } => {
-            use rustix::fs::{FallocateFlags, fallocate};
             let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
             let punched = fallocate(file, flags, start + offset, bytes).map_err(io::Error::from);
             punched.and_then(|()| sync(file, durable)).map_err(disk_error("punching a hole of", offset, bytes))?;

@@ -15,24 +15,14 @@ pub(crate) struct FileSlice {
 }
 
 /// Reason why an image cannot be used.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub(crate) enum ImageReadError {
     /// The storage failed.
-    Read(io::Error),
+    #[error(transparent)]
+    Read(#[from] io::Error),
     /// Its content is refused.
-    Refused(ImageRefusal),
-}
-
-impl From<io::Error> for ImageReadError {
-    fn from(error: io::Error) -> Self {
-        Self::Read(error)
-    }
-}
-
-impl From<ImageRefusal> for ImageReadError {
-    fn from(refused: ImageRefusal) -> Self {
-        Self::Refused(refused)
-    }
+    #[error(transparent)]
+    Refused(#[from] ImageRefusal),
 }
 
 impl FileSlice {

@@ -404,7 +404,6 @@ fn descriptor(text: &[u8]) -> Result<(), ImageRefusal> {
     }
     match kind.as_deref() {
         Some("monolithicsparse" | "streamoptimized") if extents == 1 => Ok(()),
-        Some("monolithicsparse" | "streamoptimized") => Err(ImageRefusal::ExternalFiles),
         Some(_) => Err(ImageRefusal::ExternalFiles),
         None if text.is_empty() => Err(ImageRefusal::SplitVmdk),
         None => Err(malformed("its descriptor has no createType")),
@@ -439,30 +438,20 @@ mod tests {
     fn unsafe_qcow2_headers_get_specific_refusals() {
         assert_eq!(qcow2(&plain()), Ok(10 << 20));
         assert_eq!(qcow2(&with(8, &1u64.to_be_bytes())), Err(ImageRefusal::BackingFile));
-        assert_eq!(
-            qcow2(&with(16, &9u32.to_be_bytes())),
-            Err(ImageRefusal::BackingFile),
-            "a name length without an offset"
-        );
+        let name_length_without_offset = with(16, &9u32.to_be_bytes());
+        assert_eq!(qcow2(&name_length_without_offset), Err(ImageRefusal::BackingFile));
         assert_eq!(qcow2(&with(32, &2u32.to_be_bytes())), Err(ImageRefusal::Encrypted));
         assert_eq!(qcow2(&with(72, &DATA_FILE.to_be_bytes())), Err(ImageRefusal::ExternalFiles));
         assert_eq!(qcow2(&with(72, &CORRUPT.to_be_bytes())), Err(ImageRefusal::Corrupt));
-        assert_eq!(
-            qcow2(&with(72, &(1u64 << 63).to_be_bytes())),
-            Err(ImageRefusal::UnknownFeatures { format: DiskImageFormat::Qcow2 })
-        );
-        assert_eq!(
-            qcow2(&with(4, &4u32.to_be_bytes())),
-            Err(ImageRefusal::UnknownFeatures { format: DiskImageFormat::Qcow2 })
-        );
+        let unknown = Err(ImageRefusal::UnknownFeatures { format: DiskImageFormat::Qcow2 });
+        assert_eq!(qcow2(&with(72, &(1u64 << 63).to_be_bytes())), unknown);
+        assert_eq!(qcow2(&with(4, &4u32.to_be_bytes())), unknown);
         assert_eq!(qcow2(&with(24, &[0; 8])), Err(ImageRefusal::Empty));
         assert_eq!(qcow2(&with(72, &DIRTY.to_be_bytes())), Ok(10 << 20), "a dirty image can be read");
         for end in 0..80 {
             let refused = qcow2(&plain()[..end]).unwrap_err();
-            assert!(
-                matches!(refused, ImageRefusal::Malformed { .. } | ImageRefusal::Truncated { .. }),
-                "cut at {end}: {refused}"
-            );
+            let is_damaged = matches!(refused, ImageRefusal::Malformed { .. } | ImageRefusal::Truncated { .. });
+            assert!(is_damaged, "cut at {end}: {refused}");
         }
     }
 
@@ -485,11 +474,8 @@ mod tests {
         assert_eq!(vmdk(&text("parentCID=ffffffff\n"), 20_480), Ok(10 << 20));
         assert_eq!(vmdk(&text("parentCID = d0ec9565\n"), 20_480), Err(ImageRefusal::BackingFile));
         assert_eq!(vmdk(&text("parentFileNameHint=\"/etc/shadow\"\n"), 20_480), Err(ImageRefusal::BackingFile));
-        assert_eq!(
-            vmdk(&text("RW 1 FLAT \"/etc/shadow\" 0\n"), 20_480),
-            Err(ImageRefusal::ExternalFiles),
-            "a second part"
-        );
+        let second_extent = text("RW 1 FLAT \"/etc/shadow\" 0\n");
+        assert_eq!(vmdk(&second_extent, 20_480), Err(ImageRefusal::ExternalFiles));
         assert_eq!(vmdk(&text(""), 0), Err(ImageRefusal::ExternalFiles), "nothing in it but the descriptor");
         assert_eq!(vmdk("createType=\"monolithicFlat\"\nRW 1 FLAT \"x\" 0", 1), Err(ImageRefusal::ExternalFiles));
         assert!(matches!(vmdk("RW 1 SPARSE \"x\"", 1), Err(ImageRefusal::Malformed { .. })));

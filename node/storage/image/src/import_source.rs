@@ -1,7 +1,7 @@
 //! Opens a file that a user names as an image.
 
 use std::{
-    fs::File,
+    fs::{File, Metadata},
     io,
     os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
@@ -53,7 +53,6 @@ pub enum ImportSourceError {
         /// Its path.
         path: PathBuf,
         /// The cause.
-        #[source]
         source: io::Error,
     },
     /// It is a symbolic link, or behind one.
@@ -76,7 +75,6 @@ pub enum ImportSourceError {
         /// Its path.
         path: PathBuf,
         /// The cause.
-        #[source]
         source: io::Error,
     },
     /// It was changed while it was being read.
@@ -107,13 +105,11 @@ impl ImportSourceFile {
             Errno::LOOP => ImportSourceError::Link { path: at() },
             errno => ImportSourceError::Open { path: at(), source: errno.into() },
         })?);
-        let stat =
-            rustix::fs::fstat(&file).map_err(|errno| ImportSourceError::Read { path: at(), source: errno.into() })?;
-        if let Some(kind) = special_kind(FileType::from_raw_mode(stat.st_mode)) {
+        let meta = file.metadata().map_err(|source| ImportSourceError::Read { path: at(), source })?;
+        if let Some(kind) = special_kind(FileType::from_raw_mode(meta.mode())) {
             return Err(ImportSourceError::Special { path: at(), kind });
         }
-        let stamp = file_stamp(&file).map_err(|source| ImportSourceError::Read { path: at(), source })?;
-        Ok(Self { file: Arc::new(file), path: at(), stamp })
+        Ok(Self { file: Arc::new(file), path: at(), stamp: file_stamp(&meta) })
     }
 
     pub(crate) fn full_slice(&self) -> FileSlice {
@@ -122,8 +118,7 @@ impl ImportSourceFile {
 
     /// Checks that nobody has written to it since it was opened, according to the kernel.
     pub(crate) fn check_unchanged(&self) -> Result<(), ImportSourceError> {
-        let now =
-            file_stamp(&self.file).map_err(|source| ImportSourceError::Read { path: self.path.clone(), source })?;
+        let now = file_stamp(&self.file.metadata().map_err(|error| self.source_error(error.into()))?);
         if now == self.stamp { Ok(()) } else { Err(ImportSourceError::Changed { path: self.path.clone() }) }
     }
 
@@ -200,9 +195,8 @@ impl SourceImage {
     }
 }
 
-fn file_stamp(file: &File) -> io::Result<FileStamp> {
-    let meta = file.metadata()?;
-    Ok((meta.len(), meta.mtime(), meta.mtime_nsec()))
+fn file_stamp(meta: &Metadata) -> FileStamp {
+    (meta.len(), meta.mtime(), meta.mtime_nsec())
 }
 
 fn special_kind(kind: FileType) -> Option<&'static str> {

@@ -13,11 +13,8 @@ struct QemuImgInfo {
     virtual_size: u64,
     #[serde(default)]
     encrypted: bool,
-    #[serde(default)]
     backing_filename: Option<String>,
-    #[serde(default)]
     full_backing_filename: Option<String>,
-    #[serde(default)]
     format_specific: Option<Value>,
     #[serde(default)]
     children: Vec<QemuImgInfoChild>,
@@ -76,26 +73,21 @@ mod tests {
     #[test]
     fn qemu_img_info_must_match_the_header() {
         assert_eq!(check_with(""), Ok(()));
-        assert_eq!(
-            check_with(
-                r#","children":[{"name":"file","info":{}}],"format-specific":{"type":"qcow2","data":{"corrupt":false}}"#
-            ),
-            Ok(())
-        );
-        assert_eq!(
-            check_with(r#","children":[{"name":"file"},{"name":"data-file"}]"#),
-            Err(ImageRefusal::ExternalFiles)
-        );
-        assert_eq!(check_with(r#","backing-filename":"/etc/shadow""#), Err(ImageRefusal::BackingFile));
-        assert_eq!(check_with(r#","full-backing-filename":"/etc/shadow""#), Err(ImageRefusal::BackingFile));
-        assert_eq!(check_with(r#","encrypted":true"#), Err(ImageRefusal::Encrypted));
-        assert_eq!(
-            check_with(r#","format-specific":{"data":{"encrypt":{"format":"luks"}}}"#),
-            Err(ImageRefusal::Encrypted)
-        );
-        assert_eq!(check_with(r#","format-specific":{"data":{"data-file":"x"}}"#), Err(ImageRefusal::ExternalFiles));
-        assert_eq!(check_with(r#","format-specific":{"data":{"extents":[{},{}]}}"#), Err(ImageRefusal::ExternalFiles));
-        assert_eq!(check_with(r#","format-specific":{"data":{"corrupt":true}}"#), Err(ImageRefusal::Corrupt));
+        let plain =
+            r#","children":[{"name":"file","info":{}}],"format-specific":{"type":"qcow2","data":{"corrupt":false}}"#;
+        assert_eq!(check_with(plain), Ok(()));
+        for (more, refusal) in [
+            (r#","children":[{"name":"file"},{"name":"data-file"}]"#, ImageRefusal::ExternalFiles),
+            (r#","backing-filename":"/etc/shadow""#, ImageRefusal::BackingFile),
+            (r#","full-backing-filename":"/etc/shadow""#, ImageRefusal::BackingFile),
+            (r#","encrypted":true"#, ImageRefusal::Encrypted),
+            (r#","format-specific":{"data":{"encrypt":{"format":"luks"}}}"#, ImageRefusal::Encrypted),
+            (r#","format-specific":{"data":{"data-file":"x"}}"#, ImageRefusal::ExternalFiles),
+            (r#","format-specific":{"data":{"extents":[{},{}]}}"#, ImageRefusal::ExternalFiles),
+            (r#","format-specific":{"data":{"corrupt":true}}"#, ImageRefusal::Corrupt),
+        ] {
+            assert_eq!(check_with(more), Err(refusal), "{more}");
+        }
         let other = |format: &str, size: u64| {
             check(format!(r#"{{"format":"{format}","virtual-size":{size}}}"#).as_bytes(), &HEADER)
         };

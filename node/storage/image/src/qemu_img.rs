@@ -85,7 +85,6 @@ pub enum QemuImgError {
         /// The program.
         program: PathBuf,
         /// The cause.
-        #[source]
         source: std::io::Error,
     },
     /// It took too long.
@@ -143,16 +142,7 @@ impl QemuImg {
         self.run(QemuImgLimits::INSPECT, args, (input, Stdio::piped())).await?.into_output()
     }
 
-    /// Runs it on two connections.
-    pub(crate) async fn run_connected(
-        &self,
-        args: &[&str],
-        connections: (Stdio, Stdio),
-    ) -> Result<QemuImgExit, QemuImgError> {
-        self.run(self.limits, args, connections).await
-    }
-
-    async fn run(
+    pub(crate) async fn run(
         &self,
         limits: QemuImgLimits,
         args: &[&str],
@@ -167,11 +157,8 @@ impl QemuImg {
         drop(command);
         let mut child = started.map_err(|source| QemuImgError::Start { program: self.program.clone(), source })?;
         let (output, stderr) = (child.stdout.take(), child.stderr.take());
-        let all = async {
-            let (status, output, stderr) =
-                tokio::join!(child.wait(), read_capped(output, STDOUT_MAX + 1), read_capped(stderr, STDERR_MAX));
-            (status, output, stderr)
-        };
+        let (output, stderr) = (read_capped(output, STDOUT_MAX + 1), read_capped(stderr, STDERR_MAX));
+        let all = async { tokio::join!(child.wait(), output, stderr) };
         let ended = tokio::time::timeout(Duration::from_millis(limits.time_ms), all).await;
         let Ok((status, output, stderr)) = ended else {
             // Dropped, and so killed.

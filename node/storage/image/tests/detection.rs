@@ -4,55 +4,23 @@ use std::{
     fs::{self, File},
     io::Write as _,
     os::unix::fs::FileExt as _,
-    path::PathBuf,
     process::{Command, Stdio},
 };
 
-use pollux_image::{
-    DiskImageFormat, ImageHeader, ImageRefusal, ImportSourceError, InspectedImage, QemuImg, QemuImgLimits, SandboxUser,
-    SourceImage,
-};
+use pollux_image::{DiskImageFormat, ImageHeader, ImageRefusal, ImportSourceError, SourceImage};
+
+use crate::fixture::*;
 
 const SIZE: u64 = 8 << 20;
 
-pub(crate) struct FormatDetectionFixture(tempfile::TempDir);
-
-impl FormatDetectionFixture {
-    /// A directory with `disk.raw`: a boot sector, and some data.
-    pub(crate) fn new() -> Self {
-        let fixture = Self(tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).unwrap());
-        let mut disk = vec![0; usize::try_from(SIZE).unwrap()];
-        disk[510..512].copy_from_slice(&[0x55, 0xaa]);
-        disk[1 << 20..2 << 20].fill(0x5a);
-        fixture.write("disk.raw", &disk);
-        fixture
-    }
-
-    pub(crate) fn path(&self, name: &str) -> PathBuf {
-        self.0.path().join(name)
-    }
-
-    pub(crate) fn write(&self, name: &str, bytes: &[u8]) {
-        fs::write(self.path(name), bytes).unwrap();
-    }
-
-    pub(crate) fn run(&self, args: &str) {
-        let mut args = args.split(' ');
-        let mut command = Command::new(args.next().unwrap());
-        let output = command.args(args).current_dir(self.0.path()).stdin(Stdio::null()).output().unwrap();
-        assert!(output.status.success(), "{output:?}");
-    }
-
-    pub(crate) fn open(&self, name: &str) -> Result<SourceImage, ImportSourceError> {
-        SourceImage::open(&self.path(name), None)
-    }
-
-    pub(crate) fn refused(&self, name: &str) -> ImageRefusal {
-        match self.open(name) {
-            Err(ImportSourceError::Refused { refused, .. }) => refused,
-            other => panic!("{name}: {other:?}"),
-        }
-    }
+/// A directory with `disk.raw`: a boot sector, and some data.
+pub(crate) fn with_raw_disk() -> ImageFixture {
+    let fixture = ImageFixture::new();
+    let mut disk = vec![0; usize::try_from(SIZE).unwrap()];
+    disk[510..512].copy_from_slice(&[0x55, 0xaa]);
+    disk[1 << 20..2 << 20].fill(0x5a);
+    fixture.write("disk.raw", &disk);
+    fixture
 }
 
 pub(crate) const RAW: ImageHeader = ImageHeader { format: DiskImageFormat::Raw, size: SIZE };
@@ -60,22 +28,19 @@ pub(crate) const VMDK: ImageHeader = ImageHeader { format: DiskImageFormat::Vmdk
 
 #[test]
 fn raw_disk_is_detected_by_signature() {
-    let fixture = FormatDetectionFixture::new();
+    let fixture = with_raw_disk();
     for (at, make) in ["mkfs.ext4 -q", "mkfs.vfat", "mkswap -q", "mkfs.xfs -q"].into_iter().enumerate() {
         let name = format!("{at}.img");
         File::create(fixture.path(&name)).unwrap().set_len(512 << 20).unwrap();
         fixture.run(&format!("{make} {name}"));
-        assert_eq!(
-            fixture.open(&name).unwrap().header(),
-            ImageHeader { format: DiskImageFormat::Raw, size: 512 << 20 },
-            "{make}"
-        );
+        assert_eq!(fixture.open(&name).unwrap().header(), ImageHeader { size: 512 << 20, ..RAW }, "{make}");
     }
     for table in ["gpt", "dos"] {
         let disk = File::create(fixture.path(table)).unwrap();
         disk.set_len(SIZE + 512).unwrap();
         let mut child = Command::new("/usr/sbin/sfdisk");
-        let mut child = child.args(["-q", table]).current_dir(fixture.0.path()).stdin(Stdio::piped()).spawn().unwrap();
+        let mut child =
+            child.args(["-q", table]).current_dir(fixture.dir.path()).stdin(Stdio::piped()).spawn().unwrap();
         write!(child.stdin.take().unwrap(), "label: {table}\n2048 2048\n").unwrap();
         assert!(child.wait().unwrap().success());
         assert_eq!(fixture.open(table).unwrap().header().size, SIZE + 512, "{table}");
@@ -89,22 +54,20 @@ fn raw_disk_is_detected_by_signature() {
 
 #[test]
 fn file_without_signature_needs_explicit_raw_format() {
-    let fixture = FormatDetectionFixture::new();
+    let fixture = with_raw_disk();
     fixture.write("zeros", &[0; 1 << 20]);
     fixture.write("letters", "lorem ipsum ".repeat(9_000).as_bytes());
     for name in ["zeros", "letters"] {
         let error = fixture.refused(name).to_string();
         assert!(error.contains("no partition table") && error.contains("--format raw"), "{error}");
-        assert_eq!(
-            SourceImage::open(&fixture.path(name), Some(DiskImageFormat::Raw)).unwrap().header().format,
-            DiskImageFormat::Raw
-        );
+        let declared = SourceImage::open(&fixture.path(name), Some(DiskImageFormat::Raw)).unwrap();
+        assert_eq!(declared.header().format, DiskImageFormat::Raw);
     }
 }
 
 #[test]
 fn server_error_pages_are_rejected() {
-    let fixture = FormatDetectionFixture::new();
+    let fixture = with_raw_disk();
     for (text, what) in [
         ("<html><head><title>404 Not Found</title></head></html>", "a web page"),
         ("\u{feff}\r\n<!DOCTYPE HTML>\n<p>Sign in", "a web page"),
@@ -120,7 +83,7 @@ fn server_error_pages_are_rejected() {
 
 #[test]
 fn unsupported_formats_get_conversion_advice() {
-    let fixture = FormatDetectionFixture::new();
+    let fixture = with_raw_disk();
     for (format, what) in [("vhdx", "VHDX"), ("vpc", "VHD"), ("vdi", "VDI"), ("qed", "QED")] {
         fixture.run(&format!("qemu-img convert -O {format} disk.raw {format}"));
         let error = fixture.refused(format).to_string();
@@ -136,7 +99,7 @@ fn unsupported_formats_get_conversion_advice() {
 
 #[test]
 fn a_vhd_of_fixed_size_gives_its_disk_without_the_footer() {
-    let fixture = FormatDetectionFixture::new();
+    let fixture = with_raw_disk();
     fixture.run("qemu-img convert -O vpc -o subformat=fixed,force_size=on disk.raw fixed.vhd");
     assert_eq!(fs::metadata(fixture.path("fixed.vhd")).unwrap().len(), SIZE + 512);
     assert_eq!(fixture.open("fixed.vhd").unwrap().header(), RAW);
@@ -148,25 +111,17 @@ fn a_vhd_of_fixed_size_gives_its_disk_without_the_footer() {
 }
 
 /// An appliance as VMware exports it, with a manifest.
-fn appliance(fixture: &FormatDetectionFixture) {
+fn appliance(fixture: &ImageFixture) {
     fixture.run("qemu-img convert -O vmdk -o subformat=streamOptimized disk.raw disk-1.vmdk");
     fixture.write("a.ovf", b"<?xml version=\"1.0\"?><Envelope/>");
-    let digests =
-        Command::new("sha256sum").args(["a.ovf", "disk-1.vmdk"]).current_dir(fixture.0.path()).output().unwrap();
-    let digests = String::from_utf8(digests.stdout).unwrap();
+    let digests = fixture.run("sha256sum a.ovf disk-1.vmdk");
     let line = |line: &str| line.split_once("  ").map(|(digest, name)| format!("SHA256({name})= {digest}\n"));
     fixture.write("a.mf", digests.lines().filter_map(line).collect::<String>().as_bytes());
 }
 
-pub(crate) fn tool() -> QemuImg {
-    let identity = rustix::process::geteuid().is_root().then_some(SandboxUser { uid: 0x7000_0000, gid: 0x7000_0000 });
-    let limits = QemuImgLimits { cpu_s: 60, memory_bytes: 2 << 30, time_ms: 60_000 };
-    QemuImg { program: "/usr/bin/qemu-img".into(), identity, limits }
-}
-
 #[tokio::test]
 async fn ova_disk_is_read_in_place() {
-    let fixture = FormatDetectionFixture::new();
+    let fixture = with_raw_disk();
     appliance(&fixture);
     fixture.run("tar --format=ustar -cf a.ova a.ovf a.mf disk-1.vmdk");
 
@@ -174,7 +129,7 @@ async fn ova_disk_is_read_in_place() {
 
     assert_eq!(image.header(), VMDK);
     assert_eq!(image.bytes(), fs::metadata(fixture.path("disk-1.vmdk")).unwrap().len());
-    InspectedImage::inspect(&tool(), image, 1 << 30).await.unwrap().check_complete().await.unwrap();
+    check_complete(&fixture.path("a.ova")).await.unwrap();
 
     // Corrupt one byte of the disk.
     let ova = File::options().read(true).write(true).open(fixture.path("a.ova")).unwrap();
@@ -183,8 +138,7 @@ async fn ova_disk_is_read_in_place() {
     let all = fs::read(fixture.path("a.ova")).unwrap();
     let disk = all.windows(512).position(|part| part == &packed[..512]).unwrap();
     ova.write_all_at(b"!", disk as u64 + 400).unwrap();
-    let error =
-        InspectedImage::inspect(&tool(), fixture.open("a.ova").unwrap(), 1 << 30).await.unwrap().check_complete().await;
+    let error = check_complete(&fixture.path("a.ova")).await;
     assert!(error.unwrap_err().to_string().contains("digest in its manifest"));
 
     ova.set_len(end / 2).unwrap();
@@ -193,7 +147,7 @@ async fn ova_disk_is_read_in_place() {
 
 #[test]
 fn archive_must_hold_exactly_one_disk() {
-    let fixture = FormatDetectionFixture::new();
+    let fixture = with_raw_disk();
     appliance(&fixture);
     fixture.run("tar -cf one.tar disk.raw");
     assert_eq!(fixture.open("one.tar").unwrap().header(), RAW);
@@ -213,10 +167,7 @@ fn archive_must_hold_exactly_one_disk() {
 
     fixture.run("cp disk-1.vmdk disk-2.vmdk");
     fixture.run("tar -cf two.ova a.ovf disk-1.vmdk disk-2.vmdk");
-    assert_eq!(
-        fixture.refused("two.ova"),
-        ImageRefusal::MultipleDisks { names: "disk-1.vmdk, disk-2.vmdk".to_owned() }
-    );
+    assert_eq!(fixture.refused("two.ova"), ImageRefusal::MultipleDisks { names: "disk-1.vmdk, disk-2.vmdk".into() });
 
     fixture.run("gzip -k disk-1.vmdk");
     fixture.run("tar -cf packed.ova a.ovf disk-1.vmdk.gz");
@@ -228,7 +179,7 @@ fn archive_must_hold_exactly_one_disk() {
 
 #[test]
 fn the_files_of_a_split_vmdk_are_refused_with_the_command_that_joins_them() {
-    let fixture = FormatDetectionFixture::new();
+    let fixture = with_raw_disk();
     fixture.run("qemu-img convert -O vmdk -o subformat=twoGbMaxExtentSparse disk.raw split.vmdk");
     assert_eq!(fixture.refused("split-s001.vmdk"), ImageRefusal::SplitVmdk);
     assert_eq!(fixture.refused("split.vmdk"), ImageRefusal::ExternalFiles);
@@ -236,7 +187,7 @@ fn the_files_of_a_split_vmdk_are_refused_with_the_command_that_joins_them() {
 
 #[test]
 fn a_symbolic_link_is_followed_to_an_iso_image_only() {
-    let fixture = FormatDetectionFixture::new();
+    let fixture = with_raw_disk();
     fixture.write("tools-1.2.iso", &[&[0; 32_768][..], b"\0BEA01", &[0; 2042]].concat());
     fixture.run("ln -s tools-1.2.iso tools.iso");
     fixture.run("ln -s disk.raw disk.iso");

@@ -9,32 +9,18 @@ use std::{
     sync::Arc,
 };
 
-use pollux_disk::{DiskOp, DiskOpOutput, IoEngineKind, Pool, ReadSegment, Replica, perform};
+use pollux_disk::{ReadSegment, Replica};
 use pollux_image::{
-    DiskImageFormat, ImageConvertError, ImageConvertProgress, ImageExportFormat, ImageRefusal, ImportSourceError,
-    InspectedImage, QemuImg, QemuImgLimits, SandboxUser, SourceImage, UntruncatedImage, export, import,
+    DiskImageFormat, ImageConvertError, ImageExportFormat, ImageRefusal, ImportSourceError, QemuImg, QemuImgLimits,
+    SourceImage, UntruncatedImage, export, import,
 };
 use tokio::sync::watch;
 
+use crate::fixture::*;
+
 const SIZE: u64 = 16 << 20;
 
-struct ImportFixture {
-    dir: tempfile::TempDir,
-    pool: Pool,
-}
-
-impl ImportFixture {
-    fn new() -> Self {
-        let dir = tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).unwrap();
-        fs::create_dir(dir.path().join("pool")).unwrap();
-        let pool = Pool::open(&dir.path().join("pool")).unwrap();
-        Self { dir, pool }
-    }
-
-    fn path(&self, name: &str) -> PathBuf {
-        self.dir.path().join(name)
-    }
-
+impl ImageFixture {
     /// A disk of [`SIZE`] bytes with some data in it, raw.
     fn disk(&self) -> PathBuf {
         let path = self.path("disk.raw");
@@ -49,74 +35,40 @@ impl ImportFixture {
 
     /// The same disk, inspected and checked.
     async fn image(&self) -> UntruncatedImage {
-        inspect(&self.disk(), None).await.unwrap().check_complete().await.unwrap()
+        check_complete(&self.disk()).await.unwrap()
     }
 
-    /// Runs `qemu-img` with these arguments in this directory.
-    fn made(&self, words: &[&str], name: &str) -> PathBuf {
-        let output = Command::new("qemu-img").args(words).current_dir(self.dir.path()).output().unwrap();
-        assert!(output.status.success(), "{output:?}");
+    /// Runs `qemu-img` with these arguments, and returns the path of its output file `name`.
+    fn qemu_img(&self, args: &str, name: &str) -> PathBuf {
+        self.run(&format!("qemu-img {args}"));
         self.path(name)
     }
-
-    async fn volume(&self, name: &str, size: u64) -> Replica {
-        self.pool.create(name, size).unwrap();
-        self.pool.open_replica(name, size, IoEngineKind::default()).await.unwrap()
-    }
-}
-
-pub(crate) fn tool() -> QemuImg {
-    let root = rustix::process::geteuid().is_root();
-    let identity = root.then_some(SandboxUser { uid: 0x7000_0000 + 77, gid: 0x7000_0000 + 77 });
-    let limits = QemuImgLimits { cpu_s: 60, memory_bytes: 2 << 30, time_ms: 60_000 };
-    QemuImg { program: "/usr/bin/qemu-img".into(), identity, limits }
-}
-
-pub(crate) async fn inspect(path: &Path, format: Option<DiskImageFormat>) -> Result<InspectedImage, ImageConvertError> {
-    InspectedImage::inspect(&tool(), SourceImage::open(path, format)?, 1 << 40).await
 }
 
 async fn refused(path: &Path, format: Option<DiskImageFormat>) -> ImageRefusal {
-    refusal(inspect(path, format).await)
-}
-
-fn refusal(result: Result<impl std::fmt::Debug, ImageConvertError>) -> ImageRefusal {
-    match result {
-        Err(ImageConvertError::Source(ImportSourceError::Refused { refused, .. })) => refused,
-        other => panic!("{other:?}"),
-    }
+    refusal(inspect(path, format).await.unwrap_err())
 }
 
 async fn first_byte(disk: &mut Replica, offset: u64) -> u8 {
-    let DiskOpOutput::Read(pieces) = perform(disk, DiskOp::Read { offset, bytes: 512 }).await.unwrap() else {
-        panic!()
-    };
-    match &pieces[0] {
-        ReadSegment::Data(data) => data[0],
-        ReadSegment::Zeroes(_) => 0,
-    }
+    ReadSegment::concat(&pollux_disk::read(disk, offset, 512).await.unwrap())[0]
 }
 
 #[tokio::test]
 async fn each_format_imports_intact_and_sparse() {
-    let fixture = ImportFixture::new();
-    let raw = fixture.disk();
+    let fixture = ImageFixture::new();
     let images = [
-        (raw.clone(), DiskImageFormat::Raw),
-        (fixture.made(&["convert", "-O", "qcow2", "disk.raw", "a.qcow2"], "a.qcow2"), DiskImageFormat::Qcow2),
-        (fixture.made(&["convert", "-c", "-O", "qcow2", "disk.raw", "c.qcow2"], "c.qcow2"), DiskImageFormat::Qcow2),
-        (fixture.made(&["convert", "-O", "vmdk", "disk.raw", "a.vmdk"], "a.vmdk"), DiskImageFormat::Vmdk),
-        (
-            fixture.made(&["convert", "-O", "vmdk", "-o", "subformat=streamOptimized", "disk.raw", "s.vmdk"], "s.vmdk"),
-            DiskImageFormat::Vmdk,
-        ),
+        (fixture.disk(), DiskImageFormat::Raw),
+        (fixture.qemu_img("convert -O qcow2 disk.raw a.qcow2", "a.qcow2"), DiskImageFormat::Qcow2),
+        (fixture.qemu_img("convert -c -O qcow2 disk.raw c.qcow2", "c.qcow2"), DiskImageFormat::Qcow2),
+        (fixture.qemu_img("convert -O vmdk disk.raw a.vmdk", "a.vmdk"), DiskImageFormat::Vmdk),
+        (fixture.qemu_img("convert -O vmdk -o subformat=streamOptimized disk.raw s", "s"), DiskImageFormat::Vmdk),
     ];
     for (at, (path, format)) in images.iter().enumerate() {
         let image = inspect(path, None).await.unwrap();
         assert_eq!((image.format(), image.size()), (*format, SIZE), "{}", path.display());
         let image = image.check_complete().await.unwrap();
         let mut volume = fixture.volume(&format!("v{at}"), SIZE + (4 << 20)).await;
-        let progress = watch::Sender::new(ImageConvertProgress::default());
+        let progress = watch::Sender::default();
 
         let report = import(&tool(), &image, &mut volume, SIZE, &progress).await.unwrap();
 
@@ -131,55 +83,42 @@ async fn each_format_imports_intact_and_sparse() {
 
 #[tokio::test]
 async fn referenced_files_are_never_opened() {
-    let fixture = ImportFixture::new();
+    let fixture = ImageFixture::new();
     fixture.disk();
     let secret = fixture.path("secret");
     fs::write(&secret, vec![0x53; 1 << 20]).unwrap();
 
-    let backed = fixture.made(&["create", "-f", "qcow2", "-b", "secret", "-F", "raw", "b.qcow2"], "b.qcow2");
+    let backed = fixture.qemu_img("create -f qcow2 -b secret -F raw b.qcow2", "b.qcow2");
     assert_eq!(refused(&backed, None).await, ImageRefusal::BackingFile);
-    let words = ["create", "-f", "qcow2", "-o", "data_file=secret,data_file_raw=on", "d.qcow2", "1M"];
-    assert_eq!(refused(&fixture.made(&words, "d.qcow2"), None).await, ImageRefusal::ExternalFiles);
-    let parts = fixture.made(&["create", "-f", "vmdk", "-o", "subformat=monolithicFlat", "f.vmdk", "1M"], "f.vmdk");
+    let args = "create -f qcow2 -o data_file=secret,data_file_raw=on d.qcow2 1M";
+    assert_eq!(refused(&fixture.qemu_img(args, "d.qcow2"), None).await, ImageRefusal::ExternalFiles);
+    let parts = fixture.qemu_img("create -f vmdk -o subformat=monolithicFlat f.vmdk 1M", "f.vmdk");
     assert_eq!(refused(&parts, None).await, ImageRefusal::ExternalFiles);
-    let two = fixture.made(&["create", "-f", "vmdk", "-o", "subformat=twoGbMaxExtentSparse", "t.vmdk", "1M"], "t.vmdk");
+    let two = fixture.qemu_img("create -f vmdk -o subformat=twoGbMaxExtentSparse t.vmdk 1M", "t.vmdk");
     assert_eq!(refused(&two, None).await, ImageRefusal::ExternalFiles);
-    let parent = fixture.made(&["create", "-f", "vmdk", "p.vmdk", "1M"], "p.vmdk");
-    fixture.made(&["create", "-f", "vmdk", "-b", "p.vmdk", "-F", "vmdk", "k.vmdk"], "k.vmdk");
+    let parent = fixture.qemu_img("create -f vmdk p.vmdk 1M", "p.vmdk");
+    fixture.qemu_img("create -f vmdk -b p.vmdk -F vmdk k.vmdk", "k.vmdk");
     assert_eq!(refused(&fixture.path("k.vmdk"), None).await, ImageRefusal::BackingFile);
     assert_eq!(inspect(&parent, None).await.unwrap().size(), 1 << 20, "the parent alone is an image");
 }
 
 #[tokio::test]
 async fn encrypted_oversized_and_unsupported_images_are_rejected() {
-    let fixture = ImportFixture::new();
-    let words = [
-        "create",
-        "--object",
-        "secret,id=s,data=x",
-        "-f",
-        "qcow2",
-        "-o",
-        "encrypt.format=luks,encrypt.key-secret=s",
-        "e.qcow2",
-        "1M",
-    ];
-    assert_eq!(refused(&fixture.made(&words, "e.qcow2"), None).await, ImageRefusal::Encrypted);
-    let bomb = fixture.made(&["create", "-f", "qcow2", "-o", "cluster_size=2M", "huge.qcow2", "100T"], "huge.qcow2");
+    let fixture = ImageFixture::new();
+    let args = "create --object secret,id=s,data=x -f qcow2 -o encrypt.format=luks,encrypt.key-secret=s e.qcow2 1M";
+    assert_eq!(refused(&fixture.qemu_img(args, "e.qcow2"), None).await, ImageRefusal::Encrypted);
+    let bomb = fixture.qemu_img("create -f qcow2 -o cluster_size=2M huge.qcow2 100T", "huge.qcow2");
     assert!(fs::metadata(&bomb).unwrap().len() < 32 << 20, "small outside");
     assert_eq!(refused(&bomb, None).await, ImageRefusal::TooLarge { size: 100 << 40, max: 1 << 40 });
-    let vhdx = fixture.made(&["create", "-f", "vhdx", "x.vhdx", "8M"], "x.vhdx");
+    let vhdx = fixture.qemu_img("create -f vhdx x.vhdx 8M", "x.vhdx");
     assert!(matches!(refused(&vhdx, None).await, ImageRefusal::Unsupported { .. }));
-    let raw = fixture.disk();
-    assert!(
-        matches!(refused(&raw, Some(DiskImageFormat::Qcow2)).await, ImageRefusal::Malformed { .. }),
-        "it is not in the declared format"
-    );
+    let mislabelled = refused(&fixture.disk(), Some(DiskImageFormat::Qcow2)).await;
+    assert!(matches!(mislabelled, ImageRefusal::Malformed { .. }), "it is not in the declared format");
     fs::write(fixture.path("empty"), b"").unwrap();
     assert_eq!(refused(&fixture.path("empty"), None).await, ImageRefusal::Empty);
 
     // A qcow2 whose tables are nonsense: the header is fine.
-    let broken = fixture.made(&["convert", "-O", "qcow2", "disk.raw", "n.qcow2"], "n.qcow2");
+    let broken = fixture.qemu_img("convert -O qcow2 disk.raw n.qcow2", "n.qcow2");
     let mut bytes = fs::read(&broken).unwrap();
     bytes[47] |= 1;
     fs::write(&broken, bytes).unwrap();
@@ -188,20 +127,20 @@ async fn encrypted_oversized_and_unsupported_images_are_rejected() {
 
 #[tokio::test]
 async fn partial_download_is_rejected_with_advice() {
-    let fixture = ImportFixture::new();
+    let fixture = ImageFixture::new();
     fixture.disk();
     let cut = |path: &Path, to: u64| File::options().write(true).open(path).unwrap().set_len(to).unwrap();
 
-    let half = fixture.made(&["convert", "-O", "qcow2", "disk.raw", "half.qcow2"], "half.qcow2");
+    let half = fixture.qemu_img("convert -O qcow2 disk.raw half.qcow2", "half.qcow2");
     cut(&half, 1 << 20);
-    let failure = inspect(&half, None).await.unwrap().check_complete().await.unwrap_err();
+    let failure = check_complete(&half).await.unwrap_err();
     let text = failure.to_string();
-    assert_eq!(refusal(Err::<(), _>(failure)), ImageRefusal::Truncated { bytes: 1 << 20 });
+    assert_eq!(refusal(failure), ImageRefusal::Truncated { bytes: 1 << 20 });
     assert!(text.starts_with(half.to_str().unwrap()) && text.contains("download it again"), "{text}");
 
     // No disk data is missing, but `qemu-img` needs the truncated part.
-    let marked = fixture.made(&["convert", "-O", "qcow2", "disk.raw", "marked.qcow2"], "marked.qcow2");
-    fixture.made(&["bitmap", "--add", "marked.qcow2", "changes"], "marked.qcow2");
+    let marked = fixture.qemu_img("convert -O qcow2 disk.raw marked.qcow2", "marked.qcow2");
+    fixture.qemu_img("bitmap --add marked.qcow2 changes", "marked.qcow2");
     cut(&marked, fs::metadata(&marked).unwrap().len() - 100_000);
     let text = refused(&marked, None).await.to_string();
     assert!(text.contains("(Bitmap") && text.contains("download it again"), "{text}");
@@ -209,30 +148,28 @@ async fn partial_download_is_rejected_with_advice() {
 
 #[tokio::test]
 async fn read_errors_are_attributed_to_the_image() {
-    let fixture = ImportFixture::new();
+    let fixture = ImageFixture::new();
     fixture.disk();
-    let damaged = fixture.made(&["convert", "-c", "-O", "qcow2", "disk.raw", "c.qcow2"], "c.qcow2");
+    let damaged = fixture.qemu_img("convert -c -O qcow2 disk.raw c.qcow2", "c.qcow2");
     let mut bytes = fs::read(&damaged).unwrap();
     let packed = bytes.len() - 1024;
     bytes[packed..].fill(0xff);
     fs::write(&damaged, bytes).unwrap();
 
-    let image = inspect(&damaged, None).await.unwrap().check_complete().await.unwrap();
+    let image = check_complete(&damaged).await.unwrap();
     let mut volume = fixture.volume("v", SIZE).await;
-    let imported =
-        import(&tool(), &image, &mut volume, SIZE, &watch::Sender::new(ImageConvertProgress::default())).await;
+    let imported = import(&tool(), &image, &mut volume, SIZE, &watch::Sender::default()).await;
 
-    assert!(
-        matches!(refusal(imported), ImageRefusal::Unreadable { message } if message.contains("error while reading"))
-    );
+    let refused = refusal(imported.unwrap_err());
+    assert!(matches!(refused, ImageRefusal::Unreadable { message } if message.contains("error while reading")));
 }
 
 #[tokio::test]
 async fn image_with_only_bad_refcounts_is_accepted() {
-    let fixture = ImportFixture::new();
+    let fixture = ImageFixture::new();
     fixture.disk();
-    let words = ["convert", "-O", "qcow2", "-o", "lazy_refcounts=on", "disk.raw", "open.qcow2"];
-    let open = fixture.made(&words, "open.qcow2");
+    let args = "convert -O qcow2 -o lazy_refcounts=on disk.raw open.qcow2";
+    let open = fixture.qemu_img(args, "open.qcow2");
     let mut bytes = fs::read(&open).unwrap();
     // Set the dirty flag, and clear all refcounts.
     bytes[79] |= 1;
@@ -243,9 +180,9 @@ async fn image_with_only_bad_refcounts_is_accepted() {
     let check = Command::new("qemu-img").arg("check").arg(&open).status().unwrap();
     assert_eq!(check.code(), Some(2), "errors, as of an image that lacks data");
 
-    let image = inspect(&open, None).await.unwrap().check_complete().await.unwrap();
+    let image = check_complete(&open).await.unwrap();
     let mut volume = fixture.volume("v", SIZE).await;
-    import(&tool(), &image, &mut volume, SIZE, &watch::Sender::new(ImageConvertProgress::default())).await.unwrap();
+    import(&tool(), &image, &mut volume, SIZE, &watch::Sender::default()).await.unwrap();
 
     assert_eq!(first_byte(&mut volume, 2 << 20).await, 0x5a);
     assert_eq!(first_byte(&mut volume, SIZE - 512).await, 7);
@@ -253,21 +190,19 @@ async fn image_with_only_bad_refcounts_is_accepted() {
 
 #[tokio::test]
 async fn only_a_regular_file_is_opened_and_no_link_is_followed() {
-    let fixture = ImportFixture::new();
+    let fixture = ImageFixture::new();
     fixture.disk();
     symlink(fixture.path("disk.raw"), fixture.path("link")).unwrap();
     fs::create_dir(fixture.path("real")).unwrap();
     fs::copy(fixture.path("disk.raw"), fixture.path("real/disk.raw")).unwrap();
-    symlink(fixture.path("real"), fixture.path("way")).unwrap();
+    symlink(fixture.path("real"), fixture.path("linked")).unwrap();
     let pipe = fixture.path("pipe");
     assert!(Command::new("mkfifo").arg(&pipe).status().unwrap().success());
 
     let open = |path: &Path| SourceImage::open(path, None).map(|source| source.header());
-    assert!(matches!(open(&fixture.path("link")), Err(ImportSourceError::Link { .. })));
-    assert!(
-        matches!(open(&fixture.path("way/disk.raw")), Err(ImportSourceError::Link { .. })),
-        "a link within the path"
-    );
+    for path in ["link", "linked/disk.raw"] {
+        assert!(matches!(open(&fixture.path(path)), Err(ImportSourceError::Link { .. })), "{path}");
+    }
     assert!(matches!(open(&pipe), Err(ImportSourceError::Special { kind: "a pipe", .. })));
     assert!(matches!(open(Path::new("/dev/zero")), Err(ImportSourceError::Special { .. })));
     assert!(matches!(open(fixture.dir.path()), Err(ImportSourceError::Special { kind: "a directory", .. })));
@@ -277,10 +212,10 @@ async fn only_a_regular_file_is_opened_and_no_link_is_followed() {
 
 #[tokio::test]
 async fn import_stops_at_the_data_limit() {
-    let fixture = ImportFixture::new();
+    let fixture = ImageFixture::new();
     let image = fixture.image().await;
     let mut volume = fixture.volume("v", SIZE).await;
-    let progress = watch::Sender::new(ImageConvertProgress::default());
+    let progress = watch::Sender::default();
     let failure = import(&tool(), &image, &mut volume, 1 << 20, &progress).await.unwrap_err();
     assert!(matches!(failure, ImageConvertError::TooMuchData { max } if max == 1 << 20), "{failure:?}");
     assert!(progress.borrow().written_bytes <= 1 << 20, "{:?}", progress.borrow());
@@ -292,7 +227,7 @@ async fn import_stops_at_the_data_limit() {
 
 #[tokio::test]
 async fn hanging_qemu_img_is_killed() {
-    let fixture = ImportFixture::new();
+    let fixture = ImageFixture::new();
     let image = fixture.image().await;
     let mut volume = fixture.volume("v", SIZE).await;
     let limits = QemuImgLimits { time_ms: 300, ..tool().limits };
@@ -300,8 +235,7 @@ async fn hanging_qemu_img_is_killed() {
     fs::write(&script, "#!/bin/sh\nexec sleep 1000\n").unwrap();
     fs::set_permissions(&script, std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
     let sleeper = QemuImg { program: script, identity: None, limits };
-    let progress = watch::Sender::new(ImageConvertProgress::default());
-    let failure = import(&sleeper, &image, &mut volume, SIZE, &progress).await.unwrap_err();
+    let failure = import(&sleeper, &image, &mut volume, SIZE, &watch::Sender::default()).await.unwrap_err();
     assert!(failure.to_string().contains("was killed"), "{failure}");
 }
 
@@ -310,7 +244,7 @@ async fn sandboxed_child_has_no_privileges() {
     if !rustix::process::geteuid().is_root() {
         return;
     }
-    let fixture = ImportFixture::new();
+    let fixture = ImageFixture::new();
     let image = fixture.image().await;
     let mut volume = fixture.volume("v", SIZE).await;
     // The sandbox user must reach the script, even if the checkout is in a private home directory.
@@ -322,7 +256,7 @@ async fn sandboxed_child_has_no_privileges() {
     fs::set_permissions(&script, std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
     fs::set_permissions(open.path(), std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
     let curious = QemuImg { program: script, ..tool() };
-    let progress = watch::Sender::new(ImageConvertProgress::default());
+    let progress = watch::Sender::default();
     let failure = import(&curious, &image, &mut volume, SIZE, &progress).await.unwrap_err().to_string();
     let wanted = ["1879048269; 1; CapBnd:?0000000000000000; 0;", "/etc/shadow: Permission denied"];
     assert!(wanted.iter().all(|wanted| failure.contains(wanted)), "{failure}");
@@ -333,14 +267,14 @@ async fn sandboxed_child_has_no_privileges() {
 
 #[tokio::test]
 async fn a_volume_is_exported_with_its_holes() {
-    let fixture = ImportFixture::new();
+    let fixture = ImageFixture::new();
     let image = fixture.image().await;
     let mut volume = fixture.volume("v", SIZE + 4096).await;
-    import(&tool(), &image, &mut volume, SIZE, &watch::Sender::new(ImageConvertProgress::default())).await.unwrap();
+    import(&tool(), &image, &mut volume, SIZE, &watch::Sender::default()).await.unwrap();
 
     for (name, kind) in [("out.raw", ImageExportFormat::Raw), ("out.qcow2", ImageExportFormat::Qcow2)] {
         let out = File::options().read(true).write(true).create_new(true).open(fixture.path(name)).unwrap();
-        let progress = watch::Sender::new(ImageConvertProgress::default());
+        let progress = watch::Sender::default();
         let report = export(&tool(), &mut volume, SIZE, (Arc::new(out), kind), &progress).await.unwrap();
 
         assert!((2 << 20..4 << 20).contains(&report.written_bytes), "{report:?}");
@@ -349,7 +283,7 @@ async fn a_volume_is_exported_with_its_holes() {
 
     let disk = fs::read(fixture.path("disk.raw")).unwrap();
     assert!(fs::read(fixture.path("out.raw")).unwrap() == disk);
-    fixture.made(&["check", "out.qcow2"], "out.qcow2");
-    assert!(fs::read(fixture.made(&["convert", "-O", "raw", "out.qcow2", "back.raw"], "back.raw")).unwrap() == disk);
-    inspect(&fixture.path("out.qcow2"), None).await.unwrap().check_complete().await.unwrap();
+    fixture.qemu_img("check out.qcow2", "out.qcow2");
+    assert!(fs::read(fixture.qemu_img("convert -O raw out.qcow2 back.raw", "back.raw")).unwrap() == disk);
+    check_complete(&fixture.path("out.qcow2")).await.unwrap();
 }

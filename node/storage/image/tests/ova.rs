@@ -3,10 +3,11 @@
 use std::{fs, io::Write as _};
 
 use aws_lc_rs::digest::{SHA256, digest};
-use pollux_image::{ImageConvertError, ImageRefusal, ImportSourceError, InspectedImage, OvfError};
+use pollux_image::{ImageRefusal, OvfError};
 use tar::EntryType;
 
-use crate::detection::{FormatDetectionFixture, RAW, VMDK, tool};
+use crate::detection::{RAW, VMDK, with_raw_disk};
+use crate::fixture::*;
 
 /// A descriptor with these disks, a blank disk and an ISO image.
 fn descriptor(disks: &[&str]) -> String {
@@ -19,33 +20,24 @@ fn descriptor(disks: &[&str]) -> String {
     )
 }
 
-fn ova_fixture() -> FormatDetectionFixture {
-    let fixture = FormatDetectionFixture::new();
+fn ova_fixture() -> ImageFixture {
+    let fixture = with_raw_disk();
     fixture.run("qemu-img convert -O vmdk -o subformat=streamOptimized disk.raw sys.vmdk");
     fixture.run("cp disk.raw tools.iso");
     fixture
 }
 
-fn pack(fixture: &FormatDetectionFixture, disks: &[&str], files: &str) {
+fn pack(fixture: &ImageFixture, disks: &[&str], files: &str) {
     fixture.write("a.ovf", descriptor(disks).as_bytes());
     fixture.run(&format!("tar -cf a.ova a.ovf {files}"));
 }
 
-fn sha256(fixture: &FormatDetectionFixture, name: &str) -> String {
+fn sha256(fixture: &ImageFixture, name: &str) -> String {
     data_encoding::HEXLOWER.encode(digest(&SHA256, &fs::read(fixture.path(name)).unwrap()).as_ref())
 }
 
-async fn verify(fixture: &FormatDetectionFixture) -> Result<(), ImageRefusal> {
-    match InspectedImage::inspect(&tool(), fixture.open("a.ova").unwrap(), 1 << 30)
-        .await
-        .unwrap()
-        .check_complete()
-        .await
-    {
-        Ok(_) => Ok(()),
-        Err(ImageConvertError::Source(ImportSourceError::Refused { refused, .. })) => Err(refused),
-        Err(error) => panic!("{error}"),
-    }
+async fn verify(fixture: &ImageFixture) -> Result<(), ImageRefusal> {
+    check_complete(&fixture.path("a.ova")).await.map(drop).map_err(refusal)
 }
 
 #[test]
@@ -159,7 +151,7 @@ fn a_manifest_that_cannot_be_matched_is_an_error() {
 #[test]
 fn huge_headers_and_descriptors_are_not_read_into_memory() {
     const BYTES: u64 = 1 << 30;
-    let fixture = FormatDetectionFixture::new();
+    let fixture = with_raw_disk();
     let headers = [EntryType::GNULongName, EntryType::GNULongLink, EntryType::XHeader, EntryType::XGlobalHeader];
     let descriptor = (EntryType::Regular, "its OVF descriptor or manifest is larger than 4 MiB");
     for (kind, reason) in

@@ -6,11 +6,11 @@ use std::{
     task::{Context, Poll},
 };
 
-use pollux_disk::{Disk, DiskOp, IoCompletion, IoEngineKind, IoTag, Pool, Replica};
+use pollux_disk::{Disk, DiskOp, IoCompletion, IoTag, Replica};
 use pollux_image::{DiskImageFormat, IncrementalImage, apply, export_changes, import};
 use tokio::sync::watch;
 
-use crate::hostile::{inspect, tool};
+use crate::fixture::*;
 
 const MIB: usize = 1 << 20;
 const BYTES: usize = 40 * MIB;
@@ -24,10 +24,8 @@ struct FsyncSizeRecorder {
 }
 
 impl FsyncSizeRecorder {
-    async fn create(pool: &Pool, name: &str) -> Self {
-        pool.create(name, SIZE).unwrap();
-        let replica = pool.open_replica(name, SIZE, IoEngineKind::default()).await.unwrap();
-        Self { replica, unsynced_bytes: 0, syncs_mib: Vec::new() }
+    async fn create(fixture: &ImageFixture, name: &str) -> Self {
+        Self { replica: fixture.volume(name, SIZE).await, unsynced_bytes: 0, syncs_mib: Vec::new() }
     }
 }
 
@@ -57,18 +55,16 @@ impl Disk for FsyncSizeRecorder {
 
 #[tokio::test]
 async fn an_import_and_a_restore_sync_every_16_mib() {
-    let dir = tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).unwrap();
-    let [pool, image, backup] = ["pool", "disk.raw", "backup.qcow2"].map(|name| dir.path().join(name));
-    fs::create_dir(&pool).unwrap();
-    let (pool, progress) = (Pool::open(&pool).unwrap(), watch::Sender::default());
+    let (fixture, progress) = (ImageFixture::new(), watch::Sender::default());
+    let (image, backup) = (fixture.path("disk.raw"), fixture.path("backup.qcow2"));
 
     fs::write(&image, vec![0x5a; BYTES]).unwrap();
     let image = inspect(&image, Some(DiskImageFormat::Raw)).await.unwrap().check_complete().await.unwrap();
-    let mut imported = FsyncSizeRecorder::create(&pool, "imported").await;
+    let mut imported = FsyncSizeRecorder::create(&fixture, "imported").await;
     import(&tool(), &image, &mut imported, SIZE, &progress).await.unwrap();
     assert_eq!(imported.syncs_mib, [16, 16, 8]);
 
-    let mut restored = FsyncSizeRecorder::create(&pool, "restored").await;
+    let mut restored = FsyncSizeRecorder::create(&fixture, "restored").await;
     let file = Arc::new(File::create_new(&backup).unwrap());
     export_changes((&mut imported, SIZE), (&mut restored, SIZE), "data@empty", file, &progress).await.unwrap();
     apply(&IncrementalImage::open(&backup).unwrap(), &mut restored, SIZE, &progress).await.unwrap();

@@ -192,6 +192,12 @@ impl ExtentSet {
     }
 }
 
+impl FromIterator<u32> for ExtentSet {
+    fn from_iter<I: IntoIterator<Item = u32>>(extents: I) -> Self {
+        Self(extents.into_iter().collect())
+    }
+}
+
 impl From<&ExtentSet> for VolumeChunkSet {
     fn from(extents: &ExtentSet) -> Self {
         let mut chunks = RoaringBitmap::new();
@@ -260,31 +266,31 @@ mod tests {
         /// Compares with a plain set of numbers.
         #[test]
         fn chunk_set_matches_a_model_set(ranges in prop::collection::vec((any::<bool>(), 0..UNITS * DIRTY_CHUNK_BYTES, 0..3 * EXTENT_BYTES), 0..20)) {
-            let mut grains = VolumeChunkSet::default();
+            let mut chunks = VolumeChunkSet::default();
             let mut model = BTreeSet::new();
             for (add, start, bytes) in ranges {
                 let range = start..start + bytes;
                 if add {
-                    grains.insert(&range);
+                    chunks.insert(&range);
                     if bytes > 0 {
                         model.extend(start / DIRTY_CHUNK_BYTES..(start + bytes).div_ceil(DIRTY_CHUNK_BYTES));
                     }
                 } else {
-                    grains.remove(&range);
-                    model.retain(|grain| bytes == 0 || (grain + 1) * DIRTY_CHUNK_BYTES <= range.start || grain * DIRTY_CHUNK_BYTES >= range.end);
+                    chunks.remove(&range);
+                    model.retain(|chunk| bytes == 0 || (chunk + 1) * DIRTY_CHUNK_BYTES <= range.start || chunk * DIRTY_CHUNK_BYTES >= range.end);
                 }
             }
-            prop_assert_eq!(grains.bytes(), model.len() as u64 * DIRTY_CHUNK_BYTES);
+            prop_assert_eq!(chunks.bytes(), model.len() as u64 * DIRTY_CHUNK_BYTES);
             let mut found = BTreeSet::new();
             let mut from = 0;
-            while let Some(run) = grains.next_run(from, 3 * DIRTY_CHUNK_BYTES) {
-                prop_assert!(run.end - run.start <= 3 * DIRTY_CHUNK_BYTES && grains.overlaps(&run));
+            while let Some(run) = chunks.next_run(from, 3 * DIRTY_CHUNK_BYTES) {
+                prop_assert!(run.end - run.start <= 3 * DIRTY_CHUNK_BYTES && chunks.overlaps(&run));
                 found.extend(run.start / DIRTY_CHUNK_BYTES..run.end / DIRTY_CHUNK_BYTES);
                 from = run.end;
             }
             prop_assert_eq!(&found, &model);
-            let bytes = codec::encode(&grains, EncodedSizeLimit::State).unwrap();
-            prop_assert_eq!(codec::decode::<VolumeChunkSet>(&bytes, EncodedSizeLimit::State).unwrap(), grains);
+            let bytes = codec::encode(&chunks, EncodedSizeLimit::State).unwrap();
+            prop_assert_eq!(codec::decode::<VolumeChunkSet>(&bytes, EncodedSizeLimit::State).unwrap(), chunks);
         }
     }
 
@@ -311,10 +317,8 @@ mod tests {
         }
         assert_eq!(chunks.coarsen(9), chunks);
         let by_extent = chunks.coarsen(8);
-        assert_eq!(
-            (by_extent.bytes(), by_extent.within(&ExtentSet::covering(&(0..1))).bytes()),
-            (3 * EXTENT_BYTES, EXTENT_BYTES)
-        );
+        assert_eq!(by_extent.bytes(), 3 * EXTENT_BYTES);
+        assert_eq!(by_extent.within(&ExtentSet::from_iter([0])).bytes(), EXTENT_BYTES);
         assert_eq!(chunks.coarsen(3), by_extent);
         assert_eq!(chunks.coarsen(2).bytes(), 5 * EXTENT_BYTES);
     }

@@ -62,9 +62,7 @@ impl ExtentPremarker {
         let mut all = core::mem::take(&mut self.unused);
         self.front = self.front.filter(|front| !extents.contains(*front));
         let in_front = self.front.into_iter().flat_map(|front| front + 1..=front + PREMARK_EXTENTS);
-        in_front
-            .filter(|extent| all.contains(*extent) && !extents.contains(*extent))
-            .for_each(|extent| self.unused.insert(extent));
+        self.unused = in_front.filter(|extent| all.contains(*extent) && !extents.contains(*extent)).collect();
         all.subtract(&self.unused);
         all.union(extents);
         marks.settle(&all)
@@ -134,11 +132,7 @@ mod tests {
 
         let record = store.ahead.settle(&ExtentSet::covering(&extent_range(77)), &store.marks);
         store.marks.apply(&record);
-        assert!(
-            store.active().into_iter().map(u64::from).eq(written.into_iter().filter(|it| *it != 77)),
-            "{:?}",
-            store.active()
-        );
+        assert_eq!(store.active(), [0, 1, 2, 3, 25, 26, 27, 50, 51, 52, 75, 76]);
     }
 
     #[test]

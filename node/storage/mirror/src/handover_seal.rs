@@ -1,7 +1,7 @@
 //! The seal that a cleanly stopped mirror passes to the one that takes over the same guest (docs/adr/0017).
 //!
 //! After a crash the members may differ wherever requests were in flight, and all but one leave the set
-//! ([`crate::reunite`]). In a migration nothing is in flight: the guest is paused and its I/O has completed. The seal
+//! ([`crate::plan_resync`]). In a migration nothing is in flight: the guest is paused and its I/O has completed. The seal
 //! certifies that all members are then identical. It does not mean that the data is on stable storage: unflushed
 //! extents are active, and a member whose host has since lost power has lost them.
 
@@ -45,7 +45,7 @@ pub enum VolumeTakeoverError {
 }
 
 /// The initial state of a mirror that takes over a live guest from another one. For guests that are started, see
-/// [`reunite`].
+/// [`plan_resync`].
 ///
 /// `seal`: from the other mirror, if it could give one. `generation`: of this mirror, or the seal's next if nobody has
 /// written since. `rebooted`: members whose host has rebooted since the other mirror's last request, or with which that
@@ -72,11 +72,9 @@ pub fn take_over(
             && members.is_subset(&seal.members)
     };
     let Some(seal) = seal.filter(is_valid) else {
-        let authority = source.ok_or(if members.is_subset(rebooted) {
-            VolumeTakeoverError::WritesLost
-        } else {
-            VolumeTakeoverError::Unreachable
-        })?;
+        let is_lost = members.is_subset(rebooted);
+        let error = if is_lost { VolumeTakeoverError::WritesLost } else { VolumeTakeoverError::Unreachable };
+        let authority = source.ok_or(error)?;
         return Ok(plan_resync(size, replicas, members, authority, reports));
     };
     let mut plan = plan_resync(size, replicas, members, source.unwrap_or(authority), reports);
@@ -166,11 +164,8 @@ mod tests {
             ("another set", 8, Some(MirrorHandoverSeal { members: [R1].into(), ..seal() })),
         ] {
             let plan = plan_takeover(generation, seal.as_ref(), &[], &BOTH).unwrap();
-            assert_eq!(
-                (plan.missing[&R1].is_empty(), &plan.missing[&R2]),
-                (true, &VolumeChunkSet::from(&extent(1))),
-                "{what}"
-            );
+            assert!(plan.missing[&R1].is_empty(), "{what}");
+            assert_eq!(plan.missing[&R2], VolumeChunkSet::from(&extent(1)), "{what}");
         }
     }
 
@@ -178,11 +173,8 @@ mod tests {
     fn without_a_seal_an_intact_replica_is_authoritative() {
         let plan = plan_takeover(8, None, &[R1], &BOTH).unwrap();
         assert_eq!((plan.missing[&R1].is_empty(), plan.missing[&R2].is_empty()), (false, true));
-        assert_eq!(
-            plan_takeover(8, None, &[R1], &[R1]),
-            Err(VolumeTakeoverError::Unreachable),
-            "the other may have it"
-        );
+        let only_rebooted = plan_takeover(8, None, &[R1], &[R1]);
+        assert_eq!(only_rebooted, Err(VolumeTakeoverError::Unreachable), "the other may have it");
         assert_eq!(plan_takeover(8, None, &BOTH, &BOTH), Err(VolumeTakeoverError::WritesLost));
     }
 }

@@ -62,11 +62,8 @@ impl HotExtents {
 
     /// The initial state after a restart: earlier changes, which may or may not be on stable storage.
     pub(crate) fn from_previous_run(active: &ExtentSet) -> Self {
-        let mut heat = Self::default();
-        heat.inherit(active);
-        heat.clock = u64::from(!active.is_empty());
-        heat.hot.values_mut().for_each(|hot| hot.changed = heat.clock);
-        heat
+        let clock = u64::from(!active.is_empty());
+        Self { hot: active.iter().map(|extent| (extent, HotExtent { in_flight: 0, changed: clock })).collect(), clock }
     }
 
     /// Adds extents that may differ although nothing was changed in them here.
@@ -105,9 +102,7 @@ impl HotExtents {
             candidates.sort_unstable();
             candidates.truncate(most);
         }
-        let mut settling = ExtentSet::default();
-        candidates.into_iter().for_each(|(_, extent)| settling.insert(extent));
-        settling
+        candidates.into_iter().map(|(_, extent)| extent).collect()
     }
 
     /// True if a flush that begins now would settle an extent.
@@ -124,9 +119,7 @@ impl HotExtents {
 
     /// All extents that may differ.
     pub(crate) fn extents(&self) -> ExtentSet {
-        let mut all = ExtentSet::default();
-        self.hot.keys().for_each(|extent| all.insert(*extent));
-        all
+        self.hot.keys().copied().collect()
     }
 }
 
@@ -135,37 +128,37 @@ mod tests {
     use super::*;
     use crate::bitmap::EXTENT_BYTES as E;
 
-    fn settling(heat: &HotExtents, covers: u64) -> Vec<u32> {
-        heat.settleable(covers, 0, |_| false).iter().collect()
+    fn settling(extents: &HotExtents, covers: u64) -> Vec<u32> {
+        extents.settleable(covers, 0, |_| false).iter().collect()
     }
 
     #[test]
     fn extent_settles_with_a_flush_after_its_last_write() {
-        let mut heat = HotExtents::default();
-        heat.begin(&(0..10));
-        heat.begin(&(E..E + 10));
-        heat.end(&(0..10));
-        let flush = heat.now();
-        assert_eq!(settling(&heat, flush), [0], "the other write is in flight");
+        let mut extents = HotExtents::default();
+        extents.begin(&(0..10));
+        extents.begin(&(E..E + 10));
+        extents.end(&(0..10));
+        let flush = extents.now();
+        assert_eq!(settling(&extents, flush), [0], "the other write is in flight");
 
-        heat.end(&(E..E + 10));
-        assert_eq!(settling(&heat, flush), [0], "it ended after the flush began");
-        assert_eq!(heat.settleable(heat.now(), 0, |extent| extent == 1).iter().collect::<Vec<_>>(), [0]);
-        assert_eq!(settling(&heat, heat.now()), [0, 1]);
-        heat.settle(&ExtentSet::covering(&(0..1)));
-        assert_eq!((heat.len(), heat.count_cold(&(0..2 * E))), (1, 1));
+        extents.end(&(E..E + 10));
+        assert_eq!(settling(&extents, flush), [0], "it ended after the flush began");
+        assert_eq!(extents.settleable(extents.now(), 0, |extent| extent == 1).iter().collect::<Vec<_>>(), [0]);
+        assert_eq!(settling(&extents, extents.now()), [0, 1]);
+        extents.settle(&ExtentSet::covering(&(0..1)));
+        assert_eq!((extents.len(), extents.count_cold(&(0..2 * E))), (1, 1));
     }
 
     #[test]
     fn least_recently_written_extent_settles_first() {
-        let mut heat = HotExtents::default();
+        let mut extents = HotExtents::default();
         for extent in [2, 0, 3, 1, 2] {
-            heat.begin(&(extent * E..extent * E + 10));
-            heat.end(&(extent * E..extent * E + 10));
+            extents.begin(&(extent * E..extent * E + 10));
+            extents.end(&(extent * E..extent * E + 10));
         }
-        let settling = |keep| heat.settleable(heat.now(), keep, |_| false).iter().collect::<Vec<_>>();
+        let settling = |keep| extents.settleable(extents.now(), keep, |_| false).iter().collect::<Vec<_>>();
         assert_eq!((settling(4), settling(2), settling(1)), (Vec::new(), [0, 3].into(), [0, 1, 3].into()));
-        let but_the_oldest = heat.settleable(heat.now(), 3, |extent| extent == 0);
+        let but_the_oldest = extents.settleable(extents.now(), 3, |extent| extent == 0);
         assert_eq!(but_the_oldest.iter().collect::<Vec<_>>(), [3], "an extent that cannot settle is skipped");
     }
 }

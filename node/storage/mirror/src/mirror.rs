@@ -200,7 +200,7 @@ enum ReplicaOpPurpose {
 
 impl Mirror {
     /// A mirror of a volume of `size` bytes. `missing` has all replicas, each with its missing data according to the logs
-    /// of all reachable ones ([`crate::reunite`]). `members` are the set, at `version`. `active` has further extents in
+    /// of all reachable ones ([`crate::plan_resync`]). `members` are the set, at `version`. `active` has further extents in
     /// which replicas of the set may differ. Members that lack data leave the set first, and then catch up. `prefer`
     /// has the replicas to read from, the nearest first.
     ///
@@ -328,7 +328,7 @@ impl Mirror {
             return fx;
         }
         self.advance(&mut fx);
-        self.check_invariants();
+        assert!(!self.members.is_empty(), "the set is empty");
         fx
     }
 
@@ -458,7 +458,6 @@ impl Mirror {
         &mut self,
         replica: ReplicaId,
         purpose: ReplicaOpPurpose,
-        request: Option<GuestIoId>,
         op: ReplicaOp,
         range: Range<u64>,
         fx: &mut Vec<MirrorEffect>,
@@ -466,6 +465,7 @@ impl Mirror {
         self.last_tag.0 += 1;
         let tag = self.last_tag;
         self.pending.insert(tag, PendingReplicaOp { replica, since: self.now, purpose });
+        let request = if let ReplicaOpPurpose::Request(id) = purpose { Some(id) } else { None };
         fx.push(MirrorEffect::Submit { replica, tag, request, op, range });
         tag
     }
@@ -485,16 +485,15 @@ impl Mirror {
         self.members.iter().copied().chain(self.peers.iter().filter_map(possible_member)).collect()
     }
 
+    fn replicas_where(&self, condition: fn(&MirrorPeer) -> bool) -> Vec<ReplicaId> {
+        self.peers.iter().filter(|(_, peer)| condition(peer)).map(|(id, _)| *id).collect()
+    }
+
     /// The members that have not failed, in order of preference for reading.
     fn healthy_replicas(&self) -> Vec<ReplicaId> {
-        let healthy = |id: &ReplicaId| self.peers.get(id).is_some_and(|peer| peer.state == ReplicaSyncState::Member);
+        let healthy = |id: &ReplicaId| self.is_healthy(*id);
         let preferred = self.prefer.iter().copied().filter(healthy);
         let others = self.peers.keys().copied().filter(|id| healthy(id) && !self.prefer.contains(id));
         preferred.chain(others).collect()
-    }
-
-    /// The invariants after every event, checked in release builds, too.
-    fn check_invariants(&self) {
-        assert!(!self.members.is_empty(), "the set is empty");
     }
 }

@@ -68,7 +68,8 @@ pub fn plan_resync(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{bitmap::EXTENT_BYTES, dirty_map::DirtyMapRecord};
+    use crate::bitmap::EXTENT_BYTES;
+    use crate::dirty_map::DirtyMapRecord::{self, Active, Missing};
 
     const SIZE: u64 = 16 * EXTENT_BYTES;
     const R1: ReplicaId = ReplicaId(1);
@@ -90,27 +91,19 @@ mod tests {
 
     #[test]
     fn members_differ_only_in_active_extents() {
-        let reports = [
-            (R1, marks(&[DirtyMapRecord::Active(extent(1))])),
-            (R2, marks(&[DirtyMapRecord::Active(extent(2))])),
-            (R3, marks(&[])),
-        ];
+        let reports = [(R1, marks(&[Active(extent(1))])), (R2, marks(&[Active(extent(2))])), (R3, marks(&[]))];
         let plan = plan(&[R1, R2, R3], &reports);
         assert!(plan.missing[&R1].is_empty(), "it is the authority");
-        let mut both = extent(1);
-        both.union(&extent(2));
-        assert_eq!(
-            (&plan.missing[&R2], &plan.missing[&R3]),
-            (&VolumeChunkSet::from(&both), &VolumeChunkSet::from(&both))
-        );
+        let both = ExtentSet::from_iter([1, 2]);
+        assert_eq!([&plan.missing[&R2], &plan.missing[&R3]], [&VolumeChunkSet::from(&both); 2]);
         assert_eq!(plan.active, both);
     }
 
     #[test]
     fn non_member_lacks_recorded_chunks_and_active_extents() {
         let noted = VolumeChunkSet::covering(&(5 * EXTENT_BYTES..5 * EXTENT_BYTES + 1));
-        let first = marks(&[DirtyMapRecord::Missing(R2, noted.clone()), DirtyMapRecord::Active(extent(1))]);
-        let second = marks(&[DirtyMapRecord::Active(extent(7))]);
+        let first = marks(&[Missing(R2, noted.clone()), Active(extent(1))]);
+        let second = marks(&[Active(extent(7))]);
         let plan = plan(&[R1], &[(R1, first), (R2, second)]);
         let mut wanted = noted;
         wanted.union(&VolumeChunkSet::from(&extent(1)));
@@ -121,16 +114,13 @@ mod tests {
 
     #[test]
     fn bitmap_of_removed_replica_is_reported() {
-        let first = marks(&[
-            DirtyMapRecord::Missing(R2, VolumeChunkSet::default()),
-            DirtyMapRecord::Missing(ReplicaId(9), VolumeChunkSet::default()),
-        ]);
+        let first = marks(&[Missing(R2, VolumeChunkSet::default()), Missing(ReplicaId(9), VolumeChunkSet::default())]);
         assert_eq!(plan(&[R1], &[(R1, first)]).removed, [ReplicaId(9)].into());
     }
 
     #[test]
     fn unreachable_replica_needs_full_resync_unless_member() {
-        let first = marks(&[DirtyMapRecord::Missing(R2, VolumeChunkSet::default()), DirtyMapRecord::Active(extent(1))]);
+        let first = marks(&[Missing(R2, VolumeChunkSet::default()), Active(extent(1))]);
         let plan = plan(&[R1, R3], &[(R1, first)]);
         assert_eq!(plan.missing[&R2].bytes(), SIZE);
         assert_eq!(plan.missing[&R3], VolumeChunkSet::from(&extent(1)));

@@ -182,6 +182,13 @@ mod tests {
         Some(EpochBoundary { pair: 1, ended, safe })
     }
 
+    fn with_write_after_first_epoch() -> UndoLog<u8> {
+        let mut log = UndoLog::default();
+        log.end_epoch(end(1, 0));
+        log.record(0..1, 10, 1).unwrap();
+        log
+    }
+
     /// Undoes writes back to the end of an epoch. Returns the data written back.
     fn undo(log: &mut UndoLog<u8>, to: u64) -> Vec<(u64, u8)> {
         let mut restored = Vec::new();
@@ -196,9 +203,7 @@ mod tests {
 
     #[test]
     fn only_later_writes_are_undone_in_reverse_order() {
-        let mut log = UndoLog::default();
-        log.end_epoch(end(1, 0));
-        log.record(0..1, 10, 1).unwrap();
+        let mut log = with_write_after_first_epoch();
         log.end_epoch(end(2, 0));
         log.record(0..1, 11, 1).unwrap();
         log.record(1..2, 20, 1).unwrap();
@@ -208,17 +213,13 @@ mod tests {
 
     #[test]
     fn unreported_epoch_has_nothing_to_undo() {
-        let mut log = UndoLog::default();
-        log.end_epoch(end(1, 0));
-        log.record(0..1, 10, 1).unwrap();
+        let mut log = with_write_after_first_epoch();
         assert_eq!(undo(&mut log, 2), []);
     }
 
     #[test]
     fn writes_before_missed_boundaries_are_kept() {
-        let mut log = UndoLog::default();
-        log.end_epoch(end(1, 0));
-        log.record(0..1, 10, 1).unwrap();
+        let mut log = with_write_after_first_epoch();
         // The connection broke, and epochs 2 to 4 ended meanwhile.
         log.end_epoch(end(4, 1));
         log.record(1..2, 20, 1).unwrap();
@@ -228,9 +229,7 @@ mod tests {
 
     #[test]
     fn repeated_boundary_and_new_pair_are_handled() {
-        let mut log = UndoLog::default();
-        log.end_epoch(end(1, 0));
-        log.record(0..1, 10, 1).unwrap();
+        let mut log = with_write_after_first_epoch();
         log.end_epoch(end(1, 0));
         assert_eq!(undo(&mut log, 1), [(0, 10)], "the write came after the repeated boundary");
 
@@ -267,26 +266,26 @@ mod tests {
         /// Every write goes to its own block, so that the content shows which writes are present.
         #[test]
         fn power_loss_during_rollback_is_crash_consistent(
-            story in prop::collection::vec(any_action(), 1..60), back in 0..3_u64, steps in 0..60_usize, lost in any::<u64>(),
+            actions in prop::collection::vec(any_action(), 1..60), back in 0..3_u64, steps in 0..60_usize, lost in any::<u64>(),
         ) {
-            let mut tail = UndoLog::default();
+            let mut log = UndoLog::default();
             let (mut ended, mut safe) = (1, 0);
-            tail.end_epoch(end(ended, safe));
+            log.end_epoch(end(ended, safe));
             let (mut written, mut flushes, mut ends) = (0_u64, Vec::new(), vec![(1, 0)]);
-            for did in story {
-                match did {
+            for action in actions {
+                match action {
                     GuestAction::Write => {
-                        tail.record(written..written + 1, (), 1).unwrap();
+                        log.record(written..written + 1, (), 1).unwrap();
                         written += 1;
                     }
                     GuestAction::Flush => {
-                        tail.record_flush();
+                        log.record_flush();
                         flushes.push(written);
                     }
                     GuestAction::End { safe: all } => {
                         safe = if all { ended } else { safe };
                         ended += 1;
-                        tail.end_epoch(end(ended, safe));
+                        log.end_epoch(end(ended, safe));
                         ends.push((ended, written));
                     }
                 }
@@ -298,7 +297,7 @@ mod tests {
             let mut there: BTreeSet<u64> = (0..written).collect();
             let mut unsure = BTreeSet::new();
             let mut done = 0;
-            while let Some(next) = tail.undo(to).unwrap() {
+            while let Some(next) = log.undo(to).unwrap() {
                 if done == steps {
                     break;
                 }
@@ -309,7 +308,7 @@ mod tests {
                         unsure.insert(range.start);
                     }
                 }
-                tail.confirm_undo();
+                log.confirm_undo();
                 done += 1;
             }
             if done < steps {

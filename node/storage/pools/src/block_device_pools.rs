@@ -6,9 +6,9 @@
 //! ```
 //!
 //! A device is formatted only if nothing at all is recognised on it. A former pool of this node is mounted as it is;
-//! its marker identifies it. Another host's pool is never mounted ([`super::owner`]): that host may have it mounted,
-//! and two writers destroy a file system. A mount left by an earlier incarnation is reused if it is writable. The
-//! device is unmounted when the pool is removed and when the daemon exits.
+//! its marker identifies it. Another host's pool is never mounted ([`super::device_owner`]): that host may have it
+//! mounted, and two writers destroy a file system. A mount left by an earlier incarnation is reused if it is writable.
+//! The device is unmounted when the pool is removed and when the daemon exits.
 
 use std::{
     collections::BTreeSet,
@@ -202,7 +202,7 @@ impl PoolDevices {
         }
     }
 
-    /// Records that a pool of this name is being added: it stays mounted, whatever [`Self::retain`] is told.
+    /// Records that a pool of this name is being added: [`Self::retain`] keeps it mounted.
     pub(super) fn begin_add(&self, name: &str) {
         self.adding.lock().insert(name.to_owned());
     }
@@ -332,18 +332,18 @@ fn probe_signature(device: &Path) -> Result<Option<BlockDeviceSignature>, PoolDe
     let found = |output: &Output| String::from_utf8_lossy(&output.stdout).trim().to_owned();
     let only = |kind: String| Ok(Some(BlockDeviceSignature { kind, label: String::new() }));
     for tag in ["TYPE", "PTTYPE"] {
-        let told = probe(tag)?;
-        match told.status.code() {
-            Some(0) if found(&told).is_empty() => {}
+        let output = probe(tag)?;
+        match output.status.code() {
+            Some(0) if found(&output).is_empty() => {}
             Some(0) if tag == "TYPE" => {
-                return Ok(Some(BlockDeviceSignature { kind: found(&told), label: found(&probe("LABEL")?) }));
+                return Ok(Some(BlockDeviceSignature { kind: found(&output), label: found(&probe("LABEL")?) }));
             }
-            Some(0) => return only(format!("a partition table ({})", found(&told))),
+            Some(0) => return only(format!("a partition table ({})", found(&output))),
             // Nothing was recognised.
             Some(2) => {}
             // 8: the signatures are ambiguous.
             Some(8) => return only("signatures of several file systems".into()),
-            Some(_) | None => return Err(tool_error("blkid", device, &told)),
+            Some(_) | None => return Err(tool_error("blkid", device, &output)),
         }
     }
     Ok(None)
@@ -390,7 +390,7 @@ pub(super) mod tests {
 
     impl LoopDevice {
         pub(crate) fn new() -> Self {
-            let dir = tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).expect("a directory");
+            let dir = temp_dir();
             let file = dir.path().join("disk");
             fs::File::create(&file).and_then(|file| file.set_len(LOOP_BYTES)).expect("a file");
             let output = Command::new("losetup").args(["--find", "--show"]).arg(&file).output().expect("losetup");
@@ -405,16 +405,26 @@ pub(super) mod tests {
         }
     }
 
+    pub(crate) fn temp_dir() -> tempfile::TempDir {
+        tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).expect("a directory")
+    }
+
     fn devices(dir: &tempfile::TempDir) -> PoolDevices {
         PoolDevices::new(dir.path().join("pools"), PoolDeviceOwner::new("c1", NodeId(1)))
     }
 
-    #[test]
-    fn a_device_is_formatted_once_and_only_when_nothing_is_on_it() {
-        let (device, dir) = (LoopDevice::new(), tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).expect("a directory"));
+    /// A newly formatted device that is mounted as pool `fast`, and its mount point.
+    fn mounted() -> (LoopDevice, tempfile::TempDir, PoolDevices, PathBuf) {
+        let (device, dir) = (LoopDevice::new(), temp_dir());
         let devices = devices(&dir);
         devices.prepare(&devices.lock("fast"), &device.device).expect("it is empty");
         let at = devices.ensure_mounted(&devices.lock("fast"), &device.device).expect("it is mounted");
+        (device, dir, devices, at)
+    }
+
+    #[test]
+    fn a_device_is_formatted_once_and_only_when_nothing_is_on_it() {
+        let (device, dir, devices, at) = mounted();
         assert_eq!(at, dir.path().join("pools/fast"));
         fs::write(at.join("kept"), "word").expect("it can be written to");
 
@@ -432,7 +442,7 @@ pub(super) mod tests {
 
     #[test]
     fn a_device_with_anything_on_it_is_left_alone() {
-        let dir = tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).expect("a directory");
+        let dir = temp_dir();
         let devices = devices(&dir);
         let device = LoopDevice::new();
         let result = Command::new("mkfs.ext4").args(["-q", "-L", "photos"]).arg(&device.device).status();
@@ -458,7 +468,7 @@ pub(super) mod tests {
 
     #[test]
     fn another_nodes_device_is_never_mounted_and_nothing_on_it_changes() {
-        let (device, dir) = (LoopDevice::new(), tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).expect("a directory"));
+        let (device, dir) = (LoopDevice::new(), temp_dir());
         let refused =
             devices(&dir).ensure_mounted(&devices(&dir).lock("fast"), &device.device).expect_err("nothing is on it");
         assert!(refused.to_string().contains("holds no pool file system"), "{refused}");
@@ -477,10 +487,7 @@ pub(super) mod tests {
 
     #[test]
     fn guest_data_does_not_confuse_pool_detection() {
-        let (device, dir) = (LoopDevice::new(), tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).expect("a directory"));
-        let devices = devices(&dir);
-        devices.prepare(&devices.lock("fast"), &device.device).expect("it is empty");
-        let at = devices.ensure_mounted(&devices.lock("fast"), &device.device).expect("it is mounted");
+        let (device, _dir, devices, at) = mounted();
         // The second header of LUKS2, in each place where `blkid` looks for one.
         let mut block = [0; 4096];
         block[..8].copy_from_slice(b"SKUL\xba\xbe\0\x02");
@@ -505,10 +512,7 @@ pub(super) mod tests {
 
     #[test]
     fn foreign_mounts_are_left_alone() {
-        let (device, dir) = (LoopDevice::new(), tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).expect("a directory"));
-        let devices = devices(&dir);
-        devices.prepare(&devices.lock("fast"), &device.device).expect("it is empty");
-        devices.ensure_mounted(&devices.lock("fast"), &device.device).expect("it is mounted");
+        let (_device, dir, devices, _) = mounted();
         let theirs = dir.path().join("pools/theirs");
         fs::create_dir(&theirs).expect("it can be made");
         mount(Some("none"), &theirs, Some("tmpfs"), MsFlags::empty(), None::<&str>).expect("it can be mounted");
@@ -521,17 +525,14 @@ pub(super) mod tests {
 
     #[test]
     fn pool_being_added_stays_mounted() {
-        let (device, dir) = (LoopDevice::new(), tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).expect("a directory"));
+        let (device, dir) = (LoopDevice::new(), temp_dir());
         let devices = devices(&dir);
         devices.prepare(&devices.lock("fast"), &device.device).expect("it is empty");
         devices.begin_add("fast");
         let at = devices.ensure_mounted(&devices.lock("fast"), &device.device).expect("it is mounted");
         devices.retain(|_| false);
         fs::write(at.join("kept"), "word").expect("it is there");
-        assert!(
-            device_number(&device.device)
-                .is_some_and(|number| fs::metadata(&at).is_ok_and(|stat| stat.dev() == number))
-        );
+        assert_eq!(device_number(&device.device), Some(fs::metadata(&at).expect("it is there").dev()));
         devices.end_add("fast");
         devices.retain(|_| false);
         assert!(!at.exists());
@@ -540,7 +541,7 @@ pub(super) mod tests {
     #[test]
     fn read_only_or_wrong_mount_is_replaced() {
         let (first, second) = (LoopDevice::new(), LoopDevice::new());
-        let dir = tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).expect("a directory");
+        let dir = temp_dir();
         let devices = devices(&dir);
         let guard = devices.lock("fast");
         for device in [&first, &second] {
@@ -563,11 +564,8 @@ pub(super) mod tests {
 
     #[test]
     fn locked_name_is_not_unmounted() {
-        let (device, dir) = (LoopDevice::new(), tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).expect("a directory"));
-        let devices = devices(&dir);
+        let (_device, _dir, devices, at) = mounted();
         let guard = devices.lock("fast");
-        devices.prepare(&guard, &device.device).expect("it is empty");
-        let at = devices.ensure_mounted(&guard, &device.device).expect("it is mounted");
         devices.retain(|_| false);
         fs::write(at.join("kept"), "word").expect("it is mounted");
         drop(guard);
@@ -577,7 +575,7 @@ pub(super) mod tests {
 
     #[test]
     fn concurrent_retain_is_not_lost() {
-        let dir = tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).expect("a directory");
+        let dir = temp_dir();
         let (devices, at) = (devices(&dir), dir.path().join("pools/fast"));
         fs::create_dir_all(&at).expect("it can be made");
         let removed = Cell::new(false);
@@ -595,7 +593,7 @@ pub(super) mod tests {
 
     #[test]
     fn directory_pool_is_not_mounted() {
-        let dir = tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).expect("a directory");
+        let dir = temp_dir();
         let devices = devices(&dir);
         devices.prepare(&devices.lock("fast"), dir.path()).expect("nothing to do");
         assert_eq!(devices.ensure_mounted(&devices.lock("fast"), dir.path()).expect("itself"), dir.path());

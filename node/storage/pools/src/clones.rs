@@ -2,7 +2,6 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use parking_lot::MutexGuard;
 use pollux_disk::{PointInTimeClone, ReplicaCreateError};
 use pollux_state::{
     UnixMs,
@@ -46,10 +45,6 @@ impl From<ReplicaCreateError> for ReplicaCloneError {
 }
 
 impl NodeStorage {
-    pub(super) fn pins(&self) -> MutexGuard<'_, SnapshotPins> {
-        self.0.pins.lock()
-    }
-
     /// Preserves the current content of a replica of this node for the snapshot of `moment`. Nobody may write to it until
     /// this has returned.
     ///
@@ -62,11 +57,11 @@ impl NodeStorage {
             self.0.pools.try_get(pool.filter(|pool| pool.node == self.0.me.node).ok_or(ReplicaCloneError::Gone)?)?;
         let point = tokio::task::spawn_blocking(move || pool.point_in_time(&replica_name(volume, replica)));
         let point = point.await.map_err(|_| ReplicaCloneError::NotPinned)??;
-        self.pins().entry((replica, moment)).or_insert(point);
+        self.0.pins.lock().entry((replica, moment)).or_insert(point);
         let volumes = self.clone();
         self.spawn(async move {
             tokio::time::sleep(PIN_TIMEOUT).await;
-            let unused = volumes.pins().remove(&(replica, moment));
+            let unused = volumes.0.pins.lock().remove(&(replica, moment));
             tokio::task::spawn_blocking(move || drop(unused));
         });
         Ok(())
@@ -86,7 +81,7 @@ impl NodeStorage {
         let state = self.state();
         let it = state.volumes.get(&volume).ok_or(ReplicaCloneError::Gone)?;
         let point = if let Some(snapshot) = it.snapshot.as_ref().filter(|_| state.level >= BACKGROUND_CLONES_SINCE) {
-            self.pins().remove(&(source, snapshot.moment)).ok_or(ReplicaCloneError::NotPinned)?
+            self.0.pins.lock().remove(&(source, snapshot.moment)).ok_or(ReplicaCloneError::NotPinned)?
         } else {
             // The source is a snapshot, or its guest is paused until this is done.
             let origin =

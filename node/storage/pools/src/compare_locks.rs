@@ -3,7 +3,7 @@
 
 use std::{collections::HashMap, sync::Arc};
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use pollux_state::id::VolumeId;
 use tokio::sync::OwnedMutexGuard;
 
@@ -46,7 +46,7 @@ impl ReplicaCompareLocks {
         match Arc::clone(&slot.mutex).try_lock_owned() {
             Ok(guard) => Ok(ReplicaCompareLockGuard::new(slot, guard, purpose)),
             // No purpose is recorded while the lock changes hands. Any value will do then.
-            Err(_) => Err(slot.holder().unwrap_or(ReplicaComparePurpose::Scrub)),
+            Err(_) => Err(slot.holder.lock().unwrap_or(ReplicaComparePurpose::Scrub)),
         }
     }
 
@@ -65,15 +65,9 @@ impl ReplicaCompareLocks {
     }
 }
 
-impl ReplicaCompareLockSlot {
-    fn holder(&self) -> MutexGuard<'_, Option<ReplicaComparePurpose>> {
-        self.holder.lock()
-    }
-}
-
 impl ReplicaCompareLockGuard {
     fn new(slot: Arc<ReplicaCompareLockSlot>, guard: OwnedMutexGuard<()>, purpose: ReplicaComparePurpose) -> Self {
-        *slot.holder() = Some(purpose);
+        *slot.holder.lock() = Some(purpose);
         Self { slot, _guard: guard }
     }
 }
@@ -81,7 +75,7 @@ impl ReplicaCompareLockGuard {
 impl Drop for ReplicaCompareLockGuard {
     fn drop(&mut self) {
         // This happens before the lock is released.
-        *self.slot.holder() = None;
+        *self.slot.holder.lock() = None;
     }
 }
 

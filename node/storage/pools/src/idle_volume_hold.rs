@@ -103,12 +103,8 @@ impl NodeStorage {
         match self.start_volume(&state, it, None, MirrorLimits::default()).await {
             Ok((disk, handle)) => Ok(HeldVolume { volumes: self.clone(), id, generation, disk, handle }),
             Err(error) => {
-                self.propose(Command::Volume(VolumeCommand::DropVolume {
-                    volume: id,
-                    expect: generation,
-                    done: false,
-                }))
-                .await;
+                let command = VolumeCommand::DropVolume { volume: id, expect: generation, done: false };
+                self.propose(Command::Volume(command)).await;
                 Err(VolumeHoldError::Start(error, Arc::clone(&state)))
             }
         }

@@ -208,7 +208,7 @@ impl NodeStorage {
         self.0.tasks.close();
         self.0.tasks.wait().await;
         self.0.registry.close().await;
-        let pins = std::mem::take(&mut *self.pins());
+        let pins = std::mem::take(&mut *self.0.pins.lock());
         let (pools, (closed, over)) = (Arc::clone(&self.0.pools), tokio::sync::oneshot::channel());
         // Hanging storage must not keep the daemon from ending, and the runtime does not wait for such a thread.
         let closing = std::thread::Builder::new().name("pools".into()).spawn(move || {
@@ -312,31 +312,16 @@ impl NodeStorage {
                     (retiring, left) = (BTreeSet::new(), Some(Duration::from_millis(EPOCH_MS)));
                 }
                 let seen = InSyncSet { retiring, ..in_sync_set(it) };
-                send.send_if_modified(|set| {
-                    let newer = seen != *set;
-                    if newer {
-                        *set = seen;
-                    }
-                    newer
-                });
-                let over = async {
-                    match left {
-                        Some(left) => tokio::time::sleep(left).await,
-                        None => std::future::pending().await,
-                    }
-                };
+                send.send_if_modified(|set| std::mem::replace(set, seen) != *set);
                 tokio::select! {
-                    changed = applied.changed() => if changed.is_err() { return },
-                    () = over => {}
+                    running = wait_for_change(&mut applied, left) => if !running { return },
                     () = send.closed() => return,
                 }
             }
         });
         set
     }
-}
 
-impl NodeStorage {
     /// True if a lockstep secondary might still resume from this replica, although its node has another in-sync one, to
     /// which the next epochs will switch.
     fn secondary_needs(&self, state: &ClusterState, it: &pollux_state::volume::Volume, replica: ReplicaId) -> bool {

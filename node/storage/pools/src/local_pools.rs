@@ -1,5 +1,5 @@
 //! This node's pools: directories that got a marker file when they were added, or block devices with such a directory
-//! ([`super::device`]).
+//! ([`super::block_device_pools`]).
 //!
 //! The marker distinguishes a pool from another node's, and from the empty directory that remains when its file system
 //! is not mounted.
@@ -15,7 +15,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use pollux_disk::{Pool, PoolDirectoryError};
 use pollux_state::id::{NodeId, PoolId};
 use serde::{Deserialize, Serialize};
@@ -82,7 +82,7 @@ pub enum PoolOpenError {
         base: PathBuf,
     },
     /// The pool is still being opened.
-    #[error("{path} is still being mounted (since {})", format_time(.since))]
+    #[error("{path} is still being mounted (since {})", humantime::format_rfc3339_seconds(*.since))]
     Opening {
         /// Its directory or device.
         path: PathBuf,
@@ -97,10 +97,6 @@ pub enum PoolOpenError {
         /// The cause.
         source: io::Error,
     },
-}
-
-fn format_time(at: &SystemTime) -> impl std::fmt::Display + use<> {
-    humantime::format_rfc3339_seconds(*at)
 }
 
 impl PoolOpenError {
@@ -192,10 +188,6 @@ impl LocalPools {
         Self { cluster, node, devices, open, all: Mutex::default(), incarnations: PoolIncarnations::default(), opened }
     }
 
-    fn all(&self) -> MutexGuard<'_, HashMap<PoolId, PoolEntry>> {
-        self.all.lock()
-    }
-
     /// Changes whenever an attempt to open a pool ends.
     pub(super) fn watch(&self) -> watch::Receiver<u64> {
         self.opened.subscribe()
@@ -236,7 +228,7 @@ impl LocalPools {
     fn unmount_unknown(&self) {
         // The pools are locked only for each look-up: storage that hangs must not block callers that look for another
         // pool.
-        self.devices.retain(|name| self.all().values().any(|known| known.name == name));
+        self.devices.retain(|name| self.all.lock().values().any(|known| known.name == name));
     }
 
     /// Returns a pool of this node. Opens it if necessary, and waits for that for at most `timeout`.
@@ -262,7 +254,7 @@ impl LocalPools {
     /// Like [`Self::get`], but without waiting.
     pub(super) fn try_get(self: &Arc<Self>, pool: &pollux_state::volume::Pool) -> Result<Pool, Arc<PoolOpenError>> {
         let path = PathBuf::from(&pool.path);
-        let mut all = self.all();
+        let mut all = self.all.lock();
         match all.get(&pool.id).map(|known| &known.state) {
             Some(PoolEntryState::Ready { pool, .. }) => return Ok(pool.clone()),
             Some(PoolEntryState::Opening { since }) => {
@@ -303,7 +295,7 @@ impl LocalPools {
             PoolEntryState::Ready { pool, .. } => Some(pool.clone()),
             PoolEntryState::Opening { .. } | PoolEntryState::Failed { .. } => None,
         };
-        self.all().values().filter_map(open).collect()
+        self.all.lock().values().filter_map(open).collect()
     }
 
     /// Records the result of an attempt to open a pool that began at `began`.
@@ -313,7 +305,7 @@ impl LocalPools {
             Err(error) => PoolEntryState::Failed { error: Arc::new(error), at: Instant::now() },
         };
         let awaited = {
-            let mut all = self.all();
+            let mut all = self.all.lock();
             let known = all.get_mut(&id);
             let known =
                 known.filter(|known| matches!(known.state, PoolEntryState::Opening { since } if since == began));
@@ -345,7 +337,7 @@ impl LocalPools {
     /// Returns the incarnations of the forgotten pools that were `removed`; `None`: all pools are known.
     fn forget(&self, known: impl Fn(PoolId) -> bool, removed: impl Fn(PoolId) -> bool) -> Option<Vec<PoolIncarnation>> {
         // Dropped after the lock is released: closing a pool that hangs may block.
-        let forgotten: Vec<(PoolId, PoolEntry)> = self.all().extract_if(|id, _| !known(*id)).collect();
+        let forgotten: Vec<(PoolId, PoolEntry)> = self.all.lock().extract_if(|id, _| !known(*id)).collect();
         let ended = forgotten.iter().filter(|(id, _)| removed(*id)).filter_map(|(_, pool)| match &pool.state {
             PoolEntryState::Ready { incarnation, .. } => Some(incarnation.clone()),
             PoolEntryState::Opening { .. } | PoolEntryState::Failed { .. } => None,
@@ -370,7 +362,7 @@ impl LocalPools {
     /// Forgets all pools, and unmounts their devices. A mount in progress is left to the kernel.
     pub(super) fn close(&self) {
         let closed: Vec<_> =
-            self.all().extract_if(|_, known| !matches!(known.state, PoolEntryState::Opening { .. })).collect();
+            self.all.lock().extract_if(|_, known| !matches!(known.state, PoolEntryState::Opening { .. })).collect();
         // After the lock is released: closing a pool that hangs may block.
         drop(closed);
         self.devices.cancel_adds();
@@ -431,7 +423,8 @@ fn open_at(
 mod tests {
     use std::sync::mpsc;
 
-    use super::{super::block_device_pools::tests::LoopDevice, *};
+    use super::*;
+    use crate::block_device_pools::tests::{LoopDevice, temp_dir};
 
     /// Longer than any working storage takes.
     const TEST_TIMEOUT: Duration = Duration::from_secs(30);
@@ -441,26 +434,30 @@ mod tests {
         pollux_state::volume::Pool { id: PoolId(id), node: NodeId(1), name: name.into(), path, since: 0 }
     }
 
-    #[tokio::test]
-    async fn hanging_pool_does_not_block_others() {
-        let dir = tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).expect("a directory");
-        let (fast, slow) = (dir.path().join("fast"), dir.path().join("slow"));
-        for (name, path) in [("fast", &fast), ("slow", &slow)] {
-            fs::create_dir(path)
-                .and_then(|()| init_pool("c1", NodeId(1), name, path).map(drop).map_err(io::Error::other))
-                .expect(name);
-        }
+    fn marked(path: PathBuf, name: &str) -> PathBuf {
+        fs::create_dir(&path).expect("it can be made");
+        init_pool("c1", NodeId(1), name, &path).expect("it can be marked");
+        path
+    }
+
+    /// Opening the pool at `hanging` blocks until the sender sends something, or is gone.
+    fn hanging_at(hanging: PathBuf) -> (Arc<LocalPools>, mpsc::SyncSender<()>) {
         let (release, hangs) = mpsc::sync_channel::<()>(1);
-        let hangs = Mutex::new(hangs);
+        let (hangs, mounts) = (Mutex::new(hangs), hanging.with_file_name("none"));
         let opens = move |devices: &PoolDevices, guard: &PoolNameLockGuard<'_>, wanted: &PoolMarker, path: &Path| {
-            if wanted.name == "slow" {
-                // Waits until the other end sends something, or is gone.
+            if *path == hanging {
                 let _ = hangs.lock().recv();
             }
             open(devices, guard, wanted, path)
         };
-        let pools = LocalPools::with_opener("c1".into(), NodeId(1), dir.path().join("none"), Box::new(opens));
-        let pools = Arc::new(pools);
+        (Arc::new(LocalPools::with_opener("c1".into(), NodeId(1), mounts, Box::new(opens))), release)
+    }
+
+    #[tokio::test]
+    async fn hanging_pool_does_not_block_others() {
+        let dir = temp_dir();
+        let (fast, slow) = (marked(dir.path().join("fast"), "fast"), marked(dir.path().join("slow"), "slow"));
+        let (pools, release) = hanging_at(slow.clone());
         let error_text = |result: Result<Pool, Arc<PoolOpenError>>| result.err().map(|error| error.to_string());
         let hanging = error_text(pools.get(&pool(2, "slow", &slow), Duration::from_millis(10)).await);
         assert!(hanging.as_ref().is_some_and(|why| why.contains("still being mounted (since 2")), "{hanging:?}");
@@ -478,28 +475,14 @@ mod tests {
         let mut ended = pools.watch();
         drop(release);
         ended.changed().await.expect("the thread ends");
-        assert!(pools.all().is_empty());
+        assert!(pools.all.lock().is_empty());
     }
 
     #[tokio::test]
     async fn pools_with_the_same_name_open_in_turn() {
-        let dir = tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).expect("a directory");
-        let (first, second) = (dir.path().join("first"), dir.path().join("second"));
-        for path in [&first, &second] {
-            fs::create_dir(path)
-                .and_then(|()| init_pool("c1", NodeId(1), "fast", path).map(drop).map_err(io::Error::other))
-                .expect("it can be made");
-        }
-        let (release, hangs) = mpsc::sync_channel::<()>(1);
-        let hangs = Mutex::new(hangs);
-        let hanging = first.clone();
-        let opens = move |devices: &PoolDevices, guard: &PoolNameLockGuard<'_>, wanted: &PoolMarker, path: &Path| {
-            if *path == hanging {
-                let _ = hangs.lock().recv();
-            }
-            open(devices, guard, wanted, path)
-        };
-        let pools = Arc::new(LocalPools::with_opener("c1".into(), NodeId(1), dir.path().join("none"), Box::new(opens)));
+        let dir = temp_dir();
+        let [first, second] = ["first", "second"].map(|name| marked(dir.path().join(name), "fast"));
+        let (pools, release) = hanging_at(first.clone());
         let is_opening = |result: Result<Pool, Arc<PoolOpenError>>| {
             matches!(result.as_ref().map_err(|it| &**it), Err(PoolOpenError::Opening { .. }))
         };
@@ -519,7 +502,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_late_clean_up_leaves_a_pool_alone_that_was_added_again() {
-        let dir = tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).expect("a directory");
+        let dir = temp_dir();
         let path = dir.path().join("fast");
         fs::create_dir(&path).expect("it can be made");
         let daemon = || Arc::new(LocalPools::new("c1".into(), NodeId(1), dir.path().join("none")));
@@ -550,7 +533,7 @@ mod tests {
 
     #[tokio::test]
     async fn swapped_device_names_are_resolved() {
-        let dir = tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).expect("a directory");
+        let dir = temp_dir();
         let pools = || Arc::new(LocalPools::new("swapped".into(), NodeId(1), dir.path().join("pools")));
         let (first, second) = (LoopDevice::new(), LoopDevice::new());
         let before = pools();
@@ -564,10 +547,8 @@ mod tests {
         let after = pools();
         for (id, name, device) in [(1, "fast", &second), (2, "slow", &first)] {
             after.get(&pool(id, name, &device.device), TEST_TIMEOUT).await.expect("it is found");
-            let mark = read_marker(&dir.path().join("pools").join(name), MARKER)
-                .expect("it can be read")
-                .expect("it is there");
-            assert_eq!(mark.name, name);
+            let mark = read_marker(&dir.path().join("pools").join(name), MARKER).expect("it can be read");
+            assert_eq!(mark.expect("it is there").name, name);
         }
         let gone = after.get(&pool(3, "gone", &first.device), TEST_TIMEOUT).await.expect_err("nothing is marked so");
         assert!(matches!(*gone, PoolOpenError::Taken { .. }), "{gone}");
@@ -576,7 +557,7 @@ mod tests {
 
     #[tokio::test]
     async fn unmounted_and_foreign_pools_are_rejected() {
-        let dir = tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).expect("a directory");
+        let dir = temp_dir();
         let pools = |node| Arc::new(LocalPools::new("c1".into(), node, dir.path().join("none")));
         let pool = |name: &str| pool(1, name, dir.path());
         let refused = pools(NodeId(1)).get(&pool("fast"), TEST_TIMEOUT).await.expect_err("nobody marked it");

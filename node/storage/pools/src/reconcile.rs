@@ -132,15 +132,8 @@ impl NodeStorage {
                 };
                 let (size, created, failed) = (volume.stored_bytes(), replica.made, replica.failed.is_some());
                 let clone_of = replica.copies.filter(|_| !created);
-                desired.push(DesiredReplica {
-                    volume: volume.id,
-                    replica: *id,
-                    size,
-                    clone_of,
-                    created,
-                    failed,
-                    location,
-                });
+                let (volume, replica) = (volume.id, *id);
+                desired.push(DesiredReplica { volume, replica, size, clone_of, created, failed, location });
             }
         }
         desired
@@ -168,10 +161,8 @@ impl NodeStorage {
                 let what = if created { "a replica can be used again" } else { "a replica was created" };
                 tracing::info!(%volume, %replica, size, "{what}");
                 reported.retain(|(of, _)| *of != replica);
-                matches!(
-                    self.propose(Command::Volume(VolumeCommand::ReplicaMade { volume, replica })).await,
-                    Outcome::Done
-                )
+                let outcome = self.propose(Command::Volume(VolumeCommand::ReplicaMade { volume, replica })).await;
+                matches!(outcome, Outcome::Done)
             }
             Err(error) => {
                 let reason = error.to_string();
@@ -187,9 +178,8 @@ impl NodeStorage {
     /// Closes pools that were removed, or that went to another node while this one was away.
     async fn close_stale_pools(&self, state: &ClusterState) {
         for volume in state.volumes.values() {
-            for replica in
-                volume.replicas.keys().filter(|id| state.node_of_replica(volume, **id) != Some(self.0.me.node))
-            {
+            let is_elsewhere = |id: &&ReplicaId| state.node_of_replica(volume, **id) != Some(self.0.me.node);
+            for replica in volume.replicas.keys().filter(is_elsewhere) {
                 self.0.registry.end_session(*replica, "its pool now belongs to another node").await;
             }
         }
@@ -210,14 +200,8 @@ impl NodeStorage {
                 converged = false;
                 continue;
             };
-            let listed = {
-                let pool = pool.clone();
-                blocking(move || {
-                    pool.sweep()?;
-                    Ok(pool.list()?)
-                })
-                .await
-            };
+            let swept = pool.clone();
+            let listed = blocking(move || Ok(swept.sweep().and_then(|_| swept.list())?)).await;
             let found = match listed {
                 Ok(found) => found,
                 Err(error) => {

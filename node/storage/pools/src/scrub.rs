@@ -157,17 +157,9 @@ impl ScrubTracker {
     }
 
     fn update<T>(&self, id: VolumeId, change: impl FnOnce(&mut VolumeScrub) -> T) -> T {
-        let fresh = || VolumeScrub {
-            pass: ScrubPass::new(self.now(), self.settings),
-            found: ReplicaComparison::default(),
-            summary: None,
-        };
-        change(self.all.lock().entry(id).or_insert_with(fresh))
-    }
-
-    /// Forgets volumes that are not in the cluster any more.
-    fn retain(&self, exists: impl Fn(&VolumeId) -> bool) {
-        self.all.lock().retain(|id, _| exists(id));
+        let pass = ScrubPass::new(self.now(), self.settings);
+        let fresh = VolumeScrub { pass, found: ReplicaComparison::default(), summary: None };
+        change(self.all.lock().entry(id).or_insert(fresh))
     }
 
     /// Records that a part was compared. Returns whether replicas differ there, and whether it was the last part.
@@ -193,17 +185,13 @@ impl ScrubTracker {
         let summary = Some(ReplicaComparisonSummary::new(found, "verify", true, self.wall.now()));
         self.update(id, |scrub| *scrub = VolumeScrub { pass, found: ReplicaComparison::default(), summary });
     }
-
-    fn summaries(&self) -> Vec<(VolumeId, ReplicaComparisonSummary)> {
-        self.all.lock().iter().filter_map(|(id, scrub)| Some((*id, scrub.summary.clone()?))).collect()
-    }
 }
 
 impl NodeStorage {
     /// The results of comparisons on this node.
     #[must_use]
     pub fn comparison_results(&self) -> Vec<(VolumeId, ReplicaComparisonSummary)> {
-        self.0.scrubs.summaries()
+        self.0.scrubs.all.lock().iter().filter_map(|(id, scrub)| Some((*id, scrub.summary.clone()?))).collect()
     }
 
     /// Scrubs a volume for as long as it is in use here under `generation`.
@@ -215,7 +203,7 @@ impl NodeStorage {
         let mut applied = self.0.consensus.watch();
         loop {
             let state = applied.borrow_and_update().state.clone();
-            scrubs.retain(|id| state.volumes.contains_key(id));
+            scrubs.all.lock().retain(|id, _| state.volumes.contains_key(id));
             let Some(it) = state.volumes.get(&id).filter(|it| it.generation == generation) else { return };
             if !handle.is_in_use() {
                 return;
@@ -239,7 +227,7 @@ impl NodeStorage {
         {
             return false;
         }
-        let Ok(_turn) = self.0.compare_locks.try_lock(it.id, ReplicaComparePurpose::Scrub) else { return false };
+        let Ok(_guard) = self.0.compare_locks.try_lock(it.id, ReplicaComparePurpose::Scrub) else { return false };
         let started = self.0.scrubs.now();
         let compared = handle.compare_fully(part.clone(), (it.authority, false), 1, |_| ()).await;
         let Some(found) = compared else { return false };
@@ -287,11 +275,7 @@ mod tests {
         let first = simulate(&mut ScrubPass::new(0, WEEKLY), size, 10, INITIAL_DELAY_MS + 1_000_000);
         assert_eq!(first.len(), 11);
         assert_eq!(first[0], (INITIAL_DELAY_MS, 0..MIB), "not immediately");
-        assert_eq!(
-            first[10],
-            (INITIAL_DELAY_MS + 10 * 250, 10 * MIB..size),
-            "a quarter of a second for each part, and no further than the end"
-        );
+        assert_eq!(first[10], (INITIAL_DELAY_MS + 10 * 250, 10 * MIB..size), "250 ms per part, clipped at the end");
         assert!(first.windows(2).all(|pair| pair[0].1.end == pair[1].1.start && pair[1].0 - pair[0].0 >= 250));
 
         let both = simulate(&mut ScrubPass::new(0, WEEKLY), size, 10, INITIAL_DELAY_MS + 2_000_000);

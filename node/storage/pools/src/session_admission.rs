@@ -80,15 +80,9 @@ impl NodeStorage {
         let ReplicaClaim { volume: id, replica, generation, owner, size, .. } = *claim;
         let volume = state.volumes.get(&id).ok_or(ReplicaConnectError::VolumeNotFound(id))?;
         let name = || volume.name.clone();
-        let writer = state.writer(volume);
-        if volume.generation != generation || writer != Some(owner) {
-            return Err(ReplicaConnectError::NotWriter {
-                volume: name(),
-                writer,
-                current: volume.generation,
-                owner,
-                generation,
-            });
+        let (writer, current) = (state.writer(volume), volume.generation);
+        if current != generation || writer != Some(owner) {
+            return Err(ReplicaConnectError::NotWriter { volume: name(), writer, current, owner, generation });
         }
         let stored = volume.stored_bytes();
         if stored != size {

@@ -4,10 +4,9 @@
 //!
 //! Level-triggered: another writer can continue from the log alone.
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, time::Duration};
 
-use parking_lot::MutexGuard;
-use pollux_disk::Disk as _;
+use pollux_disk::poll_idle;
 use pollux_failpoints::failpoints;
 use pollux_replication::millis;
 use pollux_state::{
@@ -132,6 +131,10 @@ fn is_unchanged(state: &ClusterState, it: &Volume) -> bool {
     now.is_some_and(|now| (now.generation, now.version) == (it.generation, it.version))
 }
 
+fn copied_bytes(handle: &VolumeHandle, to: ReplicaId) -> u64 {
+    handle.status().borrow().replicas.iter().find(|it| it.id == to).map_or(0, |it| it.copied)
+}
+
 /// True if the volume needs a writer at `now`: to resync a replica, compare replicas, or end a migration.
 fn needs_writer(state: &ClusterState, volume: &Volume, now: UnixMs) -> bool {
     let outside = volume.replicas.iter().any(|(id, replica)| replica.is_healthy() && !volume.set.contains(id));
@@ -182,14 +185,7 @@ impl NodeStorage {
                     }
                 }
                 (Some(moving), Some(StorageMigrationStage::Copying)) if blocks_drain(&state, it, moving) => {
-                    let copied = handle
-                        .status()
-                        .borrow()
-                        .replicas
-                        .iter()
-                        .find(|it| it.id == moving.to)
-                        .map_or(0, |it| it.copied);
-                    if progress.has_stalled(moving.op, copied, Instant::now()) {
+                    if progress.has_stalled(moving.op, copied_bytes(&handle, moving.to), Instant::now()) {
                         tracing::warn!(volume = it.name, "cancelling a stalled copy that blocks a drain");
                         self.propose(Command::Cancel { op: moving.op }).await;
                     }
@@ -197,10 +193,7 @@ impl NodeStorage {
                 }
                 _ => {}
             }
-            if !handle.is_in_use() {
-                return;
-            }
-            if !wait_for_change(&mut applied, retry_in).await {
+            if !handle.is_in_use() || !wait_for_change(&mut applied, retry_in).await {
                 return;
             }
         }
@@ -209,7 +202,7 @@ impl NodeStorage {
     /// Compares the replicas, and reports the result to the log. `false`: there is no result.
     async fn compare(
         &self,
-        state: &Arc<ClusterState>,
+        state: &ClusterState,
         it: &Volume,
         moving: StorageMigration,
         handle: &VolumeHandle,
@@ -222,7 +215,7 @@ impl NodeStorage {
         failpoints::at(failpoints::Failpoint::VolumeCompare).await;
         let (asked, begun) = (Instant::now(), self.0.wall.now());
         let accepted = state.operations.get(&moving.op).map_or(begun, |operation| operation.started);
-        let copied = handle.status().borrow().replicas.iter().find(|it| it.id == moving.to).map_or(0, |it| it.copied);
+        let copied = copied_bytes(handle, moving.to);
         let found = tokio::select! {
             found = handle.compare_fully(0..it.stored_bytes(), (it.authority, false), ROUNDS_MAX, |_| ()) => found,
             // The migration was cancelled, or the set has changed.
@@ -233,21 +226,15 @@ impl NodeStorage {
             found.mismatches.values().filter_map(|difference| difference.ranges.first()).map(|it| it.start).min();
         let comparison = if let Some(first) = first {
             let differs: Vec<String> = found.mismatches.keys().map(|id| state.replica_location(it, *id)).collect();
-            ReplicaDigestComparison::Different(format!(
-                "{} differs from {} at byte {first}",
-                differs.join(", "),
-                state.replica_location(it, it.authority)
-            ))
+            let (differs, authority) = (differs.join(", "), state.replica_location(it, it.authority));
+            ReplicaDigestComparison::Different(format!("{differs} differs from {authority} at byte {first}"))
         } else if !found.skipped.is_empty() {
             let bytes = found.skipped_bytes();
             tracing::warn!(volume = it.name, bytes, "the replica comparison timed out; retrying");
             return false;
         } else {
-            ReplicaDigestComparison::Equal(ReplicaCopyReport {
-                copied_bytes: copied,
-                copy_ms: begun.saturating_sub(accepted),
-                compare_ms: millis(asked.elapsed()),
-            })
+            let (copy_ms, compare_ms) = (begun.saturating_sub(accepted), millis(asked.elapsed()));
+            ReplicaDigestComparison::Equal(ReplicaCopyReport { copied_bytes: copied, copy_ms, compare_ms })
         };
         let (volume, op, generation, version) = (it.id, moving.op, it.generation, it.version);
         let command = Command::Volume(VolumeCommand::Compared { volume, op, generation, version, comparison });
@@ -273,13 +260,13 @@ impl NodeStorage {
                 let here = state.node_of_replica(it, it.authority) == Some(self.0.me.node);
                 let free = state.writer(it).is_none_or(|writer| !state.is_current(writer));
                 let wanted = here && free && it.pending_replicas().next().is_none() && needs_writer(&state, it, now);
-                if wanted && self.maintained().insert(it.id) {
+                if wanted && self.0.maintained.lock().insert(it.id) {
                     let (this, id) = (self.clone(), it.id);
                     self.spawn(async move {
                         this.maintain_volume(id).await;
                         // A volume that cannot be held is not tried again with each entry of the log.
                         tokio::time::sleep(Duration::from_millis(RETRY_MS)).await;
-                        this.maintained().remove(&id);
+                        this.0.maintained.lock().remove(&id);
                     });
                 }
             }
@@ -288,10 +275,6 @@ impl NodeStorage {
                 return;
             }
         }
-    }
-
-    fn maintained(&self) -> MutexGuard<'_, BTreeSet<VolumeId>> {
-        self.0.maintained.lock()
     }
 
     async fn maintain_volume(&self, id: VolumeId) {
@@ -315,15 +298,9 @@ impl NodeStorage {
                 }
             }
         };
-        let mut nothing = Vec::new();
-        let working = async {
-            loop {
-                std::future::poll_fn(|cx| held.disk().poll(cx, &mut nothing)).await;
-            }
-        };
         tokio::select! {
             () = done => {}
-            () = working => {}
+            () = poll_idle(held.disk()) => {}
         }
         if let Err(why) = held.release(true).await {
             tracing::debug!(volume = %id, %why, "another node took over a volume during its migration or comparison");
@@ -428,10 +405,8 @@ mod tests {
         assert_eq!(rollback_candidates(&set(&[1, 2, 3]), &here, &named(&[NEW, OLD])), [NEW, OLD], "the best first");
         // The first choice has fallen out of sync since, or was removed.
         assert_eq!(rollback_candidates(&set(&[1, 3]), &here, &named(&[NEW, OLD])), [OLD]);
-        assert!(
-            rollback_candidates(&set(&[3]), &here, &named(&[NEW, OLD])).is_empty(),
-            "one that came later cannot go back"
-        );
+        let candidates = rollback_candidates(&set(&[3]), &here, &named(&[NEW, OLD]));
+        assert!(candidates.is_empty(), "one that came later cannot go back");
 
         let older = VolumeHandover { replicas: Vec::new(), ..named(&[NEW]) };
         assert_eq!(rollback_candidates(&set(&[1, 2]), &here, &older), [NEW]);

@@ -94,11 +94,8 @@ impl NodeStorage {
 
     async fn query_pool(&self, pool: pollux_state::volume::Pool) -> Result<PoolCapacity, PoolOperationError> {
         let (this, id) = (self.clone(), pool.id);
-        let has_clones = self
-            .state()
-            .volumes
-            .values()
-            .any(|volume| volume.replicas.values().any(|replica| replica.pool == id && replica.copies.is_some()));
+        let is_clone_here = |replica: &pollux_state::volume::Replica| replica.pool == id && replica.copies.is_some();
+        let has_clones = self.state().volumes.values().any(|volume| volume.replicas.values().any(is_clone_here));
         let pool = self.0.pools.get(&pool, Duration::from_millis(OPEN_MS_MAX)).await?;
         let permit = QUERY_PERMITS.acquire().await?;
         let query = tokio::task::spawn_blocking(move || {

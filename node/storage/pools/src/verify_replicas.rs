@@ -9,7 +9,7 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use pollux_disk::Disk as _;
+use pollux_disk::poll_idle;
 use pollux_state::{
     ClusterState,
     id::{Generation, ReplicaId, VolumeId},
@@ -97,12 +97,9 @@ pub enum VolumeVerifyError {
 }
 
 /// Returns an error if the volume has only one in-sync replica.
-fn verify_blocker(state: &ClusterState, it: &Volume) -> Option<VolumeVerifyError> {
-    let alone = it.set.iter().next().filter(|_| it.set.len() < 2);
-    alone.map(|id| VolumeVerifyError::SingleReplica {
-        volume: it.name.clone(),
-        location: state.replica_location(it, *id),
-    })
+fn check_redundant(state: &ClusterState, it: &Volume) -> Result<(), VolumeVerifyError> {
+    let Some(only) = it.set.first().filter(|_| it.set.len() < 2) else { return Ok(()) };
+    Err(VolumeVerifyError::SingleReplica { volume: it.name.clone(), location: state.replica_location(it, *only) })
 }
 
 impl NodeStorage {
@@ -114,9 +111,7 @@ impl NodeStorage {
         let state = self.state();
         let it = state.volumes.get(&id).ok_or(VolumeVerifyError::NotFound(id))?;
         let volume = || it.name.clone();
-        if let Some(blocker) = verify_blocker(&state, it) {
-            return Err(blocker);
-        }
+        check_redundant(&state, it)?;
         if it.migration_stage() == Some(StorageMigrationStage::Comparing) {
             return Err(VolumeVerifyError::Migrating { volume: volume() });
         }
@@ -143,9 +138,7 @@ impl NodeStorage {
         for _ in 0..ATTEMPTS_MAX {
             let state = applied.borrow_and_update().state.clone();
             let it = state.volumes.get(&id).ok_or(VolumeVerifyError::NotFound(id))?;
-            if let Some(blocker) = verify_blocker(&state, it) {
-                return Err(blocker);
-            }
+            check_redundant(&state, it)?;
             let writer = state.writer(it).filter(|writer| state.is_current(*writer));
             let verified = match writer {
                 Some(writer) if writer == self.0.me => match self.handle(id) {
@@ -181,11 +174,10 @@ impl NodeStorage {
         let mut held = self.hold(id, VolumeHoldPurpose::Verify).await?;
         let (handle, generation) = (held.handle(), held.generation());
         let state = self.state();
-        let mut nothing = Vec::new();
         let verified = match state.volumes.get(&id).filter(|it| it.generation == generation) {
             Some(it) => tokio::select! {
                 verified = self.verify_with(it, &handle, repair, on_progress) => verified,
-                () = async { loop { std::future::poll_fn(|cx| held.disk().poll(cx, &mut nothing)).await } } => Ok(None),
+                () = poll_idle(held.disk()) => Ok(None),
             },
             None => Ok(None),
         };
@@ -222,10 +214,8 @@ impl NodeStorage {
         let state = self.state();
         let now = state.volumes.get(&it.id).ok_or(VolumeVerifyError::NotFound(it.id))?;
         let compared: BTreeSet<ReplicaId> = it.set.intersection(&now.set).copied().collect();
-        if compared.len() < 2
-            && let Some(blocker) = verify_blocker(&state, now)
-        {
-            return Err(blocker);
+        if compared.len() < 2 {
+            check_redundant(&state, now)?;
         }
         Ok(Some(VolumeVerifyResult { authority, compared, found, after_repair }))
     }

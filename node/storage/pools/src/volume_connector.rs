@@ -12,10 +12,7 @@ use pollux_state::{
     Command, Outcome, Proposal, Refusal, VolumeCommand,
     id::{Generation, ReplicaId, VolumeId},
 };
-use pollux_volume::{
-    ConnectedReplica, InSyncSetChange, OpenedReplicaSession, RemoteReplica, ReplicaClaim, ReplicaClient,
-    ReplicaConnector,
-};
+use pollux_volume::{ConnectedReplica, InSyncSetChange, RemoteReplica, ReplicaClaim, ReplicaConnector};
 use pollux_wire::rpc_error_codes::BoxError;
 use tokio::sync::oneshot;
 
@@ -49,14 +46,14 @@ impl ReplicaConnector for VolumeConnector {
 
     fn propose_change(&self, change: InSyncSetChange) -> BoxFuture<'static, ()> {
         let (volume, generation) = (self.volume, self.generation);
-        let command = match change {
+        let command = Command::Volume(match change {
             InSyncSetChange::Leave { replica, version, reason: why } => {
-                Command::Volume(VolumeCommand::LeaveSet { volume, replica, generation, version, why })
+                VolumeCommand::LeaveSet { volume, replica, generation, version, why }
             }
             InSyncSetChange::Join { replica, version } => {
-                Command::Volume(VolumeCommand::JoinSet { volume, replica, generation, version })
+                VolumeCommand::JoinSet { volume, replica, generation, version }
             }
-        };
+        });
         let volumes = self.volumes.clone();
         Box::pin(async move {
             if matches!(command, Command::Volume(VolumeCommand::JoinSet { .. })) {
@@ -113,10 +110,10 @@ impl NodeStorage {
         }
         if node == self.0.me.node {
             let location = self.authorize(&state, &claim).await?;
-            return Ok(box_session(self.0.registry.open_at_epoch(&claim, &location, epoch).await?));
+            return Ok(self.0.registry.open_at_epoch(&claim, &location, epoch).await?.boxed());
         }
         let address = state.nodes.get(&node).map(|node| node.address).ok_or(ReplicaConnectError::NodeNotFound(node))?;
-        Ok(box_session(RemoteReplica::open(&self.0.endpoint, &PeerAddress { node, address }, &claim).await?))
+        Ok(RemoteReplica::open(&self.0.endpoint, &PeerAddress { node, address }, &claim).await?.boxed())
     }
 
     /// Proposes a command until the log has answered.
@@ -129,14 +126,5 @@ impl NodeStorage {
         let proposal =
             Proposal { user: None, id: self.0.minter.next_id(), by: self.0.me.node, at: self.0.wall.now(), command };
         self.0.consensus.propose_until_applied(proposal).await
-    }
-}
-
-fn box_session<S: ReplicaClient + 'static>(opened: OpenedReplicaSession<S>) -> ConnectedReplica {
-    ConnectedReplica {
-        client: Box::new(opened.client),
-        dirty_map: opened.dirty_map,
-        boot_id: opened.boot_id,
-        written: opened.written,
     }
 }

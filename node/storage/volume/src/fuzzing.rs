@@ -1,13 +1,13 @@
 //! Entry points for `tests/fuzz`; only with the feature `fuzzing`.
 
 use bytes::Bytes;
-use pollux_disk::{BufferPool, TRANSFER_BYTES_MAX};
+use pollux_disk::{BufferPool, ReadSegment, TRANSFER_BYTES_MAX};
 
 use crate::{
     activity_log::frames as log,
     session::frames::{
         ReplicaFrameDecoder, ReplicaFrameEncoder, ReplicaReplyFrame, ReplicaReplyHeader, ReplicaRequestHeader,
-        ReplicaSendQueue, length,
+        ReplicaSendQueue,
     },
 };
 
@@ -16,10 +16,8 @@ use crate::{
 /// # Panics
 /// If a decoded message exceeds the message limits, or cannot be re-encoded.
 pub fn session(chunk: usize, bytes: &[u8]) {
-    let (mut requests, mut replies) = (
-        ReplicaFrameDecoder::<ReplicaRequestHeader>::new(BufferPool::default()),
-        ReplicaFrameDecoder::<ReplicaReplyHeader>::new(BufferPool::default()),
-    );
+    let mut requests = ReplicaFrameDecoder::<ReplicaRequestHeader>::new(BufferPool::default());
+    let mut replies = ReplicaFrameDecoder::<ReplicaReplyHeader>::new(BufferPool::default());
     let mut encoder = ReplicaFrameEncoder::default();
     let (mut requests_failed, mut replies_failed) = (false, false);
     for chunk in bytes.chunks(chunk.max(1)) {
@@ -27,14 +25,11 @@ pub fn session(chunk: usize, bytes: &[u8]) {
         while !requests_failed {
             match requests.next() {
                 Ok(Some(request)) => {
-                    assert!(
-                        request.range.start <= request.range.end
-                            && length(&request.data) <= u64::from(TRANSFER_BYTES_MAX)
-                    );
-                    assert!(
-                        encoder.request(request, &mut ReplicaSendQueue::default()).is_ok(),
-                        "a decoded request can be encoded"
-                    );
+                    assert!(request.range.start <= request.range.end);
+                    assert!(ReadSegment::total_bytes(&request.data) <= u64::from(TRANSFER_BYTES_MAX));
+                    encoder
+                        .request(request, &mut ReplicaSendQueue::default())
+                        .expect("a decoded request can be encoded");
                 }
                 Ok(None) => break,
                 Err(_) => requests_failed = true,

@@ -16,7 +16,7 @@ use std::{
     time::Duration,
 };
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use pollux_disk::{Disk, DiskError, DiskOp, DiskOpOutput, IoCompletion, IoTag};
 use tokio::{
     sync::{mpsc, oneshot},
@@ -27,18 +27,23 @@ use crate::volume::Volume;
 
 /// A QEMU-facing disk into which a volume can be inserted.
 pub struct QemuFacingDrive {
-    /// Rises with the size of the volume. New connections see it.
-    size: Arc<AtomicU64>,
+    shared: Arc<SharedDriveState>,
     volume: Option<Box<Volume>>,
     /// Requests in flight on the volume, with their submission times.
     in_flight: Vec<(IoTag, Instant)>,
-    stats: Arc<Mutex<DriveStats>>,
     /// Completed without the volume.
     completed: Vec<IoCompletion>,
     inserts: mpsc::Receiver<DriveInsertVolumeRequest>,
-    write_count: Arc<AtomicU64>,
+}
+
+#[derive(Debug, Default)]
+struct SharedDriveState {
+    /// Rises with the size of the volume. New connections see it.
+    size: AtomicU64,
+    stats: Mutex<DriveStats>,
+    write_count: AtomicU64,
     /// The guest is paused, and is being saved.
-    saving: Arc<AtomicBool>,
+    saving_guest: AtomicBool,
 }
 
 /// Cumulative I/O statistics of a drive.
@@ -67,10 +72,6 @@ impl std::ops::Add for DriveStats {
     }
 }
 
-fn locked(stats: &Mutex<DriveStats>) -> MutexGuard<'_, DriveStats> {
-    stats.lock()
-}
-
 struct DriveInsertVolumeRequest {
     volume: Box<Volume>,
     done: oneshot::Sender<()>,
@@ -80,16 +81,7 @@ struct DriveInsertVolumeRequest {
 #[derive(Debug, Clone)]
 pub struct DriveHandle {
     inserts: mpsc::Sender<DriveInsertVolumeRequest>,
-    stats: Arc<Mutex<DriveStats>>,
-    size: Arc<AtomicU64>,
-    write_count: Arc<AtomicU64>,
-    saving_guest: Arc<AtomicBool>,
-}
-
-impl std::fmt::Debug for DriveInsertVolumeRequest {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("InsertVolume").finish_non_exhaustive()
-    }
+    shared: Arc<SharedDriveState>,
 }
 
 impl QemuFacingDrive {
@@ -97,36 +89,18 @@ impl QemuFacingDrive {
     #[must_use]
     pub fn empty(size: u64) -> (Self, DriveHandle) {
         let (send, inserts) = mpsc::channel(1);
-        let write_count = Arc::<AtomicU64>::default();
-        let size = Arc::new(AtomicU64::new(size));
-        let saving_guest = Arc::<AtomicBool>::default();
-        let stats = Arc::default();
-        let drive = Self {
-            stats: Arc::clone(&stats),
-            size: Arc::clone(&size),
-            volume: None,
-            in_flight: Vec::new(),
-            completed: Vec::new(),
-            inserts,
-            write_count: Arc::clone(&write_count),
-            saving: Arc::clone(&saving_guest),
-        };
-        (drive, DriveHandle { inserts: send, stats, size, write_count, saving_guest })
+        let shared = Arc::new(SharedDriveState { size: AtomicU64::new(size), ..SharedDriveState::default() });
+        let handle = DriveHandle { inserts: send, shared: Arc::clone(&shared) };
+        (Self { shared, volume: None, in_flight: Vec::new(), completed: Vec::new(), inserts }, handle)
     }
 
     /// Waits until it has a volume. `false`: it never will.
     pub async fn wait_for_volume(&mut self) -> bool {
-        std::future::poll_fn(|cx| {
-            while self.volume.is_none() {
-                match self.inserts.poll_recv(cx) {
-                    Poll::Ready(Some(insert)) => self.install(insert),
-                    Poll::Ready(None) => return Poll::Ready(false),
-                    Poll::Pending => return Poll::Pending,
-                }
-            }
-            Poll::Ready(true)
-        })
-        .await
+        while self.volume.is_none() {
+            let Some(insert) = self.inserts.recv().await else { return false };
+            self.install(insert);
+        }
+        true
     }
 
     /// Call this once the client is gone and all requests have completed. Flushes everything, so that the next start
@@ -144,7 +118,7 @@ impl QemuFacingDrive {
         let fenced = |(tag, _)| IoCompletion { tag, result: Err(DiskError::Fenced) };
         self.completed.extend(self.in_flight.drain(..).map(fenced));
         self.volume = Some(volume);
-        self.saving.store(false, Ordering::Release);
+        self.shared.saving_guest.store(false, Ordering::Release);
         // The caller may have stopped waiting.
         let _ = done.send(());
     }
@@ -152,7 +126,7 @@ impl QemuFacingDrive {
     /// True if a flush now needs no volume. A guest's own flush does: the guest would assume that its writes are
     /// stable.
     fn has_nothing_to_flush(&self) -> bool {
-        let given_up = |volume: &Volume| volume.is_relinquished() && self.saving.load(Ordering::Acquire);
+        let given_up = |volume: &Volume| volume.is_relinquished() && self.shared.saving_guest.load(Ordering::Acquire);
         self.volume.as_deref().is_none_or(given_up)
     }
 }
@@ -167,36 +141,36 @@ impl DriveHandle {
 
     /// The guest is paused and about to be saved. Saving must succeed even if another node has become the writer.
     pub fn saving_guest(&self) {
-        self.saving_guest.store(true, Ordering::Release);
+        self.shared.saving_guest.store(true, Ordering::Release);
     }
 
     /// The volume has grown: the next connection is offered `size` bytes.
     pub fn grow(&self, size: u64) {
-        self.size.fetch_max(size, Ordering::AcqRel);
+        self.shared.size.fetch_max(size, Ordering::AcqRel);
     }
 
     /// Its size, in bytes.
     #[must_use]
     pub fn size(&self) -> u64 {
-        self.size.load(Ordering::Acquire)
+        self.shared.size.load(Ordering::Acquire)
     }
 
     /// Its traffic so far.
     #[must_use]
     pub fn stats(&self) -> DriveStats {
-        *locked(&self.stats)
+        *self.shared.stats.lock()
     }
 
     /// The number of write requests that have ever been passed to a volume.
     #[must_use]
     pub fn write_count(&self) -> u64 {
-        self.write_count.load(Ordering::Acquire)
+        self.shared.write_count.load(Ordering::Acquire)
     }
 }
 
 impl Disk for QemuFacingDrive {
     fn size(&self) -> u64 {
-        self.size.load(Ordering::Acquire)
+        self.shared.size.load(Ordering::Acquire)
     }
 
     fn fast_zeroes(&self) -> bool {
@@ -213,10 +187,10 @@ impl Disk for QemuFacingDrive {
                     DiskOp::Write { .. } | DiskOp::WriteZeroes { .. } | DiskOp::Trim { .. } => 1,
                     DiskOp::Read { .. } | DiskOp::Flush | DiskOp::BlockStatus { .. } => 0,
                 };
-                self.write_count.fetch_add(write_count, Ordering::AcqRel);
+                self.shared.write_count.fetch_add(write_count, Ordering::AcqRel);
                 match &operation {
-                    DiskOp::Read { bytes, .. } => locked(&self.stats).read_bytes += u64::from(*bytes),
-                    DiskOp::Write { data, .. } => locked(&self.stats).written_bytes += data.len() as u64,
+                    DiskOp::Read { bytes, .. } => self.shared.stats.lock().read_bytes += u64::from(*bytes),
+                    DiskOp::Write { data, .. } => self.shared.stats.lock().written_bytes += data.len() as u64,
                     DiskOp::WriteZeroes { .. } | DiskOp::Trim { .. } | DiskOp::Flush | DiskOp::BlockStatus { .. } => {}
                 }
                 self.in_flight.push((tag, Instant::now()));
@@ -235,10 +209,9 @@ impl Disk for QemuFacingDrive {
         if let Some(volume) = &mut self.volume
             && volume.poll(cx, done).is_ready()
         {
-            let (now, mut stats) = (Instant::now(), locked(&self.stats));
-            for (_, since) in
-                self.in_flight.extract_if(.., |(tag, _)| done[before..].iter().any(|ended| ended.tag == *tag))
-            {
+            let (now, mut stats) = (Instant::now(), self.shared.stats.lock());
+            let has_ended = |tag: IoTag| done[before..].iter().any(|ended| ended.tag == tag);
+            for (_, since) in self.in_flight.extract_if(.., |(tag, _)| has_ended(*tag)) {
                 stats.requests += 1;
                 stats.total_latency += now - since;
             }

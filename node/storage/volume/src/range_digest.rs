@@ -40,9 +40,7 @@ fn hash_segments(hash: HashAlgorithm, pieces: &[ReadSegment]) -> Digest {
         }
         HashAlgorithm::Blake3 => {
             let mut hasher = blake3::Hasher::new();
-            feed(pieces, |bytes| {
-                hasher.update(bytes);
-            });
+            feed(pieces, |bytes| _ = hasher.update(bytes));
             Digest(hasher.finalize().into())
         }
     }
@@ -79,10 +77,8 @@ mod tests {
         for hash in BOTH {
             let digest = |pieces: &[ReadSegment]| encode(hash, pieces);
             let holes = digest(&[data(512, 7), ReadSegment::Zeroes(200_192), data(512, 8)]);
-            assert_eq!(
-                digest(&[data(512, 7), data(512, 0), ReadSegment::Zeroes(199_168), data(512, 0), data(512, 8)]),
-                holes
-            );
+            let partly_written = [data(512, 7), data(512, 0), ReadSegment::Zeroes(199_168), data(512, 0), data(512, 8)];
+            assert_eq!(digest(&partly_written), holes);
             assert_ne!(digest(&[data(512, 7), ReadSegment::Zeroes(199_680), data(512, 8)]), holes);
         }
         assert_eq!(decode(&[ReadSegment::Zeroes(32)]), None);

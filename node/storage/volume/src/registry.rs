@@ -49,7 +49,7 @@ pub struct ReplicaRegistry {
     inner: Arc<ReplicaRegistryInner>,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct ReplicaRegistryInner {
     boot: String,
     tasks: TaskTracker,
@@ -132,16 +132,7 @@ impl ReplicaRegistry {
     /// A registry without open replicas. `boot` is this host's [`boot_id`].
     #[must_use]
     pub fn new(boot: String) -> Self {
-        let (tasks, entries) = (TaskTracker::new(), Mutex::default());
-        Self {
-            inner: Arc::new(ReplicaRegistryInner {
-                boot,
-                tasks,
-                entries,
-                #[cfg(test)]
-                fault: None,
-            }),
-        }
+        Self { inner: Arc::new(ReplicaRegistryInner { boot, ..ReplicaRegistryInner::default() }) }
     }
 
     /// Begins a session with the replica at `location` once nothing of an older one is in flight. Dropping the future
@@ -189,12 +180,8 @@ impl ReplicaRegistry {
         let dirty_map = server.dirty_map().clone();
         let slot = ReplicaSessionSlot::new(*claim, server, self.inner.tasks.clone());
         entry.slot = Some(Arc::clone(&slot));
-        Ok(OpenedReplicaSession {
-            client: LocalReplica::new(slot),
-            dirty_map,
-            boot_id: self.inner.boot.clone(),
-            written,
-        })
+        let client = LocalReplica::new(slot);
+        Ok(OpenedReplicaSession { client, dirty_map, boot_id: self.inner.boot.clone(), written })
     }
 
     /// Fences the previous owner, and stores the writes that would return the replica to the end of `epoch`. They take effect at
@@ -234,7 +221,7 @@ impl ReplicaRegistry {
     /// Returns an error if an out-of-sync replica ran out of space in `pool`, and there is still none. Waits for the
     /// storage.
     pub async fn check_pool_full(&self, replica: ReplicaId, pool: &Pool) -> Option<PoolFull> {
-        let entry = self.entries().by_id.get(&replica).cloned();
+        let entry = self.inner.entries.lock().by_id.get(&replica).cloned();
         let backoff = entry?.lock().await.shared.space_backoff.clone();
         if !backoff.is_active() {
             return None;
@@ -248,7 +235,7 @@ impl ReplicaRegistry {
     /// Ends the session with a replica, if there is one, and waits until the replica is closed. The session gets `why`
     /// as the reason.
     pub async fn end_session(&self, replica: ReplicaId, why: &str) {
-        let entry = self.entries().by_id.get(&replica).cloned();
+        let entry = self.inner.entries.lock().by_id.get(&replica).cloned();
         if let Some(entry) = entry {
             let mut entry = entry.lock().await;
             entry.revoke(&ReplicaSessionRevokeReason::Ended(why.to_owned())).await;
@@ -260,7 +247,7 @@ impl ReplicaRegistry {
     /// Ends all sessions and waits until everything is closed; nothing is opened from here on.
     pub async fn close(&self) {
         let all: Vec<ReplicaId> = {
-            let mut entries = self.entries();
+            let mut entries = self.inner.entries.lock();
             entries.closed = true;
             entries.by_id.keys().copied().collect()
         };
@@ -272,20 +259,16 @@ impl ReplicaRegistry {
     }
 
     fn entry(&self, replica: ReplicaId) -> Result<Arc<tokio::sync::Mutex<ReplicaRegistryEntry>>, Refusal> {
-        let mut entries = self.entries();
+        let mut entries = self.inner.entries.lock();
         if entries.closed {
             return Err(Refusal::Unavailable { replica, why: "its node's daemon is being stopped".into() });
         }
         Ok(Arc::clone(entries.by_id.entry(replica).or_default()))
     }
-
-    fn entries(&self) -> parking_lot::MutexGuard<'_, ReplicaRegistryEntries> {
-        self.inner.entries.lock()
-    }
 }
 
 impl ReplicaRegistryEntry {
-    /// Fences older sessions, and leaves the replica open and idle in `between`.
+    /// Fences older sessions, and leaves the replica open and idle in `idle_server`.
     async fn admit(&mut self, claim: &ReplicaClaim, location: &ReplicaPath) -> Result<(), Refusal> {
         self.check_claim(claim)?;
         let why = revoke_reason(claim, self.fence);
@@ -317,19 +300,16 @@ impl ReplicaRegistryEntry {
     async fn finish_rewind(&mut self, claim: &ReplicaClaim, location: &ReplicaPath) -> Result<(), Refusal> {
         let Some(server) = &mut self.idle_server else { return Ok(()) };
         let failed = |error| journal_failed(claim, &error);
-        let Some(UndoJournal { generation, writes }) = UndoJournal::load(server.sidecars()).await.map_err(failed)?
-        else {
-            return Ok(());
-        };
+        let journal = UndoJournal::load(server.sidecars()).await.map_err(failed)?;
+        let Some(UndoJournal { generation, writes }) = journal else { return Ok(()) };
         if location.rewind == Some(generation) {
             tracing::info!(replica = %claim.replica, writes = writes.len(), "replaying the undo journal");
             let writes = writes.into_iter().map(|(offset, piece)| {
                 let range = offset..offset.saturating_add(piece.bytes().into());
                 ReplicaRequest { tag: SOLE_TAG, op: ReplicaOp::Copy { read: SOLE_TAG }, range, data: vec![piece] }
             });
-            for request in
-                writes.chain([ReplicaRequest { tag: SOLE_TAG, op: ReplicaOp::Flush, range: 0..0, data: Vec::new() }])
-            {
+            let flush = ReplicaRequest { tag: SOLE_TAG, op: ReplicaOp::Flush, range: 0..0, data: Vec::new() };
+            for request in writes.chain([flush]) {
                 let mut done = Vec::new();
                 server.begin(request, &mut done);
                 finish(server, done, claim).await?;

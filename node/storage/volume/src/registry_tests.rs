@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use pollux_disk::{Disk, DiskOp, DiskOpOutput, IoCompletion, IoEngineKind, IoTag as DiskTag, Pool};
+use pollux_disk::{Disk, DiskOp, DiskOpOutput, IoCompletion, IoEngineKind, IoTag as DiskTag, Pool, ReadSegment};
 use pollux_mirror::{ExtentSet, ReplicaFailure, ReplicaOp, WriteKind};
 use pollux_wire::id::{Incarnation, NodeId, Owner, VolumeId};
 
@@ -20,6 +20,7 @@ use crate::{
 
 const SIZE: u64 = 1 << 24;
 const REPLICA: ReplicaId = ReplicaId(7);
+const WRITE: ReplicaOp = ReplicaOp::Modify { change: WriteKind::Write, durable: false };
 const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Requests that the disk has not completed.
@@ -66,28 +67,24 @@ fn release(stalled: &SharedStalledIo) {
     }
 }
 
-struct ReplicaRegistryFixture {
+struct RegistryFixture {
     directory: tempfile::TempDir,
     location: ReplicaPath,
     registry: ReplicaRegistry,
 }
 
-impl ReplicaRegistryFixture {
+impl RegistryFixture {
     fn new(fault: Option<InjectedFencingDefect>) -> Self {
         let directory = tempfile::tempdir().unwrap();
         let pool = Pool::open(directory.path()).unwrap();
         let location = ReplicaPath { pool, name: "v".to_owned(), engine: IoEngineKind::Threads, rewind: None };
         location.create(SIZE).unwrap();
-        let (tasks, entries) = (TaskTracker::new(), Mutex::default());
-        let registry = ReplicaRegistry {
-            inner: Arc::new(ReplicaRegistryInner { boot: "a boot".to_owned(), tasks, entries, fault }),
-        };
-        Self { directory, location, registry }
+        let inner = Arc::new(ReplicaRegistryInner { fault, ..ReplicaRegistryInner::default() });
+        Self { directory, location, registry: ReplicaRegistry { inner } }
     }
 
     /// Opens the replica with a disk that holds its requests back. `divert`: jobs of the log write to this file.
     async fn open_stalled(&self, divert: Option<File>) -> SharedStalledIo {
-        let claim = claim(1, 1);
         let replica = self.location.pool.open_replica("v", SIZE, IoEngineKind::Threads).await.unwrap();
         let (mut log, replayed, capacity) = ActivityLogFile::open(replica.sidecars()).unwrap();
         if let Some(file) = divert {
@@ -96,12 +93,8 @@ impl ReplicaRegistryFixture {
         let stalled = SharedStalledIo::default();
         let entry = self.registry.entry(REPLICA).unwrap();
         let mut entry = entry.lock().await;
-        let server = ReplicaServer::new(
-            Box::new(StallingDisk(stalled.clone())),
-            ActivityLog::new(replayed, claim.size, capacity),
-            log,
-            entry.shared.clone(),
-        );
+        let activity = ActivityLog::new(replayed, SIZE, capacity);
+        let server = ReplicaServer::new(Box::new(StallingDisk(stalled.clone())), activity, log, entry.shared.clone());
         entry.idle_server = Some(Box::new(server));
         stalled
     }
@@ -121,13 +114,8 @@ fn claim(node: u64, generation: u64) -> ReplicaClaim {
 }
 
 fn write(tag: u64) -> ReplicaRequest {
-    let data = vec![pollux_disk::ReadSegment::Data(vec![1; 4096].into())];
-    ReplicaRequest {
-        tag: ReplicaOpTag(tag),
-        op: ReplicaOp::Modify { change: WriteKind::Write, durable: false },
-        range: 0..4096,
-        data,
-    }
+    let data = vec![ReadSegment::Data(vec![1; 4096].into())];
+    ReplicaRequest { tag: ReplicaOpTag(tag), op: WRITE, range: 0..4096, data }
 }
 
 /// Polls a session until `condition` is true.
@@ -152,17 +140,14 @@ async fn poll_until(
     Ok(done)
 }
 
-/// A session with one write that the disk has not ended.
-async fn open_with_pending_write(
-    fixture: &ReplicaRegistryFixture,
-    stalled: &SharedStalledIo,
-    claim: &ReplicaClaim,
-) -> LocalReplica {
-    let mut replica = fixture.open(claim).await.unwrap();
+/// A session of generation 5, with one write that the disk has not completed.
+async fn with_pending_write(fault: Option<InjectedFencingDefect>) -> (RegistryFixture, SharedStalledIo, LocalReplica) {
+    let fixture = RegistryFixture::new(fault);
+    let stalled = fixture.open_stalled(None).await;
+    let mut replica = fixture.open(&claim(1, 5)).await.unwrap();
     replica.submit(write(1));
-    let reached = || !stalled.lock().held.is_empty();
-    poll_until(&mut replica, |_| reached()).await.unwrap();
-    replica
+    poll_until(&mut replica, |_| !stalled.lock().held.is_empty()).await.unwrap();
+    (fixture, stalled, replica)
 }
 
 impl ReplicaRegistry {
@@ -172,34 +157,25 @@ impl ReplicaRegistry {
         entry: &mut ReplicaRegistryEntry,
         claim: &ReplicaClaim,
     ) -> Option<OpenedReplicaSession<LocalReplica>> {
-        let opened = |slot| OpenedReplicaSession {
-            client: LocalReplica::new(slot),
-            dirty_map: pollux_mirror::ReplicaDirtyBitmaps::default(),
-            boot_id: String::new(),
-            written: None,
+        let mut slot = entry.slot.clone()?;
+        let takes_the_server = match self.inner.fault? {
+            InjectedFencingDefect::AcceptsOlder if claim.generation < entry.fence => true,
+            InjectedFencingDefect::OlderContinues if claim.generation > entry.fence => false,
+            InjectedFencingDefect::DoesNotWait => true,
+            InjectedFencingDefect::AcceptsOlder | InjectedFencingDefect::OlderContinues => return None,
         };
-        let slot = entry.slot.clone()?;
-        match self.inner.fault? {
-            InjectedFencingDefect::AcceptsOlder if claim.generation < entry.fence => {
-                let server = slot.take(ReplicaSessionRevokeReason::Fenced)?;
-                let slot = ReplicaSessionSlot::new(*claim, server, self.inner.tasks.clone());
-                entry.slot = Some(slot.clone());
-                Some(opened(slot))
-            }
-            InjectedFencingDefect::OlderContinues if claim.generation > entry.fence => Some(opened(slot)),
-            InjectedFencingDefect::DoesNotWait => {
-                let server = slot.take(ReplicaSessionRevokeReason::Fenced)?;
-                let slot = ReplicaSessionSlot::new(*claim, server, self.inner.tasks.clone());
-                entry.slot = Some(slot.clone());
-                Some(opened(slot))
-            }
-            InjectedFencingDefect::AcceptsOlder | InjectedFencingDefect::OlderContinues => None,
+        if takes_the_server {
+            let server = slot.take(ReplicaSessionRevokeReason::Fenced)?;
+            slot = ReplicaSessionSlot::new(*claim, server, self.inner.tasks.clone());
+            entry.slot = Some(slot.clone());
         }
+        let dirty_map = pollux_mirror::ReplicaDirtyBitmaps::default();
+        Some(OpenedReplicaSession { client: LocalReplica::new(slot), dirty_map, boot_id: String::new(), written: None })
     }
 }
 
 async fn check_stale_open(fault: Option<InjectedFencingDefect>) -> Result<(), String> {
-    let fixture = ReplicaRegistryFixture::new(fault);
+    let fixture = RegistryFixture::new(fault);
     let _newer = fixture.open(&claim(1, 6)).await.unwrap();
     match fixture.open(&claim(2, 5)).await {
         Err(Refusal::Fenced { seen: Generation(6), .. }) => Ok(()),
@@ -208,16 +184,10 @@ async fn check_stale_open(fault: Option<InjectedFencingDefect>) -> Result<(), St
 }
 
 async fn check_stale_session(fault: Option<InjectedFencingDefect>) -> Result<(), String> {
-    let fixture = ReplicaRegistryFixture::new(fault);
-    let stalled = fixture.open_stalled(None).await;
-    let mut older = open_with_pending_write(&fixture, &stalled, &claim(1, 5)).await;
+    let (fixture, stalled, mut older) = with_pending_write(fault).await;
     let newer = claim(2, 6);
     let mut opening = pin!(fixture.open(&newer));
-    let mut opened = None;
-    let mut poll_opening = poll_fn(|cx| Poll::Ready(opening.as_mut().poll(cx)));
-    if let Poll::Ready(replica) = (&mut poll_opening).await {
-        opened = Some(replica);
-    }
+    let opened = poll_fn(|cx| Poll::Ready(opening.as_mut().poll(cx))).await;
     older.submit(write(2));
     release(&stalled);
     // Requests that reach the disk all the same are completed there, and the check detects that.
@@ -229,19 +199,15 @@ async fn check_stale_session(fault: Option<InjectedFencingDefect>) -> Result<(),
     if !done.iter().all(|done| done.outcome == Err(ReplicaFailure::Fenced)) {
         return Err(format!("{done:?}"));
     }
-    if opened.is_none() {
+    if opened.is_pending() {
         opening.await.unwrap();
     }
     Ok(())
 }
 
 async fn check_drain(fault: Option<InjectedFencingDefect>, leaves: bool) -> Result<(), String> {
-    let fixture = ReplicaRegistryFixture::new(fault);
-    let stalled = fixture.open_stalled(None).await;
-    let mut older = Some(open_with_pending_write(&fixture, &stalled, &claim(1, 5)).await);
-    if leaves {
-        older = None;
-    }
+    let (fixture, stalled, older) = with_pending_write(fault).await;
+    let older = Some(older).filter(|_| !leaves);
     let newer = claim(1, 5);
     let mut opening = pin!(fixture.open(&newer));
     for _ in 0..20 {
@@ -265,9 +231,8 @@ async fn check_drain(fault: Option<InjectedFencingDefect>, leaves: bool) -> Resu
 #[tokio::test]
 async fn stale_generation_cannot_open_a_session() {
     check_stale_open(None).await.unwrap();
-    check_stale_open(Some(InjectedFencingDefect::AcceptsOlder))
-        .await
-        .expect_err("accepting a stale generation is detected");
+    let found = check_stale_open(Some(InjectedFencingDefect::AcceptsOlder)).await;
+    found.expect_err("accepting a stale generation is detected");
 }
 
 #[tokio::test]
@@ -288,9 +253,7 @@ async fn new_session_waits_for_previous_to_drain() {
 
 #[tokio::test]
 async fn cancelled_open_leaves_the_replica_usable() {
-    let fixture = ReplicaRegistryFixture::new(None);
-    let stalled = fixture.open_stalled(None).await;
-    let _older = open_with_pending_write(&fixture, &stalled, &claim(1, 5)).await;
+    let (fixture, stalled, _older) = with_pending_write(None).await;
     let impatient = claim(2, 6);
     assert!(tokio::time::timeout(Duration::from_millis(1), fixture.open(&impatient)).await.is_err());
     // The newer generation counts although its caller gave up, so the older one has no right any more.
@@ -299,15 +262,13 @@ async fn cancelled_open_leaves_the_replica_usable() {
     release(&stalled);
     let mut next = fixture.open(&claim(2, 6)).await.unwrap();
     next.submit(write(9));
-    let reached = || stalled.lock().held.len() == 1;
-    poll_until(&mut next, |_| reached()).await.unwrap();
+    poll_until(&mut next, |_| stalled.lock().held.len() == 1).await.unwrap();
 }
 
 #[tokio::test]
 async fn close_drains_io_and_releases_the_replica() {
-    let fixture = ReplicaRegistryFixture::new(None);
-    let stalled = fixture.open_stalled(None).await;
-    drop(open_with_pending_write(&fixture, &stalled, &claim(1, 5)).await);
+    let (fixture, stalled, replica) = with_pending_write(None).await;
+    drop(replica);
     let mut closing = pin!(fixture.registry.close());
     for _ in 0..20 {
         tokio::task::yield_now().await;
@@ -322,7 +283,7 @@ async fn close_drains_io_and_releases_the_replica() {
 
 #[tokio::test]
 async fn generation_and_extent_are_logged_before_io() {
-    let fixture = ReplicaRegistryFixture::new(None);
+    let fixture = RegistryFixture::new(None);
     let stalled = fixture.open_stalled(None).await;
     let mut replica = fixture.open(&claim(1, 5)).await.unwrap();
     assert_eq!(fixture.log().fence, Generation(5));
@@ -341,7 +302,7 @@ async fn generation_and_extent_are_logged_before_io() {
 
 #[tokio::test]
 async fn write_fails_when_the_log_has_no_space() {
-    let fixture = ReplicaRegistryFixture::new(None);
+    let fixture = RegistryFixture::new(None);
     let stalled = fixture.open_stalled(Some(File::options().write(true).open("/dev/full").unwrap())).await;
     assert_eq!(fixture.registry.check_pool_full(REPLICA, &fixture.location.pool).await, None);
     // The log has no space for the fence either.
@@ -360,13 +321,11 @@ async fn write_fails_when_the_log_has_no_space() {
 
 #[tokio::test]
 async fn log_write_error_fails_the_replica_permanently() {
-    let fixture = ReplicaRegistryFixture::new(None);
+    let fixture = RegistryFixture::new(None);
     let stalled = fixture.open_stalled(Some(File::open("/dev/null").unwrap())).await;
     let refused = fixture.open(&claim(1, 5)).await.unwrap_err();
-    assert!(
-        matches!(&refused, Refusal::Unavailable { why, .. } if why.contains("writing its log failed")),
-        "{refused}"
-    );
+    let Refusal::Unavailable { why, .. } = refused else { panic!("{refused}") };
+    assert!(why.contains("writing its log failed"), "{why}");
     let mark = fixture.directory.path().join("v/failed");
     let refused = loop {
         let refused = fixture.open(&claim(1, 5)).await.map(drop).unwrap_err();
@@ -382,7 +341,7 @@ async fn log_write_error_fails_the_replica_permanently() {
 
 #[tokio::test]
 async fn damaged_or_missing_log_is_reported() {
-    let fixture = ReplicaRegistryFixture::new(None);
+    let fixture = RegistryFixture::new(None);
     drop(fixture.open(&claim(1, 5)).await.unwrap());
     let path = fixture.directory.path().join("v/log");
     let intact = fs::read(&path).unwrap();
@@ -404,26 +363,13 @@ async fn damaged_or_missing_log_is_reported() {
 }
 
 /// Makes one request and waits for the answer.
-async fn request(
-    replica: &mut LocalReplica,
-    op: ReplicaOp,
-    range: std::ops::Range<u64>,
-    fill: u8,
-) -> Vec<pollux_disk::ReadSegment> {
+async fn request(replica: &mut LocalReplica, op: ReplicaOp, range: std::ops::Range<u64>, fill: u8) -> Vec<ReadSegment> {
     let bytes = usize::try_from(range.end - range.start).unwrap();
     let writes = matches!(op, ReplicaOp::Modify { change: WriteKind::Write, .. });
-    let data = if writes { vec![pollux_disk::ReadSegment::Data(vec![fill; bytes].into())] } else { Vec::new() };
+    let data = if writes { vec![ReadSegment::Data(vec![fill; bytes].into())] } else { Vec::new() };
     replica.submit(ReplicaRequest { tag: ReplicaOpTag(1), op, range, data });
     let mut done = poll_until(replica, |done| done.len() == 1).await.unwrap();
     done.remove(0).outcome.unwrap()
-}
-
-/// The first byte of a block.
-async fn first_byte(replica: &mut LocalReplica, block: u64) -> u8 {
-    match &request(replica, ReplicaOp::Read, block * 4096..(block + 1) * 4096, 0).await[0] {
-        pollux_disk::ReadSegment::Data(data) => data[0],
-        pollux_disk::ReadSegment::Zeroes(_) => 0,
-    }
 }
 
 /// The blocks of a guest in lockstep whose owner dies in the second epoch, when the guest continues.
@@ -431,29 +377,29 @@ async fn blocks_after_a_takeover(as_of: Option<u64>) -> [u8; 4] {
     blocks_of(&with_half_an_epoch().await, &claim(2, 6), as_of).await
 }
 
-async fn with_half_an_epoch() -> ReplicaRegistryFixture {
-    let fixture = ReplicaRegistryFixture::new(None);
+async fn with_half_an_epoch() -> RegistryFixture {
+    let fixture = RegistryFixture::new(None);
     let mut owner = fixture.open(&claim(1, 5)).await.unwrap();
-    let write = ReplicaOp::Modify { change: WriteKind::Write, durable: false };
     let epoch = |ended| ReplicaOp::Epoch(Some(pollux_mirror::EpochBoundary { pair: 1, ended, safe: 0 }));
-    request(&mut owner, write.clone(), 0..8192, 1).await;
+    request(&mut owner, WRITE, 0..8192, 1).await;
     request(&mut owner, epoch(1), 0..0, 0).await;
-    request(&mut owner, write.clone(), 0..4096, 2).await;
+    request(&mut owner, WRITE, 0..4096, 2).await;
     request(&mut owner, ReplicaOp::Flush, 0..0, 0).await;
-    request(&mut owner, write.clone(), 0..4096, 3).await;
+    request(&mut owner, WRITE, 0..4096, 3).await;
     request(&mut owner, ReplicaOp::Modify { change: WriteKind::Trim, durable: false }, 4096..8192, 0).await;
-    request(&mut owner, write, 8192..12288, 4).await;
+    request(&mut owner, WRITE, 8192..12288, 4).await;
     drop(owner);
     fixture
 }
 
-async fn blocks_of(fixture: &ReplicaRegistryFixture, claim: &ReplicaClaim, as_of: Option<u64>) -> [u8; 4] {
+async fn blocks_of(fixture: &RegistryFixture, claim: &ReplicaClaim, as_of: Option<u64>) -> [u8; 4] {
     let opened = fixture.registry.open_at_epoch(claim, &fixture.location, as_of).await.unwrap();
     assert_eq!(opened.dirty_map.active(), &ExtentSet::covering(&(0..1)), "it may differ from others");
     let mut next = opened.client;
     let mut blocks = [0; 4];
-    for (number, block) in blocks.iter_mut().enumerate() {
-        *block = first_byte(&mut next, number as u64).await;
+    for (number, block) in (0..).zip(&mut blocks) {
+        let segments = request(&mut next, ReplicaOp::Read, number * 4096..(number + 1) * 4096, 0).await;
+        *block = ReadSegment::concat(&segments)[0];
     }
     blocks
 }
@@ -461,11 +407,7 @@ async fn blocks_of(fixture: &ReplicaRegistryFixture, claim: &ReplicaClaim, as_of
 #[tokio::test]
 async fn replica_rolls_back_to_the_takeover_epoch() {
     assert_eq!(blocks_after_a_takeover(Some(1)).await, [1, 1, 0, 0]);
-    assert_eq!(
-        blocks_after_a_takeover(Some(2)).await,
-        [3, 0, 4, 0],
-        "epoch 2 had not ended here, so all writes belong to it"
-    );
+    assert_eq!(blocks_after_a_takeover(Some(2)).await, [3, 0, 4, 0], "all writes belong to the unfinished epoch 2");
     // Negative control: without rollback, the disk is newer than the guest's memory.
     assert_eq!(blocks_after_a_takeover(None).await, [3, 0, 4, 0]);
 }
@@ -475,10 +417,8 @@ async fn the_next_daemon_finishes_a_rewind_only_if_the_log_has_committed_it() {
     // Without the entry the other volumes of the VM keep their later writes, so this one has to as well.
     for (committed, expected) in [(Some(6), [1, 1, 0, 0]), (None, [3, 0, 4, 0]), (Some(3), [3, 0, 4, 0])] {
         let mut fixture = with_half_an_epoch().await;
-        assert!(
-            !fixture.registry.prepare_rewind(&claim(2, 6), &fixture.location, 2).await.unwrap(),
-            "nothing came after that"
-        );
+        let has_writes = fixture.registry.prepare_rewind(&claim(2, 6), &fixture.location, 2).await.unwrap();
+        assert!(!has_writes, "nothing came after that");
         assert!(fixture.registry.prepare_rewind(&claim(2, 6), &fixture.location, 1).await.unwrap());
         fixture.registry.close().await;
 

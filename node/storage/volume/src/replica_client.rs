@@ -24,7 +24,7 @@ pub struct ReplicaRequest {
     pub op: ReplicaOp,
     /// The range, in bytes.
     pub range: Range<u64>,
-    /// Data to write, as long as the range, for [`pollux_mirror::Change::Write`] and [`ReplicaOp::Copy`]; otherwise empty.
+    /// Data to write, as long as the range, for [`pollux_mirror::WriteKind::Write`] and [`ReplicaOp::Copy`]; otherwise empty.
     /// Zeros become holes.
     pub data: Vec<ReadSegment>,
 }
@@ -71,23 +71,5 @@ pub trait ReplicaClient: Send {
     /// False if its node has an older version, which computes digests by SHA-256 alone.
     fn supports_blake3(&self) -> bool {
         true
-    }
-}
-
-impl<S: ReplicaClient + ?Sized> ReplicaClient for Box<S> {
-    fn submit(&mut self, request: ReplicaRequest) {
-        (**self).submit(request);
-    }
-
-    fn poll(&mut self, cx: &mut Context<'_>, done: &mut Vec<ReplicaReply>) -> Poll<Result<(), ReplicaSessionLost>> {
-        (**self).poll(cx, done)
-    }
-
-    fn is_remote(&self) -> bool {
-        (**self).is_remote()
-    }
-
-    fn supports_blake3(&self) -> bool {
-        (**self).supports_blake3()
     }
 }

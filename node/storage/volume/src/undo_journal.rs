@@ -91,10 +91,8 @@ mod tests {
         for at in 0..bytes.len() {
             let mut flipped = bytes.clone();
             flipped[at] ^= 1;
-            assert_eq!(
-                (UndoJournal::decode(flipped.into()), UndoJournal::decode(bytes[..at].to_vec().into())),
-                (None, None)
-            );
+            assert_eq!(UndoJournal::decode(flipped.into()), None);
+            assert_eq!(UndoJournal::decode(bytes[..at].to_vec().into()), None);
         }
     }
 

@@ -2,7 +2,7 @@
 
 use crate::fixture::*;
 use pollux_disk::ReadSegment;
-use pollux_mirror::{EXTENT_BYTES, ExtentSet, ReplicaFailure, ReplicaOp, WriteKind};
+use pollux_mirror::{EXTENT_BYTES, ExtentSet, HashAlgorithm, ReplicaFailure, ReplicaOp, ReplicaOpTag, WriteKind};
 use pollux_volume::{Refusal, RemoteReplica, RemoteReplicaError, ReplicaClient as _, ReplicaRequest};
 use pollux_wire::id::ReplicaId;
 
@@ -31,24 +31,13 @@ async fn every_operation_works_remotely() {
     let (a, b) = pair();
     let mut client = RemoteReplica::open(&a.endpoint, &b.to(), &claim(1, 1)).await.unwrap().client;
     let none = |op| (op, Vec::new());
+    let modify = |change, durable| none(ReplicaOp::Modify { change, durable });
     request(&mut client, write(&pattern(65536, 1), false), 0..65536).await.unwrap();
-    request(&mut client, none(ReplicaOp::Modify { change: WriteKind::Zero { punch: true }, durable: true }), 0..4096)
-        .await
-        .unwrap();
-    request(
-        &mut client,
-        none(ReplicaOp::Modify { change: WriteKind::Zero { punch: false }, durable: false }),
-        4096..8192,
-    )
-    .await
-    .unwrap();
-    request(&mut client, none(ReplicaOp::Modify { change: WriteKind::Trim, durable: false }), 8192..16384)
-        .await
-        .unwrap();
+    request(&mut client, modify(WriteKind::Zero { punch: true }, true), 0..4096).await.unwrap();
+    request(&mut client, modify(WriteKind::Zero { punch: false }, false), 4096..8192).await.unwrap();
+    request(&mut client, modify(WriteKind::Trim, false), 8192..16384).await.unwrap();
     let copied = vec![ReadSegment::Zeroes(4096), ReadSegment::Data(pattern(512, 9).into()), ReadSegment::Zeroes(3584)];
-    request(&mut client, (ReplicaOp::Copy { read: pollux_mirror::ReplicaOpTag(5) }, copied), 16384..24576)
-        .await
-        .unwrap();
+    request(&mut client, (ReplicaOp::Copy { read: ReplicaOpTag(5) }, copied), 16384..24576).await.unwrap();
     let mut expected = pattern(65536, 1);
     expected[..24576].fill(0);
     expected[20480..20992].copy_from_slice(&pattern(512, 9));
@@ -56,9 +45,7 @@ async fn every_operation_works_remotely() {
 
     let mut digests = Vec::new();
     for range in [0..4096, 4096..8192, 8192..16384, 0..16384, 16384..24576] {
-        digests.push(
-            request(&mut client, none(ReplicaOp::Digest(pollux_mirror::HashAlgorithm::Blake3)), range).await.unwrap(),
-        );
+        digests.push(request(&mut client, none(ReplicaOp::Digest(HashAlgorithm::Blake3)), range).await.unwrap());
     }
     assert_eq!(digests[0], digests[1], "a hole and zeros");
     assert!(digests[1..].windows(2).all(|pair| pair[0] != pair[1]), "{digests:?}");
@@ -102,7 +89,7 @@ async fn concurrent_requests_complete_exactly_once() {
     for number in 0..400_u64 {
         let (op, data) = write(&pattern(4096, u8::try_from(number % 200).unwrap()), number % 50 == 0);
         let range = number * 4096..(number + 1) * 4096;
-        client.submit(ReplicaRequest { tag: pollux_mirror::ReplicaOpTag(number), op, range, data });
+        client.submit(ReplicaRequest { tag: ReplicaOpTag(number), op, range, data });
     }
     let mut tags: Vec<u64> = wait_for_replies(&mut client, 400).await.unwrap().iter().map(|done| done.tag.0).collect();
     tags.sort_unstable();
@@ -121,7 +108,7 @@ async fn an_older_generation_is_refused_also_in_the_middle_of_its_session() {
     request(&mut older, write(&pattern(4096, 1), false), 0..4096).await.unwrap();
 
     // The right to write goes to the node of the replica itself.
-    let mut newer = b.registry.open(&claim(2, 6), &b.pool.location).await.unwrap().client;
+    let mut newer = b.service.registry.open(&claim(2, 6), &b.service.location).await.unwrap().client;
     request(&mut newer, write(&pattern(4096, 2), false), 0..4096).await.unwrap();
 
     for _ in 0..2 {
@@ -135,11 +122,11 @@ async fn an_older_generation_is_refused_also_in_the_middle_of_its_session() {
     assert!(matches!(refused, RemoteReplicaError::Refused { refusal: Refusal::Fenced { .. }, .. }), "{refused}");
     // The fence survives a daemon restart.
     drop(newer);
-    b.registry.close().await;
+    b.service.registry.close().await;
     let next = pollux_volume::ReplicaRegistry::new("a boot".to_owned());
-    let refused = next.open(&claim(1, 5), &b.pool.location).await.unwrap_err();
+    let refused = next.open(&claim(1, 5), &b.service.location).await.unwrap_err();
     assert!(matches!(refused, Refusal::Fenced { .. }), "{refused}");
-    next.open(&claim(2, 6), &b.pool.location).await.unwrap();
+    next.open(&claim(2, 6), &b.service.location).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -155,7 +142,7 @@ async fn a_newer_session_of_the_same_owner_ends_the_older_one() {
     // An older request that was delayed.
     let refused = RemoteReplica::open(&a.endpoint, &b.to(), &before).await.unwrap_err();
     assert!(matches!(refused, RemoteReplicaError::Refused { refusal: Refusal::Overtaken { .. }, .. }), "{refused}");
-    let refused = b.registry.open(&claim(2, 5), &b.pool.location).await.unwrap_err();
+    let refused = b.service.registry.open(&claim(2, 5), &b.service.location).await.unwrap_err();
     assert!(matches!(refused, Refusal::NotTheOwner { .. }), "{refused}");
     assert_eq!(read(&mut newer, 0..512).await, vec![0; 512]);
 }
@@ -163,7 +150,7 @@ async fn a_newer_session_of_the_same_owner_ends_the_older_one() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rejected_peer_gets_the_reason() {
     let (a, b) = pair();
-    b.service.deny("volume-3 is attached to vm-1, which runs on node-9");
+    *b.service.denial.lock().unwrap() = Some("volume-3 is attached to vm-1, which runs on node-9");
     let refused = RemoteReplica::open(&a.endpoint, &b.to(), &claim(1, 5)).await.unwrap_err();
     assert_eq!(refused.to_string(), "node-2: volume-3 is attached to vm-1, which runs on node-9");
 }
@@ -173,19 +160,14 @@ async fn session_ends_with_its_link_or_either_side() {
     let (a, b) = pair();
     let client = RemoteReplica::open(&a.endpoint, &b.to(), &claim(1, 5)).await.unwrap().client;
     drop(client);
-    eventually("the session's end at the replica", || b.last_end().is_some()).await;
+    eventually("the session's end at the replica", || !b.service.ended_sessions.lock().unwrap().is_empty()).await;
 
     let mut client = RemoteReplica::open(&a.endpoint, &b.to(), &claim(1, 5)).await.unwrap().client;
-    b.registry.end_session(TEST_REPLICA, "the replica is being removed").await;
+    b.service.registry.end_session(TEST_REPLICA, "the replica is being removed").await;
     assert!(wait_for_close(&mut client).await.ends_with("the replica is being removed"));
 
     let mut client = RemoteReplica::open(&a.endpoint, &b.to(), &claim(1, 5)).await.unwrap().client;
-    client.submit(ReplicaRequest {
-        tag: pollux_mirror::ReplicaOpTag(1),
-        op: ReplicaOp::Flush,
-        range: 0..0,
-        data: Vec::new(),
-    });
+    client.submit(ReplicaRequest { tag: ReplicaOpTag(1), op: ReplicaOp::Flush, range: 0..0, data: Vec::new() });
     b.endpoint.close().await;
     let reason = wait_for_close(&mut client).await;
     assert!(reason.starts_with("replica-7 on node-2: "), "{reason}");

@@ -2,18 +2,18 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    os::unix::fs::FileExt as _,
-    path::Path,
+    os::unix::fs::{FileExt as _, MetadataExt as _},
     sync::{
         Arc, Mutex,
         atomic::{AtomicBool, AtomicU32, Ordering},
     },
+    task::{Context, Poll},
     time::{Duration, Instant},
 };
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use pollux_disk::{Disk, DiskError, DiskOp, DiskOpOutput, IoEngineKind, IoTag, Pool, ReadSegment, perform};
+use pollux_disk::{Disk, DiskError, DiskOp, DiskOpOutput, IoEngineKind, IoTag, Pool, ReadSegment, perform, poll_idle};
 use pollux_mirror::{EpochBoundary, MirrorLimits, ReplicaFailure, ReplicaOp, VolumeTakeoverError};
 use pollux_volume::{
     ConnectedReplica, InSyncSet, InSyncSetChange, QemuFacingDrive, ReplicaClaim, ReplicaClient, ReplicaConnector,
@@ -46,7 +46,7 @@ struct VolumeFixtureInner {
     cut: watch::Sender<BTreeSet<ReplicaId>>,
     full: watch::Sender<BTreeSet<ReplicaId>>,
     /// Number of requests for a digest.
-    digests: Arc<AtomicU32>,
+    digests: AtomicU32,
     /// Number of connections opened, by replica.
     opened: Mutex<BTreeMap<ReplicaId, u32>>,
     /// Number of bytes that may still be copied to R2, which is on another node; `None`: no limit.
@@ -68,9 +68,7 @@ struct TestReplicaConnector(Arc<VolumeFixtureInner>, Generation);
 struct FaultyReplicaClient {
     client: Box<dyn ReplicaClient>,
     id: ReplicaId,
-    cut: watch::Receiver<BTreeSet<ReplicaId>>,
-    full: watch::Receiver<BTreeSet<ReplicaId>>,
-    digests: Arc<AtomicU32>,
+    fixture: Arc<VolumeFixtureInner>,
     refused: Vec<ReplicaReply>,
     reported: bool,
 }
@@ -78,31 +76,26 @@ struct FaultyReplicaClient {
 impl ReplicaClient for FaultyReplicaClient {
     fn submit(&mut self, request: pollux_volume::ReplicaRequest) {
         if matches!(request.op, ReplicaOp::Digest(_)) {
-            self.digests.fetch_add(1, Ordering::Relaxed);
+            self.fixture.digests.fetch_add(1, Ordering::Relaxed);
         }
-        if self.full.borrow().contains(&self.id)
-            && matches!(request.op, ReplicaOp::Modify { .. } | ReplicaOp::Copy { .. })
-        {
+        let is_write = matches!(request.op, ReplicaOp::Modify { .. } | ReplicaOp::Copy { .. });
+        if is_write && self.fixture.full.borrow().contains(&self.id) {
             self.refused.push(ReplicaReply { tag: request.tag, outcome: Err(ReplicaFailure::NoSpace) });
         } else {
             self.client.submit(request);
         }
     }
 
-    fn poll(
-        &mut self,
-        cx: &mut std::task::Context<'_>,
-        done: &mut Vec<ReplicaReply>,
-    ) -> std::task::Poll<Result<(), ReplicaSessionLost>> {
-        if self.cut.borrow().contains(&self.id) {
+    fn poll(&mut self, cx: &mut Context<'_>, done: &mut Vec<ReplicaReply>) -> Poll<Result<(), ReplicaSessionLost>> {
+        if self.fixture.cut.borrow().contains(&self.id) {
             if std::mem::replace(&mut self.reported, true) {
-                return std::task::Poll::Pending;
+                return Poll::Pending;
             }
-            return std::task::Poll::Ready(Err(ReplicaSessionLost { reason: "the link was cut".into() }));
+            return Poll::Ready(Err(ReplicaSessionLost { reason: "the link was cut".into() }));
         }
         if !self.refused.is_empty() {
             done.append(&mut self.refused);
-            return std::task::Poll::Ready(Ok(()));
+            return Poll::Ready(Ok(()));
         }
         self.client.poll(cx, done)
     }
@@ -121,18 +114,16 @@ impl ReplicaConnector for TestReplicaConnector {
             }
             let claim = ReplicaClaim::new(VolumeId(1), replica, generation, ME, SIZE);
             let registry = inner.registry.lock().unwrap().clone();
-            let opened = registry.open(&claim, &inner.locations[&replica]).await?;
+            let opened = registry.open(&claim, &inner.locations[&replica]).await?.boxed();
             *inner.opened.lock().unwrap().entry(replica).or_default() += 1;
-            let (cut, full) = (inner.cut.subscribe(), inner.full.subscribe());
-            let (client, digests) = (Box::new(opened.client), Arc::clone(&inner.digests));
-            let client =
-                FaultyReplicaClient { client, id: replica, cut, full, digests, refused: Vec::new(), reported: false };
-            Ok(ConnectedReplica {
-                client: Box::new(client),
-                dirty_map: opened.dirty_map,
-                boot_id: opened.boot_id,
-                written: opened.written,
-            })
+            let client = FaultyReplicaClient {
+                client: opened.client,
+                id: replica,
+                fixture: inner,
+                refused: Vec::new(),
+                reported: false,
+            };
+            Ok(ConnectedReplica { client: Box::new(client), ..opened })
         })
     }
 
@@ -191,7 +182,7 @@ impl VolumeFixture {
             locations,
             cut: watch::Sender::default(),
             full: watch::Sender::default(),
-            digests: Arc::default(),
+            digests: AtomicU32::default(),
             opened: Mutex::default(),
             budget: watch::Sender::default(),
             grant_requests: AtomicU32::default(),
@@ -204,10 +195,6 @@ impl VolumeFixture {
         Self { dir, inner: Arc::new(inner) }
     }
 
-    async fn try_start(&self) -> Result<(Volume, VolumeHandle), VolumeStartError> {
-        self.start_after(None).await
-    }
-
     async fn start_after(&self, handover: Option<VolumeHandover>) -> Result<(Volume, VolumeHandle), VolumeStartError> {
         let generation = {
             let mut generation = self.inner.generation.lock().unwrap();
@@ -216,21 +203,14 @@ impl VolumeFixture {
         };
         let limits = MirrorLimits { lag_ms: 500, io_timeout_ms: 3_000, ..MirrorLimits::default() };
         let authority = *self.inner.authority.lock().unwrap();
-        let plan = VolumeStartParams {
-            name: "data".into(),
-            size: SIZE,
-            generation,
-            handover,
-            authority,
-            prefer: vec![R1],
-            limits,
-        };
+        let (name, prefer) = ("data".into(), vec![R1]);
+        let plan = VolumeStartParams { name, size: SIZE, generation, handover, authority, prefer, limits };
         let connector = TestReplicaConnector(Arc::clone(&self.inner), generation);
         Volume::start(plan, Arc::new(connector), self.inner.set.subscribe()).await
     }
 
     async fn start(&self) -> (Volume, VolumeHandle) {
-        self.try_start().await.expect("it starts")
+        self.start_after(None).await.expect("it starts")
     }
 
     /// Restarts the replicas' daemon with this host boot ID.
@@ -256,6 +236,11 @@ impl VolumeFixture {
         self.inner.set.borrow().members.clone()
     }
 
+    /// True if a replica has left the set, and both are in it again.
+    fn has_resynced(&self) -> bool {
+        self.members() == [R1, R2].into() && self.inner.set.borrow().version > 1
+    }
+
     fn bytes_of(&self, replica: ReplicaId) -> Vec<u8> {
         std::fs::read(self.data(replica)).unwrap()
     }
@@ -265,9 +250,20 @@ impl VolumeFixture {
     }
 
     fn allocated(&self, replica: ReplicaId) -> u64 {
-        use std::os::unix::fs::MetadataExt;
-        Path::new(&self.data(replica)).metadata().unwrap().blocks() * 512
+        self.data(replica).metadata().unwrap().blocks() * 512
     }
+}
+
+async fn running() -> (VolumeFixture, Volume, VolumeHandle) {
+    let fixture = VolumeFixture::new();
+    let (volume, handle) = fixture.start().await;
+    (fixture, volume, handle)
+}
+
+async fn handed_over_after_write(bytes: usize) -> (VolumeFixture, VolumeHandover) {
+    let (fixture, mut volume, handle) = running().await;
+    write(&mut volume, 0, 1, bytes).await.unwrap();
+    (fixture, poll_while(&mut volume, handle.hand_over()).await.expect("it is in use"))
 }
 
 async fn write(volume: &mut Volume, offset: u64, byte: u8, bytes: usize) -> Result<DiskOpOutput, DiskError> {
@@ -276,34 +272,33 @@ async fn write(volume: &mut Volume, offset: u64, byte: u8, bytes: usize) -> Resu
 }
 
 async fn read(volume: &mut Volume, offset: u64, bytes: u32) -> Vec<u8> {
-    let DiskOpOutput::Read(pieces) = perform(volume, DiskOp::Read { offset, bytes }).await.unwrap() else {
-        panic!("a read returns data")
-    };
-    let mut all = Vec::new();
-    for piece in pieces {
-        match piece {
-            ReadSegment::Data(data) => all.extend_from_slice(&data),
-            ReadSegment::Zeroes(bytes) => all.resize(all.len() + bytes as usize, 0),
-        }
+    ReadSegment::concat(&pollux_disk::read(volume, offset, bytes).await.unwrap())
+}
+
+/// Polls a disk until `task` completes.
+async fn poll_while<T>(disk: &mut impl Disk, task: impl Future<Output = T>) -> T {
+    tokio::select! {
+        result = task => result,
+        () = poll_idle(disk) => unreachable!(),
     }
-    all
+}
+
+async fn poll_for(volume: &mut Volume, time: Duration) {
+    let _ = tokio::time::timeout(time, poll_idle(volume)).await;
 }
 
 /// Polls the volume, without guest I/O, until `done` returns true.
 async fn poll_until(volume: &mut Volume, what: &str, mut done: impl FnMut() -> bool) {
     let since = Instant::now();
-    let mut nothing = Vec::new();
     while !done() {
         assert!(since.elapsed() < TEST_TIMEOUT, "timed out waiting for {what}");
-        let poll = std::future::poll_fn(|cx| volume.poll(cx, &mut nothing));
-        let _ = tokio::time::timeout(Duration::from_millis(5), poll).await;
+        poll_for(volume, Duration::from_millis(5)).await;
     }
 }
 
 #[tokio::test]
 async fn acknowledged_writes_reach_all_replicas_and_keep_holes() {
-    let fixture = VolumeFixture::new();
-    let (mut volume, _handle) = fixture.start().await;
+    let (fixture, mut volume, _handle) = running().await;
     write(&mut volume, 4096, 7, 8192).await.unwrap();
     write(&mut volume, 1 << 20, 0, 1 << 20).await.unwrap();
     perform(&mut volume, DiskOp::Flush).await.unwrap();
@@ -318,16 +313,11 @@ async fn acknowledged_writes_reach_all_replicas_and_keep_holes() {
 
 #[tokio::test]
 async fn unreachable_replica_is_evicted_then_resynced() {
-    let fixture = VolumeFixture::new();
-    let (mut volume, handle) = fixture.start().await;
+    let (fixture, mut volume, handle) = running().await;
     write(&mut volume, 0, 1, 4096).await.unwrap();
     fixture.cut([R2]);
     write(&mut volume, 8 << 20, 2, 65_536).await.unwrap();
-    assert_eq!(
-        fixture.members(),
-        [R1].into(),
-        "a write that R2 does not have is not acknowledged while it is in the set"
-    );
+    assert_eq!(fixture.members(), [R1].into(), "R2 leaves the set before a write that it lacks is acknowledged");
     let proposals = fixture.inner.proposals.lock().unwrap().clone();
     assert!(matches!(&proposals[..], [InSyncSetChange::Leave { replica: R2, version: 1, .. }]));
     let before = fixture.allocated(R2);
@@ -335,10 +325,8 @@ async fn unreachable_replica_is_evicted_then_resynced() {
     fixture.cut([]);
     poll_until(&mut volume, "R2 in the set again", || fixture.members() == [R1, R2].into()).await;
     write(&mut volume, 16 << 20, 3, 4096).await.unwrap();
-    poll_until(&mut volume, "the status", || {
-        handle.status().borrow().replicas.iter().all(|it| it.healthy && it.missing == 0)
-    })
-    .await;
+    let is_in_sync = || handle.status().borrow().replicas.iter().all(|it| it.healthy && it.missing == 0);
+    poll_until(&mut volume, "the status", is_in_sync).await;
     drop(volume);
     assert_eq!(fixture.bytes_of(R1), fixture.bytes_of(R2));
     assert!(fixture.allocated(R2) - before < 8 << 20, "only what differs is copied");
@@ -346,16 +334,15 @@ async fn unreachable_replica_is_evicted_then_resynced() {
 
 #[tokio::test]
 async fn replica_in_full_pool_backs_off_and_rejoins() {
-    let fixture = VolumeFixture::new();
-    let (mut volume, handle) = fixture.start().await;
+    let (fixture, mut volume, handle) = running().await;
     write(&mut volume, 0, 1, 4096).await.unwrap();
     fixture.fill([R2]);
     write(&mut volume, 8 << 20, 2, 65_536).await.unwrap();
     assert_eq!(fixture.members(), [R1].into(), "the guest continues on the other replica");
 
     // It can be reached all the time, and fails each time.
-    let (before, since) = (fixture.opened(R2), Instant::now());
-    poll_until(&mut volume, "a while", || since.elapsed() > Duration::from_secs(2)).await;
+    let before = fixture.opened(R2);
+    poll_for(&mut volume, Duration::from_secs(2)).await;
     let tries = fixture.opened(R2) - before;
     assert!((1..=6).contains(&tries), "it was tried {tries} times in two seconds");
     let full = |it: &pollux_volume::ReplicaState| {
@@ -371,39 +358,31 @@ async fn replica_in_full_pool_backs_off_and_rejoins() {
 
 #[tokio::test]
 async fn abandoned_comparison_is_stopped() {
-    let fixture = VolumeFixture::new();
-    let (mut volume, handle) = fixture.start().await;
+    let (fixture, mut volume, handle) = running().await;
     let digests = || fixture.inner.digests.load(Ordering::Relaxed);
-    let asking = async {
+    let comparing = async {
         // Piece by piece, from two replicas.
         handle.set_resync_limit(Some(1 << 20)).await;
         handle.compare(0..SIZE, R1, false).await.expect("it is in use")
     };
-    let mut nothing = Vec::new();
-    let progress = tokio::select! {
-        progress = asking => progress,
-        () = async { loop { std::future::poll_fn(|cx| volume.poll(cx, &mut nothing)).await } } => unreachable!(),
-    };
+    let progress = poll_while(&mut volume, comparing).await;
     poll_until(&mut volume, "the first piece", || progress.borrow().reached > 0).await;
     drop(progress);
     // One piece may be in flight; more of the remaining 64 would follow.
-    let (before, since) = (digests(), Instant::now());
-    poll_until(&mut volume, "a while", || since.elapsed() > Duration::from_secs(3)).await;
+    let before = digests();
+    poll_for(&mut volume, Duration::from_secs(3)).await;
     assert!(digests() - before <= 2, "{} digests that nobody wants", digests() - before);
 }
 
 #[tokio::test]
 async fn writes_fail_until_the_last_pool_has_space() {
-    let fixture = VolumeFixture::new();
-    let (mut volume, handle) = fixture.start().await;
+    let (fixture, mut volume, handle) = running().await;
     fixture.fill([R1, R2]);
     let refused = write(&mut volume, 8 << 20, 2, 65_536).await;
     assert!(matches!(refused, Err(DiskError::NoSpace { offset: 0x0080_0000, bytes: 65_536 })), "{refused:?}");
     poll_until(&mut volume, "all but the last to leave", || fixture.members().len() == 1).await;
-    poll_until(&mut volume, "the error to be reported", || {
-        handle.status().borrow().last_error.as_deref() == Some("the pool is full")
-    })
-    .await;
+    let is_reported = || handle.status().borrow().last_error.as_deref() == Some("the pool is full");
+    poll_until(&mut volume, "the error to be reported", is_reported).await;
 
     fixture.fill([]);
     write(&mut volume, 8 << 20, 2, 65_536).await.unwrap();
@@ -415,8 +394,7 @@ async fn writes_fail_until_the_last_pool_has_space() {
 
 #[tokio::test]
 async fn acknowledged_writes_survive_unclean_stop() {
-    let fixture = VolumeFixture::new();
-    let (mut volume, _handle) = fixture.start().await;
+    let (fixture, mut volume, _handle) = running().await;
     for number in 0..32_u64 {
         write(&mut volume, number * 65_536, u8::try_from(number).unwrap(), 4096).await.unwrap();
     }
@@ -428,11 +406,7 @@ async fn acknowledged_writes_survive_unclean_stop() {
     for number in 1..32_u64 {
         assert_eq!(read(&mut volume, number * 65_536, 4096).await, vec![u8::try_from(number).unwrap(); 4096]);
     }
-    poll_until(&mut volume, "both in the set", || {
-        let set = fixture.inner.set.borrow();
-        set.members == [R1, R2].into() && set.version > 1
-    })
-    .await;
+    poll_until(&mut volume, "both in the set", || fixture.has_resynced()).await;
     drop(volume);
     assert_eq!(fixture.bytes_of(R1), fixture.bytes_of(R2));
 }
@@ -462,17 +436,13 @@ async fn authority_wins_after_unclean_stop() {
 async fn start_error_lists_unreachable_replicas() {
     let fixture = VolumeFixture::new();
     fixture.cut([R1, R2]);
-    let error = fixture.try_start().await.map(drop).unwrap_err().to_string();
-    assert!(
-        error.contains("volume data") && error.contains("replica-1") && error.contains("the link is cut"),
-        "{error}"
-    );
+    let error = fixture.start_after(None).await.map(drop).unwrap_err().to_string();
+    assert!(["volume data", "replica-1", "the link is cut"].iter().all(|part| error.contains(part)), "{error}");
 }
 
 #[tokio::test]
 async fn io_fails_until_a_replica_is_reachable() {
-    let fixture = VolumeFixture::new();
-    let (mut volume, handle) = fixture.start().await;
+    let (fixture, mut volume, handle) = running().await;
     fixture.cut([R1, R2]);
     let error = write(&mut volume, 0, 1, 4096).await.unwrap_err();
     assert!(matches!(error, DiskError::Io { .. }), "{error:?}");
@@ -485,31 +455,16 @@ async fn io_fails_until_a_replica_is_reachable() {
     }
 }
 
-/// Polls the volume until `task` completes.
-async fn poll_while<T>(volume: &mut Volume, task: impl Future<Output = T>) -> T {
-    let mut nothing = Vec::new();
-    tokio::select! {
-        result = task => result,
-        () = async { loop { std::future::poll_fn(|cx| volume.poll(cx, &mut nothing)).await } } => unreachable!(),
-    }
-}
-
 #[tokio::test]
 async fn handover_needs_no_resync_or_eviction() {
-    let fixture = VolumeFixture::new();
-    let (mut volume, handle) = fixture.start().await;
+    let (fixture, mut volume, handle) = running().await;
     write(&mut volume, 0, 1, 65_536).await.unwrap();
     let handover = poll_while(&mut volume, handle.hand_over()).await.expect("it is in use");
     assert!(handover.seal.is_some(), "nothing is in flight");
 
     // It resumes here after all, and is handed over again. Set changes committed meanwhile are not lost.
     fixture.inner.set.send_modify(|set| set.replicas.extend([R3]));
-    let since = Instant::now();
-    while since.elapsed() < Duration::from_millis(20) {
-        let mut nothing = Vec::new();
-        let polled = std::future::poll_fn(|cx| volume.poll(cx, &mut nothing));
-        let _ = tokio::time::timeout(Duration::from_millis(5), polled).await;
-    }
+    poll_for(&mut volume, Duration::from_millis(20)).await;
     assert!(poll_while(&mut volume, handle.take_back()).await);
     poll_until(&mut volume, "the third replica", || handle.status().borrow().replicas.iter().any(|it| it.id == R3))
         .await;
@@ -530,8 +485,7 @@ async fn handover_needs_no_resync_or_eviction() {
 
 #[tokio::test]
 async fn a_replica_that_missed_writes_in_lockstep_stays_outside_while_an_epoch_names_it() {
-    let fixture = VolumeFixture::new();
-    let (mut volume, handle) = fixture.start().await;
+    let (fixture, mut volume, handle) = running().await;
     let epoch = |ended, safe| Some(EpochBoundary { pair: 1, ended, safe });
     assert_eq!(poll_while(&mut volume, handle.end_epoch(vec![R1, R2], epoch(1, 0))).await, [R1, R2]);
     fixture.cut([R2]);
@@ -541,8 +495,8 @@ async fn a_replica_that_missed_writes_in_lockstep_stays_outside_while_an_epoch_n
 
     // The secondary may still resume from the first epoch, and would assume that R2 can roll back to it.
     assert_eq!(poll_while(&mut volume, handle.end_epoch(vec![R1, R2], epoch(2, 0))).await, [R1, R2]);
-    let (before, since) = (fixture.opened(R2), Instant::now());
-    poll_until(&mut volume, "a while", || since.elapsed() > Duration::from_secs(1)).await;
+    let before = fixture.opened(R2);
+    poll_for(&mut volume, Duration::from_secs(1)).await;
     assert_eq!((fixture.opened(R2), fixture.members()), (before, [R1].into()));
 
     let notified = poll_while(&mut volume, handle.end_epoch(vec![R1, R3], epoch(3, 2))).await;
@@ -552,11 +506,7 @@ async fn a_replica_that_missed_writes_in_lockstep_stays_outside_while_an_epoch_n
 
 #[tokio::test]
 async fn paused_guest_cannot_resume_on_a_modified_disk() {
-    let fixture = VolumeFixture::new();
-    let (mut volume, handle) = fixture.start().await;
-    write(&mut volume, 0, 1, 4096).await.unwrap();
-    let handover = poll_while(&mut volume, handle.hand_over()).await.expect("it is in use");
-    drop(volume);
+    let (fixture, handover) = handed_over_after_write(4096).await;
 
     // The target starts the volume, and hands the guest back before it has run.
     let again = || fixture.start_after(Some(handover.clone()));
@@ -566,20 +516,14 @@ async fn paused_guest_cannot_resume_on_a_modified_disk() {
     write(&mut other, 0, 2, 4096).await.unwrap();
     drop(other);
     let refused = again().await.err();
-    assert!(
-        matches!(refused, Some(VolumeStartError::Takeover { source: VolumeTakeoverError::StaleGuest, .. })),
-        "{refused:?}"
-    );
-    assert!(fixture.try_start().await.is_ok(), "a freshly booted guest has no stale memory");
+    let Some(VolumeStartError::Takeover { source, .. }) = refused else { panic!("{refused:?}") };
+    assert_eq!(source, VolumeTakeoverError::StaleGuest);
+    assert!(fixture.start_after(None).await.is_ok(), "a freshly booted guest has no stale memory");
 }
 
 #[tokio::test]
 async fn hand_back_without_writes_needs_no_resync() {
-    let fixture = VolumeFixture::new();
-    let (mut volume, handle) = fixture.start().await;
-    write(&mut volume, 0, 1, 65_536).await.unwrap();
-    let handover = poll_while(&mut volume, handle.hand_over()).await.expect("it is in use");
-    drop(volume);
+    let (fixture, handover) = handed_over_after_write(65_536).await;
 
     drop(fixture.start_after(Some(handover.clone())).await.expect("the target can use it"));
     let (mut back, handle) = fixture.start_after(Some(handover)).await.expect("nobody wrote to it");
@@ -590,11 +534,7 @@ async fn hand_back_without_writes_needs_no_resync() {
 
 #[tokio::test]
 async fn paused_guest_resumes_after_replica_daemon_restart() {
-    let fixture = VolumeFixture::new();
-    let (mut volume, handle) = fixture.start().await;
-    write(&mut volume, 0, 1, 4096).await.unwrap();
-    let handover = poll_while(&mut volume, handle.hand_over()).await.expect("it is in use");
-    drop(volume);
+    let (fixture, handover) = handed_over_after_write(4096).await;
 
     // The next owner starts this volume, fails on another, and retries under the same generation.
     let before = *fixture.inner.generation.lock().unwrap();
@@ -623,15 +563,9 @@ async fn paused_guest_cannot_resume_after_lost_writes() {
 /// Its secondary has taken it over and was lost before it used a disk.
 #[tokio::test]
 async fn writing_guest_resumes_after_failed_takeover() {
-    let fixture = VolumeFixture::new();
-    let (volume, handle) = fixture.start().await;
+    let (fixture, volume, handle) = running().await;
     let (mut drive, to) = QemuFacingDrive::empty(SIZE);
-    let mut nothing = Vec::new();
-    let put = tokio::select! {
-        put = to.insert(volume) => put,
-        () = async { loop { std::future::poll_fn(|cx| drive.poll(cx, &mut nothing)).await } } => unreachable!(),
-    };
-    assert!(put);
+    assert!(poll_while(&mut drive, to.insert(volume)).await);
     let write = |byte: u8, offset: u64| DiskOp::Write { offset, data: Bytes::from(vec![byte; 4096]), durable: false };
     perform(&mut drive, write(1, 0)).await.unwrap();
 
@@ -649,20 +583,13 @@ async fn writing_guest_resumes_after_failed_takeover() {
 
     to.saving_guest();
     perform(&mut drive, DiskOp::Flush).await.expect("QEMU saves no guest whose disks it cannot flush");
-    let handover = tokio::select! {
-        handover = handle.hand_over() => handover.expect("it is in use"),
-        () = async { loop { std::future::poll_fn(|cx| drive.poll(cx, &mut nothing)).await } } => unreachable!(),
-    };
+    let handover = poll_while(&mut drive, handle.hand_over()).await.expect("it is in use");
     drop(drive);
     fixture.inner.superseded.store(false, Ordering::Relaxed);
     fixture.cut([]);
     let (mut volume, _handle) = fixture.start_after(Some(handover)).await.expect("nobody else wrote to it");
     assert_eq!(read(&mut volume, 0, 4096).await, vec![1; 4096]);
-    poll_until(&mut volume, "both in the set", || {
-        let set = fixture.inner.set.borrow();
-        set.members == [R1, R2].into() && set.version > 1
-    })
-    .await;
+    poll_until(&mut volume, "both in the set", || fixture.has_resynced()).await;
 }
 
 /// It waits for its disks, and its daemon is restarted again.
@@ -676,8 +603,7 @@ async fn a_paused_guest_can_be_saved_before_it_has_a_volume() {
 
 #[tokio::test]
 async fn corrupt_replica_is_detected_and_repaired() {
-    let fixture = VolumeFixture::new();
-    let (mut volume, handle) = fixture.start().await;
+    let (fixture, mut volume, handle) = running().await;
     write(&mut volume, 0, 1, 65_536).await.unwrap();
     perform(&mut volume, DiskOp::Flush).await.unwrap();
     let compared =
@@ -699,8 +625,7 @@ async fn corrupt_replica_is_detected_and_repaired() {
 
 #[tokio::test]
 async fn interrupted_comparison_notifies_its_caller() {
-    let fixture = VolumeFixture::new();
-    let (mut volume, handle) = fixture.start().await;
+    let (_fixture, mut volume, handle) = running().await;
     write(&mut volume, 0, 1, 65_536).await.unwrap();
     // Started before the guest is paused.
     let progress = poll_while(&mut volume, handle.compare(0..SIZE, R1, false)).await.expect("in use");
@@ -740,8 +665,7 @@ async fn replica_is_replaced_under_constant_io() {
 
 #[tokio::test]
 async fn clean_stop_needs_no_resync() {
-    let fixture = VolumeFixture::new();
-    let (mut volume, _handle) = fixture.start().await;
+    let (fixture, mut volume, _handle) = running().await;
     write(&mut volume, 0, 1, 65_536).await.unwrap();
     assert!(volume.finish(TEST_TIMEOUT).await);
     drop(volume);
@@ -752,8 +676,7 @@ async fn clean_stop_needs_no_resync() {
 
 #[tokio::test]
 async fn finished_volume_needs_no_resync_and_stays_usable() {
-    let fixture = VolumeFixture::new();
-    let (mut volume, handle) = fixture.start().await;
+    let (fixture, mut volume, handle) = running().await;
     write(&mut volume, 0, 1, 65_536).await.unwrap();
     assert!(poll_while(&mut volume, handle.finish(TEST_TIMEOUT)).await);
     let (mut other, handle) = fixture.start().await;
@@ -772,8 +695,7 @@ async fn finished_volume_needs_no_resync_and_stays_usable() {
 
 #[tokio::test]
 async fn bandwidth_budget_limits_remote_resync_but_not_guest_io() {
-    let fixture = VolumeFixture::new();
-    let (mut volume, handle) = fixture.start().await;
+    let (fixture, mut volume, handle) = running().await;
     fixture.cut([R2]);
     // More than a late tick grants.
     for piece in 0..24 {
@@ -785,8 +707,7 @@ async fn bandwidth_budget_limits_remote_resync_but_not_guest_io() {
     let missing = || handle.status().borrow().replicas.iter().find(|it| it.id == R2).map_or(0, |it| it.missing);
     fixture.inner.budget.send_replace(Some(2 << 20));
     fixture.cut([]);
-    poll_until(&mut volume, "the budget to be used up", || fixture.inner.budget.borrow().is_some_and(|left| left == 0))
-        .await;
+    poll_until(&mut volume, "the budget to be used up", || *fixture.inner.budget.borrow() == Some(0)).await;
     for piece in 24..32 {
         write(&mut volume, piece << 20, 4, 1 << 20).await.unwrap();
     }

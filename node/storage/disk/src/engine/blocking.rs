@@ -4,33 +4,26 @@ use std::{fs::File, io::IoSlice};
 
 use rustix::{
     fs::{fallocate, fdatasync},
-    io::{Errno, pread, pwritev},
+    io::{Errno, pread, pwritev, retry_on_intr},
 };
 
 use super::{FileOp, IoJob, IoJobResult, PUNCH, ZERO};
 
-/// Performs a job.
-pub(crate) fn perform(file: &File, job: IoJob) -> IoJobResult {
-    let IoJob { id, op } = job;
-    match op {
-        FileOp::Read { offset, mut buffer } => {
-            IoJobResult { id, result: read(file, offset, &mut buffer), buffer: Some(buffer) }
-        }
-        FileOp::Write { offset, data } => IoJobResult { id, result: write(file, offset, &data), buffer: None },
-        FileOp::Punch { offset, bytes } => {
-            IoJobResult { id, result: retry_eintr(|| fallocate(file, PUNCH, offset, bytes)), buffer: None }
-        }
-        FileOp::Zero { offset, bytes } => {
-            IoJobResult { id, result: retry_eintr(|| fallocate(file, ZERO, offset, bytes)), buffer: None }
-        }
+pub(crate) fn perform(file: &File, mut job: IoJob) -> IoJobResult {
+    let result = match &mut job.op {
+        FileOp::Read { offset, buffer } => read(file, *offset, buffer),
+        FileOp::Write { offset, data } => write(file, *offset, data),
+        FileOp::Punch { offset, bytes } => retry_on_intr(|| fallocate(file, PUNCH, *offset, *bytes)),
+        FileOp::Zero { offset, bytes } => retry_on_intr(|| fallocate(file, ZERO, *offset, *bytes)),
         // Not repeated after an interruption: a second sync may succeed without reporting the errors of the first.
-        FileOp::Sync => IoJobResult { id, result: fdatasync(file), buffer: None },
-    }
+        FileOp::Sync => fdatasync(file),
+    };
+    job.finish(result)
 }
 
 fn read(file: &File, mut offset: u64, mut rest: &mut [u8]) -> Result<(), Errno> {
     while !rest.is_empty() {
-        match retry_eintr(|| pread(file, &mut *rest, offset))? {
+        match retry_on_intr(|| pread(file, &mut *rest, offset))? {
             // The file has shrunk, which only outside interference can cause.
             0 => return Err(Errno::IO),
             read => {
@@ -44,7 +37,7 @@ fn read(file: &File, mut offset: u64, mut rest: &mut [u8]) -> Result<(), Errno> 
 
 fn write(file: &File, mut offset: u64, mut rest: &[u8]) -> Result<(), Errno> {
     while !rest.is_empty() {
-        match retry_eintr(|| pwritev(file, &[IoSlice::new(rest)], offset))? {
+        match retry_on_intr(|| pwritev(file, &[IoSlice::new(rest)], offset))? {
             0 => return Err(Errno::IO),
             written => {
                 offset += written as u64;
@@ -53,13 +46,4 @@ fn write(file: &File, mut offset: u64, mut rest: &[u8]) -> Result<(), Errno> {
         }
     }
     Ok(())
-}
-
-fn retry_eintr<T>(mut call: impl FnMut() -> Result<T, Errno>) -> Result<T, Errno> {
-    loop {
-        match call() {
-            Err(Errno::INTR) => {}
-            other => return other,
-        }
-    }
 }

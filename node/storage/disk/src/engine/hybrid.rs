@@ -31,11 +31,8 @@ impl HybridIoEngine {
     /// # Errors
     /// If there is no io_uring.
     pub(crate) fn new(file: Arc<ReplicaDataFile>) -> io::Result<Self> {
-        Ok(Self {
-            ring: UringEngine::new(Arc::clone(&file))?,
-            thread: ThreadPoolIoEngine::new(file),
-            writes: Vec::new(),
-        })
+        let ring = UringEngine::new(Arc::clone(&file))?;
+        Ok(Self { ring, thread: ThreadPoolIoEngine::new(file), writes: Vec::new() })
     }
 }
 

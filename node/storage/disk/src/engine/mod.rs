@@ -1,7 +1,9 @@
 //! Asynchronous file I/O engines behind a common interface.
 //!
-//! [`Ring`] submits jobs through `io_uring`; [`Threads`] uses a small thread pool; [`HybridIoEngine`] combines them. Each
-//! engine belongs to one replica, which pushes jobs and polls for completions. The caller executes non-blocking
+//! [`UringEngine`] submits jobs through `io_uring`; [`ThreadPoolIoEngine`] uses a small thread pool;
+//! [`HybridIoEngine`] combines them.
+//!
+//! Each engine belongs to one replica, which pushes jobs and polls for completions. The caller executes non-blocking
 //! operations inline ([`read_nowait`], [`write_nowait`]); the kernel guarantees that they do not block, so this is safe
 //! on the runtime's threads.
 
@@ -53,6 +55,13 @@ pub(crate) struct IoJobId(pub(crate) usize);
 pub(crate) struct IoJob {
     pub(crate) id: IoJobId,
     pub(crate) op: FileOp,
+}
+
+impl IoJob {
+    pub(crate) fn finish(self, result: Result<(), Errno>) -> IoJobResult {
+        let buffer = if let FileOp::Read { buffer, .. } = self.op { Some(buffer) } else { None };
+        IoJobResult { id: self.id, result, buffer }
+    }
 }
 
 /// The kind of a job. Ranges are in bytes and within the file.

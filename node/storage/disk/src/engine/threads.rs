@@ -131,29 +131,19 @@ impl IoWorkerLane {
         for _ in 0..wanted {
             let (completed, queue) = (Arc::clone(completed), Arc::clone(&self.queue));
             let batch = self.wake_batch;
-            let spawned = std::thread::Builder::new()
-                .name(self.name.to_owned())
-                .spawn(move || run_worker(&completed, &queue, batch));
-            match spawned {
+            let thread = std::thread::Builder::new().name(self.name.to_owned());
+            match thread.spawn(move || run_worker(&completed, &queue, batch)) {
                 Ok(_) => self.threads += 1,
                 Err(error) if self.threads == 0 => {
                     tracing::error!(%error, "cannot start a storage I/O thread");
                     let errno = rustix::io::Errno::from_io_error(&error).unwrap_or(rustix::io::Errno::AGAIN);
-                    finished.extend(self.queue.state.lock().jobs.drain(..).map(|(_, job)| fail_job(job, errno)));
+                    finished.extend(self.queue.state.lock().jobs.drain(..).map(|(_, job)| job.finish(Err(errno))));
                 }
                 // The existing threads will do them later.
                 Err(_) => break,
             }
         }
     }
-}
-
-fn fail_job(job: IoJob, errno: rustix::io::Errno) -> IoJobResult {
-    let buffer = match job.op {
-        FileOp::Read { buffer, .. } => Some(buffer),
-        FileOp::Write { .. } | FileOp::Punch { .. } | FileOp::Zero { .. } | FileOp::Sync => None,
-    };
-    IoJobResult { id: job.id, result: Err(errno), buffer }
 }
 
 /// The main loop of a lane's thread.

@@ -155,10 +155,7 @@ enum UringJobProgress {
 }
 
 fn handle_result(mut slot: UringJobSlot, result: i32) -> UringJobProgress {
-    let result = match usize::try_from(result) {
-        Ok(bytes) => Ok(bytes),
-        Err(_) => Err(Errno::from_raw_os_error(-result)),
-    };
+    let result = usize::try_from(result).map_err(|_| Errno::from_raw_os_error(-result));
     let total = match &slot.job.op {
         FileOp::Read { buffer, .. } => buffer.len(),
         FileOp::Write { data, .. } => data.len(),
@@ -180,11 +177,7 @@ fn handle_result(mut slot: UringJobSlot, result: i32) -> UringJobProgress {
             }
         }
     };
-    let buffer = match slot.job.op {
-        FileOp::Read { buffer, .. } => Some(buffer),
-        FileOp::Write { .. } | FileOp::Punch { .. } | FileOp::Zero { .. } | FileOp::Sync => None,
-    };
-    UringJobProgress::Finished(IoJobResult { id: slot.job.id, result, buffer })
+    UringJobProgress::Finished(slot.job.finish(result))
 }
 
 /// The kernel's request for a slot.

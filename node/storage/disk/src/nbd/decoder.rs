@@ -40,43 +40,30 @@ pub(crate) struct NbdDecoder {
     start: usize,
     end: usize,
     stage: NbdDecoderState,
+    negotiated: NbdNegotiatedOptions,
     buffers: BufferPool,
 }
 
 #[derive(Debug)]
 enum NbdDecoderState {
+    /// Negotiating options.
     Handshake(NbdHandshake),
-    Requests(NbdNegotiatedOptions),
+    /// Waiting for a request header.
+    Requests,
     /// Receiving the data of a write.
-    Data {
-        negotiated: NbdNegotiatedOptions,
-        cookie: u64,
-        offset: u64,
-        durable: bool,
-        buffer: IoBuffer,
-        filled: usize,
-    },
+    Data { cookie: u64, offset: u64, durable: bool, buffer: IoBuffer, filled: usize },
     /// Skipping the data of a refused write.
-    Skipping {
-        negotiated: NbdNegotiatedOptions,
-        cookie: u64,
-        left: u32,
-        error: NbdErrorCode,
-        reason: &'static str,
-    },
+    Skipping { cookie: u64, left: u32, error: NbdErrorCode, reason: &'static str },
+    /// The client has disconnected or aborted.
     Closed,
 }
 
 impl NbdDecoder {
     /// A decoder for one connection; writes the greeting to `out`.
     pub(crate) fn new(buffers: BufferPool, out: &mut Vec<u8>) -> Self {
-        Self {
-            inbox: vec![0; INBOX_BYTES].into_boxed_slice(),
-            start: 0,
-            end: 0,
-            stage: NbdDecoderState::Handshake(NbdHandshake::begin(out)),
-            buffers,
-        }
+        let stage = NbdDecoderState::Handshake(NbdHandshake::begin(out));
+        let inbox = vec![0; INBOX_BYTES].into_boxed_slice();
+        Self { inbox, start: 0, end: 0, stage, negotiated: NbdNegotiatedOptions::default(), buffers }
     }
 
     /// The space for the next bytes; never empty after `next` has returned `None`.
@@ -125,7 +112,7 @@ impl NbdDecoder {
                         NbdHandshakeStep::More if taken == 0 => return Ok(None),
                         NbdHandshakeStep::More => {}
                         NbdHandshakeStep::Ready(negotiated) => {
-                            self.stage = NbdDecoderState::Requests(negotiated);
+                            (self.stage, self.negotiated) = (NbdDecoderState::Requests, negotiated);
                             return Ok(Some(NbdClientEvent::Negotiated(negotiated)));
                         }
                         NbdHandshakeStep::Aborted => {
@@ -134,16 +121,15 @@ impl NbdDecoder {
                         }
                     }
                 }
-                NbdDecoderState::Requests(negotiated) => {
+                NbdDecoderState::Requests => {
                     let Some((header, _)) = waiting.split_first_chunk::<HEADER_BYTES>() else { return Ok(None) };
                     let header = NbdRequestHeader::parse(header)?;
-                    let negotiated = *negotiated;
                     self.start += HEADER_BYTES;
-                    if let Some(event) = self.request(&header, export, negotiated) {
+                    if let Some(event) = self.request(&header, export) {
                         return Ok(Some(event));
                     }
                 }
-                NbdDecoderState::Data { cookie, offset, durable, negotiated, buffer, filled } => {
+                NbdDecoderState::Data { cookie, offset, durable, buffer, filled } => {
                     let count = waiting.len().min(buffer.len() - *filled);
                     buffer[*filled..*filled + count].copy_from_slice(&waiting[..count]);
                     *filled += count;
@@ -151,14 +137,14 @@ impl NbdDecoder {
                     if *filled < buffer.len() {
                         return Ok(None);
                     }
-                    let (cookie, offset, durable, negotiated) = (*cookie, *offset, *durable, *negotiated);
-                    let stage = std::mem::replace(&mut self.stage, NbdDecoderState::Requests(negotiated));
+                    let (cookie, offset, durable) = (*cookie, *offset, *durable);
+                    let stage = std::mem::replace(&mut self.stage, NbdDecoderState::Requests);
                     let data =
                         if let NbdDecoderState::Data { buffer, .. } = stage { buffer.freeze() } else { Bytes::new() };
                     let operation = DiskOp::Write { offset, data, durable };
                     return Ok(Some(NbdClientEvent::Request { cookie, operation, unfragmented: false }));
                 }
-                NbdDecoderState::Skipping { negotiated, cookie, left, error, reason } => {
+                NbdDecoderState::Skipping { cookie, left, error, reason } => {
                     let skipped = u32::try_from(waiting.len()).unwrap_or(u32::MAX).min(*left);
                     self.start += skipped as usize;
                     *left -= skipped;
@@ -166,7 +152,7 @@ impl NbdDecoder {
                         return Ok(None);
                     }
                     let event = NbdClientEvent::Refused { cookie: *cookie, error: *error, reason };
-                    self.stage = NbdDecoderState::Requests(*negotiated);
+                    self.stage = NbdDecoderState::Requests;
                     return Ok(Some(event));
                 }
                 // Nothing may follow.
@@ -179,25 +165,19 @@ impl NbdDecoder {
     }
 
     /// Evaluates a header; `None`: data follows.
-    fn request(
-        &mut self,
-        header: &NbdRequestHeader,
-        export: &NbdExport,
-        negotiated: NbdNegotiatedOptions,
-    ) -> Option<NbdClientEvent> {
+    fn request(&mut self, header: &NbdRequestHeader, export: &NbdExport) -> Option<NbdClientEvent> {
         let cookie = header.cookie;
-        match validate(header, export, negotiated) {
+        match validate(header, export, self.negotiated) {
             NbdRequestAction::Execute { operation, unfragmented } => {
                 Some(NbdClientEvent::Request { cookie, operation, unfragmented })
             }
             NbdRequestAction::Write { offset, bytes, durable } => {
                 let buffer = self.buffers.take(bytes as usize);
-                self.stage = NbdDecoderState::Data { negotiated, cookie, offset, durable, buffer, filled: 0 };
+                self.stage = NbdDecoderState::Data { cookie, offset, durable, buffer, filled: 0 };
                 None
             }
             NbdRequestAction::Refuse(error, reason) if header.payload_bytes() > 0 => {
-                self.stage =
-                    NbdDecoderState::Skipping { negotiated, cookie, left: header.payload_bytes(), error, reason };
+                self.stage = NbdDecoderState::Skipping { cookie, left: header.payload_bytes(), error, reason };
                 None
             }
             NbdRequestAction::Refuse(error, reason) => Some(NbdClientEvent::Refused { cookie, error, reason }),

@@ -25,9 +25,14 @@ fn request(command: u16, flags: u16, cookie: u64, offset: u64, bytes: u32) -> Ve
     request
 }
 
-/// Decodes `bytes` in pieces of these sizes, the last size repeated. Returns the events as text, the replies, and the
-/// error.
+/// Like [`decode_events`], with the events as text.
 fn decode(bytes: &[u8], pieces: &[usize]) -> (Vec<String>, Vec<u8>, Option<NbdProtocolError>) {
+    let (events, out, error) = decode_events(bytes, pieces);
+    (events.iter().map(|event| format!("{event:?}")).collect(), out, error)
+}
+
+/// Decodes `bytes` in pieces of these sizes, the last size repeated. Returns the events, the replies and the error.
+fn decode_events(bytes: &[u8], pieces: &[usize]) -> (Vec<NbdClientEvent>, Vec<u8>, Option<NbdProtocolError>) {
     let mut out = Vec::new();
     let mut decoder = NbdDecoder::new(BufferPool::default(), &mut out);
     let (mut events, mut rest) = (Vec::new(), bytes);
@@ -41,7 +46,7 @@ fn decode(bytes: &[u8], pieces: &[usize]) -> (Vec<String>, Vec<u8>, Option<NbdPr
         rest = &rest[count..];
         loop {
             match decoder.next(&export(), &mut out) {
-                Ok(Some(event)) => events.push(format!("{event:?}")),
+                Ok(Some(event)) => events.push(event),
                 Ok(None) => break,
                 Err(error) => return (events, out, Some(error)),
             }
@@ -57,28 +62,12 @@ fn large_write_and_next_request_are_decoded() {
     let bytes = u32::try_from(data.len()).unwrap();
     let stream = [hello(), request(1, 1, 5, 512, bytes), data.clone(), request(3, 0, 6, 0, 0)].concat();
 
-    let mut out = Vec::new();
-    let mut decoder = NbdDecoder::new(BufferPool::default(), &mut out);
-    let (mut rest, mut events) = (&stream[..], Vec::new());
-    while !rest.is_empty() {
-        let space = decoder.space();
-        let count = space.len().min(rest.len());
-        space[..count].copy_from_slice(&rest[..count]);
-        decoder.filled(count);
-        rest = &rest[count..];
-        while let Some(event) = decoder.next(&export(), &mut out).unwrap() {
-            events.push(event);
-        }
-    }
+    let (events, _, error) = decode_events(&stream, &[]);
 
+    assert_eq!(error, None);
     assert!(matches!(&events[0], NbdClientEvent::Negotiated(handshake::NbdNegotiatedOptions { structured: true, .. })));
-    let NbdClientEvent::Request {
-        cookie: 5, operation: DiskOp::Write { offset: 512, data: got, durable: true }, ..
-    } = &events[1]
-    else {
-        panic!("{:?}", events[1])
-    };
-    assert_eq!(got[..], data);
+    let NbdClientEvent::Request { cookie: 5, operation, .. } = &events[1] else { panic!("{:?}", events[1]) };
+    assert!(matches!(operation, DiskOp::Write { offset: 512, data: got, durable: true } if got[..] == data));
     assert!(matches!(&events[2], NbdClientEvent::Request { cookie: 6, operation: DiskOp::Flush, .. }));
     assert_eq!(events.len(), 3);
 }
@@ -86,15 +75,9 @@ fn large_write_and_next_request_are_decoded() {
 #[test]
 fn the_data_of_a_refused_write_is_skipped_even_if_it_is_larger_than_any_buffer() {
     let too_long = TRANSFER_BYTES_MAX + 512;
-    let stream = [
-        hello(),
-        request(1, 0, 1, 0, too_long),
-        vec![0x25; too_long as usize],
-        request(1, 0, 2, SIZE, 512),
-        vec![0x60; 512],
-        request(0, 0, 3, 0, 512),
-    ]
-    .concat();
+    let oversized = [request(1, 0, 1, 0, too_long), vec![0x25; too_long as usize]].concat();
+    let past_the_end = [request(1, 0, 2, SIZE, 512), vec![0x60; 512]].concat();
+    let stream = [hello(), oversized, past_the_end, request(0, 0, 3, 0, 512)].concat();
 
     let (events, _, error) = decode(&stream, &[]);
 

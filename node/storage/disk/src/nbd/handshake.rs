@@ -6,6 +6,8 @@
 //!                                                             '--> invalid input: protocol error
 //! ```
 
+use bytes::Buf as _;
+
 use super::{
     NbdExport, NbdProtocolError,
     proto::{
@@ -36,7 +38,7 @@ pub(crate) struct NbdNegotiatedOptions {
 }
 
 /// The state of the handshake.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct NbdHandshake {
     stage: NbdHandshakeState,
     negotiated: NbdNegotiatedOptions,
@@ -44,15 +46,15 @@ pub(crate) struct NbdHandshake {
     options: usize,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 enum NbdHandshakeState {
+    /// Waiting for the client's flags.
+    #[default]
     Flags,
+    /// Waiting for the next option.
     Options,
     /// Skipping the rest of an option that is too long.
-    Skipping {
-        option: u32,
-        bytes: u32,
-    },
+    Skipping { option: u32, bytes: u32 },
 }
 
 /// The result of processing some bytes.
@@ -72,12 +74,7 @@ impl NbdHandshake {
         out.extend(GREETING_MAGIC.to_be_bytes());
         out.extend(OPTION_MAGIC.to_be_bytes());
         out.extend((FLAG_FIXED_NEWSTYLE | FLAG_NO_ZEROES).to_be_bytes());
-        Self {
-            stage: NbdHandshakeState::Flags,
-            negotiated: NbdNegotiatedOptions::default(),
-            no_zeroes: false,
-            options: 0,
-        }
+        Self::default()
     }
 
     /// Processes one element at the front of `bytes`. Returns its length, 0 if it is incomplete, and the result.
@@ -101,26 +98,21 @@ impl NbdHandshake {
             NbdHandshakeState::Skipping { option, bytes: left } => {
                 let skipped = u32::try_from(bytes.len()).unwrap_or(u32::MAX).min(left);
                 let left = left - skipped;
-                self.stage = if left > 0 {
-                    NbdHandshakeState::Skipping { option, bytes: left }
-                } else {
-                    NbdHandshakeState::Options
-                };
+                self.stage = NbdHandshakeState::Skipping { option, bytes: left };
                 if left == 0 {
+                    self.stage = NbdHandshakeState::Options;
                     reply(out, option, answer::ERR_TOO_BIG, b"option too long");
                 }
                 Ok((skipped as usize, NbdHandshakeStep::More))
             }
             NbdHandshakeState::Options => {
-                let Some((header, rest)) = bytes.split_first_chunk::<OPTION_HEADER_BYTES>() else {
+                let Some((mut header, rest)) = bytes.split_at_checked(OPTION_HEADER_BYTES) else {
                     return Ok((0, NbdHandshakeStep::More));
                 };
-                let mut fields = NbdOptionFieldReader(header);
-                let (magic, option, length) = (fields.u64(), fields.u32(), fields.u32());
-                if magic != Some(OPTION_MAGIC) {
+                if header.get_u64() != OPTION_MAGIC {
                     return Err(NbdProtocolError::OptionMagic);
                 }
-                let (Some(option), Some(length)) = (option, length) else { return Ok((0, NbdHandshakeStep::More)) };
+                let (option, length) = (header.get_u32(), header.get_u32());
                 if length as usize > OPTION_BYTES_MAX {
                     self.count()?;
                     if option == option::EXPORT_NAME {
@@ -168,9 +160,7 @@ impl NbdHandshake {
             }
             option::INFO | option::GO => return Ok(self.info(option, data, export, out)),
             option::LIST if data.is_empty() => {
-                let mut name = Vec::from(be32(export.name.len()));
-                name.extend(export.name.as_bytes());
-                reply(out, option, answer::SERVER, &name);
+                reply(out, option, answer::SERVER, &[&be32(export.name.len())[..], export.name.as_bytes()].concat());
                 reply(out, option, answer::ACK, &[]);
             }
             option::STRUCTURED_REPLY if data.is_empty() => {
@@ -190,12 +180,7 @@ impl NbdHandshake {
     }
 
     fn info(&self, option: u32, data: &[u8], export: &NbdExport, out: &mut Vec<u8>) -> NbdHandshakeStep {
-        let mut fields = NbdOptionFieldReader(data);
-        let requests = fields.string().zip(fields.u16()).and_then(|(name, count)| {
-            let requests: Option<Vec<u16>> = (0..count).map(|_| fields.u16()).collect();
-            requests.filter(|_| fields.0.is_empty()).map(|requests| (name, requests))
-        });
-        let Some((name, requests)) = requests else {
+        let Some((name, requests)) = parse_info_request(data) else {
             reply(out, option, answer::ERR_INVALID, b"expected an export name and a list of info requests");
             return NbdHandshakeStep::More;
         };
@@ -208,9 +193,7 @@ impl NbdHandshake {
         payload.extend(self.flags(export).to_be_bytes());
         reply(out, option, answer::INFO, &payload);
         if requests.contains(&info::NAME) {
-            let mut payload = Vec::from(info::NAME.to_be_bytes());
-            payload.extend(export.name.as_bytes());
-            reply(out, option, answer::INFO, &payload);
+            reply(out, option, answer::INFO, &[&info::NAME.to_be_bytes()[..], export.name.as_bytes()].concat());
         }
         let mut payload = Vec::from(info::BLOCK_SIZE.to_be_bytes());
         for bytes in [SECTOR_BYTES, BLOCK_BYTES, TRANSFER_BYTES_MAX] {
@@ -233,15 +216,7 @@ impl NbdHandshake {
         if !self.negotiated.structured {
             return reply(out, option, answer::ERR_INVALID, b"structured replies come first");
         }
-        let mut fields = NbdOptionFieldReader(data);
-        let parsed = fields.string().zip(fields.u32()).and_then(|(name, count)| {
-            if count as usize > QUERIES_MAX {
-                return None;
-            }
-            let queries: Option<Vec<&[u8]>> = (0..count).map(|_| fields.string()).collect();
-            queries.filter(|_| fields.0.is_empty()).map(|queries| (name, queries))
-        });
-        let Some((name, queries)) = parsed else {
+        let Some((name, queries)) = parse_context_queries(data) else {
             return reply(out, option, answer::ERR_INVALID, b"an export's name and a list of queries were expected");
         };
         if !export.matches_name(name) {
@@ -253,9 +228,7 @@ impl NbdHandshake {
         let chosen = named || (listing && (queries.is_empty() || queries.contains(&b"base:".as_slice())));
         if chosen {
             let id = if listing { 0 } else { BASE_ALLOCATION_ID };
-            let mut context = Vec::from(id.to_be_bytes());
-            context.extend(BASE_ALLOCATION.as_bytes());
-            reply(out, option, answer::META_CONTEXT, &context);
+            reply(out, option, answer::META_CONTEXT, &[&id.to_be_bytes()[..], BASE_ALLOCATION.as_bytes()].concat());
         }
         if !listing {
             self.negotiated.allocation = chosen;
@@ -264,7 +237,7 @@ impl NbdHandshake {
     }
 
     fn flags(&self, export: &NbdExport) -> u16 {
-        let mut flags = transmission::HAS_FLAGS
+        let always = transmission::HAS_FLAGS
             | transmission::SEND_FLUSH
             | transmission::SEND_FUA
             | transmission::SEND_TRIM
@@ -274,12 +247,7 @@ impl NbdHandshake {
             (export.fast_zeroes, transmission::SEND_FAST_ZERO),
             (self.negotiated.structured, transmission::SEND_DF),
         ];
-        for (enabled, flag) in optional {
-            if enabled {
-                flags |= flag;
-            }
-        }
-        flags
+        optional.into_iter().filter(|(enabled, _)| *enabled).fold(always, |flags, (_, flag)| flags | flag)
     }
 }
 
@@ -295,38 +263,25 @@ fn reply(out: &mut Vec<u8>, option: u32, kind: u32, data: &[u8]) {
     out.extend(data);
 }
 
-/// Reads fields from the front of an option's data.
-struct NbdOptionFieldReader<'a>(&'a [u8]);
+/// The export's name and the requested kinds of information.
+fn parse_info_request(mut data: &[u8]) -> Option<(&[u8], Vec<u16>)> {
+    let (name, count) = (take_string(&mut data)?, data.try_get_u16().ok()?);
+    let requests = (0..count).map(|_| data.try_get_u16().ok()).collect::<Option<_>>()?;
+    data.is_empty().then_some((name, requests))
+}
 
-impl<'a> NbdOptionFieldReader<'a> {
-    fn array<const N: usize>(&mut self) -> Option<[u8; N]> {
-        let (array, rest) = self.0.split_first_chunk()?;
-        self.0 = rest;
-        Some(*array)
-    }
+/// The export's name and the queries.
+fn parse_context_queries(mut data: &[u8]) -> Option<(&[u8], Vec<&[u8]>)> {
+    let name = take_string(&mut data)?;
+    let count = data.try_get_u32().ok().filter(|count| *count as usize <= QUERIES_MAX)?;
+    let queries = (0..count).map(|_| take_string(&mut data)).collect::<Option<_>>()?;
+    data.is_empty().then_some((name, queries))
+}
 
-    fn u16(&mut self) -> Option<u16> {
-        self.array().map(u16::from_be_bytes)
-    }
-
-    fn u32(&mut self) -> Option<u32> {
-        self.array().map(u32::from_be_bytes)
-    }
-
-    fn u64(&mut self) -> Option<u64> {
-        self.array().map(u64::from_be_bytes)
-    }
-
-    /// Reads a length and a string of that length.
-    fn string(&mut self) -> Option<&'a [u8]> {
-        let bytes = self.u32()? as usize;
-        if bytes > STRING_BYTES_MAX {
-            return None;
-        }
-        let (string, rest) = self.0.split_at_checked(bytes)?;
-        self.0 = rest;
-        Some(string)
-    }
+/// Takes a length-prefixed string from the front of `data`.
+fn take_string<'a>(data: &mut &'a [u8]) -> Option<&'a [u8]> {
+    let bytes = data.try_get_u32().ok()? as usize;
+    data.split_off(..bytes).filter(|_| bytes <= STRING_BYTES_MAX)
 }
 
 #[cfg(test)]

@@ -1,5 +1,8 @@
 use super::*;
 
+const NO_CONTEXT: NbdHandshakeStep =
+    NbdHandshakeStep::Ready(NbdNegotiatedOptions { structured: true, allocation: false });
+
 pub(crate) fn export() -> NbdExport {
     NbdExport { name: "web-0".to_owned(), size: 1 << 20, read_only: false, fast_zeroes: true }
 }
@@ -22,11 +25,10 @@ fn queries(name: &str, queries: &[&str]) -> Vec<u8> {
 fn replies(mut out: &[u8]) -> Vec<(u32, u32, Vec<u8>)> {
     let mut answers = Vec::new();
     while !out.is_empty() {
-        let mut fields = NbdOptionFieldReader(out);
-        assert_eq!(fields.u64(), Some(OPTION_REPLY_MAGIC));
-        let (option, kind, bytes) = (fields.u32().unwrap(), fields.u32().unwrap(), fields.u32().unwrap() as usize);
-        answers.push((option, kind, fields.0[..bytes].to_vec()));
-        out = &fields.0[bytes..];
+        assert_eq!(out.get_u64(), OPTION_REPLY_MAGIC);
+        let (option, kind, bytes) = (out.get_u32(), out.get_u32(), out.get_u32() as usize);
+        answers.push((option, kind, out[..bytes].to_vec()));
+        out = &out[bytes..];
     }
     answers
 }
@@ -143,11 +145,7 @@ fn contexts_are_listed_by_namespace_and_selected_by_name_alone() {
         assert_eq!(client.kinds(), expected, "{number} {asked:?}");
     }
     let step = client.send(option::GO, &named("", &[0, 0]));
-    assert_eq!(
-        step,
-        NbdHandshakeStep::Ready(NbdNegotiatedOptions { structured: true, allocation: false }),
-        "the last choice counts"
-    );
+    assert_eq!(step, NO_CONTEXT, "the last choice counts");
 
     client.send(option::SET_META_CONTEXT, &queries("other", &[]));
     assert_eq!(client.kinds(), [answer::ERR_UNKNOWN]);
@@ -176,11 +174,7 @@ fn rejected_context_selection_clears_the_previous_one() {
 
         assert_eq!(client.kinds(), [kind]);
         let step = client.send(option::GO, &named("", &[0, 0]));
-        assert_eq!(
-            step,
-            NbdHandshakeStep::Ready(NbdNegotiatedOptions { structured: true, allocation: false }),
-            "refused with {kind:#x}"
-        );
+        assert_eq!(step, NO_CONTEXT, "refused with {kind:#x}");
     }
 }
 
@@ -188,7 +182,6 @@ fn rejected_context_selection_clears_the_previous_one() {
 #[test]
 fn oversized_name_disconnects_without_reply() {
     let mut client = NbdHandshakeTestClient::connect(3);
-    client.out.clear();
     let long = option(option::EXPORT_NAME, &vec![b'a'; OPTION_BYTES_MAX + 1]);
     let refused = client.handshake.on(&long, &export(), &mut client.out);
     assert!(matches!(refused, Err(NbdProtocolError::LongName { .. })), "{refused:?}");
@@ -207,7 +200,6 @@ fn list_names_the_export_and_abort_is_acknowledged() {
 #[test]
 fn oversized_option_is_skipped_even_if_fragmented() {
     let mut client = NbdHandshakeTestClient::connect(3);
-    client.out.clear();
     let long = option(option::GO, &vec![7; OPTION_BYTES_MAX + 1]);
     let mut at = 0;
     for end in [16, 1000, 1001, long.len()] {

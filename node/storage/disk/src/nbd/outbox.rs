@@ -43,12 +43,12 @@ impl NbdReplyQueue {
     /// Appends an error reply, with a message if the protocol permits that.
     pub(crate) fn push_error(&mut self, structured: bool, cookie: u64, error: NbdErrorCode, reason: &str) {
         if !structured {
-            return self.simple(cookie, error.code());
+            return self.simple(cookie, error as u32);
         }
         let reason = &reason.as_bytes()[..reason.len().min(256)];
         self.chunk(chunk::FLAG_DONE, chunk::ERROR, cookie, 6 + reason.len());
         let payload = self.header(6 + reason.len());
-        payload.put_u32(error.code());
+        payload.put_u32(error as u32);
         payload.put_u16(u16::try_from(reason.len()).expect("cut to 256"));
         payload.put_slice(reason);
     }

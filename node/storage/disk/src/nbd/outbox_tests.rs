@@ -29,22 +29,12 @@ fn replies_without_data() {
     assert_eq!(hex(&drain(&mut outbox, 7)), "67446698000000000102030405060708674466980000001c0000000000000009");
 
     outbox.push_error(true, 9, NbdErrorCode::Io, "why");
-    assert_eq!(
-        hex(&drain(&mut outbox, 99)),
-        "668e33ef0001800100000000000000090000000900000005000377\
-         6879"
-    );
+    assert_eq!(hex(&drain(&mut outbox, 99)), "668e33ef00018001000000000000000900000009000000050003776879");
 }
 
 #[test]
 fn sparse_read_has_three_encodings() {
-    let pieces = || {
-        vec![
-            ReadSegment::Data(Bytes::from_static(b"ab")),
-            ReadSegment::Zeroes(3),
-            ReadSegment::Data(Bytes::from_static(b"c")),
-        ]
-    };
+    let pieces = || vec![ReadSegment::Data("ab".into()), ReadSegment::Zeroes(3), ReadSegment::Data("c".into())];
     let mut outbox = NbdReplyQueue::default();
 
     outbox.read_simple(1, pieces());

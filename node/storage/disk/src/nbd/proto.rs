@@ -107,23 +107,10 @@ pub(crate) const STRING_BYTES_MAX: usize = 4096;
 /// The error codes of the protocol.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum NbdErrorCode {
-    NotPermitted,
-    Io,
-    Invalid,
-    NoSpace,
-    NotSupported,
-    Shutdown,
-}
-
-impl NbdErrorCode {
-    pub(crate) fn code(self) -> u32 {
-        match self {
-            Self::NotPermitted => 1,
-            Self::Io => 5,
-            Self::Invalid => 22,
-            Self::NoSpace => 28,
-            Self::NotSupported => 95,
-            Self::Shutdown => 108,
-        }
-    }
+    NotPermitted = 1,
+    Io = 5,
+    Invalid = 22,
+    NoSpace = 28,
+    NotSupported = 95,
+    Shutdown = 108,
 }

@@ -1,5 +1,7 @@
 //! Parses and validates requests. Pure.
 
+use bytes::Buf as _;
+
 use super::{
     NbdExport, NbdProtocolError,
     handshake::NbdNegotiatedOptions,
@@ -29,20 +31,12 @@ impl NbdRequestHeader {
     /// # Errors
     /// If it is invalid: then the start of the next one is unknown.
     pub(crate) fn parse(bytes: &[u8; HEADER_BYTES]) -> Result<Self, NbdProtocolError> {
-        let [a, b, c, d, f, g, k, l, rest @ ..] = bytes;
-        if u32::from_be_bytes([*a, *b, *c, *d]) != REQUEST_MAGIC {
+        let mut fields = &bytes[..];
+        if fields.get_u32() != REQUEST_MAGIC {
             return Err(NbdProtocolError::RequestMagic);
         }
-        let (cookie, rest) = rest.split_first_chunk::<8>().ok_or(NbdProtocolError::RequestMagic)?;
-        let (offset, rest) = rest.split_first_chunk::<8>().ok_or(NbdProtocolError::RequestMagic)?;
-        let (length, _) = rest.split_first_chunk::<4>().ok_or(NbdProtocolError::RequestMagic)?;
-        Ok(Self {
-            flags: u16::from_be_bytes([*f, *g]),
-            command: u16::from_be_bytes([*k, *l]),
-            cookie: u64::from_be_bytes(*cookie),
-            offset: u64::from_be_bytes(*offset),
-            bytes: u32::from_be_bytes(*length),
-        })
+        let (flags, command) = (fields.get_u16(), fields.get_u16());
+        Ok(Self { flags, command, cookie: fields.get_u64(), offset: fields.get_u64(), bytes: fields.get_u32() })
     }
 
     /// Number of bytes that follow the header, even if it is refused.
@@ -74,6 +68,7 @@ pub(crate) fn validate(
     export: &NbdExport,
     negotiated: NbdNegotiatedOptions,
 ) -> NbdRequestAction {
+    use NbdErrorCode::{Invalid, NoSpace};
     let allowed = match header.command {
         command::READ => flag::FUA | if negotiated.structured { flag::DF } else { 0 },
         command::WRITE_ZEROES => flag::FUA | flag::NO_HOLE | if export.fast_zeroes { flag::FAST_ZERO } else { 0 },
@@ -84,58 +79,43 @@ pub(crate) fn validate(
         _ => flag::FUA,
     };
     if header.flags & !allowed != 0 {
-        return NbdRequestAction::Refuse(NbdErrorCode::Invalid, "the request has an invalid flag");
+        return NbdRequestAction::Refuse(Invalid, "the request has an invalid flag");
     }
     let NbdRequestHeader { offset, bytes, .. } = *header;
     let durable = header.has(flag::FUA);
     let wide = u64::from(bytes);
-    match header.command {
-        command::READ => match check_transfer(header, export, NbdErrorCode::Invalid) {
-            Ok(()) => NbdRequestAction::Execute {
-                operation: DiskOp::Read { offset, bytes },
-                unfragmented: header.has(flag::DF),
-            },
-            Err((error, reason)) => NbdRequestAction::Refuse(error, reason),
-        },
-        command::WRITE => match check_writable(header, export, NbdErrorCode::NoSpace).and_then(|()| check_size(header))
-        {
-            Ok(()) => NbdRequestAction::Write { offset, bytes, durable },
-            Err((error, reason)) => NbdRequestAction::Refuse(error, reason),
-        },
-        command::WRITE_ZEROES => match check_writable(header, export, NbdErrorCode::NoSpace) {
-            Ok(()) => {
-                let (may_punch, fast_only) = (!header.has(flag::NO_HOLE), header.has(flag::FAST_ZERO));
-                plain(DiskOp::WriteZeroes { offset, bytes: wide, may_punch, fast_only, durable })
-            }
-            Err((error, reason)) => NbdRequestAction::Refuse(error, reason),
-        },
-        command::TRIM => match check_writable(header, export, NbdErrorCode::Invalid) {
-            Ok(()) => plain(DiskOp::Trim { offset, bytes: wide, durable }),
-            Err((error, reason)) => NbdRequestAction::Refuse(error, reason),
-        },
-        command::FLUSH if offset == 0 && bytes == 0 => plain(DiskOp::Flush),
-        command::FLUSH => NbdRequestAction::Refuse(NbdErrorCode::Invalid, "a flush must have zero offset and length"),
-        command::BLOCK_STATUS if negotiated.allocation => match check_bounds(header, export, NbdErrorCode::Invalid) {
-            Ok(()) => {
-                let extents_max = if header.has(flag::REQ_ONE) { 1 } else { EXTENTS_MAX };
-                plain(DiskOp::BlockStatus { offset, bytes: wide, extents_max })
-            }
-            Err((error, reason)) => NbdRequestAction::Refuse(error, reason),
-        },
-        command::BLOCK_STATUS => NbdRequestAction::Refuse(NbdErrorCode::Invalid, "no metadata context was negotiated"),
-        _ => NbdRequestAction::Refuse(NbdErrorCode::Invalid, "unknown request"),
-    }
+    let checked = match header.command {
+        command::READ => {
+            let operation = DiskOp::Read { offset, bytes };
+            let checked = check_size(header).and(check_bounds(header, export, Invalid));
+            checked.map(|()| NbdRequestAction::Execute { operation, unfragmented: header.has(flag::DF) })
+        }
+        command::WRITE => check_writable(header, export, NoSpace)
+            .and(check_size(header))
+            .map(|()| NbdRequestAction::Write { offset, bytes, durable }),
+        command::WRITE_ZEROES => check_writable(header, export, NoSpace).map(|()| {
+            let (may_punch, fast_only) = (!header.has(flag::NO_HOLE), header.has(flag::FAST_ZERO));
+            plain(DiskOp::WriteZeroes { offset, bytes: wide, may_punch, fast_only, durable })
+        }),
+        command::TRIM => {
+            check_writable(header, export, Invalid).map(|()| plain(DiskOp::Trim { offset, bytes: wide, durable }))
+        }
+        command::FLUSH if offset == 0 && bytes == 0 => Ok(plain(DiskOp::Flush)),
+        command::FLUSH => Err((Invalid, "a flush must have zero offset and length")),
+        command::BLOCK_STATUS if negotiated.allocation => check_bounds(header, export, Invalid).map(|()| {
+            let extents_max = if header.has(flag::REQ_ONE) { 1 } else { EXTENTS_MAX };
+            plain(DiskOp::BlockStatus { offset, bytes: wide, extents_max })
+        }),
+        command::BLOCK_STATUS => Err((Invalid, "no metadata context was negotiated")),
+        _ => Err((Invalid, "unknown request")),
+    };
+    checked.unwrap_or_else(|(error, reason)| NbdRequestAction::Refuse(error, reason))
 }
 
 type CheckResult = Result<(), (NbdErrorCode, &'static str)>;
 
 fn plain(operation: DiskOp) -> NbdRequestAction {
     NbdRequestAction::Execute { operation, unfragmented: false }
-}
-
-fn check_transfer(header: &NbdRequestHeader, export: &NbdExport, outside: NbdErrorCode) -> CheckResult {
-    check_size(header)?;
-    check_bounds(header, export, outside)
 }
 
 fn check_size(header: &NbdRequestHeader) -> CheckResult {

@@ -12,20 +12,14 @@ fn header(command: u16, flags: u16, offset: u64, bytes: u32) -> NbdRequestHeader
 }
 
 fn refusal(action: &NbdRequestAction) -> Option<NbdErrorCode> {
-    match action {
-        NbdRequestAction::Refuse(error, _) => Some(*error),
-        NbdRequestAction::Execute { .. } | NbdRequestAction::Write { .. } | NbdRequestAction::Disconnect => None,
-    }
+    if let NbdRequestAction::Refuse(error, _) = action { Some(*error) } else { None }
 }
 
 #[test]
 fn a_header_is_read_field_by_field() {
     let bytes = [0x25, 0x60, 0x95, 0x13, 0, 1, 0, 6, 1, 2, 3, 4, 5, 6, 7, 8, 0, 0, 0, 0, 0, 0, 16, 0, 0, 0, 2, 0];
-    let parsed = NbdRequestHeader::parse(&bytes).unwrap();
-    assert_eq!(
-        parsed,
-        NbdRequestHeader { flags: 1, command: 6, cookie: 0x0102_0304_0506_0708, offset: 4096, bytes: 512 }
-    );
+    let expected = NbdRequestHeader { flags: 1, command: 6, cookie: 0x0102_0304_0506_0708, offset: 4096, bytes: 512 };
+    assert_eq!(NbdRequestHeader::parse(&bytes), Ok(expected));
 
     let mut bad = bytes;
     bad[3] = 0x14;
@@ -42,17 +36,11 @@ fn valid_requests_are_accepted() {
     assert_accepted(validate(&header(command::BLOCK_STATUS, flag::REQ_ONE, 0, 64 << 20), &export(), ALL));
     let zeroes = flag::NO_HOLE | flag::FAST_ZERO | flag::FUA;
     let action = validate(&header(command::WRITE_ZEROES, zeroes, 0, 64 << 20), &export(), ALL);
-    let NbdRequestAction::Execute {
-        operation: DiskOp::WriteZeroes { bytes, may_punch, fast_only, durable, .. }, ..
-    } = action
-    else {
-        panic!("{action:?}")
-    };
+    let NbdRequestAction::Execute { operation, .. } = action else { panic!("{action:?}") };
+    let DiskOp::WriteZeroes { bytes, may_punch, fast_only, durable, .. } = operation else { panic!("{operation:?}") };
     assert_eq!((bytes, may_punch, fast_only, durable), (64 << 20, false, true, true));
-    assert!(matches!(
-        validate(&header(command::DISCONNECT, 0xffff, 9, 9), &export(), ALL),
-        NbdRequestAction::Disconnect
-    ));
+    let action = validate(&header(command::DISCONNECT, 0xffff, 9, 9), &export(), ALL);
+    assert!(matches!(action, NbdRequestAction::Disconnect));
 }
 
 #[test]

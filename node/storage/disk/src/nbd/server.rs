@@ -71,12 +71,8 @@ pub async fn serve<D: Disk + ?Sized>(
     options: &NbdServeOptions,
     stop: &CancellationToken,
 ) -> NbdExit {
-    let export = NbdExport {
-        name: options.name.clone(),
-        size: disk.size(),
-        read_only: options.read_only,
-        fast_zeroes: disk.fast_zeroes(),
-    };
+    let NbdServeOptions { name, read_only } = options.clone();
+    let export = NbdExport { name, size: disk.size(), read_only, fast_zeroes: disk.fast_zeroes() };
     let mut connection = NbdServerConnection::new(stream, disk, export);
     let mut stopped = pin!(stop.cancelled());
     poll_fn(|cx| {
@@ -158,9 +154,8 @@ impl<'a, D: Disk + ?Sized> NbdServerConnection<'a, D> {
 
     /// Reads once, and passes requests to the disk. `true` if there were any.
     fn read_requests(&mut self, cx: &mut Context<'_>) -> bool {
-        let mut progress = false;
         // Requests that waited in the inbox because of the limits come first.
-        progress |= self.decode();
+        let progress = self.decode();
         if self.end.is_some() || !self.has_capacity() {
             return progress;
         }
@@ -248,7 +243,7 @@ impl<'a, D: Disk + ?Sized> NbdServerConnection<'a, D> {
                 self.outbox.push_ok(cookie);
             }
             Ok(DiskOpOutput::Read(pieces)) => {
-                let bytes: u64 = pieces.iter().map(|piece| u64::from(piece.bytes())).sum();
+                let bytes = ReadSegment::total_bytes(&pieces);
                 assert_eq!(bytes, u64::from(request.bytes), "a read returns the requested length");
                 if structured {
                     self.outbox.read_chunks(cookie, request.offset, request.unfragmented, pieces);

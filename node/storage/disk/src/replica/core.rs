@@ -27,7 +27,7 @@ use crate::{
     disk::{BLOCK_BYTES, DataOrHoleExtent, DiskError, DiskOp, DiskOpOutput, IoCompletion, IoTag, ReadSegment},
     engine::{FileOp, IoJob, IoJobId, IoJobResult},
     replica::sync_batch::{FsyncBatcher, FsyncCoverage},
-    zero_detection,
+    zero_detection::{self, ZeroOrDataRun},
 };
 
 /// Minimum length of zeros that replace data by a hole, in bytes, if the same write has other data: a shorter hole
@@ -197,13 +197,7 @@ impl ReplicaIoStateMachine {
 
     /// Writes data that contains zeros: holes stay holes, long runs of zeros become holes, and the rest is written in
     /// as few parts as possible.
-    fn write_mixed(
-        &mut self,
-        request: usize,
-        offset: u64,
-        data: &Bytes,
-        runs: impl Iterator<Item = zero_detection::ZeroOrDataRun>,
-    ) {
+    fn write_mixed(&mut self, request: usize, offset: u64, data: &Bytes, runs: impl Iterator<Item = ZeroOrDataRun>) {
         let at = |index: usize| offset + index as u64;
         let mut unwritten = 0..0;
         for run in runs {
@@ -275,22 +269,16 @@ impl ReplicaIoStateMachine {
             PendingIoJob::Read { .. } | PendingIoJob::Punch { .. } | PendingIoJob::Sync => false,
         });
         self.punching += 1;
-        self.push_job(
-            request,
-            PendingIoJob::Punch { request, offset, bytes, overwritten },
-            FileOp::Punch { offset, bytes },
-        );
+        let job = PendingIoJob::Punch { request, offset, bytes, overwritten };
+        self.push_job(request, job, FileOp::Punch { offset, bytes });
     }
 
     /// Writes zeros and keeps the space reserved: by the file system, or as data.
     fn zero(&mut self, request: usize, offset: u64, bytes: u64, fast_only: bool) {
         if self.zero_range {
             self.will_write(offset, bytes);
-            self.push_job(
-                request,
-                PendingIoJob::Zero { request, offset, bytes, fast_only },
-                FileOp::Zero { offset, bytes },
-            );
+            let job = PendingIoJob::Zero { request, offset, bytes, fast_only };
+            self.push_job(request, job, FileOp::Zero { offset, bytes });
         } else if fast_only {
             self.requests[request].error = Some(DiskError::NotFast);
         } else {

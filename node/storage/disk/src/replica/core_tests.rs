@@ -10,7 +10,7 @@ const BLOCK: u64 = BLOCK_BYTES as u64;
 const BLOCKS: usize = 24;
 const SIZE: u64 = BLOCKS as u64 * BLOCK;
 
-/// Storage in which each block holds one number. What is written lies in a cache until it is synced.
+/// Storage in which each block holds one number. Writes stay in a cache until they are synced.
 struct SimPageCacheStorage {
     cache: Vec<u8>,
     stable: Vec<u8>,
@@ -27,7 +27,7 @@ struct ReplicaIoHarness {
     sync: Option<IoJobId>,
     next: u64,
     /// Unanswered requests, by tag.
-    pending: Vec<(IoTag, TrackedTestIoRequest)>,
+    pending: Vec<(IoTag, TrackedRequest)>,
     /// Per block: what it must hold in every read, if that is certain.
     acked: Vec<Option<u8>>,
     /// Per block: what it must hold after a power failure, if that is certain.
@@ -37,32 +37,21 @@ struct ReplicaIoHarness {
 }
 
 #[derive(Debug, Clone)]
-enum TrackedTestIoRequest {
-    Write {
-        blocks: Range<usize>,
-        value: u8,
-        durable: bool,
-    },
+enum TrackedRequest {
+    /// Fills the blocks with `value`.
+    Write { blocks: Range<usize>, value: u8, durable: bool },
     /// A copy of `acked` and `writes` from the time of the request.
-    Flush {
-        acked: Vec<Option<u8>>,
-        writes: Vec<u32>,
-    },
-    Read {
-        blocks: Range<usize>,
-    },
+    Flush { acked: Vec<Option<u8>>, writes: Vec<u32> },
+    /// Checked against `acked`.
+    Read { blocks: Range<usize> },
 }
 
 impl ReplicaIoHarness {
     fn new() -> Self {
+        let zeros = vec![0; BLOCKS];
         Self {
             core: ReplicaIoStateMachine::new(AllocationMap::new(SIZE), SIZE, BufferPool::default()),
-            storage: SimPageCacheStorage {
-                cache: vec![0; BLOCKS],
-                stable: vec![0; BLOCKS],
-                syncing: None,
-                sync_fails: false,
-            },
+            storage: SimPageCacheStorage { cache: zeros.clone(), stable: zeros, syncing: None, sync_fails: false },
             in_flight: Vec::new(),
             sync: None,
             next: 0,
@@ -76,14 +65,14 @@ impl ReplicaIoHarness {
 
     fn busy(&self, blocks: &Range<usize>) -> bool {
         self.pending.iter().any(|(_, request)| match request {
-            TrackedTestIoRequest::Write { blocks: other, .. } | TrackedTestIoRequest::Read { blocks: other } => {
+            TrackedRequest::Write { blocks: other, .. } | TrackedRequest::Read { blocks: other } => {
                 other.start < blocks.end && blocks.start < other.end
             }
-            TrackedTestIoRequest::Flush { .. } => false,
+            TrackedRequest::Flush { .. } => false,
         })
     }
 
-    fn submit(&mut self, request: TrackedTestIoRequest, operation: DiskOp) {
+    fn submit(&mut self, request: TrackedRequest, operation: DiskOp) {
         let tag = IoTag(self.next);
         self.next += 1;
         self.pending.push((tag, request));
@@ -112,20 +101,17 @@ impl ReplicaIoHarness {
             self.persisted[block] = None;
             self.writes[block] += 1;
         }
-        self.submit(TrackedTestIoRequest::Write { blocks, value, durable }, operation);
+        self.submit(TrackedRequest::Write { blocks, value, durable }, operation);
     }
 
     fn flush(&mut self) {
-        self.submit(
-            TrackedTestIoRequest::Flush { acked: self.acked.clone(), writes: self.writes.clone() },
-            DiskOp::Flush,
-        );
+        self.submit(TrackedRequest::Flush { acked: self.acked.clone(), writes: self.writes.clone() }, DiskOp::Flush);
     }
 
     fn read(&mut self, blocks: Range<usize>) {
         if !blocks.is_empty() && !self.busy(&blocks) {
             let (offset, bytes) = (blocks.start as u64 * BLOCK, u32::try_from(blocks.len()).unwrap() * BLOCK_BYTES);
-            self.submit(TrackedTestIoRequest::Read { blocks }, DiskOp::Read { offset, bytes });
+            self.submit(TrackedRequest::Read { blocks }, DiskOp::Read { offset, bytes });
         }
     }
 
@@ -177,7 +163,7 @@ impl ReplicaIoHarness {
                 continue;
             };
             match request {
-                TrackedTestIoRequest::Write { blocks, value, durable } => {
+                TrackedRequest::Write { blocks, value, durable } => {
                     for block in blocks {
                         self.acked[block] = Some(value);
                         if durable {
@@ -185,7 +171,7 @@ impl ReplicaIoHarness {
                         }
                     }
                 }
-                TrackedTestIoRequest::Flush { acked, writes } => {
+                TrackedRequest::Flush { acked, writes } => {
                     for (block, acked) in acked.into_iter().enumerate() {
                         // Unless it was written again since, in which case either is right.
                         if acked.is_some() && self.writes[block] == writes[block] {
@@ -193,15 +179,9 @@ impl ReplicaIoHarness {
                         }
                     }
                 }
-                TrackedTestIoRequest::Read { blocks } => {
+                TrackedRequest::Read { blocks } => {
                     let DiskOpOutput::Read(pieces) = outcome else { panic!("a read returns data") };
-                    let mut bytes = Vec::new();
-                    for piece in pieces {
-                        match piece {
-                            ReadSegment::Data(data) => bytes.extend_from_slice(&data),
-                            ReadSegment::Zeroes(count) => bytes.resize(bytes.len() + count as usize, 0),
-                        }
-                    }
+                    let bytes = ReadSegment::concat(&pieces);
                     for (block, chunk) in blocks.zip(bytes.chunks(BLOCK_BYTES as usize)) {
                         if let Some(acked) = self.acked[block] {
                             assert!(chunk.iter().all(|byte| *byte == acked), "block {block} is not {acked}");
@@ -238,18 +218,15 @@ impl ReplicaIoHarness {
 }
 
 impl SimPageCacheStorage {
-    fn perform(&mut self, job: IoJob) -> IoJobResult {
-        let IoJob { id, op } = job;
+    fn perform(&mut self, mut job: IoJob) -> IoJobResult {
         let block = |offset: u64| usize::try_from(offset / BLOCK).unwrap();
-        let mut buffer = None;
-        match op {
-            FileOp::Read { offset, buffer: mut into } => {
-                for (index, chunk) in into.chunks_mut(BLOCK_BYTES as usize).enumerate() {
+        match job.op {
+            FileOp::Read { offset, ref mut buffer } => {
+                for (index, chunk) in buffer.chunks_mut(BLOCK_BYTES as usize).enumerate() {
                     chunk.fill(self.cache[block(offset) + index]);
                 }
-                buffer = Some(into);
             }
-            FileOp::Write { offset, data } => {
+            FileOp::Write { offset, ref data } => {
                 for (index, chunk) in data.chunks(BLOCK_BYTES as usize).enumerate() {
                     self.cache[block(offset) + index] = chunk[0];
                 }
@@ -259,7 +236,7 @@ impl SimPageCacheStorage {
             }
             FileOp::Sync => unreachable!("ended elsewhere"),
         }
-        IoJobResult { id, result: Ok(()), buffer }
+        job.finish(Ok(()))
     }
 }
 
@@ -303,18 +280,18 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(400))]
 
     #[test]
-    fn durable_writes_survive_power_loss_at_any_time(moves in any_actions()) {
-        let mut world = ReplicaIoHarness::new();
-        play(&mut world, &moves, |world| {
-            assert_eq!(world.lost_blocks(), [], "a power failure now would lose durable writes");
-            world.check_holes();
+    fn durable_writes_survive_power_loss_at_any_time(actions in any_actions()) {
+        let mut harness = ReplicaIoHarness::new();
+        play(&mut harness, &actions, |harness| {
+            assert_eq!(harness.lost_blocks(), [], "a power failure now would lose durable writes");
+            harness.check_holes();
         });
-        world.drain();
-        assert_eq!((world.errors, world.lost_blocks()), (0, vec![]));
+        harness.drain();
+        assert_eq!((harness.errors, harness.lost_blocks()), (0, vec![]));
         for block in 0..BLOCKS {
-            world.read(block..block + 1);
+            harness.read(block..block + 1);
         }
-        world.drain();
+        harness.drain();
     }
 }
 
@@ -413,8 +390,7 @@ fn zeros_over_a_hole_are_no_work_and_stay_a_hole() {
     // Data with zeros in it: the zeros are left out.
     let data = [vec![1; 4096], vec![0; 8192], vec![2; 4096]].concat();
     harness.core.submit(IoTag(1), DiskOp::Write { offset: 0, data: data.into(), durable: false });
-    let written: Vec<_> = harness.core.todo.iter().map(|job| format!("{:?}", job.op).len()).collect();
-    assert_eq!(written.len(), 2);
+    assert_eq!(harness.core.todo.len(), 2);
     assert_eq!(harness.core.map.run(BLOCK, SIZE), (2 * BLOCK, false));
 }
 
@@ -427,11 +403,11 @@ fn without_zero_range_zeros_are_written_or_rejected() {
     let job = harness.core.todo.pop_front().unwrap();
     assert!(matches!(job.op, FileOp::Zero { .. }));
 
-    harness.core.on_job_done(IoJobResult { id: job.id, result: Err(Errno::OPNOTSUPP), buffer: None });
+    harness.core.on_job_done(job.finish(Err(Errno::OPNOTSUPP)));
 
     let job = harness.core.todo.pop_front().unwrap();
     assert!(matches!(&job.op, FileOp::Write { data, .. } if data.len() as u64 == SIZE));
-    harness.core.on_job_done(IoJobResult { id: job.id, result: Ok(()), buffer: None });
+    harness.core.on_job_done(job.finish(Ok(())));
     assert!(matches!(harness.core.done.pop(), Some(IoCompletion { result: Ok(DiskOpOutput::Done), .. })));
 
     harness.core.submit(IoTag(2), zeroes(true));
@@ -443,7 +419,7 @@ fn full_pool_does_not_fail_the_replica() {
     let mut harness = ReplicaIoHarness::new();
     harness.core.submit(IoTag(1), DiskOp::Write { offset: 0, data: vec![1; 4096].into(), durable: true });
     let job = harness.core.todo.pop_front().unwrap();
-    harness.core.on_job_done(IoJobResult { id: job.id, result: Err(Errno::NOSPC), buffer: None });
+    harness.core.on_job_done(job.finish(Err(Errno::NOSPC)));
     assert!(matches!(harness.core.done.pop(), Some(IoCompletion { result: Err(DiskError::NoSpace { .. }), .. })));
     harness.core.sync();
     assert!(harness.core.todo.is_empty(), "nothing to make durable");

@@ -19,7 +19,6 @@ pub enum PoolDirectoryError {
         /// The path.
         path: PathBuf,
         /// The error from the kernel.
-        #[source]
         source: Errno,
     },
     /// The file system does not support holes, so volumes could not stay sparse.
@@ -36,7 +35,6 @@ pub enum PoolDirectoryError {
         /// The step that failed.
         what: &'static str,
         /// The error from the kernel.
-        #[source]
         source: Errno,
     },
 }
@@ -94,7 +92,6 @@ pub enum ReplicaCreateError {
         /// The step that failed.
         what: &'static str,
         /// The error from the kernel.
-        #[source]
         source: Errno,
     },
 }
@@ -160,7 +157,6 @@ pub enum ReplicaOpenError {
         /// The step that failed.
         what: &'static str,
         /// The error from the kernel.
-        #[source]
         source: io::Error,
     },
 }
@@ -214,7 +210,6 @@ pub enum ReplicaDeleteError {
         /// The name.
         name: String,
         /// The error from the kernel.
-        #[source]
         source: io::Error,
     },
 }

@@ -111,12 +111,11 @@ impl Replica {
     }
 
     /// Performs a job if that needs no waiting; otherwise returns it.
-    fn try_nowait(&mut self, job: IoJob) -> Result<IoJobResult, IoJob> {
+    fn try_nowait(&mut self, mut job: IoJob) -> Result<IoJobResult, IoJob> {
         if self.engine.is_active() {
             return Err(job);
         }
-        let IoJob { id, mut op } = job;
-        let (tried, supported) = match &mut op {
+        let (tried, supported) = match &mut job.op {
             FileOp::Read { offset, buffer } if self.nowait_reads && buffer.len() <= NOWAIT_BYTES_MAX => {
                 (read_nowait(&self.file.data, *offset, buffer), &mut self.nowait_reads)
             }
@@ -124,18 +123,15 @@ impl Replica {
                 (write_nowait(&self.file.data, *offset, data), &mut self.nowait_writes)
             }
             FileOp::Read { .. } | FileOp::Write { .. } | FileOp::Punch { .. } | FileOp::Zero { .. } | FileOp::Sync => {
-                return Err(IoJob { id, op });
+                return Err(job);
             }
         };
         match tried {
-            NowaitIoResult::Done => {
-                let buffer = if let FileOp::Read { buffer, .. } = op { Some(buffer) } else { None };
-                return Ok(IoJobResult { id, result: Ok(()), buffer });
-            }
+            NowaitIoResult::Done => return Ok(job.finish(Ok(()))),
             NowaitIoResult::Unsupported => *supported = false,
             NowaitIoResult::WouldBlock => {}
         }
-        Err(IoJob { id, op })
+        Err(job)
     }
 
     /// Marks this replica as failed, once, so that the failure survives a reopen.
@@ -231,10 +227,9 @@ mod tests {
         }
 
         fn poll(&mut self, _: &mut Context<'_>, finished: &mut Vec<IoJobResult>) -> Poll<()> {
-            for IoJob { id, op } in self.0.drain(..) {
-                let result = if matches!(op, FileOp::Sync) { Err(Errno::IO) } else { Ok(()) };
-                let buffer = if let FileOp::Read { buffer, .. } = op { Some(buffer) } else { None };
-                finished.push(IoJobResult { id, result, buffer });
+            for job in self.0.drain(..) {
+                let result = if matches!(job.op, FileOp::Sync) { Err(Errno::IO) } else { Ok(()) };
+                finished.push(job.finish(result));
             }
             if finished.is_empty() { Poll::Pending } else { Poll::Ready(()) }
         }

@@ -125,13 +125,8 @@ impl Pool {
     pub fn open(path: &Path) -> Result<Self, PoolDirectoryError> {
         let directory = open(path, OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty())
             .map_err(|source| PoolDirectoryError::NoDirectory { path: path.to_owned(), source })?;
-        let mut pool = Self {
-            path: path.into(),
-            directory: Arc::new(directory),
-            file_max: VOLUME_BYTES_MAX,
-            reflinks: false,
-            faults: Arc::default(),
-        };
+        let (directory, faults) = (Arc::new(directory), Arc::default());
+        let mut pool = Self { path: path.into(), directory, file_max: VOLUME_BYTES_MAX, reflinks: false, faults };
         if let Some(probe) = pool.probe()? {
             pool.check_holes(&probe)?;
             pool.file_max = file_max(&probe);
@@ -169,7 +164,7 @@ impl Pool {
     /// # Errors
     /// If the directory cannot be read. Entries that are not replicas are omitted.
     pub fn list(&self) -> Result<Vec<ReplicaFileInfo>, PoolDirectoryError> {
-        let mut found: Vec<ReplicaFileInfo> = self.names()?.iter().filter_map(|name| self.inspect(name)).collect();
+        let mut found: Vec<ReplicaFileInfo> = self.names()?.iter().filter_map(|name| self.find(name)).collect();
         found.sort_unstable_by(|a, b| a.name.cmp(&b.name));
         Ok(found)
     }
@@ -177,7 +172,16 @@ impl Pool {
     /// The replica of this name, if it exists and can be inspected.
     #[must_use]
     pub fn find(&self, name: &str) -> Option<ReplicaFileInfo> {
-        self.inspect(name)
+        let location = ReplicaLocation { pool: self.clone(), name: name.into() };
+        let directory = location.open_directory().ok()?;
+        let (_, stat) = location.open_data(&directory).ok()?;
+        Some(ReplicaFileInfo {
+            name: name.to_owned(),
+            size: u64::try_from(stat.st_size).ok()?,
+            // `st_blocks` is in units of 512 bytes on every file system.
+            allocated: u64::try_from(stat.st_blocks).ok()? * 512,
+            failed: failure_reason(&directory),
+        })
     }
 
     /// Removes leftovers of replicas that were being created or removed during a crash. Returns their number. Must not
@@ -187,11 +191,8 @@ impl Pool {
     /// If something cannot be removed.
     pub fn sweep(&self) -> Result<usize, PoolDirectoryError> {
         let _guard = self.lock_exclusive().map_err(self.io_error("locking"))?;
-        let left: Vec<_> = self
-            .names()?
-            .into_iter()
-            .filter(|name| name.starts_with(CREATING_PREFIX) || name.starts_with(DELETING_PREFIX))
-            .collect();
+        let mut left = self.names()?;
+        left.retain(|name| name.starts_with(CREATING_PREFIX) || name.starts_with(DELETING_PREFIX));
         for name in &left {
             remove(&self.directory, name).map_err(self.io_error("removing crash leftovers"))?;
         }
@@ -247,11 +248,8 @@ impl Pool {
         sidecars: &[(&str, &[u8])],
         is_wanted: &dyn Fn() -> bool,
     ) -> Result<(), ReplicaCreateError> {
-        point.complete(is_wanted).map_err(self.create_error(
-            name,
-            size,
-            "cloning its source, which needs XFS or btrfs,",
-        ))?;
+        let failed = self.create_error(name, size, "cloning its source, which needs XFS or btrfs,");
+        point.complete(is_wanted).map_err(failed)?;
         self.create_by_steps(name, (Some(point), size), sidecars, |_| {})
     }
 
@@ -367,9 +365,8 @@ impl Pool {
         let location = ReplicaLocation { pool: self.clone(), name: name.into() };
         let directory = location.open_directory()?;
         if let Some(reason) = failure_reason(&directory) {
-            return Err(
-                ReplicaOpenError::Failed { pool: self.path.to_path_buf(), name: name.to_owned(), reason }.into()
-            );
+            let (pool, name) = location.names();
+            return Err(ReplicaOpenError::Failed { pool, name, reason }.into());
         }
         let (data, stat) = location.open_data(&directory)?;
         let from = u64::try_from(stat.st_size).unwrap_or_default();
@@ -427,19 +424,6 @@ impl Pool {
             }
         }
         Ok(names)
-    }
-
-    fn inspect(&self, name: &str) -> Option<ReplicaFileInfo> {
-        let location = ReplicaLocation { pool: self.clone(), name: name.into() };
-        let directory = location.open_directory().ok()?;
-        let (_, stat) = location.open_data(&directory).ok()?;
-        Some(ReplicaFileInfo {
-            name: name.to_owned(),
-            size: u64::try_from(stat.st_size).ok()?,
-            // `st_blocks` is in units of 512 bytes on every file system.
-            allocated: u64::try_from(stat.st_blocks).ok()? * 512,
-            failed: failure_reason(&directory),
-        })
     }
 
     /// An anonymous file for probing the file system; `None` if there is no space for one.

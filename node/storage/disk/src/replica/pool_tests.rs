@@ -17,6 +17,12 @@ const STEPS: [ReplicaCreateStep; 7] = [
 ];
 const SIDECARS: &[(&str, &[u8])] = &[("log", b"what belongs to it")];
 
+fn empty_pool() -> (tempfile::TempDir, Pool) {
+    let directory = tempfile::tempdir().unwrap();
+    let pool = Pool::open(directory.path()).unwrap();
+    (directory, pool)
+}
+
 /// Creates a replica, and simulates a crash after `last`.
 fn crash_after(pool: &Pool, last: ReplicaCreateStep) {
     let crashed = catch_unwind(AssertUnwindSafe(|| {
@@ -36,8 +42,7 @@ fn names(pool: &Pool) -> Vec<String> {
 #[test]
 fn replica_creation_is_crash_atomic() {
     for last in STEPS {
-        let directory = tempfile::tempdir().unwrap();
-        let pool = Pool::open(directory.path()).unwrap();
+        let (directory, pool) = empty_pool();
         crash_after(&pool, last);
 
         let there = names(&pool);
@@ -54,8 +59,7 @@ fn replica_creation_is_crash_atomic() {
 /// Negative control: a replica that is renamed too early is listed although incomplete.
 #[test]
 fn early_rename_exposes_a_partial_replica() {
-    let directory = tempfile::tempdir().unwrap();
-    let pool = Pool::open(directory.path()).unwrap();
+    let (directory, pool) = empty_pool();
     crash_after(&pool, ReplicaCreateStep::FileSynced);
     fs::rename(directory.path().join(format!("{CREATING_PREFIX}v")), directory.path().join("v")).unwrap();
 
@@ -66,8 +70,7 @@ fn early_rename_exposes_a_partial_replica() {
 #[test]
 fn name_is_reusable_after_crashed_creation() {
     for last in STEPS.into_iter().filter(|step| *step != ReplicaCreateStep::Named) {
-        let directory = tempfile::tempdir().unwrap();
-        let pool = Pool::open(directory.path()).unwrap();
+        let (directory, pool) = empty_pool();
         crash_after(&pool, last);
 
         pool.create("v", 2 * SIZE).unwrap();
@@ -79,8 +82,7 @@ fn name_is_reusable_after_crashed_creation() {
 
 #[test]
 fn rename_happens_after_all_syncs() {
-    let directory = tempfile::tempdir().unwrap();
-    let pool = Pool::open(directory.path()).unwrap();
+    let (directory, pool) = empty_pool();
     let mut steps = Vec::new();
     pool.create_by_steps("v", (None, SIZE), SIDECARS, |step| {
         assert_eq!(directory.path().join("v").exists(), step == ReplicaCreateStep::Named);
@@ -92,8 +94,7 @@ fn rename_happens_after_all_syncs() {
 
 #[test]
 fn partly_deleted_replica_is_cleaned_up() {
-    let directory = tempfile::tempdir().unwrap();
-    let pool = Pool::open(directory.path()).unwrap();
+    let (directory, pool) = empty_pool();
     pool.create("v", SIZE).unwrap();
     fs::rename(directory.path().join("v"), directory.path().join(".gone.v")).unwrap();
 

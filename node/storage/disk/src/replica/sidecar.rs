@@ -80,18 +80,13 @@ impl SidecarFiles {
         }
         let created = write_new(&self.file.lock, &unfinished, bytes)
             .and_then(|file| Ok(renameat(&self.file.lock, &unfinished, &self.file.lock, name).map(|()| file)?));
-        match created {
-            Ok(file) => {
-                // Not as an error of the kernel, because something has changed.
-                fsync(&self.file.lock).map_err(|errno| io::Error::other(io::Error::from(errno)))?;
-                Ok(file)
-            }
-            Err(error) => {
-                // It takes space; otherwise the next attempt removes it.
-                let _ = unlinkat(&self.file.lock, &unfinished, AtFlags::empty());
-                Err(error)
-            }
-        }
+        let file = created.inspect_err(|_| {
+            // It takes space; otherwise the next attempt removes it.
+            let _ = unlinkat(&self.file.lock, &unfinished, AtFlags::empty());
+        })?;
+        // Not as an error of the kernel, because something has changed.
+        fsync(&self.file.lock).map_err(|errno| io::Error::other(io::Error::from(errno)))?;
+        Ok(file)
     }
 
     /// Removes the file `name` durably.

@@ -109,9 +109,7 @@ async fn digest<D: Disk + ?Sized>(
                 }
                 digester
             });
-            digester = added
-                .await
-                .map_err(|error| ImageConvertError::Io { what: "computing the digest", source: error.into() })?;
+            digester = added.await.map_err(ImageConvertError::io("computing the digest"))?;
         }
         at += CHUNK;
         progress.send_modify(|now| now.read_bytes = at.min(size));

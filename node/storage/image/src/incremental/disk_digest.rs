@@ -1,7 +1,7 @@
 //! Reads a disk sequentially, skipping holes, and computes the digest of its content.
 
 use aws_lc_rs::digest::{Context, SHA256};
-use pollux_disk::{Disk, DiskOp, DiskOpOutput, ReadSegment, perform};
+use pollux_disk::{Disk, ReadSegment};
 
 use super::metadata::Digest;
 use crate::{convert::ImageConvertError, qcow2::CLUSTER};
@@ -13,12 +13,10 @@ pub(super) const CHUNK: u64 = 4 << 20;
 const CLUSTER_LENGTH: usize = 1 << crate::qcow2::CLUSTER_BITS;
 const ZEROS: &[u8] = &[0; CLUSTER_LENGTH];
 
+type SparseReadResult = Result<Option<Vec<u8>>, ImageConvertError>;
+
 /// The [`CHUNK`] bytes from `at` on, with zeros beyond the end at `size`; `None` if there is no data.
-pub(super) async fn read_chunk<D: Disk + ?Sized>(
-    disk: &mut D,
-    size: u64,
-    at: u64,
-) -> Result<Option<Vec<u8>>, ImageConvertError> {
+pub(super) async fn read_chunk<D: Disk + ?Sized>(disk: &mut D, size: u64, at: u64) -> SparseReadResult {
     let end = (at + CHUNK).min(size);
     if at >= end {
         return Ok(None);
@@ -31,27 +29,9 @@ pub(super) async fn read_chunk<D: Disk + ?Sized>(
 }
 
 /// Reads part of a disk; `None` if there is no data.
-pub(super) async fn read_data<D: Disk + ?Sized>(
-    disk: &mut D,
-    offset: u64,
-    bytes: u64,
-) -> Result<Option<Vec<u8>>, ImageConvertError> {
-    let length = u32::try_from(bytes).unwrap_or(u32::MAX);
-    let DiskOpOutput::Read(pieces) = perform(disk, DiskOp::Read { offset, bytes: length }).await? else {
-        unreachable!("a read returns data")
-    };
-    if pieces.iter().all(|piece| matches!(piece, ReadSegment::Zeroes(_))) {
-        return Ok(None);
-    }
-    let mut content = Vec::with_capacity(length as usize);
-    for piece in pieces {
-        let end = content.len() + piece.bytes() as usize;
-        if let ReadSegment::Data(data) = piece {
-            content.extend_from_slice(&data);
-        }
-        content.resize(end, 0);
-    }
-    Ok(Some(content))
+pub(super) async fn read_data<D: Disk + ?Sized>(disk: &mut D, offset: u64, bytes: u64) -> SparseReadResult {
+    let pieces = pollux_disk::read(disk, offset, u32::try_from(bytes).unwrap_or(u32::MAX)).await?;
+    Ok(pieces.iter().any(|piece| matches!(piece, ReadSegment::Data(_))).then(|| ReadSegment::concat(&pieces)))
 }
 
 /// A cluster of a chunk; a chunk that was not read is zeros.
@@ -83,8 +63,6 @@ impl DiskHasher {
     }
 
     pub(super) fn finish(self) -> Digest {
-        let mut digest = Digest::default();
-        digest.copy_from_slice(self.0.finish().as_ref());
-        digest
+        self.0.finish().as_ref().try_into().expect("SHA-256 has 32 bytes")
     }
 }

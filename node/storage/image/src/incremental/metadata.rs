@@ -103,38 +103,28 @@ impl IncrementalImageHeader {
 mod tests {
     use super::*;
 
-    fn label() -> IncrementalImageHeader {
-        IncrementalImageHeader {
-            size: 10 << 20,
-            since: "data@mon".to_owned(),
-            before: [1; 32],
-            after: [2; 32],
-            l1_offset: 3 * CLUSTER,
-        }
+    fn header() -> IncrementalImageHeader {
+        let since = "data@mon".to_owned();
+        IncrementalImageHeader { size: 10 << 20, since, before: [1; 32], after: [2; 32], l1_offset: 3 * CLUSTER }
     }
 
     #[test]
     fn header_survives_a_round_trip() {
-        let head = label().encode((CLUSTER, 1));
+        let head = header().encode((CLUSTER, 1));
         assert_eq!(head.len() as u64, CLUSTER);
-        assert_eq!(IncrementalImageHeader::read(&head, 4 * CLUSTER), Ok(label()));
-        assert_eq!(
-            IncrementalImageHeader::read(&head, 3 * CLUSTER),
-            Err(ImageRefusal::Truncated { bytes: 3 * CLUSTER }),
-            "it is cut off"
-        );
+        assert_eq!(IncrementalImageHeader::read(&head, 4 * CLUSTER), Ok(header()));
+        let cut_off = IncrementalImageHeader::read(&head, 3 * CLUSTER);
+        assert_eq!(cut_off, Err(ImageRefusal::Truncated { bytes: 3 * CLUSTER }));
         assert_eq!(since(&head).as_deref(), Some("data@mon"));
     }
 
     #[test]
     fn foreign_images_are_rejected() {
-        assert_eq!(
-            IncrementalImageHeader::read(&crate::empty_qcow2::qcow2(10 << 20), 4 * CLUSTER),
-            Err(ImageRefusal::NotIncremental)
-        );
+        let plain = crate::empty_qcow2::qcow2(10 << 20);
+        assert_eq!(IncrementalImageHeader::read(&plain, 4 * CLUSTER), Err(ImageRefusal::NotIncremental));
         assert_eq!(IncrementalImageHeader::read(b"", 0), Err(ImageRefusal::NotIncremental));
         let changed = |at: usize, to: u8| {
-            let mut head = label().encode((CLUSTER, 1));
+            let mut head = header().encode((CLUSTER, 1));
             head[at] = to;
             IncrementalImageHeader::read(&head, 4 * CLUSTER)
         };
@@ -145,7 +135,7 @@ mod tests {
 
     #[test]
     fn no_header_makes_it_panic() {
-        let head = label().encode((CLUSTER, 1));
+        let head = header().encode((CLUSTER, 1));
         for at in 0..200 {
             for byte in [0, 1, 0x7f, 0xff] {
                 let mut head = head.clone();

@@ -83,13 +83,8 @@ impl IncrementalImage {
     }
 
     pub(super) fn clusters(&self) -> Qcow2ClusterReader<'_> {
-        Qcow2ClusterReader {
-            changes: self,
-            disk: FileDisk::new(self.image.clone()),
-            l1_index: 0,
-            l2_index: 0,
-            l2_table: None,
-        }
+        let disk = FileDisk::new(self.image.clone());
+        Qcow2ClusterReader { changes: self, disk, l1_index: 0, l2_index: 0, l2_table: None }
     }
 }
 

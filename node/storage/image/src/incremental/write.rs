@@ -51,8 +51,7 @@ pub async fn export_changes<D: Disk + ?Sized>(
                 let differing = diff_chunk(at, (new_chunk.as_deref(), old_chunk.as_deref()), &mut digests);
                 (digests, differing)
             });
-            let (back, differing) =
-                task.await.map_err(|error| ImageConvertError::Io { what: "comparing", source: error.into() })?;
+            let (back, differing) = task.await.map_err(ImageConvertError::io("comparing"))?;
             digests = back;
             for (offset, content) in differing.into_iter().filter(|(offset, _)| *offset < size) {
                 progress.send_modify(|now| now.written_bytes += content.as_ref().map_or(0, |data| data.len() as u64));
@@ -67,8 +66,7 @@ pub async fn export_changes<D: Disk + ?Sized>(
     let written_bytes = progress.borrow().written_bytes;
 
     progress.send_modify(|now| (now.comparing, now.read_bytes) = (true, 0));
-    let bytes =
-        file.metadata().map_err(|source| ImageConvertError::Io { what: "querying the file size", source })?.len();
+    let bytes = file.metadata().map_err(ImageConvertError::io("querying the file size"))?.len();
     let written =
         IncrementalImage::from_slice(FileSlice { file, start: 0, bytes }).map_err(|_| ImageConvertError::Mismatch)?;
     let mut clusters = written.clusters();

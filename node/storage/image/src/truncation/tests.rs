@@ -133,8 +133,8 @@ fn invalid_and_overlapping_tables_are_rejected() {
     let fixture = ImageFixture::new();
     let path = fixture.image(("qcow2", &[]));
     let valid = fs::read(&path).unwrap();
-    let refused = |size: u64, entries: u32, offset: u64| {
-        let mut image = valid.clone();
+    let refused = |image: &[u8], size: u64, entries: u32, offset: u64| {
+        let mut image = image.to_vec();
         image[24..32].copy_from_slice(&size.to_be_bytes());
         image[36..40].copy_from_slice(&entries.to_be_bytes());
         image[40..48].copy_from_slice(&offset.to_be_bytes());
@@ -146,24 +146,16 @@ fn invalid_and_overlapping_tables_are_rejected() {
         }
     };
     let l1_offset = u64::from_be_bytes(*valid[40..].first_chunk().unwrap());
-    assert!(refused(1 << 30, 1, l1_offset).contains("too short for its disk"));
-    assert!(refused(1 << 20, 1, u64::MAX).contains("ends after"));
-    assert!(refused(1 << 60, u32::MAX, l1_offset).contains("too large"));
+    assert!(refused(&valid, 1 << 30, 1, l1_offset).contains("too short for its disk"));
+    assert!(refused(&valid, 1 << 20, 1, u64::MAX).contains("ends after"));
+    assert!(refused(&valid, 1 << 60, u32::MAX, l1_offset).contains("too large"));
 
     // One L2 table, referenced repeatedly.
     let at = usize::try_from(l1_offset).unwrap();
     let mut image = valid.clone();
     let entry: [u8; 8] = *image[at..].first_chunk().unwrap();
     image[at..at + 8 * 32].copy_from_slice(&entry.repeat(32));
-    image[24..32].copy_from_slice(&(16_u64 << 30).to_be_bytes());
-    image[36..40].copy_from_slice(&32_u32.to_be_bytes());
-    fs::write(&path, image).unwrap();
-    let image = SourceImage::open(&path, None).unwrap();
-    let overlaps = check(&image.image, image.header(), &CancellationToken::new());
-    assert!(matches!(
-        overlaps,
-        Err(ImageReadError::Refused(ImageRefusal::Malformed { reason: "its tables overlap", .. }))
-    ));
+    assert!(refused(&image, 16 << 30, 32, l1_offset).ends_with("not a valid qcow2 image: its tables overlap"));
 }
 
 /// Backups and `driver=compress` end the file with the last compressed byte, and not with its sector.

@@ -64,14 +64,8 @@ impl Mirror {
         self.freed = true;
         if !self.sealed {
             for member in self.healthy_replicas() {
-                let tag = self.submit(
-                    member,
-                    ReplicaOpPurpose::RemoveBitmap,
-                    None,
-                    ReplicaOp::RemoveBitmap(replica),
-                    0..0,
-                    fx,
-                );
+                let tag =
+                    self.submit(member, ReplicaOpPurpose::RemoveBitmap, ReplicaOp::RemoveBitmap(replica), 0..0, fx);
                 self.bitmap_removals.insert(tag);
             }
         }
@@ -98,9 +92,7 @@ impl Mirror {
         if !self.bitmap_removals.is_empty() {
             return;
         }
-        let waits = |peer: &MirrorPeer| peer.state == ReplicaSyncState::Recording { sent: false };
-        let waiting = self.peers.iter().filter(|(_, peer)| waits(peer)).map(|(id, _)| *id);
-        for outside in waiting.collect::<Vec<_>>() {
+        for outside in self.replicas_where(|peer| peer.state == ReplicaSyncState::Recording { sent: false }) {
             if let Some(peer) = self.peers.get_mut(&outside) {
                 peer.state = ReplicaSyncState::Recording { sent: true };
             }
@@ -112,14 +104,8 @@ impl Mirror {
 
     fn send_bitmap(&mut self, member: ReplicaId, outside: ReplicaId, fx: &mut Vec<MirrorEffect>) {
         let Some(missing) = self.peers.get(&outside).map(|peer| peer.missing.coarsen(BITMAP_RUNS_MAX)) else { return };
-        let tag = self.submit(
-            member,
-            ReplicaOpPurpose::UpdateBitmap,
-            None,
-            ReplicaOp::RecordMissing(outside, missing),
-            0..0,
-            fx,
-        );
+        let tag =
+            self.submit(member, ReplicaOpPurpose::UpdateBitmap, ReplicaOp::RecordMissing(outside, missing), 0..0, fx);
         self.bitmap_updates.insert(tag, (member, outside));
     }
 
@@ -150,10 +136,7 @@ impl Mirror {
     pub(super) fn on_join_notice_done(&mut self, replica: ReplicaId, tag: ReplicaOpTag, fx: &mut Vec<MirrorEffect>) {
         self.join_notices.remove(&tag);
         self.freed = true;
-        let missing =
-            |peer: &MirrorPeer| !matches!(peer.state, ReplicaSyncState::Member | ReplicaSyncState::Joining(_));
-        let outside = self.peers.iter().filter(|(_, peer)| missing(peer)).map(|(id, _)| *id);
-        for outside in outside.collect::<Vec<_>>() {
+        for outside in self.replicas_where(|peer| !peer.is_member_or_joining()) {
             self.send_bitmap(replica, outside, fx);
         }
     }

@@ -235,7 +235,7 @@ impl Mirror {
     }
 
     /// The members that lack data in this range.
-    fn members_missing(&self, range: &Range<u64>) -> Vec<ReplicaId> {
+    pub(super) fn members_missing(&self, range: &Range<u64>) -> Vec<ReplicaId> {
         let lacks = |id: &ReplicaId| self.peers.get(id).is_some_and(|peer| peer.missing.overlaps(range));
         self.healthy_replicas().into_iter().filter(lacks).collect()
     }
@@ -244,7 +244,7 @@ impl Mirror {
     fn begin_round(&mut self, range: Range<u64>, fx: &mut Vec<MirrorEffect>) {
         self.charge(range.end - range.start);
         let (members, part) = (self.healthy_replicas(), ReplicaOp::Digest(self.hash));
-        let ask = |id| self.submit(id, ReplicaOpPurpose::Digest, None, part.clone(), range.clone(), fx);
+        let ask = |id| self.submit(id, ReplicaOpPurpose::Digest, part.clone(), range.clone(), fx);
         let pending: BTreeSet<ReplicaOpTag> = members.into_iter().map(ask).collect();
         if !pending.is_empty() {
             self.ranges.lock(&range, false);
@@ -273,13 +273,12 @@ impl Mirror {
 
     /// A replica has sent a digest.
     pub(super) fn on_digest(&mut self, tag: ReplicaOpTag, digest: Digest, fx: &mut Vec<MirrorEffect>) {
-        let Some(PendingReplicaOp { replica, purpose: ReplicaOpPurpose::Digest | ReplicaOpPurpose::Detached, .. }) =
-            self.pending.get(&tag).copied()
-        else {
-            return;
-        };
-        self.pending.remove(&tag);
-        self.finish_digest(replica, tag, Some(digest), fx);
+        if let Some(&PendingReplicaOp { replica, purpose, .. }) = self.pending.get(&tag)
+            && matches!(purpose, ReplicaOpPurpose::Digest | ReplicaOpPurpose::Detached)
+        {
+            self.pending.remove(&tag);
+            self.finish_digest(replica, tag, Some(digest), fx);
+        }
     }
 
     /// A digest has arrived, or will not.
@@ -305,11 +304,8 @@ impl Mirror {
         }
     }
 
-    fn evaluate_round(
-        &mut self,
-        ReplicaDigestRound { range, mut digests, .. }: ReplicaDigestRound,
-        fx: &mut Vec<MirrorEffect>,
-    ) {
+    fn evaluate_round(&mut self, round: ReplicaDigestRound, fx: &mut Vec<MirrorEffect>) {
+        let ReplicaDigestRound { range, mut digests, .. } = round;
         // Ignore replicas that have left meanwhile.
         digests.retain(|id, _| self.is_healthy(*id));
         let Some((authority, repair)) = self.comparison.as_ref().map(|it| (it.authority, it.repair)) else { return };

@@ -10,7 +10,8 @@ use pollux_wire::id::ReplicaId;
 
 use super::{
     InternalFlush, Mirror, MirrorLimits, ReplicaOpPurpose,
-    in_sync_set::{InSyncJoinStep, MirrorPeer, ReplicaSyncState},
+    in_sync_set::ReplicaSyncState::{Failing, Joining, Member, Out, Recording, Resyncing},
+    in_sync_set::{InSyncJoinStep, MirrorPeer},
 };
 use crate::{
     Millis,
@@ -109,7 +110,7 @@ impl Mirror {
     /// Stops waiting for changes that have been answered and are only in flight to replicas outside the set: those lack
     /// the range from now on. True if there were any.
     fn abandon_stragglers(&mut self, range: &Range<u64>, fx: &mut Vec<MirrorEffect>) -> bool {
-        if !self.peers.values().any(|peer| peer.state == ReplicaSyncState::Resyncing) {
+        if !self.peers.values().any(|peer| peer.state == Resyncing) {
             return false;
         }
         let needed = self.required_replicas();
@@ -139,14 +140,13 @@ impl Mirror {
     fn ensure_synced(&mut self, range: &Range<u64>, fx: &mut Vec<MirrorEffect>) -> bool {
         // A leaving replica may still become authoritative until its removal is committed.
         let differs = |id: &ReplicaId| {
-            let failing = |peer: &&MirrorPeer| matches!(peer.state, ReplicaSyncState::Failing { .. });
+            let failing = |peer: &&MirrorPeer| matches!(peer.state, Failing { .. });
             self.peers.get(id).filter(failing).is_some_and(|peer| peer.missing.overlaps(range))
         };
         if self.members.iter().any(differs) {
             return false;
         }
-        let lacks = |id: &ReplicaId| self.peers.get(id).is_some_and(|peer| peer.missing.overlaps(range));
-        let unequal: Vec<ReplicaId> = self.healthy_replicas().into_iter().filter(lacks).collect();
+        let unequal = self.members_missing(range);
         unequal.iter().for_each(|id| self.copy_now(*id, range, fx));
         unequal.is_empty()
     }
@@ -190,11 +190,8 @@ impl Mirror {
             involved: if kind == GuestIoKind::Read { BTreeSet::new() } else { self.required_replicas() },
         };
         match kind {
-            GuestIoKind::Read => {
-                self.in_flight.insert(id, open);
-                self.touched.push(id);
-                return;
-            }
+            // `poll_requests` chooses the replica.
+            GuestIoKind::Read => {}
             GuestIoKind::Modify { change, durable } => {
                 self.hot_extents.begin(&range);
                 let mut asked = Vec::new();
@@ -207,7 +204,7 @@ impl Mirror {
                 }
                 for replica in asked {
                     let op = ReplicaOp::Modify { change, durable };
-                    self.submit(replica, ReplicaOpPurpose::Request(id), Some(id), op, range.clone(), fx);
+                    self.submit(replica, ReplicaOpPurpose::Request(id), op, range.clone(), fx);
                     open.parts.insert(replica, ReplicaOpState::Pending);
                     open.involved.insert(replica);
                 }
@@ -216,7 +213,7 @@ impl Mirror {
             GuestIoKind::Flush if self.is_flushed() => open.involved.clear(),
             GuestIoKind::Flush => {
                 for replica in self.flush_targets() {
-                    self.submit(replica, ReplicaOpPurpose::Request(id), Some(id), ReplicaOp::Flush, 0..0, fx);
+                    self.submit(replica, ReplicaOpPurpose::Request(id), ReplicaOp::Flush, 0..0, fx);
                     open.parts.insert(replica, ReplicaOpState::Pending);
                 }
             }
@@ -231,14 +228,14 @@ impl Mirror {
         if outcome.is_err()
             && open.request.kind.is_write()
             && let Some(peer) = self.peers.get_mut(&replica)
-            && peer.state != ReplicaSyncState::Member
+            && peer.state != Member
         {
             peer.missing.insert(&open.request.range);
         }
         if outcome.is_ok()
             && open.request.kind.is_write()
             && let Some(peer) = self.peers.get_mut(&replica)
-            && peer.state == ReplicaSyncState::Resyncing
+            && peer.state == Resyncing
         {
             peer.unflushed.union(&ExtentSet::covering(&open.request.range));
         }
@@ -326,7 +323,7 @@ impl Mirror {
             });
             return Some(Err(failures.unwrap_or_else(|| ReplicaFailure::Io("no replica can be read".into()))));
         };
-        self.submit(next, ReplicaOpPurpose::Request(id), Some(id), ReplicaOp::Read, range, fx);
+        self.submit(next, ReplicaOpPurpose::Request(id), ReplicaOp::Read, range, fx);
         if let Some(open) = self.in_flight.get_mut(&id) {
             open.parts.insert(next, ReplicaOpState::Pending);
         }
@@ -390,42 +387,29 @@ impl Mirror {
             if peer.receives_writes() && !same(id) {
                 peer.missing.insert(range);
                 match peer.state {
-                    ReplicaSyncState::Joining(InSyncJoinStep::Draining(_) | InSyncJoinStep::Flushing(_)) => {
-                        peer.state = ReplicaSyncState::Resyncing
-                    }
+                    Joining(InSyncJoinStep::Draining(_) | InSyncJoinStep::Flushing(_)) => peer.state = Resyncing,
                     // Its join may be committed at any moment.
-                    ReplicaSyncState::Joining(InSyncJoinStep::Proposed) => too_late.push(*id),
-                    ReplicaSyncState::Member
-                    | ReplicaSyncState::Failing { .. }
-                    | ReplicaSyncState::Out
-                    | ReplicaSyncState::Recording { .. }
-                    | ReplicaSyncState::Resyncing => {}
+                    Joining(InSyncJoinStep::Proposed) => too_late.push(*id),
+                    Member | Failing { .. } | Out | Recording { .. } | Resyncing => {}
                 }
             }
         }
         for id in too_late {
-            self.fail_replica(
-                id,
-                &ReplicaFailure::Io("a write failed while it was joining the in-sync set".into()),
-                fx,
-            );
+            let failure = ReplicaFailure::Io("a write failed while it was joining the in-sync set".into());
+            self.fail_replica(id, &failure, fx);
         }
     }
 
     /// True if a member lacks data in this extent.
     fn is_diverged(&self, extent: u32) -> bool {
         let range = ExtentSet::range_of(extent);
-        let lacks = |peer: &MirrorPeer| {
-            let authoritative = matches!(peer.state, ReplicaSyncState::Member | ReplicaSyncState::Joining(_));
-            authoritative && !peer.missing.is_empty() && peer.missing.overlaps(&range)
-        };
-        self.peers.values().any(lacks)
+        let lacks = |peer: &MirrorPeer| !peer.missing.is_empty() && peer.missing.overlaps(&range);
+        self.peers.values().any(|peer| peer.is_member_or_joining() && lacks(peer))
     }
 
     /// The replicas that take part in a flush: those whose answer is needed, except failed ones.
     fn flush_targets(&self) -> BTreeSet<ReplicaId> {
-        let asks = |peer: &MirrorPeer| matches!(peer.state, ReplicaSyncState::Member | ReplicaSyncState::Joining(_));
-        self.peers.iter().filter(|(_, peer)| asks(peer)).map(|(id, _)| *id).collect()
+        self.peers.iter().filter(|(_, peer)| peer.is_member_or_joining()).map(|(id, _)| *id).collect()
     }
 
     /// A flush that began at `covers` has reached every replica of the set.
@@ -446,7 +430,7 @@ impl Mirror {
         self.flushed_at = Some(self.now);
         let covers = self.hot_extents.now();
         let replicas = self.flush_targets();
-        let ask = |id: &ReplicaId| self.submit(*id, ReplicaOpPurpose::InternalFlush, None, ReplicaOp::Flush, 0..0, fx);
+        let ask = |id: &ReplicaId| self.submit(*id, ReplicaOpPurpose::InternalFlush, ReplicaOp::Flush, 0..0, fx);
         let pending = replicas.iter().map(ask).collect();
         self.flush = Some(InternalFlush { covers, keep, replicas, pending });
     }
@@ -492,8 +476,7 @@ impl Mirror {
         }
         self.hot_extents.settle(&settled);
         for member in self.healthy_replicas() {
-            let tag =
-                self.submit(member, ReplicaOpPurpose::Settling, None, ReplicaOp::Settled(settled.clone()), 0..0, fx);
+            let tag = self.submit(member, ReplicaOpPurpose::Settling, ReplicaOp::Settled(settled.clone()), 0..0, fx);
             self.settling.insert(tag, settled.clone());
         }
     }
@@ -549,21 +532,15 @@ impl Mirror {
                 continue;
             }
             let behind = match (asked.purpose, self.peers.get(&asked.replica).map(|peer| &peer.state)) {
-                (
-                    _,
-                    None
-                    | Some(ReplicaSyncState::Failing { .. } | ReplicaSyncState::Out | ReplicaSyncState::Recording { .. }),
-                ) => false,
-                (_, Some(ReplicaSyncState::Resyncing | ReplicaSyncState::Joining(_))) => true,
-                (ReplicaOpPurpose::Request(id), Some(ReplicaSyncState::Member)) => {
-                    self.in_flight.get(&id).is_some_and(|open| {
-                        open.request.kind == GuestIoKind::Read
-                            || open.parts.values().any(|state| *state == ReplicaOpState::Done)
-                    })
-                }
-                (ReplicaOpPurpose::Digest, Some(ReplicaSyncState::Member)) => self.is_digest_late(*tag),
+                (_, None | Some(Failing { .. } | Out | Recording { .. })) => false,
+                (_, Some(Resyncing | Joining(_))) => true,
+                (ReplicaOpPurpose::Request(id), Some(Member)) => self.in_flight.get(&id).is_some_and(|open| {
+                    open.request.kind == GuestIoKind::Read
+                        || open.parts.values().any(|state| *state == ReplicaOpState::Done)
+                }),
+                (ReplicaOpPurpose::Digest, Some(Member)) => self.is_digest_late(*tag),
                 // There is no other replica to compare with; the guest's next request will show it.
-                (_, Some(ReplicaSyncState::Member)) => false,
+                (_, Some(Member)) => false,
             };
             if behind {
                 let longest = late.entry(asked.replica).or_default();

@@ -8,6 +8,7 @@ use alloc::{
 
 use pollux_wire::id::ReplicaId;
 
+use self::ReplicaSyncState::{Failing, Joining, Member, Out, Recording, Resyncing};
 use super::{Mirror, ReplicaOpPurpose};
 use crate::{
     bitmap::{ExtentSet, VolumeChunkSet},
@@ -32,10 +33,7 @@ pub(super) enum ReplicaSyncState {
     /// In the set.
     Member,
     /// Possibly still in the set; it gets no more requests, and awaits removal through the log.
-    Failing {
-        /// Human-readable reason.
-        reason: String,
-    },
+    Failing { reason: String },
     /// Outside the set, without requests.
     Out,
     /// Outside the set; the members are recording its missing data, or will be asked to.
@@ -61,9 +59,13 @@ impl MirrorPeer {
         Self { state, missing, copied: ExtentSet::default(), unflushed: ExtentSet::default() }
     }
 
+    pub(super) fn is_member_or_joining(&self) -> bool {
+        matches!(self.state, Member | Joining(_))
+    }
+
     /// True if changes are sent to it.
     pub(super) fn receives_writes(&self) -> bool {
-        matches!(self.state, ReplicaSyncState::Member | ReplicaSyncState::Resyncing | ReplicaSyncState::Joining(_))
+        matches!(self.state, Member | Resyncing | Joining(_))
     }
 }
 
@@ -78,23 +80,17 @@ impl Mirror {
     /// Evicts members that may differ from the authority: they would miss data flushed from now on, yet could become
     /// authoritative if the authority were lost.
     pub(super) fn evict_diverged(&mut self, fx: &mut Vec<MirrorEffect>) {
-        let differs = |peer: &MirrorPeer| peer.state == ReplicaSyncState::Member && !peer.missing.is_empty();
-        let differing = self.peers.iter().filter(|(_, peer)| differs(peer));
-        let differing: Vec<ReplicaId> = differing.map(|(id, _)| *id).collect();
-        for replica in differing {
-            self.fail_replica(
-                replica,
-                &ReplicaFailure::Io("requests were in flight when the volume was last in use".into()),
-                fx,
-            );
+        for replica in self.replicas_where(|peer| peer.state == Member && !peer.missing.is_empty()) {
+            let failure = ReplicaFailure::Io("requests were in flight when the volume was last in use".into());
+            self.fail_replica(replica, &failure, fx);
         }
     }
 
     /// A replica's host has rebooted. If the replica is still healthy it was the last one; otherwise it left the set
     /// when its session broke.
     pub(super) fn on_reboot(&mut self, replica: ReplicaId, fx: &mut Vec<MirrorEffect>) {
-        let healthy = self.peers.get(&replica).is_some_and(|peer| peer.state == ReplicaSyncState::Member);
-        if healthy && (self.stable < self.hot_extents.now() || !self.retract_acknowledgements(replica)) {
+        if self.is_healthy(replica) && (self.stable < self.hot_extents.now() || !self.retract_acknowledgements(replica))
+        {
             self.stop(MirrorStopReason::Rebooted, fx);
         }
     }
@@ -109,35 +105,29 @@ impl Mirror {
         let reason = failure.to_string();
         match peer.state {
             // The last healthy replica stays, since there is no other. The request fails and is retried later.
-            ReplicaSyncState::Member if !survived => return,
-            ReplicaSyncState::Member => {
+            Member if !survived => return,
+            Member => {
                 peer.missing.union(&hot);
-                peer.state = ReplicaSyncState::Failing { reason };
+                peer.state = Failing { reason };
                 fx.push(MirrorEffect::Disconnect { replica });
                 for survivor in survivors {
-                    let tag = self.submit(
-                        survivor,
-                        ReplicaOpPurpose::RecordLeave,
-                        None,
-                        ReplicaOp::RecordLeave(replica),
-                        0..0,
-                        fx,
-                    );
+                    let tag =
+                        self.submit(survivor, ReplicaOpPurpose::RecordLeave, ReplicaOp::RecordLeave(replica), 0..0, fx);
                     self.leave_records.insert(tag, (survivor, replica));
                 }
             }
             // Its join may have been committed, or still may be, so another entry must remove it. The members keep
             // their bitmaps until notified of its return.
-            ReplicaSyncState::Joining(InSyncJoinStep::Proposed) => {
-                peer.state = ReplicaSyncState::Failing { reason };
+            Joining(InSyncJoinStep::Proposed) => {
+                peer.state = Failing { reason };
                 fx.push(MirrorEffect::Disconnect { replica });
             }
-            ReplicaSyncState::Recording { .. } | ReplicaSyncState::Resyncing | ReplicaSyncState::Joining(_) => {
-                peer.state = ReplicaSyncState::Out;
+            Recording { .. } | Resyncing | Joining(_) => {
+                peer.state = Out;
                 fx.push(MirrorEffect::Disconnect { replica });
                 fx.push(MirrorEffect::ResyncFailed { replica, reason });
             }
-            ReplicaSyncState::Failing { .. } | ReplicaSyncState::Out => return,
+            Failing { .. } | Out => return,
         }
         self.abort_ops(replica, failure, fx);
     }
@@ -180,14 +170,8 @@ impl Mirror {
     pub(super) fn retry_records(&mut self, fx: &mut Vec<MirrorEffect>) {
         for (recorder, missing) in core::mem::take(&mut self.leave_record_retries) {
             if self.is_healthy(recorder) {
-                let tag = self.submit(
-                    recorder,
-                    ReplicaOpPurpose::RecordLeave,
-                    None,
-                    ReplicaOp::RecordLeave(missing),
-                    0..0,
-                    fx,
-                );
+                let tag =
+                    self.submit(recorder, ReplicaOpPurpose::RecordLeave, ReplicaOp::RecordLeave(missing), 0..0, fx);
                 self.leave_records.insert(tag, (recorder, missing));
             }
         }
@@ -217,45 +201,31 @@ impl Mirror {
         self.freed = true;
         let hot = self.hot_chunks();
         let mut evicted = false;
-        let all: Vec<ReplicaId> = self.peers.keys().copied().collect();
-        for replica in all {
+        for replica in self.replicas_where(|_| true) {
             let inside = self.members.contains(&replica);
             let Some(peer) = self.peers.get_mut(&replica) else { continue };
             match (&peer.state, inside) {
-                (ReplicaSyncState::Joining(InSyncJoinStep::Proposed), true) => {
-                    peer.state = ReplicaSyncState::Member;
+                (Joining(InSyncJoinStep::Proposed), true) => {
+                    peer.state = Member;
                     self.send_join_notice(replica, fx);
                 }
-                (ReplicaSyncState::Failing { .. }, false) => peer.state = ReplicaSyncState::Out,
+                (Failing { .. }, false) => peer.state = Out,
                 // Another node took it out of the set.
-                (ReplicaSyncState::Member, false) => {
+                (Member, false) => {
                     evicted = true;
-                    peer.state = ReplicaSyncState::Out;
+                    peer.state = Out;
                     peer.missing.union(&hot);
                     fx.push(MirrorEffect::Disconnect { replica });
                     self.abort_ops(replica, &ReplicaFailure::Io("it was removed from the in-sync set".into()), fx);
                 }
                 // Another node took it into the set before it was complete.
-                (
-                    ReplicaSyncState::Out
-                    | ReplicaSyncState::Recording { .. }
-                    | ReplicaSyncState::Resyncing
-                    | ReplicaSyncState::Joining(_),
-                    true,
-                ) => {
+                (Out | Recording { .. } | Resyncing | Joining(_), true) => {
                     let reason = "it joined the in-sync set before it had all data";
-                    peer.state = ReplicaSyncState::Failing { reason: reason.into() };
+                    peer.state = Failing { reason: reason.into() };
                     fx.push(MirrorEffect::Disconnect { replica });
                     self.abort_ops(replica, &ReplicaFailure::Io(reason.into()), fx);
                 }
-                (ReplicaSyncState::Member | ReplicaSyncState::Failing { .. }, true)
-                | (
-                    ReplicaSyncState::Out
-                    | ReplicaSyncState::Recording { .. }
-                    | ReplicaSyncState::Resyncing
-                    | ReplicaSyncState::Joining(_),
-                    false,
-                ) => {}
+                (Member | Failing { .. }, true) | (Out | Recording { .. } | Resyncing | Joining(_), false) => {}
             }
         }
         if evicted {
@@ -281,23 +251,23 @@ impl Mirror {
 
     fn send_join_notice(&mut self, replica: ReplicaId, fx: &mut Vec<MirrorEffect>) {
         let hot = self.hot_extents.extents();
-        let tag = self.submit(replica, ReplicaOpPurpose::JoinNotice, None, ReplicaOp::Joined(hot.clone()), 0..0, fx);
+        let tag = self.submit(replica, ReplicaOpPurpose::JoinNotice, ReplicaOp::Joined(hot.clone()), 0..0, fx);
         self.join_notices.insert(tag, hot);
         for member in self.healthy_replicas().into_iter().filter(|id| *id != replica) {
-            self.submit(member, ReplicaOpPurpose::Detached, None, ReplicaOp::RemoveBitmap(replica), 0..0, fx);
+            self.submit(member, ReplicaOpPurpose::Detached, ReplicaOp::RemoveBitmap(replica), 0..0, fx);
         }
     }
 
     pub(super) fn start_resync(&mut self, replica: ReplicaId, missing: &VolumeChunkSet) {
         if let Some(peer) = self.peers.get_mut(&replica)
-            && peer.state == ReplicaSyncState::Out
+            && peer.state == Out
             && self.finishing.is_none()
             && !self.released.contains(&replica)
         {
             // Writes since this mirror began, or since the replica left, are counted already.
             peer.missing.union(missing);
             peer.missing.clip(self.size);
-            peer.state = ReplicaSyncState::Recording { sent: false };
+            peer.state = Recording { sent: false };
         }
     }
 
@@ -308,14 +278,14 @@ impl Mirror {
             self.pending.values().any(|asked| asked.replica == *id && asked.purpose == ReplicaOpPurpose::Checkpoint)
         };
         let ready = |(id, peer): (&ReplicaId, &MirrorPeer)| {
-            (peer.state == ReplicaSyncState::Resyncing && !peer.copied.is_empty() && !busy(id)).then_some(*id)
+            (peer.state == Resyncing && !peer.copied.is_empty() && !busy(id)).then_some(*id)
         };
         let ready: Vec<ReplicaId> = self.peers.iter().filter_map(ready).collect();
         for id in ready {
             let Some(peer) = self.peers.get_mut(&id) else { continue };
             let copied = core::mem::take(&mut peer.copied);
             peer.unflushed = ExtentSet::default();
-            let tag = self.submit(id, ReplicaOpPurpose::Checkpoint, None, ReplicaOp::Flush, 0..0, fx);
+            let tag = self.submit(id, ReplicaOpPurpose::Checkpoint, ReplicaOp::Flush, 0..0, fx);
             self.checkpoints.insert(tag, copied);
         }
     }
@@ -323,7 +293,7 @@ impl Mirror {
     /// Extents do not settle if they are hot, have missing data, or have received data since the flush began.
     pub(super) fn on_checkpoint_done(&mut self, id: ReplicaId, tag: ReplicaOpTag, fx: &mut Vec<MirrorEffect>) {
         let Some(copied) = self.checkpoints.remove(&tag) else { return };
-        let Some(peer) = self.peers.get(&id).filter(|peer| peer.state == ReplicaSyncState::Resyncing) else { return };
+        let Some(peer) = self.peers.get(&id).filter(|peer| peer.state == Resyncing) else { return };
         let hot = self.hot_extents.extents();
         let mut settled = ExtentSet::default();
         for extent in copied.without(&hot).without(&peer.unflushed).iter() {
@@ -334,27 +304,26 @@ impl Mirror {
             }
         }
         if !settled.is_empty() {
-            let tag = self.submit(id, ReplicaOpPurpose::Settling, None, ReplicaOp::Settled(settled.clone()), 0..0, fx);
+            let tag = self.submit(id, ReplicaOpPurpose::Settling, ReplicaOp::Settled(settled.clone()), 0..0, fx);
             self.settling.insert(tag, settled);
         }
     }
 
     /// Replicas that are catching up and lack nothing more join the set, step by step.
     pub(super) fn advance_joins(&mut self, fx: &mut Vec<MirrorEffect>) {
-        let all: Vec<ReplicaId> = self.peers.keys().copied().collect();
-        for replica in all {
+        for replica in self.replicas_where(|_| true) {
             let Some(peer) = self.peers.get_mut(&replica) else { continue };
             let copying = self.copies.values().any(|copy| copy.to == replica);
-            if peer.state == ReplicaSyncState::Resyncing && peer.missing.is_empty() && !copying {
+            if peer.state == Resyncing && peer.missing.is_empty() && !copying {
                 let mine = self.pending.iter().filter(|(_, asked)| asked.replica == replica);
-                peer.state = ReplicaSyncState::Joining(InSyncJoinStep::Draining(mine.map(|(tag, _)| *tag).collect()));
+                peer.state = Joining(InSyncJoinStep::Draining(mine.map(|(tag, _)| *tag).collect()));
             }
-            if let ReplicaSyncState::Joining(InSyncJoinStep::Draining(before)) = &peer.state
+            if let Joining(InSyncJoinStep::Draining(before)) = &peer.state
                 && !before.iter().any(|tag| self.pending.contains_key(tag))
             {
-                let tag = self.submit(replica, ReplicaOpPurpose::JoinFlush, None, ReplicaOp::Flush, 0..0, fx);
+                let tag = self.submit(replica, ReplicaOpPurpose::JoinFlush, ReplicaOp::Flush, 0..0, fx);
                 if let Some(peer) = self.peers.get_mut(&replica) {
-                    peer.state = ReplicaSyncState::Joining(InSyncJoinStep::Flushing(tag));
+                    peer.state = Joining(InSyncJoinStep::Flushing(tag));
                 }
             }
         }
@@ -362,9 +331,9 @@ impl Mirror {
 
     pub(super) fn join_flushed(&mut self, replica: ReplicaId, tag: ReplicaOpTag) {
         if let Some(peer) = self.peers.get_mut(&replica)
-            && peer.state == ReplicaSyncState::Joining(InSyncJoinStep::Flushing(tag))
+            && peer.state == Joining(InSyncJoinStep::Flushing(tag))
         {
-            peer.state = ReplicaSyncState::Joining(InSyncJoinStep::Proposed);
+            peer.state = Joining(InSyncJoinStep::Proposed);
         }
     }
 
@@ -377,23 +346,16 @@ impl Mirror {
         let recorded = |id: &ReplicaId| !recording.clone().any(|missing| missing == id);
         let leaving = self.peers.iter().find_map(|(id, peer)| match &peer.state {
             // Only after the others have its missing data on stable storage.
-            ReplicaSyncState::Failing { reason } if recorded(id) => Some((*id, reason.clone())),
-            ReplicaSyncState::Failing { .. }
-            | ReplicaSyncState::Member
-            | ReplicaSyncState::Out
-            | ReplicaSyncState::Recording { .. }
-            | ReplicaSyncState::Resyncing
-            | ReplicaSyncState::Joining(_) => None,
+            Failing { reason } if recorded(id) => Some((*id, reason.clone())),
+            Failing { .. } | Member | Out | Recording { .. } | Resyncing | Joining(_) => None,
         });
         if let Some((replica, reason)) = leaving {
             self.proposed = Some(replica);
             fx.push(MirrorEffect::Leave { replica, version: self.version, reason });
             return;
         }
-        let joins = |(id, peer): (&ReplicaId, &MirrorPeer)| {
-            (peer.state == ReplicaSyncState::Joining(InSyncJoinStep::Proposed)).then_some(*id)
-        };
-        if let Some(replica) = self.peers.iter().find_map(joins) {
+        if let Some((&replica, _)) = self.peers.iter().find(|(_, peer)| peer.state == Joining(InSyncJoinStep::Proposed))
+        {
             self.proposed = Some(replica);
             fx.push(MirrorEffect::Join { replica, version: self.version });
         }

@@ -46,13 +46,7 @@ impl ResyncCopy {
 impl Mirror {
     /// Begins as many copies as possible.
     pub(super) fn start_copies(&mut self, fx: &mut Vec<MirrorEffect>) {
-        let lacking: Vec<ReplicaId> = self
-            .peers
-            .iter()
-            .filter(|(_, peer)| accepts_copies(&peer.state) && !peer.missing.is_empty())
-            .map(|(id, _)| *id)
-            .collect();
-        for to in lacking {
+        for to in self.replicas_where(|peer| peer.receives_writes() && !peer.missing.is_empty()) {
             let mut from = 0;
             for _ in 0..SCAN_RUNS_MAX {
                 if self.credit <= 0 || self.copies.len() >= self.pieces_max() {
@@ -103,11 +97,9 @@ impl Mirror {
         self.ranges.lock(range, false);
         self.last_copy += 1;
         let number = self.last_copy;
-        let tag = self.submit(source, ReplicaOpPurpose::Copy(number), None, ReplicaOp::Read, range.clone(), fx);
-        self.copies.insert(
-            number,
-            ResyncCopy { to, range: range.clone(), step: ResyncCopyStep::Reading(tag), cancelled: false },
-        );
+        let tag = self.submit(source, ReplicaOpPurpose::Copy(number), ReplicaOp::Read, range.clone(), fx);
+        let copy = ResyncCopy { to, range: range.clone(), step: ResyncCopyStep::Reading(tag), cancelled: false };
+        self.copies.insert(number, copy);
         true
     }
 
@@ -117,15 +109,8 @@ impl Mirror {
         let (to, range) = (copy.to, copy.range.clone());
         let next = match &mut copy.step {
             ResyncCopyStep::Reading(read) if *read == tag && ok => {
-                let read = *read;
-                ResyncCopyStep::Writing(self.submit(
-                    to,
-                    ReplicaOpPurpose::Copy(number),
-                    None,
-                    ReplicaOp::Copy { read },
-                    range,
-                    fx,
-                ))
+                let op = ReplicaOp::Copy { read: tag };
+                ResyncCopyStep::Writing(self.submit(to, ReplicaOpPurpose::Copy(number), op, range, fx))
             }
             ResyncCopyStep::Writing(written) if *written == tag && ok => {
                 let recorders = match self.peers.get(&to).map(|peer| &peer.state) {
@@ -133,9 +118,8 @@ impl Mirror {
                     Some(ReplicaSyncState::Member) | None => Vec::new(),
                     Some(_) => self.healthy_replicas(),
                 };
-                let ask = |id| {
-                    self.submit(id, ReplicaOpPurpose::Copy(number), None, ReplicaOp::Resynced(to), range.clone(), fx)
-                };
+                let ask =
+                    |id| self.submit(id, ReplicaOpPurpose::Copy(number), ReplicaOp::Resynced(to), range.clone(), fx);
                 ResyncCopyStep::Recording(recorders.into_iter().map(ask).collect())
             }
             // A member that could not record it fails, and leaves the set.
@@ -189,8 +173,4 @@ impl Mirror {
             }
         }
     }
-}
-
-fn accepts_copies(state: &ReplicaSyncState) -> bool {
-    matches!(state, ReplicaSyncState::Resyncing | ReplicaSyncState::Member | ReplicaSyncState::Joining(_))
 }

@@ -8,7 +8,11 @@ use pollux_wire::id::{Generation, ReplicaId};
 use super::{
     Mirror,
     guest_io::FLUSH_INTERVAL_MS,
-    in_sync_set::{InSyncJoinStep, MirrorPeer, ReplicaSyncState},
+    in_sync_set::{
+        InSyncJoinStep::{Draining, Flushing, Proposed},
+        MirrorPeer,
+        ReplicaSyncState::{self, Failing, Joining, Member, Out, Recording, Resyncing},
+    },
 };
 use crate::{
     handover_seal::MirrorHandoverSeal,
@@ -47,34 +51,24 @@ impl Mirror {
         if self.in_flight.values().any(|open| open.is_pending_on(&needed)) {
             return Some("an abandoned write may still reach a replica");
         }
-        let in_transition = |peer: &ReplicaSyncState| {
-            matches!(peer, ReplicaSyncState::Failing { .. } | ReplicaSyncState::Joining(InSyncJoinStep::Proposed))
-        };
+        let in_transition = |peer: &ReplicaSyncState| matches!(peer, Failing { .. } | Joining(Proposed));
         let recording = !self.leave_records.is_empty() || !self.leave_record_retries.is_empty();
         if self.proposed.is_some() || recording || self.peers.values().any(|peer| in_transition(&peer.state)) {
             return Some("the in-sync set is changing");
         }
-        let complete = |id: &ReplicaId| {
-            self.peers.get(id).is_some_and(|peer| peer.state == ReplicaSyncState::Member && peer.missing.is_empty())
-        };
+        let complete =
+            |id: &ReplicaId| self.peers.get(id).is_some_and(|peer| peer.state == Member && peer.missing.is_empty());
         (!self.members.iter().all(complete)).then_some("a replica in the in-sync set is missing data")
     }
 
     /// Stops writes and resync to replicas outside the set. The next mirror learns what they lack from the members'
     /// bitmaps.
     fn drop_non_members(&mut self, fx: &mut Vec<MirrorEffect>) {
-        let outside = |state: &ReplicaSyncState| {
-            matches!(
-                state,
-                ReplicaSyncState::Recording { .. }
-                    | ReplicaSyncState::Resyncing
-                    | ReplicaSyncState::Joining(InSyncJoinStep::Draining(_) | InSyncJoinStep::Flushing(_))
-            )
-        };
-        let going = self.peers.iter().filter(|(_, peer)| outside(&peer.state)).map(|(id, _)| *id);
-        for replica in going.collect::<Vec<_>>() {
+        let outside =
+            |peer: &MirrorPeer| matches!(peer.state, Recording { .. } | Resyncing | Joining(Draining(_) | Flushing(_)));
+        for replica in self.replicas_where(outside) {
             if let Some(peer) = self.peers.get_mut(&replica) {
-                peer.state = ReplicaSyncState::Out;
+                peer.state = Out;
             }
             fx.push(MirrorEffect::Disconnect { replica });
             self.abort_ops(replica, &ReplicaFailure::Io("the guest is stopping on this node".to_string()), fx);
@@ -95,14 +89,9 @@ impl Mirror {
         self.finishing = None;
         self.stop_comparing();
         self.drop_non_members(fx);
-        let joining =
-            |(id, peer): (&ReplicaId, &MirrorPeer)| matches!(peer.state, ReplicaSyncState::Joining(_)).then_some(*id);
-        for replica in self.peers.iter().filter_map(joining).collect::<Vec<_>>() {
-            self.fail_replica(
-                replica,
-                &ReplicaFailure::Io("its session ended while it was joining the in-sync set".to_string()),
-                fx,
-            );
+        for replica in self.replicas_where(|peer| matches!(peer.state, Joining(_))) {
+            let failure = ReplicaFailure::Io("its session ended while it was joining the in-sync set".to_string());
+            self.fail_replica(replica, &failure, fx);
         }
         self.abort_all_ops(fx);
     }

@@ -11,7 +11,7 @@ use pollux_mirror::{
 };
 use pollux_wire::id::ReplicaId;
 
-use crate::harness::{MirrorHarness, R1, R2, R3, SIZE, io_failure};
+use crate::harness::*;
 
 const COPY: u64 = 512 * 1024;
 const DIGEST: ReplicaOp = ReplicaOp::Digest(HashAlgorithm::Blake3);
@@ -47,11 +47,8 @@ impl MirrorHarness {
 fn all_members_are_compared_piece_by_piece() {
     let mut harness = MirrorHarness::new(&[R1, R2, R3], &[]);
     harness.compare(1..COPY + 1, R1, false);
-    assert_eq!(
-        [R1, R2, R3].map(|id| harness.send_digest(id, 7)),
-        [(); 3].map(|()| 0..COPY),
-        "starts at a chunk boundary"
-    );
+    let ranges = [R1, R2, R3].map(|id| harness.send_digest(id, 7));
+    assert_eq!(ranges, [(); 3].map(|()| 0..COPY), "starts at a chunk boundary");
     assert_eq!(harness.take_results(), [(0..COPY, Ok(BTreeSet::new()))]);
     for (id, what) in [(R1, 7), (R2, 8), (R3, 7)] {
         harness.send_digest(id, what);
@@ -76,10 +73,7 @@ fn several_pieces_are_compared_at_once_and_reported_in_order() {
     assert_eq!(harness.send_digest(R1, 7), COPY..2 * COPY);
     assert!(harness.take_results().is_empty(), "the first one is not over");
     harness.write(COPY..COPY + 4_096);
-    assert!(
-        harness.has_pending(R1, |op| matches!(op, ReplicaOp::Modify { .. })),
-        "the second one may be written again"
-    );
+    assert!(harness.has_pending(R1, is_write), "the second one may be written again");
 
     harness.send_digest(R1, 7);
     assert_eq!(harness.take_results(), [(0..COPY, Ok(BTreeSet::new())), (COPY..2 * COPY, Ok(BTreeSet::new()))]);
@@ -91,10 +85,9 @@ fn later_piece_yields_to_guest_and_earlier_ones_complete() {
     let mut harness = MirrorHarness::new(&[R1], &[]);
     harness.compare(0..4 * COPY, R1, false);
     harness.write(2 * COPY..2 * COPY + 4_096);
-    assert!(!harness.has_pending(R1, |op| matches!(op, ReplicaOp::Modify { .. })));
-    harness.now += 50;
-    harness.send(MirrorInput::Tick);
-    assert!(harness.has_pending(R1, |op| matches!(op, ReplicaOp::Modify { .. })));
+    assert!(!harness.has_pending(R1, is_write));
+    harness.tick(50);
+    assert!(harness.has_pending(R1, is_write));
 
     for _ in 0..4 {
         harness.send_digest(R1, 7);
@@ -151,10 +144,9 @@ fn comparison_blocks_writes_only_briefly() {
     harness.write(0..4_096);
     let read = harness.request(GuestIoKind::Read, 4_096..8_192);
     assert!(harness.has_pending(R1, |op| *op == ReplicaOp::Read), "reads are not blocked");
-    assert!(!harness.has_pending(R1, |op| matches!(op, ReplicaOp::Modify { .. })));
-    harness.now += 50;
-    harness.send(MirrorInput::Tick);
-    assert!(harness.has_pending(R1, |op| matches!(op, ReplicaOp::Modify { .. })), "{:?}", harness.pending);
+    assert!(!harness.has_pending(R1, is_write));
+    harness.tick(50);
+    assert!(harness.has_pending(R1, is_write), "{:?}", harness.pending);
     for id in [R1, R2] {
         harness.send_digest(id, 7);
     }
@@ -172,13 +164,15 @@ fn comparison_blocks_writes_only_briefly() {
 
 /// A guest that always has writes to one range outstanding.
 struct AlwaysWritingGuest {
-    world: MirrorHarness,
+    harness: MirrorHarness,
     outstanding: Vec<GuestIoId>,
     waited_ms_max: u64,
     /// Submission time of each request.
     submitted_at: BTreeMap<GuestIoId, u64>,
     /// Write latency on any replica; effectively at least ten milliseconds.
     write_ms: u64,
+    /// Start time of each digest request.
+    digests: BTreeMap<ReplicaOpTag, u64>,
     /// Start time of each replica operation.
     parts: BTreeMap<ReplicaOpTag, u64>,
 }
@@ -188,68 +182,66 @@ impl AlwaysWritingGuest {
 
     fn new() -> Self {
         let harness = MirrorHarness::new(&[R1, R2], &[]);
-        let (submitted_at, parts) = (BTreeMap::new(), BTreeMap::new());
-        Self { world: harness, outstanding: Vec::new(), waited_ms_max: 0, submitted_at, write_ms: 0, parts }
+        let (submitted_at, digests, parts) = Default::default();
+        Self { harness, outstanding: Vec::new(), waited_ms_max: 0, submitted_at, write_ms: 0, digests, parts }
     }
 
     /// Advances ten milliseconds. Digests arrive after `digest_ms`, or never.
-    fn step(&mut self, digest_ms: Option<u64>, digests: &mut BTreeMap<ReplicaOpTag, u64>) {
+    fn step(&mut self, digest_ms: Option<u64>) {
         while self.outstanding.len() < 2 {
-            let id = self.world.write(Self::RANGE);
-            self.submitted_at.insert(id, self.world.now);
+            let id = self.harness.write(Self::RANGE);
+            self.submitted_at.insert(id, self.harness.now);
             self.outstanding.push(id);
         }
-        self.world.now += 10;
-        self.world.send(MirrorInput::Tick);
-        self.world.send(MirrorInput::Credit(u64::MAX));
-        let changes =
-            |op: &ReplicaOp| matches!(op, ReplicaOp::Modify { .. } | ReplicaOp::Flush | ReplicaOp::Settled(_));
-        let now = self.world.now;
-        while let Some(at) =
-            self.world.pending.iter().position(|(_, tag, op, _)| {
-                changes(op) && now - *self.parts.entry(*tag).or_insert(now) >= self.write_ms
-            })
-        {
-            let (_, tag, ..) = self.world.pending.remove(at);
-            self.world.send(MirrorInput::Done { tag, outcome: Ok(()) });
+        self.harness.tick(10);
+        self.harness.send(MirrorInput::Credit(u64::MAX));
+        let changes = |op: &ReplicaOp| is_write(op) || matches!(op, ReplicaOp::Flush | ReplicaOp::Settled(_));
+        let now = self.harness.now;
+        let mut is_due = |tag| now - *self.parts.entry(tag).or_insert(now) >= self.write_ms;
+        while let Some(at) = self.harness.pending.iter().position(|(_, tag, op, _)| changes(op) && is_due(*tag)) {
+            let (_, tag, ..) = self.harness.pending.remove(at);
+            self.harness.send(MirrorInput::Done { tag, outcome: Ok(()) });
         }
         let tags: Vec<ReplicaOpTag> =
-            self.world.pending.iter().filter(|asked| asked.2 == DIGEST).map(|it| it.1).collect();
+            self.harness.pending.iter().filter(|asked| asked.2 == DIGEST).map(|it| it.1).collect();
         for tag in tags {
-            let since = *digests.entry(tag).or_insert(self.world.now);
-            if digest_ms.is_some_and(|takes| self.world.now - since >= takes) {
-                self.world.pending.retain(|asked| asked.1 != tag);
-                self.world.send(MirrorInput::Digest { tag, digest: Digest([7; 32]) });
+            let since = *self.digests.entry(tag).or_insert(self.harness.now);
+            if digest_ms.is_some_and(|takes| self.harness.now - since >= takes) {
+                self.harness.pending.retain(|asked| asked.1 != tag);
+                self.harness.send(MirrorInput::Digest { tag, digest: Digest([7; 32]) });
             }
         }
-        for id in self.outstanding.extract_if(.., |id| self.world.replies.contains_key(&*id)) {
-            assert_eq!(self.world.replies[&id], Ok(()));
-            self.waited_ms_max = self.waited_ms_max.max(self.world.now - self.submitted_at[&id]);
+        for id in self.outstanding.extract_if(.., |id| self.harness.replies.contains_key(&*id)) {
+            assert_eq!(self.harness.replies[&id], Ok(()));
+            self.waited_ms_max = self.waited_ms_max.max(self.harness.now - self.submitted_at[&id]);
         }
+    }
+
+    fn start_comparison(&mut self, digest_ms: Option<u64>) {
+        self.step(digest_ms);
+        self.harness.send(MirrorInput::Compare { range: 0..COPY, authority: R1, repair: false });
     }
 
     /// Compares one piece while the guest runs. Returns the results and the duration.
     fn compare(&mut self, digest_ms: Option<u64>) -> (Vec<(Range<u64>, CompareResult)>, u64) {
-        let (mut found, mut digests, since) = (Vec::new(), BTreeMap::new(), self.world.now);
-        self.step(digest_ms, &mut digests);
-        self.world.send(MirrorInput::Compare { range: 0..COPY, authority: R1, repair: false });
+        let (mut found, since) = (Vec::new(), self.harness.now);
+        self.start_comparison(digest_ms);
         while found.last().is_none_or(|(range, _): &(Range<u64>, CompareResult)| range.end < COPY) {
-            assert!(self.world.now - since < 60_000, "it does not end: {found:?}");
-            self.step(digest_ms, &mut digests);
-            found.extend(self.world.take_results());
+            assert!(self.harness.now - since < 60_000, "it does not end: {found:?}");
+            self.step(digest_ms);
+            found.extend(self.harness.take_results());
         }
-        (found, self.world.now - since)
+        (found, self.harness.now - since)
     }
 
     /// The first findings of a comparison in which no replica sends a digest.
     fn compare_without_digests(&mut self) -> Vec<(Range<u64>, CompareResult)> {
-        let (mut found, mut digests) = (Vec::new(), BTreeMap::new());
-        self.step(None, &mut digests);
-        self.world.send(MirrorInput::Compare { range: 0..COPY, authority: R1, repair: false });
+        let mut found = Vec::new();
+        self.start_comparison(None);
         while found.is_empty() {
-            assert!(self.world.now < 10_000, "it does not end");
-            self.step(None, &mut digests);
-            found = self.world.take_results();
+            assert!(self.harness.now < 10_000, "it does not end");
+            self.step(None);
+            found = self.harness.take_results();
         }
         found
     }
@@ -262,11 +254,8 @@ fn comparison_finishes_under_constant_writes() {
     let (found, took_ms) = guest.compare(Some(60));
     assert!(found.iter().all(|(_, outcome)| *outcome == Ok(BTreeSet::new())), "{found:?}");
     assert_eq!(found[0].0, 0..DIRTY_CHUNK_BYTES, "only one chunk is blocked");
-    assert!(
-        took_ms < 3_000 && guest.waited_ms_max < 200,
-        "{took_ms} ms, the guest waited for {} ms",
-        guest.waited_ms_max
-    );
+    assert!(took_ms < 3_000, "{took_ms} ms");
+    assert!(guest.waited_ms_max < 200, "the guest waited for {} ms", guest.waited_ms_max);
 }
 
 #[test]
@@ -285,26 +274,25 @@ fn slow_guest_io_does_not_extend_the_write_block() {
     assert!(found.iter().all(|(_, outcome)| *outcome == Ok(BTreeSet::new())), "{found:?}");
 
     // Writes outlast any block, so several attempts request no digest.
-    let (mut guest, mut digests) = (AlwaysWritingGuest::new(), BTreeMap::new());
+    let mut guest = AlwaysWritingGuest::new();
     guest.write_ms = 20_000;
-    guest.step(None, &mut digests);
-    guest.world.send(MirrorInput::Compare { range: 0..COPY, authority: R1, repair: false });
-    while guest.world.now < 2_000 {
-        guest.step(None, &mut digests);
-        assert!(digests.is_empty() && guest.world.take_results().is_empty());
+    guest.start_comparison(None);
+    while guest.harness.now < 2_000 {
+        guest.step(None);
+        assert!(guest.digests.is_empty() && guest.harness.take_results().is_empty());
     }
     // When a digest is finally requested, under constant writes, the block is no longer than at first.
     guest.write_ms = 10;
-    while digests.is_empty() {
-        assert!(guest.world.now < 10_000, "it is never asked for a digest");
-        guest.step(None, &mut digests);
+    while guest.digests.is_empty() {
+        assert!(guest.harness.now < 10_000, "it is never asked for a digest");
+        guest.step(None);
     }
-    let (asked, answered) = (guest.world.now, guest.world.replies.len());
-    while guest.world.replies.len() == answered {
-        assert!(guest.world.now < 10_000, "the guest is blocked forever");
-        guest.step(None, &mut digests);
+    let (asked, answered) = (guest.harness.now, guest.harness.replies.len());
+    while guest.harness.replies.len() == answered {
+        assert!(guest.harness.now < 10_000, "the guest is blocked forever");
+        guest.step(None);
     }
-    assert!(guest.world.now - asked <= 60, "the guest was blocked for {} ms", guest.world.now - asked);
+    assert!(guest.harness.now - asked <= 60, "the guest was blocked for {} ms", guest.harness.now - asked);
 
     // The comparison ends even if no digest is ever requested.
     let mut guest = AlwaysWritingGuest::new();
@@ -335,23 +323,17 @@ fn digest_timeout_skips_the_chunk() {
 #[test]
 fn cancelled_comparison_unblocks_writes() {
     let mut guest = AlwaysWritingGuest::new();
-    let mut digests = BTreeMap::new();
-    guest.step(None, &mut digests);
-    guest.world.send(MirrorInput::Compare { range: 0..COPY, authority: R1, repair: false });
-    while !guest.world.has_pending(R1, |op| *op == DIGEST) {
-        assert!(guest.world.now < 3_000, "it is never asked for a digest");
-        guest.step(None, &mut digests);
+    guest.start_comparison(None);
+    while !guest.harness.has_pending(R1, |op| *op == DIGEST) {
+        assert!(guest.harness.now < 3_000, "it is never asked for a digest");
+        guest.step(None);
     }
     // Cancelling releases blocked writes immediately.
-    guest.world.send(MirrorInput::Compare { range: 0..0, authority: R1, repair: false });
-    guest.step(None, &mut digests);
-    guest.step(None, &mut digests);
-    assert!(
-        guest.outstanding.iter().all(|id| guest.world.now - guest.submitted_at[id] <= 20),
-        "{:?} at {}",
-        guest.submitted_at,
-        guest.world.now
-    );
+    guest.harness.send(MirrorInput::Compare { range: 0..0, authority: R1, repair: false });
+    guest.step(None);
+    guest.step(None);
+    let (now, submitted_at) = (guest.harness.now, &guest.submitted_at);
+    assert!(guest.outstanding.iter().all(|id| now - submitted_at[id] <= 20), "{submitted_at:?} at {now}");
 }
 
 #[test]
@@ -364,10 +346,9 @@ fn mismatch_is_repaired_from_the_authority() {
     assert_eq!(harness.mirror.status().hot, 1, "it differs on stable storage until it was flushed");
     let read = harness.request(GuestIoKind::Read, 0..4_096);
     assert!(!harness.has_pending(R1, |op| *op == ReplicaOp::Read), "it is not read before the repair");
-    harness.complete_all(R2, &Ok(()));
+    harness.succeed(&[R2]);
     assert!(harness.has_pending(R1, |op| matches!(op, ReplicaOp::Copy { .. })));
-    harness.complete_all(R1, &Ok(()));
-    harness.complete_all(R2, &Ok(()));
+    harness.succeed(&[R1, R2]);
     assert_eq!(harness.replies[&read], Ok(()));
     assert!(harness.mirror.is_healthy(R1) && harness.mirror.status().replicas.iter().all(|it| it.missing == 0));
 }
@@ -417,10 +398,7 @@ fn replica_with_late_digest_is_evicted() {
     let mut harness = MirrorHarness::new(&[R1, R2], &[]);
     harness.compare(0..COPY, R1, false);
     harness.send_digest(R1, 7);
-    for _ in 0..MirrorLimits::default().lag_ms / 1_000 {
-        harness.now += 1_000;
-        harness.send(MirrorInput::Tick);
-    }
+    harness.wait(MirrorLimits::default().lag_ms);
     assert!(!harness.mirror.is_healthy(R2));
 }
 
@@ -428,7 +406,7 @@ fn replica_with_late_digest_is_evicted() {
 fn missing_data_is_copied_before_comparing() {
     let mut harness = MirrorHarness::new(&[R1, R2], &[]);
     let write = harness.write(0..4_096);
-    harness.complete_all(R1, &Ok(()));
+    harness.succeed(&[R1]);
     // It stays in the set, since its session was only replaced; whether it has the write is unknown.
     harness.send(MirrorInput::Unseal);
     assert!(harness.replies[&write].is_err());

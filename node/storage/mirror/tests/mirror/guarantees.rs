@@ -5,15 +5,15 @@ use pollux_mirror::{
     VolumeChunkSet,
 };
 
-use crate::harness::{MirrorHarness, R1, R2, R3, io_failure};
+use crate::harness::*;
 
 #[test]
 fn a_write_is_acknowledged_when_all_of_the_set_have_it() {
     let mut harness = MirrorHarness::new(&[R1, R2], &[]);
     let write = harness.write(0..4_096);
-    harness.complete_all(R1, &Ok(()));
+    harness.succeed(&[R1]);
     assert!(harness.replies.is_empty(), "the other does not have it");
-    harness.complete_all(R2, &Ok(()));
+    harness.succeed(&[R2]);
     assert_eq!(harness.replies[&write], Ok(()));
 }
 
@@ -23,14 +23,9 @@ fn write_is_acknowledged_only_after_failed_replica_is_evicted() {
     let write = harness.write(0..4_096);
     harness.complete_all(R2, &io_failure());
     assert!(harness.effects.contains(&MirrorEffect::Disconnect { replica: R2 }));
-    assert!(
-        !harness.effects.iter().any(|effect| matches!(effect, MirrorEffect::Leave { .. })),
-        "no member has recorded it yet"
-    );
-    harness.complete_all(R1, &Ok(()));
-    harness.complete_all(R3, &Ok(()));
-    let leave =
-        |effect: &MirrorEffect| matches!(effect, MirrorEffect::Leave { replica, version: 1, .. } if *replica == R2);
+    assert!([R1, R2, R3].iter().all(|id| !harness.proposed_leave(*id)), "no member has recorded it yet");
+    harness.succeed(&[R1, R3]);
+    let leave = |effect: &MirrorEffect| matches!(effect, MirrorEffect::Leave { replica: R2, version: 1, .. });
     assert!(harness.effects.iter().any(leave), "{:?}", harness.effects);
     assert!(harness.replies.is_empty(), "the removal is not committed");
 
@@ -38,8 +33,7 @@ fn write_is_acknowledged_only_after_failed_replica_is_evicted() {
     assert_eq!(harness.replies[&write], Ok(()));
     let next = harness.write(0..4_096);
     assert!(!harness.has_pending(R2, |_| true));
-    harness.complete_all(R1, &Ok(()));
-    harness.complete_all(R3, &Ok(()));
+    harness.succeed(&[R1, R3]);
     assert_eq!(harness.replies[&next], Ok(()));
 }
 
@@ -51,7 +45,7 @@ fn last_replica_stays_and_request_fails() {
     assert_eq!(harness.replies[&write], Err(ReplicaFailure::NoSpace));
     assert!(harness.effects.is_empty(), "{:?}", harness.effects);
     let again = harness.write(0..4_096);
-    harness.complete_all(R1, &Ok(()));
+    harness.succeed(&[R1]);
     assert_eq!(harness.replies[&again], Ok(()), "there is free space now");
 }
 
@@ -64,11 +58,10 @@ fn overlapping_requests_are_serialized() {
     let elsewhere = harness.request(GuestIoKind::Read, 0x10_0000..0x10_1000);
     let begun = harness.pending.iter().filter(|(target, ..)| *target == R1).count();
     assert_eq!(begun, 2, "the first write and the read elsewhere: {:?}", harness.pending);
-    harness.complete_all(R1, &Ok(()));
+    harness.succeed(&[R1]);
     assert!(harness.replies.contains_key(&elsewhere) && !harness.replies.contains_key(&second));
     for _ in 0..3 {
-        harness.complete_all(R2, &Ok(()));
-        harness.complete_all(R1, &Ok(()));
+        harness.succeed(&[R2, R1]);
     }
     assert_eq!((harness.replies.get(&second), harness.replies.get(&read)), (Some(&Ok(())), Some(&Ok(()))));
 }
@@ -76,30 +69,21 @@ fn overlapping_requests_are_serialized() {
 #[test]
 fn returning_replica_resyncs_then_joins() {
     let mut harness = MirrorHarness::new(&[R1], &[(R2, VolumeChunkSet::default())]);
-    harness
-        .send(MirrorInput::StartResync { replica: R2, missing: VolumeChunkSet::covering(&(0..3 * DIRTY_CHUNK_BYTES)) });
-    assert!(
-        harness.has_pending(R1, |op| matches!(op, ReplicaOp::RecordMissing(id, _) if *id == R2)),
-        "{:?}",
-        harness.pending
-    );
-    harness.complete_all(R1, &Ok(()));
+    harness.start_resync(R2, 0..3 * DIRTY_CHUNK_BYTES);
+    assert!(harness.has_pending(R1, |op| matches!(op, ReplicaOp::RecordMissing(R2, _))), "{:?}", harness.pending);
+    harness.succeed(&[R1]);
     harness.send(MirrorInput::Credit(u64::MAX));
     let meanwhile = harness.write(EXTENT_BYTES..EXTENT_BYTES + 4_096);
-    assert!(
-        harness.has_pending(R2, |op| matches!(op, ReplicaOp::Modify { .. })),
-        "it receives writes to synced ranges"
-    );
+    assert!(harness.has_pending(R2, is_write), "it receives writes to synced ranges");
     for _ in 0..8 {
-        harness.complete_all(R1, &Ok(()));
-        harness.complete_all(R2, &Ok(()));
+        harness.succeed(&[R1, R2]);
     }
     assert_eq!(harness.replies[&meanwhile], Ok(()));
     assert_eq!(harness.effects, [MirrorEffect::Join { replica: R2, version: 1 }]);
     let write = harness.write(0..4_096);
-    harness.complete_all(R1, &Ok(()));
+    harness.succeed(&[R1]);
     assert!(!harness.replies.contains_key(&write), "it may be in the set by now");
-    harness.complete_all(R2, &Ok(()));
+    harness.succeed(&[R2]);
     assert_eq!(harness.replies[&write], Ok(()));
 
     harness.commit_set(2, &[R1, R2]);
@@ -116,18 +100,12 @@ fn resyncing_replica_settles_only_flushed_extents() {
     missing.insert(&(32 * DIRTY_CHUNK_BYTES..32 * DIRTY_CHUNK_BYTES + 1));
     missing.insert(&(EXTENT_BYTES..EXTENT_BYTES + 1));
     harness.send(MirrorInput::StartResync { replica: R2, missing });
-    harness.complete_all(R1, &Ok(()));
+    harness.succeed(&[R1]);
     let copies_one = |harness: &mut MirrorHarness| {
         harness.send(MirrorInput::Credit(DIRTY_CHUNK_BYTES));
-        harness.complete_all(R1, &Ok(()));
-        let at = harness
-            .pending
-            .iter()
-            .position(|(_, _, op, _)| matches!(op, ReplicaOp::Copy { .. }))
-            .expect("it is copied");
-        let (_, tag, ..) = harness.pending.remove(at);
-        harness.send(MirrorInput::Done { tag, outcome: Ok(()) });
-        harness.complete_all(R1, &Ok(()));
+        harness.succeed(&[R1]);
+        harness.complete_first(|op| matches!(op, ReplicaOp::Copy { .. }));
+        harness.succeed(&[R1]);
     };
     copies_one(&mut harness);
     harness.send(MirrorInput::Tick);
@@ -143,11 +121,9 @@ fn resyncing_replica_settles_only_flushed_extents() {
 fn members_that_may_differ_leave_before_anything_is_acknowledged() {
     let mut harness = MirrorHarness::new(&[R1, R2], &[(R2, VolumeChunkSet::covering(&(0..1)))]);
     let flush = harness.request(GuestIoKind::Flush, 0..0);
-    harness.complete_all(R1, &Ok(()));
+    harness.succeed(&[R1]);
     assert!(harness.replies.is_empty());
-    assert!(
-        harness.effects.iter().any(|effect| matches!(effect, MirrorEffect::Leave { replica, .. } if *replica == R2))
-    );
+    assert!(harness.proposed_leave(R2));
     harness.commit_set(2, &[R1]);
     assert_eq!(harness.replies[&flush], Ok(()));
 }
@@ -156,15 +132,15 @@ fn members_that_may_differ_leave_before_anything_is_acknowledged() {
 fn rebooted_host_loses_unflushed_writes() {
     let mut harness = MirrorHarness::new(&[R1], &[]);
     harness.write(0..4_096);
-    harness.complete_all(R1, &Ok(()));
+    harness.succeed(&[R1]);
     let flush = harness.request(GuestIoKind::Flush, 0..0);
-    harness.complete_all(R1, &Ok(()));
+    harness.succeed(&[R1]);
     assert_eq!(harness.replies[&flush], Ok(()));
     harness.send(MirrorInput::Rebooted { replica: R1 });
     assert!(harness.effects.is_empty(), "nothing is lost");
 
     harness.write(0..4_096);
-    harness.complete_all(R1, &Ok(()));
+    harness.succeed(&[R1]);
     harness.send(MirrorInput::Rebooted { replica: R1 });
     assert!(matches!(harness.effects[..], [MirrorEffect::Stopped { .. }]), "{:?}", harness.effects);
     let late = harness.write(0..4_096);
@@ -174,41 +150,32 @@ fn rebooted_host_loses_unflushed_writes() {
 #[test]
 fn redundant_flush_skips_the_replicas() {
     let mut harness = MirrorHarness::new(&[R1, R2], &[]);
-    let asks = |harness: &MirrorHarness| {
-        harness.has_pending(R1, |op| *op == ReplicaOp::Flush) || harness.has_pending(R2, |op| *op == ReplicaOp::Flush)
-    };
+    let is_flushing = |harness: &MirrorHarness| harness.pending.iter().any(|(_, _, op, _)| *op == ReplicaOp::Flush);
     let flush = |harness: &mut MirrorHarness| harness.request(GuestIoKind::Flush, 0..0);
     let first = flush(&mut harness);
-    assert!(asks(&harness) && !harness.replies.contains_key(&first), "the earlier state is unknown");
-    harness.complete_all(R1, &Ok(()));
-    harness.complete_all(R2, &Ok(()));
+    assert!(is_flushing(&harness) && !harness.replies.contains_key(&first), "the earlier state is unknown");
+    harness.succeed(&[R1, R2]);
     let again = flush(&mut harness);
-    assert!(!asks(&harness) && harness.replies[&again] == Ok(()));
+    assert!(!is_flushing(&harness) && harness.replies[&again] == Ok(()));
 
     // A write needs a flush whether it is in flight, on one replica or on both.
     harness.write(0..4_096);
     let early = flush(&mut harness);
-    assert!(asks(&harness) && !harness.replies.contains_key(&early));
-    harness.complete_all(R1, &Ok(()));
-    harness.complete_all(R2, &Ok(()));
+    assert!(is_flushing(&harness) && !harness.replies.contains_key(&early));
+    harness.succeed(&[R1, R2]);
     let late = flush(&mut harness);
-    assert!(
-        asks(&harness) && !harness.replies.contains_key(&late),
-        "the flush before began before the change had ended"
-    );
-    harness.complete_all(R1, &Ok(()));
-    harness.complete_all(R2, &Ok(()));
+    assert!(is_flushing(&harness) && !harness.replies.contains_key(&late), "the last flush began during the write");
+    harness.succeed(&[R1, R2]);
     let again = flush(&mut harness);
-    assert!(!asks(&harness) && harness.replies[&again] == Ok(()));
+    assert!(!is_flushing(&harness) && harness.replies[&again] == Ok(()));
 
     // A failed flush guarantees nothing.
     harness.write(0..4_096);
-    harness.complete_all(R1, &Ok(()));
-    harness.complete_all(R2, &Ok(()));
+    harness.succeed(&[R1, R2]);
     flush(&mut harness);
     harness.complete_all(R1, &io_failure());
     flush(&mut harness);
-    assert!(asks(&harness));
+    assert!(is_flushing(&harness));
 }
 
 #[test]
@@ -232,13 +199,9 @@ fn stalled_requests_time_out() {
     let mut harness = MirrorHarness::new(&[R1, R2], &[]);
     let (write, behind) = (harness.write(0..4_096), harness.write(0..4_096));
     // Time during which the process slept does not count.
-    harness.now += MirrorLimits::default().io_timeout_ms;
-    harness.send(MirrorInput::Tick);
+    harness.tick(MirrorLimits::default().io_timeout_ms);
     assert!(harness.replies.is_empty(), "{:?}", harness.replies);
-    for _ in 0..MirrorLimits::default().io_timeout_ms / 1_000 {
-        harness.now += 1_000;
-        harness.send(MirrorInput::Tick);
-    }
+    harness.wait(MirrorLimits::default().io_timeout_ms);
     for request in [write, behind] {
         assert!(matches!(harness.replies[&request], Err(ReplicaFailure::Timeout(_))), "{:?}", harness.replies);
     }
@@ -252,13 +215,12 @@ fn a_guest_in_lockstep_waits_less_for_a_replica_that_lags() {
         let mut harness = MirrorHarness::new(&[R1, R2], &[]);
         lockstep.iter().for_each(|enabled| harness.mirror.set_lockstep(*enabled));
         let _ = harness.write(0..4_096);
-        harness.complete_all(R1, &Ok(()));
+        harness.succeed(&[R1]);
         let began = harness.now;
-        while !harness.effects.iter().any(|effect| matches!(effect, MirrorEffect::Leave { replica: R2, .. })) {
+        while !harness.proposed_leave(R2) {
             assert!(harness.now < began + 2 * lag_ms, "nobody left");
-            harness.now += 100;
-            harness.send(MirrorInput::Tick);
-            harness.complete_all(R1, &Ok(()));
+            harness.tick(100);
+            harness.succeed(&[R1]);
         }
         harness.now - began
     };

@@ -1,9 +1,6 @@
 //! Test harness: a mirror with scripted replicas and log.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    ops::Range,
-};
+use std::{collections::BTreeMap, ops::Range};
 
 use pollux_mirror::{
     EXTENT_BYTES, ExtentSet, GuestIoId, GuestIoKind, GuestIoRequest, Mirror, MirrorEffect, MirrorInput, MirrorLimits,
@@ -60,20 +57,12 @@ impl MirrorHarness {
 
     pub(crate) fn send(&mut self, event: MirrorInput) {
         for effect in self.mirror.on(self.now, event) {
-            match effect {
-                MirrorEffect::Submit { replica, tag, op, range, .. } => self.pending.push((replica, tag, op, range)),
-                MirrorEffect::Reply { request, result } => {
-                    assert!(self.replies.insert(request, result).is_none(), "{request:?} is answered twice");
-                }
-                MirrorEffect::Disconnect { .. }
-                | MirrorEffect::Leave { .. }
-                | MirrorEffect::Join { .. }
-                | MirrorEffect::ResyncFailed { .. }
-                | MirrorEffect::Sealed(_)
-                | MirrorEffect::NotSealed { .. }
-                | MirrorEffect::Finished { .. }
-                | MirrorEffect::Compared { .. }
-                | MirrorEffect::Stopped { .. } => self.effects.push(effect),
+            if let MirrorEffect::Submit { replica, tag, op, range, .. } = effect {
+                self.pending.push((replica, tag, op, range));
+            } else if let MirrorEffect::Reply { request, result } = effect {
+                assert!(self.replies.insert(request, result).is_none(), "{request:?} is answered twice");
+            } else {
+                self.effects.push(effect);
             }
         }
     }
@@ -105,15 +94,52 @@ impl MirrorHarness {
         }
     }
 
+    /// Completes all requests successfully, one replica after the other.
+    pub(crate) fn succeed(&mut self, replicas: &[ReplicaId]) {
+        replicas.iter().for_each(|replica| self.complete_all(*replica, &Ok(())));
+    }
+
+    pub(crate) fn complete_first(&mut self, filter: impl Fn(&ReplicaOp) -> bool) {
+        let at = self.pending.iter().position(|(_, _, op, _)| filter(op)).expect("such a request is pending");
+        let (_, tag, ..) = self.pending.remove(at);
+        self.send(MirrorInput::Done { tag, outcome: Ok(()) });
+    }
+
+    pub(crate) fn tick(&mut self, after_ms: u64) {
+        self.now += after_ms;
+        self.send(MirrorInput::Tick);
+    }
+
+    /// Ticks once a second, because the mirror takes a longer gap for sleep.
+    pub(crate) fn wait(&mut self, ms: u64) {
+        (0..ms / 1_000).for_each(|_| self.tick(1_000));
+    }
+
+    pub(crate) fn start_resync(&mut self, replica: ReplicaId, missing: Range<u64>) {
+        self.send(MirrorInput::StartResync { replica, missing: VolumeChunkSet::covering(&missing) });
+    }
+
+    pub(crate) fn proposed_leave(&self, id: ReplicaId) -> bool {
+        self.effects.iter().any(|effect| matches!(effect, MirrorEffect::Leave { replica, .. } if *replica == id))
+    }
+
+    pub(crate) fn has_stopped(&self) -> bool {
+        self.effects.iter().any(|effect| matches!(effect, MirrorEffect::Stopped { .. }))
+    }
+
     pub(crate) fn has_pending(&self, replica: ReplicaId, filter: impl Fn(&ReplicaOp) -> bool) -> bool {
         self.pending.iter().any(|(target, _, op, _)| *target == replica && filter(op))
     }
 
     pub(crate) fn commit_set(&mut self, version: u64, members: &[ReplicaId]) {
-        self.send(MirrorInput::SetCommitted { version, members: members.iter().copied().collect::<BTreeSet<_>>() });
+        self.send(MirrorInput::SetCommitted { version, members: members.iter().copied().collect() });
     }
 }
 
 pub(crate) fn io_failure() -> Result<(), ReplicaFailure> {
     Err(ReplicaFailure::Io("the disk is broken".into()))
+}
+
+pub(crate) fn is_write(op: &ReplicaOp) -> bool {
+    matches!(op, ReplicaOp::Modify { .. })
 }

@@ -1,8 +1,8 @@
 //! The number of active extents, and their settling.
 
-use pollux_mirror::{EXTENT_BYTES, ExtentSet, GuestIoKind, MirrorInput, ReplicaOp};
+use pollux_mirror::{EXTENT_BYTES, ExtentSet, GuestIoKind, ReplicaOp};
 
-use crate::harness::{MirrorHarness, R1, R2};
+use crate::harness::*;
 
 const HOT_MAX: usize = 8;
 
@@ -12,7 +12,7 @@ impl MirrorHarness {
         for extent in extents {
             let write = self.write(extent * EXTENT_BYTES..extent * EXTENT_BYTES + 4_096);
             for replica in [R1, R2] {
-                self.complete(replica, |op| matches!(op, ReplicaOp::Modify { .. }));
+                self.complete(replica, is_write);
             }
             assert_eq!(self.replies[&write], Ok(()), "{extent}");
         }
@@ -72,9 +72,9 @@ fn settling_extents_block_writes_until_acknowledged() {
     assert!(harness.has_pending(R2, |op| *op == settled));
     harness.write(0..4_096);
     harness.complete(R1, |op| *op == settled);
-    assert!(!harness.has_pending(R1, |op| matches!(op, ReplicaOp::Modify { .. })));
+    assert!(!harness.has_pending(R1, is_write));
     harness.complete(R2, |op| *op == settled);
-    assert!(harness.has_pending(R1, |op| matches!(op, ReplicaOp::Modify { .. })));
+    assert!(harness.has_pending(R1, is_write));
 }
 
 #[test]
@@ -82,9 +82,8 @@ fn an_idle_guest_has_nothing_active() {
     let mut harness = MirrorHarness::with_hot_max(&[R1, R2], HOT_MAX);
     harness.write_extents(0..9);
     for _ in 0..40 {
-        harness.now += 1_000;
-        harness.send(MirrorInput::Tick);
-        [R1, R2].iter().for_each(|id| harness.complete_all(*id, &Ok(())));
+        harness.tick(1_000);
+        harness.succeed(&[R1, R2]);
     }
     assert_eq!(harness.mirror.status().hot, 0);
 }

@@ -2,11 +2,11 @@
 
 use pollux_mirror::{
     EXTENT_BYTES, ExtentSet, GuestIoKind, MirrorEffect, MirrorHandoverSeal, MirrorInput, MirrorLimits, ReplicaOp,
-    VolumeChunkSet, WriteKind,
+    VolumeChunkSet,
 };
 use pollux_wire::id::Generation;
 
-use crate::harness::{MirrorHarness, R1, R2, R3, io_failure};
+use crate::harness::*;
 
 const G7: Generation = Generation(7);
 
@@ -32,9 +32,9 @@ impl MirrorHarness {
 fn seal_requires_completion_on_all_members() {
     let mut harness = MirrorHarness::new(&[R1, R2], &[]);
     harness.write(0..4_096);
-    harness.complete_all(R1, &Ok(()));
+    harness.succeed(&[R1]);
     assert_eq!(harness.seal(), Err("requests are outstanding"));
-    harness.complete_all(R2, &Ok(()));
+    harness.succeed(&[R2]);
     let seal = harness.seal().unwrap();
     assert_eq!((seal.generation, seal.version, seal.members.len()), (G7, 1, 2));
     assert_eq!(seal.active, ExtentSet::covering(&(0..1)), "it was not flushed");
@@ -44,14 +44,10 @@ fn seal_requires_completion_on_all_members() {
 fn abandoned_write_in_flight_blocks_seal() {
     let mut harness = MirrorHarness::new(&[R1, R2], &[]);
     let write = harness.write(0..4_096);
-    for _ in 0..MirrorLimits::default().io_timeout_ms / 1_000 {
-        harness.now += 1_000;
-        harness.send(MirrorInput::Tick);
-    }
+    harness.wait(MirrorLimits::default().io_timeout_ms);
     assert!(harness.replies[&write].is_err());
     assert_eq!(harness.seal(), Err("a failed request is still in flight"));
-    harness.complete_all(R1, &Ok(()));
-    harness.complete_all(R2, &Ok(()));
+    harness.succeed(&[R1, R2]);
     assert!(harness.seal().is_ok());
 }
 
@@ -61,7 +57,7 @@ fn diverged_members_block_the_seal() {
     harness.write(0..4_096);
     harness.complete_all(R2, &io_failure());
     assert_eq!(harness.seal(), Err("requests are outstanding"));
-    harness.complete_all(R1, &Ok(()));
+    harness.succeed(&[R1]);
     harness.effects.clear();
     assert_eq!(harness.seal(), Err("requests are outstanding"), "its removal is not committed");
     harness.commit_set(2, &[R1]);
@@ -70,18 +66,18 @@ fn diverged_members_block_the_seal() {
     let mut harness = MirrorHarness::new(&[R1, R2], &[]);
     harness.request(GuestIoKind::Read, 0..4_096);
     harness.send(MirrorInput::Disconnected { replica: R2, reason: "gone".into() });
-    harness.complete_all(R1, &Ok(()));
+    harness.succeed(&[R1]);
     assert_eq!(harness.seal(), Err("the in-sync set is changing"));
 }
 
 #[test]
 fn seal_drops_non_members_without_waiting() {
     let mut harness = MirrorHarness::new(&[R1], &[(R2, VolumeChunkSet::default())]);
-    harness.send(MirrorInput::StartResync { replica: R2, missing: VolumeChunkSet::covering(&(0..EXTENT_BYTES)) });
-    harness.complete_all(R1, &Ok(()));
+    harness.start_resync(R2, 0..EXTENT_BYTES);
+    harness.succeed(&[R1]);
     harness.send(MirrorInput::Credit(u64::MAX));
     let write = harness.write(EXTENT_BYTES..EXTENT_BYTES + 4_096);
-    harness.complete_all(R1, &Ok(()));
+    harness.succeed(&[R1]);
     assert_eq!(harness.replies[&write], Ok(()));
     harness.seal().expect("all members are synced");
     assert!(harness.effects.contains(&MirrorEffect::Disconnect { replica: R2 }) && harness.mirror.can_resync(R2));
@@ -91,17 +87,12 @@ fn seal_drops_non_members_without_waiting() {
 fn sealed_mirror_is_idle_until_unsealed() {
     let mut harness = MirrorHarness::new(&[R1, R2, R3], &[]);
     harness.write(0..4_096);
-    [R1, R2, R3].iter().for_each(|id| harness.complete_all(*id, &Ok(())));
+    harness.succeed(&[R1, R2, R3]);
     harness.seal().unwrap();
     harness.now += 60_000;
     let lost = |replica| MirrorInput::Disconnected { replica, reason: "the other mirror has its session".into() };
-    for event in [
-        MirrorInput::Tick,
-        lost(R1),
-        MirrorInput::Rebooted { replica: R1 },
-        MirrorInput::Credit(1),
-        MirrorInput::Finish,
-    ] {
+    let rebooted = MirrorInput::Rebooted { replica: R1 };
+    for event in [MirrorInput::Tick, lost(R1), rebooted, MirrorInput::Credit(1), MirrorInput::Finish] {
         harness.send(event);
     }
     harness.commit_set(2, &[R1, R2]);
@@ -111,8 +102,7 @@ fn sealed_mirror_is_idle_until_unsealed() {
     let write = harness.write(4_096..8_192);
     assert!(harness.pending.is_empty());
     harness.send(MirrorInput::Unseal);
-    harness.complete_all(R1, &Ok(()));
-    harness.complete_all(R2, &Ok(()));
+    harness.succeed(&[R1, R2]);
     assert_eq!(harness.replies[&write], Ok(()));
 }
 
@@ -120,10 +110,9 @@ fn sealed_mirror_is_idle_until_unsealed() {
 #[test]
 fn unseal_without_seal_proposes_again() {
     let mut harness = MirrorHarness::new(&[R1], &[(R2, VolumeChunkSet::default())]);
-    harness.send(MirrorInput::StartResync { replica: R2, missing: VolumeChunkSet::default() });
+    harness.start_resync(R2, 0..0);
     for _ in 0..4 {
-        harness.complete_all(R1, &Ok(()));
-        harness.complete_all(R2, &Ok(()));
+        harness.succeed(&[R1, R2]);
     }
     assert_eq!(harness.effects, [MirrorEffect::Join { replica: R2, version: 1 }]);
     let write = harness.write(0..4_096);
@@ -131,13 +120,11 @@ fn unseal_without_seal_proposes_again() {
     harness.send(MirrorInput::Unseal);
     assert!(harness.replies[&write].is_err(), "nobody knows whether it arrived");
     harness.pending.clear();
-    assert!(matches!(
-        harness.effects[1..],
-        [MirrorEffect::Disconnect { .. }, MirrorEffect::Leave { replica: R2, version: 1, .. }]
-    ));
+    let later = &harness.effects[1..];
+    assert!(matches!(later, [MirrorEffect::Disconnect { .. }, MirrorEffect::Leave { replica: R2, version: 1, .. }]));
     harness.commit_set(2, &[R1]);
     let next = harness.write(0..4_096);
-    harness.complete_all(R1, &Ok(()));
+    harness.succeed(&[R1]);
     assert_eq!(harness.replies[&next], Ok(()));
 }
 
@@ -147,27 +134,25 @@ fn replica_unreachable_after_unseal_is_evicted() {
     harness.seal().unwrap();
     harness.send(MirrorInput::Unseal);
     harness.send(MirrorInput::Disconnected { replica: R2, reason: "its host has rebooted".into() });
-    harness.complete_all(R1, &Ok(()));
-    assert!(
-        harness.effects.iter().any(|effect| matches!(effect, MirrorEffect::Leave { replica, .. } if *replica == R2))
-    );
+    harness.succeed(&[R1]);
+    assert!(harness.proposed_leave(R2));
 }
 
 #[test]
 fn last_replica_reboot_while_sealed_stops_unflushed_mirror() {
     for flushed in [true, false] {
         let mut harness = MirrorHarness::new(&[R1], &[]);
-        harness.request(GuestIoKind::Modify { change: WriteKind::Write, durable: false }, 0..4_096);
-        harness.complete_all(R1, &Ok(()));
+        harness.write(0..4_096);
+        harness.succeed(&[R1]);
         if flushed {
             harness.request(GuestIoKind::Flush, 0..0);
-            harness.complete_all(R1, &Ok(()));
+            harness.succeed(&[R1]);
         }
         harness.seal().unwrap();
         harness.send(MirrorInput::Unseal);
         harness.send(MirrorInput::Disconnected { replica: R1, reason: "its host has rebooted".into() });
         harness.send(MirrorInput::Rebooted { replica: R1 });
-        assert_eq!(harness.effects.iter().any(|effect| matches!(effect, MirrorEffect::Stopped { .. })), !flushed);
+        assert_eq!(harness.has_stopped(), !flushed);
     }
 }
 
@@ -176,7 +161,7 @@ fn last_replica_reboot_while_sealed_stops_unflushed_mirror() {
 fn inherited_unflushed_writes_can_be_lost() {
     let mut harness = MirrorHarness::with_active(&[R1], &ExtentSet::covering(&(0..1)));
     harness.request(GuestIoKind::Read, 0..4_096);
-    harness.complete_all(R1, &Ok(()));
+    harness.succeed(&[R1]);
     harness.send(MirrorInput::Rebooted { replica: R1 });
     assert!(matches!(harness.effects[..], [MirrorEffect::Stopped { .. }]), "{:?}", harness.effects);
 }
@@ -185,13 +170,12 @@ fn inherited_unflushed_writes_can_be_lost() {
 fn clean_shutdown_leaves_nothing_to_resync() {
     let mut harness = MirrorHarness::new(&[R1, R2], &[]);
     harness.write(0..4_096);
-    harness.complete_all(R1, &Ok(()));
+    harness.succeed(&[R1]);
     harness.send(MirrorInput::Finish);
     assert!(!harness.has_pending(R1, |op| *op == ReplicaOp::Flush), "a write is in flight");
-    harness.complete_all(R2, &Ok(()));
-    harness.complete_all(R1, &Ok(()));
+    harness.succeed(&[R2, R1]);
     assert_eq!(harness.is_finished(), None, "the other replica has not settled yet");
-    harness.complete_all(R2, &Ok(()));
+    harness.succeed(&[R2]);
     assert_eq!((harness.is_finished(), harness.mirror.status().hot), (Some(true), 0));
 }
 
@@ -199,14 +183,13 @@ fn clean_shutdown_leaves_nothing_to_resync() {
 fn finish_times_out_when_flushes_fail() {
     let mut harness = MirrorHarness::new(&[R1], &[]);
     harness.write(0..4_096);
-    harness.complete_all(R1, &Ok(()));
+    harness.succeed(&[R1]);
     harness.send(MirrorInput::Finish);
     for _ in 0..MirrorLimits::default().io_timeout_ms / 1_000 {
         assert_eq!(harness.is_finished(), None);
         // At most one failed flush per tick.
         harness.complete_all(R1, &io_failure());
-        harness.now += 1_000;
-        harness.send(MirrorInput::Tick);
+        harness.tick(1_000);
     }
     assert_eq!(harness.is_finished(), Some(false));
 }

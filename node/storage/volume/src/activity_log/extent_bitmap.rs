@@ -61,11 +61,8 @@ impl ExtentBitmap {
         extents
     }
 
-    /// Removes the extents of this set from `extents`.
-    pub(super) fn subtract_from(&self, extents: &mut ExtentSet) {
-        let known: Vec<u32> = extents.iter().filter(|extent| self.contains(u64::from(*extent))).collect();
-        let mut mine = ExtentSet::default();
-        known.into_iter().for_each(|extent| mine.insert(extent));
-        extents.subtract(&mine);
+    /// The extents that overlap `range` and are not in this set.
+    pub(super) fn missing_in(&self, range: &Range<u64>) -> ExtentSet {
+        ExtentSet::covering(range).iter().filter(|extent| !self.contains(u64::from(*extent))).collect()
     }
 }

@@ -88,11 +88,6 @@ impl ActivityLogFile {
     pub(crate) fn diverted(&self, file: File) -> Self {
         Self { sidecars: self.sidecars.clone(), file: Arc::new(file) }
     }
-
-    /// Marks the replica as failed.
-    pub(crate) fn mark_failed(&self, reason: &str) -> io::Result<()> {
-        self.sidecars.mark_failed(reason)
-    }
 }
 
 fn classify_error(error: io::Error) -> (ActivityLogJobStatus, io::Error) {

@@ -106,9 +106,8 @@ struct ActivityLogRecordHeader {
     zero: U32,
 }
 
-const _: () = assert!(
-    size_of::<ActivityLogFileHeader>() == FILE_HEADER_BYTES && size_of::<ActivityLogRecordHeader>() == HEADER_BYTES
-);
+const _: () = assert!(size_of::<ActivityLogFileHeader>() == FILE_HEADER_BYTES);
+const _: () = assert!(size_of::<ActivityLogRecordHeader>() == HEADER_BYTES);
 
 /// The content of a new file.
 ///
@@ -121,13 +120,8 @@ pub(crate) fn new_file(
     let mut bytes = vec![0; FILE_HEADER_BYTES];
     // A file replaces the old one only after all of it is on stable storage.
     append(&ActivityLogRecordBody::Fence(fence), 1, 0, EncodedSizeLimit::Small, &mut bytes)?;
-    append(
-        &ActivityLogRecordBody::Marks(DirtyMapRecord::Whole(dirty_map.clone())),
-        2,
-        0,
-        EncodedSizeLimit::State,
-        &mut bytes,
-    )?;
+    let snapshot = ActivityLogRecordBody::Marks(DirtyMapRecord::Whole(dirty_map.clone()));
+    append(&snapshot, 2, 0, EncodedSizeLimit::State, &mut bytes)?;
     let end = bytes.len();
     bytes.resize((end * GROWTH_FACTOR).next_multiple_of(4096).max(FILE_BYTES_MIN), 0);
     write_file_header(&mut bytes);
@@ -135,12 +129,8 @@ pub(crate) fn new_file(
 }
 
 fn write_file_header(file: &mut [u8]) {
-    let mut head = ActivityLogFileHeader {
-        magic: FILE_MAGIC,
-        version: U32::new(VERSION),
-        crc: U32::ZERO,
-        bytes: U64::new(file.len() as u64),
-    };
+    let bytes = U64::new(file.len() as u64);
+    let mut head = ActivityLogFileHeader { magic: FILE_MAGIC, version: U32::new(VERSION), crc: U32::ZERO, bytes };
     head.crc = U32::new(crc32fast::hash(head.as_bytes()));
     file[..FILE_HEADER_BYTES].copy_from_slice(head.as_bytes());
 }
@@ -220,14 +210,9 @@ pub(crate) fn replay(file: &[u8]) -> Result<ReplayedActivityLog, ActivityLogCorr
     let mut changes: Vec<DirtyMapRecord> = Vec::new();
     while let Some((header, body, next)) = record(file, at).filter(|(header, ..)| header.number.get() == records + 1) {
         // The encoding of a body does not depend on the limit, and none was written beyond its limit.
-        let limit = if body.len() > EncodedSizeLimit::Control.bytes() {
-            EncodedSizeLimit::State
-        } else {
-            EncodedSizeLimit::Control
-        };
-        match codec::decode::<ActivityLogRecordBody>(body, limit)
-            .map_err(|_| ActivityLogCorruption::UnknownRecord { at })?
-        {
+        let is_large = body.len() > EncodedSizeLimit::Control.bytes();
+        let limit = if is_large { EncodedSizeLimit::State } else { EncodedSizeLimit::Control };
+        match codec::decode(body, limit).map_err(|_| ActivityLogCorruption::UnknownRecord { at })? {
             ActivityLogRecordBody::Fence(generation) => fence = fence.max(generation),
             ActivityLogRecordBody::Marks(record) => changes.push(record),
         }

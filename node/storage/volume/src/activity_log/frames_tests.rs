@@ -1,22 +1,18 @@
-use pollux_mirror::{EXTENT_BYTES, ExtentSet, VolumeChunkSet};
+use pollux_mirror::{ExtentSet, VolumeChunkSet};
 use pollux_wire::id::ReplicaId;
 
 use super::*;
 
-fn extent(number: u64) -> ExtentSet {
-    ExtentSet::covering(&(number * EXTENT_BYTES..number * EXTENT_BYTES + 1))
-}
-
 fn bodies() -> Vec<ActivityLogRecordBody> {
     let lacks = VolumeChunkSet::covering(&(0..70_000));
     vec![
-        ActivityLogRecordBody::Marks(DirtyMapRecord::Active(extent(1))),
+        ActivityLogRecordBody::Marks(DirtyMapRecord::Active(ExtentSet::from_iter([1]))),
         ActivityLogRecordBody::Marks(DirtyMapRecord::Missing(ReplicaId(2), lacks.clone())),
         ActivityLogRecordBody::Fence(Generation(9)),
         ActivityLogRecordBody::Marks(DirtyMapRecord::Regained(ReplicaId(2), 0..65_536)),
-        ActivityLogRecordBody::Marks(DirtyMapRecord::Settled(extent(1), vec![(ReplicaId(2), lacks)])),
+        ActivityLogRecordBody::Marks(DirtyMapRecord::Settled(ExtentSet::from_iter([1]), vec![(ReplicaId(2), lacks)])),
         ActivityLogRecordBody::Marks(DirtyMapRecord::Returned(ReplicaId(2))),
-        ActivityLogRecordBody::Marks(DirtyMapRecord::Welcome(extent(3))),
+        ActivityLogRecordBody::Marks(DirtyMapRecord::Welcome(ExtentSet::from_iter([3]))),
     ]
 }
 
@@ -48,10 +44,6 @@ fn expected(bodies: &[ActivityLogRecordBody]) -> (Generation, ReplicaDirtyBitmap
         }
     }
     (fence, ReplicaDirtyBitmaps::replay(&changes))
-}
-
-fn replay_state(file: &[u8]) -> Result<(Generation, ReplicaDirtyBitmaps), ActivityLogCorruption> {
-    replay(file).map(|replayed| (replayed.fence, replayed.dirty_map))
 }
 
 #[test]
@@ -109,8 +101,8 @@ fn truncated_log_replays_complete_records() {
         file[kept..].fill(0);
         // A record that ends in zeros is complete before its last byte was written.
         let complete = ends.iter().filter(|end| file[..**end] == bytes[..**end]).count();
-        match replay_state(&file) {
-            Ok(state) => assert_eq!(state, expected(&bodies[..complete - 1]), "{kept} bytes"),
+        match replay(&file) {
+            Ok(state) => assert_eq!((state.fence, state.dirty_map), expected(&bodies[..complete - 1]), "{kept} bytes"),
             Err(damage) => assert!(complete == 0 && kept < ends[0], "{kept} bytes: {damage}"),
         }
     }
@@ -165,10 +157,8 @@ fn invalid_logs_yield_specific_errors() {
     let (bytes, _) = log(&bodies(), 0);
     assert_eq!(replay(&[]), Err(ActivityLogCorruption::TooShort { found: 0 }));
     assert_eq!(replay(&[7; 4096]), Err(ActivityLogCorruption::BadHeader));
-    assert_eq!(
-        replay(&bytes[..4096]),
-        Err(ActivityLogCorruption::Length { found: 4096, expected: bytes.len() as u64 })
-    );
+    let expected = bytes.len() as u64;
+    assert_eq!(replay(&bytes[..4096]), Err(ActivityLogCorruption::Length { found: 4096, expected }));
     let mut later = bytes.clone();
     let mut head = ActivityLogFileHeader::read_from_prefix(&later).unwrap().0;
     (head.version, head.crc) = (U32::new(2), U32::ZERO);

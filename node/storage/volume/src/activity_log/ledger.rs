@@ -7,7 +7,7 @@
 //! ```
 //!
 //! Records that arrive during a job form the next batch, and share one sync. Records are applied to the dirty map
-//! immediately, in log order. Whether a write may begin depends on a separate set, `covers`: the extents that are
+//! immediately, in log order. Whether a write may begin depends on a separate set, `durable_extents`: those that are
 //! active according to synced records and that no later record has settled.
 //!
 //! A batch that runs out of space stays ahead of later records: its waiters are notified, and it is retried when
@@ -161,8 +161,7 @@ impl ActivityLog {
             self.dirty_map.begin_write(range);
             return true;
         }
-        let mut uncovered = ExtentSet::covering(range);
-        self.durable_extents.subtract_from(&mut uncovered);
+        let uncovered = self.durable_extents.missing_in(range);
         match &mut self.writing {
             Some((writing, _)) if writing.sync && uncovered.without(&writing.active).is_empty() => {
                 writing.waiters.push(waiter);

@@ -13,35 +13,26 @@ const EXTENTS: u64 = 6;
 const SIZE: u64 = EXTENTS * EXTENT_BYTES;
 const SECTOR: usize = 512;
 
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, PartialEq)]
 enum ActivityLogTestAction {
-    Write {
-        chunk: u64,
-    },
+    /// The guest writes.
+    Write { chunk: u64 },
+    /// Another replica leaves the in-sync set.
     Leave(u64),
-    Resync {
-        replica: u64,
-        chunk: u64,
-    },
+    /// A chunk was copied to another replica.
+    Resync { replica: u64, chunk: u64 },
+    /// Another replica rejoins the set.
     Return(u64),
-    Settle {
-        extent: u64,
-    },
-    Join {
-        extent: u64,
-    },
+    /// An extent is stable on all replicas.
+    Settle { extent: u64 },
+    /// This replica joins the set while one extent is hot.
+    Join { extent: u64 },
     /// Begins the next job for the file, or ends the current one.
-    Work(ActivityLogTestJobOutcome),
+    Work(ActivityLogJobStatus),
     /// The power fails: each sector that was not stable keeps its old or its new content. Then the daemon starts.
     Crash(u64),
     /// Only the daemon restarts.
     Restart,
-}
-
-#[derive(Debug, Clone, Copy)]
-enum ActivityLogTestJobOutcome {
-    Done,
-    Full,
 }
 
 fn any_actions() -> impl Strategy<Value = Vec<ActivityLogTestAction>> {
@@ -53,7 +44,7 @@ fn any_actions() -> impl Strategy<Value = Vec<ActivityLogTestAction>> {
         1 => (2..4_u64).prop_map(ActivityLogTestAction::Return),
         3 => (0..EXTENTS).prop_map(|extent| ActivityLogTestAction::Settle { extent }),
         1 => (0..EXTENTS).prop_map(|extent| ActivityLogTestAction::Join { extent }),
-        12 => prop_oneof![9 => Just(ActivityLogTestJobOutcome::Done), 1 => Just(ActivityLogTestJobOutcome::Full)].prop_map(ActivityLogTestAction::Work),
+        12 => prop_oneof![9 => Just(ActivityLogJobStatus::Done), 1 => Just(ActivityLogJobStatus::Full)].prop_map(ActivityLogTestAction::Work),
         1 => any::<u64>().prop_map(ActivityLogTestAction::Crash),
         1 => Just(ActivityLogTestAction::Restart),
     ];
@@ -66,7 +57,6 @@ struct ActivityLogHarness {
     cache: Vec<u8>,
     stable: Vec<u8>,
     job: Option<ActivityLogJob>,
-    fault: Option<InjectedActivityLogDefect>,
     waiting: BTreeMap<Waiter, ActivityLogTestAction>,
     last: Waiter,
     /// Extents written since they last settled, and the chunks that each missing replica lacks.
@@ -77,40 +67,30 @@ struct ActivityLogHarness {
 impl ActivityLogHarness {
     fn new(fault: Option<InjectedActivityLogDefect>) -> Self {
         let file = frames::new_file(Generation(0), &ReplicaDirtyBitmaps::default()).unwrap().bytes;
-        let mut harness = Self {
-            log: open_log(&file),
+        Self {
+            log: open_log(&file, fault),
             cache: file.clone(),
             stable: file,
             job: None,
-            fault,
             waiting: BTreeMap::new(),
             last: 0,
             written: ExtentSet::default(),
             missing: BTreeMap::new(),
-        };
-        harness.log.fault = fault;
-        harness
+        }
     }
 
     fn play(&mut self, action: &ActivityLogTestAction) -> Result<(), String> {
         self.last += 1;
         let waiter = self.last;
         match action {
-            ActivityLogTestAction::Write { chunk } => {
-                let range = *chunk * DIRTY_CHUNK_BYTES..(*chunk + 1) * DIRTY_CHUNK_BYTES;
-                if self.log.begin_write(&range, waiter) {
-                    self.changed(&range);
-                } else {
-                    self.waiting.insert(waiter, action.clone());
-                }
-            }
+            ActivityLogTestAction::Write { chunk } => self.write(*chunk, waiter),
             ActivityLogTestAction::Leave(replica) => {
                 let record = self.log.dirty_map().record_leave(ReplicaId(*replica)).unwrap();
                 self.log.append_sync(record, waiter);
                 self.waiting.insert(waiter, action.clone());
             }
             ActivityLogTestAction::Resync { replica, chunk } => {
-                let range = *chunk * DIRTY_CHUNK_BYTES..(*chunk + 1) * DIRTY_CHUNK_BYTES;
+                let range = chunk_range(*chunk);
                 // As the mirror does: never during a write to that range.
                 if self.is_quiet(&ExtentSet::covering(&range)) && self.is_recorded(*replica) {
                     assert!(self.log.append_lazy(DirtyMapRecord::Regained(ReplicaId(*replica), range.clone()), waiter));
@@ -150,7 +130,7 @@ impl ActivityLogHarness {
             ActivityLogTestAction::Restart => {
                 // The kernel completes the job that it was given.
                 if self.job.is_some() {
-                    self.work(ActivityLogTestJobOutcome::Done);
+                    self.work(ActivityLogJobStatus::Done);
                 }
                 self.reopen()?;
             }
@@ -158,50 +138,34 @@ impl ActivityLogHarness {
         self.check(self.log.dirty_map())
     }
 
-    fn changed(&mut self, range: &Range<u64>) {
-        self.written.union(&ExtentSet::covering(range));
-        self.missing.values_mut().for_each(|lacks| lacks.insert(range));
+    fn write(&mut self, chunk: u64, waiter: Waiter) {
+        let range = chunk_range(chunk);
+        if self.log.begin_write(&range, waiter) {
+            self.written.union(&ExtentSet::covering(&range));
+            self.missing.values_mut().for_each(|lacks| lacks.insert(&range));
+        } else {
+            self.waiting.insert(waiter, ActivityLogTestAction::Write { chunk });
+        }
     }
 
     /// True if no write to these extents is waiting.
     fn is_quiet(&self, extents: &ExtentSet) -> bool {
-        let there = |action: &ActivityLogTestAction| match action {
-            ActivityLogTestAction::Write { chunk } => {
-                extents.contains(u32::try_from(chunk * DIRTY_CHUNK_BYTES / EXTENT_BYTES).unwrap())
-            }
-            ActivityLogTestAction::Leave(_)
-            | ActivityLogTestAction::Resync { .. }
-            | ActivityLogTestAction::Return(_)
-            | ActivityLogTestAction::Settle { .. }
-            | ActivityLogTestAction::Join { .. }
-            | ActivityLogTestAction::Work(_)
-            | ActivityLogTestAction::Crash(_)
-            | ActivityLogTestAction::Restart => false,
-        };
-        !self.waiting.values().any(there)
+        let inside = |chunk: u64| extents.contains(u32::try_from(chunk * DIRTY_CHUNK_BYTES / EXTENT_BYTES).unwrap());
+        !self.waiting.values().any(|action| matches!(action, ActivityLogTestAction::Write { chunk } if inside(*chunk)))
     }
 
     fn is_recorded(&self, replica: u64) -> bool {
-        !self
-            .waiting
-            .values()
-            .any(|action| matches!(action, ActivityLogTestAction::Leave(missing) if *missing == replica))
+        !self.waiting.values().any(|action| *action == ActivityLogTestAction::Leave(replica))
     }
 
-    fn work(&mut self, end: ActivityLogTestJobOutcome) {
+    fn work(&mut self, end: ActivityLogJobStatus) {
         let Some(job) = self.job.take() else {
             self.job = self.log.next_job().unwrap();
             return;
         };
-        let (end, done) = match (end, &job) {
-            (ActivityLogTestJobOutcome::Done, _) => (ActivityLogJobStatus::Done, true),
-            // Without space no bytes are written. A job without bytes only syncs, which needs no space.
-            (ActivityLogTestJobOutcome::Full, ActivityLogJob::Append { bytes, .. }) => {
-                (ActivityLogJobStatus::Full, bytes.is_empty())
-            }
-            (ActivityLogTestJobOutcome::Full, ActivityLogJob::Rewrite { .. }) => (ActivityLogJobStatus::Full, false),
-        };
-        if done {
+        // Without space no bytes are written. A job without bytes only syncs, which needs no space.
+        let only_syncs = matches!(&job, ActivityLogJob::Append { bytes, .. } if bytes.is_empty());
+        if end == ActivityLogJobStatus::Done || only_syncs {
             match job {
                 ActivityLogJob::Append { at, bytes, sync } => {
                     self.cache[at..at + bytes.len()].copy_from_slice(&bytes);
@@ -217,28 +181,15 @@ impl ActivityLogHarness {
         }
         for waiter in self.log.finish_job(end) {
             let action = self.waiting.remove(&waiter).expect("a resumed request was waiting");
-            match action {
-                _ if end == ActivityLogJobStatus::Full => {}
-                ActivityLogTestAction::Write { chunk } => {
-                    let range = chunk * DIRTY_CHUNK_BYTES..(chunk + 1) * DIRTY_CHUNK_BYTES;
-                    if self.log.begin_write(&range, waiter) {
-                        self.changed(&range);
-                    } else {
-                        self.waiting.insert(waiter, action);
-                    }
-                }
+            match (end, &action) {
+                (ActivityLogJobStatus::Full, _) => {}
+                (_, &ActivityLogTestAction::Write { chunk }) => self.write(chunk, waiter),
                 // From here on the guest may get acknowledgements of writes that the replica lacks.
-                ActivityLogTestAction::Leave(replica) => {
+                (_, &ActivityLogTestAction::Leave(replica)) => {
                     let begun = VolumeChunkSet::from(&self.written);
                     self.missing.entry(ReplicaId(replica)).or_default().union(&begun);
                 }
-                ActivityLogTestAction::Resync { .. }
-                | ActivityLogTestAction::Return(_)
-                | ActivityLogTestAction::Settle { .. }
-                | ActivityLogTestAction::Join { .. }
-                | ActivityLogTestAction::Work(_)
-                | ActivityLogTestAction::Crash(_)
-                | ActivityLogTestAction::Restart => panic!("{action:?} waits for nothing"),
+                _ => panic!("{action:?} waits for nothing"),
             }
         }
     }
@@ -275,8 +226,7 @@ impl ActivityLogHarness {
         }
         self.waiting.clear();
         self.job = None;
-        self.log = open_log(&self.cache);
-        self.log.fault = self.fault;
+        self.log = open_log(&self.cache, self.log.fault);
         Ok(())
     }
 
@@ -302,8 +252,12 @@ impl ActivityLogHarness {
     }
 }
 
-fn open_log(file: &[u8]) -> ActivityLog {
-    ActivityLog::new(frames::replay(file).unwrap(), SIZE, file.len())
+fn chunk_range(chunk: u64) -> Range<u64> {
+    chunk * DIRTY_CHUNK_BYTES..(chunk + 1) * DIRTY_CHUNK_BYTES
+}
+
+fn open_log(file: &[u8], fault: Option<InjectedActivityLogDefect>) -> ActivityLog {
+    ActivityLog { fault, ..ActivityLog::new(frames::replay(file).unwrap(), SIZE, file.len()) }
 }
 
 fn play(actions: &[ActivityLogTestAction], fault: Option<InjectedActivityLogDefect>) -> Result<(), String> {
@@ -326,10 +280,7 @@ fn write_before_sync_is_detected() {
     for fault in [InjectedActivityLogDefect::SkipSync, InjectedActivityLogDefect::JoinRunningSync] {
         let mut runner = TestRunner::deterministic();
         let strategy = any_actions();
-        let found = (0..4_000).any(|_| {
-            let actions = strategy.new_tree(&mut runner).unwrap().current();
-            play(&actions, Some(fault)).is_err()
-        });
+        let found = (0..4_000).any(|_| play(&strategy.new_tree(&mut runner).unwrap().current(), Some(fault)).is_err());
         assert!(found, "{fault:?} was not noticed");
     }
 }
@@ -376,7 +327,7 @@ fn full_log_is_rewritten() {
             begun += u32::from(matches!(job, ActivityLogJob::Rewrite { .. }));
             harness.job = Some(job);
             harness.waiting.insert(1, ActivityLogTestAction::Write { chunk: range.start / DIRTY_CHUNK_BYTES });
-            harness.work(ActivityLogTestJobOutcome::Done);
+            harness.work(ActivityLogJobStatus::Done);
         }
         let record = harness.log.settle(&ExtentSet::covering(&range));
         harness.log.append_lazy(record, 2);

@@ -1,7 +1,7 @@
 //! Initialises a volume for the variables of a VM's firmware.
 
 use bytes::Bytes;
-use pollux_disk::{BLOCK_BYTES, Disk, DiskError, DiskOp, DiskOpOutput, ReadSegment, perform};
+use pollux_disk::{BLOCK_BYTES, Disk, DiskError, DiskOp, ReadSegment, perform, read};
 
 /// A write of this size in bytes is atomic.
 const BLOCK: usize = BLOCK_BYTES as usize;
@@ -42,7 +42,7 @@ pub async fn prepare(
         return Err(FlashInitError::TooSmall { has, needs });
     }
     let bytes = u32::try_from(needs).map_err(|_| FlashInitError::ForeignData)?;
-    let content = read(disk, bytes).await?;
+    let content = ReadSegment::concat(&read(disk, 0, bytes).await?);
     if is_new(&content, template) {
         // The beginning identifies the content, so it is written last: a disk that is only half initialised is
         // initialised again.
@@ -55,21 +55,6 @@ pub async fn prepare(
         return Ok(template.to_vec());
     }
     if is_valid(&content) { Ok(content) } else { Err(FlashInitError::ForeignData) }
-}
-
-/// The first `bytes` of a disk.
-pub(super) async fn read(disk: &mut impl Disk, bytes: u32) -> Result<Vec<u8>, DiskError> {
-    let DiskOpOutput::Read(pieces) = perform(disk, DiskOp::Read { offset: 0, bytes }).await? else {
-        unreachable!("a read returns data");
-    };
-    let mut content = Vec::with_capacity(bytes as usize);
-    for piece in pieces {
-        match piece {
-            ReadSegment::Data(data) => content.extend_from_slice(&data),
-            ReadSegment::Zeroes(count) => content.resize(content.len() + count as usize, 0),
-        }
-    }
-    Ok(content)
 }
 
 /// True for zeros only, or a partly written template.

@@ -235,11 +235,8 @@ impl<D: Disk> FirmwareFlash<D> {
             return false;
         }
         let now = Instant::now();
-        if self.retry_at.is_some_and(|at| at <= now) {
-            self.retry_at = None;
-        }
-        if self.flush_at.is_some_and(|at| at <= now) {
-            self.flush_at = None;
+        self.retry_at.take_if(|at| *at <= now);
+        if self.flush_at.take_if(|at| *at <= now).is_some() {
             self.queue.flush();
         }
         if self.queue.deadline().is_some_and(|until| until <= now) {
@@ -282,10 +279,7 @@ impl<D: Disk> Disk for FirmwareFlash<D> {
 
     fn submit(&mut self, tag: IoTag, operation: DiskOp) {
         match operation {
-            DiskOp::Read { offset, bytes } => {
-                let read = self.read(offset, bytes);
-                self.complete(tag, read);
-            }
+            DiskOp::Read { offset, bytes } => self.complete(tag, self.read(offset, bytes)),
             DiskOp::Write { offset, data, .. } => self.write(tag, offset, data),
             DiskOp::WriteZeroes { offset, bytes, .. } => match check_range(self.content.len() as u64, offset, bytes) {
                 Ok(()) => {
@@ -307,14 +301,8 @@ impl<D: Disk> Disk for FirmwareFlash<D> {
     }
 
     fn poll(&mut self, cx: &mut Context<'_>, done: &mut Vec<IoCompletion>) -> Poll<()> {
-        loop {
-            let mut progress = self.start();
-            progress |= self.poll_disk(cx);
-            progress |= self.poll_timers(cx);
-            if !progress {
-                break;
-            }
-        }
+        // No short circuit: each round polls all three.
+        while self.start() | self.poll_disk(cx) | self.poll_timers(cx) {}
         if self.done.is_empty() {
             return Poll::Pending;
         }

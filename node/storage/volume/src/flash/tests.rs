@@ -1,11 +1,8 @@
 //! Tests the flash over a mock disk that accepts, stalls or rejects requests.
 
-use std::{
-    future::poll_fn,
-    sync::{Arc, Mutex, MutexGuard},
-    task::Waker,
-};
+use std::{future::poll_fn, sync::Arc, task::Waker};
 
+use parking_lot::{Mutex, MutexGuard};
 use pollux_disk::perform;
 
 use super::*;
@@ -27,21 +24,17 @@ struct FlashMockDiskState {
     content: Vec<u8>,
     /// The requests that it received: offset and first byte of each write; `None`: a flush.
     log: Vec<Option<(u64, u8)>>,
+    pending: Option<(IoTag, DiskOp)>,
     waker: Option<Waker>,
 }
 
-/// The backing disk.
-struct MockDisk {
-    state: Arc<Mutex<FlashMockDiskState>>,
-    open: Vec<(IoTag, DiskOp)>,
-}
-
+/// The backing disk. Clones share it.
 #[derive(Clone)]
-struct FlashMockDiskHandle(Arc<Mutex<FlashMockDiskState>>);
+struct MockDisk(Arc<Mutex<FlashMockDiskState>>);
 
-impl FlashMockDiskHandle {
+impl MockDisk {
     fn lock(&self) -> MutexGuard<'_, FlashMockDiskState> {
-        self.0.lock().expect("no holder panics")
+        self.0.lock()
     }
 
     fn set_mode(&self, mode: FlashMockDiskMode) {
@@ -58,19 +51,16 @@ impl FlashMockDiskHandle {
     }
 }
 
-fn disk(content: Vec<u8>) -> (MockDisk, FlashMockDiskHandle) {
-    let state = Arc::new(Mutex::new(FlashMockDiskState {
-        mode: FlashMockDiskMode::Accept,
-        content,
-        log: Vec::new(),
-        waker: None,
-    }));
-    (MockDisk { state: Arc::clone(&state), open: Vec::new() }, FlashMockDiskHandle(state))
+fn disk(content: Vec<u8>) -> (MockDisk, MockDisk) {
+    let state =
+        FlashMockDiskState { mode: FlashMockDiskMode::Accept, content, log: Vec::new(), pending: None, waker: None };
+    let disk = MockDisk(Arc::new(Mutex::new(state)));
+    (disk.clone(), disk)
 }
 
 impl Disk for MockDisk {
     fn size(&self) -> u64 {
-        self.state.lock().expect("no holder panics").content.len() as u64
+        self.lock().content.len() as u64
     }
 
     fn fast_zeroes(&self) -> bool {
@@ -78,63 +68,53 @@ impl Disk for MockDisk {
     }
 
     fn submit(&mut self, tag: IoTag, operation: DiskOp) {
-        assert!(self.open.is_empty(), "one at a time: the order is the guest's");
-        self.open.push((tag, operation));
+        assert!(self.lock().pending.replace((tag, operation)).is_none(), "one at a time: the order is the guest's");
     }
 
     fn poll(&mut self, cx: &mut Context<'_>, done: &mut Vec<IoCompletion>) -> Poll<()> {
-        let mut state = self.state.lock().expect("no holder panics");
+        let mut state = self.lock();
         state.waker = Some(cx.waker().clone());
         if state.mode == FlashMockDiskMode::Stall {
             return Poll::Pending;
         }
-        let before = done.len();
-        for (tag, operation) in self.open.drain(..) {
-            if state.mode == FlashMockDiskMode::Reject {
-                done.push(IoCompletion { tag, result: Err(DiskError::Fenced) });
-                continue;
+        let Some((tag, operation)) = state.pending.take() else { return Poll::Pending };
+        let result = match operation {
+            _ if state.mode == FlashMockDiskMode::Reject => Err(DiskError::Fenced),
+            DiskOp::Write { offset, data, .. } => {
+                let at = usize::try_from(offset).unwrap();
+                state.content[at..at + data.len()].copy_from_slice(&data);
+                state.log.push(Some((offset, data[0])));
+                Ok(DiskOpOutput::Done)
             }
-            let result = match operation {
-                DiskOp::Write { offset, data, .. } => {
-                    let at = usize::try_from(offset).unwrap();
-                    state.content[at..at + data.len()].copy_from_slice(&data);
-                    state.log.push(Some((offset, data[0])));
-                    DiskOpOutput::Done
-                }
-                DiskOp::Flush => {
-                    state.log.push(None);
-                    DiskOpOutput::Done
-                }
-                DiskOp::Read { offset, bytes } => {
-                    let at = usize::try_from(offset).unwrap();
-                    DiskOpOutput::Read(vec![ReadSegment::Data(Bytes::copy_from_slice(
-                        &state.content[at..at + bytes as usize],
-                    ))])
-                }
-                DiskOp::WriteZeroes { .. } | DiskOp::Trim { .. } | DiskOp::BlockStatus { .. } => {
-                    panic!("unexpected operation")
-                }
-            };
-            done.push(IoCompletion { tag, result: Ok(result) });
-        }
-        if done.len() > before { Poll::Ready(()) } else { Poll::Pending }
+            DiskOp::Flush => {
+                state.log.push(None);
+                Ok(DiskOpOutput::Done)
+            }
+            DiskOp::Read { offset, bytes } => {
+                let at = usize::try_from(offset).unwrap();
+                Ok(DiskOpOutput::Read(vec![ReadSegment::Data(state.content[at..at + bytes as usize].to_vec().into())]))
+            }
+            DiskOp::WriteZeroes { .. } | DiskOp::Trim { .. } | DiskOp::BlockStatus { .. } => {
+                panic!("unexpected operation")
+            }
+        };
+        done.push(IoCompletion { tag, result });
+        Poll::Ready(())
     }
 }
 
-fn flash() -> (FirmwareFlash<MockDisk>, FirmwareFlashHandle, FlashMockDiskHandle) {
+fn flash(mode: FlashMockDiskMode) -> (FirmwareFlash<MockDisk>, FirmwareFlashHandle, MockDisk) {
     let (disk, mock) = disk(vec![0; BYTES]);
     let (flash, handle) = FirmwareFlash::new(disk, vec![0; BYTES]);
+    mock.set_mode(mode);
     (flash, handle, mock)
-}
-
-fn write(sector: usize, byte: u8) -> DiskOp {
-    DiskOp::Write { offset: (sector * SECTOR) as u64, data: vec![byte; SECTOR].into(), durable: false }
 }
 
 /// Writes a sector as the guest does. Returns the time that it took.
 async fn timed_write(flash: &mut FirmwareFlash<MockDisk>, sector: usize, byte: u8) -> Duration {
     let began = Instant::now();
-    perform(flash, write(sector, byte)).await.expect("a flash takes everything");
+    let write = DiskOp::Write { offset: (sector * SECTOR) as u64, data: vec![byte; SECTOR].into(), durable: false };
+    perform(flash, write).await.expect("a flash takes everything");
     began.elapsed()
 }
 
@@ -154,7 +134,7 @@ const LONG: Duration = Duration::from_secs(10);
 
 #[tokio::test(start_paused = true)]
 async fn a_write_is_answered_when_the_disk_has_it() {
-    let (mut flash, handle, mock) = flash();
+    let (mut flash, handle, mock) = flash(FlashMockDiskMode::Accept);
     assert_eq!(timed_write(&mut flash, 3, 7).await, Duration::ZERO);
     assert_eq!(mock.writes(), [(3 * 512, 7)]);
     assert!(handle.unsaved().is_none());
@@ -167,8 +147,7 @@ async fn a_write_is_answered_when_the_disk_has_it() {
 
 #[tokio::test(start_paused = true)]
 async fn stalled_disk_delays_the_guest_once_and_briefly() {
-    let (mut flash, handle, mock) = flash();
-    mock.set_mode(FlashMockDiskMode::Stall);
+    let (mut flash, handle, mock) = flash(FlashMockDiskMode::Stall);
     let first = timed_write(&mut flash, 0, 1).await;
     assert!((LATE..2 * LATE).contains(&first), "{first:?}");
     assert_eq!(timed_write(&mut flash, 1, 2).await, Duration::ZERO, "it is late already");
@@ -190,8 +169,7 @@ async fn stalled_disk_delays_the_guest_once_and_briefly() {
 
 #[tokio::test(start_paused = true)]
 async fn rejected_write_is_acknowledged_and_retried() {
-    let (mut flash, handle, mock) = flash();
-    mock.set_mode(FlashMockDiskMode::Reject);
+    let (mut flash, handle, mock) = flash(FlashMockDiskMode::Reject);
     assert_eq!(timed_write(&mut flash, 0, 1).await, Duration::ZERO);
     run_for(&mut flash, LONG).await;
     assert!(handle.unsaved().expect("it is reported").1.contains("runs on another node"));
@@ -205,8 +183,7 @@ async fn rejected_write_is_acknowledged_and_retried() {
 
 #[tokio::test(start_paused = true)]
 async fn disk_always_holds_a_past_guest_state() {
-    let (mut flash, _, mock) = flash();
-    mock.set_mode(FlashMockDiskMode::Stall);
+    let (mut flash, _, mock) = flash(FlashMockDiskMode::Stall);
     let writes = [(0, 1), (0, 2), (0, 3), (1, 4), (1, 5), (0, 6), (2, 7), (2, 8), (0, 9)];
     let mut states = vec![vec![0; BYTES]];
     for (sector, byte) in writes {
@@ -231,8 +208,7 @@ async fn disk_always_holds_a_past_guest_state() {
 
 #[tokio::test(start_paused = true)]
 async fn queue_is_bounded_by_the_flash_size() {
-    let (mut flash, _, mock) = flash();
-    mock.set_mode(FlashMockDiskMode::Stall);
+    let (mut flash, _, mock) = flash(FlashMockDiskMode::Stall);
     for round in 0..100 {
         for sector in 0..4 {
             timed_write(&mut flash, sector, round).await;
@@ -247,8 +223,7 @@ async fn queue_is_bounded_by_the_flash_size() {
 
 #[tokio::test(start_paused = true)]
 async fn writing_loaded_state_does_not_block() {
-    let (mut flash, handle, mock) = flash();
-    mock.set_mode(FlashMockDiskMode::Stall);
+    let (mut flash, handle, mock) = flash(FlashMockDiskMode::Stall);
     let whole = DiskOp::Write { offset: 0, data: vec![5; BYTES].into(), durable: false };
     let began = Instant::now();
     perform(&mut flash, whole).await.expect("taken");
@@ -261,7 +236,7 @@ async fn writing_loaded_state_does_not_block() {
 
 #[tokio::test(start_paused = true)]
 async fn flush_is_ordered_and_time_bounded() {
-    let (mut flash, _, mock) = flash();
+    let (mut flash, _, mock) = flash(FlashMockDiskMode::Accept);
     timed_write(&mut flash, 0, 1).await;
     perform(&mut flash, DiskOp::Flush).await.expect("flushed");
     assert_eq!(mock.lock().log, [Some((0, 1)), None]);
@@ -274,8 +249,7 @@ async fn flush_is_ordered_and_time_bounded() {
 
 #[tokio::test(start_paused = true)]
 async fn reads_see_unsaved_writes() {
-    let (mut flash, _, mock) = flash();
-    mock.set_mode(FlashMockDiskMode::Stall);
+    let (mut flash, _, mock) = flash(FlashMockDiskMode::Stall);
     timed_write(&mut flash, 2, 9).await;
     let read = perform(&mut flash, DiskOp::Read { offset: 1024, bytes: 512 }).await.expect("read");
     assert_eq!(read, DiskOpOutput::Read(vec![ReadSegment::Data(vec![9; 512].into())]));

@@ -10,7 +10,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use pollux_disk::Disk as _;
+use pollux_disk::poll_idle;
 use tokio::{sync::watch, time::Instant};
 use tokio_util::sync::CancellationToken;
 
@@ -41,11 +41,8 @@ impl TpmSaver {
     #[must_use]
     pub fn start() -> (Self, TpmSaveTask, FirmwareFlashHandle) {
         let ((newest, receiver), (unsaved, observed)) = (watch::channel(Bytes::new()), watch::channel(None));
-        (
-            Self { newest, unsaved: unsaved.clone() },
-            TpmSaveTask { newest: receiver, unsaved },
-            FirmwareFlashHandle(observed),
-        )
+        let saver = Self { newest, unsaved: unsaved.clone() };
+        (saver, TpmSaveTask { newest: receiver, unsaved }, FirmwareFlashHandle(observed))
     }
 
     /// Queues a state that did not come from the guest, such as a migrated one. It is written once this node may write.
@@ -86,6 +83,7 @@ impl TpmSaveTask {
 
     async fn write_updates(&mut self, drive: &mut QemuFacingDrive, stop: &CancellationToken) -> bool {
         loop {
+            // An idle drive is polled, so that it accepts a new volume and that volume maintains its replicas.
             tokio::select! {
                 biased;
                 Ok(()) = self.newest.changed() => {}
@@ -111,11 +109,4 @@ impl TpmSaveTask {
 
 fn mark_unsaved(unsaved: &mut Option<UnsavedFlashWrites>) -> &mut UnsavedFlashWrites {
     unsaved.get_or_insert_with(|| UnsavedFlashWrites { since: Instant::now(), reason: None })
-}
-
-/// Polls an idle drive, so that it accepts a new volume and that volume maintains its replicas. Never returns.
-async fn poll_idle(drive: &mut QemuFacingDrive) {
-    loop {
-        std::future::poll_fn(|cx| drive.poll(cx, &mut Vec::new())).await;
-    }
 }

@@ -8,9 +8,7 @@
 //! ```
 
 use bytes::Bytes;
-use pollux_disk::{BLOCK_BYTES, Disk, DiskError, DiskOp, perform};
-
-use super::init::read;
+use pollux_disk::{BLOCK_BYTES, Disk, DiskError, DiskOp, ReadSegment, perform, read};
 
 const SLOT_BYTES: u32 = 512 << 10;
 /// The magic word, with the version.
@@ -60,7 +58,7 @@ pub(super) async fn store(disk: &mut impl Disk, state: &Bytes) -> Result<(), Tpm
 /// An empty disk first gets an empty state. That is one block and cannot be torn, so a disk without a valid slot is
 /// foreign.
 async fn newest(disk: &mut impl Disk) -> Result<TpmStateSlot, TpmStateError> {
-    let content = read(disk, 2 * SLOT_BYTES).await?;
+    let content = ReadSegment::concat(&read(disk, 0, 2 * SLOT_BYTES).await?);
     if let Some(slot) = newest_in(&content) {
         return Ok(slot);
     }
@@ -97,11 +95,8 @@ fn decode(offset: u32, bytes: &[u8]) -> Option<TpmStateSlot> {
     let (length, rest) = rest.split_first_chunk()?;
     let (state, padding) = rest.split_at_checked(u32::from_be_bytes(*length) as usize)?;
     let is_intact = crc32fast::hash(&summed[..summed.len() - padding.len()]) == u32::from_be_bytes(*sum);
-    is_intact.then(|| TpmStateSlot {
-        offset,
-        sequence: u64::from_be_bytes(*sequence),
-        state: Bytes::copy_from_slice(state),
-    })
+    let sequence = u64::from_be_bytes(*sequence);
+    is_intact.then(|| TpmStateSlot { offset, sequence, state: Bytes::copy_from_slice(state) })
 }
 
 #[cfg(test)]

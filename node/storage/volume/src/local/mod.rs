@@ -14,14 +14,13 @@ pub(crate) mod replica_server;
 pub(crate) mod session_slot;
 pub(crate) mod shared_state;
 mod space_backoff;
-mod undo_log;
 
 use std::{
     sync::Arc,
     task::{Context, Poll},
 };
 
-use self::session_slot::{ReplicaSessionRevoked, ReplicaSessionSlot};
+use self::session_slot::ReplicaSessionSlot;
 use crate::replica_client::{ReplicaClient, ReplicaReply, ReplicaRequest, ReplicaSessionLost};
 
 /// One session's client for a replica on this node.
@@ -43,11 +42,7 @@ impl ReplicaClient for LocalReplica {
     }
 
     fn poll(&mut self, cx: &mut Context<'_>, done: &mut Vec<ReplicaReply>) -> Poll<Result<(), ReplicaSessionLost>> {
-        match self.slot.poll(cx, &mut self.inbox, done) {
-            Ok(true) => Poll::Ready(Ok(())),
-            Ok(false) => Poll::Pending,
-            Err(ReplicaSessionRevoked { reason }) => Poll::Ready(Err(ReplicaSessionLost { reason })),
-        }
+        self.slot.poll(cx, &mut self.inbox, done)
     }
 }
 

@@ -55,10 +55,10 @@ struct PendingReplicaRequest {
     in_flight: u32,
     failure: Option<ReplicaFailure>,
     pieces: Vec<ReadSegment>,
-    stage: ReplicaRequestStage,
+    stage: RequestStage,
 }
 
-enum ReplicaRequestStage {
+enum RequestStage {
     /// Waits for its disk operations.
     Disk,
     /// Waits for the data of which it will return the digest.
@@ -116,22 +116,28 @@ impl ReplicaServer {
         self.pending.iter().map(|(_, pending)| pending.tag).collect()
     }
 
-    /// Records a generation. [`Done`] for `tag` follows when it is on stable storage.
+    /// Records a generation. A reply for `tag` follows when it is on stable storage.
     pub(crate) fn raise_fence(&mut self, generation: Generation, tag: ReplicaOpTag) {
-        let key = self.insert(tag, ReplicaRequestStage::LogSync);
+        let key = self.insert(tag, RequestStage::LogSync);
         self.activity.raise_fence(generation, key);
     }
 
-    fn insert(&mut self, tag: ReplicaOpTag, stage: ReplicaRequestStage) -> usize {
+    fn insert(&mut self, tag: ReplicaOpTag, stage: RequestStage) -> usize {
         self.pending.insert(PendingReplicaRequest { tag, in_flight: 0, failure: None, pieces: Vec::new(), stage })
     }
 
     /// Begins a request.
     pub(crate) fn begin(&mut self, request: ReplicaRequest, done: &mut Vec<ReplicaReply>) {
         let tag = request.tag;
-        let reply = |outcome| ReplicaReply { tag, outcome };
+        if let Err(failure) = self.try_begin(request, done) {
+            done.push(ReplicaReply { tag, outcome: Err(failure) });
+        }
+    }
+
+    fn try_begin(&mut self, request: ReplicaRequest, done: &mut Vec<ReplicaReply>) -> Result<(), ReplicaFailure> {
+        let tag = request.tag;
         if let Some(reason) = &self.failed {
-            return done.push(reply(Err(ReplicaFailure::Io(reason.clone()))));
+            return Err(ReplicaFailure::Io(reason.clone()));
         }
         if request.range.end > self.size {
             // It may have grown since it was opened.
@@ -140,48 +146,42 @@ impl ReplicaServer {
         }
         match &request.op {
             ReplicaOp::Read | ReplicaOp::Digest(_) => {
-                if let Err(failure) = self.check(&request.range) {
-                    return done.push(reply(Err(failure)));
-                }
+                self.check(&request.range)?;
                 let bytes = u32::try_from(request.range.end - request.range.start).unwrap_or(u32::MAX);
-                let key = self.insert(
-                    tag,
-                    if let ReplicaOp::Digest(hash) = request.op {
-                        ReplicaRequestStage::Digest(hash)
-                    } else {
-                        ReplicaRequestStage::Disk
-                    },
-                );
+                let stage = if let ReplicaOp::Digest(hash) = request.op {
+                    RequestStage::Digest(hash)
+                } else {
+                    RequestStage::Disk
+                };
+                let key = self.insert(tag, stage);
                 self.submit_op(key, DiskOp::Read { offset: request.range.start, bytes });
             }
             ReplicaOp::Modify { .. } | ReplicaOp::Copy { .. } => {
                 if matches!(request.op, ReplicaOp::Modify { .. }) {
                     self.shared.record_write(self.activity.fence());
                 }
-                if let Err(failure) = self.check(&request.range).and_then(|()| check_data(&request)) {
-                    return done.push(reply(Err(failure)));
-                }
-                let key = self.insert(tag, ReplicaRequestStage::Disk);
+                self.check(&request.range).and_then(|()| check_data(&request))?;
+                let key = self.insert(tag, RequestStage::Disk);
                 self.begin_write(key, request);
             }
             ReplicaOp::Flush => {
-                let key = self.insert(tag, ReplicaRequestStage::Stable);
+                let key = self.insert(tag, RequestStage::Stable);
                 self.submit_op(key, DiskOp::Flush);
             }
             ReplicaOp::Epoch(epoch) => {
                 self.shared.undo_log.lock().end_epoch(*epoch);
-                done.push(reply(Ok(Vec::new())));
+                done.push(ReplicaReply { tag, outcome: Ok(Vec::new()) });
             }
             ReplicaOp::RecordLeave(replica) => {
-                self.append_sync(self.activity.dirty_map().record_leave(*replica), tag, done)
+                self.append_sync(self.activity.dirty_map().record_leave(*replica), tag)?
             }
             ReplicaOp::RecordMissing(replica, missing) => {
-                self.append_sync(self.activity.dirty_map().record_missing(*replica, missing), tag, done)
+                self.append_sync(self.activity.dirty_map().record_missing(*replica, missing), tag)?;
             }
-            ReplicaOp::Resynced(replica) => match self.check(&request.range) {
-                Ok(()) => self.append_lazy(DirtyMapRecord::Regained(*replica, request.range), tag, done),
-                Err(failure) => done.push(reply(Err(failure))),
-            },
+            ReplicaOp::Resynced(replica) => {
+                self.check(&request.range)?;
+                self.append_lazy(DirtyMapRecord::Regained(*replica, request.range), tag, done);
+            }
             ReplicaOp::RemoveBitmap(replica) => self.append_lazy(DirtyMapRecord::Returned(*replica), tag, done),
             ReplicaOp::Joined(hot) => {
                 let record = self.activity.on_join(hot.clone());
@@ -192,6 +192,7 @@ impl ReplicaServer {
                 self.append_lazy(record, tag, done);
             }
         }
+        Ok(())
     }
 
     /// Checks that the range is within the volume.
@@ -207,19 +208,15 @@ impl ReplicaServer {
         &mut self,
         record: Result<DirtyMapRecord, DirtyMapError>,
         tag: ReplicaOpTag,
-        done: &mut Vec<ReplicaReply>,
-    ) {
-        match record {
-            Ok(record) => {
-                let key = self.insert(tag, ReplicaRequestStage::LogSync);
-                self.activity.append_sync(record, key);
-            }
-            Err(error) => done.push(ReplicaReply { tag, outcome: Err(ReplicaFailure::Io(error.to_string())) }),
-        }
+    ) -> Result<(), ReplicaFailure> {
+        let record = record.map_err(|error| ReplicaFailure::Io(error.to_string()))?;
+        let key = self.insert(tag, RequestStage::LogSync);
+        self.activity.append_sync(record, key);
+        Ok(())
     }
 
     fn append_lazy(&mut self, record: DirtyMapRecord, tag: ReplicaOpTag, done: &mut Vec<ReplicaReply>) {
-        let key = self.insert(tag, ReplicaRequestStage::LogSync);
+        let key = self.insert(tag, RequestStage::LogSync);
         if self.activity.append_lazy(record, key) {
             self.pending.remove(key);
             done.push(ReplicaReply { tag, outcome: Ok(Vec::new()) });
@@ -229,7 +226,7 @@ impl ReplicaServer {
     /// Changes a range once it is marked: now, or when the mark is on stable storage.
     fn begin_write(&mut self, key: usize, request: ReplicaRequest) {
         if !self.activity.begin_write(&request.range, key) {
-            self.pending[key].stage = ReplicaRequestStage::Mark(request);
+            self.pending[key].stage = RequestStage::Mark(request);
         } else if matches!(request.op, ReplicaOp::Modify { .. }) && self.shared.undo_log.lock().is_enabled() {
             // A copy of another replica's data is correct at whichever epoch the guest continues.
             let start = request.range.start;
@@ -242,15 +239,15 @@ impl ReplicaServer {
     /// Reads the data that a change replaces, from `at` on, as much as one read returns.
     fn read_old_data(&mut self, key: usize, request: ReplicaRequest, at: u64) {
         let bytes = u32::try_from(request.range.end - at).unwrap_or(u32::MAX).min(TRANSFER_BYTES_MAX);
-        self.pending[key].stage = ReplicaRequestStage::OldData(request, at);
+        self.pending[key].stage = RequestStage::OldData(request, at);
         self.submit_op(key, DiskOp::Read { offset: at, bytes });
     }
 
     /// Keeps the data that was read, and continues.
     fn save_old_data(&mut self, key: usize, request: ReplicaRequest, at: u64, done: &mut Vec<ReplicaReply>) {
         let old_data = std::mem::take(&mut self.pending[key].pieces);
-        let end = at + old_data.iter().map(|piece| u64::from(piece.bytes())).sum::<u64>();
-        let data = old_data.iter().map(|piece| u64::from(piece.bytes()) - piece.hole_bytes()).sum();
+        let end = at + ReadSegment::total_bytes(&old_data);
+        let data = ReadSegment::data_bytes(&old_data);
         let kept = self.shared.undo_log.lock().record(at..end, old_data, data);
         if let Err(full) = kept {
             let PendingReplicaRequest { tag, .. } = self.pending.remove(key);
@@ -266,28 +263,16 @@ impl ReplicaServer {
     fn submit_write(&mut self, key: usize, request: ReplicaRequest) {
         let ReplicaRequest { op, range, data, .. } = request;
         let (offset, bytes) = (range.start, range.end - range.start);
-        let durably = matches!(op, ReplicaOp::Modify { durable: true, .. });
-        self.pending[key].stage = if durably { ReplicaRequestStage::Stable } else { ReplicaRequestStage::Disk };
-        match op {
-            ReplicaOp::Modify { change: WriteKind::Write, durable } => self.write(key, offset, data, durable),
-            ReplicaOp::Copy { .. } => self.write(key, offset, data, false),
-            ReplicaOp::Modify { change: WriteKind::Zero { punch }, durable } => {
-                let zeroes = DiskOp::WriteZeroes { offset, bytes, may_punch: punch, fast_only: false, durable };
-                self.submit_op(key, zeroes);
+        // A copy is a plain write.
+        let (change, durable) =
+            if let ReplicaOp::Modify { change, durable } = op { (change, durable) } else { (WriteKind::Write, false) };
+        self.pending[key].stage = if durable { RequestStage::Stable } else { RequestStage::Disk };
+        match change {
+            WriteKind::Write => self.write(key, offset, data, durable),
+            WriteKind::Zero { punch } => {
+                self.submit_op(key, DiskOp::WriteZeroes { offset, bytes, may_punch: punch, fast_only: false, durable });
             }
-            ReplicaOp::Modify { change: WriteKind::Trim, durable } => {
-                self.submit_op(key, DiskOp::Trim { offset, bytes, durable });
-            }
-            ReplicaOp::Read
-            | ReplicaOp::Flush
-            | ReplicaOp::RecordLeave(_)
-            | ReplicaOp::Resynced(_)
-            | ReplicaOp::RemoveBitmap(_)
-            | ReplicaOp::Joined(_)
-            | ReplicaOp::Settled(_)
-            | ReplicaOp::RecordMissing(..)
-            | ReplicaOp::Epoch(_)
-            | ReplicaOp::Digest(_) => unreachable!("not a write"),
+            WriteKind::Trim => self.submit_op(key, DiskOp::Trim { offset, bytes, durable }),
         }
     }
 
@@ -344,23 +329,23 @@ impl ReplicaServer {
         if pending.in_flight > 0 {
             return;
         }
-        match std::mem::replace(&mut pending.stage, ReplicaRequestStage::Disk) {
-            ReplicaRequestStage::OldData(request, at) if pending.failure.is_none() => {
+        match std::mem::replace(&mut pending.stage, RequestStage::Disk) {
+            RequestStage::OldData(request, at) if pending.failure.is_none() => {
                 return self.save_old_data(key, request, at, done);
             }
-            ReplicaRequestStage::Digest(hash) => pending.pieces = range_digest::encode(hash, &pending.pieces),
-            ReplicaRequestStage::Stable if pending.failure.is_none() => self.shared.undo_log.lock().record_flush(),
-            ReplicaRequestStage::Disk
-            | ReplicaRequestStage::Stable
-            | ReplicaRequestStage::Mark(_)
-            | ReplicaRequestStage::OldData(..)
-            | ReplicaRequestStage::LogSync => {}
+            RequestStage::Digest(hash) => pending.pieces = range_digest::encode(hash, &pending.pieces),
+            RequestStage::Stable if pending.failure.is_none() => self.shared.undo_log.lock().record_flush(),
+            RequestStage::Disk
+            | RequestStage::Stable
+            | RequestStage::Mark(_)
+            | RequestStage::OldData(..)
+            | RequestStage::LogSync => {}
         }
         let PendingReplicaRequest { tag, failure, pieces, .. } = self.pending.remove(key);
         done.push(ReplicaReply { tag, outcome: failure.map_or(Ok(pieces), Err) });
     }
 
-    /// Begins the next step of undoing writes back to the end of an epoch, when nothing is in flight. [`Done`] for
+    /// Begins the next step of undoing writes back to the end of an epoch, when nothing is in flight. A reply for
     /// `tag` follows when it is done. `false`: nothing is left to undo.
     ///
     /// # Errors
@@ -440,22 +425,11 @@ impl ReplicaServer {
         done: &mut Vec<ReplicaReply>,
     ) {
         for key in self.activity.finish_job(end) {
-            match (failure, std::mem::replace(&mut self.pending[key].stage, ReplicaRequestStage::Disk)) {
-                (None, ReplicaRequestStage::Mark(request)) => self.begin_write(key, request),
-                (
-                    _,
-                    ReplicaRequestStage::Disk
-                    | ReplicaRequestStage::Digest(_)
-                    | ReplicaRequestStage::Stable
-                    | ReplicaRequestStage::LogSync
-                    | ReplicaRequestStage::Mark(_)
-                    | ReplicaRequestStage::OldData(..),
-                ) => {
+            match (failure, std::mem::replace(&mut self.pending[key].stage, RequestStage::Disk)) {
+                (None, RequestStage::Mark(request)) => self.begin_write(key, request),
+                _ => {
                     let PendingReplicaRequest { tag, .. } = self.pending.remove(key);
-                    done.push(ReplicaReply {
-                        tag,
-                        outcome: failure.map_or(Ok(Vec::new()), |failure| Err(failure.clone())),
-                    });
+                    done.push(ReplicaReply { tag, outcome: failure.cloned().map_or(Ok(Vec::new()), Err) });
                 }
             }
         }
@@ -477,7 +451,7 @@ impl ReplicaServer {
         let (log, why) = (self.log.clone(), why.to_owned());
         // The owner of the log owns the replica: it is not opened again before the failure is recorded.
         tokio::task::spawn_blocking(move || {
-            if let Err(error) = log.mark_failed(&why) {
+            if let Err(error) = log.sidecars.mark_failed(&why) {
                 tracing::error!(%error, "cannot record the failure; it is remembered only until the replica is closed");
             }
         });
@@ -495,23 +469,9 @@ impl std::fmt::Debug for ReplicaServer {
 
 /// Checks that there is data where it is needed, of the length of the range.
 fn check_data(request: &ReplicaRequest) -> Result<(), ReplicaFailure> {
-    let wanted = match request.op {
-        ReplicaOp::Modify { change: WriteKind::Write, .. } | ReplicaOp::Copy { .. } => {
-            request.range.end - request.range.start
-        }
-        ReplicaOp::Modify { change: WriteKind::Zero { .. } | WriteKind::Trim, .. }
-        | ReplicaOp::Read
-        | ReplicaOp::Flush
-        | ReplicaOp::RecordLeave(_)
-        | ReplicaOp::Resynced(_)
-        | ReplicaOp::RemoveBitmap(_)
-        | ReplicaOp::Joined(_)
-        | ReplicaOp::Settled(_)
-        | ReplicaOp::RecordMissing(..)
-        | ReplicaOp::Epoch(_)
-        | ReplicaOp::Digest(_) => 0,
-    };
-    let bytes: u64 = request.data.iter().map(|piece| u64::from(piece.bytes())).sum();
+    let has_data = matches!(request.op, ReplicaOp::Modify { change: WriteKind::Write, .. } | ReplicaOp::Copy { .. });
+    let wanted = if has_data { request.range.end - request.range.start } else { 0 };
+    let bytes = ReadSegment::total_bytes(&request.data);
     if bytes == wanted {
         Ok(())
     } else {

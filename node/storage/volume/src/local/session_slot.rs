@@ -7,14 +7,15 @@ use std::{
     task::{Context, Poll, Waker},
 };
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use pollux_mirror::{ReplicaFailure, ReplicaOpTag};
 use tokio::runtime::Handle;
 use tokio_util::task::TaskTracker;
 
+use self::ReplicaSessionSlotState::{Active, Empty, Ended, Fenced};
 use super::replica_server::ReplicaServer;
 use crate::{
-    replica_client::{ReplicaReply, ReplicaRequest},
+    replica_client::{ReplicaReply, ReplicaRequest, ReplicaSessionLost},
     session_claim::ReplicaClaim,
 };
 
@@ -49,33 +50,22 @@ pub(crate) enum ReplicaSessionRevokeReason {
     Ended(String),
 }
 
-/// The server was taken: the session is over.
-#[derive(Debug)]
-pub(crate) struct ReplicaSessionRevoked {
-    pub(crate) reason: String,
-}
-
 impl ReplicaSessionSlot {
     pub(crate) fn new(claim: ReplicaClaim, server: Box<ReplicaServer>, tasks: TaskTracker) -> Arc<Self> {
-        Arc::new(Self { claim, tasks, state: Mutex::new(ReplicaSessionSlotState::Active { server, waker: None }) })
+        Arc::new(Self { claim, tasks, state: Mutex::new(Active { server, waker: None }) })
     }
 
-    fn state(&self) -> MutexGuard<'_, ReplicaSessionSlotState> {
-        self.state.lock()
-    }
-
-    /// Begins the requests in the inbox, continues with all others, and appends results. `true` if there was anything
-    /// to do.
+    /// Begins the requests in the inbox, continues with all others, and appends results. `Ready` if there were any.
     pub(super) fn poll(
         &self,
         cx: &mut Context<'_>,
         inbox: &mut Vec<ReplicaRequest>,
         done: &mut Vec<ReplicaReply>,
-    ) -> Result<bool, ReplicaSessionRevoked> {
+    ) -> Poll<Result<(), ReplicaSessionLost>> {
         let before = done.len();
-        let mut state = self.state();
+        let mut state = self.state.lock();
         match &mut *state {
-            ReplicaSessionSlotState::Active { server, waker } => {
+            Active { server, waker } => {
                 for request in inbox.drain(..) {
                     server.begin(request, done);
                 }
@@ -85,44 +75,33 @@ impl ReplicaSessionSlot {
                     _ => *waker = Some(cx.waker().clone()),
                 }
             }
-            ReplicaSessionSlotState::Fenced(tags) => {
+            Fenced(tags) => {
                 let tags = tags.drain(..).chain(inbox.drain(..).map(|request| request.tag));
                 done.extend(tags.map(|tag| ReplicaReply { tag, outcome: Err(ReplicaFailure::Fenced) }));
             }
-            ReplicaSessionSlotState::Ended { reason, reported } => {
+            Ended { reason, reported } => {
                 inbox.clear();
                 if !mem::replace(reported, true) {
-                    return Err(ReplicaSessionRevoked { reason: mem::take(reason) });
+                    return Poll::Ready(Err(ReplicaSessionLost { reason: mem::take(reason) }));
                 }
             }
-            ReplicaSessionSlotState::Empty => unreachable!("polled after the session left"),
+            Empty => unreachable!("polled after the session left"),
         }
-        Ok(done.len() > before)
+        if done.len() > before { Poll::Ready(Ok(())) } else { Poll::Pending }
     }
 
     /// Takes the server from the session, with its requests in flight, and wakes it. `None`: it has left, or it was
     /// taken before.
     pub(crate) fn take(&self, reason: ReplicaSessionRevokeReason) -> Option<Box<ReplicaServer>> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let next = match (&*state, reason) {
-            (ReplicaSessionSlotState::Active { server, .. }, ReplicaSessionRevokeReason::Fenced) => {
-                ReplicaSessionSlotState::Fenced(server.tags())
-            }
-            (ReplicaSessionSlotState::Active { .. }, ReplicaSessionRevokeReason::Ended(reason)) => {
-                ReplicaSessionSlotState::Ended { reason, reported: false }
-            }
+            (Active { server, .. }, ReplicaSessionRevokeReason::Fenced) => Fenced(server.tags()),
+            (Active { .. }, ReplicaSessionRevokeReason::Ended(reason)) => Ended { reason, reported: false },
             // A newer session of the same generation took it, and now there is a newer generation.
-            (ReplicaSessionSlotState::Ended { .. }, ReplicaSessionRevokeReason::Fenced) => {
-                ReplicaSessionSlotState::Fenced(Vec::new())
-            }
-            (
-                ReplicaSessionSlotState::Fenced(_)
-                | ReplicaSessionSlotState::Ended { .. }
-                | ReplicaSessionSlotState::Empty,
-                _,
-            ) => return None,
+            (Ended { .. }, ReplicaSessionRevokeReason::Fenced) => Fenced(Vec::new()),
+            (Fenced(_) | Ended { .. } | Empty, _) => return None,
         };
-        let ReplicaSessionSlotState::Active { server, waker } = mem::replace(&mut *state, next) else { return None };
+        let Active { server, waker } = mem::replace(&mut *state, next) else { return None };
         drop(state);
         if let Some(waker) = waker {
             waker.wake();
@@ -132,14 +111,11 @@ impl ReplicaSessionSlot {
 
     /// The session leaves. Its requests in flight are completed; then the replica is closed.
     pub(super) fn leave(self: &Arc<Self>) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         match &*state {
-            ReplicaSessionSlotState::Active { server, .. } if !server.is_idle() => {}
-            ReplicaSessionSlotState::Active { .. }
-            | ReplicaSessionSlotState::Fenced(_)
-            | ReplicaSessionSlotState::Ended { .. }
-            | ReplicaSessionSlotState::Empty => {
-                let left = mem::replace(&mut *state, ReplicaSessionSlotState::Empty);
+            Active { server, .. } if !server.is_idle() => {}
+            Active { .. } | Fenced(_) | Ended { .. } | Empty => {
+                let left = mem::replace(&mut *state, Empty);
                 drop(state);
                 drop(left);
                 return;
@@ -149,23 +125,21 @@ impl ReplicaSessionSlot {
         // When the runtime ends, the kernel ends the requests in flight and releases the lock.
         let Ok(runtime) = Handle::try_current() else { return };
         let slot = Arc::clone(self);
-        self.tasks.spawn_on(
-            poll_fn(move |cx| {
-                let mut done = Vec::new();
-                let mut state = slot.state();
-                let ReplicaSessionSlotState::Active { server, waker } = &mut *state else { return Poll::Ready(()) };
-                server.poll(cx, &mut done);
-                *waker = Some(cx.waker().clone());
-                if server.is_idle() {
-                    let left = mem::replace(&mut *state, ReplicaSessionSlotState::Empty);
-                    drop(state);
-                    drop(left);
-                    return Poll::Ready(());
-                }
-                Poll::Pending
-            }),
-            &runtime,
-        );
+        let draining = poll_fn(move |cx| {
+            let mut done = Vec::new();
+            let mut state = slot.state.lock();
+            let Active { server, waker } = &mut *state else { return Poll::Ready(()) };
+            server.poll(cx, &mut done);
+            *waker = Some(cx.waker().clone());
+            if server.is_idle() {
+                let left = mem::replace(&mut *state, Empty);
+                drop(state);
+                drop(left);
+                return Poll::Ready(());
+            }
+            Poll::Pending
+        });
+        self.tasks.spawn_on(draining, &runtime);
     }
 }
 

@@ -5,15 +5,19 @@ use std::sync::{
     atomic::{AtomicU64, Ordering},
 };
 
+use parking_lot::Mutex;
+use pollux_disk::ReadSegment;
+use pollux_mirror::UndoLog;
 use pollux_wire::id::Generation;
 
-use super::{space_backoff::NoSpaceBackoff, undo_log::SharedUndoLog};
+use super::space_backoff::NoSpaceBackoff;
 
 /// A handle: all clones share the data.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct SharedReplicaState {
-    /// Replaced data, kept for undoing writes.
-    pub(crate) undo_log: SharedUndoLog,
+    /// Replaced data, kept for undoing writes. It is needed after the owner, and the session with it, has died.
+    /// Hold the lock only briefly.
+    pub(crate) undo_log: Arc<Mutex<UndoLog<Vec<ReadSegment>>>>,
     /// Set if its last write ran out of space.
     pub(crate) space_backoff: NoSpaceBackoff,
     written: Arc<AtomicU64>,

@@ -159,9 +159,8 @@ impl FrameHeader for ReplicaRequestHeader {
             SHA256 => ReplicaOp::Digest(HashAlgorithm::Sha256),
             BLAKE3 => ReplicaOp::Digest(HashAlgorithm::Blake3),
             METADATA => {
-                match cbor_record::decode(body, METADATA_LIMIT)
-                    .map_err(|_| MalformedReplicaFrame("a malformed metadata update"))?
-                {
+                let update = cbor_record::decode(body, METADATA_LIMIT);
+                match update.map_err(|_| MalformedReplicaFrame("a malformed metadata update"))? {
                     ReplicaMetadataUpdate::Miss(replica) => ReplicaOp::RecordLeave(replica),
                     ReplicaMetadataUpdate::Regained(replica) => ReplicaOp::Resynced(replica),
                     ReplicaMetadataUpdate::Returned(replica) => ReplicaOp::RemoveBitmap(replica),
@@ -174,7 +173,7 @@ impl FrameHeader for ReplicaRequestHeader {
             _ => return Err(MalformedReplicaFrame("an unknown request type")),
         };
         let written = if matches!(self.kind, WRITE | COPY) { bytes } else { 0 };
-        if length(&data) != written {
+        if ReadSegment::total_bytes(&data) != written {
             return Err(MalformedReplicaFrame("data length does not match the range"));
         }
         if matches!(self.kind, READ | SHA256 | BLAKE3) && bytes > u64::from(TRANSFER_BYTES_MAX) {
@@ -218,10 +217,6 @@ impl FrameHeader for ReplicaReplyHeader {
         };
         Ok(ReplicaReplyFrame::Reply(ReplicaReply { tag: ReplicaOpTag(self.tag.get()), outcome }))
     }
-}
-
-pub(crate) fn length(pieces: &[ReadSegment]) -> u64 {
-    pieces.iter().map(|piece| u64::from(piece.bytes())).sum()
 }
 
 /// The queue of data to send, in order.
@@ -278,7 +273,7 @@ impl ReplicaFrameEncoder {
         out: &mut ReplicaSendQueue,
     ) -> Result<(), ReplicaFailure> {
         let ReplicaRequest { tag, op, range: Range { start, end }, data } = request;
-        let mut durably = false;
+        let durable = matches!(op, ReplicaOp::Modify { durable: true, .. }).into();
         let mut update = None;
         let mut metadata = |what| {
             update = Some(what);
@@ -286,15 +281,12 @@ impl ReplicaFrameEncoder {
         };
         let kind = match op {
             ReplicaOp::Read => READ,
-            ReplicaOp::Modify { change, durable } => {
-                durably = durable;
-                match change {
-                    WriteKind::Write => WRITE,
-                    WriteKind::Zero { punch: false } => ZERO,
-                    WriteKind::Zero { punch: true } => PUNCH,
-                    WriteKind::Trim => TRIM,
-                }
-            }
+            ReplicaOp::Modify { change, .. } => match change {
+                WriteKind::Write => WRITE,
+                WriteKind::Zero { punch: false } => ZERO,
+                WriteKind::Zero { punch: true } => PUNCH,
+                WriteKind::Trim => TRIM,
+            },
             ReplicaOp::Copy { .. } => COPY,
             ReplicaOp::Flush => FLUSH,
             ReplicaOp::Digest(HashAlgorithm::Sha256) => SHA256,
@@ -310,33 +302,22 @@ impl ReplicaFrameEncoder {
         let body = update.map(|update| cbor_record::encode(&update, METADATA_LIMIT)).transpose();
         let body = body.map_err(|error| ReplicaFailure::Io(error.to_string()))?.unwrap_or_default();
         let (pieces, payload_len) = sizes(&data, &body)?;
-        let header = ReplicaRequestHeader {
-            kind,
-            durable: durably.into(),
-            pieces,
-            payload_len,
-            tag: U64::new(tag.0),
-            offset: U64::new(start),
-            bytes: U64::new(end.saturating_sub(start)),
-        };
+        let (tag, offset, bytes) = (U64::new(tag.0), U64::new(start), U64::new(end.saturating_sub(start)));
+        let header = ReplicaRequestHeader { kind, durable, pieces, payload_len, tag, offset, bytes };
         self.frame(header.as_bytes(), data, &body, out);
         Ok(())
     }
 
     /// Appends a reply.
-    pub(crate) fn reply(&mut self, done: ReplicaReply, out: &mut ReplicaSendQueue) {
-        let tag = done.tag;
-        if let Ok(pieces) = &done.outcome
-            && let Some(Digest(bytes)) = range_digest::decode(pieces)
-        {
-            let payload_len = U32::new(u32::try_from(bytes.len()).expect("a digest is short"));
-            return self.reply_frame(DIGEST, tag, (U16::ZERO, payload_len), Vec::new(), &bytes, out);
+    pub(crate) fn reply(&mut self, ReplicaReply { tag, outcome }: ReplicaReply, out: &mut ReplicaSendQueue) {
+        if let Some(Digest(bytes)) = outcome.as_deref().ok().and_then(range_digest::decode) {
+            return self.short_reply(DIGEST, tag, &bytes, out);
         }
-        match done.outcome {
-            Ok(data) => match sizes(&data, &[]) {
-                Ok(sizes) => self.reply_frame(DONE, tag, sizes, data, &[], out),
-                Err(failure) => self.text(FAILED, tag, &failure.to_string(), out),
-            },
+        match outcome.and_then(|data| Ok((sizes(&data, &[])?, data))) {
+            Ok(((pieces, payload_len), data)) => {
+                let header = ReplicaReplyHeader { outcome: DONE, zero: 0, pieces, payload_len, tag: U64::new(tag.0) };
+                self.frame(header.as_bytes(), data, &[], out);
+            }
             Err(ReplicaFailure::NoSpace) => self.text(NO_SPACE, tag, "", out),
             Err(ReplicaFailure::Fenced) => self.text(FENCED, tag, "", out),
             Err(failure @ (ReplicaFailure::Io(_) | ReplicaFailure::Timeout(_))) => {
@@ -351,26 +332,13 @@ impl ReplicaFrameEncoder {
     }
 
     fn text(&mut self, outcome: u8, tag: ReplicaOpTag, text: &str, out: &mut ReplicaSendQueue) {
-        let mut end = text.len().min(TEXT_BYTES_MAX);
-        while !text.is_char_boundary(end) {
-            end -= 1;
-        }
-        let text = &text.as_bytes()[..end];
-        let payload_len = U32::new(u32::try_from(text.len()).expect("it was cut"));
-        self.reply_frame(outcome, tag, (U16::ZERO, payload_len), Vec::new(), text, out);
+        self.short_reply(outcome, tag, &text.as_bytes()[..text.floor_char_boundary(TEXT_BYTES_MAX)], out);
     }
 
-    fn reply_frame(
-        &mut self,
-        outcome: u8,
-        tag: ReplicaOpTag,
-        (pieces, payload_len): (U16, U32),
-        data: Vec<ReadSegment>,
-        body: &[u8],
-        out: &mut ReplicaSendQueue,
-    ) {
-        let header = ReplicaReplyHeader { outcome, zero: 0, pieces, payload_len, tag: U64::new(tag.0) };
-        self.frame(header.as_bytes(), data, body, out);
+    fn short_reply(&mut self, outcome: u8, tag: ReplicaOpTag, body: &[u8], out: &mut ReplicaSendQueue) {
+        let payload_len = U32::new(u32::try_from(body.len()).expect("texts and digests are short"));
+        let header = ReplicaReplyHeader { outcome, zero: 0, pieces: U16::ZERO, payload_len, tag: U64::new(tag.0) };
+        self.frame(header.as_bytes(), Vec::new(), body, out);
     }
 
     fn frame(&mut self, header: &[u8], data: Vec<ReadSegment>, body: &[u8], out: &mut ReplicaSendQueue) {
@@ -391,47 +359,37 @@ impl ReplicaFrameEncoder {
 
 /// The header fields for the pieces and the body, of which at most one is present.
 fn sizes(data: &[ReadSegment], body: &[u8]) -> Result<(U16, U32), ReplicaFailure> {
-    let payload_len = if data.is_empty() { body.len() as u64 } else { data_bytes(data) };
-    let (pieces, rest_bytes) = (u16::try_from(data.len()), u32::try_from(payload_len));
-    match (pieces, rest_bytes) {
+    let payload_len = if data.is_empty() { body.len() as u64 } else { ReadSegment::data_bytes(data) };
+    let count = data.len();
+    match (u16::try_from(count), u32::try_from(payload_len)) {
         (Ok(pieces), Ok(payload_len)) if usize::from(pieces) <= PIECES_MAX && payload_len <= TRANSFER_BYTES_MAX => {
             Ok((U16::new(pieces), U32::new(payload_len)))
         }
-        _ => Err(ReplicaFailure::Io(format!(
-            "{payload_len} bytes in {} pieces are too many for one message",
-            data.len()
-        ))),
+        _ => Err(ReplicaFailure::Io(format!("{payload_len} bytes in {count} pieces are too many for one message"))),
     }
-}
-
-fn data_bytes(pieces: &[ReadSegment]) -> u64 {
-    let data = |piece: &ReadSegment| if let ReadSegment::Data(data) = piece { data.len() as u64 } else { 0 };
-    pieces.iter().map(data).sum()
 }
 
 /// Decodes frames from chunks.
 pub(crate) struct ReplicaFrameDecoder<H> {
     chunks: ReplicaRecvBuffer,
     buffers: BufferPool,
-    stage: ReplicaFrameDecodeStage<H>,
+    stage: FrameDecodeStage<H>,
 }
 
-enum ReplicaFrameDecodeStage<H> {
+enum FrameDecodeStage<H> {
+    /// Between two frames.
     FrameHeader,
+    /// Waiting for the lengths of the pieces.
     Table(H),
     /// The lengths of the pieces are known, and their data is being read; `filling` is a partly filled buffer.
-    Data {
-        header: H,
-        table: Vec<u32>,
-        pieces: Vec<ReadSegment>,
-        filling: Option<(IoBuffer, usize)>,
-    },
+    Data { header: H, table: Vec<u32>, pieces: Vec<ReadSegment>, filling: Option<(IoBuffer, usize)> },
+    /// Waiting for a text, a digest or a metadata update.
     Body(H),
 }
 
 impl<H: FrameHeader> ReplicaFrameDecoder<H> {
     pub(crate) fn new(buffers: BufferPool) -> Self {
-        Self { chunks: ReplicaRecvBuffer::default(), buffers, stage: ReplicaFrameDecodeStage::FrameHeader }
+        Self { chunks: ReplicaRecvBuffer::default(), buffers, stage: FrameDecodeStage::FrameHeader }
     }
 
     /// Adds a chunk.
@@ -445,8 +403,8 @@ impl<H: FrameHeader> ReplicaFrameDecoder<H> {
     /// The next frame, if it is complete.
     pub(crate) fn next(&mut self) -> Result<Option<H::Frame>, MalformedReplicaFrame> {
         loop {
-            match std::mem::replace(&mut self.stage, ReplicaFrameDecodeStage::FrameHeader) {
-                ReplicaFrameDecodeStage::FrameHeader => {
+            match std::mem::replace(&mut self.stage, FrameDecodeStage::FrameHeader) {
+                FrameDecodeStage::FrameHeader => {
                     let mut header = H::new_zeroed();
                     if !self.chunks.read(header.as_mut_bytes()) {
                         return Ok(None);
@@ -456,17 +414,14 @@ impl<H: FrameHeader> ReplicaFrameDecoder<H> {
                     if pieces > PIECES_MAX || payload_len > max {
                         return Err(MalformedReplicaFrame("a message above the maximum length"));
                     }
-                    self.stage = if pieces > 0 {
-                        ReplicaFrameDecodeStage::Table(header)
-                    } else {
-                        ReplicaFrameDecodeStage::Body(header)
-                    };
+                    self.stage =
+                        if pieces > 0 { FrameDecodeStage::Table(header) } else { FrameDecodeStage::Body(header) };
                 }
-                ReplicaFrameDecodeStage::Table(header) => {
+                FrameDecodeStage::Table(header) => {
                     let (count, payload_len) = header.sizes();
                     let mut bytes = vec![0; count * 4];
                     if !self.chunks.read(&mut bytes) {
-                        self.stage = ReplicaFrameDecodeStage::Table(header);
+                        self.stage = FrameDecodeStage::Table(header);
                         return Ok(None);
                     }
                     // Reversed, so that the next one can be popped.
@@ -474,9 +429,9 @@ impl<H: FrameHeader> ReplicaFrameDecoder<H> {
                     let table: Vec<u32> = entries.iter().rev().map(|entry| u32::from_le_bytes(*entry)).collect();
                     check_table(&table, payload_len)?;
                     let pieces = Vec::with_capacity(count);
-                    self.stage = ReplicaFrameDecodeStage::Data { header, table, pieces, filling: None };
+                    self.stage = FrameDecodeStage::Data { header, table, pieces, filling: None };
                 }
-                ReplicaFrameDecodeStage::Data { header, mut table, mut pieces, mut filling } => {
+                FrameDecodeStage::Data { header, mut table, mut pieces, mut filling } => {
                     while let Some(entry) = table.last() {
                         let piece = if entry & ZEROES != 0 {
                             Some(ReadSegment::Zeroes(entry & !ZEROES))
@@ -484,7 +439,7 @@ impl<H: FrameHeader> ReplicaFrameDecoder<H> {
                             self.chunks.piece(*entry as usize, &self.buffers, &mut filling).map(ReadSegment::Data)
                         };
                         let Some(piece) = piece else {
-                            self.stage = ReplicaFrameDecodeStage::Data { header, table, pieces, filling };
+                            self.stage = FrameDecodeStage::Data { header, table, pieces, filling };
                             return Ok(None);
                         };
                         pieces.push(piece);
@@ -492,10 +447,10 @@ impl<H: FrameHeader> ReplicaFrameDecoder<H> {
                     }
                     return header.read(pieces, &[]).map(Some);
                 }
-                ReplicaFrameDecodeStage::Body(header) => {
+                FrameDecodeStage::Body(header) => {
                     let (_, payload_len) = header.sizes();
                     if self.chunks.bytes < payload_len {
-                        self.stage = ReplicaFrameDecodeStage::Body(header);
+                        self.stage = FrameDecodeStage::Body(header);
                         return Ok(None);
                     }
                     let mut body = vec![0; payload_len];

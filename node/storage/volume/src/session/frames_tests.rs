@@ -1,4 +1,4 @@
-use pollux_mirror::{DIRTY_CHUNK_BYTES, EXTENT_BYTES};
+use pollux_mirror::DIRTY_CHUNK_BYTES;
 use proptest::prelude::*;
 
 use super::*;
@@ -16,17 +16,10 @@ fn piece() -> impl Strategy<Value = ReadSegment> {
 }
 
 fn any_op() -> impl Strategy<Value = ReplicaOp> {
-    let extents = prop::collection::vec(0..50_u64, 0..5).prop_map(|numbers| {
-        let mut extents = ExtentSet::default();
-        let range = |number| number * EXTENT_BYTES..number * EXTENT_BYTES + 1;
-        numbers.into_iter().for_each(|number| extents.union(&ExtentSet::covering(&range(number))));
-        extents
-    });
-    let change = prop_oneof![
-        Just(WriteKind::Write),
-        any::<bool>().prop_map(|punch| WriteKind::Zero { punch }),
-        Just(WriteKind::Trim)
-    ];
+    let extents = prop::collection::vec(0..50_u32, 0..5).prop_map(ExtentSet::from_iter);
+    let zero = any::<bool>().prop_map(|punch| WriteKind::Zero { punch });
+    let change = prop_oneof![Just(WriteKind::Write), zero, Just(WriteKind::Trim)];
+    let chunks = (0..1_u64 << 30).prop_map(|from| VolumeChunkSet::covering(&(from..2 * from)));
     prop_oneof![
         Just(ReplicaOp::Read),
         (change, any::<bool>()).prop_map(|(change, durable)| ReplicaOp::Modify { change, durable }),
@@ -37,10 +30,7 @@ fn any_op() -> impl Strategy<Value = ReplicaOp> {
         any::<u64>().prop_map(|id| ReplicaOp::RemoveBitmap(ReplicaId(id))),
         extents.clone().prop_map(ReplicaOp::Joined),
         extents.prop_map(ReplicaOp::Settled),
-        (any::<u64>(), 0..1_u64 << 30).prop_map(|(id, from)| ReplicaOp::RecordMissing(
-            ReplicaId(id),
-            VolumeChunkSet::covering(&(from..2 * from))
-        )),
+        (any::<u64>(), chunks).prop_map(|(id, chunks)| ReplicaOp::RecordMissing(ReplicaId(id), chunks)),
         prop::option::of(any::<(u64, u64, u64)>())
             .prop_map(|epoch| ReplicaOp::Epoch(epoch.map(|(pair, ended, safe)| EpochBoundary { pair, ended, safe }))),
     ]
@@ -48,14 +38,9 @@ fn any_op() -> impl Strategy<Value = ReplicaOp> {
 
 fn any_request() -> impl Strategy<Value = ReplicaRequest> {
     (any::<u64>(), any_op(), 0..1_u64 << 40, prop::collection::vec(piece(), 1..6)).prop_map(|(tag, op, start, data)| {
-        let bytes = length(&data);
+        let range = start..start + ReadSegment::total_bytes(&data);
         let written = matches!(op, ReplicaOp::Modify { change: WriteKind::Write, .. } | ReplicaOp::Copy { .. });
-        ReplicaRequest {
-            tag: ReplicaOpTag(tag),
-            op,
-            range: start..start + bytes,
-            data: if written { data } else { Vec::new() },
-        }
+        ReplicaRequest { tag: ReplicaOpTag(tag), op, range, data: if written { data } else { Vec::new() } }
     })
 }
 
@@ -88,32 +73,27 @@ fn decode<H: FrameHeader>(bytes: &[u8], chunk: usize) -> Result<Vec<H::Frame>, M
     Ok(frames)
 }
 
-/// A request as text, for comparison.
-fn debug_text(request: &ReplicaRequest) -> String {
-    format!("{request:?}")
-}
-
 proptest! {
     #![proptest_config(ProptestConfig { cases: 100, ..ProptestConfig::default() })]
 
     #[test]
-    fn requests_survive_a_round_trip(asks in prop::collection::vec(any_request(), 1..8), chunk in 1_usize..3000) {
+    fn requests_survive_a_round_trip(requests in prop::collection::vec(any_request(), 1..8), chunk in 1_usize..3000) {
         let (mut encoder, mut out) = (ReplicaFrameEncoder::default(), ReplicaSendQueue::default());
-        for ask in &asks {
-            encoder.request(ask.clone(), &mut out).unwrap();
+        for request in &requests {
+            encoder.request(request.clone(), &mut out).unwrap();
         }
-        let heard = decode::<ReplicaRequestHeader>(&bytes(&out), chunk).unwrap();
-        prop_assert!(heard.iter().map(debug_text).eq(asks.iter().map(debug_text)));
+        let decoded = decode::<ReplicaRequestHeader>(&bytes(&out), chunk).unwrap();
+        prop_assert_eq!(format!("{decoded:?}"), format!("{requests:?}"));
     }
 
     #[test]
-    fn replies_survive_a_round_trip(ends in prop::collection::vec(any_reply(), 1..8), why in ".{0,40}", chunk in 1_usize..3000) {
+    fn replies_survive_a_round_trip(replies in prop::collection::vec(any_reply(), 1..8), why in ".{0,40}", chunk in 1_usize..3000) {
         let (mut encoder, mut out) = (ReplicaFrameEncoder::default(), ReplicaSendQueue::default());
-        ends.iter().for_each(|done| encoder.reply(done.clone(), &mut out));
+        replies.iter().for_each(|done| encoder.reply(done.clone(), &mut out));
         encoder.close(&why, &mut out);
-        let heard = decode::<ReplicaReplyHeader>(&bytes(&out), chunk).unwrap();
-        let said = ends.into_iter().map(ReplicaReplyFrame::Reply).chain([ReplicaReplyFrame::Closed(why)]);
-        prop_assert!(heard.into_iter().eq(said));
+        let decoded = decode::<ReplicaReplyHeader>(&bytes(&out), chunk).unwrap();
+        let sent = replies.into_iter().map(ReplicaReplyFrame::Reply).chain([ReplicaReplyFrame::Closed(why)]);
+        prop_assert!(decoded.into_iter().eq(sent));
     }
 
     #[test]
@@ -170,9 +150,8 @@ fn frames_match_golden_bytes() {
 
     let mut out = ReplicaSendQueue::default();
     let op = ReplicaOp::Resynced(ReplicaId(9));
-    encoder
-        .request(ReplicaRequest { tag: ReplicaOpTag(1), op, range: 0..DIRTY_CHUNK_BYTES, data: Vec::new() }, &mut out)
-        .unwrap();
+    let request = ReplicaRequest { tag: ReplicaOpTag(1), op, range: 0..DIRTY_CHUNK_BYTES, data: Vec::new() };
+    encoder.request(request, &mut out).unwrap();
     let golden = [
         &[8, 0, 0, 0, 11, 0, 0, 0][..],
         &1_u64.to_le_bytes(),
@@ -205,12 +184,8 @@ fn malformed_frames_are_rejected() {
     };
     let whole = 512_u32.to_le_bytes();
     let data = [&whole[..], &[1; 512]].concat();
-    assert_eq!(
-        decode::<ReplicaRequestHeader>(&[header(WRITE, 0, 1, 512, 512).as_bytes(), &data].concat(), 4096)
-            .unwrap()
-            .len(),
-        1
-    );
+    let valid = [header(WRITE, 0, 1, 512, 512).as_bytes(), &data].concat();
+    assert_eq!(decode::<ReplicaRequestHeader>(&valid, 4096).unwrap().len(), 1);
     refused(header(0, 0, 0, 0, 0), &[]);
     refused(header(BLAKE3 + 1, 0, 0, 0, 0), &[]);
     refused(header(READ, 1, 0, 0, 512), &[]);
@@ -233,12 +208,8 @@ fn malformed_frames_are_rejected() {
 fn oversized_request_is_not_encoded() {
     let (mut encoder, mut out) = (ReplicaFrameEncoder::default(), ReplicaSendQueue::default());
     let data: Vec<ReadSegment> = (0..=PIECES_MAX).map(|_| ReadSegment::Zeroes(512)).collect();
-    let range = 0..length(&data);
-    encoder
-        .request(
-            ReplicaRequest { tag: ReplicaOpTag(1), op: ReplicaOp::Copy { read: ReplicaOpTag(0) }, range, data },
-            &mut out,
-        )
-        .unwrap_err();
+    let range = 0..ReadSegment::total_bytes(&data);
+    let request = ReplicaRequest { tag: ReplicaOpTag(1), op: ReplicaOp::Copy { read: ReplicaOpTag(0) }, range, data };
+    encoder.request(request, &mut out).unwrap_err();
     assert_eq!(out.bytes(), 0);
 }

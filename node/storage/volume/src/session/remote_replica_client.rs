@@ -6,7 +6,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use pollux_disk::BufferPool;
+use pollux_disk::{BufferPool, ReadSegment};
 use pollux_link::{PeerAddress, PeerSessionOpenError, QuicEndpoint, RecvStream, SendStream, SessionStreamError};
 use pollux_mirror::{ReplicaOp, ReplicaOpTag};
 use pollux_wire::{
@@ -23,7 +23,7 @@ use super::{
     INBOX_BYTES, OPEN_TIMEOUT, PRIORITY, ReplicaOpenRequest, ReplicaOpenResponse, frame_writer,
     frames::{
         MalformedReplicaFrame, ReplicaFrameDecoder, ReplicaFrameEncoder, ReplicaReplyFrame, ReplicaReplyHeader,
-        ReplicaSendQueue, length,
+        ReplicaSendQueue,
     },
 };
 use crate::{
@@ -52,7 +52,6 @@ pub enum RemoteReplicaError {
         /// The node that has it.
         node: NodeId,
         /// The cause.
-        #[source]
         source: PeerSessionOpenError,
     },
     /// The connection broke before the answer.
@@ -63,7 +62,6 @@ pub enum RemoteReplicaError {
         /// The node that has it.
         node: NodeId,
         /// The cause.
-        #[source]
         source: SessionStreamError,
     },
     /// The node did not answer in time.
@@ -82,7 +80,6 @@ pub enum RemoteReplicaError {
         /// The node that has it.
         node: NodeId,
         /// The cause.
-        #[source]
         source: WireDecodeError,
     },
 }
@@ -188,8 +185,8 @@ impl RemoteReplica {
 
     fn check_reply(&mut self, reply: ReplicaReply) -> Result<ReplicaReply, ReplicaSessionError> {
         let Some(bytes) = self.open.remove(&reply.tag) else { return Err(ReplicaSessionError::UnknownTag) };
-        match &reply.outcome {
-            Ok(pieces) if length(pieces) != bytes => Err(ReplicaSessionError::WrongLength(length(pieces), bytes)),
+        match reply.outcome.as_deref().map(ReadSegment::total_bytes) {
+            Ok(read) if read != bytes => Err(ReplicaSessionError::WrongLength(read, bytes)),
             Ok(_) | Err(_) => Ok(reply),
         }
     }

@@ -7,7 +7,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use pollux_disk::BufferPool;
+use pollux_disk::{BufferPool, ReadSegment};
 use pollux_link::{RecvStream, SendStream, SessionStreamError, VerifiedPeer};
 use pollux_mirror::{ReplicaOp, ReplicaOpTag};
 use pollux_wire::{cbor_record, codec, id::Owner, limits::EncodedSizeLimit};
@@ -16,9 +16,7 @@ use tokio::time::timeout;
 use super::{
     BYTES_IN_FLIGHT_MAX, INBOX_BYTES, OPEN_TIMEOUT, REQUESTS_IN_FLIGHT_MAX, ReplicaOpenRequest, ReplicaOpenResponse,
     frame_writer,
-    frames::{
-        MalformedReplicaFrame, ReplicaFrameDecoder, ReplicaFrameEncoder, ReplicaRequestHeader, ReplicaSendQueue, length,
-    },
+    frames::{MalformedReplicaFrame, ReplicaFrameDecoder, ReplicaFrameEncoder, ReplicaRequestHeader, ReplicaSendQueue},
 };
 use crate::{
     local::LocalReplica,
@@ -72,12 +70,8 @@ pub async fn serve(
     });
     match opened {
         Ok(OpenedReplicaSession { client, dirty_map, boot_id, written }) => {
-            if let Err(error) = send_response(
-                &mut send,
-                &ReplicaOpenResponse::Opened { report: dirty_map, boot: boot_id, written, blake3: true },
-            )
-            .await
-            {
+            let response = ReplicaOpenResponse::Opened { report: dirty_map, boot: boot_id, written, blake3: true };
+            if let Err(error) = send_response(&mut send, &response).await {
                 return ReplicaSessionEndReason::Stream(error);
             }
             let mut session = ReplicaServerSession::new(client, send, recv);
@@ -184,12 +178,9 @@ impl ReplicaServerSession {
     }
 
     fn submit(&mut self, request: ReplicaRequest) -> Result<(), ReplicaSessionEndReason> {
-        let read = if matches!(request.op, ReplicaOp::Read | ReplicaOp::Digest(_)) {
-            request.range.end - request.range.start
-        } else {
-            0
-        };
-        let bytes = usize::try_from(length(&request.data) + read).unwrap_or(BYTES_IN_FLIGHT_MAX);
+        let is_read = matches!(request.op, ReplicaOp::Read | ReplicaOp::Digest(_));
+        let read = if is_read { request.range.end - request.range.start } else { 0 };
+        let bytes = usize::try_from(ReadSegment::total_bytes(&request.data) + read).unwrap_or(BYTES_IN_FLIGHT_MAX);
         if self.in_flight.insert(request.tag, bytes).is_some() {
             return Err(ReplicaSessionEndReason::Malformed(format!("duplicate request tag {}", request.tag.0)));
         }
@@ -214,15 +205,10 @@ impl ReplicaServerSession {
 
     /// Tells the other side the reason, unless it knows.
     async fn send_close(&mut self, end: &ReplicaSessionEndReason) {
+        use ReplicaSessionEndReason::{Disconnected, Handshake, Malformed, Refused, Revoked, Stream};
         let reason = match end {
-            ReplicaSessionEndReason::Revoked(ReplicaSessionLost { reason })
-            | ReplicaSessionEndReason::Malformed(reason) => reason,
-            ReplicaSessionEndReason::Disconnected
-            | ReplicaSessionEndReason::Refused(_)
-            | ReplicaSessionEndReason::Handshake(_)
-            | ReplicaSessionEndReason::Stream(_) => {
-                return;
-            }
+            Revoked(ReplicaSessionLost { reason }) | Malformed(reason) => reason,
+            Disconnected | Refused(_) | Handshake(_) | Stream(_) => return,
         };
         self.encoder.close(reason, &mut self.out);
         let closing = async {

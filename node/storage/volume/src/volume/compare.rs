@@ -154,11 +154,8 @@ impl Volume {
     ) {
         let end = range.end.min(self.size);
         if range.start >= end {
-            return drop(found.send_replace(ReplicaComparison {
-                reached: end,
-                finished: true,
-                ..ReplicaComparison::default()
-            }));
+            found.send_replace(ReplicaComparison { reached: end, finished: true, ..ReplicaComparison::default() });
+            return;
         }
         // No requests are made any more: closing the channel tells the caller.
         if self.stopped.is_some() || self.peers.suspended || self.handing_over.is_some() {
@@ -224,17 +221,15 @@ mod tests {
             found.record(&range, Ok([R1].into()));
             found.record(&range, Err(ReplicaCompareError::DigestTimeout));
         }
-        assert_eq!(
-            (found.mismatches[&R1].bytes, found.mismatches[&R1].ranges.len()),
-            (30 + 20_000, MISMATCH_RANGES_MAX)
-        );
+        assert_eq!(found.mismatches[&R1].bytes, 30 + 20_000);
+        assert_eq!(found.mismatches[&R1].ranges.len(), MISMATCH_RANGES_MAX);
         assert_eq!(found.skipped.len(), SKIPPED_RANGES_MAX);
         assert_eq!(found.skipped.last().map(|last| last.end), Some(100 + 1_999 * 20 + 10));
     }
 
     #[test]
     fn later_results_are_merged() {
-        let mut found = ReplicaComparison { skipped: Vec::new(), ..ReplicaComparison::default() };
+        let mut found = ReplicaComparison::default();
         found.record(&(0..10), Ok([R1].into()));
         let mut later = ReplicaComparison::default();
         later.record(&(50..60), Ok([R1].into()));

@@ -142,16 +142,13 @@ impl VolumeHandle {
     /// For a paused guest without outstanding I/O: returns the handover for the next writer. From here on the replicas
     /// get no more requests. `None`: the volume is no longer in use.
     pub async fn hand_over(&self) -> Option<VolumeHandover> {
-        let (reply, handover) = oneshot::channel();
-        self.control.send(VolumeControlRequest::HandOver { until: Instant::now() + SEAL_TIMEOUT, reply }).await.ok()?;
-        handover.await.ok()
+        self.call(|reply| VolumeControlRequest::HandOver { until: Instant::now() + SEAL_TIMEOUT, reply }).await
     }
 
     /// After [`VolumeHandle::hand_over`]: the guest continues here, at the same generation. `false`: the volume is no
     /// longer in use.
     pub async fn take_back(&self) -> bool {
-        let (done, taken) = oneshot::channel();
-        self.control.send(VolumeControlRequest::TakeBack { done }).await.is_ok() && taken.await.is_ok()
+        self.call(|done| VolumeControlRequest::TakeBack { done }).await.is_some()
     }
 
     /// Another generation has become the writer, though it may be lost before it writes. Requests in flight fail, and
@@ -166,11 +163,7 @@ impl VolumeHandle {
     /// ended. The secondary may resume from any of `replicas`. Returns those that exist and are notified; if none, the
     /// volume may no longer be in use.
     pub async fn end_epoch(&self, replicas: Vec<ReplicaId>, epoch: Option<EpochBoundary>) -> Vec<ReplicaId> {
-        let (done, notified) = oneshot::channel();
-        if self.control.send(VolumeControlRequest::Epoch { replicas, epoch, done }).await.is_err() {
-            return Vec::new();
-        }
-        notified.await.unwrap_or_default()
+        self.call(|done| VolumeControlRequest::Epoch { replicas, epoch, done }).await.unwrap_or_default()
     }
 
     /// Limits copying to replicas that lack data, in bytes per second.
@@ -178,23 +171,23 @@ impl VolumeHandle {
         // A volume that has ended copies nothing.
         let _ = self.control.send(VolumeControlRequest::CopyRate(limit)).await;
     }
-}
 
-impl VolumeHandle {
+    /// Sends a request and waits for its reply. `None`: the volume is no longer in use, or has dropped the request.
+    pub(super) async fn call<T>(&self, request: impl FnOnce(oneshot::Sender<T>) -> VolumeControlRequest) -> Option<T> {
+        let (sender, reply) = oneshot::channel();
+        self.control.send(request(sender)).await.ok()?;
+        reply.await.ok()
+    }
+
     /// Puts everything written so far on stable storage, like a guest's flush. `false`: that failed, or the volume is
     /// no longer in use.
     pub async fn flush(&self) -> bool {
-        let (done, flushed) = oneshot::channel();
-        self.control.send(VolumeControlRequest::Flush { done }).await.is_ok() && flushed.await.unwrap_or(false)
+        self.call(|done| VolumeControlRequest::Flush { done }).await.unwrap_or(false)
     }
 
     /// Like [`Volume::finish`], for callers that only have the handle.
     pub async fn finish(&self, within: Duration) -> bool {
-        let (done, finished) = oneshot::channel();
-        let finish = async {
-            self.control.send(VolumeControlRequest::Finish { done }).await.is_ok() && finished.await.unwrap_or(false)
-        };
-        tokio::time::timeout(within, finish).await.unwrap_or(false)
+        tokio::time::timeout(within, self.call(|done| VolumeControlRequest::Finish { done })).await == Ok(Some(true))
     }
 
     /// Reads from these replicas first, the nearest in front.
@@ -214,11 +207,8 @@ impl Volume {
                 self.last_request += 1;
                 let id = GuestIoId(self.last_request);
                 self.flushes.insert(id, done);
-                self.events.push_back(MirrorInput::Request(GuestIoRequest {
-                    id,
-                    kind: GuestIoKind::Flush,
-                    range: 0..0,
-                }));
+                let request = GuestIoRequest { id, kind: GuestIoKind::Flush, range: 0..0 };
+                self.events.push_back(MirrorInput::Request(request));
             }
             VolumeControlRequest::HandOver { until, reply } => {
                 self.handing_over = Some((until, reply));
@@ -339,11 +329,7 @@ impl Volume {
             stopped: self.stopped,
             rollback_replicas: self.peers.rollback_replicas(),
         };
-        self.status.send_if_modified(|shown| {
-            let changed = *shown != status;
-            *shown = status;
-            changed
-        });
+        self.status.send_if_modified(|shown| std::mem::replace(shown, status) != *shown);
     }
 
     /// Applies newly committed set changes.

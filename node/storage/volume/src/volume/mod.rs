@@ -141,28 +141,15 @@ impl Volume {
     fn execute(&mut self, effect: MirrorEffect) {
         match effect {
             MirrorEffect::Submit { replica, tag, request: of, op, range } => {
-                let data = match &op {
-                    ReplicaOp::Modify { change: WriteKind::Write, .. } => self.write_data(of, &range),
-                    ReplicaOp::Copy { read } => {
-                        let pieces = self.copy_data.remove(read).unwrap_or_default();
-                        self.peers.count_copied(replica, &pieces);
-                        pieces
-                    }
-                    ReplicaOp::Read => {
-                        self.reads.insert(tag, of);
-                        Vec::new()
-                    }
-                    ReplicaOp::Modify { change: WriteKind::Zero { .. } | WriteKind::Trim, .. }
-                    | ReplicaOp::Flush
-                    | ReplicaOp::RecordLeave(_)
-                    | ReplicaOp::Resynced(_)
-                    | ReplicaOp::RemoveBitmap(_)
-                    | ReplicaOp::RecordMissing(..)
-                    | ReplicaOp::Digest(_)
-                    | ReplicaOp::Epoch(_)
-                    | ReplicaOp::Joined(_)
-                    | ReplicaOp::Settled(_) => Vec::new(),
-                };
+                let mut data = Vec::new();
+                if let ReplicaOp::Modify { change: WriteKind::Write, .. } = op {
+                    data = self.write_data(of, &range);
+                } else if let ReplicaOp::Copy { read } = op {
+                    data = self.copy_data.remove(&read).unwrap_or_default();
+                    self.peers.count_copied(replica, &data);
+                } else if op == ReplicaOp::Read {
+                    self.reads.insert(tag, of);
+                }
                 if let Err(failure) = self.peers.submit(replica, ReplicaRequest { tag, op, range, data }) {
                     self.events.push_back(MirrorInput::Done { tag, outcome: Err(failure) });
                 }
@@ -172,11 +159,11 @@ impl Volume {
             MirrorEffect::Leave { replica, version, reason: why } => {
                 tracing::warn!(volume = self.name, %replica, why, "removing a replica from the in-sync set");
                 self.peers.set_error(replica, &why);
-                self.peers.leave(replica, version, why);
+                self.peers.propose(InSyncSetChange::Leave { replica, version, reason: why });
             }
             MirrorEffect::Join { replica, version } => {
                 tracing::info!(volume = self.name, %replica, "a replica has caught up");
-                self.peers.join(replica, version);
+                self.peers.propose(InSyncSetChange::Join { replica, version });
             }
             MirrorEffect::ResyncFailed { replica, reason: why } => {
                 tracing::warn!(volume = self.name, %replica, why, "a replica failed during resync");
@@ -202,9 +189,8 @@ impl Volume {
 
     /// The data of a write, or of a part of it.
     fn write_data(&self, of: Option<GuestIoId>, range: &std::ops::Range<u64>) -> Vec<ReadSegment> {
-        let Some(DiskOp::Write { offset, data, .. }) =
-            of.and_then(|of| self.pending.get(&of)).map(|open| &open.operation)
-        else {
+        let operation = of.and_then(|of| self.pending.get(&of)).map(|open| &open.operation);
+        let Some(DiskOp::Write { offset, data, .. }) = operation else {
             unreachable!("only guest writes cause replica writes");
         };
         let index = |at: u64| usize::try_from(at - offset).expect("within the write's buffer");
@@ -241,25 +227,19 @@ impl Volume {
             return self.apply(MirrorInput::Digest { tag, digest });
         }
         let of = self.reads.remove(&tag);
-        let outcome = match (outcome, of) {
-            (Ok(pieces), Some(Some(request))) => {
+        let outcome = outcome.map(|pieces| match of {
+            Some(Some(request)) => {
                 if let Some(open) = self.pending.get_mut(&request) {
                     open.read = pieces;
                 }
-                Ok(())
             }
-            (Ok(pieces), Some(None)) => {
-                let total_bytes = pieces.iter().map(|piece| u64::from(piece.bytes())).sum();
-                self.events.push_back(MirrorInput::Holes {
-                    total_bytes,
-                    bytes: pieces.iter().map(ReadSegment::hole_bytes).sum(),
-                });
+            Some(None) => {
+                let bytes = pieces.iter().map(ReadSegment::hole_bytes).sum();
+                self.events.push_back(MirrorInput::Holes { total_bytes: ReadSegment::total_bytes(&pieces), bytes });
                 self.copy_data.insert(tag, pieces);
-                Ok(())
             }
-            (Ok(_), None) => Ok(()),
-            (Err(failure), _) => Err(failure),
-        };
+            None => {}
+        });
         self.apply(MirrorInput::Done { tag, outcome });
         // The mirror requests the copy immediately or never.
         self.copy_data.remove(&tag);

@@ -141,11 +141,7 @@ impl ReplicaConnections {
 
     /// These pieces are being copied to a replica.
     pub(super) fn count_copied(&mut self, replica: ReplicaId, pieces: &[ReadSegment]) {
-        let data = |piece: &ReadSegment| match piece {
-            ReadSegment::Data(data) => data.len() as u64,
-            ReadSegment::Zeroes(_) => 0,
-        };
-        self.all.entry(replica).or_default().copied += pieces.iter().map(data).sum::<u64>();
+        self.all.entry(replica).or_default().copied += ReadSegment::data_bytes(pieces);
     }
 
     pub(super) fn copied(&self, replica: ReplicaId) -> u64 {
@@ -170,7 +166,7 @@ impl ReplicaConnections {
 
     /// The fastest digest that all replicas with a session compute.
     pub(super) fn hash(&self) -> HashAlgorithm {
-        let mut clients = self.all.values().filter_map(|peer| peer.client.as_ref());
+        let mut clients = self.all.values().filter_map(|peer| peer.client.as_deref());
         if clients.all(ReplicaClient::supports_blake3) { HashAlgorithm::Blake3 } else { HashAlgorithm::Sha256 }
     }
 
@@ -215,12 +211,8 @@ impl ReplicaConnections {
         client.ok_or_else(|| ReplicaFailure::Io("it cannot be reached".to_owned())).map(|client| client.submit(request))
     }
 
-    pub(super) fn leave(&self, replica: ReplicaId, version: u64, reason: String) {
-        self.changes.push(self.connector.propose_change(InSyncSetChange::Leave { replica, version, reason }));
-    }
-
-    pub(super) fn join(&self, replica: ReplicaId, version: u64) {
-        self.changes.push(self.connector.propose_change(InSyncSetChange::Join { replica, version }));
+    pub(super) fn propose(&self, change: InSyncSetChange) {
+        self.changes.push(self.connector.propose_change(change));
     }
 
     /// Tries again to reach replicas that have no session and could be of use.

@@ -29,10 +29,7 @@ impl VolumeHandle {
     /// Grows the volume to `size` bytes once its replicas have grown. `false`: that did not happen within this time, or
     /// the volume is no longer in use.
     pub async fn grow(&self, size: u64, within: Duration) -> bool {
-        let (done, grown) = oneshot::channel();
-        let grow =
-            async { self.control.send(VolumeControlRequest::Grow { size, done }).await.is_ok() && grown.await.is_ok() };
-        tokio::time::timeout(within, grow).await.unwrap_or(false)
+        tokio::time::timeout(within, self.call(|done| VolumeControlRequest::Grow { size, done })).await == Ok(Some(()))
     }
 }
 

@@ -10,10 +10,7 @@ use futures::{
     future::BoxFuture,
     stream::{FuturesUnordered, StreamExt as _},
 };
-use pollux_mirror::{
-    Mirror, MirrorInput, MirrorLimits, ReplicaDirtyBitmaps, ReplicaDirtyMap, VolumeChunkSet, VolumeTakeoverError,
-    plan_resync, take_over,
-};
+use pollux_mirror::{Mirror, MirrorInput, MirrorLimits, VolumeChunkSet, VolumeTakeoverError, plan_resync, take_over};
 use pollux_wire::{
     id::{Generation, ReplicaId},
     rpc_error_codes::BoxError,
@@ -30,7 +27,7 @@ use super::{
     replica_connections::ReplicaConnections,
     resync_rate::ResyncThrottle,
 };
-use crate::replica_client::ReplicaClient;
+use crate::{replica_client::ReplicaClient, session_claim::OpenedReplicaSession};
 
 /// Time to wait for further in-sync replicas once one has answered: those left out have to leave the set.
 const OTHER_REPLICAS_TIMEOUT: Duration = Duration::from_secs(2);
@@ -74,15 +71,14 @@ pub enum InSyncSetChange {
 }
 
 /// A new session with a replica, at the caller's generation.
-pub struct ConnectedReplica {
-    /// The session.
-    pub client: Box<dyn ReplicaClient>,
-    /// The dirty map from its activity log.
-    pub dirty_map: ReplicaDirtyBitmaps,
-    /// The boot id of its host.
-    pub boot_id: String,
-    /// The highest generation under which a guest may have written to it, if its node says so.
-    pub written: Option<Generation>,
+pub type ConnectedReplica = OpenedReplicaSession<Box<dyn ReplicaClient>>;
+
+impl<S: ReplicaClient + 'static> OpenedReplicaSession<S> {
+    /// Erases whether the replica is local or remote.
+    pub fn boxed(self) -> ConnectedReplica {
+        let Self { client, dirty_map, boot_id, written } = self;
+        ConnectedReplica { client: Box::new(client), dirty_map, boot_id, written }
+    }
 }
 
 /// The services that a volume needs from its node: sessions with replicas, at one generation, and access to the log.
@@ -177,18 +173,10 @@ impl Volume {
                 reason: members.iter().map(missing).collect(),
             })?
         };
-        let reports: BTreeMap<ReplicaId, ReplicaDirtyMap> =
-            connected.iter().map(|(id, connected)| (*id, connected.dirty_map.clone())).collect();
-        let resync = initial_resync_plan(&plan, &replicas, (version, &members), authority, &connected, &reports)
+        let resync = initial_resync_plan(&plan, &replicas, (version, &members), authority, &connected)
             .map_err(|source| VolumeStartError::Takeover { volume: plan.name.clone(), source })?;
-        let mirror = Mirror::new(
-            plan.size,
-            plan.limits,
-            (version, members.clone()),
-            resync.missing.clone(),
-            &resync.active,
-            plan.prefer.clone(),
-        );
+        let (committed, missing) = ((version, members.clone()), resync.missing.clone());
+        let mirror = Mirror::new(plan.size, plan.limits, committed, missing, &resync.active, plan.prefer);
         let (send, control) = mpsc::channel(CONTROL_QUEUE_MAX);
         let (status, status_rx) = watch::channel(VolumeStatus::default());
         let mut volume = Self {
@@ -262,9 +250,8 @@ fn initial_resync_plan(
     (version, members): (u64, &BTreeSet<ReplicaId>),
     authority: ReplicaId,
     connected: &BTreeMap<ReplicaId, ConnectedReplica>,
-    reports: &BTreeMap<ReplicaId, ReplicaDirtyMap>,
 ) -> Result<pollux_mirror::ResyncPlan, VolumeTakeoverError> {
-    let mut all = reports.clone();
+    let mut all: BTreeMap<_, _> = connected.iter().map(|(id, session)| (*id, session.dirty_map.clone())).collect();
     for outside in replicas.difference(members) {
         all.entry(*outside).or_default();
     }
@@ -278,9 +265,7 @@ fn initial_resync_plan(
     if others_wrote && connected.values().any(newer) {
         return Err(VolumeTakeoverError::StaleGuest);
     }
-    let rebooted =
-        |(id, connected): (&ReplicaId, &ConnectedReplica)| handover.boots.get(id) != Some(&connected.boot_id);
-    let rebooted = connected.iter().filter(|it| rebooted(*it)).map(|(id, _)| *id);
+    let rebooted = connected.iter().filter(|(id, it)| handover.boots.get(id) != Some(&it.boot_id)).map(|(id, _)| *id);
     // The seal stays valid if the target handed the guest back without writing.
     let seal = handover.seal.as_ref();
     let untouched = |since: Generation| {
@@ -288,15 +273,8 @@ fn initial_resync_plan(
         plan.generation > since && members.map(|it| it.written).all(|written| written.is_some_and(|it| it <= since))
     };
     let sealed_at = seal.map(|seal| seal.generation).filter(|since| untouched(*since));
-    take_over(
-        (plan.size, sealed_at.map_or(plan.generation, Generation::next)),
-        replicas,
-        (version, members),
-        authority,
-        seal,
-        &rebooted.collect(),
-        &all,
-    )
+    let generation = sealed_at.map_or(plan.generation, Generation::next);
+    take_over((plan.size, generation), replicas, (version, members), authority, seal, &rebooted.collect(), &all)
 }
 
 /// Opens sessions with all replicas that answer in time. Returns the reasons for the others.
