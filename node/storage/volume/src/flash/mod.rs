@@ -20,7 +20,7 @@
 //! another writer has taken over, the replicas reject its writes as usual.
 
 mod init;
-mod tpm;
+mod tpm_state_saver;
 mod tpm_state_slots;
 mod write_queue;
 
@@ -43,7 +43,7 @@ use self::write_queue::{FlashOp, FlashQueue};
 use crate::qemu_drive::QemuFacingDrive;
 
 pub use init::{FlashInitError, prepare};
-pub use tpm::{TpmSaveTask, TpmSaver};
+pub use tpm_state_saver::{TpmSaveTask, TpmSaver};
 pub use tpm_state_slots::{TpmStateError, load};
 
 /// A guest's write is acknowledged within this time, in milliseconds. The whole guest is stalled until then.
