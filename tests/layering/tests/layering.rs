@@ -82,11 +82,8 @@ fn assert_matches_table(found: &BTreeSet<(String, Vec<String>)>, table: &BTreeSe
 #[test]
 fn package_dependencies_match_the_table() {
     let found: BTreeSet<_> = packages().into_iter().map(|it| (it.name, it.uses.into_iter().collect())).collect();
-    assert_matches_table(
-        &found,
-        &table(ALLOWED_DEPS),
-        "a package may use what its module doc allows; if that has to change, change the table, too",
-    );
+    let rule = "a package may use what its module doc allows; if that has to change, change the table, too";
+    assert_matches_table(&found, &table(ALLOWED_DEPS), rule);
 }
 
 #[test]
@@ -106,11 +103,8 @@ fn modules_have_no_new_cycles_and_no_string_errors() {
         assert!(found.string_errors.is_empty(), "{}: use an error type in {:?}", package.name, found.string_errors);
         found.cycles.into_iter().map(move |cycle| (package.name.clone(), cycle))
     });
-    assert_matches_table(
-        &found.collect(),
-        &table(KNOWN_CYCLES),
-        "move what both sides of a cycle need into a module below them",
-    );
+    let rule = "move what both sides of a cycle need into a module below them";
+    assert_matches_table(&found.collect(), &table(KNOWN_CYCLES), rule);
 }
 
 #[test]

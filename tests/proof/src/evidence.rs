@@ -133,16 +133,12 @@ impl FinishedProofSlice {
     /// The command that repeats it, at its commit.
     #[must_use]
     pub fn replay_command(&self) -> String {
-        match self.work {
-            ProofWorkKind::Lab(nodes) => {
-                let nodes = if nodes == 3 { String::new() } else { format!(" --nodes {nodes}") };
-                let vms = self.vms.map(|vms| format!(" --vms {vms}")).unwrap_or_default();
-                format!("deploy/chaos --seed {} --for {}m{nodes}{vms}", self.from, self.seconds.div_ceil(60))
-            }
-            ProofWorkKind::Protocol | ProofWorkKind::Volume | ProofWorkKind::Cluster | ProofWorkKind::Chaos => {
-                format!("deploy/sim {} --from {} --seeds {}", self.work.name(), self.from, self.seeds)
-            }
-        }
+        let ProofWorkKind::Lab(nodes) = self.work else {
+            return format!("deploy/sim {} --from {} --seeds {}", self.work.name(), self.from, self.seeds);
+        };
+        let nodes = if nodes == 3 { String::new() } else { format!(" --nodes {nodes}") };
+        let vms = self.vms.map(|vms| format!(" --vms {vms}")).unwrap_or_default();
+        format!("deploy/chaos --seed {} --for {}m{nodes}{vms}", self.from, self.seconds.div_ceil(60))
     }
 
     /// The name of a rule that it broke, such as `protocol-10123`.
@@ -199,7 +195,7 @@ pub fn append(path: &Path, entry: &EvidenceEntry) -> Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use super::{ProofWorkKind::*, *};
     use crate::evidence_totals::tests::slice;
 
     #[test]
@@ -208,7 +204,7 @@ mod tests {
         let path = dir.path().join("evidence.jsonl");
         assert!(read(&path).unwrap().is_empty());
         let entries = [
-            EvidenceEntry::Slice(slice(ProofWorkKind::Lab(30), 7)),
+            EvidenceEntry::Slice(slice(Lab(30), 7)),
             EvidenceEntry::Mended(FixedViolation { rule: "lab-7".into(), test: "a_test".into() }),
         ];
         entries.iter().for_each(|entry| append(&path, entry).unwrap());
@@ -221,23 +217,18 @@ mod tests {
 
     #[test]
     fn each_kind_continues_after_its_last_seed() {
-        let evidence = [
-            EvidenceEntry::Slice(slice(ProofWorkKind::Protocol, 10_000)),
-            EvidenceEntry::Slice(slice(ProofWorkKind::Lab(3), 4)),
-        ];
-        assert_eq!(next_seed(&evidence, ProofWorkKind::Protocol), 10_100);
-        assert_eq!(next_seed(&evidence, ProofWorkKind::Volume), FIRST_SEED);
-        assert_eq!(next_seed(&evidence, ProofWorkKind::Lab(30)), 5, "a seed names one lab, whatever its size");
+        let evidence = [EvidenceEntry::Slice(slice(Protocol, 10_000)), EvidenceEntry::Slice(slice(Lab(3), 4))];
+        assert_eq!(next_seed(&evidence, Protocol), 10_100);
+        assert_eq!(next_seed(&evidence, Volume), FIRST_SEED);
+        assert_eq!(next_seed(&evidence, Lab(30)), 5, "a seed names one lab, whatever its size");
     }
 
     #[test]
     fn a_slice_is_repeated_by_a_command() {
-        assert_eq!(slice(ProofWorkKind::Cluster, 5).replay_command(), "deploy/sim cluster --from 5 --seeds 100");
-        assert_eq!(slice(ProofWorkKind::Lab(3), 5).replay_command(), "deploy/chaos --seed 5 --for 2m");
-        assert_eq!(slice(ProofWorkKind::Lab(30), 5).replay_command(), "deploy/chaos --seed 5 --for 2m --nodes 30");
-        assert_eq!(
-            FinishedProofSlice { vms: Some(2), ..slice(ProofWorkKind::Lab(3), 5) }.replay_command(),
-            "deploy/chaos --seed 5 --for 2m --vms 2"
-        );
+        assert_eq!(slice(Cluster, 5).replay_command(), "deploy/sim cluster --from 5 --seeds 100");
+        assert_eq!(slice(Lab(3), 5).replay_command(), "deploy/chaos --seed 5 --for 2m");
+        assert_eq!(slice(Lab(30), 5).replay_command(), "deploy/chaos --seed 5 --for 2m --nodes 30");
+        let small = FinishedProofSlice { vms: Some(2), ..slice(Lab(3), 5) };
+        assert_eq!(small.replay_command(), "deploy/chaos --seed 5 --for 2m --vms 2");
     }
 }

@@ -135,7 +135,7 @@ impl<'a> EvidenceTotals<'a> {
 
 #[cfg(test)]
 pub(crate) mod tests {
-    use super::*;
+    use super::{ProofWorkKind::*, *};
 
     /// A slice that broke no rule.
     pub(crate) fn slice(work: ProofWorkKind, from: u64) -> FinishedProofSlice {
@@ -161,25 +161,17 @@ pub(crate) mod tests {
     /// The same, with a seed that broke a rule.
     pub(crate) fn broken(work: ProofWorkKind, seed: u64) -> FinishedProofSlice {
         let (what, replay) = ("the guest | ran twice\nat once".to_owned(), "deploy/sim protocol".to_owned());
-        FinishedProofSlice {
-            verdict: ChaosVerdict::Fail,
-            broken: vec![FailedSeed { seed, what, replay }],
-            ..slice(work, seed)
-        }
+        let broken = vec![FailedSeed { seed, what, replay }];
+        FinishedProofSlice { verdict: ChaosVerdict::Fail, broken, ..slice(work, seed) }
     }
 
     #[test]
     fn slices_add_up_by_work_and_by_commit() {
-        let other = FinishedProofSlice { commit: "beef".into(), level: 4, ..slice(ProofWorkKind::Protocol, 200) };
-        let evidence = [
-            slice(ProofWorkKind::Protocol, 0),
-            slice(ProofWorkKind::Protocol, 100),
-            other,
-            slice(ProofWorkKind::Lab(3), 1),
-        ];
+        let other = FinishedProofSlice { commit: "beef".into(), level: 4, ..slice(Protocol, 200) };
+        let evidence = [slice(Protocol, 0), slice(Protocol, 100), other, slice(Lab(3), 1)];
         let evidence = evidence.map(EvidenceEntry::Slice);
         let totals = EvidenceTotals::from_entries(&evidence);
-        let sum = &totals.by_kind[&ProofWorkKind::Protocol];
+        let sum = &totals.by_kind[&Protocol];
         assert_eq!((sum.seeds, sum.total(), sum.seconds, sum.last.from), (300, 120, 360, 200));
         assert_eq!((sum.faults["crash"].lockstep, sum.milestones["rare-moment"]), (21, 6));
         let commits: Vec<_> = totals.commits.iter().map(|it| (it.commit.len(), it.simulated, it.real)).collect();
@@ -189,12 +181,12 @@ pub(crate) mod tests {
 
     #[test]
     fn violation_is_open_until_fixed() {
-        let found = [broken(ProofWorkKind::Protocol, 7), broken(ProofWorkKind::Lab(3), 7)].map(EvidenceEntry::Slice);
+        let found = [broken(Protocol, 7), broken(Lab(3), 7)].map(EvidenceEntry::Slice);
         assert_eq!(EvidenceTotals::from_entries(&found).open.len(), 2);
         let fixed =
             EvidenceEntry::Mended(FixedViolation { rule: "protocol-7".into(), test: "a_guest_runs_once".into() });
         let evidence = [&found[..], &[fixed]].concat();
         let totals = EvidenceTotals::from_entries(&evidence);
-        assert_eq!((totals.open.len(), totals.open[0].0.work, totals.fixed.len()), (1, ProofWorkKind::Lab(3), 1));
+        assert_eq!((totals.open.len(), totals.open[0].0.work, totals.fixed.len()), (1, Lab(3), 1));
     }
 }

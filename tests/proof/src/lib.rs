@@ -9,7 +9,7 @@
 //! - [`slice_schedule`] chooses the next slice. Pure.
 //! - [`slice`](mod@slice) runs one in a separate process, so that a crash is a finding too. [`signals`] end it early.
 //! - [`provenance`] identifies the commit and the machine.
-//! - [`evidence_totals`] aggregates the evidence, and [`markdown_report`](mod@page) renders it. Pure.
+//! - [`evidence_totals`] aggregates the evidence, and [`markdown_report`] renders it. Pure.
 //!
 //! **Old commits.** Evidence is kept as the code changes. The page shows how much of it belongs to the upcoming release
 //! series, identified by the cluster [level](pollux_state::feature_level), which rises with the first change after a release

@@ -101,12 +101,8 @@ fn mark_fixed(files: &ProofFilePaths, fixed: FixedViolation) -> Result<()> {
     let known = evidence::read(&files.evidence)?;
     let open: Vec<String> =
         EvidenceTotals::from_entries(&known).open.iter().map(|(slice, broken)| slice.violation_name(broken)).collect();
-    ensure!(
-        open.contains(&fixed.rule),
-        "{} is not an open violation; the open ones are: {}",
-        fixed.rule,
-        open.join(", ")
-    );
+    let rule = &fixed.rule;
+    ensure!(open.contains(rule), "{rule} is not an open violation; the open ones are: {}", open.join(", "));
     files.add(&EvidenceEntry::Mended(fixed))
 }
 
@@ -150,11 +146,8 @@ async fn prove(cli: &ProofCli, root: PathBuf, files: &ProofFilePaths) -> Result<
 /// Prints to standard output, ignoring errors: the evidence is written even if the reader is gone.
 fn print_slice(slice: &FinishedProofSlice) {
     let FinishedProofSlice { work, from, seeds, seconds, verdict, .. } = slice;
-    let mut text = format!(
-        "{}  {work}, {seeds} seeds starting at {from}, {} faults in {seconds} s",
-        verdict.as_str(),
-        slice.total()
-    );
+    let (verdict, faults) = (verdict.as_str(), slice.total());
+    let mut text = format!("{verdict}  {work}, {seeds} seeds starting at {from}, {faults} faults in {seconds} s");
     text.extend(slice.open.iter().map(|reason| format!(": {reason}")));
     text.extend(slice.broken.iter().map(|broken| format!("\n      {}\n      replay: {}", broken.what, broken.replay)));
     let _ = writeln!(std::io::stdout(), "{text}");

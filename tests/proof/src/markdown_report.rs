@@ -110,12 +110,8 @@ fn runs(text: &mut String, totals: &EvidenceTotals<'_>) {
         let [pass, open, fail] = [ChaosVerdict::Pass, ChaosVerdict::Inconclusive, ChaosVerdict::Fail]
             .map(|verdict| sum.verdicts.get(&verdict).copied().unwrap_or_default());
         let (what, faults, time) = (describe(*work), format_count(sum.total()), duration(sum.seconds));
-        let (repeat, at) = (sum.last.replay_command(), short(&sum.last.commit));
-        row!(
-            text,
-            "| {what} | {} | {faults} | {time} | {pass} | {open} | {fail} | `{repeat}` ({at}) |",
-            format_count(sum.seeds)
-        );
+        let (runs, repeat, at) = (format_count(sum.seeds), sum.last.replay_command(), short(&sum.last.commit));
+        row!(text, "| {what} | {runs} | {faults} | {time} | {pass} | {open} | {fail} | `{repeat}` ({at}) |");
     }
     row!(
         text,
@@ -177,10 +173,8 @@ fn milestones(text: &mut String, totals: &EvidenceTotals<'_>) {
 }
 
 fn commits(text: &mut String, totals: &EvidenceTotals<'_>) {
-    row!(
-        text,
-        "\n## Commits\n\n| Commit | Level | Last evidence | Simulated faults | Faults in labs |\n|---|---|---|---|---|"
-    );
+    row!(text, "\n## Commits\n");
+    row!(text, "| Commit | Level | Last evidence | Simulated faults | Faults in labs |\n|---|---|---|---|---|");
     for EvidenceTotalsPerCommit { commit, level, date, simulated, real } in totals.commits.iter().rev() {
         let (commit, day) = (short(commit), date.get(..10).unwrap_or(date));
         row!(text, "| {commit} | {level} | {day} | {} | {} |", format_count(*simulated), format_count(*real));
@@ -246,7 +240,7 @@ fn cell(text: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use super::{ProofWorkKind::*, *};
     use crate::{
         evidence::FixedViolation,
         evidence_totals::tests::{broken, slice},
@@ -266,9 +260,8 @@ mod tests {
 
     #[test]
     fn page_lists_runs_and_replay_commands() {
-        let old = FinishedProofSlice { commit: "beef".into(), level: 4, ..slice(ProofWorkKind::Protocol, 200) };
-        let evidence =
-            [slice(ProofWorkKind::Protocol, 0), old, slice(ProofWorkKind::Lab(30), 3)].map(EvidenceEntry::Slice);
+        let old = FinishedProofSlice { commit: "beef".into(), level: 4, ..slice(Protocol, 200) };
+        let evidence = [slice(Protocol, 0), old, slice(Lab(30), 3)].map(EvidenceEntry::Slice);
         assert_contains(
             &page(&evidence, 5),
             &[
@@ -289,34 +282,25 @@ mod tests {
 
     #[test]
     fn faults_that_touch_no_vm_are_listed_but_not_in_the_totals() {
-        let evidence = [slice(ProofWorkKind::Protocol, 0), slice(ProofWorkKind::Chaos, 0)].map(EvidenceEntry::Slice);
-        assert_contains(
-            &page(&evidence, 5),
-            &["| simulated | 40 | 40 | 0 |", "| chaos | crash | 40 |", "leave out the simulation"],
-        );
+        let evidence = [slice(Protocol, 0), slice(Chaos, 0)].map(EvidenceEntry::Slice);
+        let rows = ["| simulated | 40 | 40 | 0 |", "| chaos | crash | 40 |", "leave out the simulation"];
+        assert_contains(&page(&evidence, 5), &rows);
     }
 
     #[test]
     fn violation_is_listed_until_fixed() {
-        let mut evidence = vec![EvidenceEntry::Slice(broken(ProofWorkKind::Protocol, 7))];
+        let mut evidence = vec![EvidenceEntry::Slice(broken(Protocol, 7))];
         let row = "| protocol-7 | 2026-12-24 | the guest \\| ran twice at once | `deploy/sim protocol` (c0ffee000) |";
         assert_contains(&page(&evidence, 5), &["| simulated | 40 | 40 | 1 |", row]);
-        evidence.push(EvidenceEntry::Mended(FixedViolation {
-            rule: "protocol-7".into(),
-            test: "a_guest_runs_once".into(),
-        }));
-        assert_contains(
-            &page(&evidence, 5),
-            &["| simulated | 40 | 40 | 0 |", "None is open.", "| protocol-7 | `a_guest_runs_once` |"],
-        );
+        let fixed = FixedViolation { rule: "protocol-7".into(), test: "a_guest_runs_once".into() };
+        evidence.push(EvidenceEntry::Mended(fixed));
+        let rows = ["| simulated | 40 | 40 | 0 |", "None is open.", "| protocol-7 | `a_guest_runs_once` |"];
+        assert_contains(&page(&evidence, 5), &rows);
     }
 
     #[test]
     fn a_milestone_that_was_never_reached_stands_out() {
-        let slice = FinishedProofSlice {
-            milestones: [("rare-moment".to_owned(), 0)].into(),
-            ..slice(ProofWorkKind::Volume, 0)
-        };
+        let slice = FinishedProofSlice { milestones: [("rare-moment".to_owned(), 0)].into(), ..slice(Volume, 0) };
         assert_contains(&page(&[EvidenceEntry::Slice(slice)], 5), &["| volume | rare-moment | **never** |"]);
     }
 }

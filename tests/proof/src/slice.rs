@@ -69,18 +69,16 @@ impl ProofSliceRunner {
         signals: &mut SignalForwarder,
     ) -> Result<ProofSliceOutcome> {
         let started = Instant::now();
-        let end = match work {
+        let mut end = match work {
             ProofWorkKind::Lab(nodes) => self.run_lab(nodes, seed, time, signals).await?,
             ProofWorkKind::Protocol | ProofWorkKind::Volume | ProofWorkKind::Cluster | ProofWorkKind::Chaos => {
                 self.run_simulation(work, seed, time, signals).await?
             }
         };
-        Ok(match end {
-            ProofSliceOutcome::Evidence(slice) => {
-                ProofSliceOutcome::Evidence(FinishedProofSlice { seconds: started.elapsed().as_secs(), ..slice })
-            }
-            ProofSliceOutcome::Crashed(_) | ProofSliceOutcome::NotRun(_) | ProofSliceOutcome::Interrupted => end,
-        })
+        if let ProofSliceOutcome::Evidence(slice) = &mut end {
+            slice.seconds = started.elapsed().as_secs();
+        }
+        Ok(end)
     }
 
     /// A slice that has found nothing yet.
@@ -223,13 +221,8 @@ fn lab_slice(blank: FinishedProofSlice, record: &ChaosRunRecord) -> FinishedProo
         judgement.findings.iter().partition(|finding| finding.rule.is_about_cluster());
     let open =
         run.first().filter(|_| judgement.verdict == ChaosVerdict::Inconclusive).map(|finding| finding.what.clone());
-    FinishedProofSlice {
-        faults,
-        verdict: judgement.verdict,
-        open,
-        broken: cluster.into_iter().map(broken).collect(),
-        ..blank
-    }
+    let broken = cluster.into_iter().map(broken).collect();
+    FinishedProofSlice { faults, verdict: judgement.verdict, open, broken, ..blank }
 }
 
 #[cfg(test)]
@@ -255,10 +248,8 @@ mod tests {
 
     #[test]
     fn inconclusive_lab_has_a_reason() {
-        let slice = lab_slice(
-            slice(ProofWorkKind::Lab(3), 7),
-            &ChaosRunRecord { stopped: Some("Ctrl-C".into()), ..ChaosRunRecord::default() },
-        );
+        let record = ChaosRunRecord { stopped: Some("Ctrl-C".into()), ..ChaosRunRecord::default() };
+        let slice = lab_slice(slice(ProofWorkKind::Lab(3), 7), &record);
         assert_eq!((slice.verdict, slice.broken.len()), (ChaosVerdict::Inconclusive, 0));
         assert!(slice.open.is_some());
     }

@@ -43,13 +43,8 @@ pub struct SoakTestRotation {
 impl SoakTestRotation {
     /// The next slice, with its length, if so much time is left; `None`: it is over.
     pub fn next(&mut self, left: Duration) -> Option<(ProofWorkKind, Duration)> {
-        let all = [
-            ProofWorkKind::Protocol,
-            ProofWorkKind::Volume,
-            ProofWorkKind::Cluster,
-            ProofWorkKind::Chaos,
-            ProofWorkKind::Lab(self.nodes),
-        ];
+        use ProofWorkKind::{Chaos, Cluster, Lab, Protocol, Volume};
+        let all = [Protocol, Volume, Cluster, Chaos, Lab(self.nodes)];
         // Durations are passed in whole seconds.
         let left = Duration::from_secs(left.as_secs());
         for _ in all {
@@ -62,9 +57,7 @@ impl SoakTestRotation {
                 (Some(ProofWorkFilter::Protocol), _) if work == ProofWorkKind::Protocol => SIMULATION_SLICE,
                 (None | Some(ProofWorkFilter::Simulations), true)
                 | (Some(ProofWorkFilter::Labs), false)
-                | (Some(ProofWorkFilter::Protocol), _) => {
-                    continue;
-                }
+                | (Some(ProofWorkFilter::Protocol), _) => continue,
             };
             if !left.is_zero() && !self.skipped.contains(&work) {
                 return Some((work, left.min(longest)));
@@ -76,7 +69,7 @@ impl SoakTestRotation {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use super::{ProofWorkKind::*, *};
 
     /// The slices within so many minutes.
     fn slices(only: Option<ProofWorkFilter>, minutes: u64) -> Vec<(&'static str, u64)> {
@@ -107,15 +100,11 @@ mod tests {
 
     #[test]
     fn work_that_cannot_be_done_leaves_its_time_to_the_others() {
-        let mut schedule = SoakTestRotation {
-            only: Some(ProofWorkFilter::Labs),
-            nodes: 3,
-            turn: 0,
-            skipped: vec![ProofWorkKind::Lab(3)],
-        };
+        let mut schedule =
+            SoakTestRotation { only: Some(ProofWorkFilter::Labs), nodes: 3, turn: 0, skipped: vec![Lab(3)] };
         assert_eq!(schedule.next(LAB_SLICE), None);
         schedule.only = None;
         let next = schedule.next(LAB_SLICE).map(|(work, _)| work);
-        assert_eq!(next, Some(ProofWorkKind::Protocol), "the lab's turn is skipped");
+        assert_eq!(next, Some(Protocol), "the lab's turn is skipped");
     }
 }

@@ -58,7 +58,7 @@ fn protocol_mutant(defect: String, settings: protocol::ProtocolSimSettings) -> M
 }
 
 fn volume_mutant(control: volume::VolumeNegativeControl) -> Mutant {
-    let settings = volume::VolumeSimSettings { control: Some(control), ..volume::VolumeSimSettings::default() };
+    let settings = volume::VolumeSimSettings { control: Some(control), ..Default::default() };
     let run = Box::new(move |seed| volume::run(control.first_seed() + seed, &settings).err());
     Mutant { simulation: "volume", defect: control.name(), seeds: volume::VolumeNegativeControl::SEEDS, run }
 }
@@ -69,11 +69,8 @@ fn chaos_mutant(defect: String, settings: chaos::ChaosSimSettings) -> Mutant {
 }
 
 fn cluster_mutant(control: cluster::ClusterSimNegativeControl) -> Mutant {
-    let settings = cluster::ClusterSimSettings {
-        faults: cluster::ClusterSimNegativeControl::FAULT_TIME,
-        control: Some(control),
-        ..cluster::ClusterSimSettings::default()
-    };
+    let faults = cluster::ClusterSimNegativeControl::FAULT_TIME;
+    let settings = cluster::ClusterSimSettings { faults, control: Some(control), ..Default::default() };
     let run = Box::new(move |seed| cluster::run(control.first_seed() + seed, &settings).err());
     Mutant { simulation: "cluster", defect: control.name(), seeds: cluster::ClusterSimNegativeControl::SEEDS, run }
 }
@@ -81,20 +78,18 @@ fn cluster_mutant(control: cluster::ClusterSimNegativeControl) -> Mutant {
 /// All mutants. The slow cluster ones come last.
 fn mutants() -> Vec<Mutant> {
     let rules = ApplySafetyChecks::without_generation_check();
-    let unfenced =
-        protocol::ProtocolSimSettings { rules, check_state: false, ..protocol::ProtocolSimSettings::default() };
+    let unfenced = protocol::ProtocolSimSettings { rules, check_state: false, ..Default::default() };
     let rules = ApplySafetyChecks::without_one_fault_at_a_time();
-    let two_at_once = chaos::ChaosSimSettings { rules, check_state: false, ..chaos::ChaosSimSettings::default() };
+    let two_at_once = chaos::ChaosSimSettings { rules, check_state: false, ..Default::default() };
     let mut all = vec![protocol_mutant("no-generation-check".to_owned(), unfenced)];
     for control in protocol::ProtocolNegativeControl::value_variants() {
-        let settings =
-            protocol::ProtocolSimSettings { control: Some(*control), ..protocol::ProtocolSimSettings::default() };
+        let settings = protocol::ProtocolSimSettings { control: Some(*control), ..Default::default() };
         all.push(protocol_mutant(control.name(), settings));
     }
     all.extend(volume::VolumeNegativeControl::value_variants().iter().copied().map(volume_mutant));
     all.push(chaos_mutant("two-faults-at-once".to_owned(), two_at_once));
     for control in chaos::ChaosSimNegativeControl::value_variants() {
-        let settings = chaos::ChaosSimSettings { control: Some(*control), ..chaos::ChaosSimSettings::default() };
+        let settings = chaos::ChaosSimSettings { control: Some(*control), ..Default::default() };
         all.push(chaos_mutant(control.name(), settings));
     }
     all.extend(cluster::ClusterSimNegativeControl::value_variants().iter().copied().map(cluster_mutant));

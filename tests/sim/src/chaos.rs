@@ -4,8 +4,6 @@
 //! The real [`pollux_state::ClusterState`] accepts or refuses a fault, and the real [`remaining_ms`] computes its
 //! remaining time. The oracle checks that no two nodes have an injected fault at the same time.
 
-use std::net::SocketAddr;
-
 use clap::ValueEnum;
 use pollux_state::{
     ApplySafetyChecks, ChaosCommand, ClusterState, Command, Outcome as Decided, Proposal,
@@ -17,7 +15,7 @@ use pollux_state::{
 };
 
 use crate::{
-    CoverageMilestoneCounts, FaultCounts, SeededSimRng, SimFailure, event_queue::EventQueue, panic_capture,
+    CoverageMilestoneCounts, FaultCounts, SeededSimRng, SimFailure, address, event_queue::EventQueue, panic_capture,
     trace::SimRunTrace,
 };
 
@@ -182,10 +180,6 @@ fn node_id(node: usize) -> NodeId {
     NodeId(node as u64 + 1)
 }
 
-fn address(node: usize) -> SocketAddr {
-    SocketAddr::from(([127, 0, 0, 1], 7_001 + u16::try_from(node).unwrap_or_default()))
-}
-
 impl ChaosSimWorld {
     fn new(seed: u64, settings: ChaosSimSettings) -> Self {
         let mut rng = SeededSimRng::new(seed);
@@ -276,10 +270,8 @@ impl ChaosSimWorld {
             (1..=2, _) | (_, None) => {
                 let until = self.now + self.nodes[node].skew_ms + ALLOWED_MS;
                 let (nodes, kinds) = ((0..NODES).map(node_id).collect(), [FaultKind::Cut].into());
-                self.propose(
-                    node,
-                    ChaosCommand::AllowFaults { until, nodes, kinds, count: 100, operator: "ada".into() },
-                );
+                let allow = ChaosCommand::AllowFaults { until, nodes, kinds, count: 100, operator: "ada".into() };
+                self.propose(node, allow);
             }
             (_, Some(permission)) => {
                 let ms = self.rng.between(FAULT_MS.0, FAULT_MS.1);
@@ -324,12 +316,8 @@ impl ChaosSimWorld {
     }
 
     fn on_reply(&mut self, node: usize, fault: OpId, accepted: bool) -> Result<(), String> {
-        let Some(requested) = self.nodes[node].requested.take_if(|requested| requested.fault == fault) else {
-            return Ok(());
-        };
-        if !accepted {
-            return Ok(());
-        }
+        let requested = self.nodes[node].requested.take_if(|requested| requested.fault == fault);
+        let Some(requested) = requested.filter(|_| accepted) else { return Ok(()) };
         let left = match self.settings.control {
             Some(ChaosSimNegativeControl::HeardLate) => Some(requested.ms),
             None => remaining_ms(requested.ms, requested.at, self.now),

@@ -1,51 +1,25 @@
 //! Pending events, ordered by simulated time. Ties are broken randomly.
 
-use std::{cmp::Ordering, collections::BinaryHeap};
+use std::collections::BTreeMap;
 
-/// A min-heap of events by due time.
+/// Events by due time, tie-breaker and order of insertion.
 pub(crate) struct EventQueue<T> {
-    heap: BinaryHeap<QueuedSimEvent<T>>,
-    entries: u64,
-}
-
-struct QueuedSimEvent<T> {
-    key: (u64, u64, u64),
-    event: T,
+    events: BTreeMap<(u64, u64, u64), T>,
+    pushed: u64,
 }
 
 impl<T> EventQueue<T> {
     pub(crate) fn new() -> Self {
-        Self { heap: BinaryHeap::new(), entries: 0 }
+        Self { events: BTreeMap::new(), pushed: 0 }
     }
 
-    /// `tie` decides among things due at the same time.
+    /// `tie` orders events that are due at the same time.
     pub(crate) fn push(&mut self, at: u64, tie: u64, event: T) {
-        self.entries += 1;
-        self.heap.push(QueuedSimEvent { key: (at, tie, self.entries), event });
+        self.pushed += 1;
+        self.events.insert((at, tie, self.pushed), event);
     }
 
     pub(crate) fn pop(&mut self) -> Option<(u64, T)> {
-        self.heap.pop().map(|entry| (entry.key.0, entry.event))
-    }
-}
-
-impl<T> PartialEq for QueuedSimEvent<T> {
-    fn eq(&self, other: &Self) -> bool {
-        self.key == other.key
-    }
-}
-
-impl<T> Eq for QueuedSimEvent<T> {}
-
-impl<T> PartialOrd for QueuedSimEvent<T> {
-    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
-        Some(self.cmp(other))
-    }
-}
-
-impl<T> Ord for QueuedSimEvent<T> {
-    /// Reversed, because `BinaryHeap` is a max-heap.
-    fn cmp(&self, other: &Self) -> Ordering {
-        other.key.cmp(&self.key)
+        self.events.pop_first().map(|((at, ..), event)| (at, event))
     }
 }

@@ -28,6 +28,13 @@ impl SimFailure {
     }
 }
 
+/// The command-line options that replay a run with this defect and length. `flag` sets a length other than `default`.
+pub(crate) fn replay_options(flag: &str, length: u64, default: u64, control: Option<impl clap::ValueEnum>) -> String {
+    let length = (length != default).then(|| format!(" {flag} {length}"));
+    let control = control.map(|control| format!(" --control {}", crate::option_name(&control)));
+    length.into_iter().chain(control).collect()
+}
+
 impl fmt::Display for SimFailure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for line in &self.tail {

@@ -25,6 +25,8 @@ mod seed_sweep_report;
 mod trace;
 pub mod volume;
 
+use std::net::SocketAddr;
+
 pub use coverage_milestones::CoverageMilestoneCounts;
 pub use failure_report::SimFailure;
 pub use fault_counts::{FaultCounts, FaultHits};
@@ -55,6 +57,11 @@ fn small_vm(name: impl Into<String>) -> VmSpec {
         windows: false,
         priority: VmPlacementPriority::Normal,
     }
+}
+
+/// The address of the node with this index, in simulations without a network.
+fn address(node: usize) -> SocketAddr {
+    SocketAddr::from(([127, 0, 0, 1], 7_001 + u16::try_from(node).unwrap_or_default()))
 }
 
 /// A value as the command line names it.

@@ -165,7 +165,7 @@ fn measure_placement(PlacementSimArgs { nodes, vms }: PlacementSimArgs) -> bool 
 
 fn simulate_protocol(args: &ProtocolSimArgs) -> bool {
     let ProtocolSimArgs { seeds, steps, control } = *args;
-    let settings = ProtocolSimSettings { steps, control, print: seeds.trace, ..ProtocolSimSettings::default() };
+    let settings = ProtocolSimSettings { steps, control, print: seeds.trace, ..Default::default() };
     let enough = control.is_none().then_some(MILESTONES_AFTER);
     simulate("protocol", seeds, enough, |seed| protocol::run(seed, &settings))
 }
@@ -179,7 +179,7 @@ fn simulate_volume(args: &VolumeSimArgs) -> bool {
 
 fn simulate_chaos(args: &ChaosSimArgs) -> bool {
     let ChaosSimArgs { seeds, control } = *args;
-    let settings = chaos::ChaosSimSettings { control, print: seeds.trace, ..chaos::ChaosSimSettings::default() };
+    let settings = chaos::ChaosSimSettings { control, print: seeds.trace, ..Default::default() };
     let enough = control.is_none().then_some(MILESTONES_AFTER);
     simulate("chaos", seeds, enough, |seed| chaos::run(seed, &settings))
 }

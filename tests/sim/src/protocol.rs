@@ -23,7 +23,7 @@
 //! delayed. Nodes apply the sequence in order but late; without quorum they cannot propose, read or apply. The
 //! [`oracle`] has a global view and checks the rules on every step.
 //!
-//! [`world::World`] owns all state; each sibling module adds the behaviour of one part.
+//! [`world::ProtocolSimWorld`] owns all state; each sibling module adds the behaviour of one part.
 
 mod daemon;
 mod events;

@@ -1,6 +1,8 @@
 //! The simulations' only source of randomness: `SplitMix64` (Steele, Lea and Flood, OOPSLA 2014). Implemented here so
 //! that a seed gives the same numbers on every machine and with any dependency versions.
 
+use std::time::Duration;
+
 /// Pseudo-random numbers from a seed.
 #[derive(Debug, Clone)]
 pub struct SeededSimRng(u64);
@@ -27,6 +29,11 @@ impl SeededSimRng {
     /// `bound` is 0.
     pub fn below(&mut self, bound: u64) -> u64 {
         self.bits() % bound
+    }
+
+    /// A duration between these bounds, which are in milliseconds.
+    pub fn duration(&mut self, (least, most): (u64, u64)) -> Duration {
+        Duration::from_millis(self.between(least, most))
     }
 
     /// One of `least..=most`.

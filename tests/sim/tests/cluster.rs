@@ -2,21 +2,18 @@
 
 use std::time::Duration;
 
+use ClusterSimNegativeControl::*;
 use pollux_sim::cluster::{ClusterSimNegativeControl, ClusterSimOutcome, ClusterSimSettings, SimChaosScenario, run};
+
+use crate::sum_seeds;
 
 /// Seeds of the daily run; `pollux-sim` runs more.
 const SEEDS: u64 = 8;
 
 #[test]
 fn fixed_seeds_break_no_rule_and_converge() {
-    let settings = ClusterSimSettings { faults: Duration::from_secs(15), ..ClusterSimSettings::default() };
-    let mut total = ClusterSimOutcome::default();
-    for seed in 0..SEEDS {
-        match run(seed, &settings) {
-            Ok(outcome) => total.add(&outcome),
-            Err(failure) => panic!("{failure}"),
-        }
-    }
+    let settings = ClusterSimSettings { faults: Duration::from_secs(15), ..Default::default() };
+    let total = sum_seeds(SEEDS, |seed| run(seed, &settings));
     // A simulation in which nothing happens proves nothing.
     let ClusterSimOutcome { migrations, restarts, takeovers, crashes, frames, .. } = total;
     let failovers = restarts >= SEEDS / 4 && takeovers >= SEEDS / 2;
@@ -26,11 +23,8 @@ fn fixed_seeds_break_no_rule_and_converge() {
 
 /// Asserts that one of `rules` detects the defect. Other seeds may fail differently, for example by not converging.
 fn assert_detected(control: ClusterSimNegativeControl, rules: &[&str]) {
-    let settings = ClusterSimSettings {
-        faults: ClusterSimNegativeControl::FAULT_TIME,
-        control: Some(control),
-        ..ClusterSimSettings::default()
-    };
+    let faults = ClusterSimNegativeControl::FAULT_TIME;
+    let settings = ClusterSimSettings { faults, control: Some(control), ..Default::default() };
     let mut failures =
         (0..ClusterSimNegativeControl::SEEDS).filter_map(|seed| run(control.first_seed() + seed, &settings).err());
     let failure = failures.find(|failure| rules.iter().any(|rule| failure.what.contains(rule)));
@@ -41,64 +35,58 @@ fn assert_detected(control: ClusterSimNegativeControl, rules: &[&str]) {
 }
 
 #[test]
-fn detects_missed_dirty_page() {
-    assert_detected(ClusterSimNegativeControl::ForgetOnePage, &["over other memory"]);
+fn detects_state_loaded_over_stale_memory() {
+    assert_detected(ForgetOnePage, &["over other memory"]);
 }
 
 #[test]
 fn detects_guest_running_while_paused() {
-    assert_detected(ClusterSimNegativeControl::PauseInVain, &["was saved while it ran", "rule 1", "memory went back"]);
+    assert_detected(PauseInVain, &["was saved while it ran", "rule 1", "memory went back"]);
 }
 
 #[test]
 fn detects_lost_log_disk() {
-    assert_detected(
-        ClusterSimNegativeControl::ForgetfulDisk,
-        &["diverges from other nodes", "is not in the state", "earlier incarnation"],
-    );
+    assert_detected(ForgetfulDisk, &["diverges from other nodes", "is not in the state", "earlier incarnation"]);
 }
 
 #[test]
 fn detects_self_granted_leases() {
-    assert_detected(ClusterSimNegativeControl::LeaseUnasked, &["rule 1"]);
+    assert_detected(LeaseUnasked, &["rule 1"]);
 }
 
 #[test]
 fn detects_unheld_lockstep_output() {
-    assert_detected(ClusterSimNegativeControl::OutputNotHeld, &["memory went back"]);
+    assert_detected(OutputNotHeld, &["memory went back"]);
 }
 
 #[test]
 fn detects_a_cloned_host() {
-    assert_detected(
-        ClusterSimNegativeControl::ClonedHost,
-        &["rule 1", "diverges from other nodes", "earlier incarnation"],
-    );
+    assert_detected(ClonedHost, &["rule 1", "diverges from other nodes", "earlier incarnation"]);
 }
 
 #[test]
 fn detects_ignored_node_with_failed_log() {
-    assert_detected(ClusterSimNegativeControl::FailedLogUnheard, &["though nothing has happened to"]);
+    assert_detected(FailedLogUnheard, &["though nothing has happened to"]);
 }
 
 #[test]
 fn detects_wall_clock_leases() {
-    assert_detected(ClusterSimNegativeControl::LeaseByWallClock, &["rule 1"]);
+    assert_detected(LeaseByWallClock, &["rule 1"]);
 }
 
 #[test]
 fn detects_an_overstated_level() {
-    assert_detected(ClusterSimNegativeControl::LevelOverstated, &["understands level"]);
+    assert_detected(LevelOverstated, &["understands level"]);
 }
 
 #[test]
 fn detects_ignored_kept_guests() {
-    assert_detected(ClusterSimNegativeControl::LeftGuestForgotten, &["rebooted after a single disruption"]);
+    assert_detected(LeftGuestForgotten, &["rebooted after a single disruption"]);
 }
 
 #[test]
 fn detects_in_sync_replica_missing_a_write() {
-    assert_detected(ClusterSimNegativeControl::ReplicaLeftBehind, &["rule 12"]);
+    assert_detected(ReplicaLeftBehind, &["rule 12"]);
 }
 
 /// One of each fault that a scenario has.
@@ -131,12 +119,15 @@ fn scenario(text: &str) -> Result<SimChaosScenario, String> {
     SimChaosScenario::read(file.path())
 }
 
+fn run_scenario(text: &str) -> ClusterSimOutcome {
+    let scenario = Some(scenario(text).expect("it can be simulated"));
+    run(0, &ClusterSimSettings { scenario, ..Default::default() }).unwrap_or_else(|failure| panic!("{failure}"))
+}
+
 #[test]
 #[ignore = "slow: deploy/test --all"]
 fn scenario_runs_within_its_limits() {
-    let scenario = scenario(SCENARIO).expect("it can be simulated");
-    let settings = ClusterSimSettings { scenario: Some(scenario), ..ClusterSimSettings::default() };
-    let outcome = run(0, &settings).unwrap_or_else(|failure| panic!("{failure}"));
+    let outcome = run_scenario(SCENARIO);
     assert_eq!(outcome.faults.total(), 5, "{outcome:?}");
     assert_eq!(outcome.migrations + outcome.failed, 1, "the scenario's migration: {outcome:?}");
     assert!(outcome.restarts >= 1 && outcome.takeovers >= 2, "{outcome:?}");
@@ -145,9 +136,7 @@ fn scenario_runs_within_its_limits() {
 #[test]
 fn lockstep_guest_stays_reachable_when_latency_exceeds_fence() {
     let faults = ["second", "owner"].map(|part| format!("{{ do = 'slow', on = '{part}:c-lockstep', for = '15s' }}"));
-    let scenario = scenario(&format!("fault = [{}]", faults.join(", "))).expect("it can be simulated");
-    let settings = ClusterSimSettings { scenario: Some(scenario), ..ClusterSimSettings::default() };
-    let outcome = run(0, &settings).unwrap_or_else(|failure| panic!("{failure}"));
+    let outcome = run_scenario(&format!("fault = [{}]", faults.join(", ")));
     assert_eq!((outcome.faults.total(), outcome.restarts), (2, 0), "{outcome:?}");
 }
 
@@ -162,5 +151,5 @@ fn unsupported_scenarios_are_refused_with_reason() {
 
 #[test]
 fn detects_stale_retained_memory() {
-    assert_detected(ClusterSimNegativeControl::StaleRemnant, &["rule 26"]);
+    assert_detected(StaleRemnant, &["rule 26"]);
 }

@@ -1,47 +1,21 @@
 //! Checks the fields of the VM log lines of a simulated cluster.
 
-use std::{
-    io::{self, Write},
-    sync::{Arc, Mutex},
-    time::Duration,
-};
+use std::{fs, sync::Arc, time::Duration};
 
 use pollux_sim::cluster::{ClusterSimSettings, run};
 use serde_json::Value;
-use tracing_subscriber::{EnvFilter, fmt::MakeWriter};
+use tracing_subscriber::EnvFilter;
 
 /// Seeds to try until one has a successful migration.
 const SEEDS: u64 = 8;
 
-/// The messages that were logged.
-#[derive(Clone, Default)]
-struct CapturedLogMessages(Arc<Mutex<Vec<u8>>>);
-
-impl Write for CapturedLogMessages {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.0.lock().unwrap().write(bytes)
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
-    }
-}
-
-impl MakeWriter<'_> for CapturedLogMessages {
-    type Writer = Self;
-
-    fn make_writer(&self) -> Self {
-        self.clone()
-    }
-}
-
 #[test]
 fn vm_log_lines_carry_name_generation_and_operation() {
-    let logged = CapturedLogMessages::default();
+    let (file, path) = tempfile::NamedTempFile::new().unwrap().into_parts();
     // Lease messages cover all VMs of a node.
     let filter = EnvFilter::new("off,pollux_agent=debug,pollux_agent::lease_renewal=off");
-    let subscriber = tracing_subscriber::fmt().json().with_env_filter(filter).with_writer(logged.clone()).finish();
-    let settings = ClusterSimSettings { faults: Duration::from_secs(5), ..ClusterSimSettings::default() };
+    let subscriber = tracing_subscriber::fmt().json().with_env_filter(filter).with_writer(Arc::new(file)).finish();
+    let settings = ClusterSimSettings { faults: Duration::from_secs(5), ..Default::default() };
     let migrations = tracing::subscriber::with_default(subscriber, || {
         (0..SEEDS)
             .map(|seed| run(seed, &settings).unwrap_or_else(|failure| panic!("{failure}")).migrations)
@@ -49,7 +23,7 @@ fn vm_log_lines_carry_name_generation_and_operation() {
     });
     assert!(migrations.is_some(), "no seed has a migration");
 
-    let text = String::from_utf8(logged.0.lock().unwrap().clone()).unwrap();
+    let text = fs::read_to_string(&path).unwrap();
     let lines: Vec<Value> = text.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
     let span_field = |line: &Value, field: &str| line["span"][field].clone();
     for line in &lines {

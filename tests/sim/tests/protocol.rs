@@ -1,57 +1,45 @@
 //! The protocol simulation on fixed seeds, and its negative controls.
 
+use ProtocolNegativeControl::*;
 use pollux_sim::{
     SimFailure,
     protocol::{ProtocolNegativeControl, ProtocolSimOutcome, ProtocolSimSettings, run},
 };
 use pollux_state::ApplySafetyChecks;
 
+use crate::sum_seeds;
+
 /// Seeds of `deploy/test --all`; `pollux-sim` runs more.
 const SEEDS: u64 = 500;
 
-fn first_failure(settings: &ProtocolSimSettings) -> Option<Box<SimFailure>> {
+fn with_defect(control: ProtocolNegativeControl) -> ProtocolSimSettings {
+    ProtocolSimSettings { control: Some(control), ..Default::default() }
+}
+
+fn first_failure(settings: &ProtocolSimSettings) -> Box<SimFailure> {
     let first = settings.control.map_or(0, ProtocolNegativeControl::first_seed);
-    (first..first + ProtocolNegativeControl::SEEDS).find_map(|seed| run(seed, settings).err())
+    let failure = (first..first + ProtocolNegativeControl::SEEDS).find_map(|seed| run(seed, settings).err());
+    failure.expect("the simulation did not detect the defect")
 }
 
 /// Asserts that one of `rules` detects the defect.
 fn assert_detected(settings: &ProtocolSimSettings, rules: &[&str]) {
-    let failure = first_failure(settings).expect("the simulation did not detect the defect");
-    let matched = rules.iter().any(|rule| failure.what.contains(rule));
-    assert!(matched, "detected by the wrong rule: {failure}");
+    let failure = first_failure(settings);
+    assert!(rules.iter().any(|rule| failure.what.contains(rule)), "detected by the wrong rule: {failure}");
 }
 
 #[test]
 fn a_quarter_of_the_fixed_seeds_break_no_rule() {
-    for seed in 0..SEEDS / 4 {
-        run(seed, &ProtocolSimSettings::default()).unwrap_or_else(|failure| panic!("{failure}"));
-    }
+    sum_seeds(SEEDS / 4, |seed| run(seed, &ProtocolSimSettings::default()));
 }
 
 #[test]
 #[ignore = "slow: deploy/test --all"]
 fn fixed_seeds_break_no_rule_and_converge() {
-    let settings = ProtocolSimSettings::default();
-    let mut total = ProtocolSimOutcome::default();
-    for seed in 0..SEEDS {
-        match run(seed, &settings) {
-            Ok(outcome) => total.add(&outcome),
-            Err(failure) => panic!("{failure}"),
-        }
-    }
+    let total = sum_seeds(SEEDS, |seed| run(seed, &ProtocolSimSettings::default()));
     // A simulation in which nothing happens proves nothing either.
-    let ProtocolSimOutcome {
-        migrations,
-        aborted,
-        handed_back,
-        taken_back,
-        released_lost,
-        revived,
-        fenced,
-        lost_frozen,
-        shutdowns,
-        ..
-    } = total;
+    let ProtocolSimOutcome { migrations, aborted, handed_back, revived, shutdowns, .. } = total;
+    let ProtocolSimOutcome { taken_back, released_lost, fenced, lost_frozen, .. } = total;
     assert!(total.protected > SEEDS / 5 && total.taken_over > SEEDS / 25, "too little lockstep: {total:?}");
     assert!(total.regrouped > SEEDS / 10, "too few pairs changed their nodes: {total:?}");
     assert!(total.restarted > SEEDS / 40, "too few VMs were started elsewhere: {total:?}");
@@ -79,11 +67,7 @@ fn a_seed_gives_the_same_trace_every_time() {
 
 #[test]
 fn failure_includes_replay_command() {
-    let settings = ProtocolSimSettings {
-        control: Some(ProtocolNegativeControl::ResumeBeforeCommit),
-        ..ProtocolSimSettings::default()
-    };
-    let failure = first_failure(&settings).expect("a defect that shows").to_string();
+    let failure = first_failure(&with_defect(ResumeBeforeCommit)).to_string();
     assert!(failure.contains("cargo run -p pollux-sim -- protocol --seed "), "{failure}");
     assert!(failure.contains("--control resume-before-commit"), "{failure}");
     assert!(failure.lines().count() > 50, "{failure}");
@@ -92,264 +76,179 @@ fn failure_includes_replay_command() {
 #[test]
 fn detects_missing_generation_check() {
     let rules = ApplySafetyChecks::without_generation_check();
-    assert_detected(
-        &ProtocolSimSettings { rules, check_state: false, ..ProtocolSimSettings::default() },
-        &["rule 1)", "rule 2)", "rule 17)"],
-    );
+    let settings = ProtocolSimSettings { rules, check_state: false, ..Default::default() };
+    assert_detected(&settings, &["rule 1)", "rule 2)", "rule 17)"]);
 }
 
 #[test]
 fn detects_resume_on_timeout() {
-    let settings = ProtocolSimSettings {
-        control: Some(ProtocolNegativeControl::ResumeOnTimeout),
-        ..ProtocolSimSettings::default()
-    };
-    assert_detected(&settings, &["rule 1)", "rule 17)"]);
+    assert_detected(&with_defect(ResumeOnTimeout), &["rule 1)", "rule 17)"]);
 }
 
 #[test]
 fn detects_missed_dirty_page() {
-    let settings =
-        ProtocolSimSettings { control: Some(ProtocolNegativeControl::ForgetOnePage), ..ProtocolSimSettings::default() };
-    assert_detected(&settings, &["other memory or device state"]);
+    assert_detected(&with_defect(ForgetOnePage), &["other memory or device state"]);
 }
 
 #[test]
 fn detects_resume_before_commit() {
-    let settings = ProtocolSimSettings {
-        control: Some(ProtocolNegativeControl::ResumeBeforeCommit),
-        ..ProtocolSimSettings::default()
-    };
-    assert_detected(&settings, &["rule 1)"]);
+    assert_detected(&with_defect(ResumeBeforeCommit), &["rule 1)"]);
 }
 
 #[test]
 fn detects_live_host_declared_lost() {
-    let settings = ProtocolSimSettings {
-        control: Some(ProtocolNegativeControl::CarelessOperator),
-        ..ProtocolSimSettings::default()
-    };
-    assert_detected(&settings, &["rule 1)"]);
+    assert_detected(&with_defect(CarelessOperator), &["rule 1)"]);
 }
 
 #[test]
 fn detects_target_handing_back_guest_that_ran() {
-    let settings = ProtocolSimSettings {
-        control: Some(ProtocolNegativeControl::AlwaysUntouched),
-        ..ProtocolSimSettings::default()
-    };
-    assert_detected(&settings, &["its guest had acted", "memory went back"]);
+    assert_detected(&with_defect(AlwaysUntouched), &["its guest had acted", "memory went back"]);
 }
 
 #[test]
 fn detects_confirmations_that_never_expire() {
-    let settings = ProtocolSimSettings {
-        control: Some(ProtocolNegativeControl::AnswersNeverAge),
-        ..ProtocolSimSettings::default()
-    };
-    assert_detected(&settings, &["(rule 2)", "(rule 3)"]);
+    assert_detected(&with_defect(AnswersNeverAge), &["(rule 2)", "(rule 3)"]);
 }
 
 #[test]
 fn detects_clock_stopping_during_suspend() {
-    let settings = ProtocolSimSettings {
-        control: Some(ProtocolNegativeControl::CoresClockStandsStill),
-        ..ProtocolSimSettings::default()
-    };
-    assert_detected(&settings, &["(rule 2)"]);
+    assert_detected(&with_defect(CoresClockStandsStill), &["(rule 2)"]);
 }
 
 #[test]
 fn detects_host_declared_lost_too_early() {
-    let settings =
-        ProtocolSimSettings { control: Some(ProtocolNegativeControl::HastyOperator), ..ProtocolSimSettings::default() };
-    assert_detected(&settings, &["rule 1)"]);
+    assert_detected(&with_defect(HastyOperator), &["rule 1)"]);
 }
 
 #[test]
 fn detects_a_missing_fence() {
-    let settings =
-        ProtocolSimSettings { control: Some(ProtocolNegativeControl::NoFence), ..ProtocolSimSettings::default() };
-    assert_detected(&settings, &["rule 1)"]);
+    assert_detected(&with_defect(NoFence), &["rule 1)"]);
 }
 
 #[test]
 fn detects_fence_ignoring_suspend() {
-    let settings = ProtocolSimSettings {
-        control: Some(ProtocolNegativeControl::FenceSleepsToo),
-        ..ProtocolSimSettings::default()
-    };
-    assert_detected(&settings, &["rule 1)"]);
+    assert_detected(&with_defect(FenceSleepsToo), &["rule 1)"]);
 }
 
 /// Asserts that the defect loses a guest although a complete copy survives.
 fn assert_loses_last_copy(control: ProtocolNegativeControl) {
-    let settings = ProtocolSimSettings { control: Some(control), ..ProtocolSimSettings::default() };
-    assert_detected(&settings, &["a complete copy of it survived"]);
+    assert_detected(&with_defect(control), &["a complete copy of it survived"]);
 }
 
 #[test]
 fn detects_restarted_source_not_awaiting_target() {
-    assert_loses_last_copy(ProtocolNegativeControl::HastySource);
+    assert_loses_last_copy(HastySource);
 }
 
 #[test]
 fn detects_exit_overtaking_resume_result() {
-    assert_loses_last_copy(ProtocolNegativeControl::EndsOutrunResumes);
+    assert_loses_last_copy(EndsOutrunResumes);
 }
 
 #[test]
 fn detects_exit_overtaking_handover_result() {
-    assert_loses_last_copy(ProtocolNegativeControl::EndsOutrunHandOvers);
+    assert_loses_last_copy(EndsOutrunHandOvers);
 }
 
 #[test]
 fn detects_shutdown_without_final_report() {
-    assert_loses_last_copy(ProtocolNegativeControl::SilentLeaving);
+    assert_loses_last_copy(SilentLeaving);
 }
 
 #[test]
 fn detects_target_never_handing_back() {
-    assert_loses_last_copy(ProtocolNegativeControl::NeverUntouched);
+    assert_loses_last_copy(NeverUntouched);
 }
 
 #[test]
 fn detects_unheld_lockstep_output() {
-    let settings =
-        ProtocolSimSettings { control: Some(ProtocolNegativeControl::NothingHeld), ..ProtocolSimSettings::default() };
-    assert_detected(&settings, &["memory went back"]);
+    assert_detected(&with_defect(NothingHeld), &["memory went back"]);
 }
 
 #[test]
 fn detects_output_released_before_ack() {
-    let settings = ProtocolSimSettings {
-        control: Some(ProtocolNegativeControl::ReleaseBeforeAcknowledged),
-        ..ProtocolSimSettings::default()
-    };
-    assert_detected(&settings, &["memory went back", "rule 1)"]);
+    assert_detected(&with_defect(ReleaseBeforeAcknowledged), &["memory went back", "rule 1)"]);
 }
 
 #[test]
 fn detects_unpairing_without_commit() {
-    let settings =
-        ProtocolSimSettings { control: Some(ProtocolNegativeControl::AloneUnasked), ..ProtocolSimSettings::default() };
-    assert_detected(&settings, &["rule 1)", "memory went back"]);
+    assert_detected(&with_defect(AloneUnasked), &["rule 1)", "memory went back"]);
 }
 
 #[test]
 fn detects_takeover_before_fence_expires() {
-    let settings = ProtocolSimSettings {
-        control: Some(ProtocolNegativeControl::HastySecondary),
-        ..ProtocolSimSettings::default()
-    };
-    assert_detected(&settings, &["rule 1)"]);
+    assert_detected(&with_defect(HastySecondary), &["rule 1)"]);
 }
 
 #[test]
 fn detects_guest_exit_mistaken_for_secondary_loss() {
-    let settings = ProtocolSimSettings {
-        control: Some(ProtocolNegativeControl::LostWithItsGuest),
-        ..ProtocolSimSettings::default()
-    };
-    assert_detected(&settings, &["a complete copy of it survived"]);
+    assert_loses_last_copy(LostWithItsGuest);
 }
 
 #[test]
 fn detects_protection_without_complete_copy() {
-    let settings =
-        ProtocolSimSettings { control: Some(ProtocolNegativeControl::CopyUnawaited), ..ProtocolSimSettings::default() };
-    assert_detected(&settings, &["(rule 8)"]);
+    assert_detected(&with_defect(CopyUnawaited), &["(rule 8)"]);
 }
 
 #[test]
 fn detects_secondary_handing_back_guest_that_ran() {
-    let settings =
-        ProtocolSimSettings { control: Some(ProtocolNegativeControl::AlwaysInVain), ..ProtocolSimSettings::default() };
-    assert_detected(&settings, &["its guest had acted", "memory went back"]);
+    assert_detected(&with_defect(AlwaysInVain), &["its guest had acted", "memory went back"]);
 }
 
 #[test]
 fn detects_secondary_never_handing_back() {
-    assert_loses_last_copy(ProtocolNegativeControl::NeverInVain);
+    assert_loses_last_copy(NeverInVain);
 }
 
 #[test]
 fn detects_restart_before_lease_expires() {
-    let settings =
-        ProtocolSimSettings { control: Some(ProtocolNegativeControl::HastyRestart), ..ProtocolSimSettings::default() };
-    assert_detected(&settings, &["(rule 1)"]);
+    assert_detected(&with_defect(HastyRestart), &["(rule 1)"]);
 }
 
 #[test]
 fn detects_lease_granted_during_restart() {
-    let settings = ProtocolSimSettings {
-        control: Some(ProtocolNegativeControl::AnswersWhileRestarting),
-        ..ProtocolSimSettings::default()
-    };
-    assert_detected(&settings, &["(rule 1)"]);
+    assert_detected(&with_defect(AnswersWhileRestarting), &["(rule 1)"]);
 }
 
 #[test]
 fn detects_restart_from_earlier_term() {
-    let settings = ProtocolSimSettings {
-        control: Some(ProtocolNegativeControl::RestartOfAnEarlierTerm),
-        ..ProtocolSimSettings::default()
-    };
-    assert_detected(&settings, &["(rule 1)"]);
+    assert_detected(&with_defect(RestartOfAnEarlierTerm), &["(rule 1)"]);
 }
 
 #[test]
 fn detects_owner_running_without_lease() {
-    let settings =
-        ProtocolSimSettings { control: Some(ProtocolNegativeControl::LeaseUnasked), ..ProtocolSimSettings::default() };
-    assert_detected(&settings, &["(rule 1)"]);
+    assert_detected(&with_defect(LeaseUnasked), &["(rule 1)"]);
 }
 
 #[test]
 fn detects_resume_of_stale_kept_guest() {
-    let settings =
-        ProtocolSimSettings { control: Some(ProtocolNegativeControl::OldGuestsGoOn), ..ProtocolSimSettings::default() };
-    assert_detected(&settings, &["other memory or device state", "its memory went back"]);
+    assert_detected(&with_defect(OldGuestsGoOn), &["other memory or device state", "its memory went back"]);
 }
 
 #[test]
 fn detects_ignored_kept_guests() {
-    assert_loses_last_copy(ProtocolNegativeControl::GuestsForgotten);
+    assert_loses_last_copy(GuestsForgotten);
 }
 
 #[test]
 fn detects_guest_killed_before_commit() {
-    let settings = ProtocolSimSettings {
-        control: Some(ProtocolNegativeControl::EndBeforeCommit),
-        ..ProtocolSimSettings::default()
-    };
-    assert_detected(&settings, &["(rule 1)", "(rule 17)"]);
+    assert_detected(&with_defect(EndBeforeCommit), &["(rule 1)", "(rule 17)"]);
 }
 
 #[test]
 fn detects_unreported_leader_loss() {
-    let settings = ProtocolSimSettings {
-        control: Some(ProtocolNegativeControl::LeaderLossUntold),
-        ..ProtocolSimSettings::default()
-    };
-    assert_detected(&settings, &["(rule 2)", "(rule 3)", "(rule 17)"]);
+    assert_detected(&with_defect(LeaderLossUntold), &["(rule 2)", "(rule 3)", "(rule 17)"]);
 }
 
 #[test]
 fn detects_output_released_when_hold_is_full() {
-    let settings = ProtocolSimSettings {
-        control: Some(ProtocolNegativeControl::ReleaseWhenFull),
-        ..ProtocolSimSettings::default()
-    };
-    assert_detected(&settings, &["memory went back", "(rule 1)"]);
+    assert_detected(&with_defect(ReleaseWhenFull), &["memory went back", "(rule 1)"]);
 }
 
 /// An owner resumes its guest after a late `Paired`, under a fence grant that outlasts the takeover.
 #[test]
 fn detects_unheld_lockstep_announcement() {
-    let control = ProtocolNegativeControl::AnnouncementNotHeld;
-    let failure = first_failure(&ProtocolSimSettings { control: Some(control), ..ProtocolSimSettings::default() })
-        .expect("it shows");
+    let failure = first_failure(&with_defect(AnnouncementNotHeld));
     assert!(failure.what.contains("is announced where it is not"), "{failure}");
     run(failure.seed, &ProtocolSimSettings::default()).unwrap_or_else(|failure| panic!("{failure}"));
 }
@@ -363,33 +262,15 @@ fn reply_overtaken_by_restart_grants_no_lease() {
 
 #[test]
 fn detects_resume_before_regroup_commits() {
-    assert_detected(
-        &ProtocolSimSettings {
-            control: Some(ProtocolNegativeControl::GoesOnUndecided),
-            ..ProtocolSimSettings::default()
-        },
-        &["rule 1)", "rule 17)", "rule 25)"],
-    );
+    assert_detected(&with_defect(GoesOnUndecided), &["rule 1)", "rule 17)", "rule 25)"]);
 }
 
 #[test]
 fn detects_regroup_before_successor_has_guest() {
-    assert_detected(
-        &ProtocolSimSettings {
-            control: Some(ProtocolNegativeControl::LastUnawaited),
-            ..ProtocolSimSettings::default()
-        },
-        &["rule 25)"],
-    );
+    assert_detected(&with_defect(LastUnawaited), &["rule 25)"]);
 }
 
 #[test]
 fn detects_new_owner_not_holding_output() {
-    assert_detected(
-        &ProtocolSimSettings {
-            control: Some(ProtocolNegativeControl::NewOwnerHoldsNothing),
-            ..ProtocolSimSettings::default()
-        },
-        &["rule 1)", "rule 17)"],
-    );
+    assert_detected(&with_defect(NewOwnerHoldsNothing), &["rule 1)", "rule 17)"]);
 }

@@ -9,10 +9,7 @@ use std::{
 use pollux_lab::LabHost;
 use serde_json::{Value, json};
 
-use crate::{
-    TestCluster,
-    wait::{SETTLE, wait_for},
-};
+use crate::{SETTLE, TestCluster, wait_for};
 
 const DRIVER_PORT: u16 = 9515;
 /// Symbols used in the tests that need Shift. A guest receives key events, not characters.
@@ -45,24 +42,16 @@ impl TestCluster {
     pub fn browser(&self) -> WebDriverBrowser {
         let (lan, first) = (self.host("lan"), self.host("n1"));
         let dir = first.dir().expect("a node has a directory, which goes with the lab");
-        let web = lan
-            .command(&["pollux", "lab", "web", "-o", "json", "--name", self.lab().name().as_str()])
-            .stdout(Stdio::piped())
-            .spawn();
-        let mut web = web.expect("pollux starts");
+        let mut web = lan.command(&["pollux", "lab", "web", "-o", "json", "--name", self.lab().name().as_str()]);
+        let mut web = web.stdout(Stdio::piped()).spawn().expect("pollux starts");
         let printed =
             serde_json::Deserializer::from_reader(web.stdout.as_mut().expect("it is piped")).into_iter().next();
         let login: Value = printed.expect("`lab web` prints the URL and key").expect("as JSON");
         let mut driver = lan.command(&["chromedriver", &format!("--port={DRIVER_PORT}")]);
         let driver = driver.env("HOME", dir).env("TMPDIR", dir).stdout(Stdio::null()).stderr(Stdio::null()).spawn();
         let [url, key] = ["url", "key"].map(|name| login[name].as_str().expect("it is text").to_owned());
-        let mut browser = WebDriverBrowser {
-            lan,
-            session: String::new(),
-            url,
-            key,
-            children: [web, driver.expect("chromedriver starts")],
-        };
+        let children = [web, driver.expect("chromedriver starts")];
+        let mut browser = WebDriverBrowser { lan, session: String::new(), url, key, children };
 
         // A lab needs root, and as root Chromium has no sandbox.
         let args = [

@@ -14,21 +14,19 @@ use pollux_lab::{Lab, LabConfig, LabDaemonState, LabError, LabHost, LabLinkSelec
 use pollux_probe::split_brain::SplitBrainWatchedNode;
 
 use crate::{
-    cli_json::{ClusterStatusJson, Event, Happened, Node, Operation, OperationResultJson, Problem, ProblemCode, Vm},
-    cli_runner::{CliOutput, exit},
+    CliOutput, Operation, OperationResultJson, Problem, SETTLE, SMALL_POOL, TestGuestClient, Vm,
+    cli_json::{ClusterStatusJson, Event, Happened, Node, ProblemCode},
     console::ConsoleSession,
-    daemon_stack_dumps,
-    fillable_pool::SMALL_POOL,
-    guest_client::TestGuestClient,
+    daemon_stack_dumps, exit,
     guest_image::{KERNEL_OPTIONS, TestGuestBootFiles},
     guest_safety_monitor::{CLIENT_TIMEOUT, GuestSafetyMonitor},
     host_resources,
     migration_progress::RunningMigrateCommand,
-    wait::{SETTLE, wait_for},
+    wait_for, wait_until,
 };
 
 /// The address of VM `web`.
-const ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 78, 0, 10);
+pub const ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 78, 0, 10);
 /// Lines of a daemon's log that a failed test shows.
 const TAIL_LINES: usize = 60;
 
@@ -106,6 +104,15 @@ impl TestCluster {
         self.lab.host(name).unwrap_or_else(|error| panic!("{error}"))
     }
 
+    /// A node's state directory, which is removed with the lab.
+    ///
+    /// # Panics
+    /// If there is no such node.
+    #[track_caller]
+    pub fn dir(&self, node: &str) -> PathBuf {
+        self.host(node).dir().expect("a node has a directory").to_owned()
+    }
+
     /// This version's program.
     ///
     /// # Panics
@@ -160,6 +167,13 @@ impl TestCluster {
         CliOutput::new(asked.clone(), &output.unwrap_or_else(|error| panic!("`{asked}` cannot be started: {error}")))
     }
 
+    /// Like [`Self::pollux`], with the arguments separated by spaces.
+    #[track_caller]
+    #[must_use]
+    pub fn run(&self, node: &str, line: &str) -> CliOutput {
+        self.pollux(node, &line.split(' ').collect::<Vec<_>>())
+    }
+
     /// Creates and starts a VM, with extra arguments for `vm create`. Does not wait for the boot.
     ///
     /// # Panics
@@ -175,7 +189,7 @@ impl TestCluster {
         args.extend(["--kernel", &kernel, "--initrd", &initrd, "--append", &append]);
         args.extend(extra);
         let _: Vm = self.pollux(node, &args).json();
-        TestGuestClient::new(self.host("lan"), address)
+        TestGuestClient::at(self, address)
     }
 
     /// Creates VM `web` and waits until its guest responds. Returns a client and the boot ID.
@@ -237,7 +251,7 @@ impl TestCluster {
     pub fn node_with_quorum(&self, nodes: &[&str]) -> String {
         wait_for("a node that answers", SETTLE, || {
             let answers = |node: &&&str| {
-                let cluster: Result<ClusterStatusJson, String> = self.pollux(node, &["cluster", "status"]).try_json();
+                let cluster: Result<ClusterStatusJson, String> = self.run(node, "cluster status").try_json();
                 cluster.is_ok_and(|cluster| cluster.quorum)
             };
             nodes.iter().find(answers).map(|node| (*node).to_owned()).ok_or_else(|| "nobody".to_owned())
@@ -271,11 +285,11 @@ impl TestCluster {
     /// Starts monitoring with a custom client timeout.
     #[must_use]
     pub fn monitor_with(&self, client: &TestGuestClient, timeout: Duration) -> GuestSafetyMonitor {
-        let watched = self
-            .nodes
-            .iter()
-            .map(|node| SplitBrainWatchedNode { node: node.clone(), netns: host_resources::netns(&self.host(node)) });
-        GuestSafetyMonitor::start(client, &watched.collect::<Vec<_>>(), timeout)
+        let watch = |node: &String| SplitBrainWatchedNode {
+            node: node.clone(),
+            netns: host_resources::netns(&self.host(node)),
+        };
+        GuestSafetyMonitor::start(client, &self.nodes.iter().map(watch).collect::<Vec<_>>(), timeout)
     }
 
     /// An API client and its runtime, for data that no command prints.
@@ -298,6 +312,12 @@ impl TestCluster {
         self.pollux(via, &["vm", "show", name]).json()
     }
 
+    /// Waits until a node's view of `web` meets a condition, and returns it.
+    #[track_caller]
+    pub fn wait_vm(&self, via: &str, what: &str, condition: impl Fn(&Vm) -> bool) -> Vm {
+        wait_until(what, || self.vm(via, "web"), condition)
+    }
+
     /// A node's view of an operation.
     ///
     /// # Panics
@@ -315,7 +335,7 @@ impl TestCluster {
     #[track_caller]
     #[must_use]
     pub fn operations(&self, via: &str) -> Vec<Operation> {
-        self.pollux(via, &["op", "list"]).json()
+        self.run(via, "op list").json()
     }
 
     /// The newest operation.
@@ -332,7 +352,7 @@ impl TestCluster {
     #[track_caller]
     #[must_use]
     pub fn has_switched_over(&self, via: &str, operation: &str) -> bool {
-        let found: Happened = self.pollux(via, &["events"]).json();
+        let found: Happened = self.run(via, "events").json();
         let about = |event: &Event| event.operation.as_deref() == Some(operation);
         found.events.iter().any(|event| about(event) && event.text.contains("switches over"))
     }
@@ -351,7 +371,7 @@ impl TestCluster {
     #[track_caller]
     #[must_use]
     pub fn status(&self, via: &str) -> ClusterStatusJson {
-        self.pollux(via, &["cluster", "status"]).json()
+        self.run(via, "cluster status").json()
     }
 
     /// The node that leads.
@@ -406,13 +426,10 @@ impl TestCluster {
     fn wait_status(&self, what: &str, good: fn(&ClusterStatusJson) -> bool) {
         for node in self.nodes() {
             wait_for(&format!("{node} to see {what}"), SETTLE, || {
-                let cluster: ClusterStatusJson = self.pollux(node, &["cluster", "status"]).try_json()?;
+                let cluster: ClusterStatusJson = self.run(node, "cluster status").try_json()?;
                 let alive = cluster.nodes.iter().all(|node| node.health == "alive");
-                if good(&cluster) && cluster.quorum && alive && cluster.nodes.len() == self.nodes.len() {
-                    Ok(())
-                } else {
-                    Err(format!("{cluster:?}"))
-                }
+                let is_complete = cluster.quorum && alive && cluster.nodes.len() == self.nodes.len();
+                if good(&cluster) && is_complete { Ok(()) } else { Err(format!("{cluster:?}")) }
             });
         }
     }
@@ -425,7 +442,7 @@ impl TestCluster {
     #[track_caller]
     pub fn wait_settled(&self, via: &str) -> Vm {
         wait_for("every VM to be in one place", SETTLE, || {
-            let vms: Vec<Vm> = self.pollux(via, &["vm", "list"]).try_json()?;
+            let vms: Vec<Vm> = self.run(via, "vm list").try_json()?;
             let at_rest = |vm: &Vm| match vm.phase.as_str() {
                 "running" => vm.runtime == "running" && vm.desired == "running",
                 "stopped" => vm.runtime == "none" && vm.desired == "stopped",
@@ -467,6 +484,20 @@ impl TestCluster {
     #[track_caller]
     pub fn kill(&self, node: &str) {
         self.terminate(node, |lab| lab.kill(node));
+    }
+
+    /// Kills all daemons, and waits until their guests are gone too.
+    #[track_caller]
+    pub fn kill_all(&self) {
+        self.nodes.iter().for_each(|node| self.kill(node));
+        for node in &self.nodes {
+            wait_for("no guest to outlive its daemon", SETTLE, || self.check_vm_count(node, 0));
+        }
+    }
+
+    /// Starts all daemons again.
+    pub fn start_all(&self) {
+        self.nodes.iter().for_each(|node| self.start_node(node));
     }
 
     /// Kills a node's only QEMU and waits until its files are closed, which is when the daemon notices.
@@ -597,20 +628,6 @@ impl TestCluster {
     #[track_caller]
     pub fn heal(&self) {
         self.lab.heal(None).unwrap_or_else(|error| panic!("cannot restore the links: {error}"));
-    }
-
-    /// Waits for a migration of `web` to finish, and returns it.
-    ///
-    /// # Panics
-    /// On timeout.
-    #[track_caller]
-    #[must_use]
-    pub fn wait_migration(&self, via: &str) -> Operation {
-        wait_for("the migration to finish", SETTLE, || {
-            let all: Vec<Operation> = self.pollux(via, &["op", "list"]).try_json()?;
-            let last = all.into_iter().next().ok_or("no operation")?;
-            if last.result.is_some() { Ok(last) } else { Err(format!("{last:?}")) }
-        })
     }
 
     /// Migrates `web`.

@@ -8,7 +8,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use parking_lot::{Condvar, Mutex, MutexGuard};
+use parking_lot::{Condvar, Mutex};
 
 /// A `pollux vm console` that runs. Dropping it detaches.
 #[derive(Debug)]
@@ -33,12 +33,8 @@ struct ConsoleText {
 }
 
 impl SharedConsoleOutput {
-    fn text(&self) -> MutexGuard<'_, ConsoleText> {
-        self.text.lock()
-    }
-
     fn add(&self, add: impl FnOnce(&mut ConsoleText)) {
-        add(&mut self.text());
+        add(&mut self.text.lock());
         self.more.notify_all();
     }
 }
@@ -97,13 +93,13 @@ impl ConsoleSession {
     /// The number of times that the guest has written this.
     #[must_use]
     pub fn count(&self, what: &str) -> usize {
-        self.output.text().screen.matches(what).count()
+        self.output.text.lock().screen.matches(what).count()
     }
 
     #[track_caller]
     fn until(&self, what: &str, limit: Duration, seen: impl Fn(&ConsoleText) -> bool) {
         let end = Instant::now() + limit;
-        let mut text = self.output.text();
+        let mut text = self.output.text.lock();
         while !seen(&text) {
             let left = end.saturating_duration_since(Instant::now());
             assert!(!left.is_zero(), "expected {what:?} on the console, got {:?} and {:?}", text.screen, text.notes);

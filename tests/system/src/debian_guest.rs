@@ -1,23 +1,13 @@
 //! The Debian test guest: its boot volume, its data volume and its disk workloads.
 
 use std::{
-    net::Ipv4Addr,
     path::{Path, PathBuf},
     thread,
     time::Duration,
 };
 
-use crate::{
-    TestCluster,
-    cli_json::Vm,
-    guest_client::TestGuestClient,
-    guest_image,
-    storage::POOL,
-    wait::{SETTLE, wait_for},
-};
+use crate::{ADDRESS, POOL, SETTLE, TestCluster, TestGuestClient, Vm, guest_image, wait_for};
 
-/// Its address.
-const ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 78, 0, 10);
 /// Guest memory.
 const MEMORY: &str = "512M";
 /// A boot takes half a minute without KVM, and minutes on busy CPUs.
@@ -55,7 +45,7 @@ impl TestCluster {
     #[track_caller]
     #[must_use]
     pub fn debian_image(&self, node: &str) -> PathBuf {
-        let at = self.host(node).dir().expect("a node has a directory").join("debian.img");
+        let at = self.dir(node).join("debian.img");
         guest_image::debian_disk(&at, &format!("pollux.ip={ADDRESS}/24 pollux.hostname=web"));
         at
     }
@@ -83,7 +73,7 @@ impl TestCluster {
         let mut args = vec!["vm", "create", "web", "--node", node, "--memory", MEMORY, "--vcpus", "2", "--nic", "br0"];
         args.extend(volumes.iter().flat_map(|volume| ["--volume", volume]));
         let _: Vm = self.pollux(node, &args).json();
-        let client = TestGuestClient::new(self.host("lan"), ADDRESS);
+        let client = TestGuestClient::at(self, ADDRESS);
         let boot = client.wait_for_boot();
         (client, boot)
     }

@@ -6,10 +6,7 @@ use std::{
     process::Command,
 };
 
-use crate::{
-    TestCluster, disk_ballast_file,
-    wait::{SETTLE, wait_for},
-};
+use crate::{SETTLE, TestCluster, disk_ballast_file, wait_for};
 
 /// A pool on a loop device. It is mounted only in the daemon's namespace, until the daemon exits.
 #[derive(Debug)]
@@ -25,7 +22,7 @@ pub const SMALL_POOL: &str = "small";
 impl TestCluster {
     /// The directory of a node's small pool, as seen from here.
     pub(crate) fn small_pool_dir(&self, node: &str) -> PathBuf {
-        let at = self.host(node).dir().expect("a node has a directory").join(SMALL_POOL);
+        let at = self.dir(node).join(SMALL_POOL);
         let daemon = self.daemon_pid(node);
         Path::new(&format!("/proc/{daemon}/root")).join(at.strip_prefix("/").expect("an absolute path"))
     }
@@ -53,7 +50,7 @@ impl TestCluster {
 
     #[track_caller]
     fn loop_pool(&self, node: &str, bytes: u64, format: &[&str]) -> FillableTestPool {
-        let dir = self.host(node).dir().expect("a node has a directory").to_owned();
+        let dir = self.dir(node);
         let (image, at) = (dir.join("small.img"), dir.join(SMALL_POOL));
         fs::create_dir(&at).expect("a directory can be made");
         fs::File::create(&image).and_then(|file| file.set_len(bytes)).expect("a file can be made");

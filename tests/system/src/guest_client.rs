@@ -9,7 +9,7 @@ use std::{
 use pollux_lab::LabHost;
 use pollux_probe::guest_connection::{GuestHelloReply, GuestProbeConnection, GuestShellOutput, TCP_PORT};
 
-use crate::TestCluster;
+use crate::{TestCluster, wait_for};
 
 /// A boot takes about 10 s without KVM on a busy machine.
 const BOOT_TIMEOUT: Duration = Duration::from_secs(90);
@@ -18,6 +18,9 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(40);
 
 /// Timeout for the reply of a guest that is about to go down.
 const LAST_REPLY_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Timeout for a shell command in the small guest.
+pub const COMMAND_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The guest of one VM, as clients see it.
 #[derive(Clone, Debug)]
@@ -34,11 +37,7 @@ impl TestGuestClient {
     #[track_caller]
     #[must_use]
     pub fn at(cluster: &TestCluster, address: Ipv4Addr) -> Self {
-        Self::new(cluster.host("lan"), address)
-    }
-
-    pub(crate) fn new(lan: LabHost, address: Ipv4Addr) -> Self {
-        Self { lan, address: (address, TCP_PORT).into() }
+        Self { lan: cluster.host("lan"), address: (address, TCP_PORT).into() }
     }
 
     /// Waits until the guest responds, and returns its boot ID.
@@ -48,6 +47,12 @@ impl TestGuestClient {
     #[track_caller]
     pub fn boot_id(&self) -> String {
         self.hello().boot
+    }
+
+    /// Waits until the guest responds with another boot ID than `boot`, and returns that.
+    #[track_caller]
+    pub fn wait_reboot(&self, boot: &str, limit: Duration) -> String {
+        wait_for("the guest to reboot", limit, || Some(self.boot_id()).filter(|now| now != boot).ok_or(boot.to_owned()))
     }
 
     /// Waits until the guest responds, and returns its greeting.
@@ -100,6 +105,17 @@ impl TestGuestClient {
             GuestProbeConnection::connect(self.address, limit)?.run(command)
         });
         ran.unwrap_or_else(|error| panic!("{} returned no result for {command}: {error}", self.address))
+    }
+
+    /// Runs a quick shell command in the guest, and returns its trimmed output.
+    ///
+    /// # Panics
+    /// If it fails.
+    #[track_caller]
+    pub fn shell(&self, command: &str) -> String {
+        let ran = self.run(command, COMMAND_TIMEOUT);
+        assert_eq!(ran.code, 0, "{command}: {}", ran.output);
+        ran.output.trim().to_owned()
     }
 
     /// Sends a request that takes the guest down, so no reply is required.

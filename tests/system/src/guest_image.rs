@@ -25,8 +25,7 @@ impl TestGuestBootFiles {
     #[must_use]
     pub fn build() -> Self {
         let guest = repository().join("deploy/guest");
-        let built = Command::new(guest.join("build")).status();
-        assert!(built.as_ref().is_ok_and(std::process::ExitStatus::success), "deploy/guest/build failed: {built:?}");
+        assert_succeeds(&mut Command::new(guest.join("build")));
         Self { kernel: guest.join("out/vmlinuz"), initrd: guest.join("out/initrd.img") }
     }
 }
@@ -37,8 +36,7 @@ impl TestGuestBootFiles {
 /// # Panics
 /// If that fails.
 pub fn debian_disk(at: &Path, cmdline: &str) {
-    let result = Command::new(repository().join("deploy/guest-debian")).arg(at).args(["--append", cmdline]).status();
-    assert!(result.as_ref().is_ok_and(std::process::ExitStatus::success), "deploy/guest-debian failed: {result:?}");
+    assert_succeeds(Command::new(repository().join("deploy/guest-debian")).arg(at).args(["--append", cmdline]));
 }
 
 /// Writes a raw UEFI boot disk of the small guest to `at`, with extra kernel arguments.
@@ -46,8 +44,7 @@ pub fn debian_disk(at: &Path, cmdline: &str) {
 /// # Panics
 /// If that fails.
 pub fn uefi_disk(at: &Path, cmdline: &str) {
-    let result = Command::new(repository().join("deploy/guest/esp")).arg(at).args(["--append", cmdline]).status();
-    assert!(result.as_ref().is_ok_and(std::process::ExitStatus::success), "deploy/guest/esp failed: {result:?}");
+    assert_succeeds(Command::new(repository().join("deploy/guest/esp")).arg(at).args(["--append", cmdline]));
 }
 
 /// Puts a raw disk there with Debian's signed loaders, which wait at GRUB's command line.
@@ -55,8 +52,7 @@ pub fn uefi_disk(at: &Path, cmdline: &str) {
 /// # Panics
 /// If they cannot be downloaded, or it cannot be put there.
 pub fn signed_disk(at: &Path) {
-    let result = Command::new(repository().join("deploy/guest/signed")).arg(at).status();
-    assert!(result.as_ref().is_ok_and(std::process::ExitStatus::success), "deploy/guest/signed failed: {result:?}");
+    assert_succeeds(Command::new(repository().join("deploy/guest/signed")).arg(at));
 }
 
 /// Puts an ISO image of Debian's installer there, which asks on the serial console.
@@ -64,8 +60,7 @@ pub fn signed_disk(at: &Path) {
 /// # Panics
 /// If it cannot be downloaded, or not be put there.
 pub fn installer_iso(at: &Path) {
-    let result = Command::new(repository().join("deploy/guest/installer")).arg(at).status();
-    assert!(result.as_ref().is_ok_and(std::process::ExitStatus::success), "deploy/guest/installer failed: {result:?}");
+    assert_succeeds(Command::new(repository().join("deploy/guest/installer")).arg(at));
 }
 
 /// Puts an ISO image there that boots into GRUB's command line, and has `this is NAME` in its file `/name`.
@@ -73,8 +68,7 @@ pub fn installer_iso(at: &Path) {
 /// # Panics
 /// If it cannot be put there.
 pub fn grub_iso(at: &Path, name: &str) {
-    let result = Command::new(repository().join("deploy/guest/disc")).arg(at).arg(name).status();
-    assert!(result.as_ref().is_ok_and(std::process::ExitStatus::success), "deploy/guest/disc failed: {result:?}");
+    assert_succeeds(Command::new(repository().join("deploy/guest/disc")).arg(at).arg(name));
 }
 
 /// Puts a raw disk there whose file system has Debian's package of this program.
@@ -92,6 +86,16 @@ pub fn package_disk(at: &Path, program: &Path) {
         let result = command.output();
         assert!(result.as_ref().is_ok_and(|result| result.status.success()), "{command:?} failed: {result:?}");
     }
+}
+
+/// Runs a program with the test's own output streams.
+///
+/// # Panics
+/// If it fails.
+#[track_caller]
+pub fn assert_succeeds(command: &mut Command) {
+    let status = command.status();
+    assert!(status.as_ref().is_ok_and(|status| status.success()), "{command:?} failed: {status:?}");
 }
 
 fn repository() -> PathBuf {

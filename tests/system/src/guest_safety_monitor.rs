@@ -10,11 +10,7 @@ use pollux_probe::{
     split_brain::{SplitBrainReport, SplitBrainSampler, SplitBrainWatchedNode},
 };
 
-use crate::{
-    guest_client::TestGuestClient,
-    host_resources::TAP_PREFIX,
-    wait::{SETTLE, wait_for},
-};
+use crate::{SETTLE, TestGuestClient, host_resources::TAP_PREFIX, wait_for};
 
 /// Connections at the same time.
 const CONNECTIONS: usize = 3;
@@ -83,10 +79,8 @@ impl GuestSafetyReport {
     /// Otherwise.
     #[track_caller]
     pub fn assert_nothing_lost(&self, boot: &str) {
-        self.assert_passes(
-            ProbeReports { ledger: Some(&self.ledger), owners: Some(&self.owners), datagrams: None },
-            Some(boot),
-        );
+        let observed = ProbeReports { ledger: Some(&self.ledger), owners: Some(&self.owners), datagrams: None };
+        self.assert_passes(observed, Some(boot));
     }
 
     /// No two nodes emitted frames of the guest at the same time.

@@ -56,11 +56,9 @@ impl ProcessMemoryLimit {
     /// There is no `memory` controller of control groups, or it refuses.
     pub fn apply(process: &i32, bytes: u64) -> io::Result<Self> {
         let own = Path::new("/sys/fs/cgroup/memory");
-        let (home, limit, members) = if own.is_dir() {
-            (own, "memory.limit_in_bytes", "cgroup.procs")
-        } else {
-            (Path::new("/sys/fs/cgroup"), "memory.max", "cgroup.procs")
-        };
+        let (home, limit) =
+            if own.is_dir() { (own, "memory.limit_in_bytes") } else { (Path::new("/sys/fs/cgroup"), "memory.max") };
+        let members = "cgroup.procs";
         let group = home.join(format!("pollux-test-{}", std::process::id()));
         fs::create_dir(&group)?;
         let limited = Self { group: group.clone(), home: home.join(members) };

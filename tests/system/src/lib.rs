@@ -42,5 +42,13 @@ pub mod vnc_viewer;
 pub mod volume_migration_faults;
 pub mod wait;
 
-pub use cluster::{TestCluster, built_binary};
+pub use cli_json::{Operation, OperationResult, OperationResultJson, Problem, Vm, Volume, in_sync_nodes};
+pub use cli_runner::{CliOutput, exit};
+pub use cluster::{ADDRESS, TestCluster, built_binary};
+pub use fillable_pool::SMALL_POOL;
+pub use guest_client::{COMMAND_TIMEOUT, TestGuestClient};
+pub use guest_image::assert_succeeds;
+pub use migration_faults::{Failpoint, FailpointGuard};
 pub use pollux_chaos::cluster::cli_json;
+pub use storage::POOL;
+pub use wait::{SETTLE, try_wait_for, wait_for, wait_true, wait_until};

@@ -5,13 +5,7 @@
 
 use std::time::Duration;
 
-use crate::{
-    TestCluster,
-    cli_json::Vm,
-    guest_client::TestGuestClient,
-    migration_faults::{Failpoint, FailpointGuard},
-    wait::{SETTLE, try_wait_for, wait_for},
-};
+use crate::{Failpoint, FailpointGuard, SETTLE, TestCluster, TestGuestClient, Vm, try_wait_for, wait_for};
 
 /// A selection of the failpoints of a protecting pair, in order.
 pub const FAILPOINTS: [Failpoint; 6] = [
@@ -114,7 +108,7 @@ const OUTAGE_UNPROTECTED: Duration = Duration::from_secs(3);
 
 /// A cluster that runs one case after another.
 pub struct LockstepFaultTable {
-    world: TestCluster,
+    cluster: TestCluster,
     guest: TestGuestClient,
     boot: String,
 }
@@ -127,8 +121,8 @@ impl LockstepFaultTable {
         let (guest, boot) = cluster.boot_vm("n1");
         guest.request(FILL);
         guest.request(DIRTY);
-        let _ = cluster.pollux("n1", &["vm", "protect", "web", "lockstep"]).code(0);
-        Self { world: cluster, guest, boot }
+        let _ = cluster.run("n1", "vm protect web lockstep").code(0);
+        Self { cluster, guest, boot }
     }
 
     /// Runs one case.
@@ -138,9 +132,9 @@ impl LockstepFaultTable {
     #[track_caller]
     pub fn run_case(&self, point: Failpoint, fault: LockstepFault) {
         eprintln!("=== {fault:?} at {point:?}");
-        let cluster = &self.world;
+        let cluster = &self.cluster;
         // Repeating the request skips the backoff built up by earlier cases. It is not repeated after the fault.
-        let _ = cluster.pollux("n1", &["vm", "protect", "web", "lockstep"]).code(0);
+        let _ = cluster.run("n1", "vm protect web lockstep").code(0);
         let vm = self.wait_protected();
         let owner = vm.owner().to_owned();
         let monitor = cluster.monitor(&self.guest);
@@ -149,7 +143,7 @@ impl LockstepFaultTable {
         // Prevent a role swap, which would need no takeover.
         let _offer = is_takeover(point).then(|| FailpointGuard::arm(cluster, &owner, Failpoint::Offer));
         let (hold, vm, command) = if is_before_protection(point) {
-            let _ = cluster.pollux(&owner, &["vm", "protect", "web", "none"]).code(0);
+            let _ = cluster.run(&owner, "vm protect web none").code(0);
             let hold = FailpointGuard::arm(cluster, &owner, point);
             let command = self.spawn_command(&owner, &["vm", "protect", "web", "lockstep"]);
             hold.wait_reached();
@@ -181,39 +175,31 @@ impl LockstepFaultTable {
 
     /// Starts a `pollux` command in the background.
     fn spawn_command(&self, via: &str, args: &[&str]) -> std::process::Child {
-        let mut command = self.world.command(via, args);
+        let mut command = self.cluster.command(via, args);
         command.stdout(std::process::Stdio::null()).stderr(std::process::Stdio::null());
         command.spawn().expect("pollux starts")
     }
 
     /// Waits until all nodes are healthy and the guest has a secondary.
     fn wait_protected(&self) -> Vm {
-        self.world.wait_healthy();
-        wait_for("the guest to be protected", SETTLE, || {
-            let vm = self.world.vm("n1", "web");
-            let protects = vm.secondary.as_ref().is_some_and(|secondary| secondary.protects);
-            if protects && vm.runtime == "running" { Ok(vm) } else { Err(format!("{vm:?}")) }
-        })
+        self.cluster.wait_healthy();
+        let is_protected = |vm: &Vm| vm.secondary.as_ref().is_some_and(|it| it.protects) && vm.runtime == "running";
+        self.cluster.wait_vm("n1", "the guest to be protected", is_protected)
     }
 
-    fn inject(
-        &self,
-        fault: LockstepFault,
-        [owner, secondary, third]: [&str; 3],
-        hold: FailpointGuard,
-        outage: Duration,
-    ) {
+    fn inject(&self, fault: LockstepFault, nodes: [&str; 3], hold: FailpointGuard, outage: Duration) {
+        let [owner, secondary, third] = nodes;
         match fault {
             LockstepFault::OwnerDaemon => self.crash_and_restart(owner, hold),
             LockstepFault::SecondaryDaemon => self.crash_and_restart(secondary, hold),
             LockstepFault::Third => self.crash_and_restart(third, hold),
             LockstepFault::OwnerQemu => {
-                self.world.kill_qemu(owner);
+                self.cluster.kill_qemu(owner);
                 drop(hold);
             }
             LockstepFault::SecondaryQemu => {
                 // The daemon continues before it can have noticed.
-                self.world.kill_qemu_without_waiting(secondary);
+                self.cluster.kill_qemu_without_waiting(secondary);
                 drop(hold);
             }
             LockstepFault::LinkToSecondary => self.partition(&format!("{owner}>{secondary}"), hold, outage),
@@ -227,24 +213,24 @@ impl LockstepFaultTable {
     }
 
     fn crash_and_restart(&self, node: &str, hold: FailpointGuard) {
-        self.world.kill(node);
+        self.cluster.kill(node);
         drop(hold);
-        wait_for("its QEMUs to die with it", SETTLE, || self.world.check_vm_count(node, 0));
-        self.world.start_node(node);
+        wait_for("its QEMUs to die with it", SETTLE, || self.cluster.check_vm_count(node, 0));
+        self.cluster.start_node(node);
     }
 
     fn partition(&self, link: &str, hold: FailpointGuard, outage: Duration) {
-        self.world.cut(link);
+        self.cluster.cut(link);
         drop(hold);
         wait_out(outage);
-        self.world.heal();
+        self.cluster.heal();
     }
 
     fn freeze(&self, node: &str, hold: FailpointGuard, outage: Duration) {
-        self.world.pause(node);
+        self.cluster.pause(node);
         drop(hold);
         wait_out(outage);
-        self.world.resume(node);
+        self.cluster.resume(node);
     }
 }
 

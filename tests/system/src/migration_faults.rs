@@ -9,11 +9,8 @@ use std::{fs, path::PathBuf, time::Duration};
 pub use pollux_failpoints::failpoints::Failpoint;
 
 use crate::{
-    TestCluster,
-    cli_json::{Operation, OperationResult},
-    guest_client::TestGuestClient,
-    guest_safety_monitor::CLIENT_TIMEOUT,
-    wait::{SETTLE, try_wait_for, wait_for},
+    Operation, OperationResult, SETTLE, TestCluster, TestGuestClient, exit, guest_safety_monitor::CLIENT_TIMEOUT,
+    try_wait_for, wait_for, wait_true,
 };
 
 /// The failpoints of a migration, in order.
@@ -129,7 +126,7 @@ const CANCEL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A cluster that runs one case after another.
 pub struct MigrationFaultTable {
-    world: TestCluster,
+    cluster: TestCluster,
     guest: TestGuestClient,
     boot: String,
 }
@@ -147,7 +144,7 @@ pub enum MigrationRaftLeaderRole {
 
 /// The nodes' roles in a case.
 #[derive(Debug)]
-struct MigrationNodeRoles {
+struct NodeRoles {
     source: String,
     target: String,
     third: String,
@@ -161,7 +158,7 @@ impl MigrationFaultTable {
         let (guest, boot) = cluster.boot_vm("n1");
         guest.request(FILL);
         guest.request(DIRTY);
-        Self { world: cluster, guest, boot }
+        Self { cluster, guest, boot }
     }
 
     /// Runs one case.
@@ -172,22 +169,22 @@ impl MigrationFaultTable {
     pub fn run_case(&mut self, point: Failpoint, fault: MigrationFault, leads: MigrationRaftLeaderRole) {
         eprintln!("=== {fault:?} at {point:?}; leader: {leads:?}");
         let roles = self.assign_roles(leads);
-        let before = self.world.wait_settled(&roles.third);
+        let before = self.cluster.wait_settled(&roles.third);
         // A client that timed out would lose its connection whatever the guest did. With TCP's exponential backoff, the
         // next retry may come as long after the freeze as the freeze lasted.
         let freezes = matches!(fault, MigrationFault::SourceFreezes | MigrationFault::TargetFreezes);
-        let monitor = self.world.monitor_with(&self.guest, if freezes { FREEZE_TIME * 4 } else { CLIENT_TIMEOUT });
+        let monitor = self.cluster.monitor_with(&self.guest, if freezes { FREEZE_TIME * 4 } else { CLIENT_TIMEOUT });
         monitor.wait_first_acks();
         let hold =
-            FailpointGuard::arm(&self.world, if at_source(point) { &roles.source } else { &roles.target }, point);
-        let op_id = self.world.migrate_detached(&roles.third, &roles.target);
-        hold.wait_reached_by(&self.world, &roles.third, &op_id);
+            FailpointGuard::arm(&self.cluster, if at_source(point) { &roles.source } else { &roles.target }, point);
+        let op_id = self.cluster.migrate_detached(&roles.third, &roles.target);
+        hold.wait_reached_by(&self.cluster, &roles.third, &op_id);
 
         self.inject(fault, point, &roles, &op_id, hold);
 
-        let asked = self.world.node_with_quorum(&[&roles.third, &roles.source, &roles.target]);
-        let ended = self.world.wait_operation(&asked, &op_id);
-        let vm = self.world.wait_settled(&asked);
+        let asked = self.cluster.node_with_quorum(&[&roles.third, &roles.source, &roles.target]);
+        let ended = self.cluster.wait_operation(&asked, &op_id);
+        let vm = self.cluster.wait_settled(&asked);
         let boot = self.guest.boot_id();
         let report = monitor.finish();
         eprintln!("    {:?}: {}; on {}", ended.result, ended.reason.as_deref().unwrap_or("-"), vm.owner());
@@ -208,15 +205,15 @@ impl MigrationFaultTable {
             self.guest.request(FILL);
             self.guest.request(DIRTY);
         }
-        self.world.wait_healthy();
+        self.cluster.wait_healthy();
     }
 
     /// Assigns the roles, first migrating the VM if necessary.
-    fn assign_roles(&self, leads: MigrationRaftLeaderRole) -> MigrationNodeRoles {
-        let leader = self.world.leader("n1");
-        let at = self.world.wait_settled(&leader).owner().to_owned();
+    fn assign_roles(&self, leads: MigrationRaftLeaderRole) -> NodeRoles {
+        let leader = self.cluster.leader("n1");
+        let at = self.cluster.wait_settled(&leader).owner().to_owned();
         let other_than = |taken: &[&str]| {
-            let free = self.world.nodes().into_iter().find(|node| !taken.contains(node));
+            let free = self.cluster.nodes().into_iter().find(|node| !taken.contains(node));
             free.expect("three nodes").to_owned()
         };
         let source = match leads {
@@ -225,23 +222,16 @@ impl MigrationFaultTable {
             MigrationRaftLeaderRole::Target | MigrationRaftLeaderRole::Third => at.clone(),
         };
         if source != at {
-            self.world.migrate(&leader, &source);
+            self.cluster.migrate(&leader, &source);
         }
         let target = if leads == MigrationRaftLeaderRole::Target { leader } else { other_than(&[&leader, &source]) };
         let third = other_than(&[&source, &target]);
-        MigrationNodeRoles { source, target, third }
+        NodeRoles { source, target, third }
     }
 
-    fn inject(
-        &self,
-        fault: MigrationFault,
-        point: Failpoint,
-        roles: &MigrationNodeRoles,
-        op_id: &str,
-        hold: FailpointGuard,
-    ) {
-        let cluster = &self.world;
-        let MigrationNodeRoles { source, target, third } = roles;
+    fn inject(&self, fault: MigrationFault, point: Failpoint, roles: &NodeRoles, op_id: &str, hold: FailpointGuard) {
+        let cluster = &self.cluster;
+        let NodeRoles { source, target, third } = roles;
         match fault {
             MigrationFault::SourceDaemon => self.crash_and_restart(source, hold, !at_source(point)),
             MigrationFault::TargetDaemon => self.crash_and_restart(target, hold, at_source(point)),
@@ -277,27 +267,26 @@ impl MigrationFaultTable {
     /// `held_elsewhere`: the other side of the migration is suspended until this node is back. Whichever then acts
     /// first must not lose the guest.
     fn crash_and_restart(&self, node: &str, hold: FailpointGuard, held_elsewhere: bool) {
-        self.world.kill(node);
+        self.cluster.kill(node);
         let held = Some(hold).filter(|_| held_elsewhere);
-        wait_for("its QEMUs to die with it", SETTLE, || self.world.check_vm_count(node, 0));
-        self.world.start_node(node);
+        wait_for("its QEMUs to die with it", SETTLE, || self.cluster.check_vm_count(node, 0));
+        self.cluster.start_node(node);
         drop(held);
     }
 
     /// Reboots a host while the migration stays suspended. The next incarnation knows only what this one reported to
     /// the cluster.
     fn reboot(&self, node: &str, hold: FailpointGuard) {
-        self.world.stop(node);
-        wait_for("its QEMUs to end with it", SETTLE, || self.world.check_vm_count(node, 0));
+        self.cluster.stop(node);
+        wait_for("its QEMUs to end with it", SETTLE, || self.cluster.check_vm_count(node, 0));
         self.forget_boot(node);
-        self.world.start_node(node);
+        self.cluster.start_node(node);
         drop(hold);
     }
 
     /// Makes the records of standbys in `node`'s directory look as if they were written before its host booted.
     fn forget_boot(&self, node: &str) {
-        let host = self.world.host(node);
-        let marks = host.dir().expect("a node has a directory").join("standby");
+        let marks = self.cluster.dir(node).join("standby");
         for mark in fs::read_dir(&marks).expect("marks can be listed").map(|mark| mark.expect("a mark").path()) {
             let text = fs::read_to_string(&mark).expect("a mark can be read");
             let (operation, _) = text.split_once(' ').expect("an operation and a boot");
@@ -306,39 +295,37 @@ impl MigrationFaultTable {
     }
 
     fn kill_qemu(&self, node: &str, hold: FailpointGuard) {
-        self.world.kill_qemu(node);
+        self.cluster.kill_qemu(node);
         drop(hold);
     }
 
     /// Cuts a link until the migration ends or the time is up. `via` keeps quorum.
     fn partition(&self, link: &str, via: &str, op_id: &str, hold: FailpointGuard) {
-        self.world.cut(link);
+        self.cluster.cut(link);
         drop(hold);
         // Not ending is also correct: the other side's fate is unknown.
-        let _ = try_wait_for(PARTITION_TIME, || self.world.poll_operation(via, op_id));
-        self.world.heal();
+        let _ = try_wait_for(PARTITION_TIME, || self.cluster.poll_operation(via, op_id));
+        self.cluster.heal();
     }
 
     fn freeze(&self, node: &str, via: &str, op_id: &str, hold: FailpointGuard) {
-        self.world.pause(node);
+        self.cluster.pause(node);
         drop(hold);
         let began = std::time::Instant::now();
-        let _ = try_wait_for(FREEZE_TIME, || self.world.poll_operation(via, op_id));
+        let _ = try_wait_for(FREEZE_TIME, || self.cluster.poll_operation(via, op_id));
         // Wait the full minute: the point is to wake up long after the others have decided.
         std::thread::sleep(FREEZE_TIME.saturating_sub(began.elapsed()));
-        self.world.resume(node);
+        self.cluster.resume(node);
     }
 
     fn cancel(&self, point: Failpoint, via: &str, op_id: &str, hold: FailpointGuard) {
         if point >= Failpoint::Load {
             // The switchover is under way when the target begins to load.
-            wait_for("the switchover", SETTLE, || {
-                if self.world.has_switched_over(via, op_id) { Ok(()) } else { Err("not yet".to_owned()) }
-            });
+            wait_true("the switchover", || self.cluster.has_switched_over(via, op_id));
         }
-        let answer = self.world.pollux(via, &["op", "cancel", op_id, "--detach"]);
-        if answer.code == crate::cli_runner::exit::OK {
-            let within_limit = try_wait_for(CANCEL_TIMEOUT, || self.world.poll_operation(via, op_id));
+        let answer = self.cluster.pollux(via, &["op", "cancel", op_id, "--detach"]);
+        if answer.code == exit::OK {
+            let within_limit = try_wait_for(CANCEL_TIMEOUT, || self.cluster.poll_operation(via, op_id));
             assert!(
                 within_limit.is_ok(),
                 "cancelled at {point:?}, and not ended within {CANCEL_TIMEOUT:?}: {within_limit:?}"
@@ -346,7 +333,7 @@ impl MigrationFaultTable {
         } else {
             // Only a switchover that was committed cannot be taken back.
             assert!(point >= Failpoint::Switchover, "{answer:?}");
-            answer.assert_refused(crate::cli_runner::exit::CONFLICT, &["can no longer be cancelled"]);
+            answer.assert_refused(exit::CONFLICT, &["can no longer be cancelled"]);
         }
         drop(hold);
     }
@@ -383,8 +370,7 @@ impl FailpointGuard {
     #[must_use]
     pub fn arm(cluster: &TestCluster, node: &str, point: Failpoint) -> Self {
         let point = point.name();
-        let host = cluster.host(node);
-        let dir = host.dir().expect("a node has a directory").join("fault-points");
+        let dir = cluster.dir(node).join("fault-points");
         fs::create_dir_all(&dir).expect("a directory can be made");
         let (file, reached) = (dir.join(point), dir.join(format!("{point}.reached")));
         // An earlier case may have left one.
@@ -405,9 +391,7 @@ impl FailpointGuard {
     /// On timeout.
     #[track_caller]
     pub fn wait_reached(&self) {
-        wait_for(&format!("a daemon to reach {}", self.file.display()), SETTLE, || {
-            if self.reached.exists() { Ok(()) } else { Err("not yet".to_owned()) }
-        });
+        wait_true(&format!("a daemon to reach {}", self.file.display()), || self.reached.exists());
     }
 
     /// Waits until the migration reaches the failpoint.
@@ -417,10 +401,7 @@ impl FailpointGuard {
     #[track_caller]
     pub fn wait_reached_by(&self, cluster: &TestCluster, via: &str, op_id: &str) {
         wait_for(&format!("the migration to reach {}", self.file.display()), SETTLE, || {
-            if self.reached.exists() {
-                return Ok(());
-            }
-            Err(format!("{:?}", cluster.operation(via, op_id)))
+            if self.reached.exists() { Ok(()) } else { Err(format!("{:?}", cluster.operation(via, op_id))) }
         });
     }
 }

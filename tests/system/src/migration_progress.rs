@@ -2,13 +2,13 @@
 
 use std::{
     io::{BufRead, BufReader, Read},
-    process::{Child, ChildStderr, Command, Stdio},
+    process::{Child, Command, Stdio},
     sync::mpsc::{Receiver, RecvTimeoutError, sync_channel},
     thread::{self, JoinHandle},
     time::{Duration, Instant},
 };
 
-use crate::cli_runner::{CliOutput, exit_code};
+use crate::{CliOutput, cli_runner::exit_code};
 
 /// Maximum number of buffered lines before the program blocks.
 const LINES_MAX: usize = 1024;
@@ -32,9 +32,9 @@ impl RunningMigrateCommand {
         let mut child = command.spawn().unwrap_or_else(|error| panic!("`{command_line}` cannot be started: {error}"));
         let stderr = child.stderr.take().expect("standard error is a pipe");
         let mut stdout = child.stdout.take().expect("standard output is a pipe");
-        let (told, lines) = sync_channel(LINES_MAX);
+        let (sender, lines) = sync_channel(LINES_MAX);
         let reader = thread::spawn(move || {
-            forward_lines(stderr, |line| told.send(line).is_ok());
+            let _ = BufReader::new(stderr).lines().map_while(Result::ok).try_for_each(|line| sender.send(line));
             let mut out = String::new();
             // A read error shows up later as missing output.
             let _ = stdout.read_to_string(&mut out);
@@ -86,13 +86,8 @@ impl RunningMigrateCommand {
             }
         }
         let out = self.reader.take().and_then(|reader| reader.join().ok()).unwrap_or_default();
-        let status = self.child.wait().expect("a child can be waited for");
-        CliOutput {
-            command_line: self.command_line.clone(),
-            code: exit_code(status),
-            out,
-            err: self.progress.join("\n"),
-        }
+        let code = exit_code(self.child.wait().expect("a child can be waited for"));
+        CliOutput { command_line: self.command_line.clone(), code, out, err: self.progress.join("\n") }
     }
 }
 
@@ -104,18 +99,10 @@ impl Drop for RunningMigrateCommand {
     }
 }
 
-fn forward_lines(stderr: ChildStderr, mut send: impl FnMut(String) -> bool) {
-    for line in BufReader::new(stderr).lines() {
-        if !line.is_ok_and(&mut send) {
-            return;
-        }
-    }
-}
-
 /// Parses the phase from a line such as `web n1 -> n2: copying  round 1  1.0 MiB sent`.
 fn parse_phase(line: &str) -> Option<usize> {
-    let told = line.split_once(": ")?.1.split_whitespace().next()?;
-    PHASES.iter().position(|phase| *phase == told)
+    let name = line.split_once(": ")?.1.split_whitespace().next()?;
+    PHASES.iter().position(|phase| *phase == name)
 }
 
 #[cfg(test)]

@@ -12,10 +12,10 @@ use std::{
     time::Duration,
 };
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use postgres::{Config, NoTls, error::SqlState};
 
-use crate::{guest_client::TestGuestClient, wait::wait_for};
+use crate::{TestGuestClient, wait_for};
 
 /// Clients at the same time, each on a connection of its own.
 const WRITERS: i64 = 4;
@@ -55,12 +55,6 @@ struct SharedPostgresLedger {
     entries: Mutex<PostgresLedgerEntries>,
 }
 
-impl SharedPostgresLedger {
-    fn entries(&self) -> MutexGuard<'_, PostgresLedgerEntries> {
-        self.entries.lock()
-    }
-}
-
 impl PostgresCommitLedger {
     /// Makes the table in the guest, and starts.
     ///
@@ -93,7 +87,7 @@ impl PostgresCommitLedger {
     /// The number of acknowledged commits.
     #[must_use]
     pub fn acknowledged(&self) -> usize {
-        self.shared.entries().acknowledged.len()
+        self.shared.entries.lock().acknowledged.len()
     }
 
     /// Waits until some more commits are acknowledged.
@@ -104,7 +98,7 @@ impl PostgresCommitLedger {
     pub fn wait_progress(&self, limit: Duration) {
         let before = self.acknowledged();
         wait_for("PostgreSQL to commit", limit, || {
-            let entries = self.shared.entries();
+            let entries = self.shared.entries.lock();
             assert_eq!(entries.refused, Vec::<String>::new(), "PostgreSQL refused");
             let now = entries.acknowledged.len();
             if now >= before + PROGRESS_COMMITS { Ok(()) } else { Err(format!("{before}, then {now}")) }
@@ -121,7 +115,7 @@ impl PostgresCommitLedger {
         for writer in self.writers {
             writer.join().expect("a client of PostgreSQL has ended");
         }
-        self.shared.entries().clone()
+        self.shared.entries.lock().clone()
     }
 }
 
@@ -160,12 +154,8 @@ impl PostgresLedgerEntries {
             Ok(rows.iter().map(|row| row.get(0)).collect::<BTreeSet<i64>>())
         });
         let found = found.unwrap_or_else(|error| panic!("the ledger cannot be read back: {error}"));
-        eprintln!(
-            "    {} commits acknowledged, {} unknown, {} there",
-            self.acknowledged.len(),
-            self.unknown.len(),
-            found.len()
-        );
+        let (acknowledged, unknown) = (self.acknowledged.len(), self.unknown.len());
+        eprintln!("    {acknowledged} commits acknowledged, {unknown} unknown, {} there", found.len());
         if let Err(why) = self.compare(&found) {
             panic!("{why}");
         }
@@ -193,7 +183,7 @@ fn run_writer(client: &TestGuestClient, first: i64, shared: &SharedPostgresLedge
             let entry = next;
             next += 1;
             let committed = server.batch_execute(&format!("INSERT INTO ledger VALUES ({entry})"));
-            let mut entries = shared.entries();
+            let mut entries = shared.entries.lock();
             match committed {
                 Ok(()) => drop(entries.acknowledged.insert(entry)),
                 Err(error) => {

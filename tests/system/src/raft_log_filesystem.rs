@@ -25,7 +25,7 @@ impl TestCluster {
     #[track_caller]
     #[must_use]
     pub fn small_log(&self, node: &str, bytes: u64) -> FillableRaftLogMount {
-        let dir = self.host(node).dir().expect("a node has a directory").to_owned();
+        let dir = self.dir(node);
         let (log, image, program) = (dir.join("log"), dir.join("log.img"), dir.join("with-small-log/pollux"));
         self.kill(node);
         fs::create_dir(dir.join("with-small-log")).expect("a directory can be made");

@@ -12,13 +12,7 @@ use std::{
 pub use pollux_chaos::cluster::cli_json::{Compared, Replica, Volume};
 use serde::Deserialize;
 
-use crate::{
-    TestCluster,
-    cli_json::in_sync_nodes,
-    fillable_pool::SMALL_POOL,
-    guest_client::TestGuestClient,
-    wait::{SETTLE, wait_for},
-};
+use crate::{ADDRESS, SETTLE, SMALL_POOL, TestCluster, TestGuestClient, in_sync_nodes, wait_for};
 
 /// The default pool of each node.
 pub const POOL: &str = "fast";
@@ -90,7 +84,7 @@ impl TestCluster {
     #[track_caller]
     #[must_use]
     pub fn pool_dir(&self, node: &str) -> PathBuf {
-        self.host(node).dir().expect("a node has a directory").join("pool")
+        self.dir(node).join("pool")
     }
 
     /// The directory of a pool, by `NODE:POOL`.
@@ -147,6 +141,17 @@ impl TestCluster {
         let _: Volume = self.pollux(nodes[0], &words).json();
     }
 
+    /// Adds pools, creates volume `data` with replicas on `nodes`, and boots VM `web` with it on n1. Returns a client
+    /// and the boot ID.
+    #[track_caller]
+    pub fn boot_with_volume(&self, size: &str, nodes: &[&str]) -> (TestGuestClient, String) {
+        self.add_pools();
+        self.create_volume("data", size, nodes);
+        let guest = self.create_vm("web", "n1", ADDRESS, &["--volume", "data"]);
+        let boot = guest.boot_id();
+        (guest, boot)
+    }
+
     /// A volume, as a node sees it.
     ///
     /// # Panics
@@ -167,11 +172,8 @@ impl TestCluster {
         wait_for(&format!("{name} in sync on {wanted:?}"), SETTLE, || {
             let seen: Volume = self.pollux(via, &["volume", "show", name]).try_json()?;
             let lacks = |it: &Replica| it.in_sync && it.lacks_bytes.is_some_and(|bytes| bytes > 0);
-            if in_sync_nodes(&seen) == wanted && !seen.replicas.iter().any(lacks) {
-                Ok(())
-            } else {
-                Err(format!("{seen:?}"))
-            }
+            let is_in_sync = in_sync_nodes(&seen) == wanted && !seen.replicas.iter().any(lacks);
+            if is_in_sync { Ok(()) } else { Err(format!("{seen:?}")) }
         });
     }
 
@@ -206,9 +208,7 @@ impl TestCluster {
     /// If there is no such replica.
     #[track_caller]
     pub fn corrupt_replica(&self, via: &str, name: &str, node: &str, offset: u64) {
-        let volume = self.volume(via, name);
-        let replica = volume.replicas.iter().find(|it| it.node == node).expect("a replica there");
-        let path = self.replica_data_path(&volume, replica);
+        let path = self.replica_file(via, name, node);
         let file = fs::File::options().read(true).write(true).open(&path).expect("its file can be opened");
         let mut bytes = [0; 8];
         file.read_exact_at(&mut bytes, offset).expect("its file can be read");
@@ -334,11 +334,8 @@ impl TestGuestClient {
     #[track_caller]
     fn number(&self, request: &str) -> u64 {
         let reply = self.request(request);
-        reply
-            .split_whitespace()
-            .nth(1)
-            .and_then(|word| word.parse().ok())
-            .unwrap_or_else(|| panic!("no number in {reply}"))
+        let number = reply.split_whitespace().nth(1).and_then(|word| word.parse().ok());
+        number.unwrap_or_else(|| panic!("no number in {reply}"))
     }
 
     /// Waits for the disk workload to make progress.

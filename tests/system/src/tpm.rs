@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::guest_client::TestGuestClient;
+use crate::TestGuestClient;
 
 /// Longest wait for a command in the guest.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);

@@ -4,10 +4,7 @@ use pollux_http::console::Duplex;
 use pollux_vnc::{HeadlessViewer, KeyChord, Screenshot};
 use tokio::runtime::Runtime;
 
-use crate::{
-    TestCluster,
-    wait::{SETTLE, wait_for},
-};
+use crate::{SETTLE, TestCluster, wait_for, wait_until};
 
 /// A connection to a guest's screen. Methods panic if it closes.
 pub struct VncViewerSession {
@@ -65,9 +62,6 @@ impl VncViewerSession {
     /// Waits for a picture of which this is true.
     #[track_caller]
     pub fn wait_for(&mut self, what: &str, predicate: impl Fn(&Screenshot) -> bool) -> Screenshot {
-        wait_for(what, SETTLE, || {
-            let picture = self.picture();
-            if predicate(&picture) { Ok(picture) } else { Err(format!("{picture:?}")) }
-        })
+        wait_until(what, || self.picture(), predicate)
     }
 }

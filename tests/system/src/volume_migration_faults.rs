@@ -4,15 +4,11 @@
 //! that the guest saw no error and lost no flushed write, that the replicas are identical and in the right pools, and
 //! that the pools hold nothing else.
 
-use std::{collections::BTreeSet, fs, net::Ipv4Addr};
+use std::{collections::BTreeSet, fs};
 
 use crate::{
-    TestCluster,
-    cli_json::{Operation, OperationResult},
-    guest_client::TestGuestClient,
-    migration_faults::{Failpoint, FailpointGuard},
-    storage::{POOL, Volume},
-    wait::{SETTLE, wait_for},
+    Failpoint, FailpointGuard, Operation, OperationResult, POOL, SETTLE, TestCluster, TestGuestClient, Volume, exit,
+    wait_for,
 };
 
 /// The phase in which a storage migration is suspended.
@@ -79,7 +75,7 @@ const SIZE: &str = "64M";
 
 /// A cluster that runs one case after another.
 pub struct VolumeMigrationFaultTable {
-    world: TestCluster,
+    cluster: TestCluster,
     guest: TestGuestClient,
     boot: String,
 }
@@ -97,12 +93,9 @@ impl VolumeMigrationFaultTable {
     #[must_use]
     pub fn start() -> Self {
         let cluster = TestCluster::start(3);
-        cluster.add_pools();
-        cluster.create_volume("data", SIZE, &["n1", "n2"]);
-        let guest = cluster.create_vm("web", "n1", Ipv4Addr::new(10, 78, 0, 10), &["--volume", "data"]);
-        let boot = guest.boot_id();
+        let (guest, boot) = cluster.boot_with_volume(SIZE, &["n1", "n2"]);
         guest.start_disk_workload(BLOCKS, RATE);
-        Self { world: cluster, guest, boot }
+        Self { cluster, guest, boot }
     }
 
     /// Runs one case.
@@ -117,41 +110,31 @@ impl VolumeMigrationFaultTable {
         self.guest.wait_disk_progress(SETTLE);
         let flushed = self.guest.flush_disk();
 
-        let hold = phase.failpoint().map(|point| FailpointGuard::arm(&self.world, writer, point));
+        let hold = phase.failpoint().map(|point| FailpointGuard::arm(&self.cluster, writer, point));
         let begun = self.begin(source, target, phase.keep());
         match &hold {
-            Some(hold) => hold.wait_reached_by(&self.world, writer, &begun),
+            Some(hold) => hold.wait_reached_by(&self.cluster, writer, &begun),
             None => self.wait_kept(writer),
         }
         let killed = self.inject(fault, &roles, &begun, hold);
 
-        let via = self.world.node_with_quorum(&[writer, source, target]);
-        let ended = self.world.wait_operation(&via, &begun);
-        let there = match fault {
-            VolumeMigrationFault::Cancel => {
-                assert_eq!(ended.result, Some(OperationResult::Cancelled), "{ended:?}");
-                source
-            }
-            VolumeMigrationFault::Nothing
-            | VolumeMigrationFault::Writer
-            | VolumeMigrationFault::Source
-            | VolumeMigrationFault::Target
-            | VolumeMigrationFault::Leader => {
-                assert_eq!(ended.result, Some(OperationResult::Succeeded), "{ended:?}");
-                target
-            }
-        };
+        let via = self.cluster.node_with_quorum(&[writer, source, target]);
+        let ended = self.cluster.wait_operation(&via, &begun);
+        let is_cancelled = fault == VolumeMigrationFault::Cancel;
+        let (result, there) =
+            if is_cancelled { (OperationResult::Cancelled, source) } else { (OperationResult::Succeeded, target) };
+        assert_eq!(ended.result, Some(result), "{ended:?}");
         self.check_guest(killed.as_ref() == Some(writer), flushed);
         self.check_replicas(&via, &[writer, there]);
-        self.world.wait_healthy();
+        self.cluster.wait_healthy();
     }
 
     /// The VM, and where its volume is.
     fn roles(&self) -> VolumeMigrationNodeRoles {
-        let volume = self.world.volume("n1", "data");
-        let writer = self.world.wait_settled("n1").owner().to_owned();
+        let volume = self.cluster.volume("n1", "data");
+        let writer = self.cluster.wait_settled("n1").owner().to_owned();
         let is_at = |node: &str| volume.replicas.iter().any(|replica| replica.node == node);
-        let others: Vec<&str> = self.world.nodes().into_iter().filter(|node| *node != writer).collect();
+        let others: Vec<&str> = self.cluster.nodes().into_iter().filter(|node| *node != writer).collect();
         let (there, away): (Vec<&str>, Vec<&str>) = others.into_iter().partition(|node| is_at(node));
         assert!(is_at(&writer) && there.len() == 1 && away.len() == 1, "{volume:?}");
         VolumeMigrationNodeRoles { writer, source: there[0].to_owned(), target: away[0].to_owned() }
@@ -160,13 +143,13 @@ impl VolumeMigrationFaultTable {
     fn begin(&self, source: &str, target: &str, keep: &str) -> String {
         let (from, to) = (format!("{source}:{POOL}"), format!("{target}:{POOL}"));
         let args = ["volume", "move", "data", "--from", &from, "--to", &to, "--keep", keep, "--detach"];
-        let begun: Operation = self.world.pollux("n1", &args).json();
+        let begun: Operation = self.cluster.pollux("n1", &args).json();
         begun.id
     }
 
     fn wait_kept(&self, via: &str) {
         wait_for("the old replica to be kept", SETTLE, || {
-            let volume: Volume = self.world.pollux(via, &["volume", "show", "data"]).try_json()?;
+            let volume: Volume = self.cluster.run(via, "volume show data").try_json()?;
             let kept = volume.moving.as_ref().is_some_and(|moving| moving.phase == "kept");
             if kept { Ok(()) } else { Err(format!("{volume:?}")) }
         });
@@ -180,7 +163,7 @@ impl VolumeMigrationFaultTable {
         begun: &str,
         hold: Option<FailpointGuard>,
     ) -> Option<String> {
-        let leader = self.world.leader(&roles.writer);
+        let leader = self.cluster.leader(&roles.writer);
         let killed = match fault {
             VolumeMigrationFault::Nothing | VolumeMigrationFault::Cancel => None,
             VolumeMigrationFault::Writer => Some(roles.writer.clone()),
@@ -189,16 +172,16 @@ impl VolumeMigrationFaultTable {
             VolumeMigrationFault::Leader => Some(leader),
         };
         if fault == VolumeMigrationFault::Cancel {
-            let _ = self.world.pollux(&roles.target, &["op", "cancel", begun]).code(crate::cli_runner::exit::OK);
+            let _ = self.cluster.pollux(&roles.target, &["op", "cancel", begun]).code(exit::OK);
         }
         if let Some(node) = &killed {
-            self.world.kill(node);
-            wait_for("its QEMUs to die with it", SETTLE, || self.world.check_vm_count(node, 0));
+            self.cluster.kill(node);
+            wait_for("its QEMUs to die with it", SETTLE, || self.cluster.check_vm_count(node, 0));
         }
         // Disarm before the restart: the interrupted step died with the daemon.
         drop(hold);
         if let Some(node) = &killed {
-            self.world.start_node(node);
+            self.cluster.start_node(node);
         }
         killed
     }
@@ -219,13 +202,13 @@ impl VolumeMigrationFaultTable {
 
     /// In sync on exactly these nodes, equal, and nothing else is in any pool.
     fn check_replicas(&self, via: &str, nodes: &[&str]) {
-        self.world.wait_in_sync(via, "data", nodes);
+        self.cluster.wait_in_sync(via, "data", nodes);
         self.guest.start_disk_workload(BLOCKS, 0);
         self.guest.request("DISKFLUSH");
         self.guest.check_disk();
-        self.world.assert_replicas_equal(via, "data");
+        self.cluster.assert_replicas_equal(via, "data");
         self.guest.start_disk_workload(BLOCKS, RATE);
-        wait_no_stray_replicas(&self.world, via, &[POOL]);
+        wait_no_stray_replicas(&self.cluster, via, &[POOL]);
     }
 }
 
@@ -236,7 +219,7 @@ impl VolumeMigrationFaultTable {
 #[track_caller]
 pub fn wait_no_stray_replicas(cluster: &TestCluster, via: &str, pools: &[&str]) {
     wait_for("the pools to hold nothing but the replicas", SETTLE, || {
-        let volume: Volume = cluster.pollux(via, &["volume", "show", "data"]).try_json()?;
+        let volume: Volume = cluster.run(via, "volume show data").try_json()?;
         let directory = |replica| cluster.replica_data_path(&volume, replica).with_file_name("");
         let wanted: BTreeSet<_> = volume.replicas.iter().map(directory).collect();
         let mut found = BTreeSet::new();

@@ -1,6 +1,7 @@
 //! Polls for a condition with a deadline, instead of sleeping for a fixed time.
 
 use std::{
+    fmt::Debug,
     thread,
     time::{Duration, Instant},
 };
@@ -22,6 +23,21 @@ pub fn wait_for<T>(what: &str, limit: Duration, check: impl FnMut() -> Result<T,
         Ok(found) => found,
         Err(last) => panic!("timed out after {} s waiting for {what}; last result: {last}", limit.as_secs()),
     }
+}
+
+/// Reads a value until it meets a condition, for at most [`SETTLE`], and returns it.
+#[track_caller]
+pub fn wait_until<T: Debug>(what: &str, mut read: impl FnMut() -> T, condition: impl Fn(&T) -> bool) -> T {
+    wait_for(what, SETTLE, || {
+        let value = read();
+        if condition(&value) { Ok(value) } else { Err(format!("{value:?}")) }
+    })
+}
+
+/// Polls a condition until it holds, for at most [`SETTLE`].
+#[track_caller]
+pub fn wait_true(what: &str, condition: impl FnMut() -> bool) {
+    wait_until(what, condition, |holds| *holds);
 }
 
 /// Polls until the check succeeds or `limit` has passed.

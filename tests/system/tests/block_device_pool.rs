@@ -3,11 +3,7 @@
 use std::{fs, path::PathBuf, process::Command};
 
 use pollux_system_tests::{
-    TestCluster,
-    cli_json::VolumeHealth,
-    cli_runner::exit,
-    storage::{Pool, Volume},
-    wait::{SETTLE, wait_for},
+    SETTLE, TestCluster, Volume, cli_json::VolumeHealth, exit, storage::Pool, wait_for, wait_true,
 };
 
 /// A loop device, detached on drop.
@@ -37,7 +33,7 @@ fn is_mounted(cluster: &TestCluster, device: &str) -> bool {
 #[test]
 fn block_device_pool_survives_daemon_restarts() {
     let cluster = TestCluster::start(1);
-    let state = cluster.host("n1").dir().expect("a node has a directory").to_owned();
+    let state = cluster.dir("n1");
     let (device, other) = (LoopDevice::attach(&state.join("disk.img")), LoopDevice::attach(&state.join("photos.img")));
     let made = Command::new("mkfs.ext4").args(["-q", "-L", "photos", &other.0]).status();
     assert!(made.expect("mkfs is there").success());
@@ -46,10 +42,10 @@ fn block_device_pool_survives_daemon_restarts() {
 
     let pool: Pool = cluster.pollux("n1", &["pool", "add", "fast", &device.0]).json();
     assert!(pool.state == "ready" && pool.size_bytes.is_some_and(|bytes| bytes > 64 << 20), "{pool:?}");
-    let _: Volume = cluster.pollux("n1", &["volume", "create", "data", "--size", "16M", "--pool", "n1:fast"]).json();
+    let _: Volume = cluster.run("n1", "volume create data --size 16M --pool n1:fast").json();
     let ready = || {
         wait_for("the volume to be ready", SETTLE, || {
-            let seen: Volume = cluster.pollux("n1", &["volume", "show", "data"]).try_json()?;
+            let seen: Volume = cluster.run("n1", "volume show data").try_json()?;
             if seen.health == VolumeHealth::Ready { Ok(seen) } else { Err(format!("{seen:?}")) }
         })
     };
@@ -63,13 +59,11 @@ fn block_device_pool_survives_daemon_restarts() {
         end(&cluster, "n1");
         cluster.start_node("n1");
         ready();
-        wait_for("the replica to be there again", SETTLE, || if seen().exists() { Ok(()) } else { Err("no".into()) });
+        wait_true("the replica to be there again", || seen().exists());
     }
 
-    let _: Volume = cluster.pollux("n1", &["volume", "delete", "data", "--yes"]).json();
-    wait_for("the replica to be gone", SETTLE, || if seen().exists() { Err("it is there".into()) } else { Ok(()) });
-    let _: Pool = cluster.pollux("n1", &["pool", "remove", "n1:fast"]).json();
-    wait_for("the device to be unmounted", SETTLE, || {
-        if is_mounted(&cluster, &device.0) { Err("it is mounted".into()) } else { Ok(()) }
-    });
+    let _: Volume = cluster.run("n1", "volume delete data --yes").json();
+    wait_true("the replica to be gone", || !seen().exists());
+    let _: Pool = cluster.run("n1", "pool remove n1:fast").json();
+    wait_true("the device to be unmounted", || !is_mounted(&cluster, &device.0));
 }

@@ -2,12 +2,7 @@
 
 use std::time::Duration;
 
-use pollux_system_tests::{
-    TestCluster,
-    cli_json::Why,
-    cli_runner::exit,
-    wait::{SETTLE, wait_for},
-};
+use pollux_system_tests::{SETTLE, TestCluster, cli_json::Why, exit, wait_for, wait_until};
 use serde_json::Value;
 
 /// The minimum STP forward delay. A new port is blocked for twice this long.
@@ -33,17 +28,15 @@ fn migrated_guest_is_reachable_or_migration_is_refused() {
         let args = [&["vm", "migrate", "web", "--to", "n3"], more].concat();
         cluster.pollux("n1", &args).assert_refused(exit::CONFLICT, &["n3"]);
     }
-    let why: Why = cluster.pollux("n2", &["vm", "why", "web"]).json();
+    let why: Why = cluster.run("n2", "vm why web").json();
     let reported = why.nodes.iter().find(|node| node.node == "n3").and_then(|node| node.obstacles.first());
     assert!(reported.is_some_and(|it| it.about == "network" && it.what.contains("lan0")), "{why:?}");
     assert!(cluster.operations("n1").is_empty(), "nothing was started");
 
     // A bridge with STP. The migration waits for the port, so the guest is reachable on arrival.
-    wait_for("n2's uplink to be forwarding", SETTLE, || {
-        let ports = run(&cluster, "n2", "bridge link show dev lan0");
-        if ports.contains("state forwarding") { Ok(()) } else { Err(ports) }
-    });
-    let reported: Value = cluster.pollux("n1", &["vm", "migrate", "web", "--to", "n2", "--dry-run"]).json();
+    let ports = || run(&cluster, "n2", "bridge link show dev lan0");
+    wait_until("n2's uplink to be forwarding", ports, |ports| ports.contains("state forwarding"));
+    let reported: Value = cluster.run("n1", "vm migrate web --to n2 --dry-run").json();
     assert!(reported["targets"][0]["notes"][0]["what"].as_str().is_some_and(|what| what.contains("4 s")), "{reported}");
     let monitor = cluster.monitor(&guest);
     monitor.wait_first_acks();
@@ -56,11 +49,8 @@ fn migrated_guest_is_reachable_or_migration_is_refused() {
     // IPv6 neighbour discovery needs the bridge to know the guest's multicast groups.
     wait_for("the bridge to know the guest's groups", FORWARD_DELAY, || {
         let groups = run(&cluster, "n2", "bridge mdb show dev br0");
-        if groups.lines().any(|line| line.contains(" px") && line.contains("ff02::1:ff")) {
-            Ok(())
-        } else {
-            Err(groups)
-        }
+        let is_known = groups.lines().any(|line| line.contains(" px") && line.contains("ff02::1:ff"));
+        if is_known { Ok(()) } else { Err(groups) }
     });
 
     run(&cluster, "n3", "ip link set lan0 up");
@@ -74,11 +64,8 @@ fn a_host_whose_firewall_drops_bridged_traffic_gets_no_vm() {
     let cluster = TestCluster::start(3);
     let has_br_netfilter = std::path::Path::new("/proc/sys/net/bridge").exists();
     assert!(has_br_netfilter, "this test needs `modprobe br_netfilter`");
-    run(
-        &cluster,
-        "n2",
-        "nft add table ip filter ; add chain ip filter FORWARD { type filter hook forward priority 0 ; policy drop ; }",
-    );
+    let chain = "add chain ip filter FORWARD { type filter hook forward priority 0 ; policy drop ; }";
+    run(&cluster, "n2", &format!("nft add table ip filter ; {chain}"));
     let checked = cluster.command("n2", &["node", "check"]).output().unwrap();
     assert!(String::from_utf8_lossy(&checked.stdout).contains("br_netfilter"), "{checked:?}");
     let kernel = cluster.image().kernel.to_string_lossy();
@@ -87,10 +74,8 @@ fn a_host_whose_firewall_drops_bridged_traffic_gets_no_vm() {
     assert_ne!(new["home"], "n2");
 
     let _guest = cluster.boot_vm("n1");
-    cluster
-        .pollux("n1", &["vm", "migrate", "web", "--to", "n2"])
-        .assert_refused(exit::CONFLICT, &["iptables -I FORWARD -i br0"]);
-    let _: Value = cluster.pollux("n1", &["vm", "protect", "web", "restart"]).json();
+    cluster.run("n1", "vm migrate web --to n2").assert_refused(exit::CONFLICT, &["iptables -I FORWARD -i br0"]);
+    let _: Value = cluster.run("n1", "vm protect web restart").json();
     cluster.kill("n1");
     assert_eq!(cluster.wait_running_elsewhere("n3", "n1"), "n3");
 }

@@ -1,11 +1,6 @@
 //! A console attached through another node stays attached while the VM migrates.
 
-use pollux_system_tests::{
-    TestCluster,
-    cli_runner::exit,
-    guest_client::TestGuestClient,
-    wait::{SETTLE, wait_for},
-};
+use pollux_system_tests::{SETTLE, TestCluster, TestGuestClient, exit, wait_for};
 
 #[test]
 #[ignore = "slow: deploy/test --all"]
@@ -46,7 +41,7 @@ fn console_works_from_any_node_across_migration(cluster: &TestCluster) {
     console.expect_notice("no other user is attached any more", SETTLE);
 
     // The log has what the console showed, whoever typed.
-    let log = cluster.pollux("n1", &["vm", "log", "web"]).out;
+    let log = cluster.run("n1", "vm log web").out;
     for text in ["first-42", "other-42", "second-42"] {
         assert_eq!(log.matches(text).count(), 1, "{text} in {log}");
     }
@@ -65,22 +60,18 @@ fn console_survives_daemon_restart_and_power_off(cluster: &TestCluster, guest: &
         if console.count("third-42") > 0 { Ok(()) } else { Err("nothing".into()) }
     });
 
-    let _ = cluster.pollux("n3", &["vm", "stop", "web", "--force"]).code(exit::OK);
+    let _ = cluster.run("n3", "vm stop web --force").code(exit::OK);
     console.type_in("nobody hears this\n");
     console.expect_notice("is not running", SETTLE);
-    let _ = cluster.pollux("n3", &["vm", "start", "web"]).code(exit::OK);
+    let _ = cluster.run("n3", "vm start web").code(exit::OK);
     console.expect_output("pollux-guest ready", SETTLE);
-    assert_eq!(
-        console.count("nobody hears this"),
-        0,
-        "what was typed at a machine that was off is not typed at its boot"
-    );
+    assert_eq!(console.count("nobody hears this"), 0, "input to a stopped VM is not replayed at its boot");
     assert_ne!(guest.boot_id(), boot, "it booted afresh");
 
-    cluster.pollux("n1", &["vm", "console", "wbe"]).assert_refused(exit::USAGE, &["console"]);
+    cluster.run("n1", "vm console wbe").assert_refused(exit::USAGE, &["console"]);
     let mut command = cluster.command("n1", &["vm", "console", "wbe"]);
     assert_eq!(command.output().unwrap().status.code(), Some(exit::NOT_FOUND));
-    let _ = cluster.pollux("n3", &["vm", "stop", "web", "--force"]).code(exit::OK);
-    let _ = cluster.pollux("n3", &["vm", "delete", "web"]).code(exit::OK);
+    let _ = cluster.run("n3", "vm stop web --force").code(exit::OK);
+    let _ = cluster.run("n3", "vm delete web").code(exit::OK);
     console.expect_notice("the VM is deleted", SETTLE);
 }

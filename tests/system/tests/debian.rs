@@ -17,14 +17,12 @@ use std::{
 };
 
 use pollux_system_tests::{
-    TestCluster,
-    cli_json::{Problem, Vm, in_sync_nodes},
-    fillable_pool::{FillableTestPool, SMALL_POOL},
-    guest_client::TestGuestClient,
-    guest_image,
+    POOL, Problem, SETTLE, SMALL_POOL, TestCluster, TestGuestClient, Vm, assert_succeeds,
+    fillable_pool::FillableTestPool,
+    guest_image, in_sync_nodes,
     postgres_ledger::PostgresCommitLedger,
-    storage::{POOL, Replica, first_difference},
-    wait::{SETTLE, wait_for},
+    storage::{Replica, first_difference},
+    wait_for, wait_until,
 };
 
 /// How long a host is frozen. For the guest's own host this is within the client timeout.
@@ -43,7 +41,7 @@ const PROGRESS_TIMEOUT: Duration = Duration::from_secs(120);
 fn debian_can_be_installed_from_its_iso_image() {
     let cluster = TestCluster::start(1);
     cluster.add_pool("n1", POOL);
-    let image = cluster.host("n1").dir().expect("a node has a directory").join("installer.iso");
+    let image = cluster.dir("n1").join("installer.iso");
     guest_image::installer_iso(&image);
     cluster.import("installer", &image, &["n1"]);
     cluster.create_volume("root", "4G", &["n1"]);
@@ -61,8 +59,7 @@ fn debian_boots_from_imported_image_and_migrates() {
     let image = cluster.debian_image("n1");
     let packed = image.with_extension("qcow2");
     let args = ["convert", "-q", "-f", "raw", "-O", "qcow2", "-c"];
-    let converted = Command::new("qemu-img").args(args).args([&image, &packed]).status();
-    assert!(converted.as_ref().is_ok_and(std::process::ExitStatus::success), "{converted:?}");
+    assert_succeeds(Command::new("qemu-img").args(args).args([&image, &packed]));
 
     // With either format, every replica matches the image.
     cluster.import("raw", &image, &["n1", "n2"]);
@@ -98,7 +95,7 @@ fn debian_boots_from_imported_image_and_migrates() {
 #[ignore = "takes minutes: deploy/test --all"]
 fn debian_survives_replica_crash_partition_and_freeze() {
     let cluster = TestCluster::start(3);
-    let (guest, boot) = boot_with_data_volume(&cluster);
+    let (guest, boot) = boot_with_data_volume(&cluster, &["n1"]);
     let data = cluster.data_disk("n1", "data");
     guest.set_up_data_disk(&data);
     let ledger = PostgresCommitLedger::start(&guest);
@@ -153,7 +150,7 @@ fn debian_survives_replica_crash_partition_and_freeze() {
 #[ignore = "takes minutes: deploy/test --all"]
 fn debian_keeps_commits_after_total_outage() {
     let cluster = TestCluster::start(3);
-    let (guest, boot) = boot_with_data_volume(&cluster);
+    let (guest, boot) = boot_with_data_volume(&cluster, &["n1"]);
     let data = cluster.data_disk("n1", "data");
     guest.set_up_data_disk(&data);
     guest.write_canary();
@@ -162,16 +159,9 @@ fn debian_keeps_commits_after_total_outage() {
     ledger.wait_progress(PROGRESS_TIMEOUT);
     guest.wait_fio_progress(PROGRESS_TIMEOUT);
 
-    for node in cluster.nodes() {
-        cluster.kill(node);
-    }
-    for node in cluster.nodes() {
-        wait_for("all to be gone", SETTLE, || cluster.check_vm_count(node, 0));
-    }
+    cluster.kill_all();
     let entries = ledger.close();
-    for node in cluster.nodes() {
-        cluster.start_node(node);
-    }
+    cluster.start_all();
 
     assert_ne!(guest.wait_for_boot(), boot, "its memory is gone");
     guest.remount_data_disk(&data);
@@ -189,14 +179,10 @@ fn debian_keeps_commits_after_total_outage() {
 fn debian_keeps_commits_after_daemon_and_ha_restarts() {
     let cluster = TestCluster::start(3);
     cluster.restart_with("n1", &["--keep-guests", "2m"]);
-    cluster.add_pools();
-    let image = cluster.debian_image("n1");
-    cluster.import("root", &image, &["n1", "n2"]);
-    cluster.create_volume("data", "768M", &["n1", "n2"]);
-    let (guest, boot) = cluster.boot_debian("n1", &["root", "data"]);
+    let (guest, boot) = boot_with_data_volume(&cluster, &["n1", "n2"]);
     let data = cluster.data_disk("n1", "data");
     guest.set_up_data_disk(&data);
-    let _: Vm = cluster.pollux("n3", &["vm", "protect", "web", "restart"]).json();
+    let _: Vm = cluster.run("n3", "vm protect web restart").json();
     let ledger = PostgresCommitLedger::start(&guest);
     ledger.wait_progress(PROGRESS_TIMEOUT);
 
@@ -254,17 +240,12 @@ fn debian_pauses_on_full_pool_without_io_errors() {
 
     // The last pool is full too: the guest is paused, and the reason is reported.
     here.fill();
-    let is_paused = || {
-        let vm = cluster.vm("n3", "web");
+    cluster.wait_vm("n3", "the guest to be paused with a reason", |vm| {
         let why = vm.trouble.as_deref().is_some_and(|why| why.contains("volume data: the pool is full"));
-        if vm.runtime == "paused" && vm.phase == "running" && why { Ok(()) } else { Err(format!("{vm:?}")) }
-    };
-    wait_for("the guest to be paused with a reason", SETTLE, is_paused);
-    wait_for("the cluster to say so", SETTLE, || {
-        let problems = cluster.status("n2").problems;
-        let named = |it: &Problem| it.what.contains("VM web is paused") && it.what.contains("the pool is full");
-        if problems.iter().any(named) { Ok(()) } else { Err(format!("{problems:?}")) }
+        vm.runtime == "paused" && vm.phase == "running" && why
     });
+    let named = |it: &Problem| it.what.contains("VM web is paused") && it.what.contains("the pool is full");
+    wait_until("the cluster to say so", || cluster.status("n2").problems, |problems| problems.iter().any(named));
     let (since, before) = (Instant::now(), ledger.acknowledged());
     while since.elapsed() < POOL_FULL_TIME {
         let vm = cluster.vm("n3", "web");
@@ -275,10 +256,7 @@ fn debian_pauses_on_full_pool_without_io_errors() {
     // With free space the guest resumes automatically. The other replica resyncs once its pool has space too.
     here.free_space();
     wait_progress();
-    wait_for("the problem to clear", SETTLE, || {
-        let vm = cluster.vm("n3", "web");
-        if vm.runtime == "running" && vm.trouble.is_none() { Ok(()) } else { Err(format!("{vm:?}")) }
-    });
+    cluster.wait_vm("n3", "the problem to clear", |vm| vm.runtime == "running" && vm.trouble.is_none());
     eprintln!("    {meanwhile} commits in {} s with a full pool", POOL_FULL_TIME.as_secs());
     cluster.wait_in_sync("n1", "data", &["n1"]);
     there.free_space();
@@ -306,10 +284,7 @@ fn debian_in_lockstep_keeps_committing_through_failovers() {
     let everywhere = ["n1", "n2", "n3"];
     cluster.import("root", &image, &everywhere);
     let (guest, boot) = cluster.boot_debian("n1", &["root"]);
-    wait_for("its agent to report its address", SETTLE, || {
-        let vm = cluster.vm("n2", "web");
-        if vm.addresses == Some(vec!["10.78.0.10".to_owned()]) { Ok(()) } else { Err(format!("{vm:?}")) }
-    });
+    cluster.wait_vm("n2", "its agent to report its address", |vm| vm.addresses == Some(vec!["10.78.0.10".to_owned()]));
     guest.start_pgbench();
     let ledger = PostgresCommitLedger::start(&guest);
     let wait_progress = || {
@@ -339,11 +314,10 @@ fn debian_in_lockstep_keeps_committing_through_failovers() {
     cluster.assert_replicas_equal(&owner, "root");
 }
 
-/// The guest up on n1, with its root there alone, and a volume `data` with replicas on n1 and n2 as its second disk.
-fn boot_with_data_volume(cluster: &TestCluster) -> (TestGuestClient, String) {
+/// Boots the guest on n1. Its root volume has replicas on `root_nodes`, and its second disk `data` on n1 and n2.
+fn boot_with_data_volume(cluster: &TestCluster, root_nodes: &[&str]) -> (TestGuestClient, String) {
     cluster.add_pools();
-    let image = cluster.debian_image("n1");
-    cluster.import("root", &image, &["n1"]);
+    cluster.import("root", &cluster.debian_image("n1"), root_nodes);
     cluster.create_volume("data", "768M", &["n1", "n2"]);
     cluster.boot_debian("n1", &["root", "data"])
 }

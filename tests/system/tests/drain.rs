@@ -1,24 +1,13 @@
 //! Hosts are drained, restarted and undrained in turn, without clients noticing.
 
-use std::net::Ipv4Addr;
-
-use pollux_system_tests::{
-    TestCluster,
-    cli_json::Vm,
-    cli_runner::exit,
-    migration_faults::{Failpoint, FailpointGuard},
-    wait::{SETTLE, wait_for},
-};
+use pollux_system_tests::{Failpoint, FailpointGuard, SETTLE, TestCluster, Vm, exit, wait_for, wait_until};
 use serde_json::Value;
 
 #[test]
 #[ignore = "slow: deploy/test --all"]
 fn rolling_restart_keeps_guest_running() {
     let cluster = TestCluster::start(3);
-    cluster.add_pools();
-    cluster.create_volume("data", "64M", &["n1", "n2"]);
-    let guest = cluster.create_vm("web", "n1", Ipv4Addr::new(10, 78, 0, 10), &["--volume", "data"]);
-    let boot = guest.boot_id();
+    let (guest, boot) = cluster.boot_with_volume("64M", &["n1", "n2"]);
     guest.start_disk_workload(2048, 100);
     // No NIC, so that all counted frames are web's.
     let (kernel, initrd) = (cluster.image().kernel.to_string_lossy(), cluster.image().initrd.to_string_lossy());
@@ -28,7 +17,7 @@ fn rolling_restart_keeps_guest_running() {
     let monitor = cluster.monitor(&guest);
     monitor.wait_first_acks();
 
-    let plan: Value = cluster.pollux("n3", &["node", "drain", "n1", "--dry-run"]).json();
+    let plan: Value = cluster.run("n3", "node drain n1 --dry-run").json();
     assert_eq!((&plan["fits"], plan["steps"].as_array().map(Vec::len)), (&Value::from(true), Some(2)), "{plan}");
 
     for node in ["n1", "n2", "n3"] {
@@ -53,7 +42,7 @@ fn rolling_restart_keeps_guest_running() {
 
 /// The node's current or latest drain operation.
 fn find_drain(cluster: &TestCluster, node: &str) -> Value {
-    let all: Vec<Value> = cluster.pollux("n3", &["op", "list"]).json();
+    let all: Vec<Value> = cluster.run("n3", "op list").json();
     let its = |operation: &&Value| operation["kind"] == "drain" && operation["vm"] == node;
     all.iter().find(its).unwrap_or_else(|| panic!("no drain of {node}: {all:?}")).clone()
 }
@@ -62,13 +51,10 @@ fn find_drain(cluster: &TestCluster, node: &str) -> Value {
 #[ignore = "slow: deploy/test --all"]
 fn drain_completes_if_node_dies() {
     let cluster = TestCluster::start(3);
-    cluster.add_pools();
-    cluster.create_volume("data", "64M", &["n1", "n2"]);
-    let guest = cluster.create_vm("web", "n1", Ipv4Addr::new(10, 78, 0, 10), &["--volume", "data"]);
-    let boot = guest.boot_id();
-    let _: Vm = cluster.pollux("n3", &["vm", "protect", "web", "restart"]).json();
+    let (guest, boot) = cluster.boot_with_volume("64M", &["n1", "n2"]);
+    let _: Vm = cluster.run("n3", "vm protect web restart").json();
     let hold = FailpointGuard::arm(&cluster, "n1", Failpoint::Round);
-    let _ = cluster.pollux("n3", &["node", "drain", "n1", "--detach"]).code(0);
+    let _ = cluster.run("n3", "node drain n1 --detach").code(0);
     hold.wait_reached();
     assert_eq!(find_drain(&cluster, "n1")["left"], Value::from(vec!["web"]));
 
@@ -76,14 +62,11 @@ fn drain_completes_if_node_dies() {
     drop(hold);
     let now = cluster.wait_running_elsewhere("n3", "n1");
     assert_ne!(guest.boot_id(), boot, "its memory died with the host");
-    wait_for("the node to count as empty", SETTLE, || match find_drain(&cluster, "n1") {
-        ended if ended["result"] == "succeeded" => Ok(()),
-        other => Err(other.to_string()),
-    });
+    wait_until("the drain to finish", || find_drain(&cluster, "n1"), |drain| drain["result"] == "succeeded");
     cluster.start_node("n1");
     cluster.wait_in_sync("n3", "data", &["n1", "n2"]);
     assert_eq!(cluster.vm("n3", "web").owner(), now);
-    let shown: Value = cluster.pollux("n3", &["node", "show", "n1"]).json();
+    let shown: Value = cluster.run("n3", "node show n1").json();
     assert!(shown["drain"].is_object(), "it stays drained until undrained");
     cluster.check_vm_count("n1", 0).expect("nothing is there");
 }

@@ -2,10 +2,7 @@
 
 use std::{thread, time::Duration};
 
-use pollux_system_tests::{
-    TestCluster,
-    wait::{SETTLE, wait_for},
-};
+use pollux_system_tests::{SETTLE, TestCluster, Vm, wait_for};
 
 /// Longer than the kernel fence timeout.
 const FREEZE_TIME: Duration = Duration::from_secs(7);
@@ -37,8 +34,7 @@ fn thawed_daemon_sends_nothing_until_ownership_is_confirmed() {
     thread::sleep(FREEZE_TIME);
     cluster.resume(node);
     wait_for("the node to report its guest as fenced", SETTLE, || {
-        let vm: pollux_system_tests::cli_json::Vm =
-            cluster.pollux(node, &["vm", "show", "web", "--stale"]).try_json()?;
+        let vm: Vm = cluster.run(node, "vm show web --stale").try_json()?;
         if vm.runtime == "fenced" { Ok(()) } else { Err(format!("{vm:?}")) }
     });
     let listening = std::time::Instant::now();

@@ -5,11 +5,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use pollux_system_tests::{
-    TestCluster,
-    cli_json::Vm,
-    wait::{SETTLE, wait_for},
-};
+use pollux_system_tests::{SETTLE, TestCluster, Vm, wait_for};
 
 /// How long the host is frozen.
 const FREEZE_TIME: Duration = Duration::from_secs(60);
@@ -19,7 +15,7 @@ const FREEZE_TIME: Duration = Duration::from_secs(60);
 fn thawed_host_stays_fenced_after_ha_restart() {
     let cluster = TestCluster::start(3);
     let (guest, boot) = cluster.boot_vm("n2");
-    let _: Vm = cluster.pollux("n1", &["vm", "protect", "web", "restart"]).json();
+    let _: Vm = cluster.run("n1", "vm protect web restart").json();
 
     let frozen_at = Instant::now();
     cluster.pause("n2");

@@ -1,32 +1,17 @@
 //! Stopping and migrating a guest that is paused because the pool of its only replica is full.
 
-use std::net::Ipv4Addr;
-
-use pollux_system_tests::{
-    TestCluster,
-    cli_json::{OperationResultJson, Vm},
-    cli_runner::exit,
-    fillable_pool::SMALL_POOL,
-    guest_client::TestGuestClient,
-    wait::{SETTLE, wait_for},
-};
+use pollux_system_tests::{ADDRESS, OperationResultJson, SETTLE, SMALL_POOL, TestCluster, TestGuestClient, Vm, exit};
 
 const BLOCKS: u32 = 2048;
 const RATE: u32 = 100;
 
 fn wait_paused(cluster: &TestCluster) {
-    wait_for("the guest to be paused", SETTLE, || {
-        let vm = cluster.vm("n2", "web");
-        let full = vm
-            .trouble
-            .as_deref()
-            .is_some_and(|why| ["the pool is full", "no space left"].iter().any(|it| why.contains(it)));
-        if vm.runtime == "paused" && full { Ok(()) } else { Err(format!("{vm:?}")) }
-    });
+    let is_full = |why: &str| why.contains("the pool is full") || why.contains("no space left");
+    cluster.wait_vm("n2", "a pause", |vm| vm.runtime == "paused" && vm.trouble.as_deref().is_some_and(is_full));
 }
 
 fn start_vm(cluster: &TestCluster, guest: &TestGuestClient) {
-    let _: Vm = cluster.pollux("n1", &["vm", "start", "web", "--wait"]).json();
+    let _: Vm = cluster.run("n1", "vm start web --wait").json();
     guest.boot_id();
     // The disk has data from the previous boot.
     let _ = guest.adopt_disk(BLOCKS);
@@ -38,28 +23,25 @@ fn long_guest_on_full_pool_can_be_stopped_or_migrated() {
     cluster.add_pools();
     let pool = cluster.small_pool("n1", 96 << 20);
     cluster.create_volume_in(SMALL_POOL, "data", "64M", &["n1"]);
-    let guest = cluster.create_vm("web", "n1", Ipv4Addr::new(10, 78, 0, 10), &["--volume", "data"]);
+    let guest = cluster.create_vm("web", "n1", ADDRESS, &["--volume", "data"]);
     guest.boot_id();
     pool.fill();
     guest.start_disk_workload(BLOCKS, RATE);
     wait_paused(&cluster);
 
     // A paused guest cannot handle the power button. It shuts down once there is free space.
-    let refused = cluster.pollux("n3", &["vm", "stop", "web", "--timeout", "2s"]);
+    let refused = cluster.run("n3", "vm stop web --timeout 2s");
     refused.assert_refused(exit::TIMED_OUT, &["web is paused on n1", "volume data"]);
     assert_eq!(cluster.vm("n2", "web").phase, "running");
     pool.free_space();
-    wait_for("it to stop", SETTLE, || {
-        let vm = cluster.vm("n2", "web");
-        if vm.phase == "stopped" { Ok(()) } else { Err(format!("{vm:?}")) }
-    });
+    cluster.wait_vm("n2", "it to stop", |vm| vm.phase == "stopped");
 
     // A forced stop needs no free space.
     start_vm(&cluster, &guest);
     pool.fill();
     guest.start_disk_workload(BLOCKS, RATE);
     wait_paused(&cluster);
-    let vm: Vm = cluster.pollux("n3", &["vm", "stop", "web", "--force"]).json();
+    let vm: Vm = cluster.run("n3", "vm stop web --force").json();
     assert_eq!(vm.phase, "stopped");
 
     // A migration first adds a replica in a pool with free space, and the guest then resumes.
@@ -68,8 +50,7 @@ fn long_guest_on_full_pool_can_be_stopped_or_migrated() {
     pool.fill();
     guest.start_disk_workload(BLOCKS, RATE);
     wait_paused(&cluster);
-    let ended: OperationResultJson =
-        cluster.pollux("n3", &["vm", "migrate", "web", "--to", "n2", "--pool", "fast"]).code(exit::OK).value();
+    let ended: OperationResultJson = cluster.run("n3", "vm migrate web --to n2 --pool fast").code(exit::OK).value();
     assert_eq!(ended.result.as_deref(), Some("succeeded"), "{ended:?}");
     cluster.wait_in_sync("n3", "data", &["n2"]);
     guest.wait_disk_progress(SETTLE);

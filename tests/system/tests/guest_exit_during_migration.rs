@@ -1,11 +1,6 @@
 //! A guest powers off, reboots or crashes during its migration.
 
-use pollux_system_tests::{
-    TestCluster,
-    cli_json::{Operation, OperationResult, Vm},
-    migration_faults::{Failpoint, FailpointGuard},
-    wait::{SETTLE, wait_for},
-};
+use pollux_system_tests::{Failpoint, FailpointGuard, Operation, OperationResult, SETTLE, TestCluster, Vm, wait_true};
 
 /// Migrates `web`, suspending the copy while `act` runs with the operation ID.
 fn during_migration(cluster: &TestCluster, to: &str, act: impl FnOnce(&str)) -> Operation {
@@ -35,15 +30,12 @@ fn guest_may_power_off_reboot_or_crash_during_migration() {
     assert!(guest.is_unreachable());
 
     // It can be started and migrated normally afterwards. A guest that reboots arrives with its new boot.
-    let _: Vm = cluster.pollux("n1", &["vm", "start", "web", "--wait"]).json();
+    let _: Vm = cluster.run("n1", "vm start web --wait").json();
     let boot = guest.boot_id();
     let mut after = boot.clone();
     let ended = during_migration(&cluster, "n2", |_| {
         guest.send("REBOOT");
-        after = wait_for("the guest to reboot", SETTLE, || {
-            let now = guest.boot_id();
-            if now == boot { Err(now) } else { Ok(now) }
-        });
+        after = guest.wait_reboot(&boot, SETTLE);
     });
     assert_eq!(ended.result, Some(OperationResult::Succeeded), "{ended:?}");
     assert_eq!(cluster.wait_settled("n3").owner(), "n2");
@@ -54,13 +46,11 @@ fn guest_may_power_off_reboot_or_crash_during_migration() {
     // After a crash the migration fails or completes; either way the VM is on one node.
     let ended = during_migration(&cluster, "n1", |_| {
         guest.send("PANIC");
-        wait_for("the crashed guest to stop responding", SETTLE, || {
-            if guest.is_unreachable() { Ok(()) } else { Err("it answers".into()) }
-        });
+        wait_true("the crashed guest to stop responding", || guest.is_unreachable());
     });
     assert!(ended.result == Some(OperationResult::Succeeded) || ended.reason.is_some(), "{ended:?}");
-    let _: Vm = cluster.pollux("n3", &["vm", "stop", "web", "--force"]).json();
-    let _: Vm = cluster.pollux("n3", &["vm", "start", "web", "--wait"]).json();
+    let _: Vm = cluster.run("n3", "vm stop web --force").json();
+    let _: Vm = cluster.run("n3", "vm start web --wait").json();
     guest.boot_id();
     cluster.wait_settled("n3");
 }

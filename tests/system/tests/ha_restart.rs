@@ -1,12 +1,6 @@
 //! Restart protection: a VM boots elsewhere when its host dies, and pauses while its host is isolated.
 
-use std::net::Ipv4Addr;
-
-use pollux_system_tests::{
-    TestCluster,
-    cli_json::Vm,
-    wait::{SETTLE, wait_for},
-};
+use pollux_system_tests::{SETTLE, TestCluster, Vm, wait_for, wait_true};
 
 /// Blocks of its disk that a guest writes to, and how often in a second.
 const BLOCKS: u32 = 2048;
@@ -14,7 +8,7 @@ const RATE: u32 = 500;
 
 /// Enables restart protection for `web`.
 fn protect(cluster: &TestCluster) -> Vm {
-    let vm: Vm = cluster.pollux("n3", &["vm", "protect", "web", "restart"]).json();
+    let vm: Vm = cluster.run("n3", "vm protect web restart").json();
     assert!(!vm.at_risk, "the command has waited for it: {vm:?}");
     vm
 }
@@ -23,10 +17,7 @@ fn protect(cluster: &TestCluster) -> Vm {
 #[ignore = "slow: deploy/test --all"]
 fn ha_restart_keeps_flushed_writes() {
     let cluster = TestCluster::start(3);
-    cluster.add_pools();
-    cluster.create_volume("data", "64M", &["n1", "n2"]);
-    let guest = cluster.create_vm("web", "n1", Ipv4Addr::new(10, 78, 0, 10), &["--volume", "data"]);
-    let mut boot = guest.boot_id();
+    let (guest, mut boot) = cluster.boot_with_volume("64M", &["n1", "n2"]);
     let mut owner = protect(&cluster).owner().to_owned();
 
     for _ in 0..2 {
@@ -60,9 +51,7 @@ fn network_outage_pauses_guest_without_reboot() {
     for node in cluster.nodes() {
         cluster.cut(node);
     }
-    wait_for("the guest to be paused", SETTLE, || {
-        if guest.is_unreachable() { Ok(()) } else { Err("it answers".to_owned()) }
-    });
+    wait_true("the guest to be paused", || guest.is_unreachable());
     cluster.heal();
 
     assert_eq!(cluster.wait_running_on("n2").owner(), "n2");

@@ -2,12 +2,7 @@
 
 use std::{fs, net::Ipv4Addr, os::unix::fs::PermissionsExt as _};
 
-use pollux_system_tests::{
-    TestCluster,
-    cli_json::{Vm, in_sync_nodes},
-    cli_runner::exit,
-    wait::{SETTLE, wait_for},
-};
+use pollux_system_tests::{ADDRESS, SETTLE, TestCluster, Vm, exit, in_sync_nodes, wait_for};
 
 #[test]
 #[ignore = "slow: deploy/test --all"]
@@ -24,14 +19,14 @@ fn guests_shut_down_with_host_and_start_again() {
     cluster.start_node("n1");
     cluster.wait_healthy();
 
-    let guest = cluster.create_vm("web", "n1", Ipv4Addr::new(10, 78, 0, 10), &[]);
+    let guest = cluster.create_vm("web", "n1", ADDRESS, &[]);
     let first = guest.boot_id();
     cluster.add_pools();
     cluster.create_volume("post", "64M", &["n1"]);
     let other = cluster.create_vm("mail", "n1", Ipv4Addr::new(10, 78, 0, 11), &["--volume", "post"]);
     let mail_boot = other.boot_id();
-    cluster.pollux("n1", &["vm", "protect", "mail", "restart"]).assert_refused(exit::USAGE, &["post", "replica add"]);
-    let _: Vm = cluster.pollux("n1", &["vm", "protect", "mail", "restart", "--add-replicas"]).json();
+    cluster.run("n1", "vm protect mail restart").assert_refused(exit::USAGE, &["post", "replica add"]);
+    let _: Vm = cluster.run("n1", "vm protect mail restart --add-replicas").json();
     let second = wait_for("a second replica", SETTLE, || {
         let volume = cluster.volume("n1", "post");
         let other = in_sync_nodes(&volume).into_iter().find(|place| !place.starts_with("n1")).map(str::to_owned);

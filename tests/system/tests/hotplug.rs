@@ -1,30 +1,14 @@
 //! Hotplug of disks and NICs, across migrations and failovers.
 
-use std::{net::Ipv4Addr, time::Duration};
-
 use pollux_lab::CLIENT_ADDRESS;
 use pollux_system_tests::{
-    TestCluster,
-    cli_runner::exit,
-    guest_client::TestGuestClient,
-    migration_faults::{Failpoint, FailpointGuard},
-    wait::wait_for,
+    ADDRESS, COMMAND_TIMEOUT, Failpoint, FailpointGuard, TestCluster, TestGuestClient, exit, wait_for,
 };
 use serde_json::Value;
 
-const ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 78, 0, 10);
-/// Longest time for a command in the guest, and until it has noticed a device.
-const COMMAND_TIMEOUT: Duration = Duration::from_secs(20);
-
-fn run(guest: &TestGuestClient, command: &str) -> String {
-    let ran = guest.run(command, COMMAND_TIMEOUT);
-    assert_eq!(ran.code, 0, "{command}: {}", ran.output);
-    ran.output.trim().to_owned()
-}
-
 /// The guest's names for its disks and NICs.
 fn list_devices(guest: &TestGuestClient) -> String {
-    run(guest, "echo $(ls /sys/block | grep vd) $(ls /sys/class/net | grep eth)")
+    guest.shell("echo $(ls /sys/block | grep vd) $(ls /sys/class/net | grep eth)")
 }
 
 fn wait_devices(guest: &TestGuestClient, devices: &str) {
@@ -46,68 +30,66 @@ fn disks_and_nics_are_hotplugged_and_removed() {
     failed_hotplug_changes_nothing(&cluster, &guest);
 
     // Any node accepts the request.
-    let volume: Value = cluster.pollux("n2", &["volume", "attach", "logs", "--vm", "web"]).json();
+    let volume: Value = cluster.run("n2", "volume attach logs --vm web").json();
     assert_eq!(volume["vm"], "web", "{volume}");
-    let vm: Value = cluster.pollux("n3", &["vm", "nic", "add", "web", "br0"]).json();
+    let vm: Value = cluster.run("n3", "vm nic add web br0").json();
     let second = vm["nics"][1]["mac"].as_str().expect("an address");
     wait_devices(&guest, "vda vdb eth0 eth1");
-    run(&guest, "printf kept | dd of=/dev/vdb conv=notrunc,fsync 2>&1");
+    guest.shell("printf kept | dd of=/dev/vdb conv=notrunc,fsync 2>&1");
     // The new NIC sends and receives.
-    run(&guest, &format!("ip link set eth1 up && arping -f -c 20 -I eth1 {}", CLIENT_ADDRESS));
-    let taken = cluster.pollux("n1", &["volume", "attach", "logs", "--vm", "web"]);
+    guest.shell(&format!("ip link set eth1 up && arping -f -c 20 -I eth1 {}", CLIENT_ADDRESS));
+    let taken = cluster.run("n1", "volume attach logs --vm web");
     taken.assert_refused(exit::CONFLICT, &["VM web already has volume logs"]);
 
     // Hotplugged devices survive a migration.
     cluster.migrate("n1", "n2");
     assert_eq!(list_devices(&guest), "vda vdb eth0 eth1");
-    assert_eq!(run(&guest, "head -c 4 /dev/vdb"), "kept");
-    run(&guest, &format!("arping -f -c 20 -I eth1 {}", CLIENT_ADDRESS));
+    assert_eq!(guest.shell("head -c 4 /dev/vdb"), "kept");
+    guest.shell(&format!("arping -f -c 20 -I eth1 {}", CLIENT_ADDRESS));
 
     let without: Value = cluster.pollux("n1", &["vm", "nic", "remove", "web", second]).json();
     assert_eq!(without["nics"], Value::from(vec![vm["nics"][0].clone()]));
-    let _ = cluster.pollux("n1", &["volume", "detach", "logs"]).code(exit::OK);
+    let _ = cluster.run("n1", "volume detach logs").code(exit::OK);
     wait_devices(&guest, "vda eth0");
-    let _ = cluster.pollux("n3", &["volume", "verify", "logs"]).code(exit::OK);
+    let _ = cluster.run("n3", "volume verify logs").code(exit::OK);
     assert_eq!(guest.boot_id(), boot, "it never stopped");
 
     // A detached volume can be attached again.
-    let _ = cluster.pollux("n3", &["volume", "attach", "logs", "--vm", "web"]).code(exit::OK);
+    let _ = cluster.run("n3", "volume attach logs --vm web").code(exit::OK);
     wait_devices(&guest, "vda vdb eth0");
-    assert_eq!(run(&guest, "head -c 4 /dev/vdb"), "kept");
+    assert_eq!(guest.shell("head -c 4 /dev/vdb"), "kept");
     cluster.migrate("n2", "n1");
-    assert_eq!(run(&guest, "head -c 4 /dev/vdb"), "kept");
+    assert_eq!(guest.shell("head -c 4 /dev/vdb"), "kept");
     ejected_disk_migrates_and_reattaches(&cluster, &guest);
     assert_eq!(guest.boot_id(), boot, "it never stopped");
 }
 
 fn failed_hotplug_changes_nothing(cluster: &TestCluster, guest: &TestGuestClient) {
     let nics = || {
-        let vm: Value = cluster.pollux("n2", &["vm", "show", "web"]).json();
+        let vm: Value = cluster.run("n2", "vm show web").json();
         vm["nics"].as_array().map(Vec::len)
     };
-    let refused = cluster.pollux("n2", &["vm", "nic", "add", "web", "br7"]);
+    let refused = cluster.run("n2", "vm nic add web br7");
     refused.assert_refused(exit::CONFLICT, &["was not added to VM web", "br7"]);
     assert_eq!((nics(), list_devices(guest).as_str()), (Some(1), "vda eth0"));
-    let refused = cluster.pollux("n2", &["vm", "nic", "remove", "web", "br7"]);
+    let refused = cluster.run("n2", "vm nic remove web br7");
     refused.assert_refused(exit::NOT_FOUND, &["no NIC br7", "on br0"]);
 }
 
 /// It has volume data as vda, and logs, which came later, as vdb.
 fn ejected_disk_migrates_and_reattaches(cluster: &TestCluster, guest: &TestGuestClient) {
-    run(guest, "printf data | dd of=/dev/vda conv=notrunc,fsync 2>&1");
-    run(
-        guest,
-        "for slot in /sys/bus/pci/slots/*; do grep -q 0000:01:00 $slot/address && echo 0 > $slot/power; done; true",
-    );
+    guest.shell("printf data | dd of=/dev/vda conv=notrunc,fsync 2>&1");
+    let eject = "grep -q 0000:01:00 $slot/address && echo 0 > $slot/power";
+    guest.shell(&format!("for slot in /sys/bus/pci/slots/*; do {eject}; done; true"));
     wait_devices(guest, "vdb eth0");
     cluster.migrate("n1", "n2");
     assert_eq!(list_devices(guest), "vdb eth0");
-    let _ = cluster.pollux("n1", &["volume", "detach", "data"]).code(exit::OK);
-    let _ = cluster.pollux("n1", &["volume", "attach", "data", "--vm", "web"]).code(exit::OK);
+    let _ = cluster.run("n1", "volume detach data").code(exit::OK);
+    let _ = cluster.run("n1", "volume attach data --vm web").code(exit::OK);
     wait_devices(guest, "vda vdb eth0");
-    assert_eq!(run(guest, "head -c 4 /dev/vda"), "data");
+    assert_eq!(guest.shell("head -c 4 /dev/vda"), "data");
     cluster.migrate("n2", "n1");
-    assert_eq!(run(guest, "head -c 4 /dev/vda"), "data");
+    assert_eq!(guest.shell("head -c 4 /dev/vda"), "data");
 }
 
 #[test]
@@ -116,26 +98,20 @@ fn a_vm_without_ports_gets_them_at_its_next_start() {
     let cluster = TestCluster::start(2);
     let guest = cluster.create_vm("web", "n1", ADDRESS, &["--no-hotplug"]);
     let boot = guest.boot_id();
-    let refused = cluster.pollux("n2", &["vm", "nic", "add", "web", "br0"]);
+    let refused = cluster.run("n2", "vm nic add web br0");
     refused.assert_refused(exit::CONFLICT, &["pollux vm set web --hotplug yes"]);
-    let vm: Value = cluster.pollux("n2", &["vm", "set", "web", "--hotplug", "yes"]).json();
+    let vm: Value = cluster.run("n2", "vm set web --hotplug yes").json();
     assert_eq!((&vm["hotplug"], &vm["next"]["hotplug"]), (&Value::from(false), &Value::from(true)), "{vm}");
-    let vm: Value = cluster.pollux("n2", &["vm", "restart", "web"]).json();
+    let vm: Value = cluster.run("n2", "vm restart web").json();
     assert_eq!(vm["hotplug"], true, "{vm}");
-    wait_for("the guest to boot again", COMMAND_TIMEOUT, || match guest.boot_id() {
-        now if now != boot => Ok(()),
-        same => Err(same),
-    });
-    let _ = cluster.pollux("n2", &["vm", "nic", "add", "web", "br0"]).code(exit::OK);
+    guest.wait_reboot(&boot, COMMAND_TIMEOUT);
+    let _ = cluster.run("n2", "vm nic add web br0").code(exit::OK);
     wait_devices(&guest, "eth0 eth1");
 
     // A reboot from inside finds it as well.
     let boot = guest.boot_id();
     let _ = guest.run("(sleep 1; reboot -f) > /dev/null 2>&1 &", COMMAND_TIMEOUT);
-    wait_for("the guest to boot again", COMMAND_TIMEOUT, || match guest.boot_id() {
-        now if now != boot => Ok(()),
-        same => Err(same),
-    });
+    guest.wait_reboot(&boot, COMMAND_TIMEOUT);
     wait_devices(&guest, "eth0 eth1");
 }
 
@@ -153,33 +129,32 @@ fn boot_in_lockstep(cluster: &TestCluster) -> (TestGuestClient, String) {
 fn hotplug_in_lockstep_keeps_guest_protected() {
     let cluster = TestCluster::start(3);
     let (guest, boot) = boot_in_lockstep(&cluster);
-    let unprotected =
-        || cluster.pollux("n3", &["vm", "show", "web"]).json::<Value>()["unprotected"]["total_ms"].clone();
+    let unprotected = || cluster.run("n3", "vm show web").json::<Value>()["unprotected"]["total_ms"].clone();
     let (before, monitor) = (unprotected(), cluster.monitor(&guest));
     monitor.wait_first_acks();
     cluster.create_volume("far", "16M", &["n1", "n3"]);
-    let refused = cluster.pollux("n3", &["volume", "attach", "far", "--vm", "web"]);
+    let refused = cluster.run("n3", "volume attach far --vm web");
     refused.assert_refused(exit::CONFLICT, &["pollux volume replica add far n2:POOL"]);
     failed_hotplug_changes_nothing(&cluster, &guest);
 
-    let _ = cluster.pollux("n3", &["volume", "attach", "logs", "--vm", "web"]).code(exit::OK);
-    let vm: Value = cluster.pollux("n3", &["vm", "nic", "add", "web", "br0"]).json();
+    let _ = cluster.run("n3", "volume attach logs --vm web").code(exit::OK);
+    let vm: Value = cluster.run("n3", "vm nic add web br0").json();
     // The trial load with the new NIC may still be running.
-    let _ = cluster.pollux("n3", &["vm", "failover", "web"]).code(exit::OK);
+    let _ = cluster.run("n3", "vm failover web").code(exit::OK);
     wait_devices(&guest, "vda vdb eth0 eth1");
-    run(&guest, "printf twin | dd of=/dev/vdb conv=notrunc,fsync 2>&1");
+    guest.shell("printf twin | dd of=/dev/vdb conv=notrunc,fsync 2>&1");
     let second = vm["nics"][1]["mac"].as_str().expect("an address");
     let _ = cluster.pollux("n3", &["vm", "nic", "remove", "web", second]).code(exit::OK);
-    let _ = cluster.pollux("n3", &["volume", "detach", "data"]).code(exit::OK);
-    let _ = cluster.pollux("n3", &["vm", "nic", "add", "web", "br0"]).code(exit::OK);
+    let _ = cluster.run("n3", "volume detach data").code(exit::OK);
+    let _ = cluster.run("n3", "vm nic add web br0").code(exit::OK);
     wait_devices(&guest, "vdb eth0 eth1");
-    let ping = || run(&guest, &format!("ip link set eth1 up && arping -f -c 20 -I eth1 {CLIENT_ADDRESS}"));
+    let ping = || guest.shell(&format!("ip link set eth1 up && arping -f -c 20 -I eth1 {CLIENT_ADDRESS}"));
     ping();
     assert_eq!(unprotected(), before);
 
     cluster.kill("n2");
     cluster.wait_running_on("n1");
-    assert_eq!((list_devices(&guest).as_str(), run(&guest, "head -c 4 /dev/vdb").as_str()), ("vdb eth0 eth1", "twin"));
+    assert_eq!((list_devices(&guest).as_str(), guest.shell("head -c 4 /dev/vdb").as_str()), ("vdb eth0 eth1", "twin"));
     ping();
     monitor.finish().assert_nothing_lost(&boot);
 }
@@ -190,10 +165,10 @@ fn guest_survives_owner_crash_during_disk_hotplug() {
     let (guest, boot) = boot_in_lockstep(&cluster);
     let (attach, detach) = (&["volume", "attach", "logs", "--vm", "web"][..], &["volume", "detach", "logs"][..]);
     // First the secondary has no standby; then its standby lacks a disk that the cluster state has.
-    for (args, place) in [(attach, Failpoint::StepDown), (detach, Failpoint::Refitted)] {
-        eprintln!("=== {args:?} at {place:?}");
+    for (args, point) in [(attach, Failpoint::StepDown), (detach, Failpoint::Refitted)] {
+        eprintln!("=== {args:?} at {point:?}");
         let (owner, second) = cluster.enable_lockstep("n3");
-        let hold = FailpointGuard::arm(&cluster, if place == Failpoint::StepDown { &second } else { &owner }, place);
+        let hold = FailpointGuard::arm(&cluster, if point == Failpoint::StepDown { &second } else { &owner }, point);
         let mut command = cluster.command("n3", args).spawn().expect("pollux starts");
         hold.wait_reached();
         cluster.kill(&owner);
@@ -220,12 +195,10 @@ fn a_device_that_the_standby_lacks_ends_the_pair_and_not_the_guest() {
     let cluster = TestCluster::start(3);
     let (guest, boot) = boot_in_lockstep(&cluster);
     let _skips = FailpointGuard::arm(&cluster, "n1", Failpoint::SkipRefit);
-    let _ = cluster.pollux("n3", &["vm", "nic", "add", "web", "br0"]).code(exit::OK);
+    let _ = cluster.run("n3", "vm nic add web br0").code(exit::OK);
     wait_for("the trial to fail", COMMAND_TIMEOUT, || {
-        match cluster.pollux("n3", &["events"]).json::<Value>().to_string() {
-            events if events.contains("could not load the guest") => Ok(()),
-            events => Err(events),
-        }
+        let events = cluster.run("n3", "events").json::<Value>().to_string();
+        if events.contains("could not load the guest") { Ok(()) } else { Err(events) }
     });
     cluster.enable_lockstep("n3");
     assert_eq!((list_devices(&guest).as_str(), guest.boot_id()), ("vda eth0 eth1", boot));

@@ -1,22 +1,13 @@
 //! Jumbo frames pass unfragmented before and after a migration, and the VM is kept off nodes whose bridges would drop
 //! them.
 
-use std::{
-    io,
-    net::{Ipv4Addr, UdpSocket},
-    time::Duration,
-};
+use std::{net::UdpSocket, time::Duration};
 
 use pollux_lab::CLIENT_ADDRESS;
 use pollux_system_tests::{
-    TestCluster,
-    cli_json::{Vm, Why},
-    cli_runner::exit,
-    guest_client::TestGuestClient,
-    wait::{SETTLE, wait_for},
+    ADDRESS, SETTLE, TestCluster, TestGuestClient, Vm, assert_succeeds, cli_json::Why, exit, wait_for,
 };
 
-const ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 78, 0, 10);
 /// Port on which the guest throws everything away.
 const DISCARD_PORT: u16 = 7002;
 /// Size of one write, in bytes: several frames of Ethernet's own size, and one of this VM's.
@@ -36,7 +27,7 @@ fn jumbo_frames_survive_migration_and_restrict_placement() {
     let kernel = cluster.image().kernel.to_string_lossy().into_owned();
     let args = ["vm", "create", "web", "--node", "n3", "--kernel", &kernel, "--nic", "br0", "--mtu", "9000"];
     cluster.pollux("n1", &args).assert_refused(exit::CONFLICT, &["web", "n3", "br0", "1500", "9000"]);
-    let vms: Vec<Vm> = cluster.pollux("n1", &["vm", "list"]).json();
+    let vms: Vec<Vm> = cluster.run("n1", "vm list").json();
     assert!(vms.is_empty(), "{vms:?}");
 
     let guest = cluster.create_vm("web", "n1", ADDRESS, &["--mtu", "9000"]);
@@ -44,11 +35,9 @@ fn jumbo_frames_survive_migration_and_restrict_placement() {
     check_jumbo_frames(&cluster, &guest);
 
     // The dry run, the migration and `vm why` all report the blocker.
-    cluster.pollux("n1", &["vm", "migrate", "web", "--to", "n3", "--dry-run"]).assert_refused(exit::CONFLICT, &["n3"]);
-    cluster
-        .pollux("n1", &["vm", "migrate", "web", "--to", "n3"])
-        .assert_refused(exit::CONFLICT, &["br0", "1500", "9000"]);
-    let why: Why = cluster.pollux("n2", &["vm", "why", "web"]).json();
+    cluster.run("n1", "vm migrate web --to n3 --dry-run").assert_refused(exit::CONFLICT, &["n3"]);
+    cluster.run("n1", "vm migrate web --to n3").assert_refused(exit::CONFLICT, &["br0", "1500", "9000"]);
+    let why: Why = cluster.run("n2", "vm why web").json();
     let blockers: Vec<_> =
         why.nodes.iter().map(|node| (node.fits, node.obstacles.first().map(|it| &*it.about))).collect();
     assert_eq!(blockers, [(true, None), (true, None), (false, Some("mtu"))], "{:?}", why.nodes);
@@ -65,32 +54,25 @@ fn jumbo_frames_survive_migration_and_restrict_placement() {
 }
 
 fn set_bridge_mtu(cluster: &TestCluster, node: &str, mtu: &str) {
-    let done = cluster.host(node).command(&["ip", "link", "set", "br0", "mtu", mtu]).status();
-    assert!(done.as_ref().is_ok_and(std::process::ExitStatus::success), "{node}: {done:?}");
+    assert_succeeds(&mut cluster.host(node).command(&["ip", "link", "set", "br0", "mtu", mtu]));
 }
 
 /// Checks with the guest's NIC counters that datagrams pass unfragmented in both directions.
 fn check_jumbo_frames(cluster: &TestCluster, guest: &TestGuestClient) {
     let (lan, bytes) = (cluster.host("lan"), WRITES * LARGE as u64);
-    let sink = lan
-        .in_netns(|| UdpSocket::bind((CLIENT_ADDRESS, 0)))
-        .expect("the client namespace exists")
-        .expect("a free port");
+    let sink = lan.in_netns(|| UdpSocket::bind((CLIENT_ADDRESS, 0))).expect("the client namespace exists");
+    let sink = sink.expect("a free port");
     sink.set_read_timeout(Some(RECEIVE_TIMEOUT)).expect("it takes a timeout");
 
     let before = nic_counters(guest);
-    let send = || -> io::Result<()> {
-        (0..WRITES).try_for_each(|_| sink.send_to(&[0x5a; LARGE], (ADDRESS, DISCARD_PORT)).map(drop))
-    };
-    send().expect("it is sent");
+    for _ in 0..WRITES {
+        sink.send_to(&[0x5a; LARGE], (ADDRESS, DISCARD_PORT)).expect("it is sent");
+    }
     wait_for("the guest to receive large frames", SETTLE, || {
         let [frames, received, ..] = difference(nic_counters(guest), before);
         // Fragmentation would need six times as many frames. The query itself adds a few.
-        if received >= bytes && frames < 3 * WRITES {
-            Ok(())
-        } else {
-            Err(format!("{received} bytes in {frames} frames"))
-        }
+        let is_unfragmented = received >= bytes && frames < 3 * WRITES;
+        if is_unfragmented { Ok(()) } else { Err(format!("{received} bytes in {frames} frames")) }
     });
 
     let before = nic_counters(guest);

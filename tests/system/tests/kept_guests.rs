@@ -1,17 +1,13 @@
 //! During a daemon restart its guests are paused, and then resume where they were.
 
-use std::{fs, net::Ipv4Addr, os::unix::fs::PermissionsExt as _, path::PathBuf};
+use std::{fs, net::Ipv4Addr, os::unix::fs::PermissionsExt as _};
 
 use nix::{
     sys::signal::{Signal, kill},
     unistd::Pid,
 };
 use pollux_system_tests::{
-    TestCluster,
-    cli_json::Vm,
-    guest_client::TestGuestClient,
-    migration_faults::{Failpoint, FailpointGuard},
-    wait::{SETTLE, wait_for},
+    ADDRESS, Failpoint, FailpointGuard, SETTLE, TestCluster, TestGuestClient, Vm, wait_for, wait_true, wait_until,
 };
 use tempfile::TempDir;
 
@@ -31,13 +27,8 @@ fn start_cluster() -> (TempDir, TestCluster) {
     (dir, cluster)
 }
 
-/// The directory of a node's kept guests.
-fn kept_guests_dir(cluster: &TestCluster, node: &str) -> PathBuf {
-    cluster.host(node).dir().expect("a node has a directory").join("guests")
-}
-
 fn count_kept(cluster: &TestCluster, node: &str) -> usize {
-    fs::read_dir(kept_guests_dir(cluster, node)).map_or(0, Iterator::count)
+    fs::read_dir(cluster.dir(node).join("guests")).map_or(0, Iterator::count)
 }
 
 #[test]
@@ -46,7 +37,7 @@ fn guests_resume_after_daemon_restart() {
     cluster.add_pools();
     cluster.create_volume("data", "64M", &["n1", "n2"]);
     cluster.create_volume("late", "16M", &["n1", "n2"]);
-    let web = cluster.create_vm("web", "n1", Ipv4Addr::new(10, 78, 0, 10), &["--volume", "data"]);
+    let web = cluster.create_vm("web", "n1", ADDRESS, &["--volume", "data"]);
     // A VM without autostart is kept too.
     let mail = cluster.create_vm("mail", "n1", Ipv4Addr::new(10, 78, 0, 11), &["--no-autostart"]);
     let boots = (web.boot_id(), mail.boot_id());
@@ -54,7 +45,7 @@ fn guests_resume_after_daemon_restart() {
     let monitor = cluster.monitor(&web);
     monitor.wait_first_acks();
     // This disk is hotplugged.
-    let _ = cluster.pollux("n2", &["volume", "attach", "late", "--vm", "web"]).code(0);
+    let _ = cluster.run("n2", "volume attach late --vm web").code(0);
     let late = || web.run("printf late | dd of=/dev/vdb conv=notrunc,fsync 2>&1 && head -c 4 /dev/vdb", SETTLE);
 
     // The first is most likely that of the leader.
@@ -76,16 +67,13 @@ fn guests_resume_after_daemon_restart() {
     monitor.finish().assert_nothing_lost(&boots.0);
     // Reboot and migration still work.
     let _ = mail.run("(sleep 1; reboot -f) > /dev/null 2>&1 &", SETTLE);
-    wait_for("mail to boot again", SETTLE, || match mail.boot_id() {
-        now if now != boots.1 => Ok(()),
-        same => Err(same),
-    });
+    mail.wait_reboot(&boots.1, SETTLE);
     cluster.migrate("n1", "n2");
     assert_eq!(web.boot_id(), boots.0);
     web.wait_disk_progress(SETTLE);
     web.start_disk_workload(BLOCKS, 0);
     web.check_disk();
-    let _: Vm = cluster.pollux("n2", &["vm", "stop", "web"]).json();
+    let _: Vm = cluster.run("n2", "vm stop web").json();
     cluster.assert_replicas_equal("n2", "data");
 }
 
@@ -107,7 +95,7 @@ fn by_default_guests_survive_restart_but_not_stop() {
 fn kept_guest_is_discarded_after_restart_elsewhere() {
     let (_dir, cluster) = start_cluster();
     let (guest, boot) = cluster.boot_vm("n1");
-    let _: Vm = cluster.pollux("n3", &["vm", "protect", "web", "restart"]).json();
+    let _: Vm = cluster.run("n3", "vm protect web restart").json();
     cluster.stop("n1");
     assert_eq!(count_kept(&cluster, "n1"), 1);
 
@@ -115,10 +103,7 @@ fn kept_guest_is_discarded_after_restart_elsewhere() {
     let after = guest.boot_id();
     assert_ne!(after, boot);
     cluster.start_node("n1");
-    wait_for("the kept guest to be discarded", SETTLE, || match count_kept(&cluster, "n1") {
-        0 => Ok(()),
-        left => Err(format!("{left} guests")),
-    });
+    wait_until("the kept guest to be discarded", || count_kept(&cluster, "n1"), |kept| *kept == 0);
     wait_for("n1 to have nothing of it", SETTLE, || cluster.check_vm_count("n1", 0));
     assert_eq!(cluster.vm("n1", "web").owner(), now);
     assert_eq!(guest.boot_id(), after);
@@ -130,7 +115,7 @@ fn send_sigterm(cluster: &TestCluster) {
 }
 
 fn wait_exit(cluster: &TestCluster) {
-    wait_for("the daemon to end", SETTLE, || if cluster.is_running("n1") { Err("it runs".to_owned()) } else { Ok(()) });
+    wait_true("the daemon to end", || !cluster.is_running("n1"));
 }
 
 /// Stops a daemon at a failpoint of the handover, with SIGKILL or another SIGTERM, and checks whether its guest
@@ -157,10 +142,7 @@ fn terminate_at(cluster: &TestCluster, guest: &TestGuestClient, point: Failpoint
     }
     cluster.start_node("n1");
     assert_eq!(guest.boot_id() == before, survives, "after the end of a daemon at {point:?}");
-    wait_for("nothing to be left", SETTLE, || match count_kept(cluster, "n1") {
-        0 => Ok(()),
-        left => Err(format!("{left} guests")),
-    });
+    wait_until("nothing to be left", || count_kept(cluster, "n1"), |kept| *kept == 0);
     cluster.check_vm_count("n1", 1).expect("one machine");
 }
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use pollux_system_tests::{TestCluster, wait::wait_for};
+use pollux_system_tests::{TestCluster, wait_for};
 use serde_json::Value;
 
 /// The interface that nodes have in the cluster's network.
@@ -27,7 +27,7 @@ fn daemon_waits_for_its_listen_address() {
     let done = cluster.host("n1").exec(&["ip", "address", "add", "10.79.0.1/24", "dev", INTERFACE]);
     assert_eq!(done.expect("`ip` can be run").code, Some(0));
     wait_for("it to be a cluster again", ADDRESS_TIMEOUT, || {
-        let nodes: Value = cluster.pollux("n1", &["node", "list"]).try_json()?;
+        let nodes: Value = cluster.run("n1", "node list").try_json()?;
         let healthy = nodes[0]["health"] == "alive" && nodes[0]["address"] == LISTEN;
         if healthy { Ok(()) } else { Err(nodes.to_string()) }
     });

@@ -3,13 +3,8 @@
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use pollux_system_tests::{
-    TestCluster,
-    cli_json::{Happened, Vm},
-    cli_runner::exit,
-    guest_client::TestGuestClient,
-    migration_faults::{Failpoint, FailpointGuard},
-    storage::POOL,
-    wait::{SETTLE, wait_for},
+    ADDRESS, Failpoint, FailpointGuard, POOL, SETTLE, TestCluster, TestGuestClient, Vm, cli_json::Happened, exit,
+    wait_for, wait_true, wait_until,
 };
 
 /// Blocks of its disk that a guest writes to, and how often in a second.
@@ -58,10 +53,7 @@ fn disk_works_after_failover_during_driver_setup() {
     const REBIND_LOOP: &str = "cd /sys/bus/virtio/drivers/virtio_blk; disk=$(echo virtio*); \
         (until [ -e /enough ]; do echo $disk > unbind; echo; echo $disk > bind; done; touch /done) > /dev/console 2>&1 &";
     let cluster = TestCluster::start(3);
-    cluster.add_pools();
-    cluster.create_volume("data", "16M", &["n1", "n2", "n3"]);
-    let guest = cluster.create_vm("web", "n1", std::net::Ipv4Addr::new(10, 78, 0, 10), &["--volume", "data"]);
-    let boot = guest.boot_id();
+    let (guest, boot) = cluster.boot_with_volume("16M", &["n1", "n2", "n3"]);
     let (owner, secondary) = cluster.enable_lockstep("n1");
     assert_eq!(guest.run(REBIND_LOOP, SETTLE).code, 0);
 
@@ -86,16 +78,13 @@ fn isolated_primary_is_fenced_and_secondary_takes_over() {
     let monitor = cluster.monitor(&guest);
     monitor.wait_first_acks();
     let lost = || cluster.vm("n1", "web").secondary.and_then(|it| it.cost).map_or(0, |cost| cost.epochs_per_10_s);
-    wait_for("many checkpoint pauses", SETTLE, || if lost() > 20 { Ok(()) } else { Err("not yet".to_owned()) });
+    wait_true("many checkpoint pauses", || lost() > 20);
     wait_for("its clock to lose nothing in lockstep", SETTLE, || check_clock_drift(&guest, lag));
 
     cluster.cut(&owner);
     cluster.wait_running_on(&secondary);
     cluster.heal();
-    wait_for("the former owner to have nothing of it", SETTLE, || {
-        let vm = cluster.vm(&secondary, "web");
-        if vm.node.as_ref() == Some(&secondary) { Ok(()) } else { Err(format!("{vm:?}")) }
-    });
+    cluster.wait_vm(&secondary, "the former owner to have nothing of it", |vm| vm.node.as_ref() == Some(&secondary));
 
     assert_eq!(guest.boot_id(), boot);
     // Only one node sends at a time, even after the link is restored.
@@ -105,10 +94,7 @@ fn isolated_primary_is_fenced_and_secondary_takes_over() {
 #[test]
 fn disk_matches_memory_after_failover() {
     let cluster = TestCluster::start(3);
-    cluster.add_pools();
-    cluster.create_volume("data", "64M", &["n1", "n2", "n3"]);
-    let guest = cluster.create_vm("web", "n1", std::net::Ipv4Addr::new(10, 78, 0, 10), &["--volume", "data"]);
-    let boot = guest.boot_id();
+    let (guest, boot) = cluster.boot_with_volume("64M", &["n1", "n2", "n3"]);
     guest.start_disk_workload(BLOCKS, RATE);
     let (mut owner, mut secondary) = cluster.enable_lockstep("n1");
     let monitor = cluster.monitor(&guest);
@@ -124,7 +110,7 @@ fn disk_matches_memory_after_failover() {
     // It gets another one beside that, and loses the older one right before its owner dies.
     let _ = cluster.pollux(&owner, &["volume", "replica", "add", "data", &from]).code(0);
     wait_for("both replicas there to be in sync", SETTLE, || {
-        let volume: serde_json::Value = cluster.pollux(&owner, &["volume", "show", "data"]).try_json()?;
+        let volume: serde_json::Value = cluster.run(&owner, "volume show data").try_json()?;
         let replicas = volume["replicas"].as_array().map_or(&[][..], Vec::as_slice);
         let is_in_sync =
             |place: &String| replicas.iter().any(|it| it["place"] == place.as_str() && it["in_sync"] == true);
@@ -149,7 +135,7 @@ fn disk_matches_memory_after_failover() {
     guest.start_disk_workload(BLOCKS, 0);
     guest.check_disk();
     monitor.finish().assert_nothing_lost(&boot);
-    let _: Vm = cluster.pollux(&owner, &["vm", "stop", "web"]).json();
+    let _: Vm = cluster.run(&owner, "vm stop web").json();
     cluster.assert_replicas_equal(&owner, "data");
 }
 
@@ -160,7 +146,7 @@ fn lockstep_guest_migrates_and_fails_over_on_request() {
     let (guest, boot) = cluster.boot_vm("n1");
     guest.request("FILL 8 random");
     guest.request("DIRTY 8 2");
-    let dry: serde_json::Value = cluster.pollux("n3", &["vm", "protect", "web", "lockstep", "--dry-run"]).json();
+    let dry: serde_json::Value = cluster.run("n3", "vm protect web lockstep --dry-run").json();
     assert!(dry["fits"] == true && dry["forecast"]["delay_us"].as_u64() > Some(0), "{dry}");
     let (owner, secondary) = cluster.enable_lockstep("n3");
     let monitor = cluster.monitor(&guest);
@@ -194,15 +180,12 @@ fn lockstep_guest_migrates_and_fails_over_on_request() {
 
 /// Checks that the guest agent corrects the clock after a pause. Returns the guest's baseline lag behind this host.
 fn check_clock_after_migration(cluster: &TestCluster, guest: &TestGuestClient) -> i64 {
-    wait_for("its address to be reported", SETTLE, || {
-        let vm = cluster.vm("n2", "web");
-        if vm.addresses == Some(vec!["10.78.0.10".to_owned()]) { Ok(()) } else { Err(format!("{vm:?}")) }
-    });
+    cluster.wait_vm("n2", "its address to be reported", |vm| vm.addresses == Some(vec!["10.78.0.10".to_owned()]));
     guest.request("FILL 64 random");
     let before = clock_lag_ms(guest);
 
     // The guest is paused for the entire migration.
-    let _ = cluster.pollux("n1", &["vm", "migrate", "web", "--to", "n2", "--warm"]).code(0);
+    let _ = cluster.run("n1", "vm migrate web --to n2 --warm").code(0);
     wait_for("its clock to catch up after the migration", SETTLE, || check_clock_drift(guest, before));
     before
 }
@@ -230,7 +213,7 @@ fn a_copy_that_cannot_be_loaded_protects_nothing() {
     let (owner, secondary) = cluster.enable_lockstep("n2");
 
     assert!(spoil.is_consumed());
-    let happened: Happened = cluster.pollux("n2", &["events"]).json();
+    let happened: Happened = cluster.run("n2", "events").json();
     let refused = happened.events.iter().find(|event| event.text.contains("could not load the guest"));
     assert!(refused.is_some(), "{happened:?}");
     skipped_page_is_detected_and_resent(&cluster, &guest, &owner);
@@ -239,23 +222,20 @@ fn a_copy_that_cannot_be_loaded_protects_nothing() {
 }
 
 fn skipped_page_is_detected_and_resent(cluster: &TestCluster, guest: &TestGuestClient, owner: &str) {
-    let _ = cluster.pollux("n3", &["vm", "verify", "web"]).code(exit::OK);
+    let _ = cluster.run("n3", "vm verify web").code(exit::OK);
 
     guest.request("FILL 16 random");
     // One that is written again after its epoch is sent with the next.
-    let forgotten =
-        |contents: &&str| {
-            let skip = FailpointGuard::arm(cluster, owner, Failpoint::SkipPage);
-            guest.request(&format!("FILL 16 {contents}"));
-            wait_for("a page to be skipped", SETTLE, || {
-                if skip.is_consumed() { Ok(()) } else { Err("not yet".to_owned()) }
-            });
-            Some(cluster.pollux("n3", &["vm", "verify", "web"])).filter(|found| found.code != exit::OK)
-        };
+    let forgotten = |contents: &&str| {
+        let skip = FailpointGuard::arm(cluster, owner, Failpoint::SkipPage);
+        guest.request(&format!("FILL 16 {contents}"));
+        wait_true("a page to be skipped", || skip.is_consumed());
+        Some(cluster.run("n3", "vm verify web")).filter(|found| found.code != exit::OK)
+    };
     let found = ["text", "random"].iter().cycle().take(10).find_map(forgotten);
     let found = found.expect("a skipped page is detected").code(exit::DIFFERS);
     assert!(found.err.contains("4.0 KiB of the copy of VM web differed"), "{found:?}");
-    let _ = cluster.pollux("n3", &["vm", "verify", "web"]).code(exit::OK);
+    let _ = cluster.run("n3", "vm verify web").code(exit::OK);
 }
 
 fn console_survives_failover_without_loss(cluster: &TestCluster, owner: &str, secondary: &str) {
@@ -271,7 +251,7 @@ fn console_survives_failover_without_loss(cluster: &TestCluster, owner: &str, se
     });
 
     assert_eq!(console.count("first-42"), 1, "nothing is shown twice");
-    let log = cluster.pollux(secondary, &["vm", "log", "web"]).out;
+    let log = cluster.run(secondary, "vm log web").out;
     for text in ["pollux-guest ready", "first-42"] {
         assert_eq!(log.matches(text).count(), 1, "{text} in {log}");
     }
@@ -283,12 +263,7 @@ fn a_rewind_of_several_volumes_is_finished_after_the_secondary_has_died_too() {
     let cluster = TestCluster::start(3);
     cluster.add_pools();
     ["data", "log"].iter().for_each(|name| cluster.create_volume(name, "16M", &NODES));
-    let guest = cluster.create_vm(
-        "web",
-        "n1",
-        std::net::Ipv4Addr::new(10, 78, 0, 10),
-        &["--volume", "data", "--volume", "log"],
-    );
+    let guest = cluster.create_vm("web", "n1", ADDRESS, &["--volume", "data", "--volume", "log"]);
     let _ = guest.boot_id();
     guest.start_disk_workload(BLOCKS, RATE);
     let _ = cluster.enable_lockstep("n1");
@@ -303,7 +278,7 @@ fn a_rewind_of_several_volumes_is_finished_after_the_secondary_has_died_too() {
     );
     epoch.wait_reached();
     let at_the_hold = content(1);
-    wait_for("a later write", SETTLE, || (content(1) != at_the_hold).then_some(()).ok_or_else(String::new));
+    wait_true("a later write", || content(1) != at_the_hold);
     cluster.kill("n1");
     rewind.wait_reached();
     cluster.kill("n2");
@@ -313,8 +288,8 @@ fn a_rewind_of_several_volumes_is_finished_after_the_secondary_has_died_too() {
 
     // The replica on n1 is the authority, and still in the set.
     NODES.iter().for_each(|node| cluster.launch(node));
-    wait_for("the journal to be replayed", SETTLE, || (!journal.exists()).then_some(()).ok_or_else(String::new));
-    wait_for("n1 to follow", SETTLE, || (content(0) == content(1)).then_some(()).ok_or_else(String::new));
+    wait_true("the journal to be replayed", || !journal.exists());
+    wait_true("n1 to follow", || content(0) == content(1));
     assert!(!not_rewound.contains(&content(0)));
 }
 
@@ -327,10 +302,8 @@ fn losing_secondary_and_quorum_shows_guest_as_stalled() {
     cluster.kill(&cluster.third_node(&owner, &secondary));
     cluster.kill(&secondary);
     let expect_output = |args: &[&str], parts: &[&str]| {
-        wait_for(&format!("{args:?} to say {parts:?}"), SETTLE, || {
-            let text = String::from_utf8_lossy(&cluster.command(&owner, args).output().unwrap().stdout).into_owned();
-            if parts.iter().all(|part| text.contains(part)) { Ok(()) } else { Err(text) }
-        });
+        let text = || String::from_utf8_lossy(&cluster.command(&owner, args).output().unwrap().stdout).into_owned();
+        wait_until(&format!("{args:?} to say {parts:?}"), text, |text| parts.iter().all(|part| text.contains(part)));
     };
     expect_output(&["vm", "show", "web", "--stale"], &["fenced", "its output is held"]);
     expect_output(&["cluster", "status"], &["VM web is stalled"]);

@@ -1,21 +1,21 @@
 //! The lockstep fault table: failpoints x faults. A few cases always run; `deploy/test --all` runs them all.
 
 use pollux_system_tests::{
+    Failpoint,
     lockstep_faults::{FAILPOINTS, LockstepFault, LockstepFaultTable, at_owner},
-    migration_faults::Failpoint,
 };
 
 fn run_cases(cases: impl IntoIterator<Item = (Failpoint, LockstepFault)>) {
     let table = LockstepFaultTable::start();
-    for (place, fault) in cases {
-        table.run_case(place, fault);
+    for (point, fault) in cases {
+        table.run_case(point, fault);
     }
 }
 
 /// A different fault at each failpoint.
 #[test]
 fn long_lockstep_survives_faults_at_owner_failpoints() {
-    run_cases(FAILPOINTS.into_iter().zip(LockstepFault::ALL).filter(|(place, _)| at_owner(*place)));
+    run_cases(FAILPOINTS.into_iter().zip(LockstepFault::ALL).filter(|(point, _)| at_owner(*point)));
 }
 
 /// The secondary wins the takeover but loses its copy before running it. The former primary resumes.
@@ -25,8 +25,8 @@ fn long_guest_survives_a_failed_takeover() {
 }
 
 /// The faults that a not yet protected guest survives, at one failpoint.
-fn early_cases(place: Failpoint) -> impl Iterator<Item = (Failpoint, LockstepFault)> {
-    LockstepFault::ALL.into_iter().filter(|fault| fault.spares_owner()).map(move |fault| (place, fault))
+fn early_cases(point: Failpoint) -> impl Iterator<Item = (Failpoint, LockstepFault)> {
+    LockstepFault::ALL.into_iter().filter(|fault| fault.spares_owner()).map(move |fault| (point, fault))
 }
 
 #[test]
@@ -42,8 +42,8 @@ fn table_before_lockstep_begins() {
 }
 
 /// The faults that a guest survives after a takeover, before it is protected again.
-fn late_cases(place: Failpoint) -> impl Iterator<Item = (Failpoint, LockstepFault)> {
-    LockstepFault::ALL.into_iter().filter(|fault| fault.spares_new_owner()).map(move |fault| (place, fault))
+fn late_cases(point: Failpoint) -> impl Iterator<Item = (Failpoint, LockstepFault)> {
+    LockstepFault::ALL.into_iter().filter(|fault| fault.spares_new_owner()).map(move |fault| (point, fault))
 }
 
 /// An owner frozen here writes to its TAP on resuming, and the kernel drops the frames. This test would count them as
@@ -69,12 +69,12 @@ fn table_takeover_announce() {
 
 /// Defines a test of every fault at one failpoint.
 macro_rules! row {
-    ($($name:ident: $place:ident),* $(,)?) => {
+    ($($name:ident: $point:ident),* $(,)?) => {
         $(
             #[test]
             #[ignore = "part of the whole table: deploy/test --all"]
             fn $name() {
-                run_cases(LockstepFault::ALL.map(|fault| (Failpoint::$place, fault)));
+                run_cases(LockstepFault::ALL.map(|fault| (Failpoint::$point, fault)));
             }
         )*
     };

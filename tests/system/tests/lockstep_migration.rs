@@ -1,14 +1,6 @@
 //! A lockstep VM stays protected while it migrates or its secondary is replaced (safety rule 25).
 
-use std::net::Ipv4Addr;
-
-use pollux_system_tests::{
-    TestCluster,
-    guest_client::TestGuestClient,
-    migration_faults::{Failpoint, FailpointGuard},
-    storage::POOL,
-    wait::{SETTLE, wait_for},
-};
+use pollux_system_tests::{Failpoint, FailpointGuard, POOL, SETTLE, TestCluster, TestGuestClient, wait_for};
 use serde_json::Value;
 
 /// Blocks of its disk that the guest writes to, and how often in a second.
@@ -17,20 +9,17 @@ const RATE: u32 = 300;
 
 /// A guest on n1 that writes to its memory and to a volume with replicas on n1 to n3, with its copy on n2. Returns its boot, too.
 fn boot_busy_guest(cluster: &TestCluster) -> (TestGuestClient, String) {
-    cluster.add_pools();
-    cluster.create_volume("data", "32M", &["n1", "n2", "n3"]);
-    let guest = cluster.create_vm("web", "n1", Ipv4Addr::new(10, 78, 0, 10), &["--volume", "data"]);
-    let boot = guest.boot_id();
+    let (guest, boot) = cluster.boot_with_volume("32M", &["n1", "n2", "n3"]);
     guest.request("FILL 8 random");
     guest.request("DIRTY 8 2");
     guest.start_disk_workload(BLOCKS, RATE);
-    let _ = cluster.pollux("n1", &["vm", "protect", "web", "lockstep", "--second-node", "n2"]).code(0);
+    let _ = cluster.run("n1", "vm protect web lockstep --second-node n2").code(0);
     (guest, boot)
 }
 
 /// The time for which `web` was without protection so far, in milliseconds.
 fn unprotected_ms(cluster: &TestCluster, via: &str) -> u64 {
-    let vm: Value = cluster.pollux(via, &["vm", "show", "web"]).json();
+    let vm: Value = cluster.run(via, "vm show web").json();
     vm["unprotected"]["total_ms"].as_u64().expect("its first copy took a while")
 }
 
@@ -62,9 +51,9 @@ fn guest_stays_protected_through_migrations_and_drains() {
         assert_eq!(moved["report"]["wire_bytes"] != 0, copies, "{moved}");
         assert_eq!(pair_nodes(&cluster, "n4"), (to.into(), secondary.into()));
     }
-    let _ = cluster.pollux("n4", &["vm", "failover", "web", "--test"]).code(0);
+    let _ = cluster.run("n4", "vm failover web --test").code(0);
     assert_eq!(pair_nodes(&cluster, "n4"), ("n2".into(), "n3".into()));
-    let _ = cluster.pollux("n4", &["vm", "verify", "web"]).code(0);
+    let _ = cluster.run("n4", "vm verify web").code(0);
 
     for node in ["n2", "n3"] {
         let _ = cluster.pollux("n4", &["node", "drain", node]).code(0);
@@ -89,7 +78,7 @@ fn drain_migrates_secondary_replicas_if_needed() {
     let (guest, boot) = boot_busy_guest(&cluster);
     let _ = cluster.pollux("n1", &["volume", "replica", "remove", "data", &format!("n3:{POOL}")]).code(0);
     cluster.create_volume("logs", "16M", &["n1", "n2"]);
-    let _ = cluster.pollux("n1", &["volume", "attach", "logs", "--vm", "web"]).code(0);
+    let _ = cluster.run("n1", "volume attach logs --vm web").code(0);
     cluster.enable_lockstep("n1");
     let (monitor, before) = (cluster.monitor(&guest), unprotected_ms(&cluster, "n1"));
     monitor.wait_first_acks();
@@ -106,7 +95,7 @@ fn drain_migrates_secondary_replicas_if_needed() {
         let _ = cluster.pollux("n3", &["node", "undrain", node]).code(0);
     }
     wait_for("the old replicas to go", SETTLE, || {
-        let volumes = cluster.pollux("n3", &["volume", "list"]).json::<Value>().to_string();
+        let volumes = cluster.run("n3", "volume list").json::<Value>().to_string();
         if volumes.contains(&format!("n1:{POOL}")) { Err(volumes) } else { Ok(()) }
     });
     assert_eq!(unprotected_ms(&cluster, "n3"), before);
@@ -122,8 +111,7 @@ fn drain_migrates_secondary_replicas_if_needed() {
 fn commands_report_their_effect_on_protection() {
     let cluster = TestCluster::start(3);
     let _guest = boot_busy_guest(&cluster);
-    let plan: Value =
-        cluster.pollux("n1", &["vm", "migrate", "web", "--to", "n3", "--max-blackout", "10ms", "--dry-run"]).json();
+    let plan: Value = cluster.run("n1", "vm migrate web --to n3 --max-blackout 10ms --dry-run").json();
     assert!(plan.to_string().contains("it stays protected"), "{plan}");
 
     let warns = |args: &[&str]| {
@@ -140,23 +128,23 @@ fn commands_report_their_effect_on_protection() {
         cluster.pollux("n1", &["pool", "remove", &format!("n2:{POOL}")]).try_json::<Value>().map(drop)
     });
     assert!(warns(&["node", "drain", "n3"]));
-    let why: Value = cluster.pollux("n1", &["vm", "why", "web"]).json();
+    let why: Value = cluster.run("n1", "vm why web").json();
     assert!(why["troubles"].to_string().contains("volume replica add"), "{why}");
-    let _ = cluster.pollux("n1", &["node", "undrain", "n3"]).code(0);
+    let _ = cluster.run("n1", "node undrain n3").code(0);
     cluster.enable_lockstep("n1");
     assert!(warns(&["volume", "replica", "remove", "data", &format!("n3:{POOL}")]));
 }
 
 /// The node that is killed during a migration.
 #[derive(Debug, Clone, Copy)]
-enum KilledLockstepNode {
+enum KilledNode {
     Owner,
     Target,
 }
 
 /// Each case migrates the guest, to its secondary if `swaps` and otherwise to the third node, and kills the old or new
 /// owner at a failpoint.
-fn run_cases(cases: &[(KilledLockstepNode, Failpoint, bool)]) {
+fn run_cases(cases: &[(KilledNode, Failpoint, bool)]) {
     let cluster = TestCluster::start(3);
     let (guest, boot) = boot_busy_guest(&cluster);
     let monitor = cluster.monitor(&guest);
@@ -166,8 +154,8 @@ fn run_cases(cases: &[(KilledLockstepNode, Failpoint, bool)]) {
         let (owner, secondary) = cluster.enable_lockstep("n1");
         let target = if *swaps { secondary.clone() } else { cluster.third_node(&owner, &secondary) };
         let (victim, survivor) = match who {
-            KilledLockstepNode::Owner => (&owner, &secondary),
-            KilledLockstepNode::Target => (&target, if *swaps { &owner } else { &secondary }),
+            KilledNode::Owner => (&owner, &secondary),
+            KilledNode::Target => (&target, if *swaps { &owner } else { &secondary }),
         };
         let hold = FailpointGuard::arm(&cluster, victim, *point);
         let begun = cluster.migrate_detached(survivor, &target);
@@ -187,18 +175,15 @@ fn run_cases(cases: &[(KilledLockstepNode, Failpoint, bool)]) {
 
 #[test]
 fn guest_survives_owner_crash_during_regroup_or_load() {
-    run_cases(&[
-        (KilledLockstepNode::Owner, Failpoint::Standing, true),
-        (KilledLockstepNode::Target, Failpoint::Load, true),
-    ]);
+    run_cases(&[(KilledNode::Owner, Failpoint::Standing, true), (KilledNode::Target, Failpoint::Load, true)]);
 }
 
 /// The guest has run there and written to its disk, and the secondary has only the epoch with which the pair began.
 #[test]
 fn guest_survives_new_owner_crash_before_first_epoch() {
     run_cases(&[
-        (KilledLockstepNode::Target, Failpoint::EpochHalted, true),
-        (KilledLockstepNode::Target, Failpoint::EpochHalted, false),
+        (KilledNode::Target, Failpoint::EpochHalted, true),
+        (KilledNode::Target, Failpoint::EpochHalted, false),
     ]);
 }
 
@@ -211,7 +196,7 @@ fn a_former_owner_acknowledges_epochs_before_it_has_a_standby() {
     monitor.wait_first_acks();
 
     let hold = FailpointGuard::arm(&cluster, "n1", Failpoint::StepDown);
-    let _ = cluster.pollux("n3", &["vm", "migrate", "web", "--to", "n2"]).code(0);
+    let _ = cluster.run("n3", "vm migrate web --to n2").code(0);
     hold.wait_reached();
     assert_intact(&guest, &boot);
     assert_eq!((pair_nodes(&cluster, "n3"), unprotected_ms(&cluster, "n3")), (("n2".into(), "n1".into()), before));
@@ -284,9 +269,9 @@ fn a_disk_grows_in_lockstep_and_has_its_new_size_wherever_the_guest_goes_on() {
 
     // Each time, the standby was created before the resize.
     grows_and_is_written(40);
-    let _ = cluster.pollux("n3", &["vm", "failover", "web"]).code(0);
+    let _ = cluster.run("n3", "vm failover web").code(0);
     assert_eq!(read(40), "at40");
-    let _ = cluster.pollux("n3", &["vm", "verify", "web"]).code(0);
+    let _ = cluster.run("n3", "vm verify web").code(0);
     grows_and_is_written(48);
     assert_eq!(unprotected_ms(&cluster, "n3"), before);
     cluster.kill("n2");

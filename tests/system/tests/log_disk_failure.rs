@@ -1,13 +1,7 @@
 //! A node that cannot write its Raft log keeps its guests. The problem is reported, and they are not started elsewhere
 //! (safety rule 23).
 
-use pollux_system_tests::{
-    TestCluster,
-    cli_json::Vm,
-    cli_runner::exit,
-    guest_client::TestGuestClient,
-    wait::{SETTLE, wait_for},
-};
+use pollux_system_tests::{SETTLE, TestCluster, TestGuestClient, Vm, exit, wait_for, wait_until};
 
 /// Maximum number of VMs created to fill the log.
 const CREATED_MAX: usize = 1_000;
@@ -69,16 +63,13 @@ fn create(cluster: &TestCluster, number: usize) {
 }
 
 fn assert_keeps_guest(cluster: &TestCluster, guest: &TestGuestClient, boot: &str) {
-    let leader = wait_for("another to lead", SETTLE, || {
-        let leader = cluster.leader("n2");
-        if leader == "n1" { Err(leader) } else { Ok(leader) }
-    });
+    let leader = wait_until("another to lead", || cluster.leader("n2"), |leader| leader != "n1");
     let status = cluster.status("n2");
     assert!(status.problems.iter().any(|it| it.what.contains("n1") && it.what.contains("its log")), "{status:?}");
     assert!(!status.healthy, "{status:?}");
 
     for asked in ["n2", leader.as_str()] {
-        let released = cluster.pollux(asked, &["vm", "release", "web", "--operator", "anna", "--yes"]);
+        let released = cluster.run(asked, "vm release web --operator anna --yes");
         released.assert_refused(exit::CONFLICT, &["n1", "log"]);
     }
     assert_eq!(guest.boot_id(), boot, "the same guest keeps running");

@@ -1,12 +1,7 @@
 //! A host that was removed as lost comes back. It no longer owns its VMs or belongs to the cluster (safety rules 17 and
 //! 19).
 
-use pollux_system_tests::{
-    TestCluster,
-    cli_json::Vm,
-    cli_runner::exit,
-    wait::{SETTLE, wait_for},
-};
+use pollux_system_tests::{SETTLE, TestCluster, Vm, exit, wait_for, wait_until};
 
 #[test]
 #[ignore = "slow: deploy/test --all"]
@@ -17,19 +12,14 @@ fn removed_lost_host_is_rejected_when_it_returns() {
     // A live node cannot be declared lost.
     let lost = ["node", "remove", "n3", "--lost", "--operator", "carol", "--yes"];
     cluster.pollux("n1", &lost).assert_refused(exit::CONFLICT, &["n3", "not lost"]);
-    cluster.pollux("n1", &["node", "remove", "n3", "--yes"]).assert_refused(exit::CONFLICT, &["n3", "web"]);
-    cluster
-        .pollux("n1", &["vm", "release", "web", "--operator", "carol", "--yes"])
-        .assert_refused(exit::CONFLICT, &["n3", "alive"]);
+    cluster.run("n1", "node remove n3 --yes").assert_refused(exit::CONFLICT, &["n3", "web"]);
+    cluster.run("n1", "vm release web --operator carol --yes").assert_refused(exit::CONFLICT, &["n3", "alive"]);
     assert_eq!(guest.boot_id(), boot);
 
-    let directory = cluster.host("n3").dir().expect("a node has a state directory").to_owned();
+    let directory = cluster.dir("n3");
     cluster.kill("n3");
-    wait_for("n3 to be marked down", SETTLE, || {
-        let health = cluster.node("n1", "n3").health;
-        if health == "down" { Ok(()) } else { Err(health) }
-    });
-    cluster.pollux("n1", &["node", "remove", "n3", "--yes"]).assert_refused(exit::CONFLICT, &["n3", "web"]);
+    wait_until("n3 to be marked down", || cluster.node("n1", "n3").health, |health| health == "down");
+    cluster.run("n1", "node remove n3 --yes").assert_refused(exit::CONFLICT, &["n3", "web"]);
     // A host without heartbeats may only be frozen, so removal waits until it can no longer send.
     let removed = wait_for("n3 to be removed", SETTLE, || {
         let output = cluster.pollux("n2", &lost);
@@ -44,7 +34,7 @@ fn removed_lost_host_is_rejected_when_it_returns() {
     let vm = cluster.vm("n1", "web");
     assert_eq!((vm.phase.as_str(), vm.desired.as_str()), ("stopped", "stopped"));
     assert!(vm.stop_cause.is_some_and(|cause| cause.contains("carol")), "the log keeps the name");
-    let _: Vm = cluster.pollux("n1", &["vm", "start", "web", "--node", "n1", "--wait"]).json();
+    let _: Vm = cluster.run("n1", "vm start web --node n1 --wait").json();
     let elsewhere = guest.boot_id();
     assert_ne!(elsewhere, boot);
 
@@ -56,5 +46,5 @@ fn removed_lost_host_is_rejected_when_it_returns() {
         assert!(returned.err.contains(text), "it does not say {text:?}: {returned:?}");
     }
     assert_eq!(guest.boot_id(), elsewhere);
-    cluster.pollux("n1", &["node", "show", "n3"]).assert_refused(exit::NOT_FOUND, &["n3"]);
+    cluster.run("n1", "node show n3").assert_refused(exit::NOT_FOUND, &["n3"]);
 }

@@ -33,8 +33,8 @@ const TARGET: [(Failpoint, MigrationFault, MigrationRaftLeaderRole); 8] = [
 
 fn run_cases(cases: impl IntoIterator<Item = (Failpoint, MigrationFault, MigrationRaftLeaderRole)>) {
     let mut table = MigrationFaultTable::start();
-    for (place, fault, leads) in cases {
-        table.run_case(place, fault, leads);
+    for (point, fault, leads) in cases {
+        table.run_case(point, fault, leads);
     }
 }
 
@@ -58,8 +58,8 @@ fn long_migration_survives_target_faults() {
 #[test]
 fn sample_covers_every_failpoint_and_quick_fault() {
     let sample = || SOURCE.iter().chain(&TARGET);
-    for place in FAILPOINTS {
-        assert!(sample().any(|case| case.0 == place), "{place:?}");
+    for point in FAILPOINTS {
+        assert!(sample().any(|case| case.0 == point), "{point:?}");
     }
     for fault in MigrationFault::QUICK {
         assert!(sample().any(|case| case.1 == fault), "{fault:?}");
@@ -73,7 +73,7 @@ macro_rules! row {
             #[test]
             #[ignore = "part of the whole table: deploy/test --all"]
             fn $name() {
-                run_cases(FAILPOINTS.map(|place| (place, MigrationFault::$fault, Third)));
+                run_cases(FAILPOINTS.map(|point| (point, MigrationFault::$fault, Third)));
             }
         )*
     };

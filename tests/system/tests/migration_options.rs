@@ -1,12 +1,7 @@
 //! Migration controls: dry run, cancellation, downtime limit and throttling.
 
 use pollux_system_tests::{
-    TestCluster,
-    cli_json::{OperationResultJson, Preflight},
-    cli_runner::exit,
-    guest_client::TestGuestClient,
-    host_resources,
-    wait::SETTLE,
+    OperationResultJson, SETTLE, TestCluster, TestGuestClient, cli_json::Preflight, exit, host_resources,
 };
 
 /// Keeps the vCPU busy and dirties memory faster than the link can copy it.
@@ -28,13 +23,12 @@ fn migration_honours_options_and_cancellation() {
 }
 
 fn dry_run_lists_blockers_and_starts_nothing(cluster: &TestCluster, guest: &TestGuestClient) {
-    let output = cluster.pollux("n3", &["vm", "migrate", "web", "--dry-run"]).code(exit::OK);
+    let output = cluster.run("n3", "vm migrate web --dry-run").code(exit::OK);
     let all: Preflight = output.value();
     let fits: Vec<(&str, bool)> = all.targets.iter().map(|target| (target.node.as_str(), target.fits)).collect();
     assert_eq!(fits, [("n2", true), ("n3", true)]);
 
-    let one: Preflight =
-        cluster.pollux("n3", &["vm", "migrate", "web", "--to", "n2", "--dry-run"]).code(exit::OK).value();
+    let one: Preflight = cluster.run("n3", "vm migrate web --to n2 --dry-run").code(exit::OK).value();
     let forecast = one.targets[0].forecast.as_ref().expect("a node asked for by name has a forecast");
     assert!(forecast.converges && forecast.rounds >= 2 && forecast.memory_bytes > 32 << 20, "{forecast:?}");
     assert!(forecast.blackout_ms > 0 && forecast.copy_bytes_per_s > 1 << 20, "{forecast:?}");
@@ -47,12 +41,12 @@ fn dry_run_lists_blockers_and_starts_nothing(cluster: &TestCluster, guest: &Test
 
     // Two reasons at once: its kernel is not there, and it is not up.
     cluster.kill("n2");
-    cluster.pollux("n1", &["vm", "migrate", "web", "--to", "n2", "--dry-run"]).assert_refused(exit::CONFLICT, &["n2"]);
+    cluster.run("n1", "vm migrate web --to n2 --dry-run").assert_refused(exit::CONFLICT, &["n2"]);
     cluster.start_node("n2");
     cluster.wait_healthy();
 
     assert!(cluster.operations("n1").is_empty(), "nothing was started");
-    cluster.pollux("n1", &["vm", "migrate", "web", "--to", "n1", "--dry-run"]).assert_refused(exit::CONFLICT, &["n1"]);
+    cluster.run("n1", "vm migrate web --to n1 --dry-run").assert_refused(exit::CONFLICT, &["n1"]);
 }
 
 fn cancel_during_copy_leaves_vm_on_source(cluster: &TestCluster, guest: &TestGuestClient, boot: &str) {
@@ -84,7 +78,7 @@ fn non_converging_migration_fails_with_reason(cluster: &TestCluster, guest: &Tes
     guest.request(FAST);
     let monitor = cluster.monitor(guest);
 
-    let output = cluster.pollux("n1", &["vm", "migrate", "web", "--to", "n2", "--max-blackout", "35ms"]);
+    let output = cluster.run("n1", "vm migrate web --to n2 --max-blackout 35ms");
     let output = output.code(exit::FAILED);
     let ended: OperationResultJson = output.value();
     assert_eq!(ended.result.as_deref(), Some("failed"));

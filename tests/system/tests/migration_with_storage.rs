@@ -1,15 +1,10 @@
 //! Live, warm and cold migration of a VM with its volumes. If it is cancelled, the volumes stay.
 
-use std::net::Ipv4Addr;
-
 use pollux_system_tests::{
-    TestCluster,
-    cli_json::{OperationResult, OperationResultJson, Preflight, Vm},
-    cli_runner::exit,
-    wait::{SETTLE, wait_for},
+    ADDRESS, OperationResult, OperationResultJson, SETTLE, TestCluster, Vm, cli_json::Preflight, exit, wait_for,
+    wait_until,
 };
 
-const ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 78, 0, 10);
 const BLOCKS: u32 = 2048;
 /// A small workload, for a deliberately slow copy.
 const FEW_BLOCKS: u32 = 1024;
@@ -28,13 +23,13 @@ fn long_vm_migrates_with_volumes_live_warm_and_cold() {
     guest.wait_disk_progress(SETTLE);
 
     // Missing replicas are reported, and not copied if the user opts out.
-    let preflight: Preflight = cluster.pollux("n2", &["vm", "migrate", "web", "--to", "n3", "--dry-run"]).json();
+    let preflight: Preflight = cluster.run("n2", "vm migrate web --to n3 --dry-run").json();
     let disks: Vec<_> = preflight.targets[0].disks.iter().map(|it| (it.volume.as_str(), it.from.as_deref())).collect();
     assert_eq!(disks, [("data", Some("n1:fast")), ("logs", Some("n1:fast"))]);
     assert!(preflight.targets[0].disks[0].copy_bytes.is_some_and(|bytes| bytes >= 4096), "{preflight:?}");
-    let refused = cluster.pollux("n2", &["vm", "migrate", "web", "--to", "n3", "--compute-only"]);
+    let refused = cluster.run("n2", "vm migrate web --to n3 --compute-only");
     refused.assert_refused(exit::CONFLICT, &["volume data has no replica on n3", "--from-afar"]);
-    let refused = cluster.pollux("n2", &["vm", "migrate", "web", "--to", "n2", "--with-storage"]);
+    let refused = cluster.run("n2", "vm migrate web --to n2 --with-storage");
     refused.assert_refused(exit::CONFLICT, &["volume logs is already on n2", "n1:fast would stay"]);
 
     // Live: both volumes reach the target before the VM; the old replicas are removed afterwards.
@@ -46,7 +41,7 @@ fn long_vm_migrates_with_volumes_live_warm_and_cold() {
     cluster.wait_pool_empty("n1");
 
     // Warm: the same with a paused guest.
-    let began = cluster.pollux("n2", &["vm", "migrate", "web", "--to", "n2", "--warm"]).code(exit::OK);
+    let began = cluster.run("n2", "vm migrate web --to n2 --warm").code(exit::OK);
     let ended: OperationResultJson = began.value();
     assert_eq!(ended.report.map(|report| report.rounds), Some(2), "one round while paused, and the final one");
     cluster.wait_in_sync("n1", "data", &["n2"]);
@@ -56,9 +51,8 @@ fn long_vm_migrates_with_volumes_live_warm_and_cold() {
     guest.check_disk();
 
     // Cold: the VM stays stopped, and later starts on its new home.
-    let _: Vm = cluster.pollux("n1", &["vm", "stop", "web"]).json();
-    let ended: OperationResultJson =
-        cluster.pollux("n3", &["vm", "migrate", "web", "--to", "n1"]).code(exit::OK).value();
+    let _: Vm = cluster.run("n1", "vm stop web").json();
+    let ended: OperationResultJson = cluster.run("n3", "vm migrate web --to n1").code(exit::OK).value();
     assert!(ended.result.as_deref() == Some("succeeded") && ended.report.is_none(), "{ended:?}");
     let vm = cluster.vm("n3", "web");
     assert_eq!((vm.phase.as_str(), vm.desired.as_str(), vm.home.as_str()), ("stopped", "stopped", "n1"));
@@ -66,7 +60,7 @@ fn long_vm_migrates_with_volumes_live_warm_and_cold() {
     cluster.wait_in_sync("n1", "logs", &["n1", "n3"]);
     cluster.wait_pool_empty("n2");
     cluster.assert_replicas_equal("n1", "logs");
-    let _: Vm = cluster.pollux("n2", &["vm", "start", "web"]).json();
+    let _: Vm = cluster.run("n2", "vm start web").json();
     assert_ne!(guest.boot_id(), boot, "it booted again");
     assert_ne!(guest.adopt_disk(BLOCKS), 0, "what it wrote is there");
 }
@@ -75,21 +69,13 @@ fn long_vm_migrates_with_volumes_live_warm_and_cold() {
 #[ignore = "slow: deploy/test --all"]
 fn long_cancelled_migration_leaves_volume_on_source() {
     let cluster = TestCluster::start(3);
-    cluster.add_pools();
-    cluster.create_volume("data", "32M", &["n1"]);
-    let guest = cluster.create_vm("web", "n1", ADDRESS, &["--volume", "data"]);
-    let boot = guest.boot_id();
+    let (guest, boot) = cluster.boot_with_volume("32M", &["n1"]);
     guest.start_disk_workload(FEW_BLOCKS, 10 * RATE);
     // Holes are copied in no time.
-    wait_for("the guest to have written enough to be copied", SETTLE, || {
-        let work = guest.disk_stats();
-        if work.writes > u64::from(FEW_BLOCKS) { Ok(()) } else { Err(format!("{work:?}")) }
-    });
+    let work = || guest.disk_stats();
+    wait_until("the guest to have written enough to be copied", work, |work| work.writes > u64::from(FEW_BLOCKS));
     let stays = |why: &str| {
-        wait_for(why, SETTLE, || {
-            let volume = cluster.volume("n1", "data");
-            if volume.replicas.len() == 1 { Ok(()) } else { Err(format!("{volume:?}")) }
-        });
+        wait_until(why, || cluster.volume("n1", "data"), |volume| volume.replicas.len() == 1);
         cluster.wait_in_sync("n1", "data", &["n1"]);
         for node in ["n2", "n3"] {
             cluster.wait_pool_empty(node);
@@ -126,7 +112,7 @@ fn long_cancelled_migration_leaves_volume_on_source() {
     let operation = mirroring("n3");
     cluster.kill("n3");
     cluster.start_node("n3");
-    let _: serde_json::Value = cluster.pollux("n1", &["volume", "show", "data"]).json();
+    let _: serde_json::Value = cluster.run("n1", "volume show data").json();
     let ended = wait_for("the migration to finish", SETTLE * 3, || cluster.poll_operation("n1", &operation));
     assert_eq!(ended.result, Some(OperationResult::Succeeded), "{ended:?}");
     cluster.wait_in_sync("n1", "data", &["n3"]);

@@ -1,11 +1,7 @@
 //! A mirrored volume keeps the guest's writes on every replica through crashes, partitions, freezes, migrations and a
 //! total outage.
 
-use pollux_system_tests::{
-    TestCluster,
-    cli_json::Vm,
-    wait::{SETTLE, wait_for},
-};
+use pollux_system_tests::{SETTLE, TestCluster, Vm};
 
 const BLOCKS: u32 = 2048;
 const RATE: u32 = 100;
@@ -13,10 +9,7 @@ const RATE: u32 = 100;
 #[test]
 fn long_mirrored_disk_survives_replica_faults_and_migration() {
     let cluster = TestCluster::start(3);
-    cluster.add_pools();
-    cluster.create_volume("data", "64M", &["n1", "n2"]);
-    let guest = cluster.create_vm("web", "n1", std::net::Ipv4Addr::new(10, 78, 0, 10), &["--volume", "data"]);
-    let boot = guest.boot_id();
+    let (guest, boot) = cluster.boot_with_volume("64M", &["n1", "n2"]);
     guest.start_disk_workload(BLOCKS, RATE);
 
     // A replica's node is killed: the guest continues, and the replica resyncs on its return.
@@ -53,7 +46,7 @@ fn long_mirrored_disk_survives_replica_faults_and_migration() {
     assert_eq!(guest.boot_id(), boot, "it is the same guest");
     guest.start_disk_workload(BLOCKS, 0);
     guest.check_disk();
-    let _: Vm = cluster.pollux("n1", &["vm", "stop", "web"]).json();
+    let _: Vm = cluster.run("n1", "vm stop web").json();
     cluster.assert_replicas_equal("n1", "data");
 }
 
@@ -61,24 +54,14 @@ fn long_mirrored_disk_survives_replica_faults_and_migration() {
 #[ignore = "slow: deploy/test --all"]
 fn long_flushed_writes_survive_total_outage() {
     let cluster = TestCluster::start(3);
-    cluster.add_pools();
-    cluster.create_volume("data", "64M", &["n1", "n2"]);
-    let guest = cluster.create_vm("web", "n1", std::net::Ipv4Addr::new(10, 78, 0, 10), &["--volume", "data"]);
-    let boot = guest.boot_id();
+    let (guest, boot) = cluster.boot_with_volume("64M", &["n1", "n2"]);
     guest.start_disk_workload(BLOCKS, RATE);
     guest.wait_disk_progress(SETTLE);
     let flushed = guest.flush_disk();
     guest.wait_disk_progress(SETTLE);
 
-    for node in cluster.nodes() {
-        cluster.kill(node);
-    }
-    for node in cluster.nodes() {
-        wait_for("all to be gone", SETTLE, || cluster.check_vm_count(node, 0));
-    }
-    for node in cluster.nodes() {
-        cluster.start_node(node);
-    }
+    cluster.kill_all();
+    cluster.start_all();
     assert_ne!(guest.boot_id(), boot, "its memory is gone");
     let found = guest.adopt_disk(BLOCKS);
     assert!(found >= flushed, "block sequence numbers reached {flushed} at the flush, but only {found} now");
@@ -87,6 +70,6 @@ fn long_flushed_writes_survive_total_outage() {
     guest.wait_disk_progress(SETTLE);
     guest.start_disk_workload(BLOCKS, 0);
     guest.request("DISKCHECK");
-    let _: Vm = cluster.pollux("n1", &["vm", "stop", "web"]).json();
+    let _: Vm = cluster.run("n1", "vm stop web").json();
     cluster.assert_replicas_equal("n1", "data");
 }

@@ -1,11 +1,6 @@
 //! When a host's network is reconfigured, NICs reconnect automatically. The problem is reported until they do.
 
-use pollux_system_tests::{
-    TestCluster,
-    cli_json::{Problem, Vm},
-    host_resources,
-    wait::{SETTLE, wait_for},
-};
+use pollux_system_tests::{Problem, SETTLE, TestCluster, Vm, assert_succeeds, host_resources, wait_for};
 
 #[test]
 #[ignore = "slow: deploy/test --all"]
@@ -34,6 +29,5 @@ fn nic_reconnects_after_losing_tap_or_bridge() {
 }
 
 fn ip(cluster: &TestCluster, args: &[&str]) {
-    let done = cluster.host("n1").command(&[&["ip"], args].concat()).status();
-    assert!(done.as_ref().is_ok_and(std::process::ExitStatus::success), "ip {args:?}: {done:?}");
+    assert_succeeds(&mut cluster.host("n1").command(&[&["ip"], args].concat()));
 }

@@ -1,17 +1,7 @@
 //! A host dies or is reinstalled with its disks intact. Another node adopts its pool and all replicas in it.
 
-use std::{net::Ipv4Addr, time::Duration};
-
-use pollux_system_tests::{
-    TestCluster,
-    cli_runner::exit,
-    wait::{SETTLE, wait_for},
-};
+use pollux_system_tests::{ADDRESS, SETTLE, TestCluster, exit, wait_for};
 use serde_json::Value;
-
-const ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 78, 0, 10);
-/// Longest time for a command in the guest.
-const COMMAND_TIMEOUT: Duration = Duration::from_secs(20);
 
 #[test]
 #[ignore = "slow: deploy/test --all"]
@@ -27,11 +17,10 @@ fn another_host_adopts_a_pool() {
     cluster.pollux("n3", &other_name).assert_refused(exit::CONFLICT, &["disks of n2"]);
 
     cluster.kill("n2");
-    let ran = guest.run("printf later | dd of=/dev/vda bs=512 conv=notrunc,fsync 2>&1", COMMAND_TIMEOUT);
-    assert_eq!(ran.code, 0, "{}", ran.output);
+    guest.shell("printf later | dd of=/dev/vda bs=512 conv=notrunc,fsync 2>&1");
     wait_for("n3 to have the pool", SETTLE, || cluster.pollux("n3", &take).try_json::<Value>().map(drop));
     wait_for("the replica in it to catch up", SETTLE, || {
-        let volume: Value = cluster.pollux("n1", &["volume", "show", "data"]).try_json()?;
+        let volume: Value = cluster.run("n1", "volume show data").try_json()?;
         let there = |replica: &Value| replica["place"] == "n3:disks" && replica["in_sync"] == true;
         let replicas = volume["replicas"].as_array();
         if replicas.is_some_and(|all| all.iter().any(there)) { Ok(()) } else { Err(volume.to_string()) }
@@ -40,10 +29,10 @@ fn another_host_adopts_a_pool() {
     // The host that had it comes back without it, and leaves it alone.
     cluster.start_node("n2");
     wait_for("n2 to be back", SETTLE, || {
-        let pools: Value = cluster.pollux("n2", &["pool", "list"]).try_json()?;
+        let pools: Value = cluster.run("n2", "pool list").try_json()?;
         let places = pools.as_array().into_iter().flatten().map(|pool| pool["place"].as_str().unwrap_or_default());
         if places.eq(["n1:disks", "n3:disks"]) { Ok(()) } else { Err(pools.to_string()) }
     });
-    let equal: Value = cluster.pollux("n1", &["volume", "verify", "data"]).json();
+    let equal: Value = cluster.run("n1", "volume verify data").json();
     assert_eq!(equal["result"], "equal", "{equal}");
 }

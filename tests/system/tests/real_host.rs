@@ -4,11 +4,9 @@
 use std::time::Duration;
 
 use pollux_system_tests::{
-    TestCluster,
+    TestCluster, TestGuestClient, assert_succeeds,
     cli_json::{ClusterStatusJson, Node},
-    guest_client::TestGuestClient,
-    guest_image,
-    wait::wait_for,
+    guest_image, wait_for,
 };
 use serde_json::Value;
 
@@ -40,7 +38,7 @@ fn debian_host_recovers_from_kill_and_reset() {
     assert_eq!(host.wait_for_boot(), boot, "only the daemon was killed");
 
     // The kernel resets the host without syncing.
-    let _: Value = cluster.pollux("n1", &["chaos", "abort", "--operator", "test"]).json();
+    let _: Value = cluster.run("n1", "chaos abort --operator test").json();
     let _: Value = allow("reset").json();
     let _: Value = inject(&["reset"]).json();
     wait_rejoined(&cluster, &before);
@@ -52,12 +50,11 @@ fn debian_host_recovers_from_kill_and_reset() {
 /// Boots the guest on n1, installs the package in it, and has it join as the manual says. Returns the guest and its boot.
 fn boot_and_join(cluster: &TestCluster) -> (TestGuestClient, String) {
     cluster.add_pools();
-    let dir = cluster.host("n1").dir().expect("a node has a directory").to_owned();
+    let dir = cluster.dir("n1");
     // With /8 it reaches both the node and the guest network.
     guest_image::debian_disk(&dir.join("debian.img"), &format!("pollux.ip={ADDRESS}/8"));
     for node in cluster.nodes() {
-        let routed = cluster.host(node).command(&["ip", "route", "add", ADDRESS, "dev", "br0"]).status();
-        assert!(routed.as_ref().is_ok_and(std::process::ExitStatus::success), "{routed:?}");
+        assert_succeeds(&mut cluster.host(node).command(&["ip", "route", "add", ADDRESS, "dev", "br0"]));
     }
     guest_image::package_disk(&dir.join("package.img"), cluster.program());
     cluster.import("root", &dir.join("debian.img"), &["n1"]);
@@ -76,10 +73,10 @@ fn boot_and_join(cluster: &TestCluster) -> (TestGuestClient, String) {
 
 /// Waits until the node has a later daemon than `before`, and no fault any more.
 #[track_caller]
-fn wait_rejoined(world: &TestCluster, before: &Node) -> Node {
+fn wait_rejoined(cluster: &TestCluster, before: &Node) -> Node {
     wait_for("the host to rejoin", REJOIN_TIMEOUT, || {
-        let status: ClusterStatusJson = world.pollux("n1", &["cluster", "status"]).try_json()?;
-        let chaos: Value = world.pollux("n1", &["chaos", "list"]).try_json()?;
+        let status: ClusterStatusJson = cluster.run("n1", "cluster status").try_json()?;
+        let chaos: Value = cluster.run("n1", "chaos list").try_json()?;
         let is_new =
             |node: &&Node| node.name == NAME && node.health == "alive" && node.incarnation > before.incarnation;
         let node = status.nodes.iter().find(is_new).filter(|_| chaos["fault"].is_null());

@@ -1,13 +1,6 @@
 //! A migrated guest can reboot, reset and power off in the target's QEMU.
 
-use pollux_system_tests::{
-    TestCluster,
-    cli_json::Vm,
-    cli_runner::exit,
-    guest_client::TestGuestClient,
-    host_resources,
-    wait::{SETTLE, wait_for},
-};
+use pollux_system_tests::{SETTLE, TestCluster, TestGuestClient, Vm, exit, host_resources};
 
 /// Resets the machine without a kernel shutdown.
 const RESET: &str = "RUN echo b > /proc/sysrq-trigger";
@@ -26,15 +19,12 @@ fn guest_reboots_and_powers_off_after_any_migration() {
 
     cluster.migrate("n3", "n2");
     guest.send("POWEROFF");
-    let vm = wait_for("the guest to be off", SETTLE, || {
-        let vm = cluster.vm("n3", "web");
-        if vm.phase == "stopped" { Ok(vm) } else { Err(format!("{vm:?}")) }
-    });
+    let vm = cluster.wait_vm("n3", "the guest to be off", |vm| vm.phase == "stopped");
     assert_eq!(vm.stop_cause.as_deref(), Some("the guest powered off"));
 
     // Cold migration, start, then live migration.
-    let _ = cluster.pollux("n1", &["vm", "migrate", "web", "--to", "n3"]).code(exit::OK);
-    let _: Vm = cluster.pollux("n1", &["vm", "start", "web", "--wait"]).json();
+    let _ = cluster.run("n1", "vm migrate web --to n3").code(exit::OK);
+    let _: Vm = cluster.run("n1", "vm start web --wait").json();
     guest.boot_id();
     cluster.migrate("n2", "n1");
     check_reboot(&cluster, &guest, "n1", "REBOOT");
@@ -48,9 +38,6 @@ fn check_reboot(cluster: &TestCluster, guest: &TestGuestClient, node: &str, how:
     };
     let (before, boot) = (machine(), guest.boot_id());
     guest.send(how);
-    wait_for(&format!("the guest to reboot on {node} after {how}"), SETTLE, || {
-        let now = guest.boot_id();
-        if now == boot { Err(now) } else { Ok(()) }
-    });
+    guest.wait_reboot(&boot, SETTLE);
     assert_eq!(machine(), before, "it is another machine after {how}");
 }

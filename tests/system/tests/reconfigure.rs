@@ -1,12 +1,9 @@
 //! Reconfiguring a running VM takes effect at its next restart, even if it migrates in between.
 
-use std::{fs, time::Duration};
+use std::fs;
 
-use pollux_system_tests::{TestCluster, cli_json::Vm, cli_runner::exit, guest_client::TestGuestClient};
+use pollux_system_tests::{COMMAND_TIMEOUT, TestCluster, TestGuestClient, Vm, exit};
 use serde_json::Value;
-
-/// Longest time for a command in the guest.
-const COMMAND_TIMEOUT: Duration = Duration::from_secs(20);
 
 #[test]
 #[ignore = "slow: deploy/test --all"]
@@ -23,12 +20,12 @@ fn config_changes_apply_at_next_restart() {
     set(&["--volume", "data"]).assert_refused(exit::CONFLICT, &["vm stop"]);
     let vm: Value = set(&["--memory", "384M", "--vcpus", "2"]).json();
     assert_eq!((&vm["next"]["memory_mib"], &vm["next"]["vcpus"]), (&384.into(), &2.into()));
-    let _: Vm = cluster.pollux("n3", &["vm", "rename", "web", "www"]).json();
+    let _: Vm = cluster.run("n3", "vm rename web www").json();
     // The target must use the running configuration, not the pending one.
-    let _: Value = cluster.pollux("n1", &["vm", "migrate", "www", "--to", "n2"]).json();
+    let _: Value = cluster.run("n1", "vm migrate www --to n2").json();
     assert_eq!((guest.boot_id(), vcpus(&guest), memory_mib(&guest)), (first.clone(), before.0, before.1));
 
-    let vm: Vm = cluster.pollux("n3", &["vm", "restart", "www"]).json();
+    let vm: Vm = cluster.run("n3", "vm restart www").json();
     assert_eq!(vm.owner(), "n2");
     let second = guest.boot_id();
     assert_ne!(second, first);
@@ -36,19 +33,19 @@ fn config_changes_apply_at_next_restart() {
     assert!(memory_mib(&guest) > before.1 + 100, "{} became {}", before.1, memory_mib(&guest));
     // Restart an unresponsive guest.
     guest.send("PANIC");
-    cluster.pollux("n1", &["vm", "restart", "www", "--timeout", "2s"]).assert_refused(exit::TIMED_OUT, &["www"]);
-    let _: Vm = cluster.pollux("n1", &["vm", "restart", "www", "--force"]).json();
+    cluster.run("n1", "vm restart www --timeout 2s").assert_refused(exit::TIMED_OUT, &["www"]);
+    let _: Vm = cluster.run("n1", "vm restart www --force").json();
     assert_ne!(guest.boot_id(), second);
 
     // A stopped VM changes immediately, and can be recreated from its export.
-    let _: Vm = cluster.pollux("n1", &["vm", "stop", "www"]).json();
-    let vm: Value = cluster.pollux("n1", &["vm", "set", "www", "--volume", "data", "--vcpus", "1"]).json();
+    let _: Vm = cluster.run("n1", "vm stop www").json();
+    let vm: Value = cluster.run("n1", "vm set www --volume data --vcpus 1").json();
     assert_eq!((&vm["vcpus"], &vm["disks"][0]["volume"], &vm["next"]), (&1.into(), &"data".into(), &Value::Null));
-    let _: Value = cluster.pollux("n1", &["volume", "rename", "data", "scratch"]).json();
-    let file = cluster.host("n1").dir().expect("a node has a directory").join("www.toml");
+    let _: Value = cluster.run("n1", "volume rename data scratch").json();
+    let file = cluster.dir("n1").join("www.toml");
     let written = cluster.command("n1", &["vm", "export", "www", "-o", "table"]).output().expect("it can be started");
     fs::write(&file, &written.stdout).expect("the file can be written");
-    let _: Vm = cluster.pollux("n1", &["vm", "delete", "www"]).json();
+    let _: Vm = cluster.run("n1", "vm delete www").json();
     let args = ["vm", "create", "--file", &file.to_string_lossy(), "--node", "n1", "--wait"];
     let _: Vm = cluster.pollux("n1", &args).json();
     assert_eq!((vcpus(&guest), guest.run("cat /sys/block/vda/size", COMMAND_TIMEOUT).output.trim()), (1, "32768"));

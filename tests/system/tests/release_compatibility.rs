@@ -16,13 +16,7 @@ use nix::{
     mount::{MsFlags, mount, umount},
     sched::{CloneFlags, unshare},
 };
-use pollux_system_tests::{
-    TestCluster,
-    cli_json::Vm,
-    guest_client::TestGuestClient,
-    tpm,
-    wait::{SETTLE, wait_for},
-};
+use pollux_system_tests::{SETTLE, TestCluster, TestGuestClient, Vm, assert_succeeds, tpm, wait_for, wait_until};
 use serde::Deserialize;
 use serde_json::{Map, Value};
 
@@ -73,115 +67,75 @@ fn a_cluster_of_0_3_0_opens_with_everything_it_had() {
 
 fn check_release(release: &str) {
     let release = Path::new(env!("CARGO_MANIFEST_DIR")).join("../releases").join(release);
-    let (world, _mounted) = unpack(&release);
+    let (cluster, _mounted) = unpack(&release);
     let text = fs::read_to_string(release.join("found.json")).expect("it is beside");
     let found: OldReleaseExpectedState = serde_json::from_str(&text).expect("what the tool writes");
 
     // A format conversion at the first start may be interrupted at any point.
     for (round, after) in KILLED_AFTER_MS.into_iter().enumerate() {
-        let node = world.nodes()[round % 3];
-        world.launch(node);
+        let node = cluster.nodes()[round % 3];
+        cluster.launch(node);
         thread::sleep(Duration::from_millis(after));
-        world.kill(node);
+        cluster.kill(node);
     }
-    for node in world.nodes() {
-        world.start_node(node);
-    }
-    world.wait_healthy();
-    wait_for("the cluster level to be set", SETTLE, || {
-        let status = world.status("n1");
-        if status.level > 0 { Ok(()) } else { Err(format!("{status:?}")) }
-    });
+    cluster.start_all();
+    cluster.wait_healthy();
+    wait_until("the cluster level to be set", || cluster.status("n1"), |status| status.level > 0);
 
-    let listed = |args: &[&str]| world.pollux("n2", args).json::<Vec<Value>>();
-    let same = |what: &str, then: &[Value], now: &[Value], fields: &[&str]| {
+    let same = |noun: &str, then: &[Value], fields: &str| {
+        let now: Vec<Value> = cluster.pollux("n2", &[noun, "list"]).json();
         if then.is_empty() {
             return;
         }
-        let known: Vec<&str> =
-            fields.iter().copied().filter(|field| then.iter().any(|object| object.get(field).is_some())).collect();
-        let (now, then) = (select_fields(now, &known), select_fields(then, &known));
-        let now: BTreeMap<_, _> = now
-            .into_iter()
-            .map(|(name, now)| {
-                let then = then.get(&name).cloned().unwrap_or_default();
-                let now = without_new_fields(&Value::from(now), &Value::from(then));
-                (name, now)
-            })
-            .collect();
+        let is_recorded = |field: &&str| then.iter().any(|object| object.get(field).is_some());
+        let known: Vec<&str> = fields.split(' ').filter(is_recorded).collect();
+        let (now, then) = (select_fields(&now, &known), select_fields(then, &known));
+        let as_then = |name: &String, now| {
+            without_new_fields(&Value::Object(now), &then.get(name).cloned().unwrap_or_default().into())
+        };
+        let now: BTreeMap<_, _> = now.into_iter().map(|(name, now)| (name.clone(), as_then(&name, now))).collect();
         let then: BTreeMap<_, _> = then.into_iter().map(|(name, then)| (name, Value::from(then))).collect();
-        assert_eq!(now, then, "{what} are not what they were");
+        assert_eq!(now, then, "`{noun} list` has changed");
     };
-    same("pools", &found.pools, &listed(&["pool", "list"]), &["place", "path", "state", "since"]);
-    let replicas = ["name", "size_bytes", "vm", "firmware", "created", "incomplete"];
-    same("volumes", &found.volumes, &listed(&["volume", "list"]), &replicas);
-    let spec = [
-        "id",
-        "name",
-        "desired",
-        "home",
-        "memory_mib",
-        "vcpus",
-        "nics",
-        "disks",
-        "firmware",
-        "kernel",
-        "initrd",
-        "append",
-        "machine",
-        "cpu",
-        "autostart",
-        "created",
-        "hotplug",
-        "next",
-        "placement",
-        "protection",
-        "uuid",
-        "tpm",
-        "secure_boot",
-        "screen",
-        "discs",
-    ];
-    same("VMs", &found.vms, &listed(&["vm", "list"]), &spec);
-    same(
-        "operations",
-        &found.operations,
-        &listed(&["op", "list"]),
-        &["id", "kind", "vm", "from", "to", "result", "report"],
-    );
-    same("snapshots", &found.snapshots, &listed(&["snapshot", "list"]), &["name", "vm", "volumes", "taken", "usable"]);
-    same("nodes", &found.nodes, &listed(&["node", "list"]), &["id", "name", "address", "role", "labels", "ca_key"]);
-    same("users", &found.users, &listed(&["user", "list"]), &["name", "role", "key_since"]);
+    same("pool", &found.pools, "place path state since");
+    same("volume", &found.volumes, "name size_bytes vm firmware created incomplete");
+    let spec = "id name desired home memory_mib vcpus nics disks firmware kernel initrd append machine cpu autostart \
+                created hotplug next placement protection uuid tpm secure_boot screen discs";
+    same("vm", &found.vms, spec);
+    same("op", &found.operations, "id kind vm from to result report");
+    same("snapshot", &found.snapshots, "name vm volumes taken usable");
+    same("node", &found.nodes, "id name address role labels ca_key");
+    same("user", &found.users, "name role key_since");
     for (user, key) in &found.keys {
-        check_sign_in(&world, user, key);
+        check_sign_in(&cluster, user, key);
     }
     wait_for("every replica to be in sync", SETTLE, || {
-        let volumes: Vec<Value> = world.pollux("n3", &["volume", "list"]).try_json()?;
+        let volumes: Vec<Value> = cluster.run("n3", "volume list").try_json()?;
         let ready = volumes.iter().all(|volume| volume["health"] == "ready");
         if ready { Ok(()) } else { Err(format!("{volumes:?}")) }
     });
 
     // The VM that was running starts again and can migrate.
-    let web = TestGuestClient::at(&world, "10.78.0.10".parse().expect("an address"));
+    let web = TestGuestClient::at(&cluster, "10.78.0.10".parse().expect("an address"));
     let boot = web.boot_id();
-    world.migrate("n1", "n1");
+    cluster.migrate("n1", "n1");
     assert_eq!(web.boot_id(), boot);
     if found.in_tpm.is_some() {
         assert_eq!(tpm::read(&web), found.in_tpm);
     }
-    let _: Vm = world.pollux("n3", &["vm", "stop", "web"]).json();
+    let _: Vm = cluster.run("n3", "vm stop web").json();
 
     for (volume, sum) in &found.sums {
         let to = Path::new(STATE_ROOT).join(format!("{volume}.raw"));
-        let _: Value = world.pollux("n2", &["volume", "export", volume, "--to", &to.to_string_lossy()]).json();
+        let _: Value = cluster.pollux("n2", &["volume", "export", volume, "--to", &to.to_string_lossy()]).json();
         assert_eq!(&sha256(&to), sum, "{volume} holds something else");
         fs::remove_file(&to).expect("it was written");
     }
 
     for (vm, line) in [("mail", "runs from its volume"), ("desk", "runs from its CD-ROM")] {
         if found.vms.iter().any(|known| known["name"] == vm) {
-            let _: Vm = world.pollux("n1", &["vm", "start", vm, "--wait"]).json();
-            world.wait_console_output("n1", vm, line);
+            let _: Vm = cluster.pollux("n1", &["vm", "start", vm, "--wait"]).json();
+            cluster.wait_console_output("n1", vm, line);
         }
     }
 }
@@ -204,14 +158,11 @@ fn unpack(release: &Path) -> (TestCluster, Option<MountGuard>) {
     mount(None::<&str>, "/", None::<&str>, MsFlags::MS_REC | MsFlags::MS_PRIVATE, None::<&str>).expect("the same");
     let cluster = TestCluster::prepare(Path::new(STATE_ROOT), 3);
     let archive: PathBuf = release.join("state.tar.xz");
-    let done =
-        Command::new("tar").arg("--extract").arg("--file").arg(&archive).args(["--directory", STATE_ROOT]).status();
-    assert!(done.as_ref().is_ok_and(std::process::ExitStatus::success), "{}: {done:?}", archive.display());
+    assert_succeeds(Command::new("tar").arg("--extract").arg("--file").arg(&archive).args(["--directory", STATE_ROOT]));
     let image = Path::new(STATE_ROOT).join("n1/sharing.img");
     let mounted = image.exists().then(|| {
         let at = image.with_extension("");
-        let mounted = Command::new("mount").args(["-o", "loop"]).args([&image, &at]).status();
-        assert!(mounted.as_ref().is_ok_and(std::process::ExitStatus::success), "{}: {mounted:?}", image.display());
+        assert_succeeds(Command::new("mount").args(["-o", "loop"]).args([&image, &at]));
         MountGuard(at)
     });
     let guest = Path::new(STATE_ROOT).join("n1/guest");

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use pollux_system_tests::{TestCluster, wait::wait_for};
+use pollux_system_tests::{TestCluster, wait_for};
 
 /// The memory that the guest keeps rewriting: MiB, and MB/s.
 const DIRTY: &str = "DIRTY 24 8";
@@ -28,11 +28,8 @@ fn long_twenty_migrations_lose_no_data_or_connections() {
         cluster.migrate(via, to);
 
         let vm = cluster.vm(to, "web");
-        assert_eq!(
-            (vm.owner(), vm.phase.as_str(), vm.home.as_str()),
-            (to, "running", to),
-            "after migration {step}: {vm:?}"
-        );
+        let placement = (vm.owner(), vm.phase.as_str(), vm.home.as_str());
+        assert_eq!(placement, (to, "running", to), "after migration {step}: {vm:?}");
         assert_eq!(vm.generation, before.generation + step, "each migration increments the generation");
 
         let mut acked = 0;
@@ -45,7 +42,7 @@ fn long_twenty_migrations_lose_no_data_or_connections() {
     cluster.wait_settled("n2");
     guest.check_memory();
     // The console log from the boot survived all migrations.
-    let log = cluster.pollux("n1", &["vm", "log", "web"]).out;
+    let log = cluster.run("n1", "vm log web").out;
     assert_eq!(log.matches("pollux-guest ready").count(), 1, "{log}");
     let report = monitor.finish();
     report.assert_nothing_lost(&boot);

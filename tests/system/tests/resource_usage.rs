@@ -1,11 +1,6 @@
 //! Any node reports the resource usage of a guest with a known workload, before and after a migration.
 
-use std::net::Ipv4Addr;
-
-use pollux_system_tests::{
-    TestCluster,
-    wait::{SETTLE, wait_for},
-};
+use pollux_system_tests::{SETTLE, TestCluster, wait_for};
 use serde_json::Value;
 
 /// Writes of 4 KiB a second.
@@ -15,15 +10,12 @@ const RATE: u32 = 50;
 #[ignore = "slow: deploy/test --all"]
 fn guest_usage_is_attributed_to_its_host() {
     let cluster = TestCluster::start(2);
-    cluster.add_pools();
-    cluster.create_volume("data", "64M", &["n1", "n2"]);
-    let guest = cluster.create_vm("web", "n1", Ipv4Addr::new(10, 78, 0, 10), &["--volume", "data"]);
-    guest.boot_id();
+    let (guest, _) = cluster.boot_with_volume("64M", &["n1", "n2"]);
     guest.start_disk_workload(2048, RATE);
     let wait_usage = |owner: &str, other: &str| {
         wait_for("the guest's usage", SETTLE, || {
             let _ = guest.disk_stats();
-            let top: Value = cluster.pollux(other, &["top"]).json();
+            let top: Value = cluster.run(other, "top").json();
             let (vm, nodes) = (&top["usage"]["vms"]["web"], &top["usage"]["nodes"]);
             let all = ["cpu_percent", "memory_bytes", "wait_us", "received_bytes_per_s", "sent_bytes_per_s"];
             let written = vm["written_bytes_per_s"].as_u64().unwrap_or_default();

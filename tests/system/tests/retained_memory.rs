@@ -1,10 +1,7 @@
 //! A node that returns after a short loss gets only what has changed (safety rule 26).
 
 use pollux_system_tests::{
-    TestCluster,
-    guest_client::TestGuestClient,
-    migration_faults::{Failpoint, FailpointGuard},
-    wait::{SETTLE, wait_for},
+    ADDRESS, Failpoint, FailpointGuard, SETTLE, TestCluster, TestGuestClient, Vm, wait_for, wait_until,
 };
 
 const LOG_REUSED: &str = "resyncs from its retained memory";
@@ -13,10 +10,7 @@ const LOG_UNTRACKED: &str = "differs in pages with no tracked write";
 
 /// A guest in lockstep on n1 and n2, the only nodes with its volume. Returns its boot, too.
 fn boot_busy_guest(cluster: &TestCluster) -> (TestGuestClient, String) {
-    cluster.add_pools();
-    cluster.create_volume("data", "16M", &["n1", "n2"]);
-    let guest = cluster.create_vm("web", "n1", std::net::Ipv4Addr::new(10, 78, 0, 10), &["--volume", "data"]);
-    let boot = guest.boot_id();
+    let (guest, boot) = cluster.boot_with_volume("16M", &["n1", "n2"]);
     guest.request("FILL 2 random");
     guest.request("DIRTY 2 1");
     cluster.enable_lockstep("n1");
@@ -43,11 +37,8 @@ fn pair_after_fault(cluster: &TestCluster, fault: impl FnOnce(&str, &str)) -> (S
     let pairs = || ["n1", "n2"].map(|node| grep_log(cluster, node, LOG_COPIED).len());
     let before = pairs();
     fault(&owner, &secondary);
-    let owner = wait_for("the next pair", SETTLE, || {
-        let vm = cluster.vm("n3", "web");
-        let protects = vm.secondary.as_ref().is_some_and(|secondary| secondary.protects);
-        if protects && pairs() != before { Ok(vm.owner().to_owned()) } else { Err(format!("{vm:?}")) }
-    });
+    let is_paired = |vm: &Vm| vm.secondary.as_ref().is_some_and(|secondary| secondary.protects) && pairs() != before;
+    let owner = cluster.wait_vm("n3", "the next pair", is_paired).owner().to_owned();
     cluster.verify_secondary("n3");
     let text = grep_log(cluster, &owner, LOG_REUSED).pop().unwrap_or_default();
     eprintln!("{text}; {} pages", pages_copied(cluster, &owner));
@@ -57,10 +48,7 @@ fn pair_after_fault(cluster: &TestCluster, fault: impl FnOnce(&str, &str)) -> (S
 /// Cuts a link until `web` loses its secondary.
 fn cut(cluster: &TestCluster, link: &str) {
     cluster.cut(link);
-    wait_for("the pair to end", SETTLE, || match cluster.vm("n3", "web") {
-        vm if vm.secondary.as_ref().is_some_and(|secondary| secondary.protects) => Err(format!("{vm:?}")),
-        _ => Ok(()),
-    });
+    cluster.wait_vm("n3", "the pair to end", |vm| !vm.secondary.as_ref().is_some_and(|secondary| secondary.protects));
     cluster.heal();
 }
 
@@ -99,7 +87,7 @@ fn a_node_that_returns_soon_gets_only_what_has_changed() {
 #[test]
 fn large_initial_copy_is_abandoned_for_returning_node() {
     let cluster = TestCluster::start(3);
-    let guest = cluster.create_vm("web", "n1", std::net::Ipv4Addr::new(10, 78, 0, 10), &["--memory", "1G"]);
+    let guest = cluster.create_vm("web", "n1", ADDRESS, &["--memory", "1G"]);
     let boot = guest.boot_id();
     let (owner, secondary) = cluster.enable_lockstep("n1");
     let third = cluster.third_node(&owner, &secondary);
@@ -110,10 +98,7 @@ fn large_initial_copy_is_abandoned_for_returning_node() {
     let copied_to = || cluster.vm(&owner, "web").secondary.map(|it| it.node);
     assert_eq!(copied_to(), Some(third));
     cluster.start_node(&secondary);
-    wait_for("the copy to go to the node that has returned", SETTLE, || match copied_to() {
-        Some(node) if node == secondary => Ok(()),
-        other => Err(format!("{other:?}")),
-    });
+    wait_until("the copy to go to the node that has returned", copied_to, |node| node.as_ref() == Some(&secondary));
     drop(copying);
 
     cluster.wait_protected_by(&owner, &secondary);

@@ -4,20 +4,13 @@
 
 use std::{fs, path::PathBuf};
 
-use pollux_system_tests::{
-    TestCluster,
-    cli_runner::exit,
-    guest_image,
-    storage::POOL,
-    vnc_viewer::VncViewerSession,
-    wait::{SETTLE, wait_for},
-};
+use pollux_system_tests::{POOL, TestCluster, exit, guest_image, vnc_viewer::VncViewerSession, wait_true, wait_until};
 use pollux_vnc::Screenshot;
 use serde_json::Value;
 
 /// An ISO image on n1.
 fn iso(cluster: &TestCluster, name: &str) -> PathBuf {
-    let path = cluster.host("n1").dir().expect("a node has a directory").join(format!("{name}.iso"));
+    let path = cluster.dir("n1").join(format!("{name}.iso"));
     guest_image::grub_iso(&path, name);
     path
 }
@@ -60,7 +53,7 @@ fn screen_survives_migration_failover_and_daemon_restart() {
     create(&cluster, &["n1", "n2"]);
     let mut screen = cluster.screen("n3", "web");
     assert_eq!(lit_pixels(&screen.picture()), 0, "it is off");
-    let _ = cluster.pollux("n1", &["vm", "start", "web"]).code(exit::OK);
+    let _ = cluster.run("n1", "vm start web").code(exit::OK);
     cluster.wait_console_output("n3", "web", "grub> ");
     let first = echo(&cluster, &mut screen, "first");
     assert!(first.size() == (800, 600) && lit_pixels(&first) > 2_000, "{first:?} with {} lit", lit_pixels(&first));
@@ -82,7 +75,7 @@ fn screen_survives_migration_failover_and_daemon_restart() {
     // The secondary receives these pixels with the epochs, also after a role swap.
     assert_eq!(cluster.enable_lockstep("n3"), ("n2".into(), "n1".into()));
     echo(&cluster, &mut screen, "paired");
-    let _ = cluster.pollux("n3", &["vm", "failover", "web"]).code(exit::OK);
+    let _ = cluster.run("n3", "vm failover web").code(exit::OK);
     let last = echo(&cluster, &mut screen, "swapped");
     cluster.verify_secondary("n3");
     cluster.kill("n1");
@@ -90,7 +83,7 @@ fn screen_survives_migration_failover_and_daemon_restart() {
     assert_still_shows(&mut screen, &last);
     echo(&cluster, &mut screen, "alone");
 
-    let _ = cluster.pollux("n3", &["vm", "stop", "web", "--force"]).code(exit::OK);
+    let _ = cluster.run("n3", "vm stop web --force").code(exit::OK);
     screen.wait_for("a black screen", |now| lit_pixels(now) == 0);
 }
 
@@ -99,23 +92,22 @@ fn screen_survives_migration_failover_and_daemon_restart() {
 fn iso_changes_in_lockstep_survive_failover() {
     let cluster = TestCluster::start(3);
     create(&cluster, &["n1", "n2"]);
-    let _ = cluster.pollux("n1", &["vm", "start", "web"]).code(exit::OK);
+    let _ = cluster.run("n1", "vm start web").code(exit::OK);
     cluster.wait_console_output("n3", "web", "grub> ");
     assert_eq!(cluster.enable_lockstep("n3"), ("n1".into(), "n2".into()));
-    let unprotected =
-        || cluster.pollux("n3", &["vm", "show", "web"]).json::<Value>()["unprotected"]["total_ms"].clone();
+    let unprotected = || cluster.run("n3", "vm show web").json::<Value>()["unprotected"]["total_ms"].clone();
     let before = unprotected();
     let (two, three) = (iso(&cluster, "two"), iso(&cluster, "three"));
 
-    let _ = cluster.pollux("n3", &["vm", "eject", "web", "--delete"]).code(exit::OK);
+    let _ = cluster.run("n3", "vm eject web --delete").code(exit::OK);
     let _ = cluster.pollux("n1", &["vm", "insert", "web", &two.to_string_lossy()]).code(exit::OK);
     let vm: Value = cluster.pollux("n1", &["vm", "insert", "web", &three.to_string_lossy()]).json();
     assert_eq!((&vm["discs"][0]["volume"], &vm["discs"][1]["volume"]), (&"two".into(), &"three".into()));
     cluster
         .pollux("n1", &["vm", "insert", "web", &two.to_string_lossy()])
         .assert_refused(exit::CONFLICT, &["drives of VM web"]);
-    cluster.pollux("n1", &["vm", "set", "web", "--screen", "no"]).assert_refused(exit::USAGE, &["eject"]);
-    let _ = cluster.pollux("n3", &["volume", "detach", "three"]).code(exit::OK);
+    cluster.run("n1", "vm set web --screen no").assert_refused(exit::USAGE, &["eject"]);
+    let _ = cluster.run("n3", "volume detach three").code(exit::OK);
     assert_eq!(unprotected(), before);
     cluster.kill("n1");
     cluster.wait_running_on("n2");
@@ -123,13 +115,13 @@ fn iso_changes_in_lockstep_survive_failover() {
     // The BIOS only reads the CD-ROM it booted from, so reboot the guest within the same QEMU.
     let types = |text| cluster.pollux("n3", &["vm", "screen", "web", "--type", text, "--keys", "enter"]).code(exit::OK);
     let _ = types("reboot");
-    wait_for("the guest to boot again", SETTLE, || {
-        let log = cluster.wait_console_output("n3", "web", "reboot");
-        if log.rsplit("reboot").next().is_some_and(|later| later.contains("grub> ")) { Ok(()) } else { Err(log) }
+    let log = || cluster.wait_console_output("n3", "web", "reboot");
+    wait_until("the guest to boot again", log, |log| {
+        log.rsplit("reboot").next().is_some_and(|later| later.contains("grub> "))
     });
     let _ = types("cat /name");
     cluster.wait_console_output("n3", "web", "this is two");
-    let volumes: Vec<Value> = cluster.pollux("n3", &["volume", "list"]).json();
+    let volumes: Vec<Value> = cluster.run("n3", "volume list").json();
     let users: Vec<String> = volumes.iter().map(|it| format!("{} {} {}", it["name"], it["vm"], it["disc"])).collect();
     assert_eq!(users, [r#""three" null false"#, r#""two" "web" true"#, r#""web" "web" false"#]);
 }
@@ -153,7 +145,7 @@ fn invalid_isos_are_refused_without_leftovers() {
     create("missing.iso").assert_refused(exit::USAGE, &["missing.iso", "cannot be opened"]);
     create("drivers").assert_refused(exit::NOT_FOUND, &["drivers"]);
 
-    assert!(cluster.pollux("n1", &["volume", "list"]).json::<Vec<Value>>().is_empty());
+    assert!(cluster.run("n1", "volume list").json::<Vec<Value>>().is_empty());
 }
 
 #[test]
@@ -161,15 +153,12 @@ fn invalid_isos_are_refused_without_leftovers() {
 fn the_seventeenth_viewer_is_refused_until_another_leaves() {
     let cluster = TestCluster::start(2);
     create(&cluster, &["n1", "n2"]);
-    let _ = cluster.pollux("n1", &["vm", "start", "web"]).code(exit::OK);
+    let _ = cluster.run("n1", "vm start web").code(exit::OK);
     cluster.wait_console_output("n1", "web", "grub> ");
     let mut viewers: Vec<VncViewerSession> = (0..16).map(|_| cluster.screen("n1", "web")).collect();
     let gets_in =
         || cluster.command("n2", &["vm", "screen", "web", "--keys", "enter"]).output().unwrap().status.success();
     assert!(!gets_in() && !gets_in());
     viewers.pop();
-    let limit = pollux_system_tests::wait::SETTLE;
-    pollux_system_tests::wait::wait_for("a free viewer slot", limit, || {
-        gets_in().then_some(()).ok_or_else(String::new)
-    });
+    wait_true("a free viewer slot", gets_in);
 }

@@ -2,12 +2,7 @@
 
 use std::time::Duration;
 
-use pollux_system_tests::{
-    TestCluster,
-    cli_runner::exit,
-    guest_image,
-    wait::{SETTLE, wait_for},
-};
+use pollux_system_tests::{SETTLE, TestCluster, exit, guest_image, wait_for, wait_until};
 use serde_json::{Value, json};
 
 /// Longest time for an emulated firmware to reach its loader.
@@ -16,7 +11,7 @@ const LOADER_TIMEOUT: Duration = Duration::from_secs(90);
 /// Makes the volume `root` with Debian's signed loaders, on n1 and n2.
 fn import_signed_loader(cluster: &TestCluster) {
     cluster.add_pools();
-    let disk = cluster.host("n1").dir().unwrap().join("signed.img");
+    let disk = cluster.dir("n1").join("signed.img");
     guest_image::signed_disk(&disk);
     cluster.import("root", &disk, &["n1", "n2"]);
 }
@@ -25,7 +20,7 @@ fn import_signed_loader(cluster: &TestCluster) {
 #[ignore = "slow: deploy/test --all"]
 fn long_windows_vm_boots_signed_loader_and_migrates() {
     let cluster = TestCluster::start(2);
-    let pollux = |line: &str| cluster.pollux("n1", &line.split(' ').collect::<Vec<_>>());
+    let pollux = |line: &str| cluster.run("n1", line);
     import_signed_loader(&cluster);
 
     let vm: Value = pollux("vm create web --windows --volume root --no-start").json();
@@ -47,9 +42,9 @@ fn long_windows_vm_boots_signed_loader_and_migrates() {
 #[ignore = "slow: deploy/test --all"]
 fn long_secure_boot_refuses_unsigned_loader_and_is_never_silently_off() {
     let cluster = TestCluster::start(1);
-    let pollux = |line: &str| cluster.pollux("n1", &line.split(' ').collect::<Vec<_>>());
+    let pollux = |line: &str| cluster.run("n1", line);
     cluster.add_pools();
-    let disk = cluster.host("n1").dir().unwrap().join("unsigned.img");
+    let disk = cluster.dir("n1").join("unsigned.img");
     guest_image::uefi_disk(&disk, guest_image::KERNEL_OPTIONS);
     cluster.import("root", &disk, &["n1"]);
     pollux("vm create web --volume root --secure-boot --firmware bios").assert_refused(exit::USAGE, &["uses a BIOS"]);
@@ -68,10 +63,8 @@ fn long_secure_boot_refuses_unsigned_loader_and_is_never_silently_off() {
     let _: Value = pollux("vm stop web --force").json();
     let _: Value = pollux("vm set web --secure-boot yes --firmware-vars web-firmware-2").json();
     let _ = pollux("vm start web");
-    wait_for("the VM not to start", SETTLE, || {
-        let why = cluster.vm("n1", "web").stop_cause.unwrap_or_default();
-        if why.contains("its variables have no keys for Secure Boot") { Ok(()) } else { Err(why) }
-    });
+    let why = || cluster.vm("n1", "web").stop_cause.unwrap_or_default();
+    wait_until("the VM not to start", why, |why| why.contains("its variables have no keys for Secure Boot"));
 
     let _: Value = pollux("vm stop web --force").json();
     cluster.restart_with("n1", &["--firmware", "/nowhere"]);
@@ -82,7 +75,7 @@ fn long_secure_boot_refuses_unsigned_loader_and_is_never_silently_off() {
 #[ignore = "an emulated firmware boots twice, in lockstep: deploy/test --all"]
 fn long_secure_boot_holds_when_the_host_of_a_guest_in_lockstep_dies() {
     let cluster = TestCluster::start(3);
-    let pollux = |line: &str| cluster.pollux("n3", &line.split(' ').collect::<Vec<_>>());
+    let pollux = |line: &str| cluster.run("n3", line);
     import_signed_loader(&cluster);
     let _: Value = pollux("vm create web --secure-boot --volume root --node n1 --wait").json();
     let mut console = cluster.console("n3", "web", &[]);

@@ -1,16 +1,9 @@
 //! Snapshots of running VMs: rollback, cloning and incremental backup.
 
-use std::{fs, net::Ipv4Addr, time::Duration};
+use std::fs;
 
-use pollux_system_tests::{
-    TestCluster,
-    cli_runner::{CliOutput, exit},
-};
+use pollux_system_tests::{ADDRESS, COMMAND_TIMEOUT, CliOutput, TestCluster, exit};
 use serde_json::Value;
-
-const ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 78, 0, 10);
-/// Longest time for a command in the guest.
-const COMMAND_TIMEOUT: Duration = Duration::from_secs(20);
 
 #[test]
 #[ignore = "slow: deploy/test --all"]
@@ -22,8 +15,7 @@ fn snapshot_is_rolled_back_and_cloned() {
     let write = |word: &str| {
         let both =
             format!("for disk in vda vdb; do printf {word} | dd of=/dev/$disk bs=512 conv=notrunc,fsync 2>&1; done");
-        let ran = guest.run(&both, COMMAND_TIMEOUT);
-        assert_eq!(ran.code, 0, "{}", ran.output);
+        guest.shell(&both);
     };
     let holds = |word: &str| {
         let read = guest.run("head -c 5 /dev/vda; head -c 5 /dev/vdb", COMMAND_TIMEOUT).output;
@@ -37,52 +29,43 @@ fn snapshot_is_rolled_back_and_cloned() {
     };
     let boot = guest.boot_id();
     write("first");
-    let taken: Value = cluster.pollux("n2", &["snapshot", "create", "web", "monday"]).json();
-    assert_eq!(
-        (taken["usable"].as_bool(), taken["volumes"].as_array().map(Vec::len)),
-        (Some(true), Some(2)),
-        "{taken}"
-    );
+    let taken: Value = cluster.run("n2", "snapshot create web monday").json();
+    assert_eq!(taken["usable"], true, "{taken}");
+    assert_eq!(taken["volumes"].as_array().map(Vec::len), Some(2), "{taken}");
     assert_eq!(taken["volumes"][0]["places"].as_array().map(Vec::len), Some(2), "both replicas were copied: {taken}");
     write("later");
     assert_eq!(guest.boot_id(), boot, "it was only paused");
-    cluster.pollux("n2", &["snapshot", "create", "web", "monday"]).assert_refused(exit::CONFLICT, &["data@monday"]);
+    cluster.run("n2", "snapshot create web monday").assert_refused(exit::CONFLICT, &["data@monday"]);
 
     // Snapshots are not listed as volumes and cannot be attached.
-    let volumes: Value = cluster.pollux("n1", &["volume", "list"]).json();
+    let volumes: Value = cluster.run("n1", "volume list").json();
     assert_eq!(volumes.as_array().map(Vec::len), Some(2), "{volumes}");
-    cluster.pollux("n1", &["volume", "delete", "data", "--yes"]).assert_refused(exit::CONFLICT, &["web"]);
+    cluster.run("n1", "volume delete data --yes").assert_refused(exit::CONFLICT, &["web"]);
 
-    let alone: Value =
-        cluster.pollux("n1", &["snapshot", "clone", "data", "monday", "--volume", "--to", "alone"]).json();
-    assert_eq!(
-        (&alone["vm"], &alone["volumes"]),
-        (&Value::Null, &serde_json::json!(["alone"])),
-        "its VM runs, and is not cloned"
-    );
+    let alone: Value = cluster.run("n1", "snapshot clone data monday --volume --to alone").json();
+    assert_eq!(alone["vm"], Value::Null, "its VM runs, and is not cloned");
+    assert_eq!(alone["volumes"], serde_json::json!(["alone"]));
     let back = ["snapshot", "rollback", "web", "monday", "--yes"];
     cluster.pollux("n1", &back).assert_refused(exit::CONFLICT, &["web is running"]);
-    let cloned: Value = cluster.pollux("n1", &["snapshot", "clone", "web", "monday", "--to", "copy"]).json();
+    let cloned: Value = cluster.run("n1", "snapshot clone web monday --to copy").json();
     assert_eq!(cloned["volumes"], serde_json::json!(["copy-data", "copy-logs"]));
-    let _: Value = cluster.pollux("n1", &["vm", "stop", "web", "--force"]).json();
-    cluster
-        .pollux("n1", &["volume", "attach", "data@monday", "--vm", "web"])
-        .assert_refused(exit::CONFLICT, &["data@monday"]);
-    let _: Value = cluster.pollux("n1", &["vm", "start", "copy", "--wait"]).json();
+    let _: Value = cluster.run("n1", "vm stop web --force").json();
+    cluster.run("n1", "volume attach data@monday --vm web").assert_refused(exit::CONFLICT, &["data@monday"]);
+    let _: Value = cluster.run("n1", "vm start copy --wait").json();
     boots();
     holds("first");
     assert_eq!(guest.run("cat /sys/block/vdb/serial", COMMAND_TIMEOUT).output.trim(), "volume-2", "as in the original");
     write("other");
-    let _: Value = cluster.pollux("n1", &["vm", "stop", "copy", "--force"]).json();
+    let _: Value = cluster.run("n1", "vm stop copy --force").json();
 
     let _: Value = cluster.pollux("n1", &back).json();
-    let _: Value = cluster.pollux("n1", &["vm", "start", "web", "--wait"]).json();
+    let _: Value = cluster.run("n1", "vm start web --wait").json();
     boots();
     holds("first");
-    let equal: Value = cluster.pollux("n1", &["volume", "verify", "data"]).json();
+    let equal: Value = cluster.run("n1", "volume verify data").json();
     assert_eq!(equal["result"], "equal", "{equal}");
 
-    let _: Value = cluster.pollux("n1", &["snapshot", "delete", "web", "monday", "--yes"]).json();
+    let _: Value = cluster.run("n1", "snapshot delete web monday --yes").json();
     let again = ["snapshot", "clone", "web", "monday", "--to", "again"];
     cluster.pollux("n1", &again).assert_refused(exit::NOT_FOUND, &["monday"]);
     drop(cluster);
@@ -93,7 +76,7 @@ fn snapshot_is_rolled_back_and_cloned() {
 fn cloned_cloud_image_gets_new_identity() {
     let cluster = TestCluster::start(2);
     let pool = cluster.reflink_pool("n1");
-    let dir = cluster.host("n1").dir().expect("a node has a directory").to_owned();
+    let dir = cluster.dir("n1");
     let (image, config) = (dir.join("cloud.img"), dir.join("user-data"));
     fs::write(&image, vec![0x5a_u8; 4 << 20]).expect("it can be written");
     fs::write(&config, "#cloud-config\nruncmd: [format-the-data]\nusers: [default]\n").expect("it can be written");
@@ -112,10 +95,10 @@ fn cloned_cloud_image_gets_new_identity() {
     };
 
     // cloud-init has not run yet.
-    let _: Value = cluster.pollux("n1", &["snapshot", "create", "web", "clean"]).json();
+    let _: Value = cluster.run("n1", "snapshot create web clean").json();
     let (cloned, seed_text) = clone("clean", "copy", &[]);
     assert_eq!(cloned["left_out"], serde_json::json!([]), "{cloned}");
-    let copy: Value = cluster.pollux("n1", &["vm", "show", "copy"]).json();
+    let copy: Value = cluster.run("n1", "vm show copy").json();
     let nic = format!(r#""macaddress":{}"#, copy["nics"][0]["mac"]);
     let own = [r#""instance-id":"copy-"#, r#""local-hostname":"copy""#, r#""dhcp-identifier":"mac""#, &nic];
     for part in own.into_iter().chain(["runcmd: [format-the-data]", "users: [default]"]) {
@@ -123,9 +106,9 @@ fn cloned_cloud_image_gets_new_identity() {
     }
 
     // Now it may have run.
-    let _: Value = cluster.pollux("n1", &["vm", "start", "web", "--wait"]).json();
-    let _: Value = cluster.pollux("n1", &["vm", "stop", "web", "--force"]).json();
-    let _: Value = cluster.pollux("n1", &["snapshot", "create", "web", "used"]).json();
+    let _: Value = cluster.run("n1", "vm start web --wait").json();
+    let _: Value = cluster.run("n1", "vm stop web --force").json();
+    let _: Value = cluster.run("n1", "snapshot create web used").json();
     let (cloned, seed_text) = clone("used", "second", &[]);
     assert_eq!(cloned["left_out"], serde_json::json!(["runcmd"]), "{cloned}");
     assert!(seed_text.contains("users: [default]") && !seed_text.contains("format-the-data"), "its data would be gone");
@@ -138,16 +121,12 @@ fn cloned_cloud_image_gets_new_identity() {
 #[test]
 fn incremental_backups_restore_the_volume() {
     let cluster = TestCluster::start(2);
-    let dir = cluster.host("n1").dir().expect("a node has a directory").to_owned();
+    let dir = cluster.dir("n1");
     let pools = ["n1", "n2"].map(|node| cluster.reflink_pool(node));
     cluster.create_volume_in("small", "data", "16M", &["n1", "n2"]);
     let guest = cluster.create_vm("web", "n1", ADDRESS, &["--volume", "data"]);
     let write = |word: &str, offset_mib: u32| {
-        let ran = guest.run(
-            &format!("printf {word} | dd of=/dev/vda bs=1M seek={offset_mib} conv=notrunc,fsync 2>&1"),
-            COMMAND_TIMEOUT,
-        );
-        assert_eq!(ran.code, 0, "{}", ran.output);
+        guest.shell(&format!("printf {word} | dd of=/dev/vda bs=1M seek={offset_mib} conv=notrunc,fsync 2>&1"));
     };
     let snapshot = |name: &str| drop(cluster.pollux("n1", &["snapshot", "create", "web", name]).json::<Value>());
     let export = |volume: &str, more: &[&str], file: &str| {
@@ -191,10 +170,10 @@ fn incremental_backups_restore_the_volume() {
     assert!(content[0] == content[1] && content[0][9 << 20..].starts_with(b"third"));
 
     // A rollback shrinks a grown volume, which an incremental backup cannot express.
-    let _: Value = cluster.pollux("n1", &["vm", "stop", "web", "--force"]).json();
-    let _: Value = cluster.pollux("n1", &["volume", "grow", "data", "--size", "32M"]).json();
+    let _: Value = cluster.run("n1", "vm stop web --force").json();
+    let _: Value = cluster.run("n1", "volume grow data --size 32M").json();
     snapshot("thu");
-    let _: Value = cluster.pollux("n1", &["snapshot", "rollback", "web", "wed", "--yes"]).json();
+    let _: Value = cluster.run("n1", "snapshot rollback web wed --yes").json();
     export("data", &["--since", "thu"], "fri.qcow2").0.assert_refused(exit::CONFLICT, &["data@thu is larger"]);
     drop(cluster);
     pools.iter().for_each(|pool| pool.wait_detached());

@@ -1,16 +1,11 @@
 //! Storage migration between pools and nodes while the guest writes, with and without faults. `deploy/test --all` runs
 //! the full table.
 
-use std::net::Ipv4Addr;
-
 use pollux_system_tests::{
-    TestCluster,
-    cli_json::{Operation, OperationResult, Vm},
-    storage::{POOL, Volume},
+    ADDRESS, Operation, OperationResult, POOL, SETTLE, TestCluster, Vm, Volume,
     volume_migration_faults::{
         VolumeMigrationFault, VolumeMigrationFaultTable, VolumeMigrationPhase, wait_no_stray_replicas,
     },
-    wait::SETTLE,
 };
 
 const SLOW: &str = "slow";
@@ -39,7 +34,7 @@ fn long_ten_storage_migrations_under_load_lose_nothing() {
         cluster.add_pool(node, SLOW);
     }
     cluster.create_volume("data", "64M", &["n1", "n2"]);
-    let guest = cluster.create_vm("web", "n1", Ipv4Addr::new(10, 78, 0, 10), &["--volume", "data"]);
+    let guest = cluster.create_vm("web", "n1", ADDRESS, &["--volume", "data"]);
     let boot = guest.boot_id();
     guest.start_disk_workload(BLOCKS, RATE);
     let monitor = cluster.monitor(&guest);
@@ -61,7 +56,7 @@ fn long_ten_storage_migrations_under_load_lose_nothing() {
     guest.request("DISKCHECK");
     assert_eq!(guest.boot_id(), boot, "it is the same guest");
     monitor.finish().assert_nothing_lost(&boot);
-    let _: Vm = cluster.pollux("n1", &["vm", "stop", "web"]).json();
+    let _: Vm = cluster.run("n1", "vm stop web").json();
     cluster.assert_replicas_equal("n1", "data");
     wait_no_stray_replicas(&cluster, "n1", &[POOL, SLOW]);
 }
@@ -81,12 +76,12 @@ fn long_cancel_in_any_phase_leaves_nothing_behind() {
 
 /// Defines a test of one fault in every phase.
 macro_rules! row {
-    ($($name:ident: $strike:ident),* $(,)?) => {
+    ($($name:ident: $fault:ident),* $(,)?) => {
         $(
             #[test]
             #[ignore = "part of the whole table: deploy/test --all"]
             fn $name() {
-                run_cases(VolumeMigrationPhase::ALL.map(|phase| (phase, VolumeMigrationFault::$strike)));
+                run_cases(VolumeMigrationPhase::ALL.map(|phase| (phase, VolumeMigrationFault::$fault)));
             }
         )*
     };

@@ -13,10 +13,7 @@ use nix::{
     unistd::Pid,
 };
 use pollux_lab::{LabName, leftovers};
-use pollux_system_tests::{
-    TestCluster,
-    wait::{SETTLE, wait_for},
-};
+use pollux_system_tests::{TestCluster, wait_for, wait_until};
 
 /// Set for the child process that plays the test which times out: `wait` or `hang`.
 const ROLE: &str = "POLLUX_TEST_TIMES_OUT";
@@ -45,10 +42,7 @@ fn a_test_that_times_out_prints_the_stacks_of_its_daemons() {
         assert!(!output.status.success(), "{role}: {printed}");
         let (_, stacks) = printed.split_once("stacks of the daemon of n1").unwrap_or_else(|| panic!("{printed}"));
         assert!(stacks.contains("pollux::main") && stacks.contains("pollux_raft::store::"), "{role}: {stacks}");
-        wait_for("its lab to be gone", SETTLE, || match &leftovers(&lab)[..] {
-            [] => Ok(()),
-            left => Err(left.join("; ")),
-        });
+        wait_until("its lab to be gone", || leftovers(&lab), Vec::is_empty);
     }
 }
 

@@ -3,11 +3,7 @@
 
 use std::net::Ipv4Addr;
 
-use pollux_system_tests::{
-    TestCluster,
-    cli_json::Vm,
-    wait::{SETTLE, wait_for},
-};
+use pollux_system_tests::{TestCluster, Vm};
 
 const SECOND: Ipv4Addr = Ipv4Addr::new(10, 78, 0, 11);
 
@@ -22,15 +18,8 @@ fn cluster_recovers_vms_and_history_after_total_outage() {
     let before = cluster.status("n1");
     let history = cluster.operations("n1");
 
-    for node in cluster.nodes() {
-        cluster.kill(node);
-    }
-    for node in cluster.nodes() {
-        wait_for("no guest to outlive its daemon", SETTLE, || cluster.check_vm_count(node, 0));
-    }
-    for node in cluster.nodes() {
-        cluster.start_node(node);
-    }
+    cluster.kill_all();
+    cluster.start_all();
     cluster.wait_healthy();
 
     let after = cluster.status("n3");
@@ -48,6 +37,6 @@ fn cluster_recovers_vms_and_history_after_total_outage() {
     assert!(fleeting.is_unreachable());
 
     // What was not started again by itself can be started by a user.
-    let _: Vm = cluster.pollux("n1", &["vm", "start", "fleeting", "--wait"]).json();
+    let _: Vm = cluster.run("n1", "vm start fleeting --wait").json();
     fleeting.boot_id();
 }

@@ -1,37 +1,27 @@
 //! TPM state survives restarts, migrations and host failures.
 
-use std::{fs, net::Ipv4Addr};
+use std::fs;
 
 use nix::{
     sys::signal::{Signal, kill},
     unistd::Pid,
 };
-use pollux_system_tests::{
-    TestCluster,
-    cli_runner::exit,
-    host_resources, tpm,
-    wait::{SETTLE, wait_for},
-};
+use pollux_system_tests::{ADDRESS, TestCluster, exit, host_resources, tpm, wait_until};
 use serde_json::Value;
-
-const ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 78, 0, 10);
 
 fn swtpms(cluster: &TestCluster, node: &str) -> Vec<i32> {
     host_resources::find_pids(&cluster.host(node), "swtpm").unwrap()
 }
 
 fn wait_no_swtpm(cluster: &TestCluster, node: &str) {
-    wait_for("its swtpm to end", SETTLE, || match &swtpms(cluster, node)[..] {
-        [] => Ok(()),
-        left => Err(format!("{left:?}")),
-    });
+    wait_until("its swtpm to end", || swtpms(cluster, node), Vec::is_empty);
 }
 
 #[test]
 #[ignore = "slow: deploy/test --all"]
 fn long_tpm_state_survives_restart_migration_crash_and_stop() {
     let cluster = TestCluster::start(3);
-    let pollux = |line: &str| cluster.pollux("n3", &line.split(' ').collect::<Vec<_>>());
+    let pollux = |line: &str| cluster.run("n3", line);
     cluster.add_pools();
     cluster.create_volume("data", "8M", &["n1", "n2"]);
     cluster.restart_with("n1", &["--keep-guests", "2m"]);
@@ -52,20 +42,16 @@ fn long_tpm_state_survives_restart_migration_crash_and_stop() {
         let user = status.lines().find(|line| line.starts_with("Uid:")).map(str::to_owned);
         (user, fs::read_to_string(format!("/proc/{process}/cgroup")).unwrap())
     };
-    assert_eq!(
-        confinement(swtpms(&cluster, "n1")[0]),
-        confinement(host_resources::qemu_pids(&cluster.host("n1")).unwrap()[0])
-    );
+    let qemu = host_resources::qemu_pids(&cluster.host("n1")).unwrap()[0];
+    assert_eq!(confinement(swtpms(&cluster, "n1")[0]), confinement(qemu));
 
     // All state survives a daemon restart and a migration.
     cluster.stop("n1");
     cluster.start_node("n1");
-    assert_eq!(
-        (guest.boot_id(), tpm::read(&guest), tpm::measurement(&guest)),
-        (boot.clone(), Some(1), measured.clone())
-    );
+    let state = || (guest.boot_id(), tpm::read(&guest), tpm::measurement(&guest));
+    assert_eq!(state(), (boot.clone(), Some(1), measured.clone()));
     cluster.migrate("n3", "n2");
-    assert_eq!((guest.boot_id(), tpm::read(&guest), tpm::measurement(&guest)), (boot.clone(), Some(1), measured));
+    assert_eq!(state(), (boot.clone(), Some(1), measured));
     wait_no_swtpm(&cluster, "n1");
 
     // Its host dies right after the TPM has answered.
@@ -88,17 +74,15 @@ fn long_tpm_state_survives_restart_migration_crash_and_stop() {
 
     // A guest does not keep running without its TPM.
     kill(Pid::from_raw(swtpms(&cluster, "n2")[0]), Signal::SIGTERM).unwrap();
-    wait_for("the reason to be reported", SETTLE, || {
-        let events = pollux("events").json::<Value>().to_string();
-        if events.contains("its TPM failed: swtpm exited with") { Ok(()) } else { Err(events) }
-    });
+    let events = || pollux("events").json::<Value>().to_string();
+    wait_until("the reason to be reported", events, |events| events.contains("its TPM failed: swtpm exited with"));
 }
 
 #[test]
 #[ignore = "slow: deploy/test --all"]
 fn tpm_state_is_restored_from_snapshots_and_backups() {
     let cluster = TestCluster::start(1);
-    let pollux = |line: &str| cluster.pollux("n1", &line.split(' ').collect::<Vec<_>>());
+    let pollux = |line: &str| cluster.run("n1", line);
     let _pool = cluster.reflink_pool("n1");
     cluster.create_volume_in("small", "data", "8M", &["n1"]);
     let guest = cluster.create_vm("web", "n1", ADDRESS, &["--volume", "data", "--tpm"]);
@@ -114,7 +98,7 @@ fn tpm_state_is_restored_from_snapshots_and_backups() {
     assert_eq!(tpm::read(&guest), Some(1));
     tpm::write(&guest, 3);
 
-    let backup = cluster.host("n1").dir().unwrap().join("tpm.qcow2");
+    let backup = cluster.dir("n1").join("tpm.qcow2");
     let _: Value = pollux(&format!("volume export web-tpm@mon --to {}", backup.display())).json();
     let _: Value = pollux(&format!("volume import back --from {} --pool n1:small", backup.display())).json();
     for line in ["vm stop web --force", "vm set web --tpm-state back", "vm start web --wait"] {
@@ -127,7 +111,7 @@ fn tpm_state_is_restored_from_snapshots_and_backups() {
 #[test]
 fn adding_and_removing_tpm_overwrites_no_data() {
     let cluster = TestCluster::start(1);
-    let pollux = |line: &str| cluster.pollux("n1", &line.split(' ').collect::<Vec<_>>());
+    let pollux = |line: &str| cluster.run("n1", line);
     cluster.add_pools();
     ["root", "other"].iter().for_each(|name| cluster.create_volume(name, "1M", &["n1"]));
     pollux("vm create web --kernel /vmlinuz --tpm").assert_refused(exit::USAGE, &["VM web has none"]);
@@ -143,9 +127,7 @@ fn adding_and_removing_tpm_overwrites_no_data() {
     fs::write(&file, &data).unwrap();
     let _: Value = pollux("vm set web --tpm-state other").json();
     let _ = pollux("vm start web");
-    wait_for("the VM not to start", SETTLE, || {
-        let why = cluster.vm("n1", "web").stop_cause.unwrap_or_default();
-        if why.contains("volume other: it holds data other than TPM state") { Ok(()) } else { Err(why) }
-    });
+    let why = || cluster.vm("n1", "web").stop_cause.unwrap_or_default();
+    wait_until("the VM not to start", why, |why| why.contains("volume other: it holds data other than TPM state"));
     assert!(fs::read(&file).unwrap() == data);
 }

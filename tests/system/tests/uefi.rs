@@ -1,18 +1,12 @@
 //! UEFI boot. The firmware variables have their own volume, migrate with the VM, survive host failures and never block
 //! the guest.
 
-use std::{net::Ipv4Addr, time::Duration};
+use std::time::Duration;
 
 use pollux_system_tests::{
-    TestCluster,
-    cli_json::{Vm, in_sync_nodes},
-    cli_runner::exit,
-    guest_client::TestGuestClient,
-    guest_image,
-    wait::{SETTLE, wait_for},
+    ADDRESS, SETTLE, TestCluster, TestGuestClient, Vm, exit, guest_image, in_sync_nodes, wait_for, wait_until,
 };
 
-const ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 78, 0, 10);
 /// Directory in which the guest's kernel shows the firmware's variables.
 const VARIABLES: &str = "/sys/firmware/efi/efivars";
 /// The vendor GUID of the test variables.
@@ -24,11 +18,9 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
 fn cluster_with_root() -> TestCluster {
     let cluster = TestCluster::start(3);
     cluster.add_pools();
-    let disk = cluster.host("n1").dir().expect("a node has a directory").join("uefi.img");
-    guest_image::uefi_disk(
-        &disk,
-        &format!("{} pollux.ip={ADDRESS}/24 pollux.hostname=web", guest_image::KERNEL_OPTIONS),
-    );
+    let disk = cluster.dir("n1").join("uefi.img");
+    let cmdline = format!("{} pollux.ip={ADDRESS}/24 pollux.hostname=web", guest_image::KERNEL_OPTIONS);
+    guest_image::uefi_disk(&disk, &cmdline);
     cluster.import("root", &disk, &["n1", "n2"]);
     cluster
 }
@@ -75,9 +67,9 @@ fn create_vm(cluster: &TestCluster, via: &str, args: &[&str]) -> TestGuestClient
 }
 
 fn force_stop(cluster: &TestCluster, via: &str) {
-    let _: Vm = cluster.pollux(via, &["vm", "stop", "web", "--force"]).json();
+    let _: Vm = cluster.run(via, "vm stop web --force").json();
     wait_for("the VM to be stopped", SETTLE, || {
-        let vm: Vm = cluster.pollux(via, &["vm", "show", "web"]).try_json()?;
+        let vm: Vm = cluster.run(via, "vm show web").try_json()?;
         if vm.phase == "stopped" { Ok(()) } else { Err(format!("{vm:?}")) }
     });
 }
@@ -118,16 +110,14 @@ fn long_uefi_guest_keeps_its_variables() {
     for volume in ["root", "web-firmware"] {
         cluster.wait_in_sync("n3", volume, &["n1", "n2"]);
     }
-    let _ = cluster.pollux("n3", &["vm", "protect", "web", "none"]).code(exit::OK);
+    let _ = cluster.run("n3", "vm protect web none").code(exit::OK);
     cluster.migrate("n3", "n2");
 
     // Its host dies, and it is started on the other: from the volume, for its memory is gone.
     cluster.kill("n2");
-    wait_for("its host to be given up", SETTLE, || {
-        let released = cluster.pollux("n1", &["vm", "release", "web", "--operator", "carol", "--yes"]);
-        if released.code == exit::OK { Ok(()) } else { Err(released.err) }
-    });
-    let _: Vm = cluster.pollux("n1", &["vm", "start", "web", "--node", "n1"]).json();
+    let release = || cluster.run("n1", "vm release web --operator carol --yes");
+    wait_until("its host to be given up", release, |output| output.code == exit::OK);
+    let _: Vm = cluster.run("n1", "vm start web --node n1").json();
     assert_ne!(guest.boot_id(), boot, "it booted again");
     let found = (read_variable(&guest, "First"), read_variable(&guest, "Second"));
     assert_eq!(found, (Some("one".to_owned()), Some("two".to_owned())));
@@ -146,7 +136,7 @@ fn long_variables_live_in_their_volume_and_never_block_guest() {
 
     // They are nowhere else: with another volume there are none, and the old one still has them.
     force_stop(&cluster, "n1");
-    let _: Vm = cluster.pollux("n1", &["vm", "delete", "web"]).json();
+    let _: Vm = cluster.run("n1", "vm delete web").json();
     let again = ["vm", "create", "web", "--volume", "root", "--firmware", "uefi"];
     cluster.pollux("n1", &again).assert_refused(exit::CONFLICT, &["volume web-firmware already"]);
     cluster.assert_replicas_equal("n1", "web-firmware");
@@ -171,7 +161,7 @@ fn long_variables_live_in_their_volume_and_never_block_guest() {
     wait_saved(&cluster, "n2", "other", "Third");
     wait_saved(&cluster, "n2", "other", "Fourth");
     force_stop(&cluster, "n1");
-    let _: Vm = cluster.pollux("n1", &["vm", "start", "web"]).json();
+    let _: Vm = cluster.run("n1", "vm start web").json();
     guest.boot_id();
     let found = (read_variable(&guest, "Third"), read_variable(&guest, "Fourth"));
     assert_eq!(found, (Some("three".to_owned()), Some("four".to_owned())));
@@ -195,27 +185,21 @@ fn missing_uefi_requirements_are_reported() {
     let corrupted = cluster.replica_file("n1", "vars", "n1");
     std::fs::write(&corrupted, vec![7; 1 << 20]).expect("its file can be written");
     let _: Vm = create(&["--volume", "root", "--firmware", "uefi", "--firmware-vars", "vars"]).json();
-    wait_for("the VM not to start", SETTLE, || {
-        let vm = cluster.vm("n1", "web");
-        let why = vm.stop_cause.clone().unwrap_or_default();
-        let reported = why.contains("volume vars: it holds data other than firmware variables");
-        if vm.failed_starts > 0 && reported { Ok(()) } else { Err(format!("{vm:?}")) }
-    });
+    let is_reported = |why: &str| why.contains("volume vars: it holds data other than firmware variables");
+    cluster.wait_vm("n1", "a failure", |vm| vm.failed_starts > 0 && vm.stop_cause.as_deref().is_some_and(is_reported));
     assert_eq!(std::fs::read(&corrupted).expect("its file can be read"), vec![7; 1 << 20]);
-    let _: Vm = cluster.pollux("n1", &["vm", "stop", "web", "--force"]).json();
-    cluster
-        .pollux("n1", &["volume", "detach", "vars"])
-        .assert_refused(exit::CONFLICT, &["stores the firmware variables"]);
+    let _: Vm = cluster.run("n1", "vm stop web --force").json();
+    cluster.run("n1", "volume detach vars").assert_refused(exit::CONFLICT, &["stores the firmware variables"]);
 
     // A refused VM leaves no volume behind.
     cluster
-        .pollux("n1", &["vm", "create", "db", "--volume", "root", "--firmware", "uefi"])
+        .run("n1", "vm create db --volume root --firmware uefi")
         .assert_refused(exit::CONFLICT, &["it is attached to VM web"]);
-    let count = || cluster.pollux("n1", &["volume", "list"]).json::<Vec<serde_json::Value>>().len();
+    let count = || cluster.run("n1", "volume list").json::<Vec<serde_json::Value>>().len();
     assert_eq!(count(), 2);
 
     // Missing firmware is reported before anything is created.
-    let _: Vm = cluster.pollux("n1", &["vm", "delete", "web"]).json();
+    let _: Vm = cluster.run("n1", "vm delete web").json();
     cluster.restart_with("n1", &["--firmware", "/nowhere"]);
     create(&["--volume", "root", "--firmware", "uefi"]).assert_refused(exit::CONFLICT, &["there is no UEFI firmware"]);
     assert_eq!(count(), 2);

@@ -3,24 +3,19 @@
 use std::{
     fs::{self, File},
     io::Write as _,
-    net::Ipv4Addr,
     process::{Command, Stdio},
-    time::Duration,
 };
 
-use pollux_system_tests::TestCluster;
+use pollux_system_tests::{ADDRESS, TestCluster};
 use serde_json::Value;
 
-const ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 78, 0, 10);
 const SECTORS: u64 = 16 * 2048 + 3;
-/// Longest time for a command in the guest.
-const COMMAND_TIMEOUT: Duration = Duration::from_secs(20);
 
 #[test]
 #[ignore = "slow: deploy/test --all"]
 fn a_disk_keeps_its_size_to_the_sector() {
     let cluster = TestCluster::start(3);
-    let dir = cluster.host("n1").dir().expect("a node has a directory").to_owned();
+    let dir = cluster.dir("n1");
     ["n1", "n2"].iter().for_each(|node| cluster.add_pool(node, "disks"));
     let image = dir.join("odd.img");
     File::create(&image).and_then(|file| file.set_len(SECTORS * 512)).expect("a file can be made");
@@ -32,20 +27,15 @@ fn a_disk_keeps_its_size_to_the_sector() {
     let _: Value = cluster.pollux("n1", &args).json();
 
     let guest = cluster.create_vm("web", "n1", ADDRESS, &["--volume", "odd"]);
-    let run = |command: &str| {
-        let ran = guest.run(command, COMMAND_TIMEOUT);
-        assert_eq!(ran.code, 0, "{command}: {}", ran.output);
-        ran.output.trim().to_owned()
-    };
-    assert_eq!(run("cat /sys/block/vda/size"), SECTORS.to_string());
+    assert_eq!(guest.shell("cat /sys/block/vda/size"), SECTORS.to_string());
     let last = SECTORS - 40;
-    run(&format!("printf twins | dd of=/dev/vda bs=512 seek={last} conv=notrunc,fsync 2>&1"));
+    guest.shell(&format!("printf twins | dd of=/dev/vda bs=512 seek={last} conv=notrunc,fsync 2>&1"));
     cluster.migrate("n1", "n2");
-    assert_eq!(run(&format!("dd if=/dev/vda bs=512 skip={last} count=1 2>/dev/null | head -c 5")), "twins");
+    assert_eq!(guest.shell(&format!("dd if=/dev/vda bs=512 skip={last} count=1 2>/dev/null | head -c 5")), "twins");
 
     cluster.shut_down_vm("n1");
     cluster.assert_replicas_equal("n1", "odd");
-    let volume: Value = cluster.pollux("n1", &["volume", "show", "odd"]).json();
+    let volume: Value = cluster.run("n1", "volume show odd").json();
     assert_eq!(volume["size_bytes"], SECTORS * 512);
     for name in ["back.raw", "back.qcow2"] {
         let to = dir.join(name);

@@ -1,8 +1,8 @@
 //! Rolling upgrades keep the VMs running.
 
-use std::{env, net::Ipv4Addr, path::PathBuf};
+use std::{env, path::PathBuf};
 
-use pollux_system_tests::{TestCluster, wait::SETTLE};
+use pollux_system_tests::{SETTLE, TestCluster};
 use serde_json::Value;
 
 /// The variable that names the directory in which `deploy/test --all` has the programs of the release before this one.
@@ -44,10 +44,7 @@ fn vm_migrates_between_successive_releases() {
 #[ignore = "builds the release before this one first: deploy/test --all"]
 fn lockstep_fails_over_between_successive_releases() {
     let cluster = start_previous_release();
-    cluster.add_pools();
-    cluster.create_volume("data", "16M", &["n1", "n2"]);
-    let guest = cluster.create_vm("web", "n1", Ipv4Addr::new(10, 78, 0, 10), &["--volume", "data"]);
-    let boot = guest.boot_id();
+    let (guest, boot) = cluster.boot_with_volume("16M", &["n1", "n2"]);
     guest.request("FILL 8 random");
     guest.request("DIRTY 8 2");
     guest.start_disk_workload(1024, 50);
@@ -56,7 +53,7 @@ fn lockstep_fails_over_between_successive_releases() {
     monitor.wait_first_acks();
     let is_pair = |owner: &str, secondary: &str| {
         // Repeating the request skips the backoff built up by earlier faults.
-        let _ = cluster.pollux("n3", &["vm", "protect", "web", "lockstep", "--detach"]).code(0);
+        let _ = cluster.run("n3", "vm protect web lockstep --detach").code(0);
         assert_eq!(cluster.wait_protected_by("n3", secondary), owner);
         cluster.verify_secondary("n3");
         assert_eq!(guest.boot_id(), boot);
@@ -77,7 +74,7 @@ fn lockstep_fails_over_between_successive_releases() {
     }
     for (owner, secondary) in [("n2", "n1"), ("n1", "n2")] {
         eprintln!("=== a failover to {owner}");
-        let _ = cluster.pollux("n2", &["vm", "failover", "web"]).code(0);
+        let _ = cluster.run("n2", "vm failover web").code(0);
         is_pair(owner, secondary);
     }
 
@@ -86,7 +83,7 @@ fn lockstep_fails_over_between_successive_releases() {
     // If this version has a higher level, it rises while this pair exists. The pair then swaps roles without a copy.
     upgrade("n3");
     is_pair("n2", "n1");
-    let moved: Value = cluster.pollux("n3", &["vm", "migrate", "web", "--to", "n1"]).json();
+    let moved: Value = cluster.run("n3", "vm migrate web --to n1").json();
     assert_eq!(moved["report"]["wire_bytes"], 0, "{moved}");
     cluster.kill("n1");
     cluster.wait_running_on("n2");

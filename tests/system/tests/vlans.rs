@@ -1,16 +1,14 @@
 //! NICs with VLANs on the lab's non-filtering bridges. `node/net/tests/vlans.rs` covers filtering ones.
 
-use std::net::Ipv4Addr;
-
-use pollux_system_tests::{TestCluster, cli_runner::exit};
+use pollux_system_tests::{ADDRESS, TestCluster, exit};
 use serde_json::{Value, json};
 
 #[test]
 fn vlan_nic_is_refused_on_non_filtering_bridge() {
     const IGNORES: &[&str] = &["its bridge br0 does not filter VLANs"];
     let cluster = TestCluster::start(1);
-    let pollux = |line: &str| cluster.pollux("n1", &line.split(' ').collect::<Vec<_>>());
-    let guest = cluster.create_vm("web", "n1", Ipv4Addr::new(10, 78, 0, 10), &[]);
+    let pollux = |line: &str| cluster.run("n1", line);
+    let guest = cluster.create_vm("web", "n1", ADDRESS, &[]);
 
     pollux("vm create db --kernel /vmlinuz --nic br0,vlan=20").assert_refused(exit::CONFLICT, IGNORES);
     let _: Value = pollux("vm create db --kernel /vmlinuz --nic br0,vlan=5,trunk=40,10-30 --no-start").json();

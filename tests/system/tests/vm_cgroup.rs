@@ -2,11 +2,7 @@
 
 use std::{fs, path::PathBuf, process::Command, process::Stdio};
 
-use pollux_system_tests::{
-    TestCluster, host_resources,
-    migration_faults::{Failpoint, FailpointGuard},
-    wait::{SETTLE, wait_for},
-};
+use pollux_system_tests::{Failpoint, FailpointGuard, SETTLE, TestCluster, host_resources, wait_for, wait_true};
 
 /// The first of the users that VMs run as.
 const FIRST_UID: u64 = 1_879_048_192;
@@ -82,9 +78,5 @@ fn migrated_guest_gets_temporary_cpu_boost() {
     drop(load);
 
     cluster.wait_running_on("n1");
-    wait_for(
-        "its CPU boost to end",
-        SETTLE,
-        || if has_cpu_boost(process) { Err("not yet".to_owned()) } else { Ok(()) },
-    );
+    wait_true("its CPU boost to end", || !has_cpu_boost(process));
 }

@@ -1,27 +1,19 @@
 //! The defaults of a new VM, and the refusal of VMs that could never start.
 
-use std::{fs, net::Ipv4Addr, time::Duration};
+use std::fs;
 
-use pollux_system_tests::{
-    TestCluster,
-    cli_json::Why,
-    cli_runner::exit,
-    wait::{SETTLE, wait_for},
-};
+use pollux_system_tests::{ADDRESS, COMMAND_TIMEOUT, SETTLE, TestCluster, cli_json::Why, exit, wait_for};
 use serde_json::Value;
 
-const ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 78, 0, 10);
 /// The glibc loader. It detects CPU levels as on any distribution, and needs no other file for that.
 const LOADER: &str = "/lib64/ld-linux-x86-64.so.2";
-/// Longest time for a command in the guest.
-const COMMAND_TIMEOUT: Duration = Duration::from_secs(20);
 
 #[test]
 #[ignore = "slow: deploy/test --all"]
 fn default_cpu_supports_x86_64_v3() {
     let cluster = TestCluster::start(1);
     cluster.add_pool("n1", "disks");
-    let dir = cluster.host("n1").dir().expect("a node has a directory").to_owned();
+    let dir = cluster.dir("n1");
     fs::copy(LOADER, dir.join("loader")).expect("it can be copied");
     let from = dir.join("loader").to_string_lossy().into_owned();
     let args = ["volume", "import", "loader", "--from", &from, "--format", "raw", "--pool", "n1:disks"];
@@ -49,13 +41,13 @@ fn unstartable_vm_is_refused_with_advice() {
     create("a", &["--cpu", "Skylke-Server"]).assert_refused(exit::CONFLICT, &["n1", "Skylke-Server"]);
     create("a", &["--machine", "pc-q35-99.0"]).assert_refused(exit::CONFLICT, &["n1", "pc-q35-99.0"]);
     create("a", &["--memory", "900G"]).assert_refused(exit::CONFLICT, &["n1", "memory"]);
-    let vms: Vec<Value> = cluster.pollux("n1", &["vm", "list"]).json();
+    let vms: Vec<Value> = cluster.run("n1", "vm list").json();
     assert!(vms.is_empty(), "{vms:?}");
 
     // It may be intended for a future host. `vm start` and `vm why` report the same blocker.
     let _: Value = create("large", &["--memory", "900G", "--no-start"]).json();
-    cluster.pollux("n1", &["vm", "start", "large"]).assert_refused(exit::CONFLICT, &["n1", "memory"]);
-    let why: Why = cluster.pollux("n1", &["vm", "why", "large"]).json();
+    cluster.run("n1", "vm start large").assert_refused(exit::CONFLICT, &["n1", "memory"]);
+    let why: Why = cluster.run("n1", "vm why large").json();
     assert!(why.nodes[0].obstacles.iter().any(|obstacle| obstacle.about == "memory"), "{why:?}");
 
     missing_kernel_or_bridge_is_reported(&cluster, &kernel);

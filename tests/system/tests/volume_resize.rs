@@ -1,13 +1,7 @@
 //! A volume grows while its guest uses it.
 
-use std::{net::Ipv4Addr, time::Duration};
-
-use pollux_system_tests::TestCluster;
+use pollux_system_tests::{ADDRESS, TestCluster};
 use serde_json::Value;
-
-const ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 78, 0, 10);
-/// Longest time for a command in the guest.
-const COMMAND_TIMEOUT: Duration = Duration::from_secs(20);
 
 #[test]
 #[ignore = "slow: deploy/test --all"]
@@ -17,15 +11,10 @@ fn a_guest_sees_its_disk_grow() {
     ["data", "logs"].iter().for_each(|name| cluster.create_volume(name, "16M", &["n1", "n2"]));
     let guest = cluster.create_vm("web", "n1", ADDRESS, &["--volume", "data", "--volume", "logs"]);
     let boot = guest.boot_id();
-    let run = |command: &str| {
-        let ran = guest.run(command, COMMAND_TIMEOUT);
-        assert_eq!(ran.code, 0, "{command}: {}", ran.output);
-        ran.output.trim().to_owned()
-    };
-    let sizes = || run("cat /sys/block/vda/size /sys/block/vdb/size").replace('\n', " ");
+    let sizes = || guest.shell("cat /sys/block/vda/size /sys/block/vdb/size").replace('\n', " ");
     assert_eq!(sizes(), "32768 32768");
     let write = |at: u32, word: &str| {
-        run(&format!("printf {word} | dd of=/dev/vdb bs=1M seek={at} conv=notrunc,fsync 2>&1"));
+        guest.shell(&format!("printf {word} | dd of=/dev/vdb bs=1M seek={at} conv=notrunc,fsync 2>&1"));
     };
     write(3, "old");
 
@@ -42,7 +31,7 @@ fn a_guest_sees_its_disk_grow() {
     cluster.migrate("n1", "n2");
     assert_eq!(sizes(), "32768 81920");
     let there = "for at in 3 39; do dd if=/dev/vdb bs=1M skip=$at count=1 2>/dev/null | head -c 3; done";
-    assert_eq!(run(there), "oldnew");
-    let equal: Value = cluster.pollux("n1", &["volume", "verify", "logs"]).json();
+    assert_eq!(guest.shell(there), "oldnew");
+    let equal: Value = cluster.run("n1", "volume verify logs").json();
     assert_eq!(equal["result"], "equal", "{equal}");
 }

@@ -1,8 +1,6 @@
 //! `volume verify` locates and repairs silent corruption of a replica.
 
-use std::net::Ipv4Addr;
-
-use pollux_system_tests::{TestCluster, cli_json::Vm, cli_runner::exit, storage::VolumeVerifyOutput, wait::SETTLE};
+use pollux_system_tests::{SETTLE, TestCluster, Vm, exit, storage::VolumeVerifyOutput};
 
 /// Blocks that the guest's load writes: the first 8 MiB.
 const BLOCKS: u32 = 2048;
@@ -39,10 +37,7 @@ fn corrupt_and_repair(cluster: &TestCluster, by: &str) {
 #[ignore = "slow: deploy/test --all"]
 fn long_corruption_is_repaired_online_and_offline() {
     let cluster = TestCluster::start(3);
-    cluster.add_pools();
-    cluster.create_volume("data", "64M", &["n1", "n2"]);
-    let guest = cluster.create_vm("web", "n1", Ipv4Addr::new(10, 78, 0, 10), &["--volume", "data"]);
-    guest.boot_id();
+    let (guest, _) = cluster.boot_with_volume("64M", &["n1", "n2"]);
     let wrote = guest.run(WRITE_ONCE, SETTLE);
     assert_eq!(wrote.code, 0, "{wrote:?}");
     guest.start_disk_workload(BLOCKS, RATE);
@@ -53,10 +48,10 @@ fn long_corruption_is_repaired_online_and_offline() {
     guest.start_disk_workload(BLOCKS, 0);
     guest.check_disk();
 
-    let _: Vm = cluster.pollux("n1", &["vm", "stop", "web"]).json();
+    let _: Vm = cluster.run("n1", "vm stop web").json();
     corrupt_and_repair(&cluster, "n3");
     cluster.assert_replicas_equal("n1", "data");
     // Nobody holds it any more.
-    let _: Vm = cluster.pollux("n1", &["vm", "start", "web"]).json();
+    let _: Vm = cluster.run("n1", "vm start web").json();
     guest.boot_id();
 }

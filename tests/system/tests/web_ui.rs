@@ -3,11 +3,9 @@
 use std::fs;
 
 use pollux_system_tests::{
-    TestCluster,
+    SETTLE, TestCluster,
     browser::{ENTER, TAB, WebDriverBrowser},
-    cli_runner::exit,
-    guest_image,
-    wait::{SETTLE, wait_for},
+    exit, guest_image, wait_for,
 };
 use serde_json::{Value, json};
 
@@ -17,7 +15,7 @@ const LIT_PIXELS: &str = "((it) => it.getContext('2d').getImageData(0, 0, it.wid
 
 /// An ISO image on the user's machine.
 fn iso(cluster: &TestCluster, name: &str) -> String {
-    let path = cluster.host("n1").dir().expect("a node has a directory").join(format!("{name}.iso"));
+    let path = cluster.dir("n1").join(format!("{name}.iso"));
     guest_image::grub_iso(&path, name);
     path.display().to_string()
 }
@@ -83,10 +81,8 @@ fn browser_screen_survives_migration_and_failover() {
     browser.sign_in();
     browser.wait_for_text("3 of 3");
     let command = create_vm(&cluster, &browser);
-    assert!(
-        command.ends_with(" web --iso 'First Disc.iso' --vcpus 1 --memory 64M --disk-size 8M --nic br0"),
-        "{command}"
-    );
+    let arguments = " web --iso 'First Disc.iso' --vcpus 1 --memory 64M --disk-size 8M --nic br0";
+    assert!(command.ends_with(arguments), "{command}");
 
     // A new VM's screen has the keyboard focus.
     browser.wait_for(&format!("{LIT_PIXELS} > 2000"));
@@ -122,10 +118,8 @@ fn browser_screen_survives_migration_and_failover() {
     cluster.kill("n2");
     browser.wait_for_text("No quorum: nothing can be changed.");
     browser.wait_for_text("old: n3 has no contact with a majority");
-    assert_eq!(
-        browser.eval("[...document.querySelectorAll('.action > button')].map((it) => it.disabled)"),
-        json!([true, true])
-    );
+    let disabled = browser.eval("[...document.querySelectorAll('.action > button')].map((it) => it.disabled)");
+    assert_eq!(disabled, json!([true, true]));
     cluster.kill("n3");
     browser.wait_for_text("No news from n3");
 }
@@ -135,7 +129,7 @@ fn add_pool(cluster: &TestCluster, node: &str) {
 }
 
 fn pool_dir(cluster: &TestCluster, node: &str) -> String {
-    let dir = cluster.host(node).dir().expect("a node has a directory").join("main pool");
+    let dir = cluster.dir(node).join("main pool");
     fs::create_dir(&dir).expect("a directory can be made");
     dir.display().to_string()
 }
@@ -150,7 +144,7 @@ fn vm_buttons_match_their_commands() {
     let submit = |button: &str, fields: &[(&str, &str)]| submit_dialog(&cluster, &browser, button, fields);
     let vm_has = |pointer: &str, value: Value| {
         wait_for(pointer, SETTLE, || {
-            let vm: Value = cluster.pollux("n1", &["vm", "show", "web"]).try_json()?;
+            let vm: Value = cluster.run("n1", "vm show web").try_json()?;
             if *vm.pointer(pointer).unwrap_or(&Value::Null) == value { Ok(()) } else { Err(vm.to_string()) }
         });
     };
@@ -169,7 +163,7 @@ fn vm_buttons_match_their_commands() {
     vm_has("/memory_mib", json!(128));
     submit("Protect", &[]);
     let before = wait_for("lockstep", SETTLE, || {
-        let vm: Value = cluster.pollux("n1", &["vm", "show", "web"]).try_json()?;
+        let vm: Value = cluster.run("n1", "vm show web").try_json()?;
         if vm["secondary"]["protects"] == true { Ok(vm["secondary"]["node"].clone()) } else { Err(vm.to_string()) }
     });
     submit("Test failover", &[]);
@@ -206,7 +200,7 @@ fn a_vm_is_rolled_back_cloned_and_deleted_by_its_buttons() {
     browser.press("Delete");
     browser.fill("Type web", &format!("we{ENTER}"));
     browser.press("Close");
-    let _ = cluster.pollux("n1", &["vm", "show", "web"]).code(exit::OK);
+    let _ = cluster.run("n1", "vm show web").code(exit::OK);
     assert_eq!(browser.errors(), [""; 0]);
     submit("Delete", &[("Type web", "web")]);
     browser.wait_for("document.querySelector('#vms tbody')?.rows.length == 1");

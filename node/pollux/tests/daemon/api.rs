@@ -11,7 +11,7 @@ use pollux_api::{
 };
 use pollux_http::client::ResponseStaleness;
 
-use crate::harness::{TestCluster, reason, wait_for};
+use crate::harness::{TestCluster, assert_response, reason, wait_for, wait_until};
 
 /// Far longer than anything here takes, and shorter than the longest wait.
 const POLL_TIMEOUT: Duration = Duration::from_millis(WAIT_MS_MAX / 2);
@@ -59,10 +59,7 @@ fn vm_lifecycle_works_through_the_api() {
     assert_eq!(running.subjects.vms, ["web"]);
     assert_eq!(cluster.block_on(client.create_vm(&vm("web"))).unwrap_err().code, ErrorCode::AlreadyExists);
     cluster.block_on(client.stop_vm("web", &StopVm { force: true })).unwrap();
-    wait_for("the VM to be stopped", || {
-        let vm = cluster.block_on(client.vm("web")).unwrap();
-        if vm.phase == Phase::Stopped { Ok(()) } else { Err(format!("{vm:?}")) }
-    });
+    wait_until("the VM to stop", || cluster.block_on(client.vm("web")).unwrap(), |vm| vm.phase == Phase::Stopped);
     cluster.block_on(client.delete_vm("web")).unwrap();
     assert_eq!(cluster.block_on(client.vm("web")).unwrap_err().kind, ErrorKind::NotFound);
 }
@@ -79,11 +76,7 @@ fn bad_requests_get_specific_errors() {
         ("GET /v1/vms/web", "", 404, "web"),
         ("GET /v1/vms/web/console", "", 400, "Upgrade: pollux-console"),
     ] {
-        let response = cluster.raw(head, body);
-        assert!(
-            response.starts_with(&format!("HTTP/1.1 {status}")) && response.contains(message),
-            "{head}: {response}"
-        );
+        assert_response(&cluster.raw(head, body), status, &[message]);
     }
     for (head, expected) in [
         ("DELETE /v1/cluster", "invalid_argument"),
@@ -122,19 +115,14 @@ fn delete_ignores_unknown_query_parameters() {
     }
 
     let delete = |query: &str, body: &str| cluster.raw(&format!("DELETE /v1/volumes/data?_=1700000000{query}"), body);
-    let unseen = delete("", "");
-    assert!(
-        unseen.starts_with("HTTP/1.1 400") && unseen.contains("lacks the volume's expected generation"),
-        "{unseen}"
-    );
+    assert_response(&delete("", ""), 400, &["lacks the volume's expected generation"]);
     let stale = delete("", r#"{"generation":99}"#);
-    assert!(stale.starts_with("HTTP/1.1 409"), "{stale}");
+    assert_response(&stale, 409, &[]);
     assert_eq!(reason_in(&stale), "concurrent_modification volumes=data");
     assert_eq!(reason_in(&cluster.raw("DELETE /v1/pools/n1:fast", "")), "pool_in_use pools=n1:fast");
     // The body overrides the query.
     let seen = format!(r#"{{"generation":{}}}"#, cluster.json("volume show data")["generation"]);
-    let gone = delete("&generation=99", &seen);
-    assert!(gone.starts_with("HTTP/1.1 200"), "{gone}");
+    assert_response(&delete("&generation=99", &seen), 200, &[]);
     assert_eq!(cluster.json("volume list")[0]["name"], "logs");
 }
 
@@ -142,17 +130,12 @@ fn delete_ignores_unknown_query_parameters() {
 fn metrics_port_serves_only_prometheus_metrics() {
     let cluster = TestCluster::new(1);
     // A single-node cluster is healthy before its daemon has examined the host.
-    wait_for("the versions of this node", || {
-        let metrics = cluster.scrape("GET /metrics");
-        if metrics.contains("\npollux_build_info{") { Ok(()) } else { Err(metrics) }
-    });
+    wait_until("its versions", || cluster.scrape("GET /metrics"), |metrics| metrics.contains("\npollux_build_info{"));
     for metrics in [cluster.scrape("GET /metrics"), cluster.raw("GET /metrics", "")] {
-        assert!(metrics.starts_with("HTTP/1.1 200") && metrics.contains("\npollux_build_info{"), "{metrics}");
-        assert!(metrics.contains("content-type: text/plain; version=0.0.4"), "{metrics}");
+        assert_response(&metrics, 200, &["\npollux_build_info{", "content-type: text/plain; version=0.0.4"]);
     }
     for head in ["GET /v1/vms", "GET /v1/vms/web/console"] {
-        let response = cluster.scrape(head);
-        assert!(response.starts_with("HTTP/1.1 404") && response.contains("only /metrics"), "{response}");
+        assert_response(&cluster.scrape(head), 404, &["only /metrics"]);
     }
 }
 
@@ -216,7 +199,7 @@ fn only_stale_reads_work_without_quorum() {
     assert_eq!(client.age(), None);
     cluster.run("vm list").failed(5, &["no quorum", "--stale"]);
     assert!(cluster.run("vm list --stale").success().out.contains("web"));
-    let aged: serde_json::Value = cluster.run("vm show web --stale -o json").success().json();
+    let aged = cluster.json("vm show web --stale");
     assert!(aged["age_ms"].is_u64(), "{aged}");
 
     cluster.start("n2");

@@ -3,7 +3,7 @@
 use pollux_api::Obstacle;
 use serde_json::Value;
 
-use crate::harness::{TestCluster, reason, wait_for};
+use crate::harness::{TestCluster, reason, wait_until};
 
 #[test]
 fn user_errors_have_exit_code_and_subject() {
@@ -42,7 +42,7 @@ fn user_errors_have_exit_code_and_subject() {
     ];
     for node in ["n1", "n3"] {
         for (words, code, mentions) in table {
-            cluster.on(node, &words.split(' ').collect::<Vec<_>>()).failed(*code, mentions);
+            cluster.run_on(node, words).failed(*code, mentions);
         }
     }
 
@@ -68,7 +68,7 @@ fn user_errors_have_exit_code_and_subject() {
     }
 
     // None of it had any effect.
-    let vms: Vec<Value> = cluster.on("n2", &["vm", "list", "-o", "json"]).success().json();
+    let vms: Vec<Value> = cluster.run_on("n2", "vm list -o json").success().json();
     let names: Vec<&Value> = vms.iter().map(|vm| &vm["name"]).collect();
     assert_eq!(names, ["idle", "web"]);
     assert_eq!(cluster.json("op list"), Value::Array(Vec::new()), "no migration was started");
@@ -84,29 +84,24 @@ fn user_errors_have_exit_code_and_subject() {
 fn failed_start_is_explained_and_retried() {
     let cluster = TestCluster::new(3);
     let missing = "/nowhere/vmlinuz cannot be read there";
-    cluster.set_fakes(|rules| {
-        rules.blockers.insert("n2".into(), vec![Obstacle::new("files", missing)]);
-        rules.start_errors.insert("n2".into(), missing.into());
+    cluster.set_fakes(|fakes| {
+        fakes.blockers.insert("n2".into(), vec![Obstacle::new("files", missing)]);
+        fakes.start_errors.insert("n2".into(), missing.into());
     });
 
     // Prerequisites are checked on the VM's node, not on the one that got the request.
     let created = cluster.run("vm create web --node n2 --kernel /nowhere/vmlinuz").success();
     assert!(created.err.contains("is waiting on n2") && created.err.contains(missing), "{created:?}");
     cluster.run("vm start web --wait").failed(7, &["web", missing]);
-    let show = || cluster.on("n3", &["vm", "show", "web", "-o", "json"]).success().json::<Value>();
-    wait_for("a second attempt", || {
-        let vm = show();
-        if vm["failed_starts"].as_u64() >= Some(2) { Ok(()) } else { Err(vm.to_string()) }
-    });
-    wait_for("the cause between two attempts", || {
-        let vm = show();
-        let mentions = vm["stop_cause"].as_str().is_some_and(|cause| cause.contains(missing));
-        if vm["phase"] == "stopped" && mentions { Ok(()) } else { Err(vm.to_string()) }
+    let show = || cluster.json_on("n3", "vm show web");
+    wait_until("a second attempt", show, |vm| vm["failed_starts"].as_u64() >= Some(2));
+    wait_until("the cause between two attempts", show, |vm| {
+        vm["phase"] == "stopped" && vm["stop_cause"].as_str().is_some_and(|cause| cause.contains(missing))
     });
 
     // Once stopped, it is no longer retried.
-    let vm: Value = cluster.on("n3", &["vm", "stop", "web", "-o", "json"]).success().json();
+    let vm = cluster.json_on("n3", "vm stop web");
     assert_eq!((&vm["phase"], &vm["desired"]), (&"stopped".into(), &"stopped".into()));
-    cluster.on("n3", &["vm", "delete", "web"]).success();
+    cluster.run_on("n3", "vm delete web").success();
     cluster.wait_healthy();
 }

@@ -11,7 +11,7 @@ use pollux_api::{ApiError, ErrorKind, FaultKind, FaultView, InjectFault, Problem
 use serde_json::Value;
 
 use crate::{
-    harness::{TestCluster, wait_for},
+    harness::{TestCluster, wait_for, wait_until},
     process_harness::DaemonProcess,
 };
 
@@ -36,7 +36,6 @@ fn wait_for_recovery(cluster: &TestCluster) {
     cluster.wait_healthy();
 }
 
-/// The problems of the cluster.
 fn problems(cluster: &TestCluster) -> String {
     cluster.json("cluster status")["problems"].to_string()
 }
@@ -81,10 +80,8 @@ fn fault_needs_permission_and_is_reported() {
     let aborted = cluster.run("chaos abort --operator bob").success();
     assert!(aborted.out.contains("no faults"), "{aborted:?}");
     wait_for_recovery(&cluster);
-    wait_for("the node to report its recovery", || {
-        let events = cluster.json("events").to_string();
-        if events.contains("n2 is no longer slow to send due to an injected fault") { Ok(()) } else { Err(events) }
-    });
+    let recovered = "n2 is no longer slow to send due to an injected fault";
+    cluster.wait_json("events", |events| events.to_string().contains(recovered));
 }
 
 #[test]
@@ -93,15 +90,9 @@ fn partitioned_host_aborts_its_fault_locally() {
     allow(&cluster, "n2");
     let began = Instant::now();
     inject(&cluster, &fault("n2", FaultKind::Cut, 300_000)).unwrap();
-    wait_for("the others to lose it", || {
-        let report = problems(&cluster);
-        if report.contains("n2 is down due to an injected fault") || report.contains("no heartbeat") {
-            Ok(())
-        } else {
-            Err(report)
-        }
-    });
-    cluster.on("n2", &["chaos", "abort"]).success();
+    let signs = ["n2 is down due to an injected fault", "no heartbeat"];
+    wait_until("the others to lose it", || problems(&cluster), |report| signs.iter().any(|sign| report.contains(sign)));
+    cluster.run_on("n2", "chaos abort").success();
     wait_for_recovery(&cluster);
     assert!(began.elapsed() < Duration::from_secs(300), "it ended by itself");
 }
@@ -118,10 +109,7 @@ fn vm_restarts_after_injected_kill() {
 
     let injected = cluster.run("chaos inject web kill-vm").success().out;
     assert_eq!(injected, "n2 is killing a VM due to an injected fault (ada): web\n");
-    wait_for("the VM to boot again", || match cluster.fake_state().boots["web"] {
-        2 => Ok(()),
-        boots => Err(format!("{boots} boots")),
-    });
+    wait_until("the VM to boot again", || cluster.fake_state().boots["web"], |boots| *boots == 2);
     wait_for_recovery(&cluster);
     let events = cluster.json("events").to_string();
     assert!(events.contains("VM web is killed by fault injection on n2 (ada)"), "{events}");
@@ -133,10 +121,7 @@ fn peers_detect_injected_clock_skew() {
     allow(&cluster, "n2");
     cluster.run("chaos inject n2 clock --for 10m").failed(4, &["faults are allowed until"]);
     cluster.run("chaos inject n2 clock --for 2m").success();
-    wait_for("somebody to notice", || {
-        let report = problems(&cluster);
-        if report.contains("the clock of node n2 is") { Ok(()) } else { Err(report) }
-    });
+    wait_until("somebody to notice", || problems(&cluster), |report| report.contains("the clock of node n2 is"));
     // The skewed clock must not make the fault and the permission look expired.
     let report = cluster.block_on(cluster.client("n2").chaos()).unwrap();
     assert!(report.fault.is_some() && report.permission.is_some(), "{report:?}");
@@ -165,11 +150,8 @@ fn daemon_recovers_from_injected_pause_restart_and_kill() {
     allow(&cluster, "w3");
 
     inject(&cluster, &fault("w3", FaultKind::Pause, 3_000)).unwrap();
-    let is = |state| {
-        wait_for("its state to change", || if (witness.state() == 'T') == state { Ok(()) } else { Err(String::new()) })
-    };
-    is(true);
-    is(false);
+    wait_until("it to pause", || witness.state(), |state| *state == 'T');
+    wait_until("it to resume", || witness.state(), |state| *state != 'T');
     wait_for_recovery(&cluster);
 
     inject(&cluster, &fault("w3", FaultKind::Restart, 1_000)).unwrap();

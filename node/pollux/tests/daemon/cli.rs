@@ -55,11 +55,9 @@ fn commands_report_a_missing_daemon() {
 #[test]
 fn failed_start_reports_its_cause() {
     let cluster = TestCluster::new(1);
-    cluster.set_fakes(|rules| {
-        rules.start_errors.insert("n1".into(), "no kernel at /boot/none".into());
-    });
+    cluster.set_fakes(|fakes| fakes.start_errors.insert("n1".into(), "no kernel at /boot/none".into()));
     cluster.run("vm create web --kernel /boot/none --wait").failed(7, &["no kernel at /boot/none"]);
     // The cluster keeps retrying, so fixing the cause is enough.
-    cluster.set_fakes(|rules| rules.start_errors.clear());
+    cluster.set_fakes(|fakes| fakes.start_errors.clear());
     cluster.run("vm start web --wait").success();
 }

@@ -4,24 +4,22 @@ use std::{fs, process::Command};
 
 use serde_json::Value;
 
-use crate::harness::TestCluster;
+use crate::harness::{SSH_KEY, TestCluster};
 
-/// A public key whose private key was discarded.
-const KEY: &str = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIENEO3g8Ufs9qUS06L2KMlhLLE+88JbRb3mZVldkr10Z me@desk\n";
 /// The image's disk, in bytes.
 const IMAGE_BYTES: usize = 4 << 20;
 
 #[test]
 fn vm_from_image_gets_cloud_init_seed() {
     let cluster = TestCluster::new(3);
-    ["n1", "n2", "n3"].iter().for_each(|node| drop(cluster.pool(node, "fast")));
+    cluster.add_pools("fast");
     let dir = cluster.dir().canonicalize().unwrap();
     let file = |name: &str, bytes: &[u8]| {
         let path = dir.join(name);
         fs::write(&path, bytes).unwrap();
         path.display().to_string()
     };
-    let (image, key) = (file("cloud.img", &vec![0x5a; IMAGE_BYTES]), file("id.pub", KEY.as_bytes()));
+    let (image, key) = (file("cloud.img", &vec![0x5a; IMAGE_BYTES]), file("id.pub", SSH_KEY.as_bytes()));
     let (script, odd) = (file("user-data", b"#!/bin/sh\ntouch /made\n"), file("odd", b"users: []\n"));
     let create = |more: &str| {
         let disk = format!("--image {image} --format raw --disk-size 8M");

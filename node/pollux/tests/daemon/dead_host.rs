@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use pollux_api::{Lost, RemoveNode};
 use serde_json::Value;
 
-use crate::harness::{TestCluster, wait_for};
+use crate::harness::TestCluster;
 
 #[test]
 fn dead_host_is_one_problem_with_working_remedy() {
@@ -16,7 +16,7 @@ fn dead_host_is_one_problem_with_working_remedy() {
     cluster.kill("n3");
     cluster.wait_down("n3");
 
-    let status: Value = cluster.run("cluster status -o json").success().json();
+    let status = cluster.json("cluster status");
     let problems = status["problems"].as_array().unwrap();
     let text = |problem: &Value, part: &str| problem[part].as_str().unwrap().to_owned();
     let host = problems.iter().find(|problem| text(problem, "what").starts_with("node n3 is down")).unwrap();
@@ -34,10 +34,7 @@ fn dead_host_is_one_problem_with_working_remedy() {
     let todo = text(host, "todo");
     let command = todo.split('`').find_map(|part| part.strip_prefix("pollux ")).unwrap();
     // The cluster first waits until the host can no longer send anything.
-    wait_for("the host to be given up", || {
-        let output = cluster.run(&format!("{command} --yes"));
-        if output.code == 0 { Ok(()) } else { Err(format!("{output:?}")) }
-    });
+    cluster.retry(&format!("{command} --yes"));
     cluster.run("volume show data").failed(3, &["data"]);
     cluster.run("vm start web --node n1 --wait").success();
 }
@@ -58,24 +55,18 @@ fn data_of_live_host_cannot_be_given_up() {
 #[test]
 fn lost_firmware_variables_are_replaced() {
     let mut cluster = TestCluster::new(3);
-    for node in ["n1", "n2", "n3"] {
-        cluster.pool(node, "fast");
-    }
+    cluster.add_pools("fast");
     cluster.run("volume create root --size 4M --pool n1:fast --pool n2:fast").success();
     cluster.run("volume create vars --size 1M --pool n3:fast").success();
     cluster.run("vm create web --volume root --firmware uefi --firmware-vars vars --node n3 --wait").success();
     cluster.kill("n3");
     cluster.wait_down("n3");
 
-    let report: Value = wait_for("the host to be given up", || {
-        let output = cluster.run("node remove n3 --lost --operator me --give-up-data --yes -o json");
-        if output.code == 0 { Ok(output.json()) } else { Err(format!("{output:?}")) }
-    });
+    let report: Value = cluster.retry("node remove n3 --lost --operator me --give-up-data --yes -o json").json();
     assert_eq!(report["deleted_vms"], serde_json::json!([]), "{report}");
     assert_eq!(report["new_firmware"], serde_json::json!(["web"]), "{report}");
 
-    let volumes: Vec<Value> = cluster.run("volume list -o json").success().json();
-    let mut names: Vec<&str> = volumes.iter().map(|volume| volume["name"].as_str().unwrap()).collect();
+    let mut names = cluster.names("volume list");
     names.sort_unstable();
     assert_eq!(names, ["root", "web-firmware"]);
     cluster.run("vm start web --node n1 --wait").success();

@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use crate::harness::{TestCluster, wait_for};
+use crate::harness::TestCluster;
 
 /// A node's current or last drain operation.
 fn drain_operation(cluster: &TestCluster, node: &str) -> Value {
@@ -30,21 +30,14 @@ fn drain_names_unmovable_vm_before_starting() {
 
     // Cancelled in the middle, it leaves everything where it is, and the node takes VMs again.
     cluster.run("node undrain n1").success();
-    cluster.set_fakes(|rules| rules.stall_copy = true);
+    cluster.set_fakes(|fakes| fakes.stall_copy = true);
     cluster.run(&format!("node drain {to} --detach")).success();
-    wait_for("the migration to start", || {
-        let mail = cluster.json("vm show mail");
-        if mail["phase"] == "moving" { Ok(()) } else { Err(mail.to_string()) }
-    });
+    cluster.wait_json("vm show mail", |mail| mail["phase"] == "moving");
     let drain = drain_operation(&cluster, &to);
     cluster.run(&format!("op cancel {}", drain["id"].as_str().unwrap())).success();
-    cluster.set_fakes(|rules| rules.stall_copy = false);
+    cluster.set_fakes(|fakes| fakes.stall_copy = false);
     assert_eq!(cluster.json(&format!("node show {to}"))["drain"], Value::Null);
-    wait_for("the started migration to end", || {
-        let mail = cluster.json("vm show mail");
-        let settled = mail["operation"] == Value::Null && mail["runtime"] == "running";
-        if settled { Ok(()) } else { Err(mail.to_string()) }
-    });
+    cluster.wait_json("vm show mail", |mail| mail["operation"] == Value::Null && mail["runtime"] == "running");
     let boots = cluster.fake_state().boots;
     assert_eq!((boots["web"], boots["mail"]), (1, 1));
 }
@@ -64,8 +57,7 @@ fn placement_follows_affinity_rules_and_drains() {
 
     // A drained node gets no VMs, even if it handles the request.
     cluster.run("node drain n2").success();
-    let create = ["vm", "create", "calm", "--kernel", "/boot/vmlinuz", "--no-start", "-o", "json"];
-    let created: Value = cluster.on("n2", &create).success().json();
+    let created = cluster.json_on("n2", "vm create calm --kernel /boot/vmlinuz --no-start");
     assert_ne!(created["home"], "n2", "{created}");
     cluster.run("vm place mail --apart-from mail").failed(2, &["mail"]);
 }

@@ -2,7 +2,7 @@
 
 use std::{
     io::{BufRead, BufReader},
-    process::{Child, Stdio},
+    process::Stdio,
     sync::mpsc::{Receiver, sync_channel},
     thread,
 };
@@ -10,8 +10,8 @@ use std::{
 use serde_json::Value;
 
 use crate::{
-    harness::{TIMEOUT, TestCluster, command, wait_for},
-    process_harness::DaemonProcess,
+    harness::{TIMEOUT, TestCluster, command, wait_until},
+    process_harness::{DaemonProcess, KillOnDrop},
 };
 
 /// Buffered events before the follower blocks.
@@ -19,7 +19,7 @@ const EVENTS_MAX: usize = 1024;
 
 /// A running `pollux events --follow`, killed on drop.
 struct EventFollower {
-    program: Child,
+    _program: KillOnDrop,
     events: Receiver<Value>,
 }
 
@@ -30,27 +30,13 @@ impl EventFollower {
         let mut program = command(&cluster.socket(node), &words).stdout(Stdio::piped()).spawn().unwrap();
         let lines = BufReader::new(program.stdout.take().unwrap()).lines();
         let (sender, events) = sync_channel(EVENTS_MAX);
-        thread::spawn(move || {
-            for line in lines.map_while(Result::ok) {
-                let event = serde_json::from_str(&line).expect("each line is one event");
-                if sender.send(event).is_err() {
-                    return;
-                }
-            }
-        });
-        Self { program, events }
+        let mut parsed = lines.map_while(Result::ok).map(|line| serde_json::from_str(&line).expect("one event a line"));
+        thread::spawn(move || parsed.try_for_each(|event: Value| sender.send(event)));
+        Self { _program: KillOnDrop(program), events }
     }
 
     fn next(&self) -> Value {
         self.events.recv_timeout(TIMEOUT).unwrap()
-    }
-}
-
-impl Drop for EventFollower {
-    fn drop(&mut self) {
-        // It may have ended already.
-        let _ = self.program.kill();
-        let _ = self.program.wait();
     }
 }
 
@@ -64,7 +50,7 @@ fn follower_gets_each_event_once_across_daemon_restart() {
     cluster.join("w3", &["--witness"]);
     let daemon = DaemonProcess::start(&cluster, "w3");
     cluster.wait_healthy_on("w3");
-    let before: Value = cluster.on("w3", &["events", "-o", "json"]).success().json();
+    let before = cluster.json_on("w3", "events");
     let before = before["cursor"].as_u64().unwrap();
     let follower = EventFollower::spawn(&cluster, "w3", before);
 
@@ -86,10 +72,7 @@ fn follower_gets_each_event_once_across_daemon_restart() {
 
     // Another reader resumes from the same cursor on another node.
     let last = numbers[numbers.len() - 1];
-    wait_for("another node to have them all", || {
-        let found = cluster.json(&format!("events --after {before}"));
-        if found["cursor"].as_u64() >= Some(last) { Ok(()) } else { Err(found.to_string()) }
-    });
+    cluster.wait_json(&format!("events --after {before}"), |found| found["cursor"].as_u64() >= Some(last));
     let found = cluster.json(&format!("events --after {}", last - 1));
     assert_eq!(found["events"][0]["number"], last, "{found}");
 
@@ -101,18 +84,13 @@ fn follower_gets_each_event_once_across_daemon_restart() {
 fn a_failed_host_and_a_lost_quorum_are_recorded() {
     let mut cluster = TestCluster::new(3);
     let has = |cluster: &TestCluster, text: &str| {
-        crate::harness::wait_for(text, || {
-            let events = cluster.run("events").out;
-            if events.matches(text).count() == 1 { Ok(()) } else { Err(events) }
-        });
+        wait_until(text, || cluster.run("events").out, |events| events.matches(text).count() == 1);
     };
     cluster.stop("n3");
     has(&cluster, "node n3 is down");
     cluster.kill("n2");
-    crate::harness::wait_for("six seconds without a quorum", || {
-        let status: serde_json::Value = cluster.run("cluster status -o json").json();
-        if status["touched_ms"].as_u64() > Some(6_000) { Ok(()) } else { Err(status.to_string()) }
-    });
+    let status = || cluster.run("cluster status -o json").json::<Value>();
+    wait_until("six seconds without a quorum", status, |status| status["touched_ms"].as_u64() > Some(6_000));
     cluster.start("n3");
     has(&cluster, "the quorum is restored");
     has(&cluster, "node n3 is up again");

@@ -75,16 +75,12 @@ pub(crate) struct FakeHostState {
 }
 
 /// A test's handle to all fake hosts.
-#[derive(Clone)]
+#[derive(Clone, Default)]
 pub(crate) struct FakeHosts {
     state: watch::Sender<FakeHostState>,
 }
 
 impl FakeHosts {
-    pub(crate) fn new() -> Self {
-        Self { state: watch::Sender::new(FakeHostState::default()) }
-    }
-
     pub(crate) fn state(&self) -> FakeHostState {
         self.state.borrow().clone()
     }
@@ -268,13 +264,10 @@ impl Guest for FakeGuest {
     }
 
     async fn power_button(&self) -> Result<(), GuestOperationError> {
-        let (ignores, hangs) = {
-            let state = self.hosts.state.borrow();
-            (state.ignores_shutdown, state.hang)
-        };
-        if !ignores && self.stalled_volumes().is_empty() {
+        let FakeHostState { ignores_shutdown, hang, .. } = self.hosts.state();
+        if !ignores_shutdown && self.stalled_volumes().is_empty() {
             // A discarded machine has no receiver.
-            let _ = self.events.send(if hangs { GuestEvent::Hung } else { GuestEvent::Off }).await;
+            let _ = self.events.send(if hang { GuestEvent::Hung } else { GuestEvent::Off }).await;
         }
         Ok(())
     }

@@ -1,6 +1,7 @@
 //! The test harness: a cluster whose daemons run in this process, each on its own runtime.
 
 use std::{
+    fmt::Debug,
     io::{Read, Write},
     net::{SocketAddr, TcpStream},
     os::unix::net::UnixStream,
@@ -26,6 +27,10 @@ pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The port of the first nodes, each on its own address. They also serve metrics there, over TCP.
 const PORT: u16 = 7700;
+
+/// A public SSH key whose private key was discarded.
+pub(crate) const SSH_KEY: &str =
+    "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIENEO3g8Ufs9qUS06L2KMlhLLE+88JbRb3mZVldkr10Z me@desk\n";
 
 /// Daemons `n1`, `n2` and so on, stopped on drop.
 pub(crate) struct TestCluster {
@@ -59,7 +64,7 @@ impl TestCluster {
         let _ = tracing_subscriber::fmt().with_writer(std::io::stderr).try_init();
         let runtime = Builder::new_current_thread().enable_all().build().unwrap();
         let mut cluster =
-            Self { dir: tempfile::tempdir().unwrap(), hosts: FakeHosts::new(), nodes: Vec::new(), runtime };
+            Self { dir: tempfile::tempdir().unwrap(), hosts: FakeHosts::default(), nodes: Vec::new(), runtime };
         let (listen, dir) = (address_of(name).to_string(), cluster.state_dir(name).display().to_string());
         cluster.on(name, &["cluster", "init", "--name", name, "--listen", &listen, "--dir", &dir]).success();
         cluster.start(name);
@@ -73,16 +78,21 @@ impl TestCluster {
 
     /// Waits until this node reports a healthy cluster.
     pub(crate) fn wait_healthy_on(&self, name: &str) {
-        wait_for("a healthy cluster", || {
-            let view = self.on(name, &["-o", "json", "cluster", "status"]);
-            if view.out.contains("\"healthy\": true") { Ok(()) } else { Err(format!("{view:?}")) }
-        });
+        let status = || self.run_on(name, "-o json cluster status");
+        wait_until("a healthy cluster", status, |status| status.out.contains("\"healthy\": true"));
     }
 
     /// One node, and a VM that runs there.
     pub(crate) fn with_web() -> Self {
         let cluster = Self::new(1);
         cluster.run("vm create web --kernel /boot/vmlinuz --wait").success();
+        cluster
+    }
+
+    /// One node with the pool `fast`.
+    pub(crate) fn with_pool() -> Self {
+        let cluster = Self::new(1);
+        cluster.pool("n1", "fast");
         cluster
     }
 
@@ -115,11 +125,7 @@ impl TestCluster {
             let running = Box::pin(daemon::run_with(config, on_shutdown, move |_| Ok(host)));
             let ended = runtime.block_on(until_killed.run_until_cancelled(running));
             runtime.shutdown_timeout(TIMEOUT);
-            let ended = ended.unwrap_or(Ok(()));
-            if let Err(error) = &ended {
-                tracing::error!(%error, "the daemon has failed");
-            }
-            ended
+            ended.unwrap_or(Ok(())).inspect_err(|error| tracing::error!(%error, "the daemon has failed"))
         });
         let client = self.client(name);
         wait_for("the daemon to answer", || {
@@ -145,15 +151,15 @@ impl TestCluster {
     }
 
     /// Simulates a power loss. The node cannot be restarted, because this process keeps its port; use
-    /// [`crate::process::DaemonProcess`] for that.
+    /// [`crate::process_harness::DaemonProcess`] for that.
     pub(crate) fn kill(&mut self, name: &str) {
         let node = self.nodes.iter_mut().find(|node| node.name == name).unwrap();
         node.killed.cancel();
         node.daemon.take().unwrap().join().unwrap().unwrap();
     }
 
-    pub(crate) fn set_fakes(&self, change: impl FnOnce(&mut FakeHostState)) {
-        self.hosts.change(change);
+    pub(crate) fn set_fakes<T>(&self, change: impl FnOnce(&mut FakeHostState) -> T) {
+        self.hosts.change(|state| drop(change(state)));
     }
 
     /// The fake hosts' configured behaviour and recorded calls.
@@ -165,7 +171,6 @@ impl TestCluster {
         self.dir.path()
     }
 
-    /// The state directory of a node.
     pub(crate) fn state_dir(&self, node: &str) -> PathBuf {
         self.dir.path().join(node)
     }
@@ -195,23 +200,50 @@ impl TestCluster {
         dir
     }
 
+    /// Gives every node a pool of this name.
+    pub(crate) fn add_pools(&self, name: &str) {
+        self.nodes.iter().for_each(|node| drop(self.pool(&node.name, name)));
+    }
+
     /// Waits until the cluster considers a node down.
     pub(crate) fn wait_down(&self, name: &str) {
-        wait_for("the node to be down", || {
-            let nodes: Vec<Value> = self.run("node list -o json").success().json();
-            let health = nodes.iter().find(|node| node["name"] == name).map(|node| &node["health"]);
-            if health.is_some_and(|health| health == "down") { Ok(()) } else { Err(format!("{health:?}")) }
-        });
+        let is_down = |node: &Value| node["name"] == name && node["health"] == "down";
+        self.wait_json("node list", |nodes| nodes.as_array().unwrap().iter().any(is_down));
     }
 
     /// Runs `pollux` against the first node.
     pub(crate) fn run(&self, words: &str) -> CliOutput {
-        self.pollux(&words.split_whitespace().collect::<Vec<_>>())
+        self.run_on("n1", words)
     }
 
-    /// Its JSON output.
+    pub(crate) fn run_on(&self, node: &str, words: &str) -> CliOutput {
+        self.on(node, &words.split_whitespace().collect::<Vec<_>>())
+    }
+
+    /// The JSON output of a command that must succeed.
     pub(crate) fn json(&self, words: &str) -> Value {
-        self.run(&format!("{words} -o json")).success().json()
+        self.json_on("n1", words)
+    }
+
+    pub(crate) fn json_on(&self, node: &str, words: &str) -> Value {
+        self.run_on(node, &format!("{words} -o json")).success().json()
+    }
+
+    /// The names of the objects that a command lists.
+    pub(crate) fn names(&self, words: &str) -> Vec<String> {
+        self.json(words).as_array().unwrap().iter().map(|item| item["name"].as_str().unwrap().to_owned()).collect()
+    }
+
+    /// Repeats a command until its JSON output meets a condition.
+    #[track_caller]
+    pub(crate) fn wait_json(&self, words: &str, condition: impl Fn(&Value) -> bool) -> Value {
+        wait_until(&format!("the output of `{words}`"), || self.json(words), condition)
+    }
+
+    /// Repeats a command until it succeeds.
+    #[track_caller]
+    pub(crate) fn retry(&self, words: &str) -> CliOutput {
+        wait_until(&format!("`{words}` to succeed"), || self.run(words), |output| output.code == 0)
     }
 
     pub(crate) fn pollux(&self, words: &[&str]) -> CliOutput {
@@ -321,13 +353,8 @@ pub(crate) struct CliOutput {
 impl CliOutput {
     pub(crate) fn capture(mut command: Command) -> Self {
         let output = command.output().unwrap();
-        let text = |bytes| String::from_utf8(bytes).unwrap();
-        Self {
-            words: format!("{command:?}"),
-            code: output.status.code().unwrap(),
-            out: text(output.stdout),
-            err: text(output.stderr),
-        }
+        let [out, err] = [output.stdout, output.stderr].map(|bytes| String::from_utf8(bytes).unwrap());
+        Self { words: format!("{command:?}"), code: output.status.code().unwrap(), out, err }
     }
 
     /// Asserts success.
@@ -339,11 +366,11 @@ impl CliOutput {
 
     /// Asserts this exit code, and that standard error contains all these texts.
     #[track_caller]
-    pub(crate) fn failed(self, code: i32, told: &[&str]) -> Self {
+    pub(crate) fn failed(self, code: i32, texts: &[&str]) -> Self {
         assert_eq!(self.code, code, "{}: {self:?}", self.words);
         // Lines are broken to fit the terminal.
         let text = self.err.split_whitespace().collect::<Vec<_>>().join(" ");
-        told.iter().for_each(|part| assert!(text.contains(part), "{part:?} is missing: {self:?}"));
+        texts.iter().for_each(|part| assert!(text.contains(part), "{part:?} is missing: {self:?}"));
         self
     }
 
@@ -363,6 +390,22 @@ pub(crate) fn reason(json: &str) -> String {
         words.extend(names.iter().map(|name| format!("{kind}={}", name.as_str().unwrap())));
     }
     words.join(" ")
+}
+
+/// Asserts that a raw HTTP response has this status, and contains all these texts.
+#[track_caller]
+pub(crate) fn assert_response(response: &str, status: u16, texts: &[&str]) {
+    assert!(response.starts_with(&format!("HTTP/1.1 {status}")), "expected {status}: {response}");
+    texts.iter().for_each(|text| assert!(response.contains(text), "{text:?} is missing: {response}"));
+}
+
+/// Reads a value until it meets a condition, and returns it.
+#[track_caller]
+pub(crate) fn wait_until<T: Debug>(what: &str, mut read: impl FnMut() -> T, condition: impl Fn(&T) -> bool) -> T {
+    wait_for(what, || {
+        let value = read();
+        if condition(&value) { Ok(value) } else { Err(format!("{value:?}")) }
+    })
 }
 
 /// Polls until `poll` succeeds, and returns its value.

@@ -6,14 +6,13 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use pollux_link::JoinToken;
 use serde_json::Value;
 
-use crate::harness::{CliOutput, TestCluster, address, wait_for};
+use crate::harness::{CliOutput, TestCluster, address, wait_for, wait_until};
 
 /// Node number for the joining host's address.
 const NEW_NODE: u8 = 4;
 
 fn token(cluster: &TestCluster, name: &str, ttl: &str) -> JoinToken {
-    let words = ["cluster", "token", "--node", name, "--ttl", ttl, "-o", "json"];
-    let created: Value = cluster.on("n2", &words).success().json();
+    let created = cluster.json_on("n2", &format!("cluster token --node {name} --ttl {ttl}"));
     assert_eq!(created["node"], name);
     created["token"].as_str().unwrap().parse().expect("what `cluster token` prints is a token")
 }
@@ -22,10 +21,6 @@ fn token(cluster: &TestCluster, name: &str, ttl: &str) -> JoinToken {
 fn join(cluster: &TestCluster, dir: &str, token: &str) -> CliOutput {
     let (listen, dir) = (address(NEW_NODE).to_string(), cluster.state_dir(dir).display().to_string());
     cluster.pollux(&["node", "join", "--token", token, "--listen", &listen, "--dir", &dir])
-}
-
-fn count(cluster: &TestCluster) -> usize {
-    cluster.run("node list -o json").success().json::<Vec<Value>>().len()
 }
 
 #[test]
@@ -62,10 +57,8 @@ fn join_needs_valid_unused_unexpired_token() {
 
     // Expired.
     let late = token(&cluster, "late", "1s");
-    wait_for("the token to expire", || {
-        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs();
-        if now > late.expires_unix_s { Ok(()) } else { Err(format!("{now} s")) }
-    });
+    let now = || SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs();
+    wait_until("the token to expire", now, |now| *now > late.expires_unix_s);
     join(&late.to_string()).failed(4, &["expired"]);
 
     // No token is issued for a taken or invalid name.
@@ -74,12 +67,12 @@ fn join_needs_valid_unused_unexpired_token() {
 
     // After all of that the cluster is as it was.
     cluster.wait_healthy();
-    assert_eq!(count(&cluster), 3);
+    assert_eq!(cluster.names("node list").len(), 3);
 
     // And the real one works, once.
     join(&good.to_string()).success();
     join(&good.to_string()).failed(4, &["used"]);
-    assert_eq!(count(&cluster), 4);
+    assert_eq!(cluster.names("node list").len(), 4);
 }
 
 #[test]
@@ -101,23 +94,21 @@ fn impostor_from_another_cluster_is_rejected() {
 
     cluster.start("n3");
     cluster.wait_healthy();
-    let after: Value = cluster.on("n3", &["cluster", "status", "-o", "json"]).success().json();
+    let after = cluster.json_on("n3", "cluster status");
     assert_eq!(after["id"], before["id"]);
 }
 
 #[test]
 fn hosts_join_through_node_with_shared_ca_key() {
     let mut cluster = TestCluster::new(3);
-    cluster.on("n3", &["cluster", "share-key", "--with", "n2"]).success();
+    cluster.run_on("n3", "cluster share-key --with n2").success();
     cluster.stop("n2");
     cluster.start("n2");
-    wait_for("n2 to say that it has the key", || {
-        let output = cluster.on("n3", &["node", "show", "n2", "-o", "json"]);
-        if output.code == 0 && output.json::<Value>()["ca_key"] == true { Ok(()) } else { Err(format!("{output:?}")) }
-    });
+    let show = || cluster.run_on("n3", "node show n2 -o json");
+    wait_until("n2 to have the key", show, |output| output.code == 0 && output.json::<Value>()["ca_key"] == true);
     cluster.kill("n1");
     wait_for("leda to join", || {
-        let created = cluster.on("n2", &["cluster", "token", "--node", "leda"]);
+        let created = cluster.run_on("n2", "cluster token --node leda");
         let output = if created.code == 0 { join(&cluster, "leda", created.out.trim()) } else { created };
         if output.code == 0 { Ok(()) } else { Err(format!("{output:?}")) }
     });

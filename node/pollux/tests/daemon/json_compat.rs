@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, fs, path::Path};
 
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::harness::TestCluster;
 
@@ -35,10 +35,10 @@ impl RecordedJsonSchema {
 
     /// The name of what `pollux WORDS` prints.
     fn output_name(&self, words: &str) -> &str {
-        let said: Vec<&str> = words.split(' ').collect();
+        let args: Vec<&str> = words.split(' ').collect();
         let is_match = |verb: &&String| {
             let (flags, verb): (Vec<&str>, Vec<&str>) = verb.split(' ').partition(|word| word.starts_with("--"));
-            said.starts_with(&verb) && flags.iter().all(|flag| said.contains(flag))
+            args.starts_with(&verb) && flags.iter().all(|flag| args.contains(flag))
         };
         let verb = self.printed.keys().filter(is_match).max_by_key(|verb| verb.len());
         verb.map(|verb| self.printed[verb].as_str()).unwrap_or_else(|| panic!("{words} is not a recorded command"))
@@ -135,15 +135,14 @@ const COMMANDS: &[&str] = &[
 #[test]
 fn json_output_matches_recorded_schema() {
     let cluster = TestCluster::new(2);
-    cluster.pool("n1", "fast");
-    cluster.pool("n2", "fast");
+    cluster.add_pools("fast");
     cluster.run("vm create web --kernel /boot/vmlinuz --node n1 --wait").success();
     let (record, dir) = (RecordedJsonSchema::read(), cluster.dir().display().to_string());
     for words in COMMANDS {
-        let said = cluster.run(&format!("-o json {}", words.replace("DIR", &dir)));
+        let output = cluster.run(&format!("-o json {}", words.replace("DIR", &dir)));
         // A refused dry run still prints its result.
-        assert!(said.code == 0 || (said.code == 4 && words.ends_with("--dry-run")), "{said:?}");
-        let (name, value): (_, Value) = (record.output_name(words), said.json());
+        assert!(output.code == 0 || (output.code == 4 && words.ends_with("--dry-run")), "{output:?}");
+        let (name, value): (_, Value) = (record.output_name(words), output.json());
         let wrong = match name.strip_prefix("list of ") {
             Some(item_name) => value.as_array().unwrap().iter().find_map(|item| record.find_mismatch(item_name, item)),
             None => record.find_mismatch(name, &value),
@@ -155,12 +154,7 @@ fn json_output_matches_recorded_schema() {
 #[test]
 fn value_with_wrong_shape_is_detected() {
     let record = RecordedJsonSchema::read();
-    let vm = |change: fn(&mut Value)| {
-        let mut vm = serde_json::json!({ "name": "web", "node": null, "nics": [] });
-        change(&mut vm);
-        vm
-    };
-    let differs = |change| record.find_mismatch("vm", &vm(change)).unwrap();
-    assert!(differs(|vm| vm["name"] = 7.into()).contains("vm."), "a number for a text");
-    assert!(differs(|_| ()).contains("is missing"));
+    let differs = |name: Value| record.find_mismatch("vm", &json!({ "name": name, "node": null, "nics": [] })).unwrap();
+    assert!(differs(7.into()).contains("vm."), "a number for a text");
+    assert!(differs("web".into()).contains("is missing"));
 }

@@ -23,7 +23,7 @@ fn node_without_its_log_cannot_rejoin() {
     // The other nodes and the guest continue without it.
     assert_eq!(cluster.json("vm show web")["runtime"], "running");
     assert_eq!(cluster.fake_state().boots["web"], 1);
-    cluster.on("n2", &["vm", "stop", "web", "--force"]).success();
+    cluster.run_on("n2", "vm stop web --force").success();
 
     // With its log restored, it rejoins.
     if log.exists() {

@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use crate::harness::{TestCluster, wait_for};
+use crate::harness::{TestCluster, wait_until};
 
 #[test]
 fn migration_result_sets_the_exit_code() {
@@ -14,15 +14,13 @@ fn migration_result_sets_the_exit_code() {
     let end: Value = migrated.json();
     assert!(end["result"] == "succeeded" && end["report"]["pause_ms"].is_u64(), "{end}");
 
-    cluster.set_fakes(|rules| {
-        rules.start_errors.insert("n1".into(), "the machine does not start".into());
-    });
+    cluster.set_fakes(|fakes| fakes.start_errors.insert("n1".into(), "the machine does not start".into()));
     cluster.run("vm migrate web --to n1").failed(7, &["the machine does not start"]);
-    cluster.set_fakes(|rules| rules.start_errors.clear());
+    cluster.set_fakes(|fakes| fakes.start_errors.clear());
 
     // Start detached, and watch it later.
-    cluster.set_fakes(|rules| rules.stall_copy = true);
-    let started: Value = cluster.run("vm migrate web --to n1 --detach -o json").success().json();
+    cluster.set_fakes(|fakes| fakes.stall_copy = true);
+    let started = cluster.json("vm migrate web --to n1 --detach");
     assert_eq!(started["result"], Value::Null);
     let id = &started["operation"].as_str().unwrap()[..8];
     assert!(cluster.run("op list").success().out.contains("web"));
@@ -31,36 +29,28 @@ fn migration_result_sets_the_exit_code() {
     let watches = cluster.spawn(&format!("op watch {id}"));
     cluster.run(&format!("op cancel {id}")).success();
     watches.join().unwrap().failed(8, &[]);
-    cluster.set_fakes(|rules| rules.stall_copy = false);
+    cluster.set_fakes(|fakes| fakes.stall_copy = false);
 
-    let web: Value = cluster.run("vm show web -o json").success().json();
+    let web = cluster.json("vm show web");
     assert_eq!((&web["node"], &web["runtime"]), (&"n2".into(), &"running".into()), "it stayed");
     // The other node finds out without being notified.
-    wait_for("the same on the other node", || {
-        let there: Value = cluster.on("n2", &["vm", "show", "web", "-o", "json"]).success().json();
-        if there == web { Ok(()) } else { Err(there.to_string()) }
-    });
+    wait_until("the same on the other node", || cluster.json_on("n2", "vm show web"), |there| *there == web);
 }
 
 #[test]
 fn pending_unplug_completes_after_migration() {
     let cluster = TestCluster::new(2);
-    for node in ["n1", "n2"] {
-        cluster.pool(node, "fast");
-    }
+    cluster.add_pools("fast");
     cluster.run("volume create data --size 1M --pool n1:fast --pool n2:fast").success();
     cluster.run("vm create web --kernel /boot/vmlinuz --node n1 --wait").success();
     cluster.run("volume attach data --vm web").success();
 
-    cluster.set_fakes(|rules| rules.blocks_unplug = true);
+    cluster.set_fakes(|fakes| fakes.blocks_unplug = true);
     let detaches = cluster.spawn("volume detach data");
-    wait_for("the unplug request", || match cluster.fake_state().unplug_requests {
-        0 => Err("none yet".to_owned()),
-        _ => Ok(()),
-    });
+    wait_until("the unplug request", || cluster.fake_state().unplug_requests, |requests| *requests > 0);
     cluster.run("vm migrate web --to n2").success();
     assert_eq!(cluster.json("volume show data")["vm"], "web", "the guest still has it");
-    cluster.set_fakes(|rules| rules.blocks_unplug = false);
+    cluster.set_fakes(|fakes| fakes.blocks_unplug = false);
     detaches.join().unwrap().success();
     assert_eq!(cluster.json("volume show data")["vm"], Value::Null);
     assert_eq!(cluster.json("vm show web")["node"], "n2");
@@ -72,7 +62,7 @@ fn migrations_queue_and_queued_one_cancels_immediately() {
     for vm in ["web", "other", "third"] {
         cluster.run(&format!("vm create {vm} --kernel /boot/vmlinuz --node n2 --wait")).success();
     }
-    cluster.set_fakes(|rules| rules.stall_copy = true);
+    cluster.set_fakes(|fakes| fakes.stall_copy = true);
     let migrate = |vm: &str| {
         let started = cluster.json(&format!("vm migrate {vm} --to n1 --detach"));
         started["operation"].as_str().unwrap().to_owned()
@@ -85,11 +75,8 @@ fn migrations_queue_and_queued_one_cancels_immediately() {
 
     let again = migrate("third");
     assert_eq!(operation(&again)["phase"], "queued");
-    cluster.set_fakes(|rules| rules.stall_copy = false);
+    cluster.set_fakes(|fakes| fakes.stall_copy = false);
     for id in [first, second, again] {
-        wait_for("the migration to finish", || {
-            let now = operation(&id);
-            if now["result"] == "succeeded" { Ok(()) } else { Err(now.to_string()) }
-        });
+        wait_until("the migration to finish", || operation(&id), |now| now["result"] == "succeeded");
     }
 }

@@ -7,7 +7,7 @@ use tokio::runtime::Builder;
 
 use crate::{
     fake_hosts::FakeHosts,
-    harness::{CliOutput, command, config, wait_for},
+    harness::{CliOutput, command, config, wait_until},
 };
 
 /// An address for documentation (RFC 5737), which no host has.
@@ -21,17 +21,15 @@ fn daemon_reports_waiting_for_its_address() {
     let init = ["cluster", "init", "--name", "n1", "--listen", &listen, "--dir", &at];
     CliOutput::capture(command(&socket, &init)).success();
 
-    let (shutdown, host) = (ShutdownSignal::default(), FakeHosts::new().host("n1"));
+    let (shutdown, host) = (ShutdownSignal::default(), FakeHosts::default().host("n1"));
     let (on_shutdown, settings) = (shutdown.clone(), config(dir, socket.clone()));
     let daemon = thread::spawn(move || {
         let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
         runtime.block_on(Box::pin(daemon::run_with(settings, on_shutdown, move |_| Ok(host))))
     });
     for words in [["cluster", "status"], ["vm", "list"]] {
-        let output = wait_for("the daemon to answer", || {
-            let output = CliOutput::capture(command(&socket, &words));
-            if output.err.contains(UNASSIGNED_IP) { Ok(output) } else { Err(format!("{output:?}")) }
-        });
+        let run = || CliOutput::capture(command(&socket, &words));
+        let output = wait_until("the daemon to answer", run, |output| output.err.contains(UNASSIGNED_IP));
         output.failed(5, &["is waiting for its address", "pollux node readdress"]);
     }
     shutdown.requested.cancel();

@@ -28,16 +28,13 @@ fn a_whole_cluster_moves_to_other_addresses() {
     let wanted: Vec<String> = (1..=3).map(new).collect();
     for via in NODES {
         wait_for("every node to know all new addresses", || {
-            let output = cluster.on(via, &["node", "list", "-o", "json"]);
+            let output = cluster.run_on(via, "node list -o json");
             let all: Vec<Value> = if output.code == 0 { output.json() } else { Vec::new() };
             let alive = all.iter().all(|node| node["health"] == "alive");
             let there = all.iter().filter_map(|node| node["address"].as_str()).eq(&wanted);
             if alive && there { Ok(()) } else { Err(format!("{output:?}")) }
         });
     }
-    wait_for("the VM to run again", || {
-        let web = cluster.json("vm show web");
-        if web["runtime"] == "running" { Ok(()) } else { Err(web.to_string()) }
-    });
-    cluster.on("n3", &["vm", "migrate", "web", "--to", "n2"]).success();
+    cluster.wait_json("vm show web", |web| web["runtime"] == "running");
+    cluster.run_on("n3", "vm migrate web --to n2").success();
 }

@@ -2,25 +2,21 @@
 
 use serde_json::Value;
 
-use crate::harness::{TestCluster, wait_for};
+use crate::harness::{TestCluster, wait_until};
 
 #[test]
 fn stale_reads_report_their_age_without_quorum() {
     let mut cluster = TestCluster::new(3);
-    let on_n3 = |cluster: &TestCluster, words: &str| cluster.on("n3", &words.split(' ').collect::<Vec<_>>());
-    let fresh: Vec<Value> = on_n3(&cluster, "node list -o json").success().json();
+    let fresh: Vec<Value> = cluster.run_on("n3", "node list -o json").success().json();
     assert!(fresh.iter().all(|node| node.get("age_ms").is_none()), "{fresh:?}");
     cluster.pool("n3", "small");
-    on_n3(&cluster, "volume create data --size 1M --pool n3:small").success();
+    cluster.run_on("n3", "volume create data --size 1M --pool n3:small").success();
 
     cluster.kill("n1");
     cluster.kill("n2");
     // `cluster status` always responds.
-    let status = wait_for("n3 to be isolated for a while", || {
-        let status: Value = on_n3(&cluster, "cluster status -o json").success().json();
-        let isolated = status["touched_ms"].as_u64().is_some_and(|ms| ms >= 3_000);
-        if isolated { Ok(status) } else { Err(status.to_string()) }
-    });
+    let is_isolated = |status: &Value| status["touched_ms"].as_u64() >= Some(3_000);
+    let status = wait_until("n3 to be isolated for a while", || cluster.json_on("n3", "cluster status"), is_isolated);
     assert_eq!((&status["quorum"], &status["healthy"]), (&Value::Bool(false), &Value::Bool(false)));
 
     let export = format!("volume export data --to {}", cluster.dir().join("data.raw").display());
@@ -40,13 +36,13 @@ fn stale_reads_report_their_age_without_quorum() {
         command.join().unwrap().failed(5, expected);
     }
 
-    let old: Vec<Value> = on_n3(&cluster, "node list --stale -o json").success().json();
+    let old: Vec<Value> = cluster.run_on("n3", "node list --stale -o json").success().json();
     assert_eq!(old.len(), 3);
     for node in &old {
         let age = node["age_ms"].as_u64().unwrap_or_else(|| panic!("it says no age: {node}"));
         assert!((3_000..60_000).contains(&age), "{node}");
     }
-    let table = on_n3(&cluster, "node list --stale").success();
+    let table = cluster.run_on("n3", "node list --stale").success();
     assert!(table.out.starts_with("as of "), "{table:?}");
-    on_n3(&cluster, "vm stop web --stale").failed(2, &["--stale"]);
+    cluster.run_on("n3", "vm stop web --stale").failed(2, &["--stale"]);
 }

@@ -7,14 +7,14 @@ use std::{
 
 use serde_json::Value;
 
-use crate::harness::{TestCluster, wait_for};
+use crate::harness::{TestCluster, wait_until};
 
 #[test]
 fn pools_and_volumes_are_created_grown_and_deleted() {
     let cluster = TestCluster::with_web();
     let (fast, slow) = (cluster.pool("n1", "fast"), cluster.pool("n1", "slow"));
     cluster.run("volume create data --size 4M --pool n1:fast --pool n1:slow").success();
-    let show = || cluster.run("volume show data -o json").success().json::<Value>();
+    let show = || cluster.json("volume show data");
     let data = show();
     assert_eq!((&data["size_bytes"], &data["health"]), (&(4 << 20).into(), &"ready".into()), "{data}");
 
@@ -67,7 +67,7 @@ fn volume_is_imported_exported_repaired_and_migrated() {
     let file = volume.into_iter().find(|path| path.exists()).unwrap();
     File::options().write(true).open(file).unwrap().write_all_at(b"decay", 1 << 20).unwrap();
     cluster.run("volume verify data").failed(10, &["data"]);
-    let repaired: Value = cluster.run("volume verify data --repair -o json").success().json();
+    let repaired = cluster.json("volume verify data --repair");
     assert_eq!(repaired["result"], "equal", "{repaired}");
     cluster.run("volume verify data").success();
 
@@ -100,11 +100,8 @@ fn pool_missing_at_startup_is_used_when_back() {
     let pool = cluster.pool("n1", "fast");
     cluster.run("volume create data --size 4M --pool n1:fast").success();
     let health = |cluster: &TestCluster, wanted: &str| {
-        wait_for(&format!("the volume to be {wanted}"), || {
-            let output = cluster.run("volume show data -o json");
-            let is_match = output.code == 0 && output.json::<Value>()["health"] == wanted;
-            if is_match { Ok(()) } else { Err(format!("{output:?}")) }
-        });
+        let show = || cluster.run("volume show data -o json");
+        wait_until(wanted, show, |output| output.code == 0 && output.json::<Value>()["health"] == wanted);
     };
     health(&cluster, "ready");
     cluster.stop("n1");

@@ -4,29 +4,24 @@ use std::process::Command;
 
 use serde_json::Value;
 
-use crate::harness::{CliOutput, TestCluster, wait_for};
+use crate::harness::{CliOutput, TestCluster, assert_response, wait_for};
 
 #[test]
 fn lockstep_dry_run_names_existing_secondary() {
     let cluster = TestCluster::new(3);
     cluster.run("vm create web --kernel /boot/vmlinuz --node n1 --wait").success();
     // Keep the initial copy from finishing.
-    cluster.set_fakes(|rules| rules.stall_copy = true);
+    cluster.set_fakes(|fakes| fakes.stall_copy = true);
     cluster.run("vm protect web lockstep --detach").success();
-    let secondary = wait_for("a secondary", || {
-        let web: Value = cluster.run("vm show web -o json").success().json();
-        web["secondary"]["node"].as_str().map(str::to_owned).ok_or(web.to_string())
-    });
+    let web = cluster.wait_json("vm show web", |web| web["secondary"]["node"].is_string());
+    let expected = format!("{} is already its secondary", web["secondary"]["node"].as_str().unwrap());
     let output = cluster.run("vm protect web lockstep --dry-run").success().out;
-    assert!(
-        output.contains(&format!("{secondary} is already its secondary")) && !output.contains("a migration"),
-        "{output}"
-    );
+    assert!(output.contains(&expected) && !output.contains("a migration"), "{output}");
 
     // Ending the protection removes the secondary immediately.
     cluster.run("vm protect web none").success();
     assert_eq!(cluster.json("vm show web")["secondary"], Value::Null);
-    cluster.set_fakes(|rules| rules.stall_copy = false);
+    cluster.set_fakes(|fakes| fakes.stall_copy = false);
 }
 
 #[test]
@@ -81,18 +76,16 @@ fn bare_pool_name_matches_on_any_node() {
 
 #[test]
 fn a_volume_is_deleted_without_a_body_too() {
-    let cluster = TestCluster::new(1);
-    cluster.pool("n1", "fast");
+    let cluster = TestCluster::with_pool();
     cluster.run("volume create data --size 1M --pool n1:fast").success();
-    let data: Value = cluster.run("volume show data -o json").success().json();
-    let refused = cluster.raw("DELETE /v1/volumes/data", "");
-    assert!(refused.starts_with("HTTP/1.1 400") && refused.contains("?generation=N"), "{refused}");
+    let data = cluster.json("volume show data");
+    assert_response(&cluster.raw("DELETE /v1/volumes/data", ""), 400, &["?generation=N"]);
     let deleted = cluster.raw(&format!("DELETE /v1/volumes/data?generation={}", data["generation"]), "");
     assert!(deleted.starts_with("HTTP/1.1 200"), "{deleted}");
     cluster.run("volume show data").failed(3, &["data"]);
 
     cluster.run("volume create logs --size 1M --pool n1:fast").success();
-    let logs: Value = cluster.run("volume show logs -o json").success().json();
+    let logs = cluster.json("volume show logs");
     let deleted = cluster.raw("DELETE /v1/volumes/logs", &format!("{{\"generation\": {}}}", logs["generation"]));
     assert!(deleted.starts_with("HTTP/1.1 200"), "{deleted}");
 }

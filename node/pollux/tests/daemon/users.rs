@@ -12,7 +12,7 @@ use pollux_auth::ApiKey;
 use rustls::{ClientConnection, StreamOwned};
 use serde_json::Value;
 
-use crate::harness::{CliOutput, TestCluster, command, https_address, wait_for};
+use crate::harness::{CliOutput, TestCluster, assert_response, command, https_address, wait_for, wait_until};
 
 const DENIED: i32 = 13;
 
@@ -101,9 +101,7 @@ fn https_is_open_while_users_exist_even_without_ca_node() {
     assert!(cluster.run("user ports").success().out.contains("closed: the cluster has no users"));
 
     let root = cluster.add_user("root", "admin");
-    wait_for("n2 to serve", || {
-        Some(root.run_at(&["n2"], "vm list")).filter(|output| output.code == 0).ok_or_else(String::new)
-    });
+    wait_until("n2 to serve", || root.run_at(&["n2"], "vm list"), |output| output.code == 0);
     root.run("vm create web --kernel vmlinuz").failed(2, &["vmlinuz is a relative path"]);
     let mut plain = TcpStream::connect(https_address("n1")).unwrap();
     plain.write_all(b"GET /v1/vms HTTP/1.1\r\n\r\n").unwrap();
@@ -113,12 +111,9 @@ fn https_is_open_while_users_exist_even_without_ca_node() {
     cluster.stop("n1");
     cluster.stop("n2");
     cluster.start("n2");
-    wait_for("n2 to serve again", || {
-        let output = root.run_at(&["n1", "n2"], "user list");
-        if output.out.contains("root") { Ok(()) } else { Err(output.err) }
-    });
+    wait_until("n2 to serve again", || root.run_at(&["n1", "n2"], "user list"), |output| output.out.contains("root"));
 
-    cluster.on("n2", &["user", "remove", "root"]).success();
+    cluster.run_on("n2", "user remove root").success();
     wait_for("the port to close", || TcpStream::connect(https_address("n2")).err().ok_or_else(String::new));
     root.run_at(&["n2"], "vm list").failed(5, &["no node responds", "pollux user ports"]);
 }
@@ -130,10 +125,7 @@ fn a_removed_node_does_not_get_the_key() {
     wait_for("n4 to serve", || TcpStream::connect(https_address("n4")).map_err(|error| error.to_string()));
     cluster.stop("n4");
     let credential = serde_json::from_slice(&fs::read(cluster.state_dir("n4").join("port.json")).unwrap()).unwrap();
-    wait_for("n4 to be removed", || {
-        let output = cluster.run("node remove n4 --yes");
-        if output.code == 0 { Ok(()) } else { Err(output.err) }
-    });
+    cluster.retry("node remove n4 --yes");
 
     // Its host keeps serving with the old certificate.
     let (tls, listener) =
@@ -246,10 +238,8 @@ fn forged_credentials_fail_and_events_name_the_user() {
     root.run("user set ops --role viewer").success();
     ops.run("vm stop web").failed(DENIED, &["user ops has the role viewer", "--role operator"]);
     let events = cluster.run("events").success().out;
-    assert!(
-        events.contains("on br0 (by ops)") && events.contains("user ops now has the role viewer (by root)"),
-        "{events}"
-    );
+    assert!(events.contains("on br0 (by ops)"), "{events}");
+    assert!(events.contains("user ops now has the role viewer (by root)"), "{events}");
 }
 
 #[test]
@@ -335,23 +325,17 @@ fn web_ui_requires_login_and_blocks_embedding() {
     assert!(form.starts_with("HTTP/1.1 401") && form.contains("id=\"sign-in\""), "{form}");
     assert_eq!(form.split_once("<html").unwrap().1, ops.response("GET /vms/other", &[]).split_once("<html").unwrap().1);
     let page = ops.response("GET /vms/web", &[&cookie]);
-    assert!(
-        page.contains("script-src 'self';") && page.contains("frame-ancestors 'none'") && page.contains("no-store")
-    );
+    assert_response(&page, 200, &["script-src 'self';", "frame-ancestors 'none'", "no-store"]);
 
     let root = form.split('"').find_map(|word| word.strip_suffix("page.css")).unwrap();
     let library = format!("GET {root}lib/@xterm/xterm/lib/xterm.mjs");
     assert_eq!((ops.status(&format!("GET {root}page.css"), &[]), ops.status(&library, &[])), (200, 401));
-    assert_eq!(
-        (ops.status(&library, &[&cookie]), ops.status(&format!("GET {root}../../etc/passwd"), &[&cookie])),
-        (200, 404)
-    );
+    assert_eq!(ops.status(&library, &[&cookie]), 200);
+    assert_eq!(ops.status(&format!("GET {root}../../etc/passwd"), &[&cookie]), 404);
 
-    let same_site = |into| ops.status("GET /", &[&cookie, "sec-fetch-site: same-site", into]);
-    assert_eq!(
-        ["sec-fetch-dest: document", "sec-fetch-dest: iframe", "sec-fetch-dest: empty"].map(same_site),
-        [200, 403, 403]
-    );
+    let same_site = |destination| ops.status("GET /", &[&cookie, "sec-fetch-site: same-site", destination]);
+    let destinations = ["sec-fetch-dest: document", "sec-fetch-dest: iframe", "sec-fetch-dest: empty"];
+    assert_eq!(destinations.map(same_site), [200, 403, 403]);
     assert_eq!(ops.status("GET /v1/vms", &[&cookie, "sec-fetch-site: same-site", "sec-fetch-dest: document"]), 403);
     assert_eq!(ops.status("POST /vms/web", &[&cookie, SAME_ORIGIN]), 403);
 }
@@ -415,11 +399,8 @@ fn web_ui_respects_roles_and_escapes_text() {
             route.len() == path.len()
                 && route.iter().zip(path).all(|(known, part)| *known == part || known.starts_with('{'))
         };
-        rights
-            .iter()
-            .find(|route| route.0 == method && fits(route.1))
-            .unwrap_or_else(|| panic!("no route for {request}"))
-            .2
+        let route = rights.iter().find(|route| route.0 == method && fits(route.1));
+        route.unwrap_or_else(|| panic!("no route for {request}")).2
     };
     let offered = [UserRole::Viewer, UserRole::Operator, UserRole::Admin].map(|role| {
         let user = cluster.add_user(&role.to_string(), &role.to_string());

@@ -5,10 +5,7 @@ use std::{fs, time::Duration};
 use pollux_api::{ImportVm, Obstacle, Runtime};
 use serde_json::{Value, json};
 
-use crate::harness::{TestCluster, wait_for};
-
-/// A public SSH key.
-const KEY: &str = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIAswVXqfxOkOM1h9osfsETZbgKXK7xQ5XoOozfIXPGGG me@desk";
+use crate::harness::{SSH_KEY, TestCluster, assert_response, wait_for, wait_until};
 
 /// Writes a raw disk of so many MiB, without holes, and returns its path.
 fn image(cluster: &TestCluster, mib: usize) -> String {
@@ -25,18 +22,14 @@ fn from_image(name: &str, image: &str) -> ImportVm {
 fn new_vm_waits_for_missing_prerequisites() {
     let cluster = TestCluster::new(2);
     let (bridge, file) = ("it has no bridge br9", "/boot/none cannot be read there: No such file");
-    cluster.set_fakes(|rules| {
+    cluster.set_fakes(|fakes| {
         let lacks = vec![Obstacle::new("network", bridge), Obstacle::new("files", file)];
-        rules.blockers.insert("n2".into(), lacks);
-        rules.start_errors.insert("n2".into(), bridge.into());
+        fakes.blockers.insert("n2".into(), lacks);
+        fakes.start_errors.insert("n2".into(), bridge.into());
     });
 
     let request = json!({ "name": "web", "kernel": "/boot/none", "nics": [{ "bridge": "br9" }], "node": "n2" });
-    let response = cluster.raw("POST /v1/vms", &request.to_string());
-    assert!(
-        response.starts_with("HTTP/1.1 201") && response.contains("waits_for") && response.contains(bridge),
-        "{response}"
-    );
+    assert_response(&cluster.raw("POST /v1/vms", &request.to_string()), 201, &["waits_for", bridge]);
     let create = |name: &str, more: &str| {
         cluster.run(&format!("vm create {name} --kernel /boot/none --nic br9 --node n2 {more}"))
     };
@@ -47,15 +40,12 @@ fn new_vm_waits_for_missing_prerequisites() {
     assert!(idle.err.contains(bridge) && idle.err.contains(file), "{idle:?}");
 
     // Once the causes are fixed, they start automatically.
-    cluster.set_fakes(|rules| {
-        rules.blockers.clear();
-        rules.start_errors.clear();
+    cluster.set_fakes(|fakes| {
+        fakes.blockers.clear();
+        fakes.start_errors.clear();
     });
     for name in ["web", "db", "mail"] {
-        wait_for("a VM to start by itself", || {
-            let vm = cluster.json(&format!("vm show {name}"));
-            if vm["runtime"] == "running" { Ok(()) } else { Err(vm.to_string()) }
-        });
+        cluster.wait_json(&format!("vm show {name}"), |vm| vm["runtime"] == "running");
     }
     assert_eq!(cluster.json("vm show idle")["phase"], "stopped");
 }
@@ -63,8 +53,8 @@ fn new_vm_waits_for_missing_prerequisites() {
 #[test]
 fn a_vm_that_could_never_start_on_its_node_is_refused() {
     let cluster = TestCluster::new(1);
-    cluster.set_fakes(|rules| {
-        rules.blockers.insert("n1".into(), vec![Obstacle::new("memory", "it has 5 MiB of memory to spare")]);
+    cluster.set_fakes(|fakes| {
+        fakes.blockers.insert("n1".into(), vec![Obstacle::new("memory", "it has 5 MiB of memory to spare")])
     });
     cluster.run("vm create web --kernel /boot/vmlinuz").failed(4, &["web", "5 MiB", "nothing was changed"]);
     assert_eq!(cluster.json("vm list"), json!([]));
@@ -72,8 +62,7 @@ fn a_vm_that_could_never_start_on_its_node_is_refused() {
 
 #[test]
 fn image_import_finishes_without_a_client() {
-    let cluster = TestCluster::new(1);
-    cluster.pool("n1", "fast");
+    let cluster = TestCluster::with_pool();
     let client = cluster.client("n1");
     let transfer = cluster.block_on(client.import_vm(&from_image("web", &image(&cluster, 4)))).unwrap();
     assert_eq!((transfer.volume.as_str(), transfer.vm.as_deref()), ("web", Some("web")));
@@ -91,9 +80,8 @@ fn image_import_is_validated_before_copying() {
     let cluster = TestCluster::with_web();
     cluster.pool("n1", "fast");
     cluster.run("volume create data --size 1M --pool n1:fast").success();
-    cluster.set_fakes(|rules| {
-        rules.blockers.insert("n1".into(), vec![Obstacle::new("network", "it has no bridge br9")]);
-    });
+    cluster
+        .set_fakes(|fakes| fakes.blockers.insert("n1".into(), vec![Obstacle::new("network", "it has no bridge br9")]));
     let (image, long) = (image(&cluster, 1), "a".repeat(36));
     for (name, more, code, expected) in [
         ("web", "", 4, "VM web already exists"),
@@ -106,14 +94,12 @@ fn image_import_is_validated_before_copying() {
     ] {
         cluster.run(&format!("vm create {name} --image {image} --format raw {more}")).failed(code, &[expected]);
     }
-    let volumes: Vec<Value> = cluster.run("volume list -o json").success().json();
-    assert!(matches!(&volumes[..], [data] if data["name"] == "data"), "{volumes:?}");
+    assert_eq!(cluster.names("volume list"), ["data"]);
 }
 
 #[test]
 fn failed_creation_leaves_no_volumes() {
-    let cluster = TestCluster::new(1);
-    cluster.pool("n1", "fast");
+    let cluster = TestCluster::with_pool();
     let client = cluster.client("n1");
     let transfer = cluster.block_on(client.import_vm(&from_image("web", &image(&cluster, 16)))).unwrap();
     // Another user takes the name while the image is copied.
@@ -129,15 +115,11 @@ fn failed_creation_leaves_no_volumes() {
 
 #[test]
 fn daemon_restart_cleans_up_unfinished_import() {
-    let mut cluster = TestCluster::new(1);
-    cluster.pool("n1", "fast");
+    let mut cluster = TestCluster::with_pool();
     cluster.run("volume create data --size 1M --pool n1:fast").success();
     let client = cluster.client("n1");
     cluster.block_on(client.import_vm(&from_image("web", &image(&cluster, 64)))).unwrap();
-    wait_for("the copy to begin", || {
-        let volumes = cluster.block_on(client.volumes()).unwrap();
-        if volumes.len() == 2 { Ok(()) } else { Err(format!("{volumes:?}")) }
-    });
+    wait_until("the copy to begin", || cluster.block_on(client.volumes()).unwrap(), |volumes| volumes.len() == 2);
 
     cluster.stop("n1");
     cluster.start("n1");
@@ -151,10 +133,9 @@ fn daemon_restart_cleans_up_unfinished_import() {
 
 #[test]
 fn deleted_vm_can_be_recreated() {
-    let cluster = TestCluster::new(1);
-    cluster.pool("n1", "fast");
+    let cluster = TestCluster::with_pool();
     let (image, key) = (image(&cluster, 1), cluster.dir().join("id.pub"));
-    fs::write(&key, format!("{KEY}\n")).unwrap();
+    fs::write(&key, SSH_KEY).unwrap();
     let create = format!("vm create web --image {image} --format raw --ssh-key {} -o json --wait", key.display());
     for seed in ["web-seed", "web-seed-2"] {
         let vm: Value = cluster.run(&create).success().json();

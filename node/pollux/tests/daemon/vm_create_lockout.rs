@@ -4,10 +4,7 @@ use std::fs;
 
 use serde_json::Value;
 
-use crate::harness::{CliOutput, TestCluster};
-
-/// A public key whose private key was discarded.
-const KEY: &str = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIENEO3g8Ufs9qUS06L2KMlhLLE+88JbRb3mZVldkr10Z me@desk\n";
+use crate::harness::{CliOutput, SSH_KEY, TestCluster};
 
 /// `vm create web` from a small image, with these options. In them, `DIR` is the directory of `files`.
 fn create(cluster: &TestCluster, files: &[(&str, &str)], words: &str) -> CliOutput {
@@ -20,13 +17,12 @@ fn create(cluster: &TestCluster, files: &[(&str, &str)], words: &str) -> CliOutp
 
 #[test]
 fn bad_key_or_hostname_creates_nothing() {
-    let cluster = TestCluster::new(1);
-    cluster.pool("n1", "fast");
-    let known_hosts = format!("web.example.com {KEY}");
+    let cluster = TestCluster::with_pool();
+    let known_hosts = format!("web.example.com {SSH_KEY}");
     let files = [
-        ("cut.pub", &KEY[..60]),
+        ("cut.pub", &SSH_KEY[..60]),
         ("known_hosts", known_hosts.as_str()),
-        ("id.pub", KEY),
+        ("id.pub", SSH_KEY),
         ("users", "#cloud-config\nusers: [{name: bob}]\n"),
         ("broken", "#cloud-config\nusers: [\n"),
     ];
@@ -47,17 +43,15 @@ fn bad_key_or_hostname_creates_nothing() {
 
 #[test]
 fn vm_without_key_is_created_with_warning() {
-    let cluster = TestCluster::new(1);
-    cluster.pool("n1", "fast");
+    let cluster = TestCluster::with_pool();
     let created = create(&cluster, &[], "").success();
     assert!(created.err.contains("nobody can log in (see --ssh-key)"), "{created:?}");
 }
 
 #[test]
 fn unusable_keys_are_skipped_and_reported() {
-    let cluster = TestCluster::new(1);
-    cluster.pool("n1", "fast");
-    let keys = format!("web.example.com {KEY}{KEY}{}\n", &KEY[..60]);
+    let cluster = TestCluster::with_pool();
+    let keys = format!("web.example.com {SSH_KEY}{SSH_KEY}{}\n", &SSH_KEY[..60]);
     let created = create(&cluster, &[("keys", &keys)], "--ssh-key DIR/keys").success();
     for expected in ["keys: line 1 is skipped: ", "keys: line 3 is skipped: "] {
         assert!(created.err.contains(expected), "{created:?}");

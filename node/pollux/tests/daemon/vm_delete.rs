@@ -1,19 +1,12 @@
 //! Deleting a VM, alone and with its volumes.
 
 use pollux_api::ErrorKind;
-use serde_json::Value;
 
 use crate::harness::TestCluster;
 
-fn volumes(cluster: &TestCluster) -> Vec<String> {
-    let volumes: Vec<Value> = cluster.run("volume list -o json").success().json();
-    volumes.iter().map(|volume| volume["name"].as_str().unwrap().to_owned()).collect()
-}
-
 #[test]
 fn volumes_flag_deletes_vm_and_volumes() {
-    let cluster = TestCluster::new(1);
-    cluster.pool("n1", "fast");
+    let cluster = TestCluster::with_pool();
     for volume in ["root", "data"] {
         cluster.run(&format!("volume create {volume} --size 1M --pool n1:fast")).success();
     }
@@ -27,20 +20,19 @@ fn volumes_flag_deletes_vm_and_volumes() {
     let seen = ["root".to_owned()];
     let refused = cluster.block_on(client.delete_vm_and_volumes("web", &seen)).unwrap_err();
     assert!(refused.kind == ErrorKind::Conflict && refused.message.contains("web-firmware"), "{refused:?}");
-    assert_eq!(volumes(&cluster), ["data", "root", "web-firmware"]);
+    assert_eq!(cluster.names("volume list"), ["data", "root", "web-firmware"]);
 
     cluster.run("vm delete web --volumes --yes").success();
-    assert_eq!(volumes(&cluster), ["data"]);
+    assert_eq!(cluster.names("volume list"), ["data"]);
     assert!(cluster.block_on(client.vms()).unwrap().is_empty());
 }
 
 #[test]
 fn remaining_volumes_are_listed_with_delete_commands() {
-    let cluster = TestCluster::new(1);
-    cluster.pool("n1", "fast");
+    let cluster = TestCluster::with_pool();
     cluster.run("volume create data --size 1M --pool n1:fast").success();
     cluster.run("vm create db --volume data --no-start").success();
     let output = cluster.run("vm delete db").success();
     assert!(output.out.contains("VM db is deleted") && output.out.contains("pollux volume delete data"), "{output:?}");
-    assert_eq!(volumes(&cluster), ["data"]);
+    assert_eq!(cluster.names("volume list"), ["data"]);
 }

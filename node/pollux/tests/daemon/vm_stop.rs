@@ -2,18 +2,15 @@
 
 use pollux_state::id::VolumeId;
 
-use crate::harness::{TestCluster, wait_for};
+use crate::harness::TestCluster;
 
 #[test]
 fn failed_stop_reports_cause_and_remedy() {
     let cluster = TestCluster::with_web();
-    cluster.set_fakes(|rules| rules.ignores_shutdown = true);
+    cluster.set_fakes(|fakes| fakes.ignores_shutdown = true);
 
     let stops = cluster.spawn("vm stop web");
-    wait_for("the request", || {
-        let web: serde_json::Value = cluster.run("vm show web -o json").success().json();
-        if web["desired"] == "stopped" { Ok(()) } else { Err(web.to_string()) }
-    });
+    cluster.wait_json("vm show web", |web| web["desired"] == "stopped");
     cluster.run("vm start web").success();
     stops.join().unwrap().failed(4, &["another user has started it again"]);
 
@@ -21,7 +18,7 @@ fn failed_stop_reports_cause_and_remedy() {
     cluster.run("vm stop web --force").success();
 
     cluster.run("vm start web --wait").success();
-    cluster.set_fakes(|rules| rules.disk_stall = Some((VolumeId(7), "the pool is full".into())));
+    cluster.set_fakes(|fakes| fakes.disk_stall = Some((VolumeId(7), "the pool is full".into())));
     let expected = ["VM web is paused on n1", "the pool is full", "cannot shut down before its writes are done"];
     let todo = ["free disk space", "then it stops by itself", "pollux vm stop web --force", "is lost"];
     cluster.run("vm stop web --timeout 50ms").failed(9, &[&expected[..], &todo].concat());

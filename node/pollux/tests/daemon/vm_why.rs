@@ -2,11 +2,7 @@
 
 use serde_json::Value;
 
-use crate::harness::{TestCluster, wait_for};
-
-fn why(cluster: &TestCluster, via: &str) -> Value {
-    cluster.on(via, &["vm", "why", "web", "-o", "json"]).success().json()
-}
+use crate::harness::TestCluster;
 
 /// The reason for the VM's placement.
 fn because(why: &Value) -> &str {
@@ -22,29 +18,27 @@ fn node_fields<'a>(why: &'a Value, field: &str) -> Vec<&'a Value> {
 fn why_explains_placement_and_alternatives() {
     let mut cluster = TestCluster::new(3);
     cluster.run("vm create web --kernel /boot/vmlinuz --node n1 --wait").success();
-    let at_home = why(&cluster, "n3");
+    let at_home = cluster.json_on("n3", "vm why web");
     assert!(because(&at_home).contains("starts on n1"), "{at_home}");
     assert_eq!(at_home["last_move"], Value::Null);
     assert_eq!(node_fields(&at_home, "fits"), [true; 3], "{at_home}");
     assert_eq!(node_fields(&at_home, "here"), [true, false, false], "{at_home}");
 
-    cluster.on("n3", &["vm", "migrate", "web", "--to", "n2"]).success();
-    let moved = why(&cluster, "n3");
+    cluster.run_on("n3", "vm migrate web --to n2").success();
+    let moved = cluster.json_on("n3", "vm why web");
     assert!(because(&moved).contains("runs on n2 after a pause"), "{moved}");
     assert_eq!(moved["last_move"]["result"], "succeeded", "{moved}");
 
     // A dead node is reported as such, without guessing at its host info.
     cluster.kill("n3");
-    wait_for("n3 to be ruled out", || {
-        let report = why(&cluster, "n1");
-        let n3 = &report["nodes"][2];
-        let gone = n3["node"] == "n3" && n3["fits"] == false && n3["obstacles"][0]["about"] == "peer";
-        if gone { Ok(()) } else { Err(report.to_string()) }
+    cluster.wait_json("vm why web", |why| {
+        let n3 = &why["nodes"][2];
+        n3["node"] == "n3" && n3["fits"] == false && n3["obstacles"][0]["about"] == "peer"
     });
 
     // A stopped VM is reported as stopped, along with where it could run.
     cluster.run("vm stop web --force").success();
-    let stopped = why(&cluster, "n1");
+    let stopped = cluster.json_on("n1", "vm why web");
     assert!(because(&stopped).contains("stopped on n2"), "{stopped}");
     assert_eq!(node_fields(&stopped, "here"), [false; 3], "{stopped}");
 }

@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use crate::harness::{TestCluster, wait_for};
+use crate::harness::TestCluster;
 
 #[test]
 fn hung_guest_is_restarted_with_an_event() {
     let cluster = TestCluster::new(1);
     cluster.run("vm create web --kernel /boot/vmlinuz --watchdog restart --wait").success();
-    cluster.set_fakes(|rules| rules.hang = true);
+    cluster.set_fakes(|fakes| fakes.hang = true);
 
     // It would never shut down by itself.
     cluster.run("vm restart web").success();
@@ -21,7 +21,7 @@ fn hung_guest_is_restarted_with_an_event() {
 #[test]
 fn watchdog_and_priority_are_set_and_shown() {
     let cluster = TestCluster::with_web();
-    let show = || cluster.run("vm show web -o json").success().json::<Value>();
+    let show = || cluster.json("vm show web");
     assert_eq!((&show()["watchdog"], &show()["priority"]), (&"none".into(), &"normal".into()));
 
     let set = cluster.run("vm set web --watchdog restart --priority high").success();
@@ -43,14 +43,9 @@ fn high_priority_vm_gets_remaining_capacity() {
     let mut cluster = TestCluster::new(3);
     // Enough for one VM plus the host's reserve.
     cluster.stop("n2");
-    cluster.set_fakes(|rules| {
-        rules.memory_mib.insert("n2".into(), 1_000);
-    });
+    cluster.set_fakes(|fakes| fakes.memory_mib.insert("n2".into(), 1_000));
     cluster.start("n2");
-    wait_for("n2 to report its memory", || {
-        let n2: Value = cluster.run("node show n2 -o json").success().json();
-        if n2["memory_mib"] == 1_000 { Ok(()) } else { Err(n2.to_string()) }
-    });
+    cluster.wait_json("node show n2", |n2| n2["memory_mib"] == 1_000);
     let elsewhere = "--node n3 --only-on n2 --only-on n3 --memory 300M --kernel /boot/vmlinuz";
     cluster.run(&format!("vm create old {elsewhere} --wait")).success();
     cluster.run(&format!("vm create new {elsewhere} --priority high --wait")).success();
@@ -59,12 +54,8 @@ fn high_priority_vm_gets_remaining_capacity() {
     }
 
     cluster.kill("n3");
-    let show = |vm: &str| cluster.run(&format!("vm show {vm} -o json")).success().json::<Value>();
-    wait_for("the more important VM on n2", || {
-        let vm = show("new");
-        if vm["node"] == "n2" && vm["runtime"] == "running" { Ok(()) } else { Err(vm.to_string()) }
-    });
-    assert_eq!(show("old")["node"], "n3", "no other node has capacity for it");
+    cluster.wait_json("vm show new", |vm| vm["node"] == "n2" && vm["runtime"] == "running");
+    assert_eq!(cluster.json("vm show old")["node"], "n3", "no other node has capacity for it");
 }
 
 #[test]
@@ -75,24 +66,19 @@ fn stalled_placement_delays_other_vms_only_briefly() {
         cluster.run(&create).success();
         cluster.run(&format!("vm protect {vm} restart")).success();
     }
-    cluster.set_fakes(|rules| {
-        rules.stall_checks_for = Some("urgent".into());
-        rules.checks.clear();
+    cluster.set_fakes(|fakes| {
+        fakes.stall_checks_for = Some("urgent".into());
+        fakes.checks.clear();
     });
 
     cluster.kill("n3");
-    let runs_again = |vm: &str| {
-        wait_for("a VM on another node", || {
-            let shown: Value = cluster.run(&format!("vm show {vm} -o json")).success().json();
-            if shown["node"] != "n3" && shown["runtime"] == "running" { Ok(()) } else { Err(shown.to_string()) }
-        });
-    };
-    runs_again("web");
+    let runs_elsewhere = |vm: &Value| vm["node"] != "n3" && vm["runtime"] == "running";
+    cluster.wait_json("vm show web", runs_elsewhere);
     let asked = cluster.fake_state().checks;
     let first = |vm: &str| asked.iter().find(|(name, _)| name == vm).unwrap().1;
     let waited = first("web").duration_since(first("urgent"));
     assert!(waited < Duration::from_secs(4), "an unresponsive host times out after 5 s: {waited:?}");
 
-    cluster.set_fakes(|rules| rules.stall_checks_for = None);
-    runs_again("urgent");
+    cluster.set_fakes(|fakes| fakes.stall_checks_for = None);
+    cluster.wait_json("vm show urgent", runs_elsewhere);
 }

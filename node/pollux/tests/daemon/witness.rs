@@ -15,18 +15,14 @@ use pollux_state::id::NodeId;
 use pollux_wire::{cbor_record, limits::EncodedSizeLimit, rpc_method_numbers::FORWARD};
 use serde_json::{Value, json};
 
-use crate::harness::{TIMEOUT, TestCluster, wait_for};
+use crate::harness::{TIMEOUT, TestCluster};
 
 /// n1 and n2 run VMs, w3 votes.
 fn with_witness() -> TestCluster {
     let mut cluster = TestCluster::new(2);
     let joined = cluster.admit("w3", &["--witness"]);
     assert!(joined.out.contains("This node is a witness"), "{joined:?}");
-    wait_for("the witness to vote", || {
-        let status: Value = cluster.run("cluster status -o json").success().json();
-        let safe = status["healthy"] == true && status["may_lose"] == 1;
-        if safe { Ok(()) } else { Err(status.to_string()) }
-    });
+    cluster.wait_json("cluster status", |status| status["healthy"] == true && status["may_lose"] == 1);
     cluster
 }
 
@@ -42,22 +38,16 @@ fn two_hosts_and_a_witness_survive_the_loss_of_a_host() {
 
     cluster.run("vm create web --kernel /boot/vmlinuz --node n2 --wait").success();
     cluster.run("vm protect web restart").success();
-    wait_for("a lease", || {
-        let web: Value = cluster.run("vm show web -o json").success().json();
-        if web["at_risk"] == false { Ok(()) } else { Err(web.to_string()) }
-    });
+    cluster.wait_json("vm show web", |web| web["at_risk"] == false);
     cluster.kill("n2");
-    wait_for("the VM on the other host", || {
-        let web: Value = cluster.run("vm show web -o json").success().json();
-        if web["node"] == "n1" && web["runtime"] == "running" { Ok(()) } else { Err(web.to_string()) }
-    });
+    cluster.wait_json("vm show web", |web| web["node"] == "n1" && web["runtime"] == "running");
 }
 
 #[test]
 fn witness_forwards_requests_and_hosts_nothing() {
     let cluster = with_witness();
-    cluster.on("w3", &["vm", "create", "web", "--kernel", "/boot/vmlinuz", "--wait"]).success();
-    let web: Value = cluster.on("w3", &["vm", "show", "web", "-o", "json"]).success().json();
+    cluster.run_on("w3", "vm create web --kernel /boot/vmlinuz --wait").success();
+    let web = cluster.json_on("w3", "vm show web");
     assert!(web["node"] == "n1" || web["node"] == "n2", "{web}");
 
     let pool = cluster.dir().join("pool");
@@ -72,10 +62,11 @@ fn witness_forwards_requests_and_hosts_nothing() {
         cluster.run(words).failed(4, &["w3 is a witness"]);
     }
     assert_eq!(pool.read_dir().unwrap().count(), 0, "it was not marked");
-    let import = ["volume", "import", "data", "--from", "/dev/null", "--format", "raw", "--pool", "n1:fast"];
-    cluster.on("w3", &import).failed(4, &["w3 is a witness"]);
+    cluster
+        .run_on("w3", "volume import data --from /dev/null --format raw --pool n1:fast")
+        .failed(4, &["w3 is a witness"]);
 
-    let why: Value = cluster.run("vm why web -o json").success().json();
+    let why = cluster.json("vm why web");
     let candidates: Vec<&str> = why["nodes"].as_array().unwrap().iter().filter_map(|it| it["node"].as_str()).collect();
     assert_eq!(candidates, ["n1", "n2"]);
 }
@@ -85,9 +76,8 @@ fn vm_created_via_witness_avoids_drained_hosts() {
     let cluster = with_witness();
     cluster.run("node drain n2").success();
     // More memory than any host has, so it may go to the one with the most.
-    let words = ["vm", "create", "big", "--kernel", "/boot/vmlinuz", "--memory", "1T", "--no-start"];
-    cluster.on("w3", &words).success();
-    let big: Value = cluster.run("vm show big -o json").success().json();
+    cluster.run_on("w3", "vm create big --kernel /boot/vmlinuz --memory 1T --no-start").success();
+    let big = cluster.json("vm show big");
     assert_eq!(big["home"], "n1", "{big}");
 }
 
@@ -95,7 +85,7 @@ fn vm_created_via_witness_avoids_drained_hosts() {
 fn witness_certificate_cannot_fetch_ca_key() {
     let mut cluster = TestCluster::new(1);
     cluster.admit("w2", &["--witness"]);
-    cluster.on("w2", &["cluster", "share-key", "--with", "w2"]).failed(4, &["only members"]);
+    cluster.run_on("w2", "cluster share-key --with w2").failed(4, &["only members"]);
     let nodes: Vec<Value> = cluster.run("node list -o json").success().json();
     let address: SocketAddr = nodes[0]["address"].as_str().unwrap().parse().unwrap();
     cluster.stop("w2");

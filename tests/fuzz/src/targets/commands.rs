@@ -60,12 +60,9 @@ impl FuzzedProposalLog {
     fn bootstrap() -> Self {
         let mut log = Self::default();
         let first = NodeId(1);
-        let cluster = ClusterId([7; 16]);
-        log.propose(
-            first,
-            START_TIME,
-            Command::Found { cluster, name: "n1".into(), address: address(1), key: [1; 32] },
-        );
+        let found =
+            Command::Found { cluster: ClusterId([7; 16]), name: "n1".into(), address: address(1), key: [1; 32] };
+        log.propose(first, START_TIME, found);
         for node in 2..=3 {
             let (secret_hash, name) = ([node; 32], format!("n{node}"));
             let token =
@@ -122,28 +119,23 @@ impl FuzzedProposalLog {
         let incarnation_of = |of: NodeId| self.state.nodes.get(&of).map_or(0, |node| node.incarnation.0);
         let incarnation = Incarnation(off_by(input, incarnation_of(by))?);
         let command = match what {
-            0 => Command::Vm(VmCommand::Claim { vm, expect, incarnation }),
-            1 => Command::Vm(VmCommand::Release { vm, expect, incarnation, cause: cause(input)? }),
-            2 => Command::Vm(VmCommand::AbortMove { vm, op, expect, reason: text(input)? }),
-            3 | 4 => Command::Vm(VmCommand::Switchover { vm, op, expect, incarnation }),
-            5 | 6 => Command::Vm(VmCommand::Arrived { vm, op, expect, report: MigrationReport::default() }),
-            7 => Command::Vm(VmCommand::GiveBack { vm, op, expect, reason: text(input)? }),
+            0 => VmCommand::Claim { vm, expect, incarnation }.into(),
+            1 => VmCommand::Release { vm, expect, incarnation, cause: cause(input)? }.into(),
+            2 => VmCommand::AbortMove { vm, op, expect, reason: text(input)? }.into(),
+            3 | 4 => VmCommand::Switchover { vm, op, expect, incarnation }.into(),
+            5 | 6 => VmCommand::Arrived { vm, op, expect, report: MigrationReport::default() }.into(),
+            7 => VmCommand::GiveBack { vm, op, expect, reason: text(input)? }.into(),
             8 => Command::HeardAgain { op, silence_ms: input.arbitrary()? },
-            9 => Command::Vm(VmCommand::TakeBack { vm, expect, operator: text(input)? }),
-            10 => Command::Vm(VmCommand::ReleaseLost { vm, expect, operator: text(input)? }),
-            11 | 12 => Command::Vm(VmCommand::BeginMove {
-                vm,
-                expect,
-                to: node,
-                wishes: migration_options(input)?,
-                along: self.pick_volumes(input, vm, node)?,
-            }),
-            13 => Command::Vm(VmCommand::SetDesired {
-                vm,
-                desired: desired(input)?,
-                home: input.ratio(1, 4)?.then_some(node),
-            }),
-            14 => Command::Vm(VmCommand::DeleteVm { vm }),
+            9 => VmCommand::TakeBack { vm, expect, operator: text(input)? }.into(),
+            10 => VmCommand::ReleaseLost { vm, expect, operator: text(input)? }.into(),
+            11 | 12 => {
+                let (options, along) = (migration_options(input)?, self.pick_volumes(input, vm, node)?);
+                VmCommand::BeginMove { vm, expect, to: node, wishes: options, along }.into()
+            }
+            13 => {
+                VmCommand::SetDesired { vm, desired: desired(input)?, home: input.ratio(1, 4)?.then_some(node) }.into()
+            }
+            14 => VmCommand::DeleteVm { vm }.into(),
             15 => Command::Cancel { op },
             16 => Command::StartIncarnation { after: incarnation, address: address(by.0), facts: host_info(input)? },
             17 => Command::CreateVm { spec: spec(input, vm)?, home: node, desired: desired(input)? },
@@ -152,8 +144,8 @@ impl FuzzedProposalLog {
                 let heir = NodeId(input.int_in_range(1..=NODES)?);
                 Command::RemoveNode { node, after, heir, lost: input.arbitrary()? }
             }
-            20 => Command::Vm(VmCommand::Plug { vm, expect, incarnation, device: device(input)? }),
-            21 => Command::Vm(VmCommand::Unplug { vm, expect, incarnation, device: device(input)? }),
+            20 => VmCommand::Plug { vm, expect, incarnation, device: device(input)? }.into(),
+            21 => VmCommand::Unplug { vm, expect, incarnation, device: device(input)? }.into(),
             _ => self.membership_command(input)?,
         };
         let at = START_TIME.saturating_add(input.arbitrary::<u32>()?.into());

@@ -12,10 +12,8 @@ pub(crate) fn run(bytes: &[u8]) {
     match VmFile::parse(text) {
         Ok(file) => {
             if let Some(mib) = file.memory {
-                assert_eq!(
-                    VmFile::parse(&format!("memory = \"{mib}M\"")).expect("an amount of memory").memory,
-                    Some(mib)
-                );
+                let again = VmFile::parse(&format!("memory = \"{mib}M\"")).expect("an amount of memory");
+                assert_eq!(again.memory, Some(mib));
             }
         }
         Err(bad) => assert!(!bad.to_string().is_empty(), "the error message is empty"),

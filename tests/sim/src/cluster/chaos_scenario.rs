@@ -22,8 +22,8 @@ use pollux_state::{
 };
 
 use super::{
-    fault_injector::{ClusterSimFaultInjector, SHUTDOWN_TIMEOUT},
-    fault_kinds::ClusterSimFault,
+    fault_injector::{FaultInjector, SHUTDOWN_TIMEOUT},
+    fault_kinds::SimFault,
     leader_task_adapter::migrate_command,
     migrating_user::{SimUser, VMS},
     node_join_remove::SimOperator,
@@ -72,17 +72,7 @@ impl SimChaosScenario {
     pub(super) fn vms(&self) -> Vec<(String, Protection)> {
         let mut vms: Vec<_> = VMS.into_iter().map(|(name, protection)| (name.to_owned(), protection)).collect();
         let watched = self.file.watches.iter().map(|watch| &watch.vm);
-        let named = self.file.faults.iter().filter_map(|entry| match &entry.on {
-            Some(FaultTarget::Owner(vm) | FaultTarget::Secondary(vm)) => Some(vm),
-            Some(
-                FaultTarget::Leader
-                | FaultTarget::Node(_)
-                | FaultTarget::Label(_)
-                | FaultTarget::Between(..)
-                | FaultTarget::Towards { .. },
-            )
-            | None => None,
-        });
+        let named = self.file.faults.iter().filter_map(target_vm);
         for vm in watched.chain(named) {
             if vms.iter().all(|(known, _)| known != vm) {
                 vms.push((vm.clone(), Protection::Lockstep));
@@ -98,7 +88,7 @@ impl SimChaosScenario {
         time: Duration,
         world: &mut SimCluster<'_>,
         user: &mut SimUser,
-        faults: &mut ClusterSimFaultInjector,
+        faults: &mut FaultInjector,
     ) -> Result<(), String> {
         // Nothing fails but what the file says.
         world.recorder.end_faults();
@@ -129,11 +119,11 @@ impl SimChaosScenario {
         entry: &ScenarioFaultEntry,
         world: &mut SimCluster<'_>,
         user: &mut SimUser,
-        faults: &mut ClusterSimFaultInjector,
+        faults: &mut FaultInjector,
     ) -> Result<(), String> {
         let text = entry.text();
-        let mut operator = SimOperator::idle();
-        world.converge(user, &mut operator, self.converge_timeout())?;
+        let (mut operator, timeout) = (SimOperator::idle(), self.converge_timeout());
+        world.converge(user, &mut operator, timeout)?;
         world.recorder.clear_disruptions();
         let begin = world.now() + entry.after.unwrap_or_default();
         world.run_until_time(begin)?;
@@ -159,9 +149,7 @@ impl SimChaosScenario {
             user.poll_replies(&world.hosts);
             faults.end_due(world);
         }
-        world
-            .converge(user, &mut operator, self.converge_timeout())
-            .map_err(|reason| format!("after `{text}` {reason}"))?;
+        world.converge(user, &mut operator, timeout).map_err(|reason| format!("after `{text}` {reason}"))?;
         for (vm, outage) in world.recorder.outages() {
             let Some(vm) = state.vms.get(&vm) else { continue };
             let (name, outage_ms) = (&vm.spec.name, outage.as_millis());
@@ -175,6 +163,10 @@ impl SimChaosScenario {
         }
         Ok(())
     }
+}
+
+fn target_vm(entry: &ScenarioFaultEntry) -> Option<&String> {
+    if let Some(FaultTarget::Owner(vm) | FaultTarget::Secondary(vm)) = &entry.on { Some(vm) } else { None }
 }
 
 /// The reason why a fault cannot be simulated.
@@ -218,7 +210,7 @@ fn resolve_fault(
     number: usize,
     state: &ClusterState,
     world: &SimCluster<'_>,
-) -> Result<(ClusterSimFault, Duration), String> {
+) -> Result<(SimFault, Duration), String> {
     // A fault without a duration ends by itself; this is only an upper bound.
     let duration = entry.duration.unwrap_or(SHUTDOWN_TIMEOUT);
     let index_of = |id: NodeId| world.hosts.iter().position(|host| host.id == id);
@@ -234,29 +226,27 @@ fn resolve_fault(
             find_vm(state, vm)?.pair.as_ref().and_then(|pair| index_of(pair.secondary.node))
         }
         Some(FaultTarget::Between(one, other)) => {
-            return Ok((ClusterSimFault::Cut(is_there(by_name(one))?, is_there(by_name(other))?), duration));
+            return Ok((SimFault::Cut(is_there(by_name(one))?, is_there(by_name(other))?), duration));
         }
         Some(FaultTarget::Towards { from, to }) => {
-            return Ok((ClusterSimFault::CutOneWay(is_there(by_name(from))?, is_there(by_name(to))?), duration));
+            return Ok((SimFault::CutOneWay(is_there(by_name(from))?, is_there(by_name(to))?), duration));
         }
     };
     let node = is_there(victim)?;
-    let disk_fault = if entry.of_log { ClusterSimFault::LogDisk } else { ClusterSimFault::PoolDisk };
+    let disk_fault = if entry.of_log { SimFault::LogDisk } else { SimFault::PoolDisk };
     let fault = match entry.fault {
         FaultKind::KillVm => {
-            let Some(FaultTarget::Owner(vm) | FaultTarget::Secondary(vm)) = &entry.on else {
-                return Err(format!("`{}` names no VM", entry.text()));
-            };
-            return Ok((ClusterSimFault::KillVm(find_vm(state, vm)?.id, node), Duration::ZERO));
+            let vm = target_vm(entry).ok_or_else(|| format!("`{}` names no VM", entry.text()))?;
+            return Ok((SimFault::KillVm(find_vm(state, vm)?.id, node), Duration::ZERO));
         }
-        FaultKind::Clock => ClusterSimFault::Clock(node, CLOCK_SKEW_MS),
-        FaultKind::Kill => ClusterSimFault::Kill(node),
-        FaultKind::Reset => return Ok((ClusterSimFault::PowerLoss(node), BOOT_TIME)),
-        FaultKind::Pause => ClusterSimFault::Freeze(node),
-        FaultKind::Restart => ClusterSimFault::Restart(node),
-        FaultKind::Cut => ClusterSimFault::Isolate(node),
-        FaultKind::Slow => ClusterSimFault::SlowNode(node),
-        FaultKind::Lose => ClusterSimFault::PacketLoss(node),
+        FaultKind::Clock => SimFault::Clock(node, CLOCK_SKEW_MS),
+        FaultKind::Kill => SimFault::Kill(node),
+        FaultKind::Reset => return Ok((SimFault::PowerLoss(node), BOOT_TIME)),
+        FaultKind::Pause => SimFault::Freeze(node),
+        FaultKind::Restart => SimFault::Restart(node),
+        FaultKind::Cut => SimFault::Isolate(node),
+        FaultKind::Slow => SimFault::SlowNode(node),
+        FaultKind::Lose => SimFault::PacketLoss(node),
         FaultKind::Full => disk_fault(node, InjectedRaftLogFault::Full),
         FaultKind::IoError => disk_fault(node, InjectedRaftLogFault::Fails),
         FaultKind::IoSlow => disk_fault(node, InjectedRaftLogFault::Slow(SLOW_WRITE)),

@@ -66,10 +66,9 @@ impl SimCluster<'_> {
         }
         // With a dead host fewer may vote, and it may have a vote itself.
         let all_vote = self.hosts.iter().all(|host| !host.is_lost()).then(|| voter_count(newest.state.nodes.len()));
-        let alive = self.hosts.iter().filter(|host| !host.is_lost());
-        let reason = alive.filter_map(|host| unconverged_host(host, &newest, all_vote)).next();
-        if reason.is_some() {
-            return reason;
+        let mut alive = self.hosts.iter().filter(|host| !host.is_lost());
+        if let Some(reason) = alive.find_map(|host| unconverged_host(host, &newest, all_vote)) {
+            return Some(reason);
         }
         if newest.state.vms.is_empty() {
             return Some("the VMs are gone".into());
@@ -84,14 +83,8 @@ impl SimCluster<'_> {
             // It waits for its host or an operator.
             return None;
         }
-        match vm.phase {
-            VmOwnershipPhase::Running { owner } if !lost.contains(&owner.node) => {}
-            VmOwnershipPhase::Running { .. }
-            | VmOwnershipPhase::Stopped { .. }
-            | VmOwnershipPhase::Moving { .. }
-            | VmOwnershipPhase::Arriving { .. } => {
-                return Some(format!("{} is {}", vm.id, vm.phase));
-            }
+        if !matches!(vm.phase, VmOwnershipPhase::Running { owner } if !lost.contains(&owner.node)) {
+            return Some(format!("{} is {}", vm.id, vm.phase));
         }
         if vm.is_at_risk() {
             return Some(format!("{} is not protected", vm.id));

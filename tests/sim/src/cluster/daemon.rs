@@ -229,7 +229,7 @@ fn host_info(level: u32) -> HostInfo {
 /// Periodically has the secondaries of this node's guests replace their standbys, as for a hotplug (safety rule 27).
 async fn simulate_hotplug(vms: VmActorRegistry, host: Arc<SimHost>, consensus: Consensus, mut rng: SeededSimRng) {
     while !host.recorder.faults_over() {
-        tokio::time::sleep(Duration::from_millis(rng.between(HOTPLUG_INTERVAL_MS.0, HOTPLUG_INTERVAL_MS.1))).await;
+        tokio::time::sleep(rng.duration(HOTPLUG_INTERVAL_MS)).await;
         let state = consensus.watch().borrow().state.clone();
         let is_own =
             |vm: &&Vm| vm.has_synced_secondary() && vm.phase.owner().is_some_and(|owner| owner.node == host.id);

@@ -9,7 +9,7 @@ use pollux_state::{
 
 /// The effect of a fault on nodes, as the rules see it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum SimNodeDisruption {
+pub(super) enum Disruption {
     /// The daemon or its host dies. `was_leader`: it led the cluster.
     Crash { was_leader: bool },
     /// The daemon restarts gracefully.
@@ -24,7 +24,7 @@ pub(super) enum SimNodeDisruption {
 
 #[derive(Debug)]
 struct DisruptionRecord {
-    kind: SimNodeDisruption,
+    kind: Disruption,
     nodes: Vec<NodeId>,
     ended: Option<Duration>,
 }
@@ -35,7 +35,7 @@ pub(super) struct DisruptionHistory(Vec<DisruptionRecord>);
 
 impl DisruptionHistory {
     /// Returns the index with which to end it.
-    pub(super) fn begin(&mut self, kind: SimNodeDisruption, nodes: Vec<NodeId>) -> usize {
+    pub(super) fn begin(&mut self, kind: Disruption, nodes: Vec<NodeId>) -> usize {
         self.0.push(DisruptionRecord { kind, nodes, ended: None });
         self.0.len() - 1
     }
@@ -57,15 +57,13 @@ impl DisruptionHistory {
 
     /// True if a host is down or cut off.
     pub(super) fn any_host_unreachable(&self) -> bool {
-        let is_away = |kind| matches!(kind, SimNodeDisruption::Crash { .. } | SimNodeDisruption::Partition);
+        let is_away = |kind| matches!(kind, Disruption::Crash { .. } | Disruption::Partition);
         self.0.iter().any(|record| record.ended.is_none() && is_away(record.kind))
     }
 
     /// The only disruption relevant to a VM that was active at or after `since`; `None` if there were several or none.
-    pub(super) fn single(&self, vm: VmId, since: Duration) -> Option<(SimNodeDisruption, &[NodeId])> {
-        let mut all = self
-            .since(since)
-            .filter(|record| !matches!(record.kind, SimNodeDisruption::VmFailure(other) if other != vm));
+    pub(super) fn single(&self, vm: VmId, since: Duration) -> Option<(Disruption, &[NodeId])> {
+        let mut all = self.since(since).filter(|it| !matches!(it.kind, Disruption::VmFailure(other) if other != vm));
         let only = all.next().filter(|_| all.next().is_none())?;
         Some((only.kind, &only.nodes))
     }
@@ -75,23 +73,20 @@ impl DisruptionHistory {
         // The guests of an isolated host keep sending until their lease expires.
         let cut_off = last_seen.saturating_sub(Duration::from_millis(LEASE_MS));
         let there = |record: &&DisruptionRecord| record.nodes.iter().any(|node| nodes.contains(node));
-        let ends = |record: &DisruptionRecord| {
-            matches!(record.kind, SimNodeDisruption::Crash { .. } | SimNodeDisruption::Restart)
-        };
-        self.since(last_seen).any(|record| record.kind == SimNodeDisruption::VmFailure(vm))
+        let ends = |record: &DisruptionRecord| matches!(record.kind, Disruption::Crash { .. } | Disruption::Restart);
+        self.since(last_seen).any(|record| record.kind == Disruption::VmFailure(vm))
             || self.since(last_seen).filter(there).any(ends)
-            || (protected
-                && self.since(cut_off).filter(there).any(|record| record.kind == SimNodeDisruption::Partition))
+            || (protected && self.since(cut_off).filter(there).any(|record| record.kind == Disruption::Partition))
     }
 
     /// True if `node` may have been unreachable since then. Log and machine faults do not count.
     pub(super) fn was_unreachable(&self, node: NodeId, since: Duration) -> bool {
-        let is_reachable = |kind| matches!(kind, SimNodeDisruption::LogFault | SimNodeDisruption::VmFailure(_));
+        let is_reachable = |kind| matches!(kind, Disruption::LogFault | Disruption::VmFailure(_));
         self.since(since).any(|record| record.nodes.contains(&node) && !is_reachable(record.kind))
     }
 
     /// The latest active disruption of `node`.
-    pub(super) fn current(&self, node: NodeId) -> Option<SimNodeDisruption> {
+    pub(super) fn current(&self, node: NodeId) -> Option<Disruption> {
         let is_active = |record: &&DisruptionRecord| record.nodes.contains(&node) && record.ended.is_none();
         self.0.iter().rev().find(is_active).map(|record| record.kind)
     }

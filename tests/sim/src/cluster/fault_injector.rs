@@ -14,9 +14,9 @@ use pollux_state::{
 
 use super::{
     ClusterSimMilestone, ClusterSimNegativeControl,
-    fault_kinds::{ClusterSimFault, ClusterSimFaultKind},
+    fault_kinds::{ClusterSimFaultKind, SimFault},
     host::SimHost,
-    recorder::SimSafetyRecorder,
+    recorder::SafetyRecorder,
     world::{LATENCY_MIN, SimCluster},
 };
 use crate::{FaultCounts as Counted, SeededSimRng};
@@ -31,36 +31,36 @@ const SLOW_NODE_LATENCY: Duration = Duration::from_millis(105);
 const LOSS: f64 = 0.035;
 
 struct ActiveSimFault {
-    fault: ClusterSimFault,
+    fault: SimFault,
     until: Duration,
     /// Its index among the disruptions that the rules know of.
     disruption: Option<usize>,
 }
 
-pub(super) struct ClusterSimFaultInjector {
+pub(super) struct FaultInjector {
     rng: SeededSimRng,
     /// Normal maximum latency.
     latency: Duration,
     active: Vec<ActiveSimFault>,
-    recorder: Arc<SimSafetyRecorder>,
+    recorder: Arc<SafetyRecorder>,
     pub(super) injected: Counted<ClusterSimFaultKind>,
     pub(super) crashes: u64,
 }
 
-impl ClusterSimFaultInjector {
-    pub(super) fn new(rng: SeededSimRng, latency: Duration, recorder: Arc<SimSafetyRecorder>) -> Self {
+impl FaultInjector {
+    pub(super) fn new(rng: SeededSimRng, latency: Duration, recorder: Arc<SafetyRecorder>) -> Self {
         Self { rng, latency, active: Vec::new(), recorder, injected: Counted::default(), crashes: 0 }
     }
 
     /// True if any active fault matches.
-    pub(super) fn any(&self, predicate: impl Fn(ClusterSimFault) -> bool) -> bool {
+    pub(super) fn any(&self, predicate: impl Fn(SimFault) -> bool) -> bool {
         self.active.iter().any(|it| predicate(it.fault))
     }
 
     /// Ends the faults that have expired.
     pub(super) fn end_due(&mut self, world: &mut SimCluster<'_>) {
         let (now, hosts) = (world.now(), world.hosts.clone());
-        let has_ended = |fault| matches!(fault, ClusterSimFault::Restart(node) if hosts[node].lock_daemon().is_none());
+        let has_ended = |fault| matches!(fault, SimFault::Restart(node) if hosts[node].lock_daemon().is_none());
         self.end_where(|it| it.until <= now || has_ended(it.fault), world);
     }
 
@@ -70,8 +70,7 @@ impl ClusterSimFaultInjector {
         let may_stay = self.rng.chance(500) && world.has_leader();
         let dead: Vec<_> = (0..world.hosts.len()).filter(|node| may_stay && !needs_operator(world, *node)).collect();
         let stays = |fault| {
-            matches!(fault, ClusterSimFault::Clock(..))
-                || matches!(fault, ClusterSimFault::Die(node) if dead.contains(&node))
+            matches!(fault, SimFault::Clock(..)) || matches!(fault, SimFault::Die(node) if dead.contains(&node))
         };
         world.set_loss(0.0);
         self.end_where(|it| !stays(it.fault), world);
@@ -89,8 +88,8 @@ impl ClusterSimFaultInjector {
     }
 
     /// Returns false if the fault's target does not exist.
-    pub(super) fn begin(&mut self, fault: ClusterSimFault, duration: Duration, world: &mut SimCluster<'_>) -> bool {
-        if let ClusterSimFault::KillVm(vm, node) = fault
+    pub(super) fn begin(&mut self, fault: SimFault, duration: Duration, world: &mut SimCluster<'_>) -> bool {
+        if let SimFault::KillVm(vm, node) = fault
             && !world.hosts[node].kill_machine(vm)
         {
             return false;
@@ -99,7 +98,7 @@ impl ClusterSimFaultInjector {
         let disruption = fault.disruption(|node| world.hosts[node].is_leader());
         let victims: Vec<_> = fault.victims().into_iter().map(|node| world.hosts[node].id).collect();
         // Do this first: a crash may leave the VM without an owner.
-        let killed = if let ClusterSimFault::KillVm(vm, _) = fault { Some(vm) } else { None };
+        let killed = if let SimFault::KillVm(vm, _) = fault { Some(vm) } else { None };
         let is_there = |vm: &Vm| vm.phase.owner().is_some_and(|owner| victims.contains(&owner.node));
         let hit = self.affected_protections(|vm| killed.map_or_else(|| is_there(vm), |killed| vm.id == killed));
         let disruption = disruption.map(|disruption| self.recorder.begin_disruption(disruption, victims));
@@ -110,70 +109,69 @@ impl ClusterSimFaultInjector {
         true
     }
 
-    fn apply(&mut self, fault: ClusterSimFault, duration: Duration, world: &mut SimCluster<'_>) -> ClusterSimFaultKind {
+    fn apply(&mut self, fault: SimFault, duration: Duration, world: &mut SimCluster<'_>) -> ClusterSimFaultKind {
         match fault {
-            ClusterSimFault::Kill(node) => {
+            SimFault::Kill(node) => {
                 self.crash(node, false, world);
                 ClusterSimFaultKind::Crash
             }
-            ClusterSimFault::PowerLoss(node) => {
+            SimFault::PowerLoss(node) => {
                 self.crash(node, true, world);
                 ClusterSimFaultKind::PowerLoss
             }
-            ClusterSimFault::Die(node) => {
+            SimFault::Die(node) => {
                 world.hosts[node].dead.store(true, Ordering::Relaxed);
                 self.crash(node, true, world);
                 ClusterSimFaultKind::PowerLoss
             }
-            ClusterSimFault::Restart(node) => {
+            SimFault::Restart(node) => {
                 world.hosts[node].signal_shutdown();
                 ClusterSimFaultKind::Restart
             }
-            ClusterSimFault::KillVm(..) => ClusterSimFaultKind::KillVm,
-            ClusterSimFault::Cut(a, b) => {
+            SimFault::KillVm(..) => ClusterSimFaultKind::KillVm,
+            SimFault::Cut(a, b) => {
                 world.sim.partition(world.name(a), world.name(b));
                 ClusterSimFaultKind::Cut
             }
-            ClusterSimFault::CutOneWay(a, b) => {
+            SimFault::CutOneWay(a, b) => {
                 // turmoil randomly breaks and repairs links in both directions, and would repair this one.
                 world.set_link_loss((a, b), Some(0.0));
                 world.sim.repair(world.name(a), world.name(b));
                 world.sim.partition_oneway(world.name(a), world.name(b));
                 ClusterSimFaultKind::CutOneWay
             }
-            ClusterSimFault::Hold(a, b) => {
+            SimFault::Hold(a, b) => {
                 world.sim.hold(world.name(a), world.name(b));
                 ClusterSimFaultKind::Hold
             }
-            ClusterSimFault::SlowLink(a, b) => {
+            SimFault::SlowLink(a, b) => {
                 world.sim.set_link_max_message_latency(world.name(a), world.name(b), SLOW_LINK_LATENCY);
                 ClusterSimFaultKind::Crawl
             }
-            ClusterSimFault::Isolate(a) => {
+            SimFault::Isolate(a) => {
                 world.others(a).for_each(|b| world.sim.partition(world.name(a), world.name(b)));
                 ClusterSimFaultKind::Isolate
             }
-            ClusterSimFault::SlowNode(a) => {
-                world
-                    .others(a)
-                    .for_each(|b| world.sim.set_link_latency(world.name(a), world.name(b), SLOW_NODE_LATENCY));
+            SimFault::SlowNode(a) => {
+                let slow_down = |b| world.sim.set_link_latency(world.name(a), world.name(b), SLOW_NODE_LATENCY);
+                world.others(a).for_each(slow_down);
                 ClusterSimFaultKind::Crawl
             }
-            ClusterSimFault::PacketLoss(a) => {
+            SimFault::PacketLoss(a) => {
                 world.others(a).for_each(|b| world.set_link_loss((a, b), Some(LOSS)));
                 ClusterSimFaultKind::Lose
             }
-            ClusterSimFault::Freeze(a) => {
+            SimFault::Freeze(a) => {
                 world.others(a).for_each(|b| world.sim.hold(world.name(a), world.name(b)));
                 ClusterSimFaultKind::Freeze
             }
-            ClusterSimFault::LogDisk(node, harm) => self.inject_log_fault(&world.hosts[node], harm, duration),
-            ClusterSimFault::PoolDisk(node, harm) => {
-                world.hosts[node].set_pool_fault(Some(harm));
+            SimFault::LogDisk(node, harm) => self.inject_log_fault(&world.hosts[node], harm, duration),
+            SimFault::PoolDisk(node, harm) => {
+                *world.hosts[node].pool_fault.lock() = Some(harm);
                 ClusterSimFaultKind::Pool
             }
-            ClusterSimFault::Clock(node, by_ms) => {
-                if by_ms < 0 && world.hosts[node].is_leader() && self.any(ClusterSimFault::is_crash) {
+            SimFault::Clock(node, by_ms) => {
+                if by_ms < 0 && world.hosts[node].is_leader() && self.any(SimFault::is_crash) {
                     self.recorder.reach(ClusterSimMilestone::LeadersClockWentBack);
                 }
                 world.hosts[node].shift_clock(by_ms);
@@ -190,10 +188,7 @@ impl ClusterSimFaultInjector {
 
     fn end(&mut self, ActiveSimFault { fault, disruption, .. }: &ActiveSimFault, world: &mut SimCluster<'_>) {
         match *fault {
-            ClusterSimFault::Kill(node)
-            | ClusterSimFault::PowerLoss(node)
-            | ClusterSimFault::Die(node)
-            | ClusterSimFault::Restart(node) => {
+            SimFault::Kill(node) | SimFault::PowerLoss(node) | SimFault::Die(node) | SimFault::Restart(node) => {
                 let host = &world.hosts[node];
                 host.dead.store(false, Ordering::Relaxed);
                 // A daemon that has not ended by now is killed: it writes nothing any more.
@@ -201,27 +196,27 @@ impl ClusterSimFaultInjector {
                 host.drop_daemon();
                 world.sim.bounce(host.name.as_str());
             }
-            ClusterSimFault::KillVm(..) => {}
-            ClusterSimFault::Cut(a, b) => world.sim.repair(world.name(a), world.name(b)),
-            ClusterSimFault::CutOneWay(a, b) => {
+            SimFault::KillVm(..) => {}
+            SimFault::Cut(a, b) => world.sim.repair(world.name(a), world.name(b)),
+            SimFault::CutOneWay(a, b) => {
                 world.sim.repair_oneway(world.name(a), world.name(b));
                 world.set_link_loss((a, b), None);
             }
-            ClusterSimFault::Hold(a, b) => world.sim.release(world.name(a), world.name(b)),
-            ClusterSimFault::SlowLink(a, b) => {
+            SimFault::Hold(a, b) => world.sim.release(world.name(a), world.name(b)),
+            SimFault::SlowLink(a, b) => {
                 world.sim.set_link_max_message_latency(world.name(a), world.name(b), self.latency)
             }
-            ClusterSimFault::Isolate(a) => world.others(a).for_each(|b| world.sim.repair(world.name(a), world.name(b))),
-            ClusterSimFault::SlowNode(a) => world.others(a).for_each(|b| {
+            SimFault::Isolate(a) => world.others(a).for_each(|b| world.sim.repair(world.name(a), world.name(b))),
+            SimFault::SlowNode(a) => world.others(a).for_each(|b| {
                 world.sim.set_link_latency(world.name(a), world.name(b), LATENCY_MIN);
                 world.sim.set_link_max_message_latency(world.name(a), world.name(b), self.latency);
             }),
-            ClusterSimFault::PacketLoss(a) => world.others(a).for_each(|b| world.set_link_loss((a, b), None)),
-            ClusterSimFault::Freeze(a) => world.others(a).for_each(|b| world.sim.release(world.name(a), world.name(b))),
+            SimFault::PacketLoss(a) => world.others(a).for_each(|b| world.set_link_loss((a, b), None)),
+            SimFault::Freeze(a) => world.others(a).for_each(|b| world.sim.release(world.name(a), world.name(b))),
             // The safety phase may end before the fault expires.
-            ClusterSimFault::LogDisk(node, harm) => world.hosts[node].inject_log_fault(harm, Duration::ZERO),
-            ClusterSimFault::PoolDisk(node, _) => world.hosts[node].set_pool_fault(None),
-            ClusterSimFault::Clock(node, by_ms) => world.hosts[node].shift_clock(-by_ms),
+            SimFault::LogDisk(node, harm) => world.hosts[node].inject_log_fault(harm, Duration::ZERO),
+            SimFault::PoolDisk(node, _) => *world.hosts[node].pool_fault.lock() = None,
+            SimFault::Clock(node, by_ms) => world.hosts[node].shift_clock(-by_ms),
         }
         disruption.iter().for_each(|number| self.recorder.end_disruption(*number));
         self.recorder.note(format!("over: {fault:?}"));
@@ -230,8 +225,8 @@ impl ClusterSimFaultInjector {
     /// The newest version is installed on a host, and its daemon starts again with it: now, or later if the host is down.
     pub(super) fn upgrade(&mut self, node: usize, world: &mut SimCluster<'_>) {
         world.hosts[node].level.store(LEVEL, Ordering::Relaxed);
-        if !self.any(|fault| fault.conflicts_with(ClusterSimFault::Restart(node))) {
-            self.begin(ClusterSimFault::Restart(node), SHUTDOWN_TIMEOUT, world);
+        if !self.any(|fault| fault.conflicts_with(SimFault::Restart(node))) {
+            self.begin(SimFault::Restart(node), SHUTDOWN_TIMEOUT, world);
         }
     }
 
@@ -257,12 +252,12 @@ impl ClusterSimFaultInjector {
         if host.is_leader() && migrating {
             self.recorder.reach(ClusterSimMilestone::LeaderCrashedDuringMove);
         }
-        if self.any(ClusterSimFault::is_crash) {
+        if self.any(SimFault::is_crash) {
             self.recorder.reach(ClusterSimMilestone::QuorumCrashed);
         }
         if power {
             host.boots.fetch_add(1, Ordering::Relaxed);
-            host.kept.clear();
+            host.kept.lock().clear();
             self.recorder.retained.clear_node(host.id);
         }
         // Before the daemon goes, so that nothing of it can still write. Of what was not synced some pages may survive a loss of power.
@@ -284,9 +279,7 @@ fn needs_operator(world: &SimCluster<'_>, host: usize) -> bool {
     let comes_back = |vm: &Vm| {
         let secondary = vm.pair.as_ref().filter(|pair| pair.protects).map(|pair| pair.secondary);
         // From that level on, a secondary can report that it lost its copy.
-        vm.leased
-            || secondary
-                .is_some_and(|secondary| state.level >= FAILED_TAKEOVERS_SINCE || world.is_running_as(secondary))
+        vm.leased || secondary.is_some_and(|it| state.level >= FAILED_TAKEOVERS_SINCE || world.is_running_as(it))
     };
     let goes_with_it = |it: &Volume| !it.can_spare(|replica| state.node_of_replica(it, replica) == Some(lost));
     state.vms.values().filter(is_lost).any(|vm| !comes_back(vm)) || state.volumes.values().any(goes_with_it)

@@ -1,10 +1,10 @@
-//! Node and link faults. [`super::faults`] injects them.
+//! Node and link faults. [`super::fault_injector`] injects them.
 
 use clap::ValueEnum;
 use pollux_raft::InjectedRaftLogFault;
 use pollux_state::id::VmId;
 
-use super::disruption_history::SimNodeDisruption;
+use super::disruption_history::Disruption;
 
 /// The kinds of faults, as they are counted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
@@ -45,7 +45,7 @@ pub enum ClusterSimFaultKind {
 
 /// A fault and its targets. Nodes are identified by their index in the host list.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum ClusterSimFault {
+pub(super) enum SimFault {
     /// The daemon dies, and starts again at the end.
     Kill(usize),
     /// The host loses power until the fault ends.
@@ -78,7 +78,7 @@ pub(super) enum ClusterSimFault {
     Clock(usize, i64),
 }
 
-impl ClusterSimFault {
+impl SimFault {
     /// True if both concern the same daemon, log, pool or link: then they may not overlap.
     pub(super) fn conflicts_with(self, other: Self) -> bool {
         if let (Self::LogDisk(a, _), Self::LogDisk(b, _)) | (Self::PoolDisk(a, _), Self::PoolDisk(b, _)) = (self, other)
@@ -99,21 +99,7 @@ impl ClusterSimFault {
 
     /// The node whose daemon it ends.
     fn stopped_daemon(self) -> Option<usize> {
-        match self {
-            Self::Kill(a) | Self::PowerLoss(a) | Self::Die(a) | Self::Restart(a) => Some(a),
-            Self::KillVm(..)
-            | Self::Cut(..)
-            | Self::CutOneWay(..)
-            | Self::Hold(..)
-            | Self::SlowLink(..)
-            | Self::Isolate(_)
-            | Self::SlowNode(_)
-            | Self::PacketLoss(_)
-            | Self::Freeze(_)
-            | Self::LogDisk(..)
-            | Self::PoolDisk(..)
-            | Self::Clock(..) => None,
-        }
+        if let Self::Kill(a) | Self::PowerLoss(a) | Self::Die(a) | Self::Restart(a) = self { Some(a) } else { None }
     }
 
     /// The links that it is done to: between two nodes, or between one and all others.
@@ -148,14 +134,12 @@ impl ClusterSimFault {
 
     /// The fault's effect as the rules see it; `None` if no guarantee may depend on it. `leads` reports whether a dying
     /// node is the leader.
-    pub(super) fn disruption(self, leads: impl FnOnce(usize) -> bool) -> Option<SimNodeDisruption> {
+    pub(super) fn disruption(self, leads: impl FnOnce(usize) -> bool) -> Option<Disruption> {
         Some(match self {
-            Self::Kill(node) | Self::PowerLoss(node) | Self::Die(node) => {
-                SimNodeDisruption::Crash { was_leader: leads(node) }
-            }
-            Self::Restart(_) => SimNodeDisruption::Restart,
-            Self::KillVm(vm, _) => SimNodeDisruption::VmFailure(vm),
-            Self::LogDisk(..) => SimNodeDisruption::LogFault,
+            Self::Kill(node) | Self::PowerLoss(node) | Self::Die(node) => Disruption::Crash { was_leader: leads(node) },
+            Self::Restart(_) => Disruption::Restart,
+            Self::KillVm(vm, _) => Disruption::VmFailure(vm),
+            Self::LogDisk(..) => Disruption::LogFault,
             Self::PoolDisk(..) | Self::Clock(..) => return None,
             Self::Cut(..)
             | Self::CutOneWay(..)
@@ -164,7 +148,7 @@ impl ClusterSimFault {
             | Self::Isolate(_)
             | Self::SlowNode(_)
             | Self::PacketLoss(_)
-            | Self::Freeze(_) => SimNodeDisruption::Partition,
+            | Self::Freeze(_) => Disruption::Partition,
         })
     }
 }

@@ -11,7 +11,7 @@ use pollux_memory::PageSet;
 use pollux_replication::{GuestOperationError, PagedMemory};
 use pollux_wire::limits::PAGE_BYTES;
 
-use super::recorder::SimSafetyRecorder;
+use super::recorder::SafetyRecorder;
 use crate::SeededSimRng;
 
 /// Pages of a guest.
@@ -22,11 +22,11 @@ const STATE_BYTES: usize = 24;
 /// A guest's memory: one stamp per page, 0 for a page that is zero. As bytes a page is its stamp and its own number.
 pub(super) struct SimMemory {
     stamps: Mutex<Vec<u64>>,
-    recorder: Arc<SimSafetyRecorder>,
+    recorder: Arc<SafetyRecorder>,
 }
 
 impl SimMemory {
-    pub(super) fn new(recorder: Arc<SimSafetyRecorder>) -> Self {
+    pub(super) fn new(recorder: Arc<SafetyRecorder>) -> Self {
         let pages = usize::try_from(PAGES).unwrap_or_default();
         Self { stamps: Mutex::new(vec![0; pages]), recorder }
     }
@@ -42,10 +42,8 @@ impl SimMemory {
     /// Pages that were ever written.
     pub(super) fn populated(&self) -> PageSet {
         let mut set = PageSet::empty(PAGES);
-        (0..PAGES)
-            .zip(self.stamps.lock().iter())
-            .filter(|(_, stamp)| **stamp != 0)
-            .for_each(|(page, _)| set.insert(page));
+        let stamps = self.stamps.lock();
+        (0..PAGES).zip(stamps.iter()).filter(|(_, stamp)| **stamp != 0).for_each(|(page, _)| set.insert(page));
         set
     }
 

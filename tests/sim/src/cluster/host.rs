@@ -1,8 +1,8 @@
-//! A simulated host, which outlives each [incarnation](super::incarnation) of its daemon.
+//! A simulated host, which outlives each [incarnation](super::daemon) of its daemon.
 
 use std::{
     net::SocketAddr,
-    path::PathBuf,
+    path::{Path, PathBuf},
     sync::{
         Arc,
         atomic::{AtomicBool, AtomicI64, AtomicU32, AtomicU64, Ordering},
@@ -25,7 +25,7 @@ use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    ClusterSimNegativeControl, kept_guests::SimKeptGuests, machine::SimMachineLauncher, recorder::SimSafetyRecorder,
+    ClusterSimNegativeControl, kept_guests::SimKeptGuests, machine::SimMachineLauncher, recorder::SafetyRecorder,
 };
 
 /// The beginning of a run by the clocks of its hosts.
@@ -41,7 +41,7 @@ pub(super) struct SimHost {
     pub(super) address: SocketAddr,
     pub(super) identity: NodeTlsIdentity,
     disk: Mutex<Arc<SimulatedLogDisk>>,
-    pub(super) recorder: Arc<SimSafetyRecorder>,
+    pub(super) recorder: Arc<SafetyRecorder>,
     /// The cluster's first entry, on the bootstrap node.
     pub(super) first_entry: Option<Proposal>,
     pub(super) retention: LogRetention,
@@ -60,7 +60,7 @@ pub(super) struct SimHost {
     /// Its daemons keep a pool.
     pub(super) has_pool: AtomicBool,
     /// The pool's current fault, if any.
-    pool_fault: Mutex<Option<InjectedRaftLogFault>>,
+    pub(super) pool_fault: Mutex<Option<InjectedRaftLogFault>>,
     /// Lead of its wall clock over the true time, in milliseconds.
     skew_ms: AtomicI64,
     /// The highest level that the version installed on it understands.
@@ -91,32 +91,27 @@ pub(super) struct SimDaemonIncarnation {
     pub(super) machines: Arc<SimMachineLauncher>,
 }
 
-/// The parts of which a [`SimHost`] is made.
-pub(super) struct SimHostConfig {
-    pub(super) id: NodeId,
-    pub(super) name: String,
-    pub(super) address: SocketAddr,
-    pub(super) identity: NodeTlsIdentity,
-    pub(super) recorder: Arc<SimSafetyRecorder>,
-    pub(super) first_entry: Option<Proposal>,
-    pub(super) retention: LogRetention,
-    pub(super) marker_dir: PathBuf,
-    pub(super) seed: u64,
-}
-
 impl SimHost {
-    pub(super) fn new(config: SimHostConfig) -> Self {
-        let SimHostConfig { id, name, address, identity, recorder, first_entry, retention, marker_dir, seed } = config;
+    /// A host with the default log retention, and without a first entry.
+    pub(super) fn new(
+        id: NodeId,
+        name: &str,
+        address: SocketAddr,
+        identity: NodeTlsIdentity,
+        recorder: Arc<SafetyRecorder>,
+        marker_dir: &Path,
+        seed: u64,
+    ) -> Self {
         Self {
             id,
-            name,
+            name: name.to_owned(),
             address,
             identity,
             disk: Mutex::default(),
             recorder,
-            first_entry,
-            retention,
-            marker_dir,
+            first_entry: None,
+            retention: LogRetention::default(),
+            marker_dir: marker_dir.join(name),
             seed,
             daemon_starts: AtomicU64::new(0),
             boots: AtomicU64::new(1),
@@ -162,11 +157,9 @@ impl SimHost {
 
     /// Its log lacks entries that it had acknowledged, which only a defect can bring about.
     pub(super) fn mark_log_lost(&self, forgotten: &LostLogEntries) {
+        use ClusterSimNegativeControl::{ClonedHost, ForgetfulDisk};
         self.lost_log.store(true, Ordering::Relaxed);
-        if !matches!(
-            self.recorder.control,
-            Some(ClusterSimNegativeControl::ForgetfulDisk | ClusterSimNegativeControl::ClonedHost)
-        ) {
+        if !matches!(self.recorder.control, Some(ForgetfulDisk | ClonedHost)) {
             self.recorder.violation(format!("{} has lost what it acknowledged: {forgotten:?}", self.name));
         }
     }
@@ -188,10 +181,8 @@ impl SimHost {
 
     /// Kills the process of a VM's machine there. False: there is none.
     pub(super) fn kill_machine(&self, vm: VmId) -> bool {
-        self.lock_daemon()
-            .as_ref()
-            .and_then(|daemon| daemon.incarnation.as_ref())
-            .is_some_and(|running| running.machines.kill(vm))
+        let daemon = self.lock_daemon();
+        daemon.as_ref().and_then(|daemon| daemon.incarnation.as_ref()).is_some_and(|running| running.machines.kill(vm))
     }
 
     /// Asks the daemon, if any, to exit gracefully.
@@ -206,15 +197,6 @@ impl SimHost {
             // With a full queue, the daemon has enough faults already.
             let _ = daemon.log_faults.try_send((fault, time));
         }
-    }
-
-    pub(super) fn pool_fault(&self) -> Option<InjectedRaftLogFault> {
-        *self.pool_fault.lock()
-    }
-
-    /// Has its pool fail or wait as a log does, or work again.
-    pub(super) fn set_pool_fault(&self, fault: Option<InjectedRaftLogFault>) {
-        *self.pool_fault.lock() = fault;
     }
 
     /// Takes the proposal results received since the last call.

@@ -19,23 +19,4 @@ pub(super) struct SimKeptGuest {
 }
 
 /// The kept guests of one host. They are lost when it loses power.
-#[derive(Default)]
-pub(super) struct SimKeptGuests(Mutex<BTreeMap<VmId, SimKeptGuest>>);
-
-impl SimKeptGuests {
-    pub(super) fn insert(&self, vm: VmId, guest: SimKeptGuest) {
-        self.0.lock().insert(vm, guest);
-    }
-
-    pub(super) fn get(&self, vm: VmId) -> Option<SimKeptGuest> {
-        self.0.lock().get(&vm).cloned()
-    }
-
-    pub(super) fn remove(&self, vm: VmId) {
-        self.0.lock().remove(&vm);
-    }
-
-    pub(super) fn clear(&self) {
-        self.0.lock().clear();
-    }
-}
+pub(super) type SimKeptGuests = Mutex<BTreeMap<VmId, SimKeptGuest>>;

@@ -29,12 +29,12 @@ pub(super) struct SimLeaderTaskAdapter {
     host: Arc<SimHost>,
     consensus: Consensus,
     endpoint: QuicEndpoint,
-    minter: IdGenerator,
+    ids: IdGenerator,
 }
 
 impl SimLeaderTaskAdapter {
     pub(super) fn new(host: Arc<SimHost>, consensus: Consensus, endpoint: QuicEndpoint, seed: u64) -> Self {
-        Self { host, consensus, endpoint, minter: IdGenerator::seeded(seed) }
+        Self { host, consensus, endpoint, ids: IdGenerator::seeded(seed) }
     }
 
     /// The reason why a node takes no guest now.
@@ -64,7 +64,7 @@ impl LeaderContext for SimLeaderTaskAdapter {
     }
 
     fn proposal(&self, command: Command) -> Proposal {
-        Proposal { user: None, id: self.minter.next_id(), by: self.host.id, at: self.now(), command }
+        Proposal { user: None, id: self.ids.next_id(), by: self.host.id, at: self.now(), command }
     }
 
     fn change(&self, command: Command) -> BoxFuture<'_, Result<(), BoxError>> {

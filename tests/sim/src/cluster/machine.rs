@@ -17,7 +17,7 @@ use std::{
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use pollux_agent::hypervisor_traits::{
     ConsoleWriteResult, Guest, GuestEvent, GuestInitialState, GuestLaunchRequest, GuestLauncher, GuestResumeError,
     KeptGuestInfo,
@@ -42,7 +42,7 @@ use super::{
     host::SimHost,
     kept_guests::SimKeptGuest,
     nic::{SimGuestPacket, SimNic},
-    recorder::SimSafetyRecorder,
+    recorder::SafetyRecorder,
     storage::SimDaemonStorage,
 };
 use crate::SeededSimRng;
@@ -72,14 +72,8 @@ pub(super) struct SimMachineLauncher {
 
 impl SimMachineLauncher {
     pub(super) fn new(me: Owner, storage: Arc<SimDaemonStorage>, tasks: TaskTracker, seed: u64) -> Self {
-        Self {
-            me,
-            host: storage.host.clone(),
-            storage,
-            tasks,
-            rng: Arc::new(Mutex::new(SeededSimRng::new(seed))),
-            latest: Arc::default(),
-        }
+        let rng = Arc::new(Mutex::new(SeededSimRng::new(seed)));
+        Self { me, host: storage.host.clone(), storage, tasks, rng, latest: Arc::default() }
     }
 
     fn fork_rng(&self) -> SeededSimRng {
@@ -101,23 +95,24 @@ impl SimMachineLauncher {
         reused: Option<Arc<SimMemory>>,
     ) -> Result<Arc<dyn Guest>, GuestOperationError> {
         let mut rng = self.fork_rng();
-        sleep(random_duration(&mut rng, LAUNCH_MS)).await;
+        sleep(rng.duration(LAUNCH_MS)).await;
         let recorder = &self.host.recorder;
         if recorder.random_failure(order.vm, self.me.node, &mut rng, FAILING_PERMILLE) {
             return Err(GuestOperationError("the machine does not start".into()));
         }
         let boot = if order.from == GuestInitialState::Boot { recorder.new_boot() } else { 0 };
-        let kept = self.host.kept.get(order.vm).filter(|_| order.from == GuestInitialState::Kept);
+        let kept = self.host.kept.lock().get(&order.vm).filter(|_| order.from == GuestInitialState::Kept).cloned();
         let memory = reused.or_else(|| kept.as_ref().map(|kept| kept.memory.clone()));
         let memory = memory.unwrap_or_else(|| Arc::new(SimMemory::new(recorder.clone())));
         let mut program = SimGuestProgram::new(memory.clone(), boot, SeededSimRng::new(rng.bits()));
         if let Some(kept) = kept {
             program.load(&kept.state).map_err(|reason| recorder.refuse(format!("kept guest: {reason}")))?;
-            self.host.kept.remove(order.vm);
+            self.host.kept.lock().remove(&order.vm);
             recorder.reach(ClusterSimMilestone::LeftGuestWentOn);
         } else if order.from == GuestInitialState::Kept {
             return Err(GuestOperationError("there is no kept guest".into()));
         }
+        let disk = order.spec.disks.first();
         let machine = Arc::new(SimMachine {
             vm: order.vm,
             me: self.me,
@@ -127,11 +122,7 @@ impl SimMachineLauncher {
             rng: Mutex::new(SeededSimRng::new(rng.bits())),
             program: Mutex::new(program),
             nic: Mutex::new(SimNic::new(order.vm, self.me, recorder.clone())),
-            drive: order
-                .spec
-                .disks
-                .first()
-                .map(|disk| SimDrive::new(self.storage.clone(), self.me, order.vm, disk.volume)),
+            drive: disk.map(|disk| SimDrive::new(self.storage.clone(), self.me, order.vm, disk.volume)),
             run_control: SimGuestRunControl::default(),
             readers: Mutex::default(),
             traces: Mutex::default(),
@@ -165,16 +156,13 @@ impl GuestLauncher for SimMachineLauncher {
     }
 
     fn kept_guest(&self, vm: VmId) -> Option<KeptGuestInfo> {
-        let kept = self
-            .host
-            .kept
-            .get(vm)
-            .filter(|_| self.host.recorder.control != Some(ClusterSimNegativeControl::LeftGuestForgotten))?;
-        Some(KeptGuestInfo { generation: kept.generation, log: ConsoleLog::default(), held: Vec::new(), since: None })
+        let is_forgotten = self.host.recorder.control == Some(ClusterSimNegativeControl::LeftGuestForgotten);
+        let generation = self.host.kept.lock().get(&vm).filter(|_| !is_forgotten)?.generation;
+        Some(KeptGuestInfo { generation, log: ConsoleLog::default(), held: Vec::new(), since: None })
     }
 
     async fn discard_kept_guest(&self, vm: VmId) {
-        self.host.kept.remove(vm);
+        self.host.kept.lock().remove(&vm);
     }
 }
 
@@ -182,7 +170,7 @@ struct SimMachine {
     vm: VmId,
     me: Owner,
     host: Arc<SimHost>,
-    recorder: Arc<SimSafetyRecorder>,
+    recorder: Arc<SafetyRecorder>,
     memory: Arc<SimMemory>,
     rng: Mutex<SeededSimRng>,
     program: Mutex<SimGuestProgram>,
@@ -202,63 +190,43 @@ struct SimMachine {
 
 async fn tick_loop(machine: Arc<SimMachine>, mut rng: SeededSimRng) {
     loop {
-        sleep(random_duration(&mut rng, TICK_MS)).await;
+        sleep(rng.duration(TICK_MS)).await;
         if !machine.run_control.is_running() {
             continue;
         }
         let packet = {
-            let mut program = machine.program();
+            let mut program = machine.program.lock();
             program.tick();
             SimGuestPacket { boot: program.boot, counter: program.counter }
         };
-        machine.nic().send(packet);
+        machine.nic.lock().send(packet);
     }
 }
 
 async fn write_loop(machine: Arc<SimMachine>, mut rng: SeededSimRng) {
     let Some(drive) = &machine.drive else { return };
     loop {
-        sleep(random_duration(&mut rng, WRITE_MS)).await;
+        sleep(rng.duration(WRITE_MS)).await;
         if machine.run_control.is_running() {
             drive.write().await;
         }
     }
 }
 
-fn random_duration(rng: &mut SeededSimRng, (least, most): (u64, u64)) -> Duration {
-    Duration::from_millis(rng.between(least, most))
-}
-
 impl SimMachine {
-    fn program(&self) -> MutexGuard<'_, SimGuestProgram> {
-        self.program.lock()
-    }
-
-    fn readers(&self) -> MutexGuard<'_, DirtyPageReaders> {
-        self.readers.lock()
-    }
-
-    fn nic(&self) -> MutexGuard<'_, SimNic> {
-        self.nic.lock()
-    }
-
-    fn rng(&self) -> MutexGuard<'_, SeededSimRng> {
-        self.rng.lock()
-    }
-
     async fn delay(&self, bounds: (u64, u64)) {
-        let time = random_duration(&mut self.rng(), bounds);
+        let time = self.rng.lock().duration(bounds);
         sleep(time).await;
     }
 
     fn should_fail(&self) -> bool {
-        self.recorder.random_failure(self.vm, self.me.node, &mut self.rng(), FAILING_PERMILLE)
+        self.recorder.random_failure(self.vm, self.me.node, &mut self.rng.lock(), FAILING_PERMILLE)
     }
 
     /// Its process is gone.
     fn die(&self) {
         self.run_control.forbid();
-        self.nic().close_permanently();
+        self.nic.lock().close_permanently();
         self.exited.cancel();
     }
 }
@@ -273,16 +241,14 @@ impl Guest for SimMachine {
         }
         if let Some(drive) = &self.drive {
             let opened = self.exited.run_until_cancelled(drive.open(generation)).await;
-            opened
-                .unwrap_or_else(|| Err(GuestOperationError("its process is gone".into())))
-                .map_err(GuestResumeError::StillPaused)?;
+            opened.unwrap_or_else(|| Err(state_capture::exited_error())).map_err(GuestResumeError::StillPaused)?;
         }
-        let opened = self.nic().open(generation);
+        let opened = self.nic.lock().open(generation);
         if let Err(refused) = opened {
             return not_resumed(refused.to_string());
         }
         self.delay(COMMAND_MS).await;
-        if self.program().boot == 0 {
+        if self.program.lock().boot == 0 {
             self.recorder.violation(format!("a standby of {} runs that was never loaded", self.vm));
         }
         self.run_control.finish_resume();
@@ -296,24 +262,24 @@ impl Guest for SimMachine {
         }
         self.run_control.pause().await;
         self.delay(COMMAND_MS).await;
-        self.nic().close();
+        self.nic.lock().close();
         Ok(())
     }
 
     fn stamp_request(&self, ticket: VmEffectTicket) {
-        self.nic().fence.note_request(ticket.0);
+        self.nic.lock().fence.note_request(ticket.0);
     }
 
     fn unlock_fence(&self, ticket: VmEffectTicket) -> bool {
-        self.nic().fence.unlock(ticket.0)
+        self.nic.lock().fence.unlock(ticket.0)
     }
 
     fn renew_fence(&self) -> bool {
-        self.nic().fence.renew()
+        self.nic.lock().fence.renew()
     }
 
     async fn advance(&self, generation: Generation, time: Duration) -> Result<(), GuestOperationError> {
-        self.nic().advance(generation, time).map_err(|refused| GuestOperationError(refused.to_string()))
+        self.nic.lock().advance(generation, time).map_err(|refused| GuestOperationError(refused.to_string()))
     }
 
     fn hold_count(&self) -> u64 {
@@ -322,12 +288,12 @@ impl Guest for SimMachine {
 
     async fn stop_holding(&self, number: u64) {
         self.last_released.fetch_max(number, Ordering::AcqRel);
-        self.nic().stop_holding(number);
+        self.nic.lock().stop_holding(number);
     }
 
     async fn close_gate(&self) {
         self.run_control.forbid();
-        self.nic().close_permanently();
+        self.nic.lock().close_permanently();
     }
 
     async fn announce(&self) {}
@@ -350,7 +316,7 @@ impl Guest for SimMachine {
         if self.should_fail() {
             return Err(GuestOperationError("the device state does not load".into()));
         }
-        let loaded = self.program().load(&state);
+        let loaded = self.program.lock().load(&state);
         loaded.map_err(|reason| self.recorder.refuse(reason))
     }
 
@@ -361,14 +327,14 @@ impl Guest for SimMachine {
         }
         let state = self.save().await?;
         self.recorder.retained.remove(self.me.node, self.vm);
-        *self.lock_traces() = FormerPairDirtyPages::default();
-        self.host.kept.insert(self.vm, SimKeptGuest { generation, memory: self.memory.clone(), state });
+        *self.traces.lock() = FormerPairDirtyPages::default();
+        self.host.kept.lock().insert(self.vm, SimKeptGuest { generation, memory: self.memory.clone(), state });
         Ok(())
     }
 
     async fn step_down(&self, order: GuestLaunchRequest) -> Result<Arc<dyn Guest>, GuestOperationError> {
         self.die();
-        let is_standby = self.program().boot == 0;
+        let is_standby = self.program.lock().boot == 0;
         self.recorder.reach(if is_standby {
             ClusterSimMilestone::StandbyWasReplaced
         } else {

@@ -11,7 +11,7 @@ use pollux_state::{
     vm::{DesiredState, Disk, DiskRole, LockstepPolicy, Protection, VmOwnershipPhase, VmSpec},
 };
 
-use super::{host::SimHost, leader_task_adapter::migrate_command, recorder::SimSafetyRecorder};
+use super::{host::SimHost, leader_task_adapter::migrate_command, recorder::SafetyRecorder};
 use crate::{SeededSimRng, small_vm};
 
 /// Number of times, at most, that a proposal whose outcome is unknown is made again.
@@ -30,11 +30,11 @@ pub(super) struct SimUser {
     pending: BTreeMap<OpId, u32>,
     /// The outcomes that the cluster has acknowledged.
     pub(super) acknowledged: BTreeMap<OpId, AppliedEntry>,
-    recorder: Arc<SimSafetyRecorder>,
+    recorder: Arc<SafetyRecorder>,
 }
 
 impl SimUser {
-    pub(super) fn new(rng: SeededSimRng, recorder: Arc<SimSafetyRecorder>) -> Self {
+    pub(super) fn new(rng: SeededSimRng, recorder: Arc<SafetyRecorder>) -> Self {
         Self { rng, next: Duration::ZERO, pending: BTreeMap::new(), acknowledged: BTreeMap::new(), recorder }
     }
 
@@ -86,7 +86,7 @@ impl SimUser {
         if now < self.next {
             return;
         }
-        self.next = now + Duration::from_millis(self.rng.between(ACTION_INTERVAL_MS.0, ACTION_INTERVAL_MS.1));
+        self.next = now + self.rng.duration(ACTION_INTERVAL_MS);
         let host = &hosts[self.rng.index(hosts.len())];
         let Some(daemon) = host.daemon() else { return };
         let state = daemon.consensus.watch().borrow().state.clone();

@@ -5,7 +5,7 @@ use std::time::Duration;
 use clap::ValueEnum;
 use pollux_raft::InjectedRaftLogFault;
 
-use super::fault_kinds::ClusterSimFault;
+use super::fault_kinds::SimFault;
 
 /// A deliberate defect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -50,11 +50,11 @@ impl ClusterSimNegativeControl {
 
     /// The fault that exposes a defect which other faults would mask. Such a run injects only this one, on the node of
     /// a leased VM.
-    pub(super) fn exposing_fault(self) -> Option<fn(usize) -> ClusterSimFault> {
+    pub(super) fn exposing_fault(self) -> Option<fn(usize) -> SimFault> {
         match self {
-            Self::LeaseUnasked | Self::LeaseByWallClock => Some(ClusterSimFault::Isolate),
-            Self::FailedLogUnheard => Some(|node| ClusterSimFault::LogDisk(node, InjectedRaftLogFault::Full)),
-            Self::LeftGuestForgotten => Some(ClusterSimFault::Restart),
+            Self::LeaseUnasked | Self::LeaseByWallClock => Some(SimFault::Isolate),
+            Self::FailedLogUnheard => Some(|node| SimFault::LogDisk(node, InjectedRaftLogFault::Full)),
+            Self::LeftGuestForgotten => Some(SimFault::Restart),
             Self::ForgetOnePage
             | Self::PauseInVain
             | Self::ForgetfulDisk

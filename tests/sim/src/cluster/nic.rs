@@ -1,4 +1,4 @@
-//! A model machine's NIC: the real gate and lockstep output hold, and a model of the [kernel fence](super::fence).
+//! A model machine's NIC: the real gate and lockstep output hold, and a model of the [kernel fence](super::nic_fence).
 //!
 //! ```text
 //!   guest -> gate -> held until the secondary has its epoch -> gate -> fence -> recorder (the outside world)
@@ -14,13 +14,13 @@ use super::{
     ClusterSimNegativeControl,
     guest::read_u64,
     nic_fence::SimKernelNicFence,
-    recorder::{ObservedGuestFrame, SimSafetyRecorder},
+    recorder::{ObservedGuestFrame, SafetyRecorder},
 };
 
 /// Size of an encoded guest packet.
 const PACKET_BYTES: u64 = 16;
 
-/// What a guest sends: its boot number and its counter.
+/// A guest's packet: its boot number and its counter.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct SimGuestPacket {
     pub(super) boot: u64,
@@ -40,7 +40,7 @@ impl SimGuestPacket {
 pub(super) struct SimNic {
     vm: VmId,
     me: Owner,
-    recorder: Arc<SimSafetyRecorder>,
+    recorder: Arc<SafetyRecorder>,
     gate: NicGenerationGate,
     /// The generation under which the guest runs.
     runs_under: Generation,
@@ -53,7 +53,7 @@ pub(super) struct SimNic {
 }
 
 impl SimNic {
-    pub(super) fn new(vm: VmId, me: Owner, recorder: Arc<SimSafetyRecorder>) -> Self {
+    pub(super) fn new(vm: VmId, me: Owner, recorder: Arc<SafetyRecorder>) -> Self {
         Self {
             vm,
             me,

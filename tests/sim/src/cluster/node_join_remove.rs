@@ -42,7 +42,7 @@ impl SimOperator {
         hosts: &[Arc<SimHost>],
     ) -> Self {
         let leaving = joining.as_ref().map(|_| (hosts[rng.index(hosts.len())].id, false));
-        let next = now + Duration::from_millis(rng.between(START_DELAY_MS.0, START_DELAY_MS.1));
+        let next = now + rng.duration(START_DELAY_MS);
         Self { rng, next, joining, leaving, faults_ended: None }
     }
 
@@ -66,7 +66,7 @@ impl SimOperator {
         if self.is_done() || now < self.next {
             return;
         }
-        self.next = now + Duration::from_millis(self.rng.between(STEP_MS.0, STEP_MS.1));
+        self.next = now + self.rng.duration(STEP_MS);
         let Some(command) = self.next_step(world) else { return };
         let is_up = |host: &&Arc<SimHost>| host.daemon().is_some_and(|daemon| daemon.incarnation.is_some());
         let alive: Vec<_> = world.hosts.iter().filter(is_up).collect();

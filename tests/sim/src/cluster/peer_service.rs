@@ -49,24 +49,21 @@ impl LinkService for SimPeerService {
     ) -> BoxFuture<'_, Result<Bytes, RpcFault>> {
         Box::pin(async move {
             let recorder = &self.0.recorder;
+            let busy = |reason: &'static str| RpcFault::new(rpc_error_codes::BUSY, reason);
             if recorder.control == Some(ClusterSimNegativeControl::FailedLogUnheard)
                 && recorder.has_log_fault(peer.node)
             {
-                return Err(RpcFault::new(rpc_error_codes::BUSY, "ignored by a negative control"));
+                return Err(busy("ignored by a negative control"));
             }
             if method == REPLICA {
                 let written = write_local(&self.0, SimReplicaWrite::decode(&body)).await;
-                return if written {
-                    Ok(Bytes::new())
-                } else {
-                    Err(RpcFault::new(rpc_error_codes::BUSY, "the replica write failed"))
-                };
+                return written.then(Bytes::new).ok_or_else(|| busy("the replica write failed"));
             }
             match self.0.daemon() {
                 // Another node asks whether this one takes a guest.
                 Some(daemon) if method == FORWARD && daemon.incarnation.is_some() => Ok(Bytes::new()),
                 Some(daemon) if method != FORWARD => daemon.consensus.serve(peer, method, body).await,
-                Some(_) | None => Err(RpcFault::new(rpc_error_codes::BUSY, "the daemon is starting; try again")),
+                Some(_) | None => Err(busy("the daemon is starting; try again")),
             }
         })
     }

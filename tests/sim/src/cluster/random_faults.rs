@@ -7,8 +7,8 @@ use pollux_state::{feature_level::LEVEL, id::VmId, vm::Protection};
 
 use super::{
     ClusterSimNegativeControl,
-    fault_injector::{ClusterSimFaultInjector, SHUTDOWN_TIMEOUT},
-    fault_kinds::ClusterSimFault,
+    fault_injector::{FaultInjector, SHUTDOWN_TIMEOUT},
+    fault_kinds::SimFault,
     world::SimCluster,
 };
 use crate::SeededSimRng;
@@ -34,12 +34,12 @@ pub(super) struct RandomFaultPicker {
 impl RandomFaultPicker {
     /// For `time`, within which all hosts are upgraded.
     pub(super) fn new(mut rng: SeededSimRng, now: Duration, time: Duration) -> Self {
-        let (first, pause) = (Duration::from_millis(rng.between(INTERVAL_MS.0, INTERVAL_MS.1)), time / 4);
+        let (first, pause) = (rng.duration(INTERVAL_MS), time / 4);
         Self { rng, next: now + first, upgrade: (now + pause / 2, pause) }
     }
 
     /// Injects a fault or an upgrade if one is due.
-    pub(super) fn tick(&mut self, faults: &mut ClusterSimFaultInjector, world: &mut SimCluster<'_>) {
+    pub(super) fn tick(&mut self, faults: &mut FaultInjector, world: &mut SimCluster<'_>) {
         let now = world.now();
         if now >= self.upgrade.0 {
             self.upgrade.0 += self.upgrade.1;
@@ -55,61 +55,52 @@ impl RandomFaultPicker {
             }
             return;
         }
-        self.next = now + Duration::from_millis(self.rng.between(INTERVAL_MS.0, INTERVAL_MS.1));
+        self.next = now + self.rng.duration(INTERVAL_MS);
         let members = world.members();
         let random = self.rng.pick(&members);
         let aimed = self.pick_vm(world).filter(|_| self.rng.chance(500));
         let a = aimed.map_or(random, |(_, node)| node);
         let (fault, duration) = match (self.rng.below(100), aimed) {
-            (0..12, Some((vm, node))) => (ClusterSimFault::KillVm(vm, node), Duration::ZERO),
+            (0..12, Some((vm, node))) => (SimFault::KillVm(vm, node), Duration::ZERO),
             (0..12, None) => {
                 // The leader's clock matters most: it runs the failure detector.
                 let leader = world.hosts.iter().position(|host| host.is_leader()).filter(|_| self.rng.chance(500));
-                (ClusterSimFault::Clock(leader.unwrap_or(a), self.rng.pick(&CLOCK_STEPS_MS)), Duration::MAX)
+                (SimFault::Clock(leader.unwrap_or(a), self.rng.pick(&CLOCK_STEPS_MS)), Duration::MAX)
             }
             (12..24, _) if world.has_volumes() => {
-                let duration = Duration::from_millis(self.rng.between(DURATION_MS.0, DURATION_MS.1));
-                (ClusterSimFault::PoolDisk(random, self.pick_disk_fault()), duration)
+                let duration = self.rng.duration(DURATION_MS);
+                (SimFault::PoolDisk(random, self.pick_disk_fault()), duration)
             }
             _ => self.pick_fault(a, &members, faults),
         };
         let is_down = world.hosts[a].daemon().is_none();
-        if !(faults.any(|other| other.conflicts_with(fault))
-            || is_down && matches!(fault, ClusterSimFault::LogDisk(..)))
-        {
+        if !(faults.any(|other| other.conflicts_with(fault)) || is_down && matches!(fault, SimFault::LogDisk(..))) {
             faults.begin(fault, duration, world);
         }
     }
 
     /// A fault of this member, with its duration.
-    fn pick_fault(
-        &mut self,
-        a: usize,
-        members: &[usize],
-        faults: &ClusterSimFaultInjector,
-    ) -> (ClusterSimFault, Duration) {
+    fn pick_fault(&mut self, a: usize, members: &[usize], faults: &FaultInjector) -> (SimFault, Duration) {
         let others: Vec<usize> = members.iter().copied().filter(|member| *member != a).collect();
         let b = self.rng.pick(&others);
-        let long = Duration::from_millis(self.rng.between(LONG_DURATION_MS.0, LONG_DURATION_MS.1));
-        let short = Duration::from_millis(self.rng.between(DURATION_MS.0, DURATION_MS.1));
+        let long = self.rng.duration(LONG_DURATION_MS);
+        let short = self.rng.duration(DURATION_MS);
         match self.rng.below(100) {
-            0..3 => (ClusterSimFault::Kill(a), short),
-            3..7 => (ClusterSimFault::Kill(a), long),
-            7..14 => (ClusterSimFault::PowerLoss(a), short),
-            14..20 => (ClusterSimFault::PowerLoss(a), long),
-            20..28 => (ClusterSimFault::Restart(a), SHUTDOWN_TIMEOUT),
-            28..36 if !faults.any(|fault| matches!(fault, ClusterSimFault::Die(_))) => {
-                (ClusterSimFault::Die(a), Duration::MAX)
-            }
-            28..46 => (ClusterSimFault::Cut(a, b), short),
-            46..58 => (ClusterSimFault::CutOneWay(a, b), short),
-            58..66 => (ClusterSimFault::Hold(a, b), short),
-            66..70 => (ClusterSimFault::SlowLink(a, b), short),
-            70..73 => (ClusterSimFault::SlowNode(a), short),
-            73..77 => (ClusterSimFault::PacketLoss(a), short),
-            77..81 => (ClusterSimFault::Freeze(a), short),
-            81..91 => (ClusterSimFault::Isolate(a), long),
-            _ => (ClusterSimFault::LogDisk(a, self.pick_disk_fault()), long),
+            0..3 => (SimFault::Kill(a), short),
+            3..7 => (SimFault::Kill(a), long),
+            7..14 => (SimFault::PowerLoss(a), short),
+            14..20 => (SimFault::PowerLoss(a), long),
+            20..28 => (SimFault::Restart(a), SHUTDOWN_TIMEOUT),
+            28..36 if !faults.any(|fault| matches!(fault, SimFault::Die(_))) => (SimFault::Die(a), Duration::MAX),
+            28..46 => (SimFault::Cut(a, b), short),
+            46..58 => (SimFault::CutOneWay(a, b), short),
+            58..66 => (SimFault::Hold(a, b), short),
+            66..70 => (SimFault::SlowLink(a, b), short),
+            70..73 => (SimFault::SlowNode(a), short),
+            73..77 => (SimFault::PacketLoss(a), short),
+            77..81 => (SimFault::Freeze(a), short),
+            81..91 => (SimFault::Isolate(a), long),
+            _ => (SimFault::LogDisk(a, self.pick_disk_fault()), long),
         }
     }
 
@@ -117,7 +108,7 @@ impl RandomFaultPicker {
         match self.rng.below(3) {
             0 => InjectedRaftLogFault::Full,
             1 => InjectedRaftLogFault::Fails,
-            _ => InjectedRaftLogFault::Slow(Duration::from_millis(self.rng.between(LOG_MS.0, LOG_MS.1))),
+            _ => InjectedRaftLogFault::Slow(self.rng.duration(LOG_MS)),
         }
     }
 
@@ -133,11 +124,7 @@ impl RandomFaultPicker {
 
 /// Injects the single fault of a negative control run. It lasts for [`SHUTDOWN_TIMEOUT`], or until the safety phase
 /// ends.
-fn inject_for_control(
-    fault: fn(usize) -> ClusterSimFault,
-    faults: &mut ClusterSimFaultInjector,
-    world: &mut SimCluster<'_>,
-) {
+fn inject_for_control(fault: fn(usize) -> SimFault, faults: &mut FaultInjector, world: &mut SimCluster<'_>) {
     let state = world.recorder.newest().state;
     let leased = state.vms.values().find(|vm| vm.leased && vm.protection == Protection::Restart);
     let owner = leased.and_then(|vm| vm.phase.owner());
@@ -145,7 +132,7 @@ fn inject_for_control(
         return;
     };
     if world.recorder.control == Some(ClusterSimNegativeControl::LeaseByWallClock) {
-        faults.begin(ClusterSimFault::Clock(node, CLOCK_STEPS_MS[0]), Duration::MAX, world);
+        faults.begin(SimFault::Clock(node, CLOCK_STEPS_MS[0]), Duration::MAX, world);
     }
     faults.begin(fault(node), SHUTDOWN_TIMEOUT, world);
 }

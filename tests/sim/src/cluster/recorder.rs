@@ -27,12 +27,12 @@ use pollux_state::{
 };
 
 use super::{
-    ClusterSimMilestone, ClusterSimNegativeControl,
-    disruption_history::{DisruptionHistory, SimNodeDisruption},
+    ClusterSimMilestone, ClusterSimNegativeControl, ClusterSimOutcome,
+    disruption_history::{Disruption, DisruptionHistory},
     replicas::{SimReplicas, SimVolumeWriteStamp},
     retained_memory::SimRetainedMemory,
 };
-use crate::{CoverageMilestoneCounts, SeededSimRng};
+use crate::SeededSimRng;
 
 /// Lines that a failure shows.
 const TAIL_LINES: usize = 120;
@@ -49,20 +49,8 @@ pub(super) struct ObservedGuestFrame {
     pub(super) counter: u64,
 }
 
-/// The counts for the outcome of a run.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct ClusterSimCounters {
-    pub(super) frames: u64,
-    pub(super) writes: u64,
-    pub(super) boots: u64,
-    pub(super) migrations: u64,
-    pub(super) failed: u64,
-    pub(super) cancelled: u64,
-    pub(super) restarts: u64,
-    pub(super) takeovers: u64,
-}
-
-pub(super) struct SimSafetyRecorder {
+#[derive(Default)]
+pub(super) struct SafetyRecorder {
     /// The defect of this run, if there is one.
     pub(super) control: Option<ClusterSimNegativeControl>,
     pub(super) replicas: SimReplicas,
@@ -92,20 +80,12 @@ struct SafetyRecorderState {
     /// VMs whose guests must not reboot before their next frame.
     must_survive: BTreeSet<VmId>,
     disruptions: DisruptionHistory,
-    milestones: CoverageMilestoneCounts<ClusterSimMilestone>,
-    counters: ClusterSimCounters,
+    outcome: ClusterSimOutcome,
 }
 
-impl SimSafetyRecorder {
+impl SafetyRecorder {
     pub(super) fn new(print: bool, control: Option<ClusterSimNegativeControl>) -> Self {
-        Self {
-            control,
-            replicas: SimReplicas::default(),
-            retained: SimRetainedMemory::default(),
-            print,
-            faults_over: AtomicBool::new(false),
-            inner: Mutex::default(),
-        }
+        Self { control, print, ..Self::default() }
     }
 
     fn lock(&self) -> MutexGuard<'_, SafetyRecorderState> {
@@ -157,56 +137,38 @@ impl SimSafetyRecorder {
         self.lock().tail.iter().cloned().collect()
     }
 
-    /// Hash of the sequence of decisions; equal for equal histories.
-    pub(super) fn trace_hash(&self) -> u64 {
-        self.lock().trace.finish()
-    }
-
-    pub(super) fn entries(&self) -> u64 {
-        self.lock().newest.applied
-    }
-
-    pub(super) fn counters(&self) -> ClusterSimCounters {
+    /// The outcome of the run, as far as it can be observed from outside.
+    pub(super) fn outcome(&self) -> ClusterSimOutcome {
+        use OperationResult::{Cancelled, Emptied, Failed, Relocated, Succeeded, VolumeMoved};
         let inner = self.lock();
-        let mut counters = inner.counters.clone();
-        for operation in inner.newest.state.operations.values() {
-            match &operation.ended {
-                Some((
-                    _,
-                    OperationResult::Succeeded(_)
-                    | OperationResult::VolumeMoved(_)
-                    | OperationResult::Relocated
-                    | OperationResult::Emptied,
-                )) => counters.migrations += 1,
-                Some((_, OperationResult::Failed { .. })) => counters.failed += 1,
-                Some((_, OperationResult::Cancelled)) => counters.cancelled += 1,
-                None => {}
+        let mut outcome = inner.outcome.clone();
+        for (_, result) in inner.newest.state.operations.values().filter_map(|operation| operation.ended.as_ref()) {
+            match result {
+                Succeeded(_) | VolumeMoved(_) | Relocated | Emptied => outcome.migrations += 1,
+                Failed { .. } => outcome.failed += 1,
+                Cancelled => outcome.cancelled += 1,
             }
         }
-        counters
+        ClusterSimOutcome { trace_hash: inner.trace.finish(), entries: inner.newest.applied, ..outcome }
     }
 
     pub(super) fn reach(&self, milestone: ClusterSimMilestone) {
-        self.lock().milestones.reach(milestone);
-    }
-
-    pub(super) fn milestones(&self) -> CoverageMilestoneCounts<ClusterSimMilestone> {
-        self.lock().milestones.clone()
+        self.lock().outcome.milestones.reach(milestone);
     }
 
     /// A host joins the cluster.
     pub(super) fn note_join(&self) {
         let mut inner = self.lock();
         if inner.disruptions.any_host_unreachable() {
-            inner.milestones.reach(ClusterSimMilestone::JoinedAmidTrouble);
+            inner.outcome.milestones.reach(ClusterSimMilestone::JoinedAmidTrouble);
         }
     }
 
     /// Records the start of a fault. Returns the index with which to end it.
-    pub(super) fn begin_disruption(&self, disruption: SimNodeDisruption, nodes: Vec<NodeId>) -> usize {
+    pub(super) fn begin_disruption(&self, disruption: Disruption, nodes: Vec<NodeId>) -> usize {
         let mut inner = self.lock();
         // A guest must survive one disruption, but not necessarily two.
-        if let SimNodeDisruption::VmFailure(vm) = disruption {
+        if let Disruption::VmFailure(vm) = disruption {
             inner.must_survive.remove(&vm);
         } else {
             inner.must_survive.clear();
@@ -227,7 +189,7 @@ impl SimSafetyRecorder {
 
     /// True if the log of `node` has a fault.
     pub(super) fn has_log_fault(&self, node: NodeId) -> bool {
-        self.lock().disruptions.current(node) == Some(SimNodeDisruption::LogFault)
+        self.lock().disruptions.current(node) == Some(Disruption::LogFault)
     }
 
     /// Decides randomly whether a VM's machine on `node` fails. Never true after faults end.
@@ -235,7 +197,7 @@ impl SimSafetyRecorder {
         let fails = !self.faults_over() && rng.chance(permille);
         if fails {
             self.note(format!("the machine of {vm} in {node} fails"));
-            self.end_disruption(self.begin_disruption(SimNodeDisruption::VmFailure(vm), vec![node]));
+            self.end_disruption(self.begin_disruption(Disruption::VmFailure(vm), vec![node]));
         }
         fails
     }
@@ -266,8 +228,8 @@ impl SimSafetyRecorder {
     /// Allocates the number of a new guest boot.
     pub(super) fn new_boot(&self) -> u64 {
         let mut inner = self.lock();
-        inner.counters.boots += 1;
-        inner.counters.boots
+        inner.outcome.boots += 1;
+        inner.outcome.boots
     }
 
     /// A daemon starts, and applies what it has from the beginning.
@@ -291,7 +253,7 @@ impl SimSafetyRecorder {
     pub(super) fn acknowledge(&self, volume: VolumeId, stamp: SimVolumeWriteStamp) {
         self.replicas.acknowledge(volume, stamp);
         let mut inner = self.lock();
-        inner.counters.writes += 1;
+        inner.outcome.writes += 1;
         if let Err(what) = self.replicas.check(&inner.newest.state) {
             inner.record_violation(self.print, what);
         }
@@ -300,7 +262,7 @@ impl SimSafetyRecorder {
     /// A frame left a machine.
     pub(super) fn frame(&self, frame: ObservedGuestFrame) {
         let mut inner = self.lock();
-        inner.counters.frames += 1;
+        inner.outcome.frames += 1;
         if let Err(what) = inner.check_frame(&frame) {
             inner.record_violation(self.print, what);
         }

@@ -10,15 +10,15 @@ use pollux_state::feature_level::LEVEL;
 use super::{
     CONVERGE_TIMEOUT, ClusterSimMilestone, ClusterSimNegativeControl,
     chaos_scenario::SimChaosScenario,
-    fault_injector::ClusterSimFaultInjector,
+    fault_injector::FaultInjector,
     fault_kinds::ClusterSimFaultKind,
     migrating_user::{SimUser, VMS},
     node_join_remove::SimOperator,
     random_faults::RandomFaultPicker,
-    recorder::SimSafetyRecorder,
+    recorder::SafetyRecorder,
     world::SimCluster,
 };
-use crate::{CoverageMilestoneCounts, SeededSimRng, SimFailure, panic_capture};
+use crate::{CoverageMilestoneCounts, SeededSimRng, SimFailure, failure_report::replay_options, panic_capture};
 
 /// Runs of a thousand in which one host joins and another one leaves.
 const MEMBERS_CHANGE_PERMILLE: u64 = 500;
@@ -112,27 +112,20 @@ impl ClusterSimOutcome {
 /// # Errors
 /// The first rule that was broken, be it seen by the recorder or by an assertion anywhere.
 pub fn run(seed: u64, settings: &ClusterSimSettings) -> Result<ClusterSimOutcome, Box<SimFailure>> {
-    let recorder = Arc::new(SimSafetyRecorder::new(settings.print, settings.control));
-    let what = match panic_capture::catch(|| run_phases(seed, settings, &recorder)) {
-        Ok(outcome) => return Ok(outcome),
-        Err(what) => what,
-    };
-    let mut options = String::new();
-    if settings.faults != ClusterSimSettings::default().faults {
-        options += &format!(" --seconds {}", settings.faults.as_secs());
-    }
-    if let Some(control) = settings.control {
-        options += &format!(" --control {}", control.name());
-    }
-    options += &settings.scenario.as_ref().map(SimChaosScenario::options).unwrap_or_default();
-    let (steps, tail) = (recorder.now_ms(), recorder.tail());
-    Err(Box::new(SimFailure { simulation: "cluster", seed, steps, what, tail, options }))
+    let recorder = Arc::new(SafetyRecorder::new(settings.print, settings.control));
+    panic_capture::catch(|| run_phases(seed, settings, &recorder)).map_err(|what| {
+        let default = ClusterSimSettings::default().faults.as_secs();
+        let mut options = replay_options("--seconds", settings.faults.as_secs(), default, settings.control);
+        options.extend(settings.scenario.as_ref().map(SimChaosScenario::options));
+        let (steps, tail) = (recorder.now_ms(), recorder.tail());
+        Box::new(SimFailure { simulation: "cluster", seed, steps, what, tail, options })
+    })
 }
 
 fn run_phases(
     seed: u64,
     settings: &ClusterSimSettings,
-    recorder: &Arc<SimSafetyRecorder>,
+    recorder: &Arc<SafetyRecorder>,
 ) -> Result<ClusterSimOutcome, String> {
     let mut rng = SeededSimRng::new(seed);
     let [latency, tick] = rng.pick(&PACES).map(Duration::from_millis);
@@ -141,7 +134,7 @@ fn run_phases(
     let markers = markers.map_err(|error| format!("cannot create the marker directory: {error}"))?;
     let mut world = SimCluster::new(&mut rng, (latency, tick), markers.path(), recorder)?;
     let mut user = SimUser::new(SeededSimRng::new(rng.bits()), recorder.clone());
-    let mut faults = ClusterSimFaultInjector::new(SeededSimRng::new(rng.bits()), latency, recorder.clone());
+    let mut faults = FaultInjector::new(SeededSimRng::new(rng.bits()), latency, recorder.clone());
     let mut operator = match &settings.scenario {
         Some(scenario) => {
             world.enable_volumes();
@@ -158,24 +151,8 @@ fn run_phases(
     recorder.end_faults();
     operator.end_faults(world.now());
     let converge_ms_max = world.converge(&mut user, &mut operator, timeout)?;
-    let counters = recorder.counters();
-    Ok(ClusterSimOutcome {
-        trace_hash: recorder.trace_hash(),
-        entries: recorder.entries(),
-        acknowledged: user.acknowledged.len() as u64,
-        frames: counters.frames,
-        writes: counters.writes,
-        boots: counters.boots,
-        migrations: counters.migrations,
-        failed: counters.failed,
-        cancelled: counters.cancelled,
-        restarts: counters.restarts,
-        takeovers: counters.takeovers,
-        faults: faults.injected,
-        crashes: faults.crashes,
-        converge_ms_max,
-        milestones: recorder.milestones(),
-    })
+    let (acknowledged, crashes) = (user.acknowledged.len() as u64, faults.crashes);
+    Ok(ClusterSimOutcome { acknowledged, faults: faults.injected, crashes, converge_ms_max, ..recorder.outcome() })
 }
 
 /// The safety phase, with random faults, users and operator.
@@ -184,7 +161,7 @@ fn run_random_faults(
     rng: &mut SeededSimRng,
     world: &mut SimCluster<'_>,
     user: &mut SimUser,
-    faults: &mut ClusterSimFaultInjector,
+    faults: &mut FaultInjector,
 ) -> Result<SimOperator, String> {
     let single_fault = settings.control.is_some_and(|control| control.exposing_fault().is_some());
     if single_fault {
@@ -195,10 +172,8 @@ fn run_random_faults(
     {
         world.hosts.iter().for_each(|host| host.level.store(LEVEL - 1, Ordering::Relaxed));
     }
-    if settings
-        .control
-        .map_or_else(|| rng.chance(VOLUMES_PERMILLE), |control| control == ClusterSimNegativeControl::ReplicaLeftBehind)
-    {
+    let needs_volumes = |control| control == ClusterSimNegativeControl::ReplicaLeftBehind;
+    if settings.control.map_or_else(|| rng.chance(VOLUMES_PERMILLE), needs_volumes) {
         world.enable_volumes();
     }
     let vms = VMS.map(|(name, protection)| (name.to_owned(), protection));

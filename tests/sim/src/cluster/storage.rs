@@ -23,12 +23,12 @@ pub(super) struct SimDaemonStorage {
     pub(super) host: Arc<SimHost>,
     log: ClusterLog,
     endpoint: QuicEndpoint,
-    minter: IdGenerator,
+    ids: IdGenerator,
 }
 
 impl SimDaemonStorage {
     pub(super) fn new(host: Arc<SimHost>, consensus: Consensus, endpoint: QuicEndpoint, seed: u64) -> Self {
-        Self { host, log: ClusterLog(consensus), endpoint, minter: IdGenerator::seeded(seed) }
+        Self { host, log: ClusterLog(consensus), endpoint, ids: IdGenerator::seeded(seed) }
     }
 
     /// The state that this node has applied.
@@ -38,7 +38,7 @@ impl SimDaemonStorage {
 
     /// Proposes until the log has decided, and waits until [`Self::state`] shows the outcome.
     pub(super) async fn commit(&self, command: Command) {
-        let (id, by, at) = (self.minter.next_id(), self.host.id, self.host.wall_ms());
+        let (id, by, at) = (self.ids.next_id(), self.host.id, self.host.wall_ms());
         let applied = self.log.propose_until_decided(Proposal { user: None, id, by, at, command }).await;
         // Without a log the daemon ends.
         let _ = self.log.watch().wait_for(|view| view.applied >= applied.index).await;
@@ -70,7 +70,8 @@ impl SimDaemonStorage {
 
 /// Writes to a replica in the pool of this host, as far as that works.
 pub(super) async fn write_local(host: &SimHost, write: SimReplicaWrite) -> bool {
-    match host.pool_fault() {
+    let fault = *host.pool_fault.lock();
+    match fault {
         Some(Harm::Full | Harm::Fails) => return false,
         Some(Harm::Slow(time)) => sleep(time).await,
         None => {}

@@ -74,13 +74,9 @@ impl AsyncUdpSocket for TurmoilUdpSocket {
                 let inner = self.inner.clone();
                 Box::pin(async move { inner.readable().await })
             });
-            match wait.as_mut().poll(context) {
-                Poll::Pending => return Poll::Pending,
-                Poll::Ready(result) => {
-                    *readable = None;
-                    result?;
-                }
-            }
+            let result = std::task::ready!(wait.as_mut().poll(context));
+            *readable = None;
+            result?;
         }
     }
 

@@ -19,10 +19,10 @@ use turmoil::{Builder, Sim};
 use super::{
     ClusterSimNegativeControl,
     daemon::{self, PORT},
-    host::{SimHost, SimHostConfig},
+    host::SimHost,
     migrating_user::{self, SimUser},
     node_join_remove::next_join_step,
-    recorder::SimSafetyRecorder,
+    recorder::SafetyRecorder,
 };
 use crate::{SeededSimRng, panic_capture};
 
@@ -43,7 +43,7 @@ pub(super) struct SimCluster<'a> {
     pub(super) hosts: Vec<Arc<SimHost>>,
     /// A host that could join it.
     pub(super) newcomer: Arc<SimHost>,
-    pub(super) recorder: Arc<SimSafetyRecorder>,
+    pub(super) recorder: Arc<SafetyRecorder>,
     /// Per-datagram probability that a link breaks.
     loss: f64,
 }
@@ -59,7 +59,7 @@ impl SimCluster<'_> {
         rng: &mut SeededSimRng,
         (latency, tick): (Duration, Duration),
         marker_dir: &Path,
-        recorder: &Arc<SimSafetyRecorder>,
+        recorder: &Arc<SafetyRecorder>,
     ) -> Result<Self, String> {
         let sim = Builder::new()
             .rng_seed(rng.bits())
@@ -87,17 +87,9 @@ impl SimCluster<'_> {
                 let command = Command::Found { cluster, name: name.clone(), address, key };
                 Proposal { user: None, id: OpId(rng.bytes()), by: id, at: 1, command }
             });
-            Ok::<_, String>(Arc::new(SimHost::new(SimHostConfig {
-                id,
-                address,
-                identity,
-                recorder: recorder.clone(),
-                first_entry,
-                retention,
-                marker_dir: marker_dir.join(&name),
-                name,
-                seed: rng.bits(),
-            })))
+            let mut host = SimHost::new(id, &name, address, identity, recorder.clone(), marker_dir, rng.bits());
+            (host.first_entry, host.retention) = (first_entry, retention);
+            Ok::<_, String>(Arc::new(host))
         };
         let hosts = (1..=NODES).map(&mut host).collect::<Result<Vec<_>, _>>()?;
         let newcomer = host(NODES + 1)?;

@@ -3,8 +3,6 @@
 //! The real shell shares three duties: no core exists before the incarnation is committed; a daemon exits when it sees
 //! a later incarnation of its node; a core is dropped only when it is idle and its VM no longer involves the node.
 
-use std::collections::{BTreeMap, VecDeque};
-
 use pollux_state::{
     ClusterState, Command,
     feature_level::LEVEL,
@@ -16,12 +14,12 @@ use pollux_vm::{PreviousDaemonLeftovers, VmCore, VmEvent, VmReplicatedStateView,
 
 use super::{
     ProtocolNegativeControl, Time,
-    events::{SimDaemonProcessId, SimDaemonTask},
+    events::{DaemonPid, DaemonTask, ProtocolFaultRecovery},
     lockstep::{PAIR_FENCE_MS, SimLockstepPairState},
     raft_log_model::SimReplicatedLog,
-    run::address,
     world::{ProtocolSimWorld, SimDaemon, SimVmActor},
 };
+use crate::address;
 
 /// The real limits, scaled to simulated time.
 pub(super) const LIMITS: VmTimeouts = VmTimeouts {
@@ -45,20 +43,6 @@ impl ProtocolSimWorld {
             return;
         }
         let serial = self.serial();
-        let daemon = SimDaemon {
-            serial,
-            stopped: None,
-            keeping: false,
-            leaving: false,
-            stranded: false,
-            backlog: VecDeque::new(),
-            identity: None,
-            applying: false,
-            actors: BTreeMap::new(),
-            proposals: BTreeMap::new(),
-            reads: Vec::new(),
-            greetings: Vec::new(),
-        };
         if self.rng.chance(300) {
             let known = self.rng.below(self.nodes[node].applied + 1);
             self.nodes[node].state = ClusterState::default();
@@ -66,24 +50,24 @@ impl ProtocolSimWorld {
             self.apply_up_to(node, known);
         }
         let host = &mut self.nodes[node];
-        host.daemon = Some(daemon);
+        host.daemon = Some(SimDaemon { serial, ..SimDaemon::default() });
         let (id, applied) = (host.id, host.applied);
         self.trace_line(format_args!("{id} starts a daemon (process {serial}), which knows the log up to {applied}"));
-        let process = SimDaemonProcessId { node, serial };
+        let process = DaemonPid { node, serial };
         self.request_incarnation(process);
         self.schedule_apply(process);
     }
 
     /// Reads the previous incarnation and proposes the next.
-    pub(super) fn request_incarnation(&mut self, process: SimDaemonProcessId) {
-        let SimDaemonProcessId { node, .. } = process;
+    pub(super) fn request_incarnation(&mut self, process: DaemonPid) {
+        let DaemonPid { node, .. } = process;
         let after = self.log.state.nodes.get(&self.nodes[node].id).map(|node| node.incarnation).unwrap_or_default();
         let command =
             Command::StartIncarnation { after, address: address(node), facts: HostInfo::default().with_level(LEVEL) };
         self.propose(process, None, command);
     }
 
-    pub(super) fn begin_incarnation(&mut self, process: SimDaemonProcessId, incarnation: Incarnation) {
+    pub(super) fn begin_incarnation(&mut self, process: DaemonPid, incarnation: Incarnation) {
         let node = self.nodes[process.node].id;
         self.trace_line(format_args!("{node} begins incarnation {incarnation}"));
         // A daemon catches up with the log before it manages VMs, so it never acts on stale state.
@@ -96,7 +80,7 @@ impl ProtocolSimWorld {
         self.process_greetings(process);
     }
 
-    pub(super) fn dispatch(&mut self, process: SimDaemonProcessId, task: SimDaemonTask) {
+    pub(super) fn dispatch(&mut self, process: DaemonPid, task: DaemonTask) {
         let Some(daemon) = self.daemon(process) else { return };
         if daemon.stopped.is_some() {
             daemon.backlog.push_back(task);
@@ -105,51 +89,49 @@ impl ProtocolSimWorld {
         self.perform(process, task);
     }
 
-    pub(super) fn perform(&mut self, process: SimDaemonProcessId, task: SimDaemonTask) {
+    pub(super) fn perform(&mut self, process: DaemonPid, task: DaemonTask) {
         match task {
-            SimDaemonTask::Apply => self.apply(process),
-            SimDaemonTask::ProposalReply { id, about, applied } => self.on_proposal_reply(process, id, about, applied),
-            SimDaemonTask::Retry { id } => self.send_proposal(process, id),
-            SimDaemonTask::ReadReply { vm, ticket, began, index } => {
-                self.on_read_reply(process, vm, ticket, began, index)
-            }
-            SimDaemonTask::Leased { vm, ticket } => self.on_lease_granted(process, vm, ticket),
-            SimDaemonTask::ReadRetry { vm, ticket } => self.send_read(process, vm, ticket),
-            SimDaemonTask::LeaderLost => self.leader_lost(process),
-            SimDaemonTask::Tick(vm) => {
+            DaemonTask::Apply => self.apply(process),
+            DaemonTask::ProposalReply { id, about, applied } => self.on_proposal_reply(process, id, about, applied),
+            DaemonTask::Retry { id } => self.send_proposal(process, id),
+            DaemonTask::ReadReply { vm, ticket, began, index } => self.on_read_reply(process, vm, ticket, began, index),
+            DaemonTask::Leased { vm, ticket } => self.on_lease_granted(process, vm, ticket),
+            DaemonTask::ReadRetry { vm, ticket } => self.send_read(process, vm, ticket),
+            DaemonTask::LeaderLost => self.leader_lost(process),
+            DaemonTask::Tick(vm) => {
                 if let Some(actor) = self.actor(process, vm) {
                     actor.tick = None;
                     self.notify(process, vm, VmEvent::Tick);
                 }
             }
-            SimDaemonTask::RenewFence { vm, renewal } => self.on_renewal_due(process, vm, renewal),
-            SimDaemonTask::Machine { vm, machine, work } => self.on_machine_event(process, vm, machine, work),
-            SimDaemonTask::Gone { vm, machine } => self.on_machine_gone(process, vm, machine),
-            SimDaemonTask::Send { vm, session, pages } => self.send_pages(process, vm, session, pages),
-            SimDaemonTask::Session { vm, session, event } => {
+            DaemonTask::RenewFence { vm, renewal } => self.on_renewal_due(process, vm, renewal),
+            DaemonTask::Machine { vm, machine, work } => self.on_machine_event(process, vm, machine, work),
+            DaemonTask::Gone { vm, machine } => self.on_machine_gone(process, vm, machine),
+            DaemonTask::Send { vm, session, pages } => self.send_pages(process, vm, session, pages),
+            DaemonTask::Session { vm, session, event } => {
                 if self.actor(process, vm).is_some_and(|actor| actor.session == Some(session)) {
                     self.notify(process, vm, event);
                 }
             }
-            SimDaemonTask::Deliver { session, to, wire } => self.on_message(session, to, wire),
-            SimDaemonTask::SessionLost { session, to } => self.session_lost(session, to),
-            SimDaemonTask::Epoch { vm, session } => self.epoch(process, vm, session),
-            SimDaemonTask::EpochLate { vm, session, epoch } => self.epoch_late(process, vm, session, epoch),
-            SimDaemonTask::CheckOwner { vm, session } => self.check_owner(process, vm, session),
-            SimDaemonTask::Regroup(vm, step) => self.regroup_step(process, vm, step),
-            SimDaemonTask::ReleaseOutput { vm, machine, session, epoch } => {
+            DaemonTask::Deliver { session, to, wire } => self.on_message(session, to, wire),
+            DaemonTask::SessionLost { session, to } => self.session_lost(session, to),
+            DaemonTask::Epoch { vm, session } => self.epoch(process, vm, session),
+            DaemonTask::EpochLate { vm, session, epoch } => self.epoch_late(process, vm, session, epoch),
+            DaemonTask::CheckOwner { vm, session } => self.check_owner(process, vm, session),
+            DaemonTask::Regroup(vm, step) => self.regroup_step(process, vm, step),
+            DaemonTask::ReleaseOutput { vm, machine, session, epoch } => {
                 let held = self.machine(process, vm).filter(|it| it.serial == machine).and_then(|it| it.hold.as_ref());
                 if held.is_some_and(|hold| hold.session == session) {
                     self.release_output(process, vm, epoch);
                 }
             }
-            SimDaemonTask::Shutdown { keeps } => self.begin_shutdown(process.node, keeps),
-            SimDaemonTask::ShutdownTimeout => self.on_shutdown_timeout(process),
-            SimDaemonTask::KeepTimeout => self.shut_down(process.node),
+            DaemonTask::Shutdown { keeps } => self.begin_shutdown(process.node, keeps),
+            DaemonTask::ShutdownTimeout => self.on_shutdown_timeout(process),
+            DaemonTask::KeepTimeout => self.shut_down(process.node),
         }
     }
 
-    fn leader_lost(&mut self, process: SimDaemonProcessId) {
+    fn leader_lost(&mut self, process: DaemonPid) {
         let now = self.now;
         for vm in self.vms_of(process) {
             if let Some(actor) = self.actor(process, vm) {
@@ -161,11 +143,11 @@ impl ProtocolSimWorld {
         }
     }
 
-    fn vms_of(&mut self, process: SimDaemonProcessId) -> Vec<VmId> {
+    fn vms_of(&mut self, process: DaemonPid) -> Vec<VmId> {
         self.daemon(process).map(|daemon| daemon.actors.keys().copied().collect()).unwrap_or_default()
     }
 
-    fn apply(&mut self, process: SimDaemonProcessId) {
+    fn apply(&mut self, process: DaemonPid) {
         let Some(daemon) = self.daemon(process) else { return };
         daemon.applying = false;
         let linked = self.nodes[process.node].has_quorum;
@@ -181,12 +163,7 @@ impl ProtocolSimWorld {
             let id = self.nodes[process.node].id;
             self.trace_line(format_args!("{id} sees a later incarnation of itself and exits"));
             self.crash(process.node);
-            let delay = self.random_delay(5, 50);
-            self.schedule(
-                delay,
-                super::events::ProtocolSimEvent::Heal(super::events::ProtocolFaultRecovery::Start(process.node)),
-            );
-            return;
+            return self.heal_later(5, 50, ProtocolFaultRecovery::Start(process.node));
         }
         self.notify_all(process);
         self.finish_reads(process);
@@ -194,7 +171,7 @@ impl ProtocolSimWorld {
     }
 
     /// True if an earlier process's `StartIncarnation` was appended late and superseded this one.
-    fn is_superseded(&mut self, process: SimDaemonProcessId) -> bool {
+    fn is_superseded(&mut self, process: DaemonPid) -> bool {
         let identity = self.daemon(process).and_then(|daemon| daemon.identity);
         let node = &self.nodes[process.node];
         let current = node.state.nodes.get(&node.id).map(|node| node.incarnation);
@@ -212,7 +189,7 @@ impl ProtocolSimWorld {
     }
 
     /// Sends the newest state to every core of a node, creating and dropping cores as needed.
-    pub(super) fn notify_all(&mut self, process: SimDaemonProcessId) {
+    pub(super) fn notify_all(&mut self, process: DaemonPid) {
         let Some(me) = self.daemon(process).and_then(|daemon| daemon.identity) else { return };
         let node = &self.nodes[process.node];
         let leaving = node.daemon.as_ref().is_some_and(|daemon| daemon.leaving);
@@ -240,7 +217,7 @@ impl ProtocolSimWorld {
         }
     }
 
-    fn create_actor(&mut self, process: SimDaemonProcessId, me: Owner, vm: VmId) {
+    fn create_actor(&mut self, process: DaemonPid, me: Owner, vm: VmId) {
         let node = &self.nodes[process.node];
         let record = node.records.get(&vm).copied();
         let certain = record.filter(|it| !it.committed_to_run && it.by != process.serial && it.boot == node.boot);
@@ -278,12 +255,8 @@ impl ProtocolSimWorld {
         let keeping = daemon.keeping;
         daemon.actors.entry(vm).or_insert_with(|| SimVmActor {
             core: {
-                let mut core = VmCore::new(
-                    me,
-                    vm,
-                    limits,
-                    PreviousDaemonLeftovers { unused_standby, kept_guest, failed_takeover },
-                );
+                let leftovers = PreviousDaemonLeftovers { unused_standby, kept_guest, failed_takeover };
+                let mut core = VmCore::new(me, vm, limits, leftovers);
                 let begun = if keeping { core.on(0, VmEvent::Keep) } else { Vec::new() };
                 assert!(begun.is_empty(), "a new core has no effects: {begun:?}");
                 core

@@ -9,12 +9,12 @@ use pollux_vm::{VmEffectTicket, VmEvent};
 use super::{
     Time,
     lease::PendingHaRestart,
-    link::{SimLinkMessage, SimSessionSide},
+    link::{LinkMessage, SessionSide},
 };
 
 /// Identifies a daemon process by node and serial. Its incarnation is only assigned later.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct SimDaemonProcessId {
+pub(super) struct DaemonPid {
     pub(super) node: usize,
     pub(super) serial: u64,
 }
@@ -30,11 +30,11 @@ pub(super) struct SimInstant {
 #[derive(Debug, Clone)]
 pub(super) enum ProtocolSimEvent {
     /// A proposal reaches the leader. `from` is the process waiting for the reply, if any.
-    Append { proposal: Proposal, sender: usize, from: Option<SimDaemonProcessId> },
+    Append { proposal: Proposal, sender: usize, from: Option<DaemonPid> },
     /// A read reaches the leader.
-    ReadAtLeader { from: SimDaemonProcessId, vm: VmId, ticket: VmEffectTicket, began: SimInstant },
+    ReadAtLeader { from: DaemonPid, vm: VmId, ticket: VmEffectTicket, began: SimInstant },
     /// A task for one process, if it is still alive. Deferred while the process is stopped.
-    To(SimDaemonProcessId, SimDaemonTask),
+    To(DaemonPid, DaemonTask),
     /// The guests of a VM are asked to count, and write to their memory.
     Traffic(VmId),
     /// A user does something.
@@ -42,7 +42,7 @@ pub(super) enum ProtocolSimEvent {
     /// The leader picks secondaries for lockstep VMs.
     CheckPairs,
     /// A lease renewal reaches the leader.
-    LeaseAtLeader { from: SimDaemonProcessId, vm: VmId, generation: Generation, ticket: VmEffectTicket },
+    LeaseAtLeader { from: DaemonPid, vm: VmId, generation: Generation, ticket: VmEffectTicket },
     /// The leader checks for VMs on unresponsive hosts.
     CheckLostHosts,
     /// One of them is started elsewhere.
@@ -61,7 +61,7 @@ pub(super) enum ProtocolFaultRecovery {
     /// The daemon of a node starts.
     Start(usize),
     /// A stopped daemon resumes.
-    Wake(SimDaemonProcessId),
+    Wake(DaemonPid),
     /// A node reaches the quorum again.
     Rejoin(usize),
     /// The quorum works again.
@@ -74,7 +74,7 @@ pub(super) enum ProtocolFaultRecovery {
 
 /// Work for one daemon process.
 #[derive(Debug, Clone)]
-pub(super) enum SimDaemonTask {
+pub(super) enum DaemonTask {
     /// Apply some of the log.
     Apply,
     /// An answer to a proposal.
@@ -94,7 +94,7 @@ pub(super) enum SimDaemonTask {
     /// Renews the fence. `renewal` identifies the renewal loop started at the last resume.
     RenewFence { vm: VmId, renewal: u64 },
     /// A machine event; ignored if the machine has been replaced.
-    Machine { vm: VmId, machine: u64, work: SimMachineEvent },
+    Machine { vm: VmId, machine: u64, work: MachineEvent },
     /// The machine is gone.
     Gone { vm: VmId, machine: Option<u64> },
     /// The source sends some pages of a round.
@@ -102,9 +102,9 @@ pub(super) enum SimDaemonTask {
     /// A session event; ignored if the session has been replaced.
     Session { vm: VmId, session: u64, event: VmEvent },
     /// Something arrives.
-    Deliver { session: u64, to: SimSessionSide, wire: SimLinkMessage },
+    Deliver { session: u64, to: SessionSide, wire: LinkMessage },
     /// The connection is seen to be gone.
-    SessionLost { session: u64, to: SimSessionSide },
+    SessionLost { session: u64, to: SessionSide },
     /// The owner of a guest in lockstep makes an epoch, if its session is still this one.
     Epoch { vm: VmId, session: u64 },
     /// That epoch should have been acknowledged by now.
@@ -112,7 +112,7 @@ pub(super) enum SimDaemonTask {
     /// The secondary checks when it last heard from the owner.
     CheckOwner { vm: VmId, session: u64 },
     /// A step in the change of a pair.
-    Regroup(VmId, super::lockstep_succession::SimLockstepSuccessionStep),
+    Regroup(VmId, super::lockstep_succession::SuccessionStep),
     /// The output that waited up to this epoch leaves.
     ReleaseOutput { vm: VmId, machine: u64, session: Option<u64>, epoch: u64 },
     /// The grace period for a takeover during shutdown is over. `keeps`: the guests are kept for the next daemon.
@@ -125,7 +125,7 @@ pub(super) enum SimDaemonTask {
 
 /// An event of a machine or its driver.
 #[derive(Debug, Clone)]
-pub(super) enum SimMachineEvent {
+pub(super) enum MachineEvent {
     /// It has launched.
     Launched,
     /// The launch failed.
@@ -149,21 +149,15 @@ pub(super) enum SimMachineEvent {
     /// The result of the resume is reported.
     Continued,
     /// The last pages and the device state go out.
-    HandOver {
-        report: pollux_state::operation::MigrationReport,
-    },
+    HandOver { report: pollux_state::operation::MigrationReport },
     /// The handover is reported as sent.
     HandedOver,
     /// The device state is loaded, or not.
     Load,
     /// The record that the guest may run is written, or fails.
-    CommittedToRun {
-        fails: bool,
-    },
-    CommittedToTakeOver {
-        op: OpId,
-        fails: bool,
-    },
+    CommittedToRun { fails: bool },
+    /// The same for a takeover.
+    CommittedToTakeOver { op: OpId, fails: bool },
     /// Negative control only: the shell times out waiting for the target.
     ResumeTimeout,
 }

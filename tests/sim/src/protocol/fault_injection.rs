@@ -6,8 +6,8 @@ use pollux_state::id::VmId;
 
 use super::{
     ProtocolNegativeControl, Time,
-    events::{ProtocolFaultRecovery, ProtocolSimEvent, SimDaemonProcessId, SimDaemonTask, SimMachineEvent},
-    guest::SimMachineState,
+    events::{DaemonPid, DaemonTask, MachineEvent, ProtocolFaultRecovery, ProtocolSimEvent},
+    guest::MachineState,
     nic_fence_model::LOST_AFTER_MS,
     world::{NODES, ProtocolSimWorld},
 };
@@ -79,12 +79,10 @@ pub enum ProtocolFaultKind {
 impl SimFaultProfile {
     /// Draws a profile. A defect that needs rare conditions gets them.
     pub(super) fn draw(rng: &mut SeededSimRng, seed: u64, control: Option<ProtocolNegativeControl>) -> Self {
+        use ProtocolFaultKind::{BreakSession, Crash, CutLink};
+        use ProtocolNegativeControl::{GoesOnUndecided, LastUnawaited, NewOwnerHoldsNothing};
         let mut profile = Self::draw_any(rng);
-        let regroups = [
-            ProtocolNegativeControl::GoesOnUndecided,
-            ProtocolNegativeControl::LastUnawaited,
-            ProtocolNegativeControl::NewOwnerHoldsNothing,
-        ];
+        let regroups = [GoesOnUndecided, LastUnawaited, NewOwnerHoldsNothing];
         if control.map_or(seed % 7 == 3, |control| regroups.contains(&control)) {
             (profile.protect, profile.regroups, profile.traffic_ms) = (250, true, 30);
             profile.fault_ms = profile.fault_ms.max(400);
@@ -94,12 +92,10 @@ impl SimFaultProfile {
         }
         if control == Some(ProtocolNegativeControl::ReleaseWhenFull) {
             (profile.protect, profile.traffic_ms) = (250, 4);
-            profile.faults =
-                vec![ProtocolFaultKind::Crash, ProtocolFaultKind::CutLink, ProtocolFaultKind::BreakSession];
+            profile.faults = vec![Crash, CutLink, BreakSession];
         }
         if matches!(control, Some(ProtocolNegativeControl::AlwaysInVain | ProtocolNegativeControl::NeverInVain)) {
-            (profile.protect, profile.targeted, profile.faults) =
-                (250, 400, vec![ProtocolFaultKind::Crash, ProtocolFaultKind::BreakSession]);
+            (profile.protect, profile.targeted, profile.faults) = (250, 400, vec![Crash, BreakSession]);
         }
         profile
     }
@@ -177,20 +173,14 @@ impl ProtocolSimWorld {
 
     /// Injects a fault of one of this run's kinds on a node.
     pub(super) fn inject(&mut self, node: usize) {
+        use ProtocolFaultKind::{Crash, Keep, Lazy, Leave, PowerCut};
         let kinds = self.profile.faults.clone();
         if self.faults_over || kinds.is_empty() {
             return;
         }
         let kind = self.rng.pick(&kinds);
         let other = self.rng.index(NODES);
-        if matches!(
-            kind,
-            ProtocolFaultKind::Crash
-                | ProtocolFaultKind::Leave
-                | ProtocolFaultKind::Keep
-                | ProtocolFaultKind::PowerCut
-                | ProtocolFaultKind::Lazy
-        ) {
+        if matches!(kind, Crash | Leave | Keep | PowerCut | Lazy) {
             self.count_daemon_fault(kind, node);
         }
         match kind {
@@ -224,7 +214,7 @@ impl ProtocolSimWorld {
         self.heal_later(10, 500, ProtocolFaultRecovery::Start(node));
     }
 
-    fn heal_later(&mut self, min: Time, max: Time, recovery: ProtocolFaultRecovery) {
+    pub(super) fn heal_later(&mut self, min: Time, max: Time, recovery: ProtocolFaultRecovery) {
         let delay = self.random_delay(min, max);
         self.schedule(delay, ProtocolSimEvent::Heal(recovery));
     }
@@ -247,11 +237,11 @@ impl ProtocolSimWorld {
     }
 
     /// Freezes a daemon briefly, or long enough for an operator to declare it lost.
-    fn freeze(&mut self, node: usize) -> Option<SimDaemonProcessId> {
+    fn freeze(&mut self, node: usize) -> Option<DaemonPid> {
         let now = self.now;
         let daemon = self.nodes[node].daemon.as_mut().filter(|daemon| daemon.stopped.is_none())?;
         daemon.stopped = Some(now);
-        let process = SimDaemonProcessId { node, serial: daemon.serial };
+        let process = DaemonPid { node, serial: daemon.serial };
         let (min, max) = if self.rng.chance(600) { (10, LOST_AFTER_MS) } else { (LOST_AFTER_MS, 4 * LOST_AFTER_MS) };
         self.heal_later(min, max, ProtocolFaultRecovery::Wake(process));
         Some(process)
@@ -266,52 +256,39 @@ impl ProtocolSimWorld {
         since.is_some()
     }
 
-    fn machines(&self, node: usize) -> Vec<(SimDaemonProcessId, VmId)> {
-        let Some(daemon) = &self.nodes[node].daemon else { return Vec::new() };
-        let process = SimDaemonProcessId { node, serial: daemon.serial };
+    /// A random live machine on a node.
+    fn pick_machine(&mut self, node: usize) -> Option<(DaemonPid, VmId)> {
+        let daemon = self.nodes[node].daemon.as_ref()?;
+        let process = DaemonPid { node, serial: daemon.serial };
         let with = daemon.actors.iter().filter(|(_, actor)| actor.machine.as_ref().is_some_and(|it| it.alive()));
-        with.map(|(vm, _)| (process, *vm)).collect()
+        let vms: Vec<VmId> = with.map(|(vm, _)| *vm).collect();
+        (!vms.is_empty()).then(|| (process, self.rng.pick(&vms)))
     }
 
     fn kill_machine(&mut self, node: usize) {
-        let machines = self.machines(node);
-        if machines.is_empty() {
-            return;
-        }
-        let (process, vm) = self.rng.pick(&machines);
+        let Some((process, vm)) = self.pick_machine(node) else { return };
         self.kill_machine_of(process, vm);
     }
 
-    pub(super) fn kill_machine_of(&mut self, process: SimDaemonProcessId, vm: VmId) {
+    pub(super) fn kill_machine_of(&mut self, process: DaemonPid, vm: VmId) {
         let delay = self.random_delay(0, self.profile.reap_ms);
         let Some(machine) = self.machine(process, vm).filter(|machine| machine.alive()) else { return };
-        machine.state = SimMachineState::Dead;
+        machine.state = MachineState::Dead;
         let serial = machine.serial;
         self.count_vm_fault(ProtocolFaultKind::KillMachine, vm);
         self.trace_line(format_args!("the machine of {vm} in process {} is killed", process.serial));
-        self.schedule_task(
-            process,
-            delay,
-            SimDaemonTask::Machine { vm, machine: serial, work: SimMachineEvent::Ended },
-        );
+        self.schedule_task(process, delay, DaemonTask::Machine { vm, machine: serial, work: MachineEvent::Ended });
     }
 
     fn power_off(&mut self, node: usize) {
-        let machines = self.machines(node);
-        if machines.is_empty() {
-            return;
-        }
-        let (process, vm) = self.rng.pick(&machines);
+        let Some((process, vm)) = self.pick_machine(node) else { return };
         let delay = self.random_delay(0, 20);
-        let Some(machine) = self.machine(process, vm).filter(|machine| machine.state == SimMachineState::Running)
-        else {
-            return;
-        };
-        machine.state = SimMachineState::Off;
+        let Some(machine) = self.machine(process, vm).filter(|machine| machine.is_running()) else { return };
+        machine.state = MachineState::Off;
         let serial = machine.serial;
         self.count_vm_fault(ProtocolFaultKind::PowerOff, vm);
         self.trace_line(format_args!("the guest of {vm} in process {} switches itself off", process.serial));
-        self.schedule_task(process, delay, SimDaemonTask::Machine { vm, machine: serial, work: SimMachineEvent::Off });
+        self.schedule_task(process, delay, DaemonTask::Machine { vm, machine: serial, work: MachineEvent::Off });
     }
 
     fn cut_link(&mut self, from: usize, to: usize) {
@@ -368,7 +345,7 @@ impl ProtocolSimWorld {
         let led = self.nodes[node].has_quorum && !self.log.down;
         let delay = if led { 0 } else { self.random_delay(0, LEADERLESS_MS) };
         if let Some(process) = self.processes().into_iter().find(|process| process.node == node) {
-            self.schedule_task(process, delay, SimDaemonTask::LeaderLost);
+            self.schedule_task(process, delay, DaemonTask::LeaderLost);
         }
     }
 
@@ -392,7 +369,7 @@ impl ProtocolSimWorld {
     }
 
     /// Resumes a stopped process. In random order, its guests' queued frames reach the stale gate and its backlog runs.
-    fn wake(&mut self, process: SimDaemonProcessId) {
+    fn wake(&mut self, process: DaemonPid) {
         let Some(daemon) = self.daemon(process).filter(|daemon| daemon.stopped.is_some()) else { return };
         daemon.stopped = None;
         let backlog = std::mem::take(&mut daemon.backlog);

@@ -2,19 +2,13 @@
 
 use pollux_state::{id::VmId, vm::Vm};
 
-use super::{
-    fault_injection::ProtocolFaultKind,
-    world::{ProtocolSimWorld, SimDaemon},
-};
+use super::{fault_injection::ProtocolFaultKind, world::ProtocolSimWorld};
 
 impl ProtocolSimWorld {
     /// Counts an imminent daemon fault, if there is a daemon it can affect.
     pub(super) fn count_daemon_fault(&mut self, kind: ProtocolFaultKind, node: usize) {
-        let is_responsive = |daemon: &SimDaemon| {
-            daemon.stopped.is_none() && !daemon.leaving && !daemon.keeping && daemon.identity.is_some()
-        };
         let is_request = matches!(kind, ProtocolFaultKind::Leave | ProtocolFaultKind::Keep);
-        if self.nodes[node].daemon.as_ref().is_some_and(|daemon| !is_request || is_responsive(daemon)) {
+        if self.nodes[node].daemon.as_ref().is_some_and(|daemon| !is_request || daemon.accepts_shutdown()) {
             self.count_node_fault(kind, node);
         }
     }
@@ -33,6 +27,6 @@ impl ProtocolSimWorld {
     /// Counts a fault that affects the matching VMs.
     pub(super) fn count_fault(&mut self, kind: ProtocolFaultKind, is_hit: impl Fn(&Vm) -> bool) {
         let hit = self.log.state.vms.values().filter(|vm| is_hit(vm)).map(|vm| vm.protection);
-        self.faults.count(kind, hit);
+        self.outcome.faults.count(kind, hit);
     }
 }

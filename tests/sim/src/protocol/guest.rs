@@ -19,13 +19,13 @@ const COUNTER_PAGE: usize = 1;
 
 /// The content of a guest: versions of pages, and the device state saved with them.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct SimGuestSnapshot {
+pub(super) struct GuestSnapshot {
     pub(super) pages: [u64; PAGES],
     /// Fits exactly one content of the memory.
     pub(super) device: u64,
 }
 
-impl SimGuestSnapshot {
+impl GuestSnapshot {
     /// The number of its boot, and how far it has counted.
     pub(super) fn progress(&self) -> (u64, u64) {
         (self.pages[BOOT_PAGE], self.pages[COUNTER_PAGE])
@@ -48,7 +48,7 @@ pub(super) struct SimGuestAckFrame {
 
 /// The state of a machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum SimMachineState {
+pub(super) enum MachineState {
     /// QEMU is being started.
     Launching,
     /// The guest is paused.
@@ -67,8 +67,8 @@ pub(super) struct SimMachine {
     /// Never used again in a run.
     pub(super) serial: u64,
     pub(super) standby: bool,
-    pub(super) state: SimMachineState,
-    pub(super) guest: SimGuestSnapshot,
+    pub(super) state: MachineState,
+    pub(super) guest: GuestSnapshot,
     /// Device state was loaded, or the guest booted here.
     pub(super) loaded: bool,
     /// The guest has run in this machine.
@@ -98,12 +98,12 @@ pub(super) struct SimMachine {
 impl SimMachine {
     /// `boot` is the number of a fresh boot, or `None` for a standby.
     pub(super) fn new(serial: u64, boot: Option<u64>, fence: SimNicFence) -> Self {
-        let mut guest = SimGuestSnapshot { pages: [0; PAGES], device: 0 };
+        let mut guest = GuestSnapshot { pages: [0; PAGES], device: 0 };
         guest.pages[BOOT_PAGE] = boot.unwrap_or_default();
         Self {
             serial,
             standby: boot.is_none(),
-            state: SimMachineState::Launching,
+            state: MachineState::Launching,
             guest,
             loaded: boot.is_some(),
             has_run: false,
@@ -121,15 +121,21 @@ impl SimMachine {
     }
 
     pub(super) fn alive(&self) -> bool {
-        !matches!(self.state, SimMachineState::Dead)
+        !matches!(self.state, MachineState::Dead)
+    }
+
+    pub(super) fn is_running(&self) -> bool {
+        self.state == MachineState::Running
+    }
+
+    pub(super) fn close_gate(&mut self) {
+        self.gate = None;
+        self.fence.lock();
     }
 
     /// Could let something out, on a host with these clocks.
     pub(super) fn can_send(&self, clocks: SimKernelClocks) -> bool {
-        self.gate.is_some()
-            && self.state == SimMachineState::Running
-            && self.fence.is_open(clocks)
-            && self.hold.is_none()
+        self.gate.is_some() && self.is_running() && self.fence.is_open(clocks) && self.hold.is_none()
     }
 
     /// True if the guest is stalled by too much held output.

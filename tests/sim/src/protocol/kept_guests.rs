@@ -9,15 +9,15 @@ use pollux_vm::{GuestPreservationStatus, VmEvent, VmReplicatedStateView};
 
 use super::{
     ProtocolNegativeControl, Time,
-    events::{SimDaemonProcessId, SimDaemonTask, SimMachineEvent},
-    guest::{SimGuestSnapshot, SimMachineState},
-    world::{ProtocolSimWorld, SimDaemon, SimHost},
+    events::{DaemonPid, DaemonTask, MachineEvent},
+    guest::{GuestSnapshot, MachineState},
+    world::{ProtocolSimWorld, SimHost},
 };
 
 /// How long an exiting daemon waits for its guests to pause, scaled from the real timeout.
 pub(super) const KEEP_MS: Time = 200;
 
-/// Reimplements `ClusterSimCounters::kept_generation`, so that the oracle does not share its bugs.
+/// Reimplements the core's `kept_generation`, so that the oracle does not share its bugs.
 fn can_resume(vm: &Vm, kept: Generation, node: NodeId) -> bool {
     let owned = matches!(vm.phase, VmOwnershipPhase::Running { owner } | VmOwnershipPhase::Moving { from: owner, .. } if owner.node == node);
     let taken = vm.taken.filter(|taken| taken.from.node == node);
@@ -38,28 +38,26 @@ pub(super) struct SimKeptGuest {
     pub(super) generation: Generation,
     /// The host's boot at which it did.
     pub(super) boot: u64,
-    guest: SimGuestSnapshot,
+    guest: GuestSnapshot,
 }
 
 impl ProtocolSimWorld {
     /// Asks a node's daemon to exit and keep its guests.
     pub(super) fn keep_guests(&mut self, node: usize) {
-        let ready = |daemon: &&mut SimDaemon| {
-            daemon.stopped.is_none() && !daemon.leaving && !daemon.keeping && daemon.identity.is_some()
-        };
-        let Some(daemon) = self.nodes[node].daemon.as_mut().filter(ready) else { return };
+        let Some(daemon) = self.nodes[node].daemon.as_mut().filter(|daemon| daemon.accepts_shutdown()) else { return };
         daemon.keeping = true;
-        let process = SimDaemonProcessId { node, serial: daemon.serial };
+        let process = DaemonPid { node, serial: daemon.serial };
         let vms: Vec<VmId> = daemon.actors.keys().copied().collect();
         self.trace_line(format_args!("process {} is asked to exit and keep its guests", process.serial));
         for vm in vms {
             self.notify(process, vm, VmEvent::Keep);
         }
-        self.schedule_task(process, KEEP_MS, SimDaemonTask::KeepTimeout);
+        self.schedule_task(process, KEEP_MS, DaemonTask::KeepTimeout);
     }
 
     /// Shuts down the daemons whose guests have all been kept.
     pub(super) fn end_daemons_with_kept_guests(&mut self) {
+        use GuestPreservationStatus::{InProgress, NotRequested};
         for process in self.processes() {
             let Some(daemon) = self.daemon(process) else { continue };
             let waits = daemon.keeping && !daemon.leaving && daemon.stopped.is_none();
@@ -67,13 +65,8 @@ impl ProtocolSimWorld {
             let own = |owner: Option<Owner>| owner.is_some() && owner == identity;
             let open = daemon.actors.values().any(|actor| {
                 let owner = actor.core.view().vm.as_ref().and_then(|seen| seen.phase.owner());
-                own(owner)
-                    && actor.machine.is_some()
-                    && matches!(
-                        actor.core.keep_status(),
-                        GuestPreservationStatus::NotRequested | GuestPreservationStatus::InProgress
-                    )
-                    && !actor.core.is_protected()
+                let is_pending = matches!(actor.core.keep_status(), NotRequested | InProgress);
+                own(owner) && actor.machine.is_some() && is_pending && !actor.core.is_protected()
             });
             if waits && !open {
                 self.shut_down(process.node);
@@ -82,14 +75,14 @@ impl ProtocolSimWorld {
     }
 
     /// Saves a guest and retains its memory, at its core's request.
-    pub(super) fn keep_guest(&mut self, process: SimDaemonProcessId, vm: VmId, generation: Generation) {
+    pub(super) fn keep_guest(&mut self, process: DaemonPid, vm: VmId, generation: Generation) {
         let fails = self.should_fail(self.profile.fail_hand_over);
         let boot = self.nodes[process.node].boot;
         let Some(machine) = self.machine(process, vm) else { return };
-        if machine.state == SimMachineState::Running || machine.gate.is_some() {
+        if machine.is_running() || machine.gate.is_some() {
             return self.violate(format!("{vm} is kept for the next daemon while running (rule 22)"));
         }
-        if fails || machine.state != SimMachineState::Paused {
+        if fails || machine.state != MachineState::Paused {
             return self.notify(process, vm, VmEvent::KeepFailed("it is off, or the disk is full".into()));
         }
         let guest = machine.guest.clone();
@@ -119,12 +112,12 @@ impl ProtocolSimWorld {
     }
 
     /// Launches a machine from a kept guest.
-    pub(super) fn restore_kept(&mut self, process: SimDaemonProcessId, vm: VmId) {
+    pub(super) fn restore_kept(&mut self, process: DaemonPid, vm: VmId) {
         let kept = self.nodes[process.node].kept.get(&vm).cloned();
         self.launch(process, vm, None);
         self.actor(process, vm).into_iter().for_each(|actor| actor.restored = true);
         let (Some(machine), Some(kept)) = (self.machine(process, vm), kept) else {
-            return self.schedule_machine(process, vm, (0, 1), SimMachineEvent::Failed);
+            return self.schedule_machine(process, vm, (0, 1), MachineEvent::Failed);
         };
         (machine.guest, machine.loaded) = (kept.guest, true);
     }

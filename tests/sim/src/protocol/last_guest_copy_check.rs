@@ -10,7 +10,7 @@
 //!
 //! After a takeover, the previous owner's copy counts once its core has decided to keep it.
 //!
-//! Any other loss of the last complete copy must match [`PermittedGuestCopyLoss`].
+//! Any other loss of the last complete copy must match [`PermittedCopyLoss`].
 
 use pollux_state::{
     ClusterState, Command, VmCommand,
@@ -21,15 +21,15 @@ use pollux_vm::VmActivity;
 
 use super::{
     daemon::LIMITS,
-    events::SimDaemonProcessId,
+    events::DaemonPid,
     fault_injection::LEADERLESS_MS,
-    guest::{SimGuestSnapshot, SimMachineState},
-    world::ProtocolSimWorld,
+    guest::{GuestSnapshot, MachineState},
+    world::{ProtocolSimWorld, SimVmActor},
 };
 
 /// The only cases in which a surviving complete copy may be given up.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum PermittedGuestCopyLoss {
+enum PermittedCopyLoss {
     /// The guest switched itself off, a user wants it stopped, or an operator declared its host lost. That the first two are
     /// true is checked elsewhere.
     Requested,
@@ -52,7 +52,7 @@ enum PermittedGuestCopyLoss {
     Regrouped,
 }
 
-impl PermittedGuestCopyLoss {
+impl PermittedCopyLoss {
     fn name(self) -> &'static str {
         match self {
             Self::Requested => "wished",
@@ -90,7 +90,7 @@ impl ProtocolSimWorld {
                 continue;
             }
             match self.permitted_loss(vm, taken, &before, command) {
-                Some(exception) => *self.oracle.given_up.entry(exception.name()).or_default() += 1,
+                Some(exception) => *self.outcome.given_up.entry(exception.name()).or_default() += 1,
                 None => self.violate(format!(
                     "{vm}, {before}, is given up by {command:?}, although a complete copy of it survived in {had:?} \
                      (rule 17)"
@@ -110,7 +110,7 @@ impl ProtocolSimWorld {
     }
 
     /// A target has every page and the device state.
-    pub(super) fn check_arrival(&mut self, process: SimDaemonProcessId, vm: VmId, op: OpId) {
+    pub(super) fn check_arrival(&mut self, process: DaemonPid, vm: VmId, op: OpId) {
         let identity = self.daemon(process).and_then(|daemon| daemon.identity);
         let complete = identity.is_some_and(|identity| {
             self.log.state.is_current(identity) && self.has_complete_copy(identity, vm, Some(op))
@@ -124,7 +124,7 @@ impl ProtocolSimWorld {
     }
 
     /// A core is about to end its machine.
-    pub(super) fn check_last_copy(&mut self, process: SimDaemonProcessId, vm: VmId) {
+    pub(super) fn check_last_copy(&mut self, process: DaemonPid, vm: VmId) {
         let Some(identity) = self.daemon(process).and_then(|daemon| daemon.identity) else { return };
         let known = self.log.state.vms.get(&vm);
         // A kept guest outlives the machine.
@@ -137,17 +137,12 @@ impl ProtocolSimWorld {
     }
 
     /// A core proposes something.
-    pub(super) fn note_abort(&mut self, process: SimDaemonProcessId, command: &Command) {
+    pub(super) fn note_abort(&mut self, process: DaemonPid, command: &Command) {
         let (vm, op, other_cause) = if let Command::Vm(VmCommand::AbortMove { vm, op, .. }) = command {
             (vm, op, true)
         } else if let Command::Vm(VmCommand::EndPair { vm, op, reason, .. }) = command {
-            (
-                vm,
-                op,
-                ["a user requested it", "about to migrate", "it timed out", "acknowledged nothing"]
-                    .iter()
-                    .any(|cause| reason.contains(cause)),
-            )
+            let causes = ["a user requested it", "about to migrate", "it timed out", "acknowledged nothing"];
+            (vm, op, causes.iter().any(|cause| reason.contains(cause)))
         } else {
             return;
         };
@@ -192,33 +187,34 @@ impl ProtocolSimWorld {
             && self.has_complete_copy(owner, vm, None)
     }
 
+    /// This incarnation's actor for a VM, unless its daemon is gone or exiting.
+    fn live_actor(&self, owner: Owner, vm: VmId) -> Option<&SimVmActor> {
+        let daemon = self.nodes[self.node_index(owner.node)].daemon.as_ref();
+        daemon.filter(|daemon| daemon.identity == Some(owner) && !daemon.leaving)?.actors.get(&vm)
+    }
+
     /// A secondary has the guest as of its last output.
     fn holds_epoch(&self, owner: Owner, vm: VmId) -> bool {
-        let daemon = self.nodes[self.node_index(owner.node)].daemon.as_ref();
-        let daemon = daemon.filter(|daemon| daemon.identity == Some(owner) && !daemon.leaving);
-        let Some(actor) = daemon.and_then(|daemon| daemon.actors.get(&vm)) else { return false };
+        let Some(actor) = self.live_actor(owner, vm) else { return false };
         let standby = actor.machine.as_ref().is_some_and(|machine| machine.alive() && !machine.discarding);
         let (copy, acknowledged) = (actor.lockstep.copy.as_ref(), self.oracle.ledger.get(&vm));
-        let current = |copy: &SimGuestSnapshot| acknowledged.is_none_or(|it| copy.progress() >= (it.boot, it.counter));
+        let current = |copy: &GuestSnapshot| acknowledged.is_none_or(|it| copy.progress() >= (it.boot, it.counter));
         standby && copy.is_some_and(current)
     }
 
     /// `by` is the unfinished migration that brought the copy there, if any.
     fn has_complete_copy(&self, owner: Owner, vm: VmId, by: Option<OpId>) -> bool {
-        let daemon = self.nodes[self.node_index(owner.node)].daemon.as_ref();
-        let daemon = daemon.filter(|daemon| daemon.identity == Some(owner) && !daemon.leaving);
-        let Some(actor) = daemon.and_then(|daemon| daemon.actors.get(&vm)) else { return false };
-        let Some(machine) = actor.machine.as_ref().filter(|machine| !machine.discarding && !machine.record_failed)
-        else {
+        let Some(actor) = self.live_actor(owner, vm) else { return false };
+        let Some(machine) = actor.machine.as_ref().filter(|it| !it.discarding && !it.record_failed) else {
             return false;
         };
         if by.is_some_and(|op| actor.admitted.is_none_or(|(admitted, ..)| admitted != op)) {
             return false;
         }
-        let own = machine.has_run && matches!(machine.state, SimMachineState::Paused | SimMachineState::Running);
+        let own = machine.has_run && matches!(machine.state, MachineState::Paused | MachineState::Running);
         let digest = machine.guest.digest();
         let received = actor.device == Some(digest) || machine.loaded && machine.guest.device == digest;
-        let arrived = machine.standby && !machine.has_run && machine.state == SimMachineState::Paused && received;
+        let arrived = machine.standby && !machine.has_run && machine.state == MachineState::Paused && received;
         let (counted, acknowledged) = (machine.progress(), self.oracle.ledger.get(&vm));
         let current = acknowledged.is_none_or(|it| (counted.boot, counted.counter) >= (it.boot, it.counter));
         (own || arrived) && current
@@ -232,11 +228,11 @@ impl ProtocolSimWorld {
         taken: Option<PendingTakeover>,
         before: &VmOwnershipPhase,
         command: &Command,
-    ) -> Option<PermittedGuestCopyLoss> {
+    ) -> Option<PermittedCopyLoss> {
         if let (Some(taken), Some(owner)) = (taken, before.owner()) {
             let record = self.nodes[self.node_index(owner.node)].records.get(&vm);
             if record.is_some_and(|record| record.op == taken.op && record.committed_to_run) {
-                return Some(PermittedGuestCopyLoss::MayHaveActed);
+                return Some(PermittedCopyLoss::MayHaveActed);
             }
             let known = |cause: &StopCause| matches!(cause, StopCause::Operator | StopCause::GuestPowerOff);
             let by_itself = matches!(command, Command::Vm(VmCommand::Claim { .. }))
@@ -248,43 +244,35 @@ impl ProtocolSimWorld {
         self.exception(vm, before, command)
     }
 
-    fn exception(&self, vm: VmId, before: &VmOwnershipPhase, command: &Command) -> Option<PermittedGuestCopyLoss> {
+    fn exception(&self, vm: VmId, before: &VmOwnershipPhase, command: &Command) -> Option<PermittedCopyLoss> {
+        use VmOwnershipPhase::{Arriving, Moving, Running};
+        let Command::Vm(command) = command else { return None };
         match (command, before) {
-            (Command::Vm(VmCommand::ReleaseLost { .. }) | Command::Vm(VmCommand::TakeBack { .. }), _)
-            | (Command::Vm(VmCommand::Release { cause: StopCause::Operator | StopCause::GuestPowerOff, .. }), _) => {
-                Some(PermittedGuestCopyLoss::Requested)
+            (VmCommand::ReleaseLost { .. } | VmCommand::TakeBack { .. }, _)
+            | (VmCommand::Release { cause: StopCause::Operator | StopCause::GuestPowerOff, .. }, _) => {
+                Some(PermittedCopyLoss::Requested)
             }
-            (
-                Command::Vm(VmCommand::Release { .. }) | Command::Vm(VmCommand::Arrived { .. }),
-                VmOwnershipPhase::Arriving { to, .. },
-            ) => self.may_have_acted(*to, vm).then_some(PermittedGuestCopyLoss::MayHaveActed),
-            (Command::Vm(VmCommand::AbortMove { .. }), VmOwnershipPhase::Moving { op, .. })
-                if self.oracle.called_off.contains(op) =>
-            {
-                Some(PermittedGuestCopyLoss::Aborted)
+            (VmCommand::Release { .. } | VmCommand::Arrived { .. }, Arriving { to, .. }) => {
+                self.may_have_acted(*to, vm).then_some(PermittedCopyLoss::MayHaveActed)
             }
-            (
-                Command::Vm(VmCommand::AbortMove { .. })
-                | Command::Vm(VmCommand::Claim { .. })
-                | Command::Vm(VmCommand::Release { .. }),
-                VmOwnershipPhase::Moving { op, .. },
-            ) => {
+            (VmCommand::AbortMove { .. }, Moving { op, .. }) if self.oracle.called_off.contains(op) => {
+                Some(PermittedCopyLoss::Aborted)
+            }
+            (VmCommand::AbortMove { .. } | VmCommand::Claim { .. } | VmCommand::Release { .. }, Moving { op, .. }) => {
                 let handed = self.oracle.handed.get(op)?;
                 let waited = self.log.up_ms(self.now) - handed + LEADERLESS_MS;
-                (waited >= LIMITS.switchover_ms).then_some(PermittedGuestCopyLoss::Unresponsive)
+                (waited >= LIMITS.switchover_ms).then_some(PermittedCopyLoss::Unresponsive)
             }
-            (Command::Vm(VmCommand::Regroup { .. }), _) => Some(PermittedGuestCopyLoss::Regrouped),
-            (Command::Vm(VmCommand::TakeOver { .. }), VmOwnershipPhase::Running { .. }) => {
-                Some(PermittedGuestCopyLoss::TakenOver)
+            (VmCommand::Regroup { .. }, _) => Some(PermittedCopyLoss::Regrouped),
+            (VmCommand::TakeOver { .. }, Running { .. }) => Some(PermittedCopyLoss::TakenOver),
+            (VmCommand::EndPair { op, .. }, _) if self.oracle.called_off.contains(op) => {
+                Some(PermittedCopyLoss::PairEnded)
             }
-            (Command::Vm(VmCommand::EndPair { op, .. }), _) if self.oracle.called_off.contains(op) => {
-                Some(PermittedGuestCopyLoss::PairEnded)
-            }
-            (Command::Vm(VmCommand::Restart { .. }), _) => Some(PermittedGuestCopyLoss::LeaseExpired),
+            (VmCommand::Restart { .. }, _) => Some(PermittedCopyLoss::LeaseExpired),
             // Its secondary had enough time to take over.
-            (Command::Vm(VmCommand::Claim { .. } | VmCommand::Release { .. }), VmOwnershipPhase::Running { .. }) => {
+            (VmCommand::Claim { .. } | VmCommand::Release { .. }, Running { .. }) => {
                 let waited = self.log.up_ms(self.now) - self.oracle.alive.get(&vm)? + LEADERLESS_MS;
-                (waited >= LIMITS.take_over_ms).then_some(PermittedGuestCopyLoss::Unresponsive)
+                (waited >= LIMITS.take_over_ms).then_some(PermittedCopyLoss::Unresponsive)
             }
             _ => None,
         }

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use pollux_state::{
-    Command, VmCommand,
+    VmCommand,
     failover_history::HaRestartTiming,
     id::{Generation, NodeId, VmId},
     vm::{DesiredState, Protection, Vm},
@@ -13,7 +13,7 @@ use pollux_vm::{VmEffectTicket, VmEvent};
 
 use super::{
     ProtocolNegativeControl, Time,
-    events::{ProtocolSimEvent, SimDaemonProcessId, SimDaemonTask},
+    events::{DaemonPid, DaemonTask, ProtocolSimEvent},
     nic_fence_model::{FENCE_MS, REPLY_AGE_MS_MAX},
     world::ProtocolSimWorld,
 };
@@ -68,7 +68,7 @@ impl ProtocolSimWorld {
     }
 
     /// Requests a lease renewal and checks the fence.
-    pub(super) fn renew_lease(&mut self, process: SimDaemonProcessId, vm: VmId) {
+    pub(super) fn renew_lease(&mut self, process: DaemonPid, vm: VmId) {
         let (clocks, ticket) = (self.clocks(process.node), VmEffectTicket(LEASE_TICKET_BASE + self.serial()));
         let Some(actor) = self.actor(process, vm) else { return };
         let (Some(generation), fenced) = (actor.core.gate(), actor.core.is_fenced()) else { return };
@@ -87,7 +87,7 @@ impl ProtocolSimWorld {
 
     pub(super) fn lease_at_leader(
         &mut self,
-        from: SimDaemonProcessId,
+        from: DaemonPid,
         vm: VmId,
         generation: Generation,
         ticket: VmEffectTicket,
@@ -99,11 +99,11 @@ impl ProtocolSimWorld {
         let runs = |vm: &Vm| vm.generation == generation && vm.phase.owner().is_some_and(|owner| owner.node == node);
         if known.is_some_and(runs) {
             let delay = self.leader_delay();
-            self.schedule_task(from, delay, SimDaemonTask::Leased { vm, ticket });
+            self.schedule_task(from, delay, DaemonTask::Leased { vm, ticket });
         }
     }
 
-    pub(super) fn on_lease_granted(&mut self, process: SimDaemonProcessId, vm: VmId, ticket: VmEffectTicket) {
+    pub(super) fn on_lease_granted(&mut self, process: DaemonPid, vm: VmId, ticket: VmEffectTicket) {
         let clocks = self.clocks(process.node);
         if let Some(machine) = self.machine(process, vm) {
             machine.fence.unlock(ticket, clocks);
@@ -132,11 +132,8 @@ impl ProtocolSimWorld {
             let timeout = if vm.taken.is_some() { 4 * timeout } else { timeout };
             eligible && owner.node != to && self.now - last >= timeout
         };
-        let Some((vm, expect, owner)) =
-            self.log.state.vms.values().find(lost).map(|vm| (vm.id, vm.generation, vm.phase.owner()))
-        else {
-            return;
-        };
+        let Some(vm) = self.log.state.vms.values().find(lost) else { return };
+        let (vm, expect, owner) = (vm.id, vm.generation, vm.phase.owner());
         let from = owner.map_or(0, |owner| self.node_index(owner.node));
         *self.log.leases.barred.entry(from).or_default() += 1;
         // Long enough for the host to be back, or another leader to be there.
@@ -152,8 +149,7 @@ impl ProtocolSimWorld {
             return;
         }
         let silence = HaRestartTiming::default();
-        let proposal = self.user_proposal(0, Command::Vm(VmCommand::Restart { vm, expect, to, term: 0, silence }));
-        self.append(proposal);
+        self.commit(VmCommand::Restart { vm, expect, to, term: 0, silence }.into());
         let barred = &mut self.log.leases.barred;
         barred.entry(from).and_modify(|count| *count -= 1);
         barred.retain(|_, count| *count > 0);

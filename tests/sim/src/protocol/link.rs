@@ -10,8 +10,8 @@ use pollux_vm::VmEvent;
 
 use super::{
     Time,
-    events::{ProtocolSimEvent, SimDaemonProcessId, SimDaemonTask},
-    guest::SimGuestSnapshot,
+    events::{DaemonPid, DaemonTask, ProtocolSimEvent},
+    guest::{GuestSnapshot, MachineState},
     world::ProtocolSimWorld,
 };
 
@@ -20,25 +20,25 @@ pub(super) const STREAMS: usize = 2;
 
 /// One end of a session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum SimSessionSide {
+pub(super) enum SessionSide {
     Source,
     Target,
 }
 
 /// A message on a link.
 #[derive(Debug, Clone)]
-pub(super) enum SimLinkMessage {
+pub(super) enum LinkMessage {
     Greeting,
     Ready,
     Refused(String),
     Pages(Vec<(usize, u64)>),
     Complete { frames: u64, device: u64, report: MigrationReport },
     Abandon(String),
-    Epoch { epoch: u64, guest: Box<SimGuestSnapshot> },
+    Epoch { epoch: u64, guest: Box<GuestSnapshot> },
     Acknowledged(u64),
     HandOff(String),
     Alive,
-    Last { guest: Box<SimGuestSnapshot>, for_owner: bool },
+    Last { guest: Box<GuestSnapshot>, for_owner: bool },
     HasLast,
     Regrouped,
 }
@@ -54,8 +54,8 @@ pub(super) struct SimReplicationSession {
     /// The log index at which the source saw the operation.
     index: u64,
     pub(super) from: Owner,
-    pub(super) source: SimDaemonProcessId,
-    pub(super) target: SimDaemonProcessId,
+    pub(super) source: DaemonPid,
+    pub(super) target: DaemonPid,
     pub(super) broken: bool,
     /// Arrival time of the last message on each stream: pages, control, and the reverse direction.
     cursors: [Time; STREAMS + 2],
@@ -65,32 +65,25 @@ pub(super) struct SimReplicationSession {
 }
 
 impl SimReplicationSession {
-    pub(super) fn has(&self, process: SimDaemonProcessId) -> bool {
+    pub(super) fn has(&self, process: DaemonPid) -> bool {
         self.source == process || self.target == process
     }
 
-    fn process(&self, end: SimSessionSide) -> SimDaemonProcessId {
+    fn process(&self, end: SessionSide) -> DaemonPid {
         match end {
-            SimSessionSide::Source => self.source,
-            SimSessionSide::Target => self.target,
+            SessionSide::Source => self.source,
+            SessionSide::Target => self.target,
         }
     }
 }
 
 impl ProtocolSimWorld {
-    pub(super) fn connect(
-        &mut self,
-        source: SimDaemonProcessId,
-        vm: VmId,
-        op: OpId,
-        to: Owner,
-        generation: Generation,
-    ) {
+    pub(super) fn connect(&mut self, source: DaemonPid, vm: VmId, op: OpId, to: Owner, generation: Generation) {
         let id = self.serial();
         let target = self.node_index(to.node);
         let serial = self.nodes[target].daemon.as_ref().map(|daemon| daemon.serial).unwrap_or_default();
         let index = self.nodes[source.node].applied;
-        let target = SimDaemonProcessId { node: target, serial };
+        let target = DaemonPid { node: target, serial };
         let Some(from) = self.daemon(source).and_then(|daemon| daemon.identity) else { return };
         let Some(actor) = self.actor(source, vm) else { return };
         let leftover = actor.session.replace(id);
@@ -117,37 +110,36 @@ impl ProtocolSimWorld {
             complete: None,
         };
         self.sessions.insert(id, session);
-        self.send(id, SimSessionSide::Target, STREAMS, SimLinkMessage::Greeting);
+        self.send(id, SessionSide::Target, STREAMS, LinkMessage::Greeting);
     }
 
     /// Sends a message. `stream` applies only towards the target; the reverse direction has one stream.
-    pub(super) fn send(&mut self, id: u64, to: SimSessionSide, stream: usize, wire: SimLinkMessage) {
+    pub(super) fn send(&mut self, id: u64, to: SessionSide, stream: usize, wire: LinkMessage) {
         let delay = self.random_delay(1, 7);
         let now = self.now;
         let Some(session) = self.sessions.get_mut(&id).filter(|session| !session.broken) else { return };
         let (from, target) = match to {
-            SimSessionSide::Target => (session.source.node, session.target),
-            SimSessionSide::Source => (session.target.node, session.source),
+            SessionSide::Target => (session.source.node, session.target),
+            SessionSide::Source => (session.target.node, session.source),
         };
-        let cursor = &mut session.cursors[if to == SimSessionSide::Target { stream } else { STREAMS + 1 }];
+        let cursor = &mut session.cursors[if to == SessionSide::Target { stream } else { STREAMS + 1 }];
         *cursor = (*cursor).max(now + delay);
         let at = *cursor;
         if self.cut[from][target.node] || self.daemon(target).is_none() {
             return self.sever(id, None);
         }
         // No random tie-break: simultaneous messages of a stream must stay in order.
-        self.queue.push(at, 0, ProtocolSimEvent::To(target, SimDaemonTask::Deliver { session: id, to, wire }));
+        self.queue.push(at, 0, ProtocolSimEvent::To(target, DaemonTask::Deliver { session: id, to, wire }));
     }
 
-    pub(super) fn on_message(&mut self, id: u64, to: SimSessionSide, wire: SimLinkMessage) {
+    pub(super) fn on_message(&mut self, id: u64, to: SessionSide, wire: LinkMessage) {
         let Some(session) = self.sessions.get(&id).filter(|session| !session.broken) else { return };
         let (process, vm, pair) = (session.process(to), session.vm, session.pair);
-        let other =
-            session.process(if to == SimSessionSide::Source { SimSessionSide::Target } else { SimSessionSide::Source });
+        let other = session.process(if to == SessionSide::Source { SessionSide::Target } else { SessionSide::Source });
         if self.cut[other.node][process.node] {
             return self.sever(id, None);
         }
-        if let SimLinkMessage::Greeting = wire {
+        if let LinkMessage::Greeting = wire {
             if let Some(daemon) = self.daemon(process) {
                 daemon.greetings.push(id);
             }
@@ -159,31 +151,31 @@ impl ProtocolSimWorld {
             return;
         }
         match wire {
-            SimLinkMessage::Greeting => {}
-            SimLinkMessage::Ready if joins => self.notify(process, vm, VmEvent::Prepared { op }),
-            SimLinkMessage::Refused(reason) if joins => self.notify(process, vm, VmEvent::SuccessorLost { op, reason }),
-            SimLinkMessage::Alive => self.note_owner_alive(process, vm, id),
-            SimLinkMessage::Last { guest, for_owner } => self.receive_last(process, vm, id, *guest, for_owner),
-            SimLinkMessage::HasLast => self.on_last_ack(process, vm),
-            SimLinkMessage::Regrouped => self.actor(process, vm).into_iter().for_each(|actor| actor.session = None),
-            SimLinkMessage::Ready if pair => self.begin_epochs(process, vm, id),
-            SimLinkMessage::Ready => self.notify(process, vm, VmEvent::PeerReady),
-            SimLinkMessage::Epoch { epoch, guest } => self.receive_epoch(process, vm, id, epoch, *guest),
-            SimLinkMessage::Acknowledged(epoch) => self.on_ack(process, vm, id, epoch),
-            SimLinkMessage::HandOff(reason) => self.owner_lost(process, vm, &reason),
-            SimLinkMessage::Abandon(reason) if pair => self.owner_lost(process, vm, &reason),
-            SimLinkMessage::Refused(reason) => self.notify(process, vm, VmEvent::PeerRefused(reason)),
-            SimLinkMessage::Pages(pages) => self.receive_pages(process, id, &pages),
-            SimLinkMessage::Complete { frames, device, report } => {
+            LinkMessage::Greeting => {}
+            LinkMessage::Ready if joins => self.notify(process, vm, VmEvent::Prepared { op }),
+            LinkMessage::Refused(reason) if joins => self.notify(process, vm, VmEvent::SuccessorLost { op, reason }),
+            LinkMessage::Alive => self.note_owner_alive(process, vm, id),
+            LinkMessage::Last { guest, for_owner } => self.receive_last(process, vm, id, *guest, for_owner),
+            LinkMessage::HasLast => self.on_last_ack(process, vm),
+            LinkMessage::Regrouped => self.actor(process, vm).into_iter().for_each(|actor| actor.session = None),
+            LinkMessage::Ready if pair => self.begin_epochs(process, vm, id),
+            LinkMessage::Ready => self.notify(process, vm, VmEvent::PeerReady),
+            LinkMessage::Epoch { epoch, guest } => self.receive_epoch(process, vm, id, epoch, *guest),
+            LinkMessage::Acknowledged(epoch) => self.on_ack(process, vm, id, epoch),
+            LinkMessage::HandOff(reason) => self.owner_lost(process, vm, &reason),
+            LinkMessage::Abandon(reason) if pair => self.owner_lost(process, vm, &reason),
+            LinkMessage::Refused(reason) => self.notify(process, vm, VmEvent::PeerRefused(reason)),
+            LinkMessage::Pages(pages) => self.receive_pages(process, id, &pages),
+            LinkMessage::Complete { frames, device, report } => {
                 self.receive_complete(process, id, (frames, device, report))
             }
-            SimLinkMessage::Abandon(reason) => self.notify(process, vm, VmEvent::PeerAbandoned(reason)),
+            LinkMessage::Abandon(reason) => self.notify(process, vm, VmEvent::PeerAbandoned(reason)),
         }
     }
 
     /// A target admits the sessions it waits for, refuses those that the log knows to be over, and lets the others wait: its
     /// copy of the log may be behind.
-    pub(super) fn process_greetings(&mut self, process: SimDaemonProcessId) {
+    pub(super) fn process_greetings(&mut self, process: DaemonPid) {
         let Some(daemon) = self.daemon(process) else { return };
         for id in std::mem::take(&mut daemon.greetings) {
             let Some(session) = self.sessions.get(&id).filter(|session| !session.broken) else { continue };
@@ -210,7 +202,7 @@ impl ProtocolSimWorld {
             let joins = seen.and_then(|vm| vm.pending_successor()).is_some_and(|successor| successor.op == op);
             let on = migrating || joins || seen.and_then(|vm| vm.pair.as_ref()).is_some_and(|pair| pair.op == op);
             if node.applied >= index && !on {
-                self.send(id, SimSessionSide::Source, 0, SimLinkMessage::Refused("there is no such migration".into()));
+                self.send(id, SessionSide::Source, 0, LinkMessage::Refused("there is no such migration".into()));
             } else if let Some(daemon) = self.daemon(process) {
                 daemon.greetings.push(id);
             }
@@ -218,21 +210,18 @@ impl ProtocolSimWorld {
     }
 
     /// Replies once the standby is ready and its source has connected.
-    pub(super) fn send_ready(&mut self, process: SimDaemonProcessId, vm: VmId) {
+    pub(super) fn send_ready(&mut self, process: DaemonPid, vm: VmId) {
         let Some(actor) = self.actor(process, vm) else { return };
         let Some(id) = actor.session else { return };
-        let ready = actor
-            .machine
-            .as_ref()
-            .is_some_and(|machine| machine.standby && machine.state == super::guest::SimMachineState::Paused);
+        let ready = actor.machine.as_ref().is_some_and(|it| it.standby && it.state == MachineState::Paused);
         if (ready || actor.lockstep.kept) && self.sessions.get(&id).is_some_and(|session| session.target == process) {
-            self.send(id, SimSessionSide::Source, 0, SimLinkMessage::Ready);
+            self.send(id, SessionSide::Source, 0, LinkMessage::Ready);
         }
     }
 
     /// One end disconnects, with or without a message. Data in flight may or may not arrive.
-    pub(super) fn disconnect(&mut self, process: SimDaemonProcessId, vm: VmId, reason: &str) {
-        self.end_succession(process, vm, SimLinkMessage::Abandon(reason.into()));
+    pub(super) fn disconnect(&mut self, process: DaemonPid, vm: VmId, reason: &str) {
+        self.end_succession(process, vm, LinkMessage::Abandon(reason.into()));
         self.end_halt(process, vm);
         let Some(actor) = self.actor(process, vm) else { return };
         actor.pending = 0;
@@ -242,7 +231,7 @@ impl ProtocolSimWorld {
         let Some(id) = actor.session.take() else { return };
         let Some(session) = self.sessions.get(&id) else { return };
         if session.source == process && self.rng.chance(500) {
-            self.send(id, SimSessionSide::Target, STREAMS, SimLinkMessage::Abandon(reason.into()));
+            self.send(id, SessionSide::Target, STREAMS, LinkMessage::Abandon(reason.into()));
         } else if self.rng.chance(500) {
             self.sever(id, Some(process));
             return;
@@ -250,39 +239,36 @@ impl ProtocolSimWorld {
         self.sever_later(id, process);
     }
 
-    pub(super) fn sever_later(&mut self, id: u64, hung_up: SimDaemonProcessId) {
+    pub(super) fn sever_later(&mut self, id: u64, hung_up: DaemonPid) {
         let Some(session) = self.sessions.get(&id) else { return };
-        let end = if session.source == hung_up { SimSessionSide::Target } else { SimSessionSide::Source };
+        let end = if session.source == hung_up { SessionSide::Target } else { SessionSide::Source };
         let last = session.cursors.iter().copied().max().unwrap_or_default();
         let delay = self.random_delay(1, 40) + last.saturating_sub(self.now);
-        let other = session_process(self, id, end);
-        self.schedule_task(other, delay, SimDaemonTask::SessionLost { session: id, to: end });
+        let other = self.sessions[&id].process(end);
+        self.schedule_task(other, delay, DaemonTask::SessionLost { session: id, to: end });
     }
 
     /// Breaks a session. `gone` is the end that needs no notification.
-    pub(super) fn sever(&mut self, id: u64, gone: Option<SimDaemonProcessId>) {
+    pub(super) fn sever(&mut self, id: u64, gone: Option<DaemonPid>) {
         let Some(session) = self.sessions.get_mut(&id).filter(|session| !session.broken) else { return };
         session.broken = true;
-        let ends: Vec<SimSessionSide> = [SimSessionSide::Source, SimSessionSide::Target]
-            .into_iter()
-            .filter(|end| Some(session.process(*end)) != gone)
-            .collect();
+        let mut ends = vec![SessionSide::Source, SessionSide::Target];
+        ends.retain(|end| Some(session.process(*end)) != gone);
         // At least one end finds out.
         let sure = self.rng.index(ends.len());
         for (position, end) in ends.into_iter().enumerate() {
             if position == sure || !self.should_fail(200) {
                 let delay = self.random_delay(1, 120);
-                let process = session_process(self, id, end);
-                self.schedule_task(process, delay, SimDaemonTask::SessionLost { session: id, to: end });
+                let process = self.sessions[&id].process(end);
+                self.schedule_task(process, delay, DaemonTask::SessionLost { session: id, to: end });
             }
         }
     }
 
-    pub(super) fn session_lost(&mut self, id: u64, to: SimSessionSide) {
+    pub(super) fn session_lost(&mut self, id: u64, to: SessionSide) {
         let Some(session) = self.sessions.get_mut(&id) else { return };
         session.broken = true;
-        let (process, vm, is_secondary) =
-            (session.process(to), session.vm, session.pair && to == SimSessionSide::Target);
+        let (process, vm, is_secondary) = (session.process(to), session.vm, session.pair && to == SessionSide::Target);
         let op = session.op;
         if self.actor(process, vm).is_some_and(|actor| actor.regroup.joiner == Some(id)) {
             return self.notify(process, vm, VmEvent::SuccessorLost { op, reason: "it timed out".into() });
@@ -294,8 +280,4 @@ impl ProtocolSimWorld {
         }
         self.notify(process, vm, VmEvent::SessionLost("it timed out".into()));
     }
-}
-
-fn session_process(world: &ProtocolSimWorld, id: u64, end: SimSessionSide) -> SimDaemonProcessId {
-    world.sessions[&id].process(end)
 }

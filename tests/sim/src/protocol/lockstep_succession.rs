@@ -11,9 +11,9 @@ use pollux_vm::VmEvent;
 
 use super::{
     ProtocolNegativeControl, Time,
-    events::{SimDaemonProcessId, SimDaemonTask, SimMachineEvent},
-    guest::{SimGuestSnapshot, SimMachine, SimMachineState},
-    link::{STREAMS, SimLinkMessage, SimSessionSide},
+    events::{DaemonPid, DaemonTask, MachineEvent},
+    guest::{GuestSnapshot, MachineState, SimMachine},
+    link::{LinkMessage, STREAMS, SessionSide},
     lockstep::SimLockstepPairState,
     milestone::ProtocolSimMilestone,
     nic_fence_model::SimNicFence,
@@ -40,7 +40,7 @@ pub(super) struct SimLockstepSuccession {
 
 /// A step of a session, some time later.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum SimLockstepSuccessionStep {
+pub(super) enum SuccessionStep {
     Alive(u64),
     /// The new session holds the guest's output.
     Holds(u64),
@@ -49,14 +49,7 @@ pub(super) enum SimLockstepSuccessionStep {
 }
 
 impl ProtocolSimWorld {
-    pub(super) fn prepare(
-        &mut self,
-        process: SimDaemonProcessId,
-        vm: VmId,
-        op: OpId,
-        to: Owner,
-        generation: Generation,
-    ) {
+    pub(super) fn prepare(&mut self, process: DaemonPid, vm: VmId, op: OpId, to: Owner, generation: Generation) {
         let Some(of_pair) = self.actor(process, vm).map(|actor| actor.session.take()) else { return };
         self.connect(process, vm, op, to, generation);
         let Some(actor) = self.actor(process, vm) else { return };
@@ -66,67 +59,53 @@ impl ProtocolSimWorld {
         }
     }
 
-    pub(super) fn request_pause(&mut self, process: SimDaemonProcessId, vm: VmId, op: OpId, owner_changes: bool) {
+    pub(super) fn request_pause(&mut self, process: DaemonPid, vm: VmId, op: OpId, owner_changes: bool) {
         self.actor(process, vm).into_iter().for_each(|actor| actor.regroup.wanted = Some((op, owner_changes)));
     }
 
     /// Before an epoch is sent, keeps the guest paused if a succession needs that.
-    pub(super) fn halt_if_wanted(&mut self, process: SimDaemonProcessId, vm: VmId, session: u64) {
+    pub(super) fn halt_if_wanted(&mut self, process: DaemonPid, vm: VmId, session: u64) {
         let Some(actor) = self.actor(process, vm).filter(|actor| actor.regroup.wanted.is_some()) else { return };
         let Some(machine) = actor.machine.as_mut() else { return };
-        (machine.state, actor.regroup.halted) = (SimMachineState::Paused, true);
-        self.schedule_task(
-            process,
-            HEARTBEAT_MS,
-            SimDaemonTask::Regroup(vm, SimLockstepSuccessionStep::Alive(session)),
-        );
+        (machine.state, actor.regroup.halted) = (MachineState::Paused, true);
+        self.schedule_task(process, HEARTBEAT_MS, DaemonTask::Regroup(vm, SuccessionStep::Alive(session)));
     }
 
     /// The secondary has the epoch at whose end the guest was halted, and its output has left.
-    pub(super) fn send_last(&mut self, process: SimDaemonProcessId, vm: VmId) {
+    pub(super) fn send_last(&mut self, process: DaemonPid, vm: VmId) {
         let Some(actor) = self.actor(process, vm) else { return };
         let (Some((op, for_owner)), Some(machine)) = (actor.regroup.wanted, &actor.machine) else {
             return self.resume_epochs(process, vm);
         };
-        let guest = SimGuestSnapshot { device: machine.guest.digest(), ..machine.guest.clone() };
+        let guest = GuestSnapshot { device: machine.guest.digest(), ..machine.guest.clone() };
         actor.lockstep.copy = Some(guest.clone());
         let to = actor.regroup.joiner.or(actor.session);
         if self.settings.control == Some(ProtocolNegativeControl::LastUnawaited) {
             self.on_last_ack(process, vm);
         }
-        to.into_iter().for_each(|id| {
-            self.send(
-                id,
-                SimSessionSide::Target,
-                STREAMS,
-                SimLinkMessage::Last { guest: guest.clone().into(), for_owner },
-            )
-        });
-        self.schedule_task(
-            process,
-            REPLY_TIMEOUT_MS,
-            SimDaemonTask::Regroup(vm, SimLockstepSuccessionStep::LastLate(op)),
-        );
+        if let Some(id) = to {
+            self.send(id, SessionSide::Target, STREAMS, LinkMessage::Last { guest: guest.into(), for_owner });
+        }
+        self.schedule_task(process, REPLY_TIMEOUT_MS, DaemonTask::Regroup(vm, SuccessionStep::LastLate(op)));
     }
 
     pub(super) fn receive_last(
         &mut self,
-        process: SimDaemonProcessId,
+        process: DaemonPid,
         vm: VmId,
         session: u64,
-        guest: SimGuestSnapshot,
+        guest: GuestSnapshot,
         for_owner: bool,
     ) {
         let Some(actor) = self.actor(process, vm).filter(|actor| !actor.lockstep.peer_lost) else { return };
-        if actor.machine.as_ref().is_some_and(|machine| machine.state == SimMachineState::Paused) {
+        if actor.machine.as_ref().is_some_and(|machine| machine.state == MachineState::Paused) {
             *if for_owner { &mut actor.lockstep.handed } else { &mut actor.lockstep.copy } = Some(guest);
-            self.send(session, SimSessionSide::Source, 0, SimLinkMessage::HasLast);
+            self.send(session, SessionSide::Source, 0, LinkMessage::HasLast);
         }
     }
 
-    pub(super) fn on_last_ack(&mut self, process: SimDaemonProcessId, vm: VmId) {
-        let Some(actor) = self.actor(process, vm).filter(|actor| actor.regroup.halted && !actor.regroup.pause_reported)
-        else {
+    pub(super) fn on_last_ack(&mut self, process: DaemonPid, vm: VmId) {
+        let Some(actor) = self.actor(process, vm).filter(|it| it.regroup.halted && !it.regroup.pause_reported) else {
             return;
         };
         let Some((op, _)) = actor.regroup.wanted else { return };
@@ -141,19 +120,18 @@ impl ProtocolSimWorld {
     }
 
     /// Resumes a halted guest unless its gate was closed. Returns `false` if it was not halted.
-    pub(super) fn end_halt(&mut self, process: SimDaemonProcessId, vm: VmId) -> bool {
+    pub(super) fn end_halt(&mut self, process: DaemonPid, vm: VmId) -> bool {
         let Some(actor) = self.actor(process, vm).filter(|actor| actor.regroup.halted) else { return false };
         (actor.regroup.halted, actor.regroup.pause_reported) = (false, false);
-        if let Some(machine) =
-            actor.machine.as_mut().filter(|it| it.state == SimMachineState::Paused && it.gate.is_some())
+        if let Some(machine) = actor.machine.as_mut().filter(|it| it.state == MachineState::Paused && it.gate.is_some())
         {
-            machine.state = SimMachineState::Running;
+            machine.state = MachineState::Running;
         }
         true
     }
 
     /// Resumes the guest and its pair's epochs.
-    pub(super) fn resume_epochs(&mut self, process: SimDaemonProcessId, vm: VmId) {
+    pub(super) fn resume_epochs(&mut self, process: DaemonPid, vm: VmId) {
         if self.end_halt(process, vm)
             && let Some(session) = self.actor(process, vm).and_then(|actor| actor.session)
         {
@@ -161,41 +139,38 @@ impl ProtocolSimWorld {
         }
     }
 
-    pub(super) fn abort_succession(&mut self, process: SimDaemonProcessId, vm: VmId) {
-        self.end_succession(process, vm, SimLinkMessage::Abandon("it is called off".into()));
+    pub(super) fn abort_succession(&mut self, process: DaemonPid, vm: VmId) {
+        self.end_succession(process, vm, LinkMessage::Abandon("it is called off".into()));
         // An epoch still in flight resumes the guest itself.
-        if self
-            .actor(process, vm)
-            .is_some_and(|actor| actor.regroup.halted && actor.lockstep.is_acknowledged(&actor.machine))
-        {
-            self.milestones.reach(ProtocolSimMilestone::CalledOffWhileStanding);
+        if self.actor(process, vm).is_some_and(|it| it.regroup.halted && it.lockstep.is_acknowledged(&it.machine)) {
+            self.outcome.milestones.reach(ProtocolSimMilestone::CalledOffWhileStanding);
             self.resume_epochs(process, vm);
         }
     }
 
     /// Closes the session with a successor, sending a final message.
-    pub(super) fn end_succession(&mut self, process: SimDaemonProcessId, vm: VmId, message: SimLinkMessage) {
+    pub(super) fn end_succession(&mut self, process: DaemonPid, vm: VmId, message: LinkMessage) {
         let Some(actor) = self.actor(process, vm) else { return };
         actor.regroup.wanted = None;
         if let Some(id) = actor.regroup.joiner.take() {
-            self.send(id, SimSessionSide::Target, STREAMS, message);
+            self.send(id, SessionSide::Target, STREAMS, message);
             self.sever_later(id, process);
         }
     }
 
     /// Closes this node's sessions of the old pair without treating the peer as lost.
-    pub(super) fn end_old_pair(&mut self, process: SimDaemonProcessId, vm: VmId) {
-        self.end_succession(process, vm, SimLinkMessage::Regrouped);
+    pub(super) fn end_old_pair(&mut self, process: DaemonPid, vm: VmId) {
+        self.end_succession(process, vm, LinkMessage::Regrouped);
         let Some(id) = self.actor(process, vm).and_then(|actor| actor.session.take()) else { return };
         if self.sessions.get(&id).is_some_and(|session| session.source == process) {
-            self.send(id, SimSessionSide::Target, STREAMS, SimLinkMessage::Regrouped);
+            self.send(id, SessionSide::Target, STREAMS, LinkMessage::Regrouped);
         }
         self.sever_later(id, process);
     }
 
     pub(super) fn start_next_pair(
         &mut self,
-        process: SimDaemonProcessId,
+        process: DaemonPid,
         vm: VmId,
         op: OpId,
         to: Owner,
@@ -209,16 +184,16 @@ impl ProtocolSimWorld {
         (actor.lockstep.copy, actor.lockstep.kept) = (copy, true);
         let Some(session) = actor.session else { return };
         for (delay, step) in [
-            (delay, SimLockstepSuccessionStep::Holds(session)),
-            (HEARTBEAT_MS, SimLockstepSuccessionStep::Alive(session)),
-            (REPLY_TIMEOUT_MS, SimLockstepSuccessionStep::ReadyLate(session)),
+            (delay, SuccessionStep::Holds(session)),
+            (HEARTBEAT_MS, SuccessionStep::Alive(session)),
+            (REPLY_TIMEOUT_MS, SuccessionStep::ReadyLate(session)),
         ] {
-            self.schedule_task(process, delay, SimDaemonTask::Regroup(vm, step));
+            self.schedule_task(process, delay, DaemonTask::Regroup(vm, step));
         }
     }
 
     /// The epochs of a new pair begin when its secondary is ready, and its guest runs.
-    pub(super) fn begin_if_ready(&mut self, process: SimDaemonProcessId, vm: VmId) {
+    pub(super) fn begin_if_ready(&mut self, process: DaemonPid, vm: VmId) {
         let is_due = |lockstep: &SimLockstepPairState| lockstep.kept && lockstep.ready && lockstep.protects.is_some();
         if let Some(session) = self.actor(process, vm).filter(|actor| is_due(&actor.lockstep)).and_then(|it| it.session)
         {
@@ -226,35 +201,21 @@ impl ProtocolSimWorld {
         }
     }
 
-    pub(super) fn step_down(&mut self, process: SimDaemonProcessId, vm: VmId, admitted: (OpId, Owner, Generation)) {
+    pub(super) fn step_down(&mut self, process: DaemonPid, vm: VmId, admitted: (OpId, Owner, Generation)) {
         self.end_old_pair(process, vm);
         let (serial, fails) = (self.serial(), self.should_fail(self.profile.fail_launch));
         let fence = SimNicFence::locked(self.clocks(process.node), self.settings.control);
         let Some(actor) = self.actor(process, vm) else { return };
         let memory = actor.machine.replace(SimMachine::new(serial, None, fence)).map(|before| before.guest);
         // The copy is its memory as it is now.
-        let copy = actor
-            .lockstep
-            .copy
-            .take()
-            .zip(memory)
-            .map(|(last, memory)| SimGuestSnapshot { device: last.device, ..memory });
+        let last = actor.lockstep.copy.take();
+        let copy = last.zip(memory).map(|(last, memory)| GuestSnapshot { device: last.device, ..memory });
         (actor.regroup, actor.lockstep.copy) = (SimLockstepSuccession::default(), copy);
-        self.schedule_machine(
-            process,
-            vm,
-            (3, 30),
-            if fails { SimMachineEvent::Failed } else { SimMachineEvent::Launched },
-        );
+        self.schedule_machine(process, vm, (3, 30), if fails { MachineEvent::Failed } else { MachineEvent::Launched });
         self.admit_next_pair(process, vm, admitted);
     }
 
-    pub(super) fn admit_next_pair(
-        &mut self,
-        process: SimDaemonProcessId,
-        vm: VmId,
-        admitted: (OpId, Owner, Generation),
-    ) {
+    pub(super) fn admit_next_pair(&mut self, process: DaemonPid, vm: VmId, admitted: (OpId, Owner, Generation)) {
         self.end_old_pair(process, vm);
         let Some(actor) = self.actor(process, vm) else { return };
         let copy = actor.lockstep.copy.take();
@@ -263,7 +224,7 @@ impl ProtocolSimWorld {
         self.process_greetings(process);
     }
 
-    pub(super) fn step_up(&mut self, process: SimDaemonProcessId, vm: VmId) {
+    pub(super) fn step_up(&mut self, process: DaemonPid, vm: VmId) {
         self.end_old_pair(process, vm);
         let at = self.core_time(process.node);
         let Some(actor) = self.actor(process, vm) else { return };
@@ -275,56 +236,53 @@ impl ProtocolSimWorld {
         self.notify(process, vm, VmEvent::AllReceived { report: MigrationReport::default(), at });
     }
 
-    pub(super) fn regroup_step(&mut self, process: SimDaemonProcessId, vm: VmId, step: SimLockstepSuccessionStep) {
+    pub(super) fn regroup_step(&mut self, process: DaemonPid, vm: VmId, step: SuccessionStep) {
         let holds = self.settings.control != Some(ProtocolNegativeControl::NewOwnerHoldsNothing);
         let Some(actor) = self.actor(process, vm) else { return };
         let is_current = |session| actor.session == Some(session) && !actor.lockstep.peer_lost;
         match step {
-            SimLockstepSuccessionStep::Alive(session)
+            SuccessionStep::Alive(session)
                 if is_current(session) && (actor.regroup.halted || actor.lockstep.acknowledged == 0) =>
             {
-                self.send(session, SimSessionSide::Target, STREAMS, SimLinkMessage::Alive);
-                self.schedule_task(process, HEARTBEAT_MS, SimDaemonTask::Regroup(vm, step));
+                self.send(session, SessionSide::Target, STREAMS, LinkMessage::Alive);
+                self.schedule_task(process, HEARTBEAT_MS, DaemonTask::Regroup(vm, step));
             }
-            SimLockstepSuccessionStep::Holds(session) if actor.session == Some(session) => {
+            SuccessionStep::Holds(session) if actor.session == Some(session) => {
                 if holds {
                     self.restart_hold(process, vm);
                 }
                 self.end_halt(process, vm);
                 self.notify(process, vm, VmEvent::PairCopied);
             }
-            SimLockstepSuccessionStep::ReadyLate(session) if is_current(session) && !actor.lockstep.ready => {
+            SuccessionStep::ReadyLate(session) if is_current(session) && !actor.lockstep.ready => {
                 actor.lockstep.peer_lost = true;
                 self.notify(process, vm, VmEvent::SessionLost("its new secondary was not ready".into()));
             }
-            SimLockstepSuccessionStep::LastLate(op)
+            SuccessionStep::LastLate(op)
                 if actor.regroup.wanted.is_some_and(|(its, _)| its == op) && !actor.regroup.pause_reported =>
             {
                 actor.regroup.wanted = None;
                 self.resume_epochs(process, vm);
-                self.notify(
-                    process,
-                    vm,
-                    VmEvent::SuccessorLost { op, reason: "it did not acknowledge the final state".into() },
-                );
+                let reason = "it did not acknowledge the final state".into();
+                self.notify(process, vm, VmEvent::SuccessorLost { op, reason });
             }
-            SimLockstepSuccessionStep::Alive(_)
-            | SimLockstepSuccessionStep::Holds(_)
-            | SimLockstepSuccessionStep::ReadyLate(_)
-            | SimLockstepSuccessionStep::LastLate(_) => {}
+            SuccessionStep::Alive(_)
+            | SuccessionStep::Holds(_)
+            | SuccessionStep::ReadyLate(_)
+            | SuccessionStep::LastLate(_) => {}
         }
     }
 
     /// Checks that a new pair's secondary has everything acknowledged to clients.
     pub(super) fn check_regrouped(&mut self, vm: VmId) {
-        self.oracle.regrouped += 1;
+        self.outcome.regrouped += 1;
         let secondary = self.log.state.vms.get(&vm).and_then(|vm| vm.owner_and_secondary().1);
         let acknowledged = self.oracle.ledger.get(&vm).map(|frame| (frame.boot, frame.counter));
         for process in self.processes() {
             let is_it = self.daemon(process).is_some_and(|daemon| daemon.identity == secondary);
             let Some(actor) = self.actor(process, vm).filter(|_| is_it) else { continue };
             let has_machine = actor.machine.as_ref().is_some_and(|machine| machine.alive() && !machine.discarding);
-            let counted = actor.lockstep.copy.as_ref().map(SimGuestSnapshot::progress);
+            let counted = actor.lockstep.copy.as_ref().map(GuestSnapshot::progress);
             // An owner whose session has ended keeps no copy, and a node without one takes nothing over.
             let takes_part = actor.admitted.is_some() && !actor.machine.as_ref().is_some_and(|machine| machine.has_run);
             if has_machine && takes_part && (counted.is_none() || counted < acknowledged) {

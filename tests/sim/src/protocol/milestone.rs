@@ -3,10 +3,7 @@
 use clap::ValueEnum;
 use pollux_state::{ClusterState, Command, VmCommand, id::VmId};
 
-use super::{
-    guest::SimMachineState,
-    world::{ProtocolSimWorld, SimVmActor},
-};
+use super::world::{ProtocolSimWorld, SimVmActor};
 
 /// A situation that at least one of many runs must reach.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
@@ -34,31 +31,25 @@ pub enum ProtocolSimMilestone {
 impl ProtocolSimWorld {
     /// An entry of the log was applied to the state `before`.
     pub(super) fn note_milestones(&mut self, before: &ClusterState, command: &Command) {
-        let Command::Vm(
-            VmCommand::TakeOver { vm, .. } | VmCommand::Restart { vm, .. } | VmCommand::Switchover { vm, .. },
-        ) = command
-        else {
-            return;
-        };
+        use VmCommand::{Restart, Switchover, TakeOver};
+        let Command::Vm(TakeOver { vm, .. } | Restart { vm, .. } | Switchover { vm, .. }) = command else { return };
         let Some(owner) = before.vms.get(vm).and_then(|vm| vm.phase.owner()) else { return };
         let host = &self.nodes[self.node_index(owner.node)];
         let frozen = host.daemon.as_ref().is_some_and(|daemon| daemon.stopped.is_some());
         let cut_off = host.daemon.is_some() && !host.has_quorum;
-        let taken_over = matches!(command, Command::Vm(VmCommand::TakeOver { .. }));
-        let restarted = matches!(command, Command::Vm(VmCommand::Restart { .. }));
-        let switched_over = matches!(command, Command::Vm(VmCommand::Switchover { .. }));
+        let taken_over = matches!(command, Command::Vm(TakeOver { .. }));
+        let restarted = matches!(command, Command::Vm(Restart { .. }));
+        let switched_over = matches!(command, Command::Vm(Switchover { .. }));
+        let was_successor = before.vms[vm].successor.is_some_and(|it| it.to == owner);
         for (reached, milestone) in [
             (taken_over && self.oracle.leaderless.contains(vm), ProtocolSimMilestone::TookOverWithoutLeader),
-            (
-                taken_over && before.vms[vm].successor.is_some_and(|it| it.to == owner),
-                ProtocolSimMilestone::TookOverFromSuccessor,
-            ),
+            (taken_over && was_successor, ProtocolSimMilestone::TookOverFromSuccessor),
             (taken_over && frozen, ProtocolSimMilestone::TookOverFromSleeper),
             (restarted && cut_off, ProtocolSimMilestone::RestartedBehindPartition),
             (switched_over && cut_off, ProtocolSimMilestone::SwitchedOverBehindPartition),
         ] {
             if reached {
-                self.milestones.reach(milestone);
+                self.outcome.milestones.reach(milestone);
             }
         }
     }
@@ -68,11 +59,11 @@ impl ProtocolSimWorld {
         let Some(daemon) = &self.nodes[node].daemon else { return };
         let owned_elsewhere = |(vm, actor): (&VmId, &SimVmActor)| {
             let owner = self.log.state.vms.get(vm).and_then(|vm| vm.phase.owner());
-            let runs = actor.machine.as_ref().is_some_and(|machine| machine.state == SimMachineState::Running);
+            let runs = actor.machine.as_ref().is_some_and(|machine| machine.is_running());
             runs && owner.is_some_and(|owner| Some(owner) != daemon.identity)
         };
         if daemon.actors.iter().any(owned_elsewhere) {
-            self.milestones.reach(ProtocolSimMilestone::WokeToAnotherOwner);
+            self.outcome.milestones.reach(ProtocolSimMilestone::WokeToAnotherOwner);
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use clap::ValueEnum;
 
-/// A deliberate defect. "No generation check" is a state machine rule instead; see [`super::SimSettings::rules`].
+/// A deliberate defect. "No generation check" is a state machine rule instead; see [`super::ProtocolSimSettings::rules`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum ProtocolNegativeControl {
     /// A source resumes its guest when it times out waiting for the target.

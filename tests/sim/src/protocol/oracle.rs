@@ -11,13 +11,13 @@ use pollux_state::{
 
 use super::{
     Time,
-    events::SimDaemonProcessId,
-    guest::{SimGuestAckFrame, SimGuestSnapshot, SimMachine, SimMachineState},
+    events::DaemonPid,
+    guest::{GuestSnapshot, MachineState, SimGuestAckFrame, SimMachine},
     milestone::ProtocolSimMilestone,
     world::ProtocolSimWorld,
 };
 
-/// The oracle's history and counters.
+/// The oracle's history.
 #[derive(Default)]
 pub(super) struct SafetyOracle {
     /// Per VM the last acknowledged count.
@@ -25,9 +25,9 @@ pub(super) struct SafetyOracle {
     /// Per VM when it was last acknowledged.
     pub(super) served: BTreeMap<VmId, Time>,
     /// Per VM, the guest as of its last pause for a migration.
-    paused: BTreeMap<VmId, SimGuestSnapshot>,
+    pub(super) paused: BTreeMap<VmId, GuestSnapshot>,
     /// Per VM the copy of the owner from whom its secondary took it over last.
-    pub(super) kept: BTreeMap<VmId, SimGuestSnapshot>,
+    pub(super) kept: BTreeMap<VmId, GuestSnapshot>,
     /// Boots that have run; never two under one claim.
     booted: BTreeSet<(VmId, u64)>,
     /// Generations under which a frame reached the client.
@@ -47,41 +47,17 @@ pub(super) struct SafetyOracle {
     pub(super) called_off: BTreeSet<OpId>,
     /// Migrations abandoned before the target could have responded, and by which command.
     pub(super) too_early: BTreeMap<OpId, String>,
-    /// How often the last complete copy was given up, by permitted exception.
-    pub(super) given_up: BTreeMap<&'static str, u64>,
-    pub(super) shutdowns: u64,
-    pub(super) acknowledged: u64,
-    pub(super) dropped: u64,
-    pub(super) fenced: u64,
-    pub(super) lost_frozen: u64,
-    pub(super) migrations: u64,
-    pub(super) aborted: u64,
-    pub(super) handed_back: u64,
-    pub(super) taken_back: u64,
-    pub(super) released_lost: u64,
-    pub(super) revived: u64,
-    pub(super) protected: u64,
-    pub(super) regrouped: u64,
-    pub(super) taken_over: u64,
-    pub(super) restarted: u64,
-    pub(super) kept_resumed: u64,
-    pub(super) failed_takeovers: u64,
 }
 
 impl SafetyOracle {
-    pub(super) fn paused(&mut self, vm: VmId, guest: SimGuestSnapshot) {
-        self.paused.insert(vm, guest);
-    }
-
     pub(super) fn note_desired(&mut self, vm: VmId, desired: DesiredState) {
         if desired != DesiredState::Running {
             self.unwanted.insert(vm);
         }
     }
 
-    pub(super) fn note_claim(&mut self, vm: VmId, restarted: bool) {
+    pub(super) fn note_claim(&mut self, vm: VmId) {
         self.unwanted.remove(&vm);
-        self.revived += u64::from(restarted);
     }
 
     /// An operator gave up what a dead target may have acknowledged.
@@ -118,7 +94,7 @@ impl ProtocolSimWorld {
                 let arriving = truth.is_some_and(
                     |vm| matches!(vm.phase, VmOwnershipPhase::Arriving { from, .. } if Some(from) == daemon.identity),
                 );
-                if arriving && machine.state == SimMachineState::Running {
+                if arriving && machine.is_running() {
                     broken = Some(format!("the source of {vm} runs although its target won (rule 17)"));
                 }
             }
@@ -130,7 +106,7 @@ impl ProtocolSimWorld {
     }
 
     /// Checks a core's decision to resume its guest.
-    pub(super) fn check_resume(&mut self, process: SimDaemonProcessId, vm: VmId, generation: Generation) {
+    pub(super) fn check_resume(&mut self, process: DaemonPid, vm: VmId, generation: Generation) {
         let node = self.nodes[process.node].id;
         let truth = self.log.state.vms.get(&vm).map(|vm| (vm.phase.owner(), vm.generation));
         let taken = self.log.state.vms.get(&vm).and_then(|vm| vm.taken);
@@ -175,14 +151,14 @@ impl ProtocolSimWorld {
     }
 
     /// Checks a core's decision to discard a machine.
-    pub(super) fn check_discard(&mut self, process: SimDaemonProcessId, vm: VmId) {
+    pub(super) fn check_discard(&mut self, process: DaemonPid, vm: VmId) {
         self.check_last_copy(process, vm);
         let phase = self.log.state.vms.get(&vm).map(|vm| vm.phase.clone());
         let Some(daemon) = self.daemon(process) else { return };
         let identity = daemon.identity;
         let machine = daemon.actors.get(&vm).and_then(|actor| actor.machine.as_ref());
         let Some(machine) = machine.filter(|machine| machine.alive() && machine.has_run) else { return };
-        let off = machine.state == SimMachineState::Off;
+        let off = machine.state == MachineState::Off;
         let Some(phase) = phase else { return };
         if phase.owner() == identity {
             self.violate(format!("{vm} is killed on its owner {identity:?} (off: {off}) before the commit (rule 1)"));
@@ -200,7 +176,7 @@ impl ProtocolSimWorld {
         let daemon = host.daemon.as_ref().filter(|daemon| daemon.identity == Some(owner));
         let machine: Option<&SimMachine> = daemon.and_then(|daemon| daemon.actors.get(&vm)?.machine.as_ref());
         let runs = machine.is_some_and(|machine| {
-            matches!(machine.state, SimMachineState::Running | SimMachineState::Paused) && machine.has_run
+            matches!(machine.state, MachineState::Running | MachineState::Paused) && machine.has_run
         });
         let current = before.nodes.get(&by).map(|node| node.incarnation);
         let is_false = match cause {
@@ -218,10 +194,10 @@ impl ProtocolSimWorld {
     pub(super) fn check_hand_back(&mut self, before: &ClusterState, vm: VmId) {
         let before = before.vms.get(&vm);
         if before.is_some_and(|vm| vm.taken.is_some()) {
-            self.oracle.failed_takeovers += 1;
-            self.milestones.reach(ProtocolSimMilestone::TookOverInVain);
+            self.outcome.failed_takeovers += 1;
+            self.outcome.milestones.reach(ProtocolSimMilestone::TookOverInVain);
         } else {
-            self.oracle.handed_back += 1;
+            self.outcome.handed_back += 1;
         }
         let generation = before.map(|vm| vm.generation);
         if generation.is_some_and(|generation| self.oracle.acted.contains(&(vm, generation))) {
@@ -230,7 +206,7 @@ impl ProtocolSimWorld {
     }
 
     /// An announcement leaves a gate.
-    pub(super) fn check_announcement(&mut self, process: SimDaemonProcessId, vm: VmId) {
+    pub(super) fn check_announcement(&mut self, process: DaemonPid, vm: VmId) {
         let owner = self.log.state.vms.get(&vm).and_then(|vm| vm.phase.owner());
         let clocks = self.clocks(process.node);
         let Some(daemon) = self.daemon(process) else { return };
@@ -261,7 +237,7 @@ impl ProtocolSimWorld {
         }
         self.oracle.ledger.insert(vm, frame);
         self.oracle.acted.insert((vm, generation));
-        self.oracle.acknowledged += 1;
+        self.outcome.acknowledged += 1;
         let now = self.now;
         self.oracle.served.insert(vm, now);
     }

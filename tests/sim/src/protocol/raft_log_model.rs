@@ -3,7 +3,7 @@
 use std::fmt;
 
 use pollux_state::{
-    ClusterState, Command, Outcome, Proposal, VmCommand, VolumeCommand,
+    ClusterState, Command, Outcome, Proposal, VmCommand,
     id::{OpId, VmId},
     invariant,
     vm::{DesiredState, VmOwnershipPhase},
@@ -12,7 +12,7 @@ use pollux_vm::{VmEffectTicket, VmEvent};
 
 use super::{
     Time,
-    events::{ProtocolSimEvent, SimDaemonProcessId, SimDaemonTask, SimInstant},
+    events::{DaemonPid, DaemonTask, ProtocolSimEvent, SimInstant},
     lease::SimLeaderLeaseTable,
     world::{PendingProposal, PendingRaftRead, ProtocolSimWorld},
 };
@@ -67,12 +67,7 @@ impl SimReplicatedLog {
 
 impl ProtocolSimWorld {
     /// Submits a proposal of a core or the daemon, and retries until it gets a reply.
-    pub(super) fn propose(
-        &mut self,
-        process: SimDaemonProcessId,
-        about: Option<(VmId, VmEffectTicket)>,
-        command: Command,
-    ) {
+    pub(super) fn propose(&mut self, process: DaemonPid, about: Option<(VmId, VmEffectTicket)>, command: Command) {
         let id = OpId(self.rng.bytes());
         let at = self.now;
         if let Some((vm, ticket)) = about {
@@ -85,12 +80,12 @@ impl ProtocolSimWorld {
         }
     }
 
-    pub(super) fn send_proposal(&mut self, process: SimDaemonProcessId, id: OpId) {
+    pub(super) fn send_proposal(&mut self, process: DaemonPid, id: OpId) {
         let by = self.nodes[process.node].id;
         let Some(open) = self.daemon(process).and_then(|daemon| daemon.proposals.get(&id)) else { return };
         let proposal = Proposal { user: None, id, by, at: open.at, command: open.command.clone() };
         let timeout = self.random_delay(RETRY_MS.0, RETRY_MS.1);
-        self.schedule_task(process, timeout, SimDaemonTask::Retry { id });
+        self.schedule_task(process, timeout, DaemonTask::Retry { id });
         if self.should_fail(self.profile.lose) {
             self.trace_line(format_args!("a proposal of {by} is lost"));
             return;
@@ -104,7 +99,7 @@ impl ProtocolSimWorld {
         if self.should_fail(self.profile.delay) { self.random_delay(50, 1_500) } else { self.random_delay(1, 5) }
     }
 
-    pub(super) fn append_arrives(&mut self, proposal: Proposal, sender: usize, from: Option<SimDaemonProcessId>) {
+    pub(super) fn append_arrives(&mut self, proposal: Proposal, sender: usize, from: Option<DaemonPid>) {
         if self.log.down || !self.nodes[sender].has_quorum {
             return;
         }
@@ -119,7 +114,7 @@ impl ProtocolSimWorld {
             self.trace_line(format_args!("the reply is lost"));
         } else {
             let delay = self.random_delay(1, 5);
-            self.schedule_task(process, delay, SimDaemonTask::ProposalReply { id, about, applied });
+            self.schedule_task(process, delay, DaemonTask::ProposalReply { id, about, applied });
         }
     }
 
@@ -156,105 +151,58 @@ impl ProtocolSimWorld {
             was.is_some_and(|was| was.generation != vm.generation && was.phase.owner() == vm.phase.owner())
         });
         self.oracle.pair_generations.extend(pair_changes.map(|vm| (vm.id, vm.generation)));
-        match &proposal.command {
-            Command::Vm(VmCommand::Release { vm, cause, .. }) => self.check_release(before, *vm, proposal.by, cause),
-            Command::Vm(VmCommand::SetDesired { vm, desired, .. }) => self.oracle.note_desired(*vm, *desired),
-            Command::Vm(VmCommand::Reboot { vm, force }) => {
-                self.oracle.note_desired(*vm, DesiredState::Stopped { force: *force });
-            }
-            Command::Vm(VmCommand::Hung { vm, .. }) => {
-                self.oracle.note_desired(*vm, DesiredState::Stopped { force: true })
-            }
-            Command::Vm(VmCommand::Arrived { .. }) => self.oracle.migrations += 1,
-            Command::Vm(VmCommand::GiveBack { vm, .. }) => self.check_hand_back(before, *vm),
-            Command::Vm(VmCommand::Paired { vm, op, .. }) => self.check_copy(*vm, *op),
-            Command::Vm(VmCommand::BeginMove { vm, .. }) | Command::Vm(VmCommand::Switchover { vm, .. }) => {
-                self.target_migration(*vm)
-            }
-            Command::Vm(VmCommand::Regroup { vm, .. }) => self.check_regrouped(*vm),
-            Command::Vm(VmCommand::AbortMove { .. } | VmCommand::CallOff { .. }) => self.oracle.aborted += 1,
-            Command::Vm(VmCommand::TakeBack { vm, .. }) => {
-                self.oracle.taken_back += 1;
+        if matches!(proposal.command, Command::CreateVm { .. }) {
+            self.schedule(1, ProtocolSimEvent::Traffic(self.log.state.last_vm));
+        }
+        let Command::Vm(command) = &proposal.command else { return };
+        match command {
+            VmCommand::Release { vm, cause, .. } => self.check_release(before, *vm, proposal.by, cause),
+            VmCommand::SetDesired { vm, desired, .. } => self.oracle.note_desired(*vm, *desired),
+            VmCommand::Reboot { vm, force } => self.oracle.note_desired(*vm, DesiredState::Stopped { force: *force }),
+            VmCommand::Hung { vm, .. } => self.oracle.note_desired(*vm, DesiredState::Stopped { force: true }),
+            VmCommand::Arrived { .. } => self.outcome.migrations += 1,
+            VmCommand::GiveBack { vm, .. } => self.check_hand_back(before, *vm),
+            VmCommand::Paired { vm, op, .. } => self.check_copy(*vm, *op),
+            VmCommand::BeginMove { vm, .. } | VmCommand::Switchover { vm, .. } => self.target_migration(*vm),
+            VmCommand::Regroup { vm, .. } => self.check_regrouped(*vm),
+            VmCommand::AbortMove { .. } | VmCommand::CallOff { .. } => self.outcome.aborted += 1,
+            VmCommand::TakeBack { vm, .. } => {
+                self.outcome.taken_back += 1;
                 self.oracle.accept_loss(*vm);
             }
-            Command::Vm(VmCommand::ReleaseLost { vm, .. }) => {
-                self.oracle.released_lost += 1;
+            VmCommand::ReleaseLost { vm, .. } => {
+                self.outcome.released_lost += 1;
                 self.oracle.note_desired(*vm, DesiredState::Stopped { force: false });
             }
-            Command::Vm(VmCommand::Claim { vm, .. }) => {
+            VmCommand::Claim { vm, .. } => {
                 let restarted =
                     before.vms.get(vm).is_some_and(|vm| !matches!(vm.phase, VmOwnershipPhase::Stopped { .. }));
-                self.oracle.note_claim(*vm, restarted);
+                self.oracle.note_claim(*vm);
+                self.outcome.revived += u64::from(restarted);
             }
-            Command::CreateVm { .. } => {
-                let vm = self.log.state.last_vm;
-                self.schedule(1, ProtocolSimEvent::Traffic(vm));
-            }
-            Command::Vm(VmCommand::TakeOver { vm, .. }) => {
-                self.oracle.taken_over += 1;
+            VmCommand::TakeOver { vm, .. } => {
+                self.outcome.taken_over += 1;
                 self.target_node(*vm, self.node_index(proposal.by));
             }
-            Command::Vm(VmCommand::Restart { .. }) => self.oracle.restarted += 1,
-            Command::Vm(VmCommand::Continue { .. }) => self.oracle.kept_resumed += 1,
-            Command::Vm(
-                VmCommand::BeginPair { .. }
-                | VmCommand::EndPair { .. }
-                | VmCommand::DismissSecondary { .. }
-                | VmCommand::Leased { .. }
-                | VmCommand::Place { .. }
-                | VmCommand::ChangeVm { .. }
-                | VmCommand::Survived { .. },
-            )
-            | Command::Chaos(_)
-            | Command::Access(_)
-            | Command::SetHealing { .. }
-            | Command::RewindVolumes { .. }
-            | Command::Observed { .. }
-            | Command::Volume(VolumeCommand::SetSerial { .. })
-            | Command::LabelNode { .. }
-            | Command::DrainNode { .. }
-            | Command::Found { .. }
-            | Command::HeardAgain { .. }
-            | Command::AddToken { .. }
-            | Command::Join { .. }
-            | Command::StartIncarnation { .. }
-            | Command::Vm(VmCommand::DeleteVm { .. })
-            | Command::Cancel { .. }
-            | Command::RemoveNode { .. }
-            | Command::AddPool { .. }
-            | Command::RemovePool { .. }
-            | Command::CreateVolume { .. }
-            | Command::Volume(VolumeCommand::DeleteVolume { .. })
-            | Command::Volume(VolumeCommand::GrowVolume { .. })
-            | Command::Volume(VolumeCommand::RenameVolume { .. })
-            | Command::Volume(VolumeCommand::ReplicaMade { .. })
-            | Command::Volume(VolumeCommand::ReplicaFailed { .. })
-            | Command::Volume(VolumeCommand::AcceptReplica { .. })
-            | Command::Volume(VolumeCommand::Snapshot { .. })
-            | Command::Volume(VolumeCommand::KeepSnapshot { .. })
-            | Command::Volume(VolumeCommand::CloneVolume { .. })
-            | Command::RollBack { .. }
-            | Command::AdoptPool { .. }
-            | Command::Volume(VolumeCommand::AddReplica { .. })
-            | Command::Volume(VolumeCommand::RemoveReplica { .. })
-            | Command::Volume(VolumeCommand::LeaveSet { .. })
-            | Command::Volume(VolumeCommand::JoinSet { .. })
-            | Command::Volume(VolumeCommand::AttachVolume { .. })
-            | Command::Volume(VolumeCommand::DetachVolume { .. })
-            | Command::Volume(VolumeCommand::HoldVolume { .. })
-            | Command::Volume(VolumeCommand::DropVolume { .. })
-            | Command::Volume(VolumeCommand::BeginVolumeMove { .. })
-            | Command::Volume(VolumeCommand::Compared { .. })
-            | Command::Volume(VolumeCommand::EndVolumeMove { .. })
-            | Command::Vm(VmCommand::Protect { .. })
-            | Command::Vm(VmCommand::Plug { .. })
-            | Command::Vm(VmCommand::Unplug { .. }) => {}
+            VmCommand::Restart { .. } => self.outcome.restarted += 1,
+            VmCommand::Continue { .. } => self.outcome.kept_resumed += 1,
+            VmCommand::BeginPair { .. }
+            | VmCommand::EndPair { .. }
+            | VmCommand::DismissSecondary { .. }
+            | VmCommand::Leased { .. }
+            | VmCommand::Place { .. }
+            | VmCommand::ChangeVm { .. }
+            | VmCommand::Survived { .. }
+            | VmCommand::DeleteVm { .. }
+            | VmCommand::Protect { .. }
+            | VmCommand::Plug { .. }
+            | VmCommand::Unplug { .. } => {}
         }
     }
 
     pub(super) fn on_proposal_reply(
         &mut self,
-        process: SimDaemonProcessId,
+        process: DaemonPid,
         id: OpId,
         about: Option<(VmId, VmEffectTicket)>,
         applied: pollux_state::AppliedEntry,
@@ -270,11 +218,8 @@ impl ProtocolSimWorld {
                 if let Some(actor) = self.actor(process, vm) {
                     actor.confirmed_at = Some(now);
                 }
-                self.notify(
-                    process,
-                    vm,
-                    VmEvent::ProposalApplied { ticket, index: applied.index, outcome: applied.outcome },
-                );
+                let event = VmEvent::ProposalApplied { ticket, index: applied.index, outcome: applied.outcome };
+                self.notify(process, vm, event);
             }
             None if open.is_some() => {
                 match applied.outcome.into_result() {
@@ -288,13 +233,13 @@ impl ProtocolSimWorld {
         }
     }
 
-    pub(super) fn send_read(&mut self, process: SimDaemonProcessId, vm: VmId, ticket: VmEffectTicket) {
+    pub(super) fn send_read(&mut self, process: DaemonPid, vm: VmId, ticket: VmEffectTicket) {
         let waits = |read: &PendingRaftRead| (read.vm, read.ticket, read.reached) == (vm, ticket, None);
         if !self.daemon(process).is_some_and(|daemon| daemon.reads.iter().any(waits)) {
             return;
         }
         let timeout = self.random_delay(RETRY_MS.0, RETRY_MS.1);
-        self.schedule_task(process, timeout, SimDaemonTask::ReadRetry { vm, ticket });
+        self.schedule_task(process, timeout, DaemonTask::ReadRetry { vm, ticket });
         self.note_request(process, vm, ticket);
         if self.should_fail(self.profile.lose) {
             return;
@@ -304,23 +249,17 @@ impl ProtocolSimWorld {
         self.schedule(delay, ProtocolSimEvent::ReadAtLeader { from: process, vm, ticket, began });
     }
 
-    pub(super) fn read_at_leader(
-        &mut self,
-        from: SimDaemonProcessId,
-        vm: VmId,
-        ticket: VmEffectTicket,
-        began: SimInstant,
-    ) {
+    pub(super) fn read_at_leader(&mut self, from: DaemonPid, vm: VmId, ticket: VmEffectTicket, began: SimInstant) {
         if self.log.down || !self.nodes[from.node].has_quorum || !self.try_reply(from.node) {
             return;
         }
         let (delay, index) = (self.random_delay(1, 5), self.log.index());
-        self.schedule_task(from, delay, SimDaemonTask::ReadReply { vm, ticket, began, index });
+        self.schedule_task(from, delay, DaemonTask::ReadReply { vm, ticket, began, index });
     }
 
     pub(super) fn on_read_reply(
         &mut self,
-        process: SimDaemonProcessId,
+        process: DaemonPid,
         vm: VmId,
         ticket: VmEffectTicket,
         began: SimInstant,
@@ -336,7 +275,7 @@ impl ProtocolSimWorld {
     }
 
     /// Notifies cores of completed reads whose index has been applied.
-    pub(super) fn finish_reads(&mut self, process: SimDaemonProcessId) {
+    pub(super) fn finish_reads(&mut self, process: DaemonPid) {
         loop {
             let applied = self.nodes[process.node].applied;
             let Some(daemon) = self.daemon(process) else { return };
@@ -356,13 +295,13 @@ impl ProtocolSimWorld {
     }
 
     /// Schedules an apply if the node is behind.
-    pub(super) fn schedule_apply(&mut self, process: SimDaemonProcessId) {
+    pub(super) fn schedule_apply(&mut self, process: DaemonPid) {
         let node = &self.nodes[process.node];
         let behind = node.applied < self.log.index();
         let lazy = node.lazy && !self.faults_over;
         let Some(daemon) = self.daemon(process).filter(|daemon| behind && !daemon.applying) else { return };
         daemon.applying = true;
         let delay = if lazy { self.random_delay(20, 400) } else { self.random_delay(1, 6) };
-        self.schedule_task(process, delay, SimDaemonTask::Apply);
+        self.schedule_task(process, delay, DaemonTask::Apply);
     }
 }

@@ -1,10 +1,10 @@
 //! One run: the safety phase, the liveness phase, the verdict.
 
-use std::{collections::BTreeMap, net::SocketAddr};
+use std::collections::BTreeMap;
 
 use pollux_state::{
-    ApplySafetyChecks, Command, Proposal,
-    id::{ClusterId, OpId},
+    ApplySafetyChecks, Command,
+    id::ClusterId,
     vm::{DesiredState, Protection, VmOwnershipPhase},
 };
 
@@ -12,12 +12,11 @@ use super::{
     ProtocolNegativeControl, Time,
     events::ProtocolSimEvent,
     fault_injection::ProtocolFaultKind,
-    guest::SimMachineState,
     lockstep::is_secondary,
     milestone::ProtocolSimMilestone,
     world::{NODES, ProtocolSimWorld, VMS},
 };
-use crate::{CoverageMilestoneCounts, FaultCounts, SimFailure, panic_capture};
+use crate::{CoverageMilestoneCounts, FaultCounts, SimFailure, address, failure_report::replay_options, panic_capture};
 
 /// Steps of the liveness phase, at most.
 const CONVERGE_STEPS_MAX: u64 = 30_000;
@@ -138,54 +137,13 @@ impl ProtocolSimOutcome {
 pub fn run(seed: u64, settings: &ProtocolSimSettings) -> Result<ProtocolSimOutcome, Box<SimFailure>> {
     let mut world = ProtocolSimWorld::new(seed, settings.clone());
     let mut steps = 0;
-    let result = panic_capture::catch(|| run_phases(&mut world, &mut steps));
-    match result {
-        Err(what) => Err(Box::new(SimFailure {
-            simulation: "protocol",
-            seed,
-            steps,
-            what,
-            tail: world.trace.tail(),
-            options: options(settings),
-        })),
-        Ok(()) => Ok(ProtocolSimOutcome {
-            trace_hash: world.trace.hash(),
-            steps,
-            entries: world.log.index(),
-            acknowledged: world.oracle.acknowledged,
-            dropped: world.oracle.dropped,
-            fenced: world.oracle.fenced,
-            lost_frozen: world.oracle.lost_frozen,
-            migrations: world.oracle.migrations,
-            aborted: world.oracle.aborted,
-            handed_back: world.oracle.handed_back,
-            taken_back: world.oracle.taken_back,
-            released_lost: world.oracle.released_lost,
-            revived: world.oracle.revived,
-            protected: world.oracle.protected,
-            regrouped: world.oracle.regrouped,
-            taken_over: world.oracle.taken_over,
-            failed_takeovers: world.oracle.failed_takeovers,
-            restarted: world.oracle.restarted,
-            kept_resumed: world.oracle.kept_resumed,
-            shutdowns: world.oracle.shutdowns,
-            given_up: world.oracle.given_up,
-            faults: world.faults,
-            milestones: world.milestones,
-        }),
+    if let Err(what) = panic_capture::catch(|| run_phases(&mut world, &mut steps)) {
+        // Other rules of the state machine have no option: only tests can set them.
+        let options = replay_options("--steps", settings.steps, ProtocolSimSettings::default().steps, settings.control);
+        let tail = world.trace.tail();
+        return Err(Box::new(SimFailure { simulation: "protocol", seed, steps, what, tail, options }));
     }
-}
-
-/// Settings as options of the command line. Other rules of the state machine have none: tests alone can make them.
-fn options(settings: &ProtocolSimSettings) -> String {
-    let mut options = String::new();
-    if settings.steps != ProtocolSimSettings::default().steps {
-        options += &format!(" --steps {}", settings.steps);
-    }
-    if let Some(control) = settings.control {
-        options += &format!(" --control {}", control.name());
-    }
-    options
+    Ok(ProtocolSimOutcome { trace_hash: world.trace.hash(), steps, entries: world.log.index(), ..world.outcome })
 }
 
 fn run_phases(world: &mut ProtocolSimWorld, steps: &mut u64) -> Result<(), String> {
@@ -222,19 +180,14 @@ fn step(world: &mut ProtocolSimWorld, steps: &mut u64) -> Result<(), String> {
 impl ProtocolSimWorld {
     /// A cluster of three nodes whose daemons start, and two VMs that are wanted.
     fn set_up(&mut self) {
-        let founder = self.nodes[0].id;
-        let propose = |world: &mut Self, command| {
-            let id = OpId(world.rng.bytes());
-            world.append(Proposal { user: None, id, by: founder, at: world.now, command });
-        };
         let cluster = ClusterId(self.rng.bytes());
-        propose(self, Command::Found { cluster, name: "n1".into(), address: address(0), key: [1; 32] });
+        self.commit(Command::Found { cluster, name: "n1".into(), address: address(0), key: [1; 32] });
         for node in 1..NODES {
             let (name, number) = (format!("n{}", node + 1), u8::try_from(node).unwrap_or_default());
             let secret_hash = [number; 32];
             let expires = self.now + 1_000;
-            propose(self, Command::AddToken { secret_hash, node_name: name.clone(), expires, witness: false });
-            propose(self, Command::Join { secret_hash, name, address: address(node), key: [number + 1; 32] });
+            self.commit(Command::AddToken { secret_hash, node_name: name.clone(), expires, witness: false });
+            self.commit(Command::Join { secret_hash, name, address: address(node), key: [number + 1; 32] });
         }
         (0..NODES).for_each(|node| self.start(node));
         for _ in 0..VMS {
@@ -287,7 +240,7 @@ impl ProtocolSimWorld {
                 let mine = owner.is_some() && owner == daemon.identity;
                 let secondary = is_secondary(pair, daemon.identity);
                 let machine = actor.machine.as_ref();
-                let runs = machine.is_some_and(|it| it.state == SimMachineState::Running && it.gate.is_some());
+                let runs = machine.is_some_and(|it| it.is_running() && it.gate.is_some());
                 let paired = pair.is_some() && (mine || secondary);
                 if machine.is_some() != (mine || secondary) || runs != mine || actor.session.is_some() != paired {
                     let activity = actor.core.activity();
@@ -300,9 +253,4 @@ impl ProtocolSimWorld {
         }
         None
     }
-}
-
-/// The address on which a node listens.
-pub(super) fn address(node: usize) -> SocketAddr {
-    SocketAddr::from(([127, 0, 0, 1], 7_001 + u16::try_from(node).unwrap_or_default()))
 }

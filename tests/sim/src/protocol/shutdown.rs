@@ -10,7 +10,7 @@ use pollux_vm::{GuestPreservationStatus, VmActivity, VmEvent};
 
 use super::{
     ProtocolNegativeControl, Time,
-    events::{SimDaemonProcessId, SimDaemonTask},
+    events::{DaemonPid, DaemonTask},
     kept_guests::KEEP_MS,
     world::{ProtocolSimWorld, SimDaemon, SimVmActor},
 };
@@ -26,7 +26,7 @@ impl ProtocolSimWorld {
         self.resume_host(node);
         let id = self.nodes[node].id;
         self.trace_line(format_args!("{id} loses its daemon (process {})", daemon.serial));
-        let process = SimDaemonProcessId { node, serial: daemon.serial };
+        let process = DaemonPid { node, serial: daemon.serial };
         let ids: Vec<u64> =
             self.sessions.iter().filter(|(_, session)| session.has(process)).map(|(id, _)| *id).collect();
         for id in ids {
@@ -40,8 +40,8 @@ impl ProtocolSimWorld {
         let takes_over = |actor: &SimVmActor| actor.core.activity() == VmActivity::TakingOver;
         match &self.nodes[node].daemon {
             Some(daemon) if daemon.actors.values().any(takes_over) => {
-                let process = SimDaemonProcessId { node, serial: daemon.serial };
-                self.schedule_task(process, SHUTDOWN_MS, SimDaemonTask::Shutdown { keeps });
+                let process = DaemonPid { node, serial: daemon.serial };
+                self.schedule_task(process, SHUTDOWN_MS, DaemonTask::Shutdown { keeps });
             }
             Some(_) | None => self.begin_shutdown(node, keeps),
         }
@@ -56,7 +56,7 @@ impl ProtocolSimWorld {
         let ready = |daemon: &&mut SimDaemon| daemon.stopped.is_none() && !daemon.leaving && daemon.identity.is_some();
         let Some(daemon) = self.nodes[node].daemon.as_mut().filter(ready) else { return };
         daemon.leaving = true;
-        let process = SimDaemonProcessId { node, serial: daemon.serial };
+        let process = DaemonPid { node, serial: daemon.serial };
         let vms: Vec<VmId> = daemon.actors.keys().copied().collect();
         self.trace_line(format_args!("process {} is asked to exit", process.serial));
         for vm in vms {
@@ -65,11 +65,11 @@ impl ProtocolSimWorld {
                 self.notify(process, vm, VmEvent::DaemonExiting);
             }
         }
-        self.schedule_task(process, SHUTDOWN_MS, SimDaemonTask::ShutdownTimeout);
+        self.schedule_task(process, SHUTDOWN_MS, DaemonTask::ShutdownTimeout);
     }
 
     /// The final reports were not committed in time. Guests that a secondary should have taken over are kept too.
-    pub(super) fn on_shutdown_timeout(&mut self, process: SimDaemonProcessId) {
+    pub(super) fn on_shutdown_timeout(&mut self, process: DaemonPid) {
         let Some(daemon) = self.daemon(process) else { return };
         if daemon.keeping && !daemon.stranded {
             daemon.stranded = true;
@@ -79,7 +79,7 @@ impl ProtocolSimWorld {
                     self.notify(process, vm, VmEvent::HandOffTimedOut);
                 }
             }
-            return self.schedule_task(process, KEEP_MS, SimDaemonTask::ShutdownTimeout);
+            return self.schedule_task(process, KEEP_MS, DaemonTask::ShutdownTimeout);
         }
         self.crash(process.node);
         self.restart_after_shutdown(process.node);
@@ -103,13 +103,13 @@ impl ProtocolSimWorld {
         }
     }
 
-    fn has_pending_report(&mut self, process: SimDaemonProcessId, vm: VmId) -> bool {
+    fn has_pending_report(&mut self, process: DaemonPid, vm: VmId) -> bool {
         let silent = self.settings.control == Some(ProtocolNegativeControl::SilentLeaving);
         !silent && self.actor(process, vm).is_some_and(|actor| actor.core.blocks_exit())
     }
 
     /// True if a guest that its secondary did not take over in time is being kept for the next daemon.
-    fn is_keeping_guest(&mut self, process: SimDaemonProcessId, vm: VmId) -> bool {
+    fn is_keeping_guest(&mut self, process: DaemonPid, vm: VmId) -> bool {
         let keeping = self.daemon(process).is_some_and(|daemon| daemon.keeping);
         let leaves = |actor: &mut SimVmActor| {
             actor.report_pending
@@ -119,7 +119,7 @@ impl ProtocolSimWorld {
         keeping && self.actor(process, vm).is_some_and(leaves)
     }
 
-    fn drop_actor(&mut self, process: SimDaemonProcessId, vm: VmId) {
+    fn drop_actor(&mut self, process: DaemonPid, vm: VmId) {
         let Some(daemon) = self.daemon(process) else { return };
         let session = daemon.actors.remove(&vm).and_then(|actor| actor.session);
         daemon.proposals.retain(|_, open| open.about.is_none_or(|(about, _)| about != vm));
@@ -130,8 +130,8 @@ impl ProtocolSimWorld {
     }
 
     /// All reports are committed.
-    fn finish_shutdown(&mut self, process: SimDaemonProcessId) {
-        self.oracle.shutdowns += 1;
+    fn finish_shutdown(&mut self, process: DaemonPid) {
+        self.outcome.shutdowns += 1;
         let records = self.nodes[process.node].records.values_mut();
         records.filter(|record| record.by == process.serial).for_each(|record| record.clean_exit = true);
         self.crash(process.node);
@@ -146,7 +146,7 @@ impl ProtocolSimWorld {
         self.restart_later(node);
     }
 
-    fn hang_up(&mut self, session: u64, process: SimDaemonProcessId) {
+    fn hang_up(&mut self, session: u64, process: DaemonPid) {
         if self.rng.chance(500) {
             self.sever_later(session, process);
         } else {

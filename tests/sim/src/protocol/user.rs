@@ -41,11 +41,8 @@ impl ProtocolSimWorld {
         if let Some(vm) = self.vm_on_frozen_host()
             && self.rng.chance(DECLARE_LOST_PERMILLE)
         {
-            return if matches!(vm.phase, VmOwnershipPhase::Arriving { .. }) {
-                self.take_back(&vm)
-            } else {
-                self.release_lost(vm.id)
-            };
+            let is_arriving = matches!(vm.phase, VmOwnershipPhase::Arriving { .. });
+            return if is_arriving { self.take_back(&vm) } else { self.release_lost(vm.id) };
         }
         let vm = &vms[self.rng.index(vms.len())];
         let lacks_lockstep = self.profile.regroups && vm.protection != Protection::Lockstep;
@@ -55,10 +52,8 @@ impl ProtocolSimWorld {
         }
         if lacks_lockstep || (!self.profile.regroups && self.rng.chance(self.profile.protect)) {
             let protection = if lacks_lockstep { Protection::Lockstep } else { self.pick_protection() };
-            return self.send_as_user(
-                node,
-                Command::Vm(VmCommand::Protect { vm: vm.id, protection, terms: LockstepPolicy::default() }),
-            );
+            let protect = VmCommand::Protect { vm: vm.id, protection, terms: LockstepPolicy::default() };
+            return self.send_as_user(node, protect.into());
         }
         if self.rng.chance(RELEASE_PERMILLE) {
             return self.release_lost(vm.id);
@@ -80,14 +75,8 @@ impl ProtocolSimWorld {
                 let blackout_ms_max = u32::try_from(self.random_delay(50, 400)).unwrap_or(u32::MAX);
                 let (throttle, warm) = (self.rng.chance(300), self.rng.chance(150));
                 let options = MigrationOptions { blackout_ms_max, bandwidth: None, throttle, warm };
-                let to = self.pick_node();
-                Some(Command::Vm(VmCommand::BeginMove {
-                    vm: vm.id,
-                    expect: vm.generation,
-                    to,
-                    wishes: options,
-                    along: Vec::new(),
-                }))
+                let (to, expect) = (self.pick_node(), vm.generation);
+                Some(VmCommand::BeginMove { vm: vm.id, expect, to, wishes: options, along: Vec::new() }.into())
             }
             (VmOwnershipPhase::Moving { op, .. } | VmOwnershipPhase::Arriving { op, .. }, 0..20) => {
                 Some(Command::Cancel { op: *op })
@@ -128,7 +117,7 @@ impl ProtocolSimWorld {
             if control == Some(ProtocolNegativeControl::HastyOperator) { FENCE_MS / 2 } else { LOST_AFTER_MS };
         let Some(daemon) = &host.daemon else { return true };
         let frozen = daemon.stopped.is_some_and(|since| self.now - since >= timeout);
-        self.oracle.lost_frozen += u64::from(frozen && !self.log.down);
+        self.outcome.lost_frozen += u64::from(frozen && !self.log.down);
         frozen || out_of_reach
     }
 
@@ -145,17 +134,13 @@ impl ProtocolSimWorld {
 
     /// An operator takes a migration back if its target is lost.
     fn take_back(&mut self, vm: &Vm) {
-        let Some(VmOwnershipPhase::Arriving { to, .. }) = self.log.state.vms.get(&vm.id).map(|vm| vm.phase.clone())
-        else {
-            return;
-        };
+        let phase = self.log.state.vms.get(&vm.id).map(|vm| vm.phase.clone());
+        let Some(VmOwnershipPhase::Arriving { to, .. }) = phase else { return };
         if !self.is_lost(self.node_index(to.node)) || self.log.down {
             return;
         }
         let expect = self.log.state.vms[&vm.id].generation;
-        let command = Command::Vm(VmCommand::TakeBack { vm: vm.id, expect, operator: "joan".into() });
-        let proposal = self.user_proposal(0, command);
-        self.append(proposal);
+        self.commit(VmCommand::TakeBack { vm: vm.id, expect, operator: "joan".into() }.into());
     }
 
     /// An operator releases a VM, in any phase, if its owner is lost.
@@ -165,7 +150,11 @@ impl ProtocolSimWorld {
         if !self.is_lost(self.node_index(owner.node)) || self.log.down {
             return;
         }
-        let command = Command::Vm(VmCommand::ReleaseLost { vm, expect, operator: "joan".into() });
+        self.commit(VmCommand::ReleaseLost { vm, expect, operator: "joan".into() }.into());
+    }
+
+    /// Appends a command of the first node to the log, without delay or loss.
+    pub(super) fn commit(&mut self, command: Command) {
         let proposal = self.user_proposal(0, command);
         self.append(proposal);
     }
@@ -176,7 +165,7 @@ impl ProtocolSimWorld {
         self.schedule(delay, ProtocolSimEvent::Append { proposal, sender: node, from: None });
     }
 
-    pub(super) fn user_proposal(&mut self, node: usize, command: Command) -> Proposal {
+    fn user_proposal(&mut self, node: usize, command: Command) -> Proposal {
         Proposal { user: None, id: OpId(self.rng.bytes()), by: self.nodes[node].id, at: self.now, command }
     }
 

@@ -10,9 +10,9 @@ use pollux_vm::{VmActivity, VmEffect, VmEvent};
 
 use super::{
     ProtocolNegativeControl, Time,
-    events::{SimDaemonProcessId, SimDaemonTask, SimMachineEvent},
-    guest::{SimMachine, SimMachineState},
-    link::SimLinkMessage,
+    events::{DaemonPid, DaemonTask, MachineEvent},
+    guest::{MachineState, SimMachine},
+    link::LinkMessage,
     lockstep::SimLockstepPairState,
     nic_fence_model::SimNicFence,
     raft_log_model::CommandOutcomeDisplay,
@@ -41,7 +41,7 @@ impl fmt::Display for TraceEventDisplay<'_> {
 
 impl ProtocolSimWorld {
     /// Feeds one event to a core and executes the effects.
-    pub(super) fn notify(&mut self, process: SimDaemonProcessId, vm: VmId, event: VmEvent) {
+    pub(super) fn notify(&mut self, process: DaemonPid, vm: VmId, event: VmEvent) {
         let node = self.nodes[process.node].id;
         let now = self.core_time(process.node);
         if self.actor(process, vm).is_none() {
@@ -72,17 +72,17 @@ impl ProtocolSimWorld {
         self.set_alarm(process, vm);
     }
 
-    fn set_alarm(&mut self, process: SimDaemonProcessId, vm: VmId) {
+    fn set_alarm(&mut self, process: DaemonPid, vm: VmId) {
         let now = self.core_time(process.node);
         let Some(actor) = self.actor(process, vm) else { return };
         let Some(deadline) = actor.core.deadline() else { return };
         if actor.tick.is_none_or(|tick| deadline < tick || tick <= now) {
             actor.tick = Some(deadline);
-            self.schedule_task(process, deadline - now, SimDaemonTask::Tick(vm));
+            self.schedule_task(process, deadline - now, DaemonTask::Tick(vm));
         }
     }
 
-    fn execute(&mut self, process: SimDaemonProcessId, vm: VmId, effect: VmEffect) {
+    fn execute(&mut self, process: DaemonPid, vm: VmId, effect: VmEffect) {
         match effect {
             VmEffect::Launch { standby, generation } => {
                 // Drop the kept guest before another guest of this VM runs here.
@@ -93,26 +93,25 @@ impl ProtocolSimWorld {
             }
             VmEffect::RestoreKept { .. } => self.restore_kept(process, vm),
             VmEffect::Keep { generation } => {
-                self.schedule_machine(process, vm, (1, 15), SimMachineEvent::Kept(generation))
+                self.schedule_machine(process, vm, (1, 15), MachineEvent::Kept(generation))
             }
             VmEffect::Discard => self.discard(process, vm),
-            VmEffect::PowerButton => self.schedule_machine(process, vm, (1, 10), SimMachineEvent::Button),
-            VmEffect::FlushDisks => self.schedule_machine(process, vm, (1, 100), SimMachineEvent::Settled),
-            VmEffect::Pause => self.schedule_machine(process, vm, (1, 5), SimMachineEvent::Paused),
+            VmEffect::PowerButton => self.schedule_machine(process, vm, (1, 10), MachineEvent::Button),
+            VmEffect::FlushDisks => self.schedule_machine(process, vm, (1, 100), MachineEvent::Settled),
+            VmEffect::Pause => self.schedule_machine(process, vm, (1, 5), MachineEvent::Paused),
             VmEffect::Resume { generation } => {
                 self.check_resume(process, vm, generation);
                 self.unlock(process, vm);
                 if let Some(machine) = self.machine(process, vm) {
                     (machine.gate, machine.has_sent) = (Some(generation), false);
-                    self.schedule_machine(process, vm, (0, 5), SimMachineEvent::Continue);
+                    self.schedule_machine(process, vm, (0, 5), MachineEvent::Continue);
                 }
                 self.target_migration(vm);
             }
             VmEffect::Unlock => self.unlock(process, vm),
             VmEffect::CloseGate => {
                 if let Some(machine) = self.machine(process, vm) {
-                    machine.gate = None;
-                    machine.fence.lock();
+                    machine.close_gate();
                 }
             }
             VmEffect::Announce => self.announce(process, vm),
@@ -135,7 +134,7 @@ impl ProtocolSimWorld {
             VmEffect::SendRound { .. } => self.send_round(process, vm),
             VmEffect::Scan => self.scan(process, vm),
             VmEffect::HandOver { report } => {
-                self.schedule_machine(process, vm, (2, 15), SimMachineEvent::HandOver { report })
+                self.schedule_machine(process, vm, (2, 15), MachineEvent::HandOver { report })
             }
             VmEffect::Disconnect { reason } => self.disconnect(process, vm, &reason),
             VmEffect::Admit { op, from, generation } => {
@@ -145,11 +144,11 @@ impl ProtocolSimWorld {
                     actor.device = None;
                 }
             }
-            VmEffect::Load => self.schedule_machine(process, vm, (3, 25), SimMachineEvent::Load),
+            VmEffect::Load => self.schedule_machine(process, vm, (3, 25), MachineEvent::Load),
             // The record is durable only on completion; the host may die before.
             VmEffect::CommitToTakeOver { op } => {
                 let fails = self.should_fail(self.profile.fail_load);
-                self.schedule_machine(process, vm, (1, 12), SimMachineEvent::CommittedToTakeOver { op, fails });
+                self.schedule_machine(process, vm, (1, 12), MachineEvent::CommittedToTakeOver { op, fails });
             }
             VmEffect::CommitToRun { op } => {
                 let fails = self.should_fail(self.profile.fail_load);
@@ -158,7 +157,7 @@ impl ProtocolSimWorld {
                 } else if let Some(machine) = self.machine(process, vm) {
                     machine.record_failed = true;
                 }
-                self.schedule_machine(process, vm, (0, 3), SimMachineEvent::CommittedToRun { fails });
+                self.schedule_machine(process, vm, (0, 3), MachineEvent::CommittedToRun { fails });
             }
             VmEffect::Pair { op, to, generation } => self.pair(process, vm, op, to, generation),
             VmEffect::Protected { generation } => self.on_protected(process, vm, generation),
@@ -189,27 +188,21 @@ impl ProtocolSimWorld {
         }
     }
 
-    fn record(&mut self, process: SimDaemonProcessId, vm: VmId, op: OpId, committed_to_run: bool) {
+    fn record(&mut self, process: DaemonPid, vm: VmId, op: OpId, committed_to_run: bool) {
         let node = &mut self.nodes[process.node];
         let record =
             SimMigrationTargetRecord { op, committed_to_run, by: process.serial, boot: node.boot, clean_exit: false };
         node.records.insert(vm, record);
     }
 
-    pub(super) fn schedule_machine(
-        &mut self,
-        process: SimDaemonProcessId,
-        vm: VmId,
-        within: (Time, Time),
-        work: SimMachineEvent,
-    ) {
+    pub(super) fn schedule_machine(&mut self, process: DaemonPid, vm: VmId, within: (Time, Time), work: MachineEvent) {
         let delay = self.random_delay(within.0, within.1);
         if let Some(machine) = self.machine(process, vm).map(|machine| machine.serial) {
-            self.schedule_task(process, delay, SimDaemonTask::Machine { vm, machine, work });
+            self.schedule_task(process, delay, DaemonTask::Machine { vm, machine, work });
         }
     }
 
-    pub(super) fn launch(&mut self, process: SimDaemonProcessId, vm: VmId, boot: Option<u64>) {
+    pub(super) fn launch(&mut self, process: DaemonPid, vm: VmId, boot: Option<u64>) {
         let serial = self.serial();
         let fails = self.should_fail(self.profile.fail_launch);
         let fence = SimNicFence::locked(self.clocks(process.node), self.settings.control);
@@ -219,18 +212,13 @@ impl ProtocolSimWorld {
         }
         actor.machine = Some(SimMachine::new(serial, boot, fence));
         actor.restored = false;
-        self.schedule_machine(
-            process,
-            vm,
-            (3, 30),
-            if fails { SimMachineEvent::Failed } else { SimMachineEvent::Launched },
-        );
+        self.schedule_machine(process, vm, (3, 30), if fails { MachineEvent::Failed } else { MachineEvent::Launched });
         self.process_greetings(process);
     }
 
-    fn discard(&mut self, process: SimDaemonProcessId, vm: VmId) {
+    fn discard(&mut self, process: DaemonPid, vm: VmId) {
         self.check_discard(process, vm);
-        self.end_succession(process, vm, SimLinkMessage::Abandon("the machine is being ended".into()));
+        self.end_succession(process, vm, LinkMessage::Abandon("the machine is being ended".into()));
         self.end_halt(process, vm);
         let delay = self.random_delay(1, 10);
         let Some(actor) = self.actor(process, vm) else { return };
@@ -247,10 +235,10 @@ impl ProtocolSimWorld {
         }
         let Some(actor) = self.actor(process, vm) else { return };
         let machine = actor.machine.as_ref().map(|machine| machine.serial);
-        self.schedule_task(process, delay, SimDaemonTask::Gone { vm, machine });
+        self.schedule_task(process, delay, DaemonTask::Gone { vm, machine });
     }
 
-    pub(super) fn on_machine_gone(&mut self, process: SimDaemonProcessId, vm: VmId, machine: Option<u64>) {
+    pub(super) fn on_machine_gone(&mut self, process: DaemonPid, vm: VmId, machine: Option<u64>) {
         let Some(actor) = self.actor(process, vm) else { return };
         if actor.machine.as_ref().map(|machine| machine.serial) != machine {
             return self.violate(format!("{vm} got a machine while the one before was being ended (rule 18)"));
@@ -260,104 +248,93 @@ impl ProtocolSimWorld {
     }
 
     /// Handles an event of a machine or its driver.
-    pub(super) fn on_machine_event(
-        &mut self,
-        process: SimDaemonProcessId,
-        vm: VmId,
-        serial: u64,
-        work: SimMachineEvent,
-    ) {
+    pub(super) fn on_machine_event(&mut self, process: DaemonPid, vm: VmId, serial: u64, work: MachineEvent) {
         let Some(machine) = self.machine(process, vm).filter(|machine| machine.serial == serial) else { return };
         let dead = !machine.alive();
-        if matches!(work, SimMachineEvent::Launched | SimMachineEvent::Ended)
+        if matches!(work, MachineEvent::Launched | MachineEvent::Ended)
             && self.settings.control != Some(ProtocolNegativeControl::OldGuestsGoOn)
         {
             // The kept guest is now used up. After a failed launch it stays for a retry.
             self.nodes[process.node].kept.remove(&vm);
         }
-        if matches!(work, SimMachineEvent::Continue) && self.waits_for_disks(process, vm) {
+        if matches!(work, MachineEvent::Continue) && self.waits_for_disks(process, vm) {
             return;
         }
         let Some(machine) = self.machine(process, vm) else { return };
         match work {
-            SimMachineEvent::Launched if !dead => {
-                machine.state = SimMachineState::Paused;
+            MachineEvent::Launched if !dead => {
+                machine.state = MachineState::Paused;
                 self.notify(process, vm, VmEvent::MachineReady);
                 self.send_ready(process, vm);
             }
-            SimMachineEvent::Failed if !dead => {
-                machine.state = SimMachineState::Dead;
+            MachineEvent::Failed if !dead => {
+                machine.state = MachineState::Dead;
                 let kept = self.nodes[process.node].kept.contains_key(&vm);
                 let restored = self.actor(process, vm).is_some_and(|actor| actor.restored);
-                let reason = "no memory left".into();
-                self.notify(
-                    process,
-                    vm,
-                    if restored && !kept { VmEvent::KeptGuestLost(reason) } else { VmEvent::MachineFailed(reason) },
-                );
+                let failure = if restored && !kept { VmEvent::KeptGuestLost } else { VmEvent::MachineFailed };
+                self.notify(process, vm, failure("no memory left".into()));
             }
-            SimMachineEvent::Ended => {
+            MachineEvent::Ended => {
                 machine.exit_reported = true;
                 self.notify(process, vm, VmEvent::MachineExited("killed".into()));
                 self.fail_pending(process, vm);
             }
-            SimMachineEvent::Off if !dead => self.notify(process, vm, VmEvent::GuestOff),
-            SimMachineEvent::Button if machine.state == SimMachineState::Running => {
-                machine.state = SimMachineState::Off;
-                self.schedule_machine(process, vm, (1, 60), SimMachineEvent::Off);
+            MachineEvent::Off if !dead => self.notify(process, vm, VmEvent::GuestOff),
+            MachineEvent::Button if machine.is_running() => {
+                machine.state = MachineState::Off;
+                self.schedule_machine(process, vm, (1, 60), MachineEvent::Off);
             }
             // A paused guest sees the button press when it resumes.
-            SimMachineEvent::Button if !dead => self.schedule_machine(process, vm, (5, 20), SimMachineEvent::Button),
-            SimMachineEvent::Settled => self.notify(process, vm, VmEvent::DisksFlushed),
-            SimMachineEvent::Kept(generation) if !dead => self.keep_guest(process, vm, generation),
-            SimMachineEvent::OutputReleased => self.notify(process, vm, VmEvent::Unpaired),
-            SimMachineEvent::Paused if !dead => self.on_paused(process, vm),
-            SimMachineEvent::Continue => {
+            MachineEvent::Button if !dead => self.schedule_machine(process, vm, (5, 20), MachineEvent::Button),
+            MachineEvent::Settled => self.notify(process, vm, VmEvent::DisksFlushed),
+            MachineEvent::Kept(generation) if !dead => self.keep_guest(process, vm, generation),
+            MachineEvent::OutputReleased => self.notify(process, vm, VmEvent::Unpaired),
+            MachineEvent::Paused if !dead => self.on_paused(process, vm),
+            MachineEvent::Continue => {
                 if !dead {
                     machine.has_run = true;
-                    if machine.state == SimMachineState::Paused {
-                        machine.state = SimMachineState::Running;
+                    if machine.state == MachineState::Paused {
+                        machine.state = MachineState::Running;
                     }
                 }
-                self.schedule_machine(process, vm, (0, 8), SimMachineEvent::Continued);
+                self.schedule_machine(process, vm, (0, 8), MachineEvent::Continued);
             }
-            SimMachineEvent::Continued if !dead => self.notify(process, vm, VmEvent::Resumed),
-            SimMachineEvent::Continued => self.on_exit_during_resume(process, vm),
-            SimMachineEvent::HandOver { report } => self.hand_over(process, vm, report),
-            SimMachineEvent::HandedOver => {
+            MachineEvent::Continued if !dead => self.notify(process, vm, VmEvent::Resumed),
+            MachineEvent::Continued => self.on_exit_during_resume(process, vm),
+            MachineEvent::HandOver { report } => self.hand_over(process, vm, report),
+            MachineEvent::HandedOver => {
                 self.notify(process, vm, VmEvent::HandedOver);
                 self.arm_resume_timeout(process, vm);
             }
-            SimMachineEvent::Load if !dead => self.load(process, vm),
-            SimMachineEvent::CommittedToTakeOver { op, fails } => {
+            MachineEvent::Load if !dead => self.load(process, vm),
+            MachineEvent::CommittedToTakeOver { op, fails } => {
                 if !fails {
                     self.record(process, vm, op, true);
                 }
-                self.on_machine_event(process, vm, serial, SimMachineEvent::CommittedToRun { fails });
+                self.on_machine_event(process, vm, serial, MachineEvent::CommittedToRun { fails });
             }
-            SimMachineEvent::CommittedToRun { fails: false } => self.notify(process, vm, VmEvent::CommittedToRun),
-            SimMachineEvent::CommittedToRun { fails: true } => {
+            MachineEvent::CommittedToRun { fails: false } => self.notify(process, vm, VmEvent::CommittedToRun),
+            MachineEvent::CommittedToRun { fails: true } => {
                 self.notify(process, vm, VmEvent::CommitToRunFailed("the disk is full".into()));
             }
-            SimMachineEvent::ResumeTimeout => self.resume_on_timeout(process, vm),
-            SimMachineEvent::Launched
-            | SimMachineEvent::Failed
-            | SimMachineEvent::Off
-            | SimMachineEvent::Button
-            | SimMachineEvent::Paused
-            | SimMachineEvent::Load
-            | SimMachineEvent::Kept(_) => {}
+            MachineEvent::ResumeTimeout => self.resume_on_timeout(process, vm),
+            MachineEvent::Launched
+            | MachineEvent::Failed
+            | MachineEvent::Off
+            | MachineEvent::Button
+            | MachineEvent::Paused
+            | MachineEvent::Load
+            | MachineEvent::Kept(_) => {}
         }
     }
 
-    fn on_paused(&mut self, process: SimDaemonProcessId, vm: VmId) {
+    fn on_paused(&mut self, process: DaemonPid, vm: VmId) {
         self.flush(process, vm);
         let Some(machine) = self.machine(process, vm) else { return };
-        if machine.state == SimMachineState::Running {
-            machine.state = SimMachineState::Paused;
+        if machine.is_running() {
+            machine.state = MachineState::Paused;
         }
-        machine.gate = None;
-        machine.fence.lock();
+        machine.close_gate();
         machine.guest.device = machine.guest.digest();
         let snapshot = machine.guest.clone();
         // A former owner's copy is irrelevant, unless it may get the guest back.
@@ -365,7 +342,7 @@ impl ProtocolSimWorld {
         let (owner, taken) = (known.and_then(|vm| vm.phase.owner()), known.and_then(|vm| vm.taken));
         let identity = self.daemon(process).and_then(|daemon| daemon.identity);
         if owner == identity {
-            self.oracle.paused(vm, snapshot);
+            self.oracle.paused.insert(vm, snapshot);
         } else if taken.is_some_and(|taken| Some(taken.from) == identity) {
             self.oracle.kept.insert(vm, snapshot);
         }
@@ -373,7 +350,7 @@ impl ProtocolSimWorld {
     }
 
     /// After a takeover, rolling the disks back to the last epoch may be slow, and the resume must be retried.
-    fn waits_for_disks(&mut self, process: SimDaemonProcessId, vm: VmId) -> bool {
+    fn waits_for_disks(&mut self, process: DaemonPid, vm: VmId) -> bool {
         let identity = self.daemon(process).and_then(|daemon| daemon.identity);
         let known = self.log.state.vms.get(&vm).filter(|vm| vm.phase.owner() == identity);
         let taken_over = known.and_then(|vm| vm.taken).is_some_and(|taken| !taken.in_vain);
@@ -382,8 +359,7 @@ impl ProtocolSimWorld {
             return false;
         }
         if let Some(machine) = self.machine(process, vm) {
-            machine.gate = None;
-            machine.fence.lock();
+            machine.close_gate();
         }
         self.notify(process, vm, VmEvent::NotResumed("its disks are not rolled back yet".into()));
         true
@@ -391,13 +367,12 @@ impl ProtocolSimWorld {
 
     /// Reports that a machine exited during a resume. If it provably sent nothing, the guest counts as never run, since
     /// nothing it did is observable.
-    fn on_exit_during_resume(&mut self, process: SimDaemonProcessId, vm: VmId) {
+    fn on_exit_during_resume(&mut self, process: DaemonPid, vm: VmId) {
         let detectable = self.rng.chance(700);
         let Some(machine) = self.machine(process, vm) else { return };
         let certain = detectable && !machine.has_sent;
         machine.unknown = !certain;
-        machine.gate = None;
-        machine.fence.lock();
+        machine.close_gate();
         machine.frames.clear();
         let reason = "it has ended".into();
         let event = if certain { VmEvent::NeverRan(reason) } else { VmEvent::ResumeUnknown(reason) };
@@ -406,7 +381,7 @@ impl ProtocolSimWorld {
 
     /// The defects of [`ProtocolNegativeControl::EndsOutrunResumes`] and [`ProtocolNegativeControl::EndsOutrunHandOvers`]: after a machine's end, what was
     /// begun with it counts as failed.
-    fn fail_pending(&mut self, process: SimDaemonProcessId, vm: VmId) {
+    fn fail_pending(&mut self, process: DaemonPid, vm: VmId) {
         let reason = "nobody waited".into();
         if self.settings.control == Some(ProtocolNegativeControl::EndsOutrunResumes) {
             self.notify(process, vm, VmEvent::ResumeUnknown(reason));
@@ -415,13 +390,13 @@ impl ProtocolSimWorld {
         }
     }
 
-    fn load(&mut self, process: SimDaemonProcessId, vm: VmId) {
+    fn load(&mut self, process: DaemonPid, vm: VmId) {
         let fails = self.should_fail(self.profile.fail_load);
         let Some(actor) = self.actor(process, vm) else { return };
         let (Some(machine), Some(device)) = (actor.machine.as_mut(), actor.device) else { return };
         if fails {
             // QEMU exits when it cannot load.
-            machine.state = SimMachineState::Dead;
+            machine.state = MachineState::Dead;
             return self.notify(process, vm, VmEvent::LoadFailed("a section is missing".into()));
         }
         machine.loaded = true;
@@ -429,28 +404,28 @@ impl ProtocolSimWorld {
         self.notify(process, vm, VmEvent::Loaded);
     }
 
-    pub(super) fn arm_resume_timeout(&mut self, process: SimDaemonProcessId, vm: VmId) {
+    pub(super) fn arm_resume_timeout(&mut self, process: DaemonPid, vm: VmId) {
         if self.settings.control == Some(ProtocolNegativeControl::ResumeOnTimeout) {
-            self.schedule_machine(process, vm, (RESUME_TIMEOUT_MS, RESUME_TIMEOUT_MS), SimMachineEvent::ResumeTimeout);
+            self.schedule_machine(process, vm, (RESUME_TIMEOUT_MS, RESUME_TIMEOUT_MS), MachineEvent::ResumeTimeout);
         }
     }
 
     /// The defect of [`ProtocolNegativeControl::ResumeOnTimeout`].
-    fn resume_on_timeout(&mut self, process: SimDaemonProcessId, vm: VmId) {
+    fn resume_on_timeout(&mut self, process: DaemonPid, vm: VmId) {
         let clocks = self.clocks(process.node);
         let Some(actor) = self.actor(process, vm) else { return };
         let waits = actor.core.activity() == VmActivity::HandedOver;
         let generation = actor.core.view().vm.as_ref().map(|seen| seen.generation);
-        let machine = actor.machine.as_mut().filter(|machine| waits && machine.state == SimMachineState::Paused);
+        let machine = actor.machine.as_mut().filter(|machine| waits && machine.state == MachineState::Paused);
         if let (Some(machine), Some(generation)) = (machine, generation) {
-            (machine.gate, machine.state) = (Some(generation), SimMachineState::Running);
+            (machine.gate, machine.state) = (Some(generation), MachineState::Running);
             machine.fence.force_open(clocks);
             self.trace_line(format_args!("the source of {vm} times out and resumes"));
         }
     }
 
     /// The defect of [`ProtocolNegativeControl::EndBeforeCommit`].
-    fn kill_before_commit(&mut self, process: SimDaemonProcessId, vm: VmId, command: &Command) {
+    fn kill_before_commit(&mut self, process: DaemonPid, vm: VmId, command: &Command) {
         let stops = matches!(command, Command::Vm(VmCommand::Release { .. }));
         if stops && self.settings.control == Some(ProtocolNegativeControl::EndBeforeCommit) {
             self.check_discard(process, vm);
@@ -459,7 +434,7 @@ impl ProtocolSimWorld {
     }
 
     /// The defect of [`ProtocolNegativeControl::ResumeBeforeCommit`].
-    pub(super) fn resume_before_commit(&mut self, process: SimDaemonProcessId, vm: VmId) {
+    pub(super) fn resume_before_commit(&mut self, process: DaemonPid, vm: VmId) {
         if self.settings.control != Some(ProtocolNegativeControl::ResumeBeforeCommit) {
             return;
         }
@@ -468,7 +443,7 @@ impl ProtocolSimWorld {
         let generation = actor.admitted.map(|(_, _, generation)| generation.next());
         if let (Some(machine), Some(device)) = (actor.machine.as_mut(), actor.device) {
             (machine.loaded, machine.has_run, machine.guest.device) = (true, true, device);
-            (machine.gate, machine.state) = (generation, SimMachineState::Running);
+            (machine.gate, machine.state) = (generation, MachineState::Running);
             machine.fence.force_open(clocks);
             self.trace_line(format_args!("the target of {vm} does not wait for the log"));
         }

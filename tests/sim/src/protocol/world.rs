@@ -12,18 +12,17 @@ use pollux_state::{
 use pollux_vm::{VmCore, VmEffectTicket};
 
 use super::{
-    ProtocolSimSettings, Time,
-    events::{ProtocolSimEvent, SimDaemonProcessId, SimDaemonTask, SimEventQueue, SimInstant},
-    fault_injection::{ProtocolFaultKind, SimFaultProfile},
+    ProtocolSimOutcome, ProtocolSimSettings, Time,
+    events::{DaemonPid, DaemonTask, ProtocolSimEvent, SimEventQueue, SimInstant},
+    fault_injection::SimFaultProfile,
     guest::SimMachine,
     kept_guests::SimKeptGuest,
     link::SimReplicationSession,
     lockstep::SimLockstepPairState,
-    milestone::ProtocolSimMilestone,
     oracle::SafetyOracle,
     raft_log_model::SimReplicatedLog,
 };
-use crate::{CoverageMilestoneCounts, FaultCounts, SeededSimRng, trace::SimRunTrace};
+use crate::{SeededSimRng, trace::SimRunTrace};
 
 /// Nodes of the cluster.
 pub(super) const NODES: usize = 3;
@@ -44,8 +43,7 @@ pub(super) struct ProtocolSimWorld {
     /// `cut[a][b]`: nothing gets from node a to node b.
     pub(super) cut: [[bool; NODES]; NODES],
     pub(super) oracle: SafetyOracle,
-    pub(super) faults: FaultCounts<ProtocolFaultKind>,
-    pub(super) milestones: CoverageMilestoneCounts<ProtocolSimMilestone>,
+    pub(super) outcome: ProtocolSimOutcome,
     /// Faults are over.
     pub(super) faults_over: bool,
     /// The first rule that was seen broken.
@@ -94,6 +92,7 @@ pub(super) struct SimMigrationTargetRecord {
 }
 
 /// A process of a daemon. Its QEMUs die with it.
+#[derive(Default)]
 pub(super) struct SimDaemon {
     pub(super) serial: u64,
     /// When it was frozen, by SIGSTOP or a host suspend.
@@ -105,7 +104,7 @@ pub(super) struct SimDaemon {
     /// Those were not committed in time, so its lockstep guests are kept too.
     pub(super) stranded: bool,
     /// Tasks deferred until it resumes.
-    pub(super) backlog: VecDeque<SimDaemonTask>,
+    pub(super) backlog: VecDeque<DaemonTask>,
     /// Its node and incarnation, once committed.
     pub(super) identity: Option<Owner>,
     pub(super) applying: bool,
@@ -115,6 +114,12 @@ pub(super) struct SimDaemon {
     pub(super) reads: Vec<PendingRaftRead>,
     /// Incoming sessions not yet admitted or refused.
     pub(super) greetings: Vec<u64>,
+}
+
+impl SimDaemon {
+    pub(super) fn accepts_shutdown(&self) -> bool {
+        self.stopped.is_none() && !self.leaving && !self.keeping && self.identity.is_some()
+    }
 }
 
 /// A proposal that is repeated until it is answered or withdrawn.
@@ -183,8 +188,7 @@ impl ProtocolSimWorld {
             sessions: BTreeMap::new(),
             cut: [[false; NODES]; NODES],
             oracle: SafetyOracle::default(),
-            faults: FaultCounts::default(),
-            milestones: CoverageMilestoneCounts::default(),
+            outcome: ProtocolSimOutcome::default(),
             faults_over: false,
             violation: None,
             created: 0,
@@ -226,7 +230,7 @@ impl ProtocolSimWorld {
         self.queue.push(self.now + delay, tie, what);
     }
 
-    pub(super) fn schedule_task(&mut self, process: SimDaemonProcessId, delay: Time, task: SimDaemonTask) {
+    pub(super) fn schedule_task(&mut self, process: DaemonPid, delay: Time, task: DaemonTask) {
         self.schedule(delay, ProtocolSimEvent::To(process, task));
     }
 
@@ -254,22 +258,21 @@ impl ProtocolSimWorld {
         self.violation.get_or_insert(what);
     }
 
-    pub(super) fn daemon(&mut self, process: SimDaemonProcessId) -> Option<&mut SimDaemon> {
+    pub(super) fn daemon(&mut self, process: DaemonPid) -> Option<&mut SimDaemon> {
         self.nodes[process.node].daemon.as_mut().filter(|daemon| daemon.serial == process.serial)
     }
 
-    pub(super) fn actor(&mut self, process: SimDaemonProcessId, vm: VmId) -> Option<&mut SimVmActor> {
+    pub(super) fn actor(&mut self, process: DaemonPid, vm: VmId) -> Option<&mut SimVmActor> {
         self.daemon(process)?.actors.get_mut(&vm)
     }
 
-    pub(super) fn machine(&mut self, process: SimDaemonProcessId, vm: VmId) -> Option<&mut SimMachine> {
+    pub(super) fn machine(&mut self, process: DaemonPid, vm: VmId) -> Option<&mut SimMachine> {
         self.actor(process, vm)?.machine.as_mut()
     }
 
     /// The live processes.
-    pub(super) fn processes(&self) -> Vec<SimDaemonProcessId> {
-        let process =
-            |(node, host): (usize, &SimHost)| Some(SimDaemonProcessId { node, serial: host.daemon.as_ref()?.serial });
+    pub(super) fn processes(&self) -> Vec<DaemonPid> {
+        let process = |(node, host): (usize, &SimHost)| Some(DaemonPid { node, serial: host.daemon.as_ref()?.serial });
         self.nodes.iter().enumerate().filter_map(process).collect()
     }
 

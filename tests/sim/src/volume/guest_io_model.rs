@@ -20,8 +20,6 @@ const REQUESTS_MAX: usize = 8;
 pub(super) struct SimGuestDiskWorkload {
     pub(super) open: BTreeMap<GuestIoId, InFlightGuestIo>,
     last: u64,
-    pub(super) acknowledged: u64,
-    pub(super) parked: u64,
 }
 
 /// A request of the guest.
@@ -103,14 +101,14 @@ impl VolumeSimWorld {
             return;
         };
         if let Err(failure) = result {
-            self.guest.parked += 1;
+            self.outcome.parked += 1;
             self.guest.open.entry(id).and_modify(|open| open.parked = true);
             self.trace.line(self.now, format_args!("{id:?} is parked: {failure}"));
             let (pause, host) = (self.rng.between(50, 400), self.incarnations);
             return self.schedule(pause, VolumeSimEvent::Retry { host, request: id });
         }
         self.guest.open.remove(&id);
-        self.guest.acknowledged += 1;
+        self.outcome.acknowledged += 1;
         match open.kind {
             GuestIoKind::Read => {
                 for (unit, stamp) in data {

@@ -61,7 +61,7 @@ impl VolumeSimWorld {
         match self.host.as_mut().and_then(|host| host.seal.take()) {
             Some(seal) => {
                 self.check_seal(&seal);
-                self.sealed += 1;
+                self.outcome.sealed += 1;
                 // It gets lost on its way now and then.
                 let delivered = (!self.rng.chance(200)).then_some(seal);
                 self.hand_over(delivered, true);
@@ -102,10 +102,8 @@ impl VolumeSimWorld {
         self.trace.line(self.now, format_args!("sealed: {sealed}, {seal:?}; goes: {goes}, comes back: {hands_back}"));
         self.migration = Some(SimMigration { source, seal, hands_back });
         let delay = self.rng.between(1, 60);
-        self.schedule(
-            delay,
-            if goes { VolumeSimEvent::TakeOver(incarnation) } else { VolumeSimEvent::ResumeOnSource(incarnation) },
-        );
+        let next = if goes { VolumeSimEvent::TakeOver } else { VolumeSimEvent::ResumeOnSource };
+        self.schedule(delay, next(incarnation));
     }
 
     fn is_migrating(&self, incarnation: u64) -> bool {
@@ -126,10 +124,7 @@ impl VolumeSimWorld {
 
     /// The other host's mirror begins, as soon as it can.
     pub(super) fn start_on_target(&mut self, incarnation: u64) {
-        let Some(migration) = self.migration.as_ref().filter(|migration| migration.source.incarnation == incarnation)
-        else {
-            return;
-        };
+        let Some(migration) = self.migration.as_ref().filter(|it| it.source.incarnation == incarnation) else { return };
         let (seal, before, hands_back) = (migration.seal.clone(), migration.source.boots.clone(), migration.hands_back);
         let mut opened = self.open_all();
         let rebooted = |id: &&ReplicaId| {
@@ -151,7 +146,7 @@ impl VolumeSimWorld {
                     *boot = boot.or(before.get(store).copied().flatten());
                 }
                 let incarnation = self.start_mirror(plan, opened, Vec::new());
-                self.migrated += 1;
+                self.outcome.migrated += 1;
                 if let Some(host) = self.host.as_mut().filter(|_| hands_back) {
                     host.paused = true;
                     let stay = self.rng.between(20, 400);
@@ -185,7 +180,7 @@ impl VolumeSimWorld {
         }
         let Some(SimMigration { mut source, .. }) = self.migration.take() else { return };
         self.incarnations += 1;
-        self.returned += 1;
+        self.outcome.returned += 1;
         source.incarnation = self.incarnations;
         source.generation = self.log.generation;
         source.paused = false;
@@ -211,10 +206,7 @@ impl VolumeSimWorld {
             if !sound(self, store) || same {
                 continue;
             }
-            self.apply(MirrorInput::Disconnected {
-                replica: replica(store),
-                reason: "it was not found as it was left".into(),
-            });
+            self.disconnect(store, "it was not found as it was left");
             let Some(host) = self.host.as_mut().filter(|_| boot.is_some()) else { continue };
             host.boots[store] = boot;
             if !same && sound(self, store) {
@@ -256,7 +248,7 @@ impl VolumeSimWorld {
         if let Some(active) = self.log.members.iter().find(active).filter(|_| settled) {
             self.violation = Some(format!("all has settled, and {active} has active extents"));
         }
-        self.stopped += u64::from(settled);
+        self.outcome.stopped += u64::from(settled);
         self.crash_host();
     }
 }

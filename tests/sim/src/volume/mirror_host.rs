@@ -13,7 +13,7 @@ use super::{
     oracle::WriteStamp,
     replica_store_model::units,
     scrub,
-    world::{SimInFlightReplicaIo, VolumeSimEvent, VolumeSimWorld, replica, store_index},
+    world::{ReplicaReply, ReplicaRequest, VolumeSimEvent, VolumeSimWorld, replica, store_index},
 };
 
 const LAG_MS: u64 = 300;
@@ -38,7 +38,7 @@ pub(super) struct SimMirrorHost {
 }
 
 /// Sessions with all that can be reached.
-pub(super) struct OpenedReplicaSessions {
+pub(super) struct ReplicaSessions {
     sessions: Vec<Option<u64>>,
     pub(super) boots: Vec<Option<u64>>,
     pub(super) reports: BTreeMap<ReplicaId, ReplicaDirtyBitmaps>,
@@ -70,10 +70,10 @@ impl VolumeSimWorld {
     }
 
     /// Opens sessions under the current generation.
-    pub(super) fn open_all(&mut self) -> OpenedReplicaSessions {
+    pub(super) fn open_all(&mut self) -> ReplicaSessions {
         let stores = self.stores.len();
         let mut opened =
-            OpenedReplicaSessions { sessions: vec![None; stores], boots: vec![None; stores], reports: BTreeMap::new() };
+            ReplicaSessions { sessions: vec![None; stores], boots: vec![None; stores], reports: BTreeMap::new() };
         let there: Vec<usize> = self.log.replicas.iter().map(|id| store_index(*id)).collect();
         for store in there.into_iter().filter(|it| self.links[*it] && self.stores[*it].up).collect::<Vec<_>>() {
             self.sessions += 1;
@@ -87,14 +87,9 @@ impl VolumeSimWorld {
     }
 
     /// A mirror begins.
-    pub(super) fn start_mirror(
-        &mut self,
-        plan: ResyncPlan,
-        opened: OpenedReplicaSessions,
-        prefer: Vec<ReplicaId>,
-    ) -> u64 {
-        let OpenedReplicaSessions { mut sessions, boots, .. } = opened;
-        self.hosts += 1;
+    pub(super) fn start_mirror(&mut self, plan: ResyncPlan, opened: ReplicaSessions, prefer: Vec<ReplicaId>) -> u64 {
+        let ReplicaSessions { mut sessions, boots, .. } = opened;
+        self.outcome.hosts += 1;
         self.incarnations += 1;
         let (incarnation, generation) = (self.incarnations, self.log.generation);
         for (store, session) in sessions.iter_mut().enumerate() {
@@ -103,14 +98,11 @@ impl VolumeSimWorld {
             *session = session.filter(|_| complete && self.log.members.contains(&replica(store)));
         }
         let set = (self.log.version, self.log.members.clone());
+        let holds_forever = self.settings.control == Some(VolumeNegativeControl::HoldForEver);
         let limits = MirrorLimits {
             lag_ms: LAG_MS,
             lockstep_lag_ms: LAG_MS,
-            io_timeout_ms: if self.settings.control == Some(VolumeNegativeControl::HoldForEver) {
-                u64::MAX
-            } else {
-                HOLD_MS
-            },
+            io_timeout_ms: if holds_forever { u64::MAX } else { HOLD_MS },
             hot_max: HOT_MAX,
             copies_max: COPIES_MAX,
             copy_bytes: self.copy_bytes,
@@ -136,10 +128,7 @@ impl VolumeSimWorld {
         }
         for store in lost {
             if self.host.as_ref().is_some_and(|host| host.mirror.is_healthy(replica(store))) {
-                self.apply(MirrorInput::Disconnected {
-                    replica: replica(store),
-                    reason: "it cannot be reached".into(),
-                });
+                self.disconnect(store, "it cannot be reached");
             }
         }
         self.schedule(1, VolumeSimEvent::Tick(incarnation));
@@ -172,8 +161,12 @@ impl VolumeSimWorld {
             && it.sessions[store] == Some(session)
         {
             it.sessions[store] = None;
-            self.apply(MirrorInput::Disconnected { replica: replica(store), reason: "the connection is gone".into() });
+            self.disconnect(store, "the connection is gone");
         }
+    }
+
+    pub(super) fn disconnect(&mut self, store: usize, reason: &str) {
+        self.apply(MirrorInput::Disconnected { replica: replica(store), reason: reason.into() });
     }
 
     pub(super) fn tick(&mut self) {
@@ -189,11 +182,8 @@ impl VolumeSimWorld {
         let status = host.mirror.status();
         for it in status.replicas {
             let (number, store) = (store_index(it.replica), &mut self.stores[store_index(it.replica)]);
-            if it.healthy
-                && it.missing == 0
-                && host.sessions[number].is_some()
-                && host.boots[number] == Some(store.boot)
-            {
+            let is_connected = || host.sessions[number].is_some() && host.boots[number] == Some(store.boot);
+            if it.healthy && it.missing == 0 && is_connected() {
                 store.lossy = false;
             }
         }
@@ -282,12 +272,11 @@ impl VolumeSimWorld {
         let Some(host) = &mut self.host else { return };
         let store = store_index(id);
         let (incarnation, generation) = (host.incarnation, host.generation);
+        let reply =
+            |session, outcome| ReplicaReply { host: incarnation, session, store, tag, outcome, data: Vec::new() };
         let Some(session) = host.sessions[store] else {
             let outcome = Err(ReplicaFailure::Io("there is no connection".into()));
-            return self.schedule(
-                1,
-                VolumeSimEvent::Reply { host: incarnation, session: 0, store, tag, outcome, data: Vec::new() },
-            );
+            return self.schedule(1, VolumeSimEvent::Reply(reply(0, outcome)));
         };
         let data = match &part {
             ReplicaOp::Modify { .. } => {
@@ -316,39 +305,18 @@ impl VolumeSimWorld {
             && matches!(part, ReplicaOp::Modify { .. })
             && self.rng.chance(300);
         if early {
-            self.schedule(
-                1,
-                VolumeSimEvent::Reply { host: incarnation, session, store, tag, outcome: Ok(()), data: Vec::new() },
-            );
+            self.schedule(1, VolumeSimEvent::Reply(reply(session, Ok(()))));
         }
         if self.links[store] {
             // In any order.
             let delay = self.rng.between(1, 12);
-            self.schedule(
-                delay,
-                VolumeSimEvent::Arrive(SimInFlightReplicaIo {
-                    host: incarnation,
-                    generation,
-                    session,
-                    store,
-                    tag,
-                    part,
-                    range,
-                    data,
-                }),
-            );
+            let io = ReplicaRequest { host: incarnation, generation, session, store, tag, part, range, data };
+            self.schedule(delay, VolumeSimEvent::Arrive(io));
         }
     }
 
-    pub(super) fn reply(
-        &mut self,
-        incarnation: u64,
-        session: u64,
-        store: usize,
-        tag: ReplicaOpTag,
-        outcome: Result<(), ReplicaFailure>,
-        data: Vec<(u64, WriteStamp)>,
-    ) {
+    pub(super) fn reply(&mut self, reply: ReplicaReply) {
+        let ReplicaReply { host: incarnation, session, store, tag, outcome, data } = reply;
         let Some(host) = self.host.as_mut().filter(|host| host.incarnation == incarnation) else { return };
         // Ignore replies from closed sessions.
         if session != 0 && host.sessions[store] != Some(session) {

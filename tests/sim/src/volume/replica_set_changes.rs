@@ -29,7 +29,7 @@ impl VolumeSimWorld {
             host.boots.push(None);
         }
         self.log.replicas.insert(added);
-        self.added += 1;
+        self.outcome.added += 1;
         self.trace.line(self.now, format_args!("log: {added} is a replica"));
         let delay = self.rng.between(1, 40);
         self.schedule(delay, VolumeSimEvent::Replicas);
@@ -62,11 +62,11 @@ impl VolumeSimWorld {
         self.log.replicas.remove(&id);
         self.log.members.remove(&id);
         self.log.version += 1;
-        self.removed += 1;
+        self.outcome.removed += 1;
         let version = self.log.version;
         self.trace.line(self.now, format_args!("log: version {version}, {id} is removed; it was in the set: {is_in}"));
         if !self.stores[store_index(id)].up {
-            self.milestones.reach(VolumeSimMilestone::RemovedWhileDown);
+            self.outcome.milestones.reach(VolumeSimMilestone::RemovedWhileDown);
         }
         self.stores[store_index(id)].removed = true;
         self.stores[store_index(id)].crash();

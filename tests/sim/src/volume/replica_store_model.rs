@@ -109,16 +109,14 @@ impl SimReplicaStore {
 
     /// A change begins.
     pub(super) fn begin_change(&mut self, range: &Range<u64>, control: Option<VolumeNegativeControl>) {
-        if control == Some(VolumeNegativeControl::ForgetOneGrain) && !self.marks.missing().is_empty() {
+        self.marks.begin_write(range);
+        if control == Some(VolumeNegativeControl::ForgetOneGrain) {
             // It forgets by claiming that nobody lacks it.
-            self.marks.begin_write(range);
             let missing: Vec<ReplicaId> = self.marks.missing().keys().copied().collect();
             for replica in missing {
                 self.marks.apply(&DirtyMapRecord::Regained(replica, range.clone()));
             }
-            return;
         }
-        self.marks.begin_write(range);
     }
 
     pub(super) fn settle(&mut self, extents: &ExtentSet) {
@@ -126,7 +124,7 @@ impl SimReplicaStore {
         self.record(record, None);
     }
 
-    pub(super) fn welcome(&mut self, hot: ExtentSet) {
+    pub(super) fn join(&mut self, hot: ExtentSet) {
         let record = self.ahead.on_join(hot);
         self.record(record, None);
     }
@@ -139,14 +137,14 @@ impl SimReplicaStore {
         }
     }
 
-    pub(super) fn miss(&mut self, replica: ReplicaId) -> Result<(), DirtyMapError> {
+    pub(super) fn record_leave(&mut self, replica: ReplicaId) -> Result<(), DirtyMapError> {
         let record = self.marks.record_leave(replica)?;
         self.record(record, None);
         self.sync_log();
         Ok(())
     }
 
-    pub(super) fn note(
+    pub(super) fn record_missing(
         &mut self,
         replica: ReplicaId,
         lacks: &VolumeChunkSet,

@@ -5,7 +5,7 @@ use super::{
     milestone::{VolumeSimFaultKind, VolumeSimMilestone},
     world::{VolumeSimWorld, replica, store_index},
 };
-use crate::{CoverageMilestoneCounts, FaultCounts, SimFailure, panic_capture};
+use crate::{CoverageMilestoneCounts, FaultCounts, SimFailure, failure_report::replay_options, panic_capture};
 
 /// Steps between checks of the dirty bitmaps.
 const BITMAP_CHECK_EVERY: u64 = 64;
@@ -98,46 +98,12 @@ impl VolumeSimOutcome {
 pub fn run(seed: u64, settings: &VolumeSimSettings) -> Result<VolumeSimOutcome, Box<SimFailure>> {
     let mut world = VolumeSimWorld::new(seed, settings.clone());
     let mut steps = 0;
-    let result = panic_capture::catch(|| run_phases(&mut world, &mut steps));
-    match result {
-        Err(what) => Err(Box::new(SimFailure {
-            simulation: "volume",
-            seed,
-            steps,
-            what,
-            tail: world.trace.tail(),
-            options: options(settings),
-        })),
-        Ok(()) => Ok(VolumeSimOutcome {
-            trace_hash: world.trace.hash(),
-            steps,
-            acknowledged: world.guest.acknowledged,
-            parked: world.guest.parked,
-            hosts: world.hosts,
-            left: world.left,
-            joined: world.joined,
-            migrated: world.migrated,
-            sealed: world.sealed,
-            returned: world.returned,
-            stopped: world.stopped,
-            added: world.added,
-            removed: world.removed,
-            compared: world.compared,
-            faults: world.faults,
-            milestones: world.milestones,
-        }),
+    if let Err(what) = panic_capture::catch(|| run_phases(&mut world, &mut steps)) {
+        let options = replay_options("--steps", settings.steps, VolumeSimSettings::default().steps, settings.control);
+        let tail = world.trace.tail();
+        return Err(Box::new(SimFailure { simulation: "volume", seed, steps, what, tail, options }));
     }
-}
-
-fn options(settings: &VolumeSimSettings) -> String {
-    let mut options = String::new();
-    if settings.steps != VolumeSimSettings::default().steps {
-        options += &format!(" --steps {}", settings.steps);
-    }
-    if let Some(control) = settings.control {
-        options += &format!(" --control {}", control.name());
-    }
-    options
+    Ok(VolumeSimOutcome { trace_hash: world.trace.hash(), steps, ..world.outcome })
 }
 
 fn run_phases(world: &mut VolumeSimWorld, steps: &mut u64) -> Result<(), String> {

@@ -62,7 +62,7 @@ impl VolumeSimWorld {
             }
             Err(_) => return,
         };
-        self.compared += 1;
+        self.outcome.compared += 1;
         match &mut self.corrupt {
             None if differs.is_empty() => {}
             Some(corrupt) if differs.is_empty() || *differs == [corrupt.replica].into() => {

@@ -2,11 +2,13 @@
 
 use std::{collections::BTreeSet, ops::Range};
 
-use pollux_mirror::{DIRTY_CHUNK_BYTES, EXTENT_BYTES, GuestIoId, MirrorInput, ReplicaFailure, ReplicaOp, ReplicaOpTag};
+use pollux_mirror::{
+    DIRTY_CHUNK_BYTES, DirtyMapRecord, EXTENT_BYTES, GuestIoId, MirrorInput, ReplicaFailure, ReplicaOp, ReplicaOpTag,
+};
 use pollux_wire::id::ReplicaId;
 
 use super::{
-    EXTENTS, REPLICAS, SHORT_BY, Time, UNIT_BYTES, VolumeNegativeControl, VolumeSimSettings,
+    EXTENTS, REPLICAS, SHORT_BY, Time, UNIT_BYTES, VolumeNegativeControl, VolumeSimOutcome, VolumeSimSettings,
     guest_io_model::SimGuestDiskWorkload,
     guest_migration::SimMigration,
     milestone::{VolumeSimFaultKind, VolumeSimMilestone},
@@ -15,7 +17,7 @@ use super::{
     replica_store_model::{SimReplicaStore, units},
     scrub::CorruptReplicaUnit,
 };
-use crate::{CoverageMilestoneCounts, FaultCounts, SeededSimRng, event_queue::EventQueue, trace::SimRunTrace};
+use crate::{SeededSimRng, event_queue::EventQueue, trace::SimRunTrace};
 
 /// Interval between mirror ticks, each of which grants copy credit.
 const TICK_MS: Time = 40;
@@ -24,7 +26,7 @@ const RECONNECT_MS: Time = 150;
 
 /// A request in flight to a replica.
 #[derive(Debug, Clone)]
-pub(super) struct SimInFlightReplicaIo {
+pub(super) struct ReplicaRequest {
     pub(super) host: u64,
     pub(super) generation: u64,
     pub(super) session: u64,
@@ -36,80 +38,62 @@ pub(super) struct SimInFlightReplicaIo {
     pub(super) data: Vec<(u64, WriteStamp)>,
 }
 
+#[derive(Debug, Clone)]
+pub(super) struct ReplicaReply {
+    pub(super) host: u64,
+    pub(super) session: u64,
+    pub(super) store: usize,
+    pub(super) tag: ReplicaOpTag,
+    pub(super) outcome: Result<(), ReplicaFailure>,
+    pub(super) data: Vec<(u64, WriteStamp)>,
+}
+
 /// A scheduled event.
 #[derive(Debug, Clone)]
 pub(super) enum VolumeSimEvent {
     /// A request reaches its replica.
-    Arrive(SimInFlightReplicaIo),
+    Arrive(ReplicaRequest),
     /// The record before a change is on stable storage there.
-    Marked {
-        incarnation: u64,
-        io: SimInFlightReplicaIo,
-    },
+    Marked { incarnation: u64, io: ReplicaRequest },
     /// So many of its units are written.
-    Write {
-        incarnation: u64,
-        io: SimInFlightReplicaIo,
-        done: usize,
-    },
+    Write { incarnation: u64, io: ReplicaRequest, done: usize },
     /// An answer reaches the mirror.
-    Reply {
-        host: u64,
-        session: u64,
-        store: usize,
-        tag: ReplicaOpTag,
-        outcome: Result<(), ReplicaFailure>,
-        data: Vec<(u64, WriteStamp)>,
-    },
+    Reply(ReplicaReply),
     /// The mirror detects a broken link to a replica.
-    Detect {
-        host: u64,
-        store: usize,
-        session: u64,
-    },
+    Detect { host: u64, store: usize, session: u64 },
     /// A change of the set reaches the log.
-    Append {
-        generation: u64,
-        version: u64,
-        replica: ReplicaId,
-        join: bool,
-    },
+    Append { generation: u64, version: u64, replica: ReplicaId, join: bool },
     /// The current mirror learns the committed in-sync set.
-    Decided {
-        version: u64,
-        members: BTreeSet<ReplicaId>,
-    },
+    Decided { version: u64, members: BTreeSet<ReplicaId> },
+    /// This mirror's timer fires.
     Tick(u64),
+    /// This mirror's host reopens lost sessions.
     Reconnect(u64),
     /// A guest starts, if a mirror can.
     Start,
     /// The guest issues a request.
     GuestIo(u64),
     /// A parked request is made again.
-    Retry {
-        host: u64,
-        request: GuestIoId,
-    },
+    Retry { host: u64, request: GuestIoId },
     /// Seals the mirror of a guest paused for migration.
-    Seal {
-        host: u64,
-        until: Time,
-    },
+    Seal { host: u64, until: Time },
     /// Stops a guest.
     Stop(u64),
-    /// The right to write goes to another host, whose mirror begins, and perhaps goes back.
+    /// The right to write goes from this source to a migration's target.
     TakeOver(u64),
+    /// The target's mirror starts.
     StartOnTarget(u64),
+    /// The target gives up the right to write.
     HandBack(u64),
+    /// The source's mirror resumes.
     ResumeOnSource(u64),
     /// An operator checks whether a replica has left the set and can be removed.
-    Remove {
-        replica: ReplicaId,
-        polls: u64,
-    },
+    Remove { replica: ReplicaId, polls: u64 },
     /// The mirror learns which replicas there are.
     Replicas,
+    /// A random fault begins.
     Fault,
+    /// A fault ends.
     Heal(VolumeFaultRecovery),
 }
 
@@ -152,7 +136,6 @@ pub(super) struct VolumeSimWorld {
     pub(super) log: SimReplicaSetLog,
     pub(super) host: Option<SimMirrorHost>,
     pub(super) migration: Option<SimMigration>,
-    pub(super) hosts: u64,
     /// Counts hosts, and how often one got its guest back.
     pub(super) incarnations: u64,
     pub(super) sessions: u64,
@@ -160,17 +143,7 @@ pub(super) struct VolumeSimWorld {
     pub(super) oracle: DiskContentOracle,
     pub(super) faults_over: bool,
     pub(super) violation: Option<String>,
-    pub(super) left: u64,
-    pub(super) joined: u64,
-    pub(super) migrated: u64,
-    pub(super) sealed: u64,
-    pub(super) returned: u64,
-    pub(super) stopped: u64,
-    pub(super) added: u64,
-    pub(super) removed: u64,
-    pub(super) compared: u64,
-    pub(super) faults: FaultCounts<VolumeSimFaultKind>,
-    pub(super) milestones: CoverageMilestoneCounts<VolumeSimMilestone>,
+    pub(super) outcome: VolumeSimOutcome,
     pub(super) corrupt: Option<CorruptReplicaUnit>,
     /// The range to which the guest writes all the time, and how far all is compared meanwhile.
     pub(super) hot: Option<Range<u64>>,
@@ -193,6 +166,7 @@ impl VolumeSimWorld {
         let credit = rng.pick(&[6, 40, 200]) * DIRTY_CHUNK_BYTES;
         let copy_bytes = rng.pick(&[2, 16, 64]) * DIRTY_CHUNK_BYTES;
         let fault_interval_ms = rng.pick(&[600, 2_000, 6_000]);
+        let replicas: BTreeSet<_> = (0..REPLICAS).map(replica).collect();
         let mut world = Self {
             size,
             credit,
@@ -205,33 +179,16 @@ impl VolumeSimWorld {
             queue: EventQueue::new(),
             stores: (0..REPLICAS).map(|_| SimReplicaStore::new()).collect(),
             links: vec![true; REPLICAS],
-            log: SimReplicaSetLog {
-                generation: 0,
-                version: 1,
-                members: (0..REPLICAS).map(replica).collect(),
-                replicas: (0..REPLICAS).map(replica).collect(),
-                has_quorum: true,
-            },
+            log: SimReplicaSetLog { generation: 0, version: 1, members: replicas.clone(), replicas, has_quorum: true },
             host: None,
             migration: None,
-            hosts: 0,
             incarnations: 0,
             sessions: 0,
             guest: SimGuestDiskWorkload::default(),
             oracle: DiskContentOracle::default(),
             faults_over: false,
             violation: None,
-            left: 0,
-            joined: 0,
-            migrated: 0,
-            sealed: 0,
-            returned: 0,
-            stopped: 0,
-            added: 0,
-            removed: 0,
-            compared: 0,
-            faults: FaultCounts::default(),
-            milestones: CoverageMilestoneCounts::default(),
+            outcome: VolumeSimOutcome::default(),
             corrupt: None,
             hot: None,
             reached: 0,
@@ -260,9 +217,7 @@ impl VolumeSimWorld {
             VolumeSimEvent::Arrive(io) => self.on_request(io),
             VolumeSimEvent::Marked { incarnation, io } => self.on_marked(incarnation, io),
             VolumeSimEvent::Write { incarnation, io, done } => self.write(incarnation, io, done),
-            VolumeSimEvent::Reply { host, session, store, tag, outcome, data } => {
-                self.reply(host, session, store, tag, outcome, data);
-            }
+            VolumeSimEvent::Reply(reply) => self.reply(reply),
             VolumeSimEvent::Detect { host, store, session } => self.detect(host, store, session),
             VolumeSimEvent::Append { generation, version, replica, join } => {
                 self.append(generation, version, replica, join);
@@ -301,7 +256,7 @@ impl VolumeSimWorld {
     }
 
     /// A request reaches its replica.
-    fn on_request(&mut self, io: SimInFlightReplicaIo) {
+    fn on_request(&mut self, io: ReplicaRequest) {
         let store = io.store;
         let old = self.settings.control == Some(VolumeNegativeControl::AcceptOlder);
         let it = &mut self.stores[store];
@@ -316,84 +271,51 @@ impl VolumeSimWorld {
         }
         let control = self.settings.control;
         let delay = self.delay(store);
-        let fails = matches!(
-            io.part,
-            ReplicaOp::Read
-                | ReplicaOp::Digest(_)
-                | ReplicaOp::Flush
-                | ReplicaOp::Modify { .. }
-                | ReplicaOp::Copy { .. }
-        ) && self.stores[store].broken
-            && self.rng.chance(500);
-        if fails {
+        let writes = matches!(io.part, ReplicaOp::Modify { .. } | ReplicaOp::Copy { .. });
+        let uses_disk = writes || matches!(io.part, ReplicaOp::Read | ReplicaOp::Digest(_) | ReplicaOp::Flush);
+        if uses_disk && self.stores[store].broken && self.rng.chance(500) {
             return self.send_reply(&io, Err(ReplicaFailure::Io("input/output error".into())), Vec::new());
         }
         let it = &mut self.stores[store];
-        if matches!(io.part, ReplicaOp::Modify { .. } | ReplicaOp::Copy { .. })
-            && control != Some(VolumeNegativeControl::UsedMarkTakenBack)
-        {
+        if writes && control != Some(VolumeNegativeControl::UsedMarkTakenBack) {
             it.mark_ahead(&io.range, self.size, control);
         }
+        let (mut outcome, mut data) = (Ok(()), Vec::new());
         match &io.part {
-            ReplicaOp::Read | ReplicaOp::Digest(_) => {
-                let data = units(&io.range).map(|unit| (unit, it.get(unit))).collect();
-                self.send_reply(&io, Ok(()), data);
-            }
-            ReplicaOp::Modify { .. } | ReplicaOp::Copy { .. } => match it.before_change(&io.range) {
-                Some(record) => {
-                    let incarnation = it.incarnation;
-                    if control == Some(VolumeNegativeControl::NoActivityLog) {
-                        it.record(record, control);
-                    }
-                    self.schedule(delay, VolumeSimEvent::Marked { incarnation, io });
+            ReplicaOp::Read | ReplicaOp::Digest(_) => data.extend(units(&io.range).map(|unit| (unit, it.get(unit)))),
+            ReplicaOp::Modify { .. } | ReplicaOp::Copy { .. } => {
+                let Some(record) = it.before_change(&io.range) else { return self.begin_write(io) };
+                let incarnation = it.incarnation;
+                if control == Some(VolumeNegativeControl::NoActivityLog) {
+                    it.record(record, control);
                 }
-                None => self.begin_write(io),
-            },
-            ReplicaOp::Flush => {
-                if control != Some(VolumeNegativeControl::FlushInVain) {
-                    it.flush();
-                }
-                self.send_reply(&io, Ok(()), Vec::new());
+                return self.schedule(delay, VolumeSimEvent::Marked { incarnation, io });
             }
-            ReplicaOp::RecordLeave(missing) => {
-                let noted = it.miss(*missing).map_err(|failure| ReplicaFailure::Io(failure.to_string()));
-                self.send_reply(&io, noted, Vec::new());
-            }
-            ReplicaOp::RecordMissing(outside, lacks) => {
-                let noted =
-                    it.note(*outside, lacks, control).map_err(|failure| ReplicaFailure::Io(failure.to_string()));
-                self.send_reply(&io, noted, Vec::new());
-            }
-            ReplicaOp::Resynced(id) => {
-                it.record(pollux_mirror::DirtyMapRecord::Regained(*id, io.range.clone()), control);
-                self.send_reply(&io, Ok(()), Vec::new());
-            }
-            ReplicaOp::RemoveBitmap(id) => {
-                it.record(pollux_mirror::DirtyMapRecord::Returned(*id), control);
-                self.send_reply(&io, Ok(()), Vec::new());
-            }
+            ReplicaOp::Flush if control == Some(VolumeNegativeControl::FlushInVain) => {}
+            ReplicaOp::Flush => it.flush(),
+            ReplicaOp::RecordLeave(missing) => outcome = it.record_leave(*missing),
+            ReplicaOp::RecordMissing(outside, lacks) => outcome = it.record_missing(*outside, lacks, control),
+            ReplicaOp::Resynced(id) => it.record(DirtyMapRecord::Regained(*id, io.range.clone()), control),
+            ReplicaOp::RemoveBitmap(id) => it.record(DirtyMapRecord::Returned(*id), control),
             ReplicaOp::Joined(hot) => {
-                it.welcome(hot.clone());
+                it.join(hot.clone());
                 it.lossy = false;
-                self.send_reply(&io, Ok(()), Vec::new());
             }
-            ReplicaOp::Settled(extents) => {
-                it.settle(extents);
-                self.send_reply(&io, Ok(()), Vec::new());
-            }
+            ReplicaOp::Settled(extents) => it.settle(extents),
             // No guest is in lockstep here.
-            ReplicaOp::Epoch(_) => self.send_reply(&io, Ok(()), Vec::new()),
+            ReplicaOp::Epoch(_) => {}
         }
+        self.send_reply(&io, outcome.map_err(|failure| ReplicaFailure::Io(failure.to_string())), data);
     }
 
     /// A request continues only while the process lives and no newer session is open.
-    fn is_live(&self, incarnation: u64, io: &SimInFlightReplicaIo) -> bool {
+    fn is_live(&self, incarnation: u64, io: &ReplicaRequest) -> bool {
         let it = &self.stores[io.store];
         let old = self.settings.control == Some(VolumeNegativeControl::AcceptOlder);
         it.up && it.incarnation == incarnation && (it.session == io.session || old)
     }
 
-    fn on_marked(&mut self, incarnation: u64, io: SimInFlightReplicaIo) {
+    fn on_marked(&mut self, incarnation: u64, io: ReplicaRequest) {
         if !self.is_live(incarnation, &io) {
             return;
         }
@@ -407,7 +329,7 @@ impl VolumeSimWorld {
         self.begin_write(io);
     }
 
-    fn begin_write(&mut self, io: SimInFlightReplicaIo) {
+    fn begin_write(&mut self, io: ReplicaRequest) {
         let control = self.settings.control;
         let it = &mut self.stores[io.store];
         it.begin_change(&io.range, control);
@@ -417,7 +339,7 @@ impl VolumeSimWorld {
     }
 
     /// Writes one unit at a time, so that a crash can tear the write.
-    fn write(&mut self, incarnation: u64, io: SimInFlightReplicaIo, done: usize) {
+    fn write(&mut self, incarnation: u64, io: ReplicaRequest, done: usize) {
         if !self.is_live(incarnation, &io) {
             return;
         }
@@ -426,7 +348,7 @@ impl VolumeSimWorld {
         if let Some((unit, stamp)) = io.data.get(done) {
             if full && it.get(*unit) == 0 {
                 if matches!(io.part, ReplicaOp::Copy { .. }) {
-                    self.milestones.reach(VolumeSimMilestone::FullWhileCatchingUp);
+                    self.outcome.milestones.reach(VolumeSimMilestone::FullWhileCatchingUp);
                 }
                 return self.send_reply(&io, Err(ReplicaFailure::NoSpace), Vec::new());
             }
@@ -445,18 +367,13 @@ impl VolumeSimWorld {
         self.send_reply(&io, Ok(()), Vec::new());
     }
 
-    fn send_reply(
-        &mut self,
-        io: &SimInFlightReplicaIo,
-        outcome: Result<(), ReplicaFailure>,
-        data: Vec<(u64, WriteStamp)>,
-    ) {
+    fn send_reply(&mut self, io: &ReplicaRequest, outcome: Result<(), ReplicaFailure>, data: Vec<(u64, WriteStamp)>) {
         let (host, session, store, tag) = (io.host, io.session, io.store, io.tag);
         if !self.links[store] {
             return;
         }
         let delay = self.delay(store);
-        self.schedule(delay, VolumeSimEvent::Reply { host, session, store, tag, outcome, data });
+        self.schedule(delay, VolumeSimEvent::Reply(ReplicaReply { host, session, store, tag, outcome, data }));
     }
 
     fn append(&mut self, generation: u64, version: u64, replica: ReplicaId, join: bool) {
@@ -470,12 +387,12 @@ impl VolumeSimWorld {
         self.log.version += 1;
         if join {
             self.log.members.insert(replica);
-            self.joined += u64::from(!self.faults_over);
+            self.outcome.joined += u64::from(!self.faults_over);
             if self.migration.is_some() {
-                self.milestones.reach(VolumeSimMilestone::JoinedDuringMove);
+                self.outcome.milestones.reach(VolumeSimMilestone::JoinedDuringMove);
             }
         } else if self.log.members.len() > 1 || !self.log.members.contains(&replica) {
-            self.left += u64::from(self.log.members.remove(&replica));
+            self.outcome.left += u64::from(self.log.members.remove(&replica));
         } else {
             self.violation = Some(format!("{replica}, the last of the set, was to leave it"));
         }
@@ -503,62 +420,60 @@ impl VolumeSimWorld {
         self.trace.line(self.now, format_args!("fault {kind} of store {store} for {duration_ms} ms"));
         match kind {
             0 | 1 if self.stores[store].up => {
-                self.counts(VolumeSimFaultKind::Crash);
+                self.count_fault(VolumeSimFaultKind::Crash);
                 self.stores[store].crash();
                 self.schedule_detect(store);
                 self.schedule(duration_ms, VolumeSimEvent::Heal(VolumeFaultRecovery::Store(store)));
             }
             2 | 3 if self.stores[store].up => {
-                self.counts(VolumeSimFaultKind::PowerLoss);
-                let rng = &mut self.rng;
-                self.stores[store].lose_power(rng);
+                self.count_fault(VolumeSimFaultKind::PowerLoss);
+                self.stores[store].lose_power(&mut self.rng);
                 self.schedule_detect(store);
                 self.schedule(duration_ms, VolumeSimEvent::Heal(VolumeFaultRecovery::Store(store)));
             }
             4 | 5 if self.links[store] => {
-                self.counts(VolumeSimFaultKind::Cut);
+                self.count_fault(VolumeSimFaultKind::Cut);
                 self.links[store] = false;
                 self.schedule_detect(store);
                 self.schedule(duration_ms, VolumeSimEvent::Heal(VolumeFaultRecovery::Link(store)));
             }
             6 => {
                 if self.host.is_some() || self.migration.is_some() {
-                    self.counts(VolumeSimFaultKind::WriterCrash);
+                    self.count_fault(VolumeSimFaultKind::WriterCrash);
                 }
                 self.crash_host();
             }
             7 => {
-                self.counts(VolumeSimFaultKind::Full);
+                self.count_fault(VolumeSimFaultKind::Full);
                 self.stores[store].full = true;
                 self.schedule(duration_ms, VolumeSimEvent::Heal(VolumeFaultRecovery::Space(store)));
             }
             8 => {
-                self.counts(VolumeSimFaultKind::Slow);
+                self.count_fault(VolumeSimFaultKind::Slow);
                 self.stores[store].slow = true;
                 self.schedule(duration_ms, VolumeSimEvent::Heal(VolumeFaultRecovery::Speed(store)));
             }
             9 if self.rng.chance(300) => {
                 // Everything at once.
-                self.counts(VolumeSimFaultKind::AllPowerLoss);
-                self.milestones.reach(VolumeSimMilestone::AllLostPower);
+                self.count_fault(VolumeSimFaultKind::AllPowerLoss);
+                self.outcome.milestones.reach(VolumeSimMilestone::AllLostPower);
                 self.crash_host();
                 for store in 0..self.stores.len() {
                     if self.stores[store].up {
-                        let rng = &mut self.rng;
-                        self.stores[store].lose_power(rng);
+                        self.stores[store].lose_power(&mut self.rng);
                         self.schedule(duration_ms, VolumeSimEvent::Heal(VolumeFaultRecovery::Store(store)));
                     }
                 }
             }
             9 => {
-                self.counts(VolumeSimFaultKind::QuorumLost);
+                self.count_fault(VolumeSimFaultKind::QuorumLost);
                 self.log.has_quorum = false;
                 self.schedule(duration_ms, VolumeSimEvent::Heal(VolumeFaultRecovery::Quorum));
             }
             10 | 11 => self.pause(false),
             12 if self.rng.chance(300) => self.pause(true),
             13 => {
-                self.counts(VolumeSimFaultKind::DiskError);
+                self.count_fault(VolumeSimFaultKind::DiskError);
                 self.stores[store].broken = true;
                 self.schedule(duration_ms, VolumeSimEvent::Heal(VolumeFaultRecovery::Disk(store)));
             }
@@ -569,8 +484,8 @@ impl VolumeSimWorld {
     }
 
     /// Counts a fault. Volumes have no protection mode.
-    fn counts(&mut self, kind: VolumeSimFaultKind) {
-        self.faults.count(kind, []);
+    fn count_fault(&mut self, kind: VolumeSimFaultKind) {
+        self.outcome.faults.count(kind, []);
     }
 
     fn heal(&mut self, recovery: VolumeFaultRecovery) {
@@ -615,15 +530,10 @@ impl VolumeSimWorld {
 
     /// Stops injecting faults and ends the active ones.
     pub(super) fn end_faults(&mut self) {
+        use VolumeFaultRecovery::{Disk, Link, Space, Speed, Store};
         self.faults_over = true;
         for store in 0..self.stores.len() {
-            for recovery in [
-                VolumeFaultRecovery::Store,
-                VolumeFaultRecovery::Link,
-                VolumeFaultRecovery::Space,
-                VolumeFaultRecovery::Disk,
-                VolumeFaultRecovery::Speed,
-            ] {
+            for recovery in [Store, Link, Space, Disk, Speed] {
                 self.heal(recovery(store));
             }
         }

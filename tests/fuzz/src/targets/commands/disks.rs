@@ -23,7 +23,7 @@ impl FuzzedProposalLog {
         let pools = vec![PoolId(1), PoolId(2)];
         self.propose(NodeId(1), START_TIME, Command::CreateVolume { name: "volume-1".into(), size: MIB, pools });
         for node in 1..=2 {
-            let made = Command::Volume(VolumeCommand::ReplicaMade { volume: VolumeId(1), replica: ReplicaId(node) });
+            let made = VolumeCommand::ReplicaMade { volume: VolumeId(1), replica: ReplicaId(node) }.into();
             self.propose(NodeId(node), START_TIME, made);
         }
         self
@@ -65,32 +65,22 @@ impl FuzzedProposalLog {
                 let size = if input.ratio(1, 8)? { input.arbitrary()? } else { MIB };
                 Command::CreateVolume { name: format!("{volume}"), size, pools }
             }
-            3 => Command::Volume(VolumeCommand::DeleteVolume { volume, expect }),
-            4 => Command::Volume(VolumeCommand::GrowVolume { volume, size: u64::from(input.arbitrary::<u8>()?) * MIB }),
-            5 => Command::Volume(VolumeCommand::ReplicaMade { volume, replica }),
-            6 => Command::Volume(VolumeCommand::ReplicaFailed { volume, replica, reason: text(input)? }),
-            7 => Command::Volume(VolumeCommand::AddReplica { volume, pool, version }),
-            8 => Command::Volume(VolumeCommand::RemoveReplica { volume, replica, version }),
-            9 => Command::Volume(VolumeCommand::LeaveSet {
-                volume,
-                replica,
-                generation: expect,
-                version,
-                why: text(input)?,
-            }),
-            10 | 11 => Command::Volume(VolumeCommand::JoinSet { volume, replica, generation: expect, version }),
-            12 => Command::Volume(VolumeCommand::AttachVolume { vm, volume, expect, boot: input.arbitrary()? }),
-            13 => Command::Volume(VolumeCommand::DetachVolume { vm, volume, expect }),
+            3 => VolumeCommand::DeleteVolume { volume, expect }.into(),
+            4 => VolumeCommand::GrowVolume { volume, size: u64::from(input.arbitrary::<u8>()?) * MIB }.into(),
+            5 => VolumeCommand::ReplicaMade { volume, replica }.into(),
+            6 => VolumeCommand::ReplicaFailed { volume, replica, reason: text(input)? }.into(),
+            7 => VolumeCommand::AddReplica { volume, pool, version }.into(),
+            8 => VolumeCommand::RemoveReplica { volume, replica, version }.into(),
+            9 => VolumeCommand::LeaveSet { volume, replica, generation: expect, version, why: text(input)? }.into(),
+            10 | 11 => VolumeCommand::JoinSet { volume, replica, generation: expect, version }.into(),
+            12 => VolumeCommand::AttachVolume { vm, volume, expect, boot: input.arbitrary()? }.into(),
+            13 => VolumeCommand::DetachVolume { vm, volume, expect }.into(),
             14 => {
-                let purpose = *input.choose(&[
-                    VolumeHoldPurpose::Import,
-                    VolumeHoldPurpose::Export,
-                    VolumeHoldPurpose::Copy,
-                    VolumeHoldPurpose::Verify,
-                ])?;
-                Command::Volume(VolumeCommand::HoldVolume { volume, expect, incarnation, purpose })
+                use VolumeHoldPurpose::{Copy, Export, Import, Verify};
+                let purpose = *input.choose(&[Import, Export, Copy, Verify])?;
+                VolumeCommand::HoldVolume { volume, expect, incarnation, purpose }.into()
             }
-            15 => Command::Volume(VolumeCommand::DropVolume { volume, expect, done: input.arbitrary()? }),
+            15 => VolumeCommand::DropVolume { volume, expect, done: input.arbitrary()? }.into(),
             16 => {
                 let equal = input.ratio(3, 4)?;
                 let comparison = if equal {
@@ -98,19 +88,15 @@ impl FuzzedProposalLog {
                 } else {
                     ReplicaDigestComparison::Different(text(input)?)
                 };
-                Command::Volume(VolumeCommand::Compared { volume, op, generation: expect, version, comparison })
+                VolumeCommand::Compared { volume, op, generation: expect, version, comparison }.into()
             }
             _ => match input.int_in_range(0..=2_u8)? {
-                0 => Command::Volume(VolumeCommand::BeginVolumeMove {
-                    volume,
-                    from: replica,
-                    pool,
-                    keep_ms: input.arbitrary()?,
-                    version,
-                    bandwidth: input.arbitrary()?,
-                }),
+                0 => {
+                    let (keep_ms, bandwidth) = (input.arbitrary()?, input.arbitrary()?);
+                    VolumeCommand::BeginVolumeMove { volume, from: replica, pool, keep_ms, version, bandwidth }.into()
+                }
                 1 => Command::Cancel { op },
-                _ => Command::Volume(VolumeCommand::EndVolumeMove { volume, op, version }),
+                _ => VolumeCommand::EndVolumeMove { volume, op, version }.into(),
             },
         };
         Ok((by, command))

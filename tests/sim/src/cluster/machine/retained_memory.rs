@@ -1,17 +1,12 @@
 //! A model machine's traces and retained memory.
 
-use parking_lot::MutexGuard;
 use pollux_memory::PageSet;
-use pollux_replication::{PagedMemory, ReplicableGuest, RetainedMemoryInfo, dirty_page_readers::FormerPairDirtyPages};
+use pollux_replication::{PagedMemory, ReplicableGuest, RetainedMemoryInfo};
 use pollux_state::id::OpId;
 
 use super::{super::ClusterSimNegativeControl, SimMachine};
 
 impl SimMachine {
-    pub(super) fn lock_traces(&self) -> MutexGuard<'_, FormerPairDirtyPages> {
-        self.traces.lock()
-    }
-
     /// Registers the memory for retention, unless the machine has exited.
     pub(super) fn retain_memory(&self, trace: Option<(OpId, PageSet)>) {
         if !self.exited.is_cancelled() {
@@ -25,7 +20,7 @@ impl SimMachine {
         self.retain_memory(None);
         if let Ok(reader) = self.track().await {
             reader.mark(written);
-            self.lock_traces().begin(pair, &reader);
+            self.traces.lock().begin(pair, &reader);
         }
     }
 

@@ -26,7 +26,7 @@ const HELD_MAX: u64 = 60;
 /// Separates the fence keys of epochs from those of log requests.
 const EPOCH_KEY_BASE: u64 = 1 << 31;
 
-fn exited_error() -> GuestOperationError {
+pub(super) fn exited_error() -> GuestOperationError {
     GuestOperationError("its process is gone".into())
 }
 
@@ -43,8 +43,8 @@ impl ReplicableGuest for SimMachine {
     async fn track(&self) -> Result<DirtyPageReader, GuestOperationError> {
         self.delay(COMMAND_MS).await;
         self.distribute_dirty();
-        self.program().track();
-        Ok(self.readers().subscribe())
+        self.program.lock().track();
+        Ok(self.readers.lock().subscribe())
     }
 
     async fn scan(&self, reader: &DirtyPageReader, dirty: &mut PageSet) -> Result<(), GuestOperationError> {
@@ -54,11 +54,11 @@ impl ReplicableGuest for SimMachine {
     }
 
     fn traces(&self) -> FormerPairDirtyPages {
-        self.lock_traces().clone()
+        self.traces.lock().clone()
     }
 
     fn begin_epochs(&self, pair: OpId, reader: &DirtyPageReader) {
-        self.lock_traces().begin(pair, reader);
+        self.traces.lock().begin(pair, reader);
         self.retain_memory(None);
     }
 
@@ -67,7 +67,7 @@ impl ReplicableGuest for SimMachine {
     }
 
     fn mark_synced(&self, pair: Option<OpId>) {
-        if self.program().boot == 0 {
+        if self.program.lock().boot == 0 {
             self.retain_memory(pair.map(|pair| (pair, PageSet::empty(self.memory.pages()))));
         }
     }
@@ -83,7 +83,7 @@ impl ReplicableGuest for SimMachine {
     async fn save(&self) -> Result<Bytes, GuestOperationError> {
         self.delay(SAVE_MS).await;
         self.check_paused()?;
-        Ok(self.program().save())
+        Ok(self.program.lock().save())
     }
 
     fn next_secondary_number(&self) -> u64 {
@@ -91,10 +91,10 @@ impl ReplicableGuest for SimMachine {
     }
 
     async fn hold_output(&self, number: u64, _: NodeId, _: u64) -> Result<(), GuestOperationError> {
-        self.nic().hold(number);
+        self.nic.lock().hold(number);
         // The pair may have ended meanwhile, before there was anything to release.
         if self.last_released.load(Ordering::Acquire) >= number {
-            self.nic().stop_holding(number);
+            self.nic.lock().stop_holding(number);
             return Err(GuestOperationError("its secondary is gone".into()));
         }
         Ok(())
@@ -122,13 +122,13 @@ impl ReplicableGuest for SimMachine {
 
     async fn checkpoint(&self, _: u64) -> Result<Bytes, GuestOperationError> {
         self.check_paused()?;
-        self.nic().seal();
-        Ok(self.program().save())
+        self.nic.lock().seal();
+        Ok(self.program.lock().save())
     }
 
     async fn sample_state(&self) -> Result<Bytes, GuestOperationError> {
         self.check_paused()?;
-        Ok(self.program().save())
+        Ok(self.program.lock().save())
     }
 
     async fn is_responsive(&self) -> bool {
@@ -141,34 +141,34 @@ impl ReplicableGuest for SimMachine {
     }
 
     async fn try_state(&self, state: Bytes) -> Result<(), GuestOperationError> {
-        let fits = self.program().check_state(&state);
+        let fits = self.program.lock().check_state(&state);
         fits.map_err(|reason| self.recorder.refuse(format!("at its trial {reason}")))
     }
 
     async fn try_epoch(&self, state: Bytes) -> Result<(), GuestOperationError> {
         // The memory may change only if this node takes over meanwhile, and nobody asks for the result then.
         self.delay(LAUNCH_MS).await;
-        let tried = self.program().check_state(&state).map_err(GuestOperationError);
+        let tried = self.program.lock().check_state(&state).map_err(GuestOperationError);
         self.recorder.reach(ClusterSimMilestone::TriedBesideEpochs);
         tried
     }
 
     fn note_epoch(&self, epoch: u64) {
-        self.nic().fence.note_request(EPOCH_KEY_BASE + epoch);
+        self.nic.lock().fence.note_request(EPOCH_KEY_BASE + epoch);
     }
 
     async fn release(&self, epoch: u64) -> bool {
-        let mut nic = self.nic();
+        let mut nic = self.nic.lock();
         let in_time = nic.fence.unlock(EPOCH_KEY_BASE + epoch);
         if in_time {
             nic.release(epoch);
-            self.lock_traces().keep_last();
+            self.traces.lock().keep_last();
         }
         in_time
     }
 
     fn output_is_full(&self) -> bool {
-        let full = *self.nic().held().borrow() >= HELD_MAX;
+        let full = *self.nic.lock().held().borrow() >= HELD_MAX;
         if full {
             self.recorder.reach(ClusterSimMilestone::OutputWasFull);
         }
@@ -176,7 +176,7 @@ impl ReplicableGuest for SimMachine {
     }
 
     async fn wait_for_output(&self) {
-        let mut held = self.nic().held();
+        let mut held = self.nic.lock().held();
         if held.wait_for(|packets| *packets > 0).await.is_err() {
             std::future::pending().await
         }
@@ -192,12 +192,10 @@ impl ReplicableGuest for SimMachine {
 impl SimMachine {
     /// Gives every reader what was written since the last scan; `false`: nobody tracks.
     pub(super) fn distribute_dirty(&self) -> bool {
-        let (mut found, forgetful) = (
-            PageSet::empty(self.memory.pages()),
-            self.recorder.control == Some(ClusterSimNegativeControl::ForgetOnePage),
-        );
-        let is_tracked = self.program().scan(&mut found, forgetful);
-        self.readers().publish(found);
+        let mut found = PageSet::empty(self.memory.pages());
+        let forgetful = self.recorder.control == Some(ClusterSimNegativeControl::ForgetOnePage);
+        let is_tracked = self.program.lock().scan(&mut found, forgetful);
+        self.readers.lock().publish(found);
         is_tracked
     }
 

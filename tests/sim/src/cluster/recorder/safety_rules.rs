@@ -11,7 +11,7 @@ use pollux_state::{
 };
 
 use super::{
-    super::{ClusterSimMilestone, disruption_history::SimNodeDisruption},
+    super::{ClusterSimMilestone, disruption_history::Disruption},
     ObservedGuestFrame, STATES_KEPT, SafetyRecorderState,
 };
 
@@ -56,7 +56,7 @@ impl SafetyRecorderState {
             }
         }
         if state.level > before.level && state.vms.values().any(Vm::has_synced_secondary) {
-            self.milestones.reach(ClusterSimMilestone::LevelRoseInLockstep);
+            self.outcome.milestones.reach(ClusterSimMilestone::LevelRoseInLockstep);
         }
         for (id, volume) in
             state.volumes.iter().filter(|(id, it)| before.volumes.get(id).is_none_or(|old| old.set != it.set))
@@ -107,55 +107,38 @@ impl SafetyRecorderState {
         // Count from the guest's last frame: the cause of its outage may be long past.
         let last_seen = self.last.get(&before.id).map_or(Duration::ZERO, |(_, at)| *at);
         let only = self.disruptions.single(before.id, last_seen.saturating_sub(ISOLATION_WINDOW));
-        let graceful = only.is_some_and(|(it, nodes)| it == SimNodeDisruption::Restart && nodes.contains(&owner.node));
+        let graceful = only.is_some_and(|(it, nodes)| it == Disruption::Restart && nodes.contains(&owner.node));
         // Each change of an owner or of a pair that protects raises the generation by one: nothing else of that kind lay between.
         let consecutive = after.generation.0 == before.generation.0 + 1;
         if consecutive && only.is_some() && (secondary.is_some() || graceful) {
             self.must_survive.insert(before.id);
         }
-        match after.phase {
-            VmOwnershipPhase::Stopped { cause: StopCause::HostLost(_) } => self.on_restart(before.id, owner),
-            VmOwnershipPhase::Stopped { .. }
-            | VmOwnershipPhase::Running { .. }
-            | VmOwnershipPhase::Moving { .. }
-            | VmOwnershipPhase::Arriving { .. } => Ok(()),
-        }
+        let is_host_lost = matches!(after.phase, VmOwnershipPhase::Stopped { cause: StopCause::HostLost(_) });
+        if is_host_lost { self.on_restart(before.id, owner) } else { Ok(()) }
     }
 
     /// A secondary takes a VM over from `owner`.
     fn on_takeover(&mut self, owner: Owner) {
-        self.counters.takeovers += 1;
-        match self.disruptions.current(owner.node) {
-            Some(SimNodeDisruption::Crash { was_leader: true }) => {
-                self.milestones.reach(ClusterSimMilestone::TookOverInPlaceOfLeader)
-            }
-            Some(SimNodeDisruption::Partition) => self.milestones.reach(ClusterSimMilestone::TookOverBehindPartition),
-            Some(
-                SimNodeDisruption::Crash { was_leader: false }
-                | SimNodeDisruption::Restart
-                | SimNodeDisruption::VmFailure(_)
-                | SimNodeDisruption::LogFault,
-            )
-            | None => {}
+        use ClusterSimMilestone::{TookOverBehindPartition, TookOverInPlaceOfLeader};
+        self.outcome.takeovers += 1;
+        self.note_failover(owner, TookOverInPlaceOfLeader, TookOverBehindPartition);
+    }
+
+    /// Reaches a milestone if a failover's former `owner` crashed as the leader, or is partitioned.
+    fn note_failover(&mut self, owner: Owner, leader_crashed: ClusterSimMilestone, partitioned: ClusterSimMilestone) {
+        let disruption = self.disruptions.current(owner.node);
+        if disruption == Some(Disruption::Crash { was_leader: true }) {
+            self.outcome.milestones.reach(leader_crashed);
+        } else if disruption == Some(Disruption::Partition) {
+            self.outcome.milestones.reach(partitioned);
         }
     }
 
     /// A VM is restarted elsewhere because its host is unresponsive.
     fn on_restart(&mut self, vm: VmId, owner: Owner) -> Result<(), String> {
-        self.counters.restarts += 1;
-        match self.disruptions.current(owner.node) {
-            Some(SimNodeDisruption::Crash { was_leader: true }) => {
-                self.milestones.reach(ClusterSimMilestone::RestartedInPlaceOfLeader)
-            }
-            Some(SimNodeDisruption::Partition) => self.milestones.reach(ClusterSimMilestone::RestartedBehindPartition),
-            Some(
-                SimNodeDisruption::Crash { was_leader: false }
-                | SimNodeDisruption::Restart
-                | SimNodeDisruption::VmFailure(_)
-                | SimNodeDisruption::LogFault,
-            )
-            | None => {}
-        }
+        use ClusterSimMilestone::{RestartedBehindPartition, RestartedInPlaceOfLeader};
+        self.outcome.restarts += 1;
+        self.note_failover(owner, RestartedInPlaceOfLeader, RestartedBehindPartition);
         if !self.disruptions.was_unreachable(owner.node, self.now().saturating_sub(RESTART_CAUSE_WINDOW)) {
             return Err(format!("{vm} is started elsewhere, though nothing has happened to {}", owner.node));
         }
@@ -186,7 +169,7 @@ impl SafetyRecorderState {
             if boot != last.boot {
                 return Err(format!("{vm} rebooted after a single disruption that its guest should survive"));
             }
-            self.milestones.reach(ClusterSimMilestone::OutlivedOneTrouble);
+            self.outcome.milestones.reach(ClusterSimMilestone::OutlivedOneTrouble);
         }
         if boot != last.boot {
             let owners = self.owners.range((vm, last.generation)..=(vm, generation));
@@ -211,11 +194,8 @@ impl SafetyRecorderState {
 /// True if a VM that is to run in lockstep has lost its secondary, although the log had a way to keep one.
 fn lost_secondary_needlessly(before: &ClusterState, old: &Vm, after: &ClusterState, new: &Vm) -> bool {
     let is_wanted = |vm: &Vm| vm.protection == Protection::Lockstep && vm.effective_desired() == DesiredState::Running;
-    let Some(secondary) =
-        old.owner_and_secondary().1.filter(|_| before.level >= SUCCESSORS_SINCE && !new.has_synced_secondary())
-    else {
-        return false;
-    };
+    let is_lost = before.level >= SUCCESSORS_SINCE && !new.has_synced_secondary();
+    let Some(secondary) = old.owner_and_secondary().1.filter(|_| is_lost) else { return false };
     let has_to_go = before.unwanted_pair(old).is_some() || before.awaits_unpairing(old.id);
     let is_unfit = after.unsynced_volume_on(&new.spec, secondary.node).is_some();
     is_wanted(old) && is_wanted(new) && old.protection_asked == new.protection_asked && !has_to_go && !is_unfit

@@ -11,8 +11,8 @@ use pollux_state::{
 };
 
 use super::{
-    super::{disruption_history::SimNodeDisruption, leader_task_adapter::migrate_command, migrating_user::create},
-    ObservedGuestFrame, SimSafetyRecorder,
+    super::{disruption_history::Disruption, leader_task_adapter::migrate_command, migrating_user::create},
+    ObservedGuestFrame, SafetyRecorder,
 };
 
 const ONE: Owner = Owner { node: NodeId(1), incarnation: Incarnation(1) };
@@ -21,7 +21,7 @@ const VM: VmId = VmId(1);
 
 /// Two nodes, and a recorder that sees their log and the VM's frames.
 struct SafetyRecorderFixture {
-    recorder: SimSafetyRecorder,
+    recorder: SafetyRecorder,
     state: ClusterState,
     entries: u8,
 }
@@ -30,7 +30,7 @@ impl SafetyRecorderFixture {
     /// The first node runs the VM.
     fn new() -> Self {
         let mut history =
-            Self { recorder: SimSafetyRecorder::new(false, None), state: ClusterState::default(), entries: 0 };
+            Self { recorder: SafetyRecorder::new(false, None), state: ClusterState::default(), entries: 0 };
         let address = |node: Owner| SocketAddr::from(([127, 0, 0, 1], u16::try_from(node.node.0).unwrap()));
         let start = |node| {
             let (after, facts) = (Incarnation(0), HostInfo::default().with_level(LEVEL));
@@ -94,7 +94,7 @@ fn reboot_without_cause_is_a_violation() {
         let mut history = SafetyRecorderFixture::new();
         assert_eq!(history.send_frame(ONE, history.generation(), (1, 1)), None);
         if let Some(node) = dies {
-            let number = history.recorder.begin_disruption(SimNodeDisruption::Crash { was_leader: false }, vec![node]);
+            let number = history.recorder.begin_disruption(Disruption::Crash { was_leader: false }, vec![node]);
             history.recorder.end_disruption(number);
         }
 
