@@ -78,6 +78,8 @@ async fn accept_loop<S: Duplex + 'static, F: Future<Output = io::Result<S>>>(
     let next = || async { (Arc::clone(&permits).acquire_owned().await, accept().await) };
     while let Some((permit, accepted)) = stop.run_until_cancelled(next()).await {
         match accepted {
+            // If both are ready, `run_until_cancelled` prefers the connection.
+            _ if stop.is_cancelled() => break,
             Ok(stream) => {
                 tasks.spawn(serve_connection(stream, router.clone(), stop.clone()).map(move |()| drop(permit)));
             }

@@ -206,8 +206,12 @@ impl OfflineRecoveryNode {
             let until = Instant::now() + LEADER_WAIT;
             loop {
                 let reply = quorum_loss_recovery::probe_peer(&endpoint, &self.record, to, RESPONSE_TIMEOUT).await;
-                // The node may have heard from this host's daemon a moment ago, if that was the leader.
-                if reply != PeerLogStatus::Ahead || Instant::now() >= until {
+                let is_final = match reply {
+                    // The node may have heard from this host's daemon a moment ago, if that was the leader.
+                    PeerLogStatus::Ahead => Instant::now() >= until,
+                    PeerLogStatus::Unreachable | PeerLogStatus::NotAhead | PeerLogStatus::Unknown => true,
+                };
+                if is_final {
                     break (node.id, reply);
                 }
                 tokio::time::sleep(RETRY_DELAY).await;
