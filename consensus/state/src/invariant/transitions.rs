@@ -55,9 +55,43 @@ pub fn check(
     check_events(transition)
 }
 
+/// Compares field by field, because cloning the state slows the simulators.
 fn same_except_outcomes(before: &ClusterState, after: &ClusterState) -> bool {
-    let (outcomes, outcome_order) = (after.outcomes.clone(), after.outcome_order.clone());
-    *after == ClusterState { outcomes, outcome_order, ..before.clone() }
+    let ClusterState {
+        cluster,
+        nodes,
+        last_node,
+        tokens,
+        vms,
+        last_vm,
+        operations,
+        events,
+        last_event,
+        outcomes: _,
+        outcome_order: _,
+        removed,
+        pools,
+        last_pool,
+        volumes,
+        last_volume,
+        last_replica,
+        level,
+        healing,
+        former,
+        failovers,
+        chaos,
+        access,
+        availability,
+    } = before;
+    (cluster, nodes, last_node, tokens) == (&after.cluster, &after.nodes, &after.last_node, &after.tokens)
+        && (level, healing) == (&after.level, &after.healing)
+        && (removed, former) == (&after.removed, &after.former)
+        && (failovers, chaos, access) == (&after.failovers, &after.chaos, &after.access)
+        && *availability == after.availability
+        && (vms, last_vm, operations) == (&after.vms, &after.last_vm, &after.operations)
+        && (events, last_event) == (&after.events, &after.last_event)
+        && (pools, last_pool) == (&after.pools, &after.last_pool)
+        && (volumes, last_volume, last_replica) == (&after.volumes, &after.last_volume, &after.last_replica)
 }
 
 fn check_nodes(Transition { before, after, proposal }: Transition<'_>) -> CheckResult {
@@ -157,8 +191,8 @@ fn check_spec(old: &Vm, new: &Vm, proposal: &Proposal) -> CheckResult {
     let uuid = expected.uuid.or(new.spec.uuid.filter(|_| claimed));
     let expected = VmSpec { uuid, ..expected };
     let requested = matches!(&proposal.command, Command::Vm(VmCommand::ChangeVm { vm, .. }) if *vm == old.id);
-    let VmSpec { name, autostart, priority, disks, nics, ports, .. } = new.spec.clone();
-    let named = VmSpec { name, autostart, priority, ..old.spec.clone() };
+    let VmSpec { name, autostart, priority, disks, nics, ports, .. } = &new.spec;
+    let named = || VmSpec { name: name.clone(), autostart: *autostart, priority: *priority, ..old.spec.clone() };
     let devices = matches!(proposal.command, Command::Vm(VmCommand::Plug { vm, .. } | VmCommand::Unplug { vm, .. }) if vm == old.id)
         && match old.phase {
             Running { owner } => {
@@ -168,10 +202,10 @@ fn check_spec(old: &Vm, new: &Vm, proposal: &Proposal) -> CheckResult {
             Stopped { .. } => old.desired != DesiredState::Running,
             Moving { .. } | Arriving { .. } => false,
         };
-    let plugged = VmSpec { disks, nics, ports, ..old.spec.clone() };
+    let plugged = || VmSpec { disks: disks.clone(), nics: nics.clone(), ports: ports.clone(), ..old.spec.clone() };
     let same = expected == new.spec
-        || (requested && (old.phase.owner().is_none() || named == new.spec))
-        || (devices && plugged == new.spec);
+        || (requested && (old.phase.owner().is_none() || named() == new.spec))
+        || (devices && plugged() == new.spec);
     let what = "a running VM keeps the specification that it started with";
     require(same && old.created == new.created, what, || describe(old, new))
 }
