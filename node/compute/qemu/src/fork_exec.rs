@@ -148,12 +148,11 @@ enum PreExecStep {
     DeathSignal,
     Orphan,
     Privileges,
-    Inherit,
     Trace,
 }
 
 impl PreExecStep {
-    const ALL: [(Self, &'static str); 14] = [
+    const ALL: [(Self, &'static str); 13] = [
         (Self::Session, "leave the daemon's session"),
         (Self::Cgroup, "join the VM's control group"),
         (Self::OomScore, "raise its oom_score_adj"),
@@ -166,7 +165,6 @@ impl PreExecStep {
         (Self::DeathSignal, "set its parent-death signal"),
         (Self::Orphan, "find its parent, which has just died"),
         (Self::Privileges, "set no_new_privs"),
-        (Self::Inherit, "inherit its descriptors"),
         (Self::Trace, "be traced"),
     ];
 

@@ -1,9 +1,12 @@
 //! Resuming a state saved just after a reboot. The test acts as the firmware, on the I/O ports of a real QEMU.
 
-use crate::guest::*;
+use std::time::Duration;
+
+use crate::guest::{Fresh, QemuFixture, Sector, Trial, memory};
 use pollux_qemu::QemuMachine;
 use serde_json::json;
 
+const TIMEOUT: Duration = Duration::from_secs(30);
 /// Values of SMI_EN: the guest's own interrupts are allowed, and all of them are switched on or off.
 const ON: u32 = 0x21;
 const OFF: u32 = 0x20;
