@@ -428,22 +428,28 @@ impl<D: Disk + ?Sized> Disk for MeteredDisk<'_, D> {
     }
 
     fn submit(&mut self, tag: IoTag, mut operation: DiskOp) {
-        if self.counts_reads
-            && let DiskOp::Read { bytes, .. } = &operation
-        {
-            self.progress.send_modify(|now| now.read_bytes += u64::from(*bytes));
-        } else if let DiskOp::Write { offset, data, durable } = &mut operation {
-            let (offset, bytes) = (*offset, data.len() as u64);
-            if let Some(left) = &mut self.left {
-                let Some(after) = left.checked_sub(bytes) else {
-                    self.exceeded = true;
-                    self.refused.push(IoCompletion { tag, result: Err(DiskError::NoSpace { offset, bytes }) });
-                    return;
-                };
-                *left = after;
+        match &mut operation {
+            DiskOp::Read { bytes, .. } if self.counts_reads => {
+                self.progress.send_modify(|now| now.read_bytes += u64::from(*bytes));
             }
-            *durable |= self.writeback.needs_sync(data);
-            self.progress.send_modify(|now| now.written_bytes += bytes);
+            DiskOp::Write { offset, data, durable } => {
+                let (offset, bytes) = (*offset, data.len() as u64);
+                if let Some(left) = &mut self.left {
+                    let Some(after) = left.checked_sub(bytes) else {
+                        self.exceeded = true;
+                        self.refused.push(IoCompletion { tag, result: Err(DiskError::NoSpace { offset, bytes }) });
+                        return;
+                    };
+                    *left = after;
+                }
+                *durable |= self.writeback.needs_sync(data);
+                self.progress.send_modify(|now| now.written_bytes += bytes);
+            }
+            DiskOp::Read { .. }
+            | DiskOp::WriteZeroes { .. }
+            | DiskOp::Trim { .. }
+            | DiskOp::Flush
+            | DiskOp::BlockStatus { .. } => {}
         }
         self.disk.submit(tag, operation);
     }

@@ -263,16 +263,28 @@ impl ReplicaServer {
     fn submit_write(&mut self, key: usize, request: ReplicaRequest) {
         let ReplicaRequest { op, range, data, .. } = request;
         let (offset, bytes) = (range.start, range.end - range.start);
-        // A copy is a plain write.
-        let (change, durable) =
-            if let ReplicaOp::Modify { change, durable } = op { (change, durable) } else { (WriteKind::Write, false) };
-        self.pending[key].stage = if durable { RequestStage::Stable } else { RequestStage::Disk };
-        match change {
-            WriteKind::Write => self.write(key, offset, data, durable),
-            WriteKind::Zero { punch } => {
-                self.submit_op(key, DiskOp::WriteZeroes { offset, bytes, may_punch: punch, fast_only: false, durable });
+        let durably = matches!(op, ReplicaOp::Modify { durable: true, .. });
+        self.pending[key].stage = if durably { RequestStage::Stable } else { RequestStage::Disk };
+        match op {
+            ReplicaOp::Modify { change: WriteKind::Write, durable } => self.write(key, offset, data, durable),
+            ReplicaOp::Copy { .. } => self.write(key, offset, data, false),
+            ReplicaOp::Modify { change: WriteKind::Zero { punch }, durable } => {
+                let zeroes = DiskOp::WriteZeroes { offset, bytes, may_punch: punch, fast_only: false, durable };
+                self.submit_op(key, zeroes);
             }
-            WriteKind::Trim => self.submit_op(key, DiskOp::Trim { offset, bytes, durable }),
+            ReplicaOp::Modify { change: WriteKind::Trim, durable } => {
+                self.submit_op(key, DiskOp::Trim { offset, bytes, durable });
+            }
+            ReplicaOp::Read
+            | ReplicaOp::Flush
+            | ReplicaOp::RecordLeave(_)
+            | ReplicaOp::Resynced(_)
+            | ReplicaOp::RemoveBitmap(_)
+            | ReplicaOp::Joined(_)
+            | ReplicaOp::Settled(_)
+            | ReplicaOp::RecordMissing(..)
+            | ReplicaOp::Epoch(_)
+            | ReplicaOp::Digest(_) => unreachable!("not a write"),
         }
     }
 
@@ -427,7 +439,15 @@ impl ReplicaServer {
         for key in self.activity.finish_job(end) {
             match (failure, std::mem::replace(&mut self.pending[key].stage, RequestStage::Disk)) {
                 (None, RequestStage::Mark(request)) => self.begin_write(key, request),
-                _ => {
+                (
+                    _,
+                    RequestStage::Disk
+                    | RequestStage::Digest(_)
+                    | RequestStage::Stable
+                    | RequestStage::LogSync
+                    | RequestStage::Mark(_)
+                    | RequestStage::OldData(..),
+                ) => {
                     let PendingReplicaRequest { tag, .. } = self.pending.remove(key);
                     done.push(ReplicaReply { tag, outcome: failure.cloned().map_or(Ok(Vec::new()), Err) });
                 }
@@ -469,8 +489,22 @@ impl std::fmt::Debug for ReplicaServer {
 
 /// Checks that there is data where it is needed, of the length of the range.
 fn check_data(request: &ReplicaRequest) -> Result<(), ReplicaFailure> {
-    let has_data = matches!(request.op, ReplicaOp::Modify { change: WriteKind::Write, .. } | ReplicaOp::Copy { .. });
-    let wanted = if has_data { request.range.end - request.range.start } else { 0 };
+    let wanted = match request.op {
+        ReplicaOp::Modify { change: WriteKind::Write, .. } | ReplicaOp::Copy { .. } => {
+            request.range.end - request.range.start
+        }
+        ReplicaOp::Modify { change: WriteKind::Zero { .. } | WriteKind::Trim, .. }
+        | ReplicaOp::Read
+        | ReplicaOp::Flush
+        | ReplicaOp::RecordLeave(_)
+        | ReplicaOp::Resynced(_)
+        | ReplicaOp::RemoveBitmap(_)
+        | ReplicaOp::Joined(_)
+        | ReplicaOp::Settled(_)
+        | ReplicaOp::RecordMissing(..)
+        | ReplicaOp::Epoch(_)
+        | ReplicaOp::Digest(_) => 0,
+    };
     let bytes = ReadSegment::total_bytes(&request.data);
     if bytes == wanted {
         Ok(())

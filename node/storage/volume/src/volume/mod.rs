@@ -141,15 +141,28 @@ impl Volume {
     fn execute(&mut self, effect: MirrorEffect) {
         match effect {
             MirrorEffect::Submit { replica, tag, request: of, op, range } => {
-                let mut data = Vec::new();
-                if let ReplicaOp::Modify { change: WriteKind::Write, .. } = op {
-                    data = self.write_data(of, &range);
-                } else if let ReplicaOp::Copy { read } = op {
-                    data = self.copy_data.remove(&read).unwrap_or_default();
-                    self.peers.count_copied(replica, &data);
-                } else if op == ReplicaOp::Read {
-                    self.reads.insert(tag, of);
-                }
+                let data = match &op {
+                    ReplicaOp::Modify { change: WriteKind::Write, .. } => self.write_data(of, &range),
+                    ReplicaOp::Copy { read } => {
+                        let pieces = self.copy_data.remove(read).unwrap_or_default();
+                        self.peers.count_copied(replica, &pieces);
+                        pieces
+                    }
+                    ReplicaOp::Read => {
+                        self.reads.insert(tag, of);
+                        Vec::new()
+                    }
+                    ReplicaOp::Modify { change: WriteKind::Zero { .. } | WriteKind::Trim, .. }
+                    | ReplicaOp::Flush
+                    | ReplicaOp::RecordLeave(_)
+                    | ReplicaOp::Resynced(_)
+                    | ReplicaOp::RemoveBitmap(_)
+                    | ReplicaOp::RecordMissing(..)
+                    | ReplicaOp::Digest(_)
+                    | ReplicaOp::Epoch(_)
+                    | ReplicaOp::Joined(_)
+                    | ReplicaOp::Settled(_) => Vec::new(),
+                };
                 if let Err(failure) = self.peers.submit(replica, ReplicaRequest { tag, op, range, data }) {
                     self.events.push_back(MirrorInput::Done { tag, outcome: Err(failure) });
                 }
