@@ -404,22 +404,34 @@ impl VmCore {
     fn handle_outcome(&mut self, ticket: VmEffectTicket, index: u64, outcome: &Outcome) {
         let Some(at) = self.proposals.iter().position(|proposal| proposal.ticket == ticket) else { return };
         let proposal = self.proposals.remove(at);
-        if let Outcome::Refused(_) = outcome {
-            self.backoff_until = self.now + REFUSAL_BACKOFF_MS;
-        } else if let Outcome::Owned(generation) = outcome
-            && index >= self.view.index
-            && let Some(record) = &mut self.view.vm
-            && record.apply_committed(self.me, *generation, &proposal.command)
-        {
-            self.view.index = index;
-            // A restart elsewhere may have been on its way into the log, and only a new generation keeps that
-            // from following this entry (safety rule 7).
-            let is_new = proposal.command.expected_generation().is_some_and(|(_, expect)| expect != *generation);
-            if is_new || !self.needs_lease() {
-                // From the time of the first attempt: the answer to a repeated proposal describes the time at
-                // which that took effect.
-                self.mark_confirmed(proposal.since, ticket);
+        match outcome {
+            Outcome::Owned(generation) => {
+                if index >= self.view.index
+                    && let Some(record) = &mut self.view.vm
+                    && record.apply_committed(self.me, *generation, &proposal.command)
+                {
+                    self.view.index = index;
+                    // A restart elsewhere may have been on its way into the log, and only a new generation keeps that
+                    // from following this entry (safety rule 7).
+                    let is_new =
+                        proposal.command.expected_generation().is_some_and(|(_, expect)| expect != *generation);
+                    if is_new || !self.needs_lease() {
+                        // From the time of the first attempt: the answer to a repeated proposal describes the time at
+                        // which that took effect.
+                        self.mark_confirmed(proposal.since, ticket);
+                    }
+                }
             }
+            Outcome::Refused(_) => self.backoff_until = self.now + REFUSAL_BACKOFF_MS,
+            Outcome::Done
+            | Outcome::Joined(_)
+            | Outcome::Incarnation(_)
+            | Outcome::Created(_)
+            | Outcome::Accepted(_)
+            | Outcome::PoolAdded(_)
+            | Outcome::VolumeCreated(_)
+            | Outcome::ReplicaAdded(_)
+            | Outcome::Set(_) => {}
         }
     }
 
@@ -763,6 +775,8 @@ fn truncate_reason(mut command: VmCommand) -> VmCommand {
     if let VmCommand::AbortMove { reason, .. }
     | VmCommand::GiveBack { reason, .. }
     | VmCommand::CallOff { reason, .. }
+    | VmCommand::EndPair { reason, .. }
+    | VmCommand::TakeOver { reason, .. }
     | VmCommand::Release { cause: StopCause::QemuEnded(reason) | StopCause::StartFailed(reason), .. } = &mut command
     {
         *reason = sanitize(reason);

@@ -44,6 +44,16 @@ fn failed_copy_does_not_affect_the_guest() {
 }
 
 #[test]
+fn long_takeover_reason_is_truncated() {
+    let mut rig = secondary_with_copy();
+    rig.send(VmEvent::OwnerLost { reason: "x".repeat(100_000), last: rig.now });
+    rig.send(VmEvent::Loaded);
+    let fx = rig.wait(LIMITS.pair_fence_ms);
+    let Some(VmCommand::TakeOver { reason, .. }) = proposed(&fx) else { panic!("{fx:?}") };
+    assert_eq!(reason.len(), pollux_state::limits::TEXT_MAX);
+}
+
+#[test]
 fn secondary_takes_over_once_primary_is_fenced() {
     let mut rig = secondary_with_copy();
     let fx = rig.send(owner_lost(&rig));
