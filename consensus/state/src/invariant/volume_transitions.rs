@@ -324,9 +324,11 @@ impl Transition<'_> {
                 let (from, to) = (new.replicas.contains_key(&was.from), new.replicas.contains_key(&was.to));
                 let alone = old.set.len() == 1 && old.set.contains(&was.to);
                 let proved = was.kept.is_some() || alone || self.removes_a_node();
-                // When a host is declared off, no replica is removed that may be the last; and a user may want to keep
-                // both.
-                let dead = self.proposal.command.declares_dead();
+                // When a host is declared dead or its VM restarts elsewhere, no replica is removed that may be the last.
+                // A user may also want to keep both.
+                let restarted =
+                    matches!(self.proposal.command, Command::Vm(VmCommand::Restart { vm, .. }) if old.user == Some(vm));
+                let dead = restarted || self.proposal.command.declares_dead();
                 let over = self.vm_migration(was.op).is_some_and(|operation| operation.ended.is_some());
                 let keeps_both = over
                     && matches!(self.proposal.command, Command::Cancel { op } | Command::Volume(VolumeCommand::Compared { op, .. }) if op == was.op);

@@ -126,6 +126,20 @@ fn possibly_last_replica_is_never_removed() {
 }
 
 #[test]
+fn ha_restart_during_migration_keeps_both_replicas() {
+    let (mut cluster, op) = migrating();
+    cluster.state.level = LEVEL;
+    for node in cluster.state.nodes.values_mut() {
+        node.facts = HostInfo::default().with_level(LEVEL);
+    }
+    cluster.accept(N3, protect(Protection::Restart));
+    cluster.accept(N1, leased(1, FIRST_RUN));
+    cluster.accept(N2, super::ha_restart::restart(1, N2));
+    assert!(cluster.data().moving.is_none() && [R1, R3].iter().all(|id| cluster.data().replicas.contains_key(id)));
+    assert_failed(&cluster, op, &["n1 stopped responding"]);
+}
+
+#[test]
 fn leftover_storage_migration_can_be_cancelled() {
     // The VM has arrived, but the copy fell behind and never recovers.
     let (mut cluster, op) = migrating();
