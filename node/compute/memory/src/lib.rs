@@ -20,12 +20,14 @@ mod memfd;
 mod page_set;
 mod proc_maps;
 mod sys;
+mod xor;
 
 pub use dirty_tracker::{DirtyPageScanReport, DirtyTracker, DirtyTrackingError};
 pub use dirty_tracking_preflight::{DirtyTrackingUnsupported, preflight};
 pub use kernel_version::KernelVersion;
 pub use memfd::{GUEST_BYTES_MAX, GuestMemory, GuestMemoryError};
 pub use page_set::PageSet;
+pub use xor::xor_into;
 
 /// Bytes in a page, as a file offset.
 const PAGE: u64 = pollux_wire::limits::PAGE_BYTES as u64;

@@ -1,5 +1,6 @@
 //! Caches pages as the secondary has them, so that frequently written pages are sent as XOR deltas.
 
+use pollux_memory::xor_into;
 use pollux_wire::limits::PAGE_BYTES;
 
 /// Number of copies, 64 MiB in total: the pages that a busy guest writes within many epochs. Each page maps to one
@@ -50,10 +51,9 @@ impl PageDeltaCache {
         match words.filter(|(new, old)| new != old).count() {
             0 => PageEncoding::Unchanged,
             1..=WORDS_MAX => {
-                for (new, old) in content.iter_mut().zip(copy) {
-                    let difference = *new ^ *old;
-                    (*old, *new) = (*new, difference);
-                }
+                // The first step leaves the delta in `content`, and the second applies it to the copy.
+                xor_into(content, copy);
+                xor_into(copy, content);
                 PageEncoding::Delta
             }
             _ => {

@@ -286,16 +286,10 @@ pub trait PagedMemory: Send + Sync + 'static {
         let mut content = [0; PAGE_BYTES];
         (page..).zip(delta.as_chunks::<PAGE_BYTES>().0).try_for_each(|(page, delta)| {
             self.read(page, &mut content);
-            xor_page(delta, &mut content);
+            pollux_memory::xor_into(&mut content, delta);
             self.write(page, &content)
         })
     }
-}
-
-/// Not in [`PagedMemory::apply_delta`] itself, which is compiled with each implementation: there a debug build would go byte by byte.
-#[inline(never)]
-fn xor_page(delta: &[u8; PAGE_BYTES], content: &mut [u8; PAGE_BYTES]) {
-    content.iter_mut().zip(delta).for_each(|(byte, change)| *byte ^= change);
 }
 
 impl PagedMemory for GuestMemory {

@@ -332,15 +332,18 @@ pub(crate) async fn receive(
     on_frame: impl Fn(),
 ) -> Result<()> {
     let mut header = [0; HEADER_BYTES];
-    let (mut body, mut scratch) = (Vec::new(), Vec::new());
+    let (mut buffer, mut scratch) = (Vec::new(), Vec::new());
     let mut sequence = 0;
     while read_or_end(&mut recv, &mut header).await? {
         let length = PageFrameHeader::parse(&header)?.body_bytes();
-        body.resize(length, 0);
-        if length > 0 && !fill(&mut recv, &mut body, &on_data).await? {
+        if buffer.len() < length {
+            buffer = vec![0; length];
+        }
+        let body = &mut buffer[..length];
+        if length > 0 && !fill(&mut recv, body, &on_data).await? {
             return Err(SessionStreamError::Ended.into());
         }
-        let batch = page::decode(&header, &body, memory.pages(), &mut scratch)?;
+        let batch = page::decode(&header, body, memory.pages(), &mut scratch)?;
         take(&batch, fence, &mut sequence, &*memory)?;
         on_frame();
     }

@@ -123,7 +123,8 @@ impl CompressedDeviceState {
     fn new(state: &[u8], last: &[u8]) -> Self {
         let difference = state.len() == last.len();
         let bytes = if difference {
-            let changed: Vec<u8> = state.iter().zip(last).map(|(now, then)| now ^ then).collect();
+            let mut changed = state.to_vec();
+            pollux_memory::xor_into(&mut changed, last);
             lz4_flex::block::compress(&changed)
         } else {
             lz4_flex::block::compress(state)

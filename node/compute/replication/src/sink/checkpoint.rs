@@ -194,7 +194,9 @@ impl ReplicationSinkSession {
             return Err(ReplicationError::EpochOutOfOrder { epoch, last: copy.epoch });
         }
         let state = if difference {
-            state.iter().zip(&copy.state).map(|(change, then)| change ^ then).collect::<Bytes>()
+            let mut state = Vec::from(state);
+            pollux_memory::xor_into(&mut state, &copy.state);
+            Bytes::from(state)
         } else {
             state
         };
