@@ -33,7 +33,7 @@ mod verbs;
 
 pub use backend::{Backend, Changes, Chaos, Cluster, Hosts, ResourceUsage, Snapshots, Storage, Users, Verbs};
 pub use dispatch::{ErrorResponse, HandlerResult, read};
-pub use routes::{documented_routes, required_roles, table};
+pub use routes::{documented_routes, openapi_document, required_roles, table};
 
 /// Default path of the daemon's socket.
 pub const DEFAULT_SOCKET: &str = "/run/pollux/api.sock";

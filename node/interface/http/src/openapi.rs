@@ -133,38 +133,24 @@ fn operation_id(method: &str, path: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use crate::routes::document;
-
-    #[test]
-    fn a_client_can_be_generated() {
-        let mut spec: openapiv3::OpenAPI = serde_json::from_value(document().clone()).unwrap();
-        // Generators do not support upgraded connections.
-        for path in ["/v1/vms/{name}/console", "/v1/vms/{name}/screen"] {
-            assert!(spec.paths.paths.shift_remove(path).is_some());
-        }
-        let mut generator = progenitor_impl::Generator::default();
-        let client = generator.generate_tokens(&spec).unwrap().to_string();
-        for function in ["get_vms_name", "post_vms_name_migrate", "post_volumes"] {
-            assert!(client.contains(&format!("fn {function} ")), "{function} is missing");
-        }
-    }
+    use crate::routes::openapi_document;
 
     #[test]
     fn fields_have_their_descriptions() {
-        let vcpus = &document()["components"]["schemas"]["CreateVm"]["properties"]["vcpus"];
+        let vcpus = &openapi_document()["components"]["schemas"]["CreateVm"]["properties"]["vcpus"];
         assert_eq!(vcpus["description"], "Number of vCPUs; by default 1, with `windows` 2.");
-        let parameters = document()["paths"]["/v1/vms"]["get"]["parameters"].as_array().unwrap();
+        let parameters = openapi_document()["paths"]["/v1/vms"]["get"]["parameters"].as_array().unwrap();
         assert!(parameters.iter().any(|parameter| parameter["name"] == "wait_ms" && parameter["in"] == "query"));
     }
 
     #[test]
     fn no_body_comes_with_a_get_or_a_delete() {
-        for (path, methods) in document()["paths"].as_object().unwrap() {
+        for (path, methods) in openapi_document()["paths"].as_object().unwrap() {
             for method in ["get", "delete"] {
                 assert!(methods[method]["requestBody"].is_null(), "strict clients do not send it: {method} {path}");
             }
         }
-        let parameters = document()["paths"]["/v1/volumes/{name}"]["delete"]["parameters"].as_array().unwrap();
+        let parameters = openapi_document()["paths"]["/v1/volumes/{name}"]["delete"]["parameters"].as_array().unwrap();
         let seen = parameters.iter().find(|parameter| parameter["name"] == "generation").unwrap();
         assert!(seen["in"] == "query" && seen["required"] == true, "{seen}");
     }

@@ -182,13 +182,13 @@ pub(crate) fn error_router(error: ApiError) -> Router {
 }
 
 /// The OpenAPI document.
-pub(crate) fn document() -> &'static Value {
+pub fn openapi_document() -> &'static Value {
     static DOCUMENT: LazyLock<Value> = LazyLock::new(|| openapi::document(all()));
     &DOCUMENT
 }
 
 async fn description() -> HandlerResult {
-    json(StatusCode::OK, document())
+    json(StatusCode::OK, openapi_document())
 }
 
 async fn metrics(State(context): ServerState) -> HandlerResult {
