@@ -36,5 +36,8 @@ pub async fn run<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -
 
 /// Fails any test in which a task takes the lock without [`run`].
 pub(crate) fn assert_may_block() {
-    debug_assert!(MAY_BLOCK.get() || tokio::task::try_id().is_none(), "a task waits for the RTNL lock; use rtnl::run");
+    debug_assert!(
+        MAY_BLOCK.get() || tokio::task::try_id().is_none(),
+        "a task waits for the RTNL lock; offload the call"
+    );
 }

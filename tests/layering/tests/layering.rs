@@ -55,7 +55,6 @@ qemu: fork_exec spawner
 agent: actor actor_registry console machine_worker
 agent: qemu vm_admission_check
 replication: guest_traits memory_verification
-replication: source source_streams
 net: bridge_mtu netlink
 net: frame_forwarder nic_port_task tap_monitor
 image: archive convert detect file_backed_disk file_slice header import_source incremental info_crosscheck truncation

@@ -88,6 +88,8 @@ fn non_converging_migration_fails_with_reason(cluster: &TestCluster, guest: &Tes
         "it names the dirty memory and the link rate: {reason}"
     );
     assert!(output.error_report().error.contains(&reason), "the error contains the reason");
+    let error: serde_json::Value = serde_json::from_str(output.err.lines().last().unwrap()).unwrap();
+    assert!(error["code"] == "migration_not_converging" && error["subjects"]["vms"][0] == "web", "{error}");
 
     let vm = cluster.wait_settled("n1");
     assert_eq!((vm.owner(), vm.runtime.as_str()), ("n1", "running"));

@@ -123,8 +123,8 @@ impl RealHostChaosRun {
                 file.watches.get(number).map_or_else(|| "the reference".to_owned(), |it| format!("VM {}", it.vm));
             if matches!(&reason, ReachabilityProbeError::SpawnPing(error) if error.kind() == io::ErrorKind::NotFound) {
                 let todo = "install iputils-ping on this machine, or probe with `tcp` or `http`";
-                // The API has no code for a program that the client lacks.
-                let error = ApiError::new(ErrorCode::Unknown, format!("cannot probe {target}: {reason}")).todo(todo);
+                let error =
+                    ApiError::new(ErrorCode::HostIncompatible, format!("cannot probe {target}: {reason}")).todo(todo);
                 return Err(ApiError { kind: ErrorKind::Unavailable, ..error });
             }
             let todo = "check its address in the scenario";

@@ -10,6 +10,7 @@ use pollux_replication::{EpochStats, MemoryVerifyProgress};
 use pollux_state::{
     ClusterState, ReplaceSecondaryReason, UnixMs,
     event::ClusterEvent,
+    frozen_reason_texts::{is_not_converging, is_pool_full},
     id::NodeId,
     node::Node,
     operation::{MigrationReport, Operation, OperationKind, OperationResult, ReplicaCopyReport},
@@ -301,6 +302,7 @@ impl ApiViewBuilder<'_> {
             started: operation.started,
             ended: operation.ended.as_ref().map(|(at, _)| *at),
             result,
+            code: reason.as_deref().map(|reason| failure_code(kind, reason)),
             reason,
             report,
             progress,
@@ -404,6 +406,17 @@ fn eta_s(progress: &MigrationProgress) -> Option<u64> {
     let page = PAGE_BYTES as u64;
     let gains = progress.bytes_per_s.checked_sub(progress.dirty_pages_per_s.saturating_mul(page))?;
     progress.pending_pages.saturating_mul(page).checked_div(gains)
+}
+
+/// The reason code of a failed operation. The log stores only text, so specific codes are limited to its frozen texts.
+fn failure_code(kind: api::OperationKind, reason: &str) -> api::ErrorCode {
+    match kind {
+        _ if is_not_converging(reason) => api::ErrorCode::MigrationNotConverging,
+        _ if is_pool_full(reason) => api::ErrorCode::InsufficientSpace,
+        api::OperationKind::Migrate => api::ErrorCode::MigrationFailed,
+        api::OperationKind::MoveVolume => api::ErrorCode::StorageMigrationFailed,
+        api::OperationKind::Drain => api::ErrorCode::DrainFailed,
+    }
 }
 
 fn copy_view(operation: &Operation) -> Option<api::CopyView> {

@@ -208,7 +208,7 @@ pub struct VmForecast {
 }
 
 impl VmForecast {
-    /// Prefix of the problem text for a VM that would be down.
+    /// Prefix of the problem text for a VM that would be down. Never reword it: the CLI of 0.3.0 searches for it.
     #[must_use]
     pub fn outage_message(&self) -> String {
         format!("VM {} would be down", self.vm)

@@ -68,6 +68,7 @@ error_codes! {
         OperationNotFound: "The operation, transfer or verification is unknown.",
         UploadNotFound: "The upload is unknown, used or expired.",
         RouteNotFound: "The API has no such path.",
+        NotFound: "Another object does not exist. Later versions may use a more specific code.",
     }
     Conflict {
         AlreadyExists: "The name, address or file is taken, or the volume is already attached.",
@@ -97,6 +98,16 @@ error_codes! {
         NoCaKey: "No node holds the key of the cluster's CA.",
         JoinTokenRejected: "The join token is unknown, used, expired or for another node.",
         FaultRejected: "Fault injection is not allowed, not safe or not possible now.",
+        MigrationNotConverging: "The guest dirties memory faster than the migration copies it.",
+        MigrationFailed: "A VM migration started and failed for another reason.",
+        StorageMigrationFailed: "A storage migration started and failed.",
+        DrainFailed: "A drain started and failed.",
+        OperationFailed: "Other work started and failed. Later versions may use a more specific code.",
+        Cancelled: "A user cancelled the operation.",
+        Interrupted: "The command was interrupted; the request stands.",
+        CopiesDiffer: "A verification found differences between replicas, or between primary and secondary.",
+        ChaosTestFailed: "The cluster did not survive the injected faults.",
+        ChaosTestInconclusive: "The chaos run checked too little for a verdict.",
         FailedPrecondition: "Another precondition is not met. Later versions may use a more specific code.",
     }
     Unavailable {

@@ -2,6 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::ErrorCode;
+
 /// Kind of an operation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(rename_all = "kebab-case")]
@@ -63,6 +65,9 @@ pub struct OperationView {
     pub result: Option<OperationResult>,
     /// Reason for the failure.
     pub reason: Option<String>,
+    /// Stable code of that reason. Daemons before 0.4.0 send none.
+    #[serde(default)]
+    pub code: Option<ErrorCode>,
     /// Statistics of a migration.
     pub report: Option<ReportView>,
     /// Progress reported by the source; `null` if it does not respond or has not started.

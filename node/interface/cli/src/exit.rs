@@ -3,7 +3,7 @@
 
 use std::fmt::Display;
 
-use pollux_api::{ApiError, ErrorCode, ErrorKind, Subjects};
+use pollux_api::{ApiError, ErrorCode, ErrorKind, OperationKind, OperationView, Subjects};
 use pollux_wire::rpc_error_codes::error_chain;
 
 /// All exit codes. The table in `pollux help exit-codes` is generated from this.
@@ -58,16 +58,16 @@ impl CliExit {
             Self::Conflict => ErrorCode::FailedPrecondition,
             Self::Unknown => ErrorCode::OutcomeUnknown,
             Self::TimedOut => ErrorCode::Timeout,
-            Self::Ok
-            | Self::NotFound
-            | Self::Unavailable
-            | Self::Failed
-            | Self::Cancelled
-            | Self::Differs
-            | Self::Broken
-            | Self::Inconclusive
-            | Self::Denied
-            | Self::Interrupted => ErrorCode::Unknown,
+            Self::NotFound => ErrorCode::NotFound,
+            Self::Unavailable => ErrorCode::NodeUnreachable,
+            Self::Failed => ErrorCode::OperationFailed,
+            Self::Cancelled => ErrorCode::Cancelled,
+            Self::Differs => ErrorCode::CopiesDiffer,
+            Self::Broken => ErrorCode::ChaosTestFailed,
+            Self::Inconclusive => ErrorCode::ChaosTestInconclusive,
+            Self::Denied => ErrorCode::PermissionDenied,
+            Self::Interrupted => ErrorCode::Interrupted,
+            Self::Ok => ErrorCode::Unknown,
         }
     }
 
@@ -158,6 +158,18 @@ impl CliError {
     /// An API error with context and another exit code. Keeps its reason code, subjects and remedy.
     pub(crate) fn wrap(exit: CliExit, context: impl Display, cause: ApiError) -> Self {
         Self { exit, ..Self::from(cause) }.context(context)
+    }
+
+    /// Adds the reason code and the subject of an operation that did not succeed.
+    pub(crate) fn of_operation(mut self, operation: &OperationView) -> Self {
+        self.code = operation.code.unwrap_or(self.code);
+        let names = match operation.kind {
+            OperationKind::Migrate => &mut self.subjects.vms,
+            OperationKind::MoveVolume => &mut self.subjects.volumes,
+            OperationKind::Drain => &mut self.subjects.nodes,
+        };
+        names.push(operation.vm.clone());
+        self
     }
 
     /// Prefixes the message.

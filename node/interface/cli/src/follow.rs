@@ -191,14 +191,15 @@ pub(crate) fn report_result(format: OutputFormat, operation: &OperationView) -> 
             format!("migrating {} from {} to {}", operation.vm, operation.from, operation.to)
         }
     };
-    match operation.result {
-        Some(OperationResult::Succeeded) | None => Ok(()),
+    let error = match operation.result {
+        Some(OperationResult::Succeeded) | None => return Ok(()),
         Some(OperationResult::Failed) => {
             let why = operation.reason.as_deref().unwrap_or("no reason given");
-            Err(CliError::new(CliExit::Failed, format!("{subject} failed: {why}")))
+            CliError::new(CliExit::Failed, format!("{subject} failed: {why}"))
         }
-        Some(OperationResult::Cancelled) => Err(CliError::new(CliExit::Cancelled, format!("{subject} was cancelled"))),
-    }
+        Some(OperationResult::Cancelled) => CliError::new(CliExit::Cancelled, format!("{subject} was cancelled")),
+    };
+    Err(error.of_operation(operation))
 }
 
 /// Structured output of a command that follows an operation.

@@ -20,6 +20,7 @@ mod chaos;
 mod cluster;
 mod completions;
 mod confirm;
+mod dry_run;
 mod events;
 mod exit;
 mod follow;

@@ -79,6 +79,16 @@ pub(crate) async fn for_pools(client: &Client, places: &[String], error: ApiErro
     }
 }
 
+impl crate::CliContext {
+    /// Converts the result of a request about VM `name`, suggesting a similar name if it does not exist.
+    pub(crate) async fn or_suggest_vm<T>(&self, name: &str, result: Result<T, ApiError>) -> Result<T, CliError> {
+        match result {
+            Ok(value) => Ok(value),
+            Err(error) => Err(for_vm(&self.client, name, error).await),
+        }
+    }
+}
+
 fn explain(name: &str, verb: &str, names: Vec<String>, error: ApiError) -> CliError {
     let mut failure = CliError::from(error);
     if names.iter().any(|other| other == name) {

@@ -295,6 +295,7 @@ mod tests {
                 ended: None,
                 result: None,
                 reason: None,
+                code: None,
                 report: None,
                 progress: Some(progress),
                 copy: None,

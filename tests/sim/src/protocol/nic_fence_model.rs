@@ -1,10 +1,9 @@
 //! Models of the kernel fence on a machine's NICs and of a host's clocks (docs/adr/0012).
 //!
-//! The fence is in the kernel, so grants expire even while the daemon is frozen. Its clock stops while the host is
-//! suspended; the cores' clock does not. Each command is one transaction, as in the real fence.
+//! The fence is in the kernel, so grants expire even while the daemon is frozen. Each command is one transaction.
 //!
-//! The model omits the window between a host's resume and the next renewal, in which its guests can send
-//! (docs/adr/0012, *A host suspended as a whole*). Here the renewal comes first.
+//! Unlike the real fence, which counts in `CLOCK_BOOTTIME`, the model's clock stops while the host is suspended. It
+//! locks at the first renewal after a resume instead, which always precedes the guest's next frame.
 
 use std::collections::BTreeMap;
 

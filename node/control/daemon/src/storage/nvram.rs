@@ -162,6 +162,9 @@ impl Api {
         nvram: &[NvramVolume],
         command: impl FnOnce(Vec<Disk>) -> Command,
     ) -> Result<ClusterState, ApiError> {
+        if nvram.is_empty() {
+            return dry_run_commands(&self.0, state, [&command(Vec::new())]);
+        }
         let state = dry_run_commands(&self.0, state, &nvram.iter().map(NvramVolume::create).collect::<Vec<_>>())?;
         let disks = nvram.iter().filter_map(|volume| volume.disk_in(&state)).collect();
         dry_run_commands(&self.0, &state, [&command(disks)])

@@ -4,15 +4,15 @@ use std::path::Path;
 
 use clap::Args;
 use pollux_api::{
-    DeleteVolume, EjectDisc, ErrorKind, IMPORT_BYTES_MAX_DEFAULT, ImageFormat, ImportVolume, InsertDisc, PlanDevices,
-    VmView, VolumeView, iso_volume_name,
+    ApiError, DeleteVolume, EjectDisc, ErrorCode, ErrorKind, IMPORT_BYTES_MAX_DEFAULT, ImageFormat, ImportVolume,
+    InsertDisc, PlanDevices, VmView, VolumeView, iso_volume_name,
 };
 use pollux_http::client::Client;
-use pollux_state::limits::REPLICAS_MAX;
+use pollux_state::limits::{CDROM_DRIVES, REPLICAS_MAX};
 
-use super::dry_run::{is_unsupported, preview_devices};
 use crate::{
     CliContext,
+    dry_run::{is_unsupported, preview_devices},
     exit::{CliError, CliExit},
     output::{note, show},
     pool_selection,
@@ -85,9 +85,11 @@ pub(super) async fn insert(context: &CliContext, verb: InsertIsoArgs) -> Result<
         return preview_devices(context, &name, planned).await;
     }
     if is_file {
-        // Check before the slow copy. An older daemon can only refuse afterwards.
-        if let Some(error) = client.plan_devices(&name, &planned).await.err().filter(|error| !is_unsupported(error)) {
-            return Err(error.into());
+        // Check before the slow copy.
+        match client.plan_devices(&name, &planned).await {
+            Ok(_) => {}
+            Err(error) if is_unsupported(&error) => check_free_drive(&vm)?,
+            Err(error) => return Err(error.into()),
         }
         import(client, &name, &volume, disc, iso_pools(client, &vm, &volumes, &pools).await?).await?;
     }
@@ -100,6 +102,21 @@ pub(super) async fn insert(context: &CliContext, verb: InsertIsoArgs) -> Result<
             Err(suggest::for_volume(client, &volume, error).await)
         }
     }
+}
+
+/// For a daemon without dry runs, which would refuse only after the copy, and leave its volume behind.
+fn check_free_drive(vm: &VmView) -> Result<(), CliError> {
+    let name = &vm.name;
+    let error = if !vm.screen {
+        ApiError::new(ErrorCode::InvalidVmState, format!("VM {name} has no CD-ROM drive; only VMs with a screen do"))
+            .todo(format!("run `pollux vm set {name} --screen yes`, and restart it if it runs"))
+    } else if vm.discs.len() >= CDROM_DRIVES.into() {
+        ApiError::new(ErrorCode::LimitExceeded, format!("all {CDROM_DRIVES} CD-ROM drives of VM {name} are in use"))
+            .todo(format!("eject one first: `pollux vm eject {name} VOLUME`"))
+    } else {
+        return Ok(());
+    };
+    Err(error.vm(name).into())
 }
 
 /// The pools for a new ISO volume: the `named` ones, or those of the VM's first disk.

@@ -13,7 +13,6 @@ use pollux_api::{
 
 use super::{
     affinity::AffinityArgs,
-    dry_run::{describe, is_unsupported},
     from_image::{VmFromImageArgs, suggest_name},
     installer::IsoInstallPlan,
     nic_arg::{mtu, nic},
@@ -22,6 +21,7 @@ use super::{
 };
 use crate::{
     CliContext,
+    dry_run::{describe, is_unsupported},
     exit::{CliError, CliExit},
     output::{note, show},
     pool_selection,
@@ -242,7 +242,11 @@ pub(crate) async fn run(context: &CliContext, verb: CreateVmArgs) -> Result<(), 
     }
     let installs = !installer.isos.is_empty();
     let has_images = disks.is_some() || installs;
-    if dry_run || installs || (has_images && context.client.is_remote()) {
+    if installs {
+        request.apply_installer_defaults();
+    }
+    // A plan assumes the default pools, not those of an ISO volume, so it must not gate a local installation.
+    if dry_run || (has_images && context.client.is_remote()) {
         let pools = &installer.pools;
         let pools =
             if pools.is_empty() { Vec::new() } else { pool_selection::select_pools(&context.client, pools).await? };
@@ -250,13 +254,11 @@ pub(crate) async fn run(context: &CliContext, verb: CreateVmArgs) -> Result<(), 
         let planned = PlanVm { vm: request.clone(), new_disk, pools, installer: installs };
         match context.client.plan_vm(&planned).await {
             Ok(plan) if dry_run => return show(context.format, &plan, |plan| describe(&name, plan)),
-            Ok(plan) => request.memory_mib = plan.spec.memory_mib,
             Err(error) if dry_run || !is_unsupported(&error) => {
                 return Err(suggest_name(&context.client, &request, &planned.pools, error).await);
             }
-            // An older daemon has no defaults for installers, and validates only after the upload.
-            Err(_) if installs => request.apply_installer_defaults(),
-            Err(_) => {}
+            // An older daemon lacks the route, and validates only after the upload.
+            Ok(_) | Err(_) => {}
         }
     }
     let created = if let Some(disks) = disks {

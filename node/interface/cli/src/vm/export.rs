@@ -2,9 +2,9 @@
 
 use pollux_api::{CreateNic, CreateVm, Firmware, VmView, vm_file::VmFile};
 
-use super::dry_run::is_unsupported;
 use crate::{
     CliContext,
+    dry_run::is_unsupported,
     exit::{CliError, CliExit},
     output::show,
     suggest,

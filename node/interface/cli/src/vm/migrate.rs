@@ -142,8 +142,9 @@ async fn preflight(context: &CliContext, verb: MigrateArgs) -> Result<(), CliErr
         return Err(ApiError::new(ErrorCode::MigrationBlocked, what).vm(&name).todo("nothing was started").into());
     }
     let Some(why) = view.targets.iter().find_map(|to| to.forecast.as_ref()?.why_not.as_ref()) else { return Ok(()) };
-    let message = format!("the migration of VM {name} would not converge: {why}");
-    Err(CliError::new(CliExit::Failed, message).todo(convergence_hint(bandwidth.is_some(), allow_throttle)))
+    let message = format!("the migration of VM {name} would not converge");
+    let error = ApiError::new(ErrorCode::MigrationNotConverging, why).vm(&name);
+    Err(CliError::wrap(CliExit::Failed, message, error).todo(convergence_hint(bandwidth.is_some(), allow_throttle)))
 }
 
 /// Table of all nodes with their blockers.

@@ -7,7 +7,6 @@ mod cloud_init_seed;
 mod console;
 mod create;
 mod delete;
-pub(crate) mod dry_run;
 mod export;
 mod failover;
 mod from_image;
@@ -216,16 +215,6 @@ async fn stop(context: &CliContext, verb: StopVmArgs) -> Result<(), CliError> {
     let accepted = context.or_suggest_vm(&verb.name, response).await?;
     let vm = wait::until_stopped(client, accepted, verb.force, verb.timeout).await?;
     show(context.format, &vm, |vm| format!("VM {} is stopped\n", vm.name))
-}
-
-impl CliContext {
-    /// Converts the result of a request about VM `name`, suggesting a similar name if it does not exist.
-    async fn or_suggest_vm<T>(&self, name: &str, result: Result<T, ApiError>) -> Result<T, CliError> {
-        match result {
-            Ok(value) => Ok(value),
-            Err(error) => Err(suggest::for_vm(&self.client, name, error).await),
-        }
-    }
 }
 
 /// Suggests a name for the VM or the node that does not exist. The lists of names tell which of the two it is; the error's text may not.

@@ -4,8 +4,8 @@ use clap::{Args, Subcommand};
 use pollux_api::{ApiError, CreateNic, ErrorCode, NicView, PlanDevices, VmView};
 use pollux_display::vm::bridge_and_vlans;
 
-use super::{dry_run::preview_devices, nic_arg};
-use crate::{CliContext, exit::CliError, output::show, suggest};
+use super::nic_arg;
+use crate::{CliContext, dry_run::preview_devices, exit::CliError, output::show, suggest};
 
 /// NIC commands.
 #[derive(Debug, Subcommand)]

@@ -8,7 +8,6 @@ use pollux_state::limits::THROTTLE_PERCENT;
 
 use super::{
     add_replicas,
-    dry_run::preview_settings,
     migrate::milliseconds,
     view::{self, blocker_rows, yes_no},
     wait,
@@ -16,6 +15,7 @@ use super::{
 use crate::{
     CliContext,
     bandwidth_arg::rate_text,
+    dry_run::preview_settings,
     exit::{CliError, CliExit},
     output::{format_ms, list, now_ms, show, table},
 };

@@ -7,12 +7,12 @@ use pollux_api::{CreateNic, Firmware, Priority, RestartVm, SetVm, VmView, Watchd
 
 use super::{
     create::{FirmwareKind, VmPriorityArg, WatchdogActionArg},
-    dry_run::VmChangeApplyOptions,
     nic_arg::{mtu, nic},
     spec, view, wait,
 };
 use crate::{
     CliContext,
+    dry_run::VmChangeApplyOptions,
     exit::CliError,
     output::show,
     volume::redundancy_warnings::{VolumeReplicaChange, warn_of_each},

@@ -80,6 +80,7 @@ pub(super) async fn run(context: &CliContext, verb: MoveVolumeArgs) -> Result<()
         let (how, exit) = if cancelled { ("was cancelled", CliExit::Cancelled) } else { ("failed", CliExit::Failed) };
         let why = end.reason.as_deref().map(|why| format!(": {why}")).unwrap_or_default();
         return Err(CliError::new(exit, format!("migrating volume {} {how}{why}", verb.name))
+            .of_operation(&end)
             .todo("its replicas have not moved"));
     }
     show(context.format, &end, |end| {

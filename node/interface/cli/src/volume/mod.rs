@@ -14,8 +14,8 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use pollux_api::{
-    AddReplica, ApiError, AttachVolume, CreateVolume, DeleteVolume, ErrorCode, ErrorKind, GrowVolume, RenameVolume,
-    SetVolume, VolumeHealth, VolumeView, size::size,
+    AddReplica, ApiError, AttachVolume, CreateVolume, DeleteVolume, ErrorCode, ErrorKind, GrowVolume, PlanDevices,
+    RenameVolume, SetVolume, VolumeHealth, VolumeView, size::size,
 };
 use pollux_http::client::Client;
 use pollux_state::limits::INITIAL_REPLICAS_MAX;
@@ -26,6 +26,7 @@ pub(crate) use view::serial;
 use super::{
     CliContext,
     confirm::confirm,
+    dry_run::preview_devices,
     exit::CliError,
     output::{bytes, note, now_ms, pluralize, show},
     pool_selection,
@@ -104,6 +105,9 @@ pub(crate) enum VolumeCommand {
     Detach {
         /// Name of the volume.
         name: String,
+        /// Validate the change and show its effect, but change nothing.
+        #[arg(long)]
+        dry_run: bool,
     },
     /// Migrate a replica to another pool or node (storage migration). The VM may be running.
     #[command(after_help = migrate::EXAMPLES)]
@@ -156,6 +160,9 @@ pub(crate) struct Attach {
     /// Attach it as the first disk.
     #[arg(long)]
     boot: bool,
+    /// Validate the change and show its effect, but change nothing.
+    #[arg(long)]
+    dry_run: bool,
 }
 
 /// Replica commands.
@@ -207,7 +214,10 @@ pub(crate) async fn run(context: &CliContext, verb: VolumeCommand) -> Result<(),
             print(&volume, format!("volume {name} has the serial number {}\n", volume.serial))
         }
         VolumeCommand::Delete { name, yes } => delete(context, &name, yes).await,
-        VolumeCommand::Attach(Attach { name, vm, boot }) => {
+        VolumeCommand::Attach(Attach { name, vm, boot, dry_run: true }) => {
+            preview_devices(context, &vm, PlanDevices { attach: Some(name), boot, ..PlanDevices::default() }).await
+        }
+        VolumeCommand::Attach(Attach { name, vm, boot, dry_run: false }) => {
             redundancy_warnings::warn(client, &name, redundancy_warnings::VolumeReplicaChange::Attach(&vm)).await;
             let request = AttachVolume { vm, boot };
             let volume = match client.attach_volume(&name, &request).await {
@@ -220,7 +230,14 @@ pub(crate) async fn run(context: &CliContext, verb: VolumeCommand) -> Result<(),
             let device = format!("/dev/disk/by-id/virtio-{}", view::serial(&volume));
             print(&volume, format!("volume {name} is attached to VM {}; in the guest it is {device}\n", request.vm))
         }
-        VolumeCommand::Detach { name } => {
+        VolumeCommand::Detach { name, dry_run: true } => {
+            let Some(vm) = client.volume(&name).await?.vm else {
+                let message = format!("volume {name} is not attached to a VM");
+                return Err(ApiError::new(ErrorCode::InvalidVolumeState, message).volume(name).into());
+            };
+            preview_devices(context, &vm, PlanDevices { detach: Some(name), ..PlanDevices::default() }).await
+        }
+        VolumeCommand::Detach { name, dry_run: false } => {
             let volume = suggest::or_similar_volume(client, &name, client.detach_volume(&name).await).await?;
             print(&volume, format!("volume {} is detached\n", volume.name))
         }

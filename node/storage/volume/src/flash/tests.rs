@@ -249,7 +249,7 @@ async fn flush_is_ordered_and_time_bounded() {
 
 #[tokio::test(start_paused = true)]
 async fn reads_see_unsaved_writes() {
-    let (mut flash, _, mock) = flash(FlashMockDiskMode::Stall);
+    let (mut flash, _, _mock) = flash(FlashMockDiskMode::Stall);
     timed_write(&mut flash, 2, 9).await;
     let read = perform(&mut flash, DiskOp::Read { offset: 1024, bytes: 512 }).await.expect("read");
     assert_eq!(read, DiskOpOutput::Read(vec![ReadSegment::Data(vec![9; 512].into())]));

@@ -21,7 +21,7 @@ pub(crate) struct VmChangeApplyOptions {
 impl VmChangeApplyOptions {
     /// Returns the changed VM, or prints the plan of a dry run. Without options it awaits `unconditional`, a request
     /// that older daemons understand, too.
-    pub(super) async fn apply(
+    pub(crate) async fn apply(
         self,
         context: &CliContext,
         name: &str,
@@ -41,7 +41,7 @@ impl VmChangeApplyOptions {
     }
 }
 
-pub(super) async fn preview_settings(
+pub(crate) async fn preview_settings(
     context: &CliContext,
     name: &str,
     settings: SetVm,
@@ -58,12 +58,12 @@ pub(crate) async fn preview_devices(context: &CliContext, name: &str, request: P
 }
 
 /// True if the daemon is too old for the request. Released daemons send no error codes.
-pub(super) fn is_unsupported(error: &ApiError) -> bool {
+pub(crate) fn is_unsupported(error: &ApiError) -> bool {
     matches!(error.code, ErrorCode::Unknown | ErrorCode::RouteNotFound)
 }
 
 /// Describes a plan for the VM that is called `name` now.
-pub(super) fn describe(name: &str, plan: &VmPlan) -> String {
+pub(crate) fn describe(name: &str, plan: &VmPlan) -> String {
     let node = &plan.node;
     let mut text = match &plan.revision {
         Some(revision) if plan.changes.is_empty() => format!("VM {name} (revision {revision}) would not change\n"),
